@@ -72,7 +72,11 @@ use crate::{Condition, Retention, Size, rules};
     validation = Rule::new("!has(self.source) || self.thin").message(
         "spec.thin must be true with spec.source: a volume that is restored shares its snapshot's data"),
     validation = Rule::new("!has(self.source) || !has(self.volumeId)").message(
-        "spec.source and spec.volumeId exclude each other: a volume that exists begins as nothing else")
+        "spec.source and spec.volumeId exclude each other: a volume that exists begins as nothing else"),
+    validation = Rule::new("!has(self.attachments) || !has(self.allowedHosts) || \
+        self.attachments.all(a, !('*' in self.allowedHosts) && !(a.hostNqn in self.allowedHosts))").message(
+        "spec.allowedHosts would let a node of spec.attachments in, so that it could never be cut off: remove \"*\" and the node's NQN \
+        from spec.allowedHosts")
 )]
 pub struct VolumeSpec {
     /// Size of the volume: a quantity such as 10Gi, 1.5Ti or 100M, or a number of bytes, rounded up to the next MiB; `status.size` is the
@@ -122,6 +126,22 @@ pub struct VolumeSpec {
     )]
     pub allowed_hosts: Vec<String>,
 
+    /// Kubernetes nodes that may connect, beside `allowedHosts`. Written by the CSI driver. A node that is removed is cut off, and leaves
+    /// `status.attachments` once its I/O has drained.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 128))]
+    #[x_kube(merge_strategy = ListMerge::Map(vec!["node".into()]))]
+    pub attachments: Vec<Attachment>,
+
+    /// Mark of a volume that was formatted or used. It ends `status.blank` for good, also if it is removed again.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub initialized: bool,
+
+    /// Hint for placement: the `StorageNode` that gets the volume if it has room and `topology` allows it. Read once, at creation.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(max = 253))]
+    pub preferred_node: Option<String>,
+
     /// Fate of the data when this object is deleted.
     #[serde(default)]
     pub reclaim_policy: ReclaimPolicy,
@@ -140,12 +160,14 @@ pub struct VolumeSpec {
     /// Adopts the existing volume of this id, or brings it back from the trash, instead of creating one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 36))]
-    #[x_kube(validation = Rule::new(
-        "self.matches('^[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}$')").message(
+    #[x_kube(validation = Rule::new(UUID).message(
         "spec.volumeId must be a lower-case UUID as `kubectl basalt volumes` shows it; \
         leave it out to create a new volume"))]
     pub volume_id: Option<String>,
 }
+
+/// Rule for a UUID in lower case.
+const UUID: &str = "self.matches('^[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}$')";
 
 /// Rule for a field that can be corrected until the volume exists.
 fn kept(field: &str, same: &str, message: &str) -> Rule {
@@ -154,6 +176,52 @@ fn kept(field: &str, same: &str, message: &str) -> Rule {
 
 const fn one() -> i32 {
     1
+}
+
+/// Access of one Kubernetes node to a volume.
+#[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+#[serde(rename_all = "camelCase")]
+pub struct Attachment {
+    /// Name of the Node.
+    #[schemars(length(min = 1, max = 253))]
+    #[x_kube(validation = Rule::new("self.matches('^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$')").message(
+        "spec.attachments[].node must be the name of a Node"))]
+    pub node: String,
+    /// NQN with which the node connects.
+    #[schemars(length(min = 1, max = 223))]
+    #[x_kube(validation = Rule::new("self.matches('^nqn[.][0-9]{4}-[0-9]{2}[.][!-~]+$')").message(
+        "spec.attachments[].hostNqn must be a host NQN such as nqn.2014-08.org.nvmexpress:uuid:..."))]
+    pub host_nqn: String,
+    /// Host identifier with which the node connects, a UUID. The NQN is refused with any other.
+    #[schemars(length(max = 36))]
+    #[x_kube(validation = Rule::new(UUID).message("spec.attachments[].hostId must be a lower-case UUID"))]
+    pub host_id: String,
+    /// Write protection for this node alone.
+    #[serde(default)]
+    pub read_only: bool,
+}
+
+/// Observed state of one attachment.
+#[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq, Eq)]
+#[serde(rename_all = "camelCase")]
+pub struct AttachmentStatus {
+    /// Name of the Node.
+    pub node: String,
+    /// NQN with which the node connects.
+    pub host_nqn: String,
+    /// Progress of the attachment.
+    pub state: AttachmentState,
+}
+
+/// Progress of an attachment.
+#[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AttachmentState {
+    /// Asked for; the target may not let the node in yet.
+    Attaching,
+    /// The target lets the node in.
+    Attached,
+    /// The node is to be cut off, and may still write.
+    Detaching,
 }
 
 /// Initial content of a volume.
@@ -263,6 +331,13 @@ pub struct VolumeStatus {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[x_kube(merge_strategy = ListMerge::Map(vec!["node".into(), "pool".into()]))]
     pub replicas: Vec<ReplicaStatus>,
+    /// Kubernetes nodes that have access, or may have it. An entry leaves once its node is cut off and its I/O has drained.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[x_kube(merge_strategy = ListMerge::Map(vec!["node".into()]))]
+    pub attachments: Vec<AttachmentStatus>,
+    /// Mark of a new volume, which may be formatted: created empty, and never adopted, open to `allowedHosts` or initialized.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub blank: bool,
     /// `Ready`: hosts can read and write. `Synced`: the control plane has accepted the spec. `AccessRestricted`: only
     /// named hosts may connect.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
