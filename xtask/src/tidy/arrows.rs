@@ -167,6 +167,20 @@ const ARROWS: &[(&str, &[&str])] = &[
             "reactor",
         ],
     ),
+    (
+        "initiator",
+        &[
+            "clock",
+            "dma",
+            "nvme-wire",
+            "nvmf-host",
+            "nvmf-tcp",
+            "nvmf-transport",
+            "reactor",
+            "settings",
+            "telemetry",
+        ],
+    ),
     ("e2e", &["client", "crds", "identity", "kube", "model"]),
     ("xtask", &["kube"]),
 ];
