@@ -5,7 +5,7 @@
 //! | module | holds |
 //! |---|---|
 //! | `create`, `grow`, `import`, `load`, `journal_replay`, `isolation`, `import_count` | how a pool comes into service |
-//! | `volumes`, `deletion`, `snapshots`, `trash` | operations on volumes |
+//! | `volumes`, `deletion`, `snapshots`, `full_copy`, `trash` | operations on volumes |
 //! | `metadata_server`, `grants`, `space_waiters` | requests of channels |
 //! | `journal`, `checkpoint` | how changes become durable |
 //! | `quiesce`, `reclaim` | when space may be reused |
@@ -15,6 +15,7 @@ mod checkpoint;
 mod create;
 mod deletion;
 mod disk_discovery;
+mod full_copy;
 mod grants;
 mod grow;
 mod import;

@@ -57,6 +57,57 @@ fn space_is_taken_by_writes_and_given_back_by_trims() {
 }
 
 #[test]
+fn a_thick_clone_is_a_full_copy_with_all_of_its_space() {
+    run(1, |handle| async move {
+        let disks = [ram(64 * MIB)];
+        let pool = create(&handle, &disks).await.unwrap();
+        let (all, end) = (pool.free(), 9 * MIB + 4096);
+        let origin = Bytes::open(&handle, &*pool.create_volume(thin(1, end)).await.unwrap());
+        origin.write(MIB - 512, &[7; 1024]).await.unwrap();
+        origin.write(end - 512, &[8; 512]).await.unwrap();
+        pool.snapshot(volume_id(1), snapshot(2)).await.unwrap();
+        origin.write(MIB, &[9; 512]).await.unwrap();
+        let free = pool.free();
+        let small = pool.clone_snapshot(volume_id(2), volume(3, MIB)).await;
+        assert!(matches!(small, Err(VolumeError::Shrinks { .. })), "{small:?}");
+        let large = pool.clone_snapshot(volume_id(2), volume(3, 64 * MIB)).await;
+        assert!(matches!(large, Err(VolumeError::Full { .. })), "{large:?}");
+        pool.clone_snapshot(volume_id(2), volume(3, 12 * MIB)).await.unwrap();
+        assert_eq!(pool.free(), free - 12 * MIB);
+        for number in [1, 2] {
+            pool.delete_volume(volume_id(number), Generation(9)).await.unwrap();
+        }
+        drop((origin, pool));
+        let pool = Pool::import(&handle, CLUSTER, named_all(&disks)).await.unwrap();
+        let copy = Bytes::open(&handle, &*device(&pool, 3));
+        assert_eq!(copy.read(MIB - 1024, 2048).await.unwrap(), [[0; 512], [7; 512], [7; 512], [0; 512]].concat());
+        assert_eq!(copy.read(end - 512, 1024).await.unwrap(), [[8; 512], [0; 512]].concat());
+        copy.unmap(0, 2 * MIB).await.unwrap();
+        copy.write(5 * MIB, &[1; 512]).await.unwrap();
+        assert_eq!(pool.free(), all - 12 * MIB, "writes and trims change nothing of its space");
+    });
+}
+
+#[test]
+fn a_full_copy_whose_snapshot_goes_leaves_nothing() {
+    run(1, |handle| async move {
+        let pool = create(&handle, &[ram(64 * MIB)]).await.unwrap();
+        pool.create_volume(volume(1, 16 * MIB)).await.unwrap();
+        pool.snapshot(volume_id(1), snapshot(2)).await.unwrap();
+        let free = pool.free();
+        let (copied, deleted) = futures::future::join(
+            pool.clone_snapshot(volume_id(2), volume(3, 16 * MIB)),
+            pool.delete_volume(volume_id(2), Generation(9)),
+        )
+        .await;
+        deleted.unwrap();
+        assert!(matches!(copied, Err(VolumeError::NotFound(_))), "{copied:?}");
+        assert!(pool.volume(volume_id(3)).is_none());
+        assert_eq!(pool.free(), free);
+    });
+}
+
+#[test]
 fn a_thin_volume_keeps_the_promises_of_block_devices() {
     run(2, |handle| async move {
         let pool = create(&handle, &[ram(16 * MIB), ram(8 * MIB)]).await.unwrap();

@@ -61,7 +61,8 @@ impl Pool {
         self.inner.handle.spawn(async move { inner.take_snapshot(origin, new).await }).await
     }
 
-    /// Clones a snapshot: makes a writable volume that begins with its data. `new.size` may be larger.
+    /// Clones a snapshot: makes a writable volume that begins with its data. `new.size` may be larger. A thin clone shares the
+    /// snapshot's extents; a thick one is a full copy.
     ///
     /// # Errors
     /// [`VolumeError::WrongKind`] if `snapshot` is none; otherwise as for a new volume.
@@ -70,6 +71,9 @@ impl Pool {
         snapshot: VolumeId,
         new: NewVolume,
     ) -> Result<Arc<LogicalVolume>, VolumeError> {
+        if !new.thin {
+            return self.copy_snapshot(snapshot, new).await;
+        }
         let id = new.id;
         self.inner.with_room(|| self.inner.prepare_clone(snapshot, new.clone())).await?;
         self.inner.commit().await?;
@@ -188,13 +192,7 @@ impl Inner {
         let mut state = self.state.borrow_mut();
         state.check_new(self, new.id, &new.name, &new.identity)?;
         let sequence = state.superblock.sequence + 1;
-        let data = state.ready_mut(snapshot).ok_or(VolumeError::NotFound(snapshot))?;
-        if !data.record.flags.snapshot {
-            return Err(VolumeError::WrongKind(snapshot, "no snapshot"));
-        }
-        if new.size < data.record.size {
-            return Err(VolumeError::Shrinks { is: data.record.size, wanted: new.size });
-        }
+        let data = state.snapshot_to_clone(snapshot, new.size)?;
         let family = data.record.family;
         let record = new.into_record(self, family, Some(snapshot), sequence)?;
         let (map, disks) = (data.map.share(), data.disks);
@@ -205,6 +203,18 @@ impl Inner {
 }
 
 impl State {
+    /// Returns a snapshot that a volume of `size` bytes can begin as.
+    pub(super) fn snapshot_to_clone(&mut self, snapshot: VolumeId, size: u64) -> Result<&VolumeData, VolumeError> {
+        let data = self.ready_mut(snapshot).ok_or(VolumeError::NotFound(snapshot))?;
+        if !data.record.flags.snapshot {
+            return Err(VolumeError::WrongKind(snapshot, "no snapshot"));
+        }
+        if size < data.record.size {
+            return Err(VolumeError::Shrinks { is: data.record.size, wanted: size });
+        }
+        Ok(data)
+    }
+
     /// Checks a new volume, snapshot or clone against the pool.
     pub(super) fn check_new(
         &self,

@@ -33,7 +33,7 @@ pub struct NewVolume {
     pub identity: VolumeIdentity,
     /// Size in bytes: a multiple of 4096, more than 0.
     pub size: u64,
-    /// Thin: space is allocated with the first write, and freed by an unmap. A clone is always thin.
+    /// Thin: space is allocated with the first write, and freed by an unmap.
     pub thin: bool,
     /// Hidden: incomplete, and not to be served before [`Pool::reveal`].
     pub hidden: bool,
@@ -73,7 +73,7 @@ impl NewVolume {
             size: self.size,
             block_bytes: inner.block.bytes(),
             flags: VolumeFlags {
-                thick: !self.thin && origin.is_none(),
+                thick: !self.thin,
                 hidden: self.hidden,
                 ..VolumeFlags::default()
             },
@@ -100,6 +100,15 @@ impl Pool {
     /// # Errors
     /// The reason why not. The pool is unchanged unless it became read-only.
     pub async fn create_volume(&self, new: NewVolume) -> Result<Arc<LogicalVolume>, VolumeError> {
+        self.create_filled(new, async |_| Ok(())).await
+    }
+
+    /// Creates a volume. `fill` writes its first content into the zeroed extents of a thick one, durably.
+    pub(super) async fn create_filled(
+        &self,
+        new: NewVolume,
+        fill: impl AsyncFnOnce(&[ExtentRun]) -> Result<(), VolumeError>,
+    ) -> Result<Arc<LogicalVolume>, VolumeError> {
         let inner = &self.inner;
         let id = new.id;
         let runs = inner.with_room(|| inner.prepare_volume(new.clone())).await?;
@@ -107,7 +116,11 @@ impl Pool {
             true => Ok(()),
             false => inner.zero(&runs).await,
         };
-        inner.finish_preparation(id, &runs, zeroed)?;
+        let filled = match zeroed {
+            Ok(()) => fill(&runs).await,
+            Err(fault) => Err(fault.into()),
+        };
+        inner.finish_preparation(id, &runs, filled)?;
         // After a failure the disk may have the volume or not. It stays as it is until a resume.
         inner.commit().await?;
         inner.take_into_service(id)
@@ -373,21 +386,21 @@ impl Inner {
         })
     }
 
-    /// Maps the zeroed space of a new volume, or frees it after a failure.
+    /// Maps the filled space of a new volume, or frees it after a failure.
     fn finish_preparation(
         &self,
         id: VolumeId,
         runs: &[ExtentRun],
-        zeroed: Result<(), DiskFault>,
+        filled: Result<(), VolumeError>,
     ) -> Result<(), VolumeError> {
         let mut state = self.state.borrow_mut();
         let state = &mut *state;
         let Some(Volume::Preparing(mut data)) = state.volumes.remove(&id) else {
             panic!("only its creation changes a volume that is being prepared")
         };
-        if let Err(fault) = zeroed {
+        if let Err(error) = filled {
             state.allocator.release(runs);
-            return Err(fault.into());
+            return Err(error);
         }
         for (extent, address) in (0..).zip(runs.iter().copied().flat_map(ExtentRun::addresses)) {
             data.set(extent, &Pieces::whole(address), &mut state.refcounts);
@@ -454,7 +467,11 @@ impl Inner {
                 disk.write_zeroes(offset, bytes).await?;
             }
         }
-        // The checkpoint flushes too. A flush that fails here leaves the pool unchanged, and writable.
+        self.flush_disks_of(runs).await
+    }
+
+    /// Flushes the disks that hold new extents. The checkpoint flushes too, but a flush that fails here leaves the pool unchanged, and writable.
+    pub(super) async fn flush_disks_of(&self, runs: &[ExtentRun]) -> Result<(), DiskFault> {
         let disks = self.disks.borrow().clone();
         for (index, disk) in (0_u32..).zip(disks) {
             if let Some(disk) = disk.filter(|_| runs.iter().any(|run| run.disk == index)) {

@@ -493,7 +493,8 @@ impl User {
         let live = self.world.live(origin);
         let size = (live.len() * SECTOR) as u64 + self.random.below(2) * self.extent;
         self.world.begin(id, size, live);
-        match self.pool.clone_snapshot(origin, thin(number, size)).await {
+        let new = if number.is_multiple_of(3) { volume(number, size) } else { thin(number, size) };
+        match self.pool.clone_snapshot(origin, new).await {
             Ok(device) => self.opened(id, device, false),
             Err(_) => drop(self.world.histories.borrow_mut().remove(&id)),
         }
