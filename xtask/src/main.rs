@@ -11,6 +11,7 @@
 mod bench;
 mod codegen;
 mod fuzz;
+mod images;
 mod progress;
 mod simulate;
 mod test;
@@ -40,6 +41,8 @@ enum Task {
     Test(test::Arguments),
     /// Write the generated files: the YAML of the custom resources
     Codegen(codegen::Arguments),
+    /// Write a container image of each program as an OCI archive; needs no container engine
+    Images(images::Arguments),
     /// Check dependency arrows, file sizes, unsafe code, names and doc comments
     Tidy,
     /// Measure the figures of docs/performance.md
@@ -82,6 +85,7 @@ fn run(task: Task) -> anyhow::Result<()> {
         Task::Down(arguments) => up::down(&arguments),
         Task::Test(arguments) => test::run(&arguments),
         Task::Codegen(arguments) => codegen::run(&arguments),
+        Task::Images(arguments) => images::run(&arguments),
         Task::Tidy => tidy::run(),
         Task::Bench(arguments) => bench::run(&arguments),
         Task::Simulate(arguments) => simulate::run(&arguments),

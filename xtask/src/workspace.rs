@@ -93,30 +93,42 @@ pub(crate) struct Programs {
 }
 
 impl Programs {
-    const NAMES: [(&'static str, &'static str); 5] = [
-        ("basalt-server", "basalt-control"),
-        ("basalt-daemon", "basaltd"),
-        ("basalt-controller", "basalt-operator"),
-        ("basalt-cli", "kubectl-basalt"),
-        ("basalt-e2e", "basalt-certificates"),
-    ];
+    /// Programs that users run.
+    const PRODUCT: [&'static str; 6] =
+        ["basalt-control", "basaltd", "basalt-operator", "kubectl-basalt", "basalt-csi", "basalt-initiator"];
+    /// Programs that only development clusters need.
+    const TOOLS: [&'static str; 2] = ["basalt-certificates", "basalt-figures"];
 
-    /// Builds the programs. Cargo's own progress goes to standard error.
+    /// Builds the programs for development. Cargo's own progress goes to standard error.
     pub(crate) fn build() -> Result<Self> {
-        let mut command = cargo(&["build"])?;
-        for (package, _) in Self::NAMES {
-            command.args(["--package", package]);
-        }
+        // With a test among the targets, dependencies have the features that they have in `cargo test --workspace`, and nothing is compiled twice
+        // (Cargo reference, "Feature resolver version 2").
+        let mut command = cargo(&["build", "--test=serve"])?;
+        command.args(Self::TOOLS.map(|name| format!("--bin={name}")));
+        Self::built(command, target_dir()?.join("debug"))
+    }
+
+    /// Builds the product optimised. No path of this machine is in the programs, so that equal sources give equal bytes.
+    pub(crate) fn build_release() -> Result<Self> {
+        // A folder of its own: other flags make other artefacts of every crate.
+        let target = target_dir()?.join("product");
+        let home = std::env::var_os("CARGO_HOME")
+            .map(PathBuf::from)
+            .or_else(|| Some(std::env::home_dir()?.join(".cargo")));
+        let folders =
+            [(root(), "/source"), (&home.context("set HOME or CARGO_HOME")?, "/cargo"), (&target, "/target")];
+        let flags = folders.map(|(from, to)| format!("--remap-path-prefix={}={to}", from.display()));
+        let mut command = cargo(&["build", "--release", "--locked", "--config=profile.release.debug=false"])?;
+        command.env("CARGO_TARGET_DIR", &target).env("CARGO_ENCODED_RUSTFLAGS", flags.join("\x1f"));
+        Self::built(command, target.join("release"))
+    }
+
+    fn built(mut command: Command, dir: PathBuf) -> Result<Self> {
+        command.arg("--workspace").args(Self::PRODUCT.map(|name| format!("--bin={name}")));
         if !command.status().context("cannot run cargo")?.success() {
             bail!("building the product's programs failed");
         }
-        let programs = Self { dir: target_dir()?.join("debug") };
-        for (package, name) in Self::NAMES {
-            if !programs.path(name).is_file() {
-                bail!("package {package} built no program {name}");
-            }
-        }
-        Ok(programs)
+        Ok(Self { dir })
     }
 
     pub(crate) fn folder(&self) -> &Path {

@@ -80,7 +80,10 @@ fn a_thick_clone_is_a_full_copy_with_all_of_its_space() {
         drop((origin, pool));
         let pool = Pool::import(&handle, CLUSTER, named_all(&disks)).await.unwrap();
         let copy = Bytes::open(&handle, &*device(&pool, 3));
-        assert_eq!(copy.read(MIB - 1024, 2048).await.unwrap(), [[0; 512], [7; 512], [7; 512], [0; 512]].concat());
+        assert_eq!(
+            copy.read(MIB - 1024, 2048).await.unwrap(),
+            [[0; 512], [7; 512], [7; 512], [0; 512]].concat()
+        );
         assert_eq!(copy.read(end - 512, 1024).await.unwrap(), [[8; 512], [0; 512]].concat());
         copy.unmap(0, 2 * MIB).await.unwrap();
         copy.write(5 * MIB, &[1; 512]).await.unwrap();

@@ -21,9 +21,9 @@ use std::path::{Path, PathBuf};
 /// Error in the surroundings of a test; faults of the product are never one of these.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// No folder for cached builds.
-    #[error("no place for the guest image")]
-    Cache(#[from] basalt_kube::Error),
+    /// No folder for cached builds, or a package that cannot be installed.
+    #[error(transparent)]
+    Machine(#[from] basalt_kube::Error),
     /// No folder of the product's programs.
     #[error("{} does not name the folder of the built programs", programs::PROGRAMS_ENV)]
     NoPrograms,
@@ -42,14 +42,6 @@ pub enum Error {
         program: String,
         /// Output of the program, or the place where that is.
         message: String,
-    },
-    /// Missing programs that cannot be installed.
-    #[error("{missing} missing, and this is not a Debian with root: install the packages {packages}")]
-    Missing {
-        /// Programs.
-        missing: String,
-        /// Debian packages that hold them.
-        packages: String,
     },
     /// File that could not be read, written or locked.
     #[error("{path}: {action} failed")]

@@ -10,6 +10,7 @@
 mod binary;
 mod fixture;
 mod layout;
+pub mod packages;
 mod pki;
 mod ports;
 
@@ -26,6 +27,22 @@ pub enum Error {
     /// No folder for the cache: neither `BASALT_CACHE` nor `HOME` is set.
     #[error("no place for the cache: set HOME or {CACHE_ENV}")]
     NoCache,
+    /// Missing programs that cannot be installed.
+    #[error("{missing} missing, and this is not a Debian with root: install the packages {packages}")]
+    Missing {
+        /// Programs.
+        missing: String,
+        /// Debian packages that hold them.
+        packages: String,
+    },
+    /// Failure of apt-get.
+    #[error("apt-get {arguments} failed: {said}")]
+    Apt {
+        /// Arguments of apt-get.
+        arguments: String,
+        /// Its standard error.
+        said: String,
+    },
     /// Go that cannot be run.
     #[error("cannot run `go` to build the Kubernetes fixture; install Go 1.24 or newer and put it on PATH")]
     NoGo(#[source] std::io::Error),

@@ -32,7 +32,8 @@ impl Pool {
             PoolDisk { name: format!("snapshot {}", data.record.name), device }
         };
         let source = DiskIo::open(&self.inner.handle, &source)?;
-        let copy = self.create_filled(new, async |runs| self.inner.copy(snapshot, &source, runs).await).await?;
+        let copy =
+            self.create_filled(new, async |runs| self.inner.copy(snapshot, &source, runs).await).await?;
         mark!("lvol-snapshot-copied");
         Ok(copy)
     }
@@ -71,7 +72,8 @@ impl Inner {
         if pieces.ok_or(VolumeError::NotFound(snapshot))?.is_unmapped() {
             return Ok(());
         }
-        let (disk, offset, bytes) = self.locate(&target).expect("only disks that are present have free extents");
+        let (disk, offset, bytes) =
+            self.locate(&target).expect("only disks that are present have free extents");
         let from = extent * bytes;
         let content = source.read(from, bytes.min(source.bytes() - from)).await?;
         Ok(disk.write(offset, &content).await?)

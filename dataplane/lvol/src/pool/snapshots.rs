@@ -204,7 +204,11 @@ impl Inner {
 
 impl State {
     /// Returns a snapshot that a volume of `size` bytes can begin as.
-    pub(super) fn snapshot_to_clone(&mut self, snapshot: VolumeId, size: u64) -> Result<&VolumeData, VolumeError> {
+    pub(super) fn snapshot_to_clone(
+        &mut self,
+        snapshot: VolumeId,
+        size: u64,
+    ) -> Result<&VolumeData, VolumeError> {
         let data = self.ready_mut(snapshot).ok_or(VolumeError::NotFound(snapshot))?;
         if !data.record.flags.snapshot {
             return Err(VolumeError::WrongKind(snapshot, "no snapshot"));

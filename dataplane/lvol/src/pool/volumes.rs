@@ -72,11 +72,7 @@ impl NewVolume {
             identity: self.identity,
             size: self.size,
             block_bytes: inner.block.bytes(),
-            flags: VolumeFlags {
-                thick: !self.thin,
-                hidden: self.hidden,
-                ..VolumeFlags::default()
-            },
+            flags: VolumeFlags { thick: !self.thin, hidden: self.hidden, ..VolumeFlags::default() },
             origin,
             family,
             created,

@@ -46,7 +46,7 @@ impl Image {
     /// step.
     ///
     /// # Errors
-    /// [`Error::Missing`] and [`Error::Failed`] when it cannot be built, [`Error::File`] when there is no place for it.
+    /// [`Error::Machine`] and [`Error::Failed`] when it cannot be built, [`Error::File`] when there is no place for it.
     pub fn ensure(say: &mut dyn FnMut(&str)) -> Result<Self, Error> {
         packages::ensure(packages::GUEST, say)?;
         let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("guest");

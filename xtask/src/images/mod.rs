@@ -1,0 +1,230 @@
+//! Container images of the product's programs, made without a container engine.
+
+mod archive;
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
+use basalt_kube::packages::{self, Requirement};
+
+pub(crate) use archive::Image;
+
+use crate::progress::Progress;
+use crate::workspace::{self, Programs};
+
+/// Repository that the chart names by default. No registry has it: its images are imported on the nodes.
+pub(crate) const REPOSITORY: &str = "basalt.local";
+/// Version of the product.
+pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
+
+const ROOT: u32 = 0;
+const NON_ROOT: u32 = 65532;
+/// Programs with their users. Those that open disks or mount need root.
+const PROGRAMS: [(&str, u32); 6] = [
+    ("basalt-operator", NON_ROOT),
+    ("basalt-control", NON_ROOT),
+    ("kubectl-basalt", NON_ROOT),
+    ("basaltd", ROOT),
+    ("basalt-csi", ROOT),
+    ("basalt-initiator", ROOT),
+];
+
+/// Programs that the CSI driver's node service runs.
+const NODE_TOOLS: &[Requirement] = &[
+    Requirement { program: "mount", package: "mount" },
+    Requirement { program: "umount", package: "mount" },
+    Requirement { program: "blkid", package: "util-linux" },
+    Requirement { program: "fstrim", package: "util-linux" },
+    Requirement { program: "mkfs.ext4", package: "e2fsprogs" },
+    Requirement { program: "e2fsck", package: "e2fsprogs" },
+    Requirement { program: "resize2fs", package: "e2fsprogs" },
+    Requirement { program: "dumpe2fs", package: "e2fsprogs" },
+    Requirement { program: "mkfs.xfs", package: "xfsprogs" },
+    Requirement { program: "xfs_repair", package: "xfsprogs" },
+    Requirement { program: "xfs_growfs", package: "xfsprogs" },
+    Requirement { program: "modprobe", package: "kmod" },
+];
+
+/// Options of `images`.
+#[derive(clap::Args)]
+pub(crate) struct Arguments {
+    /// Take the development build, as `up` runs it, instead of the optimised one
+    #[arg(long)]
+    dev: bool,
+    /// Folder for the archives, PROGRAM.tar
+    #[arg(long, value_name = "DIR", default_value = "target/images")]
+    out: PathBuf,
+    /// First part of each image's name, REPOSITORY/PROGRAM:TAG
+    #[arg(long, default_value = REPOSITORY, value_parser = repository)]
+    repository: String,
+    /// Tag of the images
+    #[arg(long, default_value = VERSION, value_parser = tag)]
+    tag: String,
+    /// Write each image's files into a folder instead of an archive, as the Containerfile does
+    #[arg(long)]
+    unpacked: bool,
+}
+
+/// Builds the programs and writes their images.
+pub(crate) fn run(arguments: &Arguments) -> Result<()> {
+    let Arguments { dev, out, repository, tag, unpacked } = arguments;
+    fs::create_dir_all(out)
+        .with_context(|| format!("cannot make {}: name another folder with --out", out.display()))?;
+    let programs = if *dev { Programs::build()? } else { Programs::build_release()? };
+    for (program, image) in of_product(&programs, repository, tag, Progress::start())? {
+        if *unpacked {
+            image.unpack(&out.join(program))?;
+            println!("{}", out.join(program).display());
+        } else {
+            let path = out.join(format!("{program}.tar"));
+            println!("{}  {}@{}", path.display(), image.name, image.write(&path)?);
+        }
+    }
+    Ok(())
+}
+
+/// Returns each program's name and image.
+pub(crate) fn of_product(
+    programs: &Programs,
+    repository: &str,
+    tag: &str,
+    progress: Progress,
+) -> Result<Vec<(&'static str, Image)>> {
+    packages::ensure(NODE_TOOLS, &mut |text| progress.say(text))?;
+    let commit = commit();
+    let image = |(program, user): (&'static str, u32)| {
+        let path = format!("/usr/local/bin/{program}");
+        let mut image = Image::new(&format!("{repository}/{program}:{tag}"), &[&path]);
+        image.user = user;
+        let labels = [("title", program), ("version", VERSION), ("revision", &commit)];
+        image.labels =
+            labels.map(|(key, value)| (format!("org.opencontainers.image.{key}"), value.to_owned())).into();
+        image.add_program(&path, &stripped(programs, program)?)?;
+        image.add_file("/usr/share/doc/basalt/LICENSE", &workspace::root().join("LICENSE"));
+        add_copyright(&mut image, "libc6");
+        if program == "basalt-csi" {
+            add_node_tools(&mut image)?;
+        }
+        Ok((program, image))
+    };
+    PROGRAMS.into_iter().map(image).collect()
+}
+
+fn add_node_tools(image: &mut Image) -> Result<()> {
+    for Requirement { program, package } in NODE_TOOLS {
+        let found = archive::PATH
+            .split(':')
+            .map(|folder| Path::new(folder).join(program))
+            .find(|path| path.is_file());
+        let found = found.with_context(|| format!("{program} is missing: install the package {package}"))?;
+        image.add_program(&format!("/usr/sbin/{program}"), &found)?;
+        add_copyright(image, package);
+    }
+    // e2fsck and resize2fs look here whether a device is mounted.
+    image.add_link("/etc/mtab", "/proc/self/mounts");
+    Ok(())
+}
+
+/// Adds the notice of a Debian package, where this machine keeps it.
+fn add_copyright(image: &mut Image, package: &str) {
+    let path = format!("/usr/share/doc/{package}/copyright");
+    if Path::new(&path).is_file() {
+        image.add_file(&path, path.as_ref());
+    }
+}
+
+/// Makes a copy of a program without debug information. Symbols stay, for backtraces and profiles.
+fn stripped(programs: &Programs, program: &str) -> Result<PathBuf> {
+    let copy = programs.path(&format!("{program}.stripped"));
+    let status = Command::new("strip")
+        .args(["--strip-debug", "--remove-section=.note.gnu.build-id", "-o"])
+        .args([&copy, &programs.path(program)])
+        .status()
+        .context("cannot run strip: install the package binutils")?;
+    ensure!(status.success(), "strip failed on {program}");
+    Ok(copy)
+}
+
+/// Commit of the source tree, with `-dirty` after changes.
+fn commit() -> String {
+    let described = Command::new("git")
+        .args(["describe", "--always", "--dirty", "--abbrev=40", "--exclude=*"])
+        .current_dir(workspace::root())
+        .output();
+    match described {
+        Ok(output) if output.status.success() => String::from_utf8_lossy(&output.stdout).trim().to_owned(),
+        _ => "unknown".to_owned(),
+    }
+}
+
+/// Checks a repository (OCI distribution specification, "Pulling manifests"). It begins with a host, as containerd adds none at an import.
+fn repository(text: &str) -> Result<String, &'static str> {
+    let text = text.trim_end_matches('/');
+    let plain = |letter: char| letter.is_ascii_lowercase() || letter.is_ascii_digit();
+    let is_part = |part: &str| {
+        part.starts_with(plain)
+            && part.ends_with(plain)
+            && part.chars().all(|letter| plain(letter) || "._-".contains(letter))
+    };
+    let mut parts = text.split('/');
+    let first = parts.next().unwrap_or_default();
+    let is_host = match first.split_once(':') {
+        Some((host, port)) => is_part(host) && port.parse::<u16>().is_ok(),
+        None => is_part(first) && (first.contains('.') || first == "localhost"),
+    };
+    match is_host && parts.all(is_part) && text.len() <= 200 {
+        true => Ok(text.to_owned()),
+        false => Err(
+            "write a registry's host and a path in lower case, without scheme and tag: registry.example.com/basalt",
+        ),
+    }
+}
+
+/// Checks a tag (OCI distribution specification, "Pulling manifests").
+fn tag(text: &str) -> Result<String, &'static str> {
+    let letters = text.chars().all(|letter| letter.is_ascii_alphanumeric() || "._-".contains(letter));
+    match letters && (1..=128).contains(&text.len()) && !text.starts_with(['.', '-']) {
+        true => Ok(text.to_owned()),
+        false => Err(
+            "write at most 128 letters, digits, dots, dashes and underscores, with no dot or dash first: 0.2.0-rc.1",
+        ),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_that_no_runtime_takes_are_refused() {
+        for good in [REPOSITORY, "localhost:5000", "registry.example.com/team/basalt"] {
+            assert_eq!(repository(&format!("{good}/")).as_deref(), Ok(good));
+        }
+        for bad in
+            ["", "basalt", "https://example.com", "example.com/Basalt", "example.com/a:1", "example.com//a"]
+        {
+            assert!(repository(bad).is_err(), "{bad}");
+        }
+        assert!(tag("v0.2.0-RC_1").is_ok());
+        for bad in ["", "-a", "1+2", "a/b", &"a".repeat(129)] {
+            assert!(tag(bad).is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn the_containerfile_has_the_same_images() {
+        let file = fs::read_to_string(workspace::root().join("Containerfile")).unwrap();
+        assert!(file.contains(&format!("image.version={VERSION} ")));
+        assert!(file.contains(&format!("ENV PATH={}\n", archive::PATH)));
+        assert_eq!(file.matches("ENTRYPOINT").count(), PROGRAMS.len());
+        for (program, user) in PROGRAMS {
+            let stage = format!(
+                "FROM empty AS {program}\nLABEL org.opencontainers.image.title={program}\nCOPY --from=build /images/{program}/ /\n\
+                 USER {user}:{user}\nENTRYPOINT [\"/usr/local/bin/{program}\"]\n"
+            );
+            assert!(file.contains(&stage), "missing:\n{stage}");
+        }
+    }
+}
