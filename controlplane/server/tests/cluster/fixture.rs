@@ -2,7 +2,6 @@
 
 use std::{
     fs::{self, File},
-    net::TcpListener,
     path::PathBuf,
     process::{Child, Command, ExitStatus, Stdio},
     sync::Arc,
@@ -199,15 +198,9 @@ impl Drop for Cluster {
 
 impl MemberProcess {
     fn new(id: u64) -> Self {
-        let [api, peer, metrics] = ports();
+        let [api, peer, metrics] = basalt_kube::free_ports(3).unwrap().try_into().unwrap();
         Self { id, api, peer, metrics, process: None }
     }
-}
-
-/// Free ports. Another process may take one before it is used; the test then fails with "port in use".
-fn ports() -> [u16; 3] {
-    let listeners = [(); 3].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
-    listeners.map(|listener| listener.local_addr().unwrap().port())
 }
 
 /// Polls until `look` finds what it looks for.
@@ -247,7 +240,6 @@ pub(crate) fn request(id: &str) -> RequestId {
     id.parse().unwrap()
 }
 
-/// A node that no daemon will ever join.
 /// Change that lets a prepared member take part.
 pub(crate) fn add_member(cluster: &Cluster, id: u64) -> Mutation {
     let (peer_address, api_address) = addresses(cluster, id);
