@@ -1,8 +1,9 @@
 //! Steps of CI, one after the other.
 //!
 //! A step that fails does not stop the later ones, unless they need its build. Each step writes to a log of its own; the terminal gets a line per
-//! step, and the end of the log of a step that failed.
+//! step, and an excerpt of the log of a step that failed.
 
+mod excerpt;
 mod running;
 mod steps;
 mod tally;
@@ -21,8 +22,6 @@ use crate::workspace;
 use steps::Step;
 use tally::Tally;
 use watchdog::{Limits, Reached, Watchdog};
-
-const TAIL_LINES: usize = 60;
 
 /// Time that a command may take: one that hangs must not cost the verdict of the others. The total is several times that of the longest command; it
 /// ends a test that hangs and goes on writing.
@@ -114,7 +113,8 @@ fn run_step(step: &Step, logs: &Path, started: Instant) -> Result<(Tally, Option
         tally.failed
     );
     if let Some(command) = broken {
-        println!("    {command}\n    the end of {}:\n{}", log_path.display(), tail(&log_path)?);
+        let excerpt = excerpt::of(&String::from_utf8_lossy(&fs::read(&log_path)?));
+        println!("    {command}\n    from {}:\n{excerpt}", log_path.display());
     }
     if let Some(stuck) = &stuck {
         println!("    {stuck}");
@@ -192,11 +192,4 @@ fn resolve(program: &str) -> Result<PathBuf> {
         "xtask" => std::env::current_exe().context("cannot find this program")?,
         other => other.into(),
     })
-}
-
-fn tail(path: &Path) -> Result<String> {
-    let bytes = fs::read(path).with_context(|| format!("cannot read {}", path.display()))?;
-    let text = String::from_utf8_lossy(&bytes);
-    let lines: Vec<&str> = text.lines().collect();
-    Ok(lines[lines.len().saturating_sub(TAIL_LINES)..].iter().map(|line| format!("    {line}\n")).collect())
 }
