@@ -26,6 +26,7 @@ pub(super) fn all() -> Result<Vec<Step>> {
         ("BASALT_PROGRAMS", target.join("debug").into_os_string()),
         ("BASALT_XTASK", std::env::current_exe().context("cannot find this program")?.into_os_string()),
     ];
+    // End-to-end tests are chosen from the whole workspace: one package alone has other features, and would be compiled again.
     // Not quiet: lines of cargo's build are progress.
     let simulator = "cargo run --locked --profile sim --package basalt-simulator";
     let folder = simulate::planted_target()?;
@@ -70,15 +71,15 @@ pub(super) fn all() -> Result<Vec<Step>> {
         step(
             "linux-host",
             "Linux's NVMe/TCP host in guests with two kernels: mkfs, fio with verify, SIGKILL of the target, reservations beside our host",
-            &["cargo test --locked --package basalt-e2e --test serve --test guest_rig --test linux_host --test host_fates -- --ignored --nocapture"],
+            &["cargo test --locked --workspace --test serve --test guest_rig --test linux_host --test host_fates -- --ignored --nocapture"],
         )
         .with(&outside),
         step(
             "cluster",
             "a whole cluster: up, wrong input, SIGKILL of every process, full disks, down and up, the other ways up",
             &[
-                "cargo test --locked --package basalt-e2e --test cluster",
-                "cargo test --locked --package basalt-e2e --test other_ways_up -- --ignored",
+                "cargo test --locked --workspace --test whole_cluster",
+                "cargo test --locked --workspace --test other_ways_up -- --ignored",
             ],
         )
         .with(&outside),
