@@ -1,0 +1,54 @@
+//! Contexts: the values that Kubernetes carries from the controller service to the node service.
+
+use std::collections::BTreeMap;
+
+use tonic::Status;
+
+/// Key of the node's host NQN in the publish context.
+pub const HOST_NQN: &str = "hostNqn";
+/// Key of the node's host identifier, a UUID, in the publish context.
+pub const HOST_ID: &str = "hostId";
+/// Key in the publish context that is `true` if the target refuses the node's writes.
+pub const READ_ONLY: &str = "readOnly";
+/// Key of [`Attach`] in the volume context and in a class's parameters.
+pub const ATTACH: &str = "attach";
+
+/// A class's choice of how nodes attach its volumes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Attach {
+    /// nvme-tcp if the kernel has it, else ublk.
+    #[default]
+    Auto,
+    /// The kernel's NVMe/TCP host.
+    NvmeTcp,
+    /// A ublk device of the initiator.
+    Ublk,
+    /// A loop device over a FUSE file of the initiator.
+    Fuse,
+}
+
+impl Attach {
+    /// Reads the choice from a volume context or a class's parameters.
+    ///
+    /// # Errors
+    /// `INVALID_ARGUMENT` for an unknown word.
+    pub fn of(values: &BTreeMap<String, String>) -> Result<Self, Status> {
+        let Some(word) = values.get(ATTACH) else { return Ok(Self::Auto) };
+        let known = [Self::Auto, Self::NvmeTcp, Self::Ublk, Self::Fuse];
+        known.into_iter().find(|choice| choice.as_str() == word).ok_or_else(|| {
+            Status::invalid_argument(format!(
+                "the parameter attach must be auto, nvme-tcp, ublk or fuse, not {word:?}"
+            ))
+        })
+    }
+
+    /// Returns the word for the choice.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Auto => "auto",
+            Self::NvmeTcp => "nvme-tcp",
+            Self::Ublk => "ublk",
+            Self::Fuse => "fuse",
+        }
+    }
+}

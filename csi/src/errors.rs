@@ -1,0 +1,33 @@
+//! Errors that the controller and node services have in common.
+
+use tonic::Status;
+
+/// Returns the value of a required text field.
+///
+/// # Errors
+/// `INVALID_ARGUMENT` if it is empty.
+pub fn required<'a>(field: &str, value: &'a str) -> Result<&'a str, Status> {
+    if value.is_empty() { Err(Status::invalid_argument(format!("{field} is required"))) } else { Ok(value) }
+}
+
+/// Translates a failed request to the apiserver. Only a refused object is a final error: after any other the request may have
+/// taken effect, and the sidecars must call again.
+pub fn apiserver(error: kube::Error) -> Status {
+    match error {
+        kube::Error::Api(refusal) if refusal.code == 422 => Status::invalid_argument(refusal.message),
+        kube::Error::Api(refusal) => Status::unavailable(format!("the apiserver says: {}", refusal.message)),
+        other => {
+            Status::unavailable(format!("cannot ask the apiserver: {}", basalt_telemetry::sentence(&other)))
+        }
+    }
+}
+
+/// Returns true if an object can have this name. kube puts names into URLs unescaped, so every id is checked first.
+pub fn is_object_name(name: &str) -> bool {
+    let is_label = |label: &str| {
+        !label.is_empty()
+            && label.trim_matches('-') == label
+            && label.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-'))
+    };
+    name.len() <= 253 && name.split('.').all(is_label)
+}

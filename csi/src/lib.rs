@@ -1,0 +1,26 @@
+//! The CSI driver `basalt.storage`: identity, controller and node services on a unix socket.
+//!
+//! Owns: the translation of CSI calls into `Volume` and `Snapshot` objects, and a node's devices and mounts. Never: speaks to the
+//! control plane, or keeps anything in memory that a restart may not lose.
+//!
+//! Begin with `docs/csi.md`, then [`server::serve`].
+
+mod authority;
+pub mod capability;
+pub mod context;
+pub mod errors;
+pub mod identity;
+pub mod meters;
+pub mod server;
+pub mod settings;
+
+/// Messages and services of `csi.v1`, generated from `proto/csi.proto`.
+#[allow(missing_docs, unreachable_pub, clippy::all, clippy::pedantic, reason = "generated code")]
+pub mod v1 {
+    tonic::include_proto!("csi.v1");
+}
+
+/// Name of the driver in StorageClasses and PersistentVolumes.
+pub const DRIVER_NAME: &str = basalt_crds::GROUP;
+/// Topology key whose value is the name of the node.
+pub const TOPOLOGY_KEY: &str = "basalt.storage/node";

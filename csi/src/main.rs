@@ -1,0 +1,90 @@
+//! `basalt-csi`: the CSI driver, as the cluster's controller or on a node.
+
+use std::future::ready;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::sync::Arc;
+
+use anyhow::Context;
+use basalt_csi::settings::Settings;
+use basalt_csi::{identity, meters, server};
+use basalt_telemetry::{Collector, Exporter, ExporterConfig, Exposition, Gate, Readiness, init_logs};
+use clap::{Parser, ValueEnum};
+use kube::config::{KubeConfigOptions, Kubeconfig};
+use tokio::signal::unix::{SignalKind, signal};
+
+/// The CSI driver of Basalt.
+#[derive(Parser)]
+#[command(name = "basalt-csi", version, max_term_width = 110)]
+struct Arguments {
+    /// The service to offer
+    role: Role,
+    /// A TOML file with what flags and environment leave open
+    #[arg(long, env = "BASALT_CONFIG", value_name = "FILE")]
+    config: Option<PathBuf>,
+    #[command(flatten)]
+    settings: Settings,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum Role {
+    /// Creates, publishes and deletes volumes and snapshots
+    Controller,
+}
+
+fn main() -> ExitCode {
+    basalt_identity::install_provider();
+    let Err(error) = start(Arguments::parse()) else { return ExitCode::SUCCESS };
+    eprintln!("basalt-csi: {}", basalt_telemetry::sentence(&*error));
+    ExitCode::FAILURE
+}
+
+fn start(Arguments { role, config, mut settings }: Arguments) -> anyhow::Result<()> {
+    if let Some(path) = config {
+        settings = basalt_settings::or_file(&settings, &path)?;
+    }
+    let endpoint =
+        settings.endpoint.as_deref().context("--endpoint is missing: name the socket to serve on")?;
+    let endpoint = endpoint.to_str().and_then(|url| url.strip_prefix("unix://")).map_or(endpoint, Path::new);
+    let log_format = settings.log_format.as_deref().unwrap_or("text").parse()?;
+    init_logs(log_format, settings.log_filter.as_deref().unwrap_or("info"))?;
+    let readiness = Readiness::new();
+    let serving = readiness.gate("socket", "the driver does not listen yet");
+    let exporter = ExporterConfig {
+        listen: settings.metrics_listen.unwrap_or(SocketAddr::from(([127, 0, 0, 1], 0))),
+        process: "basalt-csi",
+        version: env!("CARGO_PKG_VERSION"),
+    };
+    let nothing: Collector = Arc::new(|| Box::pin(ready(Exposition::default())));
+    let exporter = Exporter::start_with(&exporter, readiness, nothing)?;
+    meters::describe();
+    tracing::info!(?role, endpoint = %endpoint.display(), metrics = %exporter.address(), "started");
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
+    let ended = runtime.block_on(async {
+        let mut terminate = signal(SignalKind::terminate())?;
+        tokio::select! {
+            ended = serve(role, &settings, endpoint, &serving) => ended,
+            _ = terminate.recv() => Ok(()),
+            interrupted = tokio::signal::ctrl_c() => Ok(interrupted?),
+        }
+    });
+    // Calls under way are abandoned: each can be repeated, and one may hang on a device.
+    runtime.shutdown_background();
+    ended
+}
+
+async fn serve(role: Role, settings: &Settings, endpoint: &Path, serving: &Gate) -> anyhow::Result<()> {
+    let kube = kube::Client::try_from(match settings.kubeconfig.as_ref().map(Kubeconfig::read_from) {
+        Some(file) => kube::Config::from_custom_kubeconfig(file?, &KubeConfigOptions::default()).await?,
+        None => kube::Config::infer().await?,
+    })?;
+    let listener = server::bind(endpoint)?;
+    match role {
+        Role::Controller => {
+            serving.open();
+            drop(kube);
+            Ok(server::serve(listener, identity::routes()).await?)
+        }
+    }
+}
