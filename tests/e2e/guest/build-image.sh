@@ -3,7 +3,7 @@
 #
 # OUT/vmlinuz-SERIES  Debian's newest kernel of the series
 # OUT/initrd-SERIES   busybox and the modules that reach the root disk
-# OUT/root.ext4       a read-only Debian with nvme-cli, fio, xfsprogs, the guest's agent and the modules of every kernel
+# OUT/root.ext4       a read-only Debian with nvme-cli, fio, socat, xfsprogs, the guest's agent and the modules of every kernel
 #
 # Needs root, mmdebstrap, e2fsprogs, cpio, zstd and xz-utils. Nothing outside of OUT is changed.
 set -euo pipefail
@@ -41,7 +41,7 @@ fetch_kernels() {
 
 make_root() {
     archives >"$work/sources.list"
-    local packages=bash,busybox-static,e2fsprogs,fio,iproute2,jq,kmod,nvme-cli,procps,util-linux,xfsprogs
+    local packages=bash,busybox-static,e2fsprogs,fio,iproute2,jq,kmod,nvme-cli,procps,socat,util-linux,xfsprogs
     # A hook is run by sh, which knows no functions of ours: this script calls itself.
     export work
     export builder=$here/build-image.sh
@@ -57,12 +57,13 @@ make_root() {
 # Keeps the modules that are named, with all that they need, uncompressed (an emulated CPU is slow at xz). Runs the
 # guest's own kmod: the host may have none.
 boot_modules="virtio_pci virtio_blk virtio_net virtio_console ext4 crc32c_generic crc32c_intel overlay"
-more_modules="nvme nvme-tcp nvme-fabrics xfs libcrc32c loop dm-mod configfs"
+more_modules="nvme nvme-tcp nvme-fabrics xfs libcrc32c loop fuse ublk_drv dm-mod configfs"
 closure() {
     local version=$1 name
     shift
     for name in "$@"; do
-        chroot "$root" modprobe -S "$version" --show-depends "$name" 2>/dev/null | awk '$1 == "insmod" { print $2 }'
+        # Not every kernel has every module: 6.1 lacks ublk_drv.
+        { chroot "$root" modprobe -S "$version" --show-depends "$name" 2>/dev/null || true; } | awk '$1 == "insmod" { print $2 }'
     done | awk '!seen[$0]++'
 }
 
