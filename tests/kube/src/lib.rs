@@ -14,7 +14,7 @@ pub mod packages;
 mod pki;
 mod ports;
 
-pub use binary::{Binary, CACHE_ENV, cache_root};
+pub use binary::{Binary, CACHE_ENV, GoProgram, cache_root};
 pub use fixture::{Fixture, READY_DEADLINE};
 pub use layout::{Component, Layout};
 pub use ports::{free_ports, is_free_port};
@@ -44,7 +44,7 @@ pub enum Error {
         said: String,
     },
     /// Go that cannot be run.
-    #[error("cannot run `go` to build the Kubernetes fixture; install Go 1.24 or newer and put it on PATH")]
+    #[error("cannot run `go` to build the Kubernetes fixture; install Go 1.25.5 or newer and put it on PATH")]
     NoGo(#[source] std::io::Error),
     /// Build that Go refused.
     #[error("building the Kubernetes fixture failed; the compiler's words are in {log}")]
