@@ -18,6 +18,7 @@ mod size;
 pub mod snapshot;
 pub mod storage_node;
 pub mod volume;
+mod volume_access;
 
 pub use conditions::{Condition, Conditions, Status};
 pub use kubernetes::{KUBERNETES_MINOR_MIN, OldKubernetes, check_kubernetes};

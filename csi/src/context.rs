@@ -12,6 +12,8 @@ pub const HOST_ID: &str = "hostId";
 pub const READ_ONLY: &str = "readOnly";
 /// Key of [`Attach`] in the volume context and in a class's parameters.
 pub const ATTACH: &str = "attach";
+/// Prefix of the annotation that a Node has, with a volume's name, while it may hold a connection to that volume.
+pub const CONNECTED_PREFIX: &str = "connected.basalt.storage/";
 
 /// A class's choice of how nodes attach its volumes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -8,6 +8,7 @@
 mod authority;
 pub mod capability;
 pub mod context;
+pub mod controller;
 pub mod errors;
 pub mod identity;
 pub mod meters;

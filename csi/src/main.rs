@@ -83,8 +83,8 @@ async fn serve(role: Role, settings: &Settings, endpoint: &Path, serving: &Gate)
     match role {
         Role::Controller => {
             serving.open();
-            drop(kube);
-            Ok(server::serve(listener, identity::routes()).await?)
+            let service = basalt_csi::controller::service(kube, settings.default_thin.unwrap_or(false));
+            Ok(server::serve(listener, identity::routes().add_service(service)).await?)
         }
     }
 }

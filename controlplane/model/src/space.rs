@@ -86,11 +86,16 @@ pub struct Room {
 impl Room {
     /// The room of a pool as it was reported, with what volumes take from it.
     pub fn new(pool: &PoolObserved, over: OverProvisioning, claim: Claim) -> Self {
+        Self::of(pool.capacity, pool.used, over, claim)
+    }
+
+    /// The room of a pool with this capacity and this much used.
+    pub fn of(capacity: Bytes, used: Bytes, over: OverProvisioning, claim: Claim) -> Self {
         Self {
-            capacity: pool.capacity,
-            written: Bytes(pool.used.0.saturating_sub(claim.held.0)),
+            capacity,
+            written: Bytes(used.0.saturating_sub(claim.held.0)),
             claim,
-            near_full: is_near_full(pool.used, pool.capacity),
+            near_full: is_near_full(used, capacity),
             over,
         }
     }

@@ -23,7 +23,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ),
     ("client", &["identity", "model", "proto", "wire"]),
     ("plan", &["crds", "model"]),
-    ("csi", &["crds", "identity", "initiator", "settings", "telemetry"]),
+    ("csi", &["crds", "identity", "initiator", "model", "settings", "telemetry"]),
     ("controller", &["client", "crds", "identity", "model", "plan", "proto", "settings", "telemetry"]),
     ("reactor", &["clock", "dma"]),
     ("bdev", &["clock", "dma", "ids", "reactor"]),

@@ -1,0 +1,28 @@
+//! Questions about the nodes that have access to a `Volume`.
+
+use std::collections::BTreeSet;
+
+use crate::Volume;
+
+impl Volume {
+    /// Returns the nodes in `spec.attachments` and `status.attachments`. The set is complete only if the volume
+    /// [is observed](Self::is_observed).
+    #[must_use]
+    pub fn attached_nodes(&self) -> BTreeSet<&str> {
+        let asked = self.spec.attachments.iter().map(|attachment| attachment.node.as_str());
+        let observed = self.status.iter().flat_map(|status| &status.attachments);
+        asked.chain(observed.map(|attachment| attachment.node.as_str())).collect()
+    }
+
+    /// Returns true if the status speaks of the present specification.
+    #[must_use]
+    pub fn is_observed(&self) -> bool {
+        self.status.as_ref().is_some_and(|status| status.observed_generation >= self.metadata.generation)
+    }
+
+    /// Returns true if it is certain that the node has no attachment and no I/O under way.
+    #[must_use]
+    pub fn has_cut_off(&self, node: &str) -> bool {
+        self.is_observed() && !self.attached_nodes().contains(node)
+    }
+}

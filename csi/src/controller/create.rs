@@ -1,0 +1,183 @@
+//! `CreateVolume`: an empty volume, a restored snapshot, or a clone.
+//!
+//! A clone is restored from a temporary snapshot. The snapshot's name follows from the clone's, so a repeated call finds it.
+
+use basalt_crds::volume::{Topology, VolumePhase};
+use basalt_crds::{Snapshot, Volume, format_bytes};
+use kube::ResourceExt;
+use serde_json::json;
+use tonic::{Code, Status};
+
+use super::objects::{Object, metadata, object_name, title};
+use super::parameters::{ATTACH_ANNOTATION, Parameters, SIDECAR_PREFIX};
+use super::size::Range;
+use super::volumes::CLONED_FROM_ANNOTATION;
+use super::{Call, snapshots, volumes};
+use crate::capability::Capability;
+use crate::errors::required;
+use crate::v1::volume_content_source::Type as Source;
+use crate::{TOPOLOGY_KEY, v1};
+
+/// Annotation of a `Volume` with the namespace and name of its claim, for people.
+const CLAIM_ANNOTATION: &str = "basalt.storage/claim";
+
+pub(super) async fn create(
+    call: Call,
+    request: v1::CreateVolumeRequest,
+) -> Result<v1::CreateVolumeResponse, Status> {
+    let order = Order::parse(request)?;
+    let made = make(&call, &order).await;
+    // After these errors the creation may still go on, this one or another of the same name.
+    let goes_on = made.as_ref().is_err_and(|error| {
+        matches!(
+            error.code(),
+            Code::DeadlineExceeded | Code::Unavailable | Code::Aborted | Code::AlreadyExists
+        )
+    });
+    if order.cloned_from().is_some() && !goes_on {
+        snapshots::delete_temporary(&call, &order.name).await?;
+    }
+    Ok(v1::CreateVolumeResponse { volume: Some(volumes::describe(&made?)) })
+}
+
+async fn make(call: &Call, order: &Order) -> Result<Volume, Status> {
+    let volume = match call.volumes.earlier(&order.name).await? {
+        Some(volume) => order.check(&volume).map(|()| volume)?,
+        None => {
+            let snapshot = match &order.source {
+                None => None,
+                Some(Source::Snapshot(source)) => Some(call.snapshots.require(&source.snapshot_id).await?),
+                Some(Source::Volume(source)) => {
+                    Some(snapshots::take_temporary(call, &source.volume_id, &order.name).await?)
+                }
+            };
+            call.volumes.create(&order.object(snapshot.as_ref(), call.default_thin)?).await?
+        }
+    };
+    call.volumes.finish(volume, Volume::is_ready, failure).await
+}
+
+/// Returns the reason why a volume cannot be made. The volume is then deleted, so it must never have been in use.
+fn failure(volume: &Volume) -> Option<Status> {
+    let status = volume.status.as_ref()?;
+    // Publishing changes the specification, and with it the generation.
+    if volume.metadata.generation != Some(1) || volume.spec.initialized || volume.spec.volume_id.is_some() {
+        return None;
+    }
+    match status.phase? {
+        VolumePhase::Pending => volume.refusal(),
+        VolumePhase::Faulted => Some(Status::internal(volume.hindrance())),
+        _ => None,
+    }
+}
+
+/// A checked request.
+struct Order {
+    name: String,
+    range: Range,
+    capabilities: Vec<Capability>,
+    parameters: Parameters,
+    source: Option<Source>,
+    preferred_node: Option<String>,
+    claim: Option<String>,
+}
+
+impl Order {
+    fn parse(request: v1::CreateVolumeRequest) -> Result<Self, Status> {
+        let name = object_name(required("name", &request.name)?);
+        if request.volume_capabilities.is_empty() {
+            return Err(Status::invalid_argument("volume_capabilities is required"));
+        }
+        if !request.mutable_parameters.is_empty() {
+            return Err(Status::invalid_argument(
+                "a VolumeAttributesClass is not supported: remove volumeAttributesClassName from the claim",
+            ));
+        }
+        let source = request.volume_content_source.map(|source| {
+            source.r#type.ok_or_else(|| Status::invalid_argument("the source must be a snapshot or a volume"))
+        });
+        let preferred = request.accessibility_requirements.unwrap_or_default().preferred;
+        let of_claim = |key: &str| request.parameters.get(&format!("{SIDECAR_PREFIX}pvc/{key}"));
+        Ok(Self {
+            name,
+            range: Range::parse(request.capacity_range)?,
+            capabilities: volumes::capabilities(&request.volume_capabilities)?,
+            parameters: Parameters::parse(&request.parameters)?,
+            source: source.transpose()?,
+            preferred_node: preferred.first().and_then(|place| place.segments.get(TOPOLOGY_KEY)).cloned(),
+            claim: of_claim("namespace").zip(of_claim("name")).map(|(space, name)| format!("{space}/{name}")),
+        })
+    }
+
+    fn cloned_from(&self) -> Option<&str> {
+        match &self.source {
+            Some(Source::Volume(source)) => Some(&source.volume_id),
+            _ => None,
+        }
+    }
+
+    /// Checks that an existing volume answers this request.
+    fn check(&self, volume: &Volume) -> Result<(), Status> {
+        let difference = if !volume.is_made_by_driver() {
+            "was not made by the CSI driver"
+        } else if !self.range.contains(volumes::size(volume)) {
+            "has another size"
+        } else if !self.parameters.describe(volume) {
+            "has other parameters"
+        } else if volumes::source(volume) != self.source {
+            "has another source"
+        } else {
+            return Ok(());
+        };
+        Err(Status::already_exists(format!("{} exists and {difference}", title(volume))))
+    }
+
+    fn object(&self, snapshot: Option<&Snapshot>, default_thin: bool) -> Result<Volume, Status> {
+        let size = match snapshot {
+            None => self.range.fit_empty(&self.capabilities)?,
+            Some(snapshot) if snapshot.is_ready() => self.range.fit(snapshots::size(snapshot))?,
+            Some(snapshot) => {
+                let message = format!("{} is not ready: {}", title(snapshot), snapshot.hindrance());
+                return Err(Status::failed_precondition(message));
+            }
+        };
+        let Parameters { attach, thin, topology, trash_retention } = &self.parameters;
+        let annotations = [
+            (ATTACH_ANNOTATION, Some(attach.as_str())),
+            (CLAIM_ANNOTATION, self.claim.as_deref()),
+            (CLONED_FROM_ANNOTATION, self.cloned_from()),
+        ];
+        // By way of JSON, so that all other fields get the defaults of the resource.
+        let spec = serde_json::from_value(json!({
+            "size": format_bytes(size),
+            "thin": thin.unwrap_or(default_thin),
+            "topology": (*topology != Topology::default()).then_some(topology),
+            "preferredNode": self.preferred_node,
+            "trashRetention": trash_retention,
+            "source": snapshot.map(|snapshot| json!({ "snapshot": snapshot.name_any() })),
+        }));
+        let spec = spec.map_err(|error| Status::internal(error.to_string()))?;
+        Ok(Volume { metadata: metadata(&self.name, &annotations), spec, status: None })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_repeated_create_never_deletes_a_volume_that_was_in_use() {
+        let fails = |generation: i64, initialized: bool, phase: &str| {
+            let volume = json!({
+                "metadata": {"generation": generation},
+                "spec": {"size": "1Gi", "initialized": initialized},
+                "status": {"phase": phase},
+            });
+            failure(&serde_json::from_value(volume).unwrap()).is_some()
+        };
+        assert!(fails(1, false, "Faulted"));
+        assert!(!fails(3, false, "Faulted"), "published once");
+        assert!(!fails(1, true, "Faulted"), "applied anew from a backup");
+        assert!(!fails(1, false, "Unavailable") && !fails(1, false, "Pending"));
+    }
+}

@@ -1,0 +1,266 @@
+//! `Volume` and `Snapshot` objects: their names, conditional writes, waits and pages.
+
+use std::fmt::Debug;
+use std::pin::pin;
+
+use basalt_crds::{Condition, Snapshot, Volume};
+use futures::StreamExt;
+use kube::api::{DeleteParams, ListParams, ObjectMeta, Patch, PatchParams, PostParams, Preconditions};
+use kube::runtime::watcher::watch_object;
+use kube::{Api, Resource, ResourceExt};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use sha2::{Digest, Sha256};
+use tokio::time::{Instant, timeout_at};
+use tonic::{Code, Status};
+
+use crate::errors::{apiserver, is_object_name};
+
+/// Label, with its value, of the objects that the driver has made.
+const MANAGED_BY: (&str, &str) = ("app.kubernetes.io/managed-by", "basalt-csi");
+/// Longest name of a `Volume` or `Snapshot`.
+const NAME_BYTES_MAX: usize = 63;
+/// Beginning of a page token. The rest is the last name of the page before, so a token survives restarts and deletions.
+const TOKEN_PREFIX: &str = "after:";
+
+/// Returns the object name for a CSI name: the name itself if Kubernetes takes it, else a digest.
+pub(super) fn object_name(name: &str) -> String {
+    if name.len() <= NAME_BYTES_MAX && is_object_name(name) {
+        return name.to_owned();
+    }
+    format!("csi-{}", hex::encode(&Sha256::digest(name)[..20]))
+}
+
+/// Returns the metadata of a new object. Annotations without a value are left out.
+pub(super) fn metadata(name: &str, annotations: &[(&str, Option<&str>)]) -> ObjectMeta {
+    let given = annotations.iter().filter_map(|&(key, value)| Some((key.to_owned(), value?.to_owned())));
+    ObjectMeta {
+        name: Some(name.to_owned()),
+        labels: Some([(MANAGED_BY.0.to_owned(), MANAGED_BY.1.to_owned())].into()),
+        annotations: Some(given.collect()),
+        ..ObjectMeta::default()
+    }
+}
+
+/// An object with the conditions `Ready` and `Synced`.
+pub(super) trait Object:
+    Resource<DynamicType = ()> + Clone + Debug + Serialize + DeserializeOwned + Send + Sync + 'static
+{
+    fn conditions(&self) -> &[Condition];
+
+    fn condition(&self, name: &str) -> Option<&Condition> {
+        self.conditions().iter().find(|condition| condition.type_ == name)
+    }
+
+    fn annotation(&self, key: &str) -> Option<&str> {
+        self.annotations().get(key).map(String::as_str)
+    }
+
+    fn is_ready(&self) -> bool {
+        !self.is_deleted() && self.condition("Ready").is_some_and(|ready| ready.status == "True")
+    }
+
+    fn is_deleted(&self) -> bool {
+        self.meta().deletion_timestamp.is_some()
+    }
+
+    fn is_made_by_driver(&self) -> bool {
+        self.labels().get(MANAGED_BY.0).is_some_and(|value| value == MANAGED_BY.1)
+    }
+
+    /// Returns the operator's words for the first condition that is not true.
+    fn hindrance(&self) -> &str {
+        let mut conditions = ["Ready", "Synced"].into_iter().filter_map(|name| self.condition(name));
+        let unmet = conditions.find(|condition| condition.status != "True");
+        unmet.map_or("its status does not say so yet; does basalt-operator run?", |unmet| &unmet.message)
+    }
+
+    /// Returns the control plane's refusal of the present specification. The reasons are those of `basalt_plan::RejectionKind`.
+    fn refusal(&self) -> Option<Status> {
+        let synced = self.condition("Synced")?;
+        let code = match synced.reason.as_str() {
+            "NoRoom" | "WaitingForPool" => Code::ResourceExhausted,
+            "NotFound" => Code::NotFound,
+            "Invalid" | "Unsupported" => Code::InvalidArgument,
+            "NotPossibleNow" | "Conflict" | "NameTaken" | "Forbidden" => Code::FailedPrecondition,
+            _ => return None,
+        };
+        (synced.observed_generation >= self.meta().generation).then(|| Status::new(code, &synced.message))
+    }
+}
+
+impl Object for Volume {
+    fn conditions(&self) -> &[Condition] {
+        self.status.as_ref().map_or(&[], |status| &status.conditions)
+    }
+}
+
+impl Object for Snapshot {
+    fn conditions(&self) -> &[Condition] {
+        self.status.as_ref().map_or(&[], |status| &status.conditions)
+    }
+}
+
+/// One call's access to the objects of a kind. Reads are consistent, and the call's time limit bounds every retry.
+pub(super) struct Objects<K> {
+    api: Api<K>,
+    /// End of all waits.
+    deadline: Instant,
+}
+
+impl<K: Object> Objects<K> {
+    pub(super) fn new(kube: kube::Client, deadline: Instant) -> Self {
+        Self { api: Api::all(kube), deadline }
+    }
+
+    pub(super) async fn get(&self, name: &str) -> Result<Option<K>, Status> {
+        if is_object_name(name) { self.api.get_opt(name).await.map_err(apiserver) } else { Ok(None) }
+    }
+
+    /// Returns an object, or `NOT_FOUND`.
+    pub(super) async fn require(&self, name: &str) -> Result<K, Status> {
+        let missing = || Status::not_found(format!("there is no {} {name:?}", K::kind(&())));
+        self.get(name).await?.ok_or_else(missing)
+    }
+
+    /// Returns the object that an earlier call has created. Waits out one that is being deleted.
+    pub(super) async fn earlier(&self, name: &str) -> Result<Option<K>, Status> {
+        match self.get(name).await? {
+            Some(object) if object.is_deleted() => self.watch(object, "deleted", |_| false).await,
+            found => Ok(found),
+        }
+    }
+
+    pub(super) async fn create(&self, object: &K) -> Result<K, Status> {
+        let created = unless_changed(self.api.create(&PostParams::default(), object).await)?;
+        created.ok_or_else(|| Status::aborted(format!("another call is creating {}", title(object))))
+    }
+
+    /// Applies a merge patch. Returns `None` if the object has changed since it was read.
+    pub(super) async fn patch(&self, object: &K, mut patch: Value) -> Result<Option<K>, Status> {
+        patch["metadata"]["resourceVersion"] = object.resource_version().into();
+        unless_changed(
+            self.api.patch(&object.name_any(), &PatchParams::default(), &Patch::Merge(patch)).await,
+        )
+    }
+
+    /// Deletes an object and waits until it is gone. Returns false if it has changed since it was read.
+    pub(super) async fn delete(&self, object: K) -> Result<bool, Status> {
+        let unchanged = Preconditions { uid: object.uid(), resource_version: object.resource_version() };
+        let params = DeleteParams::default().preconditions(unchanged);
+        if unless_changed(self.api.delete(&object.name_any(), &params).await)?.is_none() {
+            return Ok(false);
+        }
+        self.watch(object, "deleted", |_| false).await.map(|_| true)
+    }
+
+    /// Waits until a new object is `made`. Deletes it if it shows a `failure` first: after a final error no call comes to do so.
+    pub(super) async fn finish(
+        &self,
+        mut object: K,
+        made: fn(&K) -> bool,
+        failure: fn(&K) -> Option<Status>,
+    ) -> Result<K, Status> {
+        loop {
+            object = self.wait(object, "ready", |object| made(object) || failure(object).is_some()).await?;
+            let Some(failure) = failure(&object).filter(|_| !made(&object)) else { return Ok(object) };
+            if self.delete(object.clone()).await? {
+                return Err(failure);
+            }
+            let stale = object.resource_version();
+            object = self.wait(object, "ready", |object| object.resource_version() != stale).await?;
+        }
+    }
+
+    /// Waits until `reached` holds for the object. `goal` completes the sentence "it is not ..." of a time-out.
+    pub(super) async fn wait(
+        &self,
+        object: K,
+        goal: &str,
+        reached: impl Fn(&K) -> bool,
+    ) -> Result<K, Status> {
+        let gone = Status::aborted(format!("{} was deleted meanwhile", title(&object)));
+        self.watch(object, goal, reached).await?.ok_or(gone)
+    }
+
+    /// Waits like [`Self::wait`], and returns `None` once the object is gone.
+    ///
+    /// The watch begins with a consistent list (`ListSemantic::MostRecent` in kube-runtime), so it shows nothing older than `object`.
+    pub(super) async fn watch(
+        &self,
+        mut object: K,
+        goal: &str,
+        reached: impl Fn(&K) -> bool,
+    ) -> Result<Option<K>, Status> {
+        let mut versions = pin!(watch_object(self.api.clone(), &object.name_any()));
+        while !reached(&object) {
+            let Ok(Some(next)) = timeout_at(self.deadline, versions.next()).await else {
+                let message = format!("{} is not {goal} yet: {}", title(&object), object.hindrance());
+                return Err(Status::deadline_exceeded(message));
+            };
+            match next
+                .map_err(|error| Status::unavailable(format!("cannot watch {}: {error}", title(&object))))?
+            {
+                Some(next) if next.uid() == object.uid() => object = next,
+                _ => return Ok(None),
+            }
+        }
+        Ok(Some(object))
+    }
+
+    /// Returns one page of the `listed` objects in the order of their names, and the token of the next page.
+    pub(super) async fn page(
+        &self,
+        entries_max: i32,
+        token: &str,
+        listed: impl Fn(&K) -> bool,
+    ) -> Result<(Vec<K>, String), Status> {
+        let entries_max = usize::try_from(entries_max)
+            .map_err(|_| Status::invalid_argument("max_entries must not be negative"))?;
+        let after = token.strip_prefix(TOKEN_PREFIX).or(token.is_empty().then_some(""));
+        let after =
+            after.ok_or_else(|| Status::aborted("starting_token is not ours: list again without one"))?;
+        let mut objects = self.api.list(&ListParams::default()).await.map_err(apiserver)?.items;
+        objects.retain(|object| object.name_any().as_str() > after && listed(object));
+        objects.sort_by_cached_key(ResourceExt::name_any);
+        if entries_max == 0 || objects.len() <= entries_max {
+            return Ok((objects, String::new()));
+        }
+        objects.truncate(entries_max);
+        let next = format!("{TOKEN_PREFIX}{}", objects[entries_max - 1].name_any());
+        Ok((objects, next))
+    }
+}
+
+/// Returns kind and name, for messages.
+pub(super) fn title<K: Object>(object: &K) -> String {
+    format!("{} {}", K::kind(&()), object.name_any())
+}
+
+/// Turns the loss of a race with another writer into `None`.
+fn unless_changed<T>(written: kube::Result<T>) -> Result<Option<T>, Status> {
+    match written {
+        // A missing CRD is a 404 too, but without this reason.
+        Err(kube::Error::Api(refusal)) if refusal.code == 409 || refusal.reason == "NotFound" => Ok(None),
+        other => other.map(Some).map_err(apiserver),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn every_name_gets_an_object_name_of_its_own() {
+        assert_eq!(object_name("pvc-1.a"), "pvc-1.a");
+        let given = ["a", "A", "a/b", "a?b", "a..b", "-a", "ä", &"a".repeat(64), &"a".repeat(128)];
+        let names = BTreeSet::from(given.map(object_name));
+        assert_eq!(names.len(), given.len());
+        assert!(names.iter().all(|name| is_object_name(name) && name.len() <= NAME_BYTES_MAX));
+        // A call that is repeated after an upgrade must find its object.
+        assert_eq!(object_name("A"), "csi-559aead08264d5795d3909718cdd05abd49572e8");
+    }
+}

@@ -1,0 +1,145 @@
+//! Parameters of a StorageClass. `docs/csi.md` has their table.
+
+use std::collections::BTreeMap;
+
+use basalt_crds::volume::Topology;
+use basalt_crds::{Retention, Volume};
+use basalt_model::{NodeName, PoolName, RunningTime};
+use tonic::Status;
+
+use super::objects::Object;
+use crate::context::{ATTACH, Attach};
+
+/// Prefix of the parameters that the sidecars add or keep for themselves.
+pub(super) const SIDECAR_PREFIX: &str = "csi.storage.k8s.io/";
+/// Annotation of a `Volume` with its class's choice of [`Attach`].
+pub(super) const ATTACH_ANNOTATION: &str = "basalt.storage/attach";
+/// Label of a pool that names its zone.
+const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
+/// All parameters.
+const NAMES: [&str; 7] = [ATTACH, "thin", "pool", "poolLabels", "node", "zone", "trashRetention"];
+
+/// Checked parameters. The spelling of labels is left to the rules of the `Volume` resource.
+#[derive(Debug, Default, PartialEq)]
+pub(super) struct Parameters {
+    pub(super) attach: Attach,
+    pub(super) thin: Option<bool>,
+    pub(super) topology: Topology,
+    pub(super) trash_retention: Option<Retention>,
+}
+
+impl Parameters {
+    pub(super) fn parse(given: &BTreeMap<String, String>) -> Result<Self, Status> {
+        let mut parameters = Self { attach: Attach::of(given)?, ..Self::default() };
+        for (name, value) in given.iter().filter(|(name, _)| !name.starts_with(SIDECAR_PREFIX)) {
+            parameters.set(name, value).map_err(|remedy| {
+                Status::invalid_argument(format!(
+                    "the StorageClass has the parameter {name}: {value:?}; {remedy}"
+                ))
+            })?;
+        }
+        Ok(parameters)
+    }
+
+    /// Returns true if the volume was made with these parameters. The default of `thin` may have changed since.
+    pub(super) fn describe(&self, volume: &Volume) -> bool {
+        self.thin.is_none_or(|thin| thin == volume.spec.thin)
+            && self.topology == volume.spec.topology.clone().unwrap_or_default()
+            && self.trash_retention == volume.spec.trash_retention
+            && volume.annotation(ATTACH_ANNOTATION).is_none_or(|word| word == self.attach.as_str())
+    }
+
+    /// Takes one parameter. The error is the remedy.
+    fn set(&mut self, name: &str, value: &str) -> Result<(), String> {
+        match name {
+            ATTACH => (),
+            "thin" => self.thin = Some(value.parse().map_err(|_| "write \"true\" or \"false\"")?),
+            "node" => {
+                NodeName::new(value).map_err(|_| "write the name of a StorageNode")?;
+                self.topology.node = Some(value.to_owned());
+            }
+            "pool" => {
+                PoolName::new(value).map_err(|_| "write the name of a pool")?;
+                self.topology.pool = Some(value.to_owned());
+            }
+            "zone" if value.is_empty() => return Err("name a zone, or leave the parameter out".to_owned()),
+            "zone" => self.require_label(ZONE_LABEL, value)?,
+            "poolLabels" => {
+                for label in value.split(',') {
+                    let (key, value) = label.split_once('=').ok_or("write labels as in tier=nvme,rack=a")?;
+                    self.require_label(key.trim(), value.trim())?;
+                }
+            }
+            "trashRetention" => {
+                let most = basalt_model::Retention::MAX;
+                if !value.parse::<RunningTime>().is_ok_and(|time| time <= most) {
+                    return Err(format!(
+                        "write a time such as 90m, 24h or 7d, at most {most}, or 0 to keep nothing"
+                    ));
+                }
+                self.trash_retention = Some(Retention::Text(value.to_owned()));
+            }
+            _ => return Err(format!("the known ones are {} and {SIDECAR_PREFIX}fstype", NAMES.join(", "))),
+        }
+        Ok(())
+    }
+
+    fn require_label(&mut self, key: &str, value: &str) -> Result<(), String> {
+        match self.topology.pool_labels.insert(key.to_owned(), value.to_owned()) {
+            Some(other) if other != value => Err(format!("it also asks for {key}={other}: keep one value")),
+            _ => Ok(()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn parse(parameters: Value) -> Result<Parameters, Status> {
+        Parameters::parse(&serde_json::from_value(parameters).unwrap())
+    }
+
+    #[test]
+    fn every_parameter_is_read_and_documented() {
+        let all = json!({
+            "attach": "ublk", "thin": "true", "pool": "p", "poolLabels": "tier=nvme, rack = a", "node": "n",
+            "zone": "z", "trashRetention": "0", "csi.storage.k8s.io/pvc/name": "data",
+        });
+        for name in NAMES {
+            assert!(all[name].is_string(), "{name}");
+            assert!(include_str!("../../../docs/csi.md").contains(&format!("\n| `{name}` |")), "{name}");
+        }
+        let topology =
+            json!({"node": "n", "pool": "p", "poolLabels": {"tier": "nvme", "rack": "a", ZONE_LABEL: "z"}});
+        let expected = Parameters {
+            attach: Attach::Ublk,
+            thin: Some(true),
+            topology: serde_json::from_value(topology).unwrap(),
+            trash_retention: Some(Retention::Text("0".to_owned())),
+        };
+        assert_eq!(parse(all).unwrap(), expected);
+    }
+
+    #[test]
+    fn a_mistake_is_told_with_its_parameter_and_remedy() {
+        for (name, value, remedy) in [
+            ("thin", "yes", "\"true\" or \"false\""),
+            ("attach", "iscsi", "nvme-tcp"),
+            ("fsType", "xfs", "csi.storage.k8s.io/fstype"),
+            ("pool", "Fast Pool", "name of a pool"),
+            ("node", "", "name of a StorageNode"),
+            ("zone", "", "name a zone"),
+            ("poolLabels", "tier:nvme", "tier=nvme"),
+            ("poolLabels", "a=b,a=c", "keep one value"),
+            ("trashRetention", "5", "24h"),
+            ("trashRetention", "99999w", "at most"),
+        ] {
+            let refusal = parse(json!({ name: value })).unwrap_err();
+            assert_eq!(refusal.code(), tonic::Code::InvalidArgument);
+            assert!(refusal.message().contains(name) && refusal.message().contains(remedy), "{refusal}");
+        }
+    }
+}

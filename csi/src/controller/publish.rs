@@ -1,0 +1,267 @@
+//! Publishing: letting a node in, and cutting it off. `docs/csi.md` has the rules.
+
+use basalt_crds::Volume;
+use basalt_crds::volume::{Attachment, AttachmentState};
+use k8s_openapi::api::core::v1::Node;
+use kube::api::ObjectMeta;
+use kube::{Api, ResourceExt};
+use serde_json::json;
+use tonic::Status;
+
+use super::Call;
+use super::objects::{Object, title};
+use crate::capability::{Capability, Mode};
+use crate::context::{CONNECTED_PREFIX, HOST_ID, HOST_NQN, READ_ONLY};
+use crate::errors::{apiserver, is_object_name, required};
+use crate::v1;
+
+/// Annotation of a `Volume` with the access mode under which its nodes were let in.
+const MODE_ANNOTATION: &str = "basalt.storage/access-mode";
+/// Annotation of a `Volume` with its resourceVersion at the last unpublish. Writing it fails the precondition of a publish whose
+/// patch is still on its way to the apiserver.
+const UNPUBLISHED_ANNOTATION: &str = "basalt.storage/unpublished-at-version";
+
+pub(super) async fn publish(
+    call: Call,
+    request: v1::ControllerPublishVolumeRequest,
+) -> Result<v1::ControllerPublishVolumeResponse, Status> {
+    let name = required("volume_id", &request.volume_id)?;
+    let node = required("node_id", &request.node_id)?;
+    let capability = Capability::parse(request.volume_capability.as_ref())?;
+    let host_id = node_metadata(&call, node).await?.uid.unwrap_or_default();
+    let wanted = Attachment {
+        node: node.to_owned(),
+        host_nqn: format!("nqn.2014-08.org.nvmexpress:uuid:{host_id}"),
+        host_id,
+        read_only: request.readonly || capability.is_read_only(),
+    };
+    let volume = admit(&call, name, &wanted, capability.mode).await?;
+    let is_withdrawn = |volume: &Volume| !volume.spec.attachments.contains(&wanted);
+    let decided = |volume: &Volume| is_withdrawn(volume) || is_attached(volume, &wanted);
+    let volume = call.volumes.wait(volume, &format!("attached to node {node}"), decided).await?;
+    if is_withdrawn(&volume) {
+        return Err(Status::aborted(format!("{} was unpublished meanwhile", title(&volume))));
+    }
+    let read_only = wanted.read_only || volume.spec.read_only;
+    let context =
+        [(HOST_NQN, wanted.host_nqn), (HOST_ID, wanted.host_id), (READ_ONLY, read_only.to_string())];
+    Ok(v1::ControllerPublishVolumeResponse {
+        publish_context: context.map(|(key, value)| (key.to_owned(), value)).into(),
+    })
+}
+
+/// Needs neither the node nor its Node object, so the volumes of a dead node are released too.
+pub(super) async fn unpublish(
+    call: Call,
+    request: v1::ControllerUnpublishVolumeRequest,
+) -> Result<v1::ControllerUnpublishVolumeResponse, Status> {
+    let name = required("volume_id", &request.volume_id)?;
+    let node = Some(request.node_id.as_str()).filter(|node| !node.is_empty());
+    while let Some(volume) = call.volumes.get(name).await? {
+        if cut_off(&call, &volume, node).await? {
+            break;
+        }
+    }
+    Ok(v1::ControllerUnpublishVolumeResponse {})
+}
+
+async fn node_metadata(call: &Call, name: &str) -> Result<ObjectMeta, Status> {
+    let nodes = Api::<Node>::all(call.kube.clone());
+    let node =
+        if is_object_name(name) { nodes.get_metadata_opt(name).await.map_err(apiserver)? } else { None };
+    node.map(|node| node.metadata).ok_or_else(|| Status::not_found(format!("there is no Node {name:?}")))
+}
+
+/// Brings the attachment into the volume's specification.
+async fn admit(call: &Call, name: &str, wanted: &Attachment, mode: Mode) -> Result<Volume, Status> {
+    loop {
+        let volume = call.volumes.require(name).await?;
+        match next_step(&volume, wanted, mode)? {
+            Step::Done => return Ok(volume),
+            Step::AwaitStatus => {
+                call.volumes.wait(volume, "known to be free", Volume::is_observed).await?;
+            }
+            Step::CutOffPredecessor => {
+                cut_off(call, &volume, Some(&wanted.node)).await?;
+            }
+            Step::Add => {
+                check_disconnected(call, name, &wanted.node).await?;
+                let attachments: Vec<_> = volume.spec.attachments.iter().chain([wanted]).collect();
+                let patch = json!({
+                    "metadata": {"annotations": {MODE_ANNOTATION: mode.as_str_name()}},
+                    "spec": {"attachments": attachments},
+                });
+                if let Some(volume) = call.volumes.patch(&volume, patch).await? {
+                    return Ok(volume);
+                }
+            }
+        }
+    }
+}
+
+/// Refuses a node that still has the device of an earlier attachment: its queued writes would land on newer data.
+/// The Node must be read after the Volume, which shows that the node cannot connect anew.
+async fn check_disconnected(call: &Call, volume: &str, node: &str) -> Result<(), Status> {
+    let annotations = node_metadata(call, node).await?.annotations.unwrap_or_default();
+    if annotations.contains_key(&format!("{CONNECTED_PREFIX}{volume}")) {
+        return Err(Status::unavailable(format!(
+            "node {node} still holds its old connection to Volume {volume}: check the basalt-csi pod on that node"
+        )));
+    }
+    Ok(())
+}
+
+/// Cuts a node off, or all with `None`, and waits until their I/O has drained. Returns false if the volume has changed since it was read.
+async fn cut_off(call: &Call, volume: &Volume, node: Option<&str>) -> Result<bool, Status> {
+    let stays = |attachment: &&Attachment| node.is_some_and(|node| node != attachment.node);
+    let kept: Vec<_> = volume.spec.attachments.iter().filter(stays).collect();
+    let patch = json!({
+        "metadata": {"annotations": {UNPUBLISHED_ANNOTATION: volume.resource_version()}},
+        "spec": {"attachments": (!kept.is_empty()).then_some(kept)},
+    });
+    let Some(volume) = call.volumes.patch(volume, patch).await? else { return Ok(false) };
+    let drained = |volume: &Volume| match node {
+        Some(node) => volume.has_cut_off(node),
+        None => volume.is_observed() && volume.attached_nodes().is_empty(),
+    };
+    let goal = format!("detached from {}", node.unwrap_or("its nodes"));
+    call.volumes.watch(volume, &goal, drained).await.map(|_| true)
+}
+
+/// Next step towards an attachment.
+#[derive(Debug, PartialEq, Eq)]
+enum Step {
+    /// The specification has the attachment.
+    Done,
+    /// The status is behind, and may lack a node that still writes.
+    AwaitStatus,
+    /// The node's name has an earlier attachment: one that still drains, or one of a Node object with another UID.
+    CutOffPredecessor,
+    /// The attachment may be added.
+    Add,
+}
+
+fn next_step(volume: &Volume, wanted: &Attachment, mode: Mode) -> Result<Step, Status> {
+    let (title, node) = (title(volume), wanted.node.as_str());
+    if let Some(host) =
+        volume.spec.allowed_hosts.iter().find(|host| *host == "*" || **host == wanted.host_nqn)
+    {
+        return Err(Status::failed_precondition(format!(
+            "node {node} could never be cut off from {title}: remove {host:?} from its spec.allowedHosts"
+        )));
+    }
+    match volume
+        .spec
+        .attachments
+        .iter()
+        .find(|present| present.node == node && present.host_id == wanted.host_id)
+    {
+        Some(present) if present == wanted => return Ok(Step::Done),
+        Some(present) => {
+            let access = if present.read_only { "read-only" } else { "for writing" };
+            return Err(Status::already_exists(format!(
+                "{title} is attached to node {node} {access}: detach it first"
+            )));
+        }
+        None if volume.is_deleted() => {
+            return Err(Status::failed_precondition(format!("{title} is being deleted")));
+        }
+        None => (),
+    }
+    // The nodes that are there must allow sharing, too: a reader is not let in beside a mounted writer.
+    let is_shared = matches!(mode, Mode::MultiNodeReaderOnly | Mode::MultiNodeMultiWriter)
+        && volume.annotation(MODE_ANNOTATION) == Some(mode.as_str_name());
+    let attached = volume.attached_nodes();
+    match attached.iter().find(|other| **other != node) {
+        Some(other) if !is_shared => Err(Status::failed_precondition(format!(
+            "{title} is attached to node {other}, and the access mode allows no second node: stop the pod there; \
+             if that node is dead, give it the taint node.kubernetes.io/out-of-service"
+        ))),
+        _ if attached.contains(node) => Ok(Step::CutOffPredecessor),
+        _ if !volume.is_observed() => Ok(Step::AwaitStatus),
+        _ => Ok(Step::Add),
+    }
+}
+
+fn is_attached(volume: &Volume, wanted: &Attachment) -> bool {
+    let mut observed = volume.status.iter().flat_map(|status| &status.attachments);
+    volume.is_observed()
+        && observed.any(|entry| entry.host_nqn == wanted.host_nqn && entry.state == AttachmentState::Attached)
+}
+
+#[cfg(test)]
+mod tests {
+    use tonic::Code;
+
+    use super::*;
+
+    const ONCE: Mode = Mode::SingleNodeWriter;
+
+    fn attachment(node: &str) -> Attachment {
+        Attachment {
+            node: node.into(),
+            host_nqn: format!("nqn.{node}"),
+            host_id: node.into(),
+            read_only: false,
+        }
+    }
+
+    /// Returns a volume that was published with `mode`.
+    fn volume(mode: Mode, asked: &[Attachment], detaching: Option<&str>) -> Volume {
+        let observed =
+            Vec::from_iter(detaching.map(|node| json!({"node": node, "hostNqn": "", "state": "Detaching"})));
+        let volume = json!({
+            "metadata": {"name": "data", "generation": 2, "annotations": {MODE_ANNOTATION: mode.as_str_name()}},
+            "spec": {"size": "1Gi", "attachments": asked},
+            "status": {"observedGeneration": 2, "attachments": observed},
+        });
+        serde_json::from_value(volume).unwrap()
+    }
+
+    fn step_for_a(volume: &Volume, mode: Mode) -> Result<Step, Code> {
+        next_step(volume, &attachment("a"), mode).map_err(|refusal| refusal.code())
+    }
+
+    #[test]
+    fn a_second_node_needs_the_same_shared_mode_as_the_first() {
+        let shared = [Mode::MultiNodeReaderOnly, Mode::MultiNodeMultiWriter];
+        let modes = || (1..=7).map(|number| Mode::try_from(number).unwrap());
+        for (first, second) in modes().flat_map(|first| modes().map(move |second| (first, second))) {
+            let allowed = first == second && shared.contains(&first);
+            let expected = if allowed { Ok(Step::Add) } else { Err(Code::FailedPrecondition) };
+            assert_eq!(step_for_a(&volume(first, &[attachment("b")], None), second), expected);
+            assert_eq!(step_for_a(&volume(first, &[], Some("b")), second), expected, "b still drains");
+            assert_eq!(step_for_a(&volume(first, &[], None), second), Ok(Step::Add));
+        }
+    }
+
+    #[test]
+    fn a_stale_status_proves_nothing() {
+        let mut stale = volume(ONCE, &[], None);
+        stale.metadata.generation = Some(3);
+        assert_eq!(step_for_a(&stale, ONCE), Ok(Step::AwaitStatus));
+        assert!(!stale.has_cut_off("b"));
+    }
+
+    #[test]
+    fn an_earlier_attachment_of_the_node_is_kept_refused_or_cut_off() {
+        let step = |present| step_for_a(&volume(ONCE, &[present], None), ONCE);
+        assert_eq!(step(attachment("a")), Ok(Step::Done));
+        assert_eq!(step(Attachment { read_only: true, ..attachment("a") }), Err(Code::AlreadyExists));
+        assert_eq!(step(Attachment { node: "a".into(), ..attachment("old") }), Ok(Step::CutOffPredecessor));
+        assert_eq!(step_for_a(&volume(ONCE, &[], Some("a")), ONCE), Ok(Step::CutOffPredecessor));
+    }
+
+    #[test]
+    fn a_node_that_could_not_be_cut_off_is_refused() {
+        for (host, expected) in [
+            ("*", Err(Code::FailedPrecondition)),
+            ("nqn.a", Err(Code::FailedPrecondition)),
+            ("nqn.b", Ok(Step::Add)),
+        ] {
+            let mut open = volume(ONCE, &[], None);
+            open.spec.allowed_hosts = vec![host.to_owned()];
+            assert_eq!(step_for_a(&open, ONCE), expected);
+        }
+    }
+}

@@ -1,0 +1,177 @@
+//! Calls on existing volumes: deletion, expansion, validation and listing.
+
+use basalt_crds::{Volume, format_bytes};
+use kube::ResourceExt;
+use serde_json::json;
+use tonic::Status;
+
+use super::objects::{Object, title};
+use super::parameters::{ATTACH_ANNOTATION, Parameters};
+use super::size::{Range, bytes, signed};
+use super::{Call, snapshots};
+use crate::capability::Capability;
+use crate::context::{ATTACH, Attach};
+use crate::errors::required;
+use crate::v1::volume_content_source::{SnapshotSource, Type as Source, VolumeSource};
+use crate::v1::{
+    self, controller_get_volume_response, list_volumes_response, validate_volume_capabilities_response,
+};
+
+/// Annotation of a clone with the name of its original.
+pub(super) const CLONED_FROM_ANNOTATION: &str = "basalt.storage/cloned-from";
+
+pub(super) async fn delete(
+    call: Call,
+    request: v1::DeleteVolumeRequest,
+) -> Result<v1::DeleteVolumeResponse, Status> {
+    let name = required("volume_id", &request.volume_id)?;
+    while let Some(volume) = call.volumes.get(name).await? {
+        if let Some(node) = volume.attached_nodes().first() {
+            let message = format!(
+                "{} is attached to node {node}: it can be deleted once it is detached",
+                title(&volume)
+            );
+            return Err(Status::failed_precondition(message));
+        }
+        if call.volumes.delete(volume).await? {
+            break;
+        }
+    }
+    snapshots::delete_temporary(&call, name).await?;
+    Ok(v1::DeleteVolumeResponse {})
+}
+
+pub(super) async fn expand(
+    call: Call,
+    request: v1::ControllerExpandVolumeRequest,
+) -> Result<v1::ControllerExpandVolumeResponse, Status> {
+    let name = required("volume_id", &request.volume_id)?;
+    if request.capacity_range.is_none() {
+        return Err(Status::invalid_argument("capacity_range is required"));
+    }
+    let wanted = Range::parse(request.capacity_range)?.fit(0)?;
+    let volume = loop {
+        let volume = call.volumes.require(name).await?;
+        let is_asked = volume.spec.size.bytes().is_ok_and(|asked| asked >= wanted);
+        // A size that was refused gives way to a smaller one: a user may lower a claim whose expansion has failed.
+        if served_size(&volume) >= wanted || (is_asked && volume.refusal().is_none()) {
+            break volume;
+        }
+        if let Some(volume) =
+            call.volumes.patch(&volume, json!({"spec": {"size": format_bytes(wanted)}})).await?
+        {
+            break volume;
+        }
+    };
+    let decided = |volume: &Volume| served_size(volume) >= wanted || volume.refusal().is_some();
+    let volume = call.volumes.wait(volume, "grown", decided).await?;
+    match volume.refusal() {
+        Some(refusal) if served_size(&volume) < wanted => Err(refusal),
+        // A raw device needs the node too: ublk and loop devices do not grow by themselves.
+        _ => Ok(v1::ControllerExpandVolumeResponse {
+            capacity_bytes: signed(served_size(&volume)),
+            node_expansion_required: true,
+        }),
+    }
+}
+
+pub(super) async fn validate(
+    call: Call,
+    request: v1::ValidateVolumeCapabilitiesRequest,
+) -> Result<v1::ValidateVolumeCapabilitiesResponse, Status> {
+    let v1::ValidateVolumeCapabilitiesRequest { volume_id, volume_context, volume_capabilities, parameters } =
+        request;
+    if volume_capabilities.is_empty() {
+        return Err(Status::invalid_argument("volume_capabilities is required"));
+    }
+    let volume = call.volumes.require(required("volume_id", &volume_id)?).await?;
+    let checked = capabilities(&volume_capabilities)
+        .and(Attach::of(&volume_context))
+        .and(Parameters::parse(&parameters));
+    let message = match checked {
+        Ok(checked) if parameters.is_empty() || checked.describe(&volume) => String::new(),
+        Ok(_) => format!("{} has other parameters", title(&volume)),
+        Err(refusal) => refusal.message().to_owned(),
+    };
+    let confirmed =
+        validate_volume_capabilities_response::Confirmed { volume_context, volume_capabilities, parameters };
+    Ok(v1::ValidateVolumeCapabilitiesResponse { confirmed: message.is_empty().then_some(confirmed), message })
+}
+
+pub(super) async fn get(
+    call: Call,
+    request: v1::ControllerGetVolumeRequest,
+) -> Result<v1::ControllerGetVolumeResponse, Status> {
+    let volume = call.volumes.require(required("volume_id", &request.volume_id)?).await?;
+    let status = controller_get_volume_response::VolumeStatus {
+        published_node_ids: published_nodes(&volume),
+        volume_condition: Some(condition(&volume)),
+    };
+    Ok(v1::ControllerGetVolumeResponse { volume: Some(describe(&volume)), status: Some(status) })
+}
+
+/// Lists hand-made volumes too: a PersistentVolume may name one, and the attacher compares this list with its own.
+pub(super) async fn list(
+    call: Call,
+    request: v1::ListVolumesRequest,
+) -> Result<v1::ListVolumesResponse, Status> {
+    let (volumes, next_token) =
+        call.volumes.page(request.max_entries, &request.starting_token, |_| true).await?;
+    let entries = volumes.iter().map(|volume| list_volumes_response::Entry {
+        volume: Some(describe(volume)),
+        status: Some(list_volumes_response::VolumeStatus {
+            published_node_ids: published_nodes(volume),
+            volume_condition: Some(condition(volume)),
+        }),
+    });
+    Ok(v1::ListVolumesResponse { entries: entries.collect(), next_token })
+}
+
+pub(super) fn capabilities(given: &[v1::VolumeCapability]) -> Result<Vec<Capability>, Status> {
+    given.iter().map(Some).map(Capability::parse).collect()
+}
+
+/// Returns a volume as CSI's messages hold it.
+pub(super) fn describe(volume: &Volume) -> v1::Volume {
+    let attach = volume.annotation(ATTACH_ANNOTATION).map(|word| (ATTACH.to_owned(), word.to_owned()));
+    v1::Volume {
+        capacity_bytes: signed(size(volume)),
+        volume_id: volume.name_any(),
+        volume_context: attach.into_iter().collect(),
+        content_source: source(volume).map(|source| v1::VolumeContentSource { r#type: Some(source) }),
+    }
+}
+
+pub(super) fn source(volume: &Volume) -> Option<Source> {
+    let snapshot_id = volume.spec.source.as_ref()?.snapshot.clone();
+    Some(match volume.annotation(CLONED_FROM_ANNOTATION) {
+        Some(original) => Source::Volume(VolumeSource { volume_id: original.to_owned() }),
+        None => Source::Snapshot(SnapshotSource { snapshot_id }),
+    })
+}
+
+/// Returns the size that hosts see, or will see once the volume exists.
+pub(super) fn size(volume: &Volume) -> u64 {
+    match served_size(volume) {
+        0 => volume.spec.size.bytes().unwrap_or(0),
+        served => served,
+    }
+}
+
+fn served_size(volume: &Volume) -> u64 {
+    bytes(volume.status.as_ref().and_then(|status| status.size.as_ref()))
+}
+
+fn published_nodes(volume: &Volume) -> Vec<String> {
+    volume.attached_nodes().into_iter().map(str::to_owned).collect()
+}
+
+fn condition(volume: &Volume) -> v1::VolumeCondition {
+    // The reason says more than the status: a volume in a read-only pool is ready too.
+    let (abnormal, message) = match volume.condition("Ready") {
+        Some(ready) if ready.reason == "Online" => (false, ready.reason.as_str()),
+        Some(ready) => (true, ready.message.as_str()),
+        None => (true, "the operator has not seen the volume yet"),
+    };
+    v1::VolumeCondition { abnormal, message: message.to_owned() }
+}
