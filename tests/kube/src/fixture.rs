@@ -200,7 +200,7 @@ fn copy_all(from: &Path, to: &Path) -> Result<(), Error> {
 }
 
 /// Last lines of a log, for an error message; empty when it cannot be read.
-fn tail(log: &Path) -> String {
+pub(crate) fn tail(log: &Path) -> String {
     let bytes = fs::read(log).unwrap_or_default();
     let text = String::from_utf8_lossy(&bytes);
     let lines: Vec<&str> = text.lines().collect();

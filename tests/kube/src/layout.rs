@@ -106,31 +106,45 @@ impl Layout {
         )
     }
 
-    /// Command line of the apiserver: RBAC, no anonymous requests, the administrator by certificate.
+    /// Command line of the apiserver without nodes, on loopback.
     #[must_use]
     pub fn apiserver(&self) -> Component {
-        let file = |flag: &str, path: PathBuf| format!("--{flag}={}", path.display());
-        self.component(
-            "kube-apiserver",
-            vec![
+        self.apiserver_with(vec![
                 format!("--etcd-servers=http://127.0.0.1:{}", self.ports.client),
                 "--bind-address=127.0.0.1".to_owned(),
                 "--advertise-address=127.0.0.1".to_owned(),
-                format!("--secure-port={}", self.ports.apiserver),
-                file("tls-cert-file", self.pki.serving_certificate()),
-                file("tls-private-key-file", self.pki.serving_key()),
-                file("client-ca-file", self.pki.ca()),
-                "--service-account-issuer=https://kubernetes.default.svc".to_owned(),
-                file("service-account-signing-key-file", self.pki.account_key()),
-                file("service-account-key-file", self.pki.account_public_key()),
-                "--service-cluster-ip-range=10.96.0.0/16".to_owned(),
-                "--authorization-mode=RBAC".to_owned(),
-                "--anonymous-auth=false".to_owned(),
                 // There are neither pods nor endpoints.
                 "--disable-admission-plugins=ServiceAccount".to_owned(),
                 "--endpoint-reconciler-type=none".to_owned(),
-            ],
-        )
+        ])
+    }
+
+    /// Command line of the apiserver for `nodes/control-plane.sh`, which adds etcd's address.
+    pub(crate) fn apiserver_of_nodes(&self) -> Component {
+        self.apiserver_with(vec![
+            "--advertise-address=10.77.0.1".to_owned(),
+            "--kubelet-preferred-address-types=InternalIP".to_owned(),
+            file("kubelet-client-certificate", &self.pki.admin_certificate()),
+            file("kubelet-client-key", &self.pki.admin_key()),
+        ])
+    }
+
+    /// Adds the flags of every apiserver: RBAC, no anonymous requests, the administrator by certificate.
+    fn apiserver_with(&self, mut args: Vec<String>) -> Component {
+        args.extend([
+                format!("--secure-port={}", self.ports.apiserver),
+                file("tls-cert-file", &self.pki.serving_certificate()),
+                file("tls-private-key-file", &self.pki.serving_key()),
+                file("client-ca-file", &self.pki.ca()),
+                "--service-account-issuer=https://kubernetes.default.svc".to_owned(),
+                file("service-account-signing-key-file", &self.pki.account_key()),
+                file("service-account-key-file", &self.pki.account_public_key()),
+                "--service-cluster-ip-range=10.96.0.0/16".to_owned(),
+                "--authorization-mode=RBAC".to_owned(),
+                "--anonymous-auth=false".to_owned(),
+                "--allow-privileged".to_owned(),
+        ]);
+        self.component("kube-apiserver", args)
     }
 
     fn component(&self, name: &'static str, args: Vec<String>) -> Component {
@@ -146,6 +160,15 @@ impl Ports {
     fn are_free(self) -> bool {
         [self.apiserver, self.client, self.peer].into_iter().all(ports::is_free_port)
     }
+}
+
+/// Port of the apiserver in a prepared folder.
+pub(crate) fn apiserver_port(dir: &Path) -> std::io::Result<u16> {
+    Ok(read_ports(&dir.join("ports")).ok_or(std::io::ErrorKind::NotFound)?.apiserver)
+}
+
+fn file(flag: &str, path: &Path) -> String {
+    format!("--{flag}={}", path.display())
 }
 
 /// Ports of an earlier run; none if the file does not hold three.

@@ -1,4 +1,4 @@
-//! A real kube-apiserver and etcd for tests and for `xtask up`.
+//! A real Kubernetes for tests and for `xtask up`.
 //!
 //! The programs come from Go modules (`go/`): [`Binary::ensure`] builds them once and caches the result by the hash of their sources.
 //! [`Layout::prepare`] makes certificates, picks ports and writes a kubeconfig into a folder; [`Fixture`] runs the two processes on top of a layout
@@ -6,17 +6,23 @@
 //!
 //! All ports are on loopback. No pods run: there are no nodes, no kubelet and no controllers, so owner references are not collected. etcd does not
 //! sync to disk. Begin reading at [`Fixture::start`].
+//!
+//! [`Nodes`] is the larger cluster, in which pods do run: a control plane and three nodes, each in namespaces of its own.
 
 mod binary;
 mod fixture;
 mod layout;
+mod machine;
+mod nodes;
 pub mod packages;
 mod pki;
 mod ports;
+mod relay;
 
 pub use binary::{Binary, CACHE_ENV, GoProgram, cache_root};
 pub use fixture::{Fixture, READY_DEADLINE};
 pub use layout::{Component, Layout};
+pub use nodes::Nodes;
 pub use ports::{free_ports, is_free_port};
 
 use std::path::{Path, PathBuf};
@@ -95,6 +101,26 @@ pub enum Error {
         /// End of the log.
         tail: String,
     },
+    /// Command that ran and failed.
+    #[error("{command} failed: {said}")]
+    Command {
+        /// Command line.
+        command: String,
+        /// Its standard error.
+        said: String,
+    },
+    /// Node or control plane that does not start, run or end.
+    #[error("{dir} {problem}; the last lines of {log}:\n{tail}")]
+    Machine {
+        /// Folder of the machine.
+        dir: PathBuf,
+        /// Its state.
+        problem: &'static str,
+        /// Path of its log.
+        log: PathBuf,
+        /// End of the log.
+        tail: String,
+    },
     /// Apiserver that did not become ready in time.
     #[error("the apiserver was not ready after {seconds} s; the last lines of {log}:\n{tail}")]
     NotReady {
@@ -108,6 +134,10 @@ pub enum Error {
 }
 
 impl Error {
+    fn start(command: &std::process::Command) -> impl FnOnce(std::io::Error) -> Self {
+        |source| Self::Start { program: command.get_program().display().to_string(), source }
+    }
+
     fn file(action: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> Self {
         let path = path.to_owned();
         move |source| Self::File { action, path, source }

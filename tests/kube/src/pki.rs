@@ -35,7 +35,8 @@ impl Pki {
         let mut serving = leaf("kube-apiserver", None, ExtendedKeyUsagePurpose::ServerAuth);
         serving.subject_alt_names = CertificateParams::new(vec![
             "127.0.0.1".to_owned(),
-            "10.96.0.1".to_owned(),
+            "10.77.0.1".to_owned(),
+"10.96.0.1".to_owned(),
             "localhost".to_owned(),
             "kubernetes".to_owned(),
             "kubernetes.default.svc".to_owned(),
@@ -76,11 +77,11 @@ impl Pki {
         self.dir.join("service-accounts.pub")
     }
 
-    fn admin_certificate(&self) -> PathBuf {
+    pub(crate) fn admin_certificate(&self) -> PathBuf {
         self.dir.join("admin.crt")
     }
 
-    fn admin_key(&self) -> PathBuf {
+    pub(crate) fn admin_key(&self) -> PathBuf {
         self.dir.join("admin.key")
     }
 

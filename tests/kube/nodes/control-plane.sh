@@ -1,0 +1,33 @@
+#!/bin/bash
+# First process of the control plane's namespaces: the bridge that joins the nodes, and Kubernetes' own services.
+# Runs in the cluster's folder; src/nodes.rs sets the variables. The arguments are the apiserver's command line.
+set -euo pipefail
+
+ip link set lo up
+ip link add nodes address 02:00:00:00:00:01 type bridge
+ip address add 10.77.0.1/24 dev nodes
+ip link set nodes up
+for number in 1 2 3; do
+    ip route add "10.244.$number.0/24" via "10.77.0.1$number"
+done
+
+"$FIXTURE" etcd --data-dir=etcd --client=http://127.0.0.1:2379 --peer=http://127.0.0.1:2380 &>logs/etcd.log &
+"$FIXTURE" "$@" --etcd-servers=http://127.0.0.1:2379 &>logs/kube-apiserver.log &
+kubectl() { "$FIXTURE" kubectl --kubeconfig=kubeconfig "$@"; }
+until kubectl get --raw=/readyz; do
+    kill -0 $!
+    sleep 1
+done
+for kind in volumesnapshotclasses volumesnapshotcontents volumesnapshots; do
+    kubectl apply --server-side --filename="$SNAPSHOT_CLIENT/config/crd/snapshot.storage.k8s.io_$kind.yaml"
+done
+
+# No leader election: a busy machine cannot cost a lease.
+alone=(--kubeconfig=kubeconfig --leader-elect=false --secure-port=0)
+"$NODES" kube-controller-manager "${alone[@]}" --root-ca-file=pki/ca.crt \
+    --service-account-private-key-file=pki/service-accounts.key --flex-volume-plugin-dir=control-plane/plugins \
+    --node-monitor-grace-period=30s &>logs/kube-controller-manager.log &
+"$NODES" kube-scheduler "${alone[@]}" &>logs/kube-scheduler.log &
+"$SNAPSHOT_CONTROLLER" --kubeconfig=kubeconfig --retry-crd-interval-max=5m &>logs/snapshot-controller.log &
+touch control-plane/ready
+wait -n || echo "a service ended with status $?; its log is beside this one"

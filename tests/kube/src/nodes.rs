@@ -1,0 +1,213 @@
+//! Kubernetes of three nodes that run pods. The scripts in `nodes/` set up each machine; docs/pod-tests.md has the picture.
+
+use std::fs::File;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use crate::machine::Machine;
+use crate::packages::{self, Requirement};
+use crate::{Binary, Error, GoProgram, Layout, binary, layout, relay};
+
+const CONTROL_PLANE: &str = "control-plane";
+/// Go module with the definitions of VolumeSnapshots.
+const SNAPSHOT_CLIENT: &str = "github.com/kubernetes-csi/external-snapshotter/client/v8";
+const REQUIREMENTS: &[Requirement] = &[
+    Requirement { program: "containerd", package: "containerd" },
+    Requirement { program: "runc", package: "runc" },
+    Requirement { program: "/usr/lib/cni/ptp", package: "containernetworking-plugins" },
+    Requirement { program: "iptables", package: "iptables" },
+    Requirement { program: "ip", package: "iproute2" },
+    Requirement { program: "losetup", package: "mount" },
+    Requirement { program: "busybox", package: "busybox-static" },
+];
+
+/// Handle of the cluster in a folder. The cluster outlives it, until [`Nodes::stop`]. Every method needs root.
+#[derive(Clone, Debug)]
+pub struct Nodes {
+    dir: PathBuf,
+}
+
+impl Nodes {
+    /// Names of the nodes.
+    pub const NAMES: [&str; 3] = ["node-1", "node-2", "node-3"];
+
+    /// Handle of the cluster in `dir`, running or not.
+    #[must_use]
+    pub fn at(dir: &Path) -> Self {
+        Self { dir: dir.to_owned() }
+    }
+
+    /// IP address of a node.
+    #[must_use]
+    pub fn address(node: &str) -> String {
+        node.replace("node-", "10.77.0.1")
+    }
+
+    /// Kubeconfig of the administrator. On the host it works while [`Nodes::relay`] runs.
+    #[must_use]
+    pub fn kubeconfig(&self) -> PathBuf {
+        self.dir.join("kubeconfig")
+    }
+
+    /// Folder of a node: `lib` is its /var/lib, `log` its /var/log, and `run` its /run/basalt.
+    #[must_use]
+    pub fn folder(&self, node: &str) -> PathBuf {
+        self.dir.join(node)
+    }
+
+    /// Folder that every node has at /run/shared.
+    #[must_use]
+    pub fn shared(&self) -> PathBuf {
+        self.dir.join("shared")
+    }
+
+    /// Returns true while the control plane runs.
+    #[must_use]
+    pub fn is_running(&self) -> bool {
+        self.machine(CONTROL_PLANE).is_running()
+    }
+
+    /// Installs and builds what is missing, and starts the control plane, with the objects of an earlier run. No node runs yet.
+    ///
+    /// # Errors
+    /// Any [`Error`]; with [`Error::Machine`] comes the end of the log.
+    pub fn start(&self, say: &mut dyn FnMut(&str)) -> Result<(), Error> {
+        packages::ensure(REQUIREMENTS, say)?;
+        self.stop()?;
+        let binary = Binary::ensure(say)?;
+        let go = |args: &[&str]| run(Command::new("go").args(args).arg(SNAPSHOT_CLIENT).current_dir(binary::module()));
+        go(&["mod", "download"])?;
+        let mut command = Command::new("unshare");
+        command
+            .args(["--net", "--pid", "--mount-proc", "--kill-child", "bash"])
+            .arg(script("control-plane.sh"))
+            .env("FIXTURE", binary.program())
+            .env("NODES", GoProgram::NODES.ensure(say)?)
+            .env("SNAPSHOT_CONTROLLER", GoProgram::SNAPSHOT_CONTROLLER.ensure(say)?)
+            .env("SNAPSHOT_CLIENT", go(&["list", "-m", "-f={{.Dir}}"])?.trim())
+            .args(Layout::prepare(&self.dir, binary)?.apiserver_of_nodes().args)
+            .current_dir(&self.dir);
+        self.machine(CONTROL_PLANE).start(command)
+    }
+
+    /// Kills the nodes and the control plane. Their data stays.
+    ///
+    /// # Errors
+    /// As [`Nodes::kill`]; the other machines are killed all the same.
+    pub fn stop(&self) -> Result<(), Error> {
+        let nodes = Self::NAMES.map(|node| self.kill(node));
+        nodes.into_iter().chain([self.machine(CONTROL_PLANE).kill()]).collect()
+    }
+
+    /// Offers the apiserver on the host's loopback. Takes the calling thread for good.
+    ///
+    /// # Errors
+    /// [`Error::File`] when the port is taken, [`Error::Machine`] when the control plane does not run.
+    pub fn relay(&self) -> Result<(), Error> {
+        let network = self.network()?;
+        layout::apiserver_port(&self.dir)
+            .and_then(|port| relay::run(port, &network))
+            .map_err(Error::file("relaying to the apiserver", &self.dir))
+    }
+
+    /// Boots a node, unless it runs.
+    ///
+    /// # Errors
+    /// [`Error::Machine`] with the end of its log.
+    pub fn boot(&self, node: &str) -> Result<(), Error> {
+        if self.machine(node).is_running() {
+            return Ok(());
+        }
+        // A node that ended by itself was not cleaned up.
+        self.kill(node)?;
+        let mut command = self.node_script("power-on.sh", node);
+        command.env("NETWORK", self.network()?).env("NODES", GoProgram::NODES.ensure(&mut |_| ())?);
+        self.machine(node).start(command)
+    }
+
+    /// Kills a node with all its pods. Its link goes first, so that no peer sees a connection close.
+    ///
+    /// # Errors
+    /// [`Error::Machine`] when a process does not end, [`Error::Command`] when a device or cgroup stays.
+    pub fn kill(&self, node: &str) -> Result<(), Error> {
+        if !self.folder(node).exists() {
+            return Ok(());
+        }
+        if self.link(&["show", node]).is_ok() {
+            self.link(&["delete", node])?;
+        }
+        self.machine(node).kill()?;
+        run(&mut self.node_script("clean-up.sh", node)).map(drop)
+    }
+
+    /// Takes a node off the bridge: it runs on, and its packets vanish.
+    ///
+    /// # Errors
+    /// [`Error::Command`] when the node does not run.
+    pub fn cut_off(&self, node: &str) -> Result<(), Error> {
+        self.link(&["set", node, "nomaster"])
+    }
+
+    /// Undoes [`Nodes::cut_off`].
+    ///
+    /// # Errors
+    /// [`Error::Command`] when the node does not run.
+    pub fn reconnect(&self, node: &str) -> Result<(), Error> {
+        self.link(&["set", node, "master", "nodes"])
+    }
+
+    /// Imports an OCI archive into a node's containerd.
+    ///
+    /// # Errors
+    /// [`Error::Command`] with the words of `ctr`.
+    pub fn import(&self, node: &str, archive: &Path) -> Result<(), Error> {
+        let file = File::open(archive).map_err(Error::file("opening", archive))?;
+        run(self.enter(node)?.args(["ctr", "--namespace=k8s.io", "images", "import", "-"]).stdin(file)).map(drop)
+    }
+
+    /// Runs a command line on a node, and returns its output.
+    ///
+    /// # Errors
+    /// [`Error::Command`] when it fails, [`Error::Machine`] when the node does not run.
+    pub fn run(&self, node: &str, command: &[&str]) -> Result<String, Error> {
+        run(self.enter(node)?.args(command))
+    }
+
+    fn enter(&self, machine: &str) -> Result<Command, Error> {
+        let mut command = Command::new("nsenter");
+        command.args(["--mount", "--net", "--pid", &format!("--target={}", self.machine(machine).first_process()?.as_raw_nonzero())]);
+        Ok(command)
+    }
+
+    fn link(&self, args: &[&str]) -> Result<(), Error> {
+        run(self.enter(CONTROL_PLANE)?.args(["ip", "link"]).args(args)).map(drop)
+    }
+
+    /// Network namespace of the control plane.
+    fn network(&self) -> Result<PathBuf, Error> {
+        Ok(format!("/proc/{}/ns/net", self.machine(CONTROL_PLANE).first_process()?.as_raw_nonzero()).into())
+    }
+
+    fn node_script(&self, name: &str, node: &str) -> Command {
+        let mut command = Command::new("bash");
+        command.arg(script(name)).env("NODE", node).current_dir(&self.dir);
+        command
+    }
+
+    fn machine(&self, name: &str) -> Machine {
+        Machine::new(&self.dir, name)
+    }
+}
+
+fn script(name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("nodes").join(name)
+}
+
+fn run(command: &mut Command) -> Result<String, Error> {
+    let output = command.output().map_err(Error::start(command))?;
+    if !output.status.success() {
+        let said = String::from_utf8_lossy(&output.stderr).trim().to_owned();
+        return Err(Error::Command { command: format!("{command:?}"), said });
+    }
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}
