@@ -18,6 +18,8 @@ pub(crate) struct Arguments {
 enum Subject {
     /// A development cluster of its own: `up`, volumes by kubectl, commands of the control plane, loss of the leader
     Cluster,
+    /// Three nodes of its own: a claim until its pod runs, and 50 claims until all are bound
+    Pods,
     /// NVMe/TCP over loopback, target and load on a core each, beside a bare exchange of the same messages or another target;
     /// `dataplane half-open` and `dataplane memory` measure what peers cost that do nothing, `dataplane settings` what digests and
     /// sleeping cost
@@ -38,7 +40,8 @@ enum Subject {
 
 pub(crate) fn run(arguments: &Arguments) -> Result<()> {
     match &arguments.subject {
-        Subject::Cluster => cluster(),
+        Subject::Cluster => cluster(&[]),
+        Subject::Pods => cluster(&["pods"]),
         Subject::Dataplane { arguments } => measure(arguments),
         Subject::Pool { arguments } => {
             let folder = workspace::target_dir()?.join("bench-pool").display().to_string();
@@ -59,9 +62,10 @@ fn measure(arguments: &[String]) -> Result<()> {
     Ok(())
 }
 
-fn cluster() -> Result<()> {
+fn cluster(arguments: &[&str]) -> Result<()> {
     let programs = Programs::build()?;
     let status = Command::new(programs.path("basalt-figures"))
+        .args(arguments)
         .env("BASALT_PROGRAMS", programs.folder())
         .env("BASALT_XTASK", std::env::current_exe().context("cannot find this program")?)
         .status()

@@ -3,25 +3,25 @@
 set -euo pipefail
 shopt -s nullglob
 
-# Detaches a loop device, after those on top of it: kubelet puts one on each raw block volume.
+# Detaches the loop devices whose backing file has this name, each after those on top of it: kubelet puts one on a raw block volume.
+# The name comes from sysfs, because a device on a dead FUSE server answers no ioctl about its file.
 detach() {
-    local upper
-    for upper in $(losetup --noheadings --output=NAME --associated "$1"); do
-        detach "$upper"
+    local file device upper
+    for file in $(grep -lsx "$1" /sys/block/loop*/loop/backing_file /dev/null); do
+        device=/dev/$(cut -d/ -f4 <<<"$file")
+        for upper in $(losetup --noheadings --output=NAME --associated "$device"); do
+            losetup --detach "$upper"
+        done
+        losetup --detach "$device"
     done
-    losetup --detach "$1"
 }
 
-for record in "$NODE"/run/initiator/volumes/*; do
-    device=loop$(sed -n 's/.*"loopNumber": *\([0-9]*\).*/\1/p' "$record")
-    # The number may have passed to another program since.
-    if grep -qsF "/basalt:$(basename "$record" .json)" "/sys/block/$device/loop/backing_file"; then
-        detach "/dev/$device"
-    fi
+for record in "$NODE"/run/initiator/*.json; do
+    detach "/basalt-$(basename "$record" .json)"
 done
 if [ -e "$NODE/cgroups" ]; then
     while read -r cgroup; do
         [ ! -d "$cgroup" ] || find "$cgroup" -type d -delete
     done <"$NODE/cgroups"
 fi
-rm -rf "$NODE/run" "$NODE/cgroups"
+rm -rf --one-file-system "${NODE:?}/run" "$NODE/cgroups"

@@ -2,6 +2,9 @@
 # First process of the control plane's namespaces: the bridge that joins the nodes, and Kubernetes' own services.
 # Runs in the cluster's folder; src/nodes.rs sets the variables. The arguments are the apiserver's command line.
 set -euo pipefail
+[ $$ = 1 ] || { echo "this script would change the host: run it by 'cargo xtask up --pods'" >&2; exit 1; }
+# Go trades memory for time: it collects garbage less often.
+export GOGC=400
 
 ip link set lo up
 ip link add nodes address 02:00:00:00:00:01 type bridge
@@ -26,7 +29,7 @@ done
 alone=(--kubeconfig=kubeconfig --leader-elect=false --secure-port=0)
 "$NODES" kube-controller-manager "${alone[@]}" --root-ca-file=pki/ca.crt \
     --service-account-private-key-file=pki/service-accounts.key --flex-volume-plugin-dir=control-plane/plugins \
-    --node-monitor-grace-period=30s &>logs/kube-controller-manager.log &
+    --node-monitor-grace-period=40s --kube-api-qps=100 --kube-api-burst=200 &>logs/kube-controller-manager.log &
 "$NODES" kube-scheduler "${alone[@]}" &>logs/kube-scheduler.log &
 "$SNAPSHOT_CONTROLLER" --kubeconfig=kubeconfig --retry-crd-interval-max=5m &>logs/snapshot-controller.log &
 touch control-plane/ready

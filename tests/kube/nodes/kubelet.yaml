@@ -10,7 +10,7 @@ volumePluginDir: /run/volume-plugins
 imageGCHighThresholdPercent: 100
 evictionHard: {memory.available: 1Mi}
 localStorageCapacityIsolation: false
-# A lease is renewed after a quarter of this, six times within the controller manager's grace period.
+# A lease is renewed after a quarter of this, eight times within the controller manager's grace period.
 nodeLeaseDurationSeconds: 20
 # A volume is mounted only once the node's status lists it as in use, and detached only once it does not.
 nodeStatusUpdateFrequency: 1s

@@ -110,12 +110,12 @@ impl Layout {
     #[must_use]
     pub fn apiserver(&self) -> Component {
         self.apiserver_with(vec![
-                format!("--etcd-servers=http://127.0.0.1:{}", self.ports.client),
-                "--bind-address=127.0.0.1".to_owned(),
-                "--advertise-address=127.0.0.1".to_owned(),
-                // There are neither pods nor endpoints.
-                "--disable-admission-plugins=ServiceAccount".to_owned(),
-                "--endpoint-reconciler-type=none".to_owned(),
+            format!("--etcd-servers=http://127.0.0.1:{}", self.ports.client),
+            "--bind-address=127.0.0.1".to_owned(),
+            "--advertise-address=127.0.0.1".to_owned(),
+            // There are neither pods nor endpoints.
+            "--disable-admission-plugins=ServiceAccount".to_owned(),
+            "--endpoint-reconciler-type=none".to_owned(),
         ])
     }
 
@@ -132,17 +132,17 @@ impl Layout {
     /// Adds the flags of every apiserver: RBAC, no anonymous requests, the administrator by certificate.
     fn apiserver_with(&self, mut args: Vec<String>) -> Component {
         args.extend([
-                format!("--secure-port={}", self.ports.apiserver),
-                file("tls-cert-file", &self.pki.serving_certificate()),
-                file("tls-private-key-file", &self.pki.serving_key()),
-                file("client-ca-file", &self.pki.ca()),
-                "--service-account-issuer=https://kubernetes.default.svc".to_owned(),
-                file("service-account-signing-key-file", &self.pki.account_key()),
-                file("service-account-key-file", &self.pki.account_public_key()),
-                "--service-cluster-ip-range=10.96.0.0/16".to_owned(),
-                "--authorization-mode=RBAC".to_owned(),
-                "--anonymous-auth=false".to_owned(),
-                "--allow-privileged".to_owned(),
+            format!("--secure-port={}", self.ports.apiserver),
+            file("tls-cert-file", &self.pki.serving_certificate()),
+            file("tls-private-key-file", &self.pki.serving_key()),
+            file("client-ca-file", &self.pki.ca()),
+            "--service-account-issuer=https://kubernetes.default.svc".to_owned(),
+            file("service-account-signing-key-file", &self.pki.account_key()),
+            file("service-account-key-file", &self.pki.account_public_key()),
+            "--service-cluster-ip-range=10.96.0.0/16".to_owned(),
+            "--authorization-mode=RBAC".to_owned(),
+            "--anonymous-auth=false".to_owned(),
+            "--allow-privileged".to_owned(),
         ]);
         self.component("kube-apiserver", args)
     }

@@ -35,7 +35,9 @@ impl Machine {
             fs::remove_file(&ready).map_err(Error::file("removing", &ready))?;
         }
         // The machine holds its pid file locked, as its standard input: a number in an unlocked file is stale.
-        let lock = File::create(&pid).and_then(|file| file.lock().map(|()| file)).map_err(Error::file("locking", &pid))?;
+        let lock = File::create(&pid)
+            .and_then(|file| file.lock().map(|()| file))
+            .map_err(Error::file("locking", &pid))?;
         let log = File::create(&self.log).map_err(Error::file("creating", &self.log))?;
         let errors = log.try_clone().map_err(Error::file("opening", &self.log))?;
         let spawned = command.stdin(lock).stdout(log).stderr(errors).process_group(0).spawn();
@@ -50,6 +52,12 @@ impl Machine {
 
     pub(crate) fn is_running(&self) -> bool {
         File::open(self.dir.join("pid")).is_ok_and(|file| file.try_lock_shared().is_err())
+    }
+
+    /// Waits for the machine's end.
+    pub(crate) fn wait(&self) -> Result<(), Error> {
+        let pid = self.dir.join("pid");
+        File::open(&pid).and_then(|file| file.lock_shared()).map_err(Error::file("waiting for", &pid))
     }
 
     /// Process id of the script, as the host sees it.

@@ -1,6 +1,6 @@
 //! Kubernetes of three nodes that run pods. The scripts in `nodes/` set up each machine; docs/pod-tests.md has the picture.
 
-use std::fs::File;
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -67,6 +67,14 @@ impl Nodes {
         self.machine(CONTROL_PLANE).is_running()
     }
 
+    /// Waits until the control plane has ended.
+    ///
+    /// # Errors
+    /// [`Error::File`] when it was never started.
+    pub fn wait(&self) -> Result<(), Error> {
+        self.machine(CONTROL_PLANE).wait()
+    }
+
     /// Installs and builds what is missing, and starts the control plane, with the objects of an earlier run. No node runs yet.
     ///
     /// # Errors
@@ -75,7 +83,9 @@ impl Nodes {
         packages::ensure(REQUIREMENTS, say)?;
         self.stop()?;
         let binary = Binary::ensure(say)?;
-        let go = |args: &[&str]| run(Command::new("go").args(args).arg(SNAPSHOT_CLIENT).current_dir(binary::module()));
+        let go = |args: &[&str]| {
+            run(Command::new("go").args(args).arg(SNAPSHOT_CLIENT).current_dir(binary::module()))
+        };
         go(&["mod", "download"])?;
         let mut command = Command::new("unshare");
         command
@@ -133,8 +143,16 @@ impl Nodes {
         if !self.folder(node).exists() {
             return Ok(());
         }
-        if self.link(&["show", node]).is_ok() {
-            self.link(&["delete", node])?;
+        // `down` and the process that keeps the cluster may both be here.
+        let folder = self.folder(node);
+        let _lock = fs::File::open(&folder)
+            .and_then(|file| file.lock().map(|()| file))
+            .map_err(Error::file("locking", &folder))?;
+        // The link of a node that has ended goes by itself.
+        if let Err(error) = self.link(&["delete", node])
+            && self.link(&["show", node]).is_ok()
+        {
+            return Err(error);
         }
         self.machine(node).kill()?;
         run(&mut self.node_script("clean-up.sh", node)).map(drop)
@@ -156,13 +174,18 @@ impl Nodes {
         self.link(&["set", node, "master", "nodes"])
     }
 
-    /// Imports an OCI archive into a node's containerd.
+    /// Hands an OCI archive to a node, which imports it at its next boot. The archive must be on the cluster's file system.
     ///
     /// # Errors
-    /// [`Error::Command`] with the words of `ctr`.
-    pub fn import(&self, node: &str, archive: &Path) -> Result<(), Error> {
-        let file = File::open(archive).map_err(Error::file("opening", archive))?;
-        run(self.enter(node)?.args(["ctr", "--namespace=k8s.io", "images", "import", "-"]).stdin(file)).map(drop)
+    /// [`Error::File`].
+    pub fn add_image(&self, node: &str, archive: &Path) -> Result<(), Error> {
+        let folder = self.folder(node).join("images");
+        fs::create_dir_all(&folder).map_err(Error::file("creating", &folder))?;
+        let link = folder.join(archive.file_name().unwrap_or_default());
+        if link.exists() {
+            fs::remove_file(&link).map_err(Error::file("removing", &link))?;
+        }
+        fs::hard_link(archive, &link).map_err(Error::file("linking", &link))
     }
 
     /// Runs a command line on a node, and returns its output.
@@ -175,7 +198,12 @@ impl Nodes {
 
     fn enter(&self, machine: &str) -> Result<Command, Error> {
         let mut command = Command::new("nsenter");
-        command.args(["--mount", "--net", "--pid", &format!("--target={}", self.machine(machine).first_process()?.as_raw_nonzero())]);
+        command.args([
+            "--mount",
+            "--net",
+            "--pid",
+            &format!("--target={}", self.machine(machine).first_process()?.as_raw_nonzero()),
+        ]);
         Ok(command)
     }
 

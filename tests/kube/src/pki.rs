@@ -36,7 +36,7 @@ impl Pki {
         serving.subject_alt_names = CertificateParams::new(vec![
             "127.0.0.1".to_owned(),
             "10.77.0.1".to_owned(),
-"10.96.0.1".to_owned(),
+            "10.96.0.1".to_owned(),
             "localhost".to_owned(),
             "kubernetes".to_owned(),
             "kubernetes.default.svc".to_owned(),

@@ -142,7 +142,8 @@ impl Kubectl {
         self.run(args, None).unwrap_or_else(|error| format!("{error:#}\n"))
     }
 
-    fn run(&self, args: &[&str], input: Option<&str>) -> Result<String> {
+    /// Runs kubectl, and returns its output.
+    pub(super) fn run(&self, args: &[&str], input: Option<&str>) -> Result<String> {
         let mut child = Command::new(&self.program)
             // A limit in the arguments comes later and takes precedence.
             .arg("--request-timeout=60s")

@@ -1,10 +1,12 @@
 //! Cluster on this machine.
 //!
 //! `up` builds the programs, prepares the state folder ([`state`]), writes the plan ([`processes`]) and starts the supervisor ([`supervisor`]), which
-//! outlives it with `--detach`. Then it acts as a user would: kubectl applies the examples, and a host connects to each volume.
+//! outlives it with `--detach`. Then it acts as a user would: kubectl applies the examples, and a host connects to each volume. With `--pods`, [`pods`]
+//! installs the chart in three nodes instead.
 
 mod examples;
 mod kubernetes;
+mod pods;
 pub(crate) mod process_id;
 mod processes;
 mod state;
@@ -39,6 +41,15 @@ pub(crate) struct UpArguments {
     /// Use this existing Kubernetes cluster instead of starting an apiserver
     #[arg(long, value_name = "FILE")]
     kubeconfig: Option<PathBuf>,
+    /// Run three Kubernetes nodes, install the Helm chart, and verify a claim from a pod; needs root
+    #[arg(long, conflicts_with = "kubeconfig")]
+    pods: bool,
+    /// Value of the chart, as for `helm --set`; may be repeated
+    #[arg(long, value_name = "KEY=VALUE", requires = "pods")]
+    set: Vec<String>,
+    /// Leave out the example claim and its pod
+    #[arg(long, requires = "pods")]
+    no_example: bool,
     /// Folder of disks, logs and certificates [default: $HOME/.cache/basalt/up]
     #[arg(long, value_name = "DIR")]
     state_dir: Option<PathBuf>,
@@ -63,6 +74,9 @@ pub(crate) struct SuperviseArguments {
     /// Stop when standard input is closed
     #[arg(long)]
     until_closed: bool,
+    /// Keep the nodes of `up --pods`
+    #[arg(long)]
+    pods: bool,
 }
 
 /// Starts the cluster, or reports on the one that runs.
@@ -71,10 +85,28 @@ pub(crate) fn up(arguments: &UpArguments) -> Result<()> {
     let state = State::create(arguments.state_dir.as_deref())?;
     arguments.kubeconfig.as_deref().map_or(Ok(()), check_readable)?;
     let lock = state.lock()?;
-    let running = supervisor::ask(&state, "status")?.is_some();
-    if running && !arguments.detach {
+    let (processes_run, nodes_run) =
+        (supervisor::ask(&state, "status")?.is_some(), state.nodes().is_running());
+    let (running, other_kind_runs) =
+        if arguments.pods { (nodes_run, processes_run) } else { (processes_run, nodes_run) };
+    if other_kind_runs || (running && !arguments.detach) {
         bail!("a cluster is running on {}; stop it with `cargo xtask down`", state.dir().display());
     }
+    let supervisor = match arguments.pods {
+        true => pods::up(arguments, &state, running, progress)?,
+        false => up_as_processes(arguments, &state, running, progress)?,
+    };
+    drop(lock);
+    supervisor.filter(|_| !arguments.detach).map_or(Ok(()), stay)
+}
+
+/// Runs Basalt as processes of this machine. Returns the supervisor, unless it ran already.
+fn up_as_processes(
+    arguments: &UpArguments,
+    state: &State,
+    running: bool,
+    progress: Progress,
+) -> Result<Option<Child>> {
     progress.say("building the product's programs");
     let programs = Programs::build()?;
     arguments.kubeconfig.as_deref().map_or(Ok(()), |path| check_version(&programs, path))?;
@@ -82,9 +114,9 @@ pub(crate) fn up(arguments: &UpArguments) -> Result<()> {
         Some(_) => None,
         None => Some(Binary::ensure(&mut |text| progress.say(text))?),
     };
-    let mut ports = Ports::load(&state)?;
-    let examples = Examples::load(&state, &mut ports)?;
-    let cluster = Cluster::new(&state, &programs, &examples.nodes, &mut ports)?;
+    let mut ports = Ports::load(state)?;
+    let examples = Examples::load(state, &mut ports)?;
+    let cluster = Cluster::new(state, &programs, &examples.nodes, &mut ports)?;
     ports.save()?;
 
     let kubeconfig = arguments.kubeconfig.clone().unwrap_or_else(|| state.kube().join("kubeconfig"));
@@ -95,52 +127,46 @@ pub(crate) fn up(arguments: &UpArguments) -> Result<()> {
         progress.say("the cluster is running already");
         // An apiserver that was emptied has lost the definitions too.
         kubectl.install_resources()?;
-        check_owner(&state, &programs, &kubectl, &examples)?;
+        check_owner(state, &programs, &kubectl, &examples)?;
         None
     } else {
         progress.say(&format!("preparing {}", state.dir().display()));
         examples.make_disks()?;
-        issue_certificates(&state, &programs, &cluster.identities())?;
-        write_files(&state, &cluster)?;
+        issue_certificates(state, &programs, &cluster.identities())?;
+        write_files(state, &cluster)?;
         let (mut plan, supervisor) =
-            start(&state, &cluster, kubernetes, &kubectl, arguments.detach, progress)?;
-        if let Err(error) = check_owner(&state, &programs, &kubectl, &examples) {
-            supervisor::ask(&state, "stop")?;
+            start(state, &cluster, kubernetes, &kubectl, arguments.detach, progress)?;
+        if let Err(error) = check_owner(state, &programs, &kubectl, &examples) {
+            supervisor::ask(state, "stop")?;
             return Err(error);
         }
         plan.processes.push(cluster.operator(kubectl.kubeconfig()));
-        supervisor::publish(&state, &plan)?;
+        supervisor::publish(state, &plan)?;
         Some((plan, supervisor))
     };
     progress.say("applying crds/examples");
     kubectl.create_missing(&examples.objects, progress)?;
     progress.say("waiting for nodes and volumes to be online");
-    let online = |kind: &str, names: &[String]| wait::until_online(&state, &kubectl, kind, names, progress);
+    let online = |kind: &str, names: &[String]| wait::until_online(state, &kubectl, kind, names, progress);
     online(NODES, &examples.nodes)?;
     let supervisor = match started {
         Some((plan, supervisor)) => {
             // The cluster is founded: a member that has lost its disk must not found another one when it is restarted.
-            supervisor::publish(&state, &plan.without_flag(processes::FOUNDS))?;
+            supervisor::publish(state, &plan.without_flag(processes::FOUNDS))?;
             Some(supervisor)
         }
         None => None,
     };
-    pin_client(&state, &programs, &cluster)?;
+    pin_client(state, &programs, &cluster)?;
     let volumes = online(VOLUMES, &examples.volumes)?;
     for volume in &volumes {
-        verify(&state, &programs, volume, progress)?;
+        verify(state, &programs, volume, progress)?;
     }
     progress.say("every volume is online, and hosts reach it");
-    explain(&state, &programs, &cluster, &kubectl);
+    explain(state, &programs, &cluster, &kubectl);
     // All volumes that are served, also those that users made.
     announce(&kubectl, &kubectl.objects(VOLUMES)?);
-    match supervisor.filter(|_| !arguments.detach) {
-        Some(supervisor) => {
-            drop(lock);
-            stay(supervisor)
-        }
-        None => Ok(()),
-    }
+    Ok(supervisor)
 }
 
 fn check_readable(kubeconfig: &Path) -> Result<()> {
@@ -238,7 +264,7 @@ fn start(
     plan.processes.extend(cluster.control_plane());
     plan.processes.extend(cluster.data_plane());
     supervisor::publish(state, &plan)?;
-    let supervisor = start_supervisor(state, detach)?;
+    let supervisor = start_supervisor(state, detach, &[])?;
     progress.say("starting the control plane, the data plane and the apiserver");
     wait::until_ready(state, kubectl)?;
     kubectl.install_resources()?;
@@ -260,7 +286,8 @@ pub(crate) fn down(arguments: &DownArguments) -> Result<()> {
         progress.say("nothing to stop: there is no state folder");
         return Ok(());
     };
-    if supervisor::ask(&state, "stop")?.is_some() {
+    let nodes_ran = pods::down(&state)?;
+    if supervisor::ask(&state, "stop")?.is_some() || nodes_ran {
         progress.say("the cluster is stopped");
     } else {
         supervisor::end_leftovers(&state)?;
@@ -283,7 +310,10 @@ pub(crate) fn supervise(arguments: &SuperviseArguments) -> Result<()> {
     let Some(state) = State::open(Some(&arguments.state_dir))? else {
         bail!("{} does not exist", arguments.state_dir.display());
     };
-    supervisor::run(&state, arguments.until_closed)
+    match arguments.pods {
+        true => pods::supervise(&state, arguments.until_closed),
+        false => supervisor::run(&state, arguments.until_closed),
+    }
 }
 
 fn issue_certificates(state: &State, programs: &Programs, identities: &[String]) -> Result<()> {
@@ -316,7 +346,7 @@ fn write(path: &Path, text: &str) -> Result<()> {
     std::fs::write(path, text).with_context(|| format!("cannot write {}", path.display()))
 }
 
-fn start_supervisor(state: &State, detach: bool) -> Result<Child> {
+fn start_supervisor(state: &State, detach: bool, flags: &[&str]) -> Result<Child> {
     let path = state.log("supervisor");
     let log = std::fs::File::options()
         .create(true)
@@ -324,7 +354,7 @@ fn start_supervisor(state: &State, detach: bool) -> Result<Child> {
         .open(&path)
         .with_context(|| format!("cannot open {}", path.display()))?;
     let mut command = Command::new(std::env::current_exe().context("cannot find this program")?);
-    command.args(["supervise", "--state-dir"]).arg(state.dir()).stdout(Stdio::null()).stderr(log);
+    command.args(["supervise", "--state-dir"]).arg(state.dir()).args(flags).stdout(Stdio::null()).stderr(log);
     if detach {
         command.stdin(Stdio::null());
     } else {
@@ -398,9 +428,13 @@ fn explain(state: &State, programs: &Programs, cluster: &Cluster<'_>, kubectl: &
     for target in cluster.metrics() {
         eprintln!("  curl http://{}/metrics   # {}", target.address, target.process);
     }
+    explain_down(state, &state.logs());
+}
+
+fn explain_down(state: &State, logs: &Path) {
     let down =
         if state.is_default() { String::new() } else { format!(" --state-dir {}", state.dir().display()) };
-    eprintln!("  logs are in {}; `cargo xtask down{down}` stops everything\n", state.logs().display());
+    eprintln!("  logs are in {}; `cargo xtask down{down}` stops everything\n", logs.display());
 }
 
 /// Stays in the foreground until Ctrl-C, which ends this process; the supervisor notices and stops the rest.

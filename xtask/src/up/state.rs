@@ -151,6 +151,15 @@ impl State {
         self.dir.join("kube")
     }
 
+    /// Folder of the cluster of `up --pods`.
+    pub(crate) fn pods(&self) -> PathBuf {
+        self.dir.join("pods")
+    }
+
+    pub(crate) fn nodes(&self) -> basalt_kube::Nodes {
+        basalt_kube::Nodes::at(&self.pods())
+    }
+
     /// The certificate authority and one identity per process.
     pub(crate) fn pki(&self) -> PathBuf {
         self.dir.join("pki")

@@ -33,6 +33,7 @@ var (
 	elect         = flag.Bool("leader-election", false, "work only while holding a lease")
 	defaultFsType = flag.String("default-fstype", "", "file system of a class that names none")
 	extraMetadata = flag.Bool("extra-create-metadata", false, "pass the names of claim and volume as parameters")
+	_             = flag.Bool("strict-topology", false, "ignored: only the selected node is ever passed")
 	_             = flag.Bool("immediate-topology", true, "ignored: a claim without a selected node gets no topology")
 )
 

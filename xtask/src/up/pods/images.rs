@@ -1,0 +1,47 @@
+//! Images for the nodes, which reach no registry.
+
+use std::fs;
+use std::process::Command;
+
+use anyhow::{Context, Result};
+use basalt_kube::{GoProgram, Nodes};
+
+use crate::images::{self, Image};
+use crate::progress::Progress;
+use crate::up::state::State;
+use crate::workspace::Programs;
+
+const BUSYBOX: &str = "/bin/busybox";
+
+/// Writes all images, and hands them to the nodes for their next boot.
+pub(super) fn provide(state: &State, programs: &Programs, progress: Progress) -> Result<()> {
+    let provide = |name: &str, image: &Image, nodes: &[&str]| {
+        let archive = state.pods().join(format!("{name}.tar"));
+        image.write(&archive)?;
+        nodes.iter().try_for_each(|node| state.nodes().add_image(node, &archive))?;
+        fs::remove_file(&archive).with_context(|| format!("cannot remove {}", archive.display()))
+    };
+    provide("busybox", &busybox(progress)?, &Nodes::NAMES)?;
+    for (name, image) in images::of_product(programs, images::REPOSITORY, images::VERSION, progress)? {
+        provide(name, &image, &Nodes::NAMES)?;
+    }
+    for sidecar in GoProgram::SIDECARS {
+        let (name, path) = (sidecar.name(), format!("/{}", sidecar.name()));
+        let mut image = Image::new(&format!("fixture.local/{name}:1"), &[&path]);
+        image.add_program(&path, &sidecar.ensure(&mut |text| progress.say(text))?)?;
+        provide(name, &image, &Nodes::NAMES[..1])?;
+    }
+    Ok(())
+}
+
+/// Image of workloads. Its entry point only sleeps, so it is the sandbox of every pod too.
+fn busybox(progress: Progress) -> Result<Image> {
+    let mut image = Image::new("fixture.local/busybox:1", &["/bin/sleep", "10000d"]);
+    let applets = Command::new(BUSYBOX).arg("--list").output().context("cannot run busybox")?;
+    for applet in String::from_utf8_lossy(&applets.stdout).lines() {
+        image.add_link(&format!("/bin/{applet}"), "busybox");
+    }
+    image.add_program(BUSYBOX, BUSYBOX.as_ref())?;
+    image.add_program("/bin/records", &GoProgram::RECORDS.ensure(&mut |text| progress.say(text))?)?;
+    Ok(image)
+}

@@ -1,0 +1,215 @@
+//! Cluster of `up --pods`: Basalt from its Helm chart, in the three nodes of [`Nodes`].
+
+mod images;
+
+use std::fs::{self, File};
+use std::path::Path;
+use std::process::{Child, Command};
+use std::time::{Duration, Instant};
+use std::{io, thread};
+
+use anyhow::{Context, Result, bail, ensure};
+use basalt_kube::{Binary, GoProgram, Nodes};
+use serde_json::json;
+
+use super::examples::Example;
+use super::kubernetes::Kubectl;
+use super::state::State;
+use super::{NODES, UpArguments, explain_down, start_supervisor};
+use crate::progress::Progress;
+use crate::workspace::{self, Programs};
+
+/// Size of the file that stands for a node's disk; it is sparse.
+const DISK_BYTES: u64 = 8 << 30;
+/// Path of that file, below the node's /var.
+const DISK: &str = "lib/basalt/disk-0.img";
+/// Time that one step may take, also on a busy machine.
+const DEADLINE: Duration = Duration::from_secs(300);
+/// Check of the example's file, past the page cache.
+const VERIFY: &str = r#"test "$(dd if=sample bs=1M iflag=direct | sha256sum)" = "$(cat sample.sha256)""#;
+
+/// Starts what does not run, and installs or upgrades the chart. Returns the supervisor, unless it ran already.
+pub(super) fn up(
+    arguments: &UpArguments,
+    state: &State,
+    running: bool,
+    progress: Progress,
+) -> Result<Option<Child>> {
+    ensure!(
+        rustix::process::geteuid().is_root(),
+        "--pods needs root, for namespaces and mounts; `up` alone does not"
+    );
+    if let Some(bad) = arguments.set.iter().find(|value| !value.contains('=')) {
+        bail!("--set {bad:?} has no value: write KEY=VALUE, for example trashRetention=1h");
+    }
+    let nodes = state.nodes();
+    let program = Binary::ensure(&mut |text| progress.say(text))?.kubectl();
+    let helm = GoProgram::HELM.ensure(&mut |text| progress.say(text))?;
+    let kubectl = Kubectl::new(&program, &nodes.kubeconfig());
+    let supervisor = if running {
+        progress.say("the cluster is running already; it gets new programs only by `down` and `up`");
+        None
+    } else {
+        progress.say("building the product's programs");
+        let programs = Programs::build()?;
+        progress.say("starting Kubernetes' control plane");
+        nodes.start(&mut |text| progress.say(text))?;
+        let supervisor = start_supervisor(state, arguments.detach, &["--pods"])?;
+        progress.say("writing images");
+        images::provide(state, &programs, progress)?;
+        link_programs(state, &[&program, &helm, &programs.path("kubectl-basalt")])?;
+        Some(supervisor)
+    };
+    progress.say("booting three nodes");
+    boot(&nodes, &kubectl)?;
+    progress.say("installing deploy/helm/basalt");
+    install(&helm, &nodes, &arguments.set)?;
+    let storage: Vec<_> =
+        Nodes::NAMES.iter().map(|node| storage_node(&nodes, node)).collect::<Result<_>>()?;
+    kubectl.create_missing(&storage, progress)?;
+    progress.say("waiting for the StorageCluster and its nodes");
+    retry(&kubectl, &["wait", "--for=condition=Ready", "storageclusters,storagenodes", "--all"], None)?;
+    if !arguments.no_example {
+        progress.say("writing and verifying the claim `example` from a pod");
+        if kubectl.run(&["get", "pvc/example", "pod/example"], None).is_err() {
+            retry(&kubectl, &["apply", "--filename=-"], Some(include_str!("example.yaml")))?;
+        }
+        retry(&kubectl, &["wait", "--for=condition=Ready", "pod/example"], None)?;
+        retry(&kubectl, &["exec", "example", "--", "sh", "-c", VERIFY], None)?;
+        progress.say("the pod reads what it wrote");
+    }
+    explain(state, &kubectl);
+    Ok(supervisor)
+}
+
+/// Stops the nodes, and waits for the end of their supervisor. Returns true if they ran.
+pub(super) fn down(state: &State) -> Result<bool> {
+    let ran = state.nodes().is_running();
+    if state.pods().exists() {
+        state.nodes().stop()?;
+        supervisor_lock(state)?;
+    }
+    Ok(ran)
+}
+
+/// Relays to the apiserver until the control plane ends, or standard input with `until_closed`. Then stops all machines.
+pub(super) fn supervise(state: &State, until_closed: bool) -> Result<()> {
+    let _lock = supervisor_lock(state)?;
+    let (sender, ended) = std::sync::mpsc::channel();
+    let watch = |task: fn(&Nodes) -> Result<()>| {
+        let (nodes, sender) = (state.nodes(), sender.clone());
+        thread::spawn(move || sender.send(task(&nodes)));
+    };
+    watch(|nodes| Ok(nodes.relay()?));
+    watch(|nodes| Ok(nodes.wait()?));
+    if until_closed {
+        watch(|_| Ok(io::copy(&mut io::stdin(), &mut io::sink()).map(drop)?));
+    }
+    let cause = ended.recv()?;
+    state.nodes().stop()?;
+    cause
+}
+
+/// Takes the lock that the supervisor holds for its lifetime.
+fn supervisor_lock(state: &State) -> Result<File> {
+    let locked = File::open(state.pods()).and_then(|folder| folder.lock().map(|()| folder));
+    locked.with_context(|| format!("cannot lock {}", state.pods().display()))
+}
+
+/// Boots the nodes side by side, and labels them for storage.
+fn boot(nodes: &Nodes, kubectl: &Kubectl) -> Result<()> {
+    thread::scope(|scope| {
+        let boots = Nodes::NAMES.map(|node| scope.spawn(move || nodes.boot(node)));
+        boots
+            .into_iter()
+            .try_for_each(|boot| boot.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+    })?;
+    let label = [&["label", "--overwrite", "nodes"][..], &Nodes::NAMES, &["basalt.storage/storage=true"]];
+    retry(kubectl, &label.concat(), None)?;
+    retry(kubectl, &["wait", "--for=condition=Ready", "nodes", "--all"], None)
+}
+
+/// Installs or upgrades the release. Values that an earlier run has set stay.
+fn install(helm: &Path, nodes: &Nodes, values: &[String]) -> Result<()> {
+    let output = Command::new(helm)
+        .args([
+            "upgrade",
+            "--install",
+            "basalt",
+            "deploy/helm/basalt",
+            "--namespace=basalt",
+            "--create-namespace",
+        ])
+        .args(["--reset-then-reuse-values", "--values=xtask/src/up/pods/values.yaml"])
+        .args(values.iter().map(|value| format!("--set={value}")))
+        .env("KUBECONFIG", nodes.kubeconfig())
+        .current_dir(workspace::root())
+        .output()
+        .context("cannot run helm")?;
+    ensure!(output.status.success(), "helm: {}", String::from_utf8_lossy(&output.stderr).trim());
+    Ok(())
+}
+
+/// Makes a node's disk unless it exists, and returns its StorageNode.
+fn storage_node(nodes: &Nodes, node: &str) -> Result<Example> {
+    let disk = nodes.folder(node).join(DISK);
+    if !disk.exists() {
+        fs::create_dir_all(disk.with_file_name(""))
+            .and_then(|()| File::create(&disk)?.set_len(DISK_BYTES))
+            .with_context(|| format!("cannot make the disk {}", disk.display()))?;
+    }
+    let address = Nodes::address(node);
+    let manifest = json!({
+        "apiVersion": "basalt.storage/v1alpha1", "kind": "StorageNode", "metadata": {"name": node},
+        "spec": {
+            "address": address,
+            "listeners": [{"name": "tcp", "bind": format!("{address}:4420")}],
+            "pools": [{"name": "pool-0", "disks": [format!("/var/{DISK}")]}],
+        },
+    });
+    Ok(Example { kind: NODES, name: node.to_owned(), manifest: manifest.to_string() })
+}
+
+/// Repeats a command of kubectl until it succeeds. The error at the deadline shows pods and warnings.
+fn retry(kubectl: &Kubectl, args: &[&str], input: Option<&str>) -> Result<()> {
+    let started = Instant::now();
+    while let Err(error) = kubectl.run(args, input) {
+        ensure!(
+            started.elapsed() < DEADLINE,
+            "after {} s: {error:#}\n{}{}",
+            DEADLINE.as_secs(),
+            kubectl.table(&["get", "storageclusters,storagenodes,pods", "--all-namespaces"]),
+            kubectl.table(&["events", "--all-namespaces", "--types=Warning"]),
+        );
+        thread::sleep(Duration::from_secs(1));
+    }
+    Ok(())
+}
+
+/// Gathers the user's programs in one folder, for PATH.
+fn link_programs(state: &State, programs: &[&Path]) -> Result<()> {
+    let folder = state.pods().join("bin");
+    let link = || {
+        if folder.exists() {
+            fs::remove_dir_all(&folder)?;
+        }
+        fs::create_dir(&folder)?;
+        programs.iter().try_for_each(|path| {
+            std::os::unix::fs::symlink(path, folder.join(path.file_name().unwrap_or_default()))
+        })
+    };
+    link().with_context(|| format!("cannot fill {}", folder.display()))
+}
+
+/// Prints the next steps for the user, and the kubeconfig for scripts.
+fn explain(state: &State, kubectl: &Kubectl) {
+    let kubeconfig = kubectl.kubeconfig().display();
+    eprintln!("\n{}\ngo on with:", kubectl.table(&["get", "bsc,bsn,bv,pvc,pods"]));
+    eprintln!("  export KUBECONFIG={kubeconfig} PATH={}/bin:$PATH", state.pods().display());
+    eprintln!("  kubectl exec -it example -- sh   # the claim is at /data");
+    eprintln!("  kubectl --namespace basalt get pods");
+    eprintln!("  helm --namespace basalt get values basalt");
+    eprintln!("  pods of your own can use the image fixture.local/busybox:1");
+    explain_down(state, &state.pods().join("logs"));
+    println!("KUBECONFIG={kubeconfig}");
+}
