@@ -11,6 +11,7 @@ pub mod guest;
 pub mod http;
 pub mod mounts;
 pub mod packages;
+pub mod pods;
 pub mod process;
 pub mod programs;
 pub mod prometheus;

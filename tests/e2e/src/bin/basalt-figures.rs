@@ -1,7 +1,8 @@
-//! `basalt-figures`: measures a development cluster of its own, for docs/performance.md. `cargo xtask bench cluster` runs it.
+//! `basalt-figures`: measures a development cluster of its own, for docs/performance.md. `cargo xtask bench cluster` and `bench pods` run it.
 #![allow(clippy::print_stdout, reason = "prints its results")]
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -9,6 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use basalt_client::{Client, ClientConfig};
 use basalt_e2e::cluster::Cluster;
+use basalt_e2e::pods::{Claim, Pods, Writer};
 use basalt_identity::{CertificateFiles, Credentials, Security};
 use basalt_model::{Cores, Listener, Mutation, NodeName, NodeSpec, Transport};
 use rustix::process::{Pid, Signal, kill_process};
@@ -25,6 +27,9 @@ fn main() -> Result<()> {
     basalt_identity::install_provider();
     let dir = tempfile::tempdir()?;
     let state = dir.path().join("cluster");
+    if std::env::args().nth(1).as_deref() == Some("pods") {
+        return pod_figures(&state);
+    }
     let started = Instant::now();
     let cluster = Cluster::up(&state)?;
     show("`xtask up` of a new cluster, programs built, until its volume is verified", started.elapsed());
@@ -41,6 +46,27 @@ fn main() -> Result<()> {
 
 fn show(what: &str, took: Duration) {
     println!("| {what} | {:.2} s |", took.as_secs_f64());
+}
+
+fn pod_figures(state: &Path) -> Result<()> {
+    let started = Instant::now();
+    let pods = Pods::up(state, &[])?;
+    show("`xtask up --pods` of a new cluster, programs built, until its pod has verified", started.elapsed());
+    let mut times = Vec::new();
+    for index in 0..10 {
+        let started = Instant::now();
+        let writer = Writer::start(&pods, &Claim::new(&format!("single-{index}")), &["node-2"])?;
+        times.push(started.elapsed());
+        writer.stop()?;
+    }
+    show(
+        "claim and pod applied until the pod has written, volume on another node (median of 10)",
+        median(times),
+    );
+    let started = Instant::now();
+    pods.bind_claims(50)?;
+    show("50 claims in one `kubectl apply` until all are `Bound`", started.elapsed());
+    Ok(())
 }
 
 fn kubernetes_figures(cluster: &Cluster) -> Result<()> {

@@ -1,0 +1,32 @@
+# Namespace and classes of the tests. Volumes lie on node-1, so that the other nodes reach them over the network and may die.
+apiVersion: v1
+kind: Namespace
+metadata: {name: tests}
+---
+apiVersion: storage.k8s.io/v1
+kind: StorageClass
+metadata: {name: ext4}
+provisioner: basalt.storage
+allowVolumeExpansion: true
+parameters: {attach: fuse, trashRetention: "0", node: node-1, thin: "true"}
+---
+apiVersion: storage.k8s.io/v1
+kind: StorageClass
+metadata: {name: xfs}
+provisioner: basalt.storage
+allowVolumeExpansion: true
+parameters: {attach: fuse, trashRetention: "0", node: node-1, thin: "true", csi.storage.k8s.io/fstype: xfs}
+---
+apiVersion: storage.k8s.io/v1
+kind: StorageClass
+metadata: {name: thick}
+provisioner: basalt.storage
+allowVolumeExpansion: true
+parameters: {attach: fuse, trashRetention: "0", node: node-1, thin: "false"}
+---
+apiVersion: storage.k8s.io/v1
+kind: StorageClass
+metadata: {name: anywhere}
+provisioner: basalt.storage
+allowVolumeExpansion: true
+parameters: {attach: fuse, trashRetention: "0", thin: "true"}

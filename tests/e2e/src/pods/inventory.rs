@@ -1,0 +1,69 @@
+//! List of all that a claim can leave behind.
+
+use std::collections::BTreeSet;
+use std::fs;
+
+use anyhow::Result;
+use basalt_kube::Nodes;
+
+use super::Pods;
+
+const OBJECTS: [&str; 10] = [
+    "/api/v1/nodes",
+    "/api/v1/namespaces/tests/pods",
+    "/api/v1/persistentvolumeclaims",
+    "/api/v1/persistentvolumes",
+    "/apis/storage.k8s.io/v1/volumeattachments",
+    "/apis/snapshot.storage.k8s.io/v1/volumesnapshots",
+    "/apis/snapshot.storage.k8s.io/v1/volumesnapshotcontents",
+    "/apis/basalt.storage/v1alpha1/storagenodes",
+    "/apis/basalt.storage/v1alpha1/volumes",
+    "/apis/basalt.storage/v1alpha1/snapshots",
+];
+
+/// Script that lists a node's mounts, state files and NVMe/TCP peers.
+const ON_NODE: &str = r#"set -e
+    awk '$5 ~ "kubernetes.io.csi|^/run/basalt/" { print "mount", $5 }' /proc/1/mountinfo
+    find /run/basalt -xdev -name '*.json' -printf 'file %p\n'
+    ss --no-header --tcp --numeric state established dport 4420 | awk '{ print "connection to", $4 }'"#;
+
+impl Pods {
+    /// Lists objects, attachments, space in pools, mounts, state files, connections and loop devices, one a line.
+    pub fn inventory(&self) -> Result<BTreeSet<String>> {
+        let mut lines = BTreeSet::new();
+        for path in OBJECTS {
+            for object in self.list(path)? {
+                let (metadata, status) = (&object["metadata"], &object["status"]);
+                let name = format!("{path}/{}", metadata["name"].as_str().unwrap_or_default());
+                let each = |field: &str| status[field].as_array().into_iter().flatten();
+                lines.extend(
+                    each("attachments")
+                        .map(|attachment| format!("{name}: attached to {}", attachment["node"])),
+                );
+                lines.extend(each("pools").map(|pool| {
+                    format!("{name}: {} volumes, {} provisioned", status["volumes"], pool["provisioned"])
+                }));
+                let annotations = metadata["annotations"].as_object().into_iter().flat_map(|all| all.keys());
+                lines.extend(
+                    annotations
+                        .filter(|key| key.starts_with("connected.basalt.storage/"))
+                        .map(|key| format!("{name}: {key}")),
+                );
+                lines.insert(name);
+            }
+        }
+        for node in Nodes::NAMES {
+            lines.extend(
+                self.nodes.run(node, &["sh", "-c", ON_NODE])?.lines().map(|line| format!("{node}: {line}")),
+            );
+        }
+        for device in fs::read_dir("/sys/block")? {
+            let file = fs::read_to_string(device?.path().join("loop/backing_file")).unwrap_or_default();
+            // The initiator's, and kubelet's on top of a raw block volume.
+            if file.starts_with("/basalt-") || file.contains("pvc-") {
+                lines.insert(format!("loop device on {}", file.trim()));
+            }
+        }
+        Ok(lines)
+    }
+}

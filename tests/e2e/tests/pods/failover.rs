@@ -1,0 +1,105 @@
+//! Pods that move between node-2 and node-3, by plan or because their node fails.
+
+use anyhow::{Result, ensure};
+use basalt_e2e::pods::{Claim, Pods, Writer, eventually};
+
+const WORKERS: [&str; 2] = ["node-2", "node-3"];
+const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service=nodeshutdown:NoExecute";
+
+pub(super) fn deleted_and_cordoned(pods: &Pods) -> Result<()> {
+    let claim = Claim { access: "ReadWriteOncePod", ..Claim::new("moving") };
+    let writer = Writer::start(pods, &claim, &WORKERS)?;
+    ensure!(claim.volume(pods)?["status"]["targetNode"] == "node-1");
+    pods.kubectl(&["delete", "pod", &writer.pod()])?;
+    writer.verify()?;
+    drain(pods, &writer)
+}
+
+/// The node runs on with a write in its queue, comes back, and later gets the volume again.
+pub(super) fn cut_off(pods: &Pods) -> Result<()> {
+    let writer = Writer::start(pods, &Claim::new("cut-off"), &WORKERS)?;
+    let (node, spare) = place(&writer)?;
+    pods.nodes().cut_off(node)?;
+    evict(pods, &writer, node)?;
+    writer.next_record(&[spare])?;
+    let known = writer.records()?.len();
+    pods.nodes().reconnect(node)?;
+    readmit(pods, &writer, node)?;
+    ensure!(!writer.records()?[known..].contains(node), "{node} has written after it was cut off");
+    drain(pods, &writer)
+}
+
+pub(super) fn killed(pods: &Pods) -> Result<()> {
+    dies(pods, "killed", evict)
+}
+
+pub(super) fn tainted(pods: &Pods) -> Result<()> {
+    dies(pods, "tainted", |pods, _, node| pods.kubectl(&["taint", "node", node, OUT_OF_SERVICE]).map(drop))
+}
+
+pub(super) fn released_by_the_operator(pods: &Pods) -> Result<()> {
+    let allow =
+        |on: bool| pods.xtask(&["up", "--pods", "--detach", &format!("--set=deletePodsOfDeadNodes={on}")]);
+    allow(true)?;
+    dies(pods, "released", |_, _, _| Ok(()))?;
+    allow(false)
+}
+
+pub(super) fn down_and_up(pods: &Pods) -> Result<()> {
+    let claims = [Claim::new("rebooted"), Claim { block: true, ..Claim::new("rebooted-block") }];
+    let writers: Vec<_> =
+        claims.iter().map(|claim| Writer::start(pods, claim, &["node-2"])).collect::<Result<_>>()?;
+    pods.xtask(&["down"])?;
+    writers.iter().try_for_each(|writer| writer.excuse("node-2"))?;
+    pods.xtask(&["up", "--pods", "--detach"])?;
+    writers.iter().try_for_each(Writer::verify)
+}
+
+/// Kills a writer's node, and boots it again after `release` has made the pod move.
+fn dies(pods: &Pods, name: &str, release: fn(&Pods, &Writer<'_>, &str) -> Result<()>) -> Result<()> {
+    let writer = Writer::start(pods, &Claim::new(name), &WORKERS)?;
+    let (node, spare) = place(&writer)?;
+    pods.nodes().kill(node)?;
+    release(pods, &writer, node)?;
+    writer.next_record(&[spare])?;
+    pods.nodes().boot(node)?;
+    readmit(pods, &writer, node)
+}
+
+/// Returns the writer's node, and the other one.
+fn place(writer: &Writer<'_>) -> Result<(&'static str, &'static str)> {
+    let [first, second] = WORKERS;
+    Ok(if writer.next_record(&WORKERS)? == first { (first, second) } else { (second, first) })
+}
+
+/// Moves the pod to the other node.
+fn drain(pods: &Pods, writer: &Writer<'_>) -> Result<()> {
+    let (node, spare) = place(writer)?;
+    pods.kubectl(&["cordon", node])?;
+    pods.kubectl(&["delete", "pod", &writer.pod()])?;
+    writer.next_record(&[spare])?;
+    pods.kubectl(&["uncordon", node])?;
+    writer.verify()
+}
+
+/// Takes pod and volume from a node at once, as a hasty administrator would: Kubernetes still takes the node for ready.
+fn evict(pods: &Pods, writer: &Writer<'_>, node: &str) -> Result<()> {
+    pods.kubectl(&["taint", "node", node, OUT_OF_SERVICE])?;
+    let on_node = format!("--field-selector=metadata.name={},spec.nodeName={node}", writer.pod());
+    pods.kubectl(&["delete", "pods", &on_node, "--force", "--wait=false"]).map(drop)
+}
+
+/// Waits until a node that is back has let go of the volume, takes it into service, and verifies.
+fn readmit(pods: &Pods, writer: &Writer<'_>, node: &str) -> Result<()> {
+    eventually(&format!("{node} has let go of the volume"), || {
+        let mut held = pods.inventory()?;
+        held.retain(|line| line.starts_with(node) || line.contains(&format!("/nodes/{node}:")));
+        ensure!(held.is_empty(), "{held:#?}");
+        Ok(())
+    })?;
+    if pods.get("/api/v1/nodes", node)?["spec"]["taints"].to_string().contains("out-of-service") {
+        pods.kubectl(&["taint", "node", node, &format!("{OUT_OF_SERVICE}-")])?;
+    }
+    writer.excuse(node)?;
+    writer.verify()
+}

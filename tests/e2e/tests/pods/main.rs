@@ -1,0 +1,87 @@
+//! Pods on Basalt volumes in a Kubernetes of three nodes. docs/pod-tests.md says what each scenario shows.
+//!
+//! The scenarios share one cluster and run one after the other, so they have a harness of their own. Words choose scenarios by name;
+//! `--ignored` chooses the nightly ones, `--include-ignored` all.
+#![allow(clippy::print_stdout, reason = "a harness prints its results")]
+
+mod driver;
+mod failover;
+mod volumes;
+
+use std::io::Write;
+use std::process::ExitCode;
+use std::time::Instant;
+
+use anyhow::{Result, ensure};
+use basalt_e2e::cluster::XTASK_ENV;
+use basalt_e2e::pods::{Pods, eventually};
+
+type Scenario = fn(&Pods) -> Result<()>;
+
+const SCENARIOS: &[(&str, Scenario)] = &[
+    ("data_follows_its_pod", |pods| leaves_nothing(pods, failover::deleted_and_cordoned)),
+    ("volumes_grow_and_are_copied_under_load", |pods| leaves_nothing(pods, volumes::under_load)),
+    ("fifty_claims_are_bound", |pods| leaves_nothing(pods, |pods| pods.bind_claims(50))),
+    ("a_node_that_is_cut_off_never_writes_again", |pods| leaves_nothing(pods, failover::cut_off)),
+    ("a_killed_node_loses_no_record", |pods| leaves_nothing(pods, failover::killed)),
+    ("the_driver_is_killed_in_each_call", |pods| leaves_nothing(pods, driver::killed_in_each_call)),
+    ("nightly_the_driver_is_killed_at_each_step", |pods| leaves_nothing(pods, driver::killed_at_each_step)),
+    ("nightly_the_controller_is_killed_in_each_call", |pods| leaves_nothing(pods, driver::controller_killed)),
+    ("nightly_readers_share_a_volume", |pods| leaves_nothing(pods, volumes::read_only_many)),
+    ("nightly_the_taint_alone_releases_a_dead_node", |pods| leaves_nothing(pods, failover::tainted)),
+    ("nightly_the_operator_releases_a_dead_node", |pods| {
+        leaves_nothing(pods, failover::released_by_the_operator)
+    }),
+    ("nightly_data_survives_down_and_up", |pods| leaves_nothing(pods, failover::down_and_up)),
+];
+
+fn main() -> Result<ExitCode> {
+    if std::env::var_os(XTASK_ENV).is_none() {
+        println!("not run: `cargo xtask test` builds what this needs and runs it");
+        return Ok(ExitCode::SUCCESS);
+    }
+    let chosen: Vec<_> = SCENARIOS.iter().filter(|(name, _)| is_chosen(name)).collect();
+    let dir = tempfile::tempdir()?;
+    let mut passed = 0;
+    if let Some(pods) = report("up", || Pods::up(&dir.path().join("cluster"), &[])) {
+        // A failed scenario leaves the cluster unfit for the next.
+        passed = 1 + chosen.iter().map_while(|(name, scenario)| report(name, || scenario(&pods))).count();
+        if passed <= chosen.len() {
+            eprintln!("{}", pods.diagnosis());
+        }
+    }
+    let (verdict, failed) = if passed > chosen.len() { ("ok", 0) } else { ("FAILED", 1) };
+    let ignored = 1 + SCENARIOS.len() - passed - usize::from(failed);
+    println!(
+        "\ntest result: {verdict}. {passed} passed; {failed} failed; {ignored} ignored; 0 measured; 0 filtered out"
+    );
+    Ok(ExitCode::from(failed))
+}
+
+fn is_chosen(name: &str) -> bool {
+    let (flags, words): (Vec<_>, Vec<_>) = std::env::args().skip(1).partition(|word| word.starts_with('-'));
+    let has = |flag: &str| flags.iter().any(|given| given == flag);
+    (has("--include-ignored") || has("--ignored") == name.starts_with("nightly"))
+        && (words.is_empty() || words.iter().any(|word| name.contains(word)))
+}
+
+/// Runs a test, and prints its line as Rust's own harness does.
+fn report<T>(name: &str, test: impl FnOnce() -> Result<T>) -> Option<T> {
+    print!("test {name} ... ");
+    let started = Instant::now();
+    let outcome = std::io::stdout().flush().map_err(Into::into).and_then(|()| test());
+    println!("{} ({:.1} s)", if outcome.is_ok() { "ok" } else { "FAILED" }, started.elapsed().as_secs_f64());
+    outcome.inspect_err(|error| eprintln!("error: {name}: {error:#}")).ok()
+}
+
+/// Runs a scenario, deletes its objects as a user would, and waits until the inventory is as before.
+fn leaves_nothing(pods: &Pods, scenario: Scenario) -> Result<()> {
+    let before = eventually("the inventory is taken", || pods.inventory())?;
+    scenario(pods)?;
+    pods.kubectl(&["delete", "statefulsets,pods,volumesnapshots,pvc", "--all", "--wait=false"])?;
+    eventually("nothing is left behind", || {
+        let after = pods.inventory()?;
+        ensure!(after == before, "left: {:#?}\nmissing: {:#?}", &after - &before, &before - &after);
+        Ok(())
+    })
+}

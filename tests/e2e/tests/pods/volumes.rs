@@ -1,0 +1,111 @@
+//! Expansion, snapshots, clones and shared volumes.
+
+use std::thread;
+
+use anyhow::{Result, anyhow, ensure};
+use basalt_e2e::pods::{Claim, Pods, TESTS, Writer, eventually};
+use serde_json::{Value, json};
+
+use crate::Scenario;
+
+/// Runs independent parts side by side: each mostly waits for Kubernetes.
+pub(super) fn under_load(pods: &Pods) -> Result<()> {
+    let parts: [Scenario; 3] = [xfs_grows_and_is_cloned, snapshot_is_restored, raw_block_is_shared_and_grows];
+    thread::scope(|scope| {
+        let threads = parts.map(|part| scope.spawn(move || part(pods)));
+        threads.into_iter().try_for_each(|thread| thread.join().map_err(|_| anyhow!("a part panicked"))?)
+    })
+}
+
+pub(super) fn read_only_many(pods: &Pods) -> Result<()> {
+    let writer = Writer::start(pods, &Claim::new("master"), &["node-2"])?;
+    writer.stop()?;
+    let shared = Claim {
+        access: "ReadOnlyMany",
+        source: clone_of("master"),
+        records: writer.records()?,
+        ..Claim::new("readers")
+    };
+    shared.open_ledger(pods)?;
+    for reader in [shared.hold(pods, "node-2")?, shared.hold(pods, "node-3")?] {
+        shared.check(pods, &reader)?;
+        let written = pods.kubectl(&["exec", &reader, "--", "touch", "/data/new"]);
+        ensure!(format!("{written:?}").contains("Read-only file system"), "{written:?}");
+    }
+    Ok(())
+}
+
+/// The clone is mounted beside its source, whose UUID it has.
+fn xfs_grows_and_is_cloned(pods: &Pods) -> Result<()> {
+    let claim = Claim { class: "xfs", size_mib: 320, ..Claim::new("xfs") };
+    let writer = Writer::start(pods, &claim, &["node-2"])?;
+    let grown = Claim { size_mib: 640, ..claim };
+    grow(pods, &grown)?;
+    ensure!(file_system_mib(pods, &writer)? > 512);
+    let clone =
+        Claim { name: "clone".to_owned(), source: clone_of("xfs"), records: writer.records()?, ..grown };
+    Writer::start(pods, &clone, &["node-2"])?.verify()?;
+    writer.verify()
+}
+
+/// The restored volume is thick and larger, and outlives its snapshot.
+fn snapshot_is_restored(pods: &Pods) -> Result<()> {
+    let writer = Writer::start(pods, &Claim::new("origin"), &["node-3"])?;
+    writer.verify()?;
+    let records = writer.records()?;
+    pods.apply(&[json!({
+        "apiVersion": "snapshot.storage.k8s.io/v1", "kind": "VolumeSnapshot", "metadata": {"name": "origin"},
+        "spec": {"volumeSnapshotClassName": "basalt", "source": {"persistentVolumeClaimName": "origin"}},
+    })])?;
+    pods.kubectl(&[
+        "wait",
+        "volumesnapshot/origin",
+        "--for=jsonpath={.status.readyToUse}=true",
+        "--timeout=5m",
+    ])?;
+    let source = json!({"apiGroup": "snapshot.storage.k8s.io", "kind": "VolumeSnapshot", "name": "origin"});
+    let claim = Claim { class: "thick", size_mib: 256, source, records, ..Claim::new("restored") };
+    let restored = Writer::start(pods, &claim, &["node-2"])?;
+    ensure!(file_system_mib(pods, &restored)? > 192);
+    pods.kubectl(&["delete", "volumesnapshot/origin", "--timeout=5m"])?;
+    restored.verify()?;
+    writer.verify()
+}
+
+/// Two nodes have the device at once, as in the live migration of a virtual machine.
+fn raw_block_is_shared_and_grows(pods: &Pods) -> Result<()> {
+    let claim = Claim { block: true, access: "ReadWriteMany", ..Claim::new("block") };
+    let writer = Writer::start(pods, &claim, &["node-3"])?;
+    let second = claim.hold(pods, "node-2")?;
+    claim.check(pods, &second)?;
+    grow(pods, &Claim { size_mib: 256, ..claim })?;
+    for pod in [writer.pod(), second] {
+        eventually(&format!("{pod} sees the new size"), || {
+            let bytes = pods.kubectl(&["exec", &pod, "--", "blockdev", "--getsize64", "/dev/data"])?;
+            ensure!(bytes.trim().parse::<u64>()? == 256 << 20);
+            Ok(())
+        })?;
+    }
+    writer.verify()
+}
+
+fn clone_of(claim: &str) -> Value {
+    json!({"kind": "PersistentVolumeClaim", "name": claim})
+}
+
+/// Applies a claim's new size, and waits until its status has it.
+fn grow(pods: &Pods, claim: &Claim) -> Result<()> {
+    pods.apply(&[claim.manifest()])?;
+    eventually(&format!("claim {} has grown", claim.name), || {
+        let status = &pods.get(&format!("{TESTS}/persistentvolumeclaims"), &claim.name)?["status"];
+        ensure!(status["capacity"]["storage"] == format!("{}Mi", claim.size_mib), "{status}");
+        Ok(())
+    })
+}
+
+fn file_system_mib(pods: &Pods, writer: &Writer<'_>) -> Result<u64> {
+    let script = "echo $(($(stat -f -c '%b * %S' /data) >> 20))";
+    let size =
+        eventually("the pod answers", || pods.kubectl(&["exec", &writer.pod(), "--", "sh", "-c", script]))?;
+    Ok(size.trim().parse()?)
+}
