@@ -21,6 +21,7 @@ const UNSAFE_FOLDERS: &[&str] = &[
     "dataplane/reactor/",
     "dataplane/tls/",
     "dataplane/vhost/",
+    "initiator/src/program/kernel/",
 ];
 
 /// Words that open no doc comment. A reader looks for the thing, as a noun, or for the effect of a function, as a verb.

@@ -7,16 +7,17 @@ use std::time::Duration;
 
 use basalt_dma::{Buffer, Payload};
 use basalt_nvme_wire::fabrics::{Command as Fabrics, DISCOVERY_NQN};
+use basalt_nvme_wire::identify::{self, Cns, IDENTIFY_LEN, IdentifyNamespace};
 use basalt_nvme_wire::log::AsyncEvent;
 use basalt_nvme_wire::opcode::Admin;
 use basalt_nvme_wire::pdu::Digests;
 use basalt_nvme_wire::register::{Configuration, Property};
-use basalt_nvme_wire::{Cqe, Sqe};
+use basalt_nvme_wire::{ConnectField, Cqe, Sqe};
 use basalt_nvmf_host::{
     Bringup, BringupError, Command, ConnectRefusal, ControllerFacts, Data, Discover, DiscoveredSubsystem,
     HostOptions, Next, QueueError,
 };
-use basalt_nvmf_transport::{Nqn, QueueId};
+use basalt_nvmf_transport::{ControllerId, Nqn, QueueId};
 use basalt_reactor::{Handle, Task};
 
 use super::admin::{AsyncQueue, STAGING_BYTES};
@@ -102,6 +103,30 @@ pub async fn connect(
         Controller { admin, facts, shared, timeout: options.host.command_timeout, background: Vec::new() };
     controller.run_background(handle, options.host.keep_alive);
     Ok((controller, queues))
+}
+
+/// Asks whether the target still has this host's controller `id`, which was connected with the same options. Until it is gone, commands that the
+/// network has held back may run. The question is a Connect for a queue that was never granted, so it changes nothing.
+///
+/// # Errors
+/// The reason why there is no answer to the question.
+pub async fn has_controller(
+    handle: &Handle,
+    options: &TcpHostOptions,
+    id: ControllerId,
+) -> Result<bool, BringupError> {
+    let queue = QueueId(options.host.io_queues.saturating_add(1));
+    let command = options.host.connect(queue, Some(id), options.host.io_queue_entries);
+    let command = command.map_err(|_| BringupError::Nonsense { step: "Connect" })?;
+    let (cqe, _) = run(&open(handle, options, 1)?, command, options.host.command_timeout).await?;
+    let refusal = ConnectRefusal::new(&options.host, queue, &cqe);
+    match refusal.field {
+        // The identifier is free, or another host's by now.
+        Some(ConnectField::ControllerId | ConnectField::HostId) => Ok(false),
+        Some(ConnectField::QueueId) => Ok(true),
+        _ if cqe.status().is_success() => Ok(true),
+        _ => Err(BringupError::Connect(Box::new(refusal))),
+    }
 }
 
 /// Reads the discovery log page of the discovery controller at `options.address`.
@@ -193,6 +218,26 @@ impl Controller {
     pub async fn admin(&self, command: Command) -> Result<(Cqe, Payload), QueueError> {
         let outcome = self.admin.run(command, Some(self.timeout)).await?;
         outcome.result.map(|cqe| (cqe, outcome.payload))
+    }
+
+    /// Reads the present size of a namespace in blocks, in a future that borrows nothing. A namespace that is gone has none.
+    ///
+    /// # Errors
+    /// The reason why the controller did not tell it.
+    pub fn blocks(&self, nsid: u32) -> impl Future<Output = Result<u64, BringupError>> + use<> {
+        let (admin, timeout, step) = (self.admin.clone(), self.timeout, "Identify Namespace");
+        async move {
+            let mut sqe = Sqe::new(Admin::Identify.code(), 0);
+            sqe.nsid = nsid.into();
+            sqe.cdw10 = u32::from(Cns::Namespace.code()).into();
+            let command = Command { sqe, data: Data::ToHost(Buffer::zeroed(IDENTIFY_LEN)) };
+            let (cqe, data) = run(&admin, command, timeout).await?;
+            if !cqe.status().is_success() {
+                return Err(BringupError::Refused { step, status: cqe.status() });
+            }
+            let page = identify::parse::<IdentifyNamespace>(&data);
+            page.map(|page| page.nsze.get()).map_err(|_| BringupError::Nonsense { step })
+        }
     }
 
     /// Tells the controller that the host goes (CC.SHN, Base 3.6.1), so that nobody waits for its keep alive.

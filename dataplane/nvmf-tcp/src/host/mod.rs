@@ -11,6 +11,6 @@ mod io_queue;
 mod load;
 
 pub use connection::Refused;
-pub use controller::{Controller, ControllerEvents, TcpHostOptions, connect, discover};
+pub use controller::{Controller, ControllerEvents, TcpHostOptions, connect, discover, has_controller};
 pub use io_queue::{AsyncIoQueue, IoQueue};
 pub use load::{Load, LoadFailure, LoadReport, Progress, Work, pattern};

@@ -10,6 +10,8 @@ use crate::driver::Wake;
 pub(super) const WAKE: u64 = u64::MAX;
 /// Token of the io_uring descriptor.
 pub(super) const URING: u64 = u64::MAX - 1;
+/// Token of descriptors that a poller reads by itself.
+pub(super) const FOREIGN: u64 = u64::MAX - 2;
 
 /// Events that one call takes; what is left comes with the next.
 const BATCH: usize = 64;

@@ -15,6 +15,7 @@ mod uring;
 use std::io::{self, IoSliceMut};
 use std::marker::PhantomData;
 use std::net::SocketAddr;
+use std::os::fd::AsRawFd;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -85,6 +86,14 @@ impl RealDriver {
         self.disks.engine_name()
     }
 
+    /// Wakes the reactor whenever `source` becomes ready, until it is closed. The watch is edge-triggered: a poller reads until nothing is left.
+    ///
+    /// # Errors
+    /// If epoll refuses the descriptor.
+    pub fn wake_on(&self, source: &impl AsRawFd) -> io::Result<()> {
+        self.epoll.add(source, epoll::FOREIGN, true)
+    }
+
     /// Takes readiness events, waiting for the first one until `deadline` if there is one to wait for.
     fn take_events(&mut self, wait: epoll::Wait) -> Progress {
         let mut progress = Progress::Idle;
@@ -94,7 +103,7 @@ impl RealDriver {
             match token {
                 epoll::WAKE => wake.clear(),
                 // The next poll collects what is there.
-                epoll::URING => {}
+                epoll::URING | epoll::FOREIGN => {}
                 _ => sockets.ready(token, readiness),
             }
         });
