@@ -74,7 +74,7 @@ pub enum Reply<T> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Method {
-    /// `/dev/ublkbN`.
+    /// `/dev/ublkbNp1`.
     Ublk,
     /// `/dev/loopN` over a file on FUSE.
     Fuse,
