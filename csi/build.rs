@@ -2,6 +2,6 @@
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-changed=proto");
-    let descriptors = protox::compile(["csi.proto"], ["proto"])?;
+    let descriptors = protox::compile(["csi.proto", "registration.proto"], ["proto"])?;
     Ok(tonic_prost_build::configure().btree_map(".").compile_fds(descriptors)?)
 }

@@ -12,6 +12,7 @@ pub mod controller;
 pub mod errors;
 pub mod identity;
 pub mod meters;
+pub mod node;
 pub mod server;
 pub mod settings;
 

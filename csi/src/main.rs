@@ -7,6 +7,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use anyhow::Context;
+use basalt_csi::node::Node;
 use basalt_csi::settings::Settings;
 use basalt_csi::{identity, meters, server};
 use basalt_telemetry::{Collector, Exporter, ExporterConfig, Exposition, Gate, Readiness, init_logs};
@@ -31,6 +32,8 @@ struct Arguments {
 enum Role {
     /// Creates, publishes and deletes volumes and snapshots
     Controller,
+    /// Attaches and mounts volumes on this machine
+    Node,
 }
 
 fn main() -> ExitCode {
@@ -61,30 +64,34 @@ fn start(Arguments { role, config, mut settings }: Arguments) -> anyhow::Result<
     meters::describe();
     tracing::info!(?role, endpoint = %endpoint.display(), metrics = %exporter.address(), "started");
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
-    let ended = runtime.block_on(async {
-        let mut terminate = signal(SignalKind::terminate())?;
-        tokio::select! {
-            ended = serve(role, &settings, endpoint, &serving) => ended,
-            _ = terminate.recv() => Ok(()),
-            interrupted = tokio::signal::ctrl_c() => Ok(interrupted?),
-        }
-    });
+    let ended = runtime.block_on(serve(role, &settings, endpoint, serving));
     // Calls under way are abandoned: each can be repeated, and one may hang on a device.
     runtime.shutdown_background();
     ended
 }
 
-async fn serve(role: Role, settings: &Settings, endpoint: &Path, serving: &Gate) -> anyhow::Result<()> {
+async fn serve(role: Role, settings: &Settings, endpoint: &Path, serving: Gate) -> anyhow::Result<()> {
     let kube = kube::Client::try_from(match settings.kubeconfig.as_ref().map(Kubeconfig::read_from) {
         Some(file) => kube::Config::from_custom_kubeconfig(file?, &KubeConfigOptions::default()).await?,
         None => kube::Config::infer().await?,
     })?;
-    let listener = server::bind(endpoint)?;
+    let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+    let stop = async {
+        tokio::select! {
+            _ = terminate.recv() => (),
+            _ = interrupt.recv() => (),
+        }
+    };
     match role {
         Role::Controller => {
+            let listener = server::bind(endpoint)?;
             serving.open();
             let service = basalt_csi::controller::service(kube, settings.default_thin.unwrap_or(false));
-            Ok(server::serve(listener, identity::routes().add_service(service)).await?)
+            tokio::select! {
+                ended = server::serve(listener, identity::routes().add_service(service)) => Ok(ended?),
+                () = stop => Ok(()),
+            }
         }
+        Role::Node => Ok(Node::new(kube, settings)?.serve(endpoint, serving, stop).await?),
     }
 }

@@ -1,6 +1,7 @@
 //! Flags, then environment, then a TOML file, in that precedence.
 
 use std::net::SocketAddr;
+use std::num::NonZeroU16;
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
@@ -29,4 +30,31 @@ pub struct Settings {
     /// Thin provisioning for classes without the parameter thin; false by default
     #[arg(long, env = "BASALT_DEFAULT_THIN", value_name = "BOOL", help_heading = "Controller")]
     pub default_thin: Option<bool>,
+    /// Name of this machine's Node object
+    #[arg(long, env = "BASALT_NODE", value_name = "NAME", help_heading = "Node")]
+    pub node: Option<String>,
+    /// Name of the driver's own pod; without it every SIGTERM counts as a shutdown of the machine
+    #[arg(long, env = "BASALT_POD", value_name = "NAME", help_heading = "Node")]
+    pub pod: Option<String>,
+    /// Kubelet's folder plugins_registry; without it the driver does not register
+    #[arg(long, env = "BASALT_REGISTRATION_DIR", value_name = "DIR", help_heading = "Node")]
+    #[serde(default, deserialize_with = "basalt_settings::path")]
+    pub registration_dir: Option<PathBuf>,
+    /// The socket of basalt-initiator; /run/basalt/initiator.sock by default
+    #[arg(long, env = "BASALT_INITIATOR_SOCKET", value_name = "FILE", help_heading = "Node")]
+    #[serde(default, deserialize_with = "basalt_settings::path")]
+    pub initiator_socket: Option<PathBuf>,
+    /// A folder that outlives the driver and not a reboot; /run/basalt/csi by default
+    #[arg(long, env = "BASALT_STATE_DIR", value_name = "DIR", help_heading = "Node")]
+    #[serde(default, deserialize_with = "basalt_settings::path")]
+    pub state_dir: Option<PathBuf>,
+    /// Most volumes that Kubernetes attaches to this node; 128 by default
+    #[arg(long, env = "BASALT_MAX_VOLUMES", value_name = "COUNT", help_heading = "Node")]
+    pub max_volumes: Option<NonZeroU16>,
+    /// Most I/O queues of each nvme-tcp path; 4 by default
+    #[arg(long, env = "BASALT_IO_QUEUES", value_name = "COUNT", help_heading = "Node")]
+    pub io_queues: Option<NonZeroU16>,
+    /// Time between trims of each thin volume, 0 for none; a day by default
+    #[arg(long, env = "BASALT_TRIM_INTERVAL_SECONDS", value_name = "SECONDS", help_heading = "Node")]
+    pub trim_interval_seconds: Option<u64>,
 }

@@ -33,8 +33,6 @@ const PROGRAMS: [(&str, u32); 6] = [
 
 /// Programs that the CSI driver's node service runs.
 const NODE_TOOLS: &[Requirement] = &[
-    Requirement { program: "mount", package: "mount" },
-    Requirement { program: "umount", package: "mount" },
     Requirement { program: "blkid", package: "util-linux" },
     Requirement { program: "fstrim", package: "util-linux" },
     Requirement { program: "mkfs.ext4", package: "e2fsprogs" },

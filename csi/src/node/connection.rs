@@ -1,0 +1,198 @@
+//! A volume's connection and device, alike for all methods.
+//!
+//! Invariant: a connection exists only while its record and its annotation on the Node do. The controller does not publish to a node
+//! that has the annotation, so writes that wait in an old connection never reach the volume.
+
+use std::fs::File;
+use std::io::{Seek, SeekFrom};
+use std::net::SocketAddr;
+use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
+
+use basalt_crds::Volume;
+use basalt_crds::volume::AnaState;
+use basalt_initiator::{Attach, ClientError, Code, State};
+use tonic::Status;
+
+use super::methods::Method;
+use super::records::Record;
+use super::system::{cannot, warn};
+use super::{Node, Result, fabrics};
+
+/// State of a connection, with its device.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Health {
+    /// Requests are served.
+    Connected(PathBuf),
+    /// Requests wait for the target.
+    Reconnecting(PathBuf),
+    /// There is no device, or its requests fail for good.
+    Lost,
+}
+
+impl Health {
+    fn device(self) -> Option<PathBuf> {
+        match self {
+            Self::Connected(device) | Self::Reconnecting(device) => Some(device),
+            Self::Lost => None,
+        }
+    }
+}
+
+/// An open block device. The kernel gives its name and number to no other volume meanwhile, even if the connection ends.
+pub(super) struct Device {
+    pub(super) path: PathBuf,
+    pub(super) file: File,
+    pub(super) number: u64,
+}
+
+impl Device {
+    pub(super) fn open(path: PathBuf) -> Result<Self> {
+        let file = File::open(&path).map_err(cannot("open", &path))?;
+        let number = file.metadata().map_err(cannot("examine", &path))?.rdev();
+        Ok(Self { path, file, number })
+    }
+
+    pub(super) fn size_bytes(&self) -> Result<u64> {
+        (&self.file).seek(SeekFrom::End(0)).map_err(cannot("measure", &self.path))
+    }
+
+    pub(super) fn flush(&self) -> Result<()> {
+        self.file.sync_all().map_err(cannot("flush", &self.path))
+    }
+}
+
+pub(super) async fn health(node: &Node, record: &Record) -> Result<Health> {
+    if record.method == Method::NvmeTcp {
+        return Ok(match fabrics::device(record)? {
+            Some(device) if fabrics::is_live(record)? => Health::Connected(device),
+            Some(device) => Health::Reconnecting(device),
+            None => Health::Lost,
+        });
+    }
+    let mut attachments = node.initiator.list().await.map_err(refusal)?.into_iter();
+    Ok(attachments.find(|found| found.volume == record.volume).map_or(Health::Lost, |found| {
+        match found.state {
+            State::Connected => Health::Connected(found.device),
+            State::Reconnecting | State::Unknown => Health::Reconnecting(found.device),
+            State::Lost => Health::Lost,
+        }
+    }))
+}
+
+/// Opens the volume's device, unless it is lost.
+pub(super) async fn device(node: &Node, record: &Record) -> Result<Option<Device>> {
+    let Some(path) = health(node, record).await?.device() else { return Ok(None) };
+    let device = Device::open(path)?;
+    // The name may have passed to another volume before it was opened.
+    Ok((health(node, record).await?.device().as_ref() == Some(&device.path)).then_some(device))
+}
+
+/// Makes the connection or brings its paths up to date. Returns the volume as it was after the announcement.
+pub(super) async fn connect(node: &Node, record: &Record) -> Result<Volume> {
+    let name = &record.volume;
+    let _lock = node.connection_locks.lock(name).await?;
+    node.records.put(record)?;
+    node.records.passed(name, "recorded");
+    node.apiserver.announce(name).await?;
+    node.records.passed(name, "announced");
+    // An attachment that is there now cannot be removed and added again before the annotation goes.
+    let volume = node.apiserver.volume(name).await?.filter(|volume| admits(volume, record));
+    let volume = volume.ok_or_else(|| Status::aborted(format!("Volume {name} was unpublished meanwhile")))?;
+    let paths = paths(&volume)?;
+    match record.method.of_initiator() {
+        None => fabrics::attach(record, &paths, node.io_queues)?,
+        Some(method) => {
+            let Record { volume, nqn, uuid, host_nqn, host_id, read_only, .. } = record.clone();
+            let attach = Attach { volume, method, nqn, uuid, host_nqn, host_id, paths, read_only };
+            node.initiator.attach(attach).await.map_err(refusal)?;
+        }
+    }
+    node.records.passed(name, "connected");
+    Ok(volume)
+}
+
+/// Ends a volume's connection, if it has one. Data that was not flushed is lost.
+pub(super) async fn disconnect(node: &Node, volume: &str) -> Result<()> {
+    let _lock = node.connection_locks.lock(volume).await?;
+    tear_down(node, volume).await
+}
+
+/// Follows the `Volume` object: takes its paths, or disconnects if the node was cut off.
+pub(super) async fn reconcile(node: &Node, name: &str) -> Result<()> {
+    let _lock = node.connection_locks.lock(name).await?;
+    let Some(record) = node.records.get(name)? else { return node.apiserver.withdraw(name).await };
+    // An object without a status is being restored, and says as little as a missing one.
+    let volume = node.apiserver.volume(name).await?.filter(|volume| nqn(volume).is_some());
+    let health = health(node, &record).await?;
+    match volume {
+        Some(volume) if admits(&volume, &record) => match (health, record.method) {
+            (Health::Lost, _) => Ok(()),
+            (_, Method::NvmeTcp) => fabrics::set_paths(&record, &paths(&volume)?, node.io_queues),
+            _ => node.initiator.set_paths(name, paths(&volume)?).await.map(drop).map_err(refusal),
+        },
+        // A missing object alone is no reason to stop I/O that the target still serves.
+        None if matches!(health, Health::Connected(_)) => Ok(()),
+        _ => {
+            tracing::warn!(volume = name, "this node was cut off; the volume's device is removed");
+            tear_down(node, name).await
+        }
+    }
+}
+
+/// Has the device ask the target for its size. With nvme-tcp the new size shows a moment later.
+pub(super) async fn refresh_size(node: &Node, record: &Record) -> Result<()> {
+    match record.method {
+        Method::NvmeTcp => fabrics::set(record, "rescan_controller", "1"),
+        _ => node.initiator.refresh_size(&record.volume).await.map(drop).map_err(refusal),
+    }
+}
+
+/// Returns true if the object describes the record's volume, and lets the record's host in.
+pub(super) fn admits(volume: &Volume, record: &Record) -> bool {
+    nqn(volume) == Some(&record.nqn)
+        && volume.spec.attachments.iter().any(|entry| entry.host_nqn == record.host_nqn)
+}
+
+/// The caller holds the connection lock.
+async fn tear_down(node: &Node, volume: &str) -> Result<()> {
+    if let Some(record) = node.records.get(volume)? {
+        match record.method {
+            Method::NvmeTcp => fabrics::detach(&record)?,
+            _ => node.initiator.detach(volume).await.map_err(refusal)?,
+        }
+        node.records.passed(volume, "disconnected");
+        node.records.remove(volume)?;
+        node.records.passed(volume, "forgotten");
+    }
+    // Unstaging works without the apiserver: `follow::node_object` tries again.
+    warn("removing the Node's annotation", node.apiserver.withdraw(volume).await);
+    Ok(())
+}
+
+fn nqn(volume: &Volume) -> Option<&String> {
+    volume.status.as_ref()?.nqn.as_ref()
+}
+
+/// Returns the volume's addresses, the optimized first.
+fn paths(volume: &Volume) -> Result<Vec<SocketAddr>> {
+    let mut paths: Vec<_> = volume.status.iter().flat_map(|status| &status.paths).collect();
+    paths.sort_by_key(|path| path.ana_state != AnaState::Optimized);
+    let addresses = paths
+        .iter()
+        .filter_map(|path| Some(SocketAddr::new(path.address.parse().ok()?, path.port.try_into().ok()?)));
+    Some(addresses.collect::<Vec<_>>())
+        .filter(|addresses| !addresses.is_empty())
+        .ok_or_else(|| Status::unavailable("no node serves the volume now: `kubectl get bv` says why"))
+}
+
+fn refusal(error: ClientError) -> Status {
+    let ClientError::Failed(failure) = error else { return Status::unavailable(error.to_string()) };
+    let code = match failure.code {
+        Code::Unsupported | Code::Conflict => tonic::Code::FailedPrecondition,
+        Code::Exhausted => tonic::Code::ResourceExhausted,
+        Code::Unavailable | Code::Lost | Code::NotFound => tonic::Code::Unavailable,
+        Code::Invalid | Code::System => tonic::Code::Internal,
+    };
+    Status::new(code, failure.message)
+}

@@ -1,0 +1,164 @@
+//! Linux's NVMe/TCP host, driven through `/dev/nvme-fabrics` and sysfs (`fabrics.c` and `sysfs.c` in `drivers/nvme/host`).
+//!
+//! Each path is one controller. Native multipath joins them into one block device, which lives as long as any of them.
+
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::net::{SocketAddr, TcpStream};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use tonic::Status;
+
+use super::Result;
+use super::records::Record;
+use super::system::{cannot, if_present, names_in, wait_for, warn};
+
+const FABRICS: &str = "/dev/nvme-fabrics";
+const CONTROLLERS: &str = "/sys/class/nvme";
+const DISKS: &str = "/sys/block";
+/// Time for a target to accept a TCP connection. A slower path counts as down, and is tried again later.
+const REACH_TIME_MAX: Duration = Duration::from_secs(3);
+
+/// Returns the reason why this kernel cannot attach by nvme-tcp, if there is one.
+pub(super) fn obstacle() -> Option<&'static str> {
+    if !Path::new(FABRICS).exists() || !Path::new("/sys/module/nvme_tcp").exists() {
+        Some("the kernel has not loaded the module nvme-tcp: install it and run `modprobe nvme-tcp`")
+    } else if attribute(Path::new("/sys/module/nvme_core/parameters"), "multipath") != "Y" {
+        Some("native NVMe multipath is off: boot with nvme_core.multipath=Y")
+    } else {
+        None
+    }
+}
+
+/// Connects a volume and waits for its device. One working path is enough.
+pub(super) fn attach(record: &Record, paths: &[SocketAddr], io_queues: u16) -> Result<()> {
+    let connected = set_paths(record, paths, io_queues);
+    if controllers(record)?.is_empty() {
+        connected?;
+    }
+    wait_for("the volume's NVMe device", || device(record)).map(drop)
+}
+
+/// Connects the missing paths, then removes the others. Make before break: the device would go with its last path.
+pub(super) fn set_paths(record: &Record, paths: &[SocketAddr], io_queues: u16) -> Result<()> {
+    let present: Vec<_> = controllers(record)?.iter().filter_map(Controller::address).collect();
+    let mut outcome = Ok(());
+    for path in paths.iter().filter(|path| !present.contains(path)) {
+        outcome = outcome.and(connect(record, *path, io_queues).map_err(|error| {
+            Status::unavailable(format!(
+                "cannot connect to {path} ({error}): check `kubectl get bv {}`, the network and the node's kernel log",
+                record.volume
+            ))
+        }));
+    }
+    let is_wanted = |controller: &Controller| controller.address().is_some_and(|path| paths.contains(&path));
+    let (wanted, stale): (Vec<_>, Vec<_>) = controllers(record)?.into_iter().partition(is_wanted);
+    if !stale.is_empty()
+        && !wanted.iter().any(|controller| controller.is_live() && controller.has_namespace())
+    {
+        return outcome.and(Err(Status::unavailable("the old paths stay until a new one works")));
+    }
+    stale.iter().try_for_each(|controller| controller.set("delete_controller", "1")).and(outcome)
+}
+
+/// Removes all paths. Requests that wait for one fail, and are never sent.
+pub(super) fn detach(record: &Record) -> Result<()> {
+    warn("deleting a controller", set(record, "delete_controller", "1"));
+    wait_for("the end of the volume's NVMe controllers", || Ok(controllers(record)?.is_empty().then_some(())))
+}
+
+/// Returns the multipath device. Disks named `nvmeXcYnZ` are its single paths, and have no file in `/dev`.
+pub(super) fn device(record: &Record) -> Result<Option<PathBuf>> {
+    if controllers(record)?.is_empty() {
+        return Ok(None);
+    }
+    let uuid = record.uuid.to_string();
+    let is_ours =
+        |name: &String| name.starts_with("nvme") && attribute(&Path::new(DISKS).join(name), "uuid") == uuid;
+    let disks = names_in(Path::new(DISKS))?.into_iter().filter(is_ours);
+    Ok(disks.map(|name| Path::new("/dev").join(name)).find(|device| device.exists()))
+}
+
+/// Returns true if a path is connected.
+pub(super) fn is_live(record: &Record) -> Result<bool> {
+    Ok(controllers(record)?.iter().any(Controller::is_live))
+}
+
+/// Writes an attribute of each of the volume's controllers.
+pub(super) fn set(record: &Record, name: &str, value: &str) -> Result<()> {
+    controllers(record)?.iter().try_for_each(|controller| controller.set(name, value))
+}
+
+fn connect(record: &Record, path: SocketAddr, io_queues: u16) -> io::Result<()> {
+    let Record { nqn, host_nqn, host_id, .. } = record;
+    if nqn.contains(',') || host_nqn.contains(',') {
+        return Err(io::Error::other("Linux takes no NQN with a comma"));
+    }
+    // The kernel connects under one lock for all volumes (`nvmf_dev_write`), so a silent address would hold up the others.
+    TcpStream::connect_timeout(&path, REACH_TIME_MAX)?;
+    let options = format!(
+        "transport=tcp,traddr={},trsvcid={},nqn={nqn},hostnqn={host_nqn},hostid={host_id},\
+         nr_io_queues={io_queues},keep_alive_tmo=10,reconnect_delay=1,ctrl_loss_tmo=-1",
+        path.ip(),
+        path.port()
+    );
+    File::options().read(true).write(true).open(FABRICS)?.write_all(options.as_bytes())
+}
+
+/// A controller's folder in sysfs.
+struct Controller(PathBuf);
+
+impl Controller {
+    fn address(&self) -> Option<SocketAddr> {
+        parse_address(&attribute(&self.0, "address"))
+    }
+
+    fn is_live(&self) -> bool {
+        attribute(&self.0, "state") == "live"
+    }
+
+    fn has_namespace(&self) -> bool {
+        names_in(&self.0).is_ok_and(|names| names.iter().any(|name| name.starts_with("nvme")))
+    }
+
+    fn set(&self, name: &str, value: &str) -> Result<()> {
+        let path = self.0.join(name);
+        let written =
+            File::options().write(true).open(&path).and_then(|mut file| file.write_all(value.as_bytes()));
+        if_present(written).map(drop).map_err(cannot("write", &path))
+    }
+}
+
+fn controllers(record: &Record) -> Result<Vec<Controller>> {
+    let all = names_in(Path::new(CONTROLLERS))?.into_iter().map(|name| Path::new(CONTROLLERS).join(name));
+    let is_ours = |folder: &PathBuf| {
+        attribute(folder, "subsysnqn") == record.nqn && attribute(folder, "hostnqn") == record.host_nqn
+    };
+    Ok(all.filter(is_ours).map(Controller).collect())
+}
+
+/// Reads an attribute; empty if its object lacks it or has gone.
+fn attribute(folder: &Path, name: &str) -> String {
+    fs::read_to_string(folder.join(name)).unwrap_or_default().trim_end().to_owned()
+}
+
+fn parse_address(text: &str) -> Option<SocketAddr> {
+    let field = |key| text.split(',').find_map(|pair| pair.strip_prefix(key));
+    Some(SocketAddr::new(field("traddr=")?.parse().ok()?, field("trsvcid=")?.parse().ok()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_address_of_the_target_is_read() {
+        assert_eq!(
+            parse_address("traddr=10.0.0.1,trsvcid=4420,src_addr=10.0.0.2"),
+            "10.0.0.1:4420".parse().ok()
+        );
+        assert_eq!(parse_address("host_traddr=fd00::2,traddr=fd00::1,trsvcid=1"), "[fd00::1]:1".parse().ok());
+        assert_eq!(parse_address("0000:00:04.0"), None);
+    }
+}

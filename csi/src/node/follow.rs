@@ -1,0 +1,107 @@
+//! Background loops: connections follow their `Volume` objects, and the Node object follows this machine.
+
+use std::collections::BTreeMap;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt;
+use tokio::task::JoinHandle;
+use tokio::time::{MissedTickBehavior, interval, sleep};
+use tracing::Instrument;
+
+use super::connection::{self, Health};
+use super::methods::Method;
+use super::system::{on_thread, warn};
+use super::{Node, Result};
+use crate::context::CONNECTED_PREFIX;
+
+/// Prefix of the Node's label for each method.
+const LABEL_PREFIX: &str = "attach.basalt.storage/";
+/// Time between looks at the records, and the first pause between looks at the Node object.
+const SCAN_INTERVAL: Duration = Duration::from_secs(1);
+/// Time between looks at a connection.
+const HEALTH_INTERVAL: Duration = Duration::from_secs(5);
+/// Longest pause between looks at the Node object.
+const NODE_INTERVAL_MAX: Duration = Duration::from_secs(30);
+
+/// Keeps one task for each record.
+pub(super) async fn volumes(node: &Arc<Node>) {
+    let mut tasks = BTreeMap::<String, JoinHandle<()>>::new();
+    loop {
+        tasks.retain(|_, task| !task.is_finished());
+        for record in node.records.all() {
+            tasks.entry(record.volume).or_insert_with_key(|name| {
+                tokio::spawn(
+                    volume(node.clone(), name.clone())
+                        .instrument(tracing::info_span!("follow", volume = name)),
+                )
+            });
+        }
+        sleep(SCAN_INTERVAL).await;
+    }
+}
+
+/// Keeps the Node's labels true, and removes the annotations that a reboot or a crash has left.
+pub(super) async fn node_object(node: &Arc<Node>) {
+    let mut labels = BTreeMap::new();
+    // The first pauses are short, because the initiator starts at about the same time.
+    let mut pause = SCAN_INTERVAL;
+    loop {
+        for method in Method::ALL {
+            let obstacle = method.obstacle(node).await;
+            let (method, usable) = (method.as_str(), obstacle.is_none());
+            if labels.insert(format!("{LABEL_PREFIX}{method}"), usable.to_string())
+                != Some(usable.to_string())
+            {
+                tracing::info!(method, usable, obstacle, "probed");
+            }
+        }
+        warn("updating the Node object", on_thread(update_node(node.clone(), labels.clone())).await);
+        sleep(pause).await;
+        pause = NODE_INTERVAL_MAX.min(pause * 2);
+    }
+}
+
+async fn update_node(node: Arc<Node>, labels: BTreeMap<String, String>) -> Result<()> {
+    let metadata = node.apiserver.node().await?;
+    for key in metadata.annotations.unwrap_or_default().keys() {
+        if let Some(volume) = key.strip_prefix(CONNECTED_PREFIX)
+            && matches!(node.records.get(volume), Ok(None))
+        {
+            connection::reconcile(&node, volume).await?;
+        }
+    }
+    let present = metadata.labels.unwrap_or_default();
+    if labels.iter().any(|(key, value)| present.get(key) != Some(value)) {
+        node.apiserver.label(&labels).await?;
+    }
+    Ok(())
+}
+
+/// Reconciles a connection when its object changes, and again and again while it is down: a partition can silence the watch.
+async fn volume(node: Arc<Node>, name: String) {
+    let mut events = pin!(node.apiserver.watch(&name));
+    let mut ticks = interval(HEALTH_INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let (mut seen, mut is_due) = (None, false);
+    loop {
+        tokio::select! {
+            Some(volume) = events.next() => {
+                let now = volume.map(|volume| (volume.spec.attachments, volume.status.map(|status| status.paths)));
+                is_due |= now != seen;
+                seen = now;
+            }
+            _ = ticks.tick() => (),
+        }
+        let Ok(Some(record)) = node.records.get(&name) else { return };
+        let node = node.clone();
+        let round = on_thread(async move {
+            if is_due || !matches!(connection::health(&node, &record).await?, Health::Connected(_)) {
+                connection::reconcile(&node, &record.volume).await?;
+            }
+            Ok(())
+        });
+        is_due = warn("following the volume", round.await).is_none();
+    }
+}

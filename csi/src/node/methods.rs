@@ -1,0 +1,79 @@
+//! The ways to attach a volume, and the probe for them.
+
+use serde::{Deserialize, Serialize};
+use tonic::Status;
+
+use super::{Node, Result, fabrics, system};
+use crate::context::Attach;
+
+/// Kernel interface behind a volume's device.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(super) enum Method {
+    NvmeTcp,
+    Ublk,
+    Fuse,
+}
+
+impl Method {
+    pub(super) const ALL: [Self; 3] = [Self::NvmeTcp, Self::Ublk, Self::Fuse];
+
+    pub(super) const fn as_str(self) -> &'static str {
+        match self {
+            Self::NvmeTcp => Attach::NvmeTcp.as_str(),
+            Self::Ublk => Attach::Ublk.as_str(),
+            Self::Fuse => Attach::Fuse.as_str(),
+        }
+    }
+
+    /// Returns the initiator's name of the method, or `None` if the kernel connects by itself.
+    pub(super) const fn of_initiator(self) -> Option<basalt_initiator::Method> {
+        match self {
+            Self::NvmeTcp => None,
+            Self::Ublk => Some(basalt_initiator::Method::Ublk),
+            Self::Fuse => Some(basalt_initiator::Method::Fuse),
+        }
+    }
+
+    /// Returns the reason why the method does not work on this node now, if there is one.
+    pub(super) async fn obstacle(self, node: &Node) -> Option<String> {
+        let Some(method) = self.of_initiator() else { return fabrics::obstacle().map(str::to_owned) };
+        match node.initiator.offer().await {
+            Ok(offer) if offer.methods.contains(&method) => None,
+            Ok(mut offer) => {
+                Some(offer.missing.remove(&method).unwrap_or_else(|| "basalt-initiator lacks it".to_owned()))
+            }
+            Err(error) => Some(error.to_string()),
+        }
+    }
+}
+
+/// Loads the modules of all methods. A failure means little: the probe decides.
+pub(super) fn load_modules() {
+    if let Err(error) = system::run("modprobe", &["--all", "nvme-tcp", "ublk_drv", "fuse"], "loop", &[]) {
+        tracing::debug!(reason = error.message(), "not all modules are loaded");
+    }
+}
+
+/// Returns the best method that the class allows and the node has.
+pub(super) async fn choose(node: &Node, choice: Attach) -> Result<Method> {
+    let allowed: &[Method] = match choice {
+        Attach::Auto => &[Method::NvmeTcp, Method::Ublk],
+        Attach::NvmeTcp => &[Method::NvmeTcp],
+        Attach::Ublk => &[Method::Ublk],
+        Attach::Fuse => &[Method::Fuse],
+    };
+    let mut reasons = Vec::new();
+    for method in allowed {
+        let Some(obstacle) = method.obstacle(node).await else { return Ok(*method) };
+        reasons.push(format!("{}: {obstacle}", method.as_str()));
+    }
+    if choice != Attach::Fuse {
+        reasons.push("a StorageClass with the parameter `attach: fuse` works on every kernel".to_owned());
+    }
+    Err(Status::failed_precondition(format!(
+        "node {} cannot attach the volume; {}",
+        node.name,
+        reasons.join("; ")
+    )))
+}

@@ -1,0 +1,133 @@
+//! The node service: devices, file systems and mounts of one node. `docs/csi-node.md` has the rules.
+//!
+//! Each step looks at the kernel first and does only what is missing, so every call can be repeated after a crash. A system call on a
+//! volume blocks while its target is away. So calls and background work run through `system::on_thread`, and may block.
+
+mod apiserver;
+mod connection;
+mod fabrics;
+mod file_system;
+mod follow;
+mod locks;
+mod methods;
+mod mounts;
+mod publish;
+mod records;
+mod registration;
+mod service;
+mod shutdown;
+mod space;
+mod stage;
+mod system;
+
+use std::num::{NonZeroU16, NonZeroU64};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use basalt_telemetry::Gate;
+
+use self::apiserver::Apiserver;
+use self::locks::Locks;
+use self::records::Records;
+use crate::errors::is_object_name;
+use crate::server::{self, ServerError};
+use crate::settings::Settings;
+use crate::v1::node_server::NodeServer;
+use crate::{DRIVER_NAME, identity};
+
+type Result<T, E = tonic::Status> = std::result::Result<T, E>;
+
+/// Failure to start the node service.
+#[derive(Debug, thiserror::Error)]
+pub enum StartError {
+    /// The node's name is missing or malformed.
+    #[error("--node must be the name of this machine's Node object")]
+    Name,
+    /// The state folder cannot be made.
+    #[error("cannot create the folder {}: check --state-dir", .0.display())]
+    StateDir(PathBuf, #[source] std::io::Error),
+}
+
+/// The node service.
+pub struct Node {
+    name: String,
+    apiserver: Apiserver,
+    initiator: basalt_initiator::Client,
+    records: Records,
+    /// Locks of mounts and file systems. A holder may hang on its device.
+    mount_locks: Locks,
+    /// Locks of connections, records and annotations, taken after a mount lock. A holder does no I/O on the device, so a node that
+    /// was cut off can always disconnect.
+    connection_locks: Locks,
+    registration_socket: Option<PathBuf>,
+    pod: Option<String>,
+    volumes_max: u16,
+    io_queues: u16,
+    trim_interval_seconds: Option<NonZeroU64>,
+}
+
+impl Node {
+    /// Checks the settings, and loads the kernel's modules.
+    ///
+    /// # Errors
+    /// [`StartError`].
+    pub fn new(kube: kube::Client, settings: &Settings) -> Result<Arc<Self>, StartError> {
+        let name = settings.node.clone().filter(|name| is_object_name(name)).ok_or(StartError::Name)?;
+        let folder = settings.state_dir.as_deref().unwrap_or(Path::new("/run/basalt/csi"));
+        let records =
+            Records::open(folder).map_err(|error| StartError::StateDir(folder.to_owned(), error))?;
+        let initiator =
+            settings.initiator_socket.as_deref().unwrap_or(Path::new("/run/basalt/initiator.sock"));
+        let socket_in = |folder: &PathBuf| folder.join(format!("{DRIVER_NAME}-reg.sock"));
+        methods::load_modules();
+        Ok(Arc::new(Self {
+            apiserver: Apiserver::new(kube, &name),
+            name,
+            initiator: basalt_initiator::Client::new(initiator),
+            records,
+            mount_locks: Locks::default(),
+            connection_locks: Locks::default(),
+            registration_socket: settings.registration_dir.as_ref().map(socket_in),
+            pod: settings.pod.clone(),
+            volumes_max: settings.max_volumes.map_or(128, NonZeroU16::get),
+            io_queues: settings.io_queues.map_or(4, NonZeroU16::get),
+            trim_interval_seconds: NonZeroU64::new(settings.trim_interval_seconds.unwrap_or(24 * 3600)),
+        }))
+    }
+
+    /// Serves at `endpoint` and looks after the staged volumes until `stop` ends. The volumes stay attached after that.
+    ///
+    /// # Errors
+    /// [`ServerError`].
+    pub async fn serve(
+        self: Arc<Self>,
+        endpoint: &Path,
+        ready: Gate,
+        stop: impl Future<Output = ()>,
+    ) -> Result<(), ServerError> {
+        let listener = server::bind(endpoint)?;
+        shutdown::cancel(&self);
+        let routes = identity::routes().add_service(NodeServer::new(service::Service(self.clone())));
+        let registration = async {
+            let Some(socket) = &self.registration_socket else {
+                ready.open();
+                return std::future::pending().await;
+            };
+            server::serve(server::bind(socket)?, registration::routes(endpoint.to_owned(), ready)).await
+        };
+        tokio::select! {
+            ended = server::serve(listener, routes) => ended?,
+            ended = registration => ended?,
+            () = follow::volumes(&self) => (),
+            () = follow::node_object(&self) => (),
+            () = space::trim_periodically(&self) => (),
+            () = stop => (),
+        }
+        // Kubelet forgets a driver whose socket is gone.
+        if let Some(socket) = &self.registration_socket {
+            system::warn("removing the registration", system::remove_file(socket));
+        }
+        shutdown::prepare(&self).await;
+        Ok(())
+    }
+}

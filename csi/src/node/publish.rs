@@ -1,0 +1,60 @@
+//! Publishing: a bind mount of the staged file system, or of the device, for one pod.
+
+use std::path::Path;
+
+use tonic::Status;
+
+use super::connection::{self, Device};
+use super::records::Record;
+use super::stage::{self, Staging};
+use super::{Node, Result, mounts};
+
+pub(super) async fn publish(node: &Node, staging: &Staging, target: &Path, read_only: bool) -> Result<()> {
+    // Kubelet does not stage again for a pod that follows another on the node, even if the device was lost in between.
+    let (record, device) = match staged(node, staging).await? {
+        Some(staged) => staged,
+        None => stage::stage(node, staging).await?,
+    };
+    let read_only = read_only || record.read_only || staging.options.is_read_only();
+    let scratch = node.records.scratch(&record);
+    mounts::remove_point(&scratch)?;
+    match mounts::at(target)? {
+        Some(mount) if !mount.is_of(device.number) => mounts::unmount(target)?,
+        Some(mount) if mount.read_only == read_only => return Ok(()),
+        Some(_) => {
+            let access = if read_only { "for writing" } else { "read-only" };
+            return Err(Status::already_exists(format!(
+                "the volume is published {access} at {}: unpublish it first",
+                target.display()
+            )));
+        }
+        None => (),
+    }
+    mounts::make_point(target, record.raw_block)?;
+    node.records.passed(&record.volume, "target-made");
+    let source = if record.raw_block { &device.path } else { &record.staging };
+    if read_only {
+        mounts::bind_read_only(source, target, &scratch, &staging.options)?;
+    } else {
+        mounts::bind(source, target)?;
+    }
+    node.records.passed(&record.volume, "bound");
+    Ok(())
+}
+
+pub(super) fn unpublish(node: &Node, volume: &str, target: &Path) -> Result<()> {
+    mounts::unmount(target)?;
+    node.records.passed(volume, "unbound");
+    mounts::remove_point(target)?;
+    node.records.passed(volume, "target-removed");
+    Ok(())
+}
+
+/// Returns the volume's device if its file system is mounted for staging. Without that proof a pod would write to the node's own disk.
+/// A raw block volume leaves no such proof of a finished stage, so it is staged again each time.
+async fn staged(node: &Node, staging: &Staging) -> Result<Option<(Record, Device)>> {
+    let record = node.records.get(&staging.volume)?.filter(|record| staging.matches(record));
+    let (Some(record), Some(mount)) = (record, mounts::at(&staging.path)?) else { return Ok(None) };
+    let device = connection::device(node, &record).await?;
+    Ok(device.filter(|device| mount.is_of(device.number)).map(|device| (record, device)))
+}

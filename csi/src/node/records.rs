@@ -1,0 +1,110 @@
+//! The state folder: one record for each volume that may have a connection.
+//!
+//! A record is written before the connection is made, and removed after it is gone. Connections end with the kernel, so the folder
+//! belongs on a tmpfs. The next version of the driver reads these files: fields are only added.
+
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use super::Result;
+use super::methods::Method;
+use super::system::{cannot, if_present, names_in, remove_file, warn};
+use crate::errors::is_object_name;
+
+/// Description of a connection, enough to find and end it without the apiserver.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Record {
+    pub(super) volume: String,
+    pub(super) method: Method,
+    pub(super) nqn: String,
+    pub(super) uuid: Uuid,
+    pub(super) host_nqn: String,
+    pub(super) host_id: Uuid,
+    pub(super) read_only: bool,
+    pub(super) thin: bool,
+    pub(super) raw_block: bool,
+    pub(super) staging: PathBuf,
+}
+
+pub(super) struct Records {
+    folder: PathBuf,
+}
+
+impl Records {
+    pub(super) fn open(folder: &Path) -> io::Result<Self> {
+        fs::create_dir_all(folder)?;
+        Ok(Self { folder: folder.canonicalize()? })
+    }
+
+    pub(super) fn get(&self, volume: &str) -> Result<Option<Record>> {
+        let Some(path) = self.path(volume) else { return Ok(None) };
+        let bytes = if_present(fs::read(&path)).map_err(cannot("read", &path))?;
+        bytes.map(|bytes| serde_json::from_slice(&bytes)).transpose().map_err(cannot("parse", &path))
+    }
+
+    /// Returns the records that can be read. A damaged one stops only the calls of its own volume.
+    pub(super) fn all(&self) -> Vec<Record> {
+        let names = warn("listing the records", names_in(&self.folder)).unwrap_or_default();
+        names.iter().filter_map(|name| self.get(name.strip_suffix(".json")?).ok()?).collect()
+    }
+
+    pub(super) fn put(&self, record: &Record) -> Result<()> {
+        let write = || {
+            let path = self.path(&record.volume).ok_or(io::ErrorKind::InvalidFilename)?;
+            let draft = path.with_extension("new");
+            fs::write(&draft, serde_json::to_vec(record)?)?;
+            fs::rename(draft, path)
+        };
+        write().map_err(cannot("write a record in", &self.folder))
+    }
+
+    pub(super) fn remove(&self, volume: &str) -> Result<()> {
+        self.path(volume).map_or(Ok(()), |path| remove_file(&path))
+    }
+
+    /// Returns the mount point on which a read-only bind mount is prepared.
+    pub(super) fn scratch(&self, record: &Record) -> PathBuf {
+        self.folder.join(format!("{}.mount", record.uuid))
+    }
+
+    /// Logs a finished step. In debug builds this is a failpoint: the process ends if the file `crash-at` has the step as a line.
+    pub(super) fn passed(&self, volume: &str, step: &str) {
+        tracing::info!(volume, step, "step done");
+        if cfg!(debug_assertions) {
+            let path = self.folder.join("crash-at");
+            let text = fs::read_to_string(&path).unwrap_or_default();
+            let (hits, rest): (Vec<_>, Vec<_>) = text.lines().partition(|line| *line == step);
+            if !hits.is_empty() && fs::write(path, rest.join("\n")).is_ok() {
+                std::process::exit(137);
+            }
+        }
+    }
+
+    /// Returns `None` for an id that is no Volume's name: it might lead out of the folder.
+    fn path(&self, volume: &str) -> Option<PathBuf> {
+        (volume.len() <= 63 && is_object_name(volume)).then(|| self.folder.join(format!("{volume}.json")))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const FIRST_VERSION: &str = r#"{"volume":"a.b","method":"nvme-tcp","nqn":"nqn.v","uuid":"00000000-0000-4000-8000-000000000001",
+        "hostNqn":"nqn.h","hostId":"00000000-0000-4000-8000-000000000002","readOnly":false,"thin":true,"rawBlock":false,"staging":"/s"}"#;
+
+    #[test]
+    fn an_old_record_is_read_beside_a_damaged_one() {
+        let folder = tempfile::tempdir().unwrap();
+        fs::write(folder.path().join("a.b.json"), FIRST_VERSION).unwrap();
+        fs::write(folder.path().join("torn.json"), "{").unwrap();
+        let records = Records::open(folder.path()).unwrap();
+        assert_eq!(records.all(), [records.get("a.b").unwrap().unwrap()]);
+        assert!(records.get("torn").is_err());
+        assert_eq!(records.get("./a.b").unwrap(), None);
+    }
+}

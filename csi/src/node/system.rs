@@ -1,0 +1,87 @@
+//! Threads, waits, files and programs, with errors as gRPC statuses.
+
+use std::ffi::OsStr;
+use std::path::Path;
+use std::process::Command;
+use std::time::{Duration, Instant};
+use std::{fs, io};
+
+use tokio::runtime::Handle;
+use tonic::Status;
+
+use super::Result;
+
+/// Longest wait for the kernel to add, grow or remove a device. Then the call fails, and the next one waits again.
+const KERNEL_WAIT_MAX: Duration = Duration::from_secs(30);
+/// Lines from the end of a program's output that an error quotes.
+const QUOTED_LINES_MAX: usize = 8;
+
+/// Runs `work` on a thread that may block. The work goes on, and keeps its locks, if the caller gives up.
+pub(super) async fn on_thread<T: Send + 'static>(
+    work: impl Future<Output = Result<T>> + Send + 'static,
+) -> Result<T> {
+    let thread = tokio::task::spawn_blocking(|| Handle::current().block_on(work));
+    thread.await.map_err(|error| Status::internal(error.to_string()))?
+}
+
+/// Blocks until `look` finds something.
+pub(super) fn wait_for<T>(goal: &str, mut look: impl FnMut() -> Result<Option<T>>) -> Result<T> {
+    let began = Instant::now();
+    while began.elapsed() < KERNEL_WAIT_MAX {
+        if let Some(found) = look()? {
+            return Ok(found);
+        }
+        std::thread::sleep(Duration::from_millis(5) + began.elapsed() / 10);
+    }
+    Err(Status::unavailable(format!("timed out waiting for {goal}: see the node's kernel log")))
+}
+
+/// Returns the translation of a failed system call on `path`.
+pub(super) fn cannot<E: Into<io::Error>>(verb: &str, path: &Path) -> impl Fn(E) -> Status {
+    move |error| Status::internal(format!("cannot {verb} {}: {}", path.display(), error.into()))
+}
+
+/// Logs the failure of work that no caller depends on.
+pub(super) fn warn<T>(work: &str, result: Result<T>) -> Option<T> {
+    result.inspect_err(|error| tracing::warn!(reason = error.message(), "{work} has failed")).ok()
+}
+
+/// Turns the error of a missing file into `None`.
+pub(super) fn if_present<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        other => other.map(Some),
+    }
+}
+
+/// Removes a file if it exists.
+pub(super) fn remove_file(path: &Path) -> Result<()> {
+    if_present(fs::remove_file(path)).map(drop).map_err(cannot("remove", path))
+}
+
+/// Returns the names in a folder; none if it does not exist.
+pub(super) fn names_in(folder: &Path) -> Result<Vec<String>> {
+    let entries = if_present(fs::read_dir(folder)).map_err(cannot("list", folder))?.into_iter().flatten();
+    let names = entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()));
+    names.collect::<io::Result<_>>().map_err(cannot("list", folder))
+}
+
+/// Runs a program on `subject`, and returns its output. Exit statuses in `tolerated` count as success.
+pub(super) fn run(
+    program: &str,
+    options: &[&str],
+    subject: impl AsRef<OsStr>,
+    tolerated: &[i32],
+) -> Result<String> {
+    let output = Command::new(program).args(options).arg(subject).env("LC_ALL", "C").output();
+    let output = output.map_err(cannot("run", Path::new(program)))?;
+    let (printed, errors) =
+        (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    if output.status.code().is_some_and(|code| code == 0 || tolerated.contains(&code)) {
+        return Ok(printed.into_owned());
+    }
+    let lines: Vec<_> =
+        printed.lines().chain(errors.lines()).map(str::trim).filter(|line| !line.is_empty()).collect();
+    let quoted = lines[lines.len().saturating_sub(QUOTED_LINES_MAX)..].join(" ");
+    Err(Status::internal(format!("{program} has failed ({}): {quoted}", output.status)))
+}
