@@ -425,6 +425,10 @@ pub struct StorageNodeStatus {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[x_kube(merge_strategy = ListMerge::Map(vec!["path".into()]))]
     pub disks: Vec<DiskStatus>,
+    /// Disks of the machine that hold no data, up to a minute old. None is used until `spec.pools` names it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[x_kube(merge_strategy = ListMerge::Map(vec!["path".into()]))]
+    pub blank_disks: Vec<BlankDisk>,
     /// `Ready`: the daemon is there and all its pools are online. `Synced`: the control plane has accepted the spec.
     /// `Connected`: the daemon has a session with the control plane. `PoolsReady`: every pool is online. `PoolsHaveRoom`: no pool
     /// is nearly full.
@@ -432,6 +436,15 @@ pub struct StorageNodeStatus {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[x_kube(merge_strategy = ListMerge::Map(vec!["type".into()]))]
     pub conditions: Vec<Condition>,
+}
+
+/// Disk whose first and last MiB are zero.
+#[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq)]
+pub struct BlankDisk {
+    /// Persistent path, for `spec.pools[].disks`.
+    pub path: String,
+    /// Size, as a quantity.
+    pub capacity: String,
 }
 
 /// One pool as it was reported.

@@ -339,7 +339,7 @@ pub struct VolumeStatus {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub blank: bool,
     /// `Ready`: hosts can read and write. `Synced`: the control plane has accepted the spec. `AccessRestricted`: only
-    /// named hosts may connect.
+    /// named hosts may connect. `AttachmentsSynced`: no attach or detach is under way.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[x_kube(merge_strategy = ListMerge::Map(vec!["type".into()]))]
     pub conditions: Vec<Condition>,

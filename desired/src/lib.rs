@@ -15,7 +15,7 @@ pub use node::{
     TrashedVolume,
 };
 pub use report::{
-    DeletedVolume, DiskHealth, DiskReport, NodeReport, PoolHealth, PoolReport, Problem, Reason, TrashReport,
-    VolumeHealth, VolumeReport,
+    BLANK_DISKS_MAX, DeletedVolume, DiskHealth, DiskReport, NodeReport, PoolHealth, PoolReport, Problem,
+    Reason, TrashReport, VolumeHealth, VolumeReport,
 };
-pub use volume::{AllowedHosts, Content, DesiredVolume, Provision, Reservation};
+pub use volume::{AllowedHosts, AttachedHost, AttachedHosts, Content, DesiredVolume, Provision, Reservation};

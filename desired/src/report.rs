@@ -9,6 +9,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::volume::Reservation;
 
+/// Most blank disks that are listed for a node; further ones are left out.
+pub const BLANK_DISKS_MAX: usize = 128;
+
 /// Observed state of one node. Nothing in it is copied from the orders.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeReport {
@@ -30,6 +33,8 @@ pub struct NodeReport {
     pub endpoints: Vec<SocketAddr>,
     /// Problems of the node itself: a desired state that could not be kept, listeners, refused tombstones.
     pub problems: Vec<Problem>,
+    /// Sizes in bytes of the disks that hold no data, by persistent path. Added by the daemon: the agent knows only disks that are named.
+    pub blank_disks: BTreeMap<String, u64>,
 }
 
 /// Observed state of a pool.
@@ -113,6 +118,8 @@ pub struct VolumeReport {
     pub shortfall: Option<Problem>,
     /// NQN of the host that was refused last because it is not among the allowed ones. A little old.
     pub refused_host: Option<String>,
+    /// Revision of the attached hosts that is in effect: it is durable, all other hosts are cut off, and their I/O has drained.
+    pub attached_revision: Option<u64>,
     /// Addresses at which hosts reach the volume through this node. All paths are optimized: the node is the target.
     pub paths: Vec<SocketAddr>,
 }

@@ -45,6 +45,30 @@ pub struct DesiredVolume {
     pub serve: bool,
     /// Hosts that may connect.
     pub allowed_hosts: AllowedHosts,
+    /// Attached hosts, which may connect too.
+    #[serde(default)]
+    pub attached: AttachedHosts,
+}
+
+/// Hosts that are attached to a volume (docs/attachments.md).
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AttachedHosts {
+    /// Raft index of the last change of the list; `None` if there was none. The report repeats it once all other hosts are cut off.
+    pub revision: Option<u64>,
+    /// The hosts; NQNs are unique.
+    pub hosts: Vec<AttachedHost>,
+}
+
+/// Host that is attached to a volume.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AttachedHost {
+    /// Host NQN.
+    pub nqn: String,
+    /// Host identifier. The NQN is refused with any other.
+    #[serde(with = "hex")]
+    pub id: [u8; 16],
+    /// Write protection for this host alone.
+    pub read_only: bool,
 }
 
 /// Permission to create a volume that is not found.

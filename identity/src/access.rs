@@ -30,6 +30,7 @@ pub const RULES: &[Rule] = &[
     rule("/basalt.api.v1.ControlPlane/AbandonPool", CLI),
     rule("/basalt.api.v1.ControlPlane/CreateVolume", PEOPLE_AND_OPERATOR),
     rule("/basalt.api.v1.ControlPlane/UpdateVolume", PEOPLE_AND_OPERATOR),
+    rule("/basalt.api.v1.ControlPlane/SetAttachments", PEOPLE_AND_OPERATOR),
     rule("/basalt.api.v1.ControlPlane/GetVolume", PEOPLE_AND_OPERATOR),
     rule("/basalt.api.v1.ControlPlane/ListVolumes", PEOPLE_AND_OPERATOR),
     rule("/basalt.api.v1.ControlPlane/DeleteVolume", PEOPLE_AND_OPERATOR),

@@ -79,6 +79,7 @@ fn create_volume() {
             thin: false,
             allowed_hosts: vec!["*".into()],
             selector: Some(api::VolumeSelector {
+                preferred_node: String::new(),
                 labels: BTreeMap::from([("b".into(), "2".into()), ("a".into(), "1".into())]),
                 ..api::VolumeSelector::default()
             }),

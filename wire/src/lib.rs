@@ -5,6 +5,7 @@
 //!
 //! `encode` never fails. `decode` checks everything, because the peer may be of another version or hostile; its errors name the field.
 
+pub mod attachment;
 pub mod node;
 pub mod session;
 pub mod snapshot;

@@ -39,6 +39,12 @@ pub fn encode(node: &Node) -> api::Node {
             pools,
             endpoints: node.observed.endpoints.iter().map(ToString::to_string).collect(),
             problems: node.observed.problems.iter().map(encode_problem).collect(),
+            blank_disks: node
+                .observed
+                .blank_disks
+                .iter()
+                .map(|(path, size)| (path.to_string(), size.0))
+                .collect(),
             desired_revision: node.desired.0,
             abandoned: node.abandoned,
             abandoned_pools: node.abandoned_pools.iter().map(ToString::to_string).collect(),
@@ -87,6 +93,7 @@ pub fn decode(node: api::Node) -> Result<Node, WireError> {
             pools: decode_pools(status.pools)?,
             endpoints: decode_addresses("status.endpoints", &status.endpoints)?,
             problems: status.problems.into_iter().map(decode_problem).collect(),
+            blank_disks: decode_blank_disks(&status.blank_disks)?,
         },
         liveness,
         desired: Revision(status.desired_revision),
@@ -312,6 +319,14 @@ fn insert_once<K: Ord + ToString, V>(
     }
 }
 
+/// Decodes the blank disks of a node. Those beyond the limit are left out.
+pub(crate) fn decode_blank_disks(
+    disks: &BTreeMap<String, u64>,
+) -> Result<BTreeMap<basalt_model::DiskPath, Bytes>, WireError> {
+    let listed = disks.iter().take(basalt_desired::BLANK_DISKS_MAX);
+    listed.map(|(path, size)| Ok((name("blank_disks", path)?, Bytes(*size)))).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use basalt_model::{BootId, InstanceId, Problem};
@@ -367,6 +382,7 @@ mod tests {
                 pools: BTreeMap::from([(pool_name, pool)]),
                 endpoints: vec!["10.0.0.1:4420".parse().unwrap()],
                 problems: vec![problem],
+                blank_disks: [("/dev/b".parse().unwrap(), Bytes(7))].into(),
             },
             liveness: Liveness::Lost { since: Timestamp(9) },
             desired: Revision(5),

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use basalt_desired::{
-    AllowedHosts, Content, Cores, DesiredDisk, DesiredNode, DesiredPool, DesiredVolume, DiskReport,
-    EXTENT_BYTES_DEFAULT, NodeReport, PoolReport, Problem, Provision, Reservation, Tombstone, TrashedVolume,
-    VolumeHealth, VolumeReport,
+    AllowedHosts, AttachedHosts, Content, Cores, DesiredDisk, DesiredNode, DesiredPool, DesiredVolume,
+    DiskReport, EXTENT_BYTES_DEFAULT, NodeReport, PoolReport, Problem, Provision, Reservation, Tombstone,
+    TrashedVolume, VolumeHealth, VolumeReport,
 };
 use basalt_ids::{ClusterId, Epoch, Generation, PurgeOrder, Revision, VolumeId};
 use basalt_model::{BootId, Bytes, NodeObserved, Report, TrashObserved};
@@ -16,9 +16,10 @@ use basalt_proto::{
 };
 use uuid::Uuid;
 
+use crate::attachment::{decode_host, encode_host};
 use crate::node::{
-    decode_addresses, decode_layout, decode_listener, decode_pools, encode_disk_health, encode_layout,
-    encode_listener, encode_pool_health,
+    decode_addresses, decode_blank_disks, decode_layout, decode_listener, decode_pools, encode_disk_health,
+    encode_layout, encode_listener, encode_pool_health,
 };
 use crate::volume::{decode_epoch, decode_observed, encode_epoch};
 use crate::{WireError, decode_problem, optional_uuid, required, text, uuid};
@@ -148,6 +149,8 @@ fn encode_volume(volume: &DesiredVolume) -> proto::DesiredVolume {
         snapshot_of: text(snapshot_of.as_ref()),
         restored_from: text(restored_from.as_ref()),
         name: volume.name.clone(),
+        attached_hosts: volume.attached.hosts.iter().map(encode_host).collect(),
+        attached_revision: volume.attached.revision,
         read_only: volume.read_only,
     }
 }
@@ -190,6 +193,10 @@ fn decode_volume(volume: proto::DesiredVolume) -> Result<DesiredVolume, WireErro
         uuid: uuid::<Uuid>("volumes.identity.uuid", &identity.uuid)?.into_bytes(),
         nguid,
         serial: identity.serial,
+        attached: AttachedHosts {
+            revision: volume.attached_revision,
+            hosts: volume.attached_hosts.into_iter().map(decode_host).collect::<Result<_, _>>()?,
+        },
         serve: volume.serve,
         allowed_hosts: match volume.allowed_hosts.iter().any(|host| host == ANY_HOST) {
             true => AllowedHosts::Any,
@@ -238,6 +245,7 @@ pub fn encode_report(node: &str, report: &NodeReport) -> proto::NodeReport {
         pools: report.pools.iter().map(encode_pool_report).collect(),
         endpoints: report.endpoints.iter().map(SocketAddr::to_string).collect(),
         problems: report.problems.iter().map(encode_problem).collect(),
+        blank_disks: report.blank_disks.clone(),
         volumes: report.volumes.iter().map(|volume| encode_volume_report(node, volume)).collect(),
         deleted: report
             .deleted
@@ -311,6 +319,7 @@ fn encode_volume_report(node: &str, volume: &VolumeReport) -> proto::VolumeRepor
         allocated_bytes: Some(volume.allocated),
         shortfall: volume.shortfall.as_ref().map(encode_problem),
         refused_host: volume.refused_host.clone().unwrap_or_default(),
+        attached_revision: volume.attached_revision,
         paths: volume.paths.iter().map(path).collect(),
     };
     proto::VolumeReport { id: volume.id.to_string(), observed: Some(observed) }
@@ -354,6 +363,7 @@ pub fn decode_report(report: proto::NodeReport, version: &str, boot: BootId) -> 
             pools: decode_pools(report.pools)?,
             endpoints: decode_addresses("report.endpoints", &report.endpoints)?,
             problems: report.problems.into_iter().map(decode_problem).collect(),
+            blank_disks: decode_blank_disks(&report.blank_disks)?,
         }),
         volumes,
         deleted,
@@ -365,7 +375,8 @@ pub fn decode_report(report: proto::NodeReport, version: &str, boot: BootId) -> 
 #[cfg(test)]
 mod tests {
     use basalt_desired::{
-        DeletedVolume, DiskHealth, Listener, PoolHealth, Reason, Transport, TrashReport, VolumeReport,
+        AttachedHost, DeletedVolume, DiskHealth, Listener, PoolHealth, Reason, Transport, TrashReport,
+        VolumeReport,
     };
     use basalt_ids::{PoolId, PoolLayout};
     use basalt_model::{AnaState, PathObserved, VolumeObserved};
@@ -394,6 +405,14 @@ mod tests {
             serial: "BSLT2".into(),
             serve: true,
             allowed_hosts: AllowedHosts::Any,
+            attached: AttachedHosts {
+                revision: Some(9),
+                hosts: vec![AttachedHost {
+                    nqn: "nqn.2026-01.example:c".into(),
+                    id: [3; 16],
+                    read_only: true,
+                }],
+            },
         };
         let hosts = AllowedHosts::Listed(["nqn.2026-01.example:a".to_owned()].into());
         let restored = DesiredVolume {
@@ -504,6 +523,7 @@ mod tests {
                 allocated: 3,
                 shortfall: Some(problem.clone()),
                 refused_host: Some("nqn.2026-01.example:b".into()),
+                attached_revision: Some(9),
                 paths: vec![address],
             }],
             deleted: vec![DeletedVolume { id, generation: Generation(8) }],
@@ -511,6 +531,7 @@ mod tests {
             reservations: [(id, (EPOCH, reservation()))].into(),
             endpoints: vec![address],
             problems: vec![problem],
+            blank_disks: [("/dev/b".into(), 7)].into(),
         }
     }
 
@@ -527,6 +548,7 @@ mod tests {
         let observed = seen.observed.unwrap();
         assert_eq!((observed.version.as_str(), observed.boot), ("1.0", Some(boot)));
         assert_eq!((&observed.endpoints, &observed.problems), (&vec![address], &vec![problem.clone()]));
+        assert_eq!(observed.blank_disks, [("/dev/b".parse().unwrap(), Bytes(7))].into());
         let pool = &observed.pools[&"p1".parse().unwrap()];
         assert_eq!((pool.health, pool.capacity, pool.used), (PoolHealth::ReadOnly, Bytes(100), Bytes(10)));
         assert_eq!(
@@ -546,6 +568,7 @@ mod tests {
             allocated: Some(Bytes(3)),
             shortfall: Some(problem),
             refused_host: Some("nqn.2026-01.example:b".into()),
+            attached_revision: Some(basalt_model::Revision(9)),
             paths: vec![PathObserved { node: "n1".parse().unwrap(), address, ana: AnaState::Optimized }],
         };
         assert_eq!((seen.volumes, seen.deleted), ([(id, volume)].into(), [(id, 8)].into()));

@@ -95,6 +95,7 @@ mod tests {
                 allocated: Some(Bytes(9)),
                 shortfall: None,
                 refused_host: None,
+                attached_revision: None,
                 paths: Vec::new(),
             }),
             taken_at,

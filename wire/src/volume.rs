@@ -9,8 +9,8 @@ use basalt_proto::api;
 use uuid::Uuid;
 
 use super::{
-    WireError, address, decode_problem, encode_problem, name, optional_name, optional_uuid, required, text,
-    uuid,
+    WireError, address, attachment, decode_problem, encode_problem, name, optional_name, optional_uuid,
+    required, text, uuid,
 };
 
 /// Encodes a volume.
@@ -31,6 +31,8 @@ pub fn encode(volume: &Volume) -> api::Volume {
             epoch: Some(encode_epoch(volume.epoch)),
             observed: volume.observed.as_ref().map(encode_observed),
             provisioned: volume.provisioned,
+            attachments: Some(attachment::encode(&volume.attachments)),
+            blank: volume.blank,
             released: volume.lifecycle == Lifecycle::Released,
             tombstone,
             restored_from: text(volume.restored_from.as_ref()),
@@ -64,6 +66,8 @@ pub fn decode(volume: api::Volume) -> Result<Volume, WireError> {
         state,
         observed: status.observed.map(decode_observed).transpose()?,
         provisioned: status.provisioned,
+        attachments: attachment::decode(&status.attachments.unwrap_or_default())?,
+        blank: status.blank,
         created_at: Timestamp(volume.created_at_ms),
         created: Revision(volume.created_revision),
         modified: Revision(volume.modified_revision),
@@ -146,6 +150,7 @@ pub fn encode_spec(spec: &VolumeSpec) -> api::VolumeSpec {
             node: text(spec.selector.node.as_ref()),
             pool: text(spec.selector.pool.as_ref()),
             labels: spec.selector.labels.clone(),
+            preferred_node: text(spec.selector.preferred.as_ref()),
         }),
         reclaim_policy: encode_reclaim(spec.reclaim).into(),
         source_snapshot: text(spec.source.as_ref()),
@@ -167,6 +172,7 @@ pub fn decode_spec(spec: api::VolumeSpec) -> Result<VolumeSpec, WireError> {
             node: optional_name("spec.selector.node", &selector.node)?,
             pool: optional_name("spec.selector.pool", &selector.pool)?,
             labels: selector.labels,
+            preferred: optional_name("spec.selector.preferred_node", &selector.preferred_node)?,
         },
         reclaim,
         source: optional_name("spec.source_snapshot", &spec.source_snapshot)?,
@@ -283,6 +289,7 @@ pub fn encode_observed(observed: &VolumeObserved) -> api::VolumeObserved {
         allocated_bytes: observed.allocated.map(|allocated| allocated.0),
         shortfall: observed.shortfall.as_ref().map(encode_problem),
         refused_host: observed.refused_host.clone().unwrap_or_default(),
+        attached_revision: observed.attached_revision.map(|revision| revision.0),
         paths: observed.paths.iter().map(path).collect(),
     }
 }
@@ -312,6 +319,7 @@ pub fn decode_observed(observed: api::VolumeObserved) -> Result<VolumeObserved, 
         allocated: observed.allocated_bytes.map(Bytes),
         shortfall: observed.shortfall.map(decode_problem),
         refused_host: Some(observed.refused_host).filter(|host| !host.is_empty()),
+        attached_revision: observed.attached_revision.map(Revision),
         paths: observed.paths.iter().map(decode_path).collect::<Result<_, _>>()?,
     })
 }
@@ -359,6 +367,7 @@ mod tests {
                     node: Some("n1".parse().unwrap()),
                     pool: None,
                     labels: BTreeMap::from([("k".into(), "v".into())]),
+                    preferred: Some("n2".parse().unwrap()),
                 },
                 reclaim: ReclaimPolicy::Retain,
                 source: Some("s1".parse().unwrap()),
@@ -379,6 +388,7 @@ mod tests {
                 allocated: Some(Bytes(9)),
                 shortfall: Some(Problem { reason: "PoolFull".into(), message: "m".into() }),
                 refused_host: Some("nqn.2026-01.io.basalt:host".into()),
+                attached_revision: Some(Revision(5)),
                 paths: vec![PathObserved {
                     node: "n1".parse().unwrap(),
                     address: "10.0.0.1:4420".parse().unwrap(),
@@ -386,6 +396,8 @@ mod tests {
                 }],
             }),
             provisioned: true,
+            attachments: attachment::tests::attachments(),
+            blank: true,
             created_at: Timestamp(5),
             created: Revision(6),
             modified: Revision(7),

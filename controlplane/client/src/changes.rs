@@ -8,7 +8,7 @@ use basalt_proto::{
     api::{self, MutationContext, purge_trash_request::Which},
     membership as proto,
 };
-use basalt_wire::{self as wire, WireError};
+use basalt_wire::{self as wire, WireError, attachment::encode_change};
 
 use crate::{
     Client, ClientError,
@@ -78,6 +78,9 @@ impl Client {
                 let (node, pool) = (node.to_string(), pool.to_string());
                 call!(self, control.abandon_pool, api::AbandonPoolRequest { context, node, pool }).revision
             }
+            Mutation::SetAttachments { name, change, .. } => {
+                call!(self, control.set_attachments, encode_change(context, name, change)).revision
+            }
             Mutation::DeleteVolume { name, retention, .. } => {
                 let (name, retention_ms) = (name.to_string(), retention.map(|retention| retention.0));
                 let message = api::DeleteVolumeRequest { context, name, retention_ms };
@@ -101,8 +104,7 @@ impl Client {
                 call!(self, control.set_trash_retention, message).revision
             }
             Mutation::AddMember { id, peer_address, api_address } => {
-                let (peer_address, api_address) = (peer_address.clone(), api_address.clone());
-                let id = id.get();
+                let (id, peer_address, api_address) = (id.get(), peer_address.clone(), api_address.clone());
                 let message = proto::AddMemberRequest { request_id, id, peer_address, api_address };
                 call!(self, membership.add_member, message).revision
             }

@@ -75,9 +75,9 @@ impl Founder {
 }
 
 /// The state of a cluster that was created just now.
-pub(crate) fn first_state(cluster: ClusterId) -> State {
-    // A member that joins supports what this one does, or is refused.
-    let mut state = State::at_level(FeatureLevel::SUPPORTED);
+pub(crate) fn first_state(cluster: ClusterId, level: FeatureLevel) -> State {
+    // A member that joins supports this level, or is refused.
+    let mut state = State::at_level(level);
     let command = Command::new(Timestamp(0), None, Body::Bootstrap { cluster });
     let outcome = state.apply(Revision(1), &command);
     assert!(outcome.result.is_ok(), "the first command of a cluster is not refused");
@@ -156,7 +156,7 @@ impl<D: Disk> Member<D> {
 
     fn found(&mut self, cluster: ClusterId) -> Result<(), Fatal> {
         self.group.log_mut().bind_cluster(cluster)?;
-        self.group.found(first_state(cluster).encode()?);
+        self.group.found(first_state(cluster, self.config.initial_level).encode()?);
         Ok(())
     }
 }

@@ -347,7 +347,7 @@ fn prepare<D: Disk>(config: &Config, log: &mut Log<D>) -> Result<Option<Founder>
         None => Ok(Some(founder)),
         Some(cluster) => {
             log.bind_cluster(cluster)?;
-            log.bootstrap(first_state(cluster).encode()?)?;
+            log.bootstrap(first_state(cluster, config.initial_level).encode()?)?;
             mark!("bootstrapped-alone");
             Ok(None)
         }

@@ -332,6 +332,7 @@ mod tests {
             selector: Selector {
                 node: Some("n".parse().unwrap()),
                 pool: None,
+                preferred: None,
                 labels: [("tier".to_owned(), "nvme".to_owned())].into(),
             },
             reclaim: ReclaimPolicy::Retain,

@@ -20,6 +20,8 @@ const KNOWS_THIN: u32 = 2;
 const KNOWS_READ_ONLY: u32 = 3;
 /// The first one with reservations that are kept, and with trash.
 const KNOWS_TRASH: u32 = 4;
+/// The first one with attachments.
+const KNOWS_ATTACHMENTS: u32 = 5;
 
 /// How far a session is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -189,6 +191,7 @@ impl<D: Disk> Member<D> {
     fn protocol(&self) -> (u32, u32) {
         let (lowest, highest) = NODE_PROTOCOL;
         let needed = match self.state.level() {
+            level if level >= FeatureLevel::ATTACHMENTS => KNOWS_ATTACHMENTS,
             level if level >= FeatureLevel::TRASH => KNOWS_TRASH,
             level if level >= FeatureLevel::READ_ONLY => KNOWS_READ_ONLY,
             level if level >= FeatureLevel::THIN => KNOWS_THIN,

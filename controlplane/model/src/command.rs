@@ -1,5 +1,6 @@
 //! Commands: the only things that change a state. Versioned, and complete: nothing is decided when they are applied.
 
+use crate::attachment::AttachmentChange;
 use crate::ids::{
     BootId, Bytes, ClusterId, Incarnation, InstanceId, MemberId, NodeName, ObjectUid, PoolName, RequestId,
     Revision, RunningTime, SnapshotName, Timestamp, VolumeId, VolumeName,
@@ -48,8 +49,10 @@ impl FeatureLevel {
     pub const RESERVATIONS: FeatureLevel = FeatureLevel(5);
     /// Level of the trash: deleted data is kept for a time.
     pub const TRASH: FeatureLevel = FeatureLevel(5);
+    /// Level of attachments, blank volumes and the list of a node's blank disks.
+    pub const ATTACHMENTS: FeatureLevel = FeatureLevel(6);
     /// The highest level that this program supports.
-    pub const SUPPORTED: FeatureLevel = Self::TRASH;
+    pub const SUPPORTED: FeatureLevel = Self::ATTACHMENTS;
 }
 
 impl fmt::Display for FeatureLevel {
@@ -144,6 +147,15 @@ pub enum Body {
         uid: Option<ObjectUid>,
         /// The change.
         change: VolumeChange,
+    },
+    /// Replaces the attachments of a volume.
+    SetAttachments {
+        /// Name of the volume.
+        name: VolumeName,
+        /// Kubernetes object that stands for it; must match.
+        uid: Option<ObjectUid>,
+        /// The change.
+        change: AttachmentChange,
     },
     /// Puts a volume into the trash, or has its node delete the data at once where there is nothing to keep.
     DeleteVolume {
@@ -248,6 +260,7 @@ impl Body {
             Body::CreateSnapshot(_) | Body::DeleteSnapshot { .. } | Body::ReleaseSnapshot { .. } => {
                 FeatureLevel::THIN
             }
+            Body::SetAttachments { .. } => FeatureLevel::ATTACHMENTS,
             Body::AbandonPool { .. } => FeatureLevel::POOLS,
             Body::KeepReservation(_) => FeatureLevel::RESERVATIONS,
             Body::CountTime { .. } | Body::PurgeTrash { .. } | Body::SetRetention { .. } => {

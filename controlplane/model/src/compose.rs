@@ -49,6 +49,10 @@ impl State {
                 return create_volume(self, reserved, random, name, uid, adopt, spec);
             }
             Mutation::UpdateVolume { name, uid, change } => Body::UpdateVolume { name, uid, change },
+            Mutation::SetAttachments { name, uid, change } => {
+                needs(self, FeatureLevel::ATTACHMENTS)?;
+                Body::SetAttachments { name, uid, change }
+            }
             Mutation::DeleteVolume { name, uid, retention } => {
                 let retention = retention.filter(|_| self.level() >= FeatureLevel::TRASH);
                 Body::DeleteVolume { name, uid, retention }
@@ -146,8 +150,10 @@ fn create_volume(
     name: VolumeName,
     uid: Option<ObjectUid>,
     adopt: Option<VolumeId>,
-    spec: VolumeSpec,
+    mut spec: VolumeSpec,
 ) -> Result<Composed, Refusal> {
+    // The hint stays out of the log, so it needs no feature level.
+    let preferred = spec.selector.preferred.take();
     let size = spec.size.round_up(Volume::SIZE_UNIT).unwrap_or(spec.size);
     let id = adopt.unwrap_or_else(|| new_id(random));
     let known = state.volume_named(&name).or_else(|| adopt.and_then(|id| state.volumes().get(&id)));
@@ -174,7 +180,9 @@ fn create_volume(
     }
     let demand = Demand { size, thin: spec.thin };
     let (selector, restored_from) = selector_of(state, &spec)?;
-    let placement = placement::place(state, &selector, demand, reserved).map_err(Refusal::NoFit)?;
+    let place = |selector: &Selector| placement::place(state, selector, demand, reserved);
+    let first_choice = Selector { node: selector.node.clone().or(preferred), ..selector.clone() };
+    let placement = place(&first_choice).or_else(|_| place(&selector)).map_err(Refusal::NoFit)?;
     let unit = state
         .nodes()
         .get(&placement.node)
@@ -212,5 +220,5 @@ fn selector_of(state: &State, spec: &VolumeSpec) -> Result<(Selector, Option<Vol
         return Err(Refusal::SnapshotElsewhere { snapshot: name.clone(), node, pool });
     }
     let labels = asked.labels.clone();
-    Ok((Selector { node: Some(node), pool: Some(pool), labels }, Some(snapshot.id)))
+    Ok((Selector { node: Some(node), pool: Some(pool), labels, preferred: None }, Some(snapshot.id)))
 }

@@ -1,5 +1,6 @@
 //! Desired state of a node, from the cluster's state.
 
+use crate::attachment::{Attachment, Attachments};
 use crate::ids::{DiskPath, NodeName};
 use crate::node::Node;
 use crate::snapshot::Snapshot;
@@ -7,7 +8,8 @@ use crate::state::State;
 use crate::trash::Trashed;
 use crate::volume::{AllowedHosts, Lifecycle, Tombstone, Volume, VolumeIdentity};
 use basalt_desired::{
-    Content, DesiredDisk, DesiredNode, DesiredPool, DesiredVolume, Provision, TrashedVolume,
+    AttachedHost, AttachedHosts, Content, DesiredDisk, DesiredNode, DesiredPool, DesiredVolume, Provision,
+    TrashedVolume,
 };
 use basalt_ids::{ClusterId, Generation, PurgeOrder, Revision};
 
@@ -70,6 +72,7 @@ fn of_volume(volume: &Volume) -> DesiredVolume {
         serial,
         serve: volume.lifecycle == Lifecycle::Active,
         allowed_hosts: hosts(&volume.spec.allowed_hosts),
+        attached: attached(&volume.attachments),
     }
 }
 
@@ -93,6 +96,7 @@ fn of_snapshot(snapshot: &Snapshot) -> DesiredVolume {
         serial,
         serve: false,
         allowed_hosts: hosts(&AllowedHosts::default()),
+        attached: AttachedHosts::default(),
     }
 }
 
@@ -105,6 +109,18 @@ fn hosts(allowed: &AllowedHosts) -> basalt_desired::AllowedHosts {
     match allowed.any() {
         true => basalt_desired::AllowedHosts::Any,
         false => basalt_desired::AllowedHosts::Listed(allowed.0.iter().map(ToString::to_string).collect()),
+    }
+}
+
+fn attached(attachments: &Attachments) -> AttachedHosts {
+    let host = |Attachment { host_nqn, host_id, read_only, .. }| AttachedHost {
+        nqn: host_nqn.into(),
+        id: host_id.to_bytes(),
+        read_only,
+    };
+    AttachedHosts {
+        revision: attachments.revision.map(|revision| revision.0),
+        hosts: attachments.wanted().into_iter().map(host).collect(),
     }
 }
 

@@ -161,6 +161,10 @@ basalt_ids::uuid_id!(
     /// The identity of a raft member's disk directory, written when it was first used.
     DiskId
 );
+basalt_ids::uuid_id!(
+    /// Host identifier, which a host gives beside its NQN when it connects.
+    HostId
+);
 
 /// Id of a raft member. Bound to its disk and never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

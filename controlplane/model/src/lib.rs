@@ -10,6 +10,7 @@
 //!
 //! Begin with [`Mutation`], [`command`] and [`State::apply`]; `docs/control-plane-format.md` describes the encodings.
 
+pub mod attachment;
 pub mod command;
 pub mod encoding;
 pub mod ids;
@@ -30,6 +31,7 @@ mod apply;
 mod compose;
 mod desired;
 
+pub use attachment::{Attachment, AttachmentChange, AttachmentRefusal, Attachments};
 pub use basalt_desired::{Cores, DiskHealth, Listener, PoolHealth, Reservation, Transport};
 pub use basalt_ids::PoolLayout;
 pub use command::{
@@ -37,7 +39,7 @@ pub use command::{
 };
 pub use compose::Composed;
 pub use ids::{
-    BootId, Bytes, ClusterId, DiskId, DiskPath, Epoch, HostNqn, Incarnation, InstanceId, InvalidName,
+    BootId, Bytes, ClusterId, DiskId, DiskPath, Epoch, HostId, HostNqn, Incarnation, InstanceId, InvalidName,
     MemberId, NodeName, ObjectUid, PoolId, PoolName, RequestId, Revision, RunningTime, SnapshotName,
     Timestamp, VolumeId, VolumeName,
 };

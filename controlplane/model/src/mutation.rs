@@ -1,5 +1,6 @@
 //! Changes that clients ask for.
 
+use crate::attachment::AttachmentChange;
 use crate::command::{FeatureLevel, VolumeChange};
 use crate::ids::{MemberId, NodeName, ObjectUid, PoolName, RunningTime, SnapshotName, VolumeId, VolumeName};
 use crate::node::NodeSpec;
@@ -65,6 +66,15 @@ pub enum Mutation {
         uid: Option<ObjectUid>,
         /// Fields to change.
         change: VolumeChange,
+    },
+    /// Replaces the attachments of a volume.
+    SetAttachments {
+        /// Name of the volume.
+        name: VolumeName,
+        /// Kubernetes object that stands for it; must match.
+        uid: Option<ObjectUid>,
+        /// The change.
+        change: AttachmentChange,
     },
     /// Deletes a volume. Its data is kept for a time, and can be brought back.
     DeleteVolume {
@@ -162,6 +172,7 @@ impl Mutation {
             Self::AbandonPool { .. } => "abandon_pool",
             Self::CreateVolume { .. } => "create_volume",
             Self::UpdateVolume { .. } => "update_volume",
+            Self::SetAttachments { .. } => "set_attachments",
             Self::DeleteVolume { .. } => "delete_volume",
             Self::ReleaseVolume { .. } => "release_volume",
             Self::CreateSnapshot { .. } => "create_snapshot",
@@ -184,6 +195,7 @@ impl Mutation {
             | Self::DeleteNode { uid, .. }
             | Self::CreateVolume { uid, .. }
             | Self::UpdateVolume { uid, .. }
+            | Self::SetAttachments { uid, .. }
             | Self::DeleteVolume { uid, .. }
             | Self::ReleaseVolume { uid, .. }
             | Self::CreateSnapshot { uid, .. }

@@ -197,6 +197,9 @@ pub struct NodeObserved {
     pub endpoints: Vec<SocketAddr>,
     /// Problems of the node itself.
     pub problems: Vec<Problem>,
+    /// Sizes of the disks that hold no data, by persistent path.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub blank_disks: BTreeMap<DiskPath, Bytes>,
 }
 
 /// Failure with its reason, for people and programs.

@@ -27,6 +27,9 @@ pub struct Selector {
     pub pool: Option<PoolName>,
     /// Labels that a pool must all have.
     pub labels: BTreeMap<String, String>,
+    /// Node that gets a new volume if it can take it. A hint for the leader, which the volume does not keep.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub preferred: Option<NodeName>,
 }
 
 impl Selector {

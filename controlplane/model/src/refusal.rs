@@ -1,5 +1,6 @@
 //! Refusals of commands. A refused command changed nothing.
 
+use crate::attachment::AttachmentRefusal;
 use crate::command::FeatureLevel;
 use crate::ids::{
     Bytes, ClusterId, DiskPath, InstanceId, MemberId, NodeName, PoolName, SnapshotName, VolumeId, VolumeName,
@@ -110,6 +111,9 @@ pub enum Refusal {
     /// Refusal about trash.
     #[error(transparent)]
     Trash(TrashRefusal),
+    /// Refusal because of attachments.
+    #[error(transparent)]
+    Attachment(#[from] AttachmentRefusal),
     /// Unknown member.
     #[error("there is no member {member}")]
     NoSuchMember {
@@ -529,6 +533,7 @@ impl Refusal {
     pub fn kind(&self) -> RefusalKind {
         match self {
             Refusal::Trash(refusal) => refusal.kind(),
+            Refusal::Attachment(refusal) => refusal.kind(),
             Refusal::NoSuchNode { .. }
             | Refusal::NoSuchPool { .. }
             | Refusal::NoSuchVolume { .. }

@@ -1,5 +1,6 @@
 //! Volumes: specification, identity and last report.
 
+use crate::attachment::Attachments;
 use crate::ids::{
     Bytes, ClusterId, Epoch, HostNqn, NodeName, ObjectUid, PoolName, Revision, SnapshotName, Timestamp,
     VolumeId, VolumeName,
@@ -46,6 +47,12 @@ pub struct Volume {
     pub observed: Option<VolumeObserved>,
     /// True once the node reported that the data exists. From then on it is never created again.
     pub provisioned: bool,
+    /// Kubernetes nodes that have access, beside the allowed hosts.
+    #[serde(default, skip_serializing_if = "Attachments::is_unused")]
+    pub attachments: Attachments,
+    /// Mark of a new volume, which may be formatted: created empty, and never adopted, open to allowed hosts or initialized.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub blank: bool,
     /// Time at which it was asked for.
     pub created_at: Timestamp,
     /// The revision that created it.
@@ -240,6 +247,9 @@ pub struct VolumeObserved {
     /// NQN of the host that was refused last because it is not among the allowed ones. A little old.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub refused_host: Option<String>,
+    /// Revision of the attachments that is in effect: it is durable, all other hosts are cut off, and their I/O has drained.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub attached_revision: Option<Revision>,
     /// Paths for hosts.
     pub paths: Vec<PathObserved>,
 }

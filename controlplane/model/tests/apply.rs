@@ -7,6 +7,8 @@ use basalt_model::*;
 use proptest::prelude::*;
 use std::collections::{BTreeMap, BTreeSet};
 
+#[path = "apply/attachments.rs"]
+mod attachments;
 #[path = "apply/reservations.rs"]
 mod reservations;
 #[path = "apply/trash.rs"]
@@ -140,6 +142,7 @@ fn seen_online() -> VolumeObserved {
         allocated: None,
         shortfall: None,
         refused_host: None,
+        attached_revision: None,
         paths: Vec::new(),
     }
 }
@@ -210,6 +213,7 @@ fn any_body() -> impl Strategy<Value = Body> {
         trash::any_body(),
         (2..5_u64).prop_map(|n| Body::StartIncarnation { incarnation: Incarnation(n) }),
         reservations::any_body(),
+        attachments::any_body(),
     ]
 }
 
@@ -257,6 +261,7 @@ fn check_laws(before: &State, after: &State, body: &Body, outcome: &Outcome) {
             _ => false,
         };
         assert!(rightly, "{body:?}");
+        assert_eq!(volume.attachments.all().next(), None, "an attached volume is gone");
     }
     assert!(after.nodes().values().all(|node| !(node.abandoned && node.binding.is_some())));
     // What is ordered to be deleted is not ordered to be there, nor ordered twice.

@@ -27,6 +27,7 @@ fn volume(health: VolumeHealth) -> VolumeObserved {
         allocated: Some(Bytes(1 << 20)),
         shortfall: Some(problem()),
         refused_host: Some("nqn.2026-01.example:b".into()),
+        attached_revision: None,
         paths: vec![path],
     }
 }
@@ -66,6 +67,7 @@ fn report() -> Body {
         instance: InstanceId::from_random(1),
         boot: BootId::from_random(2),
         observed: Some(NodeObserved {
+            blank_disks: [].into(),
             version: "1".into(),
             boot: Some(BootId::from_random(2)),
             pools: pools.into_iter().enumerate().map(pool).collect(),

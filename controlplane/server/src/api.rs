@@ -173,6 +173,18 @@ impl ControlPlane for ControlPlaneService {
         Ok(Response::new(api::UpdateVolumeResponse { volume: Some(volume), revision: done.revision.0 }))
     }
 
+    async fn set_attachments(
+        &self,
+        request: Request<api::SetAttachmentsRequest>,
+    ) -> Result<Response<api::SetAttachmentsResponse>, Status> {
+        let (caller, message) = edge::open(request)?;
+        let (id, uid) = edge::context(message.context.as_ref())?;
+        let change = wire::attachment::decode_change(&message).map_err(|error| errors::invalid(&error))?;
+        let mutation = Mutation::SetAttachments { name: volume_name(&message.name)?, uid, change };
+        let done = change_or_forward!(self, caller, id, mutation, About::Nothing, message, set_attachments);
+        Ok(Response::new(api::SetAttachmentsResponse { revision: done.revision.0 }))
+    }
+
     async fn get_volume(
         &self,
         request: Request<api::GetVolumeRequest>,

@@ -413,6 +413,7 @@ fn core_config(config: &Config) -> basalt_core::Config {
     basalt_core::Config {
         member: member(config.member, &config.advertise),
         start,
+        initial_level: config.initial_level,
         peers: config.peers.keys().copied().collect(),
         timing: Timing::default(),
         limits: Limits::default(),

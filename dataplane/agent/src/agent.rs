@@ -1,6 +1,7 @@
 //! The agent itself: takes desired states, runs the work that follows from them, publishes what is.
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::future::poll_fn;
 use std::pin::pin;
@@ -165,6 +166,7 @@ impl Agent {
                 return Err(Refused::OtherCluster { given: desired.cluster, own: current.cluster });
             }
             inner.items.borrow().carry_notes(current, &mut desired);
+            keep_newer_attachments(current, &mut desired);
             if *current == desired {
                 inner.reservations.take(reservations, &desired);
                 inner.note_kept(Ok(()));
@@ -354,6 +356,16 @@ async fn reconcile(inner: Rc<Inner>) {
         while let Some(key) = done {
             inner.items.borrow_mut().ended(&key);
             done = running.next().now_or_never().flatten();
+        }
+    }
+}
+
+/// Keeps each list of attached hosts that a recovered control plane has forgotten. Its older list would let a detached host in again.
+fn keep_newer_attachments(current: &DesiredNode, desired: &mut DesiredNode) {
+    let known: BTreeMap<_, _> = current.volumes.iter().map(|volume| (volume.id, &volume.attached)).collect();
+    for volume in &mut desired.volumes {
+        if let Some(newer) = known.get(&volume.id).filter(|known| known.revision > volume.attached.revision) {
+            volume.attached.clone_from(newer);
         }
     }
 }

@@ -122,6 +122,8 @@ pub(crate) struct VolumeItem {
     /// Desired volume that is in effect.
     pub(crate) applied: Option<DesiredVolume>,
     pub(crate) exported: bool,
+    /// Revision of the attached hosts that is in effect. Apart from `applied`, so that a growth that fails holds no detach back.
+    pub(crate) attached_revision: Option<u64>,
     /// Bytes; 0 while it does not exist.
     pub(crate) size: u64,
 }

@@ -28,9 +28,9 @@ mod volumes;
 
 pub use agent::{Agent, AgentConfig, PoolCounts, Refused};
 pub use basalt_desired::{
-    AllowedHosts, Content, DeletedVolume, DesiredDisk, DesiredNode, DesiredPool, DesiredVolume, DiskHealth,
-    DiskReport, Listener, NodeReport, PoolHealth, PoolReport, Problem, Provision, Reason, Reservation,
-    Tombstone, Transport, TrashReport, TrashedVolume, VolumeHealth, VolumeReport,
+    AllowedHosts, AttachedHost, AttachedHosts, Content, DeletedVolume, DesiredDisk, DesiredNode, DesiredPool,
+    DesiredVolume, DiskHealth, DiskReport, Listener, NodeReport, PoolHealth, PoolReport, Problem, Provision,
+    Reason, Reservation, Tombstone, Transport, TrashReport, TrashedVolume, VolumeHealth, VolumeReport,
 };
 pub use ports::{
     DiskOpener, Export, ExportError, Exporter, Listeners, LocalFuture, Ports, Reporter, StateStore,

@@ -6,20 +6,19 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Duration;
 
-use basalt_desired::AllowedHosts;
+use basalt_desired::{AllowedHosts, AttachedHost};
 use basalt_lvol::id::VolumeId;
 use basalt_nvme_wire::log::AnaState;
 use basalt_nvmf_target::{
-    AllowedHosts as TargetHosts, Clones, Namespace, NamespaceIdentity, NewNamespace, Nsid, ReservationStore,
-    Subsystem, SubsystemConfig, Target, TargetError,
+    AllowedHosts as TargetHosts, Clones, HostRule, Namespace, NamespaceIdentity, NewNamespace, Nsid,
+    ReservationStore, Subsystem, SubsystemConfig, Target, TargetError,
 };
-use basalt_nvmf_transport::{ControllerIdRange, Nqn, NqnError};
+use basalt_nvmf_transport::{ControllerIdRange, HostId, Nqn, NqnError};
 use basalt_reactor::Handle;
 use thiserror::Error;
 
-use crate::ports::{Export, ExportError, Exporter, LocalFuture, Withdrawal};
+use crate::ports::{DRAIN_POLL, Export, ExportError, Exporter, LocalFuture, Withdrawal};
 
 pub use listeners::NvmeTcpListeners;
 
@@ -27,8 +26,6 @@ pub use listeners::NvmeTcpListeners;
 const MODEL: &str = "Basalt volume";
 /// NQN of a volume, up to its id.
 const NQN_PREFIX: &str = "nqn.2026-01.storage.basalt:volume:";
-/// Interval of the checks whether the last I/O of a withdrawn volume has ended.
-const DRAIN_POLL: Duration = Duration::from_millis(1);
 
 /// Reason for which the target does not do what it is asked.
 #[derive(Debug, Error)]
@@ -88,9 +85,9 @@ impl NvmeTcpExporter {
     }
 
     fn serve(&self, export: Export) -> Result<(), Refusal> {
-        let Export { volume, identity, allowed_hosts, device } = export;
+        let Export { volume, identity, allowed_hosts, attached_hosts, device } = export;
         let nqn = Nqn::new(&identity.nqn)?;
-        let allowed = hosts(&allowed_hosts)?;
+        let allowed = hosts(&allowed_hosts, &attached_hosts)?;
         if self.served.borrow().get(&volume) == Some(&nqn) {
             self.target.set_allowed_hosts(&nqn, allowed)?;
             // The volume may have grown.
@@ -135,16 +132,25 @@ impl NvmeTcpExporter {
     }
 }
 
-fn hosts(allowed: &AllowedHosts) -> Result<TargetHosts, NqnError> {
-    match allowed {
-        AllowedHosts::Any => Ok(TargetHosts::Any),
-        AllowedHosts::Listed(hosts) => hosts.iter().map(|host| Nqn::new(host)).collect(),
+fn hosts(allowed: &AllowedHosts, attached: &[AttachedHost]) -> Result<TargetHosts, NqnError> {
+    let AllowedHosts::Listed(listed) = allowed else { return Ok(TargetHosts::Any) };
+    let mut rules = BTreeMap::new();
+    for host in listed {
+        rules.insert(Nqn::new(host)?, HostRule::default());
     }
+    for host in attached {
+        rules.insert(Nqn::new(&host.nqn)?, HostRule { id: Some(HostId(host.id)), read_only: host.read_only });
+    }
+    Ok(TargetHosts::Only(rules))
 }
 
 impl Exporter for NvmeTcpExporter {
     fn export(&self, export: Export) -> Result<(), ExportError> {
         self.serve(export).map_err(ExportError::new)
+    }
+
+    fn is_draining(&self, volume: VolumeId) -> bool {
+        self.subsystem(volume).is_some_and(|subsystem| subsystem.is_draining())
     }
 
     fn withdraw(&self, volume: VolumeId, reason: Withdrawal) -> LocalFuture<Result<(), ExportError>> {

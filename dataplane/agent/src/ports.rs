@@ -5,14 +5,18 @@ use std::net::SocketAddr;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use basalt_bdev::BlockDevice;
-use basalt_desired::{AllowedHosts, DesiredNode, NodeReport};
+use basalt_desired::{AllowedHosts, AttachedHost, DesiredNode, NodeReport};
 use basalt_lvol::id::VolumeId;
 use basalt_lvol::layout::VolumeIdentity;
 use basalt_nvmf_target::ReservationStore;
 use basalt_reactor::{DiskError, SocketError};
 use thiserror::Error;
+
+/// Interval of the checks whether the last I/O of a withdrawn volume, or of a host that was cut off, has ended.
+pub(crate) const DRAIN_POLL: Duration = Duration::from_millis(1);
 
 /// Future that stays on its reactor.
 pub type LocalFuture<T> = Pin<Box<dyn Future<Output = T>>>;
@@ -63,6 +67,8 @@ pub struct Export {
     pub identity: VolumeIdentity,
     /// Hosts that may connect.
     pub allowed_hosts: AllowedHosts,
+    /// Attached hosts, which may connect too.
+    pub attached_hosts: Vec<AttachedHost>,
     /// The volume itself, with its size and whether it takes writes. Each reactor that serves it opens it.
     pub device: Arc<dyn BlockDevice>,
 }
@@ -95,6 +101,9 @@ pub trait Exporter {
     /// # Errors
     /// The exporter's own reason; the volume is served as before, or not at all.
     fn export(&self, export: Export) -> Result<(), ExportError>;
+
+    /// True while a host that [`Exporter::export`] has cut off may still have a request with the volume.
+    fn is_draining(&self, volume: VolumeId) -> bool;
 
     /// Stops serving a volume. Ends once no host reaches it and its last request has ended. Idempotent.
     fn withdraw(&self, volume: VolumeId, reason: Withdrawal) -> LocalFuture<Result<(), ExportError>>;

@@ -42,6 +42,7 @@ impl Inner {
             reservations: self.reservations.uncommitted(),
             endpoints: items.endpoints(),
             problems: not_kept.into_iter().chain(problems(&items, &desired)).collect(),
+            ..NodeReport::default()
         }
     }
 }
@@ -235,6 +236,7 @@ fn volume_report(items: &Items, desired: &DesiredNode, volume: &DesiredVolume) -
         allocated: items.usage.of_volume(volume.id),
         shortfall: item.filter(|item| item.exported).and_then(|_| shortfall(items, volume)),
         refused_host: items.refusals.of(volume.id).cloned(),
+        attached_revision: item.and_then(|item| item.attached_revision),
         paths,
     }
 }

@@ -15,7 +15,7 @@ use futures::future::join_all;
 use crate::agent::Inner;
 use crate::items::Key;
 use crate::pools::isolated;
-use crate::ports::{Export, ExportError, Withdrawal};
+use crate::ports::{DRAIN_POLL, Export, ExportError, Withdrawal};
 use crate::trash::bring_back;
 
 /// A volume that is in service, or put aside, as it should be.
@@ -97,6 +97,7 @@ impl Inner {
             Ok(found) => found,
             Err(obstacle) => {
                 self.withdraw(wanted.id, Withdrawal::ForNow).await?;
+                self.confirm_attached(wanted).await;
                 return Err(obstacle);
             }
         };
@@ -109,7 +110,23 @@ impl Inner {
             self.withdraw(wanted.id, Withdrawal::ForNow).await?;
         }
         let refusal = self.export(wanted, device)?;
+        // An exporter that has refused still serves the hosts of before.
+        if refusal.is_none() {
+            self.confirm_attached(wanted).await;
+        }
         Ok(Taken { shortfall: taken.shortfall.or(refusal), ..taken })
+    }
+
+    /// Waits for the I/O of hosts that were cut off, then notes the attached hosts as in effect.
+    ///
+    /// The list is durable, as every desired state is before work begins. No I/O of an earlier process is left, as the pool's disks are locked.
+    async fn confirm_attached(&self, wanted: &DesiredVolume) {
+        let Some(revision) = wanted.attached.revision else { return };
+        let is_draining = || self.ports.exporters.iter().any(|exporter| exporter.is_draining(wanted.id));
+        while is_draining() && !planted!("attachment-confirmed-before-drain") {
+            self.handle.sleep(DRAIN_POLL).await;
+        }
+        self.items.borrow_mut().volumes.entry(wanted.id).or_default().attached_revision = Some(revision);
     }
 
     /// Checks that a volume that is there is the one that is wanted, notes that it is wanted, and what it is called, and lets it grow. Why
@@ -166,6 +183,7 @@ impl Inner {
             volume: wanted.id,
             identity: identity_of(wanted),
             allowed_hosts: wanted.allowed_hosts.clone(),
+            attached_hosts: wanted.attached.hosts.clone(),
             device: (self.ports.layers)(wanted.id, device),
         };
         let exporters = &self.ports.exporters;

@@ -6,7 +6,7 @@ use crate::layout::{SLOT_OFFSETS, SUPERBLOCK_BYTES, checksum};
 
 /// Size in bytes of the two probes. Both must be zero for a disk to count as blank: all partition tables, file systems
 /// and volume managers that we know leave a trace in one of them.
-pub(crate) const PROBE_BYTES: usize = 1 << 20;
+pub const PROBE_BYTES: usize = 1 << 20;
 
 /// Content of a disk that is not an intact pool.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

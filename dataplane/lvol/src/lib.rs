@@ -43,7 +43,7 @@ pub use error::{
     CreateError, DifferenceError, DiskFault, DiskRefusal, FaultCause, GrowError, ImportError, MixedBlocks,
     ReadOnlyReason, VolumeError,
 };
-pub use foreign_content::ForeignContent;
+pub use foreign_content::{ForeignContent, PROBE_BYTES};
 pub use pool::{
     DiskStatus, Finding, InspectedDisk, InspectedVolume, Inspection, NewPool, NewPoolDisk, NewSnapshot,
     NewVolume, Pool, PoolHealth, PoolUsage, RESERVE_LIMIT, Remedy, ScrubError, ScrubSettings, ScrubStatus,

@@ -197,6 +197,10 @@ impl AbortInbox {
         Self { link: Arc::clone(link), queue, waiting: AtomicBool::new(false), orders: Mutex::default() }
     }
 
+    pub(crate) fn link(&self) -> &ControllerLink {
+        &self.link
+    }
+
     pub(crate) fn host(&self) -> HostId {
         self.link.association.host.id
     }

@@ -1,37 +1,63 @@
 //! Hosts that may connect.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
-use basalt_nvmf_transport::Nqn;
+use basalt_nvmf_transport::{HostId, HostIdentity, Nqn};
+
+use crate::link::ControllerLink;
 
 /// The hosts that may connect to a subsystem. The default is nobody.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AllowedHosts {
-    /// Listed hosts and no others; an empty set is nobody.
-    Only(BTreeSet<Nqn>),
+    /// Listed hosts and no others; an empty list is nobody.
+    Only(BTreeMap<Nqn, HostRule>),
     /// Any host: the `"*"` of a configuration.
     Any,
 }
 
+/// Terms on which a listed host may connect. The default is any identifier, and writing.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct HostRule {
+    /// Host identifier that it must have; `None` for any.
+    pub id: Option<HostId>,
+    /// Write protection for this host alone.
+    pub read_only: bool,
+}
+
 impl Default for AllowedHosts {
     fn default() -> Self {
-        Self::Only(BTreeSet::new())
+        Self::Only(BTreeMap::new())
     }
 }
 
 impl AllowedHosts {
-    /// True if `host` may connect.
+    /// True if a host of this name may connect.
     pub fn allows(&self, host: &Nqn) -> bool {
         match self {
-            AllowedHosts::Only(hosts) => hosts.contains(host),
+            AllowedHosts::Only(hosts) => hosts.contains_key(host),
             AllowedHosts::Any => true,
         }
+    }
+
+    /// Terms on which `host` may connect; `None` if it may not.
+    pub(crate) fn rule(&self, host: &HostIdentity) -> Option<HostRule> {
+        match self {
+            AllowedHosts::Only(hosts) => {
+                hosts.get(&host.nqn).copied().filter(|rule| rule.id.is_none_or(|id| id == host.id))
+            }
+            AllowedHosts::Any => Some(HostRule::default()),
+        }
+    }
+
+    /// True if a controller has the access that its host would get now.
+    pub(crate) fn keeps(&self, link: &ControllerLink) -> bool {
+        self.rule(&link.association.host).is_some_and(|rule| rule.read_only == link.read_only)
     }
 }
 
 impl FromIterator<Nqn> for AllowedHosts {
     fn from_iter<I: IntoIterator<Item = Nqn>>(hosts: I) -> Self {
-        Self::Only(hosts.into_iter().collect())
+        Self::Only(hosts.into_iter().map(|host| (host, HostRule::default())).collect())
     }
 }
 

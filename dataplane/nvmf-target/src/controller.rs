@@ -375,6 +375,7 @@ impl Controller {
         let subject = identify::Subject {
             kind: self.kind,
             id: self.link.id,
+            read_only: self.link.read_only,
             config: self.subsystem.config(),
             limits: self.limits,
             namespaces: &namespaces,

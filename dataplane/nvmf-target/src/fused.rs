@@ -215,7 +215,7 @@ mod tests {
     }
 
     fn context<'a>(namespaces: &'a [Arc<Namespace>], rights: &'a KnownRights) -> IoContext<'a> {
-        IoContext { namespaces, rights, transfer_bytes_max: 131_072, has_epoch: false }
+        IoContext { namespaces, rights, transfer_bytes_max: 131_072, has_epoch: false, read_only: false }
     }
 
     /// Statuses of the commands that completed at once, or that waited as a first half; `None` for what would run.

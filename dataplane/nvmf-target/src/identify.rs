@@ -42,6 +42,7 @@ const NO_LIMIT: u8 = 0;
 pub(crate) struct Subject<'a> {
     pub(crate) kind: Kind,
     pub(crate) id: ControllerId,
+    pub(crate) read_only: bool,
     pub(crate) config: &'a SubsystemConfig,
     pub(crate) limits: TransportLimits,
     pub(crate) namespaces: &'a [Arc<Namespace>],
@@ -173,7 +174,7 @@ impl Subject<'_> {
         page.rescap = reservation_capabilities(namespace);
         let zeroes = info.capabilities().contains(Capabilities::UNMAP_ZEROES);
         page.dlfeat = if zeroes { DLFEAT_ZEROES } else { 0 };
-        page.nsattr = u8::from(info.read_only());
+        page.nsattr = u8::from(self.read_only || info.read_only());
         page.nvmcap[..8].copy_from_slice(&info.bytes().to_le_bytes());
         page.anagrpid = U32::new(namespace.ana_group());
         page.nguid = namespace.identity().nguid;
@@ -188,7 +189,7 @@ impl Subject<'_> {
         page.nmic = NMIC_SHARED;
         page.rescap = reservation_capabilities(namespace);
         page.anagrpid = U32::new(namespace.ana_group());
-        page.nsattr = u8::from(namespace.device().info().read_only());
+        page.nsattr = u8::from(self.read_only || namespace.device().info().read_only());
         page.nstat = NSTAT_READY;
         Ok(page.as_bytes().to_vec())
     }

@@ -58,6 +58,8 @@ pub(crate) struct IoContext<'a> {
     pub(crate) transfer_bytes_max: u32,
     /// True for an association with an epoch.
     pub(crate) has_epoch: bool,
+    /// True for a host that may change neither data nor reservations.
+    pub(crate) read_only: bool,
 }
 
 impl IoContext<'_> {
@@ -129,6 +131,11 @@ impl IoContext<'_> {
         let namespace = &self.namespaces[index];
         if !namespace.access().load().is_open() {
             self.check_access(index, namespace, Access::of(opcode))?;
+        }
+        if self.read_only
+            && !matches!(opcode, Io::Read | Io::Compare | Io::Verify | Io::Flush | Io::ReservationReport)
+        {
+            return Err(Status::NAMESPACE_WRITE_PROTECTED.dnr());
         }
         Ok((NamespaceSlot(index), namespace))
     }

@@ -31,7 +31,7 @@ mod subsystem;
 mod target;
 
 pub use abort::AbortOrder;
-pub use access::AllowedHosts;
+pub use access::{AllowedHosts, HostRule};
 pub use clones::Clones;
 pub use discovery::{ListenerAddress, ListenerAddressError};
 pub use fused::{aborted_with, fused_statuses};

@@ -14,6 +14,8 @@ use crate::namespace::Nsid;
 pub(crate) struct ControllerLink {
     pub(crate) id: ControllerId,
     pub(crate) association: Association,
+    /// Write protection for this controller, for its whole life.
+    pub(crate) read_only: bool,
     /// CSTS.RDY: I/O queues may be connected.
     ready: AtomicBool,
     /// The controller is over; its queues close.
@@ -61,10 +63,11 @@ pub(crate) enum JoinError {
 }
 
 impl ControllerLink {
-    pub(crate) fn new(id: ControllerId, association: Association, queues_max: u16) -> Self {
+    pub(crate) fn new(id: ControllerId, association: Association, read_only: bool, queues_max: u16) -> Self {
         Self {
             id,
             association,
+            read_only,
             ready: AtomicBool::new(false),
             gone: AtomicBool::new(false),
             resets: AtomicU32::new(0),

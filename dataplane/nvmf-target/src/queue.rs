@@ -88,7 +88,13 @@ impl IoQueue {
     fn context(&self, limits: TransportLimits) -> IoContext<'_> {
         let transfer_bytes_max = limits.transfer_bytes_max;
         let has_epoch = self.link.has_epoch();
-        IoContext { namespaces: &self.namespaces, rights: &self.rights, transfer_bytes_max, has_epoch }
+        IoContext {
+            namespaces: &self.namespaces,
+            rights: &self.rights,
+            transfer_bytes_max,
+            has_epoch,
+            read_only: self.link.read_only,
+        }
     }
 }
 
@@ -206,6 +212,7 @@ impl Queue {
                     rights: &queue.rights,
                     transfer_bytes_max: self.limits.transfer_bytes_max,
                     has_epoch: queue.link.has_epoch(),
+                    read_only: queue.link.read_only,
                 };
                 if sqe.is_plain() && queue.pairing.is_idle() {
                     context.command(sqe)
@@ -234,6 +241,7 @@ impl Queue {
                     rights: &queue.rights,
                     transfer_bytes_max: self.limits.transfer_bytes_max,
                     has_epoch: queue.link.has_epoch(),
+                    read_only: queue.link.read_only,
                 };
                 context.reserve(queue.link.association.host.id, &mut queue.reservations, sqe, data)
             }

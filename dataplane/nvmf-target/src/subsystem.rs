@@ -67,6 +67,8 @@ pub enum SubsystemError {
 pub(crate) enum AdmitError {
     /// The host is not allowed.
     Host,
+    /// The host's name is allowed with another identifier.
+    HostId,
     /// Too many controllers, of the host or of all.
     Busy,
     /// The subsystem was removed after the host's Connect had found it.
@@ -203,17 +205,24 @@ impl Subsystem {
         Ok(())
     }
 
-    /// Sets who may connect and ends the controllers of hosts that no longer may.
+    /// Sets who may connect and ends the controllers of hosts that no longer may, or on other terms.
     pub(crate) fn set_allowed(&self, allowed: AllowedHosts) {
         let mut state = self.state();
         for link in state.controllers.values() {
-            if !allowed.allows(&link.association.host.nqn) {
+            if !allowed.keeps(link) {
                 link.end();
             }
         }
         state.allowed = allowed;
         drop(state);
         self.changed();
+    }
+
+    /// True while a host that was cut off may still have commands with a device.
+    pub fn is_draining(&self) -> bool {
+        // An inbox outlives its controller, until the last command of its queue has ended.
+        let ended = self.inboxes_that(|inbox| !inbox.is_admin() && inbox.link().is_gone());
+        ended.iter().any(|inbox| !self.state().allowed.keeps(inbox.link()))
     }
 
     pub(crate) fn allows(&self, host: &Nqn) -> bool {
@@ -266,9 +275,10 @@ impl Subsystem {
         if state.ended {
             return Err(AdmitError::Ended);
         }
-        if !state.allowed.allows(&association.host.nqn) {
-            return Err(AdmitError::Host);
-        }
+        let Some(rule) = state.allowed.rule(&association.host) else {
+            let is_named = state.allowed.allows(&association.host.nqn);
+            return Err(if is_named { AdmitError::HostId } else { AdmitError::Host });
+        };
         let of_host = |link: &&Arc<ControllerLink>| link.association.host.nqn == association.host.nqn;
         let ids = self.config.controller_ids;
         if state.controllers.len() >= CONTROLLERS_MAX.min(ids.len())
@@ -281,7 +291,7 @@ impl Subsystem {
         while state.controllers.contains_key(&id) {
             id = ids.following(id);
         }
-        let link = Arc::new(ControllerLink::new(id, association, queues_max));
+        let link = Arc::new(ControllerLink::new(id, association, rule.read_only, queues_max));
         state.next_controller = ids.following(id);
         state.handed_out = state.handed_out.wrapping_add(1);
         state.controllers.insert(id, Arc::clone(&link));

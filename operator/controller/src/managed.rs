@@ -69,8 +69,11 @@ impl Managed for Volume {
             Some(id) if by_name.as_ref().is_some_and(|volume| volume.id == id) => by_name.clone(),
             Some(id) => control.volume_by_id(id).await?,
         };
-        let going = [&by_id, &by_name].into_iter().flatten().find(|volume| volume.is_going());
-        let node = match going {
+        let waits = |volume: &&basalt_model::Volume| {
+            let attachments = &volume.attachments;
+            volume.is_going() || !attachments.detaching.is_empty() || !attachments.attaching.is_empty()
+        };
+        let node = match [&by_id, &by_name].into_iter().flatten().find(waits) {
             Some(volume) => control.node(&volume.placement.node).await?,
             None => None,
         };

@@ -54,7 +54,9 @@ pub async fn reconcile<K: Managed, C: ControlPlane>(
 ) -> Result<Action, ReconcileError> {
     let started = Instant::now();
     let result = steps(object, &context).await;
-    meters::reconciled(K::WORD, result.is_ok(), started.elapsed());
+    // A watch that is behind is no failure: the changed object comes next.
+    let is_sound = matches!(result, Ok(_) | Err(ReconcileError::Store(StoreError::Changed(_))));
+    meters::reconciled(K::WORD, is_sound, started.elapsed());
     result
 }
 

@@ -48,7 +48,8 @@ impl Store {
         Self { recorder: Recorder::new(client.clone(), instance), client }
     }
 
-    /// Applies a status, all of whose fields are ours.
+    /// Applies a status, all of whose fields are ours. The resource version keeps a status that was made from an old copy of the object
+    /// from dropping an attachment.
     ///
     /// # Errors
     /// [`StoreError`]; the object that is returned otherwise is the one that is stored now.
@@ -56,7 +57,7 @@ impl Store {
         let patch = json!({
             "apiVersion": K::api_version(&()),
             "kind": K::kind(&()),
-            "metadata": { "name": object.name_any(), "uid": object.uid() },
+            "metadata": { "name": object.name_any(), "uid": object.uid(), "resourceVersion": object.resource_version() },
             "status": status,
         });
         let params = PatchParams::apply(FIELD_MANAGER).force();

@@ -233,6 +233,8 @@ mod tests {
             state: VolumeState::Creating,
             observed: None,
             provisioned: false,
+            attachments: basalt_model::Attachments::default(),
+            blank: false,
             created_at: Timestamp(0),
             created: Revision(1),
             modified: Revision(1),

@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use basalt_controller::backoff::Backoff;
+use basalt_controller::control_plane::ControlPlane as _;
 use basalt_controller::election::{Election, ElectionConfig, Lost};
 use basalt_controller::leadership::Leadership;
 use basalt_controller::managed::Managed;
@@ -133,6 +134,33 @@ async fn a_life_and_the_loss_of_the_apiserver() {
     apply(&fixture, VOLUME);
     work(&client, &context).await;
     lost_and_found(&fixture, &client, &context).await;
+}
+
+#[tokio::test]
+async fn an_old_copy_of_a_volume_lets_no_detached_node_in() {
+    let dir = tempfile::tempdir().unwrap();
+    let fixture = Fixture::start(dir.path()).unwrap();
+    define(&fixture);
+    let client = client(&fixture.kubeconfig()).await;
+    let context = context(&client, &Arc::new(Control::new(Arc::new(Faults::new(None)), None)));
+    apply(&fixture, NODE);
+    let attach = async |list: &str| {
+        apply(&fixture, &VOLUME.replace("allowedHosts: ['*']", &format!("attachments: [{list}]")));
+        work(&client, &context).await;
+        Api::<Volume>::all(client.clone()).get("data").await.unwrap()
+    };
+    let old =
+        attach("{node: a, hostNqn: 'nqn.2026-01.example:a', hostId: 00000000-0000-4000-8000-00000000000a}")
+            .await;
+    assert_eq!(
+        kubectl(&fixture, &["get", "bv", "data", "-o", "jsonpath={.status.attachments[*].state}"]),
+        "Attached"
+    );
+    assert!(attach("").await.has_cut_off("a"));
+
+    reconcile(Arc::new(old), Arc::clone(&context)).await.unwrap_err();
+    let volume = context.control.volume(&"data".parse().unwrap()).await.unwrap().unwrap();
+    assert_eq!(volume.attachments.all().next(), None);
 }
 
 /// Objects that were applied anew do not take over what others owned, until somebody says so.

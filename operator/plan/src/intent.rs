@@ -17,11 +17,12 @@ pub struct Intent {
 
 impl Intent {
     /// Verbs of the mutations that the operator makes.
-    pub const VERBS: [&str; 9] = [
+    pub const VERBS: [&str; 10] = [
         "put_node",
         "delete_node",
         "create_volume",
         "update_volume",
+        "set_attachments",
         "delete_volume",
         "release_volume",
         "create_snapshot",

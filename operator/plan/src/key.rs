@@ -41,6 +41,7 @@ fn arguments(mutation: &Mutation) -> serde_json::Result<String> {
         Mutation::DeleteNode { name, .. } => serde_json::to_string(&(name,)),
         Mutation::CreateVolume { name, spec, adopt, .. } => serde_json::to_string(&(name, spec, adopt)),
         Mutation::UpdateVolume { name, change, .. } => serde_json::to_string(&(name, change)),
+        Mutation::SetAttachments { name, change, .. } => serde_json::to_string(&(name, change)),
         Mutation::DeleteVolume { name, retention: Some(retention), .. } => {
             serde_json::to_string(&(name, retention))
         }
@@ -118,6 +119,7 @@ mod tests {
             selector: Selector {
                 node: Some("n".parse().unwrap()),
                 pool: None,
+                preferred: None,
                 labels: BTreeMap::from([("tier".to_owned(), "nvme".to_owned())]),
             },
             reclaim: ReclaimPolicy::Retain,

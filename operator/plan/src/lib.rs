@@ -10,6 +10,7 @@
 //!
 //! Begin with [`plan_volume`], [`plan_snapshot`] and [`plan_storage_node`].
 
+mod attachments;
 mod condition_reason;
 mod definition;
 mod events;
@@ -67,7 +68,7 @@ pub struct DataSight<T> {
     pub aside: Option<Vec<T>>,
     /// Trash that has the id in the object's status and can still be brought back.
     pub trashed: Option<TrashItem>,
-    /// The node that is to delete it, if it is being deleted.
+    /// The node that is to delete it, or to cut a host off.
     pub node: Option<Node>,
 }
 
@@ -98,7 +99,7 @@ pub struct Progress {
     pub rejection: Option<Rejection>,
 }
 
-/// Next steps for one object, in the order of the fields.
+/// Next steps for one object. The status is written before the intent is sent, and only if the object has not changed meanwhile.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Plan<S> {
     /// Change of our finalizer. Adding comes before anything else, removing after everything else.

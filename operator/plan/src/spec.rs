@@ -5,7 +5,7 @@ use std::net::{AddrParseError, SocketAddr};
 use std::num::TryFromIntError;
 
 use basalt_crds::storage_node::{CoreSet, Pool, PoolLayout, StorageNodeSpec};
-use basalt_crds::volume::{ReclaimPolicy, Transport, VolumeSpec};
+use basalt_crds::volume::{Attachment, ReclaimPolicy, Transport, VolumeSpec};
 use basalt_crds::{Size, SizeError, SnapshotSpec};
 use basalt_model as model;
 use basalt_model::{
@@ -64,6 +64,9 @@ pub enum InvalidSpec {
         /// Value of the field.
         value: String,
     },
+    /// A host identifier.
+    #[error("spec.attachments[].hostId: {0:?} is not a UUID")]
+    HostId(String),
     /// A length of time.
     #[error("spec.trashRetention: {0}")]
     Retention(#[from] InvalidTime),
@@ -119,6 +122,8 @@ pub fn volume_spec(spec: &VolumeSpec) -> Result<model::VolumeSpec, InvalidSpec> 
             node: topology.node.map(|node| named("spec.topology.node", NodeName::new(node))).transpose()?,
             pool: topology.pool.map(|pool| named("spec.topology.pool", PoolName::new(pool))).transpose()?,
             labels: topology.pool_labels,
+            // A hint that names no node is no reason to refuse the volume.
+            preferred: spec.preferred_node.as_ref().and_then(|node| node.parse().ok()),
         },
         reclaim: match spec.reclaim_policy {
             ReclaimPolicy::Delete => model::ReclaimPolicy::Delete,
@@ -129,6 +134,16 @@ pub fn volume_spec(spec: &VolumeSpec) -> Result<model::VolumeSpec, InvalidSpec> 
             .as_ref()
             .map(|source| named("spec.source.snapshot", SnapshotName::new(source.snapshot.as_str())))
             .transpose()?,
+    })
+}
+
+/// Converts one attachment for the control plane.
+pub(crate) fn attachment(asked: &Attachment) -> Result<model::Attachment, InvalidSpec> {
+    Ok(model::Attachment {
+        node: named("spec.attachments[].node", asked.node.parse())?,
+        host_nqn: named("spec.attachments[].hostNqn", asked.host_nqn.parse())?,
+        host_id: asked.host_id.parse().map_err(|_| InvalidSpec::HostId(asked.host_id.clone()))?,
+        read_only: asked.read_only,
     })
 }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use basalt_crds as crds;
-use basalt_crds::storage_node::{DiskState, DiskStatus, NodePhase, PoolState, PoolStatus};
+use basalt_crds::storage_node::{BlankDisk, DiskState, DiskStatus, NodePhase, PoolState, PoolStatus};
 use basalt_crds::{Conditions, Status, StorageNodeStatus, format_bytes};
 use basalt_model::{
     Claim, ClusterId, DiskHealth, Lifecycle, Liveness, Node, PoolHealth, PoolName, PoolObserved, PoolSpec,
@@ -201,6 +201,7 @@ impl Draft<'_> {
         self.status.volumes = Some(i64::try_from(sight.volumes.len()).unwrap_or(i64::MAX));
         self.status.pools = pools(sight, node);
         self.status.disks = disks(node);
+        self.status.blank_disks = blank_disks(node);
         let sum = |field: fn(&PoolObserved) -> u64| -> Option<String> {
             let total: u64 = observed.pools.values().map(field).sum();
             (!observed.pools.is_empty()).then(|| format_bytes(total))
@@ -446,4 +447,11 @@ fn name_taken(node: &Node) -> ConditionReason {
             node.name
         ),
     )
+}
+
+/// Blank disks that no pool names.
+fn blank_disks(node: &Node) -> Vec<BlankDisk> {
+    let is_named = |path| node.spec.pools.values().any(|pool| pool.disks.contains(path));
+    let free = node.observed.blank_disks.iter().filter(|(path, _)| !is_named(*path));
+    free.map(|(path, size)| BlankDisk { path: path.to_string(), capacity: format_bytes(size.0) }).collect()
 }

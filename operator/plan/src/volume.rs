@@ -7,12 +7,13 @@ use basalt_model::{
 };
 use k8s_openapi::jiff::Timestamp;
 
+use crate::attachments::AttachmentPlan;
 use crate::definition::Definition;
 use crate::immutable::contradiction;
 use crate::intent::{Intent, Rejection};
 use crate::object::{Facts, Recorded};
-use crate::ownership::{self, Obstacle};
-use crate::spec::{adopted_id, named, retention, volume_spec};
+use crate::ownership::{self, Deletion, Obstacle};
+use crate::spec::{adopted_id, attachment, named, retention, volume_spec};
 use crate::{Finalizer, InvalidSpec, Plan, Progress, Seen, VolumeSight, finish, volume_status};
 
 /// Relation between an object that is to stay and the control plane.
@@ -32,6 +33,8 @@ pub(crate) enum Situation<'a> {
     Drifted { present: &'a Volume, intent: Intent },
     /// The volume exists, and a field that cannot change is not true of it. The rest of the specification is brought into effect.
     Contradicted { present: &'a Volume, message: String, intent: Option<Intent> },
+    /// The object is deleted, and the volume is served until it is detached.
+    Held(&'a Volume),
     /// The volume exists as specified.
     Settled(&'a Volume),
 }
@@ -51,8 +54,17 @@ pub fn plan_volume(
         Seen::Unreachable { .. } => (None, None, None),
         Seen::Answered { cluster, found } => (Some(*cluster), found.aside.as_deref(), found.node.as_ref()),
     };
-    let context = volume_status::Context { object, generation: facts.generation, cluster, aside, node, now };
     let rejection = progress.rejection.as_ref();
+    let attachments = &AttachmentPlan::new(object, &facts, &recorded(object), seen, rejection);
+    let context = volume_status::Context {
+        object,
+        generation: facts.generation,
+        cluster,
+        aside,
+        node,
+        attachments,
+        now,
+    };
     match (facts.deleted.is_some(), facts.has_finalizer) {
         (true, false) => Plan::idle(),
         (false, false) => Plan::add_finalizer(),
@@ -61,6 +73,11 @@ pub fn plan_volume(
             let deletion = ownership::deletion(&facts, &recorded(object), definition, seen, |present| {
                 deletion_request(object, &facts, present)
             });
+            if let Deletion::Requested { present, .. } = deletion
+                && !attachments.entries.is_empty()
+            {
+                return reconcile(context, &Situation::Held(present), rejection);
+            }
             let status = context.status_of_deleted(&deletion, rejection);
             deletion.plan(object.status.as_ref(), status, rejection)
         }
@@ -73,13 +90,26 @@ fn reconcile(
     rejection: Option<&Rejection>,
 ) -> Plan<VolumeStatus> {
     let status = context.status_of_live(situation, rejection);
+    let old = context.object.status.as_ref();
+    if let Some(intent) = &context.attachments.intent {
+        let plan = finish(old, status.clone(), Some(intent.clone()), rejection, false, Finalizer::Keep);
+        if !context.attachments.write_ahead || plan.intent.is_none() {
+            return plan;
+        }
+        // The status of before, with the new entries: all else is told once the outcome is known.
+        let ahead = VolumeStatus { attachments: status.attachments, ..old.cloned().unwrap_or_default() };
+        return Plan { status: Some(ahead), ..plan };
+    }
     let intent = match situation {
         Situation::Wanted(intent) | Situation::Drifted { intent, .. } => Some(intent.clone()),
         Situation::Contradicted { intent, .. } => intent.clone(),
         _ => None,
     };
-    let settled = matches!(situation, Situation::Settled(_) | Situation::Contradicted { intent: None, .. });
-    finish(context.object.status.as_ref(), status, intent, rejection, settled, Finalizer::Keep)
+    let settled = matches!(
+        situation,
+        Situation::Settled(_) | Situation::Held(_) | Situation::Contradicted { intent: None, .. }
+    );
+    finish(old, status, intent, rejection, settled, Finalizer::Keep)
 }
 
 fn assess<'a>(object: &'a crds::Volume, facts: &Facts<'_>, seen: &'a Seen<VolumeSight>) -> Situation<'a> {
@@ -93,7 +123,10 @@ fn assess<'a>(object: &'a crds::Volume, facts: &Facts<'_>, seen: &'a Seen<Volume
     };
     let asked = named("metadata.name", VolumeName::new(facts.name))
         .and_then(|name| Ok((name, volume_spec(&object.spec)?, adopted_id(&object.spec)?)))
-        .and_then(|asked| retention(&object.spec).map(|_| asked));
+        .and_then(|asked| retention(&object.spec).map(|_| asked))
+        .and_then(|asked| {
+            object.spec.attachments.iter().try_for_each(|one| attachment(one).map(drop)).map(|()| asked)
+        });
     let Some(present) = found else {
         return match asked {
             Err(error) => Situation::Invalid { error, present: None },
@@ -113,7 +146,13 @@ fn assess<'a>(object: &'a crds::Volume, facts: &Facts<'_>, seen: &'a Seen<Volume
                 let update = Mutation::UpdateVolume { name, uid: Some(facts.owner.clone()), change };
                 Intent::new(facts, present.modified.0, update)
             };
-            let intent = drift(present, &spec).map(update);
+            let intent = drift(present, &spec).map(|mut change| {
+                // An attachment may wait for the allowed hosts to change, and a growth may be refused: it follows alone.
+                if change.allowed_hosts.is_some() && !object.spec.attachments.is_empty() {
+                    change.size = None;
+                }
+                update(change)
+            });
             let own = object.metadata.uid.as_deref();
             let taken_over = present.uid.as_ref().map(ObjectUid::as_str) != own;
             match (contradiction(present, &spec, adopts, taken_over), intent) {

@@ -7,6 +7,7 @@ use basalt_model as model;
 use basalt_model::{ClusterId, Node, Problem, Volume, VolumeState};
 use k8s_openapi::jiff::Timestamp;
 
+use crate::attachments::AttachmentPlan;
 use crate::condition_reason::{
     ConditionReason, camel_case, definition_unknown, hindrance, other_cluster, refused,
 };
@@ -22,6 +23,7 @@ const SHARED_IDENTIFIER: &str = "HostsShareIdentifier";
 
 const READY: &str = "Ready";
 const SYNCED: &str = "Synced";
+const ATTACHMENTS: &str = "AttachmentsSynced";
 const ACCESS: &str = "AccessRestricted";
 /// The condition that is there, and `True`, while the host that was refused last is not allowed.
 pub(crate) const REFUSED_HOST: &str = "HostRefused";
@@ -35,8 +37,9 @@ pub(crate) struct Context<'a> {
     pub(crate) cluster: Option<ClusterId>,
     /// Volumes of earlier objects of this name, put aside; `None` when that is not known now.
     pub(crate) aside: Option<&'a [Volume]>,
-    /// The node that is to delete it, if it is being deleted.
+    /// The node that is to delete it, or to cut a host off.
     pub(crate) node: Option<&'a Node>,
+    pub(crate) attachments: &'a AttachmentPlan,
     pub(crate) now: Timestamp,
 }
 
@@ -57,11 +60,15 @@ impl<'a> Context<'a> {
                 draft.not_synced(&reason);
                 draft.conditions.set(READY, Status::False, &reason.name, reason.message);
             }
-            Situation::Settled(present) => {
+            Situation::Held(present) => {
                 draft.observe(present);
-                draft.synced(present);
+                let message = format!(
+                    "the volume is deleted once it is detached from {}: delete the pods that use it",
+                    self.attachments.nodes()
+                );
+                draft.not_synced(&ConditionReason::new("StillAttached", message));
             }
-            Situation::Drifted { present, .. } => {
+            Situation::Settled(present) | Situation::Drifted { present, .. } => {
                 draft.observe(present);
                 match rejection {
                     Some(rejection) => draft.not_synced(&refused(rejection)),
@@ -167,13 +174,13 @@ impl<'a> Context<'a> {
         let mut status = old.cloned().unwrap_or_default();
         status.observed_generation = Some(self.generation);
         status.conditions = Vec::new();
-        Draft { status, cluster: self.cluster, conditions }
+        Draft { status, context: self, conditions }
     }
 }
 
 struct Draft<'a> {
     status: VolumeStatus,
-    cluster: Option<ClusterId>,
+    context: Context<'a>,
     conditions: Conditions<'a>,
 }
 
@@ -233,7 +240,9 @@ impl Draft<'_> {
     fn observe(&mut self, present: &Volume) {
         self.status.volume_id = Some(present.id.to_string());
         self.status.owner_uid = present.uid.as_ref().map(ToString::to_string);
-        self.status.cluster_id = self.cluster.map(|cluster| cluster.to_string());
+        self.status.cluster_id = self.context.cluster.map(|cluster| cluster.to_string());
+        // A volume that was taken over from another object counts as adopted.
+        self.status.blank = present.blank && self.status.owner_uid == self.context.object.metadata.uid;
         self.status.nqn = Some(present.identity.nqn.clone());
         self.status.uuid = Some(present.identity.uuid.to_string());
         // Size that hosts see, once the volume is served.
@@ -243,7 +252,7 @@ impl Draft<'_> {
         self.status.used = allocated.map(|allocated| format_bytes(allocated.0));
         self.status.epoch = Some(present.epoch.to_string());
         let read_only = present.shortfall().filter(|problem| problem.reason == POOL_READ_ONLY);
-        self.state(&present.state, &present.spec, read_only);
+        self.state(present, read_only);
         let reachable =
             !matches!(present.state, VolumeState::Unavailable { .. } | VolumeState::Faulted { .. });
         self.status.paths = paths(present, reachable);
@@ -255,9 +264,9 @@ impl Draft<'_> {
         self.access(present);
     }
 
-    fn state(&mut self, state: &VolumeState, spec: &model::VolumeSpec, read_only: Option<&Problem>) {
-        let (nobody, protected) = (spec.allowed_hosts.0.is_empty(), spec.read_only);
-        let (phase, ready, reason, message) = match state {
+    fn state(&mut self, present: &Volume, read_only: Option<&Problem>) {
+        let (nobody, protected) = (is_closed(present), present.spec.read_only);
+        let (phase, ready, reason, message) = match &present.state {
             VolumeState::Creating => {
                 (VolumePhase::Creating, false, "Creating", "its node is creating it".to_owned())
             }
@@ -296,10 +305,15 @@ impl Draft<'_> {
     fn access(&mut self, present: &Volume) {
         let hosts = &present.spec.allowed_hosts;
         if let Some(host) = present.observed.as_ref().and_then(|observed| observed.refused_host.as_ref()) {
-            let message = format!(
-                "host {host} was refused, because spec.allowedHosts does not name it: add it there if it is to use this volume; or, \
-                 if it is one of the hosts there, correct its NQN (/etc/nvme/hostnqn on Linux)"
-            );
+            let message = match present.attachments.is_unused() {
+                true => format!(
+                    "host {host} was refused, because spec.allowedHosts does not name it: add it there if it is to use this volume; or, \
+                     if it is one of the hosts there, correct its NQN (/etc/nvme/hostnqn on Linux)"
+                ),
+                false => format!(
+                    "host {host} was refused, because it is neither attached nor in spec.allowedHosts: it may be a node that was cut off"
+                ),
+            };
             self.conditions.set(REFUSED_HOST, Status::True, "HostNotAllowed", message);
         }
         let clones = present.shortfall().filter(|problem| problem.reason == SHARED_IDENTIFIER);
@@ -309,6 +323,13 @@ impl Draft<'_> {
             let message =
                 "any host may connect, because spec.allowedHosts is [\"*\"]: list the NQNs of your hosts";
             self.conditions.set(ACCESS, Status::False, "AnyHost", message);
+        } else if present.attachments.all().next().is_some() {
+            self.conditions.set(
+                ACCESS,
+                Status::True,
+                "NamedHosts",
+                "only attached nodes and the hosts in spec.allowedHosts may connect",
+            );
         } else if hosts.0.is_empty() {
             let message = "no host may connect until spec.allowedHosts names one";
             self.conditions.set(ACCESS, Status::True, "Nobody", message);
@@ -323,9 +344,22 @@ impl Draft<'_> {
     }
 
     fn finish(mut self) -> VolumeStatus {
+        let AttachmentPlan { entries, waiting, .. } = self.context.attachments;
+        self.status.attachments.clone_from(entries);
+        if let Some(reason) = waiting {
+            self.conditions.set(ATTACHMENTS, Status::False, &reason.name, reason.message.clone());
+        } else if !entries.is_empty() {
+            let message = format!("attached to {}", self.context.attachments.nodes());
+            self.conditions.set(ATTACHMENTS, Status::True, "Attached", message);
+        }
         self.status.conditions = self.conditions.finish();
         self.status
     }
+}
+
+/// True if no host may connect.
+fn is_closed(present: &Volume) -> bool {
+    present.spec.allowed_hosts.0.is_empty() && present.attachments.all().next().is_none()
 }
 
 fn paths(present: &Volume, reachable: bool) -> Vec<PathStatus> {

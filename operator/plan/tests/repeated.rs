@@ -19,6 +19,7 @@ fn whatever_the_release_before_has_asked_is_done_once() {
     world.create_volume("kept", ReclaimPolicy::Retain);
     world.come_to_rest();
     world.change_volume("v", |spec| spec.size = Size::Text("2Gi".to_owned()));
+    world.change_volume("v", |spec| spec.initialized = true);
     world.create_snapshot("s", "v", ReclaimPolicy::Delete);
     world.create_snapshot("kept", "v", ReclaimPolicy::Retain);
     world.come_to_rest();

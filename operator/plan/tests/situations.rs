@@ -2,6 +2,8 @@
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+#[path = "situations/attachments.rs"]
+mod attachments;
 mod world;
 
 use basalt_crds::storage_node::{DiskState, NodePhase, PoolState};

@@ -92,7 +92,7 @@ impl Cluster {
             self.data.start_node(number);
         }
         self.data.start_hosts(0);
-        let specs = (0..self.data.nodes.len()).map(|number| self.spec(number)).collect();
+        let specs = (0..self.data.nodes.len()).map(|number| node_spec(&self.data, number)).collect();
         self.control.put_nodes(specs);
         let names = (0..VOLUMES).map(|number| format!("used-{number}"));
         for (number, name) in names.chain([RESERVED.to_owned()]).enumerate() {
@@ -114,28 +114,6 @@ impl Cluster {
         }
         self.control.admin.queue.extend(a_life_of_snapshots());
         control::begin(&mut self.control);
-    }
-
-    fn spec(&self, number: usize) -> NodeSpec {
-        let listener = self.data.scripts[number].desired.listeners[0];
-        let path = |path: &String| DiskPath::new(path.clone()).expect("a valid path");
-        let disks = self.data.disks[number].iter().map(path).collect();
-        NodeSpec {
-            address: listener.bind.ip(),
-            listeners: vec![listener],
-            pools: BTreeMap::from([(
-                pool_name(),
-                PoolSpec {
-                    disks,
-                    labels: BTreeMap::new(),
-                    over_provisioning: OverProvisioning::default(),
-                    layout: PoolLayout::default(),
-                    allocation_unit: AllocationUnit::default(),
-                },
-            )]),
-            cores: Cores::Count(1),
-            unschedulable: false,
-        }
     }
 
     fn turmoil(&mut self, random: &mut SeededRandom) -> Result<(), Violation> {
@@ -274,6 +252,29 @@ impl Cluster {
                 Some(_) => {}
             }
         }
+    }
+}
+
+/// Specification of a node with its listener and one pool on all its disks.
+pub(crate) fn node_spec(data: &Data, number: usize) -> NodeSpec {
+    let listener = data.scripts[number].desired.listeners[0];
+    let path = |path: &String| DiskPath::new(path.clone()).expect("a valid path");
+    let disks = data.disks[number].iter().map(path).collect();
+    NodeSpec {
+        address: listener.bind.ip(),
+        listeners: vec![listener],
+        pools: BTreeMap::from([(
+            pool_name(),
+            PoolSpec {
+                disks,
+                labels: BTreeMap::new(),
+                over_provisioning: OverProvisioning::default(),
+                layout: PoolLayout::default(),
+                allocation_unit: AllocationUnit::default(),
+            },
+        )]),
+        cores: Cores::Count(1),
+        unschedulable: false,
     }
 }
 

@@ -4,6 +4,7 @@
 //! faults strike. The same seed gives the same trace. Begin reading at [`scenario`]; [`run`] guards one run, [`batch`] runs
 //! many, [`planted`] checks the checkers. Never touches a socket, a file or a clock of the operating system.
 
+pub mod attach;
 pub mod batch;
 pub mod blocks;
 pub mod catalogue;

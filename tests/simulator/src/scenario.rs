@@ -1,7 +1,7 @@
 //! Scenarios, and the choice of one for each seed.
 
 use crate::run::{Scenario, Seed};
-use crate::{cluster, control, data};
+use crate::{attach, cluster, control, data};
 
 /// Control plane: members, clients, and stand-ins for daemons.
 const CONTROL: Scenario = Scenario { name: "control", run: control::run };
@@ -12,8 +12,11 @@ const DATA: Scenario = Scenario { name: "data", run: data::run };
 /// Control plane and data plane together.
 const CLUSTER: Scenario = Scenario { name: "cluster", run: cluster::run };
 
+/// Attachments of one volume. Runs only when it is named.
+const ATTACH: Scenario = Scenario { name: "attach", run: attach::run };
+
 /// All scenarios.
-pub const ALL: &[Scenario] = &[CONTROL, DATA, CLUSTER];
+pub const ALL: &[Scenario] = &[CONTROL, DATA, CLUSTER, ATTACH];
 
 /// Scenarios by the remainder of the seed.
 const TURNS: &[Scenario] = &[CONTROL, DATA, CONTROL, DATA, CLUSTER];
@@ -31,7 +34,9 @@ pub fn named(name: &str) -> Option<Scenario> {
 
 /// Scenarios that can show a planted bug of a crate's folder, the most fitting first.
 pub fn exercising(bug: &str, folder: &str) -> Vec<Scenario> {
-    if folder.starts_with("controlplane") {
+    if bug.starts_with("attachment") {
+        vec![ATTACH]
+    } else if folder.starts_with("controlplane") {
         vec![CONTROL]
     } else if bug.starts_with("reservation") {
         // Only the hosts of a whole cluster reserve volumes.

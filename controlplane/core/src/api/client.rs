@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 /// Request of a client.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[allow(clippy::large_enum_variant, reason = "requests are few and short-lived")]
 pub enum ClientRequest {
     /// Change; only the leader takes it.
     Mutate {

@@ -21,6 +21,8 @@ pub struct Config {
     pub member: basalt_model::Member,
     /// Way in which its disk becomes part of a cluster, if it is not part of one yet.
     pub start: Start,
+    /// Feature level of the cluster, if this member creates it.
+    pub initial_level: basalt_model::FeatureLevel,
     /// The other members that it knows of beforehand, to announce itself to.
     pub peers: Vec<MemberId>,
     /// Periods and deadlines.

@@ -75,8 +75,9 @@ pub struct Welcome {
 }
 
 /// The lowest and highest protocol version that this program speaks with daemons. From version 2 on a daemon knows thin volumes,
-/// growth and snapshots, from version 3 on read-only volumes and units of allocation, from version 4 on reservations that are kept and trash.
-pub const NODE_PROTOCOL: (u32, u32) = (1, 4);
+/// growth and snapshots, from version 3 on read-only volumes and units of allocation, from version 4 on reservations that are kept and trash,
+/// from version 5 on attachments.
+pub const NODE_PROTOCOL: (u32, u32) = (1, 5);
 
 /// Reason why a session does not begin, or ends.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

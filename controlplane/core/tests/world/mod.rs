@@ -88,6 +88,7 @@ impl World {
             ..Limits::default()
         };
         let config = Config {
+            initial_level: FeatureLevel::SUPPORTED,
             member: listed(id),
             start,
             peers: peers.into_iter().filter(|peer| *peer != id).map(member_id).collect(),
@@ -347,6 +348,7 @@ pub fn observed(mib: u64) -> NodeObserved {
         problem: None,
     };
     NodeObserved {
+        blank_disks: [].into(),
         version: "1".to_owned(),
         pools: BTreeMap::from([(PoolName::new("p").unwrap(), pool)]),
         ..NodeObserved::default()
@@ -377,6 +379,7 @@ pub fn online(desired: &DesiredNode) -> BTreeMap<VolumeId, VolumeObserved> {
         allocated: None,
         shortfall: None,
         refused_host: None,
+        attached_revision: None,
         paths: vec![path.clone()],
     };
     desired.volumes.iter().map(|volume| (volume.id, seen(volume))).collect()

@@ -90,8 +90,9 @@ impl State {
         if let Some(old) = self.members.values().find(|member| member.supports < level) {
             return Err(Refusal::MemberTooOld { member: old.id, supported: old.supports, needed: level });
         }
-        if self.level < FeatureLevel::RESERVATIONS && level >= FeatureLevel::RESERVATIONS {
-            // Their daemons learn that reservations are kept from now on.
+        let reaches = |needed| self.level < needed && level >= needed;
+        if reaches(FeatureLevel::RESERVATIONS) || reaches(FeatureLevel::ATTACHMENTS) {
+            // Their daemons learn that reservations are kept from now on, and report their blank disks again.
             self.nodes.keys().for_each(|node| context.desired(node));
         }
         self.level = level;

@@ -1,5 +1,6 @@
 //! Applying commands. Every function here either refuses before it changes anything, or succeeds.
 
+mod attachments;
 mod cluster;
 mod nodes;
 mod pools;
@@ -102,6 +103,9 @@ impl State {
             Body::CreateVolume(create) => self.create_volume(context, create),
             Body::UpdateVolume { name, uid, change } => {
                 self.update_volume(context, name, uid.as_ref(), change)
+            }
+            Body::SetAttachments { name, uid, change } => {
+                self.set_attachments(context, name, uid.as_ref(), change)
             }
             Body::DeleteVolume { name, uid, retention } => {
                 self.delete_volume(context, name, uid.as_ref(), *retention)

@@ -157,6 +157,7 @@ impl State {
         for id in ids {
             self.remove_snapshot(context, id);
         }
+        self.detach_from_lost(context, name);
         self.drop_trash(context, name, |_| true);
         Ok(Receipt::Done)
     }
@@ -211,6 +212,7 @@ impl State {
                 context.desired(&report.node);
             }
             self.touch_volume(context, id, |volume| {
+                volume.attachments.confirm(&observed);
                 volume.observed = Some(observed);
                 volume.provisioned |= first;
             });
@@ -239,6 +241,9 @@ impl State {
             observed.pools.retain(|pool, _| node.spec.pools.contains_key(pool));
             if self.level < FeatureLevel::TRASH {
                 observed.pools.values_mut().for_each(|pool| pool.reclaimable = Bytes(0));
+            }
+            if self.level < FeatureLevel::ATTACHMENTS {
+                observed.blank_disks.clear();
             }
             observed
         });

@@ -49,6 +49,7 @@ impl State {
                 node.abandoned_pools.insert(pool.clone());
             });
         }
+        self.detach_from_lost(context, name);
         // Trash is given up with its disks.
         let kept = self.trash.on(name).filter(|entry| entry.placement().pool == *pool);
         let kept: Vec<_> = kept.map(Trashed::id).collect();

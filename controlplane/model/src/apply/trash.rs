@@ -1,6 +1,7 @@
 //! Commands about trash: deletion, ageing, purge and return. docs/deletion.md has the states.
 
 use super::Context;
+use crate::attachment::Attachments;
 use crate::command::{CreateSnapshot, CreateVolume, FeatureLevel, Receipt};
 use crate::ids::{Bytes, NodeName, Revision, RunningTime, VolumeId};
 use crate::node::PoolObserved;
@@ -203,6 +204,8 @@ impl State {
             observed: Some(returning(volume.observed, volume.generation, volume.size)),
             generation,
             modified: context.revision,
+            attachments: Attachments { version: 0, ..volume.attachments },
+            blank: false,
             ..volume
         };
         basalt_clock::mark!("volume-brought-back");
@@ -300,6 +303,7 @@ fn returning(last: Option<VolumeObserved>, generation: u64, size: Bytes) -> Volu
         allocated,
         shortfall: None,
         refused_host: None,
+        attached_revision: None,
         paths: Vec::new(),
     }
 }

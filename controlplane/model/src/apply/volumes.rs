@@ -1,6 +1,8 @@
 //! Commands about volumes.
 
 use super::Context;
+use super::attachments::{check_detached, check_not_allowed};
+use crate::attachment::Attachments;
 use crate::command::{CreateVolume, FeatureLevel, Receipt, VolumeChange};
 use crate::ids::{Bytes, NodeName, ObjectUid, RunningTime, VolumeId, VolumeName};
 use crate::node::PoolObserved;
@@ -62,6 +64,10 @@ impl State {
             state: VolumeState::Creating,
             observed: None,
             provisioned: false,
+            attachments: Attachments::default(),
+            blank: self.level >= FeatureLevel::ATTACHMENTS
+                && create.restored_from.is_none()
+                && create.spec.allowed_hosts.0.is_empty(),
             created_at: context.command.issued_at,
             created: context.revision,
             modified: context.revision,
@@ -155,6 +161,8 @@ impl State {
             volume.spec = spec;
             (volume.size, volume.footprint) = (size, footprint);
             volume.lifecycle = Lifecycle::Active;
+            volume.attachments.version = 0;
+            volume.blank = false;
             volume.epoch = epoch;
             volume.generation = generation;
         });
@@ -225,6 +233,7 @@ impl State {
             spec.size = size;
         }
         self.check_volume(&spec)?;
+        check_not_allowed(&volume.attachments, &spec.allowed_hosts)?;
         if spec == volume.spec {
             return Ok(Receipt::Volume { id });
         }
@@ -236,6 +245,7 @@ impl State {
             volume.spec = spec;
             (volume.size, volume.footprint) = (size, footprint);
             volume.generation += u64::from(node_acts);
+            volume.blank &= volume.spec.allowed_hosts.0.is_empty();
         });
         if node_acts {
             context.desired(&node);
@@ -257,6 +267,7 @@ impl State {
         if matches!(volume.lifecycle, Lifecycle::Deleting(_)) {
             return Ok(Receipt::Volume { id });
         }
+        check_detached(volume)?;
         let worth_keeping = volume.provisioned && !volume.is_purged();
         let Placement { node, pool } = volume.placement.clone();
         let lost = self.nodes.get(&node).is_some_and(|node| node.is_lost(&pool));
@@ -299,6 +310,7 @@ impl State {
         uid: Option<&ObjectUid>,
     ) -> Result<Receipt, Refusal> {
         let volume = self.active(name, uid)?;
+        check_detached(volume)?;
         let (id, node) = (volume.id, volume.placement.node.clone());
         self.touch_volume(context, id, |volume| {
             volume.uid = None;
@@ -354,7 +366,7 @@ impl State {
     }
 
     /// The volume of this name and object, which must be in use.
-    fn active(&self, name: &VolumeName, uid: Option<&ObjectUid>) -> Result<&Volume, Refusal> {
+    pub(super) fn active(&self, name: &VolumeName, uid: Option<&ObjectUid>) -> Result<&Volume, Refusal> {
         let volume = self.owned(name, uid)?;
         match volume.lifecycle {
             Lifecycle::Active => Ok(volume),

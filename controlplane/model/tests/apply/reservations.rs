@@ -31,7 +31,7 @@ fn keep(state: &mut State, wish: KeepReservation) -> Vec<u8> {
 
 /// A node that serves volume 1, and the epoch at which it does.
 fn serving() -> (State, Epoch) {
-    let mut state = ready();
+    let mut state = ready_at(FeatureLevel::RESERVATIONS);
     apply(&mut state, create(1, 1, 1, 1, 10, false));
     let epoch = state.volumes()[&VolumeId::from_random(1)].epoch;
     (state, epoch)

@@ -451,7 +451,7 @@ fn the_oldest_trash_is_purged_beyond_the_bound() {
 /// The bytes of a state with trash, and of the commands that make it. A later version must still read them.
 #[test]
 fn golden_trash_stays_readable() {
-    let mut state = with_data(false);
+    let mut state = with_data_at(FeatureLevel::TRASH, false);
     apply(&mut state, Body::SetRetention { retention: RunningTime(2 * HOUR) });
     let command = Command::new(Timestamp(5), None, delete_for(1, 1));
     assert!(state.apply(Revision(30), &command).result.is_ok());

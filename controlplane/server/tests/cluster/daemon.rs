@@ -99,6 +99,7 @@ impl Daemon {
 
 fn report(revision: u64) -> node::NodeReport {
     node::NodeReport {
+        blank_disks: [].into(),
         observed_revision: revision,
         pools: vec![api::PoolStatus {
             name: "p1".into(),
@@ -128,6 +129,7 @@ fn online(volume: &node::DesiredVolume) -> node::VolumeReport {
             allocated_bytes: None,
             shortfall: None,
             refused_host: String::new(),
+            attached_revision: None,
             health: api::VolumeHealth::Online.into(),
             problem: None,
             size_bytes: volume.size_bytes,

@@ -65,6 +65,11 @@ impl Cluster {
         if bootstrap {
             command.arg("--bootstrap");
         }
+        self.run(id, &mut command);
+    }
+
+    /// Starts a member's process with this command line.
+    pub(crate) fn run(&mut self, id: u64, command: &mut Command) {
         let log = File::options()
             .create(true)
             .append(true)

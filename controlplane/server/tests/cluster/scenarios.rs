@@ -2,7 +2,7 @@
 
 use basalt_client::{ClientError, Committed, Event, Object};
 use basalt_identity::Role;
-use basalt_model::{Node, NodeName, Revision};
+use basalt_model::{AttachmentChange, FeatureLevel, Mutation, Node, NodeName, Revision};
 use basalt_proto::api::Reason;
 
 use crate::fixture::{Cluster, http_get, leader, put_node, request, voters};
@@ -131,4 +131,21 @@ async fn collect(watch: &mut basalt_client::Watch, seen: &mut Vec<Event>, nodes:
         let next = tokio::time::timeout(std::time::Duration::from_secs(30), watch.next()).await;
         seen.push(next.expect("an event comes in time").unwrap());
     }
+}
+
+#[tokio::test]
+async fn a_cluster_that_is_founded_at_a_lower_level_knows_attachments_once_it_is_raised() {
+    let mut cluster = Cluster::start(0);
+    cluster.prepare(1);
+    cluster.run(1, cluster.command(1).args(["--bootstrap", "--initial-feature-level=5"]));
+    let client = cluster.client();
+    leader(&client).await;
+    let attach = Mutation::SetAttachments {
+        name: "missing".parse().unwrap(),
+        uid: None,
+        change: AttachmentChange::default(),
+    };
+    assert_eq!(client.change_once(&attach).await.unwrap_err().reason(), Some(Reason::Precondition));
+    client.change_once(&Mutation::SetFeatureLevel { level: FeatureLevel::ATTACHMENTS }).await.unwrap();
+    assert_eq!(client.change_once(&attach).await.unwrap_err().reason(), Some(Reason::NotFound));
 }

@@ -1,6 +1,7 @@
 //! The agent on disks in memory, with a target that is a list.
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
+mod attachments;
 mod deletion;
 mod desired_states;
 mod disk_health;

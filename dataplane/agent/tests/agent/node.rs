@@ -54,6 +54,10 @@ struct Port(Rc<Node>);
 pub(crate) struct FullExporter;
 
 impl Exporter for FullExporter {
+    fn is_draining(&self, _: VolumeId) -> bool {
+        false
+    }
+
     fn export(&self, _: Export) -> Result<(), ExportError> {
         Err(ExportError::new(std::io::Error::other("no room")))
     }
@@ -63,7 +67,7 @@ impl Exporter for FullExporter {
     }
 }
 
-/// Exporter whose hosts still write when a volume is withdrawn.
+/// Exporter whose hosts still write when a volume is withdrawn, or when they are cut off.
 pub(crate) struct BusyExporter {
     /// Result of the withdrawal once `idle` is set.
     pub(crate) fails: bool,
@@ -72,6 +76,10 @@ pub(crate) struct BusyExporter {
 }
 
 impl Exporter for BusyExporter {
+    fn is_draining(&self, _: VolumeId) -> bool {
+        !self.idle.get()
+    }
+
     fn export(&self, _: Export) -> Result<(), ExportError> {
         Ok(())
     }
@@ -101,6 +109,10 @@ impl DiskOpener for Port {
 }
 
 impl Exporter for Port {
+    fn is_draining(&self, _: VolumeId) -> bool {
+        false
+    }
+
     fn export(&self, export: Export) -> Result<(), ExportError> {
         self.0.exports.borrow_mut().insert(export.volume, export);
         Ok(())
@@ -225,6 +237,7 @@ pub(crate) fn desired(index: u64) -> DesiredNode {
 
 pub(crate) fn wanted(number: u8, size: u64) -> DesiredVolume {
     DesiredVolume {
+        attached: basalt_agent::AttachedHosts::default(),
         thin: false,
         read_only: false,
         content: Content::Blank,

@@ -27,6 +27,10 @@ pub(crate) struct Settings {
     #[arg(long, env = "BASALT_DATA_DIR")]
     #[serde(default, deserialize_with = "basalt_settings::path")]
     data_dir: Option<PathBuf>,
+    /// Folder whose blank disks the StorageNode lists, such as /dev/disk/by-id. They are only read; none is listed when this is absent
+    #[arg(long, env = "BASALT_DISK_DIR")]
+    #[serde(default, deserialize_with = "basalt_settings::path")]
+    disk_dir: Option<PathBuf>,
     /// Address of /metrics, /healthz and /readyz
     #[arg(long, env = "BASALT_METRICS_LISTEN")]
     metrics_listen: Option<SocketAddr>,
@@ -89,6 +93,8 @@ pub(crate) struct Config {
     pub(crate) control: Vec<String>,
     /// The data directory.
     pub(crate) data_dir: PathBuf,
+    /// Folder that is scanned for blank disks.
+    pub(crate) disk_dir: Option<PathBuf>,
     /// Address at which metrics are served.
     pub(crate) metrics_listen: SocketAddr,
     /// Security of the connection to the control plane.
@@ -170,6 +176,7 @@ impl Settings {
             node: need("node", self.node)?,
             control,
             data_dir: need("data-dir", self.data_dir)?,
+            disk_dir: self.disk_dir,
             metrics_listen: need("metrics-listen", self.metrics_listen)?,
             security,
             cores: self.cores.map(|cores| cores.parse()).transpose()?,

@@ -157,6 +157,7 @@ mod tests {
                 allocated: 0,
                 shortfall: None,
                 refused_host: None,
+                attached_revision: None,
                 paths: Vec::new(),
             };
             let volumes = ids.iter().map(report).collect();

@@ -1,5 +1,6 @@
 //! `basaltd node`: the daemon of a storage node in a cluster.
 
+mod blank_disks;
 pub(crate) mod config;
 mod convert;
 mod disk_monitor;
@@ -144,7 +145,9 @@ async fn serve(
         boot_id: boot_id()?,
         cores: cores.clone(),
     };
-    let ends = SessionEnds { desired, report: report_changes.clone(), state };
+    let blank_disks =
+        blank_disks::watch(config.disk_dir.clone()).context("cannot start the scan for blank disks")?;
+    let ends = SessionEnds { desired, blank_disks, report: report_changes.clone(), state };
     tokio::spawn(session::run(session, identity, ends));
     meters.reactors.set(reactors.remotes());
     let sources = Sources { reactors: reactors.remotes(), controls, target, clones: CloneLog::default() };

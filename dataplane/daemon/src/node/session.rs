@@ -21,6 +21,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Endpoint;
 
+use super::blank_disks::BlankDisks;
 use super::convert::{self, ConvertError};
 use super::store::{IdentityFile, StoreError};
 use crate::cores::{CoresInUse, WantedCores};
@@ -76,6 +77,8 @@ pub(crate) struct SessionEnds {
     pub(crate) desired: watch::Sender<Option<DesiredNode>>,
     /// Report to be sent; `None` before the first look.
     pub(crate) report: watch::Receiver<Option<NodeReport>>,
+    /// Blank disks, which are sent with each report.
+    pub(crate) blank_disks: watch::Receiver<BlankDisks>,
     /// State of the session.
     pub(crate) state: watch::Sender<SessionState>,
 }
@@ -338,6 +341,7 @@ impl Stream {
                         self.keep_cores(cores, store, ends);
                     }
                 }
+                Ok(()) = ends.blank_disks.changed() => ends.report.mark_changed(),
                 changed = ends.report.changed() => {
                     if changed.is_err() {
                         pending::<()>().await;
@@ -345,6 +349,7 @@ impl Stream {
                     let report = ends.report.borrow_and_update().clone();
                     if let Some(mut report) = report {
                         report.problems.extend(self.problems(store));
+                        report.blank_disks = ends.blank_disks.borrow().clone();
                         self.send(ends, FromNode::Report(encode_report(&self.node_name, &report))).await?;
                     }
                 }

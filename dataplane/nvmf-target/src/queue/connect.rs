@@ -39,6 +39,11 @@ pub enum ConnectError {
          correct the host's NQN"
     )]
     NotAllowed,
+    /// The host has the name of an attached host, and another identifier.
+    #[error(
+        "its name is attached with another host identifier: connect with the hostId in spec.attachments of the Volume"
+    )]
+    OtherIdentifier,
     /// No subsystem of that name is served here. One may be a moment later, as after a restart, or elsewhere.
     #[error("nothing of that name is served here now: check the name and the address")]
     NotServed,
@@ -81,7 +86,7 @@ impl ConnectError {
             Self::Fenced { .. } => names(invalid.dnr(), ConnectField::Epoch),
             Self::EpochNotRaised(_) => names(invalid, ConnectField::Epoch),
             Self::NotReady => Reply::status(invalid),
-            Self::NotAllowed => Reply::status(Status::CONNECT_INVALID_HOST),
+            Self::NotAllowed | Self::OtherIdentifier => Reply::status(Status::CONNECT_INVALID_HOST),
             Self::Busy => Reply::status(Status::CONNECT_CONTROLLER_BUSY),
         }
     }
@@ -198,6 +203,7 @@ impl Queue {
         let link = subsystem.admit(association, self.target.options().io_queues_max);
         let link = link.map_err(|error| match error {
             AdmitError::Host => ConnectError::NotAllowed,
+            AdmitError::HostId => ConnectError::OtherIdentifier,
             AdmitError::Busy => ConnectError::Busy,
             AdmitError::Ended => ConnectError::NotServed,
         })?;

@@ -397,6 +397,10 @@ impl World {
                 (&volume(name).metadata, false)
             }
             Mutation::UpdateVolume { name, .. } => (&volume(name).metadata, false),
+            // A deleted object is still detached.
+            Mutation::SetAttachments { name, .. } => {
+                (&volume(name).metadata, volume(name).metadata.deletion_timestamp.is_some())
+            }
             Mutation::DeleteSnapshot { name, .. } | Mutation::ReleaseSnapshot { name, .. } => {
                 (&snapshot(name).metadata, true)
             }
@@ -503,7 +507,11 @@ fn mark_deleted(metadata: &mut ObjectMeta, now: jiff::Timestamp) -> bool {
 impl Control {
     /// A new cluster.
     pub(crate) fn new(seed: u64) -> Self {
-        let state = State::at_level(FeatureLevel::SUPPORTED);
+        Self::at_level(seed, FeatureLevel::SUPPORTED)
+    }
+
+    pub(crate) fn at_level(seed: u64, level: FeatureLevel) -> Self {
+        let state = State::at_level(level);
         let mut control = Self {
             state,
             reachable: true,
@@ -535,8 +543,8 @@ impl Control {
         let id: Option<VolumeId> = id.map(|id| id.parse().unwrap());
         let by_name = self.state.volume_named(&name).cloned();
         let by_id = id.and_then(|id| self.state.volumes().get(&id)).cloned();
-        let going = by_name.as_ref().filter(|volume| volume.is_going());
-        let node = going.and_then(|volume| self.state.nodes().get(&volume.placement.node)).cloned();
+        let node =
+            by_name.as_ref().and_then(|volume| self.state.nodes().get(&volume.placement.node)).cloned();
         let aside = self.state.volumes().values();
         let aside = aside.filter(|volume| volume.name == name && volume.lifecycle == Lifecycle::Released);
         let trashed = id.and_then(|id| self.state.trash().find(id));
@@ -640,6 +648,7 @@ impl Control {
                 allocated: (!volume.thin).then_some(Bytes(volume.size)),
                 shortfall: self.shortfall.clone(),
                 refused_host: self.refused_host.clone(),
+                attached_revision: volume.attached.revision.map(basalt_model::Revision),
                 paths: vec![path],
             };
             (volume.id, observed)
@@ -654,6 +663,9 @@ impl Control {
             instance,
             boot: BootId::from_random(3),
             observed: Some(NodeObserved {
+                blank_disks: [format!("/disks/{name}"), "/disks/spare".to_owned()]
+                    .map(|path| (path.parse().unwrap(), Bytes(POOL_BYTES)))
+                    .into(),
                 version: "0".to_owned(),
                 pools: BTreeMap::from([(pool, observed)]),
                 ..NodeObserved::default()

@@ -116,7 +116,14 @@ impl Admin {
 
     /// The configuration of a process.
     pub fn config(&self, id: MemberId, start: Start, peers: Vec<MemberId>) -> Config {
-        Config { member: member(id), start, peers, timing: self.timing.clone(), limits: self.limits.clone() }
+        Config {
+            member: member(id),
+            start,
+            initial_level: FeatureLevel::SUPPORTED,
+            peers,
+            timing: self.timing.clone(),
+            limits: self.limits.clone(),
+        }
     }
 }
 

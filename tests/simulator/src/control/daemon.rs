@@ -172,6 +172,7 @@ impl StandIn {
         };
         let pools = if self.has_pool { BTreeMap::from([(self.pool.clone(), pool)]) } else { BTreeMap::new() };
         NodeObserved {
+            blank_disks: [].into(),
             version: "simulated".to_owned(),
             boot: Some(self.boot),
             pools,
@@ -194,6 +195,7 @@ impl StandIn {
             allocated: Some(held.size),
             shortfall: None,
             refused_host: None,
+            attached_revision: None,
             paths: if ready && held.serve && !held.missing { vec![path] } else { Vec::new() },
         }
     }

@@ -97,6 +97,7 @@ impl Script {
         let bits = u128::from(self.random.next_u64()) << 64 | u128::from(self.random.next_u64());
         let id = VolumeId(Uuid::from_u128(bits));
         self.desired.volumes.push(DesiredVolume {
+            attached: basalt_agent::AttachedHosts::default(),
             id,
             generation: Generation(1),
             epoch: Epoch { incarnation: 1, counter: self.desired.revision.index },

@@ -1,0 +1,85 @@
+//! Commands about attachments.
+
+use super::Context;
+use crate::attachment::{Attachment, AttachmentChange, AttachmentRefusal, Attachments};
+use crate::command::Receipt;
+use crate::ids::{NodeName, ObjectUid, VolumeName};
+use crate::refusal::Refusal;
+use crate::state::State;
+use crate::volume::{AllowedHosts, Volume};
+use std::collections::BTreeSet;
+
+impl State {
+    pub(super) fn set_attachments(
+        &mut self,
+        context: &mut Context<'_>,
+        name: &VolumeName,
+        uid: Option<&ObjectUid>,
+        change: &AttachmentChange,
+    ) -> Result<Receipt, Refusal> {
+        let volume = self.active(name, uid)?;
+        if volume.attachments.version != change.replaces {
+            return Err(AttachmentRefusal::Overtaken.into());
+        }
+        check_distinct(&change.attachments)?;
+        let attachments = volume.attachments.after(change, context.revision);
+        if attachments.all().count() > Attachments::MAX {
+            return Err(AttachmentRefusal::TooMany.into());
+        }
+        check_not_allowed(&attachments, &volume.spec.allowed_hosts)?;
+        let (id, node) = (volume.id, volume.placement.node.clone());
+        // The generation stays: a node refuses a lower one, so a recovery from a copy would stop every volume whose pod has moved since.
+        self.touch_volume(context, id, |volume| {
+            volume.attachments = attachments;
+            volume.blank &= !change.initialized;
+        });
+        context.desired(&node);
+        self.detach_from_lost(context, &node);
+        Ok(Receipt::Volume { id })
+    }
+
+    /// Ends the detaches that wait for disks which were declared lost: no data is left to protect.
+    pub(super) fn detach_from_lost(&mut self, context: &mut Context<'_>, name: &NodeName) {
+        let Some(node) = self.nodes.get(name) else { return };
+        let waits = |volume: &&Volume| {
+            !volume.attachments.detaching.is_empty() && node.is_lost(&volume.placement.pool)
+        };
+        let ids: Vec<_> = self.volumes_on(name).filter(waits).map(|volume| volume.id).collect();
+        for id in ids {
+            self.touch_volume(context, id, |volume| volume.attachments.detaching.clear());
+        }
+    }
+}
+
+/// Refuses attachments whose hosts are allowed anyway, as nobody could cut them off.
+pub(super) fn check_not_allowed(
+    attachments: &Attachments,
+    allowed: &AllowedHosts,
+) -> Result<(), AttachmentRefusal> {
+    match attachments.all().find(|attachment| allowed.allows(&attachment.host_nqn)).cloned() {
+        Some(Attachment { node, host_nqn: host, .. }) => Err(AttachmentRefusal::AllowedAnyway { node, host }),
+        None => Ok(()),
+    }
+}
+
+/// Refuses to end a volume that a node may still use.
+pub(super) fn check_detached(volume: &Volume) -> Result<(), AttachmentRefusal> {
+    let nodes: Vec<_> = volume.attachments.all().map(|attachment| attachment.node.to_string()).collect();
+    if nodes.is_empty() {
+        Ok(())
+    } else {
+        Err(AttachmentRefusal::Attached { volume: volume.name.clone(), nodes })
+    }
+}
+
+/// Refuses nodes that the target could not tell apart.
+fn check_distinct(attachments: &BTreeSet<Attachment>) -> Result<(), AttachmentRefusal> {
+    let (mut nodes, mut nqns, mut ids) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
+    for Attachment { node, host_nqn, host_id, .. } in attachments {
+        let distinct = nodes.insert(node) && nqns.insert(host_nqn) && ids.insert(host_id);
+        if !distinct || !host_nqn.as_str().starts_with("nqn.") {
+            return Err(AttachmentRefusal::Ambiguous { node: node.clone() });
+        }
+    }
+    Ok(())
+}

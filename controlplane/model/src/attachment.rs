@@ -1,0 +1,143 @@
+//! Attachments: access of Kubernetes nodes to a volume, which ends only once its target confirms it. docs/attachments.md has the states.
+
+use crate::ids::{HostId, HostNqn, NodeName, Revision, VolumeName};
+use crate::refusal::RefusalKind;
+use crate::volume::{VolumeHealth, VolumeObserved};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+
+/// Access of one Kubernetes node to a volume.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Attachment {
+    /// Name of the Kubernetes node, which need not be a storage node.
+    pub node: NodeName,
+    /// NQN with which it connects.
+    pub host_nqn: HostNqn,
+    /// Host identifier with which it connects.
+    pub host_id: HostId,
+    /// Write protection for this node alone.
+    pub read_only: bool,
+}
+
+/// Attachments of a volume, by state. The three sets are disjoint.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Attachments {
+    /// Version that the last change gave them; 0 before the first.
+    pub version: u64,
+    /// Revision of the last change. Unlike a generation, it is never issued again after a recovery.
+    pub revision: Option<Revision>,
+    /// Hosts that the target may not let in yet.
+    pub attaching: BTreeSet<Attachment>,
+    /// Hosts that the target lets in.
+    pub attached: BTreeSet<Attachment>,
+    /// Hosts that are to be cut off, and may still write.
+    pub detaching: BTreeSet<Attachment>,
+}
+
+impl Attachments {
+    /// Most attachments of a volume, in all states; a change that needs more is refused.
+    pub const MAX: usize = 256;
+
+    /// Returns true if nothing was ever attached.
+    pub fn is_unused(&self) -> bool {
+        *self == Self::default()
+    }
+
+    /// Attachments whose hosts are to be let in.
+    pub fn wanted(&self) -> BTreeSet<Attachment> {
+        &self.attaching | &self.attached
+    }
+
+    /// Attachments in all states.
+    pub fn all(&self) -> impl Iterator<Item = &Attachment> {
+        self.detaching.iter().chain(&self.attaching).chain(&self.attached)
+    }
+
+    /// Attachments after a change at `revision`. An equal list gets a new revision too: after a recovery the target may have another.
+    pub(crate) fn after(&self, change: &AttachmentChange, revision: Revision) -> Self {
+        let (before, wanted) = (self.wanted(), &change.attachments);
+        Self {
+            version: change.version,
+            revision: Some(revision),
+            attaching: wanted - &self.attached,
+            attached: wanted & &self.attached,
+            detaching: &(&before | &self.detaching) - wanted,
+        }
+    }
+
+    /// Takes a report of the target. One about an earlier list confirms nothing.
+    pub(crate) fn confirm(&mut self, observed: &VolumeObserved) {
+        if observed.attached_revision != self.revision
+            && !basalt_clock::planted!("attachment-old-report-confirms")
+        {
+            return;
+        }
+        self.detaching.clear();
+        if observed.health == VolumeHealth::Online {
+            self.attached.append(&mut self.attaching);
+        }
+    }
+}
+
+/// Compare-and-swap of a volume's attachments. The comparison voids a delayed request, which would let a detached host in again.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AttachmentChange {
+    /// Version that the attachments must have.
+    pub replaces: u64,
+    /// Version that they have afterwards.
+    pub version: u64,
+    /// All attachments that are wanted; others are detached.
+    pub attachments: BTreeSet<Attachment>,
+    /// Mark of a volume that a node has formatted or used: it is not blank any more.
+    pub initialized: bool,
+}
+
+/// Reason why a command is refused because of attachments.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[serde(rename_all = "snake_case")]
+pub enum AttachmentRefusal {
+    /// Change that another one has overtaken.
+    #[error("the attachments have changed since they were read: read them again")]
+    Overtaken,
+    /// Host that would be both attached and allowed.
+    #[error(
+        "spec.allowedHosts would let node {node} in, so that it could not be cut off: leave \"*\" and {host} out of spec.allowedHosts \
+         while the node is attached"
+    )]
+    AllowedAnyway {
+        /// The node.
+        node: NodeName,
+        /// NQN of the node.
+        host: HostNqn,
+    },
+    /// Attachment that does not name one host of its own.
+    #[error(
+        "spec.attachments: node {node} needs one entry, with a host NQN such as nqn.2014-08.org.example:a and a host identifier that no other node has"
+    )]
+    Ambiguous {
+        /// The node.
+        node: NodeName,
+    },
+    /// More than [`Attachments::MAX`].
+    #[error("a volume has at most {} attachments, with those that are being detached", Attachments::MAX)]
+    TooMany,
+    /// Deletion or release of a volume that is attached.
+    #[error("volume {volume} is attached to {}: detach it first", .nodes.join(", "))]
+    Attached {
+        /// The volume.
+        volume: VolumeName,
+        /// Names of the nodes.
+        nodes: Vec<String>,
+    },
+}
+
+impl AttachmentRefusal {
+    pub(crate) fn kind(&self) -> RefusalKind {
+        match self {
+            Self::Overtaken => RefusalKind::Conflict,
+            Self::AllowedAnyway { .. } | Self::Ambiguous { .. } => RefusalKind::Invalid,
+            Self::TooMany => RefusalKind::Exhausted,
+            Self::Attached { .. } => RefusalKind::Precondition,
+        }
+    }
+}

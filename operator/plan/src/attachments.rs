@@ -1,0 +1,173 @@
+//! The plan for the attachments of one `Volume`.
+//!
+//! A node that is missing from `status.attachments` must be unable to write, whichever request is still under way. Two rules see to that:
+//!
+//! * Write-ahead: a node stands in the status before the control plane is asked to let it in. The write fails for an old copy of
+//!   the object, so it is made even if it changes nothing.
+//! * Barrier: it leaves the status only once the control plane has the list of the object's present generation. That change voids all
+//!   requests of earlier generations.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use basalt_crds as crds;
+use basalt_crds::volume::{AttachmentState, AttachmentStatus};
+use basalt_model::{AttachmentChange, Attachments, Mutation, Node, Volume};
+
+use crate::condition_reason::{ConditionReason, hindrance, refused};
+use crate::intent::{Intent, Rejection, RejectionKind};
+use crate::object::{Facts, Recorded};
+use crate::ownership::{self, Obstacle};
+use crate::spec::attachment;
+use crate::{Seen, VolumeSight};
+
+/// Next step for the attachments of a volume, and their status.
+#[derive(Debug, Default)]
+pub(crate) struct AttachmentPlan {
+    /// Entries of `status.attachments`, ordered by node.
+    pub(crate) entries: Vec<AttachmentStatus>,
+    /// Request that goes before all others of the volume, so that their refusal holds no attach or detach back.
+    pub(crate) intent: Option<Intent>,
+    /// True if the status must be written before the request is sent.
+    pub(crate) write_ahead: bool,
+    /// Reason why an attach or detach is not complete.
+    pub(crate) waiting: Option<ConditionReason>,
+}
+
+impl AttachmentPlan {
+    pub(crate) fn new(
+        object: &crds::Volume,
+        facts: &Facts<'_>,
+        recorded: &Recorded<'_>,
+        seen: &Seen<VolumeSight>,
+        rejection: Option<&Rejection>,
+    ) -> Self {
+        let Seen::Answered { cluster, found: sight } = seen else { return Self::idle(last_known(object)) };
+        let none = Attachments::default();
+        match ownership::find(facts, recorded, *cluster, sight) {
+            Ok(Some(present)) if !present.is_going() => {
+                Self::of(object, facts, present, sight.node.as_ref(), rejection)
+            }
+            // The control plane ends no volume that is attached.
+            Ok(_) | Err(Obstacle::Released(_) | Obstacle::InTrash(_)) => {
+                Self::idle(entries(object, &none, &[]))
+            }
+            // The object may be a lost one that was applied again. Its nodes still write.
+            Err(Obstacle::NameTaken(other)) => Self::idle(entries(object, &other.attachments, &[])),
+            Err(Obstacle::OtherCluster { .. } | Obstacle::NoRecord { .. } | Obstacle::Replaced { .. }) => {
+                Self::idle(last_known(object))
+            }
+        }
+    }
+
+    /// Names of the nodes that have access or may have it, for a sentence.
+    pub(crate) fn nodes(&self) -> String {
+        names(self.entries.iter())
+    }
+
+    /// Plan for a volume that cannot be changed now.
+    fn idle(entries: Vec<AttachmentStatus>) -> Self {
+        let waiting = under_way(&entries).map(|work| {
+            ConditionReason::new("Applying", format!("waiting to {work}: the condition Synced says why"))
+        });
+        Self { entries, waiting, ..Self::default() }
+    }
+
+    fn of(
+        object: &crds::Volume,
+        facts: &Facts<'_>,
+        present: &Volume,
+        node: Option<&Node>,
+        rejection: Option<&Rejection>,
+    ) -> Self {
+        let (has, listed) = (&present.attachments, listed(object));
+        let version = facts.generation.unsigned_abs();
+        // An entry that would be refused is left out, so that it holds no other node back. The condition Synced names it.
+        let valid = object.spec.attachments.iter().filter_map(|asked| attachment(asked).ok());
+        let attachments: BTreeSet<_> =
+            valid.filter(|asked| !present.spec.allowed_hosts.allows(&asked.host_nqn)).collect();
+        let initialized = object.spec.initialized && present.blank;
+        let needs_barrier = !listed.is_empty() && has.version != version;
+        // A higher version means an old copy of the object, or an object that was restored: the write tells them apart.
+        let write_ahead = !attachments.is_subset(&has.wanted()) || has.version > version;
+        let intent = (needs_barrier || initialized || attachments != has.wanted()).then(|| {
+            let change = AttachmentChange { replaces: has.version, version, attachments, initialized };
+            let (name, uid) = (present.name.clone(), Some(facts.owner.clone()));
+            Intent::new(facts, present.modified.0, Mutation::SetAttachments { name, uid, change })
+        });
+        let rejection = rejection.filter(|_| intent.is_some());
+        // Below their feature level the control plane refuses the barrier, and has let nobody in.
+        let unsupported = has.is_unused()
+            && rejection.is_some_and(|rejection| rejection.kind == RejectionKind::Precondition);
+        let entries = entries(object, has, if needs_barrier && !unsupported { listed } else { &[] });
+        let waiting = rejection
+            .map(refused)
+            .or_else(|| under_way(&entries).map(|work| waiting_for_target(&work, present, node)));
+        Self { entries, intent, write_ahead, waiting }
+    }
+}
+
+fn listed(object: &crds::Volume) -> &[AttachmentStatus] {
+    object.status.as_ref().map_or(&[], |status| &status.attachments)
+}
+
+/// Entries while the control plane says nothing of the volume: none leaves.
+fn last_known(object: &crds::Volume) -> Vec<AttachmentStatus> {
+    match &object.status {
+        Some(status) if status.observed_generation == object.metadata.generation => {
+            status.attachments.clone()
+        }
+        _ => entries(object, &Attachments::default(), listed(object)),
+    }
+}
+
+/// One entry for each node that is asked for, that the control plane has, or that is `kept` from the status before.
+fn entries(object: &crds::Volume, has: &Attachments, kept: &[AttachmentStatus]) -> Vec<AttachmentStatus> {
+    let kept =
+        kept.iter().map(|old| (old.node.as_str(), (old.host_nqn.as_str(), AttachmentState::Detaching)));
+    let mut nodes: BTreeMap<_, _> = kept.collect();
+    for known in has.all() {
+        nodes.insert(known.node.as_str(), (known.host_nqn.as_str(), AttachmentState::Detaching));
+    }
+    for asked in &object.spec.attachments {
+        let is_attached = attachment(asked).is_ok_and(|asked| has.attached.contains(&asked));
+        let state = if is_attached { AttachmentState::Attached } else { AttachmentState::Attaching };
+        nodes.insert(&asked.node, (&asked.host_nqn, state));
+    }
+    let entries = nodes.into_iter();
+    entries
+        .map(|(node, (nqn, state))| AttachmentStatus {
+            node: node.to_owned(),
+            host_nqn: nqn.to_owned(),
+            state,
+        })
+        .collect()
+}
+
+/// Work that is left, as a part of a sentence: "detach a and attach b, c".
+fn under_way(entries: &[AttachmentStatus]) -> Option<String> {
+    let part = |(verb, state)| {
+        let nodes = names(entries.iter().filter(|entry| entry.state == state));
+        (!nodes.is_empty()).then(|| format!("{verb} {nodes}"))
+    };
+    let kinds = [("detach", AttachmentState::Detaching), ("attach", AttachmentState::Attaching)];
+    kinds.into_iter().filter_map(part).reduce(|first, second| format!("{first} and {second}"))
+}
+
+/// Names of the first nodes, and the number of the others.
+fn names<'a>(mut entries: impl Iterator<Item = &'a AttachmentStatus>) -> String {
+    const NAMED_MAX: usize = 8;
+    let named: Vec<_> = entries.by_ref().take(NAMED_MAX).map(|entry| entry.node.as_str()).collect();
+    match entries.count() {
+        0 => named.join(", "),
+        more => format!("{} and {more} more", named.join(", ")),
+    }
+}
+
+fn waiting_for_target(work: &str, present: &Volume, node: Option<&Node>) -> ConditionReason {
+    let why = hindrance(node, &present.placement.pool);
+    let reason = if why.is_empty() { "Applying" } else { "TargetUnavailable" };
+    ConditionReason::new(
+        reason,
+        format!("waiting for storage node {} to {work}{why}", present.placement.node),
+    )
+}
