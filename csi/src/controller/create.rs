@@ -54,19 +54,26 @@ async fn make(call: &Call, order: &Order) -> Result<Volume, Status> {
             call.volumes.create(&order.object(snapshot.as_ref(), call.default_thin)?).await?
         }
     };
-    call.volumes.finish(volume, Volume::is_ready, failure).await
+    call.volumes.finish(volume, |volume| volume.is_ready() && failure(volume).is_none(), failure).await
 }
 
 /// Returns the reason why a volume cannot be made. The volume is then deleted, so it must never have been in use.
 fn failure(volume: &Volume) -> Option<Status> {
-    let status = volume.status.as_ref()?;
+    let (spec, status) = (&volume.spec, volume.status.as_ref()?);
+    let is_adopted =
+        spec.volume_id.is_some() || (status.owner_uid.is_some() && status.owner_uid != volume.uid());
+    let is_open = !spec.attachments.is_empty() || !spec.allowed_hosts.is_empty();
     // Publishing changes the specification, and with it the generation.
-    if volume.metadata.generation != Some(1) || volume.spec.initialized || volume.spec.volume_id.is_some() {
+    if volume.metadata.generation != Some(1) || spec.initialized || is_adopted || is_open {
         return None;
     }
     match status.phase? {
         VolumePhase::Pending => volume.refusal(),
         VolumePhase::Faulted => Some(Status::internal(volume.hindrance())),
+        // Below that level the control plane does not record that a volume is new, so no node would ever format it.
+        VolumePhase::Online if spec.source.is_none() && !status.blank => Some(Status::failed_precondition(
+            "claims need feature level 6: finish the cluster's upgrade, which `kubectl get bsc` shows",
+        )),
         _ => None,
     }
 }
@@ -179,5 +186,23 @@ mod tests {
         assert!(!fails(3, false, "Faulted"), "published once");
         assert!(!fails(1, true, "Faulted"), "applied anew from a backup");
         assert!(!fails(1, false, "Unavailable") && !fails(1, false, "Pending"));
+    }
+
+    #[test]
+    fn a_new_volume_that_no_node_would_format_is_given_up() {
+        let fails = |part: &str, field: &str, value| {
+            let mut volume = json!({
+                "metadata": {"generation": 1, "uid": "own"},
+                "spec": {"size": "1Gi"},
+                "status": {"phase": "Online", "ownerUid": "own"},
+            });
+            volume[part][field] = value;
+            failure(&serde_json::from_value(volume).unwrap()).is_some()
+        };
+        assert!(fails("status", "blank", json!(false)));
+        assert!(!fails("status", "blank", json!(true)));
+        assert!(!fails("status", "ownerUid", json!("earlier")));
+        assert!(!fails("spec", "source", json!({"snapshot": "s"})));
+        assert!(!fails("spec", "allowedHosts", json!(["*"])));
     }
 }

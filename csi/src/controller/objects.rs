@@ -69,11 +69,17 @@ pub(super) trait Object:
         self.labels().get(MANAGED_BY.0).is_some_and(|value| value == MANAGED_BY.1)
     }
 
-    /// Returns the operator's words for the first condition that is not true.
-    fn hindrance(&self) -> &str {
-        let mut conditions = ["Ready", "Synced"].into_iter().filter_map(|name| self.condition(name));
-        let unmet = conditions.find(|condition| condition.status != "True");
-        unmet.map_or("its status does not say so yet; does basalt-operator run?", |unmet| &unmet.message)
+    /// Returns the operator's words for the conditions that are not true.
+    fn hindrance(&self) -> String {
+        let conditions =
+            ["Ready", "Synced", "AttachmentsSynced"].into_iter().filter_map(|name| self.condition(name));
+        let unmet = conditions.filter(|condition| condition.status != "True");
+        let mut messages: Vec<_> = unmet.map(|condition| condition.message.as_str()).collect();
+        messages.dedup();
+        if messages.is_empty() {
+            return "its status does not say so yet; does basalt-operator run?".to_owned();
+        }
+        messages.join("; ")
     }
 
     /// Returns the control plane's refusal of the present specification. The reasons are those of `basalt_plan::RejectionKind`.
