@@ -12,6 +12,7 @@
 mod conditions;
 mod kubernetes;
 mod manifests;
+mod object_name;
 mod retention;
 mod rules;
 mod size;
@@ -23,6 +24,7 @@ mod volume_access;
 pub use conditions::{Condition, Conditions, Status};
 pub use kubernetes::{KUBERNETES_MINOR_MIN, OldKubernetes, check_kubernetes};
 pub use manifests::{Manifest, ManifestError, manifests};
+pub use object_name::is_object_name;
 pub use retention::Retention;
 pub use rules::NOT_AS_CREATED;
 pub use size::{Size, SizeError, format_bytes};

@@ -1,5 +1,6 @@
 //! Errors that the controller and node services have in common.
 
+pub use basalt_crds::is_object_name;
 use tonic::Status;
 
 /// Returns the value of a required text field.
@@ -20,14 +21,4 @@ pub fn apiserver(error: kube::Error) -> Status {
             Status::unavailable(format!("cannot ask the apiserver: {}", basalt_telemetry::sentence(&other)))
         }
     }
-}
-
-/// Returns true if an object can have this name. kube puts names into URLs unescaped, so every id is checked first.
-pub fn is_object_name(name: &str) -> bool {
-    let is_label = |label: &str| {
-        !label.is_empty()
-            && label.trim_matches('-') == label
-            && label.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-'))
-    };
-    name.len() <= 253 && name.split('.').all(is_label)
 }

@@ -8,6 +8,7 @@
 
 pub mod backoff;
 pub mod control_plane;
+pub mod dead_nodes;
 pub mod election;
 mod events;
 pub mod grpc;

@@ -86,6 +86,7 @@ async fn serve(config: Config, readiness: Readiness) -> anyhow::Result<()> {
             identity: config.identity,
             duration: config.lease_duration,
         },
+        delete_pods_of_dead_nodes: config.delete_pods_of_dead_nodes,
         readiness,
     };
     let mut terminate = signal(SignalKind::terminate())?;

@@ -20,6 +20,7 @@ use tokio_stream::wrappers::{ReceiverStream, WatchStream};
 
 use crate::backoff::{Backoff, WatchPauses, random_fraction};
 use crate::control_plane::ControlPlane;
+use crate::dead_nodes::DeadNodes;
 use crate::election::{Election, ElectionConfig, Lost};
 use crate::grpc::Members;
 use crate::kubernetes;
@@ -51,6 +52,8 @@ pub struct Operator {
     pub control: ControlClient,
     /// Settings of the leader election.
     pub election: ElectionConfig,
+    /// True if the pods of dead nodes are deleted.
+    pub delete_pods_of_dead_nodes: bool,
     /// Readiness checks of the process.
     pub readiness: Readiness,
 }
@@ -176,11 +179,20 @@ async fn lead(
         volume_loop,
         node_loop,
         snapshot_loop,
+        release_dead_nodes(operator, leadership),
         follow(operator.control.clone(), &watch_cache, &triggers),
         count(&volumes, &nodes, &snapshots, &backoff),
         listed(&volumes, &nodes, &snapshots, &gates.resources),
         check_definitions(&store),
     );
+}
+
+async fn release_dead_nodes(operator: &Operator, leadership: &Leadership) {
+    if operator.delete_pods_of_dead_nodes {
+        DeadNodes::new(operator.kube.clone(), operator.election.identity.clone(), leadership.clone())
+            .run()
+            .await;
+    }
 }
 
 /// Says at once, and not only when something is deleted, that a permission is missing.

@@ -36,6 +36,9 @@ pub struct Settings {
     /// Seconds after its last renewal at which a leader counts as gone, from 4 to 60
     #[arg(long, env = "BASALT_LEASE_SECONDS")]
     lease_seconds: Option<u64>,
+    /// Delete a dead node's pods that use only Basalt volumes, once the node is cut off from them
+    #[arg(long, env = "BASALT_DELETE_PODS_OF_DEAD_NODES", num_args = 0..=1, default_missing_value = "true")]
+    delete_pods_of_dead_nodes: Option<bool>,
     /// The certificate of the cluster's authority, PEM
     #[arg(long, env = "BASALT_TLS_CA", value_name = "FILE")]
     #[serde(default, deserialize_with = "basalt_settings::path")]
@@ -79,6 +82,8 @@ pub struct Config {
     pub lease_name: String,
     /// Duration of the lease.
     pub lease_duration: Duration,
+    /// True if the pods of dead nodes are deleted.
+    pub delete_pods_of_dead_nodes: bool,
     /// Security of the connections to the control plane.
     pub security: SecurityConfig,
     /// Format of log lines.
@@ -169,6 +174,7 @@ impl Settings {
             lease_namespace: self.lease_namespace.unwrap_or_else(|| "kube-system".to_owned()),
             lease_name: self.lease_name.unwrap_or_else(|| "basalt-operator".to_owned()),
             lease_duration: Duration::from_secs(lease_seconds),
+            delete_pods_of_dead_nodes: self.delete_pods_of_dead_nodes.unwrap_or(false),
             security,
             log_format: self.log_format.as_deref().unwrap_or("text").parse()?,
             log_filter: self.log_filter.unwrap_or_else(|| "info".to_owned()),
@@ -217,6 +223,7 @@ mod tests {
             .unwrap();
         let settings = Settings { lease_name: Some("flag".to_owned()), ..plaintext() };
         let config = settings.or_file(&path).unwrap().check().unwrap();
+        assert!(!config.delete_pods_of_dead_nodes, "off by default");
         assert_eq!(config.lease_name, "flag");
         assert_eq!(config.lease_namespace, "file");
         assert_eq!(config.control, ["127.0.0.1:7000"]);

@@ -12,6 +12,7 @@
 
 mod attachments;
 mod condition_reason;
+pub mod dead_nodes;
 mod definition;
 mod events;
 mod immutable;

@@ -1,0 +1,176 @@
+//! The loop that deletes the pods of dead nodes, by the plan of [`basalt_plan::dead_nodes`].
+//!
+//! The loop has no cache. It lists the nodes, and reads pods and claims only while a node is dead.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Debug;
+use std::time::Duration;
+
+use basalt_crds::{GROUP, Volume};
+use basalt_plan::dead_nodes::{ClaimName, Sight, Step, claims, dead, plan};
+use basalt_plan::{Event, EventKind};
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
+use k8s_openapi::api::storage::v1::VolumeAttachment;
+use k8s_openapi::jiff::Timestamp;
+use kube::api::{DeleteParams, ListParams, Preconditions};
+use kube::{Api, Client, Resource, ResourceExt};
+use serde::de::DeserializeOwned;
+
+use crate::events::Recorder;
+use crate::leadership::{Leadership, LeadershipLost};
+
+/// Pause between two passes while no pod is leaving.
+const IDLE_PAUSE: Duration = Duration::from_secs(10);
+/// Pause while a pod is leaving. It is short, because Kubernetes tries to attach again as long as the pod exists.
+const BUSY_PAUSE: Duration = Duration::from_secs(1);
+/// Longest pass. The next one begins with fresh observations.
+const PASS_TIME_MAX: Duration = Duration::from_secs(60);
+
+/// Deleter of the pods of dead nodes.
+pub struct DeadNodes {
+    kube: Client,
+    recorder: Recorder,
+    leadership: Leadership,
+}
+
+/// Reason why a step was not taken.
+#[derive(Debug, thiserror::Error)]
+enum StepError {
+    #[error(transparent)]
+    Apiserver(#[from] kube::Error),
+    #[error(transparent)]
+    Leadership(#[from] LeadershipLost),
+}
+
+impl DeadNodes {
+    /// Returns a deleter whose events name `instance`.
+    #[must_use]
+    pub fn new(kube: Client, instance: String, leadership: Leadership) -> Self {
+        Self { recorder: Recorder::new(kube.clone(), instance), kube, leadership }
+    }
+
+    /// Runs until the future is dropped.
+    pub async fn run(&self) {
+        loop {
+            let mut pause = IDLE_PAUSE;
+            match tokio::time::timeout(PASS_TIME_MAX, self.pass()).await {
+                Ok(Ok(0)) => (),
+                Ok(Ok(_)) => pause = BUSY_PAUSE,
+                Ok(Err(error)) => {
+                    tracing::warn!(%error, "cannot look for pods of dead nodes; will try again")
+                }
+                Err(_) => tracing::warn!("the look for pods of dead nodes took too long; will try again"),
+            }
+            tokio::time::sleep(pause).await;
+        }
+    }
+
+    /// Takes the next step for each pod that is to leave a dead node. Returns the number of steps.
+    ///
+    /// # Errors
+    /// A failed read. A failed step is only logged, so that it holds no other pod back.
+    pub async fn pass(&self) -> Result<usize, kube::Error> {
+        let nodes = Api::<Node>::all(self.kube.clone()).list(&ListParams::default()).await?.items;
+        let mut steps = 0;
+        for node in dead(&nodes, Timestamp::now()) {
+            let name = node.name_any();
+            let (sight, attachments) = self.observe(&name).await?;
+            for (pod, step) in plan(&name, &sight) {
+                match self.take(node, pod, &step, &attachments).await {
+                    Ok(()) => steps += 1,
+                    Err(error) => {
+                        tracing::warn!(node = name, pod = pod.name_any(), ?step, %error, "a step has failed");
+                    }
+                }
+            }
+        }
+        Ok(steps)
+    }
+
+    /// Returns the node's pods with their volumes, and its VolumeAttachments that are not deleted yet.
+    async fn observe(&self, node: &str) -> kube::Result<(Sight, BTreeMap<ClaimName, VolumeAttachment>)> {
+        let fields = format!("spec.nodeName={node},status.phase!=Succeeded,status.phase!=Failed");
+        let pods =
+            Api::<Pod>::all(self.kube.clone()).list(&ListParams::default().fields(&fields)).await?.items;
+        let (mut volumes, mut claim_by_persistent_volume) = (BTreeMap::new(), BTreeMap::new());
+        for claim in pods.iter().flat_map(claims).collect::<BTreeSet<_>>() {
+            if let Some((persistent_volume, volume)) = self.resolve(&claim).await? {
+                claim_by_persistent_volume.insert(persistent_volume, claim.clone());
+                volumes.insert(claim, volume);
+            }
+        }
+        if volumes.is_empty() {
+            return Ok(Default::default());
+        }
+        let all = Api::<VolumeAttachment>::all(self.kube.clone()).list(&ListParams::default()).await?;
+        let attachments = all.into_iter().filter_map(|attachment| {
+            let claim =
+                claim_by_persistent_volume.get(attachment.spec.source.persistent_volume_name.as_ref()?)?;
+            let stands =
+                attachment.spec.node_name == node && attachment.metadata.deletion_timestamp.is_none();
+            stands.then(|| (claim.clone(), attachment))
+        });
+        Ok((Sight { pods, volumes }, attachments.collect()))
+    }
+
+    /// Returns the name of a claim's PersistentVolume, and its `Volume`. Returns `None` for a claim that is not bound to Basalt.
+    async fn resolve(&self, (namespace, name): &ClaimName) -> kube::Result<Option<(String, Volume)>> {
+        let claim = get::<PersistentVolumeClaim>(Api::namespaced(self.kube.clone(), namespace), name).await?;
+        // The owner of a claim that is not bound can name anybody's PersistentVolume in it.
+        let bound =
+            claim.and_then(|claim| (claim.status?.phase? == "Bound").then_some(claim.spec?.volume_name?));
+        let Some(bound) = bound else { return Ok(None) };
+        let persistent = get::<PersistentVolume>(Api::all(self.kube.clone()), &bound).await?;
+        let source = persistent.and_then(|volume| volume.spec?.csi).filter(|source| source.driver == GROUP);
+        let Some(source) = source else { return Ok(None) };
+        Ok(get(Api::all(self.kube.clone()), &source.volume_handle).await?.map(|volume| (bound, volume)))
+    }
+
+    async fn take(
+        &self,
+        node: &Node,
+        pod: &Pod,
+        step: &Step,
+        attachments: &BTreeMap<ClaimName, VolumeAttachment>,
+    ) -> Result<(), StepError> {
+        let namespace = pod.namespace().unwrap_or_default();
+        let pods = Api::namespaced(self.kube.clone(), &namespace);
+        match step {
+            Step::Terminate { grace_seconds } => self.delete(pods, pod, *grace_seconds).await?,
+            Step::CutOff(claims) => {
+                for attachment in claims.iter().filter_map(|claim| attachments.get(claim)) {
+                    self.delete(Api::all(self.kube.clone()), attachment, 0).await?;
+                }
+            }
+            Step::Delete => {
+                self.delete(pods, pod, 0).await?;
+                let name = pod.name_any();
+                let note = format!(
+                    "deleted pod {namespace}/{name}: the node is unreachable and cut off from its volumes"
+                );
+                tracing::info!(node = node.name_any(), "{note}");
+                let event = Event { kind: EventKind::Warning, reason: "PodDeleted".to_owned(), note };
+                self.recorder.publish(node.object_ref(&()), &event).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Deletes an object, and never a successor of the same name.
+    async fn delete<K>(&self, api: Api<K>, object: &K, grace_seconds: u32) -> Result<(), StepError>
+    where
+        K: Resource + Clone + Debug + DeserializeOwned,
+    {
+        let same = Preconditions { uid: object.uid(), resource_version: None };
+        let params = DeleteParams::default().preconditions(same).grace_period(grace_seconds);
+        match self.leadership.within(api.delete(&object.name_any(), &params)).await? {
+            Err(kube::Error::Api(status)) if matches!(status.code, 404 | 409) => Ok(()),
+            deleted => Ok(deleted.map(drop)?),
+        }
+    }
+}
+
+/// Reads the object that a field names. Kubernetes does not check such a field.
+async fn get<K: Clone + Debug + DeserializeOwned>(api: Api<K>, name: &str) -> kube::Result<Option<K>> {
+    if basalt_crds::is_object_name(name) { api.get_opt(name).await } else { Ok(None) }
+}
