@@ -69,8 +69,6 @@ use crate::{Condition, Retention, Size, rules};
         json_path = ".status.conditions[?(@.type==\"Ready\")].message", priority = "1")
 )]
 #[x_kube(
-    validation = Rule::new("!has(self.source) || self.thin").message(
-        "spec.thin must be true with spec.source: a volume that is restored shares its snapshot's data"),
     validation = Rule::new("!has(self.source) || !has(self.volumeId)").message(
         "spec.source and spec.volumeId exclude each other: a volume that exists begins as nothing else"),
     validation = Rule::new("!has(self.attachments) || !has(self.allowedHosts) || \

@@ -171,7 +171,7 @@ fn thin_is_for_good() {
 }
 
 #[test]
-fn a_volume_is_restored_thin_and_once() {
+fn a_volume_is_restored_once() {
     let from =
         |snapshot: &str| volume(json!({ "size": "2Gi", "thin": true, "source": { "snapshot": snapshot } }));
     accepted::<Volume>(&from("monday"), None);
@@ -184,7 +184,7 @@ fn a_volume_is_restored_thin_and_once() {
     refused::<Volume>(&from("monday"), Some(&blank), "spec.source is immutable");
     refused::<Volume>(&from("Monday!"), None, "spec.source.snapshot must be");
     let thick = volume(json!({ "size": "1Gi", "source": { "snapshot": "monday" } }));
-    refused::<Volume>(&thick, None, "spec.thin must be true with spec.source");
+    accepted::<Volume>(&thick, None);
     let mut both = from("monday");
     both["spec"]["volumeId"] = json!("0f0f0f0f-0000-4000-8000-000000000001");
     refused::<Volume>(&both, None, "exclude each other");

@@ -221,8 +221,6 @@ spec:
             - size
             type: object
             x-kubernetes-validations:
-            - message: "spec.thin must be true with spec.source: a volume that is restored shares its snapshot's data"
-              rule: "!has(self.source) || self.thin"
             - message: "spec.source and spec.volumeId exclude each other: a volume that exists begins as nothing else"
               rule: "!has(self.source) || !has(self.volumeId)"
           status:

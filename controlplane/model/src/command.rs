@@ -51,6 +51,8 @@ impl FeatureLevel {
     pub const TRASH: FeatureLevel = FeatureLevel(5);
     /// Level of attachments, blank volumes and the list of a node's blank disks.
     pub const ATTACHMENTS: FeatureLevel = FeatureLevel(6);
+    /// Level of thick volumes that are restored from snapshots. Older daemons would make them thin.
+    pub const FULL_COPIES: FeatureLevel = FeatureLevel(6);
     /// The highest level that this program supports.
     pub const SUPPORTED: FeatureLevel = Self::ATTACHMENTS;
 }

@@ -480,7 +480,7 @@ words!(
         /// Size that is not less than the present one.
         NotShrink => "a volume never shrinks",
         /// A volume that shares a snapshot's data.
-        ThinAsItsSource => "it must be true with spec.source: what is restored shares its snapshot's data",
+        ThinAsItsSource => "it must be true with spec.source until the feature level is raised to 6",
         /// List with at least one entry.
         AtLeastOne => "at least one is needed",
         /// The bounded lists.

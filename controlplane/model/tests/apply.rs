@@ -647,6 +647,26 @@ fn a_snapshot_is_taken_restored_and_deleted() {
 }
 
 #[test]
+fn a_thick_restore_needs_its_level_and_all_of_its_space() {
+    let mut state = ready_at(FeatureLevel::TRASH);
+    apply(&mut state, create_as(1, 1, 1, 1, VolumeSpec { thin: true, ..volume_spec(10) }, false));
+    reported(&mut state, 1, 10);
+    apply(&mut state, snapshot(1, 1, 1, 7, false));
+    reported(&mut state, 7, 10);
+    let thick = |mib| {
+        let Body::CreateVolume(mut create) = restore(2, 1, 1, 9, mib, 7) else { unreachable!() };
+        create.spec.thin = false;
+        Body::CreateVolume(create)
+    };
+    let early = apply(&mut state, thick(20)).result.unwrap_err().to_string();
+    assert!(early.contains("feature level is raised to 6"), "{early}");
+    apply(&mut state, Body::SetFeatureLevel { level: FeatureLevel::FULL_COPIES }).result.unwrap();
+    assert!(matches!(apply(&mut state, thick(120)).result, Err(Refusal::PoolTooSmall { .. })));
+    apply(&mut state, thick(20)).result.unwrap();
+    assert_eq!(state.volumes()[&VolumeId::from_random(9)].footprint, Bytes(20 << 20));
+}
+
+#[test]
 fn a_snapshot_of_a_thick_volume_keeps_room_for_all_that_may_be_overwritten() {
     let mut state = with_volume(false);
     for n in 1..=7 {

@@ -13,7 +13,7 @@ metadata:
   name: data-restored
 spec:
   size: 512Mi
-  thin: true
+  thin: true   # shares the snapshot's data; without it, the volume is a full copy
   source:
     snapshot: data-monday
   allowedHosts: ["*"]

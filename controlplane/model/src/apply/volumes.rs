@@ -391,7 +391,7 @@ impl State {
         if spec.read_only {
             self.needs(FeatureLevel::READ_ONLY)?;
         }
-        if spec.source.is_some() && !spec.thin {
+        if spec.source.is_some() && !spec.thin && self.level < FeatureLevel::FULL_COPIES {
             return Err(Refusal::OutOfRange { field: Field::Thin, rule: Rule::ThinAsItsSource });
         }
         if spec.allowed_hosts.0.len() > AllowedHosts::MAX {
