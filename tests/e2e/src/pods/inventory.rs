@@ -24,7 +24,7 @@ const OBJECTS: [&str; 10] = [
 /// Script that lists a node's mounts, state files and NVMe/TCP peers.
 const ON_NODE: &str = r#"set -e
     awk '$5 ~ "kubernetes.io.csi|^/run/basalt/" { print "mount", $5 }' /proc/1/mountinfo
-    find /run/basalt -xdev -name '*.json' -printf 'file %p\n'
+    find /run/basalt -xdev -name '*.json' -printf 'state files in %h\n' | uniq -c
     ss --no-header --tcp --numeric state established dport 4420 | awk '{ print "connection to", $4 }'"#;
 
 impl Pods {
@@ -59,8 +59,13 @@ impl Pods {
         }
         for device in fs::read_dir("/sys/block")? {
             let file = fs::read_to_string(device?.path().join("loop/backing_file")).unwrap_or_default();
-            // The initiator's, and kubelet's on top of a raw block volume.
-            if file.starts_with("/basalt-") || file.contains("pvc-") {
+            // A device with a record was counted with the state files. kubelet has a device of its own on a raw block volume.
+            let is_orphan = file.trim().strip_prefix("/basalt-").is_some_and(|mark| {
+                !Nodes::NAMES
+                    .iter()
+                    .any(|node| self.nodes.folder(node).join(format!("run/initiator/{mark}.json")).exists())
+            });
+            if is_orphan || file.contains("pvc-") {
                 lines.insert(format!("loop device on {}", file.trim()));
             }
         }

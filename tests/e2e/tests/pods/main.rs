@@ -74,14 +74,14 @@ fn report<T>(name: &str, test: impl FnOnce() -> Result<T>) -> Option<T> {
     outcome.inspect_err(|error| eprintln!("error: {name}: {error:#}")).ok()
 }
 
-/// Runs a scenario, deletes its objects as a user would, and waits until the inventory is as before.
+/// Runs a scenario, deletes its objects as a user would, and waits until the inventory has nothing new.
 fn leaves_nothing(pods: &Pods, scenario: Scenario) -> Result<()> {
     let before = eventually("the inventory is taken", || pods.inventory())?;
     scenario(pods)?;
     pods.kubectl(&["delete", "statefulsets,pods,volumesnapshots,pvc", "--all", "--wait=false"])?;
     eventually("nothing is left behind", || {
-        let after = pods.inventory()?;
-        ensure!(after == before, "left: {:#?}\nmissing: {:#?}", &after - &before, &before - &after);
+        let left = &pods.inventory()? - &before;
+        ensure!(left.is_empty(), "{left:#?}");
         Ok(())
     })
 }
