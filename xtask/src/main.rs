@@ -59,7 +59,7 @@ enum Task {
     /// Build the product's programs as `up` runs them
     #[command(hide = true)]
     Programs,
-    /// Build the cached programs: etcd, kube-apiserver and kubectl
+    /// Build the cached Go programs: Kubernetes, Helm, the CSI sidecars and csi-sanity
     Fixture,
     /// The supervisor of a running cluster; `up` starts it
     #[command(hide = true)]

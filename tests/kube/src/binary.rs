@@ -41,6 +41,9 @@ impl GoProgram {
         Self("github.com/kubernetes-csi/external-snapshotter/v8/cmd/snapshot-controller");
     /// Controller manager, scheduler, kubelet and proxy.
     pub const NODES: Self = Self("./kube-nodes");
+    /// Programs that tests need beside the apiserver and the sidecars.
+    pub const TOOLS: [Self; 5] =
+        [Self::NODES, Self::HELM, Self::SNAPSHOT_CONTROLLER, Self::CSI_SANITY, Self::RECORDS];
     const FIXTURE: Self = Self("./kube-fixture");
 
     /// File name of the program.

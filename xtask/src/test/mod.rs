@@ -37,11 +37,14 @@ pub(crate) struct Arguments {
     /// Show the steps and run none
     #[arg(long)]
     list: bool,
+    /// Run the steps that take too long for CI instead
+    #[arg(long)]
+    nightly: bool,
 }
 
 /// Runs the steps; the last line on standard output is `N passed, N failed`.
 pub(crate) fn run(arguments: &Arguments) -> Result<()> {
-    let all = steps::all()?;
+    let all = if arguments.nightly { steps::nightly()? } else { steps::all()? };
     if let Some(unknown) =
         arguments.only.iter().find(|name| all.iter().all(|step| step.name != name.as_str()))
     {

@@ -19,14 +19,12 @@ pub(super) struct Step {
 /// Seeds of the simulator in one run.
 const SEEDS: &str = "--seeds=300";
 
+/// Command of end-to-end tests. They are chosen from the whole workspace: one package alone has other features, and would be compiled again.
+const END_TO_END: &str = "cargo test --locked --workspace";
+
 /// Returns the steps in the order in which they run: quick ones first, then those whose builds others need.
 pub(super) fn all() -> Result<Vec<Step>> {
-    let target = workspace::target_dir()?;
-    let outside = vec![
-        ("BASALT_PROGRAMS", target.join("debug").into_os_string()),
-        ("BASALT_XTASK", std::env::current_exe().context("cannot find this program")?.into_os_string()),
-    ];
-    // End-to-end tests are chosen from the whole workspace: one package alone has other features, and would be compiled again.
+    let outside = outside()?;
     // Not quiet: lines of cargo's build are progress.
     let simulator = "cargo run --locked --profile sim --package basalt-simulator";
     let folder = simulate::planted_target()?;
@@ -44,13 +42,17 @@ pub(super) fn all() -> Result<Vec<Step>> {
             "lints of all crates, warnings are errors",
             &["cargo clippy --workspace --all-targets --locked -- --deny warnings"],
         ),
-        step("fixture", "etcd, kube-apiserver and kubectl from Go modules, once", &["xtask fixture"]),
+        step("fixture", "Kubernetes, Helm and the CSI sidecars from Go modules, once", &["xtask fixture"]),
         step(
             "unit",
             "tests of all crates, those against a real apiserver and the drift of crds/yaml included",
             &["cargo test --workspace --locked --no-fail-fast"],
         ),
-        step("simulate", "300 seeds of the simulator", &[&format!("{simulator} -- run {SEEDS}")]),
+        step(
+            "simulate",
+            "300 seeds of the simulator, and 20 of attachments",
+            &[&format!("{simulator} -- run {SEEDS}"), &format!("{simulator} -- run --seeds=20 --scenario=attach")],
+        ),
         step(
             "crash",
             "500 workloads on pools and 100,000 distinct states that power cuts leave of them",
@@ -71,18 +73,45 @@ pub(super) fn all() -> Result<Vec<Step>> {
         step(
             "linux-host",
             "Linux's NVMe/TCP host in guests with two kernels: mkfs, fio with verify, SIGKILL of the target, reservations beside our host",
-            &["cargo test --locked --workspace --test serve --test guest_rig --test linux_host --test host_fates -- --ignored --nocapture"],
+            &[&format!("{END_TO_END} --test serve --test guest_rig --test linux_host --test host_fates -- --ignored --nocapture")],
         )
         .with(&outside),
         step(
             "cluster",
-            "a whole cluster: up, wrong input, SIGKILL of every process, full disks, down and up, the other ways up",
+            "a whole cluster: up, wrong input, SIGKILL of every process, full disks, the CSI driver, down and up, the other ways up",
             &[
-                "cargo test --locked --workspace --test whole_cluster",
-                "cargo test --locked --workspace --test other_ways_up -- --ignored",
+                &format!("{END_TO_END} --test whole_cluster"),
+                &format!("{END_TO_END} --test other_ways_up -- --ignored"),
             ],
         )
         .with(&outside),
+        step(
+            "pods",
+            "three nodes from the chart: upgrade, pods that move, dead nodes, snapshots, a driver that crashes, uninstall",
+            &[&format!("{END_TO_END} --test pods")],
+        )
+        .with(&outside),
+    ])
+}
+
+/// Returns the steps that take too long for CI.
+pub(super) fn nightly() -> Result<Vec<Step>> {
+    let outside = outside()?;
+    let ignored = |name, what, test| {
+        step(name, what, &["xtask programs", &format!("{END_TO_END} --test {test} -- --ignored")])
+            .with(&outside)
+    };
+    Ok(vec![
+        ignored("cluster", "the long scenarios of the CSI node service", "whole_cluster"),
+        ignored("pods", "the long scenarios in three nodes", "pods"),
+    ])
+}
+
+/// Environment of tests that run the product's programs.
+fn outside() -> Result<[(&'static str, OsString); 2]> {
+    Ok([
+        ("BASALT_PROGRAMS", workspace::target_dir()?.join("debug").into_os_string()),
+        ("BASALT_XTASK", std::env::current_exe().context("cannot find this program")?.into_os_string()),
     ])
 }
 

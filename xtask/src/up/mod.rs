@@ -275,6 +275,9 @@ fn start(
 pub(crate) fn fixture() -> Result<()> {
     let progress = Progress::start();
     let binary = Binary::ensure(&mut |text| progress.say(text))?;
+    for program in basalt_kube::GoProgram::TOOLS.into_iter().chain(basalt_kube::GoProgram::SIDECARS) {
+        program.ensure(&mut |text| progress.say(text))?;
+    }
     progress.say(&format!("{} is built", binary.program().display()));
     Ok(())
 }
