@@ -296,6 +296,27 @@ spec:
             description: Observed state of a node. Written by the operator alone.
             nullable: true
             properties:
+              blankDisks:
+                description: >-
+                  Disks of the machine that hold no data, up to a minute old. None is used until
+                  `spec.pools` names it.
+                items:
+                  description: Disk whose first and last MiB are zero.
+                  properties:
+                    capacity:
+                      description: Size, as a quantity.
+                      type: string
+                    path:
+                      description: Persistent path, for `spec.pools[].disks`.
+                      type: string
+                  required:
+                  - capacity
+                  - path
+                  type: object
+                type: array
+                x-kubernetes-list-map-keys:
+                - path
+                x-kubernetes-list-type: map
               capacity:
                 description: Space of all pools together, as a quantity.
                 nullable: true

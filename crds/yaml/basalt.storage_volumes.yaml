@@ -90,6 +90,64 @@ spec:
                     host.matches('^nqn[.][0-9]{4}-[0-9]{2}[.][!-~]+$'))
                 - message: "spec.allowedHosts with \"*\" lets any host in: remove the other entries, or remove \"*\""
                   rule: "!('*' in self) || self.size() == 1"
+              attachments:
+                description: |-
+                  Kubernetes nodes that may connect, beside `allowedHosts`. Written by the CSI driver. A node that is removed is cut off, and leaves
+                  `status.attachments` once its I/O has drained.
+                items:
+                  description: Access of one Kubernetes node to a volume.
+                  properties:
+                    hostId:
+                      description: >-
+                        Host identifier with which the node connects, a UUID. The NQN is refused with
+                        any other.
+                      maxLength: 36
+                      type: string
+                      x-kubernetes-validations:
+                      - message: spec.attachments[].hostId must be a lower-case UUID
+                        rule: self.matches('^[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}$')
+                    hostNqn:
+                      description: NQN with which the node connects.
+                      maxLength: 223
+                      minLength: 1
+                      type: string
+                      x-kubernetes-validations:
+                      - message: >-
+                          spec.attachments[].hostNqn must be a host NQN such as
+                          nqn.2014-08.org.nvmexpress:uuid:...
+                        rule: self.matches('^nqn[.][0-9]{4}-[0-9]{2}[.][!-~]+$')
+                    node:
+                      description: Name of the Node.
+                      maxLength: 253
+                      minLength: 1
+                      type: string
+                      x-kubernetes-validations:
+                      - message: spec.attachments[].node must be the name of a Node
+                        rule: self.matches('^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$')
+                    readOnly:
+                      default: false
+                      description: Write protection for this node alone.
+                      type: boolean
+                  required:
+                  - hostId
+                  - hostNqn
+                  - node
+                  type: object
+                maxItems: 128
+                type: array
+                x-kubernetes-list-map-keys:
+                - node
+                x-kubernetes-list-type: map
+              initialized:
+                description: >-
+                  Mark of a volume that was formatted or used. It ends `status.blank` for good,
+                  also if it is removed again.
+                type: boolean
+              preferredNode:
+                description: "Hint for placement: the `StorageNode` that gets the volume if it has room and `topology` allows it. Read once, at creation."
+                maxLength: 253
+                nullable: true
+                type: string
               readOnly:
                 default: false
                 description: |-
@@ -223,10 +281,44 @@ spec:
             x-kubernetes-validations:
             - message: "spec.source and spec.volumeId exclude each other: a volume that exists begins as nothing else"
               rule: "!has(self.source) || !has(self.volumeId)"
+            - message: "spec.allowedHosts would let a node of spec.attachments in, so that it could never be cut off: remove \"*\" and the node's NQN from spec.allowedHosts"
+              rule: "!has(self.attachments) || !has(self.allowedHosts) || self.attachments.all(a, !('*' in self.allowedHosts) && !(a.hostNqn in self.allowedHosts))"
           status:
             description: Observed state of a volume. Written by the operator alone.
             nullable: true
             properties:
+              attachments:
+                description: >-
+                  Kubernetes nodes that have access, or may have it. An entry leaves once its
+                  node is cut off and its I/O has drained.
+                items:
+                  description: Observed state of one attachment.
+                  properties:
+                    hostNqn:
+                      description: NQN with which the node connects.
+                      type: string
+                    node:
+                      description: Name of the Node.
+                      type: string
+                    state:
+                      description: Progress of the attachment.
+                      enum:
+                      - Attaching
+                      - Attached
+                      - Detaching
+                      type: string
+                  required:
+                  - hostNqn
+                  - node
+                  - state
+                  type: object
+                type: array
+                x-kubernetes-list-map-keys:
+                - node
+                x-kubernetes-list-type: map
+              blank:
+                description: "Mark of a new volume, which may be formatted: created empty, and never adopted, open to `allowedHosts` or initialized."
+                type: boolean
               clusterId:
                 description: >-
                   The cluster that holds it. The same object against another cluster is not the
@@ -236,7 +328,7 @@ spec:
               conditions:
                 description: |-
                   `Ready`: hosts can read and write. `Synced`: the control plane has accepted the spec. `AccessRestricted`: only
-                  named hosts may connect.
+                  named hosts may connect. `AttachmentsSynced`: no attach or detach is under way.
                 items:
                   description: >-
                     Condition contains details for one aspect of the current state of this API
