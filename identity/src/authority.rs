@@ -3,18 +3,13 @@
 use std::{
     fs::{self, OpenOptions},
     io::{self, Write},
-    net::IpAddr,
     os::unix::fs::{DirBuilderExt, OpenOptionsExt},
     path::{Path, PathBuf},
 };
 
-use rcgen::{
-    BasicConstraints, Certificate, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose,
-    IsCa, Issuer, KeyPair, KeyUsagePurpose, SanType,
-};
 use rustls::pki_types::{CertificateDer, pem::PemObject};
 
-use crate::{Identity, IdentityError, role};
+use crate::{Identity, IdentityError, PemPair, Signer, SubjectName, role};
 
 const CA_CERTIFICATE: &str = "ca.crt";
 const CA_KEY: &str = "ca.key";
@@ -30,21 +25,12 @@ pub struct CertificateFiles {
     pub key: PathBuf,
 }
 
-/// A name under which a server is dialled.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum SubjectName {
-    /// An address.
-    Ip(IpAddr),
-    /// A DNS name.
-    Dns(String),
-}
-
 /// Issues the certificates of one cluster.
 #[derive(Debug)]
 pub struct CertificateAuthority {
     directory: PathBuf,
     cluster: String,
-    issuer: Issuer<'static, KeyPair>,
+    signer: Signer,
 }
 
 impl CertificateAuthority {
@@ -59,19 +45,16 @@ impl CertificateAuthority {
             .map_err(file("create", directory))?;
         let key_path = directory.join(CA_KEY);
         let certificate_path = directory.join(CA_CERTIFICATE);
-        let params = ca_params(&cluster)?;
         let key = if key_path.exists() && certificate_path.exists() {
             check_cluster(&certificate_path, &cluster)?;
-            let text = fs::read_to_string(&key_path).map_err(file("read", &key_path))?;
-            KeyPair::from_pem(&text)?
+            fs::read_to_string(&key_path).map_err(file("read", &key_path))?
         } else {
-            let key = KeyPair::generate()?;
-            let certificate = params.self_signed(&key)?;
-            write_private(&key_path, &key.serialize_pem())?;
-            write_private(&certificate_path, &certificate.pem())?;
+            let PemPair { certificate, key } = Signer::generate(&cluster)?;
+            write_private(&key_path, &key)?;
+            write_private(&certificate_path, &certificate)?;
             key
         };
-        Ok(Self { directory: directory.to_owned(), cluster, issuer: Issuer::new(params, key) })
+        Ok(Self { directory: directory.to_owned(), signer: Signer::new(&cluster, &key)?, cluster })
     }
 
     /// The cluster's name.
@@ -98,61 +81,17 @@ impl CertificateAuthority {
                 expected: identity.cluster().to_owned(),
             });
         }
-        let key = KeyPair::generate()?;
-        let certificate = self.sign(identity, names, &key)?;
+        let PemPair { certificate, key } = self.signer.issue(identity, names, None)?;
         let stem = format!("{}-{}", identity.role(), identity.name());
         let files = CertificateFiles {
             ca: self.certificate_path(),
             certificate: self.directory.join(format!("{stem}.crt")),
             key: self.directory.join(format!("{stem}.key")),
         };
-        write_private(&files.key, &key.serialize_pem())?;
-        write_private(&files.certificate, &certificate.pem())?;
+        write_private(&files.key, &key)?;
+        write_private(&files.certificate, &certificate)?;
         Ok(files)
     }
-
-    fn sign(
-        &self,
-        identity: &Identity,
-        names: &[SubjectName],
-        key: &KeyPair,
-    ) -> Result<Certificate, IdentityError> {
-        let mut params = CertificateParams::default();
-        params.distinguished_name = distinguished_name(&format!("{} {}", identity.role(), identity.name()));
-        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        params.extended_key_usages =
-            vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-        params.use_authority_key_identifier_extension = true;
-        params.subject_alt_names.push(SanType::URI(identity.to_string().try_into()?));
-        for name in names {
-            params.subject_alt_names.push(match name {
-                SubjectName::Ip(address) => SanType::IpAddress(*address),
-                SubjectName::Dns(name) => SanType::DnsName(name.clone().try_into()?),
-            });
-        }
-        Ok(params.signed_by(key, &self.issuer)?)
-    }
-}
-
-/// Parameters of the authority's own certificate. Its fields follow from the cluster's name alone, so that a key that was loaded signs under the
-/// issuer name of the certificate on disk.
-fn ca_params(cluster: &str) -> Result<CertificateParams, IdentityError> {
-    let mut params = CertificateParams::default();
-    params.distinguished_name = distinguished_name(&format!("Basalt authority of {cluster}"));
-    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-    params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    params.subject_alt_names.push(SanType::URI(ca_uri(cluster).try_into()?));
-    Ok(params)
-}
-
-fn ca_uri(cluster: &str) -> String {
-    format!("basalt://{cluster}")
-}
-
-fn distinguished_name(common_name: &str) -> DistinguishedName {
-    let mut name = DistinguishedName::new();
-    name.push(DnType::CommonName, common_name);
-    name
 }
 
 fn check_cluster(path: &Path, expected: &str) -> Result<(), IdentityError> {
