@@ -1,6 +1,6 @@
 //! The custom resources of `basalt.storage/v1alpha1` as typed Rust.
 //!
-//! Owns: the schema of [`StorageNode`], [`Volume`] and [`Snapshot`], what of it the apiserver refuses by itself (CEL rules whose
+//! Owns: the schema of [`StorageCluster`], [`StorageNode`], [`Volume`] and [`Snapshot`], what of it the apiserver refuses by itself (CEL rules whose
 //! messages name the field and the remedy), and the committed YAML under `crds/yaml`, which [`manifests`] generates.
 //! Never: talks to a cluster, or decides anything; that is `operator/plan`.
 //!
@@ -17,6 +17,7 @@ mod retention;
 mod rules;
 mod size;
 pub mod snapshot;
+pub mod storage_cluster;
 pub mod storage_node;
 pub mod volume;
 mod volume_access;
@@ -29,6 +30,7 @@ pub use retention::Retention;
 pub use rules::NOT_AS_CREATED;
 pub use size::{Size, SizeError, format_bytes};
 pub use snapshot::{Snapshot, SnapshotSpec, SnapshotStatus};
+pub use storage_cluster::{StorageCluster, StorageClusterSpec, StorageClusterStatus};
 pub use storage_node::{StorageNode, StorageNodeSpec, StorageNodeStatus};
 pub use volume::{Volume, VolumeSpec, VolumeStatus};
 

@@ -3,7 +3,8 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use basalt_client::{Client, ClientError, Reason};
+use basalt_client::{Client, ClientConfig, ClientError, Reason};
+use basalt_identity::Security;
 use basalt_model::{
     ClusterId, Node, NodeName, Snapshot, SnapshotName, TrashItem, Volume, VolumeId, VolumeName,
 };
@@ -15,6 +16,22 @@ use crate::watch_cache::WatchCache;
 /// After a call that nobody answered, calls fail at once for this long: with many objects, each waiting for its own
 /// deadline, their statuses would say only after minutes that the control plane is away.
 const FAIL_FAST: Duration = Duration::from_secs(1);
+/// Deadline of one call to the control plane with all its tries: a status must say soon that nobody answers.
+const CALL_DEADLINE: Duration = Duration::from_secs(5);
+/// Deadline of one try with one member.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Returns a client with the operator's deadlines.
+///
+/// # Errors
+/// When `members` is empty, or holds something that is no address.
+pub fn client(members: Vec<String>, security: Security) -> Result<Client, ClientError> {
+    Client::new(ClientConfig {
+        deadline: CALL_DEADLINE,
+        attempt_timeout: ATTEMPT_TIMEOUT,
+        ..ClientConfig::new(members, security)
+    })
+}
 
 /// The control plane as its members serve it.
 #[derive(Debug)]

@@ -12,6 +12,7 @@ pub mod dead_nodes;
 pub mod election;
 mod events;
 pub mod grpc;
+pub mod install;
 pub mod kubernetes;
 pub mod leadership;
 pub mod managed;

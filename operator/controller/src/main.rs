@@ -3,21 +3,18 @@
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::time::Duration;
 
-use basalt_client::{Client as ControlClient, ClientConfig};
+use basalt_client::Client as ControlClient;
+use basalt_controller::install::{self, Installation};
 use basalt_controller::operator::{Operator, run};
-use basalt_controller::settings::{Config, Settings};
-use basalt_controller::{election::ElectionConfig, kubernetes, meters};
+use basalt_controller::settings::{Config, Control, Settings};
+use basalt_controller::{election::ElectionConfig, grpc, kubernetes, meters};
 use basalt_telemetry::{Exporter, ExporterConfig, Readiness, init_logs};
 use clap::Parser;
+use futures::FutureExt as _;
 use kube::config::{KubeConfigOptions, Kubeconfig};
 use tokio::signal::unix::{SignalKind, signal};
-
-/// Deadline of one call to the control plane with all its tries: a status must say soon that nobody answers.
-const CALL_DEADLINE: Duration = Duration::from_secs(5);
-/// Deadline of one try with one member.
-const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
+use tokio::sync::watch;
 
 /// The Kubernetes operator of Basalt.
 #[derive(Parser)]
@@ -71,23 +68,18 @@ fn start(arguments: Arguments) -> anyhow::Result<()> {
 
 async fn serve(config: Config, readiness: Readiness) -> anyhow::Result<()> {
     let kube = kube_client(config.kubeconfig.as_deref()).await?;
-    let security = config.security.load()?;
-    let control = ClientConfig {
-        deadline: CALL_DEADLINE,
-        attempt_timeout: ATTEMPT_TIMEOUT,
-        ..ClientConfig::new(config.control, security)
+    let election = ElectionConfig {
+        namespace: config.lease_namespace,
+        name: config.lease_name,
+        identity: config.identity,
+        duration: config.lease_duration,
     };
-    let operator = Operator {
-        kube,
-        control: ControlClient::new(control)?,
-        election: ElectionConfig {
-            namespace: config.lease_namespace,
-            name: config.lease_name,
-            identity: config.identity,
-            duration: config.lease_duration,
-        },
+    let operator = |control| Operator {
+        kube: kube.clone(),
+        control,
+        election: election.clone(),
         delete_pods_of_dead_nodes: config.delete_pods_of_dead_nodes,
-        readiness,
+        readiness: readiness.clone(),
     };
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
@@ -97,8 +89,46 @@ async fn serve(config: Config, readiness: Readiness) -> anyhow::Result<()> {
             _ = interrupt.recv() => (),
         }
     };
-    run(operator, shutdown).await;
+    match config.control {
+        Control::Given { members, security } => {
+            run(operator(grpc::client(members, security.load()?)?), shutdown).await
+        }
+        Control::Installed(path) => {
+            let manifest = install::read_manifest(&path)?;
+            let (clients, latest) = watch::channel(None);
+            let installation = Installation {
+                kube: kube.clone(),
+                manifest,
+                election: election.clone(),
+                readiness: readiness.clone(),
+                clients,
+            };
+            install::run(installation, Box::pin(run_with_latest(operator, latest, shutdown))).await?;
+        }
+    }
     Ok(())
+}
+
+/// Runs the operator anew with each client that the installer makes.
+async fn run_with_latest(
+    operator: impl Fn(ControlClient) -> Operator,
+    mut clients: watch::Receiver<Option<ControlClient>>,
+    shutdown: impl Future<Output = ()>,
+) {
+    let shutdown = shutdown.shared();
+    while shutdown.peek().is_none() {
+        let client = clients.borrow_and_update().clone();
+        let end = async {
+            tokio::select! {
+                () = shutdown.clone() => (),
+                Ok(()) = clients.changed() => (),
+            }
+        };
+        match client {
+            Some(client) => run(operator(client), end).await,
+            None => end.await,
+        }
+    }
 }
 
 async fn kube_client(kubeconfig: Option<&Path>) -> anyhow::Result<kube::Client> {

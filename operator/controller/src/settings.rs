@@ -21,6 +21,10 @@ pub struct Settings {
     /// Members of the control plane
     #[arg(long, env = "BASALT_CONTROL", value_name = "HOST:PORT,...", value_delimiter = ',')]
     control: Option<Vec<String>>,
+    /// A StorageCluster to apply and install in --lease-namespace, in place of --control and certificates; the Helm chart sets it
+    #[arg(long, env = "BASALT_STORAGE_CLUSTER", value_name = "FILE")]
+    #[serde(default, deserialize_with = "basalt_settings::path")]
+    storage_cluster: Option<PathBuf>,
     /// Address of /metrics, /healthz and /readyz
     #[arg(long, env = "BASALT_METRICS_LISTEN", value_name = "IP:PORT")]
     metrics_listen: Option<SocketAddr>,
@@ -70,8 +74,8 @@ pub struct Settings {
 pub struct Config {
     /// The kubeconfig, if one was given.
     pub kubeconfig: Option<PathBuf>,
-    /// Members of the control plane.
-    pub control: Vec<String>,
+    /// Way to the control plane.
+    pub control: Control,
     /// Address of metrics and probes.
     pub metrics_listen: SocketAddr,
     /// Name of this process among several.
@@ -84,12 +88,24 @@ pub struct Config {
     pub lease_duration: Duration,
     /// True if the pods of dead nodes are deleted.
     pub delete_pods_of_dead_nodes: bool,
-    /// Security of the connections to the control plane.
-    pub security: SecurityConfig,
     /// Format of log lines.
     pub log_format: LogFormat,
     /// Filter of log lines.
     pub log_filter: String,
+}
+
+/// Way to the control plane.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Control {
+    /// Members that somebody else runs.
+    Given {
+        /// Their addresses.
+        members: Vec<String>,
+        /// Security of the connections.
+        security: SecurityConfig,
+    },
+    /// Members that the operator installs, as the StorageCluster in this file says.
+    Installed(PathBuf),
 }
 
 /// Security of the connections to the control plane.
@@ -120,6 +136,11 @@ pub enum SettingsError {
         "give --tls-ca, --tls-cert and --tls-key, or --insecure-plaintext and --cluster-name without them"
     )]
     Security,
+    /// Two ways to the control plane.
+    #[error(
+        "--storage-cluster makes its own control plane: leave out --control, --tls-* and --insecure-plaintext"
+    )]
+    TwoControlPlanes,
     /// A lease duration out of range.
     #[error("--lease-seconds must be from 4 to 60, not {0}")]
     Lease(u64),
@@ -156,26 +177,31 @@ impl Settings {
             return Err(SettingsError::Lease(lease_seconds));
         }
         let plaintext = self.insecure_plaintext.unwrap_or(false);
-        let security = match (self.tls_ca, self.tls_cert, self.tls_key) {
-            (Some(ca), Some(certificate), Some(key)) if !plaintext => {
-                SecurityConfig::Tls(CertificateFiles { ca, certificate, key })
+        let members = self.control.filter(|control| !control.is_empty());
+        let given = |security| match members.clone() {
+            Some(members) => Ok(Control::Given { members, security }),
+            None => Err(SettingsError::Missing { flag: "control", variable: "BASALT_CONTROL" }),
+        };
+        let control = match (self.storage_cluster, self.tls_ca, self.tls_cert, self.tls_key) {
+            (Some(path), None, None, None) if !plaintext && members.is_none() => Control::Installed(path),
+            (Some(_), ..) => return Err(SettingsError::TwoControlPlanes),
+            (None, Some(ca), Some(certificate), Some(key)) if !plaintext => {
+                given(SecurityConfig::Tls(CertificateFiles { ca, certificate, key }))?
             }
-            (None, None, None) if plaintext => {
-                SecurityConfig::Plaintext { cluster: self.cluster_name.ok_or(SettingsError::Security)? }
-            }
+            (None, None, None, None) if plaintext => given(SecurityConfig::Plaintext {
+                cluster: self.cluster_name.ok_or(SettingsError::Security)?,
+            })?,
             _ => return Err(SettingsError::Security),
         };
-        let control = self.control.filter(|control| !control.is_empty());
         Ok(Config {
             kubeconfig: self.kubeconfig,
-            control: control.ok_or(SettingsError::Missing { flag: "control", variable: "BASALT_CONTROL" })?,
+            control,
             metrics_listen: self.metrics_listen.unwrap_or(SocketAddr::from(([127, 0, 0, 1], 9_464))),
             identity: self.identity.unwrap_or_else(|| format!("basalt-operator-{}", uuid::Uuid::new_v4())),
             lease_namespace: self.lease_namespace.unwrap_or_else(|| "kube-system".to_owned()),
             lease_name: self.lease_name.unwrap_or_else(|| "basalt-operator".to_owned()),
             lease_duration: Duration::from_secs(lease_seconds),
             delete_pods_of_dead_nodes: self.delete_pods_of_dead_nodes.unwrap_or(false),
-            security,
             log_format: self.log_format.as_deref().unwrap_or("text").parse()?,
             log_filter: self.log_filter.unwrap_or_else(|| "info".to_owned()),
         })
@@ -226,9 +252,16 @@ mod tests {
         assert!(!config.delete_pods_of_dead_nodes, "off by default");
         assert_eq!(config.lease_name, "flag");
         assert_eq!(config.lease_namespace, "file");
-        assert_eq!(config.control, ["127.0.0.1:7000"]);
+        assert!(matches!(config.control, Control::Given { members, .. } if members == ["127.0.0.1:7000"]));
         fs::write(&path, "leese-name = \"x\"\n").unwrap();
         assert!(matches!(plaintext().or_file(&path), Err(SettingsError::File(_))));
+    }
+
+    #[test]
+    fn a_storage_cluster_takes_the_place_of_members_and_certificates() {
+        let with = |settings| Settings { storage_cluster: Some("bsc.yaml".into()), ..settings }.check();
+        assert_eq!(with(Settings::default()).unwrap().control, Control::Installed("bsc.yaml".into()));
+        assert!(matches!(with(plaintext()), Err(SettingsError::TwoControlPlanes)));
     }
 
     #[test]

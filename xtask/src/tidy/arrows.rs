@@ -22,9 +22,10 @@ const ARROWS: &[(&str, &[&str])] = &[
         &["client", "clock", "core", "identity", "model", "proto", "raft", "settings", "telemetry", "wire"],
     ),
     ("client", &["identity", "model", "proto", "wire"]),
+    ("install", &["crds"]),
     ("plan", &["crds", "model"]),
     ("csi", &["crds", "identity", "initiator", "model", "settings", "telemetry"]),
-    ("controller", &["client", "crds", "identity", "model", "plan", "proto", "settings", "telemetry"]),
+    ("controller", &["client", "crds", "identity", "install", "model", "plan", "proto", "settings", "telemetry"]),
     ("reactor", &["clock", "dma"]),
     ("bdev", &["clock", "dma", "ids", "reactor"]),
     ("device-mem", &["bdev", "clock", "dma", "reactor"]),
@@ -197,6 +198,7 @@ const PURE: &[&str] = &[
     "device-mem",
     "device-uring",
     "dma",
+    "install",
     "lvol",
     "model",
     "nvme-wire",
@@ -210,8 +212,8 @@ const PURE: &[&str] = &[
     "reactor",
 ];
 const KEPT_OUT_OF_PURE: &[&str] = &["async-std", "hyper", "tokio", "tonic"];
-/// Exception: `plan` uses the types of the custom resources, and these depend on the Kubernetes client.
-const USES_CRD_TYPES: &[&str] = &["plan"];
+/// Exception: `install` and `plan` use the types of the custom resources, and these depend on the Kubernetes client.
+const USES_CRD_TYPES: &[&str] = &["install", "plan"];
 
 #[derive(Deserialize)]
 struct Metadata {

@@ -1,0 +1,259 @@
+//! `StorageCluster` (`bsc`): the programs of Basalt that run in this Kubernetes.
+
+#![allow(
+    unreachable_pub,
+    reason = "KubeSchema copies each struct, with its visibility, into a function body"
+)]
+
+use std::collections::BTreeMap;
+
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use kube::{CustomResource, KubeSchema};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::{Condition, Retention};
+
+/// Name of the only StorageCluster, and of the cluster in its certificates.
+pub const NAME: &str = "basalt";
+/// Label of the nodes that run a daemon, with the value `true`.
+pub const STORAGE_LABEL: &str = "basalt.storage/storage";
+/// Label that says which part of Basalt a pod is.
+pub const COMPONENT_LABEL: &str = "app.kubernetes.io/component";
+/// Secret with the certificate of `kubectl basalt`.
+pub const CLI_SECRET: &str = "basalt-cli";
+/// Port on a member's node for clients and daemons.
+pub const API_PORT: u16 = 7440;
+
+/// Specification of the installation. The Helm chart's values have the same names.
+#[derive(CustomResource, KubeSchema, Serialize, Deserialize, Clone, Debug, PartialEq)]
+#[serde(rename_all = "camelCase")]
+#[kube(
+    group = "basalt.storage",
+    version = "v1alpha1",
+    kind = "StorageCluster",
+    plural = "storageclusters",
+    singular = "storagecluster",
+    shortname = "bsc",
+    category = "basalt",
+    status = "StorageClusterStatus",
+    derive = "PartialEq",
+    cel,
+    doc = "The installation of Basalt. `kubectl get bsc` says whether it runs, and what an upgrade waits for.",
+    validation = Rule::new("self.metadata.name == 'basalt'").message(
+        "metadata.name of the StorageCluster must be basalt: one Kubernetes holds one"),
+    printcolumn(name = "Phase", type_ = "string", json_path = ".status.phase",
+        description = "Installing, Ready, Degraded, Upgrading or Paused"),
+    printcolumn(name = "Version", type_ = "string", json_path = ".status.version",
+        description = "The image tag that was last rolled out completely"),
+    printcolumn(name = "Level", type_ = "integer", json_path = ".status.featureLevel",
+        description = "The feature level"),
+    printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp"),
+    printcolumn(name = "Message", type_ = "string", json_path = ".status.conditions[?(@.type==\"Ready\")].message")
+)]
+pub struct StorageClusterSpec {
+    /// Images of Basalt's programs. A change starts a rolling upgrade.
+    pub image: Image,
+    /// Images of the CSI sidecars.
+    pub sidecars: Sidecars,
+
+    /// Number of members that the operator places when it creates the cluster and `members` is empty.
+    #[x_kube(validation = Rule::new("self in [1, 3, 5]").message(
+        "spec.memberCount must be 3 or 5, or 1 for a trial"))]
+    pub member_count: i32,
+
+    /// Members of the control plane. Empty: those of the status.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 7))]
+    #[x_kube(
+        merge_strategy = ListMerge::Map(vec!["id".into()]),
+        validation = Rule::new("self.all(a, self.exists_one(b, b.node == a.node))").message(
+            "spec.members must not share a node: give each member its own")
+    )]
+    pub members: Vec<Member>,
+
+    /// Highest feature level to use. Absent: each upgrade ends by raising the level, after which older versions cannot run.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(range(min = 5))]
+    pub feature_level: Option<i32>,
+
+    /// Time for which deleted data can be brought back: 24h, 90m or 7d for example, or 0. Absent: as `kubectl basalt trash retention` set it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[x_kube(validation = Rule::new("string(self).matches('^(0|([0-9]+[wdhms])+)$')").message(
+        "spec.trashRetention must be a number with w, d, h, m or s, for example 24h, or 0 to keep nothing"))]
+    pub trash_retention: Option<Retention>,
+
+    /// Defaults for parameters that a StorageClass leaves out.
+    pub volume_defaults: VolumeDefaults,
+    /// Settings of `basaltd`.
+    pub daemon: Daemon,
+
+    /// The kubelet's `--root-dir` on all nodes.
+    #[schemars(length(max = 255))]
+    #[x_kube(validation = Rule::new("self.matches('^(/[-_.a-zA-Z0-9]+)+$')").message(
+        "spec.kubeletDir must be an absolute path, for example /var/lib/kubelet"))]
+    pub kubelet_dir: String,
+
+    /// Labels of the nodes on which the CSI controller may run.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub controller_node_selector: BTreeMap<String, String>,
+
+    /// Controls of a rolling upgrade.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub upgrade: Option<UpgradePolicy>,
+}
+
+/// Source of the images `<repository>/<program>:<tag>`.
+#[derive(JsonSchema, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+#[serde(rename_all = "camelCase")]
+pub struct Image {
+    /// Registry and path before the program's name.
+    #[schemars(length(min = 1, max = 255))]
+    pub repository: String,
+    /// Version.
+    #[schemars(length(min = 1, max = 128))]
+    pub tag: String,
+    /// Pull policy of all images.
+    pub pull_policy: PullPolicy,
+    /// Names of pull secrets in the operator's namespace.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub pull_secrets: Vec<String>,
+}
+
+/// Pull policy. `Always` is not offered: a daemon must restart while the registry is away.
+#[derive(JsonSchema, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PullPolicy {
+    /// Pulls an image that the node lacks.
+    IfNotPresent,
+    /// Uses only images that were loaded onto the node.
+    Never,
+}
+
+/// Full image names of the CSI sidecars.
+#[derive(JsonSchema, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct Sidecars {
+    /// Image of external-provisioner.
+    pub provisioner: String,
+    /// Image of external-attacher.
+    pub attacher: String,
+    /// Image of external-resizer.
+    pub resizer: String,
+    /// Image of external-snapshotter. Empty: none runs.
+    pub snapshotter: String,
+}
+
+/// Place of a member of the control plane.
+#[derive(JsonSchema, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct Member {
+    /// Member id: bound to its node's disk, and never used again.
+    #[schemars(range(min = 1))]
+    pub id: i64,
+    /// Name of the Node.
+    #[schemars(length(min = 1, max = 253))]
+    pub node: String,
+}
+
+/// Defaults for the volumes of claims.
+#[derive(JsonSchema, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct VolumeDefaults {
+    /// True if volumes take space only as they are written.
+    pub thin: bool,
+}
+
+/// Settings of all daemons.
+#[derive(JsonSchema, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct Daemon {
+    /// True if reactors are pinned to their cores.
+    pub pin: bool,
+}
+
+/// Controls of a rolling upgrade.
+#[derive(JsonSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
+pub struct UpgradePolicy {
+    /// True holds the upgrade before its next step.
+    #[serde(default)]
+    pub paused: bool,
+    /// Subjects whose problems pause no upgrade, as the status names them: `volume/data`, for example.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub tolerate: Vec<String>,
+}
+
+/// Observed state of the installation. Written by the operator alone.
+#[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
+#[serde(rename_all = "camelCase")]
+pub struct StorageClusterStatus {
+    /// One word for the condition.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub phase: Option<ClusterPhase>,
+    /// The generation of the spec that this status speaks of.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub observed_generation: Option<i64>,
+    /// Namespace of the pods and Secrets.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub namespace: Option<String>,
+    /// Id of the cluster, once its control plane has answered.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cluster_id: Option<String>,
+    /// The image tag that was last rolled out completely.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub version: Option<String>,
+    /// The committed feature level.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub feature_level: Option<i64>,
+    /// Members of the control plane.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[x_kube(merge_strategy = ListMerge::Map(vec!["id".into()]))]
+    pub members: Vec<MemberStatus>,
+    /// The upgrade that is under way.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub upgrade: Option<UpgradeStatus>,
+    /// `Ready`: all pods run as the spec says, and are ready.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[x_kube(merge_strategy = ListMerge::Map(vec!["type".into()]))]
+    pub conditions: Vec<Condition>,
+}
+
+/// Phase of the installation.
+#[derive(JsonSchema, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ClusterPhase {
+    /// Not ready yet.
+    Installing,
+    /// All pods run as the spec says.
+    Ready,
+    /// A pod is not ready, or the spec cannot be followed.
+    Degraded,
+    /// Pods are restarted one by one.
+    Upgrading,
+    /// An upgrade is held; it goes on by itself once the cause is gone.
+    Paused,
+}
+
+/// Member of the control plane with its address.
+#[derive(JsonSchema, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct MemberStatus {
+    /// Member id.
+    pub id: i64,
+    /// Name of the Node.
+    pub node: String,
+    /// IP address of the Node.
+    pub address: String,
+}
+
+/// Progress of an upgrade: all that another operator needs to go on with it.
+#[derive(JsonSchema, Serialize, Deserialize, Clone, Debug, PartialEq)]
+#[serde(rename_all = "camelCase")]
+pub struct UpgradeStatus {
+    /// Digest of the settings that are rolled out.
+    pub target: String,
+    /// Subjects that have had a problem since before the upgrade began.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub known_problems: Vec<String>,
+    /// Subject that was restarted last.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub step: Option<String>,
+    /// Time of that restart, or of the beginning.
+    pub since: Time,
+    /// Time from which on nothing has been worse than before.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub healthy_since: Option<Time>,
+}

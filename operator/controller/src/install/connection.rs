@@ -1,0 +1,137 @@
+//! The installer's connection to the control plane, and its view of the cluster's health.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
+use std::time::Duration;
+
+use basalt_client::{Client, ClientError, MemberInfo, MemberRole};
+use basalt_crds::storage_cluster::MemberStatus;
+use basalt_identity::{CertificateFiles, Credentials, Security};
+use basalt_install::{ControlView, Problems, endpoints};
+use basalt_model::{DiskHealth, MemberId, Node, PoolHealth, Volume, VolumeState};
+use k8s_openapi::api::core::v1::Secret;
+use tempfile::TempDir;
+use tokio::sync::watch;
+
+use super::InstallError;
+use super::certificates::{FILES, files};
+
+/// Most log entries that a healthy member is behind.
+const LAG_MAX: u64 = 64;
+/// Looks at a silent member. Raft clears `recent_active` at each check of the quorum, until the next heartbeat is answered.
+const LOOKS_MAX: usize = 3;
+const LOOK_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Source of the operator's client.
+pub(super) struct Connection {
+    clients: watch::Sender<Option<Client>>,
+    /// Folder of the operator's certificate.
+    folder: TempDir,
+    /// Addresses and version of the Secret from which the client was made.
+    made_from: (String, Option<String>),
+}
+
+impl Connection {
+    pub(super) fn new(clients: watch::Sender<Option<Client>>) -> Result<Self, InstallError> {
+        let folder = tempfile::Builder::new().permissions(fs::Permissions::from_mode(0o700)).tempdir();
+        let folder = folder.map_err(|error| InstallError::File(std::env::temp_dir(), error))?;
+        Ok(Self { clients, folder, made_from: Default::default() })
+    }
+
+    /// Makes a new client if the members or the certificate have changed.
+    pub(super) fn update(&mut self, members: &[MemberStatus], secret: &Secret) -> Result<(), InstallError> {
+        let source = (endpoints(members), secret.metadata.resource_version.clone());
+        if members.is_empty() || source == self.made_from {
+            return Ok(());
+        }
+        let paths = FILES.map(|name| self.folder.path().join(name));
+        for (path, text) in paths.iter().zip(files(secret)) {
+            fs::write(path, text).map_err(|error| InstallError::File(path.clone(), error))?;
+        }
+        let [ca, certificate, key] = paths;
+        let security = Security::Tls(Credentials::load(&CertificateFiles { ca, certificate, key })?);
+        self.clients.send_replace(Some(crate::grpc::client(
+            source.0.split(',').map(str::to_owned).collect(),
+            security,
+        )?));
+        self.made_from = source;
+        Ok(())
+    }
+
+    pub(super) fn client(&self) -> Result<Client, ClientError> {
+        self.clients.borrow().clone().ok_or(ClientError::NoEndpoints)
+    }
+
+    /// Returns the state of the control plane, or the reason why it is not known.
+    pub(super) async fn view(&self) -> Result<ControlView, String> {
+        let view = match self.client() {
+            Ok(client) => view(&client).await.map_err(|error| error.to_string())?,
+            Err(_) => None,
+        };
+        view.ok_or_else(|| "it is being created".to_owned())
+    }
+}
+
+async fn view(client: &Client) -> Result<Option<ControlView>, ClientError> {
+    let status = client.cluster_status().await?;
+    let Some(id) = status.cluster else { return Ok(None) };
+    let mut group = client.list_members().await?;
+    for _ in 1..LOOKS_MAX {
+        if !group.members.iter().all(is_healthy) {
+            tokio::time::sleep(LOOK_INTERVAL).await;
+            group = client.list_members().await?;
+        }
+    }
+    let mut nodes = client.nodes().all().await?.items;
+    let names = nodes.iter().map(|node| node.name.to_string()).collect();
+    nodes.retain(|node| !node.abandoned);
+    // The control plane checks only its members before it raises the level, and would lock an older daemon out.
+    let daemons_follow =
+        nodes.iter().all(|node| node.observed.version.is_empty() || node.observed.version == status.version);
+    let supported = group.members.iter().map(|member| member.supports).min().filter(|_| daemons_follow);
+    let number = |id: MemberId| id.get().cast_signed();
+    Ok(Some(ControlView {
+        id: id.to_string(),
+        level: status.level.0,
+        supported_level: supported.unwrap_or(status.level).0,
+        leader: group.leader.map(number),
+        members: group.members.iter().map(|member| (number(member.id), is_healthy(member))).collect(),
+        nodes: names,
+        problems: problems(&nodes, &client.volumes().all().await?.items),
+    }))
+}
+
+fn is_healthy(member: &MemberInfo) -> bool {
+    let follows = member.active == Some(true) && member.lag.is_some_and(|lag| lag <= LAG_MAX);
+    member.role == MemberRole::Leader || (member.role == MemberRole::Voter && follows)
+}
+
+fn problems(nodes: &[Node], volumes: &[Volume]) -> Problems {
+    let mut problems = Problems::new();
+    for Node { name, liveness, observed, .. } in nodes {
+        if !liveness.is_live() {
+            problems.insert(format!("node/{name}"), "its daemon is not connected".to_owned());
+        }
+        problems.extend(
+            observed.problems.iter().map(|it| (format!("node/{name}/{}", it.reason), it.message.clone())),
+        );
+        for (pool, report) in &observed.pools {
+            if report.health != PoolHealth::Online {
+                let words = report.problem.as_ref().map_or("it is not online", |problem| &problem.message);
+                problems.insert(format!("pool/{name}/{pool}"), words.to_owned());
+            }
+            let failing = report.disks.iter().filter(|(_, disk)| disk.health != DiskHealth::Online);
+            problems.extend(
+                failing
+                    .map(|(path, disk)| (format!("disk/{name}{path}"), format!("it is {:?}", disk.health))),
+            );
+        }
+    }
+    for volume in volumes {
+        if let VolumeState::Unavailable { message, .. } | VolumeState::Faulted { message, .. } = &volume.state
+        {
+            problems.insert(format!("volume/{}", volume.name), message.clone());
+        }
+    }
+    problems
+}

@@ -1,0 +1,72 @@
+//! The installer's objects in Kubernetes.
+
+use std::fmt::Debug;
+
+use basalt_crds::FIELD_MANAGER;
+use basalt_install::{RELEASE, SELECTOR};
+use k8s_openapi::NamespaceResourceScope;
+use k8s_openapi::api::core::v1::ConfigMap;
+use kube::api::{DeleteParams, ListParams, Patch, PatchParams};
+use kube::{Api, Client, Resource};
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+
+use super::InstallError;
+
+/// Kind of object that lives in a namespace.
+pub(super) trait Namespaced:
+    Resource<DynamicType = (), Scope = NamespaceResourceScope> + Clone + Debug + DeserializeOwned
+{
+}
+
+impl<K: Resource<DynamicType = (), Scope = NamespaceResourceScope> + Clone + Debug + DeserializeOwned>
+    Namespaced for K
+{
+}
+
+/// Access to the apiserver, and to the namespace of the release.
+#[derive(Clone)]
+pub(super) struct Objects {
+    pub(super) kube: Client,
+    pub(super) namespace: String,
+}
+
+impl Objects {
+    pub(super) fn new(kube: Client, namespace: &str) -> Self {
+        Self { kube, namespace: namespace.to_owned() }
+    }
+
+    pub(super) fn global<K: Resource<DynamicType = ()>>(&self) -> Api<K> {
+        Api::all(self.kube.clone())
+    }
+
+    pub(super) fn local<K: Namespaced>(&self) -> Api<K> {
+        Api::namespaced(self.kube.clone(), &self.namespace)
+    }
+
+    /// Lists the objects that the installer made.
+    pub(super) async fn list<K: Namespaced>(&self) -> Result<Vec<K>, InstallError> {
+        Ok(self.local().list(&ListParams::default().labels(SELECTOR)).await?.items)
+    }
+
+    /// Applies a manifest as a dependent of the release. Only an uninstall takes it away, not the loss of the StorageCluster or its CRD.
+    pub(super) async fn apply<K: Namespaced>(&self, mut manifest: Value) -> Result<K, InstallError> {
+        let release = self.local::<ConfigMap>().get(RELEASE).await?;
+        manifest["apiVersion"] = json!(K::api_version(&()));
+        manifest["kind"] = json!(K::kind(&()));
+        manifest["metadata"]["ownerReferences"] = json!([release.owner_ref(&())]);
+        let name = manifest["metadata"]["name"].as_str().unwrap_or_default();
+        Ok(self
+            .local()
+            .patch(name, &PatchParams::apply(FIELD_MANAGER).force(), &Patch::Apply(&manifest))
+            .await?)
+    }
+
+    /// Deletes an object if it exists.
+    pub(super) async fn delete<K: Namespaced>(&self, name: &str) -> Result<(), InstallError> {
+        match self.local::<K>().delete(name, &DeleteParams::background()).await {
+            Err(kube::Error::Api(status)) if status.code == 404 => Ok(()),
+            answer => Ok(answer.map(drop)?),
+        }
+    }
+}

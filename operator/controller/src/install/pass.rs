@@ -1,0 +1,219 @@
+//! One pass of the installer: observe, plan, store the status, act.
+
+use std::time::Duration;
+
+use basalt_crds::storage_cluster::{ClusterPhase, NAME};
+use basalt_crds::{FIELD_MANAGER, Retention, StorageCluster, StorageClusterStatus, StorageNode};
+use basalt_install::{Action, MEMBERS_ANNOTATION, Observed, Plan, RELEASE, digest, failed, plan};
+use basalt_model::{FeatureLevel, Mutation};
+use basalt_plan::{Event, EventKind};
+use basalt_telemetry::sentence;
+use k8s_openapi::api::apps::v1::{DaemonSet, Deployment};
+use k8s_openapi::api::core::v1::{ConfigMap, Node, Pod, Secret};
+use k8s_openapi::api::rbac::v1::ClusterRole;
+use k8s_openapi::jiff::Timestamp;
+use kube::api::{ListParams, Patch, PatchParams, PostParams};
+use kube::{Resource as _, ResourceExt as _};
+use kube_runtime::reflector::Store;
+use serde_json::json;
+
+use super::certificates::{Certificates, Subject};
+use super::{Connection, InstallError, Objects};
+use crate::events::Recorder;
+
+/// Annotation of the StorageCluster: the digest of the manifest that was applied last. Edits last until the manifest changes.
+const APPLIED: &str = "basalt.storage/applied";
+/// The chart's ClusterRole that owns the StorageCluster, which can have no owner in a namespace.
+const OWNER: &str = "basalt-installer";
+
+/// State that outlives a pass. All of it can be observed again.
+pub(super) struct Installer {
+    objects: Objects,
+    manifest: StorageCluster,
+    connection: Connection,
+    events: Recorder,
+    /// Failure of the last pass's actions, for the next status.
+    failure: Option<String>,
+}
+
+impl Installer {
+    pub(super) fn new(
+        objects: Objects,
+        manifest: StorageCluster,
+        connection: Connection,
+        identity: &str,
+    ) -> Self {
+        let events = Recorder::new(objects.kube.clone(), identity.to_owned());
+        Self { objects, manifest, connection, events, failure: None }
+    }
+
+    /// Makes one pass. Returns the pause before the next.
+    pub(super) async fn pass(&mut self, nodes: &Store<Node>) -> Result<Duration, InstallError> {
+        let stored = self.objects.global::<StorageCluster>().get_opt(NAME).await?;
+        let (observed, certificates) = match (self.observe(stored.clone(), nodes).await, stored) {
+            (Err(error), Some(cluster)) => {
+                let status = cluster.status.clone().unwrap_or_default();
+                self.store(&cluster, failed(&cluster, status, &sentence(&error), Timestamp::now())).await?;
+                return Err(error);
+            }
+            (outcome, _) => outcome?,
+        };
+        let plan = plan(&observed);
+        let status = match &self.failure {
+            Some(why) => failed(&observed.cluster, plan.status.clone(), why, observed.now),
+            None => plan.status.clone(),
+        };
+        let pause = match status.phase {
+            Some(ClusterPhase::Ready) => Duration::from_secs(10),
+            Some(ClusterPhase::Upgrading) => Duration::from_millis(500),
+            _ => Duration::from_secs(2),
+        };
+        self.store(&observed.cluster, status).await?;
+        let outcome = self.carry_out(plan, &observed, &certificates).await;
+        // A conflict only says that the observation is out of date.
+        let lasting =
+            outcome.as_ref().err().filter(|error| !matches!(error, InstallError::Refused { code: 409, .. }));
+        self.failure = lasting.map(|error| sentence(error));
+        outcome.map(|()| pause)
+    }
+
+    async fn observe(
+        &mut self,
+        stored: Option<StorageCluster>,
+        nodes: &Store<Node>,
+    ) -> Result<(Observed, Certificates), InstallError> {
+        let cluster = self.apply_manifest(stored).await?;
+        let objects = &self.objects;
+        let certificates = Certificates::load(objects).await?;
+        let members = cluster.status.as_ref().map_or(&[][..], |status| &status.members);
+        self.connection.update(members, &certificates.ensure(objects, &Subject::operator()).await?)?;
+        // Pods are read before the control plane: its answer must not be older than the restart that they show.
+        let observed = Observed {
+            cluster,
+            storage_nodes: objects.global().list(&ListParams::default()).await?.items,
+            daemon_sets: objects.list().await?,
+            deployments: objects.list().await?,
+            pods: objects.list().await?,
+            control: self.connection.view().await,
+            machines: nodes.state().iter().map(|node| (node.name_any(), node.as_ref().into())).collect(),
+            supported_level: FeatureLevel::SUPPORTED.0,
+            now: Timestamp::now(),
+        };
+        Ok((observed, certificates))
+    }
+
+    /// Returns the StorageCluster, with this operator's manifest applied once.
+    async fn apply_manifest(&self, stored: Option<StorageCluster>) -> Result<StorageCluster, InstallError> {
+        let version = digest(&json!(self.manifest).to_string());
+        if let Some(cluster) = stored.filter(|cluster| cluster.annotations().get(APPLIED) == Some(&version)) {
+            return Ok(cluster);
+        }
+        let mut manifest = self.manifest.clone();
+        manifest.annotations_mut().insert(APPLIED.to_owned(), version);
+        manifest
+            .owner_references_mut()
+            .extend(self.objects.global::<ClusterRole>().get(OWNER).await?.owner_ref(&()));
+        Ok(self
+            .objects
+            .global()
+            .patch(NAME, &PatchParams::apply(FIELD_MANAGER).force(), &Patch::Apply(manifest))
+            .await?)
+    }
+
+    /// Writes the status over the one that was observed, or fails. Each new phase and each restart is also an event.
+    async fn store(
+        &self,
+        cluster: &StorageCluster,
+        mut status: StorageClusterStatus,
+    ) -> Result<(), InstallError> {
+        status.namespace = Some(self.objects.namespace.clone());
+        if cluster.status.as_ref() == Some(&status) {
+            return Ok(());
+        }
+        let updated = StorageCluster { status: Some(status.clone()), ..cluster.clone() };
+        self.objects
+            .global::<StorageCluster>()
+            .replace_status(NAME, &PostParams::default(), &updated)
+            .await?;
+        let stage = |status: &StorageClusterStatus| {
+            (status.phase, status.upgrade.as_ref().and_then(|it| it.step.clone()))
+        };
+        if let Some(condition) =
+            status.conditions.first().filter(|_| cluster.status.as_ref().map(stage) != Some(stage(&status)))
+        {
+            tracing::info!(phase = condition.reason, "{}", condition.message);
+            let is_bad = matches!(status.phase, Some(ClusterPhase::Paused | ClusterPhase::Degraded));
+            let kind = if is_bad { EventKind::Warning } else { EventKind::Normal };
+            let event = Event { kind, reason: condition.reason.clone(), note: condition.message.clone() };
+            if let Err(error) = self.events.publish(cluster.object_ref(&()), &event).await {
+                tracing::warn!(%error, "an event was not written");
+            }
+        }
+        Ok(())
+    }
+
+    async fn carry_out(
+        &self,
+        plan: Plan,
+        observed: &Observed,
+        certificates: &Certificates,
+    ) -> Result<(), InstallError> {
+        for subject in plan.holders.iter().map(Subject::of).chain([Subject::cli()]) {
+            certificates.ensure(&self.objects, &subject).await?;
+        }
+        let Some(settings) = plan.member_settings else { return Ok(()) };
+        let maps = self.objects.local::<ConfigMap>();
+        let release = maps.get(RELEASE).await?;
+        if release.data.as_ref() != Some(&settings) {
+            maps.replace(RELEASE, &PostParams::default(), &ConfigMap { data: Some(settings), ..release })
+                .await?;
+        }
+        for action in plan.actions {
+            self.act(action).await?;
+        }
+        match &observed.cluster.spec.trash_retention {
+            Some(retention) if observed.control.is_ok() && plan.status.upgrade.is_none() => {
+                self.set_retention(retention).await
+            }
+            _ => Ok(()),
+        }
+    }
+
+    async fn act(&self, action: Action) -> Result<(), InstallError> {
+        let (objects, params) = (&self.objects, &PatchParams::default());
+        match action {
+            Action::Apply(manifest) => match manifest["kind"].as_str() {
+                Some("DaemonSet") => drop(objects.apply::<DaemonSet>(manifest).await?),
+                Some("Deployment") => drop(objects.apply::<Deployment>(manifest).await?),
+                _ => drop(objects.apply::<Pod>(manifest).await?),
+            },
+            Action::PatchPod { name, patch } => {
+                drop(objects.local::<Pod>().patch(&name, params, &Patch::Strategic(patch)).await?)
+            }
+            Action::DeletePod(name) => objects.delete::<Pod>(&name).await?,
+            Action::Retire(name) => {
+                objects.delete::<Secret>(&name).await?;
+                objects.delete::<DaemonSet>(&name).await?;
+            }
+            Action::RecordMembers { node, members } => {
+                let patch = json!({"metadata": {"annotations": {MEMBERS_ANNOTATION: members}}});
+                objects.global::<StorageNode>().patch(&node, params, &Patch::Merge(patch)).await?;
+            }
+            Action::RaiseLevel(level) => {
+                self.connection
+                    .client()?
+                    .change_once(&Mutation::SetFeatureLevel { level: FeatureLevel(level) })
+                    .await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn set_retention(&self, retention: &Retention) -> Result<(), InstallError> {
+        let (client, retention) = (self.connection.client()?, retention.to_string().parse()?);
+        if client.trash_retention().await? != retention {
+            client.change_once(&Mutation::SetRetention { retention }).await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,28 @@
+//! Installation and upgrade of Basalt in Kubernetes, as a pure function: observations in, a status and actions out.
+//!
+//! Owns: the places of members, the pods of every program, and the order of an upgrade (docs/install.md). Never: talks to a cluster,
+//! reads a clock, or touches data on a node.
+//!
+//! Begin with [`plan()`].
+
+mod members;
+mod observed;
+mod plan;
+mod units;
+mod upgrade;
+mod workloads;
+
+use std::hash::Hasher as _;
+
+pub use members::{MEMBERS_ANNOTATION, endpoints};
+pub use observed::{ControlView, Machine, Observed, Problems};
+pub use plan::{Action, Plan, failed, plan};
+pub use workloads::{Holder, RELEASE, SELECTOR, metadata};
+
+/// Returns a short digest that tells texts apart. Not for security.
+#[must_use]
+pub fn digest(text: &str) -> String {
+    let mut hasher = fnv::FnvHasher::default();
+    hasher.write(text.as_bytes());
+    format!("{:016x}", hasher.finish())
+}

@@ -1,0 +1,117 @@
+//! Places of the control plane's members. A member is its directory on one node, so a place is chosen once and remembered.
+
+use std::collections::BTreeMap;
+
+use basalt_crds::storage_cluster::{API_PORT, Member, MemberStatus, STORAGE_LABEL};
+use kube::ResourceExt as _;
+use thiserror::Error;
+
+use crate::{ControlView, Observed, Problems};
+
+/// Annotation of every StorageNode with a copy of the members. StorageNodes outlive the release and its namespace, as the data does.
+pub const MEMBERS_ANNOTATION: &str = "basalt.storage/members";
+/// Port on a member's node for the other members.
+pub(crate) const PEER_PORT: u16 = 7441;
+
+/// Reason why the members have no places.
+#[derive(Debug, Error)]
+pub(crate) enum PlacementError {
+    #[error(
+        "{wanted} members need as many ready nodes with the label {STORAGE_LABEL}=true, and there are {found}: label more nodes"
+    )]
+    TooFewNodes { wanted: usize, found: usize },
+    #[error("member {}: there is no Node {} with an internal IPv4 address; correct spec.members", .0.id, .0.node)]
+    NoAddress(Member),
+    #[error("member {} is bound to the disk of {}: give a member on another node a new id in spec.members", .0.id, .0.node)]
+    Moved(MemberStatus),
+    #[error(
+        "StorageNodes belong to cluster {0}, whose members are not recorded: list in spec.members the nodes that have a \
+         directory /var/lib/basalt/control-ID"
+    )]
+    Forgotten(String),
+}
+
+/// Returns the members' addresses for clients, as `--control` takes them.
+#[must_use]
+pub fn endpoints(members: &[MemberStatus]) -> String {
+    members.iter().map(|member| format!("{}:{API_PORT}", member.address)).collect::<Vec<_>>().join(",")
+}
+
+/// Returns the members by id: those of the spec, else those that are recorded, else a first choice.
+pub(crate) fn place(observed: &Observed) -> Result<Vec<MemberStatus>, PlacementError> {
+    let recorded = recorded(observed);
+    let mut members = observed.cluster.spec.members.clone();
+    if members.is_empty() {
+        members.extend(recorded.iter().map(|member| Member { id: member.id, node: member.node.clone() }));
+    }
+    if members.is_empty() {
+        members = choose(observed)?;
+    }
+    members.sort_by_key(|member| member.id);
+    // Places can be corrected until the control plane has answered from them.
+    let bound = observed.cluster.status.as_ref().is_some_and(|status| status.cluster_id.is_some());
+    let locate = |member: Member| {
+        let before = match recorded.iter().find(|before| before.id == member.id) {
+            Some(before) if before.node == member.node => Some(before.address.clone()),
+            Some(before) if bound => return Err(PlacementError::Moved(before.clone())),
+            _ => None,
+        };
+        let address = observed.machines.get(&member.node).and_then(|machine| machine.address);
+        match address.map(|address| address.to_string()).or(before) {
+            Some(address) => Ok(MemberStatus { id: member.id, node: member.node, address }),
+            None => Err(PlacementError::NoAddress(member)),
+        }
+    };
+    members.into_iter().map(locate).collect()
+}
+
+fn recorded(observed: &Observed) -> Vec<MemberStatus> {
+    let own = observed.cluster.status.as_ref().map(|status| status.members.clone());
+    let mut copies =
+        observed.storage_nodes.iter().filter_map(|node| node.annotations().get(MEMBERS_ANNOTATION));
+    own.filter(|members| !members.is_empty())
+        .or_else(|| copies.find_map(|copy| serde_json::from_str(copy).ok()))
+        .unwrap_or_default()
+}
+
+/// Chooses storage nodes by name, one from each zone in turn.
+fn choose(observed: &Observed) -> Result<Vec<Member>, PlacementError> {
+    if let Some(cluster) = observed.known_cluster() {
+        return Err(PlacementError::Forgotten(cluster.to_owned()));
+    }
+    let mut per_zone = BTreeMap::new();
+    let mut ranked = Vec::new();
+    for (name, machine) in observed.machines.iter().filter(|(_, machine)| machine.storage && machine.ready) {
+        let rank = per_zone.entry(&machine.zone).and_modify(|rank| *rank += 1).or_insert(0_usize);
+        ranked.push((*rank, name));
+    }
+    ranked.sort();
+    let wanted = usize::try_from(observed.cluster.spec.member_count).unwrap_or(1);
+    let chosen = ranked.get(..wanted).ok_or(PlacementError::TooFewNodes { wanted, found: ranked.len() })?;
+    Ok((1..).zip(chosen).map(|(id, (_, node))| Member { id, node: (*node).clone() }).collect())
+}
+
+/// Compares the members with the raft group. Only a person changes the group, since a removal cannot be taken back.
+pub(crate) fn problems(members: &[MemberStatus], control: &ControlView) -> Problems {
+    let mut problems = Problems::new();
+    for MemberStatus { id, address, .. } in members {
+        let words = match control.members.get(id) {
+            Some(true) => continue,
+            Some(false) => "it is not heard, or has not caught up".to_owned(),
+            None => format!(
+                "it is not in the group: kubectl basalt members add {id} --peer-address {address}:{PEER_PORT} --api-address {address}:{API_PORT}"
+            ),
+        };
+        problems.insert(subject(*id), words);
+    }
+    for id in control.members.keys().filter(|id| members.iter().all(|member| member.id != **id)) {
+        problems
+            .insert(subject(*id), format!("it is not in spec.members: kubectl basalt members remove {id}"));
+    }
+    problems
+}
+
+/// Returns the subject of a member's problems.
+pub(crate) fn subject(id: i64) -> String {
+    format!("member/{id}")
+}

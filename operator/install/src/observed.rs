@@ -1,0 +1,90 @@
+//! Inputs of a plan.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+
+use basalt_crds::storage_cluster::STORAGE_LABEL;
+use basalt_crds::{StorageCluster, StorageNode};
+use k8s_openapi::api::apps::v1::{DaemonSet, Deployment};
+use k8s_openapi::api::core::v1::{Node, Pod};
+use k8s_openapi::jiff::Timestamp;
+use kube::ResourceExt as _;
+
+/// Sentences for a person by their subjects, such as `volume/data`.
+pub type Problems = BTreeMap<String, String>;
+
+/// State of Kubernetes and of the control plane.
+#[derive(Clone, Debug)]
+pub struct Observed {
+    /// The StorageCluster.
+    pub cluster: StorageCluster,
+    /// All Nodes by name.
+    pub machines: BTreeMap<String, Machine>,
+    /// All StorageNodes.
+    pub storage_nodes: Vec<StorageNode>,
+    /// The operator's DaemonSets.
+    pub daemon_sets: Vec<DaemonSet>,
+    /// The operator's Deployments.
+    pub deployments: Vec<Deployment>,
+    /// The operator's pods, read past every cache: a stale list would hide the last restart.
+    pub pods: Vec<Pod>,
+    /// Answer of the control plane, or the reason why there is none.
+    pub control: Result<ControlView, String>,
+    /// Highest feature level that this operator supports.
+    pub supported_level: u32,
+    /// Time of the observation.
+    pub now: Timestamp,
+}
+
+impl Observed {
+    /// Returns the id of the cluster if anything in Kubernetes remembers one.
+    pub(crate) fn known_cluster(&self) -> Option<&str> {
+        let own = self.cluster.status.as_ref().and_then(|status| status.cluster_id.as_deref());
+        own.or_else(|| self.storage_nodes.iter().find_map(|node| node.status.as_ref()?.cluster_id.as_deref()))
+    }
+}
+
+/// State of the control plane.
+#[derive(Clone, Debug, Default)]
+pub struct ControlView {
+    /// Id of the cluster.
+    pub id: String,
+    /// The committed feature level.
+    pub level: u32,
+    /// Highest feature level that all members and daemons are known to support.
+    pub supported_level: u32,
+    /// Id of the leader.
+    pub leader: Option<i64>,
+    /// Members by id; true for a voter that is heard and has caught up.
+    pub members: BTreeMap<i64, bool>,
+    /// Names of the storage nodes.
+    pub nodes: BTreeSet<String>,
+    /// Problems of nodes, pools and volumes.
+    pub problems: Problems,
+}
+
+/// The parts of a Node that matter here.
+#[derive(Clone, Debug)]
+pub struct Machine {
+    pub(crate) address: Option<Ipv4Addr>,
+    pub(crate) zone: Option<String>,
+    pub(crate) storage: bool,
+    pub(crate) ready: bool,
+    pub(crate) linux: bool,
+}
+
+impl From<&Node> for Machine {
+    fn from(node: &Node) -> Self {
+        let addresses = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
+        let mut conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
+        Self {
+            address: addresses
+                .filter(|entry| entry.type_ == "InternalIP")
+                .find_map(|entry| entry.address.parse().ok()),
+            zone: node.labels().get("topology.kubernetes.io/zone").cloned(),
+            storage: node.labels().get(STORAGE_LABEL).is_some_and(|value| value == "true"),
+            linux: node.labels().get("kubernetes.io/os").is_some_and(|value| value == "linux"),
+            ready: conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True"),
+        }
+    }
+}

@@ -1,0 +1,281 @@
+//! One pass over the installation.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use basalt_crds::storage_cluster::{COMPONENT_LABEL, ClusterPhase, MemberStatus};
+use basalt_crds::{Conditions, StorageCluster, StorageClusterStatus};
+use k8s_openapi::jiff::Timestamp;
+use kube::ResourceExt as _;
+use serde_json::{Value, json};
+
+use crate::units::{self, Slot, Stored};
+use crate::upgrade::{self, CONTROL_PLANE, Situation, Step};
+use crate::workloads::{self, Component, PULL, Workload};
+use crate::{Holder, MEMBERS_ANNOTATION, Observed, Problems, digest, members};
+
+/// Most pods for images that one pass creates, and most that it deletes. The next pass goes on.
+const PULLS_MAX: usize = 32;
+
+/// Result of a pass, to be carried out in the order of its fields.
+#[derive(Clone, Debug, Default)]
+pub struct Plan {
+    /// Status of the StorageCluster. Nothing else may happen unless it was stored over the status that was observed.
+    pub status: StorageClusterStatus,
+    /// Processes that need a certificate.
+    pub holders: Vec<Holder>,
+    /// Data of the ConfigMap [`crate::RELEASE`]; `None` leaves it as it is.
+    pub member_settings: Option<BTreeMap<String, String>>,
+    /// Other changes.
+    pub actions: Vec<Action>,
+}
+
+/// Change in Kubernetes or in the control plane. Each can be repeated.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Action {
+    /// Server-side apply of a manifest.
+    Apply(Value),
+    /// Strategic merge patch of a pod.
+    PatchPod {
+        /// Name of the pod.
+        name: String,
+        /// The patch.
+        patch: Value,
+    },
+    /// Deletion of the pod of this name.
+    DeletePod(String),
+    /// Deletion of the DaemonSet and the Secret of this name. The directory on its node stays.
+    Retire(String),
+    /// Update of [`MEMBERS_ANNOTATION`].
+    RecordMembers {
+        /// Name of the StorageNode.
+        node: String,
+        /// Value of the annotation.
+        members: String,
+    },
+    /// Rise of the feature level.
+    RaiseLevel(u32),
+}
+
+/// Decides the next changes.
+#[must_use]
+pub fn plan(observed: &Observed) -> Plan {
+    let Observed { cluster, now, .. } = observed;
+    let mut plan = Plan { status: cluster.status.clone().unwrap_or_default(), ..Plan::default() };
+    match members::place(observed) {
+        Ok(members) => plan.status.members = members,
+        Err(error) => {
+            // Certificates are renewed also while the spec cannot be followed.
+            plan.holders.extend(plan.status.members.iter().cloned().map(Holder::Member));
+            plan.holders.extend(storage(observed).into_iter().map(Holder::Daemon));
+            return Plan { status: failed(cluster, plan.status, &error.to_string(), *now), ..plan };
+        }
+    }
+    if let Ok(control) = &observed.control {
+        if let Some(known) = observed.known_cluster().filter(|known| *known != control.id) {
+            let words = format!(
+                "the members are of cluster {}, and the data is of {known}: correct spec.members",
+                control.id
+            );
+            return Plan { status: failed(cluster, plan.status, &words, *now), ..Plan::default() };
+        }
+        plan.status.cluster_id = Some(control.id.clone());
+        plan.status.feature_level = Some(control.level.into());
+    }
+    let members = &plan.status.members;
+    let workloads = workloads::all(&cluster.spec, members, &storage(observed));
+    let is_new = observed.known_cluster().is_none() && observed.control.is_err();
+    plan.member_settings = Some(workloads::member_settings(members, is_new.then(|| wanted_level(observed))));
+    plan.holders = workloads.iter().filter_map(|workload| workload.holder.clone()).collect();
+    plan.actions = upkeep(observed, members, &workloads);
+    let (phase, message) = roll(observed, &workloads, &mut plan);
+    conclude(&mut plan.status, cluster, phase, &message, *now);
+    plan
+}
+
+/// Returns `status` with the reason why the spec cannot be followed at the moment.
+#[must_use]
+pub fn failed(
+    cluster: &StorageCluster,
+    mut status: StorageClusterStatus,
+    why: &str,
+    now: Timestamp,
+) -> StorageClusterStatus {
+    let phase = if status.upgrade.is_some() { ClusterPhase::Paused } else { unready(&status) };
+    conclude(&mut status, cluster, phase, why, now);
+    status
+}
+
+fn unready(status: &StorageClusterStatus) -> ClusterPhase {
+    if status.version.is_some() { ClusterPhase::Degraded } else { ClusterPhase::Installing }
+}
+
+fn conclude(
+    status: &mut StorageClusterStatus,
+    cluster: &StorageCluster,
+    phase: ClusterPhase,
+    message: &str,
+    now: Timestamp,
+) {
+    let before = cluster.status.as_ref().map_or(&[][..], |status| &status.conditions);
+    let mut conditions = Conditions::new(before, cluster.metadata.generation.unwrap_or_default(), now);
+    conditions.set("Ready", (phase == ClusterPhase::Ready).into(), &format!("{phase:?}"), message);
+    status.conditions = conditions.finish();
+    status.phase = Some(phase);
+    status.observed_generation = cluster.metadata.generation;
+}
+
+fn wanted_level(observed: &Observed) -> u32 {
+    observed.cluster.spec.feature_level.map_or(u32::MAX, i32::unsigned_abs).min(observed.supported_level)
+}
+
+/// Returns the nodes that run a daemon. A lost label stops none until the control plane says that the node is no storage node.
+fn storage(observed: &Observed) -> Vec<String> {
+    let existing: BTreeSet<String> = observed.daemon_sets.iter().map(|set| set.name_any()).collect();
+    let stays = |node: &String| {
+        existing.contains(&Holder::Daemon(node.clone()).name())
+            && observed.control.iter().all(|control| control.nodes.contains(node))
+    };
+    observed
+        .machines
+        .iter()
+        .filter(|(node, machine)| machine.storage || stays(node))
+        .map(|(node, _)| node.clone())
+        .collect()
+}
+
+/// Returns the changes that stop no process which the cluster uses.
+fn upkeep(observed: &Observed, members: &[MemberStatus], workloads: &[Workload]) -> Vec<Action> {
+    let absent = workloads.iter().filter(|workload| Stored::of(workload, observed) == Stored::Absent);
+    let mut actions: Vec<_> = absent.map(|workload| Action::Apply(workload.manifest.clone())).collect();
+    let Ok(control) = &observed.control else { return actions };
+    let mut in_use: BTreeSet<String> = workloads.iter().map(|workload| workload.name.clone()).collect();
+    in_use.extend(control.members.keys().map(|id| workloads::member_name(*id)));
+    in_use.extend(control.nodes.iter().map(|node| Holder::Daemon(node.clone()).name()));
+    let existing = observed.daemon_sets.iter().map(|set| set.name_any());
+    actions.extend(existing.filter(|name| !in_use.contains(name)).map(Action::Retire));
+    if control.members.keys().eq(members.iter().map(|member| &member.id)) {
+        let members = json!(members).to_string();
+        let stale = observed
+            .storage_nodes
+            .iter()
+            .filter(|node| node.annotations().get(MEMBERS_ANNOTATION) != Some(&members));
+        actions.extend(
+            stale.map(|node| Action::RecordMembers { node: node.name_any(), members: members.clone() }),
+        );
+    }
+    actions
+}
+
+/// Adds the next step of an upgrade to the plan. Returns the phase and its message.
+fn roll(observed: &Observed, workloads: &[Workload], plan: &mut Plan) -> (ClusterPhase, String) {
+    let spec = &observed.cluster.spec;
+    if let Some(level) = plan.status.feature_level.filter(|level| *level > observed.supported_level.into()) {
+        return (
+            ClusterPhase::Paused,
+            format!("this version cannot run at feature level {level}: install the newer one again"),
+        );
+    }
+    let slots: Vec<Slot<'_>> =
+        workloads.iter().flat_map(|workload| units::slots(workload, observed)).collect();
+    let mut problems = match &observed.control {
+        Ok(control) => members::problems(&plan.status.members, control),
+        Err(why) => Problems::from([(CONTROL_PLANE.to_owned(), why.clone())]),
+    };
+    let mut units = Vec::new();
+    for (unit, problem) in slots.iter().map(Slot::unit) {
+        if let Some(words) = problem {
+            problems
+                .entry(unit.subject.clone())
+                .and_modify(|said| *said = format!("{words}, {said}"))
+                .or_insert(words);
+        }
+        units.push(unit);
+    }
+    // Pools and volumes have objects of their own; their problems matter here only to an upgrade.
+    let trouble = upgrade::summary(problems.iter());
+    let control = observed.control.as_ref().ok();
+    problems.extend(control.into_iter().flat_map(|control| control.problems.clone()));
+    let target = target(observed, &plan.status.members);
+    let (level, now) = (wanted_level(observed), observed.now);
+    let policy = spec.upgrade.clone().unwrap_or_default();
+    let situation = Situation {
+        target: &target,
+        policy: &policy,
+        units: &units,
+        problems: &problems,
+        control,
+        level,
+        now,
+    };
+    plan.actions.extend(pulls(observed, &slots));
+    match upgrade::next(&situation, &mut plan.status.upgrade) {
+        Step::Wait(words) => (ClusterPhase::Upgrading, words),
+        Step::Pause(words) => (ClusterPhase::Paused, words),
+        Step::Restart(index) => {
+            plan.actions.extend(slots[index].restart());
+            (ClusterPhase::Upgrading, format!("restarting {}", units[index].subject))
+        }
+        Step::RaiseLevel(level) => {
+            plan.actions.push(Action::RaiseLevel(level));
+            (ClusterPhase::Upgrading, format!("raising the feature level to {level}"))
+        }
+        Step::Done => {
+            let initiator = workloads.iter().find(|workload| workload.component == Component::Initiator);
+            let outdated = initiator.filter(|workload| Stored::of(workload, observed) == Stored::Outdated);
+            plan.actions.extend(outdated.map(|workload| Action::Apply(workload.manifest.clone())));
+            if trouble.is_none() || plan.status.version.is_some() {
+                plan.status.version = Some(spec.image.tag.clone());
+            }
+            trouble.map_or_else(|| at_rest(observed), |words| (unready(&plan.status), words))
+        }
+    }
+}
+
+/// Returns phase and message of a cluster whose pods are all current and ready.
+fn at_rest(observed: &Observed) -> (ClusterPhase, String) {
+    let level = wanted_level(observed);
+    match &observed.control {
+        Ok(control) if control.level < level => (
+            ClusterPhase::Paused,
+            format!(
+                "feature level {level} waits for a member or daemon of another version: see kubectl get bsn"
+            ),
+        ),
+        Ok(control) if control.nodes.is_empty() => {
+            (ClusterPhase::Ready, "no storage yet: apply a StorageNode for each labelled node".to_owned())
+        }
+        _ => (ClusterPhase::Ready, "all pods are ready".to_owned()),
+    }
+}
+
+/// Returns the digest of all pod templates. A stand-in takes the place of the storage nodes, so that a new node begins no new upgrade.
+fn target(observed: &Observed, members: &[MemberStatus]) -> String {
+    let workloads = workloads::all(&observed.cluster.spec, members, &[String::new()]);
+    digest(
+        &workloads.into_iter().flat_map(|workload| [workload.image, workload.revision]).collect::<String>(),
+    )
+}
+
+/// Returns the changes that leave one pod for each image that a node waits for.
+fn pulls(observed: &Observed, slots: &[Slot<'_>]) -> Vec<Action> {
+    let needed = slots.iter().filter_map(Slot::needs_image);
+    let mut missing: BTreeMap<_, _> =
+        needed.map(|(image, node)| (workloads::pull_name(image, node), (image, node))).collect();
+    let mut actions = Vec::new();
+    for pod in observed
+        .pods
+        .iter()
+        .filter(|pod| pod.labels().get(COMPONENT_LABEL).is_some_and(|label| label == PULL))
+    {
+        if missing.remove(&pod.name_any()).is_none() && pod.metadata.deletion_timestamp.is_none() {
+            actions.push(Action::DeletePod(pod.name_any()));
+        }
+    }
+    actions.truncate(PULLS_MAX);
+    let pods = missing
+        .into_values()
+        .take(PULLS_MAX)
+        .map(|(image, node)| workloads::pull(&observed.cluster.spec, image, node));
+    actions.extend(pods.map(Action::Apply));
+    actions
+}

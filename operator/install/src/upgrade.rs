@@ -1,0 +1,218 @@
+//! State machine of a rolling upgrade. Its whole state is [`UpgradeStatus`], which is stored before a step is taken.
+
+use basalt_crds::storage_cluster::{UpgradePolicy, UpgradeStatus};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use k8s_openapi::jiff::{SignedDuration, Timestamp};
+
+use crate::workloads::Component;
+use crate::{ControlView, Problems, members};
+
+/// Time after a step in which problems are expected. Later the upgrade is shown as paused; it waits either way.
+const PATIENCE: SignedDuration = SignedDuration::from_secs(60);
+/// Time for which health must last after a daemon's restart: its first report reaches the control plane after it is ready.
+const SOAK: SignedDuration = SignedDuration::from_secs(3);
+/// Most problems that are remembered from before. Further ones count as new, and pause the upgrade.
+const KNOWN_PROBLEMS_MAX: usize = 2048;
+/// Most problems that a message names.
+const NAMED_MAX: usize = 3;
+/// Subject of the problem that the control plane does not answer.
+pub(crate) const CONTROL_PLANE: &str = "control-plane";
+
+/// Pod that is restarted in one step.
+#[derive(Clone, Debug)]
+pub(crate) struct Unit {
+    /// Name in messages and among the problems.
+    pub(crate) subject: String,
+    pub(crate) component: Component,
+    pub(crate) health: Health,
+    /// State of the new image; `None` if the pod is as the spec says.
+    pub(crate) outdated: Option<Pull>,
+}
+
+/// Health of a pod, as its kubelet sees it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Health {
+    Ready,
+    /// Running and not ready. A daemon may well serve its volumes.
+    Unready,
+    Stopped,
+    /// On a node that is not ready.
+    Unreachable,
+}
+
+/// State of an image on a node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Pull {
+    Pending,
+    Failed(String),
+    Done,
+}
+
+/// Input of the state machine.
+pub(crate) struct Situation<'a> {
+    /// Digest of the settings to roll out. Another one begins another upgrade, which is how going back works.
+    pub(crate) target: &'a str,
+    pub(crate) policy: &'a UpgradePolicy,
+    pub(crate) units: &'a [Unit],
+    /// All problems, those of the units included.
+    pub(crate) problems: &'a Problems,
+    pub(crate) control: Option<&'a ControlView>,
+    /// Feature level to end with.
+    pub(crate) level: u32,
+    pub(crate) now: Timestamp,
+}
+
+/// Output of the state machine.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Step {
+    Done,
+    Wait(String),
+    Pause(String),
+    /// Restart of the unit with this index.
+    Restart(usize),
+    RaiseLevel(u32),
+}
+
+/// Advances the state, and returns the next step.
+pub(crate) fn next(situation: &Situation<'_>, state: &mut Option<UpgradeStatus>) -> Step {
+    let is_current = situation.units.iter().all(|unit| unit.outdated.is_none());
+    if state.is_none() && is_current && situation.higher_level().is_none() {
+        return Step::Done;
+    }
+    let mut progress = match state.take() {
+        Some(progress) if progress.target == situation.target => progress,
+        earlier => situation.begin(earlier),
+    };
+    // A silent control plane names no problems, and has mended none.
+    if situation.control.is_some() {
+        progress.known_problems.retain(|subject| situation.problems.contains_key(subject));
+    }
+    let step = situation.step(&mut progress);
+    if let Step::Restart(index) = step {
+        progress.step = Some(situation.units[index].subject.clone());
+        progress.since = Time(situation.now);
+        progress.healthy_since = None;
+    }
+    *state = (step != Step::Done).then_some(progress);
+    step
+}
+
+/// Returns the first problems in words; `None` if there are none.
+pub(crate) fn summary<'a>(mut problems: impl Iterator<Item = (&'a String, &'a String)>) -> Option<String> {
+    let mut parts: Vec<_> =
+        problems.by_ref().take(NAMED_MAX).map(|(subject, words)| format!("{subject}: {words}")).collect();
+    if let more @ 1.. = problems.count() {
+        parts.push(format!("and {more} more"));
+    }
+    (!parts.is_empty()).then(|| parts.join("; "))
+}
+
+impl Situation<'_> {
+    fn begin(&self, earlier: Option<UpgradeStatus>) -> UpgradeStatus {
+        UpgradeStatus {
+            target: self.target.to_owned(),
+            known_problems: self.problems.keys().take(KNOWN_PROBLEMS_MAX).cloned().collect(),
+            step: earlier.and_then(|earlier| earlier.step),
+            since: Time(self.now),
+            healthy_since: None,
+        }
+    }
+
+    fn step(&self, progress: &mut UpgradeStatus) -> Step {
+        if self.policy.paused {
+            return Step::Pause("spec.upgrade.paused is set".to_owned());
+        }
+        if let Some(index) = self.units.iter().position(|unit| self.is_repair(unit, progress)) {
+            return Step::Restart(index);
+        }
+        if let Some(step) = self.await_images().or_else(|| self.await_health(progress)) {
+            return step;
+        }
+        let leader = self.control.and_then(|control| control.leader).map(members::subject);
+        let first = self.due().min_by_key(|(_, unit)| {
+            (
+                unit.component,
+                !self.problems.contains_key(&unit.subject),
+                leader.as_ref() == Some(&unit.subject),
+            )
+        });
+        match first {
+            Some((_, unit)) if unit.component == Component::Control && !self.can_spare(unit) => {
+                Step::Pause(format!("{} cannot stop: too few of the other members are healthy", unit.subject))
+            }
+            Some((index, _)) => Step::Restart(index),
+            None => match self.units.iter().find(|unit| unit.outdated.is_some()) {
+                Some(unit) => Step::Pause(format!("{} is not upgraded: its node is not ready", unit.subject)),
+                None => self.higher_level().map_or(Step::Done, Step::RaiseLevel),
+            },
+        }
+    }
+
+    /// Returns the outdated units that can be restarted, with their indexes.
+    fn due(&self) -> impl Iterator<Item = (usize, &Unit)> {
+        self.units
+            .iter()
+            .enumerate()
+            .filter(|(_, unit)| unit.outdated.is_some() && unit.health != Health::Unreachable)
+    }
+
+    /// Returns true for a pod that was broken before, by the last upgrade for example. It goes out of turn: waiting for health would
+    /// keep the remedy from it.
+    fn is_repair(&self, unit: &Unit, progress: &UpgradeStatus) -> bool {
+        let is_broken = match unit.health {
+            Health::Stopped => true,
+            Health::Unready if unit.component == Component::Control => {
+                self.can_spare(unit) || self.control.is_none()
+            }
+            Health::Unready => progress.step.as_ref() == Some(&unit.subject),
+            Health::Ready | Health::Unreachable => false,
+        };
+        is_broken && unit.outdated == Some(Pull::Done) && progress.known_problems.contains(&unit.subject)
+    }
+
+    fn await_images(&self) -> Option<Step> {
+        let mut step = None;
+        for (_, Unit { subject, outdated, .. }) in self.due() {
+            match outdated {
+                Some(Pull::Failed(why)) => return Some(Step::Pause(format!("{subject}: {why}"))),
+                Some(Pull::Pending) => step = Some(Step::Wait(format!("pulling the image of {subject}"))),
+                Some(Pull::Done) | None => (),
+            }
+        }
+        step
+    }
+
+    fn await_health(&self, progress: &mut UpgradeStatus) -> Option<Step> {
+        let last = self.units.iter().find(|unit| progress.step.as_ref() == Some(&unit.subject));
+        let counts = |subject: &String| {
+            let was_restarted = last.is_some_and(|unit| unit.subject == *subject && unit.outdated.is_none());
+            let is_new = was_restarted || !progress.known_problems.contains(subject);
+            subject == CONTROL_PLANE || (is_new && !self.policy.tolerate.contains(subject))
+        };
+        if let Some(worse) = summary(self.problems.iter().filter(|(subject, _)| counts(subject))) {
+            progress.healthy_since = None;
+            return Some(if self.now.duration_since(progress.since.0) < PATIENCE {
+                Step::Wait(format!("waiting for {worse}"))
+            } else {
+                Step::Pause(format!("worse than before the upgrade: {worse}"))
+            });
+        }
+        let healthy = self.now.duration_since(progress.healthy_since.get_or_insert(Time(self.now)).0);
+        last.filter(|unit| unit.component == Component::Daemon && healthy.abs() < SOAK)
+            .map(|unit| Step::Wait(format!("watching {} after its restart", unit.subject)))
+    }
+
+    /// Returns true if a majority is left without this member. A group of one or two has none to spare, and needs all others.
+    fn can_spare(&self, unit: &Unit) -> bool {
+        let Some(control) = self.control else { return false };
+        let subjects = control.members.keys().map(|id| members::subject(*id));
+        let others =
+            subjects.filter(|other| *other != unit.subject && !self.problems.contains_key(other)).count();
+        others > control.members.len() / 2 || others + 1 == control.members.len()
+    }
+
+    fn higher_level(&self) -> Option<u32> {
+        let control = self.control?;
+        Some(self.level.min(control.supported_level)).filter(|level| *level > control.level)
+    }
+}

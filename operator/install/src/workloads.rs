@@ -1,0 +1,424 @@
+//! Manifests of Basalt's pods: the only place in the operator that knows the flags of the other programs.
+//!
+//! Each member and each daemon has a DaemonSet of its own, bound to one node. So its pod mounts only its own key, stays through a drain,
+//! and comes back without the operator in the version that it had.
+
+use std::collections::BTreeMap;
+
+use basalt_crds::StorageClusterSpec;
+use basalt_crds::storage_cluster::{API_PORT, COMPONENT_LABEL, MemberStatus, NAME};
+use serde_json::{Value, json};
+
+use crate::members::PEER_PORT;
+use crate::{digest, endpoints};
+
+/// The chart's ConfigMap that owns all workloads, and holds the settings that members read at each start.
+pub const RELEASE: &str = "basalt-release";
+/// Label selector of all objects that the operator makes.
+pub const SELECTOR: &str = "app.kubernetes.io/managed-by=basalt-operator";
+/// Annotation of a pod: the digest of its manifest without the image.
+pub(crate) const REVISION: &str = "basalt.storage/revision";
+/// Annotation of a pod: the image that was asked for. An admission webhook may rewrite the one in its spec.
+pub(crate) const IMAGE: &str = "basalt.storage/image";
+/// Label of a pod: the name of its workload.
+pub(crate) const WORKLOAD: &str = "basalt.storage/workload";
+/// Component label of the pods that pull an image.
+pub(crate) const PULL: &str = "image-pull";
+
+const STATE_DIR: &str = "/var/lib/basalt";
+const RUN_DIR: &str = "/run/basalt";
+const TLS_DIR: &str = "/etc/basalt/tls";
+const NON_ROOT: u32 = 65_532;
+/// Flags of all sidecars. By default they make 5 requests a second, and wait up to five minutes after a failure.
+const SIDECAR_FLAGS: &[&str] = &[
+    "--csi-address=/csi/csi.sock",
+    "--leader-election",
+    "--timeout=60s",
+    "--kube-api-qps=50",
+    "--kube-api-burst=100",
+    "--retry-interval-max=30s",
+];
+/// Longest value of a label.
+const LABEL_BYTES_MAX: usize = 63;
+
+/// Part of Basalt, in the order of an upgrade.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Component {
+    Control,
+    Daemon,
+    CsiController,
+    CsiNode,
+    Initiator,
+}
+
+impl Component {
+    pub(crate) fn label(self) -> &'static str {
+        match self {
+            Self::Control => "control",
+            Self::Daemon => "daemon",
+            Self::CsiController => "csi-controller",
+            Self::CsiNode => "csi-node",
+            Self::Initiator => "initiator",
+        }
+    }
+
+    /// Returns the name of the program, its image and its container.
+    pub(crate) fn program(self) -> &'static str {
+        match self {
+            Self::Control => "basalt-control",
+            Self::Daemon => "basaltd",
+            Self::CsiController | Self::CsiNode => "basalt-csi",
+            Self::Initiator => "basalt-initiator",
+        }
+    }
+
+    fn metrics_port(self) -> u16 {
+        match self {
+            Self::Control => 9465,
+            Self::Daemon => 9466,
+            Self::CsiController | Self::CsiNode => 9467,
+            Self::Initiator => 9468,
+        }
+    }
+}
+
+/// Process with an identity of its own, bound to one node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Holder {
+    /// Member of the control plane.
+    Member(MemberStatus),
+    /// Daemon of the node of this name.
+    Daemon(String),
+}
+
+impl Holder {
+    /// Returns the name of its DaemonSet and of its Secret.
+    #[must_use]
+    pub fn name(&self) -> String {
+        match self {
+            Self::Member(member) => member_name(member.id),
+            Self::Daemon(node) => Some(format!("basaltd-{node}"))
+                .filter(|name| name.len() <= LABEL_BYTES_MAX)
+                .unwrap_or_else(|| format!("basaltd-{}", digest(node))),
+        }
+    }
+
+    pub(crate) fn node(&self) -> &str {
+        match self {
+            Self::Member(MemberStatus { node, .. }) | Self::Daemon(node) => node,
+        }
+    }
+}
+
+pub(crate) fn member_name(id: i64) -> String {
+    format!("basalt-control-{id}")
+}
+
+/// DaemonSet or Deployment as it should be.
+#[derive(Clone, Debug)]
+pub(crate) struct Workload {
+    pub(crate) name: String,
+    pub(crate) component: Component,
+    pub(crate) holder: Option<Holder>,
+    pub(crate) image: String,
+    pub(crate) revision: String,
+    pub(crate) manifest: Value,
+}
+
+/// Returns all workloads.
+pub(crate) fn all(spec: &StorageClusterSpec, members: &[MemberStatus], storage: &[String]) -> Vec<Workload> {
+    let mut all: Vec<_> = members.iter().map(|member| control(spec, member)).collect();
+    all.extend(storage.iter().map(|node| daemon(spec, node, members)));
+    all.extend([csi_controller(spec), csi_node(spec), initiator(spec)]);
+    all
+}
+
+/// Returns the metadata of an object that [`SELECTOR`] finds.
+#[must_use]
+pub fn metadata(name: &str, component: &str) -> Value {
+    json!({"name": name, "labels": {
+        "app.kubernetes.io/name": NAME,
+        "app.kubernetes.io/managed-by": "basalt-operator",
+        COMPONENT_LABEL: component,
+    }})
+}
+
+/// Returns the members' environment in [`RELEASE`]. The kubelet reads it at each start of a container, so a change restarts nobody.
+pub(crate) fn member_settings(members: &[MemberStatus], found_at: Option<u32>) -> BTreeMap<String, String> {
+    let list = |port: u16| {
+        let entries = members.iter().map(|member| format!("{}={}:{port}", member.id, member.address));
+        entries.collect::<Vec<_>>().join(",")
+    };
+    let mut settings = vec![("BASALT_PEERS", list(PEER_PORT)), ("BASALT_API_PEERS", list(API_PORT))];
+    if let Some(level) = found_at {
+        settings.extend([
+            ("BASALT_BOOTSTRAP", true.to_string()),
+            ("BASALT_INITIAL_FEATURE_LEVEL", level.to_string()),
+        ]);
+    }
+    settings.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
+}
+
+/// Returns the name of the pod that brings an image onto a node.
+pub(crate) fn pull_name(image: &str, node: &str) -> String {
+    format!("basalt-pull-{}", digest(&format!("{image} {node}")))
+}
+
+/// Returns that pod. Its success also shows that the program runs on this machine.
+pub(crate) fn pull(spec: &StorageClusterSpec, image: &str, node: &str) -> Value {
+    json!({
+        "apiVersion": "v1",
+        "kind": "Pod",
+        "metadata": metadata(&pull_name(image, node), PULL),
+        "spec": {
+            "nodeName": node,
+            "hostNetwork": true,
+            "restartPolicy": "Never",
+            "automountServiceAccountToken": false,
+            "tolerations": [{"operator": "Exists"}],
+            "imagePullSecrets": pull_secrets(spec),
+            "containers": [{
+                "name": "pull",
+                "image": image,
+                "imagePullPolicy": spec.image.pull_policy,
+                "args": ["--version"],
+                "securityContext": confined(NON_ROOT),
+            }],
+        },
+    })
+}
+
+fn control(spec: &StorageClusterSpec, member: &MemberStatus) -> Workload {
+    let MemberStatus { id, address, .. } = member;
+    let directory = format!("{STATE_DIR}/control-{id}");
+    let mut pod = Template::on_host(
+        Component::Control,
+        vec![
+            format!("--member-id={id}"),
+            format!("--cluster-name={NAME}"),
+            format!("--data-dir={directory}"),
+            format!("--api-listen=0.0.0.0:{API_PORT}"),
+            format!("--api-advertise={address}:{API_PORT}"),
+            format!("--peer-listen={address}:{PEER_PORT}"),
+        ],
+    );
+    pod.container["envFrom"] = json!([{"configMapRef": {"name": RELEASE}}]);
+    // The kubelet creates a host directory for root alone, and does not label it for SELinux.
+    pod.container["securityContext"] = confined(0);
+    pod.container["securityContext"]["seLinuxOptions"] = json!({"type": "spc_t"});
+    pod.host_path("state", &directory, "None");
+    pod.finish(spec, Some(Holder::Member(member.clone())))
+}
+
+fn daemon(spec: &StorageClusterSpec, node: &str, members: &[MemberStatus]) -> Workload {
+    let mut pod = Template::on_host(
+        Component::Daemon,
+        vec![
+            "node".to_owned(),
+            format!("--node={node}"),
+            format!("--control={}", endpoints(members)),
+            format!("--data-dir={STATE_DIR}/daemon"),
+            "--disk-dir=/dev/disk/by-id".to_owned(),
+            format!("--no-pin={}", !spec.daemon.pin),
+        ],
+    );
+    pod.host_path("dev", "/dev", "None");
+    pod.host_path("state", STATE_DIR, "None");
+    pod.finish(spec, Some(Holder::Daemon(node.to_owned())))
+}
+
+fn csi_node(spec: &StorageClusterSpec) -> Workload {
+    let kubelet = &spec.kubelet_dir;
+    let mut pod = Template::on_host(
+        Component::CsiNode,
+        vec![
+            "node".to_owned(),
+            "--node=$(NODE_NAME)".to_owned(),
+            "--pod=$(POD_NAME)".to_owned(),
+            format!("--endpoint={kubelet}/plugins/basalt.storage/csi.sock"),
+            format!("--registration-dir={kubelet}/plugins_registry"),
+            format!("--initiator-socket={RUN_DIR}/initiator.sock"),
+            format!("--state-dir={RUN_DIR}/csi"),
+        ],
+    );
+    let fields = [("NODE_NAME", "spec.nodeName"), ("POD_NAME", "metadata.name")];
+    pod.container["env"] = json!(
+        fields.map(|(name, path)| json!({"name": name, "valueFrom": {"fieldRef": {"fieldPath": path}}}))
+    );
+    pod.spec["serviceAccountName"] = json!("basalt-csi-node");
+    pod.host_path("dev", "/dev", "None");
+    pod.host_path("sys", "/sys", "None");
+    pod.host_path("run", RUN_DIR, "None");
+    pod.host_path("kubelet", kubelet, "Bidirectional");
+    pod.volumes.push(json!({"name": "modules", "hostPath": {"path": "/lib/modules"}}));
+    pod.mounts.push(json!({"name": "modules", "mountPath": "/lib/modules", "readOnly": true}));
+    pod.finish(spec, None)
+}
+
+fn initiator(spec: &StorageClusterSpec) -> Workload {
+    let args = vec![format!("--socket={RUN_DIR}/initiator.sock"), format!("--state-dir={RUN_DIR}/initiator")];
+    let mut pod = Template::on_host(Component::Initiator, args);
+    pod.host_path("dev", "/dev", "None");
+    pod.host_path("run", RUN_DIR, "None");
+    pod.finish(spec, None)
+}
+
+fn csi_controller(spec: &StorageClusterSpec) -> Workload {
+    let socket = json!({"name": "socket", "mountPath": "/csi"});
+    let provisioner = [
+        "--default-fstype=ext4",
+        "--extra-create-metadata",
+        "--strict-topology",
+        "--immediate-topology=false",
+    ];
+    let sidecars: [(&str, &str, &[&str]); 4] = [
+        ("provisioner", &spec.sidecars.provisioner, &provisioner),
+        ("attacher", &spec.sidecars.attacher, &[]),
+        // Volumes grow while in use, so the resizer need not watch all pods.
+        ("resizer", &spec.sidecars.resizer, &["--handle-volume-inuse-error=false"]),
+        ("snapshotter", &spec.sidecars.snapshotter, &[]),
+    ];
+    let sidecars =
+        sidecars.into_iter().filter(|(_, image, _)| !image.is_empty()).map(|(name, image, own)| {
+            let args = [SIDECAR_FLAGS, own].concat();
+            json!({
+                "name": name,
+                "image": image,
+                "imagePullPolicy": spec.image.pull_policy,
+                "args": args,
+                "securityContext": confined(NON_ROOT),
+                "volumeMounts": [socket],
+            })
+        });
+    // No volume leaves a dead node while this pod is on it; by default it would stay for five minutes.
+    let tolerations = ["node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable"]
+        .map(|key| json!({"key": key, "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 10}));
+    let pod = Template {
+        component: Component::CsiController,
+        args: vec![
+            "controller".to_owned(),
+            "--endpoint=/csi/csi.sock".to_owned(),
+            format!("--default-thin={}", spec.volume_defaults.thin),
+        ],
+        spec: json!({
+            "serviceAccountName": "basalt-csi-controller",
+            "priorityClassName": "system-cluster-critical",
+            "nodeSelector": spec.controller_node_selector,
+            "tolerations": tolerations,
+        }),
+        container: json!({"securityContext": confined(NON_ROOT)}),
+        sidecars: sidecars.collect(),
+        volumes: vec![json!({"name": "socket", "emptyDir": {}})],
+        mounts: vec![socket],
+    };
+    pod.finish(spec, None)
+}
+
+fn confined(user: u32) -> Value {
+    json!({
+        "runAsUser": user,
+        "allowPrivilegeEscalation": false,
+        "readOnlyRootFilesystem": true,
+        "capabilities": {"drop": ["ALL"]},
+        "seccompProfile": {"type": "RuntimeDefault"},
+    })
+}
+
+fn pull_secrets(spec: &StorageClusterSpec) -> Value {
+    spec.image.pull_secrets.iter().map(|name| json!({"name": name})).collect()
+}
+
+/// Builder of a pod template.
+struct Template {
+    component: Component,
+    args: Vec<String>,
+    spec: Value,
+    container: Value,
+    sidecars: Vec<Value>,
+    volumes: Vec<Value>,
+    mounts: Vec<Value>,
+}
+
+impl Template {
+    /// Begins a privileged pod in its node's network, which no taint evicts.
+    fn on_host(component: Component, args: Vec<String>) -> Self {
+        let spec = json!({"hostNetwork": true, "priorityClassName": "system-node-critical", "tolerations": [{"operator": "Exists"}]});
+        let container = json!({"securityContext": {"privileged": true}});
+        Self {
+            component,
+            args,
+            spec,
+            container,
+            sidecars: Vec::new(),
+            volumes: Vec::new(),
+            mounts: Vec::new(),
+        }
+    }
+
+    fn host_path(&mut self, name: &str, path: &str, propagation: &str) {
+        self.volumes.push(json!({"name": name, "hostPath": {"path": path, "type": "DirectoryOrCreate"}}));
+        self.mounts.push(json!({"name": name, "mountPath": path, "mountPropagation": propagation}));
+    }
+
+    /// Binds the pod to the holder's node, and gives it the holder's certificate.
+    fn bind(&mut self, holder: &Holder) {
+        let term =
+            json!({"matchFields": [{"key": "metadata.name", "operator": "In", "values": [holder.node()]}]});
+        self.spec["affinity"]["nodeAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"] =
+            json!({"nodeSelectorTerms": [term]});
+        self.volumes
+            .push(json!({"name": "tls", "secret": {"secretName": holder.name(), "defaultMode": 0o400}}));
+        self.mounts.push(json!({"name": "tls", "mountPath": TLS_DIR, "readOnly": true}));
+        let files = [("ca", "ca.crt"), ("cert", "tls.crt"), ("key", "tls.key")];
+        self.args.extend(files.map(|(flag, file)| format!("--tls-{flag}={TLS_DIR}/{file}")));
+    }
+
+    /// Returns the pod's spec without the image. It has no liveness probe and no limits: a kill under load would only add an outage.
+    fn into_spec(self, cluster: &StorageClusterSpec) -> Value {
+        let Self { component, mut args, mut spec, mut container, sidecars, volumes, mounts } = self;
+        args.push(format!("--metrics-listen=0.0.0.0:{}", component.metrics_port()));
+        container["name"] = json!(component.program());
+        container["imagePullPolicy"] = json!(cluster.image.pull_policy);
+        container["args"] = json!(args);
+        container["volumeMounts"] = json!(mounts);
+        container["ports"] = json!([{"name": "metrics", "containerPort": component.metrics_port()}]);
+        container["readinessProbe"] = json!({"httpGet": {"path": "/readyz", "port": "metrics"}, "periodSeconds": 2, "timeoutSeconds": 5});
+        container["resources"] = json!({"requests": {"cpu": "100m", "memory": "128Mi"}});
+        // The default path would create a file in the node's /dev.
+        container["terminationMessagePath"] = json!("/termination-log");
+        spec["containers"] = std::iter::once(container).chain(sidecars).collect();
+        spec["volumes"] = json!(volumes);
+        spec["imagePullSecrets"] = pull_secrets(cluster);
+        spec["nodeSelector"]["kubernetes.io/os"] = json!("linux");
+        spec["automountServiceAccountToken"] = json!(spec.get("serviceAccountName").is_some());
+        // Variables of a Service named basalt-... would look like settings.
+        spec["enableServiceLinks"] = json!(false);
+        spec
+    }
+
+    fn finish(mut self, cluster: &StorageClusterSpec, holder: Option<Holder>) -> Workload {
+        let component = self.component;
+        if let Some(holder) = &holder {
+            self.bind(holder);
+        }
+        let name = holder.as_ref().map_or_else(|| format!("basalt-{}", component.label()), Holder::name);
+        let image = format!("{}/{}:{}", cluster.image.repository, component.program(), cluster.image.tag);
+        let mut pod = self.into_spec(cluster);
+        let revision = digest(&pod.to_string());
+        pod["containers"][0]["image"] = json!(image);
+        let mut metadata = metadata(&name, component.label());
+        metadata["labels"][WORKLOAD] = json!(name);
+        let mut spec = json!({
+            "selector": {"matchLabels": {WORKLOAD: name}},
+            "template": {"metadata": {"labels": metadata["labels"], "annotations": {REVISION: revision, IMAGE: image}}, "spec": pod},
+        });
+        let kind = if component == Component::CsiController {
+            "Deployment"
+        } else {
+            spec["updateStrategy"] = json!({"type": "OnDelete"});
+            "DaemonSet"
+        };
+        let manifest = json!({"apiVersion": "apps/v1", "kind": kind, "metadata": metadata, "spec": spec});
+        Workload { name, component, holder, image, revision, manifest }
+    }
+}

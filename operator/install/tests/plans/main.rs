@@ -1,0 +1,7 @@
+//! Plans of the installer, carried out in a model of Kubernetes.
+
+#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+mod places;
+mod upgrades;
+mod world;

@@ -1,0 +1,121 @@
+//! Order, pauses and reversal of upgrades.
+
+use basalt_crds::storage_cluster::ClusterPhase::{Paused, Ready};
+use proptest::prelude::*;
+use serde_json::json;
+
+use crate::world::{World, parse};
+
+const ORDER: [&str; 11] = [
+    "basalt-control-2",
+    "basalt-control-3",
+    "basalt-control-1",
+    "basaltd-a",
+    "basaltd-b",
+    "basaltd-c",
+    "basalt-csi-controller",
+    "basalt-csi-node-a",
+    "basalt-csi-node-b",
+    "basalt-csi-node-c",
+    "level 6",
+];
+const INITIATORS: [&str; 3] = ["basalt-initiator-a", "basalt-initiator-b", "basalt-initiator-c"];
+
+fn upgrading(tag: &str) -> World {
+    let mut world = World::installed();
+    (world.spec().image.tag, world.spec().feature_level) = (tag.to_owned(), None);
+    world
+}
+
+fn run_to_step(world: &mut World, steps: usize) {
+    assert!((0..150).any(|_| {
+        world.tick(usize::MAX);
+        world.history.len() == steps
+    }));
+}
+
+#[test]
+fn members_go_first_with_the_leader_last_then_daemons_then_csi_then_the_level() {
+    let mut world = upgrading("2");
+    world.settles(Ready, "");
+    assert_eq!(world.history, ORDER);
+    assert_eq!(world.other_than("2"), INITIATORS);
+    assert_eq!(world.status().version.as_deref(), Some("2"));
+}
+
+#[test]
+fn a_missing_image_stops_nobody() {
+    let mut world = upgrading("missing");
+    world.settles(Paused, "r/basalt-control:missing does not get onto a: ErrImagePull");
+    assert!(world.history.is_empty());
+}
+
+#[test]
+fn a_broken_program_reaches_one_pod_and_going_back_mends_it_first() {
+    for (program, subject, steps) in
+        [("basalt-control", "member/2", 1), ("basaltd", "daemon/a", 4), ("basalt-csi", "csi-controller", 7)]
+    {
+        let mut world = upgrading("2");
+        world.failing.insert(format!("r/{program}:2"));
+        world.settles(Paused, &format!("worse than before the upgrade: {subject}"));
+        assert_eq!(world.history, ORDER[..steps]);
+        (world.spec().image.tag, world.spec().feature_level) = ("1".to_owned(), Some(5));
+        world.settles(Ready, "");
+        assert_eq!(world.history[steps], ORDER[steps - 1]);
+        assert_eq!((world.level, world.history.len(), world.other_than("1")), (5, 2 * steps, Vec::new()));
+    }
+}
+
+#[test]
+fn only_a_new_problem_pauses_and_a_person_may_tolerate_it() {
+    let mut world = upgrading("2");
+    world.problems.insert("volume/old".to_owned(), "lost".to_owned());
+    run_to_step(&mut world, 4);
+    world.problems.insert("volume/data".to_owned(), "not served".to_owned());
+    world.settles(Paused, "upgrade: volume/data: not served");
+    world.spec().upgrade = parse(json!({"paused": true, "tolerate": ["volume/data"]}));
+    world.settles(Paused, "spec.upgrade.paused");
+    assert_eq!(world.history, ORDER[..4]);
+    world.spec().upgrade = parse(json!({"tolerate": ["volume/data"]}));
+    world.settles(Ready, "");
+    assert_eq!(world.history, ORDER);
+}
+
+#[test]
+fn no_member_stops_while_another_is_down() {
+    let mut world = upgrading("2");
+    world.node("c", json!({}), "Unknown");
+    world.settles(Paused, "too few of the other members are healthy");
+    assert!(world.history.is_empty());
+}
+
+#[test]
+fn a_version_below_the_feature_level_is_not_rolled_out() {
+    let mut world = upgrading("0");
+    world.observed.supported_level = 4;
+    world.settles(Paused, "cannot run at feature level 5");
+    assert!(world.history.is_empty());
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(12))]
+
+    /// The spec changes at any moment, and the operator dies between any two actions.
+    #[test]
+    fn at_most_one_member_or_daemon_is_down(
+        changes in prop::collection::vec(("[123]", any::<bool>(), prop::collection::vec(0..6_usize, 0..50)), 1..5),
+    ) {
+        let mut world = World::installed();
+        for (tag, pin, passes) in changes {
+            (world.spec().image.tag, world.spec().daemon.pin) = (tag, pin);
+            for actions_max in passes {
+                world.tick(actions_max);
+                prop_assert!(world.down().len() <= 1, "{:?} after {:?}", world.down(), world.history);
+            }
+        }
+        world.settles(Ready, "");
+        world.tick(usize::MAX);
+        let tag = world.spec().image.tag.clone();
+        prop_assert!(world.other_than(&tag).iter().all(|pod| INITIATORS.contains(pod)));
+    }
+}
