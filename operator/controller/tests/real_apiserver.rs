@@ -2,6 +2,8 @@
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+#[path = "real_apiserver/chart.rs"]
+mod chart;
 #[path = "real_apiserver/dead_nodes.rs"]
 mod dead_nodes;
 #[path = "real_apiserver/definitions.rs"]

@@ -1,0 +1,49 @@
+{{/* Tag of all images. */}}
+{{- define "basalt.tag" }}{{ .Values.image.tag | default .Chart.AppVersion }}{{ end }}
+
+{{/* A map with all values as text: `--set a=true` gives a boolean. */}}
+{{- define "basalt.texts" }}
+{{- $texts := dict }}
+{{- range $key, $value := . }}{{ $_ := set $texts $key (toString $value) }}{{ end }}
+{{- toJson $texts }}
+{{- end }}
+
+{{/* The StorageCluster. */}}
+{{- define "basalt.storageCluster" }}
+{{- $seen := dict }}
+{{- range .Values.members }}
+{{- range list (print "id " .id) (print "node " .node) }}
+{{- if hasKey $seen . }}{{ fail (print "members: " . " is named twice; give each member its own") }}{{ end }}
+{{- $_ := set $seen . true }}
+{{- end }}
+{{- end -}}
+apiVersion: basalt.storage/v1alpha1
+kind: StorageCluster
+metadata:
+  name: basalt
+spec:
+  image: {{ set (deepCopy .Values.image) "tag" (include "basalt.tag" .) | toJson }}
+  controllerNodeSelector: {{ include "basalt.texts" .Values.controllerNodeSelector }}
+  {{- range $key, $value := pick .Values "sidecars" "memberCount" "members" "featureLevel" "trashRetention" "volumeDefaults" "daemon" "kubeletDir" }}
+  {{ $key }}: {{ toJson $value }}
+  {{- end }}
+{{- end }}
+
+{{/* A binding, and the head of its role, whose rules follow. Arguments: root, role, account, namespace or "" for all. */}}
+{{- define "basalt.role" }}
+{{- $namespace := index . 3 }}
+{{- $kind := empty $namespace | ternary "ClusterRole" "Role" }}
+{{- $metadata := dict "name" (index . 1) }}
+{{- if $namespace }}{{ $_ := set $metadata "namespace" $namespace }}{{ end -}}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: {{ $kind }}Binding
+metadata: {{ toJson $metadata }}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: {{ $kind }}, name: {{ $metadata.name }}}
+subjects: [{kind: ServiceAccount, name: {{ index . 2 }}, namespace: {{ quote (first .).Release.Namespace }}}]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: {{ $kind }}
+metadata: {{ toJson $metadata }}
+rules:
+{{- end }}

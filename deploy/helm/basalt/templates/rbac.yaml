@@ -1,0 +1,68 @@
+{{- /* Members, daemons and initiators get no token. operator/controller/tests/real_apiserver/permissions.txt lists the result. */}}
+{{- range list "basalt-operator" "basalt-csi-controller" "basalt-csi-node" }}
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata: {name: {{ . }}, namespace: {{ quote $.Release.Namespace }}}
+{{- end }}
+
+{{ include "basalt.role" (list . "basalt-operator" "basalt-operator" "") }}
+  - {apiGroups: [basalt.storage], resources: [storagenodes, volumes, snapshots], verbs: [get, list, watch, patch]}
+  - {apiGroups: [basalt.storage], resources: [storagenodes/status, volumes/status, snapshots/status], verbs: [patch]}
+  - apiGroups: [apiextensions.k8s.io]
+    resources: [customresourcedefinitions]
+    resourceNames: [storagenodes.basalt.storage, volumes.basalt.storage, snapshots.basalt.storage]
+    verbs: [get]
+  {{- if .Values.deletePodsOfDeadNodes }}
+  - {apiGroups: [""], resources: [pods], verbs: [list, delete]}
+  - {apiGroups: [""], resources: [persistentvolumeclaims, persistentvolumes], verbs: [get]}
+  - {apiGroups: [storage.k8s.io], resources: [volumeattachments], verbs: [list, delete]}
+  {{- end }}
+
+{{ include "basalt.role" (list . "basalt-operator" "basalt-operator" "default") }}
+  # Events about objects without a namespace are in this one.
+  - {apiGroups: [events.k8s.io], resources: [events], verbs: [create, patch]}
+
+{{ include "basalt.role" (list . "basalt-installer" "basalt-operator" "") }}
+  - {apiGroups: [basalt.storage], resources: [storageclusters], verbs: [get, list, watch, create, patch]}
+  - {apiGroups: [basalt.storage], resources: [storageclusters/status], verbs: [update]}
+  - {apiGroups: [""], resources: [nodes], verbs: [list, watch]}
+  # This role is the owner of the StorageCluster.
+  - {apiGroups: [rbac.authorization.k8s.io], resources: [clusterroles], resourceNames: [basalt-installer], verbs: [get]}
+
+{{ include "basalt.role" (list . "basalt-installer" "basalt-operator" .Release.Namespace) }}
+  - {apiGroups: [apps], resources: [daemonsets], verbs: [list, create, patch, delete]}
+  - {apiGroups: [apps], resources: [deployments], verbs: [list, create, patch]}
+  - {apiGroups: [""], resources: [pods], verbs: [list, create, patch, delete]}
+  - {apiGroups: [""], resources: [secrets], verbs: [get, list, create, patch, delete]}
+  - {apiGroups: [""], resources: [configmaps], resourceNames: [basalt-release], verbs: [get, update]}
+  - {apiGroups: [""], resources: [configmaps], resourceNames: [basalt-uninstall-guard], verbs: [create, patch, delete]}
+  - {apiGroups: [coordination.k8s.io], resources: [leases], verbs: [get, create, update]}
+
+{{ include "basalt.role" (list . "basalt-csi-controller" "basalt-csi-controller" "") }}
+  - {apiGroups: [basalt.storage], resources: [volumes], verbs: [get, list, watch, create, patch, delete]}
+  - {apiGroups: [basalt.storage], resources: [snapshots], verbs: [get, list, watch, create, delete]}
+  - {apiGroups: [basalt.storage], resources: [storagenodes], verbs: [list]}
+  # The sidecars' needs (deploy/kubernetes in their repositories), without Secrets, pods and group snapshots.
+  - {apiGroups: [""], resources: [nodes], verbs: [get, list, watch]}
+  - {apiGroups: [""], resources: [persistentvolumes], verbs: [get, list, watch, create, patch, delete]}
+  - {apiGroups: [""], resources: [persistentvolumeclaims], verbs: [get, list, watch, update]}
+  - {apiGroups: [""], resources: [persistentvolumeclaims/status], verbs: [patch]}
+  - {apiGroups: [""], resources: [events], verbs: [create, patch]}
+  - {apiGroups: [storage.k8s.io], resources: [storageclasses, csinodes, volumeattributesclasses], verbs: [get, list, watch]}
+  - {apiGroups: [storage.k8s.io], resources: [volumeattachments], verbs: [get, list, watch, patch]}
+  - {apiGroups: [storage.k8s.io], resources: [volumeattachments/status], verbs: [patch]}
+  - {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshots], verbs: [get, list]}
+  - {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshotclasses], verbs: [get, list, watch]}
+  - {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshotcontents], verbs: [get, list, watch, update, patch]}
+  - {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshotcontents/status], verbs: [update, patch]}
+
+{{ include "basalt.role" (list . "basalt-csi-controller" "basalt-csi-controller" .Release.Namespace) }}
+  - {apiGroups: [coordination.k8s.io], resources: [leases], verbs: [get, create, update]}
+
+{{ include "basalt.role" (list . "basalt-csi-node" "basalt-csi-node" "") }}
+  - {apiGroups: [basalt.storage], resources: [volumes], verbs: [get, list, watch, patch]}
+  - {apiGroups: [""], resources: [nodes], verbs: [get, patch]}
+
+{{ include "basalt.role" (list . "basalt-csi-node" "basalt-csi-node" .Release.Namespace) }}
+  - {apiGroups: [""], resources: [pods], verbs: [get]}

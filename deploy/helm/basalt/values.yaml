@@ -1,0 +1,63 @@
+# Images are <repository>/<program>:<tag>; `cargo xtask images` builds them.
+image:
+  repository: basalt.local
+  # Empty: the chart's appVersion.
+  tag: ""
+  # IfNotPresent or Never.
+  pullPolicy: IfNotPresent
+  # Names of Secrets in the release's namespace.
+  pullSecrets: []
+
+sidecars:
+  provisioner: registry.k8s.io/sig-storage/csi-provisioner:v5.3.0
+  attacher: registry.k8s.io/sig-storage/csi-attacher:v4.11.0
+  resizer: registry.k8s.io/sig-storage/csi-resizer:v2.1.0
+  # Empty: none runs.
+  snapshotter: registry.k8s.io/sig-storage/csi-snapshotter:v8.4.0
+
+# Members of the control plane that the operator places on labelled nodes, once: 3 or 5, or 1 for a trial.
+memberCount: 3
+# Members placed by hand, each as {id: 1, node: NAME}.
+members: []
+
+# Highest feature level to use. Null: each upgrade ends by raising the level, after which older versions cannot run.
+featureLevel: null
+# Time for which deleted data can be brought back, such as 24h or 0. Null: as `kubectl basalt trash retention` says.
+trashRetention: null
+
+# Defaults for parameters that a StorageClass leaves out.
+volumeDefaults:
+  thin: true
+
+daemon:
+  # Pins each reactor of basaltd to its core.
+  pin: true
+
+# The kubelet's --root-dir on all nodes.
+kubeletDir: /var/lib/kubelet
+# Labels of the nodes on which the operator and the CSI controller may run.
+controllerNodeSelector: {}
+# Lets the operator delete a dead node's pods that use only Basalt volumes. Grants it the deletion of pods in all namespaces.
+deletePodsOfDeadNodes: false
+
+storageClass:
+  create: true
+  name: basalt
+  default: false
+  reclaimPolicy: Delete
+  # See docs/kubernetes.md. Kubernetes lets nobody change the parameters of a class.
+  parameters: {}
+
+# Needs the CRDs and the controller of VolumeSnapshots.
+snapshotClass:
+  create: false
+  name: basalt
+
+monitoring:
+  # These two need the CRDs of the Prometheus operator.
+  serviceMonitor: false
+  prometheusRule: false
+  # A ConfigMap with the label grafana_dashboard.
+  dashboards: false
+  # More labels for these three, by which Prometheus and Grafana select them.
+  labels: {}
