@@ -6,6 +6,7 @@
 
 mod driver;
 mod failover;
+mod upgrade;
 mod volumes;
 
 use std::io::Write;
@@ -18,7 +19,10 @@ use basalt_e2e::pods::{Pods, eventually};
 
 type Scenario = fn(&Pods) -> Result<()>;
 
+/// Scenario that needs a cluster of the feature level before, and leaves one of the highest.
+const UPGRADE: &str = "an_upgrade_under_io_raises_the_level_last";
 const SCENARIOS: &[(&str, Scenario)] = &[
+    (UPGRADE, upgrade::between_levels),
     ("data_follows_its_pod", |pods| leaves_nothing(pods, failover::deleted_and_cordoned)),
     ("volumes_grow_and_are_copied_under_load", |pods| leaves_nothing(pods, volumes::under_load)),
     ("fifty_claims_are_bound", |pods| leaves_nothing(pods, |pods| pods.bind_claims(50))),
@@ -33,6 +37,11 @@ const SCENARIOS: &[(&str, Scenario)] = &[
         leaves_nothing(pods, failover::released_by_the_operator)
     }),
     ("nightly_data_survives_down_and_up", |pods| leaves_nothing(pods, failover::down_and_up)),
+    ("nightly_a_bad_version_pauses_and_is_taken_back", |pods| {
+        leaves_nothing(pods, upgrade::paused_and_taken_back)
+    }),
+    ("nightly_data_survives_uninstall_and_install", |pods| leaves_nothing(pods, upgrade::reinstalled)),
+    ("uninstall_waits_for_attached_volumes", upgrade::uninstalled),
 ];
 
 fn main() -> Result<ExitCode> {
@@ -42,8 +51,9 @@ fn main() -> Result<ExitCode> {
     }
     let chosen: Vec<_> = SCENARIOS.iter().filter(|(name, _)| is_chosen(name)).collect();
     let dir = tempfile::tempdir()?;
+    let flags: &[&str] = if is_chosen(UPGRADE) { &["--set=featureLevel=5", "--no-example"] } else { &[] };
     let mut passed = 0;
-    if let Some(pods) = report("up", || Pods::up(&dir.path().join("cluster"), &[])) {
+    if let Some(pods) = report("up", || Pods::up(&dir.path().join("cluster"), flags)) {
         // A failed scenario leaves the cluster unfit for the next.
         passed = 1 + chosen.iter().map_while(|(name, scenario)| report(name, || scenario(&pods))).count();
         if passed <= chosen.len() {

@@ -1,0 +1,243 @@
+//! Life of the Helm release: upgrades under I/O, going back, and an uninstall that keeps the data.
+
+use std::fs;
+use std::io::Write;
+use std::os::unix::net::UnixStream;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use basalt_e2e::pods::{BASALT, Claim, Pods, Writer, eventually};
+use basalt_kube::{GoProgram, Nodes};
+use serde_json::{Value, json};
+
+const PODS: &str = "/api/v1/namespaces/basalt/pods";
+const PROGRAMS: [&str; 5] =
+    ["basalt-operator", "basalt-control", "basaltd", "basalt-csi", "basalt-initiator"];
+const VERSION: &str = env!("CARGO_PKG_VERSION");
+
+/// Upgrades a cluster of feature level 5 to another image tag and the highest level, while a host writes.
+pub(super) fn between_levels(pods: &Pods) -> Result<()> {
+    ensure!(status(pods)?["featureLevel"] == 5, "the cluster was not founded at level 5");
+    tag_all(pods, "next")?;
+    let host = Host::start(pods)?;
+    upgrade(pods, "image.tag=next,featureLevel=null")?;
+    let (mut stall, mut at_rise) = (Duration::ZERO, None);
+    eventually("the upgrade is done", || {
+        stall = stall.max(host.silence()?);
+        let status = status(pods)?;
+        if status["featureLevel"] != 5 && at_rise.is_none() {
+            at_rise = Some(outdated(pods, "next")?);
+        }
+        ensure!(status["phase"] == "Ready" && status["version"] == "next", "{status}");
+        Ok(())
+    })?;
+    eprintln!("the host waited {:.1} s at most", stall.as_secs_f64());
+    ensure!(at_rise == Some(Vec::new()), "the level was not raised last: {at_rise:?}");
+    let order = restarts(pods)?;
+    ensure!(order == ["member", "daemon", "csi-controller", "csi-node"], "{order:?}");
+    host.finish()?;
+    // Claims work from this level on: `up` adds and verifies its example.
+    pods.xtask(&["up", "--pods", "--detach"])
+}
+
+/// Rolls out a version with a missing image, then with a broken one, and goes back, while a pod writes.
+pub(super) fn paused_and_taken_back(pods: &Pods) -> Result<()> {
+    let before = status(pods)?["version"].as_str().context("no version")?.to_owned();
+    let writer = Writer::start(pods, &Claim::new("upgraded"), &["node-2"])?;
+    tag(pods, "basalt-operator", "basalt-operator:bad")?;
+    upgrade(pods, "image.tag=bad")?;
+    until_phase(pods, "Paused", "does not get onto")?;
+    ensure!(outdated(pods, &before)?.is_empty(), "a pod was stopped without its image");
+    // This image answers `--version`, and ends at the driver's flags.
+    tag(pods, "basalt-control", "basalt-csi:bad")?;
+    tag(pods, "basalt-control", "basalt-control:bad")?;
+    tag(pods, "basaltd", "basaltd:bad")?;
+    until_phase(pods, "Paused", "worse than before the upgrade: csi-controller")?;
+    writer.verify()?;
+    pods.helm(&["rollback", "basalt"])?;
+    until_phase(pods, "Ready", "")?;
+    let left = outdated(pods, &before)?;
+    ensure!(left.is_empty(), "not taken back: {left:?}");
+    writer.verify()
+}
+
+/// Tries to uninstall under a running pod, then uninstalls without it.
+pub(super) fn uninstalled(pods: &Pods) -> Result<()> {
+    uninstall(pods, "uninstalled").map(drop)
+}
+
+/// Uninstalls and installs again: the cluster and its data are the same.
+pub(super) fn reinstalled(pods: &Pods) -> Result<()> {
+    let id = status(pods)?["clusterId"].take();
+    let writer = uninstall(pods, "reinstalled")?;
+    pods.xtask(&["up", "--pods", "--detach"])?;
+    writer.resume()?;
+    ensure!(status(pods)?["clusterId"] == id, "another cluster was founded");
+    Ok(())
+}
+
+fn uninstall<'a>(pods: &'a Pods, name: &str) -> Result<Writer<'a>> {
+    pods.kubectl(&["delete", "pod/example", "--namespace=default", "--ignore-not-found", "--wait=false"])?;
+    let claim = Claim::new(name);
+    let writer = Writer::start(pods, &claim, &["node-2"])?;
+    let volume = claim.volume(pods)?["metadata"]["name"].as_str().context("no name")?.to_owned();
+    let refusal = pods.helm(&["uninstall", "basalt"]).err().context("uninstalled under a pod")?;
+    ensure!(format!("{refusal:#}").contains(&volume), "{refusal:#}");
+    writer.verify()?;
+    writer.stop()?;
+    eventually("the release is uninstalled", || pods.helm(&["uninstall", "basalt"]))?;
+    for path in [PODS, "/api/v1/namespaces/basalt/secrets", &format!("{BASALT}/storageclusters")] {
+        eventually("the operator's objects are gone", || {
+            let left: Vec<_> =
+                pods.list(path)?.iter().map(|object| object["metadata"]["name"].to_string()).collect();
+            ensure!(left.is_empty(), "{path}: {left:?}");
+            Ok(())
+        })?;
+    }
+    ensure!(
+        claim.volume(pods)?["metadata"]["deletionTimestamp"].is_null(),
+        "the Volume went with the release"
+    );
+    Ok(writer)
+}
+
+fn upgrade(pods: &Pods, values: &str) -> Result<String> {
+    pods.helm(&["upgrade", "basalt", "deploy/helm/basalt", "--reset-then-reuse-values", "--set", values])
+}
+
+fn status(pods: &Pods) -> Result<Value> {
+    Ok(pods.get(&format!("{BASALT}/storageclusters"), "basalt")?["status"].take())
+}
+
+fn until_phase(pods: &Pods, phase: &str, words: &str) -> Result<()> {
+    eventually(&format!("the StorageCluster is {phase}: {words}"), || {
+        let status = status(pods)?;
+        ensure!(status["phase"] == phase && status["conditions"].to_string().contains(words), "{status}");
+        Ok(())
+    })
+}
+
+fn tag_all(pods: &Pods, version: &str) -> Result<()> {
+    PROGRAMS.iter().try_for_each(|program| tag(pods, program, &format!("{program}:{version}")))
+}
+
+/// Gives a program's image another name on the nodes that run it.
+fn tag(pods: &Pods, program: &str, name: &str) -> Result<()> {
+    let (old, new) = (format!("basalt.local/{program}:{VERSION}"), format!("basalt.local/{name}"));
+    for node in Nodes::NAMES.into_iter().filter(|node| program != "basalt-operator" || *node == "node-1") {
+        pods.nodes().run(node, &["ctr", "--namespace=k8s.io", "images", "tag", "--force", &old, &new])?;
+    }
+    Ok(())
+}
+
+/// Returns the members, daemons and node services that have another image tag.
+fn outdated(pods: &Pods, version: &str) -> Result<Vec<String>> {
+    let is_outdated = |pod: &&Value| {
+        matches!(
+            pod["metadata"]["labels"]["app.kubernetes.io/component"].as_str(),
+            Some("control" | "daemon" | "csi-node")
+        ) && !pod["spec"]["containers"][0]["image"].as_str().unwrap_or_default().ends_with(version)
+    };
+    Ok(pods.list(PODS)?.iter().filter(is_outdated).map(|pod| pod["metadata"]["name"].to_string()).collect())
+}
+
+/// Returns the parts of Basalt in the order in which events tell of their restarts.
+fn restarts(pods: &Pods) -> Result<Vec<String>> {
+    let mut events = pods.list("/apis/events.k8s.io/v1/namespaces/default/events")?;
+    events.sort_by_key(|event| event["eventTime"].to_string());
+    let parts = events
+        .iter()
+        .filter_map(|event| event["note"].as_str()?.strip_prefix("restarting ")?.split('/').next());
+    let mut parts: Vec<_> = parts.map(str::to_owned).collect();
+    parts.dedup();
+    Ok(parts)
+}
+
+/// Writer of records that is let in by `allowedHosts`, since level 5 has no attachments. Its device is from its node's initiator.
+struct Host<'a> {
+    pods: &'a Pods,
+    /// Command line of `records`, with `$0` for the verb.
+    records: String,
+    pid: String,
+}
+
+impl<'a> Host<'a> {
+    const NODE: &'static str = "node-2";
+    /// Name of the volume and of the ledger.
+    const NAME: &'static str = "level-5";
+    const NQN: &'static str = "nqn.2014-08.org.example:level-5";
+
+    fn start(pods: &'a Pods) -> Result<Self> {
+        let spec = json!({"size": "128Mi", "thin": true, "allowedHosts": [Self::NQN], "reclaimPolicy": "Delete", "trashRetention": 0});
+        pods.apply(&[json!({"apiVersion": "basalt.storage/v1alpha1", "kind": "Volume", "metadata": {"name": Self::NAME}, "spec": spec})])?;
+        let host_id = uuid::Uuid::new_v4();
+        let attached = eventually("the host has a device", || {
+            let status = &pods.get(&format!("{BASALT}/volumes"), Self::NAME)?["status"];
+            let path = format!(
+                "{}:{}",
+                status["paths"][0]["address"].as_str().context("no path")?,
+                status["paths"][0]["port"]
+            );
+            Self::ask_initiator(
+                pods,
+                json!({
+                    "call": "attach", "method": "fuse", "nqn": status["nqn"], "uuid": status["uuid"],
+                    "hostNqn": Self::NQN, "hostId": host_id, "paths": [path], "readOnly": false,
+                }),
+            )
+        })?;
+        Claim::new(Self::NAME).open_ledger(pods)?;
+        let program = GoProgram::RECORDS.ensure(&mut |line| eprintln!("{line}"))?;
+        let records = format!("{program:?} $0 {} /run/shared/{}", attached["device"], Self::NAME);
+        let pid = pods
+            .nodes()
+            .run(Self::NODE, &["sh", "-c", &format!("{records} >/dev/null 2>&1 & echo $!"), "write"])?;
+        let host = Self { pods, records, pid };
+        host.next_record()?;
+        Ok(host)
+    }
+
+    /// Returns the time since the last acknowledged write.
+    fn silence(&self) -> Result<Duration> {
+        Ok(self.ledger()?.modified()?.elapsed().unwrap_or_default())
+    }
+
+    /// Checks that the writer, which ends at its first error, still writes, and that no record is lost. Then removes the volume.
+    fn finish(self) -> Result<()> {
+        self.next_record()?;
+        self.pods.nodes().run(
+            Self::NODE,
+            &["sh", "-c", &format!("kill {} && {}", self.pid.trim(), self.records), "check"],
+        )?;
+        Self::ask_initiator(self.pods, json!({"call": "detach"}))?;
+        self.pods.kubectl(&["delete", "bv", Self::NAME]).map(drop)
+    }
+
+    fn ledger(&self) -> Result<fs::Metadata> {
+        Ok(fs::metadata(self.pods.nodes().shared().join(Self::NAME))?)
+    }
+
+    fn next_record(&self) -> Result<()> {
+        let known = self.ledger()?.len();
+        eventually("the host writes", || {
+            let errors =
+                fs::read_to_string(self.pods.nodes().shared().join(Self::NAME).with_extension("errors"))?;
+            ensure!(self.ledger()?.len() > known, "its errors: {errors:?}");
+            Ok(())
+        })
+    }
+
+    fn ask_initiator(pods: &Pods, mut request: Value) -> Result<Value> {
+        (request["version"], request["volume"]) = (json!(1), json!(Self::NAME));
+        // The folder's own path may be too long for a socket's address.
+        let folder = fs::File::open(pods.nodes().folder(Self::NODE).join("run"))?;
+        let mut stream = UnixStream::connect(format!(
+            "/proc/self/fd/{}/initiator.sock",
+            std::os::fd::AsRawFd::as_raw_fd(&folder)
+        ))?;
+        stream.set_read_timeout(Some(Duration::from_secs(120)))?;
+        writeln!(stream, "{request}")?;
+        let reply: Value = serde_json::from_reader(stream)?;
+        reply.get("ok").cloned().with_context(|| reply.to_string())
+    }
+}
