@@ -135,7 +135,7 @@ impl IoContext<'_> {
         if self.read_only
             && !matches!(opcode, Io::Read | Io::Compare | Io::Verify | Io::Flush | Io::ReservationReport)
         {
-            return Err(Status::NAMESPACE_WRITE_PROTECTED.dnr());
+            return Err(Status::NAMESPACE_WRITE_PROTECTED);
         }
         Ok((NamespaceSlot(index), namespace))
     }

@@ -51,7 +51,7 @@ fn a_read_only_host_changes_neither_data_nor_reservations() {
         (Io::ReservationRelease, 8),
     ] {
         let reply = complete(io.command(NOW, &command(opcode.code(), 1, length)));
-        assert_eq!(reply.status, Status::NAMESPACE_WRITE_PROTECTED.dnr(), "{opcode:?}");
+        assert_eq!(reply.status, Status::NAMESPACE_WRITE_PROTECTED, "{opcode:?}");
     }
 }
 
