@@ -81,6 +81,11 @@ fn uninstall<'a>(pods: &'a Pods, name: &str) -> Result<Writer<'a>> {
     let claim = Claim::new(name);
     let writer = Writer::start(pods, &claim, &["node-2"])?;
     let volume = claim.volume(pods)?["metadata"]["name"].as_str().context("no name")?.to_owned();
+    eventually("the operator has seen the attachment", || {
+        let guard = pods.get("/api/v1/namespaces/basalt/configmaps", "basalt-uninstall-guard")?;
+        ensure!(guard["data"].to_string().contains(&volume), "{guard}");
+        Ok(())
+    })?;
     let refusal = pods.helm(&["uninstall", "basalt"]).err().context("uninstalled under a pod")?;
     ensure!(format!("{refusal:#}").contains(&volume), "{refusal:#}");
     writer.verify()?;
@@ -121,10 +126,10 @@ fn tag_all(pods: &Pods, version: &str) -> Result<()> {
     PROGRAMS.iter().try_for_each(|program| tag(pods, program, &format!("{program}:{version}")))
 }
 
-/// Gives a program's image another name on the nodes that run it.
+/// Gives a program's image another name on all nodes.
 fn tag(pods: &Pods, program: &str, name: &str) -> Result<()> {
     let (old, new) = (format!("basalt.local/{program}:{VERSION}"), format!("basalt.local/{name}"));
-    for node in Nodes::NAMES.into_iter().filter(|node| program != "basalt-operator" || *node == "node-1") {
+    for node in Nodes::NAMES {
         pods.nodes().run(node, &["ctr", "--namespace=k8s.io", "images", "tag", "--force", &old, &new])?;
     }
     Ok(())
