@@ -75,7 +75,7 @@ fn a_thick_clone_is_a_full_copy_with_all_of_its_space() {
         pool.clone_snapshot(volume_id(2), volume(3, 12 * MIB)).await.unwrap();
         assert_eq!(pool.free(), free - 12 * MIB);
         for number in [1, 2] {
-            pool.delete_volume(volume_id(number), Generation(9)).await.unwrap();
+            pool.delete_volume(volume_id(number), Generation(10)).await.unwrap();
         }
         drop((origin, pool));
         let pool = Pool::import(&handle, CLUSTER, named_all(&disks)).await.unwrap();
@@ -100,7 +100,7 @@ fn a_full_copy_whose_snapshot_goes_leaves_nothing() {
         let free = pool.free();
         let (copied, deleted) = futures::future::join(
             pool.clone_snapshot(volume_id(2), volume(3, 16 * MIB)),
-            pool.delete_volume(volume_id(2), Generation(9)),
+            pool.delete_volume(volume_id(2), Generation(10)),
         )
         .await;
         deleted.unwrap();
