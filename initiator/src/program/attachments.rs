@@ -131,23 +131,18 @@ impl Attachments {
     pub(crate) async fn detach(&self, volume: &str) -> Result<(), Failure> {
         let _turn = self.turn(volume).await;
         let Ok(entry) = self.entry(volume) else { return Ok(()) };
-        timeout(STEP_TIMEOUT, entry.flush())
-            .await
-            .map_err(|_| unavailable(volume, "it is still being flushed"))?;
-        entry.child.end().await;
+        entry.stop().await;
         self.remove(&entry.record).await?;
         lock(&self.entries).remove(volume);
         tracing::info!(volume, "detached");
         Ok(())
     }
 
-    /// Flushes every device, before the process ends.
-    pub(crate) async fn flush_all(&self) {
-        let flushes: JoinSet<()> =
-            lock(&self.entries).values().cloned().map(|entry| async move { entry.flush().await }).collect();
-        if timeout(STEP_TIMEOUT, flushes.join_all()).await.is_err() {
-            tracing::warn!("not all devices were flushed in time");
-        }
+    /// Flushes every device and ends its worker. The devices stay, for the next process to remove.
+    pub(crate) async fn shut_down(&self) {
+        let stops: JoinSet<()> =
+            lock(&self.entries).values().cloned().map(|entry| async move { entry.stop().await }).collect();
+        stops.join_all().await;
     }
 
     async fn create(&self, record: Record, place: OwnedSemaphorePermit) -> Result<Entry, Failure> {
@@ -211,12 +206,20 @@ impl Entry {
         }
     }
 
-    /// Writes the device's page cache back and flushes the target. Gives up once the target is not connected.
+    async fn stop(&self) {
+        self.flush().await;
+        self.child.end().await;
+    }
+
+    /// Writes the device's page cache back and flushes the target. Gives up once the target is away or late.
     async fn flush(&self) {
         let device = self.device.clone();
         tokio::select! {
             biased;
             _ = self.child.until(|report| report.state != State::Connected) => {}
+            () = tokio::time::sleep(STEP_TIMEOUT) => {
+                tracing::warn!(volume = self.record.attach.volume, "the last flush did not end in time");
+            }
             flushed = in_kernel(&self.record, move |_, _| Ok(File::open(device)?.sync_all()?)) => {
                 if let Err(error) = flushed {
                     tracing::warn!(volume = self.record.attach.volume, %error, "the last flush failed");

@@ -83,10 +83,10 @@ fn supervise(Arguments { config, mut settings, .. }: Arguments) -> anyhow::Resul
             _ = terminate.recv() => {}
             interrupted = tokio::signal::ctrl_c() => interrupted?,
         }
-        attachments.flush_all().await;
+        attachments.shut_down().await;
         Ok(())
     });
-    // Workers end with their pipes. A thread may wait for a device until then.
+    // Calls under way are abandoned: their records let the next process clean up.
     runtime.shutdown_background();
     ended
 }

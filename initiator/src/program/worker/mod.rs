@@ -23,6 +23,7 @@ use anyhow::Context;
 use basalt_initiator::{Method, State};
 use basalt_reactor::real::RealDriver;
 use basalt_reactor::{Progress, Reactor, ReactorOptions, Remote};
+use rustix::process::{Signal, set_parent_process_death_signal};
 
 pub(crate) use self::dial::host_options;
 pub(crate) use self::messages::{Report, Wanted};
@@ -45,6 +46,8 @@ pub(crate) fn run() -> anyhow::Result<()> {
 }
 
 fn start() -> anyhow::Result<()> {
+    // A killed supervisor keeps the pipe open while one of its threads waits for this device. The signal comes with the end of its main thread.
+    set_parent_process_death_signal(Some(Signal::KILL))?;
     let record: Record =
         serde_json::from_str(&io::stdin().lines().next().context("no record on the input")??)?;
     kernel::memory::lock()?;
