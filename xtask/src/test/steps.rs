@@ -77,6 +77,12 @@ pub(super) fn all() -> Result<Vec<Step>> {
         )
         .with(&outside),
         step(
+            "initiator",
+            "block devices by FUSE: restarts of the target, a host that is cut off, crashes, 50 volumes",
+            &[&format!("{END_TO_END} --test initiator -- --ignored --skip nightly")],
+        )
+        .with(&outside),
+        step(
             "cluster",
             "a whole cluster: up, wrong input, SIGKILL of every process, full disks, the CSI driver, down and up, the other ways up",
             &[
@@ -103,6 +109,7 @@ pub(super) fn nightly() -> Result<Vec<Step>> {
     };
     Ok(vec![
         ignored("cluster", "the long scenarios of the CSI node service", "whole_cluster"),
+        ignored("initiator", "the initiator in guests: ublk, Linux 6.1, short memory", "initiator"),
         ignored("pods", "the long scenarios in three nodes", "pods"),
     ])
 }
