@@ -5,6 +5,8 @@ authentication:
 failSwapOn: false
 failCgroupV1: false
 resolvConf: ""
+# Nobody answers there. Without an address, kubelet warns at each sync of a pod.
+clusterDNS: [127.0.0.1]
 volumePluginDir: /run/volume-plugins
 # Imported images cannot be pulled again, and the disk is the host's: nothing is collected or evicted.
 imageGCHighThresholdPercent: 100

@@ -23,7 +23,12 @@ pub(super) fn provide(state: &State, programs: &Programs, progress: Progress) ->
     };
     provide("busybox", &busybox(progress)?, &Nodes::NAMES)?;
     for (name, image) in images::of_product(programs, images::REPOSITORY, images::VERSION, progress)? {
-        provide(name, &image, &Nodes::NAMES)?;
+        // Imports take most of a boot, so a node gets only the images that it runs.
+        match name {
+            "kubectl-basalt" => (),
+            "basalt-operator" => provide(name, &image, &Nodes::NAMES[..1])?,
+            _ => provide(name, &image, &Nodes::NAMES)?,
+        }
     }
     for sidecar in GoProgram::SIDECARS {
         let (name, path) = (sidecar.name(), format!("/{}", sidecar.name()));
