@@ -1,6 +1,7 @@
 //! The reactors of this process: one per core, each with a target of its own; the first one also listens.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use basalt_nvmf_target::{Target, TargetOptions};
 use basalt_nvmf_tcp::{TcpTarget, TcpTargetControl, TcpTargetOptions};
@@ -8,6 +9,9 @@ use basalt_reactor::{Handle, PostError, ReactorOptions, ReactorThread, Remote, S
 use uuid::Uuid;
 
 use crate::cores::CoreList;
+
+/// Interval of the checks whether all reactors run.
+const WATCH_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Reason why the reactors did not start.
 #[derive(Debug, thiserror::Error)]
@@ -88,6 +92,19 @@ impl Reactors {
         self.threads.iter().map(|thread| thread.remote().clone()).collect()
     }
 
+    /// Waits for a signal to stop, or for a reactor's panic. A daemon that lived on would look healthy while its hosts hang.
+    pub(crate) async fn run_until(&self, signal: impl Future<Output = &'static str>) {
+        let one_ended = async {
+            while !self.threads.iter().any(ReactorThread::is_finished) {
+                tokio::time::sleep(WATCH_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            signal = signal => tracing::info!(signal, "basaltd stops"),
+            () = one_ended => tracing::error!("basaltd stops, because a reactor has ended"),
+        }
+    }
+
     /// Stops all and waits for their end; false if one had panicked.
     pub(crate) fn join(self) -> bool {
         let mut sound = true;
@@ -95,5 +112,23 @@ impl Reactors {
             sound &= thread.join().is_ok();
         }
         sound
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn the_panic_of_any_reactor_ends_the_run() {
+        for victim in 0..2 {
+            let start =
+                Start { cores: &"0,1".parse().unwrap(), pin: false, options: ReactorOptions::default() };
+            let reactors = Reactors::start(start, &target(), |_, _| {}).unwrap();
+            reactors.remotes()[victim].post(|_| panic!("a fault in a reactor")).unwrap();
+            let run = reactors.run_until(std::future::pending());
+            tokio::time::timeout(Duration::from_secs(60), run).await.unwrap();
+            assert!(!reactors.join());
+        }
     }
 }

@@ -246,8 +246,7 @@ async fn serve(
     }
     tracing::info!(address = %bound, nqn = %options.nqn, "serving");
     announce(bound, options.listen)?;
-    let signal = stop.wait().await;
-    tracing::info!(signal, "basaltd stops");
+    reactors.run_until(stop.wait()).await;
     let joined = tokio::task::spawn_blocking(move || reactors.join());
     match tokio::time::timeout(STOP_TIMEOUT, joined).await {
         Ok(Ok(true)) => Ok(()),

@@ -153,8 +153,7 @@ async fn serve(
     let sources = Sources { reactors: reactors.remotes(), controls, target, clones: CloneLog::default() };
     tokio::spawn(metrics::keep(sources, meters));
     tokio::spawn(follow::readiness(readiness.clone(), states, report_changes));
-    let signal = stop.wait().await;
-    tracing::info!(signal, "basaltd stops");
+    reactors.run_until(stop.wait()).await;
     let (prepared, is_prepared) = oneshot::channel();
     if end.send(prepared).is_ok() && tokio::time::timeout(PREPARE_MAX, is_prepared).await.is_err() {
         tracing::warn!("the disks are too slow: what was not flushed may be lost if the machine stops");
