@@ -3,6 +3,8 @@
 //! One cluster serves all tests, one after the other; each leaves it whole. Without the variables that `cargo xtask test` sets no test runs.
 #![allow(clippy::unwrap_used, clippy::print_stdout, reason = "a test: a failed expectation ends it")]
 
+#[path = "cluster/csi/mod.rs"]
+mod csi;
 #[path = "cluster/definitions.rs"]
 mod definitions;
 #[path = "cluster/disks.rs"]
@@ -52,6 +54,20 @@ const TESTS: &[Test] = &[
     ("a_pool_whose_disk_has_no_room_says_so", disks::a_pool_whose_disk_has_no_room_says_so),
     ("a_member_on_a_full_disk_says_so_and_comes_back", disks::a_member_on_a_full_disk_says_so_and_comes_back),
     ("data_survives_down_and_up", data_survives_down_and_up),
+    (
+        "csi_a_claim_gets_its_volume_or_leaves_nothing",
+        csi::provisioning::a_claim_gets_its_volume_or_leaves_nothing,
+    ),
+    (
+        "csi_restores_and_clones_outlive_their_source",
+        csi::provisioning::restores_and_clones_outlive_their_source,
+    ),
+    ("csi_the_access_mode_decides_who_shares", csi::attachments::the_access_mode_decides_who_shares),
+    ("csi_sanity_passes", csi::sanity::passes),
+    (
+        "csi_a_node_that_is_cut_off_never_writes_again",
+        csi::attachments::a_node_that_is_cut_off_never_writes_again,
+    ),
 ];
 
 /// Time from `kubectl apply` to `Online`, on a machine that is busy with other tests.
