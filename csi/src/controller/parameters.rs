@@ -1,4 +1,4 @@
-//! Parameters of a StorageClass. `docs/csi.md` has their table.
+//! Parameters of a StorageClass. `docs/kubernetes.md` has their table.
 
 use std::collections::BTreeMap;
 
@@ -110,7 +110,10 @@ mod tests {
         });
         for name in NAMES {
             assert!(all[name].is_string(), "{name}");
-            assert!(include_str!("../../../docs/csi.md").contains(&format!("\n| `{name}` |")), "{name}");
+            assert!(
+                include_str!("../../../docs/kubernetes.md").contains(&format!("\n| `{name}` |")),
+                "{name}"
+            );
         }
         let topology =
             json!({"node": "n", "pool": "p", "poolLabels": {"tier": "nvme", "rack": "a", ZONE_LABEL: "z"}});
