@@ -40,6 +40,9 @@ const SCENARIOS: &[(&str, Scenario)] = &[
     ("nightly_a_bad_version_pauses_and_is_taken_back", |pods| {
         leaves_nothing(pods, upgrade::paused_and_taken_back)
     }),
+    ("nightly_authority_and_member_are_replaced", |pods| {
+        leaves_nothing(pods, upgrade::authority_and_member_replaced)
+    }),
     ("nightly_data_survives_uninstall_and_install", |pods| leaves_nothing(pods, upgrade::reinstalled)),
     ("uninstall_waits_for_attached_volumes", upgrade::uninstalled),
 ];
