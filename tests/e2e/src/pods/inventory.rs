@@ -21,10 +21,11 @@ const OBJECTS: [&str; 10] = [
     "/apis/basalt.storage/v1alpha1/snapshots",
 ];
 
-/// Script that lists a node's mounts, state files and NVMe/TCP peers.
+/// Script that lists a node's mounts, state files, folders of pods' volumes and NVMe/TCP peers.
 const ON_NODE: &str = r#"set -e
     awk '$5 ~ "kubernetes.io.csi|^/run/basalt/" { print "mount", $5 }' /proc/1/mountinfo
     find /run/basalt -xdev -name '*.json' -printf 'state files in %h\n' | uniq -c
+    find /var/lib/kubelet/pods -mindepth 4 -maxdepth 4 -path '*~csi/*' -printf 'folder %p\n'
     ss --no-header --tcp --numeric state established dport 4420 | awk '{ print "connection to", $4 }'"#;
 
 impl Pods {
