@@ -25,7 +25,10 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("install", &["crds"]),
     ("plan", &["crds", "model"]),
     ("csi", &["crds", "identity", "initiator", "model", "settings", "telemetry"]),
-    ("controller", &["client", "crds", "identity", "install", "model", "plan", "proto", "settings", "telemetry"]),
+    (
+        "controller",
+        &["client", "crds", "identity", "install", "model", "plan", "proto", "settings", "telemetry"],
+    ),
     ("reactor", &["clock", "dma"]),
     ("bdev", &["clock", "dma", "ids", "reactor"]),
     ("device-mem", &["bdev", "clock", "dma", "reactor"]),

@@ -55,12 +55,13 @@ fn pod_figures(state: &Path) -> Result<()> {
     let mut times = Vec::new();
     for index in 0..10 {
         let started = Instant::now();
-        let writer = Writer::start(&pods, &Claim::new(&format!("single-{index}")), &["node-2"])?;
+        let claim = Claim { class: "basalt", ..Claim::new(&format!("single-{index}")) };
+        let writer = Writer::start(&pods, &claim, &["node-2"])?;
         times.push(started.elapsed());
         writer.stop()?;
     }
     show(
-        "claim and pod applied until the pod has written, volume on another node (median of 10)",
+        "claim of the chart's class and pod applied until the pod has written (median of 10)",
         median(times),
     );
     let started = Instant::now();

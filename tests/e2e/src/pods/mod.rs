@@ -107,20 +107,20 @@ impl Pods {
         Ok(self.runtime.block_on(self.client.request(request))?)
     }
 
-    /// Applies `count` claims at once, and waits until all are bound.
-    pub fn bind_claims(&self, count: usize) -> Result<()> {
-        let claim = |index| {
-            Claim { size_mib: 16, class: "anywhere", ..Claim::new(&format!("many-{index}")) }.manifest()
-        };
-        self.apply(&(0..count).map(claim).collect::<Vec<_>>())?;
-        for index in 0..count {
+    /// Applies `count` claims at once, and returns their names when all are bound.
+    pub fn bind_claims(&self, count: usize) -> Result<Vec<String>> {
+        let names: Vec<_> = (0..count).map(|index| format!("many-{index}")).collect();
+        let claims =
+            names.iter().map(|name| Claim { size_mib: 16, class: "anywhere", ..Claim::new(name) }.manifest());
+        self.apply(&claims.collect::<Vec<_>>())?;
+        for name in &names {
             eventually("the claims are bound", || {
-                let claim = self.get(&format!("{TESTS}/persistentvolumeclaims"), &format!("many-{index}"))?;
+                let claim = self.get(&format!("{TESTS}/persistentvolumeclaims"), name)?;
                 ensure!(claim["status"]["phase"] == "Bound", "{claim}");
                 Ok(())
             })?;
         }
-        Ok(())
+        Ok(names)
     }
 
     /// Returns objects, warnings and the ends of Basalt's logs, for the report of a failed test.
@@ -145,8 +145,9 @@ impl Pods {
     fn run(&self, program: &str, args: &[&str], input: &str) -> Result<String> {
         let mut command = Command::new(self.state.dir.join("pods/bin").join(program));
         command
+            .arg("--kubeconfig")
+            .arg(self.nodes.kubeconfig())
             .args(args)
-            .env("KUBECONFIG", self.nodes.kubeconfig())
             .current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../.."));
         Ok(succeeded(&format!("{program} {}", args.join(" ")), &run(command, input)?)?)
     }

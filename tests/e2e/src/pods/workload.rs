@@ -14,7 +14,7 @@ use super::{BASALT, Pods, TESTS, eventually};
 pub struct Claim {
     /// Name of the claim, of its writer and of its ledger.
     pub name: String,
-    /// Class of `classes.yaml`.
+    /// Class of `classes.yaml`, or the chart's.
     pub class: &'static str,
     /// Requested size.
     pub size_mib: u64,

@@ -13,7 +13,7 @@ use std::io::Write;
 use std::process::ExitCode;
 use std::time::Instant;
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, anyhow, ensure};
 use basalt_e2e::cluster::XTASK_ENV;
 use basalt_e2e::pods::{Pods, eventually};
 
@@ -25,10 +25,11 @@ const SCENARIOS: &[(&str, Scenario)] = &[
     (UPGRADE, upgrade::between_levels),
     ("data_follows_its_pod", |pods| leaves_nothing(pods, failover::deleted_and_cordoned)),
     ("volumes_grow_and_are_copied_under_load", |pods| leaves_nothing(pods, volumes::under_load)),
-    ("fifty_claims_are_bound", |pods| leaves_nothing(pods, |pods| pods.bind_claims(50))),
     ("a_node_that_is_cut_off_never_writes_again", |pods| leaves_nothing(pods, failover::cut_off)),
     ("a_killed_node_loses_no_record", |pods| leaves_nothing(pods, failover::killed)),
-    ("the_driver_is_killed_in_each_call", |pods| leaves_nothing(pods, driver::killed_in_each_call)),
+    ("fifty_claims_come_and_go_while_the_driver_is_killed", |pods| {
+        leaves_nothing(pods, |pods| side_by_side(pods, [volumes::fifty_claims, driver::killed_in_each_call]))
+    }),
     ("nightly_the_driver_is_killed_at_each_step", |pods| leaves_nothing(pods, driver::killed_at_each_step)),
     ("nightly_the_controller_is_killed_in_each_call", |pods| leaves_nothing(pods, driver::controller_killed)),
     ("nightly_readers_share_a_volume", |pods| leaves_nothing(pods, volumes::read_only_many)),
@@ -96,5 +97,13 @@ fn leaves_nothing(pods: &Pods, scenario: Scenario) -> Result<()> {
         let left = &pods.inventory()? - &before;
         ensure!(left.is_empty(), "{left:#?}");
         Ok(())
+    })
+}
+
+/// Runs independent scenarios at once: each mostly waits for Kubernetes.
+fn side_by_side<const N: usize>(pods: &Pods, parts: [Scenario; N]) -> Result<()> {
+    std::thread::scope(|scope| {
+        let threads = parts.map(|part| scope.spawn(move || part(pods)));
+        threads.into_iter().try_for_each(|thread| thread.join().map_err(|_| anyhow!("a part panicked"))?)
     })
 }

@@ -1,20 +1,19 @@
 //! Expansion, snapshots, clones and shared volumes.
 
-use std::thread;
-
-use anyhow::{Result, anyhow, ensure};
+use anyhow::{Result, ensure};
 use basalt_e2e::pods::{Claim, Pods, TESTS, Writer, eventually};
 use serde_json::{Value, json};
 
-use crate::Scenario;
+use crate::side_by_side;
 
-/// Runs independent parts side by side: each mostly waits for Kubernetes.
 pub(super) fn under_load(pods: &Pods) -> Result<()> {
-    let parts: [Scenario; 3] = [xfs_grows_and_is_cloned, snapshot_is_restored, raw_block_is_shared_and_grows];
-    thread::scope(|scope| {
-        let threads = parts.map(|part| scope.spawn(move || part(pods)));
-        threads.into_iter().try_for_each(|thread| thread.join().map_err(|_| anyhow!("a part panicked"))?)
-    })
+    side_by_side(pods, [xfs_grows_and_is_cloned, snapshot_is_restored, raw_block_is_shared_and_grows])
+}
+
+pub(super) fn fifty_claims(pods: &Pods) -> Result<()> {
+    let names = pods.bind_claims(50)?;
+    let args = ["delete", "--wait=false", "pvc"].into_iter().chain(names.iter().map(String::as_str));
+    pods.kubectl(&args.collect::<Vec<_>>()).map(drop)
 }
 
 pub(super) fn read_only_many(pods: &Pods) -> Result<()> {

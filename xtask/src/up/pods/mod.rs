@@ -68,7 +68,8 @@ pub(super) fn up(
         Nodes::NAMES.iter().map(|node| storage_node(&nodes, node)).collect::<Result<_>>()?;
     kubectl.create_missing(&storage, progress)?;
     progress.say("waiting for the StorageCluster and its nodes");
-    retry(&kubectl, &["wait", "--for=condition=Ready", "storageclusters,storagenodes", "--all"], None)?;
+    retry(&kubectl, &["wait", "--for=condition=Ready", "storagecluster/basalt"], None)?;
+    retry(&kubectl, &["wait", "--for=condition=Ready", "storagenodes", "--all"], None)?;
     if !arguments.no_example {
         progress.say("writing and verifying the claim `example` from a pod");
         if kubectl.run(&["get", "pvc/example", "pod/example"], None).is_err() {
@@ -78,7 +79,7 @@ pub(super) fn up(
         retry(&kubectl, &["exec", "example", "--", "sh", "-c", VERIFY], None)?;
         progress.say("the pod reads what it wrote");
     }
-    explain(state, &kubectl);
+    explain(state, &kubectl, !arguments.no_example);
     Ok(supervisor)
 }
 
@@ -129,7 +130,7 @@ fn boot(nodes: &Nodes, kubectl: &Kubectl) -> Result<()> {
     retry(kubectl, &["wait", "--for=condition=Ready", "nodes", "--all"], None)
 }
 
-/// Installs or upgrades the release. Values that an earlier run has set stay.
+/// Installs or upgrades the release. Values that an earlier run has set stay, unless `values.yaml` names them.
 fn install(helm: &Path, nodes: &Nodes, values: &[String]) -> Result<()> {
     let output = Command::new(helm)
         .args([
@@ -142,7 +143,8 @@ fn install(helm: &Path, nodes: &Nodes, values: &[String]) -> Result<()> {
         ])
         .args(["--reset-then-reuse-values", "--values=xtask/src/up/pods/values.yaml"])
         .args(values.iter().map(|value| format!("--set={value}")))
-        .env("KUBECONFIG", nodes.kubeconfig())
+        .arg("--kubeconfig")
+        .arg(nodes.kubeconfig())
         .current_dir(workspace::root())
         .output()
         .context("cannot run helm")?;
@@ -202,11 +204,13 @@ fn link_programs(state: &State, programs: &[&Path]) -> Result<()> {
 }
 
 /// Prints the next steps for the user, and the kubeconfig for scripts.
-fn explain(state: &State, kubectl: &Kubectl) {
+fn explain(state: &State, kubectl: &Kubectl, has_example: bool) {
     let kubeconfig = kubectl.kubeconfig().display();
     eprintln!("\n{}\ngo on with:", kubectl.table(&["get", "bsc,bsn,bv,pvc,pods"]));
     eprintln!("  export KUBECONFIG={kubeconfig} PATH={}/bin:$PATH", state.pods().display());
-    eprintln!("  kubectl exec -it example -- sh   # the claim is at /data");
+    if has_example {
+        eprintln!("  kubectl exec -it example -- sh   # the claim is at /data");
+    }
     eprintln!("  kubectl --namespace basalt get pods");
     eprintln!("  helm --namespace basalt get values basalt");
     eprintln!("  pods of your own can use the image fixture.local/busybox:1");
