@@ -162,10 +162,10 @@ fn tag_all(pods: &Pods, version: &str) -> Result<()> {
     PROGRAMS.iter().try_for_each(|program| tag(pods, program, &format!("{program}:{version}")))
 }
 
-/// Gives a program's image another name on all nodes.
+/// Gives a program's image another name on the nodes that have it.
 fn tag(pods: &Pods, program: &str, name: &str) -> Result<()> {
     let (old, new) = (format!("basalt.local/{program}:{VERSION}"), format!("basalt.local/{name}"));
-    for node in Nodes::NAMES {
+    for node in Nodes::NAMES.into_iter().filter(|node| program != "basalt-operator" || *node == "node-1") {
         pods.nodes().run(node, &["ctr", "--namespace=k8s.io", "images", "tag", "--force", &old, &new])?;
     }
     Ok(())
