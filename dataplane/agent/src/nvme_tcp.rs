@@ -139,7 +139,8 @@ fn hosts(allowed: &AllowedHosts, attached: &[AttachedHost]) -> Result<TargetHost
         rules.insert(Nqn::new(host)?, HostRule::default());
     }
     for host in attached {
-        rules.insert(Nqn::new(&host.nqn)?, HostRule { id: Some(HostId(host.id)), read_only: host.read_only });
+        let rule = HostRule { id: Some(HostId(host.id)), read_only: host.read_only, write_through: true };
+        rules.insert(Nqn::new(&host.nqn)?, rule);
     }
     Ok(TargetHosts::Only(rules))
 }

@@ -22,6 +22,8 @@ pub struct HostRule {
     pub id: Option<HostId>,
     /// Write protection for this host alone.
     pub read_only: bool,
+    /// Force Unit Access for each of its writes. A host that reconnects after a power failure cannot tell that cached writes are gone.
+    pub write_through: bool,
 }
 
 impl Default for AllowedHosts {
@@ -51,7 +53,8 @@ impl AllowedHosts {
 
     /// True if a controller has the access that its host would get now.
     pub(crate) fn keeps(&self, link: &ControllerLink) -> bool {
-        self.rule(&link.association.host).is_some_and(|rule| rule.read_only == link.read_only)
+        self.rule(&link.association.host)
+            .is_some_and(|rule| HostRule { id: link.rule.id, ..rule } == link.rule)
     }
 }
 

@@ -375,7 +375,7 @@ impl Controller {
         let subject = identify::Subject {
             kind: self.kind,
             id: self.link.id,
-            read_only: self.link.read_only,
+            read_only: self.link.rule.read_only,
             config: self.subsystem.config(),
             limits: self.limits,
             namespaces: &namespaces,

@@ -215,7 +215,13 @@ mod tests {
     }
 
     fn context<'a>(namespaces: &'a [Arc<Namespace>], rights: &'a KnownRights) -> IoContext<'a> {
-        IoContext { namespaces, rights, transfer_bytes_max: 131_072, has_epoch: false, read_only: false }
+        IoContext {
+            namespaces,
+            rights,
+            transfer_bytes_max: 131_072,
+            has_epoch: false,
+            rule: crate::HostRule::default(),
+        }
     }
 
     /// Statuses of the commands that completed at once, or that waited as a first half; `None` for what would run.

@@ -9,6 +9,7 @@ use basalt_nvme_wire::opcode::Io;
 use basalt_nvme_wire::{ReadWrite, Sgl, Sqe, Status};
 use basalt_nvmf_transport::HostId;
 
+use crate::access::HostRule;
 use crate::namespace::Namespace;
 use crate::reply::{Reply, Step, give};
 use crate::reservation::{self, Access, KnownRights, Pending};
@@ -58,8 +59,8 @@ pub(crate) struct IoContext<'a> {
     pub(crate) transfer_bytes_max: u32,
     /// True for an association with an epoch.
     pub(crate) has_epoch: bool,
-    /// True for a host that may change neither data nor reservations.
-    pub(crate) read_only: bool,
+    /// Terms of the host.
+    pub(crate) rule: HostRule,
 }
 
 impl IoContext<'_> {
@@ -67,7 +68,7 @@ impl IoContext<'_> {
     pub(crate) fn command(&self, sqe: &Sqe) -> Step {
         let (opcode, operation) = match Io::from_code(sqe.opcode) {
             Some(Io::Read) => (Io::Read, Operation::Read),
-            Some(Io::Write) => (Io::Write, Operation::Write { fua: ReadWrite::parse(sqe).fua }),
+            Some(Io::Write) => (Io::Write, Operation::Write { fua: self.fua(sqe) }),
             Some(other) => return self.check_other(other, sqe).unwrap_or_else(Step::complete),
             None => return Step::refuse(Status::INVALID_OPCODE),
         };
@@ -77,6 +78,11 @@ impl IoContext<'_> {
             Ok(block) => Step::Block(block),
             Err(status) => Step::complete(status),
         }
+    }
+
+    /// Returns true if a write must be durable before it completes.
+    fn fua(&self, sqe: &Sqe) -> bool {
+        ReadWrite::parse(sqe).fua | self.rule.write_through
     }
 
     /// Checks a half of a fused pair, of which the specification allows only `expected` there.
@@ -89,7 +95,7 @@ impl IoContext<'_> {
         if !namespace.fuses() {
             return Err(Status::INVALID_FIELD.dnr());
         }
-        let operation = Operation::CompareAndWrite { fua: ReadWrite::parse(sqe).fua };
+        let operation = Operation::CompareAndWrite { fua: self.fua(sqe) };
         let block = self.transfer(sqe, slot, namespace, operation)?;
         if block.blocks > namespace.device().info().atomic_write() {
             return Err(Status::ATOMIC_WRITE_UNIT_EXCEEDED.dnr());
@@ -113,7 +119,7 @@ impl IoContext<'_> {
                 blocks: BlockCount(0),
                 bytes: 0,
             })),
-            Io::WriteZeroes => write_zeroes(sqe, slot, namespace),
+            Io::WriteZeroes => write_zeroes(sqe, slot, namespace, self.fua(sqe)),
             Io::DatasetManagement => dataset_management(sqe),
             Io::ReservationRegister | Io::ReservationAcquire | Io::ReservationRelease => {
                 reservation::begin(opcode, sqe)
@@ -132,7 +138,7 @@ impl IoContext<'_> {
         if !namespace.access().load().is_open() {
             self.check_access(index, namespace, Access::of(opcode))?;
         }
-        if self.read_only
+        if self.rule.read_only
             && !matches!(opcode, Io::Read | Io::Compare | Io::Verify | Io::Flush | Io::ReservationReport)
         {
             return Err(Status::NAMESPACE_WRITE_PROTECTED);
@@ -253,12 +259,12 @@ fn check_range(namespace: &Namespace, fields: &ReadWrite, blocks: BlockCount) ->
     }
 }
 
-fn write_zeroes(sqe: &Sqe, slot: NamespaceSlot, namespace: &Namespace) -> Result<Step, Status> {
+fn write_zeroes(sqe: &Sqe, slot: NamespaceSlot, namespace: &Namespace, fua: bool) -> Result<Step, Status> {
     requires(namespace, Capabilities::WRITE_ZEROES)?;
     let fields = ReadWrite::parse(sqe);
     let blocks = BlockCount(u64::from(fields.block_count));
     check_range(namespace, &fields, blocks)?;
-    let operation = Operation::WriteZeroes { unmap: fields.deallocate, fua: fields.fua };
+    let operation = Operation::WriteZeroes { unmap: fields.deallocate, fua };
     Ok(Step::Block(BlockCommand { slot, operation, lba: Lba(fields.first_block), blocks, bytes: 0 }))
 }
 

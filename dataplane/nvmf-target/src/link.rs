@@ -7,6 +7,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use basalt_nvme_wire::reservation::Notice;
 use basalt_nvmf_transport::{Association, ControllerId, QueueId};
 
+use crate::access::HostRule;
 use crate::namespace::Nsid;
 
 /// The shared part of a controller: its admin queue owns the rest.
@@ -14,8 +15,8 @@ use crate::namespace::Nsid;
 pub(crate) struct ControllerLink {
     pub(crate) id: ControllerId,
     pub(crate) association: Association,
-    /// Write protection for this controller, for its whole life.
-    pub(crate) read_only: bool,
+    /// Terms of the host, for the controller's whole life.
+    pub(crate) rule: HostRule,
     /// CSTS.RDY: I/O queues may be connected.
     ready: AtomicBool,
     /// The controller is over; its queues close.
@@ -63,11 +64,11 @@ pub(crate) enum JoinError {
 }
 
 impl ControllerLink {
-    pub(crate) fn new(id: ControllerId, association: Association, read_only: bool, queues_max: u16) -> Self {
+    pub(crate) fn new(id: ControllerId, association: Association, rule: HostRule, queues_max: u16) -> Self {
         Self {
             id,
             association,
-            read_only,
+            rule,
             ready: AtomicBool::new(false),
             gone: AtomicBool::new(false),
             resets: AtomicU32::new(0),

@@ -291,7 +291,7 @@ impl Subsystem {
         while state.controllers.contains_key(&id) {
             id = ids.following(id);
         }
-        let link = Arc::new(ControllerLink::new(id, association, rule.read_only, queues_max));
+        let link = Arc::new(ControllerLink::new(id, association, rule, queues_max));
         state.next_controller = ids.following(id);
         state.handed_out = state.handed_out.wrapping_add(1);
         state.controllers.insert(id, Arc::clone(&link));

@@ -6,6 +6,7 @@ mod support;
 
 use std::sync::Arc;
 
+use basalt_bdev::Operation;
 use basalt_nvme_wire::Status;
 use basalt_nvme_wire::fabrics::CONTROLLER_ANY;
 use basalt_nvme_wire::identify::{self, IdentifyNamespace};
@@ -20,7 +21,9 @@ use support::{
 const OWN_ID: u8 = 3;
 
 fn only(id: u8, read_only: bool) -> AllowedHosts {
-    AllowedHosts::Only([(nqn(HOST), HostRule { id: Some(HostId([id; 16])), read_only })].into())
+    AllowedHosts::Only(
+        [(nqn(HOST), HostRule { id: Some(HostId([id; 16])), read_only, write_through: true })].into(),
+    )
 }
 
 #[test]
@@ -52,6 +55,22 @@ fn a_read_only_host_changes_neither_data_nor_reservations() {
     ] {
         let reply = complete(io.command(NOW, &command(opcode.code(), 1, length)));
         assert_eq!(reply.status, Status::NAMESPACE_WRITE_PROTECTED, "{opcode:?}");
+    }
+}
+
+#[test]
+fn each_write_of_a_write_through_host_is_forced() {
+    for (hosts, fua) in [(AllowedHosts::Any, false), (only(OWN_ID, false), true)] {
+        let target = target();
+        target.set_allowed_hosts(&nqn(SUBSYSTEM), hosts).unwrap();
+        let (_admin, mut io) = (admin(&target), io(&target));
+        for (opcode, length, operation) in [
+            (Io::Write, 512, Operation::Write { fua }),
+            (Io::WriteZeroes, 0, Operation::WriteZeroes { unmap: false, fua }),
+        ] {
+            let step = io.command(NOW, &command(opcode.code(), 1, length));
+            assert!(matches!(step, Step::Block(block) if block.operation == operation), "{step:?}");
+        }
     }
 }
 
