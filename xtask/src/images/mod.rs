@@ -120,6 +120,13 @@ fn add_node_tools(image: &mut Image) -> Result<()> {
         image.add_program(&format!("/usr/sbin/{program}"), &found)?;
         add_copyright(image, package);
     }
+    // Debian 13's kmod opens these when it meets a compressed module, so ldd does not list them.
+    for library in ["liblzma.so.5", "libzstd.so.1"] {
+        let path = format!("/lib/{}-linux-gnu/{library}", std::env::consts::ARCH);
+        if Path::new(&path).is_file() {
+            image.add_program(&path, path.as_ref())?;
+        }
+    }
     // e2fsck and resize2fs look here whether a device is mounted.
     image.add_link("/etc/mtab", "/proc/self/mounts");
     Ok(())
