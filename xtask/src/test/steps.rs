@@ -24,7 +24,11 @@ const END_TO_END: &str = "cargo test --locked --workspace";
 
 /// Returns the steps in the order in which they run: quick ones first, then those whose builds others need.
 pub(super) fn all() -> Result<Vec<Step>> {
-    let outside = outside()?;
+    Ok(of_crates()?.into_iter().chain(end_to_end()?).collect())
+}
+
+/// Returns the steps that check sources and crates.
+fn of_crates() -> Result<Vec<Step>> {
     // Not quiet: lines of cargo's build are progress.
     let simulator = "cargo run --locked --profile sim --package basalt-simulator";
     let folder = simulate::planted_target()?;
@@ -51,7 +55,10 @@ pub(super) fn all() -> Result<Vec<Step>> {
         step(
             "simulate",
             "300 seeds of the simulator, and 20 of attachments",
-            &[&format!("{simulator} -- run {SEEDS}"), &format!("{simulator} -- run --seeds=20 --scenario=attach")],
+            &[
+                &format!("{simulator} -- run {SEEDS}"),
+                &format!("{simulator} -- run --seeds=20 --scenario=attach"),
+            ],
         ),
         step(
             "crash",
@@ -65,6 +72,13 @@ pub(super) fn all() -> Result<Vec<Step>> {
         ),
         step("planted", "every planted bug is found", &[&planted, &planted_in_pools])
             .with(&[("RUSTFLAGS", "--cfg basalt_planted".into())]),
+    ])
+}
+
+/// Returns the steps that run the product's programs.
+fn end_to_end() -> Result<Vec<Step>> {
+    let outside = outside()?;
+    Ok(vec![
         step(
             "programs",
             "the product's programs, without planted bugs",
