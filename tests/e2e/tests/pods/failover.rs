@@ -1,7 +1,7 @@
 //! Pods that move between node-2 and node-3, by plan or because their node fails.
 
 use anyhow::{Result, ensure};
-use basalt_e2e::pods::{Claim, Pods, Writer, eventually};
+use basalt_e2e::pods::{Claim, Pods, TESTS, Writer, eventually};
 
 const WORKERS: [&str; 2] = ["node-2", "node-3"];
 const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service=nodeshutdown:NoExecute";
@@ -18,6 +18,7 @@ pub(super) fn deleted_and_cordoned(pods: &Pods) -> Result<()> {
 /// The node runs on with a write in its queue, comes back, and later gets the volume again.
 pub(super) fn cut_off(pods: &Pods) -> Result<()> {
     let writer = Writer::start(pods, &Claim::new("cut-off"), &WORKERS)?;
+    writer.verify()?;
     let (node, spare) = place(&writer)?;
     pods.nodes().cut_off(node)?;
     evict(pods, &writer, node)?;
@@ -41,8 +42,39 @@ pub(super) fn released_by_the_operator(pods: &Pods) -> Result<()> {
     let allow =
         |on: bool| pods.xtask(&["up", "--pods", "--detach", &format!("--set=deletePodsOfDeadNodes={on}")]);
     allow(true)?;
-    dies(pods, "released", |_, _, _| Ok(()))?;
+    let writer = Writer::start(pods, &Claim::new("released"), &WORKERS)?;
+    writer.verify()?;
+    writer.stop()?;
+    // The operator spares a pod with a hostPath volume, so this one only holds its claim for a while, without the ledger.
+    let idle = r#"[{"op": "replace", "path": "/spec/template/spec/volumes/0", "value": {"name": "ledgers", "emptyDir": {}}},
+        {"op": "remove", "path": "/spec/template/spec/containers/0/command"}, {"op": "add", "path": "/spec/replicas", "value": 1}]"#;
+    pods.kubectl(&["patch", "statefulset/released", "--type=json", "--patch", idle])?;
+    let runs_beside = |dead: &str| {
+        eventually("the pod runs on a living node", || {
+            let pod = pods.get(&format!("{TESTS}/pods"), &writer.pod())?;
+            let node = pod["spec"]["nodeName"].as_str().unwrap_or_default();
+            ensure!(pod["status"]["phase"] == "Running" && node != dead, "{node}: {}", pod["status"]);
+            Ok(node.to_owned())
+        })
+    };
+    let node = runs_beside("")?;
+    pods.nodes().kill(&node)?;
+    runs_beside(&node)?;
+    pods.kubectl(&["rollout", "undo", "statefulset/released"])?;
+    writer.next_record(&WORKERS)?;
+    pods.nodes().boot(&node)?;
+    readmit(pods, &writer, &node)?;
     allow(false)
+}
+
+/// The node with the volume, the operator and the CSI controller dies. The pod waits, and sees no error.
+pub(super) fn storage_node_killed(pods: &Pods) -> Result<()> {
+    let writer = Writer::start(pods, &Claim::new("waiting"), &WORKERS)?;
+    writer.verify()?;
+    pods.nodes().kill("node-1")?;
+    pods.nodes().boot("node-1")?;
+    writer.verify()?;
+    drain(pods, &writer)
 }
 
 pub(super) fn down_and_up(pods: &Pods) -> Result<()> {
@@ -58,6 +90,7 @@ pub(super) fn down_and_up(pods: &Pods) -> Result<()> {
 /// Kills a writer's node, and boots it again after `release` has made the pod move.
 fn dies(pods: &Pods, name: &str, release: fn(&Pods, &Writer<'_>, &str) -> Result<()>) -> Result<()> {
     let writer = Writer::start(pods, &Claim::new(name), &WORKERS)?;
+    writer.verify()?;
     let (node, spare) = place(&writer)?;
     pods.nodes().kill(node)?;
     release(pods, &writer, node)?;

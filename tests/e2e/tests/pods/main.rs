@@ -37,6 +37,7 @@ const SCENARIOS: &[(&str, Scenario)] = &[
     ("nightly_the_operator_releases_a_dead_node", |pods| {
         leaves_nothing(pods, failover::released_by_the_operator)
     }),
+    ("nightly_a_pod_waits_for_its_storage_node", |pods| leaves_nothing(pods, failover::storage_node_killed)),
     ("nightly_data_survives_down_and_up", |pods| leaves_nothing(pods, failover::down_and_up)),
     ("nightly_a_bad_version_pauses_and_is_taken_back", |pods| {
         leaves_nothing(pods, upgrade::paused_and_taken_back)

@@ -23,11 +23,9 @@ pub(super) fn provide(state: &State, programs: &Programs, progress: Progress) ->
     };
     provide("busybox", &busybox(progress)?, &Nodes::NAMES)?;
     for (name, image) in images::of_product(programs, images::REPOSITORY, images::VERSION, progress)? {
-        // Imports take most of a boot, so a node gets only the images that it runs.
-        match name {
-            "kubectl-basalt" => (),
-            "basalt-operator" => provide(name, &image, &Nodes::NAMES[..1])?,
-            _ => provide(name, &image, &Nodes::NAMES)?,
+        // Imports take most of a boot, and no pod runs this one.
+        if name != "kubectl-basalt" {
+            provide(name, &image, &Nodes::NAMES)?;
         }
     }
     for sidecar in GoProgram::SIDECARS {

@@ -130,22 +130,21 @@ fn boot(nodes: &Nodes, kubectl: &Kubectl) -> Result<()> {
     retry(kubectl, &["wait", "--for=condition=Ready", "nodes", "--all"], None)
 }
 
-/// Installs or upgrades the release. Values that an earlier run has set stay, unless `values.yaml` names them.
-fn install(helm: &Path, nodes: &Nodes, values: &[String]) -> Result<()> {
-    let output = Command::new(helm)
-        .args([
-            "upgrade",
-            "--install",
-            "basalt",
-            "deploy/helm/basalt",
-            "--namespace=basalt",
-            "--create-namespace",
-        ])
-        .args(["--reset-then-reuse-values", "--values=xtask/src/up/pods/values.yaml"])
+/// Installs or upgrades the release. Values that an earlier run has set stay.
+fn install(program: &Path, nodes: &Nodes, values: &[String]) -> Result<()> {
+    let helm = |args: &[&str]| {
+        let mut command = Command::new(program);
+        command
+            .args(args)
+            .args(["--namespace=basalt", "--kubeconfig"])
+            .arg(nodes.kubeconfig())
+            .current_dir(workspace::root());
+        command
+    };
+    let exists = helm(&["status", "basalt"]).output().context("cannot run helm")?.status.success();
+    let output = helm(&["upgrade", "--install", "basalt", "deploy/helm/basalt", "--create-namespace"])
+        .arg(if exists { "--reset-then-reuse-values" } else { "--values=xtask/src/up/pods/values.yaml" })
         .args(values.iter().map(|value| format!("--set={value}")))
-        .arg("--kubeconfig")
-        .arg(nodes.kubeconfig())
-        .current_dir(workspace::root())
         .output()
         .context("cannot run helm")?;
     ensure!(output.status.success(), "helm: {}", String::from_utf8_lossy(&output.stderr).trim());

@@ -6,7 +6,7 @@ sidecars:
   attacher: fixture.local/csi-attacher:1
   resizer: fixture.local/csi-resizer:1
   snapshotter: fixture.local/csi-snapshotter:1
-# Only this node has the images of the operator and the sidecars.
+# Only this node has the sidecars' images.
 controllerNodeSelector:
   kubernetes.io/hostname: node-1
 # The nodes share their cores and their kernel.
