@@ -66,7 +66,12 @@ pub(crate) fn add(mark: Mark) -> io::Result<u32> {
         server_flags: mark.0,
         ..DeviceInfo::default()
     };
-    Ok(Control::open()?.run(wire::ADD_DEV, device, 0, info)?.device)
+    match Control::open()?.run(wire::ADD_DEV, device, 0, info) {
+        Err(error) if error.raw_os_error() == Some(libc::EACCES) => Err(io::Error::other(
+            "the kernel's limit is reached: raise the parameter ublks_max of module ublk_drv",
+        )),
+        added => Ok(added?.device),
+    }
 }
 
 pub(super) struct Ublk;
@@ -109,7 +114,7 @@ impl Interface for Ublk {
         control.run(wire::SET_PARAMS, number, 0, parameters).context("cannot describe the ublk device")?;
         control
             .run(wire::START_DEV, number, server.pid.into(), ())
-            .context("cannot start the ublk device")?;
+            .context("cannot start the ublk device (Linux 6.17 and early 6.18 refuse a server in a pod: update the kernel, or use nvme-tcp)")?;
         change_partition(number, BLKPG_ADD_PARTITION, geometry).context("cannot add the ublk partition")?;
         Ok(path(number))
     }

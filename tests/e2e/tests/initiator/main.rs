@@ -14,7 +14,7 @@ use std::time::Duration;
 use basalt_e2e::guest::{Guest, Image, Kernel};
 use basalt_e2e::programs::{PROGRAMS_ENV, program};
 use basalt_e2e::{packages, process};
-use basalt_initiator::{Attach, ClientError, Code, Method, State};
+use basalt_initiator::{Attach, Attachment, Client, ClientError, Code, Failure, Method, State};
 use rig::{Rig, UBLK_ENV, await_write, call, is_in_state, metric, status, succeeds, until};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::task::JoinSet;
@@ -31,6 +31,20 @@ done";
 fn refused(result: Result<impl Debug, ClientError>, code: Code, words: &str) {
     let fits = matches!(&result, Err(ClientError::Failed(failure)) if failure.code == code && failure.message.contains(words));
     assert!(fits, "{result:?}");
+}
+
+/// Repeats a call that timed out, as kubelet does: an emulated guest takes minutes for 50 processes.
+async fn attach_patiently(client: Client, volume: Attach) -> Attachment {
+    for _ in 0..5 {
+        match client.attach(volume.clone()).await {
+            Err(
+                ClientError::Unreachable { .. }
+                | ClientError::Failed(Failure { code: Code::Unavailable, .. }),
+            ) => {}
+            answer => return answer.unwrap(),
+        }
+    }
+    client.attach(volume).await.unwrap()
 }
 
 #[test]
@@ -185,7 +199,7 @@ fn fifty_volumes_attach_at_once_lock_their_memory_and_sleep() {
     let all = call(async {
         let calls = (0..50).map(|number| (rig.client.clone(), rig.volume(&format!("v{number}"))));
         calls
-            .map(|(client, volume)| async move { client.attach(volume).await.unwrap() })
+            .map(|(client, volume)| attach_patiently(client, volume))
             .collect::<JoinSet<_>>()
             .join_all()
             .await
