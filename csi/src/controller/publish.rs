@@ -37,10 +37,14 @@ pub(super) async fn publish(
     };
     let volume = admit(&call, name, &wanted, capability.mode).await?;
     let is_withdrawn = |volume: &Volume| !volume.spec.attachments.contains(&wanted);
-    let decided = |volume: &Volume| is_withdrawn(volume) || is_attached(volume, &wanted);
+    let decided =
+        |volume: &Volume| is_withdrawn(volume) || is_attached(volume, &wanted) || outage(volume).is_some();
     let volume = call.volumes.wait(volume, &format!("attached to node {node}"), decided).await?;
     if is_withdrawn(&volume) {
         return Err(Status::aborted(format!("{} was unpublished meanwhile", title(&volume))));
+    }
+    if let Some(outage) = outage(&volume).filter(|_| !is_attached(&volume, &wanted)) {
+        return Err(outage);
     }
     let read_only = wanted.read_only || volume.spec.read_only;
     let context =
@@ -125,7 +129,17 @@ async fn cut_off(call: &Call, volume: &Volume, node: Option<&str>) -> Result<boo
         None => volume.is_observed() && volume.attached_nodes().is_empty(),
     };
     let goal = format!("detached from {}", node.unwrap_or("its nodes"));
-    call.volumes.watch(volume, &goal, drained).await.map(|_| true)
+    let volume =
+        call.volumes.watch(volume, &goal, |volume| drained(volume) || outage(volume).is_some()).await?;
+    volume.filter(|volume| !drained(volume)).as_ref().and_then(outage).map_or(Ok(true), Err)
+}
+
+/// Returns the error for a volume whose target is away. No call waits for that: it would hold one of the attacher's few workers, and
+/// healthy volumes would queue behind it.
+fn outage(volume: &Volume) -> Option<Status> {
+    let waiting = volume.condition("AttachmentsSynced")?;
+    (volume.is_observed() && waiting.reason == "TargetUnavailable")
+        .then(|| Status::unavailable(format!("{} is {}", title(volume), waiting.message)))
 }
 
 /// Next step towards an attachment.

@@ -1,7 +1,11 @@
 //! Calls on existing volumes: deletion, expansion, validation and listing.
 
+use std::collections::BTreeMap;
+
 use basalt_crds::{Volume, format_bytes};
-use kube::ResourceExt;
+use k8s_openapi::api::core::v1::Node;
+use kube::api::ListParams;
+use kube::{Api, ResourceExt};
 use serde_json::json;
 use tonic::Status;
 
@@ -11,7 +15,7 @@ use super::size::{Range, bytes, signed};
 use super::{Call, snapshots};
 use crate::capability::Capability;
 use crate::context::{ATTACH, Attach};
-use crate::errors::required;
+use crate::errors::{apiserver, required};
 use crate::v1::volume_content_source::{SnapshotSource, Type as Source, VolumeSource};
 use crate::v1::{
     self, controller_get_volume_response, list_volumes_response, validate_volume_capabilities_response,
@@ -104,7 +108,7 @@ pub(super) async fn get(
 ) -> Result<v1::ControllerGetVolumeResponse, Status> {
     let volume = call.volumes.require(required("volume_id", &request.volume_id)?).await?;
     let status = controller_get_volume_response::VolumeStatus {
-        published_node_ids: published_nodes(&volume),
+        published_node_ids: published_nodes(&volume, &node_uids(&call).await?),
         volume_condition: Some(condition(&volume)),
     };
     Ok(v1::ControllerGetVolumeResponse { volume: Some(describe(&volume)), status: Some(status) })
@@ -117,10 +121,11 @@ pub(super) async fn list(
 ) -> Result<v1::ListVolumesResponse, Status> {
     let (volumes, next_token) =
         call.volumes.page(request.max_entries, &request.starting_token, |_| true).await?;
+    let uids = node_uids(&call).await?;
     let entries = volumes.iter().map(|volume| list_volumes_response::Entry {
         volume: Some(describe(volume)),
         status: Some(list_volumes_response::VolumeStatus {
-            published_node_ids: published_nodes(volume),
+            published_node_ids: published_nodes(volume, &uids),
             volume_condition: Some(condition(volume)),
         }),
     });
@@ -162,8 +167,23 @@ fn served_size(volume: &Volume) -> u64 {
     bytes(volume.status.as_ref().and_then(|status| status.size.as_ref()))
 }
 
-fn published_nodes(volume: &Volume) -> Vec<String> {
-    volume.attached_nodes().into_iter().map(str::to_owned).collect()
+/// Returns the UID of each Node by its name.
+async fn node_uids(call: &Call) -> Result<BTreeMap<String, String>, Status> {
+    let nodes =
+        Api::<Node>::all(call.kube.clone()).list_metadata(&ListParams::default()).await.map_err(apiserver)?;
+    Ok(nodes.into_iter().filter_map(|node| node.metadata.name.zip(node.metadata.uid)).collect())
+}
+
+/// Leaves out a node whose attachment belongs to an earlier Node object of its name. The attacher then publishes again, which cuts the
+/// earlier machine off (`ReconcileVA` in external-attacher, `pkg/controller/csi_handler.go`).
+fn published_nodes(volume: &Volume, uids: &BTreeMap<String, String>) -> Vec<String> {
+    let mut nodes = volume.attached_nodes();
+    for attachment in &volume.spec.attachments {
+        if uids.get(&attachment.node).is_some_and(|uid| *uid != attachment.host_id) {
+            nodes.remove(attachment.node.as_str());
+        }
+    }
+    nodes.into_iter().map(str::to_owned).collect()
 }
 
 fn condition(volume: &Volume) -> v1::VolumeCondition {

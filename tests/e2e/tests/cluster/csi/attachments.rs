@@ -1,20 +1,19 @@
 //! Publishing and unpublishing, judged by the I/O of NVMe hosts.
 
-use std::time::Duration;
-
 use basalt_csi::v1;
 use basalt_csi::v1::volume_capability::access_mode::Mode;
 use basalt_e2e::cluster::Cluster;
 use rustix::process::Signal;
+use serde_json::Value;
 use tonic::Code;
 
 use super::controller::{Client, Controller, MIB, ONCE, assert_refused, claim, read, write};
 use super::{add_nodes, kubectl};
-use crate::{online, signal};
+use crate::{ONLINE_DEADLINE, is_online, online, signal};
 
 pub(crate) fn a_node_that_is_cut_off_never_writes_again(cluster: &Cluster) {
     add_nodes(cluster);
-    let mut csi = Controller::start(cluster);
+    let csi = Controller::start(cluster);
     csi.create(claim("moved", MIB, &[("node", "node-2")])).unwrap();
     let context = csi.publish("moved", "a", ONCE).unwrap();
     assert_eq!(context["hostId"], kubectl(cluster, "get node a --output=jsonpath={.metadata.uid}"));
@@ -25,14 +24,15 @@ pub(crate) fn a_node_that_is_cut_off_never_writes_again(cluster: &Cluster) {
 
     // A target that hangs confirms no drain, and a new controller process knows that too.
     signal(cluster, "basaltd-node-2", Signal::STOP);
-    csi.timeout = Duration::from_millis(700);
     let unpublished = csi.unpublish("moved", "a");
     let csi = csi.restart();
     let published = csi.publish("moved", "b", ONCE);
     signal(cluster, "basaltd-node-2", Signal::CONT);
-    unpublished.unwrap_err();
+    assert_refused(unpublished, Code::Unavailable, "waiting for storage node node-2");
     assert_refused(published, Code::FailedPrecondition, "attached to node a");
 
+    let drained = |object: &Value| is_online(object) && object["status"]["attachments"].is_null();
+    cluster.wait("volumes", "moved", ONLINE_DEADLINE, "detached", drained).unwrap();
     csi.unpublish("moved", "a").unwrap();
     write(&first, 2).unwrap_err();
     assert!(csi.connect("moved", &context).is_err());
@@ -42,7 +42,13 @@ pub(crate) fn a_node_that_is_cut_off_never_writes_again(cluster: &Cluster) {
     // A new machine under the old name takes the place of the old one.
     kubectl(cluster, "delete node b");
     add_nodes(cluster);
+    let published = || {
+        let request = v1::ControllerGetVolumeRequest { volume_id: "moved".into() };
+        csi.call(Client::controller_get_volume, request).unwrap().status.unwrap().published_node_ids
+    };
+    assert!(published().is_empty(), "the attacher would not publish again");
     let third = csi.attach("moved", "b", ONCE);
+    assert_eq!(published(), ["b"]);
     write(&second, 3).unwrap_err();
     kubectl(cluster, "delete node b");
     csi.unpublish("moved", "b").unwrap();

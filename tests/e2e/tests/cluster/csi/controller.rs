@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
-use std::time::Duration;
 
 use basalt_csi::v1;
 use basalt_csi::v1::controller_client::ControllerClient;
@@ -29,8 +28,6 @@ type PublishContext = BTreeMap<String, String>;
 
 /// Running controller service with its client.
 pub(super) struct Controller<'a> {
-    /// Time-out of each call.
-    pub(super) timeout: Duration,
     client: Client,
     runtime: Runtime,
     service: Service<'a>,
@@ -40,7 +37,7 @@ impl<'a> Controller<'a> {
     pub(super) fn start(cluster: &'a Cluster) -> Self {
         let (service, runtime) = (Service::controller(cluster), Runtime::new().unwrap());
         let client = runtime.block_on(Client::connect(service.url())).unwrap();
-        Self { timeout: ONLINE_DEADLINE, client, runtime, service }
+        Self { client, runtime, service }
     }
 
     /// Kills the process and starts another.
@@ -56,7 +53,7 @@ impl<'a> Controller<'a> {
         message: In,
     ) -> Result<Out, Status> {
         let mut request = Request::new(message);
-        request.set_timeout(self.timeout);
+        request.set_timeout(ONLINE_DEADLINE);
         self.runtime.block_on(method(&mut self.client.clone(), request)).map(Response::into_inner)
     }
 
