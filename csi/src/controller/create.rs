@@ -78,6 +78,17 @@ fn failure(volume: &Volume) -> Option<Status> {
     }
 }
 
+/// Refuses a claim that has both a read-only and a writing access mode. It would be bound, and then fail: the attacher refuses one such pair,
+/// and kubelet stages with the first mode alone.
+fn unmixed(capabilities: Vec<Capability>) -> Result<Vec<Capability>, Status> {
+    if capabilities.windows(2).any(|pair| pair[0].is_read_only() != pair[1].is_read_only()) {
+        return Err(Status::invalid_argument(
+            "ReadOnlyMany must be a claim's only access mode: fill a ReadWriteOnce claim, stop its pod, and clone it as ReadOnlyMany",
+        ));
+    }
+    Ok(capabilities)
+}
+
 /// A checked request.
 struct Order {
     name: String,
@@ -108,7 +119,7 @@ impl Order {
         Ok(Self {
             name,
             range: Range::parse(request.capacity_range)?,
-            capabilities: volumes::capabilities(&request.volume_capabilities)?,
+            capabilities: unmixed(volumes::capabilities(&request.volume_capabilities)?)?,
             parameters: Parameters::parse(&request.parameters)?,
             source: source.transpose()?,
             preferred_node: preferred.first().and_then(|place| place.segments.get(TOPOLOGY_KEY)).cloned(),
@@ -171,6 +182,17 @@ impl Order {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::capability::{Access, Mode};
+
+    #[test]
+    fn read_only_many_stands_alone() {
+        let with = |first, second| {
+            unmixed([first, second].map(|mode| Capability { access: Access::Block, mode }).into())
+        };
+        assert!(with(Mode::SingleNodeWriter, Mode::MultiNodeMultiWriter).is_ok());
+        assert!(with(Mode::SingleNodeWriter, Mode::MultiNodeReaderOnly).is_err());
+        assert!(with(Mode::MultiNodeReaderOnly, Mode::MultiNodeMultiWriter).is_err());
+    }
 
     #[test]
     fn a_repeated_create_never_deletes_a_volume_that_was_in_use() {
