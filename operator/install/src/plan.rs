@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use basalt_crds::storage_cluster::{COMPONENT_LABEL, ClusterPhase, MemberStatus};
 use basalt_crds::{Conditions, StorageCluster, StorageClusterStatus};
-use k8s_openapi::jiff::Timestamp;
+use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use kube::ResourceExt as _;
 use serde_json::{Value, json};
 
@@ -15,6 +15,8 @@ use crate::{Holder, MEMBERS_ANNOTATION, Observed, Problems, digest, members};
 
 /// Most pods for images that one pass creates, and most that it deletes. The next pass goes on.
 const PULLS_MAX: usize = 32;
+/// Age at which such a pod is made anew if its kubelet rejected it.
+const PULL_RETRY: SignedDuration = SignedDuration::from_secs(60);
 
 /// Result of a pass, to be carried out in the order of its fields.
 #[derive(Clone, Debug, Default)]
@@ -128,12 +130,12 @@ fn wanted_level(observed: &Observed) -> u32 {
     observed.cluster.spec.feature_level.map_or(u32::MAX, i32::unsigned_abs).min(observed.supported_level)
 }
 
-/// Returns the nodes that run a daemon. A lost label stops none until the control plane says that the node is no storage node.
+/// Returns the nodes that run a daemon: those with the label, and the storage nodes. None stops while the control plane is silent.
 fn storage(observed: &Observed) -> Vec<String> {
     let existing: BTreeSet<String> = observed.daemon_sets.iter().map(|set| set.name_any()).collect();
-    let stays = |node: &String| {
-        existing.contains(&Holder::Daemon(node.clone()).name())
-            && observed.control.iter().all(|control| control.nodes.contains(node))
+    let stays = |node: &String| match &observed.control {
+        Ok(control) => control.nodes.contains(node),
+        Err(_) => existing.contains(&Holder::Daemon(node.clone()).name()),
     };
     observed
         .machines
@@ -267,7 +269,12 @@ fn pulls(observed: &Observed, slots: &[Slot<'_>]) -> Vec<Action> {
         .iter()
         .filter(|pod| pod.labels().get(COMPONENT_LABEL).is_some_and(|label| label == PULL))
     {
-        if missing.remove(&pod.name_any()).is_none() && pod.metadata.deletion_timestamp.is_none() {
+        let is_old =
+            pod.creation_timestamp().is_some_and(|made| observed.now.duration_since(made.0) > PULL_RETRY);
+        let is_retried = is_old && units::rejection(pod).is_some();
+        if (missing.remove(&pod.name_any()).is_none() || is_retried)
+            && pod.metadata.deletion_timestamp.is_none()
+        {
             actions.push(Action::DeletePod(pod.name_any()));
         }
     }

@@ -183,6 +183,16 @@ impl Slot<'_> {
         else {
             return Pull::Pending;
         };
+        match rejection(pod) {
+            // Full workers are common, and no I/O waits while the node service's new pod pulls.
+            Some(_) if self.workload.component == Component::CsiNode => return Pull::Done,
+            Some(why) => {
+                return Pull::Failed(format!(
+                    "{image} does not get onto {node}: its kubelet takes no pod ({why})"
+                ));
+            }
+            None => (),
+        }
         match (pod.status.as_ref().and_then(|status| status.phase.as_deref()), waiting(pod)) {
             (Some("Succeeded"), _) => Pull::Done,
             (Some("Failed"), _) => Pull::Failed(format!(
@@ -192,6 +202,11 @@ impl Slot<'_> {
             (_, Some(why)) => Pull::Failed(format!("{image} does not get onto {node}: {why}")),
         }
     }
+}
+
+/// Returns the reason why the kubelet rejected or evicted a pod, such as `OutOfpods`.
+pub(crate) fn rejection(pod: &Pod) -> Option<&str> {
+    pod.status.as_ref().filter(|status| status.phase.as_deref() == Some("Failed"))?.reason.as_deref()
 }
 
 fn has(object: &ObjectMeta, annotation: &str, value: &str) -> bool {

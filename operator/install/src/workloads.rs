@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use crate::members::PEER_PORT;
 use crate::{digest, endpoints};
 
-/// The chart's ConfigMap that owns all workloads, and holds the settings that members read at each start.
+/// The chart's ConfigMap with the settings that members read at each start.
 pub const RELEASE: &str = "basalt-release";
 /// Label selector of all objects that the operator makes.
 pub const SELECTOR: &str = "app.kubernetes.io/managed-by=basalt-operator";

@@ -1,4 +1,4 @@
-{{- $labels := .Values.monitoring.labels }}
+{{- $labels := .Values.monitoring.labels | default dict }}
 {{- if .Values.monitoring.serviceMonitor }}
 ---
 apiVersion: v1

@@ -1,4 +1,4 @@
-# Owner of all that the operator makes in this namespace. The operator writes the members' addresses into it.
+# Environment of the members. The operator writes their addresses into it.
 apiVersion: v1
 kind: ConfigMap
 metadata: {name: basalt-release, namespace: {{ quote .Release.Namespace }}}
@@ -24,7 +24,7 @@ spec:
       serviceAccountName: basalt-operator
       priorityClassName: system-cluster-critical
       enableServiceLinks: false
-      nodeSelector: {{ include "basalt.texts" (merge (dict "kubernetes.io/os" "linux") .Values.controllerNodeSelector) }}
+      nodeSelector: {{ include "basalt.texts" (merge (dict "kubernetes.io/os" "linux") (.Values.controllerNodeSelector | default dict)) }}
       # No volume leaves a dead node while this pod is on it; by default it would stay for five minutes.
       tolerations:
         - {key: node.kubernetes.io/not-ready, operator: Exists, effect: NoExecute, tolerationSeconds: 10}

@@ -27,7 +27,7 @@ metadata: {name: {{ . }}, namespace: {{ quote $.Release.Namespace }}}
   - {apiGroups: [basalt.storage], resources: [storageclusters], verbs: [get, list, watch, create, patch]}
   - {apiGroups: [basalt.storage], resources: [storageclusters/status], verbs: [update]}
   - {apiGroups: [""], resources: [nodes], verbs: [list, watch]}
-  # This role is the owner of the StorageCluster.
+  # This role owns all that the operator makes: its deletion is the uninstall.
   - {apiGroups: [rbac.authorization.k8s.io], resources: [clusterroles], resourceNames: [basalt-installer], verbs: [get]}
 
 {{ include "basalt.role" (list . "basalt-installer" "basalt-operator" .Release.Namespace) }}

@@ -3,15 +3,19 @@
 use std::fmt::Debug;
 
 use basalt_crds::FIELD_MANAGER;
-use basalt_install::{RELEASE, SELECTOR};
+use basalt_install::SELECTOR;
 use k8s_openapi::NamespaceResourceScope;
-use k8s_openapi::api::core::v1::ConfigMap;
+use k8s_openapi::api::rbac::v1::ClusterRole;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use kube::api::{DeleteParams, ListParams, Patch, PatchParams};
 use kube::{Api, Client, Resource};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::InstallError;
+
+/// The chart's ClusterRole that owns all that the installer makes. No clean-up of a namespace or of CRDs takes it away.
+const OWNER: &str = "basalt-installer";
 
 /// Kind of object that lives in a namespace.
 pub(super) trait Namespaced:
@@ -49,12 +53,17 @@ impl Objects {
         Ok(self.local().list(&ListParams::default().labels(SELECTOR)).await?.items)
     }
 
-    /// Applies a manifest as a dependent of the release. Only an uninstall takes it away, not the loss of the StorageCluster or its CRD.
+    /// Returns the reference by which an object goes at an uninstall.
+    pub(super) async fn owner(&self) -> Result<Option<OwnerReference>, InstallError> {
+        Ok(self.global::<ClusterRole>().get(OWNER).await?.owner_ref(&()))
+    }
+
+    /// Applies a manifest as a dependent of the release.
     pub(super) async fn apply<K: Namespaced>(&self, mut manifest: Value) -> Result<K, InstallError> {
-        let release = self.local::<ConfigMap>().get(RELEASE).await?;
+        let owner = self.owner().await?;
         manifest["apiVersion"] = json!(K::api_version(&()));
         manifest["kind"] = json!(K::kind(&()));
-        manifest["metadata"]["ownerReferences"] = json!([release.owner_ref(&())]);
+        manifest["metadata"]["ownerReferences"] = json!([owner]);
         let name = manifest["metadata"]["name"].as_str().unwrap_or_default();
         Ok(self
             .local()

@@ -10,7 +10,6 @@ use basalt_plan::{Event, EventKind};
 use basalt_telemetry::sentence;
 use k8s_openapi::api::apps::v1::{DaemonSet, Deployment};
 use k8s_openapi::api::core::v1::{ConfigMap, Node, Pod, Secret};
-use k8s_openapi::api::rbac::v1::ClusterRole;
 use k8s_openapi::jiff::Timestamp;
 use kube::api::{ListParams, Patch, PatchParams, PostParams};
 use kube::{Resource as _, ResourceExt as _};
@@ -23,8 +22,6 @@ use crate::events::Recorder;
 
 /// Annotation of the StorageCluster: the digest of the manifest that was applied last. Edits last until the manifest changes.
 const APPLIED: &str = "basalt.storage/applied";
-/// The chart's ClusterRole that owns the StorageCluster, which can have no owner in a namespace.
-const OWNER: &str = "basalt-installer";
 
 /// State that outlives a pass. All of it can be observed again.
 pub(super) struct Installer {
@@ -110,9 +107,7 @@ impl Installer {
         }
         let mut manifest = self.manifest.clone();
         manifest.annotations_mut().insert(APPLIED.to_owned(), version);
-        manifest
-            .owner_references_mut()
-            .extend(self.objects.global::<ClusterRole>().get(OWNER).await?.owner_ref(&()));
+        manifest.owner_references_mut().extend(self.objects.owner().await?);
         Ok(self
             .objects
             .global()

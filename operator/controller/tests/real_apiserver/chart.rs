@@ -90,6 +90,9 @@ fn each_account_may_do_what_is_listed() {
 fn options_give_their_objects_and_texts_stay_texts() {
     helm(None, &["lint", "--strict", CHART]).unwrap();
     helm(None, &["lint", "--strict", CHART, ALL_OPTIONS]).unwrap();
+    let emptied =
+        render(&["--set=controllerNodeSelector=null,monitoring.labels=null,monitoring.dashboards=true"]);
+    assert!(storage_cluster(&emptied).spec.controller_node_selector.is_empty());
     let objects = render(&[ALL_OPTIONS]);
     let spec = storage_cluster(&objects).spec;
     assert_eq!(spec.image.tag, env!("CARGO_PKG_VERSION"), "appVersion in Chart.yaml");
@@ -115,6 +118,7 @@ fn options_give_their_objects_and_texts_stay_texts() {
 fn a_wrong_value_is_refused_by_its_name() {
     for (value, name) in [
         ("memberCount=2", "memberCount"),
+        ("image.repository=https://example", "repository"),
         ("image.tga=1", "tga"),
         ("image.pullPolicy=Always", "pullPolicy"),
         ("trashRetention=24", "trashRetention"),

@@ -42,10 +42,13 @@ fn a_cluster_is_founded_once_and_found_again_after_an_uninstall() {
     add_storage_node(&mut world, "c1");
     world.settles(Ready, "");
     let mut again = World::new();
+    again.node("c", json!({"basalt.storage/storage": "false"}), "True");
     again.node("0", json!({}), "True");
     again.observed.storage_nodes = world.observed.storage_nodes;
     assert!(!may_bootstrap(&mut again));
     assert_eq!(places(&again), "abc");
+    again.settles(Ready, "");
+    assert!(again.down().is_empty(), "a storage node gets its daemon also without the label");
 }
 
 #[test]

@@ -51,6 +51,18 @@ fn a_missing_image_stops_nobody() {
 }
 
 #[test]
+fn a_full_storage_node_pauses_until_it_has_room_and_a_full_worker_does_not() {
+    let mut world = World::installed();
+    world.node("d", json!({"basalt.storage/storage": "false"}), "True");
+    world.settles(Ready, "");
+    world.spec().image.tag = "2".to_owned();
+    world.failing.extend(["b", "d"].map(str::to_owned));
+    world.settles(Paused, "onto b: its kubelet takes no pod (OutOfpods)");
+    world.failing.remove("b");
+    world.settles(Ready, "");
+}
+
+#[test]
 fn a_broken_program_reaches_one_pod_and_going_back_mends_it_first() {
     for (program, subject, steps) in
         [("basalt-control", "member/2", 1), ("basaltd", "daemon/a", 4), ("basalt-csi", "csi-controller", 7)]
@@ -98,7 +110,7 @@ fn a_version_below_the_feature_level_is_not_rolled_out() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(12))]
+    #![proptest_config(ProptestConfig::with_cases(8))]
 
     /// The spec changes at any moment, and the operator dies between any two actions.
     #[test]

@@ -17,7 +17,7 @@ pub(crate) struct World {
     pub(crate) observed: Observed,
     pub(crate) level: u32,
     pub(crate) problems: Problems,
-    /// Names of pods, and images, that never become ready.
+    /// Names of pods, and images, that never become ready; and of nodes that reject pulls.
     pub(crate) failing: BTreeSet<String>,
     /// Restarts, retirements and rises of the level, in their order.
     pub(crate) history: Vec<String>,
@@ -182,6 +182,15 @@ impl World {
             let (age, is_pull) = (self.observed.now.as_second() - *started, name.starts_with("basalt-pull"));
             // The kubelet's report is late: at first a patched pod still looks ready.
             if age < 2 {
+                continue;
+            }
+            if is_pull
+                && (pod["status"]["phase"] == "Failed"
+                    || self.failing.contains(&text(&pod["spec"]["nodeName"])))
+            {
+                pod["metadata"]["creationTimestamp"] =
+                    json!(Timestamp::from_second(*started).unwrap().to_string());
+                pod["status"] = json!({"phase": "Failed", "reason": "OutOfpods"});
                 continue;
             }
             let exists = !image(pod).ends_with("missing");
