@@ -106,7 +106,7 @@ pub(super) fn uninstalled(pods: &Pods) -> Result<()> {
 pub(super) fn reinstalled(pods: &Pods) -> Result<()> {
     let id = status(pods)?["clusterId"].take();
     let writer = uninstall(pods, "reinstalled")?;
-    pods.xtask(&["up", "--pods", "--detach"])?;
+    pods.xtask(&["up", "--pods", "--detach", "--no-example"])?;
     writer.resume()?;
     ensure!(status(pods)?["clusterId"] == id, "another cluster was founded");
     Ok(())
