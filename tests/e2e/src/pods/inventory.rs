@@ -4,11 +4,12 @@ use std::collections::BTreeSet;
 use std::fs;
 
 use anyhow::Result;
+use basalt_crds::Size;
 use basalt_kube::Nodes;
 
-use super::Pods;
+use super::{BASALT, Pods};
 
-const OBJECTS: [&str; 10] = [
+const OBJECTS: [&str; 9] = [
     "/api/v1/nodes",
     "/api/v1/namespaces/tests/pods",
     "/api/v1/persistentvolumeclaims",
@@ -16,7 +17,6 @@ const OBJECTS: [&str; 10] = [
     "/apis/storage.k8s.io/v1/volumeattachments",
     "/apis/snapshot.storage.k8s.io/v1/volumesnapshots",
     "/apis/snapshot.storage.k8s.io/v1/volumesnapshotcontents",
-    "/apis/basalt.storage/v1alpha1/storagenodes",
     "/apis/basalt.storage/v1alpha1/volumes",
     "/apis/basalt.storage/v1alpha1/snapshots",
 ];
@@ -41,9 +41,6 @@ impl Pods {
                     each("attachments")
                         .map(|attachment| format!("{name}: attached to {}", attachment["node"])),
                 );
-                lines.extend(each("pools").map(|pool| {
-                    format!("{name}: {} volumes, {} provisioned", status["volumes"], pool["provisioned"])
-                }));
                 let annotations = metadata["annotations"].as_object().into_iter().flat_map(|all| all.keys());
                 lines.extend(
                     annotations
@@ -53,6 +50,10 @@ impl Pods {
                 lines.insert(name);
             }
         }
+        // Space is compared with the Volumes, not with an earlier list: the status of a pool is some seconds old.
+        let provisioned = self.total_bytes("storagenodes", "/status/pools/0/provisioned")?;
+        let unexplained = provisioned.abs_diff(self.total_bytes("volumes", "/status/size")?);
+        lines.extend((unexplained > 0).then(|| format!("pools and Volumes differ by {unexplained} bytes")));
         for node in Nodes::NAMES {
             lines.extend(
                 self.nodes.run(node, &["sh", "-c", ON_NODE])?.lines().map(|line| format!("{node}: {line}")),
@@ -71,5 +72,13 @@ impl Pods {
             }
         }
         Ok(lines)
+    }
+
+    /// Returns the sum of a quantity over all objects of a kind.
+    fn total_bytes(&self, kind: &str, field: &str) -> Result<u64> {
+        let objects = self.list(&format!("{BASALT}/{kind}"))?;
+        let quantities =
+            objects.iter().filter_map(|object| object.pointer(field)).filter(|value| *value != "0");
+        quantities.map(|value| Ok(serde_json::from_value::<Size>(value.clone())?.bytes()?)).sum()
     }
 }
