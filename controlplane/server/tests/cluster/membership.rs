@@ -83,6 +83,10 @@ async fn a_lost_majority_is_recovered_by_one_command() {
         cluster.spawn(id, false);
     }
     voters(&client, 3).await;
+    // A member counts the new voters once it has applied their promotion. A linearizable read waits for that.
+    for id in [4, 5] {
+        cluster.client_of(&[id], Role::Cli).nodes().all().await.unwrap();
+    }
     cluster.kill(1);
     let survivors = cluster.client_of(&[4, 5], Role::Cli);
     assert_eq!(survivors.nodes().all().await.unwrap().items.len(), 1);

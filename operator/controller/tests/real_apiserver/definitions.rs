@@ -47,9 +47,7 @@ fn ready(fixture: &Fixture, object: &str, field: &str) -> String {
 }
 
 fn delete_definitions(fixture: &Fixture) {
-    let mut args = vec!["delete", "crd", "--wait=false"];
-    args.extend(DEFINITIONS);
-    kubectl(fixture, &args);
+    kubectl(fixture, &["delete", "crd", "--all", "--wait=false"]);
 }
 
 #[tokio::test]
