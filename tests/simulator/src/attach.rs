@@ -41,7 +41,7 @@ struct Run {
     state: State,
     data: World,
     hosts: Rc<Hosts>,
-    /// Machines of the writers.
+    /// Machines of the hosts, by number.
     machines: Vec<MachineId>,
     /// Reports on their way, with the time of arrival.
     reports: VecDeque<(Instant, NodeReport)>,
@@ -82,6 +82,7 @@ impl Run {
         let mut data = World::new(1, 0, random);
         data.scripted = false;
         data.start_node(0);
+        let machines = (0..=OBSERVER).map(|_| data.fleet.add()).collect();
         let founding = [
             Body::Bootstrap { cluster: ClusterId::from_random(1) },
             Body::PutNode { name: node_name(0), uid: None, spec: node_spec(&data, 0) },
@@ -93,7 +94,7 @@ impl Run {
             session_back: data.now(),
             data,
             hosts: Rc::default(),
-            machines: Vec::new(),
+            machines,
             reports: VecDeque::new(),
             last_report: None,
         };
@@ -120,15 +121,17 @@ impl Run {
         composed.map(|composed| self.commit(composed.body)).is_ok()
     }
 
+    /// Starts all hosts anew.
     fn start_hosts(&mut self) {
         let address = self.data.scripts[0].desired.listeners[0].bind;
-        for number in 0..=OBSERVER {
-            let machine = self.data.fleet.add();
+        for (number, machine) in (0..).zip(self.machines.clone()) {
+            if self.data.fleet.runs(machine) {
+                self.data.fleet.kill(machine);
+            }
             let handle = self.data.fleet.start(machine);
             let nqn = self.volume().identity.nqn.clone();
             drop(handle.spawn(Rc::clone(&self.hosts).run(handle.clone(), number, address, nqn)));
             self.data.fleet.poke(machine);
-            self.machines.extend((number != OBSERVER).then_some(machine));
         }
     }
 
@@ -166,6 +169,9 @@ impl Run {
                 self.hosts.target_died();
                 // The agent starts from the list that it has kept.
                 self.session_back = end + length;
+                // Hosts would wait seconds for their time-outs, and check nothing meanwhile.
+                data.fleet.power_on(data.nodes[0].machine);
+                self.start_hosts();
                 if kind == 0 { "power failure" } else { "kill" }
             }
             2..4 => {
@@ -190,7 +196,7 @@ impl Run {
             }
             _ => return,
         };
-        data.tally.fault(fault, 1);
+        self.data.tally.fault(fault, 1);
     }
 
     /// Lets time pass until `step` returns true.
