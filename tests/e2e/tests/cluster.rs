@@ -9,6 +9,8 @@ mod csi;
 mod definitions;
 #[path = "cluster/disks.rs"]
 mod disks;
+#[path = "cluster/node/mod.rs"]
+mod node;
 #[path = "guest/other_host.rs"]
 mod other_host;
 #[path = "cluster/reservations.rs"]
@@ -24,7 +26,7 @@ use std::process::{Command, ExitCode, Stdio};
 use std::time::{Duration, Instant};
 
 use basalt_e2e::cluster::{Cluster, XTASK_ENV};
-use basalt_e2e::guest::{Guest, Image};
+use basalt_e2e::guest::{Guest, Image, Kernel};
 use basalt_e2e::prometheus::Prometheus;
 use basalt_e2e::{dashboards, packages, promtool};
 use rustix::process::{Pid, Signal, kill_process};
@@ -45,6 +47,17 @@ const TESTS: &[Test] = &[
     ("linux_keeps_its_volume_when_the_daemon_is_killed", linux_keeps_its_volume_when_the_daemon_is_killed),
     ("trim_gives_space_back_and_a_snapshot_under_load_mounts_clean", snapshots::trim_and_snapshots),
     ("reservations_outlive_daemons_and_leaders", reservations::outlive_daemons_and_leaders),
+    ("node_service_survives_crashes", node::crashes),
+    ("node_service_keeps_file_systems", node::file_systems),
+    ("node_service_on_linux_6_1_nvme_tcp", node::linux_6_1),
+    ("node_service_on_linux_6_12_nvme_tcp_and_ublk", node::linux_6_12),
+    ("nightly_outages_of_nvme_tcp_on_old_linux", |cluster| {
+        node::all_outages(cluster, Kernel::V6_1, "nvme-tcp")
+    }),
+    ("nightly_outages_of_nvme_tcp_on_new_linux", |cluster| {
+        node::all_outages(cluster, Kernel::V6_12, "nvme-tcp")
+    }),
+    ("nightly_outages_of_ublk", |cluster| node::all_outages(cluster, Kernel::V6_12, "ublk")),
     ("every_process_survives_sigkill", every_process_survives_sigkill),
     ("a_daemon_that_hangs_shows_within_ten_seconds", a_daemon_that_hangs_shows_within_ten_seconds),
     ("an_apiserver_that_hangs_does_no_harm", an_apiserver_that_hangs_does_no_harm),
@@ -97,9 +110,7 @@ fn main() -> ExitCode {
     };
     judge(cluster.is_some(), started);
     if let Some(cluster) = cluster {
-        // As in Rust's own harness: a word chooses the tests that have it in their names.
-        let word = std::env::args().skip(1).find(|argument| !argument.starts_with('-')).unwrap_or_default();
-        for (name, test) in TESTS.iter().filter(|(name, _)| name.contains(&word)) {
+        for (name, test) in TESTS.iter().filter(|(name, _)| basalt_e2e::is_chosen(name)) {
             let started = begin(name);
             let ok = catch_unwind(AssertUnwindSafe(|| test(&cluster))).is_ok();
             if !ok {

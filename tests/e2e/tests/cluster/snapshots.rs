@@ -26,7 +26,7 @@ fn snapshot(name: &str, of: &str) -> String {
 }
 
 /// Quantity of a status in bytes.
-fn bytes(quantity: &Value) -> u64 {
+pub(super) fn bytes(quantity: &Value) -> u64 {
     let text = quantity.as_str().unwrap_or("0");
     let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
     let shift = match &text[digits..] {

@@ -54,7 +54,7 @@ fn main() -> Result<ExitCode> {
         println!("not run: `cargo xtask test` builds what this needs and runs it");
         return Ok(ExitCode::SUCCESS);
     }
-    let chosen: Vec<_> = SCENARIOS.iter().filter(|(name, _)| is_chosen(name)).collect();
+    let chosen: Vec<_> = SCENARIOS.iter().filter(|(name, _)| basalt_e2e::is_chosen(name)).collect();
     let dir = tempfile::tempdir()?;
     let flags: &[&str] = if is_chosen(UPGRADE) { &["--set=featureLevel=5", "--no-example"] } else { &[] };
     let mut passed = 0;
@@ -71,13 +71,6 @@ fn main() -> Result<ExitCode> {
         "\ntest result: {verdict}. {passed} passed; {failed} failed; {ignored} ignored; 0 measured; 0 filtered out"
     );
     Ok(ExitCode::from(failed))
-}
-
-fn is_chosen(name: &str) -> bool {
-    let (flags, words): (Vec<_>, Vec<_>) = std::env::args().skip(1).partition(|word| word.starts_with('-'));
-    let has = |flag: &str| flags.iter().any(|given| given == flag);
-    (has("--include-ignored") || has("--ignored") == name.starts_with("nightly"))
-        && (words.is_empty() || words.iter().any(|word| name.contains(word)))
 }
 
 /// Runs a test, and prints its line as Rust's own harness does.

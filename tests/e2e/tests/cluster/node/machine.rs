@@ -1,0 +1,193 @@
+//! A machine with the node service and the initiator: namespaces of this one, or a guest. The test holds a shell there.
+
+use std::io::{BufRead, BufReader, Write};
+use std::net::{TcpListener, TcpStream};
+use std::os::fd::OwnedFd;
+use std::path::Path;
+use std::process::Command;
+use std::sync::LazyLock;
+
+use basalt_csi::v1::node_client::NodeClient;
+use basalt_e2e::cluster::Cluster;
+use basalt_e2e::guest::{Guest, Image, Kernel};
+use basalt_e2e::packages::{self, Requirement};
+use basalt_e2e::programs::program;
+use hyper_util::rt::TokioIo;
+use serde_json::{Value, json};
+use tokio::runtime::Runtime;
+use tonic::transport::{Channel, Endpoint};
+use tonic::{Response, Status};
+
+use super::{DEADLINE, eventually, kubectl};
+
+const PROGRAMS: [&str; 2] = ["basalt-csi", "basalt-initiator"];
+const TOOLS: &[Requirement] = &[
+    Requirement { program: "socat", package: "socat" },
+    Requirement { program: "pgrep", package: "procps" },
+    Requirement { program: "mkfs.ext4", package: "e2fsprogs" },
+    Requirement { program: "mkfs.xfs", package: "xfsprogs" },
+];
+/// A guest sends its packets for 127.0.0.1 to this machine, so the cluster's addresses hold there too.
+const GUEST_SCRIPT: &str = "ip address flush dev lo; echo 1 >/proc/sys/net/ipv4/conf/all/route_localnet
+    PATH=/run/job:$PATH bash <>/dev/tcp/10.0.2.2/$PORT >&0";
+/// Beginning of the line with a command's exit status.
+const STATUS: &str = "exit status ";
+
+static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| Runtime::new().unwrap());
+
+pub(super) struct Machine<'a> {
+    pub(super) cluster: &'a Cluster,
+    /// Name of its Node.
+    pub(super) name: String,
+    /// Working folder of the shell.
+    pub(super) folder: String,
+    shell: TcpStream,
+    /// Port to which the machine connects, for the shell and for each call.
+    listener: TcpListener,
+}
+
+impl<'a> Machine<'a> {
+    /// Runs a test in private mount and process namespaces, which end with the shell.
+    pub(super) fn local(cluster: &'a Cluster, test: impl FnOnce(&Self)) {
+        packages::ensure(TOOLS, &mut |text| eprintln!("{text}")).unwrap();
+        let (folder, listener) = (tempfile::tempdir().unwrap(), TcpListener::bind("127.0.0.1:0").unwrap());
+        let socket = OwnedFd::from(TcpStream::connect(listener.local_addr().unwrap()).unwrap());
+        let mut shell = Command::new("unshare")
+            .args(["--mount", "--pid", "--fork", "--mount-proc", "bash", "--norc"])
+            .env("PATH", format!("{}:/usr/sbin:/usr/bin:/sbin:/bin", program("").unwrap().display()))
+            .env("ADDRESS", "127.0.0.1")
+            .stdin(socket.try_clone().unwrap())
+            .stdout(socket)
+            .spawn()
+            .unwrap();
+        Self::run(cluster, "local", folder.path(), listener, test);
+        shell.wait().unwrap();
+    }
+
+    pub(super) fn guest(cluster: &'a Cluster, kernel: Kernel, test: impl FnOnce(&Self)) {
+        let image = Image::ensure(&mut |text| eprintln!("{text}")).unwrap();
+        let (folder, listener) = (tempfile::tempdir().unwrap(), TcpListener::bind("127.0.0.1:0").unwrap());
+        let port = listener.local_addr().unwrap().port().to_string();
+        std::thread::scope(|scope| {
+            scope.spawn(|| {
+                let mut guest =
+                    Guest::new(&image).kernel(kernel).env("PORT", &port).env("ADDRESS", "10.0.2.15");
+                for name in PROGRAMS {
+                    let small = folder.path().join(name);
+                    assert!(
+                        Command::new("strip")
+                            .arg("-o")
+                            .arg(&small)
+                            .arg(program(name).unwrap())
+                            .status()
+                            .unwrap()
+                            .success()
+                    );
+                    guest = guest.file(name, &small);
+                }
+                guest.deadline(DEADLINE * 8).run(GUEST_SCRIPT).unwrap();
+            });
+            Self::run(cluster, &format!("linux-{}", kernel.series()), Path::new("/run/job"), listener, test);
+        });
+    }
+
+    fn run(cluster: &'a Cluster, name: &str, folder: &Path, listener: TcpListener, test: impl FnOnce(&Self)) {
+        cluster
+            .apply(&json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": name}}).to_string())
+            .unwrap();
+        let kubeconfig = kubectl(cluster, &["config", "view", "--raw", "--flatten"]);
+        let (mut shell, folder) = (accept(&listener), folder.display().to_string());
+        writeln!(shell, "cd {folder}; NODE={name}\n{}", include_str!("machine.sh")).unwrap();
+        let machine = Self { cluster, name: name.to_owned(), folder, shell, listener };
+        machine.sh(&format!("echo '{kubeconfig}' >kubeconfig; start_driver; start_initiator"));
+        test(&machine);
+        machine.sh("nothing_is_left");
+        machine.await_connections(0);
+        kubectl(cluster, &["delete", "node", name]);
+    }
+
+    /// Runs commands that must succeed, and returns their output. `machine.sh` has more words for them.
+    #[track_caller]
+    pub(super) fn sh(&self, commands: &str) -> String {
+        self.try_sh(commands).unwrap_or_else(|output| panic!("{commands}\n{output}"))
+    }
+
+    fn try_sh(&self, commands: &str) -> Result<String, String> {
+        let script = format!("(set -e\n{commands}\n) </dev/null 2>&1; printf '\\n{STATUS}%s\\n' $?\n");
+        (&self.shell).write_all(script.as_bytes()).map_err(|error| error.to_string())?;
+        let mut output = String::new();
+        for line in BufReader::new(&self.shell).lines().map_while(Result::ok) {
+            match line.strip_prefix(STATUS) {
+                Some("0") => return Ok(output.trim().to_owned()),
+                Some(_) => return Err(output + &line),
+                None => output += &(line + "\n"),
+            }
+        }
+        Err(output + "the shell does not answer")
+    }
+
+    /// Makes one call over a connection of its own, as kubelet does.
+    pub(super) fn call<T>(
+        &self,
+        call: impl AsyncFnOnce(&mut NodeClient<Channel>) -> Result<Response<T>, Status>,
+    ) -> Result<T, Status> {
+        self.sh(&format!(
+            "socat TCP:{},nodelay UNIX:csi.sock &>/dev/null &",
+            self.listener.local_addr().unwrap()
+        ));
+        let stream = accept(&self.listener);
+        stream.set_nonblocking(true).unwrap();
+        let connector = tower::service_fn(move |_| {
+            std::future::ready(stream.try_clone().and_then(tokio::net::TcpStream::from_std).map(TokioIo::new))
+        });
+        RUNTIME.block_on(async {
+            let channel =
+                Endpoint::from_static("http://node").timeout(DEADLINE).connect_with_connector_lazy(connector);
+            call(&mut NodeClient::new(channel)).await.map(Response::into_inner)
+        })
+    }
+
+    /// Waits until the Node's label says whether it has a method.
+    pub(super) fn await_label(&self, method: &str, usable: bool) {
+        let (key, value) = (format!("attach.basalt.storage/{method}"), usable.to_string());
+        eventually(&key, || self.metadata()["labels"][&key] == value);
+    }
+
+    /// Waits until the Node announces this many connections.
+    pub(super) fn await_connections(&self, count: usize) {
+        eventually("the Node's annotations", || {
+            self.metadata()["annotations"].to_string().matches("connected.basalt.storage/").count() == count
+        });
+    }
+
+    fn metadata(&self) -> Value {
+        serde_json::from_str(&kubectl(
+            self.cluster,
+            &["get", "node", &self.name, "--output=jsonpath={.metadata}"],
+        ))
+        .unwrap()
+    }
+}
+
+impl Drop for Machine<'_> {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            let (Ok(output) | Err(output)) =
+                self.try_sh("set +e; tail -n 25 *.log; dmesg | tail -n 20; lose_power");
+            eprintln!("{output}");
+        }
+    }
+}
+
+fn accept(listener: &TcpListener) -> TcpStream {
+    listener.set_nonblocking(true).unwrap();
+    let accepted = RUNTIME.block_on(async {
+        let listener = tokio::net::TcpListener::from_std(listener.try_clone()?)?;
+        tokio::time::timeout(DEADLINE, listener.accept()).await??.0.into_std()
+    });
+    let stream = accepted.expect("the machine connects");
+    stream.set_nonblocking(false).unwrap();
+    stream.set_nodelay(true).unwrap();
+    stream.set_read_timeout(Some(DEADLINE)).unwrap();
+    stream
+}

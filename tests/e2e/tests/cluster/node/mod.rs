@@ -1,0 +1,118 @@
+//! The CSI node service with real devices and mounts: by FUSE on this machine, by nvme-tcp and ublk in guests.
+
+mod claim;
+mod file_systems;
+mod machine;
+mod outages;
+
+use std::time::{Duration, Instant};
+
+use basalt_e2e::cluster::Cluster;
+use basalt_e2e::guest::Kernel;
+
+use self::claim::Claim;
+use self::machine::Machine;
+
+const DEADLINE: Duration = Duration::from_secs(180);
+
+pub(super) fn crashes(cluster: &Cluster) {
+    Machine::local(cluster, |machine| {
+        outages::a_crash_after_each_step(Claim::new(machine, "fuse", "ext4"));
+        outages::a_crash_after_each_step(Claim::new(machine, "fuse", "block"));
+        let claim = Claim::new(machine, "fuse", "xfs");
+        file_systems::an_interrupted_mkfs_is_repeated(&claim);
+        claim.write();
+        outages::the_initiator_ends(&claim);
+        outages::a_reboot(&claim);
+        outages::a_cut_off(&claim);
+        claim.delete();
+    });
+}
+
+pub(super) fn file_systems(cluster: &Cluster) {
+    Machine::local(cluster, |machine| {
+        file_systems::used_volumes_are_never_formatted(machine);
+        file_systems::options_and_read_only(machine);
+        for form in ["ext4", "xfs"] {
+            file_systems::a_copy_mounts_beside_its_source(Claim::new(machine, "fuse", form));
+        }
+    });
+}
+
+pub(super) fn linux_6_1(cluster: &Cluster) {
+    Machine::guest(cluster, Kernel::V6_1, |machine| {
+        let claim = in_use(machine, "auto", "xfs", "/dev/nvme");
+        outages::a_cut_off(&claim);
+        claim.delete();
+        machine.await_label("nvme-tcp", true);
+        machine.await_label("ublk", false);
+        machine.sh("not compgen -G '/sys/class/nvme/*'");
+    });
+}
+
+pub(super) fn linux_6_12(cluster: &Cluster) {
+    Machine::guest(cluster, Kernel::V6_12, |machine| {
+        in_use(machine, "auto", "ext4", "/dev/nvme").delete();
+        in_use(machine, "ublk", "ext4", "/dev/ublk").delete();
+        machine.await_label("ublk", true);
+        machine.sh("not compgen -G '/sys/class/nvme/*'; not compgen -G '/dev/ublkb*'");
+    });
+}
+
+/// Runs every outage with one method in a guest.
+pub(super) fn all_outages(cluster: &Cluster, kernel: Kernel, method: &str) {
+    Machine::guest(cluster, kernel, |machine| {
+        outages::a_crash_after_each_step(Claim::new(machine, method, "xfs"));
+        let raw = Claim::new(machine, method, "block");
+        let began = Instant::now();
+        raw.stage().unwrap();
+        eprintln!("{}: a raw device by {method} in {:.2?}", machine.name, began.elapsed());
+        raw.publish().unwrap();
+        raw.grow();
+        raw.delete();
+        let claim = Claim::new(machine, method, "ext4");
+        claim.mount();
+        claim.write();
+        outages::the_target_moves(&claim);
+        outages::a_cut_off(&claim);
+        if method == "ublk" {
+            outages::the_initiator_ends(&claim);
+        } else {
+            outages::a_shutdown_without_network(&claim);
+        }
+        file_systems::trimming_gives_space_back(&claim);
+        claim.delete();
+    });
+}
+
+/// Returns a mounted volume with data, which has grown and has outlived its daemon under load.
+fn in_use<'a>(machine: &'a Machine, method: &'a str, form: &'a str, device: &str) -> Claim<'a> {
+    let claim = Claim::new(machine, method, form);
+    let began = Instant::now();
+    claim.mount();
+    eprintln!(
+        "{}: {device} attached, formatted with {form} and mounted in {:.2?}",
+        machine.name,
+        began.elapsed()
+    );
+    claim.sh(&format!("grep '^{device}.* '$pod' {form} ' /proc/mounts; start_load $data"));
+    claim.grow();
+    outages::the_daemon_is_killed(&claim);
+    claim.sh("await_load; end_load $data");
+    claim
+}
+
+#[track_caller]
+fn eventually(goal: &str, mut holds: impl FnMut() -> bool) {
+    let began = Instant::now();
+    while !holds() {
+        assert!(began.elapsed() < DEADLINE, "timed out waiting for {goal}");
+        std::thread::sleep(Duration::from_millis(200));
+    }
+}
+
+fn kubectl(cluster: &Cluster, arguments: &[&str]) -> String {
+    let output = cluster.kubectl(arguments, "").unwrap();
+    assert!(output.status.success(), "kubectl {arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8(output.stdout).unwrap()
+}
