@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use basalt_crds::Volume;
+use basalt_crds::volume::Attachment;
 use rustix::mount::MountFlags;
 use tonic::Status;
 
@@ -131,13 +132,7 @@ async fn prepare(node: &Node, staging: &Staging) -> Result<Record> {
             )));
         }
     }
-    let attachment = volume.spec.attachments.iter().find(|attachment| attachment.node == node.name);
-    let attachment = attachment.ok_or_else(|| {
-        Status::failed_precondition(format!(
-            "Volume {name} is not published to node {}: see `kubectl get volumeattachments`",
-            node.name
-        ))
-    })?;
+    let attachment = own_attachment(node, name, &volume).await?;
     let method = methods::choose(node, staging.attach).await?;
     mounts::unmount(path)?;
     let record = volume.status.as_ref().and_then(|status| {
@@ -157,6 +152,24 @@ async fn prepare(node: &Node, staging: &Staging) -> Result<Record> {
     record.ok_or_else(|| {
         Status::unavailable(format!("Volume {name} is not created yet: `kubectl get bv {name}` says why"))
     })
+}
+
+/// Returns this node's attachment. An earlier machine of the same name may still write through its own, so the UID must match too.
+async fn own_attachment<'a>(node: &Node, name: &str, volume: &'a Volume) -> Result<&'a Attachment> {
+    let attachment = volume.spec.attachments.iter().find(|attachment| attachment.node == node.name);
+    let attachment = attachment.ok_or_else(|| {
+        Status::failed_precondition(format!(
+            "Volume {name} is not published to node {}: see `kubectl get volumeattachments`",
+            node.name
+        ))
+    })?;
+    if node.apiserver.node().await?.uid.as_ref() != Some(&attachment.host_id) {
+        return Err(Status::failed_precondition(format!(
+            "Volume {name} is still published to an earlier Node named {}: if that lasts, delete its VolumeAttachment",
+            node.name
+        )));
+    }
+    Ok(attachment)
 }
 
 /// Returns the file system to mount, or the reason why there is none. `Ok` for [`Content::Nothing`] is the permission to format.

@@ -10,8 +10,6 @@ use tonic::Status;
 use super::machine::Machine;
 use super::{DEADLINE, kubectl};
 
-const HOST_ID: &str = "00000000-0000-4000-8000-00000000c510";
-
 #[derive(Clone)]
 pub(super) struct Claim<'a> {
     pub(super) machine: &'a Machine<'a>,
@@ -60,8 +58,9 @@ impl<'a> Claim<'a> {
     }
 
     pub(super) fn admit(&self, read_only: bool) {
-        let nqn = format!("nqn.2014-08.org.nvmexpress:uuid:{HOST_ID}");
-        self.patch(&json!({"attachments": [{"node": self.machine.name, "hostNqn": nqn, "hostId": HOST_ID, "readOnly": read_only}]}));
+        let uid = self.machine.metadata()["uid"].as_str().unwrap().to_owned();
+        let nqn = format!("nqn.2014-08.org.nvmexpress:uuid:{uid}");
+        self.patch(&json!({"attachments": [{"node": self.machine.name, "hostNqn": nqn, "hostId": uid, "readOnly": read_only}]}));
         self.wait("attached", |status| {
             status["phase"] == "Online" && status["attachments"][0]["state"] == "Attached"
         });

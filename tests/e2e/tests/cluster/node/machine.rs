@@ -92,18 +92,23 @@ impl<'a> Machine<'a> {
     }
 
     fn run(cluster: &'a Cluster, name: &str, folder: &Path, listener: TcpListener, test: impl FnOnce(&Self)) {
-        cluster
-            .apply(&json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": name}}).to_string())
-            .unwrap();
         let kubeconfig = kubectl(cluster, &["config", "view", "--raw", "--flatten"]);
         let (mut shell, folder) = (accept(&listener), folder.display().to_string());
         writeln!(shell, "cd {folder}; NODE={name}\n{}", include_str!("machine.sh")).unwrap();
         let machine = Self { cluster, name: name.to_owned(), folder, shell, listener };
+        machine.register();
         machine.sh(&format!("echo '{kubeconfig}' >kubeconfig; start_driver; start_initiator"));
         test(&machine);
         machine.sh("nothing_is_left");
         machine.await_connections(0);
         kubectl(cluster, &["delete", "node", name]);
+    }
+
+    /// Creates the Node object.
+    pub(super) fn register(&self) {
+        self.cluster
+            .apply(&json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": self.name}}).to_string())
+            .unwrap();
     }
 
     /// Runs commands that must succeed, and returns their output. `machine.sh` has more words for them.
@@ -160,7 +165,7 @@ impl<'a> Machine<'a> {
         });
     }
 
-    fn metadata(&self) -> Value {
+    pub(super) fn metadata(&self) -> Value {
         serde_json::from_str(&kubectl(
             self.cluster,
             &["get", "node", &self.name, "--output=jsonpath={.metadata}"],

@@ -25,6 +25,7 @@ pub(super) fn crashes(cluster: &Cluster) {
         outages::the_initiator_ends(&claim);
         outages::a_reboot(&claim);
         outages::a_cut_off(&claim);
+        outages::the_machine_is_replaced(&claim);
         claim.delete();
     });
 }

@@ -71,6 +71,14 @@ pub(super) fn a_cut_off(claim: &Claim) {
     claim.verify();
 }
 
+/// A new Node of the same name does not connect as the old one, which may still write. Leaves the claim unmounted.
+pub(super) fn the_machine_is_replaced(claim: &Claim) {
+    claim.unmount();
+    kubectl(claim.machine.cluster, &["delete", "node", &claim.machine.name]);
+    claim.machine.register();
+    assert!(claim.stage().unwrap_err().message().contains("an earlier Node"));
+}
+
 pub(super) fn the_daemon_is_killed(claim: &Claim) {
     let (cluster, process) = (claim.machine.cluster, format!("basaltd-{}", target_node(claim)));
     let killed = cluster.pid(&process).unwrap();
