@@ -28,7 +28,7 @@ stop() {
     local pid all
     all="$(<"$2.pid") $(pgrep -P "$(<"$2.pid")" || true)"
     kill "-$1" $all 2>/dev/null || true
-    for pid in $all; do await not grep -q '^State:.[^Z]' "/proc/$pid/status"; done
+    for pid in $all; do await not grep -q '^State:.[^Z]' "/proc/$pid"/task/*/status; done
 }
 
 mounts() { grep -o " $PWD/[^ ]*" /proc/self/mountinfo; }
