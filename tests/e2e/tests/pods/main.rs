@@ -56,7 +56,8 @@ fn main() -> Result<ExitCode> {
     }
     let chosen: Vec<_> = SCENARIOS.iter().filter(|(name, _)| basalt_e2e::is_chosen(name)).collect();
     let dir = tempfile::tempdir()?;
-    let flags: &[&str] = if is_chosen(UPGRADE) { &["--set=featureLevel=5", "--no-example"] } else { &[] };
+    let flags: &[&str] =
+        if basalt_e2e::is_chosen(UPGRADE) { &["--set=featureLevel=5", "--no-example"] } else { &[] };
     let mut passed = 0;
     if let Some(pods) = report("up", || Pods::up(&dir.path().join("cluster"), flags)) {
         // A failed scenario leaves the cluster unfit for the next.
