@@ -103,7 +103,7 @@ pub(super) fn mount(device: &Device, kind: FileSystem, point: &Path, mut options
         let advice = match error {
             Errno::INVAL if !given.is_empty() => format!("check the mountOptions {given:?}"),
             Errno::ROFS if options.is_read_only() => {
-                "its journal must be replayed: mount it once for writing, \
+                "its journal must be replayed: copy the source again while no pod uses it, \
                 or do without its last changes by the mount option norecovery"
                     .to_owned()
             }

@@ -186,7 +186,7 @@ fn choose(
                 inspect it with volumeMode: Block, or make a new claim".to_owned());
         }
         Content::Nothing if read_only => {
-            return Err("is read-only and has no file system yet: mount it once for writing".to_owned());
+            return Err("is read-only and has no file system yet: give the claim a dataSource".to_owned());
         }
         Content::Nothing => return Ok(wanted.unwrap_or_default()),
     };
