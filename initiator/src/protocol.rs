@@ -187,7 +187,7 @@ impl Failure {
 pub enum Code {
     /// The request is malformed.
     Invalid,
-    /// This initiator or this kernel cannot do it.
+    /// The initiator or the kernel cannot do it.
     Unsupported,
     /// No attachment has this name.
     NotFound,
