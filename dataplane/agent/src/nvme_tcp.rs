@@ -139,7 +139,8 @@ fn hosts(allowed: &AllowedHosts, attached: &[AttachedHost]) -> Result<TargetHost
         rules.insert(Nqn::new(host)?, HostRule::default());
     }
     for host in attached {
-        let rule = HostRule { id: Some(HostId(host.id)), read_only: host.read_only, write_through: true };
+        let write_through = !basalt_clock::planted!("attachment-writes-cached");
+        let rule = HostRule { id: Some(HostId(host.id)), read_only: host.read_only, write_through };
         rules.insert(Nqn::new(&host.nqn)?, rule);
     }
     Ok(TargetHosts::Only(rules))

@@ -1,4 +1,4 @@
-//! Writers that ignore their attachments, and an observer that watches the blocks of the detached ones.
+//! Writers that ignore their attachments, and an observer that watches their blocks.
 
 use crate::data::nvme::NvmeConnector;
 use crate::data::volume::{Ask, Connector, End, HostVolume, Io, VolumeIo};
@@ -19,6 +19,9 @@ pub(super) const WRITERS: u8 = 3;
 /// Number of the observer, which is among the allowed hosts.
 pub(super) const OBSERVER: u8 = WRITERS;
 
+const CUT_OFF: &str = "no write of a detached node lands";
+const DURABLE: &str = "an acknowledged write of an attached node is durable";
+
 /// Time for which a writer is detached or read-only without a break. Holds its block as it was read first.
 type Ban = Rc<RefCell<Option<Vec<u8>>>>;
 
@@ -30,6 +33,8 @@ pub(super) struct Hosts {
     /// Writer that was acknowledged last.
     pub(super) last_writer: Cell<Option<u8>>,
     pub(super) violation: RefCell<Option<Violation>>,
+    /// Stamp of the last acknowledged write of each writer. Stamps rise.
+    acknowledged: RefCell<[u64; WRITERS as usize]>,
     bans: RefCell<BTreeMap<u8, Ban>>,
 }
 
@@ -83,7 +88,7 @@ impl Hosts {
                 self.requests.set(self.requests.get() + 1);
                 end = match number {
                     OBSERVER => self.observe(&*connection).await,
-                    _ => self.write(&*connection, number, handle.random_u64()).await,
+                    _ => self.write(&*connection, number, self.requests.get()).await,
                 };
                 handle.sleep(Duration::from_micros(handle.random_u64() % 1_000)).await;
             }
@@ -92,27 +97,32 @@ impl Hosts {
 
     async fn write(&self, connection: &dyn VolumeIo, number: u8, stamp: u64) -> End {
         let ban = self.bans.borrow().get(&number).cloned();
-        let data = stamp.to_le_bytes().repeat(usize::try_from(connection.block_bytes() / 8).unwrap_or(0));
+        let data = stamp.to_be_bytes().repeat(usize::try_from(connection.block_bytes() / 8).unwrap_or(0));
         let ask = Ask::Write { fua: stamp.is_multiple_of(2) };
         let end = connection.run(Io { ask, first: number.into(), count: 1, data }).await;
         if matches!(end, End::Done(_)) {
             self.last_writer.set(Some(number));
+            self.acknowledged.borrow_mut()[usize::from(number)] = stamp;
             if ban.is_some_and(|ban| self.lasts(number, &ban)) {
-                self.broken(format!("a write of host {number} is acknowledged"));
+                self.broken(CUT_OFF, format!("a write of host {number} is acknowledged"));
             }
         }
         end
     }
 
     async fn observe(&self, connection: &dyn VolumeIo) -> End {
-        let bans = self.bans.borrow().clone();
+        let (bans, acknowledged) = (self.bans.borrow().clone(), *self.acknowledged.borrow());
         let end =
             connection.run(Io { ask: Ask::Read, first: 0, count: WRITERS.into(), data: Vec::new() }).await;
         let End::Done(data) = &end else { return end };
         for (number, block) in (0..WRITERS).zip(data.chunks(data.len() / usize::from(WRITERS))) {
+            let least = acknowledged[usize::from(number)];
+            if block.chunks(8).any(|stamp| stamp < least.to_be_bytes().as_slice()) {
+                self.broken(DURABLE, format!("the block of host {number} is older than its write {least}"));
+            }
             let Some(ban) = bans.get(&number).filter(|ban| self.lasts(number, ban)) else { continue };
             if ban.borrow_mut().get_or_insert_with(|| block.to_vec()) != block {
-                self.broken(format!("the block of host {number} has changed"));
+                self.broken(CUT_OFF, format!("the block of host {number} has changed"));
             }
         }
         end
@@ -122,8 +132,7 @@ impl Hosts {
         self.bans.borrow().get(&number).is_some_and(|present| Rc::ptr_eq(present, ban))
     }
 
-    fn broken(&self, detail: String) {
-        let invariant = "no write of a detached node lands";
+    fn broken(&self, invariant: &'static str, detail: String) {
         self.violation.borrow_mut().get_or_insert(Violation::Invariant { invariant, detail });
     }
 }
