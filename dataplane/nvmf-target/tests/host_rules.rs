@@ -79,6 +79,7 @@ fn a_host_that_is_cut_off_drains_until_its_last_io_queue_is_gone() {
     for after in [AllowedHosts::default(), only(4, false), only(OWN_ID, true)] {
         let target = target();
         let subsystem = target.subsystem(SUBSYSTEM).unwrap();
+        target.set_allowed_hosts(&nqn(SUBSYSTEM), only(OWN_ID, false)).unwrap();
         let (admin, mut io) = (admin(&target), io(&target));
         target.set_allowed_hosts(&nqn(SUBSYSTEM), only(OWN_ID, false)).unwrap();
         assert_eq!((io.refresh(), subsystem.is_draining()), (Activity::Unchanged, false));
