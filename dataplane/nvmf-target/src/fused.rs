@@ -220,7 +220,7 @@ mod tests {
             rights,
             transfer_bytes_max: 131_072,
             has_epoch: false,
-            rule: crate::HostRule::default(),
+            rule: &crate::HostRule { id: None, read_only: false, write_through: false },
         }
     }
 

@@ -60,7 +60,7 @@ pub(crate) struct IoContext<'a> {
     /// True for an association with an epoch.
     pub(crate) has_epoch: bool,
     /// Terms of the host.
-    pub(crate) rule: HostRule,
+    pub(crate) rule: &'a HostRule,
 }
 
 impl IoContext<'_> {

@@ -93,7 +93,7 @@ impl IoQueue {
             rights: &self.rights,
             transfer_bytes_max,
             has_epoch,
-            rule: self.link.rule,
+            rule: &self.link.rule,
         }
     }
 }
@@ -212,7 +212,7 @@ impl Queue {
                     rights: &queue.rights,
                     transfer_bytes_max: self.limits.transfer_bytes_max,
                     has_epoch: queue.link.has_epoch(),
-                    rule: queue.link.rule,
+                    rule: &queue.link.rule,
                 };
                 if sqe.is_plain() && queue.pairing.is_idle() {
                     context.command(sqe)
@@ -241,7 +241,7 @@ impl Queue {
                     rights: &queue.rights,
                     transfer_bytes_max: self.limits.transfer_bytes_max,
                     has_epoch: queue.link.has_epoch(),
-                    rule: queue.link.rule,
+                    rule: &queue.link.rule,
                 };
                 context.reserve(queue.link.association.host.id, &mut queue.reservations, sqe, data)
             }
