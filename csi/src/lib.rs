@@ -26,3 +26,8 @@ pub mod v1 {
 pub const DRIVER_NAME: &str = basalt_crds::GROUP;
 /// Topology key whose value is the name of the node.
 pub const TOPOLOGY_KEY: &str = "basalt.storage/node";
+
+/// Returns a size or count as CSI's messages hold it.
+fn signed(amount: u64) -> i64 {
+    i64::try_from(amount).unwrap_or(i64::MAX)
+}

@@ -10,9 +10,9 @@ use tonic::Status;
 
 use super::Call;
 use super::parameters::Parameters;
-use super::size::{MIB, bytes, signed};
+use super::size::{MIB, bytes};
 use crate::errors::apiserver;
-use crate::v1;
+use crate::{signed, v1};
 
 pub(super) async fn get(
     call: Call,

@@ -64,11 +64,6 @@ pub(super) fn bytes(quantity: Option<&String>) -> u64 {
     quantity.and_then(|text| Size::Text(text.clone()).bytes().ok()).unwrap_or(0)
 }
 
-/// Returns a size as CSI's messages hold it.
-pub(super) fn signed(bytes: u64) -> i64 {
-    i64::try_from(bytes).unwrap_or(i64::MAX)
-}
-
 #[cfg(test)]
 mod tests {
     use tonic::Code;

@@ -9,8 +9,9 @@ use tonic::Status;
 use super::Call;
 use super::objects::{Object, metadata, object_name, title};
 use super::parameters::SIDECAR_PREFIX;
-use super::size::{bytes, signed};
+use super::size::bytes;
 use crate::errors::required;
+use crate::signed;
 use crate::v1::{self, list_snapshots_response::Entry};
 
 /// Annotation of a temporary snapshot with the name of its clone.

@@ -11,11 +11,12 @@ use tonic::Status;
 
 use super::objects::{Object, title};
 use super::parameters::{ATTACH_ANNOTATION, Parameters};
-use super::size::{Range, bytes, signed};
+use super::size::{Range, bytes};
 use super::{Call, snapshots};
 use crate::capability::Capability;
 use crate::context::{ATTACH, Attach};
 use crate::errors::{apiserver, required};
+use crate::signed;
 use crate::v1::volume_content_source::{SnapshotSource, Type as Source, VolumeSource};
 use crate::v1::{
     self, controller_get_volume_response, list_volumes_response, validate_volume_capabilities_response,

@@ -13,6 +13,7 @@ use super::mounts::{self, Mount};
 use super::records::Record;
 use super::system::{cannot, on_thread, run, wait_for, warn};
 use super::{Node, Result, file_system};
+use crate::signed;
 use crate::v1::volume_usage::Unit;
 use crate::v1::{NodeGetVolumeStatsResponse, VolumeCondition, VolumeUsage};
 
@@ -45,14 +46,14 @@ pub(super) async fn expand(node: &Node, volume: &str, path: &Path, bytes_min: u6
     let record = node.records.get(volume)?.ok_or_else(|| not_at(volume, path))?;
     let device = connection::device(node, &record).await?.ok_or_else(|| Status::unavailable(LOST))?;
     // For a raw block volume kubelet names the path of the last pod that came, which may have left.
-    if !record.raw_block && !mounts::at(path)?.is_some_and(|mount| mount.is_of(device.number)) {
+    if !record.raw_block && mount_of(&device, path)?.is_none() {
         return Err(not_at(volume, path));
     }
     connection::refresh_size(node, &record).await?;
     let goal = format!("{} to grow to {bytes_min} bytes", device.path.display());
     let bytes = wait_for(&goal, || Ok(Some(device.size_bytes()?).filter(|bytes| *bytes >= bytes_min)))?;
     if !record.raw_block {
-        let mount = staged_mount(&record, &device)?.ok_or_else(|| not_at(volume, &record.staging))?;
+        let mount = mount_of(&device, &record.staging)?.ok_or_else(|| not_at(volume, &record.staging))?;
         file_system::grow(&device, &mount)?;
     }
     Ok(signed(bytes))
@@ -82,7 +83,8 @@ async fn trim(node: Arc<Node>, record: Record) -> Result<()> {
     for offset in (0..).map(|index| index * TRIM_BYTES_MAX) {
         let _lock = node.mount_locks.lock(&record.volume).await?;
         let Health::Connected(path) = connection::health(&node, &record).await? else { break };
-        let Some(mount) = staged_mount(&record, &Device::open(path)?)?.filter(|mount| !mount.refuses_writes)
+        let Some(mount) =
+            mount_of(&Device::open(path)?, &record.staging)?.filter(|mount| !mount.refuses_writes)
         else {
             break;
         };
@@ -135,12 +137,9 @@ fn amounts(unit: Unit, total: u64, used: u64, available: u64) -> VolumeUsage {
     VolumeUsage { unit: unit.into(), total: signed(total), used: signed(used), available: signed(available) }
 }
 
-fn signed(amount: u64) -> i64 {
-    amount.try_into().unwrap_or(i64::MAX)
-}
-
-fn staged_mount(record: &Record, device: &Device) -> Result<Option<Mount>> {
-    Ok(mounts::at(&record.staging)?.filter(|mount| mount.is_of(device.number)))
+/// Returns the mount at `path`, if it is of this device.
+fn mount_of(device: &Device, path: &Path) -> Result<Option<Mount>> {
+    Ok(mounts::at(path)?.filter(|mount| mount.is_of(device.number)))
 }
 
 fn not_at(volume: &str, path: &Path) -> Status {
