@@ -7,12 +7,16 @@
 //! default. [`Reservation`], [`Listener`], [`Cores`], [`PoolHealth`] and [`DiskHealth`] also stand in the replicated log.
 
 mod node;
+mod replication;
 mod report;
 mod volume;
 
 pub use node::{
     Cores, DesiredDisk, DesiredNode, DesiredPool, EXTENT_BYTES_DEFAULT, Listener, Tombstone, Transport,
     TrashedVolume,
+};
+pub use replication::{
+    DesiredReplica, DesiredReplication, MirrorPhase, MirrorReport, ReplicaReport, ReplicaRole, SetRequest,
 };
 pub use report::{
     BLANK_DISKS_MAX, DeletedVolume, DiskHealth, DiskReport, NodeReport, PoolHealth, PoolReport, Problem,

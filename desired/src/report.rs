@@ -7,6 +7,7 @@ use std::net::SocketAddr;
 use basalt_ids::{Epoch, Generation, PoolId, Revision, VolumeId};
 use serde::{Deserialize, Serialize};
 
+use crate::replication::ReplicaReport;
 use crate::volume::Reservation;
 
 /// Most blank disks that are listed for a node; further ones are left out.
@@ -120,8 +121,10 @@ pub struct VolumeReport {
     pub refused_host: Option<String>,
     /// Revision of the attached hosts that is in effect: it is durable, all other hosts are cut off, and their I/O has drained.
     pub attached_revision: Option<u64>,
-    /// Addresses at which hosts reach the volume through this node. All paths are optimized: the node is the target.
+    /// Addresses at which hosts reach the volume through this node. Those of a replica are optimized only while its mirror serves.
     pub paths: Vec<SocketAddr>,
+    /// State of the replica, if the order names one.
+    pub replica: Option<ReplicaReport>,
 }
 
 /// Health of a volume.

@@ -5,6 +5,8 @@ use std::collections::BTreeSet;
 use basalt_ids::{Epoch, Generation, VolumeId};
 use serde::{Deserialize, Serialize};
 
+use crate::replication::DesiredReplication;
+
 /// Volume or snapshot that a node should hold.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DesiredVolume {
@@ -12,7 +14,7 @@ pub struct DesiredVolume {
     pub id: VolumeId,
     /// Counter of changes to this order.
     pub generation: Generation,
-    /// Epoch at which this node is the target.
+    /// Epoch of the volume's target.
     pub epoch: Epoch,
     /// Name for people, also in the records on the disks; at most 253 bytes.
     pub name: String,
@@ -48,6 +50,9 @@ pub struct DesiredVolume {
     /// Attached hosts, which may connect too.
     #[serde(default)]
     pub attached: AttachedHosts,
+    /// Replicas; `None` for a volume that never had more than one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replication: Option<DesiredReplication>,
 }
 
 /// Hosts that are attached to a volume (docs/attachments.md).

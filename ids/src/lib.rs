@@ -5,10 +5,12 @@
 mod counters;
 mod epoch;
 mod layout;
+mod replica;
 
 pub use counters::{Generation, PurgeOrder, Revision};
 pub use epoch::Epoch;
 pub use layout::PoolLayout;
+pub use replica::{ReplicaId, SetVersion};
 
 /// Declares an identifier that is a UUID. The crate that uses it needs `serde` and `uuid`.
 #[macro_export]

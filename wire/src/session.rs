@@ -193,6 +193,7 @@ fn decode_volume(volume: proto::DesiredVolume) -> Result<DesiredVolume, WireErro
         uuid: uuid::<Uuid>("volumes.identity.uuid", &identity.uuid)?.into_bytes(),
         nguid,
         serial: identity.serial,
+        replication: None,
         attached: AttachedHosts {
             revision: volume.attached_revision,
             hosts: volume.attached_hosts.into_iter().map(decode_host).collect::<Result<_, _>>()?,
@@ -405,6 +406,7 @@ mod tests {
             serial: "BSLT2".into(),
             serve: true,
             allowed_hosts: AllowedHosts::Any,
+            replication: None,
             attached: AttachedHosts {
                 revision: Some(9),
                 hosts: vec![AttachedHost {
@@ -524,6 +526,7 @@ mod tests {
                 shortfall: Some(problem.clone()),
                 refused_host: Some("nqn.2026-01.example:b".into()),
                 attached_revision: Some(9),
+                replica: None,
                 paths: vec![address],
             }],
             deleted: vec![DeletedVolume { id, generation: Generation(8) }],

@@ -73,6 +73,7 @@ fn of_volume(volume: &Volume) -> DesiredVolume {
         serve: volume.lifecycle == Lifecycle::Active,
         allowed_hosts: hosts(&volume.spec.allowed_hosts),
         attached: attached(&volume.attachments),
+        replication: None,
     }
 }
 
@@ -97,6 +98,7 @@ fn of_snapshot(snapshot: &Snapshot) -> DesiredVolume {
         serve: false,
         allowed_hosts: hosts(&AllowedHosts::default()),
         attached: AttachedHosts::default(),
+        replication: None,
     }
 }
 

@@ -237,6 +237,7 @@ fn volume_report(items: &Items, desired: &DesiredNode, volume: &DesiredVolume) -
         shortfall: item.filter(|item| item.exported).and_then(|_| shortfall(items, volume)),
         refused_host: items.refusals.of(volume.id).cloned(),
         attached_revision: item.and_then(|item| item.attached_revision),
+        replica: None,
         paths,
     }
 }

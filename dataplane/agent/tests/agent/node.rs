@@ -238,6 +238,7 @@ pub(crate) fn desired(index: u64) -> DesiredNode {
 pub(crate) fn wanted(number: u8, size: u64) -> DesiredVolume {
     DesiredVolume {
         attached: basalt_agent::AttachedHosts::default(),
+        replication: None,
         thin: false,
         read_only: false,
         content: Content::Blank,

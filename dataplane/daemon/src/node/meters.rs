@@ -158,6 +158,7 @@ mod tests {
                 shortfall: None,
                 refused_host: None,
                 attached_revision: None,
+                replica: None,
                 paths: Vec::new(),
             };
             let volumes = ids.iter().map(report).collect();

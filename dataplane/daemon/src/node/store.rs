@@ -295,6 +295,7 @@ pub(crate) mod tests {
         let (cluster, volume) = (ClusterId(Uuid::from_u128(5)), VolumeId(Uuid::from_u128(8)));
         let served = DesiredVolume {
             attached: basalt_agent::AttachedHosts::default(),
+            replication: None,
             id: VolumeId(Uuid::from_u128(7)),
             generation: Generation(3),
             epoch: Epoch { incarnation: 1, counter: 4 },

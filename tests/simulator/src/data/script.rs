@@ -98,6 +98,7 @@ impl Script {
         let id = VolumeId(Uuid::from_u128(bits));
         self.desired.volumes.push(DesiredVolume {
             attached: basalt_agent::AttachedHosts::default(),
+            replication: None,
             id,
             generation: Generation(1),
             epoch: Epoch { incarnation: 1, counter: self.desired.revision.index },

@@ -1,0 +1,1 @@
+//! Remote replica as a block device, over NVMe/TCP (docs/replication-protocol.md).

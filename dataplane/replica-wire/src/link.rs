@@ -1,0 +1,34 @@
+//! Way from a mirror to a member, local or remote.
+
+use std::future::Future;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use basalt_bdev::BlockDevice;
+use basalt_ids::ReplicaId;
+
+use crate::call::{Call, CallError, Reply, Session};
+
+/// Future that stays on its reactor.
+pub type LocalFuture<T> = Pin<Box<dyn Future<Output = T>>>;
+
+/// Source of links to the replicas of one volume.
+pub trait Dialer {
+    /// Connects to a replica for one session.
+    fn dial(&self, replica: ReplicaId, session: Session) -> LocalFuture<Result<Rc<dyn Link>, CallError>>;
+}
+
+/// Connection for one session. Deadlines are the caller's: it may drop any future, and the call may still take effect.
+pub trait Link {
+    /// Makes a call. Several may be in flight.
+    fn call(&self, call: Call) -> LocalFuture<Result<Reply, CallError>>;
+
+    /// Returns the replica's data in the volume's block size, after [`Call::RaiseEpoch`]. Any reactor may open it. It grows with the replica.
+    ///
+    /// Writes in flight must not share an aligned 4 KiB: a member with larger blocks reads, modifies and writes.
+    fn device(&self) -> LocalFuture<Result<Arc<dyn BlockDevice>, CallError>>;
+
+    /// Ends the link on all reactors. Nothing more is sent, and requests to a remote member fail at once.
+    fn close(&self);
+}

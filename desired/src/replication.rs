@@ -1,0 +1,133 @@
+//! Orders and reports of replicated volumes (docs/replication-protocol.md).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+
+use basalt_ids::{Epoch, ReplicaId, SetVersion, VolumeId};
+use serde::{Deserialize, Serialize};
+
+/// Order for one replica of a volume or snapshot. All of its nodes get the same, but for `local`.
+///
+/// For a snapshot the in-sync replicas are its holders. While there is none, the mirror of its volume takes it. Later a replica that is not in
+/// sync copies it from a holder.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DesiredReplication {
+    /// Replica on this node.
+    pub local: ReplicaId,
+    /// Replica whose node runs the mirror at the volume's epoch; `None` until all members exist, and for what is not served.
+    pub target: Option<ReplicaId>,
+    /// Version of the in-sync set.
+    pub set_version: SetVersion,
+    /// All replicas, ascending by id, each on another node.
+    pub replicas: Vec<DesiredReplica>,
+    /// Block size in bytes that hosts see; `None` until the first members have reported theirs. A target takes that of its replica then.
+    pub block_size: Option<u32>,
+    /// Size in bytes that hosts see. It follows the volume's size once all members have grown.
+    pub served_size: u64,
+    /// Host identifier of links. Members let no other host in, and no API shows it.
+    #[serde(with = "hex")]
+    pub key: [u8; 16],
+    /// Limit of this volume's rebuilds in bytes per second.
+    pub rebuild_bandwidth: Option<u64>,
+    /// Snapshots that the mirror is to take.
+    pub snapshots_to_take: Vec<VolumeId>,
+    /// Committed snapshots of the volume with their holders, the oldest first.
+    pub snapshots: Vec<(VolumeId, BTreeSet<ReplicaId>)>,
+}
+
+/// Replica as its peers know it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DesiredReplica {
+    /// Number within the volume.
+    pub id: ReplicaId,
+    /// Name of its node.
+    pub node: String,
+    /// Addresses of its node.
+    pub addresses: Vec<SocketAddr>,
+    /// Number of its range of controller ids, below [`DesiredReplica::SLOTS`]; unique within the volume.
+    pub slot: u8,
+    /// Part in the mirror.
+    pub role: ReplicaRole,
+}
+
+impl DesiredReplica {
+    /// Number of ranges of controller ids.
+    pub const SLOTS: u8 = 16;
+}
+
+/// Part of a replica in the mirror.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ReplicaRole {
+    /// Member of the in-sync set.
+    InSync,
+    /// Member that the target is to drop, once all others are healthy.
+    Leaving,
+    /// Replica that is out of sync, and is to be rebuilt now.
+    Rebuilding,
+    /// Replica that is out of sync, and is away or waits for its turn.
+    OutOfSync,
+}
+
+impl ReplicaRole {
+    /// True for a member of the in-sync set.
+    #[must_use]
+    pub fn is_member(self) -> bool {
+        matches!(self, Self::InSync | Self::Leaving)
+    }
+}
+
+/// Observed state of a replica. The volume's report around it is about this node's copy and path.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReplicaReport {
+    /// Replica on this node.
+    pub id: ReplicaId,
+    /// Block size in bytes of the copy; `None` while it does not exist.
+    pub block_size: Option<u32>,
+    /// Ordered epoch whose target has asked for no lease for a lease's length.
+    pub silent_target: Option<Epoch>,
+    /// NQNs of the hosts that are connected to this node's path.
+    pub hosts: BTreeSet<String>,
+    /// State of the mirror, if this node is the target.
+    pub mirror: Option<MirrorReport>,
+}
+
+/// Observed state of a mirror, and its requests. They are repeated until an order answers them.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MirrorReport {
+    /// Epoch of the mirror. Nothing in the report counts at another one.
+    pub epoch: Epoch,
+    /// Phase of the mirror.
+    pub phase: MirrorPhase,
+    /// Set version that all members have stored.
+    pub stored_version: SetVersion,
+    /// Change of the in-sync set that the mirror waits for.
+    pub request: Option<SetRequest>,
+    /// Progress of rebuilds in percent. A little old.
+    pub rebuilds: BTreeMap<ReplicaId, u8>,
+    /// Last failure of each replica that has no session, as a sentence.
+    pub failures: BTreeMap<ReplicaId, String>,
+    /// Ordered snapshots that all members have taken, with these members.
+    pub snapshots: BTreeMap<VolumeId, BTreeSet<ReplicaId>>,
+}
+
+/// Phase of a mirror.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum MirrorPhase {
+    /// Takeover: the path is not optimized yet.
+    Fencing,
+    /// Service to hosts; all earlier targets are fenced.
+    Serving,
+    /// End: the epoch was used before or is superseded, or the last member has failed. Only a new epoch helps.
+    NeedsEpoch,
+}
+
+/// Compare-and-swap of the in-sync set.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SetRequest {
+    /// Version that must be current.
+    pub from: SetVersion,
+    /// Members of the next version; never empty.
+    pub members: BTreeSet<ReplicaId>,
+}
