@@ -29,6 +29,11 @@ pub fn record_marks() {
     MARKS.with(|marks| *marks.borrow_mut() = Some(BTreeMap::new()));
 }
 
+/// Returns how often a mark was reached on this thread since [`record_marks`].
+pub fn times_reached(mark: &str) -> u64 {
+    MARKS.with(|marks| marks.borrow().as_ref().and_then(|marks| marks.get(mark).copied()).unwrap_or(0))
+}
+
 /// Stops recording and returns how often each mark was reached on this thread.
 pub fn take_marks() -> BTreeMap<&'static str, u64> {
     MARKS.with(|marks| marks.borrow_mut().take().unwrap_or_default())
@@ -88,6 +93,7 @@ mod tests {
         record_marks();
         crate::mark!("here");
         crate::mark!("here");
+        assert_eq!((times_reached("before"), times_reached("here")), (0, 2));
         let marks = take_marks();
         assert_eq!(marks.into_iter().collect::<Vec<_>>(), vec![("here", 2)]);
         crate::mark!("after");

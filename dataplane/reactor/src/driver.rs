@@ -176,7 +176,14 @@ pub enum SocketError {
 
 /// A second hold of a listening socket, on its way to another reactor of the same process.
 #[derive(Debug)]
-pub struct SharedListener(pub(crate) TcpListener);
+pub struct SharedListener(pub(crate) ListenerHold);
+
+/// Hold of a listening socket, by the kind of its driver.
+#[derive(Debug)]
+pub(crate) enum ListenerHold {
+    Real(TcpListener),
+    Simulated(ListenerId),
+}
 
 /// Options for opening a disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -481,7 +488,7 @@ pub trait Driver {
     /// A second hold of a listener, for another reactor of the same process.
     ///
     /// # Errors
-    /// The cause; [`SocketError::Unsupported`] where a process has one reactor.
+    /// The cause.
     fn share_listener(&self, listener: ListenerId) -> Result<SharedListener, SocketError>;
 
     /// Accepts from a listener that another reactor shares. A connection goes to whichever asks first: a reactor with little

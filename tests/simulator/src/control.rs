@@ -22,7 +22,6 @@ pub use client::{pool_name, uid, volume_name};
 pub use daemon::{Daemon, NodeBody};
 pub use world::{Event, World};
 
-use crate::drift::DriftingClock;
 use crate::event;
 use crate::network::{Network, Weather};
 use crate::run::{Seed, Tally, Violation};
@@ -31,6 +30,7 @@ use admin::{Admin, member, short_timing, small_limits};
 use basalt_clock::{Random, SeededRandom};
 use basalt_core::Start;
 use basalt_model::{Bytes, ClusterId, Volume, VolumeObserved, VolumeState};
+use basalt_reactor::sim::DriftingClock;
 use client::{Client, Workload};
 use daemon::StandIn;
 use invariants::Oracle;

@@ -11,7 +11,6 @@ pub mod catalogue;
 pub mod cluster;
 pub mod control;
 pub mod data;
-pub mod drift;
 pub mod findings;
 pub mod history;
 pub mod holding;

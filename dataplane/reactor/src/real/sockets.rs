@@ -6,7 +6,7 @@ use basalt_dma::Segment;
 use slab::Slab;
 
 use super::epoll::{Epoll, Readiness, own};
-use crate::driver::{Errno, ListenerId, Received, Sent, SharedListener, SocketError, SocketId};
+use crate::driver::{Errno, ListenerHold, ListenerId, Received, Sent, SharedListener, SocketError, SocketId};
 
 /// Turns for which a socket that had data is asked directly before its readiness event comes.
 const HOT_TURNS: u64 = 256;
@@ -144,7 +144,8 @@ impl Sockets {
     }
 
     pub(super) fn share_listener(&self, id: ListenerId) -> Result<SharedListener, SocketError> {
-        self.listener(id)?.try_clone().map(SharedListener).map_err(|error| error_of(&error))
+        let listener = self.listener(id)?.try_clone().map_err(|error| error_of(&error))?;
+        Ok(SharedListener(ListenerHold::Real(listener)))
     }
 
     pub(super) fn adopt_listener(
@@ -152,7 +153,8 @@ impl Sockets {
         shared: SharedListener,
         epoll: &Epoll,
     ) -> Result<ListenerId, SocketError> {
-        let (index, generation) = self.insert(epoll, End::Listener(shared.0), false)?;
+        let ListenerHold::Real(listener) = shared.0 else { return Err(SocketError::Unsupported) };
+        let (index, generation) = self.insert(epoll, End::Listener(listener), false)?;
         Ok(ListenerId { index, generation })
     }
 

@@ -3,11 +3,12 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use basalt_clock::{Random, SeededRandom};
 use basalt_dma::Payload;
 
-use super::medium::{Change, Medium, SECTOR_BYTES};
+use super::medium::{Change, Medium};
 use super::world::{Event, NodeId, State};
 use crate::driver::{
     Claim, DiskCompletion, DiskError, DiskId, DiskInfo, DiskKind, DiskLock, DiskOperation, DiskOptions,
@@ -52,11 +53,23 @@ pub struct DiskFaults {
     pub bad: Vec<Range<u64>>,
     /// Every write fails for lack of space.
     pub full: bool,
+    /// Operations that are late. They take effect at their end.
+    pub late: Chance,
+    /// Additional time of a late operation.
+    pub delay: Range<Duration>,
 }
 
 impl Default for DiskFaults {
     fn default() -> Self {
-        Self { read: Chance::NEVER, write: Chance::NEVER, sync: Chance::NEVER, bad: Vec::new(), full: false }
+        Self {
+            read: Chance::NEVER,
+            write: Chance::NEVER,
+            sync: Chance::NEVER,
+            bad: Vec::new(),
+            full: false,
+            late: Chance::NEVER,
+            delay: Duration::ZERO..Duration::ZERO,
+        }
     }
 }
 
@@ -134,6 +147,10 @@ impl Disks {
 
     pub(super) fn set_faults(&mut self, node: NodeId, path: &Path, faults: DiskFaults) {
         self.existing(node, path).faults = faults;
+    }
+
+    pub(super) fn set_block_bytes(&mut self, node: NodeId, path: &Path, bytes: u32) {
+        self.existing(node, path).medium.large_block = Some(bytes);
     }
 
     pub(super) fn corrupt(
@@ -220,7 +237,8 @@ impl Disks {
         self.make(node, path, options)?;
         let found = self.existing(node, path);
         let (length, failures) = (found.length, found.failures);
-        let length = length - length % SECTOR_BYTES;
+        let length = length - length % found.medium.block_bytes();
+        let block_bytes = found.medium.large_block.unwrap_or(512);
         let drivers = &mut self.drivers[driver];
         drivers.opened += 1;
         let free = drivers.open.iter().position(Option::is_none);
@@ -236,7 +254,7 @@ impl Disks {
             polled: false,
             id,
             length,
-            block_bytes: 512,
+            block_bytes,
             optimal_bytes: 4096,
             kind: DiskKind::File,
             direct: !options.buffered,
@@ -268,7 +286,8 @@ impl Disks {
     fn check(&mut self, node: NodeId, driver: usize, request: &DiskRequest) -> Result<PathBuf, DiskError> {
         let open = self.open_disk(driver, request.disk).ok_or(DiskError::Gone)?;
         let (path, read_only) = (open.path.clone(), open.read_only);
-        let length = self.disks.get(&(node, path.clone())).ok_or(DiskError::Gone)?.length;
+        let disk = self.disks.get(&(node, path.clone())).ok_or(DiskError::Gone)?;
+        let (length, block_bytes) = (disk.length, disk.medium.block_bytes());
         let moves = match request.operation {
             DiskOperation::Sync => return Ok(path),
             DiskOperation::Read => true,
@@ -278,7 +297,7 @@ impl Disks {
         };
         let inside = request.offset.0.checked_add(request.length).is_some_and(|end| end <= length);
         let aligned =
-            request.offset.0.is_multiple_of(SECTOR_BYTES) && request.length.is_multiple_of(SECTOR_BYTES);
+            request.offset.0.is_multiple_of(block_bytes) && request.length.is_multiple_of(block_bytes);
         let fits = !moves || request.payload.len() as u64 == request.length;
         if inside && aligned && fits && request.length > 0 { Ok(path) } else { Err(DiskError::OutOfRange) }
     }
@@ -295,8 +314,11 @@ impl State {
             return Err(request);
         }
         let node = self.drivers[driver].node;
-        let position = match self.disks.check(node, driver, &request) {
-            Ok(path) => self.disks.disk_mut(node, &path).map_or(0, |disk| disk.medium.position()),
+        let (position, delay) = match self.disks.check(node, driver, &request) {
+            Ok(path) => self.disks.disk_mut(node, &path).map_or((0, None), |disk| {
+                let late = disk.faults.late.draw(&mut self.random);
+                (disk.medium.position(), late.then(|| disk.faults.delay.clone()))
+            }),
             Err(error) => {
                 let DiskRequest { disk, tag, payload, .. } = request;
                 self.disks.drivers[driver].done.push(DiskCompletion {
@@ -320,6 +342,9 @@ impl State {
         };
         if model.stall.draw(&mut self.random) {
             takes *= 100;
+        }
+        if let Some(delay) = delay {
+            takes += self.duration(&delay);
         }
         self.disks.submitted += 1;
         let operation = self.disks.submitted;

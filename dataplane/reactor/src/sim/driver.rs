@@ -10,8 +10,8 @@ use basalt_dma::Segment;
 
 use super::world::{NodeId, World};
 use crate::driver::{
-    DiskCompletion, DiskError, DiskId, DiskInfo, DiskLock, DiskOptions, DiskRequest, Driver, ListenerId,
-    Progress, Received, Sent, SharedListener, SocketError, SocketId, Wake,
+    DiskCompletion, DiskError, DiskId, DiskInfo, DiskLock, DiskOptions, DiskRequest, Driver, ListenerHold,
+    ListenerId, Progress, Received, Sent, SharedListener, SocketError, SocketId, Wake,
 };
 
 /// One reactor's driver in a simulated world. After its process was ended, calls fail or have no effect.
@@ -44,7 +44,8 @@ impl SimDriver {
 
 impl Driver for SimDriver {
     fn now(&self) -> Instant {
-        self.world.state.borrow().now
+        let state = self.world.state.borrow();
+        state.node(self.node).clock.show(state.now)
     }
 
     fn random_u64(&mut self) -> u64 {
@@ -125,12 +126,16 @@ impl Driver for SimDriver {
         self.world.state.borrow_mut().accept_on(self.node, self.place, listener)
     }
 
-    fn share_listener(&self, _: ListenerId) -> Result<SharedListener, SocketError> {
-        Err(SocketError::Unsupported)
+    fn share_listener(&self, listener: ListenerId) -> Result<SharedListener, SocketError> {
+        Ok(SharedListener(ListenerHold::Simulated(listener)))
     }
 
-    fn adopt_listener(&mut self, _: SharedListener) -> Result<ListenerId, SocketError> {
-        Err(SocketError::Unsupported)
+    /// The first reactor that closes the listener closes it for all.
+    fn adopt_listener(&mut self, shared: SharedListener) -> Result<ListenerId, SocketError> {
+        match shared.0 {
+            ListenerHold::Simulated(listener) => Ok(listener),
+            ListenerHold::Real(_) => Err(SocketError::Unsupported),
+        }
     }
 
     fn close_listener(&mut self, listener: ListenerId) {

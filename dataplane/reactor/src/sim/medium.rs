@@ -54,10 +54,10 @@ impl Pages {
         }
     }
 
-    fn apply_sectors(&mut self, change: &Change, random: &mut SeededRandom) {
+    fn apply_sectors(&mut self, change: &Change, block_bytes: u64, random: &mut SeededRandom) {
         let mut at = 0;
         while at < change.length {
-            let count = SECTOR_BYTES.min(change.length - at);
+            let count = block_bytes.min(change.length - at);
             if random.chance(1, 2) {
                 match &change.data {
                     Some(data) => self.write(change.offset + at, &data[size(at)..size(at + count)]),
@@ -118,9 +118,15 @@ pub(super) struct Medium {
     lost: u64,
     /// Ranges of such changes that syncs have passed over since.
     unsaved: Vec<(u64, u64)>,
+    /// Bytes of a logical block, if it is larger than a sector.
+    pub(super) large_block: Option<u32>,
 }
 
 impl Medium {
+    pub(super) fn block_bytes(&self) -> u64 {
+        self.large_block.map_or(SECTOR_BYTES, u64::from)
+    }
+
     pub(super) fn read(&self, offset: u64, target: &mut [u8]) {
         self.current.read(offset, target);
     }
@@ -137,7 +143,7 @@ impl Medium {
     /// A change fails half-way: some of its sectors are there.
     pub(super) fn tear(&mut self, change: &Change, random: &mut SeededRandom) {
         let mut torn = self.current.clone();
-        torn.apply_sectors(change, random);
+        torn.apply_sectors(change, self.block_bytes(), random);
         let mut data = vec![0; size(change.length)];
         torn.read(change.offset, &mut data);
         self.change(Change { data: Some(data), durable: false, ..change.clone() });
@@ -188,7 +194,7 @@ impl Medium {
             match if change.durable { 0 } else { random.below(3) } {
                 0 => self.durable.apply(&change),
                 1 => {}
-                _ => self.durable.apply_sectors(&change, random),
+                _ => self.durable.apply_sectors(&change, self.block_bytes(), random),
             }
         }
         self.current = self.durable.clone();

@@ -8,12 +8,15 @@
 //! [`World::digest`].
 
 mod disks;
+mod drift;
 mod driver;
 mod medium;
 mod network;
 mod world;
 
 pub use disks::{Chance, DiskFaults};
+pub use drift::DriftingClock;
 pub use driver::SimDriver;
 pub use medium::SECTOR_BYTES;
+pub use network::LinkFaults;
 pub use world::{DiskModel, NetworkModel, NodeId, World, WorldOptions};

@@ -1,10 +1,13 @@
+mod faults;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::io::IoSliceMut;
+use std::io::{IoSliceMut, Read};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use basalt_clock::{Instant, Random};
 use basalt_dma::Segment;
 
+pub use self::faults::LinkFaults;
 use super::world::{Event, NodeId, State};
 use crate::driver::{ListenerId, Received, Sent, SocketError, SocketId};
 
@@ -99,12 +102,25 @@ pub(super) struct Network {
     blocked: BTreeSet<(NodeId, NodeId)>,
     /// Events that wait for a block to be undone, in order.
     stalled: Vec<((NodeId, NodeId), Event)>,
+    faults: BTreeMap<(NodeId, NodeId), LinkFaults>,
     next_port: u16,
 }
 
 impl Network {
     pub(super) fn block(&mut self, from: NodeId, to: NodeId) {
         self.blocked.insert((from, to));
+    }
+
+    pub(super) fn set_faults(&mut self, from: NodeId, to: NodeId, faults: Option<LinkFaults>) {
+        match faults {
+            Some(faults) => self.faults.insert((from, to), faults),
+            None => self.faults.remove(&(from, to)),
+        };
+    }
+
+    fn faults_of(&self, connection: u32, to: Side) -> Option<LinkFaults> {
+        let ends = &self.connections.get(&connection)?.ends;
+        self.faults.get(&(ends[to.other().index()].node, ends[to.index()].node)).cloned()
     }
 
     pub(super) fn blocked(&self) -> Vec<(NodeId, NodeId)> {
@@ -158,9 +174,21 @@ impl State {
     }
 
     /// Sends something on its way to one end of a connection, behind what was sent before.
-    fn send_on(&mut self, connection: u32, to: Side, what: Arrival) {
+    fn send_on(&mut self, connection: u32, to: Side, mut what: Arrival) {
         let range = self.options.network.latency.clone();
-        let arrival = self.now + self.duration(&range);
+        let mut arrival = self.now + self.duration(&range);
+        if let Some(faults) = self.network.faults_of(connection, to) {
+            if faults.late.draw(&mut self.random) {
+                arrival += self.duration(&faults.delay);
+            }
+            if let Arrival::Data(bytes) = &mut what
+                && bytes.len() >= 512
+                && faults.damaged.draw(&mut self.random)
+            {
+                let middle = bytes.len() / 2;
+                bytes[middle] ^= 1;
+            }
+        }
         let Some(end) = self.network.end_mut(connection, to) else { return };
         let at = arrival.max(end.last_arrival);
         end.last_arrival = at;
@@ -293,6 +321,8 @@ impl State {
         }
         match what {
             Arrival::Open => {}
+            // A socket that was reset takes nothing more.
+            Arrival::Data(_) if end.state == EndState::Failed(SocketError::Reset) => {}
             Arrival::Opened => end.state = EndState::Open,
             Arrival::Data(bytes) => {
                 end.coming -= bytes.len();
@@ -388,16 +418,12 @@ impl State {
             count = usize::try_from(self.random.within(1..count as u64 + 1)).unwrap_or(count);
         }
         let Some(end) = self.own_end(node, socket)? else { return Ok(Received::Nothing) };
-        let mut taken = end.inbox.drain(..count);
         let mut left = count;
         for target in targets {
             let part = left.min(target.len());
-            for (byte, arrived) in target[..part].iter_mut().zip(&mut taken) {
-                *byte = arrived;
-            }
+            end.inbox.read_exact(&mut target[..part]).expect("the inbox holds as many bytes");
             left -= part;
         }
-        drop(taken);
         self.tell_of_room(socket);
         Ok(Received::Bytes(count))
     }
@@ -507,51 +533,5 @@ impl State {
             return Err(SocketError::Closed);
         }
         Ok((own.address, peer.address))
-    }
-
-    /// A node's processes are no more; with `tell`, its kernel is still there to tell the peers.
-    pub(super) fn drop_connections(&mut self, node: NodeId, tell: bool) {
-        let mine: Vec<(u32, Side)> = self
-            .network
-            .connections
-            .iter()
-            .flat_map(|(id, connection)| {
-                [Side::Client, Side::Server].into_iter().filter_map(|side| {
-                    let end = &connection.ends[side.index()];
-                    (end.node == node && end.state != EndState::Gone).then_some((*id, side))
-                })
-            })
-            .collect();
-        for (connection, side) in mine {
-            if let Some(end) = self.network.end_mut(connection, side) {
-                end.state = EndState::Gone;
-                end.inbox.clear();
-            }
-            if tell {
-                let ends = self.random.chance(1, 2);
-                let what = if ends { Arrival::End } else { Arrival::Failed(SocketError::Reset) };
-                self.send_on(connection, side.other(), what);
-            }
-            self.network.reap(connection);
-        }
-    }
-
-    pub(super) fn unblock(&mut self, from: NodeId, to: NodeId) {
-        self.network.blocked.remove(&(from, to));
-        let stalled = std::mem::take(&mut self.network.stalled);
-        let range = self.options.network.latency.clone();
-        let at = self.now + self.duration(&range);
-        for (link, event) in stalled {
-            if link == (from, to) {
-                if let Event::Arrive { connection, to, .. } = &event
-                    && let Some(end) = self.network.end_mut(*connection, *to)
-                {
-                    end.last_arrival = end.last_arrival.max(at);
-                }
-                self.schedule(at, event);
-            } else {
-                self.network.stalled.push((link, event));
-            }
-        }
     }
 }

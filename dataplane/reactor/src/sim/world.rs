@@ -12,8 +12,9 @@ use basalt_clock::{Instant, Random, SeededRandom};
 use fnv::FnvHasher;
 
 use super::disks::{Chance, DiskFaults, Disks};
+use super::drift::DriftingClock;
 use super::driver::SimDriver;
-use super::network::{Arrival, Network, Side};
+use super::network::{Arrival, LinkFaults, Network, Side};
 use crate::driver::SocketId;
 
 /// A machine of a world.
@@ -105,6 +106,9 @@ pub(super) struct Node {
     pub(super) incarnation: u64,
     /// Someone answers for the machine, be it only to refuse.
     pub(super) up: bool,
+    pub(super) clock: DriftingClock,
+    /// Drivers of the processes that run.
+    drivers: Vec<usize>,
 }
 
 /// One reactor's place in the world.
@@ -138,6 +142,13 @@ impl State {
         self.events.insert((at, self.scheduled), event);
     }
 
+    /// Takes the events that are due until `until` and that `wanted` chooses, in order.
+    pub(super) fn unschedule(&mut self, until: Instant, wanted: impl Fn(&Event) -> bool) -> Vec<Event> {
+        let due = self.events.range(..=(until, u64::MAX));
+        let keys: Vec<_> = due.filter(|(_, event)| wanted(event)).map(|(key, _)| *key).collect();
+        keys.iter().filter_map(|key| self.events.remove(key)).collect()
+    }
+
     pub(super) fn duration(&mut self, range: &Range<Duration>) -> Duration {
         let span = u64::try_from((range.end.saturating_sub(range.start)).as_nanos()).unwrap_or(u64::MAX);
         range.start + Duration::from_nanos(self.random.below(span.max(1)))
@@ -162,8 +173,8 @@ impl State {
 
     /// Makes everything on a node look again.
     pub(super) fn stir(&mut self, node: NodeId) {
-        for driver in self.drivers.iter_mut().filter(|driver| driver.node == node) {
-            driver.activity = true;
+        for driver in &self.nodes[node.0 as usize].drivers {
+            self.drivers[*driver].activity = true;
         }
     }
 
@@ -253,7 +264,13 @@ impl World {
         let mut state = self.state.borrow_mut();
         assert!(state.nodes.iter().all(|node| node.address != address), "{address} is taken");
         let Ok(id) = u32::try_from(state.nodes.len()) else { panic!("too many nodes") };
-        state.nodes.push(Node { address, incarnation: 0, up: true });
+        state.nodes.push(Node {
+            address,
+            incarnation: 0,
+            up: true,
+            clock: DriftingClock::TRUE,
+            drivers: Vec::new(),
+        });
         NodeId(id)
     }
 
@@ -261,6 +278,19 @@ impl World {
     #[must_use]
     pub fn address(&self, node: NodeId) -> IpAddr {
         self.state.borrow().node(node).address
+    }
+
+    /// A machine's clock. Its reactors name their timers in its time.
+    #[must_use]
+    pub fn clock(&self, node: NodeId) -> DriftingClock {
+        self.state.borrow().node(node).clock
+    }
+
+    /// Replaces a machine's clock, which shows the world's time at first. It must not go back while a process runs.
+    pub fn set_clock(&self, node: NodeId, clock: DriftingClock) {
+        let mut state = self.state.borrow_mut();
+        state.nodes[node.0 as usize].clock = clock;
+        state.stir(node);
     }
 
     /// A driver for one reactor on a machine.
@@ -271,17 +301,16 @@ impl World {
         state.drivers.push(DriverState { node, incarnation, activity: false, ready: Vec::new() });
         state.disks.add_driver();
         let random = state.random.fork();
-        SimDriver::new(self.clone(), state.drivers.len() - 1, node, random)
+        let place = state.drivers.len() - 1;
+        state.nodes[node.0 as usize].drivers.push(place);
+        SimDriver::new(self.clone(), place, node, random)
     }
 
     /// True if something happened on the machine that its reactors have not looked at.
     #[must_use]
     pub fn has_activity(&self, node: NodeId) -> bool {
         let state = self.state.borrow();
-        let stirred = |(index, driver): (usize, &DriverState)| {
-            driver.node == node && driver.activity && state.alive(index)
-        };
-        state.drivers.iter().enumerate().any(stirred)
+        state.node(node).drivers.iter().any(|driver| state.drivers[*driver].activity)
     }
 
     /// Ends all processes of a machine at once, as SIGKILL does. What its disks completed is there; each operation under way
@@ -341,9 +370,27 @@ impl World {
         }
     }
 
+    /// Sets what goes wrong on the way from `from` to `to` from now on.
+    pub fn set_link_faults(&self, from: NodeId, to: NodeId, faults: Option<LinkFaults>) {
+        self.state.borrow_mut().network.set_faults(from, to, faults);
+    }
+
+    /// Resets each connection to `peer` at `node`'s end with this chance, as a firewall does. Data that `node` has sent still arrives.
+    pub fn reset_connections(&self, node: NodeId, peer: NodeId, chance: Chance) {
+        self.state.borrow_mut().reset_connections(node, peer, chance);
+    }
+
     /// Adds a zeroed disk to a machine. Files that reactors create appear by themselves.
     pub fn create_disk(&self, node: NodeId, path: impl Into<PathBuf>, length: u64) {
         self.state.borrow_mut().disks.create(node, path.into(), length);
+    }
+
+    /// Sets the logical block of a disk that nobody has open: 512 bytes at first. A block is never torn.
+    ///
+    /// # Panics
+    /// If there is no such disk.
+    pub fn set_block_bytes(&self, node: NodeId, path: &Path, bytes: u32) {
+        self.state.borrow_mut().disks.set_block_bytes(node, path, bytes);
     }
 
     /// Sets what goes wrong at a disk from now on.
@@ -389,6 +436,7 @@ impl World {
 impl State {
     fn end_processes(&mut self, node: NodeId) {
         self.nodes[node.0 as usize].incarnation += 1;
+        self.nodes[node.0 as usize].drivers.clear();
         self.abandon_operations(node);
         self.network.close_listeners(node);
     }

@@ -4,7 +4,6 @@ use crate::control::client::uid;
 use crate::control::process::Process;
 use crate::control::requests::Pending;
 use crate::control::world::{Caller, Event, World};
-use crate::drift::DriftingClock;
 use crate::event;
 use basalt_clock::{Instant, Random, SeededRandom};
 use basalt_core::{
@@ -12,6 +11,7 @@ use basalt_core::{
     Timing,
 };
 use basalt_model::{FeatureLevel, Member, MemberId, Mutation, NodeName, NodeSpec, Refusal, RequestId};
+use basalt_reactor::sim::DriftingClock;
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 

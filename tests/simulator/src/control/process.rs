@@ -2,11 +2,11 @@
 
 use crate::control::fuse::{Fuse, FusedDisk};
 use crate::control::world::Caller;
-use crate::drift::DriftingClock;
 use basalt_clock::Instant;
 use basalt_core::{Config, Fatal, Member, NodeMessage, Now, ReplyTo, SessionId};
 use basalt_model::{MemberId, Timestamp};
 use basalt_raft::MemoryDisk;
+use basalt_reactor::sim::DriftingClock;
 use std::collections::{BTreeMap, VecDeque};
 
 /// Counts the runs of one process, so that what was meant for an earlier run is recognised.

@@ -35,10 +35,17 @@ impl DriftingClock {
     /// Time on the clock at the world's time `at`.
     pub fn show(&self, at: Instant) -> Instant {
         let nanos = at.as_nanos();
-        let gained = u128::from(nanos) * u128::from(self.rate_ppm.unsigned_abs()) / 1_000_000;
-        let gained = u64::try_from(gained).unwrap_or(u64::MAX);
+        let rate = u64::from(self.rate_ppm.unsigned_abs());
+        let gained = nanos / 1_000_000 * rate + nanos % 1_000_000 * rate / 1_000_000;
         let rated = if self.rate_ppm < 0 { nanos - gained } else { nanos.saturating_add(gained) };
         Instant::from_nanos(rated) + self.offset
+    }
+
+    /// Time of the world at which the clock has reached `shown`, late by two nanoseconds at most.
+    pub fn reaches(&self, shown: Instant) -> Instant {
+        let rated = u128::from(shown.as_nanos()).saturating_sub(self.offset.as_nanos());
+        let nanos = (rated * 1_000_000).div_ceil(u128::from((1_000_000 + self.rate_ppm).unsigned_abs()));
+        Instant::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))
     }
 }
 
@@ -64,6 +71,8 @@ mod tests {
                 let error = passed.abs_diff(hour);
                 assert!(error <= Duration::from_millis(1801), "seed {seed}: {error:?}");
                 assert!(shown > last);
+                assert!(clock.show(clock.reaches(shown)) >= shown);
+                assert!(clock.reaches(shown).as_nanos().abs_diff(world.as_nanos()) <= 2);
                 last = shown;
             }
         }
