@@ -1,5 +1,6 @@
 use std::fmt;
 use std::io;
+use std::ops::Range;
 use std::ptr::{self, NonNull};
 use std::sync::Arc;
 
@@ -113,8 +114,8 @@ impl SharedMemory {
     /// If the range exceeds the memory.
     pub fn zero(&self, offset: usize, len: usize) {
         let start = self.at(offset, len);
-        let (first_page, end) = (offset.next_multiple_of(ALIGNMENT), offset + len);
-        let pages_end = end - end % ALIGNMENT;
+        let end = offset + len;
+        let Range { start: first_page, end: pages_end } = whole_pages(offset..end, page_bytes());
         let release = pages_end.saturating_sub(first_page);
         if release >= RELEASE_BYTES_MIN {
             // SAFETY: whole pages within the checked range of a private anonymous mapping; they read as zeroes afterwards.
@@ -150,6 +151,19 @@ impl SharedMemory {
         // SAFETY: both ranges are readable for the length; `memcmp` forms no references.
         unsafe { libc::memcmp(own.as_ptr().cast(), expected.as_ptr().cast(), expected.len()) == 0 }
     }
+}
+
+/// Page size of the system, which may be above [`ALIGNMENT`].
+fn page_bytes() -> usize {
+    // SAFETY: takes no pointers.
+    let bytes = unsafe { libc::sysconf(libc::_SC_PAGESIZE) };
+    let Ok(bytes) = usize::try_from(bytes) else { unreachable!("every Linux tells its page size") };
+    bytes
+}
+
+/// Whole pages within a range. madvise(2) rounds its length up to a page, so a part of one would wipe the bytes behind the range.
+fn whole_pages(bytes: Range<usize>, page_bytes: usize) -> Range<usize> {
+    bytes.start.next_multiple_of(page_bytes)..bytes.end - bytes.end % page_bytes
 }
 
 impl Drop for SharedMemory {
@@ -219,8 +233,18 @@ mod tests {
     }
 
     #[test]
+    fn only_whole_pages_of_the_system_are_released() {
+        assert_eq!(whole_pages(0..260 << 10, 4 << 10), 0..260 << 10);
+        assert_eq!(whole_pages(0..260 << 10, 16 << 10), 0..256 << 10);
+        assert_eq!(whole_pages(4 << 10..380 << 10, 64 << 10), 64 << 10..320 << 10);
+        assert!(whole_pages(4 << 10..8 << 10, 16 << 10).is_empty());
+    }
+
+    #[test]
     fn zeroing_covers_exactly_the_range_however_it_is_done() {
-        for (offset, len) in [(5, 10), (4096, RELEASE_BYTES_MIN), (4095, RELEASE_BYTES_MIN + 4098), (1, 0)] {
+        let large = RELEASE_BYTES_MIN;
+        // The last range ends within a page of 16 or 64 KiB.
+        for (offset, len) in [(5, 10), (4096, large), (4095, large + 4098), (1, 0), (0, large + 4096)] {
             let memory = SharedMemory::zeroed(RELEASE_BYTES_MIN + 3 * 4096).unwrap();
             memory.write(0, &Segment::new(&vec![0xff; memory.len()]));
             memory.zero(offset, len);
