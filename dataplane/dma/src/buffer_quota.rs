@@ -83,6 +83,13 @@ impl BufferQuota {
         Self { budget: Rc::clone(budget), peer: peer.clone(), held: 0 }
     }
 
+    /// Moves the quota to another budget, with what it holds.
+    pub fn move_to(&mut self, budget: &Rc<BufferBudget>, peer: &PeerUsage) {
+        let held = self.held;
+        *self = Self::new(budget, peer);
+        self.charge(held);
+    }
+
     /// Charges `bytes`; false, and nothing is charged, if that is more than the fair share.
     #[must_use]
     #[inline]

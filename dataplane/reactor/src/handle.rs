@@ -1,9 +1,9 @@
 use std::cell::{Cell, RefCell, RefMut};
 use std::fmt;
-use std::future::Future;
+use std::future::{Future, poll_fn};
 use std::net::SocketAddr;
 use std::path::Path;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -75,7 +75,8 @@ impl Handle {
         self.local.now.get()
     }
 
-    /// The time now, asked from the driver: for measurements.
+    /// The time now, asked from the driver: for measurements and leases. A process may be stopped within a turn. All reactors of a machine
+    /// share one time line.
     #[must_use]
     pub fn precise_now(&self) -> Instant {
         self.local.driver.borrow().now()
@@ -117,6 +118,16 @@ impl Handle {
     /// Ends at `deadline`.
     pub fn sleep_until(&self, deadline: Instant) -> Sleep {
         Sleep::new(self.clone(), deadline)
+    }
+
+    /// Runs a future for at most `duration`; `None` if it was dropped unfinished.
+    pub async fn timeout<F: Future>(&self, duration: Duration, future: F) -> Option<F::Output> {
+        let (mut future, mut timer) = (pin!(future), self.sleep(duration));
+        poll_fn(|context| match future.as_mut().poll(context) {
+            Poll::Ready(output) => Poll::Ready(Some(output)),
+            Poll::Pending => Pin::new(&mut timer).poll(context).map(|()| None),
+        })
+        .await
     }
 
     /// Lets everything else have a turn. Not for waiting: while a task yields, the reactor is busy and simulated time stands still.

@@ -1,6 +1,7 @@
 use std::fmt;
 use std::io::IoSliceMut;
 use std::net::SocketAddr;
+use std::task::Waker;
 
 use basalt_dma::Segment;
 
@@ -108,6 +109,15 @@ impl Socket {
     /// cost nothing.
     pub fn watch(&self, list: &ReadyList, token: u64) {
         self.handle.local().watches.borrow_mut().set(self.id, list, token);
+    }
+
+    /// Wakes a task whenever something happens to this socket, as [`Socket::watch`] does for a poller. `None` ends the watch.
+    pub fn wake_on_ready(&self, waker: Option<Waker>) {
+        let mut watches = self.handle.local().watches.borrow_mut();
+        match waker {
+            Some(waker) => watches.set_waker(self.id, waker),
+            None => watches.clear(self.id),
+        }
     }
 
     /// Tells the peer that nothing more will be sent.

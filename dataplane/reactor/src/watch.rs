@@ -2,6 +2,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::rc::Rc;
+use std::task::Waker;
 
 use crate::driver::SocketId;
 
@@ -53,17 +54,20 @@ impl fmt::Debug for ReadyList {
     }
 }
 
-struct Watch {
-    list: ReadyList,
-    token: u64,
-    listed: Rc<Cell<bool>>,
+enum Watch {
+    List { list: ReadyList, token: u64, listed: Rc<Cell<bool>> },
+    Task(Waker),
 }
 
 impl Watch {
     fn ready(&self) {
-        if !self.listed.replace(true) {
-            let entry = Entry { token: self.token, listed: Some(Rc::clone(&self.listed)) };
-            self.list.0.borrow_mut().push(entry);
+        match self {
+            Self::List { list, token, listed } => {
+                if !listed.replace(true) {
+                    list.0.borrow_mut().push(Entry { token: *token, listed: Some(Rc::clone(listed)) });
+                }
+            }
+            Self::Task(waker) => waker.wake_by_ref(),
         }
     }
 }
@@ -75,9 +79,13 @@ pub(crate) struct Watches(BTreeMap<SocketId, Watch>);
 impl Watches {
     /// Sets a watch, which counts as ready once at once.
     pub(crate) fn set(&mut self, socket: SocketId, list: &ReadyList, token: u64) {
-        let watch = Watch { list: list.clone(), token, listed: Rc::default() };
+        let watch = Watch::List { list: list.clone(), token, listed: Rc::default() };
         watch.ready();
         self.0.insert(socket, watch);
+    }
+
+    pub(crate) fn set_waker(&mut self, socket: SocketId, waker: Waker) {
+        self.0.insert(socket, Watch::Task(waker));
     }
 
     pub(crate) fn clear(&mut self, socket: SocketId) {
