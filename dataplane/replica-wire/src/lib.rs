@@ -1,9 +1,11 @@
 //! Calls from a mirror to the members of its volume, and the record that they keep (docs/replication-protocol.md).
 
 mod call;
+mod encoding;
 mod link;
 mod record;
 
 pub use call::{Call, CallError, Raised, Reply, Session};
-pub use link::{Dialer, Link, LocalFuture};
+pub use encoding::{DecodeError, MESSAGE_BYTES_MAX, decode_answer, decode_call, encode_answer, encode_call};
+pub use link::{Dialer, Link, LocalFuture, Responder};
 pub use record::{MemberRecord, Regions};

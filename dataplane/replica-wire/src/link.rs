@@ -32,3 +32,15 @@ pub trait Link {
     /// Ends the link on all reactors. Nothing more is sent, and requests to a remote member fail at once.
     fn close(&self);
 }
+
+/// Far end of links: a member, or the holder of a snapshot. It lives on the reactor of its pool.
+pub trait Responder {
+    /// Answers a call. The call runs to its end even if the future is dropped.
+    fn call(&self, session: Session, call: Call) -> LocalFuture<Result<Reply, CallError>>;
+
+    /// Returns the device of one session, whose [`Call::RaiseEpoch`] was answered. Any reactor may open it. A later session fences it for good.
+    ///
+    /// # Errors
+    /// The session is not the present one.
+    fn device(&self, session: Session) -> Result<Arc<dyn BlockDevice>, CallError>;
+}

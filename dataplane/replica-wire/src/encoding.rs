@@ -1,0 +1,402 @@
+//! Bytes of calls, answers and member records (docs/replica-calls.md).
+//!
+//! Decoders never panic. They ignore bytes behind the end, so a transport may pad a message.
+
+use std::ops::Range;
+
+use basalt_ids::{Epoch, ReplicaId, SetVersion, VolumeId};
+
+use crate::call::{Call, CallError, Raised, Reply, Session};
+use crate::record::{MemberRecord, Regions};
+
+/// Longest call or answer in bytes.
+pub const MESSAGE_BYTES_MAX: usize = 4096;
+
+/// First byte of a call or answer.
+const MESSAGE_VERSION: u8 = 1;
+/// First byte of a record. Pools store records, so their version is their own.
+const RECORD_VERSION: u8 = 1;
+/// Longest text of an error in bytes. A longer one is cut.
+const TEXT_BYTES_MAX: usize = 1024;
+/// Largest region shift: the offsets of all regions fit into 64 bits.
+const REGION_SHIFT_MAX: u8 = 51;
+
+const RAISE_EPOCH: u8 = 1;
+const LEASE: u8 = 2;
+const RELEASE: u8 = 3;
+const STORE: u8 = 4;
+const CHANGES: u8 = 5;
+const SNAPSHOT: u8 = 6;
+
+const DONE: u8 = 0x41;
+const RAISED: u8 = 0x42;
+const CHANGED: u8 = 0x43;
+const SUPERSEDED: u8 = 0x81;
+const NO_SESSION: u8 = 0x82;
+const NOT_READY: u8 = 0x83;
+const FAILED: u8 = 0x84;
+const UNREACHABLE: u8 = 0x85;
+
+/// Reason why bytes are no call, answer or record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum DecodeError {
+    /// Version of another release.
+    #[error("version {0} of the replication format is unknown; upgrade this node")]
+    Version(u8),
+    /// Bytes that end too early.
+    #[error("the replication message is cut short")]
+    Truncated,
+    /// Field with an impossible value.
+    #[error("the replication message has an invalid {0}")]
+    Field(&'static str),
+}
+
+/// Encodes a call.
+#[must_use]
+pub fn encode_call(session: Session, call: &Call) -> Vec<u8> {
+    let Session { epoch, mirror, number } = session;
+    let begin = |kind| Writer::message(kind).words(&[epoch.incarnation, epoch.counter, mirror, number]);
+    let written = match call {
+        Call::RaiseEpoch => begin(RAISE_EPOCH),
+        Call::Lease => begin(LEASE),
+        Call::Release => begin(RELEASE),
+        Call::Store(record) => begin(STORE).bytes(&record.encode()),
+        Call::Changes { since, range } => {
+            begin(CHANGES).words(&[range.start, range.end]).optional(since.map(VolumeId::to_bytes))
+        }
+        Call::Snapshot(id) => begin(SNAPSHOT).bytes(&id.to_bytes()),
+    };
+    written.0
+}
+
+/// Decodes a call.
+///
+/// # Errors
+/// The bytes are no call of this version.
+pub fn decode_call(bytes: &[u8]) -> Result<(Session, Call), DecodeError> {
+    let mut reader = Reader(bytes);
+    reader.version(MESSAGE_VERSION)?;
+    let kind = reader.byte()?;
+    let session = Session { epoch: reader.epoch()?, mirror: reader.word()?, number: reader.word()? };
+    let call = match kind {
+        RAISE_EPOCH => Call::RaiseEpoch,
+        LEASE => Call::Lease,
+        RELEASE => Call::Release,
+        STORE => Call::Store(reader.record()?),
+        CHANGES => Call::Changes { range: reader.range()?, since: reader.optional(Reader::volume)? },
+        SNAPSHOT => Call::Snapshot(reader.volume()?),
+        _ => return Err(DecodeError::Field("kind")),
+    };
+    Ok((session, call))
+}
+
+/// Encodes an answer.
+#[must_use]
+pub fn encode_answer(answer: &Result<Reply, CallError>) -> Vec<u8> {
+    let begin = Writer::message;
+    let written = match answer {
+        Ok(Reply::Done) => begin(DONE),
+        Ok(Reply::Raised(Raised { record, damaged, intact, size })) => begin(RAISED)
+            .words(&[*size])
+            .bytes(&[u8::from(*damaged), u8::from(*intact)])
+            .optional(record.as_ref().map(MemberRecord::encode)),
+        Ok(Reply::Changes(ranges)) => {
+            let counted = begin(CHANGED).count(ranges.len());
+            ranges.iter().fold(counted, |writer, range| writer.words(&[range.start, range.end]))
+        }
+        Err(CallError::Superseded(epoch)) => begin(SUPERSEDED).words(&[epoch.incarnation, epoch.counter]),
+        Err(CallError::NoSession) => begin(NO_SESSION),
+        Err(CallError::NotReady) => begin(NOT_READY),
+        Err(CallError::Failed(text)) => begin(FAILED).text(text),
+        Err(CallError::Unreachable(text)) => begin(UNREACHABLE).text(text),
+    };
+    written.0
+}
+
+/// Decodes an answer.
+///
+/// # Errors
+/// The bytes are no answer of this version.
+pub fn decode_answer(bytes: &[u8]) -> Result<Result<Reply, CallError>, DecodeError> {
+    let mut reader = Reader(bytes);
+    reader.version(MESSAGE_VERSION)?;
+    Ok(match reader.byte()? {
+        DONE => Ok(Reply::Done),
+        RAISED => Ok(Reply::Raised(Raised {
+            size: reader.word()?,
+            damaged: reader.flag()?,
+            intact: reader.flag()?,
+            record: reader.optional(Reader::record)?,
+        })),
+        CHANGED => {
+            Ok(Reply::Changes(reader.list(Reply::RANGES_MAX, Reader::range, |a, b| a.end <= b.start)?))
+        }
+        SUPERSEDED => Err(CallError::Superseded(reader.epoch()?)),
+        NO_SESSION => Err(CallError::NoSession),
+        NOT_READY => Err(CallError::NotReady),
+        FAILED => Err(CallError::Failed(reader.text()?)),
+        UNREACHABLE => Err(CallError::Unreachable(reader.text()?)),
+        _ => return Err(DecodeError::Field("kind")),
+    })
+}
+
+impl MemberRecord {
+    /// Encodes the record, for a call or for a disk.
+    #[must_use]
+    pub fn encode(&self) -> Vec<u8> {
+        let mut writer = Writer(vec![RECORD_VERSION, self.region_shift]).words(&[self.set_version.0]);
+        writer = writer.count(self.members.len());
+        for member in &self.members {
+            writer = writer.bytes(&member.0.to_le_bytes());
+        }
+        writer = writer.regions(&self.dirty).count(self.missed.len());
+        for (replica, missed) in &self.missed {
+            writer = writer.bytes(&replica.0.to_le_bytes()).regions(missed);
+        }
+        writer.0
+    }
+
+    /// Decodes a record.
+    ///
+    /// # Errors
+    /// The bytes are no record of this version.
+    pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
+        Reader(bytes).record()
+    }
+}
+
+struct Writer(Vec<u8>);
+
+impl Writer {
+    fn message(kind: u8) -> Self {
+        Self(vec![MESSAGE_VERSION, kind])
+    }
+
+    fn bytes(mut self, bytes: &[u8]) -> Self {
+        self.0.extend_from_slice(bytes);
+        self
+    }
+
+    fn words(self, words: &[u64]) -> Self {
+        words.iter().fold(self, |writer, word| writer.bytes(&word.to_le_bytes()))
+    }
+
+    /// Writes a count. One beyond 16 bits saturates, and no decoder takes it.
+    fn count(self, count: usize) -> Self {
+        self.bytes(&u16::try_from(count).unwrap_or(u16::MAX).to_le_bytes())
+    }
+
+    fn optional(self, value: Option<impl AsRef<[u8]>>) -> Self {
+        match value {
+            Some(value) => self.bytes(&[1]).bytes(value.as_ref()),
+            None => self.bytes(&[0]),
+        }
+    }
+
+    fn text(self, text: &str) -> Self {
+        let end = (0..=TEXT_BYTES_MAX).rfind(|end| text.is_char_boundary(*end)).unwrap_or(0);
+        self.count(end).bytes(&text.as_bytes()[..end])
+    }
+
+    /// Writes a bitmap up to its last word with a mark.
+    fn regions(self, regions: &Regions) -> Self {
+        let used = regions.0.iter().rposition(|word| *word != 0).map_or(0, |last| last + 1);
+        self.count(used).words(&regions.0[..used])
+    }
+}
+
+struct Reader<'a>(&'a [u8]);
+
+type Decoded<T> = Result<T, DecodeError>;
+
+impl Reader<'_> {
+    fn array<const N: usize>(&mut self) -> Decoded<[u8; N]> {
+        let (first, rest) = self.0.split_first_chunk().ok_or(DecodeError::Truncated)?;
+        self.0 = rest;
+        Ok(*first)
+    }
+
+    fn byte(&mut self) -> Decoded<u8> {
+        self.array().map(u8::from_le_bytes)
+    }
+
+    fn word(&mut self) -> Decoded<u64> {
+        self.array().map(u64::from_le_bytes)
+    }
+
+    fn version(&mut self, known: u8) -> Decoded<()> {
+        let version = self.byte()?;
+        if version == known { Ok(()) } else { Err(DecodeError::Version(version)) }
+    }
+
+    fn flag(&mut self) -> Decoded<bool> {
+        match self.byte()? {
+            0 => Ok(false),
+            1 => Ok(true),
+            _ => Err(DecodeError::Field("flag")),
+        }
+    }
+
+    fn count(&mut self, most: usize) -> Decoded<usize> {
+        let count = usize::from(u16::from_le_bytes(self.array()?));
+        if count <= most { Ok(count) } else { Err(DecodeError::Field("count")) }
+    }
+
+    fn optional<T>(&mut self, read: fn(&mut Self) -> Decoded<T>) -> Decoded<Option<T>> {
+        self.flag()?.then(|| read(self)).transpose()
+    }
+
+    fn list<T>(
+        &mut self,
+        most: usize,
+        read: fn(&mut Self) -> Decoded<T>,
+        ascends: fn(&T, &T) -> bool,
+    ) -> Decoded<Vec<T>> {
+        let list = (0..self.count(most)?).map(|_| read(self)).collect::<Decoded<Vec<T>>>()?;
+        if list.is_sorted_by(ascends) { Ok(list) } else { Err(DecodeError::Field("order")) }
+    }
+
+    fn text(&mut self) -> Decoded<String> {
+        let bytes = self.list(TEXT_BYTES_MAX, Self::byte, |_, _| true)?;
+        String::from_utf8(bytes).map_err(|_| DecodeError::Field("text"))
+    }
+
+    fn epoch(&mut self) -> Decoded<Epoch> {
+        Ok(Epoch { incarnation: self.word()?, counter: self.word()? })
+    }
+
+    fn volume(&mut self) -> Decoded<VolumeId> {
+        self.array().map(VolumeId::from_bytes)
+    }
+
+    fn replica(&mut self) -> Decoded<ReplicaId> {
+        self.array().map(u32::from_le_bytes).map(ReplicaId)
+    }
+
+    fn range(&mut self) -> Decoded<Range<u64>> {
+        let range = self.word()?..self.word()?;
+        if range.start <= range.end { Ok(range) } else { Err(DecodeError::Field("range")) }
+    }
+
+    fn regions(&mut self) -> Decoded<Regions> {
+        let mut regions = Regions::default();
+        for index in 0..self.count(Regions::WORDS)? {
+            regions.0[index] = self.word()?;
+        }
+        Ok(regions)
+    }
+
+    fn record(&mut self) -> Decoded<MemberRecord> {
+        self.version(RECORD_VERSION)?;
+        let region_shift = self.byte()?;
+        if region_shift > REGION_SHIFT_MAX {
+            return Err(DecodeError::Field("region size"));
+        }
+        let set_version = SetVersion(self.word()?);
+        let members =
+            self.list(ReplicaId::PER_VOLUME_MAX, Self::replica, |a, b| a < b)?.into_iter().collect();
+        let dirty = self.regions()?;
+        let entry = |reader: &mut Self| Ok((reader.replica()?, reader.regions()?));
+        let missed = self.list(ReplicaId::PER_VOLUME_MAX, entry, |a, b| a.0 < b.0)?.into_iter().collect();
+        Ok(MemberRecord { set_version, members, region_shift, dirty, missed })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SESSION: Session = Session { epoch: Epoch { incarnation: 1, counter: 2 }, mirror: 3, number: 4 };
+    const SESSION_HEX: &str = "0100000000000000 0200000000000000 0300000000000000 0400000000000000";
+    const RECORD_HEX: &str = "01 16 0700000000000000 0200 01000000 03000000 0200 0100000000000000 0200000000000000 \
+                              0100 02000000 0000";
+
+    fn record() -> MemberRecord {
+        MemberRecord {
+            set_version: SetVersion(7),
+            members: [1, 3].map(ReplicaId).into(),
+            region_shift: 22,
+            dirty: [0, 65].into_iter().collect(),
+            missed: [(ReplicaId(2), Regions::default())].into(),
+        }
+    }
+
+    fn raised(record: Option<MemberRecord>) -> Reply {
+        Reply::Raised(Raised { damaged: record.is_none(), intact: record.is_some(), record, size: 4096 })
+    }
+
+    fn bytes(hex: &str) -> Vec<u8> {
+        let hex = hex.replace(' ', "");
+        (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap()).collect()
+    }
+
+    #[test]
+    fn calls_keep_their_golden_bytes() {
+        let (id, id_hex) = (VolumeId::from_bytes([0xab; 16]), "ab".repeat(16));
+        let range_hex = "0500000000000000 0001000000000000";
+        for (call, kind, body) in [
+            (Call::RaiseEpoch, "01", ""),
+            (Call::Lease, "02", ""),
+            (Call::Release, "03", ""),
+            (Call::Store(record()), "04", RECORD_HEX),
+            (Call::Changes { since: None, range: 5..256 }, "05", &format!("{range_hex} 00")),
+            (Call::Changes { since: Some(id), range: 5..256 }, "05", &format!("{range_hex} 01 {id_hex}")),
+            (Call::Snapshot(id), "06", &id_hex),
+        ] {
+            let mut golden = bytes(&format!("01 {kind} {SESSION_HEX} {body}"));
+            assert_eq!(encode_call(SESSION, &call), golden);
+            assert!((0..golden.len()).all(|end| decode_call(&golden[..end]) == Err(DecodeError::Truncated)));
+            golden.resize(MESSAGE_BYTES_MAX, 0);
+            assert_eq!(decode_call(&golden), Ok((SESSION, call)));
+        }
+    }
+
+    #[test]
+    fn answers_keep_their_golden_bytes() {
+        for (answer, hex) in [
+            (Ok(Reply::Done), "41"),
+            (Ok(raised(None)), "42 0010000000000000 01 00 00"),
+            (Ok(raised(Some(record()))), &format!("42 0010000000000000 00 01 01 {RECORD_HEX}")),
+            (Ok(Reply::Changes(vec![1..2, 3..4])), &format!("43 0200 {SESSION_HEX}")),
+            (Err(CallError::Superseded(SESSION.epoch)), "81 0100000000000000 0200000000000000"),
+            (Err(CallError::NoSession), "82"),
+            (Err(CallError::NotReady), "83"),
+            (Err(CallError::Failed("no".into())), "84 0200 6e6f"),
+            (Err(CallError::Unreachable(String::new())), "85 0000"),
+        ] {
+            let golden = bytes(&format!("01 {hex}"));
+            assert_eq!(encode_answer(&answer), golden);
+            assert_eq!(decode_answer(&golden), Ok(answer));
+        }
+    }
+
+    #[test]
+    fn the_largest_messages_fit() {
+        let ids = || (1..).map(ReplicaId).take(ReplicaId::PER_VOLUME_MAX);
+        let dirty: Regions = (0..Regions::MAX).collect();
+        let missed = ids().map(|id| (id, dirty.clone())).collect();
+        let record = MemberRecord { members: ids().collect(), dirty, missed, ..record() };
+        assert!(encode_call(SESSION, &Call::Store(record.clone())).len() <= MESSAGE_BYTES_MAX);
+        let ranges = Reply::Changes((0..).map(|at| at..at + 1).take(Reply::RANGES_MAX).collect());
+        for answer in [Ok(raised(Some(record))), Ok(ranges), Err(CallError::Failed("€".repeat(5000)))] {
+            let bytes = encode_answer(&answer);
+            assert!(bytes.len() <= MESSAGE_BYTES_MAX && decode_answer(&bytes).is_ok());
+        }
+    }
+
+    #[test]
+    fn nonsense_is_refused_with_its_field() {
+        assert_eq!(decode_answer(&[2, DONE]), Err(DecodeError::Version(2)));
+        for (hex, field) in [
+            ("01", "kind"),
+            ("43 f100", "count"),
+            ("43 0100 0200000000000000 0100000000000000", "range"),
+            (&format!("43 0400 {SESSION_HEX} {SESSION_HEX}"), "order"),
+            ("42 0010000000000000 02", "flag"),
+            ("42 0010000000000000 00 00 01 01 40", "region size"),
+            ("84 0100 ff", "text"),
+        ] {
+            assert_eq!(decode_answer(&bytes(&format!("01 {hex}"))), Err(DecodeError::Field(field)));
+        }
+    }
+}
