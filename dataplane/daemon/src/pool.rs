@@ -361,6 +361,9 @@ fn write_pool(text: &mut String, found: &Inspection) -> std::fmt::Result {
                 detail.created,
                 detail.nqn
             )?;
+            if let Some(replica) = &detail.replica {
+                write!(text, ", {replica}")?;
+            }
             if let Some(origin) = detail.origin {
                 write!(text, ", of {origin}")?;
             }

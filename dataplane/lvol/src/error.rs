@@ -272,6 +272,13 @@ pub enum ReadOnlyReason {
     MetadataWriteFailed(Rc<DiskFault>),
 }
 
+impl ReadOnlyReason {
+    /// True if a resume may end it. Any other reason forbids all writes of metadata.
+    pub(crate) fn is_resumable(&self) -> bool {
+        matches!(self, Self::MetadataWriteFailed(_) | Self::MetadataFull)
+    }
+}
+
 /// Reason why a volume could not be created, changed or deleted.
 #[derive(Clone, Debug, Error)]
 pub enum VolumeError {

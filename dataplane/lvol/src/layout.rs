@@ -11,6 +11,7 @@ mod journal;
 mod map;
 mod page;
 mod pieces;
+mod record_pages;
 mod root;
 mod superblock;
 mod volume;
@@ -26,14 +27,15 @@ pub use map::{
 };
 pub use page::{PAGE_HEADER_BYTES, PageHeader, PageKind, PageNumber, PagePointer};
 pub use pieces::{ExtentAddress, PIECES, Pieces};
+pub use record_pages::{BootId, NewestRecord, RecordPointer, SparePage, StoredRecord};
 pub use root::{
     DIRECTORY_RECORDS, DirectoryRecord, DiskRecord, Root, RootError, TwinPointer, decode_directory,
     encode_directory,
 };
 pub use superblock::{DiskGeometry, Role, SUPERBLOCK_BYTES, Superblock, SuperblockError};
 pub use volume::{
-    DamageReason, HISTORY_MAX, HistoryEntry, MapRoot, NAME_BYTES_MAX, NQN_BYTES_MAX, ReplicaRecord,
-    SERIAL_BYTES, VolumeFlags, VolumeIdentity, VolumeRecord,
+    DamageReason, HISTORY_MAX, HistoryEntry, MapRoot, Membership, NAME_BYTES_MAX, NQN_BYTES_MAX,
+    ReplicaRecord, SERIAL_BYTES, VolumeFlags, VolumeIdentity, VolumeRecord,
 };
 
 /// Size of a metadata page in bytes.

@@ -46,7 +46,8 @@ pub use error::{
 pub use foreign_content::{ForeignContent, PROBE_BYTES};
 pub use pool::{
     DiskStatus, Finding, InspectedDisk, InspectedVolume, Inspection, NewPool, NewPoolDisk, NewSnapshot,
-    NewVolume, Pool, PoolHealth, PoolUsage, RESERVE_LIMIT, Remedy, ScrubError, ScrubSettings, ScrubStatus,
-    SnapshotDifference, TrashedVolume, VolumeDetail, VolumeStatus, VolumeUsage, difference, inspect, repair,
+    NewVolume, Pool, PoolHealth, PoolUsage, RESERVE_LIMIT, Remedy, ReplicaDetail, ScrubError, ScrubSettings,
+    ScrubStatus, SnapshotDifference, TrashedVolume, VolumeDetail, VolumeStatus, VolumeUsage, difference,
+    inspect, repair,
 };
 pub use volume::{LogicalVolume, VolumeAtEpoch};

@@ -6,11 +6,13 @@
 //! |---|---|
 //! | `create`, `grow`, `import`, `load`, `journal_replay`, `isolation`, `import_count` | how a pool comes into service |
 //! | `volumes`, `deletion`, `snapshots`, `full_copy`, `trash` | operations on volumes |
+//! | `replicas`, `record_pages`, `changes` | state of replicas, and plans of rebuilds |
 //! | `metadata_server`, `grants`, `space_waiters` | requests of channels |
 //! | `journal`, `checkpoint` | how changes become durable |
 //! | `quiesce`, `reclaim` | when space may be reused |
 //! | `inspect`, `scrub`, `usage` | health |
 
+mod changes;
 mod checkpoint;
 mod create;
 mod deletion;
@@ -32,6 +34,8 @@ mod page_encoder;
 mod purge;
 mod quiesce;
 mod reclaim;
+mod record_pages;
+mod replicas;
 mod salvaged_pages;
 mod scrub;
 mod snapshots;
@@ -53,7 +57,8 @@ use basalt_reactor::Handle;
 
 pub use create::{NewPool, NewPoolDisk};
 pub use inspect::{
-    Finding, InspectedDisk, InspectedVolume, Inspection, Remedy, VolumeDetail, difference, inspect, repair,
+    Finding, InspectedDisk, InspectedVolume, Inspection, Remedy, ReplicaDetail, VolumeDetail, difference,
+    inspect, repair,
 };
 pub use scrub::{ScrubError, ScrubSettings, ScrubStatus};
 pub use snapshots::{NewSnapshot, SnapshotDifference};
@@ -70,8 +75,8 @@ use crate::extent_refcounts::ExtentRefcounts;
 use crate::group_commit::GroupCommitLock;
 use crate::id::{ClusterId, Epoch, Generation, PoolId, Revision, VolumeId};
 use crate::layout::{
-    DamageReason, DirectoryRecord, DiskLayout, DiskRecord, JournalRecord, PagePointer, Pieces, Superblock,
-    VolumeRecord,
+    BootId, DamageReason, DirectoryRecord, DiskLayout, DiskRecord, JournalRecord, PagePointer, Pieces,
+    Superblock, VolumeRecord,
 };
 use crate::metadata_client::{MetadataCall, MetadataClient};
 use crate::page_allocator::{PageAllocator, PageGuard};
@@ -80,6 +85,7 @@ use crate::volume::LogicalVolume;
 use checkpoint::{Checkpoint, DurableState};
 use grants::OpenGrant;
 use page_encoder::PageBytes;
+use record_pages::RecordPages;
 use salvaged_pages::RetainedPages;
 use scrub::ExtentOwners;
 use space_waiters::SpaceWaiter;
@@ -126,6 +132,8 @@ struct State {
     superblock: Superblock,
     import_count: u32,
     revision: Revision,
+    /// `None`: the next question draws a random one.
+    boot: Option<BootId>,
     allocator: ExtentAllocator,
     /// Extents that a damaged volume may use. They stay allocated until no volume is damaged.
     withheld: Vec<ExtentRun>,
@@ -206,6 +214,10 @@ struct VolumeData {
     /// Page with the record and the map's root. `None`: the next checkpoint writes one.
     page: Option<Rc<StoredPage>>,
     device: Option<Arc<LogicalVolume>>,
+    /// Pages of a replica's member record, unless they are damaged.
+    record_pages: Option<Rc<RecordPages>>,
+    /// Held while the record pages are read, written or replaced.
+    record_lock: Rc<GroupCommitLock>,
     /// Extents with an open grant.
     locked: BTreeSet<u64>,
     /// Calls that wait for a lock or for the end of a freeze, in order.
@@ -361,6 +373,8 @@ impl VolumeData {
             disks: 0,
             page,
             device: None,
+            record_pages: None,
+            record_lock: Rc::default(),
             locked: BTreeSet::new(),
             waiting: VecDeque::new(),
             unwritten: BTreeMap::new(),

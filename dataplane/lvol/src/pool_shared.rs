@@ -1,6 +1,7 @@
 //! State that a pool shares with the channels of its volumes: disks, grace periods, progress of the journal.
 
 use std::hash::Hasher;
+use std::num::NonZeroU64;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 
@@ -9,7 +10,7 @@ use basalt_bdev::{BlockSize, Vitals};
 use fnv::FnvHasher;
 
 use crate::grace_period::GracePeriods;
-use crate::layout::DISKS_MAX;
+use crate::layout::{BootId, DISKS_MAX};
 
 /// Disk with the offset of its first extent.
 #[derive(Clone, Debug)]
@@ -85,6 +86,12 @@ impl PoolShared {
     pub(crate) fn cache_lifetime_of(&self, of: u64) -> Option<u64> {
         let disks = self.disks.read().unwrap_or_else(PoisonError::into_inner);
         cache_lifetime_of(disks.iter().map(|disk| disk.as_ref().map(|disk| disk.device.info())), of)
+    }
+
+    /// Boot id that outlives the process: the lifetime of all write caches, or 1 without any. `None`: it is unknown.
+    pub(crate) fn lasting_boot_id(&self) -> Option<BootId> {
+        let lifetime = if self.volatile { self.cache_lifetime_of(u64::MAX)? } else { 1 };
+        NonZeroU64::new(lifetime).map(BootId)
     }
 
     /// Allows or forbids journal groups without a flush before them. They stay forbidden where a cache's lifetime is unknown.

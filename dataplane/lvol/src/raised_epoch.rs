@@ -52,6 +52,12 @@ impl RaisedEpoch {
         is_new
     }
 
+    /// Fences all open channels, and lets nobody in until an epoch is raised, the same one too.
+    pub(crate) fn revoke(&self, changes: &AtomicU64) {
+        self.lock().raised = None;
+        changes.fetch_add(1, atomic::Ordering::SeqCst);
+    }
+
     /// Lets associations of `epoch` in, and returns its count of epoch changes.
     ///
     /// # Errors

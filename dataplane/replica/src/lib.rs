@@ -1,1 +1,18 @@
 //! Member side of replication: fence, lease and member record of one replica (docs/replication-protocol.md).
+//!
+//! Owns the far end of links: [`Member`] for a replica, [`Holder`] for a committed snapshot. Both live on the reactor of their pool. It never
+//! decides who is in sync, and knows no transport. Begin reading at [`Member`].
+
+mod changes;
+mod device;
+mod holder;
+mod lease;
+mod local_link;
+mod member;
+mod partial_blocks;
+mod snapshot_copy;
+
+pub use holder::Holder;
+pub use local_link::LocalLink;
+pub use member::Member;
+pub use snapshot_copy::{CopyError, SnapshotCopy, copy_snapshot, discard_partial_copies, is_copied};

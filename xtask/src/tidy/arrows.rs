@@ -33,7 +33,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("bdev", &["clock", "dma", "ids", "reactor"]),
     ("device-mem", &["bdev", "clock", "dma", "reactor"]),
     ("device-uring", &["bdev", "clock", "dma", "reactor"]),
-    ("lvol", &["bdev", "clock", "dma", "ids", "reactor"]),
+    ("lvol", &["bdev", "clock", "dma", "ids", "reactor", "replica-wire"]),
     ("replica-wire", &["bdev", "ids"]),
     ("replica", &["bdev", "clock", "dma", "ids", "lvol", "reactor", "replica-wire"]),
     ("mirror", &["bdev", "clock", "desired", "dma", "ids", "reactor", "replica-wire"]),

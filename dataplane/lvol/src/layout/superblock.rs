@@ -28,8 +28,10 @@ const ALIGNMENT: u64 = 1 << 20;
 const LEAD_BYTES_MIN: u64 = 8 << 20;
 const MEMBER_BYTES_MIN: u64 = 4 << 20;
 
-/// Feature bits that this code knows, by word. Version 1 defines none.
-const KNOWN_RO_COMPAT: u64 = 0;
+/// Ro-compat feature: the pool holds replicas.
+const RO_COMPAT_REPLICAS: u64 = 1 << 1;
+/// Feature bits that this code knows, by word.
+const KNOWN_RO_COMPAT: u64 = RO_COMPAT_REPLICAS;
 const KNOWN_INCOMPAT: u64 = 0;
 
 /// Byte map in docs/disk-format.md, "Superblock".
@@ -219,6 +221,8 @@ pub struct Superblock {
     pub exported: bool,
     /// Import count at the last import with this member. 0: unknown, and on the lead.
     pub last_import: u32,
+    /// Lead of a pool that holds replicas. A program without replication must not change it.
+    pub has_replicas: bool,
     /// The disk has an unknown ro-compat feature: the pool may be read and not changed.
     pub read_only: bool,
 }
@@ -307,6 +311,7 @@ impl Superblock {
             root: raw.root(role)?,
             exported: raw.exported.get() != 0,
             last_import: raw.last_import.get(),
+            has_replicas: raw.ro_compat.get() & RO_COMPAT_REPLICAS != 0,
             read_only: raw.ro_compat.get() & !KNOWN_RO_COMPAT != 0,
         })
     }
@@ -323,7 +328,7 @@ impl Superblock {
             version: VERSION.into(),
             length: U32::new(512),
             compat: U64::ZERO,
-            ro_compat: U64::ZERO,
+            ro_compat: U64::new(if self.has_replicas { RO_COMPAT_REPLICAS } else { 0 }),
             incompat: U64::ZERO,
             cluster: self.cluster.to_bytes(),
             pool: self.pool.to_bytes(),
@@ -409,6 +414,7 @@ mod tests {
             }),
             exported: false,
             last_import: 0,
+            has_replicas: false,
             read_only: false,
         }
     }

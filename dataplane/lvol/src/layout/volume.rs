@@ -1,11 +1,13 @@
 //! Page of one volume: identity, size, root of its extent map, and replication state.
 
+use basalt_ids::ReplicaId;
+use basalt_replica_wire::Session;
 use thiserror::Error;
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 use super::page::{RawPointer, at, put};
-use super::{LEVELS_MAX, PAGE_BYTES, PAGE_HEADER_BYTES, PageHeader, PageNumber, PagePointer, checksum};
+use super::{LEVELS_MAX, PAGE_BYTES, PAGE_HEADER_BYTES, PageHeader, PagePointer, RecordPointer, checksum};
 use crate::id::{Epoch, Generation, PurgeOrder, VolumeId};
 
 /// Longest NQN in bytes (NVMe Base 2.0, 4.5).
@@ -22,8 +24,10 @@ const FLAG_READ_ONLY: u32 = 2;
 const FLAG_SNAPSHOT: u32 = 4;
 const FLAG_HIDDEN: u32 = 8;
 const FLAGS: u32 = FLAG_THICK | FLAG_READ_ONLY | FLAG_SNAPSHOT | FLAG_HIDDEN;
-/// Version of the replication state.
-const REPLICA_VERSION: u32 = 0;
+/// Version of the replication state of a volume that is no replica.
+const PLAIN_VERSION: u32 = 0;
+/// Version of the replication state of a replica. A program without replication isolates such a volume.
+const REPLICA_VERSION: u32 = 1;
 
 /// Byte map in docs/disk-format.md, "Volume": follows the page header.
 #[derive(FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
@@ -54,7 +58,7 @@ struct Raw {
     deleted: U64,
     reserved_1: [u8; 352],
     replica: RawReplica,
-    reserved_2: [u8; 2400],
+    reserved_2: [u8; 2352],
 }
 
 const _: () = assert!(size_of::<Raw>() == PAGE_BYTES - PAGE_HEADER_BYTES);
@@ -73,10 +77,11 @@ struct RawReplica {
     entries: U32,
     reserved: [u8; 4],
     history: [RawEntry; HISTORY_MAX],
-    dirty_regions: [RawDirtyRegions; 2],
+    pages: [RawRecordPage; 2],
+    membership: RawMembership,
 }
 
-const _: () = assert!(size_of::<RawReplica>() == 608);
+const _: () = assert!(size_of::<RawReplica>() == 656);
 
 #[derive(Clone, Copy, Default, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
@@ -89,10 +94,20 @@ struct RawEntry {
 
 #[derive(Clone, Copy, Default, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
-struct RawDirtyRegions {
+struct RawRecordPage {
+    /// Its checksum field holds the salt.
     page: RawPointer,
-    pages: U64,
-    sequence: U64,
+    reserved: [u8; 16],
+}
+
+#[derive(Clone, Copy, Default, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
+#[repr(C)]
+struct RawMembership {
+    replica: U32,
+    block_bytes: U32,
+    has_session: U64,
+    /// Incarnation and counter of the epoch, mirror, number.
+    session: [U64; 4],
 }
 
 /// Identity that hosts see. Fixed for the volume's life, because a host drops a namespace whose identity changes.
@@ -132,17 +147,30 @@ pub struct HistoryEntry {
     pub set_version: u64,
 }
 
-/// Replication state of a volume. Stored and kept, but unused until there is replication.
+/// Part of a logical volume in a replicated volume.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Membership {
+    /// Number of the replica.
+    pub replica: ReplicaId,
+    /// Block size in bytes that hosts see: 512 or 4096, whatever the pool has.
+    pub block_bytes: u32,
+    /// Last session that began.
+    pub session: Option<Session>,
+}
+
+/// Replication state of a volume.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReplicaRecord {
-    /// In sync at the time of writing.
+    /// In sync at the time of writing. The member record of a replica counts instead.
     pub in_sync: bool,
-    /// Boot id of the daemon that wrote it last.
+    /// Boot id of the daemon that wrote it last. The member record of a replica counts instead.
     pub boot: [u8; 16],
     /// Epochs and set versions, the latest last. At most [`HISTORY_MAX`].
     pub history: Vec<HistoryEntry>,
-    /// Dirty-region log, double-buffered: first page and number of pages of each copy.
-    pub dirty_regions: [Option<(PageNumber, u64)>; 2],
+    /// Part in a replicated volume. `None`: the volume is no replica.
+    pub membership: Option<Membership>,
+    /// Pages of the member record. A replica without them has lost its record.
+    pub pages: Option<RecordPointer>,
 }
 
 /// Record of a volume, without its extent map.
@@ -154,7 +182,7 @@ pub struct VolumeRecord {
     pub generation: Generation,
     /// Highest epoch that this replica has seen. Lower ones are fenced.
     pub epoch: Epoch,
-    /// Version of the in-sync set; 0 until there is replication.
+    /// Version of the in-sync set. The member record of a replica counts instead.
     pub set_version: u64,
     /// Name for people, at most [`NAME_BYTES_MAX`] bytes.
     pub name: String,
@@ -252,7 +280,7 @@ impl VolumeRecord {
             deleted: self.deleted.map_or(0, |order| order.0.saturating_add(1)).into(),
             reserved_1: [0; 352],
             replica: RawReplica::of(&self.replica),
-            reserved_2: [0; 2400],
+            reserved_2: [0; 2352],
         };
         let mut page = header.begin();
         put(&mut page, PAGE_HEADER_BYTES, &raw);
@@ -322,27 +350,28 @@ impl RawReplica {
             raw.set_version = entry.set_version.into();
         }
         Self {
-            version: REPLICA_VERSION.into(),
+            version: replica.membership.map_or(PLAIN_VERSION, |_| REPLICA_VERSION).into(),
             in_sync: U32::new(u32::from(replica.in_sync)),
             boot: replica.boot,
             entries: U32::new(u32::try_from(replica.history.len()).expect("bounded above")),
             reserved: [0; 4],
             history,
-            dirty_regions: replica.dirty_regions.map(|log| match log {
-                None => RawDirtyRegions::default(),
-                Some((number, pages)) => RawDirtyRegions {
-                    page: RawPointer::of(Some(PagePointer { number, checksum: 0 })),
-                    pages: pages.into(),
-                    sequence: U64::ZERO,
-                },
+            pages: [0, 1].map(|copy| {
+                let page = replica
+                    .pages
+                    .map(|pages| PagePointer { number: pages.numbers[copy], checksum: pages.salt });
+                RawRecordPage { page: RawPointer::of(page), reserved: [0; 16] }
             }),
+            membership: replica.membership.map(RawMembership::of).unwrap_or_default(),
         }
     }
 
     fn record(&self) -> Result<ReplicaRecord, DamageReason> {
-        if self.version.get() != REPLICA_VERSION {
-            return Err(DamageReason::Field("version of the replica's part"));
-        }
+        let membership = match self.version.get() {
+            PLAIN_VERSION => None,
+            REPLICA_VERSION => Some(self.membership.membership()?),
+            _ => return Err(DamageReason::Field("version of the replica's part")),
+        };
         let entries = self.entries.get() as usize;
         if entries > HISTORY_MAX {
             return Err(DamageReason::Field("history"));
@@ -351,16 +380,38 @@ impl RawReplica {
             epoch: Epoch { incarnation: raw.incarnation.get(), counter: raw.counter.get() },
             set_version: raw.set_version.get(),
         });
-        let mut dirty_regions = [None; 2];
-        for (log, raw) in dirty_regions.iter_mut().zip(&self.dirty_regions) {
-            *log = raw.page.pointer()?.map(|pointer| (pointer.number, raw.pages.get()));
-        }
+        let pages = self.pages[0].page.pointer()?.zip(self.pages[1].page.pointer()?);
+        let pages = pages
+            .map(|(even, odd)| RecordPointer { numbers: [even.number, odd.number], salt: even.checksum });
         Ok(ReplicaRecord {
             in_sync: self.in_sync.get() != 0,
             boot: self.boot,
             history: history.collect(),
-            dirty_regions,
+            membership,
+            pages,
         })
+    }
+}
+
+impl RawMembership {
+    fn of(membership: Membership) -> Self {
+        let words = |Session { epoch, mirror, number }| [epoch.incarnation, epoch.counter, mirror, number];
+        Self {
+            replica: membership.replica.0.into(),
+            block_bytes: membership.block_bytes.into(),
+            has_session: U64::new(membership.session.is_some().into()),
+            session: membership.session.map(words).unwrap_or_default().map(U64::new),
+        }
+    }
+
+    fn membership(&self) -> Result<Membership, DamageReason> {
+        let block_bytes @ (512 | 4096) = self.block_bytes.get() else {
+            return Err(DamageReason::Field("block size of the replica"));
+        };
+        let [incarnation, counter, mirror, number] = self.session.map(U64::get);
+        let session = Session { epoch: Epoch { incarnation, counter }, mirror, number };
+        let session = (self.has_session.get() != 0).then_some(session);
+        Ok(Membership { replica: ReplicaId(self.replica.get()), block_bytes, session })
     }
 }
 
@@ -387,7 +438,7 @@ pub(super) fn padded<const N: usize>(bytes: &[u8]) -> [u8; N] {
 mod tests {
     use super::*;
     use crate::id::PoolId;
-    use crate::layout::PageKind;
+    use crate::layout::{PageKind, PageNumber};
 
     fn record() -> VolumeRecord {
         VolumeRecord {
@@ -414,7 +465,19 @@ mod tests {
                 in_sync: true,
                 boot: [4; 16],
                 history: vec![HistoryEntry { epoch: Epoch { incarnation: 1, counter: 1 }, set_version: 2 }],
-                dirty_regions: [PageNumber::new(0, 40).map(|number| (number, 2)), None],
+                membership: Some(Membership {
+                    replica: ReplicaId(2),
+                    block_bytes: 4096,
+                    session: Some(Session {
+                        epoch: Epoch { incarnation: 1, counter: 2 },
+                        mirror: 3,
+                        number: 4,
+                    }),
+                }),
+                pages: Some(RecordPointer {
+                    numbers: [40, 7].map(|at| PageNumber::new(0, at).unwrap()),
+                    salt: 9,
+                }),
             },
         }
     }
@@ -453,7 +516,8 @@ mod tests {
             (126, &[254], "name"),
             (128, &[255], "NQN"),
             (614, &[1], "page number"),
-            (1024, &[1], "version of the replica's part"),
+            (1636, &[1], "block size of the replica"),
+            (1024, &[2], "version of the replica's part"),
             (1048, &[17], "history"),
         ] {
             let mut damaged = good.clone();

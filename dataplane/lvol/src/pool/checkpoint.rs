@@ -11,6 +11,7 @@ use futures::StreamExt;
 use futures::stream;
 
 use super::page_encoder::{PageBytes, PageEncoder, TopPages};
+use super::record_pages::RecordPages;
 use super::salvaged_pages::RetainedPages;
 use super::{Inner, Journal, StoredPage, Volume, VolumeData};
 use crate::disk::DiskIo;
@@ -43,7 +44,12 @@ pub(super) struct Checkpoint {
 /// Volume in a checkpoint.
 enum FrozenVolume {
     /// Intact. Without `page` it has changed, and gets a new one.
-    Intact { record: Box<VolumeRecord>, map: FrozenMap, page: Option<Rc<StoredPage>> },
+    Intact {
+        record: Box<VolumeRecord>,
+        map: FrozenMap,
+        page: Option<Rc<StoredPage>>,
+        record_pages: Option<Rc<RecordPages>>,
+    },
     /// Damaged: the directory points to its old page.
     Damaged(DirectoryRecord, Rc<RetainedPages>),
 }
@@ -71,6 +77,8 @@ pub(super) struct DurableVolume {
     pub(super) id: VolumeId,
     pub(super) page: Option<Rc<StoredPage>>,
     pub(super) map: FrozenMap,
+    #[allow(dead_code, reason = "held for its drop")]
+    pub(super) record_pages: Option<Rc<RecordPages>>,
 }
 
 impl DurableState {
@@ -129,7 +137,7 @@ impl Inner {
         Ok(())
     }
 
-    fn check_writable(&self) -> Result<(), ReadOnlyReason> {
+    pub(super) fn check_writable(&self) -> Result<(), ReadOnlyReason> {
         self.state.borrow().read_only.clone().map_or(Ok(()), Err)
     }
 
@@ -139,9 +147,13 @@ impl Inner {
     /// state in memory as the next checkpoint, so the state on disk is known.
     pub(super) async fn resume(self: &Rc<Self>) -> Result<(), ReadOnlyReason> {
         let _lock = self.checkpoint_lock.lock().await;
-        match self.state.borrow().read_only.clone() {
-            Some(ReadOnlyReason::MetadataWriteFailed(_) | ReadOnlyReason::MetadataFull) => {}
-            other => return other.map_or(Ok(()), Err),
+        let write_failed = match self.check_writable() {
+            Err(reason) if reason.is_resumable() => matches!(reason, ReadOnlyReason::MetadataWriteFailed(_)),
+            other => return other,
+        };
+        if write_failed {
+            // The failure may have been a flush that lost writes.
+            self.state.borrow_mut().boot = None;
         }
         let unfinished = self.state.borrow_mut().unfinished.take();
         if let Some(unfinished) = unfinished {
@@ -181,8 +193,12 @@ impl Inner {
             // Captured in the same step as the maps, so it covers every extent that they name.
             allocation_bitmap: Some(state.allocator.allocation_bitmap(&extents)),
         };
+        let has_replicas = volumes.iter().any(|volume| match volume {
+            FrozenVolume::Intact { record, .. } => record.replica.membership.is_some(),
+            FrozenVolume::Damaged(..) => state.superblock.has_replicas,
+        });
         Checkpoint {
-            superblock: Superblock { sequence, exported, ..state.superblock.clone() },
+            superblock: Superblock { sequence, exported, has_replicas, ..state.superblock.clone() },
             root,
             volumes,
             encoded: None,
@@ -263,13 +279,15 @@ impl Inner {
         let mut directory = Vec::with_capacity(checkpoint.volumes.len());
         let mut volume_pages = Vec::new();
         for volume in &checkpoint.volumes {
-            let (record, map, page) = match volume {
+            let (record, map, page, record_pages) = match volume {
                 FrozenVolume::Damaged(record, retained) => {
                     directory.push(*record);
                     state.damaged.push(Rc::clone(retained));
                     continue;
                 }
-                FrozenVolume::Intact { record, map, page } => (record, map, page),
+                FrozenVolume::Intact { record, map, page, record_pages } => {
+                    (record, map, page, record_pages.clone())
+                }
             };
             let page = match page {
                 Some(page) => Rc::clone(page),
@@ -285,7 +303,12 @@ impl Inner {
                 generation: record.generation,
                 page: page.pointer,
             });
-            state.volumes.push(DurableVolume { id: record.id, page: Some(page), map: map.clone() });
+            state.volumes.push(DurableVolume {
+                id: record.id,
+                page: Some(page),
+                map: map.clone(),
+                record_pages,
+            });
         }
         state.top = encoder.directory(&directory)?;
         checkpoint.root.directory = state.top.directory.last().copied();
@@ -378,6 +401,7 @@ fn frozen((_, volume): (&VolumeId, &Volume)) -> Option<FrozenVolume> {
             record: Box::new(data.record.clone()),
             map: data.map.freeze(),
             page: data.page.clone(),
+            record_pages: data.record_pages.clone(),
         }),
         Volume::Damaged { directory, retained, .. } => {
             Some(FrozenVolume::Damaged(*directory, Rc::clone(retained)))

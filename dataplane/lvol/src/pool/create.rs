@@ -186,6 +186,7 @@ pub(super) fn superblock_of(
         root: None,
         exported: false,
         last_import: 0,
+        has_replicas: false,
         read_only: false,
     }
 }

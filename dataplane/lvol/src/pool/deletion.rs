@@ -79,6 +79,8 @@ impl Inner {
             if let Some(Volume::Deleting(Some(data))) = state.volumes.remove(&id) {
                 mark!("lvol-space-released");
                 data.map.release(&mut state.refcounts);
+                // Records of its last grants must not reach a later replica with the same id.
+                state.pending_records.retain(|record| record.volume != id);
             }
             if state.damaged().is_none() {
                 // All extents in use are known again.

@@ -97,6 +97,7 @@ fn assemble(image: MetadataImage, handle: &Handle) -> Pool {
     state.map_changes = u64::from(!replay.records.is_empty());
     state.written_map_changes = state.map_changes;
     state.unflushed_disks = if replay.records.is_empty() { 0 } else { u64::MAX };
+    state.boot = shared.lasting_boot_id();
     let inner = Rc::new(Inner {
         handle: handle.clone(),
         cluster: superblock.cluster,
@@ -138,6 +139,7 @@ fn initial_state(
         superblock,
         import_count: root.import_count,
         revision: root.revision,
+        boot: None,
         allocator,
         withheld: Vec::new(),
         refcounts: ExtentRefcounts::default(),
@@ -206,7 +208,12 @@ impl Inner {
             data.map.count_into(&mut seen, &mut counter);
             allocated.extend(counter.first);
             let RetainedPages { page, map, .. } = retained;
-            on_disk.volumes.push(DurableVolume { id: directory.volume, page, map });
+            on_disk.volumes.push(DurableVolume {
+                id: directory.volume,
+                page,
+                map,
+                record_pages: data.record_pages.clone(),
+            });
             let volume = match causes.of(&data) {
                 isolated if data.record.deleted.is_some() => Volume::Trash(Box::new(data), isolated),
                 Some(reason) => Volume::Isolated(Box::new(data), reason),

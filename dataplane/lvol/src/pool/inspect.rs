@@ -15,7 +15,7 @@ use crate::error::{DifferenceError, DiskRefusal, ImportError};
 use crate::id::{ClusterId, VolumeId};
 use crate::layout::{DamageReason, SLOT_OFFSETS, VERSION};
 pub use repair::repair;
-pub use report::{Finding, InspectedDisk, InspectedVolume, Inspection, Remedy, VolumeDetail};
+pub use report::{Finding, InspectedDisk, InspectedVolume, Inspection, Remedy, ReplicaDetail, VolumeDetail};
 
 /// Inspects a pool. Writes nothing. Members may be missing, the lead may not.
 ///
@@ -115,7 +115,7 @@ impl MetadataImage {
                     mapped += 1;
                     addresses.extend(pieces.addresses());
                 });
-                detail = Some(VolumeDetail::new(&data.record, mapped));
+                detail = Some(VolumeDetail::new(data, mapped));
             }
             let isolated = self.isolated(loaded).map(|reason| reason.to_string());
             volumes.push(InspectedVolume {
@@ -130,6 +130,7 @@ impl MetadataImage {
         inspection.findings = self.findings_of_disks(&inspection.disks);
         inspection.findings.extend(self.findings_of_metadata());
         inspection.findings.extend(findings_of_volumes(&volumes));
+        inspection.findings.extend(self.findings_of_replicas());
         inspection.volumes = volumes;
         inspection.version = VERSION;
         inspection
@@ -149,6 +150,15 @@ impl MetadataImage {
             Finding::new(disk, explanation, Remedy::ByHand)
         });
         missing.chain(stale).chain(unknown).collect()
+    }
+
+    fn findings_of_replicas(&self) -> impl Iterator<Item = Finding> {
+        let volumes = self.loaded().filter_map(|(_, loaded)| loaded.ok());
+        volumes.filter(|data| data.record.replica.pages.is_some() && data.record_pages.is_none()).map(|data| {
+            let explanation = "its member record is damaged, so any region may differ from the other replicas. Start the node: the \
+                               volume's target makes the copies equal and stores a new record";
+            Finding::new(format!("volume {}", data.record.id), explanation, Remedy::ByHand)
+        })
     }
 
     fn findings_of_metadata(&self) -> Vec<Finding> {

@@ -86,6 +86,11 @@ impl MetadataImage {
         let replay = read_journals(&lead, &superblock, &top.root, valid).await?;
         salvage_damaged(&loader, &mut volumes, &replay.records).await?;
         loader.forget_nodes();
+        for data in volumes.iter_mut().filter_map(|volume| volume.loaded.as_mut().ok()) {
+            if let Some(pointer) = data.record.replica.pages {
+                data.record_pages = loader.record_pages(pointer).await?;
+            }
+        }
         let mut image = Self { superblock, loader, present, top, replay, volumes, stale_disks };
         if !planted!("lvol-journal-not-replayed") {
             image.apply_journal();

@@ -186,7 +186,9 @@ impl Pool {
             self.inner.commit().await?;
         }
         self.inner.retry_waiting(id);
-        self.inner.quiesce(id).await;
+        if !planted!("member-fence-without-drain") {
+            self.inner.quiesce(id).await;
+        }
         let raised = shared.raised_epoch.complete(epoch);
         let changes = raised.map_err(|seen| VolumeError::StaleEpoch { ordered: epoch, seen })?;
         Ok(VolumeAtEpoch::new(&device, epoch, changes))
@@ -266,7 +268,7 @@ impl Pool {
         self.inner.change(id, |data| data.record.flags.hidden = false).await
     }
 
-    /// Stores the replication state of a volume.
+    /// Stores the replication state of a volume. Membership and record pages stay as they are.
     ///
     /// # Errors
     /// The reason why not.
@@ -274,7 +276,11 @@ impl Pool {
         if replica.history.len() > HISTORY_MAX {
             return Err(VolumeError::OutOfBounds("history"));
         }
-        self.inner.change(id, |data| data.record.replica = replica).await
+        let note = |data: &mut VolumeData| {
+            let ReplicaRecord { membership, pages, .. } = data.record.replica;
+            data.record.replica = ReplicaRecord { membership, pages, ..replica };
+        };
+        self.inner.change(id, note).await
     }
 
     /// Status of a volume.
@@ -292,6 +298,14 @@ impl Pool {
         let stuck = state.read_only.is_some()
             && data.device.as_ref().is_some_and(|device| device.shared().has_pending_changes());
         stuck || data.disks & 1_u64.checked_shl(u32::try_from(disk).unwrap_or(u32::MAX)).unwrap_or(0) != 0
+    }
+
+    /// Ids of the hidden volumes.
+    #[must_use]
+    pub fn hidden_volumes(&self) -> Vec<VolumeId> {
+        let state = self.inner.state.borrow();
+        let records = state.volumes.values().filter_map(Volume::data).map(|data| &data.record);
+        records.filter(|record| record.flags.hidden).map(|record| record.id).collect()
     }
 
     /// All volumes by id, snapshots included.

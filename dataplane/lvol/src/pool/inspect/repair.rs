@@ -5,7 +5,7 @@ use basalt_reactor::Handle;
 use super::{Inspection, Remedy, cluster_of, inspect};
 use crate::disk::{DiskIo, PoolDisk};
 use crate::error::{DiskRefusal, ImportError, ReadOnlyReason};
-use crate::pool::{Inner, Pool, PoolHealth};
+use crate::pool::{Inner, Pool, PoolHealth, Volume};
 
 /// Repairs a pool: rewrites damaged copies from intact ones, and accepts the loss of a damaged journal. Returns the findings that are left.
 /// Writes nothing if no finding can be repaired, or the pool has features that this program does not know.
@@ -43,8 +43,15 @@ pub async fn repair(handle: &Handle, disks: Vec<PoolDisk>) -> Result<Inspection,
 }
 
 impl Inner {
-    /// Makes a pool with a damaged journal writable. The lost changes stay lost.
+    /// Makes a pool with a damaged journal writable. The lost changes stay lost. Replicas lose their records, as any region may differ now.
     fn accept_loss(&self) {
-        self.state.borrow_mut().read_only = None;
+        let mut state = self.state.borrow_mut();
+        state.read_only = None;
+        for data in state.volumes.values_mut().filter_map(Volume::data_mut) {
+            if data.record.replica.pages.take().is_some() {
+                data.record_pages = None;
+                data.touch();
+            }
+        }
     }
 }

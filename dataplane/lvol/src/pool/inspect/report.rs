@@ -1,10 +1,15 @@
 //! Report of an inspection. `basaltd pool inspect --json` prints it, so its field names are an interface.
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use basalt_ids::ReplicaId;
 use serde::Serialize;
 use uuid::Uuid;
 
 use crate::id::{ClusterId, DiskId, Epoch, Generation, PoolId, PurgeOrder, Revision, VolumeId};
-use crate::layout::{DiskLayout, VolumeRecord};
+use crate::layout::{DiskLayout, StoredRecord};
+use crate::pool::VolumeData;
 
 /// Metadata of a pool, and what is wrong with it.
 #[derive(Clone, Debug, Serialize)]
@@ -128,6 +133,38 @@ pub struct VolumeDetail {
     pub history: Vec<(Epoch, u64)>,
     /// Has a dirty-region log.
     pub dirty_regions: bool,
+    /// State of a replica. `None`: the volume is none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub replica: Option<ReplicaDetail>,
+}
+
+/// State of a replica. The set and the regions are those of its last member record.
+#[derive(Clone, Debug, Serialize)]
+pub struct ReplicaDetail {
+    /// Number of the replica.
+    pub id: ReplicaId,
+    /// Block size in bytes that hosts see.
+    pub block_bytes: u32,
+    /// True if the member record is lost.
+    pub damaged: bool,
+    /// In-sync set; empty without a record.
+    pub members: BTreeSet<ReplicaId>,
+    /// Number of dirty regions.
+    pub dirty: usize,
+    /// Number of regions that each replica outside the set has missed.
+    pub missed: BTreeMap<ReplicaId, usize>,
+}
+
+impl fmt::Display for ReplicaDetail {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "replica {} served in blocks of {}, ", self.id, self.block_bytes)?;
+        let members: Vec<u32> = self.members.iter().map(|id| id.0).collect();
+        match (self.damaged, members.is_empty()) {
+            (true, _) => f.write_str("member record lost"),
+            (false, true) => f.write_str("no member record yet"),
+            (false, false) => write!(f, "in-sync set {members:?}, dirty regions: {}", self.dirty),
+        }
+    }
 }
 
 /// Problem of a pool.
@@ -164,13 +201,25 @@ pub enum Remedy {
 }
 
 impl VolumeDetail {
-    pub(super) fn new(record: &VolumeRecord, extents_mapped: u64) -> Self {
+    pub(super) fn new(data: &VolumeData, extents_mapped: u64) -> Self {
+        let record = &data.record;
         let kind = match (record.flags.snapshot, record.flags.thick) {
             (true, _) => "snapshot",
             (false, true) => "thick",
             (false, false) => "thin",
         };
         let replica = &record.replica;
+        let stored = data.record_pages.as_ref().map(|pages| pages.stored.borrow().clone());
+        let StoredRecord { boot, record: member } = stored.unwrap_or_default();
+        let missed = member.iter().flat_map(|member| &member.missed);
+        let detail = replica.membership.map(|membership| ReplicaDetail {
+            id: membership.replica,
+            block_bytes: membership.block_bytes,
+            damaged: data.record_pages.is_none(),
+            members: member.as_ref().map(|member| member.members.clone()).unwrap_or_default(),
+            dirty: member.as_ref().map_or(0, |member| member.dirty.len()),
+            missed: missed.map(|(id, regions)| (*id, regions.len())).collect(),
+        });
         Self {
             name: record.name.clone(),
             kind,
@@ -188,11 +237,12 @@ impl VolumeDetail {
             created: record.created,
             deleted: record.deleted,
             epoch: record.epoch,
-            set_version: record.set_version,
-            in_sync: replica.in_sync,
-            boot: Uuid::from_bytes(replica.boot),
+            set_version: member.map_or(record.set_version, |member| member.set_version.0),
+            in_sync: detail.as_ref().map_or(replica.in_sync, |detail| detail.members.contains(&detail.id)),
+            boot: boot.map_or(Uuid::from_bytes(replica.boot), |boot| Uuid::from_u64_pair(0, boot.0.get())),
             history: replica.history.iter().map(|entry| (entry.epoch, entry.set_version)).collect(),
-            dirty_regions: replica.dirty_regions.iter().any(Option::is_some),
+            dirty_regions: replica.pages.is_some(),
+            replica: detail,
         }
     }
 }

@@ -11,12 +11,13 @@ use crate::error::FaultCause;
 use crate::extent_map::{Body, Node};
 use crate::id::VolumeId;
 use crate::layout::{
-    DamageReason, GroupId, Leaf, PAGE_BYTES, PageHeader, PageKind, PageNumber, PagePointer, TwinPointer,
-    copies_of_group, decode_node,
+    DamageReason, GroupId, Leaf, PAGE_BYTES, PageHeader, PageKind, PageNumber, PagePointer, SparePage,
+    TwinPointer, copies_of_group, decode_node,
 };
 use crate::pool::checkpoint::{DurableState, DurableVolume};
 use crate::pool::inspect::Remedy;
 use crate::pool::load::{header_of, read_page};
+use crate::pool::record_pages::read_pair;
 use crate::pool::{Inner, StoredPage, Volume};
 
 /// Size of one read of the journal in bytes.
@@ -88,6 +89,7 @@ impl ScrubRun {
             if let Some(page) = page {
                 self.check_volume_page(id, page).await?;
             }
+            self.check_record_pages(id).await?;
             let mut rest = Vec::from_iter(root);
             while let Some(node) = rest.pop() {
                 rest.extend(self.check_map_node(id, node, &mut seen).await?);
@@ -112,6 +114,31 @@ impl ScrubRun {
         }
         drop((page, pool));
         self.spent(PAGE_BYTES as u64).await;
+        Ok(())
+    }
+
+    /// Checks the record pages of a replica, and replaces a pair that has rotted.
+    async fn check_record_pages(&mut self, id: VolumeId) -> Result<(), ScrubError> {
+        let pool = self.pool()?;
+        let Ok(lock) = pool.record_lock(id) else { return Ok(()) };
+        let held = lock.lock().await;
+        let Some(pages) = pool.record_pages(id) else { return Ok(()) };
+        let found = read_pair(&pages.pointer, |number| pool.locate_page(number)).await?;
+        let stored = pages.stored.borrow().clone();
+        if found.is_none_or(|found| found.spare == SparePage::Rotten || found.stored != stored) {
+            pages.sound.set(false);
+            let (outcome, remedy) = match pool.replace_record_pages(id, stored, |_| ()).await {
+                Ok(()) => ("it was rewritten from memory".to_owned(), Remedy::Rewrite),
+                Err(error) => (format!("it cannot be rewritten: {error}"), Remedy::ByHand),
+            };
+            self.found(
+                format!("volume {id}"),
+                format!("a page of its member record is damaged; {outcome}"),
+                remedy,
+            );
+        }
+        drop((held, pages, pool));
+        self.spent(2 * PAGE_BYTES as u64).await;
         Ok(())
     }
 

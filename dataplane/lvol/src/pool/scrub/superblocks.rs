@@ -180,6 +180,7 @@ impl Inner {
             root: None,
             exported: false,
             last_import: record.last_import,
+            has_replicas: false,
             read_only: false,
         }
     }

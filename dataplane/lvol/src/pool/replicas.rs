@@ -1,0 +1,156 @@
+//! Durable state of replicas: their id, the last session, the member record, the boot id (docs/replication-protocol.md).
+
+use std::num::NonZeroU64;
+use std::rc::Rc;
+
+use basalt_bdev::{BlockSize, Condition};
+use basalt_clock::planted;
+use basalt_ids::ReplicaId;
+use basalt_replica_wire::Session;
+
+use super::journal::Until;
+use super::{Pool, VolumeData};
+use crate::error::VolumeError;
+use crate::id::VolumeId;
+use crate::layout::{BootId, HISTORY_MAX, HistoryEntry, Membership, StoredRecord};
+use crate::volume::VolumeAtEpoch;
+
+impl Pool {
+    /// Makes a volume a replica, durably, and allocates its record pages. A replica of this id and block stays as it is; any other one loses its record.
+    ///
+    /// # Errors
+    /// The reason why not.
+    pub async fn make_replica(
+        &self,
+        id: VolumeId,
+        replica: ReplicaId,
+        block: BlockSize,
+    ) -> Result<Membership, VolumeError> {
+        if block != BlockSize::B512 && block != BlockSize::B4096 {
+            return Err(VolumeError::OutOfBounds("block size"));
+        }
+        let inner = Rc::clone(&self.inner);
+        // A task of its own, so that a caller that goes away frees no page that is being written.
+        let made = self.inner.handle.spawn(async move {
+            let lock = inner.record_lock(id)?;
+            let _held = lock.lock().await;
+            let found = inner.state.borrow_mut().ready_mut(id).map(|data| data.record.replica.membership);
+            let found = found.ok_or(VolumeError::NotFound(id))?;
+            let session = found.and_then(|found| found.session);
+            let wanted = Membership { replica, block_bytes: block.bytes(), session };
+            if found != Some(wanted) {
+                let change = |data: &mut VolumeData| data.record.replica.membership = Some(wanted);
+                inner.replace_record_pages(id, StoredRecord::default(), change).await?;
+            }
+            Ok(wanted)
+        });
+        made.await
+    }
+
+    /// Fences all channels of a volume at once, whatever their epoch. Requests that have begun run on.
+    pub fn cut_off(&self, id: VolumeId) {
+        let device = self.inner.state.borrow_mut().ready_mut(id).and_then(|data| data.device.clone());
+        if let Some(shared) = device.as_ref().map(|device| device.shared()) {
+            shared.raised_epoch.revoke(&shared.epoch_changes);
+        }
+    }
+
+    /// Gives a replica to a session: [`Pool::raise_epoch`], with the session in the same checkpoint. It waits for a store in flight.
+    /// Earlier sessions of the same epoch need [`Pool::cut_off`] before.
+    ///
+    /// # Errors
+    /// As for [`Pool::raise_epoch`]; [`VolumeError::WrongKind`] if the volume is no replica.
+    pub async fn begin_session(&self, id: VolumeId, session: Session) -> Result<VolumeAtEpoch, VolumeError> {
+        let lock = self.inner.record_lock(id)?;
+        let _held = lock.lock().await;
+        self.inner.check_writable()?;
+        self.inner
+            .state
+            .borrow_mut()
+            .ready_mut(id)
+            .ok_or(VolumeError::NotFound(id))?
+            .note_session(session)?;
+        let device = self.raise_epoch(id, session.epoch).await?;
+        // The session sees the drained writes, so the end of the process must not take them back.
+        self.inner.commit_map_changes(Until::Written).await?;
+        Ok(device)
+    }
+
+    /// Last store of a replica. `None`: it is damaged, or the volume is no replica.
+    #[must_use]
+    pub fn member_record(&self, id: VolumeId) -> Option<StoredRecord> {
+        self.inner.record_pages(id).map(|pages| pages.stored.borrow().clone())
+    }
+
+    /// Stores the record of a replica durably, as a rule with one write. The future must run to its end.
+    ///
+    /// # Errors
+    /// The reason why not. The disk may hold the old record or the new one.
+    pub async fn store_member_record(&self, id: VolumeId, stored: StoredRecord) -> Result<(), VolumeError> {
+        let inner = &self.inner;
+        let lock = inner.record_lock(id)?;
+        let _held = lock.lock().await;
+        inner.check_writable()?;
+        inner.state.borrow_mut().ready_mut(id).ok_or(VolumeError::NotFound(id))?.membership_mut()?;
+        match inner.record_pages(id).filter(|pages| pages.sound.get()) {
+            Some(pages) if planted!("member-record-not-persisted") => {
+                pages.stored.replace(stored);
+                Ok(())
+            }
+            Some(pages) => inner.write_record(&pages, stored, true).await,
+            None => inner.replace_record_pages(id, stored, |_| ()).await,
+        }
+    }
+
+    /// Present boot id. It outlives the process if the write caches are known to, and ends with a resume. `None`: a disk has lost writes.
+    #[must_use]
+    pub fn boot_id(&self) -> Option<BootId> {
+        let inner = &self.inner;
+        let lost = |condition| matches!(condition, Condition::WritesLost(_) | Condition::Shortened(_));
+        if inner.disks.borrow().iter().flatten().any(|disk| lost(disk.device.info().condition())) {
+            return None;
+        }
+        let random = || BootId(NonZeroU64::MIN | inner.handle.random_u64());
+        Some(*inner.state.borrow_mut().boot.get_or_insert_with(random))
+    }
+
+    /// Erases an ended boot id from the record of a replica: the next process knows of no failed flush, and may have that id again.
+    /// The write is not flushed, as it matters only while the cache lives. The future must run to its end.
+    ///
+    /// # Errors
+    /// The write failed.
+    pub async fn erase_boot_id(&self, id: VolumeId) -> Result<(), VolumeError> {
+        let lock = self.inner.record_lock(id)?;
+        let _held = lock.lock().await;
+        let Some(pages) = self.inner.record_pages(id) else { return Ok(()) };
+        let stored = pages.stored.borrow().clone();
+        let forbidden = self.inner.check_writable().is_err_and(|reason| !reason.is_resumable());
+        if forbidden || stored.boot.is_none() || stored.boot == self.boot_id() {
+            return Ok(());
+        }
+        self.inner.write_record(&pages, StoredRecord { boot: None, ..stored }, false).await
+    }
+}
+
+impl VolumeData {
+    fn membership_mut(&mut self) -> Result<&mut Membership, VolumeError> {
+        self.record.replica.membership.as_mut().ok_or(VolumeError::WrongKind(self.record.id, "no replica"))
+    }
+
+    /// Notes a session for the next checkpoint, and a new epoch in the history.
+    fn note_session(&mut self, session: Session) -> Result<(), VolumeError> {
+        if session.epoch < self.record.epoch {
+            return Err(VolumeError::StaleEpoch { ordered: session.epoch, seen: self.record.epoch });
+        }
+        let before = self.membership_mut()?.session.replace(session);
+        if before.is_none_or(|before| before.epoch != session.epoch) {
+            let pages = self.record_pages.as_ref();
+            let version = pages.and_then(|pages| Some(pages.stored.borrow().record.as_ref()?.set_version.0));
+            let history = &mut self.record.replica.history;
+            history.push(HistoryEntry { epoch: session.epoch, set_version: version.unwrap_or(0) });
+            history.drain(..history.len().saturating_sub(HISTORY_MAX));
+        }
+        self.touch();
+        Ok(())
+    }
+}

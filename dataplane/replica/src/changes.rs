@@ -1,0 +1,58 @@
+//! Answer to `Call::Changes`, bounded in time and size. It may name too much, never too little.
+
+use std::ops::Range;
+
+use basalt_bdev::BlockDevice;
+use basalt_ids::VolumeId;
+use basalt_lvol::{LogicalVolume, Pool, VolumeError};
+use basalt_reactor::Handle;
+use basalt_replica_wire::{CallError, LocalFuture, Reply};
+
+use crate::member::failure;
+
+/// Most leaves of the extent maps that one call compares, one in each turn. The rest of its range counts as changed.
+const LEAVES_MAX: usize = 1024;
+
+/// Returns the bytes of `range` in which a volume may differ from a snapshot, or from zeroes.
+pub(crate) fn changes(
+    handle: &Handle,
+    pool: &Pool,
+    volume: &LogicalVolume,
+    since: Option<VolumeId>,
+    range: Range<u64>,
+) -> LocalFuture<Result<Reply, CallError>> {
+    let (handle, pool, id) = (handle.clone(), pool.clone(), volume.id());
+    let mut rest = range.start..range.end.min(volume.info().bytes());
+    Box::pin(async move {
+        let mut ranges = Vec::new();
+        for _ in 0..LEAVES_MAX {
+            rest.start = match pool.next_changes(id, since, rest.clone(), &mut ranges) {
+                Err(VolumeError::NotFound(missing)) if missing != id => return Err(CallError::NotReady),
+                next => next.map_err(failure)?,
+            };
+            merge(&mut ranges, Reply::RANGES_MAX);
+            if rest.is_empty() {
+                return Ok(Reply::Changes(ranges));
+            }
+            handle.yield_now().await;
+        }
+        ranges.push(rest);
+        merge(&mut ranges, Reply::RANGES_MAX);
+        Ok(Reply::Changes(ranges))
+    })
+}
+
+/// Closes the smallest gaps until `most` ranges are left.
+fn merge(ranges: &mut Vec<Range<u64>>, most: usize) {
+    let Some(last) = ranges.len().checked_sub(most + 1) else { return };
+    let gap = |before: &Range<u64>, after: &Range<u64>| (after.start - before.end, after.start);
+    let mut gaps: Vec<_> = ranges.windows(2).map(|pair| gap(&pair[0], &pair[1])).collect();
+    let widest = *gaps.select_nth_unstable(last).1;
+    ranges.dedup_by(|after, before| {
+        let closed = gap(before, after) <= widest;
+        if closed {
+            before.end = after.end;
+        }
+        closed
+    });
+}

@@ -1,0 +1,131 @@
+//! Device of one session: a logical volume in the block size that hosts see, with the same abilities on every pool.
+//!
+//! A request that covers whole blocks of the pool goes there with its range converted. Others are [`crate::partial_blocks`]. A power failure may tear a
+//! block of 4096 bytes on a pool with blocks of 512.
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use basalt_bdev::provider::{DEFAULT_QUEUE_DEPTH, check};
+use basalt_bdev::{
+    BlockCount, BlockDevice, BlockSize, Capabilities, Channel, Completion, DeviceInfo, DeviceState, Lba,
+    OpenError, Operation, Rejected, Request,
+};
+use basalt_reactor::Handle;
+
+use crate::partial_blocks::PartialBlocks;
+
+/// Device of one session. The volume below is fenced with the session, also for channels that open later.
+#[derive(Clone, Debug)]
+pub(crate) struct SessionDevice {
+    volume: Arc<dyn BlockDevice>,
+    info: Arc<DeviceInfo>,
+}
+
+impl SessionDevice {
+    pub(crate) fn new(volume: Arc<dyn BlockDevice>, block: BlockSize) -> Self {
+        let below = volume.info();
+        let blocks = |count| block.blocks_in(below.block_size().bytes_of(count)).max(BlockCount(1));
+        // A write that is not aligned to the pool's blocks is several writes there.
+        let atomic = if block < below.block_size() { BlockCount(1) } else { blocks(below.atomic_write()) };
+        let info = DeviceInfo::new(below.name(), below.uuid(), block, blocks(below.blocks()))
+            .with_volatile_write_cache(below.volatile_write_cache())
+            .with_atomic_write(atomic)
+            .with_optimal_io(blocks(below.optimal_io()))
+            .with_max_transfer(blocks(below.max_transfer()))
+            .with_capabilities(Capabilities::UNMAP | Capabilities::UNMAP_ZEROES | Capabilities::WRITE_ZEROES);
+        Self { volume, info: Arc::new(info) }
+    }
+}
+
+impl BlockDevice for SessionDevice {
+    /// Properties with the present size and state of the volume. It writes only after a change, as every request asks.
+    fn info(&self) -> &DeviceInfo {
+        let (below, info) = (self.volume.info(), &*self.info);
+        while info.bytes() != below.bytes() {
+            info.set_blocks(info.block_size().blocks_in(below.bytes()));
+        }
+        if info.read_only() != below.read_only() {
+            info.set_read_only(below.read_only());
+        }
+        if below.state() == DeviceState::Removed {
+            info.set_removed();
+        }
+        info
+    }
+
+    fn open(&self, handle: &Handle) -> Result<Box<dyn Channel>, OpenError> {
+        let below = self.volume.info();
+        let partial = match self.info.block_size() < below.block_size() {
+            true => Some(PartialBlocks::open(handle, &*self.volume)?),
+            false => None,
+        };
+        Ok(Box::new(SessionChannel {
+            device: self.clone(),
+            volume: self.volume.open(handle)?,
+            pool_block: below.block_size(),
+            unmap_zeroes: below.capabilities().contains(Capabilities::UNMAP_ZEROES),
+            partial,
+            refused: Vec::new(),
+        }))
+    }
+}
+
+struct SessionChannel {
+    device: SessionDevice,
+    volume: Box<dyn Channel>,
+    pool_block: BlockSize,
+    /// Unmapped blocks of the volume read as zeroes.
+    unmap_zeroes: bool,
+    /// Present if the pool's blocks are the larger ones.
+    partial: Option<Rc<PartialBlocks>>,
+    /// Completions of invalid requests. At most [`DEFAULT_QUEUE_DEPTH`].
+    refused: Vec<Completion>,
+}
+
+impl Channel for SessionChannel {
+    fn submit(&mut self, mut request: Request) -> Result<(), Rejected> {
+        let info = self.device.info();
+        if let Err(error) = check(info, &request) {
+            if self.refused.len() >= DEFAULT_QUEUE_DEPTH {
+                return Err(Rejected(request));
+            }
+            self.refused.push(request.complete(Err(error)));
+            return Ok(());
+        }
+        let Request { operation, lba, blocks, .. } = request;
+        if operation == Operation::Unmap && !self.unmap_zeroes {
+            // Members stay equal only if they all read zeroes afterwards.
+            request.operation = Operation::WriteZeroes { unmap: true, fua: false };
+        }
+        let (offset, bytes) = (info.block_size().offset_of(lba), info.block_size().bytes_of(blocks));
+        let submitted = match &self.partial {
+            Some(partial)
+                if operation != Operation::Flush
+                    && !(offset | bytes).is_multiple_of(self.pool_block.bytes().into()) =>
+            {
+                partial.start(request, offset..offset + bytes)
+            }
+            _ => {
+                request.lba = Lba(self.pool_block.blocks_in(offset).0);
+                request.blocks = self.pool_block.blocks_in(bytes);
+                self.volume.submit(request)
+            }
+        };
+        submitted.map_err(|Rejected(request)| Rejected(Request { operation, lba, blocks, ..request }))
+    }
+
+    fn poll(&mut self, completions: &mut Vec<Completion>) -> usize {
+        let before = completions.len();
+        self.volume.poll(completions);
+        completions.append(&mut self.refused);
+        if let Some(partial) = &self.partial {
+            partial.take_done(completions);
+        }
+        completions.len() - before
+    }
+
+    fn abort(&mut self, tag: u64) {
+        self.volume.abort(tag);
+    }
+}

@@ -1,0 +1,56 @@
+//! Holder: lets other nodes copy a committed snapshot.
+
+use std::future::ready;
+use std::sync::Arc;
+
+use basalt_bdev::{BlockDevice, BlockSize};
+use basalt_ids::VolumeId;
+use basalt_lvol::{LogicalVolume, Pool, VolumeError, VolumeStatus};
+use basalt_reactor::Handle;
+use basalt_replica_wire::{Call, CallError, LocalFuture, Raised, Reply, Responder, Session};
+
+use crate::changes::changes;
+use crate::device::SessionDevice;
+
+/// Read-only end of links to a snapshot, in blocks of 4096 bytes. The data never changes, so it serves any session and fences none.
+#[derive(Clone, Debug)]
+pub struct Holder {
+    handle: Handle,
+    pool: Pool,
+    snapshot: Arc<LogicalVolume>,
+}
+
+impl Holder {
+    /// Opens a snapshot. The caller knows that this copy is the committed one.
+    ///
+    /// # Errors
+    /// The volume is not in service, or is no snapshot.
+    pub fn new(handle: &Handle, pool: &Pool, id: VolumeId) -> Result<Self, VolumeError> {
+        match pool.volume(id) {
+            Some(VolumeStatus::Ready(record, snapshot)) if record.flags.snapshot => {
+                Ok(Self { handle: handle.clone(), pool: pool.clone(), snapshot })
+            }
+            Some(VolumeStatus::Ready(..)) => Err(VolumeError::WrongKind(id, "no snapshot")),
+            _ => Err(VolumeError::NotFound(id)),
+        }
+    }
+}
+
+impl Responder for Holder {
+    fn call(&self, _: Session, call: Call) -> LocalFuture<Result<Reply, CallError>> {
+        let size = self.snapshot.info().bytes();
+        Box::pin(ready(match call {
+            Call::Changes { since, range } => {
+                return changes(&self.handle, &self.pool, &self.snapshot, since, range);
+            }
+            Call::RaiseEpoch => {
+                Ok(Reply::Raised(Raised { record: None, damaged: false, intact: true, size }))
+            }
+            Call::Lease | Call::Release | Call::Store(_) | Call::Snapshot(_) => Err(CallError::NoSession),
+        }))
+    }
+
+    fn device(&self, _: Session) -> Result<Arc<dyn BlockDevice>, CallError> {
+        Ok(Arc::new(SessionDevice::new(self.snapshot.clone(), BlockSize::B4096)))
+    }
+}

@@ -1,0 +1,234 @@
+//! Copy of a committed snapshot from a holder.
+//!
+//! The data goes into a hidden volume, the *partial copy*. The snapshot is taken of that, so it exists only with all of its data. A crash leaves
+//! the partial copy, which the next start deletes.
+
+use std::cell::RefCell;
+use std::ops::Range;
+use std::time::Duration;
+
+use basalt_bdev::{AsyncChannel, BlockDevice, BlockSize, IoError, Lba, OpenError};
+use basalt_dma::Buffer;
+use basalt_ids::{Generation, VolumeId};
+use basalt_lvol::layout::{PIECES, UNIT_BYTES, VolumeIdentity};
+use basalt_lvol::{NewSnapshot, NewVolume, Pool, VolumeError, VolumeStatus};
+use basalt_reactor::Handle;
+use basalt_replica_wire::{Call, CallError, Link, Reply};
+use futures::{StreamExt, stream};
+
+use crate::partial_blocks::length;
+
+/// Bytes of the snapshot that one call asks about.
+const WINDOW_BYTES: u64 = 64 << 20;
+/// Most pieces in flight.
+const COPY_DEPTH: usize = 8;
+/// Generation of all partial copies. No order names them.
+const PARTIAL_GENERATION: Generation = Generation(0);
+
+/// Order to copy a snapshot.
+#[derive(Clone, Debug)]
+pub struct SnapshotCopy {
+    /// Snapshot to make. This node must not be among its holders, unless by an earlier copy.
+    pub snapshot: NewSnapshot,
+    /// Older snapshot of which both nodes are holders. Only changes since then are copied, and the rest is shared with it.
+    pub base: Option<VolumeId>,
+    /// Longest wait for one answer of the holder.
+    pub deadline: Duration,
+}
+
+/// Reason why a snapshot was not copied. Another attempt begins anew.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum CopyError {
+    /// Failed call.
+    #[error(transparent)]
+    Call(#[from] CallError),
+    /// Missed deadline.
+    #[error("the holder did not answer in time")]
+    TimedOut,
+    /// Answer that does not fit its call.
+    #[error("the holder's answer does not fit the question")]
+    Answer,
+    /// Device without a channel.
+    #[error("the snapshot or its copy cannot be opened: {0}")]
+    Open(#[from] OpenError),
+    /// Failed read.
+    #[error("the holder's snapshot cannot be read: {0}")]
+    Read(IoError),
+    /// Failed write.
+    #[error("the copy cannot be written: {0}")]
+    Write(IoError),
+    /// Failure of this node's pool.
+    #[error(transparent)]
+    Pool(#[from] VolumeError),
+}
+
+/// Copies a snapshot over a link to its [`crate::Holder`], durably. It replaces one that an aborted attempt has left, and keeps a finished copy.
+///
+/// `pace` is awaited with the bytes of each read before it. To cancel, close the link and await the future.
+///
+/// # Errors
+/// The first failure.
+pub async fn copy_snapshot(
+    handle: &Handle,
+    pool: &Pool,
+    link: &dyn Link,
+    order: SnapshotCopy,
+    pace: impl AsyncFn(u64),
+) -> Result<(), CopyError> {
+    let partial = partial_id(order.snapshot.id);
+    delete(pool, partial, PARTIAL_GENERATION).await?;
+    if is_copied(pool, order.snapshot.id) {
+        return Ok(());
+    }
+    let copied = Copier { handle, pool, link, order }.run(&pace).await;
+    let deleted = delete(pool, partial, PARTIAL_GENERATION).await;
+    copied.and(deleted.map_err(CopyError::Pool))
+}
+
+/// True if the pool has this snapshot from [`copy_snapshot`]. One that a member took may be of an aborted attempt.
+#[must_use]
+pub fn is_copied(pool: &Pool, id: VolumeId) -> bool {
+    matches!(pool.volume(id), Some(VolumeStatus::Ready(record, _)) if record.origin == Some(partial_id(id)))
+}
+
+/// Deletes the partial copies that a crash has left. Call it after an import, before any copy begins.
+///
+/// # Errors
+/// The pool cannot be changed.
+pub async fn discard_partial_copies(pool: &Pool) -> Result<(), VolumeError> {
+    for id in pool.hidden_volumes() {
+        delete(pool, id, PARTIAL_GENERATION).await?;
+    }
+    Ok(())
+}
+
+/// Id of a snapshot's partial copy. The complement has another UUID variant, so no volume has it.
+fn partial_id(snapshot: VolumeId) -> VolumeId {
+    VolumeId::from_bytes(snapshot.to_bytes().map(|byte| !byte))
+}
+
+async fn delete(pool: &Pool, id: VolumeId, generation: Generation) -> Result<(), VolumeError> {
+    if pool.volume(id).is_some() { pool.delete_volume(id, generation).await } else { Ok(()) }
+}
+
+struct Copier<'a> {
+    handle: &'a Handle,
+    pool: &'a Pool,
+    link: &'a dyn Link,
+    order: SnapshotCopy,
+}
+
+impl Copier<'_> {
+    async fn run(mut self, pace: &impl AsyncFn(u64)) -> Result<(), CopyError> {
+        let Reply::Raised(raised) = self.in_time(self.link.call(Call::RaiseEpoch)).await?? else {
+            return Err(CopyError::Answer);
+        };
+        let source = self.in_time(self.link.device()).await??;
+        if source.info().block_size() != BlockSize::B4096 {
+            return Err(CopyError::Answer);
+        }
+        if !self.has_base(raised.size).await? {
+            self.order.base = None;
+        }
+        let new = self.partial_copy(raised.size);
+        let partial = match self.order.base {
+            Some(base) => self.pool.clone_snapshot(base, new).await?,
+            None => self.pool.create_volume(new).await?,
+        };
+        let from = AsyncChannel::new(self.handle, source.open(self.handle)?);
+        let to = AsyncChannel::new(self.handle, partial.open(self.handle)?);
+        let piece_bytes = self.pool.extent_bytes() / PIECES as u64;
+        for window in split(0..raised.size, WINDOW_BYTES) {
+            // After an error it starts no more pieces, and waits for those in flight.
+            let result = RefCell::new(Ok(()));
+            let pieces = self.changes(window).await?.into_iter().flat_map(|range| split(range, piece_bytes));
+            let copies = pieces
+                .take_while(|_| result.borrow().is_ok())
+                .map(|piece| self.copy(&from, &to, piece, pace));
+            let mut running = stream::iter(copies).buffer_unordered(COPY_DEPTH);
+            while let Some(copied) = running.next().await {
+                if result.borrow().is_ok() {
+                    *result.borrow_mut() = copied;
+                }
+            }
+            result.replace(Ok(()))?;
+        }
+        let snapshot = self.order.snapshot;
+        delete(self.pool, snapshot.id, snapshot.generation).await?;
+        self.pool.snapshot(partial.id(), snapshot).await?;
+        Ok(())
+    }
+
+    /// True if both sides have the base in service. It may be damaged, or deleted since the order.
+    async fn has_base(&self, size: u64) -> Result<bool, CopyError> {
+        let here = self.order.base.and_then(|base| self.pool.volume(base));
+        if !matches!(here, Some(VolumeStatus::Ready(record, _)) if record.size <= size) {
+            return Ok(false);
+        }
+        match self.changes(0..0).await {
+            Err(CopyError::Call(CallError::NotReady)) => Ok(false),
+            there => there.map(|_| true),
+        }
+    }
+
+    fn partial_copy(&self, size: u64) -> NewVolume {
+        let NewSnapshot { id, epoch, identity, .. } = self.order.snapshot.clone();
+        let name = format!("partial copy of {id}");
+        let identity = VolumeIdentity { nqn: name.clone(), ..identity };
+        NewVolume {
+            id: partial_id(id),
+            generation: PARTIAL_GENERATION,
+            epoch,
+            name,
+            identity,
+            size,
+            thin: true,
+            hidden: true,
+        }
+    }
+
+    async fn changes(&self, window: Range<u64>) -> Result<Vec<Range<u64>>, CopyError> {
+        let call = Call::Changes { since: self.order.base, range: window.clone() };
+        let fits = |range: &Range<u64>| {
+            window.start <= range.start
+                && range.end <= window.end
+                && (range.start | range.end).is_multiple_of(UNIT_BYTES)
+        };
+        match self.in_time(self.link.call(call)).await?? {
+            Reply::Changes(ranges) if ranges.iter().all(fits) => Ok(ranges),
+            _ => Err(CopyError::Answer),
+        }
+    }
+
+    async fn copy(
+        &self,
+        from: &AsyncChannel,
+        to: &AsyncChannel,
+        piece: Range<u64>,
+        pace: &impl AsyncFn(u64),
+    ) -> Result<(), CopyError> {
+        let bytes = piece.end - piece.start;
+        let place = |block: BlockSize| (Lba(block.blocks_in(piece.start).0), block.blocks_in(bytes));
+        pace(bytes).await;
+        let (lba, blocks) = place(BlockSize::B4096);
+        let read = from.read(lba, blocks, Buffer::zeroed(length(piece.start, piece.end)));
+        let data = self.in_time(read).await?.map_err(CopyError::Read)?;
+        let (lba, blocks) = place(self.pool.block_size());
+        // Zeroes become holes.
+        let written = match data.iter().all(|byte| *byte == 0) {
+            true => to.write_zeroes(lba, blocks).await,
+            false => to.write(lba, blocks, data, false).await.map(drop),
+        };
+        written.map_err(CopyError::Write)
+    }
+
+    async fn in_time<T>(&self, future: impl Future<Output = T>) -> Result<T, CopyError> {
+        self.handle.timeout(self.order.deadline, future).await.ok_or(CopyError::TimedOut)
+    }
+}
+
+/// Splits a range at the multiples of `unit`.
+fn split(range: Range<u64>, unit: u64) -> impl Iterator<Item = Range<u64>> {
+    let Range { start, end } = range;
+    (start / unit..end.div_ceil(unit)).map(move |index| start.max(index * unit)..end.min((index + 1) * unit))
+}
