@@ -121,6 +121,18 @@ impl Member {
         }
     }
 
+    /// Ends a session below `epoch`, waits for its store, and returns the record. `None`: it is damaged.
+    ///
+    /// After [`Pool::raise`] with that epoch, no earlier mirror can change the answer.
+    pub async fn record_behind_fence(&self, epoch: Epoch) -> Option<StoredRecord> {
+        if self.0.session.get().is_some_and(|session| session.epoch < epoch) {
+            self.0.end_session(Phase::Ended);
+        }
+        let store = self.0.store.borrow().clone();
+        drop(join_all(store).await);
+        self.0.pool.member_record(self.0.volume.id())
+    }
+
     /// Ends the session if the pool may have lost writes, and notes that on disk. Every call does so too.
     pub fn check_boot(&self) {
         self.0.check_boot();

@@ -37,6 +37,7 @@ stands! {
     command = "command",
     page = "page",
     reservation = "reservation",
+    replica_call = "replica-call",
     controller = "controller",
     bringup = "bringup",
     hostile_host = "hostile-host",

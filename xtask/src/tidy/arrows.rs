@@ -101,6 +101,7 @@ const ARROWS: &[(&str, &[&str])] = &[
             "nvmf-tcp",
             "nvmf-transport",
             "reactor",
+            "replica-wire",
         ],
     ),
     (

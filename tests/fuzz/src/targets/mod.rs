@@ -37,6 +37,12 @@ pub const ALL: &[Target] = &[
     },
     Target { name: "reservation", what: "saved reservations", cases: 500_000, run: wire::reservation },
     Target {
+        name: "replica-call",
+        what: "calls to a member, and its answers",
+        cases: 100_000,
+        run: wire::replica_call,
+    },
+    Target {
         name: "controller",
         what: "the target's core: any commands on admin and I/O queues",
         cases: 60_000,

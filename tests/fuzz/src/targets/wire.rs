@@ -17,6 +17,7 @@ use basalt_nvme_wire::register::{Capabilities, Configuration, ControllerStatus, 
 use basalt_nvme_wire::reservation::{Acquire, NotificationPage, ParsedReport, Register, Release, Report};
 use basalt_nvme_wire::{Cqe, ReadWrite, Sgl, Sqe, dsm};
 use basalt_nvmf_target::ReservationState;
+use basalt_replica_wire::{MESSAGE_BYTES_MAX, decode_answer, decode_call, encode_answer, encode_call};
 use zerocopy::FromBytes;
 
 /// Parses a PDU. The first byte chooses receiver and digests.
@@ -155,5 +156,19 @@ pub(super) fn reservation(bytes: &[u8]) {
         if let Ok(state) = ReservationState::decode(namespace, &repaired) {
             assert_eq!(ReservationState::decode(namespace, &state.encode(namespace)), Ok(state));
         }
+    }
+}
+
+/// Parses a call to a member, or an answer.
+pub(super) fn replica_call(bytes: &[u8]) {
+    if let Ok((session, call)) = decode_call(bytes) {
+        let again = encode_call(session, &call);
+        assert!(again.len() <= MESSAGE_BYTES_MAX);
+        assert_eq!(decode_call(&again), Ok((session, call)));
+    }
+    if let Ok(answer) = decode_answer(bytes) {
+        let again = encode_answer(&answer);
+        assert!(again.len() <= MESSAGE_BYTES_MAX);
+        assert_eq!(decode_answer(&again), Ok(answer));
     }
 }
