@@ -9,6 +9,7 @@
 //!
 //! Begin reading at [`Sqe`], [`Cqe`] and [`Status`]; a transport begins at [`pdu`].
 
+pub mod call;
 mod command;
 mod completion;
 mod connect_field;

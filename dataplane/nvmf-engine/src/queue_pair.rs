@@ -68,6 +68,11 @@ impl QueuePair {
         &self.queue
     }
 
+    /// Share of the reactor's memory.
+    pub fn quota(&mut self) -> &mut BufferQuota {
+        &mut self.in_flight.table.quota
+    }
+
     /// Requests that devices have.
     #[must_use]
     pub fn submitted(&self) -> usize {

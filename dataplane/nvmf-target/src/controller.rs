@@ -1,5 +1,8 @@
 //! A controller: its lifecycle and its admin commands, run on the reactor of its admin queue.
 
+mod abort;
+mod calls;
+mod challenge;
 mod leave;
 mod notices;
 mod reservations;
@@ -7,6 +10,7 @@ mod waiting;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,15 +21,16 @@ use basalt_nvme_wire::opcode::Admin;
 use basalt_nvme_wire::register::{
     Capabilities, Configuration, ControllerStatus, Property, ShutdownNotice, ShutdownStatus, VERSION_2_0,
 };
-use basalt_nvme_wire::{Sgl, Sqe, Status, fabrics};
-use basalt_nvmf_transport::{CommandId, QueueId, TransportLimits};
+use basalt_nvme_wire::{Sgl, Sqe, Status, call, fabrics};
+use basalt_nvmf_transport::{CommandId, TransportLimits};
 use zerocopy::IntoBytes;
 
+use self::calls::Calls;
 use self::leave::Leave;
 use self::notices::Notices;
 use self::reservations::PendingFeature;
 use self::waiting::EarlierQueues;
-use crate::abort::{AbortOrder, AbortTicket};
+use crate::abort::AbortTicket;
 use crate::events::Events;
 use crate::features::{self, Features};
 use crate::identify::{self, KEEP_ALIVE_GRANULARITY};
@@ -103,6 +108,8 @@ pub(crate) struct Controller {
     /// Abort commands that wait for the queue that they are about.
     aborts: Vec<(CommandId, Arc<AbortTicket>)>,
     leave: Leave,
+    calls: Calls,
+    challenge_sent: Option<NonZeroU32>,
 }
 
 impl Controller {
@@ -141,6 +148,8 @@ impl Controller {
             reset_commands: Vec::new(),
             aborts: Vec::new(),
             leave: Leave::default(),
+            calls: Calls::default(),
+            challenge_sent: None,
         };
         controller.set_keep_alive(keep_alive_ms);
         controller.refresh();
@@ -151,6 +160,10 @@ impl Controller {
 
     pub(crate) fn link(&self) -> &Arc<ControllerLink> {
         &self.link
+    }
+
+    fn namespaces(&self) -> Arc<[Arc<Namespace>]> {
+        self.subsystem.namespaces_of(&self.link)
     }
 
     /// Keep alive timeouts are rounded up to the granularity that identify tells (Base 5.27.1.12).
@@ -197,7 +210,7 @@ impl Controller {
     }
 
     fn refresh_namespaces(&mut self) {
-        let namespaces = self.subsystem.namespaces();
+        let namespaces = self.namespaces();
         let now: BTreeMap<Nsid, Seen> = namespaces.iter().map(|n| (n.nsid(), seen(n))).collect();
         if now == self.seen {
             return;
@@ -233,11 +246,11 @@ impl Controller {
         if let Some(command) = self.reset_commands.pop() {
             return Some((command, Reply::status(Status::ABORT_REQUESTED)));
         }
-        if let Some(ended) = self.next_feature().or_else(|| self.next_abort()) {
+        if let Some(ended) = self.next_feature().or_else(|| self.next_abort()).or_else(|| self.next_answer())
+        {
             return Some(ended);
         }
-        let features = &self.features;
-        let (command, event) = self.events.next(|event| features.reports(event))?;
+        let (command, event) = self.next_async_event()?;
         Some((command, Reply::result(event.emit())))
     }
 
@@ -253,6 +266,9 @@ impl Controller {
     }
 
     fn dispatch(&mut self, now: Instant, sqe: &Sqe, data: Option<&[u8]>) -> Result<Step, Status> {
+        if matches!(sqe.opcode, call::CALL | call::FETCH_ANSWER) {
+            return self.call_command(sqe, data);
+        }
         let opcode = Admin::from_code(sqe.opcode).ok_or(Status::INVALID_OPCODE.dnr())?;
         if !sqe.is_plain() {
             return Err(Status::INVALID_FIELD.dnr());
@@ -268,6 +284,7 @@ impl Controller {
             Admin::GetFeatures => self.get_feature(sqe),
             Admin::KeepAlive => Ok(Step::DONE),
             Admin::AsyncEventRequest => {
+                self.note_event_request();
                 let pending = self.events.request(CommandId(sqe.command_id.get()));
                 pending.map(|()| Step::Pending).ok_or(Status::AER_LIMIT_EXCEEDED)
             }
@@ -371,7 +388,7 @@ impl Controller {
 
     fn identify(&mut self, sqe: &Sqe) -> Result<Step, Status> {
         self.note_look(sqe);
-        let namespaces = self.subsystem.namespaces();
+        let namespaces = self.namespaces();
         let subject = identify::Subject {
             kind: self.kind,
             id: self.link.id,
@@ -416,10 +433,10 @@ impl Controller {
         match page {
             LogId::SupportedPages => logs::supported_pages(self.kind),
             LogId::ErrorInformation => logs::errors(),
-            LogId::Health => logs::health(&self.subsystem.namespaces(), now),
+            LogId::Health => logs::health(&self.namespaces(), now),
             LogId::FirmwareSlot => logs::firmware(),
             LogId::ChangedNamespaces => logs::changed_namespaces(&self.changed),
-            LogId::CommandEffects => logs::command_effects(&self.subsystem.namespaces()),
+            LogId::CommandEffects => logs::command_effects(&self.namespaces()),
             LogId::Ana => logs::ana(&self.subsystem, &self.link, wanted.specific, self.ana_change_count),
             LogId::FeatureEffects => logs::feature_effects(|id| self.has_feature(id)),
             // A host reads the page in pieces and compares the generation: the pieces are of one page.
@@ -453,8 +470,7 @@ impl Controller {
 
     fn has_feature(&self, id: FeatureId) -> bool {
         // A namespace without a cache has no such feature (Base 5.27.1.4).
-        let is_there =
-            id != FeatureId::VolatileWriteCache || identify::volatile_cache(&self.subsystem.namespaces());
+        let is_there = id != FeatureId::VolatileWriteCache || identify::volatile_cache(&self.namespaces());
         features::supported(self.kind, id) && is_there
     }
 
@@ -547,41 +563,7 @@ impl Controller {
             _ => Err(Status::INVALID_FIELD.dnr()),
         }
     }
-
-    /// Abort (Base 5.1): takes back an event request; the queue of an I/O command is asked to end it. Dword 0 bit 0 says that the
-    /// command runs, or ran, to its end.
-    fn abort(&mut self, sqe: &Sqe) -> Result<Step, Status> {
-        let dword = sqe.cdw10.get().to_le_bytes();
-        let queue = u16::from_le_bytes([dword[0], dword[1]]);
-        let command = CommandId(u16::from_le_bytes([dword[2], dword[3]]));
-        if queue == 0 && self.events.cancel(command) {
-            return Ok(Step::AbortPending { command });
-        }
-        let Some(inbox) = self.subsystem.inbox(self.link.id, QueueId(queue)) else {
-            return Ok(Step::Complete(Reply::result(NOT_ABORTED)));
-        };
-        if self.aborts.len() > usize::from(identify::ABORT_LIMIT) {
-            return Err(Status::ABORT_LIMIT_EXCEEDED);
-        }
-        let ticket = Arc::<AbortTicket>::default();
-        inbox.give(AbortOrder::one(command, &ticket, self.target.changes()));
-        self.aborts.push((CommandId(sqe.command_id.get()), ticket));
-        self.target.changes().note();
-        Ok(Step::Pending)
-    }
-
-    fn next_abort(&mut self) -> Option<(CommandId, Reply)> {
-        let ended = |(place, (_, ticket)): (usize, &(CommandId, Arc<AbortTicket>))| {
-            ticket.outcome().map(|aborted| (place, aborted))
-        };
-        let (place, aborted) = self.aborts.iter().enumerate().find_map(ended)?;
-        let (command, _) = self.aborts.remove(place);
-        Some((command, Reply::result(if aborted { 0 } else { NOT_ABORTED })))
-    }
 }
-
-/// Dword 0 of an Abort that came too late, or for what is not there.
-const NOT_ABORTED: u32 = 1;
 
 impl Drop for Controller {
     fn drop(&mut self) {

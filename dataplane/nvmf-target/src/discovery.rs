@@ -15,6 +15,9 @@ use zerocopy::little_endian::{U16, U64};
 /// Entries of an admin queue that discovery tells hosts (oF figure 34, ASQSZ; at least 32).
 const ADMIN_QUEUE_ENTRIES: u16 = 32;
 
+/// Port identifier of a subsystem's first referral. Those of this node's listeners count from 1.
+const FIRST_REFERRAL_PORT: u16 = 0x8000;
+
 /// Listener: the address that it is bound to, and the one that discovery tells hosts.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ListenerAddress {
@@ -88,7 +91,6 @@ impl ListenerAddress {
     /// Address at which a host that has reached `here` reaches this listener, with its family; `None` if no address is known to it.
     fn told(&self, here: Option<IpAddr>) -> Option<(u8, String)> {
         let advertised = self.advertise_host.parse::<IpAddr>();
-        let family = |address: IpAddr| if address.is_ipv6() { FAMILY_IPV6 } else { FAMILY_IPV4 };
         match (advertised, here.map(|here| here.to_canonical())) {
             (Err(_), _) => Some((family(self.bind.ip()), self.advertise_host.clone())),
             (Ok(address), _) if !address.is_unspecified() => {
@@ -112,41 +114,53 @@ impl fmt::Display for ListenerAddress {
     }
 }
 
-/// The discovery log page for a host that has reached `here`: every subsystem at every listener that it can reach.
+/// The discovery log page for a host that has reached `here`: every subsystem at every listener that it can reach, and at its referrals.
+///
+/// A referral names the subsystem itself, not the other node's discovery service: those would refer to each other in circles.
 pub(crate) fn page(
     generation: u64,
-    subsystems: &[Nqn],
+    subsystems: &[(Nqn, Vec<SocketAddr>)],
     listeners: &[ListenerAddress],
     here: Option<IpAddr>,
 ) -> Vec<u8> {
-    let ports: Vec<Port<'_>> = (1..)
+    let ports: Vec<Port> = (1..)
         .zip(listeners)
         .filter_map(|(id, listener)| {
             let (family, host) = listener.told(here)?;
-            Some(Port { id, listener, family, host })
+            Some(Port { id, number: listener.port(), family, host })
         })
         .collect();
     let mut header: DiscoveryHeader = zeroed();
     header.generation = U64::new(generation);
-    header.records = U64::new(subsystems.len() as u64 * ports.len() as u64);
+    header.records =
+        U64::new(subsystems.iter().map(|(_, referrals)| (ports.len() + referrals.len()) as u64).sum());
     let mut page = header.as_bytes().to_vec();
-    for nqn in subsystems {
+    for (nqn, referrals) in subsystems {
         for port in &ports {
             page.extend_from_slice(entry(nqn, port).as_bytes());
+        }
+        for (id, address) in (FIRST_REFERRAL_PORT..=u16::MAX).zip(referrals) {
+            let host = address.ip();
+            let port = Port { id, number: address.port(), family: family(host), host: host.to_string() };
+            page.extend_from_slice(entry(nqn, &port).as_bytes());
         }
     }
     page
 }
 
 /// A listener as a host is told of it.
-struct Port<'a> {
+struct Port {
     id: u16,
-    listener: &'a ListenerAddress,
+    number: u16,
     family: u8,
     host: String,
 }
 
-fn entry(nqn: &Nqn, port: &Port<'_>) -> DiscoveryEntry {
+fn family(address: IpAddr) -> u8 {
+    if address.is_ipv6() { FAMILY_IPV6 } else { FAMILY_IPV4 }
+}
+
+fn entry(nqn: &Nqn, port: &Port) -> DiscoveryEntry {
     let mut entry: DiscoveryEntry = zeroed();
     entry.transport = TRANSPORT_TCP;
     entry.family = port.family;
@@ -155,7 +169,7 @@ fn entry(nqn: &Nqn, port: &Port<'_>) -> DiscoveryEntry {
     entry.port_id = U16::new(port.id);
     entry.controller_id = U16::new(CONTROLLER_ANY);
     entry.admin_queue_size = U16::new(ADMIN_QUEUE_ENTRIES);
-    entry.service = blank_padded(&port.listener.port().to_string());
+    entry.service = blank_padded(&port.number.to_string());
     entry.subsystem_nqn = nqn_field(nqn.as_str()).unwrap_or([0; 256]);
     entry.address = blank_padded(&port.host);
     entry
@@ -170,7 +184,7 @@ mod tests {
         let nqn = Nqn::new("nqn.2026-01.io.basalt:a").unwrap();
         let first = ListenerAddress::new("127.0.0.1:4420".parse().unwrap());
         let second = ListenerAddress::advertised("[::]:4421".parse().unwrap(), "node-1", 4500).unwrap();
-        let page = page(7, &[nqn], &[first, second], None);
+        let page = page(7, &[(nqn, Vec::new())], &[first, second], None);
         assert_eq!(page.len(), 3 * 1024);
         assert_eq!((page[0], page[8]), (7, 2));
         let entry = &page[1024..2048];
@@ -186,7 +200,7 @@ mod tests {
     /// Families, addresses and ports of the entries for a host that has reached `here`.
     fn told(listeners: &[ListenerAddress], here: &str) -> Vec<(u8, String, String)> {
         let nqn = Nqn::new("nqn.2026-01.io.basalt:a").unwrap();
-        let page = page(1, &[nqn], listeners, Some(here.parse().unwrap()));
+        let page = page(1, &[(nqn, Vec::new())], listeners, Some(here.parse().unwrap()));
         let (header, entries) = page.split_at(1024);
         assert_eq!(usize::from(header[8]), entries.len() / 1024);
         let text = |field: &[u8]| String::from_utf8_lossy(field).trim_end().to_owned();

@@ -165,7 +165,7 @@ mod tests {
     use zerocopy::little_endian::U32;
 
     use super::*;
-    use crate::namespace::{Namespace, NamespaceIdentity, NamespaceParts, Nsid};
+    use crate::namespace::{Backing, Namespace, NamespaceIdentity, NamespaceParts, Nsid};
     use crate::reservation::KnownRights;
 
     const MISSING: Status = Status::ABORTED_MISSING_FUSED.dnr();
@@ -174,8 +174,15 @@ mod tests {
 
     fn namespace(nsid: u32, device: Arc<dyn BlockDevice>, ana: AnaState) -> Arc<Namespace> {
         let identity = NamespaceIdentity { uuid: [1; 16], nguid: [1; 16] };
-        let parts =
-            NamespaceParts { nsid: Nsid(nsid), identity, device, ana, changes: Arc::default(), store: None };
+        let parts = NamespaceParts {
+            nsid: Nsid(nsid),
+            identity,
+            device,
+            backing: Backing::Local,
+            ana,
+            changes: Arc::default(),
+            store: None,
+        };
         Namespace::new(parts, Weak::new()).unwrap()
     }
 
@@ -219,6 +226,7 @@ mod tests {
             namespaces,
             rights,
             transfer_bytes_max: 131_072,
+            challenged: false,
             has_epoch: false,
             rule: &crate::HostRule { id: None, read_only: false, write_through: false },
         }

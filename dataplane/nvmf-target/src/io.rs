@@ -59,6 +59,8 @@ pub(crate) struct IoContext<'a> {
     pub(crate) transfer_bytes_max: u32,
     /// True for an association with an epoch.
     pub(crate) has_epoch: bool,
+    /// True until the host has answered the challenge of a takeover.
+    pub(crate) challenged: bool,
     /// Terms of the host.
     pub(crate) rule: &'a HostRule,
 }
@@ -135,7 +137,7 @@ impl IoContext<'_> {
         let place = self.namespaces.binary_search_by_key(&nsid, |namespace| namespace.nsid().0);
         let Ok(index) = place else { return Err(Status::INVALID_NAMESPACE.dnr()) };
         let namespace = &self.namespaces[index];
-        if !namespace.access().load().is_open() {
+        if self.challenged || !namespace.access().load().is_open() {
             self.check_access(index, namespace, Access::of(opcode))?;
         }
         if self.rule.read_only
@@ -148,7 +150,7 @@ impl IoContext<'_> {
 
     /// Checks again a command that was let in before, as its data came only now.
     pub(crate) fn may_run(&self, namespace: &Namespace, operation: Operation) -> Result<(), Status> {
-        if namespace.access().load().is_open() {
+        if !self.challenged && namespace.access().load().is_open() {
             return Ok(());
         }
         let access = Access::of_operation(operation);
@@ -164,6 +166,9 @@ impl IoContext<'_> {
     fn check_access(&self, index: usize, namespace: &Namespace, access: Access) -> Result<(), Status> {
         let state = namespace.access().load();
         match state.ana_for(self.has_epoch) {
+            AnaState::Optimized | AnaState::NonOptimized if self.challenged => {
+                return Err(Status::ANA_TRANSITION);
+            }
             AnaState::Optimized | AnaState::NonOptimized => {}
             AnaState::Inaccessible => return Err(Status::ANA_INACCESSIBLE),
             AnaState::PersistentLoss => return Err(Status::ANA_PERSISTENT_LOSS),

@@ -10,6 +10,7 @@
 mod abort;
 mod access;
 mod access_state;
+mod call_handler;
 mod changes;
 mod clones;
 mod controller;
@@ -32,6 +33,7 @@ mod target;
 
 pub use abort::AbortOrder;
 pub use access::{AllowedHosts, HostRule};
+pub use call_handler::{Answer, Answered, CallHandler};
 pub use clones::Clones;
 pub use discovery::{ListenerAddress, ListenerAddressError};
 pub use fused::{aborted_with, fused_statuses};

@@ -1,14 +1,15 @@
 //! State of a controller that its queues share across reactors.
 
 use std::collections::BTreeSet;
+use std::num::NonZeroU32;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use basalt_nvme_wire::reservation::Notice;
 use basalt_nvmf_transport::{Association, ControllerId, QueueId};
 
 use crate::access::HostRule;
-use crate::namespace::Nsid;
+use crate::namespace::{Namespace, Nsid};
 
 /// The shared part of a controller: its admin queue owns the rest.
 #[derive(Debug)]
@@ -17,6 +18,10 @@ pub(crate) struct ControllerLink {
     pub(crate) association: Association,
     /// Terms of the host, for the controller's whole life.
     pub(crate) rule: HostRule,
+    /// Namespaces of this association alone, in place of the subsystem's.
+    pub(crate) private: OnceLock<Arc<[Arc<Namespace>]>>,
+    /// Takeovers since the host last proved that it uses the association. I/O runs only at zero.
+    challenges: AtomicU32,
     /// CSTS.RDY: I/O queues may be connected.
     ready: AtomicBool,
     /// The controller is over; its queues close.
@@ -69,6 +74,8 @@ impl ControllerLink {
             id,
             association,
             rule,
+            private: OnceLock::new(),
+            challenges: AtomicU32::new(0),
             ready: AtomicBool::new(false),
             gone: AtomicBool::new(false),
             resets: AtomicU32::new(0),
@@ -86,6 +93,24 @@ impl ControllerLink {
     /// True if the association was opened at an epoch, as mirrors open theirs.
     pub(crate) fn has_epoch(&self) -> bool {
         self.association.epoch.is_some()
+    }
+
+    /// Holds I/O off until the host has answered a challenge. No write can be on its way without an I/O queue.
+    pub(crate) fn begin_challenge(&self) {
+        if !self.queues().connected.is_empty() {
+            self.challenges.fetch_add(1, Ordering::AcqRel);
+        }
+    }
+
+    /// Number of the open challenge.
+    #[inline]
+    pub(crate) fn challenge(&self) -> Option<NonZeroU32> {
+        NonZeroU32::new(self.challenges.load(Ordering::Acquire))
+    }
+
+    /// Ends the challenges up to this number. A later one stays open.
+    pub(crate) fn end_challenge(&self, answered: NonZeroU32) {
+        self.challenges.fetch_sub(answered.get(), Ordering::AcqRel);
     }
 
     /// Leaves a notice for the admin queue.

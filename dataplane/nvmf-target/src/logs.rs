@@ -148,7 +148,7 @@ pub(crate) fn changed_namespaces(changed: &BTreeSet<Nsid>) -> Vec<u8> {
 
 /// Asymmetric Namespace Access as the host of `link` sees it: one group per namespace.
 pub(crate) fn ana(subsystem: &Subsystem, link: &ControllerLink, specific: u8, change_count: u64) -> Vec<u8> {
-    let namespaces = subsystem.namespaces();
+    let namespaces = subsystem.namespaces_of(link);
     let groups_only = specific & ANA_GROUPS_ONLY != 0;
     let header = AnaHeader {
         change_count: U64::new(change_count),

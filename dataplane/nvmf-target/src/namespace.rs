@@ -32,11 +32,23 @@ pub struct NamespaceIdentity {
     pub nguid: [u8; 16],
 }
 
+/// Kind of device below a namespace. It decides what a failure means.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Backing {
+    /// The only copy.
+    Local,
+    /// Mirror, whose place another node may take.
+    Mirror,
+    /// Replica, as one session of a mirror uses it.
+    Member,
+}
+
 /// A namespace of a subsystem: a shared block device, its identifiers and its access state on this node's paths.
 pub struct Namespace {
     nsid: Nsid,
     identity: NamespaceIdentity,
     device: Arc<dyn BlockDevice>,
+    pub(crate) backing: Backing,
     access: AtomicAccessState,
     ana_changes: AtomicU64,
     reservations: Reservations,
@@ -48,6 +60,7 @@ pub(crate) struct NamespaceParts {
     pub(crate) nsid: Nsid,
     pub(crate) identity: NamespaceIdentity,
     pub(crate) device: Arc<dyn BlockDevice>,
+    pub(crate) backing: Backing,
     pub(crate) ana: AnaState,
     pub(crate) changes: Arc<Changes>,
     pub(crate) store: Option<Arc<dyn ReservationStore>>,
@@ -56,7 +69,7 @@ pub(crate) struct NamespaceParts {
 impl Namespace {
     /// A namespace of `subsystem`, with the reservation that its store has.
     pub(crate) fn new(parts: NamespaceParts, subsystem: Weak<Subsystem>) -> Result<Arc<Self>, StoreError> {
-        let NamespaceParts { nsid, identity, device, ana, changes, store } = parts;
+        let NamespaceParts { nsid, identity, device, backing, ana, changes, store } = parts;
         let saved = store.as_ref().map(|store| store.load(identity.uuid)).transpose()?;
         let state = saved.flatten().unwrap_or_default();
         let access = AtomicAccessState::new(ana);
@@ -66,6 +79,7 @@ impl Namespace {
             nsid,
             identity,
             device,
+            backing,
             access,
             ana_changes: AtomicU64::new(1),
             reservations: Reservations::new(namespace.clone(), subsystem, changes, store, state),

@@ -7,6 +7,9 @@
 //! A fence keeps hosts without an epoch out, and is lifted by setting a state. Associations with an epoch have channels of their own, so theirs alone
 //! tell if they are fenced. A device that is gone may come back, and may hold the only copy: hosts are let in every now and then
 //! to try, and told of a media error in the end.
+//!
+//! A mirror that does not serve closes its path for a moment only, and never causes a media error. Its failures can arrive after the next mirror has
+//! taken over, so they must not outlast that.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -17,13 +20,15 @@ use basalt_nvme_wire::Status;
 use basalt_nvme_wire::log::AnaState;
 
 use crate::changes::Changes;
-use crate::namespace::Namespace;
+use crate::namespace::{Backing, Namespace};
 use crate::subsystem::Subsystem;
 
 /// Time that hosts wait for a device that is gone; afterwards applications are told.
 const PATIENCE: Duration = Duration::from_secs(30);
 /// Time between two tries.
 const PAUSE: Duration = Duration::from_secs(5);
+/// Time between two tries with a mirror.
+const MIRROR_PAUSE: Duration = Duration::from_millis(100);
 /// Time without any failure after which a device is waited for anew.
 const FORGOTTEN: Duration = Duration::from_secs(60);
 
@@ -34,6 +39,12 @@ struct Gone {
     last: Instant,
     /// While hosts are kept out: the state to return to, never Inaccessible, and when.
     closed: Option<(AnaState, Instant)>,
+}
+
+impl Gone {
+    fn new(now: Instant) -> Self {
+        Self { since: now, last: now, closed: None }
+    }
 }
 
 /// The outage of one namespace's device, if there is one. Its lock is held while the access state changes, so that the state to return to is the one that was
@@ -68,9 +79,15 @@ impl Namespace {
     /// fence. Returns the status that lets its host wait, if there is something to wait for.
     #[cold]
     pub fn note_failure(&self, now: Instant, error: IoError) -> Option<Status> {
-        let closed = match error {
-            IoError::Fenced => self.fence(),
-            IoError::DeviceGone => self.note_gone(now)?,
+        let closed = match (self.backing, error) {
+            (Backing::Local, IoError::Fenced) => self.fence(),
+            (Backing::Local, IoError::DeviceGone) => self.note_gone(now)?,
+            (Backing::Mirror, IoError::Fenced | IoError::DeviceGone | IoError::TimedOut) => {
+                let mut state = self.outage().gone();
+                self.close(state.get_or_insert(Gone::new(now)), now + MIRROR_PAUSE)
+            }
+            (Backing::Member, IoError::Fenced) => return Some(Status::ANA_PERSISTENT_LOSS),
+            (Backing::Member, IoError::DeviceGone) => false,
             _ => return None,
         };
         if closed {
@@ -82,7 +99,7 @@ impl Namespace {
     /// Closes the namespace for a time; true if it was open. `None` once hosts have waited long enough.
     fn note_gone(&self, now: Instant) -> Option<bool> {
         let mut state = self.outage().gone();
-        let gone = state.get_or_insert(Gone { since: now, last: now, closed: None });
+        let gone = state.get_or_insert(Gone::new(now));
         if now.since(gone.last) >= FORGOTTEN {
             gone.since = now;
         }
@@ -91,11 +108,15 @@ impl Namespace {
         if now >= end {
             return None;
         }
+        Some(self.close(gone, end.min(now + PAUSE)))
+    }
+
+    fn close(&self, gone: &mut Gone, until: Instant) -> bool {
         let before = self.ana();
         if before != AnaState::Inaccessible {
-            gone.closed = Some((before, end.min(now + PAUSE)));
+            gone.closed = Some((before, until));
         }
-        Some(self.change_ana(AnaState::Inaccessible))
+        self.change_ana(AnaState::Inaccessible)
     }
 
     /// Lets hosts in again if it is time to.

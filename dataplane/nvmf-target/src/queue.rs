@@ -5,6 +5,7 @@ mod connect;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::Waker;
 
 use basalt_bdev::Operation;
 use basalt_clock::Instant;
@@ -93,6 +94,7 @@ impl IoQueue {
             rights: &self.rights,
             transfer_bytes_max,
             has_epoch,
+            challenged: self.link.challenge().is_some(),
             rule: &self.link.rule,
         }
     }
@@ -111,6 +113,7 @@ pub struct Queue {
     limits: TransportLimits,
     /// The address of this machine that the host has reached.
     here: Option<IpAddr>,
+    waker: Option<Waker>,
     role: Role,
     shape: Shape,
     /// Of a connected queue, also when it was disconnected: its commands may still be with devices. Dropped after the role, which ends
@@ -130,6 +133,7 @@ impl Queue {
             target,
             limits,
             here: None,
+            waker: None,
             role: Role::Fresh,
             shape: Shape { entries: 2, flow_control: true },
             inbox: None,
@@ -143,6 +147,23 @@ impl Queue {
     pub fn reached_at(mut self, here: Option<IpAddr>) -> Self {
         self.here = here;
         self
+    }
+
+    /// Has `waker` woken when a call is answered: the transport then calls [`Queue::next_event`]. Calls are too frequent for [`Target::version`],
+    /// which makes every queue look.
+    #[must_use]
+    pub fn woken_by(mut self, waker: Waker) -> Self {
+        self.waker = Some(waker);
+        self
+    }
+
+    /// True for a connected queue of a member's subsystem.
+    pub fn serves_member(&self) -> bool {
+        match &self.role {
+            Role::Admin(controller) => controller.subsystem().handler().is_some(),
+            Role::Io(queue) => queue.subsystem.handler().is_some(),
+            Role::Fresh | Role::Joining(_) | Role::Leaving { .. } | Role::Ended => false,
+        }
     }
 
     /// Entries of the queue as Connect said; commands beyond are a violation by the host.
@@ -185,10 +206,10 @@ impl Queue {
         }
     }
 
-    /// Epoch at which the association of an I/O queue was opened, if its host is a mirror.
+    /// Epoch at which an I/O queue opens devices: its association's. A member's device is bound to one association, and needs none.
     pub fn epoch(&self) -> Option<Epoch> {
         match &self.role {
-            Role::Io(queue) => queue.link.association.epoch,
+            Role::Io(queue) => queue.link.association.epoch.filter(|_| !self.serves_member()),
             Role::Fresh | Role::Joining(_) | Role::Admin(_) | Role::Leaving { .. } | Role::Ended => None,
         }
     }
@@ -212,6 +233,7 @@ impl Queue {
                     rights: &queue.rights,
                     transfer_bytes_max: self.limits.transfer_bytes_max,
                     has_epoch: queue.link.has_epoch(),
+                    challenged: queue.link.challenge().is_some(),
                     rule: &queue.link.rule,
                 };
                 if sqe.is_plain() && queue.pairing.is_idle() {
@@ -241,6 +263,7 @@ impl Queue {
                     rights: &queue.rights,
                     transfer_bytes_max: self.limits.transfer_bytes_max,
                     has_epoch: queue.link.has_epoch(),
+                    challenged: queue.link.challenge().is_some(),
                     rule: &queue.link.rule,
                 };
                 context.reserve(queue.link.association.host.id, &mut queue.reservations, sqe, data)
@@ -351,7 +374,7 @@ impl Queue {
                     return Activity::Unchanged;
                 }
                 queue.version = version;
-                let namespaces = queue.subsystem.namespaces();
+                let namespaces = queue.subsystem.namespaces_of(&queue.link);
                 if Arc::ptr_eq(&namespaces, &queue.namespaces) {
                     return Activity::Unchanged;
                 }

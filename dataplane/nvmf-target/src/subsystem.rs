@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
@@ -13,6 +14,7 @@ use basalt_nvmf_transport::{
 
 use crate::abort::AbortInbox;
 use crate::access::AllowedHosts;
+use crate::call_handler::CallHandler;
 use crate::clones::Clones;
 use crate::link::ControllerLink;
 use crate::namespace::{Namespace, NamespaceParts, Nsid};
@@ -78,6 +80,8 @@ pub(crate) enum AdmitError {
 /// An NVM subsystem. Shared between reactors; its lock is taken when something is configured or connects.
 pub struct Subsystem {
     config: SubsystemConfig,
+    /// Receiver of calls, for the subsystem of a member.
+    handler: Option<Arc<dyn CallHandler>>,
     /// Grows with every change that a queue must notice.
     version: AtomicU64,
     /// Set once the volume was deleted: the controllers that are left tell their hosts, and end.
@@ -99,6 +103,8 @@ struct State {
     ended: bool,
     /// The host that was refused last because it is not allowed.
     refused: Option<Nqn>,
+    /// Addresses at which other nodes serve the subsystem.
+    referrals: Vec<SocketAddr>,
 }
 
 impl Subsystem {
@@ -112,14 +118,24 @@ impl Subsystem {
             handed_out: 0,
             ended: false,
             refused: None,
+            referrals: Vec::new(),
         };
         Self {
             config,
+            handler: None,
             version: AtomicU64::new(1),
             deleted: AtomicBool::new(false),
             state: Mutex::new(state),
             inboxes: Mutex::default(),
         }
+    }
+
+    pub(crate) fn with_handler(self, handler: Arc<dyn CallHandler>) -> Self {
+        Self { handler: Some(handler), ..self }
+    }
+
+    pub(crate) fn handler(&self) -> Option<&dyn CallHandler> {
+        self.handler.as_deref()
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -134,6 +150,21 @@ impl Subsystem {
     /// Namespaces, ascending by NSID.
     pub fn namespaces(&self) -> Arc<[Arc<Namespace>]> {
         Arc::clone(&self.state().namespaces)
+    }
+
+    /// Namespaces that a controller sees.
+    pub(crate) fn namespaces_of(&self, link: &ControllerLink) -> Arc<[Arc<Namespace>]> {
+        link.private.get().cloned().unwrap_or_else(|| self.namespaces())
+    }
+
+    pub(crate) fn referrals(&self) -> Vec<SocketAddr> {
+        self.state().referrals.clone()
+    }
+
+    /// Replaces the referrals; true if they differ.
+    pub(crate) fn set_referrals(&self, referrals: Vec<SocketAddr>) -> bool {
+        let mut state = self.state();
+        std::mem::replace(&mut state.referrals, referrals) != state.referrals
     }
 
     /// Number of controllers that hosts have connected.
@@ -195,14 +226,23 @@ impl Subsystem {
         Ok(removed)
     }
 
+    fn namespace(&self, nsid: Nsid) -> Result<Arc<Namespace>, SubsystemError> {
+        let found = self.namespaces().iter().find(|namespace| namespace.nsid() == nsid).cloned();
+        found.ok_or(SubsystemError::NoNamespace(nsid))
+    }
+
     pub(crate) fn set_ana(&self, nsid: Nsid, ana: AnaState) -> Result<(), SubsystemError> {
-        let namespaces = self.namespaces();
-        let place = namespaces.binary_search_by_key(&nsid, |namespace| namespace.nsid());
-        let Ok(place) = place else { return Err(SubsystemError::NoNamespace(nsid)) };
-        if namespaces[place].set_ana(ana) {
+        if self.namespace(nsid)?.set_ana(ana) {
             self.changed();
         }
         Ok(())
+    }
+
+    pub(crate) fn take_over(&self, nsid: Nsid) -> Result<(), SubsystemError> {
+        let reloaded = self.namespace(nsid)?.reservations().reload();
+        reloaded.map_err(|source| SubsystemError::Reservation { nsid, source })?;
+        self.state().controllers.values().for_each(|link| link.begin_challenge());
+        self.set_ana(nsid, AnaState::Optimized)
     }
 
     /// Sets who may connect and ends the controllers of hosts that no longer may, or on other terms.

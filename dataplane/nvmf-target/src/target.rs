@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use basalt_bdev::BlockDevice;
@@ -11,16 +11,17 @@ use basalt_nvme_wire::log::AnaState;
 use basalt_nvmf_transport::{ControllerIdRange, Nqn};
 
 use crate::access::AllowedHosts;
+use crate::call_handler::CallHandler;
 use crate::changes::Changes;
 use crate::discovery::ListenerAddress;
-use crate::namespace::{Namespace, NamespaceIdentity, NamespaceParts, Nsid};
+use crate::namespace::{Backing, Namespace, NamespaceIdentity, NamespaceParts, Nsid};
 use crate::reservation::ReservationStore;
 use crate::subsystem::{Subsystem, SubsystemConfig, SubsystemError};
 
 /// Settings of a target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TargetOptions {
-    /// Subsystems; adding one beyond is refused.
+    /// Subsystems for hosts, and as many of members; adding one beyond is refused.
     pub subsystems_max: usize,
     /// I/O queues that a controller may have.
     pub io_queues_max: u16,
@@ -186,8 +187,47 @@ impl Target {
         allowed: AllowedHosts,
         namespace: NewNamespace,
     ) -> Result<Arc<Subsystem>, TargetError> {
+        self.add_backed(config, allowed, namespace, Backing::Local)
+    }
+
+    /// Adds one node's path to a replicated volume. Hosts get path errors while its mirror does not serve, and every reservation is saved.
+    ///
+    /// # Errors
+    /// As [`Target::add_subsystem_with`].
+    pub fn add_replicated_subsystem(
+        &self,
+        config: SubsystemConfig,
+        allowed: AllowedHosts,
+        namespace: NewNamespace,
+    ) -> Result<Arc<Subsystem>, TargetError> {
+        self.add_backed(config, allowed, namespace, Backing::Mirror)
+    }
+
+    /// Adds the subsystem of a member. It takes calls, has no namespace but those that answers bring, and is left out of discovery.
+    ///
+    /// # Errors
+    /// As [`Target::add_subsystem`].
+    pub fn add_member_subsystem(
+        &self,
+        config: SubsystemConfig,
+        allowed: AllowedHosts,
+        handler: Arc<dyn CallHandler>,
+    ) -> Result<Arc<Subsystem>, TargetError> {
+        let subsystem =
+            Arc::new(Subsystem::new(config, allowed, self.first_controller()).with_handler(handler));
+        self.insert(&subsystem)?;
+        Ok(subsystem)
+    }
+
+    fn add_backed(
+        &self,
+        config: SubsystemConfig,
+        allowed: AllowedHosts,
+        namespace: NewNamespace,
+        backing: Backing,
+    ) -> Result<Arc<Subsystem>, TargetError> {
         let subsystem = Arc::new(Subsystem::new(config, allowed, self.first_controller()));
-        self.add_to(&subsystem, namespace)?;
+        self.add_to(&subsystem, namespace, backing)?;
         self.insert(&subsystem)?;
         Ok(subsystem)
     }
@@ -209,7 +249,8 @@ impl Target {
         if state.subsystems.contains_key(&nqn) || nqn.as_str() == DISCOVERY_NQN {
             return Err(TargetError::SubsystemExists(nqn));
         }
-        if state.subsystems.len() >= self.options.subsystems_max {
+        let alike = |other: &&Arc<Subsystem>| other.handler().is_some() == subsystem.handler().is_some();
+        if state.subsystems.values().filter(alike).count() >= self.options.subsystems_max {
             return Err(TargetError::SubsystemLimit(self.options.subsystems_max));
         }
         // A volume that was deleted may be brought back.
@@ -296,7 +337,8 @@ impl Target {
         device: Arc<dyn BlockDevice>,
         ana: AnaState,
     ) -> Result<Arc<Namespace>, TargetError> {
-        let added = self.add_to(&self.existing(nqn)?, NewNamespace { nsid, identity, device, ana })?;
+        let added =
+            self.add_to(&self.existing(nqn)?, NewNamespace { nsid, identity, device, ana }, Backing::Local)?;
         self.changed();
         Ok(added)
     }
@@ -305,10 +347,19 @@ impl Target {
         &self,
         subsystem: &Arc<Subsystem>,
         namespace: NewNamespace,
+        backing: Backing,
     ) -> Result<Arc<Namespace>, TargetError> {
         let NewNamespace { nsid, identity, device, ana } = namespace;
         let store = self.state().reservations.clone();
-        let parts = NamespaceParts { nsid, identity, device, ana, changes: Arc::clone(&self.changes), store };
+        let parts = NamespaceParts {
+            nsid,
+            identity,
+            device,
+            backing,
+            ana,
+            changes: Arc::clone(&self.changes),
+            store,
+        };
         let nqn = || subsystem.config().nqn.clone();
         subsystem.add_namespace(parts).map_err(|source| TargetError::Subsystem { nqn: nqn(), source })
     }
@@ -332,6 +383,29 @@ impl Target {
         let set = self.existing(nqn)?.set_ana(nsid, ana);
         set.map_err(|source| TargetError::Subsystem { nqn: nqn.clone(), source })?;
         self.changed();
+        Ok(())
+    }
+
+    /// Makes this node's path optimized, once for each mirror that begins to serve. The reservation is read from the store again. Writes that the
+    /// network has held back since an earlier mirror stay out.
+    ///
+    /// # Errors
+    /// [`TargetError::NoSubsystem`], [`TargetError::Subsystem`]; the path stays as it was.
+    pub fn take_over(&self, nqn: &Nqn, nsid: Nsid) -> Result<(), TargetError> {
+        let taken = self.existing(nqn)?.take_over(nsid);
+        taken.map_err(|source| TargetError::Subsystem { nqn: nqn.clone(), source })?;
+        self.changed();
+        Ok(())
+    }
+
+    /// Sets the addresses at which other nodes serve a subsystem, for discovery.
+    ///
+    /// # Errors
+    /// [`TargetError::NoSubsystem`].
+    pub fn set_referrals(&self, nqn: &Nqn, referrals: Vec<SocketAddr>) -> Result<(), TargetError> {
+        if self.existing(nqn)?.set_referrals(referrals) {
+            self.changed_discovery();
+        }
         Ok(())
     }
 
@@ -376,8 +450,8 @@ impl Target {
     /// The discovery log page that `host` sees, which has reached `here`.
     pub(crate) fn discovery_page(&self, host: &Nqn, here: Option<IpAddr>) -> Vec<u8> {
         let state = self.state();
-        let visible: Vec<Nqn> =
-            state.subsystems.values().filter(|s| s.allows(host)).map(|s| s.config().nqn.clone()).collect();
+        let visible = state.subsystems.values().filter(|one| one.handler().is_none() && one.allows(host));
+        let visible: Vec<_> = visible.map(|one| (one.config().nqn.clone(), one.referrals())).collect();
         crate::discovery::page(state.discovery_generation, &visible, &state.listeners, here)
     }
 }

@@ -73,6 +73,16 @@ impl ControllerIdRange {
         Ok(Self { first: ControllerId(first), last: ControllerId(last) })
     }
 
+    /// Part number `index` of `parts` equal ranges that do not meet. A higher index wraps around.
+    ///
+    /// # Panics
+    /// If `parts` is zero.
+    pub const fn part(index: u8, parts: u8) -> Self {
+        let len = CONTROLLER_ID_MAX / parts as u16;
+        let before = (index % parts) as u16 * len;
+        Self { first: ControllerId(before + 1), last: ControllerId(before + len) }
+    }
+
     /// The lowest identifier.
     pub const fn first(self) -> ControllerId {
         self.first
@@ -108,6 +118,13 @@ impl ControllerIdRange {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn parts_do_not_meet() {
+        for (index, first, last) in [(0, 1, 4094), (1, 4095, 8188), (15, 61_411, 65_504), (16, 1, 4094)] {
+            assert_eq!(Ok(ControllerIdRange::part(index, 16)), ControllerIdRange::new(first, last));
+        }
+    }
 
     #[test]
     fn ranges_wrap_and_refuse() {

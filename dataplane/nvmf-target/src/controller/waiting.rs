@@ -41,6 +41,10 @@ impl Controller {
     /// The network may lose the end of a connection. Such a controller is ended once its host has been silent for one keep alive timeout, not two: hosts
     /// wait as long before they connect again, and a write of the old connection must not replace one of the new.
     pub(super) fn await_others(&mut self) {
+        // A member drains earlier associations by its fence.
+        if self.subsystem.handler().is_some() {
+            return;
+        }
         let mut others = self.subsystem.admin_inboxes_beside(&self.link);
         others.retain(|other| !other.end_if_silent());
         self.earlier = EarlierQueues::Asking(QueuesEnd::order_if_left(&others, self.target.changes()));

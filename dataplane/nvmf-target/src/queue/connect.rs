@@ -211,7 +211,9 @@ impl Queue {
         self.inbox = Some(subsystem.add_inbox(AbortInbox::new(&link, QueueId::ADMIN)));
         let (target, subsystem) = (Arc::clone(&self.target), Arc::clone(subsystem));
         let keep_alive_ms = connect.keep_alive_ms;
-        let controller = Controller::new(target, subsystem, link, self.limits, self.here, keep_alive_ms, now);
+        let mut controller =
+            Controller::new(target, subsystem, link, self.limits, self.here, keep_alive_ms, now);
+        controller.wake_for_answers(self.waker.clone());
         self.role = Role::Admin(Box::new(controller));
         Ok(id)
     }
@@ -249,7 +251,7 @@ impl Queue {
         };
         let Joining { id, subsystem, link, .. } = joining;
         let version = subsystem.version();
-        let namespaces = subsystem.namespaces();
+        let namespaces = subsystem.namespaces_of(&link);
         self.inbox = Some(subsystem.add_inbox(AbortInbox::new(&link, id)));
         let rights = KnownRights::new(link.association.host.id, namespaces.len());
         let controller = link.id;

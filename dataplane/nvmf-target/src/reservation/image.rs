@@ -39,7 +39,7 @@ struct Header {
     namespace: [u8; 16],
     generation: U32,
     kind: u8,
-    reserved_37: u8,
+    without_persistence: u8,
     registrants: U16,
     reserved_40: [u8; 8],
     holder: [u8; 16],
@@ -71,7 +71,7 @@ impl ReservationState {
             namespace,
             generation: U32::new(self.generation),
             kind,
-            reserved_37: 0,
+            without_persistence: u8::from(!self.persistent),
             registrants: U16::new(u16::try_from(self.registrants.len()).unwrap_or(u16::MAX)),
             reserved_40: [0; 8],
             holder,
@@ -87,7 +87,7 @@ impl ReservationState {
         bytes
     }
 
-    /// Reads what [`ReservationState::encode`] gave; only persistent states are saved, so this one is.
+    /// Reads what [`ReservationState::encode`] gave.
     ///
     /// # Errors
     /// [`ImageError`].
@@ -112,7 +112,7 @@ impl ReservationState {
             entries.iter().map(|entry| (HostId(entry.host), ReservationKey(entry.key.get()))).collect();
         let state = Self {
             generation: header.generation.get(),
-            persistent: true,
+            persistent: header.without_persistence == 0,
             held: held(header.kind, header.holder)?,
             registrants,
         };

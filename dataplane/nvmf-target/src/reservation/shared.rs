@@ -5,13 +5,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use basalt_nvme_wire::Status;
+use basalt_nvme_wire::log::AnaState;
 use basalt_nvmf_transport::HostId;
 
 use super::state::{Change, Command, ReservationState, Rights};
 use super::store::{ReservationStore, StoreError};
 use crate::abort::{AbortOrder, Drain};
 use crate::changes::Changes;
-use crate::namespace::Namespace;
+use crate::namespace::{Backing, Namespace};
 use crate::subsystem::Subsystem;
 
 /// Commands of a namespace that wait while a change is saved; one more ends with Command Interrupted.
@@ -111,6 +112,17 @@ impl Reservations {
         self.inner().state.clone()
     }
 
+    /// Takes the state of the store, which another node may have changed.
+    pub(crate) fn reload(&self) -> Result<(), StoreError> {
+        let (Some(store), Some(namespace)) = (&self.store, self.namespace.upgrade()) else { return Ok(()) };
+        let state = store.load(namespace.identity().uuid)?.unwrap_or_default();
+        let mut inner = self.inner();
+        inner.state = state;
+        self.version.fetch_add(1, Ordering::AcqRel);
+        namespace.access().set_reserved(inner.state.restricts());
+        Ok(())
+    }
+
     /// Runs a command.
     pub(crate) fn submit(&self, host: HostId, command: Command) -> Outcome {
         let ticket = Arc::<Ticket>::default();
@@ -132,11 +144,17 @@ impl Reservations {
 
     /// Runs one command; nothing is being saved.
     fn run(&self, mut inner: MutexGuard<'_, Inner>, job: Job) {
+        let mirrored = self.namespace.upgrade().filter(|namespace| namespace.backing == Backing::Mirror);
+        // The state of a standby is old.
+        if mirrored.as_ref().is_some_and(|namespace| namespace.ana() == AnaState::Inaccessible) {
+            return job.ticket.finish(Status::ANA_INACCESSIBLE);
+        }
         let change = match inner.state.apply(job.host, &job.command, self.can_persist()) {
             Ok(change) => change,
             Err(status) => return job.ticket.finish(status),
         };
-        let persistent = change.state.is_persistent();
+        // A failover is no loss of power to hosts, so the next target needs every state.
+        let persistent = change.state.is_persistent() || (mirrored.is_some() && self.can_persist());
         let differs = change.state != inner.state;
         let saved = (persistent || inner.state.is_persistent()) && differs;
         let (Some(store), true, Some(namespace)) = (&self.store, saved, self.namespace.upgrade()) else {

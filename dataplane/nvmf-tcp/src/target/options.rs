@@ -15,6 +15,8 @@ pub struct TcpTargetOptions {
     pub connections_max: usize,
     /// Connections from one address; more are closed at once.
     pub connections_per_address_max: usize,
+    /// Connections of mirrors to members on this reactor that count for neither limit; more count like those of hosts.
+    pub links_max: usize,
     /// Time that a connection has until its Connect succeeded; then it is closed.
     pub connect_timeout: Duration,
     /// Time that a peer has to close after a termination request; then the connection is closed (TCP 3.5).
@@ -32,6 +34,7 @@ impl Default for TcpTargetOptions {
             host_data_max: 128 << 10,
             connections_max: 4096,
             connections_per_address_max: 2048,
+            links_max: 32_768,
             connect_timeout: Duration::from_secs(10),
             termination_timeout: Duration::from_secs(5),
         }

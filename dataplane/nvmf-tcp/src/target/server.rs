@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, mpsc};
+use std::task::Wake;
 
 use basalt_nvmf_target::{ListenerAddress, Target};
 use basalt_reactor::{Handle, PollerId, PostError, Remote, SocketError};
@@ -149,6 +150,22 @@ pub(super) enum Order {
     StopListening(SocketAddr),
     AcceptFrom(SharedListener, ListenerAddress),
     Stats(mpsc::SyncSender<TcpTargetStats>),
+    /// Refresh of the connection with this token.
+    Refresh(usize),
+}
+
+/// Waker of one connection. Its token may be another's by then, which does no harm.
+pub(super) struct ConnectionWaker {
+    pub(super) token: usize,
+    pub(super) orders: Arc<Orders>,
+    pub(super) remote: Remote,
+}
+
+impl Wake for ConnectionWaker {
+    fn wake(self: Arc<Self>) {
+        self.orders.give(Order::Refresh(self.token));
+        wake(&self.remote);
+    }
 }
 
 #[derive(Default)]

@@ -19,7 +19,7 @@ use super::host_log::{HostEvent, HostLog};
 use super::listener_group::{ListenerGroup, ReactorLoad, SharedListener};
 use super::options::TcpTargetOptions;
 use super::receive_memory::ReceiveMemory;
-use super::server::{ListenError, Order, Orders, TcpTargetStats};
+use super::server::{ConnectionWaker, ListenError, Order, Orders, TcpTargetStats};
 
 /// Connections that one turn accepts of one listener, so that a flood does not hold the reactor.
 const ACCEPTS_PER_TURN: usize = 16;
@@ -29,6 +29,9 @@ const HANDOVER_TIMEOUT: Duration = Duration::from_millis(5);
 const TICK: Duration = Duration::from_millis(100);
 /// Turns in which an idle connection is still polled; after that its socket's readiness is awaited.
 const IDLE_TURNS: u32 = 64;
+
+/// Share of the pool from which the budget of links is made: an eighth, out of the quarter that hosts leave.
+const LINK_POOL_DIVISOR: usize = 8;
 
 /// Listeners, connections and device channels of one reactor.
 pub(super) struct Worker {
@@ -45,6 +48,9 @@ pub(super) struct Worker {
     tokens: Vec<u64>,
     peers: BTreeMap<IpAddr, Peer>,
     budget: Rc<BufferBudget>,
+    /// Budget of links. Hosts' writes hold their memory until members answer, so two nodes that mirror to each other would deadlock on one budget.
+    link_budget: Rc<BufferBudget>,
+    links: usize,
     log: HostLog,
     io_queues: usize,
     load: ReactorLoad,
@@ -70,6 +76,9 @@ struct OpenListener {
 struct Peer {
     connections: usize,
     usage: PeerUsage,
+    /// Links among the connections, and their memory.
+    links: usize,
+    link_usage: PeerUsage,
 }
 
 /// Connection and where it comes from.
@@ -80,6 +89,8 @@ struct Session {
     active: Option<u32>,
     /// Set once it is counted as an I/O queue.
     is_io: bool,
+    /// Set once it is counted as a link.
+    is_link: bool,
     /// Set once its channels are released; only requests with devices keep it.
     closed: bool,
 }
@@ -87,13 +98,16 @@ struct Session {
 impl Worker {
     pub(super) fn new(handle: &Handle, target: Arc<Target>, options: TcpTargetOptions) -> Self {
         let transfer_bytes_max = options.limits.transfer_bytes_max as usize;
+        let pool_bytes = handle.buffers().stats().limit_bytes;
         Self {
             // Not the present one: earlier changes are taken over in the first turn.
             version: 0,
             next_tick: handle.now() + TICK,
             channels: NamespaceChannels::new(handle.clone()),
             received: ReceiveMemory::new(handle.buffers().clone()),
-            budget: BufferBudget::new(handle.buffers().stats().limit_bytes, transfer_bytes_max),
+            budget: BufferBudget::new(pool_bytes, transfer_bytes_max),
+            link_budget: BufferBudget::new(pool_bytes / LINK_POOL_DIVISOR, transfer_bytes_max),
+            links: 0,
             handle: handle.clone(),
             target,
             options,
@@ -198,6 +212,9 @@ impl Worker {
             self.io_queues += 1;
             self.load.set(connections, self.io_queues);
         }
+        if !session.is_link && session.connection.pair.queue().serves_member() {
+            self.count_link(session);
+        }
         if session.connection.phase != Phase::Over {
             return session.stays_active();
         }
@@ -213,6 +230,18 @@ impl Worker {
         !ended
     }
 
+    /// Moves a connection from the limits of hosts to those of links.
+    fn count_link(&mut self, session: &mut Session) {
+        if self.links < self.options.links_max
+            && let Some(peer) = session.peer.and_then(|address| self.peers.get_mut(&address))
+        {
+            session.is_link = true;
+            self.links += 1;
+            peer.links += 1;
+            session.connection.pair.quota().move_to(&self.link_budget, &peer.link_usage);
+        }
+    }
+
     fn handle_orders(&mut self) {
         for order in self.orders.take() {
             // The thread that asked may be gone; then no one wants the answer.
@@ -221,6 +250,15 @@ impl Worker {
                 Order::Stats(report) => report.send(self.stats()).is_ok(),
                 Order::AcceptFrom(shared, address) => {
                     self.accept_from(shared, address);
+                    true
+                }
+                Order::Refresh(token) => {
+                    let mut sessions = std::mem::take(&mut self.sessions);
+                    if let Some(session) = sessions.get_mut(token) {
+                        session.connection.refresh(&mut self.context());
+                        self.ready.push(token as u64);
+                    }
+                    self.sessions = sessions;
                     true
                 }
                 Order::StopListening(bind) => {
@@ -344,8 +382,10 @@ impl Worker {
 
     fn admit(&mut self, socket: Socket) {
         let address = socket.peer_address().ok().map(|address| address.ip());
-        let of_peer = address.and_then(|address| self.peers.get(&address)).map_or(0, |peer| peer.connections);
-        let connections = self.sessions.len();
+        let of_peer = address
+            .and_then(|address| self.peers.get(&address))
+            .map_or(0, |peer| peer.connections - peer.links);
+        let connections = self.sessions.len() - self.links;
         if connections >= self.options.connections_max || of_peer >= self.options.connections_per_address_max
         {
             self.refused += 1;
@@ -363,8 +403,21 @@ impl Worker {
         let quota = BufferQuota::new(&self.budget, &usage);
         let place = self.sessions.vacant_entry();
         socket.watch(&self.ready, place.key() as u64);
+        let waker = ConnectionWaker {
+            token: place.key(),
+            orders: Arc::clone(&self.orders),
+            remote: self.handle.remote(),
+        };
+        let queue = queue.woken_by(Arc::new(waker).into());
         let connection = Connection::new(socket, place.key(), queue, quota, self.handle.now(), &self.options);
-        place.insert(Session { connection, peer: address, active: None, is_io: false, closed: false });
+        place.insert(Session {
+            connection,
+            peer: address,
+            active: None,
+            is_io: false,
+            is_link: false,
+            closed: false,
+        });
         self.load.set(self.sessions.len(), self.io_queues);
         self.handle.wake_at(self.next_tick);
     }
@@ -376,6 +429,8 @@ impl Worker {
         let Some(address) = session.peer else { return };
         if let Some(peer) = self.peers.get_mut(&address) {
             peer.connections -= 1;
+            peer.links -= usize::from(session.is_link);
+            self.links -= usize::from(session.is_link);
             if peer.connections == 0 {
                 self.peers.remove(&address);
             }
