@@ -2,7 +2,6 @@
 
 use std::collections::VecDeque;
 
-use basalt_dma::Buffer;
 use basalt_nvme_wire::fabrics::{Command as Fabrics, parse_nqn};
 use basalt_nvme_wire::feature::{FeatureId, QueueCount, event};
 use basalt_nvme_wire::identify::{
@@ -180,7 +179,7 @@ impl Bringup {
                 bare(Fabrics::PropertySet { wide: false, offset, value }.emit(0))
             }
             Step::AwaitReady => property(Property::Status),
-            Step::Controller => identify_command(Cns::Controller, 0),
+            Step::Controller => Command::identify(Cns::Controller, 0),
             Step::Queues => {
                 let queues = u32::from(self.options.io_queues.max(1));
                 let counts = QueueCount { submission: queues, completion: queues };
@@ -194,10 +193,10 @@ impl Bringup {
             }
             Step::ActiveNamespaces => {
                 let above = self.unknown.back().copied().unwrap_or(0);
-                identify_command(Cns::ActiveNamespaces, above)
+                Command::identify(Cns::ActiveNamespaces, above)
             }
-            Step::Namespace(nsid) => identify_command(Cns::Namespace, nsid),
-            Step::Descriptors(nsid) => identify_command(Cns::NamespaceDescriptors, nsid),
+            Step::Namespace(nsid) => Command::identify(Cns::Namespace, nsid),
+            Step::Descriptors(nsid) => Command::identify(Cns::NamespaceDescriptors, nsid),
             Step::Done => return Ok(Next::Done),
         };
         Ok(Next::Send(command))
@@ -350,13 +349,6 @@ fn bare(sqe: Sqe) -> Command {
 
 fn property(property: Property) -> Command {
     bare(Fabrics::PropertyGet { wide: property.is_wide(), offset: property as u32 }.emit(0))
-}
-
-fn identify_command(cns: Cns, nsid: u32) -> Command {
-    let mut sqe = Sqe::new(Admin::Identify.code(), 0);
-    sqe.nsid = U32::new(nsid);
-    sqe.cdw10 = U32::new(u32::from(cns.code()));
-    Command { sqe, data: Data::ToHost(Buffer::zeroed(IDENTIFY_LEN)) }
 }
 
 fn set_feature(feature: FeatureId, value: u32) -> Command {

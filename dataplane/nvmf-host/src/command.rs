@@ -1,7 +1,9 @@
 //! Commands and their outcomes, as a host's transport carries them.
 
 use basalt_dma::{Buffer, Payload};
-use basalt_nvme_wire::opcode::Io;
+use basalt_nvme_wire::identify::{Cns, IDENTIFY_LEN};
+use basalt_nvme_wire::log::{GetLogPage, LogId};
+use basalt_nvme_wire::opcode::{Admin, Io};
 use basalt_nvme_wire::{Cqe, ReadWrite, Sqe, dsm};
 use zerocopy::IntoBytes;
 use zerocopy::little_endian::U32;
@@ -76,6 +78,26 @@ impl IoCommand {
 }
 
 impl Command {
+    /// Reads an identify page.
+    pub fn identify(cns: Cns, nsid: u32) -> Self {
+        let mut sqe = Sqe::new(Admin::Identify.code(), 0);
+        sqe.nsid = U32::new(nsid);
+        sqe.cdw10 = U32::new(u32::from(cns.code()));
+        Self { sqe, data: Data::ToHost(Buffer::zeroed(IDENTIFY_LEN)) }
+    }
+
+    /// Reads `length` bytes of a log page, and clears its event. `specific` is the log specific field.
+    ///
+    /// # Panics
+    /// If `length` is not a positive multiple of four.
+    pub fn log_page(page: LogId, specific: u8, offset: u64, length: u64) -> Self {
+        let mut sqe = Sqe::new(Admin::GetLogPage.code(), 0);
+        let page = page.code();
+        GetLogPage { page, specific, retain_event: false, length, offset, index_offset: false }
+            .emit(&mut sqe);
+        Self { sqe, data: Data::ToHost(Buffer::zeroed(usize::try_from(length).unwrap_or(usize::MAX))) }
+    }
+
     /// Deallocates ranges of namespace `nsid`.
     ///
     /// # Panics

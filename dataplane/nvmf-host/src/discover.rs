@@ -1,13 +1,11 @@
 //! Discovery log page as a host reads it (oF 5.3).
 
-use basalt_dma::Buffer;
 use basalt_nvme_wire::fabrics::{DiscoveryEntry, DiscoveryHeader, parse_nqn};
-use basalt_nvme_wire::log::{GetLogPage, LogId};
-use basalt_nvme_wire::opcode::Admin;
-use basalt_nvme_wire::{Cqe, Sqe, identify};
+use basalt_nvme_wire::log::LogId;
+use basalt_nvme_wire::{Cqe, identify};
 
 use crate::bringup::Next;
-use crate::command::{Command, Data};
+use crate::command::Command;
 use crate::error::BringupError;
 
 /// Address and port of a subsystem.
@@ -73,10 +71,15 @@ impl Discover {
     /// The next command.
     pub fn ask(&self) -> Next {
         match self.step {
-            Step::Header | Step::Check => Next::Send(read(0, HEADER_LEN)),
+            Step::Header | Step::Check => Next::Send(Command::log_page(LogId::Discovery, 0, 0, HEADER_LEN)),
             Step::Entries => {
                 let count = (self.records - self.read).min(ENTRIES_PER_READ);
-                Next::Send(read(HEADER_LEN + self.read * ENTRY_LEN, count * ENTRY_LEN))
+                Next::Send(Command::log_page(
+                    LogId::Discovery,
+                    0,
+                    HEADER_LEN + self.read * ENTRY_LEN,
+                    count * ENTRY_LEN,
+                ))
             }
             Step::Done => Next::Done,
         }
@@ -125,21 +128,6 @@ impl Discover {
         }
         Ok(())
     }
-}
-
-fn read(offset: u64, length: u64) -> Command {
-    let mut sqe = Sqe::new(Admin::GetLogPage.code(), 0);
-    GetLogPage {
-        page: LogId::Discovery.code(),
-        specific: 0,
-        retain_event: false,
-        length,
-        offset,
-        index_offset: false,
-    }
-    .emit(&mut sqe);
-    let length = usize::try_from(length).unwrap_or(usize::MAX);
-    Command { sqe, data: Data::ToHost(Buffer::zeroed(length)) }
 }
 
 fn subsystem(entry: &DiscoveryEntry) -> DiscoveredSubsystem {

@@ -1,4 +1,6 @@
 //! A connection whose commands are awaited: for admin queues, and for the Connect of I/O queues.
+//!
+//! A task drives it, woken by its socket. So thousands of idle queues cost a turn of the reactor nothing.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -10,7 +12,7 @@ use std::time::Duration;
 use basalt_clock::Instant;
 use basalt_dma::Buffer;
 use basalt_nvmf_host::{Command, FusedPair, Outcome, QueueError};
-use basalt_reactor::{Handle, PollerId, Progress, Socket};
+use basalt_reactor::{Handle, Progress, Socket, Task};
 
 use super::connection::{Connection, Refused};
 
@@ -18,7 +20,6 @@ use super::connection::{Connection, Refused};
 pub(crate) const STAGING_BYTES: usize = 256 << 10;
 
 struct Waiting {
-    deadline: Instant,
     waker: Option<Waker>,
     outcome: Option<Outcome>,
 }
@@ -29,6 +30,8 @@ struct State {
     waiting: BTreeMap<u64, Waiting>,
     last_tag: u64,
     outcomes: Vec<Outcome>,
+    /// Waker of the task that drives the connection.
+    driver: Option<Waker>,
 }
 
 /// A queue whose commands are awaited. Cheap to clone; the connection closes with the last clone.
@@ -37,39 +40,35 @@ pub(crate) struct AsyncQueue(Rc<Inner>);
 
 struct Inner {
     handle: Handle,
-    poller: RefCell<Option<PollerId>>,
+    driver: Option<Task<()>>,
     state: Rc<RefCell<State>>,
 }
 
 impl Drop for Inner {
     fn drop(&mut self) {
-        if let Some(poller) = self.poller.borrow_mut().take() {
-            self.handle.remove_poller(poller);
+        if let Some(driver) = self.driver.take() {
+            driver.abort();
         }
     }
 }
 
 impl AsyncQueue {
-    pub(crate) fn new(handle: &Handle, connection: Connection<Socket>) -> Self {
+    pub(crate) fn new(handle: &Handle, connection: Connection<Socket>, staging_bytes: usize) -> Self {
         let state = State {
             connection: Some(connection),
-            staging: Buffer::zeroed(STAGING_BYTES),
+            staging: Buffer::zeroed(staging_bytes),
             waiting: BTreeMap::new(),
             last_tag: 0,
             outcomes: Vec::new(),
+            driver: None,
         };
         let state = Rc::new(RefCell::new(state));
         let polled = Rc::clone(&state);
-        let clock = handle.clone();
-        let poller = handle.add_poller(move || {
-            let mut state = polled.borrow_mut();
-            let progress = state.poll(clock.now());
-            if let Some(deadline) = state.next_deadline() {
-                clock.wake_at(deadline);
-            }
-            progress
-        });
-        Self(Rc::new(Inner { handle: handle.clone(), poller: RefCell::new(Some(poller)), state }))
+        let driver = handle.spawn(poll_fn(move |context| {
+            polled.borrow_mut().drive(context.waker());
+            Poll::Pending
+        }));
+        Self(Rc::new(Inner { handle: handle.clone(), driver: Some(driver), state }))
     }
 
     /// Sends a command and waits for its outcome, at most for `timeout`; without one for as long as the queue lives.
@@ -79,7 +78,7 @@ impl AsyncQueue {
         timeout: Option<Duration>,
     ) -> Result<Outcome, QueueError> {
         let deadline = self.deadline(timeout);
-        let tag = self.0.state.borrow_mut().begin(command, deadline)?;
+        let tag = self.0.state.borrow_mut().begin(command)?;
         let _forget = Forget { state: &self.0.state, tag };
         self.outcome(tag, deadline).await
     }
@@ -91,7 +90,7 @@ impl AsyncQueue {
         timeout: Option<Duration>,
     ) -> Result<[Outcome; 2], QueueError> {
         let deadline = self.deadline(timeout);
-        let [compare, write] = self.0.state.borrow_mut().begin_fused(pair, deadline)?;
+        let [compare, write] = self.0.state.borrow_mut().begin_fused(pair)?;
         let _forget = [compare, write].map(|tag| Forget { state: &self.0.state, tag });
         let compared = self.outcome(compare, deadline).await?;
         Ok([compared, self.outcome(write, deadline).await?])
@@ -103,8 +102,17 @@ impl AsyncQueue {
 
     async fn outcome(&self, tag: u64, deadline: Instant) -> Result<Outcome, QueueError> {
         if deadline != Instant::FAR_FUTURE {
-            self.0.handle.wake_at(deadline);
+            let handle = &self.0.handle;
+            match handle.timeout(deadline - handle.now(), self.wait(tag)).await {
+                Some(outcome) => return outcome,
+                // A controller that does not answer cannot be trusted with the rest.
+                None => self.end(QueueError::TimedOut),
+            }
         }
+        self.wait(tag).await
+    }
+
+    async fn wait(&self, tag: u64) -> Result<Outcome, QueueError> {
         poll_fn(|context| {
             let mut state = self.0.state.borrow_mut();
             let Some(waiting) = state.waiting.get_mut(&tag) else {
@@ -127,14 +135,21 @@ impl AsyncQueue {
 
     /// Ends the queue.
     pub(crate) fn end(&self, error: QueueError) {
-        if let Some(connection) = &mut self.0.state.borrow_mut().connection {
+        let mut state = self.0.state.borrow_mut();
+        if let Some(connection) = &mut state.connection {
             connection.end(error);
         }
+        state.wake_driver();
     }
 
     /// Takes the connection out: it is polled by someone else from now on.
     pub(crate) fn into_connection(self) -> Option<Connection<Socket>> {
-        self.0.state.borrow_mut().connection.take()
+        self.0
+            .state
+            .borrow_mut()
+            .connection
+            .take()
+            .inspect(|connection| connection.wire().wake_on_ready(None))
     }
 }
 
@@ -151,40 +166,40 @@ impl Drop for Forget<'_> {
 }
 
 impl State {
-    fn begin(&mut self, command: Command, deadline: Instant) -> Result<u64, QueueError> {
+    fn begin(&mut self, command: Command) -> Result<u64, QueueError> {
         self.last_tag += 1;
         let tag = self.last_tag;
         let Some(connection) = &mut self.connection else { return Err(QueueError::ClosedHere) };
         connection.submit(tag, command).map_err(reason)?;
-        self.waiting.insert(tag, Waiting { deadline, waker: None, outcome: None });
+        self.waiting.insert(tag, Waiting { waker: None, outcome: None });
+        self.wake_driver();
         Ok(tag)
     }
 
-    fn begin_fused(&mut self, pair: FusedPair, deadline: Instant) -> Result<[u64; 2], QueueError> {
+    fn begin_fused(&mut self, pair: FusedPair) -> Result<[u64; 2], QueueError> {
         self.last_tag += 2;
         let tags = [self.last_tag - 1, self.last_tag];
         let Some(connection) = &mut self.connection else { return Err(QueueError::ClosedHere) };
         connection.submit_fused(tags, pair).map_err(reason)?;
         for tag in tags {
-            self.waiting.insert(tag, Waiting { deadline, waker: None, outcome: None });
+            self.waiting.insert(tag, Waiting { waker: None, outcome: None });
         }
+        self.wake_driver();
         Ok(tags)
     }
 
-    /// Time at which the first command that waits is late, if one ever is.
-    fn next_deadline(&self) -> Option<Instant> {
-        let waiting = self.waiting.values().filter(|waiting| waiting.outcome.is_none());
-        waiting.map(|waiting| waiting.deadline).min().filter(|deadline| *deadline != Instant::FAR_FUTURE)
+    fn wake_driver(&self) {
+        self.driver.iter().for_each(Waker::wake_by_ref);
     }
 
-    fn poll(&mut self, now: Instant) -> Progress {
-        let Some(connection) = &mut self.connection else { return Progress::Idle };
-        let progress = connection.poll(&mut self.staging, &mut self.outcomes);
-        let late = self.waiting.values().any(|waiting| waiting.outcome.is_none() && waiting.deadline <= now);
-        if late {
-            // A controller that does not answer cannot be trusted with the rest.
-            connection.end(QueueError::TimedOut);
-            connection.poll(&mut self.staging, &mut self.outcomes);
+    fn drive(&mut self, driver: &Waker) {
+        let Some(connection) = &mut self.connection else { return };
+        if self.driver.is_none() {
+            self.driver = Some(driver.clone());
+            connection.wire().wake_on_ready(self.driver.clone());
+        }
+        if connection.poll(&mut self.staging, &mut self.outcomes) == Progress::Busy {
+            driver.wake_by_ref();
         }
         for outcome in self.outcomes.drain(..) {
             if let Some(waiting) = self.waiting.get_mut(&outcome.tag) {
@@ -194,7 +209,6 @@ impl State {
                 }
             }
         }
-        progress
     }
 }
 

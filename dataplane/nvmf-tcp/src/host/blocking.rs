@@ -1,5 +1,7 @@
 //! Blocking calls over a reactor on a thread of its own: for tools and tests.
 
+use std::net::SocketAddr;
+use std::rc::Rc;
 use std::sync::mpsc;
 use std::time::Duration;
 
@@ -7,13 +9,15 @@ use basalt_dma::{Buffer, Payload};
 use basalt_nvme_wire::reservation::{Acquire, Register, Release};
 use basalt_nvme_wire::{ReadWrite, Status, dsm};
 use basalt_nvmf_host::{
-    BringupError, Command, ControllerFacts, Data, DiscoveredSubsystem, FusedPair, IoCommand, QueueError, Swap,
+    BringupError, Command, ControllerFacts, Data, DiscoveredSubsystem, FusedPair, IoCommand, Outcome,
+    QueueError, Swap,
 };
 use basalt_reactor::{Handle, Polling, PostError, ReactorOptions, ReactorThread, Remote, StartError, start};
 
 use super::controller::{Controller, TcpHostOptions, connect, discover as discover_on};
 use super::io_queue::AsyncIoQueue;
-use super::load::{Counters, Load, LoadReport, Progress, run as run_load};
+use super::load::{Counters, Load, LoadReport, Progress, run as run_load, run_paths};
+use super::multipath::{AsyncMultipath, Multipath, MultipathOptions};
 
 /// Reason why a blocking call failed.
 #[derive(Debug, thiserror::Error)]
@@ -44,6 +48,23 @@ pub enum BlockingError {
     /// The load cannot be run against this controller.
     #[error("the load does not fit the namespace: {0}")]
     Load(&'static str),
+    /// Failure of all paths, with the cause of each.
+    #[error("no path serves: {0}")]
+    NoPath(String),
+    /// Call that this kind of session does not have.
+    #[error("not supported: {0}")]
+    Unsupported(&'static str),
+}
+
+impl BlockingError {
+    /// Reason why a multipath host gets no answers.
+    pub(super) fn of_paths(paths: &Multipath) -> Self {
+        match (paths.refusal(), paths.problem()) {
+            (Some(refusal), _) => refusal.clone().into(),
+            (None, problem) if problem.is_empty() => QueueError::TimedOut.into(),
+            (None, problem) => Self::NoPath(problem),
+        }
+    }
 }
 
 /// Reads the discovery log page of the discovery controller at `options.address`.
@@ -67,22 +88,61 @@ pub fn load(
     load: &Load,
     core: Option<usize>,
     polling: Polling,
+    progress: impl FnMut(Progress),
+) -> Result<LoadReport, BlockingError> {
+    let (mut options, load) = (options.clone(), load.clone());
+    (options.host.io_queues, options.host.io_queue_entries) = (load.queues, load.depth + 1);
+    let work = |handle, counters| async move { run_load(&handle, &options, &load, &counters).await };
+    watch(&thread(core, polling)?, work, progress)
+}
+
+/// Runs a load like [`load`], over several paths.
+///
+/// # Errors
+/// The reason why it could not be run, or why no command ended for a minute.
+pub fn load_paths(
+    options: &MultipathOptions,
+    load: &Load,
+    core: Option<usize>,
+    polling: Polling,
+    progress: impl FnMut(Progress),
+) -> Result<LoadReport, BlockingError> {
+    let (mut options, load) = (MultipathOptions { nsid: load.nsid, ..options.clone() }, load.clone());
+    (options.host.io_queues, options.host.io_queue_entries) = (load.queues, load.depth + 1);
+    let work = |handle, counters| async move { run_paths(&handle, options, &load, &counters).await };
+    watch(&thread(core, polling)?, work, progress)
+}
+
+/// Connects to all paths, and waits for one that serves. It fails at once if none takes a connection.
+pub(super) async fn reach(
+    handle: &Handle,
+    options: MultipathOptions,
+) -> Result<(Multipath, ControllerFacts), BlockingError> {
+    const LOOK: Duration = Duration::from_millis(5);
+    let (mut paths, deadline) = (Multipath::new(handle, options), handle.now() + FAILOVER_TIMEOUT);
+    while !paths.is_unreachable() && handle.now() < deadline {
+        handle.sleep(LOOK).await;
+        paths.poll(&mut Vec::new());
+        if let Some(facts) = paths.facts() {
+            return Ok((paths, facts));
+        }
+    }
+    Err(BlockingError::of_paths(&paths))
+}
+
+/// Runs a load on a reactor, and tells its progress until it ends.
+fn watch<F: Future<Output = Result<LoadReport, BlockingError>> + 'static>(
+    thread: &ReactorThread,
+    work: impl FnOnce(Handle, Counters) -> F + Send + 'static,
     mut progress: impl FnMut(Progress),
 ) -> Result<LoadReport, BlockingError> {
     const LOOK: Duration = Duration::from_millis(200);
-    let thread = thread(core, polling)?;
-    let mut options = options.clone();
-    options.host.io_queues = load.queues;
-    options.host.io_queue_entries = load.depth + 1;
-    let (load, counters) = (load.clone(), Counters::default());
+    let counters = Counters::default();
     let (report, answer) = mpsc::sync_channel(1);
     let shared = counters.clone();
     thread.remote().post(move |handle| {
-        let on = handle.clone();
-        handle.spawn(async move {
-            let outcome = run_load(&on, &options, &load, &shared).await;
-            tell(&report, outcome);
-        });
+        let running = work(handle.clone(), shared);
+        handle.spawn(async move { tell(&report, running.await) });
     })?;
     loop {
         match answer.recv_timeout(LOOK) {
@@ -122,9 +182,27 @@ fn call<T: Send + 'static, F: Future<Output = T> + 'static>(
 }
 
 /// Parts of a session that live on the reactor.
-struct Connected {
-    controller: Controller,
-    queue: AsyncIoQueue,
+#[derive(Clone)]
+enum Connected {
+    Single { address: SocketAddr, controller: Rc<Controller>, queue: AsyncIoQueue },
+    Paths(AsyncMultipath),
+}
+
+impl Connected {
+    async fn run(&self, handle: &Handle, command: Command) -> Result<Outcome, BlockingError> {
+        match self {
+            Self::Single { queue, .. } => Ok(queue.run(command, Some(IO_TIMEOUT)).await?),
+            Self::Paths(paths) => match handle.timeout(FAILOVER_TIMEOUT, paths.run(command)).await {
+                Some(outcome) if outcome.result.is_ok() => Ok(outcome),
+                _ => Err(paths.with(|paths| {
+                    // A command that has failed must not be sent later.
+                    let error = BlockingError::of_paths(paths);
+                    paths.give_up("an earlier command did not end in time");
+                    error
+                })),
+            },
+        }
+    }
 }
 
 type Work = Box<dyn FnOnce(&Handle, &Connected) + Send>;
@@ -142,17 +220,67 @@ impl Session {
     /// # Errors
     /// The reason why it cannot.
     pub fn connect(options: &TcpHostOptions) -> Result<Self, BlockingError> {
-        let (work, orders) = mpsc::channel::<Work>();
         let mut options = options.clone();
         options.host.io_queues = 1;
-        let thread = thread(None, Polling::default())?;
-        let facts = call(thread.remote(), move |handle| async move {
+        Self::start(|handle| async move {
             let (controller, queues) = connect(&handle, &options).await?;
             let Some(queue) = queues.into_iter().next() else {
-                return Err(BringupError::Nonsense { step: "Set Features (Number of Queues)" });
+                return Err(BringupError::Nonsense { step: "Set Features (Number of Queues)" }.into());
             };
-            let facts = controller.facts().clone();
-            let connected = Connected { controller, queue: queue.into_async(&handle) };
+            let (facts, queue) = (controller.facts().clone(), queue.into_async(&handle));
+            Ok((
+                Connected::Single { address: options.address, controller: Rc::new(controller), queue },
+                facts,
+            ))
+        })
+    }
+
+    /// Connects to several paths. Each command waits up to a minute for one that serves.
+    ///
+    /// # Errors
+    /// The reason why no path serves.
+    pub fn connect_paths(options: &MultipathOptions) -> Result<Self, BlockingError> {
+        let options = options.clone();
+        Self::start(|handle| async move {
+            let (paths, facts) = reach(&handle, options).await?;
+            Ok((Connected::Paths(paths.into_async()), facts))
+        })
+    }
+
+    /// Replaces the paths of a session from [`Session::connect_paths`].
+    ///
+    /// # Errors
+    /// If the session is of the other kind, or its reactor has ended.
+    pub fn set_paths(&self, addresses: &[SocketAddr]) -> Result<(), BlockingError> {
+        let addresses = addresses.to_vec();
+        self.ask(|_, connected| async move {
+            let Connected::Paths(paths) = connected else {
+                return Err(BlockingError::Unsupported("other paths for a single connection"));
+            };
+            paths.set_paths(&addresses);
+            Ok(())
+        })
+    }
+
+    /// Address that commands go to now.
+    #[must_use]
+    pub fn active(&self) -> Option<SocketAddr> {
+        let asked = self.ask(|_, connected| async move {
+            Ok(match connected {
+                Connected::Single { address, .. } => Some(address),
+                Connected::Paths(paths) => paths.with(|paths| paths.active()),
+            })
+        });
+        asked.ok().flatten()
+    }
+
+    fn start<F: Future<Output = Result<(Connected, ControllerFacts), BlockingError>> + 'static>(
+        open: impl FnOnce(Handle) -> F + Send + 'static,
+    ) -> Result<Self, BlockingError> {
+        let (work, orders) = mpsc::channel::<Work>();
+        let thread = thread(None, Polling::default())?;
+        let facts = call(thread.remote(), move |handle| async move {
+            let (connected, facts) = open(handle.clone()).await?;
             let on = handle.clone();
             handle.add_poller(move || {
                 let mut done = basalt_reactor::Progress::Idle;
@@ -162,7 +290,7 @@ impl Session {
                 }
                 done
             });
-            Ok(facts)
+            Ok::<_, BlockingError>(facts)
         })??;
         Ok(Self { thread, work, facts })
     }
@@ -213,21 +341,17 @@ impl Session {
     ) -> Result<Swap, BlockingError> {
         let shift = self.block_shift(nsid);
         let (expected, new) = (expected.to_vec(), new.to_vec());
-        let (report, answer) = mpsc::sync_channel(1);
-        self.order(Box::new(move |handle, connected| {
-            let queue = connected.queue.clone();
-            handle.spawn(async move {
-                let fields = ReadWrite::new(lba, u32::try_from(new.len() >> shift).unwrap_or(u32::MAX));
-                let data = |bytes: &[u8]| Data::ToController(Payload::Buffer(Buffer::copy_of(bytes)));
-                let pair = FusedPair::new(nsid, fields, data(&expected), data(&new));
-                let statuses = match queue.run_fused(pair, Some(IO_TIMEOUT)).await {
-                    Ok([compare, write]) => compare.result.and_then(|first| Ok((first, write.result?))),
-                    Err(error) => Err(error),
-                };
-                tell(&report, statuses.map(|(compare, write)| (compare.status(), write.status())));
-            });
-        }))?;
-        let (compare, write) = answer.recv().map_err(|_| BlockingError::Ended)??;
+        let (compare, write) = self.ask(move |_, connected| async move {
+            // The repetition of a pair that took effect would report a miscompare.
+            let Connected::Single { queue, .. } = connected else {
+                return Err(BlockingError::Unsupported("Compare and Write over several paths"));
+            };
+            let fields = ReadWrite::new(lba, u32::try_from(new.len() >> shift).unwrap_or(u32::MAX));
+            let data = |bytes: &[u8]| Data::ToController(Payload::Buffer(Buffer::copy_of(bytes)));
+            let pair = FusedPair::new(nsid, fields, data(&expected), data(&new));
+            let [compare, write] = queue.run_fused(pair, Some(IO_TIMEOUT)).await?;
+            Ok((compare.result?.status(), write.result?.status()))
+        })?;
         FusedPair::result(compare, write)
             .map_err(|status| BlockingError::Status { command: "Compare and Write", status })
     }
@@ -297,13 +421,13 @@ impl Session {
     /// # Errors
     /// The reason why the controller was not told.
     pub fn disconnect(self) -> Result<(), BlockingError> {
-        let (report, answer) = mpsc::sync_channel(1);
-        self.order(Box::new(move |handle, connected| {
-            let shut_down = connected.controller.begin_shut_down();
-            handle.spawn(async move { tell(&report, shut_down.await) });
-        }))?;
-        answer.recv().map_err(|_| BlockingError::Ended)??;
-        Ok(())
+        self.ask(|_, connected| async move {
+            match connected {
+                Connected::Single { controller, .. } => controller.shut_down().await?,
+                Connected::Paths(paths) => paths.with(|paths| paths.give_up("the host has disconnected")),
+            }
+            Ok(())
+        })
     }
 
     fn block_shift(&self, nsid: u32) -> u8 {
@@ -312,9 +436,19 @@ impl Session {
         namespace.map_or(9, |namespace| namespace.block_shift)
     }
 
-    fn order(&self, work: Work) -> Result<(), BlockingError> {
-        self.work.send(work).map_err(|_| BlockingError::Ended)?;
-        Ok(self.thread.remote().post(|_| {})?)
+    /// Runs a future on the session's reactor and waits for its output.
+    fn ask<T: Send + 'static, F: Future<Output = Result<T, BlockingError>> + 'static>(
+        &self,
+        work: impl FnOnce(Handle, Connected) -> F + Send + 'static,
+    ) -> Result<T, BlockingError> {
+        let (report, answer) = mpsc::sync_channel(1);
+        let order: Work = Box::new(move |handle, connected| {
+            let running = work(handle.clone(), connected.clone());
+            handle.spawn(async move { tell(&report, running.await) });
+        });
+        self.work.send(order).map_err(|_| BlockingError::Ended)?;
+        self.thread.remote().post(|_| {})?;
+        answer.recv().map_err(|_| BlockingError::Ended)?
     }
 
     fn run(
@@ -322,27 +456,20 @@ impl Session {
         name: &'static str,
         make: impl FnOnce() -> Command + Send + 'static,
     ) -> Result<Vec<u8>, BlockingError> {
-        let (report, answer) = mpsc::sync_channel(1);
-        self.order(Box::new(move |handle, connected| {
-            let queue = connected.queue.clone();
-            handle.spawn(async move {
-                let command = make();
-                let gives = matches!(command.data, Data::ToHost(_));
-                let outcome = queue.run(command, Some(IO_TIMEOUT)).await;
-                let result = outcome.and_then(|outcome| {
-                    let data = if gives { outcome.payload.to_vec() } else { Vec::new() };
-                    outcome.result.map(|cqe| (cqe.status(), data))
-                });
-                tell(&report, result);
-            });
-        }))?;
-        let (status, data) = answer.recv().map_err(|_| BlockingError::Ended)??;
+        let (status, data) = self.ask(|handle, connected| async move {
+            let command = make();
+            let gives = matches!(command.data, Data::ToHost(_));
+            let outcome = connected.run(&handle, command).await?;
+            Ok((outcome.result?.status(), if gives { outcome.payload.to_vec() } else { Vec::new() }))
+        })?;
         if status.is_success() { Ok(data) } else { Err(BlockingError::Status { command: name, status }) }
     }
 }
 
 /// Time that a blocking call waits for its command.
 const IO_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time that a blocking call over several paths waits for one that serves.
+pub(super) const FAILOVER_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl std::fmt::Debug for Session {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {

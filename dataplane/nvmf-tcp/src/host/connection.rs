@@ -114,6 +114,15 @@ impl<W: Wire> Connection<W> {
         self.in_capsule_max = bytes;
     }
 
+    pub(crate) fn wire(&self) -> &W {
+        &self.wire
+    }
+
+    /// True if the next command would be taken.
+    pub(crate) fn has_room(&self) -> bool {
+        !self.free.is_empty() && self.over().is_none()
+    }
+
     /// Commands without outcome.
     pub(crate) fn outstanding(&self) -> usize {
         self.outstanding

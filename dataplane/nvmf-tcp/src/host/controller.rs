@@ -1,13 +1,14 @@
 //! A controller that a host is connected to.
 
 use std::cell::{Cell, RefCell};
+use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::rc::Rc;
+use std::task::{Poll, Waker};
 use std::time::Duration;
 
 use basalt_dma::{Buffer, Payload};
 use basalt_nvme_wire::fabrics::{Command as Fabrics, DISCOVERY_NQN};
-use basalt_nvme_wire::identify::{self, Cns, IDENTIFY_LEN, IdentifyNamespace};
 use basalt_nvme_wire::log::AsyncEvent;
 use basalt_nvme_wire::opcode::Admin;
 use basalt_nvme_wire::pdu::Digests;
@@ -18,7 +19,7 @@ use basalt_nvmf_host::{
     HostOptions, Next, QueueError,
 };
 use basalt_nvmf_transport::{ControllerId, Nqn, QueueId};
-use basalt_reactor::{Handle, Task};
+use basalt_reactor::{Handle, Socket, Task};
 
 use super::admin::{AsyncQueue, STAGING_BYTES};
 use super::connection::Connection;
@@ -39,6 +40,8 @@ pub struct TcpHostOptions {
 const ADMIN_DEPTH: u16 = 31;
 /// Data that a command capsule of an admin queue carries (TCP 3.3.1).
 const ADMIN_IN_CAPSULE_BYTES: u32 = 8192;
+/// Bytes that one receive brings on queues of which a node has thousands. Larger data goes straight to its buffer.
+const SMALL_STAGING_BYTES: usize = 16 << 10;
 /// Time between looks at a controller that is not ready yet.
 const READY_POLL: Duration = Duration::from_millis(10);
 /// Looks before the controller is given up.
@@ -57,11 +60,26 @@ pub(crate) struct Shared {
     /// Reason why the controller is over.
     pub(crate) over: Cell<Option<QueueError>>,
     events: RefCell<Vec<AsyncEvent>>,
+    /// Task that waits for events.
+    listener: RefCell<Option<Waker>>,
+}
+
+impl Shared {
+    fn end(&self, error: QueueError) {
+        self.over.set(self.over.get().or(Some(error)));
+        self.wake_listener();
+    }
+
+    fn wake_listener(&self) {
+        if let Some(listener) = self.listener.take() {
+            listener.wake();
+        }
+    }
 }
 
 /// A controller that this host is connected to. Dropping it closes its connections.
 pub struct Controller {
-    admin: AsyncQueue,
+    pub(super) admin: AsyncQueue,
     facts: ControllerFacts,
     shared: Rc<Shared>,
     timeout: Duration,
@@ -77,32 +95,60 @@ pub async fn connect(
     handle: &Handle,
     options: &TcpHostOptions,
 ) -> Result<(Controller, Vec<IoQueue>), BringupError> {
+    let controller = connect_admin(handle, options).await?;
+    let staging = Rc::new(RefCell::new(Buffer::zeroed(STAGING_BYTES)));
+    let mut queues = Vec::new();
+    for number in 1..=controller.facts.io_queues {
+        let connection = join(handle, options, &controller.facts, QueueId(number)).await?;
+        queues.push(IoQueue::new(connection, Rc::clone(&staging), Rc::clone(&controller.shared)));
+    }
+    Ok((controller, queues))
+}
+
+/// Connects to a controller, and leaves its I/O queues to [`connect_queue`].
+///
+/// # Errors
+/// The reason why it cannot be used.
+pub async fn connect_admin(handle: &Handle, options: &TcpHostOptions) -> Result<Controller, BringupError> {
     let admin = open(handle, options, ADMIN_DEPTH)?;
     let facts = bring_up(handle, &admin, &options.host).await?;
-    let shared = Rc::new(Shared::default());
-    let staging = Rc::new(RefCell::new(Buffer::zeroed(STAGING_BYTES)));
-    let entries = options.host.io_queue_entries.min(facts.queue_entries_max);
-    let mut queues = Vec::new();
-    for number in 1..=facts.io_queues {
-        let queue = open(handle, options, entries - 1)?;
-        let command = options.host.connect(QueueId(number), Some(facts.id), entries);
-        let command = command.map_err(|_| BringupError::Nonsense { step: "Connect" })?;
-        let outcome = queue.run(command, Some(options.host.command_timeout)).await?;
-        let cqe = outcome.result?;
-        if !cqe.status().is_success() {
-            let refusal = ConnectRefusal::new(&options.host, QueueId(number), &cqe);
-            return Err(BringupError::Connect(Box::new(refusal)));
-        }
-        let Some(mut connection) = queue.into_connection() else {
-            return Err(BringupError::Queue(QueueError::ClosedHere));
-        };
-        connection.set_in_capsule_max(facts.in_capsule_bytes);
-        queues.push(IoQueue::new(connection, Rc::clone(&staging), Rc::clone(&shared)));
-    }
-    let mut controller =
-        Controller { admin, facts, shared, timeout: options.host.command_timeout, background: Vec::new() };
+    let timeout = options.host.command_timeout;
+    let mut controller = Controller { admin, facts, shared: Rc::default(), timeout, background: Vec::new() };
     controller.run_background(handle, options.host.keep_alive);
-    Ok((controller, queues))
+    Ok(controller)
+}
+
+/// Connects an I/O queue of a controller that may live on another reactor. The caller closes it when the controller is over.
+///
+/// # Errors
+/// The reason why it cannot be used.
+pub async fn connect_queue(
+    handle: &Handle,
+    options: &TcpHostOptions,
+    facts: &ControllerFacts,
+    id: QueueId,
+) -> Result<IoQueue, BringupError> {
+    let connection = join(handle, options, facts, id).await?;
+    Ok(IoQueue::new(connection, Rc::new(RefCell::new(Buffer::zeroed(SMALL_STAGING_BYTES))), Rc::default()))
+}
+
+async fn join(
+    handle: &Handle,
+    options: &TcpHostOptions,
+    facts: &ControllerFacts,
+    id: QueueId,
+) -> Result<Connection<Socket>, BringupError> {
+    let entries = options.host.io_queue_entries.min(facts.queue_entries_max);
+    let queue = open(handle, options, entries - 1)?;
+    let command = options.host.connect(id, Some(facts.id), entries);
+    let command = command.map_err(|_| BringupError::Nonsense { step: "Connect" })?;
+    let (cqe, _) = run(&queue, command, options.host.command_timeout).await?;
+    if !cqe.status().is_success() {
+        return Err(BringupError::Connect(Box::new(ConnectRefusal::new(&options.host, id, &cqe))));
+    }
+    let mut connection = queue.into_connection().ok_or(QueueError::ClosedHere)?;
+    connection.set_in_capsule_max(facts.in_capsule_bytes);
+    Ok(connection)
 }
 
 /// Asks whether the target still has this host's controller `id`, which was connected with the same options. Until it is gone, commands that the
@@ -110,7 +156,7 @@ pub async fn connect(
 ///
 /// # Errors
 /// The reason why there is no answer to the question.
-pub async fn has_controller(
+pub(super) async fn has_controller(
     handle: &Handle,
     options: &TcpHostOptions,
     id: ControllerId,
@@ -155,7 +201,7 @@ fn open(handle: &Handle, options: &TcpHostOptions, depth: u16) -> Result<AsyncQu
     let socket =
         handle.connect(options.address).map_err(|_| QueueError::Socket("cannot begin to connect"))?;
     let connection = Connection::new(socket, options.digests, depth, ADMIN_IN_CAPSULE_BYTES);
-    Ok(AsyncQueue::new(handle, connection))
+    Ok(AsyncQueue::new(handle, connection, SMALL_STAGING_BYTES))
 }
 
 async fn bring_up(
@@ -220,24 +266,26 @@ impl Controller {
         outcome.result.map(|cqe| (cqe, outcome.payload))
     }
 
-    /// Reads the present size of a namespace in blocks, in a future that borrows nothing. A namespace that is gone has none.
+    /// Waits for events, and takes them. One task may wait at a time.
     ///
     /// # Errors
-    /// The reason why the controller did not tell it.
-    pub fn blocks(&self, nsid: u32) -> impl Future<Output = Result<u64, BringupError>> + use<> {
-        let (admin, timeout, step) = (self.admin.clone(), self.timeout, "Identify Namespace");
-        async move {
-            let mut sqe = Sqe::new(Admin::Identify.code(), 0);
-            sqe.nsid = nsid.into();
-            sqe.cdw10 = u32::from(Cns::Namespace.code()).into();
-            let command = Command { sqe, data: Data::ToHost(Buffer::zeroed(IDENTIFY_LEN)) };
-            let (cqe, data) = run(&admin, command, timeout).await?;
-            if !cqe.status().is_success() {
-                return Err(BringupError::Refused { step, status: cqe.status() });
+    /// The reason why the controller is over.
+    pub async fn next_events(&self) -> Result<ControllerEvents, QueueError> {
+        poll_fn(|context| match (self.over(), self.take_events()) {
+            (Some(error), _) => Poll::Ready(Err(error)),
+            (None, taken) if taken.events.is_empty() => {
+                self.shared.listener.replace(Some(context.waker().clone()));
+                Poll::Pending
             }
-            let page = identify::parse::<IdentifyNamespace>(&data);
-            page.map(|page| page.nsze.get()).map_err(|_| BringupError::Nonsense { step })
-        }
+            (None, taken) => Poll::Ready(Ok(taken)),
+        })
+        .await
+    }
+
+    /// Ends the connections without a word to the controller. Outstanding commands fail.
+    pub fn close(&self) {
+        self.shared.end(QueueError::ClosedHere);
+        self.admin.end(QueueError::ClosedHere);
     }
 
     /// Tells the controller that the host goes (CC.SHN, Base 3.6.1), so that nobody waits for its keep alive.
@@ -245,22 +293,12 @@ impl Controller {
     /// # Errors
     /// The reason why the controller was not told.
     pub async fn shut_down(&self) -> Result<(), QueueError> {
-        self.begin_shut_down().await
-    }
-
-    /// Tells the controller that the host goes, in a future that borrows nothing.
-    pub(crate) fn begin_shut_down(&self) -> impl Future<Output = Result<(), QueueError>> + use<> {
-        let (admin, shared, timeout) = (self.admin.clone(), Rc::clone(&self.shared), self.timeout);
-        async move {
-            let value = u64::from(Configuration::ENABLE.0 | Configuration::SHUTDOWN_NORMAL);
-            let offset = Property::Configuration as u32;
-            let sqe = Fabrics::PropertySet { wide: false, offset, value }.emit(0);
-            let outcome = admin.run(Command { sqe, data: Data::None }, Some(timeout)).await?;
-            outcome.result?;
-            admin.end(QueueError::ClosedHere);
-            shared.over.set(Some(QueueError::ClosedHere));
-            Ok(())
-        }
+        let value = u64::from(Configuration::ENABLE.0 | Configuration::SHUTDOWN_NORMAL);
+        let offset = Property::Configuration as u32;
+        let sqe = Fabrics::PropertySet { wide: false, offset, value }.emit(0);
+        self.admin(Command { sqe, data: Data::None }).await?;
+        self.close();
+        Ok(())
     }
 
     fn run_background(&mut self, handle: &Handle, keep_alive: Duration) {
@@ -273,7 +311,7 @@ impl Controller {
                     let command = Command { sqe: Sqe::new(Admin::KeepAlive.code(), 0), data: Data::None };
                     if let Err(error) = admin.run(command, Some(keep_alive)).await.and_then(|o| o.result) {
                         admin.end(error);
-                        shared.over.set(Some(error));
+                        shared.end(error);
                     }
                 }
             }));
@@ -289,15 +327,11 @@ impl Controller {
                             && !events.contains(&event)
                         {
                             events.push(event);
+                            shared.wake_listener();
                         }
                     }
                     Ok(_) => return,
-                    Err(error) => {
-                        if shared.over.get().is_none() {
-                            shared.over.set(Some(error));
-                        }
-                        return;
-                    }
+                    Err(error) => return shared.end(error),
                 }
             }
         }));
@@ -306,10 +340,7 @@ impl Controller {
 
 impl Drop for Controller {
     fn drop(&mut self) {
-        if self.shared.over.get().is_none() {
-            self.shared.over.set(Some(QueueError::ClosedHere));
-        }
-        self.admin.end(QueueError::ClosedHere);
+        self.close();
         for task in self.background.drain(..) {
             task.abort();
         }

@@ -9,7 +9,7 @@ use basalt_dma::Buffer;
 use basalt_nvmf_host::{Command, FusedPair, Outcome, QueueError};
 use basalt_reactor::{Handle, Progress, Socket};
 
-use super::admin::AsyncQueue;
+use super::admin::{AsyncQueue, STAGING_BYTES};
 use super::connection::{Connection, Refused};
 use super::controller::Shared;
 
@@ -54,6 +54,17 @@ impl IoQueue {
         self.connection.poll(&mut self.staging.borrow_mut(), outcomes)
     }
 
+    /// True if [`IoQueue::submit`] would take a command.
+    #[must_use]
+    pub fn has_room(&self) -> bool {
+        self.connection.has_room()
+    }
+
+    /// Ends the queue. Nothing more is sent, and the next poll hands all commands back.
+    pub fn close(&mut self) {
+        self.connection.end(QueueError::ClosedHere);
+    }
+
     /// Commands without outcome.
     #[must_use]
     pub fn outstanding(&self) -> usize {
@@ -71,7 +82,7 @@ impl IoQueue {
     /// Makes a queue for code that would rather await: it polls itself from now on.
     #[must_use]
     pub fn into_async(self, handle: &Handle) -> AsyncIoQueue {
-        AsyncIoQueue(AsyncQueue::new(handle, self.connection))
+        AsyncIoQueue(AsyncQueue::new(handle, self.connection, STAGING_BYTES))
     }
 }
 

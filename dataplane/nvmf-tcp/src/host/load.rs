@@ -13,12 +13,13 @@ use basalt_bdev::{HistogramSnapshot, LatencyHistogram};
 use basalt_clock::{Instant, Random, SeededRandom};
 use basalt_dma::{Buffer, Payload};
 use basalt_nvme_wire::{ReadWrite, Status};
-use basalt_nvmf_host::{Data, IoCommand, NamespaceFacts, Outcome, QueueError};
+use basalt_nvmf_host::{Command, ControllerFacts, Data, IoCommand, NamespaceFacts, Outcome, QueueError};
 use basalt_reactor::{Handle, Progress as Turned};
 
-use super::blocking::BlockingError;
+use super::blocking::{BlockingError, FAILOVER_TIMEOUT, reach};
 use super::controller::{TcpHostOptions, connect};
 use super::io_queue::IoQueue;
+use super::multipath::{Multipath, MultipathOptions};
 
 /// Kind of work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -141,18 +142,64 @@ pub fn pattern(seed: u64, offset: u64, bytes: &mut [u8]) {
     }
 }
 
-struct Lane {
-    queue: IoQueue,
+/// Taker of a lane's commands.
+trait Queue: 'static {
+    /// Takes a command; false if the queue is over.
+    fn submit(&mut self, tag: u64, command: Command) -> bool;
+    fn poll(&mut self, outcomes: &mut Vec<Outcome>) -> Turned;
+    fn outstanding(&self) -> usize;
+    fn over(&self) -> Option<BlockingError>;
+}
+
+impl Queue for IoQueue {
+    fn submit(&mut self, tag: u64, command: Command) -> bool {
+        self.submit(tag, command).is_ok()
+    }
+
+    fn poll(&mut self, outcomes: &mut Vec<Outcome>) -> Turned {
+        self.poll(outcomes)
+    }
+
+    fn outstanding(&self) -> usize {
+        self.outstanding()
+    }
+
+    fn over(&self) -> Option<BlockingError> {
+        self.over().map(Into::into)
+    }
+}
+
+impl Queue for Multipath {
+    fn submit(&mut self, tag: u64, command: Command) -> bool {
+        self.submit(tag, command);
+        true
+    }
+
+    fn poll(&mut self, outcomes: &mut Vec<Outcome>) -> Turned {
+        self.poll(outcomes)
+    }
+
+    fn outstanding(&self) -> usize {
+        self.outstanding()
+    }
+
+    fn over(&self) -> Option<BlockingError> {
+        (self.is_lost() || self.waited() >= FAILOVER_TIMEOUT).then(|| BlockingError::of_paths(self))
+    }
+}
+
+struct Lane<Q> {
+    queue: Q,
     idle: Vec<Buffer>,
     outcomes: Vec<Outcome>,
     started: Vec<(Instant, u64, bool)>,
     free_tags: Vec<u16>,
 }
 
-struct Runner {
+struct Runner<Q> {
     handle: Handle,
     load: Load,
-    lanes: Vec<Lane>,
+    lanes: Vec<Lane<Q>>,
     random: SeededRandom,
     places: u64,
     next_place: u64,
@@ -175,7 +222,30 @@ pub(crate) async fn run(
     counters: &Counters,
 ) -> Result<LoadReport, BlockingError> {
     let (controller, queues) = connect(handle, options).await?;
-    let facts = controller.facts();
+    let report = drive(handle, controller.facts(), queues, load, counters).await?;
+    controller.shut_down().await?;
+    Ok(report)
+}
+
+/// Connects to all paths and runs a load. One lane holds the commands of all queues.
+pub(crate) async fn run_paths(
+    handle: &Handle,
+    options: MultipathOptions,
+    load: &Load,
+    counters: &Counters,
+) -> Result<LoadReport, BlockingError> {
+    let (paths, facts) = reach(handle, options).await?;
+    let load = Load { depth: load.depth.saturating_mul(load.queues), ..load.clone() };
+    drive(handle, &facts, vec![paths], &load, counters).await
+}
+
+async fn drive(
+    handle: &Handle,
+    facts: &ControllerFacts,
+    queues: Vec<impl Queue>,
+    load: &Load,
+    counters: &Counters,
+) -> Result<LoadReport, BlockingError> {
     let namespace = facts.namespaces.iter().find(|namespace| namespace.nsid == load.nsid);
     let namespace = namespace.ok_or(BlockingError::Load("there is no such namespace"))?;
     if load.bytes > facts.transfer_bytes_max {
@@ -196,9 +266,7 @@ pub(crate) async fn run(
     })
     .await;
     handle.remove_poller(poller);
-    let report = runner.borrow_mut().finish()?;
-    controller.shut_down().await?;
-    Ok(report)
+    runner.borrow_mut().finish()
 }
 
 fn places(load: &Load, namespace: &NamespaceFacts) -> Result<u64, BlockingError> {
@@ -216,14 +284,8 @@ fn places(load: &Load, namespace: &NamespaceFacts) -> Result<u64, BlockingError>
     }
 }
 
-impl Runner {
-    fn new(
-        handle: &Handle,
-        load: &Load,
-        namespace: &NamespaceFacts,
-        queues: Vec<IoQueue>,
-        places: u64,
-    ) -> Self {
+impl<Q: Queue> Runner<Q> {
+    fn new(handle: &Handle, load: &Load, namespace: &NamespaceFacts, queues: Vec<Q>, places: u64) -> Self {
         let now = handle.precise_now();
         let ends = match load.work {
             Work::Random { duration, .. } => now + duration,
@@ -286,7 +348,7 @@ impl Runner {
                 self.collect(lane);
             }
             if let Some(error) = lane.queue.over() {
-                self.over = Some(error.into());
+                self.over = Some(error);
             }
         }
         self.lanes = lanes;
@@ -310,7 +372,7 @@ impl Runner {
         }
     }
 
-    fn submit(&mut self, lane: &mut Lane, now: Instant) -> Turned {
+    fn submit(&mut self, lane: &mut Lane<Q>, now: Instant) -> Turned {
         let mut progress = Turned::Idle;
         while !lane.free_tags.is_empty() && !self.is_submitted(now) {
             let (place, reads) = self.choose();
@@ -326,7 +388,7 @@ impl Runner {
                 IoCommand::Write(fields).with(self.load.nsid, Data::ToController(Payload::Buffer(buffer)))
             };
             lane.started[usize::from(tag)] = (now, offset, reads);
-            if lane.queue.submit(u64::from(tag), command).is_err() {
+            if !lane.queue.submit(u64::from(tag), command) {
                 // The queue has as many entries as the load is deep: it is over, which the caller sees.
                 break;
             }
@@ -352,7 +414,7 @@ impl Runner {
         }
     }
 
-    fn collect(&mut self, lane: &mut Lane) {
+    fn collect(&mut self, lane: &mut Lane<Q>) {
         let now = self.handle.precise_now();
         for outcome in lane.outcomes.drain(..) {
             let tag = u16::try_from(outcome.tag).unwrap_or(0);

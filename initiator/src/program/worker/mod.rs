@@ -3,7 +3,6 @@
 //! Its input is a [`Record`] and then each new [`Wanted`], its output each new [`Report`], all as lines of JSON. It ends with its input. It touches
 //! no file and writes no log while it serves, because a file system may be waiting for it.
 
-mod dial;
 mod fuse;
 mod fuse_wire;
 mod messages;
@@ -25,9 +24,9 @@ use basalt_reactor::real::RealDriver;
 use basalt_reactor::{Progress, Reactor, ReactorOptions, Remote};
 use rustix::process::{Signal, set_parent_process_death_signal};
 
-pub(crate) use self::dial::host_options;
 pub(crate) use self::messages::{Report, Wanted};
 use self::volume::Volume;
+pub(crate) use self::volume::host_options;
 use crate::kernel::{self, Server};
 use crate::records::Record;
 

@@ -49,8 +49,6 @@ pub(super) enum Verdict {
     Done(Result<(), Errno>),
     /// The rest of the range needs another command.
     Continue,
-    /// The path cannot serve now: the command is repeated on a new connection.
-    Reconnect,
 }
 
 impl Request {
@@ -111,13 +109,6 @@ impl Request {
             }
             Status::SUCCESS => Verdict::Done(Ok(())),
             Status::CAPACITY_EXCEEDED => Verdict::Done(Err(Errno::NOSPC)),
-            // The next Connect tells whether a missing namespace was moved or deleted.
-            Status::INVALID_NAMESPACE
-            | Status::NAMESPACE_NOT_READY
-            | Status::ABORTED_SQ_DELETION
-            | Status::COMMAND_INTERRUPTED
-            | Status::TRANSIENT_TRANSPORT => Verdict::Reconnect,
-            _ if status.code_type() == Status::INTERNAL_PATH_ERROR.code_type() => Verdict::Reconnect,
             // Never EINVAL or ENOSYS: `lo_req_flush` and `fuse_fsync` give them other meanings.
             _ => Verdict::Done(Err(Errno::IO)),
         }

@@ -1,0 +1,406 @@
+//! Multipath host: one namespace over several controllers (docs/nvme.md, "The multipath host").
+//!
+//! All paths are connected, and one is active: commands are in flight there alone. A command ends only with a target's verdict, or when the
+//! namespace is lost. Sockets and time come from the reactor, so the code runs in a simulated world too.
+
+mod association;
+mod awaited;
+mod commands;
+
+use std::fmt;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use basalt_clock::Instant;
+use basalt_nvme_wire::pdu::Digests;
+use basalt_nvmf_host::{BringupError, Command, ControllerFacts, HostOptions, NamespaceFacts, Outcome};
+use basalt_nvmf_transport::ControllerId;
+use basalt_reactor::{Handle, Progress};
+
+use self::association::{Association, Job, PathError};
+pub use self::awaited::AsyncMultipath;
+use self::commands::Commands;
+use super::controller::{TcpHostOptions, has_controller};
+
+/// First pause between attempts to connect; it doubles up to [`PAUSE_MAX`].
+const PAUSE_MIN: Duration = Duration::from_millis(20);
+/// Longest pause. Attempts have no deadline: a file system survives a stall, but no error.
+const PAUSE_MAX: Duration = Duration::from_secs(1);
+/// Time without a completion after which a busy path is connected anew, as Linux's `io_timeout`. Keep alives wake the reactor to look.
+const STALL_MAX: Duration = Duration::from_secs(30);
+/// Time without a completion after which the active path is left for another node that says it serves. It doubles until a command succeeds,
+/// because a deposed target may say so too.
+const PATIENCE_MIN: Duration = Duration::from_millis(50);
+
+/// Settings of a multipath host.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MultipathOptions {
+    /// Settings of each controller.
+    pub host: HostOptions,
+    /// Addresses, the preferred first.
+    pub paths: Vec<SocketAddr>,
+    /// Digests that are asked for.
+    pub digests: Digests,
+    /// Namespace.
+    pub nsid: u32,
+    /// UUID that it must have; `None` takes that of the first path that serves.
+    pub uuid: Option<[u8; 16]>,
+    /// Bytes of a command that a controller must take.
+    pub transfer_bytes: u32,
+}
+
+impl MultipathOptions {
+    /// Settings for namespace 1, without digests.
+    #[must_use]
+    pub fn new(host: HostOptions, paths: Vec<SocketAddr>) -> Self {
+        Self { host, paths, digests: Digests::default(), nsid: 1, uuid: None, transfer_bytes: 4096 }
+    }
+
+    /// Settings of one path.
+    #[must_use]
+    pub fn at(&self, address: SocketAddr) -> TcpHostOptions {
+        TcpHostOptions { address, host: self.host.clone(), digests: self.digests }
+    }
+}
+
+/// Namespace over several paths. It makes progress only while it is polled: call [`Multipath::poll`] once per turn, also when idle.
+pub struct Multipath {
+    handle: Handle,
+    options: MultipathOptions,
+    paths: Vec<Path>,
+    /// Place of the active path.
+    active: Option<usize>,
+    commands: Commands,
+    namespace: Option<NamespaceFacts>,
+    /// Controllers that were left with writes in flight, one per address at most. The network may still deliver those over newer data.
+    abandoned: Vec<(SocketAddr, ControllerId)>,
+    patience: Duration,
+    /// Last moment at which no command was outstanding, or one ended.
+    answered: Instant,
+    /// Cause of the end.
+    lost: Option<String>,
+}
+
+struct Path {
+    address: SocketAddr,
+    association: Option<Association>,
+    attempt: Job<Association>,
+    pause: Duration,
+    /// Last failure since the last association began.
+    failure: Option<PathError>,
+    /// Start of the last association.
+    admitted: Option<Instant>,
+}
+
+impl Path {
+    fn new(address: SocketAddr) -> Self {
+        Self {
+            address,
+            association: None,
+            attempt: Job::NONE,
+            pause: Duration::ZERO,
+            failure: None,
+            admitted: None,
+        }
+    }
+
+    fn refusal(&self) -> Option<&BringupError> {
+        self.failure.as_ref()?.refusal()
+    }
+
+    /// Reason why a path that does not serve does not; `None` during its first attempt.
+    fn problem(&self) -> Option<String> {
+        let cause: &dyn fmt::Display = match &self.association {
+            None => self.failure.as_ref()?,
+            Some(up) if up.is_accessible() => {
+                &"the volume is smaller than before, or has another UUID or block size"
+            }
+            Some(_) => &"the path is inaccessible",
+        };
+        Some(format!("{}: {cause}", self.address))
+    }
+}
+
+impl Multipath {
+    /// Begins to connect.
+    #[must_use]
+    pub fn new(handle: &Handle, mut options: MultipathOptions) -> Self {
+        let addresses = std::mem::take(&mut options.paths);
+        let mut host = Self {
+            handle: handle.clone(),
+            commands: Commands::new(options.host.io_queue_entries.into(), handle.now()),
+            options,
+            paths: Vec::new(),
+            active: None,
+            namespace: None,
+            abandoned: Vec::new(),
+            patience: PATIENCE_MIN,
+            answered: handle.now(),
+            lost: None,
+        };
+        host.set_paths(&addresses);
+        host
+    }
+
+    /// Takes a command; `tag` comes back with its outcome. The caller bounds their number.
+    pub fn submit(&mut self, tag: u64, command: Command) {
+        if self.outstanding() == 0 {
+            self.answered = self.handle.now();
+        }
+        self.commands.waiting.push_back((tag, command));
+    }
+
+    /// Connects, sends, receives, and appends outcomes. An outcome lacks a completion only once the namespace is lost.
+    pub fn poll(&mut self, outcomes: &mut Vec<Outcome>) -> Progress {
+        let (mut progress, confirmed) = (Progress::Idle, self.commands.confirmed);
+        for place in 0..self.paths.len() {
+            progress = progress.or(self.poll_path(place).unwrap_or_else(|error| {
+                self.fail(place, error);
+                Progress::Busy
+            }));
+        }
+        if self.commands.confirmed > confirmed && self.active.is_some() {
+            // This target has drained the abandoned controllers, or has fenced the one that has them.
+            self.abandoned.clear();
+            self.patience = PATIENCE_MIN;
+        }
+        progress = progress.or(self.choose());
+        if self.is_lost() {
+            self.commands.fail_waiting();
+        }
+        if !self.commands.finished.is_empty() {
+            self.answered = self.handle.now();
+            outcomes.append(&mut self.commands.finished);
+            progress = Progress::Busy;
+        }
+        progress
+    }
+
+    /// Replaces the addresses. A connection stays as long as its address is listed.
+    pub fn set_paths(&mut self, addresses: &[SocketAddr]) {
+        if let Some(place) = self.active.filter(|place| !addresses.contains(&self.paths[*place].address)) {
+            self.disconnect(place);
+        }
+        let active = self.active.map(|place| self.paths[place].address);
+        let mut before = std::mem::take(&mut self.paths);
+        for address in addresses {
+            if let Some(place) = before.iter().position(|path| path.address == *address) {
+                self.paths.push(before.swap_remove(place));
+            } else if self.paths.iter().all(|path| path.address != *address) {
+                self.paths.push(Path::new(*address));
+            }
+        }
+        self.active = self.paths.iter().position(|path| Some(path.address) == active);
+        self.handle.wake_at(self.handle.now());
+    }
+
+    /// Fails all commands, now and later. A host that is let in again must not send writes from before it was cut off.
+    pub fn give_up(&mut self, cause: &str) {
+        (0..self.paths.len()).for_each(|place| self.disconnect(place));
+        self.lost.get_or_insert_with(|| cause.to_owned());
+    }
+
+    /// Reads the size again. [`Multipath::is_current`] tells when that is done.
+    pub fn refresh(&mut self) {
+        self.paths.iter_mut().flat_map(|path| &mut path.association).for_each(|up| up.outdated = true);
+    }
+
+    /// True if a path serves, and no change of it is being read.
+    #[must_use]
+    pub fn is_current(&self) -> bool {
+        self.active.and_then(|place| self.serving(place)).is_some_and(Association::is_current)
+    }
+
+    /// Address that commands go to now.
+    #[must_use]
+    pub fn active(&self) -> Option<SocketAddr> {
+        self.active.filter(|place| self.serving(*place).is_some()).map(|place| self.paths[place].address)
+    }
+
+    /// The namespace with its last known size, once a path has served.
+    #[must_use]
+    pub fn namespace(&self) -> Option<&NamespaceFacts> {
+        self.namespace.as_ref()
+    }
+
+    /// Commands without outcome.
+    #[must_use]
+    pub fn outstanding(&self) -> usize {
+        self.commands.waiting.len() + self.commands.in_flight() + self.commands.finished.len()
+    }
+
+    /// True once the host was cut off, the volume deleted, or [`Multipath::give_up`] called.
+    #[must_use]
+    pub fn is_lost(&self) -> bool {
+        self.lost.is_some()
+    }
+
+    /// Cause for each path. Empty while one serves, and at the start until all were tried.
+    #[must_use]
+    pub fn problem(&self) -> String {
+        if self.is_lost() || (0..self.paths.len()).any(|place| self.serving(place).is_some()) {
+            return self.lost.clone().unwrap_or_default();
+        }
+        if self.paths.is_empty() {
+            return "the volume has no address".to_owned();
+        }
+        let causes: Vec<_> = self.paths.iter().filter_map(Path::problem).collect();
+        if self.namespace.is_none() && causes.len() < self.paths.len() {
+            String::new()
+        } else {
+            causes.join("; ")
+        }
+    }
+
+    /// Facts of the active controller.
+    pub(super) fn facts(&self) -> Option<ControllerFacts> {
+        let up = self.serving(self.active?)?;
+        Some(ControllerFacts { namespaces: vec![up.namespace.clone()], ..up.controller.facts().clone() })
+    }
+
+    /// True if no path has taken the last connection.
+    pub(super) fn is_unreachable(&self) -> bool {
+        self.is_lost() || self.paths.iter().all(|path| path.failure.is_some())
+    }
+
+    /// A target's answer that the host is not allowed, or the volume deleted.
+    pub(super) fn refusal(&self) -> Option<&BringupError> {
+        self.paths.iter().find_map(Path::refusal)
+    }
+
+    /// Time for which outstanding commands have had no outcome.
+    pub(super) fn waited(&self) -> Duration {
+        self.handle.now() - self.answered
+    }
+
+    fn serving(&self, place: usize) -> Option<&Association> {
+        self.paths[place].association.as_ref().filter(|up| up.serves(self.namespace.as_ref()))
+    }
+
+    /// Makes the best path active while nothing is in flight. Of equal ones the active one stays.
+    fn choose(&mut self) -> Progress {
+        let before = self.active;
+        if self.commands.in_flight() == 0 {
+            let rank = |place| Some((self.serving(place)?.ana, Some(place) != before, place));
+            self.active = (0..self.paths.len()).filter_map(rank).min().map(|(.., place)| place);
+        }
+        if let Some(up) = self.active.and_then(|place| self.serving(place)) {
+            self.namespace = Some(up.namespace.clone());
+        }
+        Progress::busy_if(self.active != before)
+    }
+
+    fn poll_path(&mut self, place: usize) -> Result<Progress, PathError> {
+        let (now, is_active) = (self.handle.now(), self.active == Some(place));
+        let Some(up) = &mut self.paths[place].association else { return self.dial(place) };
+        let progress = up.follow(&self.handle)?;
+        if is_active && up.serves(self.namespace.as_ref()) {
+            self.commands.send(up, now);
+        }
+        let progress = progress.or(self.commands.collect(up, now)?);
+        if !is_active {
+            return Ok(progress.or(self.contest(place)?));
+        }
+        if self.commands.in_flight() > 0 && now - self.commands.moved >= STALL_MAX {
+            return Err(PathError::Stalled);
+        }
+        Ok(progress)
+    }
+
+    /// Leaves a silent active path if another node has taken over at `place`. A target that hangs or is cut off cannot say so itself.
+    fn contest(&mut self, place: usize) -> Result<Progress, PathError> {
+        let active = self.active.filter(|_| self.commands.in_flight() > 0);
+        let active =
+            active.and_then(|at| Some((at, self.paths[at].association.as_ref()?.controller.facts().id)));
+        let Path { address, association: Some(up), .. } = &mut self.paths[place] else {
+            return Ok(Progress::Idle);
+        };
+        let answer = up.probe.take()?;
+        let claims = up.serves(self.namespace.as_ref()) && up.read_at >= Some(self.commands.confirmed);
+        let Some((active, id)) = active.filter(|_| claims) else { return Ok(Progress::Idle) };
+        let due = self.commands.moved + self.patience;
+        if self.handle.now() < due {
+            self.handle.wake_at(due);
+        } else if answer == Some((id, true)) {
+            up.read_at = None;
+        } else if answer == Some((id, false)) {
+            self.patience = (self.patience * 2).min(STALL_MAX);
+            self.fail(active, PathError::Superseded);
+            // The silent path must not win the race to connect again.
+            self.paths[active].pause = PAUSE_MAX;
+            return Ok(Progress::Busy);
+        } else if !up.probe.is_running() {
+            let (handle, tcp) = (self.handle.clone(), self.options.at(*address));
+            up.probe =
+                Job::start(&self.handle, async move { Ok((id, has_controller(&handle, &tcp, id).await?)) });
+        }
+        Ok(Progress::Idle)
+    }
+
+    /// Starts an attempt to connect, or takes its result.
+    fn dial(&mut self, place: usize) -> Result<Progress, PathError> {
+        let path = &mut self.paths[place];
+        if let Some(up) = path.attempt.take()? {
+            (path.association, path.failure, path.admitted) = (Some(up), None, Some(self.handle.now()));
+            self.abandoned.retain(|(address, _)| *address != path.address);
+            return Ok(Progress::Busy);
+        }
+        if !path.attempt.is_running() && self.lost.is_none() {
+            // Jitter: the volumes of a node do not all knock at once.
+            let pause =
+                path.pause / 2 + path.pause * u32::from(self.handle.random_u64().to_le_bytes()[0]) / 512;
+            let (handle, options, tcp) =
+                (self.handle.clone(), self.options.clone(), self.options.at(path.address));
+            let abandoned: Vec<_> = self.abandoned.iter().map(|(_, id)| *id).collect();
+            path.attempt = Job::start(&self.handle, async move {
+                handle.sleep(pause).await;
+                Association::open(&handle, &tcp, &options, &abandoned).await
+            });
+        }
+        Ok(Progress::Idle)
+    }
+
+    fn fail(&mut self, place: usize, error: PathError) {
+        self.disconnect(place);
+        let path = &mut self.paths[place];
+        path.pause = (path.pause * 2).clamp(PAUSE_MIN, PAUSE_MAX);
+        let cause = error.refusal().map(|_| format!("{}: {error}", path.address));
+        path.failure = Some(error);
+        // A node that never let the host in may only lag behind the others.
+        if let Some(cause) = cause
+            && (path.admitted.is_some() || self.paths.iter().all(|path| path.refusal().is_some()))
+        {
+            self.give_up(&cause);
+        }
+    }
+
+    /// Closes a path's connections. Its commands wait again.
+    fn disconnect(&mut self, place: usize) {
+        let (path, now) = (&mut self.paths[place], self.handle.now());
+        path.attempt = Job::NONE;
+        let Some(mut up) = path.association.take() else { return };
+        if path.admitted.is_some_and(|since| now - since >= PAUSE_MAX) {
+            path.pause = Duration::ZERO;
+        }
+        up.controller.close();
+        if self.active.take_if(|active| *active == place).is_none() {
+            return;
+        }
+        let closed = self.commands.collect(&mut up, now).is_err();
+        assert!(closed && self.commands.in_flight() == 0, "a closed queue keeps no command");
+        if std::mem::take(&mut self.commands.in_doubt) {
+            self.abandoned.push((path.address, up.controller.facts().id));
+            // Any path may lead to the same target, where only a new controller waits for the old writes.
+            (0..self.paths.len()).for_each(|other| self.disconnect(other));
+        }
+    }
+}
+
+impl fmt::Debug for Multipath {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Multipath")
+            .field("active", &self.active())
+            .field("problem", &self.problem())
+            .finish_non_exhaustive()
+    }
+}
