@@ -1,1 +1,14 @@
-//! Remote replica as a block device, over NVMe/TCP (docs/replication-protocol.md).
+//! Link from a mirror to a remote member, over NVMe/TCP (docs/nvme.md, "Links between nodes").
+//!
+//! A link is one association. Its admin queue carries the calls, and each channel of its device is an I/O queue. It never reconnects, and sets no
+//! deadline for calls or requests. Begin reading at [`dial`].
+
+mod association;
+mod channel;
+mod device;
+mod link;
+mod names;
+mod transfer;
+
+pub use link::{RemoteReplica, dial};
+pub use names::{host_nqn, replica_nqn};

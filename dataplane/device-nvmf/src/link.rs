@@ -1,0 +1,189 @@
+//! Dialing a member, and calls to it.
+
+use std::cell::{Cell, OnceCell};
+use std::fmt::Display;
+use std::future::{poll_fn, ready};
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::task::Poll;
+use std::time::Duration;
+
+use basalt_bdev::{BlockCount, BlockDevice};
+use basalt_ids::{ReplicaId, VolumeId};
+use basalt_nvme_wire::ConnectField;
+use basalt_nvme_wire::pdu::Digests;
+use basalt_nvmf_host::{BringupError, HostOptions};
+use basalt_nvmf_tcp::host::{Controller, TcpHostOptions, connect_admin};
+use basalt_nvmf_transport::HostId;
+use basalt_reactor::Handle;
+use basalt_replica_wire::{Call, CallError, Link, LocalFuture, Reply, Session, decode_answer, encode_call};
+
+use crate::association::Association;
+use crate::device::RemoteDevice;
+use crate::names::{NSID, host_nqn, replica_nqn};
+
+/// Head start of each address over the next, so that a silent one delays a link by no more.
+const STAGGER: Duration = Duration::from_millis(200);
+/// Channels of a link; one more is refused.
+const CHANNELS_MAX: u16 = 128;
+/// Calls in flight but for leases; one more is not ready. The other half of the admin queue stays free for leases.
+const SLOW_CALLS_MAX: usize = 16;
+
+/// Replica on another node.
+#[derive(Clone)]
+pub struct RemoteReplica {
+    /// Volume or snapshot.
+    pub volume: VolumeId,
+    /// Number within the volume.
+    pub replica: ReplicaId,
+    /// Host identifier that its member lets in.
+    pub key: [u8; 16],
+    /// Addresses of its node, the preferred first.
+    pub addresses: Vec<SocketAddr>,
+}
+
+/// Connects to a member for one session, at the first address that answers. Dropping the link closes it.
+///
+/// A node that does not export the member gives [`CallError::NotReady`], any other failure [`CallError::Unreachable`].
+#[must_use]
+pub fn dial(
+    handle: &Handle,
+    replica: RemoteReplica,
+    session: Session,
+) -> LocalFuture<Result<Rc<dyn Link>, CallError>> {
+    let defaults =
+        HostOptions::new(replica_nqn(replica.volume, replica.replica), host_nqn(), HostId(replica.key));
+    let host = HostOptions { io_queues: CHANNELS_MAX, epoch: Some(session.epoch), ..defaults };
+    let attempt = |(place, address)| {
+        let options =
+            TcpHostOptions { address, host: host.clone(), digests: Digests { header: true, data: true } };
+        Box::pin(RemoteLink::connect(handle.clone(), options, session, STAGGER * place))
+    };
+    let mut attempts: Vec<_> = (0_u32..).zip(replica.addresses).map(attempt).collect();
+    let mut outcome = Err(CallError::Unreachable("its node has no listener".to_owned()));
+    Box::pin(poll_fn(move |context| {
+        attempts.retain_mut(|attempt| {
+            outcome.is_err() && attempt.as_mut().poll(context).map(|ended| outcome = ended).is_pending()
+        });
+        if outcome.is_ok() || attempts.is_empty() { Poll::Ready(outcome.clone()) } else { Poll::Pending }
+    }))
+}
+
+struct RemoteLink {
+    handle: Handle,
+    session: Session,
+    admin: Rc<Admin>,
+}
+
+/// Part of a link that its tasks share.
+struct Admin {
+    controller: Controller,
+    association: Arc<Association>,
+    device: OnceCell<Arc<RemoteDevice>>,
+    /// Latest size that an event told of.
+    blocks: Cell<BlockCount>,
+    slow_calls: Cell<usize>,
+}
+
+impl RemoteLink {
+    async fn connect(
+        handle: Handle,
+        options: TcpHostOptions,
+        session: Session,
+        delay: Duration,
+    ) -> Result<Rc<dyn Link>, CallError> {
+        handle.sleep(delay).await;
+        let controller = connect_admin(&handle, &options).await.map_err(|error| match error {
+            BringupError::Connect(refusal) if refusal.field == Some(ConnectField::SubsystemNqn) => {
+                CallError::NotReady
+            }
+            error => unreachable_at(options.address, error),
+        })?;
+        let association = Arc::new(Association::new(options, controller.facts().clone()));
+        let admin = Rc::new(Admin {
+            controller,
+            association,
+            device: OnceCell::new(),
+            blocks: Cell::default(),
+            slow_calls: Cell::new(0),
+        });
+        let followed = Rc::clone(&admin);
+        handle.spawn(async move {
+            let Err(error) = followed.follow_size().await;
+            followed.close(error);
+        });
+        Ok(Rc::new(Self { handle, session, admin }))
+    }
+}
+
+impl Link for RemoteLink {
+    fn call(&self, call: Call) -> LocalFuture<Result<Reply, CallError>> {
+        let (admin, slow) =
+            (Rc::clone(&self.admin), usize::from(!matches!(call, Call::Lease | Call::Release)));
+        if admin.slow_calls.get() + slow > SLOW_CALLS_MAX {
+            return Box::pin(ready(Err(CallError::NotReady)));
+        }
+        admin.slow_calls.update(|calls| calls + slow);
+        let bytes = encode_call(self.session, &call);
+        // A task: the call keeps its place in the queue after its caller has gone.
+        Box::pin(self.handle.spawn(async move {
+            let answer = admin.controller.call(bytes).await;
+            admin.slow_calls.update(|calls| calls - slow);
+            decode_answer(&answer.map_err(|error| admin.failure(error))?)
+                .map_err(|error| admin.failure(error))?
+        }))
+    }
+
+    fn device(&self) -> LocalFuture<Result<Arc<dyn BlockDevice>, CallError>> {
+        let admin = Rc::clone(&self.admin);
+        Box::pin(async move {
+            let found = RemoteDevice::identify(&admin.controller, &admin.association).await;
+            let found = found.map_err(|error| admin.failure(error))?.ok_or(CallError::NoSession)?;
+            let blocks = found.info().blocks();
+            let device = Arc::clone(admin.device.get_or_init(|| Arc::new(found)));
+            admin.grow(blocks);
+            Ok(device as Arc<dyn BlockDevice>)
+        })
+    }
+
+    fn close(&self) {
+        self.admin.close("the link was closed");
+    }
+}
+
+impl Drop for RemoteLink {
+    fn drop(&mut self) {
+        self.close();
+    }
+}
+
+impl Admin {
+    /// Reads the size after each event, until the controller is over.
+    async fn follow_size(&self) -> Result<std::convert::Infallible, BringupError> {
+        loop {
+            self.controller.next_events().await?;
+            self.grow(BlockCount(self.controller.blocks(NSID).await?));
+        }
+    }
+
+    fn grow(&self, blocks: BlockCount) {
+        self.blocks.update(|known| known.max(blocks));
+        if let Some(device) = self.device.get() {
+            device.info().set_blocks(self.blocks.get());
+        }
+    }
+
+    fn close(&self, cause: impl Display) {
+        self.association.end_io(cause);
+        self.controller.close();
+    }
+
+    fn failure(&self, cause: impl Display) -> CallError {
+        unreachable_at(self.association.options.address, cause)
+    }
+}
+
+fn unreachable_at(address: SocketAddr, cause: impl Display) -> CallError {
+    CallError::Unreachable(format!("{address}: {cause}"))
+}

@@ -1,0 +1,24 @@
+//! Names that both ends of a link use.
+
+use basalt_ids::{ReplicaId, VolumeId};
+use basalt_nvmf_transport::Nqn;
+
+/// Namespace of a member's data.
+pub(crate) const NSID: u32 = 1;
+
+/// Name of a member's subsystem.
+#[must_use]
+pub fn replica_nqn(volume: VolumeId, replica: ReplicaId) -> Nqn {
+    nqn(&format!("replica:{volume}:{replica}"))
+}
+
+/// Host name of all mirrors. The host identifier tells which volume's they are.
+#[must_use]
+pub fn host_nqn() -> Nqn {
+    nqn("mirror")
+}
+
+fn nqn(name: &str) -> Nqn {
+    Nqn::new(&format!("nqn.2026-01.storage.basalt:{name}"))
+        .unwrap_or_else(|error| unreachable!("identifiers make a valid name: {error}"))
+}
