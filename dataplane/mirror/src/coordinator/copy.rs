@@ -1,0 +1,257 @@
+//! Passes over regions: the resync after a takeover, and the copy of a rebuild.
+//!
+//! A pass works on bytes, not on numbers of regions, so the volume may grow meanwhile.
+
+use std::collections::VecDeque;
+use std::rc::Rc;
+use std::time::Duration;
+
+use basalt_bdev::IoError;
+use basalt_clock::{Instant, planted};
+use basalt_ids::VolumeId;
+use basalt_reactor::Task;
+use basalt_replica_wire::{Call, Regions, Reply};
+use tracing::{debug, warn};
+
+use super::session::OpenSession;
+use super::{Coordinator, RETRY_FIRST, State};
+use crate::span::{PAGE_BYTES, Span, TRANSFER_BYTES_MAX, merged};
+
+/// Segments of one pass that are under way while no host is busy.
+const PIPELINE_DEPTH: usize = 16;
+/// Bytes that replicas are asked about at a time. Also the most that are copied between checkpoints, whose flush has a deadline.
+const WINDOW_BYTES: u64 = 64 << 20;
+/// Time after which a slow pass makes a checkpoint.
+const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
+/// Longest pause after a segment.
+const PAUSE_MAX: Duration = Duration::from_millis(50);
+/// Longest delay before a pass that left regions behind is repeated.
+pub(super) const REPEAT_MAX: Duration = Duration::from_secs(30);
+
+/// Purpose of a pass.
+#[derive(Clone, Copy)]
+pub(super) enum Goal<'a> {
+    Resync,
+    /// Rebuild of a replica that lacked `total_bytes` when its session began.
+    Rebuild {
+        session: &'a Rc<OpenSession>,
+        seat: usize,
+        total_bytes: u64,
+    },
+}
+
+struct Pass<'a> {
+    mirror: &'a Rc<Coordinator>,
+    goal: Goal<'a>,
+    running: VecDeque<(Span, Task<Result<(), IoError>>)>,
+    /// Regions with a segment that failed.
+    failed: Vec<Span>,
+    /// First segment that no member could read.
+    unreadable: Option<Span>,
+    checkpoint_at: Instant,
+    bytes_since_checkpoint: u64,
+}
+
+impl Coordinator {
+    /// Makes the regions equal that were dirty at the takeover.
+    pub(super) async fn resync(self: Rc<Self>) {
+        for failures in 0..u32::MAX {
+            if let Some(span) = self.pass(Goal::Resync).await {
+                warn!(
+                    volume = self.name(),
+                    offset = span.start,
+                    "no member can read a dirty block; overwrite it"
+                );
+            }
+            if self.shared.unequal.is_empty() {
+                return debug!(volume = self.name(), "members are equal");
+            }
+            self.back_off(failures, RETRY_FIRST, REPEAT_MAX).await;
+        }
+    }
+
+    /// Goes over the regions that are left, and clears those that are done. Returns a segment that no member could read.
+    pub(super) async fn pass(self: &Rc<Self>, goal: Goal<'_>) -> Option<Span> {
+        let _counted = self.shared.guard.begin_pass();
+        let mut pass = Pass {
+            mirror: self,
+            goal,
+            running: VecDeque::new(),
+            failed: Vec::new(),
+            unreadable: None,
+            checkpoint_at: self.handle.now() + CHECKPOINT_INTERVAL,
+            bytes_since_checkpoint: 0,
+        };
+        let reached = pass.run().await;
+        pass.checkpoint(reached).await;
+        pass.unreadable
+    }
+}
+
+impl Pass<'_> {
+    /// Begins all segments. Returns the offset at which a failure stopped it, or `u64::MAX`.
+    async fn run(&mut self) -> u64 {
+        let shared = &self.mirror.shared;
+        let segment_bytes =
+            shared.settings.segment_bytes.clamp(1, TRANSFER_BYTES_MAX).next_multiple_of(PAGE_BYTES);
+        let runs = shared.geometry().spans(&self.left(&self.mirror.state.borrow()));
+        for window in runs.into_iter().flat_map(|run| run.pieces(WINDOW_BYTES)) {
+            let Some(changes) = self.changes(window).await else { return window.start };
+            for segment in changes.into_iter().flat_map(|span| span.pieces(segment_bytes)) {
+                if !self.is_wanted() {
+                    return segment.start;
+                }
+                self.begin(segment).await;
+                self.checkpoint_if_due(segment.end).await;
+            }
+            self.checkpoint_if_due(window.end).await;
+        }
+        u64::MAX
+    }
+
+    fn left(&self, state: &State) -> Regions {
+        match self.goal {
+            Goal::Resync => self.mirror.shared.unequal.load(),
+            Goal::Rebuild { session, .. } => {
+                state.log.missed.get(&session.replica).cloned().unwrap_or_default()
+            }
+        }
+    }
+
+    fn is_wanted(&self) -> bool {
+        !matches!(self.goal, Goal::Rebuild { session, .. } if !session.is_live())
+    }
+
+    /// Finds the parts of a window in which the replicas may differ. `None` if a session failed.
+    async fn changes(&self, window: Span) -> Option<Vec<Span>> {
+        let (sessions, since) = self.parties(&self.mirror.state.borrow())?;
+        if sessions.len() < 2 {
+            return Some(Vec::new());
+        }
+        let call = |since| Call::Changes { since, range: window.start..window.end };
+        let mut replies = None;
+        if since.is_some() {
+            // The snapshot may have been deleted since the order.
+            replies =
+                self.mirror.call_all(&sessions, &call(since)).await.into_iter().map(Result::ok).collect();
+        }
+        if replies.is_none() {
+            replies = self.mirror.demand(&sessions, &call(None)).await;
+        }
+        let mut spans = Vec::new();
+        for reply in replies?.into_iter().take(if planted!("mirror-copies-one-sides-changes") {
+            1
+        } else {
+            usize::MAX
+        }) {
+            let Reply::Changes(ranges) = reply else { return Some(vec![window]) };
+            spans.extend(ranges.into_iter().map(|range| Span {
+                start: (range.start - range.start % PAGE_BYTES).max(window.start),
+                end: range.end.min(window.end).next_multiple_of(PAGE_BYTES).min(window.end),
+            }));
+        }
+        spans.sort_unstable();
+        Some(merged(spans))
+    }
+
+    /// Replicas to ask for their changes, and the newest snapshot that all of them hold.
+    fn parties(&self, state: &State) -> Option<(Vec<Rc<OpenSession>>, Option<VolumeId>)> {
+        let snapshots = &state.order.snapshots;
+        let newest = |sessions: &Vec<Rc<OpenSession>>| {
+            snapshots
+                .iter()
+                .rposition(|(_, holders)| sessions.iter().all(|session| holders.contains(&session.replica)))
+        };
+        let sessions = match self.goal {
+            // A replica under rebuild takes part: it may be equal to a member that has failed since.
+            Goal::Resync => state.live(state.sessions.keys()),
+            Goal::Rebuild { session, .. } => {
+                let pairs =
+                    state.live(&state.members()).into_iter().map(|member| vec![member, Rc::clone(session)]);
+                pairs.max_by_key(|pair| (newest(pair), pair[0].peer.is_local))?
+            }
+        };
+        let since = newest(&sessions).map(|nth| snapshots[nth].0);
+        Some((sessions, since))
+    }
+
+    /// Begins a segment once the throttles allow it. Beside busy hosts it runs alone, and a pause follows.
+    async fn begin(&mut self, segment: Span) {
+        let Coordinator { handle, setup, bucket, state, .. } = &**self.mirror;
+        let mut destination = None;
+        if let Goal::Rebuild { seat, .. } = self.goal {
+            let bandwidth = state.borrow().order.rebuild_bandwidth;
+            bucket.pace(handle, segment.bytes(), bandwidth).await;
+            setup.limiter.pace(handle, segment.bytes()).await;
+            destination = Some(seat);
+        }
+        let (mirror, began) = (Rc::clone(self.mirror), handle.now());
+        let task = handle.spawn(async move {
+            let (job, _counted) = (mirror.job(), mirror.shared.guard.begin_copy());
+            match destination {
+                Some(seat) => job.copy(segment, seat).await,
+                None => job.resync(segment).await,
+            }
+        });
+        self.running.push_back((segment, task));
+        self.bytes_since_checkpoint += segment.bytes();
+        let factor = setup.limiter.pause_factor(began);
+        self.finish_down_to(if factor == 0 { PIPELINE_DEPTH - 1 } else { 0 }).await;
+        handle.sleep(((handle.now() - began) * factor).min(PAUSE_MAX)).await;
+    }
+
+    async fn finish_down_to(&mut self, running: usize) {
+        while self.running.len() > running
+            && let Some((segment, task)) = self.running.pop_front()
+        {
+            let result = task.await;
+            let mut state = self.mirror.state.borrow_mut();
+            match (result, self.goal) {
+                (Ok(()), Goal::Resync) => state.resynced_bytes += segment.bytes(),
+                (Ok(()), Goal::Rebuild { .. }) => state.rebuilt_bytes += segment.bytes(),
+                (Err(error), _) => {
+                    let geometry = state.log.geometry;
+                    self.failed.extend(geometry.regions(segment).map(|region| geometry.span(region)));
+                    self.failed.dedup();
+                    self.unreadable = self.unreadable.or((error == IoError::Medium).then_some(segment));
+                }
+            }
+        }
+    }
+
+    async fn checkpoint_if_due(&mut self, reached: u64) {
+        if self.bytes_since_checkpoint >= WINDOW_BYTES || self.mirror.handle.now() >= self.checkpoint_at {
+            self.checkpoint(reached).await;
+            self.checkpoint_at = self.mirror.handle.now() + CHECKPOINT_INTERVAL;
+            self.bytes_since_checkpoint = 0;
+        }
+    }
+
+    /// Clears the regions below `reached` whose segments all succeeded.
+    async fn checkpoint(&mut self, reached: u64) {
+        self.finish_down_to(0).await;
+        // The members are flushed too: a single copy that became a mirror has cached writes without a dirty mark.
+        // A resync needs no flush, because its regions stay dirty.
+        let needs_flush =
+            matches!(self.goal, Goal::Rebuild { .. }) && !planted!("mirror-rebuild-without-flush");
+        if (needs_flush && self.mirror.job().flush().await.is_err()) || !self.is_wanted() {
+            return;
+        }
+        self.mirror.edit(|state| {
+            let (geometry, mut left) = (state.log.geometry, self.left(state));
+            let mut done: Regions =
+                left.iter().filter(|region| geometry.span(*region).end <= reached).collect();
+            done.subtract(&self.failed.iter().flat_map(|span| geometry.regions(*span)).collect());
+            left.subtract(&done);
+            match self.goal {
+                Goal::Resync => self.mirror.shared.unequal.store(&left),
+                Goal::Rebuild { session, total_bytes, .. } => {
+                    let done_bytes = u128::from(total_bytes.saturating_sub(geometry.bytes(&left)));
+                    let percent = (done_bytes * 100).checked_div(total_bytes.into()).unwrap_or(100);
+                    state.report.rebuilds.insert(session.replica, u8::try_from(percent).unwrap_or(100));
+                    state.log.missed.insert(session.replica, left);
+                }
+            }
+        });
+    }
+}

@@ -1,0 +1,221 @@
+//! Sessions: their start, their calls and their leases.
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::sync::atomic::Ordering::SeqCst;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use basalt_clock::Instant;
+use basalt_ids::ReplicaId;
+use basalt_replica_wire::{Call, CallError, Link, Raised, Reply, Session};
+use futures::future::join_all;
+use tracing::{debug, warn};
+
+use super::{Coordinator, STOP_STEP, unless};
+use crate::shared::{Ending, Peer};
+
+/// Interval between requests for a lease.
+const RENEWAL: Duration = Duration::from_millis(500);
+/// Part of a lease that the mirror does not use. It covers clocks whose rates differ by a tenth.
+const DRIFT_MARGIN: Duration = Duration::from_millis(150);
+
+/// Session whose epoch is raised.
+pub(super) struct OpenSession {
+    pub(super) replica: ReplicaId,
+    pub(super) peer: Arc<Peer>,
+    pub(super) raised: Raised,
+    session: Session,
+    link: OwnedLink,
+    lease_end: Cell<Instant>,
+}
+
+/// Link that is closed when dropped.
+struct OwnedLink(Rc<dyn Link>);
+
+impl Drop for OwnedLink {
+    fn drop(&mut self) {
+        self.0.close();
+    }
+}
+
+impl OpenSession {
+    pub(super) fn is_live(&self) -> bool {
+        self.peer.ending.get().is_none()
+    }
+}
+
+impl Coordinator {
+    /// Fences a replica and begins a session, whose lease is renewed until it ends.
+    pub(super) async fn open(self: &Rc<Self>, replica: ReplicaId) -> Result<Rc<OpenSession>, CallError> {
+        // A fence takes as long as the replica's drain, which may be slow for a good reason. A takeover has a deadline of its own.
+        let limit = self.shared.settings.deadline * 2 + Call::LEASE;
+        match self.within(limit, || true, self.raise_epoch(replica)).await {
+            Ok(session) => {
+                debug!(volume = self.name(), %replica, raised = ?session.raised, "session begins");
+                let session = Rc::new(session);
+                self.change(|state| {
+                    state.sessions_open += 1;
+                    state.report.failures.remove(&replica);
+                });
+                drop(self.handle.spawn(Rc::clone(self).hold_lease(Rc::clone(&session))));
+                Ok(session)
+            }
+            Err(error) => {
+                self.note_failure(replica, error.to_string());
+                if let CallError::Superseded(_) = error {
+                    self.end();
+                }
+                Err(error)
+            }
+        }
+    }
+
+    /// Makes one call to several replicas. Their deadline runs once a member has answered, or at once if none is asked.
+    pub(super) async fn call_all(
+        &self,
+        sessions: &[Rc<OpenSession>],
+        call: &Call,
+    ) -> Vec<Result<Reply, CallError>> {
+        let members = self.state.borrow().members();
+        let is_due = Cell::new(!sessions.iter().any(|session| members.contains(&session.replica)));
+        join_all(sessions.iter().map(async |session| {
+            let answer = self.call(session, call.clone(), || is_due.get()).await;
+            is_due.update(|is_due| is_due || (answer.is_ok() && members.contains(&session.replica)));
+            answer
+        }))
+        .await
+    }
+
+    /// Makes a call that must succeed. A replica that refuses it loses its session, and there are no answers then.
+    pub(super) async fn demand(&self, sessions: &[Rc<OpenSession>], call: &Call) -> Option<Vec<Reply>> {
+        let answers = self.call_all(sessions, call).await;
+        for (session, answer) in sessions.iter().zip(&answers) {
+            if let Err(error) = answer {
+                self.shared.fail(&session.peer, error.to_string());
+            }
+        }
+        answers.into_iter().map(Result::ok).collect()
+    }
+
+    /// Tells the queues when the first lease of a replica that counts runs out.
+    pub(super) fn publish_lease(&self) {
+        let state = self.state.borrow();
+        // A replica that counts and has no session stops requests by the roster.
+        let ends = state
+            .counting
+            .keys()
+            .filter_map(|id| state.sessions.get(id))
+            .map(|session| session.lease_end.get());
+        let former = self.shared.lease_end.swap(ends.min().map_or(0, Instant::as_nanos), SeqCst);
+        self.shared.progress.notify();
+        if former <= self.handle.now().as_nanos() {
+            self.shared.attention.notify();
+        }
+    }
+
+    /// Ends after ticks of `limit` in all at which `is_due` held. A pause of this process is one tick.
+    pub(super) async fn deadline(&self, limit: Duration, is_due: impl Fn() -> bool) {
+        let mut left = limit;
+        while !left.is_zero() {
+            let (tick, counts) = (self.shared.settings.tick().min(left), is_due());
+            self.handle.sleep(tick).await;
+            if counts {
+                left -= tick;
+            }
+        }
+    }
+
+    async fn raise_epoch(&self, replica: ReplicaId) -> Result<OpenSession, CallError> {
+        let (number, size, is_local) = self.change(|state| {
+            state.sessions_begun += 1;
+            (state.sessions_begun, state.order.served_size, state.order.local == replica)
+        });
+        let session = Session { epoch: self.setup.epoch, mirror: self.identity, number };
+        let dial = self.setup.dialer.dial(replica, session);
+        let link = OwnedLink(self.within(self.shared.settings.deadline, || true, dial).await?);
+        let Reply::Raised(raised) = link.0.call(Call::RaiseEpoch).await? else {
+            return Err(CallError::Failed("it gave an answer of another call".into()));
+        };
+        if raised.size < size {
+            return Err(CallError::Failed(format!("it has {} of the volume's {size} bytes", raised.size)));
+        }
+        let device = link.0.device().await?;
+        let (found, wanted) = (device.info().block_size(), self.shared.block_size);
+        if found != wanted {
+            return Err(CallError::Failed(format!("its blocks have {found}, the volume's {wanted}")));
+        }
+        let peer = Arc::new(Peer { device, is_local, ending: OnceLock::new() });
+        Ok(OpenSession { replica, peer, raised, session, link, lease_end: Cell::new(Instant::ORIGIN) })
+    }
+
+    /// Makes a call. The session ends unless the replica answers in time.
+    async fn call(
+        &self,
+        session: &OpenSession,
+        call: Call,
+        is_due: impl Fn() -> bool,
+    ) -> Result<Reply, CallError> {
+        let answer =
+            async { self.within(self.shared.settings.deadline, is_due, session.link.0.call(call)).await };
+        let answer = unless(self.until(|_| !session.is_live()), answer).await.ok_or(CallError::NoSession)?;
+        if let Err(error @ (CallError::Superseded(_) | CallError::NoSession | CallError::Unreachable(_))) =
+            &answer
+        {
+            if let CallError::Superseded(_) = error {
+                self.end();
+            }
+            self.shared.fail(&session.peer, error.to_string());
+        }
+        answer
+    }
+
+    async fn within<T>(
+        &self,
+        limit: Duration,
+        is_due: impl Fn() -> bool,
+        call: impl Future<Output = Result<T, CallError>>,
+    ) -> Result<T, CallError> {
+        let answer = unless(self.deadline(limit, is_due), call).await;
+        answer.unwrap_or_else(|| Err(CallError::Unreachable(format!("no answer within {limit:?}"))))
+    }
+
+    /// Renews a lease until its session or the mirror ends. No request relies on it from then on, so it is released.
+    async fn hold_lease(self: Rc<Self>, session: Rc<OpenSession>) {
+        let replica = session.replica;
+        let renew = async {
+            loop {
+                let sent = self.handle.now();
+                if let Err(error) = self.call(&session, Call::Lease, || true).await {
+                    return self.shared.fail(&session.peer, error.to_string());
+                }
+                session.lease_end.set(sent + Call::LEASE - DRIFT_MARGIN);
+                self.publish_lease();
+                // The renewals of all volumes fall on the same instants, so that an idle node wakes seldom.
+                let phase = u128::from(sent.as_nanos()) % RENEWAL.as_nanos();
+                self.handle.sleep_until(sent + RENEWAL - Duration::from_nanos_u128(phase)).await;
+            }
+        };
+        unless(self.until(|_| !session.is_live() || self.shared.has_ended()), renew).await;
+        if let Some(Ending::Failed(reason)) = session.peer.ending.get() {
+            warn!(volume = self.name(), %replica, reason, "session with a replica failed");
+            self.note_failure(replica, reason.clone());
+        }
+        self.change(|state| state.sessions.retain(|_, seated| !Rc::ptr_eq(seated, &session)));
+        let released = self.handle.timeout(STOP_STEP, self.release(&session)).await;
+        debug!(volume = self.name(), %replica, ?released, "session ended");
+        session.link.0.close();
+        self.change(|state| state.sessions_open -= 1);
+    }
+
+    async fn release(&self, session: &OpenSession) -> Result<Reply, CallError> {
+        match session.link.0.call(Call::Release).await {
+            // The successor's fence may have cut the link.
+            Err(CallError::Unreachable(_)) => {
+                let link = OwnedLink(self.setup.dialer.dial(session.replica, session.session).await?);
+                link.0.call(Call::Release).await
+            }
+            answer => answer,
+        }
+    }
+}

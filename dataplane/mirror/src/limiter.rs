@@ -1,0 +1,86 @@
+//! Throttles of background copies.
+
+use std::cell::Cell;
+use std::sync::Arc;
+use std::time::Duration;
+
+use basalt_clock::Instant;
+use basalt_reactor::Handle;
+
+use crate::latency_guard::{Foreground, LatencyGuard};
+
+/// Least bandwidth in bytes per second. A lower limit counts as this one, so that a raised limit takes effect soon.
+const BANDWIDTH_MIN: u64 = 64 << 10;
+/// Unused time that a bucket keeps, so that late timers cost no bandwidth.
+const BURST: Duration = Duration::from_millis(10);
+/// Interval at which the latency guard is asked.
+const GUARD_INTERVAL: Duration = Duration::from_millis(20);
+/// Longest pause after a segment, as a multiple of the segment's time. A rebuild ends under any load.
+const PAUSE_FACTOR_MAX: u32 = 32;
+
+/// Throttle that the rebuilds of all mirrors of a node share.
+#[derive(Debug)]
+pub struct RebuildLimiter {
+    bandwidth: Cell<Option<u64>>,
+    bucket: Bucket,
+    pub(crate) guard: Arc<LatencyGuard>,
+    judged: Cell<Instant>,
+    pause_factor: Cell<u32>,
+}
+
+impl RebuildLimiter {
+    /// Limiter of `bandwidth` bytes per second. With `None` only the latency of hosts' requests slows rebuilds.
+    #[must_use]
+    pub fn new(bandwidth: Option<u64>) -> Self {
+        Self {
+            bandwidth: Cell::new(bandwidth),
+            bucket: Bucket::new(),
+            guard: Arc::default(),
+            judged: Cell::new(Instant::ORIGIN),
+            pause_factor: Cell::new(0),
+        }
+    }
+
+    /// Changes the limit, also for rebuilds under way.
+    pub fn set_bandwidth(&self, bandwidth: Option<u64>) {
+        self.bandwidth.set(bandwidth);
+    }
+
+    /// Waits until the node may copy `bytes` more.
+    pub async fn pace(&self, handle: &Handle, bytes: u64) {
+        self.bucket.pace(handle, bytes, self.bandwidth.get()).await;
+    }
+
+    /// Pause after a segment, as a multiple of its time. Zero lets copies run pipelined.
+    pub(crate) fn pause_factor(&self, now: Instant) -> u32 {
+        if now - self.judged.get() >= GUARD_INTERVAL {
+            self.judged.set(now);
+            self.pause_factor.update(|factor| match self.guard.judge() {
+                Foreground::Idle => factor / 2,
+                Foreground::Unharmed => (factor * 3 / 4).max(1),
+                Foreground::Slowed => (factor * 2).clamp(1, PAUSE_FACTOR_MAX),
+            });
+        }
+        self.pause_factor.get()
+    }
+}
+
+/// Token bucket, kept as the time at which its debt is paid. Users are served in the order of their arrival.
+#[derive(Debug)]
+pub(crate) struct Bucket(Cell<Instant>);
+
+impl Bucket {
+    pub(crate) fn new() -> Self {
+        Self(Cell::new(Instant::ORIGIN))
+    }
+
+    /// Waits until `bytes` more are within `bandwidth` bytes per second.
+    pub(crate) async fn pace(&self, handle: &Handle, bytes: u64, bandwidth: Option<u64>) {
+        let Some(bandwidth) = bandwidth else { return };
+        let start = self.0.get().max(handle.now() - BURST);
+        self.0.set(
+            start + Duration::from_nanos(bytes.saturating_mul(1_000_000_000) / bandwidth.max(BANDWIDTH_MIN)),
+        );
+        handle.sleep_until(start).await;
+    }
+}

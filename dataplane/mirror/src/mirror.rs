@@ -1,0 +1,104 @@
+//! Mirror of one epoch, as its node drives it.
+
+use std::fmt;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use basalt_desired::{DesiredReplication, MirrorReport};
+use basalt_ids::Epoch;
+use basalt_reactor::Handle;
+use basalt_replica_wire::Dialer;
+
+use crate::coordinator::Coordinator;
+use crate::device::MirrorDevice;
+use crate::limiter::RebuildLimiter;
+use crate::settings::MirrorSettings;
+
+/// Parts of a mirror that stay the same for its life.
+pub struct MirrorSetup {
+    /// Device to serve. Its former mirror ends.
+    pub device: Arc<MirrorDevice>,
+    /// Source of links to all replicas, the local one too.
+    pub dialer: Rc<dyn Dialer>,
+    /// Epoch, which no mirror has used before.
+    pub epoch: Epoch,
+    /// Times and sizes.
+    pub settings: MirrorSettings,
+    /// Throttle of the node.
+    pub limiter: Rc<RebuildLimiter>,
+    /// Callback for changes of [`Mirror::report`]. A task calls it, never a method of the mirror.
+    pub changed: Box<dyn Fn()>,
+}
+
+/// Figures of a mirror for metrics. Counters begin at zero with each mirror.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct MirrorFigures {
+    /// Members with a session.
+    pub members: u64,
+    /// Bytes of the regions that are marked dirty.
+    pub dirty_bytes: u64,
+    /// Bytes of the regions that the takeover has still to make equal.
+    pub unequal_bytes: u64,
+    /// Bytes of the regions that replicas outside the set lack, summed over them.
+    pub missed_bytes: u64,
+    /// Counter of the bytes that rebuilds copied.
+    pub rebuilt_bytes: u64,
+    /// Counter of the bytes that were compared after the takeover.
+    pub resynced_bytes: u64,
+    /// Counter of the failed reads that another member answered.
+    pub repaired_reads: u64,
+    /// Counter of the sessions that failed.
+    pub member_failures: u64,
+}
+
+/// Mirror of a volume at one epoch. Dropping it ends its service at once; its leases are released in the background.
+pub struct Mirror(Rc<Coordinator>);
+
+impl Mirror {
+    /// Begins the takeover, as tasks of the reactor of `handle`.
+    #[must_use]
+    pub fn start(handle: &Handle, setup: MirrorSetup, order: &DesiredReplication) -> Self {
+        Self(Coordinator::start(handle, setup, order))
+    }
+
+    /// Epoch of the mirror.
+    #[must_use]
+    pub fn epoch(&self) -> Epoch {
+        self.0.setup.epoch
+    }
+
+    /// Follows an order of the mirror's epoch. One with an older set version is ignored.
+    pub fn update(&self, order: &DesiredReplication) {
+        self.0.update(order);
+    }
+
+    /// State and requests for the control plane.
+    #[must_use]
+    pub fn report(&self) -> MirrorReport {
+        self.0.report()
+    }
+
+    /// Figures for metrics.
+    #[must_use]
+    pub fn figures(&self) -> MirrorFigures {
+        self.0.figures()
+    }
+
+    /// Hands the volume over: takes no more requests, drains, flushes, clears the dirty marks and releases the leases.
+    /// Takes less than half a second; the successor makes up for what is not done by then.
+    pub async fn stop(self) {
+        self.0.stop().await;
+    }
+}
+
+impl Drop for Mirror {
+    fn drop(&mut self) {
+        self.0.end();
+    }
+}
+
+impl fmt::Debug for Mirror {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Mirror").field("epoch", &self.epoch()).finish_non_exhaustive()
+    }
+}

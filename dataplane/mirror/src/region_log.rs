@@ -1,0 +1,194 @@
+//! Region logs: where members may differ, and what other replicas lack.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::SeqCst;
+
+use basalt_clock::planted;
+use basalt_ids::{ReplicaId, SetVersion};
+use basalt_replica_wire::{MemberRecord, Raised, Regions};
+
+use crate::span::{PAGE_BYTES, Span, index, merged};
+
+/// Largest region: [`Regions::MAX`] of them cover all 64-bit offsets.
+const SHIFT_MAX: u8 = 52;
+
+/// Division of a volume into regions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Geometry {
+    /// Size of the volume in bytes.
+    pub(crate) size: u64,
+    /// Size of a region in bytes, as a power of two.
+    pub(crate) shift: u8,
+}
+
+impl Geometry {
+    /// Geometry with the smallest regions that are allowed and cover `size` bytes.
+    pub(crate) fn new(size: u64, region_bytes_min: u64) -> Self {
+        let least = size.div_ceil(Regions::MAX as u64).max(region_bytes_min).max(PAGE_BYTES);
+        Self { size, shift: (0..SHIFT_MAX).find(|shift| 1 << shift >= least).unwrap_or(SHIFT_MAX) }
+    }
+
+    /// Regions that a span touches within the volume.
+    pub(crate) fn regions(self, span: Span) -> Range<usize> {
+        index(span.start >> self.shift)..index(span.end.min(self.size).div_ceil(1 << self.shift))
+    }
+
+    pub(crate) fn all(self) -> Regions {
+        self.regions(Span { start: 0, end: self.size }).collect()
+    }
+
+    /// Bytes of a region within the volume.
+    pub(crate) fn span(self, region: usize) -> Span {
+        let at = |region: usize| (region as u64).saturating_mul(1 << self.shift).min(self.size);
+        Span { start: at(region), end: at(region + 1) }
+    }
+
+    /// Runs of neighbouring regions.
+    pub(crate) fn spans(self, regions: &Regions) -> Vec<Span> {
+        merged(regions.iter().map(|region| self.span(region)))
+    }
+
+    pub(crate) fn bytes(self, regions: &Regions) -> u64 {
+        regions.iter().map(|region| self.span(region).bytes()).sum()
+    }
+
+    /// Converts a bitmap over regions of another size.
+    pub(crate) fn adopt(self, regions: &Regions, shift: u8) -> Regions {
+        let spans = Self { shift: shift.min(SHIFT_MAX), ..self }.spans(regions);
+        spans.into_iter().flat_map(|span| self.regions(span)).collect()
+    }
+}
+
+/// Bitmaps of the member record, as the coordinator keeps them.
+pub(crate) struct RegionLog {
+    pub(crate) geometry: Geometry,
+    pub(crate) dirty: Regions,
+    /// Regions that each replica lacks beside the dirty ones. A member's bitmap is empty; a replica without one lacks everything.
+    pub(crate) missed: BTreeMap<ReplicaId, Regions>,
+}
+
+impl RegionLog {
+    pub(crate) fn new(geometry: Geometry) -> Self {
+        Self { geometry, dirty: Regions::default(), missed: BTreeMap::new() }
+    }
+
+    /// Takes the union of the records of the members that answered a takeover at set version `version`.
+    pub(crate) fn recover(&mut self, answers: &[(ReplicaId, &Raised)], version: SetVersion) {
+        let geometry = self.geometry;
+        let records = answers.iter().filter_map(|(id, raised)| Some((id, raised.record.as_ref()?)));
+        // One record suffices: a mark is on all members before its write is on any.
+        for (_, record) in records.clone() {
+            self.dirty.union_with(&geometry.adopt(&record.dirty, record.region_shift));
+        }
+        if records.clone().next().is_none() && answers.iter().any(|(_, raised)| raised.damaged) {
+            self.dirty = geometry.all();
+        }
+        // A record knows what others lack only if its holder has been a member ever since. A gap in the versions may hide an accepted loss.
+        let is_recent =
+            |record: &MemberRecord| matches!(version.0.checked_sub(record.set_version.0), Some(0 | 1));
+        let trusted = records.filter(|(id, record)| record.members.contains(id) && is_recent(record));
+        let logs = trusted.map(|(_, record)| {
+            let members = record.members.iter().map(|id| (*id, Regions::default()));
+            let others =
+                record.missed.iter().map(|(id, missed)| (*id, geometry.adopt(missed, record.region_shift)));
+            members.chain(others).collect::<BTreeMap<_, _>>()
+        });
+        let union = logs.reduce(|mut union, log| {
+            union.retain(|id, missed| log.get(id).map(|more| missed.union_with(more)).is_some());
+            union
+        });
+        self.missed = union.unwrap_or_default();
+    }
+
+    /// Notes all that a returning replica lacks now. Its bitmap holds only if its own record shows it to be the copy that left.
+    pub(crate) fn note_return(&mut self, replica: ReplicaId, raised: &Raised, version: SetVersion) {
+        match (self.missed.get_mut(&replica), &raised.record) {
+            (Some(missed), Some(record)) if record.set_version <= version => {
+                if !planted!("mirror-rebuild-skips-dirty") {
+                    missed.union_with(&self.dirty);
+                    missed.union_with(&self.geometry.adopt(&record.dirty, record.region_shift));
+                }
+            }
+            _ => drop(self.missed.insert(replica, self.geometry.all())),
+        }
+    }
+
+    /// Clears dirty marks. They become missed regions of each replica that `is_flushed` does not vouch for.
+    pub(crate) fn clear(&mut self, regions: &Regions, is_flushed: impl Fn(ReplicaId) -> bool) {
+        for (replica, missed) in &mut self.missed {
+            if !is_flushed(*replica) && !planted!("mirror-missed-writes-not-logged") {
+                missed.union_with(regions);
+            }
+        }
+        self.dirty.subtract(regions);
+    }
+
+    /// Follows growth, which may double the regions.
+    pub(crate) fn grow(&mut self, geometry: Geometry) {
+        for regions in self.missed.values_mut().chain([&mut self.dirty]) {
+            *regions = regions.coarsened(geometry.shift - self.geometry.shift);
+        }
+        self.geometry = geometry;
+    }
+
+    pub(crate) fn record(&self, set_version: SetVersion, members: BTreeSet<ReplicaId>) -> MemberRecord {
+        let others = self.missed.iter().filter(|(replica, _)| !members.contains(replica));
+        let missed = others.map(|(replica, missed)| (*replica, missed.clone())).collect();
+        MemberRecord {
+            set_version,
+            members,
+            region_shift: self.geometry.shift,
+            dirty: self.dirty.clone(),
+            missed,
+        }
+    }
+}
+
+/// Bitmap over regions that all reactors use.
+pub(crate) struct AtomicRegions([AtomicU64; Regions::WORDS]);
+
+impl Default for AtomicRegions {
+    fn default() -> Self {
+        Self([const { AtomicU64::new(0) }; Regions::WORDS])
+    }
+}
+
+impl AtomicRegions {
+    pub(crate) fn contains(&self, region: usize) -> bool {
+        self.0[region / 64].load(SeqCst) & 1 << (region % 64) != 0
+    }
+
+    /// Sets a bit; true if it was clear. A bit that is set costs a load, so its cache line stays shared.
+    pub(crate) fn insert(&self, region: usize) -> bool {
+        let clear = !self.contains(region);
+        if clear {
+            self.0[region / 64].fetch_or(1 << (region % 64), SeqCst);
+        }
+        clear
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.iter().all(|word| word.load(SeqCst) == 0)
+    }
+
+    pub(crate) fn load(&self) -> Regions {
+        Regions(Box::new(self.0.each_ref().map(|word| word.load(SeqCst))))
+    }
+
+    /// Clears all bits, and returns them.
+    pub(crate) fn take(&self) -> Regions {
+        Regions(Box::new(self.0.each_ref().map(|word| word.swap(0, SeqCst))))
+    }
+
+    pub(crate) fn store(&self, regions: &Regions) {
+        self.0.iter().zip(regions.0.iter()).for_each(|(word, bits)| word.store(*bits, SeqCst));
+    }
+
+    pub(crate) fn subtract(&self, regions: &Regions) {
+        for (word, bits) in self.0.iter().zip(regions.0.iter()) {
+            word.fetch_and(!bits, SeqCst);
+        }
+    }
+}
