@@ -17,6 +17,7 @@ pub use node::{
 };
 pub use replication::{
     DesiredReplica, DesiredReplication, MirrorPhase, MirrorReport, ReplicaReport, ReplicaRole, SetRequest,
+    StoredSet,
 };
 pub use report::{
     BLANK_DISKS_MAX, DeletedVolume, DiskHealth, DiskReport, NodeReport, PoolHealth, PoolReport, Problem,

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use basalt_ids::{ClusterId, Generation, PoolId, PoolLayout, PurgeOrder, Revision, VolumeId};
+use basalt_ids::{ClusterId, Generation, PoolId, PoolLayout, PurgeOrder, ReplicaId, Revision, VolumeId};
 use serde::{Deserialize, Serialize};
 
 use crate::volume::{DesiredVolume, Reservation};
@@ -119,6 +119,9 @@ pub struct Tombstone {
     pub generation: Generation,
     /// Name of the pool that holds the data.
     pub pool: String,
+    /// Replica that goes while the volume lives on: hosts are not told of a deletion.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replica: Option<ReplicaId>,
 }
 
 /// Order to serve a volume to nobody, and to keep its data until the pool needs the space.

@@ -86,6 +86,9 @@ pub struct ReplicaReport {
     pub block_size: Option<u32>,
     /// Ordered epoch whose target has asked for no lease for a lease's length.
     pub silent_target: Option<Epoch>,
+    /// Set in the member record, while the order names no target; `None` otherwise, and if the record is damaged.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stored: Option<StoredSet>,
     /// NQNs of the hosts that are connected to this node's path.
     pub hosts: BTreeSet<String>,
     /// State of the mirror, if this node is the target.
@@ -109,6 +112,17 @@ pub struct MirrorReport {
     pub failures: BTreeMap<ReplicaId, String>,
     /// Ordered snapshots that all members have taken, with these members.
     pub snapshots: BTreeMap<VolumeId, BTreeSet<ReplicaId>>,
+}
+
+/// In-sync set as a replica has stored it. A recovered control plane finds the newest set from these.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StoredSet {
+    /// Ordered epoch. No mirror of a lower one changes the record any more.
+    pub epoch: Epoch,
+    /// Version of the set; the default if the replica never stored a record.
+    pub version: SetVersion,
+    /// Members of the set; empty without a record.
+    pub members: BTreeSet<ReplicaId>,
 }
 
 /// Phase of a mirror.

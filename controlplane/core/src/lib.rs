@@ -18,6 +18,7 @@ mod recover;
 mod refused;
 mod requests;
 mod running_time;
+mod scheduling;
 mod sessions;
 
 pub use api::*;

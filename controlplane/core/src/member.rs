@@ -5,6 +5,7 @@ use crate::founding::{Founder, first_state};
 use crate::history::History;
 use crate::pending::{Proposals, Questions};
 use crate::running_time::Stopwatch;
+use crate::scheduling::Scheduling;
 use crate::sessions::Sessions;
 use basalt_clock::{Instant, Random, SeededRandom, mark, planted};
 use basalt_model::{Command, DiskId, Member as Listed, MemberId, Revision, State};
@@ -34,6 +35,8 @@ pub struct Member<D: Disk> {
     pub(crate) questions: Questions,
     pub(crate) sessions: Sessions,
     pub(crate) stopwatch: Option<Stopwatch>,
+    /// Set while this member leads a cluster that may have replicas.
+    pub(crate) scheduling: Option<Scheduling>,
     pub(crate) history: History,
     pub(crate) outputs: Outputs,
     pub(crate) refused: Option<PeerRefusal>,
@@ -100,6 +103,7 @@ impl<D: Disk> Member<D> {
             questions: Questions::default(),
             sessions: Sessions::default(),
             stopwatch: None,
+            scheduling: None,
             outputs: Outputs::default(),
             refused: None,
             founder,
@@ -137,6 +141,7 @@ impl<D: Disk> Member<D> {
             self.tick_requests();
             self.tick_sessions();
             self.tick_running_time();
+            self.tick_scheduling();
             self.tick_announcements();
             self.reconcile_membership();
         }
@@ -155,6 +160,7 @@ impl<D: Disk> Member<D> {
             self.follow_leadership();
             let answered = self.answer_questions();
             self.reconcile_sessions();
+            self.schedule();
             if !busy && !answered && self.questions.fresh.is_empty() && !self.group.has_work() {
                 break;
             }
@@ -222,6 +228,9 @@ impl<D: Disk> Member<D> {
         let events = self.history.record(&self.state, revision, &outcome.changes);
         self.publish(events);
         self.note_changes(&outcome.changes);
+        if let Some(scheduling) = &mut self.scheduling {
+            scheduling.scheduler.note(&self.state, &outcome.changes);
+        }
         self.answer_applied(index, term, &outcome);
         Ok(())
     }
@@ -241,6 +250,9 @@ impl<D: Disk> Member<D> {
         }
         if self.ready_term.is_some_and(|term| term != status.term) {
             self.ready_term = None;
+        }
+        if !self.ready_to_lead() {
+            self.scheduling = None;
         }
         if !status.is_leader || self.is_expelled() {
             if self.proposals.len() > 0 {

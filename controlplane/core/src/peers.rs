@@ -228,7 +228,7 @@ impl<D: Disk> Member<D> {
             return;
         }
         self.announce_in = ANNOUNCE_TICKS;
-        self.recheck_sessions();
+        self.retry_sessions();
         if self.ready_to_lead() {
             self.list_initial_members();
         }

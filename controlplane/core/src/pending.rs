@@ -30,8 +30,10 @@ pub(crate) enum Topic {
     Report(NodeName),
     /// A node's liveness.
     Liveness(NodeName),
-    /// A volume's deletion.
-    Confirm(VolumeId),
+    /// A volume's deletion on a node.
+    Confirm(VolumeId, NodeName),
+    /// A batch of the scheduler's decisions.
+    Schedule,
     /// Reservation of a volume by hosts.
     Reservation(VolumeId),
     /// The time that trash ages by.
@@ -46,8 +48,8 @@ pub(crate) struct Proposal {
     pub(crate) term: u64,
     pub(crate) deadline: Instant,
     pub(crate) purpose: Purpose,
-    /// Space of a pool that the command will take.
-    pub(crate) reserved: Option<(Placement, Claim)>,
+    /// Space of pools that the command will take.
+    pub(crate) reserved: Vec<(Placement, Claim)>,
 }
 
 /// The proposals that are under way, by log index.
@@ -106,7 +108,7 @@ impl Proposals {
     /// The space that proposals will take.
     pub(crate) fn reserved(&self) -> BTreeMap<Placement, Claim> {
         let mut reserved: BTreeMap<Placement, Claim> = BTreeMap::new();
-        for (placement, claim) in self.by_index.values().filter_map(|proposal| proposal.reserved.clone()) {
+        for (placement, claim) in self.by_index.values().flat_map(|proposal| proposal.reserved.clone()) {
             reserved.entry(placement).or_default().add(claim);
         }
         reserved

@@ -131,6 +131,7 @@ impl<D: Disk> Member<D> {
             nodes: self.state.nodes().len(),
             volumes: self.state.volumes().len(),
             snapshots: self.state.snapshots().len(),
+            repair: self.state.repair_policy(),
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use crate::api::{ClientRequest, Reply, ReplyTo, RequestError};
 use crate::member::Member;
-use crate::pending::{Batch, Proposal, Purpose, Question};
+use crate::pending::{Batch, Proposal, Purpose, Question, Topic};
 use basalt_clock::{mark, planted};
 use basalt_model::{
     Body, Claim, Command, MemberId, Mutation, Outcome, Placement, Receipt, Refusal, RequestId, RequestKey,
@@ -70,7 +70,7 @@ impl<D: Disk> Member<D> {
         &mut self,
         key: RequestKey,
         body: Body,
-        reserved: Option<(Placement, Claim)>,
+        reserved: Vec<(Placement, Claim)>,
         reply_to: ReplyTo,
     ) {
         let purpose = Purpose::Client { id: key.id.clone(), digest: key.digest, reply_to: vec![reply_to] };
@@ -94,7 +94,7 @@ impl<D: Disk> Member<D> {
         key: Option<RequestKey>,
         body: Body,
         purpose: Purpose,
-        reserved: Option<(Placement, Claim)>,
+        reserved: Vec<(Placement, Claim)>,
     ) -> Result<(), ProposeError> {
         let command = Command::new(self.now.wall, key, body);
         let bytes = command.encode().map_err(|error| {
@@ -117,6 +117,10 @@ impl<D: Disk> Member<D> {
         let Some(proposal) = self.proposals.take(index) else { return };
         if proposal.term != term {
             return self.answer_lost(proposal);
+        }
+        if let (Purpose::Own(Topic::Report(node)), Ok(_)) = (&proposal.purpose, &outcome.result) {
+            // Later news has waited for this report.
+            self.sessions.note(node);
         }
         let Purpose::Client { reply_to, .. } = proposal.purpose else { return };
         let reply = match &outcome.result {
@@ -326,6 +330,7 @@ mod tests {
         VolumeSpec {
             size: Bytes(1 << 30),
             replicas: 1,
+            replica_policy: Default::default(),
             thin: true,
             read_only: true,
             allowed_hosts: AllowedHosts(["nqn.2024-01.com.example:a".parse().unwrap()].into()),
@@ -353,6 +358,7 @@ mod tests {
             reclaim: Some(ReclaimPolicy::Delete),
             size: Some(Bytes(2 << 30)),
             read_only: Some(false),
+            ..VolumeChange::default()
         };
         let volume = || "v".parse().unwrap();
         let node = || "n".parse().unwrap();

@@ -15,16 +15,16 @@ const LEAP: Duration = Duration::from_secs(10);
 pub(crate) struct Stopwatch {
     /// The state when it was started: what is deleted later does not age by it.
     since: Revision,
-    counted: Duration,
+    pub(crate) counted: Duration,
     last: Instant,
 }
 
 impl Stopwatch {
-    fn start(since: Revision, now: Instant) -> Self {
+    pub(crate) fn start(since: Revision, now: Instant) -> Self {
         Self { since, counted: Duration::ZERO, last: now }
     }
 
-    fn look(&mut self, now: Instant) {
+    pub(crate) fn look(&mut self, now: Instant) {
         let passed = now.since(self.last);
         if passed < LEAP || planted!("trash-ages-by-leaps") {
             self.counted += passed;

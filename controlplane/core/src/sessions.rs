@@ -7,8 +7,8 @@ use crate::pending::{Purpose, Topic};
 use crate::refused::{RefusedDaemons, set_problem};
 use basalt_clock::{Instant, mark, planted};
 use basalt_model::{
-    Body, Change, Epoch, FeatureLevel, KeepReservation, Lifecycle, Liveness, Node, NodeName, NodeObserved,
-    Report, ReportNode, Reservation, Revision, TrashObserved, VolumeHealth, VolumeId, VolumeObserved,
+    Body, Change, Epoch, FeatureLevel, KeepReservation, Liveness, Node, NodeName, NodeObserved, Report,
+    ReportNode, Reservation, Revision, TrashObserved, VolumeHealth, VolumeId, VolumeObserved,
 };
 use basalt_raft::Disk;
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,6 +22,10 @@ const KNOWS_READ_ONLY: u32 = 3;
 const KNOWS_TRASH: u32 = 4;
 /// The first one with attachments.
 const KNOWS_ATTACHMENTS: u32 = 5;
+/// The first one with replicas.
+const KNOWS_REPLICAS: u32 = 6;
+/// Most deletions of one node that are proposed at a time; each commit brings up the next.
+const CONFIRMATIONS_MAX: usize = 64;
 
 /// How far a session is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -50,6 +54,8 @@ struct Session {
     pushed: Option<Revision>,
     /// Set when something changed since the last look.
     dirty: bool,
+    /// True if the last look found nothing to propose.
+    settled: bool,
 }
 
 /// All sessions; only the leader has some.
@@ -70,6 +76,12 @@ impl Sessions {
     /// Returns true if a daemon has a session as this node.
     pub(crate) fn has(&self, node: &NodeName) -> bool {
         self.by_node.contains_key(node)
+    }
+
+    /// Time at which the daemon of a node was heard last, if its reports are known in full.
+    pub(crate) fn last_heard(&self, node: &NodeName) -> Option<Instant> {
+        let session = self.sessions.get(self.by_node.get(node)?)?;
+        (session.phase == Phase::Synced).then_some(session.last_heard)
     }
 
     fn remove(&mut self, id: SessionId) -> Option<Session> {
@@ -144,6 +156,7 @@ impl<D: Disk> Member<D> {
                     trash: BTreeMap::new(),
                     pushed: None,
                     dirty: true,
+                    settled: false,
                 };
                 self.sessions.sessions.insert(id, session);
             }
@@ -191,6 +204,7 @@ impl<D: Disk> Member<D> {
     fn protocol(&self) -> (u32, u32) {
         let (lowest, highest) = NODE_PROTOCOL;
         let needed = match self.state.level() {
+            level if level >= FeatureLevel::REPLICATION => KNOWS_REPLICAS,
             level if level >= FeatureLevel::ATTACHMENTS => KNOWS_ATTACHMENTS,
             level if level >= FeatureLevel::TRASH => KNOWS_TRASH,
             level if level >= FeatureLevel::READ_ONLY => KNOWS_READ_ONLY,
@@ -223,9 +237,7 @@ impl<D: Disk> Member<D> {
         }
         // Only volumes of this node are kept, so that what a daemon says is bounded by what it was given.
         let node = &session.hello.node;
-        let snapshots = self.state.snapshots_on(node).map(|snapshot| snapshot.id);
-        let ours: BTreeSet<VolumeId> =
-            self.state.volumes_on(node).map(|volume| volume.id).chain(snapshots).collect();
+        let ours: BTreeSet<VolumeId> = self.state.ids_on(node).collect();
         session.volumes.extend(report.volumes.into_iter().filter(|(id, _)| ours.contains(id)));
         session.volumes.retain(|id, _| ours.contains(id));
         let ordered: BTreeSet<VolumeId> = self.state.tombstones_on(node).map(|order| order.volume).collect();
@@ -301,7 +313,7 @@ impl<D: Disk> Member<D> {
         if self.proposals.has(&topic) {
             return;
         }
-        if let Err(error) = self.propose(None, body, Purpose::Own(topic.clone()), None) {
+        if let Err(error) = self.propose(None, body, Purpose::Own(topic.clone()), Vec::new()) {
             tracing::debug!(%error, ?topic, "not proposed, will be tried again");
         }
     }
@@ -321,7 +333,7 @@ impl<D: Disk> Member<D> {
     fn reconcile_session(&mut self, id: SessionId) {
         let (min, max) = self.protocol();
         let Some(session) = self.sessions.sessions.get_mut(&id) else { return };
-        session.dirty = false;
+        (session.dirty, session.settled) = (false, false);
         if session.version < min {
             return self.refuse(id, SessionRefusal::Version { min, max });
         }
@@ -386,9 +398,12 @@ impl<D: Disk> Member<D> {
         let wishes = self.wishes(session);
         let news = self.state.news(&self.report_of(session, node));
         let live = node.liveness.is_live();
+        if let Some(session) = self.sessions.sessions.get_mut(&id) {
+            session.settled = live && news.is_none() && confirmed.is_empty() && wishes.is_empty();
+        }
         for (volume, generation) in confirmed {
             let body = Body::ConfirmVolumeDeleted { node: name.clone(), volume, generation };
-            self.propose_own(Topic::Confirm(volume), body);
+            self.propose_own(Topic::Confirm(volume, name.clone()), body);
         }
         for wish in wishes {
             mark!("reservation-proposed");
@@ -405,8 +420,15 @@ impl<D: Disk> Member<D> {
         }
     }
 
-    /// Has every session looked at again, so that a proposal that got lost is made again.
-    pub(crate) fn recheck_sessions(&mut self) {
+    /// Has the sessions with proposals looked at again, so that one that got lost is made again.
+    pub(crate) fn retry_sessions(&mut self) {
+        for session in self.sessions.sessions.values_mut() {
+            session.dirty |= !session.settled;
+        }
+    }
+
+    /// Has every session looked at again.
+    fn recheck_sessions(&mut self) {
         for session in self.sessions.sessions.values_mut() {
             session.dirty = true;
         }
@@ -423,6 +445,7 @@ impl<D: Disk> Member<D> {
                 session.deleted.get(&tombstone.volume) == Some(&tombstone.generation)
             })
             .map(|tombstone| (tombstone.volume, tombstone.generation))
+            .take(CONFIRMATIONS_MAX)
             .collect()
     }
 
@@ -441,20 +464,18 @@ impl<D: Disk> Member<D> {
     /// All that a daemon says, and of volumes that it does not mention any more, that they are not there.
     fn report_of(&self, session: &Session, node: &Node) -> ReportNode {
         let mut volumes = session.volumes.clone();
-        let known =
-            self.state.volumes_on(&node.name).map(|volume| (volume.id, &volume.lifecycle, &volume.observed));
-        let snapshots = self.state.snapshots_on(&node.name);
-        let known = known.chain(snapshots.map(|seen| (seen.id, &seen.lifecycle, &seen.observed)));
-        for (id, lifecycle, observed) in known {
-            let Some(seen) = observed else { continue };
-            if *lifecycle != Lifecycle::Active || volumes.contains_key(&id) || seen.is_returning() {
+        for id in self.state.ids_on(&node.name).filter(|id| !session.volumes.contains_key(id)) {
+            let Some(seen) = self.state.last_report(&node.name, id).filter(|seen| !seen.is_returning())
+            else {
                 continue;
-            }
+            };
+            let mut seen = seen.clone();
+            seen.replica.iter_mut().for_each(|replica| replica.mirror = None);
             let health = VolumeHealth::Unavailable {
                 reason: "NotReported".to_owned(),
                 message: format!("node {} does not report it", node.name),
             };
-            volumes.insert(id, VolumeObserved { health, paths: Vec::new(), ..seen.clone() });
+            volumes.insert(id, VolumeObserved { health, paths: Vec::new(), ..seen });
         }
         let mut observed = session.observed.clone();
         if let Some(observed) = &mut observed {

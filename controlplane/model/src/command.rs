@@ -7,7 +7,9 @@ use crate::ids::{
 };
 use crate::node::{Liveness, NodeObserved, NodeSpec};
 use crate::placement::Placement;
+use crate::replication::{Drain, LinkKey, RepairPolicy, ReplicaPolicy};
 use crate::reservation::KeepReservation;
+use crate::scheduler::Decision;
 use crate::state::Member;
 use crate::trash::TrashObserved;
 use crate::volume::{AllowedHosts, ReclaimPolicy, Volume, VolumeIdentity, VolumeObserved, VolumeSpec};
@@ -53,8 +55,10 @@ impl FeatureLevel {
     pub const ATTACHMENTS: FeatureLevel = FeatureLevel(6);
     /// Level of thick volumes that are restored from snapshots. Older daemons would make them thin.
     pub const FULL_COPIES: FeatureLevel = FeatureLevel(6);
+    /// Level of replicas, drains and the higher limit of volumes.
+    pub const REPLICATION: FeatureLevel = FeatureLevel(7);
     /// The highest level that this program supports.
-    pub const SUPPORTED: FeatureLevel = Self::ATTACHMENTS;
+    pub const SUPPORTED: FeatureLevel = Self::REPLICATION;
 }
 
 impl fmt::Display for FeatureLevel {
@@ -100,6 +104,7 @@ pub struct RequestKey {
 /// The changes that exist.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
+#[allow(clippy::large_enum_variant, reason = "a command lives until it is encoded or applied")]
 pub enum Body {
     /// Gives the cluster its identity. The first command of every cluster.
     Bootstrap {
@@ -218,6 +223,36 @@ pub enum Body {
         /// Time; 0: data is deleted at once.
         retention: RunningTime,
     },
+    /// Hands the target of a volume over to another member.
+    MoveTarget {
+        /// Name of the volume.
+        name: VolumeName,
+        /// Node of that member.
+        to: NodeName,
+    },
+    /// Makes one copy the volume after its in-sync copies are lost. Writes that it lacks are given up, and all other copies are made anew.
+    AcceptLoss {
+        /// Name of the volume.
+        name: VolumeName,
+        /// Node of the copy to keep.
+        node: NodeName,
+    },
+    /// Begins or ends a drain of a node.
+    SetDrain {
+        /// Name of the node.
+        node: NodeName,
+        /// Work that is to move.
+        drain: Drain,
+        /// True to begin, false to end. Nothing moves back.
+        active: bool,
+    },
+    /// Sets the cluster's rules for replacements and rebuilds.
+    SetRepairPolicy {
+        /// The rules.
+        policy: RepairPolicy,
+    },
+    /// Carries out a batch of the scheduler's decisions. Outdated ones are skipped.
+    Schedule(Vec<Decision>),
     /// Makes the first daemon that connected under a name the node's.
     BindNodeInstance {
         /// The node.
@@ -257,12 +292,19 @@ pub enum Body {
 
 impl Body {
     /// Lowest level at which all members understand the command.
-    fn level(&self) -> FeatureLevel {
+    pub(crate) fn level(&self) -> FeatureLevel {
         match self {
             Body::CreateSnapshot(_) | Body::DeleteSnapshot { .. } | Body::ReleaseSnapshot { .. } => {
                 FeatureLevel::THIN
             }
             Body::SetAttachments { .. } => FeatureLevel::ATTACHMENTS,
+            Body::MoveTarget { .. }
+            | Body::AcceptLoss { .. }
+            | Body::SetDrain { .. }
+            | Body::SetRepairPolicy { .. }
+            | Body::Schedule(_) => FeatureLevel::REPLICATION,
+            Body::CreateVolume(create) if create.mirror.is_some() => FeatureLevel::REPLICATION,
+            Body::UpdateVolume { change, .. } if change.is_about_replicas() => FeatureLevel::REPLICATION,
             Body::AbandonPool { .. } => FeatureLevel::POOLS,
             Body::KeepReservation(_) => FeatureLevel::RESERVATIONS,
             Body::CountTime { .. } | Body::PurgeTrash { .. } | Body::SetRetention { .. } => {
@@ -313,6 +355,18 @@ pub struct CreateVolume {
     /// Snapshot that it is restored from.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restored_from: Option<VolumeId>,
+    /// First replicas; `None` for a single copy.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mirror: Option<CreateMirror>,
+}
+
+/// First replicas of a new volume.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CreateMirror {
+    /// Host identifier of its links.
+    pub key: LinkKey,
+    /// Pools beside that of the first target, each on another node.
+    pub standbys: Vec<Placement>,
 }
 
 /// Change to a volume. `None` leaves a field as it is.
@@ -327,6 +381,20 @@ pub struct VolumeChange {
     /// Write protection: hosts can only read.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub read_only: Option<bool>,
+    /// Number of copies.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replicas: Option<u8>,
+    /// Rules for its replicas.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replica_policy: Option<ReplicaPolicy>,
+}
+
+impl VolumeChange {
+    /// Returns true if it asks for more than a single copy without rules.
+    fn is_about_replicas(&self) -> bool {
+        self.replicas.is_some_and(|count| count != 1)
+            || self.replica_policy.as_ref().is_some_and(|policy| !policy.is_default())
+    }
 }
 
 /// Report of a daemon about its node, as far as it is news.

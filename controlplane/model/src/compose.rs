@@ -1,14 +1,18 @@
 //! Commands from mutations: the leader decides identifiers, placement and sizes before it proposes.
 
-use crate::command::{Body, CreateSnapshot, CreateVolume, FeatureLevel};
-use crate::ids::{MemberId, ObjectUid, VolumeId, VolumeName};
+use crate::command::{Body, CreateMirror, CreateSnapshot, CreateVolume, FeatureLevel};
+use crate::ids::{MemberId, NodeName, ObjectUid, PoolName, SnapshotName, VolumeId, VolumeName};
 use crate::mutation::Mutation;
-use crate::placement::{self, Demand, Placement, Selector};
+use crate::placement::{self, Demand, NoFit, Placement, Selector, Spread};
 use crate::refusal::Refusal;
+use crate::replication::{LinkKey, ReplicaRefusal};
+use crate::snapshot::Snapshot;
 use crate::space::Claim;
 use crate::state::{Member, State};
 use crate::volume::{Volume, VolumeIdentity, VolumeSpec};
 use basalt_clock::{Random, SeededRandom};
+use basalt_desired::ReplicaRole;
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 /// Command with everything decided.
@@ -16,13 +20,13 @@ use std::collections::BTreeMap;
 pub struct Composed {
     /// Body of the command.
     pub body: Body,
-    /// Space that the command will take, and the pool; `None` if it takes none.
-    pub reserved: Option<(Placement, Claim)>,
+    /// Space that the command will take, by pool.
+    pub reserved: Vec<(Placement, Claim)>,
 }
 
 impl From<Body> for Composed {
     fn from(body: Body) -> Self {
-        Self { body, reserved: None }
+        Self { body, reserved: Vec::new() }
     }
 }
 
@@ -49,30 +53,27 @@ impl State {
                 return create_volume(self, reserved, random, name, uid, adopt, spec);
             }
             Mutation::UpdateVolume { name, uid, change } => Body::UpdateVolume { name, uid, change },
-            Mutation::SetAttachments { name, uid, change } => {
-                needs(self, FeatureLevel::ATTACHMENTS)?;
-                Body::SetAttachments { name, uid, change }
-            }
+            Mutation::SetAttachments { name, uid, change } => Body::SetAttachments { name, uid, change },
             Mutation::DeleteVolume { name, uid, retention } => {
                 let retention = retention.filter(|_| self.level() >= FeatureLevel::TRASH);
                 Body::DeleteVolume { name, uid, retention }
             }
             Mutation::ReleaseVolume { name, uid } => Body::ReleaseVolume { name, uid },
             Mutation::CreateSnapshot { name, uid, volume, adopt } => {
-                needs(self, FeatureLevel::THIN)?;
                 let id = adopt.unwrap_or_else(|| new_id(random));
                 let identity = VolumeIdentity::of(id);
                 let adopt = adopt.is_some();
                 Body::CreateSnapshot(CreateSnapshot { name, uid, id, adopt, volume, identity })
             }
-            Mutation::DeleteSnapshot { name, uid } => {
-                needs(self, FeatureLevel::THIN)?;
-                Body::DeleteSnapshot { name, uid }
+            Mutation::DeleteSnapshot { name, uid } => Body::DeleteSnapshot { name, uid },
+            Mutation::ReleaseSnapshot { name, uid } => Body::ReleaseSnapshot { name, uid },
+            Mutation::MoveTarget { name, to } => {
+                let to = to.map_or_else(|| successor(self, &name), Ok)?;
+                Body::MoveTarget { name, to }
             }
-            Mutation::ReleaseSnapshot { name, uid } => {
-                needs(self, FeatureLevel::THIN)?;
-                Body::ReleaseSnapshot { name, uid }
-            }
+            Mutation::AcceptLoss { name, node } => Body::AcceptLoss { name, node },
+            Mutation::SetDrain { node, drain, active } => Body::SetDrain { node, drain, active },
+            Mutation::SetRepairPolicy { policy } => Body::SetRepairPolicy { policy },
             Mutation::AddMember { id, peer_address, api_address } => {
                 Body::PutMember(new_member(self, me, id, None, peer_address, api_address)?)
             }
@@ -88,16 +89,11 @@ impl State {
                 }
                 Body::RemoveMember { id }
             }
-            Mutation::PurgeTrash { id } => {
-                needs(self, FeatureLevel::TRASH)?;
-                Body::PurgeTrash { id }
-            }
-            Mutation::SetRetention { retention } => {
-                needs(self, FeatureLevel::TRASH)?;
-                Body::SetRetention { retention }
-            }
+            Mutation::PurgeTrash { id } => Body::PurgeTrash { id },
+            Mutation::SetRetention { retention } => Body::SetRetention { retention },
             Mutation::SetFeatureLevel { level } => Body::SetFeatureLevel { level },
         };
+        needs(self, body.level())?;
         Ok(body.into())
     }
 }
@@ -110,6 +106,10 @@ fn needs(state: &State, needed: FeatureLevel) -> Result<(), Refusal> {
 
 fn new_id(random: &mut SeededRandom) -> VolumeId {
     VolumeId::from_random((u128::from(random.next_u64()) << 64) | u128::from(random.next_u64()))
+}
+
+pub(crate) fn new_key(random: &mut SeededRandom) -> LinkKey {
+    LinkKey(new_id(random).to_bytes())
 }
 
 fn new_member(
@@ -152,6 +152,7 @@ fn create_volume(
     adopt: Option<VolumeId>,
     mut spec: VolumeSpec,
 ) -> Result<Composed, Refusal> {
+    state.check_replicas(&spec)?;
     // The hint stays out of the log, so it needs no feature level.
     let preferred = spec.selector.preferred.take();
     let size = spec.size.round_up(Volume::SIZE_UNIT).unwrap_or(spec.size);
@@ -172,53 +173,124 @@ fn create_volume(
             identity: VolumeIdentity::of(id),
             placement: placement.clone(),
             restored_from,
+            mirror: None,
         };
         return Ok(Body::CreateVolume(create).into());
     }
     if let Some(id) = adopt {
         return Err(Refusal::NothingToAdopt { id });
     }
-    let demand = Demand { size, thin: spec.thin };
-    let (selector, restored_from) = selector_of(state, &spec)?;
-    let place = |selector: &Selector| placement::place(state, selector, demand, reserved);
-    let first_choice = Selector { node: selector.node.clone().or(preferred), ..selector.clone() };
-    let placement = place(&first_choice).or_else(|_| place(&selector)).map_err(Refusal::NoFit)?;
-    let unit = state
-        .nodes()
-        .get(&placement.node)
-        .and_then(|node| node.pool(&placement.pool))
-        .map_or(Volume::SIZE_UNIT, |pool| pool.allocation_unit);
-    let claim = demand.claim(unit).unwrap_or_default();
-    let create = CreateVolume {
-        name,
-        uid,
-        id,
-        adopt: false,
-        spec,
-        size,
-        identity: VolumeIdentity::of(id),
-        placement: placement.clone(),
-        restored_from,
-    };
-    Ok(Composed { body: Body::CreateVolume(create), reserved: Some((placement, claim)) })
+    let source = spec.source.as_ref().map(|name| source_of(state, name)).transpose()?;
+    let search = Search { state, reserved, spec: &spec, demand: Demand { size, thin: spec.thin }, source };
+    let placements = search.all(preferred.as_ref(), random)?;
+    let reserved =
+        placements.iter().map(|pool| (pool.clone(), state.claim_of(pool, search.demand))).collect();
+    let (placement, standbys) = (placements[0].clone(), placements[1..].to_vec());
+    // Only a mirror serves another block size than that of the pool.
+    let copies = source.and_then(|snapshot| snapshot.replication.as_ref());
+    let other_blocks = copies.is_some_and(|copies| {
+        copies.at(&placement).and_then(|holder| holder.report()?.block_size) != copies.block_size
+    });
+    let mirror = (spec.replicas > 1 || other_blocks).then(|| CreateMirror { key: new_key(random), standbys });
+    let (identity, restored_from) = (VolumeIdentity::of(id), source.map(|snapshot| snapshot.id));
+    let create =
+        CreateVolume { name, uid, id, adopt: false, spec, size, identity, placement, restored_from, mirror };
+    Ok(Composed { body: Body::CreateVolume(create), reserved })
 }
 
-/// Selector for the pool of a new volume, and the snapshot that it is restored from. A restored volume goes to its snapshot's pool.
-fn selector_of(state: &State, spec: &VolumeSpec) -> Result<(Selector, Option<VolumeId>), Refusal> {
-    let Some(name) = &spec.source else { return Ok((spec.selector.clone(), None)) };
+/// The snapshot that a new volume is restored from.
+fn source_of<'a>(state: &'a State, name: &SnapshotName) -> Result<&'a Snapshot, Refusal> {
     needs(state, FeatureLevel::THIN)?;
-    let missing = || Refusal::NoSuchSnapshot { snapshot: name.clone() };
-    let snapshot = state.snapshot_named(name).ok_or_else(missing)?;
-    if !snapshot.is_usable() {
-        return Err(Refusal::SnapshotNotReady { snapshot: name.clone() });
+    let snapshot =
+        state.snapshot_named(name).ok_or_else(|| Refusal::NoSuchSnapshot { snapshot: name.clone() })?;
+    if snapshot.is_usable() {
+        Ok(snapshot)
+    } else {
+        Err(Refusal::SnapshotNotReady { snapshot: name.clone() })
     }
-    let Placement { node, pool } = snapshot.placement.clone();
-    let asked = &spec.selector;
-    let elsewhere = asked.node.as_ref().is_some_and(|asked| *asked != node)
-        || asked.pool.as_ref().is_some_and(|asked| *asked != pool);
-    if elsewhere {
-        return Err(Refusal::SnapshotElsewhere { snapshot: name.clone(), node, pool });
+}
+
+/// Search for the pools of a new volume.
+struct Search<'a> {
+    state: &'a State,
+    reserved: &'a BTreeMap<Placement, Claim>,
+    spec: &'a VolumeSpec,
+    demand: Demand,
+    source: Option<&'a Snapshot>,
+}
+
+impl Search<'_> {
+    /// Pools of the first copies, at least one, the target's first. A restored volume begins on the holders of its snapshot, and gets
+    /// further replicas by rebuilds.
+    fn all(
+        &self,
+        preferred: Option<&NodeName>,
+        random: &mut SeededRandom,
+    ) -> Result<Vec<Placement>, Refusal> {
+        let asked = &self.spec.selector;
+        let pinned = asked.node.as_ref().or(preferred);
+        if let Some(snapshot) = self.source {
+            let named = |held: &Placement| {
+                asked.node.iter().all(|node| *node == held.node)
+                    && asked.pool.iter().all(|pool| *pool == held.pool)
+            };
+            if !snapshot.placements().any(named) {
+                let Placement { node, pool } = snapshot.placement.clone();
+                return Err(Refusal::SnapshotElsewhere { snapshot: snapshot.name.clone(), node, pool });
+            }
+        }
+        let first = self.next(pinned, &[]).or_else(|_| self.next(asked.node.as_ref(), &[]));
+        let mut chosen = vec![first.map_err(Refusal::NoFit)?];
+        for found in 1..self.spec.replicas {
+            match self.next(None, &chosen) {
+                Ok(placement) => chosen.push(placement),
+                Err(_) if self.source.is_some() => break,
+                Err(no_fit) => {
+                    return Err(
+                        ReplicaRefusal::TooFewNodes { wanted: self.spec.replicas, found, no_fit }.into()
+                    );
+                }
+            }
+        }
+        if chosen.len() > 1 {
+            // The random part spreads volumes that are proposed together.
+            chosen.sort_by_cached_key(|Placement { node, .. }| {
+                (Some(node) != pinned, self.state.targets_on(node), random.next_u64())
+            });
+        }
+        Ok(chosen)
     }
-    let labels = asked.labels.clone();
-    Ok((Selector { node: Some(node), pool: Some(pool), labels, preferred: None }, Some(snapshot.id)))
+
+    fn next(&self, node: Option<&NodeName>, chosen: &[Placement]) -> Result<Placement, NoFit> {
+        let selector = Selector { node: node.cloned(), ..self.spec.selector.clone() };
+        let spread = Spread::of(self.state, self.spec.replica_policy.spread_label.as_deref(), chosen);
+        let open = |node: &NodeName, pool: &PoolName| {
+            let holds = |snapshot: &Snapshot| {
+                snapshot.is_held_in(&Placement { node: node.clone(), pool: pool.clone() })
+            };
+            chosen.iter().all(|other| other.node != *node) && self.source.is_none_or(holds)
+        };
+        placement::place_replica(self.state, &selector, self.demand, self.reserved, &spread, open).map_err(
+            |mut no_fit| {
+                if self.source.is_some() {
+                    no_fit.not_selected += std::mem::take(&mut no_fit.occupied);
+                }
+                no_fit
+            },
+        )
+    }
+}
+
+/// Node of the member that is to take over: the one that the most hosts reach, then the one with the fewest targets.
+fn successor(state: &State, name: &VolumeName) -> Result<NodeName, Refusal> {
+    let (_, replication) = state.replicated(name)?;
+    let others = replication.online_members().filter(|member| {
+        Some(member.id) != replication.target
+            && member.role == ReplicaRole::InSync
+            && !state.sheds_targets(&member.placement)
+    });
+    let best = others.min_by_key(|member| (Reverse(member.hosts().count()), state.targets_on(member.node())));
+    let why = "no other replica is in sync on a node that takes targets; wait for a rebuild, or raise spec.replicas";
+    let refusal = || ReplicaRefusal::CannotMove { volume: name.clone(), why: why.to_owned() };
+    Ok(best.ok_or_else(refusal)?.node().clone())
 }

@@ -1,17 +1,19 @@
 //! Desired state of a node, from the cluster's state.
 
 use crate::attachment::{Attachment, Attachments};
-use crate::ids::{DiskPath, NodeName};
+use crate::ids::{DiskPath, NodeName, VolumeId};
 use crate::node::Node;
+use crate::replication::Replica;
 use crate::snapshot::Snapshot;
 use crate::state::State;
 use crate::trash::Trashed;
 use crate::volume::{AllowedHosts, Lifecycle, Tombstone, Volume, VolumeIdentity};
 use basalt_desired::{
-    AttachedHost, AttachedHosts, Content, DesiredDisk, DesiredNode, DesiredPool, DesiredVolume, Provision,
-    TrashedVolume,
+    AttachedHost, AttachedHosts, Content, DesiredDisk, DesiredNode, DesiredPool, DesiredReplica,
+    DesiredReplication, DesiredVolume, Provision, TrashedVolume,
 };
-use basalt_ids::{ClusterId, Generation, PurgeOrder, Revision};
+use basalt_ids::{ClusterId, Generation, PurgeOrder, ReplicaId, Revision};
+use std::net::SocketAddr;
 
 impl State {
     /// Desired state of a node; `None` for an unknown node or before the bootstrap.
@@ -19,10 +21,13 @@ impl State {
         let cluster = self.cluster()?;
         let node = self.nodes().get(name)?;
         let stays = |lifecycle: &Lifecycle| !matches!(lifecycle, Lifecycle::Deleting(_));
-        let volumes = self.volumes_on(name).filter(|volume| stays(&volume.lifecycle)).map(of_volume);
+        let volumes = self.volumes_on(name).filter(|volume| stays(&volume.lifecycle));
+        let volumes = volumes.map(|volume| self.order_volume(volume, name));
+        let snapshots = self.snapshots_on(name).filter(|snapshot| stays(&snapshot.lifecycle));
         let snapshots =
-            self.snapshots_on(name).filter(|snapshot| stays(&snapshot.lifecycle)).map(of_snapshot);
+            snapshots.map(|snapshot| self.order_copy(of_snapshot(snapshot), snapshot.source, name));
         let kept = self.trash.on(name).filter(|entry| entry.purge.is_none());
+        let replica = |tombstone: &Tombstone| self.dropped.get(name)?.get(&tombstone.volume)?.replica;
         Some(DesiredNode {
             cluster,
             node: name.to_string(),
@@ -31,11 +36,84 @@ impl State {
             listeners: node.spec.listeners.clone(),
             pools: pools(node),
             volumes: volumes.chain(snapshots).collect(),
-            tombstones: self.tombstones_on(name).map(of_tombstone).collect(),
-            trash: kept.map(|entry| of_trash(cluster, entry)).collect(),
+            tombstones: self
+                .tombstones_on(name)
+                .map(|tombstone| of_tombstone(tombstone, replica(tombstone)))
+                .collect(),
+            trash: kept.map(|entry| of_trash(cluster, entry, name)).collect(),
             reservations: self.reservations_on(name),
         })
     }
+
+    fn order_volume(&self, volume: &Volume, node: &NodeName) -> DesiredVolume {
+        let mut order = self.order_copy(of_volume(volume), volume.id, node);
+        let (Some(ordered), Some(replication)) = (&mut order.replication, &volume.replication) else {
+            return order;
+        };
+        if volume.provisioned {
+            // Later replicas are rebuilt: their nodes need not hold the snapshot.
+            order.content = Content::Blank;
+        }
+        let mut snapshots: Vec<_> =
+            self.snapshots_of(volume.id).filter(|snapshot| snapshot.replication.is_some()).collect();
+        snapshots.sort_by_key(|snapshot| snapshot.created);
+        for snapshot in snapshots {
+            if snapshot.taken_at.is_some() {
+                let copies = snapshot.replication.iter().flat_map(|copies| copies.members());
+                let holders = copies.filter_map(|copy| Some(replication.at(&copy.placement)?.id));
+                ordered.snapshots.push((snapshot.id, holders.collect()));
+            } else if replication.served_size == volume.size {
+                // Members that still grow would take snapshots of different sizes.
+                ordered.snapshots_to_take.push(snapshot.id);
+            }
+        }
+        order
+    }
+
+    /// Fits the order of a replicated volume or snapshot to the copy on one node. `volume` is the one whose policy holds.
+    fn order_copy(&self, order: DesiredVolume, volume: VolumeId, node: &NodeName) -> DesiredVolume {
+        let Some(replication) = self.replication(order.id) else { return order };
+        let Some(local) = replication.on(node) else { return order };
+        let peer = |replica: &Replica| DesiredReplica {
+            id: replica.id,
+            node: replica.node().to_string(),
+            addresses: self.nodes.get(replica.node()).map(addresses).unwrap_or_default(),
+            slot: replica.internal.slot,
+            role: replica.role,
+        };
+        let bandwidth =
+            self.volumes.get(&volume).and_then(|volume| volume.spec.replica_policy.rebuild_bandwidth);
+        DesiredVolume {
+            pool: local.placement.pool.to_string(),
+            provision: provision(local.internal.provisioned),
+            replication: Some(DesiredReplication {
+                local: local.id,
+                target: replication.target,
+                set_version: replication.set_version,
+                replicas: replication.replicas.iter().map(peer).collect(),
+                block_size: replication.block_size,
+                served_size: replication.served_size.0,
+                key: replication.internal.key.0,
+                rebuild_bandwidth: bandwidth.or(self.repair.rebuild_bandwidth).map(|bytes| bytes.0),
+                snapshots_to_take: Vec::new(),
+                snapshots: Vec::new(),
+            }),
+            ..order
+        }
+    }
+}
+
+/// Addresses at which peers reach a node: those that it reports, or those of its specification while it reports none.
+pub(crate) fn addresses(node: &Node) -> Vec<SocketAddr> {
+    if !node.observed.endpoints.is_empty() {
+        return node.observed.endpoints.clone();
+    }
+    node.spec
+        .listeners
+        .iter()
+        .map(|listener| listener.advertise)
+        .filter(|address| address.port() != 0)
+        .collect()
 }
 
 fn pools(node: &Node) -> Vec<DesiredPool> {
@@ -126,21 +204,22 @@ fn attached(attachments: &Attachments) -> AttachedHosts {
     }
 }
 
-fn of_tombstone(tombstone: &Tombstone) -> basalt_desired::Tombstone {
+fn of_tombstone(tombstone: &Tombstone, replica: Option<ReplicaId>) -> basalt_desired::Tombstone {
     basalt_desired::Tombstone {
         cluster: tombstone.cluster,
         volume: tombstone.volume,
         generation: Generation(tombstone.generation),
         pool: tombstone.pool.to_string(),
+        replica,
     }
 }
 
-fn of_trash(cluster: ClusterId, entry: &Trashed) -> TrashedVolume {
+fn of_trash(cluster: ClusterId, entry: &Trashed, node: &NodeName) -> TrashedVolume {
     TrashedVolume {
         cluster,
         volume: entry.id(),
         generation: Generation(entry.generation()),
-        pool: entry.placement().pool.to_string(),
+        pool: entry.placement_on(node).pool.to_string(),
         order: PurgeOrder(entry.deleted.0),
     }
 }

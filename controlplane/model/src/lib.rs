@@ -18,9 +18,11 @@ pub mod mutation;
 pub mod node;
 pub mod placement;
 pub mod refusal;
+pub mod replication;
 pub mod report;
 pub mod reservation;
 pub mod running_time;
+pub mod scheduler;
 pub mod snapshot;
 pub mod space;
 pub mod state;
@@ -30,12 +32,15 @@ pub mod volume;
 mod apply;
 mod compose;
 mod desired;
+mod health;
+mod index;
 
 pub use attachment::{Attachment, AttachmentChange, AttachmentRefusal, Attachments};
-pub use basalt_desired::{Cores, DiskHealth, Listener, PoolHealth, Reservation, Transport};
-pub use basalt_ids::PoolLayout;
+pub use basalt_desired::{Cores, DiskHealth, Listener, PoolHealth, ReplicaRole, Reservation, Transport};
+pub use basalt_ids::{PoolLayout, ReplicaId, SetVersion};
 pub use command::{
-    Body, Command, CreateSnapshot, CreateVolume, FeatureLevel, Receipt, ReportNode, RequestKey, VolumeChange,
+    Body, Command, CreateMirror, CreateSnapshot, CreateVolume, FeatureLevel, Receipt, ReportNode, RequestKey,
+    VolumeChange,
 };
 pub use compose::Composed;
 pub use ids::{
@@ -49,9 +54,14 @@ pub use node::{
 };
 pub use placement::{Demand, NoFit, Placement, Selector};
 pub use refusal::{Refusal, RefusalKind};
+pub use replication::{
+    Drain, LinkKey, RepairPolicy, Replica, ReplicaInternal, ReplicaPolicy, ReplicaRefusal, Replication,
+    ReplicationInternal,
+};
 pub use report::Report;
 pub use reservation::KeepReservation;
 pub use running_time::InvalidTime;
+pub use scheduler::Scheduler;
 pub use snapshot::Snapshot;
 pub use space::{Claim, OverProvisioning, Room};
 pub use state::{Change, Member, Outcome, State};

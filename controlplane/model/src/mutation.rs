@@ -4,6 +4,7 @@ use crate::attachment::AttachmentChange;
 use crate::command::{FeatureLevel, VolumeChange};
 use crate::ids::{MemberId, NodeName, ObjectUid, PoolName, RunningTime, SnapshotName, VolumeId, VolumeName};
 use crate::node::NodeSpec;
+use crate::replication::{Drain, RepairPolicy};
 use crate::volume::VolumeSpec;
 use serde::{Deserialize, Serialize};
 
@@ -128,6 +129,34 @@ pub enum Mutation {
         /// Time; 0: data is deleted at once.
         retention: RunningTime,
     },
+    /// Hands the target of a volume over to another member.
+    MoveTarget {
+        /// Name of the volume.
+        name: VolumeName,
+        /// Node of that member; `None` leaves the choice to the leader.
+        to: Option<NodeName>,
+    },
+    /// Makes one copy the volume after its in-sync copies are lost. Writes that it lacks are given up, and all other copies are made anew.
+    AcceptLoss {
+        /// Name of the volume.
+        name: VolumeName,
+        /// Node of the copy to keep.
+        node: NodeName,
+    },
+    /// Begins or ends a drain of a node.
+    SetDrain {
+        /// Name of the node.
+        node: NodeName,
+        /// Work that is to move.
+        drain: Drain,
+        /// True to begin, false to end. Nothing moves back.
+        active: bool,
+    },
+    /// Sets the cluster's rules for replacements and rebuilds.
+    SetRepairPolicy {
+        /// The rules.
+        policy: RepairPolicy,
+    },
     /// Lets a member take part as soon as it announces itself: first as a learner, then as a voter.
     AddMember {
         /// Id that was never used before.
@@ -180,6 +209,10 @@ impl Mutation {
             Self::ReleaseSnapshot { .. } => "release_snapshot",
             Self::PurgeTrash { .. } => "purge_trash",
             Self::SetRetention { .. } => "set_retention",
+            Self::MoveTarget { .. } => "move_target",
+            Self::AcceptLoss { .. } => "accept_loss",
+            Self::SetDrain { .. } => "set_drain",
+            Self::SetRepairPolicy { .. } => "set_repair_policy",
             Self::AddMember { .. } => "add_member",
             Self::RemoveMember { .. } => "remove_member",
             Self::ReplaceMember { .. } => "replace_member",

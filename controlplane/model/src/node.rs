@@ -3,6 +3,7 @@
 use crate::ids::{
     BootId, Bytes, DiskPath, InstanceId, NodeName, ObjectUid, PoolId, PoolName, Revision, Timestamp,
 };
+use crate::replication::Drain;
 use crate::space::OverProvisioning;
 use crate::volume::Tombstone;
 use basalt_desired::{Cores, DiskHealth, Listener, PoolHealth};
@@ -31,6 +32,9 @@ pub struct Node {
     /// Tombstones of data that was forgotten with an abandoned pool. They are carried out should its disks come back.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub forgotten: Vec<Tombstone>,
+    /// Work that is to move to other nodes.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub drains: BTreeSet<Drain>,
     /// The UUIDs that its pools had when they were first reported; a pool with another one is not used.
     pub pool_ids: BTreeMap<PoolName, PoolId>,
     /// Last report of the daemon.
@@ -49,6 +53,15 @@ impl Node {
     /// Returns true if deletions do not wait for this pool, as its disks were declared lost.
     pub fn is_lost(&self, pool: &PoolName) -> bool {
         self.abandoned || self.abandoned_pools.contains(pool)
+    }
+
+    /// Returns true if replicas are to leave this pool.
+    pub fn is_drained(&self, pool: &PoolName) -> bool {
+        self.drains.iter().any(|drain| match drain {
+            Drain::Targets => false,
+            Drain::Node => true,
+            Drain::Pool(drained) => drained == pool,
+        })
     }
 
     /// Returns the known reason why orders for a pool have to wait.
@@ -209,6 +222,12 @@ pub struct Problem {
     pub reason: String,
     /// A sentence for a person.
     pub message: String,
+}
+
+impl Problem {
+    pub(crate) fn new(reason: &str, message: impl Into<String>) -> Self {
+        Self { reason: reason.to_owned(), message: message.into() }
+    }
 }
 
 /// Last report about a pool.

@@ -1,4 +1,4 @@
-//! Choosing the pool for a new volume. Pure; the leader calls it before it proposes.
+//! Choosing the pool for a new volume or replica. Pure; the leader calls it before it proposes.
 
 use crate::ids::{Bytes, NodeName, PoolName};
 use crate::node::PoolSpec;
@@ -6,7 +6,7 @@ use crate::space::{Claim, Room};
 use crate::state::State;
 use basalt_desired::PoolHealth;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 /// Node and pool of a volume's data.
@@ -21,7 +21,7 @@ pub struct Placement {
 /// Choice of pools by a user. An empty one fits every pool.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Selector {
-    /// Node; `None` for any.
+    /// Node of the first copy; `None` for any.
     pub node: Option<NodeName>,
     /// Name of the pool; `None` for any.
     pub pool: Option<PoolName>,
@@ -48,7 +48,10 @@ pub struct NoFit {
     pub pools: u32,
     /// Pools that the selector rules out.
     pub not_selected: u32,
-    /// Pools on nodes that take no new volumes.
+    /// Pools on nodes with another copy of the volume.
+    #[serde(default)]
+    pub occupied: u32,
+    /// Pools that are drained, or on nodes that take no new volumes.
     pub unschedulable: u32,
     /// Pools on nodes that are not connected.
     pub not_live: u32,
@@ -108,6 +111,7 @@ impl fmt::Display for NoFit {
         write!(f, "no pool can take it: of {} pools", self.pools)?;
         let reasons = [
             (self.not_selected, "not selected"),
+            (self.occupied, "on nodes that hold a copy of it"),
             (self.unschedulable, "on unschedulable nodes"),
             (self.not_live, "on nodes that are not connected"),
             (self.not_online, "not online"),
@@ -144,6 +148,32 @@ impl NoFit {
     }
 }
 
+/// Zones that the replicas of a volume are in.
+#[derive(Default)]
+pub(crate) struct Spread<'a> {
+    label: Option<&'a str>,
+    taken: BTreeSet<Option<&'a String>>,
+}
+
+impl<'a> Spread<'a> {
+    pub(crate) fn of<'p>(
+        state: &'a State,
+        label: Option<&'a str>,
+        replicas: impl IntoIterator<Item = &'p Placement>,
+    ) -> Self {
+        Self { label, taken: replicas.into_iter().map(|placement| state.zone(placement, label)).collect() }
+    }
+
+    pub(crate) fn zones(&self) -> usize {
+        self.taken.len()
+    }
+
+    /// Returns true if no replica is in the zone of this pool.
+    pub(crate) fn is_new(&self, state: &State, placement: &Placement) -> bool {
+        !self.taken.contains(&state.zone(placement, self.label))
+    }
+}
+
 /// Chooses the fitting pool with the most free space; among equals the first by name.
 ///
 /// `reserved` is space that commands which are not applied yet will take.
@@ -153,8 +183,20 @@ pub fn place(
     demand: Demand,
     reserved: &BTreeMap<Placement, Claim>,
 ) -> Result<Placement, NoFit> {
+    place_replica(state, selector, demand, reserved, &Spread::default(), |_, _| true)
+}
+
+/// Chooses like [`place`] among the pools that are `open` to another copy. A new zone comes before free space.
+pub(crate) fn place_replica(
+    state: &State,
+    selector: &Selector,
+    demand: Demand,
+    reserved: &BTreeMap<Placement, Claim>,
+    spread: &Spread<'_>,
+    open: impl Fn(&NodeName, &PoolName) -> bool,
+) -> Result<Placement, NoFit> {
     let mut refused = NoFit { demand, ..NoFit::default() };
-    let mut best: Option<(Bytes, Placement)> = None;
+    let mut best: Option<((bool, Bytes), Placement)> = None;
     for node in state.nodes().values() {
         for (pool, spec) in &node.spec.pools {
             refused.pools += 1;
@@ -162,7 +204,11 @@ pub fn place(
                 refused.not_selected += 1;
                 continue;
             }
-            if node.spec.unschedulable {
+            if !open(&node.name, pool) {
+                refused.occupied += 1;
+                continue;
+            }
+            if node.spec.unschedulable || node.is_drained(pool) {
                 refused.unschedulable += 1;
                 continue;
             }
@@ -193,8 +239,9 @@ pub fn place(
                 refused.largest_free = refused.largest_free.max(free);
                 continue;
             }
-            if best.as_ref().is_none_or(|(most, _)| free > *most) {
-                best = Some((free, placement));
+            let merit = (spread.is_new(state, &placement), free);
+            if best.as_ref().is_none_or(|(most, _)| merit > *most) {
+                best = Some((merit, placement));
             }
         }
     }

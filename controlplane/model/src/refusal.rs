@@ -6,6 +6,7 @@ use crate::ids::{
     Bytes, ClusterId, DiskPath, InstanceId, MemberId, NodeName, PoolName, SnapshotName, VolumeId, VolumeName,
 };
 use crate::placement::NoFit;
+use crate::replication::ReplicaRefusal;
 use crate::trash::TrashRefusal;
 use serde::{Deserialize, Serialize};
 
@@ -114,6 +115,9 @@ pub enum Refusal {
     /// Refusal because of attachments.
     #[error(transparent)]
     Attachment(#[from] AttachmentRefusal),
+    /// Refusal about replicas.
+    #[error(transparent)]
+    Replica(#[from] ReplicaRefusal),
     /// Unknown member.
     #[error("there is no member {member}")]
     NoSuchMember {
@@ -390,12 +394,6 @@ pub enum Refusal {
         /// The volume.
         volume: VolumeId,
     },
-    /// Feature that does not exist yet.
-    #[error("{what} is not supported yet")]
-    Unsupported {
-        /// Feature.
-        what: Feature,
-    },
     /// A field is out of its range.
     #[error("{field} is out of its range: {rule}")]
     OutOfRange {
@@ -434,13 +432,6 @@ macro_rules! words {
     };
 }
 
-words!(
-    /// Feature that does not exist yet.
-    Feature {
-        /// More than one replica.
-        Replication => "more than one replica",
-    }
-);
 words!(
     /// A field of a custom resource.
     Field {
@@ -533,6 +524,7 @@ impl Refusal {
     pub fn kind(&self) -> RefusalKind {
         match self {
             Refusal::Trash(refusal) => refusal.kind(),
+            Refusal::Replica(refusal) => refusal.kind(),
             Refusal::Attachment(refusal) => refusal.kind(),
             Refusal::NoSuchNode { .. }
             | Refusal::NoSuchPool { .. }
@@ -550,7 +542,6 @@ impl Refusal {
             | Refusal::AddressTaken { .. }
             | Refusal::OtherInstance { .. } => RefusalKind::Conflict,
             Refusal::RequestIdReused
-            | Refusal::Unsupported { .. }
             | Refusal::SmallerThanSnapshot { .. }
             | Refusal::AdoptedAsItIs { .. }
             | Refusal::SnapshotElsewhere { .. }

@@ -32,7 +32,8 @@ impl State {
     /// Returns true if a wish would change anything: false for one that was fulfilled, is late, or comes from a target that was replaced.
     pub fn lacks_reservation(&self, wish: &KeepReservation) -> bool {
         let Some(volume) = self.volumes.get(&wish.volume) else { return false };
-        let from_target = volume.placement.node == wish.node && volume.epoch == wish.epoch;
+        let has_target = volume.replication.as_ref().is_none_or(|replication| replication.target.is_some());
+        let from_target = has_target && volume.placement.node == wish.node && volume.epoch == wish.epoch;
         let kept = self.reservations.get(&wish.volume).map_or((0, 0), |kept| (kept.life, kept.number));
         self.level >= FeatureLevel::RESERVATIONS
             && from_target

@@ -3,7 +3,8 @@
 //! On its node a snapshot is a volume that is never served: it is ordered, reported and deleted as one, under an id from the same space.
 
 use crate::ids::{Bytes, Epoch, ObjectUid, Revision, SnapshotName, Timestamp, VolumeId, VolumeName};
-use crate::placement::Placement;
+use crate::placement::{Demand, Placement};
+use crate::replication::{self, Replication};
 use crate::space::Claim;
 use crate::volume::{Lifecycle, VolumeIdentity, VolumeObserved, VolumeState};
 use serde::{Deserialize, Serialize};
@@ -29,6 +30,9 @@ pub struct Snapshot {
     pub identity: VolumeIdentity,
     /// Node and pool of its data: those of the volume.
     pub placement: Placement,
+    /// Copies; `None` if its volume never had more than one replica. With copies, `placement` and `observed` are those of a holder.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replication: Option<Replication>,
     /// Epoch at which it was ordered.
     pub epoch: Epoch,
     /// Counter of changes to the orders for its node.
@@ -50,7 +54,25 @@ pub struct Snapshot {
 }
 
 impl Snapshot {
-    /// Returns the claim on its pool.
+    /// Pools with a copy.
+    pub fn placements(&self) -> impl Iterator<Item = &Placement> {
+        replication::placements(&self.placement, self.replication.as_ref())
+    }
+
+    /// Returns true if this pool has a complete copy.
+    pub(crate) fn is_held_in(&self, placement: &Placement) -> bool {
+        match &self.replication {
+            Some(copies) => copies.at(placement).is_some_and(|copy| copy.role.is_member() && !copy.is_lost()),
+            None => self.placement == *placement,
+        }
+    }
+
+    /// Need of each copy. A snapshot of a thin volume claims nothing.
+    pub(crate) fn demand(&self) -> Demand {
+        Demand { size: self.footprint, thin: self.footprint.is_zero() }
+    }
+
+    /// Returns the claim on each of its pools.
     pub fn claim(&self) -> Claim {
         Claim { guaranteed: self.footprint, ..Claim::default() }
     }

@@ -11,6 +11,9 @@ use serde::{Deserialize, Serialize};
 /// Part of a pool in hundredths above which it takes no more thin volumes.
 pub const NEAR_FULL: u64 = 85;
 
+/// Part of a pool in hundredths above which no thin copy is rebuilt on it.
+pub const REBUILD_STOP: u64 = 90;
+
 /// Part of a pool in hundredths up to which first writes of thin volumes get space.
 pub const FULL: u64 = 95;
 
@@ -148,6 +151,11 @@ pub fn is_full(pool: &PoolObserved) -> bool {
     let unit = pool.allocation_unit.0.max(1);
     let units = u128::from(pool.capacity.0 / unit);
     units > 0 && u128::from(pool.used.0 / unit) >= units * u128::from(FULL) / 100
+}
+
+/// Returns true if more than [`REBUILD_STOP`] of a pool is used.
+pub(crate) fn stops_rebuilds(pool: &PoolObserved) -> bool {
+    exceeds(pool.used, pool.capacity, REBUILD_STOP)
 }
 
 fn exceeds(used: Bytes, capacity: Bytes, hundredths: u64) -> bool {

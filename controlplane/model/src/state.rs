@@ -5,14 +5,17 @@ use crate::ids::{
     ClusterId, DiskId, Epoch, Incarnation, MemberId, NodeName, RequestId, Revision, SnapshotName, VolumeId,
     VolumeName,
 };
+use crate::index::Index;
 use crate::node::Node;
-use crate::placement::Placement;
+use crate::placement::{Demand, Placement};
 use crate::refusal::Refusal;
+use crate::replication::{Drain, RepairPolicy, ReplicaPolicy, Replication};
 use crate::snapshot::Snapshot;
 use crate::space::{Claim, Room};
 use crate::trash::Trash;
-use crate::volume::{Lifecycle, Tombstone, Volume};
+use crate::volume::{Lifecycle, Tombstone, Volume, VolumeObserved};
 use basalt_desired::Reservation;
+use basalt_ids::ReplicaId;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -36,21 +39,23 @@ pub struct State {
     pub(crate) reservations: BTreeMap<VolumeId, Reservation>,
     #[serde(default, skip_serializing_if = "Trash::is_untouched")]
     pub(crate) trash: Trash,
+    /// Tombstones of replicas by node, until the node confirms them.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) dropped: BTreeMap<NodeName, BTreeMap<VolumeId, Dropped>>,
+    #[serde(default, skip_serializing_if = "RepairPolicy::is_default")]
+    pub(crate) repair: RepairPolicy,
     pub(crate) requests: BTreeMap<RequestId, RequestRecord>,
     /// Index that is derived from the rest: rebuilt after decoding.
     #[serde(skip)]
     pub(crate) index: Index,
 }
 
-/// Index that is derived from the rest of the state.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Index {
-    pub(crate) by_name: BTreeMap<VolumeName, VolumeId>,
-    pub(crate) by_node: BTreeMap<NodeName, BTreeSet<VolumeId>>,
-    pub(crate) snapshots_by_name: BTreeMap<SnapshotName, VolumeId>,
-    pub(crate) snapshots_by_node: BTreeMap<NodeName, BTreeSet<VolumeId>>,
-    pub(crate) claims: BTreeMap<Placement, Claim>,
-    pub(crate) expiry: BTreeMap<Revision, RequestId>,
+/// Copy of a replicated volume or snapshot that its node is to delete.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Dropped {
+    pub(crate) tombstone: Tombstone,
+    /// The replica, if the volume lives on.
+    pub(crate) replica: Option<ReplicaId>,
 }
 
 /// A member of the raft group, as the others reach it.
@@ -86,7 +91,7 @@ impl Member {
     }
 }
 
-/// Outcome of a request, kept until its revision is [`State::REQUEST_WINDOW`] behind.
+/// Outcome of a request, kept for [`State::REQUEST_WINDOW`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RequestRecord {
     pub(crate) revision: Revision,
@@ -140,7 +145,7 @@ impl Default for State {
 
 impl State {
     /// Number of revisions for which a request id is remembered. A client must not retry a request for longer than the cluster
-    /// takes to apply this many commands.
+    /// takes to apply this many commands. From [`FeatureLevel::REPLICATION`] on only requests count, so that no failover pushes one out.
     pub const REQUEST_WINDOW: u64 = 16_384;
     /// Number of revisions that a recovery from a lost majority skips, so that none is ever used twice. Skipped revisions were
     /// never issued, and make no request id older.
@@ -148,7 +153,9 @@ impl State {
     /// Most nodes.
     pub const MAX_NODES: usize = 1_024;
     /// Most volumes, released and going ones included.
-    pub const MAX_VOLUMES: usize = 65_536;
+    pub const MAX_VOLUMES: usize = 131_072;
+    /// Most volumes below [`FeatureLevel::REPLICATION`].
+    pub(crate) const MAX_VOLUMES_BEFORE_REPLICATION: usize = 65_536;
     /// Most snapshots, released and going ones included.
     pub const MAX_SNAPSHOTS: usize = 65_536;
     /// Most members ever listed at once.
@@ -169,6 +176,8 @@ impl State {
             snapshots: BTreeMap::new(),
             reservations: BTreeMap::new(),
             trash: Trash::default(),
+            dropped: BTreeMap::new(),
+            repair: RepairPolicy::default(),
             requests: BTreeMap::new(),
             index: Index::default(),
         }
@@ -277,7 +286,7 @@ impl State {
         &self.trash
     }
 
-    /// The deletions that a node is ordered, of volumes, then of snapshots, of trash, and of what was forgotten with an abandoned pool.
+    /// The deletions that a node is ordered, of volumes, then of snapshots, of trash, of what was forgotten with an abandoned pool, and of replicas.
     pub fn tombstones_on(&self, node: &NodeName) -> impl Iterator<Item = &Tombstone> {
         let volumes = self.volumes_on(node).map(|volume| &volume.lifecycle);
         let lifecycles = volumes.chain(self.snapshots_on(node).map(|snapshot| &snapshot.lifecycle));
@@ -286,7 +295,83 @@ impl State {
             Lifecycle::Deleting(tombstone) => Some(tombstone),
             Lifecycle::Active | Lifecycle::Released => None,
         });
-        going.chain(self.trash.on(node).filter_map(|entry| entry.purge.as_ref())).chain(forgotten)
+        let purges = self.trash.on(node).filter_map(|entry| entry.purge.as_ref());
+        going.chain(purges).chain(forgotten).chain(self.dropped_on(node))
+    }
+
+    /// Tombstones of replicas that a node has not confirmed.
+    pub(crate) fn dropped_on(&self, node: &NodeName) -> impl Iterator<Item = &Tombstone> {
+        self.dropped.get(node).into_iter().flatten().map(|(_, copy)| &copy.tombstone)
+    }
+
+    /// Rules for replacements and rebuilds.
+    pub fn repair_policy(&self) -> RepairPolicy {
+        self.repair
+    }
+
+    /// The snapshots of a volume, by id.
+    pub fn snapshots_of(&self, volume: VolumeId) -> impl Iterator<Item = &Snapshot> {
+        let ids = self.index.snapshots_by_source.get(&volume).into_iter().flatten();
+        ids.filter_map(|id| self.snapshots.get(id))
+    }
+
+    /// Ids of the volumes, then of the snapshots with a copy on this node.
+    pub fn ids_on(&self, node: &NodeName) -> impl Iterator<Item = VolumeId> {
+        let sets = [self.index.by_node.get(node), self.index.snapshots_by_node.get(node)];
+        sets.into_iter().flatten().flatten().copied()
+    }
+
+    /// Last report of a node about its copy of a volume or snapshot that is in use.
+    pub fn last_report(&self, node: &NodeName, id: VolumeId) -> Option<&VolumeObserved> {
+        let volume = self.volumes.get(&id).map(|volume| (&volume.lifecycle, &volume.observed));
+        let snapshot = || self.snapshots.get(&id).map(|snapshot| (&snapshot.lifecycle, &snapshot.observed));
+        let (_, observed) =
+            volume.or_else(snapshot).filter(|(lifecycle, _)| **lifecycle == Lifecycle::Active)?;
+        match self.replication(id) {
+            Some(replication) => replication.on(node)?.internal.observed.as_ref(),
+            None => observed.as_ref(),
+        }
+    }
+
+    /// Replicas of a volume or snapshot.
+    pub(crate) fn replication(&self, id: VolumeId) -> Option<&Replication> {
+        match self.volumes.get(&id) {
+            Some(volume) => volume.replication.as_ref(),
+            None => self.snapshots.get(&id)?.replication.as_ref(),
+        }
+    }
+
+    /// Returns true if a node has a replica of a volume or snapshot, or has yet to delete one.
+    pub(crate) fn has_copy(&self, node: &NodeName, id: VolumeId) -> bool {
+        self.replication(id).is_some_and(|replication| replication.on(node).is_some())
+            || self.dropped.get(node).is_some_and(|dropped| dropped.contains_key(&id))
+    }
+
+    pub(crate) fn is_live(&self, node: &NodeName) -> bool {
+        self.nodes.get(node).is_some_and(|node| node.liveness.is_live())
+    }
+
+    /// Number of replicated volumes whose target a node is.
+    pub(crate) fn targets_on(&self, node: &NodeName) -> u32 {
+        self.index.targets.get(node).copied().unwrap_or_default()
+    }
+
+    /// Returns true if a drain moves targets away from the replicas in this pool.
+    pub(crate) fn sheds_targets(&self, placement: &Placement) -> bool {
+        let node = self.nodes.get(&placement.node);
+        node.is_some_and(|node| node.drains.contains(&Drain::Targets) || node.is_drained(&placement.pool))
+    }
+
+    /// Zone of a pool: the value of this label. Pools without it count as one zone.
+    pub(crate) fn zone(&self, placement: &Placement, label: Option<&str>) -> Option<&String> {
+        let label = label.unwrap_or(ReplicaPolicy::ZONE_LABEL);
+        self.nodes.get(&placement.node)?.spec.pools.get(&placement.pool)?.labels.get(label)
+    }
+
+    /// Claim that a new copy would have on a pool.
+    pub(crate) fn claim_of(&self, placement: &Placement, demand: Demand) -> Claim {
+        let pool = self.nodes.get(&placement.node).and_then(|node| node.pool(&placement.pool));
+        demand.claim(pool.map_or(Volume::SIZE_UNIT, |pool| pool.allocation_unit)).unwrap_or_default()
     }
 
     /// Claims of volumes and snapshots on a pool.
@@ -324,62 +409,5 @@ impl State {
         self.trash.reindex();
         index.expiry = self.requests.iter().map(|(id, record)| (record.revision, id.clone())).collect();
         self.index = index;
-    }
-}
-
-impl Index {
-    /// Adds a volume.
-    pub(crate) fn add(&mut self, volume: &Volume) {
-        if volume.lifecycle != Lifecycle::Released {
-            self.by_name.insert(volume.name.clone(), volume.id);
-        }
-        self.by_node.entry(volume.placement.node.clone()).or_default().insert(volume.id);
-        self.claims.entry(volume.placement.clone()).or_default().add(volume.claim());
-    }
-
-    /// Takes a volume out; it must be as it was when it was added.
-    pub(crate) fn remove(&mut self, volume: &Volume) {
-        if volume.lifecycle != Lifecycle::Released {
-            self.by_name.remove(&volume.name);
-        }
-        if let Some(ids) = self.by_node.get_mut(&volume.placement.node) {
-            ids.remove(&volume.id);
-            if ids.is_empty() {
-                self.by_node.remove(&volume.placement.node);
-            }
-        }
-        self.release(&volume.placement, volume.claim());
-    }
-
-    /// Adds a snapshot.
-    pub(crate) fn add_snapshot(&mut self, snapshot: &Snapshot) {
-        if snapshot.lifecycle != Lifecycle::Released {
-            self.snapshots_by_name.insert(snapshot.name.clone(), snapshot.id);
-        }
-        self.snapshots_by_node.entry(snapshot.placement.node.clone()).or_default().insert(snapshot.id);
-        self.claims.entry(snapshot.placement.clone()).or_default().add(snapshot.claim());
-    }
-
-    /// Takes a snapshot out; it must be as it was when it was added.
-    pub(crate) fn remove_snapshot(&mut self, snapshot: &Snapshot) {
-        if snapshot.lifecycle != Lifecycle::Released {
-            self.snapshots_by_name.remove(&snapshot.name);
-        }
-        if let Some(ids) = self.snapshots_by_node.get_mut(&snapshot.placement.node) {
-            ids.remove(&snapshot.id);
-            if ids.is_empty() {
-                self.snapshots_by_node.remove(&snapshot.placement.node);
-            }
-        }
-        self.release(&snapshot.placement, snapshot.claim());
-    }
-
-    fn release(&mut self, placement: &Placement, claim: Claim) {
-        if let Some(claims) = self.claims.get_mut(placement) {
-            claims.remove(claim);
-            if *claims == Claim::default() {
-                self.claims.remove(placement);
-            }
-        }
     }
 }

@@ -4,8 +4,10 @@
 //! over. That time is running time, which leaders count and commit, so that no clock that jumps purges anything.
 
 use crate::ids::{Bytes, NodeName, PoolName, Revision, RunningTime, Timestamp, VolumeId, VolumeName};
+use crate::index::edit;
 use crate::placement::Placement;
 use crate::refusal::RefusalKind;
+use crate::replication::{self, Replication};
 use crate::snapshot::Snapshot;
 use crate::volume::{Tombstone, Volume, VolumeObserved};
 use serde::{Deserialize, Serialize};
@@ -66,6 +68,9 @@ pub struct Trashed {
     /// Space that its purge would free, as its node said last; `None` until the node has reported that it carried the deletion out.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reclaimable: Option<Bytes>,
+    /// The same for each replica whose node has reported; `reclaimable` is their sum.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) reported: BTreeMap<NodeName, Bytes>,
     /// Order to purge the data. From then on nothing brings it back.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub purge: Option<Tombstone>,
@@ -138,6 +143,34 @@ impl Trashed {
             TrashedData::Volume(volume) => &volume.placement,
             TrashedData::Snapshot(snapshot) => &snapshot.placement,
         }
+    }
+
+    /// Replicas whose data is kept.
+    pub fn replication(&self) -> Option<&Replication> {
+        match &self.data {
+            TrashedData::Volume(volume) => volume.replication.as_ref(),
+            TrashedData::Snapshot(snapshot) => snapshot.replication.as_ref(),
+        }
+    }
+
+    /// Pools with a copy.
+    pub fn placements(&self) -> impl Iterator<Item = &Placement> {
+        replication::placements(self.placement(), self.replication())
+    }
+
+    /// Pool of the copy on one of its nodes.
+    pub(crate) fn placement_on(&self, node: &NodeName) -> &Placement {
+        self.placements().find(|placement| placement.node == *node).unwrap_or(self.placement())
+    }
+
+    /// Space that a purge would free on one of its nodes; `None` until that has reported the deletion.
+    pub(crate) fn reclaimable_on(&self, node: &NodeName) -> Option<Bytes> {
+        if self.replication().is_some() { self.reported.get(node).copied() } else { self.reclaimable }
+    }
+
+    fn sum_reports(&mut self) {
+        self.reclaimable =
+            self.reported.values().copied().reduce(|sum, more| Bytes(sum.0.saturating_add(more.0)));
     }
 
     /// The generation of the deletion.
@@ -248,7 +281,16 @@ impl Trash {
         retention: RunningTime,
     ) {
         let since = self.clock;
-        let entry = Trashed { data, deleted_at, deleted, since, retention, reclaimable: None, purge: None };
+        let entry = Trashed {
+            data,
+            deleted_at,
+            deleted,
+            since,
+            retention,
+            reclaimable: None,
+            reported: BTreeMap::new(),
+            purge: None,
+        };
         self.index(&entry);
         self.entries.insert(entry.id(), entry);
     }
@@ -257,14 +299,28 @@ impl Trash {
     pub(crate) fn take(&mut self, id: VolumeId) -> Option<Trashed> {
         let entry = self.entries.remove(&id)?;
         self.due.remove(&(entry.due(), id));
-        let node = &entry.placement().node;
-        if let Some(ids) = self.by_node.get_mut(node) {
-            ids.remove(&id);
-            if ids.is_empty() {
-                self.by_node.remove(node);
-            }
+        for placement in entry.placements() {
+            edit(&mut self.by_node, &placement.node, |ids| ids.remove(&id));
         }
         Some(entry)
+    }
+
+    /// Forgets the replica of an entry on one node. Returns true if a member is left.
+    pub(crate) fn forget_replica(&mut self, id: VolumeId, node: &NodeName) -> bool {
+        let Some(entry) = self.entries.get_mut(&id) else { return false };
+        entry.reported.remove(node);
+        entry.sum_reports();
+        let (placement, Some(replication)) = (match &mut entry.data {
+            TrashedData::Volume(volume) => (&mut volume.placement, &mut volume.replication),
+            TrashedData::Snapshot(snapshot) => (&mut snapshot.placement, &mut snapshot.replication),
+        }) else {
+            return false;
+        };
+        edit(&mut self.by_node, node, |ids| ids.remove(&id));
+        replication.remove(|replica| replica.node() == node);
+        let Some(member) = replication.members().next() else { return false };
+        placement.clone_from(&member.placement);
+        true
     }
 
     /// Notes the order to purge an entry.
@@ -276,9 +332,13 @@ impl Trash {
     }
 
     /// Notes the space that the purge of an entry would free.
-    pub(crate) fn observe(&mut self, id: VolumeId, reclaimable: Bytes) {
+    pub(crate) fn observe(&mut self, id: VolumeId, node: &NodeName, reclaimable: Bytes) {
         if let Some(entry) = self.entries.get_mut(&id) {
             entry.reclaimable = Some(reclaimable);
+            if entry.replication().is_some() {
+                entry.reported.insert(node.clone(), reclaimable);
+                entry.sum_reports();
+            }
         }
     }
 
@@ -316,7 +376,9 @@ impl Trash {
 
     fn index(&mut self, entry: &Trashed) {
         let id = entry.id();
-        self.by_node.entry(entry.placement().node.clone()).or_default().insert(id);
+        for placement in entry.placements() {
+            edit(&mut self.by_node, &placement.node, |ids| ids.insert(id));
+        }
         if entry.purge.is_none() {
             self.due.insert((entry.due(), id));
         }

@@ -6,8 +6,10 @@ use crate::ids::{
     VolumeId, VolumeName,
 };
 use crate::node::Problem;
-use crate::placement::{Placement, Selector};
+use crate::placement::{Demand, Placement, Selector};
+use crate::replication::{self, ReplicaPolicy, Replication};
 use crate::space::Claim;
+use basalt_desired::ReplicaReport;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -30,8 +32,11 @@ pub struct Volume {
     pub footprint: Bytes,
     /// Identity for hosts.
     pub identity: VolumeIdentity,
-    /// Node and pool of its data.
+    /// Node and pool of its data. With replicas: those of its target, or of a member while it has none.
     pub placement: Placement,
+    /// Replicas; `None` for a volume that never had more than one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replication: Option<Replication>,
     /// Snapshot that it was restored from.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restored_from: Option<VolumeId>,
@@ -43,7 +48,7 @@ pub struct Volume {
     pub lifecycle: Lifecycle,
     /// Derived state; see [`VolumeState`].
     pub state: VolumeState,
-    /// Last report of its node; `None` until the first one.
+    /// Last report of its node; `None` until the first one. With replicas: that of its target, with the paths of all.
     pub observed: Option<VolumeObserved>,
     /// True once the node reported that the data exists. From then on it is never created again.
     pub provisioned: bool,
@@ -80,12 +85,31 @@ impl Volume {
         self.observed.as_ref().is_some_and(VolumeObserved::is_purged)
     }
 
-    /// Returns the claim on its pool.
+    /// Pools with a copy.
+    pub fn placements(&self) -> impl Iterator<Item = &Placement> {
+        replication::placements(&self.placement, self.replication.as_ref())
+    }
+
+    /// Need of each copy.
+    pub(crate) fn demand(&self) -> Demand {
+        Demand { size: self.size, thin: self.spec.thin }
+    }
+
+    /// Returns the claim on the pool of `placement`.
     pub fn claim(&self) -> Claim {
+        self.claim_on(&self.placement.node)
+    }
+
+    /// Returns the claim of the copy on this node. Sizes are multiples of every extent size, so all copies have the same footprint.
+    pub fn claim_on(&self, node: &NodeName) -> Claim {
+        let (provisioned, observed) = match self.replication.as_ref().and_then(|all| all.on(node)) {
+            Some(replica) => (replica.internal.provisioned, &replica.internal.observed),
+            None => (self.provisioned, &self.observed),
+        };
         let guaranteed = self.footprint;
         let promised = if self.spec.thin { self.size } else { Bytes(0) };
-        let reported = self.observed.as_ref().and_then(|observed| observed.allocated).unwrap_or_default();
-        let held = if self.provisioned { guaranteed } else { guaranteed.min(reported) };
+        let reported = observed.as_ref().and_then(|observed| observed.allocated).unwrap_or_default();
+        let held = if provisioned { guaranteed } else { guaranteed.min(reported) };
         Claim { guaranteed, promised, held }
     }
 }
@@ -95,8 +119,11 @@ impl Volume {
 pub struct VolumeSpec {
     /// The least size.
     pub size: Bytes,
-    /// The number of copies; 1 until replication exists.
+    /// The number of copies, from 1 to [`Replication::COUNT_MAX`].
     pub replicas: u8,
+    /// Rules for its replicas.
+    #[serde(default, skip_serializing_if = "ReplicaPolicy::is_default")]
+    pub replica_policy: ReplicaPolicy,
     /// Thin provisioning: space is taken on first write, and given back when it is discarded.
     pub thin: bool,
     /// Write protection: hosts can only read.
@@ -209,6 +236,13 @@ pub enum VolumeState {
     Creating,
     /// Served.
     Online,
+    /// Served, with fewer replicas in sync than are asked for. Never the state of a snapshot.
+    Degraded {
+        /// CamelCase word for programs.
+        reason: String,
+        /// Sentence for a person.
+        message: String,
+    },
     /// Volume whose node is not heard or does not serve it at the moment; the data is believed to be there.
     Unavailable {
         /// CamelCase word for programs.
@@ -252,6 +286,9 @@ pub struct VolumeObserved {
     pub attached_revision: Option<Revision>,
     /// Paths for hosts.
     pub paths: Vec<PathObserved>,
+    /// State of the replica, in the report of a node about one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replica: Option<ReplicaReport>,
 }
 
 impl VolumeObserved {
@@ -326,6 +363,25 @@ pub enum VolumeHealth {
         /// Sentence for a person.
         message: String,
     },
+}
+
+impl VolumeHealth {
+    /// Health of data whose node is not heard.
+    pub(crate) fn not_connected(node: &NodeName) -> Self {
+        let message = format!("node {node} is not connected to the control plane");
+        Self::Unavailable { reason: "NodeNotConnected".to_owned(), message }
+    }
+}
+
+impl From<VolumeHealth> for VolumeState {
+    fn from(health: VolumeHealth) -> Self {
+        match health {
+            VolumeHealth::Creating => Self::Creating,
+            VolumeHealth::Online => Self::Online,
+            VolumeHealth::Unavailable { reason, message } => Self::Unavailable { reason, message },
+            VolumeHealth::Faulted { reason, message } => Self::Faulted { reason, message },
+        }
+    }
 }
 
 /// Path to a volume.

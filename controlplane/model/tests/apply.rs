@@ -62,6 +62,7 @@ fn volume_spec(mib: u64) -> VolumeSpec {
     VolumeSpec {
         size: Bytes(mib << 20),
         replicas: 1,
+        replica_policy: Default::default(),
         thin: false,
         read_only: false,
         allowed_hosts: AllowedHosts::default(),
@@ -78,6 +79,7 @@ fn create(n: u8, owner: u8, on: u8, id: u128, mib: u64, adopt: bool) -> Body {
 fn create_as(n: u8, owner: u8, on: u8, id: u128, spec: VolumeSpec, adopt: bool) -> Body {
     let id = VolumeId::from_random(id);
     Body::CreateVolume(CreateVolume {
+        mirror: None,
         name: name(n),
         uid: uid(owner),
         id,
@@ -143,6 +145,7 @@ fn seen_online() -> VolumeObserved {
         shortfall: None,
         refused_host: None,
         attached_revision: None,
+        replica: None,
         paths: Vec::new(),
     }
 }

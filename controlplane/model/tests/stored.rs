@@ -28,6 +28,7 @@ fn volume(health: VolumeHealth) -> VolumeObserved {
         shortfall: Some(problem()),
         refused_host: Some("nqn.2026-01.example:b".into()),
         attached_revision: None,
+        replica: None,
         paths: vec![path],
     }
 }

@@ -107,6 +107,7 @@ impl Run {
         let spec = VolumeSpec {
             size: Bytes(1 << 20),
             replicas: 1,
+            replica_policy: Default::default(),
             thin: self.data.random.chance(1, 2),
             read_only: false,
             allowed_hosts: AllowedHosts([attachment(OBSERVER, false).host_nqn].into()),

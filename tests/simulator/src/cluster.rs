@@ -103,6 +103,7 @@ impl Cluster {
                 spec: VolumeSpec {
                     size: Bytes((1 + number as u64) << 20),
                     replicas: 1,
+                    replica_policy: Default::default(),
                     thin: false,
                     read_only: false,
                     allowed_hosts: AllowedHosts(BTreeSet::from([HostNqn::new("*").expect("a valid name")])),
@@ -288,6 +289,7 @@ fn a_life_of_snapshots() -> Vec<Mutation> {
     let spec = |mib: u64, source: Option<SnapshotName>| VolumeSpec {
         size: Bytes(mib << 20),
         replicas: 1,
+        replica_policy: Default::default(),
         thin: true,
         read_only: false,
         allowed_hosts: AllowedHosts::default(),

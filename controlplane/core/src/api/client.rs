@@ -1,8 +1,8 @@
 //! Requests of clients to a member, and its replies.
 
 use basalt_model::{
-    ClusterId, FeatureLevel, Incarnation, MemberId, Mutation, Node, NodeName, Receipt, Refusal, RequestId,
-    Revision, RunningTime, Snapshot, SnapshotName, TrashItem, Volume, VolumeId, VolumeName,
+    ClusterId, FeatureLevel, Incarnation, MemberId, Mutation, Node, NodeName, Receipt, Refusal, RepairPolicy,
+    RequestId, Revision, RunningTime, Snapshot, SnapshotName, TrashItem, Volume, VolumeId, VolumeName,
 };
 use std::sync::Arc;
 
@@ -131,6 +131,8 @@ pub struct ClusterView {
     pub volumes: usize,
     /// Snapshots.
     pub snapshots: usize,
+    /// Rules for replacements and rebuilds.
+    pub repair: RepairPolicy,
 }
 
 /// Member as the answering member sees it.

@@ -305,6 +305,7 @@ pub fn create_volume(name: &str, mib: u64) -> Mutation {
         spec: VolumeSpec {
             size: Bytes(mib << 20),
             replicas: 1,
+            replica_policy: Default::default(),
             thin: false,
             read_only: false,
             allowed_hosts: AllowedHosts::default(),
@@ -380,6 +381,7 @@ pub fn online(desired: &DesiredNode) -> BTreeMap<VolumeId, VolumeObserved> {
         shortfall: None,
         refused_host: None,
         attached_revision: None,
+        replica: None,
         paths: vec![path.clone()],
     };
     desired.volumes.iter().map(|volume| (volume.id, seen(volume))).collect()

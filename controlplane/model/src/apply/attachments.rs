@@ -33,7 +33,7 @@ impl State {
             volume.attachments = attachments;
             volume.blank &= !change.initialized;
         });
-        context.desired(&node);
+        self.reorder(context, id);
         self.detach_from_lost(context, &node);
         Ok(Receipt::Volume { id })
     }
@@ -42,7 +42,9 @@ impl State {
     pub(super) fn detach_from_lost(&mut self, context: &mut Context<'_>, name: &NodeName) {
         let Some(node) = self.nodes.get(name) else { return };
         let waits = |volume: &&Volume| {
-            !volume.attachments.detaching.is_empty() && node.is_lost(&volume.placement.pool)
+            volume.replication.is_none()
+                && !volume.attachments.detaching.is_empty()
+                && node.is_lost(&volume.placement.pool)
         };
         let ids: Vec<_> = self.volumes_on(name).filter(waits).map(|volume| volume.id).collect();
         for id in ids {

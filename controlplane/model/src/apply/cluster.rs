@@ -115,11 +115,13 @@ impl State {
         for id in ids {
             let epoch = self.issue_epoch();
             self.touch_volume(context, id, |volume| volume.epoch = epoch);
+            self.doubt_replicas(context, id);
         }
         let ids: Vec<_> = self.snapshots.keys().copied().collect();
         for id in ids {
             let epoch = self.issue_epoch();
             self.touch_snapshot(context, id, |snapshot| snapshot.epoch = epoch);
+            self.doubt_replicas(context, id);
         }
         let nodes: Vec<_> = self.nodes.keys().cloned().collect();
         for node in nodes {

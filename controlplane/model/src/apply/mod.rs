@@ -4,7 +4,9 @@ mod attachments;
 mod cluster;
 mod nodes;
 mod pools;
+mod replicas;
 mod reservations;
+mod schedule;
 mod snapshots;
 mod trash;
 mod volumes;
@@ -71,7 +73,9 @@ impl State {
         self.revision = revision;
         while let Some(entry) = self.index.expiry.first_entry() {
             let age = (revision.0 - entry.key().0) % Self::RECOVERY_JUMP;
-            if age < Self::REQUEST_WINDOW {
+            let few = self.level >= FeatureLevel::REPLICATION
+                && (self.requests.len() as u64) < Self::REQUEST_WINDOW;
+            if age < Self::REQUEST_WINDOW || few {
                 break;
             }
             let id = entry.remove();
@@ -117,6 +121,11 @@ impl State {
             Body::ConfirmVolumeDeleted { node, volume, generation } => {
                 self.confirm_deleted(context, node, *volume, *generation)
             }
+            Body::MoveTarget { name, to } => self.move_target(context, name, to),
+            Body::AcceptLoss { name, node } => self.accept_loss(context, name, node),
+            Body::SetDrain { node, drain, active } => self.set_drain(context, node, drain, *active),
+            Body::SetRepairPolicy { policy } => self.set_repair_policy(context, *policy),
+            Body::Schedule(decisions) => Ok(self.schedule(context, decisions)),
             Body::CountTime { elapsed, since } => self.count_time(context, *elapsed, *since),
             Body::PurgeTrash { id } => self.purge_trash(context, *id),
             Body::SetRetention { retention } => self.set_retention(context, *retention),
@@ -146,6 +155,11 @@ impl State {
 impl Context<'_> {
     fn changed(&mut self, change: Change) {
         self.changes.push(change);
+    }
+
+    /// Returns true if the cluster was recovered from a lost majority after this revision.
+    fn is_recovered_since(&self, revision: Revision) -> bool {
+        self.revision.0.saturating_sub(revision.0) >= State::RECOVERY_JUMP
     }
 
     fn desired(&mut self, node: &NodeName) {

@@ -2,9 +2,12 @@
 
 use super::Context;
 use crate::command::{FeatureLevel, Receipt, ReportNode};
-use crate::ids::{Bytes, InstanceId, NodeName, ObjectUid, PoolId, PoolName};
+use crate::desired::addresses;
+use crate::ids::{Bytes, InstanceId, NodeName, ObjectUid, PoolId, PoolName, VolumeId};
+use crate::index::edit;
 use crate::node::{Liveness, Node, NodeObserved, NodeSpec};
 use crate::refusal::{Field, Limited, Refusal, Rule};
+use crate::replication::Drain;
 use crate::space::OverProvisioning;
 use crate::state::{Change, State};
 use crate::volume::{Lifecycle, VolumeHealth, VolumeObserved};
@@ -52,6 +55,7 @@ impl State {
         if node.spec == *spec && !adopted {
             return Ok(Receipt::Done);
         }
+        let reached_at = addresses(node);
         if adopted {
             node.uid = uid.cloned();
         }
@@ -60,11 +64,18 @@ impl State {
             node.observed.pools.retain(|pool, _| spec.pools.contains_key(pool));
             node.abandoned_pools.retain(|pool| spec.pools.contains_key(pool));
             node.forgotten.retain(|tombstone| spec.pools.contains_key(&tombstone.pool));
+            node.drains.retain(|drain| !matches!(drain, Drain::Pool(pool) if !spec.pools.contains_key(pool)));
+            edit(&mut self.dropped, name, |dropped| {
+                dropped.retain(|_, copy| spec.pools.contains_key(&copy.tombstone.pool))
+            });
             node.spec = spec.clone();
             context.desired(name);
         }
         node.modified = context.revision;
         context.changed(Change::Node(name.clone()));
+        if addresses(node) != reached_at {
+            self.tell_peers(context, name);
+        }
         self.drop_trash(context, name, |placement| !spec.pools.contains_key(&placement.pool));
         Ok(Receipt::Done)
     }
@@ -87,6 +98,7 @@ impl State {
             abandoned: false,
             abandoned_pools: BTreeSet::new(),
             forgotten: Vec::new(),
+            drains: BTreeSet::new(),
             pool_ids: BTreeMap::new(),
             observed: NodeObserved::default(),
             liveness: Liveness::Never,
@@ -108,12 +120,12 @@ impl State {
     ) -> Result<Receipt, Refusal> {
         let node = self.node(name)?;
         check_uid(node.uid.as_ref(), uid, name)?;
-        let present = self.volumes_on(name).count() + self.snapshots_on(name).count();
-        let volumes = present + self.unreported_trash(name).count();
+        let volumes = self.occupants(node).count();
         if volumes > 0 {
             return Err(Refusal::NodeHoldsVolumes { node: name.clone(), volumes: volumes as u64 });
         }
         self.drop_trash(context, name, |_| true);
+        self.dropped.remove(name);
         self.nodes.remove(name);
         context.changed(Change::NodeRemoved(name.clone()));
         Ok(Receipt::Done)
@@ -158,6 +170,8 @@ impl State {
             self.remove_snapshot(context, id);
         }
         self.detach_from_lost(context, name);
+        self.refresh_copies(context, name);
+        self.abandon_trashed_replicas(context, name);
         self.drop_trash(context, name, |_| true);
         Ok(Receipt::Done)
     }
@@ -176,6 +190,7 @@ impl State {
                     node.binding = Some(instance);
                     node.abandoned = false;
                 });
+                self.refresh_copies(context, name);
                 Ok(Receipt::Done)
             }
         }
@@ -189,7 +204,9 @@ impl State {
         self.check_daemon(&report.node, report.instance)?;
         let Some(news) = self.news(report) else { return Ok(Receipt::Done) };
         if let Some(observed) = news.observed {
-            let new_ids = new_pool_ids(self.node(&report.node)?, &observed);
+            let node = self.node(&report.node)?;
+            let (reached_at, had_abandoned) = (addresses(node), !node.abandoned_pools.is_empty());
+            let new_ids = new_pool_ids(node, &observed);
             if !new_ids.is_empty() {
                 context.desired(&report.node);
             }
@@ -200,27 +217,45 @@ impl State {
                 abandoned.retain(|pool| !node.has_online(pool));
                 node.abandoned_pools = abandoned;
             });
+            if had_abandoned {
+                self.refresh_copies(context, &report.node);
+            }
+            if self.nodes.get(&report.node).is_some_and(|node| addresses(node) != reached_at) {
+                self.tell_peers(context, &report.node);
+            }
         }
         for (id, observed) in news.volumes {
-            if self.snapshots.contains_key(&id) {
-                self.report_snapshot(context, &report.node, id, observed);
-                continue;
+            match (self.snapshots.contains_key(&id), self.replication(id).is_some()) {
+                (false, false) => self.report_volume(context, &report.node, id, observed),
+                (false, true) => self.report_replica(context, &report.node, id, observed),
+                (true, false) => self.report_snapshot(context, &report.node, id, observed),
+                (true, true) => self.report_copy(context, &report.node, id, observed),
             }
-            let first = observed.health == VolumeHealth::Online
-                && self.volumes.get(&id).is_some_and(|volume| !volume.provisioned);
-            if first {
-                context.desired(&report.node);
-            }
-            self.touch_volume(context, id, |volume| {
-                volume.attachments.confirm(&observed);
-                volume.observed = Some(observed);
-                volume.provisioned |= first;
-            });
         }
         for (id, seen) in news.trash {
-            self.report_trash(context, id, seen);
+            self.report_trash(context, &report.node, id, seen);
         }
         Ok(Receipt::Done)
+    }
+
+    /// Records news of a node about a volume with a single copy.
+    fn report_volume(
+        &mut self,
+        context: &mut Context<'_>,
+        node: &NodeName,
+        id: VolumeId,
+        observed: VolumeObserved,
+    ) {
+        let first = observed.health == VolumeHealth::Online
+            && self.volumes.get(&id).is_some_and(|volume| !volume.provisioned);
+        if first {
+            context.desired(node);
+        }
+        self.touch_volume(context, id, |volume| {
+            volume.attachments.confirm(&observed);
+            volume.observed = Some(observed);
+            volume.provisioned |= first;
+        });
     }
 
     /// Refuses the message of a daemon that is not the node's.
@@ -251,19 +286,33 @@ impl State {
         let volumes: BTreeMap<_, _> = report
             .volumes
             .iter()
-            .filter_map(|(id, seen)| {
-                let volume = self.volumes.get(id).map(|volume| (&volume.placement, &volume.observed));
-                let snapshot = || self.snapshots.get(id).map(|seen| (&seen.placement, &seen.observed));
-                let (placement, known) = volume.or_else(snapshot)?;
-                let seen = self.understood(seen).after(known.as_ref())?;
-                (placement.node == report.node && known.as_ref() != Some(&seen)).then_some((*id, seen))
-            })
+            .filter_map(|(id, seen)| Some((*id, self.volume_news(&report.node, *id, seen)?)))
             .collect();
         let trash = self.trash_news(&report.node, &report.trash);
         if observed.is_none() && volumes.is_empty() && trash.is_empty() {
             return None;
         }
-        Some(ReportNode { observed, volumes, trash, ..report.clone() })
+        Some(ReportNode { node: report.node.clone(), observed, volumes, trash, ..*report })
+    }
+
+    /// Report of a node about its copy of a volume or snapshot, if it is news.
+    fn volume_news(&self, node: &NodeName, id: VolumeId, seen: &VolumeObserved) -> Option<VolumeObserved> {
+        if let Some(replication) = self.replication(id) {
+            let replica = replication.on(node)?;
+            let known = replica.internal.observed.as_ref();
+            // The report may be about an earlier copy on that node. One without a replica is from before the first mirror.
+            let is_ours = match &seen.replica {
+                Some(report) => report.id == replica.id,
+                None => known.is_some_and(|known| known.replica.is_none()),
+            };
+            let differs = |seen: &VolumeObserved| known != Some(seen);
+            return (is_ours && differs(seen)).then(|| seen.clone().after(known))?.filter(differs);
+        }
+        let volume = self.volumes.get(&id).map(|volume| (&volume.placement, &volume.observed));
+        let snapshot = || self.snapshots.get(&id).map(|seen| (&seen.placement, &seen.observed));
+        let (placement, known) = volume.or_else(snapshot)?;
+        let seen = self.understood(seen).after(known.as_ref())?;
+        (placement.node == *node && known.as_ref() != Some(&seen)).then_some(seen)
     }
 
     /// Report about a volume, as far as all members keep it.
@@ -272,7 +321,7 @@ impl State {
         let allocated = seen.allocated.filter(|_| known);
         let shortfall = seen.shortfall.clone().filter(|_| known);
         let refused_host = seen.refused_host.clone().filter(|_| self.level >= FeatureLevel::REFUSED_HOSTS);
-        VolumeObserved { allocated, shortfall, refused_host, ..seen.clone() }
+        VolumeObserved { allocated, shortfall, refused_host, replica: None, ..seen.clone() }
     }
 
     pub(super) fn set_liveness(
@@ -285,6 +334,19 @@ impl State {
             return Ok(Receipt::Done);
         }
         self.touch_node(context, name, |node| node.liveness = liveness);
+        self.refresh_copies(context, name);
+        Ok(Receipt::Done)
+    }
+
+    /// Gives new orders to the nodes that dial this one.
+    fn tell_peers(&self, context: &mut Context<'_>, name: &NodeName) {
+        self.ids_on(name)
+            .filter(|id| self.replication(*id).is_some())
+            .for_each(|id| self.reorder(context, id));
+    }
+
+    /// Recomputes the states of the volumes and snapshots with a copy on a node.
+    pub(super) fn refresh_copies(&mut self, context: &mut Context<'_>, name: &NodeName) {
         let ids: Vec<_> = self.volumes_on(name).map(|volume| volume.id).collect();
         for id in ids {
             self.refresh_volume(context, id);
@@ -293,7 +355,6 @@ impl State {
         for id in ids {
             self.refresh_snapshot(context, id);
         }
-        Ok(Receipt::Done)
     }
 
     pub(super) fn node(&self, name: &NodeName) -> Result<&Node, Refusal> {

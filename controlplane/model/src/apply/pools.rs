@@ -3,19 +3,21 @@
 use super::Context;
 use crate::command::{FeatureLevel, Receipt};
 use crate::ids::{DiskPath, NodeName, PoolName, VolumeId};
+use crate::index::edit;
 use crate::node::{DiskObserved, Node, NodeSpec, PoolObserved, PoolSpec};
 use crate::placement::Placement;
 use crate::refusal::Refusal;
+use crate::snapshot::Snapshot;
 use crate::state::State;
 use crate::trash::Trashed;
-use crate::volume::Tombstone;
+use crate::volume::{Tombstone, Volume};
 use basalt_desired::{DiskHealth, PoolHealth};
 
 impl State {
     /// Refuses a specification that takes away pools that hold something, or disks that they need.
     pub(super) fn check_pools(&self, node: &Node, spec: &NodeSpec) -> Result<(), Refusal> {
         for (pool, present) in &node.spec.pools {
-            let volumes = self.occupants(&node.name, pool);
+            let volumes = self.occupants(node).filter(|held| *held == pool).count() as u64;
             if volumes == 0 {
                 continue;
             }
@@ -50,11 +52,15 @@ impl State {
             });
         }
         self.detach_from_lost(context, name);
+        self.refresh_copies(context, name);
+        self.abandon_trashed_replicas(context, name);
         // Trash is given up with its disks.
-        let kept = self.trash.on(name).filter(|entry| entry.placement().pool == *pool);
+        let kept = self.trash.on(name).filter(|entry| entry.placement_on(name).pool == *pool);
         let kept: Vec<_> = kept.map(Trashed::id).collect();
         kept.into_iter().for_each(|id| self.purge(context, id));
-        let orders: Vec<_> = self.tombstones_on(name).filter(|order| order.pool == *pool).cloned().collect();
+        // The tombstone of a replica is kept as it is: its volume may live on.
+        let single = |order: &&Tombstone| order.pool == *pool && !self.has_copy(name, order.volume);
+        let orders: Vec<_> = self.tombstones_on(name).filter(single).cloned().collect();
         orders.into_iter().for_each(|order| self.forget(context, order));
         Ok(Receipt::Done)
     }
@@ -75,7 +81,7 @@ impl State {
         self.remove_trash(context, id);
     }
 
-    /// Confirms that a node has carried out the tombstone of forgotten data.
+    /// Confirms that a node has carried out the tombstone of a replica or of forgotten data.
     pub(super) fn confirm_forgotten(
         &mut self,
         context: &mut Context<'_>,
@@ -84,6 +90,16 @@ impl State {
         generation: u64,
     ) -> Result<Receipt, Refusal> {
         let ordered = |order: &Tombstone| order.volume == id && order.generation == generation;
+        if self
+            .dropped
+            .get(name)
+            .and_then(|dropped| dropped.get(&id))
+            .is_some_and(|copy| ordered(&copy.tombstone))
+        {
+            edit(&mut self.dropped, name, |dropped| dropped.remove(&id));
+            context.desired(name);
+            return Ok(Receipt::Done);
+        }
         if !self.nodes.get(name).is_some_and(|node| node.forgotten.iter().any(ordered)) {
             return Err(Refusal::NoSuchTombstone { volume: id });
         }
@@ -92,12 +108,16 @@ impl State {
         Ok(Receipt::Done)
     }
 
-    /// Number of volumes and snapshots on a pool, with those whose deletion its node has not reported yet.
-    fn occupants(&self, node: &NodeName, pool: &PoolName) -> u64 {
-        let volumes = self.volumes_on(node).map(|volume| &volume.placement);
-        let present = volumes.chain(self.snapshots_on(node).map(|snapshot| &snapshot.placement));
-        let all = present.chain(self.unreported_trash(node));
-        all.filter(|placement| placement.pool == *pool).count() as u64
+    /// Pool of each copy on a node, with those whose deletion it has not reported. Until then the node may serve the data to hosts, and must
+    /// stay known so that it hears of the deletion. No deletion waits for disks that were declared lost.
+    pub(super) fn occupants<'a>(&'a self, node: &'a Node) -> impl Iterator<Item = &'a PoolName> {
+        let name = &node.name;
+        let volumes = self.volumes_on(name).flat_map(Volume::placements);
+        let snapshots = self.snapshots_on(name).flat_map(Snapshot::placements);
+        let trash = self.trash.on(name).filter(|entry| entry.reclaimable_on(name).is_none());
+        let all = volumes.chain(snapshots).chain(trash.flat_map(Trashed::placements));
+        let dropped = self.dropped_on(name).map(|order| &order.pool).filter(|pool| !node.is_lost(pool));
+        all.filter(|placement| placement.node == *name).map(|placement| &placement.pool).chain(dropped)
     }
 
     /// Refuses to put anything on a pool whose disks are not those that are named.

@@ -18,7 +18,7 @@ impl State {
         self.check_daemon(&wish.node, wish.instance)?;
         if self.lacks_reservation(wish) {
             self.reservations.insert(wish.volume, wish.reservation.clone());
-            context.desired(&wish.node);
+            self.reorder(context, wish.volume);
         }
         Ok(Receipt::Done)
     }

@@ -1,15 +1,17 @@
 //! Commands about snapshots.
 
 use super::Context;
-use super::volumes::derive_state;
 use crate::command::{CreateSnapshot, FeatureLevel, Receipt};
+use crate::health;
 use crate::ids::{NodeName, ObjectUid, SnapshotName, VolumeId};
 use crate::placement::{Demand, Placement};
 use crate::refusal::{Limited, Refusal};
+use crate::replication::{Replication, Stage};
 use crate::snapshot::Snapshot;
 use crate::space::Claim;
 use crate::state::{Change, State};
 use crate::volume::{Lifecycle, Tombstone, Volume, VolumeHealth, VolumeObserved, VolumeState};
+use basalt_desired::ReplicaRole;
 
 impl State {
     pub(super) fn create_snapshot(
@@ -38,7 +40,9 @@ impl State {
         if !volume.provisioned {
             return Err(Refusal::VolumeNotReady { volume: create.volume.clone() });
         }
-        let claim = self.room_for_snapshot(volume)?;
+        let claim = self.room_in_all(&volume.placement, volume.placements(), |pool| {
+            self.room_for_snapshot(pool, volume.demand())
+        })?;
         let (source, size, placement) = (volume.id, volume.size, volume.placement.clone());
         let snapshot = Snapshot {
             id: create.id,
@@ -50,6 +54,7 @@ impl State {
             footprint: claim.guaranteed,
             identity: create.identity.clone(),
             placement,
+            replication: first_copies(volume),
             epoch: self.issue_epoch(),
             generation: 1,
             lifecycle: Lifecycle::Active,
@@ -62,24 +67,24 @@ impl State {
         };
         self.index.add_snapshot(&snapshot);
         context.changed(Change::Snapshot(snapshot.id));
-        context.desired(&snapshot.placement.node);
         let id = snapshot.id;
         self.snapshots.insert(id, snapshot);
+        self.refresh_snapshot(context, id);
+        self.reorder(context, id);
         Ok(Receipt::Snapshot { id })
     }
 
     /// Space that a snapshot takes from its pool. All of a thick volume may be overwritten after it, and every write must find space.
-    fn room_for_snapshot(&self, volume: &Volume) -> Result<Claim, Refusal> {
-        let demand = Demand { size: volume.size, thin: volume.spec.thin };
-        self.check_whole(&volume.placement)?;
+    fn room_for_snapshot(&self, placement: &Placement, demand: Demand) -> Result<Claim, Refusal> {
+        self.check_whole(placement)?;
         if demand.thin {
-            let Placement { node, pool } = volume.placement.clone();
-            return match self.room(&volume.placement) {
+            let Placement { node, pool } = placement.clone();
+            return match self.room(placement) {
                 Some(room) if room.near_full => Err(Refusal::PoolNearFull { node, pool }),
                 _ => Ok(Claim::default()),
             };
         }
-        self.room_for(&volume.placement, demand, Claim::default())
+        self.room_for(placement, demand, Claim::default())
     }
 
     fn adopt_snapshot(
@@ -97,7 +102,7 @@ impl State {
         if snapshot.volume != create.volume {
             return Err(Refusal::OfAnotherVolume { id: create.id, volume: snapshot.volume.clone() });
         }
-        let (told, node) = (self.level >= FeatureLevel::NAMES, snapshot.placement.node.clone());
+        let told = self.level >= FeatureLevel::NAMES;
         self.touch_snapshot(context, create.id, |snapshot| {
             snapshot.name = create.name.clone();
             snapshot.uid = create.uid.clone();
@@ -105,7 +110,7 @@ impl State {
             snapshot.generation += u64::from(told);
         });
         if told {
-            context.desired(&node);
+            self.reorder(context, create.id);
         }
         Ok(Receipt::Snapshot { id: create.id })
     }
@@ -124,13 +129,14 @@ impl State {
         }
         let worth_keeping = snapshot.taken_at.is_some() && !snapshot.is_purged();
         let Placement { node, pool } = snapshot.placement.clone();
-        let restoring = self.volumes_on(&node).find(|volume| {
-            let waits = volume.lifecycle == Lifecycle::Active && !volume.provisioned;
-            waits && volume.restored_from == Some(id)
-        });
+        let restoring = snapshot.placements().find_map(|placement| self.restoring(id, &placement.node));
         if let Some(volume) = restoring {
             let (snapshot, volume) = (name.clone(), volume.name.clone());
             return Err(Refusal::BeingRestored { snapshot, volume });
+        }
+        if snapshot.replication.is_some() {
+            self.discard_replicas(context, id, self.retention(None)?);
+            return Ok(Receipt::Snapshot { id });
         }
         let lost = self.nodes.get(&node).is_some_and(|node| node.is_lost(&pool));
         let generation = snapshot.generation + 1;
@@ -188,20 +194,24 @@ impl State {
 
     /// Removes a snapshot whose data is gone, or that goes into the trash.
     pub(super) fn remove_snapshot(&mut self, context: &mut Context<'_>, id: VolumeId) -> Option<Snapshot> {
+        self.snapshots.get(&id)?;
+        self.reorder(context, id);
         let snapshot = self.snapshots.remove(&id)?;
         self.index.remove_snapshot(&snapshot);
-        context.desired(&snapshot.placement.node);
         context.changed(Change::SnapshotRemoved(id, snapshot.name.clone()));
         Some(snapshot)
     }
 
     /// The snapshots that nobody has taken yet, of this volume: the volume has to stay until then.
-    pub(super) fn snapshots_to_take(&self, volume: &Volume) -> impl Iterator<Item = &Snapshot> {
-        let source = volume.id;
-        self.snapshots_on(&volume.placement.node).filter(move |snapshot| {
-            snapshot.source == source
-                && snapshot.taken_at.is_none()
-                && !matches!(snapshot.lifecycle, Lifecycle::Deleting(_))
+    pub(crate) fn snapshots_to_take(&self, volume: &Volume) -> impl Iterator<Item = &Snapshot> {
+        self.snapshots_of(volume.id).filter(|snapshot| snapshot.taken_at.is_none() && !snapshot.is_going())
+    }
+
+    /// A volume that is being restored from a snapshot on this node.
+    pub(super) fn restoring(&self, snapshot: VolumeId, node: &NodeName) -> Option<&Volume> {
+        self.volumes_on(node).find(|volume| {
+            let waits = volume.lifecycle == Lifecycle::Active && !volume.provisioned;
+            waits && volume.restored_from == Some(snapshot)
         })
     }
 
@@ -264,12 +274,7 @@ impl State {
     /// Recomputes a snapshot's state.
     pub(super) fn refresh_snapshot(&mut self, context: &mut Context<'_>, id: VolumeId) {
         let Some(snapshot) = self.snapshots.get_mut(&id) else { return };
-        let node = &snapshot.placement.node;
-        let live = self.nodes.get(node).is_some_and(|node| node.liveness.is_live());
-        let observed = snapshot.observed.as_ref();
-        let state = derive_state(&snapshot.lifecycle, observed, snapshot.taken_at.is_some(), node, live);
-        if state != snapshot.state {
-            snapshot.state = state;
+        if health::refresh_snapshot(snapshot, &self.nodes) {
             snapshot.modified = context.revision;
             context.changed(Change::Snapshot(id));
         }
@@ -288,6 +293,17 @@ impl State {
         }
         Ok(snapshot)
     }
+}
+
+/// Copies of a new snapshot: one beside each replica of its volume, and no holder yet.
+fn first_copies(volume: &Volume) -> Option<Replication> {
+    let source = volume.replication.as_ref()?;
+    let mut copies = Replication::new(source.internal.key, Stage::Running, volume.size, source.block_size);
+    copies.internal.copies = volume.spec.replicas;
+    for placement in volume.placements() {
+        copies.add(placement.clone(), ReplicaRole::OutOfSync);
+    }
+    Some(copies)
 }
 
 /// Returns true if a request to create a snapshot repeats the one that created this snapshot.

@@ -7,6 +7,7 @@ use crate::ids::{Bytes, NodeName, Revision, RunningTime, VolumeId};
 use crate::node::PoolObserved;
 use crate::placement::{Demand, Placement};
 use crate::refusal::{Limited, Refusal};
+use crate::replication::{Replica, Replication};
 use crate::snapshot::Snapshot;
 use crate::space::{self, Claim, Room};
 use crate::state::{Change, State};
@@ -23,6 +24,22 @@ impl State {
         let retention = asked.unwrap_or(self.trash.retention());
         check_retention(retention)?;
         Ok(Some(retention).filter(|retention| retention.0 > 0))
+    }
+
+    /// Deletes a replicated volume or snapshot. Copies that exist go into the trash, if there is a time to keep them and a member among them.
+    pub(super) fn discard_replicas(
+        &mut self,
+        context: &mut Context<'_>,
+        id: VolumeId,
+        kept_for: Option<RunningTime>,
+    ) {
+        let exists = |replica: &Replica| replica.internal.provisioned && !replica.is_lost();
+        let whole = self.replication(id).is_some_and(|replication| replication.members().any(exists));
+        let Some(kept_for) = kept_for.filter(|_| whole) else { return self.delete_copies(context, id) };
+        self.touch_replicas(context, id, |replication| replication.retarget(None));
+        self.remove_replicas(context, id, |replica| !exists(replica));
+        self.discard_volume(context, id, kept_for);
+        self.discard_snapshot(context, id, kept_for);
     }
 
     /// Puts a volume that is in service into the trash.
@@ -100,6 +117,13 @@ impl State {
         let (Some(cluster), Some(entry)) = (self.cluster, entry) else { return };
         // The generation of the deletion: data that was brought back, by a cluster that does not remember it, has seen a higher one.
         let (Placement { node, pool }, generation) = (entry.placement().clone(), entry.generation());
+        if entry.replication().is_some() {
+            let entry = self.trash.take(id);
+            for placement in entry.iter().flat_map(Trashed::placements) {
+                self.drop_copy(context, id, generation, placement, None);
+            }
+            return;
+        }
         context.desired(&node);
         self.trash.order(id, Tombstone { cluster, volume: id, generation, node, pool });
     }
@@ -127,6 +151,31 @@ impl State {
         }
     }
 
+    /// Forgets the copy of an entry on one node. Stale replicas go with the last member.
+    fn lose_trash(&mut self, context: &mut Context<'_>, id: VolumeId, node: &NodeName) {
+        if self.trash.entries().get(&id).and_then(Trashed::replication).is_none() {
+            return self.remove_trash(context, id);
+        }
+        context.desired(node);
+        if !self.trash.forget_replica(id, node) {
+            self.purge(context, id);
+        }
+    }
+
+    /// Gives up the replicas in the trash whose disks were declared lost. Their tombstones wait for the disks to come back.
+    pub(super) fn abandon_trashed_replicas(&mut self, context: &mut Context<'_>, name: &NodeName) {
+        let Some(node) = self.nodes.get(name) else { return };
+        let lost = |entry: &Trashed| {
+            let replica =
+                entry.replication()?.on(name).filter(|replica| node.is_lost(&replica.placement.pool))?;
+            Some((entry.id(), entry.generation(), replica.placement.clone(), replica.id))
+        };
+        for (id, generation, placement, replica) in self.trash.on(name).filter_map(lost).collect::<Vec<_>>() {
+            self.drop_copy(context, id, generation, &placement, Some(replica));
+            self.lose_trash(context, id, name);
+        }
+    }
+
     /// Forgets the trash of a node, or of those of its pools that are chosen: it goes with them.
     pub(super) fn drop_trash(
         &mut self,
@@ -134,15 +183,9 @@ impl State {
         node: &NodeName,
         gone: impl Fn(&Placement) -> bool,
     ) {
-        let entries = self.trash.on(node).filter(|entry| gone(entry.placement()));
+        let entries = self.trash.on(node).filter(|entry| gone(entry.placement_on(node)));
         let ids: Vec<_> = entries.map(Trashed::id).collect();
-        ids.into_iter().for_each(|id| self.remove_trash(context, id));
-    }
-
-    /// Places of trash whose deletion its node has not reported. Until then the node may serve the data to hosts, and must stay known
-    /// so that it hears of the deletion. None is on disks that were declared lost: trash goes with them.
-    pub(super) fn unreported_trash(&self, node: &NodeName) -> impl Iterator<Item = &Placement> {
-        self.trash.on(node).filter(|entry| entry.reclaimable.is_none()).map(Trashed::placement)
+        ids.into_iter().for_each(|id| self.lose_trash(context, id, node));
     }
 
     /// News in the report of a node about its trash.
@@ -152,9 +195,9 @@ impl State {
         seen: &BTreeMap<VolumeId, TrashObserved>,
     ) -> BTreeMap<VolumeId, TrashObserved> {
         let is_news = |(id, seen): &(&VolumeId, &TrashObserved)| {
-            let entry = self.trash.entries().get(id).filter(|entry| entry.placement().node == *node);
+            let entry = self.trash.entries().get(id).filter(|entry| entry.placement_on(node).node == *node);
             entry.is_some_and(|entry| {
-                let known = !seen.purged && entry.reclaimable == Some(seen.reclaimable);
+                let known = !seen.purged && entry.reclaimable_on(node) == Some(seen.reclaimable);
                 entry.generation() == seen.generation && !known
             })
         };
@@ -162,13 +205,19 @@ impl State {
     }
 
     /// Records news of a node about its trash.
-    pub(super) fn report_trash(&mut self, context: &mut Context<'_>, id: VolumeId, seen: TrashObserved) {
+    pub(super) fn report_trash(
+        &mut self,
+        context: &mut Context<'_>,
+        node: &NodeName,
+        id: VolumeId,
+        seen: TrashObserved,
+    ) {
         match seen.purged {
             true => {
                 basalt_clock::mark!("trash-purged-for-space");
-                self.remove_trash(context, id);
+                self.lose_trash(context, id, node);
             }
-            false => self.trash.observe(id, seen.reclaimable),
+            false => self.trash.observe(id, node, seen.reclaimable),
         }
     }
 
@@ -182,14 +231,12 @@ impl State {
         let TrashedData::Volume(volume) = &entry.data else {
             return Err(Refusal::Trash(TrashRefusal::IsSnapshot { id: create.id }));
         };
-        if self.volumes.len() >= Self::MAX_VOLUMES {
-            return Err(Refusal::LimitReached { what: Limited::Volumes, limit: Self::MAX_VOLUMES as u64 });
-        }
+        self.check_volume_limit()?;
         self.check_adoption(volume, &create.spec)?;
         let asked = create.spec.size.round_up(Volume::SIZE_UNIT).unwrap_or(create.spec.size);
         let size = asked.max(volume.size);
         let footprint = self.room_to_return(entry, Demand { size, thin: volume.spec.thin })?.guaranteed;
-        let volume = Volume::clone(volume);
+        let (volume, deleted) = (Volume::clone(volume), entry.deleted);
         self.trash.take(create.id);
         let spec = VolumeSpec { thin: volume.spec.thin, ..create.spec.clone() };
         let generation = volume.generation + 1;
@@ -201,6 +248,7 @@ impl State {
             footprint,
             epoch: self.issue_epoch(),
             lifecycle: Lifecycle::Active,
+            replication: volume.replication.map(|replicas| all_returning(replicas, volume.generation)),
             observed: Some(returning(volume.observed, volume.generation, volume.size)),
             generation,
             modified: context.revision,
@@ -210,11 +258,11 @@ impl State {
         };
         basalt_clock::mark!("volume-brought-back");
         context.changed(Change::Volume(volume.id));
-        context.desired(&volume.placement.node);
         self.index.add(&volume);
         self.volumes.insert(volume.id, volume);
         self.begin_life(create.id, generation);
         self.refresh_volume(context, create.id);
+        self.order_return(context, create.id, deleted);
         Ok(Receipt::Volume { id: create.id })
     }
 
@@ -239,24 +287,33 @@ impl State {
         let thin = snapshot.footprint.is_zero();
         let size = if thin { Bytes(0) } else { snapshot.size };
         self.room_to_return(entry, Demand { size, thin })?;
-        let snapshot = Snapshot::clone(snapshot);
+        let (snapshot, deleted) = (Snapshot::clone(snapshot), entry.deleted);
         self.trash.take(create.id);
         let snapshot = Snapshot {
             name: create.name.clone(),
             uid: create.uid.clone(),
             epoch: self.issue_epoch(),
             lifecycle: Lifecycle::Active,
+            replication: snapshot.replication.map(|copies| all_returning(copies, snapshot.generation)),
             observed: Some(returning(snapshot.observed, snapshot.generation, snapshot.size)),
             generation: snapshot.generation + 1,
             modified: context.revision,
             ..snapshot
         };
         context.changed(Change::Snapshot(snapshot.id));
-        context.desired(&snapshot.placement.node);
         self.index.add_snapshot(&snapshot);
         self.snapshots.insert(snapshot.id, snapshot);
         self.refresh_snapshot(context, create.id);
+        self.order_return(context, create.id, deleted);
         Ok(Receipt::Snapshot { id: create.id })
+    }
+
+    /// Orders the nodes to bring data back. Members that were lost since its deletion may have done so before.
+    fn order_return(&mut self, context: &mut Context<'_>, id: VolumeId, deleted: Revision) {
+        self.reorder(context, id);
+        if context.is_recovered_since(deleted) {
+            self.doubt_replicas(context, id);
+        }
     }
 
     /// The entry of this id, if its data is still there for all that is known.
@@ -268,10 +325,21 @@ impl State {
         }
     }
 
-    /// Claim of an entry that comes back, if its pool has room for it. Its data is there and counted as free, so the pool is looked at as it
-    /// will be afterwards.
+    /// Claim of each copy of an entry that comes back. A replica whose pool is out of service holds nothing up.
     fn room_to_return(&self, entry: &Trashed, demand: Demand) -> Result<Claim, Refusal> {
-        let placement = entry.placement();
+        self.room_in_all(entry.placement(), entry.placements(), |placement| {
+            self.room_to_return_to(placement, entry, demand)
+        })
+    }
+
+    /// Claim of a copy that comes back, if its pool has room for it. Its data is there and counted as free, so the pool is looked at as it
+    /// will be afterwards.
+    fn room_to_return_to(
+        &self,
+        placement: &Placement,
+        entry: &Trashed,
+        demand: Demand,
+    ) -> Result<Claim, Refusal> {
         let (observed, room) = self.usable(placement)?;
         self.check_whole(placement)?;
         let Placement { node, pool } = placement.clone();
@@ -305,7 +373,16 @@ fn returning(last: Option<VolumeObserved>, generation: u64, size: Bytes) -> Volu
         refused_host: None,
         attached_revision: None,
         paths: Vec::new(),
+        replica: None,
     }
+}
+
+fn all_returning(mut replication: Replication, generation: u64) -> Replication {
+    for replica in &mut replication.replicas {
+        let size = replica.size();
+        replica.internal.observed = Some(returning(replica.internal.observed.take(), generation, size));
+    }
+    replication
 }
 
 fn check_retention(retention: RunningTime) -> Result<(), Refusal> {

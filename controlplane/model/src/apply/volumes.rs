@@ -4,15 +4,15 @@ use super::Context;
 use super::attachments::{check_detached, check_not_allowed};
 use crate::attachment::Attachments;
 use crate::command::{CreateVolume, FeatureLevel, Receipt, VolumeChange};
+use crate::health;
 use crate::ids::{Bytes, NodeName, ObjectUid, RunningTime, VolumeId, VolumeName};
 use crate::node::PoolObserved;
-use crate::placement::{Demand, Placement};
-use crate::refusal::{Feature, Field, Limited, Refusal, Rule};
+use crate::placement::{Demand, Placement, Selector};
+use crate::refusal::{Field, Limited, Refusal, Rule};
+use crate::replication::{ReplicaRefusal, Replication, Stage};
 use crate::space::{Claim, Room};
 use crate::state::{Change, State};
-use crate::volume::{
-    AllowedHosts, Lifecycle, Tombstone, Volume, VolumeHealth, VolumeObserved, VolumeSpec, VolumeState,
-};
+use crate::volume::{AllowedHosts, Lifecycle, Tombstone, Volume, VolumeSpec, VolumeState};
 use basalt_desired::PoolHealth;
 
 /// The largest volume.
@@ -34,19 +34,20 @@ impl State {
         if self.is_taken(create.id) {
             return Err(Refusal::VolumeIdTaken { id: create.id });
         }
-        if self.volumes.len() >= Self::MAX_VOLUMES {
-            return Err(Refusal::LimitReached { what: Limited::Volumes, limit: Self::MAX_VOLUMES as u64 });
-        }
+        self.check_volume_limit()?;
         let demand = Demand { size: create.size, thin: create.spec.thin };
         if let Some(id) = create.restored_from {
             let snapshot = self.snapshot_to_restore(id, demand)?;
             // Its data is there, and only there.
-            if snapshot.placement != create.placement {
-                let Placement { node, pool } = create.placement.clone();
+            let standbys = create.mirror.iter().flat_map(|mirror| &mirror.standbys);
+            if let Some(other) = standbys.chain([&create.placement]).find(|pool| !snapshot.is_held_in(pool)) {
+                let Placement { node, pool } = other.clone();
                 return Err(Refusal::PoolNotUsable { node, pool });
             }
         }
         let footprint = self.room_for(&create.placement, demand, Claim::default())?.guaranteed;
+        let replication =
+            create.mirror.as_ref().map(|mirror| self.first_replicas(create, mirror)).transpose()?;
         let epoch = self.issue_epoch();
         let volume = Volume {
             id: create.id,
@@ -57,6 +58,7 @@ impl State {
             footprint,
             identity: create.identity.clone(),
             placement: create.placement.clone(),
+            replication,
             restored_from: create.restored_from,
             epoch,
             generation: 1,
@@ -74,9 +76,10 @@ impl State {
         };
         self.index.add(&volume);
         context.changed(Change::Volume(volume.id));
-        context.desired(&volume.placement.node);
         let receipt = Receipt::of(&volume);
         self.volumes.insert(volume.id, volume);
+        self.refresh_volume(context, create.id);
+        self.reorder(context, create.id);
         Ok(receipt)
     }
 
@@ -101,6 +104,31 @@ impl State {
                 let needed = Bytes(needed.0 - has.total().0);
                 Err(Refusal::PoolTooSmall { node, pool, free, needed })
             }
+        }
+    }
+
+    /// Checks for room in each pool of a volume or snapshot that is in service, or in its `main` one if none is.
+    pub(super) fn room_in_all<'a>(
+        &self,
+        main: &Placement,
+        all: impl Iterator<Item = &'a Placement>,
+        room: impl Fn(&Placement) -> Result<Claim, Refusal>,
+    ) -> Result<Claim, Refusal> {
+        let mut claim = None;
+        for placement in
+            all.filter(|placement| self.is_live(&placement.node) && self.usable(placement).is_ok())
+        {
+            claim = Some(room(placement)?);
+        }
+        claim.map_or_else(|| room(main), Ok)
+    }
+
+    pub(super) fn check_volume_limit(&self) -> Result<(), Refusal> {
+        let raised = self.level >= FeatureLevel::REPLICATION;
+        let limit = if raised { Self::MAX_VOLUMES } else { Self::MAX_VOLUMES_BEFORE_REPLICATION };
+        match self.volumes.len() < limit {
+            true => Ok(()),
+            false => Err(Refusal::LimitReached { what: Limited::Volumes, limit: limit as u64 }),
         }
     }
 
@@ -134,7 +162,9 @@ impl State {
             return Err(Refusal::BeingSnapshotted { volume, snapshot });
         }
         let demand = Demand { size, thin: volume.spec.thin };
-        let claim = self.room_for(&volume.placement, demand, volume.claim())?;
+        let claim = self.room_in_all(&volume.placement, volume.placements(), |pool| {
+            self.room_for(pool, demand, volume.claim())
+        })?;
         Ok((size, claim.guaranteed))
     }
 
@@ -152,7 +182,7 @@ impl State {
         // What it is stays what it is: older members did not look at what the new object says.
         let spec = VolumeSpec { thin: volume.spec.thin, ..create.spec.clone() };
         let (size, footprint) = self.grown(volume, spec.size)?;
-        let (node, generation) = (volume.placement.node.clone(), volume.generation + 1);
+        let generation = volume.generation + 1;
         let epoch = self.issue_epoch();
         self.begin_life(create.id, generation);
         self.touch_volume(context, create.id, |volume| {
@@ -166,7 +196,7 @@ impl State {
             volume.epoch = epoch;
             volume.generation = generation;
         });
-        context.desired(&node);
+        self.reorder(context, create.id);
         Ok(Receipt::Volume { id: create.id })
     }
 
@@ -174,6 +204,9 @@ impl State {
     pub(super) fn check_adoption(&self, volume: &Volume, spec: &VolumeSpec) -> Result<(), Refusal> {
         let Placement { node, pool } = &volume.placement;
         let placed = self.nodes.get(node).and_then(|node| node.spec.pools.get(pool));
+        // Targets and replicas move between nodes.
+        let pinned = spec.selector.node.clone().filter(|_| volume.replication.is_none());
+        let selector = Selector { node: pinned, ..spec.selector.clone() };
         let differs = match () {
             () if spec.size < volume.size => {
                 Some((Field::Size, format!("at least {}Mi, for a volume never shrinks", volume.size.0 >> 20)))
@@ -181,7 +214,7 @@ impl State {
             () if spec.thin != volume.spec.thin => {
                 Some((Field::Thin, format!("{}; delete this object and create it so", volume.spec.thin)))
             }
-            () if placed.is_some_and(|placed| !spec.selector.chooses(node, pool, placed)) => {
+            () if placed.is_some_and(|placed| !selector.chooses(node, pool, placed)) => {
                 Some((Field::Topology, format!("true of pool {pool} of node {node}, where it is")))
             }
             () => None,
@@ -215,7 +248,7 @@ impl State {
         change: &VolumeChange,
     ) -> Result<Receipt, Refusal> {
         let volume = self.active(name, uid)?;
-        let (id, node) = (volume.id, volume.placement.node.clone());
+        let id = volume.id;
         let mut spec = volume.spec.clone();
         if let Some(hosts) = &change.allowed_hosts {
             spec.allowed_hosts = hosts.clone();
@@ -225,6 +258,10 @@ impl State {
         }
         if let Some(read_only) = change.read_only {
             spec.read_only = read_only;
+        }
+        spec.replicas = change.replicas.unwrap_or(spec.replicas);
+        if let Some(policy) = &change.replica_policy {
+            spec.replica_policy = policy.clone();
         }
         if let Some(size) = change.size {
             if size < spec.size {
@@ -241,6 +278,10 @@ impl State {
         let is = &volume.spec;
         let node_acts =
             spec.allowed_hosts != is.allowed_hosts || spec.read_only != is.read_only || size > volume.size;
+        // A new count voids decisions under way, which might remove a replica that is wanted again.
+        let node_acts = node_acts
+            || (volume.replication.is_some()
+                && (spec.replicas != is.replicas || spec.replica_policy != is.replica_policy));
         self.touch_volume(context, id, |volume| {
             volume.spec = spec;
             (volume.size, volume.footprint) = (size, footprint);
@@ -248,7 +289,8 @@ impl State {
             volume.blank &= volume.spec.allowed_hosts.0.is_empty();
         });
         if node_acts {
-            context.desired(&node);
+            self.reorder(context, id);
+            self.snapshots_of(id).for_each(|snapshot| self.reorder(context, snapshot.id));
         }
         Ok(Receipt::Volume { id })
     }
@@ -271,6 +313,7 @@ impl State {
         let worth_keeping = volume.provisioned && !volume.is_purged();
         let Placement { node, pool } = volume.placement.clone();
         let lost = self.nodes.get(&node).is_some_and(|node| node.is_lost(&pool));
+        let lost = volume.replication.as_ref().map_or(lost, Replication::is_lost);
         // What was put aside before it was taken never will be, once the volume's data is lost.
         let never = match lost && self.level >= FeatureLevel::POOLS {
             true => self.put_aside_untaken(volume),
@@ -281,6 +324,12 @@ impl State {
         {
             let (volume, snapshot) = (name.clone(), snapshot.name.clone());
             return Err(Refusal::BeingSnapshotted { volume, snapshot });
+        }
+        if let Some(replication) = &volume.replication {
+            let retention = retention.filter(|_| replication.internal.stage != Stage::Forming);
+            never.into_iter().for_each(|(snapshot, _)| self.delete_copies(context, snapshot));
+            self.discard_replicas(context, id, retention);
+            return Ok(Receipt::Volume { id });
         }
         let generation = volume.generation + 1;
         let order = Tombstone { cluster, volume: id, generation, node: node.clone(), pool };
@@ -311,14 +360,15 @@ impl State {
     ) -> Result<Receipt, Refusal> {
         let volume = self.active(name, uid)?;
         check_detached(volume)?;
-        let (id, node) = (volume.id, volume.placement.node.clone());
+        let id = volume.id;
         self.touch_volume(context, id, |volume| {
             volume.uid = None;
             volume.spec.allowed_hosts = AllowedHosts::default();
             volume.lifecycle = Lifecycle::Released;
             volume.generation += 1;
+            volume.replication.iter_mut().for_each(|replication| replication.retarget(None));
         });
-        context.desired(&node);
+        self.reorder(context, id);
         Ok(Receipt::Volume { id })
     }
 
@@ -350,7 +400,7 @@ impl State {
     pub(super) fn remove_volume(&mut self, context: &mut Context<'_>, id: VolumeId) -> Option<Volume> {
         let volume = self.volumes.remove(&id)?;
         self.index.remove(&volume);
-        context.desired(&volume.placement.node);
+        volume.placements().for_each(|placement| context.desired(&placement.node));
         context.changed(Change::VolumeRemoved(id, volume.name.clone()));
         Some(volume)
     }
@@ -376,15 +426,24 @@ impl State {
         }
     }
 
+    /// Refuses a count or a policy that is out of range, or that older members would not understand.
+    pub(crate) fn check_replicas(&self, spec: &VolumeSpec) -> Result<(), Refusal> {
+        match spec.replicas {
+            0 => Err(Refusal::OutOfRange { field: Field::Replicas, rule: Rule::AtLeastOne }),
+            1 if spec.replica_policy.is_default() => Ok(()),
+            1..=Replication::COUNT_MAX => {
+                self.needs(FeatureLevel::REPLICATION)?;
+                Ok(spec.replica_policy.check()?)
+            }
+            _ => Err(ReplicaRefusal::Count.into()),
+        }
+    }
+
     fn check_volume(&self, spec: &VolumeSpec) -> Result<(), Refusal> {
         if spec.size.0 == 0 || spec.size > SIZE_MAX {
             return Err(Refusal::OutOfRange { field: Field::Size, rule: Rule::Positive });
         }
-        match spec.replicas {
-            0 => return Err(Refusal::OutOfRange { field: Field::Replicas, rule: Rule::AtLeastOne }),
-            1 => {}
-            _ => return Err(Refusal::Unsupported { what: Feature::Replication }),
-        }
+        self.check_replicas(spec)?;
         if spec.thin {
             self.needs(FeatureLevel::THIN)?;
         }
@@ -419,48 +478,16 @@ impl State {
     /// Recomputes a volume's state.
     pub(super) fn refresh_volume(&mut self, context: &mut Context<'_>, id: VolumeId) {
         let Some(volume) = self.volumes.get_mut(&id) else { return };
-        let node = &volume.placement.node;
-        let live = self.nodes.get(node).is_some_and(|node| node.liveness.is_live());
-        let observed = volume.observed.as_ref();
-        let state = derive_state(&volume.lifecycle, observed, volume.provisioned, node, live);
-        if state != volume.state {
-            volume.state = state;
+        let mut changed = health::refresh_volume(volume, &self.nodes);
+        // No target acknowledges a write without its members, so no detach waits for one.
+        let is_dead = |known: &Replication| known.is_lost() && known.internal.stage != Stage::Verifying;
+        if !volume.attachments.detaching.is_empty() && volume.replication.as_ref().is_some_and(is_dead) {
+            volume.attachments.detaching.clear();
+            changed = true;
+        }
+        if changed {
             volume.modified = context.revision;
             context.changed(Change::Volume(id));
-        }
-    }
-}
-
-/// Derives the state of a volume or snapshot from everything that is known about it.
-pub(super) fn derive_state(
-    lifecycle: &Lifecycle,
-    observed: Option<&VolumeObserved>,
-    reported_once: bool,
-    node: &NodeName,
-    node_live: bool,
-) -> VolumeState {
-    match lifecycle {
-        Lifecycle::Deleting(_) => return VolumeState::Deleting,
-        Lifecycle::Released => return VolumeState::Released,
-        Lifecycle::Active => {}
-    }
-    let Some(observed) = observed.filter(|_| reported_once || node_live) else {
-        return VolumeState::Creating;
-    };
-    if !node_live {
-        return VolumeState::Unavailable {
-            reason: "NodeNotConnected".to_owned(),
-            message: format!("node {node} is not connected to the control plane"),
-        };
-    }
-    match &observed.health {
-        VolumeHealth::Creating => VolumeState::Creating,
-        VolumeHealth::Online => VolumeState::Online,
-        VolumeHealth::Unavailable { reason, message } => {
-            VolumeState::Unavailable { reason: reason.clone(), message: message.clone() }
-        }
-        VolumeHealth::Faulted { reason, message } => {
-            VolumeState::Faulted { reason: reason.clone(), message: message.clone() }
         }
     }
 }

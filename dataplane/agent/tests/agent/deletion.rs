@@ -46,7 +46,7 @@ pub(crate) fn only_a_matching_tombstone_deletes() {
 }
 
 fn trashed(number: u8, generation: u64) -> TrashedVolume {
-    let Tombstone { cluster, volume, generation, pool } = tombstone(number, generation);
+    let Tombstone { cluster, volume, generation, pool, .. } = tombstone(number, generation);
     TrashedVolume { cluster, volume, generation, pool, order: PurgeOrder(7) }
 }
 

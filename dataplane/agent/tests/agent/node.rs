@@ -265,6 +265,7 @@ pub(crate) fn tombstone(number: u8, generation: u64) -> Tombstone {
         volume: volume_id(number),
         generation: Generation(generation),
         pool: "pool".into(),
+        replica: None,
     }
 }
 

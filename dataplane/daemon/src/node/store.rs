@@ -339,7 +339,7 @@ pub(crate) mod tests {
                 checkpoint: 11,
             }],
             volumes: vec![served, snapshot],
-            tombstones: vec![Tombstone { cluster, volume, generation, pool: pool.clone() }],
+            tombstones: vec![Tombstone { cluster, volume, generation, pool: pool.clone(), replica: None }],
             trash: vec![TrashedVolume { cluster, volume, generation, pool, order: PurgeOrder(12) }],
             reservations: Some([(volume, Reservation { life: 1, number: 2, state: vec![0xab] })].into()),
             ..desired(7)

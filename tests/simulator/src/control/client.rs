@@ -110,6 +110,7 @@ fn volume_spec(size: u64, token: Token) -> VolumeSpec {
     VolumeSpec {
         size: Bytes(size),
         replicas: 1,
+        replica_policy: Default::default(),
         thin: false,
         read_only: false,
         allowed_hosts: hosts(token),

@@ -194,6 +194,7 @@ impl World {
             volume: id,
             generation: Generation(volume.generation.0 + 1),
             pool: volume.pool.clone(),
+            replica: None,
         });
         self.hold(number, volume);
     }

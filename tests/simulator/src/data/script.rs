@@ -146,6 +146,7 @@ impl Script {
             volume: id,
             generation: Generation(volume.generation.0 + 1),
             pool: POOL.to_owned(),
+            replica: None,
         });
         self.changed();
     }
@@ -187,7 +188,7 @@ impl Script {
     pub fn purge(&mut self, id: VolumeId) {
         let Some(at) = self.desired.trash.iter().position(|order| order.volume == id) else { return };
         let TrashedVolume { cluster, volume, generation, pool, .. } = self.desired.trash.remove(at);
-        self.desired.tombstones.push(Tombstone { cluster, volume, generation, pool });
+        self.desired.tombstones.push(Tombstone { cluster, volume, generation, pool, replica: None });
         self.changed();
     }
 

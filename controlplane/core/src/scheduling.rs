@@ -1,0 +1,50 @@
+//! Scheduler of a leader: its clock, the nodes that it hears, and one batch of decisions at a time.
+
+use crate::member::Member;
+use crate::pending::Topic;
+use crate::running_time::Stopwatch;
+use basalt_model::{Body, FeatureLevel, Scheduler};
+use basalt_raft::Disk;
+
+/// Scheduler with the running time of its term.
+#[derive(Debug)]
+pub(crate) struct Scheduling {
+    pub(crate) scheduler: Scheduler,
+    clock: Stopwatch,
+}
+
+impl<D: Disk> Member<D> {
+    /// Tells the scheduler the time and the daemons that are heard. A daemon may miss one sign of life.
+    pub(crate) fn tick_scheduling(&mut self) {
+        if !self.ready_to_lead() || self.state.level() < FeatureLevel::REPLICATION {
+            return;
+        }
+        let (state, now) = (&self.state, self.now.monotonic);
+        let scheduling = self.scheduling.get_or_insert_with(|| Scheduling {
+            scheduler: Scheduler::new(state),
+            clock: Stopwatch::start(state.revision(), now),
+        });
+        scheduling.clock.look(now);
+        let silence = self.config.timing.node_heartbeat * 5 / 2;
+        for node in state.nodes().keys() {
+            let heard = self.sessions.last_heard(node).is_some_and(|heard| now.since(heard) < silence);
+            scheduling.scheduler.hear(state, node, heard);
+        }
+    }
+
+    /// Proposes the next batch of decisions, unless one is under way.
+    pub(crate) fn schedule(&mut self) {
+        let Some(Scheduling { scheduler, clock }) = &mut self.scheduling else { return };
+        if !scheduler.has_work(clock.counted) || self.proposals.has(&Topic::Schedule) {
+            return;
+        }
+        let decisions =
+            scheduler.decide(&self.state, clock.counted, self.proposals.reserved(), &mut self.random);
+        for decision in &decisions {
+            tracing::debug!(?decision, "scheduled");
+        }
+        if !decisions.is_empty() {
+            self.propose_own(Topic::Schedule, Body::Schedule(decisions));
+        }
+    }
+}

@@ -1,0 +1,417 @@
+//! Commands about replicas: their reports, their tombstones, and the requests of people.
+
+use super::Context;
+use crate::command::{CreateMirror, CreateVolume, Receipt};
+use crate::health::newest_set;
+use crate::ids::{NodeName, VolumeId, VolumeName};
+use crate::node::Problem;
+use crate::placement::{Demand, Placement};
+use crate::refusal::{Field, Refusal, Rule};
+use crate::replication::{Drain, RepairPolicy, Replica, ReplicaRefusal, Replication, Stage};
+use crate::space::Claim;
+use crate::state::{Change, Dropped, State};
+use crate::volume::{Tombstone, Volume, VolumeHealth, VolumeObserved};
+use basalt_clock::{mark, planted};
+use basalt_desired::{MirrorPhase, MirrorReport, ReplicaRole};
+use basalt_ids::ReplicaId;
+use std::collections::BTreeSet;
+
+/// Generations that a recovery skips. Each removed replica raises the generation, and a node refuses a lower one than it has seen.
+const GENERATION_JUMP: u64 = 1 << 20;
+/// Replica ids that a recovery skips, as the lost members may have issued some.
+const ID_JUMP: u32 = 1 << 10;
+
+impl State {
+    /// First replicas of a new volume, if its standbys have room.
+    pub(super) fn first_replicas(
+        &self,
+        create: &CreateVolume,
+        mirror: &CreateMirror,
+    ) -> Result<Replication, Refusal> {
+        let source = create.restored_from.and_then(|id| self.replication(id));
+        let block_size = source.and_then(|source| source.block_size);
+        let mut replication = Replication::new(mirror.key, Stage::Forming, create.size, block_size);
+        replication.add(create.placement.clone(), ReplicaRole::InSync);
+        for placement in &mirror.standbys {
+            if replication.on(&placement.node).is_some() {
+                return Err(Refusal::OutOfRange { field: Field::Replicas, rule: Rule::Distinct });
+            }
+            self.room_for(placement, Demand { size: create.size, thin: create.spec.thin }, Claim::default())?;
+            replication.add(placement.clone(), ReplicaRole::InSync);
+        }
+        Ok(replication)
+    }
+
+    /// Records news of a node about its replica of a volume, and answers the requests of its mirror.
+    pub(super) fn report_replica(
+        &mut self,
+        context: &mut Context<'_>,
+        node: &NodeName,
+        id: VolumeId,
+        observed: VolumeObserved,
+    ) {
+        let Some(volume) = self.volumes.get(&id) else { return };
+        let Some(replication) = &volume.replication else { return };
+        let Some(replica) = replication.on(node) else { return };
+        let (replica, first) =
+            (replica.id, !replica.internal.provisioned && observed.health == VolumeHealth::Online);
+        let mirror = observed.replica.as_ref().and_then(|report| report.mirror.clone()).filter(|mirror| {
+            (replication.target == Some(replica) && mirror.epoch == volume.epoch)
+                || planted!("failover-request-not-compared")
+        });
+        let serves = mirror.as_ref().is_some_and(|mirror| mirror.phase == MirrorPhase::Serving);
+        let mut orders_change = first || (serves && !volume.provisioned);
+        self.touch_volume(context, id, |volume| {
+            if serves {
+                // All earlier targets are fenced, and later ones get this list or a newer one.
+                volume.attachments.confirm(&observed);
+                volume.provisioned = true;
+            }
+            let Some(replication) = &mut volume.replication else { return };
+            if let Some(replica) = replication.get_mut(replica) {
+                replica.internal.provisioned |= first;
+                replica.internal.observed = Some(observed);
+            }
+            orders_change |= mirror.as_ref().is_some_and(|mirror| swap_set(replication, mirror));
+            orders_change |= settle_geometry(volume);
+        });
+        if orders_change {
+            self.reorder(context, id);
+        }
+        for (snapshot, holders) in mirror.iter().flat_map(|mirror| &mirror.snapshots) {
+            self.commit_snapshot(context, id, *snapshot, holders);
+        }
+    }
+
+    /// Commits a snapshot that the members of its volume have taken. Other copies may stem from an aborted attempt, and are deleted.
+    fn commit_snapshot(
+        &mut self,
+        context: &mut Context<'_>,
+        volume: VolumeId,
+        id: VolumeId,
+        takers: &BTreeSet<ReplicaId>,
+    ) {
+        let snapshot = self
+            .snapshots
+            .get(&id)
+            .filter(|snapshot| snapshot.source == volume && snapshot.taken_at.is_none());
+        let (Some(_), Some(copies), Some(source)) =
+            (snapshot, self.replication(id), self.replication(volume))
+        else {
+            return;
+        };
+        let takers = takers.iter().filter_map(|taker| source.get(*taker));
+        let holders: BTreeSet<_> = takers.filter_map(|taker| Some(copies.at(&taker.placement)?.id)).collect();
+        if holders.is_empty() {
+            return;
+        }
+        let (now, block_size) = (context.command.issued_at, source.block_size);
+        self.touch_replicas(context, id, |copies| {
+            copies.commit(&holders);
+            copies.block_size = block_size;
+        });
+        self.touch_snapshot(context, id, |snapshot| snapshot.taken_at = Some(now));
+        self.remove_replicas(context, id, |copy| !copy.role.is_member());
+    }
+
+    /// Records news of a node about its copy of a snapshot. A complete copy of a committed snapshot becomes a holder.
+    pub(super) fn report_copy(
+        &mut self,
+        context: &mut Context<'_>,
+        node: &NodeName,
+        id: VolumeId,
+        observed: VolumeObserved,
+    ) {
+        let Some(copies) = self.replication(id) else { return };
+        let Some(copy) = copies.on(node).map(|copy| copy.id) else { return };
+        let mut holders: BTreeSet<_> = copies.members().map(|holder| holder.id).collect();
+        if observed.health == VolumeHealth::Online && !holders.is_empty() && holders.insert(copy) {
+            self.touch_replicas(context, id, |copies| copies.commit(&holders));
+        }
+        self.touch_snapshot(context, id, |snapshot| {
+            if let Some(copy) = snapshot.replication.as_mut().and_then(|copies| copies.get_mut(copy)) {
+                copy.internal.observed = Some(observed);
+            }
+        });
+    }
+
+    pub(super) fn move_target(
+        &mut self,
+        context: &mut Context<'_>,
+        name: &VolumeName,
+        to: &NodeName,
+    ) -> Result<Receipt, Refusal> {
+        let (volume, replication, replica) = self.replica_named(name, to)?;
+        let (id, successor) = (volume.id, replica.id);
+        let why = match () {
+            () if replication.target == Some(successor) => return Ok(Receipt::Volume { id }),
+            () if replication.target.is_none() => {
+                "it has none yet; wait until the volume is served".to_owned()
+            }
+            () if replica.role != ReplicaRole::InSync || !replica.is_online() => {
+                format!(
+                    "the replica on node {to} is not in sync and in service; wait for it, or name another node"
+                )
+            }
+            () if self.sheds_targets(&replica.placement) => {
+                format!("node {to} is drained; end the drain first")
+            }
+            () => {
+                let cause = Problem::new("Requested", format!("a move to node {to} was asked for"));
+                self.name_target(context, id, successor, Some(cause));
+                return Ok(Receipt::Volume { id });
+            }
+        };
+        Err(ReplicaRefusal::CannotMove { volume: name.clone(), why }.into())
+    }
+
+    /// Makes one copy the only replica. No earlier target may still acknowledge writes: all members are lost, or all replicas are fenced.
+    pub(super) fn accept_loss(
+        &mut self,
+        context: &mut Context<'_>,
+        name: &VolumeName,
+        node: &NodeName,
+    ) -> Result<Receipt, Refusal> {
+        let (volume, replication, chosen) = self.replica_named(name, node)?;
+        let refuse = |why| Err(ReplicaRefusal::CannotAccept { volume: name.clone(), why }.into());
+        let in_doubt =
+            replication.internal.stage == Stage::Verifying && newest_set(replication, volume.epoch).is_err();
+        let is_fenced = |replica: &Replica| {
+            replica.internal.observed.as_ref().is_some_and(|seen| seen.generation == volume.generation)
+        };
+        let may_serve = |replica: &&Replica| {
+            !replica.is_lost() && if in_doubt { !is_fenced(replica) } else { replica.role.is_member() }
+        };
+        if let Some(member) = replication.online_members().next().filter(|_| !in_doubt) {
+            return refuse(format!("the replica on node {} is in sync, so nothing is lost", member.node()));
+        }
+        if let Some(other) = replication.replicas.iter().find(may_serve) {
+            let Placement { node, pool } = &other.placement;
+            return refuse(format!(
+                "the replica on node {node} may hold newer data, and hosts may still write to it. Bring it back. If it is gone for good, \
+                 switch the node off and run kubectl basalt abandon-node {node} --disks-are-lost, or abandon-pool for pool {pool}"
+            ));
+        }
+        if !chosen.is_online() {
+            return refuse(format!(
+                "the copy on node {node} is not in service; bring it back, or choose another"
+            ));
+        }
+        let stored =
+            replication.replicas.iter().filter_map(|replica| Some(replica.stored(volume.epoch)?.version));
+        let (id, chosen, highest) = (volume.id, chosen.id, stored.fold(replication.set_version, Ord::max));
+        self.touch_replicas(context, id, |replication| {
+            // The gap tells the mirror that the logs of missed writes are void.
+            replication.set_version.0 = highest.0.saturating_add(1);
+            replication.commit(&BTreeSet::from([chosen]));
+        });
+        let cause = Problem::new("LossAccepted", format!("a person chose the copy on node {node}"));
+        self.name_target(context, id, chosen, Some(cause));
+        self.remove_replicas(context, id, |replica| replica.id != chosen);
+        Ok(Receipt::Volume { id })
+    }
+
+    pub(super) fn set_drain(
+        &mut self,
+        context: &mut Context<'_>,
+        name: &NodeName,
+        drain: &Drain,
+        active: bool,
+    ) -> Result<Receipt, Refusal> {
+        let node = self.node(name)?;
+        if let Drain::Pool(pool) = drain
+            && !node.spec.pools.contains_key(pool)
+        {
+            return Err(Refusal::NoSuchPool { node: name.clone(), pool: pool.clone() });
+        }
+        if node.drains.contains(drain) != active {
+            self.touch_node(context, name, |node| {
+                node.drains.remove(drain);
+                node.drains.extend(active.then(|| drain.clone()));
+            });
+        }
+        Ok(Receipt::Done)
+    }
+
+    pub(super) fn set_repair_policy(
+        &mut self,
+        context: &mut Context<'_>,
+        policy: RepairPolicy,
+    ) -> Result<Receipt, Refusal> {
+        policy.check()?;
+        if policy.rebuild_bandwidth != self.repair.rebuild_bandwidth {
+            self.nodes.keys().for_each(|node| context.desired(node));
+        }
+        if policy != self.repair {
+            self.repair = policy;
+            context.changed(Change::Cluster);
+        }
+        Ok(Receipt::Done)
+    }
+
+    /// Issues a new epoch with this target. The set stays as it is.
+    pub(super) fn name_target(
+        &mut self,
+        context: &mut Context<'_>,
+        id: VolumeId,
+        target: ReplicaId,
+        cause: Option<Problem>,
+    ) {
+        let epoch = self.issue_epoch();
+        self.touch_volume(context, id, |volume| {
+            let Some(replication) = &mut volume.replication else { return };
+            if !planted!("failover-keeps-epoch") {
+                volume.epoch = epoch;
+            }
+            if planted!("failover-readmits-stale-replica") {
+                replication.commit(&replication.replicas.iter().map(|replica| replica.id).collect());
+            }
+            replication.retarget(Some(target));
+            replication.internal.stage = Stage::Running;
+            replication.last_move = cause;
+        });
+        self.reorder(context, id);
+    }
+
+    /// Doubts the replicas of a volume or snapshot as they were known before a recovery of the control plane.
+    pub(super) fn doubt_replicas(&mut self, context: &mut Context<'_>, id: VolumeId) {
+        if self.replication(id).is_none() {
+            return;
+        }
+        let stage = if self.volumes.contains_key(&id) { Stage::Verifying } else { Stage::Running };
+        self.touch_replicas(context, id, |replication| {
+            replication.retarget(None);
+            replication.internal.stage = stage;
+            replication.internal.last_id += ID_JUMP;
+        });
+        self.raise_generation(context, id, GENERATION_JUMP);
+    }
+
+    /// Removes the chosen replicas, each by a tombstone of its own. A later replica on that node has a higher generation, and refuses it.
+    pub(super) fn remove_replicas(
+        &mut self,
+        context: &mut Context<'_>,
+        id: VolumeId,
+        goes: impl Fn(&Replica) -> bool,
+    ) {
+        if !self.replication(id).is_some_and(|replication| replication.replicas.iter().any(&goes)) {
+            return;
+        }
+        let mut gone = Vec::new();
+        self.touch_replicas(context, id, |replication| gone = replication.remove(goes));
+        let generation = self.raise_generation(context, id, 1);
+        for replica in gone {
+            self.drop_copy(context, id, generation, &replica.placement, Some(replica.id));
+        }
+    }
+
+    /// Deletes a replicated volume or snapshot for good. Its tombstones outlive it, so that no absent node holds the deletion up.
+    pub(super) fn delete_copies(&mut self, context: &mut Context<'_>, id: VolumeId) {
+        let volume = self.remove_volume(context, id).map(|volume| (volume.generation, volume.replication));
+        let snapshot =
+            self.remove_snapshot(context, id).map(|snapshot| (snapshot.generation, snapshot.replication));
+        let Some((generation, Some(replication))) = volume.or(snapshot) else { return };
+        for replica in &replication.replicas {
+            self.drop_copy(context, id, generation + 1, &replica.placement, None);
+        }
+    }
+
+    /// Orders a node to delete its copy. `replica` is given if the volume lives on.
+    pub(super) fn drop_copy(
+        &mut self,
+        context: &mut Context<'_>,
+        volume: VolumeId,
+        generation: u64,
+        placement: &Placement,
+        replica: Option<ReplicaId>,
+    ) {
+        let Some(cluster) = self.cluster else { return };
+        let Placement { node, pool } = placement.clone();
+        context.desired(&node);
+        let tombstone = Tombstone { cluster, volume, generation, node: node.clone(), pool };
+        self.dropped.entry(node).or_default().insert(volume, Dropped { tombstone, replica });
+    }
+
+    /// Changes the replicas of a volume or snapshot, and the orders of their nodes.
+    pub(super) fn touch_replicas(
+        &mut self,
+        context: &mut Context<'_>,
+        id: VolumeId,
+        change: impl FnOnce(&mut Replication),
+    ) {
+        let change = |replication: &mut Option<Replication>| replication.as_mut().map_or((), change);
+        if self.volumes.contains_key(&id) {
+            self.touch_volume(context, id, |volume| {
+                change(&mut volume.replication);
+                settle_geometry(volume);
+            });
+        } else {
+            self.touch_snapshot(context, id, |snapshot| change(&mut snapshot.replication));
+        }
+        self.reorder(context, id);
+    }
+
+    /// Notes that the orders about a volume or snapshot have changed. The order of a replicated volume lists its snapshots.
+    pub(super) fn reorder(&self, context: &mut Context<'_>, id: VolumeId) {
+        if let Some(volume) = self.volumes.get(&id) {
+            volume.placements().for_each(|placement| context.desired(&placement.node));
+        } else if let Some(snapshot) = self.snapshots.get(&id) {
+            snapshot.placements().for_each(|placement| context.desired(&placement.node));
+            if self.replication(snapshot.source).is_some() {
+                self.reorder(context, snapshot.source);
+            }
+        }
+    }
+
+    /// Raises the generation of a volume or snapshot, and returns the former one.
+    fn raise_generation(&mut self, context: &mut Context<'_>, id: VolumeId, by: u64) -> u64 {
+        let mut former = 0;
+        let mut raise = |generation: &mut u64| (former, *generation) = (*generation, *generation + by);
+        self.touch_volume(context, id, |volume| raise(&mut volume.generation));
+        self.touch_snapshot(context, id, |snapshot| raise(&mut snapshot.generation));
+        former
+    }
+
+    /// The replicated volume of this name.
+    pub(crate) fn replicated(&self, name: &VolumeName) -> Result<(&Volume, &Replication), Refusal> {
+        let volume = self.volume_named(name).ok_or_else(|| Refusal::NoSuchVolume { volume: name.clone() })?;
+        let single = || ReplicaRefusal::NotReplicated { volume: name.clone() };
+        Ok((volume, volume.replication.as_ref().ok_or_else(single)?))
+    }
+
+    fn replica_named(
+        &self,
+        name: &VolumeName,
+        node: &NodeName,
+    ) -> Result<(&Volume, &Replication, &Replica), Refusal> {
+        let (volume, replication) = self.replicated(name)?;
+        let missing = || ReplicaRefusal::NoReplica { volume: name.clone(), node: node.clone() };
+        Ok((volume, replication, replication.on(node).ok_or_else(missing)?))
+    }
+}
+
+/// Compare-and-swap of the in-sync set, for the mirror of the present epoch. Returns true if there is a new version.
+fn swap_set(replication: &mut Replication, mirror: &MirrorReport) -> bool {
+    let Some(request) = &mirror.request else { return false };
+    // A replica that was removed meanwhile does not join.
+    let exists = request.members.iter().any(|id| replication.get(*id).is_some());
+    let current = request.from == replication.set_version || planted!("failover-request-not-compared");
+    if exists && current {
+        mark!("failover-set-committed");
+        replication.commit(&request.members);
+    }
+    exists && current
+}
+
+/// Commits the block size once all members exist, and the size once all have grown. Returns true for a change.
+fn settle_geometry(volume: &mut Volume) -> bool {
+    let Some(replication) = &mut volume.replication else { return false };
+    let before = (replication.block_size, replication.served_size);
+    if replication.block_size.is_none() && replication.members().all(|member| member.internal.provisioned) {
+        replication.block_size = replication.members().filter_map(|member| member.report()?.block_size).min();
+    }
+    if replication.members().all(|member| member.size() >= volume.size) {
+        replication.served_size = volume.size;
+    }
+    before != (replication.block_size, replication.served_size)
+}

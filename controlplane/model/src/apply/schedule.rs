@@ -1,0 +1,170 @@
+//! Decisions of the scheduler. Other commands may have come between, so each step is checked again.
+
+use super::Context;
+use crate::command::Receipt;
+use crate::health::newest_set;
+use crate::ids::VolumeId;
+use crate::node::Problem;
+use crate::placement::Placement;
+use crate::replication::{LinkKey, Replication, Stage};
+use crate::scheduler::{Decision, Step};
+use crate::space::Claim;
+use crate::state::State;
+use crate::volume::{Lifecycle, Volume, VolumeHealth, VolumeObserved};
+use basalt_desired::ReplicaRole;
+use basalt_ids::ReplicaId;
+
+impl State {
+    pub(super) fn schedule(&mut self, context: &mut Context<'_>, decisions: &[Decision]) -> Receipt {
+        for Decision { id, basis, steps } in decisions {
+            if self.basis(*id) == Some(*basis) {
+                steps.iter().for_each(|step| self.take_step(context, *id, step));
+            }
+        }
+        Receipt::Done
+    }
+
+    fn take_step(&mut self, context: &mut Context<'_>, id: VolumeId, step: &Step) {
+        match step {
+            Step::Replicate { key } => {
+                self.replicate_volume(context, id, *key);
+                self.replicate_snapshot(context, id, *key);
+            }
+            Step::Verify => self.verify(context, id),
+            Step::Target { replica, cause } => {
+                if self
+                    .replication(id)
+                    .is_some_and(|known| known.members().any(|member| member.id == *replica))
+                {
+                    self.name_target(context, id, *replica, cause.clone());
+                }
+            }
+            Step::Add { placement } => self.add_replica(context, id, placement),
+            Step::Role { replica, role } => self.touch_replicas(context, id, |replication| {
+                let replica = replication.get_mut(*replica);
+                if let Some(replica) = replica.filter(|replica| replica.role.is_member() == role.is_member())
+                {
+                    replica.role = *role;
+                }
+            }),
+            Step::Remove { replica } => {
+                if self.may_remove(id, *replica) {
+                    self.remove_replicas(context, id, |other| other.id == *replica);
+                }
+            }
+            Step::Copies { count } => self.annotate(context, id, |known| known.internal.copies = *count),
+            Step::Misplaced(problem) => {
+                self.annotate(context, id, |known| known.misplaced.clone_from(problem))
+            }
+            Step::CutLink(problem) => self.annotate(context, id, |known| known.cut_link.clone_from(problem)),
+        }
+    }
+
+    /// Changes a field that no order has.
+    fn annotate(&mut self, context: &mut Context<'_>, id: VolumeId, change: impl Fn(&mut Replication)) {
+        self.touch_volume(context, id, |volume| volume.replication.iter_mut().for_each(&change));
+        self.touch_snapshot(context, id, |snapshot| snapshot.replication.iter_mut().for_each(&change));
+    }
+
+    /// Returns true if the single copy of a volume is to get a mirror, and neither grows nor waits for a snapshot.
+    pub(crate) fn may_replicate(&self, volume: &Volume) -> bool {
+        let steady = |seen: &VolumeObserved| seen.health == VolumeHealth::Online && seen.size == volume.size;
+        volume.spec.replicas > 1
+            && volume.replication.is_none()
+            && volume.lifecycle == Lifecycle::Active
+            && volume.observed.as_ref().is_some_and(steady)
+            && self.snapshots_to_take(volume).next().is_none()
+    }
+
+    fn replicate_volume(&mut self, context: &mut Context<'_>, id: VolumeId, key: LinkKey) {
+        let Some(volume) = self.volumes.get(&id).filter(|volume| self.may_replicate(volume)) else { return };
+        let mut replication = Replication::new(key, Stage::Running, volume.size, None);
+        let first = take_up(&mut replication, &volume.placement, volume.observed.clone());
+        let recovered = context.is_recovered_since(volume.created);
+        self.touch_volume(context, id, |volume| {
+            volume.replication = Some(replication);
+            // A control plane that is recovered from before must not serve this copy alone: the node refuses its generation.
+            volume.generation += 1;
+        });
+        self.name_target(context, id, first, Some(Problem::new("Replicated", "the volume got a mirror")));
+        if recovered {
+            self.doubt_replicas(context, id);
+        }
+    }
+
+    fn replicate_snapshot(&mut self, context: &mut Context<'_>, id: VolumeId, key: LinkKey) {
+        let Some(snapshot) = self.snapshots.get(&id).filter(|snapshot| snapshot.replication.is_none()) else {
+            return;
+        };
+        let Some(source) = self.replication(snapshot.source) else { return };
+        let mut replication = Replication::new(key, Stage::Running, snapshot.size, source.block_size);
+        take_up(&mut replication, &snapshot.placement, snapshot.observed.clone());
+        let recovered = context.is_recovered_since(snapshot.created);
+        self.touch_snapshot(context, id, |snapshot| snapshot.replication = Some(replication));
+        self.reorder(context, id);
+        if recovered {
+            self.doubt_replicas(context, id);
+        }
+    }
+
+    fn verify(&mut self, context: &mut Context<'_>, id: VolumeId) {
+        let (Some(volume), Some(replication)) = (self.volumes.get(&id), self.replication(id)) else { return };
+        let Ok((version, members)) = newest_set(replication, volume.epoch) else { return };
+        self.touch_replicas(context, id, |replication| {
+            replication.commit(&members);
+            replication.set_version = version;
+            replication.internal.stage = Stage::Running;
+        });
+    }
+
+    /// Returns true if a pool can get a new copy of a volume or snapshot.
+    pub(crate) fn may_add(&self, id: VolumeId, placement: &Placement) -> bool {
+        let has_room = |demand| self.room_for(placement, demand, Claim::default()).is_ok();
+        let room = match (self.volumes.get(&id), self.snapshots.get(&id)) {
+            (Some(volume), _) => has_room(volume.demand()),
+            // Every member needs the order of a snapshot before it can be taken.
+            (None, Some(snapshot)) if snapshot.taken_at.is_none() => self.room(placement).is_some(),
+            (None, snapshot) => snapshot.is_some_and(|snapshot| has_room(snapshot.demand())),
+        };
+        let below_limit =
+            self.replication(id).is_some_and(|known| known.replicas.len() < ReplicaId::PER_VOLUME_MAX);
+        room && below_limit && !self.has_copy(&placement.node, id)
+    }
+
+    fn add_replica(&mut self, context: &mut Context<'_>, id: VolumeId, placement: &Placement) {
+        if !self.may_add(id, placement) {
+            return;
+        }
+        let blank = self.volumes.get(&id).is_some_and(|volume| volume.restored_from.is_none());
+        self.touch_replicas(context, id, |replication| {
+            // Blank copies are equal until there is a target.
+            let equal = blank && replication.internal.stage == Stage::Forming;
+            replication.set_version.0 += u64::from(equal);
+            replication
+                .add(placement.clone(), if equal { ReplicaRole::InSync } else { ReplicaRole::OutOfSync });
+        });
+    }
+
+    /// Returns true if a copy can go without harm. Only a target drops its members, and a restore needs its snapshot.
+    pub(crate) fn may_remove(&self, id: VolumeId, replica: ReplicaId) -> bool {
+        let Some(replication) = self.replication(id) else { return false };
+        let Some(replica) = replication.get(replica) else { return false };
+        if !replica.role.is_member() {
+            return replication.target != Some(replica.id) && replication.replicas.len() > 1;
+        }
+        replication.target.is_none()
+            && replication.members().any(|other| other.id != replica.id && !other.is_lost())
+            && (replica.is_lost() || self.restoring(id, replica.node()).is_none())
+    }
+}
+
+/// Makes a copy that exists the first member.
+fn take_up(
+    replication: &mut Replication,
+    placement: &Placement,
+    observed: Option<VolumeObserved>,
+) -> ReplicaId {
+    let replica = replication.add(placement.clone(), ReplicaRole::InSync);
+    (replica.internal.provisioned, replica.internal.observed) = (true, observed);
+    replica.id
+}

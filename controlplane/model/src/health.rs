@@ -1,0 +1,241 @@
+//! Derived fields of volumes and snapshots: health of each copy, paths, state.
+
+use crate::ids::{Epoch, NodeName};
+use crate::node::{Node, Problem};
+use crate::replication::{Replica, Replication, Stage};
+use crate::snapshot::Snapshot;
+use crate::volume::{AnaState, Lifecycle, PathObserved, Volume, VolumeHealth, VolumeObserved, VolumeState};
+use basalt_desired::{Reason, ReplicaRole};
+use basalt_ids::{ReplicaId, SetVersion};
+use std::collections::{BTreeMap, BTreeSet};
+
+type Nodes = BTreeMap<NodeName, Node>;
+
+/// Recomputes the derived fields of a volume. Returns true if one changed.
+pub(crate) fn refresh_volume(volume: &mut Volume, nodes: &Nodes) -> bool {
+    let changed =
+        volume.replication.as_mut().is_some_and(|copies| refresh_replicas(copies, volume.epoch, nodes));
+    let Some(replication) = &volume.replication else {
+        let node = &volume.placement.node;
+        let mut state =
+            single_state(&volume.lifecycle, volume.observed.as_ref(), volume.provisioned, node, nodes);
+        if state == VolumeState::Online && volume.spec.replicas > 1 {
+            let message = "it gets its mirror once no growth or snapshot is under way".to_owned();
+            state = VolumeState::Degraded { reason: "ReplicaMissing".to_owned(), message };
+        }
+        return update(&mut volume.state, state);
+    };
+    let Some(front) = front(replication) else { return changed };
+    let state = volume_state(volume, replication);
+    let observed = front.internal.observed.as_ref().map(|observed| {
+        let shortfall = |member: &Replica| member.internal.observed.as_ref()?.shortfall.clone();
+        VolumeObserved {
+            size: observed.size.min(replication.served_size),
+            shortfall: shortfall(front).or_else(|| replication.online_members().find_map(shortfall)),
+            paths: paths(replication, volume.epoch),
+            replica: None,
+            ..observed.clone()
+        }
+    });
+    changed
+        | update(&mut volume.placement, front.placement.clone())
+        | update(&mut volume.observed, observed)
+        | update(&mut volume.state, state)
+}
+
+/// Recomputes the derived fields of a snapshot. Returns true if one changed.
+pub(crate) fn refresh_snapshot(snapshot: &mut Snapshot, nodes: &Nodes) -> bool {
+    let Some(replication) = &mut snapshot.replication else {
+        let (node, taken) = (&snapshot.placement.node, snapshot.taken_at.is_some());
+        let state = single_state(&snapshot.lifecycle, snapshot.observed.as_ref(), taken, node, nodes);
+        return update(&mut snapshot.state, state);
+    };
+    let changed = refresh_replicas(replication, snapshot.epoch, nodes);
+    let Some(front) = front(replication) else { return changed };
+    let state = match () {
+        () if snapshot.lifecycle == Lifecycle::Released => VolumeState::Released,
+        () if snapshot.taken_at.is_none() => VolumeState::Creating,
+        () => front.health.clone().into(),
+    };
+    let observed = front.internal.observed.clone().map(|seen| VolumeObserved { replica: None, ..seen });
+    changed
+        | update(&mut snapshot.placement, front.placement.clone())
+        | update(&mut snapshot.observed, observed)
+        | update(&mut snapshot.state, state)
+}
+
+/// Newest in-sync set among the control plane's and those that the replicas have stored.
+///
+/// # Errors
+/// Reason why a still newer one may exist. Any silent replica may have been the only member in the end.
+pub(crate) fn newest_set(
+    replication: &Replication,
+    epoch: Epoch,
+) -> Result<(SetVersion, BTreeSet<ReplicaId>), String> {
+    let mut newest = (replication.set_version, replication.members().map(|member| member.id).collect());
+    for replica in replication.replicas.iter().filter(|replica| !replica.is_lost()) {
+        let silent = || format!("node {} has not said which set its replica has stored", replica.node());
+        let stored = replica.stored(epoch).ok_or_else(silent)?;
+        if stored.version > newest.0 && !stored.members.is_empty() {
+            newest = (stored.version, stored.members.clone());
+        }
+    }
+    let (version, members): &(_, BTreeSet<_>) = &newest;
+    match members.iter().find(|id| replication.get(**id).is_none_or(Replica::is_lost)) {
+        Some(id) => Err(format!("replica {id}, a member of set version {version}, is lost or unknown")),
+        None => Ok(newest),
+    }
+}
+
+/// State of a volume or snapshot with a single copy.
+fn single_state(
+    lifecycle: &Lifecycle,
+    observed: Option<&VolumeObserved>,
+    reported_once: bool,
+    node: &NodeName,
+    nodes: &Nodes,
+) -> VolumeState {
+    let live = nodes.get(node).is_some_and(|node| node.liveness.is_live());
+    match (lifecycle, observed) {
+        (Lifecycle::Deleting(_), _) => VolumeState::Deleting,
+        (Lifecycle::Released, _) => VolumeState::Released,
+        (Lifecycle::Active, Some(observed)) if live => observed.health.clone().into(),
+        (Lifecycle::Active, Some(_)) if reported_once => VolumeHealth::not_connected(node).into(),
+        (Lifecycle::Active, _) => VolumeState::Creating,
+    }
+}
+
+fn update<T: PartialEq>(field: &mut T, value: T) -> bool {
+    let differs = *field != value;
+    *field = value;
+    differs
+}
+
+/// Replica that stands for all: the target's, else the best member.
+fn front(replication: &Replication) -> Option<&Replica> {
+    let rank = |replica: &&Replica| (!replica.role.is_member(), !replica.is_online(), replica.is_lost());
+    replication.target_replica().or_else(|| replication.replicas.iter().min_by_key(rank))
+}
+
+fn refresh_replicas(replication: &mut Replication, epoch: Epoch, nodes: &Nodes) -> bool {
+    let mirror = replication.mirror(epoch).map(|mirror| (mirror.rebuilds.clone(), mirror.failures.clone()));
+    let (rebuilds, mut failures) = mirror.unwrap_or_default();
+    let mut changed = false;
+    for replica in &mut replication.replicas {
+        let health = replica_health(replica, nodes.get(replica.node()));
+        let progress = rebuilds.get(&replica.id).copied().filter(|_| replica.role == ReplicaRole::Rebuilding);
+        changed |= update(&mut replica.health, health)
+            | update(&mut replica.progress, progress)
+            | update(&mut replica.failure, failures.remove(&replica.id));
+    }
+    changed
+}
+
+fn replica_health(replica: &Replica, node: Option<&Node>) -> VolumeHealth {
+    let (name, pool) = (replica.node(), &replica.placement.pool);
+    let Some(node) = node.filter(|node| !node.is_lost(pool)) else {
+        let message = format!("the disks of pool {pool} of node {name} were declared lost");
+        return VolumeHealth::Faulted { reason: "Abandoned".to_owned(), message };
+    };
+    match replica.internal.observed.as_ref().map(|observed| observed.health.clone()) {
+        Some(lost @ VolumeHealth::Faulted { .. }) if replica.internal.provisioned => lost,
+        _ if !node.liveness.is_live() => VolumeHealth::not_connected(name),
+        Some(VolumeHealth::Faulted { reason, message }) => VolumeHealth::Unavailable { reason, message },
+        // The copy of a released volume is whole.
+        Some(VolumeHealth::Unavailable { reason, .. }) if reason == Reason::NotServed.as_str() => {
+            VolumeHealth::Online
+        }
+        health => health.unwrap_or(VolumeHealth::Creating),
+    }
+}
+
+/// Paths of all replicas, the target's first.
+fn paths(replication: &Replication, epoch: Epoch) -> Vec<PathObserved> {
+    let standbys = replication.replicas.iter().filter(|replica| Some(replica.id) != replication.target);
+    let mut paths = Vec::new();
+    for replica in replication.target_replica().into_iter().chain(standbys) {
+        let serves = Some(replica.id) == replication.target && replication.serves(epoch);
+        let ana = if serves { AnaState::Optimized } else { AnaState::Inaccessible };
+        let reported = replica.internal.observed.iter().flat_map(|observed| &observed.paths);
+        paths.extend(reported.map(|path| PathObserved { ana, ..path.clone() }));
+    }
+    paths
+}
+
+fn volume_state(volume: &Volume, replication: &Replication) -> VolumeState {
+    let unavailable = |reason: &str, message| VolumeState::Unavailable { reason: reason.to_owned(), message };
+    let remedy =
+        || format!("`kubectl basalt volume recover {}` lists the copies to choose from", volume.name);
+    if volume.lifecycle == Lifecycle::Released {
+        return VolumeState::Released;
+    }
+    if replication.internal.stage == Stage::Verifying
+        && let Err(why) = newest_set(replication, volume.epoch)
+    {
+        let message =
+            format!("the control plane was recovered and may not know the in-sync set: {why}; {}", remedy());
+        return unavailable("SetUnverified", message);
+    }
+    if !volume.provisioned && replication.members().any(|member| member.trouble().is_none()) {
+        return VolumeState::Creating;
+    }
+    if let Some(purged) = replication.members().next().filter(|_| replication.is_purged()) {
+        return purged.health.clone().into();
+    }
+    if replication.is_lost() {
+        let message =
+            format!("all in-sync replicas are lost ({}); {}", describe(replication.members()), remedy());
+        return VolumeState::Faulted { reason: "InSyncReplicasLost".to_owned(), message };
+    }
+    if replication.online_members().next().is_none() {
+        let message = format!("no in-sync replica is in service ({})", describe(replication.members()));
+        return unavailable("NoInSyncReplica", message);
+    }
+    let Some(target) = replication.target_replica() else {
+        return unavailable("FailingOver", "a target is being chosen".to_owned());
+    };
+    if !target.is_online() {
+        return unavailable("FailingOver", format!("the target is out of service ({})", describe([target])));
+    }
+    if !replication.serves(volume.epoch) {
+        return unavailable("FailingOver", format!("node {} is taking over as the target", target.node()));
+    }
+    match shortage(replication, volume.spec.replicas) {
+        Some(Problem { reason, message }) => VolumeState::Degraded { reason, message },
+        None => VolumeState::Online,
+    }
+}
+
+/// Reason why fewer replicas are in sync than are wanted.
+fn shortage(replication: &Replication, wanted: u8) -> Option<Problem> {
+    let in_sync = replication.online_members().count();
+    if in_sync >= wanted.into() {
+        return None;
+    }
+    let others =
+        || replication.replicas.iter().filter(|replica| !(replica.role.is_member() && replica.is_online()));
+    let rebuilds = |replica: &Replica| replica.role == ReplicaRole::Rebuilding && replica.trouble().is_none();
+    let (reason, detail) = match &replication.misplaced {
+        _ if others().any(rebuilds) => ("Rebuilding", describe(others())),
+        _ if others().any(|replica| replica.trouble().is_some()) => {
+            ("ReplicaUnavailable", describe(others()))
+        }
+        _ if others().next().is_some() => ("RebuildQueued", describe(others())),
+        Some(problem) => ("ReplicaMissing", problem.message.clone()),
+        None => ("ReplicaMissing", "a replica is being placed".to_owned()),
+    };
+    Some(Problem::new(reason, format!("{in_sync} of {wanted} replicas are in sync ({detail})")))
+}
+
+/// Replicas that do not serve, in words.
+fn describe<'a>(replicas: impl IntoIterator<Item = &'a Replica>) -> String {
+    let words = |replica: &Replica| {
+        let state = replica.trouble().unwrap_or(match replica.role {
+            _ if !replica.is_online() => "being created or opened",
+            ReplicaRole::Rebuilding => "being rebuilt",
+            _ => "queued for a rebuild",
+        });
+        format!("{}: {state}", replica.node())
+    };
+    replicas.into_iter().map(words).collect::<Vec<_>>().join("; ")
+}

@@ -1,0 +1,107 @@
+//! Index that is derived from the rest of the state.
+
+use crate::ids::{NodeName, RequestId, Revision, SnapshotName, VolumeId, VolumeName};
+use crate::placement::Placement;
+use crate::replication::Replication;
+use crate::scheduler::Lane;
+use crate::snapshot::Snapshot;
+use crate::space::Claim;
+use crate::volume::{Lifecycle, Volume};
+use basalt_desired::ReplicaRole;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Lookup tables and sums. No entry is empty, so that an index equals one that is built anew.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Index {
+    pub(crate) by_name: BTreeMap<VolumeName, VolumeId>,
+    pub(crate) by_node: BTreeMap<NodeName, BTreeSet<VolumeId>>,
+    pub(crate) snapshots_by_name: BTreeMap<SnapshotName, VolumeId>,
+    pub(crate) snapshots_by_node: BTreeMap<NodeName, BTreeSet<VolumeId>>,
+    pub(crate) snapshots_by_source: BTreeMap<VolumeId, BTreeSet<VolumeId>>,
+    pub(crate) claims: BTreeMap<Placement, Claim>,
+    /// Replicated volumes of which a node is the target, or is likely to be.
+    pub(crate) targets: BTreeMap<NodeName, u32>,
+    /// Rebuilds that are admitted.
+    pub(crate) rebuilds: BTreeMap<(Lane, NodeName), u32>,
+    pub(crate) expiry: BTreeMap<Revision, RequestId>,
+}
+
+impl Index {
+    /// Adds a volume.
+    pub(crate) fn add(&mut self, volume: &Volume) {
+        if volume.lifecycle != Lifecycle::Released {
+            self.by_name.insert(volume.name.clone(), volume.id);
+        }
+        for placement in volume.placements() {
+            edit(&mut self.by_node, &placement.node, |ids| ids.insert(volume.id));
+            edit(&mut self.claims, placement, |claims| claims.add(volume.claim_on(&placement.node)));
+        }
+        self.count_work(volume.replication.as_ref(), Lane::Destination, |count| *count += 1);
+    }
+
+    /// Takes a volume out; it must be as it was when it was added.
+    pub(crate) fn remove(&mut self, volume: &Volume) {
+        if volume.lifecycle != Lifecycle::Released {
+            self.by_name.remove(&volume.name);
+        }
+        for placement in volume.placements() {
+            edit(&mut self.by_node, &placement.node, |ids| ids.remove(&volume.id));
+            edit(&mut self.claims, placement, |claims| claims.remove(volume.claim_on(&placement.node)));
+        }
+        self.count_work(volume.replication.as_ref(), Lane::Destination, |count| *count -= 1);
+    }
+
+    /// Adds a snapshot.
+    pub(crate) fn add_snapshot(&mut self, snapshot: &Snapshot) {
+        if snapshot.lifecycle != Lifecycle::Released {
+            self.snapshots_by_name.insert(snapshot.name.clone(), snapshot.id);
+        }
+        edit(&mut self.snapshots_by_source, &snapshot.source, |ids| ids.insert(snapshot.id));
+        for placement in snapshot.placements() {
+            edit(&mut self.snapshots_by_node, &placement.node, |ids| ids.insert(snapshot.id));
+            edit(&mut self.claims, placement, |claims| claims.add(snapshot.claim()));
+        }
+        self.count_work(snapshot.replication.as_ref(), Lane::Snapshot, |count| *count += 1);
+    }
+
+    /// Takes a snapshot out; it must be as it was when it was added.
+    pub(crate) fn remove_snapshot(&mut self, snapshot: &Snapshot) {
+        if snapshot.lifecycle != Lifecycle::Released {
+            self.snapshots_by_name.remove(&snapshot.name);
+        }
+        edit(&mut self.snapshots_by_source, &snapshot.source, |ids| ids.remove(&snapshot.id));
+        for placement in snapshot.placements() {
+            edit(&mut self.snapshots_by_node, &placement.node, |ids| ids.remove(&snapshot.id));
+            edit(&mut self.claims, placement, |claims| claims.remove(snapshot.claim()));
+        }
+        self.count_work(snapshot.replication.as_ref(), Lane::Snapshot, |count| *count -= 1);
+    }
+
+    fn count_work(&mut self, replication: Option<&Replication>, lane: Lane, count: fn(&mut u32)) {
+        let Some(replication) = replication else { return };
+        let target = replication.target_replica();
+        if let Some(target) = target.or(replication.replicas.first()).filter(|_| lane != Lane::Snapshot) {
+            edit(&mut self.targets, target.node(), count);
+        }
+        for replica in replication.replicas.iter().filter(|replica| replica.role == ReplicaRole::Rebuilding) {
+            edit(&mut self.rebuilds, &(lane, replica.node().clone()), count);
+            if let Some(target) = target {
+                edit(&mut self.rebuilds, &(Lane::Source, target.node().clone()), count);
+            }
+        }
+    }
+}
+
+/// Changes the entry of a map in which an absent one stands for the default.
+pub(crate) fn edit<K: Ord + Clone, V: Default + PartialEq, R>(
+    map: &mut BTreeMap<K, V>,
+    key: &K,
+    change: impl FnOnce(&mut V) -> R,
+) -> R {
+    let value = map.entry(key.clone()).or_default();
+    let result = change(value);
+    if *value == V::default() {
+        map.remove(key);
+    }
+    result
+}

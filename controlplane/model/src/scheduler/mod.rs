@@ -1,0 +1,211 @@
+//! Scheduler of the leader: names targets, places and removes replicas, admits rebuilds (docs/control-plane-replication.md).
+//!
+//! A volume or snapshot is reviewed when it or one of its nodes changes, and when one of its timers ends. Timers are the leader's alone: a new
+//! leader begins them anew. No write depends on them, as epochs and leases make every choice of a member safe.
+
+mod decision;
+mod rebuilds;
+mod repair;
+mod snapshots;
+mod target;
+mod timers;
+
+pub use decision::Decision;
+pub(crate) use decision::Step;
+pub(crate) use rebuilds::Lane;
+
+use crate::compose::new_key;
+use crate::ids::{NodeName, VolumeId};
+use crate::placement::Placement;
+use crate::replication::Replication;
+use crate::space::Claim;
+use crate::state::{Change, State};
+use basalt_clock::SeededRandom;
+use rebuilds::Rebuild;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+use timers::Timers;
+
+/// Most reviews in one call; the next call goes on.
+const REVIEWS_MAX: usize = 2_048;
+/// Most decisions in one command.
+const DECISIONS_MAX: usize = 512;
+/// Time after which a volume is reviewed again whose decision may have been outdated or lost.
+const AGAIN: Duration = Duration::from_millis(250);
+
+/// Work queues and timers of one term of a leader.
+#[derive(Debug, Default)]
+pub struct Scheduler {
+    /// Nodes whose daemons were heard a moment ago.
+    heard: BTreeSet<NodeName>,
+    /// Volumes to review first, as their hosts may wait.
+    urgent: BTreeSet<VolumeId>,
+    /// Volumes and snapshots to review after those.
+    routine: BTreeSet<VolumeId>,
+    /// Notes about the volumes and snapshots that wait for something.
+    notes: BTreeMap<VolumeId, Notes>,
+    /// Next timer of each of them.
+    alarms: BTreeSet<(Duration, VolumeId)>,
+    /// Rebuilds that wait for admission, the most needed first.
+    queue: BTreeSet<Rebuild>,
+}
+
+/// Memory about one volume or snapshot between its reviews.
+#[derive(Debug, Default)]
+struct Notes {
+    timers: Timers,
+    /// Epochs in a row that did not last.
+    retries: u32,
+    /// Searches in a row that found no pool.
+    failed_searches: u32,
+    /// Entries in the queue of rebuilds.
+    queued: Vec<Rebuild>,
+}
+
+/// Effects of the decisions that are not applied yet.
+struct Batch {
+    reserved: BTreeMap<Placement, Claim>,
+    /// Targets that each node gains.
+    targets: BTreeMap<NodeName, u32>,
+    /// Searches for a pool so far.
+    searches: u32,
+}
+
+/// Review of one replicated volume or snapshot.
+struct Review<'a> {
+    state: &'a State,
+    heard: &'a BTreeSet<NodeName>,
+    id: VolumeId,
+    replication: &'a Replication,
+    batch: &'a mut Batch,
+    notes: &'a mut Notes,
+    steps: Vec<Step>,
+}
+
+impl Scheduler {
+    /// Scheduler that has everything to review and has heard no node yet.
+    pub fn new(state: &State) -> Self {
+        let mut scheduler = Self::default();
+        scheduler.note(state, &[Change::Cluster]);
+        scheduler
+    }
+
+    /// Notes the changes of a command that was applied.
+    pub fn note(&mut self, state: &State, changes: &[Change]) {
+        for change in changes {
+            match change {
+                Change::Cluster => self.routine.extend(state.volumes.keys().chain(state.snapshots.keys())),
+                Change::Node(node) => self.routine.extend(state.ids_on(node)),
+                Change::Volume(id) | Change::VolumeRemoved(id, _) => {
+                    self.urgent.insert(*id);
+                    self.routine.extend(state.snapshots_of(*id).map(|snapshot| snapshot.id));
+                }
+                Change::Snapshot(id) | Change::SnapshotRemoved(id, _) => {
+                    self.routine.insert(*id);
+                }
+                Change::NodeRemoved(node) => {
+                    self.heard.remove(node);
+                }
+                Change::Member(_) | Change::MemberRemoved(_) | Change::Desired(_) => {}
+            }
+        }
+    }
+
+    /// Notes whether the daemon of a node is heard.
+    pub fn hear(&mut self, state: &State, node: &NodeName, heard: bool) {
+        if heard && !self.heard.contains(node) {
+            self.heard.insert(node.clone());
+            self.routine.extend(state.ids_on(node));
+        } else if !heard && self.heard.remove(node) {
+            self.urgent.extend(state.ids_on(node));
+        }
+    }
+
+    /// Returns true if a review is due. `now` is the running time of this leader.
+    pub fn has_work(&self, now: Duration) -> bool {
+        !self.urgent.is_empty()
+            || !self.routine.is_empty()
+            || self.alarms.first().is_some_and(|(due, _)| *due <= now)
+    }
+
+    /// Makes the next batch of decisions, for [`Body::Schedule`](crate::Body::Schedule). Call it once the batch before is applied or lost.
+    /// `reserved` is the space of commands that are proposed and not applied yet.
+    pub fn decide(
+        &mut self,
+        state: &State,
+        now: Duration,
+        reserved: BTreeMap<Placement, Claim>,
+        random: &mut SeededRandom,
+    ) -> Vec<Decision> {
+        while let Some((_, id)) = self.alarms.first().filter(|(due, _)| *due <= now) {
+            self.urgent.insert(*id);
+            self.alarms.pop_first();
+        }
+        let mut batch = Batch { reserved, targets: BTreeMap::new(), searches: 0 };
+        let mut decisions = Vec::new();
+        for _ in 0..REVIEWS_MAX {
+            let Some(id) = self.urgent.pop_first().or_else(|| self.routine.pop_first()) else { break };
+            self.routine.remove(&id);
+            let steps = self.review(state, id, now, &mut batch, random);
+            decisions.extend(Decision::new(state, id, steps));
+            if decisions.len() == DECISIONS_MAX {
+                break;
+            }
+        }
+        let admitted = rebuilds::admit(state, &self.queue).take(DECISIONS_MAX - decisions.len());
+        decisions.extend(admitted);
+        self.alarms.extend(decisions.iter().map(|decision| (now + AGAIN, decision.id)));
+        decisions
+    }
+
+    fn review(
+        &mut self,
+        state: &State,
+        id: VolumeId,
+        now: Duration,
+        batch: &mut Batch,
+        random: &mut SeededRandom,
+    ) -> Vec<Step> {
+        let mut notes = self.notes.remove(&id).unwrap_or_default();
+        if let Some(due) = notes.timers.alarm() {
+            self.alarms.remove(&(due, id));
+        }
+        for rebuild in notes.queued.drain(..) {
+            self.queue.remove(&rebuild);
+        }
+        notes.timers.begin(now);
+        let steps = match state.replication(id) {
+            None => first_mirror(state, id, &mut notes.timers, random).into_iter().collect(),
+            Some(replication) => {
+                let (heard, notes) = (&self.heard, &mut notes);
+                let mut review = Review { state, heard, id, replication, batch, notes, steps: Vec::new() };
+                match (state.volumes.get(&id), state.snapshots.get(&id)) {
+                    (Some(volume), _) => review.volume(volume),
+                    (None, Some(snapshot)) => review.snapshot(snapshot),
+                    (None, None) => {}
+                }
+                review.steps
+            }
+        };
+        self.alarms.extend(notes.timers.alarm().map(|due| (due, id)));
+        self.queue.extend(notes.queued.iter().cloned());
+        if !(notes.timers.is_idle() && notes.queued.is_empty() && steps.is_empty()) {
+            self.notes.insert(id, notes);
+        }
+        steps
+    }
+}
+
+/// Step that makes a single copy the first replica: of a volume whose count was raised, then of its snapshots.
+fn first_mirror(state: &State, id: VolumeId, timers: &mut Timers, random: &mut SeededRandom) -> Option<Step> {
+    if let Some(volume) = state.volumes.get(&id) {
+        if volume.spec.replicas > 1 && state.snapshots_to_take(volume).next().is_some() {
+            timers.wake_in(AGAIN);
+        }
+        return state.may_replicate(volume).then(|| Step::Replicate { key: new_key(random) });
+    }
+    let snapshot =
+        state.snapshots.get(&id).filter(|snapshot| snapshot.taken_at.is_some() && !snapshot.is_going())?;
+    let source = state.replication(snapshot.source).filter(|source| source.block_size.is_some())?;
+    Some(Step::Replicate { key: source.internal.key })
+}

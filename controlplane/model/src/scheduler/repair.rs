@@ -1,0 +1,281 @@
+//! Number and places of a volume's replicas: the keepers are chosen, missing ones are added, and the others go once redundancy is back.
+
+use super::target::missing_host;
+use super::timers::{Condition, back_off};
+use super::{AGAIN, Review, Step};
+use crate::health::newest_set;
+use crate::ids::{Epoch, NodeName, RunningTime};
+use crate::node::Problem;
+use crate::placement::{self, Demand, Placement, Selector, Spread};
+use crate::replication::{Replica, Stage};
+use crate::volume::{Lifecycle, Volume, VolumeHealth};
+use basalt_clock::planted;
+use basalt_desired::ReplicaRole;
+use basalt_ids::ReplicaId;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+/// Time after which a new replica is replaced that its node does not create.
+const CREATION: Duration = Duration::from_secs(30);
+/// First and longest delay after a search that found no pool.
+const SEARCH: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(16));
+/// Most searches of one batch, as each looks at all pools. Further ones are put off.
+const SEARCHES_MAX: u32 = 128;
+
+/// Copies that a volume or snapshot should have.
+pub(super) struct Goal<'a> {
+    pub(super) count: usize,
+    pub(super) demand: Demand,
+    pub(super) selector: &'a Selector,
+    pub(super) spread_label: Option<&'a str>,
+    pub(super) replace_after: RunningTime,
+    /// True if the creation of a copy moves data, and may take any time.
+    pub(super) copies_data: bool,
+}
+
+impl Review<'_> {
+    pub(super) fn volume(&mut self, volume: &Volume) {
+        let replication = self.replication;
+        if replication.internal.stage == Stage::Verifying {
+            return self.steps.extend(newest_set(replication, volume.epoch).ok().map(|_| Step::Verify));
+        }
+        if volume.lifecycle != Lifecycle::Active {
+            // Nothing is rebuilt without a mirror.
+            if replication.online_members().next().is_some() {
+                self.remove(Replica::is_lost);
+            }
+            return;
+        }
+        let policy = &volume.spec.replica_policy;
+        let goal = Goal {
+            count: volume.spec.replicas.into(),
+            demand: volume.demand(),
+            selector: &volume.spec.selector,
+            spread_label: policy.spread_label.as_deref(),
+            replace_after: policy.replace_after.unwrap_or(self.state.repair.replace_after),
+            copies_data: (volume.restored_from.is_some() && !volume.provisioned)
+                || self.state.snapshots_of(volume.id).next().is_some(),
+        };
+        let keepers = self.keepers(&goal);
+        if self.choose_target(volume, &keepers) {
+            return;
+        }
+        if replication.internal.stage == Stage::Forming {
+            if !keepers.is_empty() {
+                self.remove(|replica| !keepers.contains(&replica.id));
+            }
+            if !goal.copies_data {
+                self.place(&goal, &keepers, None);
+            }
+            return;
+        }
+        let has_source = replication.serves(volume.epoch)
+            && replication.block_size.is_some()
+            && replication.target_replica().is_some_and(Replica::is_online);
+        self.queue_rebuilds(volume, &keepers, has_source);
+        if has_source {
+            self.retire(volume.epoch, &goal, &keepers);
+            self.place(&goal, &keepers, self.stranded_host(&keepers));
+        }
+    }
+
+    /// Replicas that are to stay, at most as many as are wanted: one of each zone first, and the most useful first.
+    pub(super) fn keepers(&mut self, goal: &Goal<'_>) -> Vec<ReplicaId> {
+        let (state, replication) = (self.state, self.replication);
+        let stays = |replica: &&Replica| {
+            let drained =
+                state.nodes.get(replica.node()).is_some_and(|node| node.is_drained(&replica.placement.pool));
+            !self.is_overdue(replica, goal) && !replica.is_lost() && !drained
+        };
+        let mut ranked: Vec<&Replica> = replication.replicas.iter().filter(stays).collect();
+        ranked.sort_by_key(|replica| {
+            let troubled =
+                matches!(replica.health, VolumeHealth::Unavailable { .. }) || !self.has_pool(replica);
+            let standby = Some(replica.id) != replication.target;
+            (troubled, !replica.role.is_member(), replica.role == ReplicaRole::Leaving, standby)
+        });
+        let mut zones = BTreeSet::new();
+        let (first, others): (Vec<&Replica>, Vec<_>) = ranked
+            .into_iter()
+            .partition(|replica| zones.insert(state.zone(&replica.placement, goal.spread_label)));
+        first.into_iter().chain(others).take(goal.count).map(|replica| replica.id).collect()
+    }
+
+    /// Returns true if a replica has been of no use for so long that it is replaced.
+    fn is_overdue(&mut self, replica: &Replica, goal: &Goal<'_>) -> bool {
+        let patience = Duration::from_millis(goal.replace_after.0);
+        let usable = match replica.role.is_member() {
+            true => self.has_pool(replica),
+            false => self.has_room(replica, goal.demand) && replica.size() >= self.replication.served_size,
+        };
+        let (away, failing) = (Condition::Away(replica.id), Condition::Failing(replica.id));
+        let timers = &mut self.notes.timers;
+        match replica.health {
+            VolumeHealth::Creating => !goal.copies_data && timers.lasted(away, patience.max(CREATION)),
+            VolumeHealth::Online if usable => {
+                // A failure from before the replica's return says nothing until a rebuild has tried again.
+                let tried = replica.role == ReplicaRole::Rebuilding || timers.held(&failing);
+                replica.failure.is_some() && tried && timers.lasted(failing, patience)
+            }
+            _ if replica.internal.provisioned => timers.lasted(away, patience),
+            _ => timers.lasted(away, patience.min(CREATION)),
+        }
+    }
+
+    /// Lets the other replicas go once all keepers are in sync and have stored that. A lost copy goes at once, to free its node for a new one.
+    fn retire(&mut self, epoch: Epoch, goal: &Goal<'_>, keepers: &[ReplicaId]) {
+        let replication = self.replication;
+        let whole = self.is_whole(goal, keepers) || planted!("failover-copy-deleted-early");
+        let goes = |replica: &Replica| whole && !keepers.contains(&replica.id);
+        for member in replication.members() {
+            let leaves = goes(member) && Some(member.id) != replication.target;
+            self.assign(member, if leaves { ReplicaRole::Leaving } else { ReplicaRole::InSync });
+        }
+        if self.is_settled(epoch) {
+            // At the limit the least useful copy makes way.
+            let crowded =
+                replication.replicas.len() >= ReplicaId::PER_VOLUME_MAX && keepers.len() < goal.count;
+            let stale =
+                |replica: &&Replica| crowded && !replica.role.is_member() && !keepers.contains(&replica.id);
+            let oldest =
+                replication.replicas.iter().filter(stale).min_by_key(|replica| replica.in_sync_until);
+            self.remove(|replica| {
+                goes(replica) || replica.is_lost() || oldest.is_some_and(|old| old.id == replica.id)
+            });
+        }
+    }
+
+    /// Problem of a host that keeps the target with a replica that is to go.
+    fn stranded_host(&self, keepers: &[ReplicaId]) -> Option<Problem> {
+        let target = self.replication.target_replica().filter(|target| !keepers.contains(&target.id))?;
+        let stays = self.successors().filter(|member| keepers.contains(&member.id));
+        let (host, to) = stays.map(|member| Some((missing_host(target, member)?, member.node()))).min()??;
+        let message =
+            format!("the target stays on node {} until host {host} connects to node {to} too", target.node());
+        Some(Problem::new("HostLacksPath", message))
+    }
+
+    /// Adds a replica if one is missing or two share a zone. Notes why that fails, or else the `other` problem.
+    pub(super) fn place(&mut self, goal: &Goal<'_>, keepers: &[ReplicaId], other: Option<Problem>) {
+        let (state, id, replication) = (self.state, self.id, self.replication);
+        let kept = replication.replicas.iter().filter(|replica| keepers.contains(&replica.id));
+        let spread = Spread::of(state, goal.spread_label, kept.map(|replica| &replica.placement));
+        let missing = keepers.len() < goal.count;
+        let shared = goal.spread_label.filter(|_| spread.zones() < keepers.len());
+        if !missing && shared.is_none() {
+            self.notes.failed_searches = 0;
+            return self.explain(other);
+        }
+        if replication.replicas.len() >= ReplicaId::PER_VOLUME_MAX || !self.may_search() {
+            return;
+        }
+        // The copies of its snapshots follow.
+        let mut demand = goal.demand;
+        state
+            .snapshots_of(id)
+            .for_each(|snapshot| demand.size.0 = demand.size.0.saturating_add(snapshot.footprint.0));
+        let selector = Selector { node: None, ..goal.selector.clone() };
+        let free = |node: &NodeName, _: &_| !state.has_copy(node, id);
+        let found = placement::place_replica(state, &selector, demand, &self.batch.reserved, &spread, free);
+        let problem = match found {
+            Ok(placement) if missing || spread.is_new(state, &placement) => {
+                return self.add(placement, demand);
+            }
+            Err(no_fit) if missing => {
+                Problem::new("NoPoolFits", format!("a replica is needed on another node, and {no_fit}"))
+            }
+            _ => {
+                let label = shared.unwrap_or_default();
+                Problem::new(
+                    "ZoneShared",
+                    format!(
+                        "replicas share a zone: no pool with another value of label {label} can take one"
+                    ),
+                )
+            }
+        };
+        self.search_failed();
+        self.explain(Some(problem));
+    }
+
+    /// Returns true if the back-off is over and the batch has time for a search.
+    pub(super) fn may_search(&mut self) -> bool {
+        if self.notes.failed_searches > 0 && !self.backed_off() {
+            return false;
+        }
+        self.batch.searches += 1;
+        if self.batch.searches > SEARCHES_MAX {
+            self.notes.timers.wake_in(AGAIN);
+        }
+        self.batch.searches <= SEARCHES_MAX
+    }
+
+    pub(super) fn search_failed(&mut self) {
+        self.notes.failed_searches = self.notes.failed_searches.saturating_add(1);
+        self.backed_off();
+    }
+
+    fn backed_off(&mut self) -> bool {
+        let failures = self.notes.failed_searches;
+        self.notes.timers.lasted(Condition::Search(failures), back_off(SEARCH.0, failures - 1, SEARCH.1))
+    }
+
+    pub(super) fn add(&mut self, placement: Placement, demand: Demand) {
+        self.notes.failed_searches = 0;
+        self.batch
+            .reserved
+            .entry(placement.clone())
+            .or_default()
+            .add(self.state.claim_of(&placement, demand));
+        self.steps.push(Step::Add { placement });
+    }
+
+    /// Removes the chosen replicas, as far as they can go.
+    pub(super) fn remove(&mut self, goes: impl Fn(&Replica) -> bool) {
+        let (state, id) = (self.state, self.id);
+        let going = self
+            .replication
+            .replicas
+            .iter()
+            .filter(|replica| goes(replica) && state.may_remove(id, replica.id));
+        self.steps.extend(going.map(|replica| Step::Remove { replica: replica.id }));
+    }
+
+    pub(super) fn assign(&mut self, replica: &Replica, role: ReplicaRole) {
+        if replica.role != role {
+            self.steps.push(Step::Role { replica: replica.id, role });
+        }
+    }
+
+    pub(super) fn explain(&mut self, problem: Option<Problem>) {
+        if problem != self.replication.misplaced {
+            self.steps.push(Step::Misplaced(problem));
+        }
+    }
+
+    /// Returns true if the keepers alone give full redundancy.
+    pub(super) fn is_whole(&self, goal: &Goal<'_>, keepers: &[ReplicaId]) -> bool {
+        let sound = |member: &&Replica| {
+            keepers.contains(&member.id) && self.is_present(member) && member.failure.is_none()
+        };
+        self.replication.members().filter(sound).count() >= goal.count
+    }
+
+    /// Returns true if all members have stored the present set, and the mirror wants no other.
+    pub(super) fn is_settled(&self, epoch: Epoch) -> bool {
+        let mirror = self.replication.mirror(epoch);
+        mirror.is_some_and(|mirror| {
+            mirror.stored_version == self.replication.set_version && mirror.request.is_none()
+        })
+    }
+
+    /// Returns true if a copy is in service and its daemon is heard.
+    pub(super) fn is_present(&self, replica: &Replica) -> bool {
+        replica.is_online() && self.heard.contains(replica.node())
+    }
+
+    /// Returns true if the pool of a copy takes changes.
+    pub(super) fn has_pool(&self, replica: &Replica) -> bool {
+        self.state.nodes.get(replica.node()).is_some_and(|node| node.has_online(&replica.placement.pool))
+    }
+}
