@@ -45,6 +45,7 @@ fn desired_state_with_tombstone() {
                 generation: 2,
                 node: "n".into(),
                 pool: "p".into(),
+                replica: None,
             }],
             ..node::DesiredState::default()
         })),
@@ -86,6 +87,7 @@ fn create_volume() {
             reclaim_policy: api::ReclaimPolicy::Retain.into(),
             source_snapshot: String::new(),
             read_only: false,
+            replica_policy: None,
         }),
         adopt_volume_id: String::new(),
     };
@@ -141,4 +143,59 @@ fn a_founder_and_a_refusal() {
     golden(&peer::Announcement { id: 1, founds: true, ..peer::Announcement::default() }, "08013801");
     let refusal = peer::PeerMessage { from: 1, to: 2, ..peer::PeerMessage::default() };
     golden(&peer::SendResponse { received: 1, refusal: Some(refusal) }, "0801120410012002");
+}
+
+#[test]
+fn a_replica_is_ordered() {
+    let role = api::ReplicaRole::Rebuilding.into();
+    let replication = Some(node::DesiredReplication {
+        local: 1,
+        target: Some(2),
+        set_version: 3,
+        replicas: vec![node::DesiredReplica {
+            id: 1,
+            node: "n".into(),
+            addresses: vec!["a".into()],
+            slot: 4,
+            role,
+        }],
+        block_size_bytes: Some(512),
+        served_size_bytes: 6,
+        key: vec![7],
+        rebuild_bytes_per_second: Some(8),
+        snapshots_to_take: vec!["t".into()],
+        snapshots: vec![node::SnapshotHolders { snapshot_id: "s".into(), replicas: vec![2] }],
+    });
+    golden(
+        &node::DesiredVolume { replication, ..node::DesiredVolume::default() },
+        "8a0129080110021803220c080112016e1a01612004280328800430063a010740084a017452060a0173120102",
+    );
+    golden(&api::VolumeTombstone { replica: Some(2), ..api::VolumeTombstone::default() }, "3002");
+}
+
+#[test]
+fn a_mirror_is_reported() {
+    let epoch = Some(api::Epoch { incarnation: 1, counter: 2 });
+    let mirror = Some(node::MirrorReport {
+        epoch,
+        phase: node::MirrorPhase::Serving.into(),
+        stored_version: 3,
+        request: Some(node::SetRequest { from_version: 4, members: vec![1] }),
+        rebuild_percent: [(2, 5)].into(),
+        failures: [(3, "f".into())].into(),
+        snapshots: vec![node::SnapshotHolders::default()],
+    });
+    let replica = Some(node::ReplicaReport {
+        id: 1,
+        block_size_bytes: Some(512),
+        silent_target: epoch,
+        hosts: vec!["h".into()],
+        mirror,
+        stored: Some(node::StoredSet { epoch, version: 6, members: vec![7] }),
+    });
+    golden(
+        &node::VolumeReport { replica, ..node::VolumeReport::default() },
+        "1a3d08011080041a04080110022201682a200a040801100210021803220508041201012a0408021005320508031201663a00\
+         320b0a040801100210061a0107",
+    );
 }

@@ -7,6 +7,7 @@
 
 pub mod attachment;
 pub mod node;
+pub mod replicas;
 pub mod session;
 pub mod snapshot;
 pub mod trash;
@@ -147,6 +148,11 @@ pub fn decode_problem(problem: api::Problem) -> Problem {
 
 fn text<T: ToString>(value: Option<&T>) -> String {
     value.map(ToString::to_string).unwrap_or_default()
+}
+
+/// Narrows a number that is at most `max`.
+fn at_most(field: &'static str, value: u32, max: u8) -> Result<u8, WireError> {
+    u8::try_from(value).ok().filter(|value| *value <= max).ok_or(WireError::Range { field })
 }
 
 fn required<T>(field: &'static str, value: Option<T>) -> Result<T, WireError> {

@@ -9,6 +9,7 @@ use basalt_model::{
 };
 use basalt_proto::api::{self, node_spec};
 
+use super::replicas::{decode_drain, encode_drain};
 use super::{
     WireError, address, decode_problem, encode_problem, name, optional_name, optional_uuid, required, text,
 };
@@ -46,6 +47,7 @@ pub fn encode(node: &Node) -> api::Node {
                 .map(|(path, size)| (path.to_string(), size.0))
                 .collect(),
             desired_revision: node.desired.0,
+            drains: node.drains.iter().map(encode_drain).collect(),
             abandoned: node.abandoned,
             abandoned_pools: node.abandoned_pools.iter().map(ToString::to_string).collect(),
         }),
@@ -78,6 +80,7 @@ pub fn decode(node: api::Node) -> Result<Node, WireError> {
         uid: optional_name("owner_uid", &node.owner_uid)?,
         spec: decode_spec(required("spec", node.spec)?)?,
         binding: optional_uuid("status.instance_id", &status.instance_id)?,
+        drains: status.drains.iter().map(decode_drain).collect::<Result<_, _>>()?,
         abandoned: status.abandoned,
         abandoned_pools: status
             .abandoned_pools
@@ -329,7 +332,7 @@ pub(crate) fn decode_blank_disks(
 
 #[cfg(test)]
 mod tests {
-    use basalt_model::{BootId, InstanceId, Problem};
+    use basalt_model::{BootId, Drain, InstanceId, Problem};
 
     use super::*;
 
@@ -372,6 +375,7 @@ mod tests {
                 unschedulable: true,
             },
             binding: Some(InstanceId::from_random(1)),
+            drains: [Drain::Targets, Drain::Node, Drain::Pool(pool_name.clone())].into(),
             abandoned: true,
             abandoned_pools: [pool_name.clone()].into(),
             forgotten: Vec::new(),

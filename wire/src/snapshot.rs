@@ -7,7 +7,7 @@ use super::volume::{
     decode_epoch, decode_identity, decode_lifecycle, decode_observed, decode_placement, decode_state,
     encode_epoch, encode_identity, encode_observed, encode_placement, encode_state, tombstone_of,
 };
-use super::{WireError, name, optional_name, required, text, uuid};
+use super::{WireError, name, optional_name, replicas, required, text, uuid};
 
 /// Encodes a snapshot.
 pub fn encode(snapshot: &Snapshot) -> api::Snapshot {
@@ -30,6 +30,7 @@ pub fn encode(snapshot: &Snapshot) -> api::Snapshot {
             taken_at_ms: snapshot.taken_at.map(|taken| taken.0),
             released: snapshot.lifecycle == basalt_model::Lifecycle::Released,
             tombstone: tombstone_of(&snapshot.lifecycle),
+            replication: snapshot.replication.as_ref().map(replicas::encode),
         }),
         generation: snapshot.generation,
         created_at_ms: snapshot.created_at.0,
@@ -56,6 +57,7 @@ pub fn decode(snapshot: api::Snapshot) -> Result<Snapshot, WireError> {
         lifecycle: decode_lifecycle(status.tombstone.as_ref(), status.released)?,
         state: decode_state(status.phase, status.problem)?,
         observed: status.observed.map(decode_observed).transpose()?,
+        replication: status.replication.map(replicas::decode).transpose()?,
         taken_at: status.taken_at_ms.map(Timestamp),
         created_at: Timestamp(snapshot.created_at_ms),
         created: Revision(snapshot.created_revision),
@@ -96,9 +98,11 @@ mod tests {
                 shortfall: None,
                 refused_host: None,
                 attached_revision: None,
+                replica: None,
                 paths: Vec::new(),
             }),
             taken_at,
+            replication: Some(replicas::tests::replication()),
             created_at: Timestamp(5),
             created: Revision(6),
             modified: Revision(7),

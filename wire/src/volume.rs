@@ -10,7 +10,7 @@ use uuid::Uuid;
 
 use super::{
     WireError, address, attachment, decode_problem, encode_problem, name, optional_name, optional_uuid,
-    required, text, uuid,
+    replicas, required, text, uuid,
 };
 
 /// Encodes a volume.
@@ -33,6 +33,7 @@ pub fn encode(volume: &Volume) -> api::Volume {
             provisioned: volume.provisioned,
             attachments: Some(attachment::encode(&volume.attachments)),
             blank: volume.blank,
+            replication: volume.replication.as_ref().map(replicas::encode),
             released: volume.lifecycle == Lifecycle::Released,
             tombstone,
             restored_from: text(volume.restored_from.as_ref()),
@@ -68,6 +69,7 @@ pub fn decode(volume: api::Volume) -> Result<Volume, WireError> {
         provisioned: status.provisioned,
         attachments: attachment::decode(&status.attachments.unwrap_or_default())?,
         blank: status.blank,
+        replication: status.replication.map(replicas::decode).transpose()?,
         created_at: Timestamp(volume.created_at_ms),
         created: Revision(volume.created_revision),
         modified: Revision(volume.modified_revision),
@@ -79,6 +81,9 @@ pub(super) fn encode_state(state: &VolumeState) -> (api::VolumePhase, Option<api
     match state {
         VolumeState::Creating => (api::VolumePhase::Creating, None),
         VolumeState::Online => (api::VolumePhase::Online, None),
+        VolumeState::Degraded { reason, message } => {
+            (api::VolumePhase::Degraded, Some(problem(reason, message)))
+        }
         VolumeState::Unavailable { reason, message } => {
             (api::VolumePhase::Unavailable, Some(problem(reason, message)))
         }
@@ -96,6 +101,9 @@ pub(super) fn decode_state(phase: i32, problem: Option<api::Problem>) -> Result<
     Ok(match api::VolumePhase::try_from(phase) {
         Ok(api::VolumePhase::Creating) => VolumeState::Creating,
         Ok(api::VolumePhase::Online) => VolumeState::Online,
+        Ok(api::VolumePhase::Degraded) => {
+            VolumeState::Degraded { reason: problem.reason, message: problem.message }
+        }
         Ok(api::VolumePhase::Unavailable) => {
             VolumeState::Unavailable { reason: problem.reason, message: problem.message }
         }
@@ -104,7 +112,7 @@ pub(super) fn decode_state(phase: i32, problem: Option<api::Problem>) -> Result<
         }
         Ok(api::VolumePhase::Released) => VolumeState::Released,
         Ok(api::VolumePhase::Deleting) => VolumeState::Deleting,
-        Ok(api::VolumePhase::Unspecified | api::VolumePhase::Degraded) | Err(_) => {
+        Ok(api::VolumePhase::Unspecified) | Err(_) => {
             return Err(WireError::Unknown { field: "status.phase", value: phase });
         }
     })
@@ -144,6 +152,8 @@ pub fn encode_spec(spec: &VolumeSpec) -> api::VolumeSpec {
     api::VolumeSpec {
         size_bytes: spec.size.0,
         replicas: spec.replicas.into(),
+        replica_policy: (!spec.replica_policy.is_default())
+            .then(|| replicas::encode_policy(&spec.replica_policy)),
         thin: spec.thin,
         allowed_hosts: encode_hosts(&spec.allowed_hosts),
         selector: Some(api::VolumeSelector {
@@ -165,6 +175,7 @@ pub fn decode_spec(spec: api::VolumeSpec) -> Result<VolumeSpec, WireError> {
     Ok(VolumeSpec {
         size: Bytes(spec.size_bytes),
         replicas: spec.replicas.try_into().map_err(|_| WireError::Range { field: "spec.replicas" })?,
+        replica_policy: spec.replica_policy.map(replicas::decode_policy).unwrap_or_default(),
         thin: spec.thin,
         read_only: spec.read_only,
         allowed_hosts: decode_hosts("spec.allowed_hosts", &spec.allowed_hosts)?,
@@ -245,6 +256,7 @@ fn encode_tombstone(tombstone: &Tombstone) -> api::VolumeTombstone {
         generation: tombstone.generation,
         node: tombstone.node.to_string(),
         pool: tombstone.pool.to_string(),
+        replica: None,
     }
 }
 
@@ -260,16 +272,7 @@ fn decode_tombstone(tombstone: &api::VolumeTombstone) -> Result<Tombstone, WireE
 
 /// Encodes the last report about a volume.
 pub fn encode_observed(observed: &VolumeObserved) -> api::VolumeObserved {
-    let (health, problem) = match &observed.health {
-        VolumeHealth::Creating => (api::VolumeHealth::Creating, None),
-        VolumeHealth::Online => (api::VolumeHealth::Online, None),
-        VolumeHealth::Unavailable { reason, message } => {
-            (api::VolumeHealth::Unavailable, Some(problem(reason, message)))
-        }
-        VolumeHealth::Faulted { reason, message } => {
-            (api::VolumeHealth::Faulted, Some(problem(reason, message)))
-        }
-    };
+    let (health, problem) = encode_health(&observed.health);
     let path = |path: &PathObserved| api::VolumePath {
         node: path.node.to_string(),
         address: path.address.to_string(),
@@ -296,24 +299,8 @@ pub fn encode_observed(observed: &VolumeObserved) -> api::VolumeObserved {
 
 /// Decodes the report about a volume.
 pub fn decode_observed(observed: api::VolumeObserved) -> Result<VolumeObserved, WireError> {
-    let unknown = WireError::Unknown { field: "observed.health", value: observed.health };
-    let problem = |problem: Option<api::Problem>| problem.map(decode_problem).ok_or("observed.problem");
-    let missing = |field| WireError::Missing { field };
-    let health = match api::VolumeHealth::try_from(observed.health) {
-        Ok(api::VolumeHealth::Creating) => VolumeHealth::Creating,
-        Ok(api::VolumeHealth::Online) => VolumeHealth::Online,
-        Ok(api::VolumeHealth::Unavailable) => {
-            let Problem { reason, message } = problem(observed.problem).map_err(missing)?;
-            VolumeHealth::Unavailable { reason, message }
-        }
-        Ok(api::VolumeHealth::Faulted) => {
-            let Problem { reason, message } = problem(observed.problem).map_err(missing)?;
-            VolumeHealth::Faulted { reason, message }
-        }
-        Ok(api::VolumeHealth::Unspecified) | Err(_) => return Err(unknown),
-    };
     Ok(VolumeObserved {
-        health,
+        health: decode_health(observed.health, observed.problem)?,
         size: Bytes(observed.size_bytes),
         generation: observed.generation,
         allocated: observed.allocated_bytes.map(Bytes),
@@ -321,7 +308,38 @@ pub fn decode_observed(observed: api::VolumeObserved) -> Result<VolumeObserved, 
         refused_host: Some(observed.refused_host).filter(|host| !host.is_empty()),
         attached_revision: observed.attached_revision.map(Revision),
         paths: observed.paths.iter().map(decode_path).collect::<Result<_, _>>()?,
+        replica: None,
     })
+}
+
+pub(super) fn encode_health(health: &VolumeHealth) -> (api::VolumeHealth, Option<api::Problem>) {
+    match health {
+        VolumeHealth::Creating => (api::VolumeHealth::Creating, None),
+        VolumeHealth::Online => (api::VolumeHealth::Online, None),
+        VolumeHealth::Unavailable { reason, message } => {
+            (api::VolumeHealth::Unavailable, Some(problem(reason, message)))
+        }
+        VolumeHealth::Faulted { reason, message } => {
+            (api::VolumeHealth::Faulted, Some(problem(reason, message)))
+        }
+    }
+}
+
+pub(super) fn decode_health(value: i32, problem: Option<api::Problem>) -> Result<VolumeHealth, WireError> {
+    let problem = required("observed.problem", problem.map(decode_problem));
+    match api::VolumeHealth::try_from(value) {
+        Ok(api::VolumeHealth::Creating) => Ok(VolumeHealth::Creating),
+        Ok(api::VolumeHealth::Online) => Ok(VolumeHealth::Online),
+        Ok(api::VolumeHealth::Unavailable) => {
+            problem.map(|Problem { reason, message }| VolumeHealth::Unavailable { reason, message })
+        }
+        Ok(api::VolumeHealth::Faulted) => {
+            problem.map(|Problem { reason, message }| VolumeHealth::Faulted { reason, message })
+        }
+        Ok(api::VolumeHealth::Unspecified) | Err(_) => {
+            Err(WireError::Unknown { field: "observed.health", value })
+        }
+    }
 }
 
 fn decode_path(path: &api::VolumePath) -> Result<PathObserved, WireError> {
@@ -347,7 +365,7 @@ fn problem(reason: &str, message: &str) -> api::Problem {
 mod tests {
     use std::collections::{BTreeMap, BTreeSet};
 
-    use basalt_model::{ClusterId, VolumeId};
+    use basalt_model::{ClusterId, ReplicaPolicy, RunningTime, VolumeId};
 
     use super::*;
 
@@ -359,7 +377,12 @@ mod tests {
             uid: None,
             spec: VolumeSpec {
                 size: Bytes(10),
-                replicas: 1,
+                replicas: 3,
+                replica_policy: ReplicaPolicy {
+                    spread_label: Some("rack".into()),
+                    replace_after: Some(RunningTime(2)),
+                    rebuild_bandwidth: Some(Bytes(3)),
+                },
                 thin: true,
                 read_only: true,
                 allowed_hosts: AllowedHosts(BTreeSet::from(["*".parse().unwrap()])),
@@ -389,6 +412,7 @@ mod tests {
                 shortfall: Some(Problem { reason: "PoolFull".into(), message: "m".into() }),
                 refused_host: Some("nqn.2026-01.io.basalt:host".into()),
                 attached_revision: Some(Revision(5)),
+                replica: None,
                 paths: vec![PathObserved {
                     node: "n1".parse().unwrap(),
                     address: "10.0.0.1:4420".parse().unwrap(),
@@ -398,6 +422,7 @@ mod tests {
             provisioned: true,
             attachments: attachment::tests::attachments(),
             blank: true,
+            replication: Some(replicas::tests::replication()),
             created_at: Timestamp(5),
             created: Revision(6),
             modified: Revision(7),
@@ -417,6 +442,7 @@ mod tests {
         for (lifecycle, state) in [
             (Lifecycle::Active, VolumeState::Creating),
             (Lifecycle::Active, VolumeState::Online),
+            (Lifecycle::Active, VolumeState::Degraded { reason: reason.clone(), message: message.clone() }),
             (
                 Lifecycle::Active,
                 VolumeState::Unavailable { reason: reason.clone(), message: message.clone() },

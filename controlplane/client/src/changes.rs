@@ -56,6 +56,7 @@ impl Client {
     ///
     /// # Errors
     /// [`ClientError`] if the cluster refuses the change. If no member answers in time, the change may still take effect.
+    #[allow(clippy::too_many_lines, reason = "a table with one short arm for each mutation")]
     pub async fn change(&self, request: &RequestId, mutation: &Mutation) -> Result<Committed, ClientError> {
         let request_id = request.to_string();
         let owner_uid = mutation.owner().map(ToString::to_string).unwrap_or_default();
@@ -88,6 +89,26 @@ impl Client {
             }
             Mutation::ReleaseVolume { name, .. } => {
                 by_name!(self.release_volume, ReleaseVolumeRequest, context, name)
+            }
+            Mutation::MoveTarget { name, to } => {
+                let (name, to_node) =
+                    (name.to_string(), to.as_ref().map(ToString::to_string).unwrap_or_default());
+                call!(self, control.move_target, api::MoveTargetRequest { context, name, to_node }).revision
+            }
+            Mutation::AcceptLoss { name, node } => {
+                let (name, node) = (name.to_string(), node.to_string());
+                call!(self, control.accept_loss, api::AcceptLossRequest { context, name, node }).revision
+            }
+            Mutation::SetDrain { node, drain, active } => {
+                let drain = Some(wire::replicas::encode_drain(drain));
+                let message =
+                    api::SetDrainRequest { context, node: node.to_string(), drain, active: *active };
+                call!(self, control.set_drain, message).revision
+            }
+            Mutation::SetRepairPolicy { policy } => {
+                let policy = Some(wire::replicas::encode_repair(*policy));
+                call!(self, control.set_repair_policy, api::SetRepairPolicyRequest { context, policy })
+                    .revision
             }
             Mutation::DeleteSnapshot { name, .. } => {
                 by_name!(self.delete_snapshot, DeleteSnapshotRequest, context, name)
@@ -182,6 +203,8 @@ impl Client {
             reclaim_policy: change.reclaim.map(|reclaim| wire::volume::encode_reclaim(reclaim).into()),
             size_bytes: change.size.map(|size| size.0),
             read_only: change.read_only,
+            replicas: change.replicas.map(u32::from),
+            replica_policy: change.replica_policy.as_ref().map(wire::replicas::encode_policy),
         };
         let answer = call!(self, control.update_volume, message);
         let volume = wire::volume::decode(answer.volume.ok_or(MISSING)?)?;

@@ -9,7 +9,8 @@ use std::{
 
 use basalt_identity::{ASSERTED_IDENTITY_HEADER, Connector, Security};
 use basalt_model::{
-    ClusterId, FeatureLevel, Incarnation, MemberId, Node, NodeName, Revision, Volume, VolumeId, VolumeName,
+    ClusterId, FeatureLevel, Incarnation, MemberId, Node, NodeName, RepairPolicy, Revision, Volume, VolumeId,
+    VolumeName,
 };
 use basalt_proto::{
     CLUSTER_ID_HEADER,
@@ -76,6 +77,8 @@ pub struct ClusterStatus {
     pub incarnation: Incarnation,
     /// The committed feature level.
     pub level: FeatureLevel,
+    /// Rules for replacements and rebuilds.
+    pub repair: RepairPolicy,
     /// The member that answered.
     pub answered_by: Option<MemberId>,
     /// The leader, when one is known.
@@ -214,6 +217,7 @@ impl Client {
             name: answer.cluster_name,
             incarnation: Incarnation(answer.incarnation),
             level: FeatureLevel(answer.feature_level),
+            repair: answer.repair_policy.map(wire::replicas::decode_repair).unwrap_or_default(),
             answered_by: MemberId::new(answer.answered_by),
             leader: MemberId::new(answer.leader_id),
             term: answer.term,

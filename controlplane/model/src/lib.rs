@@ -34,6 +34,7 @@ mod compose;
 mod desired;
 mod health;
 mod index;
+mod replica_view;
 
 pub use attachment::{Attachment, AttachmentChange, AttachmentRefusal, Attachments};
 pub use basalt_desired::{Cores, DiskHealth, Listener, PoolHealth, ReplicaRole, Reservation, Transport};
@@ -54,6 +55,7 @@ pub use node::{
 };
 pub use placement::{Demand, NoFit, Placement, Selector};
 pub use refusal::{Refusal, RefusalKind};
+pub use replica_view::{ReplicaState, ReplicaView};
 pub use replication::{
     Drain, LinkKey, RepairPolicy, Replica, ReplicaInternal, ReplicaPolicy, ReplicaRefusal, Replication,
     ReplicationInternal,

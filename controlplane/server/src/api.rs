@@ -247,6 +247,56 @@ impl ControlPlane for ControlPlaneService {
         Ok(Response::new(api::ReleaseVolumeResponse { revision: done.revision.0 }))
     }
 
+    async fn move_target(
+        &self,
+        request: Request<api::MoveTargetRequest>,
+    ) -> Result<Response<api::MoveTargetResponse>, Status> {
+        let (caller, message) = edge::open(request)?;
+        let (id, _) = edge::context(message.context.as_ref())?;
+        let to = wire::optional_name("to_node", &message.to_node).map_err(|error| errors::invalid(&error))?;
+        let mutation = Mutation::MoveTarget { name: volume_name(&message.name)?, to };
+        let done = change_or_forward!(self, caller, id, mutation, About::Nothing, message, move_target);
+        Ok(Response::new(api::MoveTargetResponse { revision: done.revision.0 }))
+    }
+
+    async fn accept_loss(
+        &self,
+        request: Request<api::AcceptLossRequest>,
+    ) -> Result<Response<api::AcceptLossResponse>, Status> {
+        let (caller, message) = edge::open(request)?;
+        let (id, _) = edge::context(message.context.as_ref())?;
+        let mutation =
+            Mutation::AcceptLoss { name: volume_name(&message.name)?, node: node_name(&message.node)? };
+        let done = change_or_forward!(self, caller, id, mutation, About::Nothing, message, accept_loss);
+        Ok(Response::new(api::AcceptLossResponse { revision: done.revision.0 }))
+    }
+
+    async fn set_drain(
+        &self,
+        request: Request<api::SetDrainRequest>,
+    ) -> Result<Response<api::SetDrainResponse>, Status> {
+        let (caller, message) = edge::open(request)?;
+        let (id, _) = edge::context(message.context.as_ref())?;
+        let drain = wire::replicas::decode_drain(field("drain", message.drain.as_ref())?)
+            .map_err(|error| errors::invalid(&error))?;
+        let mutation = Mutation::SetDrain { node: node_name(&message.node)?, drain, active: message.active };
+        let done = change_or_forward!(self, caller, id, mutation, About::Nothing, message, set_drain);
+        Ok(Response::new(api::SetDrainResponse { revision: done.revision.0 }))
+    }
+
+    async fn set_repair_policy(
+        &self,
+        request: Request<api::SetRepairPolicyRequest>,
+    ) -> Result<Response<api::SetRepairPolicyResponse>, Status> {
+        let (caller, message) = edge::open(request)?;
+        let (id, _) = edge::context(message.context.as_ref())?;
+        let mutation = Mutation::SetRepairPolicy {
+            policy: wire::replicas::decode_repair(field("policy", message.policy)?),
+        };
+        let done = change_or_forward!(self, caller, id, mutation, About::Nothing, message, set_repair_policy);
+        Ok(Response::new(api::SetRepairPolicyResponse { revision: done.revision.0 }))
+    }
+
     async fn create_snapshot(
         &self,
         request: Request<api::CreateSnapshotRequest>,
@@ -394,6 +444,7 @@ impl ControlPlane for ControlPlaneService {
             cluster_name: self.edge.cluster_name.to_string(),
             incarnation: view.incarnation.0,
             feature_level: view.level.0,
+            repair_policy: Some(wire::replicas::encode_repair(view.repair)),
             answered_by: self.edge.driver.status().borrow().id.get(),
             leader_id: view.leader.map_or(0, basalt_model::MemberId::get),
             term: view.term,
@@ -429,6 +480,12 @@ fn volume_change(message: &api::UpdateVolumeRequest) -> Result<VolumeChange, Wir
             .transpose()?,
         size: message.size_bytes.map(basalt_model::Bytes),
         read_only: message.read_only,
+        replicas: message
+            .replicas
+            .map(u8::try_from)
+            .transpose()
+            .map_err(|_| WireError::Range { field: "replicas" })?,
+        replica_policy: message.replica_policy.clone().map(wire::replicas::decode_policy),
     })
 }
 

@@ -69,7 +69,6 @@ pub(crate) fn failed(error: &RequestError, leader: Option<String>) -> Status {
 fn refusal_status(refusal: &Refusal) -> Status {
     let (code, reason) = match (refusal, refusal.kind()) {
         (Refusal::RequestIdReused, _) => (Code::InvalidArgument, Reason::RequestIdReused),
-        (Refusal::Unsupported { .. }, _) => (Code::Unimplemented, Reason::Unsupported),
         (_, RefusalKind::NotFound) => (Code::NotFound, Reason::NotFound),
         (_, RefusalKind::Conflict) => (Code::AlreadyExists, Reason::Conflict),
         (_, RefusalKind::Invalid) => (Code::InvalidArgument, Reason::Invalid),

@@ -8,7 +8,7 @@ use std::{
 };
 
 use basalt_core::{Role, Status};
-use basalt_model::{Placement, PoolHealth, State, Volume, VolumeState};
+use basalt_model::{Placement, PoolHealth, ReplicaRole, State, Volume, VolumeState};
 use basalt_telemetry::{Collector, Exposition};
 
 use crate::driver::Driver;
@@ -47,6 +47,7 @@ pub(crate) fn collector(driver: Arc<OnceLock<Driver>>, data_dir: PathBuf) -> Col
                     cluster(&mut exposition, state);
                     nodes(&mut exposition, state);
                     volumes(&mut exposition, state);
+                    replicas(&mut exposition, state);
                     snapshots(&mut exposition, state);
                 }
                 exposition
@@ -122,7 +123,8 @@ fn nodes(exposition: &mut Exposition, state: &State) {
 }
 
 /// The phases of volumes and snapshots.
-const PHASES: [&str; 6] = ["Creating", "Online", "Unavailable", "Faulted", "Released", "Deleting"];
+const PHASES: [&str; 7] =
+    ["Creating", "Online", "Unavailable", "Faulted", "Released", "Deleting", "Degraded"];
 
 fn volumes(exposition: &mut Exposition, state: &State) {
     let mut counts = [0_u32; PHASES.len()];
@@ -139,7 +141,7 @@ fn volumes(exposition: &mut Exposition, state: &State) {
     let mut online = exposition.family("basalt_volume_online", "1 if the volume is served");
     for volume in state.volumes().values().filter(|volume| is_for_hosts(volume)) {
         let labels = [("volume", volume.name.as_str()), ("node", volume.placement.node.as_str())];
-        online.sample(&labels, if volume.state == VolumeState::Online { 1.0 } else { 0.0 });
+        online.sample(&labels, if volume.state.is_served() { 1.0 } else { 0.0 });
     }
     let mut size = exposition.family("basalt_volume_size_bytes", "Size of the volume that hosts see");
     for volume in state.volumes().values().filter(|volume| is_for_hosts(volume)) {
@@ -152,6 +154,36 @@ fn volumes(exposition: &mut Exposition, state: &State) {
         let id = volume.id.to_string();
         let node = volume.placement.node.as_str();
         info.sample(&[("volume", volume.name.as_str()), ("node", node), ("volume_id", &id)], 1.0);
+    }
+}
+
+/// Gauges of the volumes that have or want several replicas.
+fn replicas(exposition: &mut Exposition, state: &State) {
+    type Value = fn(&Volume) -> f64;
+    let families: [(&'static str, &'static str, Value); 4] = [
+        ("basalt_volume_replicas_wanted", "Replicas that are asked for", |volume| {
+            volume.spec.replicas.into()
+        }),
+        ("basalt_volume_replicas_in_sync", "Replicas that are in sync and in service", |volume| {
+            count(volume.in_sync_count())
+        }),
+        ("basalt_volume_replicas_rebuilding", "Replicas that are being rebuilt", |volume| {
+            let replicas = volume.replication.iter().flat_map(|replication| &replication.replicas);
+            count(replicas.filter(|replica| replica.role == ReplicaRole::Rebuilding).count())
+        }),
+        ("basalt_volume_epoch", "Counter of the epoch; it changes with the target", |volume| {
+            float(volume.epoch.counter)
+        }),
+    ];
+    for (name, help, value) in families {
+        let mut family = exposition.family(name, help);
+        for volume in state.volumes().values().filter(|volume| is_for_hosts(volume) && volume.is_replicated())
+        {
+            family.sample(
+                &[("volume", volume.name.as_str()), ("node", volume.placement.node.as_str())],
+                value(volume),
+            );
+        }
     }
 }
 
@@ -196,6 +228,7 @@ fn phase(state: &VolumeState) -> usize {
         VolumeState::Faulted { .. } => 3,
         VolumeState::Released => 4,
         VolumeState::Deleting => 5,
+        VolumeState::Degraded { .. } => 6,
     }
 }
 

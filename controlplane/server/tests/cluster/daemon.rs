@@ -124,6 +124,7 @@ fn report(revision: u64) -> node::NodeReport {
 
 fn online(volume: &node::DesiredVolume) -> node::VolumeReport {
     node::VolumeReport {
+        replica: None,
         id: volume.id.clone(),
         observed: Some(api::VolumeObserved {
             allocated_bytes: None,
@@ -151,6 +152,7 @@ fn volume(name: &str) -> Mutation {
         spec: VolumeSpec {
             size: Bytes(16 << 20),
             replicas: 1,
+            replica_policy: basalt_model::ReplicaPolicy::default(),
             thin: false,
             read_only: false,
             allowed_hosts: AllowedHosts(["*".parse().unwrap()].into()),

@@ -1,5 +1,7 @@
 //! Messages between daemons and the leader: desired state one way, reports the other.
 
+mod replication;
+
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
@@ -8,7 +10,7 @@ use basalt_desired::{
     DiskReport, EXTENT_BYTES_DEFAULT, NodeReport, PoolReport, Problem, Provision, Reservation, Tombstone,
     TrashedVolume, VolumeHealth, VolumeReport,
 };
-use basalt_ids::{ClusterId, Epoch, Generation, PurgeOrder, Revision, VolumeId};
+use basalt_ids::{ClusterId, Epoch, Generation, PurgeOrder, ReplicaId, Revision, VolumeId};
 use basalt_model::{BootId, Bytes, NodeObserved, Report, TrashObserved};
 use basalt_proto::{
     api,
@@ -38,6 +40,7 @@ pub fn encode_desired(desired: &DesiredNode) -> proto::DesiredState {
         generation: order.generation.0,
         node: desired.node.clone(),
         pool: order.pool.clone(),
+        replica: order.replica.map(|id| id.0),
     };
     let reservation = |(id, kept)| encode_reservation(id, None, kept);
     proto::DesiredState {
@@ -152,6 +155,7 @@ fn encode_volume(volume: &DesiredVolume) -> proto::DesiredVolume {
         attached_hosts: volume.attached.hosts.iter().map(encode_host).collect(),
         attached_revision: volume.attached.revision,
         read_only: volume.read_only,
+        replication: volume.replication.as_ref().map(replication::encode_order),
     }
 }
 
@@ -193,7 +197,7 @@ fn decode_volume(volume: proto::DesiredVolume) -> Result<DesiredVolume, WireErro
         uuid: uuid::<Uuid>("volumes.identity.uuid", &identity.uuid)?.into_bytes(),
         nguid,
         serial: identity.serial,
-        replication: None,
+        replication: volume.replication.map(replication::decode_order).transpose()?,
         attached: AttachedHosts {
             revision: volume.attached_revision,
             hosts: volume.attached_hosts.into_iter().map(decode_host).collect::<Result<_, _>>()?,
@@ -212,6 +216,7 @@ fn decode_tombstone(tombstone: api::VolumeTombstone) -> Result<Tombstone, WireEr
         volume: uuid("tombstones.volume_id", &tombstone.volume_id)?,
         generation: Generation(tombstone.generation),
         pool: tombstone.pool,
+        replica: tombstone.replica.map(ReplicaId),
     })
 }
 
@@ -306,6 +311,7 @@ fn encode_volume_report(node: &str, volume: &VolumeReport) -> proto::VolumeRepor
         VolumeHealth::Unavailable(problem) => (api::VolumeHealth::Unavailable, Some(problem)),
         VolumeHealth::Faulted(problem) => (api::VolumeHealth::Faulted, Some(problem)),
     };
+    // The model derives the ANA states of a replicated volume from its mirror's report.
     let path = |address: &SocketAddr| api::VolumePath {
         node: node.to_owned(),
         address: address.to_string(),
@@ -323,7 +329,8 @@ fn encode_volume_report(node: &str, volume: &VolumeReport) -> proto::VolumeRepor
         attached_revision: volume.attached_revision,
         paths: volume.paths.iter().map(path).collect(),
     };
-    proto::VolumeReport { id: volume.id.to_string(), observed: Some(observed) }
+    let replica = volume.replica.as_ref().map(replication::encode_report);
+    proto::VolumeReport { id: volume.id.to_string(), observed: Some(observed), replica }
 }
 
 /// Decodes a node's report. `version` and `boot` are those of the session's hello.
@@ -333,9 +340,10 @@ fn encode_volume_report(node: &str, volume: &VolumeReport) -> proto::VolumeRepor
 pub fn decode_report(report: proto::NodeReport, version: &str, boot: BootId) -> Result<Report, WireError> {
     let mut volumes = BTreeMap::new();
     for volume in report.volumes {
-        let observed = required("report.volumes.observed", volume.observed)?;
+        let mut observed = decode_observed(required("report.volumes.observed", volume.observed)?)?;
+        observed.replica = volume.replica.map(replication::decode_report).transpose()?;
         let id = uuid("report.volumes.id", &volume.id)?;
-        if volumes.insert(id, decode_observed(observed)?).is_some() {
+        if volumes.insert(id, observed).is_some() {
             return Err(WireError::Duplicate { field: "report.volumes", key: volume.id });
         }
     }
@@ -374,211 +382,4 @@ pub fn decode_report(report: proto::NodeReport, version: &str, boot: BootId) -> 
 }
 
 #[cfg(test)]
-mod tests {
-    use basalt_desired::{
-        AttachedHost, DeletedVolume, DiskHealth, Listener, PoolHealth, Reason, Transport, TrashReport,
-        VolumeReport,
-    };
-    use basalt_ids::{PoolId, PoolLayout};
-    use basalt_model::{AnaState, PathObserved, VolumeObserved};
-    use prost::Message;
-
-    use super::*;
-
-    fn desired() -> DesiredNode {
-        let (cluster, pool) = (ClusterId::from_random(1), "p1".to_owned());
-        let (id, other) = (VolumeId::from_random(2), VolumeId::from_random(3));
-        let volume = DesiredVolume {
-            id,
-            generation: Generation(4),
-            epoch: Epoch { incarnation: 1, counter: 5 },
-            name: "v1".into(),
-            pool: pool.clone(),
-            size: 6 << 20,
-            thin: true,
-            read_only: true,
-            content: Content::Blank,
-            provision: Provision::Create,
-            nqn: "nqn.2026-01.storage.basalt:volume:2".into(),
-            nsid: 1,
-            uuid: [7; 16],
-            nguid: [8; 16],
-            serial: "BSLT2".into(),
-            serve: true,
-            allowed_hosts: AllowedHosts::Any,
-            replication: None,
-            attached: AttachedHosts {
-                revision: Some(9),
-                hosts: vec![AttachedHost {
-                    nqn: "nqn.2026-01.example:c".into(),
-                    id: [3; 16],
-                    read_only: true,
-                }],
-            },
-        };
-        let hosts = AllowedHosts::Listed(["nqn.2026-01.example:a".to_owned()].into());
-        let restored = DesiredVolume {
-            id: other,
-            content: Content::RestoredFrom(id),
-            provision: Provision::Expect,
-            allowed_hosts: hosts,
-            ..volume.clone()
-        };
-        let snapshot = DesiredVolume { content: Content::SnapshotOf(other), serve: false, ..volume.clone() };
-        let generation = Generation(9);
-        DesiredNode {
-            cluster,
-            node: "n1".into(),
-            revision: Revision { incarnation: 1, index: 10 },
-            cores: Some(Cores::List(vec![0, 2])),
-            listeners: vec![Listener {
-                transport: Transport::Tcp,
-                bind: "0.0.0.0:4420".parse().unwrap(),
-                advertise: "192.0.2.7:4420".parse().unwrap(),
-            }],
-            pools: vec![DesiredPool {
-                name: pool.clone(),
-                id: Some(PoolId::from_random(11)),
-                layout: PoolLayout::Striped,
-                extent_bytes: 64 << 10,
-                disks: vec![DesiredDisk { path: "/dev/a".into(), overwrite_foreign_data: false }],
-                former: Vec::new(),
-                checkpoint: 0,
-            }],
-            volumes: vec![volume, restored, snapshot],
-            tombstones: vec![Tombstone { cluster, volume: id, generation, pool: pool.clone() }],
-            trash: vec![TrashedVolume { cluster, volume: id, generation, pool, order: PurgeOrder(12) }],
-            reservations: Some([(id, Reservation { life: 1, number: 2, state: vec![3] })].into()),
-        }
-    }
-
-    #[test]
-    fn desired_states_round_trip() {
-        let bytes = encode_desired(&desired()).encode_to_vec();
-        let decoded = decode_desired(proto::DesiredState::decode(&*bytes).unwrap(), 10).unwrap();
-        assert_eq!(decoded, desired());
-    }
-
-    #[test]
-    fn fields_that_an_earlier_leader_does_not_send_have_defaults() {
-        let mut state = encode_desired(&desired());
-        (state.cores, state.reservations) = (None, None);
-        (state.pools[0].allocation_unit_bytes, state.pools[0].layout) = (0, 0);
-        state.volumes[0].name = String::new();
-        let decoded = decode_desired(state, 10).unwrap();
-        assert_eq!((decoded.cores, decoded.reservations), (None, None));
-        assert_eq!(
-            (decoded.pools[0].extent_bytes, decoded.pools[0].layout),
-            (1 << 20, PoolLayout::Concatenated)
-        );
-        assert_eq!(decoded.volumes[0].name, decoded.volumes[0].id.to_string());
-    }
-
-    #[test]
-    fn foreign_desired_states_are_refused_by_field() {
-        let refused = |change: fn(&mut proto::DesiredState), expected: &str| {
-            let mut state = encode_desired(&desired());
-            change(&mut state);
-            assert_eq!(decode_desired(state, 10).unwrap_err().field(), expected);
-        };
-        refused(|state| state.cluster_id = "c".into(), "cluster_id");
-        refused(|state| state.pools[0].id = "p".into(), "pools.id");
-        refused(|state| state.volumes[0].identity = None, "volumes.identity");
-        refused(|state| state.volumes[0].epoch = None, "volumes.epoch");
-        refused(|state| state.volumes[0].provision = 0, "volumes.provision");
-        refused(|state| state.volumes[1].snapshot_of = state.volumes[0].id.clone(), "volumes.restored_from");
-        refused(|state| state.listeners[0].transport = 77, "spec.listeners.transport");
-    }
-
-    const EPOCH: Epoch = Epoch { incarnation: 1, counter: 5 };
-
-    fn reservation() -> Reservation {
-        Reservation { life: 1, number: 2, state: vec![3] }
-    }
-
-    fn report(id: VolumeId, address: SocketAddr) -> NodeReport {
-        let problem = Problem::new(Reason::DiskMissing, "it is not there");
-        NodeReport {
-            revision: Revision { incarnation: 1, index: 10 },
-            settled: true,
-            pools: vec![PoolReport {
-                name: "p1".into(),
-                id: Some(PoolId::from_random(11)),
-                health: PoolHealth::ReadOnly,
-                capacity: 100,
-                used: 10,
-                reclaimable: 7,
-                allocation_unit: 4,
-                disks: vec![DiskReport {
-                    path: "/dev/a".into(),
-                    health: DiskHealth::Offline,
-                    capacity: 5,
-                    problem: Some(problem.clone()),
-                }],
-                problem: Some(problem.clone()),
-            }],
-            volumes: vec![VolumeReport {
-                id,
-                generation: Generation(4),
-                health: VolumeHealth::Faulted(problem.clone()),
-                size: 6,
-                allocated: 3,
-                shortfall: Some(problem.clone()),
-                refused_host: Some("nqn.2026-01.example:b".into()),
-                attached_revision: Some(9),
-                replica: None,
-                paths: vec![address],
-            }],
-            deleted: vec![DeletedVolume { id, generation: Generation(8) }],
-            trash: vec![TrashReport { id, generation: Generation(9), purged: true, reclaimable: 1 }],
-            reservations: [(id, (EPOCH, reservation()))].into(),
-            endpoints: vec![address],
-            problems: vec![problem],
-            blank_disks: [("/dev/b".into(), 7)].into(),
-        }
-    }
-
-    #[test]
-    fn reports_arrive_whole() {
-        let (id, address) = (VolumeId::from_random(2), "192.0.2.7:4420".parse().unwrap());
-        let report = report(id, address);
-        let bytes = encode_report("n1", &report).encode_to_vec();
-        let boot = BootId::from_random(13);
-        let seen = decode_report(proto::NodeReport::decode(&*bytes).unwrap(), "1.0", boot).unwrap();
-
-        let problem =
-            basalt_model::Problem { reason: "DiskMissing".into(), message: "it is not there".into() };
-        let observed = seen.observed.unwrap();
-        assert_eq!((observed.version.as_str(), observed.boot), ("1.0", Some(boot)));
-        assert_eq!((&observed.endpoints, &observed.problems), (&vec![address], &vec![problem.clone()]));
-        assert_eq!(observed.blank_disks, [("/dev/b".parse().unwrap(), Bytes(7))].into());
-        let pool = &observed.pools[&"p1".parse().unwrap()];
-        assert_eq!((pool.health, pool.capacity, pool.used), (PoolHealth::ReadOnly, Bytes(100), Bytes(10)));
-        assert_eq!(
-            (pool.reclaimable, pool.allocation_unit, pool.id),
-            (Bytes(7), Bytes(4), report.pools[0].id)
-        );
-        let disk = &pool.disks[&"/dev/a".parse().unwrap()];
-        assert_eq!((disk.health, disk.capacity), (DiskHealth::Offline, Bytes(5)));
-        assert_eq!((&disk.problem, &pool.problem), (&Some(problem.clone()), &Some(problem.clone())));
-        let volume = VolumeObserved {
-            health: basalt_model::VolumeHealth::Faulted {
-                reason: problem.reason.clone(),
-                message: problem.message.clone(),
-            },
-            size: Bytes(6),
-            generation: 4,
-            allocated: Some(Bytes(3)),
-            shortfall: Some(problem),
-            refused_host: Some("nqn.2026-01.example:b".into()),
-            attached_revision: Some(basalt_model::Revision(9)),
-            paths: vec![PathObserved { node: "n1".parse().unwrap(), address, ana: AnaState::Optimized }],
-        };
-        assert_eq!((seen.volumes, seen.deleted), ([(id, volume)].into(), [(id, 8)].into()));
-        let trash = TrashObserved { generation: 9, purged: true, reclaimable: Bytes(1) };
-        assert_eq!(
-            (seen.trash, seen.reservations),
-            ([(id, trash)].into(), [(id, (EPOCH, reservation()))].into())
-        );
-    }
-}
+mod tests;

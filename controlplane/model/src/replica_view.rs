@@ -1,0 +1,147 @@
+//! Copies of a volume as statuses and commands show them: one form for a single copy and for replicas.
+
+use crate::{
+    Drain, Lifecycle, Node, Placement, Replica, ReplicaId, ReplicaRole, SetVersion, Snapshot, Volume,
+    VolumeHealth, VolumeState,
+};
+
+/// One copy of a volume, for people.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ReplicaView<'a> {
+    /// Number within the volume.
+    pub id: ReplicaId,
+    /// Node and pool of its data.
+    pub placement: &'a Placement,
+    /// One word for its role and health.
+    pub state: ReplicaState,
+    /// Membership of the in-sync set, in service or not.
+    pub in_sync: bool,
+    /// Last set version that had it as a member, if it was dropped.
+    pub in_sync_until: Option<SetVersion>,
+    /// True if its node is the target.
+    pub is_target: bool,
+    /// Progress of its rebuild.
+    pub rebuild_percent: Option<u8>,
+    /// Problem of the copy.
+    pub message: Option<&'a str>,
+}
+
+/// One word for the role and health of a copy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ReplicaState {
+    /// Ordered, not there yet.
+    Creating,
+    /// In sync and in service.
+    Online,
+    /// In sync and in service, and to be removed.
+    Leaving,
+    /// Being brought in sync.
+    Rebuilding,
+    /// Waiting for its rebuild.
+    OutOfSync,
+    /// On a node or pool that cannot be reached.
+    Unknown,
+    /// Lost.
+    Faulted,
+}
+
+impl ReplicaState {
+    /// Returns true for a copy that is in sync and in service.
+    pub fn is_usable(self) -> bool {
+        matches!(self, Self::Online | Self::Leaving)
+    }
+}
+
+impl VolumeState {
+    /// Returns true if hosts can use the volume.
+    pub fn is_served(&self) -> bool {
+        matches!(self, Self::Online | Self::Degraded { .. })
+    }
+}
+
+impl Volume {
+    /// Returns true if it has or wants a mirror.
+    pub fn is_replicated(&self) -> bool {
+        self.replication.is_some() || self.spec.replicas > 1
+    }
+
+    /// Returns the number of copies that are in sync and in service.
+    pub fn in_sync_count(&self) -> usize {
+        self.replica_views().filter(|view| view.state.is_usable()).count()
+    }
+
+    /// Returns all copies, ascending by id.
+    pub fn replica_views(&self) -> impl Iterator<Item = ReplicaView<'_>> {
+        let replicas = self
+            .replication
+            .iter()
+            .flat_map(|set| set.replicas.iter().map(|replica| view(replica, set.target)));
+        replicas.chain(self.replication.is_none().then(|| single_copy(self)))
+    }
+}
+
+impl Node {
+    /// Returns the names of the volumes and snapshots that its drains have not moved, in two lists: those that are to move, and single
+    /// copies, which stay.
+    pub fn undrained(&self, volumes: &[Volume], snapshots: &[Snapshot]) -> (Vec<String>, Vec<String>) {
+        let drained = |place: &Placement| place.node == self.name && self.is_drained(&place.pool);
+        let (mut moving, mut staying) = (Vec::new(), Vec::new());
+        for volume in volumes {
+            let serves = volume.placement.node == self.name && volume.lifecycle == Lifecycle::Active;
+            if volume.placements().any(drained) || (serves && self.drains.contains(&Drain::Targets)) {
+                let list = if volume.is_replicated() { &mut moving } else { &mut staying };
+                list.push(volume.name.to_string());
+            }
+        }
+        for snapshot in snapshots.iter().filter(|snapshot| snapshot.placements().any(drained)) {
+            let list = if snapshot.replication.is_some() { &mut moving } else { &mut staying };
+            list.push(format!("snapshot {}", snapshot.name));
+        }
+        (moving, staying)
+    }
+}
+
+fn view(replica: &Replica, target: Option<ReplicaId>) -> ReplicaView<'_> {
+    let failure = replica.failure.as_ref();
+    let (state, message) = match (&replica.health, replica.role) {
+        (VolumeHealth::Creating, _) => (ReplicaState::Creating, None),
+        (VolumeHealth::Unavailable { message, .. }, _) => (ReplicaState::Unknown, Some(message)),
+        (VolumeHealth::Faulted { message, .. }, _) => (ReplicaState::Faulted, Some(message)),
+        (VolumeHealth::Online, ReplicaRole::InSync) => (ReplicaState::Online, failure),
+        (VolumeHealth::Online, ReplicaRole::Leaving) => (ReplicaState::Leaving, failure),
+        (VolumeHealth::Online, ReplicaRole::Rebuilding) => (ReplicaState::Rebuilding, failure),
+        (VolumeHealth::Online, ReplicaRole::OutOfSync) => (ReplicaState::OutOfSync, failure),
+    };
+    ReplicaView {
+        id: replica.id,
+        placement: &replica.placement,
+        state,
+        in_sync: replica.role.is_member(),
+        in_sync_until: replica.in_sync_until,
+        is_target: target == Some(replica.id),
+        rebuild_percent: replica.progress.filter(|_| state == ReplicaState::Rebuilding),
+        message: message.map(String::as_str),
+    }
+}
+
+fn single_copy(volume: &Volume) -> ReplicaView<'_> {
+    let (state, message) = match &volume.state {
+        VolumeState::Creating => (ReplicaState::Creating, None),
+        VolumeState::Unavailable { message, .. } => (ReplicaState::Unknown, Some(message.as_str())),
+        VolumeState::Faulted { message, .. } => (ReplicaState::Faulted, Some(message.as_str())),
+        VolumeState::Online
+        | VolumeState::Degraded { .. }
+        | VolumeState::Released
+        | VolumeState::Deleting => (ReplicaState::Online, None),
+    };
+    ReplicaView {
+        id: ReplicaId(1),
+        placement: &volume.placement,
+        state,
+        in_sync: true,
+        in_sync_until: None,
+        is_target: true,
+        rebuild_percent: None,
+        message,
+    }
+}
