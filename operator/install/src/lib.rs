@@ -5,6 +5,7 @@
 //!
 //! Begin with [`plan()`].
 
+mod handover;
 mod members;
 mod observed;
 mod plan;
@@ -14,6 +15,7 @@ mod workloads;
 
 use std::hash::Hasher as _;
 
+pub use handover::ReplicatedVolume;
 pub use members::{MEMBERS_ANNOTATION, endpoints};
 pub use observed::{ControlView, Machine, Observed, Problems};
 pub use plan::{Action, Plan, failed, plan};

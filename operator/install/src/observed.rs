@@ -10,6 +10,8 @@ use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt as _;
 
+use crate::ReplicatedVolume;
+
 /// Sentences for a person by their subjects, such as `volume/data`.
 pub type Problems = BTreeMap<String, String>;
 
@@ -61,6 +63,8 @@ pub struct ControlView {
     pub nodes: BTreeSet<String>,
     /// Problems of nodes, pools and volumes.
     pub problems: Problems,
+    /// Volumes with more than one replica.
+    pub replicated: Vec<ReplicatedVolume>,
 }
 
 /// The parts of a Node that matter here.

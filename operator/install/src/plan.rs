@@ -54,6 +54,8 @@ pub enum Action {
         /// Value of the annotation.
         members: String,
     },
+    /// Move of the target of the volume of this name to another in-sync replica.
+    MoveTarget(String),
     /// Rise of the feature level.
     RaiseLevel(u32),
 }
@@ -216,6 +218,10 @@ fn roll(observed: &Observed, workloads: &[Workload], plan: &mut Plan) -> (Cluste
         Step::Restart(index) => {
             plan.actions.extend(slots[index].restart());
             (ClusterPhase::Upgrading, format!("restarting {}", units[index].subject))
+        }
+        Step::MoveTargets { from, volumes } => {
+            plan.actions.extend(volumes.into_iter().map(Action::MoveTarget));
+            (ClusterPhase::Upgrading, format!("moving targets away from daemon/{from}"))
         }
         Step::RaiseLevel(level) => {
             plan.actions.push(Action::RaiseLevel(level));

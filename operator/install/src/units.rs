@@ -106,7 +106,17 @@ impl Slot<'_> {
                 waiting(pod).map_or("not ready".to_owned(), |why| format!("in {why}"))
             )),
         };
-        (Unit { subject, component, health, outdated: self.is_outdated().then(|| self.pull()) }, problem)
+        let storage_node = self.node.filter(|_| component == Component::Daemon).map(str::to_owned);
+        (
+            Unit {
+                subject,
+                component,
+                storage_node,
+                health,
+                outdated: self.is_outdated().then(|| self.pull()),
+            },
+            problem,
+        )
     }
 
     /// Returns the image and the node, if the image must get there before the restart.

@@ -5,7 +5,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 
 use crate::workloads::Component;
-use crate::{ControlView, Problems, members};
+use crate::{ControlView, Problems, ReplicatedVolume, handover, members};
 
 /// Time after a step in which problems are expected. Later the upgrade is shown as paused; it waits either way.
 const PATIENCE: SignedDuration = SignedDuration::from_secs(60);
@@ -24,6 +24,8 @@ pub(crate) struct Unit {
     /// Name in messages and among the problems.
     pub(crate) subject: String,
     pub(crate) component: Component,
+    /// Name of the node, for a daemon.
+    pub(crate) storage_node: Option<String>,
     pub(crate) health: Health,
     /// State of the new image; `None` if the pod is as the spec says.
     pub(crate) outdated: Option<Pull>,
@@ -70,6 +72,11 @@ pub(crate) enum Step {
     Pause(String),
     /// Restart of the unit with this index.
     Restart(usize),
+    /// Moves of the targets of these volumes, away from a node.
+    MoveTargets {
+        from: String,
+        volumes: Vec<String>,
+    },
     RaiseLevel(u32),
 }
 
@@ -140,7 +147,11 @@ impl Situation<'_> {
             Some((_, unit)) if unit.component == Component::Control && !self.can_spare(unit) => {
                 Step::Pause(format!("{} cannot stop: too few of the other members are healthy", unit.subject))
             }
-            Some((index, _)) => Step::Restart(index),
+            Some((index, unit)) => {
+                let node = unit.storage_node.as_ref();
+                node.and_then(|node| handover::before_stop(node, self.replicated(), &self.policy.tolerate))
+                    .unwrap_or(Step::Restart(index))
+            }
             None => match self.units.iter().find(|unit| unit.outdated.is_some()) {
                 Some(unit) => Step::Pause(format!("{} is not upgraded: its node is not ready", unit.subject)),
                 None => self.higher_level().map_or(Step::Done, Step::RaiseLevel),
@@ -164,10 +175,20 @@ impl Situation<'_> {
             Health::Unready if unit.component == Component::Control => {
                 self.can_spare(unit) || self.control.is_none()
             }
-            Health::Unready => progress.step.as_ref() == Some(&unit.subject),
+            Health::Unready => progress.step.as_ref() == Some(&unit.subject) && !self.holds_last_copy(unit),
             Health::Ready | Health::Unreachable => false,
         };
         is_broken && unit.outdated == Some(Pull::Done) && progress.known_problems.contains(&unit.subject)
+    }
+
+    fn replicated(&self) -> &[ReplicatedVolume] {
+        self.control.map_or(&[], |control| &control.replicated)
+    }
+
+    fn holds_last_copy(&self, unit: &Unit) -> bool {
+        unit.storage_node
+            .as_ref()
+            .is_some_and(|node| self.replicated().iter().any(|volume| volume.depends_on(node)))
     }
 
     fn await_images(&self) -> Option<Step> {

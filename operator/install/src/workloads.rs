@@ -293,13 +293,19 @@ fn csi_controller(spec: &StorageClusterSpec) -> Workload {
     // No volume leaves a dead node while this pod is on it; by default it would stay for five minutes.
     let tolerations = ["node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable"]
         .map(|key| json!({"key": key, "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 10}));
+    let defaults = &spec.volume_defaults;
+    let mut args = vec![
+        "controller".to_owned(),
+        "--endpoint=/csi/csi.sock".to_owned(),
+        format!("--default-thin={}", defaults.thin),
+    ];
+    // Left out for 1, so that the image of a version without replication still starts.
+    args.extend(
+        defaults.replicas.filter(|count| *count > 1).map(|count| format!("--default-replicas={count}")),
+    );
     let pod = Template {
         component: Component::CsiController,
-        args: vec![
-            "controller".to_owned(),
-            "--endpoint=/csi/csi.sock".to_owned(),
-            format!("--default-thin={}", spec.volume_defaults.thin),
-        ],
+        args,
         spec: json!({
             "serviceAccountName": "basalt-csi-controller",
             "priorityClassName": "system-cluster-critical",

@@ -7,8 +7,8 @@ use std::time::Duration;
 use basalt_client::{Client, ClientError, MemberInfo, MemberRole};
 use basalt_crds::storage_cluster::MemberStatus;
 use basalt_identity::{CertificateFiles, Credentials, Security};
-use basalt_install::{ControlView, Problems, endpoints};
-use basalt_model::{DiskHealth, MemberId, Node, PoolHealth, Volume, VolumeState};
+use basalt_install::{ControlView, Problems, ReplicatedVolume, endpoints};
+use basalt_model::{DiskHealth, Lifecycle, MemberId, Node, PoolHealth, ReplicaState, Volume, VolumeState};
 use k8s_openapi::api::core::v1::Secret;
 use tempfile::TempDir;
 use tokio::sync::watch;
@@ -90,6 +90,8 @@ async fn view(client: &Client) -> Result<Option<ControlView>, ClientError> {
         nodes.iter().all(|node| node.observed.version.is_empty() || node.observed.version == status.version);
     let supported = group.members.iter().map(|member| member.supports).min().filter(|_| daemons_follow);
     let number = |id: MemberId| id.get().cast_signed();
+    let volumes = client.volumes().all().await?.items;
+    let is_mirrored = |volume: &&Volume| volume.spec.replicas > 1 && volume.lifecycle == Lifecycle::Active;
     Ok(Some(ControlView {
         id: id.to_string(),
         level: status.level.0,
@@ -97,13 +99,31 @@ async fn view(client: &Client) -> Result<Option<ControlView>, ClientError> {
         leader: group.leader.map(number),
         members: group.members.iter().map(|member| (number(member.id), is_healthy(member))).collect(),
         nodes: names,
-        problems: problems(&nodes, &client.volumes().all().await?.items),
+        problems: problems(&nodes, &volumes),
+        replicated: volumes.iter().filter(is_mirrored).map(replicated).collect(),
     }))
 }
 
 fn is_healthy(member: &MemberInfo) -> bool {
     let follows = member.active == Some(true) && member.lag.is_some_and(|lag| lag <= LAG_MAX);
     member.role == MemberRole::Leader || (member.role == MemberRole::Voter && follows)
+}
+
+fn replicated(volume: &Volume) -> ReplicatedVolume {
+    let target = volume.placement.node.to_string();
+    let takeover = (!volume.state.is_served()).then(|| format!("the takeover by {target}"));
+    let set_change = volume.replica_views().find_map(|view| {
+        let node = &view.placement.node;
+        match (view.state, view.message) {
+            (ReplicaState::Unknown | ReplicaState::Faulted, _) | (ReplicaState::Online, None) => None,
+            (_, Some(failure)) => Some(format!("the replica on {node} ({failure})")),
+            (ReplicaState::Leaving, None) => Some(format!("the removal of the replica on {node}")),
+            (_, None) => Some(format!("the rebuild on {node} ({}%)", view.rebuild_percent.unwrap_or(0))),
+        }
+    });
+    let usable = volume.replica_views().filter(|view| view.state.is_usable());
+    let in_sync = usable.map(|view| view.placement.node.to_string()).collect();
+    ReplicatedVolume { name: volume.name.to_string(), target, in_sync, under_way: takeover.or(set_change) }
 }
 
 fn problems(nodes: &[Node], volumes: &[Volume]) -> Problems {
@@ -131,6 +151,13 @@ fn problems(nodes: &[Node], volumes: &[Volume]) -> Problems {
         if let VolumeState::Unavailable { message, .. } | VolumeState::Faulted { message, .. } = &volume.state
         {
             problems.insert(format!("volume/{}", volume.name), message.clone());
+        }
+        for view in volume.replica_views().filter(|_| volume.replication.is_some()) {
+            if let (ReplicaState::Unknown | ReplicaState::Faulted, Some(message)) = (view.state, view.message)
+            {
+                problems
+                    .insert(format!("replica/{}/{}", volume.name, view.placement.node), message.to_owned());
+            }
         }
     }
     problems

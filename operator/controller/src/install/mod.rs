@@ -80,6 +80,12 @@ pub enum InstallError {
     /// Failed call to the control plane.
     #[error(transparent)]
     ControlPlane(#[from] ClientError),
+    /// Setting that cannot be understood.
+    #[error(transparent)]
+    Spec(#[from] basalt_plan::InvalidSpec),
+    /// Name that the control plane would not take.
+    #[error(transparent)]
+    Name(#[from] basalt_model::InvalidName),
     /// Retention that cannot be understood.
     #[error("spec.trashRetention")]
     Retention(#[from] basalt_model::InvalidTime),

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use basalt_crds::replication::ReplicationDefaults;
 use basalt_crds::storage_cluster::{ClusterPhase, NAME};
 use basalt_crds::{FIELD_MANAGER, Retention, StorageCluster, StorageClusterStatus, StorageNode};
 use basalt_install::{Action, MEMBERS_ANNOTATION, Observed, Plan, RELEASE, digest, failed, plan};
@@ -166,9 +167,14 @@ impl Installer {
         for action in plan.actions {
             self.act(action).await?;
         }
-        match &observed.cluster.spec.trash_retention {
-            Some(retention) if observed.control.is_ok() && plan.status.upgrade.is_none() => {
-                self.set_retention(retention).await
+        let (Ok(control), None) = (&observed.control, plan.status.upgrade) else { return Ok(()) };
+        let spec = &observed.cluster.spec;
+        if let Some(retention) = &spec.trash_retention {
+            self.set_retention(retention).await?;
+        }
+        match &spec.replication {
+            Some(asked) if control.level >= FeatureLevel::REPLICATION.0 => {
+                self.set_repair_policy(asked).await
             }
             _ => Ok(()),
         }
@@ -194,12 +200,28 @@ impl Installer {
                 let patch = json!({"metadata": {"annotations": {MEMBERS_ANNOTATION: members}}});
                 objects.global::<StorageNode>().patch(&node, params, &Patch::Merge(patch)).await?;
             }
+            Action::MoveTarget(name) => {
+                self.connection
+                    .client()?
+                    .change_once(&Mutation::MoveTarget { name: name.parse()?, to: None })
+                    .await?;
+            }
             Action::RaiseLevel(level) => {
                 self.connection
                     .client()?
                     .change_once(&Mutation::SetFeatureLevel { level: FeatureLevel(level) })
                     .await?;
             }
+        }
+        Ok(())
+    }
+
+    async fn set_repair_policy(&self, asked: &ReplicationDefaults) -> Result<(), InstallError> {
+        let client = self.connection.client()?;
+        let present = client.cluster_status().await?.repair;
+        let policy = basalt_plan::repair_policy(asked, present)?;
+        if policy != present {
+            client.change_once(&Mutation::SetRepairPolicy { policy }).await?;
         }
         Ok(())
     }

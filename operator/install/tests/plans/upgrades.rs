@@ -1,6 +1,7 @@
 //! Order, pauses and reversal of upgrades.
 
-use basalt_crds::storage_cluster::ClusterPhase::{Paused, Ready};
+use basalt_crds::storage_cluster::ClusterPhase::{Paused, Ready, Upgrading};
+use basalt_install::ReplicatedVolume;
 use proptest::prelude::*;
 use serde_json::json;
 
@@ -107,6 +108,35 @@ fn a_version_below_the_feature_level_is_not_rolled_out() {
     world.observed.supported_level = 4;
     world.settles(Paused, "cannot run at feature level 5");
     assert!(world.history.is_empty());
+}
+
+fn served_by_a(in_sync: &[&str]) -> Vec<ReplicatedVolume> {
+    let in_sync = in_sync.iter().map(ToString::to_string).collect();
+    vec![ReplicatedVolume { name: "data".to_owned(), target: "a".to_owned(), in_sync, under_way: None }]
+}
+
+#[test]
+fn a_daemon_stops_after_rebuilds_have_ended_and_its_targets_have_moved() {
+    let mut world = upgrading("2");
+    world.replicated = served_by_a(&["a", "b", "c"]);
+    run_to_step(&mut world, 5);
+    world.replicated[0].under_way = Some("the rebuild".to_owned());
+    world.settles(Upgrading, "daemon/b waits for volume/data: the rebuild");
+    assert_eq!(world.history[3..], ["data to b", "basaltd-a"]);
+    world.replicated[0].under_way = None;
+    world.settles(Ready, "");
+    assert_eq!(world.history[5..8], ["data to a", "basaltd-b", "basaltd-c"]);
+}
+
+#[test]
+fn the_last_in_sync_copy_is_never_stopped() {
+    let mut world = upgrading("2");
+    world.replicated = served_by_a(&["a"]);
+    world.spec().upgrade = parse(json!({"tolerate": ["volume/data"]}));
+    world.settles(Paused, "daemon/a cannot stop: it holds the last in-sync copy of volume/data");
+    assert_eq!(world.history, ORDER[..3]);
+    world.replicated = served_by_a(&["a", "c"]);
+    world.settles(Ready, "");
 }
 
 proptest! {

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use basalt_crds::storage_cluster::ClusterPhase;
 use basalt_crds::{StorageClusterSpec, StorageClusterStatus};
-use basalt_install::{Action, ControlView, Machine, Observed, Plan, Problems, plan};
+use basalt_install::{Action, ControlView, Machine, Observed, Plan, Problems, ReplicatedVolume, plan};
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use kube::ResourceExt as _;
 use serde::de::DeserializeOwned;
@@ -17,6 +17,7 @@ pub(crate) struct World {
     pub(crate) observed: Observed,
     pub(crate) level: u32,
     pub(crate) problems: Problems,
+    pub(crate) replicated: Vec<ReplicatedVolume>,
     /// Names of pods, and images, that never become ready; and of nodes that reject pulls.
     pub(crate) failing: BTreeSet<String>,
     /// Restarts, retirements and rises of the level, in their order.
@@ -59,8 +60,9 @@ impl World {
             supported_level: 6,
             now: Timestamp::UNIX_EPOCH,
         };
-        let (problems, failing, history, workloads, pods, pulled) = Default::default();
-        let mut world = Self { observed, level: 5, problems, failing, history, workloads, pods, pulled };
+        let (problems, replicated, failing, history, workloads, pods, pulled) = Default::default();
+        let mut world =
+            Self { observed, level: 5, problems, replicated, failing, history, workloads, pods, pulled };
         for node in ["a", "b", "c"] {
             world.node(node, json!({}), "True");
         }
@@ -215,6 +217,7 @@ impl World {
             members,
             nodes: ["a", "b", "c"].map(str::to_owned).into(),
             problems: self.problems.clone(),
+            replicated: self.replicated.clone(),
         };
         self.observed.control = has_majority.then_some(control).ok_or("no leader".to_owned());
     }
@@ -258,6 +261,11 @@ impl World {
             Action::RecordMembers { node, members } => {
                 let node = self.observed.storage_nodes.iter_mut().find(|it| it.name_any() == node).unwrap();
                 node.annotations_mut().insert(basalt_install::MEMBERS_ANNOTATION.to_owned(), members);
+            }
+            Action::MoveTarget(name) => {
+                let volume = self.replicated.iter_mut().find(|volume| volume.name == name).unwrap();
+                volume.target = volume.in_sync.iter().find(|node| **node != volume.target).unwrap().clone();
+                self.history.push(format!("{name} to {}", volume.target));
             }
             Action::RaiseLevel(level) => {
                 self.level = level;

@@ -1,0 +1,47 @@
+//! Preconditions of a daemon's restart that replicated volumes set.
+
+use std::collections::BTreeSet;
+
+use crate::upgrade::Step;
+
+/// Most targets that one pass moves. The next pass goes on.
+const MOVES_MAX: usize = 64;
+
+/// Volume that is served to hosts and is to have more than one replica.
+#[derive(Clone, Debug)]
+pub struct ReplicatedVolume {
+    /// Name of the volume.
+    pub name: String,
+    /// Node of the target.
+    pub target: String,
+    /// Nodes with an in-sync replica that is in service.
+    pub in_sync: BTreeSet<String>,
+    /// Takeover, rebuild or change of the set that is under way, as a noun phrase.
+    pub under_way: Option<String>,
+}
+
+impl ReplicatedVolume {
+    /// Returns true if the node holds the last in-sync copy.
+    pub(crate) fn depends_on(&self, node: &str) -> bool {
+        self.in_sync.iter().eq([node])
+    }
+}
+
+/// Returns the step that must come before the daemon of `node` stops; `None` if it may stop now.
+pub(crate) fn before_stop(node: &str, volumes: &[ReplicatedVolume], tolerated: &[String]) -> Option<Step> {
+    let here = || volumes.iter().filter(|volume| volume.in_sync.contains(node));
+    for ReplicatedVolume { name, under_way, .. } in here() {
+        if let Some(work) = under_way.as_ref().filter(|_| !tolerated.contains(&format!("volume/{name}"))) {
+            return Some(Step::Wait(format!("daemon/{node} waits for volume/{name}: {work}")));
+        }
+    }
+    if let Some(ReplicatedVolume { name, .. }) = here().find(|volume| volume.depends_on(node)) {
+        return Some(Step::Pause(format!(
+            "daemon/{node} cannot stop: it holds the last in-sync copy of volume/{name}; bring another replica back, or set \
+             spec.replicas of that Volume to 1"
+        )));
+    }
+    let targets = here().filter(|volume| volume.target == node).take(MOVES_MAX);
+    let volumes: Vec<_> = targets.map(|volume| volume.name.clone()).collect();
+    (!volumes.is_empty()).then(|| Step::MoveTargets { from: node.to_owned(), volumes })
+}
