@@ -13,6 +13,7 @@ mod conditions;
 mod kubernetes;
 mod manifests;
 mod object_name;
+pub mod replication;
 mod retention;
 mod rules;
 mod size;

@@ -70,3 +70,16 @@ pub(crate) fn no_shrink() -> Rule {
         ', and ' + string(self.spec.size) + ' is less; create a smaller Volume and copy into it'";
     Rule::new(rule).message(Message::Expression(message.to_owned())).field_path(".spec.size")
 }
+
+/// Rule for a rebuild's bandwidth. The lower bound catches a forgotten unit.
+pub(crate) fn rebuild_bandwidth() -> Rule {
+    Rule::new("isQuantity(string(self)) && quantity(string(self)).compareTo(quantity('1M')) >= 0")
+        .message("spec.replication.rebuildBandwidth must be bytes per second, at least 1M, for example 100Mi")
+}
+
+/// Rule for the time after which a replica is replaced.
+pub(crate) fn replace_after() -> Rule {
+    Rule::new("self.matches('^[1-9][0-9]*[wdhms]([0-9]+[wdhms])*$')").message(
+        "spec.replication.replaceAfter must be a positive number with w, d, h, m or s, for example 10m",
+    )
+}

@@ -12,6 +12,7 @@ use kube::{CustomResource, KubeSchema};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::replication::ReplicationDefaults;
 use crate::{Condition, Retention};
 
 /// Name of the only StorageCluster, and of the cluster in its certificates.
@@ -82,6 +83,10 @@ pub struct StorageClusterSpec {
     #[x_kube(validation = Rule::new("string(self).matches('^(0|([0-9]+[wdhms])+)$')").message(
         "spec.trashRetention must be a number with w, d, h, m or s, for example 24h, or 0 to keep nothing"))]
     pub trash_retention: Option<Retention>,
+
+    /// Repair of replicas, for volumes that say nothing of it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replication: Option<ReplicationDefaults>,
 
     /// Defaults for parameters that a StorageClass leaves out.
     pub volume_defaults: VolumeDefaults,
@@ -158,6 +163,10 @@ pub struct Member {
 pub struct VolumeDefaults {
     /// True if volumes take space only as they are written.
     pub thin: bool,
+    /// Number of copies. Absent: 1.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(range(min = 1, max = 3))]
+    pub replicas: Option<i32>,
 }
 
 /// Settings of all daemons.

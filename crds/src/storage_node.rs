@@ -432,7 +432,7 @@ pub struct StorageNodeStatus {
     /// `Ready`: the daemon is there and all its pools are online. `Synced`: the control plane has accepted the spec.
     /// `Connected`: the daemon has a session with the control plane. `PoolsReady`: every pool is online. `PoolsHaveRoom`: no pool
     /// is nearly full.
-    /// `Deletable`: no volume holds a deleted node back.
+    /// `Deletable`: no volume holds a deleted node back. `Drained`, during a drain: nothing is left to move.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[x_kube(merge_strategy = ListMerge::Map(vec!["type".into()]))]
     pub conditions: Vec<Condition>,

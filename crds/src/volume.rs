@@ -12,6 +12,7 @@ use kube::{CustomResource, KubeSchema};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::replication::Replication;
 use crate::storage_node::{LABEL_KEYS, LABEL_VALUES, label_value};
 use crate::{Condition, Retention, Size, rules};
 
@@ -64,6 +65,8 @@ use crate::{Condition, Retention, Size, rules};
     printcolumn(name = "Used", type_ = "string", json_path = ".status.used",
         description = "What of it takes space in its pool"),
     printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp"),
+    printcolumn(name = "In-Sync", type_ = "string", json_path = ".status.inSync", priority = "1",
+        description = "Replicas that are in sync and in service, of those asked for"),
     printcolumn(name = "NQN", type_ = "string", json_path = ".status.nqn", priority = "1"),
     printcolumn(name = "Message", type_ = "string",
         json_path = ".status.conditions[?(@.type==\"Ready\")].message", priority = "1")
@@ -86,11 +89,15 @@ pub struct VolumeSpec {
     )]
     pub size: Size,
 
-    /// Number of nodes that hold a copy.
+    /// Number of nodes that hold a copy: 1, 2 or 3. Can be changed while hosts use the volume.
     #[serde(default = "one")]
-    #[x_kube(validation = Rule::new("self == 1").message(
-        "spec.replicas must be 1 until replication exists: set it to 1 or leave it out"))]
+    #[x_kube(validation = Rule::new("self >= 1 && self <= 3").message(
+        "spec.replicas must be 1, 2 or 3"))]
     pub replicas: i32,
+
+    /// Spread and repair of the replicas.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replication: Option<Replication>,
 
     /// Thin provisioning: space is taken when it is written first, and given back when hosts discard it. Thin volumes share the space that
     /// the others leave of their pool: when the pool is full, hosts are told so (Capacity Exceeded) where they write for the first time.
@@ -247,7 +254,7 @@ pub enum Transport {
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 #[serde(rename_all = "camelCase")]
 pub struct Topology {
-    /// Only on this `StorageNode`.
+    /// Only on this `StorageNode`. With several replicas: the node on which the first one is placed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 63))]
     #[x_kube(validation = Rule::new("self.matches('^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$')").message(
@@ -321,7 +328,13 @@ pub struct VolumeStatus {
     /// The fencing epoch at which the target serves: incarnation of the cluster, point, counter.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub epoch: Option<String>,
-    /// Addresses at which hosts can connect.
+    /// Cause of that epoch, if the volume has had a target before.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub epoch_cause: Option<String>,
+    /// Replicas that are in sync and in service, of those asked for, for people: 2/3.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub in_sync: Option<String>,
+    /// Addresses at which hosts can connect, the optimized ones first. A host connects to all of them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[x_kube(merge_strategy = ListMerge::Map(vec!["node".into(), "address".into(), "port".into()]))]
     pub paths: Vec<PathStatus>,
@@ -337,7 +350,8 @@ pub struct VolumeStatus {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub blank: bool,
     /// `Ready`: hosts can read and write. `Synced`: the control plane has accepted the spec. `AccessRestricted`: only
-    /// named hosts may connect. `AttachmentsSynced`: no attach or detach is under way.
+    /// named hosts may connect. `AttachmentsSynced`: no attach or detach is under way. With several replicas also `Redundant`: all are in sync;
+    /// `Placed`: they lie where count, spread and drains want them; `HostsReachTarget`: no host is cut off from the target.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[x_kube(merge_strategy = ListMerge::Map(vec!["type".into()]))]
     pub conditions: Vec<Condition>,
@@ -384,6 +398,9 @@ pub struct ReplicaStatus {
     pub pool: String,
     /// State of the copy as its node reports it.
     pub state: ReplicaState,
+    /// Progress of its rebuild. Some seconds old.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rebuild_percent: Option<i32>,
     /// Problem of the copy, if there is one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub message: Option<String>,
@@ -396,7 +413,13 @@ pub enum ReplicaState {
     Creating,
     /// The copy is there and in sync.
     Online,
-    /// The node cannot be seen.
+    /// The copy is being brought in sync.
+    Rebuilding,
+    /// The copy lacks writes, and waits for its rebuild.
+    OutOfSync,
+    /// The copy is in sync, and is to go.
+    Leaving,
+    /// The node or its pool cannot be reached.
     Unknown,
     /// Something is wrong with the copy: see `message`.
     Faulted,

@@ -108,7 +108,7 @@ fn wrong_volumes(fixture: &Fixture) {
         (VOLUME.replace("1Gi SPEC", "512m"), ["\"512m\" is not a size", "for example 512M"]),
         (VOLUME.replace("1Gi SPEC", "0"), ["\"0\" is not a size", "for example 10Gi"]),
         (VOLUME.replace("1Gi SPEC", "2Pi"), ["spec.size", "at most 1Pi"]),
-        (VOLUME.replace("SPEC", ", replicas: 2"), ["spec.replicas", "until replication exists"]),
+        (VOLUME.replace("SPEC", ", replicas: 4"), ["spec.replicas", "1, 2 or 3"]),
         (VOLUME.replace("SPEC", ", allowedHosts: [host]"), ["spec.allowedHosts", "must be host NQNs"]),
         (VOLUME.replace("SPEC", ", transport: rdma"), ["spec.transport", "supported values: \"tcp\""]),
         (VOLUME.replace("SPEC", ", volumeId: x"), ["spec.volumeId", "lower-case UUID"]),
@@ -206,6 +206,7 @@ fn changes_of_a_volume(fixture: &Fixture) {
         "1Gi, topology: null, source: null, volumeId: null, thin: null",
         "1Gi, thin: false, replicas: 1, transport: tcp, reclaimPolicy: Delete",
         &format!("1Gi, volumeId: {ID}"),
+        "1Gi, replicas: 3, replication: {spreadLabel: rack, rebuildBandwidth: 100Mi, replaceAfter: 1h}",
         "900Ti",
         "1Gi",
     ] {

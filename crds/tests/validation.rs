@@ -154,9 +154,21 @@ fn a_size_never_shrinks_and_may_be_written_differently() {
 }
 
 #[test]
-fn what_does_not_exist_yet_is_refused() {
-    refused::<Volume>(&volume(json!({ "size": "1Gi", "replicas": 2 })), None, "until replication exists");
-    refused::<Volume>(&volume(json!({ "size": "1Gi", "replicas": 0 })), None, "spec.replicas must be 1");
+fn replicas_and_their_settings_can_change() {
+    let replication =
+        json!({ "spreadLabel": "example.com/rack", "rebuildBandwidth": "100Mi", "replaceAfter": "1h30m" });
+    let three = placed(json!({ "size": "2Gi", "replicas": 3, "replication": replication }));
+    accepted::<Volume>(&three, Some(&placed(json!({ "size": "2Gi" }))));
+    for (field, value, words) in [
+        ("replicas", json!(0), "1, 2 or 3"),
+        ("replication", json!({ "spreadLabel": "rack=a" }), "key of a pool"),
+        ("replicas", json!(4), "1, 2 or 3"),
+        ("replication", json!({ "rebuildBandwidth": 100 }), "for example 100Mi"),
+        ("replication", json!({ "rebuildBandwidth": "100MB/s" }), "for example 100Mi"),
+        ("replication", json!({ "replaceAfter": "10" }), "for example 10m"),
+    ] {
+        refused::<Volume>(&volume(json!({ "size": "1Gi", field: value })), None, words);
+    }
 }
 
 #[test]

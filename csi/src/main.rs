@@ -9,7 +9,7 @@ use std::sync::Arc;
 use anyhow::Context;
 use basalt_csi::node::Node;
 use basalt_csi::settings::Settings;
-use basalt_csi::{identity, meters, server};
+use basalt_csi::{controller, identity, meters, server};
 use basalt_telemetry::{Collector, Exporter, ExporterConfig, Exposition, Gate, Readiness, init_logs};
 use clap::{Parser, ValueEnum};
 use kube::config::{KubeConfigOptions, Kubeconfig};
@@ -84,9 +84,12 @@ async fn serve(role: Role, settings: &Settings, endpoint: &Path, serving: Gate) 
     };
     match role {
         Role::Controller => {
+            let (thin, replicas) =
+                (settings.default_thin.unwrap_or(false), settings.default_replicas.unwrap_or(1));
+            anyhow::ensure!(controller::REPLICAS.contains(&replicas), "--default-replicas must be 1, 2 or 3");
             let listener = server::bind(endpoint)?;
             serving.open();
-            let service = basalt_csi::controller::service(kube, settings.default_thin.unwrap_or(false));
+            let service = controller::service(kube, controller::Defaults { thin, replicas });
             tokio::select! {
                 ended = server::serve(listener, identity::routes().add_service(service)) => Ok(ended?),
                 () = stop => Ok(()),

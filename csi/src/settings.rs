@@ -30,6 +30,9 @@ pub struct Settings {
     /// Thin provisioning for classes without the parameter thin; false by default
     #[arg(long, env = "BASALT_DEFAULT_THIN", value_name = "BOOL", help_heading = "Controller")]
     pub default_thin: Option<bool>,
+    /// Number of copies for classes without the parameter replicas; 1 by default
+    #[arg(long, env = "BASALT_DEFAULT_REPLICAS", value_name = "COUNT", help_heading = "Controller")]
+    pub default_replicas: Option<u8>,
     /// Name of this machine's Node object
     #[arg(long, env = "BASALT_NODE", value_name = "NAME", help_heading = "Node")]
     pub node: Option<String>,

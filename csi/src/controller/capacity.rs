@@ -18,16 +18,34 @@ pub(super) async fn get(
     call: Call,
     request: v1::GetCapacityRequest,
 ) -> Result<v1::GetCapacityResponse, Status> {
-    let Parameters { thin, topology, .. } = Parameters::parse(&request.parameters)?;
+    let parameters = Parameters::parse(&request.parameters)?;
+    let (thin, replicas) =
+        (parameters.thin.unwrap_or(call.defaults.thin), parameters.replicas_or(call.defaults.replicas));
     let nodes = Api::<StorageNode>::all(call.kube).list(&ListParams::default()).await.map_err(apiserver)?;
-    let pools = nodes.iter().flat_map(|node| eligible_pools(node, &topology));
-    let free: Vec<u64> =
-        pools.map(|(pool, status)| free(pool, status, thin.unwrap_or(call.default_thin))).collect();
+    let pools = |node| {
+        eligible_pools(node, &parameters.topology).map(|(pool, status)| free(pool, status, thin)).collect()
+    };
+    let (total, largest) = room(&nodes.iter().map(pools).collect::<Vec<_>>(), replicas);
     Ok(v1::GetCapacityResponse {
-        available_capacity: signed(free.iter().copied().fold(0, u64::saturating_add)),
-        // A volume lies in one pool.
-        maximum_volume_size: Some(signed(free.into_iter().max().unwrap_or(0))),
+        available_capacity: signed(total),
+        maximum_volume_size: Some(signed(largest)),
     })
+}
+
+/// Returns the room for all volumes and for the largest one, from the free bytes of each node's pools. Each replica lies in one
+/// pool, on a node of its own.
+fn room(nodes: &[Vec<u64>], replicas: u8) -> (u64, u64) {
+    let descending = |combine: fn(u64, u64) -> u64| {
+        let mut sizes: Vec<_> = nodes.iter().map(|pools| pools.iter().copied().fold(0, combine)).collect();
+        sizes.sort_unstable_by(|a, b| b.cmp(a));
+        sizes.into_iter()
+    };
+    // The `large` largest nodes take at most one replica each; the others share the rest.
+    let bounds = (0..replicas).map(|large| {
+        let rest = descending(u64::saturating_add).skip(large.into());
+        rest.fold(0, u64::saturating_add) / u64::from(replicas - large)
+    });
+    (bounds.min().unwrap_or(0), descending(u64::max).nth(replicas.saturating_sub(1).into()).unwrap_or(0))
 }
 
 fn eligible_pools<'a>(
@@ -57,4 +75,16 @@ fn free(pool: &Pool, status: &PoolStatus, thin: bool) -> u64 {
     let room = Room::of(capacity, used, over.unwrap_or_default(), claim);
     let free = if thin { room.for_promise() } else { room.for_guarantee() };
     free.0 / MIB * MIB
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_large_node_makes_no_room_for_replicas() {
+        let nodes = [vec![100], vec![6, 4], vec![8]];
+        assert_eq!([1, 2, 3].map(|replicas| room(&nodes, replicas)), [(118, 100), (18, 8), (8, 6)]);
+        assert_eq!(room(&nodes[..2], 3), (0, 0));
+    }
 }

@@ -2,6 +2,7 @@
 //!
 //! A clone is restored from a temporary snapshot. The snapshot's name follows from the clone's, so a repeated call finds it.
 
+use basalt_crds::replication::Replication;
 use basalt_crds::volume::{Topology, VolumePhase};
 use basalt_crds::{Snapshot, Volume, format_bytes};
 use kube::ResourceExt;
@@ -12,7 +13,7 @@ use super::objects::{Object, metadata, object_name, title};
 use super::parameters::{ATTACH_ANNOTATION, Parameters, SIDECAR_PREFIX};
 use super::size::Range;
 use super::volumes::CLONED_FROM_ANNOTATION;
-use super::{Call, snapshots, volumes};
+use super::{Call, Defaults, snapshots, volumes};
 use crate::capability::Capability;
 use crate::errors::required;
 use crate::v1::volume_content_source::Type as Source;
@@ -51,7 +52,7 @@ async fn make(call: &Call, order: &Order) -> Result<Volume, Status> {
                     Some(snapshots::take_temporary(call, &source.volume_id, &order.name).await?)
                 }
             };
-            call.volumes.create(&order.object(snapshot.as_ref(), call.default_thin)?).await?
+            call.volumes.create(&order.object(snapshot.as_ref(), call.defaults)?).await?
         }
     };
     call.volumes.finish(volume, |volume| volume.is_ready() && failure(volume).is_none(), failure).await
@@ -150,7 +151,7 @@ impl Order {
         Err(Status::already_exists(format!("{} exists and {difference}", title(volume))))
     }
 
-    fn object(&self, snapshot: Option<&Snapshot>, default_thin: bool) -> Result<Volume, Status> {
+    fn object(&self, snapshot: Option<&Snapshot>, defaults: Defaults) -> Result<Volume, Status> {
         let size = match snapshot {
             None => self.range.fit_empty(&self.capabilities)?,
             Some(snapshot) if snapshot.is_ready() => self.range.fit(snapshots::size(snapshot))?,
@@ -159,7 +160,7 @@ impl Order {
                 return Err(Status::failed_precondition(message));
             }
         };
-        let Parameters { attach, thin, topology, trash_retention } = &self.parameters;
+        let Parameters { attach, thin, topology, trash_retention, replication, .. } = &self.parameters;
         let annotations = [
             (ATTACH_ANNOTATION, Some(attach.as_str())),
             (CLAIM_ANNOTATION, self.claim.as_deref()),
@@ -168,7 +169,9 @@ impl Order {
         // By way of JSON, so that all other fields get the defaults of the resource.
         let spec = serde_json::from_value(json!({
             "size": format_bytes(size),
-            "thin": thin.unwrap_or(default_thin),
+            "thin": thin.unwrap_or(defaults.thin),
+            "replicas": self.parameters.replicas_or(defaults.replicas),
+            "replication": (*replication != Replication::default()).then_some(replication),
             "topology": (*topology != Topology::default()).then_some(topology),
             "preferredNode": self.preferred_node,
             "trashRetention": trash_retention,

@@ -26,20 +26,32 @@ use crate::v1::controller_service_capability::{Rpc, Type, rpc};
 /// Longest time of a call. Then it fails with `DEADLINE_EXCEEDED`, and the next one goes on from there.
 const CALL_TIME_MAX: Duration = Duration::from_secs(60);
 
-/// Returns the controller service. `default_thin` holds for classes without the parameter `thin`.
-pub fn service(kube: kube::Client, default_thin: bool) -> ControllerServer<impl Controller> {
-    ControllerServer::new(Service { kube, default_thin })
+/// Values for the parameters that a class leaves out.
+#[derive(Clone, Copy, Debug)]
+pub struct Defaults {
+    /// Thin provisioning.
+    pub thin: bool,
+    /// Number of copies.
+    pub replicas: u8,
+}
+
+/// Numbers of replicas that a volume can have.
+pub const REPLICAS: std::ops::RangeInclusive<u8> = 1..=3;
+
+/// Returns the controller service.
+pub fn service(kube: kube::Client, defaults: Defaults) -> ControllerServer<impl Controller> {
+    ControllerServer::new(Service { kube, defaults })
 }
 
 struct Service {
     kube: kube::Client,
-    default_thin: bool,
+    defaults: Defaults,
 }
 
 /// Context of one call.
 struct Call {
     kube: kube::Client,
-    default_thin: bool,
+    defaults: Defaults,
     volumes: Objects<Volume>,
     snapshots: Objects<Snapshot>,
 }
@@ -60,7 +72,7 @@ impl Service {
         let deadline = Instant::now() + limit * 9 / 10;
         let call = Call {
             kube: self.kube.clone(),
-            default_thin: self.default_thin,
+            defaults: self.defaults,
             volumes: Objects::new(self.kube.clone(), deadline),
             snapshots: Objects::new(self.kube.clone(), deadline),
         };

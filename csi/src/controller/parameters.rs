@@ -2,11 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use basalt_crds::replication::Replication;
 use basalt_crds::volume::Topology;
-use basalt_crds::{Retention, Volume};
+use basalt_crds::{Retention, Size, Volume};
 use basalt_model::{NodeName, PoolName, RunningTime};
 use tonic::Status;
 
+use super::REPLICAS;
 use super::objects::Object;
 use crate::context::{ATTACH, Attach};
 
@@ -17,13 +19,27 @@ pub(super) const ATTACH_ANNOTATION: &str = "basalt.storage/attach";
 /// Label of a pool that names its zone.
 const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 /// All parameters.
-const NAMES: [&str; 7] = [ATTACH, "thin", "pool", "poolLabels", "node", "zone", "trashRetention"];
+const NAMES: [&str; 11] = [
+    ATTACH,
+    "thin",
+    "pool",
+    "poolLabels",
+    "node",
+    "zone",
+    "trashRetention",
+    "replicas",
+    "spreadLabel",
+    "rebuildBandwidth",
+    "replaceAfter",
+];
 
 /// Checked parameters. The spelling of labels is left to the rules of the `Volume` resource.
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct Parameters {
     pub(super) attach: Attach,
     pub(super) thin: Option<bool>,
+    pub(super) replicas: Option<u8>,
+    pub(super) replication: Replication,
     pub(super) topology: Topology,
     pub(super) trash_retention: Option<Retention>,
 }
@@ -38,12 +54,24 @@ impl Parameters {
                 ))
             })?;
         }
+        if parameters.topology.node.is_some() && parameters.replicas > Some(1) {
+            return Err(Status::invalid_argument(
+                "the StorageClass has the parameter node and several replicas, which need a node each; leave one out",
+            ));
+        }
         Ok(parameters)
     }
 
-    /// Returns true if the volume was made with these parameters. The default of `thin` may have changed since.
+    /// Returns the number of replicas. The default does not hold for a class that names one node.
+    pub(super) fn replicas_or(&self, default: u8) -> u8 {
+        self.replicas.unwrap_or(if self.topology.node.is_some() { 1 } else { default })
+    }
+
+    /// Returns true if the volume was made with these parameters. Defaults may have changed since.
     pub(super) fn describe(&self, volume: &Volume) -> bool {
         self.thin.is_none_or(|thin| thin == volume.spec.thin)
+            && self.replicas.is_none_or(|count| i32::from(count) == volume.spec.replicas)
+            && self.replication == volume.spec.replication.clone().unwrap_or_default()
             && self.topology == volume.spec.topology.clone().unwrap_or_default()
             && self.trash_retention == volume.spec.trash_retention
             && volume.annotation(ATTACH_ANNOTATION).is_none_or(|word| word == self.attach.as_str())
@@ -54,6 +82,20 @@ impl Parameters {
         match name {
             ATTACH => (),
             "thin" => self.thin = Some(value.parse().map_err(|_| "write \"true\" or \"false\"")?),
+            "replicas" => {
+                let count = value.parse().ok().filter(|count| REPLICAS.contains(count));
+                self.replicas = Some(count.ok_or("write \"1\", \"2\" or \"3\"")?);
+            }
+            "spreadLabel" => self.replication.spread_label = Some(value.to_owned()),
+            "rebuildBandwidth" => {
+                let bandwidth = Size::Text(value.to_owned());
+                bandwidth.bytes().map_err(|_| "write bytes per second, for example 100Mi")?;
+                self.replication.rebuild_bandwidth = Some(bandwidth);
+            }
+            "replaceAfter" => {
+                value.parse::<RunningTime>().map_err(|_| "write a time such as 10m or 2h")?;
+                self.replication.replace_after = Some(value.to_owned());
+            }
             "node" => {
                 NodeName::new(value).map_err(|_| "write the name of a StorageNode")?;
                 self.topology.node = Some(value.to_owned());
@@ -107,6 +149,7 @@ mod tests {
         let all = json!({
             "attach": "ublk", "thin": "true", "pool": "p", "poolLabels": "tier=nvme, rack = a", "node": "n",
             "zone": "z", "trashRetention": "0", "csi.storage.k8s.io/pvc/name": "data",
+            "replicas": "1", "spreadLabel": "rack", "rebuildBandwidth": "50Mi", "replaceAfter": "1h",
         });
         for name in NAMES {
             assert!(all[name].is_string(), "{name}");
@@ -120,6 +163,12 @@ mod tests {
         let expected = Parameters {
             attach: Attach::Ublk,
             thin: Some(true),
+            replicas: Some(1),
+            replication: Replication {
+                spread_label: Some("rack".to_owned()),
+                rebuild_bandwidth: Some(Size::Text("50Mi".to_owned())),
+                replace_after: Some("1h".to_owned()),
+            },
             topology: serde_json::from_value(topology).unwrap(),
             trash_retention: Some(Retention::Text("0".to_owned())),
         };
@@ -127,9 +176,19 @@ mod tests {
     }
 
     #[test]
+    fn the_default_of_replicas_yields_to_the_class() {
+        let classes = [json!({}), json!({"replicas": "2"}), json!({"node": "n"})];
+        assert_eq!(classes.map(|class| parse(class).unwrap().replicas_or(3)), [3, 2, 1]);
+        assert!(parse(json!({"node": "n", "replicas": "2"})).is_err());
+    }
+
+    #[test]
     fn a_mistake_is_told_with_its_parameter_and_remedy() {
         for (name, value, remedy) in [
             ("thin", "yes", "\"true\" or \"false\""),
+            ("replicas", "4", "or \"3\""),
+            ("rebuildBandwidth", "9MB/s", "100Mi"),
+            ("replaceAfter", "10", "10m"),
             ("attach", "iscsi", "nvme-tcp"),
             ("fsType", "xfs", "csi.storage.k8s.io/fstype"),
             ("pool", "Fast Pool", "name of a pool"),

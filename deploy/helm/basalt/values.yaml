@@ -28,6 +28,12 @@ trashRetention: null
 # Defaults for parameters that a StorageClass leaves out.
 volumeDefaults:
   thin: true
+  # Copies of each volume, on as many nodes: 1, 2 or 3.
+  replicas: 1
+
+# Repair of replicas, such as {replaceAfter: 10m, rebuildBandwidth: 100Mi, rebuildsPerNode: 4}.
+# An absent field is as `kubectl basalt replication` says.
+replication: {}
 
 daemon:
   # Pins each reactor of basaltd to its core.

@@ -87,7 +87,7 @@ impl ControlPlane for Members {
             return Ok(volumes);
         }
         let mut volumes = self.call(self.client.volumes().all()).await?.items;
-        volumes.retain(|volume| volume.placement.node == *node);
+        volumes.retain(|volume| volume.placements().any(|at| at.node == *node));
         volumes.sort_by_key(|volume| volume.id);
         Ok(volumes)
     }
@@ -113,7 +113,7 @@ impl ControlPlane for Members {
             return Ok(snapshots);
         }
         let mut snapshots = self.call(self.client.snapshots().all()).await?.items;
-        snapshots.retain(|snapshot| snapshot.placement.node == *node);
+        snapshots.retain(|snapshot| snapshot.placements().any(|at| at.node == *node));
         snapshots.sort_by_key(|snapshot| snapshot.id);
         Ok(snapshots)
     }

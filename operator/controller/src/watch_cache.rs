@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use basalt_client::Event;
-use basalt_model::{Lifecycle, NodeName, Snapshot, SnapshotName, Volume, VolumeId, VolumeName};
+use basalt_model::{Lifecycle, NodeName, Placement, Snapshot, SnapshotName, Volume, VolumeId, VolumeName};
 
 /// A copy of the control plane's volumes and snapshots, which is a little old.
 #[derive(Debug, Default)]
@@ -40,6 +40,12 @@ pub struct Touched {
     pub room: bool,
 }
 
+impl Touched {
+    fn add_nodes<'a>(&mut self, placements: impl Iterator<Item = &'a Placement>) {
+        self.nodes.extend(placements.map(|at| at.node.to_string()));
+    }
+}
+
 impl WatchCache {
     /// The volumes on a node, by id; `None` before everything has been seen.
     #[must_use]
@@ -56,7 +62,8 @@ impl WatchCache {
     #[must_use]
     pub fn snapshots_on(&self, node: &NodeName) -> Option<Vec<Snapshot>> {
         let contents = self.contents();
-        let here = contents.snapshots.values().filter(|snapshot| snapshot.placement.node == *node);
+        let here =
+            contents.snapshots.values().filter(|snapshot| snapshot.placements().any(|at| at.node == *node));
         contents.complete.then(|| here.cloned().collect())
     }
 
@@ -91,10 +98,10 @@ impl WatchCache {
                 touched.nodes.insert(name.to_string());
             }
             Event::Volume(volume) => {
-                // Only what a node's status tells of its volumes concerns the node.
                 let before = contents.remove(volume.id);
-                if before.is_none_or(|before| before.claim().total() != volume.claim().total()) {
-                    touched.nodes.insert(volume.placement.node.to_string());
+                if !before.as_ref().is_some_and(|before| is_same_to_nodes(before, volume)) {
+                    touched.add_nodes(before.iter().flat_map(Volume::placements));
+                    touched.add_nodes(volume.placements());
                 }
                 touched.volumes.insert(volume.name.to_string());
                 contents.insert((**volume).clone());
@@ -103,7 +110,7 @@ impl WatchCache {
             }
             Event::VolumeDeleted { id, name } => {
                 if let Some(volume) = contents.remove(*id) {
-                    touched.nodes.insert(volume.placement.node.to_string());
+                    touched.add_nodes(volume.placements());
                 }
                 touched.volumes.insert(name.to_string());
                 touched.room = true;
@@ -111,8 +118,9 @@ impl WatchCache {
             Event::Snapshot(snapshot) => {
                 let before = contents.remove_snapshot(snapshot.id);
                 contents.insert_snapshot((**snapshot).clone());
-                if before.is_none() {
-                    touched.nodes.insert(snapshot.placement.node.to_string());
+                if before.as_ref().is_none_or(|before| before.placements().ne(snapshot.placements())) {
+                    touched.add_nodes(before.iter().flat_map(Snapshot::placements));
+                    touched.add_nodes(snapshot.placements());
                 }
                 touched.snapshots.insert(snapshot.name.to_string());
                 // A volume may wait to be restored from it, or wait to go until it is taken.
@@ -120,7 +128,7 @@ impl WatchCache {
             }
             Event::SnapshotDeleted { id, name } => {
                 if let Some(snapshot) = contents.remove_snapshot(*id) {
-                    touched.nodes.insert(snapshot.placement.node.to_string());
+                    touched.add_nodes(snapshot.placements());
                 }
                 touched.snapshots.insert(name.to_string());
                 touched.room = true;
@@ -138,12 +146,12 @@ impl WatchCache {
                     let volumes = before.volumes.into_values();
                     for volume in volumes.filter(|volume| !contents.volumes.contains_key(&volume.id)) {
                         touched.volumes.insert(volume.name.to_string());
-                        touched.nodes.insert(volume.placement.node.to_string());
+                        touched.add_nodes(volume.placements());
                     }
                     let snapshots = before.snapshots.into_values();
                     for snapshot in snapshots.filter(|seen| !contents.snapshots.contains_key(&seen.id)) {
                         touched.snapshots.insert(snapshot.name.to_string());
-                        touched.nodes.insert(snapshot.placement.node.to_string());
+                        touched.add_nodes(snapshot.placements());
                     }
                     touched.nodes.extend(before.nodes.difference(&contents.nodes).map(ToString::to_string));
                 }
@@ -159,7 +167,9 @@ impl WatchCache {
 
 impl Contents {
     fn insert(&mut self, volume: Volume) {
-        self.by_node.entry(volume.placement.node.clone()).or_default().insert(volume.id);
+        for at in volume.placements() {
+            self.by_node.entry(at.node.clone()).or_default().insert(volume.id);
+        }
         if volume.lifecycle == Lifecycle::Released {
             self.volumes_aside.entry(volume.name.clone()).or_default().insert(volume.id);
         }
@@ -168,7 +178,7 @@ impl Contents {
 
     fn remove(&mut self, id: VolumeId) -> Option<Volume> {
         let volume = self.volumes.remove(&id)?;
-        take_out(&mut self.by_node, &volume.placement.node, id);
+        volume.placements().for_each(|at| take_out(&mut self.by_node, &at.node, id));
         take_out(&mut self.volumes_aside, &volume.name, id);
         Some(volume)
     }
@@ -187,6 +197,14 @@ impl Contents {
     }
 }
 
+/// Returns true if a change of a volume leaves the statuses of all nodes as they are.
+fn is_same_to_nodes(before: &Volume, now: &Volume) -> bool {
+    let summary = |volume: &Volume| (volume.claim().total(), volume.is_replicated());
+    summary(before) == summary(now)
+        && before.placement == now.placement
+        && before.placements().eq(now.placements())
+}
+
 /// Takes an id out of an index, and its entry with the last one.
 fn take_out<K: Ord>(index: &mut BTreeMap<K, BTreeSet<VolumeId>>, key: &K, id: VolumeId) {
     if let Some(ids) = index.get_mut(key) {
@@ -200,8 +218,8 @@ fn take_out<K: Ord>(index: &mut BTreeMap<K, BTreeSet<VolumeId>>, key: &K, id: Vo
 #[cfg(test)]
 mod tests {
     use basalt_model::{
-        AllowedHosts, Bytes, Epoch, Placement, PoolName, ReclaimPolicy, Revision, Selector, Timestamp,
-        VolumeIdentity, VolumeSpec, VolumeState,
+        AllowedHosts, Bytes, Epoch, PoolName, ReclaimPolicy, Revision, Selector, Timestamp, VolumeIdentity,
+        VolumeSpec, VolumeState,
     };
 
     use super::*;
@@ -215,6 +233,7 @@ mod tests {
             spec: VolumeSpec {
                 size: Bytes(1 << 20),
                 replicas: 1,
+                replica_policy: basalt_model::ReplicaPolicy::default(),
                 thin: false,
                 read_only: false,
                 allowed_hosts: AllowedHosts::default(),
@@ -235,6 +254,7 @@ mod tests {
             provisioned: false,
             attachments: basalt_model::Attachments::default(),
             blank: false,
+            replication: None,
             created_at: Timestamp(0),
             created: Revision(1),
             modified: Revision(1),
@@ -261,6 +281,8 @@ mod tests {
         let one = volume(1, "n");
         assert!(cache.take(&put(&one)).nodes.contains("n"));
         assert!(cache.take(&put(&one)).nodes.is_empty());
+        assert_eq!(cache.take(&put(&volume(1, "m"))).nodes.len(), 2, "a copy that moves concerns both nodes");
+        cache.take(&put(&one));
         let gone = cache.take(&Event::VolumeDeleted { id: one.id, name: one.name });
         assert!(gone.nodes.contains("n") && gone.volumes.contains("v-1") && gone.room);
     }

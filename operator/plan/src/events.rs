@@ -3,6 +3,8 @@
 use basalt_crds::Condition;
 
 use crate::ownership_reasons::EARLIER_DATA;
+use crate::replicas::{PLACED, REACHED};
+use crate::storage_node_status::DRAINED;
 use crate::volume_status::REFUSED_HOST;
 
 /// Something to tell users about an object.
@@ -26,7 +28,9 @@ pub enum EventKind {
 }
 
 /// Reasons with which a condition that is not `True` is nothing to worry about.
-const ON_THE_WAY: [&str; 10] = [
+const ON_THE_WAY: [&str; 12] = [
+    "FailingOver",
+    "Draining",
     "Pending",
     "Creating",
     "Applying",
@@ -39,12 +43,12 @@ const ON_THE_WAY: [&str; 10] = [
     "WaitingForPool",
 ];
 /// Reasons that nobody is told: the first concerns the whole cluster, not this object, and a metric and readiness say it once;
-/// the second is over in a moment.
-const QUIET: [&str; 2] = ["ControlPlaneUnreachable", "Applying"];
-/// The condition that people wait for.
-const MAIN: &str = "Ready";
-/// The condition that stands in nobody's way but says when something was refused, and when that is over.
-const ACCEPTANCE: &str = "Synced";
+/// the second is over in a moment; the condition `Redundant` tells the third with its cause.
+const QUIET: [&str; 3] = ["ControlPlaneUnreachable", "Applying", "Degraded"];
+/// The conditions that people wait for.
+const MAIN: [&str; 2] = ["Ready", DRAINED];
+/// The conditions that stand in nobody's way but say when something is wrong, and when that is over.
+const SECONDARY: [&str; 3] = ["Synced", PLACED, REACHED];
 /// The condition of a warning that holds while it is `False`; when it does not, that is the normal case.
 const ADVISORY: &str = "AccessRestricted";
 
@@ -82,7 +86,9 @@ fn is_news(before: Option<&Condition>, now: &Condition) -> bool {
         return false;
     }
     let was_wrong = before.is_some_and(|old| !holds(old) && !ON_THE_WAY.contains(&old.reason.as_str()));
-    !holds(now) || now.type_ == MAIN || (now.type_ == ACCEPTANCE && was_wrong)
+    !holds(now)
+        || MAIN.contains(&now.type_.as_str())
+        || (SECONDARY.contains(&now.type_.as_str()) && was_wrong)
 }
 
 /// A condition that is there only while somebody should read its message, and is news whenever that changes.

@@ -46,10 +46,11 @@ pub(crate) fn contradiction(
 }
 
 /// Returns true when the volume is certainly where the selector allows it. Labels of a pool may change later: those asked for when the
-/// volume was placed count.
+/// volume was placed count. So does the node, since replicas move.
 fn is_true_of(selector: &Selector, present: &Volume) -> bool {
-    let (placement, placed) = (&present.placement, &present.spec.selector);
-    selector.node.as_ref().is_none_or(|node| *node == placement.node)
-        && selector.pool.as_ref().is_none_or(|pool| *pool == placement.pool)
+    let placed = &present.spec.selector;
+    selector.node.as_ref().is_none_or(|node| {
+        placed.node.as_ref() == Some(node) || present.placements().any(|at| at.node == *node)
+    }) && selector.pool.as_ref().is_none_or(|pool| present.placements().all(|at| at.pool == *pool))
         && selector.labels.iter().all(|(key, value)| placed.labels.get(key) == Some(value))
 }

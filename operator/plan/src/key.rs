@@ -113,6 +113,7 @@ mod tests {
         VolumeSpec {
             size: Bytes(1 << 30),
             replicas: 1,
+            replica_policy: basalt_model::ReplicaPolicy::default(),
             thin: true,
             read_only: true,
             allowed_hosts: hosts(),
@@ -127,13 +128,14 @@ mod tests {
         }
     }
 
-    /// One request of each verb, with every field that exists in this release.
+    /// One request of each verb, with every field of feature level 6.
     fn requests() -> [Mutation; 9] {
         let change = VolumeChange {
             allowed_hosts: Some(hosts()),
             reclaim: Some(ReclaimPolicy::Delete),
             size: Some(Bytes(2 << 30)),
             read_only: Some(false),
+            ..VolumeChange::default()
         };
         let adopt = Some("00000000-0000-4000-8000-000000000007".parse().unwrap());
         let (volume, snapshot) = (|| "v".parse().unwrap(), || "s".parse().unwrap());

@@ -21,6 +21,7 @@ mod key;
 mod object;
 mod ownership;
 mod ownership_reasons;
+mod replicas;
 mod snapshot;
 mod snapshot_status;
 mod spec;
@@ -33,7 +34,7 @@ pub use definition::Definition;
 pub use events::{Event, EventKind};
 pub use intent::{Intent, Rejection, RejectionKind};
 pub use snapshot::plan_snapshot;
-pub use spec::{InvalidSpec, node_spec, volume_spec};
+pub use spec::{InvalidSpec, node_spec, repair_policy, volume_spec};
 pub use storage_node::plan_storage_node;
 pub use volume::plan_volume;
 
@@ -136,11 +137,20 @@ impl<S> Plan<S> {
 /// A status whose conditions tell events.
 trait HasConditions: PartialEq {
     fn conditions(&self) -> &[Condition];
+
+    /// Events for changes outside of the conditions.
+    fn other_events(&self, _old: &Self) -> Vec<Event> {
+        Vec::new()
+    }
 }
 
 impl HasConditions for basalt_crds::VolumeStatus {
     fn conditions(&self) -> &[Condition] {
         &self.conditions
+    }
+
+    fn other_events(&self, old: &Self) -> Vec<Event> {
+        replicas::events(old, self)
     }
 }
 
@@ -165,7 +175,8 @@ fn finish<S: HasConditions>(
     settled: bool,
     finalizer: Finalizer,
 ) -> Plan<S> {
-    let events = events::of_transition(old.map_or(&[], |old| old.conditions()), status.conditions());
+    let mut events = events::of_transition(old.map_or(&[], |old| old.conditions()), status.conditions());
+    events.extend(old.into_iter().flat_map(|old| status.other_events(old)));
     // A rejected intent is not tried again at once: the delay is for that.
     let intent = intent.filter(|_| rejection.is_none());
     let requeue = if settled || intent.is_some() { Requeue::OnChange } else { Requeue::Backoff };

@@ -24,7 +24,7 @@ pub(crate) enum Situation<'a> {
     /// The specification means nothing.
     Invalid(InvalidSpec),
     /// The snapshot was not asked for yet.
-    Wanted(Intent),
+    Wanted(Box<Intent>),
     /// The snapshot is there, or on its way.
     Settled(&'a Snapshot),
 }
@@ -68,7 +68,7 @@ fn reconcile(
 ) -> Plan<SnapshotStatus> {
     let status = context.status_of_live(situation, rejection);
     let intent = match situation {
-        Situation::Wanted(intent) => Some(intent.clone()),
+        Situation::Wanted(intent) => Some(Intent::clone(intent)),
         _ => None,
     };
     let settled = matches!(situation, Situation::Settled(_));
@@ -82,7 +82,9 @@ fn assess<'a>(object: &'a crds::Snapshot, facts: &Facts<'_>, seen: &'a Seen<Snap
     };
     let present = match ownership::find(facts, &recorded(object), cluster, sight) {
         Err(obstacle) => return Situation::Blocked(obstacle),
-        Ok(None) => return wanted(object, facts).map_or_else(Situation::Invalid, Situation::Wanted),
+        Ok(None) => {
+            return wanted(object, facts).map(Box::new).map_or_else(Situation::Invalid, Situation::Wanted);
+        }
         Ok(Some(present)) => present,
     };
     match &present.lifecycle {

@@ -180,7 +180,7 @@ impl Draft<'_> {
                 let message = format!("node {node} has not reported yet that it is taken");
                 (SnapshotPhase::Creating, "Creating", message)
             }
-            VolumeState::Online => {
+            VolumeState::Online | VolumeState::Degraded { .. } => {
                 (SnapshotPhase::Ready, "Ready", "volumes can be restored from it".to_owned())
             }
             VolumeState::Unavailable { reason, message } => {

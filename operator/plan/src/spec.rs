@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{AddrParseError, SocketAddr};
 use std::num::TryFromIntError;
 
+use basalt_crds::replication::ReplicationDefaults;
 use basalt_crds::storage_node::{CoreSet, Pool, PoolLayout, StorageNodeSpec};
 use basalt_crds::volume::{Attachment, ReclaimPolicy, Transport, VolumeSpec};
 use basalt_crds::{Size, SizeError, SnapshotSpec};
@@ -70,6 +71,12 @@ pub enum InvalidSpec {
     /// A length of time.
     #[error("spec.trashRetention: {0}")]
     Retention(#[from] InvalidTime),
+    /// A rebuild's bandwidth.
+    #[error("spec.replication.rebuildBandwidth: {0}")]
+    Bandwidth(SizeError),
+    /// A time until replacement.
+    #[error("spec.replication.replaceAfter: {0}")]
+    ReplaceAfter(InvalidTime),
     /// A volume id.
     #[error("spec.volumeId: {value:?} is not a UUID")]
     VolumeId {
@@ -110,11 +117,17 @@ pub fn node_spec(spec: &StorageNodeSpec) -> Result<model::NodeSpec, InvalidSpec>
 /// [`InvalidSpec`] names the field.
 pub fn volume_spec(spec: &VolumeSpec) -> Result<model::VolumeSpec, InvalidSpec> {
     let topology = spec.topology.clone().unwrap_or_default();
+    let replication = spec.replication.clone().unwrap_or_default();
     let hosts = spec.allowed_hosts.iter().map(|host| named("spec.allowedHosts", HostNqn::new(host.as_str())));
     Ok(model::VolumeSpec {
         size: bytes(&spec.size)?,
         replicas: u8::try_from(spec.replicas)
             .map_err(|source| InvalidSpec::Replicas { value: spec.replicas, source })?,
+        replica_policy: model::ReplicaPolicy {
+            spread_label: replication.spread_label,
+            replace_after: replace_after(replication.replace_after.as_deref())?,
+            rebuild_bandwidth: bandwidth(replication.rebuild_bandwidth.as_ref())?,
+        },
         thin: spec.thin,
         read_only: spec.read_only,
         allowed_hosts: model::AllowedHosts(hosts.collect::<Result<BTreeSet<_>, _>>()?),
@@ -134,6 +147,21 @@ pub fn volume_spec(spec: &VolumeSpec) -> Result<model::VolumeSpec, InvalidSpec> 
             .as_ref()
             .map(|source| named("spec.source.snapshot", SnapshotName::new(source.snapshot.as_str())))
             .transpose()?,
+    })
+}
+
+/// Returns the cluster's `present` rules for repairs, with the fields that a `StorageCluster` sets.
+///
+/// # Errors
+/// [`InvalidSpec`] names the field.
+pub fn repair_policy(
+    asked: &ReplicationDefaults,
+    present: model::RepairPolicy,
+) -> Result<model::RepairPolicy, InvalidSpec> {
+    Ok(model::RepairPolicy {
+        replace_after: replace_after(asked.replace_after.as_deref())?.unwrap_or(present.replace_after),
+        rebuilds_per_node: asked.rebuilds_per_node.map_or(present.rebuilds_per_node, i32::unsigned_abs),
+        rebuild_bandwidth: bandwidth(asked.rebuild_bandwidth.as_ref())?.or(present.rebuild_bandwidth),
     })
 }
 
@@ -171,6 +199,14 @@ pub(crate) fn adopted_snapshot(spec: &SnapshotSpec) -> Result<Option<model::Volu
         .as_ref()
         .map(|text| text.parse().map_err(|_| InvalidSpec::SnapshotId { value: text.clone() }))
         .transpose()
+}
+
+fn replace_after(text: Option<&str>) -> Result<Option<model::RunningTime>, InvalidSpec> {
+    text.map(str::parse).transpose().map_err(InvalidSpec::ReplaceAfter)
+}
+
+fn bandwidth(size: Option<&Size>) -> Result<Option<model::Bytes>, InvalidSpec> {
+    size.map(|size| size.bytes().map(model::Bytes)).transpose().map_err(InvalidSpec::Bandwidth)
 }
 
 fn bytes(size: &Size) -> Result<model::Bytes, InvalidSpec> {

@@ -20,6 +20,7 @@ use crate::storage_node::{Deletion, Situation};
 
 const CONNECTED: &str = "Connected";
 const DELETABLE: &str = "Deletable";
+pub(crate) const DRAINED: &str = "Drained";
 const POOLS_READY: &str = "PoolsReady";
 const READY: &str = "Ready";
 const ROOM: &str = "PoolsHaveRoom";
@@ -158,6 +159,7 @@ impl Draft<'_> {
         self.conditions.keep(POOLS_READY);
         self.conditions.keep(ROOM);
         self.conditions.keep(DELETABLE);
+        self.conditions.keep(DRAINED);
     }
 
     /// The control plane answers, but what it holds is not this object's node.
@@ -220,6 +222,10 @@ impl Draft<'_> {
         self.conditions.set(POOLS_READY, pools_ready, &reason.name, reason.message);
         let (have_room, reason) = if live { room(node) } else { (Status::Unknown, connection.clone()) };
         self.conditions.set(ROOM, have_room, &reason.name, reason.message);
+        if !node.drains.is_empty() {
+            let (done, reason) = drained(node, sight);
+            self.conditions.set(DRAINED, done, &reason.name, reason.message);
+        }
         let fault = observed.problems.first().map(of_problem).or(trouble);
         match (node.liveness, fault) {
             (Liveness::Never | Liveness::Lost { .. }, _) => {
@@ -342,11 +348,11 @@ fn trouble_of(node: &Node, name: &PoolName) -> Option<ConditionReason> {
 
 fn pools(sight: &NodeSight, node: &Node) -> Vec<PoolStatus> {
     let mut claims: BTreeMap<&PoolName, Claim> = BTreeMap::new();
-    for volume in &sight.volumes {
-        claims.entry(&volume.placement.pool).or_default().add(volume.claim());
-    }
-    for snapshot in &sight.snapshots {
-        claims.entry(&snapshot.placement.pool).or_default().add(snapshot.claim());
+    let volumes = sight.volumes.iter().flat_map(|volume| volume.placements().map(|at| (at, volume.claim())));
+    let snapshots =
+        sight.snapshots.iter().flat_map(|snapshot| snapshot.placements().map(|at| (at, snapshot.claim())));
+    for (at, claim) in volumes.chain(snapshots).filter(|(at, _)| at.node == node.name) {
+        claims.entry(&at.pool).or_default().add(claim);
     }
     let status = |(name, _): (&PoolName, &PoolSpec)| {
         let observed = node.observed.pools.get(name);
@@ -404,6 +410,29 @@ fn of_problem(problem: &Problem) -> ConditionReason {
     ConditionReason::new(camel_case(&problem.reason).unwrap_or("Problem"), problem.message.clone())
 }
 
+/// Condition of the node's drains.
+fn drained(node: &Node, sight: &NodeSight) -> (Status, ConditionReason) {
+    let (moving, staying) = node.undrained(&sight.volumes, &sight.snapshots);
+    if !moving.is_empty() {
+        (Status::False, ConditionReason::new("Draining", format!("left to move: {}", listed(moving))))
+    } else if !staying.is_empty() {
+        let message =
+            format!("single copies stay until spec.replicas of their volumes is raised: {}", listed(staying));
+        (Status::False, ConditionReason::new("SingleCopiesLeft", message))
+    } else {
+        (Status::True, ConditionReason::new("Drained", "nothing is left to move"))
+    }
+}
+
+/// The first names, and the number of the others.
+fn listed(mut names: Vec<String>) -> String {
+    names.sort();
+    match names.len().saturating_sub(NAMES_MAX) {
+        0 => names.join("; "),
+        more => format!("{} and {more} more", names[..NAMES_MAX].join("; ")),
+    }
+}
+
 fn in_use(sight: &NodeSight) -> ConditionReason {
     let count = sight.volumes.len() + sight.snapshots.len();
     let name = |volume: &basalt_model::Volume| match volume.lifecycle {
@@ -415,11 +444,11 @@ fn in_use(sight: &NodeSight) -> ConditionReason {
         Lifecycle::Active | Lifecycle::Deleting(_) => format!("snapshot {}", snapshot.name),
     };
     let snapshots = sight.snapshots.iter().map(snapshot);
-    let mut names: Vec<String> = sight.volumes.iter().map(name).chain(snapshots).collect();
-    names.sort();
-    let more = count.saturating_sub(NAMES_MAX);
-    names.truncate(NAMES_MAX);
-    let more = if more > 0 { format!(" and {more} more") } else { String::new() };
+    let names = listed(sight.volumes.iter().map(name).chain(snapshots).collect());
+    let movable =
+        sight.node.as_ref().filter(|_| sight.volumes.iter().any(basalt_model::Volume::is_replicated));
+    let or_moved =
+        movable.map_or_else(String::new, |node| format!(", or moved by kubectl basalt drain {}", node.name));
     let lost = sight.node.as_ref().filter(|node| !node.liveness.is_live() && !node.abandoned);
     let remedy = lost.map_or_else(String::new, |node| {
         format!(
@@ -430,9 +459,8 @@ fn in_use(sight: &NodeSight) -> ConditionReason {
     ConditionReason::new(
         "NodeHoldsVolumes",
         format!(
-            "{count} {} are on it ({}{more}): the node stays until they are deleted{remedy}",
+            "{count} {} are on it ({names}): the node stays until they are deleted{or_moved}{remedy}",
             if sight.snapshots.is_empty() { "volumes" } else { "volumes and snapshots" },
-            names.join("; ")
         ),
     )
 }

@@ -147,9 +147,9 @@ fn assess<'a>(object: &'a crds::Volume, facts: &Facts<'_>, seen: &'a Seen<Volume
                 Intent::new(facts, present.modified.0, update)
             };
             let intent = drift(present, &spec).map(|mut change| {
-                // An attachment may wait for the allowed hosts to change, and a growth may be refused: it follows alone.
+                // An attachment may wait for the allowed hosts to change, and the rest may be refused: it follows later.
                 if change.allowed_hosts.is_some() && !object.spec.attachments.is_empty() {
-                    change.size = None;
+                    (change.size, change.replicas, change.replica_policy) = (None, None, None);
                 }
                 update(change)
             });
@@ -190,6 +190,8 @@ fn drift(present: &Volume, asked: &VolumeSpec) -> Option<VolumeChange> {
         reclaim: (has.reclaim != asked.reclaim).then_some(asked.reclaim),
         size: (has.size != asked.size).then_some(asked.size),
         read_only: (has.read_only != asked.read_only).then_some(asked.read_only),
+        replicas: (has.replicas != asked.replicas).then_some(asked.replicas),
+        replica_policy: (has.replica_policy != asked.replica_policy).then(|| asked.replica_policy.clone()),
     };
     (change != VolumeChange::default()).then_some(change)
 }

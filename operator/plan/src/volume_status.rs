@@ -1,7 +1,7 @@
 //! The status of one `Volume`: what was observed, never what is hoped for.
 
 use basalt_crds as crds;
-use basalt_crds::volume::{AnaState, PathStatus, ReplicaState, ReplicaStatus, VolumePhase};
+use basalt_crds::volume::{AnaState, PathStatus, VolumePhase};
 use basalt_crds::{Conditions, Status, VolumeStatus, format_bytes};
 use basalt_model as model;
 use basalt_model::{ClusterId, Node, Problem, Volume, VolumeState};
@@ -14,6 +14,7 @@ use crate::condition_reason::{
 use crate::intent::Rejection;
 use crate::ownership::{Deletion, Obstacle, Owned as _};
 use crate::ownership_reasons::{EARLIER_DATA, earlier_data, final_reason};
+use crate::replicas;
 use crate::volume::Situation;
 
 /// Reason that a node reports for a volume whose pool is read-only.
@@ -193,6 +194,7 @@ impl Draft<'_> {
         self.conditions.set(READY, Status::Unknown, "ControlPlaneUnreachable", message);
         self.conditions.keep(ACCESS);
         self.conditions.keep(REFUSED_HOST);
+        replicas::CONDITIONS.iter().for_each(|type_| self.conditions.keep(type_));
     }
 
     /// The control plane answers, but what it holds is not this object's volume.
@@ -247,6 +249,7 @@ impl Draft<'_> {
         self.status.uuid = Some(present.identity.uuid.to_string());
         // Size that hosts see, once the volume is served.
         let served = present.observed.as_ref().map(|observed| observed.size).filter(|size| size.0 > 0);
+        let served = present.replication.as_ref().map(|set| set.served_size).or(served);
         self.status.size = Some(format_bytes(served.unwrap_or(present.size).0));
         let allocated = present.observed.as_ref().and_then(|observed| observed.allocated);
         self.status.used = allocated.map(|allocated| format_bytes(allocated.0));
@@ -260,7 +263,7 @@ impl Draft<'_> {
         self.status.endpoint = first.map(|path| endpoint(&path.address, path.port));
         let optimized = self.status.paths.iter().find(|path| path.ana_state == AnaState::Optimized);
         self.status.target_node = optimized.map(|path| path.node.clone());
-        self.status.replicas = vec![replica(present)];
+        replicas::observe(present, &mut self.status, &mut self.conditions);
         self.access(present);
     }
 
@@ -283,6 +286,9 @@ impl Draft<'_> {
                     None => ("Online", "hosts can read and write".to_owned()),
                 };
                 (VolumePhase::Online, true, reason, message)
+            }
+            VolumeState::Degraded { message, .. } => {
+                (VolumePhase::Degraded, true, "Degraded", message.clone())
             }
             VolumeState::Unavailable { reason, message } => {
                 (VolumePhase::Unavailable, false, reason.as_str(), message.clone())
@@ -377,21 +383,6 @@ fn paths(present: &Volume, reachable: bool) -> Vec<PathStatus> {
             },
         })
         .collect()
-}
-
-fn replica(present: &Volume) -> ReplicaStatus {
-    let (state, message) = match &present.state {
-        VolumeState::Creating => (ReplicaState::Creating, None),
-        VolumeState::Online | VolumeState::Released | VolumeState::Deleting => (ReplicaState::Online, None),
-        VolumeState::Unavailable { message, .. } => (ReplicaState::Unknown, Some(message.clone())),
-        VolumeState::Faulted { message, .. } => (ReplicaState::Faulted, Some(message.clone())),
-    };
-    ReplicaStatus {
-        node: present.placement.node.to_string(),
-        pool: present.placement.pool.to_string(),
-        state,
-        message,
-    }
 }
 
 /// `address:port`, with brackets where the address needs them.

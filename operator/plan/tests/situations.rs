@@ -4,6 +4,8 @@
 
 #[path = "situations/attachments.rs"]
 mod attachments;
+#[path = "situations/replicas.rs"]
+mod replicas;
 mod world;
 
 use basalt_crds::storage_node::{DiskState, NodePhase, PoolState};

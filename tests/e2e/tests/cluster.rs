@@ -217,7 +217,7 @@ fn up_announces_what_scripts_need(cluster: &Cluster) {
 
 fn wrong_input_is_refused_with_the_field_and_the_remedy(cluster: &Cluster) {
     for (manifest, words) in [
-        (format!("{}  replicas: 2\n", volume("wrong", "64Mi")), "spec.replicas"),
+        (format!("{}  replicas: 4\n", volume("wrong", "64Mi")), "spec.replicas"),
         (volume("wrong", "banana"), "spec.size"),
         (volume("data", "256Mi"), "can never shrink"),
         (volume("wrong", "64Mi").replace("\"*\"", "\"somebody\""), "spec.allowedHosts"),

@@ -73,8 +73,10 @@ struct List<T> {
 }
 
 impl Object {
+    /// Returns true for a node that is all right, and for a volume that hosts can use: a degraded one too.
     pub(super) fn is_online(&self) -> bool {
-        self.status.phase.as_deref() == Some("Online")
+        let phase = self.status.phase.as_deref();
+        phase == Some("Online") || (phase == Some("Degraded") && self.status.nqn.is_some())
     }
 
     /// Returns true if any host may connect to the volume.

@@ -24,7 +24,7 @@ metadata:
 spec:
   image: {{ set (deepCopy .Values.image) "tag" (include "basalt.tag" .) | toJson }}
   controllerNodeSelector: {{ include "basalt.texts" .Values.controllerNodeSelector }}
-  {{- range $key, $value := pick .Values "sidecars" "memberCount" "members" "featureLevel" "trashRetention" "volumeDefaults" "daemon" "kubeletDir" }}
+  {{- range $key, $value := pick .Values "sidecars" "memberCount" "members" "featureLevel" "trashRetention" "volumeDefaults" "replication" "daemon" "kubeletDir" }}
   {{ $key }}: {{ toJson $value }}
   {{- end }}
 {{- end }}

@@ -18,7 +18,8 @@ use crate::{apply, client_as, kubectl};
 const CHART: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/helm/basalt");
 const ALL_OPTIONS: &str = "--set=monitoring.serviceMonitor=true,monitoring.prometheusRule=true,monitoring.dashboards=true,\
     snapshotClass.create=true,deletePodsOfDeadNodes=true,image.pullSecrets={no},storageClass.parameters.thin=false,\
-    controllerNodeSelector.rack=7,members[0].id=1,members[0].node=no,featureLevel=5,trashRetention=0";
+    controllerNodeSelector.rack=7,members[0].id=1,members[0].node=no,featureLevel=5,trashRetention=0,\
+    volumeDefaults.replicas=3,replication.replaceAfter=30m,replication.rebuildBandwidth=100Mi";
 const DEADLINE: Duration = Duration::from_secs(120);
 
 /// Runs Helm. Returns its output, or its complaint.

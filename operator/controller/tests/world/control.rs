@@ -226,6 +226,7 @@ fn daemon_works(held: &mut Held, name: &NodeName) {
                 allocated: (!volume.thin).then_some(Bytes(volume.size)),
                 shortfall: None,
                 refused_host: None,
+                replica: None,
                 attached_revision: volume.attached.revision.map(basalt_model::Revision),
                 paths: vec![path.clone()],
             },

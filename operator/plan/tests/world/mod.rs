@@ -2,6 +2,8 @@
 
 #![allow(dead_code, reason = "each test uses a part of it")]
 
+mod replicas;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use basalt_clock::SeededRandom;
@@ -56,6 +58,8 @@ pub(crate) struct Control {
     pub(crate) shortfall: Option<Problem>,
     random: SeededRandom,
     revision: u64,
+    /// Progress that every mirror reports of its rebuilds.
+    pub(crate) rebuilt_percent: u8,
     /// The host that volumes have refused last.
     pub(crate) refused_host: Option<String>,
 }
@@ -103,6 +107,7 @@ impl World {
             let spec = VolumeSpec {
                 size: Size::Text("1Gi".to_owned()),
                 replicas: 1,
+                replication: None,
                 thin: false,
                 read_only: false,
                 transport: Transport::Tcp,
@@ -518,6 +523,7 @@ impl Control {
             shortfall: None,
             random: SeededRandom::new(seed),
             revision: 0,
+            rebuilt_percent: 100,
             refused_host: None,
         };
         control.apply(None, Body::Bootstrap { cluster: ClusterId::from_random(seed.into()) }).unwrap();
@@ -650,6 +656,7 @@ impl Control {
                 refused_host: self.refused_host.clone(),
                 attached_revision: volume.attached.revision.map(basalt_model::Revision),
                 paths: vec![path],
+                replica: replicas::report(volume, self.rebuilt_percent),
             };
             (volume.id, observed)
         });

@@ -1,0 +1,52 @@
+//! Settings of a volume's replicas (docs/replication.md).
+
+#![allow(
+    unreachable_pub,
+    reason = "KubeSchema copies each struct, with its visibility, into a function body"
+)]
+
+use kube::KubeSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::{Size, rules};
+
+/// Spread and repair of a volume's replicas. All of it can be changed at any time.
+#[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
+#[serde(rename_all = "camelCase")]
+pub struct Replication {
+    /// Label of pools that names their failure domain. Replicas go to pools with different values as far as there is room. Absent:
+    /// `topology.kubernetes.io/zone`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(max = 317))]
+    #[x_kube(validation = Rule::new("self.matches('^([-.a-z0-9]+/)?[-_.a-zA-Z0-9]+$')").message(
+        "spec.replication.spreadLabel must be the key of a pool's label, for example rack"))]
+    pub spread_label: Option<String>,
+    /// Limit of this volume's rebuilds in bytes per second, for example 100Mi; rounded up to the next MiB. Absent: the cluster's.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[x_kube(validation = rules::rebuild_bandwidth())]
+    pub rebuild_bandwidth: Option<Size>,
+    /// Time after which a replica that is away is replaced on another node, for example 30m. Absent: the cluster's.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(max = 32))]
+    #[x_kube(validation = rules::replace_after())]
+    pub replace_after: Option<String>,
+}
+
+/// Settings for volumes that have none of their own. An absent field stays as `kubectl basalt replication` set it.
+#[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+#[serde(rename_all = "camelCase")]
+pub struct ReplicationDefaults {
+    /// Most rebuilds to one node, and most from one node; others queue.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(range(min = 1, max = 64))]
+    pub rebuilds_per_node: Option<i32>,
+    /// Limit of each volume's rebuilds in bytes per second, for example 100Mi.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[x_kube(validation = rules::rebuild_bandwidth())]
+    pub rebuild_bandwidth: Option<Size>,
+    /// Time after which a replica that is away is replaced on another node, for example 10m.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(max = 32))]
+    #[x_kube(validation = rules::replace_after())]
+    pub replace_after: Option<String>,
+}

@@ -1,0 +1,119 @@
+//! Status, conditions and events of a volume's replicas.
+
+use basalt_crds::volume::{ReplicaState, ReplicaStatus};
+use basalt_crds::{Conditions, Status, VolumeStatus};
+use basalt_model::{self as model, Problem, ReplicaView, Volume, VolumeState};
+
+use crate::condition_reason::camel_case;
+use crate::{Event, EventKind};
+
+const REDUNDANT: &str = "Redundant";
+pub(crate) const PLACED: &str = "Placed";
+pub(crate) const REACHED: &str = "HostsReachTarget";
+/// Conditions that only replicated volumes have.
+pub(crate) const CONDITIONS: [&str; 3] = [REDUNDANT, PLACED, REACHED];
+
+/// Writes down what the control plane says of the copies.
+pub(crate) fn observe(present: &Volume, status: &mut VolumeStatus, conditions: &mut Conditions<'_>) {
+    let (in_sync, wanted, set) =
+        (present.in_sync_count(), present.spec.replicas, present.replication.as_ref());
+    status.replicas = present.replica_views().map(entry).collect();
+    status.in_sync = Some(format!("{in_sync}/{wanted}"));
+    status.epoch_cause = set.and_then(|set| Some(set.last_move.as_ref()?.message.clone()));
+    if !present.is_replicated() || present.state == VolumeState::Creating {
+        return;
+    }
+    let count = format!("{in_sync} of {wanted} replicas are in sync and in service");
+    match &present.state {
+        VolumeState::Degraded { reason, message } => {
+            conditions.set(REDUNDANT, Status::False, camel_case(reason).unwrap_or("ReplicaMissing"), message);
+        }
+        _ if wanted == 1 => (),
+        _ if in_sync < wanted.into() => conditions.set(REDUNDANT, Status::False, "ReplicaMissing", count),
+        _ => conditions.set(REDUNDANT, Status::True, "InSync", count),
+    }
+    let Some(set) = set else { return };
+    for (type_, problem, fine) in [
+        (PLACED, &set.misplaced, "the replicas lie where count, spread and drains want them"),
+        (REACHED, &set.cut_link, "no host is cut off from the target"),
+    ] {
+        match problem {
+            Some(Problem { reason, message }) => {
+                conditions.set(type_, Status::False, camel_case(reason).unwrap_or("Problem"), message)
+            }
+            None => conditions.set(type_, Status::True, type_, fine),
+        }
+    }
+}
+
+/// Returns an event for a new target, and one for each replica that came, went or changed its state.
+pub(crate) fn events(old: &VolumeStatus, new: &VolumeStatus) -> Vec<Event> {
+    let mut events = Vec::new();
+    if old.replicas.is_empty() {
+        return events;
+    }
+    if let Some((epoch, cause)) =
+        new.epoch.as_ref().zip(new.epoch_cause.as_ref()).filter(|_| old.epoch != new.epoch)
+    {
+        events.push(Event {
+            kind: EventKind::Normal,
+            reason: "TargetChanged".to_owned(),
+            note: format!("epoch {epoch}: {cause}"),
+        });
+    }
+    // The condition Ready tells all of a single copy.
+    if old.replicas.len().max(new.replicas.len()) == 1 {
+        return events;
+    }
+    for replica in new.replicas.iter().filter(|replica| state_in(old, replica) != Some(replica.state)) {
+        let (kind, reason, words) = match replica.state {
+            ReplicaState::Creating => (EventKind::Normal, "ReplicaAdded", "is being created"),
+            ReplicaState::Online => (EventKind::Normal, "ReplicaInSync", "is in sync"),
+            ReplicaState::Rebuilding => (EventKind::Normal, "ReplicaRebuilding", "is being rebuilt"),
+            ReplicaState::Leaving => (EventKind::Normal, "ReplicaLeaving", "is to be removed"),
+            ReplicaState::OutOfSync => (EventKind::Warning, "ReplicaOutOfSync", "is out of sync"),
+            ReplicaState::Unknown => (EventKind::Warning, "ReplicaUnreachable", "cannot be reached"),
+            ReplicaState::Faulted => (EventKind::Warning, "ReplicaFaulted", "is lost"),
+        };
+        events.push(event(replica, kind, reason, words));
+    }
+    let gone = old.replicas.iter().filter(|replica| state_in(new, replica).is_none());
+    events.extend(gone.map(|replica| event(replica, EventKind::Normal, "ReplicaRemoved", "was removed")));
+    events
+}
+
+fn state_in(status: &VolumeStatus, replica: &ReplicaStatus) -> Option<ReplicaState> {
+    status
+        .replicas
+        .iter()
+        .find(|other| other.node == replica.node && other.pool == replica.pool)
+        .map(|same| same.state)
+}
+
+fn event(replica: &ReplicaStatus, kind: EventKind, reason: &str, words: &str) -> Event {
+    let ReplicaStatus { node, pool, message, .. } = replica;
+    let why = message.as_ref().map_or_else(String::new, |message| format!(": {message}"));
+    Event {
+        kind,
+        reason: reason.to_owned(),
+        note: format!("the replica in pool {pool} of node {node} {words}{why}"),
+    }
+}
+
+fn entry(view: ReplicaView<'_>) -> ReplicaStatus {
+    ReplicaStatus {
+        node: view.placement.node.to_string(),
+        pool: view.placement.pool.to_string(),
+        state: match view.state {
+            model::ReplicaState::Creating => ReplicaState::Creating,
+            model::ReplicaState::Online => ReplicaState::Online,
+            model::ReplicaState::Leaving => ReplicaState::Leaving,
+            model::ReplicaState::Rebuilding => ReplicaState::Rebuilding,
+            model::ReplicaState::OutOfSync => ReplicaState::OutOfSync,
+            model::ReplicaState::Unknown => ReplicaState::Unknown,
+            model::ReplicaState::Faulted => ReplicaState::Faulted,
+        },
+        rebuild_percent: view.rebuild_percent.map(i32::from),
+        message: view.message.map(str::to_owned),
+    }
+}

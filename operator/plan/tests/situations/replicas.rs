@@ -1,0 +1,116 @@
+//! Status and events of replicated volumes, and of drained nodes.
+
+use basalt_model::{Drain, FeatureLevel};
+
+use super::*;
+
+/// A volume that was placed on node n by its topology, and is raised to two replicas beside a node m.
+fn raised(rebuilt_percent: u8) -> World {
+    let mut world = World::new();
+    world.control.rebuilt_percent = rebuilt_percent;
+    world.create_node("n");
+    world.create_node("m");
+    world.create_volume("v", ReclaimPolicy::Delete);
+    world.change_volume("v", |spec| {
+        spec.topology = Some(Topology { node: Some("n".to_owned()), ..Topology::default() })
+    });
+    world.come_to_rest();
+    world.change_volume("v", |spec| spec.replicas = 2);
+    world.schedule();
+    world
+}
+
+#[track_caller]
+fn was_told(world: &World, kind: EventKind, reason: &str, words: &str) {
+    let events = &world.events["v"];
+    let fits = |event: &&Event| event.kind == kind && event.reason == reason && event.note.contains(words);
+    assert_eq!(events.iter().filter(fits).count(), 1, "{reason} in {events:#?}");
+}
+
+fn drain(world: &mut World) {
+    world.command(Body::SetDrain { node: "n".parse().unwrap(), drain: Drain::Node, active: true });
+    world.schedule();
+}
+
+#[test]
+fn a_volume_is_degraded_and_ready_until_its_rebuild_ends() {
+    let mut world = raised(40);
+    let status = volume(&world);
+    assert_eq!((status.phase, status.in_sync.as_deref()), (Some(VolumePhase::Degraded), Some("1/2")));
+    assert!(matches!(condition(&status.conditions, "Ready"), ("True", "Degraded", _)));
+    assert!(matches!(condition(&status.conditions, "Redundant"), ("False", "Rebuilding", _)));
+    assert_eq!(
+        (status.replicas[1].state, status.replicas[1].rebuild_percent),
+        (ReplicaState::Rebuilding, Some(40))
+    );
+    assert_eq!(world.nodes["m"].status.as_ref().unwrap().pools[0].committed.as_deref(), Some("1Gi"));
+
+    world.control.rebuilt_percent = 100;
+    world.schedule();
+    let status = volume(&world);
+    assert_eq!((status.phase, status.in_sync.as_deref()), (Some(VolumePhase::Online), Some("2/2")));
+    assert!(status.conditions.iter().all(|condition| condition.status == "True"), "{status:#?}");
+    was_told(&world, EventKind::Normal, "ReplicaRebuilding", "node m");
+    was_told(&world, EventKind::Normal, "ReplicaInSync", "node m");
+
+    world.change_volume("v", |spec| spec.replicas = 1);
+    world.schedule();
+    assert_eq!(volume(&world).in_sync.as_deref(), Some("1/1"));
+    was_told(&world, EventKind::Normal, "ReplicaRemoved", "node m");
+}
+
+#[test]
+fn lost_nodes_take_a_volume_from_degraded_to_faulted() {
+    let mut world = raised(100);
+    for (name, phase) in [("m", VolumePhase::Degraded), ("n", VolumePhase::Unavailable)] {
+        world.control.lose(name);
+        world.reconcile_volume("v", Crash::Never);
+        assert_eq!(volume(&world).phase, Some(phase));
+        was_told(&world, EventKind::Warning, "ReplicaUnreachable", &format!("of node {name}"));
+    }
+    assert_eq!((volume(&world).paths.len(), &volume(&world).target_node), (2, &None));
+    world.control.abandon("m");
+    world.control.abandon("n");
+    world.reconcile_volume("v", Crash::Never);
+    assert_eq!(volume(&world).phase, Some(VolumePhase::Faulted));
+    was_told(&world, EventKind::Warning, "InSyncReplicasLost", "volume recover v");
+}
+
+#[test]
+fn a_drain_moves_the_target_at_once_and_the_replica_when_there_is_room() {
+    let mut world = raised(100);
+    drain(&mut world);
+    let paths: Vec<_> =
+        volume(&world).paths.iter().map(|path| (path.node.as_str(), path.ana_state)).collect();
+    assert_eq!(paths, [("m", AnaState::Optimized), ("n", AnaState::Inaccessible)]);
+    was_told(&world, EventKind::Normal, "TargetChanged", "node n was drained");
+    assert_eq!(condition(&volume(&world).conditions, "Placed").0, "False");
+    assert_eq!(condition(&node(&world).conditions, "Drained"), ("False", "Draining", "left to move: v"));
+
+    world.create_node("o");
+    world.schedule();
+    assert_eq!(condition(&node(&world).conditions, "Drained").0, "True");
+    let status = volume(&world);
+    assert!(status.conditions.iter().all(|condition| condition.status == "True"), "{status:#?}");
+}
+
+#[test]
+fn a_node_with_a_single_copy_is_not_called_drained() {
+    let mut world = online();
+    drain(&mut world);
+    assert!(matches!(condition(&node(&world).conditions, "Drained"), ("False", "SingleCopiesLeft", _)));
+}
+
+#[test]
+fn replicas_wait_for_their_feature_level() {
+    let mut world = World::new();
+    world.control = Control::at_level(1, FeatureLevel::ATTACHMENTS);
+    world.create_node("n");
+    world.create_volume("v", ReclaimPolicy::Delete);
+    world.come_to_rest();
+    world.change_volume("v", |spec| spec.replicas = 2);
+    world.come_to_rest();
+    let (status, _, message) = condition(&volume(&world).conditions, "Synced");
+    assert!(status == "False" && message.contains("level 7"), "{message}");
+    assert_eq!(volume(&world).phase, Some(VolumePhase::Online));
+}
