@@ -30,3 +30,10 @@ metadata: {name: anywhere}
 provisioner: basalt.storage
 allowVolumeExpansion: true
 parameters: {attach: fuse, trashRetention: "0", thin: "true"}
+---
+apiVersion: storage.k8s.io/v1
+kind: StorageClass
+metadata: {name: replicated}
+provisioner: basalt.storage
+allowVolumeExpansion: true
+parameters: {attach: fuse, trashRetention: "0", thin: "true", replicas: "3"}

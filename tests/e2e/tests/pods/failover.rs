@@ -3,7 +3,7 @@
 use anyhow::{Result, ensure};
 use basalt_e2e::pods::{Claim, Pods, TESTS, Writer, eventually};
 
-const WORKERS: [&str; 2] = ["node-2", "node-3"];
+pub(super) const WORKERS: [&str; 2] = ["node-2", "node-3"];
 const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service=nodeshutdown:NoExecute";
 
 pub(super) fn deleted_and_cordoned(pods: &Pods) -> Result<()> {
@@ -100,13 +100,13 @@ fn dies(pods: &Pods, name: &str, release: fn(&Pods, &Writer<'_>, &str) -> Result
 }
 
 /// Returns the writer's node, and the other one.
-fn place(writer: &Writer<'_>) -> Result<(&'static str, &'static str)> {
+pub(super) fn place(writer: &Writer<'_>) -> Result<(&'static str, &'static str)> {
     let [first, second] = WORKERS;
     Ok(if writer.next_record(&WORKERS)? == first { (first, second) } else { (second, first) })
 }
 
 /// Moves the pod to the other node.
-fn drain(pods: &Pods, writer: &Writer<'_>) -> Result<()> {
+pub(super) fn drain(pods: &Pods, writer: &Writer<'_>) -> Result<()> {
     let (node, spare) = place(writer)?;
     pods.kubectl(&["cordon", node])?;
     pods.kubectl(&["delete", "pod", &writer.pod()])?;
@@ -116,17 +116,19 @@ fn drain(pods: &Pods, writer: &Writer<'_>) -> Result<()> {
 }
 
 /// Takes pod and volume from a node at once, as a hasty administrator would: Kubernetes still takes the node for ready.
-fn evict(pods: &Pods, writer: &Writer<'_>, node: &str) -> Result<()> {
+pub(super) fn evict(pods: &Pods, writer: &Writer<'_>, node: &str) -> Result<()> {
     pods.kubectl(&["taint", "node", node, OUT_OF_SERVICE])?;
     let on_node = format!("--field-selector=metadata.name={},spec.nodeName={node}", writer.pod());
     pods.kubectl(&["delete", "pods", &on_node, "--force", "--wait=false"]).map(drop)
 }
 
 /// Waits until a node that is back has let go of the volume, takes it into service, and verifies.
-fn readmit(pods: &Pods, writer: &Writer<'_>, node: &str) -> Result<()> {
+pub(super) fn readmit(pods: &Pods, writer: &Writer<'_>, node: &str) -> Result<()> {
     eventually(&format!("{node} has let go of the volume"), || {
         let mut held = pods.inventory()?;
         held.retain(|line| line.starts_with(node) || line.contains(&format!("/nodes/{node}:")));
+        // The daemon of a target keeps connections to the other replicas.
+        held.retain(|line| !(writer.is_replicated() && line.contains("connection to")));
         ensure!(held.is_empty(), "{held:#?}");
         Ok(())
     })?;

@@ -6,6 +6,7 @@
 
 mod driver;
 mod failover;
+mod replicas;
 mod upgrade;
 mod volumes;
 
@@ -19,7 +20,7 @@ use basalt_e2e::pods::{Pods, eventually};
 
 type Scenario = fn(&Pods) -> Result<()>;
 
-/// Scenario that needs a cluster of the feature level before, and leaves one of the highest.
+/// Scenario that needs a cluster of feature level 5, and leaves one of the highest.
 const UPGRADE: &str = "an_upgrade_under_io_raises_the_level_last";
 const SCENARIOS: &[(&str, Scenario)] = &[
     (UPGRADE, upgrade::between_levels),
@@ -38,6 +39,9 @@ const SCENARIOS: &[(&str, Scenario)] = &[
         leaves_nothing(pods, failover::released_by_the_operator)
     }),
     ("nightly_a_pod_waits_for_its_storage_node", |pods| leaves_nothing(pods, failover::storage_node_killed)),
+    ("nightly_three_replicas_outlive_nodes_and_an_upgrade", |pods| {
+        leaves_nothing(pods, replicas::killed_and_upgraded)
+    }),
     ("nightly_data_survives_down_and_up", |pods| leaves_nothing(pods, failover::down_and_up)),
     ("nightly_a_bad_version_pauses_and_is_taken_back", |pods| {
         leaves_nothing(pods, upgrade::paused_and_taken_back)

@@ -43,6 +43,17 @@ pub(super) fn between_levels(pods: &Pods) -> Result<()> {
     pods.xtask(&["up", "--pods", "--detach"])
 }
 
+/// Upgrades to another tag of the same build.
+pub(super) fn to_tag(pods: &Pods, version: &str) -> Result<()> {
+    tag_all(pods, version)?;
+    upgrade(pods, &format!("image.tag={version}"))?;
+    eventually("the upgrade is done", || {
+        let status = status(pods)?;
+        ensure!(status["phase"] == "Ready" && status["version"] == version, "{status}");
+        Ok(())
+    })
+}
+
 /// Rolls out a version with a missing image, then with a broken one, and goes back, while a pod writes.
 pub(super) fn paused_and_taken_back(pods: &Pods) -> Result<()> {
     let before = status(pods)?["version"].as_str().context("no version")?.to_owned();
