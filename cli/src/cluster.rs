@@ -3,13 +3,17 @@
 use anyhow::{Context, bail};
 use basalt_client::{Client, MemberInfo, MemberRole};
 use basalt_model::{
-    Claim, DiskHealth, Liveness, Mutation, Node, NodeName, Placement, PoolHealth, PoolObserved, Snapshot,
-    SnapshotName, Volume, VolumeName, VolumeState,
+    Claim, DiskHealth, Drain, Liveness, Mutation, Node, NodeName, Placement, PoolHealth, PoolObserved,
+    Snapshot, SnapshotName, Volume, VolumeName, VolumeState,
 };
 use serde_json::json;
 
 use crate::document;
 use crate::output::{Format, bytes, counted, print_json, print_line, print_table, table};
+
+/// Advice after disks with replicas were declared lost. It must not suggest to delete volumes that have other copies.
+const REPLACED: &str = "its replicas are replaced on other nodes, and deletions do not wait for it any more; `kubectl basalt status` \
+                        lists the volumes that have no other copy";
 
 /// The cluster in figures, and what is not in order.
 pub(crate) async fn status(client: &Client, format: Format) -> anyhow::Result<()> {
@@ -20,7 +24,7 @@ pub(crate) async fn status(client: &Client, format: Format) -> anyhow::Result<()
     volumes.retain(|volume| volume.state != VolumeState::Released);
     let put_aside = all - volumes.len();
     let live = nodes.iter().filter(|node| node.liveness.is_live()).count();
-    let online = volumes.iter().filter(|volume| volume.state == VolumeState::Online).count();
+    let online = volumes.iter().filter(|volume| volume.state.is_served()).count();
     let members = client.list_members().await?.members;
     let problems = members
         .iter()
@@ -112,15 +116,19 @@ pub(crate) async fn nodes(client: &Client, name: Option<String>, format: Format)
         let endpoint = node.observed.endpoints.first().map(ToString::to_string).unwrap_or_default();
         for pool in node.spec.pools.keys() {
             let placement = Placement { node: node.name.clone(), pool: pool.clone() };
-            let here = volumes.iter().filter(|volume| volume.placement == placement).collect::<Vec<_>>();
+            let here = volumes
+                .iter()
+                .filter(|volume| volume.placements().any(|at| *at == placement))
+                .collect::<Vec<_>>();
             let mut claim = Claim::default();
             here.iter().for_each(|volume| claim.add(volume.claim()));
-            let kept = snapshots.iter().filter(|snapshot| snapshot.placement == placement);
+            let kept = snapshots.iter().filter(|snapshot| snapshot.placements().any(|at| *at == placement));
             kept.for_each(|snapshot| claim.add(snapshot.claim()));
             let observed = node.observed.pools.get(pool);
+            let is_drained = node.is_drained(pool) || node.drains.contains(&Drain::Targets);
             shown.add_row([
                 node.name.to_string(),
-                node_phase(node).to_owned(),
+                format!("{}{}", node_phase(node), if is_drained { ",Drain" } else { "" }),
                 pool.to_string(),
                 observed.map_or("Unknown", told_health).to_owned(),
                 observed.map_or_else(String::new, |pool| bytes(pool.capacity.0)),
@@ -147,7 +155,8 @@ pub(crate) async fn volumes(client: &Client, name: Option<String>, format: Forma
         let volumes = volumes.iter().map(document::volume).collect::<Vec<_>>();
         return print_json(&json!({ "volumes": volumes }));
     }
-    let mut shown = table(["name", "phase", "size", "used", "node", "pool", "address", "hosts", "nqn"]);
+    let mut shown =
+        table(["name", "phase", "size", "used", "node", "pool", "address", "hosts", "nqn", "in-sync"]);
     for volume in &volumes {
         let hosts = if volume.spec.allowed_hosts.any() {
             "any".to_owned()
@@ -164,6 +173,7 @@ pub(crate) async fn volumes(client: &Client, name: Option<String>, format: Forma
             address(volume).unwrap_or_default(),
             hosts,
             volume.identity.nqn.clone(),
+            format!("{}/{}", volume.in_sync_count(), volume.spec.replicas),
         ]);
     }
     print_table(&shown, "there are no volumes");
@@ -261,7 +271,7 @@ pub(crate) async fn abandon_node(
     let volumes = client.volumes().all().await?.items;
     let (going, others): (Vec<_>, Vec<_>) = volumes
         .iter()
-        .filter(|volume| volume.placement.node == node.name)
+        .filter(|volume| volume.placements().any(|at| at.node == node.name))
         .partition(|volume| volume.state == VolumeState::Deleting);
     if !disks_are_lost {
         bail!(
@@ -276,6 +286,10 @@ pub(crate) async fn abandon_node(
         Format::Json => print_json(&json!({ "revision": revision, "volumesLeft": others.len() })),
         Format::Table if others.is_empty() => {
             print_line(&format!("node {name} holds nothing any more; delete its StorageNode"));
+            Ok(())
+        }
+        Format::Table if others.iter().any(|volume| volume.is_replicated()) => {
+            print_line(&format!("node {name}: {REPLACED}"));
             Ok(())
         }
         Format::Table => {
@@ -298,8 +312,13 @@ pub(crate) async fn abandon_pool(
 ) -> anyhow::Result<()> {
     let place = Placement { node: node.parse()?, pool: pool.parse()? };
     let (volumes, snapshots) = (client.volumes().all().await?.items, client.snapshots().all().await?.items);
-    let volumes = volumes.iter().filter(|volume| volume.placement == place).map(Volume::is_going);
-    let snapshots = snapshots.iter().filter(|snapshot| snapshot.placement == place).map(Snapshot::is_going);
+    let volumes = volumes.iter().filter(|volume| volume.placements().any(|at| *at == place));
+    let has_replicas = volumes.clone().any(Volume::is_replicated);
+    let volumes = volumes.map(Volume::is_going);
+    let snapshots = snapshots
+        .iter()
+        .filter(|snapshot| snapshot.placements().any(|at| *at == place))
+        .map(Snapshot::is_going);
     let (going, left): (Vec<_>, Vec<_>) = volumes.chain(snapshots).partition(|going| *going);
     if !disks_are_lost {
         bail!(
@@ -317,6 +336,10 @@ pub(crate) async fn abandon_pool(
             print_line(&format!(
                 "pool {pool} of node {node} holds nothing any more; take it out of spec.pools of the StorageNode"
             ));
+            Ok(())
+        }
+        Format::Table if has_replicas => {
+            print_line(&format!("pool {pool} of node {node}: {REPLACED}"));
             Ok(())
         }
         Format::Table => {
@@ -347,6 +370,7 @@ pub(crate) fn phase(state: &VolumeState) -> &'static str {
     match state {
         VolumeState::Creating => "Creating",
         VolumeState::Online => "Online",
+        VolumeState::Degraded { .. } => "Degraded",
         VolumeState::Unavailable { .. } => "Unavailable",
         VolumeState::Faulted { .. } => "Faulted",
         VolumeState::Released => "Released",
@@ -424,7 +448,9 @@ fn snapshot_problem(snapshot: &Snapshot) -> Option<String> {
 
 fn volume_problem(volume: &Volume, nodes: &[Node]) -> Option<String> {
     match &volume.state {
-        VolumeState::Unavailable { reason, message } | VolumeState::Faulted { reason, message } => {
+        VolumeState::Degraded { reason, message }
+        | VolumeState::Unavailable { reason, message }
+        | VolumeState::Faulted { reason, message } => {
             Some(format!("volume {}: {}: {reason}: {message}", volume.name, phase(&volume.state)))
         }
         VolumeState::Creating => {
@@ -438,8 +464,10 @@ fn volume_problem(volume: &Volume, nodes: &[Node]) -> Option<String> {
             Some(format!("volume {}: Deleting: waiting for node {name}{why}", volume.name))
         }
         VolumeState::Online => {
-            let shortfall = volume.shortfall()?;
-            Some(format!("volume {}: {}: {}", volume.name, shortfall.reason, shortfall.message))
+            let set = volume.replication.as_ref();
+            let problem =
+                volume.shortfall().or_else(|| set?.cut_link.as_ref()).or_else(|| set?.misplaced.as_ref())?;
+            Some(format!("volume {}: {}: {}", volume.name, problem.reason, problem.message))
         }
         VolumeState::Released => None,
     }

@@ -1,8 +1,8 @@
 //! Nodes and volumes as JSON documents: names and words as in the custom resources, sizes in bytes.
 
 use basalt_model::{
-    Claim, Cores, DiskHealth, Node, PoolObserved, Problem, ReclaimPolicy, Snapshot, Transport, Volume,
-    VolumeState,
+    Claim, Cores, DiskHealth, Node, Placement, PoolObserved, Problem, ReclaimPolicy, ReplicaView, Snapshot,
+    Transport, Volume, VolumeState,
 };
 use serde_json::{Value, json};
 
@@ -36,6 +36,8 @@ pub(crate) fn volume(volume: &Volume) -> Value {
         "serial": identity.serial,
         "allowedHosts": spec.allowed_hosts,
         "replicas": spec.replicas,
+        "replicaStates": volume.replica_views().map(replica).collect::<Vec<_>>(),
+        "replication": replication(volume),
         "thin": spec.thin,
         "readOnly": spec.read_only,
         "source": spec.source,
@@ -50,9 +52,40 @@ pub(crate) fn volume(volume: &Volume) -> Value {
     })
 }
 
+fn replica(view: ReplicaView<'_>) -> Value {
+    json!({
+        "id": view.id,
+        "node": view.placement.node,
+        "pool": view.placement.pool,
+        "state": format!("{:?}", view.state),
+        "inSync": view.in_sync,
+        "inSyncUntil": view.in_sync_until,
+        "target": view.is_target,
+        "rebuildPercent": view.rebuild_percent,
+        "message": view.message,
+    })
+}
+
+/// Settings and state of a volume's mirror; null without one.
+fn replication(volume: &Volume) -> Value {
+    let (Some(set), policy) = (&volume.replication, &volume.spec.replica_policy) else { return Value::Null };
+    json!({
+        "spreadLabel": policy.spread_label,
+        "replaceAfterSeconds": policy.replace_after.map(|time| time.0 / 1_000),
+        "rebuildBytesPerSecond": policy.rebuild_bandwidth,
+        "setVersion": set.set_version,
+        "blockSizeBytes": set.block_size,
+        "lastMove": problem(set.last_move.as_ref()),
+        "misplaced": problem(set.misplaced.as_ref()),
+        "cutLink": problem(set.cut_link.as_ref()),
+    })
+}
+
 /// A snapshot.
 pub(crate) fn snapshot(snapshot: &Snapshot) -> Value {
     let (reason, message) = why(&snapshot.state);
+    let members = snapshot.replication.iter().flat_map(|set| set.members().map(|replica| replica.node()));
+    let holders = members.chain(snapshot.replication.is_none().then_some(&snapshot.placement.node));
     json!({
         "name": snapshot.name,
         "id": snapshot.id,
@@ -67,6 +100,7 @@ pub(crate) fn snapshot(snapshot: &Snapshot) -> Value {
         "usedBytes": snapshot_used(snapshot),
         "node": snapshot.placement.node,
         "pool": snapshot.placement.pool,
+        "holders": holders.collect::<Vec<_>>(),
         "takenAtMs": snapshot.taken_at,
         "epoch": snapshot.epoch.to_string(),
         "generation": snapshot.generation,
@@ -74,12 +108,12 @@ pub(crate) fn snapshot(snapshot: &Snapshot) -> Value {
     })
 }
 
-/// Reason why something is not in service, if that is so.
-fn why(state: &VolumeState) -> (Option<&String>, Option<&String>) {
+/// Reason why something is not in order, if that is so.
+pub(crate) fn why(state: &VolumeState) -> (Option<&String>, Option<&String>) {
     match state {
-        VolumeState::Unavailable { reason, message } | VolumeState::Faulted { reason, message } => {
-            (Some(reason), Some(message))
-        }
+        VolumeState::Degraded { reason, message }
+        | VolumeState::Unavailable { reason, message }
+        | VolumeState::Faulted { reason, message } => (Some(reason), Some(message)),
         VolumeState::Creating | VolumeState::Online | VolumeState::Released | VolumeState::Deleting => {
             (None, None)
         }
@@ -89,17 +123,18 @@ fn why(state: &VolumeState) -> (Option<&String>, Option<&String>) {
 /// A node, with the volumes and snapshots that are placed on it.
 pub(crate) fn node(node: &Node, volumes: &[Volume], snapshots: &[Snapshot]) -> Value {
     let observed = &node.observed;
-    let here = volumes.iter().filter(|volume| volume.placement.node == node.name);
-    let kept = snapshots.iter().filter(|snapshot| snapshot.placement.node == node.name);
+    let here = volumes.iter().filter(|volume| volume.placements().any(|at| at.node == node.name));
+    let kept = snapshots.iter().filter(|snapshot| snapshot.placements().any(|at| at.node == node.name));
     let listeners = node.spec.listeners.iter().map(|listener| {
         let Transport::Tcp = listener.transport;
         json!({ "transport": "tcp", "bind": listener.bind, "advertise": listener.advertise })
     });
     let pools = node.spec.pools.iter().map(|(name, spec)| {
+        let place = Placement { node: node.name.clone(), pool: name.clone() };
         let mut claim = Claim::default();
-        let on_it = here.clone().filter(|volume| volume.placement.pool == *name);
+        let on_it = here.clone().filter(|volume| volume.placements().any(|at| *at == place));
         on_it.for_each(|volume| claim.add(volume.claim()));
-        let kept = kept.clone().filter(|snapshot| snapshot.placement.pool == *name);
+        let kept = kept.clone().filter(|snapshot| snapshot.placements().any(|at| *at == place));
         kept.for_each(|snapshot| claim.add(snapshot.claim()));
         let seen = observed.pools.get(name);
         let disks = spec.disks.iter().map(|path| {
@@ -138,6 +173,7 @@ pub(crate) fn node(node: &Node, volumes: &[Volume], snapshots: &[Snapshot]) -> V
             Cores::List(list) => json!(list),
         },
         "unschedulable": node.spec.unschedulable,
+        "drains": node.drains,
         "listeners": listeners.collect::<Vec<_>>(),
         "endpoints": observed.endpoints,
         "version": observed.version,
@@ -163,19 +199,19 @@ fn disk_health(health: DiskHealth) -> &'static str {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use std::collections::{BTreeMap, BTreeSet};
 
     use basalt_model::{
         AllocationUnit, AllowedHosts, AnaState, Bytes, DiskObserved, DiskPath, Epoch, Lifecycle, Listener,
-        Liveness, NodeName, NodeObserved, NodeSpec, OverProvisioning, PathObserved, Placement, PoolHealth,
-        PoolLayout, PoolName, PoolSpec, Revision, Selector, Timestamp, VolumeHealth, VolumeId,
-        VolumeIdentity, VolumeName, VolumeObserved, VolumeSpec,
+        Liveness, NodeName, NodeObserved, NodeSpec, OverProvisioning, PathObserved, PoolHealth, PoolLayout,
+        PoolName, PoolSpec, Revision, Selector, Timestamp, VolumeHealth, VolumeId, VolumeIdentity,
+        VolumeName, VolumeObserved, VolumeSpec,
     };
 
     use super::*;
 
-    fn a_volume() -> Volume {
+    pub(crate) fn a_volume() -> Volume {
         let id = VolumeId::from_random(7);
         let node = NodeName::new("node-1").unwrap();
         let path = PathObserved {
@@ -190,6 +226,7 @@ mod tests {
             spec: VolumeSpec {
                 size: Bytes(1 << 20),
                 replicas: 1,
+                replica_policy: basalt_model::ReplicaPolicy::default(),
                 thin: false,
                 read_only: false,
                 allowed_hosts: AllowedHosts(BTreeSet::new()),
@@ -214,11 +251,13 @@ mod tests {
                 shortfall: None,
                 refused_host: None,
                 attached_revision: None,
+                replica: None,
                 paths: vec![path],
             }),
             provisioned: true,
             attachments: basalt_model::Attachments::default(),
             blank: false,
+            replication: None,
             created_at: Timestamp(0),
             created: Revision(1),
             modified: Revision(2),
@@ -260,6 +299,7 @@ mod tests {
             },
             binding: None,
             abandoned: false,
+            drains: BTreeSet::new(),
             abandoned_pools: BTreeSet::new(),
             forgotten: Vec::new(),
             pool_ids: BTreeMap::new(),

@@ -8,8 +8,10 @@ mod document;
 mod host;
 mod members;
 mod output;
+mod repair;
 mod settings;
 mod trash;
+mod volume;
 
 use std::process::ExitCode;
 
@@ -21,8 +23,10 @@ use crate::{
     host::{PerfArguments, VerifyArguments},
     members::MembersCommand,
     output::Format,
+    repair::{DrainArguments, PolicyArguments},
     settings::Settings,
     trash::TrashCommand,
+    volume::VolumeCommand,
 };
 
 /// Look at a Basalt cluster and try its volumes
@@ -49,10 +53,12 @@ enum Command {
         name: Option<String>,
     },
     /// Volumes, where they are and how they are reached
-    #[command(visible_alias = "volume")]
+    #[command(visible_alias = "volume", disable_help_subcommand = true)]
     Volumes {
-        /// Only this one
+        /// Only this one; after -- if it has the name of a command
         name: Option<String>,
+        #[command(subcommand)]
+        command: Option<VolumeCommand>,
     },
     /// Snapshots, what they are of and where they are
     #[command(visible_alias = "snapshot")]
@@ -71,6 +77,10 @@ enum Command {
         #[command(subcommand)]
         command: Option<TrashCommand>,
     },
+    /// Move targets and replicas away from a node or pool
+    Drain(DrainArguments),
+    /// Show or set the cluster's rules for replacements and rebuilds
+    Replication(PolicyArguments),
     /// Let the next daemon that connects be this node, after its machine was replaced
     UnbindNode {
         /// The node
@@ -141,7 +151,15 @@ fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
             match command {
                 Command::Status => cluster::status(&client, format).await,
                 Command::Nodes { name } => cluster::nodes(&client, name, format).await,
-                Command::Volumes { name } => cluster::volumes(&client, name, format).await,
+                Command::Volumes { name, command: None } => cluster::volumes(&client, name, format).await,
+                Command::Volumes { name: None, command: Some(command) } => {
+                    volume::run(&client, command, format).await
+                }
+                Command::Volumes { name: Some(name), .. } => {
+                    anyhow::bail!("the name follows the command, as in: volume show {name}")
+                }
+                Command::Drain(arguments) => repair::drain(&client, arguments, format).await,
+                Command::Replication(arguments) => repair::policy(&client, &arguments, format).await,
                 Command::Snapshots { name } => cluster::snapshots(&client, name, format).await,
                 Command::Members { command } => {
                     members::run(&client, command.unwrap_or(MembersCommand::List), format).await

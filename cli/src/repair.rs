@@ -1,0 +1,105 @@
+//! Drains, and the cluster's rules for replacements and rebuilds.
+
+use anyhow::{Context as _, ensure};
+use basalt_client::Client;
+use basalt_model::{Bytes, Drain, Mutation, NodeName, PoolName, RepairPolicy, RunningTime};
+use serde_json::json;
+
+use crate::output::{Format, bytes, parse_bytes, print_json, print_line, print_table, table};
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct DrainArguments {
+    /// The node
+    node: NodeName,
+    /// Only this pool
+    #[arg(long)]
+    pool: Option<PoolName>,
+    /// Leave the replicas where they are, as before a reboot
+    #[arg(long, conflicts_with = "pool")]
+    targets_only: bool,
+    /// End this drain, or without --pool and --targets-only all of the node. Nothing moves back
+    #[arg(long)]
+    cancel: bool,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct PolicyArguments {
+    /// Time after which a replica that is away is replaced, for example 10m
+    #[arg(long, value_name = "TIME")]
+    replace_after: Option<RunningTime>,
+    /// Limit of each volume's rebuilds in bytes per second, for example 100Mi; 0: none
+    #[arg(long, value_name = "SIZE", value_parser = parse_bytes)]
+    rebuild_bandwidth: Option<u64>,
+    /// Most rebuilds to one node, and most from one node
+    #[arg(long, value_name = "COUNT")]
+    rebuilds_per_node: Option<u32>,
+}
+
+/// Begins or ends a drain, and says what is left to move.
+pub(crate) async fn drain(client: &Client, arguments: DrainArguments, format: Format) -> anyhow::Result<()> {
+    let DrainArguments { node: name, pool, targets_only, cancel } = arguments;
+    let read = async || client.get_node(&name).await?.with_context(|| format!("there is no node {name}"));
+    let drains = match pool.map(Drain::Pool).or(targets_only.then_some(Drain::Targets)) {
+        None if cancel => read().await?.drains,
+        named => [named.unwrap_or(Drain::Node)].into(),
+    };
+    for drain in drains {
+        client.change_once(&Mutation::SetDrain { node: name.clone(), drain, active: !cancel }).await?;
+    }
+    let node = read().await?;
+    let (moving, staying) =
+        node.undrained(&client.volumes().all().await?.items, &client.snapshots().all().await?.items);
+    if format == Format::Json {
+        return print_json(&json!({ "drains": node.drains, "leftToMove": moving, "singleCopies": staying }));
+    }
+    print_line(&match moving.len() {
+        _ if node.drains.is_empty() => format!("node {name} takes targets and replicas again"),
+        0 => format!("node {name} has nothing that can move; the drain holds until --cancel"),
+        left => format!(
+            "left to move from node {name}: {left}; to wait: kubectl wait bsn/{name} --for=condition=Drained --timeout=1h"
+        ),
+    });
+    if !staying.is_empty() {
+        print_line(&format!(
+            "single copies stay until spec.replicas of their volumes is raised: {}",
+            staying.join(", ")
+        ));
+    }
+    Ok(())
+}
+
+/// Changes the rules that are named, and shows all.
+pub(crate) async fn policy(client: &Client, asked: &PolicyArguments, format: Format) -> anyhow::Result<()> {
+    ensure!(
+        !matches!(asked.rebuild_bandwidth, Some(1..0x10_0000)),
+        "--rebuild-bandwidth must be at least 1Mi, or 0 for no limit"
+    );
+    let present = client.cluster_status().await?.repair;
+    let policy = RepairPolicy {
+        replace_after: asked.replace_after.unwrap_or(present.replace_after),
+        rebuilds_per_node: asked.rebuilds_per_node.unwrap_or(present.rebuilds_per_node),
+        rebuild_bandwidth: asked
+            .rebuild_bandwidth
+            .map(Bytes)
+            .or(present.rebuild_bandwidth)
+            .filter(|limit| limit.0 > 0),
+    };
+    if policy != present {
+        client.change_once(&Mutation::SetRepairPolicy { policy }).await?;
+    }
+    if format == Format::Json {
+        return print_json(&json!({
+            "replaceAfterSeconds": policy.replace_after.0 / 1_000,
+            "rebuildBytesPerSecond": policy.rebuild_bandwidth,
+            "rebuildsPerNode": policy.rebuilds_per_node,
+        }));
+    }
+    let mut shown = table(["replace after", "rebuild bandwidth", "rebuilds per node"]);
+    shown.add_row([
+        policy.replace_after.in_words(),
+        policy.rebuild_bandwidth.map_or("no limit".to_owned(), |limit| format!("{}/s", bytes(limit.0))),
+        policy.rebuilds_per_node.to_string(),
+    ]);
+    print_table(&shown, "");
+    Ok(())
+}

@@ -1,0 +1,240 @@
+//! One volume: its paths and replicas, a move of its target, and its recovery from an outdated copy.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{bail, ensure};
+use basalt_client::Client;
+use basalt_model::{AnaState, Mutation, NodeName, PathObserved, ReplicaView, Volume};
+
+use crate::output::{Format, bytes, print_json, print_line};
+use crate::{cluster, document};
+
+/// Longest wait for a new target. The change stays in force after it.
+const TAKEOVER_DEADLINE: Duration = Duration::from_secs(60);
+const LOOK_INTERVAL: Duration = Duration::from_millis(100);
+
+#[derive(Debug, clap::Subcommand)]
+pub(crate) enum VolumeCommand {
+    /// Draw the paths and replicas of a volume
+    Show {
+        /// The volume
+        name: String,
+    },
+    /// Hand the target over to another in-sync replica, and wait until that serves
+    Move {
+        /// The volume
+        name: String,
+        /// Node of that replica [default: the control plane chooses]
+        #[arg(long, value_name = "NODE")]
+        to: Option<NodeName>,
+    },
+    /// List the copies of a volume whose in-sync copies are lost, or go on from one of them
+    Recover {
+        /// The volume
+        name: String,
+        /// Node of the copy to keep; all others are made anew from it
+        #[arg(long, value_name = "NODE")]
+        from: Option<NodeName>,
+        /// Confirms that the writes which this copy lacks are given up
+        #[arg(long, requires = "from")]
+        accept_loss: bool,
+    },
+}
+
+/// Carries out one of the commands.
+pub(crate) async fn run(client: &Client, command: VolumeCommand, format: Format) -> anyhow::Result<()> {
+    match command {
+        VolumeCommand::Show { name } => show(&cluster::volume(client, &name).await?, format),
+        VolumeCommand::Move { name, to } => {
+            client.change_once(&Mutation::MoveTarget { name: name.parse()?, to: to.clone() }).await?;
+            let volume = served(client, &name).await?;
+            show(&volume, format)?;
+            let target = &volume.placement.node;
+            ensure!(to.is_none_or(|to| to == *target), "the target has moved on to node {target}");
+            Ok(())
+        }
+        VolumeCommand::Recover { name, from: Some(node), accept_loss: true } => {
+            client.change_once(&Mutation::AcceptLoss { name: name.parse()?, node }).await?;
+            show(&served(client, &name).await?, format)
+        }
+        VolumeCommand::Recover { name, .. } => {
+            let volume = cluster::volume(client, &name).await?;
+            ensure!(!volume.state.is_served(), "volume {name} is served, and needs no recovery");
+            ensure!(
+                volume.replication.is_some(),
+                "volume {name} has no other copy: bring its node back, or restore a backup"
+            );
+            show(&volume, format)?;
+            bail!(
+                "nothing was changed. The copy with the highest set version lacks the fewest writes; to give those up for good, add \
+                 --from NODE --accept-loss"
+            )
+        }
+    }
+}
+
+/// Returns the volume once its target serves.
+async fn served(client: &Client, name: &str) -> anyhow::Result<Volume> {
+    let started = Instant::now();
+    loop {
+        let volume = cluster::volume(client, name).await?;
+        if volume.state.is_served() {
+            return Ok(volume);
+        }
+        ensure!(
+            started.elapsed() < TAKEOVER_DEADLINE,
+            "the change is made, and no target serves yet:\n{}",
+            draw(&volume)
+        );
+        tokio::time::sleep(LOOK_INTERVAL).await;
+    }
+}
+
+fn show(volume: &Volume, format: Format) -> anyhow::Result<()> {
+    if format == Format::Json {
+        return print_json(&document::volume(volume));
+    }
+    print_line(&draw(volume));
+    Ok(())
+}
+
+/// Returns the paths of a volume. A report from before an outage counts for nothing.
+fn paths(volume: &Volume) -> impl Iterator<Item = PathObserved> {
+    let reported = volume.observed.iter().flat_map(|observed| &observed.paths);
+    reported.map(|path| PathObserved {
+        ana: if volume.state.is_served() { path.ana } else { AnaState::Inaccessible },
+        ..path.clone()
+    })
+}
+
+fn draw(volume: &Volume) -> String {
+    let Volume { name, state, spec, epoch, .. } = volume;
+    let (size, phase, in_sync) = (bytes(volume.size.0), cluster::phase(state), volume.in_sync_count());
+    let mut lines =
+        vec![format!("{name}: {phase}, {size}, {in_sync}/{} in sync, epoch {epoch}", spec.replicas)];
+    if let (Some(reason), Some(message)) = document::why(state) {
+        lines.push(format!("{reason}: {message}"));
+    }
+    if let Some(set) = &volume.replication {
+        let problems = set.misplaced.iter().chain(&set.cut_link);
+        lines.extend(problems.map(|problem| format!("{}: {}", problem.reason, problem.message)));
+        lines.extend(set.last_move.iter().map(|cause| format!("last change of target: {}", cause.message)));
+    }
+    lines.push(format!("\npaths to {}", volume.identity.nqn));
+    lines.extend(branches(&paths(volume).map(path_row).collect::<Vec<_>>()));
+    let version = volume.replication.as_ref().map(|set| format!(" at set version {}", set.set_version));
+    lines.push(format!("\nreplicas{}", version.unwrap_or_default()));
+    lines.extend(branches(&volume.replica_views().map(replica_row).collect::<Vec<_>>()));
+    lines.join("\n")
+}
+
+fn path_row(path: PathObserved) -> [String; 3] {
+    let ana = match path.ana {
+        AnaState::Optimized => "optimized",
+        AnaState::NonOptimized => "non-optimized",
+        AnaState::Inaccessible => "inaccessible",
+    };
+    [path.node.to_string(), path.address.to_string(), ana.to_owned()]
+}
+
+fn replica_row(view: ReplicaView<'_>) -> [String; 3] {
+    let standing = match view.in_sync_until {
+        _ if view.in_sync => "in sync".to_owned(),
+        Some(version) => format!("in sync until set version {version}"),
+        None => "incomplete".to_owned(),
+    };
+    let notes = [Some(standing.as_str()), view.is_target.then_some("target"), view.message];
+    let progress = view.rebuild_percent.map(|percent| format!(" {percent}%")).unwrap_or_default();
+    [
+        format!("{}/{}", view.placement.node, view.placement.pool),
+        format!("{:?}{progress}", view.state),
+        notes.into_iter().flatten().collect::<Vec<_>>().join(", "),
+    ]
+}
+
+/// Returns rows as the branches of a tree, with aligned columns.
+fn branches(rows: &[[String; 3]]) -> impl Iterator<Item = String> {
+    let [left, middle] = [0, 1].map(|column| rows.iter().map(|row| row[column].len()).max().unwrap_or(0));
+    rows.iter().enumerate().map(move |(index, [first, second, third])| {
+        let branch = if index + 1 == rows.len() { '└' } else { '├' };
+        format!("{branch}─ {first:left$}  {second:middle$}  {third}")
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use basalt_model::{
+        Epoch, Placement, Replica, ReplicaId, ReplicaInternal, ReplicaRole, Replication, SetVersion,
+        VolumeHealth, VolumeState,
+    };
+    use clap::Parser as _;
+
+    use super::*;
+    use crate::document::tests::a_volume;
+    use crate::{Arguments, Command};
+
+    #[test]
+    fn the_manual_shows_what_is_drawn() {
+        let replica = |id, role: ReplicaRole| Replica {
+            id: ReplicaId(id),
+            placement: Placement {
+                node: format!("node-{id}").parse().unwrap(),
+                pool: "fast".parse().unwrap(),
+            },
+            role,
+            health: VolumeHealth::Online,
+            progress: Some(40),
+            failure: None,
+            in_sync_until: (!role.is_member()).then_some(SetVersion(1)),
+            internal: ReplicaInternal::default(),
+        };
+        let replicas = vec![replica(1, ReplicaRole::InSync), replica(2, ReplicaRole::Rebuilding)];
+        let (node, address) = (replicas[1].node().clone(), "192.0.2.8:4420".parse().unwrap());
+        let mut volume = Volume {
+            replication: Some(Replication {
+                replicas,
+                target: Some(ReplicaId(1)),
+                set_version: SetVersion(2),
+                ..Replication::default()
+            }),
+            state: VolumeState::Degraded {
+                reason: "Rebuilding".into(),
+                message: "1 of 2 replicas are in sync (node-2: being rebuilt)".into(),
+            },
+            epoch: Epoch { incarnation: 1, counter: 4 },
+            ..a_volume()
+        };
+        volume.spec.replicas = 2;
+        volume.observed.as_mut().unwrap().paths.push(PathObserved {
+            node,
+            address,
+            ana: AnaState::Inaccessible,
+        });
+        assert!(include_str!("../../docs/replication.md").contains(&draw(&volume)), "{}", draw(&volume));
+        let shown = &document::volume(&volume)["replicaStates"][1];
+        assert!(
+            shown["state"] == "Rebuilding" && shown["rebuildPercent"] == 40 && shown["inSync"] == false,
+            "{shown}"
+        );
+    }
+
+    #[test]
+    fn a_lost_single_copy_has_no_optimized_path() {
+        let drawn = draw(&a_volume());
+        assert!(drawn.contains("4420  inaccessible") && drawn.contains("node-1/fast  Faulted"), "{drawn}");
+    }
+
+    #[test]
+    fn a_name_is_told_from_a_command() {
+        let parse =
+            |line: &str| Arguments::try_parse_from(line.split(' ')).map(|arguments| arguments.command);
+        for line in ["k volume data", "k volumes help", "k volumes -- show"] {
+            assert!(matches!(parse(line), Ok(Command::Volumes { name: Some(_), command: None })), "{line}");
+        }
+        assert!(matches!(
+            parse("k volume -o json show data"),
+            Ok(Command::Volumes { name: None, command: Some(_) })
+        ));
+        assert!(parse("k volume recover data --accept-loss").is_err());
+    }
+}
