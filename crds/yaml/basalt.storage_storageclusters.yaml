@@ -137,6 +137,41 @@ spec:
                 x-kubernetes-validations:
                 - message: "spec.members must not share a node: give each member its own"
                   rule: self.all(a, self.exists_one(b, b.node == a.node))
+              replication:
+                description: Repair of replicas, for volumes that say nothing of it.
+                nullable: true
+                properties:
+                  rebuildBandwidth:
+                    description: Limit of each volume's rebuilds in bytes per second, for example 100Mi.
+                    nullable: true
+                    x-kubernetes-int-or-string: true
+                    x-kubernetes-validations:
+                    - message: >-
+                        spec.replication.rebuildBandwidth must be bytes per second, at least 1M, for
+                        example 100Mi
+                      rule: >-
+                        isQuantity(string(self)) && quantity(string(self)).compareTo(quantity('1M')) >=
+                        0
+                  rebuildsPerNode:
+                    description: Most rebuilds to one node, and most from one node; others queue.
+                    format: int32
+                    maximum: 64.0
+                    minimum: 1.0
+                    nullable: true
+                    type: integer
+                  replaceAfter:
+                    description: >-
+                      Time after which a replica that is away is replaced on another node, for
+                      example 10m.
+                    maxLength: 32
+                    nullable: true
+                    type: string
+                    x-kubernetes-validations:
+                    - message: >-
+                        spec.replication.replaceAfter must be a positive number with w, d, h, m or s,
+                        for example 10m
+                      rule: self.matches('^[1-9][0-9]*[wdhms]([0-9]+[wdhms])*$')
+                type: object
               sidecars:
                 description: Images of the CSI sidecars.
                 properties:
@@ -184,6 +219,13 @@ spec:
               volumeDefaults:
                 description: Defaults for parameters that a StorageClass leaves out.
                 properties:
+                  replicas:
+                    description: "Number of copies. Absent: 1."
+                    format: int32
+                    maximum: 3.0
+                    minimum: 1.0
+                    nullable: true
+                    type: integer
                   thin:
                     description: True if volumes take space only as they are written.
                     type: boolean

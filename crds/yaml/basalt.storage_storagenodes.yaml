@@ -330,7 +330,7 @@ spec:
                   `Ready`: the daemon is there and all its pools are online. `Synced`: the control plane has accepted the spec.
                   `Connected`: the daemon has a session with the control plane. `PoolsReady`: every pool is online. `PoolsHaveRoom`: no pool
                   is nearly full.
-                  `Deletable`: no volume holds a deleted node back.
+                  `Deletable`: no volume holds a deleted node back. `Drained`, during a drain: nothing is left to move.
                 items:
                   description: >-
                     Condition contains details for one aspect of the current state of this API

@@ -52,6 +52,11 @@ spec:
     - jsonPath: .metadata.creationTimestamp
       name: Age
       type: date
+    - description: Replicas that are in sync and in service, of those asked for
+      jsonPath: .status.inSync
+      name: In-Sync
+      priority: 1
+      type: string
     - jsonPath: .status.nqn
       name: NQN
       priority: 1
@@ -163,12 +168,48 @@ spec:
                 type: string
               replicas:
                 default: 1
-                description: Number of nodes that hold a copy.
+                description: "Number of nodes that hold a copy: 1, 2 or 3. Can be changed while hosts use the volume."
                 format: int32
                 type: integer
                 x-kubernetes-validations:
-                - message: "spec.replicas must be 1 until replication exists: set it to 1 or leave it out"
-                  rule: self == 1
+                - message: spec.replicas must be 1, 2 or 3
+                  rule: self >= 1 && self <= 3
+              replication:
+                description: Spread and repair of the replicas.
+                nullable: true
+                properties:
+                  rebuildBandwidth:
+                    description: "Limit of this volume's rebuilds in bytes per second, for example 100Mi; rounded up to the next MiB. Absent: the cluster's."
+                    nullable: true
+                    x-kubernetes-int-or-string: true
+                    x-kubernetes-validations:
+                    - message: >-
+                        spec.replication.rebuildBandwidth must be bytes per second, at least 1M, for
+                        example 100Mi
+                      rule: >-
+                        isQuantity(string(self)) && quantity(string(self)).compareTo(quantity('1M')) >=
+                        0
+                  replaceAfter:
+                    description: "Time after which a replica that is away is replaced on another node, for example 30m. Absent: the cluster's."
+                    maxLength: 32
+                    nullable: true
+                    type: string
+                    x-kubernetes-validations:
+                    - message: >-
+                        spec.replication.replaceAfter must be a positive number with w, d, h, m or s,
+                        for example 10m
+                      rule: self.matches('^[1-9][0-9]*[wdhms]([0-9]+[wdhms])*$')
+                  spreadLabel:
+                    description: |-
+                      Label of pools that names their failure domain. Replicas go to pools with different values as far as there is room. Absent:
+                      `topology.kubernetes.io/zone`.
+                    maxLength: 317
+                    nullable: true
+                    type: string
+                    x-kubernetes-validations:
+                    - message: spec.replication.spreadLabel must be the key of a pool's label, for example rack
+                      rule: self.matches('^([-.a-z0-9]+/)?[-_.a-zA-Z0-9]+$')
+                type: object
               size:
                 description: |-
                   Size of the volume: a quantity such as 10Gi, 1.5Ti or 100M, or a number of bytes, rounded up to the next MiB; `status.size` is the
@@ -209,7 +250,7 @@ spec:
                 nullable: true
                 properties:
                   node:
-                    description: Only on this `StorageNode`.
+                    description: "Only on this `StorageNode`. With several replicas: the node on which the first one is placed."
                     maxLength: 63
                     nullable: true
                     type: string
@@ -328,7 +369,8 @@ spec:
               conditions:
                 description: |-
                   `Ready`: hosts can read and write. `Synced`: the control plane has accepted the spec. `AccessRestricted`: only
-                  named hosts may connect. `AttachmentsSynced`: no attach or detach is under way.
+                  named hosts may connect. `AttachmentsSynced`: no attach or detach is under way. With several replicas also `Redundant`: all are in sync;
+                  `Placed`: they lie where count, spread and drains want them; `HostsReachTarget`: no host is cut off from the target.
                 items:
                   description: >-
                     Condition contains details for one aspect of the current state of this API
@@ -386,6 +428,14 @@ spec:
                 description: "The fencing epoch at which the target serves: incarnation of the cluster, point, counter."
                 nullable: true
                 type: string
+              epochCause:
+                description: Cause of that epoch, if the volume has had a target before.
+                nullable: true
+                type: string
+              inSync:
+                description: "Replicas that are in sync and in service, of those asked for, for people: 2/3."
+                nullable: true
+                type: string
               nqn:
                 description: The NVMe qualified name under which hosts connect.
                 nullable: true
@@ -400,7 +450,9 @@ spec:
                 nullable: true
                 type: string
               paths:
-                description: Addresses at which hosts can connect.
+                description: >-
+                  Addresses at which hosts can connect, the optimized ones first. A host connects
+                  to all of them.
                 items:
                   description: One way to a volume.
                   properties:
@@ -461,11 +513,19 @@ spec:
                     pool:
                       description: The pool that holds it.
                       type: string
+                    rebuildPercent:
+                      description: Progress of its rebuild. Some seconds old.
+                      format: int32
+                      nullable: true
+                      type: integer
                     state:
                       description: State of the copy as its node reports it.
                       enum:
                       - Creating
                       - Online
+                      - Rebuilding
+                      - OutOfSync
+                      - Leaving
                       - Unknown
                       - Faulted
                       type: string
