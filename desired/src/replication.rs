@@ -95,6 +95,15 @@ pub struct ReplicaReport {
     pub mirror: Option<MirrorReport>,
 }
 
+impl ReplicaReport {
+    /// True if the I/O of hosts may stall until the control plane answers.
+    #[must_use]
+    pub fn is_urgent(&self) -> bool {
+        let waits = |mirror: &MirrorReport| mirror.request.is_some() || mirror.phase == MirrorPhase::NeedsEpoch;
+        self.silent_target.is_some() || self.mirror.as_ref().is_some_and(waits)
+    }
+}
+
 /// Observed state of a mirror, and its requests. They are repeated until an order answers them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MirrorReport {

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use backon::{BackoffBuilder, ExponentialBuilder};
 use basalt_agent::{DesiredNode, NodeReport, Problem, Reason};
+use basalt_desired::ReplicaReport;
 use basalt_identity::{Connector, Security};
 use basalt_lvol::id::Revision;
 use basalt_proto::node::control_message::Body as FromControl;
@@ -32,12 +33,20 @@ const OUTGOING_MAX: usize = 16;
 const MESSAGE_BYTES_MAX: usize = 64 << 20;
 const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
 const WELCOME_TIMEOUT: Duration = Duration::from_secs(5);
+/// Longest wait for room in the stream. A leader that is cut off never makes any.
+const SEND_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delays between dials: from 100 ms to 3 s, of which half is jitter, so that daemons do not dial in step.
 const DIAL_BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
     .with_min_delay(Duration::from_millis(50))
     .with_max_delay(Duration::from_millis(1500))
     .with_jitter()
     .without_max_times();
+/// Longest delay between dials while a report is urgent.
+const URGENT_DELAY_MAX: Duration = Duration::from_millis(250);
+/// Time for dial and welcome together while a report is urgent. After as many time-outs as there are members, the usual limits hold for as many.
+const URGENT_OPEN_TIMEOUT: Duration = Duration::from_secs(1);
+/// Shortest silence that ends a session early. No other leader is elected sooner.
+const URGENT_PATIENCE_MIN: Duration = Duration::from_secs(2);
 /// Length of a session after which the delays begin anew.
 const SESSION_HOLDS: Duration = Duration::from_secs(3);
 /// Bounds on what a leader may ask for.
@@ -87,6 +96,13 @@ impl SessionEnds {
     /// The revision of the newest desired state that came.
     fn seen(&self) -> Revision {
         self.desired.borrow().as_ref().map_or_else(Revision::default, |desired| desired.revision)
+    }
+
+    /// True if a failover or a change of an in-sync set waits for the leader.
+    fn is_urgent(&self) -> bool {
+        let report = self.report.borrow();
+        let volumes = report.iter().flat_map(|report| &report.volumes);
+        volumes.filter_map(|volume| volume.replica.as_ref()).any(ReplicaReport::is_urgent)
     }
 }
 
@@ -157,6 +173,7 @@ pub(crate) async fn run(config: SessionConfig, mut store: IdentityFile, mut ends
     let mut hint: Option<String> = None;
     let mut delays = DIAL_BACKOFF.build();
     let mut told = None;
+    let mut timeouts = 0;
     loop {
         let hinted = hint.is_some();
         let endpoint = hint.take().unwrap_or_else(|| {
@@ -164,10 +181,20 @@ pub(crate) async fn run(config: SessionConfig, mut store: IdentityFile, mut ends
             config.endpoints[next].clone()
         });
         let began = Instant::now();
-        let end = match session(&config, &endpoint, &mut store, &mut ends).await {
-            Ok(never) => match never {},
-            Err(end) => end,
+        let hasty = ends.is_urgent() && (timeouts / config.endpoints.len()).is_multiple_of(2);
+        let limit = if hasty { URGENT_OPEN_TIMEOUT } else { Duration::MAX };
+        let end = match timeout(limit, open(&config, &endpoint, &mut store, &mut ends)).await {
+            Ok(Ok((mut stream, welcome))) => {
+                timeouts = 0;
+                // A leader that is lost is dialled last.
+                next = config.endpoints.iter().position(|known| *known == endpoint).unwrap_or(next);
+                let Err(end) = stream.converse(&welcome, &mut store, &mut ends).await;
+                end
+            }
+            Ok(Err(end)) => end,
+            Err(_) => SessionEnd::Silent { endpoint: endpoint.clone(), after_ms: limit.as_millis() },
         };
+        timeouts += usize::from(matches!(end, SessionEnd::Silent { .. }));
         if began.elapsed() > SESSION_HOLDS {
             delays = DIAL_BACKOFF.build();
             told = None;
@@ -187,18 +214,20 @@ pub(crate) async fn run(config: SessionConfig, mut store: IdentityFile, mut ends
             tracing::warn!(%reason, "no session with the control plane");
         }
         ends.state.send_replace(SessionState::Disconnected(reason));
-        sleep(delays.next().unwrap_or(SESSION_HOLDS)).await;
+        let delay = delays.next().unwrap_or(SESSION_HOLDS);
+        sleep(if ends.is_urgent() { delay.min(URGENT_DELAY_MAX) } else { delay }).await;
     }
 }
 
 enum Never {}
 
-async fn session(
+/// Dials a member, and waits for its welcome.
+async fn open(
     config: &SessionConfig,
     endpoint: &str,
     store: &mut IdentityFile,
     ends: &mut SessionEnds,
-) -> Result<Never, SessionEnd> {
+) -> Result<(Stream, Welcome), SessionEnd> {
     let named = || endpoint.to_owned();
     let dialled = Endpoint::from_shared(format!("http://{endpoint}"))
         .map_err(|source| SessionEnd::Address { endpoint: named(), source })?
@@ -242,7 +271,14 @@ async fn session(
     }
     tracing::info!(leader = endpoint, cluster = welcome.cluster_id, "joined the control plane");
     ends.state.send_replace(SessionState::Connected { leader: named() });
-    stream.converse(&welcome, store, ends).await
+    Ok((stream, welcome))
+}
+
+/// Silence of the leader that ends a session. With an urgent report two missed heartbeats do: the leader may be lost with the node in question.
+fn patience(welcome: &Welcome, urgent: bool) -> Duration {
+    let usual = Duration::from_millis(welcome.session_timeout_ms).max(SESSION_TIMEOUT_MIN);
+    let hasty = (Duration::from_millis(welcome.heartbeat_interval_ms) * 5 / 2).max(URGENT_PATIENCE_MIN);
+    if urgent { usual.min(hasty) } else { usual }
 }
 
 fn hello(config: &SessionConfig, store: &IdentityFile) -> NodeHello {
@@ -274,7 +310,11 @@ struct Stream {
 impl Stream {
     async fn send(&self, ends: &SessionEnds, body: FromNode) -> Result<(), SessionEnd> {
         let message = NodeMessage { term: self.term, revision: ends.seen().index, body: Some(body) };
-        self.outgoing.send(message).await.map_err(|_| SessionEnd::Closed { endpoint: self.endpoint.clone() })
+        let endpoint = || self.endpoint.clone();
+        timeout(SEND_TIMEOUT, self.outgoing.send(message))
+            .await
+            .map_err(|_| SessionEnd::Silent { endpoint: endpoint(), after_ms: SEND_TIMEOUT.as_millis() })?
+            .map_err(|_| SessionEnd::Closed { endpoint: endpoint() })
     }
 
     async fn receive(&mut self) -> Result<ControlMessage, SessionEnd> {
@@ -322,17 +362,17 @@ impl Stream {
         store: &mut IdentityFile,
         ends: &mut SessionEnds,
     ) -> Result<Never, SessionEnd> {
-        let patience = Duration::from_millis(welcome.session_timeout_ms).max(SESSION_TIMEOUT_MIN);
         let mut beats = interval(Duration::from_millis(welcome.heartbeat_interval_ms).max(HEARTBEAT_MIN));
         beats.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut silent_at = Instant::now() + patience;
+        let mut heard = Instant::now();
         // The new leader knows nothing of what is here: it gets the whole report first.
         ends.report.mark_changed();
         loop {
+            let patience = patience(welcome, ends.is_urgent());
             tokio::select! {
                 message = self.receive() => {
                     self.take(message?, store, ends)?;
-                    silent_at = Instant::now() + patience;
+                    heard = Instant::now();
                 }
                 _ = beats.tick() => {
                     self.sequence += 1;
@@ -353,7 +393,7 @@ impl Stream {
                         self.send(ends, FromNode::Report(encode_report(&self.node_name, &report))).await?;
                     }
                 }
-                () = tokio::time::sleep_until(silent_at) => {
+                () = tokio::time::sleep_until(heard + patience) => {
                     return Err(SessionEnd::Silent {
                         endpoint: self.endpoint.clone(),
                         after_ms: patience.as_millis(),
@@ -451,6 +491,17 @@ mod tests {
         let source = dialled.connect_with_connector(connector).await.unwrap_err();
         let said = SessionEnd::Dial { endpoint: endpoint.clone(), source }.to_string();
         assert!(said.contains("refused") && !said.contains("transport error"), "{said}");
+    }
+
+    #[test]
+    fn a_silent_leader_is_left_sooner_while_hosts_wait() {
+        let millis = |heartbeat_interval_ms, session_timeout_ms| {
+            let welcome = Welcome { heartbeat_interval_ms, session_timeout_ms, ..Welcome::default() };
+            [false, true].map(|urgent| patience(&welcome, urgent).as_millis())
+        };
+        assert_eq!(millis(1000, 5000), [5000, 2500]);
+        assert_eq!(millis(100, 5000), [5000, 2000]);
+        assert_eq!(millis(100, 1000), [1000, 1000]);
     }
 
     #[test]

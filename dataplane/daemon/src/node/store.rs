@@ -7,10 +7,14 @@
 //! desired    8 magic "BSLTDES1" | 4 length | 4 CRC32C of all other bytes | JSON of `basalt_desired::DesiredNode`
 //! ```
 //!
+//! A state with replicas has the magic "BSLTDES2". A release without replication refuses it, and so never serves one replica as the volume.
+//! Only the owner may read the files: the state has the keys of replicas and attachments.
+//!
 //! Integers are little endian. A `lock` file keeps a second daemon out of the same directory.
 
-use std::fs::{self, File, TryLockError};
+use std::fs::{self, File, Permissions, TryLockError};
 use std::io::{self, Write};
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use basalt_desired::DesiredNode;
@@ -21,6 +25,8 @@ use crate::claims;
 use crate::cores::WantedCores;
 
 const DESIRED_MAGIC: &[u8; 8] = b"BSLTDES1";
+const REPLICATED_MAGIC: &[u8; 8] = b"BSLTDES2";
+const OWNER_ONLY: u32 = 0o600;
 const DESIRED_HEADER_BYTES: usize = 16;
 /// A longer file is not one of ours: a node has at most some thousands of volumes of some hundred bytes each.
 const DESIRED_BYTES_MAX: u64 = 64 << 20;
@@ -189,7 +195,9 @@ fn encode(desired: &DesiredNode) -> io::Result<Vec<u8>> {
     let body = serde_json::to_vec(desired)?;
     let length = u32::try_from(body.len()).map_err(|_| io::Error::from(io::ErrorKind::FileTooLarge))?;
     let mut bytes = Vec::with_capacity(DESIRED_HEADER_BYTES + body.len());
-    bytes.extend_from_slice(DESIRED_MAGIC);
+    let replicated = desired.volumes.iter().any(|volume| volume.replication.is_some())
+        || desired.tombstones.iter().any(|tombstone| tombstone.replica.is_some());
+    bytes.extend_from_slice(if replicated { REPLICATED_MAGIC } else { DESIRED_MAGIC });
     bytes.extend_from_slice(&length.to_le_bytes());
     bytes.extend_from_slice(&checksum(&bytes, &body).to_le_bytes());
     bytes.extend_from_slice(&body);
@@ -201,7 +209,7 @@ fn decode(bytes: &[u8]) -> Result<DesiredNode, &'static str> {
         return Err("it is shorter than its header");
     };
     let (fields, stored) = header.split_at(DESIRED_HEADER_BYTES - 4);
-    if &fields[..8] != DESIRED_MAGIC {
+    if !fields.starts_with(DESIRED_MAGIC) && !fields.starts_with(REPLICATED_MAGIC) {
         return Err("it has no magic number");
     }
     if checksum(fields, body).to_le_bytes() != stored {
@@ -233,7 +241,10 @@ fn read(path: &Path) -> Result<Option<Vec<u8>>, StoreError> {
 fn replace(directory: &Path, name: &str, bytes: &[u8]) -> Result<(), StoreError> {
     let path = directory.join(name);
     let aside = directory.join(format!("{name}.new"));
-    let mut file = File::create(&aside).map_err(failed("create", &aside))?;
+    let created = File::options().write(true).create(true).truncate(true).mode(OWNER_ONLY).open(&aside);
+    let mut file = created.map_err(failed("create", &aside))?;
+    // A file that a crash has left behind keeps its mode when it is opened.
+    file.set_permissions(Permissions::from_mode(OWNER_ONLY)).map_err(failed("protect", &aside))?;
     file.write_all(bytes).map_err(failed("write", &aside))?;
     file.sync_all().map_err(failed("sync", &aside))?;
     fs::rename(&aside, &path).map_err(failed("replace", &path))?;
@@ -356,6 +367,27 @@ pub(crate) mod tests {
             fs::copy(golden, directory.path().join("desired")).unwrap();
             assert_eq!(DesiredFile::new(directory.path()).load().unwrap(), Some(expected), "{name}");
         }
+    }
+
+    #[test]
+    fn only_a_state_with_replicas_is_closed_to_earlier_releases() {
+        assert!(encode(&full()).unwrap().starts_with(b"BSLTDES1"));
+        let golden = include_bytes!("../../tests/golden/desired-3");
+        let replicated = decode(golden).unwrap();
+        assert_eq!(replicated.volumes[0].replication.as_ref().unwrap().key, [0xcd; 16]);
+        let encoded = encode(&replicated).unwrap();
+        assert!(encoded.starts_with(b"BSLTDES2"));
+        assert_eq!(decode(&encoded), Ok(replicated));
+    }
+
+    #[test]
+    fn only_the_owner_may_read_the_state() {
+        let directory = tempfile::tempdir().unwrap();
+        let left = File::create(directory.path().join("desired.new")).unwrap();
+        left.set_permissions(Permissions::from_mode(0o644)).unwrap();
+        DesiredFile::new(directory.path()).save(&desired(7)).unwrap();
+        let mode = fs::metadata(directory.path().join("desired")).unwrap().permissions().mode();
+        assert_eq!(mode & 0o777, 0o600);
     }
 
     #[test]
