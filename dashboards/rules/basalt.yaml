@@ -132,7 +132,7 @@ groups:
     labels: {severity: warning}
     annotations:
       summary: 'Requests to disk {{ $labels.disk }} of node {{ $labels.node }} fail'
-      description: See the kernel's log there, and `kubectl get bsn {{ $labels.node }} -o wide`. Data on it has no second copy.
+      description: See the kernel's log there, and `kubectl get bsn {{ $labels.node }} -o wide`. Volumes with one replica have no second copy.
   - alert: BasaltVolumeNotServed
     expr: max by (volume, node) (basalt_volume_online) == 0
     for: 2m
@@ -174,6 +174,38 @@ groups:
     annotations:
       summary: '{{ $labels.instance }} refuses connections of hosts because of a limit'
       description: A host opens too many queues, or does not close the ones that it leaves.
+- name: basalt-replication
+  rules:
+  - alert: BasaltVolumeDegraded
+    expr: max by (volume) (basalt_volume_replicas_in_sync) < max by (volume) (basalt_volume_replicas_wanted)
+    for: 30m
+    labels: {severity: warning}
+    annotations:
+      summary: 'Volume {{ $labels.volume }} has lacked a replica for 30 minutes'
+      description: A rebuild is slow, or no node can take a replica. `kubectl basalt volume show {{ $labels.volume }}` says which.
+  - alert: BasaltVolumeNoRedundancy
+    expr: max by (volume) (basalt_volume_replicas_in_sync) < 2 and max by (volume) (basalt_volume_replicas_wanted) > 1
+    for: 5m
+    labels: {severity: critical}
+    annotations:
+      summary: 'Volume {{ $labels.volume }} has no second replica in sync'
+      description: One more failure stops it, or loses its data. Stop no node before `kubectl basalt volume show {{ $labels.volume }}` lists two.
+  - alert: BasaltRebuildStalled
+    expr: >-
+      max by (volume) (basalt_volume_replicas_rebuilding) > 0
+      unless on (volume) sum by (volume_id) (increase(basalt_mirror_rebuilt_bytes_total[5m]))
+      * on (volume_id) group_left (volume) max by (volume_id, volume) (basalt_volume_info) > 0
+    for: 10m
+    labels: {severity: warning}
+    annotations:
+      summary: 'The rebuild of volume {{ $labels.volume }} copies nothing'
+      description: The target cannot reach or write the replica. `kubectl basalt volume show {{ $labels.volume }}` has the last failure.
+  - alert: BasaltEpochChurn
+    expr: changes(max by (volume) (basalt_volume_epoch)[15m:15s]) > 5
+    labels: {severity: warning}
+    annotations:
+      summary: 'The target of volume {{ $labels.volume }} changed {{ $value }} times in 15 minutes'
+      description: Hosts wait at each change. A daemon restarts, or a link comes and goes; `kubectl describe bv {{ $labels.volume }}` has the events.
 - name: basalt-operator
   rules:
   - alert: BasaltOperatorNotLeading

@@ -301,4 +301,62 @@ tests:
     - exp_labels: {severity: warning, instance: d, node: n, disk: /x}
       exp_annotations:
         summary: Requests to disk /x of node n fail
-        description: See the kernel's log there, and `kubectl get bsn n -o wide`. Data on it has no second copy.
+        description: See the kernel's log there, and `kubectl get bsn n -o wide`. Volumes with one replica have no second copy.
+
+- name: replicas are lost and rebuilt
+  interval: 1m
+  input_series:
+  - {series: 'basalt_volume_replicas_wanted{volume="whole"}', values: '3x40'}
+  - {series: 'basalt_volume_replicas_in_sync{volume="whole"}', values: '3x40'}
+  - {series: 'basalt_volume_replicas_rebuilding{volume="whole"}', values: '0x40'}
+  - {series: 'basalt_volume_info{volume="whole",volume_id="w"}', values: '1x40'}
+  - {series: 'basalt_mirror_rebuilt_bytes_total{volume_id="w"}', values: '0x40'}
+  - {series: 'basalt_volume_replicas_wanted{volume="lowered"}', values: '1x40'}
+  - {series: 'basalt_volume_replicas_in_sync{volume="lowered"}', values: '1x40'}
+  - {series: 'basalt_volume_replicas_wanted{volume="repaired"}', values: '3x40'}
+  - {series: 'basalt_volume_replicas_in_sync{volume="repaired"}', values: '2x20 3x19'}
+  - {series: 'basalt_volume_replicas_rebuilding{volume="repaired"}', values: '1x20 0x19'}
+  - {series: 'basalt_volume_info{volume="repaired",volume_id="r"}', values: '1x40'}
+  - {series: 'basalt_mirror_rebuilt_bytes_total{volume_id="r"}', values: '0+100x20 2000x19'}
+  - {series: 'basalt_volume_replicas_wanted{volume="stuck"}', values: '3x40'}
+  - {series: 'basalt_volume_replicas_in_sync{volume="stuck"}', values: '1x40'}
+  - {series: 'basalt_volume_replicas_rebuilding{volume="stuck"}', values: '1x40'}
+  - {series: 'basalt_volume_info{volume="stuck",volume_id="s"}', values: '1x40'}
+  - {series: 'basalt_mirror_rebuilt_bytes_total{volume_id="s"}', values: '500x40'}
+  # All volumes draw epochs from one counter, so the size of a step means nothing.
+  - {series: 'basalt_volume_epoch{volume="whole"}', values: '1 1 900x38'}
+  - {series: 'basalt_volume_epoch{volume="stuck",node="a"}', values: '1 2 3 stale'}
+  - {series: 'basalt_volume_epoch{volume="stuck",node="b"}', values: '_ _ _ 4 5 6 7x34'}
+  alert_rule_test:
+  - {alertname: BasaltVolumeDegraded, eval_time: 29m, exp_alerts: []}
+  - eval_time: 31m
+    alertname: BasaltVolumeDegraded
+    exp_alerts:
+    - exp_labels: {severity: warning, volume: stuck}
+      exp_annotations:
+        summary: Volume stuck has lacked a replica for 30 minutes
+        description: A rebuild is slow, or no node can take a replica. `kubectl basalt volume show stuck` says which.
+  - {alertname: BasaltVolumeNoRedundancy, eval_time: 4m, exp_alerts: []}
+  - eval_time: 6m
+    alertname: BasaltVolumeNoRedundancy
+    exp_alerts:
+    - exp_labels: {severity: critical, volume: stuck}
+      exp_annotations:
+        summary: Volume stuck has no second replica in sync
+        description: One more failure stops it, or loses its data. Stop no node before `kubectl basalt volume show stuck` lists two.
+  - {alertname: BasaltRebuildStalled, eval_time: 9m, exp_alerts: []}
+  - eval_time: 15m
+    alertname: BasaltRebuildStalled
+    exp_alerts:
+    - exp_labels: {severity: warning, volume: stuck}
+      exp_annotations:
+        summary: The rebuild of volume stuck copies nothing
+        description: The target cannot reach or write the replica. `kubectl basalt volume show stuck` has the last failure.
+  - {alertname: BasaltEpochChurn, eval_time: 30m, exp_alerts: []}
+  - eval_time: 10m
+    alertname: BasaltEpochChurn
+    exp_alerts:
+    - exp_labels: {severity: warning, volume: stuck}
+      exp_annotations:
+        summary: The target of volume stuck changed 6 times in 15 minutes
+        description: Hosts wait at each change. A daemon restarts, or a link comes and goes; `kubectl describe bv stuck` has the events.
