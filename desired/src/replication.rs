@@ -99,7 +99,8 @@ impl ReplicaReport {
     /// True if the I/O of hosts may stall until the control plane answers.
     #[must_use]
     pub fn is_urgent(&self) -> bool {
-        let waits = |mirror: &MirrorReport| mirror.request.is_some() || mirror.phase == MirrorPhase::NeedsEpoch;
+        let waits =
+            |mirror: &MirrorReport| mirror.request.is_some() || mirror.phase == MirrorPhase::NeedsEpoch;
         self.silent_target.is_some() || self.mirror.as_ref().is_some_and(waits)
     }
 }
@@ -121,6 +122,22 @@ pub struct MirrorReport {
     pub failures: BTreeMap<ReplicaId, String>,
     /// Ordered snapshots that all members have taken, with these members.
     pub snapshots: BTreeMap<VolumeId, BTreeSet<ReplicaId>>,
+}
+
+impl MirrorReport {
+    /// Report of a mirror that has not started, or has ended.
+    #[must_use]
+    pub fn idle(epoch: Epoch, phase: MirrorPhase) -> Self {
+        Self {
+            epoch,
+            phase,
+            stored_version: SetVersion::default(),
+            request: None,
+            rebuilds: BTreeMap::new(),
+            failures: BTreeMap::new(),
+            snapshots: BTreeMap::new(),
+        }
+    }
 }
 
 /// In-sync set as a replica has stored it. A recovered control plane finds the newest set from these.

@@ -257,6 +257,10 @@ reasons! {
     HostsShareIdentifier,
     /// Volume that is not served because the control plane ordered that.
     NotServed,
+    /// Replica whose daemon is shutting down.
+    DaemonStops,
+    /// Snapshot that could not be copied from another node.
+    CopyFailed,
     /// Export that failed.
     ExportFailed,
     /// Node that listens nowhere: the volume cannot be reached.

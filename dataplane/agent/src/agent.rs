@@ -13,8 +13,9 @@ use std::time::Duration;
 use basalt_clock::{Instant, mark};
 use basalt_desired::{DesiredNode, NodeReport, Problem, Reason};
 use basalt_lvol::id::{ClusterId, Revision};
-use basalt_lvol::{PoolUsage, ScrubSettings, ScrubStatus};
-use basalt_reactor::Handle;
+use basalt_lvol::{Pool, PoolUsage, ScrubSettings, ScrubStatus};
+use basalt_mirror::MirrorSettings;
+use basalt_reactor::{Handle, Task};
 use futures::FutureExt;
 use futures::lock::Mutex;
 use futures::stream::{FuturesUnordered, StreamExt};
@@ -24,6 +25,7 @@ use crate::disk_health::{LOOK_INTERVAL, PROBE_INTERVAL, probe};
 use crate::items::{Items, Key};
 use crate::notify::Notify;
 use crate::ports::{Ports, StoreError};
+use crate::replication::{self, MirrorCounts, Replication};
 use crate::reservations::Reservations;
 
 /// Settings of an agent.
@@ -37,6 +39,10 @@ pub struct AgentConfig {
     pub retry_max: Duration,
     /// Settings of the scrub of open pools' metadata.
     pub scrub: ScrubSettings,
+    /// Settings of the mirrors on this node.
+    pub mirror: MirrorSettings,
+    /// Limit in bytes per second of all rebuilds and snapshot copies that this node runs.
+    pub rebuild_bandwidth: Option<u64>,
 }
 
 impl Default for AgentConfig {
@@ -46,6 +52,8 @@ impl Default for AgentConfig {
             retry_min: Duration::from_millis(200),
             retry_max: Duration::from_secs(10),
             scrub: ScrubSettings::default(),
+            mirror: MirrorSettings::default(),
+            rebuild_bandwidth: None,
         }
     }
 }
@@ -106,12 +114,13 @@ pub(crate) struct Inner {
     pub(crate) not_kept: RefCell<Option<Problem>>,
     /// Reservations of hosts.
     pub(crate) reservations: Arc<Reservations>,
+    pub(crate) replication: Replication,
     last_report: RefCell<NodeReport>,
     /// Time at which disks without any success are probed again.
     next_probe: Cell<Instant>,
     applying: Mutex<()>,
-    changed: Notify,
-    stopped: Cell<bool>,
+    pub(crate) changed: Rc<Notify>,
+    pub(crate) stopped: Cell<bool>,
 }
 
 impl Agent {
@@ -133,6 +142,7 @@ impl Agent {
         }
         let inner = Rc::new(Inner {
             handle: handle.clone(),
+            replication: Replication::new(kept.as_ref(), config.rebuild_bandwidth),
             config,
             ports,
             desired: RefCell::new(kept.map(Rc::new)),
@@ -142,7 +152,7 @@ impl Agent {
             last_report: RefCell::new(NodeReport::default()),
             next_probe: Cell::new(handle.now()),
             applying: Mutex::new(()),
-            changed: Notify::default(),
+            changed: Rc::default(),
             stopped: Cell::new(false),
         });
         drop(handle.spawn(reconcile(Rc::clone(&inner))));
@@ -170,10 +180,13 @@ impl Agent {
             if *current == desired {
                 inner.reservations.take(reservations, &desired);
                 inner.note_kept(Ok(()));
+                inner.replication.note_current();
+                inner.changed.ring();
                 return Ok(());
             }
         }
         inner.check_revision(&desired)?;
+        inner.replication.forward_set_changes(&desired);
         inner.items.borrow().note_checkpoints(&mut desired);
         if let Err(error) = inner.ports.store.save(&desired).await {
             inner.note_kept(Err((desired.revision, &error)));
@@ -183,6 +196,7 @@ impl Agent {
         inner.reservations.take(reservations, &desired);
         inner.items.borrow_mut().retry_now();
         *inner.desired.borrow_mut() = Some(Rc::new(desired));
+        inner.replication.note_current();
         inner.changed.ring();
         Ok(())
     }
@@ -205,6 +219,18 @@ impl Agent {
         counts.collect()
     }
 
+    /// Counters of the mirrors that run.
+    #[must_use]
+    pub fn mirror_counts(&self) -> Vec<MirrorCounts> {
+        self.inner.mirror_counts()
+    }
+
+    /// Pool of this name, if it is open.
+    #[must_use]
+    pub fn pool(&self, name: &str) -> Option<Pool> {
+        self.inner.items.borrow().pool(name).cloned()
+    }
+
     /// The desired state that is in effect.
     #[must_use]
     pub fn desired(&self) -> Option<Rc<DesiredNode>> {
@@ -212,9 +238,10 @@ impl Agent {
     }
 
     /// Begins no more work, and lets nothing that hosts were told depend on the life of write caches any more, before a machine may be
-    /// stopped. What is exported stays exported.
+    /// stopped. Mirrors stop and ask for a successor. What is exported stays exported.
     pub async fn prepare_for_end(&self) {
         self.stop();
+        self.inner.stop_mirrors().await;
         let pools: Vec<_> =
             self.inner.items.borrow().open_pools().map(|(name, pool)| (name.clone(), pool.clone())).collect();
         for (name, pool) in pools {
@@ -278,6 +305,12 @@ impl Inner {
         }
     }
 
+    /// Runs `work` in a task of its own. The agent looks at the node again after it.
+    pub(crate) fn in_background(&self, work: impl Future<Output = ()> + 'static) -> Task<()> {
+        let changed = Rc::clone(&self.changed);
+        self.handle.spawn(work.map(move |()| changed.ring()))
+    }
+
     /// Publishes what is, if it is not what was published.
     fn publish(&self) {
         let report = self.observe();
@@ -323,9 +356,10 @@ async fn reconcile(inner: Rc<Inner>) {
     let mut next_look = inner.handle.now();
     loop {
         let desired = inner.desired.borrow().clone();
-        let mut next_try = None;
+        let (mut next_try, mut next_steer) = (None, Instant::FAR_FUTURE);
         if let Some(desired) = desired.filter(|_| !inner.stopped.get()) {
             let now = inner.handle.now();
+            next_steer = inner.steer_replicas(&desired);
             let room = inner.config.parallel.saturating_sub(running.len());
             let due = inner.items.borrow_mut().take_due(&desired, now, room);
             next_try = due.next_try;
@@ -339,7 +373,7 @@ async fn reconcile(inner: Rc<Inner>) {
         if inner.stopped.get() && running.is_empty() {
             return;
         }
-        let wake_at = next_try.unwrap_or(look).min(look).min(give_up);
+        let wake_at = next_try.unwrap_or(look).min(look).min(give_up).min(next_steer);
         let mut timer = pin!(inner.handle.sleep_until(wake_at));
         let done = poll_fn(|context| {
             if !running.is_empty()
@@ -391,7 +425,7 @@ fn check(desired: &DesiredNode) -> Result<(), Refused> {
     if desired.volumes.iter().any(|volume| volume.serial.len() > 20 || !volume.serial.is_ascii()) {
         return Err(Refused::Malformed("a serial number is longer than 20 ASCII characters"));
     }
-    Ok(())
+    desired.volumes.iter().try_for_each(replication::check).map_err(Refused::Malformed)
 }
 
 impl fmt::Debug for Agent {

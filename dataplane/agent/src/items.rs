@@ -121,11 +121,20 @@ fn failing(watch: &DiskWatch) -> Option<Problem> {
 pub(crate) struct VolumeItem {
     /// Desired volume that is in effect.
     pub(crate) applied: Option<DesiredVolume>,
+    /// True while the logical volume is offered: to hosts, or to peers if it is `replicated`.
     pub(crate) exported: bool,
+    pub(crate) replicated: bool,
     /// Revision of the attached hosts that is in effect. Apart from `applied`, so that a growth that fails holds no detach back.
     pub(crate) attached_revision: Option<u64>,
     /// Bytes; 0 while it does not exist.
     pub(crate) size: u64,
+}
+
+impl VolumeItem {
+    /// True if the order was worked on, and the volume cannot exist before a snapshot is taken or copied.
+    pub(crate) fn is_waiting(&self) -> bool {
+        self.applied.is_some() && self.size == 0
+    }
 }
 
 /// Something failed and will be tried again.
@@ -296,7 +305,7 @@ impl Items {
     }
 
     /// Work for it, or for the same volume, is under way.
-    fn is_blocked(&self, key: &Key) -> bool {
+    pub(crate) fn is_blocked(&self, key: &Key) -> bool {
         match key {
             Key::Deletion(volume) | Key::Trash(volume) | Key::Volume(volume) => {
                 let all = [Key::Deletion(*volume), Key::Trash(*volume), Key::Volume(*volume)];
@@ -339,6 +348,19 @@ impl Items {
             failure.next_try = Instant::ORIGIN;
             failure.count = 0;
         }
+        self.redo_waiting();
+    }
+
+    /// Has a volume worked on again, though its order is the same.
+    pub(crate) fn redo(&mut self, id: VolumeId) {
+        if let Some(item) = self.volumes.get_mut(&id) {
+            item.applied = None;
+        }
+    }
+
+    /// Has all volumes worked on again that wait for a snapshot.
+    pub(crate) fn redo_waiting(&mut self) {
+        self.volumes.values_mut().filter(|item| item.is_waiting()).for_each(|item| item.applied = None);
     }
 
     /// Forgets failures and deletions that are not about the desired state any more.

@@ -5,7 +5,8 @@
 //! back-off what failed, and tells the [`Reporter`] whenever the truth changed. Nothing is ever deleted because it is missing from
 //! the desired state: only a [`Tombstone`] deletes, and a [`TrashedVolume`] lets its pool do so when it needs the space.
 //!
-//! The crate knows neither files nor sockets nor the wire: disks, target and memory are ports, which the daemon and the simulator fill.
+//! The crate knows neither files nor the control plane's wire: disks, target and memory are ports, which the daemon and the simulator fill.
+//! Mirrors reach replicas on other nodes through the reactor's sockets.
 //! Begin reading at [`Agent`].
 
 mod agent;
@@ -19,6 +20,7 @@ pub mod nvme_tcp;
 mod pools;
 mod ports;
 mod refusals;
+mod replication;
 mod reporting;
 mod reservations;
 mod retries;
@@ -32,7 +34,9 @@ pub use basalt_desired::{
     DesiredVolume, DiskHealth, DiskReport, Listener, NodeReport, PoolHealth, PoolReport, Problem, Provision,
     Reason, Reservation, Tombstone, Transport, TrashReport, TrashedVolume, VolumeHealth, VolumeReport,
 };
+pub use basalt_mirror::{MirrorFigures, MirrorSettings};
 pub use ports::{
-    DiskOpener, Export, ExportError, Exporter, Listeners, LocalFuture, Ports, Reporter, StateStore,
-    StoreError, VolumeLayers, Withdrawal,
+    DiskOpener, Export, ExportError, Exporter, Listeners, LocalFuture, Ports, ReplicaExport, ReplicaPath,
+    Reporter, StateStore, StoreError, VolumeLayers, Withdrawal,
 };
+pub use replication::MirrorCounts;

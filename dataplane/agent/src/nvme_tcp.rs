@@ -1,5 +1,6 @@
-//! Exports over NVMe/TCP: each volume is a subsystem with one namespace.
+//! Exports over NVMe/TCP: each volume is a subsystem with one namespace. A replica has another one, for its peers.
 
+mod calls;
 mod listeners;
 
 use std::cell::RefCell;
@@ -7,7 +8,8 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use basalt_desired::{AllowedHosts, AttachedHost};
+use basalt_desired::{AllowedHosts, AttachedHost, DesiredReplica};
+use basalt_device_nvmf::{host_nqn, replica_nqn};
 use basalt_lvol::id::VolumeId;
 use basalt_nvme_wire::log::AnaState;
 use basalt_nvmf_target::{
@@ -18,12 +20,17 @@ use basalt_nvmf_transport::{ControllerIdRange, HostId, Nqn, NqnError};
 use basalt_reactor::Handle;
 use thiserror::Error;
 
-use crate::ports::{DRAIN_POLL, Export, ExportError, Exporter, LocalFuture, Withdrawal};
+use self::calls::CallQueue;
+use crate::ports::{
+    DRAIN_POLL, Export, ExportError, Exporter, LocalFuture, ReplicaExport, ReplicaPath, Withdrawal,
+};
 
 pub use listeners::NvmeTcpListeners;
 
 /// Model number of every volume's subsystem.
 const MODEL: &str = "Basalt volume";
+/// Model number of every replica's subsystem.
+const REPLICA_MODEL: &str = "Basalt replica";
 /// NQN of a volume, up to its id.
 const NQN_PREFIX: &str = "nqn.2026-01.storage.basalt:volume:";
 
@@ -56,6 +63,8 @@ pub struct NvmeTcpExporter {
     target: Arc<Target>,
     /// NQNs of the volumes that are served.
     served: RefCell<BTreeMap<VolumeId, Nqn>>,
+    /// NQNs of the copies that are offered to peers.
+    offered: RefCell<BTreeMap<VolumeId, Nqn>>,
     draining: Rc<Draining>,
 }
 
@@ -81,34 +90,75 @@ impl NvmeTcpExporter {
     /// An exporter whose volumes become subsystems of `target`.
     #[must_use]
     pub fn new(handle: &Handle, target: Arc<Target>) -> Self {
-        Self { handle: handle.clone(), target, served: RefCell::default(), draining: Rc::default() }
+        Self {
+            handle: handle.clone(),
+            target,
+            served: RefCell::default(),
+            offered: RefCell::default(),
+            draining: Rc::default(),
+        }
     }
 
     fn serve(&self, export: Export) -> Result<(), Refusal> {
-        let Export { volume, identity, allowed_hosts, attached_hosts, device } = export;
+        let Export { volume, identity, allowed_hosts, attached_hosts, device, path } = export;
         let nqn = Nqn::new(&identity.nqn)?;
         let allowed = hosts(&allowed_hosts, &attached_hosts)?;
         if self.served.borrow().get(&volume) == Some(&nqn) {
             self.target.set_allowed_hosts(&nqn, allowed)?;
             // The volume may have grown.
             self.target.note_resize();
-            return Ok(());
+            return self.refer(&nqn, path);
         }
         let config = SubsystemConfig {
             nqn: nqn.clone(),
             serial: String::from_utf8_lossy(&identity.serial).trim_end().to_owned(),
             model: MODEL.to_owned(),
-            controller_ids: ControllerIdRange::ALL,
+            controller_ids: path.as_ref().map_or(ControllerIdRange::ALL, |path| {
+                ControllerIdRange::part(path.slot, DesiredReplica::SLOTS)
+            }),
         };
         let namespace = NewNamespace {
             nsid: Nsid(identity.nsid),
             identity: NamespaceIdentity { uuid: identity.uuid, nguid: identity.nguid },
             device,
-            ana: AnaState::Optimized,
+            ana: if path.is_some() { AnaState::Inaccessible } else { AnaState::Optimized },
         };
-        self.target.add_subsystem_with(config, allowed, namespace)?;
-        self.served.borrow_mut().insert(volume, nqn);
+        match path {
+            Some(_) => self.target.add_replicated_subsystem(config, allowed, namespace)?,
+            None => self.target.add_subsystem_with(config, allowed, namespace)?,
+        };
+        self.served.borrow_mut().insert(volume, nqn.clone());
+        self.refer(&nqn, path)
+    }
+
+    fn refer(&self, nqn: &Nqn, path: Option<ReplicaPath>) -> Result<(), Refusal> {
+        Ok(path.map_or(Ok(()), |path| self.target.set_referrals(nqn, path.referrals))?)
+    }
+
+    fn offer(&self, export: &ReplicaExport) -> Result<(), Refusal> {
+        let nqn = replica_nqn(export.volume, export.replica);
+        let rule = HostRule { id: Some(HostId(export.key)), ..HostRule::default() };
+        let allowed = TargetHosts::Only([(host_nqn(), rule)].into());
+        if self.offered.borrow().get(&export.volume) == Some(&nqn) {
+            return Ok(self.target.set_allowed_hosts(&nqn, allowed)?);
+        }
+        self.withdraw_replica(export.volume);
+        let config = SubsystemConfig {
+            nqn: nqn.clone(),
+            serial: export.replica.to_string(),
+            model: REPLICA_MODEL.to_owned(),
+            controller_ids: ControllerIdRange::ALL,
+        };
+        let calls = CallQueue::start(&self.handle, Rc::clone(&export.responder));
+        self.target.add_member_subsystem(config, allowed, calls)?;
+        self.offered.borrow_mut().insert(export.volume, nqn);
         Ok(())
+    }
+
+    /// Names of the subsystem and the namespace of a volume that is served.
+    fn namespace(&self, volume: VolumeId) -> Option<(Nqn, Nsid)> {
+        let subsystem = self.subsystem(volume)?;
+        Some((subsystem.config().nqn.clone(), subsystem.namespaces().first()?.nsid()))
     }
 
     /// Removes the subsystem of a volume. Its namespaces drain from then on.
@@ -177,5 +227,34 @@ impl Exporter for NvmeTcpExporter {
 
     fn keep_reservations(&self, store: Arc<dyn ReservationStore>) {
         self.target.keep_reservations(store);
+    }
+
+    fn take_over(&self, volume: VolumeId) -> Result<(), ExportError> {
+        let Some((nqn, nsid)) = self.namespace(volume) else { return Ok(()) };
+        self.target.take_over(&nqn, nsid).map_err(|error| ExportError::new(Refusal::from(error)))
+    }
+
+    fn stand_by(&self, volume: VolumeId) {
+        if let Some((nqn, nsid)) = self.namespace(volume)
+            && let Err(error) = self.target.set_ana(&nqn, nsid, AnaState::Inaccessible)
+        {
+            tracing::warn!(%volume, %error, "hosts were not told that the path is inaccessible");
+        }
+    }
+
+    fn hosts(&self, volume: VolumeId) -> Vec<String> {
+        let hosts = self.subsystem(volume).map(|subsystem| subsystem.hosts()).unwrap_or_default();
+        hosts.iter().map(|host| host.nqn.to_string()).collect()
+    }
+
+    fn export_replica(&self, export: &ReplicaExport) -> Result<(), ExportError> {
+        self.offer(export).map_err(ExportError::new)
+    }
+
+    fn withdraw_replica(&self, volume: VolumeId) {
+        let Some(nqn) = self.offered.borrow_mut().remove(&volume) else { return };
+        if let Err(error) = self.target.remove_subsystem(&nqn) {
+            tracing::warn!(%volume, %error, "a replica was not withdrawn");
+        }
     }
 }

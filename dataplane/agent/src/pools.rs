@@ -13,6 +13,7 @@ use basalt_lvol::{
     PoolDisk, Remedy, examine,
 };
 use basalt_reactor::DiskError;
+use basalt_replica::discard_partial_copies;
 
 use crate::agent::Inner;
 use crate::disk_health::DiskWatch;
@@ -70,6 +71,9 @@ impl Inner {
                         pool = name,
                         "older copies of the pool's disks cannot be told yet: {reason}"
                     );
+                }
+                if let Err(error) = discard_partial_copies(&pool).await {
+                    tracing::warn!(pool = name, %error, "partial copies of snapshots keep their space");
                 }
                 self.scrub(name, &pool);
                 let unallocated = self.allocate(&pool).await.err();

@@ -1,25 +1,22 @@
 //! Ports of the agent: what its process provides, so that the same agent runs in the daemon, in the simulator and in tests.
 
-use std::future::Future;
 use std::net::SocketAddr;
-use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use basalt_bdev::BlockDevice;
-use basalt_desired::{AllowedHosts, AttachedHost, DesiredNode, NodeReport};
-use basalt_lvol::id::VolumeId;
+use basalt_desired::{AllowedHosts, AttachedHost, DesiredNode, NodeReport, Tombstone};
+use basalt_ids::{ReplicaId, VolumeId};
 use basalt_lvol::layout::VolumeIdentity;
 use basalt_nvmf_target::ReservationStore;
 use basalt_reactor::{DiskError, SocketError};
+pub use basalt_replica_wire::LocalFuture;
+use basalt_replica_wire::Responder;
 use thiserror::Error;
 
 /// Interval of the checks whether the last I/O of a withdrawn volume, or of a host that was cut off, has ended.
 pub(crate) const DRAIN_POLL: Duration = Duration::from_millis(1);
-
-/// Future that stays on its reactor.
-pub type LocalFuture<T> = Pin<Box<dyn Future<Output = T>>>;
 
 /// Interfaces that an agent needs from its process.
 #[derive(Clone)]
@@ -71,6 +68,29 @@ pub struct Export {
     pub attached_hosts: Vec<AttachedHost>,
     /// The volume itself, with its size and whether it takes writes. Each reactor that serves it opens it.
     pub device: Arc<dyn BlockDevice>,
+    /// Place among the paths of a replicated volume. Such an export is a standby until [`Exporter::take_over`].
+    pub path: Option<ReplicaPath>,
+}
+
+/// One of several paths to a volume.
+#[derive(Clone, Debug)]
+pub struct ReplicaPath {
+    /// Number of the path, below [`basalt_desired::DesiredReplica::SLOTS`].
+    pub slot: u8,
+    /// Addresses of the other paths.
+    pub referrals: Vec<SocketAddr>,
+}
+
+/// Copy of a volume or snapshot that is offered to other nodes.
+pub struct ReplicaExport {
+    /// Volume or snapshot.
+    pub volume: VolumeId,
+    /// Number of the copy.
+    pub replica: ReplicaId,
+    /// Secret that peers must know.
+    pub key: [u8; 16],
+    /// Member or holder that answers them.
+    pub responder: Rc<dyn Responder>,
 }
 
 /// Reason for which an exporter did not do what was asked, in its own words.
@@ -92,6 +112,13 @@ pub enum Withdrawal {
     ForNow,
     /// The deletion of the volume is committed: its hosts are told to give it up, and so are those that come later.
     Deleted,
+}
+
+impl Withdrawal {
+    /// Reason that a tombstone gives. A volume outlives the deletion of one replica.
+    pub(crate) fn of(tombstone: &Tombstone) -> Self {
+        if tombstone.replica.is_some() { Self::ForNow } else { Self::Deleted }
+    }
 }
 
 /// One way for hosts to reach volumes: NVMe/TCP in the daemon and in the simulator, a list in tests.
@@ -125,6 +152,40 @@ pub trait Exporter {
     /// reservations.
     fn keep_reservations(&self, store: Arc<dyn ReservationStore>) {
         drop(store);
+    }
+
+    /// Loads the reservation of a replicated volume anew, and tells hosts to use this path. Does nothing for a protocol without path states.
+    ///
+    /// # Errors
+    /// The exporter's own reason; the path stays a standby.
+    fn take_over(&self, volume: VolumeId) -> Result<(), ExportError> {
+        let _: VolumeId = volume;
+        Ok(())
+    }
+
+    /// Tells the hosts of a replicated volume to use another path, or to wait.
+    fn stand_by(&self, volume: VolumeId) {
+        let _: VolumeId = volume;
+    }
+
+    /// Names of the hosts that are connected to a volume.
+    fn hosts(&self, volume: VolumeId) -> Vec<String> {
+        let _: VolumeId = volume;
+        Vec::new()
+    }
+
+    /// Offers a copy to other nodes. For one that is offered, applies the key. Does nothing for a protocol that nodes do not speak.
+    ///
+    /// # Errors
+    /// The exporter's own reason.
+    fn export_replica(&self, export: &ReplicaExport) -> Result<(), ExportError> {
+        let _: &ReplicaExport = export;
+        Ok(())
+    }
+
+    /// Ends the connections of other nodes to a copy. Idempotent.
+    fn withdraw_replica(&self, volume: VolumeId) {
+        let _: VolumeId = volume;
     }
 }
 

@@ -8,7 +8,7 @@ use basalt_lvol::{Pool, PoolHealth as Health, ReadOnlyReason};
 
 use crate::agent::Inner;
 use crate::disk_health::DiskWatch;
-use crate::items::{Items, Key, PoolItem};
+use crate::items::{Items, Key, PoolItem, VolumeItem};
 
 impl Inner {
     /// Report of the actual state.
@@ -32,6 +32,7 @@ impl Inner {
             let found = exporters().find_map(|exporter| exporter.clones(volume.id));
             volume.shortfall = items.clones.look(self.handle.now(), volume.id, found);
         }
+        self.report_replicas(&items, &desired, &mut volumes);
         NodeReport {
             revision: desired.revision,
             settled: items.is_settled(&desired),
@@ -287,17 +288,21 @@ fn volume_health(items: &Items, desired: &DesiredNode, volume: &DesiredVolume) -
     match items.failure(&Key::Volume(volume.id)) {
         Some(failure) if failure.lost => VolumeHealth::Faulted(failure.problem.clone()),
         Some(failure) => VolumeHealth::Unavailable(failure.problem.clone()),
+        None if item.is_some_and(VolumeItem::is_waiting) => VolumeHealth::Creating,
         // Nobody is served by a snapshot: it is there, and that is all.
         None if item.is_some_and(|item| item.applied.is_some())
             && matches!(volume.content, Content::SnapshotOf(_)) =>
         {
             VolumeHealth::Online
         }
-        None if item.is_some_and(|item| item.applied.is_some()) => {
-            unavailable(Reason::NotServed, "the volume is put aside".to_owned())
-        }
+        None if item.is_some_and(|item| item.applied.is_some()) => VolumeHealth::Unavailable(put_aside()),
         None => opening(volume),
     }
+}
+
+/// Problem of a volume that is released.
+pub(crate) fn put_aside() -> Problem {
+    Problem::new(Reason::NotServed, "the volume is put aside")
 }
 
 /// The health of a volume that was not tried yet.

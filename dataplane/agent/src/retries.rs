@@ -27,7 +27,7 @@ impl Inner {
 
     /// Time of the next attempt after so many failures in a row. The delay doubles up to a limit. Jitter takes up to a quarter off, so that
     /// many failures are not retried at one instant.
-    fn next_try(&self, failures: u32) -> Instant {
+    pub(crate) fn next_try(&self, failures: u32) -> Instant {
         let doubled = self.config.retry_min.saturating_mul(1 << failures.saturating_sub(1).min(16));
         let delay = doubled.min(self.config.retry_max);
         let quarter = u64::try_from(delay.as_nanos() / 4).unwrap_or(u64::MAX).max(1);

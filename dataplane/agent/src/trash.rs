@@ -9,6 +9,7 @@ use basalt_lvol::{Pool, VolumeError};
 
 use crate::agent::Inner;
 use crate::items::{Items, Key};
+use crate::ports::Withdrawal;
 use crate::volumes::volume_problem;
 
 /// An order for the trash that was carried out.
@@ -28,7 +29,7 @@ impl Inner {
         let Some(pool) = self.items.borrow().pool(&wanted.pool).cloned() else { return };
         pool.note_revision(desired.revision);
         let delete = async || pool.trash_volume(id, generation, order).await;
-        match self.end_volume(id, &pool, (cluster, generation), delete).await {
+        match self.end_volume(id, &pool, (cluster, generation), Withdrawal::Deleted, delete).await {
             Ok(()) => {
                 mark!("agent-volume-trashed");
                 let mut items = self.items.borrow_mut();

@@ -28,10 +28,15 @@ struct Seen {
     thresholds: [bool; 3],
 }
 
+/// Use of a pool's space for data alone, which needs no walk over its volumes.
+pub(crate) fn space_of(pool: &Pool) -> PoolUsage {
+    let (capacity, extent) = (pool.capacity(), pool.extent_bytes());
+    PoolUsage { capacity, used: capacity - pool.free(), extent, ..PoolUsage::default() }
+}
+
 impl Seen {
     fn of(pool: &Pool) -> Self {
-        let (capacity, extent) = (pool.capacity(), pool.extent_bytes());
-        let usage = PoolUsage { capacity, used: capacity - pool.free(), extent, ..PoolUsage::default() };
+        let usage = space_of(pool);
         let thresholds = [usage.is_near_full(), usage.stops_rebuilds(), usage.is_full()];
         Self { used: usage.used, reclaimable: pool.reclaimable(), thresholds }
     }

@@ -15,18 +15,19 @@ use futures::future::join_all;
 use crate::agent::Inner;
 use crate::items::Key;
 use crate::pools::isolated;
-use crate::ports::{DRAIN_POLL, Export, ExportError, Withdrawal};
+use crate::ports::{DRAIN_POLL, Export, ExportError, ReplicaPath, Withdrawal};
+use crate::replication::awaits_snapshot;
 use crate::trash::bring_back;
 
 /// A volume that is in service, or put aside, as it should be.
-struct Taken {
-    size: u64,
+pub(crate) struct Taken {
+    pub(crate) size: u64,
     /// Reason why it is not all that is desired.
-    shortfall: Option<Problem>,
+    pub(crate) shortfall: Option<Problem>,
 }
 
 /// Reason why a volume is not as desired, and whether its data is lost.
-struct Obstacle {
+pub(crate) struct Obstacle {
     problem: Problem,
     lost: bool,
 }
@@ -45,11 +46,14 @@ impl Inner {
         };
         let key = Key::Volume(id);
         match self.ensure(wanted, desired).await {
-            Ok(Taken { size, shortfall }) => {
+            Ok(taken) => {
+                let exists = taken.is_some();
+                let Taken { size, shortfall } = taken.unwrap_or(Taken { size: 0, shortfall: None });
                 {
                     let mut items = self.items.borrow_mut();
                     let item = items.volumes.entry(id).or_default();
-                    item.exported = wanted.serve;
+                    item.replicated = wanted.replication.is_some();
+                    item.exported = exists && (wanted.serve || item.replicated);
                     item.size = size;
                     if shortfall.is_none() {
                         item.applied = Some(wanted.clone());
@@ -66,7 +70,8 @@ impl Inner {
         }
     }
 
-    async fn ensure(&self, wanted: &DesiredVolume, desired: &DesiredNode) -> Result<Taken, Obstacle> {
+    /// Returns `None` for a volume that waits for a snapshot.
+    async fn ensure(&self, wanted: &DesiredVolume, desired: &DesiredNode) -> Result<Option<Taken>, Obstacle> {
         let Some(pool) = self.items.borrow().pool(&wanted.pool).cloned() else {
             return Err(Problem::new(Reason::PoolNotReady, "the pool is not open").into());
         };
@@ -74,8 +79,26 @@ impl Inner {
         if let Some(VolumeStatus::Trash(_)) = pool.volume(wanted.id) {
             bring_back(&pool, wanted).await?;
         }
+        if wanted.replication.is_some() {
+            return self.ensure_replica(&pool, wanted, desired).await;
+        }
+        if self.replication.has_path(wanted.id) {
+            return Err(not_alone().into());
+        }
+        if awaits_snapshot(&pool, wanted, desired) {
+            return Ok(None);
+        }
+        self.ensure_alone(&pool, wanted).await.map(Some)
+    }
+
+    /// Returns the logical volume of an order, and the reason why it is not all that is ordered.
+    pub(crate) async fn find_or_create(
+        &self,
+        pool: &Pool,
+        wanted: &DesiredVolume,
+    ) -> Result<(Arc<LogicalVolume>, Option<Problem>), Obstacle> {
         let found = match pool.volume(wanted.id) {
-            Some(VolumeStatus::Ready(record, device)) => self.take_up(&pool, wanted, &record, device).await,
+            Some(VolumeStatus::Ready(record, device)) => self.take_up(pool, wanted, &record, device).await,
             Some(VolumeStatus::Isolated(_, reason)) => {
                 let (problem, lost) = isolated(reason);
                 Err(Obstacle { problem, lost })
@@ -86,14 +109,15 @@ impl Inner {
                 _ => Problem::new(Reason::VolumeConflict, "another change of the volume is under way"),
             }
             .into()),
-            None => create(&pool, wanted).await.map(|device| (device, None)),
-        };
-        let found = match found {
-            Ok(found) => protect(&pool, wanted).await.map(|()| found).map_err(Obstacle::from),
-            // What is not in order orders nothing either: it may be fenced.
-            Err(obstacle) => Err(obstacle),
-        };
-        let (device, shortfall) = match found {
+            None => create(pool, wanted).await.map(|device| (device, None)),
+        }?;
+        protect(pool, wanted).await?;
+        Ok(found)
+    }
+
+    /// Serves a volume that has no mirror.
+    async fn ensure_alone(&self, pool: &Pool, wanted: &DesiredVolume) -> Result<Taken, Obstacle> {
+        let (device, shortfall) = match self.find_or_create(pool, wanted).await {
             Ok(found) => found,
             Err(obstacle) => {
                 self.withdraw(wanted.id, Withdrawal::ForNow).await?;
@@ -109,7 +133,7 @@ impl Inner {
         if self.reservations.is_over(wanted.id) {
             self.withdraw(wanted.id, Withdrawal::ForNow).await?;
         }
-        let refusal = self.export(wanted, device)?;
+        let refusal = self.export(wanted, device, None)?;
         // An exporter that has refused still serves the hosts of before.
         if refusal.is_none() {
             self.confirm_attached(wanted).await;
@@ -122,11 +146,20 @@ impl Inner {
     /// The list is durable, as every desired state is before work begins. No I/O of an earlier process is left, as the pool's disks are locked.
     async fn confirm_attached(&self, wanted: &DesiredVolume) {
         let Some(revision) = wanted.attached.revision else { return };
-        let is_draining = || self.ports.exporters.iter().any(|exporter| exporter.is_draining(wanted.id));
-        while is_draining() && !planted!("attachment-confirmed-before-drain") {
+        self.drain_hosts(wanted.id).await;
+        self.items.borrow_mut().volumes.entry(wanted.id).or_default().attached_revision = Some(revision);
+    }
+
+    /// True while a host that was cut off may still have a request with the volume.
+    pub(crate) fn is_draining(&self, id: VolumeId) -> bool {
+        self.ports.exporters.iter().any(|exporter| exporter.is_draining(id))
+            && !planted!("attachment-confirmed-before-drain")
+    }
+
+    pub(crate) async fn drain_hosts(&self, id: VolumeId) {
+        while self.is_draining(id) {
             self.handle.sleep(DRAIN_POLL).await;
         }
-        self.items.borrow_mut().volumes.entry(wanted.id).or_default().attached_revision = Some(revision);
     }
 
     /// Checks that a volume that is there is the one that is wanted, notes that it is wanted, and what it is called, and lets it grow. Why
@@ -139,7 +172,12 @@ impl Inner {
         device: Arc<LogicalVolume>,
     ) -> Result<(Arc<LogicalVolume>, Option<Problem>), Obstacle> {
         let conflict = |message: String| Err(Problem::new(Reason::VolumeConflict, message).into());
-        if record.epoch > wanted.epoch {
+        if wanted.replication.is_none() && record.replica.membership.is_some() {
+            return Err(not_alone().into());
+        }
+        // The epoch of a replica is its member's business, and may be ahead of the order.
+        let epoch = if wanted.replication.is_some() { record.epoch } else { wanted.epoch };
+        if record.epoch > epoch {
             mark!("agent-fenced");
             let message = format!("the volume has seen epoch {}, wanted is {}", record.epoch, wanted.epoch);
             return Err(Problem::new(Reason::Fenced, message).into());
@@ -162,7 +200,7 @@ impl Inner {
             return conflict(format!("the volume has {is} bytes, wanted are {wanted}; it never shrinks"));
         }
         // A pool that takes no change still serves its volumes: what it has seen stays lower, which harms nobody.
-        if_changeable(pool.raise(wanted.id, wanted.generation, wanted.epoch).await)?;
+        if_changeable(pool.raise(wanted.id, wanted.generation, epoch).await)?;
         let misnamed = rename(pool, wanted, record).await.err();
         // What hosts see counts: a growth whose commit failed is in the record and not there yet.
         if is_snapshot || device.info().bytes() == wanted.size {
@@ -178,13 +216,19 @@ impl Inner {
     }
 
     /// Serves a volume through every exporter. Fails only if all refuse; the refusal of a few is a shortfall.
-    fn export(&self, wanted: &DesiredVolume, device: Arc<LogicalVolume>) -> Result<Option<Problem>, Problem> {
+    pub(crate) fn export(
+        &self,
+        wanted: &DesiredVolume,
+        device: Arc<dyn BlockDevice>,
+        path: Option<ReplicaPath>,
+    ) -> Result<Option<Problem>, Problem> {
         let export = Export {
             volume: wanted.id,
             identity: identity_of(wanted),
             allowed_hosts: wanted.allowed_hosts.clone(),
             attached_hosts: wanted.attached.hosts.clone(),
             device: (self.ports.layers)(wanted.id, device),
+            path,
         };
         let exporters = &self.ports.exporters;
         let refusals: Vec<_> =
@@ -196,10 +240,19 @@ impl Inner {
     }
 
     /// Stops serving a volume through every exporter. All begin at once: a host that still writes through one keeps no other open.
-    async fn withdraw(&self, id: VolumeId, reason: Withdrawal) -> Result<(), Problem> {
+    pub(crate) fn withdraw_exports(
+        &self,
+        id: VolumeId,
+        reason: Withdrawal,
+    ) -> impl Future<Output = Result<(), Problem>> + use<> {
         let withdrawals = self.ports.exporters.iter().map(|exporter| exporter.withdraw(id, reason));
-        let ended = join_all(withdrawals).await;
-        ended.into_iter().collect::<Result<(), _>>().map_err(|error| export_problem(&error))?;
+        let ended = join_all(withdrawals);
+        async { ended.await.into_iter().collect::<Result<(), _>>().map_err(|error| export_problem(&error)) }
+    }
+
+    /// Takes a volume out of service.
+    pub(crate) async fn withdraw(&self, id: VolumeId, reason: Withdrawal) -> Result<(), Problem> {
+        self.withdraw_exports(id, reason).await?;
         self.reservations.forget(id);
         if let Some(item) = self.items.borrow_mut().volumes.get_mut(&id) {
             item.exported = false;
@@ -218,7 +271,8 @@ impl Inner {
         };
         pool.note_revision(desired.revision);
         let delete = async || pool.delete_volume(id, tombstone.generation).await;
-        match self.end_volume(id, &pool, (tombstone.cluster, tombstone.generation), delete).await {
+        let reason = Withdrawal::of(tombstone);
+        match self.end_volume(id, &pool, (tombstone.cluster, tombstone.generation), reason, delete).await {
             Ok(()) => {
                 mark!("agent-volume-deleted");
                 let mut items = self.items.borrow_mut();
@@ -235,6 +289,7 @@ impl Inner {
         id: VolumeId,
         pool: &Pool,
         (cluster, generation): (ClusterId, Generation),
+        reason: Withdrawal,
         delete: impl AsyncFnOnce() -> Result<(), VolumeError>,
     ) -> Result<(), Problem> {
         if cluster != pool.cluster() && !planted!("agent-foreign-tombstone") {
@@ -245,8 +300,9 @@ impl Inner {
         // An order that the volume refuses deletes nothing, so hosts are not told so.
         let reason = match pool.volume(id) {
             Some(VolumeStatus::Ready(record, _)) if record.generation > generation => Withdrawal::ForNow,
-            _ => Withdrawal::Deleted,
+            _ => reason,
         };
+        self.end_replica(id).await;
         self.withdraw(id, reason).await?;
         match delete().await {
             Ok(()) => {}
@@ -307,14 +363,8 @@ async fn create(pool: &Pool, wanted: &DesiredVolume) -> Result<Arc<LogicalVolume
         return Err(Obstacle { problem: Problem::new(Reason::VolumeMissing, message), lost: true });
     }
     if let Content::SnapshotOf(origin) = wanted.content {
-        let new = NewSnapshot {
-            id: wanted.id,
-            generation: wanted.generation,
-            epoch: wanted.epoch,
-            name: wanted.name.clone(),
-            identity: identity_of(wanted),
-        };
-        let taken = pool.snapshot(origin, new).await.map_err(|error| volume_problem(&error))?;
+        let taken =
+            pool.snapshot(origin, new_snapshot(wanted)).await.map_err(|error| volume_problem(&error))?;
         mark!("agent-snapshot-taken");
         return Ok(taken);
     }
@@ -339,6 +389,23 @@ async fn create(pool: &Pool, wanted: &DesiredVolume) -> Result<Arc<LogicalVolume
     Ok(created)
 }
 
+pub(crate) fn new_snapshot(wanted: &DesiredVolume) -> NewSnapshot {
+    NewSnapshot {
+        id: wanted.id,
+        generation: wanted.generation,
+        epoch: wanted.epoch,
+        name: wanted.name.clone(),
+        identity: identity_of(wanted),
+    }
+}
+
+/// Problem of a replica that is ordered as a volume without replicas.
+fn not_alone() -> Problem {
+    let message = "this copy is one of several replicas and may be outdated, but the control plane knows of no other; it may have been restored \
+                   from an old copy (docs/node-operations.md)";
+    Problem::new(Reason::VolumeConflict, message)
+}
+
 fn identity_of(wanted: &DesiredVolume) -> VolumeIdentity {
     VolumeIdentity {
         nqn: wanted.nqn.clone(),
@@ -356,7 +423,7 @@ fn padded(serial: &str) -> [u8; SERIAL_BYTES] {
     field
 }
 
-fn export_problem(error: &ExportError) -> Problem {
+pub(crate) fn export_problem(error: &ExportError) -> Problem {
     let cause = std::error::Error::source(error).map(|source| format!(": {source}")).unwrap_or_default();
     Problem::new(Reason::ExportFailed, format!("{error}{cause}"))
 }

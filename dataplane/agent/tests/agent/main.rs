@@ -2,12 +2,14 @@
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 mod attachments;
+mod cluster;
 mod deletion;
 mod desired_states;
 mod disk_health;
 mod node;
 mod pool_disks;
 mod pools;
+mod replication;
 mod reservations;
 mod rot;
 mod snapshots;

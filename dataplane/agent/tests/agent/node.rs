@@ -186,20 +186,24 @@ impl Node {
     }
 
     pub(crate) async fn start_with(self: &Rc<Self>, handle: &Handle, config: AgentConfig) -> Agent {
+        Agent::start(handle, config, self.ports()).await.unwrap()
+    }
+
+    /// Ports of a process that starts.
+    pub(crate) fn ports(self: &Rc<Self>) -> Ports {
         // What was exported and opened ended with the process before.
         self.exports.borrow_mut().clear();
         let port = || Rc::new(Port(Rc::clone(self)));
         let mut exporters = self.more_exporters.borrow().clone();
         exporters.push(port());
-        let ports = Ports {
+        Ports {
             disks: port(),
             layers: Rc::new(|_, volume| volume),
             exporters,
             listeners: port(),
             store: port(),
             reporter: port(),
-        };
-        Agent::start(handle, config, ports).await.unwrap()
+        }
     }
 
     pub(crate) fn device(&self, volume: VolumeId) -> Arc<dyn BlockDevice> {

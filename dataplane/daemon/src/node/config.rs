@@ -2,9 +2,11 @@
 
 use std::net::SocketAddr;
 use std::num::NonZeroU32;
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use basalt_agent::AgentConfig;
 use basalt_identity::{CertificateFiles, IdentityError};
 use basalt_lvol::ScrubSettings;
 use basalt_settings::FileError;
@@ -12,6 +14,9 @@ use basalt_telemetry::{LogFormat, LogsError};
 use serde::{Deserialize, Serialize};
 
 use crate::cores::{CoreList, CoreListError};
+
+/// Deadlines of members. A fence must have time to wait out a lease of 1.5 s, and Linux gives a command up after 30 s (`nvme_io_timeout`).
+const MEMBER_DEADLINE_SECONDS: RangeInclusive<u32> = 2..=20;
 
 /// Settings from any of the three sources. Names in the file are those of the flags without the dashes in front.
 #[derive(Debug, Clone, Default, clap::Args, Serialize, Deserialize)]
@@ -64,6 +69,12 @@ pub(crate) struct Settings {
     /// How much metadata of a pool that reads in a second at most, in MiB; 4 when this is absent
     #[arg(long, env = "BASALT_SCRUB_MIB_PER_SECOND", value_name = "MIB")]
     scrub_mib_per_second: Option<NonZeroU32>,
+    /// How long a replica may take to answer before it leaves the in-sync set, from 2 to 20; 3 when this is absent
+    #[arg(long, env = "BASALT_MEMBER_DEADLINE_SECONDS", value_name = "SECONDS")]
+    member_deadline_seconds: Option<u32>,
+    /// How much all rebuilds that this node runs may copy in a second, in MiB; no limit when this is absent
+    #[arg(long, env = "BASALT_REBUILD_MIB_PER_SECOND", value_name = "MIB")]
+    rebuild_mib_per_second: Option<NonZeroU32>,
     /// text or json
     #[arg(long, env = "BASALT_LOG_FORMAT")]
     log_format: Option<String>,
@@ -103,8 +114,8 @@ pub(crate) struct Config {
     pub(crate) cores: Option<CoreList>,
     /// True if reactors are pinned.
     pub(crate) pin: bool,
-    /// Settings of the scrub of pools.
-    pub(crate) scrub: ScrubSettings,
+    /// Settings of scrubs, mirrors and rebuilds.
+    pub(crate) agent: AgentConfig,
     /// Format of log lines.
     pub(crate) log_format: LogFormat,
     /// Filter of log lines.
@@ -134,6 +145,9 @@ pub(crate) enum ConfigError {
     /// A list of cores that makes no sense.
     #[error("--cores: {0}")]
     Cores(#[from] CoreListError),
+    /// A deadline of members that is too short or too long.
+    #[error("--member-deadline-seconds is {0}; give {min} to {max}", min = MEMBER_DEADLINE_SECONDS.start(), max = MEMBER_DEADLINE_SECONDS.end())]
+    MemberDeadline(u32),
     /// A log format that does not exist.
     #[error(transparent)]
     LogFormat(#[from] LogsError),
@@ -156,7 +170,7 @@ impl Settings {
     /// # Errors
     /// [`ConfigError`] names what is missing or wrong.
     pub(crate) fn into_config(self) -> Result<Config, ConfigError> {
-        let (security, scrub) = (self.security()?, self.scrub());
+        let (security, agent) = (self.security()?, self.agent()?);
         let control: Vec<String> = need("control", self.control)?
             .split(',')
             .map(|address| address.trim().to_owned())
@@ -181,16 +195,27 @@ impl Settings {
             security,
             cores: self.cores.map(|cores| cores.parse()).transpose()?,
             pin: !self.no_pin.unwrap_or(false),
-            scrub,
+            agent,
             log_format: self.log_format.map_or(Ok(LogFormat::default()), |format| format.parse())?,
             log_filter: self.log_filter.unwrap_or_else(|| "info".to_owned()),
         })
     }
 
+    fn agent(&self) -> Result<AgentConfig, ConfigError> {
+        let rebuild_bandwidth = self.rebuild_mib_per_second.map(bytes);
+        let mut agent = AgentConfig { scrub: self.scrub(), rebuild_bandwidth, ..AgentConfig::default() };
+        if let Some(seconds) = self.member_deadline_seconds {
+            if !MEMBER_DEADLINE_SECONDS.contains(&seconds) {
+                return Err(ConfigError::MemberDeadline(seconds));
+            }
+            agent.mirror.deadline = Duration::from_secs(seconds.into());
+        }
+        Ok(agent)
+    }
+
     fn scrub(&self) -> ScrubSettings {
         let default = ScrubSettings::default();
         let hours = |hours: u32| Duration::from_secs(u64::from(hours) * 3600);
-        let bytes = |mib: NonZeroU32| u64::from(mib.get()) << 20;
         ScrubSettings {
             interval: self.scrub_interval_hours.map_or(default.interval, hours),
             bytes_per_second: self.scrub_mib_per_second.map_or(default.bytes_per_second, bytes),
@@ -213,6 +238,10 @@ impl Settings {
             _ => Err(ConfigError::Security),
         }
     }
+}
+
+fn bytes(mib: NonZeroU32) -> u64 {
+    u64::from(mib.get()) << 20
 }
 
 fn need<T>(flag: &'static str, value: Option<T>) -> Result<T, ConfigError> {
@@ -247,7 +276,26 @@ mod tests {
         assert_eq!(config.control, ["127.0.0.1:1", "127.0.0.1:2"]);
         assert_eq!(config.cores.unwrap().cores(), [1]);
         assert!(!config.pin);
-        assert_eq!((config.scrub.interval, config.scrub.bytes_per_second), (Duration::ZERO, 4 << 20));
+        assert_eq!(
+            (config.agent.scrub.interval, config.agent.scrub.bytes_per_second),
+            (Duration::ZERO, 4 << 20)
+        );
+    }
+
+    #[test]
+    fn replication_settings_are_checked() {
+        let with = |member_deadline_seconds, mib| {
+            let settings = Settings {
+                member_deadline_seconds,
+                rebuild_mib_per_second: NonZeroU32::new(mib),
+                ..settings()
+            };
+            let agent = settings.into_config().map_err(|error| error.to_string())?.agent;
+            Ok((agent.mirror.deadline.as_secs(), agent.rebuild_bandwidth))
+        };
+        assert_eq!(with(None, 0), Ok((3, None)));
+        assert_eq!(with(Some(20), 100), Ok((20, Some(100 << 20))));
+        assert_eq!(with(Some(1), 0), Err("--member-deadline-seconds is 1; give 2 to 20".to_owned()));
     }
 
     #[test]

@@ -4,11 +4,12 @@ use std::future::pending;
 use std::time::Duration;
 
 use backon::{BackoffBuilder, ExponentialBuilder};
-use basalt_agent::{Agent, DesiredNode, NodeReport, PoolCounts, Reason, Refused};
+use basalt_agent::{Agent, DesiredNode, NodeReport, Reason, Refused};
 use basalt_reactor::Handle;
 use basalt_telemetry::Readiness;
 use tokio::sync::{oneshot, watch};
 
+use super::meters::Meters;
 use super::session::SessionState;
 
 /// Delays until a desired state that could not be kept is tried again: from 200 ms to 5 s, of which half is jitter, so that nodes do not try
@@ -18,7 +19,7 @@ const SAVE_BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
     .with_max_delay(Duration::from_millis(2500))
     .with_jitter()
     .without_max_times();
-/// Interval of the counts of how full the pools are.
+/// Interval of the counts of pools and mirrors.
 const USAGE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Gives the agent each desired state that comes. One that could not be kept is given again until it is, or until another takes its
@@ -59,10 +60,11 @@ pub(crate) async fn desired(
     }
 }
 
-/// Tells what is counted of the pools, every few seconds. Runs on the reactor for as long as that does.
-pub(crate) async fn pools(handle: Handle, agent: Agent, counts: watch::Sender<Vec<PoolCounts>>) {
+/// Tells what is counted of pools and mirrors, every few seconds. Runs on the reactor for as long as that does.
+pub(super) async fn counts(handle: Handle, agent: Agent, meters: Meters) {
     loop {
-        counts.send_replace(agent.pool_counts());
+        meters.pools.send_replace(agent.pool_counts());
+        meters.mirrors.send_replace(agent.mirror_counts());
         handle.sleep(USAGE_INTERVAL).await;
     }
 }

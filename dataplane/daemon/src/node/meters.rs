@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use basalt_agent::{NodeReport, PoolCounts};
+use basalt_agent::{MirrorCounts, NodeReport, PoolCounts};
 use basalt_telemetry::{Collector, Exposition};
 use tokio::sync::watch;
 
-use super::{metrics, pool_metrics};
+use super::{metrics, mirror_metrics, pool_metrics};
 use crate::device_meters::DeviceMeters;
 use crate::io_families::IoFamilies;
 use crate::metrics::ReactorTimes;
@@ -40,6 +40,7 @@ pub(super) struct Meters {
     pub(super) disks: Arc<DeviceMeters>,
     pub(super) reactors: Arc<ReactorTimes>,
     pub(super) pools: watch::Sender<Vec<PoolCounts>>,
+    pub(super) mirrors: watch::Sender<Vec<MirrorCounts>>,
     /// The agent's last report.
     pub(super) reports: watch::Sender<Option<NodeReport>>,
 }
@@ -52,6 +53,7 @@ impl Meters {
             meters.reactors.expose(&mut exposition);
             meters.expose_devices(&mut exposition);
             pool_metrics::expose(&meters.pools.borrow(), &mut exposition);
+            mirror_metrics::expose(&meters.mirrors.borrow(), &mut exposition);
             if let Some(report) = &*meters.reports.borrow() {
                 metrics::expose(report, &mut exposition);
             }

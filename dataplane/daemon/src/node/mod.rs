@@ -7,6 +7,7 @@ mod disk_monitor;
 mod follow;
 mod meters;
 mod metrics;
+mod mirror_metrics;
 mod pool_metrics;
 mod ports;
 mod session;
@@ -21,7 +22,6 @@ use anyhow::Context;
 use basalt_agent::nvme_tcp::{NvmeTcpExporter, NvmeTcpListeners};
 use basalt_agent::{Agent, AgentConfig, DesiredNode, NodeReport, Ports};
 use basalt_identity::{Credentials, Identity, Role, Security};
-use basalt_lvol::ScrubSettings;
 use basalt_nvmf_target::Target;
 use basalt_nvmf_tcp::{TcpTarget, TcpTargetControl, TcpTargetOptions};
 use basalt_reactor::{Handle, ReactorOptions};
@@ -128,12 +128,19 @@ async fn serve(
     let (desired, desired_changes) = watch::channel(kept);
     let (reports, report_changes) = (meters.reports.clone(), meters.reports.subscribe());
     let target = reactors::target();
-    let scrub = config.scrub;
+    let settings = config.agent.clone();
     let (end, to_end) = oneshot::channel();
     let monitor = Arc::<DiskMonitor>::default();
     tokio::spawn(Arc::clone(&monitor).run());
-    let ends =
-        AgentEnds { monitor, file, desired: desired_changes, reports, meters: meters.clone(), scrub, to_end };
+    let ends = AgentEnds {
+        monitor,
+        file,
+        desired: desired_changes,
+        reports,
+        meters: meters.clone(),
+        settings,
+        to_end,
+    };
     let (reactors, started) = start_reactors(start, &target, ends)?;
     let controls =
         started.await.context("the reactor ended while it started")?.context("the agent did not start")?;
@@ -173,7 +180,7 @@ struct AgentEnds {
     desired: watch::Receiver<Option<DesiredNode>>,
     reports: watch::Sender<Option<NodeReport>>,
     meters: Meters,
-    scrub: ScrubSettings,
+    settings: AgentConfig,
     /// Says that the daemon is to end, and where to say that the agent is prepared for it.
     to_end: oneshot::Receiver<oneshot::Sender<()>>,
 }
@@ -193,7 +200,7 @@ fn start_reactors(
             let listener = TcpTarget::start(&handle, Arc::clone(&served), TcpTargetOptions::default());
             let mut controls = vec![listener.control()];
             controls.extend(siblings.iter().cloned());
-            let Meters { volumes, disks, pools, .. } = ends.meters;
+            let Meters { volumes, disks, .. } = ends.meters.clone();
             let ports = Ports {
                 disks: Rc::new(MachineDisks::new(handle.clone(), disks, ends.monitor, management.clone())),
                 layers: Rc::new(move |id, volume| volumes.metered(id.to_string(), volume)),
@@ -202,15 +209,14 @@ fn start_reactors(
                 store: Rc::new(ManagementStore::new(ends.file, management)),
                 reporter: Rc::new(ReportSender::new(ends.reports)),
             };
-            let settings = AgentConfig { scrub: ends.scrub, ..AgentConfig::default() };
-            let agent = match Agent::start(&handle, settings, ports).await {
+            let agent = match Agent::start(&handle, ends.settings, ports).await {
                 Ok(agent) => agent,
                 Err(error) => return drop(tell.send(Err(error))),
             };
             if tell.send(Ok(controls)).is_err() {
                 return;
             }
-            drop(handle.spawn(follow::pools(handle.clone(), agent.clone(), pools)));
+            drop(handle.spawn(follow::counts(handle.clone(), agent.clone(), ends.meters)));
             drop(handle.spawn(follow::end(agent.clone(), ends.to_end)));
             follow::desired(&handle, &agent, ends.desired).await;
         });

@@ -1,0 +1,351 @@
+//! Replicated volumes: mirror, members and links under three agents.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use basalt_agent::Refused;
+use basalt_bdev::{BlockSize, IoError};
+use basalt_desired::ReplicaRole::{InSync, OutOfSync, Rebuilding};
+use basalt_desired::{
+    Content, DesiredReplication, DesiredVolume, MirrorPhase, Reason, Tombstone, TrashedVolume, VolumeHealth,
+};
+use basalt_device_mem::{Fault, FaultyDevice, OperationKind, RamDevice};
+use basalt_ids::{Generation, PurgeOrder, ReplicaId};
+use basalt_nvme_wire::log::AnaState::{Inaccessible, Optimized};
+use basalt_nvme_wire::opcode::Io;
+use basalt_nvme_wire::{Sqe, Status};
+use basalt_nvmf_host::{Command, Data};
+
+use crate::cluster::{Cluster, HOST_NQN, replica, replication};
+use crate::node::{problem_of, tombstone, wanted};
+use crate::support::{CLUSTER, MIB, ram, snapshot, volume, volume_id};
+
+fn reason(cluster: &Cluster, node: usize, number: u8) -> Option<Reason> {
+    let health = cluster.report(node, number)?.health;
+    (!matches!(health, VolumeHealth::Online | VolumeHealth::Creating)).then(|| problem_of(&health).reason)
+}
+
+fn is_silent(cluster: &Cluster, node: usize) -> bool {
+    cluster.report(node, 1).unwrap().replica.unwrap().silent_target == Some(cluster.volumes[0].epoch)
+}
+
+/// Reads the first two blocks from one node's copy: all other nodes are killed.
+#[track_caller]
+fn survivor(mut cluster: Cluster, node: usize) -> [u8; 2] {
+    (0..3).filter(|other| *other != node).for_each(|other| cluster.kill(other));
+    cluster.move_to(node);
+    [cluster.read(0), cluster.read(1)]
+}
+
+#[test]
+fn a_killed_target_is_replaced_and_rebuilt() {
+    let mut cluster = Cluster::new().serve(3);
+    cluster.write(0, 1).unwrap();
+    cluster.pass(3);
+    assert_eq!([0, 1, 2].map(|node| cluster.path(node).unwrap().0), [Optimized, Inaccessible, Inaccessible]);
+    assert!(!is_silent(&cluster, 1) && cluster.members() == [true; 3]);
+    assert!(cluster.report(2, 1).unwrap().replica.unwrap().hosts.contains(HOST_NQN));
+    let killed = cluster.world.now();
+    cluster.kill(0);
+    cluster.until(|cluster| is_silent(cluster, 1));
+    cluster.move_to(1);
+    cluster.write(1, 2).unwrap();
+    let pause = cluster.world.now().since(killed);
+    assert!(pause < Duration::from_millis(2500), "{pause:?}");
+    assert_eq!(cluster.members(), [false, true, true]);
+    cluster.start(0);
+    cluster.rebuild(0);
+    assert_eq!(survivor(cluster, 0), [1, 2]);
+}
+
+#[test]
+fn a_target_that_restarts_asks_for_an_epoch() {
+    let mut cluster = Cluster::new().serve(2);
+    cluster.write(0, 1).unwrap();
+    cluster.kill(0);
+    cluster.start(0);
+    cluster.until(|cluster| cluster.is_online(0, 1));
+    assert_eq!((cluster.phase(0), cluster.path(0)), (Some(MirrorPhase::NeedsEpoch), None));
+    cluster.send();
+    cluster.pass(1);
+    assert_eq!(
+        (cluster.phase(0), cluster.path(0)),
+        (Some(MirrorPhase::NeedsEpoch), Some((Inaccessible, MIB)))
+    );
+    cluster.move_to(0);
+    assert_eq!(cluster.read(0), 1);
+}
+
+#[test]
+fn planned_moves_and_stops_wait_for_no_lease() {
+    let mut cluster = Cluster::new().serve(3);
+    cluster.write(0, 1).unwrap();
+    let began = cluster.world.now();
+    cluster.move_to(1);
+    cluster.write(1, 2).unwrap();
+    assert_eq!(cluster.path(0).unwrap().0, Inaccessible);
+    let agent = cluster.agent(1);
+    cluster.run(1, async move { agent.prepare_for_end().await });
+    assert_eq!(
+        (cluster.phase(1), reason(&cluster, 1, 1)),
+        (Some(MirrorPhase::NeedsEpoch), Some(Reason::DaemonStops))
+    );
+    cluster.move_to(2);
+    assert_eq!((cluster.read(1), cluster.members()), (2, vec![true; 3]));
+    let both = cluster.world.now().since(began);
+    assert!(both < Duration::from_millis(500), "{both:?}");
+}
+
+#[test]
+fn a_read_only_volume_in_use_gets_a_replica_with_larger_blocks() {
+    let mut cluster = Cluster::new();
+    let disk = RamDevice::new("4k", uuid::Uuid::nil(), BlockSize::B4096, 32 * MIB).unwrap();
+    cluster.nodes[1].disks.borrow_mut().insert("/disk".into(), Ok(Arc::new(disk)));
+    cluster.send();
+    cluster.connect();
+    cluster.write(1, 7).unwrap();
+    cluster.volumes[0].read_only = true;
+    cluster.send();
+    cluster.pass(1);
+    cluster.volumes[0].replication = Some(replication(&[InSync, OutOfSync]));
+    cluster.move_to(0);
+    assert_eq!((cluster.read(1), cluster.path(1)), (7, None));
+    assert!(cluster.write(0, 8).is_err());
+    cluster.order().block_size = cluster.report(0, 1).unwrap().replica.unwrap().block_size;
+    cluster.rebuild(1);
+    assert_eq!(survivor(cluster, 1), [0, 7]);
+}
+
+#[test]
+fn a_set_change_waits_for_neither_the_targets_pool_nor_its_data_directory() {
+    let cluster = Cluster::new();
+    let disk = Arc::new(FaultyDevice::new(ram(32 * MIB)));
+    cluster.nodes[0].disks.borrow_mut().insert("/disk".into(), Ok(Arc::clone(&disk) as _));
+    let mut cluster = cluster.serve(3);
+    disk.faults().inject(Fault::always(OperationKind::Write, IoError::Medium));
+    cluster.nodes[0].store_full.set(true);
+    cluster.write(0, 1).unwrap();
+    assert_eq!(cluster.members(), [false, true, true]);
+    assert_eq!(survivor(cluster, 2), [1, 0]);
+}
+
+#[test]
+fn the_tombstone_of_a_replica_leaves_the_volume_alone() {
+    let mut cluster = Cluster::new().serve(3);
+    cluster.kill(2);
+    cluster.write(0, 1).unwrap();
+    cluster.start(2);
+    cluster.order().replicas.pop();
+    cluster.tombstones.insert(2, Tombstone { replica: Some(ReplicaId(3)), ..tombstone(1, 1) });
+    cluster.send();
+    cluster.until(|cluster| !cluster.agent(2).report().deleted.is_empty());
+    assert!(cluster.nodes[2].given_up.borrow().is_empty() && cluster.path(2).is_none());
+    cluster.tombstones.clear();
+    cluster.order().replicas.push(replica(4, 2, OutOfSync));
+    cluster.rebuild(2);
+    assert_eq!(survivor(cluster, 2), [1, 0]);
+}
+
+#[test]
+fn a_lost_member_is_not_made_anew_and_a_replica_is_never_served_alone() {
+    let mut cluster = Cluster::new().serve(2);
+    [0, 1].into_iter().for_each(|node| cluster.kill(node));
+    cluster.nodes[1].disks.borrow_mut().insert("/disk".into(), Ok(ram(32 * MIB)));
+    cluster.start(1);
+    cluster.until(|cluster| reason(cluster, 1, 1) == Some(Reason::VolumeMissing));
+    cluster.nodes[0].kept.take();
+    cluster.start(0);
+    cluster.volumes[0].replication = None;
+    cluster.send();
+    cluster.until(|cluster| reason(cluster, 0, 1) == Some(Reason::VolumeConflict));
+    assert_eq!(cluster.path(0), None);
+}
+
+#[test]
+fn a_volume_comes_back_from_release_and_trash() {
+    let mut cluster = Cluster::new().serve(2);
+    cluster.write(0, 1).unwrap();
+    (cluster.volumes[0].serve, cluster.order().target) = (false, None);
+    cluster.send();
+    cluster.until(|cluster| (0..2).all(|node| reason(cluster, node, 1) == Some(Reason::NotServed)));
+    assert_eq!([cluster.path(0), cluster.path(1)], [None; 2]);
+    cluster.volumes[0].serve = true;
+    cluster.move_to(1);
+    cluster.write(1, 2).unwrap();
+    let (volume, generation) = (volume_id(1), Generation(2));
+    cluster.trash.push(TrashedVolume {
+        cluster: CLUSTER,
+        volume,
+        generation,
+        pool: "pool".into(),
+        order: PurgeOrder(1),
+    });
+    cluster.send();
+    cluster.until(|cluster| (0..2).all(|node| !cluster.agent(node).report().trash.is_empty()));
+    assert!(
+        cluster.nodes[0].given_up.borrow().contains(&volume) && cluster.agent(1).mirror_counts().is_empty()
+    );
+    cluster.trash.clear();
+    (cluster.volumes[0].generation, cluster.order().target) = (Generation(3), None);
+    cluster.volumes[0].epoch.counter += 1;
+    cluster.send();
+    cluster.until(|cluster| cluster.is_online(0, 1));
+    let stored = cluster.report(0, 1).unwrap().replica.unwrap().stored.unwrap();
+    assert_eq!((stored.epoch, stored.members.len()), (cluster.volumes[0].epoch, 2));
+    cluster.connect();
+    assert_eq!(survivor(cluster, 0), [1, 2]);
+}
+
+#[test]
+fn only_a_serving_target_confirms_attachments() {
+    let mut cluster = Cluster::new().serve(3);
+    let confirmed = |cluster: &Cluster| [0, 1].map(|node| cluster.report(node, 1).unwrap().attached_revision);
+    cluster.volumes[0].attached.revision = Some(5);
+    cluster.send();
+    cluster.until(|cluster| confirmed(cluster) == [Some(5), None]);
+    cluster.world.partition(cluster.machines[0], cluster.machines[1]);
+    cluster.volumes[0].attached.revision = Some(6);
+    cluster.volumes[0].epoch.counter += 1;
+    cluster.order().target = Some(ReplicaId(2));
+    cluster.send();
+    cluster.until(|cluster| cluster.phase(1) == Some(MirrorPhase::Fencing));
+    assert_eq!((confirmed(&cluster), cluster.path(1).unwrap().0), ([None; 2], Inaccessible));
+    cluster.until(|cluster| confirmed(cluster) == [None, Some(6)]);
+    assert_eq!(cluster.phase(1), Some(MirrorPhase::Serving));
+}
+
+#[test]
+fn a_registration_moves_with_the_target() {
+    let register = |key: u64| {
+        let mut sqe = Sqe::new(Io::ReservationRegister.code(), 0);
+        sqe.nsid = 1.into();
+        Command { sqe, data: Data::Bytes([[0; 8], key.to_le_bytes()].concat()) }
+    };
+    let mut cluster = Cluster::new().serve(3);
+    cluster.command(register(7)).unwrap();
+    cluster.move_to(1);
+    assert_eq!(cluster.command(register(8)), Err(Status::RESERVATION_CONFLICT));
+    assert_eq!(cluster.reservations[&volume_id(1)].number, 1, "no standby has taken it back");
+}
+
+#[test]
+fn replicas_grow_before_hosts_see_it() {
+    let mut cluster = Cluster::new().serve(3);
+    cluster.write(0, 1).unwrap();
+    cluster.volumes[0].size = 9 * MIB;
+    cluster.send();
+    cluster.until(|cluster| (0..3).all(|node| cluster.report(node, 1).unwrap().size == 9 * MIB));
+    assert_eq!(cluster.write(17_000, 5), Err(Status::LBA_OUT_OF_RANGE));
+    cluster.order().served_size = 9 * MIB;
+    cluster.send();
+    cluster.until(|cluster| (0..3).all(|node| cluster.path(node).unwrap().1 == 9 * MIB));
+    cluster.write(17_000, 5).unwrap();
+    cluster.move_to(2);
+    assert_eq!((cluster.read(17_000), cluster.members()), (5, vec![true; 3]));
+}
+
+/// Has the mirror on node 0 take snapshot 2 on two members, and commits it.
+fn take_snapshot(cluster: &mut Cluster) {
+    let (id, content) = (volume_id(2), Content::SnapshotOf(volume_id(1)));
+    let copies = Some(replication(&[OutOfSync; 2]));
+    let generation = snapshot(2).generation;
+    cluster.volumes.push(DesiredVolume {
+        content,
+        generation,
+        serve: false,
+        replication: copies,
+        ..wanted(2, MIB)
+    });
+    cluster.send();
+    cluster.pass(1);
+    assert_eq!(cluster.stored(0, 2), None, "the agent takes none itself");
+    cluster.order().snapshots_to_take.push(id);
+    cluster.send();
+    cluster.until(|cluster| cluster.mirror(0).unwrap().snapshots.contains_key(&id));
+    assert_eq!(cluster.report(1, 2).unwrap().health, VolumeHealth::Creating, "it is not committed");
+    cluster.order().snapshots = cluster.mirror(0).unwrap().snapshots.into_iter().collect();
+    cluster.order().snapshots_to_take.clear();
+    cluster.volumes[1].replication = Some(replication(&[InSync; 2]));
+    cluster.send();
+    cluster.until(|cluster| cluster.is_online(0, 2) && cluster.is_online(1, 2));
+}
+
+#[test]
+fn a_new_replica_begins_as_the_snapshot_that_it_has_copied() {
+    let mut cluster = Cluster::new().serve(2);
+    cluster.write(0, 1).unwrap();
+    take_snapshot(&mut cluster);
+    cluster.write(0, 2).unwrap();
+    cluster.volumes[1].replication = Some(replication(&[InSync, InSync, Rebuilding]));
+    cluster.order().replicas.push(replica(3, 2, OutOfSync));
+    cluster.send();
+    cluster.until(|cluster| cluster.is_online(2, 1) && cluster.is_online(2, 2));
+    assert_eq!([cluster.stored(2, 2), cluster.stored(2, 1)], [Some(1); 2]);
+    cluster.order().snapshots[0].1.insert(ReplicaId(3));
+    cluster.rebuild(2);
+    assert_eq!(survivor(cluster, 2), [2, 0]);
+}
+
+#[test]
+fn a_restore_waits_for_a_copy_and_never_uses_a_leftover() {
+    let mut cluster = Cluster::new().serve(2);
+    cluster.write(0, 1).unwrap();
+    take_snapshot(&mut cluster);
+    let pool = cluster.agent(2).pool("pool").unwrap();
+    cluster.run(2, async move {
+        pool.create_volume(volume(9, MIB)).await.unwrap();
+        pool.snapshot(volume_id(9), snapshot(2)).await.unwrap();
+    });
+    cluster.volumes[1].replication = Some(replication(&[InSync, InSync, Rebuilding]));
+    let content = Content::RestoredFrom(volume_id(2));
+    cluster.volumes.push(DesiredVolume {
+        content,
+        replication: Some(replication(&[InSync; 3])),
+        ..wanted(3, MIB)
+    });
+    cluster.kill(0);
+    cluster.send();
+    cluster.until(|cluster| reason(cluster, 2, 2) == Some(Reason::CopyFailed));
+    assert_eq!(cluster.report(2, 3).unwrap().health, VolumeHealth::Creating);
+    cluster.until(|cluster| cluster.is_online(2, 3));
+    assert_eq!([cluster.stored(1, 3), cluster.stored(2, 3)], [Some(1); 2]);
+}
+
+#[test]
+fn a_rebuild_waits_while_its_pool_is_nearly_full() {
+    let mut cluster = Cluster::new().serve(2);
+    cluster.write(0, 1).unwrap();
+    cluster.order().replicas.push(replica(3, 2, OutOfSync));
+    cluster.send();
+    cluster.until(|cluster| cluster.is_online(2, 1));
+    let pool = cluster.agent(2).pool("pool").unwrap();
+    cluster.run(2, async move { pool.create_volume(volume(9, pool.free() - 2 * MIB)).await.unwrap() });
+    cluster.until(|cluster| reason(cluster, 2, 1) == Some(Reason::PoolFull));
+    cluster.order().replicas[2].role = Rebuilding;
+    cluster.send();
+    cluster.pass(3);
+    assert_eq!(cluster.members(), [true, true, false]);
+    cluster.tombstones.insert(2, tombstone(9, 10));
+    cluster.rebuild(2);
+}
+
+#[test]
+fn orders_that_contradict_themselves_are_refused() {
+    let faults: [fn(&mut DesiredReplication); 8] = [
+        |order| order.local = ReplicaId(9),
+        |order| order.target = Some(ReplicaId(9)),
+        |order| order.replicas.reverse(),
+        |order| order.replicas[1].slot = 0,
+        |order| order.replicas[1].slot = 16,
+        |order| order.replicas.iter_mut().for_each(|replica| replica.role = OutOfSync),
+        |order| order.block_size = Some(520),
+        |order| order.served_size *= 2,
+    ];
+    let mut cluster = Cluster::new().serve(2);
+    for fault in faults {
+        let (agent, mut state) = (cluster.agent(0), cluster.desired(0));
+        fault(state.volumes[0].replication.as_mut().unwrap());
+        let applied = cluster.run(0, async move { agent.apply(state).await });
+        assert!(matches!(applied, Err(Refused::Malformed(_))), "{applied:?}");
+    }
+}
