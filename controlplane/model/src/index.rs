@@ -36,7 +36,7 @@ impl Index {
             edit(&mut self.by_node, &placement.node, |ids| ids.insert(volume.id));
             edit(&mut self.claims, placement, |claims| claims.add(volume.claim_on(&placement.node)));
         }
-        self.count_work(volume.replication.as_ref(), Lane::Destination, |count| *count += 1);
+        self.count_work(volume.replication.as_ref(), |count| *count += 1);
     }
 
     /// Takes a volume out; it must be as it was when it was added.
@@ -48,7 +48,7 @@ impl Index {
             edit(&mut self.by_node, &placement.node, |ids| ids.remove(&volume.id));
             edit(&mut self.claims, placement, |claims| claims.remove(volume.claim_on(&placement.node)));
         }
-        self.count_work(volume.replication.as_ref(), Lane::Destination, |count| *count -= 1);
+        self.count_work(volume.replication.as_ref(), |count| *count -= 1);
     }
 
     /// Adds a snapshot.
@@ -61,7 +61,6 @@ impl Index {
             edit(&mut self.snapshots_by_node, &placement.node, |ids| ids.insert(snapshot.id));
             edit(&mut self.claims, placement, |claims| claims.add(snapshot.claim()));
         }
-        self.count_work(snapshot.replication.as_ref(), Lane::Snapshot, |count| *count += 1);
     }
 
     /// Takes a snapshot out; it must be as it was when it was added.
@@ -74,17 +73,16 @@ impl Index {
             edit(&mut self.snapshots_by_node, &placement.node, |ids| ids.remove(&snapshot.id));
             edit(&mut self.claims, placement, |claims| claims.remove(snapshot.claim()));
         }
-        self.count_work(snapshot.replication.as_ref(), Lane::Snapshot, |count| *count -= 1);
     }
 
-    fn count_work(&mut self, replication: Option<&Replication>, lane: Lane, count: fn(&mut u32)) {
+    fn count_work(&mut self, replication: Option<&Replication>, count: fn(&mut u32)) {
         let Some(replication) = replication else { return };
         let target = replication.target_replica();
-        if let Some(target) = target.or(replication.replicas.first()).filter(|_| lane != Lane::Snapshot) {
+        if let Some(target) = target.or(replication.replicas.first()) {
             edit(&mut self.targets, target.node(), count);
         }
         for replica in replication.replicas.iter().filter(|replica| replica.role == ReplicaRole::Rebuilding) {
-            edit(&mut self.rebuilds, &(lane, replica.node().clone()), count);
+            edit(&mut self.rebuilds, &(Lane::Destination, replica.node().clone()), count);
             if let Some(target) = target {
                 edit(&mut self.rebuilds, &(Lane::Source, target.node().clone()), count);
             }

@@ -9,6 +9,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 #[path = "apply/attachments.rs"]
 mod attachments;
+#[path = "apply/failover.rs"]
+mod failover;
+#[path = "apply/played.rs"]
+mod played;
+#[path = "apply/replica_life.rs"]
+mod replica_life;
+#[path = "apply/replica_repair.rs"]
+mod replica_repair;
 #[path = "apply/reservations.rs"]
 mod reservations;
 #[path = "apply/trash.rs"]
@@ -404,7 +412,7 @@ fn ready_at(level: FeatureLevel) -> State {
 
 #[test]
 fn a_request_is_done_once_until_it_is_forgotten() {
-    let mut state = ready();
+    let mut state = ready_at(FeatureLevel::ATTACHMENTS);
     let key = RequestKey { id: RequestId::new("k").unwrap(), digest: 1 };
     let command =
         |key: &RequestKey, id| Command::new(Timestamp(1), Some(key.clone()), create(1, 1, 1, id, 10, false));
@@ -1156,7 +1164,7 @@ fn wrong_specifications_are_refused_by_field() {
     };
     assert!(refused(&mut state, &|spec| spec.size = Bytes(0)).starts_with("spec.size"));
     assert!(refused(&mut state, &|spec| spec.replicas = 0).starts_with("spec.replicas"));
-    assert!(refused(&mut state, &|spec| spec.replicas = 3).contains("more than one replica"));
+    assert!(refused(&mut state, &|spec| spec.replicas = 4).starts_with("spec.replicas"));
 }
 
 #[test]

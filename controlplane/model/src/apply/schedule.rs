@@ -136,13 +136,21 @@ impl State {
             return;
         }
         let blank = self.volumes.get(&id).is_some_and(|volume| volume.restored_from.is_none());
+        let taken = self.snapshots.get(&id).is_some_and(|snapshot| snapshot.taken_at.is_some());
         self.touch_replicas(context, id, |replication| {
-            // Blank copies are equal until there is a target.
-            let equal = blank && replication.internal.stage == Stage::Forming;
-            replication.set_version.0 += u64::from(equal);
-            replication
-                .add(placement.clone(), if equal { ReplicaRole::InSync } else { ReplicaRole::OutOfSync });
+            let role = match replication.internal.stage {
+                // Blank copies are equal until there is a target.
+                Stage::Forming if blank => ReplicaRole::InSync,
+                _ if taken => ReplicaRole::Rebuilding,
+                _ => ReplicaRole::OutOfSync,
+            };
+            replication.set_version.0 += u64::from(role.is_member());
+            replication.add(placement.clone(), role);
         });
+        // The node gets the snapshots with the same order, so that the replica can begin as a clone of the newest.
+        for snapshot in self.snapshots_of(id).map(|snapshot| snapshot.id).collect::<Vec<_>>() {
+            self.add_replica(context, snapshot, placement);
+        }
     }
 
     /// Returns true if a copy can go without harm. Only a target drops its members, and a restore needs its snapshot.

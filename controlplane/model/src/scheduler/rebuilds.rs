@@ -23,8 +23,6 @@ pub(crate) enum Lane {
     Source,
     /// Rebuilds of its replicas.
     Destination,
-    /// Snapshots that it copies: one at a time, so that each shares extents with the one before.
-    Snapshot,
 }
 
 /// Rebuild that waits. The order is that of admission.
@@ -39,15 +37,7 @@ pub(super) struct Rebuild {
     created: Revision,
     id: VolumeId,
     replica: ReplicaId,
-    lanes: Vec<(Lane, NodeName)>,
-}
-
-impl Rebuild {
-    /// Copy of a snapshot; the oldest comes first.
-    pub(super) fn of_snapshot(id: VolumeId, created: Revision, copy: &Replica) -> Self {
-        let lanes = vec![(Lane::Snapshot, copy.node().clone())];
-        Self { stalled: None, copies: 0, full: true, created, id, replica: copy.id, lanes }
-    }
+    lanes: [(Lane, NodeName); 2],
 }
 
 /// Decisions for the queued rebuilds whose nodes are below their limits.
@@ -76,8 +66,7 @@ pub(super) fn admit<'a>(state: &'a State, queue: &'a BTreeSet<Rebuild>) -> impl 
 
 /// Free places in a lane of a node.
 fn places(state: &State, lane: &(Lane, NodeName)) -> u32 {
-    let limit = if lane.0 == Lane::Snapshot { 1 } else { state.repair.rebuilds_per_node };
-    limit.saturating_sub(state.index.rebuilds.get(lane).copied().unwrap_or_default())
+    state.repair.rebuilds_per_node.saturating_sub(state.index.rebuilds.get(lane).copied().unwrap_or_default())
 }
 
 impl Review<'_> {
@@ -94,8 +83,7 @@ impl Review<'_> {
                 && (short || keepers.contains(&replica.id))
                 && replica.is_online()
                 && self.has_room(replica, volume.demand());
-            let lanes =
-                vec![(Lane::Destination, replica.node().clone()), (Lane::Source, target.node().clone())];
+            let lanes = [(Lane::Destination, replica.node().clone()), (Lane::Source, target.node().clone())];
             if replica.role == ReplicaRole::Rebuilding {
                 let stalled = replica.failure.is_some()
                     && self.notes.timers.lasted(Condition::Stalled(replica.id), STALL);

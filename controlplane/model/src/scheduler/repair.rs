@@ -8,6 +8,7 @@ use crate::ids::{Epoch, NodeName, RunningTime};
 use crate::node::Problem;
 use crate::placement::{self, Demand, Placement, Selector, Spread};
 use crate::replication::{Replica, Stage};
+use crate::snapshot::Snapshot;
 use crate::volume::{Lifecycle, Volume, VolumeHealth};
 use basalt_clock::planted;
 use basalt_desired::ReplicaRole;
@@ -73,7 +74,11 @@ impl Review<'_> {
             && replication.block_size.is_some()
             && replication.target_replica().is_some_and(Replica::is_online);
         self.queue_rebuilds(volume, &keepers, has_source);
-        if has_source {
+        // New replicas wait until the snapshots of a formerly single copy can follow them.
+        let single = |snapshot: &Snapshot| snapshot.replication.is_none() && !snapshot.is_going();
+        if has_source && self.state.snapshots_of(volume.id).any(single) {
+            self.notes.timers.wake_in(AGAIN);
+        } else if has_source {
             self.retire(volume.epoch, &goal, &keepers);
             self.place(&goal, &keepers, self.stranded_host(&keepers));
         }

@@ -1,6 +1,5 @@
 //! Copies of a snapshot. They follow the replicas of its volume, and are kept like replicas once that is gone.
 
-use super::rebuilds::Rebuild;
 use super::repair::Goal;
 use super::{Review, Step};
 use crate::node::Problem;
@@ -18,11 +17,9 @@ impl Review<'_> {
         let (state, copies) = (self.state, self.replication);
         let has_source = copies.online_members().next().is_some();
         for copy in copies.replicas.iter().filter(|copy| !copy.role.is_member()) {
-            if !(has_source && state.is_live(copy.node()) && self.has_room(copy, snapshot.demand())) {
-                self.assign(copy, ReplicaRole::OutOfSync);
-            } else if copy.role == ReplicaRole::OutOfSync {
-                self.notes.queued.push(Rebuild::of_snapshot(self.id, snapshot.created, copy));
-            }
+            // Each node queues its copies itself.
+            let possible = has_source && self.has_room(copy, snapshot.demand());
+            self.assign(copy, if possible { ReplicaRole::Rebuilding } else { ReplicaRole::OutOfSync });
         }
         if !has_source && snapshot.taken_at.is_some() {
             return;

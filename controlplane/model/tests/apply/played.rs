@@ -1,0 +1,303 @@
+//! State with its scheduler, among daemons that are played: each does at once as it is ordered.
+
+use super::*;
+use basalt_clock::SeededRandom;
+use basalt_desired::{
+    DesiredReplication, DesiredVolume, MirrorPhase, MirrorReport, ReplicaReport, SetRequest, StoredSet,
+};
+use std::time::Duration;
+
+/// Deviation of the daemons: changes the report of a node.
+type Quirk = Box<dyn Fn(u8, &mut VolumeObserved)>;
+
+pub(super) struct Played {
+    pub(super) state: State,
+    /// Nodes whose daemons are dead.
+    pub(super) down: BTreeSet<u8>,
+    /// True while no rebuild ends.
+    pub(super) slow: bool,
+    pub(super) log: Vec<Command>,
+    quirk: Quirk,
+    /// Sets in the member records.
+    records: BTreeMap<(VolumeId, ReplicaId), (SetVersion, BTreeSet<ReplicaId>)>,
+    scheduler: Scheduler,
+    now: Duration,
+    random: SeededRandom,
+}
+
+pub(super) fn number(node: impl ToString) -> u8 {
+    node.to_string()[1..].parse().unwrap()
+}
+
+pub(super) fn replicated(replicas: u8) -> VolumeSpec {
+    let selector = Selector { preferred: Some(node(0)), ..Selector::default() };
+    VolumeSpec { replicas, selector, ..volume_spec(8) }
+}
+
+pub(super) fn mirror(seen: &mut VolumeObserved) -> Option<&mut MirrorReport> {
+    seen.replica.as_mut()?.mirror.as_mut()
+}
+
+pub(super) fn missing() -> VolumeHealth {
+    VolumeHealth::Faulted { reason: "VolumeMissing".into(), message: "it is not there".into() }
+}
+
+impl Played {
+    pub(super) fn new(nodes: u8) -> Self {
+        let mut played = Self {
+            state: State::at_level(FeatureLevel::REPLICATION),
+            down: BTreeSet::new(),
+            slow: false,
+            log: Vec::new(),
+            quirk: Box::new(|_, _| {}),
+            records: BTreeMap::new(),
+            scheduler: Scheduler::default(),
+            now: Duration::ZERO,
+            random: SeededRandom::new(1),
+        };
+        played.apply(Body::Bootstrap { cluster: ClusterId::from_random(1) }).unwrap();
+        (0..nodes).for_each(|n| played.add_node(n, ""));
+        played.pass(10);
+        played
+    }
+
+    /// Cluster that serves volume 0 from the first nodes, with node 0 as the target.
+    pub(super) fn serving(nodes: u8, replicas: u8) -> Self {
+        let mut played = Self::new(nodes);
+        played.create(0, replicated(replicas)).unwrap();
+        assert_eq!(played.phase(), "Online");
+        played
+    }
+
+    pub(super) fn add_node(&mut self, n: u8, zone: &str) {
+        let mut spec = node_spec(false);
+        spec.pools.get_mut(&pool()).unwrap().labels.insert("zone".into(), zone.into());
+        self.apply(Body::PutNode { name: node(n), uid: None, spec }).unwrap();
+        self.revive(n);
+    }
+
+    pub(super) fn apply(&mut self, body: Body) -> Result<Receipt, Refusal> {
+        let command = Command::new(Timestamp(1), None, body);
+        let outcome = self.state.apply(Revision(self.state.revision().0 + 1), &command);
+        self.scheduler.note(&self.state, &outcome.changes);
+        self.log.push(command);
+        outcome.result
+    }
+
+    /// Applies a mutation, and lets everything happen that needs no time.
+    pub(super) fn ask(&mut self, mutation: Mutation) -> Result<(), Refusal> {
+        let me = Member {
+            id: MemberId::new(1).unwrap(),
+            disk: None,
+            replaces: None,
+            peer_address: String::new(),
+            api_address: String::new(),
+            supports: FeatureLevel::SUPPORTED,
+            version: String::new(),
+        };
+        let composed = self.state.compose(&me, &BTreeMap::new(), &mut self.random, &mutation)?;
+        self.apply(composed.body)?;
+        self.pass(0);
+        Ok(())
+    }
+
+    pub(super) fn create(&mut self, n: u8, spec: VolumeSpec) -> Result<(), Refusal> {
+        self.ask(Mutation::CreateVolume { name: name(n), uid: None, adopt: None, spec })
+    }
+
+    pub(super) fn change(&mut self, change: VolumeChange) -> Result<(), Refusal> {
+        self.ask(Mutation::UpdateVolume { name: name(0), uid: None, change })
+    }
+
+    pub(super) fn count(&mut self, replicas: u8) -> Result<(), Refusal> {
+        self.change(VolumeChange { replicas: Some(replicas), ..VolumeChange::default() })
+    }
+
+    pub(super) fn drain(&mut self, n: u8, drain: Drain, active: bool) {
+        self.ask(Mutation::SetDrain { node: node(n), drain, active }).unwrap();
+    }
+
+    /// Ends a daemon for so long that its node is lost.
+    pub(super) fn lose(&mut self, n: u8) {
+        self.down.insert(n);
+        self.apply(Body::SetNodeLiveness { node: node(n), liveness: Liveness::Lost { since: Timestamp(1) } })
+            .unwrap();
+        self.pass(0);
+    }
+
+    pub(super) fn revive(&mut self, n: u8) {
+        self.down.remove(&n);
+        self.apply(Body::BindNodeInstance { node: node(n), instance: instance(n) }).unwrap();
+        self.apply(Body::SetNodeLiveness { node: node(n), liveness: Liveness::Live { since: Timestamp(1) } })
+            .unwrap();
+        self.pass(0);
+    }
+
+    pub(super) fn deviate(&mut self, quirk: impl Fn(u8, &mut VolumeObserved) + 'static) {
+        self.quirk = Box::new(quirk);
+        self.pass(0);
+    }
+
+    /// Begins the term of another leader, which knows nothing but the stored state.
+    pub(super) fn change_leader(&mut self) {
+        assert_eq!(State::decode(&self.state.encode().unwrap()).unwrap(), self.state);
+        (self.scheduler, self.now) = (Scheduler::new(&self.state), Duration::ZERO);
+    }
+
+    /// Lets seconds pass, then works until nothing changes.
+    pub(super) fn pass(&mut self, seconds: u64) {
+        self.now += Duration::from_secs(seconds);
+        for _ in 0..100 {
+            let before = self.state.revision();
+            for n in self.state.nodes().keys().map(number).collect::<Vec<_>>() {
+                self.scheduler.hear(&self.state, &node(n), !self.down.contains(&n));
+                if !self.down.contains(&n) {
+                    self.answer(n);
+                }
+            }
+            let decisions = self.scheduler.decide(&self.state, self.now, BTreeMap::new(), &mut self.random);
+            if !decisions.is_empty() {
+                self.apply(Body::Schedule(decisions)).unwrap();
+            }
+            if self.state.revision() == before {
+                return;
+            }
+        }
+        panic!("no rest: {:#?}", &self.log[self.log.len() - 4..]);
+    }
+
+    fn answer(&mut self, n: u8) {
+        let desired = self.state.desired(&node(n)).unwrap();
+        let volumes = desired.volumes.iter().map(|order| (order.id, self.observe(n, order))).collect();
+        let Body::ReportNode(mut said) = report(n, n, 1, 1_000, volumes) else { unreachable!() };
+        for order in &desired.trash {
+            said.trash.insert(
+                order.volume,
+                TrashObserved { generation: order.generation.0, purged: false, reclaimable: Bytes(1) },
+            );
+        }
+        if let Some(news) = self.state.news(&said) {
+            self.apply(Body::ReportNode(news)).unwrap();
+        }
+        for order in &desired.tombstones {
+            assert!(
+                desired.volumes.iter().all(|volume| volume.id != order.volume),
+                "a copy is both wanted and deleted"
+            );
+            self.apply(Body::ConfirmVolumeDeleted {
+                node: node(n),
+                volume: order.volume,
+                generation: order.generation.0,
+            })
+            .unwrap();
+        }
+    }
+
+    pub(super) fn observe(&mut self, n: u8, order: &DesiredVolume) -> VolumeObserved {
+        let path =
+            PathObserved { node: node(n), address: ([10, 0, 0, n], 4420).into(), ana: AnaState::Optimized };
+        let mut seen = VolumeObserved {
+            size: Bytes(order.size),
+            generation: order.generation.0,
+            attached_revision: order.attached.revision.map(Revision),
+            paths: vec![path],
+            ..seen_online()
+        };
+        if let Some(all) = &order.replication {
+            let local = all.replicas.iter().find(|replica| replica.id == all.local).unwrap();
+            let copied = local.role.is_member() || (local.role == ReplicaRole::Rebuilding && !self.slow);
+            if matches!(order.content, Content::SnapshotOf(_)) && !copied {
+                seen.health = VolumeHealth::Creating;
+            }
+            let target = all.replicas.iter().find(|replica| Some(replica.id) == all.target);
+            let (version, members) = self.records.get(&(order.id, all.local)).cloned().unwrap_or_default();
+            seen.replica = Some(ReplicaReport {
+                id: all.local,
+                block_size: Some(if n == 1 { 512 } else { 4096 }),
+                silent_target: target
+                    .filter(|target| self.down.contains(&number(&target.node)))
+                    .map(|_| order.epoch),
+                stored: target.is_none().then_some(StoredSet { epoch: order.epoch, version, members }),
+                hosts: BTreeSet::new(),
+                mirror: (all.target == Some(all.local)).then(|| self.run_mirror(order, all)),
+            });
+        }
+        (self.quirk)(n, &mut seen);
+        seen
+    }
+
+    fn run_mirror(&mut self, order: &DesiredVolume, all: &DesiredReplication) -> MirrorReport {
+        let members = all.replicas.iter().filter(|replica| replica.role.is_member());
+        let members: BTreeSet<_> = members.map(|member| member.id).collect();
+        let known = self.state.volumes()[&order.id].replication.as_ref().unwrap();
+        let wanted = all.replicas.iter().filter(|replica| {
+            let counts = replica.role == ReplicaRole::InSync
+                || (replica.role == ReplicaRole::Rebuilding && !self.slow);
+            counts && !self.down.contains(&number(&replica.node)) && !known.get(replica.id).unwrap().is_lost()
+        });
+        let wanted: BTreeSet<_> = wanted.map(|replica| replica.id).collect();
+        for member in &members & &wanted {
+            self.records.insert((order.id, member), (all.set_version, members.clone()));
+        }
+        let taken = all.snapshots_to_take.iter().filter(|_| wanted == members);
+        let alive = !wanted.is_disjoint(&members);
+        MirrorReport {
+            epoch: order.epoch,
+            phase: if alive { MirrorPhase::Serving } else { MirrorPhase::NeedsEpoch },
+            stored_version: all.set_version,
+            snapshots: taken.map(|id| (*id, members.clone())).collect(),
+            request: (alive && wanted != members)
+                .then_some(SetRequest { from: all.set_version, members: wanted }),
+            rebuilds: BTreeMap::new(),
+            failures: BTreeMap::new(),
+        }
+    }
+
+    pub(super) fn volume(&self) -> &Volume {
+        self.state.volume_named(&name(0)).unwrap()
+    }
+
+    pub(super) fn replication(&self) -> &Replication {
+        self.volume().replication.as_ref().unwrap()
+    }
+
+    pub(super) fn order(&self, n: u8) -> DesiredVolume {
+        self.state
+            .desired(&node(n))
+            .unwrap()
+            .volumes
+            .into_iter()
+            .find(|order| order.id == self.volume().id)
+            .unwrap()
+    }
+
+    pub(super) fn target(&self) -> Option<u8> {
+        self.replication().target_replica().map(|target| number(target.node()))
+    }
+
+    pub(super) fn members(&self) -> Vec<u8> {
+        nodes_of(self.replication().members())
+    }
+
+    pub(super) fn replicas(&self) -> Vec<u8> {
+        nodes_of(&self.replication().replicas)
+    }
+
+    pub(super) fn cause(&self) -> &str {
+        &self.replication().last_move.as_ref().unwrap().reason
+    }
+
+    /// State of volume 0 with its reason.
+    pub(super) fn phase(&self) -> String {
+        match &self.volume().state {
+            VolumeState::Degraded { reason, .. } => format!("Degraded {reason}"),
+            VolumeState::Unavailable { reason, .. } => format!("Unavailable {reason}"),
+            VolumeState::Faulted { reason, .. } => format!("Faulted {reason}"),
+            other => format!("{other:?}"),
+        }
+    }
+}
+
+pub(super) fn nodes_of<'a>(replicas: impl IntoIterator<Item = &'a Replica>) -> Vec<u8> {
+    replicas.into_iter().map(|replica| number(replica.node())).collect::<BTreeSet<_>>().into_iter().collect()
+}
