@@ -84,3 +84,29 @@ impl Bucket {
         handle.sleep_until(start).await;
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pauses_follow_the_latency_of_hosts() {
+        let limiter = RebuildLimiter::new(None);
+        let (guard, mut now) = (&limiter.guard, Instant::ORIGIN);
+        assert!(guard.probe(now).is_none(), "nothing is measured without a rebuild");
+        let _pass = guard.begin_pass();
+        let mut settled = |disturbed_micros: Option<u64>| {
+            for _ in 0..20 {
+                if let Some(micros) = disturbed_micros {
+                    guard.record(guard.probe(now).unwrap(), now + Duration::from_micros(100));
+                    let _copy = guard.begin_copy();
+                    guard.record(guard.probe(now).unwrap(), now + Duration::from_micros(micros));
+                }
+                now += GUARD_INTERVAL;
+                limiter.pause_factor(now);
+            }
+            limiter.pause_factor(now)
+        };
+        assert_eq!([settled(Some(200)), settled(Some(110)), settled(None)], [PAUSE_FACTOR_MAX, 1, 0]);
+    }
+}

@@ -1,0 +1,217 @@
+//! In-memory replica with a write cache, faults and random delays, and its link.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::future::ready;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use basalt_bdev::{
+    BlockCount, BlockDevice, BlockSize, Channel, Completion, DeviceInfo, IoError, OpenError, Operation,
+    Rejected, Request,
+};
+use basalt_clock::Instant;
+use basalt_ids::VolumeId;
+use basalt_reactor::Handle;
+use basalt_replica_wire::{Call, CallError, Link, LocalFuture, MemberRecord, Raised, Reply, Session};
+
+pub(crate) const BLOCK: usize = 4096;
+const QUEUE_DEPTH: usize = 8;
+
+/// Mapped blocks, each filled with one byte.
+pub(crate) type Blocks = BTreeMap<u64, u8>;
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Replica(Arc<Mutex<State>>);
+
+#[derive(Debug, Default)]
+pub(crate) struct State {
+    pub(crate) blocks: Blocks,
+    pub(crate) durable: Blocks,
+    pub(crate) snapshots: BTreeMap<VolumeId, Blocks>,
+    pub(crate) record: Option<MemberRecord>,
+    pub(crate) damaged: bool,
+    pub(crate) intact: bool,
+    pub(crate) session: Option<Session>,
+    pub(crate) leased: bool,
+    pub(crate) fault: Option<Fault>,
+    pub(crate) unreadable: BTreeSet<u64>,
+    pub(crate) reads: u64,
+    pub(crate) fences: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Fault {
+    /// Everything fails at once.
+    Dead,
+    /// Nothing is answered.
+    Silent,
+    /// Calls are answered, I/O is not.
+    HungDisk,
+    /// Calls wait, I/O goes on.
+    HungCalls,
+    SlowSnapshots,
+    FailingWrites,
+    /// No further block can be mapped.
+    Full,
+}
+
+impl Replica {
+    pub(crate) fn state(&self) -> MutexGuard<'_, State> {
+        self.0.lock().expect("no test has panicked")
+    }
+}
+
+impl State {
+    pub(crate) fn lose_power(&mut self) {
+        (self.blocks, self.intact, self.session) = (self.durable.clone(), false, None);
+    }
+
+    fn answer(&mut self, session: Session, call: Call) -> Result<Reply, CallError> {
+        match (call, self.session) {
+            _ if self.fault == Some(Fault::Dead) => return Err(CallError::Unreachable("dead".into())),
+            (_, Some(last)) if last.epoch > session.epoch => return Err(CallError::Superseded(last.epoch)),
+            (Call::RaiseEpoch, _) => {
+                (self.session, self.fences) = (Some(session), self.fences + 1);
+                let (record, damaged, intact) = (self.record.clone(), self.damaged, self.intact);
+                return Ok(Reply::Raised(Raised { record, damaged, intact, size: u64::MAX }));
+            }
+            (_, last) if last != Some(session) => return Err(CallError::NoSession),
+            (Call::Lease, _) => self.leased = true,
+            (Call::Release, _) => self.leased = false,
+            (Call::Store(record), _) => {
+                (self.record, self.damaged, self.intact) = (Some(record), false, true)
+            }
+            (Call::Snapshot(id), _) => drop(self.snapshots.insert(id, self.blocks.clone())),
+            (Call::Changes { since, range }, _) => {
+                let base = since.map_or(Some(Blocks::new()), |id| self.snapshots.get(&id).cloned());
+                let base = base.ok_or(CallError::NotReady)?;
+                let all: BTreeSet<_> = base.keys().chain(self.blocks.keys()).collect();
+                let changed = all.into_iter().filter(|lba| base.get(lba) != self.blocks.get(lba));
+                let starts = changed.map(|lba| lba * BLOCK as u64).filter(|start| range.contains(start));
+                return Ok(Reply::Changes(starts.map(|start| start..start + BLOCK as u64).collect()));
+            }
+        }
+        Ok(Reply::Done)
+    }
+
+    fn execute(&mut self, session: Session, request: &mut Request) -> Result<(), IoError> {
+        assert!(request.payload.len() <= 128 << 10, "a link takes no longer transfer");
+        let range = request.lba.0..request.lba.0 + request.blocks.0;
+        match request.operation {
+            _ if self.fault == Some(Fault::Dead) => return Err(IoError::DeviceGone),
+            _ if self.session != Some(session) => return Err(IoError::Fenced),
+            Operation::Read if self.unreadable.range(range.clone()).next().is_some() => {
+                return Err(IoError::Medium);
+            }
+            Operation::Read => {
+                self.reads += 1;
+                let parts = request.payload.buffers_mut().iter_mut().flat_map(|part| part.chunks_mut(BLOCK));
+                for (lba, block) in range.zip(parts) {
+                    block.fill(self.blocks.get(&lba).copied().unwrap_or(0));
+                }
+            }
+            _ if self.fault == Some(Fault::FailingWrites) => return Err(IoError::Medium),
+            Operation::Write { fua } => {
+                for (lba, block) in range.zip(request.payload.to_vec().chunks(BLOCK)) {
+                    if self.fault == Some(Fault::Full) && !self.blocks.contains_key(&lba) {
+                        return Err(IoError::CapacityExceeded);
+                    }
+                    self.unreadable.remove(&lba);
+                    self.blocks.insert(lba, block[0]);
+                    self.durable.extend(fua.then_some((lba, block[0])));
+                }
+            }
+            Operation::Flush => self.durable = self.blocks.clone(),
+            Operation::Unmap | Operation::WriteZeroes { .. } => {
+                self.blocks.retain(|lba, _| !range.contains(lba))
+            }
+            Operation::Compare | Operation::CompareAndWrite { .. } => return Err(IoError::Unsupported),
+        }
+        Ok(())
+    }
+}
+
+fn delay(handle: &Handle) -> Duration {
+    Duration::from_micros(100 * (1 + handle.random_u64() % 4))
+}
+
+#[derive(Clone)]
+pub(crate) struct MemoryLink {
+    pub(crate) handle: Handle,
+    pub(crate) replica: Replica,
+    pub(crate) session: Session,
+    /// Device to use in place of the replica's blocks.
+    pub(crate) device: Option<Arc<dyn BlockDevice>>,
+}
+
+impl Link for MemoryLink {
+    fn call(&self, call: Call) -> LocalFuture<Result<Reply, CallError>> {
+        let Self { handle, replica, session, .. } = self.clone();
+        Box::pin(async move {
+            handle.sleep(delay(&handle)).await;
+            let waits = || match replica.state().fault {
+                Some(Fault::SlowSnapshots) => matches!(call, Call::Snapshot(_)),
+                fault => matches!(fault, Some(Fault::Silent | Fault::HungCalls)),
+            };
+            while waits() {
+                handle.sleep(Duration::from_millis(100)).await;
+            }
+            replica.state().answer(session, call)
+        })
+    }
+
+    fn device(&self) -> LocalFuture<Result<Arc<dyn BlockDevice>, CallError>> {
+        let info = DeviceInfo::new("replica", uuid::Uuid::nil(), BlockSize::B4096, BlockCount(u64::MAX));
+        let own = Arc::new(Device { info, replica: self.replica.clone(), session: self.session });
+        Box::pin(ready(Ok(self.device.clone().unwrap_or(own))))
+    }
+
+    fn close(&self) {}
+}
+
+#[derive(Debug)]
+struct Device {
+    info: DeviceInfo,
+    replica: Replica,
+    session: Session,
+}
+
+impl BlockDevice for Device {
+    fn info(&self) -> &DeviceInfo {
+        &self.info
+    }
+
+    fn open(&self, handle: &Handle) -> Result<Box<dyn Channel>, OpenError> {
+        let (handle, replica) = (handle.clone(), self.replica.clone());
+        Ok(Box::new(DeviceChannel { handle, replica, session: self.session, queue: Vec::new() }))
+    }
+}
+
+struct DeviceChannel {
+    handle: Handle,
+    replica: Replica,
+    session: Session,
+    queue: Vec<(Instant, Request)>,
+}
+
+impl Channel for DeviceChannel {
+    fn submit(&mut self, request: Request) -> Result<(), Rejected> {
+        if self.queue.len() == QUEUE_DEPTH {
+            return Err(Rejected(request));
+        }
+        let due = self.handle.now() + delay(&self.handle);
+        self.handle.wake_at(due);
+        self.queue.push((due, request));
+        Ok(())
+    }
+
+    fn poll(&mut self, completions: &mut Vec<Completion>) -> usize {
+        let (mut state, before) = (self.replica.state(), completions.len());
+        let hangs = matches!(state.fault, Some(Fault::Silent | Fault::HungDisk));
+        for (_, mut request) in self.queue.extract_if(.., |(due, _)| !hangs && *due <= self.handle.now()) {
+            let result = state.execute(self.session, &mut request);
+            completions.push(request.complete(result));
+        }
+        completions.len() - before
+    }
+}

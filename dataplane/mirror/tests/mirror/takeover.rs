@@ -1,0 +1,110 @@
+//! Starts of mirrors after clean and unclean ends.
+
+use basalt_bdev::IoError;
+use basalt_desired::MirrorPhase;
+use basalt_ids::SetVersion;
+
+use crate::replica::Fault;
+use crate::rig::{SECOND, serving};
+
+#[test]
+fn a_stop_leaves_neither_marks_nor_leases() {
+    serving(async |rig| {
+        rig.write(0..1, 1).await;
+        let write = rig.begin_write(1, 0..1, 2);
+        rig.sleep(SECOND / 20_000).await;
+        assert!(rig.time(rig.mirror.take().unwrap().stop()).await < SECOND / 100);
+        assert_eq!((write.await, rig.read(0..1).await), (Ok(()), Err(IoError::Fenced)));
+        assert!((1..=3).all(|id| !rig.replica(id).leased));
+        rig.settle().await;
+        rig.take_over().await;
+        rig.write(0..1, 3).await;
+        rig.replica(2).fault = Some(Fault::Silent);
+        assert!(rig.time(rig.mirror.take().unwrap().stop()).await < SECOND / 2);
+    });
+}
+
+#[test]
+fn a_torn_fan_out_is_made_equal_before_it_is_read() {
+    serving(async |rig| {
+        rig.write(0..200, 1).await;
+        rig.replica(2).fault = Some(Fault::HungDisk);
+        let torn = [100, 190, 300].map(|lba| rig.begin_write(1, lba..lba + 1, 2));
+        rig.sleep(SECOND / 10).await;
+        rig.take_over().await;
+        rig.replica(2).fault = None;
+        assert_eq!(rig.read(300..301).await.unwrap(), [2]);
+        assert_eq!(rig.replica(2).blocks[&300], 2);
+        rig.settle().await;
+        assert_eq!(futures::future::join_all(torn).await, [Err(IoError::Fenced); 3]);
+        assert_eq!(rig.members(), [1, 2, 3]);
+    });
+}
+
+#[test]
+fn a_dead_member_is_not_waited_for_and_a_silent_one_until_its_deadline() {
+    serving(async |rig| {
+        rig.replica(3).fault = Some(Fault::Dead);
+        assert!(rig.time(rig.take_over()).await < SECOND / 4);
+        rig.replica(2).fault = Some(Fault::Silent);
+        assert!((3 * SECOND..4 * SECOND).contains(&rig.time(rig.take_over()).await));
+        assert_eq!(rig.members(), [1]);
+    });
+}
+
+#[test]
+fn members_that_lost_their_cache_wait_for_an_intact_one() {
+    serving(async |rig| {
+        rig.write(0..1, 1).await;
+        (1..=2).for_each(|id| rig.replica(id).lose_power());
+        rig.replica(3).fault = Some(Fault::Dead);
+        rig.start();
+        rig.sleep(6 * SECOND).await;
+        rig.replica(3).fault = None;
+        rig.until(|| rig.report().phase == MirrorPhase::Serving).await;
+        assert_eq!((rig.read(0..1).await.unwrap(), rig.members()), (vec![1], vec![3]));
+    });
+}
+
+#[test]
+fn all_members_stay_after_a_power_loss_of_all() {
+    for damaged in [false, true] {
+        serving(async move |rig| {
+            rig.write(0..4, 1).await;
+            rig.hosts[0].flush().await.unwrap();
+            rig.write(2..6, 2).await;
+            rig.replica(2).durable.extend([(2, 2), (5, 2)]);
+            for mut replica in (1..=3).map(|id| rig.replica(id)) {
+                replica.lose_power();
+                replica.damaged = replica.record.take_if(|_| damaged).is_some();
+            }
+            rig.replica(1).unreadable.insert(0);
+            rig.take_over().await;
+            rig.settle().await;
+            assert_eq!((rig.read(0..2).await.unwrap(), rig.members().len()), (vec![1, 1], 3));
+        });
+    }
+}
+
+#[test]
+fn a_blank_member_is_dropped() {
+    serving(async |rig| {
+        rig.write(0..1, 1).await;
+        rig.settle().await;
+        *rig.replica(1) = Default::default();
+        rig.take_over().await;
+        assert_eq!((rig.read(0..1).await.unwrap(), rig.rebuild(1).await), (vec![1], 1));
+    });
+}
+
+#[test]
+fn an_outdated_order_is_never_served() {
+    serving(async |rig| {
+        rig.replica(2).record.as_mut().unwrap().set_version = SetVersion(2);
+        rig.start();
+        rig.sleep(15 * SECOND).await;
+        assert_eq!((rig.report().phase, rig.report().failures.len()), (MirrorPhase::Fencing, 1));
+        rig.replica(2).session.as_mut().unwrap().epoch.counter += 1;
+        rig.until(|| rig.report().phase == MirrorPhase::NeedsEpoch).await;
+    });
+}
