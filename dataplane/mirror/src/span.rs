@@ -4,7 +4,7 @@ use std::ops::Range;
 
 /// Unit of locks and repairs in bytes: the largest block of a member.
 pub(crate) const PAGE_BYTES: u64 = 4096;
-/// Largest read or write that a link takes, in bytes. Longer ones are sent in pieces.
+/// Largest read or write that is sent to a replica, in bytes. Longer ones go in pieces.
 pub(crate) const TRANSFER_BYTES_MAX: u64 = 128 << 10;
 
 /// Range of bytes of the volume.
@@ -39,7 +39,7 @@ impl Span {
         })
     }
 
-    /// Cuts the span into what a link takes.
+    /// Cuts the span into transfers.
     pub(crate) fn transfers(self) -> impl Iterator<Item = Self> {
         self.pieces(if self.bytes() <= TRANSFER_BYTES_MAX { u64::MAX } else { TRANSFER_BYTES_MAX })
     }

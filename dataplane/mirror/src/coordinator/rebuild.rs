@@ -97,7 +97,9 @@ impl Coordinator {
                 );
                 self.note_failure(replica, reason);
             }
-            if self.state.borrow().log.missed.get(&replica)?.is_empty() {
+            // Growth waits for members only.
+            let has_grown = session.peer.device.info().bytes() >= self.state.borrow().order.served_size;
+            if self.state.borrow().log.missed.get(&replica)?.is_empty() && has_grown {
                 return self.count(session);
             }
             unless(self.until(|_| !session.is_live()), self.back_off(failures, RETRY_FIRST, REPEAT_MAX))

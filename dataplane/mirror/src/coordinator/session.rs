@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use basalt_clock::Instant;
+use basalt_clock::{Instant, planted};
 use basalt_ids::ReplicaId;
 use basalt_replica_wire::{Call, CallError, Link, Raised, Reply, Session};
 use futures::future::join_all;
@@ -101,12 +101,11 @@ impl Coordinator {
     /// Tells the queues when the first lease of a replica that counts runs out.
     pub(super) fn publish_lease(&self) {
         let state = self.state.borrow();
-        // A replica that counts and has no session stops requests by the roster.
-        let ends = state
-            .counting
-            .keys()
-            .filter_map(|id| state.sessions.get(id))
-            .map(|session| session.lease_end.get());
+        // The end must not move forward when a replica fails: a queue may have read the roster just before.
+        let sessions = state.counting.keys().map(|id| state.sessions.get(id));
+        let sessions =
+            sessions.filter(|session| session.is_some() || !planted!("mirror-acknowledge-before-commit"));
+        let ends = sessions.map(|session| session.map_or(Instant::ORIGIN, |session| session.lease_end.get()));
         let former = self.shared.lease_end.swap(ends.min().map_or(0, Instant::as_nanos), SeqCst);
         self.shared.progress.notify();
         if former <= self.handle.now().as_nanos() {

@@ -129,13 +129,14 @@ impl Coordinator {
         if !planted!("mirror-no-resync") {
             self.shared.unequal.store(&state.log.dirty);
         }
-        let was_used = |raised: &Raised| raised.record.is_some() || raised.damaged;
+        // A damaged record may stand for lost data in any region. A blank member ranks lower still.
+        let rank = |raised: &Raised| (raised.record.is_some(), raised.damaged);
         let is_intact = |raised: &Raised| raised.record.is_some() && raised.intact;
-        let any_used = answers.iter().any(|(_, raised)| was_used(raised));
+        let best = answers.iter().map(|(_, raised)| rank(raised)).max();
         let needs_intact = !state.log.dirty.is_empty() && answers.iter().any(|(_, raised)| is_intact(raised));
         for session in sessions {
-            if any_used && !was_used(&session.raised) {
-                self.shared.fail(&session.peer, "the replica has no member record".into());
+            if Some(rank(&session.raised)) < best {
+                self.shared.fail(&session.peer, "the replica's member record is missing or damaged".into());
             } else if needs_intact && !is_intact(&session.raised) && !planted!("mirror-boot-id-ignored") {
                 self.shared
                     .fail(&session.peer, "the replica restarted and may have lost cached writes".into());

@@ -4,7 +4,7 @@ use basalt_bdev::IoError;
 use basalt_desired::MirrorPhase;
 use basalt_ids::SetVersion;
 
-use crate::replica::Fault;
+use crate::replica::{Fault, State};
 use crate::rig::{SECOND, serving};
 
 #[test]
@@ -87,13 +87,15 @@ fn all_members_stay_after_a_power_loss_of_all() {
 }
 
 #[test]
-fn a_blank_member_is_dropped() {
+fn a_blank_or_damaged_member_is_dropped() {
     serving(async |rig| {
         rig.write(0..1, 1).await;
-        rig.settle().await;
-        *rig.replica(1) = Default::default();
-        rig.take_over().await;
-        assert_eq!((rig.read(0..1).await.unwrap(), rig.rebuild(1).await), (vec![1], 1));
+        for damaged in [false, true] {
+            rig.settle().await;
+            *rig.replica(1) = State { damaged, ..State::default() };
+            rig.take_over().await;
+            assert_eq!((rig.read(0..1).await.unwrap(), rig.rebuild(1).await), (vec![1], 1));
+        }
     });
 }
 
