@@ -19,8 +19,8 @@ use basalt_nvmf_host::{HostOptions, Swap};
 use basalt_nvmf_target::{
     AllowedHosts, ListenerAddress, NamespaceIdentity, Nsid, SubsystemConfig, Target, TargetOptions,
 };
-use basalt_nvmf_tcp::host::blocking::{BlockingError, Session, discover, load};
-use basalt_nvmf_tcp::host::{Load, LoadFailure, TcpHostOptions, Work};
+use basalt_nvmf_tcp::host::blocking::{BlockingError, Session, discover, load, load_paths};
+use basalt_nvmf_tcp::host::{Load, LoadFailure, MultipathOptions, TcpHostOptions, Work};
 use basalt_nvmf_tcp::{TcpTarget, TcpTargetOptions};
 use basalt_nvmf_transport::{ControllerIdRange, HostId, Nqn};
 use basalt_reactor::{Polling, ReactorOptions, ReactorThread, start};
@@ -56,6 +56,28 @@ fn target() -> Arc<Target> {
     let identity = NamespaceIdentity { uuid: [1; 16], nguid: [1; 16] };
     target.add_namespace(&nqn, Nsid(1), identity, device, AnaState::Optimized).unwrap();
     target
+}
+
+#[test]
+fn sessions_and_loads_use_the_path_that_serves() {
+    let (serving, standby) = (target(), target());
+    let ends = [&standby, &serving, &serving].map(serve_more);
+    let (host, paths) = (&ends[0].1.host, ends.each_ref().map(|(_, options)| options.address));
+    standby.set_ana(&host.subsystem, Nsid(1), AnaState::Inaccessible).unwrap();
+    let options = MultipathOptions::new(host.clone(), paths[..2].to_vec());
+    for work in [Work::Fill, Work::Check] {
+        let work = Load { queues: 2, region: Some(1 << 20), ..Load::new(1, work) };
+        let report = load_paths(&options, &work, None, Polling::default(), |_| {}).unwrap();
+        assert_eq!((report.commands, report.failed, report.corrupt), (256, 0, 0));
+    }
+    let session = Session::connect_paths(&options).unwrap();
+    session.write(1, 0, &[7; 4096]).unwrap();
+    session.set_paths(&paths[2..]).unwrap();
+    assert_eq!((session.read(1, 0, 1).unwrap(), session.active()), (vec![7; 4096], Some(paths[2])));
+    for target in [&serving, &standby] {
+        target.remove_subsystem(&host.subsystem).unwrap();
+    }
+    assert!(matches!(Session::connect_paths(&options), Err(BlockingError::NoPath(_))));
 }
 
 #[test]

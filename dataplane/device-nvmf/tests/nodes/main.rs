@@ -1,0 +1,7 @@
+//! NVMe/TCP between simulated nodes: links to a member, and hosts that follow a takeover.
+
+#![allow(clippy::unwrap_used, reason = "helpers of tests")]
+
+mod link;
+mod scene;
+mod takeover;
