@@ -19,6 +19,10 @@ const CONTROLLERS: &str = "/sys/class/nvme";
 const DISKS: &str = "/sys/block";
 /// Time for a target to accept a TCP connection. A slower path counts as down, and is tried again later.
 const REACH_TIME_MAX: Duration = Duration::from_secs(3);
+/// Keep alive timeout of a volume's only path.
+const KEEP_ALIVE_S: u8 = 10;
+/// Keep alive timeout of one of several paths. Linux leaves requests with a silent target until a keep alive fails, whatever the others say.
+const MULTIPATH_KEEP_ALIVE_S: u8 = 5;
 
 /// Returns the reason why this kernel cannot attach by nvme-tcp, if there is one.
 pub(super) fn obstacle() -> Option<&'static str> {
@@ -43,9 +47,10 @@ pub(super) fn attach(record: &Record, paths: &[SocketAddr], io_queues: u16) -> R
 /// Connects the missing paths, then removes the others. Make before break: the device would go with its last path.
 pub(super) fn set_paths(record: &Record, paths: &[SocketAddr], io_queues: u16) -> Result<()> {
     let present: Vec<_> = controllers(record)?.iter().filter_map(Controller::address).collect();
+    let keep_alive_s = if paths.len() > 1 { MULTIPATH_KEEP_ALIVE_S } else { KEEP_ALIVE_S };
     let mut outcome = Ok(());
     for path in paths.iter().filter(|path| !present.contains(path)) {
-        outcome = outcome.and(connect(record, *path, io_queues).map_err(|error| {
+        outcome = outcome.and(connect(record, *path, io_queues, keep_alive_s).map_err(|error| {
             Status::unavailable(format!(
                 "cannot connect to {path} ({error}): check `kubectl get bv {}`, the network and the node's kernel log",
                 record.volume
@@ -80,9 +85,9 @@ pub(super) fn device(record: &Record) -> Result<Option<PathBuf>> {
     Ok(disks.map(|name| Path::new("/dev").join(name)).find(|device| device.exists()))
 }
 
-/// Returns true if a path is connected.
+/// Returns true if a path is connected that is no standby.
 pub(super) fn is_live(record: &Record) -> Result<bool> {
-    Ok(controllers(record)?.iter().any(Controller::is_live))
+    Ok(controllers(record)?.iter().any(|controller| controller.is_live() && !controller.is_standby()))
 }
 
 /// Writes an attribute of each of the volume's controllers.
@@ -90,7 +95,7 @@ pub(super) fn set(record: &Record, name: &str, value: &str) -> Result<()> {
     controllers(record)?.iter().try_for_each(|controller| controller.set(name, value))
 }
 
-fn connect(record: &Record, path: SocketAddr, io_queues: u16) -> io::Result<()> {
+fn connect(record: &Record, path: SocketAddr, io_queues: u16, keep_alive_s: u8) -> io::Result<()> {
     let Record { nqn, host_nqn, host_id, .. } = record;
     if nqn.contains(',') || host_nqn.contains(',') {
         return Err(io::Error::other("Linux takes no NQN with a comma"));
@@ -99,7 +104,7 @@ fn connect(record: &Record, path: SocketAddr, io_queues: u16) -> io::Result<()> 
     TcpStream::connect_timeout(&path, REACH_TIME_MAX)?;
     let options = format!(
         "transport=tcp,traddr={},trsvcid={},nqn={nqn},hostnqn={host_nqn},hostid={host_id},\
-         nr_io_queues={io_queues},keep_alive_tmo=10,reconnect_delay=1,ctrl_loss_tmo=-1",
+         nr_io_queues={io_queues},keep_alive_tmo={keep_alive_s},reconnect_delay=1,ctrl_loss_tmo=-1",
         path.ip(),
         path.port()
     );
@@ -116,6 +121,12 @@ impl Controller {
 
     fn is_live(&self) -> bool {
         attribute(&self.0, "state") == "live"
+    }
+
+    /// Each namespace has a folder with its state on this path (`ana_state_show` in `multipath.c`).
+    fn is_standby(&self) -> bool {
+        let is_inaccessible = |name: &String| attribute(&self.0.join(name), "ana_state") == "inaccessible";
+        names_in(&self.0).is_ok_and(|names| names.iter().any(is_inaccessible))
     }
 
     fn has_namespace(&self) -> bool {
@@ -151,6 +162,17 @@ fn parse_address(text: &str) -> Option<SocketAddr> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_inaccessible_path_is_a_standby() {
+        let folder = tempfile::tempdir().unwrap();
+        let namespace = folder.path().join("nvme0c1n1");
+        fs::create_dir(&namespace).unwrap();
+        for (state, is_standby) in [("optimized\n", false), ("inaccessible\n", true)] {
+            fs::write(namespace.join("ana_state"), state).unwrap();
+            assert_eq!(Controller(folder.path().to_owned()).is_standby(), is_standby);
+        }
+    }
 
     #[test]
     fn only_the_address_of_the_target_is_read() {
