@@ -6,7 +6,7 @@ use anyhow::{Context, bail};
 use basalt_nvme_wire::Status;
 use basalt_nvmf_host::{BringupError, HostOptions, NamespaceFacts};
 use basalt_nvmf_tcp::host::{
-    Load, LoadFailure, LoadReport, Progress, TcpHostOptions, Work,
+    Load, LoadFailure, LoadReport, MultipathOptions, Progress, Work,
     blocking::{self, BlockingError, Session},
     pattern,
 };
@@ -36,9 +36,9 @@ pub(crate) struct TargetArguments {
     /// The volume, as the control plane knows it
     #[arg(required_unless_present = "address", conflicts_with_all = ["address", "nqn"])]
     volume: Option<String>,
-    /// Address of the volume's target, without asking the control plane
+    /// Address of the volume's target, without asking the control plane; repeat it for each path
     #[arg(long, requires = "nqn", value_name = "IP:PORT")]
-    address: Option<SocketAddr>,
+    address: Vec<SocketAddr>,
     /// The volume's NQN, with --address
     #[arg(long, requires = "address")]
     nqn: Option<String>,
@@ -98,21 +98,23 @@ pub(crate) struct VerifyArguments {
 /// A volume that can be connected to.
 pub(crate) struct Target {
     name: String,
-    options: TcpHostOptions,
+    /// Settings with at least one path. A single one is not reconnected.
+    options: MultipathOptions,
 }
 
 /// Finds the volume, asking the control plane when it was named.
 pub(crate) async fn target(arguments: &TargetArguments, settings: &Settings) -> anyhow::Result<Target> {
-    let (name, address, nqn) = match (&arguments.volume, arguments.address, &arguments.nqn) {
+    let (name, paths, nqn) = match (&arguments.volume, &arguments.nqn) {
         (Some(name), ..) => {
             let volume = cluster::volume(&settings.client()?, name).await?;
-            let address = cluster::address(&volume);
-            let address = address.with_context(|| {
-                format!("volume {name} is {} and has no path yet", cluster::phase(&volume.state))
-            })?;
-            (name.clone(), address.parse()?, volume.identity.nqn)
+            let paths = volume.observed.iter().flat_map(|observed| &observed.paths);
+            let paths: Vec<_> = paths.map(|path| path.address).collect();
+            if paths.is_empty() {
+                bail!("volume {name} is {} and has no path yet", cluster::phase(&volume.state));
+            }
+            (name.clone(), paths, volume.identity.nqn)
         }
-        (None, Some(address), Some(nqn)) => (nqn.clone(), address, nqn.clone()),
+        (None, Some(nqn)) => (nqn.clone(), arguments.address.clone(), nqn.clone()),
         (None, ..) => bail!("name a volume, or give --address and --nqn"),
     };
     let host = HostOptions::new(
@@ -121,7 +123,7 @@ pub(crate) async fn target(arguments: &TargetArguments, settings: &Settings) -> 
         HostId(*uuid::Uuid::new_v4().as_bytes()),
     );
     let digests = basalt_nvme_wire::pdu::Digests { header: arguments.digests, data: arguments.digests };
-    Ok(Target { name, options: TcpHostOptions { address, host, digests } })
+    Ok(Target { name, options: MultipathOptions { digests, ..MultipathOptions::new(host, paths) } })
 }
 
 /// Measures a volume.
@@ -153,7 +155,11 @@ pub(crate) fn verify(
     format: Format,
 ) -> anyhow::Result<ExitCode> {
     let writes = !arguments.check_only;
-    let session = Session::connect(&target.options).map_err(|error| explained(error, target))?;
+    let session = match target.options.paths[..] {
+        [address] => Session::connect(&target.options.at(address)),
+        _ => Session::connect_paths(&target.options),
+    };
+    let session = session.map_err(|error| explained(error, target))?;
     let size = region(&session, target, arguments.size)?;
     let full = writes && !arguments.overwrite && holds_data(&session, size, arguments.seed)?;
     session.disconnect()?;
@@ -197,13 +203,17 @@ pub(crate) fn verify(
 }
 
 fn run(target: &Target, load: &Load, progress: impl FnMut(Progress)) -> anyhow::Result<LoadReport> {
-    blocking::load(&target.options, load, None, Polling::default(), progress)
-        .map_err(|error| explained(error, target))
+    let report = match target.options.paths[..] {
+        [address] => blocking::load(&target.options.at(address), load, None, Polling::default(), progress),
+        _ => blocking::load_paths(&target.options, load, None, Polling::default(), progress),
+    };
+    report.map_err(|error| explained(error, target))
 }
 
 /// An error with the volume that it is about.
 fn explained(error: BlockingError, target: &Target) -> anyhow::Error {
-    let whom = format!("volume {} at {}", target.name, target.options.address);
+    let paths: Vec<_> = target.options.paths.iter().map(ToString::to_string).collect();
+    let whom = format!("volume {} at {}", target.name, paths.join(", "));
     match &error {
         BlockingError::Bringup(BringupError::Connect(refusal))
             if refusal.status.bare() == Status::CONNECT_INVALID_HOST =>
@@ -315,7 +325,7 @@ fn show(target: &Target, reports: &[(&'static str, LoadReport)], format: Format)
     if format == Format::Json {
         let passes = reports.iter().map(|(pass, report)| document(pass, report)).collect::<Vec<_>>();
         return print_json(
-            &json!({ "volume": target.name, "address": target.options.address, "passes": passes }),
+            &json!({ "volume": target.name, "address": target.options.paths.first(), "passes": passes }),
         );
     }
     let mut shown = table(["pass", "commands", "iops", "bandwidth", "mean", "p50", "p90", "p99", "p99.9"]);
