@@ -6,11 +6,13 @@ mod support;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use basalt_bdev::{BlockDevice, IoError};
+use basalt_bdev::{BlockDevice, BlockSize, IoError};
+use basalt_ids::{ReplicaId, SetVersion};
 use basalt_lvol::id::{Epoch, Generation, PurgeOrder, Revision};
-use basalt_lvol::layout::{SLOT_OFFSETS, Superblock, SuperblockError};
-use basalt_lvol::{DiskRefusal, ImportError, Pool, PoolHealth, VolumeStatus};
+use basalt_lvol::layout::{SLOT_OFFSETS, StoredRecord, Superblock, SuperblockError};
+use basalt_lvol::{DiskRefusal, ImportError, Pool, PoolHealth, VolumeStatus, inspect};
 use basalt_reactor::Handle;
+use basalt_replica_wire::{MemberRecord, Session};
 use support::{
     Bytes, CLUSTER, MIB, create, flip, named_all, page_of_volume, ram, run, snapshot, thin, volume, volume_id,
 };
@@ -95,6 +97,49 @@ async fn deleted(handle: Handle, pool: Pool) {
     pool.trash_volume(volume_id(3), Generation(11), PurgeOrder(700)).await.unwrap();
     pool.trash_volume(volume_id(2), Generation(11), PurgeOrder(40)).await.unwrap();
     Bytes::open(&handle, &*first).write(MIB, &[4; PAGE]).await.unwrap();
+}
+
+const SESSION: Session = Session { epoch: Epoch { incarnation: 1, counter: 6 }, mirror: 0xabcd, number: 3 };
+
+fn stored(pool: &Pool, version: u64) -> StoredRecord {
+    let record = MemberRecord {
+        set_version: SetVersion(version),
+        members: [1, 2].map(ReplicaId).into(),
+        region_shift: 22,
+        dirty: [0, 4095].into_iter().collect(),
+        missed: [(ReplicaId(3), [70].into_iter().collect())].into(),
+    };
+    StoredRecord { boot: pool.boot_id(), record: Some(record) }
+}
+
+/// Makes a replica with a session and two stores.
+async fn replica(_: Handle, pool: Pool) {
+    pool.create_volume(thin(1, 2 * MIB)).await.unwrap();
+    pool.make_replica(volume_id(1), ReplicaId(2), BlockSize::B4096).await.unwrap();
+    pool.begin_session(volume_id(1), SESSION).await.unwrap();
+    for version in [4, 5] {
+        pool.store_member_record(volume_id(1), stored(&pool, version)).await.unwrap();
+    }
+}
+
+#[test]
+fn a_replica_is_still_read() {
+    let image = golden("v1-replica.pages", replica);
+    assert_eq!(image[16 + 32], 2, "the ro-compat bit keeps older programs from writing");
+    run(6, |handle| async move {
+        let disks = disks_of(&handle, &image, DISKS).await;
+        let mut found = inspect(&handle, named_all(&disks)).await.unwrap();
+        let detail = found.volumes.remove(0).detail.unwrap();
+        assert_eq!((detail.set_version, detail.in_sync, found.findings.len()), (5, true, 0));
+        let shown = "replica 2 served in blocks of 4096, in-sync set [1, 2], dirty regions: 2";
+        assert_eq!(detail.replica.unwrap().to_string(), shown);
+        let pool = Pool::import(&handle, CLUSTER, named_all(&disks)).await.unwrap();
+        let membership = pool.make_replica(volume_id(1), ReplicaId(2), BlockSize::B4096).await.unwrap();
+        assert_eq!(
+            (membership.session, pool.member_record(volume_id(1))),
+            (Some(SESSION), Some(stored(&pool, 5)))
+        );
+    });
 }
 
 #[test]
