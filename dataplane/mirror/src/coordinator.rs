@@ -40,6 +40,8 @@ const STOP_STEP: Duration = Duration::from_millis(200);
 /// First and longest delay between attempts at a call.
 const RETRY_FIRST: Duration = Duration::from_millis(20);
 const RETRY_MAX: Duration = Duration::from_secs(1);
+/// Most snapshots that are remembered as taken. Beyond it those that are not ordered count as deleted.
+const SNAPSHOTS_REMEMBERED: usize = 256;
 
 pub(crate) struct Coordinator {
     handle: Handle,
@@ -134,6 +136,7 @@ impl Coordinator {
             Phase::Draining | Phase::Ended => MirrorPhase::NeedsEpoch,
         };
         let mut report = MirrorReport { phase, ..self.state.borrow().report.clone() };
+        report.snapshots.retain(|id, _| self.state.borrow().order.snapshots_to_take.contains(id));
         report.request.take_if(|_| phase == MirrorPhase::NeedsEpoch);
         report
     }
@@ -196,7 +199,12 @@ impl Coordinator {
             let exists = |id: &ReplicaId| order.replicas.iter().any(|replica| replica.id == *id);
             log.missed.retain(|id, _| exists(id));
             report.failures.retain(|id, _| exists(id));
-            report.snapshots.retain(|id, _| order.snapshots_to_take.contains(id));
+            // Orders leave a snapshot out while the volume grows, and its report may still commit.
+            let has_room = report.snapshots.len() <= SNAPSHOTS_REMEMBERED;
+            let is_committed = |id: &_| order.snapshots.iter().any(|(committed, _)| committed == id);
+            report
+                .snapshots
+                .retain(|id, _| order.snapshots_to_take.contains(id) || (has_room && !is_committed(id)));
             report.request.take_if(|request| request.from < order.set_version);
         });
         let state = self.state.borrow();

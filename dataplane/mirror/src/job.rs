@@ -18,7 +18,7 @@ use basalt_replica_wire::Call;
 use crate::queue::{Outcome, Queue};
 use crate::range_lock::Claim;
 use crate::shared::{Phase, Roster, Seats, Shared, each};
-use crate::span::{Span, TRANSFER_BYTES_MAX};
+use crate::span::Span;
 
 /// Bytes that an unmap or a write of zeroes locks and sends at a time. A member may have to write them all within its deadline.
 const CLEAR_BYTES_MAX: u64 = 32 << 20;
@@ -135,10 +135,7 @@ impl Job {
         }
         if operation.modifies() {
             let write = Operation::Write { fua: operation.forces() && !planted!("mirror-fua-ignored") };
-            for piece in span.transfers() {
-                let part = data.slice(data.len() - span.len() + span.locate(piece).start, piece.len());
-                self.modify(write, piece, Some(&part)).await?;
-            }
+            self.modify(write, span, Some(&data.slice(data.len() - span.len(), span.len()))).await?;
         }
         Ok(())
     }
@@ -200,9 +197,7 @@ impl Job {
     /// Reads a locked span into `payload`, or into new memory if that is empty.
     async fn read(&self, span: Span, payload: &mut Payload) -> Result<(), IoError> {
         let mut unreadable = 0;
-        if span.bytes() <= TRANSFER_BYTES_MAX
-            && (!self.is_unequal(span) || planted!("mirror-read-before-resync"))
-        {
+        if !self.is_unequal(span) || planted!("mirror-read-before-resync") {
             let seat = self.queue.reader(Seats::MAX).ok_or(IoError::Fenced)?;
             let outcome = self.read_from(seat, span, mem::take(payload)).await;
             (*payload, unreadable) = (outcome.payload, outcome.refused);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::span::TRANSFER_BYTES_MAX;
+use crate::span::SEGMENT_BYTES_MAX;
 
 /// Timer ticks of a deadline. A pause of the target's own process is one tick however long it lasts, so no member is blamed for it.
 pub(crate) const DEADLINE_TICKS: u8 = 8;
@@ -29,7 +29,7 @@ impl Default for MirrorSettings {
             intact_wait: Duration::from_secs(10),
             idle: Duration::from_secs(5),
             region_bytes_min: 4 << 20,
-            segment_bytes: TRANSFER_BYTES_MAX,
+            segment_bytes: SEGMENT_BYTES_MAX,
         }
     }
 }

@@ -4,8 +4,8 @@ use std::ops::Range;
 
 /// Unit of locks and repairs in bytes: the largest block of a member.
 pub(crate) const PAGE_BYTES: u64 = 4096;
-/// Largest read or write that is sent to a replica, in bytes. Longer ones go in pieces.
-pub(crate) const TRANSFER_BYTES_MAX: u64 = 128 << 10;
+/// Most bytes that a copy between replicas holds in one buffer.
+pub(crate) const SEGMENT_BYTES_MAX: u64 = 128 << 10;
 
 /// Range of bytes of the volume.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -37,11 +37,6 @@ impl Span {
             at = (start - start % unit).saturating_add(unit).min(self.end);
             (start < at).then_some(Self { start, end: at })
         })
-    }
-
-    /// Cuts the span into transfers.
-    pub(crate) fn transfers(self) -> impl Iterator<Item = Self> {
-        self.pieces(if self.bytes() <= TRANSFER_BYTES_MAX { u64::MAX } else { TRANSFER_BYTES_MAX })
     }
 }
 

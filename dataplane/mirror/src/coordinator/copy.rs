@@ -15,7 +15,7 @@ use tracing::{debug, warn};
 
 use super::session::OpenSession;
 use super::{Coordinator, RETRY_FIRST, State};
-use crate::span::{PAGE_BYTES, Span, TRANSFER_BYTES_MAX, merged};
+use crate::span::{PAGE_BYTES, SEGMENT_BYTES_MAX, Span, merged};
 
 /// Segments of one pass that are under way while no host is busy.
 const PIPELINE_DEPTH: usize = 16;
@@ -93,7 +93,7 @@ impl Pass<'_> {
     async fn run(&mut self) -> u64 {
         let shared = &self.mirror.shared;
         let segment_bytes =
-            shared.settings.segment_bytes.clamp(1, TRANSFER_BYTES_MAX).next_multiple_of(PAGE_BYTES);
+            shared.settings.segment_bytes.clamp(1, SEGMENT_BYTES_MAX).next_multiple_of(PAGE_BYTES);
         let runs = shared.geometry().spans(&self.left(&self.mirror.state.borrow()));
         for window in runs.into_iter().flat_map(|run| run.pieces(WINDOW_BYTES)) {
             let Some(changes) = self.changes(window).await else { return window.start };
@@ -250,6 +250,9 @@ impl Pass<'_> {
                     let percent = (done_bytes * 100).checked_div(total_bytes.into()).unwrap_or(100);
                     state.report.rebuilds.insert(session.replica, u8::try_from(percent).unwrap_or(100));
                     state.log.missed.insert(session.replica, left);
+                    if self.failed.is_empty() {
+                        state.report.failures.remove(&session.replica);
+                    }
                 }
             }
         });

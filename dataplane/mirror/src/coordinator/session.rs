@@ -56,7 +56,10 @@ impl Coordinator {
                 let session = Rc::new(session);
                 self.change(|state| {
                     state.sessions_open += 1;
-                    state.report.failures.remove(&replica);
+                    // The failure of a replica under rebuild stands until a copy succeeds.
+                    if state.members().contains(&replica) {
+                        state.report.failures.remove(&replica);
+                    }
                 });
                 drop(self.handle.spawn(Rc::clone(self).hold_lease(Rc::clone(&session))));
                 Ok(session)

@@ -8,7 +8,7 @@ use basalt_dma::{Lent, Payload};
 
 use super::{Job, POOL_FULL, bytes};
 use crate::shared::{Seats, each};
-use crate::span::{PAGE_BYTES, Span, merged};
+use crate::span::{PAGE_BYTES, SEGMENT_BYTES_MAX, Span, merged};
 
 /// Unit in which copied zeroes become holes: a piece of a pool's default extent.
 const HOLE_BYTES: u64 = 64 << 10;
@@ -48,7 +48,7 @@ impl Job {
         payload: &mut Payload,
     ) -> Result<(), IoError> {
         let mut whole = self.buffer(span.len());
-        for piece in span.transfers() {
+        for piece in span.pieces(SEGMENT_BYTES_MAX) {
             let suspect = if self.is_unequal(piece) { Seats::MAX } else { 0 };
             let data = self.equalize(piece, Repair { preferred: 0, suspect, unreadable }).await?;
             data.copy_to(0, &mut whole[span.locate(piece)]);
@@ -72,7 +72,7 @@ impl Job {
         if self.expel(full & !members, POOL_FULL) && full & members == 0 {
             return Ok(());
         }
-        for piece in span.transfers().filter(|_| !planted!("mirror-refused-write-stays")) {
+        for piece in span.pieces(SEGMENT_BYTES_MAX).filter(|_| !planted!("mirror-refused-write-stays")) {
             if self
                 .equalize(piece, Repair { preferred: full, suspect: Seats::MAX, unreadable: 0 })
                 .await

@@ -95,6 +95,7 @@ fn long_and_scattered_requests_keep_their_order() {
         let parts =
             |first| Payload::Scattered(vec![filled(first..first + 30), filled(first + 30..first + 70)]);
         rig.hosts[0].write(Lba(5), BlockCount(70), parts(1), false).await.unwrap();
+        rig.replica(1).unreadable.insert(40);
         let read = rig.hosts[0].run(Request::read(0, Lba(5), BlockCount(70), parts(100))).await;
         assert!(read.result.is_ok() && read.payload.to_vec() == parts(1).to_vec());
         rig.hosts[0].unmap(Lba(6), BlockCount(BLOCKS - 6)).await.unwrap();
@@ -174,6 +175,11 @@ fn a_slow_snapshot_is_aborted_and_taken_again() {
         assert!((SECOND..2 * SECOND).contains(&rig.time(rig.write(0..1, 1)).await));
         rig.replica(2).fault = None;
         rig.until(|| rig.report().snapshots.contains_key(&id)).await;
+        // A gap in the orders must not have it taken a third time.
+        rig.order(|order| order.snapshots_to_take.clear());
+        rig.write(1..2, 1).await;
+        rig.order(|order| order.snapshots_to_take = vec![id]);
+        rig.sleep(SECOND).await;
         assert!((1..=3).all(|replica| rig.replica(replica).snapshots[&id].len() == 1));
     });
 }

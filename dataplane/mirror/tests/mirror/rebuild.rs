@@ -137,6 +137,8 @@ fn a_replica_that_keeps_failing_is_tried_ever_less() {
         rig.set_role(2, ReplicaRole::Rebuilding);
         rig.sleep(15 * SECOND).await;
         assert!((4..=7).contains(&rig.replica(2).fences));
-        assert!(rig.report().failures[&ReplicaId(2)].contains("full"));
+        rig.replica(2).fault = Some(Fault::HungDisk);
+        rig.until(|| rig.replica(2).leased).await;
+        assert!(rig.report().failures[&ReplicaId(2)].contains("full"), "a session alone is no success");
     });
 }

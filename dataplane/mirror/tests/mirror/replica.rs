@@ -95,7 +95,6 @@ impl State {
     }
 
     fn execute(&mut self, session: Session, request: &mut Request) -> Result<(), IoError> {
-        assert!(request.payload.len() <= 128 << 10, "a link takes no longer transfer");
         let range = request.lba.0..request.lba.0 + request.blocks.0;
         match request.operation {
             _ if self.fault == Some(Fault::Dead) => return Err(IoError::DeviceGone),
