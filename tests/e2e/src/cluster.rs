@@ -23,10 +23,20 @@ pub struct Cluster {
     state: PathBuf,
     kubeconfig: PathBuf,
     kubectl: PathBuf,
-    /// True if the apiserver was not started by `up`.
-    foreign: bool,
+    origin: Origin,
     /// Lines that `up` wrote on its standard output.
     announced: Vec<String>,
+}
+
+/// Starter of a cluster's processes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Origin {
+    /// `up`, for all of them.
+    Up,
+    /// `up`, for all but the apiserver.
+    UpOnApiserver,
+    /// The test, which also ends them.
+    Test,
 }
 
 impl Cluster {
@@ -35,7 +45,7 @@ impl Cluster {
     /// # Errors
     /// [`Error::Failed`] with the output of `up`.
     pub fn up(state: &Path) -> Result<Self, Error> {
-        Self::new(state, state.join("kube/kubeconfig"), false)
+        Self::new(state, &state.join("kube/kubeconfig"), Origin::Up)
     }
 
     /// Brings a cluster up on an apiserver that runs already.
@@ -43,13 +53,19 @@ impl Cluster {
     /// # Errors
     /// As [`Cluster::up`].
     pub fn up_on(state: &Path, kubeconfig: &Path) -> Result<Self, Error> {
-        Self::new(state, kubeconfig.to_owned(), true)
+        Self::new(state, kubeconfig, Origin::UpOnApiserver)
     }
 
-    fn new(state: &Path, kubeconfig: PathBuf, foreign: bool) -> Result<Self, Error> {
+    /// Returns the commands for a cluster whose processes the test runs itself.
+    pub(crate) fn at(state: &Path, kubeconfig: &Path) -> Result<Self, Error> {
         let kubectl = Binary::ensure(&mut |_| ())?.kubectl();
-        let mut cluster =
-            Self { state: state.to_owned(), kubeconfig, kubectl, foreign, announced: Vec::new() };
+        let (state, kubeconfig) = (state.to_owned(), kubeconfig.to_owned());
+        Ok(Self { state, kubeconfig, kubectl, origin: Origin::Test, announced: Vec::new() })
+    }
+
+    fn new(state: &Path, kubeconfig: &Path, origin: Origin) -> Result<Self, Error> {
+        let mut cluster = Self::at(state, kubeconfig)?;
+        cluster.origin = origin;
         let output = cluster.start()?;
         cluster.announced = String::from_utf8_lossy(&output).lines().map(str::to_owned).collect();
         Ok(cluster)
@@ -58,7 +74,7 @@ impl Cluster {
     fn start(&self) -> Result<Vec<u8>, Error> {
         let kubeconfig = format!("--kubeconfig={}", self.kubeconfig.display());
         let mut args = vec!["up", "--detach"];
-        if self.foreign {
+        if self.origin == Origin::UpOnApiserver {
             args.push(&kubeconfig);
         }
         self.xtask(&args)
@@ -238,7 +254,7 @@ impl Cluster {
         let program = std::env::var_os(XTASK_ENV).ok_or(Error::NoPrograms)?;
         let mut command = Command::new(program);
         command.args(args).arg("--state-dir").arg(&self.state);
-        if self.foreign {
+        if self.origin == Origin::UpOnApiserver {
             // An existing cluster comes with its kubectl.
             let ours = self.kubectl.parent().map(Path::to_owned);
             let path = std::env::var_os("PATH").unwrap_or_default();
@@ -255,7 +271,9 @@ impl Cluster {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        if let Err(error) = self.xtask(&["down", "--wipe"]) {
+        if self.origin != Origin::Test
+            && let Err(error) = self.xtask(&["down", "--wipe"])
+        {
             eprintln!("the cluster cannot be stopped: {error}");
         }
     }

@@ -7,7 +7,9 @@
 
 pub mod cluster;
 pub mod dashboards;
+pub mod fabric;
 pub mod guest;
+pub mod harness;
 pub mod http;
 pub mod mounts;
 pub mod packages;

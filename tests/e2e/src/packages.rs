@@ -19,6 +19,12 @@ pub const ODD_DISKS: &[Requirement] = &[
     Requirement { program: "fsfreeze", package: "util-linux" },
 ];
 
+/// Requirements for network namespaces and faults of their links.
+pub const NETWORK: &[Requirement] = &[
+    Requirement { program: "ip", package: "iproute2" },
+    Requirement { program: "nft", package: "nftables" },
+];
+
 /// Requirements for checks of queries and alert rules; one package holds both programs.
 pub const PROMETHEUS: &[Requirement] = &[
     Requirement { program: "prometheus", package: "prometheus" },

@@ -210,7 +210,10 @@ const ARROWS: &[(&str, &[&str])] = &[
             "telemetry",
         ],
     ),
-    ("e2e", &["client", "crds", "identity", "kube", "model"]),
+    (
+        "e2e",
+        &["client", "clock", "crds", "identity", "kube", "model", "nvmf-host", "nvmf-tcp", "nvmf-transport"],
+    ),
     ("xtask", &["kube"]),
 ];
 

@@ -2,7 +2,6 @@
 //!
 //! The scenarios share one cluster and run one after the other, so they have a harness of their own. Words choose scenarios by name;
 //! `--ignored` chooses the nightly ones, `--include-ignored` all.
-#![allow(clippy::print_stdout, reason = "a harness prints its results")]
 
 mod driver;
 mod failover;
@@ -10,15 +9,13 @@ mod replicas;
 mod upgrade;
 mod volumes;
 
-use std::io::Write;
 use std::process::ExitCode;
-use std::time::Instant;
 
 use anyhow::{Result, anyhow, ensure};
-use basalt_e2e::cluster::XTASK_ENV;
+use basalt_e2e::harness;
 use basalt_e2e::pods::{Pods, eventually};
 
-type Scenario = fn(&Pods) -> Result<()>;
+type Scenario = harness::Scenario<Pods>;
 
 /// Scenario that needs a cluster of feature level 5, and leaves one of the highest.
 const UPGRADE: &str = "an_upgrade_under_io_raises_the_level_last";
@@ -54,37 +51,13 @@ const SCENARIOS: &[(&str, Scenario)] = &[
 ];
 
 fn main() -> Result<ExitCode> {
-    if std::env::var_os(XTASK_ENV).is_none() {
-        println!("not run: `cargo xtask test` builds what this needs and runs it");
+    if !harness::has_programs() {
         return Ok(ExitCode::SUCCESS);
     }
-    let chosen: Vec<_> = SCENARIOS.iter().filter(|(name, _)| basalt_e2e::is_chosen(name)).collect();
     let dir = tempfile::tempdir()?;
     let flags: &[&str] =
         if basalt_e2e::is_chosen(UPGRADE) { &["--set=featureLevel=5", "--no-example"] } else { &[] };
-    let mut passed = 0;
-    if let Some(pods) = report("up", || Pods::up(&dir.path().join("cluster"), flags)) {
-        // A failed scenario leaves the cluster unfit for the next.
-        passed = 1 + chosen.iter().map_while(|(name, scenario)| report(name, || scenario(&pods))).count();
-        if passed <= chosen.len() {
-            eprintln!("{}", pods.diagnosis());
-        }
-    }
-    let (verdict, failed) = if passed > chosen.len() { ("ok", 0) } else { ("FAILED", 1) };
-    let ignored = 1 + SCENARIOS.len() - passed - usize::from(failed);
-    println!(
-        "\ntest result: {verdict}. {passed} passed; {failed} failed; {ignored} ignored; 0 measured; 0 filtered out"
-    );
-    Ok(ExitCode::from(failed))
-}
-
-/// Runs a test, and prints its line as Rust's own harness does.
-fn report<T>(name: &str, test: impl FnOnce() -> Result<T>) -> Option<T> {
-    print!("test {name} ... ");
-    let started = Instant::now();
-    let outcome = std::io::stdout().flush().map_err(Into::into).and_then(|()| test());
-    println!("{} ({:.1} s)", if outcome.is_ok() { "ok" } else { "FAILED" }, started.elapsed().as_secs_f64());
-    outcome.inspect_err(|error| eprintln!("error: {name}: {error:#}")).ok()
+    Ok(harness::run(|| Pods::up(&dir.path().join("cluster"), flags), SCENARIOS, Pods::diagnosis))
 }
 
 /// Runs a scenario, deletes its objects as a user would, and waits until the inventory has nothing new.

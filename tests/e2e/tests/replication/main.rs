@@ -1,0 +1,31 @@
+//! Replicated volumes on real processes in network namespaces (docs/reliability.md).
+//!
+//! Words choose scenarios by name; `--ignored` chooses the nightly ones.
+
+mod copies;
+mod linux;
+mod storms;
+
+use std::process::ExitCode;
+
+use anyhow::Result;
+use basalt_e2e::fabric::{Fabric, Network};
+use basalt_e2e::guest::{Image, Kernel};
+use basalt_e2e::harness::{self, Scenario};
+
+const SCENARIOS: &[(&str, Scenario<Fabric>)] = &[
+    ("a_volume_gains_replicas_and_outlives_its_nodes", storms::short),
+    ("linux_6_12_fails_over", |fabric| linux::fails_over(fabric, Kernel::V6_12)),
+    ("nightly_linux_6_1_fails_over", |fabric| linux::fails_over(fabric, Kernel::V6_1)),
+    ("nightly_twenty_minutes_of_faults", storms::long),
+];
+
+fn main() -> Result<ExitCode> {
+    if !harness::has_programs() {
+        return Ok(ExitCode::SUCCESS);
+    }
+    Image::ensure(&mut |text| eprintln!("{text}"))?;
+    let network = Network::enter()?;
+    let dir = tempfile::tempdir()?;
+    Ok(harness::run(|| Fabric::up(network, dir.path()), SCENARIOS, Fabric::diagnosis))
+}
