@@ -36,6 +36,13 @@ enum Subject {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         arguments: Vec<String>,
     },
+    /// Replicated volumes: failovers of real processes, cost of writes, rebuilds, the control plane after the death of a node
+    #[command(disable_help_flag = true)]
+    Replication {
+        /// As `basalt-bench replication --help` says: --pairs, --seconds, --only, --json
+        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+        arguments: Vec<String>,
+    },
 }
 
 pub(crate) fn run(arguments: &Arguments) -> Result<()> {
@@ -43,6 +50,10 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
         Subject::Cluster => cluster(&[]),
         Subject::Pods => cluster(&["pods"]),
         Subject::Dataplane { arguments } => measure(arguments),
+        Subject::Replication { arguments } => {
+            let folder = Programs::build()?.folder().display().to_string();
+            measure(&[&["replication".to_owned(), "--programs".to_owned(), folder][..], arguments].concat())
+        }
         Subject::Pool { arguments } => {
             let folder = workspace::target_dir()?.join("bench-pool").display().to_string();
             let ours = ["pool".to_owned(), "--folder".to_owned(), folder];

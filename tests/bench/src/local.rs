@@ -171,7 +171,8 @@ impl Run<'_> {
     }
 }
 
-fn output(command: &mut Command) -> Result<String> {
+/// Runs a program, and returns what it printed.
+pub(crate) fn output(command: &mut Command) -> Result<String> {
     let output =
         command.output().with_context(|| format!("cannot run {}", command.get_program().display()))?;
     let complaint = String::from_utf8_lossy(&output.stderr);

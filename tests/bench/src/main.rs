@@ -7,12 +7,14 @@
 
 mod bars;
 mod exchange;
+mod lines;
 mod local;
 mod outside;
 mod paused;
 mod peers;
 mod pool;
 mod ratio;
+mod replication;
 mod settings;
 mod subject;
 mod table;
@@ -40,7 +42,7 @@ struct Arguments {
     /// Pairs of runs per row
     #[arg(long, global = true, default_value_t = 15, value_parser = clap::value_parser!(u32).range(1..))]
     pairs: u32,
-    /// Seconds of one run; by default 3, and 0.5 for pools
+    /// Seconds of one run; by default 3, and 0.5 for pools and replication
     #[arg(long, global = true)]
     seconds: Option<f64>,
     /// Another NVMe/TCP target, with a namespace 1 of at least 256 MiB whose data may be overwritten; the same load runs against it
@@ -95,6 +97,12 @@ enum Other {
     },
     /// Cost of logical volumes: the table of docs/performance.md, "Pools"
     Pool(pool::PoolArguments),
+    /// Cost of replicas, rebuilds and failovers: the table of docs/performance.md, "Replication"
+    Replication {
+        /// Folder of the product's programs and of basalt-figures, for the failovers
+        #[arg(long, value_name = "DIR")]
+        programs: PathBuf,
+    },
     /// A target for `memory`, in a process of its own
     #[command(hide = true)]
     Serve,
@@ -113,7 +121,8 @@ fn main() -> ExitCode {
 fn run(arguments: &Arguments) -> Result<()> {
     let cores = std::thread::available_parallelism()?.get();
     ensure!(cores >= 2, "target and load need a core each, and this machine has {cores}");
-    let default = if matches!(arguments.other, Some(Other::Pool(_))) { 0.5 } else { 3.0 };
+    let default =
+        if matches!(arguments.other, Some(Other::Pool(_) | Other::Replication { .. })) { 0.5 } else { 3.0 };
     let seconds = arguments.seconds.unwrap_or(default);
     ensure!((0.1..=600.0).contains(&seconds), "--seconds must be from 0.1 to 600, for example 3");
     let duration = Duration::from_secs_f64(seconds);
@@ -123,6 +132,10 @@ fn run(arguments: &Arguments) -> Result<()> {
         Some(Other::Settings) => return settings(arguments, duration),
         Some(Other::Pool(pools)) => {
             return pool::run(pools, arguments.pairs, duration, &arguments.only, arguments.json);
+        }
+        Some(Other::Replication { programs }) => {
+            let effort = replication::Effort { pairs: arguments.pairs, duration, programs: programs.clone() };
+            return lines::measure(replication::PARTS, &effort, &arguments.only, arguments.json);
         }
         Some(Other::Outside { generator }) => return outside(arguments, generator, duration),
         Some(Other::Local { peer, file }) => {

@@ -42,6 +42,21 @@ impl Ratio {
     }
 }
 
+/// Measures two sides in alternating order. `measure` gets the numbers of pair and side.
+pub(crate) fn in_pairs(
+    pairs: u32,
+    mut measure: impl FnMut(u32, usize) -> anyhow::Result<f64>,
+) -> anyhow::Result<Vec<(f64, f64)>> {
+    let pair = |pair: u32| {
+        let mut values = [0.0; 2];
+        for side in if pair.is_multiple_of(2) { [0, 1] } else { [1, 0] } {
+            values[side] = measure(pair, side)?;
+        }
+        Ok(values.into())
+    };
+    (0..pairs).map(pair).collect()
+}
+
 /// Middle value; the mean of the two in the middle of an even number.
 pub(crate) fn median(values: &[f64]) -> Option<f64> {
     let mut sorted = values.to_vec();

@@ -345,7 +345,7 @@ fn every_process_has_metrics_as_prometheus_wants_them(targets: &Path) {
 
 /// Creates, writes and reads a volume while Prometheus scrapes, so that there are rates and quantiles. Returns the query for its counters.
 fn use_while_watched(cluster: &Cluster, prometheus: &Prometheus) -> String {
-    cluster.apply(&volume("watched", "64Mi")).unwrap();
+    cluster.apply(&(volume("watched", "64Mi") + "  replicas: 2\n")).unwrap();
     let object = online(cluster, "watched");
     let id = object["status"]["volumeId"].as_str().unwrap();
     let counted = format!("basalt_volume_io_operations_total{{volume_id=\"{id}\"}}");

@@ -182,6 +182,9 @@ const ARROWS: &[(&str, &[&str])] = &[
     (
         "bench",
         &[
+            "agent",
+            "desired",
+            "ids",
             "bdev",
             "clock",
             "device-mem",

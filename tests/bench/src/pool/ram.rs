@@ -44,17 +44,11 @@ impl Sides {
 
     /// Pairs of runs of the volume and of the device alone.
     fn pairs(&mut self, effort: &Effort, read_percent: u8) -> Result<Vec<(f64, f64)>> {
-        let mut pairs = Vec::new();
-        for pair in 0..effort.pairs {
-            let mut sides = [0.0; 2];
-            for side in if pair % 2 == 0 { [0, 1] } else { [1, 0] } {
-                let device: &dyn BlockDevice = if side == 0 { &*self.volume } else { &*self.bare };
-                let load = random(device, read_percent, 128, u64::from(pair));
-                sides[side] = self.rig.load(device, load, End::After(effort.seconds))?.per_processor_second;
-            }
-            pairs.push((sides[0], sides[1]));
-        }
-        Ok(pairs)
+        crate::ratio::in_pairs(effort.pairs, |pair, side| {
+            let device: &dyn BlockDevice = if side == 0 { &*self.volume } else { &*self.bare };
+            let load = random(device, read_percent, 128, u64::from(pair));
+            Ok(self.rig.load(device, load, End::After(effort.seconds))?.per_processor_second)
+        })
     }
 }
 

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use basalt_client::{Client, ClientConfig};
 use basalt_e2e::cluster::Cluster;
+use basalt_e2e::fabric::{Fabric, Fault, LinkFault, Network, Writers};
 use basalt_e2e::pods::{Claim, Pods, Writer};
 use basalt_identity::{CertificateFiles, Credentials, Security};
 use basalt_model::{Cores, Listener, Mutation, NodeName, NodeSpec, Transport};
@@ -25,6 +26,9 @@ const DEADLINE: Duration = Duration::from_secs(180);
 
 fn main() -> Result<()> {
     basalt_identity::install_provider();
+    if std::env::args().nth(1).as_deref() == Some("failovers") {
+        return failovers(std::env::args().nth(2).context("no number of rounds")?.parse()?);
+    }
     let dir = tempfile::tempdir()?;
     let state = dir.path().join("cluster");
     if std::env::args().nth(1).as_deref() == Some("pods") {
@@ -68,6 +72,25 @@ fn pod_figures(state: &Path) -> Result<()> {
     pods.bind_claims(50)?;
     show("50 claims in one `kubectl apply` until all are `Bound`", started.elapsed());
     Ok(())
+}
+
+/// Prints how long hosts wait when their target fails or moves: a line of kind and seconds for each time.
+fn failovers(rounds: u32) -> Result<()> {
+    let network = Network::enter()?;
+    let dir = tempfile::tempdir()?;
+    let (fabric, name) = (Fabric::up(network, dir.path())?, "measured");
+    let mut writers = Writers::start(&fabric.volume(name, Writers::SIZE, 3)?)?;
+    for _ in 0..rounds {
+        for (kind, fault) in
+            [("kill", Fault::Kill), ("pause", Fault::Pause), ("cut", Fault::Link(LinkFault::Cut))]
+        {
+            let waited = fabric.outage(name, &mut writers, fault, fabric.target(name)?)?;
+            println!("{kind} {}", waited.as_secs_f64());
+        }
+        fabric.cluster.basalt(&["volume", "move", name])?;
+        println!("move {}", writers.go_on()?.as_secs_f64());
+    }
+    writers.stop().map(drop)
 }
 
 fn kubernetes_figures(cluster: &Cluster) -> Result<()> {

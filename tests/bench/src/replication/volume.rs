@@ -1,0 +1,236 @@
+//! Thick volume with a node for each replica. This file gives the orders of the control plane; the first node is the target.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use basalt_bdev::{BlockDevice, BlockSize};
+use basalt_desired::{
+    AllowedHosts, AttachedHosts, Content, DesiredDisk, DesiredNode, DesiredPool, DesiredReplica,
+    DesiredReplication, DesiredVolume, EXTENT_BYTES_DEFAULT, Listener, MirrorPhase, MirrorReport, NodeReport,
+    Provision, ReplicaRole, SetRequest, Transport, VolumeHealth,
+};
+use basalt_device_mem::{DelayDevice, Delays, RamDevice};
+use basalt_ids::{ClusterId, Epoch, Generation, PoolLayout, ReplicaId, Revision, SetVersion, VolumeId};
+use basalt_nvme_wire::pdu::Digests;
+use basalt_nvmf_host::HostOptions;
+use basalt_nvmf_tcp::host::{Load, LoadReport, Work};
+use basalt_nvmf_tcp::host::{TcpHostOptions, blocking};
+use basalt_nvmf_transport::{HostId, Nqn};
+use basalt_reactor::Polling;
+use uuid::Uuid;
+
+use super::node::Node;
+
+const NQN: &str = "nqn.2026-01.storage.basalt:bench-replication";
+
+pub(super) struct Volume {
+    nodes: Vec<Node>,
+    /// Order of the replicas, one for each node. A single node does not get it.
+    order: DesiredReplication,
+    delay: Option<Duration>,
+    revision: u64,
+}
+
+impl Volume {
+    pub(super) const BYTES: u64 = 256 << 20;
+
+    /// Serves a volume and writes all of it. `delay` is the time that its disks take for a request.
+    pub(super) fn filled(replicas: u8, delay: Option<Duration>) -> Result<Self> {
+        let order = DesiredReplication {
+            local: ReplicaId(1),
+            target: None,
+            set_version: SetVersion(1),
+            replicas: Vec::new(),
+            block_size: Some(512),
+            served_size: Self::BYTES,
+            key: [1; 16],
+            rebuild_bandwidth: None,
+            snapshots_to_take: Vec::new(),
+            snapshots: Vec::new(),
+        };
+        let mut volume = Self { nodes: Vec::new(), order, delay, revision: 1 };
+        for id in 1..=replicas {
+            volume.add(ReplicaId(id.into()), ReplicaRole::InSync)?;
+        }
+        volume.create()?;
+        if replicas > 1 {
+            volume.order.target = Some(ReplicaId(1));
+            volume.send()?;
+            until(&volume.nodes[0], |report| {
+                mirror(report).filter(|mirror| mirror.phase == MirrorPhase::Serving)
+            })?;
+        }
+        volume.run(&Load { bytes: 128 << 10, ..Load::new(1, Work::Fill) })?;
+        Ok(volume)
+    }
+
+    pub(super) fn run(&self, load: &Load) -> Result<LoadReport> {
+        self.load(load, Digests::default())
+    }
+
+    pub(super) fn run_with_digests(&self, load: &Load) -> Result<LoadReport> {
+        self.load(load, Digests { header: true, data: true })
+    }
+
+    /// CPU time of all nodes.
+    pub(super) fn cpu_time(&self) -> Result<Duration> {
+        self.nodes.iter().map(Node::cpu_time).sum()
+    }
+
+    /// Drops the last replica, and puts a blank one on a new node.
+    pub(super) fn replace_last(&mut self) -> Result<()> {
+        self.last()?.role = ReplicaRole::Leaving;
+        self.send()?;
+        self.commit(ReplicaRole::OutOfSync)?;
+        let id = ReplicaId(self.last()?.id.0 + 1);
+        self.order.replicas.pop();
+        self.nodes.pop();
+        self.add(id, ReplicaRole::OutOfSync)?;
+        self.create()
+    }
+
+    /// Orders the rebuild of the last replica, with a limit in bytes per second.
+    pub(super) fn rebuild(&mut self, bandwidth: Option<u64>) -> Result<()> {
+        self.order.rebuild_bandwidth = bandwidth;
+        self.last()?.role = ReplicaRole::Rebuilding;
+        self.send()
+    }
+
+    pub(super) fn await_rebuilt(&mut self) -> Result<()> {
+        self.commit(ReplicaRole::InSync)
+    }
+
+    /// Set change that the mirror waits for.
+    pub(super) fn request(&self) -> Result<Option<SetRequest>> {
+        Ok(mirror(&self.nodes[0].report()?).and_then(|mirror| mirror.request))
+    }
+
+    fn load(&self, load: &Load, digests: Digests) -> Result<LoadReport> {
+        let host = HostOptions::new(Nqn::new(NQN)?, Nqn::new(&format!("{NQN}-host"))?, HostId([2; 16]));
+        let options = TcpHostOptions { address: self.order.replicas[0].addresses[0], host, digests };
+        let report =
+            blocking::load(&options, load, None, Polling::Adaptive { spin: Duration::ZERO }, |_| {})?;
+        ensure!(report.failed == 0, "commands failed: {:?}", report.failures);
+        Ok(report)
+    }
+
+    fn last(&mut self) -> Result<&mut DesiredReplica> {
+        self.order.replicas.last_mut().context("no replica")
+    }
+
+    /// Waits for the mirror's request about the last replica, and commits it.
+    fn commit(&mut self, role: ReplicaRole) -> Result<()> {
+        let request = until(&self.nodes[0], |report| mirror(report)?.request)?;
+        let members = self.nodes.len() - usize::from(!role.is_member());
+        ensure!(request.members.len() == members, "a member has failed: {request:?}");
+        self.last()?.role = role;
+        self.order.set_version.0 += 1;
+        self.send()?;
+        let version = self.order.set_version;
+        until(&self.nodes[0], |report| (mirror(report)?.stored_version == version).then_some(()))
+    }
+
+    fn add(&mut self, id: ReplicaId, role: ReplicaRole) -> Result<()> {
+        let mut disk: Arc<dyn BlockDevice> =
+            Arc::new(RamDevice::new("ram", Uuid::nil(), BlockSize::B512, 2 * Self::BYTES)?);
+        if let Some(delay) = self.delay {
+            disk = Arc::new(DelayDevice::new(disk, Delays { read: delay, write: delay, flush: delay }));
+        }
+        let node = Node::start(disk)?;
+        node.apply(node_order(self.revision, Vec::new()))?;
+        let addresses = vec![until(&node, |report| report.endpoints.first().copied())?];
+        let slot = u8::try_from(self.nodes.len())?;
+        self.order.replicas.push(DesiredReplica { id, node: format!("node-{id}"), addresses, slot, role });
+        self.nodes.push(node);
+        Ok(())
+    }
+
+    /// Sends the orders, and waits until all copies exist.
+    fn create(&mut self) -> Result<()> {
+        self.send()?;
+        let online =
+            |report: &NodeReport| (report.volumes.first()?.health == VolumeHealth::Online).then_some(());
+        self.nodes.iter().try_for_each(|node| until(node, online))
+    }
+
+    fn send(&mut self) -> Result<()> {
+        self.revision += 1;
+        for (node, replica) in self.nodes.iter().zip(&self.order.replicas).rev() {
+            let order = DesiredReplication { local: replica.id, ..self.order.clone() };
+            node.apply(node_order(
+                self.revision,
+                vec![volume_order((self.nodes.len() > 1).then_some(order))],
+            ))?;
+        }
+        Ok(())
+    }
+}
+
+fn mirror(report: &NodeReport) -> Option<MirrorReport> {
+    report.volumes.first()?.replica.as_ref()?.mirror.clone()
+}
+
+/// Waits until a node's report has something.
+fn until<T>(node: &Node, find: impl Fn(&NodeReport) -> Option<T>) -> Result<T> {
+    let started = Instant::now();
+    loop {
+        let report = node.report()?;
+        if let Some(found) = find(&report) {
+            return Ok(found);
+        }
+        ensure!(started.elapsed() < Duration::from_secs(60), "a node does not get on: {report:?}");
+        std::thread::sleep(Duration::from_millis(1));
+    }
+}
+
+fn node_order(index: u64, volumes: Vec<DesiredVolume>) -> DesiredNode {
+    let any_port = SocketAddr::from(([127, 0, 0, 1], 0));
+    let pool = DesiredPool {
+        name: "pool".to_owned(),
+        id: None,
+        layout: PoolLayout::default(),
+        extent_bytes: EXTENT_BYTES_DEFAULT,
+        disks: vec![DesiredDisk { path: "/ram".to_owned(), overwrite_foreign_data: false }],
+        former: Vec::new(),
+        checkpoint: 0,
+    };
+    DesiredNode {
+        cluster: ClusterId::from_random(1),
+        node: "node".to_owned(),
+        revision: Revision { incarnation: 1, index },
+        cores: None,
+        listeners: vec![Listener { transport: Transport::Tcp, bind: any_port, advertise: any_port }],
+        pools: vec![pool],
+        volumes,
+        tombstones: Vec::new(),
+        trash: Vec::new(),
+        reservations: None,
+    }
+}
+
+fn volume_order(replication: Option<DesiredReplication>) -> DesiredVolume {
+    let id = VolumeId::from_random(1);
+    DesiredVolume {
+        id,
+        generation: Generation(1),
+        epoch: Epoch { incarnation: 1, counter: 1 },
+        name: "measured".to_owned(),
+        pool: "pool".to_owned(),
+        size: Volume::BYTES,
+        thin: false,
+        read_only: false,
+        content: Content::Blank,
+        provision: Provision::Create,
+        nqn: NQN.to_owned(),
+        nsid: 1,
+        uuid: id.to_bytes(),
+        nguid: id.to_bytes(),
+        serial: "BSLTBENCH".to_owned(),
+        serve: true,
+        allowed_hosts: AllowedHosts::Any,
+        attached: AttachedHosts::default(),
+        replication,
+    }
+}
