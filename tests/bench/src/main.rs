@@ -14,6 +14,7 @@ mod paused;
 mod peers;
 mod pool;
 mod ratio;
+mod rehome;
 mod replication;
 mod settings;
 mod subject;

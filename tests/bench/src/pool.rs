@@ -1,9 +1,9 @@
 //! `basalt-bench pool`: cost of logical volumes on top of their disks, beside the same disks alone.
 
 mod file;
-mod large;
+pub(crate) mod large;
 mod ram;
-mod rig;
+pub(crate) mod rig;
 mod sparse;
 
 use std::path::PathBuf;

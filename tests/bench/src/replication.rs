@@ -24,6 +24,8 @@ pub(crate) struct Effort {
 }
 
 pub(crate) const PARTS: &[Part<Effort>] = &[
+    // First: it measures the peak memory of this process.
+    Part { name: "control-plane", measure: control_plane },
     Part { name: "failover", measure: failovers },
     Part { name: "write-cpu", measure: write_cpu },
     Part { name: "write-latency", measure: write_latency },
@@ -40,6 +42,21 @@ impl Effort {
     fn writes(&self, depth: u16) -> Load {
         Load { depth, ..Load::new(1, Work::Random { read_percent: 0, duration: self.duration }) }
     }
+}
+
+fn control_plane(_: &Effort) -> Result<Vec<Line>> {
+    let rehomed = crate::rehome::measure(1000, 100_000)?;
+    let detail = || "1,000 nodes, 100,000 volumes".to_owned();
+    Ok(vec![
+        Line::below(
+            "control-plane: CPU time to re-home a dead node's volumes",
+            30.0,
+            rehomed.cpu.as_secs_f64(),
+            "s",
+            detail(),
+        ),
+        Line::below("control-plane: peak memory of the leader", 2048.0, rehomed.peak_mib, "MiB", detail()),
+    ])
 }
 
 /// Longest waits of hosts. With fewer than 100 rounds the longest one is the 99th percentile.

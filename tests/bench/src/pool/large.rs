@@ -256,7 +256,7 @@ pub(super) fn import_child(path: &Path, look: bool) -> Result<()> {
 }
 
 /// Value of a line about this process' memory.
-fn memory_mib(field: &str) -> Result<f64> {
+pub(crate) fn memory_mib(field: &str) -> Result<f64> {
     let status = std::fs::read_to_string("/proc/self/status")?;
     let line = status.lines().find(|line| line.starts_with(field)).context("no such line of memory")?;
     let kib: u32 = line.split_whitespace().nth(1).context("no amount")?.parse()?;

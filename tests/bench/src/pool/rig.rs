@@ -192,7 +192,7 @@ pub(super) fn snapshot(number: u32) -> NewSnapshot {
 }
 
 /// Time that this thread had on a processor: a figure per core, also on a machine that others use.
-fn processor_time() -> Result<Duration> {
+pub(crate) fn processor_time() -> Result<Duration> {
     let schedule = std::fs::read_to_string("/proc/thread-self/schedstat")?;
     let nanos = schedule.split_whitespace().next().context("an empty schedstat")?;
     Ok(Duration::from_nanos(nanos.parse()?))

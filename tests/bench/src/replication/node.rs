@@ -53,10 +53,9 @@ impl Node {
         self.call(async |_| Ok(agent()?.report()))
     }
 
-    /// Time that the reactor has run, in the kernel too (Linux, Documentation/scheduler/sched-stats.rst).
+    /// Time that the reactor has run, in the kernel too.
     pub(super) fn cpu_time(&self) -> Result<Duration> {
-        let stats = self.call(async |_| Ok(std::fs::read_to_string("/proc/thread-self/schedstat")?))?;
-        Ok(Duration::from_nanos(stats.split(' ').next().unwrap_or_default().parse()?))
+        self.call(async |_| crate::pool::rig::processor_time())
     }
 
     fn call<T: Send + 'static>(
