@@ -231,7 +231,7 @@ pub struct DiscoveryEntry {
     pub family: u8,
     /// Subsystem type (2): 2 NVM, 3 this discovery subsystem.
     pub subsystem_type: u8,
-    /// Transport requirements (3): bits 1:0 secure channel (2 not required), bit 2 flow control may be disabled.
+    /// Transport requirements (3): bits 1:0 secure channel (0 not specified), bit 2 flow control may be disabled.
     pub requirements: u8,
     /// Port identifier (5:4).
     pub port_id: U16,
@@ -267,8 +267,10 @@ pub const FAMILY_IPV6: u8 = 2;
 pub const SUBSYSTEM_NVM: u8 = 2;
 /// Subsystem type: the current discovery subsystem.
 pub const SUBSYSTEM_DISCOVERY: u8 = 3;
-/// Requirements: secure channel not required, submission queue flow control may be disabled.
-pub const REQUIREMENTS_OPEN: u8 = 0b110;
+/// Requirements: secure channel not specified, submission queue flow control may be disabled.
+///
+/// The nvme-cli of Debian 12 takes "not required" for an offer of TLS, and fails without a key (libnvme, fabrics.c, `nvmf_connect_disc_entry`).
+pub const REQUIREMENTS_OPEN: u8 = 0b100;
 
 #[cfg(test)]
 mod tests {
