@@ -106,6 +106,12 @@ fn end_to_end() -> Result<Vec<Step>> {
         )
         .with(&outside),
         step(
+            "replication",
+            "three replicas in network namespaces: kills, pauses, cuts and moves under our host and Linux's",
+            &[&format!("{END_TO_END} --test fabric")],
+        )
+        .with(&outside),
+        step(
             "pods",
             "three nodes from the chart: upgrade, pods that move, dead nodes, snapshots, a driver that crashes, uninstall",
             &[&format!("{END_TO_END} --test pods")],
@@ -124,6 +130,7 @@ pub(super) fn nightly() -> Result<Vec<Step>> {
     Ok(vec![
         ignored("cluster", "the long scenarios of the CSI node service", "whole_cluster"),
         ignored("initiator", "the initiator in guests: ublk, Linux 6.1, short memory", "initiator"),
+        ignored("replication", "twenty minutes of faults, and multipath of Linux 6.1", "fabric"),
         ignored("pods", "the long scenarios in three nodes", "pods"),
     ])
 }

@@ -227,11 +227,16 @@ impl Fabric {
         self.processes.borrow().keys().map(tail).collect()
     }
 
-    /// Runs kubectl, and returns its output.
+    /// Deletes an object, and waits until it is gone.
     ///
     /// # Errors
-    /// Its standard error.
-    pub fn kubectl(&self, args: &[&str]) -> Result<String> {
+    /// The message of kubectl.
+    pub fn delete(&self, kind: &str, name: &str) -> Result<()> {
+        let timeout = format!("--timeout={}s", DEADLINE.as_secs());
+        self.kubectl(&["delete", &format!("{kind}.basalt.storage"), name, &timeout]).map(drop)
+    }
+
+    fn kubectl(&self, args: &[&str]) -> Result<String> {
         Ok(succeeded("kubectl", &self.cluster.kubectl(args, "")?)?)
     }
 

@@ -41,5 +41,5 @@ pub(crate) fn fails_over(fabric: &Fabric, kernel: Kernel) -> Result<()> {
         .run(concat!(include_str!("../guest/volume.sh"), include_str!("../guest/multipath.sh")))?;
     eprintln!("{}", outcome.output);
     ensure!(outcome.status == 0, "the guest's script failed");
-    Ok(())
+    fabric.delete("volumes", name)
 }

@@ -26,7 +26,9 @@ pub(crate) fn short(fabric: &Fabric) -> Result<()> {
     fabric.cluster.basalt(&["volume", "move", name])?;
     eprintln!("planned move: hosts waited {:.2?}", writers.go_on()?);
     fabric.healthy(name)?;
-    copies::compare(fabric, name, &writers.stop()?)
+    copies::compare(fabric, name, &writers.stop()?)?;
+    fabric.delete("snapshots", name)?;
+    fabric.delete("volumes", name)
 }
 
 /// Strikes targets and other members in every way, for twenty minutes. Each round has a volume of its own.
@@ -46,16 +48,17 @@ pub(crate) fn long(fabric: &Fabric) -> Result<()> {
         fabric.healthy(name)?;
         without_control_plane(fabric, &mut writers)?;
         copies::compare(fabric, name, &writers.stop()?)?;
-        fabric.kubectl(&["delete", "volumes.basalt.storage", name])?;
+        fabric.delete("volumes", name)?;
     }
     Ok(())
 }
 
 /// Checks that I/O goes on while a fault lasts, and that redundancy returns after it.
 fn survive(fabric: &Fabric, volume: &str, writers: &mut Writers, fault: Fault, node: Node) -> Result<()> {
+    let started = Instant::now();
     let waited =
         fabric.outage(volume, writers, fault, node).with_context(|| format!("{fault:?} of {node}"))?;
-    eprintln!("{fault:?} of {node}: hosts waited {waited:.2?}");
+    eprintln!("{fault:?} of {node}: hosts waited {waited:.2?}; healthy after {:.1?}", started.elapsed());
     Ok(())
 }
 
