@@ -129,9 +129,11 @@ fn a_standby_that_lags_does_not_cut_a_host_off_but_its_target_does() {
         let paths = Volume::new(&scene);
         scene.targets[1].set_allowed_hosts(&volume(), AllowedHosts::default()).unwrap();
         let host = paths.host(1).await;
-        assert_eq!(status(&host, write(1, 1)).await, Status::SUCCESS);
-        scene.targets[1].set_allowed_hosts(&volume(), AllowedHosts::Any).unwrap();
-        scene.handle.sleep(2 * SECOND).await;
+        for allowed in [AllowedHosts::Any, AllowedHosts::default(), AllowedHosts::Any] {
+            assert_eq!(status(&host, write(1, 1)).await, Status::SUCCESS);
+            scene.targets[1].set_allowed_hosts(&volume(), allowed).unwrap();
+            scene.handle.sleep(2 * SECOND).await;
+        }
         scene.targets[0].set_allowed_hosts(&volume(), AllowedHosts::default()).unwrap();
         assert!(host.run(write(2, 1)).await.result.is_err());
         assert!(host.with(|host| host.is_lost() && host.problem().contains("does not let this node in")));

@@ -142,11 +142,18 @@ impl Reservations {
         }
     }
 
+    fn mirrored(&self) -> Option<Arc<Namespace>> {
+        self.namespace.upgrade().filter(|namespace| namespace.backing == Backing::Mirror)
+    }
+
+    /// True while another node may change the state: commands belong there.
+    fn is_standby(&self) -> bool {
+        self.mirrored().is_some_and(|namespace| namespace.ana() == AnaState::Inaccessible)
+    }
+
     /// Runs one command; nothing is being saved.
     fn run(&self, mut inner: MutexGuard<'_, Inner>, job: Job) {
-        let mirrored = self.namespace.upgrade().filter(|namespace| namespace.backing == Backing::Mirror);
-        // The state of a standby is old.
-        if mirrored.as_ref().is_some_and(|namespace| namespace.ana() == AnaState::Inaccessible) {
+        if self.is_standby() {
             return job.ticket.finish(Status::ANA_INACCESSIBLE);
         }
         let change = match inner.state.apply(job.host, &job.command, self.can_persist()) {
@@ -154,7 +161,7 @@ impl Reservations {
             Err(status) => return job.ticket.finish(status),
         };
         // A failover is no loss of power to hosts, so the next target needs every state.
-        let persistent = change.state.is_persistent() || (mirrored.is_some() && self.can_persist());
+        let persistent = change.state.is_persistent() || (self.mirrored().is_some() && self.can_persist());
         let differs = change.state != inner.state;
         let saved = (persistent || inner.state.is_persistent()) && differs;
         let (Some(store), true, Some(namespace)) = (&self.store, saved, self.namespace.upgrade()) else {
@@ -180,6 +187,7 @@ impl Reservations {
         let Some((change, ticket)) = inner.saving.take() else { return };
         match result {
             Ok(()) => self.commit(&mut inner, change, ticket),
+            Err(_) if self.is_standby() => ticket.finish(Status::ANA_INACCESSIBLE),
             // The store has said why.
             Err(error) => {
                 ticket.finish(Status::INTERNAL_ERROR);

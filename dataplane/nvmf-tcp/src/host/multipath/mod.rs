@@ -238,7 +238,7 @@ impl Multipath {
     /// Cause for each path. Empty while one serves, and at the start until all were tried.
     #[must_use]
     pub fn problem(&self) -> String {
-        if self.is_lost() || (0..self.paths.len()).any(|place| self.serving(place).is_some()) {
+        if self.is_lost() || self.any_serves() {
             return self.lost.clone().unwrap_or_default();
         }
         if self.paths.is_empty() {
@@ -271,6 +271,10 @@ impl Multipath {
     /// Time for which outstanding commands have had no outcome.
     pub(super) fn waited(&self) -> Duration {
         self.handle.now() - self.answered
+    }
+
+    fn any_serves(&self) -> bool {
+        (0..self.paths.len()).any(|place| self.serving(place).is_some())
     }
 
     fn serving(&self, place: usize) -> Option<&Association> {
@@ -366,9 +370,10 @@ impl Multipath {
         path.pause = (path.pause * 2).clamp(PAUSE_MIN, PAUSE_MAX);
         let cause = error.refusal().map(|_| format!("{}: {error}", path.address));
         path.failure = Some(error);
-        // A node that never let the host in may only lag behind the others.
+        // A node may only lag behind the others, if it never let the host in or if another one serves.
         if let Some(cause) = cause
             && (path.admitted.is_some() || self.paths.iter().all(|path| path.refusal().is_some()))
+            && !self.any_serves()
         {
             self.give_up(&cause);
         }
