@@ -55,6 +55,14 @@ pub struct DesiredVolume {
     pub replication: Option<DesiredReplication>,
 }
 
+impl DesiredVolume {
+    /// True if this node is to run the volume's mirror.
+    #[must_use]
+    pub fn is_target(&self) -> bool {
+        self.serve && self.replication.as_ref().is_some_and(|order| order.target == Some(order.local))
+    }
+}
+
 /// Hosts that are attached to a volume (docs/attachments.md).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AttachedHosts {

@@ -355,6 +355,7 @@ async fn reconcile(inner: Rc<Inner>) {
     let mut running = FuturesUnordered::new();
     let mut next_look = inner.handle.now();
     loop {
+        let began = inner.handle.precise_now();
         let desired = inner.desired.borrow().clone();
         let (mut next_try, mut next_steer) = (None, Instant::FAR_FUTURE);
         if let Some(desired) = desired.filter(|_| !inner.stopped.get()) {
@@ -373,6 +374,7 @@ async fn reconcile(inner: Rc<Inner>) {
         if inner.stopped.get() && running.is_empty() {
             return;
         }
+        inner.leave_time_for_leases(began).await;
         let wake_at = next_try.unwrap_or(look).min(look).min(give_up).min(next_steer);
         let mut timer = pin!(inner.handle.sleep_until(wake_at));
         let done = poll_fn(|context| {

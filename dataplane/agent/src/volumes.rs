@@ -46,6 +46,9 @@ impl Inner {
         };
         let key = Key::Volume(id);
         match self.ensure(wanted, desired).await {
+            // The snapshot's order may have changed meanwhile, so the work is done again.
+            Ok(None)
+                if self.desired.borrow().as_ref().is_some_and(|now| now.revision != desired.revision) => {}
             Ok(taken) => {
                 let exists = taken.is_some();
                 let Taken { size, shortfall } = taken.unwrap_or(Taken { size: 0, shortfall: None });

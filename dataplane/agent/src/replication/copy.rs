@@ -11,7 +11,7 @@ use basalt_lvol::Pool;
 use basalt_replica::{Holder, Member};
 use basalt_replica_wire::{Call, Responder};
 
-use super::order::{Order, is_target};
+use super::order::Order;
 use super::snapshots::{awaits_snapshot, holds};
 use crate::agent::Inner;
 use crate::ports::{ReplicaExport, Withdrawal};
@@ -88,7 +88,7 @@ impl Inner {
             return Ok(None);
         }
         let (device, shortfall) = self.find_or_create(pool, &copy).await?;
-        let own = order.replication.target.is_none() || is_target(order.volume);
+        let own = order.replication.target.is_none() || order.volume.is_target();
         if let Some(block) = order.block_size().or(own.then(|| pool.block_size())) {
             self.run_member(pool, order, block).await?;
         }

@@ -13,6 +13,7 @@ mod snapshots;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::time::Duration;
 
 use basalt_clock::Instant;
 use basalt_desired::{DesiredNode, DesiredVolume};
@@ -21,8 +22,8 @@ use basalt_mirror::{Mirror, RebuildLimiter};
 use futures::future::join_all;
 
 use self::copy::LocalMember;
+use self::order::Order;
 pub(crate) use self::order::check;
-use self::order::{Order, is_target};
 use self::path::Path;
 pub use self::report::MirrorCounts;
 use self::report::Progress;
@@ -31,6 +32,9 @@ pub(crate) use self::snapshots::awaits_snapshot;
 use crate::agent::Inner;
 use crate::items::{Key, VolumeItem};
 use crate::ports::{DRAIN_POLL, Withdrawal};
+
+/// Longest pause after a turn. The process may have been stopped during it.
+const PAUSE_MAX: Duration = Duration::from_millis(50);
 
 /// Replication state of a node.
 pub(crate) struct Replication {
@@ -56,7 +60,7 @@ impl Replication {
             snapshots: RefCell::default(),
             progress: RefCell::default(),
             inherited: volumes
-                .filter(|volume| is_target(volume))
+                .filter(|volume| volume.is_target())
                 .map(|volume| (volume.id, volume.epoch))
                 .collect(),
             current: Cell::new(false),
@@ -110,6 +114,14 @@ impl Inner {
             path.steer(self);
         }
         next
+    }
+
+    /// Pauses for as long as the turn since `began` took. A turn looks at all volumes, and a failover of thousands makes turns without a break.
+    pub(crate) async fn leave_time_for_leases(&self, began: Instant) {
+        if !self.replication.paths.borrow().is_empty() {
+            let now = self.handle.precise_now();
+            self.handle.sleep_until(now + now.since(began).min(PAUSE_MAX)).await;
+        }
     }
 
     /// True if the volume has no export without a mirror, and no work is under way that may add or withdraw one.

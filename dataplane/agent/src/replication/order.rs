@@ -73,11 +73,6 @@ impl<'a> Order<'a> {
     }
 }
 
-/// True if this node is to run the volume's mirror.
-pub(super) fn is_target(volume: &DesiredVolume) -> bool {
-    volume.serve && volume.replication.as_ref().is_some_and(|order| order.target == Some(order.local))
-}
-
 /// Checks that the replicas of a volume do not contradict each other.
 pub(crate) fn check(volume: &DesiredVolume) -> Result<(), &'static str> {
     let Some(replication) = &volume.replication else { return Ok(()) };

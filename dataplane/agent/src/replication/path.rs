@@ -14,7 +14,7 @@ use futures::future::{OptionFuture, join};
 use uuid::Uuid;
 
 use super::dialer::NodeDialer;
-use super::order::{Order, is_target};
+use super::order::Order;
 use crate::agent::Inner;
 use crate::ports::{ReplicaPath, Withdrawal};
 use crate::volumes::export_problem;
@@ -128,7 +128,7 @@ impl Path {
         }
         let Stage::Open(open) = &mut self.stage else { return Ok(()) };
         open.export(agent, order)?;
-        if idle && is_target(order.volume) && self.used < Some(order.volume.epoch) {
+        if idle && order.volume.is_target() && self.used < Some(order.volume.epoch) {
             self.used = Some(order.volume.epoch);
             let dialer = NodeDialer { agent: Rc::downgrade(agent), order: Rc::clone(&self.order) };
             open.target = Some(Target::start(agent, order, &open.device, dialer));
@@ -221,7 +221,7 @@ fn block_to_export(agent: &Inner, order: Order<'_>) -> Option<BlockSize> {
         return None;
     }
     let members = agent.replication.members.borrow();
-    let own = members.get(&order.volume.id).filter(|_| is_target(order.volume));
+    let own = members.get(&order.volume.id).filter(|_| order.volume.is_target());
     order.block_size().or(own.map(|own| own.block))
 }
 
@@ -277,7 +277,7 @@ impl Target {
     }
 
     fn is_ordered(&self, order: Order<'_>) -> bool {
-        is_target(order.volume) && order.volume.epoch == self.mirror.epoch()
+        order.volume.is_target() && order.volume.epoch == self.mirror.epoch()
     }
 
     fn is_over(&self, order: Order<'_>) -> bool {

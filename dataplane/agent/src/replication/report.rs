@@ -12,7 +12,7 @@ use basalt_lvol::Pool;
 use basalt_mirror::MirrorFigures;
 
 use super::copy::LocalMember;
-use super::order::{Order, is_target};
+use super::order::Order;
 use super::path::Path;
 use crate::agent::Inner;
 use crate::items::Items;
@@ -104,7 +104,7 @@ impl Inner {
             block_size: pool.map(|pool| pool.block_size().bytes()),
             silent_target: silent.map(|(epoch, _)| epoch),
             hosts: self.ports.exporters.iter().flat_map(|exporter| exporter.hosts(id)).collect(),
-            mirror: is_target(order.volume).then(mirror),
+            mirror: order.volume.is_target().then(mirror),
             stored: member.and_then(|member| member.stored.clone()),
         }
     }

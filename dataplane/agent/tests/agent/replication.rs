@@ -276,14 +276,24 @@ fn a_new_replica_begins_as_the_snapshot_that_it_has_copied() {
     cluster.write(0, 1).unwrap();
     take_snapshot(&mut cluster);
     cluster.write(0, 2).unwrap();
-    cluster.volumes[1].replication = Some(replication(&[InSync, InSync, Rebuilding]));
     cluster.order().replicas.push(replica(3, 2, OutOfSync));
+    cluster.volumes[1].replication = Some(replication(&[InSync, InSync, Rebuilding]));
     cluster.send();
     cluster.until(|cluster| cluster.is_online(2, 1) && cluster.is_online(2, 2));
     assert_eq!([cluster.stored(2, 2), cluster.stored(2, 1)], [Some(1); 2]);
     cluster.order().snapshots[0].1.insert(ReplicaId(3));
     cluster.rebuild(2);
     assert_eq!(survivor(cluster, 2), [2, 0]);
+}
+
+#[test]
+fn a_new_replica_waits_for_no_snapshot_that_its_node_is_not_to_copy() {
+    let mut cluster = Cluster::new().serve(2);
+    cluster.write(0, 1).unwrap();
+    take_snapshot(&mut cluster);
+    cluster.order().replicas.push(replica(3, 2, OutOfSync));
+    cluster.rebuild(2);
+    assert_eq!(survivor(cluster, 2), [1, 0]);
 }
 
 #[test]

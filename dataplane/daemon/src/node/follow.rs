@@ -4,7 +4,7 @@ use std::future::pending;
 use std::time::Duration;
 
 use backon::{BackoffBuilder, ExponentialBuilder};
-use basalt_agent::{Agent, DesiredNode, NodeReport, Reason, Refused};
+use basalt_agent::{Agent, DesiredNode, DesiredVolume, NodeReport, Reason, Refused};
 use basalt_reactor::Handle;
 use basalt_telemetry::Readiness;
 use tokio::sync::{oneshot, watch};
@@ -76,6 +76,15 @@ pub(crate) async fn end(agent: Agent, to_end: oneshot::Receiver<oneshot::Sender<
         // Who asked waits for so long only, and may have gone.
         prepared.send(()).ok();
     }
+}
+
+/// Ends once no order names this node as the target of a replicated volume.
+pub(crate) async fn handover(mut orders: watch::Receiver<Option<DesiredNode>>) {
+    let is_done = |state: &Option<DesiredNode>| {
+        !state.iter().flat_map(|state| &state.volumes).any(DesiredVolume::is_target)
+    };
+    // An error means that no order can come any more.
+    orders.wait_for(is_done).await.ok();
 }
 
 /// Next thing to do.

@@ -46,6 +46,8 @@ const CERTIFICATE_INTERVAL: Duration = Duration::from_secs(30);
 const MANAGEMENT_THREADS: usize = 2;
 /// Longest time in which pools are prepared for the end.
 const PREPARE_MAX: Duration = Duration::from_secs(5);
+/// Longest wait for the successors of this node's mirrors to be named. The report that asks for them must not end with the process.
+const HANDOVER_MAX: Duration = Duration::from_millis(500);
 
 /// Runs until SIGTERM or SIGINT.
 pub(crate) fn run(config: Config) -> anyhow::Result<()> {
@@ -126,6 +128,7 @@ async fn serve(
     let file = DesiredFile::new(&config.data_dir);
     let kept = file.load()?;
     let (desired, desired_changes) = watch::channel(kept);
+    let orders = desired.subscribe();
     let (reports, report_changes) = (meters.reports.clone(), meters.reports.subscribe());
     let target = reactors::target();
     let settings = config.agent.clone();
@@ -164,6 +167,9 @@ async fn serve(
     let (prepared, is_prepared) = oneshot::channel();
     if end.send(prepared).is_ok() && tokio::time::timeout(PREPARE_MAX, is_prepared).await.is_err() {
         tracing::warn!("the disks are too slow: what was not flushed may be lost if the machine stops");
+    }
+    if tokio::time::timeout(HANDOVER_MAX, follow::handover(orders)).await.is_err() {
+        tracing::warn!("some volumes have no other target yet: their hosts wait");
     }
     // Joining waits for each reactor's last turn; its disks are closed then.
     let sound = tokio::task::spawn_blocking(move || reactors.join()).await?;
