@@ -134,12 +134,16 @@ impl Inner {
     /// Ends the paths of deleted volumes and replicas, also where the pool is out of service.
     fn end_deleted_paths(self: &Rc<Self>, desired: &DesiredNode) {
         let tombstones = desired.tombstones.iter();
-        let tombstones = tombstones.map(|order| (order.cluster, order.volume, Withdrawal::of(order)));
-        let trash = desired.trash.iter().map(|order| (order.cluster, order.volume, Withdrawal::Deleted));
+        let tombstones =
+            tombstones.map(|order| (order.cluster, order.volume, order.generation, Withdrawal::of(order)));
+        let trash = desired
+            .trash
+            .iter()
+            .map(|order| (order.cluster, order.volume, order.generation, Withdrawal::Deleted));
         let mut paths = self.replication.paths.borrow_mut();
-        for (cluster, volume, reason) in tombstones.chain(trash) {
+        for (cluster, volume, generation, reason) in tombstones.chain(trash) {
             if let Some(path) = paths.get_mut(&volume).filter(|_| cluster == desired.cluster) {
-                path.end(self, reason);
+                path.end(self, generation, reason);
             }
         }
     }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use basalt_bdev::{BlockDevice, BlockSize};
 use basalt_desired::{DesiredVolume, MirrorPhase, MirrorReport, Problem};
-use basalt_ids::{Epoch, ReplicaId, SetVersion, VolumeId};
+use basalt_ids::{Epoch, Generation, ReplicaId, SetVersion, VolumeId};
 use basalt_mirror::{Mirror, MirrorDevice, MirrorSetup};
 use basalt_reactor::Task;
 use futures::future::{OptionFuture, join};
@@ -147,10 +147,11 @@ impl Path {
         Some(mirror)
     }
 
-    /// Withdraws the path for good.
-    pub(super) fn end(&mut self, agent: &Rc<Inner>, reason: Withdrawal) {
+    /// Withdraws the path for good. The pool refuses a deletion of an outdated `generation`, so hosts are not told of that.
+    pub(super) fn end(&mut self, agent: &Rc<Inner>, generation: Generation, reason: Withdrawal) {
         if !matches!(self.stage, Stage::Ended) {
-            self.withdraw(agent, reason);
+            let outdated = self.order.borrow().generation > generation;
+            self.withdraw(agent, if outdated { Withdrawal::ForNow } else { reason });
             self.stage = Stage::Ended;
         }
     }

@@ -144,6 +144,7 @@ impl Inner {
             running: Rc::clone(&running),
             holder: holder.node.clone(),
             bandwidth: order.replication.rebuild_bandwidth,
+            thick: desired.volumes.iter().any(|volume| Some(volume.id) == order.source() && !volume.thin),
         };
         let (id, remote) = (order.volume.id, order.remote(holder));
         drop(self.in_background(async move {
@@ -185,12 +186,14 @@ struct Attempt {
     holder: String,
     /// Limit of the snapshot's volume in bytes per second.
     bandwidth: Option<u64>,
+    /// True for the snapshot of a thick volume: the control plane has set its space aside.
+    thick: bool,
 }
 
 impl Attempt {
     async fn run(&self, remote: RemoteReplica, copy: SnapshotCopy) -> Result<(), Problem> {
         let handle = &self.agent.handle;
-        if space_of(&self.pool).stops_rebuilds() {
+        if self.is_out_of_room() {
             return Err(no_room(&self.pool));
         }
         let session = Session { epoch: copy.snapshot.epoch, mirror: handle.random_u64(), number: 1 };
@@ -203,7 +206,7 @@ impl Attempt {
         }
         let (own, full) = (RebuildLimiter::new(self.bandwidth), Cell::new(false));
         let pace = async |bytes| {
-            if space_of(&self.pool).stops_rebuilds() {
+            if self.is_out_of_room() {
                 full.set(true);
                 self.running.cancel();
             }
@@ -214,6 +217,10 @@ impl Attempt {
         };
         let copied = copy_snapshot(handle, &self.pool, &*link, copy, pace).await;
         copied.map_err(|error| if full.get() { no_room(&self.pool) } else { self.failed(error) })
+    }
+
+    fn is_out_of_room(&self) -> bool {
+        !self.thick && space_of(&self.pool).stops_rebuilds()
     }
 
     fn failed(&self, cause: impl fmt::Display) -> Problem {

@@ -147,6 +147,17 @@ fn the_tombstone_of_a_replica_leaves_the_volume_alone() {
 }
 
 #[test]
+fn hosts_are_not_told_of_an_outdated_deletion() {
+    let mut cluster = Cluster::new().serve(2);
+    cluster.order().replicas.pop();
+    cluster.tombstones.insert(1, tombstone(1, 0));
+    cluster.send();
+    cluster.until(|cluster| !cluster.agent(1).report().problems.is_empty());
+    assert_eq!(cluster.agent(1).report().problems[0].reason, Reason::TombstoneRefused);
+    assert!(cluster.nodes[1].given_up.borrow().is_empty());
+}
+
+#[test]
 fn a_lost_member_is_not_made_anew_and_a_replica_is_never_served_alone() {
     let mut cluster = Cluster::new().serve(2);
     [0, 1].into_iter().for_each(|node| cluster.kill(node));
