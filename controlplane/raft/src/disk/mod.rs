@@ -84,13 +84,17 @@ pub(crate) fn read_all<D: Disk>(disk: &mut D, name: &str) -> Result<Vec<u8>, Dis
 }
 
 /// Writes a whole file so that after a crash either the old or the new content is there.
-pub(crate) fn replace<D: Disk>(disk: &mut D, name: &str, bytes: &[u8]) -> Result<(), DiskError> {
+pub(crate) fn replace<D: Disk>(disk: &mut D, name: &str, parts: &[&[u8]]) -> Result<(), DiskError> {
     let temporary = format!("{name}.tmp");
     if disk.list()?.contains(&temporary) {
         disk.remove(&temporary)?;
     }
     let mut file = disk.create(&temporary)?;
-    file.write_at(0, bytes)?;
+    let mut offset = 0;
+    for part in parts.iter().filter(|part| !part.is_empty()) {
+        file.write_at(offset, part)?;
+        offset += part.len() as u64;
+    }
     file.sync()?;
     disk.rename(&temporary, name)?;
     disk.sync_directory()

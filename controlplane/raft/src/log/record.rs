@@ -234,14 +234,20 @@ pub(crate) fn check_segment_header(segment: &[u8], sequence: u64) -> Header {
 
 /// A sealed document around `payload`.
 pub(crate) fn seal(magic: [u8; 8], payload: &[u8]) -> Vec<u8> {
-    let mut sealed = Vec::with_capacity(DOCUMENT_HEADER + payload.len());
+    seal_head(magic, payload, &[])
+}
+
+/// Beginning of a sealed document whose payload is `head`, then `tail`. The tail is not copied: the caller writes it behind.
+pub(crate) fn seal_head(magic: [u8; 8], head: &[u8], tail: &[u8]) -> Vec<u8> {
+    let length = ((head.len() + tail.len()) as u64).to_le_bytes();
+    let mut digest = Digest::new(CrcAlgorithm::Crc32Iscsi);
+    [&length, head, tail].into_iter().for_each(|part| digest.update(part));
+    let mut sealed = Vec::with_capacity(DOCUMENT_HEADER + head.len());
     sealed.extend_from_slice(&magic);
     sealed.extend_from_slice(&VERSION.to_le_bytes());
-    sealed.extend_from_slice(&[0; 4]);
-    sealed.extend_from_slice(&(payload.len() as u64).to_le_bytes());
-    sealed.extend_from_slice(payload);
-    let sum = crc(&sealed[16..]);
-    sealed[12..16].copy_from_slice(&sum.to_le_bytes());
+    sealed.extend_from_slice(&low32(digest.finalize()).to_le_bytes());
+    sealed.extend_from_slice(&length);
+    sealed.extend_from_slice(head);
     sealed
 }
 

@@ -1,7 +1,7 @@
 //! Snapshots on the disk: the newest two are kept.
 
 use super::identity::bad_document;
-use super::record::{Reader, seal, unseal};
+use super::record::{Reader, seal_head, unseal};
 use crate::disk::{Disk, read_all, replace};
 use crate::error::LogError;
 use crate::message::Membership;
@@ -30,16 +30,16 @@ impl Snapshot {
         format!("{PREFIX}{:016x}-{:016x}", self.index, self.term)
     }
 
-    fn emit(&self) -> Result<Vec<u8>, LogError> {
+    /// Bytes of the file before the state.
+    fn head(&self) -> Result<Vec<u8>, LogError> {
         let membership = serde_json::to_vec(&self.membership)
             .map_err(|source| LogError::Document { file: self.file(), source })?;
-        let mut payload = Vec::with_capacity(20 + membership.len() + self.data.len());
+        let mut payload = Vec::with_capacity(20 + membership.len());
         payload.extend_from_slice(&self.index.to_le_bytes());
         payload.extend_from_slice(&self.term.to_le_bytes());
         payload.extend_from_slice(&u32::try_from(membership.len()).unwrap_or(u32::MAX).to_le_bytes());
         payload.extend_from_slice(&membership);
-        payload.extend_from_slice(&self.data);
-        Ok(seal(MAGIC, &payload))
+        Ok(seal_head(MAGIC, &payload, &self.data))
     }
 
     fn parse(file: &str, sealed: &[u8]) -> Result<Self, LogError> {
@@ -81,7 +81,7 @@ pub(crate) fn load<D: Disk>(
 
 /// Writes a snapshot durably, then removes those that are not kept.
 pub(crate) fn store<D: Disk>(disk: &mut D, snapshot: &Snapshot) -> Result<(), LogError> {
-    replace(disk, &snapshot.file(), &snapshot.emit()?)?;
+    replace(disk, &snapshot.file(), &[&snapshot.head()?, &snapshot.data])?;
     let names = names(disk)?;
     for name in names.iter().rev().skip(KEPT) {
         disk.remove(name)?;
