@@ -76,7 +76,7 @@ pub(crate) fn newest_set(
     for replica in replication.replicas.iter().filter(|replica| !replica.is_lost()) {
         let silent = || format!("node {} has not said which set its replica has stored", replica.node());
         let stored = replica.stored(epoch).ok_or_else(silent)?;
-        if stored.version > newest.0 && !stored.members.is_empty() {
+        if stored.version >= newest.0 && !stored.members.is_empty() {
             newest = (stored.version, stored.members.clone());
         }
     }

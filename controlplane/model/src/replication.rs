@@ -185,10 +185,11 @@ impl Replication {
         &mut self.replicas[index]
     }
 
-    /// Takes the chosen replicas out. The loss of a member makes a new set version.
+    /// Takes the chosen replicas out. The loss of a member makes a new set version, unless that could outrank a newer set.
     pub(crate) fn remove(&mut self, goes: impl Fn(&Replica) -> bool) -> Vec<Replica> {
         let gone: Vec<_> = self.replicas.extract_if(.., |replica| goes(replica)).collect();
-        self.set_version.0 += u64::from(gone.iter().any(|replica| replica.role.is_member()));
+        let trusted = self.internal.stage != Stage::Verifying;
+        self.set_version.0 += u64::from(trusted && gone.iter().any(|replica| replica.role.is_member()));
         gone
     }
 

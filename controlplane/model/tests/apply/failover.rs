@@ -206,6 +206,16 @@ fn a_recovered_control_plane_takes_the_newest_set_of_the_replicas() {
 }
 
 #[test]
+fn the_trash_is_no_way_around_the_verification() {
+    let mut played = recovered();
+    let adopt = Some(played.volume().id);
+    played.ask(Mutation::DeleteVolume { name: name(0), uid: None, retention: None }).unwrap();
+    played.ask(Mutation::AbandonNode { name: node(1) }).unwrap();
+    played.ask(Mutation::CreateVolume { name: name(0), uid: None, adopt, spec: replicated(2) }).unwrap();
+    assert_eq!(played.phase(), "Unavailable SetUnverified");
+}
+
+#[test]
 fn a_person_decides_after_a_recovery_without_a_member() {
     let mut played = recovered();
     assert!(accept(&mut played, 0).is_err());
