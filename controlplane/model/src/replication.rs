@@ -210,6 +210,11 @@ impl Replication {
         self.set_version.0 += 1;
     }
 
+    /// Raises the size that hosts see to that of the smallest member: a lost control plane may have committed as much.
+    pub(crate) fn serve_reported_size(&mut self) {
+        self.served_size = self.served_size.max(self.members().map(Replica::size).min().unwrap_or_default());
+    }
+
     /// Names another target, or none. Rebuilds and departures were the former target's, and are admitted anew.
     pub(crate) fn retarget(&mut self, target: Option<ReplicaId>) {
         (self.target, self.cut_link) = (target, None);

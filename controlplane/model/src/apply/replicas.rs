@@ -12,7 +12,7 @@ use crate::space::Claim;
 use crate::state::{Change, Dropped, State};
 use crate::volume::{Tombstone, Volume, VolumeHealth, VolumeObserved};
 use basalt_clock::{mark, planted};
-use basalt_desired::{MirrorPhase, MirrorReport, ReplicaRole};
+use basalt_desired::{MirrorPhase, MirrorReport, Reason, ReplicaRole};
 use basalt_ids::ReplicaId;
 use std::collections::BTreeSet;
 
@@ -192,9 +192,23 @@ impl State {
                  switch the node off and run kubectl basalt abandon-node {node} --disks-are-lost, or abandon-pool for pool {pool}"
             ));
         }
-        if !chosen.is_online() {
+        // A copy that only lacks room for its rebuild can serve.
+        let lacks_room = matches!(&chosen.health, VolumeHealth::Unavailable { reason, .. } if reason == Reason::PoolFull.as_str());
+        if !(chosen.is_online() || (lacks_room && chosen.internal.provisioned)) {
             return refuse(format!(
                 "the copy on node {node} is not in service; bring it back, or choose another"
+            ));
+        }
+        let was_whole = |replica: &&Replica| replica.is_online() && replica.in_sync_until.is_some();
+        if let Some(other) = replication
+            .replicas
+            .iter()
+            .find(was_whole)
+            .filter(|_| !in_doubt && chosen.in_sync_until.is_none())
+        {
+            return refuse(format!(
+                "the copy on node {node} was never complete; choose that on node {}",
+                other.node()
             ));
         }
         let stored =
@@ -204,6 +218,7 @@ impl State {
             // The gap tells the mirror that the logs of missed writes are void.
             replication.set_version.0 = highest.0.saturating_add(1);
             replication.commit(&BTreeSet::from([chosen]));
+            replication.serve_reported_size();
         });
         let cause = Problem::new("LossAccepted", format!("a person chose the copy on node {node}"));
         self.name_target(context, id, chosen, Some(cause));
@@ -393,8 +408,9 @@ impl State {
 /// Compare-and-swap of the in-sync set, for the mirror of the present epoch. Returns true if there is a new version.
 fn swap_set(replication: &mut Replication, mirror: &MirrorReport) -> bool {
     let Some(request) = &mirror.request else { return false };
-    // A replica that was removed meanwhile does not join.
-    let exists = request.members.iter().any(|id| replication.get(*id).is_some());
+    // A replica that was removed meanwhile does not join. A set of lost copies would give up members that still have every write.
+    let exists =
+        request.members.iter().any(|id| replication.get(*id).is_some_and(|replica| !replica.is_lost()));
     let current = request.from == replication.set_version || planted!("failover-request-not-compared");
     if exists && current {
         mark!("failover-set-committed");

@@ -113,6 +113,7 @@ impl State {
         self.touch_replicas(context, id, |replication| {
             replication.commit(&members);
             replication.set_version = version;
+            replication.serve_reported_size();
             replication.internal.stage = Stage::Running;
         });
     }

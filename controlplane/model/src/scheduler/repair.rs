@@ -110,7 +110,7 @@ impl Review<'_> {
     fn is_overdue(&mut self, replica: &Replica, goal: &Goal<'_>) -> bool {
         let patience = Duration::from_millis(goal.replace_after.0);
         let usable = match replica.role.is_member() {
-            true => self.has_pool(replica),
+            true => self.has_pool(replica) && replica.size() >= goal.demand.size,
             false => self.has_room(replica, goal.demand) && replica.size() >= self.replication.served_size,
         };
         let (away, failing) = (Condition::Away(replica.id), Condition::Failing(replica.id));

@@ -181,6 +181,30 @@ fn a_stale_copy_serves_only_by_the_choice_of_a_person_who_has_given_the_last_mem
     assert_eq!(played.state.desired(&node(0)).unwrap().tombstones[0].replica, Some(ReplicaId(1)));
 }
 
+#[test]
+fn a_copy_that_was_never_complete_is_the_last_choice() {
+    let mut played = Played::serving(3, 2);
+    played.slow = true;
+    played.lose(1);
+    played.pass(600);
+    played.lose(0);
+    played.revive(1);
+    played.ask(Mutation::AbandonNode { name: node(0) }).unwrap();
+    assert!(accept(&mut played, 2).unwrap_err().contains("choose that on node n1"));
+}
+
+#[test]
+fn no_set_consists_of_lost_copies() {
+    let mut played = Played::serving(2, 2);
+    let (order, from) = (played.order(0), played.replication().set_version);
+    let mut seen = VolumeObserved { health: missing(), ..played.observe(0, &order) };
+    for request in [None, Some(SetRequest { from, members: [ReplicaId(1)].into() })] {
+        mirror(&mut seen).unwrap().request = request;
+        played.apply(report(0, 0, 1, 1_000, [(order.id, seen.clone())].into())).unwrap();
+    }
+    assert_eq!(played.members(), [0, 1]);
+}
+
 /// Cluster whose recovered control plane does not know that node 0 was dropped. Only node 0 runs.
 fn recovered() -> Played {
     let mut played = Played::serving(3, 2);
@@ -203,6 +227,15 @@ fn a_recovered_control_plane_takes_the_newest_set_of_the_replicas() {
     played.slow = true;
     played.revive(1);
     assert_eq!((played.target(), played.members()), (Some(1), vec![1]));
+}
+
+#[test]
+fn hosts_keep_a_size_that_only_the_lost_control_plane_committed() {
+    let mut played = recovered();
+    played.deviate(|_, seen| seen.size = Bytes(12 << 20));
+    played.change(VolumeChange { size: Some(Bytes(16 << 20)), ..VolumeChange::default() }).unwrap();
+    played.revive(1);
+    assert_eq!(played.replication().served_size, Bytes(12 << 20));
 }
 
 #[test]

@@ -83,6 +83,15 @@ fn a_replica_whose_rebuilds_fail_is_replaced_after_the_time_of_its_volume() {
 }
 
 #[test]
+fn a_member_that_cannot_grow_is_replaced() {
+    let mut played = Played::serving(3, 2);
+    played.deviate(|n, seen| seen.size = if n == 1 { Bytes(8 << 20) } else { seen.size });
+    played.change(VolumeChange { size: Some(Bytes(16 << 20)), ..VolumeChange::default() }).unwrap();
+    played.pass(600);
+    assert_eq!((played.replicas(), played.replication().served_size), (vec![0, 2], Bytes(16 << 20)));
+}
+
+#[test]
 fn lost_data_is_made_anew_at_once_even_on_its_own_node() {
     let mut played = Played::serving(3, 3);
     played.deviate(|_, seen| {
