@@ -50,9 +50,17 @@ trait Adopter:
     /// Id in the specification. The operator lets the object take over this data by itself.
     fn named(&self) -> Option<&str>;
     fn conditions(&self) -> &[Condition];
+    /// Number of copies in the specification of a volume.
+    fn replicas(&self) -> Option<i32> {
+        None
+    }
 }
 
 impl Adopter for Volume {
+    fn replicas(&self) -> Option<i32> {
+        Some(self.spec.replicas)
+    }
+
     fn recorded(&self) -> Option<&str> {
         self.status.as_ref()?.volume_id.as_deref()
     }
@@ -110,6 +118,8 @@ struct Held {
     owner: Option<ObjectUid>,
     /// True while it is being deleted: no object can take it over.
     going: bool,
+    /// Number of copies of a volume.
+    replicas: Option<i32>,
 }
 
 /// Result for one object whose name is taken.
@@ -129,14 +139,21 @@ pub(crate) async fn run(client: &Client, arguments: &AdoptArguments, format: For
     let volumes = volumes.into_iter().filter(|volume| volume.state != VolumeState::Released);
     let snapshots = snapshots.into_iter().filter(|snapshot| snapshot.state != VolumeState::Released);
     let nodes = client.nodes().all().await?.items.into_iter();
-    let nodes = nodes.map(|node| (node.name.to_string(), Held { id: None, owner: node.uid, going: false }));
-    let held = |id: VolumeId, owner, state| {
+    let nodes = nodes.map(|node| {
+        (node.name.to_string(), Held { id: None, owner: node.uid, going: false, replicas: None })
+    });
+    let held = |id: VolumeId, owner, state, replicas| {
         let going = state == VolumeState::Deleting;
-        Held { id: Some(id.to_string()), owner, going }
+        Held { id: Some(id.to_string()), owner, going, replicas }
     };
-    let volumes = volumes.map(|volume| (volume.name.to_string(), held(volume.id, volume.uid, volume.state)));
+    let volumes = volumes.map(|volume| {
+        (
+            volume.name.to_string(),
+            held(volume.id, volume.uid, volume.state, Some(volume.spec.replicas.into())),
+        )
+    });
     let snapshots =
-        snapshots.map(|volume| (volume.name.to_string(), held(volume.id, volume.uid, volume.state)));
+        snapshots.map(|volume| (volume.name.to_string(), held(volume.id, volume.uid, volume.state, None)));
 
     let mut done = Done::default();
     adopt::<StorageNode>(&kube, &nodes.collect(), arguments, &mut done).await?;
@@ -244,6 +261,12 @@ fn judge<K: Adopter>(object: &K, held: &Held) -> Option<Result<ObjectUid, String
                          lead to the cluster of this Kubernetes?"
             .to_owned()));
     }
+    // An object that leaves spec.replicas out asks for one copy, and the operator would delete the others.
+    if let Some(count) = held.replicas.filter(|_| object.replicas() < held.replicas) {
+        return Some(Err(format!(
+            "the volume has {count} replicas, and would lose some: set spec.replicas to {count} first"
+        )));
+    }
     Some(Ok(owner.clone()))
 }
 
@@ -307,7 +330,7 @@ mod tests {
 
     fn held(owner: Option<&str>) -> Held {
         let owner = owner.map(|uid| ObjectUid::new(uid).unwrap());
-        Held { id: Some("id-1".to_owned()), owner, going: false }
+        Held { id: Some("id-1".to_owned()), owner, going: false, replicas: Some(1) }
     }
 
     fn taken(message: &str) -> Value {
@@ -343,6 +366,13 @@ mod tests {
             let refusal = judge(&object, &held(owner)).unwrap().unwrap_err();
             assert!(refusal.contains(words), "{refusal}");
         }
+    }
+
+    #[test]
+    fn an_adoption_costs_no_replica() {
+        let three = Held { replicas: Some(3), ..held(Some("old")) };
+        assert!(judge(&volume(&json!({})), &three).unwrap().unwrap_err().contains("set spec.replicas to 3"));
+        assert!(judge(&volume(&json!({ "spec": { "replicas": 3 } })), &three).unwrap().is_ok());
     }
 
     #[test]
