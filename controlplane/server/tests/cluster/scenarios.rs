@@ -2,7 +2,7 @@
 
 use basalt_client::{ClientError, Committed, Event, Object};
 use basalt_identity::Role;
-use basalt_model::{AttachmentChange, FeatureLevel, Mutation, Node, NodeName, Revision};
+use basalt_model::{AttachmentChange, Drain, FeatureLevel, Mutation, Node, NodeName, RepairPolicy, Revision};
 use basalt_proto::api::Reason;
 
 use crate::fixture::{Cluster, http_get, leader, put_node, request, voters};
@@ -148,4 +148,34 @@ async fn a_cluster_that_is_founded_at_a_lower_level_knows_attachments_once_it_is
     assert_eq!(client.change_once(&attach).await.unwrap_err().reason(), Some(Reason::Precondition));
     client.change_once(&Mutation::SetFeatureLevel { level: FeatureLevel::ATTACHMENTS }).await.unwrap();
     assert_eq!(client.change_once(&attach).await.unwrap_err().reason(), Some(Reason::NotFound));
+}
+
+#[tokio::test]
+async fn repairs_are_set_and_only_a_person_accepts_a_loss() {
+    let cluster = Cluster::start(1);
+    let (person, operator) = (cluster.client_of(&[1], Role::Cli), cluster.client_of(&[1], Role::Operator));
+    leader(&person).await;
+    person.change_once(&put_node(name(1), "/d")).await.unwrap();
+    for active in [true, false] {
+        person
+            .change_once(&Mutation::SetDrain { node: name(1), drain: Drain::Targets, active })
+            .await
+            .unwrap();
+        assert_eq!(
+            person.get_node(&name(1)).await.unwrap().unwrap().drains.contains(&Drain::Targets),
+            active
+        );
+    }
+    let policy = RepairPolicy { rebuilds_per_node: 9, ..RepairPolicy::default() };
+    operator.change_once(&Mutation::SetRepairPolicy { policy }).await.unwrap();
+    assert_eq!(person.cluster_status().await.unwrap().repair, policy);
+    let accept = Mutation::AcceptLoss { name: "v".parse().unwrap(), node: name(1) };
+    let hand_over = Mutation::MoveTarget { name: "v".parse().unwrap(), to: None };
+    for (client, mutation, reason) in [
+        (&operator, &accept, Reason::Forbidden),
+        (&person, &accept, Reason::NotFound),
+        (&operator, &hand_over, Reason::NotFound),
+    ] {
+        assert_eq!(client.change_once(mutation).await.unwrap_err().reason(), Some(reason));
+    }
 }
