@@ -4,11 +4,12 @@ use std::{env, error::Error, fs, path::PathBuf};
 
 use prost::Message;
 
-const FILES: [&str; 4] = [
+const FILES: [&str; 5] = [
     "basalt/api/v1/control_plane.proto",
     "basalt/membership/v1/membership.proto",
     "basalt/node/v1/node.proto",
     "basalt/peer/v1/peer.proto",
+    "basalt/recovery/v1/recovery.proto",
 ];
 
 fn main() -> Result<(), Box<dyn Error>> {

@@ -29,6 +29,13 @@ pub(crate) struct AdoptArguments {
     /// Every object whose name is taken
     #[arg(long)]
     all: bool,
+    #[command(flatten)]
+    kubernetes: KubeArguments,
+}
+
+// Choice of a Kubernetes cluster. Clap would show a doc comment as the help of the command.
+#[derive(Debug, clap::Args)]
+pub(crate) struct KubeArguments {
     /// Kubeconfig of the cluster [default: as kubectl does]
     #[arg(long, value_name = "FILE")]
     kubeconfig: Option<PathBuf>,
@@ -38,7 +45,7 @@ pub(crate) struct AdoptArguments {
 }
 
 /// A kind of object that stands for something in the control plane.
-trait Adopter:
+pub(crate) trait Adopter:
     Resource<DynamicType = (), Scope = ClusterResourceScope> + Clone + Debug + DeserializeOwned
 {
     /// Id of the data that the object stands for, as its status says.
@@ -134,7 +141,7 @@ struct Outcome {
 
 /// Lets objects take over what has their names.
 pub(crate) async fn run(client: &Client, arguments: &AdoptArguments, format: Format) -> anyhow::Result<()> {
-    let kube = arguments.kube().await?;
+    let kube = arguments.kubernetes.client().await?;
     let (volumes, snapshots) = (client.volumes().all().await?.items, client.snapshots().all().await?.items);
     let volumes = volumes.into_iter().filter(|volume| volume.state != VolumeState::Released);
     let snapshots = snapshots.into_iter().filter(|snapshot| snapshot.state != VolumeState::Released);
@@ -184,8 +191,8 @@ struct Done {
     undefined: Vec<String>,
 }
 
-impl AdoptArguments {
-    async fn kube(&self) -> anyhow::Result<kube::Client> {
+impl KubeArguments {
+    pub(crate) async fn client(&self) -> anyhow::Result<kube::Client> {
         let options = KubeConfigOptions { context: self.context.clone(), ..KubeConfigOptions::default() };
         let config = match &self.kubeconfig {
             Some(path) => Config::from_custom_kubeconfig(Kubeconfig::read_from(path)?, &options).await?,

@@ -8,6 +8,7 @@ mod document;
 mod host;
 mod members;
 mod output;
+mod recover;
 mod repair;
 mod settings;
 mod trash;
@@ -23,6 +24,7 @@ use crate::{
     host::{PerfArguments, VerifyArguments},
     members::MembersCommand,
     output::Format,
+    recover::RecoverArguments,
     repair::{DrainArguments, PolicyArguments},
     settings::Settings,
     trash::TrashCommand,
@@ -106,6 +108,8 @@ enum Command {
     },
     /// Let objects that were applied again take over what was theirs before, after a definition (CRD) or the apiserver was lost
     Adopt(AdoptArguments),
+    /// Rebuild the state of the control plane after the disks of all its members were lost
+    Recover(RecoverArguments),
     /// Measure a volume: IOPS, bandwidth, latencies. Reads only, unless told to write
     Perf(PerfArguments),
     /// Write a pattern to a volume and read it back
@@ -174,6 +178,7 @@ fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
                 Command::AbandonPool { node, pool, disks_are_lost } => {
                     cluster::abandon_pool(&client, &node, &pool, disks_are_lost, format).await
                 }
+                Command::Recover(arguments) => recover::run(&client, &arguments, format).await,
                 Command::Adopt(arguments) => adopt::run(&client, &arguments, format).await,
                 Command::Perf(_) | Command::Verify(_) | Command::Completions { .. } => Ok(()),
             }?;

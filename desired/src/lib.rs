@@ -6,11 +6,13 @@
 //! Daemons keep the newest [`DesiredNode`] as JSON in their data directory. A field therefore keeps its stored name, and a new one has a
 //! default. [`Reservation`], [`Listener`], [`Cores`], [`PoolHealth`] and [`DiskHealth`] also stand in the replicated log.
 
+mod inventory;
 mod node;
 mod replication;
 mod report;
 mod volume;
 
+pub use inventory::{FoundCopy, FoundKind, FoundPool, FoundReplica, Inventory, PoolDisks};
 pub use node::{
     Cores, DesiredDisk, DesiredNode, DesiredPool, EXTENT_BYTES_DEFAULT, Listener, Tombstone, Transport,
     TrashedVolume,

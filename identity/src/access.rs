@@ -57,6 +57,8 @@ pub const RULES: &[Rule] = &[
     rule("/basalt.membership.v1.Membership/SetFeatureLevel", PEOPLE_AND_OPERATOR),
     rule("/basalt.node.v1.NodeSession/Session", &[Role::Node]),
     rule("/basalt.peer.v1.Peer/Send", &[Role::Member]),
+    rule("/basalt.recovery.v1.Recovery/Offer", &[Role::Node]),
+    rule("/basalt.recovery.v1.Recovery/Recover", CLI),
     rule("/grpc.health.v1.Health/Check", EVERYONE),
     rule("/grpc.health.v1.Health/Watch", EVERYONE),
     rule("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo", CLI),

@@ -29,6 +29,11 @@ mod generated {
                 tonic::include_proto!("basalt.peer.v1");
             }
         }
+        pub mod recovery {
+            pub mod v1 {
+                tonic::include_proto!("basalt.recovery.v1");
+            }
+        }
     }
 }
 
@@ -40,6 +45,8 @@ pub use generated::basalt::membership::v1 as membership;
 pub use generated::basalt::node::v1 as node;
 /// `basalt.peer.v1`: raft messages between members.
 pub use generated::basalt::peer::v1 as peer;
+/// `basalt.recovery.v1`: recovery of the state from the disks of the nodes.
+pub use generated::basalt::recovery::v1 as recovery;
 
 /// The encoded `FileDescriptorSet` of all services, for reflection and for tests that enumerate the methods.
 pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));

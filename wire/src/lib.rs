@@ -7,6 +7,7 @@
 
 pub mod attachment;
 pub mod node;
+pub mod recovery;
 pub mod replicas;
 pub mod session;
 pub mod snapshot;
@@ -73,6 +74,14 @@ pub enum WireError {
         /// The field.
         field: &'static str,
     },
+    /// Text that is not the expected JSON.
+    #[error("{field} cannot be read: {why}; use one release for all programs")]
+    Json {
+        /// The field.
+        field: &'static str,
+        /// Fault.
+        why: String,
+    },
     /// Two entries of a list have one key.
     #[error("{field} lists {key:?} twice")]
     Duplicate {
@@ -94,6 +103,7 @@ impl WireError {
             | WireError::HostPort { field, .. }
             | WireError::Unknown { field, .. }
             | WireError::Range { field }
+            | WireError::Json { field, .. }
             | WireError::Duplicate { field, .. } => field,
         }
     }

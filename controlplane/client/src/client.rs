@@ -32,7 +32,7 @@ use crate::{
 };
 
 /// Largest answer that is accepted: a page of 500 volumes with long lists of hosts fits.
-const ANSWER_BYTES_MAX: usize = 64 << 20;
+pub(crate) const ANSWER_BYTES_MAX: usize = 64 << 20;
 /// Most channels that are kept; hints to more members than this are ignored.
 const CHANNELS_MAX: usize = 32;
 /// Entries per page that are asked for.

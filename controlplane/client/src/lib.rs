@@ -11,6 +11,7 @@ mod client;
 mod error;
 mod members;
 mod pages;
+mod recovery;
 mod retry;
 mod snapshots;
 mod trash;

@@ -23,4 +23,4 @@ mod sessions;
 
 pub use api::*;
 pub use member::Member;
-pub use recover::{Recovered, recover};
+pub use recover::{EmptyMember, Recovered, recover};

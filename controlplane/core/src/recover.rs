@@ -1,8 +1,10 @@
-//! Going on after a majority of the members' disks was lost.
+//! Going on after a majority of the members' disks was lost, or all of them.
 
 use crate::api::{Config, Fatal};
 use basalt_clock::{Random, SeededRandom};
-use basalt_model::{Body, Command, DiskId, FeatureLevel, Incarnation, Member, Revision, State, Timestamp};
+use basalt_model::{
+    Body, Command, DiskId, FeatureLevel, Incarnation, Member, Refusal, Revision, State, Timestamp,
+};
 use basalt_raft::{Disk, EntryKind, Log, LogConfig, LogError, Membership};
 
 /// Result of a recovery.
@@ -21,14 +23,7 @@ pub struct Recovered {
 ///
 /// Everything in this member's log is taken as committed: it may have been, and the members that know are gone.
 pub fn recover<D: Disk>(config: &Config, disk: D, now: Timestamp, seed: u64) -> Result<Recovered, Fatal> {
-    let mut random = SeededRandom::new(seed);
-    let bits = (u128::from(random.next_u64()) << 64) | u128::from(random.next_u64());
-    let log_config = LogConfig {
-        member: config.member.id,
-        new_disk: DiskId::from_random(bits),
-        segment_bytes: config.limits.segment_bytes,
-    };
-    let mut log = Log::open(disk, log_config)?;
+    let log = open_log(config, disk, seed)?;
     let snapshot = log.snapshot().ok_or(Fatal::Log(LogError::Empty))?;
     let (index, source_data) = (snapshot.index, std::sync::Arc::clone(&snapshot.data));
     let mut state = State::decode(&source_data).map_err(|source| Fatal::Snapshot { index, source })?;
@@ -42,6 +37,46 @@ pub fn recover<D: Disk>(config: &Config, disk: D, now: Timestamp, seed: u64) -> 
             Command::decode(&entry.data).map_err(|source| Fatal::Decode { index: entry.index, source })?;
         state.apply(revision, &command);
     }
+    begin_incarnation(config, log, state, now)
+}
+
+/// Stopped member with an empty disk, which is to begin with a state from the disks of the nodes.
+pub struct EmptyMember<D: Disk> {
+    config: Config,
+    log: Log<D>,
+}
+
+impl<D: Disk> EmptyMember<D> {
+    /// Opens the disk. `None`: it is not empty.
+    pub fn open(config: Config, disk: D, seed: u64) -> Result<Option<Self>, Fatal> {
+        let log = open_log(&config, disk, seed)?;
+        Ok(log.is_blank().then_some(Self { config, log }))
+    }
+
+    /// Makes this member the only voter of a new incarnation, with a state from [`basalt_model::recovery::plan`].
+    pub fn recover(mut self, state: State, now: Timestamp) -> Result<Recovered, Fatal> {
+        self.log.bind_cluster(state.cluster().ok_or(Fatal::Recovery(Refusal::NotBootstrapped))?)?;
+        begin_incarnation(&self.config, self.log, state, now)
+    }
+}
+
+fn open_log<D: Disk>(config: &Config, disk: D, seed: u64) -> Result<Log<D>, LogError> {
+    let mut random = SeededRandom::new(seed);
+    let bits = (u128::from(random.next_u64()) << 64) | u128::from(random.next_u64());
+    let log_config = LogConfig {
+        member: config.member.id,
+        new_disk: DiskId::from_random(bits),
+        segment_bytes: config.limits.segment_bytes,
+    };
+    Log::open(disk, log_config)
+}
+
+fn begin_incarnation<D: Disk>(
+    config: &Config,
+    mut log: Log<D>,
+    mut state: State,
+    now: Timestamp,
+) -> Result<Recovered, Fatal> {
     let mut revision = Revision(state.revision().0 + State::RECOVERY_JUMP);
     let mut apply = |state: &mut State, body: Body| {
         let outcome = state.apply(revision, &Command::new(now, None, body));

@@ -17,6 +17,7 @@ pub mod ids;
 pub mod mutation;
 pub mod node;
 pub mod placement;
+pub mod recovery;
 pub mod refusal;
 pub mod replication;
 pub mod report;

@@ -50,6 +50,26 @@ pub struct Node {
 }
 
 impl Node {
+    /// Node that no daemon has spoken for.
+    pub(crate) fn new(name: NodeName, uid: Option<ObjectUid>, spec: NodeSpec, revision: Revision) -> Self {
+        Self {
+            name,
+            uid,
+            spec,
+            binding: None,
+            abandoned: false,
+            abandoned_pools: BTreeSet::new(),
+            forgotten: Vec::new(),
+            drains: BTreeSet::new(),
+            pool_ids: BTreeMap::new(),
+            observed: NodeObserved::default(),
+            liveness: Liveness::Never,
+            desired: revision,
+            created: revision,
+            modified: revision,
+        }
+    }
+
     /// Returns true if deletions do not wait for this pool, as its disks were declared lost.
     pub fn is_lost(&self, pool: &PoolName) -> bool {
         self.abandoned || self.abandoned_pools.contains(pool)

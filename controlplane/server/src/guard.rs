@@ -35,12 +35,12 @@ pub(crate) struct Caller {
 #[derive(Debug, Clone)]
 pub(crate) struct GuardLayer {
     security: Security,
-    status: watch::Receiver<MemberStatus>,
+    status: Option<watch::Receiver<MemberStatus>>,
 }
 
 impl GuardLayer {
-    /// A layer for a process that speaks like this, with a member that is this.
-    pub(crate) fn new(security: Security, status: watch::Receiver<MemberStatus>) -> Self {
+    /// A layer for a process that speaks like this, with a member that is this, if one runs.
+    pub(crate) fn new(security: Security, status: Option<watch::Receiver<MemberStatus>>) -> Self {
         Self { security, status }
     }
 }
@@ -58,7 +58,7 @@ impl<S> Layer<S> for GuardLayer {
 pub(crate) struct Guard<S> {
     inner: S,
     security: Security,
-    status: watch::Receiver<MemberStatus>,
+    status: Option<watch::Receiver<MemberStatus>>,
 }
 
 /// Writes on an answer which cluster it is from.
@@ -78,7 +78,7 @@ where
 
     fn call(&mut self, mut request: http::Request<Body>) -> Self::Future {
         let peer = request.extensions().get::<PeerInfo>().and_then(|peer| peer.identity.as_ref());
-        let cluster = self.status.borrow().cluster;
+        let cluster = self.status.as_ref().and_then(|status| status.borrow().cluster);
         let checked = check(&self.security, peer, request.headers(), request.uri().path())
             .and_then(|caller| means_us(cluster, request.headers()).map(|()| caller));
         match checked {

@@ -15,6 +15,7 @@ mod membership;
 mod node_wire;
 mod peer_wire;
 mod peers;
+mod recovery;
 mod run;
 mod sessions;
 mod watch;
@@ -43,7 +44,11 @@ struct Arguments {
 enum Command {
     /// Make the stopped member of this data directory the only member of a new incarnation of the cluster, after the disks of
     /// a majority were lost. The other old members must never run again; add new ones afterwards
-    Recover,
+    Recover {
+        /// The disks of all members were lost: begin with an empty directory, and wait for `kubectl basalt recover --from-disks`
+        #[arg(long)]
+        from_disks: bool,
+    },
 }
 
 fn main() -> ExitCode {
@@ -71,7 +76,15 @@ fn go(arguments: Arguments) -> Result<(), Failure> {
     basalt_telemetry::init_logs(config.log_format, &config.log_filter)?;
     match arguments.command {
         None => run::run(&config),
-        Some(Command::Recover) => {
+        Some(Command::Recover { from_disks: true }) => {
+            let incarnation = run::recover_from_disks(&config)?.incarnation;
+            eprintln!(
+                "basalt-control: member {} holds incarnation {incarnation}; start it with --bootstrap, and the others with empty directories",
+                config.member
+            );
+            Ok(())
+        }
+        Some(Command::Recover { from_disks: false }) => {
             let recovered = run::recover(&config)?;
             let retired = recovered.retired.iter().map(|member| member.id.to_string()).collect::<Vec<_>>();
             let never_again = match retired.as_slice() {

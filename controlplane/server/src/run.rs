@@ -8,7 +8,8 @@ use std::{
 };
 
 use basalt_core::{
-    ClientRequest, Fatal, Founding, Limits, Member, Recovered, Reply, Role, Start, Status, Timing,
+    ClientRequest, EmptyMember, Fatal, Founding, Limits, Member, Recovered, Reply, Role, Start, Status,
+    Timing,
 };
 use basalt_identity::{Credentials, Identity, IdentityError, Security};
 use basalt_model::{ClusterId, FeatureLevel};
@@ -62,6 +63,12 @@ pub(crate) enum Failure {
         path.display()
     )]
     OtherCluster { path: PathBuf, found: String, expected: String },
+    #[error(
+        "{} holds a state: run `basalt-control recover` without --from-disks to go on with it. If it is a cluster that was created after \
+         the loss, move the directory away",
+        .0.display()
+    )]
+    NotEmpty(PathBuf),
     #[error("cannot use {}: {source}", path.display())]
     DataDir { path: PathBuf, source: io::Error },
     #[error(transparent)]
@@ -118,6 +125,16 @@ pub(crate) fn recover(config: &Config) -> Result<Recovered, Failure> {
     Ok(basalt_core::recover(&core_config(config), disk, Clock::new().now().wall, seed())?)
 }
 
+/// Begins a new incarnation of the cluster on this member's empty disk, with what the nodes know.
+pub(crate) fn recover_from_disks(config: &Config) -> Result<Recovered, Failure> {
+    let security = security(config)?;
+    let member = EmptyMember::open(core_config(config), open_disk(config)?, seed())?;
+    let member = member.ok_or_else(|| Failure::NotEmpty(config.data_dir.clone()))?;
+    let runtime =
+        tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Failure::System)?;
+    runtime.block_on(crate::recovery::serve(config, security, member))
+}
+
 async fn serve(
     config: &Config,
     security: Security,
@@ -157,7 +174,7 @@ async fn serve(
         Server::builder()
             .http2_keepalive_interval(Some(Duration::from_secs(10)))
             .http2_keepalive_timeout(Some(Duration::from_secs(5)))
-            .layer(GuardLayer::new(security.clone(), driver.status()))
+            .layer(GuardLayer::new(security.clone(), Some(driver.status())))
     };
     let api = server()
         .add_service(ControlPlaneServer::new(ControlPlaneService::new(edge.clone())))
@@ -421,7 +438,7 @@ fn core_config(config: &Config) -> basalt_core::Config {
 }
 
 /// Random number from the operating system.
-fn random() -> u128 {
+pub(crate) fn random() -> u128 {
     // A version 4 UUID has six fixed bits; two of them give more than enough for each purpose here.
     uuid::Uuid::new_v4().as_u128() ^ uuid::Uuid::new_v4().as_u128().rotate_left(64)
 }

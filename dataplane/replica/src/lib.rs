@@ -15,4 +15,6 @@ mod snapshot_copy;
 pub use holder::Holder;
 pub use local_link::LocalLink;
 pub use member::Member;
-pub use snapshot_copy::{CopyError, SnapshotCopy, copy_snapshot, discard_partial_copies, is_copied};
+pub use snapshot_copy::{
+    CopyError, SnapshotCopy, copy_snapshot, discard_partial_copies, is_copied, partial_id,
+};

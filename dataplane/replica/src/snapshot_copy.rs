@@ -103,7 +103,8 @@ pub async fn discard_partial_copies(pool: &Pool) -> Result<(), VolumeError> {
 }
 
 /// Id of a snapshot's partial copy. The complement has another UUID variant, so no volume has it.
-fn partial_id(snapshot: VolumeId) -> VolumeId {
+#[must_use]
+pub fn partial_id(snapshot: VolumeId) -> VolumeId {
     VolumeId::from_bytes(snapshot.to_bytes().map(|byte| !byte))
 }
 

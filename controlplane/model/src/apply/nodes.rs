@@ -90,22 +90,7 @@ impl State {
         if self.nodes.len() >= Self::MAX_NODES {
             return Err(Refusal::LimitReached { what: Limited::Nodes, limit: Self::MAX_NODES as u64 });
         }
-        let node = Node {
-            name: name.clone(),
-            uid: uid.cloned(),
-            spec: spec.clone(),
-            binding: None,
-            abandoned: false,
-            abandoned_pools: BTreeSet::new(),
-            forgotten: Vec::new(),
-            drains: BTreeSet::new(),
-            pool_ids: BTreeMap::new(),
-            observed: NodeObserved::default(),
-            liveness: Liveness::Never,
-            desired: context.revision,
-            created: context.revision,
-            modified: context.revision,
-        };
+        let node = Node::new(name.clone(), uid.cloned(), spec.clone(), context.revision);
         self.nodes.insert(name.clone(), node);
         context.changed(Change::Node(name.clone()));
         context.desired(name);

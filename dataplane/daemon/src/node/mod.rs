@@ -5,6 +5,7 @@ pub(crate) mod config;
 mod convert;
 mod disk_monitor;
 mod follow;
+mod inventory;
 mod meters;
 mod metrics;
 mod mirror_metrics;
@@ -26,7 +27,7 @@ use basalt_nvmf_target::Target;
 use basalt_nvmf_tcp::{TcpTarget, TcpTargetControl, TcpTargetOptions};
 use basalt_reactor::{Handle, ReactorOptions};
 use basalt_telemetry::{Exporter, ExporterConfig, Readiness};
-use tokio::sync::{oneshot, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 
 use self::config::{Config, SecurityConfig};
 use self::disk_monitor::DiskMonitor;
@@ -135,7 +136,9 @@ async fn serve(
     let (end, to_end) = oneshot::channel();
     let monitor = Arc::<DiskMonitor>::default();
     tokio::spawn(Arc::clone(&monitor).run());
+    let (inventory, questions) = mpsc::channel(1);
     let ends = AgentEnds {
+        questions,
         monitor,
         file,
         desired: desired_changes,
@@ -157,7 +160,7 @@ async fn serve(
     };
     let blank_disks =
         blank_disks::watch(config.disk_dir.clone()).context("cannot start the scan for blank disks")?;
-    let ends = SessionEnds { desired, blank_disks, report: report_changes.clone(), state };
+    let ends = SessionEnds { desired, blank_disks, report: report_changes.clone(), state, inventory };
     tokio::spawn(session::run(session, identity, ends));
     meters.reactors.set(reactors.remotes());
     let sources = Sources { reactors: reactors.remotes(), controls, target, clones: CloneLog::default() };
@@ -181,6 +184,7 @@ type Started = oneshot::Receiver<Result<Vec<TcpTargetControl>, basalt_agent::Sto
 
 /// Ends of the agent's channels to the rest of the daemon.
 struct AgentEnds {
+    questions: mpsc::Receiver<inventory::Question>,
     monitor: Arc<DiskMonitor>,
     file: DesiredFile,
     desired: watch::Receiver<Option<DesiredNode>>,
@@ -215,6 +219,7 @@ fn start_reactors(
                 store: Rc::new(ManagementStore::new(ends.file, management)),
                 reporter: Rc::new(ReportSender::new(ends.reports)),
             };
+            let opener = Rc::clone(&ports.disks);
             let agent = match Agent::start(&handle, ends.settings, ports).await {
                 Ok(agent) => agent,
                 Err(error) => return drop(tell.send(Err(error))),
@@ -223,6 +228,7 @@ fn start_reactors(
                 return;
             }
             drop(handle.spawn(follow::counts(handle.clone(), agent.clone(), ends.meters)));
+            drop(handle.spawn(inventory::answer(handle.clone(), agent.clone(), opener, ends.questions)));
             drop(handle.spawn(follow::end(agent.clone(), ends.to_end)));
             follow::desired(&handle, &agent, ends.desired).await;
         });

@@ -8,22 +8,25 @@ use std::time::Duration;
 
 use backon::{BackoffBuilder, ExponentialBuilder};
 use basalt_agent::{DesiredNode, NodeReport, Problem, Reason};
-use basalt_desired::ReplicaReport;
+use basalt_desired::{PoolDisks, ReplicaReport};
 use basalt_identity::{Connector, Security};
 use basalt_lvol::id::Revision;
 use basalt_proto::node::control_message::Body as FromControl;
 use basalt_proto::node::node_message::Body as FromNode;
 use basalt_proto::node::node_session_client::NodeSessionClient;
 use basalt_proto::node::{ControlMessage, Heartbeat, NodeHello, NodeMessage, RefusalReason, Welcome};
+use basalt_proto::recovery::recovery_client::RecoveryClient;
 use basalt_proto::{NODE_PROTOCOL_VERSION_MAX, NODE_PROTOCOL_VERSION_MIN};
+use basalt_wire::recovery;
 use basalt_wire::session::encode_report;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::transport::Endpoint;
+use tonic::transport::{Channel, Endpoint};
 
 use super::blank_disks::BlankDisks;
 use super::convert::{self, ConvertError};
+use super::inventory;
 use super::store::{IdentityFile, StoreError};
 use crate::cores::{CoresInUse, WantedCores};
 
@@ -33,6 +36,8 @@ const OUTGOING_MAX: usize = 16;
 const MESSAGE_BYTES_MAX: usize = 64 << 20;
 const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
 const WELCOME_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time for reading the metadata of all pools and sending the inventory.
+const OFFER_TIMEOUT: Duration = Duration::from_secs(120);
 /// Longest wait for room in the stream. A leader that is cut off never makes any.
 const SEND_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delays between dials: from 100 ms to 3 s, of which half is jitter, so that daemons do not dial in step.
@@ -90,6 +95,8 @@ pub(crate) struct SessionEnds {
     pub(crate) blank_disks: watch::Receiver<BlankDisks>,
     /// State of the session.
     pub(crate) state: watch::Sender<SessionState>,
+    /// Questions to the agent's reactor.
+    pub(crate) inventory: mpsc::Sender<inventory::Question>,
 }
 
 impl SessionEnds {
@@ -121,6 +128,8 @@ enum SessionEnd {
     Silent { endpoint: String, after_ms: u128 },
     #[error("{endpoint} did not keep to the protocol: {what}")]
     Protocol { endpoint: String, what: &'static str },
+    #[error("{endpoint} recovers the cluster from the disks, and has the inventory of this node")]
+    Recovering { endpoint: String },
     #[error("{endpoint} does not lead")]
     NotLeader { endpoint: String, leader: Option<String> },
     #[error("the control plane refused this daemon: {message}{remedy}")]
@@ -191,6 +200,15 @@ pub(crate) async fn run(config: SessionConfig, mut store: IdentityFile, mut ends
                 let Err(end) = stream.converse(&welcome, &mut store, &mut ends).await;
                 end
             }
+            // Only a member that recovers the cluster has no sessions at all.
+            Ok(Err(SessionEnd::Broken { source, .. })) if source.code() == tonic::Code::Unimplemented => {
+                match timeout(OFFER_TIMEOUT, offer(&config, &endpoint, &ends)).await {
+                    Ok(Err(end)) => end,
+                    Err(_) => {
+                        SessionEnd::Silent { endpoint: endpoint.clone(), after_ms: OFFER_TIMEOUT.as_millis() }
+                    }
+                }
+            }
             Ok(Err(end)) => end,
             Err(_) => SessionEnd::Silent { endpoint: endpoint.clone(), after_ms: limit.as_millis() },
         };
@@ -229,14 +247,7 @@ async fn open(
     ends: &mut SessionEnds,
 ) -> Result<(Stream, Welcome), SessionEnd> {
     let named = || endpoint.to_owned();
-    let dialled = Endpoint::from_shared(format!("http://{endpoint}"))
-        .map_err(|source| SessionEnd::Address { endpoint: named(), source })?
-        .connect_timeout(DIAL_TIMEOUT);
-    let connector = Connector::new(config.security.clone());
-    let channel = timeout(DIAL_TIMEOUT, dialled.connect_with_connector(connector))
-        .await
-        .map_err(|_| SessionEnd::Silent { endpoint: named(), after_ms: DIAL_TIMEOUT.as_millis() })?
-        .map_err(|source| SessionEnd::Dial { endpoint: named(), source })?;
+    let channel = dial(config, endpoint).await?;
     let (outgoing, to_send) = mpsc::channel(OUTGOING_MAX);
     let mut stream = Stream {
         node_name: config.node_name.clone(),
@@ -252,14 +263,7 @@ async fn open(
     let mut client = NodeSessionClient::new(channel)
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
-    let mut request = tonic::Request::new(ReceiverStream::new(to_send));
-    if let Security::Plaintext(identity) = &config.security {
-        let value = identity.to_string().parse().map_err(|_| SessionEnd::Protocol {
-            endpoint: named(),
-            what: "the identity cannot be a header",
-        })?;
-        request.metadata_mut().insert(basalt_identity::ASSERTED_IDENTITY_HEADER, value);
-    }
+    let request = request(config, endpoint, ReceiverStream::new(to_send))?;
     let opened = timeout(WELCOME_TIMEOUT, client.session(request))
         .await
         .map_err(|_| SessionEnd::Silent { endpoint: named(), after_ms: WELCOME_TIMEOUT.as_millis() })?
@@ -272,6 +276,51 @@ async fn open(
     tracing::info!(leader = endpoint, cluster = welcome.cluster_id, "joined the control plane");
     ends.state.send_replace(SessionState::Connected { leader: named() });
     Ok((stream, welcome))
+}
+
+async fn dial(config: &SessionConfig, endpoint: &str) -> Result<Channel, SessionEnd> {
+    let named = || endpoint.to_owned();
+    let dialled = Endpoint::from_shared(format!("http://{endpoint}"))
+        .map_err(|source| SessionEnd::Address { endpoint: named(), source })?
+        .connect_timeout(DIAL_TIMEOUT);
+    let connector = Connector::new(config.security.clone());
+    timeout(DIAL_TIMEOUT, dialled.connect_with_connector(connector))
+        .await
+        .map_err(|_| SessionEnd::Silent { endpoint: named(), after_ms: DIAL_TIMEOUT.as_millis() })?
+        .map_err(|source| SessionEnd::Dial { endpoint: named(), source })
+}
+
+/// Makes a request that states this daemon's identity, where TLS does not.
+fn request<T>(config: &SessionConfig, endpoint: &str, message: T) -> Result<tonic::Request<T>, SessionEnd> {
+    let mut request = tonic::Request::new(message);
+    if let Security::Plaintext(identity) = &config.security {
+        let value = identity.to_string().parse().map_err(|_| SessionEnd::Protocol {
+            endpoint: endpoint.to_owned(),
+            what: "the identity cannot be a header",
+        })?;
+        request.metadata_mut().insert(basalt_identity::ASSERTED_IDENTITY_HEADER, value);
+    }
+    Ok(request)
+}
+
+/// Gives this node's inventory to a member that recovers the cluster. A node without orders learns its disks from the first answer.
+async fn offer(config: &SessionConfig, endpoint: &str, ends: &SessionEnds) -> Result<Never, SessionEnd> {
+    let named = || endpoint.to_owned();
+    let mut client = RecoveryClient::new(dial(config, endpoint).await?);
+    let mut disks = PoolDisks::new();
+    while let Some(inventory) = inventory::ask(&ends.inventory, disks).await {
+        let answer = client.offer(request(config, endpoint, recovery::encode(&inventory))?).await;
+        let answer =
+            answer.map_err(|source| SessionEnd::Broken { endpoint: named(), source: Box::new(source) })?;
+        disks = recovery::decode(answer.get_ref()).map_err(|_| SessionEnd::Protocol {
+            endpoint: named(),
+            what: "its list of disks cannot be read",
+        })?;
+        if inventory.orders.is_some() || !inventory.pools.is_empty() || disks.is_empty() {
+            break;
+        }
+    }
+    Err(SessionEnd::Recovering { endpoint: named() })
 }
 
 /// Silence of the leader that ends a session. With an urgent report two missed heartbeats do: the leader may be lost with the node in question.

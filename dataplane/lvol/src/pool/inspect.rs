@@ -8,8 +8,8 @@ use std::collections::BTreeSet;
 use basalt_reactor::Handle;
 use uuid::Uuid;
 
-use super::SnapshotDifference;
 use super::metadata_image::MetadataImage;
+use super::{Pool, SnapshotDifference, Volume};
 use crate::disk::{DiskContent, DiskIo, PoolDisk, examine};
 use crate::error::{DifferenceError, DiskRefusal, ImportError};
 use crate::id::{ClusterId, VolumeId};
@@ -60,6 +60,27 @@ pub async fn difference(
     };
     let difference = SnapshotDifference::between(data(from)?, data(to)?, image.extent_bytes());
     difference.ok_or(DifferenceError::Unrelated(from, to))
+}
+
+impl Pool {
+    /// Volumes of a pool in service as [`inspect`] shows them, without those that are damaged or being created or deleted.
+    #[must_use]
+    pub fn inspect_volumes(&self) -> Vec<InspectedVolume> {
+        let describe = |volume: &Volume| {
+            let (data, isolated) = match volume {
+                Volume::Ready(data) => (data, None),
+                Volume::Isolated(data, reason) => (data, Some(*reason)),
+                Volume::Trash(data, reason) => (data, *reason),
+                _ => return None,
+            };
+            let mut mapped = 0;
+            data.map.each(|_, _| mapped += 1);
+            let (detail, isolated) =
+                (Some(VolumeDetail::new(data, mapped)), isolated.map(|reason| reason.to_string()));
+            Some(InspectedVolume { id: data.record.id, generation: data.record.generation, detail, isolated })
+        };
+        self.inner.state.borrow().volumes.values().filter_map(describe).collect()
+    }
 }
 
 async fn cluster_of(handle: &Handle, disks: &[PoolDisk]) -> Result<ClusterId, ImportError> {

@@ -1,0 +1,150 @@
+//! Recovery of the control plane's state from the disks of the nodes (docs/recovery.md).
+//!
+//! The member decides. This command adds what only Kubernetes knows: the list of nodes, owners, and specifications.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, ensure};
+use basalt_client::Client;
+use basalt_crds::{OWNER_UID_ANNOTATION, Snapshot, StorageNode, Volume};
+use basalt_model::recovery::{Item, Object, Plan, Request, Verdict};
+use basalt_model::{NodeName, VolumeId};
+use kube::ResourceExt as _;
+use kube::api::{Api, ListParams};
+
+use crate::adopt::{Adopter, KubeArguments};
+use crate::output::{Format, print_json, print_line, print_table, table};
+
+/// Interval of the questions whether all nodes have answered.
+const INTERVAL: Duration = Duration::from_millis(250);
+
+const USAGE: &str =
+    "stop all members, and run `basalt-control recover --from-disks` on one with an empty directory";
+
+/// Source and scope of a recovery.
+#[derive(Debug, clap::Args)]
+pub(crate) struct RecoverArguments {
+    /// Rebuild the state from the nodes' disks. One member must run `basalt-control recover --from-disks`, and no other one may run
+    #[arg(long, required = true)]
+    from_disks: bool,
+    /// Show the decisions, and write nothing
+    #[arg(long)]
+    dry_run: bool,
+    /// Go on without what this node cannot tell. A silent node must be switched off: its disks count as lost
+    #[arg(long, value_name = "NODE", value_delimiter = ',')]
+    without: Vec<NodeName>,
+    /// All nodes of a cluster that runs without Kubernetes
+    #[arg(long, value_name = "NODE", value_delimiter = ',', conflicts_with_all = ["kubeconfig", "context"])]
+    nodes: Vec<NodeName>,
+    /// Longest wait for the nodes
+    #[arg(long, value_name = "SECONDS", default_value_t = 60)]
+    wait_seconds: u64,
+    #[command(flatten)]
+    kubernetes: KubeArguments,
+}
+
+/// Waits for all nodes, has the state written, and shows the decisions.
+pub(crate) async fn run(client: &Client, arguments: &RecoverArguments, format: Format) -> anyhow::Result<()> {
+    let mut request = Request {
+        nodes: arguments.nodes.iter().map(|node| (node.clone(), None)).collect(),
+        objects: None,
+        without: arguments.without.iter().cloned().collect(),
+        commit: !arguments.dry_run,
+    };
+    if request.nodes.is_empty() {
+        let read = async { add_objects(&arguments.kubernetes.client().await?, &mut request).await };
+        read.await.context("cannot read the cluster's objects (without Kubernetes, give --nodes)")?;
+    }
+    let began = Instant::now();
+    let plan = loop {
+        let plan = client.recover_from_disks(&request).await?;
+        let plan = plan.with_context(|| {
+            format!("a member of the control plane runs; if all directories are lost, {USAGE}")
+        })?;
+        if plan.waiting.is_empty() || began.elapsed().as_secs() >= arguments.wait_seconds {
+            break plan;
+        }
+        tokio::time::sleep(INTERVAL).await;
+    };
+    show(&plan, format)?;
+    let waiting: Vec<_> = plan.waiting.iter().map(|(node, why)| format!("node {node}: {why}")).collect();
+    ensure!(
+        waiting.is_empty(),
+        "nothing was written; {}. Mend that, or give --without NODE",
+        waiting.join("; ")
+    );
+    ensure!(plan.cluster.is_some(), "nothing was written: no node has orders or a pool");
+    Ok(())
+}
+
+async fn add_objects(kube: &kube::Client, request: &mut Request) -> anyhow::Result<()> {
+    for node in list::<StorageNode>(kube).await? {
+        request.nodes.insert(node.name_any().parse()?, basalt_plan::node_spec(&node.spec).ok());
+    }
+    ensure!(!request.nodes.is_empty(), "there is no StorageNode: apply them first");
+    let objects = request.objects.insert(BTreeMap::new());
+    for volume in list::<Volume>(kube).await? {
+        let attached = volume.status.iter().flat_map(|status| &status.attachments);
+        let hosts = attached.filter_map(|one| one.host_nqn.parse().ok().zip(one.node.parse().ok())).collect();
+        let spec = basalt_plan::volume_spec(&volume.spec).ok();
+        objects.extend(recorded(&volume).map(|(id, object)| (id, Object { spec, hosts, ..object })));
+    }
+    for snapshot in list::<Snapshot>(kube).await? {
+        let snapshot_of = Some(snapshot.spec.volume.clone());
+        objects.extend(recorded(&snapshot).map(|(id, object)| (id, Object { snapshot_of, ..object })));
+    }
+    Ok(())
+}
+
+async fn list<K: Adopter>(kube: &kube::Client) -> kube::Result<Vec<K>> {
+    Ok(Api::all(kube.clone()).list(&ListParams::default()).await?.items)
+}
+
+/// Data that an object stands for, with the owner that the operator acts as.
+fn recorded(object: &impl Adopter) -> Option<(VolumeId, Object)> {
+    let own = object.annotations().get(OWNER_UID_ANNOTATION).or(object.meta().uid.as_ref());
+    let uid = object.recorded_owner().or(own.map(String::as_str))?.parse().ok()?;
+    let found =
+        Object { name: object.name_any(), uid, spec: None, snapshot_of: None, hosts: BTreeMap::new() };
+    Some((object.recorded()?.parse().ok()?, found))
+}
+
+fn show(plan: &Plan, format: Format) -> anyhow::Result<()> {
+    if format == Format::Json {
+        return print_json(&serde_json::to_value(plan)?);
+    }
+    let mut shown = table(["kind", "name", "copies", "decision"]);
+    for item in &plan.items {
+        let kind = if item.snapshot { "snapshot" } else { "volume" };
+        let copies: Vec<_> = item.copies.iter().map(|(node, found)| format!("{node}: {found}")).collect();
+        shown.add_row([kind.to_owned(), item.name.clone(), copies.join("\n"), decision(item)]);
+    }
+    print_table(&shown, "no volume was found");
+    plan.abandoned.iter().for_each(|node| print_line(&format!("node {node} counts as lost")));
+    match plan.cluster {
+        Some(cluster) if plan.committed => {
+            print_line(&format!("cluster {cluster} is recovered: start the members"))
+        }
+        Some(_) if plan.waiting.is_empty() => {
+            print_line("nothing was written: run it again without --dry-run")
+        }
+        _ => {}
+    }
+    Ok(())
+}
+
+fn decision(Item { id, name, verdict, .. }: &Item) -> String {
+    match verdict {
+        Verdict::Recovered => "recovered".to_owned(),
+        Verdict::NeedsChoice => {
+            format!(
+                "not served: its newest set is not all there\nkubectl basalt volume recover {name} --from NODE --accept-loss"
+            )
+        }
+        Verdict::DataMissing => "not served: its data was not found".to_owned(),
+        Verdict::Released => format!("released as {id}"),
+        Verdict::Deleted => format!("in the trash as {id}"),
+        Verdict::NotFound => "not recovered: no node knows it".to_owned(),
+    }
+}

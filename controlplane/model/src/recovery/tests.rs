@@ -1,0 +1,191 @@
+//! Recoveries from pools alone, and from the orders that such a recovery gives.
+
+use super::*;
+use crate::{
+    Body, Command, Cores, Epoch, Lifecycle, Listener, PoolId, PoolSpec, ReplicaId, SetVersion, Transport,
+};
+use basalt_desired::{AttachedHost, FoundCopy, FoundKind, FoundPool, FoundReplica, Provision, Reservation};
+use basalt_ids::Generation;
+
+fn node(number: u32) -> NodeName {
+    NodeName::new(format!("node-{number}")).unwrap()
+}
+
+fn id(number: u8) -> VolumeId {
+    VolumeId::from_bytes([number; 16])
+}
+
+fn copy(number: u8, name: &str, kind: FoundKind) -> FoundCopy {
+    let (name, generation, epoch) = (name.to_owned(), Generation(5), Epoch { incarnation: 3, counter: 9 });
+    FoundCopy { id: id(number), name, generation, epoch, size: 1 << 20, kind, deleted: false, replica: None }
+}
+
+/// Replica of volume 1.
+fn replica(number: u32, version: u64, members: &[u32]) -> FoundCopy {
+    let (id, version, members) =
+        (ReplicaId(number), SetVersion(version), members.iter().copied().map(ReplicaId).collect());
+    let replica = Some(FoundReplica { id, block_size: 512, damaged: false, version, members });
+    FoundCopy { replica, ..copy(1, "data", FoundKind::Thin) }
+}
+
+/// Nodes from 1 on with these copies and no orders, and an object for volume 1.
+fn cluster<const N: usize>(copies: [Vec<FoundCopy>; N]) -> (Inventories, Request) {
+    let address = ([192, 0, 2, 1], 4420).into();
+    let (labels, over_provisioning, layout, allocation_unit) = Default::default();
+    let pool = PoolSpec {
+        disks: vec!["/disk".parse().unwrap()],
+        labels,
+        over_provisioning,
+        layout,
+        allocation_unit,
+    };
+    let spec = NodeSpec {
+        listeners: vec![Listener { transport: Transport::Tcp, bind: address, advertise: address }],
+        address: [192, 0, 2, 1].into(),
+        pools: [("pool".parse().unwrap(), pool)].into(),
+        cores: Cores::Count(1),
+        unschedulable: false,
+    };
+    let object = Object {
+        name: "data".into(),
+        uid: "uid".parse().unwrap(),
+        spec: None,
+        snapshot_of: None,
+        hosts: [].into(),
+    };
+    let (mut inventories, mut request) =
+        (Inventories::new(), Request { objects: Some([(id(1), object)].into()), ..Request::default() });
+    for (number, copies) in (1..).zip(copies) {
+        let revision = basalt_ids::Revision { incarnation: 2, index: 70 + u64::from(number) };
+        let pool = FoundPool {
+            cluster: ClusterId::from_random(7),
+            id: PoolId::from_random(number.into()),
+            revision,
+            copies,
+        };
+        inventories
+            .insert(node(number), Inventory { orders: None, pools: [("pool".into(), Ok(pool))].into() });
+        request.nodes.insert(node(number), Some(spec.clone()));
+    }
+    (inventories, request)
+}
+
+fn planned(inventories: &Inventories, request: &Request) -> Result<(Plan, Option<State>), RecoveryError> {
+    plan(inventories, request, Timestamp(1), || LinkKey([1; 16]))
+}
+
+/// Returns the verdicts, and the state in its new incarnation.
+fn recovered(inventories: &Inventories, request: &Request) -> (Vec<Verdict>, State) {
+    let (plan, Some(mut state)) = planned(inventories, request).unwrap() else { panic!("it waits") };
+    let start = Body::StartIncarnation { incarnation: Incarnation(state.incarnation.0 + 1) };
+    let revision = Revision(state.revision.0 + State::RECOVERY_JUMP);
+    state.apply(revision, &Command::new(Timestamp(1), None, start)).result.unwrap();
+    assert_eq!(State::decode(&state.encode().unwrap()).unwrap(), state, "the index is right");
+    assert!(state.nodes.keys().all(|node| state.tombstones_on(node).count() == 0), "nothing is deleted");
+    (plan.items.iter().map(|item| item.verdict).collect(), state)
+}
+
+fn give_orders(inventories: &mut Inventories, request: &Request) {
+    let (_, state) = recovered(inventories, request);
+    inventories.iter_mut().for_each(|(node, inventory)| inventory.orders = state.desired(node));
+}
+
+fn set(state: &State) -> (u64, Vec<u32>) {
+    let replication = state.replication(id(1)).unwrap();
+    (replication.set_version.0, replication.members().map(|member| member.id.0).collect())
+}
+
+#[test]
+fn the_highest_set_on_the_disks_counts_and_nobody_serves_before_it_is_verified() {
+    let (inventories, request) = cluster([
+        vec![replica(1, 4, &[1, 2, 5])],
+        vec![replica(5, 6, &[2, 5])],
+        vec![replica(2, 6, &[2, 5])],
+    ]);
+    let (verdicts, state) = recovered(&inventories, &request);
+    assert_eq!((verdicts, set(&state)), (vec![Verdict::Recovered], (6, vec![2, 5])));
+    assert_eq!(state.volumes[&id(1)].uid, "uid".parse().ok());
+    let orders = state.desired(&node(2)).unwrap();
+    assert_eq!(
+        (orders.cluster, orders.pools[0].id),
+        (ClusterId::from_random(7), Some(PoolId::from_random(2)))
+    );
+    let (order, ordered) = (&orders.volumes[0], orders.volumes[0].replication.as_ref().unwrap());
+    assert!(orders.revision.index > 73 && order.generation > Generation(5) && order.thin);
+    assert_eq!((order.epoch.incarnation, order.provision), (4, Provision::Expect));
+    assert_eq!((ordered.local, ordered.target, ordered.block_size), (ReplicaId(5), None, Some(512)));
+}
+
+#[test]
+fn a_silent_node_is_waited_for_and_its_member_leaves_the_choice_to_a_person() {
+    for has_orders in [false, true] {
+        let (mut inventories, mut request) =
+            cluster([vec![replica(1, 4, &[1, 2])], vec![replica(2, 5, &[2])]]);
+        if has_orders {
+            give_orders(&mut inventories, &request);
+        }
+        inventories.remove(&node(2));
+        let (plan, state) = planned(&inventories, &request).unwrap();
+        assert_eq!((Vec::from_iter(plan.waiting.into_keys()), state), (vec![node(2)], None));
+        request.without.insert(node(2));
+        let (verdicts, state) = recovered(&inventories, &request);
+        assert_eq!((verdicts, state.nodes[&node(2)].abandoned), (vec![Verdict::NeedsChoice], true));
+        // Either the state has the lost member, or its version is below that of the record which names it.
+        assert_eq!(set(&state), if has_orders { (5, vec![2]) } else { (3, vec![1]) });
+        request.without.insert(node(9));
+        assert_eq!(planned(&inventories, &request), Err(RecoveryError::UnknownNode(node(9))));
+    }
+}
+
+#[test]
+fn a_replica_without_a_record_is_no_member() {
+    let (inventories, request) = cluster([vec![replica(4, 0, &[])]]);
+    let (verdicts, state) = recovered(&inventories, &request);
+    assert_eq!((verdicts, set(&state).1), (vec![Verdict::NeedsChoice], vec![]));
+}
+
+#[test]
+fn hosts_keep_their_access_and_reservations_and_lost_data_is_not_created_again() {
+    let (mut inventories, mut request) = cluster([vec![copy(1, "data", FoundKind::Thick)]]);
+    give_orders(&mut inventories, &request);
+    let Inventory { orders: Some(orders), pools } = inventories.get_mut(&node(1)).unwrap() else {
+        panic!("ordered")
+    };
+    orders.volumes[0].attached.hosts.push(AttachedHost {
+        nqn: "nqn.host".into(),
+        id: [3; 16],
+        read_only: true,
+    });
+    orders.reservations = Some([(id(1), Reservation { life: 1, number: 2, state: vec![3] })].into());
+    pools.insert("pool".into(), Err("its disk is missing".into()));
+    let before = orders.clone();
+    assert!(planned(&inventories, &request).unwrap().0.waiting[&node(1)].ends_with("its disk is missing"));
+    request = Request { without: [node(1)].into(), ..Request::default() };
+    let (verdicts, state) = recovered(&inventories, &request);
+    let mut after = state.desired(&node(1)).unwrap();
+    (after.revision, after.volumes[0].epoch) = (before.revision, before.volumes[0].epoch);
+    after.volumes[0].generation.0 -= 1;
+    assert_eq!((verdicts, after), (vec![Verdict::DataMissing], before));
+}
+
+#[test]
+fn data_that_nobody_claims_is_kept_and_not_served() {
+    let deleted = FoundCopy { deleted: true, ..copy(3, "old", FoundKind::Thin) };
+    let (inventories, request) = cluster([
+        vec![copy(4, "daily", FoundKind::CopiedSnapshot), deleted],
+        vec![copy(4, "daily", FoundKind::SnapshotOf(id(2))), copy(2, "extra", FoundKind::Thick)],
+    ]);
+    let (verdicts, state) = recovered(&inventories, &request);
+    assert_eq!(verdicts, [Verdict::NotFound, Verdict::Released, Verdict::Deleted, Verdict::Released]);
+    assert_eq!(state.volumes[&id(2)].lifecycle, Lifecycle::Released);
+    assert_eq!((state.snapshots[&id(4)].source, &state.snapshots[&id(4)].placement.node), (id(2), &node(1)));
+    assert_eq!(state.desired(&node(1)).unwrap().trash[0].volume, id(3));
+}
+
+#[test]
+fn nodes_of_two_clusters_make_no_state() {
+    let (mut inventories, request) = cluster([vec![], vec![]]);
+    let pools = inventories.get_mut(&node(2)).unwrap().pools.values_mut();
+    pools.flatten().for_each(|pool| pool.cluster = ClusterId::from_random(8));
+    assert!(matches!(planned(&inventories, &request), Err(RecoveryError::Clusters(..))));
+}

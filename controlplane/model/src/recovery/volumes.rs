@@ -1,0 +1,293 @@
+//! Volumes and snapshots of a recovered state.
+
+use super::evidence::{Evidence, Place};
+use super::{Item, Recovery, Verdict};
+use crate::attachment::{Attachment, Attachments};
+use crate::ids::{
+    Bytes, Epoch, HostId, HostNqn, InvalidName, NodeName, ObjectUid, PoolName, Revision, SnapshotName,
+    VolumeName,
+};
+use crate::placement::{Placement, Selector};
+use crate::replication::{LinkKey, ReplicaPolicy, Replication, Stage};
+use crate::snapshot::Snapshot;
+use crate::trash::{Retention, TrashedData};
+use crate::volume::{
+    AllowedHosts, Lifecycle, ReclaimPolicy, Volume, VolumeIdentity, VolumeSpec, VolumeState,
+};
+use basalt_desired::{Content, FoundKind, Provision, ReplicaRole};
+use basalt_ids::ReplicaId;
+
+/// Name of a pool or volume that no evidence names.
+const UNKNOWN: &str = "unknown";
+/// Owner of data that no object records. `kubectl basalt adopt` needs one.
+const NO_OBJECT: &str = "recovered";
+
+/// Copies of a volume or snapshot.
+struct Copies {
+    placement: Placement,
+    replication: Option<Replication>,
+    /// True if the data was there once, so that it must never be created again.
+    existed: bool,
+    verdict: Verdict,
+}
+
+impl Recovery<'_> {
+    /// Adds a volume or snapshot to the state and to the plan.
+    pub(super) fn add(&mut self, evidence: &Evidence<'_>, key: LinkKey) -> Result<(), InvalidName> {
+        let Some(name) = evidence.name() else { return Ok(()) };
+        let (id, snapshot) = (evidence.id, evidence.is_snapshot());
+        let verdict = match self.copies(evidence, key)? {
+            None => Verdict::NotFound,
+            Some(copies) => {
+                let verdict = copies.verdict;
+                let data = match snapshot {
+                    true => {
+                        TrashedData::Snapshot(Box::new(self.snapshot(evidence, name.parse()?, copies)?))
+                    }
+                    false => TrashedData::Volume(Box::new(self.volume(evidence, name.parse()?, copies)?)),
+                };
+                self.insert(evidence, data).unwrap_or(verdict)
+            }
+        };
+        let copies = evidence.places.iter().map(|(node, place)| (node.clone(), place.describe())).collect();
+        self.plan.items.push(Item { id, name: name.clone(), snapshot, verdict, copies });
+        Ok(())
+    }
+
+    /// Returns the verdict for data that is not in use.
+    fn insert(&mut self, evidence: &Evidence<'_>, data: TrashedData) -> Option<Verdict> {
+        let (state, id) = (&mut self.state, evidence.id);
+        let lifecycle = match data {
+            _ if evidence.is_deleted() => {
+                // The time that was promised is unknown, so only a need for space purges it.
+                state.trash.put(data, state.revision, self.now, Retention::MAX);
+                return Some(Verdict::Deleted);
+            }
+            TrashedData::Volume(volume) => {
+                state.reservations.extend(evidence.reservation.map(|reservation| (id, reservation.clone())));
+                state.index.add(&volume);
+                &state.volumes.entry(id).or_insert(*volume).lifecycle
+            }
+            TrashedData::Snapshot(snapshot) => {
+                state.index.add_snapshot(&snapshot);
+                &state.snapshots.entry(id).or_insert(*snapshot).lifecycle
+            }
+        };
+        (*lifecycle == Lifecycle::Released).then_some(Verdict::Released)
+    }
+
+    fn copies(&self, evidence: &Evidence<'_>, key: LinkKey) -> Result<Option<Copies>, InvalidName> {
+        // Without an order the holders of a snapshot are unknown. One copy is kept, and a copied one is certainly the committed one.
+        let rank =
+            |place: &Place<'_>| place.found.map(|copy| (copy.kind == FoundKind::CopiedSnapshot, copy.epoch));
+        let Some((node, best)) = evidence.places.iter().max_by_key(|(_, place)| rank(place)) else {
+            return Ok(None);
+        };
+        let placement = self.placement(node, best)?;
+        if evidence.places.values().any(|place| place.replica().is_some()) {
+            return self.replicas(evidence, placement, key).map(Some);
+        }
+        // A pool that cannot be read may hold the data: then the order stays as it was.
+        let expected = evidence.order.is_some_and(|order| order.provision == Provision::Expect);
+        let verdict =
+            if expected && best.found.is_none() { Verdict::DataMissing } else { Verdict::Recovered };
+        Ok(Some(Copies { placement, replication: None, existed: expected || best.found.is_some(), verdict }))
+    }
+
+    fn replicas(
+        &self,
+        evidence: &Evidence<'_>,
+        placement: Placement,
+        key: LinkKey,
+    ) -> Result<Copies, InvalidName> {
+        let (ordered, is_snapshot) = (evidence.ordered_replicas(), evidence.is_snapshot());
+        let (version, members) = evidence.newest_set();
+        let mut places: Vec<_> = evidence
+            .places
+            .iter()
+            .filter_map(|(node, place)| Some((place.replica()?, node, place)))
+            .collect();
+        places.sort_by_key(|(id, _, place)| (!members.contains(id), place.listed.is_none()));
+        places.truncate(ReplicaId::PER_VOLUME_MAX);
+        places.sort_by_key(|(id, ..)| *id);
+        let known = || places.iter().filter(|(id, ..)| members.contains(id));
+        let sizes: Vec<u64> = known().filter_map(|(.., place)| Some(place.found?.size)).collect();
+        let served = sizes.iter().copied().min().max(ordered.map(|ordered| ordered.served_size));
+        let block_size = evidence.replicas().map(|replica| replica.block_size).next();
+        let block_size = ordered.and_then(|ordered| ordered.block_size).or(block_size);
+        let existed = match is_snapshot {
+            true => !members.is_empty(),
+            false => block_size.is_some() || ordered.is_some_and(|ordered| ordered.target.is_some()),
+        };
+        let key = ordered.map_or(key, |ordered| LinkKey(ordered.key));
+        let stage = if is_snapshot { Stage::Running } else { Stage::Verifying };
+        let mut replication =
+            Replication::new(key, stage, Bytes(served.unwrap_or(evidence.size())), block_size);
+        // The state cannot list a member on an unknown node. Below its version, the verification finds it in the member records.
+        replication.set_version.0 = version.0.saturating_sub((known().count() < members.len()).into());
+        let all_listed = places.iter().all(|(.., place)| place.listed.is_some());
+        for (id, node, place) in &places {
+            let role = if members.contains(id) { ReplicaRole::InSync } else { ReplicaRole::OutOfSync };
+            replication.internal.last_id = id.0.saturating_sub(1);
+            let internal = &mut replication.add(self.placement(node, place)?, role).internal;
+            internal.provisioned = (existed && role.is_member()) || (!is_snapshot && place.found.is_some());
+            internal.slot = place.listed.filter(|_| all_listed).map_or(internal.slot, |listed| listed.slot);
+        }
+        let is_whole = sizes.len() == members.len() && evidence.replicas().all(|replica| !replica.damaged);
+        let verdict = match () {
+            () if !existed || (!sizes.is_empty() && (is_snapshot || is_whole)) => Verdict::Recovered,
+            () if is_snapshot || evidence.copies().next().is_none() => Verdict::DataMissing,
+            () => Verdict::NeedsChoice,
+        };
+        Ok(Copies { placement, replication: Some(replication), existed, verdict })
+    }
+
+    fn placement(&self, node: &NodeName, place: &Place<'_>) -> Result<Placement, InvalidName> {
+        let first = || self.state.nodes.get(node)?.spec.pools.keys().next().cloned();
+        let pool = place.pool.clone().or_else(first).map_or_else(|| PoolName::new(UNKNOWN), Ok)?;
+        Ok(Placement { node: node.clone(), pool })
+    }
+
+    fn owner(
+        &self,
+        evidence: &Evidence<'_>,
+        in_use: bool,
+    ) -> Result<(Lifecycle, Option<ObjectUid>), InvalidName> {
+        Ok(match (in_use, evidence.object) {
+            (false, _) => (Lifecycle::Released, None),
+            (true, Some(object)) => (Lifecycle::Active, Some(object.uid.clone())),
+            (true, None) => {
+                (Lifecycle::Active, self.request.objects.as_ref().map(|_| NO_OBJECT.parse()).transpose()?)
+            }
+        })
+    }
+
+    fn volume(
+        &self,
+        evidence: &Evidence<'_>,
+        name: VolumeName,
+        copies: Copies,
+    ) -> Result<Volume, InvalidName> {
+        let served = evidence.order.map_or(evidence.object.is_some(), |order| order.serve);
+        let in_use = served && !evidence.is_deleted() && self.state.volume_named(&name).is_none();
+        let (lifecycle, uid) = self.owner(evidence, in_use)?;
+        let (spec, size) = (spec_of(evidence, &copies)?, Bytes(evidence.size()));
+        Ok(Volume {
+            id: evidence.id,
+            name,
+            uid,
+            size,
+            // Sizes are multiples of every unit of allocation.
+            footprint: if spec.thin { Bytes(0) } else { size },
+            spec,
+            identity: VolumeIdentity::of(evidence.id),
+            placement: copies.placement,
+            replication: copies.replication,
+            restored_from: match evidence.order.map(|order| order.content) {
+                Some(Content::RestoredFrom(snapshot)) => Some(snapshot),
+                _ => None,
+            },
+            epoch: Epoch::default(),
+            generation: evidence.generation(),
+            lifecycle,
+            state: VolumeState::Creating,
+            observed: None,
+            provisioned: copies.existed,
+            attachments: if in_use { attachments(evidence)? } else { Attachments::default() },
+            blank: false,
+            created_at: self.now,
+            created: self.state.revision,
+            modified: self.state.revision,
+        })
+    }
+
+    fn snapshot(
+        &self,
+        evidence: &Evidence<'_>,
+        name: SnapshotName,
+        mut copies: Copies,
+    ) -> Result<Snapshot, InvalidName> {
+        let named = evidence.object.and_then(|object| VolumeName::new(object.snapshot_of.as_ref()?).ok());
+        let source = evidence.source().or_else(|| Some(self.state.volume_named(named.as_ref()?)?.id));
+        let volume = source.and_then(|source| self.state.volumes.get(&source));
+        // No order tells a released snapshot from another.
+        let wanted = evidence.object.is_some() || evidence.order.is_some();
+        let (lifecycle, uid) = self.owner(evidence, wanted && self.state.snapshot_named(&name).is_none())?;
+        let (size, count) = (Bytes(evidence.size()), copies.count());
+        copies.replication.iter_mut().for_each(|replication| replication.internal.copies = count);
+        // The order of a volume lists its snapshots, the oldest first. Their epochs were issued in that order too.
+        let created =
+            evidence.copies().map(|copy| Revision(copy.epoch.counter)).fold(self.state.revision, Ord::min);
+        Ok(Snapshot {
+            id: evidence.id,
+            name,
+            uid,
+            volume: volume.map(|volume| volume.name.clone()).or(named).map_or_else(|| UNKNOWN.parse(), Ok)?,
+            source: source.unwrap_or(evidence.id),
+            size,
+            footprint: if volume.is_some_and(|volume| !volume.spec.thin) { size } else { Bytes(0) },
+            identity: VolumeIdentity::of(evidence.id),
+            placement: copies.placement,
+            replication: copies.replication,
+            epoch: Epoch::default(),
+            generation: evidence.generation(),
+            lifecycle,
+            state: VolumeState::Creating,
+            observed: None,
+            taken_at: copies.existed.then_some(self.now),
+            created_at: self.now,
+            created,
+            modified: self.state.revision,
+        })
+    }
+}
+
+impl Copies {
+    /// Number of replicas to keep, if no object says.
+    fn count(&self) -> u8 {
+        let count = self.replication.as_ref().map_or(1, |replication| replication.replicas.len());
+        u8::try_from(count).unwrap_or(u8::MAX).min(Replication::COUNT_MAX)
+    }
+}
+
+/// Specification that is true of the volume. The operator asks for the rest of its object's, and the usual checks apply.
+fn spec_of(evidence: &Evidence<'_>, copies: &Copies) -> Result<VolumeSpec, InvalidName> {
+    let size = Bytes(evidence.size());
+    let mut spec = evidence.object.and_then(|object| object.spec.clone()).unwrap_or(VolumeSpec {
+        size,
+        replicas: copies.count(),
+        replica_policy: ReplicaPolicy::default(),
+        thin: false,
+        read_only: false,
+        allowed_hosts: AllowedHosts::default(),
+        selector: Selector::default(),
+        reclaim: ReclaimPolicy::Retain,
+        source: None,
+    });
+    spec.size = spec.size.min(size);
+    spec.thin = evidence.copies().any(|copy| copy.kind == FoundKind::Thin);
+    if let Some(order) = evidence.order {
+        (spec.thin, spec.read_only) = (order.thin, order.read_only);
+        spec.allowed_hosts.0 = match &order.allowed_hosts {
+            basalt_desired::AllowedHosts::Any => [HostNqn::new("*")?].into(),
+            basalt_desired::AllowedHosts::Listed(hosts) => {
+                hosts.iter().map(HostNqn::new).collect::<Result<_, _>>()?
+            }
+        };
+    }
+    Ok(spec)
+}
+
+/// Attachments of the newest order, for the target to confirm. A host that no object lists is named by its identifier.
+fn attachments(evidence: &Evidence<'_>) -> Result<Attachments, InvalidName> {
+    let mut attachments = Attachments::default();
+    let Some(order) = evidence.order else { return Ok(attachments) };
+    attachments.revision = order.attached.revision.map(Revision);
+    for host in &order.attached.hosts {
+        let (host_nqn, host_id) = (HostNqn::new(&host.nqn)?, HostId::from_bytes(host.id));
+        let listed = evidence.object.and_then(|object| object.hosts.get(&host_nqn).cloned());
+        let node = listed.map_or_else(|| NodeName::new(host_id.to_string()), Ok)?;
+        attachments.attaching.insert(Attachment { node, host_nqn, host_id, read_only: host.read_only });
+    }
+    Ok(attachments)
+}
