@@ -2,6 +2,7 @@
 
 mod faults;
 mod network;
+mod recovery;
 mod writers;
 
 use std::cell::RefCell;
