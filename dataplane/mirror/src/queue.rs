@@ -75,6 +75,8 @@ struct Slot {
     pending: Seats,
     /// Replicas whose window holds the request.
     admitted: Seats,
+    /// Ticks since the transfer began.
+    age: u8,
     /// Ticks that each replica has been late for.
     ticks: [u8; SEATS],
     outcome: Outcome,
@@ -144,6 +146,7 @@ impl Queue {
             span: Span::default(),
             pending: 0,
             admitted: 0,
+            age: 0,
             ticks: [0; SEATS],
             outcome: Outcome::default(),
             is_parked: false,
@@ -169,7 +172,7 @@ impl Queue {
         let seats = seats & state.follow(&self.shared).live;
         let entry = &mut state.slots[slot];
         (entry.operation, entry.span) = (operation, span);
-        (entry.pending, entry.admitted, entry.ticks) = (seats, 0, [0; SEATS]);
+        (entry.pending, entry.admitted, entry.age, entry.ticks) = (seats, 0, 0, [0; SEATS]);
         for seat in each(seats) {
             let request = state.slots[slot].request(slot, self.shared.block_size, payload());
             if let Some(port) = &mut state.ports[seat] {
@@ -376,9 +379,15 @@ impl State {
     fn tick(&mut self, queue: &Queue) {
         let settings = &queue.shared.settings;
         queue.handle.wake_at(*self.next_tick.insert(queue.handle.now() + settings.tick()));
+        let mut prompt = self.roster.readable();
+        for (_, slot) in &mut self.slots {
+            slot.age = slot.age.saturating_add(1);
+            if slot.age > DEADLINE_TICKS / 2 {
+                prompt &= !slot.pending;
+            }
+        }
         let mut late = 0;
-        for (_, slot) in self.slots.iter_mut().filter(|(_, slot)| self.roster.readable() & !slot.pending != 0)
-        {
+        for (_, slot) in self.slots.iter_mut().filter(|(_, slot)| prompt & !slot.pending != 0) {
             for seat in each(slot.pending & slot.admitted) {
                 slot.ticks[seat] = slot.ticks[seat].saturating_add(1);
                 late |= Seats::from(slot.ticks[seat] > DEADLINE_TICKS) << seat;

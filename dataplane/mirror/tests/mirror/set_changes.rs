@@ -56,6 +56,16 @@ fn no_member_is_blamed_if_all_are_slow_or_the_target_was_paused() {
 }
 
 #[test]
+fn reads_that_are_slow_on_all_members_drop_none() {
+    serving(async |rig| {
+        (1..=3).for_each(|id| rig.replica(id).fault = Some(Fault::HungDisk));
+        let reads = futures::future::join_all((0..40).map(|lba| rig.read(lba..lba + 1)));
+        assert!(rig.handles[0].timeout(10 * SECOND, reads).await.is_none());
+        assert_eq!(rig.members(), [1, 2, 3]);
+    });
+}
+
+#[test]
 fn nothing_begins_or_completes_without_a_lease() {
     serving(async |rig| {
         rig.set_control(false);
