@@ -17,6 +17,8 @@ pub const TWICE_EVERY: u64 = 25;
 pub struct Batch {
     /// Seeds to run.
     pub seeds: Range<u64>,
+    /// Distance from one seed to the next.
+    pub step: u64,
     /// Single scenario; none for all of them in turn.
     pub scenario: Option<Scenario>,
     /// Threads that run seeds.
@@ -90,7 +92,7 @@ pub fn run(batch: &Batch, mut each: impl FnMut(&Report)) -> Summary {
             scope.spawn(move || {
                 plant(batch.bug);
                 loop {
-                    let seed = next.fetch_add(1, Ordering::Relaxed);
+                    let seed = next.fetch_add(batch.step, Ordering::Relaxed);
                     let late = batch.deadline.is_some_and(|deadline| Instant::now() >= deadline);
                     if seed >= batch.seeds.end || late {
                         break;

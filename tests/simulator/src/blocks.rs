@@ -13,6 +13,7 @@
 //! * a volume that was restored begins with the possible contents of its snapshot ([`Holding`]), all of them durable.
 
 mod candidates;
+mod replicas;
 mod stamp;
 #[cfg(test)]
 mod tests;
@@ -50,6 +51,8 @@ pub struct Blocks {
     reads: BTreeSet<Moment>,
     crashed: Moment,
     killed: Moment,
+    /// Last moment at which all replicas may have lost their caches.
+    caches_lost: Moment,
     volatile_cache: bool,
     base: Option<Shared>,
     /// Snapshots that were ordered and not reported.
@@ -68,6 +71,8 @@ impl Blocks {
             reads: BTreeSet::new(),
             crashed: Moment(0),
             killed: Moment(0),
+            caches_lost: Moment(0),
+
             volatile_cache,
             base,
             snapshots: Vec::new(),
@@ -279,7 +284,7 @@ impl Blocks {
         // A read that was issued before a crash and arrives after it tells nothing about the present. The same holds for the target's end, if that
         // may have undone a write.
         let unacknowledged = state.writes.iter().any(|write| !write.acknowledged);
-        if issued <= crashed || (issued <= killed && unacknowledged) {
+        if issued <= crashed.max(self.caches_lost) || (issued <= killed && unacknowledged) {
             return Ok(());
         }
         let on_medium = state.writes.iter().any(|write| write.id == id && write.settled <= crashed);

@@ -17,7 +17,7 @@ pub const UNREACHABLE: &[(&str, &str)] = &[
     ("lvol-discarded", "hosts discard less than a piece; the tests of dataplane/lvol reach it"),
     ("lvol-disk-added", "few runs name a disk later; the tests of dataplane/lvol reach it"),
     ("lvol-disk-grown", "disks of the simulation keep their size; the tests of dataplane/lvol reach it"),
-    ("lvol-epoch-raised", "the agent does not do it yet; the tests of dataplane/lvol reach it"),
+    ("lvol-epoch-raised", "only replicas do it; the scenario replication reaches it"),
     ("lvol-journal-damaged", "disks of the simulation do not rot; the tests of dataplane/lvol reach it"),
     ("lvol-journal-full", "pools come to a checkpoint before; the tests of dataplane/lvol reach it"),
     ("lvol-metadata-full", "pools are too small for it; the tests of dataplane/lvol reach it"),
@@ -63,10 +63,13 @@ pub fn bugs() -> impl Iterator<Item = (&'static str, &'static str)> {
     BUGS.iter().copied().filter(move |(name, _)| !elsewhere(name))
 }
 
-/// Marks that a full run must reach.
-pub fn required() -> impl Iterator<Item = (&'static str, &'static str)> {
+/// Marks that a full run must reach: one of the scenario `replication`, or one of the scenarios that take turns.
+pub fn required(of_replication: bool) -> impl Iterator<Item = (&'static str, &'static str)> {
     let reachable = |name: &str| UNREACHABLE.iter().all(|(exempt, _)| *exempt != name);
-    MARKS.iter().copied().filter(move |(name, _)| reachable(name))
+    MARKS
+        .iter()
+        .copied()
+        .filter(move |(name, _)| reachable(name) && crate::replication::owns(name) == of_replication)
 }
 
 #[cfg(test)]

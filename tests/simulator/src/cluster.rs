@@ -1,6 +1,6 @@
 //! The whole cluster in one world: members drive production agents, hosts use the volumes that clients asked for.
 
-mod body;
+pub(crate) mod body;
 mod reserver;
 
 use crate::control::{self, Shape, World as Control, node_name, pool_name};
@@ -154,11 +154,7 @@ impl Cluster {
 
     /// Lets time pass on both sides.
     fn beat(&mut self, length: Duration) -> Result<(), Violation> {
-        let until = self.control.now() + length;
-        while self.control.scheduler.next_at().is_some_and(|next| next <= until) {
-            self.control.step()?;
-        }
-        self.control.scheduler.advance_to(until);
+        self.control.run_until(self.control.now() + length)?;
         self.exchange();
         self.data.beat(length)?;
         if let Some(violation) = self.reserver.as_ref().and_then(|reserver| reserver.violation.take()) {
@@ -174,20 +170,7 @@ impl Cluster {
         for (number, link) in self.links.iter().enumerate() {
             let node = &self.data.nodes[number];
             *link.report.borrow_mut() = node.report();
-            if let Some(taken) = node.taken() {
-                link.seen.set(link.seen.get().max(taken.revision.index));
-            }
-            let orders = link.orders.borrow_mut().take();
-            if let Some(orders) = orders {
-                if node.taken().is_some_and(|taken| *taken == orders) {
-                    continue;
-                }
-                if node.apply(orders.clone(), |_| ()) {
-                    self.data.fleet.poke(self.data.nodes[number].machine);
-                } else {
-                    *link.orders.borrow_mut() = Some(orders);
-                }
-            }
+            link.hand_over(node, &mut self.data.fleet);
         }
     }
 

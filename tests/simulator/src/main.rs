@@ -13,6 +13,9 @@ use std::time::{Duration, Instant};
 /// Seeds of a full run, which must reach all marks; shorter runs only report them.
 const FULL_RUN_SEEDS: u64 = 300;
 
+/// Seeds of a full run of the scenario `replication`, which must reach all marks of replication.
+const FULL_REPLICATION_SEEDS: u64 = 100;
+
 /// Failures that are printed in full.
 const FAILURES_TOLD: usize = 5;
 
@@ -102,6 +105,7 @@ fn threads(asked: Option<usize>) -> usize {
 fn run_seeds(args: &RunArgs) -> ExitCode {
     let batch = Batch {
         seeds: args.from..args.from.saturating_add(args.seeds),
+        step: 1,
         scenario: args.scenario,
         threads: threads(args.threads),
         bug: None,
@@ -136,8 +140,12 @@ fn run_seeds(args: &RunArgs) -> ExitCode {
         }
     });
     tell_summary(&summary, started.elapsed());
-    let missing = tell_missing_marks(&summary);
-    let full = args.seeds >= FULL_RUN_SEEDS && args.scenario.is_none();
+    let replication = args.scenario.is_some_and(|chosen| chosen.name == scenario::REPLICATION.name);
+    let missing = tell_missing_marks(&summary, replication);
+    let full = match replication {
+        true => args.seeds >= FULL_REPLICATION_SEEDS,
+        false => args.seeds >= FULL_RUN_SEEDS && args.scenario.is_none(),
+    };
     for seed in &mended {
         println!("seed {seed} recovers: take it off tests/simulator/open-findings.txt");
     }
@@ -187,9 +195,9 @@ fn tell_summary(summary: &Summary, wall: Duration) {
     println!("marks: {}", table(summary.marks.iter().collect()));
 }
 
-fn tell_missing_marks(summary: &Summary) -> usize {
+fn tell_missing_marks(summary: &Summary, of_replication: bool) -> usize {
     let missing: Vec<(&str, &str)> =
-        catalogue::required().filter(|(name, _)| !summary.marks.contains_key(name)).collect();
+        catalogue::required(of_replication).filter(|(name, _)| !summary.marks.contains_key(name)).collect();
     for (name, folder) in &missing {
         println!("mark not reached: {name} ({folder})");
     }
@@ -247,12 +255,15 @@ fn hunt(args: &PlantedArgs) -> ExitCode {
         eprintln!("this build holds no planted bugs: build with RUSTFLAGS='--cfg basalt_planted'");
         return ExitCode::FAILURE;
     }
-    println!("{:<34} {:<24} {:<9} {:>5} {:>6}  noticed", "planted bug", "crate", "scenario", "seed", "seeds");
+    println!(
+        "{:<36} {:<24} {:<11} {:>5} {:>6}  noticed",
+        "planted bug", "crate", "scenario", "seed", "seeds"
+    );
     let hunts = planted::hunt(args.only.as_deref(), threads(args.threads), |hunt| match &hunt.found {
         Some(found) => {
             let noticed: String = found.violation.to_string().chars().take(90).collect();
             println!(
-                "{:<34} {:<24} {:<9} {:>5} {:>6}  {}",
+                "{:<36} {:<24} {:<11} {:>5} {:>6}  {}",
                 hunt.bug,
                 hunt.owner,
                 found.scenario,
@@ -261,7 +272,7 @@ fn hunt(args: &PlantedArgs) -> ExitCode {
                 noticed.replace('\n', " ")
             );
         }
-        None => println!("{:<34} {:<24} NOT FOUND", hunt.bug, hunt.owner),
+        None => println!("{:<36} {:<24} NOT FOUND", hunt.bug, hunt.owner),
     });
     let missed = hunts.iter().filter(|hunt| hunt.found.is_none()).count();
     println!("{} passed, {missed} failed", hunts.len() - missed);

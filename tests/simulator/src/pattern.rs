@@ -37,8 +37,8 @@ pub fn fill(block: &mut [u8], number: u64, stamp: Stamp) {
         block.fill(0);
         return;
     }
-    for (index, chunk) in block.chunks_mut(WORD).enumerate() {
-        chunk.copy_from_slice(&word(number, stamp, index).to_le_bytes()[..chunk.len()]);
+    for (index, chunk) in block.as_chunks_mut::<WORD>().0.iter_mut().enumerate() {
+        *chunk = word(number, stamp, index).to_le_bytes();
     }
 }
 
@@ -50,9 +50,9 @@ pub fn stamp_of(block: &[u8], number: u64) -> Result<Stamp, Foreign> {
     let mut first = [0; WORD];
     first.copy_from_slice(&block[..WORD]);
     let stamp = Stamp(u64::from_le_bytes(first));
-    for (index, chunk) in block.chunks(WORD).enumerate() {
+    for (index, chunk) in block.as_chunks::<WORD>().0.iter().enumerate() {
         let expected = if stamp == Stamp::ZEROES { 0 } else { word(number, stamp, index) };
-        if chunk != &expected.to_le_bytes()[..chunk.len()] {
+        if u64::from_le_bytes(*chunk) != expected {
             return Err(Foreign::Torn { stamp, at: index * WORD });
         }
     }

@@ -3,11 +3,14 @@
 use crate::batch::{self, Batch};
 use crate::catalogue;
 use crate::run::{self, Scenario, Seed, Violation};
-use crate::scenario;
+use crate::{replication, scenario};
 use std::time::{Duration, Instant};
 
 /// Most seeds of each scenario that a bug may need.
 pub const SEEDS_MAX: u64 = 600;
+
+/// End of the seeds for a bug of replication, of which only those with its script are run.
+const AIMED_SEEDS_END: u64 = 2_000;
 
 /// Time limit of the hunt for one bug: a guard against runs that a bug makes long, not a measure.
 const HUNT_MAX: Duration = Duration::from_secs(240);
@@ -52,12 +55,15 @@ pub fn hunt(only: Option<&str>, threads: usize, mut each: impl FnMut(&Hunt)) -> 
 
 fn hunt_one(bug: &'static str, owner: &str, threads: usize) -> Option<Found> {
     let deadline = Instant::now() + HUNT_MAX;
+    let (first, step, end) = replication::seeds_aimed_at(bug)
+        .map_or((0, 1, SEEDS_MAX), |(first, step)| (first, step, AIMED_SEEDS_END));
     let mut runs = 0;
     for scenario in scenario::exercising(bug, owner) {
-        let mut from = 0;
-        while from < SEEDS_MAX && Instant::now() < deadline {
+        let mut from = first;
+        while from < end && Instant::now() < deadline {
             let batch = Batch {
-                seeds: from..SEEDS_MAX,
+                seeds: from..end,
+                step,
                 scenario: Some(scenario),
                 threads,
                 bug: Some(bug),
@@ -71,10 +77,15 @@ fn hunt_one(bug: &'static str, owner: &str, threads: usize) -> Option<Found> {
             });
             let Some((seed, violation)) = telling else { break };
             if fails_without_bug(scenario, seed) {
-                from = seed.0 + 1;
+                from = seed.0 + step;
                 continue;
             }
-            return Some(Found { scenario: scenario.name, seed, seeds_needed: runs + seed.0 + 1, violation });
+            return Some(Found {
+                scenario: scenario.name,
+                seed,
+                seeds_needed: runs + seed.0 / step + 1,
+                violation,
+            });
         }
         runs += SEEDS_MAX;
     }

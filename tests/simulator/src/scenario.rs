@@ -1,7 +1,7 @@
 //! Scenarios, and the choice of one for each seed.
 
 use crate::run::{Scenario, Seed};
-use crate::{attach, cluster, control, data};
+use crate::{attach, cluster, control, data, replication};
 
 /// Control plane: members, clients, and stand-ins for daemons.
 const CONTROL: Scenario = Scenario { name: "control", run: control::run };
@@ -15,8 +15,11 @@ const CLUSTER: Scenario = Scenario { name: "cluster", run: cluster::run };
 /// Attachments of one volume. Runs only when it is named.
 const ATTACH: Scenario = Scenario { name: "attach", run: attach::run };
 
+/// Replicated volumes in a whole cluster. Runs only when it is named.
+pub const REPLICATION: Scenario = Scenario { name: "replication", run: replication::run };
+
 /// All scenarios.
-pub const ALL: &[Scenario] = &[CONTROL, DATA, CLUSTER, ATTACH];
+pub const ALL: &[Scenario] = &[CONTROL, DATA, CLUSTER, ATTACH, REPLICATION];
 
 /// Scenarios by the remainder of the seed.
 const TURNS: &[Scenario] = &[CONTROL, DATA, CONTROL, DATA, CLUSTER];
@@ -34,7 +37,9 @@ pub fn named(name: &str) -> Option<Scenario> {
 
 /// Scenarios that can show a planted bug of a crate's folder, the most fitting first.
 pub fn exercising(bug: &str, folder: &str) -> Vec<Scenario> {
-    if bug.starts_with("attachment") {
+    if replication::owns(bug) {
+        vec![REPLICATION]
+    } else if bug.starts_with("attachment") {
         vec![ATTACH]
     } else if folder.starts_with("controlplane") {
         vec![CONTROL]

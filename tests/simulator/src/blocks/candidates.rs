@@ -86,14 +86,14 @@ pub(super) struct Block {
 impl Block {
     /// Drops writes that no read can return: neither now, nor if it was issued since `oldest_read`, nor after a crash.
     pub(super) fn prune(&mut self, oldest_read: Moment) {
-        let durable: Vec<Moment> = self
+        let durable = self
             .writes
             .iter()
             .filter(|write| write.durable && !write.perhaps_lost && write.effect != Effect::PerhapsZeroes)
             .filter(|write| write.settled < oldest_read)
             .map(|write| write.issued)
-            .collect();
-        self.writes.retain(|write| durable.iter().all(|issued| write.settled >= *issued));
+            .max();
+        self.writes.retain(|write| durable.is_none_or(|issued| write.settled >= issued));
     }
 
     /// Returns true if a read that was issued at `read` may return `write`.

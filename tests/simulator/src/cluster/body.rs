@@ -1,15 +1,17 @@
 //! A node's end of its session, with the production agent behind it.
 
 use crate::control::NodeBody;
+use crate::data::fleet::Fleet;
+use crate::data::node::Node;
 use crate::run::Violation;
 use basalt_clock::{Instant, Random, SeededRandom};
 use basalt_core::{Hello, NODE_PROTOCOL};
-use basalt_desired::{DesiredNode, NodeReport};
+use basalt_desired::{DesiredNode, DesiredVolume, NodeReport};
 use basalt_model::{BootId, ClusterId, InstanceId, NodeName, Report, Revision, VolumeId};
 use basalt_wire::session::{decode_desired, decode_report, encode_desired, encode_report};
 use prost::Message;
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 /// Messages between a session and the agent's machine.
@@ -23,6 +25,23 @@ pub(crate) struct Link {
     pub(crate) seen: Cell<u64>,
 }
 
+impl Link {
+    /// Hands new orders to the node's agent, once that takes them.
+    pub(crate) fn hand_over(&self, node: &Node, fleet: &mut Fleet) {
+        let taken = node.taken();
+        if let Some(taken) = &taken {
+            self.seen.set(self.seen.get().max(taken.revision.index));
+        }
+        let mut orders = self.orders.borrow_mut();
+        orders.take_if(|orders| taken.as_deref() == Some(orders));
+        if let Some(orders) = orders.take_if(|_| node.takes_orders())
+            && node.apply(orders, |_| ())
+        {
+            fleet.poke(node.machine);
+        }
+    }
+}
+
 /// Daemon around an agent.
 #[derive(Debug)]
 pub(crate) struct AgentBody {
@@ -32,7 +51,10 @@ pub(crate) struct AgentBody {
     cluster: Option<ClusterId>,
     link: Rc<Link>,
     told: Option<Report>,
-    deleted: BTreeSet<VolumeId>,
+    /// Report of the agent from which `told` was made.
+    observed: Option<NodeReport>,
+    /// Generation of each tombstone that was carried out.
+    deleted: BTreeMap<VolumeId, u64>,
     random: SeededRandom,
 }
 
@@ -47,7 +69,8 @@ impl AgentBody {
             cluster: None,
             link,
             told: None,
-            deleted: BTreeSet::new(),
+            observed: None,
+            deleted: BTreeMap::new(),
             random,
         }
     }
@@ -73,7 +96,13 @@ impl NodeBody for AgentBody {
     }
 
     fn desired(&mut self, _now: Instant, desired: &DesiredNode) -> Result<(), Violation> {
-        if let Some(volume) = desired.volumes.iter().find(|volume| self.deleted.contains(&volume.id)) {
+        // A node may get a new replica of a volume, which its old tombstone does not cover.
+        let deleted = |volume: &&DesiredVolume| {
+            self.deleted
+                .get(&volume.id)
+                .is_some_and(|generation| volume.replication.is_none() || volume.generation.0 <= *generation)
+        };
+        if let Some(volume) = desired.volumes.iter().find(deleted) {
             return Err(Violation::Invariant {
                 invariant: "a deleted volume stays deleted",
                 detail: format!("node {}: {}", self.name, volume.id),
@@ -92,10 +121,13 @@ impl NodeBody for AgentBody {
     }
 
     fn report(&mut self, _now: Instant, full: bool) -> Option<Report> {
-        let observed = self.link.report.borrow().clone()?;
-        let message = carried(&encode_report(self.name.as_str(), &observed));
+        if !full && self.told.is_some() && *self.link.report.borrow() == self.observed {
+            return None;
+        }
+        let observed = self.observed.insert(self.link.report.borrow().clone()?);
+        let message = carried(&encode_report(self.name.as_str(), observed));
         let report = decode_report(message, "simulated", self.boot).expect("the agent's report can be read");
-        self.deleted.extend(report.deleted.keys().copied());
+        self.deleted.extend(&report.deleted);
         if !full && self.told.as_ref() == Some(&report) {
             return None;
         }
@@ -109,7 +141,7 @@ impl NodeBody for AgentBody {
     }
 
     fn deleted(&self) -> Vec<VolumeId> {
-        self.deleted.iter().copied().collect()
+        self.deleted.keys().copied().collect()
     }
 }
 

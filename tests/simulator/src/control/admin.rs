@@ -54,6 +54,8 @@ pub struct Admin {
     pub voters: BTreeSet<MemberId>,
     /// How many member ids were used.
     pub ids: u64,
+    /// True if it repeats a refused change that may succeed later.
+    pub insists: bool,
     /// Requests made.
     pub made: u64,
     /// Changes that were done.
@@ -102,6 +104,7 @@ impl Admin {
             goal: None,
             voters: (1..=members).map(member_id).collect(),
             ids: members,
+            insists: true,
             made: 0,
             done: 0,
             limits,
@@ -185,7 +188,7 @@ impl World {
             Mutation::ReplaceMember { old, new, .. } => (Some(new), Some(old)),
             // Nodes come into service after a while: a volume that finds no room yet is asked for again.
             again if !done => {
-                if worth_another_try(&again, reply) {
+                if self.admin.insists && worth_another_try(&again, reply) {
                     self.admin.queue.push_front(again);
                 }
                 return;

@@ -196,6 +196,7 @@ impl StandIn {
             shortfall: None,
             refused_host: None,
             attached_revision: None,
+            replica: None,
             paths: if ready && held.serve && !held.missing { vec![path] } else { Vec::new() },
         }
     }

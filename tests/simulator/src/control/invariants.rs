@@ -174,7 +174,8 @@ impl Oracle {
     fn recognised(&mut self, volume: &Volume) -> Result<(), Violation> {
         let is = (volume.identity.clone(), volume.placement.clone());
         let known = self.identities.entry(volume.id).or_insert_with(|| is.clone());
-        match *known == is {
+        // The target of a replicated volume moves.
+        match known.0 == is.0 && (known.1 == is.1 || volume.replication.is_some()) {
             true => Ok(()),
             false => Err(broken("a volume keeps its identity", format!("{known:?} became {is:?}"))),
         }

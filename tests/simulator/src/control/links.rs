@@ -149,7 +149,7 @@ impl World {
         }
     }
 
-    fn close_at_member(&mut self, daemon: usize, id: SessionId) {
+    pub(crate) fn close_at_member(&mut self, daemon: usize, id: SessionId) {
         let delay = Duration::from_micros(100 + self.random.below(2_000));
         self.scheduler.after(delay, Event::ToMember { daemon, session: id, message: None });
     }
@@ -182,14 +182,20 @@ impl World {
                 self.daemons[number].session = None;
                 self.close_at_member(number, session.id);
             }
-            Some(session) => {
-                if session.welcomed
-                    && let Some(report) = self.daemons[number].body.report(now, false)
-                {
-                    self.send_to_member(number, NodeMessage::Report(report));
-                }
+            Some(_) => {
+                self.send_report(number);
                 self.send_to_member(number, NodeMessage::Heartbeat);
             }
+        }
+    }
+
+    /// A daemon with a session reports what has changed.
+    pub(crate) fn send_report(&mut self, number: usize) {
+        let daemon = &mut self.daemons[number];
+        if daemon.session.is_some_and(|session| session.welcomed)
+            && let Some(report) = daemon.body.report(self.scheduler.now(), false)
+        {
+            self.send_to_member(number, NodeMessage::Report(report));
         }
     }
 

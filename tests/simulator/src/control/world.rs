@@ -172,6 +172,18 @@ impl World {
         Ok(())
     }
 
+    /// Does all events until `at`, which becomes the present.
+    ///
+    /// # Errors
+    /// As for [`World::step`].
+    pub fn run_until(&mut self, at: Instant) -> Result<(), Violation> {
+        while self.scheduler.next_at().is_some_and(|next| next <= at) {
+            self.step()?;
+        }
+        self.scheduler.advance_to(at);
+        Ok(())
+    }
+
     /// The address of a member.
     pub fn member_address(member: MemberId) -> Address {
         Address(u32::try_from(member.get()).unwrap_or(u32::MAX))

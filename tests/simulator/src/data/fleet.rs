@@ -1,4 +1,4 @@
-//! Fleet of machines with a reactor each, turned in an order that the seed decides.
+//! Fleet of machines with a process each, turned in an order that the seed decides.
 
 use crate::run::Violation;
 use basalt_clock::{Instant, Random, SeededRandom};
@@ -20,7 +20,8 @@ pub struct MachineId(pub usize);
 
 struct Machine {
     node: NodeId,
-    reactor: Option<Reactor>,
+    reactors: Vec<Reactor>,
+    /// Next timer, in the time of the world.
     timer: Option<Instant>,
     paused_until: Option<Instant>,
     busy: bool,
@@ -54,7 +55,7 @@ impl Fleet {
         let node = self.world.add_node(IpAddr::V4(Ipv4Addr::new(10, 0, 0, number)));
         self.machines.push(Machine {
             node,
-            reactor: None,
+            reactors: Vec::new(),
             timer: None,
             paused_until: None,
             busy: false,
@@ -73,13 +74,18 @@ impl Fleet {
     /// # Panics
     /// A process runs already.
     pub fn start(&mut self, machine: MachineId) -> Handle {
+        assert!(!self.runs(machine), "a machine runs one process");
+        self.add_reactor(machine)
+    }
+
+    /// Adds a reactor to a process that is starting.
+    pub fn add_reactor(&mut self, machine: MachineId) -> Handle {
         let machine = &mut self.machines[machine.0];
-        assert!(machine.reactor.is_none(), "a machine runs one process");
         let options =
             ReactorOptions { polling: Polling::Busy, ring_capacity: 256, buffer_bytes: BUFFER_BYTES };
         let reactor = Reactor::new(Box::new(self.world.driver(machine.node)), &options);
         let handle = reactor.handle();
-        machine.reactor = Some(reactor);
+        machine.reactors.push(reactor);
         machine.timer = None;
         machine.paused_until = None;
         machine.busy = true;
@@ -88,21 +94,21 @@ impl Fleet {
 
     /// Returns true if a process runs on the machine.
     pub fn runs(&self, machine: MachineId) -> bool {
-        self.machines[machine.0].reactor.is_some()
+        !self.machines[machine.0].reactors.is_empty()
     }
 
     /// Ends the machine's process as SIGKILL does.
     pub fn kill(&mut self, machine: MachineId) {
         let machine = &mut self.machines[machine.0];
         self.world.kill(machine.node);
-        machine.reactor = None;
+        machine.reactors.clear();
     }
 
     /// Takes the machine's power away; [`Fleet::power_on`] gives it back.
     pub fn power_fail(&mut self, machine: MachineId) {
         let machine = &mut self.machines[machine.0];
         self.world.power_fail(machine.node);
-        machine.reactor = None;
+        machine.reactors.clear();
     }
 
     /// Gives the machine its power back.
@@ -144,7 +150,7 @@ impl Fleet {
 
     fn is_ready(&self, index: usize, now: Instant) -> bool {
         let machine = &self.machines[index];
-        machine.reactor.is_some()
+        !machine.reactors.is_empty()
             && machine.paused_until.is_none_or(|until| until <= now)
             && (machine.busy
                 || machine.timer.is_some_and(|timer| timer <= now)
@@ -153,10 +159,18 @@ impl Fleet {
 
     fn turn(&mut self, index: usize) -> Result<(), Violation> {
         let machine = &mut self.machines[index];
-        let Some(reactor) = machine.reactor.as_mut() else { return Ok(()) };
-        let turn = reactor.turn();
-        machine.busy = turn.progress == Progress::Busy;
-        machine.timer = turn.next_timer;
+        if machine.reactors.len() > 1 && self.random.chance(1, 2) {
+            machine.reactors.rotate_left(1);
+        }
+        let clock = self.world.clock(machine.node);
+        (machine.busy, machine.timer) = (false, None);
+        for reactor in &mut machine.reactors {
+            let turn = reactor.turn();
+            machine.busy |= turn.progress == Progress::Busy;
+            if let Some(next) = turn.next_timer.map(|next| clock.reaches(next)) {
+                machine.timer = Some(machine.timer.map_or(next, |timer| timer.min(next)));
+            }
+        }
         machine.turns += 1;
         if machine.turns > TURNS_MAX {
             return Err(Violation::Stuck {
@@ -170,7 +184,7 @@ impl Fleet {
     /// Time of the next event.
     pub fn next_at(&self) -> Option<Instant> {
         let now = self.world.now();
-        let machines = self.machines.iter().filter(|machine| machine.reactor.is_some());
+        let machines = self.machines.iter().filter(|machine| !machine.reactors.is_empty());
         let timers = machines.filter_map(|machine| match (machine.timer, machine.paused_until) {
             (timer, Some(until)) if until > now => Some(timer.map_or(until, |_| until)),
             (timer, _) => timer,
@@ -183,8 +197,20 @@ impl Fleet {
     /// # Errors
     /// As for [`Fleet::settle`].
     pub fn run_until(&mut self, at: Instant) -> Result<(), Violation> {
+        self.run_while(at, || true)
+    }
+
+    /// Lets time pass until `at`, or until the first instant at which `go_on` says no.
+    ///
+    /// # Errors
+    /// As for [`Fleet::settle`].
+    pub fn run_while(&mut self, at: Instant, go_on: impl Fn() -> bool) -> Result<(), Violation> {
         self.settle()?;
-        while let Some(next) = self.next_at().filter(|next| *next <= at) {
+        loop {
+            if !go_on() {
+                return Ok(());
+            }
+            let Some(next) = self.next_at().filter(|next| *next <= at) else { break };
             self.world.advance_to(next.max(self.world.now()));
             self.settle()?;
         }

@@ -4,7 +4,7 @@ use crate::data::fleet::{Fleet, MachineId};
 use crate::event;
 use basalt_agent::{
     Agent, AgentConfig, DesiredNode, DiskOpener, Exporter, Listeners, LocalFuture, NodeReport, Ports,
-    Refused, Reporter, StateStore, StoreError,
+    Refused, Reporter, StateStore, StoreError, VolumeLayers,
 };
 use basalt_bdev::BlockDevice;
 use basalt_device_uring::{UringDevice, UringError, UringOptions};
@@ -21,8 +21,8 @@ use uuid::Uuid;
 
 /// Maker of a target for one run of a node.
 pub trait Target {
-    /// Makes a target on the node's reactor.
-    fn start(&self, handle: &Handle) -> (Rc<dyn Exporter>, Rc<dyn Listeners>);
+    /// Makes a target on the node's first reactor and its `siblings`.
+    fn start(&self, handle: &Handle, siblings: &[Handle]) -> (Rc<dyn Exporter>, Rc<dyn Listeners>);
 }
 
 /// Memory of a node that survives its processes, and the facts that the world can see.
@@ -31,6 +31,8 @@ pub struct NodeMemory {
     kept: RefCell<Option<DesiredNode>>,
     /// Last report of the agent in this run.
     pub report: RefCell<Option<NodeReport>>,
+    /// Set by each report, and reset by its reader.
+    pub reported: Cell<bool>,
     agent: RefCell<Option<Agent>>,
     saves_fail: Cell<bool>,
     /// Paths of the disks that are missing now.
@@ -46,6 +48,12 @@ pub struct Node {
     pub number: usize,
     /// Memory that survives.
     pub memory: Rc<NodeMemory>,
+    /// Reactors of its process.
+    pub reactors: usize,
+    /// Settings of its agent.
+    pub config: AgentConfig,
+    /// Layers on the volumes that it serves.
+    pub layers: VolumeLayers,
     target: Rc<dyn Target>,
     handle: Option<Handle>,
 }
@@ -59,7 +67,16 @@ impl fmt::Debug for Node {
 impl Node {
     /// Makes a node that is off.
     pub fn new(number: usize, machine: MachineId, target: Rc<dyn Target>) -> Self {
-        Self { machine, number, memory: Rc::default(), target, handle: None }
+        Self {
+            machine,
+            number,
+            memory: Rc::default(),
+            reactors: 1,
+            config: AgentConfig::default(),
+            layers: Rc::new(|_, volume| volume),
+            target,
+            handle: None,
+        }
     }
 
     /// Starts the node's process. Its agent continues with the saved state.
@@ -68,18 +85,20 @@ impl Node {
         *self.memory.report.borrow_mut() = None;
         *self.memory.agent.borrow_mut() = None;
         self.memory.applying.set(false);
-        let (exporter, listeners) = self.target.start(&handle);
+        let siblings: Vec<Handle> = (1..self.reactors).map(|_| fleet.add_reactor(self.machine)).collect();
+        let (exporter, listeners) = self.target.start(&handle, &siblings);
         let ports = Ports {
             disks: Rc::new(Disks { handle: handle.clone(), memory: Rc::clone(&self.memory) }),
-            layers: Rc::new(|_, volume| volume),
+            layers: Rc::clone(&self.layers),
             exporters: vec![exporter],
             listeners,
             store: Rc::new(Store { handle: handle.clone(), memory: Rc::clone(&self.memory) }),
             reporter: Rc::new(Reports { memory: Rc::clone(&self.memory) }),
         };
+        let config = self.config.clone();
         let (memory, starting, number) = (Rc::clone(&self.memory), handle.clone(), self.number);
         drop(handle.spawn(async move {
-            match Agent::start(&starting, AgentConfig::default(), ports).await {
+            match Agent::start(&starting, config, ports).await {
                 Ok(agent) => *memory.agent.borrow_mut() = Some(agent),
                 Err(error) => event!("the agent of node {number} does not start: {error}"),
             }
@@ -117,8 +136,7 @@ impl Node {
 
     /// Hands a desired state to the agent, if it runs and is not busy with another one. `refused` is called with a refusal.
     pub fn apply(&self, desired: DesiredNode, refused: impl FnOnce(&Refused) + 'static) -> bool {
-        let agent = self.memory.agent.borrow().clone();
-        let (Some(handle), Some(agent)) = (&self.handle, agent) else { return false };
+        let (Some(handle), Some(agent)) = (&self.handle, self.agent()) else { return false };
         if self.memory.applying.replace(true) {
             return false;
         }
@@ -135,6 +153,16 @@ impl Node {
             memory.applying.set(false);
         }));
         true
+    }
+
+    /// Agent of the node, while it runs.
+    pub fn agent(&self) -> Option<Agent> {
+        self.memory.agent.borrow().clone()
+    }
+
+    /// Returns true if the agent runs and is not busy with a desired state.
+    pub fn takes_orders(&self) -> bool {
+        self.memory.agent.borrow().is_some() && !self.memory.applying.get()
     }
 
     /// Desired state that the agent has taken.
@@ -222,5 +250,6 @@ struct Reports {
 impl Reporter for Reports {
     fn report(&self, report: &NodeReport) {
         *self.memory.report.borrow_mut() = Some(report.clone());
+        self.memory.reported.set(true);
     }
 }

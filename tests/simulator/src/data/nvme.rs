@@ -11,7 +11,7 @@ use basalt_nvme_wire::log::{AsyncEvent, GetLogPage, LogId};
 use basalt_nvme_wire::opcode::Admin;
 use basalt_nvme_wire::pdu::Digests;
 use basalt_nvme_wire::{ReadWrite, Sqe, Status, dsm};
-use basalt_nvmf_host::{Command, Data, HostOptions, IoCommand, NamespaceFacts};
+use basalt_nvmf_host::{Command, Data, HostOptions, IoCommand, NamespaceFacts, Outcome};
 use basalt_nvmf_target::{Target as Subsystems, TargetOptions};
 use basalt_nvmf_tcp::host::{AsyncIoQueue, Controller, TcpHostOptions, connect};
 use basalt_nvmf_tcp::{TcpTarget, TcpTargetOptions};
@@ -37,13 +37,23 @@ const QUEUE_ENTRIES: u16 = 33;
 pub struct NvmeTarget;
 
 impl Target for NvmeTarget {
-    fn start(&self, handle: &Handle) -> (Rc<dyn Exporter>, Rc<dyn Listeners>) {
+    fn start(&self, handle: &Handle, siblings: &[Handle]) -> (Rc<dyn Exporter>, Rc<dyn Listeners>) {
         let [low, high, ..] = handle.random_u64().to_le_bytes();
         let first_controller = u16::from_le_bytes([low, high]);
         let target = Subsystems::new(TargetOptions { first_controller, ..TargetOptions::default() });
-        let listener = TcpTarget::start(handle, Arc::clone(&target), TcpTargetOptions::default());
+        let start = |handle| TcpTarget::start(handle, Arc::clone(&target), TcpTargetOptions::default());
+        let listener = start(handle);
+        let mut controls = Vec::new();
+        for sibling in siblings {
+            let listener = start(sibling);
+            controls.push(listener.control());
+            drop(sibling.spawn(async move {
+                std::future::pending::<()>().await;
+                drop(listener);
+            }));
+        }
         let exporter = Rc::new(NvmeTcpExporter::new(handle, Arc::clone(&target)));
-        (exporter, Rc::new(NvmeTcpListeners::new(target, listener, Vec::new())))
+        (exporter, Rc::new(NvmeTcpListeners::new(target, listener, controls)))
     }
 }
 
@@ -60,7 +70,7 @@ pub struct NvmeConnector {
 }
 
 impl NvmeConnector {
-    fn options(&self, volume: &HostVolume) -> Option<TcpHostOptions> {
+    pub(crate) fn options(&self, volume: &HostVolume) -> Option<TcpHostOptions> {
         let subsystem = Nqn::new(&volume.nqn).ok()?;
         let mut host = HostOptions::new(subsystem, Nqn::new(&self.host).ok()?, HostId(self.host_id));
         host.io_queue_entries = QUEUE_ENTRIES;
@@ -98,33 +108,43 @@ struct NvmeIo {
     blocks: Rc<Cell<u64>>,
 }
 
-impl NvmeIo {
-    fn command(&self, io: &Io) -> Option<Command> {
-        let fua = io.ask == Ask::Write { fua: true };
-        let count = u32::try_from(io.count).ok()?;
-        let fields = ReadWrite {
-            first_block: io.first,
-            block_count: count,
-            fua,
-            limited_retry: false,
-            deallocate: false,
-            protection: 0,
-        };
-        let nsid = self.namespace.nsid;
-        let length = usize::try_from(io.count << self.namespace.block_shift).ok()?;
-        let payload = || Data::ToController(Buffer::copy_of(&io.data).into());
-        Some(match io.ask {
-            Ask::Read => IoCommand::Read(fields).with(nsid, Data::ToHost(Buffer::zeroed(length))),
-            Ask::Write { .. } => IoCommand::Write(fields).with(nsid, payload()),
-            Ask::Flush => IoCommand::Flush.with(nsid, Data::None),
-            Ask::WriteZeroes => IoCommand::WriteZeroes(fields).with(nsid, Data::None),
-            Ask::Compare => IoCommand::Compare(fields).with(nsid, payload()),
-            Ask::Discard => {
-                let range =
-                    dsm::Range { context: 0.into(), block_count: count.into(), first_block: io.first.into() };
-                Command::deallocate(nsid, &[range])
-            }
-        })
+/// Makes the command for a request.
+pub(crate) fn command(namespace: &NamespaceFacts, io: &Io) -> Option<Command> {
+    let fua = io.ask == Ask::Write { fua: true };
+    let count = u32::try_from(io.count).ok()?;
+    let fields = ReadWrite {
+        first_block: io.first,
+        block_count: count,
+        fua,
+        limited_retry: false,
+        deallocate: false,
+        protection: 0,
+    };
+    let nsid = namespace.nsid;
+    let length = usize::try_from(io.count << namespace.block_shift).ok()?;
+    let payload = || Data::ToController(Buffer::copy_of(&io.data).into());
+    Some(match io.ask {
+        Ask::Read => IoCommand::Read(fields).with(nsid, Data::ToHost(Buffer::zeroed(length))),
+        Ask::Write { .. } => IoCommand::Write(fields).with(nsid, payload()),
+        Ask::Flush => IoCommand::Flush.with(nsid, Data::None),
+        Ask::WriteZeroes => IoCommand::WriteZeroes(fields).with(nsid, Data::None),
+        Ask::Compare => IoCommand::Compare(fields).with(nsid, payload()),
+        Ask::Discard => {
+            let range =
+                dsm::Range { context: 0.into(), block_count: count.into(), first_block: io.first.into() };
+            Command::deallocate(nsid, &[range])
+        }
+    })
+}
+
+/// Reads the end of a request from the outcome of its command.
+pub(crate) fn end_of(ask: Ask, outcome: &Outcome) -> End {
+    match &outcome.result {
+        Err(_) => End::Lost,
+        Ok(cqe) if cqe.status().is_success() && ask == Ask::Read => End::Done(outcome.payload.to_vec()),
+        Ok(cqe) if cqe.status().is_success() => End::Done(Vec::new()),
+        Ok(cqe) if cqe.status().bare() == Status::COMPARE_FAILURE => End::Differs,
+        Ok(cqe) => End::Failed(cqe.status()),
     }
 }
 
@@ -192,22 +212,14 @@ impl VolumeIo for NvmeIo {
     }
 
     fn run(&self, io: Io) -> Local<End> {
-        let (queue, command) = (self.queue.clone(), self.command(&io));
+        let (queue, command) = (self.queue.clone(), command(&self.namespace, &io));
         // The connection lives as long as a command is under way.
         let controller = self.controller.borrow().clone();
         Box::pin(async move {
-            let Some(command) = command else { return End::Failed("no such command".to_owned()) };
+            let Some(command) = command else { return End::Failed(Status::INVALID_FIELD) };
             let Ok(outcome) = queue.run(command, Some(COMMAND_TIMEOUT)).await else { return End::Lost };
             drop(controller);
-            match outcome.result {
-                Err(_) => End::Lost,
-                Ok(cqe) if cqe.status().is_success() && io.ask == Ask::Read => {
-                    End::Done(outcome.payload.to_vec())
-                }
-                Ok(cqe) if cqe.status().is_success() => End::Done(Vec::new()),
-                Ok(cqe) if cqe.status().bare() == Status::COMPARE_FAILURE => End::Differs,
-                Ok(cqe) => End::Failed(format!("{:?}", cqe.status())),
-            }
+            end_of(io.ask, &outcome)
         })
     }
 

@@ -1,12 +1,13 @@
 //! Volume as its hosts know it: their writes, the reads that are possible, and the way on after a lost connection.
 
-use crate::blocks::{Blocks, Effect, Moment, Stamp};
+use crate::blocks::{Blocks, Effect, Moment, Stamp, WriteId};
 use crate::event;
 use crate::holding::Shared;
 use crate::pattern;
 use crate::run::Violation;
 use crate::trace;
 use basalt_clock::{Random, SeededRandom, mark};
+use basalt_nvme_wire::Status;
 use basalt_reactor::Handle;
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -66,7 +67,7 @@ pub enum End {
     /// A comparison found other data.
     Differs,
     /// The target reported a failure.
-    Failed(String),
+    Failed(Status),
     /// The connection ended: the outcome is unknown.
     Lost,
 }
@@ -173,7 +174,7 @@ impl HostVolume {
         })
     }
 
-    fn broken(&self, invariant: &'static str, detail: String) {
+    pub(crate) fn broken(&self, invariant: &'static str, detail: String) {
         let violation =
             Violation::Invariant { invariant, detail: format!("volume {}: {detail}", self.number) };
         self.violation.borrow_mut().get_or_insert(violation);
@@ -196,7 +197,7 @@ impl HostVolume {
     }
 
     /// Notes that a host is connected. `bytes_before` is the largest size that was known when it began to connect.
-    fn met(&self, io: &dyn VolumeIo, bytes_before: u64) {
+    pub(crate) fn met(&self, io: &dyn VolumeIo, bytes_before: u64) {
         self.connections.set(self.connections.get() + 1);
         let volatile = io.volatile_cache();
         self.oracle.borrow_mut().get_or_insert_with(|| Blocks::new(volatile, self.base.clone()));
@@ -231,8 +232,7 @@ impl HostVolume {
     }
 
     /// Reads the size again if the volume has announced a change; false if the connection is lost.
-    async fn look_again(&self, io: &dyn VolumeIo) -> bool {
-        let bytes_before = self.bytes.get();
+    pub(crate) async fn look_again(&self, io: &dyn VolumeIo, bytes_before: u64) -> bool {
         let Some(looking) = io.look_again() else { return true };
         if !looking.await {
             return false;
@@ -244,7 +244,7 @@ impl HostVolume {
         true
     }
 
-    fn below(&self, bound: u64) -> u64 {
+    pub(crate) fn below(&self, bound: u64) -> u64 {
         self.random.borrow_mut().below(bound)
     }
 
@@ -266,21 +266,62 @@ impl HostVolume {
             91..96 => Ask::Discard,
             _ => Ask::Compare,
         };
+        self.request(io, ask, first.min(room), count)
+    }
+
+    /// Makes a request, with new content if it has data.
+    pub(crate) fn request(&self, io: &dyn VolumeIo, ask: Ask, first: u64, count: u64) -> Io {
         let mut data = Vec::new();
         if matches!(ask, Ask::Write { .. } | Ask::Compare) {
             self.stamps.set(self.stamps.get() + 1);
             data = content(io, first, count, Stamp::of(self.number, self.stamps.get()));
         }
-        Io { ask, first: first.min(room), count, data }
+        Io { ask, first, count, data }
     }
 
     /// Runs one request and tells the oracle; false if the connection is lost.
     async fn perform(self: &Rc<Self>, handle: &Handle, connection: &dyn VolumeIo, io: Io) -> bool {
+        let (end, unacknowledged) = self.attempt(handle, connection, io).await;
+        match (&end, unacknowledged) {
+            // A write that failed at the target has ended there.
+            (End::Failed(_), Some(write)) => self.give_up(write),
+            (End::Lost, Some(write)) => {
+                let (volume, sleep) = (Rc::clone(self), handle.sleep(GHOST_LIFE));
+                drop(handle.spawn(async move {
+                    sleep.await;
+                    volume.give_up(write);
+                }));
+            }
+            _ => {}
+        }
+        if matches!(end, End::Failed(_)) {
+            self.failures.set(self.failures.get() + 1);
+        }
+        end != End::Lost
+    }
+
+    /// Notes that a write has no effect any more that it has not had yet.
+    pub(crate) fn give_up(&self, write: WriteId) {
+        self.tell(|oracle| oracle.write_given_up(write));
+    }
+
+    /// Calls the oracle, if a host has seen the volume.
+    pub(crate) fn tell<T>(&self, call: impl FnOnce(&mut Blocks) -> T) -> Option<T> {
+        self.oracle.borrow_mut().as_mut().map(call)
+    }
+
+    /// Runs one request and tells the oracle of its success. Returns a write that was not acknowledged, which the caller gives up in time.
+    pub(crate) async fn attempt(
+        &self,
+        handle: &Handle,
+        connection: &dyn VolumeIo,
+        io: Io,
+    ) -> (End, Option<WriteId>) {
         let (ask, first, count) = (io.ask, io.first, io.count);
         let stamp = Stamp(io.data.first_chunk::<8>().map_or(0, |bytes| u64::from_le_bytes(*bytes)));
         let (issued, write) = {
             let mut oracle = self.oracle.borrow_mut();
-            let Some(oracle) = oracle.as_mut() else { return false };
+            let Some(oracle) = oracle.as_mut() else { return (End::Lost, None) };
             let effect = match ask {
                 Ask::Write { .. } => Some(Effect::Content(stamp)),
                 Ask::WriteZeroes => Some(Effect::Content(Stamp::ZEROES)),
@@ -297,13 +338,13 @@ impl HostVolume {
         let short = match &end {
             End::Done(_) => "done",
             End::Differs => "differs",
-            End::Failed(why) => why.as_str(),
+            End::Failed(status) => status.name().unwrap_or("failed"),
             End::Lost => "lost",
         };
         trace::set_now(handle.now());
         event!("volume {} {ask:?} {first}+{count} {stamp:?}: {short}", self.number);
         let mut oracle = self.oracle.borrow_mut();
-        let Some(oracle) = oracle.as_mut() else { return false };
+        let Some(oracle) = oracle.as_mut() else { return (End::Lost, None) };
         oracle.read_ended(issued);
         match (&end, ask, write) {
             (End::Done(data), Ask::Read, _) => self.check(oracle, issued, connection, first, count, data),
@@ -318,23 +359,9 @@ impl HostVolume {
                 oracle.write_acknowledged(write, ask == Ask::Write { fua: true });
                 self.note_written(connection, first + count);
             }
-            // A write that failed at the target has ended there.
-            (End::Failed(_), _, Some(write)) => oracle.write_given_up(write),
-            (End::Lost, _, Some(write)) => {
-                let (volume, sleep) = (Rc::clone(self), handle.sleep(GHOST_LIFE));
-                drop(handle.spawn(async move {
-                    sleep.await;
-                    if let Some(oracle) = volume.oracle.borrow_mut().as_mut() {
-                        oracle.write_given_up(write);
-                    }
-                }));
-            }
-            _ => {}
+            _ => return (end, write),
         }
-        if matches!(end, End::Failed(_)) {
-            self.failures.set(self.failures.get() + 1);
-        }
-        end != End::Lost
+        (end, None)
     }
 
     /// Notes that a write up to this block was acknowledged.
@@ -387,7 +414,6 @@ impl HostVolume {
 }
 
 fn content(io: &dyn VolumeIo, first: u64, count: u64, stamp: Stamp) -> Vec<u8> {
-    let first = first.min(io.blocks() - BLOCKS_MAX);
     let bytes = usize::try_from(io.block_bytes()).unwrap_or(512);
     let mut data = vec![0; bytes * usize::try_from(count).unwrap_or(0)];
     for (block, chunk) in (first..).zip(data.chunks_mut(bytes)) {
@@ -416,7 +442,7 @@ pub async fn host(handle: Handle, volume: Rc<HostVolume>, connector: Rc<dyn Conn
                     while !volume.stop.get() && volume.budget.get() > 0 {
                         volume.budget.set(volume.budget.get() - 1);
                         volume.made.set(volume.made.get() + 1);
-                        if !volume.look_again(&*connection).await {
+                        if !volume.look_again(&*connection, volume.bytes.get()).await {
                             return false;
                         }
                         let io = volume.choose(&*connection);

@@ -1,0 +1,54 @@
+//! Scenario of replicated volumes: three to seven nodes with the production agent, the production control plane, and hosts with multipath.
+//!
+//! A run is a series of episodes. An episode is a few faults and actions of users, each at a chosen moment of the protocol. After each the
+//! cluster must repair itself, and all copies are compared. docs/reliability.md lists the faults and the checkers.
+
+mod audit;
+mod episodes;
+mod faults;
+mod hosts;
+mod recovery;
+mod scripts;
+mod users;
+mod volume;
+mod world;
+
+use crate::control;
+use crate::run::{FAULTS_MIN, OPERATIONS_MIN, Seed, Tally, Violation};
+use basalt_clock::SeededRandom;
+use scripts::SCRIPTS;
+use world::World;
+
+/// Prefixes of the marks and planted bugs that belong to this scenario.
+const PREFIXES: [&str; 4] = ["mirror-", "member-", "link-", "failover-"];
+
+/// Returns true if the mark or planted bug of this name belongs to this scenario.
+pub fn owns(name: &str) -> bool {
+    PREFIXES.iter().any(|prefix| name.starts_with(prefix))
+}
+
+/// First seed whose theme is the script for a planted bug, and the distance to the next such seed.
+pub fn seeds_aimed_at(bug: &str) -> Option<(u64, u64)> {
+    let script = SCRIPTS.iter().position(|script| script.bugs.contains(&bug))?;
+    Some((script as u64, SCRIPTS.len() as u64))
+}
+
+/// Runs the scenario. Seeds take the scripts in turn as their theme, which is nearly half of their episodes.
+///
+/// # Errors
+/// Violation of a rule.
+pub fn run(seed: Seed) -> Result<Tally, Violation> {
+    let theme = &SCRIPTS[usize::try_from(seed.0 % SCRIPTS.len() as u64).unwrap_or(0)];
+    let mut world = World::new(SeededRandom::new(seed.0 ^ 0x4e91_1ca5));
+    world.recover()?;
+    world.create_first_volume();
+    world.recover()?;
+    while world.control.tally.faults_total() < FAULTS_MIN || world.requests() < OPERATIONS_MIN {
+        world.run_episode(theme)?;
+        world.recover()?;
+    }
+    world.delete_all();
+    world.recover()?;
+    control::verify(&mut world.control)?;
+    Ok(world.finish())
+}

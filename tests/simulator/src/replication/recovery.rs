@@ -1,0 +1,230 @@
+//! End of an episode: the cluster must become whole by itself, and its copies must be equal.
+
+use super::audit::{Image, check_hot_spots};
+use super::hosts::REGION_BYTES;
+use super::volume::{Damage, Roles};
+use super::world::World;
+use crate::control::invariants::broken;
+use crate::control::{node_name, pool_name};
+use crate::data::volume::Ask;
+use crate::event;
+use crate::run::Violation;
+use basalt_desired::MirrorPhase;
+use basalt_model::{PoolHealth, ReplicaRole, VolumeId, VolumeState};
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+/// Time in which the cluster must be whole after the last fault.
+const RECOVERY_MAX: Duration = Duration::from_secs(120);
+
+/// Time after which the administrator restarts a node whose disk has failed, and works again.
+const RESTART_AFTER: Duration = Duration::from_secs(4);
+
+/// Interval of looks at the cluster.
+const LOOK: Duration = Duration::from_millis(100);
+
+/// Comparisons, at growing intervals, until copies must be equal. Dirty regions are made equal in the background.
+const COMPARISONS_MAX: u32 = 8;
+
+const REDUNDANCY: &str = "redundancy returns";
+
+impl World {
+    /// Waits for the end of all faults and repairs, and checks all data.
+    pub(super) fn recover(&mut self) -> Result<(), Violation> {
+        self.wait(RECOVERY_MAX, |world| world.faults.are_over(world.now()))?;
+        event!("all faults are over");
+        self.finish_actions()?;
+        if !self.damage.failing.is_empty() {
+            self.pass(RESTART_AFTER)?;
+            for node in self.damage.failing.clone() {
+                self.end_node(node, false);
+                self.start_node(node);
+            }
+            self.pass(RESTART_AFTER)?;
+        }
+        self.expect(RECOVERY_MAX, REDUNDANCY, Self::unrepaired)?;
+        self.next_requests = None;
+        self.compare_replicas()?;
+        self.compare_snapshots()?;
+        self.damage = Damage::default();
+        for volume in &self.volumes {
+            volume.check_deposed();
+            volume.give_up(|_| true);
+            volume.hosts.may_fail.set(false);
+            volume.hosts.may_lack_space.set(false);
+            volume.hosts.read_all(None);
+        }
+        self.expect_service(RECOVERY_MAX, "volumes are served again")?;
+        self.expect(RECOVERY_MAX, REDUNDANCY, Self::restless)
+    }
+
+    /// Checks that the requests of the multipath hosts end in time, and a new write does.
+    pub(super) fn expect_service(&mut self, limit: Duration, rule: &'static str) -> Result<(), Violation> {
+        self.volumes.iter().for_each(|volume| volume.hosts.ask(Ask::Write { fua: false }));
+        self.expect(limit, rule, |world| {
+            world.volumes.iter().find_map(|volume| volume.hosts.multipath_waits())
+        })
+    }
+
+    /// Waits until `obstacle` names none; `rule` is broken if that takes longer than `limit`.
+    pub(super) fn expect(
+        &mut self,
+        limit: Duration,
+        rule: &'static str,
+        obstacle: impl Fn(&Self) -> Option<String>,
+    ) -> Result<(), Violation> {
+        let end = self.now() + limit;
+        while let Some(detail) = obstacle(self) {
+            if self.now() >= end {
+                tracing::debug!(state = ?self.state.volumes(), snapshots = ?self.state.snapshots());
+                self.nodes.iter().for_each(|node| tracing::debug!(node.number, report = ?node.report()));
+                return Err(broken(rule, format!("after {limit:?}, {detail}")));
+            }
+            self.volumes.iter().for_each(|volume| volume.hosts.connect());
+            self.wake_hosts();
+            self.pass(LOOK)?;
+        }
+        Ok(())
+    }
+
+    /// Names a repair or an order that is not finished.
+    fn unrepaired(&self) -> Option<String> {
+        if self.control.leader().is_none() || !self.control.admin.is_idle() {
+            return Some("the control plane does not answer".to_owned());
+        }
+        for volume in self.state.volumes().values() {
+            let roles = Roles::new(volume.epoch, &volume.placement, volume.replication.as_ref());
+            let grown = volume.replication.iter().all(|all| all.served_size == volume.spec.size);
+            let counted = roles.replicas.len() == usize::from(volume.spec.replicas);
+            if volume.state != VolumeState::Online || !grown || !counted || !self.is_placed(&roles) {
+                return Some(format!("{} is {:?} with {roles:?}, grown: {grown}", volume.name, volume.state));
+            }
+        }
+        for volume in self.volumes.iter().filter(|volume| volume.roles.version.is_some()) {
+            let calm = volume.mirror.as_ref().is_some_and(|mirror| {
+                (mirror.epoch, Some(mirror.stored_version)) == (volume.roles.epoch, volume.roles.version)
+                    && mirror.phase == MirrorPhase::Serving
+                    && mirror.request.is_none()
+            });
+            if !calm {
+                return Some(format!("{} has {:?}", volume.name, volume.mirror));
+            }
+        }
+        for snapshot in self.state.snapshots().values() {
+            let roles = Roles::new(snapshot.epoch, &snapshot.placement, snapshot.replication.as_ref());
+            let origin = self.state.volumes().get(&snapshot.source);
+            let counted =
+                origin.is_none_or(|volume| roles.replicas.len() == usize::from(volume.spec.replicas));
+            if snapshot.state != VolumeState::Online || !counted || !self.is_placed(&roles) {
+                return Some(format!("{} is {:?} with {roles:?}", snapshot.name, snapshot.state));
+            }
+        }
+        self.living()
+            .into_iter()
+            .find_map(|node| self.disorder(node).map(|detail| format!("node {node} {detail}")))
+    }
+
+    fn is_placed(&self, roles: &Roles) -> bool {
+        roles.replicas.iter().all(|(node, role)| {
+            *role == ReplicaRole::InSync
+                && self.faults.lost != Some(*node)
+                && (self.users.drained != Some(*node) || roles.version.is_none())
+        })
+    }
+
+    /// Says how a node differs from the committed state: it must hold its copies, and no others.
+    fn disorder(&self, node: usize) -> Option<String> {
+        let name = node_name(node);
+        let known = self.state.nodes().get(&name).and_then(|node| node.pool(&pool_name()));
+        let heard =
+            self.control.daemons[node].session.is_some_and(|session| session.welcomed && !session.stalled);
+        let pool = self.nodes[node].agent().and_then(|agent| agent.pool(pool_name().as_str()));
+        let Some(pool) =
+            pool.filter(|_| heard && known.is_some_and(|pool| pool.health == PoolHealth::Online))
+        else {
+            return Some(format!("is not in service: {known:?}"));
+        };
+        let held: BTreeSet<VolumeId> = pool.volumes().into_iter().map(|(id, _)| id).collect();
+        let snapshots = self.state.snapshots_on(&name).map(|snapshot| snapshot.id);
+        let wanted: BTreeSet<VolumeId> =
+            self.state.volumes_on(&name).map(|volume| volume.id).chain(snapshots).collect();
+        (held != wanted).then(|| format!("holds {held:?}, not {wanted:?}"))
+    }
+
+    fn restless(&self) -> Option<String> {
+        let auditing = (!self.audits.is_empty()).then(|| "a member cannot be read".to_owned());
+        auditing
+            .or_else(|| self.volumes.iter().find_map(|volume| volume.hosts.waits()))
+            .or_else(|| self.unrepaired())
+    }
+
+    fn compare_replicas(&mut self) -> Result<(), Violation> {
+        for index in 0..self.volumes.len() {
+            for comparison in 1.. {
+                self.pass(LOOK * (1 << comparison))?;
+                self.expect(RECOVERY_MAX, REDUNDANCY, Self::restless)?;
+                let volume = &self.volumes[index];
+                match self.common_image(volume.id, &volume.roles.members())? {
+                    Ok(_) => break,
+                    Err(_) if comparison < COMPARISONS_MAX => {}
+                    Err(detail) => {
+                        return Err(broken(
+                            "replicas are equal at rest",
+                            format!("{}: {detail}", self.volumes[index].name),
+                        ));
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn compare_snapshots(&mut self) -> Result<(), Violation> {
+        for known in self.users.snapshots.clone() {
+            let Some(snapshot) = self.state.snapshot_named(&known.name) else { continue };
+            let holders =
+                Roles::new(snapshot.epoch, &snapshot.placement, snapshot.replication.as_ref()).members();
+            let violation = |rule, detail| broken(rule, format!("{}: {detail}", known.name));
+            let image = self
+                .common_image(snapshot.id, &holders)?
+                .map_err(|detail| violation("copies of a snapshot are equal", detail))?;
+            check_hot_spots(&image, known.block_bytes, |block, stamp| {
+                known
+                    .holding
+                    .borrow_mut()
+                    .saw(block, stamp)
+                    .map_err(|wrong| format!("block {block} is {stamp:?}: {wrong:?}"))
+            })
+            .map_err(|detail| violation("a snapshot is of one moment", detail))?;
+        }
+        Ok(())
+    }
+
+    /// Reads the copies on these nodes. Gives their content, or says where they differ.
+    fn common_image(
+        &mut self,
+        id: VolumeId,
+        nodes: &BTreeSet<usize>,
+    ) -> Result<Result<Image, String>, Violation> {
+        let reads: Vec<_> = nodes.iter().map(|node| self.read_copy(*node, id, REGION_BYTES / 2)).collect();
+        self.wait(RECOVERY_MAX, |_| reads.iter().flatten().all(|read| read.is_done()))?;
+        let mut common: Option<Image> = None;
+        for (node, read) in nodes.iter().zip(reads) {
+            let Some(image) = read.and_then(|mut read| read.take_output()?) else {
+                return Ok(Err(format!("the copy on node {node} cannot be read")));
+            };
+            if let Some(sector) = common.and_then(|common| first_difference(&common, &image)) {
+                return Ok(Err(format!("of {nodes:?}, node {node} differs at sector {sector}")));
+            }
+            common = Some(image);
+        }
+        Ok(common.ok_or_else(|| "there is no copy".to_owned()))
+    }
+}
+
+/// Number of the first sector that differs, or that only one image has.
+fn first_difference(one: &Image, other: &Image) -> Option<usize> {
+    let [one, other] =
+        [one, other].map(|image| image.iter().flat_map(|(_, part)| part.chunks(512)).map(Some).chain([None]));
+    one.zip(other).position(|(one, other)| one != other)
+}

@@ -1,0 +1,233 @@
+//! Scripts: episodes for the hazards of the protocol that chance would seldom put together. Each begins with two members or more.
+
+use super::episodes::Cue::{Copy, Epoch, Mark, Serving, Set};
+use super::episodes::Step::{self, Act, Ask, Await, Inspect, Load, OneOf, Quiet, Served, Sleep, Strike};
+use super::episodes::Victim::{Member, Other, Outsider, Same, Standby, Target};
+use super::faults::Fault::{
+    self, Blackout, ClockLeap, ControlCut, DamagedData, DelayedData, HostAbort, HostCut, HungRequests,
+    Isolation, Kill, Loss, Outage, Pause, PeersCut, PowerFailure, ReadErrors, Reset, Rot, SlowDisk,
+    SlowLinks, SyncErrors, WriteErrors,
+};
+use super::users::Action::{FillPool, Grow, Move, Restore, Snapshot};
+use crate::data::volume::Ask::{Discard, Flush, Write};
+
+const CRASH: &[Fault] = &[Kill, PowerFailure];
+const ABSENCE: &[Fault] = &[Kill, PowerFailure, Pause, Isolation];
+
+const FAILOVER: Step = Served("I/O goes on after the loss of a node", 10_000);
+const OUTAGE: Step = Served("I/O goes on while the control plane is down", 2_000);
+
+const WRITE: Step = Ask(Write { fua: false });
+/// Time in which the dirty marks of idle regions are cleared.
+const CLEAN: Step = Sleep(4_200);
+
+/// Episode with fixed steps.
+#[derive(Clone)]
+pub(super) struct Script {
+    pub(super) name: &'static str,
+    /// Planted bugs that it is meant to show.
+    pub(super) bugs: &'static [&'static str],
+    pub(super) steps: &'static [Step],
+}
+
+#[rustfmt::skip]
+pub(super) const SCRIPTS: &[Script] = &[
+    Script {
+        name: "failover",
+        bugs: &["failover-keeps-epoch"],
+        steps: &[Load, OneOf(ABSENCE, Target, 11_000), FAILOVER],
+    },
+    Script {
+        name: "loss of a node for good",
+        bugs: &["failover-copy-deleted-early"],
+        steps: &[Load, Strike(Loss, Member, 0), FAILOVER],
+    },
+    Script {
+        name: "outage of the control plane",
+        bugs: &[],
+        steps: &[Strike(Outage, Target, 6_000), Sleep(3_500), Load, OUTAGE],
+    },
+    Script {
+        name: "drop that cannot be committed",
+        bugs: &["mirror-acknowledge-before-commit", "mirror-lease-checked-only-at-submit"],
+        steps: &[
+            Strike(Outage, Target, 4_000), Load, Load, Strike(PeersCut, Standby, 3_000), Load, Strike(Reset, Target, 0), Sleep(20),
+            Inspect,
+        ],
+    },
+    Script {
+        name: "request of a deposed target",
+        bugs: &["failover-request-not-compared"],
+        steps: &[Load, Strike(PeersCut, Target, 9_000), Strike(ControlCut, Target, 6_000), Load],
+    },
+    Script {
+        name: "death in a fan-out",
+        bugs: &["mirror-no-resync", "mirror-read-before-resync", "member-record-not-persisted"],
+        steps: &[
+            Quiet, Load, Sleep(15), Strike(DelayedData, Target, 5_000), Load, Strike(Kill, Target, 20), Await(Epoch),
+            Strike(SlowLinks, Target, 3_000), Await(Serving), Inspect, Sleep(100), Inspect,
+        ],
+    },
+    Script {
+        name: "death in the first write to a region",
+        bugs: &["mirror-write-before-dirty-mark"],
+        steps: &[Quiet, CLEAN, Strike(PeersCut, Target, 6_000), Strike(SlowDisk, Target, 100), Load, Strike(Kill, Target, 4_000)],
+    },
+    Script {
+        name: "power failure of the target",
+        bugs: &["mirror-boot-id-ignored", "member-boot-id-ignored"],
+        steps: &[Load, Quiet, WRITE, Strike(PowerFailure, Target, 10)],
+    },
+    Script {
+        name: "two failovers",
+        bugs: &[],
+        steps: &[Load, Load, Strike(Kill, Target, 4_000), Await(Epoch), Await(Serving), Inspect, OneOf(CRASH, Target, 1_000)],
+    },
+    Script {
+        name: "write that hangs over a fence",
+        bugs: &["member-fence-without-drain"],
+        steps: &[
+            Load, Sleep(15), Strike(HungRequests, Standby, 2_500), Load, Act(Move, Standby), Await(Epoch), Await(Serving),
+            Load, Load, Quiet,
+        ],
+    },
+    Script {
+        name: "delayed write of an old target",
+        bugs: &["member-forgets-mirror"],
+        steps: &[Load, Strike(DelayedData, Target, 4_000), Load, OneOf(&[Reset, Kill], Target, 50)],
+    },
+    Script {
+        name: "delayed write of a host",
+        bugs: &[],
+        steps: &[Load, Strike(HostCut, Target, 9_000), Load, Act(Move, Standby), Sleep(8_000), Act(Move, Standby)],
+    },
+    Script {
+        name: "target that does not know its successor",
+        bugs: &["mirror-lease-never-expires", "member-lease-not-awaited"],
+        steps: &[Quiet, OneOf(&[Isolation, Isolation, ControlCut], Target, 4_500), Act(Move, Standby), Await(Epoch), Await(Serving), Inspect],
+    },
+    Script {
+        name: "restart of the members under a lease",
+        bugs: &["member-forgets-lease"],
+        steps: &[
+            Quiet, Strike(Isolation, Target, 4_500), Strike(Kill, Standby, 5), Strike(Kill, Other, 5), Sleep(230), Act(Move, Standby),
+            Await(Epoch), Await(Serving), Inspect,
+        ],
+    },
+    Script {
+        name: "power failure after a flush",
+        bugs: &["mirror-flush-on-one-member"],
+        steps: &[Quiet, Strike(Outage, Target, 500), WRITE, Ask(Flush), Strike(PowerFailure, Standby, 10), Sleep(200), Inspect],
+    },
+    Script {
+        name: "power failure after a write with FUA",
+        bugs: &["mirror-fua-ignored", "link-fua-dropped"],
+        steps: &[
+            Quiet, Strike(Outage, Target, 500), Ask(Flush), Ask(Write { fua: true }), Strike(PowerFailure, Standby, 10), Sleep(200),
+            Inspect,
+        ],
+    },
+    Script {
+        name: "power failure of a clean member",
+        bugs: &["mirror-dirty-cleared-before-flush"],
+        steps: &[Load, Quiet, WRITE, CLEAN, Strike(PowerFailure, Standby, 10), OneOf(&[Kill, HostAbort], Target, 300)],
+    },
+    Script {
+        name: "power failure of all",
+        bugs: &[],
+        steps: &[Load, Ask(Flush), Load, Load, Quiet, Strike(Blackout, Target, 1_000)],
+    },
+    Script {
+        name: "fault in a drop",
+        bugs: &["failover-readmits-stale-replica"],
+        steps: &[Load, OneOf(CRASH, Standby, 2_000), Await(Set), Load, Load, OneOf(CRASH, Target, 300)],
+    },
+    Script {
+        name: "fault in a rebuild",
+        bugs: &["mirror-rebuild-skips-dirty", "mirror-stale-replica-readmitted"],
+        steps: &[Load, OneOf(CRASH, Standby, 500), Await(Set), Load, Await(Copy), Load, Load, OneOf(CRASH, Outsider, 100)],
+    },
+    Script {
+        name: "slow rebuild",
+        bugs: &["mirror-rebuild-without-range-lock", "mirror-rebuild-misses-new-writes"],
+        steps: &[
+            Load, Strike(Kill, Standby, 300), Await(Set), Load, Await(Copy), Strike(SlowDisk, Same, 2_000), Load, Sleep(150),
+            Load, Sleep(150), Load, Sleep(150), Load, Quiet,
+        ],
+    },
+    Script {
+        name: "trim without a member",
+        bugs: &["mirror-copies-one-sides-changes", "mirror-missed-writes-not-logged"],
+        steps: &[Quiet, CLEAN, Strike(Kill, Standby, 4_500), Await(Set), Ask(Discard), Load],
+    },
+    Script {
+        name: "fault in a join",
+        bugs: &["mirror-rebuild-without-flush"],
+        steps: &[
+            Strike(Kill, Standby, 1_500), Await(Set), Load, Quiet, WRITE, Await(Mark("join-requested")),
+            OneOf(&[Reset, PowerFailure, PowerFailure], Same, 100), Load,
+        ],
+    },
+    Script {
+        name: "failing disk",
+        bugs: &[],
+        steps: &[Load, OneOf(&[ReadErrors, WriteErrors, SyncErrors], Member, 300), Load, Ask(Flush), Load],
+    },
+    Script {
+        name: "damaged data",
+        bugs: &[],
+        steps: &[Strike(DamagedData, Target, 100), Load, Load],
+    },
+    Script {
+        name: "host that aborts",
+        bugs: &["mirror-writes-in-two-orders"],
+        steps: &[Load, Strike(SlowDisk, Member, 50), Load, Load, Quiet, Strike(HostAbort, Target, 0)],
+    },
+    Script {
+        name: "snapshot under load",
+        bugs: &["mirror-snapshot-without-freeze"],
+        steps: &[Load, Act(Snapshot, Target), Load, Load, Load, Load, Load, Sleep(1_000), Act(Restore, Target)],
+    },
+    Script {
+        name: "aborted snapshot",
+        bugs: &["member-keeps-aborted-snapshot"],
+        steps: &[Strike(ControlCut, Standby, 2_500), Act(Snapshot, Target), Sleep(100), Load],
+    },
+    Script {
+        name: "fault in a snapshot",
+        bugs: &[],
+        steps: &[Act(Snapshot, Target), Load, Await(Mark("snapshot-prepared")), OneOf(CRASH, Member, 1_000), Load],
+    },
+    Script {
+        name: "snapshot and growth without a member",
+        bugs: &[],
+        steps: &[OneOf(CRASH, Standby, 2_000), Await(Set), Act(Snapshot, Target), Act(Grow, Target), Load],
+    },
+    Script {
+        name: "full pool",
+        bugs: &["mirror-refused-write-stays"],
+        steps: &[Quiet, Act(Snapshot, Target), Sleep(600), Act(FillPool, Member), Sleep(600), Load, Load, Sleep(1_000)],
+    },
+    Script {
+        name: "rot of metadata",
+        bugs: &[],
+        steps: &[Load, Strike(Rot, Member, 100)],
+    },
+    Script {
+        name: "leap of a clock",
+        bugs: &[],
+        steps: &[Load, Strike(ClockLeap, Member, 2_000), Load],
+    },
+];
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn scripts_name_bugs_that_exist() {
+        for bug in SCRIPTS.iter().flat_map(|script| script.bugs) {
+            assert!(crate::catalogue::bugs().any(|(name, _)| name == *bug), "{bug} is not hunted");
+        }
+    }
+}

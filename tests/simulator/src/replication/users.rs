@@ -1,0 +1,272 @@
+//! Actions of users. They go through the control plane, which may refuse them.
+
+use super::world::{World, pick};
+use crate::blocks::Blocks;
+use crate::control::world::Caller;
+use crate::control::{Event, node_name, pool_name};
+use crate::data::volume::HostVolume;
+use crate::holding::Shared;
+use crate::run::Violation;
+use basalt_clock::Random;
+use basalt_model::{
+    AllowedHosts, Bytes, Drain, HostNqn, Mutation, ReclaimPolicy, RepairPolicy, ReplicaPolicy, RunningTime,
+    Selector, SnapshotName, VolumeChange, VolumeName, VolumeSpec, VolumeState,
+};
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::time::Duration;
+
+const MIB: u64 = 1 << 20;
+
+/// Size up to which a volume grows.
+const VOLUME_BYTES_MAX: u64 = 3 * MIB;
+
+/// Most snapshots at a time. The oldest is deleted to make room.
+const SNAPSHOTS_MAX: usize = 2;
+
+/// Time in which a control plane without faults answers.
+const ANSWER_MAX: Duration = Duration::from_secs(60);
+
+/// Action of a user.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Action {
+    /// Change of the number of replicas.
+    Count,
+    /// Planned move of the target.
+    Move,
+    /// Drain of a node, until the next one.
+    Drain,
+    Grow,
+    Snapshot,
+    DeleteSnapshot,
+    /// New volume from a snapshot. Its origin is deleted an episode or two later.
+    Restore,
+    /// Thick volume that takes the free space of a node's pool, until the episode ends.
+    FillPool,
+}
+
+impl Action {
+    /// Actions of random episodes, the frequent ones repeated.
+    pub(super) const RANDOM: &[Self] = &[
+        Self::Count,
+        Self::Count,
+        Self::Move,
+        Self::Move,
+        Self::Drain,
+        Self::Grow,
+        Self::Snapshot,
+        Self::Snapshot,
+        Self::DeleteSnapshot,
+        Self::Restore,
+        Self::FillPool,
+    ];
+}
+
+/// Snapshot that was asked for.
+#[derive(Clone)]
+pub(super) struct Snapshot {
+    pub(super) name: SnapshotName,
+    pub(super) holding: Shared,
+    pub(super) block_bytes: u64,
+    /// Volume that it is of, until it is taken.
+    origin: Option<Rc<HostVolume>>,
+}
+
+/// Wishes of users.
+#[derive(Default)]
+pub(super) struct Users {
+    /// Volume that was asked for and is not in use yet, with the content that it begins with.
+    pub(super) awaited: Option<(VolumeName, Option<Shared>)>,
+    /// Number of names that were given.
+    pub(super) names: u64,
+    pub(super) snapshots: Vec<Snapshot>,
+    /// Node that all replicas must leave.
+    pub(super) drained: Option<usize>,
+    fillers: Vec<VolumeName>,
+}
+
+impl Users {
+    fn name(&mut self, kind: &str) -> String {
+        self.names += 1;
+        format!("{kind}-{}", self.names)
+    }
+}
+
+impl World {
+    pub(super) fn create_first_volume(&mut self) {
+        let policy = RepairPolicy {
+            replace_after: RunningTime(pick(&mut self.random, &[2_000, 8_000, 20_000])),
+            rebuilds_per_node: pick(&mut self.random, &[1, 4]),
+            rebuild_bandwidth: pick(&mut self.random, &[None, None, Some(Bytes(MIB))]),
+        };
+        self.order(Mutation::SetRepairPolicy { policy });
+        self.order(Mutation::SetRetention { retention: RunningTime(0) });
+        let (size, replicas) = (MIB, pick(&mut self.random, &[1, 2, 3, 3, 3]));
+        let thin = self.random.chance(2, 3);
+        let selector = Selector { preferred: Some(node_name(0)), ..Selector::default() };
+        self.users.awaited =
+            Some((self.create("volume", VolumeSpec { thin, selector, ..spec(size, replicas) }), None));
+    }
+
+    /// Acts on the volume at which episodes aim, or on `node`.
+    pub(super) fn act(&mut self, action: Action, node: usize) {
+        let volume = &self.state.volumes()[&self.subject().id];
+        let (name, size, count) = (volume.name.clone(), volume.spec.size, volume.spec.replicas);
+        let update = |change| Mutation::UpdateVolume { name: name.clone(), uid: None, change };
+        match action {
+            Action::Count => {
+                let others: Vec<u8> = [1, 2, 3, 3, 3].into_iter().filter(|other| *other != count).collect();
+                let replicas = Some(pick(&mut self.random, &others));
+                self.order(update(VolumeChange { replicas, ..VolumeChange::default() }));
+            }
+            Action::Move => {
+                let to = (node != self.subject().roles.target).then(|| node_name(node));
+                self.order(Mutation::MoveTarget { name, to });
+            }
+            Action::Drain => {
+                self.end_drain();
+                if self.living().len() > 3 {
+                    self.users.drained = Some(node);
+                    self.order(Mutation::SetDrain {
+                        node: node_name(node),
+                        drain: Drain::Node,
+                        active: true,
+                    });
+                }
+            }
+            Action::Grow => self.order(update(VolumeChange {
+                size: Some(Bytes((size.0 + MIB).min(VOLUME_BYTES_MAX))),
+                ..VolumeChange::default()
+            })),
+            Action::Snapshot => self.take_snapshot(name),
+            Action::DeleteSnapshot => self.delete_snapshot(),
+            Action::Restore => self.restore(size),
+            Action::FillPool => self.fill_pool(node),
+        }
+    }
+
+    pub(super) fn end_drain(&mut self) {
+        if let Some(node) = self.users.drained.take() {
+            self.order(Mutation::SetDrain { node: node_name(node), drain: Drain::Node, active: false });
+        }
+    }
+
+    /// Tells oracles of the snapshots that raft has committed.
+    pub(super) fn follow_snapshots(&mut self) {
+        for known in &mut self.users.snapshots {
+            let taken = self
+                .state
+                .snapshot_named(&known.name)
+                .is_some_and(|snapshot| snapshot.state == VolumeState::Online);
+            if let Some(origin) = known.origin.take_if(|_| taken) {
+                origin.tell(|oracle| oracle.snapshot_reported(&known.holding));
+            }
+        }
+    }
+
+    /// Empties the pools that were filled, and waits for the answers to all actions.
+    pub(super) fn finish_actions(&mut self) -> Result<(), Violation> {
+        for name in std::mem::take(&mut self.users.fillers) {
+            self.delete(name);
+        }
+        self.expect(ANSWER_MAX, "users are answered", |world| {
+            world.control.admin.queue.front().map(|first| format!("{first:?} waits"))
+        })?;
+        self.users.awaited.take_if(|(name, _)| self.state.volume_named(name).is_none());
+        self.users.snapshots.retain(|known| self.state.snapshot_named(&known.name).is_some());
+        Ok(())
+    }
+
+    /// Deletes the oldest volume. Its hosts must be idle.
+    pub(super) fn delete_volume(&mut self) {
+        let volume = self.volumes.remove(0);
+        self.control.tally.operations += volume.hosts.volume.made.get();
+        self.delete(volume.name);
+    }
+
+    pub(super) fn delete_all(&mut self) {
+        while !self.volumes.is_empty() {
+            self.delete_volume();
+        }
+        for known in std::mem::take(&mut self.users.snapshots) {
+            self.order(Mutation::DeleteSnapshot { name: known.name, uid: None });
+        }
+    }
+
+    fn take_snapshot(&mut self, volume: VolumeName) {
+        let hosts = Rc::clone(&self.subject().hosts);
+        let Some(holding) = hosts.volume.tell(Blocks::snapshot_ordered) else { return };
+        let name = SnapshotName::new(self.users.name("snapshot")).expect("a valid name");
+        self.order(Mutation::CreateSnapshot { name: name.clone(), uid: None, volume, adopt: None });
+        let (block_bytes, origin) = (hosts.block_bytes.get(), Some(Rc::clone(&hosts.volume)));
+        self.users.snapshots.push(Snapshot { name, holding, block_bytes, origin });
+        if self.users.snapshots.len() > SNAPSHOTS_MAX {
+            self.delete_snapshot();
+        }
+    }
+
+    fn delete_snapshot(&mut self) {
+        if let Some(oldest) = self.users.snapshots.first() {
+            self.order(Mutation::DeleteSnapshot { name: oldest.name.clone(), uid: None });
+        }
+    }
+
+    fn restore(&mut self, size: Bytes) {
+        let taken = self.users.snapshots.iter().rfind(|known| known.origin.is_none()).cloned();
+        let Some(source) = taken.filter(|_| self.users.awaited.is_none() && self.volumes.len() < 2) else {
+            return;
+        };
+        let spec = VolumeSpec {
+            thin: true,
+            source: Some(source.name),
+            ..spec(size.0, pick(&mut self.random, &[1, 2, 3, 3]))
+        };
+        self.users.awaited = Some((self.create("volume", spec), Some(source.holding)));
+    }
+
+    fn fill_pool(&mut self, node: usize) {
+        let Some(pool) = self.nodes[node].agent().and_then(|agent| agent.pool(pool_name().as_str())) else {
+            return;
+        };
+        let selector = Selector { node: Some(node_name(node)), ..Selector::default() };
+        // The rest is about the 5 % that first writes do not get.
+        let size = pool.free() / MIB * MIB;
+        let name = self.create("filler", VolumeSpec { selector, ..spec(size, 1) });
+        self.users.fillers.push(name);
+        self.control.tally.fault("full pool", 1);
+        self.damage.full.insert(node);
+        self.damage.silent.insert(node);
+        self.volumes.iter().for_each(|volume| volume.excuse_errors(&self.damage));
+    }
+
+    fn create(&mut self, kind: &str, spec: VolumeSpec) -> VolumeName {
+        let name = VolumeName::new(self.users.name(kind)).expect("a valid name");
+        self.order(Mutation::CreateVolume { name: name.clone(), uid: None, adopt: None, spec });
+        name
+    }
+
+    fn delete(&mut self, name: VolumeName) {
+        self.control.oracle.deletion_asked(&name);
+        self.order(Mutation::DeleteVolume { name, uid: None, retention: None });
+    }
+
+    fn order(&mut self, mutation: Mutation) {
+        self.control.admin.queue.push_back(mutation);
+        self.control.scheduler.after(Duration::ZERO, Event::Wake(Caller::Admin, 0));
+    }
+}
+
+/// Specification of a thick volume for any host.
+fn spec(size: u64, replicas: u8) -> VolumeSpec {
+    VolumeSpec {
+        size: Bytes(size),
+        replicas,
+        replica_policy: ReplicaPolicy::default(),
+        thin: false,
+        read_only: false,
+        allowed_hosts: AllowedHosts(BTreeSet::from([HostNqn::new("*").expect("a valid name")])),
+        selector: Selector::default(),
+        reclaim: ReclaimPolicy::Delete,
+        source: None,
+    }
+}

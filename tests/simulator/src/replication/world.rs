@@ -1,0 +1,327 @@
+//! World of the scenario: both planes on one time line. Orders and reports pass between them at the instant at which they arise.
+
+use super::audit::Audit;
+use super::faults::Faults;
+use super::hosts::{Hosts, REGION_BYTES};
+use super::users::Users;
+use super::volume::{Damage, Meters, Roles, Volume};
+use crate::cluster::body::{AgentBody, Link};
+use crate::control::{self, NodeBody, Shape, node_name, pool_name};
+use crate::data::fleet::{Fleet, MachineId};
+use crate::data::node::Node;
+use crate::data::nvme::NvmeTarget;
+use crate::data::volume::HostVolume;
+use crate::data::world::PORT;
+use crate::run::{Tally, Violation};
+use crate::{event, trace};
+use basalt_bdev::MeteredDevice;
+use basalt_clock::{Instant, Random, SeededRandom, fault};
+use basalt_model::{AllocationUnit, Listener, NodeSpec, State, Transport, VolumeState};
+use basalt_reactor::Handle;
+use basalt_reactor::sim::{Chance, DriftingClock, NodeId, WorldOptions};
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Path of each node's disk.
+pub(super) const DISK: &str = "/dev/simulated";
+
+/// Size of each node's disk.
+const DISK_BYTES: u64 = 24 << 20;
+
+/// Tick of the control plane: long, because idle ticks are much of a run's cost.
+const TICK: Duration = Duration::from_millis(80);
+
+pub(super) struct World {
+    pub(super) random: SeededRandom,
+    pub(super) control: control::World,
+    /// Newest state that a member of the control plane has applied.
+    pub(super) state: State,
+    pub(super) fleet: Fleet,
+    pub(super) nodes: Vec<Node>,
+    pub(super) links: Vec<Rc<Link>>,
+    /// Machines of the multipath host and of the direct one.
+    pub(super) host_machines: [MachineId; 2],
+    /// Volumes in use. Episodes aim at the last one.
+    pub(super) volumes: Vec<Volume>,
+    pub(super) users: Users,
+    pub(super) faults: Faults,
+    pub(super) damage: Damage,
+    pub(super) audits: Vec<Audit>,
+    /// Time of the hosts' next single requests; `None` while hosts begin nothing by themselves.
+    pub(super) next_requests: Option<Instant>,
+    /// Hot spot at which most bursts of this episode begin.
+    pub(super) spot: u64,
+    /// Marks at which time stops, with the times that they were reached before.
+    pub(super) breakpoints: Vec<(&'static str, u64)>,
+    host_handles: [Handle; 2],
+    meters: Meters,
+    began: Instant,
+}
+
+impl World {
+    /// Starts a cluster without volumes.
+    pub(super) fn new(mut random: SeededRandom) -> Self {
+        let mut options = WorldOptions::default();
+        options.network.connect_timeout = Duration::from_secs(5);
+        // A slow disk is a fault here: checkers must know why a member was dropped.
+        options.disk.stall = Chance::NEVER;
+        let mut fleet = Fleet::new(options, &mut random);
+        let meters = Meters::default();
+        let (count, large_of_four) =
+            (pick(&mut random, &[3, 3, 4, 4, 4, 5, 6, 7]), pick(&mut random, &[0, 1, 2, 4]));
+        let nodes: Vec<Node> = (0..count)
+            .map(|number| new_node(number, &mut fleet, &meters, large_of_four, &mut random))
+            .collect();
+        let links: Vec<Rc<Link>> = nodes.iter().map(|_| Rc::default()).collect();
+        let body = |(number, link)| {
+            Box::new(AgentBody::new(node_name(number), Rc::clone(link), random.fork())) as Box<dyn NodeBody>
+        };
+        let bodies = links.iter().enumerate().map(body).collect();
+        let shape =
+            Shape { members: pick(&mut random, &[1, 1, 3]), clients: 0, volume_names: 0, node_names: 0 };
+        let mut control = control::build(shape, bodies, &mut random);
+        control.admin.insists = false;
+        control.tick = TICK;
+        control.processes.values_mut().for_each(|process| process.config.timing.tick = TICK);
+        let began = fleet.world.now();
+        control.scheduler.advance_to(began);
+        control::begin(&mut control);
+        let host_machines = [fleet.add(), fleet.add()];
+        let mut world = Self {
+            host_handles: host_machines.map(|machine| fleet.start(machine)),
+            faults: Faults::new(&mut random),
+            random,
+            control,
+            state: State::new(),
+            fleet,
+            nodes,
+            links,
+            host_machines,
+            volumes: Vec::new(),
+            users: Users::default(),
+            damage: Damage::default(),
+            audits: Vec::new(),
+            next_requests: None,
+            spot: 0,
+            breakpoints: Vec::new(),
+            meters,
+            began,
+        };
+        world.control.put_nodes((0..count).map(|node| world.node_spec(node)).collect());
+        (0..count).for_each(|node| world.start_node(node));
+        world
+    }
+
+    pub(super) fn now(&self) -> Instant {
+        self.fleet.world.now()
+    }
+
+    /// Machine of a node in the simulated network.
+    pub(super) fn machine(&self, node: usize) -> NodeId {
+        self.fleet.node(self.nodes[node].machine)
+    }
+
+    /// Volume at which episodes aim.
+    pub(super) fn subject(&self) -> &Volume {
+        self.volumes.last().expect("episodes begin once a volume is in use")
+    }
+
+    /// Requests of hosts and users so far.
+    pub(super) fn requests(&self) -> u64 {
+        self.control.tally.operations
+            + self.volumes.iter().map(|volume| volume.hosts.volume.made.get()).sum::<u64>()
+    }
+
+    pub(super) fn pass(&mut self, time: Duration) -> Result<(), Violation> {
+        self.wait(time, |_| false).map(drop)
+    }
+
+    /// Lets time pass until `done` holds, for `limit` at most. Returns false at the limit.
+    pub(super) fn wait(&mut self, limit: Duration, done: impl Fn(&Self) -> bool) -> Result<bool, Violation> {
+        let end = self.now() + limit;
+        while !done(self) {
+            if self.now() >= end {
+                return Ok(false);
+            }
+            self.step(end)?;
+        }
+        Ok(true)
+    }
+
+    /// Starts a burst of requests of both hosts on a few hot spots.
+    pub(super) fn burst(&mut self, index: usize) {
+        let (volume, spot) = (&self.volumes[index], self.spot + pick(&mut self.random, &[0, 0, 0, 0, 2, 5]));
+        for node in [None, Some(volume.roles.target)] {
+            volume.hosts.burst(node, pick(&mut self.random, &[1, 2, 3]), self.random.within(2..8), spot);
+        }
+        self.wake_hosts();
+    }
+
+    pub(super) fn wake_hosts(&mut self) {
+        self.host_machines.into_iter().for_each(|machine| self.fleet.poke(machine));
+    }
+
+    pub(super) fn finish(self) -> Tally {
+        event!("world {:016x}", self.fleet.world.digest());
+        let simulated = self.now() - self.began;
+        Tally { simulated, ..control::finish(self.control) }
+    }
+
+    /// Lets time pass until the planes have something for each other, or until `end`.
+    fn step(&mut self, end: Instant) -> Result<(), Violation> {
+        let due = [self.control.scheduler.next_at(), self.faults.next_end(), self.next_requests];
+        let until = due.into_iter().flatten().fold(end, Instant::min).max(self.now());
+        let (nodes, breakpoints) = (&self.nodes, &self.breakpoints);
+        self.fleet.run_while(until, || {
+            !is_hit(breakpoints) && !nodes.iter().any(|node| node.memory.reported.get())
+        })?;
+        trace::set_now(self.now());
+        self.finish_audits()?;
+        self.control.run_until(self.now())?;
+        self.follow_state();
+        for node in 0..self.nodes.len() {
+            if self.nodes[node].memory.reported.take() {
+                self.follow_report(node);
+            }
+            self.links[node].hand_over(&self.nodes[node], &mut self.fleet);
+        }
+        self.end_due_faults();
+        if self.next_requests.is_some_and(|next| next <= self.now()) {
+            self.single_requests();
+        }
+        self.volumes.iter().find_map(|volume| volume.hosts.volume.violation.take()).map_or(Ok(()), Err)
+    }
+
+    /// Makes a request on each connection, so that a path that serves when it must not is noticed.
+    fn single_requests(&mut self) {
+        self.next_requests = Some(self.now() + Duration::from_millis(self.random.within(50..1_200)));
+        for volume in &self.volumes {
+            volume.hosts.connect();
+            for node in (0..self.nodes.len()).map(Some).chain([None]) {
+                volume.hosts.burst(node, 1, 1, self.random.below(1 << 16));
+            }
+        }
+        self.wake_hosts();
+        if self.random.chance(1, 4) {
+            self.audit_members();
+        }
+    }
+
+    fn follow_state(&mut self) {
+        let running = self.control.processes.values().filter_map(|process| process.running.as_ref());
+        let newest = running.map(|running| running.member.state()).max_by_key(|state| state.revision());
+        let Some(newest) = newest.filter(|state| state.revision() > self.state.revision()) else { return };
+        self.volumes.iter().for_each(|volume| volume.check_deletions(&self.state, newest, &self.nodes));
+        self.state = newest.clone();
+        self.use_new_volume();
+        self.follow_snapshots();
+        for index in 0..self.volumes.len() {
+            let volume = &self.state.volumes()[&self.volumes[index].id];
+            let roles = Roles::new(volume.epoch, &volume.placement, volume.replication.as_ref());
+            if roles == self.volumes[index].roles {
+                continue;
+            }
+            self.volumes[index]
+                .hosts
+                .set_paths(&roles.replicas.keys().map(|node| (*node, self.address(*node))).collect());
+            self.volumes[index].committed(roles, &self.damage);
+            self.wake_hosts();
+            self.audit_members();
+            if self.next_requests.is_some() {
+                self.burst(index);
+            }
+        }
+    }
+
+    fn follow_report(&mut self, node: usize) {
+        let Some(report) = self.nodes[node].report() else { return };
+        for copy in &report.volumes {
+            let Some(index) = self.volumes.iter().position(|volume| volume.id == copy.id) else { continue };
+            let Some(mirror) = copy.replica.as_ref().and_then(|replica| replica.mirror.as_ref()) else {
+                continue;
+            };
+            let volume = &mut self.volumes[index];
+            let served = volume.served;
+            if !volume.reported(node, mirror) || self.next_requests.is_none() {
+                continue;
+            }
+            if volume.served > served {
+                self.single_requests();
+            }
+            if self.random.chance(1, 2) {
+                self.burst(index);
+            }
+        }
+        self.links[node].report.replace(Some(report));
+        self.control.send_report(node);
+    }
+
+    /// Gives hosts the volume that a user has asked for, once it is served.
+    fn use_new_volume(&mut self) {
+        let Some((name, base)) = &self.users.awaited else { return };
+        let Some(volume) = self.state.volume_named(name) else { return };
+        if !matches!(volume.state, VolumeState::Online | VolumeState::Degraded { .. }) {
+            return;
+        }
+        let nqn = volume.identity.nqn.clone();
+        let known = HostVolume::new(self.users.names, nqn, base.clone(), Rc::default(), self.random.fork());
+        let target = Roles::new(volume.epoch, &volume.placement, None).target;
+        let hosts = Hosts::new(known, self.host_handles.clone(), self.address(target));
+        self.volumes.push(Volume::new(volume.id, name.clone(), hosts, Rc::clone(&self.meters)));
+        self.users.awaited = None;
+    }
+
+    fn address(&self, node: usize) -> SocketAddr {
+        SocketAddr::new(self.fleet.world.address(self.machine(node)), PORT)
+    }
+
+    fn node_spec(&self, node: usize) -> NodeSpec {
+        let (mut spec, address) = (control::client::node_spec(&pool_name(), PORT, 0), self.address(node));
+        spec.pools.values_mut().for_each(|pool| pool.allocation_unit = AllocationUnit::MIN);
+        let listeners = vec![Listener { transport: Transport::Tcp, bind: address, advertise: address }];
+        NodeSpec { address: address.ip(), listeners, ..spec }
+    }
+}
+
+/// Returns true if one of these marks was reached again.
+pub(super) fn is_hit(breakpoints: &[(&'static str, u64)]) -> bool {
+    breakpoints.iter().any(|(mark, before)| fault::times_reached(mark) > *before)
+}
+
+/// Draws one of some choices.
+pub(super) fn pick<T: Clone>(random: &mut SeededRandom, choices: &[T]) -> T {
+    choices[usize::try_from(random.below(choices.len() as u64)).unwrap_or(0)].clone()
+}
+
+/// Makes a node that is off. Of four disks, `large_of_four` have blocks of 4096 bytes.
+fn new_node(
+    number: usize,
+    fleet: &mut Fleet,
+    meters: &Meters,
+    large_of_four: u64,
+    random: &mut SeededRandom,
+) -> Node {
+    let mut node = Node::new(number, fleet.add(), Rc::new(NvmeTarget));
+    let machine = fleet.node(node.machine);
+    // Volumes begin on node 0. With larger blocks than another node has, a power failure could tear one there (docs/reliability.md).
+    let block_bytes =
+        if large_of_four == 4 || (number > 0 && random.chance(large_of_four, 4)) { 4096 } else { 512 };
+    fleet.world.create_disk(machine, DISK, DISK_BYTES);
+    fleet.world.set_block_bytes(machine, DISK.as_ref(), block_bytes);
+    fleet.world.set_clock(machine, DriftingClock::random(random));
+    node.reactors = pick(random, &[1, 1, 2]);
+    node.config.retry_max = Duration::from_secs(2);
+    node.config.mirror.region_bytes_min = REGION_BYTES;
+    node.config.mirror.segment_bytes = REGION_BYTES / pick(random, &[1, 2]);
+    // With a deadline shorter than a lease, only the lease keeps a successor waiting.
+    node.config.mirror.deadline = Duration::from_millis(pick(random, &[500, 3_000]));
+    node.config.mirror.idle = Duration::from_millis(pick(random, &[20, 300, 2_000]));
+    event!("node {number}: {} reactors, blocks of {block_bytes}, {:?}", node.reactors, node.config.mirror);
+    let meters = Rc::clone(meters);
+    node.layers = Rc::new(move |id, device| {
+        Arc::new(MeteredDevice::new(device, Arc::clone(meters.borrow_mut().entry((id, number)).or_default())))
+    });
+    node
+}
