@@ -1,5 +1,6 @@
 //! Folders of the source tree and of builds, and the command line of cargo.
 
+use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -80,9 +81,24 @@ fn touch(folder: &Path) -> Result<()> {
 
 /// Makes a cargo command at the root of the source tree.
 pub(crate) fn cargo(arguments: &[&str]) -> Result<Command> {
-    let program = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
+    let mut command = command(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))?;
+    command.args(arguments);
+    Ok(command)
+}
+
+/// Makes a command at the root of the source tree, for a program that may build.
+///
+/// The variables by which an outer cargo describes its package are removed. ring's build script watches them, so each other caller would
+/// rebuild ring and all its dependents.
+pub(crate) fn command(program: impl AsRef<OsStr>) -> Result<Command> {
     let mut command = Command::new(program);
-    command.args(arguments).current_dir(root()).env("CARGO_TARGET_DIR", target_dir()?).stdin(Stdio::null());
+    command.current_dir(root()).env("CARGO_TARGET_DIR", target_dir()?).stdin(Stdio::null());
+    for (name, _) in std::env::vars_os() {
+        let text = name.to_string_lossy();
+        if text.starts_with("CARGO_PKG_") || text.starts_with("CARGO_MANIFEST_") || text == "OUT_DIR" {
+            command.env_remove(name);
+        }
+    }
     Ok(command)
 }
 

@@ -13,7 +13,7 @@ use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
@@ -159,14 +159,11 @@ fn run_command(
 ) -> Result<(Tally, Ending)> {
     let (program, args) = command.split_first().context("a step without a command")?;
     writeln!(log, "+ {}", command.join(" "))?;
-    let mut child = Command::new(resolve(program)?);
+    let mut child = workspace::command(resolve(program)?)?;
     child
         .args(args)
-        .current_dir(workspace::root())
-        .env("CARGO_TARGET_DIR", workspace::target_dir()?)
         .env("CARGO_TERM_COLOR", "never")
         .envs(environment.iter().map(|(name, value)| (name, value)))
-        .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(log.try_clone()?);
     let mut child = child.spawn().with_context(|| format!("cannot run {program}"))?;
