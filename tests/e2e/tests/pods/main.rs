@@ -47,6 +47,7 @@ const SCENARIOS: &[(&str, Scenario)] = &[
         leaves_nothing(pods, upgrade::authority_and_member_replaced)
     }),
     ("nightly_data_survives_uninstall_and_install", |pods| leaves_nothing(pods, upgrade::reinstalled)),
+    ("nightly_an_upgrade_stalls_a_host_five_seconds_at_most", upgrade::timed),
     ("uninstall_waits_for_attached_volumes", upgrade::uninstalled),
 ];
 

@@ -15,6 +15,8 @@ const PODS: &str = "/api/v1/namespaces/basalt/pods";
 const PROGRAMS: [&str; 5] =
     ["basalt-operator", "basalt-control", "basaltd", "basalt-csi", "basalt-initiator"];
 const VERSION: &str = env!("CARGO_PKG_VERSION");
+/// Longest wait of a host for the restart of its daemon.
+const STALL_MAX: Duration = Duration::from_secs(5);
 
 /// Upgrades a cluster of feature level 5 to another image tag and the highest level, while a host writes.
 pub(super) fn between_levels(pods: &Pods) -> Result<()> {
@@ -22,9 +24,8 @@ pub(super) fn between_levels(pods: &Pods) -> Result<()> {
     tag_all(pods, "next")?;
     let host = Host::start(pods)?;
     upgrade(pods, "image.tag=next,featureLevel=null")?;
-    let (mut stall, mut at_rise) = (Duration::ZERO, None);
+    let mut at_rise = None;
     eventually("the upgrade is done", || {
-        stall = stall.max(host.silence()?);
         let status = status(pods)?;
         if status["featureLevel"] != 5 && at_rise.is_none() {
             at_rise = Some(outdated(pods, "next")?);
@@ -32,7 +33,6 @@ pub(super) fn between_levels(pods: &Pods) -> Result<()> {
         ensure!(status["phase"] == "Ready" && status["version"] == "next", "{status}");
         Ok(())
     })?;
-    eprintln!("the host waited {:.1} s at most", stall.as_secs_f64());
     ensure!(at_rise == Some(Vec::new()), "the level was not raised last: {at_rise:?}");
     let order = restarts(pods)?;
     // Events are best effort, so a part may be missing.
@@ -52,6 +52,18 @@ pub(super) fn to_tag(pods: &Pods, version: &str) -> Result<()> {
         ensure!(status["phase"] == "Ready" && status["version"] == version, "{status}");
         Ok(())
     })
+}
+
+/// Upgrades to another image tag, and bounds the longest pause of a host's writes. The bound holds only on a machine without other load.
+pub(super) fn timed(pods: &Pods) -> Result<()> {
+    let host = Host::start(pods)?;
+    let stall = host.longest_silence(|| {
+        to_tag(pods, "timed")?;
+        host.next_record()
+    })?;
+    eprintln!("the host waited {stall:.1?} at most");
+    ensure!(stall <= STALL_MAX, "the host waited longer than {STALL_MAX:?}");
+    host.finish()
 }
 
 /// Rolls out a version with a missing image, then with a broken one, and goes back, while a pod writes.
@@ -249,9 +261,17 @@ impl<'a> Host<'a> {
         Ok(host)
     }
 
-    /// Returns the time since the last acknowledged write.
-    fn silence(&self) -> Result<Duration> {
-        Ok(self.ledger()?.modified()?.elapsed().unwrap_or_default())
+    /// Returns the longest time without an acknowledged write while `work` runs.
+    fn longest_silence(&self, work: impl FnOnce() -> Result<()> + Send) -> Result<Duration> {
+        std::thread::scope(|scope| {
+            let (work, mut longest) = (scope.spawn(work), Duration::ZERO);
+            while !work.is_finished() {
+                longest = longest.max(self.ledger()?.modified()?.elapsed().unwrap_or_default());
+                std::thread::sleep(Duration::from_millis(20));
+            }
+            work.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
+            Ok(longest)
+        })
     }
 
     /// Checks that the writer, which ends at its first error, still writes, and that no record is lost. Then removes the volume.
