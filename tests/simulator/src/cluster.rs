@@ -262,7 +262,7 @@ pub(crate) fn node_spec(data: &Data, number: usize) -> NodeSpec {
     }
 }
 
-/// A thin volume that grows, a snapshot of it, a volume that is restored from that, and the snapshot's end: each as soon as what it
+/// A thin volume that grows, a snapshot of it, a thin and a thick restore of that, and the snapshot's end: each as soon as what it
 /// needs is there, while nodes and members die. No host uses these: that they come into service under every crash is the matter,
 /// and that nothing of them is done twice.
 fn a_life_of_snapshots() -> Vec<Mutation> {
@@ -288,6 +288,10 @@ fn a_life_of_snapshots() -> Vec<Mutation> {
         Mutation::CreateSnapshot { name: snapshot.clone(), uid: uid(), volume: thin.clone(), adopt: None },
         Mutation::UpdateVolume { name: thin, uid: uid(), change: larger },
         create("restored".parse().expect("a valid name"), spec(4, Some(snapshot.clone()))),
+        create(
+            "copied".parse().expect("a valid name"),
+            VolumeSpec { thin: false, ..spec(3, Some(snapshot.clone())) },
+        ),
         Mutation::DeleteSnapshot { name: snapshot, uid: uid() },
     ]
 }
