@@ -27,7 +27,8 @@ mount "$disk" /run/volume || fail "mount"
 head -c 3000000 /dev/urandom >/run/volume/kept
 sum=$(sha256sum </run/volume/kept)
 sync
-fio --name=load --directory=/run/volume --size=24m --rw=randwrite --bsrange=4k-64k --ioengine=libaio --direct=1 --iodepth=8 \
+# Not the function `fio`: its subshell would get the signal below, and ignore it.
+env --ignore-signal=PIPE fio --name=load --directory=/run/volume --size=24m --rw=randwrite --bsrange=4k-64k --ioengine=libaio --direct=1 --iodepth=8 \
     --fsync=32 --time_based --runtime=300 >/run/load.log 2>&1 &
 load=$!
 sleep 2
