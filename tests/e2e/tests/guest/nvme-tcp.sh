@@ -72,13 +72,16 @@ step "SIGKILL under load"
 fio --name=load --filename=/run/volume/load --size=24m --rw=randrw --bs=4k --ioengine=libaio --direct=1 --iodepth=8 \
     --verify=crc32c --verify_fatal=1 --do_verify=1 --io_size=16m >/run/load.log 2>&1 &
 load=$!
+# The kernel's log, not the state `connecting`: that lasts one second where a supervisor restarts the target, and a slow guest misses it.
+reconnects() { dmesg | grep -c 'nvme.*Reconnecting in' || true; }
+known=$(reconnects)
 sleep 2
 host-call kill || fail "the target cannot be killed"
 for tries in $(seq 300); do
-    [[ $(states) == *connecting* ]] && break
+    [ "$(reconnects)" -gt "$known" ] && break
     sleep 0.1
 done
-[[ $(states) == *connecting* ]] || fail "the host did not notice that the target is gone: $(states)"
+[ "$(reconnects)" -gt "$known" ] || fail "the host did not notice that the target is gone: $(states)"
 host-call start || fail "the target cannot be started again"
 wait $load || { cat /run/load.log; fail "fio over a killed target"; }
 for tries in $(seq 600); do
