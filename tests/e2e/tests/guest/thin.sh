@@ -31,6 +31,11 @@ sync
 env --ignore-signal=PIPE fio --name=load --directory=/run/volume --size=24m --rw=randwrite --bsrange=4k-64k --ioengine=libaio --direct=1 --iodepth=8 \
     --fsync=32 --time_based --runtime=300 >/run/load.log 2>&1 &
 load=$!
+# fio starts slowly, and ignores the signal at first. It sets its handlers before it makes its file.
+until [ -e /run/volume/load.0.0 ]; do
+    kill -0 $load || { cat /run/load.log; fail "fio does not start"; }
+    sleep 0.5
+done
 sleep 2
 subsystems() { nvme discover $fabric | awk '/^subnqn:/ { print $2 }' | sort -u; }
 subsystems >/run/before
