@@ -57,7 +57,7 @@ enum Command {
     /// Volumes, where they are and how they are reached
     #[command(visible_alias = "volume", disable_help_subcommand = true)]
     Volumes {
-        /// Only this one; after -- if it has the name of a command
+        /// Only this one
         name: Option<String>,
         #[command(subcommand)]
         command: Option<VolumeCommand>,

@@ -18,22 +18,22 @@ pub(crate) enum VolumeCommand {
     /// Draw the paths and replicas of a volume
     Show {
         /// The volume
-        name: String,
+        name: Option<String>,
     },
     /// Hand the target over to another in-sync replica, and wait until that serves
     Move {
         /// The volume
-        name: String,
+        name: Option<String>,
         /// Node of that replica [default: the control plane chooses]
-        #[arg(long, value_name = "NODE")]
+        #[arg(long, value_name = "NODE", requires = "name")]
         to: Option<NodeName>,
     },
     /// List the copies of a volume whose in-sync copies are lost, or go on from one of them
     Recover {
         /// The volume
-        name: String,
+        name: Option<String>,
         /// Node of the copy to keep; all others are made anew from it
-        #[arg(long, value_name = "NODE")]
+        #[arg(long, value_name = "NODE", requires = "name")]
         from: Option<NodeName>,
         /// Confirms that the writes which this copy lacks are given up
         #[arg(long, requires = "from")]
@@ -43,9 +43,14 @@ pub(crate) enum VolumeCommand {
 
 /// Carries out one of the commands.
 pub(crate) async fn run(client: &Client, command: VolumeCommand, format: Format) -> anyhow::Result<()> {
+    // A word alone is the name of a volume, whatever it spells.
+    let list = |name: &str| cluster::volumes(client, Some(name.to_owned()), format);
     match command {
-        VolumeCommand::Show { name } => show(&cluster::volume(client, &name).await?, format),
-        VolumeCommand::Move { name, to } => {
+        VolumeCommand::Show { name: None } => list("show").await,
+        VolumeCommand::Move { name: None, .. } => list("move").await,
+        VolumeCommand::Recover { name: None, .. } => list("recover").await,
+        VolumeCommand::Show { name: Some(name) } => show(&cluster::volume(client, &name).await?, format),
+        VolumeCommand::Move { name: Some(name), to } => {
             client.change_once(&Mutation::MoveTarget { name: name.parse()?, to: to.clone() }).await?;
             let volume = served(client, &name).await?;
             show(&volume, format)?;
@@ -53,11 +58,11 @@ pub(crate) async fn run(client: &Client, command: VolumeCommand, format: Format)
             ensure!(to.is_none_or(|to| to == *target), "the target has moved on to node {target}");
             Ok(())
         }
-        VolumeCommand::Recover { name, from: Some(node), accept_loss: true } => {
+        VolumeCommand::Recover { name: Some(name), from: Some(node), accept_loss: true } => {
             client.change_once(&Mutation::AcceptLoss { name: name.parse()?, node }).await?;
             show(&served(client, &name).await?, format)
         }
-        VolumeCommand::Recover { name, .. } => {
+        VolumeCommand::Recover { name: Some(name), .. } => {
             let volume = cluster::volume(client, &name).await?;
             ensure!(!volume.state.is_served(), "volume {name} is served, and needs no recovery");
             ensure!(
@@ -235,6 +240,7 @@ mod tests {
             parse("k volume -o json show data"),
             Ok(Command::Volumes { name: None, command: Some(_) })
         ));
+        assert!(parse("k volumes show").is_ok() && parse("k volume move --to node-1").is_err());
         assert!(parse("k volume recover data --accept-loss").is_err());
     }
 }
