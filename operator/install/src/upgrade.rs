@@ -175,7 +175,9 @@ impl Situation<'_> {
             Health::Unready if unit.component == Component::Control => {
                 self.can_spare(unit) || self.control.is_none()
             }
-            Health::Unready => progress.step.as_ref() == Some(&unit.subject) && !self.holds_last_copy(unit),
+            Health::Unready => {
+                progress.step.as_ref() == Some(&unit.subject) && !self.may_hold_last_copy(unit)
+            }
             Health::Ready | Health::Unreachable => false,
         };
         is_broken && unit.outdated == Some(Pull::Done) && progress.known_problems.contains(&unit.subject)
@@ -185,10 +187,11 @@ impl Situation<'_> {
         self.control.map_or(&[], |control| &control.replicated)
     }
 
-    fn holds_last_copy(&self, unit: &Unit) -> bool {
-        unit.storage_node
-            .as_ref()
-            .is_some_and(|node| self.replicated().iter().any(|volume| volume.depends_on(node)))
+    /// Returns true for every daemon while the control plane is silent: the in-sync sets are unknown then.
+    fn may_hold_last_copy(&self, unit: &Unit) -> bool {
+        unit.storage_node.as_ref().is_some_and(|node| {
+            self.control.is_none() || self.replicated().iter().any(|volume| volume.depends_on(node))
+        })
     }
 
     fn await_images(&self) -> Option<Step> {
