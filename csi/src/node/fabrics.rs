@@ -46,8 +46,14 @@ pub(super) fn attach(record: &Record, paths: &[SocketAddr], io_queues: u16) -> R
 
 /// Connects the missing paths, then removes the others. Make before break: the device would go with its last path.
 pub(super) fn set_paths(record: &Record, paths: &[SocketAddr], io_queues: u16) -> Result<()> {
-    let present: Vec<_> = controllers(record)?.iter().filter_map(Controller::address).collect();
     let keep_alive_s = if paths.len() > 1 { MULTIPATH_KEEP_ALIVE_S } else { KEEP_ALIVE_S };
+    // Sysfs cannot change a timeout. A standby carries no I/O, so it is connected anew while another path serves.
+    if is_live(record)? {
+        for controller in controllers(record)?.iter().filter(|one| one.is_slow_standby(keep_alive_s)) {
+            controller.set("delete_controller", "1")?;
+        }
+    }
+    let present: Vec<_> = controllers(record)?.iter().filter_map(Controller::address).collect();
     let mut outcome = Ok(());
     for path in paths.iter().filter(|path| !present.contains(path)) {
         outcome = outcome.and(connect(record, *path, io_queues, keep_alive_s).map_err(|error| {
@@ -129,6 +135,11 @@ impl Controller {
         names_in(&self.0).is_ok_and(|names| names.iter().any(is_inaccessible))
     }
 
+    fn is_slow_standby(&self, keep_alive_s: u8) -> bool {
+        let is_slow = attribute(&self.0, "kato").parse().is_ok_and(|seconds: u8| seconds > keep_alive_s);
+        is_slow && self.is_live() && self.is_standby()
+    }
+
     fn has_namespace(&self) -> bool {
         names_in(&self.0).is_ok_and(|names| names.iter().any(|name| name.starts_with("nvme")))
     }
@@ -168,9 +179,13 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let namespace = folder.path().join("nvme0c1n1");
         fs::create_dir(&namespace).unwrap();
+        fs::write(folder.path().join("state"), "live\n").unwrap();
+        fs::write(folder.path().join("kato"), "10\n").unwrap();
+        let controller = Controller(folder.path().to_owned());
         for (state, is_standby) in [("optimized\n", false), ("inaccessible\n", true)] {
             fs::write(namespace.join("ana_state"), state).unwrap();
-            assert_eq!(Controller(folder.path().to_owned()).is_standby(), is_standby);
+            assert_eq!((controller.is_standby(), controller.is_slow_standby(5)), (is_standby, is_standby));
+            assert!(!controller.is_slow_standby(10));
         }
     }
 
