@@ -16,12 +16,16 @@ pub(crate) struct Arguments {
     /// The first seed
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(..=1 << 60))]
     from: u64,
+    /// Only this scenario, such as replication
+    #[arg(long)]
+    scenario: Option<String>,
 }
 
 /// Builds the simulator optimised, with assertions, and runs the seeds; the simulator prints how to replay a failure.
 pub(crate) fn run(arguments: &Arguments) -> Result<()> {
     let status = workspace::cargo(&["run", "--quiet", "--profile=sim", "--package=basalt-simulator", "--"])?
         .args(["run", "--seeds", &arguments.seeds.to_string(), "--from", &arguments.from.to_string()])
+        .args(arguments.scenario.iter().map(|name| format!("--scenario={name}")))
         .status()
         .context("cannot run cargo")?;
     if !status.success() {

@@ -87,7 +87,7 @@ impl Member {
             pool: pool.clone(),
             volume,
             block,
-            session: Cell::new(session.filter(|_| !planted!("member-forgets-mirror"))),
+            session: Cell::new(session),
             phase: RefCell::new(Phase::Ended),
             boot: Cell::new(pool.boot_id()),
             lease: Cell::new(lease.filter(|_| !planted!("member-forgets-lease"))),

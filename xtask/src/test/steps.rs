@@ -54,10 +54,11 @@ fn of_crates() -> Result<Vec<Step>> {
         ),
         step(
             "simulate",
-            "300 seeds of the simulator, and 20 of attachments",
+            "300 seeds of the simulator, 20 of attachments and 100 of replication",
             &[
                 &format!("{simulator} -- run {SEEDS}"),
                 &format!("{simulator} -- run --seeds=20 --scenario=attach"),
+                &format!("{simulator} -- run --seeds=100 --scenario=replication"),
             ],
         ),
         step(
@@ -128,6 +129,11 @@ pub(super) fn nightly() -> Result<Vec<Step>> {
             .with(&outside)
     };
     Ok(vec![
+        step(
+            "simulate",
+            "2,000 seeds of replication",
+            &["xtask simulate --scenario=replication --seeds=2000 --from=100"],
+        ),
         ignored("cluster", "the long scenarios of the CSI node service", "whole_cluster"),
         ignored("initiator", "the initiator in guests: ublk, Linux 6.1, short memory", "initiator"),
         ignored("replication", "twenty minutes of faults, and multipath of Linux 6.1", "fabric"),

@@ -99,9 +99,10 @@ impl World {
         }
         let mut steps = vec![Step::Load];
         if self.subject().roles.members().len() == 1 && self.random.chance(3, 4) {
+            steps.extend(self.random.chance(1, 2).then_some(Step::Act(Action::Snapshot, Victim::Target)));
             steps.extend([Step::Act(Action::Count, Victim::Target), self.random_cue()]);
         }
-        for _ in 0..self.random.within(2..7) {
+        for _ in 0..pick(&mut self.random, &[2, 3, 4, 6, 10, 16]) {
             let random = &mut self.random;
             let victim = pick(
                 random,

@@ -21,6 +21,8 @@ const METADATA: std::ops::Range<u64> = 2 << 20..5 << 20;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Fault {
     Kill,
+    /// SIGTERM: mirrors hand over, and the process ends a second later.
+    Termination,
     PowerFailure,
     /// Power failure of all nodes and of the control plane. Each comes back at its own time.
     Blackout,
@@ -71,6 +73,7 @@ impl Fault {
         Self::PowerFailure,
         Self::PowerFailure,
         Self::Blackout,
+        Self::Termination,
         Self::Pause,
         Self::Isolation,
         Self::PeersCut,
@@ -95,7 +98,7 @@ impl Fault {
     /// Name under which it is counted.
     fn family(self) -> &'static str {
         match self {
-            Self::Kill => "kill",
+            Self::Kill | Self::Termination => "kill",
             Self::PowerFailure => "power failure",
             Self::Blackout => "crash of all",
             Self::Pause => "pause",
@@ -117,6 +120,8 @@ impl Fault {
 #[derive(Debug, Clone, Copy)]
 enum Remedy {
     Start(usize),
+    /// End of a node, and its start after a time.
+    Restart(usize, Duration),
     Unblock(NodeId, NodeId),
     Link(NodeId, NodeId),
     Disk(usize),
@@ -168,6 +173,7 @@ impl World {
             (self.machine(node), self.host_machines.map(|host| self.fleet.node(host)));
         match fault {
             Fault::Kill | Fault::PowerFailure => self.restart(node, fault == Fault::PowerFailure, length),
+            Fault::Termination => self.terminate(node, length),
             Fault::Blackout => {
                 self.stop_control(length);
                 for node in self.living() {
@@ -231,6 +237,7 @@ impl World {
         while let Some(due) = self.faults.remedies.iter().position(|(at, _)| *at <= self.now()) {
             match self.faults.remedies.remove(due).1 {
                 Remedy::Start(node) => self.start_node(node),
+                Remedy::Restart(node, off) => self.restart(node, false, off),
                 Remedy::Unblock(from, to) => self.fleet.world.unblock(from, to),
                 Remedy::Link(from, to) => self.fleet.world.set_link_faults(from, to, None),
                 Remedy::Disk(node) => {
@@ -292,6 +299,14 @@ impl World {
     fn restart(&mut self, node: usize, power: bool, off: Duration) {
         self.end_node(node, power);
         self.later(off, Remedy::Start(node));
+    }
+
+    fn terminate(&mut self, node: usize, off: Duration) {
+        if let Some((agent, handle)) = self.nodes[node].agent().zip(self.nodes[node].handle()) {
+            drop(handle.spawn(async move { agent.prepare_for_end().await }));
+            self.fleet.poke(self.nodes[node].machine);
+            self.later(Duration::from_secs(1), Remedy::Restart(node, off));
+        }
     }
 
     fn stop_control(&mut self, length: Duration) {

@@ -52,9 +52,16 @@ impl World {
             volume.give_up(|_| true);
             volume.hosts.may_fail.set(false);
             volume.hosts.may_lack_space.set(false);
-            volume.hosts.read_all(None);
+            volume.hosts.read_all(Some(volume.roles.target));
         }
         self.expect_service(RECOVERY_MAX, "volumes are served again")?;
+        self.expect(RECOVERY_MAX, "hosts see the size that was ordered", |world| {
+            world.volumes.iter().find_map(|volume| {
+                let (seen, ordered) =
+                    (volume.hosts.volume.bytes.get(), world.state.volumes()[&volume.id].size.0);
+                (seen != ordered).then(|| format!("{} has {seen} of {ordered} bytes", volume.name))
+            })
+        })?;
         self.expect(RECOVERY_MAX, REDUNDANCY, Self::restless)
     }
 

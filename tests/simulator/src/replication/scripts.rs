@@ -6,9 +6,9 @@ use super::episodes::Victim::{Member, Other, Outsider, Same, Standby, Target};
 use super::faults::Fault::{
     self, Blackout, ClockLeap, ControlCut, DamagedData, DelayedData, HostAbort, HostCut, HungRequests,
     Isolation, Kill, Loss, Outage, Pause, PeersCut, PowerFailure, ReadErrors, Reset, Rot, SlowDisk,
-    SlowLinks, SyncErrors, WriteErrors,
+    SlowLinks, SyncErrors, Termination, WriteErrors,
 };
-use super::users::Action::{FillPool, Grow, Move, Restore, Snapshot};
+use super::users::Action::{Count, Drain, FillPool, Grow, Move, Restore, Snapshot};
 use crate::data::volume::Ask::{Discard, Flush, Write};
 
 const CRASH: &[Fault] = &[Kill, PowerFailure];
@@ -93,7 +93,7 @@ pub(super) const SCRIPTS: &[Script] = &[
     },
     Script {
         name: "delayed write of an old target",
-        bugs: &["member-forgets-mirror"],
+        bugs: &[],
         steps: &[Load, Strike(DelayedData, Target, 4_000), Load, OneOf(&[Reset, Kill], Target, 50)],
     },
     Script {
@@ -217,6 +217,21 @@ pub(super) const SCRIPTS: &[Script] = &[
         name: "leap of a clock",
         bugs: &[],
         steps: &[Load, Strike(ClockLeap, Member, 2_000), Load],
+    },
+    Script {
+        name: "fault in a change of the count",
+        bugs: &[],
+        steps: &[Act(Count, Target), Load, OneOf(ABSENCE, Member, 2_000), Load, Act(Count, Target), Await(Set), OneOf(CRASH, Target, 100)],
+    },
+    Script {
+        name: "fault in a drain",
+        bugs: &[],
+        steps: &[Act(Snapshot, Target), Act(Drain, Member), Await(Copy), Act(Grow, Target), Load, OneOf(ABSENCE, Member, 2_000)],
+    },
+    Script {
+        name: "rolling restart",
+        bugs: &[],
+        steps: &[Load, Strike(Termination, Target, 500), FAILOVER, Load, Strike(Termination, Target, 500), FAILOVER],
     },
 ];
 
