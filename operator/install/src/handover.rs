@@ -18,6 +18,8 @@ pub struct ReplicatedVolume {
     pub in_sync: BTreeSet<String>,
     /// Takeover, rebuild or change of the set that is under way, as a noun phrase.
     pub under_way: Option<String>,
+    /// Reason why a rebuild does not go on, as a sentence.
+    pub stuck: Option<String>,
 }
 
 impl ReplicatedVolume {
@@ -27,11 +29,25 @@ impl ReplicatedVolume {
     }
 }
 
-/// Returns the step that must come before the daemon of `node` stops; `None` if it may stop now.
-pub(crate) fn before_stop(node: &str, volumes: &[ReplicatedVolume], tolerated: &[String]) -> Option<Step> {
+/// Returns the step that must come before the daemon of `node` stops; `None` if it may stop now. While the upgrade is `patient`,
+/// a rebuild may fail without a pause: the daemon before has only just come back.
+pub(crate) fn before_stop(
+    node: &str,
+    volumes: &[ReplicatedVolume],
+    tolerated: &[String],
+    patient: bool,
+) -> Option<Step> {
     let here = || volumes.iter().filter(|volume| volume.in_sync.contains(node));
-    for ReplicatedVolume { name, under_way, .. } in here() {
-        if let Some(work) = under_way.as_ref().filter(|_| !tolerated.contains(&format!("volume/{name}"))) {
+    let awaited = || here().filter(|volume| !tolerated.contains(&format!("volume/{}", volume.name)));
+    for ReplicatedVolume { name, stuck, .. } in awaited() {
+        if let Some(reason) = stuck.as_ref().filter(|_| !patient) {
+            return Some(Step::Pause(format!(
+                "daemon/{node} waits for a stuck rebuild of volume/{name}: {reason}; mend that, or add volume/{name} to spec.upgrade.tolerate"
+            )));
+        }
+    }
+    for ReplicatedVolume { name, under_way, .. } in awaited() {
+        if let Some(work) = under_way {
             return Some(Step::Wait(format!("daemon/{node} waits for volume/{name}: {work}")));
         }
     }

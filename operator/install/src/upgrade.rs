@@ -148,9 +148,11 @@ impl Situation<'_> {
                 Step::Pause(format!("{} cannot stop: too few of the other members are healthy", unit.subject))
             }
             Some((index, unit)) => {
-                let node = unit.storage_node.as_ref();
-                node.and_then(|node| handover::before_stop(node, self.replicated(), &self.policy.tolerate))
-                    .unwrap_or(Step::Restart(index))
+                let (node, patient) = (unit.storage_node.as_ref(), self.is_patient(progress));
+                node.and_then(|node| {
+                    handover::before_stop(node, self.replicated(), &self.policy.tolerate, patient)
+                })
+                .unwrap_or(Step::Restart(index))
             }
             None => match self.units.iter().find(|unit| unit.outdated.is_some()) {
                 Some(unit) => Step::Pause(format!("{} is not upgraded: its node is not ready", unit.subject)),
@@ -215,7 +217,7 @@ impl Situation<'_> {
         };
         if let Some(worse) = summary(self.problems.iter().filter(|(subject, _)| counts(subject))) {
             progress.healthy_since = None;
-            return Some(if self.now.duration_since(progress.since.0) < PATIENCE {
+            return Some(if self.is_patient(progress) {
                 Step::Wait(format!("waiting for {worse}"))
             } else {
                 Step::Pause(format!("worse than before the upgrade: {worse}"))
@@ -224,6 +226,10 @@ impl Situation<'_> {
         let healthy = self.now.duration_since(progress.healthy_since.get_or_insert(Time(self.now)).0);
         last.filter(|unit| unit.component == Component::Daemon && healthy.abs() < SOAK)
             .map(|unit| Step::Wait(format!("watching {} after its restart", unit.subject)))
+    }
+
+    fn is_patient(&self, progress: &UpgradeStatus) -> bool {
+        self.now.duration_since(progress.since.0) < PATIENCE
     }
 
     /// Returns true if a majority is left without this member. A group of one or two has none to spare, and needs all others.

@@ -100,7 +100,7 @@ async fn view(client: &Client) -> Result<Option<ControlView>, ClientError> {
         members: group.members.iter().map(|member| (number(member.id), is_healthy(member))).collect(),
         nodes: names,
         problems: problems(&nodes, &volumes),
-        replicated: volumes.iter().filter(is_mirrored).map(replicated).collect(),
+        replicated: volumes.iter().filter(is_mirrored).map(|volume| replicated(volume, &nodes)).collect(),
     }))
 }
 
@@ -109,7 +109,7 @@ fn is_healthy(member: &MemberInfo) -> bool {
     member.role == MemberRole::Leader || (member.role == MemberRole::Voter && follows)
 }
 
-fn replicated(volume: &Volume) -> ReplicatedVolume {
+fn replicated(volume: &Volume, nodes: &[Node]) -> ReplicatedVolume {
     let target = volume.placement.node.to_string();
     let takeover = (!volume.state.is_served()).then(|| format!("the takeover by {target}"));
     let set_change = volume.replica_views().find_map(|view| {
@@ -123,7 +123,29 @@ fn replicated(volume: &Volume) -> ReplicatedVolume {
     });
     let usable = volume.replica_views().filter(|view| view.state.is_usable());
     let in_sync = usable.map(|view| view.placement.node.to_string()).collect();
-    ReplicatedVolume { name: volume.name.to_string(), target, in_sync, under_way: takeover.or(set_change) }
+    ReplicatedVolume {
+        name: volume.name.to_string(),
+        target,
+        in_sync,
+        under_way: takeover.or(set_change),
+        stuck: stuck_rebuild(volume, nodes),
+    }
+}
+
+/// Returns the reason why a replica that is in service is not rebuilt. One without room is out of service, and so among the problems.
+fn stuck_rebuild(volume: &Volume, nodes: &[Node]) -> Option<String> {
+    volume.replica_views().find_map(|view| {
+        let (node, pool) = (&view.placement.node, &view.placement.pool);
+        match view.state {
+            ReplicaState::Rebuilding => view.message.map(|failure| format!("on {node}, {failure}")),
+            // The failure of a queued replica is the old one that dropped it.
+            ReplicaState::OutOfSync => {
+                let health = nodes.iter().find(|known| known.name == *node)?.pool(pool)?.health;
+                (health != PoolHealth::Online).then(|| format!("pool {pool} of {node} is not online"))
+            }
+            _ => None,
+        }
+    })
 }
 
 fn problems(nodes: &[Node], volumes: &[Volume]) -> Problems {

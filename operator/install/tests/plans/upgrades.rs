@@ -112,7 +112,13 @@ fn a_version_below_the_feature_level_is_not_rolled_out() {
 
 fn served_by_a(in_sync: &[&str]) -> Vec<ReplicatedVolume> {
     let in_sync = in_sync.iter().map(ToString::to_string).collect();
-    vec![ReplicatedVolume { name: "data".to_owned(), target: "a".to_owned(), in_sync, under_way: None }]
+    vec![ReplicatedVolume {
+        name: "data".to_owned(),
+        target: "a".to_owned(),
+        in_sync,
+        under_way: None,
+        stuck: None,
+    }]
 }
 
 #[test]
@@ -137,6 +143,34 @@ fn the_last_in_sync_copy_is_never_stopped() {
     assert_eq!(world.history, ORDER[..3]);
     world.replicated = served_by_a(&["a", "c"]);
     world.settles(Ready, "");
+}
+
+#[test]
+fn a_stuck_rebuild_pauses_with_its_reason_unless_it_is_tolerated() {
+    let mut world = upgrading("2");
+    world.replicated = served_by_a(&["a", "b"]);
+    world.replicated[0].under_way = Some("the rebuild".to_owned());
+    world.replicated[0].stuck = Some("on c, the disk fails".to_owned());
+    run_to_step(&mut world, 3);
+    assert!((0..30).all(|_| world.tick(usize::MAX).status.phase == Some(Upgrading)));
+    world.settles(Paused, "daemon/a waits for a stuck rebuild of volume/data: on c, the disk fails");
+    assert_eq!(world.history, ORDER[..3]);
+    world.spec().upgrade = parse(json!({"tolerate": ["volume/data"]}));
+    world.settles(Ready, "");
+}
+
+#[test]
+fn going_back_restarts_no_running_daemon_while_the_control_plane_is_silent() {
+    let mut world = upgrading("2");
+    world.failing.insert("r/basaltd:2".to_owned());
+    world.settles(Paused, "worse than before the upgrade: daemon/a");
+    world.silent = true;
+    (world.spec().image.tag, world.spec().feature_level) = ("1".to_owned(), Some(5));
+    (0..60).for_each(|_| drop(world.tick(usize::MAX)));
+    assert_eq!(world.history, ORDER[..4]);
+    world.silent = false;
+    world.settles(Ready, "");
+    assert_eq!(world.history[4], "basaltd-a");
 }
 
 proptest! {

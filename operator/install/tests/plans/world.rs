@@ -18,6 +18,8 @@ pub(crate) struct World {
     pub(crate) level: u32,
     pub(crate) problems: Problems,
     pub(crate) replicated: Vec<ReplicatedVolume>,
+    /// True if the control plane does not answer, whatever its pods say.
+    pub(crate) silent: bool,
     /// Names of pods, and images, that never become ready; and of nodes that reject pulls.
     pub(crate) failing: BTreeSet<String>,
     /// Restarts, retirements and rises of the level, in their order.
@@ -61,8 +63,18 @@ impl World {
             now: Timestamp::UNIX_EPOCH,
         };
         let (problems, replicated, failing, history, workloads, pods, pulled) = Default::default();
-        let mut world =
-            Self { observed, level: 5, problems, replicated, failing, history, workloads, pods, pulled };
+        let mut world = Self {
+            observed,
+            level: 5,
+            problems,
+            replicated,
+            silent: false,
+            failing,
+            history,
+            workloads,
+            pods,
+            pulled,
+        };
         for node in ["a", "b", "c"] {
             world.node(node, json!({}), "True");
         }
@@ -219,7 +231,8 @@ impl World {
             problems: self.problems.clone(),
             replicated: self.replicated.clone(),
         };
-        self.observed.control = has_majority.then_some(control).ok_or("no leader".to_owned());
+        self.observed.control =
+            (has_majority && !self.silent).then_some(control).ok_or("no leader".to_owned());
     }
 
     fn act(&mut self, action: Action) {
