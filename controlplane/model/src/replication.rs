@@ -291,7 +291,7 @@ pub(crate) fn placements<'a>(
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicaPolicy {
     /// Label of pools that names their zone. Replicas go to different zones as far as there is room, and move there later.
-    /// `None`: new replicas are spread by [`Self::ZONE_LABEL`], and none moves for it.
+    /// `None`: [`Self::ZONE_LABEL`], where pools have it.
     pub spread_label: Option<String>,
     /// Absence after which a replica is replaced; `None`: the cluster's.
     pub replace_after: Option<RunningTime>,

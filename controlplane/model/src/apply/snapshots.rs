@@ -40,7 +40,7 @@ impl State {
         if !volume.provisioned {
             return Err(Refusal::VolumeNotReady { volume: create.volume.clone() });
         }
-        let claim = self.room_in_all(&volume.placement, volume.placements(), |pool| {
+        let claim = self.room_in_members(&volume.placement, volume.replication.as_ref(), |pool| {
             self.room_for_snapshot(pool, volume.demand())
         })?;
         let (source, size, placement) = (volume.id, volume.size, volume.placement.clone());

@@ -325,9 +325,9 @@ impl State {
         }
     }
 
-    /// Claim of each copy of an entry that comes back. A replica whose pool is out of service holds nothing up.
+    /// Claim of each copy of an entry that comes back.
     fn room_to_return(&self, entry: &Trashed, demand: Demand) -> Result<Claim, Refusal> {
-        self.room_in_all(entry.placement(), entry.placements(), |placement| {
+        self.room_in_members(entry.placement(), entry.replication(), |placement| {
             self.room_to_return_to(placement, entry, demand)
         })
     }

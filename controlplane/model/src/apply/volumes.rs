@@ -107,14 +107,15 @@ impl State {
         }
     }
 
-    /// Checks for room in each pool of a volume or snapshot that is in service, or in its `main` one if none is.
-    pub(super) fn room_in_all<'a>(
+    /// Checks for room in the pool of each member that is in service, or in the `main` one if there is none. A stale replica holds nothing up.
+    pub(super) fn room_in_members(
         &self,
         main: &Placement,
-        all: impl Iterator<Item = &'a Placement>,
+        replication: Option<&Replication>,
         room: impl Fn(&Placement) -> Result<Claim, Refusal>,
     ) -> Result<Claim, Refusal> {
         let mut claim = None;
+        let all = replication.into_iter().flat_map(Replication::members).map(|member| &member.placement);
         for placement in
             all.filter(|placement| self.is_live(&placement.node) && self.usable(placement).is_ok())
         {
@@ -162,7 +163,7 @@ impl State {
             return Err(Refusal::BeingSnapshotted { volume, snapshot });
         }
         let demand = Demand { size, thin: volume.spec.thin };
-        let claim = self.room_in_all(&volume.placement, volume.placements(), |pool| {
+        let claim = self.room_in_members(&volume.placement, volume.replication.as_ref(), |pool| {
             self.room_for(pool, demand, volume.claim())
         })?;
         Ok((size, claim.guaranteed))
@@ -210,6 +211,13 @@ impl State {
         let differs = match () {
             () if spec.size < volume.size => {
                 Some((Field::Size, format!("at least {}Mi, for a volume never shrinks", volume.size.0 >> 20)))
+            }
+            () if spec.replicas < volume.spec.replicas => {
+                let count = volume.spec.replicas;
+                Some((
+                    Field::Replicas,
+                    format!("at least {count}, or copies would be deleted; it can be lowered afterwards"),
+                ))
             }
             () if spec.thin != volume.spec.thin => {
                 Some((Field::Thin, format!("{}; delete this object and create it so", volume.spec.thin)))

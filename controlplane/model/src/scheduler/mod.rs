@@ -67,6 +67,8 @@ struct Batch {
     reserved: BTreeMap<Placement, Claim>,
     /// Targets that each node gains.
     targets: BTreeMap<NodeName, u32>,
+    /// Cache of the number of zones, by label.
+    zones: BTreeMap<String, usize>,
     /// Searches for a pool so far.
     searches: u32,
 }
@@ -141,7 +143,7 @@ impl Scheduler {
             self.urgent.insert(*id);
             self.alarms.pop_first();
         }
-        let mut batch = Batch { reserved, targets: BTreeMap::new(), searches: 0 };
+        let mut batch = Batch { reserved, targets: BTreeMap::new(), zones: BTreeMap::new(), searches: 0 };
         let mut decisions = Vec::new();
         for _ in 0..REVIEWS_MAX {
             let Some(id) = self.urgent.pop_first().or_else(|| self.routine.pop_first()) else { break };

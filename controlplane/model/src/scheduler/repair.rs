@@ -7,7 +7,7 @@ use crate::health::newest_set;
 use crate::ids::{Epoch, NodeName, RunningTime};
 use crate::node::Problem;
 use crate::placement::{self, Demand, Placement, Selector, Spread};
-use crate::replication::{Replica, Stage};
+use crate::replication::{Replica, ReplicaPolicy, Stage};
 use crate::snapshot::Snapshot;
 use crate::volume::{Lifecycle, Volume, VolumeHealth};
 use basalt_clock::planted;
@@ -163,13 +163,22 @@ impl Review<'_> {
     /// Adds a replica if one is missing or two share a zone. Notes why that fails, or else the `other` problem.
     pub(super) fn place(&mut self, goal: &Goal<'_>, keepers: &[ReplicaId], other: Option<Problem>) {
         let (state, id, replication) = (self.state, self.id, self.replication);
-        let kept = replication.replicas.iter().filter(|replica| keepers.contains(&replica.id));
-        let spread = Spread::of(state, goal.spread_label, kept.map(|replica| &replica.placement));
+        let mut kept = replication.replicas.iter().filter(|replica| keepers.contains(&replica.id));
+        let spread = Spread::of(state, goal.spread_label, kept.clone().map(|replica| &replica.placement));
+        // The default label holds only where pools have it.
+        let zoned =
+            goal.spread_label.is_some() || kept.all(|replica| state.zone(&replica.placement, None).is_some());
+        let label = goal.spread_label.unwrap_or(ReplicaPolicy::ZONE_LABEL);
         let missing = keepers.len() < goal.count;
-        let shared = goal.spread_label.filter(|_| spread.zones() < keepers.len());
-        if !missing && shared.is_none() {
+        let shared = zoned && spread.zones() < keepers.len();
+        if !missing && !shared {
             self.notes.failed_searches = 0;
             return self.explain(other);
+        }
+        if !missing && self.zones(label) <= spread.zones() {
+            // No search: in a cluster with few zones this holds for every volume, and for good.
+            self.notes.timers.wake_in(SEARCH.1);
+            return self.explain(other.or_else(|| Some(zone_shared(label))));
         }
         if replication.replicas.len() >= ReplicaId::PER_VOLUME_MAX || !self.may_search() {
             return;
@@ -189,18 +198,17 @@ impl Review<'_> {
             Err(no_fit) if missing => {
                 Problem::new("NoPoolFits", format!("a replica is needed on another node, and {no_fit}"))
             }
-            _ => {
-                let label = shared.unwrap_or_default();
-                Problem::new(
-                    "ZoneShared",
-                    format!(
-                        "replicas share a zone: no pool with another value of label {label} can take one"
-                    ),
-                )
-            }
+            _ => zone_shared(label),
         };
         self.search_failed();
         self.explain(Some(problem));
+    }
+
+    /// Number of zones in the cluster.
+    fn zones(&mut self, label: &str) -> usize {
+        let pools = self.state.nodes.values().flat_map(|node| node.spec.pools.values());
+        let count = || pools.map(|pool| pool.labels.get(label)).collect::<BTreeSet<_>>().len();
+        *self.batch.zones.entry(label.to_owned()).or_insert_with(count)
     }
 
     /// Returns true if the back-off is over and the batch has time for a search.
@@ -283,4 +291,9 @@ impl Review<'_> {
     pub(super) fn has_pool(&self, replica: &Replica) -> bool {
         self.state.nodes.get(replica.node()).is_some_and(|node| node.has_online(&replica.placement.pool))
     }
+}
+
+fn zone_shared(label: &str) -> Problem {
+    let message = format!("replicas share a zone: no pool with another value of label {label} can take one");
+    Problem::new("ZoneShared", message)
 }

@@ -100,6 +100,41 @@ fn trash_comes_back_while_a_member_is_left() {
 }
 
 #[test]
+fn no_adoption_lowers_the_count() {
+    let mut played = Played::serving(3, 3);
+    let id = played.volume().id;
+    for end in [
+        Mutation::ReleaseVolume { name: name(0), uid: None },
+        Mutation::DeleteVolume { name: name(0), uid: None, retention: None },
+    ] {
+        played.ask(end).unwrap();
+        let refused = played.ask(Mutation::CreateVolume {
+            name: name(0),
+            uid: None,
+            adopt: Some(id),
+            spec: replicated(1),
+        });
+        assert!(refused.unwrap_err().to_string().contains("spec.replicas must be at least 3"));
+        adopt(&mut played, id).unwrap();
+    }
+}
+
+#[test]
+fn only_the_pools_of_members_need_room_for_growth_and_snapshots() {
+    let mut played = Played::serving(2, 2);
+    let selector = Selector { node: Some(node(1)), ..Selector::default() };
+    played.create(1, VolumeSpec { selector, ..volume_spec(992) }).unwrap();
+    let larger = VolumeChange { size: Some(Bytes(16 << 20)), ..VolumeChange::default() };
+    assert!(matches!(played.change(larger.clone()), Err(Refusal::PoolTooSmall { .. })));
+    played.slow = true;
+    played.lose(1);
+    played.revive(1);
+    played.change(larger).unwrap();
+    take_snapshot(&mut played);
+    assert_eq!(holders(&played), [0]);
+}
+
+#[test]
 fn a_released_volume_is_adopted_while_its_former_target_is_away() {
     let mut played = Played::serving(3, 3);
     let id = played.volume().id;

@@ -148,6 +148,18 @@ fn replicas_share_a_zone_only_while_no_other_has_room() {
 }
 
 #[test]
+fn the_zone_label_of_kubernetes_holds_once_pools_have_it() {
+    let mut played = Played::serving(2, 2);
+    assert_eq!(played.replication().misplaced, None);
+    let mut spec = node_spec(false);
+    spec.pools.get_mut(&pool()).unwrap().labels.insert(ReplicaPolicy::ZONE_LABEL.into(), "a".into());
+    (0..2).for_each(|n| {
+        played.ask(Mutation::PutNode { name: node(n), uid: None, spec: spec.clone() }).unwrap()
+    });
+    assert_eq!(played.replication().misplaced.as_ref().unwrap().reason, "ZoneShared");
+}
+
+#[test]
 fn a_drain_keeps_redundancy_and_says_why_it_waits() {
     let mut played = Played::serving(2, 2);
     played.drain(0, Drain::Pool(pool()), true);
