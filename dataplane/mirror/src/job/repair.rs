@@ -114,16 +114,22 @@ impl Job {
             }
             unreadable |= outcome.refused;
         };
+        let mut has_rewritten = false;
         for seat in each((suspect | unreadable) & self.queue.roster().live & !(1 << source)) {
             let runs = if unreadable & 1 << seat == 0 {
                 self.differences(seat, span, &data).await
             } else {
                 vec![span]
             };
+            has_rewritten |= !runs.is_empty();
             for run in runs {
                 self.mark(run).await?;
                 self.put(seat, run, &data.slice(span.locate(run).start, run.len())).await?;
             }
+        }
+        // A power failure must not undo the choice once a host has read it.
+        if has_rewritten && self.is_unequal(span) {
+            self.flush().await.map_err(|_| IoError::Fenced)?;
         }
         if unreadable != 0 {
             self.shared().repaired_reads.fetch_add(1, Relaxed);

@@ -34,7 +34,7 @@ fn a_torn_fan_out_is_made_equal_before_it_is_read() {
         rig.take_over().await;
         rig.replica(2).fault = None;
         assert_eq!(rig.read(300..301).await.unwrap(), [2]);
-        assert_eq!(rig.replica(2).blocks[&300], 2);
+        assert!((1..=3).all(|id| rig.replica(id).durable[&300] == 2));
         rig.settle().await;
         assert_eq!(futures::future::join_all(torn).await, [Err(IoError::Fenced); 3]);
         assert_eq!(rig.members(), [1, 2, 3]);
