@@ -20,7 +20,9 @@ pub(crate) fn refresh_volume(volume: &mut Volume, nodes: &Nodes) -> bool {
         let mut state =
             single_state(&volume.lifecycle, volume.observed.as_ref(), volume.provisioned, node, nodes);
         if state == VolumeState::Online && volume.spec.replicas > 1 {
-            let message = "it gets its mirror once no growth or snapshot is under way".to_owned();
+            let message =
+                "it gets its mirror once its pool takes writes, and no growth or snapshot is under way"
+                    .to_owned();
             state = VolumeState::Degraded { reason: "ReplicaMissing".to_owned(), message };
         }
         return update(&mut volume.state, state);

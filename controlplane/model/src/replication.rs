@@ -150,6 +150,28 @@ impl Replication {
         self.mirror(epoch).is_some_and(|mirror| mirror.phase == MirrorPhase::Serving)
     }
 
+    /// Set that a mirror asks for, if its compare-and-swap holds. A replica that was removed meanwhile does not join, and a set of lost
+    /// copies would give up members that still have every write.
+    pub(crate) fn asked_by<'a>(&self, mirror: &'a MirrorReport) -> Option<&'a BTreeSet<ReplicaId>> {
+        let request = mirror.request.as_ref()?;
+        let exists = request.members.iter().any(|id| self.get(*id).is_some_and(|replica| !replica.is_lost()));
+        let current =
+            request.from == self.set_version || basalt_clock::planted!("failover-request-not-compared");
+        (exists && current).then_some(&request.members)
+    }
+
+    /// Returns true if a mirror wants to drop a standby in service while none of them hears it. The fault may be the target's own link.
+    pub(crate) fn is_isolated(&self, mirror: &MirrorReport) -> bool {
+        let Some(kept) = self.asked_by(mirror) else { return false };
+        let standbys = || self.online_members().filter(|member| Some(member.id) != self.target);
+        // A takeover asks for no lease before its drops, so the silence of a kept member says nothing then.
+        let telling =
+            mirror.phase == MirrorPhase::Serving || standbys().all(|member| !kept.contains(&member.id));
+        telling
+            && standbys().any(|member| !kept.contains(&member.id))
+            && standbys().all(|member| member.misses_target(mirror.epoch))
+    }
+
     /// Returns true if all members were purged before they could be brought back from the trash.
     pub(crate) fn is_purged(&self) -> bool {
         self.members().all(|member| member.internal.observed.as_ref().is_some_and(VolumeObserved::is_purged))
@@ -265,6 +287,11 @@ impl Replica {
                 self.failure.as_deref().filter(|_| self.role == ReplicaRole::Rebuilding)
             }
         }
+    }
+
+    /// Returns true if it has reported that the target of this epoch asks for no lease.
+    pub(crate) fn misses_target(&self, epoch: Epoch) -> bool {
+        self.report().is_some_and(|report| report.silent_target == Some(epoch))
     }
 
     /// NQNs of the hosts that are connected to its path.

@@ -405,18 +405,14 @@ impl State {
     }
 }
 
-/// Compare-and-swap of the in-sync set, for the mirror of the present epoch. Returns true if there is a new version.
+/// Commits the request of the mirror of the present epoch, unless the scheduler is to judge it. Returns true if there is a new version.
 fn swap_set(replication: &mut Replication, mirror: &MirrorReport) -> bool {
-    let Some(request) = &mirror.request else { return false };
-    // A replica that was removed meanwhile does not join. A set of lost copies would give up members that still have every write.
-    let exists =
-        request.members.iter().any(|id| replication.get(*id).is_some_and(|replica| !replica.is_lost()));
-    let current = request.from == replication.set_version || planted!("failover-request-not-compared");
-    if exists && current {
-        mark!("failover-set-committed");
-        replication.commit(&request.members);
-    }
-    exists && current
+    let Some(members) = replication.asked_by(mirror).filter(|_| !replication.is_isolated(mirror)) else {
+        return false;
+    };
+    mark!("failover-set-committed");
+    replication.commit(members);
+    true
 }
 
 /// Commits the block size once all members exist, and the size once all have grown. Returns true for a change.

@@ -30,6 +30,13 @@ impl State {
                 self.replicate_volume(context, id, *key);
                 self.replicate_snapshot(context, id, *key);
             }
+            Step::Commit => {
+                let asked = self.volumes.get(&id).zip(self.replication(id));
+                let asked = asked.and_then(|(volume, known)| known.asked_by(known.mirror(volume.epoch)?));
+                if let Some(members) = asked.cloned() {
+                    self.touch_replicas(context, id, |replication| replication.commit(&members));
+                }
+            }
             Step::Verify => self.verify(context, id),
             Step::Target { replica, cause } => {
                 if self
@@ -66,11 +73,13 @@ impl State {
         self.touch_snapshot(context, id, |snapshot| snapshot.replication.iter_mut().for_each(&change));
     }
 
-    /// Returns true if the single copy of a volume is to get a mirror, and neither grows nor waits for a snapshot.
+    /// Returns true if the single copy of a volume is to get a mirror, and neither grows nor waits for a snapshot. On a read-only
+    /// pool no mirror could start, and hosts would lose their reads.
     pub(crate) fn may_replicate(&self, volume: &Volume) -> bool {
         let steady = |seen: &VolumeObserved| seen.health == VolumeHealth::Online && seen.size == volume.size;
         volume.spec.replicas > 1
             && volume.replication.is_none()
+            && self.usable(&volume.placement).is_ok()
             && volume.lifecycle == Lifecycle::Active
             && volume.observed.as_ref().is_some_and(steady)
             && self.snapshots_to_take(volume).next().is_none()

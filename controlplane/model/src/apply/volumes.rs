@@ -368,6 +368,11 @@ impl State {
     ) -> Result<Receipt, Refusal> {
         let volume = self.active(name, uid)?;
         check_detached(volume)?;
+        // Only a mirror takes snapshots of replicas, and a released volume has none.
+        let has_mirror = volume.replication.as_ref().is_some_and(|replication| !replication.is_lost());
+        if let Some(snapshot) = self.snapshots_to_take(volume).next().filter(|_| has_mirror) {
+            return Err(Refusal::BeingSnapshotted { volume: name.clone(), snapshot: snapshot.name.clone() });
+        }
         let id = volume.id;
         self.touch_volume(context, id, |volume| {
             volume.uid = None;

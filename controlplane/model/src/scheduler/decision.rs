@@ -35,6 +35,8 @@ pub(crate) enum Step {
     Verify,
     /// Issues an epoch with a member as the target.
     Target { replica: ReplicaId, cause: Option<Problem> },
+    /// Commits the request of the mirror that was held back.
+    Commit,
     /// Adds a replica.
     Add { placement: Placement },
     /// Begins or ends a rebuild or a departure. The set stays.

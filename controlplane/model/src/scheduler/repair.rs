@@ -196,12 +196,25 @@ impl Review<'_> {
                 return self.add(placement, demand);
             }
             Err(no_fit) if missing => {
-                Problem::new("NoPoolFits", format!("a replica is needed on another node, and {no_fit}"))
+                let remedy = self.barred_node().unwrap_or_default();
+                Problem::new(
+                    "NoPoolFits",
+                    format!("a replica is needed on another node, and {no_fit}{remedy}"),
+                )
             }
             _ => zone_shared(label),
         };
         self.search_failed();
         self.explain(Some(problem));
+    }
+
+    /// Remedy for a running node that takes no copy, as it cannot delete the former one from an abandoned pool.
+    fn barred_node(&self) -> Option<String> {
+        self.state.dropped.iter().find_map(|(name, dropped)| {
+            let pool = &dropped.get(&self.id)?.tombstone.pool;
+            let barred = self.state.is_live(name) && self.state.nodes.get(name)?.is_lost(pool);
+            barred.then(|| format!("; take the abandoned pool {pool} out of spec.pools of node {name}"))
+        })
     }
 
     /// Number of zones in the cluster.

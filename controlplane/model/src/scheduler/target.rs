@@ -17,6 +17,8 @@ const GATHER: Duration = Duration::from_secs(3);
 const LEADER_GRACE: Duration = Duration::from_secs(2);
 /// Silence towards all standbys after which a target is hung although its daemon is heard. One that works has dropped them by then.
 const HUNG: Duration = Duration::from_secs(4);
+/// Time for which the drops of an isolated target wait for the keep-alive of hosts to show which side is cut off.
+const ISOLATED: Duration = Duration::from_secs(5);
 /// Time for which a target stays whose node is lost while it still asks for leases.
 const LOST: Duration = Duration::from_secs(10);
 /// Time for a takeover: longer than a mirror waits for silent members.
@@ -35,7 +37,7 @@ const CUT_INTERVAL: Duration = Duration::from_secs(60);
 const HOST_CUT_OFF: &str = "HostCutOff";
 
 impl<'a> Review<'a> {
-    /// Issues a new epoch if one is needed, and returns true then. `keepers` are the replicas that are to stay.
+    /// Issues a new epoch or set if one is needed, and returns true then. `keepers` are the replicas that are to stay.
     pub(super) fn choose_target(&mut self, volume: &Volume, keepers: &[ReplicaId]) -> bool {
         let choice = match self.replication.target_replica() {
             None => self.first_target(keepers),
@@ -43,7 +45,7 @@ impl<'a> Review<'a> {
                 self.next_target(volume.epoch, target, keepers).map(|(next, cause)| (next, Some(cause)))
             }
         };
-        let Some((replica, cause)) = choice else { return false };
+        let Some((replica, cause)) = choice else { return self.steps.contains(&Step::Commit) };
         *self.batch.targets.entry(replica.node().clone()).or_default() += 1;
         self.steps.push(Step::Target { replica: replica.id, cause });
         true
@@ -77,6 +79,7 @@ impl<'a> Review<'a> {
             mark!("failover-target-replaced");
             return Some(failover);
         }
+        let retry = retry.or_else(|| self.judge_request(epoch, target, keepers));
         if retry.is_some() {
             self.notes.retries += 1;
             return retry;
@@ -94,7 +97,7 @@ impl<'a> Review<'a> {
     /// Cause for which any other member is the better target.
     fn failure(&mut self, epoch: Epoch, target: &Replica) -> Option<Problem> {
         let node = target.node();
-        let missed = self.successors().any(|member| misses_target(member, epoch));
+        let missed = self.successors().any(|member| member.misses_target(epoch));
         if missed && !self.heard.contains(node) && self.notes.timers.reached(LEADER_GRACE) {
             return Some(Problem::new(
                 "TargetDown",
@@ -130,7 +133,9 @@ impl<'a> Review<'a> {
             let cause = Problem::new("TargetRestarted", format!("node {node} asked for a new epoch"));
             return self.notes.timers.lasted(Condition::Ended(epoch), delay).then_some((chosen?, cause));
         }
-        let silent = next.is_some() && self.successors().all(|member| misses_target(member, epoch));
+        let asks =
+            self.replication.mirror(epoch).is_some_and(|mirror| self.replication.asked_by(mirror).is_some());
+        let silent = !asks && next.is_some() && self.successors().all(|member| member.misses_target(epoch));
         let mut lasted =
             |condition, time| self.notes.timers.lasted(condition, back_off(time, retries, PATIENCE_MAX));
         let hung = silent && lasted(Condition::Silent(epoch), HUNG);
@@ -145,6 +150,35 @@ impl<'a> Review<'a> {
             )),
             () => None,
         }
+    }
+
+    /// Commits a request that was held back, or returns a better target. After the commit no dropped member could take over.
+    fn judge_request(
+        &mut self,
+        epoch: Epoch,
+        target: &Replica,
+        keepers: &[ReplicaId],
+    ) -> Option<(&'a Replica, Problem)> {
+        let replication = self.replication;
+        let mirror = replication.mirror(epoch).filter(|_| self.heard.contains(target.node()))?;
+        replication.asked_by(mirror)?;
+        let rivals = self.successors().filter(|member| missing_host(target, member).is_none());
+        let rivals: Vec<_> = rivals.filter(|_| replication.is_isolated(mirror)).collect();
+        // Two standbys may reach each other. That is tried once.
+        let outnumbered = self.successors().count() > 1 && self.notes.retries == 0;
+        let better =
+            rivals.iter().copied().filter(|rival| outnumbered || missing_host(rival, target).is_some());
+        if let Some(better) = self.best(better, keepers) {
+            return Some((
+                better,
+                Problem::new("TargetIsolated", format!("node {} reached no other replica", target.node())),
+            ));
+        }
+        let undecided = !rivals.is_empty() && target.hosts().next().is_some();
+        if !undecided || self.notes.timers.lasted(Condition::Isolated(epoch), ISOLATED) {
+            self.steps.push(Step::Commit);
+        }
+        None
     }
 
     /// Move away from a node that is drained, or from a replica that is to go. Only a node that is about to stop leaves a host behind.
@@ -230,8 +264,4 @@ impl<'a> Review<'a> {
 /// Host that is connected to the path of `from` and not to that of `to`.
 pub(super) fn missing_host<'a>(from: &'a Replica, to: &Replica) -> Option<&'a String> {
     from.hosts().find(|host| to.report().is_none_or(|report| !report.hosts.contains(*host)))
-}
-
-fn misses_target(member: &Replica, epoch: Epoch) -> bool {
-    member.report().is_some_and(|report| report.silent_target == Some(epoch))
 }

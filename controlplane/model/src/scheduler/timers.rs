@@ -23,6 +23,8 @@ pub(super) enum Condition {
     Ended(Epoch),
     /// Target that asks no standby for a lease.
     Silent(Epoch),
+    /// Target that reaches no standby, and wants to drop one.
+    Isolated(Epoch),
     /// Target whose node is lost.
     Lost(Epoch),
     /// Host that reaches a standby and not the target.

@@ -123,6 +123,41 @@ fn a_restarted_target_gets_an_epoch_at_once_and_further_ones_with_a_back_off() {
     assert!((8..16).contains(&(played.volume().epoch.counter - before)));
 }
 
+/// Cuts the storage links of some nodes, while their daemons are heard. `listed` are the nodes that still list the host.
+fn isolate(played: &mut Played, cut: &'static [u8], listed: &'static [u8]) {
+    let reaches = move |a: u8, b: u8| a == b || !(cut.contains(&a) || cut.contains(&b));
+    played.slow = true;
+    played.reaches = Box::new(reaches);
+    connect_host(played, listed);
+}
+
+#[test]
+fn an_isolated_target_gives_way_to_two_standbys() {
+    let mut played = Played::serving(3, 3);
+    isolate(&mut played, &[0], &[0, 1, 2]);
+    assert_eq!((played.cause(), played.members()), ("TargetIsolated", vec![1, 2]));
+}
+
+#[test]
+fn hosts_decide_between_members_that_are_each_alone() {
+    for (count, cut, left) in [(2, &[0][..], &[1][..]), (2, &[1], &[0]), (3, &[1, 2], &[0])] {
+        let mut played = Played::serving(3, count);
+        isolate(&mut played, cut, &[0, 1, 2]);
+        played.pass(4);
+        assert_eq!(played.members().len(), usize::from(count));
+        connect_host(&mut played, left);
+        assert_eq!((played.target(), played.members()), (Some(left[0]), left.to_vec()));
+    }
+}
+
+#[test]
+fn a_target_that_hosts_reach_drops_its_only_standby_in_the_end() {
+    let mut played = Played::serving(2, 2);
+    isolate(&mut played, &[1], &[0, 1]);
+    played.pass(5);
+    assert_eq!(played.members(), [0]);
+}
+
 fn connect_host(played: &mut Played, nodes: &'static [u8]) {
     played.deviate(move |n, seen| {
         seen.replica.as_mut().unwrap().hosts.extend(nodes.contains(&n).then(|| "nqn.a".to_owned()))

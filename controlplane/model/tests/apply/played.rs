@@ -17,6 +17,8 @@ pub(super) struct Played {
     /// True while no rebuild ends.
     pub(super) slow: bool,
     pub(super) log: Vec<Command>,
+    /// Storage links that work.
+    pub(super) reaches: Box<dyn Fn(u8, u8) -> bool>,
     quirk: Quirk,
     /// Sets in the member records.
     records: BTreeMap<(VolumeId, ReplicaId), (SetVersion, BTreeSet<ReplicaId>)>,
@@ -49,6 +51,7 @@ impl Played {
             down: BTreeSet::new(),
             slow: false,
             log: Vec::new(),
+            reaches: Box::new(|_, _| true),
             quirk: Box::new(|_, _| {}),
             records: BTreeMap::new(),
             scheduler: Scheduler::default(),
@@ -149,7 +152,11 @@ impl Played {
         self.now += Duration::from_secs(seconds);
         for _ in 0..100 {
             let before = self.state.revision();
-            for n in self.state.nodes().keys().map(number).collect::<Vec<_>>() {
+            // Standbys miss a target before its deadline for them ends.
+            let target = self.state.volume_named(&name(0)).map(|volume| number(&volume.placement.node));
+            let mut nodes: Vec<_> = self.state.nodes().keys().map(number).collect();
+            nodes.sort_by_key(|n| Some(*n) == target);
+            for n in nodes {
                 self.scheduler.hear(&self.state, &node(n), !self.down.contains(&n));
                 if !self.down.contains(&n) {
                     self.answer(n);
@@ -214,26 +221,28 @@ impl Played {
             seen.replica = Some(ReplicaReport {
                 id: all.local,
                 block_size: Some(if n == 1 { 512 } else { 4096 }),
-                silent_target: target
-                    .filter(|target| self.down.contains(&number(&target.node)))
-                    .map(|_| order.epoch),
+                silent_target: target.filter(|target| !self.hears(n, &target.node)).map(|_| order.epoch),
                 stored: target.is_none().then_some(StoredSet { epoch: order.epoch, version, members }),
                 hosts: BTreeSet::new(),
-                mirror: (all.target == Some(all.local)).then(|| self.run_mirror(order, all)),
+                mirror: (all.target == Some(all.local)).then(|| self.run_mirror(n, order, all)),
             });
         }
         (self.quirk)(n, &mut seen);
         seen
     }
 
-    fn run_mirror(&mut self, order: &DesiredVolume, all: &DesiredReplication) -> MirrorReport {
+    fn hears(&self, n: u8, other: &str) -> bool {
+        !self.down.contains(&number(other)) && (self.reaches)(n, number(other))
+    }
+
+    fn run_mirror(&mut self, n: u8, order: &DesiredVolume, all: &DesiredReplication) -> MirrorReport {
         let members = all.replicas.iter().filter(|replica| replica.role.is_member());
         let members: BTreeSet<_> = members.map(|member| member.id).collect();
         let known = self.state.volumes()[&order.id].replication.as_ref().unwrap();
         let wanted = all.replicas.iter().filter(|replica| {
             let counts = replica.role == ReplicaRole::InSync
                 || (replica.role == ReplicaRole::Rebuilding && !self.slow);
-            counts && !self.down.contains(&number(&replica.node)) && !known.get(replica.id).unwrap().is_lost()
+            counts && self.hears(n, &replica.node) && !known.get(replica.id).unwrap().is_lost()
         });
         let wanted: BTreeSet<_> = wanted.map(|replica| replica.id).collect();
         for member in &members & &wanted {

@@ -37,12 +37,27 @@ fn a_single_copy_gets_replicas_with_its_snapshots_and_keeps_its_mirror() {
 }
 
 #[test]
+fn a_single_copy_on_a_read_only_pool_stays_as_it_is_served() {
+    let mut played = Played::serving(3, 1);
+    let Body::ReportNode(mut said) = report(0, 0, 1, 1_000, BTreeMap::new()) else { unreachable!() };
+    said.observed.as_mut().unwrap().pools.get_mut(&pool()).unwrap().health = PoolHealth::ReadOnly;
+    played.down.insert(0);
+    played.apply(Body::ReportNode(said)).unwrap();
+    played.count(2).unwrap();
+    assert_eq!((played.order(0).replication, played.phase().as_str()), (None, "Degraded ReplicaMissing"));
+    played.revive(0);
+    assert_eq!(played.members(), [0, 1]);
+}
+
+#[test]
 fn hosts_and_snapshots_wait_until_all_members_have_grown() {
     let mut played = Played::serving(3, 3);
     played.deviate(|n, seen| seen.size = if n == 2 { Bytes(8 << 20) } else { seen.size });
     played.change(VolumeChange { size: Some(Bytes(16 << 20)), ..VolumeChange::default() }).unwrap();
     take_snapshot(&mut played);
     assert_eq!((played.volume().observed.as_ref().unwrap().size, holders(&played)), (Bytes(8 << 20), vec![]));
+    let released = played.ask(Mutation::ReleaseVolume { name: name(0), uid: None });
+    assert!(matches!(released, Err(Refusal::BeingSnapshotted { .. })));
     played.lose(2);
     assert_eq!((played.replication().served_size, holders(&played)), (Bytes(16 << 20), vec![0, 1]));
 }

@@ -118,6 +118,24 @@ fn an_abandoned_pool_loses_its_replicas_and_no_volume() {
 }
 
 #[test]
+fn an_abandoned_pool_that_bars_its_node_is_named() {
+    let mut played = Played::serving(2, 2);
+    played.down.insert(1);
+    played.apply(report(1, 1, 2, 1_000, BTreeMap::new())).unwrap();
+    played.ask(Mutation::AbandonPool { node: node(1), pool: pool() }).unwrap();
+    played.pass(16);
+    assert!(
+        played
+            .replication()
+            .misplaced
+            .as_ref()
+            .unwrap()
+            .message
+            .contains("pool p out of spec.pools of node n1")
+    );
+}
+
+#[test]
 fn rebuilds_queue_by_need() {
     let mut played = Played::serving(3, 3);
     played.create(1, replicated(2)).unwrap();
