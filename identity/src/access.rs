@@ -91,9 +91,12 @@ mod tests {
     }
 
     #[test]
-    fn a_node_opens_sessions_and_changes_nothing_else() {
+    fn a_node_only_opens_sessions_and_offers_its_disks() {
         let callable = RULES.iter().filter(|rule| rule.roles.contains(&Role::Node));
         let callable = callable.map(|rule| rule.method).filter(|method| !method.starts_with("/grpc.health"));
-        assert_eq!(callable.collect::<Vec<_>>(), ["/basalt.node.v1.NodeSession/Session"]);
+        assert_eq!(
+            callable.collect::<Vec<_>>(),
+            ["/basalt.node.v1.NodeSession/Session", "/basalt.recovery.v1.Recovery/Offer"]
+        );
     }
 }

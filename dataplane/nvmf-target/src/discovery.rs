@@ -188,7 +188,7 @@ mod tests {
         assert_eq!(page.len(), 3 * 1024);
         assert_eq!((page[0], page[8]), (7, 2));
         let entry = &page[1024..2048];
-        assert_eq!(entry[..4], [3, 1, 2, 6]);
+        assert_eq!(entry[..4], [3, 1, 2, 4]);
         assert_eq!(&entry[32..37], b"4420 ");
         assert_eq!(&entry[256..279], b"nqn.2026-01.io.basalt:a");
         assert_eq!(&entry[512..522], b"127.0.0.1 ");

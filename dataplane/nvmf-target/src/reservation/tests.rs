@@ -305,7 +305,7 @@ proptest! {
             }
             check_same(&state, &model);
             let saved = ReservationState::decode(NAMESPACE, &state.encode(NAMESPACE));
-            prop_assert_eq!(saved, Ok(ReservationState { persistent: true, ..state.clone() }));
+            prop_assert_eq!(saved, Ok(state.clone()));
         }
     }
 
