@@ -220,7 +220,18 @@ const ARROWS: &[(&str, &[&str])] = &[
     ),
     (
         "e2e",
-        &["client", "clock", "crds", "identity", "kube", "model", "nvmf-host", "nvmf-tcp", "nvmf-transport"],
+        &[
+            "client",
+            "clock",
+            "crds",
+            "identity",
+            "kube",
+            "model",
+            "nvme-wire",
+            "nvmf-host",
+            "nvmf-tcp",
+            "nvmf-transport",
+        ],
     ),
     ("xtask", &["kube"]),
 ];

@@ -30,6 +30,8 @@ pub enum LinkFault {
     Mute,
     /// No packet passes between the node and this one.
     CutFrom(Node),
+    /// No NVMe packet passes; the control plane still hears the node.
+    StorageCut,
     /// One packet in twenty is lost, in both directions.
     Lossy,
     /// Packets to the node queue behind 2 Mbit/s, for up to a second.
@@ -84,6 +86,10 @@ impl Network {
             LinkFault::CutFrom(peer) => {
                 let peer = peer.address().ip();
                 vec![format!("{from} ip daddr {peer}"), format!("{to} ip saddr {peer}")]
+            }
+            LinkFault::StorageCut => {
+                let port = node.address().port();
+                [from, to].map(|way| ["sport", "dport"].map(|end| format!("{way} tcp {end} {port}"))).concat()
             }
             LinkFault::Lossy => [from, to].map(|way| format!("{way} numgen random mod 20 0")).into(),
             LinkFault::Delayed => {

@@ -38,7 +38,14 @@ pub(crate) fn long(fabric: &Fabric) -> Result<()> {
         let name = &format!("round-{round}");
         let mut writers = Writers::start(&fabric.volume(name, Writers::SIZE, 3)?)?;
         let victim = || fabric.target(name).map(|target| [target, target.next()][round % 2]);
-        let links = [LinkFault::Cut, LinkFault::Deaf, LinkFault::Mute, LinkFault::Lossy, LinkFault::Delayed];
+        let links = [
+            LinkFault::Cut,
+            LinkFault::Deaf,
+            LinkFault::Mute,
+            LinkFault::StorageCut,
+            LinkFault::Lossy,
+            LinkFault::Delayed,
+        ];
         for fault in [Fault::FullDisk, Fault::Kill, Fault::Pause].into_iter().chain(links.map(Fault::Link)) {
             survive(fabric, name, &mut writers, fault, victim()?)?;
         }
