@@ -34,6 +34,8 @@ pub(crate) enum MetadataRequest {
     Discard { extent: u64, pieces: u16, durable: bool },
     /// Makes everything durable that was written before.
     Sync,
+    /// Waits until all changes of extent maps so far are in the journal, and `durable` there if asked.
+    Commit { durable: bool },
 }
 
 /// Request with its sender and the way back.

@@ -244,3 +244,22 @@ fn a_journal_that_cannot_be_read_is_waited_for() {
         }
     });
 }
+
+#[test]
+fn zeroes_are_not_acknowledged_over_a_hole_that_the_journal_lacks() {
+    run(1, |handle| async move {
+        let faulty = FaultyDevice::new(ram(16 * MIB));
+        let faults = Arc::clone(faulty.faults());
+        let disks: [Arc<dyn BlockDevice>; 1] = [Arc::new(faulty)];
+        let pool = create(&handle, &disks).await.unwrap();
+        let device = pool.create_volume(thin(1, MIB)).await.unwrap();
+        let bytes = Bytes::open(&handle, &*device);
+        bytes.write_durably(0, &[1; 4096]).await.unwrap();
+        faults.inject(fault(OperationKind::Write, METADATA));
+        assert!(bytes.unmap(0, MIB).await.is_err());
+        assert!(bytes.write_zeroes(0, 4096).await.is_err(), "the next import brings the data back");
+        faults.clear();
+        pool.resume().await.unwrap();
+        bytes.write_zeroes(0, 4096).await.unwrap();
+    });
+}

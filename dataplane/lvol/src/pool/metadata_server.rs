@@ -44,6 +44,7 @@ impl Inner {
                 self.handle_write_or_discard(call);
             }
             MetadataRequest::EndWrite { grant, ok, durable } => self.end_grant(call, grant, ok, durable),
+            MetadataRequest::Commit { durable } => self.reply_when_committed(call, durable),
             MetadataRequest::Sync => {
                 let inner = Rc::clone(self);
                 drop(self.handle.spawn(async move {

@@ -48,7 +48,7 @@ impl Clearing {
 impl SlowPath {
     /// Clears blocks, one extent after the other.
     pub(super) async fn clear(&self, blocks: Range<u64>, how: Clearing) -> Result<(), IoError> {
-        let mut at = blocks.start;
+        let (mut at, mut met_hole) = (blocks.start, false);
         while at < blocks.end {
             let rest = self.volume.extent_blocks() - self.volume.within_extent(at);
             let part = at..blocks.end.min(at + rest);
@@ -61,6 +61,7 @@ impl SlowPath {
                 }
                 Lookup::Unmapped { blocks } if self.end_of_unmapped(&part, blocks) > at => {
                     at = self.end_of_unmapped(&part, blocks);
+                    met_hole = true;
                 }
                 Lookup::Unmapped { .. } | Lookup::Mapped { .. } | Lookup::NeedsGrant { .. } => {
                     self.clear_in_extent(&part, how).await?;
@@ -68,7 +69,18 @@ impl SlowPath {
                 }
             }
         }
-        if how.is_forced() { self.sync_pending().await } else { Ok(()) }
+        if how.is_forced() {
+            return self.sync_pending().await;
+        }
+        if met_hole { self.await_holes().await } else { Ok(()) }
+    }
+
+    /// Waits until the volume's holes survive the end of the process. A discard shows in memory before its journal group is written.
+    async fn await_holes(&self) -> Result<(), IoError> {
+        if self.volume.has_pending_changes() {
+            self.call(MetadataRequest::Commit { durable: !self.volume.pool.volatile }).await?;
+        }
+        Ok(())
     }
 
     /// End of the unmapped pieces at the start of `part`, whose first `unmapped` blocks are. A piece that has other units as well does
@@ -117,7 +129,10 @@ impl SlowPath {
             let found = self.volume.lookup(at, part.end - at, false);
             drop(begun);
             match found {
-                Lookup::Unmapped { blocks } => at += blocks,
+                Lookup::Unmapped { blocks } => {
+                    self.await_holes().await?;
+                    at += blocks;
+                }
                 Lookup::NotCached { extent } => {
                     self.call(MetadataRequest::LoadExtents { extent }).await?;
                 }
