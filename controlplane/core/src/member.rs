@@ -63,13 +63,7 @@ impl<D: Disk> Member<D> {
     /// operating system's randomness, a simulation chooses it.
     pub fn open(mut config: Config, disk: D, now: Now, seed: u64) -> Result<Self, Fatal> {
         let mut random = SeededRandom::new(seed);
-        let bits = (u128::from(random.next_u64()) << 64) | u128::from(random.next_u64());
-        let log_config = LogConfig {
-            member: config.member.id,
-            new_disk: DiskId::from_random(bits),
-            segment_bytes: config.limits.segment_bytes,
-        };
-        let mut log = Log::open(disk, log_config)?;
+        let mut log = open_log(&config, disk, &mut random)?;
         config.member.disk = Some(log.identity().disk);
         let founder = prepare(&config, &mut log)?;
         let state = match log.snapshot() {
@@ -342,6 +336,21 @@ impl<D: Disk> Member<D> {
 fn differs(old: &Status, new: &Status) -> bool {
     let told = |status: &Status| (status.role, status.term, status.leader, status.cluster, status.refused);
     told(old) != told(new) || old.founding != new.founding || old.silent != new.silent
+}
+
+/// Opens a member's log. An empty disk gets a random id.
+pub(crate) fn open_log<D: Disk>(
+    config: &Config,
+    disk: D,
+    random: &mut SeededRandom,
+) -> Result<Log<D>, LogError> {
+    let bits = (u128::from(random.next_u64()) << 64) | u128::from(random.next_u64());
+    let log_config = LogConfig {
+        member: config.member.id,
+        new_disk: DiskId::from_random(bits),
+        segment_bytes: config.limits.segment_bytes,
+    };
+    Log::open(disk, log_config)
 }
 
 /// Creates the cluster on an empty disk if there is nobody to ask before, and refuses a disk of another cluster. Returns what is

@@ -1,11 +1,10 @@
 //! Going on after a majority of the members' disks was lost, or all of them.
 
 use crate::api::{Config, Fatal};
-use basalt_clock::{Random, SeededRandom};
-use basalt_model::{
-    Body, Command, DiskId, FeatureLevel, Incarnation, Member, Refusal, Revision, State, Timestamp,
-};
-use basalt_raft::{Disk, EntryKind, Log, LogConfig, LogError, Membership};
+use crate::member::open_log;
+use basalt_clock::SeededRandom;
+use basalt_model::{Body, Command, FeatureLevel, Incarnation, Member, Refusal, Revision, State, Timestamp};
+use basalt_raft::{Disk, EntryKind, Log, LogError, Membership};
 
 /// Result of a recovery.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -23,7 +22,7 @@ pub struct Recovered {
 ///
 /// Everything in this member's log is taken as committed: it may have been, and the members that know are gone.
 pub fn recover<D: Disk>(config: &Config, disk: D, now: Timestamp, seed: u64) -> Result<Recovered, Fatal> {
-    let log = open_log(config, disk, seed)?;
+    let log = open_log(config, disk, &mut SeededRandom::new(seed))?;
     let snapshot = log.snapshot().ok_or(Fatal::Log(LogError::Empty))?;
     let (index, source_data) = (snapshot.index, std::sync::Arc::clone(&snapshot.data));
     let mut state = State::decode(&source_data).map_err(|source| Fatal::Snapshot { index, source })?;
@@ -49,7 +48,7 @@ pub struct EmptyMember<D: Disk> {
 impl<D: Disk> EmptyMember<D> {
     /// Opens the disk. `None`: it is not empty.
     pub fn open(config: Config, disk: D, seed: u64) -> Result<Option<Self>, Fatal> {
-        let log = open_log(&config, disk, seed)?;
+        let log = open_log(&config, disk, &mut SeededRandom::new(seed))?;
         Ok(log.is_blank().then_some(Self { config, log }))
     }
 
@@ -58,17 +57,6 @@ impl<D: Disk> EmptyMember<D> {
         self.log.bind_cluster(state.cluster().ok_or(Fatal::Recovery(Refusal::NotBootstrapped))?)?;
         begin_incarnation(&self.config, self.log, state, now)
     }
-}
-
-fn open_log<D: Disk>(config: &Config, disk: D, seed: u64) -> Result<Log<D>, LogError> {
-    let mut random = SeededRandom::new(seed);
-    let bits = (u128::from(random.next_u64()) << 64) | u128::from(random.next_u64());
-    let log_config = LogConfig {
-        member: config.member.id,
-        new_disk: DiskId::from_random(bits),
-        segment_bytes: config.limits.segment_bytes,
-    };
-    Log::open(disk, log_config)
 }
 
 fn begin_incarnation<D: Disk>(

@@ -13,7 +13,7 @@ use crate::names::NSID;
 /// Most blocks of a command without data: the limit of Write Zeroes (NVM 3.2.8).
 const RANGE_BLOCKS_MAX: u64 = 1 << 16;
 
-/// Valid request on its way. Each of its commands covers a range of its blocks.
+/// Valid request on its way. Each of its commands covers a range of its blocks. The channel's depth bounds the memory of all.
 pub(crate) struct Transfer {
     request: Request,
     block_size: BlockSize,
@@ -36,7 +36,7 @@ impl Transfer {
                 Payload::Lent(view) => view.clone(),
                 Payload::Buffer(buffer) => std::mem::take(buffer).into_lent(),
                 parts => {
-                    let mut joined = buffer(pool, parts.len());
+                    let mut joined = pool.take_or_allocate(parts.len());
                     parts.copy_to(0, &mut joined);
                     joined.into_lent()
                 }
@@ -44,7 +44,7 @@ impl Transfer {
         let mut transfer =
             Self { request, block_size, source, left: blocks.end - blocks.start, result: Ok(()) };
         if let Request { operation: Operation::Read, payload: Payload::None, .. } = transfer.request {
-            transfer.request.payload = buffer(pool, transfer.bytes(&blocks).len()).into();
+            transfer.request.payload = pool.take_or_allocate(transfer.bytes(&blocks).len()).into();
         }
         (transfer, blocks)
     }
@@ -74,7 +74,7 @@ impl Transfer {
                 let len = self.bytes(blocks).len();
                 let memory = match &mut self.request.payload {
                     Payload::Buffer(whole) if whole.len() == len => std::mem::take(whole),
-                    _ => buffer(pool, len),
+                    _ => pool.take_or_allocate(len),
                 };
                 IoCommand::Read(fields).with(NSID, Data::ToHost(memory))
             }
@@ -151,9 +151,4 @@ pub(crate) fn result_of(status: Status) -> Result<(), IoError> {
         Status::NAMESPACE_NOT_READY => IoError::TimedOut,
         _ => IoError::DeviceGone,
     })
-}
-
-/// Memory of the pool, or of the heap while that is dry. The channel's depth bounds it.
-fn buffer(pool: &BufferPool, len: usize) -> Buffer {
-    pool.take(len).unwrap_or_else(|| Buffer::zeroed(len))
 }

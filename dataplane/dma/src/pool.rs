@@ -90,6 +90,12 @@ impl BufferPool {
         Some(buffer)
     }
 
+    /// Takes a buffer, or allocates one where [`Self::take`] has none. The caller bounds that memory.
+    #[must_use]
+    pub fn take_or_allocate(&self, len: usize) -> Buffer {
+        self.take(len).unwrap_or_else(|| Buffer::zeroed(len))
+    }
+
     /// Takes a buffer whose bytes are all zero.
     #[must_use]
     pub fn take_zeroed(&self, len: usize) -> Option<Buffer> {

@@ -276,7 +276,7 @@ impl Job {
 
     /// Takes memory of the pool, or else of the heap: the pool's may belong to requests that wait for this job's lock.
     fn buffer(&self, len: usize) -> Buffer {
-        self.queue.handle.buffers().take(len).unwrap_or_else(|| Buffer::zeroed(len))
+        self.queue.handle.buffers().take_or_allocate(len)
     }
 
     fn waker<'a>(&self, context: &Context<'a>) -> Option<&'a Waker> {

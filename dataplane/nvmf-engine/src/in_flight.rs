@@ -580,7 +580,7 @@ fn is_connect(sqe: &Sqe) -> bool {
 /// Copy of a device's memory, in a buffer of the pool, or of the heap where the pool has none. Such buffers are at most as many as the queue has
 /// entries.
 fn own_copy(view: &Lent, pool: &BufferPool) -> Buffer {
-    let mut buffer = pool.take(view.len()).unwrap_or_else(|| Buffer::zeroed(view.len()));
+    let mut buffer = pool.take_or_allocate(view.len());
     view.copy_to(0, &mut buffer);
     buffer
 }

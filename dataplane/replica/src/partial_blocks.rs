@@ -1,6 +1,6 @@
 //! Read-modify-write: requests that begin or end within a block of the pool. Each is a task, and copies its data.
 //!
-//! It takes no lock, because a mirror never has two writes in flight within an aligned 4 KiB. The pool writes its blocks atomically, so a power
+//! No lock is needed, because a mirror never has two writes in flight within an aligned 4 KiB. The pool writes its blocks atomically, so a power
 //! failure does not harm the rest of a block.
 
 use std::cell::{Cell, RefCell};
@@ -124,7 +124,7 @@ impl PartialBlocks {
     /// Returns a buffer, from the heap if the reactor has none: a failed write would cost the replica its place in the set.
     fn buffer(&self, bytes: &Range<u64>) -> Buffer {
         let len = length(bytes.start, bytes.end);
-        self.handle.buffers().take(len).unwrap_or_else(|| Buffer::zeroed(len))
+        self.handle.buffers().take_or_allocate(len)
     }
 }
 

@@ -98,7 +98,7 @@ enum Other {
     },
     /// Cost of logical volumes: the table of docs/performance.md, "Pools"
     Pool(pool::PoolArguments),
-    /// Cost of replicas, rebuilds and failovers: the table of docs/performance.md, "Replication"
+    /// Cost of replicas, rebuilds and failovers
     Replication {
         /// Folder of the product's programs and of basalt-figures, for the failovers
         #[arg(long, value_name = "DIR")]

@@ -1,6 +1,6 @@
 //! Recovery from the disks: a new state from the inventories of the nodes, after all members have lost theirs (docs/recovery.md).
 //!
-//! It serves no replica and deletes no volume. In-sync sets are verified by the running cluster, as after any recovery.
+//! The new state serves no replica and deletes no volume. In-sync sets are verified by the running cluster, as after any recovery.
 
 mod evidence;
 mod nodes;

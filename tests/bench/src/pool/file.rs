@@ -12,6 +12,7 @@ use uuid::Uuid;
 
 use super::rig::{End, GIB, MIB, random, sequential};
 use super::{Effort, Line, Rig};
+use crate::ratio::in_pairs;
 
 /// Bytes of one fill.
 const FILL: u64 = GIB;
@@ -69,18 +70,14 @@ pub(super) fn sequential_fill(effort: &Effort) -> Result<Vec<Line>> {
     let bare = alone.written(&mut rig, FILL)?;
     let below = pooled.written(&mut rig, FILL + 256 * MIB)?;
     let pool = rig.pool(below)?;
-    let mut pairs = Vec::new();
-    for pair in 0..effort.pairs {
-        let mut sides = [0.0; 2];
-        for side in if pair % 2 == 0 { [0, 1] } else { [1, 0] } {
-            let volume = rig.volume(&pool, 1 + pair, FILL)?;
-            let device: &dyn BlockDevice = if side == 0 { &*volume } else { &*bare };
-            let load = sequential(device, FILL_DEPTH);
-            sides[side] = rig.load(device, load, End::Requests(FILL / MIB))?.per_second;
-            rig.delete(&pool, 1 + pair)?;
-        }
-        pairs.push((sides[0], sides[1]));
-    }
+    let pairs = in_pairs(effort.pairs, |pair, side| {
+        let volume = rig.volume(&pool, 1 + pair, FILL)?;
+        let device: &dyn BlockDevice = if side == 0 { &*volume } else { &*bare };
+        let load = sequential(device, FILL_DEPTH);
+        let per_second = rig.load(device, load, End::Requests(FILL / MIB))?.per_second;
+        rig.delete(&pool, 1 + pair)?;
+        Ok(per_second)
+    })?;
     Ok(vec![Line::of_pairs("first sequential fill, 1 MiB writes, QD8, file, to the device", 0.95, &pairs)?])
 }
 
@@ -97,20 +94,16 @@ pub(super) fn first_writes(effort: &Effort) -> Result<Vec<Line>> {
         ("4 KiB random first writes, QD128, file, to allocated space", 128),
     ];
     for (name, depth) in works {
-        let mut pairs = Vec::new();
-        for pair in 0..effort.pairs {
-            let mut sides = [0.0; 2];
-            for side in if pair % 2 == 0 { [0, 1] } else { [1, 0] } {
-                let fresh = rig.volume(&pool, 2, SCATTERED)?;
-                let device: &dyn BlockDevice = if side == 0 { &*fresh } else { &*allocated };
-                let load = random(device, 0, depth, u64::from(pair));
-                let run = rig.load(device, load, End::Requests(FIRST_WRITES));
-                let found = || format!("the pool is {:?} with {:?}", pool.health(), pool.usage());
-                sides[side] = run.with_context(found)?.per_second;
-                rig.delete(&pool, 2)?;
-            }
-            pairs.push((sides[0], sides[1]));
-        }
+        let pairs = in_pairs(effort.pairs, |pair, side| {
+            let fresh = rig.volume(&pool, 2, SCATTERED)?;
+            let device: &dyn BlockDevice = if side == 0 { &*fresh } else { &*allocated };
+            let load = random(device, 0, depth, u64::from(pair));
+            let run = rig.load(device, load, End::Requests(FIRST_WRITES));
+            let found = || format!("the pool is {:?} with {:?}", pool.health(), pool.usage());
+            let per_second = run.with_context(found)?.per_second;
+            rig.delete(&pool, 2)?;
+            Ok(per_second)
+        })?;
         lines.push(Line::of_pairs(name, 0.7, &pairs)?);
     }
     Ok(lines)

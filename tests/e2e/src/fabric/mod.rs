@@ -213,7 +213,7 @@ impl Fabric {
     /// Starts a killed process again.
     ///
     /// # Errors
-    /// It cannot be started.
+    /// The reason why the process cannot be started.
     pub fn restart(&self, process: impl fmt::Display) -> Result<()> {
         let mut processes = self.processes.borrow_mut();
         let (command, child) = processes.get_mut(&process.to_string()).context("no such process")?;

@@ -27,7 +27,7 @@ impl Fabric {
     /// Runs `basalt-control recover --from-disks` as the first member.
     ///
     /// # Errors
-    /// It cannot be started.
+    /// The reason why the process cannot be started.
     pub fn collect_inventories(&self) -> Result<()> {
         let state = self.cluster.state();
         let mut processes = self.processes.borrow_mut();
