@@ -128,7 +128,11 @@ impl Prometheus {
             .collect())
     }
 
-    fn wait(&self, what: &str, done: impl Fn(&Self) -> bool) -> Result<(), Error> {
+    /// Waits until `done` holds.
+    ///
+    /// # Errors
+    /// [`Error::Failed`] when it does not hold at the deadline.
+    pub fn wait(&self, what: &str, done: impl Fn(&Self) -> bool) -> Result<(), Error> {
         let started = Instant::now();
         while !done(self) {
             if started.elapsed() > DEADLINE {

@@ -300,6 +300,15 @@ fn every_query_of_dashboards_and_rules_is_answered(cluster: &Cluster) {
     let counted = use_while_watched(cluster, &prometheus);
     every_process_has_metrics_as_prometheus_wants_them(&targets);
 
+    // A rate needs two samples, and some counters appear only after their volume is in use.
+    let waited = prometheus.wait("every query", |prometheus| unanswered(prometheus, &queries).is_empty());
+    assert!(waited.is_ok(), "{}", unanswered(&prometheus, &queries).join("\n"));
+    delete(cluster, "watched");
+    prometheus.wait_gone(&counted).unwrap();
+}
+
+/// Returns a line for each query of a panel or a rule that fails, names an unknown metric or has no result.
+fn unanswered(prometheus: &Prometheus, queries: &[dashboards::Query]) -> Vec<String> {
     let names = prometheus.metric_names().unwrap();
     let mut wrong = Vec::new();
     let mut check = |place: &str, expression: &str, may_be_empty: bool| {
@@ -316,7 +325,7 @@ fn every_query_of_dashboards_and_rules_is_answered(cluster: &Cluster) {
             Err(error) => wrong.push(format!("{place}: {error}")),
         }
     };
-    for query in &queries {
+    for query in queries {
         let place = format!("{} panel {}", query.file.display(), query.panel);
         check(&place, &query.expression, query.may_be_empty);
     }
@@ -324,9 +333,7 @@ fn every_query_of_dashboards_and_rules_is_answered(cluster: &Cluster) {
         // An alert that does not fire has no result.
         check(&format!("rule {name}"), &query, true);
     }
-    assert!(wrong.is_empty(), "{}\nmetrics: {names:#?}", wrong.join("\n"));
-    delete(cluster, "watched");
-    prometheus.wait_gone(&counted).unwrap();
+    wrong
 }
 
 /// Runs after a volume was in use, so that as many metrics as possible exist.
