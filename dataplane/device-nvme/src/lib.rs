@@ -1,0 +1,1 @@
+//! User-space driver of local NVMe disks.

@@ -1,0 +1,1 @@
+//! NVMe over RDMA: target and host.
