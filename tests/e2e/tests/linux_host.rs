@@ -6,11 +6,10 @@ mod other_host;
 
 use std::cell::RefCell;
 use std::fs::File;
-use std::process::Command;
 use std::time::Duration;
 
 use basalt_e2e::guest::{Guest, Image, Kernel};
-use basalt_e2e::programs::{Serve, program};
+use basalt_e2e::programs::Serve;
 use rstest::rstest;
 
 /// Size of the volume; mkfs.xfs wants at least 300 MiB.
@@ -69,14 +68,9 @@ fn run(kernel: Kernel, script: &str) {
 #[ignore = "boots a guest and needs built programs; cargo xtask test runs it"]
 fn a_daemon_asks_a_kernels_ssd_for_its_completions() {
     let image = Image::ensure(&mut |text| eprintln!("{text}")).unwrap();
-    let dir = tempfile::tempdir().unwrap();
-    // The guest has little memory, and the debug information is most of the program.
-    let small = dir.path().join("basaltd");
-    let built = program("basaltd").unwrap();
-    let stripped = Command::new("strip").arg("-o").arg(&small).arg(built).status().unwrap();
-    assert!(stripped.success());
     let outcome = Guest::new(&image)
-        .file("basaltd", &small)
+        .program("basaltd")
+        .unwrap()
         .nvme(64)
         .deadline(Duration::from_secs(300))
         .run(include_str!("guest/polled-ssd.sh"))

@@ -9,11 +9,13 @@ use std::process::{Child, Command, Stdio};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use super::{Image, Kernel};
+use super::{End, Image, Kernel, Monitor, Wire};
 use crate::Error;
+use crate::programs::program;
 
 const DEFAULT_DEADLINE: Duration = Duration::from_secs(300);
 const DEFAULT_MEMORY_MIB: u32 = 1024;
+const KERNEL_ARGS: &str = "console=ttyS0 quiet no_timer_check panic=-1 mitigations=off random.trust_cpu=on";
 const INTERVAL: Duration = Duration::from_millis(50);
 /// Boots after a crash: Debian 12's QEMU (7.2) sometimes ends with a segmentation fault while the machine starts.
 const RESTARTS_MAX: u32 = 2;
@@ -31,7 +33,38 @@ pub struct Guest<'a> {
     hooks: BTreeMap<&'static str, Hook<'a>>,
     deadline: Duration,
     files: BTreeMap<String, PathBuf>,
+    /// Names of the files that are programs.
+    programs: Vec<String>,
+    hardware: Hardware,
+    /// Number of this boot: one more than the power cuts.
+    boots: i32,
+}
+
+/// Emulated machine, as far as tests choose it.
+#[derive(Default)]
+struct Hardware {
+    memory_mib: u32,
+    shared_memory: bool,
+    iommu: bool,
     nvme_mib: Option<u64>,
+    qemu_args: Vec<String>,
+    kernel_args: Vec<String>,
+}
+
+impl Hardware {
+    /// Arguments for the board. QEMU wants the IOMMU before all PCI devices.
+    fn board(&self) -> Vec<String> {
+        let mib = self.memory_mib;
+        let mut words = format!("-m {mib}");
+        if self.shared_memory {
+            words += &format!(" -object memory-backend-memfd,id=ram,size={mib}M,share=on");
+            words += " -machine memory-backend=ram";
+        }
+        if self.iommu {
+            words += " -device intel-iommu,intremap=on,aw-bits=48";
+        }
+        words.split(' ').map(str::to_owned).collect()
+    }
 }
 
 /// Outcome of a script.
@@ -54,7 +87,9 @@ impl<'a> Guest<'a> {
             hooks: BTreeMap::new(),
             deadline: DEFAULT_DEADLINE,
             files: BTreeMap::new(),
-            nvme_mib: None,
+            programs: Vec::new(),
+            hardware: Hardware { memory_mib: DEFAULT_MEMORY_MIB, ..Hardware::default() },
+            boots: 1,
         }
     }
 
@@ -89,8 +124,64 @@ impl<'a> Guest<'a> {
     /// Gives the guest an NVMe SSD of this size in MiB, empty, with the serial number `basalt-ssd`; `modprobe nvme` finds it.
     #[must_use]
     pub fn nvme(mut self, mib: u64) -> Self {
-        self.nvme_mib = Some(mib);
+        self.hardware.nvme_mib = Some(mib);
         self
+    }
+
+    /// Puts a built program on the script's path. The copy is stripped, as the guest keeps it in memory.
+    ///
+    /// # Errors
+    /// As [`program`].
+    pub fn program(mut self, name: &str) -> Result<Self, Error> {
+        self.programs.push(name.to_owned());
+        Ok(self.file(name, &program(name)?))
+    }
+
+    /// Sets the size of the memory.
+    #[must_use]
+    pub fn memory_mib(mut self, mib: u32) -> Self {
+        self.hardware.memory_mib = mib;
+        self
+    }
+
+    /// Puts the memory into a memfd, which a vhost-user backend can map.
+    #[must_use]
+    pub fn shared_memory(mut self) -> Self {
+        self.hardware.shared_memory = true;
+        self
+    }
+
+    /// Gives the guest an IOMMU, switched on.
+    #[must_use]
+    pub fn iommu(mut self) -> Self {
+        self.hardware.iommu = true;
+        self.kernel_args("intel_iommu=on iommu=pt")
+    }
+
+    /// Adds to the end of QEMU's command line.
+    #[must_use]
+    pub fn qemu_args(mut self, args: impl IntoIterator<Item = impl AsRef<str>>) -> Self {
+        self.hardware.qemu_args.extend(args.into_iter().map(|arg| arg.as_ref().to_owned()));
+        self
+    }
+
+    /// Adds to the end of the kernel's command line.
+    #[must_use]
+    pub fn kernel_args(mut self, args: &str) -> Self {
+        self.hardware.kernel_args.push(args.to_owned());
+        self
+    }
+
+    /// Lets QEMU take the commands of `monitor`.
+    #[must_use]
+    pub fn monitor(self, monitor: &Monitor) -> Self {
+        self.qemu_args(monitor.qemu_args())
+    }
+
+    /// Plugs in one end of a wire, as the network interface `wire`.
+    #[must_use]
+    pub fn wire(self, wire: &Wire, end: End) -> Self {
+        self.qemu_args(wire.qemu_args(end))
     }
 
     /// Sets the time for boot and script together; 300 s by default.
@@ -111,19 +202,23 @@ impl<'a> Guest<'a> {
             .tempdir()
             .map_err(Error::file("creating", &std::env::temp_dir()))?;
         let job = Job { dir: folder.path().to_owned() };
-        job.write(script, &self.environment, &self.files)?;
+        job.write(script, &self)?;
         let calls = UnixListener::bind(job.socket()).map_err(Error::file("binding", &job.socket()))?;
-        let mut status = self.boot(&job, &calls);
-        for _ in 0..RESTARTS_MAX {
-            match &status {
+        let mut restarts = 0;
+        let status = loop {
+            let before = job.output_bytes();
+            match self.boot(&job, &calls).transpose() {
                 // Under software emulation QEMU may crash, and so may the guest's kernel while it patches its code for several processors.
-                Err(Error::NoStatus { ended, .. }) if job.is_untouched() => {
+                Some(Err(Error::NoStatus { ended, .. }))
+                    if job.output_bytes() == before && restarts < RESTARTS_MAX =>
+                {
                     eprintln!("the guest ended before its script began ({ended}); it is started again");
-                    status = self.boot(&job, &calls);
+                    restarts += 1;
                 }
-                _ => break,
+                Some(status) => break status,
+                None => self.boots += 1,
             }
-        }
+        };
         let output = fs::read(job.output()).map_err(Error::file("reading", &job.output()))?;
         let output = String::from_utf8_lossy(&output).into_owned();
         match status {
@@ -137,14 +232,19 @@ impl<'a> Guest<'a> {
         }
     }
 
-    /// One run of QEMU.
-    fn boot(&mut self, job: &Job, calls: &UnixListener) -> Result<i32, Error> {
-        let mut machine = Machine(job.boot(self.image, self.kernel, self.nvme_mib)?);
+    /// One run of QEMU; `None` if it ends with a power cut.
+    fn boot(&mut self, job: &Job, calls: &UnixListener) -> Result<Option<i32>, Error> {
+        let mut machine = Machine(job.boot(self.image, self.kernel, &self.hardware)?);
         self.serve(job, calls, &mut machine)
     }
 
     /// Answers the guest's calls until it reports a status.
-    fn serve(&mut self, job: &Job, calls: &UnixListener, machine: &mut Machine) -> Result<i32, Error> {
+    fn serve(
+        &mut self,
+        job: &Job,
+        calls: &UnixListener,
+        machine: &mut Machine,
+    ) -> Result<Option<i32>, Error> {
         let started = Instant::now();
         calls.set_nonblocking(true).map_err(Error::file("setting", &job.socket()))?;
         let mut stream: Option<BufReader<UnixStream>> = None;
@@ -175,7 +275,10 @@ impl<'a> Guest<'a> {
                     let text = String::from_utf8_lossy(&line).into_owned();
                     line.clear();
                     if let Some(status) = text.trim().strip_prefix("exit ") {
-                        return status.parse().map_err(|_| machine.no_status(job));
+                        return status.parse().map(Some).map_err(|_| machine.no_status(job));
+                    }
+                    if text.trim() == "call power-cut" {
+                        return Ok(None);
                     }
                     let status = self.call(text.trim());
                     writeln!(reader.get_mut(), "{status}").map_err(Error::file("writing", &job.socket()))?;
@@ -195,6 +298,7 @@ impl<'a> Guest<'a> {
         let mut words = line.split_whitespace();
         match (words.next(), words.next().and_then(|name| self.hooks.get_mut(name))) {
             (Some("call"), Some(hook)) => hook(&words.collect::<Vec<_>>()),
+            _ if line == "call boots" => self.boots,
             _ => {
                 eprintln!("the guest called what is not there: {line}");
                 NO_SUCH_HOOK
@@ -252,18 +356,14 @@ impl Job {
         self.dir.join("output.log")
     }
 
-    /// Returns true if the guest has sent nothing yet, so that nothing outside of it can have changed.
-    fn is_untouched(&self) -> bool {
-        fs::metadata(self.output()).is_ok_and(|output| output.len() == 0)
+    /// Length of the output. A boot that has added none cannot have changed anything outside of the guest.
+    fn output_bytes(&self) -> u64 {
+        fs::metadata(self.output()).map_or(0, |output| output.len())
     }
 
     /// Packs script and environment into a disk for the guest.
-    fn write(
-        &self,
-        script: &str,
-        environment: &BTreeMap<String, String>,
-        files: &BTreeMap<String, PathBuf>,
-    ) -> Result<(), Error> {
+    fn write(&self, script: &str, guest: &Guest<'_>) -> Result<(), Error> {
+        let Guest { environment, files, programs, .. } = guest;
         let variables: String =
             environment.iter().map(|(name, value)| format!("{name}={}\n", quoted(value))).collect();
         for (name, text) in [("script", script), ("env", &variables), ("output.log", "")] {
@@ -273,57 +373,58 @@ impl Job {
         for (name, path) in files {
             fs::copy(path, self.dir.join(name)).map_err(Error::file("copying", path))?;
         }
-        let status = Command::new("tar")
-            .arg("--create")
-            .arg("--file=job.tar")
-            .args(["script", "env"])
-            .args(files.keys())
-            .current_dir(&self.dir)
-            .status()
-            .map_err(Error::run("tar"))?;
+        for name in programs {
+            self.run("strip", [name.as_str()])?;
+        }
+        let packed = ["--create", "--remove-files", "--file=job.tar", "script", "env"];
+        self.run("tar", packed.into_iter().chain(files.keys().map(String::as_str)))
+    }
+
+    /// Runs a program in the folder.
+    fn run<'a>(&self, name: &str, args: impl IntoIterator<Item = &'a str>) -> Result<(), Error> {
+        let status =
+            Command::new(name).args(args).current_dir(&self.dir).status().map_err(Error::run(name))?;
         if !status.success() {
-            return Err(Error::Failed { program: "tar".to_owned(), message: status.to_string() });
+            return Err(Error::Failed { program: name.to_owned(), message: status.to_string() });
         }
         Ok(())
     }
 
-    fn boot(&self, image: &Image, kernel: Kernel, nvme_mib: Option<u64>) -> Result<Child, Error> {
+    fn boot(&self, image: &Image, kernel: Kernel, hardware: &Hardware) -> Result<Child, Error> {
         let file = |name: &str| self.dir.join(name).display().to_string();
         let log_path = self.dir.join("qemu.log");
         let log = File::create(&log_path).map_err(Error::file("creating", &log_path))?;
         let mut qemu = Command::new("qemu-system-x86_64");
         qemu.args(["-nodefaults", "-no-user-config", "-display", "none", "-no-reboot", "-machine", "q35"])
             .args(["-accel", "tcg,thread=multi,tb-size=256", "-cpu", "max,la57=off", "-smp", "2"])
-            .args(["-m", &DEFAULT_MEMORY_MIB.to_string()])
+            .args(hardware.board())
             .arg("-kernel")
             .arg(image.kernel(kernel))
             .arg("-initrd")
             .arg(image.initrd(kernel))
-            .args([
-                "-append",
-                "console=ttyS0 quiet no_timer_check panic=-1 mitigations=off random.trust_cpu=on",
-            ])
+            .args(["-append", &format!("{KERNEL_ARGS} {}", hardware.kernel_args.join(" "))])
             .args(["-serial", &format!("file:{}", file("console.log"))])
             .args(disk("root", "basalt-root", &image.root()))
             .args(disk("job", "basalt-job", &self.dir.join("job.tar")))
             .args(["-netdev", "user,id=net"])
             .args(["-device", "virtio-net-pci,netdev=net,mac=52:54:00:12:34:56"])
             .args(["-device", "virtio-serial-pci"])
-            .args(["-chardev", &format!("file,id=output,path={}", file("output.log"))])
+            .args(["-chardev", &format!("file,id=output,append=on,path={}", file("output.log"))])
             .args(["-device", "virtserialport,chardev=output,name=basalt.output"])
             .args(["-chardev", &format!("socket,id=call,path={}", file("call.sock"))])
             .args(["-device", "virtserialport,chardev=call,name=basalt.call"])
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(log);
-        if let Some(mib) = nvme_mib {
+        if let Some(mib) = hardware.nvme_mib {
             let ssd = self.dir.join("ssd.img");
-            let made = File::create(&ssd).and_then(|file| file.set_len(mib << 20));
+            let made =
+                File::options().create(true).append(true).open(&ssd).and_then(|file| file.set_len(mib << 20));
             made.map_err(Error::file("creating", &ssd))?;
             qemu.args(["-drive", &format!("if=none,id=ssd,file={},format=raw", ssd.display())])
                 .args(["-device", "nvme,drive=ssd,serial=basalt-ssd,max_ioqpairs=4"]);
         }
-        qemu.spawn().map_err(Error::run("qemu-system-x86_64"))
+        qemu.args(&hardware.qemu_args).spawn().map_err(Error::run("qemu-system-x86_64"))
     }
 }
 
