@@ -1,4 +1,5 @@
 use std::any::Any;
+use std::cell::Cell;
 use std::ptr::NonNull;
 use std::rc::{Rc, Weak};
 
@@ -11,6 +12,8 @@ pub(crate) struct Block {
     memory: Memory,
     /// Shelf that takes the block back after its last use; dangling for blocks of no pool.
     pub(crate) home: Weak<Shelf>,
+    /// Start, length and digest of the view that was digested last. Forgotten whenever a buffer becomes a view.
+    pub(crate) digest: Cell<Option<(NonNull<u8>, u32, u32)>>,
 }
 
 enum Memory {
@@ -25,18 +28,22 @@ enum Memory {
 impl Block {
     /// Zeroed memory of at least `bytes` bytes, rounded up to whole pages, of no pool.
     pub(crate) fn zeroed(bytes: usize) -> Self {
-        Self { memory: Memory::Own(Pages::zeroed(bytes)), home: Weak::new() }
+        Self { memory: Memory::Own(Pages::zeroed(bytes)), home: Weak::new(), digest: Cell::new(None) }
     }
 
     /// The next `size` bytes of a slab; none when it is used up.
     pub(crate) fn cut(slab: &Rc<Slab>, size: usize, home: Weak<Shelf>) -> Option<Self> {
         let start = slab.cut(size)?;
-        Some(Self { memory: Memory::Slab { slab: Rc::clone(slab), start, size }, home })
+        Some(Self {
+            memory: Memory::Slab { slab: Rc::clone(slab), start, size },
+            home,
+            digest: Cell::new(None),
+        })
     }
 
     /// A block that only keeps `owner` alive.
     pub(crate) fn foreign(owner: Box<dyn Any>) -> Self {
-        Self { memory: Memory::Foreign { _owner: owner }, home: Weak::new() }
+        Self { memory: Memory::Foreign { _owner: owner }, home: Weak::new(), digest: Cell::new(None) }
     }
 
     /// First byte and size in bytes; `None` for foreign memory.

@@ -70,6 +70,7 @@ pub struct Lent {
 
 impl Lent {
     pub(crate) fn of_buffer(block: Rc<Block>, start: NonNull<u8>, len: u32, capacity: u32) -> Self {
+        block.digest.set(None);
         Self { block: ManuallyDrop::new(block), start, len, capacity }
     }
 
@@ -111,6 +112,16 @@ impl Lent {
         // SAFETY: the view's range is initialised memory of the block, which lives as long as the view. Its buffer gave up writing to
         // become a view, and comes back only when no view is left; other buffers of the block have other ranges.
         Some(unsafe { std::slice::from_raw_parts(self.start.as_ptr(), self.len()) })
+    }
+
+    /// CRC32C of bytes that stand still, by the caller's function. Equal views share the result, so a write to several replicas is digested once.
+    pub fn digest(&self, crc32c: impl FnOnce(&[u8]) -> u32) -> Option<u32> {
+        let digest = match self.block.digest.get() {
+            Some((start, len, digest)) if (start, len) == (self.start, self.len) => digest,
+            _ => crc32c(self.still()?),
+        };
+        self.block.digest.set(Some((self.start, self.len, digest)));
+        Some(digest)
     }
 
     /// Copies the view's bytes from `offset` on into all of `target`.
@@ -183,5 +194,22 @@ impl Drop for Lent {
 impl fmt::Debug for Lent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Lent").field("len", &self.len).finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_digest_is_shared_until_the_bytes_may_have_changed() {
+        let sum = |bytes: &[u8]| bytes.iter().copied().map(u32::from).sum();
+        let view = Buffer::copy_of(&[1, 2]).into_lent();
+        let digests = [(1, 1), (0, 1), (0, 2)].map(|(at, len)| view.slice(at, len).digest(sum));
+        assert_eq!(digests, [2, 1, 3].map(Some));
+        assert_eq!(view.digest(|_| unreachable!()), Some(3));
+        let mut buffer = view.try_into_buffer().unwrap();
+        buffer[0] = 5;
+        assert_eq!(buffer.into_lent().digest(sum), Some(7));
     }
 }

@@ -507,8 +507,8 @@ impl<W: Wire> Connection<W> {
 /// The digest of a view's bytes.
 fn digest_of(view: &Lent) -> u32 {
     const PIECE: usize = 4096;
-    if let Some(bytes) = view.still() {
-        return crc32c(bytes);
+    if let Some(digest) = view.digest(crc32c) {
+        return digest;
     }
     let mut scratch = [0; PIECE];
     if view.len() <= PIECE {
