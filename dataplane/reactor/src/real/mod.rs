@@ -137,6 +137,7 @@ impl Driver for RealDriver {
             false => epoll::Wait::No,
         };
         self.take_events(wait);
+        self.sockets.note_wakeup();
         self.disks.end_wait();
     }
 

@@ -40,6 +40,8 @@ pub(super) struct Sockets {
     /// Sockets that were ever open: the generation of the newest.
     opened: u32,
     turn: u64,
+    /// Turn after the last sleep. The sleep has brought the events, so this turn asks neither epoll nor a socket without an event.
+    woken_turn: u64,
     hot: usize,
     /// Sockets that had an event, until the reactor asks.
     stirred: Vec<SocketId>,
@@ -71,14 +73,19 @@ impl Sockets {
     /// Begins a turn; true if readiness events should be taken in it.
     pub(super) fn begin_turn(&mut self) -> bool {
         self.turn += 1;
-        if self.slots.is_empty() {
+        if self.slots.is_empty() || self.turn == self.woken_turn {
             return false;
         }
         !self.asks_directly() || self.turn.is_multiple_of(EVENT_PERIOD)
     }
 
+    /// Notes that a sleep has just taken the events.
+    pub(super) fn note_wakeup(&mut self) {
+        self.woken_turn = self.turn + 1;
+    }
+
     fn asks_directly(&self) -> bool {
-        (1..=HOT_SOCKETS_MAX).contains(&self.hot)
+        self.turn != self.woken_turn && (1..=HOT_SOCKETS_MAX).contains(&self.hot)
     }
 
     /// Notes an event.
