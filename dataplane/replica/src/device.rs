@@ -28,12 +28,14 @@ impl SessionDevice {
         let blocks = |count| block.blocks_in(below.block_size().bytes_of(count)).max(BlockCount(1));
         // A write that is not aligned to the pool's blocks is several writes there.
         let atomic = if block < below.block_size() { BlockCount(1) } else { blocks(below.atomic_write()) };
+        let clears = Capabilities::UNMAP | Capabilities::UNMAP_ZEROES | Capabilities::WRITE_ZEROES;
+        let lends = below.capabilities().contains(Capabilities::LEND) && block >= below.block_size();
         let info = DeviceInfo::new(below.name(), below.uuid(), block, blocks(below.blocks()))
             .with_volatile_write_cache(below.volatile_write_cache())
             .with_atomic_write(atomic)
             .with_optimal_io(blocks(below.optimal_io()))
             .with_max_transfer(blocks(below.max_transfer()))
-            .with_capabilities(Capabilities::UNMAP | Capabilities::UNMAP_ZEROES | Capabilities::WRITE_ZEROES);
+            .with_capabilities(if lends { clears | Capabilities::LEND } else { clears });
         Self { volume, info: Arc::new(info) }
     }
 }
