@@ -129,12 +129,16 @@ impl Coordinator {
         }
     }
 
-    pub(crate) fn report(&self) -> MirrorReport {
-        let phase = match self.shared.roster().phase {
+    pub(crate) fn phase(&self) -> MirrorPhase {
+        match self.shared.roster().phase {
             Phase::Fencing => MirrorPhase::Fencing,
             Phase::Serving => MirrorPhase::Serving,
             Phase::Draining | Phase::Ended => MirrorPhase::NeedsEpoch,
-        };
+        }
+    }
+
+    pub(crate) fn report(&self) -> MirrorReport {
+        let phase = self.phase();
         let mut report = MirrorReport { phase, ..self.state.borrow().report.clone() };
         report.snapshots.retain(|id, _| self.state.borrow().order.snapshots_to_take.contains(id));
         report.request.take_if(|_| phase == MirrorPhase::NeedsEpoch);

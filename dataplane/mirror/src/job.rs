@@ -186,7 +186,7 @@ impl Job {
         let seats = if planted!("mirror-rebuild-misses-new-writes") {
             self.queue.roster().counting
         } else {
-            Seats::MAX
+            self.queue.writers(span)
         };
         match self.send(seats, operation, span, data).await.refused {
             0 => Ok(()),

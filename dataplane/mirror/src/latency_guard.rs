@@ -50,6 +50,10 @@ impl LatencyGuard {
         Counted(&self.passes)
     }
 
+    pub(crate) fn passes(&self) -> u32 {
+        u32::try_from(self.passes.load(Relaxed)).unwrap_or(u32::MAX)
+    }
+
     pub(crate) fn begin_copy(&self) -> Counted<'_> {
         self.copies_begun.fetch_add(1, Relaxed);
         self.copies.fetch_add(1, Relaxed);

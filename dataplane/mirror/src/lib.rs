@@ -18,6 +18,7 @@ mod settings;
 mod shared;
 mod signal;
 mod span;
+mod uncopied;
 
 pub use device::MirrorDevice;
 pub use limiter::RebuildLimiter;

@@ -15,8 +15,10 @@ const BANDWIDTH_MIN: u64 = 64 << 10;
 const BURST: Duration = Duration::from_millis(10);
 /// Interval at which the latency guard is asked.
 const GUARD_INTERVAL: Duration = Duration::from_millis(20);
-/// Longest pause after a segment, as a multiple of the segment's time. A rebuild ends under any load.
+/// Longest pause after a segment, as a multiple of the segment's time.
 const PAUSE_FACTOR_MAX: u32 = 32;
+/// Floor of a node's pace under any load: a segment begins at least this often. With timers and checkpoints that is 32 MiB/s, or 9 hours per TiB.
+const SEGMENT_INTERVAL_MAX: Duration = Duration::from_micros(3500);
 
 /// Throttle that the rebuilds of all mirrors of a node share.
 #[derive(Debug)]
@@ -49,6 +51,11 @@ impl RebuildLimiter {
     /// Waits until the node may copy `bytes` more.
     pub async fn pace(&self, handle: &Handle, bytes: u64) {
         self.bucket.pace(handle, bytes, self.bandwidth.get()).await;
+    }
+
+    /// Longest time for which hosts' latency keeps one pass from beginning its next segment. The passes of a node share the floor.
+    pub(crate) fn interval_max(&self) -> Duration {
+        SEGMENT_INTERVAL_MAX * self.guard.passes()
     }
 
     /// Pause after a segment, as a multiple of its time. Zero lets copies run pipelined.

@@ -4,7 +4,7 @@ use std::fmt;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use basalt_desired::{DesiredReplication, MirrorReport};
+use basalt_desired::{DesiredReplication, MirrorPhase, MirrorReport};
 use basalt_ids::Epoch;
 use basalt_reactor::Handle;
 use basalt_replica_wire::Dialer;
@@ -70,6 +70,12 @@ impl Mirror {
     /// Follows an order of the mirror's epoch. One with an older set version is ignored.
     pub fn update(&self, order: &DesiredReplication) {
         self.0.update(order);
+    }
+
+    /// Phase of the [report](Mirror::report), without the cost of the rest.
+    #[must_use]
+    pub fn phase(&self) -> MirrorPhase {
+        self.0.phase()
     }
 
     /// State and requests for the control plane.

@@ -136,6 +136,15 @@ impl Queue {
         each(seats & readable).min_by_key(|seat| state.ports[*seat].as_ref().map(cost))
     }
 
+    /// Seats that need a write to a locked span: all but those whose rebuild will copy it.
+    pub(crate) fn writers(&self, span: Span) -> Seats {
+        let mut state = self.state.borrow_mut();
+        let roster = state.follow(&self.shared);
+        each(roster.live & !roster.counting)
+            .filter(|seat| state.ports[*seat].as_ref().is_some_and(|port| port.peer.uncopied.covers(span)))
+            .fold(Seats::MAX, |seats, seat| seats & !(1 << seat))
+    }
+
     pub(crate) fn jobs(&self) -> usize {
         self.state.borrow().slots.len()
     }
@@ -168,17 +177,28 @@ impl Queue {
         span: Span,
         mut payload: impl FnMut() -> Payload,
     ) {
-        let mut state = self.state.borrow_mut();
+        let state = &mut *self.state.borrow_mut();
         let seats = seats & state.follow(&self.shared).live;
         let entry = &mut state.slots[slot];
         (entry.operation, entry.span) = (operation, span);
         (entry.pending, entry.admitted, entry.age, entry.ticks) = (seats, 0, 0, [0; SEATS]);
         for seat in each(seats) {
-            let request = state.slots[slot].request(slot, self.shared.block_size, payload());
-            if let Some(port) = &mut state.ports[seat] {
+            let (entry, Some(port)) = (&mut state.slots[slot], &mut state.ports[seat]) else { continue };
+            let request = entry.request(slot, self.shared.block_size, payload());
+            if port.has_room()
+                && port.waiting.is_empty()
+                && port.unsent.is_empty()
+                && let Some(channel) = &mut port.channel
+            {
+                match channel.submit(request) {
+                    Ok(()) => state.submitted = true,
+                    Err(Rejected(request)) => port.unsent.push_back(request),
+                }
+                port.admit(seat, entry);
+            } else {
                 port.waiting.push_back(request);
+                state.submit(seat, self);
             }
-            state.submit(seat, self);
         }
     }
 
@@ -308,14 +328,10 @@ impl State {
     /// Fills a replica's window, and gives its channel what that takes.
     fn submit(&mut self, seat: usize, queue: &Queue) {
         let Some(port) = &mut self.ports[seat] else { return };
-        while port.requests < WINDOW_REQUESTS
-            && port.bytes < WINDOW_BYTES
+        while port.has_room()
             && let Some(request) = port.waiting.pop_front()
         {
-            let slot = &mut self.slots[index(request.tag)];
-            slot.admitted |= 1 << seat;
-            port.requests += 1;
-            port.bytes += slot.span.bytes();
+            port.admit(seat, &mut self.slots[index(request.tag)]);
             port.unsent.push_back(request);
         }
         if port.unsent.is_empty() || queue.handle.now() < port.retry_at {
@@ -413,5 +429,16 @@ impl Port {
     fn new(peer: Arc<Peer>) -> Self {
         let (waiting, unsent) = Default::default();
         Self { peer, channel: None, requests: 0, bytes: 0, waiting, unsent, retry_at: Instant::ORIGIN }
+    }
+
+    fn has_room(&self) -> bool {
+        self.requests < WINDOW_REQUESTS && self.bytes < WINDOW_BYTES
+    }
+
+    /// Counts a slot's request into the window.
+    fn admit(&mut self, seat: usize, slot: &mut Slot) {
+        slot.admitted |= 1 << seat;
+        self.requests += 1;
+        self.bytes += slot.span.bytes();
     }
 }

@@ -15,6 +15,7 @@ use crate::range_lock::RangeLock;
 use crate::region_log::{AtomicRegions, Geometry};
 use crate::settings::MirrorSettings;
 use crate::signal::Signal;
+use crate::uncopied::Uncopied;
 
 /// Set of seats, one bit each. A replica has a seat while it has a session or counts.
 pub(crate) type Seats = u8;
@@ -35,6 +36,7 @@ pub(crate) fn each(mut seats: Seats) -> impl Iterator<Item = usize> {
 pub(crate) struct Peer {
     pub(crate) device: Arc<dyn BlockDevice>,
     pub(crate) is_local: bool,
+    pub(crate) uncopied: Uncopied,
     /// Reason why the session has ended.
     pub(crate) ending: OnceLock<Ending>,
 }
@@ -62,7 +64,7 @@ pub(crate) enum Phase {
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Roster {
     pub(crate) phase: Phase,
-    /// Replicas with a session. All of them get every write.
+    /// Replicas with a session. They get every write outside of their uncopied spans.
     pub(crate) live: Seats,
     /// Replicas that a successor may take for members. Nothing is acknowledged without them.
     pub(crate) counting: Seats,

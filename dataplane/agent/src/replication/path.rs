@@ -282,7 +282,7 @@ impl Target {
     }
 
     fn is_over(&self, order: Order<'_>) -> bool {
-        !self.is_ordered(order) || self.mirror.report().phase == MirrorPhase::NeedsEpoch
+        !self.is_ordered(order) || self.mirror.phase() == MirrorPhase::NeedsEpoch
     }
 
     fn update(&mut self, order: Order<'_>) {
@@ -296,7 +296,7 @@ impl Target {
     fn serve(&mut self, agent: &Rc<Inner>, order: Order<'_>) -> Result<(), Problem> {
         let id = order.volume.id;
         if !self.optimized {
-            if self.mirror.report().phase != MirrorPhase::Serving {
+            if self.mirror.phase() != MirrorPhase::Serving {
                 return Ok(());
             }
             let taken = agent.ports.exporters.iter().try_for_each(|exporter| exporter.take_over(id));

@@ -14,10 +14,11 @@ use basalt_replica_wire::{Call, Regions, Reply};
 use tracing::{debug, warn};
 
 use super::session::OpenSession;
-use super::{Coordinator, RETRY_FIRST, State};
+use super::{Coordinator, RETRY_FIRST, State, unless};
 use crate::span::{PAGE_BYTES, SEGMENT_BYTES_MAX, Span, merged};
+use crate::uncopied::Uncopied;
 
-/// Segments of one pass that are under way while no host is busy.
+/// Most segments of one pass that are under way.
 const PIPELINE_DEPTH: usize = 16;
 /// Bytes that replicas are asked about at a time. Also the most that are copied between checkpoints, whose flush has a deadline.
 const WINDOW_BYTES: u64 = 64 << 20;
@@ -83,6 +84,7 @@ impl Coordinator {
             bytes_since_checkpoint: 0,
         };
         let reached = pass.run().await;
+        let reached = pass.end_skipping().await.map_or(0, |()| reached);
         pass.checkpoint(reached).await;
         pass.unreadable
     }
@@ -95,18 +97,55 @@ impl Pass<'_> {
         let segment_bytes =
             shared.settings.segment_bytes.clamp(1, SEGMENT_BYTES_MAX).next_multiple_of(PAGE_BYTES);
         let runs = shared.geometry().spans(&self.left(&self.mirror.state.borrow()));
-        for window in runs.into_iter().flat_map(|run| run.pieces(WINDOW_BYTES)) {
+        let mut has_changes = true;
+        for (run, window) in
+            runs.into_iter().flat_map(|run| run.pieces(WINDOW_BYTES).map(move |window| (run, window)))
+        {
+            // Skipped writes cost each window a grace period, which would slow a pass over unmapped space.
+            let unasked = Span { start: if has_changes { window.end } else { run.end }, end: run.end };
+            if self.set_unasked(unasked).await.is_err() {
+                return window.start;
+            }
             let Some(changes) = self.changes(window).await else { return window.start };
-            for segment in changes.into_iter().flat_map(|span| span.pieces(segment_bytes)) {
-                if !self.is_wanted() {
-                    return segment.start;
+            has_changes = !changes.is_empty();
+            for change in changes {
+                for segment in change.pieces(segment_bytes) {
+                    if !self.is_wanted() {
+                        return segment.start;
+                    }
+                    if let Some(uncopied) = self.uncopied() {
+                        uncopied.planned.set(Span { start: segment.end, end: change.end });
+                    }
+                    self.begin(segment).await;
+                    self.checkpoint_if_due(segment.end).await;
                 }
-                self.begin(segment).await;
-                self.checkpoint_if_due(segment.end).await;
             }
             self.checkpoint_if_due(window.end).await;
         }
         u64::MAX
+    }
+
+    fn uncopied(&self) -> Option<&Uncopied> {
+        match self.goal {
+            Goal::Resync => None,
+            Goal::Rebuild { session, .. } => Some(&session.peer.uncopied),
+        }
+    }
+
+    /// Lets writes to `span` skip the replica. Waits until those that skipped it before show in the members' changes.
+    async fn set_unasked(&self, span: Span) -> Result<(), IoError> {
+        let Some(Uncopied { unasked, .. }) = self.uncopied() else { return Ok(()) };
+        let was_empty = unasked.is_empty();
+        unasked.set(span);
+        if was_empty { Ok(()) } else { self.mirror.job().drain().await }
+    }
+
+    /// Sends the replica all writes again. The regions of a pass that stopped early stay missed.
+    async fn end_skipping(&self) -> Result<(), IoError> {
+        let Some(Uncopied { planned, unasked }) = self.uncopied() else { return Ok(()) };
+        planned.clear();
+        unasked.clear();
+        self.mirror.job().drain().await
     }
 
     fn left(&self, state: &State) -> Regions {
@@ -175,7 +214,7 @@ impl Pass<'_> {
         Some((sessions, since))
     }
 
-    /// Begins a segment once the throttles allow it. Beside busy hosts it runs alone, and a pause follows.
+    /// Begins a segment once the throttles allow it. Beside busy hosts it runs alone, and a pause follows, as far as the floor allows.
     async fn begin(&mut self, segment: Span) {
         let Coordinator { handle, setup, bucket, state, .. } = &**self.mirror;
         let mut destination = None;
@@ -196,15 +235,23 @@ impl Pass<'_> {
         self.running.push_back((segment, task));
         self.bytes_since_checkpoint += segment.bytes();
         let factor = setup.limiter.pause_factor(began);
-        self.finish_down_to(if factor == 0 { PIPELINE_DEPTH - 1 } else { 0 }).await;
-        handle.sleep(((handle.now() - began) * factor).min(PAUSE_MAX)).await;
+        if factor > 0 {
+            let yielding = async {
+                self.finish_down_to(0).await;
+                handle.sleep(((handle.now() - began) * factor).min(PAUSE_MAX)).await;
+            };
+            unless(handle.sleep_until(began + setup.limiter.interval_max()), yielding).await;
+        }
+        self.finish_down_to(PIPELINE_DEPTH - 1).await;
     }
 
+    /// Waits for the oldest segments. Cancel-safe: a segment stays listed until its result is noted.
     async fn finish_down_to(&mut self, running: usize) {
         while self.running.len() > running
-            && let Some((segment, task)) = self.running.pop_front()
+            && let Some((segment, task)) = self.running.front_mut()
         {
-            let result = task.await;
+            let (segment, result) = (*segment, task.await);
+            self.running.pop_front();
             let mut state = self.mirror.state.borrow_mut();
             match (result, self.goal) {
                 (Ok(()), Goal::Resync) => state.resynced_bytes += segment.bytes(),

@@ -147,7 +147,7 @@ impl Coordinator {
         if found != wanted {
             return Err(CallError::Failed(format!("its blocks have {found}, the volume's {wanted}")));
         }
-        let peer = Arc::new(Peer { device, is_local, ending: OnceLock::new() });
+        let peer = Arc::new(Peer { device, is_local, uncopied: Default::default(), ending: OnceLock::new() });
         Ok(OpenSession { replica, peer, raised, session, link, lease_end: Cell::new(Instant::ORIGIN) })
     }
 

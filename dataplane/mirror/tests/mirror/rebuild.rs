@@ -39,6 +39,51 @@ fn rebuilds_under_load_end_equal() {
 }
 
 #[test]
+fn writes_skip_the_replica_only_where_the_copy_follows() {
+    raised(320, async |rig| {
+        rig.order(|order| order.rebuild_bandwidth = Some(128 << 10));
+        rig.set_role(2, ReplicaRole::Rebuilding);
+        rig.sleep(SECOND).await;
+        // Copied, planned, found unmapped, not yet asked about.
+        for (lba, arrives) in [(0, true), (319, false), (320, true), (BLOCKS - 1, false)] {
+            rig.write(lba..lba + 1, 2).await;
+            assert_eq!(rig.replica(2).blocks.get(&lba) == Some(&2), arrives, "block {lba}");
+        }
+        rig.rebuild(2).await;
+        rig.settle().await;
+    });
+}
+
+#[test]
+fn a_skipped_write_that_is_under_way_is_copied() {
+    raised(96, async |rig| {
+        let lba = BLOCKS / 4;
+        rig.order(|order| order.rebuild_bandwidth = Some(512 << 10));
+        rig.set_role(2, ReplicaRole::Rebuilding);
+        rig.sleep(SECOND / 10).await;
+        rig.replica(1).fault = Some(Fault::HungBlock(lba));
+        let write = rig.begin_write(1, lba..lba + 1, 2);
+        rig.sleep(SECOND).await;
+        rig.replica(1).fault = None;
+        write.await.unwrap();
+        rig.rebuild(2).await;
+        rig.settle().await;
+    });
+}
+
+#[test]
+fn a_rebuild_that_slows_hosts_keeps_to_its_floor() {
+    const MIB: u32 = 16;
+    raised(u64::from(MIB) << 8, async |rig| {
+        rig.replica(1).read_time = SECOND / 100;
+        rig.set_role(2, ReplicaRole::Rebuilding);
+        let took = rig.time(rig.load(16, || rig.members().len() == 2)).await;
+        assert!((SECOND * MIB / 64..SECOND * MIB / 32).contains(&took), "{took:?}");
+        rig.settle().await;
+    });
+}
+
+#[test]
 fn missed_regions_outlive_takeover_and_growth() {
     serving(async |rig| {
         rig.write(0..10 * REGION, 1).await;

@@ -36,6 +36,8 @@ pub(crate) struct State {
     pub(crate) fault: Option<Fault>,
     pub(crate) unreadable: BTreeSet<u64>,
     pub(crate) reads: u64,
+    /// Extra time of a read.
+    pub(crate) read_time: Duration,
     pub(crate) fences: u64,
 }
 
@@ -47,6 +49,8 @@ pub(crate) enum Fault {
     Silent,
     /// Calls are answered, I/O is not.
     HungDisk,
+    /// Requests that begin at this block are not answered.
+    HungBlock(u64),
     /// Calls wait, I/O goes on.
     HungCalls,
     SlowSnapshots,
@@ -198,7 +202,8 @@ impl Channel for DeviceChannel {
         if self.queue.len() == QUEUE_DEPTH {
             return Err(Rejected(request));
         }
-        let due = self.handle.now() + delay(&self.handle);
+        let extra = self.replica.state().read_time * u32::from(request.operation == Operation::Read);
+        let due = self.handle.now() + delay(&self.handle) + extra;
         self.handle.wake_at(due);
         self.queue.push((due, request));
         Ok(())
@@ -206,8 +211,11 @@ impl Channel for DeviceChannel {
 
     fn poll(&mut self, completions: &mut Vec<Completion>) -> usize {
         let (mut state, before) = (self.replica.state(), completions.len());
-        let hangs = matches!(state.fault, Some(Fault::Silent | Fault::HungDisk));
-        for (_, mut request) in self.queue.extract_if(.., |(due, _)| !hangs && *due <= self.handle.now()) {
+        let fault = state.fault;
+        let hangs = |lba| [Fault::Silent, Fault::HungDisk, Fault::HungBlock(lba)].map(Some).contains(&fault);
+        for (_, mut request) in
+            self.queue.extract_if(.., |(due, request)| !hangs(request.lba.0) && *due <= self.handle.now())
+        {
             let result = state.execute(self.session, &mut request);
             completions.push(request.complete(result));
         }
