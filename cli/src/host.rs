@@ -155,8 +155,8 @@ pub(crate) fn verify(
     format: Format,
 ) -> anyhow::Result<ExitCode> {
     let writes = !arguments.check_only;
-    let session = match target.options.paths[..] {
-        [address] => Session::connect(&target.options.at(address)),
+    let session = match &target.options.paths[..] {
+        [route] => Session::connect(&target.options.at(route)),
         _ => Session::connect_paths(&target.options),
     };
     let session = session.map_err(|error| explained(error, target))?;
@@ -203,8 +203,8 @@ pub(crate) fn verify(
 }
 
 fn run(target: &Target, load: &Load, progress: impl FnMut(Progress)) -> anyhow::Result<LoadReport> {
-    let report = match target.options.paths[..] {
-        [address] => blocking::load(&target.options.at(address), load, None, Polling::default(), progress),
+    let report = match &target.options.paths[..] {
+        [route] => blocking::load(&target.options.at(route), load, None, Polling::default(), progress),
         _ => blocking::load_paths(&target.options, load, None, Polling::default(), progress),
     };
     report.map_err(|error| explained(error, target))
@@ -325,7 +325,7 @@ fn show(target: &Target, reports: &[(&'static str, LoadReport)], format: Format)
     if format == Format::Json {
         let passes = reports.iter().map(|(pass, report)| document(pass, report)).collect::<Vec<_>>();
         return print_json(
-            &json!({ "volume": target.name, "address": target.options.paths.first(), "passes": passes }),
+            &json!({ "volume": target.name, "address": target.options.paths.first().map(ToString::to_string), "passes": passes }),
         );
     }
     let mut shown = table(["pass", "commands", "iops", "bandwidth", "mean", "p50", "p90", "p99", "p99.9"]);

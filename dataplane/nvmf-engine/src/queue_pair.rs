@@ -218,7 +218,7 @@ impl QueuePair {
                 self.in_flight.complete(place, &reply, context.transport);
                 return None;
             }
-            if context.channels.lends(channel) {
+            if context.channels.lends(channel) || context.transport.lends_capsules() {
                 // Memory devices take data in at once: they read it from where it was received.
                 return Some(CapsuleWrite { place, at, len: data.len() });
             }

@@ -59,6 +59,11 @@ pub trait Transport {
     /// registered with the network card.
     fn copies_lent_data(&self) -> bool;
 
+    /// True if every device may read a write's data from its capsule: each capsule is an aligned buffer of its own.
+    fn lends_capsules(&self) -> bool {
+        false
+    }
+
     /// True if the host has ended the connection, though the transport may not have come to it yet.
     fn has_host_left(&self) -> bool;
 

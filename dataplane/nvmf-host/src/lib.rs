@@ -12,6 +12,7 @@ mod fused;
 mod options;
 mod refusal;
 mod reservation;
+mod transport;
 
 pub use bringup::{Bringup, ControllerFacts, NamespaceFacts, Next};
 pub use command::{Command, Data, IoCommand, Outcome};
@@ -20,3 +21,4 @@ pub use error::{BringupError, QueueError};
 pub use fused::{FusedPair, Swap};
 pub use options::HostOptions;
 pub use refusal::ConnectRefusal;
+pub use transport::{Connector, HostQueue, HostTransport, QueueSetup, Refused, Route};

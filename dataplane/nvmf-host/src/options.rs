@@ -1,14 +1,16 @@
 //! Settings with which a host connects.
 
+use std::num::NonZeroU64;
 use std::time::Duration;
 
 use basalt_ids::Epoch;
 use basalt_nvme_wire::fabrics::{CONTROLLER_ANY, Command as Fabrics, Connect, ConnectData};
 use basalt_nvme_wire::{Sqe, WireError};
-use basalt_nvmf_transport::{ControllerId, HostId, Nqn, QueueId};
+use basalt_nvmf_transport::{ControllerId, HostId, INSTANCE_FIELD, Nqn, QueueId};
 use zerocopy::IntoBytes;
 
 use crate::command::{Command, Data};
+use crate::transport::HostTransport;
 
 /// Settings with which a host connects to a subsystem.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -29,6 +31,10 @@ pub struct HostOptions {
     pub command_timeout: Duration,
     /// The epoch of a mirror's association.
     pub epoch: Option<Epoch>,
+    /// Random number of this run of the host. The target ends the controllers of its other runs (docs/nvme.md, "Commands of earlier connections").
+    pub instance: Option<NonZeroU64>,
+    /// Transport of all queues.
+    pub transport: HostTransport,
 }
 
 /// Entries of the admin queue.
@@ -46,6 +52,8 @@ impl HostOptions {
             keep_alive: Duration::from_secs(15),
             command_timeout: Duration::from_secs(10),
             epoch: None,
+            instance: None,
+            transport: HostTransport::Tcp,
         }
     }
 
@@ -74,6 +82,8 @@ impl HostOptions {
         if let Some(epoch) = self.epoch {
             data.reserved_768[..Epoch::WIRE_BYTES].copy_from_slice(&epoch.emit());
         }
+        data.reserved_768[INSTANCE_FIELD]
+            .copy_from_slice(&self.instance.map_or(0, NonZeroU64::get).to_le_bytes());
         Ok(Command { sqe, data: Data::Bytes(data.as_bytes().to_vec()) })
     }
 }

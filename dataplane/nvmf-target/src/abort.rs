@@ -224,13 +224,15 @@ impl AbortInbox {
         !self.is_of_link(link) && self.link.is_gone() == over && own.nqn == host.nqn && own.id == host.id
     }
 
-    /// Ends its controller if the host has been silent for longer than the keep alive timeout; true if so.
-    pub(crate) fn end_if_silent(&self) -> bool {
-        let silent = self.link.is_silent();
-        if silent {
+    /// Ends its controller if that is of another run of the host than `successor`, or has been silent for longer than the keep alive timeout;
+    /// true if so.
+    pub(crate) fn end_if_stale(&self, successor: &ControllerLink) -> bool {
+        let runs = self.link.instance.get().zip(successor.instance.get());
+        let stale = self.link.is_silent() || runs.is_some_and(|(own, new)| own != new);
+        if stale {
             self.link.end();
         }
-        silent
+        stale
     }
 
     pub(crate) fn give(&self, order: AbortOrder) {

@@ -1,7 +1,7 @@
 //! State of a controller that its queues share across reactors.
 
 use std::collections::BTreeSet;
-use std::num::NonZeroU32;
+use std::num::{NonZeroU32, NonZeroU64};
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
@@ -20,6 +20,8 @@ pub(crate) struct ControllerLink {
     pub(crate) rule: HostRule,
     /// Namespaces of this association alone, in place of the subsystem's.
     pub(crate) private: OnceLock<Arc<[Arc<Namespace>]>>,
+    /// Number of the host's run, if its Connect named one.
+    pub(crate) instance: OnceLock<NonZeroU64>,
     /// Takeovers since the host last proved that it uses the association. I/O runs only at zero.
     challenges: AtomicU32,
     /// CSTS.RDY: I/O queues may be connected.
@@ -75,6 +77,7 @@ impl ControllerLink {
             association,
             rule,
             private: OnceLock::new(),
+            instance: OnceLock::new(),
             challenges: AtomicU32::new(0),
             ready: AtomicBool::new(false),
             gone: AtomicBool::new(false),

@@ -6,6 +6,6 @@ mod identity;
 mod ids;
 mod limits;
 
-pub use identity::{Association, Authentication, HostId, HostIdentity, Nqn, NqnError};
+pub use identity::{Association, Authentication, HostId, HostIdentity, INSTANCE_FIELD, Nqn, NqnError};
 pub use ids::{CommandId, ControllerId, ControllerIdRange, ControllerIdRangeError, QueueId};
 pub use limits::TransportLimits;

@@ -53,7 +53,7 @@ const ARROWS: &[(&str, &[&str])] = &[
         ],
     ),
     ("nvmf-transport", &["ids", "nvme-wire"]),
-    ("nvmf-host", &["clock", "dma", "ids", "nvme-wire", "nvmf-transport"]),
+    ("nvmf-host", &["clock", "dma", "ids", "nvme-wire", "nvmf-transport", "reactor"]),
     ("nvmf-target", &["bdev", "clock", "dma", "ids", "nvme-wire", "nvmf-transport", "reactor"]),
     (
         "nvmf-engine",

@@ -132,7 +132,7 @@ fn only_the_key_finds_a_member_and_a_silent_address_is_passed_over() {
         ] {
             assert!(matches!(reach(wrong).await, Err(CallError::Unreachable(_))));
         }
-        let mut options = host_options(9).at(address(0));
+        let mut options = host_options(9).at(&address(0).into());
         options.host.host = host_nqn();
         assert_eq!(discover(&scene.handle, &options).await.unwrap(), []);
         scene.world.partition(scene.client, scene.nodes[1]);

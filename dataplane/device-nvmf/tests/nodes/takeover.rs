@@ -176,7 +176,7 @@ fn a_host_finds_all_paths_at_one_node_and_follows_their_size() {
         let paths = Volume::new(&scene);
         paths.mirrors[0].info().set_blocks(BlockCount(8));
         scene.targets[1].set_referrals(&volume(), vec![address(0)]).unwrap();
-        let found = discover(&scene.handle, &host_options(1).at(address(1))).await.unwrap();
+        let found = discover(&scene.handle, &host_options(1).at(&address(1).into())).await.unwrap();
         let found: Vec<_> =
             found.iter().map(|one| format!("{}:{}", one.address, one.service).parse().unwrap()).collect();
         assert_eq!(found, [address(1), address(0)]);

@@ -46,7 +46,7 @@ impl Controller {
             return;
         }
         let mut others = self.subsystem.admin_inboxes_beside(&self.link);
-        others.retain(|other| !other.end_if_silent());
+        others.retain(|other| !other.end_if_stale(&self.link));
         self.earlier = EarlierQueues::Asking(QueuesEnd::order_if_left(&others, self.target.changes()));
     }
 

@@ -1,5 +1,6 @@
 //! Connect (oF 3.3): admission of hosts, and refusals.
 
+use std::num::NonZeroU64;
 use std::sync::Arc;
 
 use basalt_bdev::EpochError;
@@ -8,7 +9,7 @@ use basalt_ids::Epoch;
 use basalt_nvme_wire::fabrics::{self, CONTROLLER_ANY, ConnectData, DISCOVERY_NQN};
 use basalt_nvme_wire::{ConnectField, Sqe, Status, identify};
 use basalt_nvmf_transport::{
-    Association, Authentication, CommandId, ControllerId, HostId, HostIdentity, Nqn, QueueId,
+    Association, Authentication, CommandId, ControllerId, HostId, HostIdentity, INSTANCE_FIELD, Nqn, QueueId,
 };
 
 use super::{Activity, IoQueue, Queue, Role, Shape};
@@ -165,7 +166,7 @@ impl Queue {
         let (queue, id) = (QueueId(connect.queue_id), ControllerId(data.controller_id.get()));
         let host = association.host.nqn.clone();
         let connected = if queue.is_admin() {
-            self.connect_admin(now, connect, association, &subsystem, id).map(Some)
+            self.connect_admin(now, connect, association, &subsystem, data).map(Some)
         } else {
             self.connect_io(command, queue, &association, &subsystem, id)
         };
@@ -194,10 +195,10 @@ impl Queue {
         connect: &fabrics::Connect,
         association: Association,
         subsystem: &Arc<Subsystem>,
-        id: ControllerId,
+        data: &ConnectData,
     ) -> Result<ControllerId, ConnectError> {
         // Controllers are dynamic: a host takes what it gets (oF 4.3).
-        if id.0 != CONTROLLER_ANY {
+        if data.controller_id.get() != CONTROLLER_ANY {
             return Err(ConnectError::Malformed(ConnectField::ControllerId));
         }
         let link = subsystem.admit(association, self.target.options().io_queues_max);
@@ -207,6 +208,10 @@ impl Queue {
             AdmitError::Busy => ConnectError::Busy,
             AdmitError::Ended => ConnectError::NotServed,
         })?;
+        let instance = data.reserved_768[INSTANCE_FIELD].try_into().map_or(0, u64::from_le_bytes);
+        if let Some(instance) = NonZeroU64::new(instance) {
+            link.instance.get_or_init(|| instance);
+        }
         let id = link.id;
         self.inbox = Some(subsystem.add_inbox(AbortInbox::new(&link, QueueId::ADMIN)));
         let (target, subsystem) = (Arc::clone(&self.target), Arc::clone(subsystem));

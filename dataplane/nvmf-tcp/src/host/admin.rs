@@ -11,10 +11,10 @@ use std::time::Duration;
 
 use basalt_clock::Instant;
 use basalt_dma::Buffer;
-use basalt_nvmf_host::{Command, FusedPair, Outcome, QueueError};
-use basalt_reactor::{Handle, Progress, Socket, Task};
+use basalt_nvmf_host::{Command, FusedPair, Outcome, QueueError, Refused};
+use basalt_reactor::{Handle, Progress, Task};
 
-use super::connection::{Connection, Refused};
+use super::any_connection::AnyConnection;
 
 /// Bytes that one receive may bring.
 pub(crate) const STAGING_BYTES: usize = 256 << 10;
@@ -25,7 +25,7 @@ struct Waiting {
 }
 
 struct State {
-    connection: Option<Connection<Socket>>,
+    connection: Option<AnyConnection>,
     staging: Buffer,
     waiting: BTreeMap<u64, Waiting>,
     last_tag: u64,
@@ -53,7 +53,7 @@ impl Drop for Inner {
 }
 
 impl AsyncQueue {
-    pub(crate) fn new(handle: &Handle, connection: Connection<Socket>, staging_bytes: usize) -> Self {
+    pub(crate) fn new(handle: &Handle, connection: AnyConnection, staging_bytes: usize) -> Self {
         let state = State {
             connection: Some(connection),
             staging: Buffer::zeroed(staging_bytes),
@@ -130,7 +130,7 @@ impl AsyncQueue {
     /// Reason why the queue is over, if it is.
     pub(crate) fn over(&self) -> Option<QueueError> {
         let state = self.0.state.borrow();
-        state.connection.as_ref().map_or(Some(QueueError::ClosedHere), Connection::over)
+        state.connection.as_ref().map_or(Some(QueueError::ClosedHere), AnyConnection::over)
     }
 
     /// Ends the queue.
@@ -143,13 +143,10 @@ impl AsyncQueue {
     }
 
     /// Takes the connection out: it is polled by someone else from now on.
-    pub(crate) fn into_connection(self) -> Option<Connection<Socket>> {
-        self.0
-            .state
-            .borrow_mut()
-            .connection
-            .take()
-            .inspect(|connection| connection.wire().wake_on_ready(None))
+    pub(crate) fn into_connection(self) -> Option<AnyConnection> {
+        let mut connection = self.0.state.borrow_mut().connection.take()?;
+        connection.wake_on_ready(None);
+        Some(connection)
     }
 }
 
@@ -196,7 +193,7 @@ impl State {
         let Some(connection) = &mut self.connection else { return };
         if self.driver.is_none() {
             self.driver = Some(driver.clone());
-            connection.wire().wake_on_ready(self.driver.clone());
+            connection.wake_on_ready(self.driver.clone());
         }
         if connection.poll(&mut self.staging, &mut self.outcomes) == Progress::Busy {
             driver.wake_by_ref();

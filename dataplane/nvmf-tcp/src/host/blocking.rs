@@ -119,11 +119,14 @@ pub(super) async fn reach(
     options: MultipathOptions,
 ) -> Result<(Multipath, ControllerFacts), BlockingError> {
     const LOOK: Duration = Duration::from_millis(5);
+    /// Longest wait for a better transport, so that a measurement does not begin over TCP.
+    const CHOICE: Duration = Duration::from_secs(1);
+    let chosen = handle.now() + CHOICE;
     let (mut paths, deadline) = (Multipath::new(handle, options), handle.now() + FAILOVER_TIMEOUT);
     while !paths.is_unreachable() && handle.now() < deadline {
         handle.sleep(LOOK).await;
         paths.poll(&mut Vec::new());
-        if let Some(facts) = paths.facts() {
+        if let Some(facts) = paths.facts().filter(|_| handle.now() >= chosen || !paths.expects_better()) {
             return Ok((paths, facts));
         }
     }

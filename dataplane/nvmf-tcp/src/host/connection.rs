@@ -9,7 +9,7 @@ use basalt_nvme_wire::pdu::{
     InitializeResponse, Kind, ReadyToTransfer, Receiver, SHORT_LEN, Termination, Violation,
 };
 use basalt_nvme_wire::{Cqe, Sgl, Sqe, Status};
-use basalt_nvmf_host::{Command, Data, FusedPair, Outcome, QueueError};
+use basalt_nvmf_host::{Command, Data, FusedPair, Outcome, QueueError, Refused};
 use basalt_reactor::Progress;
 use zerocopy::little_endian::U16;
 use zerocopy::{FromBytes, IntoBytes};
@@ -17,15 +17,6 @@ use zerocopy::{FromBytes, IntoBytes};
 use crate::pdu_reader::{Body, DataLimits, Filled, PduReader, Scanned};
 use crate::pdu_writer::PduWriter;
 use crate::wire::Wire;
-
-/// A command, or a fused pair, that a queue did not take.
-#[derive(Debug)]
-pub enum Refused<C = Command> {
-    /// As many commands are outstanding as the queue has entries for; what was given comes back.
-    Full(Box<C>),
-    /// The queue is over.
-    Over(QueueError),
-}
 
 /// Largest transfer in one data PDU that a host takes.
 const TRANSFER_BYTES_MAX: u32 = 64 << 20;

@@ -16,24 +16,34 @@ use basalt_nvme_wire::register::{Configuration, Property};
 use basalt_nvme_wire::{ConnectField, Cqe, Sqe};
 use basalt_nvmf_host::{
     Bringup, BringupError, Command, ConnectRefusal, ControllerFacts, Data, Discover, DiscoveredSubsystem,
-    HostOptions, Next, QueueError,
+    HostOptions, HostTransport, Next, QueueError, QueueSetup, Route,
 };
 use basalt_nvmf_transport::{ControllerId, Nqn, QueueId};
-use basalt_reactor::{Handle, Socket, Task};
+use basalt_reactor::{Handle, Task};
 
 use super::admin::{AsyncQueue, STAGING_BYTES};
+use super::any_connection::AnyConnection;
 use super::connection::Connection;
 use super::io_queue::IoQueue;
 
-/// Settings of a host's connections over TCP.
+/// Settings of a host's connections to one controller.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TcpHostOptions {
     /// Address at which the controller listens.
     pub address: SocketAddr,
     /// Settings of the host.
     pub host: HostOptions,
-    /// Digests that are asked for.
+    /// Digests that are asked for. Only TCP has them.
     pub digests: Digests,
+}
+
+impl TcpHostOptions {
+    /// Settings for the address and the transport of a route.
+    #[must_use]
+    pub fn over(route: &Route, host: &HostOptions, digests: Digests) -> Self {
+        let host = HostOptions { transport: route.transport.clone(), ..host.clone() };
+        Self { address: route.address, host, digests }
+    }
 }
 
 /// Commands outstanding on an admin queue: one less than its entries.
@@ -110,7 +120,7 @@ pub async fn connect(
 /// # Errors
 /// The reason why it cannot be used.
 pub async fn connect_admin(handle: &Handle, options: &TcpHostOptions) -> Result<Controller, BringupError> {
-    let admin = open(handle, options, ADMIN_DEPTH)?;
+    let admin = open(handle, options, None, ADMIN_DEPTH)?;
     let facts = bring_up(handle, &admin, &options.host).await?;
     let timeout = options.host.command_timeout;
     let mut controller = Controller { admin, facts, shared: Rc::default(), timeout, background: Vec::new() };
@@ -137,9 +147,9 @@ async fn join(
     options: &TcpHostOptions,
     facts: &ControllerFacts,
     id: QueueId,
-) -> Result<Connection<Socket>, BringupError> {
+) -> Result<AnyConnection, BringupError> {
     let entries = options.host.io_queue_entries.min(facts.queue_entries_max);
-    let queue = open(handle, options, entries - 1)?;
+    let queue = open(handle, options, Some((facts.id, id)), entries - 1)?;
     let command = options.host.connect(id, Some(facts.id), entries);
     let command = command.map_err(|_| BringupError::Nonsense { step: "Connect" })?;
     let (cqe, _) = run(&queue, command, options.host.command_timeout).await?;
@@ -162,9 +172,10 @@ pub(super) async fn has_controller(
     id: ControllerId,
 ) -> Result<bool, BringupError> {
     let queue = QueueId(options.host.io_queues.saturating_add(1));
-    let command = options.host.connect(queue, Some(id), options.host.io_queue_entries);
+    let command = options.host.connect(queue, Some(id), 2);
     let command = command.map_err(|_| BringupError::Nonsense { step: "Connect" })?;
-    let (cqe, _) = run(&open(handle, options, 1)?, command, options.host.command_timeout).await?;
+    let (cqe, _) =
+        run(&open(handle, options, Some((id, queue)), 1)?, command, options.host.command_timeout).await?;
     let refusal = ConnectRefusal::new(&options.host, queue, &cqe);
     match refusal.field {
         // The identifier is free, or another host's by now.
@@ -187,7 +198,7 @@ pub async fn discover(
     options.host.subsystem =
         Nqn::new(DISCOVERY_NQN).map_err(|_| BringupError::Nonsense { step: "Connect" })?;
     options.host.keep_alive = Duration::ZERO;
-    let admin = open(handle, &options, ADMIN_DEPTH)?;
+    let admin = open(handle, &options, None, ADMIN_DEPTH)?;
     bring_up(handle, &admin, &options.host).await?;
     let mut discover = Discover::new();
     while let Next::Send(command) = discover.ask() {
@@ -197,10 +208,25 @@ pub async fn discover(
     Ok(discover.found().to_vec())
 }
 
-fn open(handle: &Handle, options: &TcpHostOptions, depth: u16) -> Result<AsyncQueue, BringupError> {
-    let socket =
-        handle.connect(options.address).map_err(|_| QueueError::Socket("cannot begin to connect"))?;
-    let connection = Connection::new(socket, options.digests, depth, ADMIN_IN_CAPSULE_BYTES);
+/// Begins to connect an I/O queue of a controller, or without one an admin queue.
+fn open(
+    handle: &Handle,
+    options: &TcpHostOptions,
+    io: Option<(ControllerId, QueueId)>,
+    depth: u16,
+) -> Result<AsyncQueue, BringupError> {
+    let (address, (controller, id)) = (options.address, io.unzip());
+    let connection = match &options.host.transport {
+        HostTransport::Tcp => {
+            let socket =
+                handle.connect(address).map_err(|_| QueueError::Socket("cannot begin to connect"))?;
+            AnyConnection::Tcp(Connection::new(socket, options.digests, depth, ADMIN_IN_CAPSULE_BYTES))
+        }
+        HostTransport::Other(connector) => {
+            let setup = QueueSetup { address, id: id.unwrap_or(QueueId::ADMIN), controller, depth };
+            AnyConnection::Other(connector.connect(handle, setup)?)
+        }
+    };
     Ok(AsyncQueue::new(handle, connection, SMALL_STAGING_BYTES))
 }
 

@@ -6,27 +6,23 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use basalt_dma::Buffer;
-use basalt_nvmf_host::{Command, FusedPair, Outcome, QueueError};
-use basalt_reactor::{Handle, Progress, Socket};
+use basalt_nvmf_host::{Command, FusedPair, Outcome, QueueError, Refused};
+use basalt_reactor::{Handle, Progress};
 
 use super::admin::{AsyncQueue, STAGING_BYTES};
-use super::connection::{Connection, Refused};
+use super::any_connection::AnyConnection;
 use super::controller::Shared;
 
 /// An I/O queue pair: commands go in, outcomes come out, nothing blocks. Makes progress only while it is polled: call
 /// [`IoQueue::poll`] from a poller, once per turn.
 pub struct IoQueue {
-    connection: Connection<Socket>,
+    connection: AnyConnection,
     staging: Rc<RefCell<Buffer>>,
     shared: Rc<Shared>,
 }
 
 impl IoQueue {
-    pub(crate) fn new(
-        connection: Connection<Socket>,
-        staging: Rc<RefCell<Buffer>>,
-        shared: Rc<Shared>,
-    ) -> Self {
+    pub(crate) fn new(connection: AnyConnection, staging: Rc<RefCell<Buffer>>, shared: Rc<Shared>) -> Self {
         Self { connection, staging, shared }
     }
 

@@ -104,6 +104,8 @@ impl fmt::Display for LoadFailure {
 /// Result of a load.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LoadReport {
+    /// Transport of the first command.
+    pub transport: &'static str,
     /// Commands that succeeded.
     pub commands: u64,
     /// Bytes that they moved.
@@ -224,7 +226,7 @@ pub(crate) async fn run(
     let (controller, queues) = connect(handle, options).await?;
     let report = drive(handle, controller.facts(), queues, load, counters).await?;
     controller.shut_down().await?;
-    Ok(report)
+    Ok(LoadReport { transport: options.host.transport.name(), ..report })
 }
 
 /// Connects to all paths and runs a load. One lane holds the commands of all queues.
@@ -236,7 +238,8 @@ pub(crate) async fn run_paths(
 ) -> Result<LoadReport, BlockingError> {
     let (paths, facts) = reach(handle, options).await?;
     let load = Load { depth: load.depth.saturating_mul(load.queues), ..load.clone() };
-    drive(handle, &facts, vec![paths], &load, counters).await
+    let transport = paths.active_route().map_or("", |route| route.transport.name());
+    Ok(LoadReport { transport, ..drive(handle, &facts, vec![paths], &load, counters).await? })
 }
 
 async fn drive(
@@ -293,12 +296,13 @@ impl<Q: Queue> Runner<Q> {
         };
         let lane = |queue| Lane {
             queue,
-            idle: (0..load.depth).map(|number| fresh(load, u64::from(number))).collect(),
+            idle: (0..load.depth).map(|number| fresh(handle, load, u64::from(number))).collect(),
             outcomes: Vec::new(),
             started: vec![(now, 0, false); usize::from(load.depth)],
             free_tags: (0..load.depth).collect(),
         };
         let report = LoadReport {
+            transport: "",
             commands: 0,
             bytes: 0,
             failed: 0,
@@ -432,7 +436,7 @@ impl<Q: Queue> Runner<Q> {
                 self.report.bytes += u64::from(self.load.bytes);
             }
             let buffer = outcome.payload.into_buffer();
-            let buffer = buffer.unwrap_or_else(|| fresh(&self.load, offset));
+            let buffer = buffer.unwrap_or_else(|| fresh(&self.handle, &self.load, offset));
             if failure.is_none() && reads && self.load.work == Work::Check {
                 self.check(offset, &buffer);
             }
@@ -453,8 +457,8 @@ impl<Q: Queue> Runner<Q> {
 }
 
 /// A buffer with some content of its own.
-fn fresh(load: &Load, number: u64) -> Buffer {
-    let mut buffer = Buffer::zeroed(load.bytes as usize);
+fn fresh(handle: &Handle, load: &Load, number: u64) -> Buffer {
+    let mut buffer = handle.buffers().take_or_allocate(load.bytes as usize);
     pattern(load.seed, number * u64::from(load.bytes), &mut buffer);
     buffer
 }

@@ -2,8 +2,10 @@
 //!
 //! [`connect`] brings a controller up on a reactor; its [`IoQueue`]s take commands and give outcomes like a block device's
 //! channel. [`Multipath`] keeps a namespace in use over several controllers. [`blocking`] runs a reactor of its own on a thread for tools and tests.
+//! All of them also run over another transport: see [`basalt_nvmf_host::HostTransport`].
 
 mod admin;
+mod any_connection;
 pub mod blocking;
 pub(crate) mod connection;
 mod controller;
@@ -12,7 +14,7 @@ mod load;
 mod multipath;
 mod queries;
 
-pub use connection::Refused;
+pub use basalt_nvmf_host::Refused;
 pub use controller::{
     Controller, ControllerEvents, TcpHostOptions, connect, connect_admin, connect_queue, discover,
 };

@@ -9,7 +9,8 @@ use proptest::prelude::*;
 
 use super::pipe::pipe;
 use super::rig::{BLOCKS, Rig};
-use crate::host::connection::{Connection as HostConnection, Refused};
+use crate::host::Refused;
+use crate::host::connection::Connection as HostConnection;
 
 /// Content of the namespace, as a naive model.
 struct Oracle(Vec<u8>);

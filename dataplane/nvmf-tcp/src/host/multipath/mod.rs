@@ -6,6 +6,7 @@
 mod association;
 mod awaited;
 mod commands;
+mod path;
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -13,13 +14,14 @@ use std::time::Duration;
 
 use basalt_clock::Instant;
 use basalt_nvme_wire::pdu::Digests;
-use basalt_nvmf_host::{BringupError, Command, ControllerFacts, HostOptions, NamespaceFacts, Outcome};
+use basalt_nvmf_host::{BringupError, Command, ControllerFacts, HostOptions, NamespaceFacts, Outcome, Route};
 use basalt_nvmf_transport::ControllerId;
 use basalt_reactor::{Handle, Progress};
 
 use self::association::{Association, Job, PathError};
 pub use self::awaited::AsyncMultipath;
 use self::commands::Commands;
+use self::path::Path;
 use super::controller::{TcpHostOptions, has_controller};
 
 /// First pause between attempts to connect; it doubles up to [`PAUSE_MAX`].
@@ -37,8 +39,8 @@ const PATIENCE_MIN: Duration = Duration::from_millis(50);
 pub struct MultipathOptions {
     /// Settings of each controller.
     pub host: HostOptions,
-    /// Addresses, the preferred first.
-    pub paths: Vec<SocketAddr>,
+    /// Routes. Other transports come before TCP, then the order counts.
+    pub paths: Vec<Route>,
     /// Digests that are asked for.
     pub digests: Digests,
     /// Namespace.
@@ -53,13 +55,14 @@ impl MultipathOptions {
     /// Settings for namespace 1, without digests.
     #[must_use]
     pub fn new(host: HostOptions, paths: Vec<SocketAddr>) -> Self {
+        let paths = host.transport.routes(&paths);
         Self { host, paths, digests: Digests::default(), nsid: 1, uuid: None, transfer_bytes: 4096 }
     }
 
     /// Settings of one path.
     #[must_use]
-    pub fn at(&self, address: SocketAddr) -> TcpHostOptions {
-        TcpHostOptions { address, host: self.host.clone(), digests: self.digests }
+    pub fn at(&self, route: &Route) -> TcpHostOptions {
+        TcpHostOptions::over(route, &self.host, self.digests)
     }
 }
 
@@ -72,8 +75,8 @@ pub struct Multipath {
     active: Option<usize>,
     commands: Commands,
     namespace: Option<NamespaceFacts>,
-    /// Controllers that were left with writes in flight, one per address at most. The network may still deliver those over newer data.
-    abandoned: Vec<(SocketAddr, ControllerId)>,
+    /// Controllers that were left with writes in flight, one per route at most. The network may still deliver those over newer data.
+    abandoned: Vec<(Route, ControllerId)>,
     patience: Duration,
     /// Last moment at which no command was outstanding, or one ended.
     answered: Instant,
@@ -81,51 +84,11 @@ pub struct Multipath {
     lost: Option<String>,
 }
 
-struct Path {
-    address: SocketAddr,
-    association: Option<Association>,
-    attempt: Job<Association>,
-    pause: Duration,
-    /// Last failure since the last association began.
-    failure: Option<PathError>,
-    /// Start of the last association.
-    admitted: Option<Instant>,
-}
-
-impl Path {
-    fn new(address: SocketAddr) -> Self {
-        Self {
-            address,
-            association: None,
-            attempt: Job::NONE,
-            pause: Duration::ZERO,
-            failure: None,
-            admitted: None,
-        }
-    }
-
-    fn refusal(&self) -> Option<&BringupError> {
-        self.failure.as_ref()?.refusal()
-    }
-
-    /// Reason why a path that does not serve does not; `None` during its first attempt.
-    fn problem(&self) -> Option<String> {
-        let cause: &dyn fmt::Display = match &self.association {
-            None => self.failure.as_ref()?,
-            Some(up) if up.is_accessible() => {
-                &"the volume is smaller than before, or has another UUID or block size"
-            }
-            Some(_) => &"the path is inaccessible",
-        };
-        Some(format!("{}: {cause}", self.address))
-    }
-}
-
 impl Multipath {
     /// Begins to connect.
     #[must_use]
     pub fn new(handle: &Handle, mut options: MultipathOptions) -> Self {
-        let addresses = std::mem::take(&mut options.paths);
+        let routes = std::mem::take(&mut options.paths);
         let mut host = Self {
             handle: handle.clone(),
             commands: Commands::new(options.host.io_queue_entries.into(), handle.now()),
@@ -138,7 +101,7 @@ impl Multipath {
             answered: handle.now(),
             lost: None,
         };
-        host.set_paths(&addresses);
+        host.set_routes(&routes);
         host
     }
 
@@ -176,21 +139,26 @@ impl Multipath {
         progress
     }
 
-    /// Replaces the addresses. A connection stays as long as its address is listed.
+    /// Replaces the paths by addresses of the host's own transport.
     pub fn set_paths(&mut self, addresses: &[SocketAddr]) {
-        if let Some(place) = self.active.filter(|place| !addresses.contains(&self.paths[*place].address)) {
+        self.set_routes(&self.options.host.transport.routes(addresses));
+    }
+
+    /// Replaces the paths. A connection stays as long as its route is listed.
+    pub fn set_routes(&mut self, routes: &[Route]) {
+        if let Some(place) = self.active.filter(|place| !routes.contains(&self.paths[*place].route)) {
             self.disconnect(place);
         }
-        let active = self.active.map(|place| self.paths[place].address);
+        let active = self.active.map(|place| self.paths[place].route.clone());
         let mut before = std::mem::take(&mut self.paths);
-        for address in addresses {
-            if let Some(place) = before.iter().position(|path| path.address == *address) {
+        for route in routes {
+            if let Some(place) = before.iter().position(|path| path.route == *route) {
                 self.paths.push(before.swap_remove(place));
-            } else if self.paths.iter().all(|path| path.address != *address) {
-                self.paths.push(Path::new(*address));
+            } else if self.paths.iter().all(|path| path.route != *route) {
+                self.paths.push(Path::new(route.clone()));
             }
         }
-        self.active = self.paths.iter().position(|path| Some(path.address) == active);
+        self.active = self.paths.iter().position(|path| Some(&path.route) == active.as_ref());
         self.handle.wake_at(self.handle.now());
     }
 
@@ -198,6 +166,13 @@ impl Multipath {
     pub fn give_up(&mut self, cause: &str) {
         (0..self.paths.len()).for_each(|place| self.disconnect(place));
         self.lost.get_or_insert_with(|| cause.to_owned());
+    }
+
+    /// Connects again after the namespace was lost. The commands from before have failed, and are never sent.
+    pub fn start_over(&mut self) {
+        if self.lost.take().is_some() {
+            self.commands.fail_waiting();
+        }
     }
 
     /// Reads the size again. [`Multipath::is_current`] tells when that is done.
@@ -214,7 +189,13 @@ impl Multipath {
     /// Address that commands go to now.
     #[must_use]
     pub fn active(&self) -> Option<SocketAddr> {
-        self.active.filter(|place| self.serving(*place).is_some()).map(|place| self.paths[place].address)
+        self.active_route().map(|route| route.address)
+    }
+
+    /// Route that commands take now.
+    #[must_use]
+    pub fn active_route(&self) -> Option<&Route> {
+        self.active.filter(|place| self.serving(*place).is_some()).map(|place| &self.paths[place].route)
     }
 
     /// The namespace with its last known size, once a path has served.
@@ -263,6 +244,11 @@ impl Multipath {
         self.is_lost() || self.paths.iter().all(|path| path.failure.is_some())
     }
 
+    /// True while a path makes its first attempt that would be preferred to TCP.
+    pub(super) fn expects_better(&self) -> bool {
+        self.paths.iter().any(Path::is_promising)
+    }
+
     /// A target's answer that the host is not allowed, or the volume deleted.
     pub(super) fn refusal(&self) -> Option<&BringupError> {
         self.paths.iter().find_map(Path::refusal)
@@ -281,11 +267,22 @@ impl Multipath {
         self.paths[place].association.as_ref().filter(|up| up.serves(self.namespace.as_ref()))
     }
 
+    /// Rank of a path that serves; the lowest is the best.
+    fn rank(&self, place: usize) -> Option<impl Ord + use<>> {
+        Some((self.serving(place)?.ana, self.paths[place].preference(self.handle.now())))
+    }
+
+    /// True if a better path serves. This one gets no more commands then, or a busy host would never change.
+    fn is_outranked(&self, place: usize) -> bool {
+        let mut others = (0..self.paths.len()).filter(|other| *other != place);
+        others.any(|other| self.rank(other).is_some_and(|rank| Some(rank) < self.rank(place)))
+    }
+
     /// Makes the best path active while nothing is in flight. Of equal ones the active one stays.
     fn choose(&mut self) -> Progress {
         let before = self.active;
         if self.commands.in_flight() == 0 {
-            let rank = |place| Some((self.serving(place)?.ana, Some(place) != before, place));
+            let rank = |place| Some((self.rank(place)?, Some(place) != before, place));
             self.active = (0..self.paths.len()).filter_map(rank).min().map(|(.., place)| place);
         }
         if let Some(up) = self.active.and_then(|place| self.serving(place)) {
@@ -296,9 +293,10 @@ impl Multipath {
 
     fn poll_path(&mut self, place: usize) -> Result<Progress, PathError> {
         let (now, is_active) = (self.handle.now(), self.active == Some(place));
+        let sends = is_active && (self.commands.waiting.is_empty() || !self.is_outranked(place));
         let Some(up) = &mut self.paths[place].association else { return self.dial(place) };
         let progress = up.follow(&self.handle)?;
-        if is_active && up.serves(self.namespace.as_ref()) {
+        if sends && up.serves(self.namespace.as_ref()) {
             self.commands.send(up, now);
         }
         let progress = progress.or(self.commands.collect(up, now)?);
@@ -316,7 +314,7 @@ impl Multipath {
         let active = self.active.filter(|_| self.commands.in_flight() > 0);
         let active =
             active.and_then(|at| Some((at, self.paths[at].association.as_ref()?.controller.facts().id)));
-        let Path { address, association: Some(up), .. } = &mut self.paths[place] else {
+        let Path { route, association: Some(up), .. } = &mut self.paths[place] else {
             return Ok(Progress::Idle);
         };
         let answer = up.probe.take()?;
@@ -334,7 +332,7 @@ impl Multipath {
             self.paths[active].pause = PAUSE_MAX;
             return Ok(Progress::Busy);
         } else if !up.probe.is_running() {
-            let (handle, tcp) = (self.handle.clone(), self.options.at(*address));
+            let (handle, tcp) = (self.handle.clone(), self.options.at(route));
             up.probe =
                 Job::start(&self.handle, async move { Ok((id, has_controller(&handle, &tcp, id).await?)) });
         }
@@ -346,7 +344,7 @@ impl Multipath {
         let path = &mut self.paths[place];
         if let Some(up) = path.attempt.take()? {
             (path.association, path.failure, path.admitted) = (Some(up), None, Some(self.handle.now()));
-            self.abandoned.retain(|(address, _)| *address != path.address);
+            self.abandoned.retain(|(route, _)| *route != path.route);
             return Ok(Progress::Busy);
         }
         if !path.attempt.is_running() && self.lost.is_none() {
@@ -354,7 +352,7 @@ impl Multipath {
             let pause =
                 path.pause / 2 + path.pause * u32::from(self.handle.random_u64().to_le_bytes()[0]) / 512;
             let (handle, options, tcp) =
-                (self.handle.clone(), self.options.clone(), self.options.at(path.address));
+                (self.handle.clone(), self.options.clone(), self.options.at(&path.route));
             let abandoned: Vec<_> = self.abandoned.iter().map(|(_, id)| *id).collect();
             path.attempt = Job::start(&self.handle, async move {
                 handle.sleep(pause).await;
@@ -365,10 +363,13 @@ impl Multipath {
     }
 
     fn fail(&mut self, place: usize, error: PathError) {
+        if self.active == Some(place) && self.outstanding() > 0 {
+            self.paths[place].hold_down(self.handle.now());
+        }
         self.disconnect(place);
         let path = &mut self.paths[place];
         path.pause = (path.pause * 2).clamp(PAUSE_MIN, PAUSE_MAX);
-        let cause = error.refusal().map(|_| format!("{}: {error}", path.address));
+        let cause = error.refusal().map(|_| format!("{}: {error}", path.route));
         path.failure = Some(error);
         // A node may only lag behind the others, if it never let the host in or if another one serves.
         if let Some(cause) = cause
@@ -394,7 +395,7 @@ impl Multipath {
         let closed = self.commands.collect(&mut up, now).is_err();
         assert!(closed && self.commands.in_flight() == 0, "a closed queue keeps no command");
         if std::mem::take(&mut self.commands.in_doubt) {
-            self.abandoned.push((path.address, up.controller.facts().id));
+            self.abandoned.push((path.route.clone(), up.controller.facts().id));
             // Any path may lead to the same target, where only a new controller waits for the old writes.
             (0..self.paths.len()).for_each(|other| self.disconnect(other));
         }
