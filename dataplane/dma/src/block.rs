@@ -55,6 +55,11 @@ impl Block {
         }
     }
 
+    /// True for memory that a pool took before it began to use arenas.
+    pub(crate) fn predates_arenas(&self) -> bool {
+        matches!(&self.memory, Memory::Slab { slab, .. } if slab.predates_arenas)
+    }
+
     /// The region that the memory lies in.
     pub(crate) fn region(&self) -> Option<RegionId> {
         match &self.memory {

@@ -2,14 +2,18 @@
 //!
 //! Owns [`Buffer`] (memory that moves with a request and comes back with its completion), [`BufferPool`] (hands out and
 //! takes back without allocation), [`Lent`] (a read-only view of memory that someone else owns) and [`Payload`] (what a
-//! request carries). Nothing here is `Send`: memory stays on the reactor that took it. Never does I/O.
+//! request carries). A [`MemoryMap`] registers a pool's memory with a device. Buffers are not `Send`: they stay on the reactor
+//! that took them. Never does I/O.
 //! Begin reading at [`Buffer`].
 #![allow(unsafe_code, reason = "raw aligned memory is this crate's job")]
 
+mod arena;
+mod arena_heap;
 mod block;
 mod buffer;
 mod buffer_quota;
 mod lent;
+mod memory_map;
 mod pages;
 mod payload;
 mod pool;
@@ -17,13 +21,15 @@ mod segment;
 mod shared;
 mod slab;
 
+pub use arena::{Arena, HUGE_PAGE_BYTES};
 pub use buffer::Buffer;
 pub use buffer_quota::{BufferBudget, BufferQuota, PeerUsage};
 pub use lent::{Lender, Lent};
+pub use memory_map::MemoryMap;
 pub use payload::Payload;
 pub use pool::{BufferPool, MAX_CLASS_BYTES, MIN_CLASS_BYTES, PoolStats, pool_bytes};
 pub use segment::Segment;
-pub use shared::{MemoryLender, SharedMemory};
+pub use shared::{MemoryLender, SharedMemory, page_bytes};
 pub use slab::{REGIONS_MAX, RegionChange, RegionId};
 
 /// Alignment of every buffer's start in bytes: a page, which satisfies O_DIRECT on every device.

@@ -1,7 +1,8 @@
-use std::cell::RefCell;
+use std::cell::{Cell, OnceCell, RefCell};
 use std::fmt;
 use std::rc::Rc;
 
+use crate::arena_heap::ArenaHeap;
 use crate::block::Block;
 use crate::buffer::Buffer;
 use crate::slab::{Ledger, RegionChange, Regions, Slab};
@@ -27,12 +28,16 @@ struct PoolState {
     limit_bytes: usize,
     ledger: Rc<Ledger>,
     regions: Rc<Regions>,
+    /// Source of slabs once a device wants to register them.
+    heap: OnceCell<Rc<ArenaHeap>>,
     shelves: [Rc<Shelf>; CLASSES],
 }
 
 /// The idle blocks of one size class.
 pub(crate) struct Shelf {
     class_bytes: usize,
+    /// True once the pool uses arenas: older blocks are not taken back.
+    uses_arenas: Cell<bool>,
     /// Slab that the next block is cut from when none is idle.
     slab: RefCell<Option<Rc<Slab>>>,
     idle: RefCell<Vec<Rc<Block>>>,
@@ -53,6 +58,7 @@ pub struct PoolStats {
 pub(crate) fn give_back(block: Rc<Block>) {
     if Rc::strong_count(&block) == 1
         && let Some(shelf) = block.home.upgrade()
+        && !(shelf.uses_arenas.get() && block.predates_arenas())
     {
         shelf.idle.borrow_mut().push(block);
     }
@@ -65,13 +71,14 @@ impl BufferPool {
         let shelf = |class: usize| {
             Rc::new(Shelf {
                 class_bytes: MIN_CLASS_BYTES << class,
+                uses_arenas: Cell::new(false),
                 slab: RefCell::new(None),
                 idle: RefCell::new(Vec::new()),
             })
         };
         let shelves = std::array::from_fn(shelf);
         let (ledger, regions) = (Rc::default(), Rc::default());
-        Self(Rc::new(PoolState { limit_bytes, ledger, regions, shelves }))
+        Self(Rc::new(PoolState { limit_bytes, ledger, regions, heap: OnceCell::new(), shelves }))
     }
 
     /// A buffer of length `len` whose bytes are whatever its last user left; `None` at the pool's limit and for `len` above
@@ -115,6 +122,15 @@ impl BufferPool {
         }
     }
 
+    /// Takes all further memory from arenas.
+    pub(crate) fn use_arenas(&self) -> Rc<ArenaHeap> {
+        Rc::clone(self.0.heap.get_or_init(|| {
+            self.trim();
+            self.0.shelves.iter().for_each(|shelf| shelf.uses_arenas.set(true));
+            Rc::new(ArenaHeap::new(self.0.limit_bytes))
+        }))
+    }
+
     fn grow(&self, shelf: &Rc<Shelf>) -> Option<Rc<Block>> {
         let cut = |slab: &Rc<Slab>| Block::cut(slab, shelf.class_bytes, Rc::downgrade(shelf)).map(Rc::new);
         if let Some(block) = shelf.slab.borrow().as_ref().and_then(cut) {
@@ -128,7 +144,12 @@ impl BufferPool {
         if blocks == 0 {
             return None;
         }
-        let slab = Rc::new(Slab::new(blocks * shelf.class_bytes, &self.0.regions, &self.0.ledger));
+        let slab = Rc::new(Slab::new(
+            blocks * shelf.class_bytes,
+            self.0.heap.get(),
+            &self.0.regions,
+            &self.0.ledger,
+        ));
         let block = cut(&slab);
         *shelf.slab.borrow_mut() = Some(slab);
         block
@@ -143,7 +164,7 @@ impl BufferPool {
         (self.0.limit_bytes / SLABS_MIN).clamp(class_bytes, SLAB_BYTES.max(class_bytes))
     }
 
-    /// Gives idle memory of all classes back to the system: one class must not starve another. What shares a slab with memory in
+    /// Frees idle memory of all classes: one class must not starve another. What shares a slab with memory in
     /// use goes when that does.
     fn trim(&self) {
         for shelf in &self.0.shelves {

@@ -154,7 +154,8 @@ impl SharedMemory {
 }
 
 /// Page size of the system, which may be above [`ALIGNMENT`].
-fn page_bytes() -> usize {
+#[must_use]
+pub fn page_bytes() -> usize {
     // SAFETY: takes no pointers.
     let bytes = unsafe { libc::sysconf(libc::_SC_PAGESIZE) };
     let Ok(bytes) = usize::try_from(bytes) else { unreachable!("every Linux tells its page size") };

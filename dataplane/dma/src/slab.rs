@@ -5,6 +5,7 @@ use std::ptr::NonNull;
 use std::rc::Rc;
 
 use crate::ALIGNMENT;
+use crate::arena_heap::{Allocation, ArenaHeap};
 use crate::pages::Pages;
 
 /// Regions that exist at a time at most; memory beyond has no number.
@@ -88,13 +89,29 @@ impl Regions {
     }
 }
 
-/// A piece of memory that blocks of one size are cut from. It goes back to the system with the last of them.
+/// A piece of memory that blocks of one size are cut from. It is freed with the last of them.
 pub(crate) struct Slab {
-    pages: Pages,
+    memory: SlabMemory,
+    size: usize,
+    pub(crate) predates_arenas: bool,
     cut: Cell<usize>,
     region: Option<RegionId>,
     regions: Rc<Regions>,
     ledger: Rc<Ledger>,
+}
+
+enum SlabMemory {
+    Own(Pages),
+    Arena(Allocation),
+}
+
+impl SlabMemory {
+    fn start(&self) -> NonNull<u8> {
+        match self {
+            Self::Own(pages) => pages.start(),
+            Self::Arena(allocation) => allocation.start(),
+        }
+    }
 }
 
 /// Memory of the slabs of one pool.
@@ -107,15 +124,23 @@ pub(crate) struct Ledger {
 }
 
 impl Slab {
-    /// Zeroed memory of `bytes` bytes, whole pages.
-    pub(crate) fn new(bytes: usize, regions: &Rc<Regions>, ledger: &Rc<Ledger>) -> Self {
+    /// Initialised memory of `bytes` bytes, whole pages: from `heap` if that has room.
+    pub(crate) fn new(
+        bytes: usize,
+        heap: Option<&Rc<ArenaHeap>>,
+        regions: &Rc<Regions>,
+        ledger: &Rc<Ledger>,
+    ) -> Self {
         assert!(bytes > 0 && bytes.is_multiple_of(ALIGNMENT), "a slab holds whole blocks, at least one");
-        let pages = Pages::zeroed(bytes);
+        let allocation = heap.and_then(|heap| heap.allocate(bytes));
+        let memory = allocation.map_or_else(|| SlabMemory::Own(Pages::zeroed(bytes)), SlabMemory::Arena);
         ledger.held_bytes.update(|held| held + bytes);
         ledger.uncut_bytes.update(|uncut| uncut + bytes);
         Self {
-            region: regions.add(pages.start(), bytes),
-            pages,
+            region: regions.add(memory.start(), bytes),
+            memory,
+            size: bytes,
+            predates_arenas: heap.is_none(),
             cut: Cell::new(0),
             regions: Rc::clone(regions),
             ledger: Rc::clone(ledger),
@@ -125,11 +150,11 @@ impl Slab {
     /// The next `bytes` bytes that nobody had yet; none when all are cut.
     pub(crate) fn cut(&self, bytes: usize) -> Option<NonNull<u8>> {
         let at = self.cut.get();
-        let end = at.checked_add(bytes).filter(|end| *end <= self.pages.size())?;
+        let end = at.checked_add(bytes).filter(|end| *end <= self.size)?;
         self.cut.set(end);
         self.ledger.uncut_bytes.update(|uncut| uncut - bytes);
         // SAFETY: `at` lies within the slab.
-        Some(unsafe { self.pages.start().add(at) })
+        Some(unsafe { self.memory.start().add(at) })
     }
 
     pub(crate) fn region(&self) -> Option<RegionId> {
@@ -142,7 +167,7 @@ impl Drop for Slab {
         if let Some(region) = self.region {
             self.regions.remove(region);
         }
-        self.ledger.held_bytes.update(|held| held - self.pages.size());
-        self.ledger.uncut_bytes.update(|uncut| uncut - (self.pages.size() - self.cut.get()));
+        self.ledger.held_bytes.update(|held| held - self.size);
+        self.ledger.uncut_bytes.update(|uncut| uncut - (self.size - self.cut.get()));
     }
 }
