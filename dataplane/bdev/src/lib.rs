@@ -25,6 +25,7 @@ pub mod load;
 mod metered;
 pub mod provider;
 mod request;
+mod swap_lock;
 mod units;
 mod vitals;
 

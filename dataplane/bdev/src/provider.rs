@@ -11,6 +11,7 @@ pub use crate::condition::Condition;
 pub use crate::device::{BlockDevice, Capabilities, Channel, DeviceInfo, DeviceState, EpochError, OpenError};
 use crate::error::IoError;
 pub use crate::request::{Completion, Operation, Rejected, Request};
+pub use crate::swap_lock::{LockHolder, Stripes, SwapLock};
 use crate::units::{BlockCount, Lba};
 
 /// Requests that a channel holds unless its provider has a reason for another bound.

@@ -5,14 +5,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use basalt_bdev::provider::{self, DEFAULT_QUEUE_DEPTH};
+use basalt_bdev::provider::{self, DEFAULT_QUEUE_DEPTH, LockHolder, Stripes};
 use basalt_bdev::{Channel, Completion, DeviceState, IoError, Operation, Rejected, Request};
 use basalt_dma::{Buffer, Payload};
 use basalt_reactor::{ByteOffset, Disk, DiskCompletion, DiskError, DiskOperation, DiskRequest, Handle};
 use slab::Slab;
 
 use crate::device::Below;
-use crate::swap_lock::{LockHolder, Stripes};
 
 /// Time until the next look at writes that a compare-and-write waits for, or at one that holds writes off.
 const LOOK_AGAIN: Duration = Duration::from_micros(20);

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use basalt_bdev::provider::{LockHolder, SwapLock};
 use basalt_bdev::{
     BlockCount, BlockDevice, BlockSize, Capabilities, Channel, DeviceInfo, DeviceState, OpenError,
 };
@@ -13,7 +14,6 @@ use uuid::Uuid;
 
 use crate::backing::Backing;
 use crate::channel::UringChannel;
-use crate::swap_lock::{LockHolder, SwapLock};
 
 /// Reason why a disk does not become a device.
 #[derive(Debug, thiserror::Error)]

@@ -7,7 +7,6 @@
 mod backing;
 mod channel;
 mod device;
-mod swap_lock;
 
 pub use backing::Backing;
 pub use device::{UringDevice, UringError, UringOptions};

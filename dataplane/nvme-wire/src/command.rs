@@ -60,7 +60,7 @@ pub enum Fuse {
 const FUSE_BITS: u8 = 0b11;
 const PSDT_BITS: u8 = 0b11 << 6;
 /// PSDT value "SGL, metadata pointer is an address": what every command over fabrics carries (Base figure 86).
-const PSDT_SGL: u8 = 0b01 << 6;
+pub(crate) const PSDT_SGL: u8 = 0b01 << 6;
 
 impl Sqe {
     /// A command with nothing but its opcode and identifier, addressed by SGL.
@@ -159,6 +159,7 @@ impl ReadWrite {
     ///
     /// # Panics
     /// If `block_count` is not within 1 to 65,536: the caller splits.
+    #[inline]
     pub fn emit(&self, sqe: &mut Sqe) {
         assert!((1..=65_536).contains(&self.block_count), "block count fits the 0's based field");
         sqe.set_first_block(self.first_block);

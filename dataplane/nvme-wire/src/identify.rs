@@ -294,8 +294,18 @@ pub const DLFEAT_ZEROES: u8 = 0b1001;
 impl IdentifyNamespace {
     /// Exponent of the formatted block size in bytes.
     pub fn block_shift(&self) -> u8 {
+        self.format()[2]
+    }
+
+    /// Bytes of metadata that each block is formatted with.
+    pub fn metadata_bytes(&self) -> u16 {
+        let [low, high, ..] = self.format();
+        u16::from_le_bytes([low, high])
+    }
+
+    fn format(&self) -> [u8; 4] {
         let format = usize::from(self.flbas & 0xf) | usize::from(self.flbas >> 5 & 3) << 4;
-        self.lbaf[format & 63].get().to_le_bytes()[2]
+        self.lbaf[format & 63].get().to_le_bytes()
     }
 }
 

@@ -20,6 +20,7 @@ pub mod feature;
 pub mod identify;
 pub mod log;
 pub mod opcode;
+pub mod pcie;
 pub mod pdu;
 pub mod register;
 pub mod reservation;

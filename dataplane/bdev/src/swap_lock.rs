@@ -12,14 +12,14 @@ const STRIPE_SHIFT: u32 = 20;
 
 /// Stripes that a request touches, a bit each.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Stripes(u16);
+pub struct Stripes(u16);
 
 impl Stripes {
     /// No stripe: for requests that change nothing.
-    pub(crate) const NONE: Self = Self(0);
+    pub const NONE: Self = Self(0);
 
     /// Stripes of a range of bytes.
-    pub(crate) fn of(offset: u64, length: u64) -> Self {
+    pub fn of(offset: u64, length: u64) -> Self {
         let (first, last) = (offset >> STRIPE_SHIFT, (offset + length.max(1) - 1) >> STRIPE_SHIFT);
         if last - first >= STRIPES as u64 - 1 {
             return Self(u16::MAX);
@@ -28,7 +28,12 @@ impl Stripes {
     }
 
     fn each(self) -> impl Iterator<Item = usize> {
-        (0..STRIPES).filter(move |stripe| self.0 >> stripe & 1 == 1)
+        let mut left = self.0;
+        std::iter::from_fn(move || {
+            let stripe = left.trailing_zeros() as usize;
+            left &= left.checked_sub(1)?;
+            Some(stripe)
+        })
     }
 }
 
@@ -39,7 +44,7 @@ struct Marks([AtomicU32; STRIPES]);
 
 /// Lock of one disk.
 #[derive(Debug, Default)]
-pub(crate) struct SwapLock {
+pub struct SwapLock {
     /// Stripes that are locked exclusively, though writes may still be on their way.
     exclusive: AtomicU16,
     channels: Mutex<Vec<Arc<Marks>>>,
@@ -53,7 +58,7 @@ impl SwapLock {
 
 /// Locks that one channel holds.
 #[derive(Debug)]
-pub(crate) struct LockHolder {
+pub struct LockHolder {
     lock: Arc<SwapLock>,
     marks: Arc<Marks>,
     /// Stripes that this channel has locked exclusively.
@@ -61,14 +66,15 @@ pub(crate) struct LockHolder {
 }
 
 impl LockHolder {
-    pub(crate) fn new(lock: Arc<SwapLock>) -> Self {
+    /// A holder without locks.
+    pub fn new(lock: Arc<SwapLock>) -> Self {
         let marks = Arc::<Marks>::default();
         lock.channels().push(Arc::clone(&marks));
         Self { lock, marks, exclusive: Stripes::NONE }
     }
 
     /// Lets a write begin; false if it has to wait for a compare-and-write.
-    pub(crate) fn try_lock_shared(&self, stripes: Stripes) -> bool {
+    pub fn try_lock_shared(&self, stripes: Stripes) -> bool {
         for stripe in stripes.each() {
             self.marks.0[stripe].fetch_add(1, Ordering::SeqCst);
         }
@@ -81,7 +87,7 @@ impl LockHolder {
     }
 
     /// Ends a write that had begun.
-    pub(crate) fn unlock_shared(&self, stripes: Stripes) {
+    pub fn unlock_shared(&self, stripes: Stripes) {
         for stripe in stripes.each() {
             self.marks.0[stripe].fetch_sub(1, Ordering::Release);
         }
@@ -89,7 +95,7 @@ impl LockHolder {
 
     /// Keeps new writes out of these stripes; false while another compare-and-write does. Earlier writes may still be on their way, see
     /// [`Self::is_drained`].
-    pub(crate) fn try_lock_exclusive(&mut self, stripes: Stripes) -> bool {
+    pub fn try_lock_exclusive(&mut self, stripes: Stripes) -> bool {
         let lock = |locked: u16| (locked & stripes.0 == 0).then_some(locked | stripes.0);
         let done = self.lock.exclusive.fetch_update(Ordering::SeqCst, Ordering::SeqCst, lock).is_ok();
         if done {
@@ -99,7 +105,7 @@ impl LockHolder {
     }
 
     /// True if no write is left in the stripes that this channel has locked exclusively.
-    pub(crate) fn is_drained(&self) -> bool {
+    pub fn is_drained(&self) -> bool {
         let channels = self.lock.channels();
         channels
             .iter()
@@ -107,7 +113,7 @@ impl LockHolder {
     }
 
     /// Lets writes in again.
-    pub(crate) fn unlock_exclusive(&mut self) {
+    pub fn unlock_exclusive(&mut self) {
         self.lock.exclusive.fetch_and(!self.exclusive.0, Ordering::SeqCst);
         self.exclusive = Stripes::NONE;
     }
