@@ -82,17 +82,19 @@ impl Load {
         assert!(options.working_set <= device.info().blocks(), "the working set exceeds the device");
         let request_bytes = device.info().block_size().bytes_of(options.blocks);
         let mut random = SeededRandom::new(options.seed);
+        // First the channel: a device may have the pool use memory that it can reach.
+        let channel = device.open(handle)?;
         let owns = options.own_memory || options.read_percent < 100;
         let slot = |_| {
             let len = if owns { usize::try_from(request_bytes).unwrap_or(0) } else { 0 };
-            let mut buffer = Buffer::zeroed(len);
+            let mut buffer = handle.buffers().take_or_allocate(len);
             random.fill(&mut buffer);
             Slot { began: Instant::ORIGIN, buffer }
         };
         let slots: Vec<Slot> = (0..options.depth).map(slot).collect();
         Ok(Self {
             handle: handle.clone(),
-            channel: device.open(handle)?,
+            channel,
             random,
             positions,
             next: 0,
