@@ -13,10 +13,10 @@ use crate::subject::{Figures, LOAD_CORE, TARGET_CORE, Work};
 
 /// Most bytes of one read or write.
 const BATCH: usize = 256 << 10;
-const COMMON_HEADER: usize = 8;
-const SQE: usize = 64;
+pub(crate) const COMMON_HEADER: usize = 8;
+pub(crate) const SQE: usize = 64;
 /// Bytes of the header of data and response PDUs.
-const HEADER: usize = 24;
+pub(crate) const HEADER: usize = 24;
 
 /// Messages with the sizes and numbers of one kind of work.
 #[derive(Debug)]
@@ -126,9 +126,7 @@ impl Exchange {
 impl End {
     fn new(stream: TcpStream, takes: usize, gives: usize) -> io::Result<Self> {
         stream.set_nonblocking(true)?;
-        stream.set_nodelay(true)?;
-        // Reactors choose the same between two ends on one machine.
-        rustix::net::sockopt::set_tcp_congestion(&stream, "reno")?;
+        tune(&stream)?;
         Ok(Self { stream, takes, gives, partial: 0, owed: 0 })
     }
 
@@ -146,6 +144,12 @@ impl End {
         }
         Ok((came as u64, received + sent > 0))
     }
+}
+
+/// Sets the options that reactors choose between two ends on one machine.
+pub(crate) fn tune(stream: &TcpStream) -> io::Result<()> {
+    stream.set_nodelay(true)?;
+    Ok(rustix::net::sockopt::set_tcp_congestion(stream, "reno")?)
 }
 
 /// Takes "would block" for no bytes. So is the end of a connection, which the other end reports.

@@ -43,12 +43,12 @@ impl Ratio {
 }
 
 /// Measures two sides in alternating order. `measure` gets the numbers of pair and side.
-pub(crate) fn in_pairs(
+pub(crate) fn in_pairs<T: Copy + Default>(
     pairs: u32,
-    mut measure: impl FnMut(u32, usize) -> anyhow::Result<f64>,
-) -> anyhow::Result<Vec<(f64, f64)>> {
+    mut measure: impl FnMut(u32, usize) -> anyhow::Result<T>,
+) -> anyhow::Result<Vec<(T, T)>> {
     let pair = |pair: u32| {
-        let mut values = [0.0; 2];
+        let mut values = [T::default(); 2];
         for side in if pair.is_multiple_of(2) { [0, 1] } else { [1, 0] } {
             values[side] = measure(pair, side)?;
         }

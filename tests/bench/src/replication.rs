@@ -1,18 +1,20 @@
 //! `basalt-bench replication`: cost of replicas, rebuilds and failovers.
 
 mod node;
+mod relay;
 mod volume;
 
 use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use basalt_nvmf_tcp::host::{Load, Work};
 
 use crate::lines::{Line, Part};
 use crate::local::output;
 use crate::ratio::{in_pairs, median};
+use relay::{Cost, Relay};
 use volume::Volume;
 
 /// Effort for each line.
@@ -33,6 +35,10 @@ pub(crate) const PARTS: &[Part<Effort>] = &[
     Part { name: "rebuild-throttled", measure: throttled_rebuild },
 ];
 
+/// Size of a volume: far more than the caches hold.
+const BYTES: u64 = 256 << 20;
+/// Size of the volume whose rebuild is throttled.
+const SMALL_BYTES: u64 = 2 * THROTTLE;
 /// Time that a slow device takes for a request.
 const DEVICE_DELAY: Duration = Duration::from_micros(100);
 /// Bytes per second of the throttled rebuild.
@@ -81,18 +87,43 @@ fn failovers(effort: &Effort) -> Result<Vec<Line>> {
     kinds.into_iter().map(line).collect()
 }
 
+/// Two readings: all that runs on this machine, and the storage nodes alone. Each names the same ratio of a bare relay.
 fn write_cpu(effort: &Effort) -> Result<Vec<Line>> {
-    let volumes = [Volume::filled(3, None)?, Volume::filled(1, None)?];
+    const DEPTH: u16 = 32;
+    let volumes = [Volume::filled(3, BYTES, None)?, Volume::filled(1, BYTES, None)?];
+    let bytes = usize::try_from(BYTES)?;
+    let relays = [Relay::new(3, bytes)?, Relay::new(1, bytes)?];
     let pairs = in_pairs(effort.pairs, |_, side| {
-        let before = volumes[side].cpu_time()?;
-        let commands = volumes[side].run(&effort.writes(32))?.commands;
-        Ok((volumes[side].cpu_time()? - before).as_nanos() as f64 / commands as f64)
+        let (nodes, all) = (volumes[side].cpu_time()?, process_time()?);
+        let writes = volumes[side].run(&effort.writes(DEPTH))?.commands;
+        let cost = Cost::per_write(volumes[side].cpu_time()? - nodes, process_time()? - all, writes);
+        Ok([cost, relays[side].run(DEPTH.into(), effort.duration)?])
     })?;
-    Ok(vec![Line::of_costs("write-cpu: ns per 4 KiB at depth 32, 3 replicas to 1", 3.5, &pairs)?])
+    let line = |name, of: fn(Cost) -> f64| -> Result<Line> {
+        let [ours, bare] = [0, 1].map(|nth| {
+            let pairs: Vec<_> = pairs.iter().map(|(three, one)| (of(three[nth]), of(one[nth]))).collect();
+            Line::of_costs(name, 3.5, &pairs)
+        });
+        let (ours, bare) = (ours?, bare?);
+        Ok(Line { detail: format!("{}; bare relay {:.2} {}", ours.detail, bare.value, bare.detail), ..ours })
+    };
+    Ok(vec![
+        line("write-cpu: ns of host and nodes, 4 KiB, depth 32, 3 replicas to 1", |cost| cost.all)?,
+        line("write-cpu: ns of the nodes alone", |cost| cost.nodes)?,
+    ])
+}
+
+/// CPU time of all threads, those that have ended too: fields 14 and 15 of proc_pid_stat(5).
+fn process_time() -> Result<Duration> {
+    let stat = std::fs::read_to_string("/proc/self/stat")?;
+    let fields = stat.rsplit_once(')').context("no name in /proc/self/stat")?.1.split_whitespace();
+    let ticks = fields.skip(11).take(2).map(str::parse::<u64>).sum::<Result<u64, _>>()?;
+    Ok(Duration::from_secs(ticks) / u32::try_from(rustix::param::clock_ticks_per_second())?)
 }
 
 fn write_latency(effort: &Effort) -> Result<Vec<Line>> {
-    let volumes = [Volume::filled(3, Some(DEVICE_DELAY))?, Volume::filled(1, Some(DEVICE_DELAY))?];
+    let volumes =
+        [Volume::filled(3, BYTES, Some(DEVICE_DELAY))?, Volume::filled(1, BYTES, Some(DEVICE_DELAY))?];
     let pairs = in_pairs(effort.pairs, |_, side| {
         Ok(volumes[side].run(&effort.writes(1))?.latency.mean().as_micros() as f64)
     })?;
@@ -103,39 +134,52 @@ fn write_latency(effort: &Effort) -> Result<Vec<Line>> {
     )?])
 }
 
+/// Two readings of a raw copy: with the digests that a rebuild has, and without.
 fn full_rebuild(effort: &Effort) -> Result<Vec<Line>> {
-    let (mut volume, plain) = (Volume::filled(2, None)?, Volume::filled(1, None)?);
+    let (mut volume, plain) = (Volume::filled(2, BYTES, None)?, Volume::filled(1, BYTES, None)?);
+    let speed = |bytes: u64, took: Duration| (bytes >> 20) as f64 / took.as_secs_f64();
     let pairs = in_pairs(effort.pairs, |_, side| {
-        let (bytes, took) = if side == 0 {
-            volume.replace_last()?;
-            let started = Instant::now();
-            volume.rebuild(None)?;
-            volume.await_rebuilt()?;
-            (Volume::BYTES, started.elapsed())
-        } else {
+        if side == 1 {
             // Without a pattern, which would cost the host more than a copy does.
-            let report = plain.run_with_digests(&Load { bytes: 128 << 10, ..effort.writes(8) })?;
-            (report.bytes, report.elapsed)
-        };
-        Ok((bytes >> 20) as f64 / took.as_secs_f64())
+            let load = Load { bytes: 128 << 10, ..effort.writes(8) };
+            let reports = [plain.run_with_digests(&load)?, plain.run(&load)?];
+            return Ok(reports.map(|report| speed(report.bytes, report.elapsed)));
+        }
+        volume.replace_last()?;
+        let started = Instant::now();
+        volume.rebuild(None)?;
+        volume.await_rebuilt()?;
+        Ok([speed(BYTES, started.elapsed()); 2])
     })?;
-    Ok(vec![Line::of_pairs("rebuild-full: MiB/s to those of our host with digests", 0.6, &pairs)?])
+    let line = |name, nth: usize| {
+        Line::of_pairs(name, 0.6, &pairs.iter().map(|(ours, raw)| (ours[nth], raw[nth])).collect::<Vec<_>>())
+    };
+    Ok(vec![
+        line("rebuild-full: MiB/s to those of our host with digests", 0)?,
+        line("rebuild-full: MiB/s to those of our host without digests", 1)?,
+    ])
 }
 
+/// The load lasts for a whole rebuild: its writes meet checkpoints, and both the copied and the uncopied part.
 fn throttled_rebuild(effort: &Effort) -> Result<Vec<Line>> {
-    let mut volume = Volume::filled(3, Some(DEVICE_DELAY))?;
+    let mut volume = Volume::filled(3, SMALL_BYTES, Some(DEVICE_DELAY))?;
+    let mut speeds = Vec::new();
+    let duration = Duration::from_secs(SMALL_BYTES / THROTTLE);
+    let load = Load { work: Work::Random { read_percent: 0, duration }, ..effort.writes(4) };
     let pairs = in_pairs(effort.pairs, |_, side| {
         if side == 0 {
             volume.replace_last()?;
             volume.rebuild(Some(THROTTLE))?;
         }
-        let latency = volume.run(&effort.writes(4))?.latency;
+        let started = Instant::now();
+        let latency = volume.run(&load)?.latency;
         if side == 0 {
-            ensure!(volume.request()?.is_none(), "the rebuild ended before the load; lower --seconds");
-            volume.rebuild(None)?;
             volume.await_rebuilt()?;
+            speeds.push((SMALL_BYTES >> 20) as f64 / started.elapsed().as_secs_f64());
         }
         Ok(latency.quantile(990).as_micros() as f64)
     })?;
-    Ok(vec![Line::of_costs("rebuild-throttled: p99 of writes in us, at 32 MiB/s to without", 1.5, &pairs)?])
+    let line = Line::of_costs("rebuild-throttled: p99 of writes in us, at 32 MiB/s to without", 1.5, &pairs)?;
+    let speed = median(&speeds).context("no rebuild")?;
+    Ok(vec![Line { detail: format!("{}; rebuilt {speed:.1} MiB/s", line.detail), ..line }])
 }

@@ -21,7 +21,7 @@ pub(super) const GIB: u64 = 1 << 30;
 const LOOK_TURNS: u32 = 16;
 
 /// Reactor on this thread, with pools and loads.
-pub(super) struct Rig {
+pub(crate) struct Rig {
     reactor: Reactor,
     pub(super) handle: Handle,
 }
@@ -35,7 +35,7 @@ pub(super) enum End {
 
 /// Result of a load.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Run {
+pub(crate) struct Run {
     /// Requests per second.
     pub(super) per_second: f64,
     /// Requests per second of this thread's processor time.
@@ -43,7 +43,7 @@ pub(super) struct Run {
 }
 
 impl Rig {
-    pub(super) fn new() -> Result<Self> {
+    pub(crate) fn new() -> Result<Self> {
         let options = ReactorOptions { buffer_bytes: 256 << 20, ..ReactorOptions::default() };
         let reactor = Reactor::new(Box::new(RealDriver::new()?), &options);
         let handle = reactor.handle();
@@ -96,7 +96,7 @@ impl Rig {
     }
 
     /// Writes all of a device, one megabyte after the other.
-    pub(super) fn fill(&mut self, device: &dyn BlockDevice) -> Result<Run> {
+    pub(crate) fn fill(&mut self, device: &dyn BlockDevice) -> Result<Run> {
         let requests = device.info().bytes() / MIB;
         self.load(device, sequential(device, 16), End::Requests(requests))
     }

@@ -1,6 +1,7 @@
 //! Storage node on a thread: the production agent and target on one reactor, over a RAM disk.
 
 use std::cell::RefCell;
+use std::num::NonZeroU64;
 use std::rc::Rc;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
@@ -28,6 +29,8 @@ impl Node {
             ReactorOptions { polling: Polling::Adaptive { spin: Duration::ZERO }, ..Default::default() };
         let node = Self(basalt_reactor::start("node", None, options, |_| {})?);
         node.call(async move |handle| {
+            // With the default slack of 50 us, a device of 100 us would take half as long again.
+            rustix::thread::set_current_timer_slack(Some(NonZeroU64::MIN))?;
             let (target, machine) = (Target::new(TargetOptions::default()), Rc::new(Machine(disk)));
             let tcp = TcpTarget::start(&handle, Arc::clone(&target), TcpTargetOptions::default());
             let ports = Ports {

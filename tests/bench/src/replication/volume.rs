@@ -1,4 +1,4 @@
-//! Thick volume with a node for each replica. This file gives the orders of the control plane; the first node is the target.
+//! Thin volume with a node for each replica. This file gives the orders of the control plane; the first node is the target.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use basalt_bdev::{BlockDevice, BlockSize};
 use basalt_desired::{
     AllowedHosts, AttachedHosts, Content, DesiredDisk, DesiredNode, DesiredPool, DesiredReplica,
     DesiredReplication, DesiredVolume, EXTENT_BYTES_DEFAULT, Listener, MirrorPhase, MirrorReport, NodeReport,
-    Provision, ReplicaRole, SetRequest, Transport, VolumeHealth,
+    Provision, ReplicaRole, Transport, VolumeHealth,
 };
 use basalt_device_mem::{DelayDevice, Delays, RamDevice};
 use basalt_ids::{ClusterId, Epoch, Generation, PoolLayout, ReplicaId, Revision, SetVersion, VolumeId};
@@ -22,8 +22,11 @@ use basalt_reactor::Polling;
 use uuid::Uuid;
 
 use super::node::Node;
+use crate::pool::rig::Rig;
 
 const NQN: &str = "nqn.2026-01.storage.basalt:bench-replication";
+/// Bytes of a disk beyond its replica.
+const POOL_SPARE_BYTES: u64 = 128 << 20;
 
 pub(super) struct Volume {
     nodes: Vec<Node>,
@@ -34,17 +37,15 @@ pub(super) struct Volume {
 }
 
 impl Volume {
-    pub(super) const BYTES: u64 = 256 << 20;
-
     /// Serves a volume and writes all of it. `delay` is the time that its disks take for a request.
-    pub(super) fn filled(replicas: u8, delay: Option<Duration>) -> Result<Self> {
+    pub(super) fn filled(replicas: u8, bytes: u64, delay: Option<Duration>) -> Result<Self> {
         let order = DesiredReplication {
             local: ReplicaId(1),
             target: None,
             set_version: SetVersion(1),
             replicas: Vec::new(),
             block_size: Some(512),
-            served_size: Self::BYTES,
+            served_size: bytes,
             key: [1; 16],
             rebuild_bandwidth: None,
             snapshots_to_take: Vec::new(),
@@ -102,11 +103,6 @@ impl Volume {
         self.commit(ReplicaRole::InSync)
     }
 
-    /// Set change that the mirror waits for.
-    pub(super) fn request(&self) -> Result<Option<SetRequest>> {
-        Ok(mirror(&self.nodes[0].report()?).and_then(|mirror| mirror.request))
-    }
-
     fn load(&self, load: &Load, digests: Digests) -> Result<LoadReport> {
         let host = HostOptions::new(Nqn::new(NQN)?, Nqn::new(&format!("{NQN}-host"))?, HostId([2; 16]));
         let options = TcpHostOptions { address: self.order.replicas[0].addresses[0], host, digests };
@@ -133,8 +129,14 @@ impl Volume {
     }
 
     fn add(&mut self, id: ReplicaId, role: ReplicaRole) -> Result<()> {
-        let mut disk: Arc<dyn BlockDevice> =
-            Arc::new(RamDevice::new("ram", Uuid::nil(), BlockSize::B512, 2 * Self::BYTES)?);
+        let mut disk: Arc<dyn BlockDevice> = Arc::new(RamDevice::new(
+            "ram",
+            Uuid::nil(),
+            BlockSize::B512,
+            self.order.served_size + POOL_SPARE_BYTES,
+        )?);
+        // Fresh memory stalls its first writer for milliseconds per huge page, which no disk does.
+        Rig::new()?.fill(&*disk)?;
         if let Some(delay) = self.delay {
             disk = Arc::new(DelayDevice::new(disk, Delays { read: delay, write: delay, flush: delay }));
         }
@@ -161,7 +163,7 @@ impl Volume {
             let order = DesiredReplication { local: replica.id, ..self.order.clone() };
             node.apply(node_order(
                 self.revision,
-                vec![volume_order((self.nodes.len() > 1).then_some(order))],
+                vec![volume_order(order.served_size, (self.nodes.len() > 1).then_some(order))],
             ))?;
         }
         Ok(())
@@ -210,7 +212,7 @@ fn node_order(index: u64, volumes: Vec<DesiredVolume>) -> DesiredNode {
     }
 }
 
-fn volume_order(replication: Option<DesiredReplication>) -> DesiredVolume {
+fn volume_order(size: u64, replication: Option<DesiredReplication>) -> DesiredVolume {
     let id = VolumeId::from_random(1);
     DesiredVolume {
         id,
@@ -218,8 +220,8 @@ fn volume_order(replication: Option<DesiredReplication>) -> DesiredVolume {
         epoch: Epoch { incarnation: 1, counter: 1 },
         name: "measured".to_owned(),
         pool: "pool".to_owned(),
-        size: Volume::BYTES,
-        thin: false,
+        size,
+        thin: true,
         read_only: false,
         content: Content::Blank,
         provision: Provision::Create,
