@@ -46,7 +46,8 @@ const PREFETCH_BYTES: usize = 4096;
 const CACHE_LINE_BYTES: usize = 64;
 
 /// Asks the processor to have a range in its cache soon. Only a hint: the range need not be readable.
-pub(crate) fn prefetch(start: NonNull<u8>, len: usize) {
+#[inline]
+pub fn prefetch(start: NonNull<u8>, len: usize) {
     #[cfg(target_arch = "x86_64")]
     for line in (0..len).step_by(CACHE_LINE_BYTES) {
         let at = start.as_ptr().wrapping_add(line);

@@ -24,7 +24,7 @@ mod slab;
 pub use arena::{Arena, HUGE_PAGE_BYTES};
 pub use buffer::Buffer;
 pub use buffer_quota::{BufferBudget, BufferQuota, PeerUsage};
-pub use lent::{Lender, Lent};
+pub use lent::{Lender, Lent, prefetch};
 pub use memory_map::MemoryMap;
 pub use payload::Payload;
 pub use pool::{BufferPool, MAX_CLASS_BYTES, MIN_CLASS_BYTES, PoolStats, pool_bytes};

@@ -2,7 +2,9 @@ use std::fmt;
 use std::fs::{File, Metadata};
 use std::io::IoSliceMut;
 use std::net::{SocketAddr, TcpListener};
+use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
+use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
@@ -432,6 +434,15 @@ pub trait Driver {
     /// Appends the sockets to which something happened since the last call, each at least once: data or room came, the peer
     /// ended, a connection was made or failed.
     fn take_ready(&mut self, ready: &mut Vec<SocketId>);
+
+    /// Reports a foreign descriptor by [`Driver::take_ready`] whenever it becomes readable, until [`Driver::close`].
+    ///
+    /// # Errors
+    /// The cause.
+    fn watch_descriptor(&mut self, fd: Rc<OwnedFd>) -> Result<SocketId, SocketError> {
+        drop(fd);
+        Err(SocketError::Unsupported)
+    }
 
     /// Claims a disk for this process, making the file if the options say so.
     ///

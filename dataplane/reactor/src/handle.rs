@@ -1,10 +1,12 @@
+use std::any::Any;
 use std::cell::{Cell, RefCell, RefMut};
 use std::fmt;
 use std::future::{Future, poll_fn};
 use std::net::SocketAddr;
+use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::pin::{Pin, pin};
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
@@ -13,6 +15,7 @@ use std::time::Duration;
 use basalt_clock::{Clock, Instant, Random};
 use basalt_dma::BufferPool;
 
+use crate::descriptor::Descriptor;
 use crate::disk::{Disk, DiskQueues};
 use crate::driver::{DiskError, DiskLock, DiskOptions, Driver, Progress, SharedListener, SocketError};
 use crate::executor::{Task, Tasks};
@@ -49,6 +52,9 @@ struct PollerSlot {
 pub(crate) struct Local {
     pub(crate) driver: RefCell<Box<dyn Driver>>,
     pub(crate) now: Cell<Instant>,
+    /// End of the looking for work: an idle turn that begins later is followed by a sleep.
+    pub(crate) spin_until: Cell<Instant>,
+    pub(crate) singletons: RefCell<Vec<Weak<dyn Any>>>,
     pub(crate) pollers: RefCell<Pollers>,
     pub(crate) tasks: RefCell<Tasks>,
     pub(crate) timers: RefCell<Timers>,
@@ -156,6 +162,37 @@ impl Handle {
         });
         pollers.slots[index] = slot;
         PollerId { index, generation }
+    }
+
+    /// True if the reactor sleeps after this turn, unless something is busy in it. A poller of shared memory then enables its notification
+    /// and looks once more. Never true with [`crate::Polling::Busy`]; always true outside of [`crate::Reactor::run`].
+    #[must_use]
+    #[inline]
+    pub fn about_to_sleep(&self) -> bool {
+        self.local.now.get() >= self.local.spin_until.get()
+    }
+
+    /// Wakes the reactor whenever `fd` becomes readable.
+    ///
+    /// # Errors
+    /// The cause; [`SocketError::Unsupported`] in a simulation.
+    pub fn watch_descriptor(&self, fd: OwnedFd) -> Result<Descriptor, SocketError> {
+        let fd = Rc::new(fd);
+        let id = self.driver().watch_descriptor(Rc::clone(&fd))?;
+        Ok(Descriptor { handle: self.clone(), id, fd })
+    }
+
+    /// This reactor's one value of type `T`. `make` is called if nobody holds one.
+    pub fn singleton<T: 'static>(&self, make: impl FnOnce() -> Rc<T>) -> Rc<T> {
+        let singletons = &self.local.singletons;
+        let found = singletons.borrow().iter().find_map(|held| held.upgrade()?.downcast().ok());
+        found.unwrap_or_else(|| {
+            let made = make();
+            let held: Weak<T> = Rc::downgrade(&made);
+            singletons.borrow_mut().retain(|held| held.strong_count() > 0);
+            singletons.borrow_mut().push(held);
+            made
+        })
     }
 
     /// Drops a poller; it may be the one that runs. Does nothing if it was removed already.

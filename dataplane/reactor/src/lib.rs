@@ -6,6 +6,7 @@
 //! protocols. Begin reading at [`Reactor::turn`].
 #![allow(unsafe_code, reason = "system calls, rings and descriptors are this crate's job")]
 
+mod descriptor;
 mod disk;
 mod driver;
 mod executor;
@@ -20,6 +21,7 @@ mod thread;
 mod timer;
 mod watch;
 
+pub use descriptor::Descriptor;
 pub use disk::Disk;
 pub use driver::{
     ByteOffset, DiskCompletion, DiskError, DiskId, DiskInfo, DiskKind, DiskLock, DiskOperation, DiskOptions,

@@ -83,6 +83,8 @@ impl Reactor {
         let local = Local {
             driver: RefCell::new(driver),
             now: Cell::new(now),
+            spin_until: Cell::new(Instant::ORIGIN),
+            singletons: RefCell::default(),
             pollers: RefCell::new(Pollers::default()),
             tasks: RefCell::new(Tasks::default()),
             timers: RefCell::new(Timers::default()),
@@ -150,6 +152,10 @@ impl Reactor {
         let mut last: Option<(Instant, bool)> = None;
         let mut spin = Duration::ZERO;
         while !local.shared.stop.load(Ordering::Relaxed) {
+            local.spin_until.set(match self.polling {
+                Polling::Adaptive { .. } => self.last_busy + spin,
+                Polling::Busy => Instant::FAR_FUTURE,
+            });
             let turn = self.turn();
             let began = local.now.get();
             if let Some((earlier, busy)) = last {
@@ -160,7 +166,7 @@ impl Reactor {
             if busy {
                 self.last_busy = began;
             } else if let Polling::Adaptive { spin: limit } = self.polling
-                && began - self.last_busy >= spin
+                && began >= local.spin_until.get()
                 && local.shared.may_sleep()
             {
                 stats.holds(local.pollers.borrow().live(), local.tasks.borrow().len());
@@ -177,6 +183,7 @@ impl Reactor {
                 stats.holds(local.pollers.borrow().live(), local.tasks.borrow().len());
             }
         }
+        local.spin_until.set(Instant::ORIGIN);
         local.shared.stop.store(false, Ordering::Relaxed);
     }
 

@@ -1,6 +1,6 @@
 use std::collections::VecDeque;
 use std::fmt;
-use std::sync::atomic::{AtomicBool, Ordering, fence};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering, fence};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::{self, ThreadId};
 
@@ -32,6 +32,8 @@ pub(crate) struct Shared {
     pub(crate) ring: ArrayQueue<Message>,
     /// Tasks that were woken, in the order in which they were. The lock is uncontended but for wakes from other threads.
     ready: Mutex<VecDeque<TaskId>>,
+    /// Length of `ready`, so that a turn without tasks takes no lock.
+    ready_len: AtomicUsize,
     /// True while the reactor sleeps or is about to: whoever brings work must wake it.
     sleeping: AtomicBool,
     waker: Arc<dyn Wake>,
@@ -47,6 +49,7 @@ impl Shared {
         Self {
             ring: ArrayQueue::new(capacity.max(1)),
             ready: Mutex::default(),
+            ready_len: AtomicUsize::new(0),
             sleeping: AtomicBool::new(false),
             waker,
             stop: AtomicBool::new(false),
@@ -89,18 +92,24 @@ impl Shared {
     }
 
     pub(crate) fn make_ready(&self, task: TaskId) {
-        self.ready().push_back(task);
+        let mut ready = self.ready();
+        ready.push_back(task);
+        self.ready_len.store(ready.len(), Ordering::Relaxed);
+        drop(ready);
         if thread::current().id() != self.home {
             self.wake();
         }
     }
 
     pub(crate) fn take_ready(&self) -> Option<TaskId> {
-        self.ready().pop_front()
+        let mut ready = self.ready();
+        let task = ready.pop_front();
+        self.ready_len.store(ready.len(), Ordering::Relaxed);
+        task
     }
 
     pub(crate) fn ready_len(&self) -> usize {
-        self.ready().len()
+        self.ready_len.load(Ordering::Relaxed)
     }
 
     fn ready(&self) -> std::sync::MutexGuard<'_, VecDeque<TaskId>> {

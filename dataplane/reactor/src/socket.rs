@@ -113,11 +113,7 @@ impl Socket {
 
     /// Wakes a task whenever something happens to this socket, as [`Socket::watch`] does for a poller. `None` ends the watch.
     pub fn wake_on_ready(&self, waker: Option<Waker>) {
-        let mut watches = self.handle.local().watches.borrow_mut();
-        match waker {
-            Some(waker) => watches.set_waker(self.id, waker),
-            None => watches.clear(self.id),
-        }
+        self.handle.local().watches.borrow_mut().set_waker(self.id, waker);
     }
 
     /// Tells the peer that nothing more will be sent.

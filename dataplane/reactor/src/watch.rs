@@ -84,8 +84,11 @@ impl Watches {
         self.0.insert(socket, watch);
     }
 
-    pub(crate) fn set_waker(&mut self, socket: SocketId, waker: Waker) {
-        self.0.insert(socket, Watch::Task(waker));
+    pub(crate) fn set_waker(&mut self, socket: SocketId, waker: Option<Waker>) {
+        match waker {
+            Some(waker) => self.0.insert(socket, Watch::Task(waker)),
+            None => self.0.remove(&socket),
+        };
     }
 
     pub(crate) fn clear(&mut self, socket: SocketId) {

@@ -328,3 +328,36 @@ fn a_full_ring_refuses_messages() {
     reactor.turn();
     assert_eq!(*ran.borrow(), [1]);
 }
+
+#[test]
+fn a_foreign_descriptor_ends_an_announced_sleep() {
+    let mut reactor = Reactor::new(Box::new(RealDriver::new().unwrap()), &ReactorOptions::default());
+    let (handle, list) = (reactor.handle(), ReadyList::new());
+    let (reader, mut writer) = std::io::pipe().unwrap();
+    let descriptor = handle.watch_descriptor(reader.into()).unwrap();
+    descriptor.watch(&list, 7);
+    let mut tokens = Vec::new();
+    list.take(&mut tokens);
+    let ready = list.clone();
+    reactor.handle().add_poller(move || {
+        if !ready.is_empty() {
+            handle.stop();
+        } else if handle.about_to_sleep() {
+            std::io::Write::write_all(&mut writer, b"!").unwrap();
+        }
+        Progress::Idle
+    });
+    reactor.run();
+    list.take(&mut tokens);
+    assert_eq!(tokens, [7, 7]);
+}
+
+#[test]
+fn a_singleton_lives_while_it_is_held() {
+    let reactor = Reactor::new(Box::new(RealDriver::new().unwrap()), &ReactorOptions::default());
+    let number = |value: u8| reactor.handle().singleton(|| Rc::new(value));
+    let first = number(1);
+    assert_eq!((*number(2), *reactor.handle().singleton(|| Rc::new('x'))), (1, 'x'));
+    drop(first);
+    assert_eq!(*number(3), 3);
+}

@@ -10,8 +10,6 @@ use crate::driver::Wake;
 pub(super) const WAKE: u64 = u64::MAX;
 /// Token of the io_uring descriptor.
 pub(super) const URING: u64 = u64::MAX - 1;
-/// Token of descriptors that a poller reads by itself.
-pub(super) const FOREIGN: u64 = u64::MAX - 2;
 
 /// Events that one call takes; what is left comes with the next.
 const BATCH: usize = 64;
@@ -54,11 +52,25 @@ impl Epoll {
         } else {
             libc::EPOLLIN
         };
+        self.control(libc::EPOLL_CTL_ADD, source, token, flags)
+    }
+
+    /// Watches for the edges of reading alone. Each read of an eventfd is an edge of writing.
+    pub(super) fn add_reader(&self, source: &impl AsRawFd, token: u64) -> io::Result<()> {
+        self.control(libc::EPOLL_CTL_ADD, source, token, libc::EPOLLIN | libc::EPOLLET)
+    }
+
+    /// Ends a watch. Closing does not, while another descriptor or process has the file open (epoll(7)).
+    pub(super) fn remove(&self, source: &impl AsRawFd) {
+        let removed = self.control(libc::EPOLL_CTL_DEL, source, 0, 0);
+        debug_assert!(removed.is_ok(), "only a watched descriptor is removed");
+    }
+
+    fn control(&self, operation: i32, source: &impl AsRawFd, token: u64, flags: i32) -> io::Result<()> {
         let mut event = libc::epoll_event { events: flags.cast_unsigned(), u64: token };
         // SAFETY: both descriptors are open and `event` outlives the call.
-        let result = unsafe {
-            libc::epoll_ctl(self.fd.as_raw_fd(), libc::EPOLL_CTL_ADD, source.as_raw_fd(), &raw mut event)
-        };
+        let result =
+            unsafe { libc::epoll_ctl(self.fd.as_raw_fd(), operation, source.as_raw_fd(), &raw mut event) };
         if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
     }
 

@@ -15,8 +15,9 @@ mod uring;
 use std::io::{self, IoSliceMut};
 use std::marker::PhantomData;
 use std::net::SocketAddr;
-use std::os::fd::AsRawFd;
+use std::os::fd::OwnedFd;
 use std::path::Path;
+use std::rc::Rc;
 use std::sync::Arc;
 
 use basalt_clock::{Instant, Random, SeededRandom};
@@ -86,14 +87,6 @@ impl RealDriver {
         self.disks.engine_name()
     }
 
-    /// Wakes the reactor whenever `source` becomes ready, until it is closed. The watch is edge-triggered: a poller reads until nothing is left.
-    ///
-    /// # Errors
-    /// If epoll refuses the descriptor.
-    pub fn wake_on(&self, source: &impl AsRawFd) -> io::Result<()> {
-        self.epoll.add(source, epoll::FOREIGN, true)
-    }
-
     /// Takes readiness events, waiting for the first one until `deadline` if there is one to wait for.
     fn take_events(&mut self, wait: epoll::Wait) -> Progress {
         let mut progress = Progress::Idle;
@@ -103,7 +96,7 @@ impl RealDriver {
             match token {
                 epoll::WAKE => wake.clear(),
                 // The next poll collects what is there.
-                epoll::URING | epoll::FOREIGN => {}
+                epoll::URING => {}
                 _ => sockets.ready(token, readiness),
             }
         });
@@ -153,6 +146,10 @@ impl Driver for RealDriver {
 
     fn take_ready(&mut self, ready: &mut Vec<SocketId>) {
         self.sockets.take_ready(ready);
+    }
+
+    fn watch_descriptor(&mut self, fd: Rc<OwnedFd>) -> Result<SocketId, SocketError> {
+        self.sockets.watch_descriptor(fd, &self.epoll)
     }
 
     fn lock_disk(&mut self, path: &Path, options: &DiskOptions) -> Result<DiskLock, DiskError> {
@@ -220,7 +217,7 @@ impl Driver for RealDriver {
     }
 
     fn close(&mut self, socket: SocketId) {
-        self.sockets.close(socket);
+        self.sockets.close(socket, &self.epoll);
     }
 
     fn local_address(&self, socket: SocketId) -> Result<SocketAddr, SocketError> {

@@ -1,6 +1,7 @@
 use std::io::{self, IoSliceMut, Read};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::os::fd::{AsRawFd, OwnedFd};
+use std::rc::Rc;
 
 use basalt_dma::Segment;
 use slab::Slab;
@@ -14,6 +15,8 @@ const HOT_TURNS: u64 = 256;
 const HOT_SOCKETS_MAX: usize = 4;
 /// While few sockets are hot, readiness events are taken only in every so manieth turn.
 const EVENT_PERIOD: u64 = 8;
+/// The same period while there are only foreign descriptors: their data paths poll memory.
+const FOREIGN_EVENT_PERIOD: u64 = 64;
 /// A receive of this much is bulk: its socket is not asked before more is there, as asking takes the lock that the sender of the rest wants.
 const BULK_BYTES: usize = 32 << 10;
 /// Congestion control within one machine: of what every kernel has, the one that does least.
@@ -43,6 +46,8 @@ pub(super) struct Sockets {
     /// Turn after the last sleep. The sleep has brought the events, so this turn asks neither epoll nor a socket without an event.
     woken_turn: u64,
     hot: usize,
+    /// Slots that hold foreign descriptors.
+    foreign: usize,
     /// Sockets that had an event, until the reactor asks.
     stirred: Vec<SocketId>,
 }
@@ -67,14 +72,18 @@ struct Slot {
 enum End {
     Listener(TcpListener),
     Stream(TcpStream),
+    Foreign(Rc<OwnedFd>),
 }
 
 impl Sockets {
     /// Begins a turn; true if readiness events should be taken in it.
     pub(super) fn begin_turn(&mut self) -> bool {
         self.turn += 1;
-        if self.slots.is_empty() || self.turn == self.woken_turn {
+        if self.turn == self.woken_turn {
             return false;
+        }
+        if self.slots.len() == self.foreign {
+            return self.foreign > 0 && self.turn.is_multiple_of(FOREIGN_EVENT_PERIOD);
         }
         !self.asks_directly() || self.turn.is_multiple_of(EVENT_PERIOD)
     }
@@ -117,6 +126,7 @@ impl Sockets {
         let added = match &end {
             End::Listener(listener) => epoll.add(listener, token, true),
             End::Stream(stream) => epoll.add(stream, token, true),
+            End::Foreign(fd) => epoll.add_reader(&**fd, token),
         };
         added.map_err(|error| error_of(&error))?;
         entry.insert(Slot {
@@ -314,7 +324,21 @@ impl Sockets {
         }
     }
 
-    pub(super) fn close(&mut self, id: SocketId) {
+    pub(super) fn watch_descriptor(
+        &mut self,
+        fd: Rc<OwnedFd>,
+        epoll: &Epoll,
+    ) -> Result<SocketId, SocketError> {
+        let (index, generation) = self.insert(epoll, End::Foreign(fd), false)?;
+        self.foreign += 1;
+        Ok(SocketId { index, generation })
+    }
+
+    pub(super) fn close(&mut self, id: SocketId, epoll: &Epoll) {
+        if let Some(Slot { end: End::Foreign(fd), .. }) = self.slot(id.index, id.generation) {
+            epoll.remove(&**fd);
+            self.foreign -= 1;
+        }
         self.remove(id.index, id.generation);
     }
 

@@ -1,7 +1,7 @@
 //! FUSE frontend: a file system whose only file, under any name, is the volume. A loop device is its only user.
 
 use std::io::{self, IoSlice, IoSliceMut};
-use std::os::fd::{AsRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 
 use basalt_dma::Buffer;
 use basalt_reactor::Progress;
@@ -148,9 +148,9 @@ impl Frontend for Fuse {
     }
 }
 
-impl AsRawFd for Fuse {
-    fn as_raw_fd(&self) -> RawFd {
-        self.device.as_raw_fd()
+impl AsFd for Fuse {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.device.as_fd()
     }
 }
 

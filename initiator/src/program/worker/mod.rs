@@ -14,7 +14,7 @@ mod volume;
 
 use std::cell::Cell;
 use std::io::{self, Write};
-use std::os::fd::{AsRawFd, RawFd};
+use std::os::fd::{AsFd, AsRawFd, RawFd};
 use std::rc::Rc;
 use std::sync::mpsc::{self, Receiver, TryRecvError};
 
@@ -31,7 +31,7 @@ use crate::kernel::{self, Server};
 use crate::records::Record;
 
 /// Kernel's side of a worker. Its descriptor becomes ready when requests wait.
-trait Frontend: AsRawFd {
+trait Frontend: AsFd {
     /// Answers the requests that `volume` has finished, and gives it all new ones.
     fn poll(&mut self, volume: &mut Volume) -> io::Result<Progress>;
 }
@@ -60,8 +60,8 @@ fn start() -> anyhow::Result<()> {
 
 fn serve(record: &Record, mut frontend: impl Frontend + 'static, mount: Option<RawFd>) -> anyhow::Result<()> {
     let driver = RealDriver::new()?;
-    driver.wake_on(&frontend)?;
     let mut reactor = Reactor::new(Box::new(driver), &ReactorOptions::default());
+    let _requests = reactor.handle().watch_descriptor(frontend.as_fd().try_clone_to_owned()?)?;
     let mut volume = Volume::new(&reactor.handle(), &record.attach)?;
     let orders = read_orders(reactor.remote())?;
     let server = Server { pid: std::process::id(), mount };

@@ -1,7 +1,7 @@
 //! ublk frontend: a disk of which the volume is one partition. The rest reads as zeroes and takes no writes.
 
 use std::io;
-use std::os::fd::{AsRawFd, RawFd};
+use std::os::fd::{AsFd, BorrowedFd};
 
 use basalt_reactor::Progress;
 use rustix::io::Errno;
@@ -54,9 +54,9 @@ impl Frontend for Ublk {
     }
 }
 
-impl AsRawFd for Ublk {
-    fn as_raw_fd(&self) -> RawFd {
-        self.0.as_raw_fd()
+impl AsFd for Ublk {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.0.as_fd()
     }
 }
 
