@@ -34,6 +34,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("device-mem", &["bdev", "clock", "dma", "reactor"]),
     ("device-uring", &["bdev", "clock", "dma", "reactor"]),
     ("lvol", &["bdev", "clock", "dma", "ids", "reactor", "replica-wire"]),
+    ("vhost", &["bdev", "clock", "dma", "reactor"]),
     ("replica-wire", &["bdev", "ids"]),
     ("replica", &["bdev", "clock", "dma", "ids", "lvol", "reactor", "replica-wire"]),
     ("mirror", &["bdev", "clock", "desired", "dma", "ids", "reactor", "replica-wire"]),

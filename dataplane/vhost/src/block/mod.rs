@@ -1,0 +1,76 @@
+//! virtio-blk over a block device (virtio_blk.h).
+
+mod command;
+mod config;
+mod disk;
+
+use std::fmt;
+use std::path::Path;
+use std::sync::Arc;
+
+use basalt_bdev::BlockDevice;
+use basalt_reactor::Handle;
+
+use crate::transport::{Door, DoorStatus, ListenError, SocketFile};
+pub(crate) use disk::Disk;
+
+/// Memory in which the device gets the data of a write.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum WriteData {
+    /// A buffer of the reactor's pool: for devices that replicate or checksum, or whose disks others use too.
+    #[default]
+    Copied,
+    /// The guest's own, if it is contiguous and aligned. The guest can change it, or take it away, while the device reads it.
+    InPlace,
+}
+
+/// Options of a vhost-user-blk socket.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct BlockOptions {
+    /// Serial number. The guest sees its first 20 bytes.
+    pub serial: String,
+    /// Memory of write data.
+    pub write_data: WriteData,
+}
+
+/// A vhost-user-blk socket with all its queues, on one reactor and over one channel. Dropping it closes it in the background.
+///
+/// A new size of the device is noticed in the reactor's next turn. Requests that are fenced or fail for a transient reason are retried.
+pub struct BlockDoor(Door<Disk>);
+
+impl BlockDoor {
+    /// Serves `device` at `socket`.
+    ///
+    /// A guest that reconnects has its in-flight log replayed at once. So no write of an earlier process may be able to overtake one
+    /// that `device` takes: the caller holds the disk's lock, or has fenced that process.
+    ///
+    /// # Errors
+    /// [`ListenError`].
+    pub fn listen(
+        handle: &Handle,
+        socket: &Path,
+        device: Arc<dyn BlockDevice>,
+        options: BlockOptions,
+    ) -> Result<Self, ListenError> {
+        let disk = Disk::open(handle, device, options)?;
+        Ok(Self(Door::open(handle, Some(SocketFile::bind(handle, socket)?), disk)))
+    }
+
+    /// State of the socket.
+    #[must_use]
+    pub fn status(&self) -> DoorStatus {
+        self.0.status()
+    }
+
+    /// Hangs up and removes the socket at once. The future ends when the device has completed all that it took.
+    /// Those requests stay in the in-flight log for a successor.
+    pub fn close(self) -> impl Future<Output = ()> {
+        self.0.close()
+    }
+}
+
+impl fmt::Debug for BlockDoor {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("BlockDoor").field(&self.status()).finish()
+    }
+}

@@ -1,0 +1,106 @@
+//! Mapped files of a front end.
+
+use std::fs::File;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::ptr::NonNull;
+use std::rc::Rc;
+
+use vm_memory::{ByteValued, FileOffset, MmapRegion};
+
+use super::fault::SessionError;
+use super::sigbus::{Guard, LossFlag};
+
+struct Mapping {
+    // Dropped first: the range may be mapped anew as soon as it is free.
+    _guard: Guard,
+    _region: MmapRegion,
+}
+
+/// A range of shared memory, which stays mapped as long as any window into it lives.
+///
+/// The other process writes at any time, so each access is volatile and no reference is formed.
+#[derive(Clone)]
+pub(super) struct Window {
+    mapping: Rc<Mapping>,
+    start: NonNull<u8>,
+    len: usize,
+}
+
+impl Window {
+    /// Maps `bytes` of a file from `offset` on. Neither needs to be a multiple of the page size.
+    pub(super) fn map(fd: OwnedFd, offset: u64, bytes: u64, lost: &LossFlag) -> Result<Self, SessionError> {
+        let file = File::from(fd);
+        let file_bytes = file.metadata().map_err(SessionError::Map)?.len();
+        if bytes == 0 || offset.checked_add(bytes).is_none_or(|end| end > file_bytes) {
+            return Err(SessionError::Region);
+        }
+        let page = page_bytes(&file).map_err(SessionError::Map)?;
+        let size = |bytes: u64| usize::try_from(bytes).map_err(|_| SessionError::MemoryLimit);
+        let lead = offset % page;
+        let len = size((lead + bytes).next_multiple_of(page))?;
+        let region: MmapRegion = MmapRegion::from_file(FileOffset::new(file, offset - lead), len)
+            .map_err(|error| SessionError::Map(io::Error::other(error)))?;
+        let start = NonNull::new(region.as_ptr()).ok_or(SessionError::Region)?;
+        // SAFETY: the range is the new mapping, and `Mapping` drops the guard before it. The advice only keeps it out of core dumps.
+        let guard = unsafe {
+            libc::madvise(start.as_ptr().cast(), len, libc::MADV_DONTDUMP);
+            Guard::new(start.as_ptr(), len, lost)
+        };
+        let mapping = Rc::new(Mapping { _guard: guard.ok_or(SessionError::MemoryLimit)?, _region: region });
+        Self { mapping, start, len }.narrow(size(lead)?, size(bytes)?, 1).ok_or(SessionError::Region)
+    }
+
+    /// A part of the window; `None` unless it lies within and begins at a multiple of `alignment`.
+    pub(super) fn narrow(&self, offset: usize, len: usize, alignment: usize) -> Option<Self> {
+        let (start, rest) = self.tail(offset)?;
+        (len <= rest && start.addr().get().is_multiple_of(alignment)).then(|| Self {
+            mapping: Rc::clone(&self.mapping),
+            start,
+            len,
+        })
+    }
+
+    /// Address of a byte, and the bytes from there to the end.
+    #[inline]
+    pub(super) fn tail(&self, offset: usize) -> Option<(NonNull<u8>, usize)> {
+        // SAFETY: the offset lies within the mapping.
+        (offset < self.len).then(|| (unsafe { self.start.add(offset) }, self.len - offset))
+    }
+
+    #[inline]
+    pub(super) fn read<T: ByteValued>(&self, offset: usize) -> T {
+        // SAFETY: the place is mapped and aligned, and any bytes are a `T`.
+        unsafe { self.place::<T>(offset).read_volatile() }
+    }
+
+    #[inline]
+    pub(super) fn write<T: ByteValued>(&self, offset: usize, value: T) {
+        // SAFETY: the place is mapped, aligned and writable.
+        unsafe { self.place::<T>(offset).write_volatile(value) }
+    }
+
+    #[inline]
+    pub(super) fn prefetch(&self, offset: usize) {
+        if let Some((start, _)) = self.tail(offset) {
+            basalt_dma::prefetch(start, 1);
+        }
+    }
+
+    #[inline]
+    fn place<T>(&self, offset: usize) -> NonNull<T> {
+        match self.tail(offset) {
+            Some((start, rest)) if rest >= size_of::<T>() && start.cast::<T>().is_aligned() => start.cast(),
+            _ => panic!("an offset into shared memory was not checked"),
+        }
+    }
+}
+
+/// Unit in which a file is mapped and unmapped: on hugetlbfs its huge page (mmap(2), "Huge page mappings").
+fn page_bytes(file: &File) -> io::Result<u64> {
+    let system = rustix::fs::fstatfs(file)?;
+    if system.f_type == libc::HUGETLBFS_MAGIC {
+        return u64::try_from(system.f_bsize).map_err(io::Error::other);
+    }
+    Ok(rustix::param::page_size() as u64)
+}

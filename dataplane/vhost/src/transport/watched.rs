@@ -1,0 +1,47 @@
+//! File descriptors that wake the reactor.
+
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+
+use basalt_reactor::{Descriptor, Handle, ReadyList, SocketError};
+
+/// A descriptor that knows without a system call whether a read is worth trying.
+pub(super) enum Watched {
+    ByReactor(Descriptor, ReadyList),
+    /// A simulated reactor watches nothing, so every read is tried.
+    Never(OwnedFd),
+}
+
+impl Watched {
+    pub(super) fn new(handle: &Handle, fd: OwnedFd) -> Result<Self, SocketError> {
+        match handle.watch_descriptor(fd.try_clone().map_err(|_| SocketError::TooManyOpen)?) {
+            Ok(descriptor) => {
+                let edges = ReadyList::new();
+                descriptor.watch(&edges, 0);
+                Ok(Self::ByReactor(descriptor, edges))
+            }
+            Err(SocketError::Unsupported) => Ok(Self::Never(fd)),
+            Err(error) => Err(error),
+        }
+    }
+
+    #[inline]
+    pub(super) fn may_read(&self) -> bool {
+        !matches!(self, Self::ByReactor(_, edges) if edges.is_empty())
+    }
+
+    /// Notes that a read would block.
+    pub(super) fn exhausted(&self) {
+        if let Self::ByReactor(_, edges) = self {
+            edges.take(&mut Vec::new());
+        }
+    }
+}
+
+impl AsFd for Watched {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        match self {
+            Self::ByReactor(descriptor, _) => descriptor.as_fd(),
+            Self::Never(fd) => fd.as_fd(),
+        }
+    }
+}
