@@ -224,6 +224,13 @@ fn daemon(spec: &StorageClusterSpec, node: &str, members: &[MemberStatus]) -> Wo
     );
     pod.host_path("dev", "/dev", "None");
     pod.host_path("state", STATE_DIR, "None");
+    // VFIO and RDMA need /dev, /sys to bind disks, and CAP_IPC_LOCK, which a privileged container has.
+    pod.host_path("sys", "/sys", "None");
+    pod.host_path("disks", &format!("{RUN_DIR}/disks"), "None");
+    let sockets = format!("{RUN_DIR}/vhost");
+    pod.host_path("vhost", &sockets, "None");
+    // No flag, so that the image of a version without sockets still starts.
+    pod.container["env"] = json!([{"name": "BASALT_VHOST_DIR", "value": sockets}]);
     pod.finish(spec, Some(Holder::Daemon(node.to_owned())))
 }
 

@@ -8,7 +8,7 @@ use crate::{Error, cache_root};
 /// Program and the package that holds it.
 #[derive(Clone, Copy, Debug)]
 pub struct Requirement {
-    /// Program, searched on PATH.
+    /// Program, searched on PATH, or the absolute path of a file.
     pub program: &'static str,
     /// Package that is installed when the program is missing.
     pub package: &'static str,

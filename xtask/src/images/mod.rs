@@ -45,6 +45,14 @@ const NODE_TOOLS: &[Requirement] = &[
     Requirement { program: "modprobe", package: "kmod" },
 ];
 
+/// Programs that speak NVMe/RDMA.
+const RDMA_PROGRAMS: [&str; 3] = ["basaltd", "basalt-initiator", "kubectl-basalt"];
+/// rdma-core's providers, and a tool that depends on its libraries, whose package names differ between releases.
+const RDMA_CORE: &[Requirement] = &[
+    Requirement { program: "/etc/libibverbs.d/rxe.driver", package: "ibverbs-providers" },
+    Requirement { program: "rping", package: "rdmacm-utils" },
+];
+
 /// Options of `images`.
 #[derive(clap::Args)]
 pub(crate) struct Arguments {
@@ -90,7 +98,7 @@ pub(crate) fn of_product(
     tag: &str,
     progress: Progress,
 ) -> Result<Vec<(&'static str, Image)>> {
-    packages::ensure(NODE_TOOLS, &mut |text| progress.say(text))?;
+    packages::ensure(&[NODE_TOOLS, RDMA_CORE].concat(), &mut |text| progress.say(text))?;
     let commit = commit();
     let image = |(program, user): (&'static str, u32)| {
         let path = format!("/usr/local/bin/{program}");
@@ -104,6 +112,9 @@ pub(crate) fn of_product(
         add_copyright(&mut image, "libc6");
         if program == "basalt-csi" {
             add_node_tools(&mut image)?;
+        }
+        if RDMA_PROGRAMS.contains(&program) {
+            add_rdma_core(&mut image)?;
         }
         Ok((program, image))
     };
@@ -129,6 +140,25 @@ fn add_node_tools(image: &mut Image) -> Result<()> {
     }
     // e2fsck and resize2fs look here whether a device is mounted.
     image.add_link("/etc/mtab", "/proc/self/mounts");
+    Ok(())
+}
+
+/// Adds rdma-core, which the programs open at run time. libibverbs in turn opens the providers that `/etc/libibverbs.d` names.
+fn add_rdma_core(image: &mut Image) -> Result<()> {
+    let libraries = format!("/lib/{}-linux-gnu", std::env::consts::ARCH);
+    // This library brings libibverbs and libnl.
+    let connection_manager = format!("{libraries}/librdmacm.so.1");
+    image.add_program(&connection_manager, connection_manager.as_ref())?;
+    for folder in ["/etc/libibverbs.d", &format!("/usr{libraries}/libibverbs")] {
+        let entries = fs::read_dir(folder)
+            .with_context(|| format!("cannot list {folder}: install the package ibverbs-providers"))?;
+        for entry in entries {
+            let path = entry?.path();
+            image.add_file(&path.to_string_lossy(), &path);
+        }
+    }
+    add_copyright(image, "libibverbs1");
+    add_copyright(image, "libnl-3-200");
     Ok(())
 }
 
