@@ -380,9 +380,10 @@ pub(crate) fn phase(state: &VolumeState) -> &'static str {
 
 /// The phase of a node as its custom resource names it.
 pub(crate) fn node_phase(node: &Node) -> &'static str {
+    let harmless = node.observed.problems.iter().filter(|problem| problem.is_about_rdma()).count();
     match node.liveness {
         Liveness::Never => "Pending",
-        Liveness::Live { .. } if node_problems(node).is_empty() => "Online",
+        Liveness::Live { .. } if node_problems(node).len() == harmless => "Online",
         Liveness::Live { .. } => "Degraded",
         Liveness::Lost { .. } => "Offline",
     }

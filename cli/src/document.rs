@@ -1,8 +1,8 @@
 //! Nodes and volumes as JSON documents: names and words as in the custom resources, sizes in bytes.
 
 use basalt_model::{
-    Claim, Cores, DiskHealth, Node, Placement, PoolObserved, Problem, ReclaimPolicy, ReplicaView, Snapshot,
-    Transport, Volume, VolumeState,
+    Claim, Cores, DiskHealth, Node, PathObserved, Placement, PoolObserved, Problem, ReclaimPolicy,
+    ReplicaView, Snapshot, Volume, VolumeState,
 };
 use serde_json::{Value, json};
 
@@ -12,9 +12,8 @@ use crate::cluster::{address, node_phase, phase, pool_health, snapshot_phase, sn
 pub(crate) fn volume(volume: &Volume) -> Value {
     let (spec, identity) = (&volume.spec, &volume.identity);
     let (reason, message) = why(&volume.state);
-    let paths = volume.observed.iter().flat_map(|observed| &observed.paths).map(|path| {
-        json!({ "node": path.node, "address": path.address.ip(), "port": path.address.port(), "anaState": path.ana })
-    });
+    let paths = volume.observed.iter().flat_map(|observed| &observed.paths).map(path);
+    let rdma_paths = volume.observed.iter().flat_map(|observed| &observed.rdma_paths).map(path);
     json!({
         "name": volume.name,
         "id": volume.id,
@@ -29,6 +28,8 @@ pub(crate) fn volume(volume: &Volume) -> Value {
         "pool": volume.placement.pool,
         "address": address(volume),
         "paths": paths.collect::<Vec<_>>(),
+        "rdmaPaths": rdma_paths.collect::<Vec<_>>(),
+        "sockets": basalt_plan::socket_statuses(volume),
         "nqn": identity.nqn,
         "nsid": identity.nsid,
         "uuid": identity.uuid,
@@ -50,6 +51,10 @@ pub(crate) fn volume(volume: &Volume) -> Value {
         "generation": volume.generation,
         "revision": volume.modified,
     })
+}
+
+fn path(path: &PathObserved) -> Value {
+    json!({ "node": path.node, "address": path.address.ip(), "port": path.address.port(), "anaState": path.ana })
 }
 
 fn replica(view: ReplicaView<'_>) -> Value {
@@ -126,8 +131,7 @@ pub(crate) fn node(node: &Node, volumes: &[Volume], snapshots: &[Snapshot]) -> V
     let here = volumes.iter().filter(|volume| volume.placements().any(|at| at.node == node.name));
     let kept = snapshots.iter().filter(|snapshot| snapshot.placements().any(|at| at.node == node.name));
     let listeners = node.spec.listeners.iter().map(|listener| {
-        let Transport::Tcp = listener.transport;
-        json!({ "transport": "tcp", "bind": listener.bind, "advertise": listener.advertise })
+        json!({ "transport": listener.transport, "bind": listener.bind, "advertise": listener.advertise })
     });
     let pools = node.spec.pools.iter().map(|(name, spec)| {
         let place = Placement { node: node.name.clone(), pool: name.clone() };
@@ -144,6 +148,7 @@ pub(crate) fn node(node: &Node, volumes: &[Volume], snapshots: &[Snapshot]) -> V
                 "health": disk.map_or("Unknown", |disk| disk_health(disk.health)),
                 "capacityBytes": disk.map(|disk| disk.capacity.0),
                 "problem": problem(disk.and_then(|disk| disk.problem.as_ref())),
+                "nvme": disk.and_then(|disk| disk.nvme.as_ref()).map(basalt_plan::nvme_status),
             })
         });
         json!({
@@ -157,6 +162,7 @@ pub(crate) fn node(node: &Node, volumes: &[Volume], snapshots: &[Snapshot]) -> V
             "provisionedBytes": claim.total().0,
             "overProvisioningPercent": spec.over_provisioning.0,
             "layout": spec.layout,
+            "driver": spec.driver,
             "allocationUnitBytes": seen.map(|pool: &PoolObserved| pool.allocation_unit.0),
             "labels": spec.labels,
             "disks": disks.collect::<Vec<_>>(),
@@ -176,6 +182,8 @@ pub(crate) fn node(node: &Node, volumes: &[Volume], snapshots: &[Snapshot]) -> V
         "drains": node.drains,
         "listeners": listeners.collect::<Vec<_>>(),
         "endpoints": observed.endpoints,
+        "rdmaEndpoints": observed.rdma_endpoints,
+        "unsafeNoIommu": node.spec.unsafe_no_iommu,
         "version": observed.version,
         "pools": pools.collect::<Vec<_>>(),
         "volumes": here.clone().count(),
@@ -253,6 +261,7 @@ pub(crate) mod tests {
                 attached_revision: None,
                 replica: None,
                 paths: vec![path],
+                rdma_paths: Vec::new(),
             }),
             provisioned: true,
             attachments: basalt_model::Attachments::default(),
@@ -261,12 +270,14 @@ pub(crate) mod tests {
             created_at: Timestamp(0),
             created: Revision(1),
             modified: Revision(2),
+            sockets: Default::default(),
         }
     }
 
     fn a_node() -> Node {
         let (pool, path) = (PoolName::new("fast").unwrap(), DiskPath::new("/dev/x").unwrap());
-        let disk = DiskObserved { health: DiskHealth::Offline, capacity: Bytes(1 << 30), problem: None };
+        let disk =
+            DiskObserved { health: DiskHealth::Offline, capacity: Bytes(1 << 30), problem: None, nvme: None };
         let seen = PoolObserved {
             id: None,
             health: PoolHealth::ReadOnly,
@@ -276,6 +287,7 @@ pub(crate) mod tests {
             allocation_unit: Bytes(1 << 20),
             disks: BTreeMap::from([(path.clone(), disk)]),
             problem: Some(Problem { reason: "DiskGone".into(), message: "it is gone".into() }),
+            block_size: None,
         };
         let address = "192.0.2.7:4420".parse().unwrap();
         Node {
@@ -283,7 +295,11 @@ pub(crate) mod tests {
             uid: None,
             spec: NodeSpec {
                 address: "192.0.2.7".parse().unwrap(),
-                listeners: vec![Listener { transport: Transport::Tcp, bind: address, advertise: address }],
+                listeners: vec![Listener {
+                    transport: basalt_model::Transport::Tcp,
+                    bind: address,
+                    advertise: address,
+                }],
                 pools: BTreeMap::from([(
                     pool.clone(),
                     PoolSpec {
@@ -292,10 +308,12 @@ pub(crate) mod tests {
                         over_provisioning: OverProvisioning::default(),
                         layout: PoolLayout::default(),
                         allocation_unit: AllocationUnit::default(),
+                        driver: Default::default(),
                     },
                 )]),
                 cores: Cores::List(vec![0, 2]),
                 unschedulable: false,
+                unsafe_no_iommu: false,
             },
             binding: None,
             abandoned: false,

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{bail, ensure};
 use basalt_client::Client;
+use basalt_crds::vhost::SocketStatus;
 use basalt_model::{AnaState, Mutation, NodeName, PathObserved, ReplicaView, Volume};
 
 use crate::output::{Format, bytes, print_json, print_line};
@@ -103,13 +104,11 @@ fn show(volume: &Volume, format: Format) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns the paths of a volume. A report from before an outage counts for nothing.
-fn paths(volume: &Volume) -> impl Iterator<Item = PathObserved> {
-    let reported = volume.observed.iter().flat_map(|observed| &observed.paths);
-    reported.map(|path| PathObserved {
-        ana: if volume.state.is_served() { path.ana } else { AnaState::Inaccessible },
-        ..path.clone()
-    })
+/// Returns a row for each path of a volume. A report from before an outage counts for nothing.
+fn path_rows(volume: &Volume) -> Vec<[String; 3]> {
+    let lists = volume.observed.iter().flat_map(|seen| [("", &seen.paths), ("rdma://", &seen.rdma_paths)]);
+    let served = volume.state.is_served();
+    lists.flat_map(|(scheme, paths)| paths.iter().map(move |path| path_row(path, scheme, served))).collect()
 }
 
 fn draw(volume: &Volume) -> String {
@@ -126,20 +125,36 @@ fn draw(volume: &Volume) -> String {
         lines.extend(set.last_move.iter().map(|cause| format!("last change of target: {}", cause.message)));
     }
     lines.push(format!("\npaths to {}", volume.identity.nqn));
-    lines.extend(branches(&paths(volume).map(path_row).collect::<Vec<_>>()));
+    lines.extend(branches(&path_rows(volume)));
+    if !volume.sockets.is_empty() {
+        lines.push("\nsockets".to_owned());
+        lines.extend(branches(
+            &basalt_plan::socket_statuses(volume).into_iter().map(socket_row).collect::<Vec<_>>(),
+        ));
+    }
     let version = volume.replication.as_ref().map(|set| format!(" at set version {}", set.set_version));
     lines.push(format!("\nreplicas{}", version.unwrap_or_default()));
     lines.extend(branches(&volume.replica_views().map(replica_row).collect::<Vec<_>>()));
     lines.join("\n")
 }
 
-fn path_row(path: PathObserved) -> [String; 3] {
+fn path_row(path: &PathObserved, scheme: &str, served: bool) -> [String; 3] {
     let ana = match path.ana {
+        _ if !served => "inaccessible",
         AnaState::Optimized => "optimized",
         AnaState::NonOptimized => "non-optimized",
         AnaState::Inaccessible => "inaccessible",
     };
-    [path.node.to_string(), path.address.to_string(), ana.to_owned()]
+    [path.node.to_string(), format!("{scheme}{}", path.address), ana.to_owned()]
+}
+
+fn socket_row(socket: SocketStatus) -> [String; 3] {
+    let state = if socket.connected { "connected" } else { "no guest" };
+    [
+        socket.node,
+        socket.path.unwrap_or_else(|| "not open".to_owned()),
+        socket.message.unwrap_or_else(|| state.to_owned()),
+    ]
 }
 
 fn replica_row(view: ReplicaView<'_>) -> [String; 3] {
@@ -227,6 +242,25 @@ mod tests {
     fn a_lost_single_copy_has_no_optimized_path() {
         let drawn = draw(&a_volume());
         assert!(drawn.contains("4420  inaccessible") && drawn.contains("node-1/fast  Faulted"), "{drawn}");
+    }
+
+    #[test]
+    fn rdma_paths_and_sockets_stand_beside_the_tcp_paths() {
+        let mut volume = a_volume();
+        volume.observed.iter_mut().for_each(|seen| seen.rdma_paths = seen.paths.clone());
+        let socket =
+            basalt_model::SocketObserved { path: Some("/run/a,b".into()), connected: true, problem: None };
+        volume.sockets.insert("node-2".parse().unwrap(), socket);
+        let (drawn, shown) = (draw(&volume), document::volume(&volume));
+        assert!(
+            drawn.contains("rdma://192.0.2.7:4420") && drawn.contains("node-2  /run/a,b  connected"),
+            "{drawn}"
+        );
+        assert_eq!(shown["rdmaPaths"], shown["paths"]);
+        assert!(
+            shown["sockets"][0]["qemu"].as_str().unwrap().contains("path=/run/a,,b,reconnect"),
+            "{shown}"
+        );
     }
 
     #[test]

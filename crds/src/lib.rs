@@ -12,6 +12,7 @@
 mod conditions;
 mod kubernetes;
 mod manifests;
+pub mod nvme;
 mod object_name;
 pub mod replication;
 mod retention;
@@ -20,6 +21,7 @@ mod size;
 pub mod snapshot;
 pub mod storage_cluster;
 pub mod storage_node;
+pub mod vhost;
 pub mod volume;
 mod volume_access;
 

@@ -13,7 +13,7 @@ use kube::{CustomResource, KubeSchema};
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Serialize};
 
-use crate::volume::Transport;
+use crate::nvme::{DiskDriver, NvmeStatus};
 use crate::{Condition, Size, format_bytes};
 
 /// A machine that runs one `basaltd`, the disks it may use, and where its volumes are served.
@@ -88,13 +88,15 @@ pub struct StorageNodeSpec {
     #[schemars(length(min = 1, max = 8))]
     #[x_kube(
         merge_strategy = ListMerge::Map(vec!["name".into()]),
-        validation = Rule::new("self.all(a, self.exists_one(b, b.bind == a.bind))").message(
+        validation = Rule::new("self.all(a, self.exists_one(b, b.bind == a.bind && b.transport == a.transport))").message(
             "spec.listeners must not bind the same address twice: give each listener a port of its own"),
         validation = Rule::new("self.all(a, !a.bind.matches(r'^(0[.]0[.]0[.]0|\\[[0:.]+\\]):') || \
-            self.exists_one(b, b.bind.substring(b.bind.lastIndexOf(':') + 1) == \
+            self.exists_one(b, b.transport == a.transport && b.bind.substring(b.bind.lastIndexOf(':') + 1) == \
             a.bind.substring(a.bind.lastIndexOf(':') + 1)))").message(
             "spec.listeners that bind a wildcard take their port on every address of the machine: give the other \
-            listeners another port")
+            listeners another port"),
+        validation = Rule::new("self.exists(a, a.transport == 'tcp')").message(
+            "spec.listeners needs one with transport tcp, for hosts and replicas without RDMA: it may have the same address and port")
     )]
     pub listeners: Vec<Listener>,
 
@@ -111,6 +113,10 @@ pub struct StorageNodeSpec {
     /// Keeps new volumes away from this node. Volumes that are here stay and are served.
     #[serde(default)]
     pub unschedulable: bool,
+
+    /// Permission for `driver: vfio` on a machine without an IOMMU. A disk can then read and write all of the machine's memory.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unsafe_no_iommu: bool,
 }
 
 /// The cores that run reactors.
@@ -156,7 +162,7 @@ pub struct Listener {
         "spec.listeners[].name must be lower-case letters, digits and dashes, for example tcp"))]
     pub name: String,
 
-    /// Transport of the listener.
+    /// Transport of the listener: `tcp` or `rdma`. Every volume of the node is served at every listener.
     #[serde(default)]
     pub transport: Transport,
 
@@ -202,6 +208,17 @@ impl Listener {
     }
 }
 
+/// Transport of a listener.
+#[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[serde(rename_all = "lowercase")]
+pub enum Transport {
+    /// NVMe/TCP.
+    #[default]
+    Tcp,
+    /// NVMe/RDMA.
+    Rdma,
+}
+
 /// Disks that hold logical volumes together.
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, PartialEq)]
 #[serde(rename_all = "camelCase")]
@@ -212,12 +229,15 @@ pub struct Pool {
         "spec.pools[].name must be lower-case letters, digits and dashes, for example fast"))]
     pub name: String,
 
-    /// Absolute paths of block devices or files, by a name that survives a reboot (`/dev/disk/by-id/...`).
+    /// Absolute paths of block devices or files, by a name that survives a reboot (`/dev/disk/by-id/...`). An NVMe disk can also be
+    /// `pci:0000:5e:00.0` or `serial:S4EWNX0R1234`, with `/2` at the end for namespace 2.
     #[schemars(length(min = 1, max = 32), inner(length(min = 2, max = 255)))]
     #[x_kube(
         merge_strategy = ListMerge::Set,
-        validation = Rule::new("self.all(d, d.startsWith('/') && !d.matches('/[.][.]?(/|$)'))").message(
-            "spec.pools[].disks must be absolute paths without . or .., for example /dev/disk/by-id/nvme-..."),
+        validation = Rule::new("self.all(d, d.startsWith('/') ? !d.matches('/[.][.]?(/|$)') : \
+            d.matches('^((pci:)?([0-9a-fA-F]{4,8}:)?[0-9a-fA-F]{2}:[01][0-9a-fA-F][.][0-7]|serial:[ -.0-~]{1,20})(/[1-9][0-9]{0,8})?$'))").message(
+            "spec.pools[].disks must be absolute paths without . or .., for example /dev/disk/by-id/nvme-..., or NVMe disks such as \
+            pci:0000:5e:00.0 and serial:S4EWNX0R1234, with /2 at the end for namespace 2"),
         validation = Rule::new("self.all(d, !d.matches('//|/$'))").message(
             "spec.pools[].disks must be written without // and without / at the end, so that one disk has one name"),
         validation = Rule::new("self.all(d, !d.matches('^/dev/((sd|vd|xvd|hd|nvme)[a-z0-9]+|dm-[0-9]+)$'))").message(
@@ -225,6 +245,11 @@ pub struct Pool {
             instead of /dev/sdX, /dev/vdX, /dev/dm-X or /dev/nvmeXnY")
     )]
     pub disks: Vec<String>,
+
+    /// `vfio`: the daemon takes the pool's NVMe disks from the kernel and drives them itself. `kernel`: it uses io_uring, and gives back
+    /// disks that it took. Can be changed while the pool holds data.
+    #[serde(default)]
+    pub driver: DiskDriver,
 
     /// `Concatenated`: space is taken from the first disk that has some. `Striped`: from one disk after the other, an
     /// allocation unit at a time, so that a volume is as fast as several disks, and is lost when one of them is.
@@ -407,6 +432,9 @@ pub struct StorageNodeStatus {
     /// Address and port at which hosts reach the data plane.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub endpoint: Option<String>,
+    /// Addresses and ports at which hosts reach it by NVMe/RDMA.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub rdma_endpoints: Vec<String>,
     /// Space of all pools together, as a quantity.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub capacity: Option<String>,
@@ -433,6 +461,7 @@ pub struct StorageNodeStatus {
     /// `Connected`: the daemon has a session with the control plane. `PoolsReady`: every pool is online. `PoolsHaveRoom`: no pool
     /// is nearly full.
     /// `Deletable`: no volume holds a deleted node back. `Drained`, during a drain: nothing is left to move.
+    /// `RdmaReady`, with RDMA listeners: all are in service. `DriversReady`, with `driver: vfio`: each disk has its pool's driver.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[x_kube(merge_strategy = ListMerge::Map(vec!["type".into()]))]
     pub conditions: Vec<Condition>,
@@ -495,7 +524,7 @@ pub enum PoolState {
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct DiskStatus {
-    /// Path as the spec has it.
+    /// Name of the disk in the spec; a PCI address is spelled out.
     pub path: String,
     /// The pool that it belongs to.
     pub pool: String,
@@ -504,6 +533,9 @@ pub struct DiskStatus {
     /// Problem of the disk, if there is one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub message: Option<String>,
+    /// Identity and health log of an NVMe disk.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub nvme: Option<NvmeStatus>,
 }
 
 /// Health of a disk.

@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::replication::Replication;
 use crate::storage_node::{LABEL_KEYS, LABEL_VALUES, label_value};
+use crate::vhost::{SocketStatus, Vhost};
 use crate::{Condition, Retention, Size, rules};
 
 /// Specification of a volume: a block device of a size, served under one NQN and one namespace UUID for its whole life.
@@ -30,7 +31,7 @@ use crate::{Condition, Retention, Size, rules};
     status = "VolumeStatus",
     derive = "PartialEq",
     cel,
-    doc = "A block device served over NVMe-oF. `kubectl get bv` says whether it is all right.",
+    doc = "A block device served over NVMe-oF or vhost-user-blk. `kubectl get bv` says whether it is all right.",
     validation = Rule::new("self.metadata.name.size() <= 63").message(
         "metadata.name of a Volume has at most 63 characters: choose a shorter name"),
     validation = rules::no_shrink(),
@@ -46,8 +47,6 @@ use crate::{Condition, Retention, Size, rules};
         "spec.source is immutable once the volume exists: a volume begins once, so create another Volume for another snapshot"),
     validation = kept("thin", "self.spec.thin == oldSelf.spec.thin",
         "spec.thin is immutable once the volume exists: create another Volume and copy into it"),
-    validation = kept("transport", "self.spec.transport == oldSelf.spec.transport",
-        "spec.transport is immutable once the volume exists: create another Volume for another transport"),
     printcolumn(name = "Phase", type_ = "string", json_path = ".status.phase",
         description = "Pending, Creating, Online, Degraded, Unavailable, Faulted or Deleting"),
     printcolumn(name = "Size", type_ = "string", json_path = ".spec.size",
@@ -77,7 +76,13 @@ use crate::{Condition, Retention, Size, rules};
     validation = Rule::new("!has(self.attachments) || !has(self.allowedHosts) || \
         self.attachments.all(a, !('*' in self.allowedHosts) && !(a.hostNqn in self.allowedHosts))").message(
         "spec.allowedHosts would let a node of spec.attachments in, so that it could never be cut off: remove \"*\" and the node's NQN \
-        from spec.allowedHosts")
+        from spec.allowedHosts"),
+    validation = Rule::new("!has(self.vhost) || self.transport == 'vhost'").message(
+        "spec.vhost needs spec.transport: vhost"),
+    validation = Rule::new("self.transport != 'vhost' || !has(self.attachments) || self.attachments.size() == 0").message(
+        "spec.transport: vhost excludes spec.attachments: a volume is for virtual machines or for pods, so stop its pods first"),
+    validation = Rule::new("self.transport != 'vhost' || !has(self.allowedHosts) || !('*' in self.allowedHosts)").message(
+        "spec.allowedHosts with \"*\" excludes spec.transport: vhost, for no socket could be cut off: remove \"*\"; a socket needs no entry")
 )]
 pub struct VolumeSpec {
     /// Size of the volume: a quantity such as 10Gi, 1.5Ti or 100M, or a number of bytes, rounded up to the next MiB; `status.size` is the
@@ -109,9 +114,14 @@ pub struct VolumeSpec {
     #[serde(default)]
     pub read_only: bool,
 
-    /// Transport by which hosts reach the volume.
+    /// `vhost`: virtual machines get a vhost-user-blk socket. `rdma`: the condition `RdmaReady` says whether all paths have RDMA. With any
+    /// value the volume is served at all listeners of its nodes.
     #[serde(default)]
     pub transport: Transport,
+
+    /// Nodes with a socket, for `transport: vhost`. Absent: those that have one, or else the node where the volume is placed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub vhost: Option<Vhost>,
 
     /// Placement of the volume. Absent: any pool that has room.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -243,11 +253,15 @@ pub struct VolumeSource {
 
 /// Transport by which hosts reach a volume.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[serde(rename_all = "lowercase")]
 pub enum Transport {
     /// NVMe/TCP.
     #[default]
-    #[serde(rename = "tcp")]
     Tcp,
+    /// NVMe/RDMA.
+    Rdma,
+    /// vhost-user-blk.
+    Vhost,
 }
 
 /// Placement of a volume. All given conditions must hold.
@@ -334,10 +348,18 @@ pub struct VolumeStatus {
     /// Replicas that are in sync and in service, of those asked for, for people: 2/3.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub in_sync: Option<String>,
-    /// Addresses at which hosts can connect, the optimized ones first. A host connects to all of them.
+    /// Addresses at which hosts can connect by NVMe/TCP, the optimized ones first. A host connects to all of them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[x_kube(merge_strategy = ListMerge::Map(vec!["node".into(), "address".into(), "port".into()]))]
     pub paths: Vec<PathStatus>,
+    /// The same for NVMe/RDMA.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[x_kube(merge_strategy = ListMerge::Map(vec!["node".into(), "address".into(), "port".into()]))]
+    pub rdma_paths: Vec<PathStatus>,
+    /// Sockets for virtual machines.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[x_kube(merge_strategy = ListMerge::Map(vec!["node".into()]))]
+    pub sockets: Vec<SocketStatus>,
     /// The copies of the data.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[x_kube(merge_strategy = ListMerge::Map(vec!["node".into(), "pool".into()]))]
@@ -352,6 +374,7 @@ pub struct VolumeStatus {
     /// `Ready`: hosts can read and write. `Synced`: the control plane has accepted the spec. `AccessRestricted`: only
     /// named hosts may connect. `AttachmentsSynced`: no attach or detach is under way. With several replicas also `Redundant`: all are in sync;
     /// `Placed`: they lie where count, spread and drains want them; `HostsReachTarget`: no host is cut off from the target.
+    /// By `spec.transport` also `SocketsReady`: each socket can be used; or `RdmaReady`: each node with a path has RDMA.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[x_kube(merge_strategy = ListMerge::Map(vec!["type".into()]))]
     pub conditions: Vec<Condition>,

@@ -73,6 +73,9 @@ fn definitions_examples_and_refusals() {
     changes_before_the_volume_exists(&fixture);
     changes_of_a_volume(&fixture);
     changes_of_pools(&fixture);
+    for example in ["node", "vm-disk"] {
+        accepted(&fixture, &read(&format!("examples/transports/{example}.yaml")));
+    }
 }
 
 fn defaults_columns_and_short_names(fixture: &Fixture) {
@@ -110,7 +113,16 @@ fn wrong_volumes(fixture: &Fixture) {
         (VOLUME.replace("1Gi SPEC", "2Pi"), ["spec.size", "at most 1Pi"]),
         (VOLUME.replace("SPEC", ", replicas: 4"), ["spec.replicas", "1, 2 or 3"]),
         (VOLUME.replace("SPEC", ", allowedHosts: [host]"), ["spec.allowedHosts", "must be host NQNs"]),
-        (VOLUME.replace("SPEC", ", transport: rdma"), ["spec.transport", "supported values: \"tcp\""]),
+        (VOLUME.replace("SPEC", ", transport: fc"), ["spec.transport", "supported values: \"tcp\""]),
+        (VOLUME.replace("SPEC", ", vhost: {nodes: [a]}"), ["spec.vhost needs", "transport: vhost"]),
+        (
+            VOLUME.replace("SPEC", ", transport: vhost, vhost: {nodes: [A]}"),
+            ["spec.vhost.nodes", "StorageNodes"],
+        ),
+        (
+            VOLUME.replace("SPEC", ", transport: vhost, allowedHosts: ['*']"),
+            ["spec.allowedHosts", "no socket"],
+        ),
         (VOLUME.replace("SPEC", ", volumeId: x"), ["spec.volumeId", "lower-case UUID"]),
         (VOLUME.replace("SPEC", ", encryption: {}"), ["spec.encryption", "not declared in schema"]),
         (
@@ -146,6 +158,8 @@ fn wrong_nodes(fixture: &Fixture) {
         ("/dev/disk/by-id/nvme-a", "/a//x", ["spec.pools[0].disks", "without //"]),
         ("/dev/disk/by-id/nvme-a", "/dev/sda", ["spec.pools[0].disks", "survive a reboot"]),
         ("/dev/disk/by-id/nvme-a", "disk.img", ["spec.pools[0].disks", "must be absolute paths"]),
+        ("/dev/disk/by-id/nvme-a", "'pci:5e:00'", ["spec.pools[0].disks", "pci:0000:5e:00.0"]),
+        ("name: tcp", "name: a, transport: rdma", ["spec.listeners", "one with transport tcp"]),
         ("SPEC", ", cores: 0", ["spec.cores", "at least 1"]),
         ("SPEC", ", cores: 9999", ["spec.cores", "up to 1023"]),
         ("SPEC", ", cores: '0-1024'", ["spec.cores", "up to 1023"]),

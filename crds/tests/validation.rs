@@ -531,3 +531,29 @@ fn a_placement_is_immutable() {
         refused::<Volume>(&wrong, None, &format!("spec.topology.{field}"));
     }
 }
+
+#[test]
+fn nvme_disks_by_address_or_serial() {
+    let with = |disk: &str| node(|spec| spec["pools"][0]["disks"] = json!([disk]));
+    for disk in ["pci:0000:5e:00.0", "5E:00.0", "10000:01:1f.7/2", "serial:VMware NVME_0000/12"] {
+        accepted::<StorageNode>(&with(disk), None);
+    }
+    for disk in ["pci=0000:5e:00.0", "pci:5e:20.0", "pci:5e:00.0/0", "S4EWNX0R1234", "serial:"] {
+        refused::<StorageNode>(&with(disk), None, "pci:0000:5e:00.0 and serial:");
+    }
+}
+
+#[test]
+fn driver_and_transport_change_under_data() {
+    let pool = |driver: &str| {
+        created(
+            node(|spec| spec["pools"][0]["driver"] = json!(driver)),
+            json!({ "pools": [{ "name": "fast", "capacity": "1Gi" }] }),
+        )
+    };
+    accepted::<StorageNode>(&pool("vfio"), Some(&pool("kernel")));
+    let mut disk = placed(json!({ "size": "2Gi", "transport": "vhost" }));
+    accepted::<Volume>(&disk, Some(&placed(json!({ "size": "2Gi" }))));
+    disk["spec"]["attachments"] = json!([{ "node": "a", "hostNqn": "nqn.2026-01.example:a", "hostId": ID }]);
+    refused::<Volume>(&disk, None, "stop its pods first");
+}

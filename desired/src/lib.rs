@@ -4,12 +4,14 @@
 //! volumes. The agent's [`NodeReport`] takes the same way back. Plain values: no I/O, no policy.
 //!
 //! Daemons keep the newest [`DesiredNode`] as JSON in their data directory. A field therefore keeps its stored name, and a new one has a
-//! default. [`Reservation`], [`Listener`], [`Cores`], [`PoolHealth`] and [`DiskHealth`] also stand in the replicated log.
+//! default. [`Reservation`], [`Listener`], [`Cores`], [`NvmeReport`], [`PoolHealth`] and [`DiskHealth`] also stand in the replicated log.
 
 mod inventory;
 mod node;
+mod nvme;
 mod replication;
 mod report;
+mod vhost;
 mod volume;
 
 pub use inventory::{FoundCopy, FoundKind, FoundPool, FoundReplica, Inventory, PoolDisks};
@@ -17,6 +19,7 @@ pub use node::{
     Cores, DesiredDisk, DesiredNode, DesiredPool, EXTENT_BYTES_DEFAULT, Listener, Tombstone, Transport,
     TrashedVolume,
 };
+pub use nvme::{DiskDriver, InvalidNvmeName, NvmeController, NvmeHealth, NvmeName, NvmeReport};
 pub use replication::{
     DesiredReplica, DesiredReplication, MirrorPhase, MirrorReport, ReplicaReport, ReplicaRole, SetRequest,
     StoredSet,
@@ -25,4 +28,5 @@ pub use report::{
     BLANK_DISKS_MAX, DeletedVolume, DiskHealth, DiskReport, NodeReport, PoolHealth, PoolReport, Problem,
     Reason, TrashReport, VolumeHealth, VolumeReport,
 };
+pub use vhost::{DesiredSocket, SocketReport, SocketTarget};
 pub use volume::{AllowedHosts, AttachedHost, AttachedHosts, Content, DesiredVolume, Provision, Reservation};

@@ -6,6 +6,8 @@ use std::net::SocketAddr;
 use basalt_ids::{ClusterId, Generation, PoolId, PoolLayout, PurgeOrder, ReplicaId, Revision, VolumeId};
 use serde::{Deserialize, Serialize};
 
+use crate::nvme::DiskDriver;
+use crate::vhost::DesiredSocket;
 use crate::volume::{DesiredVolume, Reservation};
 
 /// Extent size in bytes of a pool for which no other one is ordered.
@@ -38,6 +40,12 @@ pub struct DesiredNode {
     /// Persistent reservations, by volume; `None` while the control plane keeps none.
     #[serde(default)]
     pub reservations: Option<BTreeMap<VolumeId, Reservation>>,
+    /// Permission to use VFIO on a machine without an IOMMU, where a disk can write any memory.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unsafe_no_iommu: bool,
+    /// Sockets for virtual machines, one per volume at most. A socket that is not listed is closed.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub sockets: Vec<DesiredSocket>,
 }
 
 /// Address at which a node serves volumes.
@@ -59,6 +67,8 @@ pub enum Transport {
     /// NVMe/TCP.
     #[default]
     Tcp,
+    /// NVMe/RDMA.
+    Rdma,
 }
 
 /// Cores that run reactors.
@@ -87,6 +97,9 @@ pub struct DesiredPool {
     pub extent_bytes: u64,
     /// Disks, the lead first.
     pub disks: Vec<DesiredDisk>,
+    /// Driver of the disks. May change while the pool holds data.
+    #[serde(default, skip_serializing_if = "DiskDriver::is_default")]
+    pub driver: DiskDriver,
     /// Agent's note: paths of disks that were named before, and under which the pool may still be. Empty in an order.
     #[serde(default)]
     pub former: Vec<String>,
@@ -102,7 +115,7 @@ const fn extent_bytes_default() -> u64 {
 /// Disk of a pool.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DesiredDisk {
-    /// Path of the device or file.
+    /// Path of the device or file, or an [`NvmeName`](crate::NvmeName).
     pub path: String,
     /// Permission to overwrite foreign data when the pool is created. The control plane never gives it.
     pub overwrite_foreign_data: bool,

@@ -33,6 +33,9 @@ pub struct DesiredReplication {
     pub snapshots_to_take: Vec<VolumeId>,
     /// Committed snapshots of the volume with their holders, the oldest first.
     pub snapshots: Vec<(VolumeId, BTreeSet<ReplicaId>)>,
+    /// True if every write must be durable: hosts knew the volume without a write cache, and may send no flushes.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub write_through: bool,
 }
 
 /// Replica as its peers know it.
@@ -42,8 +45,11 @@ pub struct DesiredReplica {
     pub id: ReplicaId,
     /// Name of its node.
     pub node: String,
-    /// Addresses of its node.
+    /// Addresses of its node for NVMe/TCP.
     pub addresses: Vec<SocketAddr>,
+    /// Addresses of its node for NVMe/RDMA.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub rdma_addresses: Vec<SocketAddr>,
     /// Number of its range of controller ids, below [`DesiredReplica::SLOTS`]; unique within the volume.
     pub slot: u8,
     /// Part in the mirror.
@@ -93,6 +99,12 @@ pub struct ReplicaReport {
     pub hosts: BTreeSet<String>,
     /// State of the mirror, if this node is the target.
     pub mirror: Option<MirrorReport>,
+    /// True if the copy has no volatile write cache.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub write_through: bool,
+    /// NQNs of the hosts that are still connected and give no sign of life. They are not among `hosts`.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub silent_hosts: BTreeSet<String>,
 }
 
 impl ReplicaReport {

@@ -7,7 +7,9 @@ use std::net::SocketAddr;
 use basalt_ids::{Epoch, Generation, PoolId, Revision, VolumeId};
 use serde::{Deserialize, Serialize};
 
+use crate::nvme::NvmeReport;
 use crate::replication::ReplicaReport;
+use crate::vhost::SocketReport;
 use crate::volume::Reservation;
 
 /// Most blank disks that are listed for a node; further ones are left out.
@@ -30,8 +32,12 @@ pub struct NodeReport {
     pub trash: Vec<TrashReport>,
     /// Reservations that the control plane is to keep and does not keep yet, with the epoch at which the volume is served.
     pub reservations: BTreeMap<VolumeId, (Epoch, Reservation)>,
-    /// Addresses at which hosts reach the node.
+    /// Addresses at which hosts reach the node by NVMe/TCP.
     pub endpoints: Vec<SocketAddr>,
+    /// Addresses at which hosts reach the node by NVMe/RDMA. Each volume with a path is served at all of them.
+    pub rdma_endpoints: Vec<SocketAddr>,
+    /// Sockets of the desired state.
+    pub sockets: Vec<SocketReport>,
     /// Problems of the node itself: a desired state that could not be kept, listeners, refused tombstones.
     pub problems: Vec<Problem>,
     /// Sizes in bytes of the disks that hold no data, by persistent path. Added by the daemon: the agent knows only disks that are named.
@@ -59,6 +65,8 @@ pub struct PoolReport {
     pub disks: Vec<DiskReport>,
     /// Reason why the pool is not online, or what is amiss while it is.
     pub problem: Option<Problem>,
+    /// Block size in bytes of its volumes; `None` while the pool is not open.
+    pub block_size: Option<u32>,
 }
 
 /// Health of a pool.
@@ -86,6 +94,8 @@ pub struct DiskReport {
     pub capacity: u64,
     /// Reason why the disk is not online.
     pub problem: Option<Problem>,
+    /// Identity and health of an NVMe disk.
+    pub nvme: Option<NvmeReport>,
 }
 
 /// Health of a disk.
@@ -121,7 +131,7 @@ pub struct VolumeReport {
     pub refused_host: Option<String>,
     /// Revision of the attached hosts that is in effect: it is durable, all other hosts are cut off, and their I/O has drained.
     pub attached_revision: Option<u64>,
-    /// Addresses at which hosts reach the volume through this node. Those of a replica are optimized only while its mirror serves.
+    /// TCP addresses at which hosts reach the volume through this node. Those of a replica are optimized only while its mirror serves.
     pub paths: Vec<SocketAddr>,
     /// State of the replica, if the order names one.
     pub replica: Option<ReplicaReport>,
@@ -275,6 +285,32 @@ reasons! {
     StateNotKept,
     /// Cores that the machine does not have, or does not give to the daemon.
     CoresNotPossible,
+    /// Machine without an IOMMU in service.
+    IommuMissing,
+    /// Disk whose IOMMU group has other devices that the kernel drives.
+    IommuGroupShared,
+    /// Kernel without the module vfio-pci, or a daemon without `/dev/vfio`.
+    VfioMissing,
+    /// Limit of locked memory that is too low for VFIO.
+    VfioMemoryLimit,
+    /// Disk that could not be bound to the driver that is ordered.
+    DiskNotBound,
+    /// Disk whose health log has a critical warning.
+    DiskWarning,
+    /// Machine without libibverbs or librdmacm.
+    RdmaLibraryMissing,
+    /// Machine without an RDMA device, or without the kernel's modules for it.
+    RdmaDeviceMissing,
+    /// Address of a listener for which no RDMA port has a GID.
+    RdmaGidMissing,
+    /// Limit of locked memory that is too low for RDMA.
+    RdmaMemoryLimit,
+    /// RDMA listener that failed for another cause.
+    RdmaListenFailed,
+    /// Socket that could not be made, or whose device has ended.
+    SocketFailed,
+    /// Volume of a socket to which no path is usable.
+    VolumeUnreachable,
 }
 
 impl fmt::Display for Reason {

@@ -158,6 +158,7 @@ fn a_replica_is_ordered() {
             addresses: vec!["a".into()],
             slot: 4,
             role,
+            rdma_addresses: Vec::new(),
         }],
         block_size_bytes: Some(512),
         served_size_bytes: 6,
@@ -165,6 +166,7 @@ fn a_replica_is_ordered() {
         rebuild_bytes_per_second: Some(8),
         snapshots_to_take: vec!["t".into()],
         snapshots: vec![node::SnapshotHolders { snapshot_id: "s".into(), replicas: vec![2] }],
+        write_through: false,
     });
     golden(
         &node::DesiredVolume { replication, ..node::DesiredVolume::default() },
@@ -192,10 +194,48 @@ fn a_mirror_is_reported() {
         hosts: vec!["h".into()],
         mirror,
         stored: Some(node::StoredSet { epoch, version: 6, members: vec![7] }),
+        write_through: false,
+        silent_hosts: Default::default(),
     });
     golden(
         &node::VolumeReport { replica, ..node::VolumeReport::default() },
         "1a3d08011080041a04080110022201682a200a040801100210021803220508041201012a0408021005320508031201663a00\
          320b0a040801100210061a0107",
     );
+}
+
+#[test]
+fn sockets_rdma_and_drivers() {
+    let text = String::from;
+    let socket = node::DesiredSocket {
+        volume_id: text("v"),
+        name: text("d"),
+        nqn: text("q"),
+        nsid: 1,
+        uuid: text("u"),
+        serial: text("s"),
+        read_only: true,
+        host: Some(node::AttachedHost::default()),
+        targets: vec![node::SocketTarget {
+            node: text("n"),
+            addresses: vec![text("t")],
+            rdma_addresses: vec![text("r")],
+        }],
+    };
+    golden(&socket, "0a01761201641a017120012a0175320173380142004a090a016e1201741a0172");
+    let state = node::DesiredState {
+        listeners: vec![api::Listener { transport: api::Transport::Rdma.into(), ..Default::default() }],
+        pools: vec![node::DesiredPool { driver: api::DiskDriver::Vfio.into(), ..Default::default() }],
+        unsafe_no_iommu: true,
+        sockets: vec![Default::default()],
+        ..Default::default()
+    };
+    golden(&state, "0a0208021202300160016a00");
+    let status = api::SocketStatus { path: Some(text("p")), connected: true, problem: None };
+    let report = node::NodeReport {
+        rdma_endpoints: vec![text("r")],
+        sockets: [(text("v"), status)].into(),
+        ..Default::default()
+    };
+    golden(&report, "5201725a0a0a017612050a01701001");
 }

@@ -60,6 +60,7 @@ fn encode_set(attachments: &BTreeSet<Attachment>) -> Vec<api::Attachment> {
         host_nqn: attachment.host_nqn.to_string(),
         host_id: attachment.host_id.to_string(),
         read_only: attachment.read_only,
+        vhost: attachment.vhost,
     };
     attachments.iter().map(encode).collect()
 }
@@ -71,6 +72,7 @@ fn decode_set(attachments: &[api::Attachment]) -> Result<BTreeSet<Attachment>, W
             host_nqn: name("attachments.host_nqn", &attachment.host_nqn)?,
             host_id: uuid("attachments.host_id", &attachment.host_id)?,
             read_only: attachment.read_only,
+            vhost: attachment.vhost,
         })
     };
     attachments.iter().map(decode).collect()
@@ -98,6 +100,7 @@ pub(crate) mod tests {
                 host_nqn: format!("nqn.2026-01.example:{number}").parse().unwrap(),
                 host_id: HostId::from_random(number),
                 read_only: number == 2,
+                vhost: number == 1,
             }])
         };
         Attachments {

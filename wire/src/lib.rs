@@ -14,6 +14,9 @@ pub mod snapshot;
 pub mod trash;
 pub mod volume;
 
+mod nvme;
+mod socket;
+
 use std::net::{AddrParseError, SocketAddr};
 
 use basalt_model::{InvalidName, Problem};

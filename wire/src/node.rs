@@ -11,7 +11,8 @@ use basalt_proto::api::{self, node_spec};
 
 use super::replicas::{decode_drain, encode_drain};
 use super::{
-    WireError, address, decode_problem, encode_problem, name, optional_name, optional_uuid, required, text,
+    WireError, address, decode_problem, encode_problem, name, nvme, optional_name, optional_uuid, required,
+    socket, text, uuid,
 };
 
 /// Encodes a node.
@@ -39,6 +40,8 @@ pub fn encode(node: &Node) -> api::Node {
             boot_id: text(node.observed.boot.as_ref()),
             pools,
             endpoints: node.observed.endpoints.iter().map(ToString::to_string).collect(),
+            rdma_endpoints: node.observed.rdma_endpoints.iter().map(ToString::to_string).collect(),
+            sockets: socket::encode(&node.observed.sockets),
             problems: node.observed.problems.iter().map(encode_problem).collect(),
             blank_disks: node
                 .observed
@@ -95,6 +98,8 @@ pub fn decode(node: api::Node) -> Result<Node, WireError> {
             boot: optional_uuid("status.boot_id", &status.boot_id)?,
             pools: decode_pools(status.pools)?,
             endpoints: decode_addresses("status.endpoints", &status.endpoints)?,
+            rdma_endpoints: decode_addresses("status.rdma_endpoints", &status.rdma_endpoints)?,
+            sockets: socket::decode(status.sockets, uuid)?,
             problems: status.problems.into_iter().map(decode_problem).collect(),
             blank_disks: decode_blank_disks(&status.blank_disks)?,
         },
@@ -121,6 +126,7 @@ pub fn encode_spec(spec: &NodeSpec) -> api::NodeSpec {
         labels: pool.labels.clone(),
         over_provisioning_percent: pool.over_provisioning.0,
         layout: encode_layout(pool.layout).into(),
+        driver: nvme::encode_driver(pool.driver),
         allocation_unit_bytes: pool.allocation_unit.0,
     });
     api::NodeSpec {
@@ -128,6 +134,7 @@ pub fn encode_spec(spec: &NodeSpec) -> api::NodeSpec {
         listeners: spec.listeners.iter().map(encode_listener).collect(),
         pools: pools.collect(),
         unschedulable: spec.unschedulable,
+        unsafe_no_iommu: spec.unsafe_no_iommu,
         cores: Some(match &spec.cores {
             Cores::Count(count) => node_spec::Cores::CoreCount(*count),
             Cores::List(cores) => node_spec::Cores::CoreList(api::CoreList { cores: cores.clone() }),
@@ -166,7 +173,9 @@ pub fn decode_spec(spec: api::NodeSpec) -> Result<NodeSpec, WireError> {
             bytes => AllocationUnit(bytes),
         };
         let layout = decode_layout(pool.layout());
-        let value = PoolSpec { disks, labels: pool.labels, over_provisioning, layout, allocation_unit };
+        let driver = nvme::decode_driver("spec.pools.driver", pool.driver)?;
+        let value =
+            PoolSpec { disks, labels: pool.labels, over_provisioning, layout, allocation_unit, driver };
         insert_once(&mut pools, "spec.pools", name("spec.pools.name", &pool.name)?, value)?;
     }
     Ok(NodeSpec {
@@ -181,6 +190,7 @@ pub fn decode_spec(spec: api::NodeSpec) -> Result<NodeSpec, WireError> {
             node_spec::Cores::CoreList(list) => Cores::List(list.cores),
         },
         unschedulable: spec.unschedulable,
+        unsafe_no_iommu: spec.unsafe_no_iommu,
     })
 }
 
@@ -189,6 +199,7 @@ pub(crate) fn encode_listener(listener: &Listener) -> api::Listener {
     api::Listener {
         transport: match listener.transport {
             Transport::Tcp => api::Transport::Tcp.into(),
+            Transport::Rdma => api::Transport::Rdma.into(),
         },
         bind: listener.bind.to_string(),
         advertise: listener.advertise.to_string(),
@@ -199,6 +210,7 @@ pub(crate) fn decode_listener(listener: &api::Listener) -> Result<Listener, Wire
     Ok(Listener {
         transport: match listener.transport() {
             api::Transport::Tcp => Transport::Tcp,
+            api::Transport::Rdma => Transport::Rdma,
             api::Transport::Unspecified => {
                 return Err(WireError::Unknown {
                     field: "spec.listeners.transport",
@@ -219,6 +231,7 @@ pub fn encode_pools(observed: &NodeObserved) -> Vec<api::PoolStatus> {
         health: encode_pool_health(pool.health).into(),
         capacity_bytes: pool.capacity.0,
         used_bytes: pool.used.0,
+        block_size_bytes: pool.block_size,
         reclaimable_bytes: pool.reclaimable.0,
         allocation_unit_bytes: pool.allocation_unit.0,
         disks: pool.disks.iter().map(|(path, disk)| encode_disk(path, disk)).collect(),
@@ -252,6 +265,7 @@ fn encode_disk(path: &DiskPath, disk: &DiskObserved) -> api::DiskStatus {
         health: encode_disk_health(disk.health).into(),
         capacity_bytes: disk.capacity.0,
         problem: disk.problem.as_ref().map(encode_problem),
+        nvme: disk.nvme.as_ref().map(nvme::encode),
     }
 }
 
@@ -279,6 +293,7 @@ pub fn decode_pools(pools: Vec<api::PoolStatus>) -> Result<BTreeMap<PoolName, Po
             health,
             capacity: Bytes(pool.capacity_bytes),
             used: Bytes(pool.used_bytes),
+            block_size: pool.block_size_bytes,
             reclaimable: Bytes(pool.reclaimable_bytes),
             allocation_unit: Bytes(pool.allocation_unit_bytes),
             disks,
@@ -303,6 +318,7 @@ fn decode_disk(disk: api::DiskStatus) -> Result<(DiskPath, DiskObserved), WireEr
         health,
         capacity: Bytes(disk.capacity_bytes),
         problem: disk.problem.map(decode_problem),
+        nvme: disk.nvme.map(nvme::decode).transpose()?,
     };
     Ok((name("pools.disks.path", &disk.path)?, observed))
 }
@@ -332,19 +348,39 @@ pub(crate) fn decode_blank_disks(
 
 #[cfg(test)]
 mod tests {
-    use basalt_model::{BootId, Drain, InstanceId, Problem};
+    use basalt_model::{
+        BootId, DiskDriver, Drain, InstanceId, NvmeHealth, NvmeReport, Problem, SocketObserved, VolumeId,
+    };
 
     use super::*;
 
+    fn nvme_report() -> NvmeReport {
+        let health = NvmeHealth {
+            critical_warning: 1,
+            temperature_kelvin: 300,
+            available_spare_percent: 2,
+            used_percent: 255,
+            media_errors: 3,
+            unsafe_shutdowns: 4,
+        };
+        let [pci, serial, model, firmware] = ["0000:5e:00.0", "S1", "M", "1.0"].map(String::from);
+        NvmeReport { driver: DiskDriver::Vfio, pci, serial, model, firmware, health: Some(health) }
+    }
+
     fn node() -> Node {
         let problem = Problem { reason: "DiskMissing".into(), message: "not there".into() };
-        let disk =
-            DiskObserved { health: DiskHealth::Offline, capacity: Bytes(5), problem: Some(problem.clone()) };
+        let disk = DiskObserved {
+            health: DiskHealth::Offline,
+            capacity: Bytes(5),
+            problem: Some(problem.clone()),
+            nvme: Some(nvme_report()),
+        };
         let pool = PoolObserved {
             id: Some(PoolId::from_random(3)),
             health: PoolHealth::ReadOnly,
             capacity: Bytes(100),
             used: Bytes(10),
+            block_size: Some(512),
             reclaimable: Bytes(7),
             allocation_unit: Bytes(4),
             disks: BTreeMap::from([("/dev/a".parse().unwrap(), disk)]),
@@ -357,7 +393,7 @@ mod tests {
             spec: NodeSpec {
                 address: [127, 0, 0, 1].into(),
                 listeners: vec![Listener {
-                    transport: Transport::Tcp,
+                    transport: Transport::Rdma,
                     bind: "0.0.0.0:4420".parse().unwrap(),
                     advertise: "[::1]:4420".parse().unwrap(),
                 }],
@@ -369,10 +405,12 @@ mod tests {
                         over_provisioning: OverProvisioning(150),
                         layout: PoolLayout::Striped,
                         allocation_unit: AllocationUnit(64 << 10),
+                        driver: DiskDriver::Vfio,
                     },
                 )]),
                 cores: Cores::List(vec![1, 3]),
                 unschedulable: true,
+                unsafe_no_iommu: true,
             },
             binding: Some(InstanceId::from_random(1)),
             drains: [Drain::Targets, Drain::Node, Drain::Pool(pool_name.clone())].into(),
@@ -385,6 +423,8 @@ mod tests {
                 boot: Some(BootId::from_random(2)),
                 pools: BTreeMap::from([(pool_name, pool)]),
                 endpoints: vec!["10.0.0.1:4420".parse().unwrap()],
+                rdma_endpoints: vec!["10.0.1.1:4420".parse().unwrap()],
+                sockets: [(VolumeId::from_random(5), SocketObserved::default())].into(),
                 problems: vec![problem],
                 blank_disks: [("/dev/b".parse().unwrap(), Bytes(7))].into(),
             },
@@ -412,6 +452,7 @@ mod tests {
         refused(|spec| spec.pools[0].name = "P!".into(), "spec.pools.name");
         refused(|spec| spec.pools.push(spec.pools[0].clone()), "spec.pools");
         refused(|spec| spec.pools[0].disks.push(String::new()), "spec.pools.disks");
+        refused(|spec| spec.pools[0].driver = 77, "spec.pools.driver");
         refused(|spec| spec.listeners[0].transport = 77, "spec.listeners.transport");
         refused(|spec| spec.listeners[0].bind = "4420".into(), "spec.listeners.bind");
     }

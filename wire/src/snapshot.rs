@@ -100,6 +100,7 @@ mod tests {
                 attached_revision: None,
                 replica: None,
                 paths: Vec::new(),
+                rdma_paths: Vec::new(),
             }),
             taken_at,
             replication: Some(replicas::tests::replication()),

@@ -10,7 +10,7 @@ use uuid::Uuid;
 
 use super::{
     WireError, address, attachment, decode_problem, encode_problem, name, optional_name, optional_uuid,
-    replicas, required, text, uuid,
+    replicas, required, socket, text, uuid,
 };
 
 /// Encodes a volume.
@@ -33,6 +33,7 @@ pub fn encode(volume: &Volume) -> api::Volume {
             provisioned: volume.provisioned,
             attachments: Some(attachment::encode(&volume.attachments)),
             blank: volume.blank,
+            sockets: socket::encode(&volume.sockets),
             replication: volume.replication.as_ref().map(replicas::encode),
             released: volume.lifecycle == Lifecycle::Released,
             tombstone,
@@ -69,6 +70,7 @@ pub fn decode(volume: api::Volume) -> Result<Volume, WireError> {
         provisioned: status.provisioned,
         attachments: attachment::decode(&status.attachments.unwrap_or_default())?,
         blank: status.blank,
+        sockets: socket::decode(status.sockets, name)?,
         replication: status.replication.map(replicas::decode).transpose()?,
         created_at: Timestamp(volume.created_at_ms),
         created: Revision(volume.created_revision),
@@ -273,7 +275,7 @@ fn decode_tombstone(tombstone: &api::VolumeTombstone) -> Result<Tombstone, WireE
 /// Encodes the last report about a volume.
 pub fn encode_observed(observed: &VolumeObserved) -> api::VolumeObserved {
     let (health, problem) = encode_health(&observed.health);
-    let path = |path: &PathObserved| api::VolumePath {
+    let path = |path: &PathObserved, transport: api::Transport| api::VolumePath {
         node: path.node.to_string(),
         address: path.address.to_string(),
         ana_state: match path.ana {
@@ -282,7 +284,7 @@ pub fn encode_observed(observed: &VolumeObserved) -> api::VolumeObserved {
             AnaState::Inaccessible => api::AnaState::Inaccessible,
         }
         .into(),
-        transport: api::Transport::Tcp.into(),
+        transport: transport.into(),
     };
     api::VolumeObserved {
         health: health.into(),
@@ -293,7 +295,8 @@ pub fn encode_observed(observed: &VolumeObserved) -> api::VolumeObserved {
         shortfall: observed.shortfall.as_ref().map(encode_problem),
         refused_host: observed.refused_host.clone().unwrap_or_default(),
         attached_revision: observed.attached_revision.map(|revision| revision.0),
-        paths: observed.paths.iter().map(path).collect(),
+        paths: observed.paths.iter().map(|seen| path(seen, api::Transport::Tcp)).collect(),
+        rdma_paths: observed.rdma_paths.iter().map(|seen| path(seen, api::Transport::Rdma)).collect(),
     }
 }
 
@@ -308,6 +311,7 @@ pub fn decode_observed(observed: api::VolumeObserved) -> Result<VolumeObserved, 
         refused_host: Some(observed.refused_host).filter(|host| !host.is_empty()),
         attached_revision: observed.attached_revision.map(Revision),
         paths: observed.paths.iter().map(decode_path).collect::<Result<_, _>>()?,
+        rdma_paths: observed.rdma_paths.iter().map(decode_path).collect::<Result<_, _>>()?,
         replica: None,
     })
 }
@@ -418,6 +422,7 @@ mod tests {
                     address: "10.0.0.1:4420".parse().unwrap(),
                     ana: AnaState::Inaccessible,
                 }],
+                rdma_paths: Vec::new(),
             }),
             provisioned: true,
             attachments: attachment::tests::attachments(),
@@ -426,6 +431,7 @@ mod tests {
             created_at: Timestamp(5),
             created: Revision(6),
             modified: Revision(7),
+            sockets: Default::default(),
         }
     }
 

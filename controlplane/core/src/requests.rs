@@ -316,6 +316,7 @@ mod tests {
             over_provisioning: OverProvisioning(200),
             layout: PoolLayout::Striped,
             allocation_unit: AllocationUnit(64 << 10),
+            driver: Default::default(),
         };
         NodeSpec {
             address: "192.0.2.7".parse().unwrap(),
@@ -323,6 +324,7 @@ mod tests {
             pools: [("fast".parse().unwrap(), pool)].into(),
             cores: Cores::List(vec![0, 2]),
             unschedulable: true,
+            unsafe_no_iommu: false,
         }
     }
 

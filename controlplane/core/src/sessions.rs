@@ -24,6 +24,8 @@ const KNOWS_TRASH: u32 = 4;
 const KNOWS_ATTACHMENTS: u32 = 5;
 /// The first one with replicas.
 const KNOWS_REPLICAS: u32 = 6;
+/// The first one with RDMA, vhost-user sockets and user-space disks.
+const KNOWS_TRANSPORTS: u32 = 7;
 /// Most deletions of one node that are proposed at a time; each commit brings up the next.
 const CONFIRMATIONS_MAX: usize = 64;
 
@@ -204,6 +206,7 @@ impl<D: Disk> Member<D> {
     fn protocol(&self) -> (u32, u32) {
         let (lowest, highest) = NODE_PROTOCOL;
         let needed = match self.state.level() {
+            level if level >= FeatureLevel::TRANSPORTS => KNOWS_TRANSPORTS,
             level if level >= FeatureLevel::REPLICATION => KNOWS_REPLICAS,
             level if level >= FeatureLevel::ATTACHMENTS => KNOWS_ATTACHMENTS,
             level if level >= FeatureLevel::TRASH => KNOWS_TRASH,
@@ -475,7 +478,7 @@ impl<D: Disk> Member<D> {
                 reason: "NotReported".to_owned(),
                 message: format!("node {} does not report it", node.name),
             };
-            volumes.insert(id, VolumeObserved { health, paths: Vec::new(), ..seen });
+            volumes.insert(id, VolumeObserved { health, paths: Vec::new(), rdma_paths: Vec::new(), ..seen });
         }
         let mut observed = session.observed.clone();
         if let Some(observed) = &mut observed {

@@ -17,6 +17,14 @@ pub struct Attachment {
     pub host_id: HostId,
     /// Write protection for this node alone.
     pub read_only: bool,
+    /// True if the host is the node's daemon, which offers a vhost-user-blk socket.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub vhost: bool,
+}
+
+impl Attachment {
+    /// Host NQN of a daemon's sockets, without the node's name. A recovery from the disks tells sockets by it.
+    pub const SOCKET_NQN_PREFIX: &'static str = "nqn.2026-01.storage.basalt:vhost:";
 }
 
 /// Attachments of a volume, by state. The three sets are disjoint.
@@ -46,6 +54,11 @@ impl Attachments {
     /// Attachments whose hosts are to be let in.
     pub fn wanted(&self) -> BTreeSet<Attachment> {
         &self.attaching | &self.attached
+    }
+
+    /// Wanted attachments that are sockets.
+    pub fn sockets(&self) -> impl Iterator<Item = &Attachment> {
+        self.attaching.iter().chain(&self.attached).filter(|attachment| attachment.vhost)
     }
 
     /// Attachments in all states.
@@ -90,6 +103,12 @@ pub struct AttachmentChange {
     pub attachments: BTreeSet<Attachment>,
     /// Mark of a volume that a node has formatted or used: it is not blank any more.
     pub initialized: bool,
+}
+
+impl AttachmentChange {
+    pub(crate) fn has_sockets(&self) -> bool {
+        self.attachments.iter().any(|attachment| attachment.vhost)
+    }
 }
 
 /// Reason why a command is refused because of attachments.

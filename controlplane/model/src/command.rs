@@ -57,8 +57,10 @@ impl FeatureLevel {
     pub const FULL_COPIES: FeatureLevel = FeatureLevel(6);
     /// Level of replicas, drains and the higher limit of volumes.
     pub const REPLICATION: FeatureLevel = FeatureLevel(7);
+    /// Level of RDMA listeners, vhost-user sockets, and NVMe disks by address or in user space.
+    pub const TRANSPORTS: FeatureLevel = FeatureLevel(8);
     /// The highest level that this program supports.
-    pub const SUPPORTED: FeatureLevel = Self::REPLICATION;
+    pub const SUPPORTED: FeatureLevel = Self::TRANSPORTS;
 }
 
 impl fmt::Display for FeatureLevel {
@@ -297,6 +299,8 @@ impl Body {
             Body::CreateSnapshot(_) | Body::DeleteSnapshot { .. } | Body::ReleaseSnapshot { .. } => {
                 FeatureLevel::THIN
             }
+            Body::PutNode { spec, .. } if spec.needs_transports() => FeatureLevel::TRANSPORTS,
+            Body::SetAttachments { change, .. } if change.has_sockets() => FeatureLevel::TRANSPORTS,
             Body::SetAttachments { .. } => FeatureLevel::ATTACHMENTS,
             Body::MoveTarget { .. }
             | Body::AcceptLoss { .. }

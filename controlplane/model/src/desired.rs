@@ -10,7 +10,7 @@ use crate::trash::Trashed;
 use crate::volume::{AllowedHosts, Lifecycle, Tombstone, Volume, VolumeIdentity};
 use basalt_desired::{
     AttachedHost, AttachedHosts, Content, DesiredDisk, DesiredNode, DesiredPool, DesiredReplica,
-    DesiredReplication, DesiredVolume, Provision, TrashedVolume,
+    DesiredReplication, DesiredSocket, DesiredVolume, Provision, SocketTarget, Transport, TrashedVolume,
 };
 use basalt_ids::{ClusterId, Generation, PurgeOrder, ReplicaId, Revision};
 use std::net::SocketAddr;
@@ -42,6 +42,39 @@ impl State {
                 .collect(),
             trash: kept.map(|entry| of_trash(cluster, entry, name)).collect(),
             reservations: self.reservations_on(name),
+            unsafe_no_iommu: node.spec.unsafe_no_iommu,
+            sockets: self.sockets_on(name).filter_map(|id| self.order_socket(id, name)).collect(),
+        })
+    }
+
+    /// Volumes for which a node is to have a socket.
+    pub(crate) fn sockets_on(&self, node: &NodeName) -> impl Iterator<Item = VolumeId> {
+        self.index.sockets_by_node.get(node).into_iter().flatten().copied()
+    }
+
+    fn order_socket(&self, id: VolumeId, node: &NodeName) -> Option<DesiredSocket> {
+        let volume = self.volumes.get(&id).filter(|volume| volume.sockets.contains_key(node))?;
+        let attachment = volume.attachments.sockets().find(|attachment| attachment.node == *node)?;
+        let mut targets: Vec<_> = volume
+            .placements()
+            .map(|placement| {
+                let [addresses, rdma_addresses] =
+                    self.nodes.get(&placement.node).map(addresses).unwrap_or_default();
+                SocketTarget { node: placement.node.to_string(), addresses, rdma_addresses }
+            })
+            .collect();
+        targets.sort_by(|a, b| a.node.cmp(&b.node));
+        let VolumeIdentity { nqn, nsid, uuid, serial, .. } = volume.identity.clone();
+        Some(DesiredSocket {
+            volume: id,
+            name: volume.name.to_string(),
+            nqn,
+            nsid,
+            uuid: uuid.into_bytes(),
+            serial,
+            read_only: volume.spec.read_only || attachment.read_only,
+            host: attached_host(attachment),
+            targets,
         })
     }
 
@@ -74,12 +107,17 @@ impl State {
     fn order_copy(&self, order: DesiredVolume, volume: VolumeId, node: &NodeName) -> DesiredVolume {
         let Some(replication) = self.replication(order.id) else { return order };
         let Some(local) = replication.on(node) else { return order };
-        let peer = |replica: &Replica| DesiredReplica {
-            id: replica.id,
-            node: replica.node().to_string(),
-            addresses: self.nodes.get(replica.node()).map(addresses).unwrap_or_default(),
-            slot: replica.internal.slot,
-            role: replica.role,
+        let peer = |replica: &Replica| {
+            let [addresses, rdma_addresses] =
+                self.nodes.get(replica.node()).map(addresses).unwrap_or_default();
+            DesiredReplica {
+                id: replica.id,
+                node: replica.node().to_string(),
+                addresses,
+                rdma_addresses,
+                slot: replica.internal.slot,
+                role: replica.role,
+            }
         };
         let bandwidth =
             self.volumes.get(&volume).and_then(|volume| volume.spec.replica_policy.rebuild_bandwidth);
@@ -97,23 +135,22 @@ impl State {
                 rebuild_bandwidth: bandwidth.or(self.repair.rebuild_bandwidth).map(|bytes| bytes.0),
                 snapshots_to_take: Vec::new(),
                 snapshots: Vec::new(),
+                write_through: false,
             }),
             ..order
         }
     }
 }
 
-/// Addresses at which peers reach a node: those that it reports, or those of its specification while it reports none.
-pub(crate) fn addresses(node: &Node) -> Vec<SocketAddr> {
-    if !node.observed.endpoints.is_empty() {
-        return node.observed.endpoints.clone();
+/// Addresses at which peers reach a node by TCP, and by RDMA: those that it reports. While it reports none for TCP, those of its
+/// specification stand in.
+pub(crate) fn addresses(node: &Node) -> [Vec<SocketAddr>; 2] {
+    let mut tcp = node.observed.endpoints.clone();
+    if tcp.is_empty() {
+        let listeners = node.spec.listeners.iter().filter(|listener| listener.transport == Transport::Tcp);
+        tcp.extend(listeners.map(|listener| listener.advertise).filter(|address| address.port() != 0));
     }
-    node.spec
-        .listeners
-        .iter()
-        .map(|listener| listener.advertise)
-        .filter(|address| address.port() != 0)
-        .collect()
+    [tcp, node.observed.rdma_endpoints.clone()]
 }
 
 fn pools(node: &Node) -> Vec<DesiredPool> {
@@ -122,6 +159,7 @@ fn pools(node: &Node) -> Vec<DesiredPool> {
         name: name.to_string(),
         id: node.pool_ids.get(name).copied(),
         layout: spec.layout,
+        driver: spec.driver,
         extent_bytes: spec.allocation_unit.0,
         disks: spec.disks.iter().map(disk).collect(),
         former: Vec::new(),
@@ -193,15 +231,15 @@ fn hosts(allowed: &AllowedHosts) -> basalt_desired::AllowedHosts {
 }
 
 fn attached(attachments: &Attachments) -> AttachedHosts {
-    let host = |Attachment { host_nqn, host_id, read_only, .. }| AttachedHost {
-        nqn: host_nqn.into(),
-        id: host_id.to_bytes(),
-        read_only,
-    };
     AttachedHosts {
         revision: attachments.revision.map(|revision| revision.0),
-        hosts: attachments.wanted().into_iter().map(host).collect(),
+        hosts: attachments.wanted().iter().map(attached_host).collect(),
     }
+}
+
+fn attached_host(attachment: &Attachment) -> AttachedHost {
+    let Attachment { host_nqn, host_id, read_only, .. } = attachment;
+    AttachedHost { nqn: host_nqn.to_string(), id: host_id.to_bytes(), read_only: *read_only }
 }
 
 fn of_tombstone(tombstone: &Tombstone, replica: Option<ReplicaId>) -> basalt_desired::Tombstone {

@@ -4,6 +4,7 @@ use crate::ids::{Epoch, NodeName};
 use crate::node::{Node, Problem};
 use crate::replication::{Replica, Replication, Stage};
 use crate::snapshot::Snapshot;
+use crate::socket;
 use crate::volume::{AnaState, Lifecycle, PathObserved, Volume, VolumeHealth, VolumeObserved, VolumeState};
 use basalt_desired::{Reason, ReplicaRole};
 use basalt_ids::{ReplicaId, SetVersion};
@@ -13,8 +14,9 @@ type Nodes = BTreeMap<NodeName, Node>;
 
 /// Recomputes the derived fields of a volume. Returns true if one changed.
 pub(crate) fn refresh_volume(volume: &mut Volume, nodes: &Nodes) -> bool {
-    let changed =
-        volume.replication.as_mut().is_some_and(|copies| refresh_replicas(copies, volume.epoch, nodes));
+    let sockets = socket::of_volume(volume, nodes);
+    let changed = update(&mut volume.sockets, sockets)
+        | volume.replication.as_mut().is_some_and(|copies| refresh_replicas(copies, volume.epoch, nodes));
     let Some(replication) = &volume.replication else {
         let node = &volume.placement.node;
         let mut state =
@@ -25,7 +27,7 @@ pub(crate) fn refresh_volume(volume: &mut Volume, nodes: &Nodes) -> bool {
                     .to_owned();
             state = VolumeState::Degraded { reason: "ReplicaMissing".to_owned(), message };
         }
-        return update(&mut volume.state, state);
+        return changed | update(&mut volume.state, state);
     };
     let Some(front) = front(replication) else { return changed };
     let state = volume_state(volume, replication);
@@ -34,7 +36,8 @@ pub(crate) fn refresh_volume(volume: &mut Volume, nodes: &Nodes) -> bool {
         VolumeObserved {
             size: observed.size.min(replication.served_size),
             shortfall: shortfall(front).or_else(|| replication.online_members().find_map(shortfall)),
-            paths: paths(replication, volume.epoch),
+            paths: paths(replication, volume.epoch, |seen| &seen.paths),
+            rdma_paths: paths(replication, volume.epoch, |seen| &seen.rdma_paths),
             replica: None,
             ..observed.clone()
         }
@@ -152,13 +155,17 @@ fn replica_health(replica: &Replica, node: Option<&Node>) -> VolumeHealth {
 }
 
 /// Paths of all replicas, the target's first.
-fn paths(replication: &Replication, epoch: Epoch) -> Vec<PathObserved> {
+fn paths(
+    replication: &Replication,
+    epoch: Epoch,
+    of_transport: fn(&VolumeObserved) -> &Vec<PathObserved>,
+) -> Vec<PathObserved> {
     let standbys = replication.replicas.iter().filter(|replica| Some(replica.id) != replication.target);
     let mut paths = Vec::new();
     for replica in replication.target_replica().into_iter().chain(standbys) {
         let serves = Some(replica.id) == replication.target && replication.serves(epoch);
         let ana = if serves { AnaState::Optimized } else { AnaState::Inaccessible };
-        let reported = replica.internal.observed.iter().flat_map(|observed| &observed.paths);
+        let reported = replica.internal.observed.iter().flat_map(of_transport);
         paths.extend(reported.map(|path| PathObserved { ana, ..path.clone() }));
     }
     paths

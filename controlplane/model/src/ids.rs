@@ -141,7 +141,7 @@ string_id!(
     RequestId, "request id", max 128, "visible ASCII characters", is_visible_ascii
 );
 string_id!(
-    /// A disk as the node's configuration names it: a persistent device path or a file.
+    /// A disk as the node's configuration names it: a persistent device path, a file or an [`NvmeName`](crate::NvmeName).
     DiskPath, "disk path", max 1024, "printable characters", is_printable
 );
 string_id!(

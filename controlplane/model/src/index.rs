@@ -15,6 +15,8 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(crate) struct Index {
     pub(crate) by_name: BTreeMap<VolumeName, VolumeId>,
     pub(crate) by_node: BTreeMap<NodeName, BTreeSet<VolumeId>>,
+    /// Volumes for which a node is to have a socket.
+    pub(crate) sockets_by_node: BTreeMap<NodeName, BTreeSet<VolumeId>>,
     pub(crate) snapshots_by_name: BTreeMap<SnapshotName, VolumeId>,
     pub(crate) snapshots_by_node: BTreeMap<NodeName, BTreeSet<VolumeId>>,
     pub(crate) snapshots_by_source: BTreeMap<VolumeId, BTreeSet<VolumeId>>,
@@ -36,6 +38,9 @@ impl Index {
             edit(&mut self.by_node, &placement.node, |ids| ids.insert(volume.id));
             edit(&mut self.claims, placement, |claims| claims.add(volume.claim_on(&placement.node)));
         }
+        for socket in volume.attachments.sockets() {
+            edit(&mut self.sockets_by_node, &socket.node, |ids| ids.insert(volume.id));
+        }
         self.count_work(volume.replication.as_ref(), |count| *count += 1);
     }
 
@@ -47,6 +52,9 @@ impl Index {
         for placement in volume.placements() {
             edit(&mut self.by_node, &placement.node, |ids| ids.remove(&volume.id));
             edit(&mut self.claims, placement, |claims| claims.remove(volume.claim_on(&placement.node)));
+        }
+        for socket in volume.attachments.sockets() {
+            edit(&mut self.sockets_by_node, &socket.node, |ids| ids.remove(&volume.id));
         }
         self.count_work(volume.replication.as_ref(), |count| *count -= 1);
     }

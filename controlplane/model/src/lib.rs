@@ -25,6 +25,7 @@ pub mod reservation;
 pub mod running_time;
 pub mod scheduler;
 pub mod snapshot;
+pub mod socket;
 pub mod space;
 pub mod state;
 pub mod trash;
@@ -38,7 +39,10 @@ mod index;
 mod replica_view;
 
 pub use attachment::{Attachment, AttachmentChange, AttachmentRefusal, Attachments};
-pub use basalt_desired::{Cores, DiskHealth, Listener, PoolHealth, ReplicaRole, Reservation, Transport};
+pub use basalt_desired::{
+    Cores, DiskDriver, DiskHealth, InvalidNvmeName, Listener, NvmeHealth, NvmeName, NvmeReport, PoolHealth,
+    ReplicaRole, Reservation, Transport,
+};
 pub use basalt_ids::{PoolLayout, ReplicaId, SetVersion};
 pub use command::{
     Body, Command, CreateMirror, CreateSnapshot, CreateVolume, FeatureLevel, Receipt, ReportNode, RequestKey,
@@ -66,6 +70,7 @@ pub use reservation::KeepReservation;
 pub use running_time::InvalidTime;
 pub use scheduler::Scheduler;
 pub use snapshot::Snapshot;
+pub use socket::SocketObserved;
 pub use space::{Claim, OverProvisioning, Room};
 pub use state::{Change, Member, Outcome, State};
 pub use trash::{Retention, Trash, TrashItem, TrashObserved, TrashRefusal, Trashed, TrashedData};

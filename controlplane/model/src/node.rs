@@ -1,12 +1,15 @@
 //! Storage nodes: specification and last report.
 
 use crate::ids::{
-    BootId, Bytes, DiskPath, InstanceId, NodeName, ObjectUid, PoolId, PoolName, Revision, Timestamp,
+    BootId, Bytes, DiskPath, InstanceId, NodeName, ObjectUid, PoolId, PoolName, Revision, Timestamp, VolumeId,
 };
 use crate::replication::Drain;
+use crate::socket::SocketObserved;
 use crate::space::OverProvisioning;
 use crate::volume::Tombstone;
-use basalt_desired::{Cores, DiskHealth, Listener, PoolHealth};
+use basalt_desired::{
+    Cores, DiskDriver, DiskHealth, Listener, NvmeName, NvmeReport, PoolHealth, Reason, Transport,
+};
 use basalt_ids::PoolLayout;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -123,6 +126,30 @@ pub struct NodeSpec {
     pub cores: Cores,
     /// Keeps new volumes away.
     pub unschedulable: bool,
+    /// Permission to use VFIO on a machine without an IOMMU.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unsafe_no_iommu: bool,
+}
+
+impl NodeSpec {
+    /// Returns true if a listener has this transport.
+    pub fn listens_by(&self, transport: Transport) -> bool {
+        self.listeners.iter().any(|listener| listener.transport == transport)
+    }
+
+    /// Returns true if the disks of a pool are to be driven from user space.
+    pub fn uses_vfio(&self) -> bool {
+        self.pools.values().any(|pool| pool.driver == DiskDriver::Vfio)
+    }
+
+    /// Returns true if it needs [`FeatureLevel::TRANSPORTS`](crate::FeatureLevel::TRANSPORTS).
+    pub(crate) fn needs_transports(&self) -> bool {
+        let mut disks = self.pools.values().flat_map(|pool| &pool.disks);
+        self.unsafe_no_iommu
+            || self.uses_vfio()
+            || self.listens_by(Transport::Rdma)
+            || disks.any(|disk| disk.as_str().parse::<NvmeName>().is_ok())
+    }
 }
 
 /// Specification of a pool.
@@ -141,6 +168,9 @@ pub struct PoolSpec {
     /// Extent size.
     #[serde(default, skip_serializing_if = "AllocationUnit::is_default")]
     pub allocation_unit: AllocationUnit,
+    /// Driver of its disks. May change while the pool holds data.
+    #[serde(default, skip_serializing_if = "DiskDriver::is_default")]
+    pub driver: DiskDriver,
 }
 
 /// Layout of a pool in the replicated log: a lower-case word, left out where it is the default.
@@ -226,13 +256,26 @@ pub struct NodeObserved {
     pub boot: Option<BootId>,
     /// The pools by name.
     pub pools: BTreeMap<PoolName, PoolObserved>,
-    /// Addresses at which hosts reach the node now.
+    /// Addresses at which hosts reach the node now by NVMe/TCP.
     pub endpoints: Vec<SocketAddr>,
     /// Problems of the node itself.
     pub problems: Vec<Problem>,
     /// Sizes of the disks that hold no data, by persistent path.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub blank_disks: BTreeMap<DiskPath, Bytes>,
+    /// Addresses at which hosts reach the node now by NVMe/RDMA.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub rdma_endpoints: Vec<SocketAddr>,
+    /// Sockets for virtual machines.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub sockets: BTreeMap<VolumeId, SocketObserved>,
+}
+
+impl NodeObserved {
+    /// Returns the first problem that degrades the node. One of RDMA does not, as hosts and replicas fall back to TCP.
+    pub fn fault(&self) -> Option<&Problem> {
+        self.problems.iter().find(|problem| !problem.is_about_rdma())
+    }
 }
 
 /// Failure with its reason, for people and programs.
@@ -247,6 +290,32 @@ pub struct Problem {
 impl Problem {
     pub(crate) fn new(reason: &str, message: impl Into<String>) -> Self {
         Self { reason: reason.to_owned(), message: message.into() }
+    }
+
+    /// Returns true if it keeps an RDMA listener out of service.
+    pub fn is_about_rdma(&self) -> bool {
+        self.is_among(&[
+            Reason::RdmaLibraryMissing,
+            Reason::RdmaDeviceMissing,
+            Reason::RdmaGidMissing,
+            Reason::RdmaMemoryLimit,
+            Reason::RdmaListenFailed,
+        ])
+    }
+
+    /// Returns true if it keeps a disk from the driver that is ordered.
+    pub fn is_about_drivers(&self) -> bool {
+        self.is_among(&[
+            Reason::IommuMissing,
+            Reason::IommuGroupShared,
+            Reason::VfioMissing,
+            Reason::VfioMemoryLimit,
+            Reason::DiskNotBound,
+        ])
+    }
+
+    fn is_among(&self, reasons: &[Reason]) -> bool {
+        reasons.iter().any(|reason| self.reason == reason.as_str())
     }
 }
 
@@ -270,6 +339,9 @@ pub struct PoolObserved {
     pub disks: BTreeMap<DiskPath, DiskObserved>,
     /// Reason why it is not online.
     pub problem: Option<Problem>,
+    /// Block size in bytes of its volumes; `None` while the pool is not open.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub block_size: Option<u32>,
 }
 
 impl PoolObserved {
@@ -296,6 +368,9 @@ pub struct DiskObserved {
     pub capacity: Bytes,
     /// Reason why it is not online.
     pub problem: Option<Problem>,
+    /// Identity and health of an NVMe disk.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub nvme: Option<NvmeReport>,
 }
 
 impl DiskObserved {

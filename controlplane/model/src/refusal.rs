@@ -474,6 +474,8 @@ words!(
         ThinAsItsSource => "it must be true with spec.source until the feature level is raised to 6",
         /// List with at least one entry.
         AtLeastOne => "at least one is needed",
+        /// Listeners with one for TCP.
+        OneOfTcp => "one with transport tcp is needed, for hosts and replicas without RDMA",
         /// The bounded lists.
         NotTooMany => "there are too many entries",
         /// A percentage of over-provisioning.

@@ -178,6 +178,7 @@ mod tests {
             allocation_unit: Bytes(unit),
             disks: BTreeMap::new(),
             problem: None,
+            block_size: None,
         }
     }
 

@@ -8,10 +8,11 @@ use crate::ids::{
 use crate::node::Problem;
 use crate::placement::{Demand, Placement, Selector};
 use crate::replication::{self, ReplicaPolicy, Replication};
+use crate::socket::SocketObserved;
 use crate::space::Claim;
 use basalt_desired::ReplicaReport;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use uuid::Uuid;
 
@@ -55,6 +56,9 @@ pub struct Volume {
     /// Kubernetes nodes that have access, beside the allowed hosts.
     #[serde(default, skip_serializing_if = "Attachments::is_unused")]
     pub attachments: Attachments,
+    /// Sockets for virtual machines that are ordered, by node. Derived from the attachments and the reports of these nodes.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub sockets: BTreeMap<NodeName, SocketObserved>,
     /// Mark of a new volume, which may be formatted: created empty, and never adopted, open to allowed hosts or initialized.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub blank: bool,
@@ -284,8 +288,11 @@ pub struct VolumeObserved {
     /// Revision of the attachments that is in effect: it is durable, all other hosts are cut off, and their I/O has drained.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub attached_revision: Option<Revision>,
-    /// Paths for hosts.
+    /// Paths of NVMe/TCP.
     pub paths: Vec<PathObserved>,
+    /// Paths of NVMe/RDMA.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub rdma_paths: Vec<PathObserved>,
     /// State of the replica, in the report of a node about one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replica: Option<ReplicaReport>,

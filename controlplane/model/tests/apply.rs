@@ -19,6 +19,8 @@ mod replica_life;
 mod replica_repair;
 #[path = "apply/reservations.rs"]
 mod reservations;
+#[path = "apply/transports.rs"]
+mod transports;
 #[path = "apply/trash.rs"]
 mod trash;
 
@@ -59,10 +61,12 @@ fn node_spec(unschedulable: bool) -> NodeSpec {
                 over_provisioning: OverProvisioning::default(),
                 layout: PoolLayout::default(),
                 allocation_unit: AllocationUnit::default(),
+                driver: Default::default(),
             },
         )]),
         cores: Cores::Count(1),
         unschedulable,
+        unsafe_no_iommu: false,
     }
 }
 
@@ -132,6 +136,7 @@ fn report(n: u8, from: u8, pool_id: u128, mib: u64, volumes: BTreeMap<VolumeId, 
         allocation_unit: Bytes(4 << 20),
         disks: BTreeMap::new(),
         problem: None,
+        block_size: None,
     };
     let observed = NodeObserved { pools: BTreeMap::from([(pool(), seen)]), ..NodeObserved::default() };
     Body::ReportNode(ReportNode {
@@ -155,6 +160,7 @@ fn seen_online() -> VolumeObserved {
         attached_revision: None,
         replica: None,
         paths: Vec::new(),
+        rdma_paths: Vec::new(),
     }
 }
 
@@ -806,7 +812,8 @@ fn report_disks(
     seen.health = health;
     seen.problem = problem.map(problem_of);
     let disk = |(path, health, reason): &(&str, DiskHealth, Option<&str>)| {
-        let seen = DiskObserved { health: *health, capacity: Bytes(1), problem: reason.map(problem_of) };
+        let seen =
+            DiskObserved { health: *health, capacity: Bytes(1), problem: reason.map(problem_of), nvme: None };
         (DiskPath::new(*path).unwrap(), seen)
     };
     seen.disks = disks.iter().map(disk).collect();

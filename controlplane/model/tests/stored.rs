@@ -30,6 +30,7 @@ fn volume(health: VolumeHealth) -> VolumeObserved {
         attached_revision: None,
         replica: None,
         paths: vec![path],
+        rdma_paths: Vec::new(),
     }
 }
 
@@ -37,7 +38,7 @@ fn volume(health: VolumeHealth) -> VolumeObserved {
 fn report() -> Body {
     let disks = [DiskHealth::Online, DiskHealth::Suspected, DiskHealth::Faulted, DiskHealth::Offline];
     let disk = |(number, health): (usize, DiskHealth)| {
-        let observed = DiskObserved { health, capacity: Bytes(5), problem: Some(problem()) };
+        let observed = DiskObserved { health, capacity: Bytes(5), problem: Some(problem()), nvme: None };
         (DiskPath::new(format!("/dev/{number}")).unwrap(), observed)
     };
     let disks: BTreeMap<_, _> = disks.into_iter().enumerate().map(disk).collect();
@@ -52,6 +53,7 @@ fn report() -> Body {
             allocation_unit: Bytes(1 << 20),
             disks: if number == 0 { disks.clone() } else { BTreeMap::new() },
             problem: Some(problem()),
+            block_size: None,
         };
         (PoolName::new(format!("p{number}")).unwrap(), observed)
     };
@@ -74,6 +76,8 @@ fn report() -> Body {
             pools: pools.into_iter().enumerate().map(pool).collect(),
             endpoints: vec!["10.0.0.1:4420".parse().unwrap()],
             problems: vec![problem()],
+            rdma_endpoints: Vec::new(),
+            sockets: Default::default(),
         }),
         volumes: volumes.map(|(health, number)| (VolumeId::from_random(number), volume(health))).collect(),
         trash: BTreeMap::from([(
@@ -91,6 +95,7 @@ fn node() -> Body {
         over_provisioning: OverProvisioning(200),
         layout: PoolLayout::Striped,
         allocation_unit: AllocationUnit(64 << 10),
+        driver: Default::default(),
     };
     Body::PutNode {
         name: NodeName::new("n1").unwrap(),
@@ -105,6 +110,7 @@ fn node() -> Body {
             pools: BTreeMap::from([(PoolName::new("p").unwrap(), pool)]),
             cores: Cores::List(vec![0, 2]),
             unschedulable: true,
+            unsafe_no_iommu: false,
         },
     }
 }

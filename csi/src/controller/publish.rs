@@ -1,7 +1,7 @@
 //! Publishing: letting a node in, and cutting it off. `docs/csi.md` has the rules.
 
 use basalt_crds::Volume;
-use basalt_crds::volume::{Attachment, AttachmentState};
+use basalt_crds::volume::{Attachment, AttachmentState, Transport};
 use k8s_openapi::api::core::v1::Node;
 use kube::api::ObjectMeta;
 use kube::{Api, ResourceExt};
@@ -157,6 +157,11 @@ enum Step {
 
 fn next_step(volume: &Volume, wanted: &Attachment, mode: Mode) -> Result<Step, Status> {
     let (title, node) = (title(volume), wanted.node.as_str());
+    if volume.spec.transport == Transport::Vhost {
+        return Err(Status::failed_precondition(format!(
+            "{title} is for virtual machines: stop them, then set its spec.transport to tcp"
+        )));
+    }
     if let Some(host) =
         volume.spec.allowed_hosts.iter().find(|host| *host == "*" || **host == wanted.host_nqn)
     {
@@ -247,6 +252,13 @@ mod tests {
             assert_eq!(step_for_a(&volume(first, &[], Some("b")), second), expected, "b still drains");
             assert_eq!(step_for_a(&volume(first, &[], None), second), Ok(Step::Add));
         }
+    }
+
+    #[test]
+    fn a_volume_of_virtual_machines_is_refused() {
+        let mut disk = volume(ONCE, &[], None);
+        disk.spec.transport = Transport::Vhost;
+        assert_eq!(step_for_a(&disk, ONCE), Err(Code::FailedPrecondition));
     }
 
     #[test]

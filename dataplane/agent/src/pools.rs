@@ -346,7 +346,7 @@ pub(crate) fn opened(
         Ok(device) => {
             let capacity = device.info().bytes();
             let disk = PoolDisk { name: path.clone(), device };
-            (Some(disk), DiskReport { path, health: DiskHealth::Online, capacity, problem: None })
+            (Some(disk), DiskReport { path, health: DiskHealth::Online, capacity, problem: None, nvme: None })
         }
         Err(error) => {
             let reason = reason_of(error);
@@ -358,7 +358,7 @@ pub(crate) fn opened(
                 _ => (DiskHealth::Faulted, ""),
             };
             let problem = Problem::new(reason, format!("{path}: {error}{remedy}"));
-            (None, DiskReport { path, health, capacity: 0, problem: Some(problem) })
+            (None, DiskReport { path, health, capacity: 0, problem: Some(problem), nvme: None })
         }
     }
 }

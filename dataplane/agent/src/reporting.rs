@@ -151,7 +151,7 @@ fn unnamed_disks<'a>(
         let (health, problem) = watch.judgement();
         let path = watch.path().to_owned();
         let problem = problem.unwrap_or_else(|| still_in_use(&path));
-        DiskReport { path, health, capacity: watch.capacity(), problem: Some(problem) }
+        DiskReport { path, health, capacity: watch.capacity(), problem: Some(problem), nvme: None }
     })
 }
 
@@ -168,6 +168,7 @@ fn pool_report(items: &Items, desired: &DesiredPool) -> PoolReport {
             health: DiskHealth::Offline,
             capacity: 0,
             problem: item.and_then(|item| item.pool.as_ref()).map(|_| not_in_use(&disk.path)),
+            nvme: None,
         })
     });
     let disks = disks.chain(unnamed_disks(item, desired)).collect();
@@ -183,6 +184,7 @@ fn pool_report(items: &Items, desired: &DesiredPool) -> PoolReport {
             allocation_unit: desired.extent_bytes,
             disks,
             problem: failure.map(|failure| failure.problem.clone()),
+            block_size: None,
         };
     };
     let trouble = || {
@@ -219,6 +221,7 @@ fn pool_report(items: &Items, desired: &DesiredPool) -> PoolReport {
         used: items.usage.of_pool(&desired.name),
         reclaimable: items.usage.reclaimable(&desired.name),
         allocation_unit: pool.extent_bytes(),
+        block_size: Some(pool.block_size().bytes()),
         disks,
         problem,
     }

@@ -258,6 +258,7 @@ mod tests {
             created_at: Timestamp(0),
             created: Revision(1),
             modified: Revision(1),
+            sockets: Default::default(),
         }
     }
 

@@ -18,7 +18,7 @@ use crate::intent::{Intent, Rejection, RejectionKind};
 use crate::object::{Facts, Recorded};
 use crate::ownership::{self, Obstacle};
 use crate::spec::attachment;
-use crate::{Seen, VolumeSight};
+use crate::{Seen, VolumeSight, sockets};
 
 /// Next step for the attachments of a volume, and their status.
 #[derive(Debug, Default)]
@@ -49,10 +49,10 @@ impl AttachmentPlan {
             }
             // The control plane ends no volume that is attached.
             Ok(_) | Err(Obstacle::Released(_) | Obstacle::InTrash(_)) => {
-                Self::idle(entries(object, &none, &[]))
+                Self::idle(entries(object, None, &none, &[]))
             }
             // The object may be a lost one that was applied again. Its nodes still write.
-            Err(Obstacle::NameTaken(other)) => Self::idle(entries(object, &other.attachments, &[])),
+            Err(Obstacle::NameTaken(other)) => Self::idle(entries(object, None, &other.attachments, &[])),
             Err(Obstacle::OtherCluster { .. } | Obstacle::NoRecord { .. } | Obstacle::Replaced { .. }) => {
                 Self::idle(last_known(object))
             }
@@ -83,6 +83,7 @@ impl AttachmentPlan {
         let version = facts.generation.unsigned_abs();
         // An entry that would be refused is left out, so that it holds no other node back. The condition Synced names it.
         let valid = object.spec.attachments.iter().filter_map(|asked| attachment(asked).ok());
+        let valid = valid.chain(sockets::asked(object, Some(present)));
         let attachments: BTreeSet<_> =
             valid.filter(|asked| !present.spec.allowed_hosts.allows(&asked.host_nqn)).collect();
         let initialized = object.spec.initialized && present.blank;
@@ -98,7 +99,8 @@ impl AttachmentPlan {
         // Below their feature level the control plane refuses the barrier, and has let nobody in.
         let unsupported = has.is_unused()
             && rejection.is_some_and(|rejection| rejection.kind == RejectionKind::Precondition);
-        let entries = entries(object, has, if needs_barrier && !unsupported { listed } else { &[] });
+        let entries =
+            entries(object, Some(present), has, if needs_barrier && !unsupported { listed } else { &[] });
         let waiting = rejection
             .map(refused)
             .or_else(|| under_way(&entries).map(|work| waiting_for_target(&work, present, node)));
@@ -116,12 +118,17 @@ fn last_known(object: &crds::Volume) -> Vec<AttachmentStatus> {
         Some(status) if status.observed_generation == object.metadata.generation => {
             status.attachments.clone()
         }
-        _ => entries(object, &Attachments::default(), listed(object)),
+        _ => entries(object, None, &Attachments::default(), listed(object)),
     }
 }
 
 /// One entry for each node that is asked for, that the control plane has, or that is `kept` from the status before.
-fn entries(object: &crds::Volume, has: &Attachments, kept: &[AttachmentStatus]) -> Vec<AttachmentStatus> {
+fn entries(
+    object: &crds::Volume,
+    present: Option<&Volume>,
+    has: &Attachments,
+    kept: &[AttachmentStatus],
+) -> Vec<AttachmentStatus> {
     let kept =
         kept.iter().map(|old| (old.node.as_str(), (old.host_nqn.as_str(), AttachmentState::Detaching)));
     let mut nodes: BTreeMap<_, _> = kept.collect();
@@ -132,6 +139,12 @@ fn entries(object: &crds::Volume, has: &Attachments, kept: &[AttachmentStatus]) 
         let is_attached = attachment(asked).is_ok_and(|asked| has.attached.contains(&asked));
         let state = if is_attached { AttachmentState::Attached } else { AttachmentState::Attaching };
         nodes.insert(&asked.node, (&asked.host_nqn, state));
+    }
+    let sockets = sockets::asked(object, present);
+    for asked in &sockets {
+        let state =
+            if has.attached.contains(asked) { AttachmentState::Attached } else { AttachmentState::Attaching };
+        nodes.insert(asked.node.as_str(), (asked.host_nqn.as_str(), state));
     }
     let entries = nodes.into_iter();
     entries

@@ -1,7 +1,7 @@
 //! Reasons with their sentences, as conditions have them.
 
 use basalt_crds::FINALIZER;
-use basalt_model::{ClusterId, Node, PoolName};
+use basalt_model::{ClusterId, Node, PoolName, Problem};
 
 use crate::intent::Rejection;
 
@@ -16,6 +16,11 @@ impl ConditionReason {
     pub(crate) fn new(name: impl Into<String>, message: impl Into<String>) -> Self {
         Self { name: name.into(), message: message.into() }
     }
+}
+
+/// Problem that a node reports.
+pub(crate) fn of_problem(problem: &Problem) -> ConditionReason {
+    ConditionReason::new(camel_case(&problem.reason).unwrap_or("Problem"), problem.message.clone())
 }
 
 /// The control plane has refused.

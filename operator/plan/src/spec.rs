@@ -4,9 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{AddrParseError, SocketAddr};
 use std::num::TryFromIntError;
 
+use basalt_crds::nvme::DiskDriver;
 use basalt_crds::replication::ReplicationDefaults;
-use basalt_crds::storage_node::{CoreSet, Pool, PoolLayout, StorageNodeSpec};
-use basalt_crds::volume::{Attachment, ReclaimPolicy, Transport, VolumeSpec};
+use basalt_crds::storage_node::{CoreSet, Pool, PoolLayout, StorageNodeSpec, Transport};
+use basalt_crds::volume::{Attachment, ReclaimPolicy, VolumeSpec};
 use basalt_crds::{Size, SizeError, SnapshotSpec};
 use basalt_model as model;
 use basalt_model::{
@@ -30,6 +31,9 @@ pub enum InvalidSpec {
         /// Error of the parser.
         source: InvalidName,
     },
+    /// A name of an NVMe disk.
+    #[error("spec.pools[].disks: {0}")]
+    Nvme(#[from] model::InvalidNvmeName),
     /// An address.
     #[error("{field}: {value:?} is not an address")]
     Address {
@@ -91,9 +95,11 @@ pub enum InvalidSpec {
 /// [`InvalidSpec`] names the field.
 pub fn node_spec(spec: &StorageNodeSpec) -> Result<model::NodeSpec, InvalidSpec> {
     let listeners = spec.listeners.iter().map(|listener| {
-        let Transport::Tcp = listener.transport;
         Ok(model::Listener {
-            transport: model::Transport::Tcp,
+            transport: match listener.transport {
+                Transport::Tcp => model::Transport::Tcp,
+                Transport::Rdma => model::Transport::Rdma,
+            },
             bind: socket("spec.listeners[].bind", &listener.bind)?,
             advertise: socket("spec.listeners[].advertise", listener.advertised())?,
         })
@@ -108,6 +114,7 @@ pub fn node_spec(spec: &StorageNodeSpec) -> Result<model::NodeSpec, InvalidSpec>
         pools: spec.pools.iter().map(pool).collect::<Result<BTreeMap<_, _>, _>>()?,
         cores: cores(&spec.cores)?,
         unschedulable: spec.unschedulable,
+        unsafe_no_iommu: spec.unsafe_no_iommu,
     })
 }
 
@@ -172,6 +179,7 @@ pub(crate) fn attachment(asked: &Attachment) -> Result<model::Attachment, Invali
         host_nqn: named("spec.attachments[].hostNqn", asked.host_nqn.parse())?,
         host_id: asked.host_id.parse().map_err(|_| InvalidSpec::HostId(asked.host_id.clone()))?,
         read_only: asked.read_only,
+        vhost: false,
     })
 }
 
@@ -214,7 +222,7 @@ fn bytes(size: &Size) -> Result<model::Bytes, InvalidSpec> {
 }
 
 fn pool(pool: &Pool) -> Result<(PoolName, model::PoolSpec), InvalidSpec> {
-    let disks = pool.disks.iter().map(|disk| named("spec.pools[].disks", DiskPath::new(disk.as_str())));
+    let disks = pool.disks.iter().map(|name| disk(name));
     let over_provisioning = pool.over_provisioning_percent.map(|percent| {
         let percent = u32::try_from(percent);
         percent
@@ -230,8 +238,19 @@ fn pool(pool: &Pool) -> Result<(PoolName, model::PoolSpec), InvalidSpec> {
             PoolLayout::Striped => model::PoolLayout::Striped,
         },
         allocation_unit: model::AllocationUnit(pool.allocation_unit.bytes()),
+        driver: match pool.driver {
+            DiskDriver::Kernel => model::DiskDriver::Kernel,
+            DiskDriver::Vfio => model::DiskDriver::Vfio,
+        },
     };
     Ok((named("spec.pools[].name", PoolName::new(pool.name.as_str()))?, spec))
+}
+
+/// Name of a disk. That of an NVMe disk gets its one spelling, so that no other counts as a second disk.
+fn disk(name: &str) -> Result<DiskPath, InvalidSpec> {
+    let name =
+        if name.starts_with('/') { name.to_owned() } else { name.parse::<model::NvmeName>()?.to_string() };
+    named("spec.pools[].disks", DiskPath::new(name))
 }
 
 fn socket(field: &'static str, value: &str) -> Result<SocketAddr, InvalidSpec> {

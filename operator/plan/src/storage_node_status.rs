@@ -7,16 +7,16 @@ use basalt_crds::storage_node::{BlankDisk, DiskState, DiskStatus, NodePhase, Poo
 use basalt_crds::{Conditions, Status, StorageNodeStatus, format_bytes};
 use basalt_model::{
     Claim, ClusterId, DiskHealth, Lifecycle, Liveness, Node, PoolHealth, PoolName, PoolObserved, PoolSpec,
-    Problem, space,
+    space,
 };
 use k8s_openapi::jiff::Timestamp;
 
-use crate::NodeSight;
 use crate::condition_reason::{
-    ConditionReason, camel_case, definition_removed, definition_unknown, other_cluster, refused,
+    ConditionReason, definition_removed, definition_unknown, of_problem, other_cluster, refused,
 };
 use crate::intent::Rejection;
 use crate::storage_node::{Deletion, Situation};
+use crate::{NodeSight, drivers, rdma};
 
 const CONNECTED: &str = "Connected";
 const DELETABLE: &str = "Deletable";
@@ -160,6 +160,8 @@ impl Draft<'_> {
         self.conditions.keep(ROOM);
         self.conditions.keep(DELETABLE);
         self.conditions.keep(DRAINED);
+        self.conditions.keep(rdma::READY);
+        self.conditions.keep(drivers::READY);
     }
 
     /// The control plane answers, but what it holds is not this object's node.
@@ -200,6 +202,7 @@ impl Draft<'_> {
         self.status.cluster_id = self.cluster.map(|cluster| cluster.to_string());
         self.status.version = Some(observed.version.clone()).filter(|version| !version.is_empty());
         self.status.endpoint = observed.endpoints.first().map(ToString::to_string);
+        self.status.rdma_endpoints = observed.rdma_endpoints.iter().map(ToString::to_string).collect();
         self.status.volumes = Some(i64::try_from(sight.volumes.len()).unwrap_or(i64::MAX));
         self.status.pools = pools(sight, node);
         self.status.disks = disks(node);
@@ -226,7 +229,14 @@ impl Draft<'_> {
             let (done, reason) = drained(node, sight);
             self.conditions.set(DRAINED, done, &reason.name, reason.message);
         }
-        let fault = observed.problems.first().map(of_problem).or(trouble);
+        for (type_, condition) in
+            [(rdma::READY, rdma::of_node(node)), (drivers::READY, drivers::condition(node))]
+        {
+            let Some(condition) = condition else { continue };
+            let (status, reason) = if live { condition } else { (Status::Unknown, connection.clone()) };
+            self.conditions.set(type_, status, &reason.name, reason.message);
+        }
+        let fault = observed.fault().map(of_problem).or(trouble);
         match (node.liveness, fault) {
             (Liveness::Never | Liveness::Lost { .. }, _) => {
                 let refused = observed.problems.iter().find(|problem| problem.reason == DAEMON_REFUSED);
@@ -397,6 +407,7 @@ fn disks(node: &Node) -> Vec<DiskStatus> {
                     Some(DiskHealth::Faulted) => DiskState::Faulted,
                 },
                 message: disk.and_then(|disk| disk.problem.as_ref()).map(|problem| problem.message.clone()),
+                nvme: disk.and_then(|disk| disk.nvme.as_ref()).map(drivers::nvme_status),
             }
         };
         spec.disks.iter().map(status).collect::<Vec<_>>()
@@ -404,10 +415,6 @@ fn disks(node: &Node) -> Vec<DiskStatus> {
     let mut disks: Vec<_> = node.spec.pools.iter().flat_map(of_pool).collect();
     disks.sort_by(|a, b| a.path.cmp(&b.path));
     disks
-}
-
-fn of_problem(problem: &Problem) -> ConditionReason {
-    ConditionReason::new(camel_case(&problem.reason).unwrap_or("Problem"), problem.message.clone())
 }
 
 /// Condition of the node's drains.

@@ -14,7 +14,7 @@ use crate::intent::{Intent, Rejection};
 use crate::object::{Facts, Recorded};
 use crate::ownership::{self, Deletion, Obstacle};
 use crate::spec::{adopted_id, attachment, named, retention, volume_spec};
-use crate::{Finalizer, InvalidSpec, Plan, Progress, Seen, VolumeSight, finish, volume_status};
+use crate::{Finalizer, InvalidSpec, Plan, Progress, Seen, VolumeSight, finish, sockets, volume_status};
 
 /// Relation between an object that is to stay and the control plane.
 #[derive(Debug)]
@@ -124,6 +124,7 @@ fn assess<'a>(object: &'a crds::Volume, facts: &Facts<'_>, seen: &'a Seen<Volume
     let asked = named("metadata.name", VolumeName::new(facts.name))
         .and_then(|name| Ok((name, volume_spec(&object.spec)?, adopted_id(&object.spec)?)))
         .and_then(|asked| retention(&object.spec).map(|_| asked))
+        .and_then(|asked| sockets::check(&object.spec).map(|()| asked))
         .and_then(|asked| {
             object.spec.attachments.iter().try_for_each(|one| attachment(one).map(drop)).map(|()| asked)
         });
@@ -148,7 +149,9 @@ fn assess<'a>(object: &'a crds::Volume, facts: &Facts<'_>, seen: &'a Seen<Volume
             };
             let intent = drift(present, &spec).map(|mut change| {
                 // An attachment may wait for the allowed hosts to change, and the rest may be refused: it follows later.
-                if change.allowed_hosts.is_some() && !object.spec.attachments.is_empty() {
+                let attaches = !object.spec.attachments.is_empty()
+                    || object.spec.transport == crds::volume::Transport::Vhost;
+                if change.allowed_hosts.is_some() && attaches {
                     (change.size, change.replicas, change.replica_policy) = (None, None, None);
                 }
                 update(change)

@@ -1,7 +1,7 @@
 //! The status of one `Volume`: what was observed, never what is hoped for.
 
 use basalt_crds as crds;
-use basalt_crds::volume::{AnaState, PathStatus, VolumePhase};
+use basalt_crds::volume::{AnaState, PathStatus, Transport, VolumePhase};
 use basalt_crds::{Conditions, Status, VolumeStatus, format_bytes};
 use basalt_model as model;
 use basalt_model::{ClusterId, Node, Problem, Volume, VolumeState};
@@ -14,8 +14,8 @@ use crate::condition_reason::{
 use crate::intent::Rejection;
 use crate::ownership::{Deletion, Obstacle, Owned as _};
 use crate::ownership_reasons::{EARLIER_DATA, earlier_data, final_reason};
-use crate::replicas;
 use crate::volume::Situation;
+use crate::{rdma, replicas, sockets};
 
 /// Reason that a node reports for a volume whose pool is read-only.
 const POOL_READ_ONLY: &str = "PoolReadOnly";
@@ -63,11 +63,7 @@ impl<'a> Context<'a> {
             }
             Situation::Held(present) => {
                 draft.observe(present);
-                let message = format!(
-                    "the volume is deleted once it is detached from {}: delete the pods that use it",
-                    self.attachments.nodes()
-                );
-                draft.not_synced(&ConditionReason::new("StillAttached", message));
+                draft.not_synced(&self.held());
             }
             Situation::Settled(present) | Situation::Drifted { present, .. } => {
                 draft.observe(present);
@@ -168,6 +164,17 @@ impl<'a> Context<'a> {
         draft.finish()
     }
 
+    /// Reason why the volume of a deleted object is still served.
+    fn held(self) -> ConditionReason {
+        let message = format!("the volume is deleted once it is detached from {}", self.attachments.nodes());
+        match self.object.spec.transport {
+            Transport::Vhost => ConditionReason::new("Deleting", message),
+            Transport::Tcp | Transport::Rdma => {
+                ConditionReason::new("StillAttached", format!("{message}: delete the pods that use it"))
+            }
+        }
+    }
+
     fn draft(self) -> Draft<'a> {
         let old = self.object.status.as_ref();
         let conditions =
@@ -194,6 +201,8 @@ impl Draft<'_> {
         self.conditions.set(READY, Status::Unknown, "ControlPlaneUnreachable", message);
         self.conditions.keep(ACCESS);
         self.conditions.keep(REFUSED_HOST);
+        self.conditions.keep(sockets::READY);
+        self.conditions.keep(rdma::READY);
         replicas::CONDITIONS.iter().for_each(|type_| self.conditions.keep(type_));
     }
 
@@ -207,7 +216,7 @@ impl Draft<'_> {
 
     fn fail(&mut self, phase: VolumePhase, reason: &ConditionReason) {
         self.status.phase = Some(phase);
-        for path in &mut self.status.paths {
+        for path in self.status.paths.iter_mut().chain(&mut self.status.rdma_paths) {
             path.ana_state = AnaState::Inaccessible;
         }
         self.conditions.set(READY, Status::False, &reason.name, reason.message.clone());
@@ -258,13 +267,27 @@ impl Draft<'_> {
         self.state(present, read_only);
         let reachable =
             !matches!(present.state, VolumeState::Unavailable { .. } | VolumeState::Faulted { .. });
-        self.status.paths = paths(present, reachable);
+        self.status.paths = paths(present.observed.iter().flat_map(|seen| &seen.paths), reachable);
+        self.status.rdma_paths = paths(present.observed.iter().flat_map(|seen| &seen.rdma_paths), reachable);
         let first = self.status.paths.first();
         self.status.endpoint = first.map(|path| endpoint(&path.address, path.port));
         let optimized = self.status.paths.iter().find(|path| path.ana_state == AnaState::Optimized);
         self.status.target_node = optimized.map(|path| path.node.clone());
         replicas::observe(present, &mut self.status, &mut self.conditions);
         self.access(present);
+        self.transport(present);
+    }
+
+    fn transport(&mut self, present: &Volume) {
+        let Context { object, attachments, .. } = self.context;
+        self.status.sockets = sockets::socket_statuses(present);
+        if let Some((status, reason)) = sockets::condition(object, present, attachments.waiting.as_ref()) {
+            self.conditions.set(sockets::READY, status, &reason.name, reason.message);
+        }
+        if object.spec.transport == Transport::Rdma {
+            let (status, reason) = rdma::of_volume(&self.status);
+            self.conditions.set(rdma::READY, status, &reason.name, reason.message);
+        }
     }
 
     fn state(&mut self, present: &Volume, read_only: Option<&Problem>) {
@@ -368,8 +391,7 @@ fn is_closed(present: &Volume) -> bool {
     present.spec.allowed_hosts.0.is_empty() && present.attachments.all().next().is_none()
 }
 
-fn paths(present: &Volume, reachable: bool) -> Vec<PathStatus> {
-    let observed = present.observed.iter().flat_map(|observed| &observed.paths);
+fn paths<'a>(observed: impl Iterator<Item = &'a model::PathObserved>, reachable: bool) -> Vec<PathStatus> {
     observed
         .map(|path| PathStatus {
             node: path.node.to_string(),

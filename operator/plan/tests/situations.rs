@@ -6,6 +6,8 @@
 mod attachments;
 #[path = "situations/replicas.rs"]
 mod replicas;
+#[path = "situations/transports.rs"]
+mod transports;
 mod world;
 
 use basalt_crds::storage_node::{DiskState, NodePhase, PoolState};

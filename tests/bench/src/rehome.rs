@@ -184,6 +184,7 @@ impl Cluster {
             allocation_unit: Volume::SIZE_UNIT,
             disks: BTreeMap::new(),
             problem: None,
+            block_size: None,
         };
         let path = PathObserved {
             node: desired.node.parse()?,
@@ -200,6 +201,7 @@ impl Cluster {
             attached_revision: None,
             paths: vec![path.clone()],
             replica: replica_report(order, self.dead.as_ref().map(NodeName::as_str)),
+            rdma_paths: Vec::new(),
         };
         let report = Report {
             full: true,
@@ -245,6 +247,8 @@ fn replica_report(order: &DesiredVolume, dead: Option<&str>) -> Option<ReplicaRe
         stored: None,
         hosts: [HOST.to_owned()].into(),
         mirror: (all.target == Some(all.local)).then(mirror),
+        write_through: false,
+        silent_hosts: Default::default(),
     })
 }
 
@@ -260,6 +264,7 @@ fn put_node(number: u32) -> Result<Mutation> {
         over_provisioning: Default::default(),
         layout: Default::default(),
         allocation_unit: Default::default(),
+        driver: Default::default(),
     };
     let spec = NodeSpec {
         listeners: vec![Listener { transport: Transport::Tcp, bind: address, advertise: address }],
@@ -267,6 +272,7 @@ fn put_node(number: u32) -> Result<Mutation> {
         pools: [("pool".parse()?, pool)].into(),
         cores: Cores::Count(1),
         unschedulable: false,
+        unsafe_no_iommu: false,
     };
     Ok(Mutation::PutNode { name: node_name(number)?, uid: None, spec })
 }

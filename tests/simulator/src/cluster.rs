@@ -255,10 +255,12 @@ pub(crate) fn node_spec(data: &Data, number: usize) -> NodeSpec {
                 over_provisioning: OverProvisioning::default(),
                 layout: PoolLayout::default(),
                 allocation_unit: AllocationUnit::default(),
+                driver: Default::default(),
             },
         )]),
         cores: Cores::Count(1),
         unschedulable: false,
+        unsafe_no_iommu: false,
     }
 }
 

@@ -7,8 +7,8 @@ use std::net::SocketAddr;
 
 use basalt_desired::{
     AllowedHosts, AttachedHosts, Content, Cores, DesiredDisk, DesiredNode, DesiredPool, DesiredVolume,
-    DiskReport, EXTENT_BYTES_DEFAULT, NodeReport, PoolReport, Problem, Provision, Reservation, Tombstone,
-    TrashedVolume, VolumeHealth, VolumeReport,
+    DiskReport, EXTENT_BYTES_DEFAULT, NodeReport, PoolReport, Problem, Provision, Reservation, SocketReport,
+    Tombstone, TrashedVolume, VolumeHealth, VolumeReport,
 };
 use basalt_ids::{ClusterId, Epoch, Generation, PurgeOrder, ReplicaId, Revision, VolumeId};
 use basalt_model::{BootId, Bytes, NodeObserved, Report, TrashObserved};
@@ -24,7 +24,7 @@ use crate::node::{
     encode_layout, encode_listener, encode_pool_health,
 };
 use crate::volume::{decode_epoch, decode_observed, encode_epoch};
-use crate::{WireError, decode_problem, optional_uuid, required, text, uuid};
+use crate::{WireError, decode_problem, nvme, optional_uuid, required, socket, text, uuid};
 
 /// Encodes a node's desired state. Its revision travels in the envelope of the message.
 pub fn encode_desired(desired: &DesiredNode) -> proto::DesiredState {
@@ -51,6 +51,8 @@ pub fn encode_desired(desired: &DesiredNode) -> proto::DesiredState {
         cluster_id: desired.cluster.to_string(),
         incarnation: desired.revision.incarnation,
         node_name: desired.node.clone(),
+        unsafe_no_iommu: desired.unsafe_no_iommu,
+        sockets: desired.sockets.iter().map(socket::encode_order).collect(),
         cores: desired.cores.as_ref().map(|cores| match cores {
             Cores::Count(count) => desired_state::Cores::CoreCount(*count),
             Cores::List(cores) => desired_state::Cores::CoreList(api::CoreList { cores: cores.clone() }),
@@ -89,6 +91,8 @@ pub fn decode_desired(state: proto::DesiredState, index: u64) -> Result<DesiredN
         tombstones: state.tombstones.into_iter().map(decode_tombstone).collect::<Result<_, _>>()?,
         trash: state.trash.into_iter().map(|order| decode_trash(cluster, order)).collect::<Result<_, _>>()?,
         reservations: reservations.transpose()?,
+        unsafe_no_iommu: state.unsafe_no_iommu,
+        sockets: state.sockets.into_iter().map(socket::decode_order).collect::<Result<_, _>>()?,
     })
 }
 
@@ -98,6 +102,7 @@ fn encode_pool(pool: &DesiredPool) -> proto::DesiredPool {
         disks: pool.disks.iter().map(|disk| disk.path.clone()).collect(),
         id: text(pool.id.as_ref()),
         layout: encode_layout(pool.layout).into(),
+        driver: nvme::encode_driver(pool.driver),
         allocation_unit_bytes: pool.extent_bytes,
     }
 }
@@ -108,6 +113,7 @@ fn decode_pool(pool: proto::DesiredPool) -> Result<DesiredPool, WireError> {
     Ok(DesiredPool {
         id: optional_uuid("pools.id", &pool.id)?,
         layout: decode_layout(pool.layout()),
+        driver: nvme::decode_driver("pools.driver", pool.driver)?,
         extent_bytes: match pool.allocation_unit_bytes {
             0 => EXTENT_BYTES_DEFAULT,
             bytes => bytes,
@@ -250,9 +256,15 @@ pub fn encode_report(node: &str, report: &NodeReport) -> proto::NodeReport {
         observed_revision: report.revision.index,
         pools: report.pools.iter().map(encode_pool_report).collect(),
         endpoints: report.endpoints.iter().map(SocketAddr::to_string).collect(),
+        rdma_endpoints: report.rdma_endpoints.iter().map(SocketAddr::to_string).collect(),
+        sockets: report.sockets.iter().map(encode_socket_report).collect(),
         problems: report.problems.iter().map(encode_problem).collect(),
         blank_disks: report.blank_disks.clone(),
-        volumes: report.volumes.iter().map(|volume| encode_volume_report(node, volume)).collect(),
+        volumes: report
+            .volumes
+            .iter()
+            .map(|volume| encode_volume_report(node, volume, &report.rdma_endpoints))
+            .collect(),
         deleted: report
             .deleted
             .iter()
@@ -283,12 +295,21 @@ fn encode_problem(problem: &Problem) -> api::Problem {
     api::Problem { reason: problem.reason.to_string(), message: problem.message.clone() }
 }
 
+fn encode_socket_report(socket: &SocketReport) -> (String, api::SocketStatus) {
+    let problem = socket.problem.as_ref().map(encode_problem);
+    (
+        socket.volume.to_string(),
+        api::SocketStatus { path: socket.path.clone(), connected: socket.connected, problem },
+    )
+}
+
 fn encode_pool_report(pool: &PoolReport) -> api::PoolStatus {
     let disk = |disk: &DiskReport| api::DiskStatus {
         path: disk.path.clone(),
         health: encode_disk_health(disk.health).into(),
         capacity_bytes: disk.capacity,
         problem: disk.problem.as_ref().map(encode_problem),
+        nvme: disk.nvme.as_ref().map(nvme::encode),
     };
     api::PoolStatus {
         name: pool.name.clone(),
@@ -296,6 +317,7 @@ fn encode_pool_report(pool: &PoolReport) -> api::PoolStatus {
         health: encode_pool_health(pool.health).into(),
         capacity_bytes: pool.capacity,
         used_bytes: pool.used,
+        block_size_bytes: pool.block_size,
         reclaimable_bytes: pool.reclaimable,
         expected_id: String::new(),
         allocation_unit_bytes: pool.allocation_unit,
@@ -304,7 +326,11 @@ fn encode_pool_report(pool: &PoolReport) -> api::PoolStatus {
     }
 }
 
-fn encode_volume_report(node: &str, volume: &VolumeReport) -> proto::VolumeReport {
+fn encode_volume_report(
+    node: &str,
+    volume: &VolumeReport,
+    rdma_endpoints: &[SocketAddr],
+) -> proto::VolumeReport {
     let (health, problem) = match &volume.health {
         VolumeHealth::Creating => (api::VolumeHealth::Creating, None),
         VolumeHealth::Online => (api::VolumeHealth::Online, None),
@@ -312,12 +338,13 @@ fn encode_volume_report(node: &str, volume: &VolumeReport) -> proto::VolumeRepor
         VolumeHealth::Faulted(problem) => (api::VolumeHealth::Faulted, Some(problem)),
     };
     // The model derives the ANA states of a replicated volume from its mirror's report.
-    let path = |address: &SocketAddr| api::VolumePath {
+    let path = |address: &SocketAddr, transport: api::Transport| api::VolumePath {
         node: node.to_owned(),
         address: address.to_string(),
         ana_state: api::AnaState::Optimized.into(),
-        transport: api::Transport::Tcp.into(),
+        transport: transport.into(),
     };
+    let rdma_paths = if volume.paths.is_empty() { &[] } else { rdma_endpoints };
     let observed = api::VolumeObserved {
         health: health.into(),
         problem: problem.map(encode_problem),
@@ -327,7 +354,8 @@ fn encode_volume_report(node: &str, volume: &VolumeReport) -> proto::VolumeRepor
         shortfall: volume.shortfall.as_ref().map(encode_problem),
         refused_host: volume.refused_host.clone().unwrap_or_default(),
         attached_revision: volume.attached_revision,
-        paths: volume.paths.iter().map(path).collect(),
+        paths: volume.paths.iter().map(|address| path(address, api::Transport::Tcp)).collect(),
+        rdma_paths: rdma_paths.iter().map(|address| path(address, api::Transport::Rdma)).collect(),
     };
     let replica = volume.replica.as_ref().map(replication::encode_report);
     proto::VolumeReport { id: volume.id.to_string(), observed: Some(observed), replica }
@@ -371,6 +399,8 @@ pub fn decode_report(report: proto::NodeReport, version: &str, boot: BootId) -> 
             boot: Some(boot),
             pools: decode_pools(report.pools)?,
             endpoints: decode_addresses("report.endpoints", &report.endpoints)?,
+            rdma_endpoints: decode_addresses("report.rdma_endpoints", &report.rdma_endpoints)?,
+            sockets: socket::decode(report.sockets, uuid)?,
             problems: report.problems.into_iter().map(decode_problem).collect(),
             blank_disks: decode_blank_disks(&report.blank_disks)?,
         }),

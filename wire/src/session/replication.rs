@@ -18,6 +18,7 @@ pub(super) fn encode_order(order: &DesiredReplication) -> proto::DesiredReplicat
         id: replica.id.0,
         node: replica.node.clone(),
         addresses: replica.addresses.iter().map(ToString::to_string).collect(),
+        rdma_addresses: replica.rdma_addresses.iter().map(ToString::to_string).collect(),
         slot: replica.slot.into(),
         role: encode_role(replica.role).into(),
     };
@@ -29,6 +30,7 @@ pub(super) fn encode_order(order: &DesiredReplication) -> proto::DesiredReplicat
         block_size_bytes: order.block_size,
         served_size_bytes: order.served_size,
         key: order.key.to_vec(),
+        write_through: order.write_through,
         rebuild_bytes_per_second: order.rebuild_bandwidth,
         snapshots_to_take: order.snapshots_to_take.iter().map(ToString::to_string).collect(),
         snapshots: order.snapshots.iter().map(|(id, holders)| encode_holders(*id, holders)).collect(),
@@ -55,6 +57,7 @@ pub(super) fn decode_order(order: proto::DesiredReplication) -> Result<DesiredRe
         replicas: order.replicas.into_iter().map(decode_replica).collect::<Result<_, _>>()?,
         block_size: block_size("replication.block_size_bytes", order.block_size_bytes)?,
         served_size: order.served_size_bytes,
+        write_through: order.write_through,
         key: order.key.try_into().map_err(|_| WireError::Range { field: "replication.key" })?,
         rebuild_bandwidth: order.rebuild_bytes_per_second,
         snapshots_to_take: to_take.collect::<Result<_, _>>()?,
@@ -68,6 +71,8 @@ pub(super) fn encode_report(report: &ReplicaReport) -> proto::ReplicaReport {
         block_size_bytes: report.block_size,
         silent_target: report.silent_target.map(encode_epoch),
         hosts: report.hosts.iter().cloned().collect(),
+        write_through: report.write_through,
+        silent_hosts: report.silent_hosts.iter().cloned().collect(),
         mirror: report.mirror.as_ref().map(encode_mirror),
         stored: report.stored.as_ref().map(|stored| proto::StoredSet {
             epoch: Some(encode_epoch(stored.epoch)),
@@ -83,6 +88,8 @@ pub(super) fn decode_report(report: proto::ReplicaReport) -> Result<ReplicaRepor
         block_size: block_size("replica.block_size_bytes", report.block_size_bytes)?,
         silent_target: report.silent_target.map(decode_epoch),
         hosts: report.hosts.into_iter().collect(),
+        write_through: report.write_through,
+        silent_hosts: report.silent_hosts.into_iter().collect(),
         mirror: report.mirror.map(decode_mirror).transpose()?,
         stored: report.stored.map(decode_stored).transpose()?,
     })
@@ -93,6 +100,7 @@ fn decode_replica(replica: proto::DesiredReplica) -> Result<DesiredReplica, Wire
         id: ReplicaId(replica.id),
         node: replica.node,
         addresses: decode_addresses("replicas.addresses", &replica.addresses)?,
+        rdma_addresses: decode_addresses("replicas.rdma_addresses", &replica.rdma_addresses)?,
         slot: at_most("replicas.slot", replica.slot, DesiredReplica::SLOTS - 1)?,
         role: decode_role(replica.role)?,
     })

@@ -1,9 +1,9 @@
 //! Round trips and refusals of desired states and reports.
 
 use basalt_desired::{
-    AttachedHost, DeletedVolume, DesiredReplica, DesiredReplication, DiskHealth, Listener, MirrorPhase,
-    MirrorReport, PoolHealth, Reason, ReplicaReport, ReplicaRole, SetRequest, StoredSet, Transport,
-    TrashReport, VolumeReport,
+    AttachedHost, DeletedVolume, DesiredReplica, DesiredReplication, DesiredSocket, DiskDriver, DiskHealth,
+    Listener, MirrorPhase, MirrorReport, NvmeReport, PoolHealth, Reason, ReplicaReport, ReplicaRole,
+    SetRequest, SocketTarget, StoredSet, Transport, TrashReport, VolumeReport,
 };
 use basalt_ids::{PoolId, PoolLayout, SetVersion};
 use basalt_model::{AnaState, PathObserved, VolumeObserved};
@@ -67,6 +67,7 @@ fn desired() -> DesiredNode {
             disks: vec![DesiredDisk { path: "/dev/a".into(), overwrite_foreign_data: false }],
             former: Vec::new(),
             checkpoint: 0,
+            driver: DiskDriver::Vfio,
         }],
         volumes: vec![volume, restored, snapshot],
         tombstones: vec![Tombstone {
@@ -78,6 +79,33 @@ fn desired() -> DesiredNode {
         }],
         trash: vec![TrashedVolume { cluster, volume: id, generation, pool, order: PurgeOrder(12) }],
         reservations: Some([(id, Reservation { life: 1, number: 2, state: vec![3] })].into()),
+        unsafe_no_iommu: true,
+        sockets: vec![socket_order(id)],
+    }
+}
+
+fn rdma() -> SocketAddr {
+    "198.51.100.7:4420".parse().unwrap()
+}
+
+fn socket_order(volume: VolumeId) -> DesiredSocket {
+    let target = SocketTarget {
+        node: "n2".into(),
+        addresses: vec!["192.0.2.8:4420".parse().unwrap()],
+        rdma_addresses: vec![rdma()],
+    };
+    let host = AttachedHost { nqn: "nqn.host".into(), id: [2; 16], read_only: false };
+    let [name, nqn, serial] = ["data", "nqn.volume", "S1"].map(String::from);
+    DesiredSocket {
+        volume,
+        name,
+        nqn,
+        nsid: 1,
+        uuid: [3; 16],
+        serial,
+        read_only: true,
+        host,
+        targets: vec![target],
     }
 }
 
@@ -113,6 +141,7 @@ fn foreign_desired_states_are_refused_by_field() {
     refused(|state| state.volumes[0].epoch = None, "volumes.epoch");
     refused(|state| state.volumes[0].provision = 0, "volumes.provision");
     refused(|state| state.volumes[1].snapshot_of = state.volumes[0].id.clone(), "volumes.restored_from");
+    refused(|state| state.sockets[0].host = None, "sockets.host");
     refused(|state| state.listeners[0].transport = 77, "spec.listeners.transport");
 }
 
@@ -134,12 +163,14 @@ fn report(id: VolumeId, address: SocketAddr) -> NodeReport {
             capacity: 100,
             used: 10,
             reclaimable: 7,
+            block_size: Some(512),
             allocation_unit: 4,
             disks: vec![DiskReport {
                 path: "/dev/a".into(),
                 health: DiskHealth::Offline,
                 capacity: 5,
                 problem: Some(problem.clone()),
+                nvme: Some(NvmeReport::default()),
             }],
             problem: Some(problem.clone()),
         }],
@@ -161,6 +192,8 @@ fn report(id: VolumeId, address: SocketAddr) -> NodeReport {
         endpoints: vec![address],
         problems: vec![problem],
         blank_disks: [("/dev/b".into(), 7)].into(),
+        rdma_endpoints: vec![rdma()],
+        sockets: vec![SocketReport { volume: id, path: Some("/s".into()), connected: true, problem: None }],
     }
 }
 
@@ -183,6 +216,9 @@ fn reports_arrive_whole() {
     let disk = &pool.disks[&"/dev/a".parse().unwrap()];
     assert_eq!((disk.health, disk.capacity), (DiskHealth::Offline, Bytes(5)));
     assert_eq!((&disk.problem, &pool.problem), (&Some(problem.clone()), &Some(problem.clone())));
+    assert_eq!((&disk.nvme, pool.block_size), (&Some(NvmeReport::default()), Some(512)));
+    let socket = basalt_model::SocketObserved { path: Some("/s".into()), connected: true, problem: None };
+    assert_eq!((observed.rdma_endpoints, observed.sockets), (vec![rdma()], [(id, socket)].into()));
     let volume = VolumeObserved {
         health: basalt_model::VolumeHealth::Faulted {
             reason: problem.reason.clone(),
@@ -196,6 +232,11 @@ fn reports_arrive_whole() {
         attached_revision: Some(basalt_model::Revision(9)),
         replica: Some(replica_report()),
         paths: vec![PathObserved { node: "n1".parse().unwrap(), address, ana: AnaState::Optimized }],
+        rdma_paths: vec![PathObserved {
+            node: "n1".parse().unwrap(),
+            address: rdma(),
+            ana: AnaState::Optimized,
+        }],
     };
     assert_eq!((seen.volumes, seen.deleted), ([(id, volume)].into(), [(id, 8)].into()));
     let trash = TrashObserved { generation: 9, purged: true, reclaimable: Bytes(1) };
@@ -212,6 +253,7 @@ fn order() -> DesiredReplication {
         addresses: vec!["192.0.2.7:4420".parse().unwrap()],
         slot,
         role,
+        rdma_addresses: vec![rdma()],
     };
     DesiredReplication {
         local: ReplicaId(2),
@@ -221,6 +263,7 @@ fn order() -> DesiredReplication {
         block_size: Some(512),
         served_size: 6,
         key: [7; 16],
+        write_through: true,
         rebuild_bandwidth: Some(8),
         snapshots_to_take: vec![VolumeId::from_random(9)],
         snapshots: vec![(VolumeId::from_random(10), [ReplicaId(1)].into())],
@@ -233,6 +276,8 @@ fn replica_report() -> ReplicaReport {
         block_size: Some(4096),
         silent_target: Some(Epoch { incarnation: 1, counter: 4 }),
         hosts: ["h".to_owned()].into(),
+        write_through: true,
+        silent_hosts: ["s".to_owned()].into(),
         stored: Some(StoredSet { epoch: EPOCH, version: SetVersion(7), members: [ReplicaId(2)].into() }),
         mirror: Some(MirrorReport {
             epoch: EPOCH,

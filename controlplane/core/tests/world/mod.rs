@@ -279,6 +279,7 @@ pub fn put_node(name: &str) -> Mutation {
         over_provisioning: OverProvisioning::default(),
         layout: PoolLayout::default(),
         allocation_unit: AllocationUnit::default(),
+        driver: Default::default(),
     };
     Mutation::PutNode {
         name: node_name(name),
@@ -293,6 +294,7 @@ pub fn put_node(name: &str) -> Mutation {
             pools: BTreeMap::from([(PoolName::new("p").unwrap(), pool)]),
             cores: Cores::Count(1),
             unschedulable: false,
+            unsafe_no_iommu: false,
         },
     }
 }
@@ -347,6 +349,7 @@ pub fn observed(mib: u64) -> NodeObserved {
         allocation_unit: Bytes(1 << 20),
         disks: BTreeMap::new(),
         problem: None,
+        block_size: None,
     };
     NodeObserved {
         blank_disks: [].into(),
@@ -383,6 +386,7 @@ pub fn online(desired: &DesiredNode) -> BTreeMap<VolumeId, VolumeObserved> {
         attached_revision: None,
         replica: None,
         paths: vec![path.clone()],
+        rdma_paths: Vec::new(),
     };
     desired.volumes.iter().map(|volume| (volume.id, seen(volume))).collect()
 }

@@ -31,7 +31,8 @@ impl State {
         // The generation stays: a node refuses a lower one, so a recovery from a copy would stop every volume whose pod has moved since.
         self.touch_volume(context, id, |volume| {
             volume.attachments = attachments;
-            volume.blank &= !change.initialized;
+            // A virtual machine writes without telling anybody.
+            volume.blank &= !change.initialized && !change.has_sockets();
         });
         self.reorder(context, id);
         self.detach_from_lost(context, &node);

@@ -11,7 +11,7 @@ use crate::replication::Drain;
 use crate::space::OverProvisioning;
 use crate::state::{Change, State};
 use crate::volume::{Lifecycle, VolumeHealth, VolumeObserved};
-use basalt_desired::Cores;
+use basalt_desired::{Cores, Transport};
 use basalt_ids::PoolLayout;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -92,6 +92,7 @@ impl State {
         }
         let node = Node::new(name.clone(), uid.cloned(), spec.clone(), context.revision);
         self.nodes.insert(name.clone(), node);
+        self.refresh_sockets(context, name);
         context.changed(Change::Node(name.clone()));
         context.desired(name);
         Ok(Receipt::Done)
@@ -112,6 +113,7 @@ impl State {
         self.drop_trash(context, name, |_| true);
         self.dropped.remove(name);
         self.nodes.remove(name);
+        self.refresh_sockets(context, name);
         context.changed(Change::NodeRemoved(name.clone()));
         Ok(Receipt::Done)
     }
@@ -202,6 +204,7 @@ impl State {
                 abandoned.retain(|pool| !node.has_online(pool));
                 node.abandoned_pools = abandoned;
             });
+            self.refresh_sockets(context, &report.node);
             if had_abandoned {
                 self.refresh_copies(context, &report.node);
             }
@@ -265,6 +268,18 @@ impl State {
             if self.level < FeatureLevel::ATTACHMENTS {
                 observed.blank_disks.clear();
             }
+            if self.level < FeatureLevel::TRANSPORTS {
+                observed.rdma_endpoints.clear();
+                observed.pools.values_mut().for_each(|pool| pool.block_size = None);
+                observed
+                    .pools
+                    .values_mut()
+                    .flat_map(|pool| pool.disks.values_mut())
+                    .for_each(|disk| disk.nvme = None);
+            }
+            observed.sockets.retain(|id, _| {
+                self.volumes.get(id).is_some_and(|volume| volume.sockets.contains_key(&node.name))
+            });
             observed
         });
         let observed = observed.filter(|o| node.observed != *o || !new_pool_ids(node, o).is_empty());
@@ -291,13 +306,25 @@ impl State {
                 None => known.is_some_and(|known| known.replica.is_none()),
             };
             let differs = |seen: &VolumeObserved| known != Some(seen);
-            return (is_ours && differs(seen)).then(|| seen.clone().after(known))?.filter(differs);
+            return (is_ours && differs(seen))
+                .then(|| self.understood_replica(seen).after(known))?
+                .filter(differs);
         }
         let volume = self.volumes.get(&id).map(|volume| (&volume.placement, &volume.observed));
         let snapshot = || self.snapshots.get(&id).map(|seen| (&seen.placement, &seen.observed));
         let (placement, known) = volume.or_else(snapshot)?;
         let seen = self.understood(seen).after(known.as_ref())?;
         (placement.node == *node && known.as_ref() != Some(&seen)).then_some(seen)
+    }
+
+    /// Report about a replica, as far as all members keep it.
+    fn understood_replica(&self, seen: &VolumeObserved) -> VolumeObserved {
+        let mut seen = seen.clone();
+        if let Some(replica) = seen.replica.as_mut().filter(|_| self.level < FeatureLevel::TRANSPORTS) {
+            replica.write_through = false;
+            replica.hosts.append(&mut replica.silent_hosts);
+        }
+        seen
     }
 
     /// Report about a volume, as far as all members keep it.
@@ -319,15 +346,26 @@ impl State {
             return Ok(Receipt::Done);
         }
         self.touch_node(context, name, |node| node.liveness = liveness);
+        self.refresh_sockets(context, name);
         self.refresh_copies(context, name);
         Ok(Receipt::Done)
     }
 
     /// Gives new orders to the nodes that dial this one.
     fn tell_peers(&self, context: &mut Context<'_>, name: &NodeName) {
+        let has_sockets =
+            |id: &VolumeId| self.volumes.get(id).is_some_and(|volume| !volume.sockets.is_empty());
         self.ids_on(name)
-            .filter(|id| self.replication(*id).is_some())
+            .filter(|id| self.replication(*id).is_some() || has_sockets(id))
             .for_each(|id| self.reorder(context, id));
+    }
+
+    /// Recomputes the states of the volumes with a socket on a node.
+    fn refresh_sockets(&mut self, context: &mut Context<'_>, name: &NodeName) {
+        let ids: Vec<_> = self.sockets_on(name).collect();
+        for id in ids {
+            self.refresh_volume(context, id);
+        }
     }
 
     /// Recomputes the states of the volumes and snapshots with a copy on a node.
@@ -395,6 +433,9 @@ fn check_spec(spec: &NodeSpec) -> Result<(), Refusal> {
     let out_of_range = |field, rule| Err(Refusal::OutOfRange { field, rule });
     if spec.listeners.is_empty() {
         return out_of_range(Field::Listeners, Rule::AtLeastOne);
+    }
+    if !spec.listens_by(Transport::Tcp) {
+        return out_of_range(Field::Listeners, Rule::OneOfTcp);
     }
     if spec.listeners.len() > LISTENERS_MAX {
         return out_of_range(Field::Listeners, Rule::NotTooMany);

@@ -370,6 +370,7 @@ impl State {
     pub(super) fn reorder(&self, context: &mut Context<'_>, id: VolumeId) {
         if let Some(volume) = self.volumes.get(&id) {
             volume.placements().for_each(|placement| context.desired(&placement.node));
+            volume.sockets.keys().for_each(|node| context.desired(node));
         } else if let Some(snapshot) = self.snapshots.get(&id) {
             snapshot.placements().for_each(|placement| context.desired(&placement.node));
             if self.replication(snapshot.source).is_some() {

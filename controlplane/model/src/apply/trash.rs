@@ -374,6 +374,7 @@ fn returning(last: Option<VolumeObserved>, generation: u64, size: Bytes) -> Volu
         attached_revision: None,
         paths: Vec::new(),
         replica: None,
+        rdma_paths: Vec::new(),
     }
 }
 

@@ -14,6 +14,7 @@ use crate::space::{Claim, Room};
 use crate::state::{Change, State};
 use crate::volume::{AllowedHosts, Lifecycle, Tombstone, Volume, VolumeSpec, VolumeState};
 use basalt_desired::PoolHealth;
+use std::collections::BTreeSet;
 
 /// The largest volume.
 const SIZE_MAX: Bytes = Bytes(1 << 60);
@@ -73,6 +74,7 @@ impl State {
             created_at: context.command.issued_at,
             created: context.revision,
             modified: context.revision,
+            sockets: Default::default(),
         };
         self.index.add(&volume);
         context.changed(Change::Volume(volume.id));
@@ -491,6 +493,7 @@ impl State {
     /// Recomputes a volume's state.
     pub(super) fn refresh_volume(&mut self, context: &mut Context<'_>, id: VolumeId) {
         let Some(volume) = self.volumes.get_mut(&id) else { return };
+        let had_sockets: BTreeSet<_> = volume.sockets.keys().cloned().collect();
         let mut changed = health::refresh_volume(volume, &self.nodes);
         // No target acknowledges a write without its members, so no detach waits for one.
         let is_dead = |known: &Replication| known.is_lost() && known.internal.stage != Stage::Verifying;
@@ -498,6 +501,8 @@ impl State {
             volume.attachments.detaching.clear();
             changed = true;
         }
+        let has_sockets = volume.sockets.keys().cloned().collect();
+        had_sockets.symmetric_difference(&has_sockets).for_each(|node| context.desired(node));
         if changed {
             volume.modified = context.revision;
             context.changed(Change::Volume(id));

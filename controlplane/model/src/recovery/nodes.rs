@@ -66,6 +66,7 @@ fn spec_of(orders: Option<&DesiredNode>, object: Option<&NodeSpec>) -> Result<No
         pools: BTreeMap::new(),
         cores: Cores::Count(1),
         unschedulable: false,
+        unsafe_no_iommu: false,
     });
     let Some(orders) = orders else { return Ok(spec) };
     let asked = std::mem::take(&mut spec.pools);
@@ -77,10 +78,16 @@ fn spec_of(orders: Option<&DesiredNode>, object: Option<&NodeSpec>) -> Result<No
             labels: asked.map(|asked| asked.labels.clone()).unwrap_or_default(),
             over_provisioning: asked.map_or_else(OverProvisioning::default, |asked| asked.over_provisioning),
             layout: pool.layout,
+            driver: pool.driver,
             allocation_unit: AllocationUnit(pool.extent_bytes),
         };
         spec.pools.insert(name, ordered);
     }
     let cores = orders.cores.clone().unwrap_or(spec.cores);
-    Ok(NodeSpec { listeners: orders.listeners.clone(), cores, ..spec })
+    Ok(NodeSpec {
+        listeners: orders.listeners.clone(),
+        cores,
+        unsafe_no_iommu: orders.unsafe_no_iommu,
+        ..spec
+    })
 }

@@ -38,6 +38,7 @@ fn cluster<const N: usize>(copies: [Vec<FoundCopy>; N]) -> (Inventories, Request
         over_provisioning,
         layout,
         allocation_unit,
+        driver: Default::default(),
     };
     let spec = NodeSpec {
         listeners: vec![Listener { transport: Transport::Tcp, bind: address, advertise: address }],
@@ -45,6 +46,7 @@ fn cluster<const N: usize>(copies: [Vec<FoundCopy>; N]) -> (Inventories, Request
         pools: [("pool".parse().unwrap(), pool)].into(),
         cores: Cores::Count(1),
         unschedulable: false,
+        unsafe_no_iommu: false,
     };
     let object = Object {
         name: "data".into(),
@@ -166,6 +168,21 @@ fn hosts_keep_their_access_and_reservations_and_lost_data_is_not_created_again()
     (after.revision, after.volumes[0].epoch) = (before.revision, before.volumes[0].epoch);
     after.volumes[0].generation.0 -= 1;
     assert_eq!((verdicts, after), (vec![Verdict::DataMissing], before));
+}
+
+#[test]
+fn sockets_stay_open_and_disks_keep_their_driver() {
+    let (mut inventories, request) = cluster([vec![copy(1, "data", FoundKind::Thick)], vec![]]);
+    give_orders(&mut inventories, &request);
+    let orders = inventories.get_mut(&node(1)).unwrap().orders.as_mut().unwrap();
+    let host =
+        AttachedHost { nqn: "nqn.2026-01.storage.basalt:vhost:node-2".into(), id: [3; 16], read_only: false };
+    orders.volumes[0].attached.hosts.push(host.clone());
+    (orders.pools[0].driver, orders.unsafe_no_iommu) = (crate::DiskDriver::Vfio, true);
+    let (_, state) = recovered(&inventories, &request);
+    assert_eq!(state.desired(&node(2)).unwrap().sockets[0].host, host);
+    let spec = &state.nodes[&node(1)].spec;
+    assert!(spec.uses_vfio() && spec.unsafe_no_iommu);
 }
 
 #[test]

@@ -198,6 +198,7 @@ impl Recovery<'_> {
             created_at: self.now,
             created: self.state.revision,
             modified: self.state.revision,
+            sockets: Default::default(),
         })
     }
 
@@ -286,8 +287,16 @@ fn attachments(evidence: &Evidence<'_>) -> Result<Attachments, InvalidName> {
     for host in &order.attached.hosts {
         let (host_nqn, host_id) = (HostNqn::new(&host.nqn)?, HostId::from_bytes(host.id));
         let listed = evidence.object.and_then(|object| object.hosts.get(&host_nqn).cloned());
-        let node = listed.map_or_else(|| NodeName::new(host_id.to_string()), Ok)?;
-        attachments.attaching.insert(Attachment { node, host_nqn, host_id, read_only: host.read_only });
+        let socket = host.nqn.strip_prefix(Attachment::SOCKET_NQN_PREFIX).and_then(|node| node.parse().ok());
+        let vhost = socket.is_some();
+        let node = socket.or(listed).map_or_else(|| NodeName::new(host_id.to_string()), Ok)?;
+        attachments.attaching.insert(Attachment {
+            node,
+            host_nqn,
+            host_id,
+            read_only: host.read_only,
+            vhost,
+        });
     }
     Ok(attachments)
 }

@@ -9,12 +9,19 @@ pub(super) fn any_body() -> impl Strategy<Value = Body> {
     })
 }
 
+/// Attachment of a node. Nodes 0 to 2, which random sequences use, ask for sockets.
 fn host(n: u8) -> Attachment {
     let host_nqn = format!("nqn.2026-01.example:{n}").parse().unwrap();
-    Attachment { node: node(n), host_nqn, host_id: HostId::from_random(n.into()), read_only: false }
+    Attachment {
+        node: node(n),
+        host_nqn,
+        host_id: HostId::from_random(n.into()),
+        read_only: false,
+        vhost: n < 3,
+    }
 }
 
-fn change(replaces: u64, hosts: &[u8]) -> AttachmentChange {
+pub(super) fn change(replaces: u64, hosts: &[u8]) -> AttachmentChange {
     let attachments = hosts.iter().copied().map(host).collect();
     AttachmentChange { replaces, version: replaces + 1, attachments, initialized: false }
 }

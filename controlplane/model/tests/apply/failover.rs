@@ -302,6 +302,7 @@ fn only_a_target_that_serves_confirms_attachments_and_changes_reservations() {
         host_nqn: "nqn.a".parse().unwrap(),
         host_id: HostId::from_random(1),
         read_only: false,
+        vhost: false,
     };
     let change = AttachmentChange { version: 1, attachments: [host].into(), ..AttachmentChange::default() };
     played.ask(Mutation::SetAttachments { name: name(0), uid: None, change }).unwrap();

@@ -225,6 +225,8 @@ impl Played {
                 stored: target.is_none().then_some(StoredSet { epoch: order.epoch, version, members }),
                 hosts: BTreeSet::new(),
                 mirror: (all.target == Some(all.local)).then(|| self.run_mirror(n, order, all)),
+                write_through: false,
+                silent_hosts: Default::default(),
             });
         }
         (self.quirk)(n, &mut seen);

@@ -112,6 +112,7 @@ fn report(revision: u64) -> node::NodeReport {
             problem: None,
             expected_id: String::new(),
             reclaimable_bytes: 0,
+            block_size_bytes: None,
         }],
         endpoints: vec!["127.0.0.1:4420".into()],
         problems: Vec::new(),
@@ -119,6 +120,8 @@ fn report(revision: u64) -> node::NodeReport {
         deleted: Vec::new(),
         trash: Vec::new(),
         reservations: Vec::new(),
+        rdma_endpoints: Vec::new(),
+        sockets: Default::default(),
     }
 }
 
@@ -141,6 +144,7 @@ fn online(volume: &node::DesiredVolume) -> node::VolumeReport {
                 ana_state: api::AnaState::Optimized.into(),
                 transport: api::Transport::Tcp.into(),
             }],
+            rdma_paths: Vec::new(),
         }),
     }
 }

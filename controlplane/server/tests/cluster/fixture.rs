@@ -274,6 +274,7 @@ fn node_spec(disk: &str) -> NodeSpec {
         over_provisioning: basalt_model::OverProvisioning::default(),
         layout: basalt_model::PoolLayout::default(),
         allocation_unit: basalt_model::AllocationUnit::default(),
+        driver: Default::default(),
     };
     NodeSpec {
         address: [127, 0, 0, 1].into(),
@@ -285,6 +286,7 @@ fn node_spec(disk: &str) -> NodeSpec {
         pools: std::collections::BTreeMap::from([("p1".parse().unwrap(), pool)]),
         cores: basalt_model::Cores::Count(1),
         unschedulable: false,
+        unsafe_no_iommu: false,
     }
 }
 

@@ -106,6 +106,8 @@ impl Inner {
             hosts: self.ports.exporters.iter().flat_map(|exporter| exporter.hosts(id)).collect(),
             mirror: order.volume.is_target().then(mirror),
             stored: member.and_then(|member| member.stored.clone()),
+            write_through: false,
+            silent_hosts: Default::default(),
         }
     }
 

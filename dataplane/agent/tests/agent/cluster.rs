@@ -58,6 +58,7 @@ pub(crate) fn replica(id: u32, node: u8, role: ReplicaRole) -> DesiredReplica {
         addresses: vec![address(node.into())],
         slot: node,
         role,
+        rdma_addresses: Vec::new(),
     }
 }
 
@@ -74,6 +75,7 @@ pub(crate) fn replication(roles: &[ReplicaRole]) -> DesiredReplication {
         rebuild_bandwidth: None,
         snapshots_to_take: Vec::new(),
         snapshots: Vec::new(),
+        write_through: false,
     }
 }
 

@@ -231,11 +231,14 @@ pub(crate) fn desired(index: u64) -> DesiredNode {
             extent_bytes: MIB,
             former: Vec::new(),
             checkpoint: 0,
+            driver: Default::default(),
         }],
         volumes: Vec::new(),
         tombstones: Vec::new(),
         trash: Vec::new(),
         reservations: None,
+        unsafe_no_iommu: false,
+        sockets: Vec::new(),
     }
 }
 

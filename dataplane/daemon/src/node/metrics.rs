@@ -100,6 +100,7 @@ pub(super) mod tests {
             health: DiskHealth::Online,
             capacity: 1 << 30,
             problem: None,
+            nvme: None,
         };
         let pool = |(name, disks): &(&str, &[&str])| PoolReport {
             name: (*name).into(),
@@ -111,6 +112,7 @@ pub(super) mod tests {
             allocation_unit: 1 << 20,
             disks: disks.iter().map(disk).collect(),
             problem: None,
+            block_size: None,
         };
         NodeReport { pools: pools.iter().map(pool).collect(), ..NodeReport::default() }
     }

@@ -279,6 +279,8 @@ pub(crate) mod tests {
             tombstones: Vec::new(),
             trash: Vec::new(),
             reservations: None,
+            unsafe_no_iommu: false,
+            sockets: Vec::new(),
         }
     }
 
@@ -348,6 +350,7 @@ pub(crate) mod tests {
                 disks: vec![DesiredDisk { path: "/dev/a".into(), overwrite_foreign_data: true }],
                 former: vec!["/dev/b".into()],
                 checkpoint: 11,
+                driver: Default::default(),
             }],
             volumes: vec![served, snapshot],
             tombstones: vec![Tombstone { cluster, volume, generation, pool: pool.clone(), replica: None }],

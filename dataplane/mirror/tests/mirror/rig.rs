@@ -82,6 +82,7 @@ impl Rig {
             addresses: Vec::new(),
             slot,
             role: ReplicaRole::InSync,
+            rdma_addresses: Vec::new(),
         };
         let order = DesiredReplication {
             local: ReplicaId(1),
@@ -94,6 +95,7 @@ impl Rig {
             rebuild_bandwidth: None,
             snapshots_to_take: Vec::new(),
             snapshots: Vec::new(),
+            write_through: false,
         };
         Self {
             hosts: handles

@@ -229,6 +229,7 @@ fn daemon_works(held: &mut Held, name: &NodeName) {
                 replica: None,
                 attached_revision: volume.attached.revision.map(basalt_model::Revision),
                 paths: vec![path.clone()],
+                rdma_paths: Vec::new(),
             },
         )
     });
@@ -241,6 +242,7 @@ fn daemon_works(held: &mut Held, name: &NodeName) {
         allocation_unit: Bytes(1 << 20),
         disks: BTreeMap::new(),
         problem: None,
+        block_size: None,
     };
     // The daemon has carried out every order for the trash.
     let in_trash = desired.trash.iter().map(|order| {

@@ -62,6 +62,8 @@ pub(crate) struct Control {
     pub(crate) rebuilt_percent: u8,
     /// The host that volumes have refused last.
     pub(crate) refused_host: Option<String>,
+    /// Change of what every daemon reports of its node.
+    pub(crate) machine: fn(&mut NodeObserved),
 }
 
 /// After which step of a reconciliation the operator dies.
@@ -111,6 +113,7 @@ impl World {
                 thin: false,
                 read_only: false,
                 transport: Transport::Tcp,
+                vhost: None,
                 topology: None,
                 allowed_hosts: Vec::new(),
                 attachments: Vec::new(),
@@ -160,7 +163,7 @@ impl World {
                 cores: CoreSet::Count(1),
                 listeners: vec![Listener {
                     name: "tcp".to_owned(),
-                    transport: Transport::Tcp,
+                    transport: Default::default(),
                     bind: "127.0.0.1:4420".to_owned(),
                     advertise: None,
                 }],
@@ -171,8 +174,10 @@ impl World {
                     allocation_unit: AllocationUnit::default(),
                     labels: BTreeMap::new(),
                     over_provisioning_percent: None,
+                    driver: Default::default(),
                 }],
                 unschedulable: false,
+                unsafe_no_iommu: false,
             };
             self.nodes.insert(name.to_owned(), StorageNode { metadata, spec, status: None });
         }
@@ -524,6 +529,7 @@ impl Control {
             random: SeededRandom::new(seed),
             revision: 0,
             rebuilt_percent: 100,
+            machine: |_| {},
             refused_host: None,
         };
         control.apply(None, Body::Bootstrap { cluster: ClusterId::from_random(seed.into()) }).unwrap();
@@ -615,7 +621,6 @@ impl Control {
     pub(crate) fn report(&mut self, name: &NodeName) -> bool {
         let before = self.revision_of_change();
         let instance = InstanceId::from_random(7);
-        let pool = PoolName::new("pool").unwrap();
         let node = name.clone();
         let bound = self.state.nodes()[name].binding.is_some();
         if !bound {
@@ -630,17 +635,8 @@ impl Control {
         for (volume, generation) in going {
             self.apply(None, Body::ConfirmVolumeDeleted { node: node.clone(), volume, generation }).unwrap();
         }
-        let observed = PoolObserved {
-            id: Some(PoolId::from_random(9)),
-            health: PoolHealth::Online,
-            capacity: Bytes(POOL_BYTES),
-            used: Bytes(0),
-            reclaimable: Bytes(0),
-            allocation_unit: Bytes(1 << 20),
-            disks: BTreeMap::new(),
-            problem: None,
-        };
         let desired = self.state.desired(name).unwrap();
+        let node_seen = self.observe_node(name, &desired.sockets);
         let volumes = desired.volumes.iter().map(|volume| {
             let path = PathObserved {
                 node: node.clone(),
@@ -655,6 +651,11 @@ impl Control {
                 shortfall: self.shortfall.clone(),
                 refused_host: self.refused_host.clone(),
                 attached_revision: volume.attached.revision.map(basalt_model::Revision),
+                rdma_paths: node_seen
+                    .rdma_endpoints
+                    .iter()
+                    .map(|&address| PathObserved { address, ..path.clone() })
+                    .collect(),
                 paths: vec![path],
                 replica: replicas::report(volume, self.rebuilt_percent),
             };
@@ -669,19 +670,40 @@ impl Control {
             node: node.clone(),
             instance,
             boot: BootId::from_random(3),
-            observed: Some(NodeObserved {
-                blank_disks: [format!("/disks/{name}"), "/disks/spare".to_owned()]
-                    .map(|path| (path.parse().unwrap(), Bytes(POOL_BYTES)))
-                    .into(),
-                version: "0".to_owned(),
-                pools: BTreeMap::from([(pool, observed)]),
-                ..NodeObserved::default()
-            }),
+            observed: Some(node_seen.clone()),
             volumes: volumes.collect(),
             trash: in_trash.collect(),
         };
         self.apply(None, Body::ReportNode(report)).unwrap();
         self.revision_of_change() != before
+    }
+
+    fn observe_node(&self, name: &NodeName, sockets: &[basalt_desired::DesiredSocket]) -> NodeObserved {
+        let pool = PoolName::new("pool").unwrap();
+        let observed = PoolObserved {
+            id: Some(PoolId::from_random(9)),
+            health: PoolHealth::Online,
+            capacity: Bytes(POOL_BYTES),
+            used: Bytes(0),
+            reclaimable: Bytes(0),
+            allocation_unit: Bytes(1 << 20),
+            disks: BTreeMap::new(),
+            problem: None,
+            block_size: None,
+        };
+        let socket =
+            basalt_model::SocketObserved { path: Some("/run/v.sock".to_owned()), ..Default::default() };
+        let mut seen = NodeObserved {
+            blank_disks: [format!("/disks/{name}"), "/disks/spare".to_owned()]
+                .map(|path| (path.parse().unwrap(), Bytes(POOL_BYTES)))
+                .into(),
+            sockets: sockets.iter().map(|order| (order.volume, socket.clone())).collect(),
+            version: "0".to_owned(),
+            pools: BTreeMap::from([(pool, observed)]),
+            ..NodeObserved::default()
+        };
+        (self.machine)(&mut seen);
+        seen
     }
 
     pub(crate) fn delete_by_hand(&mut self, name: VolumeName, uid: Option<ObjectUid>) {

@@ -49,5 +49,7 @@ pub(super) fn report(volume: &DesiredVolume, rebuilt_percent: u8) -> Option<Repl
         hosts: BTreeSet::new(),
         stored: None,
         mirror: (order.target == Some(order.local)).then_some(mirror),
+        write_through: false,
+        silent_hosts: Default::default(),
     })
 }

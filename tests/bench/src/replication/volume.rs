@@ -50,6 +50,7 @@ impl Volume {
             rebuild_bandwidth: None,
             snapshots_to_take: Vec::new(),
             snapshots: Vec::new(),
+            write_through: false,
         };
         let mut volume = Self { nodes: Vec::new(), order, delay, revision: 1 };
         for id in 1..=replicas {
@@ -144,7 +145,14 @@ impl Volume {
         node.apply(node_order(self.revision, Vec::new()))?;
         let addresses = vec![until(&node, |report| report.endpoints.first().copied())?];
         let slot = u8::try_from(self.nodes.len())?;
-        self.order.replicas.push(DesiredReplica { id, node: format!("node-{id}"), addresses, slot, role });
+        self.order.replicas.push(DesiredReplica {
+            id,
+            node: format!("node-{id}"),
+            addresses,
+            slot,
+            role,
+            rdma_addresses: Vec::new(),
+        });
         self.nodes.push(node);
         Ok(())
     }
@@ -197,6 +205,7 @@ fn node_order(index: u64, volumes: Vec<DesiredVolume>) -> DesiredNode {
         disks: vec![DesiredDisk { path: "/ram".to_owned(), overwrite_foreign_data: false }],
         former: Vec::new(),
         checkpoint: 0,
+        driver: Default::default(),
     };
     DesiredNode {
         cluster: ClusterId::from_random(1),
@@ -209,6 +218,8 @@ fn node_order(index: u64, volumes: Vec<DesiredVolume>) -> DesiredNode {
         tombstones: Vec::new(),
         trash: Vec::new(),
         reservations: None,
+        unsafe_no_iommu: false,
+        sockets: Vec::new(),
     }
 }
 

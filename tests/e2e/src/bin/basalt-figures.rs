@@ -212,6 +212,7 @@ async fn change(client: &Client, worker: u16, unschedulable: bool) -> Result<()>
         pools: std::collections::BTreeMap::new(),
         cores: Cores::Count(1),
         unschedulable,
+        unsafe_no_iommu: false,
     };
     client.change_once(&Mutation::PutNode { name: name(worker)?, uid: None, spec }).await?;
     Ok(())

@@ -45,6 +45,7 @@ pub(super) fn attachment(number: u8, read_only: bool) -> Attachment {
         host_nqn: format!("nqn.2026-01.sim:worker:{number}").parse().expect("a valid name"),
         host_id: HostId::from_random(number.into()),
         read_only,
+        vhost: false,
     }
 }
 

@@ -99,10 +99,12 @@ pub fn node_spec(pool: &PoolName, port: u16, token: Token) -> NodeSpec {
                 over_provisioning: OverProvisioning::default(),
                 layout: PoolLayout::default(),
                 allocation_unit: AllocationUnit::default(),
+                driver: Default::default(),
             },
         )]),
         cores: Cores::Count(1),
         unschedulable: false,
+        unsafe_no_iommu: false,
     }
 }
 

@@ -169,6 +169,7 @@ impl StandIn {
             allocation_unit: Bytes(1 << 20),
             disks: BTreeMap::new(),
             problem: None,
+            block_size: None,
         };
         let pools = if self.has_pool { BTreeMap::from([(self.pool.clone(), pool)]) } else { BTreeMap::new() };
         NodeObserved {
@@ -178,6 +179,8 @@ impl StandIn {
             pools,
             endpoints: vec![self.address],
             problems: Vec::new(),
+            rdma_endpoints: Vec::new(),
+            sockets: Default::default(),
         }
     }
 
@@ -198,6 +201,7 @@ impl StandIn {
             attached_revision: None,
             replica: None,
             paths: if ready && held.serve && !held.missing { vec![path] } else { Vec::new() },
+            rdma_paths: Vec::new(),
         }
     }
 

@@ -38,6 +38,7 @@ impl Script {
             extent_bytes: EXTENT_BYTES,
             former: Vec::new(),
             checkpoint: 0,
+            driver: Default::default(),
         };
         let desired = DesiredNode {
             cluster: ClusterId(Uuid::from_u128(u128::from(random.next_u64()))),
@@ -50,6 +51,8 @@ impl Script {
             tombstones: Vec::new(),
             trash: Vec::new(),
             reservations: None,
+            unsafe_no_iommu: false,
+            sockets: Vec::new(),
         };
         Self { desired, random }
     }

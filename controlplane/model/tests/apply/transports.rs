@@ -1,0 +1,203 @@
+//! Sockets, RDMA and user-space disks: orders, reports and their feature level.
+
+use super::played::{Played, number};
+use super::*;
+
+/// Three nodes that serve volume 0 from node 0 on.
+fn serving(replicas: u8) -> Played {
+    let mut played = Played::serving(3, replicas);
+    played.apply(Body::SetFeatureLevel { level: FeatureLevel::TRANSPORTS }).unwrap();
+    played
+}
+
+fn volume(played: &Played) -> &Volume {
+    played.state.volume_named(&name(0)).unwrap()
+}
+
+/// Asks for sockets on these nodes. No daemon has answered yet.
+fn ask_sockets(played: &mut Played, nodes: &[u8]) {
+    let change = attachments::change(volume(played).attachments.version, nodes);
+    played.apply(Body::SetAttachments { name: name(0), uid: None, change }).unwrap();
+}
+
+/// Runs a step, and returns the orders that a node is sent because of it.
+#[track_caller]
+fn sent(played: &mut Played, n: u8, step: impl FnOnce(&mut Played)) -> DesiredNode {
+    let before = played.state.revision();
+    step(played);
+    assert!(played.state.nodes()[&node(n)].desired > before, "node {n} is told nothing");
+    played.state.desired(&node(n)).unwrap()
+}
+
+fn report_of(n: u8, change: impl FnOnce(&mut NodeObserved)) -> Body {
+    let Body::ReportNode(mut said) = report(n, n, 1, 1_000, BTreeMap::new()) else { unreachable!() };
+    change(said.observed.as_mut().unwrap());
+    Body::ReportNode(said)
+}
+
+fn with_nvme(seen: &mut NodeObserved) {
+    let nvme =
+        NvmeReport { driver: DiskDriver::Vfio, health: Some(NvmeHealth::default()), ..NvmeReport::default() };
+    let disk =
+        DiskObserved { health: DiskHealth::Online, capacity: Bytes(1), problem: None, nvme: Some(nvme) };
+    let pool = seen.pools.get_mut(&pool()).unwrap();
+    pool.disks.insert("serial:S1".parse().unwrap(), disk);
+    pool.block_size = Some(512);
+}
+
+fn rdma() -> std::net::SocketAddr {
+    ([198, 51, 100, 1], 4420).into()
+}
+
+fn listening() -> SocketObserved {
+    SocketObserved { path: Some("/run/v.sock".into()), connected: true, problem: None }
+}
+
+/// Settings of a node that need level 8.
+const SETTINGS: [fn(&mut NodeSpec); 4] = [
+    |spec| spec.unsafe_no_iommu = true,
+    |spec| spec.listeners.push(Listener { transport: Transport::Rdma, bind: rdma(), advertise: rdma() }),
+    |spec| spec.pools.get_mut(&pool()).unwrap().driver = DiskDriver::Vfio,
+    |spec| spec.pools.get_mut(&pool()).unwrap().disks.push("serial:S1".parse().unwrap()),
+];
+
+fn put(change: impl FnOnce(&mut NodeSpec)) -> Mutation {
+    let mut spec = node_spec(false);
+    change(&mut spec);
+    Mutation::PutNode { name: node(0), uid: None, spec }
+}
+
+#[test]
+fn a_socket_moves_only_after_the_target_has_cut_its_predecessor_off() {
+    for replicas in [1, 2] {
+        let mut played = serving(replicas);
+        let orders = sent(&mut played, 2, |played| ask_sockets(played, &[2]));
+        assert_eq!(
+            played.state.desired(&node(0)).unwrap().volumes[0].attached.hosts,
+            [orders.sockets[0].host.clone()]
+        );
+        assert!(!volume(&played).blank, "a guest may have written");
+        played.pass(0);
+        assert_eq!(sent(&mut played, 2, |played| ask_sockets(played, &[1])).sockets, []);
+        assert_eq!(played.state.desired(&node(1)).unwrap().sockets, []);
+        assert_eq!(sent(&mut played, 1, |played| played.pass(0)).sockets.len(), 1);
+    }
+}
+
+#[test]
+fn a_socket_stays_open_while_another_is_detached() {
+    let mut played = serving(1);
+    ask_sockets(&mut played, &[1, 2]);
+    assert_eq!(sent(&mut played, 2, |played| ask_sockets(played, &[2])).sockets.len(), 1);
+}
+
+#[test]
+fn a_node_without_a_copy_learns_new_addresses_replicas_and_write_protection() {
+    let mut played = serving(1);
+    ask_sockets(&mut played, &[2]);
+    let listens = |played: &mut Played| {
+        played.apply(report_of(0, |seen| seen.rdma_endpoints = vec![rdma()])).unwrap();
+    };
+    assert_eq!(sent(&mut played, 2, listens).sockets[0].targets[0].rdma_addresses, [rdma()]);
+    let orders = sent(&mut played, 2, |played| played.count(2).unwrap());
+    assert_eq!(
+        orders.sockets[0].targets.iter().map(|target| number(&target.node)).collect::<Vec<_>>(),
+        [0, 1]
+    );
+    let orders = sent(&mut played, 1, listens);
+    assert_eq!(orders.volumes[0].replication.as_ref().unwrap().replicas[0].rdma_addresses, [rdma()]);
+    let protect = VolumeChange { read_only: Some(true), ..VolumeChange::default() };
+    assert!(sent(&mut played, 2, |played| played.change(protect).unwrap()).sockets[0].read_only);
+}
+
+#[test]
+fn the_state_of_a_socket_follows_its_node() {
+    let mut played = serving(1);
+    ask_sockets(&mut played, &[2]);
+    let id = volume(&played).id;
+    played.apply(report_of(2, |seen| seen.sockets = [(id, listening())].into())).unwrap();
+    assert_eq!(volume(&played).sockets, [(node(2), listening())].into());
+    let reason = |played: &Played| volume(played).sockets[&node(2)].problem.clone().unwrap().reason;
+    played.lose(2);
+    assert_eq!(reason(&played), "NodeNotConnected");
+    played.apply(Body::DeleteNode { name: node(2), uid: None }).unwrap();
+    assert_eq!(reason(&played), "NoSuchNode");
+}
+
+#[test]
+fn rdma_paths_have_the_ana_states_of_their_nodes() {
+    let mut played = serving(2);
+    played.deviate(|_, seen| seen.rdma_paths = seen.paths.clone());
+    played.ask(Mutation::MoveTarget { name: name(0), to: None }).unwrap();
+    let paths = volume(&played).observed.iter().flat_map(|seen| &seen.rdma_paths);
+    let states: Vec<_> = paths.map(|path| (number(&path.node), path.ana)).collect();
+    assert_eq!(states, [(1, AnaState::Optimized), (0, AnaState::Inaccessible)]);
+}
+
+#[test]
+fn a_pool_with_data_changes_its_driver_both_ways() {
+    let mut played = serving(1);
+    for driver in [DiskDriver::Vfio, DiskDriver::Kernel] {
+        let change = put(|spec| spec.pools.get_mut(&pool()).unwrap().driver = driver);
+        let orders = sent(&mut played, 0, |played| played.ask(change).unwrap());
+        assert_eq!((orders.pools[0].driver, orders.pools[0].id), (driver, Some(PoolId::from_random(1))));
+    }
+}
+
+#[test]
+fn a_node_keeps_a_tcp_listener() {
+    let refusal = serving(1).ask(put(|spec| spec.listeners[0].transport = Transport::Rdma)).unwrap_err();
+    assert!(refusal.to_string().contains("one with transport tcp is needed"), "{refusal}");
+}
+
+#[test]
+fn level_7_takes_and_keeps_nothing_that_its_members_do_not_know() {
+    let mut played = Played::serving(2, 2);
+    let socket = Mutation::SetAttachments { name: name(0), uid: None, change: attachments::change(0, &[1]) };
+    for mutation in SETTINGS.map(put).into_iter().chain([socket]) {
+        assert_eq!(
+            played.ask(mutation),
+            Err(Refusal::FeatureLevel { needed: FeatureLevel(8), level: FeatureLevel(7) })
+        );
+    }
+    played.deviate(|_, seen| {
+        let replica = seen.replica.as_mut().unwrap();
+        (replica.write_through, replica.silent_hosts) = (true, ["nqn.host".into()].into());
+    });
+    played.apply(report_of(0, with_nvme)).unwrap();
+    assert_eq!(played.state.nodes()[&node(0)].observed.pools[&pool()].block_size, None);
+    let stored = String::from_utf8(played.state.encode().unwrap()).unwrap();
+    for field in ["\"nvme\"", "write_through", "silent_hosts"] {
+        assert!(!stored.contains(field), "{field} in {stored}");
+    }
+}
+
+#[test]
+fn a_state_of_level_8_stays_readable() {
+    let mut state = ready_at(FeatureLevel::TRANSPORTS);
+    let mut spec = node_spec(false);
+    SETTINGS.iter().for_each(|set| set(&mut spec));
+    let said = report_of(1, |seen| {
+        with_nvme(seen);
+        (seen.rdma_endpoints, seen.sockets) =
+            (vec![rdma()], [(VolumeId::from_random(1), listening())].into());
+    });
+    let rdma_paths = vec![PathObserved { node: node(1), address: rdma(), ana: AnaState::Optimized }];
+    for body in [
+        Body::PutNode { name: node(1), uid: uid(1), spec },
+        create(1, 1, 1, 1, 10, false),
+        report(
+            1,
+            1,
+            1,
+            100,
+            [(VolumeId::from_random(1), VolumeObserved { rdma_paths, ..seen_online() })].into(),
+        ),
+        Body::SetAttachments { name: name(1), uid: uid(1), change: attachments::change(0, &[1]) },
+        said,
+    ] {
+        apply(&mut state, body).result.unwrap();
+    }
+    check_golden("state-8", &state.encode().unwrap());
+    assert_eq!(State::decode(&state.encode().unwrap()).unwrap(), state);
+}

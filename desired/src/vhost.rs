@@ -1,0 +1,58 @@
+//! Orders and reports of vhost-user-blk sockets (docs/vhost.md).
+
+use std::net::SocketAddr;
+
+use basalt_ids::VolumeId;
+use serde::{Deserialize, Serialize};
+
+use crate::report::Problem;
+use crate::volume::AttachedHost;
+
+/// Socket that a node should offer for a volume. The node need not hold a copy.
+///
+/// The socket is an attachment (docs/attachments.md): the target fences it like any attached host.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DesiredSocket {
+    /// Volume behind the socket.
+    pub volume: VolumeId,
+    /// Name of the volume, for people. Another volume may get it later, so the socket's path is made of the id.
+    pub name: String,
+    /// NQN of the subsystem.
+    pub nqn: String,
+    /// Namespace id.
+    pub nsid: u32,
+    /// Namespace UUID.
+    pub uuid: [u8; 16],
+    /// Serial number that the guest sees: at most 20 ASCII characters.
+    pub serial: String,
+    /// Write protection of the volume or of this attachment.
+    pub read_only: bool,
+    /// Identity with which the node connects. The volume's orders list it among the attached hosts.
+    pub host: AttachedHost,
+    /// Nodes with a path to the volume, ascending by name; this one may be among them.
+    pub targets: Vec<SocketTarget>,
+}
+
+/// Node with a path to the volume of a socket.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SocketTarget {
+    /// Name of the node.
+    pub node: String,
+    /// Addresses for NVMe/TCP.
+    pub addresses: Vec<SocketAddr>,
+    /// Addresses for NVMe/RDMA.
+    pub rdma_addresses: Vec<SocketAddr>,
+}
+
+/// Observed state of a socket.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SocketReport {
+    /// Volume behind the socket.
+    pub volume: VolumeId,
+    /// Absolute path at which the daemon listens; `None` while it does not.
+    pub path: Option<String>,
+    /// True while a virtual machine is connected.
+    pub connected: bool,
+    /// Reason why there is no socket, or why its I/O waits or has ended.
+    pub problem: Option<Problem>,
+}
