@@ -1,0 +1,165 @@
+//! Properties of a controller and its namespaces, from their identify data.
+
+use std::time::Duration;
+
+use basalt_bdev::BlockSize;
+use basalt_nvme_wire::identify::{
+    self, Cns, IdentifyController, IdentifyNamespace, NamespaceId, NvmController,
+};
+use basalt_nvme_wire::register::VERSION_2_0;
+use zerocopy::little_endian::U32;
+
+use crate::admin::{Admin, optional};
+use crate::error::NvmeError;
+use crate::transfer::COMMAND_BYTES_MAX;
+
+/// First version that must report itself. Older controllers may lack the list of active namespaces.
+const VERSION_1_2: u32 = 0x0001_0200;
+/// First version whose namespaces may have another command set.
+const VERSION_1_4: u32 = 0x0001_0400;
+/// Namespaces of one list; further ones are not seen.
+const NAMESPACES_MAX: usize = 1024;
+/// Bounds of the time for a shutdown. Between them the controller's RTD3 entry latency counts.
+const SHUTDOWN_TIMEOUT_MIN: Duration = Duration::from_secs(10);
+const SHUTDOWN_TIMEOUT_MAX: Duration = Duration::from_secs(60);
+
+/// Names of a controller, without padding.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Identity {
+    /// Serial number.
+    pub serial: String,
+    /// Model number.
+    pub model: String,
+    /// Firmware revision when the controller was opened.
+    pub firmware: String,
+}
+
+/// An active namespace.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NamespaceInfo {
+    /// Namespace identifier.
+    pub id: u32,
+    /// Size.
+    pub bytes: u64,
+    /// Size of a block.
+    pub block_bytes: u32,
+    /// Cause and remedy, if the driver does not take the namespace.
+    pub unusable: Option<String>,
+}
+
+/// Abilities and limits of a controller.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Limits {
+    version: u32,
+    namespaces: u32,
+    optional_commands: u16,
+    pub(crate) page_bytes: usize,
+    pub(crate) transfer_bytes: u64,
+    pub(crate) zeroes_bytes: u64,
+    pub(crate) deallocate_blocks: u64,
+    pub(crate) sgl: bool,
+    pub(crate) volatile_cache: bool,
+    pub(crate) shutdown_timeout: Duration,
+}
+
+impl Limits {
+    /// True if the controller has the command of this ONCS bit.
+    pub(crate) fn supports(&self, command: u16) -> bool {
+        self.optional_commands & command != 0
+    }
+}
+
+/// Format and identity of a namespace.
+#[derive(Debug, Clone)]
+pub(crate) struct Format {
+    pub(crate) info: NamespaceInfo,
+    /// NGUID and EUI-64.
+    pub(crate) unique_ids: ([u8; 16], [u8; 8]),
+    pub(crate) read_only: bool,
+    /// True if Write Zeroes may deallocate.
+    pub(crate) zeroes_deallocate: bool,
+    pub(crate) preferred_write_blocks: u64,
+}
+
+pub(crate) async fn controller(admin: &mut Admin) -> Result<(Identity, Limits), NvmeError> {
+    let data: IdentifyController = admin.identify(Cns::Controller, 0).await?;
+    let mut nvm: NvmController = identify::zeroed();
+    if data.ver.get() >= VERSION_2_0 {
+        nvm = optional(admin.identify(Cns::CommandSetController, 0).await)?.unwrap_or(nvm);
+    }
+    let page_bytes = admin.page_bytes();
+    // Zero stands for "no limit" in all of these fields.
+    let pages = |exponent: u8| (exponent != 0).then(|| (page_bytes as u64) << exponent.min(32));
+    let deallocate = [nvm.dmrsl.get().into(), nvm.dmsl.get()].into_iter().filter(|limit| *limit != 0);
+    let limits = Limits {
+        version: data.ver.get(),
+        namespaces: data.nn.get(),
+        optional_commands: data.oncs.get(),
+        page_bytes,
+        transfer_bytes: pages(data.mdts).unwrap_or(u64::MAX).min(COMMAND_BYTES_MAX as u64),
+        // MDTS is not meant for Write Zeroes, but disks without WZSL apply it.
+        zeroes_bytes: pages(nvm.wzsl).or(pages(data.mdts)).unwrap_or(u64::MAX),
+        deallocate_blocks: deallocate.fold(u32::MAX.into(), u64::min),
+        sgl: matches!(data.sgls.get() & 0b11, 1 | 2),
+        volatile_cache: data.vwc & 1 != 0,
+        shutdown_timeout: Duration::from_micros(data.rtd3[1].get().into())
+            .clamp(SHUTDOWN_TIMEOUT_MIN, SHUTDOWN_TIMEOUT_MAX),
+    };
+    let [serial, model, firmware] = [&data.sn[..], &data.mn, &data.fr]
+        .map(|field| String::from_utf8_lossy(field).trim_matches([' ', '\0']).to_owned());
+    Ok((Identity { serial, model, firmware }, limits))
+}
+
+pub(crate) async fn namespaces(admin: &mut Admin, limits: &Limits) -> Result<Vec<Format>, NvmeError> {
+    let ids: Vec<u32> = if limits.version >= VERSION_1_2 {
+        let list: [U32; NAMESPACES_MAX] = admin.identify(Cns::ActiveNamespaces, 0).await?;
+        list.iter().map(|id| id.get()).take_while(|id| *id != 0).collect()
+    } else {
+        (1..=limits.namespaces).take(NAMESPACES_MAX).collect()
+    };
+    let mut formats = Vec::new();
+    for id in ids {
+        let data: IdentifyNamespace = admin.identify(Cns::Namespace, id).await?;
+        if data.nsze.get() == 0 {
+            continue;
+        }
+        let mut format = Format::parse(id, &data, limits);
+        if limits.version >= VERSION_1_4
+            && let Some(list) =
+                optional::<[u8; identify::IDENTIFY_LEN]>(admin.identify(Cns::NamespaceDescriptors, id).await)?
+            && NamespaceId::list(&list).any(|id| matches!(id, NamespaceId::CommandSet(1..)))
+        {
+            format.info.unusable =
+                Some("is zoned or holds keys and values; use a conventional namespace".to_owned());
+        }
+        formats.push(format);
+    }
+    Ok(formats)
+}
+
+impl Format {
+    fn parse(id: u32, data: &IdentifyNamespace, limits: &Limits) -> Self {
+        let block_bytes = 1_u32.checked_shl(data.block_shift().into()).unwrap_or(0);
+        let fits = u64::from(block_bytes) <= limits.transfer_bytes.min(limits.zeroes_bytes);
+        let metadata = data.metadata_bytes();
+        let unusable = (metadata != 0 || BlockSize::new(block_bytes).is_none() || !fits).then(|| {
+            format!(
+                "has blocks of {block_bytes} bytes with {metadata} bytes of metadata; use the kernel's driver, or erase it with \
+                 `nvme format --lbaf` to blocks of 512 or 4096 bytes without metadata"
+            )
+        });
+        let has_preference = data.nsfeat & identify::NSFEAT_OPTIMAL != 0;
+        Self {
+            info: NamespaceInfo {
+                id,
+                bytes: data.nsze.get().saturating_mul(block_bytes.into()),
+                block_bytes,
+                unusable,
+            },
+            unique_ids: (data.nguid, data.eui64),
+            read_only: data.nsattr & 1 != 0,
+            zeroes_deallocate: data.dlfeat & 0xf == identify::DLFEAT_ZEROES,
+            preferred_write_blocks: if has_preference { u64::from(data.preferred[0].get()) + 1 } else { 1 },
+        }
+    }
+}
