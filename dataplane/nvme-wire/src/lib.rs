@@ -22,6 +22,7 @@ pub mod log;
 pub mod opcode;
 pub mod pcie;
 pub mod pdu;
+pub mod rdma;
 pub mod register;
 pub mod reservation;
 mod sgl;

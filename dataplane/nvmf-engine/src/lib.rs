@@ -5,8 +5,10 @@
 //! a device. It never frames a message and never touches a socket: a [`Transport`] does. Begin reading at [`QueuePair::command`].
 
 mod aborts;
+mod admission;
 mod command_ids;
 mod command_table;
+mod host_log;
 mod in_flight;
 mod queue_channels;
 mod queue_pair;
@@ -21,6 +23,8 @@ use basalt_clock::Instant;
 use basalt_dma::BufferPool;
 use basalt_nvmf_target::Namespace;
 
+pub use admission::{Admission, ConnectionLimits, Permit};
+pub use host_log::{HostEvent, HostLog};
 pub use queue_pair::{Ended, QueueFull, QueuePair};
 pub use transport::{CapsuleWrite, DataRequest, Transfer, Transport};
 

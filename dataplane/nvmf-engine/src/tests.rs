@@ -14,7 +14,7 @@ use basalt_nvme_wire::{Cqe, Fuse, ReadWrite, Sgl, Sqe, Status};
 use basalt_nvmf_target::{
     AllowedHosts, NamespaceIdentity, Nsid, Queue, SubsystemConfig, Target, TargetOptions,
 };
-use basalt_nvmf_transport::{ControllerIdRange, Nqn, TransportLimits};
+use basalt_nvmf_transport::{ControllerIdRange, Nqn, TransportKind, TransportLimits};
 use basalt_reactor::real::RealDriver;
 use basalt_reactor::{Reactor, ReactorOptions};
 use uuid::Uuid;
@@ -26,8 +26,12 @@ use crate::{Context, DataRequest, NamespaceChannels, QueueFull, QueuePair, Trans
 const VOLUME: &str = "nqn.2026-01.io.basalt:volume";
 const HOST: &str = "nqn.2026-01.io.basalt:host";
 const LARGE: u32 = 128 << 10;
-const LIMITS: TransportLimits =
-    TransportLimits { in_capsule_bytes_max: 8192, transfer_bytes_max: LARGE, queue_entries_max: 64 };
+const LIMITS: TransportLimits = TransportLimits {
+    kind: TransportKind::Tcp,
+    in_capsule_bytes_max: 8192,
+    transfer_bytes_max: LARGE,
+    queue_entries_max: 64,
+};
 
 /// Messages that a host has got.
 #[derive(Default)]

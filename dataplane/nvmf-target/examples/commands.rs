@@ -21,14 +21,18 @@ use basalt_nvme_wire::{ReadWrite, Sgl, Sqe, Status};
 use basalt_nvmf_target::{
     AllowedHosts, NamespaceIdentity, Nsid, Queue, Step, SubsystemConfig, Target, TargetOptions,
 };
-use basalt_nvmf_transport::{ControllerIdRange, Nqn, TransportLimits};
+use basalt_nvmf_transport::{ControllerIdRange, Nqn, TransportKind, TransportLimits};
 use uuid::Uuid;
 use zerocopy::IntoBytes;
 use zerocopy::little_endian::U32;
 
 const SUBSYSTEM: &str = "nqn.2026-01.storage.basalt:commands";
-const LIMITS: TransportLimits =
-    TransportLimits { in_capsule_bytes_max: 8192, transfer_bytes_max: 131_072, queue_entries_max: 128 };
+const LIMITS: TransportLimits = TransportLimits {
+    kind: TransportKind::Tcp,
+    in_capsule_bytes_max: 8192,
+    transfer_bytes_max: 131_072,
+    queue_entries_max: 128,
+};
 const NOW: Instant = Instant::from_nanos(1_000_000_000);
 const RUNS: u32 = 400;
 const COMMANDS: u32 = 20_000;

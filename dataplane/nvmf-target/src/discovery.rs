@@ -8,7 +8,8 @@ use basalt_nvme_wire::fabrics::{
     SUBSYSTEM_NVM, TRANSPORT_TCP, nqn_field,
 };
 use basalt_nvme_wire::identify::{blank_padded, zeroed};
-use basalt_nvmf_transport::Nqn;
+use basalt_nvme_wire::rdma::{ADDRESS_SUBTYPE, TRANSPORT_RDMA};
+use basalt_nvmf_transport::{Endpoint, Nqn, TransportKind};
 use zerocopy::IntoBytes;
 use zerocopy::little_endian::{U16, U64};
 
@@ -21,6 +22,7 @@ const FIRST_REFERRAL_PORT: u16 = 0x8000;
 /// Listener: the address that it is bound to, and the one that discovery tells hosts.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ListenerAddress {
+    transport: TransportKind,
     bind: SocketAddr,
     advertise_host: String,
     advertise_port: u16,
@@ -41,7 +43,12 @@ impl ListenerAddress {
     /// A listener that hosts reach where it is bound; one that is bound to all addresses of its machine, at the address at which they reach
     /// its discovery.
     pub fn new(bind: SocketAddr) -> Self {
-        Self { bind, advertise_host: bind.ip().to_string(), advertise_port: bind.port() }
+        Self {
+            transport: TransportKind::Tcp,
+            bind,
+            advertise_host: bind.ip().to_string(),
+            advertise_port: bind.port(),
+        }
     }
 
     /// A listener that hosts reach under another address or port.
@@ -55,7 +62,23 @@ impl ListenerAddress {
         if !host.bytes().all(|byte| byte.is_ascii_graphic()) {
             return Err(ListenerAddressError::Character);
         }
-        Ok(Self { bind, advertise_host: host.to_owned(), advertise_port: port })
+        Ok(Self {
+            transport: TransportKind::Tcp,
+            bind,
+            advertise_host: host.to_owned(),
+            advertise_port: port,
+        })
+    }
+
+    /// Sets the transport, which is TCP at first.
+    #[must_use]
+    pub fn over(self, transport: TransportKind) -> Self {
+        Self { transport, ..self }
+    }
+
+    /// Transport of the listener.
+    pub fn transport(&self) -> TransportKind {
+        self.transport
     }
 
     /// Sets the port that the system chose where port 0 was asked for.
@@ -104,7 +127,8 @@ impl ListenerAddress {
 
 impl fmt::Display for ListenerAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { bind, advertise_host, advertise_port } = self;
+        let Self { transport, bind, advertise_host, advertise_port } = self;
+        let bind = Endpoint { transport: *transport, address: *bind };
         match advertise_host.parse::<IpAddr>() {
             Ok(address) if address.is_unspecified() => {
                 write!(f, "{bind} (advertised at the address that is reached, port {advertise_port})")
@@ -119,7 +143,7 @@ impl fmt::Display for ListenerAddress {
 /// A referral names the subsystem itself, not the other node's discovery service: those would refer to each other in circles.
 pub(crate) fn page(
     generation: u64,
-    subsystems: &[(Nqn, Vec<SocketAddr>)],
+    subsystems: &[(Nqn, Vec<Endpoint>)],
     listeners: &[ListenerAddress],
     here: Option<IpAddr>,
 ) -> Vec<u8> {
@@ -127,7 +151,7 @@ pub(crate) fn page(
         .zip(listeners)
         .filter_map(|(id, listener)| {
             let (family, host) = listener.told(here)?;
-            Some(Port { id, number: listener.port(), family, host })
+            Some(Port { id, transport: listener.transport, number: listener.port(), family, host })
         })
         .collect();
     let mut header: DiscoveryHeader = zeroed();
@@ -139,9 +163,10 @@ pub(crate) fn page(
         for port in &ports {
             page.extend_from_slice(entry(nqn, port).as_bytes());
         }
-        for (id, address) in (FIRST_REFERRAL_PORT..=u16::MAX).zip(referrals) {
+        for (id, &Endpoint { transport, address }) in (FIRST_REFERRAL_PORT..=u16::MAX).zip(referrals) {
             let host = address.ip();
-            let port = Port { id, number: address.port(), family: family(host), host: host.to_string() };
+            let port =
+                Port { id, transport, number: address.port(), family: family(host), host: host.to_string() };
             page.extend_from_slice(entry(nqn, &port).as_bytes());
         }
     }
@@ -151,6 +176,7 @@ pub(crate) fn page(
 /// A listener as a host is told of it.
 struct Port {
     id: u16,
+    transport: TransportKind,
     number: u16,
     family: u8,
     host: String,
@@ -162,7 +188,13 @@ fn family(address: IpAddr) -> u8 {
 
 fn entry(nqn: &Nqn, port: &Port) -> DiscoveryEntry {
     let mut entry: DiscoveryEntry = zeroed();
-    entry.transport = TRANSPORT_TCP;
+    match port.transport {
+        TransportKind::Tcp => entry.transport = TRANSPORT_TCP,
+        TransportKind::Rdma => {
+            entry.transport = TRANSPORT_RDMA;
+            entry.specific[..ADDRESS_SUBTYPE.len()].copy_from_slice(&ADDRESS_SUBTYPE);
+        }
+    }
     entry.family = port.family;
     entry.subsystem_type = SUBSYSTEM_NVM;
     entry.requirements = REQUIREMENTS_OPEN;
@@ -195,6 +227,16 @@ mod tests {
         let entry = &page[2048..];
         assert_eq!((entry[1], entry[4]), (2, 2));
         assert_eq!(&entry[512..519], b"node-1 ");
+    }
+
+    #[test]
+    fn listeners_and_referrals_tell_their_transports() {
+        let nqn = Nqn::new("nqn.2026-01.io.basalt:a").unwrap();
+        let tcp = ListenerAddress::new("192.0.2.1:4420".parse().unwrap());
+        let referrals = vec!["rdma://192.0.2.2:4420".parse().unwrap()];
+        let page = page(1, &[(nqn, referrals)], &[tcp.clone(), tcp.over(TransportKind::Rdma)], None);
+        let told: Vec<_> = page[1024..].chunks(1024).map(|e| [e[0], e[768], e[769], e[770]]).collect();
+        assert_eq!(told, [[3, 0, 0, 0], [1; 4], [1; 4]]);
     }
 
     /// Families, addresses and ports of the entries for a host that has reached `here`.

@@ -10,10 +10,11 @@ use basalt_nvme_wire::identify::{
     NvmController, ONCS_COMPARE, ONCS_DATASET_MANAGEMENT, ONCS_FEATURE_SELECT, ONCS_RESERVATIONS,
     ONCS_WRITE_ZEROES, SGLS_FABRICS, VWC_ABSENT, VWC_PRESENT, blank_padded, zeroed,
 };
+use basalt_nvme_wire::rdma::SGLS_RDMA;
 use basalt_nvme_wire::register::VERSION_2_0;
 use basalt_nvme_wire::reservation::{RESCAP_ALL_TYPES, RESCAP_PERSISTENT};
 use basalt_nvme_wire::{NSID_ALL, Sqe, Status, fabrics, feature};
-use basalt_nvmf_transport::{ControllerId, TransportLimits};
+use basalt_nvmf_transport::{ControllerId, TransportKind, TransportLimits};
 use zerocopy::IntoBytes;
 use zerocopy::little_endian::{U16, U32, U64};
 
@@ -106,7 +107,10 @@ impl Subject<'_> {
         page.lpa = LPA_EXTENDED;
         page.kas = U16::new(KEEP_ALIVE_GRANULARITY);
         page.maxcmd = U16::new(self.limits.queue_entries_max);
-        page.sgls = U32::new(SGLS_FABRICS);
+        page.sgls = U32::new(match self.limits.kind {
+            TransportKind::Tcp => SGLS_FABRICS,
+            TransportKind::Rdma => SGLS_RDMA,
+        });
         page.subnqn = fabrics::nqn_field(self.config.nqn.as_str()).unwrap_or([0; 256]);
         // Capsule sizes in units of 16 bytes: a 64-byte command with its data, and a 16-byte response.
         page.ioccsz = U32::new(4 + self.limits.in_capsule_bytes_max / 16);

@@ -2,14 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use basalt_nvme_wire::log::AnaState;
 use basalt_nvme_wire::reservation::Notice;
 use basalt_nvmf_transport::{
-    Association, ControllerId, ControllerIdRange, HostId, HostIdentity, Nqn, QueueId,
+    Association, ControllerId, ControllerIdRange, Endpoint, HostId, HostIdentity, Nqn, QueueId,
 };
 
 use crate::abort::AbortInbox;
@@ -104,7 +103,7 @@ struct State {
     /// The host that was refused last because it is not allowed.
     refused: Option<Nqn>,
     /// Addresses at which other nodes serve the subsystem.
-    referrals: Vec<SocketAddr>,
+    referrals: Vec<Endpoint>,
 }
 
 impl Subsystem {
@@ -157,12 +156,12 @@ impl Subsystem {
         link.private.get().cloned().unwrap_or_else(|| self.namespaces())
     }
 
-    pub(crate) fn referrals(&self) -> Vec<SocketAddr> {
+    pub(crate) fn referrals(&self) -> Vec<Endpoint> {
         self.state().referrals.clone()
     }
 
     /// Replaces the referrals; true if they differ.
-    pub(crate) fn set_referrals(&self, referrals: Vec<SocketAddr>) -> bool {
+    pub(crate) fn set_referrals(&self, referrals: Vec<Endpoint>) -> bool {
         let mut state = self.state();
         std::mem::replace(&mut state.referrals, referrals) != state.referrals
     }

@@ -2,13 +2,13 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use basalt_bdev::BlockDevice;
 use basalt_nvme_wire::fabrics::DISCOVERY_NQN;
 use basalt_nvme_wire::log::AnaState;
-use basalt_nvmf_transport::{ControllerIdRange, Nqn};
+use basalt_nvmf_transport::{ControllerIdRange, Endpoint, Nqn};
 
 use crate::access::AllowedHosts;
 use crate::call_handler::CallHandler;
@@ -402,8 +402,8 @@ impl Target {
     ///
     /// # Errors
     /// [`TargetError::NoSubsystem`].
-    pub fn set_referrals(&self, nqn: &Nqn, referrals: Vec<SocketAddr>) -> Result<(), TargetError> {
-        if self.existing(nqn)?.set_referrals(referrals) {
+    pub fn set_referrals(&self, nqn: &Nqn, referrals: Vec<impl Into<Endpoint>>) -> Result<(), TargetError> {
+        if self.existing(nqn)?.set_referrals(referrals.into_iter().map(Into::into).collect()) {
             self.changed_discovery();
         }
         Ok(())

@@ -22,14 +22,18 @@ use basalt_nvmf_target::{
     AllowedHosts, ImageError, NamespaceIdentity, Nsid, Queue, Reply, ReservationState, ReservationStore,
     Saved, Step, StoreError, SubsystemConfig, SubsystemError, Target, TargetError, TargetOptions,
 };
-use basalt_nvmf_transport::{ControllerIdRange, Nqn, TransportLimits};
+use basalt_nvmf_transport::{ControllerIdRange, Nqn, TransportKind, TransportLimits};
 use uuid::Uuid;
 use zerocopy::little_endian::U32;
 use zerocopy::{FromBytes, IntoBytes};
 
 const SUBSYSTEM: &str = "nqn.2026-01.io.basalt:volume";
-const LIMITS: TransportLimits =
-    TransportLimits { in_capsule_bytes_max: 8192, transfer_bytes_max: 131_072, queue_entries_max: 128 };
+const LIMITS: TransportLimits = TransportLimits {
+    kind: TransportKind::Tcp,
+    in_capsule_bytes_max: 8192,
+    transfer_bytes_max: 131_072,
+    queue_entries_max: 128,
+};
 const NOW: Instant = Instant::from_nanos(1_000_000_000);
 const CONFLICT: Status = Status::RESERVATION_CONFLICT.dnr();
 const INVALID: Status = Status::INVALID_FIELD.dnr();

@@ -2,10 +2,12 @@
 //!
 //! Owns no policy and does no I/O. Begin reading at [`Association`].
 
+mod endpoint;
 mod identity;
 mod ids;
 mod limits;
 
 pub use identity::{Association, Authentication, HostId, HostIdentity, INSTANCE_FIELD, Nqn, NqnError};
+pub use endpoint::{Endpoint, EndpointError, TransportKind};
 pub use ids::{CommandId, ControllerId, ControllerIdRange, ControllerIdRangeError, QueueId};
 pub use limits::TransportLimits;

@@ -15,15 +15,19 @@ use basalt_nvme_wire::{Sgl, Sqe, Status};
 use basalt_nvmf_target::{
     NamespaceIdentity, Nsid, Queue, Reply, Step, SubsystemConfig, Target, TargetOptions,
 };
-use basalt_nvmf_transport::{ControllerIdRange, Nqn, TransportLimits};
+use basalt_nvmf_transport::{ControllerIdRange, Nqn, TransportKind, TransportLimits};
 use uuid::Uuid;
 use zerocopy::IntoBytes;
 use zerocopy::little_endian::U32;
 
 pub(crate) const SUBSYSTEM: &str = "nqn.2026-01.io.basalt:volume";
 pub(crate) const HOST: &str = "nqn.2026-01.io.basalt:host";
-pub(crate) const LIMITS: TransportLimits =
-    TransportLimits { in_capsule_bytes_max: 8192, transfer_bytes_max: 131_072, queue_entries_max: 128 };
+pub(crate) const LIMITS: TransportLimits = TransportLimits {
+    kind: TransportKind::Tcp,
+    in_capsule_bytes_max: 8192,
+    transfer_bytes_max: 131_072,
+    queue_entries_max: 128,
+};
 pub(crate) const NOW: Instant = Instant::from_nanos(1_000_000_000);
 pub(crate) const IDENTITY: NamespaceIdentity = NamespaceIdentity { uuid: [7; 16], nguid: [9; 16] };
 

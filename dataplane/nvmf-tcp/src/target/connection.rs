@@ -9,14 +9,14 @@ use basalt_nvme_wire::pdu::{
     SHORT_LEN, Termination, Violation,
 };
 use basalt_nvmf_engine::{
-    CapsuleWrite, Context as EngineContext, Ended, NamespaceChannels, QueueFull, QueuePair,
+    CapsuleWrite, Context as EngineContext, Ended, HostEvent, HostLog, NamespaceChannels, QueueFull,
+    QueuePair,
 };
 use basalt_nvmf_target::Queue;
 use basalt_reactor::Progress;
 use smallvec::SmallVec;
 use zerocopy::FromBytes;
 
-use super::host_log::{HostEvent, HostLog};
 use super::options::TcpTargetOptions;
 use super::receive_memory::ReceiveMemory;
 use super::sender::Sender;
@@ -149,17 +149,8 @@ impl<W: Wire> Connection<W> {
         for write in writes {
             self.submit_write(write, context);
         }
-        self.log_failures(context);
+        context.log.note_failures(context.now, &mut self.pair);
         Progress::Busy
-    }
-
-    fn log_failures(&mut self, context: &mut Context<'_>) {
-        for refusal in self.pair.take_refusals() {
-            context.log.note(context.now, &HostEvent::ConnectRefused(&refusal));
-        }
-        for (nsid, error) in self.pair.take_open_failures() {
-            context.log.note(context.now, &HostEvent::NotOpened(nsid, error));
-        }
     }
 
     /// Runs a write whose data lies in the receive memory.
@@ -379,7 +370,7 @@ impl<W: Wire> Connection<W> {
 
     /// Ends the connection with a termination request that names the violation.
     fn terminate(&mut self, context: &mut Context<'_>, violation: Violation, offending: &[u8]) {
-        context.log.note(context.now, &HostEvent::Violation(violation));
+        context.log.note(context.now, &HostEvent::Violation(&violation));
         self.sender.writer.push_with(|bytes| {
             Termination::emit(Kind::ControllerTermination, violation, offending, bytes);
         });
@@ -425,7 +416,7 @@ impl<W: Wire> Connection<W> {
     }
 
     fn note_end(&mut self, ended: Result<(), Ended>, context: &mut Context<'_>) {
-        self.log_failures(context);
+        context.log.note_failures(context.now, &mut self.pair);
         match ended {
             Ok(()) => {}
             Err(Ended::Over) if self.sender.writer.is_empty() => self.phase = Phase::Over,

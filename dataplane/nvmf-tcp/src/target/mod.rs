@@ -1,7 +1,6 @@
 //! The target's end: listeners and connections of one reactor.
 
 pub(crate) mod connection;
-pub(crate) mod host_log;
 mod listener_group;
 mod options;
 pub(crate) mod receive_memory;

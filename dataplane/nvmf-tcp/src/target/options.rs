@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use basalt_nvmf_transport::TransportLimits;
+use basalt_nvmf_engine::ConnectionLimits;
+use basalt_nvmf_transport::{TransportKind, TransportLimits};
 
 /// Settings of a TCP target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -27,14 +28,15 @@ impl Default for TcpTargetOptions {
     fn default() -> Self {
         Self {
             limits: TransportLimits {
+                kind: TransportKind::Tcp,
                 in_capsule_bytes_max: 8192,
                 transfer_bytes_max: 128 << 10,
                 queue_entries_max: 256,
             },
             host_data_max: 128 << 10,
-            connections_max: 4096,
-            connections_per_address_max: 2048,
-            links_max: 32_768,
+            connections_max: ConnectionLimits::DEFAULT.all,
+            connections_per_address_max: ConnectionLimits::DEFAULT.per_address,
+            links_max: ConnectionLimits::DEFAULT.links,
             connect_timeout: Duration::from_secs(10),
             termination_timeout: Duration::from_secs(5),
         }

@@ -1,21 +1,20 @@
 //! Poller that runs a target's connections on a reactor.
 
-use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use basalt_bdev::Completion;
 use basalt_clock::Instant;
-use basalt_dma::{BufferBudget, BufferQuota, PeerUsage};
-use basalt_nvmf_engine::{NamespaceChannels, QueuePair};
+use basalt_nvmf_engine::{
+    Admission, ConnectionLimits, HostEvent, HostLog, NamespaceChannels, Permit, QueuePair,
+};
 use basalt_nvmf_target::{ListenerAddress, Queue, Target};
 use basalt_reactor::{Handle, Listener, Progress, ReadyList, Socket, SocketError};
 use slab::Slab;
 
 use super::connection::{Connection, Context, Phase};
-use super::host_log::{HostEvent, HostLog};
 use super::listener_group::{ListenerGroup, ReactorLoad, SharedListener};
 use super::options::TcpTargetOptions;
 use super::receive_memory::ReceiveMemory;
@@ -30,9 +29,6 @@ const TICK: Duration = Duration::from_millis(100);
 /// Turns in which an idle connection is still polled; after that its socket's readiness is awaited.
 const IDLE_TURNS: u32 = 64;
 
-/// Share of the pool from which the budget of links is made: an eighth, out of the quarter that hosts leave.
-const LINK_POOL_DIVISOR: usize = 8;
-
 /// Listeners, connections and device channels of one reactor.
 pub(super) struct Worker {
     handle: Handle,
@@ -46,11 +42,7 @@ pub(super) struct Worker {
     /// Tokens of sessions whose sockets became ready.
     ready: ReadyList,
     tokens: Vec<u64>,
-    peers: BTreeMap<IpAddr, Peer>,
-    budget: Rc<BufferBudget>,
-    /// Budget of links. Hosts' writes hold their memory until members answer, so two nodes that mirror to each other would deadlock on one budget.
-    link_budget: Rc<BufferBudget>,
-    links: usize,
+    admission: Rc<Admission>,
     log: HostLog,
     io_queues: usize,
     load: ReactorLoad,
@@ -71,26 +63,14 @@ struct OpenListener {
     left_until: Option<Instant>,
 }
 
-/// Connections of one address.
-#[derive(Default)]
-struct Peer {
-    connections: usize,
-    usage: PeerUsage,
-    /// Links among the connections, and their memory.
-    links: usize,
-    link_usage: PeerUsage,
-}
-
 /// Connection and where it comes from.
 struct Session {
     connection: Connection<Socket>,
-    peer: Option<IpAddr>,
+    permit: Permit,
     /// Idle turns, while it is polled in every turn.
     active: Option<u32>,
     /// Set once it is counted as an I/O queue.
     is_io: bool,
-    /// Set once it is counted as a link.
-    is_link: bool,
     /// Set once its channels are released; only requests with devices keep it.
     closed: bool,
 }
@@ -98,16 +78,13 @@ struct Session {
 impl Worker {
     pub(super) fn new(handle: &Handle, target: Arc<Target>, options: TcpTargetOptions) -> Self {
         let transfer_bytes_max = options.limits.transfer_bytes_max as usize;
-        let pool_bytes = handle.buffers().stats().limit_bytes;
         Self {
             // Not the present one: earlier changes are taken over in the first turn.
             version: 0,
             next_tick: handle.now() + TICK,
             channels: NamespaceChannels::new(handle.clone()),
             received: ReceiveMemory::new(handle.buffers().clone()),
-            budget: BufferBudget::new(pool_bytes, transfer_bytes_max),
-            link_budget: BufferBudget::new(pool_bytes / LINK_POOL_DIVISOR, transfer_bytes_max),
-            links: 0,
+            admission: Admission::of(handle, transfer_bytes_max),
             handle: handle.clone(),
             target,
             options,
@@ -117,7 +94,6 @@ impl Worker {
             active: Vec::new(),
             ready: ReadyList::new(),
             tokens: Vec::new(),
-            peers: BTreeMap::new(),
             log: HostLog::default(),
             io_queues: 0,
             load: ReactorLoad::default(),
@@ -212,9 +188,7 @@ impl Worker {
             self.io_queues += 1;
             self.load.set(connections, self.io_queues);
         }
-        if !session.is_link && session.connection.pair.queue().serves_member() {
-            self.count_link(session);
-        }
+        session.permit.classify(&mut session.connection.pair);
         if session.connection.phase != Phase::Over {
             return session.stays_active();
         }
@@ -228,18 +202,6 @@ impl Worker {
             self.forget(&session, connections - 1);
         }
         !ended
-    }
-
-    /// Moves a connection from the limits of hosts to those of links.
-    fn count_link(&mut self, session: &mut Session) {
-        if self.links < self.options.links_max
-            && let Some(peer) = session.peer.and_then(|address| self.peers.get_mut(&address))
-        {
-            session.is_link = true;
-            self.links += 1;
-            peer.links += 1;
-            session.connection.pair.quota().move_to(&self.link_budget, &peer.link_usage);
-        }
     }
 
     fn handle_orders(&mut self) {
@@ -371,7 +333,7 @@ impl Worker {
                     }
                     Ok(None) => break,
                     Err(error) => {
-                        self.log.note(self.handle.now(), &HostEvent::NotAccepted(address, error));
+                        self.log.note(self.handle.now(), &HostEvent::NotAccepted(address, &error));
                         break;
                     }
                 }
@@ -382,25 +344,18 @@ impl Worker {
 
     fn admit(&mut self, socket: Socket) {
         let address = socket.peer_address().ok().map(|address| address.ip());
-        let of_peer = address
-            .and_then(|address| self.peers.get(&address))
-            .map_or(0, |peer| peer.connections - peer.links);
-        let connections = self.sessions.len() - self.links;
-        if connections >= self.options.connections_max || of_peer >= self.options.connections_per_address_max
-        {
+        let limits = ConnectionLimits {
+            all: self.options.connections_max,
+            per_address: self.options.connections_per_address_max,
+            links: self.options.links_max,
+        };
+        let Some((permit, quota)) = self.admission.admit(address, limits) else {
             self.refused += 1;
             self.log.note(self.handle.now(), &HostEvent::Refused(address));
             return;
-        }
+        };
         let here = socket.local_address().ok().map(|address| address.ip());
         let queue = Queue::new(Arc::clone(&self.target), self.options.limits).reached_at(here);
-        let mut usage = PeerUsage::default();
-        if let Some(address) = address {
-            let peer = self.peers.entry(address).or_default();
-            peer.connections += 1;
-            usage = peer.usage.clone();
-        }
-        let quota = BufferQuota::new(&self.budget, &usage);
         let place = self.sessions.vacant_entry();
         socket.watch(&self.ready, place.key() as u64);
         let waker = ConnectionWaker {
@@ -410,14 +365,7 @@ impl Worker {
         };
         let queue = queue.woken_by(Arc::new(waker).into());
         let connection = Connection::new(socket, place.key(), queue, quota, self.handle.now(), &self.options);
-        place.insert(Session {
-            connection,
-            peer: address,
-            active: None,
-            is_io: false,
-            is_link: false,
-            closed: false,
-        });
+        place.insert(Session { connection, permit, active: None, is_io: false, closed: false });
         self.load.set(self.sessions.len(), self.io_queues);
         self.handle.wake_at(self.next_tick);
     }
@@ -426,15 +374,6 @@ impl Worker {
     fn forget(&mut self, session: &Session, connections: usize) {
         self.io_queues -= usize::from(session.is_io);
         self.load.set(connections, self.io_queues);
-        let Some(address) = session.peer else { return };
-        if let Some(peer) = self.peers.get_mut(&address) {
-            peer.connections -= 1;
-            peer.links -= usize::from(session.is_link);
-            self.links -= usize::from(session.is_link);
-            if peer.connections == 0 {
-                self.peers.remove(&address);
-            }
-        }
     }
 }
 

@@ -9,7 +9,7 @@ use basalt_clock::Instant;
 use basalt_device_mem::RamDevice;
 use basalt_dma::{BufferBudget, BufferPool, BufferQuota, PeerUsage};
 use basalt_nvme_wire::log::AnaState;
-use basalt_nvmf_engine::{NamespaceChannels, QueuePair};
+use basalt_nvmf_engine::{HostLog, NamespaceChannels, QueuePair};
 use basalt_nvmf_host::{Bringup, Command, ControllerFacts, HostOptions, Next, Outcome};
 use basalt_nvmf_target::{
     AllowedHosts, NamespaceIdentity, Nsid, Queue, SubsystemConfig, Target, TargetOptions,
@@ -23,7 +23,6 @@ use super::pipe::End;
 use crate::TcpTargetOptions;
 use crate::host::connection::Connection as HostConnection;
 use crate::target::connection::{Connection, Context, Phase};
-use crate::target::host_log::HostLog;
 use crate::target::receive_memory::ReceiveMemory;
 
 pub(super) const SUBSYSTEM: &str = "nqn.2026-01.io.basalt:volume";

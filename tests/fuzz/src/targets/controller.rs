@@ -13,14 +13,18 @@ use basalt_nvmf_target::{
     AllowedHosts, NamespaceIdentity, Nsid, Queue, ReservationState, ReservationStore, Saved, Step,
     StoreError, SubsystemConfig, Target, TargetOptions,
 };
-use basalt_nvmf_transport::{ControllerIdRange, Nqn, TransportLimits};
+use basalt_nvmf_transport::{ControllerIdRange, Nqn, TransportKind, TransportLimits};
 use uuid::Uuid;
 use zerocopy::{FromBytes, IntoBytes};
 
 pub(crate) const SUBSYSTEM: &str = "nqn.2026-01.io.basalt:volume";
 pub(crate) const HOST: &str = "nqn.2026-01.io.basalt:host";
-const LIMITS: TransportLimits =
-    TransportLimits { in_capsule_bytes_max: 8192, transfer_bytes_max: 131_072, queue_entries_max: 128 };
+const LIMITS: TransportLimits = TransportLimits {
+    kind: TransportKind::Tcp,
+    in_capsule_bytes_max: 8192,
+    transfer_bytes_max: 131_072,
+    queue_entries_max: 128,
+};
 
 /// Queue of the entry that follows, or another event: two low bits of the byte before each entry.
 const ADMIN: u8 = 0;

@@ -2,24 +2,27 @@
 //!
 //! Anybody who can connect can cause these lines, so they must cost little.
 
+use std::error::Error;
+use std::fmt::Display;
 use std::net::IpAddr;
 use std::time::Duration;
 
 use basalt_bdev::OpenError;
 use basalt_clock::Instant;
-use basalt_nvme_wire::pdu::{Termination, Violation};
-use basalt_nvmf_target::{ConnectError, ListenerAddress, Nsid, Refusal};
+use basalt_nvme_wire::pdu::Termination;
+use basalt_nvmf_target::{ConnectError, Nsid, Refusal};
 use basalt_nvmf_transport::Nqn;
-use basalt_reactor::SocketError;
+
+use crate::QueuePair;
 
 /// Time between two lines of a kind.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Event to be logged.
-#[derive(Debug, Clone, Copy)]
-pub(crate) enum HostEvent<'a> {
+#[derive(Clone, Copy)]
+pub enum HostEvent<'a> {
     /// A host violated the protocol.
-    Violation(Violation),
+    Violation(&'a dyn Display),
     /// A host ended its connection because this end violated the protocol.
     Terminated(&'a Termination),
     /// A connection did not connect in time.
@@ -29,9 +32,11 @@ pub(crate) enum HostEvent<'a> {
     /// A connection was closed at once: there are too many, of this address or in all.
     Refused(Option<IpAddr>),
     /// A listener did not accept.
-    NotAccepted(&'a ListenerAddress, SocketError),
+    NotAccepted(&'a dyn Display, &'a dyn Error),
     /// The device of a namespace cannot be opened. Its hosts make it be tried again.
     NotOpened(Nsid, OpenError),
+    /// The network device failed a connection.
+    Broken(&'a dyn Error),
 }
 
 impl HostEvent<'_> {
@@ -46,6 +51,7 @@ impl HostEvent<'_> {
             Self::ConnectRefused(refusal) if refusal.error == ConnectError::NotAllowed => 5,
             Self::ConnectRefused(_) => 6,
             Self::NotOpened(..) => 7,
+            Self::Broken(_) => 8,
         }
     }
 
@@ -62,6 +68,7 @@ impl HostEvent<'_> {
                 let (host, volume) = (name(host), name(subsystem));
                 tracing::info!(host, volume, reason = %error, left_out, "a host was refused");
             }
+            Self::Broken(error) => tracing::info!(%error, left_out, "a connection broke"),
             Self::Late => tracing::info!(left_out, "a connection that did not connect in time is closed"),
             Self::Refused(peer) => {
                 tracing::warn!(?peer, left_out, "a connection beyond the limit is closed");
@@ -77,7 +84,7 @@ impl HostEvent<'_> {
 }
 
 /// Words of the line that stands for all that were left out, by kind.
-const KINDS: [&str; 8] = [
+const KINDS: [&str; 9] = [
     "hosts violated the protocol",
     "hosts ended their connections with complaints",
     "connections that did not connect in time were closed",
@@ -86,6 +93,7 @@ const KINDS: [&str; 8] = [
     "hosts were refused that are not allowed",
     "hosts were refused for other reasons",
     "devices of namespaces could not be opened",
+    "connections broke",
 ];
 
 /// Rate limit of one kind of event.
@@ -110,7 +118,7 @@ impl Kind {
 
 /// Log of one reactor, with the numbers that its metrics need.
 #[derive(Debug, Default)]
-pub(crate) struct HostLog {
+pub struct HostLog {
     kinds: [Kind; KINDS.len()],
     violations: u64,
     refusals: u64,
@@ -118,7 +126,7 @@ pub(crate) struct HostLog {
 
 impl HostLog {
     /// Logs an event, or counts it.
-    pub(crate) fn note(&mut self, now: Instant, event: &HostEvent<'_>) {
+    pub fn note(&mut self, now: Instant, event: &HostEvent<'_>) {
         match event {
             HostEvent::Violation(_) => self.violations += 1,
             HostEvent::ConnectRefused(_) => self.refusals += 1,
@@ -131,8 +139,18 @@ impl HostLog {
         }
     }
 
+    /// Logs the refused Connects of a queue pair, and the devices that it could not open.
+    pub fn note_failures(&mut self, now: Instant, pair: &mut QueuePair) {
+        for refusal in pair.take_refusals() {
+            self.note(now, &HostEvent::ConnectRefused(&refusal));
+        }
+        for (nsid, error) in pair.take_open_failures() {
+            self.note(now, &HostEvent::NotOpened(nsid, error));
+        }
+    }
+
     /// Logs how many events were left out, for each kind whose interval is over.
-    pub(crate) fn tick(&mut self, now: Instant) {
+    pub fn tick(&mut self, now: Instant) {
         for (kind, what) in self.kinds.iter_mut().zip(KINDS) {
             if kind.left_out > 0
                 && let Some(left_out) = kind.try_log(now)
@@ -143,17 +161,17 @@ impl HostLog {
     }
 
     /// True while a line is to be written later.
-    pub(crate) fn is_pending(&self) -> bool {
+    pub fn is_pending(&self) -> bool {
         self.kinds.iter().any(|kind| kind.left_out > 0)
     }
 
     /// Connects that were refused so far.
-    pub(crate) fn refusals(&self) -> u64 {
+    pub fn refusals(&self) -> u64 {
         self.refusals
     }
 
     /// Violations of the protocol so far.
-    pub(crate) fn violations(&self) -> u64 {
+    pub fn violations(&self) -> u64 {
         self.violations
     }
 }
