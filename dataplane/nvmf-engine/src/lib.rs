@@ -10,6 +10,7 @@ mod command_ids;
 mod command_table;
 mod host_log;
 mod in_flight;
+mod mailbox;
 mod queue_channels;
 mod queue_pair;
 #[cfg(test)]
@@ -25,6 +26,7 @@ use basalt_nvmf_target::Namespace;
 
 pub use admission::{Admission, ConnectionLimits, Permit};
 pub use host_log::{HostEvent, HostLog};
+pub use mailbox::{Mailbox, wake};
 pub use queue_pair::{Ended, QueueFull, QueuePair};
 pub use transport::{CapsuleWrite, DataRequest, Transfer, Transport};
 

@@ -47,7 +47,7 @@ impl Transport for Memory {
         true
     }
 
-    fn has_host_left(&self) -> bool {
+    fn has_host_left(&mut self) -> bool {
         false
     }
 

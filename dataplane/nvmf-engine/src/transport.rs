@@ -65,7 +65,7 @@ pub trait Transport {
     }
 
     /// True if the host has ended the connection, though the transport may not have come to it yet.
-    fn has_host_left(&self) -> bool;
+    fn has_host_left(&mut self) -> bool;
 
     /// Moves a command's data from the host into a buffer.
     fn request_data(&mut self, request: DataRequest<'_>);

@@ -7,7 +7,7 @@ mod identity;
 mod ids;
 mod limits;
 
-pub use identity::{Association, Authentication, HostId, HostIdentity, INSTANCE_FIELD, Nqn, NqnError};
 pub use endpoint::{Endpoint, EndpointError, TransportKind};
+pub use identity::{Association, Authentication, HostId, HostIdentity, INSTANCE_FIELD, Nqn, NqnError};
 pub use ids::{CommandId, ControllerId, ControllerIdRange, ControllerIdRangeError, QueueId};
 pub use limits::TransportLimits;

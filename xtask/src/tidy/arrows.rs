@@ -62,6 +62,20 @@ const ARROWS: &[(&str, &[&str])] = &[
         &["bdev", "clock", "dma", "ids", "nvme-wire", "nvmf-target", "nvmf-transport", "reactor"],
     ),
     (
+        "nvmf-rdma",
+        &[
+            "bdev",
+            "clock",
+            "dma",
+            "nvme-wire",
+            "nvmf-engine",
+            "nvmf-host",
+            "nvmf-target",
+            "nvmf-transport",
+            "reactor",
+        ],
+    ),
+    (
         "nvmf-tcp",
         &[
             "bdev",

@@ -3,9 +3,8 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use basalt_nvmf_engine::wake;
 use basalt_reactor::{Remote, SharedListener as ReactorListener};
-
-use super::server::wake;
 
 /// Weight of an I/O queue. A connection that is none, or not yet, counts one.
 const IO_QUEUE_WEIGHT: usize = 16;

@@ -65,7 +65,7 @@ impl<W: Wire> Transport for Sender<W> {
         self.digests.data
     }
 
-    fn has_host_left(&self) -> bool {
+    fn has_host_left(&mut self) -> bool {
         self.wire.has_peer_ended()
     }
 

@@ -4,10 +4,10 @@ use std::cell::RefCell;
 use std::fmt;
 use std::net::SocketAddr;
 use std::rc::Rc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, mpsc};
+use std::sync::{Arc, mpsc};
 use std::task::Wake;
 
+use basalt_nvmf_engine::{Mailbox, wake};
 use basalt_nvmf_target::{ListenerAddress, Target};
 use basalt_reactor::{Handle, PollerId, PostError, Remote, SocketError};
 
@@ -137,13 +137,6 @@ impl fmt::Debug for TcpTarget {
     }
 }
 
-pub(super) fn wake(remote: &Remote) {
-    // A full ring means that the reactor is awake and looks by itself; an ended one has nothing to look at.
-    if let Err(error) = remote.post(|_| {}) {
-        tracing::trace!(%error, "a reactor was not woken");
-    }
-}
-
 /// Order of another thread.
 pub(super) enum Order {
     Listen(ListenerAddress, mpsc::SyncSender<Result<SocketAddr, ListenError>>),
@@ -168,25 +161,7 @@ impl Wake for ConnectionWaker {
     }
 }
 
-#[derive(Default)]
-pub(super) struct Orders {
-    waiting: AtomicBool,
-    orders: Mutex<Vec<Order>>,
-}
-
-impl Orders {
-    fn give(&self, order: Order) {
-        self.orders.lock().unwrap_or_else(PoisonError::into_inner).push(order);
-        self.waiting.store(true, Ordering::Release);
-    }
-
-    pub(super) fn take(&self) -> Vec<Order> {
-        if !self.waiting.load(Ordering::Relaxed) || !self.waiting.swap(false, Ordering::Acquire) {
-            return Vec::new();
-        }
-        std::mem::take(&mut *self.orders.lock().unwrap_or_else(PoisonError::into_inner))
-    }
-}
+pub(super) type Orders = Mailbox<Order>;
 
 /// Reaches a [`TcpTarget`] from any thread but its reactor's, whose answers it waits for.
 #[derive(Clone)]

@@ -1,0 +1,86 @@
+//! Ends of connections, listeners and devices.
+
+use basalt_nvmf_host::QueueError;
+
+use super::*;
+use crate::RdmaError;
+
+#[test]
+fn a_buffer_that_came_back_is_out_of_the_targets_reach() {
+    play(async |scene| {
+        let (_controller, mut queues) = connect(&scene.handle, &scene.options).await.unwrap();
+        let ([target, host], mut outcomes) = (scene.nodes, Vec::new());
+        // The target's RDMA READ waits in the network.
+        scene.world.block(target, host);
+        queues[0].submit(1, scene.write(1, LARGE)).unwrap();
+        queues[0].poll(&mut outcomes);
+        scene.handle.sleep(SECOND).await;
+        queues[0].close();
+        queues[0].poll(&mut outcomes);
+        assert_eq!(outcomes[0].result, Err(QueueError::ClosedHere));
+        outcomes[0].payload.buffers_mut()[0].fill(2);
+        scene.world.heal_all();
+        scene.handle.sleep(SECOND).await;
+        let (_next, queue) = scene.connect().await;
+        assert_eq!(run(&queue, scene.read(512)).await, [0; 512]);
+    });
+}
+
+#[test]
+fn a_host_that_comes_back_waits_for_its_earlier_write() {
+    for transport in [None, Some(HostTransport::Tcp)] {
+        play(async |mut scene| {
+            let tcp = basalt_nvmf_tcp::TcpTarget::start(
+                &scene.reactors[1],
+                Arc::clone(&scene.target),
+                Default::default(),
+            );
+            tcp.listen(ListenerAddress::new(scene.options.address)).unwrap();
+            let (controller, queue) = scene.connect().await;
+            assert!(scene.handle.timeout(WRITE_TIME / 10, run(&queue, scene.write(1, 512))).await.is_none());
+            drop((controller, queue));
+            let left = scene.handle.now();
+            scene.options.host.transport = transport.unwrap_or(scene.options.host.transport);
+            let (_controller, queue) = scene.connect().await;
+            assert!(scene.handle.now() - left > WRITE_TIME / 2);
+            assert_eq!(run(&queue, scene.read(512)).await, [1; 512]);
+        });
+    }
+}
+
+#[test]
+fn keep_alive_ends_a_host_that_is_cut_off() {
+    play(async |scene| {
+        let (controller, _queue) = scene.connect().await;
+        scene.handle.sleep(SECOND).await;
+        assert_eq!(scene.meter.stats().connections, 2);
+        scene.world.partition(scene.nodes[0], scene.nodes[1]);
+        scene.handle.sleep(40 * SECOND).await;
+        assert_eq!(scene.meter.stats().connections, 0);
+        assert!(controller.over().is_some());
+    });
+}
+
+#[test]
+fn a_listener_comes_back_with_its_device() {
+    play(async |scene| {
+        let address = scene.options.address;
+        assert_eq!(scene.served.listen(ListenerAddress::new(address)), Err(RdmaError::AddressInUse(address)));
+        let (controller, _queue) = scene.connect().await;
+        scene.target_device.set_missing(Some(RdmaError::NoDevice));
+        scene.handle.sleep(3 * SECOND).await;
+        assert!(
+            controller.over().is_some()
+                && !scene.served.is_listening(address)
+                && scene.target.listeners().is_empty()
+        );
+        scene.target_device.set_missing(None);
+        scene.handle.sleep(2 * SECOND).await;
+        let (controller, queue) = scene.connect().await;
+        scene.served.stop_listening(address);
+        assert!(connect(&scene.handle, &scene.options).await.unwrap_err().to_string().contains("refused"));
+        run(&queue, scene.read(512)).await;
+        drop(scene.served);
+        assert_eq!(controller.next_events().await, Err(QueueError::Closed));
+    });
+}
