@@ -4,9 +4,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use basalt_bdev::{AsyncChannel, BlockDevice, Condition, DeviceFaults, FaultCounts, IoError, Lba};
+use basalt_bdev::{
+    AsyncChannel, BlockDevice, Condition, DeviceFaults, DeviceState, FaultCounts, IoError, Lba,
+};
 use basalt_clock::{Instant, mark};
-use basalt_desired::{DiskHealth, Problem, Reason};
+use basalt_desired::{DiskHealth, DiskReport, NvmeReport, Problem, Reason};
 use basalt_dma::Buffer;
 use basalt_reactor::Handle;
 
@@ -133,7 +135,12 @@ impl DiskWatch {
 
     /// True if the disk must be opened anew before it is of use, whatever succeeds on it.
     fn is_given_up(&self) -> bool {
-        matches!(self.condition, Condition::Shortened(_) | Condition::WritesLost(_))
+        self.is_removed() || matches!(self.condition, Condition::Shortened(_) | Condition::WritesLost(_))
+    }
+
+    /// True if the device has ended. The disk may come back as another one.
+    pub(crate) fn is_removed(&self) -> bool {
+        self.device.info().state() == DeviceState::Removed
     }
 
     /// True if the disk is not at its path any more. It serves all the same, as long as the process runs.
@@ -147,6 +154,10 @@ impl DiskWatch {
         let lasting = |health, reason, explanation: &str| {
             (health, Some(Problem::new(reason, format!("{path}: {explanation}"))))
         };
+        if self.is_removed() {
+            let explanation = "the disk was removed, or answers no more; it is taken back when it returns";
+            return lasting(DiskHealth::Offline, Reason::DiskMissing, explanation);
+        }
         match &self.condition {
             Condition::Shortened(explanation) => {
                 return lasting(DiskHealth::Faulted, Reason::DiskTooSmall, explanation);
@@ -186,6 +197,21 @@ impl DiskWatch {
             }
         }
     }
+}
+
+/// Adds a disk's own account to its report.
+pub(crate) fn add_nvme(report: &mut DiskReport, nvme: Option<NvmeReport>) {
+    let warnings = nvme.as_ref().and_then(|nvme| nvme.health).unwrap_or_default().warnings();
+    if report.problem.is_none() && !warnings.is_empty() {
+        let message = format!(
+            "{} warns of {}: cool the disk if it is too hot, else move the pool's volumes away and replace it",
+            report.path,
+            warnings.join(", ")
+        );
+        (report.health, report.problem) =
+            (DiskHealth::Suspected, Some(Problem::new(Reason::DiskWarning, message)));
+    }
+    report.nvme = nvme;
 }
 
 /// Offset of a probe in bytes. The disk format keeps zeroes there (docs/disk-format.md, "A disk").

@@ -10,6 +10,7 @@ use crate::agent::Inner;
 use crate::disk_health::DiskWatch;
 use crate::items::PoolItem;
 use crate::pools::{Obstacle, opened};
+use crate::ports::DiskOrder;
 
 /// Disks that were named after the pool was made, or that were missing. None while a disk that the pool runs on is not named any more:
 /// that is an exchange, which this is not.
@@ -24,7 +25,12 @@ pub(crate) fn newcomers<'a>(
 
 impl Inner {
     /// Adds the disks that the pool does not run on yet, one after the other. Answers the first problem.
-    pub(crate) async fn grow_pool(&self, pool: &Pool, wanted: &DesiredPool) -> Option<Problem> {
+    pub(crate) async fn grow_pool(
+        &self,
+        pool: &Pool,
+        wanted: &DesiredPool,
+        order: &DiskOrder,
+    ) -> Option<Problem> {
         let disks: Vec<DesiredDisk> = {
             let items = self.items.borrow();
             items
@@ -34,7 +40,7 @@ impl Inner {
         };
         let mut obstacle = None;
         for disk in disks {
-            let (watch, mut report) = self.add_disk(pool, &disk).await;
+            let (watch, mut report) = self.add_disk(pool, &disk, order).await;
             // Where none of the pool's disks is missing, it is certain that this is none of them.
             if let Some(problem) = &mut report.problem
                 && pool.disks().iter().all(|disk| disk.name.is_some())
@@ -55,8 +61,14 @@ impl Inner {
     }
 
     /// Opens a disk and makes it one of the pool's: how it is watched from then on, unless its report has a problem.
-    async fn add_disk(&self, pool: &Pool, wanted: &DesiredDisk) -> (Option<DiskWatch>, DiskReport) {
-        let (device, report) = opened(&wanted.path, true, self.ports.disks.open(&wanted.path).await);
+    async fn add_disk(
+        &self,
+        pool: &Pool,
+        wanted: &DesiredDisk,
+        order: &DiskOrder,
+    ) -> (Option<DiskWatch>, DiskReport) {
+        let (device, report) =
+            opened(&wanted.path, true, self.ports.disks.open_as(&wanted.path, order).await);
         let Some(device) = device else { return (None, report) };
         let watch = DiskWatch::new(wanted.path.clone(), Arc::clone(&device.device));
         match self.add_opened(pool, device, wanted.overwrite_foreign_data).await {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use basalt_bdev::BlockDevice;
 use basalt_clock::Instant;
-use basalt_desired::{DesiredNode, DesiredPool, DesiredVolume, DiskHealth, DiskReport, Problem};
+use basalt_desired::{DesiredNode, DesiredPool, DesiredVolume, DiskDriver, DiskHealth, DiskReport, Problem};
 use basalt_lvol::id::{Generation, Revision, VolumeId};
 use basalt_lvol::{Pool, PoolHealth, ReadOnlyReason};
 
@@ -73,6 +73,12 @@ pub(crate) struct PoolItem {
     pub(crate) disks: Vec<DiskReport>,
     /// One for each disk that an open pool runs on.
     pub(crate) watches: Vec<DiskWatch>,
+    /// Driver under which the pool is open.
+    pub(crate) driver: DiskDriver,
+    /// Paths of the disks that the import was given.
+    pub(crate) offered: Vec<String>,
+    /// Paths of the disks that the pool ran on, while it is being reopened.
+    pub(crate) closed: Vec<String>,
     /// True if a file system had no room for the pool's own data. The allocation is tried again.
     pub(crate) unallocated: bool,
     /// Problem of a pool that is open all the same.
@@ -111,8 +117,8 @@ impl PoolItem {
 /// Problem of a disk whose requests fail.
 fn failing(watch: &DiskWatch) -> Option<Problem> {
     match watch.judgement() {
-        (DiskHealth::Faulted, problem) => problem,
-        (DiskHealth::Online | DiskHealth::Suspected | DiskHealth::Offline, _) => None,
+        (DiskHealth::Faulted | DiskHealth::Offline, problem) => problem,
+        (DiskHealth::Online | DiskHealth::Suspected, _) => None,
     }
 }
 
@@ -216,7 +222,10 @@ impl Items {
                 continue;
             }
             let due = open.is_none_or(|(item, open)| {
-                needs_resumption(open) || item.unallocated || newcomers(item, pool).next().is_some()
+                needs_resumption(open)
+                    || item.needs_reopening(pool)
+                    || item.unallocated
+                    || newcomers(item, pool).next().is_some()
             });
             if due {
                 keys.push(Key::Pool(pool.name.clone()));
@@ -300,8 +309,15 @@ impl Items {
     /// A pool is closed when no work is under way that may be about one of its volumes.
     fn is_too_early(&self, key: &Key, desired: &DesiredNode) -> bool {
         let Key::Pool(pool) = key else { return false };
-        let about_volume = |key: &Key| matches!(key, Key::Volume(_) | Key::Deletion(_) | Key::Trash(_));
-        self.busy.iter().any(about_volume) && self.is_to_close(pool, desired)
+        self.busy_volumes().next().is_some() && self.is_to_close(pool, desired)
+    }
+
+    /// Volumes for which work is under way.
+    pub(crate) fn busy_volumes(&self) -> impl Iterator<Item = VolumeId> {
+        self.busy.iter().filter_map(|key| match key {
+            Key::Volume(id) | Key::Deletion(id) | Key::Trash(id) => Some(*id),
+            _ => None,
+        })
     }
 
     /// Work for it, or for the same volume, is under way.

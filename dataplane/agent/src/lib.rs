@@ -20,6 +20,7 @@ pub mod nvme_tcp;
 mod pools;
 mod ports;
 mod refusals;
+mod reopening;
 mod replication;
 mod reporting;
 mod reservations;
@@ -36,7 +37,7 @@ pub use basalt_desired::{
 };
 pub use basalt_mirror::{MirrorFigures, MirrorSettings};
 pub use ports::{
-    DiskOpener, Export, ExportError, Exporter, Listeners, LocalFuture, Ports, ReplicaExport, ReplicaPath,
-    Reporter, StateStore, StoreError, VolumeLayers, Withdrawal,
+    DiskOpener, DiskOrder, Export, ExportError, Exporter, Listeners, LocalFuture, OpenFailure, Ports,
+    ReplicaExport, ReplicaPath, Reporter, StateStore, StoreError, VolumeLayers, Withdrawal,
 };
 pub use replication::MirrorCounts;

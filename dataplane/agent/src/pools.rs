@@ -19,6 +19,7 @@ use crate::agent::Inner;
 use crate::disk_health::DiskWatch;
 use crate::growth::grow_disks;
 use crate::items::{Key, needs_resumption};
+use crate::ports::{DiskOrder, OpenFailure};
 
 /// Superblock of a disk; `None` if it is no pool's.
 type Found = Option<Box<Superblock>>;
@@ -33,7 +34,7 @@ pub(crate) struct Obstacle {
 }
 
 impl Inner {
-    /// Opens a pool.
+    /// Takes the next step of a pool towards its order.
     pub(crate) async fn work_pool(&self, name: &str, desired: &DesiredNode) {
         let key = Key::Pool(name.to_owned());
         if self.items.borrow().is_to_close(name, desired) {
@@ -43,19 +44,37 @@ impl Inner {
             return;
         };
         let open = self.items.borrow().pool(name).cloned();
-        if let Some(pool) = open {
-            return match needs_resumption(&pool) {
-                true => self.resume_pool(key, &pool).await,
-                false => self.complete_pool(key, &pool, wanted).await,
-            };
+        let Some(pool) = open else { return self.start_pool(key, wanted, desired).await };
+        let (driver, reopens) = {
+            let item = &self.items.borrow().pools[name];
+            (item.driver, item.needs_reopening(wanted))
+        };
+        if needs_resumption(&pool) {
+            self.resume_pool(key.clone(), &pool).await;
+        } else if !reopens {
+            return self.complete_pool(key, &pool, wanted, &DiskOrder::new(desired, driver)).await;
         }
-        let (devices, mut reports) = self.open_disks(wanted).await;
+        if reopens {
+            match self.close_to_reopen(&pool, wanted, desired).await {
+                Ok(()) => self.items.borrow_mut().succeeded(&key),
+                Err(problem) => self.failed(key, problem),
+            }
+        }
+    }
+
+    /// Opens a pool.
+    async fn start_pool(&self, key: Key, wanted: &DesiredPool, desired: &DesiredNode) {
+        let name = wanted.name.as_str();
+        let (devices, mut reports) = self.open_disks(wanted, &DiskOrder::new(desired, wanted.driver)).await;
+        let offered = devices.iter().map(|disk| disk.name.clone()).collect();
+        let is_early = self.items.borrow().pools.get(name).is_some_and(|item| item.awaits_claim(&reports));
         let watch = |disk: &PoolDisk| DiskWatch::new(disk.name.clone(), Arc::clone(&disk.device));
         let mut watches: Vec<DiskWatch> = devices.iter().map(watch).collect();
         let missing = reports.iter().find_map(|report| report.problem.clone());
         let opened = match (&missing, wanted.id) {
             // A pool that never was is not made of a part of its disks.
             (Some(problem), None) => Err(Obstacle::of(problem.clone())),
+            (Some(problem), _) if is_early => Err(Obstacle::of(problem.clone())),
             _ => self.open_pool(wanted, desired, devices).await,
         };
         match opened {
@@ -81,6 +100,7 @@ impl Inner {
                 items.recognize_trash(desired, name, &pool);
                 let item = items.pools.entry(name.to_owned()).or_default();
                 item.pool = Some(pool);
+                (item.driver, item.offered, item.closed) = (wanted.driver, offered, Vec::new());
                 item.problem = not_grown;
                 item.watches = watches;
                 item.unallocated = unallocated.is_some();
@@ -109,8 +129,8 @@ impl Inner {
     }
 
     /// Adds to an open pool what it does not have yet: disks, and room for what it keeps for itself.
-    async fn complete_pool(&self, key: Key, pool: &Pool, wanted: &DesiredPool) {
-        let not_grown = self.grow_pool(pool, wanted).await;
+    async fn complete_pool(&self, key: Key, pool: &Pool, wanted: &DesiredPool, order: &DiskOrder) {
+        let not_grown = self.grow_pool(pool, wanted, order).await;
         let unallocated = self.allocate(pool).await.err();
         {
             let mut items = self.items.borrow_mut();
@@ -192,11 +212,11 @@ impl Inner {
         }
     }
 
-    async fn open_disks(&self, wanted: &DesiredPool) -> (Vec<PoolDisk>, Vec<DiskReport>) {
+    async fn open_disks(&self, wanted: &DesiredPool, order: &DiskOrder) -> (Vec<PoolDisk>, Vec<DiskReport>) {
         let (mut devices, mut reports) = (Vec::new(), Vec::new());
         for disk in &wanted.disks {
             let (device, report) =
-                opened(&disk.path, wanted.id.is_some(), self.ports.disks.open(&disk.path).await);
+                opened(&disk.path, wanted.id.is_some(), self.ports.disks.open_as(&disk.path, order).await);
             devices.extend(device);
             reports.push(report);
         }
@@ -339,7 +359,7 @@ fn without_old_leads(
 pub(crate) fn opened(
     path: &str,
     exists: bool,
-    outcome: Result<Arc<dyn BlockDevice>, DiskError>,
+    outcome: Result<Arc<dyn BlockDevice>, OpenFailure>,
 ) -> (Option<PoolDisk>, DiskReport) {
     let path = path.to_owned();
     match outcome {
@@ -348,16 +368,22 @@ pub(crate) fn opened(
             let disk = PoolDisk { name: path.clone(), device };
             (Some(disk), DiskReport { path, health: DiskHealth::Online, capacity, problem: None, nvme: None })
         }
-        Err(error) => {
-            let reason = reason_of(error);
-            let (health, remedy) = match reason {
-                Reason::DiskMissing if exists => {
-                    (DiskHealth::Offline, ", bring the disk back, or name the path that it has now")
+        Err(failure) => {
+            let problem = match failure {
+                OpenFailure::Controller(problem) => problem,
+                OpenFailure::Disk(error) => {
+                    let reason = reason_of(error);
+                    let remedy = match reason {
+                        Reason::DiskMissing if exists => {
+                            ", bring the disk back, or name the path that it has now"
+                        }
+                        _ => "",
+                    };
+                    Problem::new(reason, format!("{path}: {error}{remedy}"))
                 }
-                Reason::DiskMissing => (DiskHealth::Offline, ""),
-                _ => (DiskHealth::Faulted, ""),
             };
-            let problem = Problem::new(reason, format!("{path}: {error}{remedy}"));
+            let health =
+                if problem.reason == Reason::DiskMissing { DiskHealth::Offline } else { DiskHealth::Faulted };
             (None, DiskReport { path, health, capacity: 0, problem: Some(problem), nvme: None })
         }
     }

@@ -6,8 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use basalt_bdev::BlockDevice;
-use basalt_desired::{AllowedHosts, AttachedHost, DesiredNode, NodeReport, Tombstone};
-use basalt_ids::{ReplicaId, VolumeId};
+use basalt_desired::{
+    AllowedHosts, AttachedHost, DesiredNode, DiskDriver, NodeReport, NvmeReport, Problem, Tombstone,
+};
+use basalt_ids::{ClusterId, ReplicaId, VolumeId};
 use basalt_lvol::layout::VolumeIdentity;
 use basalt_nvmf_target::ReservationStore;
 use basalt_reactor::{DiskError, SocketError};
@@ -42,6 +44,29 @@ pub trait DiskOpener {
     /// Fails with the cause. [`DiskError::InUse`] if another process, or another pool of this one, holds it.
     fn open(&self, path: &str) -> LocalFuture<Result<Arc<dyn BlockDevice>, DiskError>>;
 
+    /// Brings a disk under the driver that is ordered, and opens it. By default there is only one driver.
+    fn open_as(
+        &self,
+        path: &str,
+        order: &DiskOrder,
+    ) -> LocalFuture<Result<Arc<dyn BlockDevice>, OpenFailure>> {
+        let _: &DiskOrder = order;
+        let opened = self.open(path);
+        Box::pin(async { opened.await.map_err(OpenFailure::Disk) })
+    }
+
+    /// Checks that an open disk could move to the driver that is ordered. Changes nothing.
+    fn check(&self, path: &str, order: &DiskOrder) -> LocalFuture<Result<(), Problem>> {
+        let _: (&str, &DiskOrder) = (path, order);
+        Box::pin(async { Ok(()) })
+    }
+
+    /// Identity and health of an open NVMe disk. Must not block.
+    fn nvme(&self, path: &str) -> Option<NvmeReport> {
+        let _: &str = path;
+        None
+    }
+
     /// Preallocates the first `bytes` of an open disk in the file system below it, so that writes there never fail for want of room. The
     /// content stays as it is. Does nothing by default, and for a disk that is no file.
     ///
@@ -50,6 +75,45 @@ pub trait DiskOpener {
         let _: (&str, u64) = (path, bytes);
         Box::pin(async { Ok(()) })
     }
+}
+
+/// Driver for a disk, and the node's permissions to bind disks.
+#[derive(Clone, Debug)]
+pub struct DiskOrder {
+    /// Driver of the disk's pool.
+    pub driver: DiskDriver,
+    /// Cluster whose pools may be taken from the kernel.
+    pub cluster: ClusterId,
+    /// Name of the node.
+    pub node: String,
+    /// Disks of all pools with [`DiskDriver::Vfio`]. Namespaces of one controller change their driver together.
+    pub vfio_disks: Vec<String>,
+    /// Permission to run without an IOMMU.
+    pub unsafe_no_iommu: bool,
+}
+
+impl DiskOrder {
+    /// Order for a disk of the node.
+    #[must_use]
+    pub fn new(desired: &DesiredNode, driver: DiskDriver) -> Self {
+        let pools = desired.pools.iter().filter(|pool| pool.driver == DiskDriver::Vfio);
+        Self {
+            driver,
+            cluster: desired.cluster,
+            node: desired.node.clone(),
+            vfio_disks: pools.flat_map(|pool| &pool.disks).map(|disk| disk.path.clone()).collect(),
+            unsafe_no_iommu: desired.unsafe_no_iommu,
+        }
+    }
+}
+
+/// Reason why a disk is not open.
+#[derive(Clone, Debug)]
+pub enum OpenFailure {
+    /// Error of a file or block device.
+    Disk(DiskError),
+    /// Problem of finding, binding or starting an NVMe controller. The message names the disk.
+    Controller(Problem),
 }
 
 /// Puts layers on a volume before it is exported, such as a meter. All exporters of the volume share them.

@@ -7,7 +7,7 @@ use basalt_desired::{
 use basalt_lvol::{Pool, PoolHealth as Health, ReadOnlyReason};
 
 use crate::agent::Inner;
-use crate::disk_health::DiskWatch;
+use crate::disk_health::{DiskWatch, add_nvme};
 use crate::items::{Items, Key, PoolItem, VolumeItem};
 
 impl Inner {
@@ -33,10 +33,14 @@ impl Inner {
             volume.shortfall = items.clones.look(self.handle.now(), volume.id, found);
         }
         self.report_replicas(&items, &desired, &mut volumes);
+        let mut pools: Vec<_> = desired.pools.iter().map(|pool| pool_report(&items, pool)).collect();
+        for disk in pools.iter_mut().flat_map(|pool| &mut pool.disks) {
+            add_nvme(disk, self.ports.disks.nvme(&disk.path));
+        }
         NodeReport {
             revision: desired.revision,
             settled: items.is_settled(&desired),
-            pools: desired.pools.iter().map(|pool| pool_report(&items, pool)).collect(),
+            pools,
             volumes,
             deleted: deleted(&items, &desired),
             trash: items.trash_reports(&desired),
@@ -161,7 +165,9 @@ fn pool_report(items: &Items, desired: &DesiredPool) -> PoolReport {
         let seen = item.and_then(|item| item.disks.iter().find(|report| report.path == disk.path));
         let watch = item.and_then(|item| item.watches.iter().find(|watch| watch.path() == disk.path));
         if let (Some(seen), Some((health, Some(problem)))) = (seen, watch.map(DiskWatch::judgement)) {
-            return DiskReport { health, problem: Some(problem), ..seen.clone() };
+            // The last attempt to take a removed disk back knows more.
+            let attempt = seen.problem.clone().filter(|_| health == DiskHealth::Offline);
+            return DiskReport { health, problem: attempt.or(Some(problem)), ..seen.clone() };
         }
         seen.cloned().unwrap_or_else(|| DiskReport {
             path: disk.path.clone(),

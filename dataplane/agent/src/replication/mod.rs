@@ -157,6 +157,16 @@ impl Inner {
         self.close_member(id);
     }
 
+    /// Waits until replication has let go of a copy whose pool is closed for a moment. A mirror on this node holds the copy, so it ends.
+    pub(crate) async fn suspend_replica(&self, id: VolumeId) {
+        self.replication.snapshots.borrow().cancel(id);
+        if let Some(path) = self.replication.paths.borrow_mut().get_mut(&id) {
+            path.stop_mirror(self);
+        }
+        self.close_member(id);
+        self.end_replica(id).await;
+    }
+
     /// Ends all mirrors before the process ends, so that their successors wait for no lease.
     pub(crate) async fn stop_mirrors(self: &Rc<Self>) {
         self.replication.snapshots.borrow().cancel_all();

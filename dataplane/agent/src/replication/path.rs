@@ -110,10 +110,8 @@ impl Path {
         let volume = Rc::clone(&self.order);
         let volume = volume.borrow();
         let Some(order) = Order::of(&volume) else { return };
-        if self.target().is_some_and(|target| target.is_over(order))
-            && let Some(mirror) = self.depose(agent)
-        {
-            self.closing = Some(agent.in_background(mirror.stop()));
+        if self.target().is_some_and(|target| target.is_over(order)) {
+            self.stop_mirror(agent);
         }
         self.problem = self.advance(agent, order).err();
     }
@@ -134,6 +132,13 @@ impl Path {
             open.target = Some(Target::start(agent, order, &open.device, dialer));
         }
         open.target.as_mut().map_or(Ok(()), |target| target.serve(agent, order))
+    }
+
+    /// Stops the mirror, if one runs. The next one needs a new epoch.
+    pub(super) fn stop_mirror(&mut self, agent: &Inner) {
+        if let Some(mirror) = self.depose(agent) {
+            self.closing = Some(agent.in_background(mirror.stop()));
+        }
     }
 
     /// Makes the path inaccessible. Returns the mirror, for the caller to stop.

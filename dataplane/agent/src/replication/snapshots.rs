@@ -59,6 +59,10 @@ impl SnapshotCopies {
         self.running.values().for_each(|running| running.cancel());
     }
 
+    pub(super) fn cancel(&self, id: VolumeId) {
+        self.running.get(&id).into_iter().for_each(|running| running.cancel());
+    }
+
     /// Reason why the last attempt failed.
     pub(super) fn problem(&self, id: VolumeId) -> Option<&Problem> {
         self.failed.get(&id).map(|failed| &failed.problem)

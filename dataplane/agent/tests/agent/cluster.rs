@@ -13,7 +13,7 @@ use basalt_desired::{
     ReplicaRole, Reservation, Tombstone, Transport, TrashedVolume, VolumeHealth, VolumeReport,
 };
 use basalt_dma::Buffer;
-use basalt_ids::{ReplicaId, SetVersion, VolumeId};
+use basalt_ids::{PoolId, ReplicaId, SetVersion, VolumeId};
 use basalt_lvol::VolumeStatus;
 use basalt_nvme_wire::log::AnaState;
 use basalt_nvme_wire::{ReadWrite, Status};
@@ -44,6 +44,8 @@ pub(crate) struct Cluster {
     pub(crate) tombstones: BTreeMap<usize, Tombstone>,
     pub(crate) trash: Vec<TrashedVolume>,
     pub(crate) reservations: BTreeMap<VolumeId, Reservation>,
+    /// Pools that are ordered with the driver vfio, by node.
+    pub(crate) vfio_pools: BTreeMap<usize, PoolId>,
     revision: u64,
 }
 
@@ -94,6 +96,7 @@ impl Cluster {
             tombstones: BTreeMap::new(),
             trash: Vec::new(),
             reservations: BTreeMap::new(),
+            vfio_pools: BTreeMap::new(),
             revision: 0,
         };
         cluster.boot(HOST);
@@ -156,7 +159,10 @@ impl Cluster {
     pub(crate) fn send(&mut self) {
         self.revision += 1;
         for (node, (agent, _)) in &self.daemons {
-            let (agent, state) = (agent.clone(), self.desired(*node));
+            let (agent, mut state) = (agent.clone(), self.desired(*node));
+            if let Some(id) = self.vfio_pools.get(node) {
+                (state.pools[0].id, state.pools[0].driver) = (Some(*id), basalt_desired::DiskDriver::Vfio);
+            }
             drop(self.reactors[node].handle().spawn(async move {
                 let applied = agent.apply(state).await;
                 assert!(matches!(applied, Ok(()) | Err(Refused::NotKept(_))), "{applied:?}");

@@ -9,6 +9,7 @@ mod disk_health;
 mod node;
 mod pool_disks;
 mod pools;
+mod reopening;
 mod replication;
 mod reservations;
 mod rot;

@@ -9,10 +9,12 @@ use std::time::Duration;
 
 use basalt_agent::{
     Agent, AgentConfig, AllowedHosts, Content, DesiredDisk, DesiredNode, DesiredPool, DesiredVolume,
-    DiskOpener, Export, ExportError, Exporter, Listener, Listeners, LocalFuture, NodeReport, Ports, Problem,
-    Provision, Reason, Reporter, StateStore, StoreError, Tombstone, Transport, VolumeHealth, Withdrawal,
+    DiskOpener, DiskOrder, Export, ExportError, Exporter, Listener, Listeners, LocalFuture, NodeReport,
+    OpenFailure, Ports, Problem, Provision, Reason, Reporter, StateStore, StoreError, Tombstone, Transport,
+    VolumeHealth, Withdrawal,
 };
 use basalt_bdev::BlockDevice;
+use basalt_desired::NvmeReport;
 use basalt_lvol::id::{Epoch, Generation, PoolId, Revision, VolumeId};
 use basalt_lvol::layout::DiskLayout;
 use basalt_nvmf_target::ReservationStore;
@@ -27,6 +29,11 @@ pub(crate) type Opened = Result<Arc<dyn BlockDevice>, DiskError>;
 #[derive(Default)]
 pub(crate) struct Node {
     pub(crate) disks: RefCell<BTreeMap<String, Opened>>,
+    /// True if disks are NVMe disks, which open only while nobody holds them.
+    pub(crate) exclusive: Cell<bool>,
+    pub(crate) nvme: RefCell<BTreeMap<String, NvmeReport>>,
+    /// Reason why no disk can change its driver.
+    pub(crate) obstacle: RefCell<Option<Problem>>,
     pub(crate) exports: RefCell<BTreeMap<VolumeId, Export>>,
     /// Volumes whose hosts were told that they are deleted.
     pub(crate) given_up: RefCell<BTreeSet<VolumeId>>,
@@ -99,6 +106,29 @@ impl DiskOpener for Port {
     fn open(&self, path: &str) -> LocalFuture<Result<Arc<dyn BlockDevice>, DiskError>> {
         let found = self.0.disks.borrow().get(path).cloned().unwrap_or(Err(DiskError::NotFound));
         Box::pin(async move { found })
+    }
+
+    fn open_as(
+        &self,
+        path: &str,
+        order: &DiskOrder,
+    ) -> LocalFuture<Result<Arc<dyn BlockDevice>, OpenFailure>> {
+        if self.0.exclusive.get() && self.0.disks.borrow().contains_key(path) {
+            if holders(&self.0, path) > 0 {
+                return Box::pin(async { Err(OpenFailure::Disk(DiskError::InUse)) });
+            }
+            self.0.nvme.borrow_mut().entry(path.into()).or_default().driver = order.driver;
+        }
+        let opened = self.open(path);
+        Box::pin(async { opened.await.map_err(OpenFailure::Disk) })
+    }
+
+    fn check(&self, _: &str, _: &DiskOrder) -> LocalFuture<Result<(), Problem>> {
+        Box::pin(std::future::ready(self.0.obstacle.borrow().clone().map_or(Ok(()), Err)))
+    }
+
+    fn nvme(&self, path: &str) -> Option<NvmeReport> {
+        self.0.nvme.borrow().get(path).cloned()
     }
 
     fn allocate(&self, _: &str, bytes: u64) -> LocalFuture<Result<(), DiskError>> {
