@@ -6,7 +6,7 @@ use std::process::{Command, Output};
 use std::time::{Duration, Instant};
 
 use basalt_kube::Binary;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::Error;
 use crate::process::{run, succeeded};
@@ -125,6 +125,24 @@ impl Cluster {
     pub fn apply(&self, manifest: &str) -> Result<(), Error> {
         let output = self.kubectl(&["apply", "--filename=-"], manifest)?;
         succeeded("kubectl apply", &output).map(|_| ())
+    }
+
+    /// Applies one of Basalt's objects.
+    ///
+    /// # Errors
+    /// As [`Cluster::apply`].
+    pub fn apply_spec(&self, kind: &str, name: &str, spec: &Value) -> Result<(), Error> {
+        let object = json!({"apiVersion": "basalt.storage/v1alpha1", "kind": kind, "metadata": {"name": name}, "spec": spec});
+        self.apply(&object.to_string())
+    }
+
+    /// Applies the custom resource definitions, and waits until they are served.
+    pub(crate) fn define_resources(&self) -> Result<(), Error> {
+        let definitions = concat!("--filename=", env!("CARGO_MANIFEST_DIR"), "/../../crds/yaml");
+        for [verb, flag] in [["apply", "--server-side"], ["wait", "--for=condition=Established"]] {
+            succeeded("kubectl", &self.kubectl(&[verb, flag, definitions], "")?)?;
+        }
+        Ok(())
     }
 
     /// Returns an object by kind and name; none when it does not exist or the apiserver does not answer.

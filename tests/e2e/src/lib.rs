@@ -6,6 +6,7 @@
 //! test` leaves them out, because they need programs that are built and, some, root; `cargo xtask test` runs them.
 
 pub mod cluster;
+pub mod control_plane;
 pub mod dashboards;
 pub mod fabric;
 pub mod guest;

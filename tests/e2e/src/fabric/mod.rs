@@ -93,9 +93,7 @@ impl Fabric {
             file_systems: file_systems.into_iter().collect::<Result<_, _>>()?,
             _apiserver: apiserver,
         };
-        let definitions = concat!("--filename=", env!("CARGO_MANIFEST_DIR"), "/../../crds/yaml");
-        fabric.kubectl(&["apply", "--server-side", definitions])?;
-        fabric.kubectl(&["wait", "--for=condition=Established", definitions])?;
+        fabric.cluster.define_resources()?;
         fabric.start_all(&kubeconfig)?;
         for node in Node::ALL {
             File::create(fabric.disk(node))?.set_len(u64::from(DISK_MIB) << 20)?;
@@ -118,8 +116,7 @@ impl Fabric {
     /// # Errors
     /// The refusal of kubectl.
     pub fn apply(&self, kind: &str, name: &str, spec: &Value) -> Result<()> {
-        let object = json!({"apiVersion": "basalt.storage/v1alpha1", "kind": kind, "metadata": {"name": name}, "spec": spec});
-        Ok(self.cluster.apply(&object.to_string())?)
+        Ok(self.cluster.apply_spec(kind, name, spec)?)
     }
 
     /// Applies a thin Volume for any host, waits until it is healthy, and returns its NQN.

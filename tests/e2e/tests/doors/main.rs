@@ -1,6 +1,8 @@
 //! Guest tests of the user-space NVMe driver, of vhost-user and of NVMe/RDMA.
 #![allow(clippy::unwrap_used, clippy::print_stdout, reason = "functions of a test file")]
 
+mod nvme;
+
 use basalt_e2e::guest::{Guest, Image};
 
 fn image() -> Image {

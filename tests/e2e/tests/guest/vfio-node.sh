@@ -1,0 +1,132 @@
+# A storage node with a pool on the disk SSD, over two boots. The file system on RIGHT outlives the power cut.
+ssd=/pools/0/disks/0
+
+start() {
+    basaltd node --node node --cores 0,1 --no-pin --data-dir /mnt/node --metrics-listen 127.0.0.1:9100 \
+        --control "127.0.0.1:$CONTROL" --insecure-plaintext --cluster-name "$CLUSTER" >>/run/basaltd.log 2>&1 &
+    daemon=$!
+}
+discovered() { [[ $(nvme discover $fabric 2>&1) =~ nqn[^\ ]*basalt:volume[-:0-9a-f]* ]] && NQN=$BASH_REMATCH; }
+attach() { eventually discovered && connect --nr-io-queues=2; }
+runs_under() { host-call await node "$ssd/nvme/driver=$1" "${@:2}" && host-call await volume /phase=Online; }
+# `load MIB` writes numbered records from there on, durably and through errors. /run/acknowledged lists those that must survive.
+load() {
+    : >/run/acknowledged
+    perl -e '
+        use Fcntl; $| = 1; $SIG{PIPE} = "IGNORE";
+        sysopen(my $disk, $ARGV[0], O_WRONLY | O_SYNC) or die $!;
+        for (my $n = 0; !-e "/run/enough"; $n++) {
+            my $block = $ARGV[1] * 256 + $n * 67 % 1024;
+            sysseek($disk, $block * 4096, 0);
+            if (syswrite($disk, pack("N", $n) x 1024) == 4096) { print "$block $n\n" } else { select(undef, undef, undef, 0.2) }
+        }
+    ' "$disk" "$1" >>/run/acknowledged &
+    writer=$!
+    goes_on
+}
+acknowledged() { mapfile records </run/acknowledged && [ ${#records[@]} -ge "$1" ]; }
+goes_on() { acknowledged 0 && eventually acknowledged $((${#records[@]} + 20)); }
+# `survived LIST`: each block has its acknowledged record, or a later one.
+survived() {
+    dd if="$disk" of=/run/image bs=1M skip=4 count=8 seek=4 iflag=direct status=none
+    perl -ane '
+        BEGIN { open(IMAGE, "/run/image") or die $! }
+        sysseek(IMAGE, $F[0] * 4096, 0); sysread(IMAGE, $data, 4096); $n = unpack("N", $data);
+        $n >= $F[1] && ($n - $F[1]) % 1024 == 0 && $data eq pack("N", $n) x 1024 or die "block $F[0] has record $n, not $F[1]\n";
+    ' "$1"
+}
+
+refusals() {
+    local second
+    namespace second TWO 2
+    refused "shares its IOMMU group with 0000:00:12.1" basaltd disk bind serial:LEFT
+    # This shell has the disk open, without a claim.
+    refused "in use by process" basaltd disk bind serial:TWO 7<"$second"
+    mkfs.ext4 -q -O ^has_journal "$second" 4M
+    mount "$second" /media
+    refused "is mounted" basaltd disk bind serial:TWO/2
+    refused "is mounted" basaltd disk bind serial:TWO
+    umount /media
+    refused "file system" basaltd disk bind serial:TWO/2
+    refused "of the same controller holds" basaltd disk bind serial:TWO
+    basaltd pool wipe serial:TWO/2 --force serial:TWO/2
+}
+
+first_boot() {
+    step "a pool under the kernel's driver"
+    mkfs.ext4 -q "$state"
+    mount "$state" /mnt
+    for name in kernel vfio last; do head -c 1M /dev/urandom >/mnt/$name; done
+    start
+    host-call pools kernel=serial:SSD
+    host-call await node /phase=Online
+    host-call volume
+    attach
+
+    step "it serves on while the module is missing, then moves with its unflushed writes"
+    host-call pools vfio=serial:SSD
+    host-call await node /conditions=VfioMissing /conditions=modprobe
+    put /mnt/kernel 0
+    modprobe -a vfio_iommu_type1 vfio-pci
+    refusals
+    runs_under vfio /phase=Online
+    ! has_namespace SSD 1 || fail "the kernel still has the disk"
+    refused "in use by the process" basaltd disk release serial:SSD
+    holds /mnt/kernel 0
+    put /mnt/vfio 1 conv=fsync
+
+    step "power cut under I/O"
+    load 4
+    cp /run/acknowledged /mnt/before-cut
+    sync -f /mnt
+    host-call power-cut
+}
+
+second_boot() {
+    step "bound again, beside a pool on two namespaces"
+    modprobe -a vfio_iommu_type1 vfio-pci
+    mount "$state" /mnt
+    namespace second TWO 2
+    start
+    attach
+    survived /mnt/before-cut
+    ln -s "$second" /run/link
+    host-call pools vfio=serial:SSD vfio=/run/link,pci:00:11.0
+    host-call await node /pools/1/disks/{0,1}/nvme/driver=vfio /phase=Online
+    host-call pools vfio=serial:SSD
+
+    step "removal and return under I/O, with a health warning"
+    load 8
+    host-call pull
+    host-call await node $ssd=Offline $ssd=DiskMissing
+    eventually host-call plug
+    runs_under vfio $ssd=DiskWarning $ssd/nvme=ReliabilityDegraded
+    goes_on
+    curl -s 127.0.0.1:9100/metrics | grep -x 'basalt_disk_critical_warning{pool="pool-0",disk="serial:SSD"} 4'
+    # The disks of the pool that is no longer named come back.
+    eventually has_namespace TWO 1
+
+    step "given back under I/O"
+    put /mnt/last 2
+    host-call pools kernel=serial:SSD
+    runs_under kernel
+    has_namespace SSD 1
+    goes_on
+    touch /run/enough
+    wait $writer
+    survived <(cat /mnt/before-cut /run/acknowledged)
+    holds /mnt/kernel 0 && holds /mnt/vfio 1 && holds /mnt/last 2
+
+    step "orderly end"
+    host-call pools vfio=serial:SSD
+    runs_under vfio
+    stop
+    basaltd pool check serial:SSD
+    ! dmesg | grep "DMAR.*fault addr" || fail "a disk has reached for memory that was not mapped"
+}
+
+# Plaintext is for loopback only.
+socat "TCP-LISTEN:$CONTROL,bind=127.0.0.1,fork" "TCP:10.0.2.2:$CONTROL" &
+namespace state RIGHT 1
+host-call boots || boot=$?
+if [ $boot = 1 ]; then first_boot; else second_boot; fi
