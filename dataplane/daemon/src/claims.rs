@@ -6,6 +6,7 @@ use std::fs::{File, TryLockError};
 use std::path::Path;
 use std::time::Duration;
 
+use basalt_desired::{Problem, Reason};
 use basalt_device_uring::{UringDevice, UringError, UringOptions};
 use basalt_reactor::{DiskError, Handle};
 
@@ -19,6 +20,12 @@ const INTERVAL: Duration = Duration::from_millis(10);
 /// Opens a disk and waits for its claim on this thread: for set-up, while nothing is served.
 pub(crate) fn open(handle: &Handle, path: &Path, options: &UringOptions) -> Result<UringDevice, UringError> {
     patiently(|| UringDevice::open(handle, path, options), is_claimed)
+}
+
+/// Opens an NVMe disk and waits for its IOMMU group on this thread.
+pub(crate) fn nvme<T>(open: impl FnMut() -> Result<T, Problem>) -> anyhow::Result<T> {
+    patiently(open, |opened| matches!(opened, Err(Problem { reason: Reason::DiskInUse, .. })))
+        .map_err(crate::nvme::refusal)
 }
 
 /// Locks the file that keeps a second daemon out of a folder, and waits for it on this thread.

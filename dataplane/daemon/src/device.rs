@@ -1,10 +1,12 @@
 //! Devices that `basaltd serve` is given on the command line: `kind,key=value,...`.
 
 use std::collections::BTreeSet;
+use std::num::NonZeroU32;
 use std::path::PathBuf;
 use std::str::FromStr;
 
 use basalt_bdev::BlockSize;
+use basalt_desired::{InvalidNvmeName, NvmeName};
 use sha2::{Digest, Sha256};
 use uuid::Uuid;
 
@@ -18,7 +20,7 @@ const DEFAULT_BLOCK: BlockSize = BlockSize::B512;
 pub(crate) struct DeviceSpec {
     /// The kind, with what it needs.
     pub(crate) kind: DeviceKind,
-    /// Logical block.
+    /// Logical block. An NVMe namespace has its own.
     pub(crate) block: BlockSize,
 }
 
@@ -42,13 +44,17 @@ pub(crate) enum DeviceKind {
         /// Made with this size in bytes if it does not exist.
         bytes: Option<u64>,
     },
+    /// Namespace of a disk that is bound to vfio-pci.
+    Nvme { name: NvmeName, unsafe_no_iommu: bool },
+    /// Namespace of an emulated controller behind a vfio-user socket.
+    EmulatedNvme { socket: PathBuf, nsid: NonZeroU32 },
 }
 
 /// Reason why a text is not a device.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum DeviceSpecError {
     /// Unknown kind of device.
-    #[error("{0:?} is not a kind of device; use ram, null or file")]
+    #[error("{0:?} is not a kind of device; use ram, null, file or nvme")]
     Kind(String),
     /// Unknown key of this kind, or a key without a value.
     #[error("{part:?} does not belong to a {kind} device; possible are {possible}")]
@@ -72,6 +78,12 @@ pub(crate) enum DeviceSpecError {
     /// A file device without a path.
     #[error("a file device needs path=...")]
     NoPath,
+    /// An NVMe device without a controller, or with several.
+    #[error("an nvme device needs exactly one of pci=ADDRESS, serial=NUMBER and socket=PATH")]
+    Controller,
+    /// Malformed address or serial number.
+    #[error(transparent)]
+    Name(#[from] InvalidNvmeName),
     /// Size that is not a whole number of blocks, or nothing at all.
     #[error("the size of a device must be a positive multiple of its block, as size=256MiB is")]
     Blocks,
@@ -82,19 +94,21 @@ impl FromStr for DeviceSpec {
 
     fn from_str(text: &str) -> Result<Self, DeviceSpecError> {
         let (kind, rest) = text.split_once(',').unwrap_or((text, ""));
+        let (parts, mut keys) = (rest.split(',').filter(|part| !part.is_empty()), BTreeSet::new());
+        for key in parts.clone().map(|part| part.split_once('=').map_or(part, |(key, _)| key)) {
+            if !keys.insert(key) {
+                return Err(DeviceSpecError::Twice(key.to_owned()));
+            }
+        }
         let (name, possible) = match kind {
+            "nvme" => return Ok(Self { kind: nvme(parts)?, block: DEFAULT_BLOCK }),
             "ram" => ("ram", "size=BYTES and block=512|4096"),
             "null" => ("null", "size=BYTES and block=512|4096"),
             "file" => ("file", "path=PATH, size=BYTES (to create it) and block=512|4096"),
             other => return Err(DeviceSpecError::Kind(other.to_owned())),
         };
         let (mut bytes, mut path, mut block) = (None, None, DEFAULT_BLOCK);
-        let mut keys = BTreeSet::new();
-        for part in rest.split(',').filter(|part| !part.is_empty()) {
-            let key = part.split_once('=').map_or(part, |(key, _)| key);
-            if !keys.insert(key) {
-                return Err(DeviceSpecError::Twice(key.to_owned()));
-            }
+        for part in parts {
             match part.split_once('=') {
                 Some(("size", value)) => bytes = Some(size(value)?),
                 Some(("block", "512")) => block = BlockSize::B512,
@@ -116,6 +130,33 @@ impl FromStr for DeviceSpec {
             _ => DeviceKind::File { path: path.ok_or(DeviceSpecError::NoPath)?, bytes },
         };
         Ok(Self { kind, block })
+    }
+}
+
+fn nvme<'a>(parts: impl Iterator<Item = &'a str>) -> Result<DeviceKind, DeviceSpecError> {
+    let possible = "pci=ADDRESS, serial=NUMBER or socket=PATH, nsid=N (from 1) and unsafe-no-iommu";
+    let (mut controllers, mut nsid, mut unsafe_no_iommu) = (Vec::new(), None, false);
+    for part in parts {
+        let wrong = || DeviceSpecError::Key { part: part.to_owned(), kind: "local NVMe", possible };
+        match part.split_once('=').unwrap_or((part, "")) {
+            (key @ ("pci" | "serial" | "socket"), value) if !value.is_empty() => {
+                controllers.push((key, value))
+            }
+            ("nsid", value) => nsid = Some(value.parse::<NonZeroU32>().map_err(|_| wrong())?),
+            ("unsafe-no-iommu", "" | "true") => unsafe_no_iommu = true,
+            ("unsafe-no-iommu", "false") => {}
+            _ => return Err(wrong()),
+        }
+    }
+    match controllers[..] {
+        [("socket", path)] => {
+            Ok(DeviceKind::EmulatedNvme { socket: path.into(), nsid: nsid.unwrap_or(NonZeroU32::MIN) })
+        }
+        [(key, value)] => {
+            let namespace = nsid.map(|nsid| format!("/{nsid}")).unwrap_or_default();
+            Ok(DeviceKind::Nvme { name: format!("{key}:{value}{namespace}").parse()?, unsafe_no_iommu })
+        }
+        _ => Err(DeviceSpecError::Controller),
     }
 }
 
@@ -159,6 +200,8 @@ mod tests {
         );
         let file = DeviceKind::File { path: "/d/a".into(), bytes: None };
         assert_eq!(read("file,path=/d/a").unwrap().kind, file);
+        let nvme = DeviceKind::Nvme { name: "pci:0000:5e:00.0/2".parse().unwrap(), unsafe_no_iommu: false };
+        assert_eq!(read("nvme,nsid=2,pci=5E:00.0").unwrap().kind, nvme);
     }
 
     #[test]
@@ -172,6 +215,9 @@ mod tests {
     fn mistakes_are_named() {
         let error = |text: &str| text.parse::<DeviceSpec>().unwrap_err();
         assert_eq!(error("tape"), DeviceSpecError::Kind("tape".into()));
+        assert_eq!(error("nvme,pci=5e:00.0,serial=S"), DeviceSpecError::Controller);
+        assert!(matches!(error("nvme,pci=/dev/nvme0"), DeviceSpecError::Name(_)));
+        assert!(matches!(error("nvme,serial=S,nsid=0"), DeviceSpecError::Key { .. }));
         assert_eq!(error("file"), DeviceSpecError::NoPath);
         assert_eq!(error("ram,size=1MB"), DeviceSpecError::Size("1MB".into()));
         assert_eq!(error("ram,size=99999999T"), DeviceSpecError::Size("99999999T".into()));

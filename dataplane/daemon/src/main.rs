@@ -11,6 +11,7 @@ mod device_meters;
 mod io_families;
 mod metrics;
 mod node;
+mod nvme;
 mod pool;
 mod reactors;
 mod reservation_files;
@@ -48,6 +49,9 @@ enum Command {
     /// Look at the disks of a pool that is not in service
     #[command(subcommand, after_help = pool::EXIT_CODES)]
     Pool(pool::Command),
+    /// List local NVMe disks, bind them to vfio-pci, give them back to the kernel
+    #[command(subcommand)]
+    Disk(nvme::command::Command),
 }
 
 fn main() -> ExitCode {
@@ -55,6 +59,7 @@ fn main() -> ExitCode {
     let ended = match Cli::parse().command {
         Command::Serve(options) => serve(&options),
         Command::Node { settings, config } => node(*settings, config.as_deref()),
+        Command::Disk(command) => nvme::command::run(command),
         Command::Pool(command) => return pool::run(&command),
     };
     match ended {

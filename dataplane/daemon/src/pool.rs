@@ -13,17 +13,15 @@ use basalt_lvol::{
     DiskContent, DiskFault, Finding, InspectedVolume, Inspection, PoolDisk, difference, examine, inspect,
     repair, wipe,
 };
-use basalt_reactor::real::RealDriver;
-use basalt_reactor::{DiskOptions, Handle, Reactor, ReactorOptions};
+use basalt_reactor::{DiskOptions, Handle};
 use clap::{Args, Subcommand};
 use serde_json::json;
 use uuid::Uuid;
 
 use crate::claims;
 use crate::device::named_uuid;
-
-/// Memory for reading metadata in bytes.
-const BUFFER_BYTES: usize = 32 << 20;
+use crate::nvme::{Access, NvmeDisks};
+use crate::reactors::on_this_thread;
 
 /// Said at the end of each help.
 pub(crate) const EXIT_CODES: &str = "Exit code:
@@ -64,7 +62,7 @@ pub(crate) enum Command {
     /// Make a disk blank, so that a pool can be made of it. What it held is lost
     #[command(after_help = EXIT_CODES)]
     Wipe {
-        /// The device or file
+        /// The device or file, pci:ADDRESS or serial:NUMBER
         disk: PathBuf,
         /// The same once more: required where the disk holds data that is not a pool's
         #[arg(long, value_name = "DISK")]
@@ -77,7 +75,7 @@ pub(crate) enum Command {
 
 #[derive(Debug, Args)]
 pub(crate) struct Disks {
-    /// The disks of the pool, the lead among them: devices or files
+    /// The disks of the pool, the lead among them: devices, files, pci:ADDRESS or serial:NUMBER
     #[arg(required = true, value_name = "DISK")]
     paths: Vec<PathBuf>,
     /// As JSON
@@ -248,42 +246,39 @@ fn print(value: &impl serde::Serialize, json: bool, text: &str) -> anyhow::Resul
 fn on_disks<T: 'static, E, F>(
     paths: &[PathBuf],
     read_only: bool,
-    work: impl FnOnce(Handle, Vec<PoolDisk>) -> F,
+    work: impl FnOnce(Handle, Vec<PoolDisk>) -> F + 'static,
 ) -> anyhow::Result<T>
 where
     E: std::error::Error + Send + Sync + 'static,
     F: Future<Output = Result<T, E>> + 'static,
 {
-    let options = ReactorOptions { buffer_bytes: BUFFER_BYTES, ..ReactorOptions::default() };
-    let mut reactor = Reactor::new(Box::new(RealDriver::new()?), &options);
-    let handle = reactor.handle();
-    let mut disks = Vec::new();
-    for (index, path) in paths.iter().enumerate() {
-        if paths[..index].contains(path) {
-            anyhow::bail!("{} is named twice: name each disk of the pool once", path.display());
+    let (paths, nvme) = (paths.to_vec(), NvmeDisks::new(1));
+    on_this_thread(async move |handle| {
+        let mut disks = Vec::new();
+        for (index, path) in paths.iter().enumerate() {
+            if paths[..index].contains(path) {
+                anyhow::bail!("{} is named twice: name each disk of the pool once", path.display());
+            }
+            disks.push(open(&handle, &nvme, path, read_only)?);
         }
-        disks.push(open(&handle, path, read_only)?);
-    }
-    let future = work(handle.clone(), disks);
-    let mut task = handle.clone().spawn(async move {
-        let output = future.await;
-        handle.stop();
-        output
-    });
-    reactor.run();
-    let output = task.take_output().context("the work was not ended")?;
-    Ok(output?)
+        Ok(work(handle, disks).await?)
+    })?
 }
 
-fn open(handle: &Handle, path: &Path, read_only: bool) -> anyhow::Result<PoolDisk> {
+fn open(handle: &Handle, nvme: &NvmeDisks, path: &Path, read_only: bool) -> anyhow::Result<PoolDisk> {
     let name = path.display().to_string();
+    let path = match path.to_str().map(|name| claims::nvme(|| nvme.open(name))).transpose()? {
+        Some((Access::Vfio(device), _)) => return Ok(PoolDisk { name, device }),
+        Some((Access::Kernel(path), _)) => path,
+        None => path.to_owned(),
+    };
     let options = UringOptions {
         name: name.clone(),
         uuid: named_uuid(&name),
         block_size: None,
         disk: DiskOptions { read_only, ..DiskOptions::default() },
     };
-    let device = claims::open(handle, path, &options)?;
+    let device = claims::open(handle, &path, &options)?;
     Ok(PoolDisk { name, device: Arc::new(device) })
 }
 
@@ -380,13 +375,13 @@ fn write_pool(text: &mut String, found: &Inspection) -> std::fmt::Result {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use basalt_lvol::layout::VolumeIdentity;
 
     use super::*;
 
     /// A pool in a file, made with the library.
-    fn pool_in(path: &Path) {
+    pub(crate) fn pool_in(path: &Path) {
         use basalt_lvol::id::{ClusterId, Epoch, Generation, Revision, VolumeId};
         use basalt_lvol::layout::{DiskLayout, EXTENT_BYTES};
         use basalt_lvol::{NewPool, NewPoolDisk, NewVolume, Pool};

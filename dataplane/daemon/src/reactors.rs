@@ -3,15 +3,21 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::Context;
 use basalt_nvmf_target::{Target, TargetOptions};
 use basalt_nvmf_tcp::{TcpTarget, TcpTargetControl, TcpTargetOptions};
-use basalt_reactor::{Handle, PostError, ReactorOptions, ReactorThread, Remote, StartError, keep_off};
+use basalt_reactor::real::RealDriver;
+use basalt_reactor::{
+    Handle, PostError, Reactor, ReactorOptions, ReactorThread, Remote, StartError, keep_off,
+};
 use uuid::Uuid;
 
 use crate::cores::CoreList;
 
 /// Interval of the checks whether all reactors run.
 const WATCH_INTERVAL: Duration = Duration::from_millis(500);
+/// Memory of a reactor that only reads metadata.
+const METADATA_BUFFER_BYTES: usize = 32 << 20;
 
 /// Reason why the reactors did not start.
 #[derive(Debug, thiserror::Error)]
@@ -29,6 +35,20 @@ pub(crate) fn target() -> Arc<Target> {
     let [low, high, ..] = Uuid::new_v4().into_bytes();
     let first_controller = u16::from_le_bytes([low, high]);
     Target::new(TargetOptions { first_controller, ..TargetOptions::default() })
+}
+
+/// Runs `work` on a reactor of its own, on this thread.
+pub(crate) fn on_this_thread<T: 'static>(work: impl AsyncFnOnce(Handle) -> T + 'static) -> anyhow::Result<T> {
+    let options = ReactorOptions { buffer_bytes: METADATA_BUFFER_BYTES, ..ReactorOptions::default() };
+    let mut reactor = Reactor::new(Box::new(RealDriver::new()?), &options);
+    let handle = reactor.handle();
+    let mut task = reactor.handle().spawn(async move {
+        let output = work(handle.clone()).await;
+        handle.stop();
+        output
+    });
+    reactor.run();
+    task.take_output().context("the work was not ended")
 }
 
 /// Running reactors, the first one first.

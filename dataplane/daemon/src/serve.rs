@@ -28,6 +28,7 @@ use crate::clones::CloneLog;
 use crate::cores::CoreList;
 use crate::device::{DeviceKind, DeviceSpec, named_uuid};
 use crate::metrics::{self, Sources};
+use crate::nvme::{NvmeDisks, refusal};
 use crate::reactors::{self, Reactors, Start};
 use crate::reservation_files::{self, ReservationFiles};
 use crate::signals::StopSignals;
@@ -57,7 +58,7 @@ pub(crate) struct Options {
     /// NQN of the subsystem
     #[arg(long, env = "BASALT_NQN", value_parser = nqn)]
     nqn: Nqn,
-    /// A namespace: ram,size=256MiB or null or file,path=PATH[,size=1GiB]; repeat for more
+    /// A namespace: ram,size=256MiB or null or file,path=PATH[,size=1GiB] or nvme,pci=ADDRESS[,nsid=1]; repeat for more
     #[arg(long = "device", value_name = "KIND[,KEY=VALUE...]", required = true)]
     devices: Vec<DeviceSpec>,
     /// How reactors spend their idle time
@@ -139,7 +140,9 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
         .build()
         .context("cannot start the management thread")?;
     let (tell, told) = std::sync::mpsc::sync_channel(1);
+    let nvme = Arc::new(NvmeDisks::new(options.cores.cores().len()));
     let first = First {
+        nvme: Arc::clone(&nvme),
         specs: options.devices.clone(),
         nqn: options.nqn.clone(),
         listener,
@@ -174,6 +177,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     let outcome = runtime.block_on(serve(options, reactors, bound, sources, growth));
     // A reactor that is stuck must not keep the process.
     runtime.shutdown_background();
+    nvme.shut_down();
     outcome
 }
 
@@ -187,6 +191,7 @@ struct Opened {
 
 /// Input of the first reactor.
 struct First {
+    nvme: Arc<NvmeDisks>,
     specs: Vec<DeviceSpec>,
     nqn: Nqn,
     listener: ListenerAddress,
@@ -201,7 +206,7 @@ impl First {
         let mut disks = Vec::new();
         for (spec, nsid) in self.specs.iter().zip(1..) {
             let uuid = namespace_uuid(&self.nqn, nsid);
-            let device = open(handle, spec, uuid, &mut disks)?;
+            let device = open(handle, spec, uuid, &self.nvme, &mut disks)?;
             let device = self.meters.namespaces.metered(nsid.to_string(), device);
             let identity = NamespaceIdentity { uuid: uuid.into_bytes(), nguid: uuid.into_bytes() };
             let added =
@@ -298,12 +303,19 @@ fn open(
     handle: &Handle,
     spec: &DeviceSpec,
     uuid: Uuid,
+    nvme: &NvmeDisks,
     disks: &mut Vec<Arc<UringDevice>>,
 ) -> anyhow::Result<Arc<dyn BlockDevice>> {
     match &spec.kind {
         DeviceKind::Ram { bytes } => Ok(Arc::new(RamDevice::new("ram", uuid, spec.block, *bytes)?)),
         DeviceKind::Null { bytes } => {
             Ok(Arc::new(NullDevice::new("null", uuid, spec.block, spec.block.blocks_in(*bytes))?))
+        }
+        DeviceKind::Nvme { name, unsafe_no_iommu } => {
+            Ok(claims::nvme(|| nvme.open_bound(&name.to_string(), *unsafe_no_iommu, uuid))?)
+        }
+        DeviceKind::EmulatedNvme { socket, nsid } => {
+            Ok(nvme.open_emulated(socket, nsid.get(), uuid).map_err(refusal)?)
         }
         DeviceKind::File { path, bytes } => {
             refuse_to_grow(path, *bytes)?;

@@ -46,7 +46,7 @@ fn of_block_device(folder: &Path, levels: u32) -> Option<NonZeroU16> {
 }
 
 /// Entries of a folder whose names begin with `prefix`; none where there is no folder.
-fn entries(folder: &Path, prefix: &str) -> Vec<PathBuf> {
+pub(crate) fn entries(folder: &Path, prefix: &str) -> Vec<PathBuf> {
     let entries = fs::read_dir(folder).into_iter().flatten().flatten();
     let named = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(prefix));
     named.map(|entry| entry.path()).collect()

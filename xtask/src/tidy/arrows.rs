@@ -133,6 +133,7 @@ const ARROWS: &[(&str, &[&str])] = &[
             "clock",
             "desired",
             "device-mem",
+            "device-nvme",
             "device-uring",
             "dma",
             "identity",

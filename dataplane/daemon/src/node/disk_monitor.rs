@@ -1,11 +1,11 @@
 //! Monitor of the files and disks that pools lie on. The system tells nobody that a file was cut under its user, so the monitor looks once a
 //! second, on threads where that may take as long as the file system does. Its findings are in the device's properties.
 
-use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
+use basalt_bdev::BlockDevice;
 use basalt_device_uring::UringDevice;
 use tokio::time::MissedTickBehavior;
 
@@ -35,10 +35,14 @@ impl DiskMonitor {
         self.disks.lock().unwrap_or_else(PoisonError::into_inner).push(looked);
     }
 
-    /// The disk that was opened at a path last, if it is open.
-    pub(crate) fn opened_at(&self, path: &Path) -> Option<Arc<UringDevice>> {
+    /// The disk that was opened under a name last, if it is open.
+    pub(crate) fn opened_as(&self, name: &str) -> Option<Arc<UringDevice>> {
         let disks = self.disks.lock().unwrap_or_else(PoisonError::into_inner);
-        disks.iter().rev().filter_map(|disk| disk.device.upgrade()).find(|device| device.path() == path)
+        disks
+            .iter()
+            .rev()
+            .filter_map(|disk| disk.device.upgrade())
+            .find(|device| device.info().name() == name)
     }
 
     /// Looks for as long as it is polled.

@@ -7,7 +7,7 @@ use basalt_agent::{MirrorCounts, NodeReport, PoolCounts};
 use basalt_telemetry::{Collector, Exposition};
 use tokio::sync::watch;
 
-use super::{metrics, mirror_metrics, pool_metrics};
+use super::{metrics, mirror_metrics, nvme_health, pool_metrics};
 use crate::device_meters::DeviceMeters;
 use crate::io_families::IoFamilies;
 use crate::metrics::ReactorTimes;
@@ -56,6 +56,7 @@ impl Meters {
             mirror_metrics::expose(&meters.mirrors.borrow(), &mut exposition);
             if let Some(report) = &*meters.reports.borrow() {
                 metrics::expose(report, &mut exposition);
+                nvme_health::expose(report, &mut exposition);
             }
             Box::pin(async move { exposition })
         })

@@ -9,6 +9,7 @@ mod inventory;
 mod meters;
 mod metrics;
 mod mirror_metrics;
+mod nvme_health;
 mod pool_metrics;
 mod ports;
 mod session;
@@ -38,6 +39,7 @@ use self::store::{DesiredFile, IdentityFile};
 use crate::clones::CloneLog;
 use crate::cores::CoresInUse;
 use crate::metrics::Sources;
+use crate::nvme::NvmeDisks;
 use crate::reactors::{self, Reactors, Start};
 use crate::signals::StopSignals;
 
@@ -137,7 +139,9 @@ async fn serve(
     let monitor = Arc::<DiskMonitor>::default();
     tokio::spawn(Arc::clone(&monitor).run());
     let (inventory, questions) = mpsc::channel(1);
+    let nvme = Arc::new(NvmeDisks::new(start.cores.cores().len()));
     let ends = AgentEnds {
+        nvme: Arc::clone(&nvme),
         questions,
         monitor,
         file,
@@ -176,6 +180,7 @@ async fn serve(
     }
     // Joining waits for each reactor's last turn; its disks are closed then.
     let sound = tokio::task::spawn_blocking(move || reactors.join()).await?;
+    tokio::task::spawn_blocking(move || nvme.shut_down()).await?;
     anyhow::ensure!(sound, "a reactor had panicked; see the log");
     Ok(())
 }
@@ -184,6 +189,7 @@ type Started = oneshot::Receiver<Result<Vec<TcpTargetControl>, basalt_agent::Sto
 
 /// Ends of the agent's channels to the rest of the daemon.
 struct AgentEnds {
+    nvme: Arc<NvmeDisks>,
     questions: mpsc::Receiver<inventory::Question>,
     monitor: Arc<DiskMonitor>,
     file: DesiredFile,
@@ -211,8 +217,9 @@ fn start_reactors(
             let mut controls = vec![listener.control()];
             controls.extend(siblings.iter().cloned());
             let Meters { volumes, disks, .. } = ends.meters.clone();
+            let disks = MachineDisks::new(handle.clone(), disks, ends.monitor, ends.nvme, management.clone());
             let ports = Ports {
-                disks: Rc::new(MachineDisks::new(handle.clone(), disks, ends.monitor, management.clone())),
+                disks: Rc::new(disks.clone()),
                 layers: Rc::new(move |id, volume| volumes.metered(id.to_string(), volume)),
                 exporters: vec![Rc::new(NvmeTcpExporter::new(&handle, Arc::clone(&served)))],
                 listeners: Rc::new(NvmeTcpListeners::new(served, listener, siblings)),
@@ -229,6 +236,7 @@ fn start_reactors(
             }
             drop(handle.spawn(follow::counts(handle.clone(), agent.clone(), ends.meters)));
             drop(handle.spawn(inventory::answer(handle.clone(), agent.clone(), opener, ends.questions)));
+            drop(handle.spawn(disks.release_unwanted(agent.clone())));
             drop(handle.spawn(follow::end(agent.clone(), ends.to_end)));
             follow::desired(&handle, &agent, ends.desired).await;
         });

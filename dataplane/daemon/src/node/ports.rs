@@ -1,11 +1,15 @@
 //! The agent's ports in the daemon: disks of this machine, the store of its desired state, and the receiver of its reports.
 
 use std::path::Path;
+use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
-use basalt_agent::{DesiredNode, NodeReport};
-use basalt_agent::{DiskOpener, LocalFuture, Reporter, StateStore, StoreError};
+use basalt_agent::{
+    Agent, DiskOpener, DiskOrder, LocalFuture, OpenFailure, Reporter, StateStore, StoreError,
+};
 use basalt_bdev::BlockDevice;
+use basalt_desired::{DesiredNode, DiskDriver, NodeReport, NvmeReport, Problem, Reason};
 use basalt_device_uring::{UringError, UringOptions};
 use basalt_reactor::{DiskError, DiskOptions, Handle};
 use tokio::runtime;
@@ -13,16 +17,24 @@ use tokio::sync::{oneshot, watch};
 
 use super::disk_monitor::DiskMonitor;
 use super::metrics;
+use super::nvme_health::NvmeReports;
 use super::store::DesiredFile;
 use crate::claims;
 use crate::device::named_uuid;
 use crate::device_meters::DeviceMeters;
+use crate::nvme::{Access, NvmeDisks};
 
-/// Opens files and block devices of this machine on the agent's reactor.
+/// Interval of the looks for controllers that are not needed any more.
+const RELEASE_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Opens files, block devices and NVMe namespaces of this machine on the agent's reactor.
+#[derive(Clone)]
 pub(crate) struct MachineDisks {
     handle: Handle,
     meters: Arc<DeviceMeters>,
     monitor: Arc<DiskMonitor>,
+    nvme: Arc<NvmeDisks>,
+    reports: Rc<NvmeReports>,
     management: runtime::Handle,
 }
 
@@ -33,48 +45,119 @@ impl MachineDisks {
         handle: Handle,
         meters: Arc<DeviceMeters>,
         monitor: Arc<DiskMonitor>,
+        nvme: Arc<NvmeDisks>,
         management: runtime::Handle,
     ) -> Self {
-        Self { handle, meters, monitor, management }
+        Self { handle, meters, monitor, nvme, reports: Rc::default(), management }
+    }
+
+    /// Gives back the disks that the agent's orders no longer name, for as long as the reactor runs.
+    pub(crate) async fn release_unwanted(self, agent: Agent) {
+        let mut last = None;
+        loop {
+            self.handle.sleep(RELEASE_INTERVAL).await;
+            let Some(order) = agent.desired().map(|desired| DiskOrder::new(&desired, DiskDriver::Kernel))
+            else {
+                continue;
+            };
+            let problem = self.with_nvme(move |nvme| nvme.release_unwanted(&order)).await.err();
+            if let Some(new) = problem.as_ref().filter(|_| problem != last) {
+                tracing::warn!("a disk is not given back to the kernel yet: {}", new.message);
+            }
+            last = problem;
+        }
+    }
+
+    /// Runs a step on a management thread.
+    fn with_nvme<T: Send + 'static>(
+        &self,
+        step: impl FnOnce(&NvmeDisks) -> Result<T, Problem> + Send + 'static,
+    ) -> LocalFuture<Result<T, Problem>> {
+        let nvme = Arc::clone(&self.nvme);
+        let ended = self.management.spawn_blocking(move || step(&nvme));
+        Box::pin(async { ended.await.map_err(|error| Problem::new(Reason::DiskFailed, error))? })
+    }
+
+    /// Opens a disk. Without an order it keeps its driver.
+    async fn open_disk(
+        self,
+        name: String,
+        order: Option<DiskOrder>,
+    ) -> Result<Arc<dyn BlockDevice>, OpenFailure> {
+        let disk = name.clone();
+        let found = self.with_nvme(move |nvme| {
+            order.map_or_else(|| nvme.open(&disk), |order| nvme.open_as(&disk, &order))
+        });
+        let (access, report) = found.await.map_err(OpenFailure::Controller)?;
+        let (controller, device): (_, Arc<dyn BlockDevice>) = match access {
+            Access::Vfio(device) => (Some(device.controller().clone()), device),
+            Access::Kernel(path) => (None, self.open_path(&name, &path).await.map_err(OpenFailure::Disk)?),
+        };
+        if let Some(report) = report {
+            self.reports.add(name.clone(), &device, controller, report);
+        }
+        Ok(self.meters.metered(name, device))
+    }
+
+    async fn open_path(&self, name: &str, path: &Path) -> Result<Arc<dyn BlockDevice>, DiskError> {
+        let options = UringOptions {
+            name: name.to_owned(),
+            uuid: named_uuid(name),
+            block_size: None,
+            disk: DiskOptions::default(),
+        };
+        match claims::open_later(&self.handle, path, &options).await {
+            Ok(device) => {
+                let device = Arc::new(device);
+                self.monitor.add(&device);
+                Ok(device)
+            }
+            Err(UringError::Disk { source, .. }) => Err(source),
+            // No block size was asked for, so that none is too small.
+            Err(UringError::BlockSize { .. }) => Err(DiskError::Unsupported),
+        }
     }
 }
 
 impl DiskOpener for MachineDisks {
     fn open(&self, path: &str) -> LocalFuture<Result<Arc<dyn BlockDevice>, DiskError>> {
-        let options = UringOptions {
-            name: path.to_owned(),
-            uuid: named_uuid(path),
-            block_size: None,
-            disk: DiskOptions::default(),
-        };
-        let (handle, path) = (self.handle.clone(), path.to_owned());
-        let (meters, monitor) = (Arc::clone(&self.meters), Arc::clone(&self.monitor));
-        Box::pin(async move {
-            match claims::open_later(&handle, Path::new(&path), &options).await {
-                Ok(device) => {
-                    let device = Arc::new(device);
-                    monitor.add(&device);
-                    Ok(meters.metered(path, device))
+        let opened = self.clone().open_disk(path.to_owned(), None);
+        Box::pin(async {
+            opened.await.map_err(|failure| match failure {
+                OpenFailure::Disk(error) => error,
+                OpenFailure::Controller(Problem { reason, message }) => {
+                    tracing::warn!(%reason, "{message}");
+                    if reason == Reason::DiskInUse { DiskError::InUse } else { DiskError::NotFound }
                 }
-                Err(UringError::Disk { source, .. }) => Err(source),
-                // No block size was asked for, so that none is too small.
-                Err(UringError::BlockSize { .. }) => Err(DiskError::Unsupported),
-            }
+            })
         })
     }
 
+    fn open_as(
+        &self,
+        path: &str,
+        order: &DiskOrder,
+    ) -> LocalFuture<Result<Arc<dyn BlockDevice>, OpenFailure>> {
+        Box::pin(self.clone().open_disk(path.to_owned(), Some(order.clone())))
+    }
+
+    fn check(&self, path: &str, order: &DiskOrder) -> LocalFuture<Result<(), Problem>> {
+        let (name, order) = (path.to_owned(), order.clone());
+        self.with_nvme(move |nvme| nvme.check(&name, &order))
+    }
+
+    fn nvme(&self, path: &str) -> Option<NvmeReport> {
+        self.reports.of(path)
+    }
+
     fn allocate(&self, path: &str, bytes: u64) -> LocalFuture<Result<(), DiskError>> {
-        let (done, result) = oneshot::channel();
-        if let Some(disk) = self.monitor.opened_at(Path::new(path)) {
-            self.management.spawn_blocking(move || {
-                // The agent ended meanwhile if nobody listens; what has its place keeps it.
-                if done.send(disk.allocate(bytes)).is_err() {
-                    tracing::debug!("nobody waits for room on a disk any more");
-                }
-            });
+        if self.nvme(path).is_some() {
+            return Box::pin(async { Ok(()) });
         }
-        // Nobody answers for a disk that was closed meanwhile, or when the daemon ends.
-        Box::pin(async move { result.await.unwrap_or(Err(DiskError::Gone)) })
+        let disk = self.monitor.opened_as(path).ok_or(DiskError::Gone);
+        let ended = self.management.spawn_blocking(move || disk?.allocate(bytes));
+        // Nobody answers when the daemon ends.
+        Box::pin(async { ended.await.unwrap_or(Err(DiskError::Gone)) })
     }
 }
 
@@ -151,25 +234,20 @@ impl Reporter for ReportSender {
 mod tests {
     use basalt_bdev::Condition;
     use basalt_device_uring::Backing;
-    use basalt_reactor::real::RealDriver;
-    use basalt_reactor::{Reactor, ReactorOptions};
 
     use super::*;
 
     /// Runs `test` on a reactor, with the disks of the machine and their monitor.
     fn run<T: 'static>(test: impl AsyncFnOnce(MachineDisks, Handle, Arc<DiskMonitor>) -> T + 'static) -> T {
-        let mut reactor = Reactor::new(Box::new(RealDriver::new().unwrap()), &ReactorOptions::default());
-        let (handle, monitor) = (reactor.handle(), Arc::<DiskMonitor>::default());
+        let (monitor, nvme) = (Arc::<DiskMonitor>::default(), Arc::new(NvmeDisks::new(1)));
         let management = tokio::runtime::Runtime::new().unwrap();
         let spawner = management.handle().clone();
-        let disks = MachineDisks::new(handle.clone(), Arc::default(), Arc::clone(&monitor), spawner);
-        let mut task = reactor.handle().spawn(async move {
-            let output = test(disks, handle.clone(), monitor).await;
-            handle.stop();
-            output
+        let ended = crate::reactors::on_this_thread(async move |handle| {
+            let disks =
+                MachineDisks::new(handle.clone(), Arc::default(), Arc::clone(&monitor), nvme, spawner);
+            test(disks, handle, monitor).await
         });
-        reactor.run();
-        task.take_output().unwrap()
+        ended.unwrap()
     }
 
     #[test]
@@ -181,7 +259,7 @@ mod tests {
         let spawner = management.handle().clone();
         run(async move |disks, handle, monitor| {
             let device = disks.open(&file.display().to_string()).await.unwrap();
-            let disk = monitor.opened_at(&file).unwrap();
+            let disk = monitor.opened_as(device.info().name()).unwrap();
             std::fs::File::options().write(true).open(&file).unwrap().set_len(1 << 19).unwrap();
             spawner.spawn(monitor.run());
             while device.info().condition() == Condition::Sound {
