@@ -2,6 +2,7 @@
 
 mod growth;
 mod meters;
+mod vhost;
 
 use std::io::Write;
 use std::net::SocketAddr;
@@ -49,18 +50,29 @@ pub(crate) struct Options {
     #[arg(long, env = "BASALT_CORES", value_name = "LIST", default_value = "0")]
     cores: CoreList,
     /// Address to listen on for hosts; port 0 takes a free one and prints it
-    #[arg(long, env = "BASALT_LISTEN", value_name = "IP:PORT")]
-    listen: SocketAddr,
+    #[arg(
+        long,
+        env = "BASALT_LISTEN",
+        value_name = "IP:PORT",
+        required_unless_present = "sockets",
+        requires = "nqn"
+    )]
+    listen: Option<SocketAddr>,
     /// Address that discovery tells hosts, if it is not the one of --listen; without it, hosts of a daemon that
     /// listens on all addresses are told the one that they have reached
-    #[arg(long, env = "BASALT_ADVERTISE", value_name = "IP:PORT")]
+    #[arg(long, env = "BASALT_ADVERTISE", value_name = "IP:PORT", requires = "listen")]
     advertise: Option<SocketAddr>,
     /// NQN of the subsystem
+    #[arg(required = false, required_unless_present = "sockets")]
+    #[arg(default_value_if("sockets", clap::builder::ArgPredicate::IsPresent, vhost::UNUSED_NQN))]
     #[arg(long, env = "BASALT_NQN", value_parser = nqn)]
     nqn: Nqn,
     /// A namespace: ram,size=256MiB or null or file,path=PATH[,size=1GiB] or nvme,pci=ADDRESS[,nsid=1]; repeat for more
     #[arg(long = "device", value_name = "KIND[,KEY=VALUE...]", required = true)]
     devices: Vec<DeviceSpec>,
+    /// Unix socket at which a virtual machine gets a device by vhost-user-blk; one for each --device, in the same order
+    #[arg(long = "vhost", value_name = "SOCKET")]
+    sockets: Vec<PathBuf>,
     /// How reactors spend their idle time
     #[arg(long, env = "BASALT_POLLING", value_enum, default_value = "adaptive")]
     polling: PollingChoice,
@@ -91,23 +103,23 @@ impl Options {
         if !self.allowed.is_empty() {
             return Ok(self.allowed.iter().cloned().collect());
         }
+        let Some(listen) = self.listen else { return Ok(AllowedHosts::Any) };
         anyhow::ensure!(
-            self.allow_any_host || self.listen.ip().is_loopback(),
-            "{} is not a loopback address: name the hosts that may connect with --allow-host NQN, or say \
-             --allow-any-host",
-            self.listen
+            self.allow_any_host || listen.ip().is_loopback(),
+            "{listen} is not a loopback address: name the hosts that may connect with --allow-host NQN, or say \
+             --allow-any-host"
         );
         Ok(AllowedHosts::Any)
     }
 
     /// Address to listen on, and the one that hosts are told.
-    fn listener(&self) -> anyhow::Result<ListenerAddress> {
-        let Some(advertise) = self.advertise else { return Ok(ListenerAddress::new(self.listen)) };
+    fn listener(&self, listen: SocketAddr) -> anyhow::Result<ListenerAddress> {
+        let Some(advertise) = self.advertise else { return Ok(ListenerAddress::new(listen)) };
         anyhow::ensure!(
             !advertise.ip().is_unspecified(),
             "--advertise {advertise} is no address that hosts can reach: name one of this machine's"
         );
-        Ok(ListenerAddress::advertised(self.listen, &advertise.ip().to_string(), advertise.port())?)
+        Ok(ListenerAddress::advertised(listen, &advertise.ip().to_string(), advertise.port())?)
     }
 
     fn reactor_options(&self) -> ReactorOptions {
@@ -121,7 +133,8 @@ impl Options {
 
 /// Runs until SIGTERM or SIGINT.
 pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
-    let listener = options.listener()?;
+    vhost::check(options)?;
+    let listener = options.listen.map(|listen| options.listener(listen)).transpose()?;
     let target = subsystem(options, options.allowed_hosts()?)?;
     let start = Start { cores: &options.cores, pin: !options.no_pin, options: options.reactor_options() };
     start.keep_management_off();
@@ -153,7 +166,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     let served = Arc::clone(&first.target);
     let reactors = Reactors::start(start, &served, move |handle, siblings| {
         let outcome = match first.start(handle, &siblings) {
-            Ok(Opened { listener, bound, disks }) => {
+            Ok(Opened { listener, bound, disks, devices }) => {
                 let mut controls = vec![listener.control()];
                 controls.extend(siblings);
                 // The listener lives as long as the reactor.
@@ -161,14 +174,15 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
                     let _listener = listener;
                     std::future::pending::<()>().await;
                 }));
-                Ok((bound, controls, disks))
+                Ok((bound, controls, disks, devices))
             }
             Err(error) => Err(error),
         };
         // Who waits for it is the caller below; it is there.
         drop(tell.send(outcome));
     })?;
-    let (bound, controls, disks) = told.recv().context("the reactor ended while it started")??;
+    let (bound, controls, disks, devices) = told.recv().context("the reactor ended while it started")??;
+    vhost::listen(&options.sockets, devices, &reactors.remotes())?;
     gate.open();
     let remotes = reactors.remotes();
     meters.reactors.set(remotes.clone());
@@ -184,7 +198,9 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
 /// Devices and listeners that the first reactor has opened.
 struct Opened {
     listener: TcpTarget,
-    bound: SocketAddr,
+    bound: Option<SocketAddr>,
+    /// All devices, in the order of the command line.
+    devices: Vec<Arc<dyn BlockDevice>>,
     /// Devices that are files or disks.
     disks: Vec<Arc<UringDevice>>,
 }
@@ -194,7 +210,7 @@ struct First {
     nvme: Arc<NvmeDisks>,
     specs: Vec<DeviceSpec>,
     nqn: Nqn,
-    listener: ListenerAddress,
+    listener: Option<ListenerAddress>,
     target: Arc<Target>,
     meters: Meters,
     state: Option<PathBuf>,
@@ -203,12 +219,13 @@ struct First {
 impl First {
     /// Opens the devices, adds the namespaces and listens, the other reactors with it.
     fn start(&self, handle: &Handle, siblings: &[TcpTargetControl]) -> anyhow::Result<Opened> {
-        let mut disks = Vec::new();
+        let (mut disks, mut devices) = (Vec::new(), Vec::new());
         for (spec, nsid) in self.specs.iter().zip(1..) {
             let uuid = namespace_uuid(&self.nqn, nsid);
             let device = open(handle, spec, uuid, &self.nvme, &mut disks)?;
             let device = self.meters.namespaces.metered(nsid.to_string(), device);
             let identity = NamespaceIdentity { uuid: uuid.into_bytes(), nguid: uuid.into_bytes() };
+            devices.push(Arc::clone(&device));
             let added =
                 self.target.add_namespace(&self.nqn, Nsid(nsid), identity, device, AnaState::Optimized);
             added.with_context(|| match &self.state {
@@ -221,19 +238,22 @@ impl First {
             })?;
         }
         let listener = TcpTarget::start(handle, Arc::clone(&self.target), TcpTargetOptions::default());
-        let bound = listener.listen(self.listener.clone())?;
+        let Some(address) = &self.listener else {
+            return Ok(Opened { listener, bound: None, disks, devices });
+        };
+        let bound = listener.listen(address.clone())?;
         for sibling in siblings {
-            let address = self.listener.clone().with_bound(bound);
+            let address = address.clone().with_bound(bound);
             sibling.accept_from(listener.share(bound)?, address)?;
         }
-        Ok(Opened { listener, bound, disks })
+        Ok(Opened { listener, bound: Some(bound), disks, devices })
     }
 }
 
 async fn serve(
     options: &Options,
     reactors: Reactors,
-    bound: SocketAddr,
+    bound: Option<SocketAddr>,
     sources: Sources,
     growth: Option<Growth>,
 ) -> anyhow::Result<()> {
@@ -249,7 +269,9 @@ async fn serve(
     if let Some(growth) = growth {
         tokio::spawn(growth.watch());
     }
-    tracing::info!(address = %bound, nqn = %options.nqn, "serving");
+    if let Some(bound) = bound {
+        tracing::info!(address = %bound, nqn = %options.nqn, "serving");
+    }
     announce(bound, options.listen)?;
     reactors.run_until(stop.wait()).await;
     let joined = tokio::task::spawn_blocking(move || reactors.join());
@@ -264,9 +286,11 @@ async fn serve(
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The one line that tells a script to go on; the port is named where it was left open.
-fn announce(bound: SocketAddr, asked: SocketAddr) -> anyhow::Result<()> {
+fn announce(bound: Option<SocketAddr>, asked: Option<SocketAddr>) -> anyhow::Result<()> {
     let mut out = std::io::stdout().lock();
-    if asked.port() == 0 {
+    if let Some((bound, asked)) = bound.zip(asked)
+        && asked.port() == 0
+    {
         writeln!(out, "listening {bound}")?;
     }
     writeln!(out, "ready")?;
@@ -277,7 +301,7 @@ fn subsystem(options: &Options, allowed: AllowedHosts) -> anyhow::Result<Arc<Tar
     let target = reactors::target();
     let config = SubsystemConfig {
         nqn: options.nqn.clone(),
-        serial: serial(&options.nqn),
+        serial: serial(options.nqn.as_str()),
         model: "Basalt".to_owned(),
         controller_ids: ControllerIdRange::ALL,
     };
@@ -293,8 +317,8 @@ fn namespace_uuid(nqn: &Nqn, nsid: u32) -> Uuid {
     named_uuid(&format!("{nqn}#{nsid}"))
 }
 
-fn serial(nqn: &Nqn) -> String {
-    let name = named_uuid(nqn.as_str()).simple().to_string();
+fn serial(name: &str) -> String {
+    let name = named_uuid(name).simple().to_string();
     format!("BSLT{}", &name[..16]).to_ascii_uppercase()
 }
 

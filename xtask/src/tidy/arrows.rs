@@ -123,6 +123,7 @@ const ARROWS: &[(&str, &[&str])] = &[
             "nvmf-transport",
             "reactor",
             "replica-wire",
+            "vhost",
         ],
     ),
     (
@@ -148,6 +149,7 @@ const ARROWS: &[(&str, &[&str])] = &[
             "replica",
             "settings",
             "telemetry",
+            "vhost",
             "wire",
         ],
     ),
@@ -196,6 +198,7 @@ const ARROWS: &[(&str, &[&str])] = &[
             "proto",
             "raft",
             "reactor",
+            "vhost",
             "wire",
         ],
     ),
