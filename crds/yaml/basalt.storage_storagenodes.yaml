@@ -154,9 +154,10 @@ spec:
                         rule: self.matches('^[a-z0-9]([-a-z0-9]*[a-z0-9])?$')
                     transport:
                       default: tcp
-                      description: Transport of the listener.
+                      description: "Transport of the listener: `tcp` or `rdma`. Every volume of the node is served at every listener."
                       enum:
                       - tcp
+                      - rdma
                       type: string
                   required:
                   - bind
@@ -173,12 +174,14 @@ spec:
                 x-kubernetes-list-type: map
                 x-kubernetes-validations:
                 - message: "spec.listeners must not bind the same address twice: give each listener a port of its own"
-                  rule: self.all(a, self.exists_one(b, b.bind == a.bind))
+                  rule: self.all(a, self.exists_one(b, b.bind == a.bind && b.transport == a.transport))
                 - message: "spec.listeners that bind a wildcard take their port on every address of the machine: give the other listeners another port"
                   rule: >-
                     self.all(a, !a.bind.matches(r'^(0[.]0[.]0[.]0|\[[0:.]+\]):') ||
-                    self.exists_one(b, b.bind.substring(b.bind.lastIndexOf(':') + 1) ==
-                    a.bind.substring(a.bind.lastIndexOf(':') + 1)))
+                    self.exists_one(b, b.transport == a.transport && b.bind.substring(b.bind.lastIndexOf(':') + 1)
+                    == a.bind.substring(a.bind.lastIndexOf(':') + 1)))
+                - message: "spec.listeners needs one with transport tcp, for hosts and replicas without RDMA: it may have the same address and port"
+                  rule: self.exists(a, a.transport == 'tcp')
               pools:
                 default: []
                 description: The disks that hold logical volumes.
@@ -199,9 +202,9 @@ spec:
                           string(self) in ['64Ki', '65536', '0.0625Mi', '128Ki', '131072', '0.125Mi',
                           '256Ki', '262144', '0.25Mi', '512Ki', '524288', '0.5Mi', '1Mi', '1048576', '1024Ki']
                     disks:
-                      description: >-
-                        Absolute paths of block devices or files, by a name that survives a reboot
-                        (`/dev/disk/by-id/...`).
+                      description: |-
+                        Absolute paths of block devices or files, by a name that survives a reboot (`/dev/disk/by-id/...`). An NVMe disk can also be
+                        `pci:0000:5e:00.0` or `serial:S4EWNX0R1234`, with `/2` at the end for namespace 2.
                       items:
                         maxLength: 255
                         minLength: 2
@@ -213,14 +216,24 @@ spec:
                       x-kubernetes-validations:
                       - message: >-
                           spec.pools[].disks must be absolute paths without . or .., for example
-                          /dev/disk/by-id/nvme-...
-                        rule: self.all(d, d.startsWith('/') && !d.matches('/[.][.]?(/|$)'))
+                          /dev/disk/by-id/nvme-..., or NVMe disks such as pci:0000:5e:00.0 and serial:S4EWNX0R1234,
+                          with /2 at the end for namespace 2
+                        rule: "self.all(d, d.startsWith('/') ? !d.matches('/[.][.]?(/|$)') : d.matches('^((pci:)?([0-9a-fA-F]{4,8}:)?[0-9a-fA-F]{2}:[01][0-9a-fA-F][.][0-7]|serial:[ -.0-~]{1,20})(/[1-9][0-9]{0,8})?$'))"
                       - message: >-
                           spec.pools[].disks must be written without // and without / at the end, so that
                           one disk has one name
                         rule: self.all(d, !d.matches('//|/$'))
                       - message: "spec.pools[].disks must be names that survive a reboot: use the disk's link in /dev/disk/by-id instead of /dev/sdX, /dev/vdX, /dev/dm-X or /dev/nvmeXnY"
                         rule: self.all(d, !d.matches('^/dev/((sd|vd|xvd|hd|nvme)[a-z0-9]+|dm-[0-9]+)$'))
+                    driver:
+                      default: kernel
+                      description: |-
+                        `vfio`: the daemon takes the pool's NVMe disks from the kernel and drives them itself. `kernel`: it uses io_uring, and gives back
+                        disks that it took. Can be changed while the pool holds data.
+                      enum:
+                      - kernel
+                      - vfio
+                      type: string
                     labels:
                       additionalProperties:
                         maxLength: 63
@@ -282,6 +295,9 @@ spec:
                 x-kubernetes-validations:
                 - message: "spec.pools must not share a disk: a disk belongs to exactly one pool"
                   rule: self.all(p, p.disks.all(d, self.exists_one(q, d in q.disks)))
+              unsafeNoIommu:
+                description: "Permission for `driver: vfio` on a machine without an IOMMU. A disk can then read and write all of the machine's memory."
+                type: boolean
               unschedulable:
                 default: false
                 description: >-
@@ -331,6 +347,7 @@ spec:
                   `Connected`: the daemon has a session with the control plane. `PoolsReady`: every pool is online. `PoolsHaveRoom`: no pool
                   is nearly full.
                   `Deletable`: no volume holds a deleted node back. `Drained`, during a drain: nothing is left to move.
+                  `RdmaReady`, with RDMA listeners: all are in service. `DriversReady`, with `driver: vfio`: each disk has its pool's driver.
                 items:
                   description: >-
                     Condition contains details for one aspect of the current state of this API
@@ -389,8 +406,73 @@ spec:
                       description: Problem of the disk, if there is one.
                       nullable: true
                       type: string
+                    nvme:
+                      description: Identity and health log of an NVMe disk.
+                      nullable: true
+                      properties:
+                        driver:
+                          description: Driver that has the disk now.
+                          enum:
+                          - kernel
+                          - vfio
+                          type: string
+                        firmware:
+                          description: Firmware revision.
+                          type: string
+                        health:
+                          description: Health log (SMART). Some minutes old at most while the node is connected.
+                          nullable: true
+                          properties:
+                            availableSparePercent:
+                              description: Spare capacity that is left.
+                              format: int32
+                              type: integer
+                            mediaErrors:
+                              description: Unrecovered data integrity errors.
+                              format: int64
+                              type: integer
+                            temperatureCelsius:
+                              description: Composite temperature.
+                              format: int32
+                              nullable: true
+                              type: integer
+                            unsafeShutdowns:
+                              description: Power losses without a shutdown notification.
+                              format: int64
+                              type: integer
+                            usedPercent:
+                              description: The disk's estimate of the life that is used; may exceed 100.
+                              format: int32
+                              type: integer
+                            warnings:
+                              description: "Critical warnings: `SpareLow`, `Temperature`, `ReliabilityDegraded`, `ReadOnly`, `VolatileBackupFailed` or `Other`."
+                              items:
+                                type: string
+                              type: array
+                          required:
+                          - availableSparePercent
+                          - mediaErrors
+                          - unsafeShutdowns
+                          - usedPercent
+                          type: object
+                        model:
+                          description: Model number.
+                          type: string
+                        pci:
+                          description: PCI address.
+                          type: string
+                        serial:
+                          description: Serial number.
+                          type: string
+                      required:
+                      - driver
+                      - firmware
+                      - model
+                      - pci
+                      - serial
+                      type: object
                     path:
-                      description: Path as the spec has it.
+                      description: Name of the disk in the spec; a PCI address is spelled out.
                       type: string
                     pool:
                       description: The pool that it belongs to.
@@ -483,6 +565,11 @@ spec:
                 x-kubernetes-list-map-keys:
                 - name
                 x-kubernetes-list-type: map
+              rdmaEndpoints:
+                description: Addresses and ports at which hosts reach it by NVMe/RDMA.
+                items:
+                  type: string
+                type: array
               used:
                 description: Space taken in all pools together, as a quantity.
                 nullable: true

@@ -69,8 +69,8 @@ spec:
     schema:
       openAPIV3Schema:
         description: >-
-          A block device served over NVMe-oF. `kubectl get bv` says whether it is all
-          right.
+          A block device served over NVMe-oF or vhost-user-blk. `kubectl get bv` says
+          whether it is all right.
         properties:
           spec:
             description: "Specification of a volume: a block device of a size, served under one NQN and one namespace UUID for its whole life."
@@ -289,9 +289,13 @@ spec:
                 type: object
               transport:
                 default: tcp
-                description: Transport by which hosts reach the volume.
+                description: |-
+                  `vhost`: virtual machines get a vhost-user-blk socket. `rdma`: the condition `RdmaReady` says whether all paths have RDMA. With any
+                  value the volume is served at all listeners of its nodes.
                 enum:
                 - tcp
+                - rdma
+                - vhost
                 type: string
               trashRetention:
                 description: |-
@@ -304,6 +308,27 @@ spec:
                     spec.trashRetention must be a number with w, d, h, m or s, for example 24h, 90m
                     or 7d, or 0 to keep nothing
                   rule: string(self).matches('^(0|([0-9]+[wdhms])+)$')
+              vhost:
+                description: "Nodes with a socket, for `transport: vhost`. Absent: those that have one, or else the node where the volume is placed."
+                nullable: true
+                properties:
+                  nodes:
+                    description: >-
+                      Each `StorageNode` that offers a socket; it need not hold a copy. A node that
+                      is removed is cut off before a new one gets its socket.
+                    items:
+                      maxLength: 63
+                      minLength: 1
+                      type: string
+                    maxItems: 16
+                    type: array
+                    x-kubernetes-list-type: set
+                    x-kubernetes-validations:
+                    - message: spec.vhost.nodes must be names of StorageNodes
+                      rule: self.all(n, n.matches('^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$'))
+                required:
+                - nodes
+                type: object
               volumeId:
                 description: >-
                   Adopts the existing volume of this id, or brings it back from the trash,
@@ -324,6 +349,16 @@ spec:
               rule: "!has(self.source) || !has(self.volumeId)"
             - message: "spec.allowedHosts would let a node of spec.attachments in, so that it could never be cut off: remove \"*\" and the node's NQN from spec.allowedHosts"
               rule: "!has(self.attachments) || !has(self.allowedHosts) || self.attachments.all(a, !('*' in self.allowedHosts) && !(a.hostNqn in self.allowedHosts))"
+            - message: "spec.vhost needs spec.transport: vhost"
+              rule: "!has(self.vhost) || self.transport == 'vhost'"
+            - message: "spec.transport: vhost excludes spec.attachments: a volume is for virtual machines or for pods, so stop its pods first"
+              rule: >-
+                self.transport != 'vhost' || !has(self.attachments) || self.attachments.size()
+                == 0
+            - message: "spec.allowedHosts with \"*\" excludes spec.transport: vhost, for no socket could be cut off: remove \"*\"; a socket needs no entry"
+              rule: >-
+                self.transport != 'vhost' || !has(self.allowedHosts) || !('*' in
+                self.allowedHosts)
           status:
             description: Observed state of a volume. Written by the operator alone.
             nullable: true
@@ -371,6 +406,7 @@ spec:
                   `Ready`: hosts can read and write. `Synced`: the control plane has accepted the spec. `AccessRestricted`: only
                   named hosts may connect. `AttachmentsSynced`: no attach or detach is under way. With several replicas also `Redundant`: all are in sync;
                   `Placed`: they lie where count, spread and drains want them; `HostsReachTarget`: no host is cut off from the target.
+                  By `spec.transport` also `SocketsReady`: each socket can be used; or `RdmaReady`: each node with a path has RDMA.
                 items:
                   description: >-
                     Condition contains details for one aspect of the current state of this API
@@ -451,8 +487,8 @@ spec:
                 type: string
               paths:
                 description: >-
-                  Addresses at which hosts can connect, the optimized ones first. A host connects
-                  to all of them.
+                  Addresses at which hosts can connect by NVMe/TCP, the optimized ones first. A
+                  host connects to all of them.
                 items:
                   description: One way to a volume.
                   properties:
@@ -498,6 +534,41 @@ spec:
                 - Deleting
                 nullable: true
                 type: string
+              rdmaPaths:
+                description: The same for NVMe/RDMA.
+                items:
+                  description: One way to a volume.
+                  properties:
+                    address:
+                      description: IP address that hosts connect to.
+                      type: string
+                    anaState:
+                      description: ANA state that the target reports for this path.
+                      enum:
+                      - optimized
+                      - non-optimized
+                      - inaccessible
+                      - change
+                      type: string
+                    node:
+                      description: The `StorageNode` behind it.
+                      type: string
+                    port:
+                      description: Port that hosts connect to.
+                      format: int32
+                      type: integer
+                  required:
+                  - address
+                  - anaState
+                  - node
+                  - port
+                  type: object
+                type: array
+                x-kubernetes-list-map-keys:
+                - node
+                - address
+                - port
+                x-kubernetes-list-type: map
               replicas:
                 description: The copies of the data.
                 items:
@@ -543,6 +614,39 @@ spec:
                 description: Size that hosts see, as a quantity.
                 nullable: true
                 type: string
+              sockets:
+                description: Sockets for virtual machines.
+                items:
+                  description: Observed state of one socket.
+                  properties:
+                    connected:
+                      description: True while a virtual machine is connected.
+                      type: boolean
+                    message:
+                      description: Problem of the socket, if there is one.
+                      nullable: true
+                      type: string
+                    node:
+                      description: The `StorageNode` that offers it.
+                      type: string
+                    path:
+                      description: Path on that machine, once the daemon listens.
+                      nullable: true
+                      type: string
+                    qemu:
+                      description: |-
+                        Arguments that give a QEMU guest this disk. The guest's memory must be shared. From QEMU 9.2 on, write `reconnect-ms=1000` for
+                        `reconnect=1`.
+                      nullable: true
+                      type: string
+                  required:
+                  - connected
+                  - node
+                  type: object
+                type: array
+                x-kubernetes-list-map-keys:
+                - node
+                x-kubernetes-list-type: map
               targetNode:
                 description: The node whose path is ANA-optimized.
                 nullable: true
@@ -586,9 +690,6 @@ spec:
         - fieldPath: .spec.thin
           message: "spec.thin is immutable once the volume exists: create another Volume and copy into it"
           rule: "!has(self.status) || !has(self.status.volumeId) || (has(self.status.conditions) && self.status.conditions.exists(c, c.type == 'Synced' && c.reason == 'NotAsCreated')) || self.spec.thin == oldSelf.spec.thin"
-        - fieldPath: .spec.transport
-          message: "spec.transport is immutable once the volume exists: create another Volume for another transport"
-          rule: "!has(self.status) || !has(self.status.volumeId) || (has(self.status.conditions) && self.status.conditions.exists(c, c.type == 'Synced' && c.reason == 'NotAsCreated')) || self.spec.transport == oldSelf.spec.transport"
     served: true
     storage: true
     subresources:
