@@ -85,6 +85,8 @@ impl PollGroup {
         // SAFETY: the pieces keep the memory alive, and the group drops them after its domain.
         let keys = unsafe { domain.register(memory.as_mut_ptr(), memory.len(), false) }?;
         let mut cut = |bytes| memory.split_off(memory.len() - bytes);
+        // The rest of the last page is not registered.
+        drop(cut(0));
         let free = (0..receives).map(|slot| (slot, cut(role.message_bytes))).collect();
         let mut group = Self {
             domain,
