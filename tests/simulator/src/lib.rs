@@ -18,6 +18,7 @@ pub mod linearize;
 pub mod network;
 pub mod pattern;
 pub mod planted;
+pub mod rdma;
 pub mod replication;
 pub mod run;
 pub mod scenario;

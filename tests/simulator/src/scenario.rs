@@ -1,7 +1,7 @@
 //! Scenarios, and the choice of one for each seed.
 
 use crate::run::{Scenario, Seed};
-use crate::{attach, cluster, control, data, replication};
+use crate::{attach, cluster, control, data, rdma, replication};
 
 /// Control plane: members, clients, and stand-ins for daemons.
 const CONTROL: Scenario = Scenario { name: "control", run: control::run };
@@ -18,8 +18,11 @@ const ATTACH: Scenario = Scenario { name: "attach", run: attach::run };
 /// Replicated volumes in a whole cluster. Runs only when it is named.
 pub const REPLICATION: Scenario = Scenario { name: "replication", run: replication::run };
 
+/// NVMe over RDMA on the fake provider. Runs only when it is named.
+const RDMA: Scenario = Scenario { name: "rdma", run: rdma::run };
+
 /// All scenarios.
-pub const ALL: &[Scenario] = &[CONTROL, DATA, CLUSTER, ATTACH, REPLICATION];
+pub const ALL: &[Scenario] = &[CONTROL, DATA, CLUSTER, ATTACH, RDMA, REPLICATION];
 
 /// Scenarios by the remainder of the seed.
 const TURNS: &[Scenario] = &[CONTROL, DATA, CONTROL, DATA, CLUSTER];
