@@ -3,6 +3,7 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use basalt_nvmf_rdma::{RdmaMeter, RdmaTargetStats};
 use basalt_nvmf_target::Target;
 use basalt_nvmf_tcp::{TcpTargetControl, TcpTargetStats};
 use basalt_reactor::{Remote, StatsSnapshot};
@@ -27,6 +28,8 @@ pub(crate) struct Sources {
     pub(crate) reactors: Vec<Remote>,
     /// The target on each of them.
     pub(crate) controls: Vec<TcpTargetControl>,
+    /// Numbers of the RDMA target; zero without one.
+    pub(crate) rdma: RdmaMeter,
     /// Target of all reactors.
     pub(crate) target: Arc<Target>,
     /// Hosts of theirs that the log is told of.
@@ -47,7 +50,12 @@ impl Sources {
             controls.iter().map(TcpTargetControl::stats).collect::<Result<Vec<_>, _>>()
         });
         match asked.await {
-            Ok(Ok(stats)) => target_metrics(&stats),
+            Ok(Ok(mut stats)) => {
+                let RdmaTargetStats { connections, running, refused, hosts_refused, violations } =
+                    self.rdma.stats();
+                stats.push(TcpTargetStats { connections, running, refused, hosts_refused, violations });
+                target_metrics(&stats);
+            }
             // The reactor ended or the process stops: the last values stay.
             Ok(Err(error)) => tracing::debug!(%error, "no numbers from the target"),
             Err(error) => tracing::debug!(%error, "no numbers from the target"),
@@ -95,7 +103,7 @@ pub(crate) fn describe() {
     describe_counter!("basalt_reactor_sleeps_total", "Times the reactor went to sleep in the kernel");
     describe_counter!("basalt_reactor_wakeups_total", "Times another thread had to wake the reactor");
     describe_gauge!("basalt_reactor_ring_depth", "Messages from other threads that wait now");
-    describe_gauge!("basalt_target_connections", "NVMe/TCP connections now");
+    describe_gauge!("basalt_target_connections", "NVMe-oF connections now");
     describe_gauge!("basalt_target_requests_running", "Requests that devices work on now");
     describe_counter!(
         "basalt_target_connections_refused_total",

@@ -1,6 +1,7 @@
 //! `basaltd serve`: one daemon alone, without a control plane: for a benchmark, a test, or another vendor's host.
 
 mod growth;
+mod listeners;
 mod meters;
 mod vhost;
 
@@ -15,14 +16,16 @@ use basalt_bdev::BlockDevice;
 use basalt_device_mem::{NullDevice, RamDevice};
 use basalt_device_uring::{UringDevice, UringOptions};
 use basalt_nvme_wire::log::AnaState;
+use basalt_nvmf_rdma::RdmaMeter;
 use basalt_nvmf_target::{AllowedHosts, ListenerAddress, NamespaceIdentity, Nsid, SubsystemConfig, Target};
-use basalt_nvmf_tcp::{TcpTarget, TcpTargetControl, TcpTargetOptions};
-use basalt_nvmf_transport::{ControllerIdRange, Nqn};
+use basalt_nvmf_tcp::TcpTargetControl;
+use basalt_nvmf_transport::{ControllerIdRange, Endpoint, Nqn};
 use basalt_reactor::{DiskOptions, Handle, Polling, ReactorOptions};
 use basalt_telemetry::{Exporter, ExporterConfig, Readiness};
 use uuid::Uuid;
 
 use self::growth::Growth;
+use self::listeners::Listeners;
 use self::meters::Meters;
 use crate::claims;
 use crate::clones::CloneLog;
@@ -49,19 +52,26 @@ pub(crate) struct Options {
     /// Cores that run reactors, as a list such as 0 or 0,2-3
     #[arg(long, env = "BASALT_CORES", value_name = "LIST", default_value = "0")]
     cores: CoreList,
-    /// Address to listen on for hosts; port 0 takes a free one and prints it
+    /// Address to listen on for hosts, over TCP or RDMA; repeat for more. Port 0 takes a free one and prints it
     #[arg(
         long,
         env = "BASALT_LISTEN",
-        value_name = "IP:PORT",
+        value_name = "[rdma://]IP:PORT",
+        value_delimiter = ',',
         required_unless_present = "sockets",
         requires = "nqn"
     )]
-    listen: Option<SocketAddr>,
-    /// Address that discovery tells hosts, if it is not the one of --listen; without it, hosts of a daemon that
+    listen: Vec<Endpoint>,
+    /// Address that discovery tells hosts, one for each --listen; without it, hosts of a daemon that
     /// listens on all addresses are told the one that they have reached
-    #[arg(long, env = "BASALT_ADVERTISE", value_name = "IP:PORT", requires = "listen")]
-    advertise: Option<SocketAddr>,
+    #[arg(
+        long,
+        env = "BASALT_ADVERTISE",
+        value_name = "IP:PORT",
+        value_delimiter = ',',
+        requires = "listen"
+    )]
+    advertise: Vec<SocketAddr>,
     /// NQN of the subsystem
     #[arg(required = false, required_unless_present = "sockets")]
     #[arg(default_value_if("sockets", clap::builder::ArgPredicate::IsPresent, vhost::UNUSED_NQN))]
@@ -103,23 +113,14 @@ impl Options {
         if !self.allowed.is_empty() {
             return Ok(self.allowed.iter().cloned().collect());
         }
-        let Some(listen) = self.listen else { return Ok(AllowedHosts::Any) };
-        anyhow::ensure!(
-            self.allow_any_host || listen.ip().is_loopback(),
-            "{listen} is not a loopback address: name the hosts that may connect with --allow-host NQN, or say \
-             --allow-any-host"
-        );
+        if let Some(listen) = self.listen.iter().find(|listen| !listen.address.ip().is_loopback()) {
+            anyhow::ensure!(
+                self.allow_any_host,
+                "{listen} is not a loopback address: name the hosts that may connect with --allow-host NQN, or say \
+                 --allow-any-host"
+            );
+        }
         Ok(AllowedHosts::Any)
-    }
-
-    /// Address to listen on, and the one that hosts are told.
-    fn listener(&self, listen: SocketAddr) -> anyhow::Result<ListenerAddress> {
-        let Some(advertise) = self.advertise else { return Ok(ListenerAddress::new(listen)) };
-        anyhow::ensure!(
-            !advertise.ip().is_unspecified(),
-            "--advertise {advertise} is no address that hosts can reach: name one of this machine's"
-        );
-        Ok(ListenerAddress::advertised(listen, &advertise.ip().to_string(), advertise.port())?)
     }
 
     fn reactor_options(&self) -> ReactorOptions {
@@ -134,7 +135,7 @@ impl Options {
 /// Runs until SIGTERM or SIGINT.
 pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     vhost::check(options)?;
-    let listener = options.listen.map(|listen| options.listener(listen)).transpose()?;
+    let addresses = listeners::addresses(&options.listen, &options.advertise)?;
     let target = subsystem(options, options.allowed_hosts()?)?;
     let start = Start { cores: &options.cores, pin: !options.no_pin, options: options.reactor_options() };
     start.keep_management_off();
@@ -158,20 +159,21 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
         nvme: Arc::clone(&nvme),
         specs: options.devices.clone(),
         nqn: options.nqn.clone(),
-        listener,
+        addresses,
+        rdma: RdmaMeter::default(),
         target,
         meters: meters.clone(),
         state: options.state.clone(),
     };
-    let served = Arc::clone(&first.target);
+    let (served, rdma) = (Arc::clone(&first.target), first.rdma.clone());
     let reactors = Reactors::start(start, &served, move |handle, siblings| {
         let outcome = match first.start(handle, &siblings) {
-            Ok(Opened { listener, bound, disks, devices }) => {
-                let mut controls = vec![listener.control()];
+            Ok(Opened { listeners, disks, devices }) => {
+                let (bound, mut controls) = (listeners.bound.clone(), vec![listeners.tcp.control()]);
                 controls.extend(siblings);
-                // The listener lives as long as the reactor.
+                // The listeners live as long as the reactor.
                 drop(handle.spawn(async move {
-                    let _listener = listener;
+                    let _listeners = listeners;
                     std::future::pending::<()>().await;
                 }));
                 Ok((bound, controls, disks, devices))
@@ -187,7 +189,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     let remotes = reactors.remotes();
     meters.reactors.set(remotes.clone());
     let growth = remotes.first().map(|first| Growth::new(disks, first.clone(), Arc::clone(&served)));
-    let sources = Sources { reactors: remotes, controls, target: served, clones: CloneLog::default() };
+    let sources = Sources { reactors: remotes, controls, rdma, target: served, clones: CloneLog::default() };
     let outcome = runtime.block_on(serve(options, reactors, bound, sources, growth));
     // A reactor that is stuck must not keep the process.
     runtime.shutdown_background();
@@ -197,8 +199,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
 
 /// Devices and listeners that the first reactor has opened.
 struct Opened {
-    listener: TcpTarget,
-    bound: Option<SocketAddr>,
+    listeners: Listeners,
     /// All devices, in the order of the command line.
     devices: Vec<Arc<dyn BlockDevice>>,
     /// Devices that are files or disks.
@@ -210,7 +211,8 @@ struct First {
     nvme: Arc<NvmeDisks>,
     specs: Vec<DeviceSpec>,
     nqn: Nqn,
-    listener: Option<ListenerAddress>,
+    addresses: Vec<ListenerAddress>,
+    rdma: RdmaMeter,
     target: Arc<Target>,
     meters: Meters,
     state: Option<PathBuf>,
@@ -237,23 +239,15 @@ impl First {
                 None => format!("cannot serve namespace {nsid}"),
             })?;
         }
-        let listener = TcpTarget::start(handle, Arc::clone(&self.target), TcpTargetOptions::default());
-        let Some(address) = &self.listener else {
-            return Ok(Opened { listener, bound: None, disks, devices });
-        };
-        let bound = listener.listen(address.clone())?;
-        for sibling in siblings {
-            let address = address.clone().with_bound(bound);
-            sibling.accept_from(listener.share(bound)?, address)?;
-        }
-        Ok(Opened { listener, bound: Some(bound), disks, devices })
+        let listeners = Listeners::open(handle, siblings, &self.target, &self.addresses, &self.rdma)?;
+        Ok(Opened { listeners, disks, devices })
     }
 }
 
 async fn serve(
     options: &Options,
     reactors: Reactors,
-    bound: Option<SocketAddr>,
+    bound: Vec<Endpoint>,
     sources: Sources,
     growth: Option<Growth>,
 ) -> anyhow::Result<()> {
@@ -269,10 +263,10 @@ async fn serve(
     if let Some(growth) = growth {
         tokio::spawn(growth.watch());
     }
-    if let Some(bound) = bound {
+    for bound in &bound {
         tracing::info!(address = %bound, nqn = %options.nqn, "serving");
     }
-    announce(bound, options.listen)?;
+    announce(&bound, &options.listen)?;
     reactors.run_until(stop.wait()).await;
     let joined = tokio::task::spawn_blocking(move || reactors.join());
     match tokio::time::timeout(STOP_TIMEOUT, joined).await {
@@ -286,11 +280,9 @@ async fn serve(
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The one line that tells a script to go on; the port is named where it was left open.
-fn announce(bound: Option<SocketAddr>, asked: Option<SocketAddr>) -> anyhow::Result<()> {
+fn announce(bound: &[Endpoint], asked: &[Endpoint]) -> anyhow::Result<()> {
     let mut out = std::io::stdout().lock();
-    if let Some((bound, asked)) = bound.zip(asked)
-        && asked.port() == 0
-    {
+    for (bound, _) in bound.iter().zip(asked).filter(|(_, asked)| asked.address.port() == 0) {
         writeln!(out, "listening {bound}")?;
     }
     writeln!(out, "ready")?;

@@ -167,7 +167,13 @@ async fn serve(
     let ends = SessionEnds { desired, blank_disks, report: report_changes.clone(), state, inventory };
     tokio::spawn(session::run(session, identity, ends));
     meters.reactors.set(reactors.remotes());
-    let sources = Sources { reactors: reactors.remotes(), controls, target, clones: CloneLog::default() };
+    let sources = Sources {
+        reactors: reactors.remotes(),
+        controls,
+        rdma: Default::default(),
+        target,
+        clones: CloneLog::default(),
+    };
     tokio::spawn(metrics::keep(sources, meters));
     tokio::spawn(follow::readiness(readiness.clone(), states, report_changes));
     reactors.run_until(stop.wait()).await;

@@ -8,8 +8,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use basalt_bdev::BlockSize;
-use basalt_device_mem::{DelayDevice, Delays, RamDevice};
+use basalt_device_uring::{UringDevice, UringOptions};
 use basalt_dma::Buffer;
 use basalt_nvme_wire::ReadWrite;
 use basalt_nvme_wire::log::AnaState;
@@ -20,7 +19,7 @@ use basalt_nvmf_target::{
 };
 use basalt_nvmf_tcp::host::{AsyncIoQueue, Controller, TcpHostOptions, connect};
 use basalt_nvmf_transport::{ControllerIdRange, HostId, Nqn};
-use basalt_reactor::sim::{NodeId, World, WorldOptions};
+use basalt_reactor::sim::{Chance, NodeId, World, WorldOptions};
 use basalt_reactor::{Handle, Progress, Reactor, ReactorOptions};
 
 use crate::fake::FakeProvider;
@@ -48,7 +47,9 @@ struct Scene {
 
 /// Runs a test on the host.
 fn play(test: impl AsyncFnOnce(Scene) + 'static) {
-    let world = World::new(1, WorldOptions::default());
+    let mut model = WorldOptions::default();
+    (model.disk.write, model.disk.stall) = (WRITE_TIME..WRITE_TIME, Chance::NEVER);
+    let world = World::new(1, model);
     let nodes = [1, 2].map(|last| world.add_node([10, 0, 0, last].into()));
     let small = ReactorOptions { buffer_bytes: 2 << 20, ..ReactorOptions::default() };
     let mut reactors = [0, 0, 1].map(|node| Reactor::new(Box::new(world.driver(nodes[node])), &small));
@@ -69,9 +70,14 @@ impl Scene {
         let nqn = Nqn::new("nqn.2026-01.io.basalt:volume").unwrap();
         let mut host =
             HostOptions::new(nqn.clone(), Nqn::new("nqn.2026-01.io.basalt:host").unwrap(), HostId([1; 16]));
-        let ram = RamDevice::new("ram", uuid::Uuid::nil(), BlockSize::B512, 8 << 20).unwrap();
-        let device =
-            Arc::new(DelayDevice::new(Arc::new(ram), Delays { write: WRITE_TIME, ..Delays::default() }));
+        world.create_disk(nodes[0], "/disk", 1 << 20);
+        let disk = UringOptions {
+            name: "disk".into(),
+            uuid: uuid::Uuid::nil(),
+            block_size: None,
+            disk: Default::default(),
+        };
+        let device = Arc::new(UringDevice::open(&first, "/disk".as_ref(), &disk).unwrap());
         let identity = NamespaceIdentity { uuid: [1; 16], nguid: [1; 16] };
         let config = SubsystemConfig {
             nqn,

@@ -171,6 +171,12 @@ pub struct TcpTargetControl {
 }
 
 impl TcpTargetControl {
+    /// Reactor of the target.
+    #[must_use]
+    pub fn remote(&self) -> &Remote {
+        &self.remote
+    }
+
     /// As [`TcpTarget::listen`]. Waits for the reactor: not to be called on it.
     ///
     /// # Errors
