@@ -23,7 +23,7 @@ spec:
         request.userInfo.username == 'system:serviceaccount:{{ .Release.Namespace }}:basalt-operator'
       messageExpression: >-
         'Basalt is not uninstalled while volumes are attached: ' + oldObject.data.attached +
-        '. Stop their pods first; kubectl get pv shows their claims'
+        '. Stop their pods first; kubectl get pv shows their claims. Stop virtual machines too, and empty spec.vhost.nodes'
       reason: Forbidden
 ---
 apiVersion: admissionregistration.k8s.io/v1

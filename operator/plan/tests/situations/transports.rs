@@ -99,8 +99,11 @@ fn a_socket_that_cannot_be_made_says_why() {
         world.control = Control::at_level(1, FeatureLevel(level));
         world.create_node("n");
         world.create_volume("v", ReclaimPolicy::Delete);
-        ask(&mut world, Some(nodes));
         world.come_to_rest();
+        ask(&mut world, Some(nodes));
+        world.reconcile_volume("v", Crash::Never);
+        world.control.report(&NodeName::new("n").unwrap());
+        world.reconcile_volume("v", Crash::Never);
         let (status, reason, message) = condition(&volume(&world).conditions, "SocketsReady");
         assert!(status == "False" && message.contains(words) && warned(&world, "v", reason), "{message}");
         world.delete_volume("v");
