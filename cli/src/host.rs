@@ -1,16 +1,17 @@
-//! A volume as an NVMe/TCP host sees it: measured, or written and read back.
+//! A volume as an NVMe host sees it: measured, or written and read back.
 
-use std::{net::SocketAddr, process::ExitCode, time::Duration};
+use std::{process::ExitCode, time::Duration};
 
 use anyhow::{Context, bail};
 use basalt_nvme_wire::Status;
-use basalt_nvmf_host::{BringupError, HostOptions, NamespaceFacts};
+use basalt_nvmf_host::{BringupError, HostOptions, HostTransport, NamespaceFacts, Route};
+use basalt_nvmf_rdma::RdmaError;
 use basalt_nvmf_tcp::host::{
     Load, LoadFailure, LoadReport, MultipathOptions, Progress, Work,
     blocking::{self, BlockingError, Session},
     pattern,
 };
-use basalt_nvmf_transport::{HostId, Nqn};
+use basalt_nvmf_transport::{Endpoint, HostId, Nqn, TransportKind};
 use basalt_reactor::Polling;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::{Value, json};
@@ -36,18 +37,27 @@ pub(crate) struct TargetArguments {
     /// The volume, as the control plane knows it
     #[arg(required_unless_present = "address", conflicts_with_all = ["address", "nqn"])]
     volume: Option<String>,
-    /// Address of the volume's target, without asking the control plane; repeat it for each path
+    /// Address of the volume's target, without asking the control plane; repeat it for each path; rdma://IP:PORT for RDMA
     #[arg(long, requires = "nqn", value_name = "IP:PORT")]
-    address: Vec<SocketAddr>,
+    address: Vec<Endpoint>,
     /// The volume's NQN, with --address
     #[arg(long, requires = "address")]
     nqn: Option<String>,
     /// The NQN of this host; the volume must allow it
     #[arg(long, default_value = "nqn.2026-01.storage.basalt:host:kubectl-basalt")]
     host_nqn: String,
-    /// Check headers and data with CRC-32C
+    /// Check headers and data with CRC-32C; only TCP has that
     #[arg(long)]
     digests: bool,
+    /// Use this transport alone [default: RDMA where both ends have it, else TCP]
+    #[arg(long, ignore_case = true)]
+    transport: Option<Transport>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+enum Transport {
+    Tcp,
+    Rdma,
 }
 
 #[derive(Debug, clap::Args)]
@@ -108,7 +118,9 @@ pub(crate) async fn target(arguments: &TargetArguments, settings: &Settings) -> 
         (Some(name), ..) => {
             let volume = cluster::volume(&settings.client()?, name).await?;
             let paths = volume.observed.iter().flat_map(|observed| &observed.paths);
-            let paths: Vec<_> = paths.map(|path| path.address).collect();
+            let rdma = volume.observed.iter().flat_map(|observed| &observed.rdma_paths);
+            let rdma = rdma.map(|path| Endpoint { transport: TransportKind::Rdma, address: path.address });
+            let paths: Vec<_> = paths.map(|path| path.address.into()).chain(rdma).collect();
             if paths.is_empty() {
                 bail!("volume {name} is {} and has no path yet", cluster::phase(&volume.state));
             }
@@ -123,7 +135,43 @@ pub(crate) async fn target(arguments: &TargetArguments, settings: &Settings) -> 
         HostId(*uuid::Uuid::new_v4().as_bytes()),
     );
     let digests = basalt_nvme_wire::pdu::Digests { header: arguments.digests, data: arguments.digests };
-    Ok(Target { name, options: MultipathOptions { digests, ..MultipathOptions::new(host, paths) } })
+    let only = match (arguments.transport, arguments.digests) {
+        (Some(Transport::Rdma), true) => bail!("RDMA has no digests: leave --digests out"),
+        (only, digests) => only.or(digests.then_some(Transport::Tcp)),
+    };
+    let paths =
+        routes(&paths, only, basalt_nvmf_rdma::host_transport).with_context(|| format!("volume {name}"))?;
+    Ok(Target {
+        name,
+        options: MultipathOptions { paths, digests, ..MultipathOptions::new(host, Vec::new()) },
+    })
+}
+
+/// Routes to the paths that this machine can use; never none.
+fn routes(
+    paths: &[Endpoint],
+    only: Option<Transport>,
+    rdma: impl FnOnce() -> Result<HostTransport, RdmaError>,
+) -> anyhow::Result<Vec<Route>> {
+    let addresses = |kind, choice| -> Vec<_> {
+        let chosen =
+            paths.iter().filter(|path| path.transport == kind && only.is_none_or(|only| only == choice));
+        chosen.map(|path| path.address).collect()
+    };
+    let mut routes = HostTransport::Tcp.routes(&addresses(TransportKind::Tcp, Transport::Tcp));
+    let fabric = addresses(TransportKind::Rdma, Transport::Rdma);
+    match ((!fabric.is_empty()).then(rdma), routes.is_empty()) {
+        (Some(Ok(transport)), _) => routes.extend(transport.routes(&fabric)),
+        (_, false) => {}
+        (Some(Err(error)), true) => return Err(error.into()),
+        (None, true) if only == Some(Transport::Tcp) => {
+            bail!("no path is by TCP: leave --transport and --digests out")
+        }
+        (None, true) => bail!(
+            "no path is by RDMA: give its StorageNode an rdma listener, or write --address rdma://IP:PORT"
+        ),
+    }
+    Ok(routes)
 }
 
 /// Measures a volume.
@@ -328,7 +376,8 @@ fn show(target: &Target, reports: &[(&'static str, LoadReport)], format: Format)
             &json!({ "volume": target.name, "address": target.options.paths.first().map(ToString::to_string), "passes": passes }),
         );
     }
-    let mut shown = table(["pass", "commands", "iops", "bandwidth", "mean", "p50", "p90", "p99", "p99.9"]);
+    let mut shown =
+        table(["pass", "commands", "iops", "bandwidth", "mean", "p50", "p90", "p99", "p99.9", "transport"]);
     for (pass, report) in reports {
         let (iops, rate) = rates(report);
         let quantile = |per_mille| format!("{} us", micros(report.latency.quantile(per_mille)));
@@ -342,6 +391,7 @@ fn show(target: &Target, reports: &[(&'static str, LoadReport)], format: Format)
             quantile(900),
             quantile(990),
             quantile(999),
+            report.transport.to_owned(),
         ]);
     }
     print_table(&shown, "");
@@ -354,6 +404,7 @@ fn document(pass: &str, report: &LoadReport) -> Value {
     json!({
         "pass": pass, "commands": report.commands, "failed": report.failed, "corrupt": report.corrupt,
         "failures": report.failures.iter().map(failure_document).collect::<Vec<_>>(),
+        "transport": report.transport,
         "bytes": report.bytes, "seconds": report.elapsed.as_secs_f64(), "iops": iops, "bytesPerSecond": rate,
         "latencyMicroseconds": { "mean": micros(report.latency.mean()), "p50": quantile(500),
             "p90": quantile(900), "p99": quantile(990), "p999": quantile(999) },
@@ -381,6 +432,17 @@ mod tests {
     use basalt_nvmf_host::QueueError;
 
     use super::*;
+
+    #[test]
+    fn rdma_is_left_out_without_a_device_unless_it_is_asked_for() {
+        let paths = ["10.0.0.1:1", "rdma://10.0.0.1:1"].map(|text| text.parse().unwrap());
+        let chosen =
+            |paths, only| routes(paths, only, || Err(RdmaError::NoDevice)).map_err(|error| error.to_string());
+        assert_eq!(chosen(&paths, None), Ok(vec![paths[0].address.into()]));
+        assert_eq!(chosen(&paths, Some(Transport::Rdma)), Err(RdmaError::NoDevice.to_string()));
+        assert!(chosen(&paths[..1], Some(Transport::Rdma)).unwrap_err().contains("rdma listener"));
+        assert!(chosen(&paths[1..], Some(Transport::Tcp)).unwrap_err().contains("--transport"));
+    }
 
     fn is_free(chunks: &[&[u8]]) -> bool {
         let mut content = Content { seed: 1, zeroes: true, pattern: true };

@@ -52,8 +52,13 @@ impl Client {
     }
 
     /// Replaces the addresses of a volume's target, the best first.
-    pub async fn set_paths(&self, volume: &str, paths: Vec<SocketAddr>) -> Result<Attachment, ClientError> {
-        self.call(Call::SetPaths { volume: volume.to_owned(), paths }).await
+    pub async fn set_paths(
+        &self,
+        volume: &str,
+        paths: Vec<SocketAddr>,
+        rdma_paths: Vec<SocketAddr>,
+    ) -> Result<Attachment, ClientError> {
+        self.call(Call::SetPaths { volume: volume.to_owned(), paths, rdma_paths }).await
     }
 
     /// Asks the target for the volume's size, and grows the device to it.

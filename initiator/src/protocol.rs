@@ -42,6 +42,9 @@ pub enum Call {
         volume: String,
         /// Addresses, the best first.
         paths: Vec<SocketAddr>,
+        /// Addresses for RDMA.
+        #[serde(default, rename = "rdmaPaths", skip_serializing_if = "Vec::is_empty")]
+        rdma_paths: Vec<SocketAddr>,
     },
     /// Order to take the target's size.
     RefreshSize {
@@ -125,6 +128,9 @@ pub struct Attach {
     pub host_id: Uuid,
     /// Addresses of the target, the best first.
     pub paths: Vec<SocketAddr>,
+    /// Addresses for RDMA, which are preferred where the node has a device.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub rdma_paths: Vec<SocketAddr>,
     /// Set if the device refuses writes.
     pub read_only: bool,
 }

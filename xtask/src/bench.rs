@@ -25,7 +25,7 @@ enum Subject {
     /// sleeping cost
     #[command(disable_help_flag = true)]
     Dataplane {
-        /// As `basalt-bench --help` says: --pairs, --seconds, --vs IP:PORT --vs-nqn NQN, --only, --json
+        /// As `basalt-bench --help` says: --pairs, --seconds, --vs IP:PORT --vs-nqn NQN, --transport rdma --address IP, --only, --json
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         arguments: Vec<String>,
     },

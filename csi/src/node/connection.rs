@@ -5,19 +5,17 @@
 
 use std::fs::File;
 use std::io::{Seek, SeekFrom};
-use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 
 use basalt_crds::Volume;
-use basalt_crds::volume::AnaState;
 use basalt_initiator::{Attach, ClientError, Code, State};
 use tonic::Status;
 
 use super::methods::Method;
 use super::records::Record;
 use super::system::{cannot, warn};
-use super::{Node, Result, fabrics};
+use super::{Node, Result, fabrics, paths};
 
 /// State of a connection, with its device.
 #[derive(Debug, PartialEq, Eq)]
@@ -99,12 +97,14 @@ pub(super) async fn connect(node: &Node, record: &Record) -> Result<Volume> {
     // An attachment that is there now cannot be removed and added again before the annotation goes.
     let volume = node.apiserver.volume(name).await?.filter(|volume| admits(volume, record));
     let volume = volume.ok_or_else(|| Status::aborted(format!("Volume {name} was unpublished meanwhile")))?;
-    let paths = paths(&volume)?;
+    let nodes = paths::of(&volume)?;
     match record.method.of_initiator() {
-        None => fabrics::attach(record, &paths, node.io_queues)?,
+        None => fabrics::attach(record, &nodes, node.io_queues)?,
         Some(method) => {
             let Record { volume, nqn, uuid, host_nqn, host_id, read_only, .. } = record.clone();
-            let attach = Attach { volume, method, nqn, uuid, host_nqn, host_id, paths, read_only };
+            let [paths, rdma_paths] = paths::addresses(&nodes);
+            let attach =
+                Attach { volume, method, nqn, uuid, host_nqn, host_id, paths, rdma_paths, read_only };
             node.initiator.attach(attach).await.map_err(refusal)?;
         }
     }
@@ -128,8 +128,11 @@ pub(super) async fn reconcile(node: &Node, name: &str) -> Result<()> {
     match volume {
         Some(volume) if admits(&volume, &record) => match (health, record.method) {
             (Health::Lost, _) => Ok(()),
-            (_, Method::NvmeTcp) => fabrics::set_paths(&record, &paths(&volume)?, node.io_queues),
-            _ => node.initiator.set_paths(name, paths(&volume)?).await.map(drop).map_err(refusal),
+            (_, Method::NvmeTcp) => fabrics::set_paths(&record, &paths::of(&volume)?, node.io_queues),
+            _ => {
+                let [tcp, rdma] = paths::addresses(&paths::of(&volume)?);
+                node.initiator.set_paths(name, tcp, rdma).await.map(drop).map_err(refusal)
+            }
         },
         // A missing object alone is no reason to stop I/O that the target still serves.
         None if matches!(health, Health::Connected(_)) => Ok(()),
@@ -172,18 +175,6 @@ async fn tear_down(node: &Node, volume: &str) -> Result<()> {
 
 fn nqn(volume: &Volume) -> Option<&String> {
     volume.status.as_ref()?.nqn.as_ref()
-}
-
-/// Returns the volume's addresses, the optimized first.
-fn paths(volume: &Volume) -> Result<Vec<SocketAddr>> {
-    let mut paths: Vec<_> = volume.status.iter().flat_map(|status| &status.paths).collect();
-    paths.sort_by_key(|path| path.ana_state != AnaState::Optimized);
-    let addresses = paths
-        .iter()
-        .filter_map(|path| Some(SocketAddr::new(path.address.parse().ok()?, path.port.try_into().ok()?)));
-    Some(addresses.collect::<Vec<_>>())
-        .filter(|addresses| !addresses.is_empty())
-        .ok_or_else(|| Status::unavailable("no node serves the volume now: `kubectl get bv` says why"))
 }
 
 fn refusal(error: ClientError) -> Status {

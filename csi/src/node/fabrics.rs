@@ -1,4 +1,4 @@
-//! Linux's NVMe/TCP host, driven through `/dev/nvme-fabrics` and sysfs (`fabrics.c` and `sysfs.c` in `drivers/nvme/host`).
+//! Linux's NVMe host for TCP and RDMA, driven through `/dev/nvme-fabrics` and sysfs (`fabrics.c` and `sysfs.c` in `drivers/nvme/host`).
 //!
 //! Each path is one controller. Native multipath joins them into one block device, which lives as long as any of them.
 
@@ -6,17 +6,23 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use basalt_nvmf_transport::{Endpoint, TransportKind};
 use tonic::Status;
 
 use super::Result;
+use super::paths::{Choice, NodePaths};
 use super::records::Record;
 use super::system::{cannot, if_present, names_in, wait_for, warn};
 
 const FABRICS: &str = "/dev/nvme-fabrics";
 const CONTROLLERS: &str = "/sys/class/nvme";
 const DISKS: &str = "/sys/block";
+const RDMA_DEVICES: &str = "/sys/class/infiniband";
+/// Time for RDMA to come back to a node that answers by TCP. It exceeds the keep alive timeout, so the target ends the old controller before
+/// it enables the new one.
+const RDMA_PATIENCE: Duration = Duration::from_secs(KEEP_ALIVE_S as u64 + 2);
 /// Time for a target to accept a TCP connection. A slower path counts as down, and is tried again later.
 const REACH_TIME_MAX: Duration = Duration::from_secs(3);
 /// Keep alive timeout of a volume's only path.
@@ -36,8 +42,8 @@ pub(super) fn obstacle() -> Option<&'static str> {
 }
 
 /// Connects a volume and waits for its device. One working path is enough.
-pub(super) fn attach(record: &Record, paths: &[SocketAddr], io_queues: u16) -> Result<()> {
-    let connected = set_paths(record, paths, io_queues);
+pub(super) fn attach(record: &Record, nodes: &[NodePaths], io_queues: u16) -> Result<()> {
+    let connected = set_paths(record, nodes, io_queues);
     if controllers(record)?.is_empty() {
         connected?;
     }
@@ -45,23 +51,28 @@ pub(super) fn attach(record: &Record, paths: &[SocketAddr], io_queues: u16) -> R
 }
 
 /// Connects the missing paths, then removes the others. Make before break: the device would go with its last path.
-pub(super) fn set_paths(record: &Record, paths: &[SocketAddr], io_queues: u16) -> Result<()> {
-    let keep_alive_s = if paths.len() > 1 { MULTIPATH_KEEP_ALIVE_S } else { KEEP_ALIVE_S };
+pub(super) fn set_paths(record: &Record, nodes: &[NodePaths], io_queues: u16) -> Result<()> {
+    let count = nodes.iter().flat_map(|node| node.over(TransportKind::Tcp)).count();
+    let keep_alive_s = if count > 1 { MULTIPATH_KEEP_ALIVE_S } else { KEEP_ALIVE_S };
     // Sysfs cannot change a timeout. A standby carries no I/O, so it is connected anew while another path serves.
     if is_live(record)? {
         for controller in controllers(record)?.iter().filter(|one| one.is_slow_standby(keep_alive_s)) {
             controller.set("delete_controller", "1")?;
         }
     }
-    let present: Vec<_> = controllers(record)?.iter().filter_map(Controller::address).collect();
-    let mut outcome = Ok(());
-    for path in paths.iter().filter(|path| !present.contains(path)) {
-        outcome = outcome.and(connect(record, *path, io_queues, keep_alive_s).map_err(|error| {
-            Status::unavailable(format!(
-                "cannot connect to {path} ({error}): check `kubectl get bv {}`, the network and the node's kernel log",
-                record.volume
-            ))
-        }));
+    let dial = |path: Endpoint| {
+        if controllers(record)?.iter().any(|controller| controller.address() == Some(path)) {
+            return Ok(());
+        }
+        connect(record, path, io_queues, keep_alive_s).map_err(|error| unreachable_at(record, path, &error))
+    };
+    let (mut paths, mut outcome) = (Vec::new(), Ok(()));
+    for node in nodes {
+        let chosen = transport(record, node, dial);
+        // A node that is down keeps the RDMA controllers that it has.
+        paths.extend(node.over(*chosen.as_ref().unwrap_or(&TransportKind::Rdma)));
+        let dialled: Vec<_> = chosen.iter().flat_map(|chosen| node.over(*chosen)).map(dial).collect();
+        outcome = outcome.and(chosen).and(dialled.into_iter().collect());
     }
     let is_wanted = |controller: &Controller| controller.address().is_some_and(|path| paths.contains(&path));
     let (wanted, stale): (Vec<_>, Vec<_>) = controllers(record)?.into_iter().partition(is_wanted);
@@ -71,6 +82,48 @@ pub(super) fn set_paths(record: &Record, paths: &[SocketAddr], io_queues: u16) -
         return outcome.and(Err(Status::unavailable("the old paths stay until a new one works")));
     }
     stale.iter().try_for_each(|controller| controller.set("delete_controller", "1")).and(outcome)
+}
+
+/// Chooses the transport for a node, and tries RDMA by `dial`. It fails while the node is down, which says nothing against RDMA.
+fn transport(
+    record: &Record,
+    node: &NodePaths,
+    dial: impl Fn(Endpoint) -> Result<()>,
+) -> Result<TransportKind> {
+    let has_rdma =
+        Path::new("/sys/module/nvme_rdma").exists() && !names_in(Path::new(RDMA_DEVICES))?.is_empty();
+    let (deadline, mut is_up) = (Instant::now() + RDMA_PATIENCE, false);
+    loop {
+        let known: Vec<_> =
+            controllers(record)?.iter().filter_map(|one| Some((one.address()?, one.is_live()))).collect();
+        match node.choice(&known, has_rdma) {
+            Choice::Keep(transport) => return Ok(transport),
+            _ if !is_up => {
+                let reach = |path| reach(path).map_err(|error| unreachable_at(record, path, &error));
+                node.over(TransportKind::Tcp).map(reach).reduce(Result::or).transpose()?;
+                is_up = true;
+            }
+            Choice::TryRdma => {
+                let works = node
+                    .over(TransportKind::Rdma)
+                    .any(|path| warn("connecting by RDMA", dial(path)).is_some());
+                return Ok(if works { TransportKind::Rdma } else { TransportKind::Tcp });
+            }
+            Choice::AwaitRdma if Instant::now() >= deadline => return Ok(TransportKind::Tcp),
+            Choice::AwaitRdma => std::thread::sleep(Duration::from_millis(200)),
+        }
+    }
+}
+
+fn reach(path: Endpoint) -> io::Result<()> {
+    TcpStream::connect_timeout(&path.address, REACH_TIME_MAX).map(drop)
+}
+
+fn unreachable_at(record: &Record, path: Endpoint, error: &io::Error) -> Status {
+    Status::unavailable(format!(
+        "cannot connect to {path} ({error}): check `kubectl get bv {}`, the network and the node's kernel log",
+        record.volume
+    ))
 }
 
 /// Removes all paths. Requests that wait for one fail, and are never sent.
@@ -101,18 +154,21 @@ pub(super) fn set(record: &Record, name: &str, value: &str) -> Result<()> {
     controllers(record)?.iter().try_for_each(|controller| controller.set(name, value))
 }
 
-fn connect(record: &Record, path: SocketAddr, io_queues: u16, keep_alive_s: u8) -> io::Result<()> {
+fn connect(record: &Record, path: Endpoint, io_queues: u16, keep_alive_s: u8) -> io::Result<()> {
     let Record { nqn, host_nqn, host_id, .. } = record;
     if nqn.contains(',') || host_nqn.contains(',') {
         return Err(io::Error::other("Linux takes no NQN with a comma"));
     }
     // The kernel connects under one lock for all volumes (`nvmf_dev_write`), so a silent address would hold up the others.
-    TcpStream::connect_timeout(&path, REACH_TIME_MAX)?;
+    let transport = match path.transport {
+        TransportKind::Tcp => reach(path).map(|()| "tcp")?,
+        TransportKind::Rdma => "rdma",
+    };
     let options = format!(
-        "transport=tcp,traddr={},trsvcid={},nqn={nqn},hostnqn={host_nqn},hostid={host_id},\
+        "transport={transport},traddr={},trsvcid={},nqn={nqn},hostnqn={host_nqn},hostid={host_id},\
          nr_io_queues={io_queues},keep_alive_tmo={keep_alive_s},reconnect_delay=1,ctrl_loss_tmo=-1",
-        path.ip(),
-        path.port()
+        path.address.ip(),
+        path.address.port()
     );
     File::options().read(true).write(true).open(FABRICS)?.write_all(options.as_bytes())
 }
@@ -121,8 +177,10 @@ fn connect(record: &Record, path: SocketAddr, io_queues: u16, keep_alive_s: u8) 
 struct Controller(PathBuf);
 
 impl Controller {
-    fn address(&self) -> Option<SocketAddr> {
-        parse_address(&attribute(&self.0, "address"))
+    fn address(&self) -> Option<Endpoint> {
+        let transport =
+            if attribute(&self.0, "transport") == "rdma" { TransportKind::Rdma } else { TransportKind::Tcp };
+        Some(Endpoint { transport, address: parse_address(&attribute(&self.0, "address"))? })
     }
 
     fn is_live(&self) -> bool {

@@ -88,7 +88,7 @@ async fn volume(node: Arc<Node>, name: String) {
     loop {
         tokio::select! {
             Some(volume) = events.next() => {
-                let now = volume.map(|volume| (volume.spec.attachments, volume.status.map(|status| status.paths)));
+                let now = volume.map(|volume| (volume.spec.attachments, volume.status.map(|status| (status.paths, status.rdma_paths))));
                 is_due |= now != seen;
                 seen = now;
             }

@@ -50,7 +50,9 @@ impl Method {
 
 /// Loads the modules of all methods. A failure means little: the probe decides.
 pub(super) fn load_modules() {
-    if let Err(error) = system::run("modprobe", &["--all", "nvme-tcp", "ublk_drv", "fuse"], "loop", &[]) {
+    if let Err(error) =
+        system::run("modprobe", &["--all", "nvme-tcp", "nvme-rdma", "ublk_drv", "fuse"], "loop", &[])
+    {
         tracing::debug!(reason = error.message(), "not all modules are loaded");
     }
 }

@@ -11,6 +11,7 @@ mod follow;
 mod locks;
 mod methods;
 mod mounts;
+mod paths;
 mod publish;
 mod records;
 mod registration;

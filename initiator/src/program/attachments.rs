@@ -75,11 +75,17 @@ impl Attachments {
         let _turn = self.turn(&volume).await;
         if let Ok(entry) = self.entry(&volume) {
             entry.alive()?;
-            if attach != (Attach { paths: attach.paths.clone(), ..entry.record.attach.clone() }) {
+            if attach
+                != (Attach {
+                    paths: attach.paths.clone(),
+                    rdma_paths: attach.rdma_paths.clone(),
+                    ..entry.record.attach.clone()
+                })
+            {
                 let message = format!("volume {volume} is attached with other settings: detach it first");
                 return Err(Failure::new(Code::Conflict, message));
             }
-            return self.set_paths(&volume, attach.paths);
+            return self.set_paths(&volume, attach.paths, attach.rdma_paths);
         }
         let place = Arc::clone(&self.places).try_acquire_owned().map_err(|_| {
             Failure::new(
@@ -105,9 +111,14 @@ impl Attachments {
     }
 
     /// Takes no turn, since the call that has it may wait for these paths.
-    pub(crate) fn set_paths(&self, volume: &str, paths: Vec<SocketAddr>) -> Result<Attachment, Failure> {
+    pub(crate) fn set_paths(
+        &self,
+        volume: &str,
+        paths: Vec<SocketAddr>,
+        rdma_paths: Vec<SocketAddr>,
+    ) -> Result<Attachment, Failure> {
         let entry = self.entry(volume)?;
-        entry.child.set_paths(paths);
+        entry.child.set_paths(paths, rdma_paths);
         entry.alive()
     }
 

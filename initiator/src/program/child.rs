@@ -38,8 +38,11 @@ impl Child {
             .stdout(Stdio::piped())
             .spawn()
             .context("cannot start a worker process")?;
-        let (wanted, orders) =
-            watch::channel(Some(Wanted { paths: record.attach.paths.clone(), measurement: 0 }));
+        let (wanted, orders) = watch::channel(Some(Wanted {
+            paths: record.attach.paths.clone(),
+            rdma_paths: record.attach.rdma_paths.clone(),
+            measurement: 0,
+        }));
         let (reports, report) = watch::channel(Report::new(State::Reconnecting, ""));
         tokio::spawn(async move {
             let volume = &record.attach.volume;
@@ -74,8 +77,8 @@ impl Child {
         found.unwrap_or_else(|_| self.report())
     }
 
-    pub(crate) fn set_paths(&self, paths: Vec<SocketAddr>) {
-        self.order(|wanted| wanted.paths = paths);
+    pub(crate) fn set_paths(&self, paths: Vec<SocketAddr>, rdma_paths: Vec<SocketAddr>) {
+        self.order(|wanted| (wanted.paths, wanted.rdma_paths) = (paths, rdma_paths));
     }
 
     /// Asks the target for the volume's size, and waits through reconnections. A lost volume has none.

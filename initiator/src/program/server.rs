@@ -98,9 +98,9 @@ async fn answer(line: &[u8], attachments: &Attachments) -> Result<Value, Failure
             check_attach(&attach)?;
             json!(attachments.attach(attach).await?)
         }
-        Call::SetPaths { volume, paths } => {
-            check_paths(&paths)?;
-            json!(attachments.set_paths(&volume, paths)?)
+        Call::SetPaths { volume, paths, rdma_paths } => {
+            check_paths(&paths, &rdma_paths)?;
+            json!(attachments.set_paths(&volume, paths, rdma_paths)?)
         }
         Call::RefreshSize { volume } => json!(attachments.refresh_size(&volume).await?),
         Call::Detach { volume } => attachments.detach(&volume).await.map(|()| Value::Null)?,
@@ -123,12 +123,18 @@ fn check_attach(attach: &Attach) -> Result<(), Failure> {
         )));
     }
     worker::host_options(attach).map_err(|error| invalid(format!("{error:#}")))?;
-    check_paths(&attach.paths)?;
+    check_paths(&attach.paths, &attach.rdma_paths)?;
     let probed = kernel::interface(attach.method).and_then(|interface| interface.probe());
     probed.map_err(|error| Failure::new(Code::Unsupported, format!("{error:#}")))
 }
 
-fn check_paths(paths: &[SocketAddr]) -> Result<(), Failure> {
+fn check_paths(paths: &[SocketAddr], rdma_paths: &[SocketAddr]) -> Result<(), Failure> {
+    if rdma_paths.len() > PATHS_MAX {
+        return Err(invalid(format!(
+            "rdmaPaths has {} addresses: give at most {PATHS_MAX}",
+            rdma_paths.len()
+        )));
+    }
     if (1..=PATHS_MAX).contains(&paths.len()) {
         return Ok(());
     }

@@ -14,13 +14,14 @@ mod paused;
 mod peers;
 mod pool;
 mod ratio;
+mod rdma;
 mod rehome;
 mod replication;
 mod settings;
 mod subject;
 mod table;
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
@@ -56,12 +57,24 @@ struct Arguments {
     /// from the rest
     #[arg(long, global = true, value_name = "PID", requires = "vs")]
     vs_pid: Option<i32>,
+    /// With rdma, each load runs over RDMA and over TCP against one target: ours at --address, or the one at --vs
+    #[arg(long, default_value = "tcp", ignore_case = true)]
+    transport: Transport,
+    /// Address of an RDMA port of this machine, for --transport rdma
+    #[arg(long, value_name = "IP", conflicts_with = "vs")]
+    address: Option<IpAddr>,
     /// Only rows whose name contains this
     #[arg(long, global = true, default_value = "")]
     only: String,
     /// Print JSON instead of a table
     #[arg(long, global = true)]
     json: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+enum Transport {
+    Tcp,
+    Rdma,
 }
 
 /// Measurements other than the rows.
@@ -127,6 +140,10 @@ fn run(arguments: &Arguments) -> Result<()> {
     let seconds = arguments.seconds.unwrap_or(default);
     ensure!((0.1..=600.0).contains(&seconds), "--seconds must be from 0.1 to 600, for example 3");
     let duration = Duration::from_secs_f64(seconds);
+    if arguments.transport == Transport::Rdma {
+        return rdma::run(arguments, duration);
+    }
+    ensure!(arguments.address.is_none(), "--address is for --transport rdma");
     match &arguments.other {
         Some(Other::HalfOpen { connections }) => return half_open(arguments, *connections, duration),
         Some(Other::Memory { queue_pairs }) => return memory(arguments, *queue_pairs),

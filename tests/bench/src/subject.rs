@@ -1,7 +1,7 @@
 //! Targets, and the work that a host gives them.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -9,14 +9,15 @@ use basalt_bdev::BlockSize;
 use basalt_device_mem::RamDevice;
 use basalt_nvme_wire::log::AnaState;
 use basalt_nvme_wire::pdu::Digests;
-use basalt_nvmf_host::HostOptions;
+use basalt_nvmf_host::{HostOptions, HostTransport};
+use basalt_nvmf_rdma::{RdmaMeter, RdmaTarget};
 use basalt_nvmf_target::{
     AllowedHosts, ListenerAddress, NamespaceIdentity, Nsid, SubsystemConfig, Target, TargetOptions,
 };
 use basalt_nvmf_tcp::host::blocking::load;
 use basalt_nvmf_tcp::host::{Load, TcpHostOptions, Work as LoadWork};
 use basalt_nvmf_tcp::{TcpTarget, TcpTargetControl, TcpTargetOptions};
-use basalt_nvmf_transport::{ControllerIdRange, HostId, Nqn};
+use basalt_nvmf_transport::{ControllerIdRange, HostId, Nqn, TransportKind};
 use basalt_reactor::{Polling, ReactorOptions, ReactorThread, Remote, start};
 use serde::Serialize;
 use uuid::Uuid;
@@ -130,16 +131,23 @@ pub(crate) struct Subject {
     address: SocketAddr,
     subsystem: Nqn,
     reactor: Option<Remote>,
+    transport: HostTransport,
 }
 
 impl Subject {
     /// Target at any address; `reactor` reports its busy time.
     pub(crate) fn new(address: SocketAddr, subsystem: Nqn, reactor: Option<Remote>) -> Self {
-        Self { address, subsystem, reactor }
+        Self { address, subsystem, reactor, transport: HostTransport::Tcp }
+    }
+
+    /// The same target at a listener of another transport.
+    pub(crate) fn over(&self, transport: HostTransport, address: SocketAddr) -> Self {
+        Self { transport, ..Self::new(address, self.subsystem.clone(), self.reactor.clone()) }
     }
 
     fn options(&self, digests: bool) -> Result<TcpHostOptions> {
         let host = HostOptions::new(self.subsystem.clone(), Nqn::new(HOST)?, HostId([5; 16]));
+        let host = HostOptions { transport: self.transport.clone(), ..host };
         let digests = Digests { header: digests, data: digests };
         Ok(TcpHostOptions { address: self.address, host, digests })
     }
@@ -182,6 +190,7 @@ impl Subject {
 #[derive(Debug)]
 pub(crate) struct Served {
     reactor: ReactorThread,
+    target: Arc<Target>,
     control: TcpTargetControl,
     address: SocketAddr,
     subsystem: Nqn,
@@ -220,11 +229,25 @@ impl Served {
         let device = Arc::new(RamDevice::new("ram", Uuid::nil(), BlockSize::B4096, REGION)?);
         let identity = NamespaceIdentity { uuid: [1; 16], nguid: [1; 16] };
         target.add_namespace(&nqn, Nsid(1), identity, device, AnaState::Optimized)?;
-        let control = TcpTarget::start_on(reactor.remote(), target, tcp)?;
+        let control = TcpTarget::start_on(reactor.remote(), Arc::clone(&target), tcp)?;
         let address = control.listen(ListenerAddress::new(SocketAddr::from(([127, 0, 0, 1], 0))))?;
-        let served = Self { reactor, control, address, subsystem: nqn };
+        let served = Self { reactor, target, control, address, subsystem: nqn };
         served.subject().fill()?;
         Ok(served)
+    }
+
+    /// Listens by RDMA too, as long as the reactor runs. Returns the bound address.
+    pub(crate) fn listen_by_rdma(&self, address: SocketAddr) -> Result<SocketAddr> {
+        let (target, (tell, bound)) = (Arc::clone(&self.target), mpsc::sync_channel(1));
+        self.reactor.remote().post(move |handle| {
+            let rdma =
+                RdmaTarget::start(handle, &[], target, basalt_nvmf_rdma::system(), RdmaMeter::default());
+            handle.spawn(async move {
+                tell.send(rdma.listen(ListenerAddress::new(address).over(TransportKind::Rdma))).ok();
+                std::future::pending::<()>().await;
+            });
+        })?;
+        Ok(bound.recv()??)
     }
 
     /// Address of the listener.

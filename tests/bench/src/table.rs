@@ -52,7 +52,7 @@ pub(crate) fn bars_to_other(work: &Work, ours: &[Figures], theirs: &[Figures]) -
     commands.into_iter().chain(latency).collect()
 }
 
-fn pairs(ours: &[Figures], theirs: &[Figures], of: fn(&Figures) -> f64) -> Vec<(f64, f64)> {
+pub(crate) fn pairs(ours: &[Figures], theirs: &[Figures], of: fn(&Figures) -> f64) -> Vec<(f64, f64)> {
     ours.iter().zip(theirs).map(|(ours, theirs)| (of(ours), of(theirs))).collect()
 }
 

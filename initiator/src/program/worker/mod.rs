@@ -20,6 +20,7 @@ use std::sync::mpsc::{self, Receiver, TryRecvError};
 
 use anyhow::Context;
 use basalt_initiator::{Method, State};
+use basalt_nvmf_host::HostTransport;
 use basalt_reactor::real::RealDriver;
 use basalt_reactor::{Progress, Reactor, ReactorOptions, Remote};
 use rustix::process::{Signal, set_parent_process_death_signal};
@@ -49,20 +50,28 @@ fn start() -> anyhow::Result<()> {
     set_parent_process_death_signal(Some(Signal::KILL))?;
     let record: Record =
         serde_json::from_str(&io::stdin().lines().next().context("no record on the input")??)?;
+    // Libraries are loaded now or never: they must be locked into memory with the rest.
+    let rdma =
+        if record.attach.rdma_paths.is_empty() { None } else { basalt_nvmf_rdma::host_transport().ok() };
     kernel::memory::lock()?;
     if record.attach.method == Method::Ublk {
-        serve(&record, ublk::Ublk::add(record.mark).context("cannot add a ublk device")?, None)
+        serve(&record, rdma, ublk::Ublk::add(record.mark).context("cannot add a ublk device")?, None)
     } else {
         let (fuse, mount) = fuse::Fuse::mount().context("cannot create a FUSE file system")?;
-        serve(&record, fuse, Some(mount.as_raw_fd()))
+        serve(&record, rdma, fuse, Some(mount.as_raw_fd()))
     }
 }
 
-fn serve(record: &Record, mut frontend: impl Frontend + 'static, mount: Option<RawFd>) -> anyhow::Result<()> {
+fn serve(
+    record: &Record,
+    rdma: Option<HostTransport>,
+    mut frontend: impl Frontend + 'static,
+    mount: Option<RawFd>,
+) -> anyhow::Result<()> {
     let driver = RealDriver::new()?;
     let mut reactor = Reactor::new(Box::new(driver), &ReactorOptions::default());
     let _requests = reactor.handle().watch_descriptor(frontend.as_fd().try_clone_to_owned()?)?;
-    let mut volume = Volume::new(&reactor.handle(), &record.attach)?;
+    let mut volume = Volume::new(&reactor.handle(), &record.attach, rdma)?;
     let orders = read_orders(reactor.remote())?;
     let server = Server { pid: std::process::id(), mount };
     // One turn; `None` after the last.

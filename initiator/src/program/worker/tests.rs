@@ -63,9 +63,10 @@ impl Scene {
             host_nqn: "nqn.2026-01.io.basalt:host".to_owned(),
             host_id: Uuid::from_bytes([5; 16]),
             paths: vec![address(0)],
+            rdma_paths: Vec::new(),
             read_only: false,
         };
-        let volume = Rc::new(RefCell::new(Volume::new(&host.handle(), &attach).unwrap()));
+        let volume = Rc::new(RefCell::new(Volume::new(&host.handle(), &attach, None).unwrap()));
         let polled = Rc::clone(&volume);
         host.handle().add_poller(move || polled.borrow_mut().poll());
         let disk = Arc::new(RamDevice::new("ram", Uuid::nil(), BlockSize::B512, 1 << 20).unwrap());
@@ -140,7 +141,11 @@ impl Scene {
     }
 
     fn set_path(&self, index: u8) {
-        self.volume.borrow_mut().want(Wanted { paths: vec![address(index)], measurement: 0 });
+        self.volume.borrow_mut().want(Wanted {
+            paths: vec![address(index)],
+            rdma_paths: Vec::new(),
+            measurement: 0,
+        });
     }
 
     fn state(&self) -> (State, String) {

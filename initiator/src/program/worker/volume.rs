@@ -4,11 +4,12 @@
 
 use std::collections::VecDeque;
 use std::mem;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::Context;
 use basalt_initiator::{Attach, State};
-use basalt_nvmf_host::{HostOptions, Outcome};
+use basalt_nvmf_host::{HostOptions, HostTransport, Outcome, Route};
 use basalt_nvmf_tcp::host::{Multipath, MultipathOptions};
 use basalt_nvmf_transport::{HostId, Nqn};
 use basalt_reactor::{Handle, Progress};
@@ -30,9 +31,14 @@ pub(crate) fn host_options(attach: &Attach) -> anyhow::Result<HostOptions> {
     Ok(HostOptions { io_queue_entries: DEPTH + 1, keep_alive: KEEP_ALIVE, ..defaults })
 }
 
+fn routes(rdma: Option<&HostTransport>, paths: &[SocketAddr], rdma_paths: &[SocketAddr]) -> Vec<Route> {
+    rdma.iter().flat_map(|rdma| rdma.routes(rdma_paths)).chain(HostTransport::Tcp.routes(paths)).collect()
+}
+
 /// Remote volume. Its frontend has [`DEPTH`] buffers, which bounds every queue here.
 pub(super) struct Volume {
     host: Multipath,
+    rdma: Option<HostTransport>,
     read_only: bool,
     in_flight: Slab<Request>,
     finished: VecDeque<(Request, Result<(), Errno>)>,
@@ -43,16 +49,18 @@ pub(super) struct Volume {
 }
 
 impl Volume {
-    /// Begins to connect.
-    pub(super) fn new(handle: &Handle, attach: &Attach) -> anyhow::Result<Self> {
+    /// Begins to connect. Without `rdma`, addresses for it are ignored.
+    pub(super) fn new(handle: &Handle, attach: &Attach, rdma: Option<HostTransport>) -> anyhow::Result<Self> {
         let options = MultipathOptions {
+            paths: routes(rdma.as_ref(), &attach.paths, &attach.rdma_paths),
             nsid: NSID,
             uuid: Some(attach.uuid.into_bytes()),
             transfer_bytes: TRANSFER_BYTES_MAX,
-            ..MultipathOptions::new(host_options(attach)?, attach.paths.clone())
+            ..MultipathOptions::new(host_options(attach)?, Vec::new())
         };
         Ok(Self {
             host: Multipath::new(handle, options),
+            rdma,
             read_only: attach.read_only,
             in_flight: Slab::with_capacity(DEPTH.into()),
             finished: VecDeque::with_capacity(DEPTH.into()),
@@ -91,8 +99,8 @@ impl Volume {
     }
 
     /// Follows the supervisor.
-    pub(super) fn want(&mut self, Wanted { paths, measurement }: Wanted) {
-        self.host.set_paths(&paths);
+    pub(super) fn want(&mut self, Wanted { paths, rdma_paths, measurement }: Wanted) {
+        self.host.set_routes(&routes(self.rdma.as_ref(), &paths, &rdma_paths));
         if mem::replace(&mut self.measurement_wanted, measurement) < measurement {
             self.host.refresh();
         }

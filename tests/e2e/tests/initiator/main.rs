@@ -108,7 +108,7 @@ fn io_goes_on_through_a_restart_a_move_and_growth() {
     rig.target.restart().unwrap();
     goes_on();
     rig.replace_target(rig.paths[1], "--allow-any-host");
-    call(rig.client.set_paths("a", rig.paths.into())).unwrap();
+    call(rig.client.set_paths("a", rig.paths.into(), Vec::new())).unwrap();
     goes_on();
     rig.run(&device, "truncate -s 16M disk");
     until("the device has grown", || call(rig.client.refresh_size("a")).unwrap().size_bytes == 16 << 20);

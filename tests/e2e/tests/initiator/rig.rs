@@ -69,6 +69,8 @@ impl Rig {
             host_nqn: format!("nqn.2026-01.storage.basalt:{name}"),
             host_id: Uuid::new_v4(),
             paths: vec![self.paths[0]],
+            // The machine has no RDMA device, so TCP serves.
+            rdma_paths: vec![self.paths[0]],
             read_only: false,
         }
     }
