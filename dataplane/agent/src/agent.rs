@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use basalt_clock::{Instant, mark};
 use basalt_desired::{DesiredNode, NodeReport, Problem, Reason};
-use basalt_lvol::id::{ClusterId, Revision};
+use basalt_lvol::id::{ClusterId, Revision, VolumeId};
 use basalt_lvol::{Pool, PoolUsage, ScrubSettings, ScrubStatus};
 use basalt_mirror::MirrorSettings;
 use basalt_reactor::{Handle, Task};
@@ -25,8 +25,10 @@ use crate::disk_health::{LOOK_INTERVAL, PROBE_INTERVAL, probe};
 use crate::items::{Items, Key};
 use crate::notify::Notify;
 use crate::ports::{Ports, StoreError};
+use crate::rdma::Rdma;
 use crate::replication::{self, MirrorCounts, Replication};
 use crate::reservations::Reservations;
+use crate::sockets::Sockets;
 
 /// Settings of an agent.
 #[derive(Clone, Debug)]
@@ -115,6 +117,8 @@ pub(crate) struct Inner {
     /// Reservations of hosts.
     pub(crate) reservations: Arc<Reservations>,
     pub(crate) replication: Replication,
+    pub(crate) rdma: RefCell<Rdma>,
+    pub(crate) sockets: RefCell<Sockets>,
     last_report: RefCell<NodeReport>,
     /// Time at which disks without any success are probed again.
     next_probe: Cell<Instant>,
@@ -149,6 +153,8 @@ impl Agent {
             items: RefCell::new(Items::default()),
             not_kept: RefCell::new(None),
             reservations,
+            rdma: RefCell::default(),
+            sockets: RefCell::default(),
             last_report: RefCell::new(NodeReport::default()),
             next_probe: Cell::new(handle.now()),
             applying: Mutex::new(()),
@@ -223,6 +229,12 @@ impl Agent {
     #[must_use]
     pub fn mirror_counts(&self) -> Vec<MirrorCounts> {
         self.inner.mirror_counts()
+    }
+
+    /// Transport by which each socket reaches its volume now: `local`, `rdma` or `tcp`.
+    #[must_use]
+    pub fn socket_transports(&self) -> BTreeMap<VolumeId, &'static str> {
+        self.inner.sockets.borrow().transports()
     }
 
     /// Pool of this name, if it is open.
@@ -311,6 +323,14 @@ impl Inner {
         self.handle.spawn(work.map(move |()| changed.ring()))
     }
 
+    /// Brings RDMA listeners and sockets in line with their orders, without waiting. Returns the time of the next look.
+    fn steer_transports(&self, desired: &DesiredNode) -> Instant {
+        let Some(transports) = &self.ports.transports else { return Instant::FAR_FUTURE };
+        let mut rdma = self.rdma.borrow_mut();
+        let next = rdma.steer(&self.handle, transports, desired);
+        next.min(self.sockets.borrow_mut().steer(&self.handle, transports, &rdma, desired))
+    }
+
     /// Publishes what is, if it is not what was published.
     fn publish(&self) {
         let report = self.observe();
@@ -360,7 +380,7 @@ async fn reconcile(inner: Rc<Inner>) {
         let (mut next_try, mut next_steer) = (None, Instant::FAR_FUTURE);
         if let Some(desired) = desired.filter(|_| !inner.stopped.get()) {
             let now = inner.handle.now();
-            next_steer = inner.steer_replicas(&desired);
+            next_steer = inner.steer_transports(&desired).min(inner.steer_replicas(&desired));
             let room = inner.config.parallel.saturating_sub(running.len());
             let due = inner.items.borrow_mut().take_due(&desired, now, room);
             next_try = due.next_try;
@@ -383,7 +403,9 @@ async fn reconcile(inner: Rc<Inner>) {
             {
                 return Poll::Ready(Some(key));
             }
-            let rung = inner.changed.poll(context).is_ready() | inner.reservations.poll(context).is_ready();
+            let rung = inner.changed.poll(context).is_ready()
+                | inner.reservations.poll(context).is_ready()
+                | inner.sockets.borrow().poll(context).is_ready();
             if rung || timer.as_mut().poll(context).is_ready() { Poll::Ready(None) } else { Poll::Pending }
         })
         .await;

@@ -13,6 +13,7 @@ use basalt_lvol::{Pool, PoolHealth, ReadOnlyReason};
 use crate::clones::CloneWarnings;
 use crate::disk_health::DiskWatch;
 use crate::growth::newcomers;
+use crate::listeners::tcp_listeners;
 use crate::refusals::Refusals;
 use crate::trash::Trashed;
 use crate::usage::Usage;
@@ -201,11 +202,11 @@ impl Items {
     fn wanted(&self, desired: &DesiredNode) -> Vec<Key> {
         let mut keys = Vec::new();
         for bind in self.listeners.keys() {
-            if desired.listeners.iter().all(|listener| listener.bind != *bind) {
+            if tcp_listeners(desired).all(|listener| listener.bind != *bind) {
                 keys.push(Key::Listener(*bind));
             }
         }
-        for listener in &desired.listeners {
+        for listener in tcp_listeners(desired) {
             let bound = self.listeners.get(&listener.bind);
             if bound.is_none_or(|bound| bound.advertise != listener.advertise) {
                 keys.push(Key::Listener(listener.bind));

@@ -19,12 +19,14 @@ mod notify;
 pub mod nvme_tcp;
 mod pools;
 mod ports;
+mod rdma;
 mod refusals;
 mod reopening;
 mod replication;
 mod reporting;
 mod reservations;
 mod retries;
+mod sockets;
 mod trash;
 mod usage;
 mod volumes;
@@ -37,7 +39,8 @@ pub use basalt_desired::{
 };
 pub use basalt_mirror::{MirrorFigures, MirrorSettings};
 pub use ports::{
-    DiskOpener, DiskOrder, Export, ExportError, Exporter, Listeners, LocalFuture, OpenFailure, Ports,
-    ReplicaExport, ReplicaPath, Reporter, StateStore, StoreError, VolumeLayers, Withdrawal,
+    DiskOpener, DiskOrder, Export, ExportError, Exporter, Listeners, LocalFuture, OpenFailure, OpenSocket,
+    Ports, ReplicaExport, ReplicaPath, Reporter, SocketServer, StateStore, StoreError, Transports,
+    VolumeLayers, Withdrawal,
 };
 pub use replication::MirrorCounts;

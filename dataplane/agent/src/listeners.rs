@@ -1,17 +1,21 @@
-//! Work on listeners.
+//! Work on TCP listeners.
 
 use std::net::SocketAddr;
 
-use basalt_desired::{DesiredNode, Problem, Reason};
+use basalt_desired::{DesiredNode, Listener, Problem, Reason, Transport};
 
 use crate::agent::Inner;
 use crate::items::{BoundListener, Key};
+
+pub(crate) fn tcp_listeners(desired: &DesiredNode) -> impl Iterator<Item = &Listener> {
+    desired.listeners.iter().filter(|listener| listener.transport == Transport::Tcp)
+}
 
 impl Inner {
     /// Binds a listener, changes what it tells hosts, or ends it.
     pub(crate) fn work_listener(&self, bind: SocketAddr, desired: &DesiredNode) {
         let key = Key::Listener(bind);
-        let Some(wanted) = desired.listeners.iter().find(|listener| listener.bind == bind) else {
+        let Some(wanted) = tcp_listeners(desired).find(|listener| listener.bind == bind) else {
             self.ports.listeners.unlisten(bind);
             let mut items = self.items.borrow_mut();
             items.listeners.remove(&bind);

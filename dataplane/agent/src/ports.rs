@@ -7,12 +7,15 @@ use std::time::Duration;
 
 use basalt_bdev::BlockDevice;
 use basalt_desired::{
-    AllowedHosts, AttachedHost, DesiredNode, DiskDriver, NodeReport, NvmeReport, Problem, Tombstone,
+    AllowedHosts, AttachedHost, DesiredNode, DesiredSocket, DiskDriver, NodeReport, NvmeReport, Problem,
+    SocketReport, Tombstone,
 };
 use basalt_ids::{ClusterId, ReplicaId, VolumeId};
 use basalt_lvol::layout::VolumeIdentity;
-use basalt_nvmf_target::ReservationStore;
-use basalt_reactor::{DiskError, SocketError};
+use basalt_nvmf_rdma::{Provider, RdmaMeter};
+use basalt_nvmf_target::{ReservationStore, Target};
+use basalt_nvmf_transport::Endpoint;
+use basalt_reactor::{DiskError, Handle, Remote, SocketError};
 pub use basalt_replica_wire::LocalFuture;
 use basalt_replica_wire::Responder;
 use thiserror::Error;
@@ -35,6 +38,46 @@ pub struct Ports {
     pub store: Rc<dyn StateStore>,
     /// Takes reports.
     pub reporter: Rc<dyn Reporter>,
+    /// RDMA and sockets; `None` in a process that serves by TCP alone.
+    pub transports: Option<Transports>,
+}
+
+/// Parts of a process that RDMA and the sockets of virtual machines need.
+#[derive(Clone)]
+pub struct Transports {
+    /// Target that has the node's subsystems.
+    pub target: Arc<Target>,
+    /// Reactors other than the agent's.
+    pub siblings: Vec<Remote>,
+    /// RDMA devices.
+    pub rdma: Arc<dyn Provider>,
+    /// Counters of the RDMA listeners.
+    pub rdma_meter: RdmaMeter,
+    /// Back end of sockets.
+    pub sockets: Arc<dyn SocketServer>,
+}
+
+/// Back end that serves devices to virtual machines: vhost-user-blk in the daemon.
+pub trait SocketServer: Send + Sync {
+    /// Serves `device`, which has one channel, on this reactor. The data of a write must stand still until it completes.
+    ///
+    /// # Errors
+    /// The reason why there is no socket. The agent tries again.
+    fn listen(
+        &self,
+        handle: &Handle,
+        order: &DesiredSocket,
+        device: Arc<dyn BlockDevice>,
+    ) -> Result<Box<dyn OpenSocket>, Problem>;
+}
+
+/// Socket that listens.
+pub trait OpenSocket {
+    /// State of the socket itself.
+    fn report(&self) -> SocketReport;
+
+    /// Hangs up and removes the socket.
+    fn close(self: Box<Self>) -> LocalFuture<()>;
 }
 
 /// Opener of disks: files and devices in the daemon, simulated disks in the simulator.
@@ -142,7 +185,7 @@ pub struct ReplicaPath {
     /// Number of the path, below [`basalt_desired::DesiredReplica::SLOTS`].
     pub slot: u8,
     /// Addresses of the other paths.
-    pub referrals: Vec<SocketAddr>,
+    pub referrals: Vec<Endpoint>,
 }
 
 /// Copy of a volume or snapshot that is offered to other nodes.

@@ -9,6 +9,7 @@ use basalt_lvol::{Pool, PoolHealth as Health, ReadOnlyReason};
 use crate::agent::Inner;
 use crate::disk_health::{DiskWatch, add_nvme};
 use crate::items::{Items, Key, PoolItem, VolumeItem};
+use crate::listeners::tcp_listeners;
 
 impl Inner {
     /// Report of the actual state.
@@ -46,7 +47,13 @@ impl Inner {
             trash: items.trash_reports(&desired),
             reservations: self.reservations.uncommitted(),
             endpoints: items.endpoints(),
-            problems: not_kept.into_iter().chain(problems(&items, &desired)).collect(),
+            rdma_endpoints: self.rdma.borrow().endpoints(),
+            sockets: self.sockets.borrow().reports(&desired),
+            problems: not_kept
+                .into_iter()
+                .chain(problems(&items, &desired))
+                .chain(self.rdma.borrow().problems())
+                .collect(),
             ..NodeReport::default()
         }
     }
@@ -63,7 +70,7 @@ fn deleted(items: &Items, desired: &DesiredNode) -> Vec<DeletedVolume> {
 }
 
 fn problems<'a>(items: &'a Items, desired: &'a DesiredNode) -> impl Iterator<Item = Problem> + 'a {
-    let listeners = desired.listeners.iter().map(|listener| Key::Listener(listener.bind));
+    let listeners = tcp_listeners(desired).map(|listener| Key::Listener(listener.bind));
     let deletions = desired.tombstones.iter().map(|tombstone| Key::Deletion(tombstone.volume));
     let deletions = deletions.chain(desired.trash.iter().map(|order| Key::Trash(order.volume)));
     let failures = listeners.chain(deletions).filter_map(|key| items.failure(&key));

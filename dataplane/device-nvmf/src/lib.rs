@@ -1,14 +1,18 @@
-//! Link from a mirror to a remote member, over NVMe/TCP (docs/nvme.md, "Links between nodes").
+//! Link from a mirror to a remote member, over NVMe-oF (docs/nvme.md, "Links between nodes").
 //!
 //! A link is one association. Its admin queue carries the calls, and each channel of its device is an I/O queue. It never reconnects, and sets no
 //! deadline for calls or requests. Begin reading at [`dial`].
+//!
+//! [`MultipathVolume`] is a whole volume as a host sees it. It reconnects and fails over.
 
 mod association;
 mod channel;
 mod device;
 mod link;
+mod multipath;
 mod names;
 mod transfer;
 
 pub use link::{RemoteReplica, dial};
+pub use multipath::MultipathVolume;
 pub use names::{host_nqn, replica_nqn};

@@ -13,7 +13,7 @@ use basalt_bdev::{BlockCount, BlockDevice};
 use basalt_ids::{ReplicaId, VolumeId};
 use basalt_nvme_wire::ConnectField;
 use basalt_nvme_wire::pdu::Digests;
-use basalt_nvmf_host::{BringupError, HostOptions};
+use basalt_nvmf_host::{BringupError, HostOptions, HostTransport, Route};
 use basalt_nvmf_tcp::host::{Controller, TcpHostOptions, connect_admin};
 use basalt_nvmf_transport::HostId;
 use basalt_reactor::Handle;
@@ -25,6 +25,8 @@ use crate::names::{NSID, host_nqn, replica_nqn};
 
 /// Head start of each address over the next, so that a silent one delays a link by no more.
 const STAGGER: Duration = Duration::from_millis(200);
+/// Time for a faster transport to connect; then TCP is taken. Half of the shortest deadline of a member.
+const FASTER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Channels of a link; one more is refused.
 const CHANNELS_MAX: u16 = 128;
 /// Calls in flight but for leases; one more is not ready. The other half of the admin queue stays free for leases.
@@ -39,8 +41,10 @@ pub struct RemoteReplica {
     pub replica: ReplicaId,
     /// Host identifier that its member lets in.
     pub key: [u8; 16],
-    /// Addresses of its node, the preferred first.
+    /// TCP addresses of its node, the preferred first.
     pub addresses: Vec<SocketAddr>,
+    /// Routes over a faster transport, which are tried before.
+    pub faster: Vec<Route>,
 }
 
 /// Connects to a member for one session, at the first address that answers. Dropping the link closes it.
@@ -55,12 +59,33 @@ pub fn dial(
     let defaults =
         HostOptions::new(replica_nqn(replica.volume, replica.replica), host_nqn(), HostId(replica.key));
     let host = HostOptions { io_queues: CHANNELS_MAX, epoch: Some(session.epoch), ..defaults };
-    let attempt = |(place, address)| {
-        let options =
-            TcpHostOptions { address, host: host.clone(), digests: Digests { header: true, data: true } };
+    let tcp = race(handle, &HostTransport::Tcp.routes(&replica.addresses), &host, session);
+    if replica.faster.is_empty() {
+        return tcp;
+    }
+    let (faster, handle) = (race(handle, &replica.faster, &host, session), handle.clone());
+    Box::pin(async move {
+        let cause = match handle.timeout(FASTER_TIMEOUT, faster).await {
+            Some(Err(CallError::Unreachable(cause))) => cause,
+            None => "no answer".to_owned(),
+            Some(answered) => return answered,
+        };
+        tcp.await.inspect(|_| tracing::info!(volume = %replica.volume, cause, "a link falls back to TCP"))
+    })
+}
+
+/// Connects over the first route that answers, once the future is polled.
+fn race(
+    handle: &Handle,
+    routes: &[Route],
+    host: &HostOptions,
+    session: Session,
+) -> LocalFuture<Result<Rc<dyn Link>, CallError>> {
+    let attempt = |(place, route)| {
+        let options = TcpHostOptions::over(route, host, Digests { header: true, data: true });
         Box::pin(RemoteLink::connect(handle.clone(), options, session, STAGGER * place))
     };
-    let mut attempts: Vec<_> = (0_u32..).zip(replica.addresses).map(attempt).collect();
+    let mut attempts: Vec<_> = (0_u32..).zip(routes).map(attempt).collect();
     let mut outcome = Err(CallError::Unreachable("its node has no listener".to_owned()));
     Box::pin(poll_fn(move |context| {
         attempts.retain_mut(|attempt| {

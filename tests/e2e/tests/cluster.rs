@@ -17,6 +17,8 @@ mod other_host;
 mod reservations;
 #[path = "cluster/snapshots.rs"]
 mod snapshots;
+#[path = "cluster/transports.rs"]
+mod transports;
 
 use std::cell::Cell;
 use std::io::Write as _;
@@ -47,6 +49,14 @@ const TESTS: &[Test] = &[
     ("linux_keeps_its_volume_when_the_daemon_is_killed", linux_keeps_its_volume_when_the_daemon_is_killed),
     ("trim_gives_space_back_and_a_snapshot_under_load_mounts_clean", snapshots::trim_and_snapshots),
     ("reservations_outlive_daemons_and_leaders", reservations::outlive_daemons_and_leaders),
+    (
+        "transports_a_guest_outlives_its_target_and_its_daemon",
+        transports::a_guest_outlives_its_target_and_its_daemon,
+    ),
+    (
+        "transports_a_node_without_rdma_says_so_and_serves_by_tcp",
+        transports::a_node_without_rdma_says_so_and_serves_by_tcp,
+    ),
     ("node_service_survives_crashes", node::crashes),
     ("node_service_keeps_file_systems", node::file_systems),
     ("node_service_on_linux_6_1_nvme_tcp", node::linux_6_1),

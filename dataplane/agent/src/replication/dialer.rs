@@ -3,19 +3,28 @@
 use std::cell::RefCell;
 use std::future::ready;
 use std::rc::{Rc, Weak};
+use std::time::Duration;
 
+use basalt_clock::Instant;
 use basalt_desired::DesiredVolume;
 use basalt_ids::{ReplicaId, VolumeId};
 use basalt_replica::LocalLink;
 use basalt_replica_wire::{CallError, Dialer, Link, LocalFuture, Session};
+use futures::TryFutureExt;
 
 use super::order::Order;
 use crate::agent::Inner;
 
-/// Dialer of one volume: direct for the replica on this node, NVMe/TCP for the others. Addresses are those of the newest order.
+/// Flap damping: after so many links to one replica within [`FLAP_WINDOW`], the next is by TCP. A fabric may take connections and still lose data.
+const FLAPS_MAX: usize = 3;
+const FLAP_WINDOW: Duration = Duration::from_secs(120);
+
+/// Dialer of one volume: direct for the replica on this node, RDMA or TCP for the others. Addresses are those of the newest order.
 pub(super) struct NodeDialer {
     pub(super) agent: Weak<Inner>,
     pub(super) order: Rc<RefCell<DesiredVolume>>,
+    /// Recent links for which RDMA was tried.
+    pub(super) links: Rc<RefCell<Vec<(ReplicaId, Instant)>>>,
 }
 
 impl Dialer for NodeDialer {
@@ -27,10 +36,19 @@ impl Dialer for NodeDialer {
         if replica == order.local.id {
             return Box::pin(ready(local_link(&agent, volume.id, replica, session)));
         }
-        match order.replication.replicas.iter().find(|peer| peer.id == replica) {
-            Some(peer) => basalt_device_nvmf::dial(&agent.handle, order.remote(peer), session),
-            None => Box::pin(ready(Err(CallError::NotReady))),
+        let Some(peer) = order.replication.replicas.iter().find(|peer| peer.id == replica) else {
+            return Box::pin(ready(Err(CallError::NotReady)));
+        };
+        let (handle, links) = (agent.handle.clone(), Rc::clone(&self.links));
+        let mut remote = order.remote(peer, &agent.rdma.borrow());
+        links.borrow_mut().retain(|(_, made)| handle.now().since(*made) < FLAP_WINDOW);
+        if links.borrow().iter().filter(|(to, _)| *to == replica).count() >= FLAPS_MAX {
+            remote.faster.clear();
         }
+        let counts = !remote.faster.is_empty();
+        Box::pin(basalt_device_nvmf::dial(&handle, remote, session).inspect_ok(move |_| {
+            links.borrow_mut().extend(counts.then(|| (replica, handle.now())));
+        }))
     }
 }
 

@@ -7,6 +7,8 @@ use basalt_desired::{Content, DesiredNode, DesiredReplica, DesiredReplication, D
 use basalt_device_nvmf::RemoteReplica;
 use basalt_ids::{ReplicaId, VolumeId};
 
+use crate::rdma::Rdma;
+
 /// Order for a replica of a volume or snapshot.
 #[derive(Clone, Copy)]
 pub(super) struct Order<'a> {
@@ -63,12 +65,13 @@ impl<'a> Order<'a> {
     }
 
     /// Way to a replica on another node.
-    pub(super) fn remote(self, replica: &DesiredReplica) -> RemoteReplica {
+    pub(super) fn remote(self, replica: &DesiredReplica, rdma: &Rdma) -> RemoteReplica {
         RemoteReplica {
             volume: self.volume.id,
             replica: replica.id,
             key: self.replication.key,
             addresses: replica.addresses.clone(),
+            faster: rdma.routes(&replica.rdma_addresses),
         }
     }
 }

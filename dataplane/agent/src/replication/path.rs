@@ -9,6 +9,7 @@ use basalt_bdev::{BlockDevice, BlockSize};
 use basalt_desired::{DesiredVolume, MirrorPhase, MirrorReport, Problem};
 use basalt_ids::{Epoch, Generation, ReplicaId, SetVersion, VolumeId};
 use basalt_mirror::{Mirror, MirrorDevice, MirrorSetup};
+use basalt_nvmf_transport::{Endpoint, TransportKind};
 use basalt_reactor::Task;
 use futures::future::{OptionFuture, join};
 use uuid::Uuid;
@@ -128,7 +129,11 @@ impl Path {
         open.export(agent, order)?;
         if idle && order.volume.is_target() && self.used < Some(order.volume.epoch) {
             self.used = Some(order.volume.epoch);
-            let dialer = NodeDialer { agent: Rc::downgrade(agent), order: Rc::clone(&self.order) };
+            let dialer = NodeDialer {
+                agent: Rc::downgrade(agent),
+                order: Rc::clone(&self.order),
+                links: Rc::default(),
+            };
             open.target = Some(Target::start(agent, order, &open.device, dialer));
         }
         open.target.as_mut().map_or(Ok(()), |target| target.serve(agent, order))
@@ -252,7 +257,10 @@ impl Open {
             return Ok(());
         }
         let peers = order.replication.replicas.iter().filter(|replica| replica.id != order.local.id);
-        let referrals = peers.flat_map(|peer| &peer.addresses).copied().collect();
+        let tcp = peers.clone().flat_map(|peer| &peer.addresses).copied().map(Endpoint::from);
+        let rdma = peers.flat_map(|peer| &peer.rdma_addresses).copied();
+        let referrals =
+            tcp.chain(rdma.map(|address| Endpoint { transport: TransportKind::Rdma, address })).collect();
         let path = ReplicaPath { slot: order.local.slot, referrals };
         let refusal = agent.export(order.volume, Arc::clone(&self.device) as _, Some(path));
         // A standby must not defend the reservation that it has loaded against the target's changes.

@@ -150,7 +150,11 @@ impl Inner {
             bandwidth: order.replication.rebuild_bandwidth,
             thick: desired.volumes.iter().any(|volume| Some(volume.id) == order.source() && !volume.thin),
         };
-        let (id, remote) = (order.volume.id, order.remote(holder));
+        let (id, mut remote) = (order.volume.id, order.remote(holder, &self.rdma.borrow()));
+        // A fabric may take connections and still lose data, so every other round over the holders is by TCP.
+        if (failures as usize / holders.len()) % 2 == 1 {
+            remote.faster.clear();
+        }
         drop(self.in_background(async move {
             let copied = attempt.run(remote, copy).await;
             attempt.running.cancel();

@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use basalt_agent::nvme_tcp::{NvmeTcpExporter, NvmeTcpListeners};
-use basalt_agent::{Agent, AgentConfig, Refused};
+use basalt_agent::{Agent, AgentConfig, Refused, Transports};
 use basalt_desired::{
-    DesiredNode, DesiredReplica, DesiredReplication, DesiredVolume, Listener, MirrorPhase, MirrorReport,
-    ReplicaRole, Reservation, Tombstone, Transport, TrashedVolume, VolumeHealth, VolumeReport,
+    DesiredNode, DesiredReplica, DesiredReplication, DesiredSocket, DesiredVolume, Listener, MirrorPhase,
+    MirrorReport, ReplicaRole, Reservation, Tombstone, Transport, TrashedVolume, VolumeHealth, VolumeReport,
 };
 use basalt_dma::Buffer;
 use basalt_ids::{PoolId, ReplicaId, SetVersion, VolumeId};
@@ -18,6 +18,8 @@ use basalt_lvol::VolumeStatus;
 use basalt_nvme_wire::log::AnaState;
 use basalt_nvme_wire::{ReadWrite, Status};
 use basalt_nvmf_host::{Command, Data, HostOptions, IoCommand};
+use basalt_nvmf_rdma::RdmaMeter;
+use basalt_nvmf_rdma::fake::FakeProvider;
 use basalt_nvmf_target::{Target, TargetOptions};
 use basalt_nvmf_tcp::host::{AsyncMultipath, Multipath, MultipathOptions};
 use basalt_nvmf_tcp::{TcpTarget, TcpTargetOptions};
@@ -25,6 +27,7 @@ use basalt_nvmf_transport::{HostId, Nqn};
 use basalt_reactor::sim::{NodeId, World, WorldOptions};
 use basalt_reactor::{Handle, Progress, Reactor, ReactorOptions};
 
+use crate::guest::Socket;
 use crate::node::{Node, desired, wanted};
 use crate::support::{Bytes, MIB, volume_id};
 
@@ -46,10 +49,15 @@ pub(crate) struct Cluster {
     pub(crate) reservations: BTreeMap<VolumeId, Reservation>,
     /// Pools that are ordered with the driver vfio, by node.
     pub(crate) vfio_pools: BTreeMap<usize, PoolId>,
+    pub(crate) sockets: BTreeMap<usize, DesiredSocket>,
+    pub(crate) listens_by_rdma: bool,
+    /// Socket and RDMA device of each daemon.
+    pub(crate) listening: BTreeMap<usize, Socket>,
+    pub(crate) rdma: BTreeMap<usize, (Arc<FakeProvider>, RdmaMeter)>,
     revision: u64,
 }
 
-fn address(machine: usize) -> SocketAddr {
+pub(crate) fn address(machine: usize) -> SocketAddr {
     SocketAddr::from(([10, 0, 0, u8::try_from(machine).unwrap() + 1], 4420))
 }
 
@@ -60,7 +68,7 @@ pub(crate) fn replica(id: u32, node: u8, role: ReplicaRole) -> DesiredReplica {
         addresses: vec![address(node.into())],
         slot: node,
         role,
-        rdma_addresses: Vec::new(),
+        rdma_addresses: vec![address(node.into())],
     }
 }
 
@@ -97,6 +105,10 @@ impl Cluster {
             trash: Vec::new(),
             reservations: BTreeMap::new(),
             vfio_pools: BTreeMap::new(),
+            sockets: BTreeMap::new(),
+            listens_by_rdma: false,
+            listening: BTreeMap::new(),
+            rdma: BTreeMap::new(),
             revision: 0,
         };
         cluster.boot(HOST);
@@ -127,6 +139,10 @@ impl Cluster {
         let mut ports = self.nodes[node].ports();
         ports.exporters.push(Rc::new(NvmeTcpExporter::new(&handle, Arc::clone(&target))));
         ports.listeners = Rc::new(NvmeTcpListeners::new(Arc::clone(&target), tcp, Vec::new()));
+        let (rdma, rdma_meter) = self.rdma.entry(node).insert_entry(Default::default()).get().clone();
+        let sockets = Arc::new(self.listening.entry(node).insert_entry(Socket::default()).get().clone());
+        ports.transports =
+            Some(Transports { target: Arc::clone(&target), siblings: Vec::new(), rdma, rdma_meter, sockets });
         let agent = self.run(node, async move { Agent::start(&handle, AgentConfig::default(), ports).await });
         self.daemons.insert(node, (agent.unwrap(), target));
     }
@@ -135,6 +151,23 @@ impl Cluster {
         self.world.kill(self.machines[node]);
         self.daemons.remove(&node);
         self.reactors.remove(&node);
+    }
+
+    /// Cuts a node off from all machines, and for good from the control plane.
+    pub(crate) fn isolate(&mut self, node: usize) {
+        for other in (0..=HOST).filter(|other| *other != node) {
+            self.world.partition(self.machines[node], self.machines[other]);
+        }
+        self.daemons.remove(&node);
+    }
+
+    /// Stops a node's reactor. Its connections stay open as long as that lives.
+    pub(crate) fn freeze(&mut self, node: usize) -> Reactor {
+        self.reactors.remove(&node).unwrap()
+    }
+
+    pub(crate) fn handle(&self, machine: usize) -> Handle {
+        self.reactors[&machine].handle()
     }
 
     pub(crate) fn connect(&mut self) {
@@ -178,12 +211,13 @@ impl Cluster {
         };
         let live =
             self.volumes.iter().filter(|volume| self.trash.iter().all(|gone| gone.volume != volume.id));
+        let transports = [Transport::Tcp].into_iter().chain(self.listens_by_rdma.then_some(Transport::Rdma));
         DesiredNode {
-            listeners: vec![Listener {
-                transport: Transport::Tcp,
-                bind: address(node),
-                advertise: address(node),
-            }],
+            node: format!("n{node}"),
+            listeners: transports
+                .map(|transport| Listener { transport, bind: address(node), advertise: address(node) })
+                .collect(),
+            sockets: self.sockets.get(&node).cloned().into_iter().collect(),
             volumes: live.cloned().filter_map(localize).collect(),
             tombstones: self.tombstones.get(&node).cloned().into_iter().collect(),
             trash: self.trash.clone(),

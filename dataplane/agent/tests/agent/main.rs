@@ -6,14 +6,17 @@ mod cluster;
 mod deletion;
 mod desired_states;
 mod disk_health;
+mod guest;
 mod node;
 mod pool_disks;
 mod pools;
+mod rdma;
 mod reopening;
 mod replication;
 mod reservations;
 mod rot;
 mod snapshots;
+mod sockets;
 #[path = "../../../lvol/tests/support/mod.rs"]
 mod support;
 mod volumes;

@@ -233,6 +233,7 @@ impl Node {
             listeners: port(),
             store: port(),
             reporter: port(),
+            transports: None,
         }
     }
 

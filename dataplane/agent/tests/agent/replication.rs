@@ -31,7 +31,7 @@ fn is_silent(cluster: &Cluster, node: usize) -> bool {
 
 /// Reads the first two blocks from one node's copy: all other nodes are killed.
 #[track_caller]
-fn survivor(mut cluster: Cluster, node: usize) -> [u8; 2] {
+pub(crate) fn survivor(mut cluster: Cluster, node: usize) -> [u8; 2] {
     (0..3).filter(|other| *other != node).for_each(|other| cluster.kill(other));
     cluster.move_to(node);
     [cluster.read(0), cluster.read(1)]

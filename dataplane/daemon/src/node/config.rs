@@ -36,6 +36,10 @@ pub(crate) struct Settings {
     #[arg(long, env = "BASALT_DISK_DIR")]
     #[serde(default, deserialize_with = "basalt_settings::path")]
     disk_dir: Option<PathBuf>,
+    /// Folder of the sockets for virtual machines, of at most 65 bytes; vhost in the data directory when this is absent
+    #[arg(long, env = "BASALT_VHOST_DIR")]
+    #[serde(default, deserialize_with = "basalt_settings::path")]
+    vhost_dir: Option<PathBuf>,
     /// Address of /metrics, /healthz and /readyz
     #[arg(long, env = "BASALT_METRICS_LISTEN")]
     metrics_listen: Option<SocketAddr>,
@@ -106,6 +110,8 @@ pub(crate) struct Config {
     pub(crate) data_dir: PathBuf,
     /// Folder that is scanned for blank disks.
     pub(crate) disk_dir: Option<PathBuf>,
+    /// Folder of the sockets for virtual machines, if it is not the default.
+    pub(crate) vhost_dir: Option<PathBuf>,
     /// Address at which metrics are served.
     pub(crate) metrics_listen: SocketAddr,
     /// Security of the connection to the control plane.
@@ -191,6 +197,7 @@ impl Settings {
             control,
             data_dir: need("data-dir", self.data_dir)?,
             disk_dir: self.disk_dir,
+            vhost_dir: self.vhost_dir,
             metrics_listen: need("metrics-listen", self.metrics_listen)?,
             security,
             cores: self.cores.map(|cores| cores.parse()).transpose()?,

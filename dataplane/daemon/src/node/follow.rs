@@ -65,6 +65,7 @@ pub(super) async fn counts(handle: Handle, agent: Agent, meters: Meters) {
     loop {
         meters.pools.send_replace(agent.pool_counts());
         meters.mirrors.send_replace(agent.mirror_counts());
+        meters.socket_transports.send_replace(agent.socket_transports());
         handle.sleep(USAGE_INTERVAL).await;
     }
 }
@@ -234,6 +235,7 @@ mod tests {
                 listeners: port(),
                 store: port(),
                 reporter: port(),
+                transports: None,
             };
             let agent = Agent::start(&handle, AgentConfig::default(), ports).await.unwrap();
             let (send, receive) = watch::channel(None);

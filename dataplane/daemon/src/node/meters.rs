@@ -1,13 +1,15 @@
 //! Metrics of this node that are read when Prometheus asks. The others are gathered once a second, see [`super::metrics`].
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use basalt_agent::{MirrorCounts, NodeReport, PoolCounts};
+use basalt_lvol::id::VolumeId;
+use basalt_nvmf_rdma::RdmaMeter;
 use basalt_telemetry::{Collector, Exposition};
 use tokio::sync::watch;
 
-use super::{metrics, mirror_metrics, nvme_health, pool_metrics};
+use super::{metrics, mirror_metrics, nvme_health, pool_metrics, vhost};
 use crate::device_meters::DeviceMeters;
 use crate::io_families::IoFamilies;
 use crate::metrics::ReactorTimes;
@@ -41,6 +43,10 @@ pub(super) struct Meters {
     pub(super) reactors: Arc<ReactorTimes>,
     pub(super) pools: watch::Sender<Vec<PoolCounts>>,
     pub(super) mirrors: watch::Sender<Vec<MirrorCounts>>,
+    /// Sockets by the ids of their volumes, and their transports.
+    pub(super) sockets: Arc<DeviceMeters>,
+    pub(super) socket_transports: watch::Sender<BTreeMap<VolumeId, &'static str>>,
+    pub(super) rdma: RdmaMeter,
     /// The agent's last report.
     pub(super) reports: watch::Sender<Option<NodeReport>>,
 }
@@ -56,6 +62,7 @@ impl Meters {
             mirror_metrics::expose(&meters.mirrors.borrow(), &mut exposition);
             if let Some(report) = &*meters.reports.borrow() {
                 metrics::expose(report, &mut exposition);
+                vhost::expose(&report.sockets, &meters.socket_transports.borrow(), &mut exposition);
                 nvme_health::expose(report, &mut exposition);
             }
             Box::pin(async move { exposition })
@@ -65,12 +72,14 @@ impl Meters {
     fn expose_devices(&self, exposition: &mut Exposition) {
         VOLUME_FAMILIES.show(exposition, &self.volumes.open());
         DISK_FAMILIES.show(exposition, &self.disks.all());
+        vhost::FAMILIES.show(exposition, &self.sockets.open());
     }
 
     /// Drops the counters of volumes and disks that are closed and not in the report.
     pub(super) fn forget_gone(&self, report: &NodeReport) {
         let volumes: BTreeSet<String> = report.volumes.iter().map(|volume| volume.id.to_string()).collect();
         self.volumes.forget_closed(|id| volumes.contains(id));
+        self.sockets.forget_closed(|_| false);
         let disks = report.pools.iter().flat_map(|pool| &pool.disks);
         let disks: BTreeSet<&str> = disks.map(|disk| disk.path.as_str()).collect();
         self.disks.forget_closed(|path| disks.contains(path));

@@ -14,7 +14,9 @@ mod pool_metrics;
 mod ports;
 mod session;
 mod store;
+mod vhost;
 
+use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +24,7 @@ use std::{fs, io};
 
 use anyhow::Context;
 use basalt_agent::nvme_tcp::{NvmeTcpExporter, NvmeTcpListeners};
-use basalt_agent::{Agent, AgentConfig, DesiredNode, NodeReport, Ports};
+use basalt_agent::{Agent, AgentConfig, DesiredNode, NodeReport, Ports, Transports};
 use basalt_identity::{Credentials, Identity, Role, Security};
 use basalt_nvmf_target::Target;
 use basalt_nvmf_tcp::{TcpTarget, TcpTargetControl, TcpTargetOptions};
@@ -36,6 +38,7 @@ use self::meters::Meters;
 use self::ports::{MachineDisks, ManagementStore, ReportSender};
 use self::session::{SessionConfig, SessionEnds, SessionState};
 use self::store::{DesiredFile, IdentityFile};
+use self::vhost::SocketFolder;
 use crate::clones::CloneLog;
 use crate::cores::CoresInUse;
 use crate::metrics::Sources;
@@ -149,6 +152,7 @@ async fn serve(
         reports,
         meters: meters.clone(),
         settings,
+        vhost_dir: config.vhost_dir.clone().unwrap_or_else(|| config.data_dir.join("vhost")),
         to_end,
     };
     let (reactors, started) = start_reactors(start, &target, ends)?;
@@ -170,7 +174,7 @@ async fn serve(
     let sources = Sources {
         reactors: reactors.remotes(),
         controls,
-        rdma: Default::default(),
+        rdma: meters.rdma.clone(),
         target,
         clones: CloneLog::default(),
     };
@@ -203,6 +207,7 @@ struct AgentEnds {
     reports: watch::Sender<Option<NodeReport>>,
     meters: Meters,
     settings: AgentConfig,
+    vhost_dir: PathBuf,
     /// Says that the daemon is to end, and where to say that the agent is prepared for it.
     to_end: oneshot::Receiver<oneshot::Sender<()>>,
 }
@@ -224,6 +229,16 @@ fn start_reactors(
             controls.extend(siblings.iter().cloned());
             let Meters { volumes, disks, .. } = ends.meters.clone();
             let disks = MachineDisks::new(handle.clone(), disks, ends.monitor, ends.nvme, management.clone());
+            let transports = Transports {
+                target: Arc::clone(&served),
+                siblings: siblings.iter().map(|sibling| sibling.remote().clone()).collect(),
+                rdma: basalt_nvmf_rdma::system(),
+                rdma_meter: ends.meters.rdma.clone(),
+                sockets: Arc::new(SocketFolder {
+                    folder: ends.vhost_dir,
+                    meters: Arc::clone(&ends.meters.sockets),
+                }),
+            };
             let ports = Ports {
                 disks: Rc::new(disks.clone()),
                 layers: Rc::new(move |id, volume| volumes.metered(id.to_string(), volume)),
@@ -231,6 +246,7 @@ fn start_reactors(
                 listeners: Rc::new(NvmeTcpListeners::new(served, listener, siblings)),
                 store: Rc::new(ManagementStore::new(ends.file, management)),
                 reporter: Rc::new(ReportSender::new(ends.reports)),
+                transports: Some(transports),
             };
             let opener = Rc::clone(&ports.disks);
             let agent = match Agent::start(&handle, ends.settings, ports).await {

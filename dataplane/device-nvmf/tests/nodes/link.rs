@@ -40,6 +40,7 @@ impl CallHandler for Member {
 
 fn replica() -> RemoteReplica {
     RemoteReplica {
+        faster: Vec::new(),
         volume: VolumeId::from_bytes([7; 16]),
         replica: ReplicaId(2),
         key: [9; 16],

@@ -40,6 +40,7 @@ impl Node {
                 listeners: Rc::new(NvmeTcpListeners::new(target, tcp, Vec::new())),
                 store: machine.clone(),
                 reporter: machine,
+                transports: None,
             };
             let config = AgentConfig { rebuild_bandwidth: None, ..AgentConfig::default() };
             AGENT.set(Some(Agent::start(&handle, config, ports).await?));

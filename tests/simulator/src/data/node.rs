@@ -94,6 +94,7 @@ impl Node {
             listeners,
             store: Rc::new(Store { handle: handle.clone(), memory: Rc::clone(&self.memory) }),
             reporter: Rc::new(Reports { memory: Rc::clone(&self.memory) }),
+            transports: None,
         };
         let config = self.config.clone();
         let (memory, starting, number) = (Rc::clone(&self.memory), handle.clone(), self.number);
