@@ -181,7 +181,7 @@ pub(crate) fn output(command: &mut Command) -> Result<String> {
 }
 
 /// Runs a load until `end`; returns the number of commands and their time.
-fn run(
+pub(crate) fn run(
     reactor: &mut Reactor,
     load: Load,
     enough: impl Fn(Duration, u64) -> bool + 'static,

@@ -9,6 +9,7 @@ mod bars;
 mod exchange;
 mod lines;
 mod local;
+mod nvme;
 mod outside;
 mod paused;
 mod peers;
@@ -18,6 +19,7 @@ mod rdma;
 mod rehome;
 mod replication;
 mod settings;
+mod spdk;
 mod subject;
 mod table;
 
@@ -103,6 +105,8 @@ enum Other {
         #[arg(long, value_name = "PATH")]
         file: Option<PathBuf>,
     },
+    /// The NVMe driver beside SPDK's, on SPDK's emulated controller: the bars are 1.0 for IOPS and for latency
+    Nvme(nvme::Programs),
     /// Memory of the target with connected, idle queue pairs of depth 128: the bar is 256 MiB for 1,000
     Memory {
         /// Queue pairs
@@ -158,6 +162,9 @@ fn run(arguments: &Arguments) -> Result<()> {
         Some(Other::Outside { generator }) => return outside(arguments, generator, duration),
         Some(Other::Local { peer, file }) => {
             return local(arguments, peer.as_deref(), file.as_deref(), duration);
+        }
+        Some(Other::Nvme(programs)) => {
+            return nvme::run(programs, arguments.pairs, duration, &arguments.only, arguments.json);
         }
         Some(Other::Serve) => return peers::serve(),
         None => {}

@@ -137,7 +137,7 @@ pub(crate) fn serve() -> Result<()> {
 }
 
 /// Target process; killed when dropped.
-struct Process(Child);
+pub(crate) struct Process(pub(crate) Child);
 
 impl Drop for Process {
     fn drop(&mut self) {

@@ -16,6 +16,7 @@ pub mod history;
 pub mod holding;
 pub mod linearize;
 pub mod network;
+pub mod nvme;
 pub mod pattern;
 pub mod planted;
 pub mod rdma;

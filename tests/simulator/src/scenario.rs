@@ -1,7 +1,7 @@
 //! Scenarios, and the choice of one for each seed.
 
 use crate::run::{Scenario, Seed};
-use crate::{attach, cluster, control, data, rdma, replication};
+use crate::{attach, cluster, control, data, nvme, rdma, replication};
 
 /// Control plane: members, clients, and stand-ins for daemons.
 const CONTROL: Scenario = Scenario { name: "control", run: control::run };
@@ -15,6 +15,9 @@ const CLUSTER: Scenario = Scenario { name: "cluster", run: cluster::run };
 /// Attachments of one volume. Runs only when it is named.
 const ATTACH: Scenario = Scenario { name: "attach", run: attach::run };
 
+/// The NVMe driver on a simulated controller. Runs only when it is named.
+const NVME: Scenario = Scenario { name: "nvme", run: nvme::run };
+
 /// Replicated volumes in a whole cluster. Runs only when it is named.
 pub const REPLICATION: Scenario = Scenario { name: "replication", run: replication::run };
 
@@ -22,7 +25,7 @@ pub const REPLICATION: Scenario = Scenario { name: "replication", run: replicati
 const RDMA: Scenario = Scenario { name: "rdma", run: rdma::run };
 
 /// All scenarios.
-pub const ALL: &[Scenario] = &[CONTROL, DATA, CLUSTER, ATTACH, RDMA, REPLICATION];
+pub const ALL: &[Scenario] = &[CONTROL, DATA, CLUSTER, ATTACH, NVME, RDMA, REPLICATION];
 
 /// Scenarios by the remainder of the seed.
 const TURNS: &[Scenario] = &[CONTROL, DATA, CONTROL, DATA, CLUSTER];
