@@ -7,6 +7,7 @@
 
 pub mod api;
 
+mod entropy;
 mod founding;
 mod history;
 mod member;

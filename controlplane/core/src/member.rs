@@ -1,6 +1,7 @@
 //! The member: its inputs, and the order in which their consequences come out.
 
 use crate::api::{Config, Event, EventKind, Fatal, Now, Outputs, RequestError, Role, Start, Status};
+use crate::entropy::Entropy;
 use crate::founding::{Founder, first_state};
 use crate::history::History;
 use crate::pending::{Proposals, Questions};
@@ -28,7 +29,7 @@ pub struct Member<D: Disk> {
     pub(crate) group: Group<D>,
     pub(crate) state: State,
     pub(crate) now: Now,
-    pub(crate) random: SeededRandom,
+    pub(crate) random: Entropy,
     /// Tells this run's read contexts from those of an earlier one.
     pub(crate) life: u64,
     pub(crate) proposals: Proposals,
@@ -92,7 +93,7 @@ impl<D: Disk> Member<D> {
             group,
             state,
             now,
-            random,
+            random: Entropy::Seeded(random),
             proposals: Proposals::default(),
             questions: Questions::default(),
             sessions: Sessions::default(),
@@ -111,6 +112,11 @@ impl<D: Disk> Member<D> {
             last_tick: now.monotonic,
             last_status: None,
         })
+    }
+
+    /// Takes ids and link keys from a cryptographic generator in place of the seed. Every real member needs one.
+    pub fn use_entropy(&mut self, draw: fn() -> u64) {
+        self.random = Entropy::System(draw);
     }
 
     /// Tells the time. Call it at least once per [`Timing::tick`](crate::Timing::tick).

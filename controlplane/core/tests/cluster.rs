@@ -410,6 +410,26 @@ fn a_lost_majority_is_recovered_with_a_new_incarnation() {
 }
 
 #[test]
+fn a_link_key_comes_from_the_entropy_of_the_process() {
+    let mut world = World::new(14, 1);
+    world.wait_settled(1);
+    world.members.get_mut(&1).unwrap().use_entropy(|| u64::MAX);
+    for (session, node, instance) in [(1, "n1", 7), (2, "n2", 8)] {
+        world.mutate(node, put_node(node)).unwrap();
+        connect(&mut world, session, node, instance);
+        world.say(1, session, NodeMessage::Report(full_report(100)));
+    }
+    world.run(SECOND / 2);
+    let mut create = create_volume("v", 10);
+    if let Mutation::CreateVolume { spec, .. } = &mut create {
+        spec.replicas = 2;
+    }
+    world.mutate("v", create).unwrap();
+    let orders = world.members[&1].state().desired(&"n1".parse().unwrap()).unwrap();
+    assert_eq!(orders.volumes[0].replication.as_ref().unwrap().key, [0xff; 16]);
+}
+
+#[test]
 fn a_volume_goes_from_a_request_to_online_and_to_gone() {
     let mut world = World::new(14, 3);
     world.wait_settled(3);

@@ -10,7 +10,7 @@ use crate::snapshot::Snapshot;
 use crate::space::Claim;
 use crate::state::{Member, State};
 use crate::volume::{Volume, VolumeIdentity, VolumeSpec};
-use basalt_clock::{Random, SeededRandom};
+use basalt_clock::Random;
 use basalt_desired::ReplicaRole;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -40,7 +40,7 @@ impl State {
         &self,
         me: &Member,
         reserved: &BTreeMap<Placement, Claim>,
-        random: &mut SeededRandom,
+        random: &mut dyn Random,
         mutation: &Mutation,
     ) -> Result<Composed, Refusal> {
         let body = match mutation.clone() {
@@ -104,12 +104,14 @@ fn needs(state: &State, needed: FeatureLevel) -> Result<(), Refusal> {
     if level < needed { Err(Refusal::FeatureLevel { needed, level }) } else { Ok(()) }
 }
 
-fn new_id(random: &mut SeededRandom) -> VolumeId {
+fn new_id(random: &mut dyn Random) -> VolumeId {
     VolumeId::from_random((u128::from(random.next_u64()) << 64) | u128::from(random.next_u64()))
 }
 
-pub(crate) fn new_key(random: &mut SeededRandom) -> LinkKey {
-    LinkKey(new_id(random).to_bytes())
+pub(crate) fn new_key(random: &mut dyn Random) -> LinkKey {
+    let mut key = LinkKey::default();
+    random.fill(&mut key.0);
+    key
 }
 
 fn new_member(
@@ -146,7 +148,7 @@ fn new_member(
 fn create_volume(
     state: &State,
     reserved: &BTreeMap<Placement, Claim>,
-    random: &mut SeededRandom,
+    random: &mut dyn Random,
     name: VolumeName,
     uid: Option<ObjectUid>,
     adopt: Option<VolumeId>,
@@ -225,7 +227,7 @@ impl Search<'_> {
     fn all(
         &self,
         preferred: Option<&NodeName>,
-        random: &mut SeededRandom,
+        random: &mut dyn Random,
     ) -> Result<Vec<Placement>, Refusal> {
         let asked = &self.spec.selector;
         let pinned = asked.node.as_ref().or(preferred);

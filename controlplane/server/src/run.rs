@@ -109,7 +109,8 @@ pub(crate) fn run(config: &Config) -> Result<(), Failure> {
     let clock = Clock::new();
     let core = core_config(config);
     let tick = core.timing.tick;
-    let member = Member::open(core, disk, clock.now(), seed())?;
+    let mut member = Member::open(core, disk, clock.now(), seed())?;
+    member.use_entropy(seed);
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .thread_name("edge")
@@ -443,6 +444,7 @@ pub(crate) fn random() -> u128 {
     uuid::Uuid::new_v4().as_u128() ^ uuid::Uuid::new_v4().as_u128().rotate_left(64)
 }
 
+/// Sixty-four bits from the operating system. The fixed bits of the two halves do not meet.
 fn seed() -> u64 {
     uuid::Uuid::new_v4().as_u64_pair().0 ^ uuid::Uuid::new_v4().as_u64_pair().1
 }

@@ -20,7 +20,7 @@ use crate::placement::Placement;
 use crate::replication::Replication;
 use crate::space::Claim;
 use crate::state::{Change, State};
-use basalt_clock::SeededRandom;
+use basalt_clock::Random;
 use rebuilds::Rebuild;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -137,7 +137,7 @@ impl Scheduler {
         state: &State,
         now: Duration,
         reserved: BTreeMap<Placement, Claim>,
-        random: &mut SeededRandom,
+        random: &mut dyn Random,
     ) -> Vec<Decision> {
         while let Some((_, id)) = self.alarms.first().filter(|(due, _)| *due <= now) {
             self.urgent.insert(*id);
@@ -166,7 +166,7 @@ impl Scheduler {
         id: VolumeId,
         now: Duration,
         batch: &mut Batch,
-        random: &mut SeededRandom,
+        random: &mut dyn Random,
     ) -> Vec<Step> {
         let mut notes = self.notes.remove(&id).unwrap_or_default();
         if let Some(due) = notes.timers.alarm() {
@@ -199,7 +199,7 @@ impl Scheduler {
 }
 
 /// Step that makes a single copy the first replica: of a volume whose count was raised, then of its snapshots.
-fn first_mirror(state: &State, id: VolumeId, timers: &mut Timers, random: &mut SeededRandom) -> Option<Step> {
+fn first_mirror(state: &State, id: VolumeId, timers: &mut Timers, random: &mut dyn Random) -> Option<Step> {
     if let Some(volume) = state.volumes.get(&id) {
         if volume.spec.replicas > 1 && state.snapshots_to_take(volume).next().is_some() {
             timers.wake_in(AGAIN);
