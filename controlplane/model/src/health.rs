@@ -72,7 +72,7 @@ pub(crate) fn refresh_snapshot(snapshot: &mut Snapshot, nodes: &Nodes) -> bool {
 /// Newest in-sync set among the control plane's and those that the replicas have stored.
 ///
 /// # Errors
-/// Reason why a still newer one may exist. Any silent replica may have been the only member in the end.
+/// Reason why a still newer one may exist. Any silent or lost replica may have joined, and been the only member in the end.
 pub(crate) fn newest_set(
     replication: &Replication,
     epoch: Epoch,
@@ -86,8 +86,12 @@ pub(crate) fn newest_set(
         }
     }
     let (version, members): &(_, BTreeSet<_>) = &newest;
-    match members.iter().find(|id| replication.get(**id).is_none_or(Replica::is_lost)) {
-        Some(id) => Err(format!("replica {id}, a member of set version {version}, is lost or unknown")),
+    if let Some(id) = members.iter().find(|id| replication.get(**id).is_none_or(Replica::is_lost)) {
+        return Err(format!("replica {id}, a member of set version {version}, is lost or unknown"));
+    }
+    let lost = replication.replicas.iter().find(|replica| replica.is_lost()).map(Replica::node);
+    match lost.or(replication.internal.unread.as_ref()) {
+        Some(node) => Err(format!("a replica on node {node}, which cannot be asked, may have joined after set version {version}")),
         None => Ok(newest),
     }
 }

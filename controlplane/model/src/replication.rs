@@ -45,6 +45,9 @@ pub struct ReplicationInternal {
     pub(crate) last_id: u32,
     /// Number of copies that a snapshot keeps once its volume is gone.
     pub(crate) copies: u8,
+    /// Node that a recovery went without, and that may hold a replica which is not listed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) unread: Option<NodeName>,
 }
 
 /// Host identifier of the links between the replicas of a volume.
@@ -211,6 +214,9 @@ impl Replication {
     pub(crate) fn remove(&mut self, goes: impl Fn(&Replica) -> bool) -> Vec<Replica> {
         let gone: Vec<_> = self.replicas.extract_if(.., |replica| goes(replica)).collect();
         let trusted = self.internal.stage != Stage::Verifying;
+        if let Some(replica) = gone.first().filter(|_| !trusted) {
+            self.internal.unread = Some(replica.node().clone());
+        }
         self.set_version.0 += u64::from(trusted && gone.iter().any(|replica| replica.role.is_member()));
         gone
     }

@@ -283,6 +283,7 @@ impl State {
             }
             replication.retarget(Some(target));
             replication.internal.stage = Stage::Running;
+            replication.internal.unread = None;
             replication.last_move = cause;
         });
         self.reorder(context, id);

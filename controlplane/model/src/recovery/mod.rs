@@ -85,7 +85,7 @@ pub struct Item {
 pub enum Verdict {
     /// Return into service without anybody's help.
     Recovered,
-    /// Newest set that is not all there: a person chooses a copy.
+    /// Newest set that is not all there, or may not be the newest: a person chooses a copy.
     NeedsChoice,
     /// Record whose data was not found.
     DataMissing,
@@ -118,6 +118,8 @@ struct Recovery<'a> {
     inventories: &'a Inventories,
     request: &'a Request,
     now: Timestamp,
+    /// Nodes with a pool that was not read.
+    unread: BTreeSet<NodeName>,
 }
 
 impl Request {
@@ -139,7 +141,7 @@ pub fn plan(
 ) -> Result<(Plan, Option<State>), RecoveryError> {
     let state = empty_state(inventories)?;
     let plan = Plan { cluster: state.cluster, ..Plan::default() };
-    let mut recovery = Recovery { state, plan, inventories, request, now };
+    let mut recovery = Recovery { state, plan, inventories, request, now, unread: BTreeSet::new() };
     let mut all = evidence::gather(inventories, request)?;
     recovery.add_nodes(&all)?;
     // Snapshots need their volumes. Of two claims on a name the first wins.

@@ -32,8 +32,10 @@ impl Recovery<'_> {
                 let ordered = || orders?.pools.iter().find(|ordered| ordered.name == pool.as_str())?.id;
                 node.pool_ids.extend(found.or_else(ordered).map(|id| (pool.clone(), id)));
             }
+            let lack = lack(inventory, &node.spec);
+            self.unread.extend(lack.is_some().then(|| name.clone()));
             if !request.without.contains(&name) {
-                self.plan.waiting.extend(lack(inventory, &node.spec).map(|lack| (name.clone(), lack)));
+                self.plan.waiting.extend(lack.map(|lack| (name.clone(), lack)));
             } else if inventory.is_none() {
                 node.abandoned = true;
                 self.plan.abandoned.insert(name.clone());

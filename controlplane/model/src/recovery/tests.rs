@@ -140,6 +140,24 @@ fn a_silent_node_is_waited_for_and_its_member_leaves_the_choice_to_a_person() {
 }
 
 #[test]
+fn a_node_that_may_have_joined_unnoticed_leaves_the_choice_to_a_person() {
+    // Node 2 has a stale replica, and node 3 none. Only orders can tell that.
+    for (has_orders, silent, verdict) in
+        [(true, 2, Verdict::NeedsChoice), (true, 3, Verdict::Recovered), (false, 3, Verdict::NeedsChoice)]
+    {
+        let (mut inventories, mut request) = cluster([vec![replica(1, 5, &[1])], vec![replica(2, 4, &[1, 2])], vec![]]);
+        if has_orders {
+            give_orders(&mut inventories, &request);
+        }
+        inventories.remove(&node(silent));
+        request.without.insert(node(silent));
+        let (verdicts, state) = recovered(&inventories, &request);
+        assert_eq!(verdicts, [verdict]);
+        assert_eq!(state.replication(id(1)).unwrap().internal.unread, (!has_orders).then(|| node(3)));
+    }
+}
+
+#[test]
 fn a_replica_without_a_record_is_no_member() {
     let (inventories, request) = cluster([vec![replica(4, 0, &[])]]);
     let (verdicts, state) = recovered(&inventories, &request);

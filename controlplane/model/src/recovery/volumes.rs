@@ -133,7 +133,13 @@ impl Recovery<'_> {
             internal.provisioned = (existed && role.is_member()) || (!is_snapshot && place.found.is_some());
             internal.slot = place.listed.filter(|_| all_listed).map_or(internal.slot, |listed| listed.slot);
         }
-        let is_whole = sizes.len() == members.len() && evidence.replicas().all(|replica| !replica.damaged);
+        // A replica joins by the request of a member, whose orders list it. No other disk need have noted the join.
+        let has_orders = |node| self.inventories.get(node).is_some_and(|found| found.orders.is_some());
+        let may_be_unlisted = existed && !is_snapshot && known().any(|(_, node, _)| !has_orders(*node));
+        let unlisted = self.unread.iter().find(|node| may_be_unlisted && replication.on(node).is_none());
+        replication.internal.unread = unlisted.cloned();
+        let is_unread = places.iter().any(|(_, node, place)| place.found.is_none() && self.unread.contains(node));
+        let is_whole = !is_unread && unlisted.is_none() && sizes.len() == members.len() && evidence.replicas().all(|replica| !replica.damaged);
         let verdict = match () {
             () if !existed || (!sizes.is_empty() && (is_snapshot || is_whole)) => Verdict::Recovered,
             () if is_snapshot || evidence.copies().next().is_none() => Verdict::DataMissing,

@@ -294,6 +294,19 @@ fn a_person_decides_after_a_recovery_without_a_member() {
 }
 
 #[test]
+fn a_person_decides_after_a_recovery_without_a_stale_replica() {
+    let mut played = Played::serving(3, 2);
+    played.lose(1);
+    played.state.advance(Revision(played.state.revision().0 + State::RECOVERY_JUMP));
+    played.apply(Body::StartIncarnation { incarnation: Incarnation(2) }).unwrap();
+    played.revive(0);
+    played.ask(Mutation::AbandonNode { name: node(1) }).unwrap();
+    assert_eq!(played.phase(), "Unavailable SetUnverified");
+    accept(&mut played, 0).unwrap();
+    assert_eq!(played.target(), Some(0));
+}
+
+#[test]
 fn only_a_target_that_serves_confirms_attachments_and_changes_reservations() {
     let mut played = Played::serving(3, 3);
     played.deviate(|_, seen| mirror(seen).into_iter().for_each(|it| it.phase = MirrorPhase::Fencing));
