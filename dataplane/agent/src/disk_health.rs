@@ -133,6 +133,11 @@ impl DiskWatch {
         true
     }
 
+    /// True if the disk still gives what it holds, whatever becomes of writes.
+    pub(crate) fn is_readable(&self) -> bool {
+        self.reads.verdict != Verdict::Faulted && self.writes.seen.last != Some(IoError::DeviceGone) && !self.is_given_up()
+    }
+
     /// True if the disk must be opened anew before it is of use, whatever succeeds on it.
     fn is_given_up(&self) -> bool {
         self.is_removed() || matches!(self.condition, Condition::Shortened(_) | Condition::WritesLost(_))

@@ -66,7 +66,7 @@ impl Job {
     pub(crate) async fn flush(&self) -> Result<(), IoError> {
         let seats = match self.queue.reader(Seats::MAX) {
             Some(seat) if planted!("mirror-flush-on-one-member") => 1 << seat,
-            _ => Seats::MAX,
+            _ => !self.queue.roster().read_only,
         };
         let outcome = self.send(seats, Operation::Flush, Span::default(), None).await;
         if self.expel(outcome.refused, POOL_FULL) {
@@ -97,6 +97,9 @@ impl Job {
         let (operation, block_size) = (request.operation, self.shared().block_size);
         let start = block_size.offset_of(request.lba);
         let span = Span { start, end: start.saturating_add(block_size.bytes_of(request.blocks)) };
+        if (operation.modifies() || operation == Operation::Flush) && self.queue.roster().read_only != 0 {
+            Box::pin(self.await_writable()).await?;
+        }
         match operation {
             Operation::Flush => self.flush().await,
             Operation::Read => {
@@ -138,6 +141,20 @@ impl Job {
             self.modify(write, span, Some(&data.slice(data.len() - span.len(), span.len()))).await?;
         }
         Ok(())
+    }
+
+    /// Waits until a read-only member has left. An overdue request goes back to its host, which repeats it.
+    async fn await_writable(&self) -> Result<(), IoError> {
+        self.wait_for(|roster| match roster.read_only {
+            0 => Some(Ok(())),
+            _ => self.is_overdue().then_some(Err(IoError::Fenced)),
+        })
+        .await
+    }
+
+    /// True if a host's request has waited for longer than the drop of a member takes.
+    fn is_overdue(&self) -> bool {
+        self.arrival.is_some_and(|arrival| self.queue.handle.now() - arrival > self.shared().settings.deadline + Call::LEASE)
     }
 
     /// Waits until a request may go to the replicas, and returns its lock.
@@ -188,10 +205,12 @@ impl Job {
         } else {
             self.queue.writers(span)
         };
-        match self.send(seats, operation, span, data).await.refused {
-            0 => Ok(()),
-            full => Box::pin(self.roll_back(span, full)).await,
+        let Outcome { refused, is_bad_block, .. } = self.send(seats, operation, span, data).await;
+        if refused == 0 {
+            return Ok(());
         }
+        let error = if is_bad_block { IoError::Medium } else { IoError::CapacityExceeded };
+        Box::pin(self.roll_back(span, refused, error)).await
     }
 
     /// Reads a locked span into `payload`, or into new memory if that is empty.
@@ -239,8 +258,7 @@ impl Job {
                 return Some(Ok(()));
             }
             let now = self.queue.handle.now();
-            let is_overdue = now - self.arrival? > self.shared().settings.deadline + Call::LEASE;
-            (is_overdue && !self.shared().has_authority(roster, now)).then_some(Err(IoError::Fenced))
+            (self.is_overdue() && !self.shared().has_authority(roster, now)).then_some(Err(IoError::Fenced))
         })
     }
 

@@ -46,6 +46,8 @@ pub(crate) struct Outcome {
     pub(crate) done: Seats,
     /// Replicas that could not read the span, or had no room for it.
     pub(crate) refused: Seats,
+    /// True if the only member refused a write for a bad block.
+    pub(crate) is_bad_block: bool,
     /// Memory of a read, unless it stays with a replica that failed.
     pub(crate) payload: Payload,
 }
@@ -367,6 +369,11 @@ impl State {
                 (Ok(()), _) => slot.outcome.done |= 1 << seat,
                 (Err(IoError::Medium), true) | (Err(IoError::CapacityExceeded), false) => {
                     slot.outcome.refused |= 1 << seat
+                }
+                // No other copy can take over, and a new epoch would meet the same block.
+                (Err(IoError::Medium), false) if self.roster.members == 1 << seat && port.peer.is_local && slot.operation != Operation::Flush => {
+                    slot.outcome.refused |= 1 << seat;
+                    slot.outcome.is_bad_block = true;
                 }
                 (Err(IoError::NoMemory | IoError::OutOfRange), _) => {
                     port.unsent.push_back(slot.request(key, queue.shared.block_size, payload));

@@ -37,6 +37,8 @@ pub(crate) struct Peer {
     pub(crate) device: Arc<dyn BlockDevice>,
     pub(crate) is_local: bool,
     pub(crate) uncopied: Uncopied,
+    /// True for the last member on a read-only pool. It stores no record, so nothing may be written while it has a session.
+    pub(crate) is_read_only: bool,
     /// Reason why the session has ended.
     pub(crate) ending: OnceLock<Ending>,
 }
@@ -70,6 +72,8 @@ pub(crate) struct Roster {
     pub(crate) counting: Seats,
     /// Members of the newest committed set.
     pub(crate) members: Seats,
+    /// Replicas with a read-only session.
+    pub(crate) read_only: Seats,
 }
 
 impl Roster {
@@ -194,10 +198,11 @@ impl Shared {
         self.view_changes.fetch_add(1, SeqCst);
         let output = change(&mut view);
         let View { roster, peers } = &mut *view;
-        roster.live = 0;
+        (roster.live, roster.read_only) = (0, 0);
         for (seat, peer) in peers.iter_mut().enumerate() {
             peer.take_if(|peer| peer.ending.get().is_some());
             roster.live |= Seats::from(peer.is_some()) << seat;
+            roster.read_only |= Seats::from(peer.as_ref().is_some_and(|peer| peer.is_read_only)) << seat;
         }
         if roster.phase == Phase::Ended || (roster.counting != 0 && roster.readable() == 0) {
             (roster.phase, roster.live, *peers) = (Phase::Ended, 0, Default::default());

@@ -1,7 +1,7 @@
 //! Device of one session: a logical volume in the block size that hosts see, with the same abilities on every pool.
 //!
-//! A request that covers whole blocks of the pool goes there with its range converted. Others are [`crate::partial_blocks`]. A power failure may tear a
-//! block of 4096 bytes on a pool with blocks of 512.
+//! A request that covers whole blocks of the pool goes there with its range converted. Others are [`crate::partial_blocks`].
+//! Placement keeps a volume off pools with smaller blocks, where a power failure could tear one.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -20,6 +20,8 @@ use crate::partial_blocks::PartialBlocks;
 pub(crate) struct SessionDevice {
     volume: Arc<dyn BlockDevice>,
     info: Arc<DeviceInfo>,
+    /// True if the session may only read, whatever the volume allows.
+    pub(crate) reads_only: bool,
 }
 
 impl SessionDevice {
@@ -36,7 +38,7 @@ impl SessionDevice {
             .with_optimal_io(blocks(below.optimal_io()))
             .with_max_transfer(blocks(below.max_transfer()))
             .with_capabilities(if lends { clears | Capabilities::LEND } else { clears });
-        Self { volume, info: Arc::new(info) }
+        Self { volume, info: Arc::new(info), reads_only: false }
     }
 }
 
@@ -47,8 +49,9 @@ impl BlockDevice for SessionDevice {
         while info.bytes() != below.bytes() {
             info.set_blocks(info.block_size().blocks_in(below.bytes()));
         }
-        if info.read_only() != below.read_only() {
-            info.set_read_only(below.read_only());
+        let read_only = self.reads_only || below.read_only();
+        if info.read_only() != read_only {
+            info.set_read_only(read_only);
         }
         if below.state() == DeviceState::Removed {
             info.set_removed();

@@ -12,7 +12,7 @@ use basalt_bdev::{BlockDevice, BlockSize, DeviceState};
 use basalt_clock::{Instant, mark, planted};
 use basalt_ids::{Epoch, ReplicaId, VolumeId};
 use basalt_lvol::layout::{BootId, StoredRecord};
-use basalt_lvol::{LogicalVolume, NewSnapshot, Pool, VolumeError, VolumeStatus};
+use basalt_lvol::{LogicalVolume, NewSnapshot, Pool, PoolHealth, VolumeError, VolumeStatus};
 use basalt_reactor::Handle;
 use basalt_replica_wire::{Call, CallError, LocalFuture, MemberRecord, Raised, Reply, Responder, Session};
 use futures::FutureExt;
@@ -51,6 +51,8 @@ struct Inner {
     snapshot: RefCell<Option<(VolumeId, Running)>>,
     /// Snapshots that are ordered and not committed.
     ordered: RefCell<Vec<NewSnapshot>>,
+    /// Epoch at which this replica is the target and the only member.
+    alone_at: Cell<Option<Epoch>>,
 }
 
 /// Phase of the latest session.
@@ -97,12 +99,20 @@ impl Member {
             store: RefCell::default(),
             snapshot: RefCell::default(),
             ordered: RefCell::default(),
+            alone_at: Cell::default(),
         })))
     }
 
     /// Sets the snapshots that are ordered and not committed. A call takes or replaces no other one.
     pub fn order_snapshots(&self, snapshots: Vec<NewSnapshot>) {
         self.0.ordered.replace(snapshots);
+    }
+
+    /// Sets the epoch at which this replica is the target and the only member. On a read-only pool, that epoch gets a read-only session.
+    ///
+    /// Such a session stores nothing. Its fence need not outlive the process: the mirror does not, and that of any other node was fenced before.
+    pub fn set_alone_at(&self, epoch: Option<Epoch>) {
+        self.0.alone_at.set(epoch);
     }
 
     /// True while a call takes this snapshot. The pool may not show it yet.
@@ -148,6 +158,9 @@ impl Member {
 impl Responder for Member {
     fn call(&self, session: Session, call: Call) -> LocalFuture<Answer> {
         self.0.check_boot();
+        if self.0.reads_only() && matches!(self.0.pool.health(), PoolHealth::Online) {
+            self.0.end_session(Phase::Ended);
+        }
         self.0.admit(session, call).unwrap_or_else(|refusal| Box::pin(ready(Err(refusal))))
     }
 
@@ -162,6 +175,7 @@ impl Inner {
             Call::RaiseEpoch => return self.raise_epoch(session),
             Call::Lease => self.give_lease(session)?,
             Call::Release => self.release(session),
+            Call::Store(_) if self.reads_only() => drop(self.check_open(session)?),
             Call::Store(record) => return Ok(Box::pin(self.store(session, record)?)),
             Call::Snapshot(id) => return Ok(Box::pin(self.snapshot(session, id)?)),
             Call::Changes { since, range } => {
@@ -213,18 +227,30 @@ impl Inner {
     /// Persists the session, drains the requests of earlier ones, and waits for the end of another mirror's lease.
     async fn fence(&self, session: Session) -> Result<Arc<SessionDevice>, CallError> {
         self.check_fencing(session)?;
-        let volume = self.pool.begin_session(self.volume.id(), session).await.map_err(failure)?;
+        let mut begun = self.pool.begin_session(self.volume.id(), session).await;
+        let may_read = self.alone_at.get() == Some(session.epoch) && self.pool.boot_id().is_some();
+        let reads_only = may_read && matches!(begun, Err(VolumeError::ReadOnly(_)));
+        if reads_only {
+            self.check_fencing(session)?;
+            begun = self.pool.fence_in_memory(self.volume.id(), session.epoch).await;
+        }
+        let mut device = SessionDevice::new(Arc::new(begun.map_err(failure)?), self.block);
+        device.reads_only = reads_only;
         loop {
             self.check_fencing(session)?;
             let lease = self.lease.get().filter(|_| !planted!("member-lease-not-awaited"));
             let Some(end) = lease.and_then(|lease| lease.bars(session, self.handle.precise_now())) else {
-                return Ok(Arc::new(SessionDevice::new(Arc::new(volume), self.block)));
+                return Ok(Arc::new(device));
             };
             mark!("member-lease-awaited");
             let (waiter, woken) = oneshot::channel();
             self.lease_waiter.replace(Some(waiter));
             select(woken, self.handle.sleep_until(end)).await;
         }
+    }
+
+    fn reads_only(&self) -> bool {
+        matches!(&*self.phase.borrow(), Phase::Open(device) if device.reads_only)
     }
 
     fn raised(&self) -> Reply {

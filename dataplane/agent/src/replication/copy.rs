@@ -191,6 +191,7 @@ impl Inner {
             items.redo(id);
         }
         let epoch = order.volume.epoch;
+        local.member.set_alone_at((order.is_last_member() && order.volume.is_target()).then_some(epoch));
         let expects = order.is_member() && order.replication.target.is_some_and(|target| target != local.id);
         let known = local.expected.filter(|(known, _)| *known == epoch);
         local.expected = expects.then(|| known.unwrap_or((epoch, now)));

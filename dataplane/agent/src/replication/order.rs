@@ -48,6 +48,11 @@ impl<'a> Order<'a> {
         self.local.role.is_member()
     }
 
+    /// True if no other node has an in-sync replica, or holds the snapshot.
+    pub(super) fn is_last_member(self) -> bool {
+        self.members().eq([self.local])
+    }
+
     /// True if this node is to copy the snapshot now.
     pub(super) fn is_to_copy(self) -> bool {
         self.source().is_some()

@@ -15,6 +15,7 @@ use super::copy::LocalMember;
 use super::order::Order;
 use super::path::Path;
 use crate::agent::Inner;
+use crate::disk_health::DiskWatch;
 use crate::items::Items;
 use crate::reporting::put_aside;
 
@@ -71,6 +72,9 @@ impl Inner {
             report.replica = Some(replica);
             report.attached_revision = path.and_then(Path::attached_revision);
             report.paths = if path.is_some_and(Path::is_exported) { items.endpoints() } else { Vec::new() };
+            if order.is_last_member() {
+                keep_readable(items, order, report);
+            }
             if let Some(problem) = self.replication.snapshots.borrow().problem(volume.id) {
                 report.health = VolumeHealth::Unavailable(problem.clone());
             }
@@ -117,6 +121,16 @@ impl Inner {
             .iter()
             .filter_map(|(id, path)| Some(MirrorCounts { volume: *id, figures: path.mirror()?.figures() }));
         counts.collect()
+    }
+}
+
+/// Keeps a last copy in service whose disk fails only writes: hosts read it, and a rebuild saves it.
+fn keep_readable(items: &Items, order: Order<'_>, report: &mut VolumeReport) {
+    if let VolumeHealth::Unavailable(problem @ Problem { reason: Reason::DiskErrors, .. }) = &report.health
+        && items.pools.get(&order.volume.pool).is_some_and(|pool| pool.watches.iter().all(DiskWatch::is_readable))
+    {
+        report.shortfall = Some(problem.clone());
+        report.health = VolumeHealth::Online;
     }
 }
 

@@ -129,6 +129,42 @@ fn a_set_change_waits_for_neither_the_targets_pool_nor_its_data_directory() {
     assert_eq!(survivor(cluster, 2), [1, 0]);
 }
 
+/// Cluster whose last member is on node 0, where no write succeeds any more. Block 0 holds ones.
+fn read_only_last_member() -> (Cluster, Arc<FaultyDevice>) {
+    let cluster = Cluster::new();
+    let disk = Arc::new(FaultyDevice::new(ram(32 * MIB)));
+    cluster.nodes[0].disks.borrow_mut().insert("/disk".into(), Ok(Arc::clone(&disk) as _));
+    let mut cluster = cluster.serve(2);
+    cluster.kill(1);
+    cluster.write(0, 1).unwrap();
+    disk.faults().inject(Fault::always(OperationKind::Write, IoError::ReadOnly));
+    cluster.move_to(0);
+    cluster.pass(6);
+    assert_eq!((cluster.read(0), cluster.is_online(0, 1)), (1, true));
+    assert!(cluster.report(0, 1).unwrap().shortfall.is_some());
+    (cluster, disk)
+}
+
+#[test]
+fn a_last_member_on_a_read_only_pool_is_read_and_copied_while_writes_wait() {
+    let (mut cluster, _) = read_only_last_member();
+    cluster.order().replicas[1].role = Rebuilding;
+    cluster.start(1);
+    cluster.send();
+    cluster.write(1, 2).unwrap();
+    assert_eq!(cluster.members(), [false, true]);
+    assert_eq!(survivor(cluster, 1), [1, 2]);
+}
+
+#[test]
+fn a_last_member_takes_writes_again_when_its_pool_does() {
+    let (mut cluster, disk) = read_only_last_member();
+    disk.faults().clear();
+    cluster.until(|cluster| cluster.phase(0) == Some(MirrorPhase::NeedsEpoch));
+    cluster.move_to(0);
+    cluster.write(1, 2).unwrap();
+}
+
 #[test]
 fn the_tombstone_of_a_replica_leaves_the_volume_alone() {
     let mut cluster = Cluster::new().serve(3);

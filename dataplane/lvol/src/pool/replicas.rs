@@ -11,7 +11,7 @@ use basalt_replica_wire::Session;
 use super::journal::Until;
 use super::{Pool, VolumeData};
 use crate::error::VolumeError;
-use crate::id::VolumeId;
+use crate::id::{Epoch, VolumeId};
 use crate::layout::{BootId, HISTORY_MAX, HistoryEntry, Membership, StoredRecord};
 use crate::volume::VolumeAtEpoch;
 
@@ -74,6 +74,17 @@ impl Pool {
         // The session sees the drained writes, so the end of the process must not take them back.
         self.inner.commit_map_changes(Until::Written).await?;
         Ok(device)
+    }
+
+    /// Fences like [`Pool::raise_epoch`], until the process ends. A read-only pool can do no more.
+    ///
+    /// # Errors
+    /// The volume is not in service, or has seen a higher epoch.
+    pub async fn fence_in_memory(&self, id: VolumeId, epoch: Epoch) -> Result<VolumeAtEpoch, VolumeError> {
+        let device = self.inner.state.borrow_mut().ready_mut(id).and_then(|data| data.device.clone());
+        let device = device.ok_or(VolumeError::NotFound(id))?;
+        device.shared().raised_epoch.raise(epoch, &device.shared().epoch_changes);
+        self.complete_fence(&device, epoch).await
     }
 
     /// Last store of a replica. `None`: it is damaged, or the volume is no replica.

@@ -185,13 +185,19 @@ impl Pool {
         if !planted!("lvol-epoch-not-committed") {
             self.inner.commit().await?;
         }
+        self.complete_fence(&device, epoch).await
+    }
+
+    /// Waits for the requests of the epochs below one that was raised.
+    pub(super) async fn complete_fence(&self, device: &LogicalVolume, epoch: Epoch) -> Result<VolumeAtEpoch, VolumeError> {
+        let (id, shared) = (device.id(), device.shared());
         self.inner.retry_waiting(id);
         if !planted!("member-fence-without-drain") {
             self.inner.quiesce(id).await;
         }
         let raised = shared.raised_epoch.complete(epoch);
         let changes = raised.map_err(|seen| VolumeError::StaleEpoch { ordered: epoch, seen })?;
-        Ok(VolumeAtEpoch::new(&device, epoch, changes))
+        Ok(VolumeAtEpoch::new(device, epoch, changes))
     }
 
     /// Grows a volume. The new part reads as zeroes. Open channels see the new size when the future has ended.

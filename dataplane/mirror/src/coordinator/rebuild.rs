@@ -74,7 +74,8 @@ impl Coordinator {
         let seat = self.seat(session)?;
         // Writes that began without the replica must show in the members' changes.
         self.job().drain().await.ok()?;
-        // A record lets the replica resume after a restart. So the members must know first what it lacks.
+        // A record lets the replica resume after a restart. So the members must know first what it lacks, which a read-only one forgets.
+        let resumes = self.shared.roster().read_only == 0;
         self.stored().await;
         let (record, total_bytes) = {
             let state = self.state.borrow();
@@ -85,7 +86,9 @@ impl Coordinator {
                 geometry.bytes(missed),
             )
         };
-        self.demand(std::slice::from_ref(session), &Call::Store(record)).await?;
+        if resumes {
+            self.demand(std::slice::from_ref(session), &Call::Store(record)).await?;
+        }
         if planted!("mirror-stale-replica-readmitted") {
             self.edit(|state| drop(state.log.missed.insert(replica, Regions::default())));
         }
@@ -110,7 +113,7 @@ impl Coordinator {
 
     /// Sends a replica all writes from now on.
     fn seat(&self, session: &Rc<OpenSession>) -> Option<usize> {
-        if !self.state.borrow().is_to_be_rebuilt(session.replica) {
+        if !self.state.borrow().is_to_be_rebuilt(session.replica) || session.peer.is_read_only {
             return None;
         }
         // The log comes first. A write in between has a mark, which no other task can clear before the seat is taken.

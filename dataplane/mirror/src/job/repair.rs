@@ -66,23 +66,23 @@ impl Job {
         Ok(())
     }
 
-    /// Handles a write that the replicas `full` had no room for. If one is a member, all take its content, and the write fails.
-    pub(super) async fn roll_back(&self, span: Span, full: Seats) -> Result<(), IoError> {
+    /// Handles a write that the replicas `refused` did not take. If one is a member, all take its content, and the write fails with `error`.
+    pub(super) async fn roll_back(&self, span: Span, refused: Seats, error: IoError) -> Result<(), IoError> {
         let members = self.queue.roster().members;
-        if self.expel(full & !members, POOL_FULL) && full & members == 0 {
+        if self.expel(refused & !members, POOL_FULL) && refused & members == 0 {
             return Ok(());
         }
         for piece in span.pieces(SEGMENT_BYTES_MAX).filter(|_| !planted!("mirror-refused-write-stays")) {
             if self
-                .equalize(piece, Repair { preferred: full, suspect: Seats::MAX, unreadable: 0 })
+                .equalize(piece, Repair { preferred: refused, suspect: Seats::MAX, unreadable: 0 })
                 .await
                 .is_err()
             {
-                self.expel(Seats::MAX, "a write that found a pool full could not be undone on the replica");
+                self.expel(Seats::MAX, "a write that a member refused could not be undone on the replica");
                 break;
             }
         }
-        Err(IoError::CapacityExceeded)
+        Err(error)
     }
 
     /// Makes a locked span equal, and returns its content. [`IoError::Medium`]: no member can read one of its pages.

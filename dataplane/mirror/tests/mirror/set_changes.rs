@@ -88,8 +88,28 @@ fn the_last_member_is_never_dropped() {
         rig.replica(1).fault = Some(Fault::Full);
         assert_eq!(rig.begin_write(0, 0..1, 1).await, Err(IoError::CapacityExceeded));
         rig.replica(1).fault = Some(Fault::FailingWrites);
-        assert_eq!(rig.begin_write(0, 0..1, 1).await, Err(IoError::Fenced));
+        assert_eq!(rig.begin_write(0, 0..1, 1).await, Err(IoError::Medium));
+        assert_eq!(rig.read(0..1).await.unwrap(), [0]);
+        assert_eq!(rig.hosts[0].flush().await, Err(IoError::Fenced));
         assert_eq!((rig.report().phase, rig.members()), (MirrorPhase::NeedsEpoch, vec![1]));
+    });
+}
+
+#[test]
+fn a_write_that_fails_on_the_last_member_is_undone_on_a_joining_one() {
+    serving(async |rig| {
+        rig.drop_member(2).await;
+        rig.drop_member(3).await;
+        rig.write(0..1, 1).await;
+        rig.set_control(false);
+        rig.set_role(3, ReplicaRole::Rebuilding);
+        rig.until(|| rig.report().request.is_some()).await;
+        rig.replica(1).fault = Some(Fault::FailingWrites);
+        assert_eq!(rig.begin_write(0, 0..1, 2).await, Err(IoError::Medium));
+        assert_eq!(rig.replica(3).blocks[&0], 1);
+        rig.set_control(true);
+        rig.write(0..1, 3).await;
+        assert_eq!(rig.members(), [3]);
     });
 }
 
