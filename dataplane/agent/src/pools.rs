@@ -13,7 +13,7 @@ use basalt_lvol::{
     PoolDisk, Remedy, examine,
 };
 use basalt_reactor::DiskError;
-use basalt_replica::discard_partial_copies;
+use basalt_replica::{discard_partial_copies, is_copied};
 
 use crate::agent::Inner;
 use crate::disk_health::DiskWatch;
@@ -91,7 +91,8 @@ impl Inner {
                         "older copies of the pool's disks cannot be told yet: {reason}"
                     );
                 }
-                if let Err(error) = discard_partial_copies(&pool).await {
+                let is_over = |id| is_copied(&pool, id) || desired.volumes.iter().all(|volume| volume.id != id);
+                if let Err(error) = discard_partial_copies(&pool, is_over).await {
                     tracing::warn!(pool = name, %error, "partial copies of snapshots keep their space");
                 }
                 self.scrub(name, &pool);

@@ -10,6 +10,7 @@ use basalt_lvol::layout::{SERIAL_BYTES, VolumeIdentity, VolumeRecord};
 use basalt_lvol::{
     LogicalVolume, NewSnapshot, NewVolume, Pool, PoolHealth, ReadOnlyReason, VolumeError, VolumeStatus,
 };
+use basalt_replica::discard_partial_copies;
 use futures::future::join_all;
 
 use crate::agent::Inner;
@@ -307,6 +308,7 @@ impl Inner {
         };
         self.end_replica(id).await;
         self.withdraw(id, reason).await?;
+        discard_partial_copies(pool, |snapshot| snapshot == id).await.map_err(|error| volume_problem(&error))?;
         match delete().await {
             Ok(()) => {}
             // In a pool that may lack its last change, what is not there may come back.

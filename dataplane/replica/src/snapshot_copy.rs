@@ -1,17 +1,18 @@
 //! Copy of a committed snapshot from a holder.
 //!
-//! The data goes into a hidden volume, the *partial copy*. The snapshot is taken of that, so it exists only with all of its data. A crash leaves
-//! the partial copy, which the next start deletes.
+//! The data goes into a hidden volume, the *partial copy*. The snapshot is taken of that, so it exists only with all of its data. The name of the
+//! partial copy says how far it is durable, and the next attempt resumes there.
 
-use std::cell::RefCell;
+use std::cell::Cell;
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::Duration;
 
 use basalt_bdev::{AsyncChannel, BlockDevice, BlockSize, IoError, Lba, OpenError};
 use basalt_dma::Buffer;
 use basalt_ids::{Generation, VolumeId};
 use basalt_lvol::layout::{PIECES, UNIT_BYTES, VolumeIdentity};
-use basalt_lvol::{NewSnapshot, NewVolume, Pool, VolumeError, VolumeStatus};
+use basalt_lvol::{LogicalVolume, NewSnapshot, NewVolume, Pool, VolumeError, VolumeStatus};
 use basalt_reactor::Handle;
 use basalt_replica_wire::{Call, CallError, Link, Reply};
 use futures::{StreamExt, stream};
@@ -22,6 +23,8 @@ use crate::partial_blocks::length;
 const WINDOW_BYTES: u64 = 64 << 20;
 /// Most pieces in flight.
 const COPY_DEPTH: usize = 8;
+/// Time after which progress is noted, at the end of a window. Each note is a checkpoint of the pool.
+const NOTE_INTERVAL: Duration = Duration::from_secs(2);
 /// Generation of all partial copies. No order names them.
 const PARTIAL_GENERATION: Generation = Generation(0);
 
@@ -36,7 +39,7 @@ pub struct SnapshotCopy {
     pub deadline: Duration,
 }
 
-/// Reason why a snapshot was not copied. Another attempt begins anew.
+/// Reason why a snapshot was not copied.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum CopyError {
     /// Failed call.
@@ -62,6 +65,13 @@ pub enum CopyError {
     Pool(#[from] VolumeError),
 }
 
+impl CopyError {
+    /// True unless this node's pool has failed, which leaves the content of the partial copy unknown.
+    fn is_resumable(&self) -> bool {
+        !matches!(self, Self::Write(_) | Self::Pool(_))
+    }
+}
+
 /// Copies a snapshot over a link to its [`crate::Holder`], durably. It replaces one that an aborted attempt has left, and keeps a finished copy.
 ///
 /// `pace` is awaited with the bytes of each read before it. To cancel, close the link and await the future.
@@ -76,11 +86,13 @@ pub async fn copy_snapshot(
     pace: impl AsyncFn(u64),
 ) -> Result<(), CopyError> {
     let partial = partial_id(order.snapshot.id);
-    delete(pool, partial, PARTIAL_GENERATION).await?;
-    if is_copied(pool, order.snapshot.id) {
-        return Ok(());
+    let copied = match is_copied(pool, order.snapshot.id) {
+        true => Ok(()),
+        false => Copier { handle, pool, link, order }.run(&pace).await,
+    };
+    if copied.as_ref().is_err_and(CopyError::is_resumable) {
+        return copied;
     }
-    let copied = Copier { handle, pool, link, order }.run(&pace).await;
     let deleted = delete(pool, partial, PARTIAL_GENERATION).await;
     copied.and(deleted.map_err(CopyError::Pool))
 }
@@ -91,18 +103,18 @@ pub fn is_copied(pool: &Pool, id: VolumeId) -> bool {
     matches!(pool.volume(id), Some(VolumeStatus::Ready(record, _)) if record.origin == Some(partial_id(id)))
 }
 
-/// Deletes the partial copies that a crash has left. Call it after an import, before any copy begins.
+/// Deletes the partial copies of the chosen snapshots, none of which may be being copied.
 ///
 /// # Errors
 /// The pool cannot be changed.
-pub async fn discard_partial_copies(pool: &Pool) -> Result<(), VolumeError> {
-    for id in pool.hidden_volumes() {
+pub async fn discard_partial_copies(pool: &Pool, chosen: impl Fn(VolumeId) -> bool) -> Result<(), VolumeError> {
+    for id in pool.hidden_volumes().into_iter().filter(|id| chosen(partial_id(*id))) {
         delete(pool, id, PARTIAL_GENERATION).await?;
     }
     Ok(())
 }
 
-/// Id of a snapshot's partial copy. The complement has another UUID variant, so no volume has it.
+/// Id of a snapshot's partial copy, and the reverse. The complement has another UUID variant, so no volume has it.
 #[must_use]
 pub fn partial_id(snapshot: VolumeId) -> VolumeId {
     VolumeId::from_bytes(snapshot.to_bytes().map(|byte| !byte))
@@ -131,33 +143,72 @@ impl Copier<'_> {
         if !self.has_base(raised.size).await? {
             self.order.base = None;
         }
-        let new = self.partial_copy(raised.size);
-        let partial = match self.order.base {
-            Some(base) => self.pool.clone_snapshot(base, new).await?,
-            None => self.pool.create_volume(new).await?,
-        };
+        let (partial, mut reached) = self.open_partial(raised.size).await?;
         let from = AsyncChannel::new(self.handle, source.open(self.handle)?);
         let to = AsyncChannel::new(self.handle, partial.open(self.handle)?);
-        let piece_bytes = self.pool.extent_bytes() / PIECES as u64;
-        for window in split(0..raised.size, WINDOW_BYTES) {
-            // After an error it starts no more pieces, and waits for those in flight.
-            let result = RefCell::new(Ok(()));
-            let pieces = self.changes(window).await?.into_iter().flat_map(|range| split(range, piece_bytes));
-            let copies = pieces
-                .take_while(|_| result.borrow().is_ok())
-                .map(|piece| self.copy(&from, &to, piece, pace));
-            let mut running = stream::iter(copies).buffer_unordered(COPY_DEPTH);
-            while let Some(copied) = running.next().await {
-                if result.borrow().is_ok() {
-                    *result.borrow_mut() = copied;
-                }
+        let (mut noted, mut noted_at) = (reached, self.handle.now());
+        for window in split(reached..raised.size, WINDOW_BYTES).filter(|window| !window.is_empty()) {
+            let copied = self.copy_window((&from, &to), window, &mut reached, pace).await;
+            let is_due = copied.as_ref().map_or_else(CopyError::is_resumable, |()| self.handle.now() - noted_at >= NOTE_INTERVAL);
+            if is_due && reached > noted {
+                to.flush().await.map_err(CopyError::Write)?;
+                self.pool.rename(partial.id(), &self.name(reached)).await?;
+                (noted, noted_at) = (reached, self.handle.now());
             }
-            result.replace(Ok(()))?;
+            copied?;
         }
         let snapshot = self.order.snapshot;
         delete(self.pool, snapshot.id, snapshot.generation).await?;
         self.pool.snapshot(partial.id(), snapshot).await?;
         Ok(())
+    }
+
+    /// Returns the partial copy, and the offset up to which it is complete. One with another base is made anew.
+    async fn open_partial(&self, size: u64) -> Result<(Arc<LogicalVolume>, u64), VolumeError> {
+        let new = self.partial_copy(size);
+        if let Some((record, partial)) = self.pool.hidden_volume(new.id)
+            && let Some(Ok(reached)) = record.name.rsplit(' ').next().map(str::parse)
+            && (record.name, record.size) == (self.name(reached), size)
+        {
+            return Ok((partial, reached));
+        }
+        delete(self.pool, new.id, PARTIAL_GENERATION).await?;
+        let partial = match self.order.base {
+            Some(base) => self.pool.clone_snapshot(base, new).await?,
+            None => self.pool.create_volume(new).await?,
+        };
+        Ok((partial, 0))
+    }
+
+    /// Name of the partial copy (docs/disk-format.md).
+    fn name(&self, reached: u64) -> String {
+        let base = self.order.base.map_or_else(|| "zeroes".to_owned(), |base| base.to_string());
+        format!("partial copy of {} over {base} up to {reached}", self.order.snapshot.id)
+    }
+
+    /// Copies the changes of a window. Moves `reached` behind each piece, up to the first that fails.
+    async fn copy_window(
+        &self,
+        (from, to): (&AsyncChannel, &AsyncChannel),
+        window: Range<u64>,
+        reached: &mut u64,
+        pace: &impl AsyncFn(u64),
+    ) -> Result<(), CopyError> {
+        let piece_bytes = self.pool.extent_bytes() / PIECES as u64;
+        let pieces = self.changes(window).await?.into_iter().flat_map(|range| split(range, piece_bytes));
+        // After an error it starts no more pieces, and waits for those in flight.
+        let (mut result, has_failed) = (Ok(()), Cell::new(false));
+        let copies = pieces.take_while(|_| !has_failed.get()).map(async |piece| (piece.end, self.copy(from, to, piece, pace).await));
+        let mut running = stream::iter(copies).buffered(COPY_DEPTH);
+        while let Some((end, copied)) = running.next().await {
+            match copied {
+                Ok(()) if result.is_ok() => *reached = end,
+                Err(error) if result.is_ok() || !error.is_resumable() => result = Err(error),
+                _ => {}
+            }
+            has_failed.set(result.is_err());
+        }
+        result
     }
 
     /// True if both sides have the base in service. It may be damaged, or deleted since the order.
@@ -174,13 +225,12 @@ impl Copier<'_> {
 
     fn partial_copy(&self, size: u64) -> NewVolume {
         let NewSnapshot { id, epoch, identity, .. } = self.order.snapshot.clone();
-        let name = format!("partial copy of {id}");
-        let identity = VolumeIdentity { nqn: name.clone(), ..identity };
+        let identity = VolumeIdentity { nqn: format!("partial copy of {id}"), ..identity };
         NewVolume {
             id: partial_id(id),
             generation: PARTIAL_GENERATION,
             epoch,
-            name,
+            name: self.name(0),
             identity,
             size,
             thin: true,

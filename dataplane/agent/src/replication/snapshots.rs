@@ -11,7 +11,7 @@ use basalt_device_nvmf::{RemoteReplica, dial};
 use basalt_ids::VolumeId;
 use basalt_lvol::{Pool, VolumeStatus};
 use basalt_mirror::RebuildLimiter;
-use basalt_replica::{SnapshotCopy, copy_snapshot, is_copied};
+use basalt_replica::{SnapshotCopy, copy_snapshot, discard_partial_copies, is_copied};
 use basalt_replica_wire::{Link, Session};
 
 use super::copy::no_room;
@@ -158,6 +158,9 @@ impl Inner {
         drop(self.in_background(async move {
             let copied = attempt.run(remote, copy).await;
             attempt.running.cancel();
+            if attempt.is_out_of_room() && let Err(error) = discard_partial_copies(&attempt.pool, |snapshot| snapshot == id).await {
+                tracing::warn!(snapshot = %id, %error, "a partial copy keeps space that hosts need");
+            }
             attempt.agent.copy_ended(id, copied, failures);
         }));
         running

@@ -314,6 +314,14 @@ impl Pool {
         records.filter(|record| record.flags.hidden).map(|record| record.id).collect()
     }
 
+    /// Record and data of a hidden volume that is intact.
+    #[must_use]
+    pub fn hidden_volume(&self, id: VolumeId) -> Option<(VolumeRecord, Arc<LogicalVolume>)> {
+        let mut state = self.inner.state.borrow_mut();
+        let data = state.ready_mut(id).filter(|data| data.record.flags.hidden)?;
+        Some((data.record.clone(), data.device.clone()?))
+    }
+
     /// All volumes by id, snapshots included.
     #[must_use]
     pub fn volumes(&self) -> Vec<(VolumeId, VolumeStatus)> {

@@ -124,23 +124,31 @@ fn a_copy_moves_only_changes_and_replaces_an_aborted_attempt() {
 }
 
 #[test]
-fn a_cut_link_or_a_crash_leaves_nothing_of_a_copy() {
+fn a_copy_resumes_after_a_cut_link_or_a_crash_unless_it_is_discarded() {
     run(4, |handle| async move {
         let disk = in_life(vec![0; 12 << 20], 1);
         let (holder, node) =
             (Node::create(&handle, ram(16 * MIB)).await, Node::create(&handle, disk.clone()).await);
         make_history(&holder).await;
-        let ((link, order), image) = (copy_of(&holder, 3, None), RefCell::default());
-        let cut = async |_| {
-            image.replace(disk.to_vec());
-            link.close();
-        };
-        let copied = copy_snapshot(&handle, &node.pool, &link, order, cut).await;
+        let (link, order) = copy_of(&holder, 3, None);
+        let copied = copy_snapshot(&handle, &node.pool, &link, order, async |_| link.close()).await;
         assert!(matches!(copied, Err(CopyError::Call(CallError::Unreachable(_)))), "{copied:?}");
+        let cut = disk.to_vec();
+        discard_partial_copies(&node.pool, |id| id == volume_id(3)).await.unwrap();
         assert_eq!((node.pool.volumes().len(), node.pool.free()), (1, node.pool.capacity()));
-        let crashed = Node::import(&handle, in_life(image.take(), 2)).await;
-        assert_eq!(crashed.pool.hidden_volumes().len(), 1);
-        discard_partial_copies(&crashed.pool).await.unwrap();
-        assert_eq!(crashed.pool.volumes().len(), 1);
+        // The image is from before the second of two slow pieces.
+        let ((link, order), crashed) = (copy_of(&holder, 3, None), RefCell::default());
+        let slow = async |_| {
+            crashed.replace(disk.to_vec());
+            handle.sleep(Duration::from_secs(2)).await;
+        };
+        copy_snapshot(&handle, &node.pool, &link, order, slow).await.unwrap();
+        for image in [cut, crashed.take()] {
+            let node = Node::import(&handle, in_life(image, 2)).await;
+            let ((link, order), moved) = (copy_of(&holder, 3, None), Cell::new(0));
+            copy_snapshot(&handle, &node.pool, &link, order, async |bytes| moved.update(|sum| sum + bytes)).await.unwrap();
+            assert_eq!((moved.get(), node.pool.hidden_volumes().len()), (PIECE, 0));
+            assert_eq!([byte_of(&node, 3, 3 * PIECE).await, byte_of(&node, 3, 599 * MIB).await], [1, 2]);
+        }
     });
 }
