@@ -371,6 +371,9 @@ pub struct CreateMirror {
     pub key: LinkKey,
     /// Pools beside that of the first target, each on another node.
     pub standbys: Vec<Placement>,
+    /// Block size in bytes that hosts see; `None`: that of its snapshot, or the smallest of the first members.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub block_size: Option<u32>,
 }
 
 /// Change to a volume. `None` leaves a field as it is.

@@ -193,7 +193,11 @@ fn create_volume(
     let other_blocks = copies.is_some_and(|copies| {
         copies.at(&placement).and_then(|holder| holder.report()?.block_size) != copies.block_size
     });
-    let mirror = (spec.replicas > 1 || other_blocks).then(|| CreateMirror { key: new_key(random), standbys });
+    let mirror = (spec.replicas > 1 || other_blocks).then(|| {
+        let is_free = source.is_none() && placements.iter().all(|pool| state.block_size(pool).is_some());
+        let block_size = is_free.then(|| placement::smallest_block(state, &spec.selector)).flatten();
+        CreateMirror { key: new_key(random), standbys, block_size }
+    });
     let (identity, restored_from) = (VolumeIdentity::of(id), source.map(|snapshot| snapshot.id));
     let create =
         CreateVolume { name, uid, id, adopt: false, spec, size, identity, placement, restored_from, mirror };
@@ -272,7 +276,7 @@ impl Search<'_> {
             };
             chosen.iter().all(|other| other.node != *node) && self.source.is_none_or(holds)
         };
-        placement::place_replica(self.state, &selector, self.demand, self.reserved, &spread, open).map_err(
+        placement::place_replica(self.state, &selector, self.demand, self.reserved, &spread, None, open).map_err(
             |mut no_fit| {
                 if self.source.is_some() {
                     no_fit.not_selected += std::mem::take(&mut no_fit.occupied);

@@ -6,7 +6,7 @@ use crate::replication::{Replica, Replication, Stage};
 use crate::snapshot::Snapshot;
 use crate::socket;
 use crate::volume::{AnaState, Lifecycle, PathObserved, Volume, VolumeHealth, VolumeObserved, VolumeState};
-use basalt_desired::{Reason, ReplicaRole};
+use basalt_desired::ReplicaRole;
 use basalt_ids::{ReplicaId, SetVersion};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -150,10 +150,7 @@ fn replica_health(replica: &Replica, node: Option<&Node>) -> VolumeHealth {
         Some(lost @ VolumeHealth::Faulted { .. }) if replica.internal.provisioned => lost,
         _ if !node.liveness.is_live() => VolumeHealth::not_connected(name),
         Some(VolumeHealth::Faulted { reason, message }) => VolumeHealth::Unavailable { reason, message },
-        // The copy of a released volume is whole.
-        Some(VolumeHealth::Unavailable { reason, .. }) if reason == Reason::NotServed.as_str() => {
-            VolumeHealth::Online
-        }
+        Some(health) if health.is_sound() => VolumeHealth::Online,
         health => health.unwrap_or(VolumeHealth::Creating),
     }
 }

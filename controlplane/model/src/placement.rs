@@ -60,6 +60,9 @@ pub struct NoFit {
     /// Pools that run on other disks than those that are named.
     #[serde(default)]
     pub other_disks: u32,
+    /// Pools with smaller blocks than the volume's.
+    #[serde(skip)]
+    pub small_blocks: u32,
     /// Pools that are too full for thin volumes.
     pub near_full: u32,
     /// Pools without enough free space.
@@ -116,6 +119,7 @@ impl fmt::Display for NoFit {
             (self.not_live, "on nodes that are not connected"),
             (self.not_online, "not online"),
             (self.other_disks, "running without some of their disks, or otherwise than is asked for"),
+            (self.small_blocks, "with blocks of 512 bytes, where a power failure could tear its blocks of 4096"),
             (self.near_full, "too full for thin volumes"),
             (self.too_small, "with too little free space"),
         ];
@@ -183,7 +187,7 @@ pub fn place(
     demand: Demand,
     reserved: &BTreeMap<Placement, Claim>,
 ) -> Result<Placement, NoFit> {
-    place_replica(state, selector, demand, reserved, &Spread::default(), |_, _| true)
+    place_replica(state, selector, demand, reserved, &Spread::default(), None, |_, _| true)
 }
 
 /// Chooses like [`place`] among the pools that are `open` to another copy. A new zone comes before free space.
@@ -193,6 +197,7 @@ pub(crate) fn place_replica(
     demand: Demand,
     reserved: &BTreeMap<Placement, Claim>,
     spread: &Spread<'_>,
+    block_size: Option<u32>,
     open: impl Fn(&NodeName, &PoolName) -> bool,
 ) -> Result<Placement, NoFit> {
     let mut refused = NoFit { demand, ..NoFit::default() };
@@ -225,6 +230,10 @@ pub(crate) fn place_replica(
                 continue;
             }
             let placement = Placement { node: node.name.clone(), pool: pool.clone() };
+            if tears(observed.block_size, block_size) {
+                refused.small_blocks += 1;
+                continue;
+            }
             let mut claim = state.claim(&placement);
             claim.add(reserved.get(&placement).copied().unwrap_or_default());
             let room = Room::new(observed, spec.over_provisioning, claim);
@@ -246,4 +255,19 @@ pub(crate) fn place_replica(
         }
     }
     best.map(|(_, placement)| placement).ok_or(refused)
+}
+
+/// Returns true if a pool is known to write less than a volume's block atomically.
+pub(crate) fn tears(pool_block_size: Option<u32>, block_size: Option<u32>) -> bool {
+    pool_block_size.is_some() && pool_block_size < block_size
+}
+
+/// Smallest block size among the pools that a later replica may go to.
+pub(crate) fn smallest_block(state: &State, selector: &Selector) -> Option<u32> {
+    let selector = &Selector { node: None, ..selector.clone() };
+    let sizes = state.nodes().values().flat_map(|node| {
+        let chosen = node.spec.pools.iter().filter(|(pool, spec)| selector.chooses(&node.name, pool, spec));
+        chosen.filter_map(|(pool, _)| node.pool(pool)?.block_size)
+    });
+    sizes.min()
 }

@@ -82,20 +82,21 @@ impl Volume {
 
 impl Node {
     /// Returns the names of the volumes and snapshots that its drains have not moved, in two lists: those that are to move, and single
-    /// copies, which stay.
+    /// copies, which a drain of targets leaves.
     pub fn undrained(&self, volumes: &[Volume], snapshots: &[Snapshot]) -> (Vec<String>, Vec<String>) {
         let drained = |place: &Placement| place.node == self.name && self.is_drained(&place.pool);
         let (mut moving, mut staying) = (Vec::new(), Vec::new());
         for volume in volumes {
             let serves = volume.placement.node == self.name && volume.lifecycle == Lifecycle::Active;
-            if volume.placements().any(drained) || (serves && self.drains.contains(&Drain::Targets)) {
-                let list = if volume.is_replicated() { &mut moving } else { &mut staying };
+            if volume.placements().any(drained) {
+                moving.push(volume.name.to_string());
+            } else if serves && self.drains.contains(&Drain::Targets) {
+                let list = if volume.spec.replicas > 1 { &mut moving } else { &mut staying };
                 list.push(volume.name.to_string());
             }
         }
         for snapshot in snapshots.iter().filter(|snapshot| snapshot.placements().any(drained)) {
-            let list = if snapshot.replication.is_some() { &mut moving } else { &mut staying };
-            list.push(format!("snapshot {}", snapshot.name));
+            moving.push(format!("snapshot {}", snapshot.name));
         }
         (moving, staying)
     }

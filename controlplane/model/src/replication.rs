@@ -388,7 +388,7 @@ impl Default for RepairPolicy {
     }
 }
 
-/// Part of a node's work that is to move to other nodes. Volumes that never had more than one replica stay.
+/// Part of a node's work that is to move to other nodes.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Drain {

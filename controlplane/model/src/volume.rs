@@ -373,6 +373,15 @@ pub enum VolumeHealth {
 }
 
 impl VolumeHealth {
+    /// Returns true if the data is in service, or is only put aside.
+    pub(crate) fn is_sound(&self) -> bool {
+        match self {
+            Self::Online => true,
+            Self::Unavailable { reason, .. } => reason == basalt_desired::Reason::NotServed.as_str(),
+            Self::Creating | Self::Faulted { .. } => false,
+        }
+    }
+
     /// Health of data whose node is not heard.
     pub(crate) fn not_connected(node: &NodeName) -> Self {
         let message = format!("node {node} is not connected to the control plane");

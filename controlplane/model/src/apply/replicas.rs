@@ -29,7 +29,7 @@ impl State {
         mirror: &CreateMirror,
     ) -> Result<Replication, Refusal> {
         let source = create.restored_from.and_then(|id| self.replication(id));
-        let block_size = source.and_then(|source| source.block_size);
+        let block_size = source.and_then(|source| source.block_size).or(mirror.block_size);
         let mut replication = Replication::new(mirror.key, Stage::Forming, create.size, block_size);
         replication.add(create.placement.clone(), ReplicaRole::InSync);
         for placement in &mirror.standbys {
@@ -54,7 +54,7 @@ impl State {
         let Some(replication) = &volume.replication else { return };
         let Some(replica) = replication.on(node) else { return };
         let (replica, first) =
-            (replica.id, !replica.internal.provisioned && observed.health == VolumeHealth::Online);
+            (replica.id, !replica.internal.provisioned && observed.health.is_sound());
         let mirror = observed.replica.as_ref().and_then(|report| report.mirror.clone()).filter(|mirror| {
             (replication.target == Some(replica) && mirror.epoch == volume.epoch)
                 || planted!("failover-request-not-compared")

@@ -5,12 +5,12 @@ use crate::command::Receipt;
 use crate::health::newest_set;
 use crate::ids::VolumeId;
 use crate::node::Problem;
-use crate::placement::Placement;
+use crate::placement::{Placement, tears};
 use crate::replication::{LinkKey, Replication, Stage};
 use crate::scheduler::{Decision, Step};
 use crate::space::Claim;
 use crate::state::State;
-use crate::volume::{Lifecycle, Volume, VolumeHealth, VolumeObserved};
+use crate::volume::{Lifecycle, Volume, VolumeObserved};
 use basalt_desired::ReplicaRole;
 use basalt_ids::ReplicaId;
 
@@ -73,14 +73,29 @@ impl State {
         self.touch_snapshot(context, id, |snapshot| snapshot.replication.iter_mut().for_each(&change));
     }
 
+    /// Returns true if a volume is to have further copies, or is to move.
+    pub(crate) fn needs_mirror(&self, volume: &Volume) -> bool {
+        volume.spec.replicas > 1 || self.is_drained(&volume.placement)
+    }
+
+    /// Returns true if copies are to leave this pool.
+    pub(crate) fn is_drained(&self, placement: &Placement) -> bool {
+        self.nodes.get(&placement.node).is_some_and(|node| node.is_drained(&placement.pool))
+    }
+
+    /// Block size in bytes of a pool, if its node has reported one.
+    pub(crate) fn block_size(&self, placement: &Placement) -> Option<u32> {
+        self.nodes.get(&placement.node)?.pool(&placement.pool)?.block_size
+    }
+
     /// Returns true if the single copy of a volume is to get a mirror, and neither grows nor waits for a snapshot. On a read-only
     /// pool no mirror could start, and hosts would lose their reads.
     pub(crate) fn may_replicate(&self, volume: &Volume) -> bool {
-        let steady = |seen: &VolumeObserved| seen.health == VolumeHealth::Online && seen.size == volume.size;
-        volume.spec.replicas > 1
+        let steady = |seen: &VolumeObserved| seen.health.is_sound() && seen.size == volume.size;
+        self.needs_mirror(volume)
             && volume.replication.is_none()
             && self.usable(&volume.placement).is_ok()
-            && volume.lifecycle == Lifecycle::Active
+            && !matches!(volume.lifecycle, Lifecycle::Deleting(_))
             && volume.observed.as_ref().is_some_and(steady)
             && self.snapshots_to_take(volume).next().is_none()
     }
@@ -105,8 +120,9 @@ impl State {
         let Some(snapshot) = self.snapshots.get(&id).filter(|snapshot| snapshot.replication.is_none()) else {
             return;
         };
-        let Some(source) = self.replication(snapshot.source) else { return };
-        let mut replication = Replication::new(key, Stage::Running, snapshot.size, source.block_size);
+        let of_source = self.replication(snapshot.source).and_then(|source| source.block_size);
+        let Some(block_size) = of_source.or_else(|| self.block_size(&snapshot.placement)) else { return };
+        let mut replication = Replication::new(key, Stage::Running, snapshot.size, Some(block_size));
         take_up(&mut replication, &snapshot.placement, snapshot.observed.clone());
         let recovered = context.is_recovered_since(snapshot.created);
         self.touch_snapshot(context, id, |snapshot| snapshot.replication = Some(replication));
@@ -136,9 +152,8 @@ impl State {
             (None, Some(snapshot)) if snapshot.taken_at.is_none() => self.room(placement).is_some(),
             (None, snapshot) => snapshot.is_some_and(|snapshot| has_room(snapshot.demand())),
         };
-        let below_limit =
-            self.replication(id).is_some_and(|known| known.replicas.len() < ReplicaId::PER_VOLUME_MAX);
-        room && below_limit && !self.has_copy(&placement.node, id)
+        let fits = |known: &Replication| known.replicas.len() < ReplicaId::PER_VOLUME_MAX && !tears(self.block_size(placement), known.block_size);
+        room && self.replication(id).is_some_and(fits) && !self.has_copy(&placement.node, id)
     }
 
     fn add_replica(&mut self, context: &mut Context<'_>, id: VolumeId, placement: &Placement) {

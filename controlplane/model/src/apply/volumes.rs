@@ -194,6 +194,7 @@ impl State {
             volume.spec = spec;
             (volume.size, volume.footprint) = (size, footprint);
             volume.lifecycle = Lifecycle::Active;
+            volume.replication.iter_mut().for_each(|replication| replication.retarget(None));
             volume.attachments.version = 0;
             volume.blank = false;
             volume.epoch = epoch;

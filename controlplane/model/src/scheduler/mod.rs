@@ -198,16 +198,20 @@ impl Scheduler {
     }
 }
 
-/// Step that makes a single copy the first replica: of a volume whose count was raised, then of its snapshots.
+/// Step that makes a single copy the first replica: of a volume whose count was raised or whose pool is drained, then of its snapshots.
 fn first_mirror(state: &State, id: VolumeId, timers: &mut Timers, random: &mut dyn Random) -> Option<Step> {
     if let Some(volume) = state.volumes.get(&id) {
-        if volume.spec.replicas > 1 && state.snapshots_to_take(volume).next().is_some() {
+        if state.needs_mirror(volume) && state.snapshots_to_take(volume).next().is_some() {
             timers.wake_in(AGAIN);
         }
         return state.may_replicate(volume).then(|| Step::Replicate { key: new_key(random) });
     }
     let snapshot =
         state.snapshots.get(&id).filter(|snapshot| snapshot.taken_at.is_some() && !snapshot.is_going())?;
+    if !state.volumes.contains_key(&snapshot.source) {
+        let moves = state.is_drained(&snapshot.placement) && state.block_size(&snapshot.placement).is_some();
+        return moves.then(|| Step::Replicate { key: new_key(random) });
+    }
     let source = state.replication(snapshot.source).filter(|source| source.block_size.is_some())?;
     Some(Step::Replicate { key: source.internal.key })
 }

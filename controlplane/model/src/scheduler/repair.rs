@@ -40,13 +40,6 @@ impl Review<'_> {
         if replication.internal.stage == Stage::Verifying {
             return self.steps.extend(newest_set(replication, volume.epoch).ok().map(|_| Step::Verify));
         }
-        if volume.lifecycle != Lifecycle::Active {
-            // Nothing is rebuilt without a mirror.
-            if replication.online_members().next().is_some() {
-                self.remove(Replica::is_lost);
-            }
-            return;
-        }
         let policy = &volume.spec.replica_policy;
         let goal = Goal {
             count: volume.spec.replicas.into(),
@@ -58,6 +51,16 @@ impl Review<'_> {
                 || self.state.snapshots_of(volume.id).next().is_some(),
         };
         let keepers = self.keepers(&goal);
+        if volume.lifecycle != Lifecycle::Active && replication.target.is_none() {
+            // A released volume gets a mirror only for a repair.
+            if replication.online_members().next().is_some() {
+                self.remove(Replica::is_lost);
+            }
+            let stays = |replica: &Replica| replica.role.is_member() && keepers.contains(&replica.id);
+            if !self.steps.is_empty() || (keepers.len() == goal.count && replication.replicas.iter().all(stays)) {
+                return;
+            }
+        }
         if self.choose_target(volume, &keepers) {
             return;
         }
@@ -88,9 +91,7 @@ impl Review<'_> {
     pub(super) fn keepers(&mut self, goal: &Goal<'_>) -> Vec<ReplicaId> {
         let (state, replication) = (self.state, self.replication);
         let stays = |replica: &&Replica| {
-            let drained =
-                state.nodes.get(replica.node()).is_some_and(|node| node.is_drained(&replica.placement.pool));
-            !self.is_overdue(replica, goal) && !replica.is_lost() && !drained
+            !self.is_overdue(replica, goal) && !replica.is_lost() && !state.is_drained(&replica.placement)
         };
         let mut ranked: Vec<&Replica> = replication.replicas.iter().filter(stays).collect();
         ranked.sort_by_key(|replica| {
@@ -190,7 +191,7 @@ impl Review<'_> {
             .for_each(|snapshot| demand.size.0 = demand.size.0.saturating_add(snapshot.footprint.0));
         let selector = Selector { node: None, ..goal.selector.clone() };
         let free = |node: &NodeName, _: &_| !state.has_copy(node, id);
-        let found = placement::place_replica(state, &selector, demand, &self.batch.reserved, &spread, free);
+        let found = placement::place_replica(state, &selector, demand, &self.batch.reserved, &spread, replication.block_size, free);
         let problem = match found {
             Ok(placement) if missing || spread.is_new(state, &placement) => {
                 return self.add(placement, demand);

@@ -20,6 +20,8 @@ pub(super) struct Played {
     /// Storage links that work.
     pub(super) reaches: Box<dyn Fn(u8, u8) -> bool>,
     quirk: Quirk,
+    /// Block sizes that the first nodes report for their pools.
+    blocks: &'static [u32],
     /// Sets in the member records.
     records: BTreeMap<(VolumeId, ReplicaId), (SetVersion, BTreeSet<ReplicaId>)>,
     scheduler: Scheduler,
@@ -53,6 +55,7 @@ impl Played {
             log: Vec::new(),
             reaches: Box::new(|_, _| true),
             quirk: Box::new(|_, _| {}),
+            blocks: &[],
             records: BTreeMap::new(),
             scheduler: Scheduler::default(),
             now: Duration::ZERO,
@@ -61,6 +64,14 @@ impl Played {
         played.apply(Body::Bootstrap { cluster: ClusterId::from_random(1) }).unwrap();
         (0..nodes).for_each(|n| played.add_node(n, ""));
         played.pass(10);
+        played
+    }
+
+    /// Cluster at the newest level whose pools have these block sizes.
+    pub(super) fn with_blocks(blocks: &'static [u32]) -> Self {
+        let mut played = Self { blocks, state: State::at_level(FeatureLevel::SUPPORTED), ..Self::new(0) };
+        played.apply(Body::Bootstrap { cluster: ClusterId::from_random(1) }).unwrap();
+        (0..).zip(blocks).for_each(|(n, _)| played.add_node(n, ""));
         played
     }
 
@@ -177,6 +188,7 @@ impl Played {
         let desired = self.state.desired(&node(n)).unwrap();
         let volumes = desired.volumes.iter().map(|order| (order.id, self.observe(n, order))).collect();
         let Body::ReportNode(mut said) = report(n, n, 1, 1_000, volumes) else { unreachable!() };
+        said.observed.as_mut().unwrap().pools.get_mut(&pool()).unwrap().block_size = self.blocks.get(usize::from(n)).copied();
         for order in &desired.trash {
             said.trash.insert(
                 order.volume,
@@ -210,6 +222,9 @@ impl Played {
             paths: vec![path],
             ..seen_online()
         };
+        if !order.serve && !matches!(order.content, Content::SnapshotOf(_)) {
+            seen.health = VolumeHealth::Unavailable { reason: "NotServed".into(), message: String::new() };
+        }
         if let Some(all) = &order.replication {
             let local = all.replicas.iter().find(|replica| replica.id == all.local).unwrap();
             let copied = local.role.is_member() || (local.role == ReplicaRole::Rebuilding && !self.slow);
@@ -220,7 +235,7 @@ impl Played {
             let (version, members) = self.records.get(&(order.id, all.local)).cloned().unwrap_or_default();
             seen.replica = Some(ReplicaReport {
                 id: all.local,
-                block_size: Some(if n == 1 { 512 } else { 4096 }),
+                block_size: self.blocks.get(usize::from(n)).copied().or(Some(if n == 1 { 512 } else { 4096 })),
                 silent_target: target.filter(|target| !self.hears(n, &target.node)).map(|_| order.epoch),
                 stored: target.is_none().then_some(StoredSet { epoch: order.epoch, version, members }),
                 hosts: BTreeSet::new(),

@@ -160,6 +160,48 @@ fn a_released_volume_is_adopted_while_its_former_target_is_away() {
     assert_eq!((played.cause(), played.members()), ("Resumed", vec![1, 2]));
 }
 
+#[test]
+fn a_drain_moves_single_copies_and_released_volumes_with_their_snapshots() {
+    for (count, released) in [(1, false), (1, true), (2, true)] {
+        let mut played = Played::serving(3, count);
+        take_snapshot(&mut played);
+        let id = played.volume().id;
+        if released {
+            played.ask(Mutation::ReleaseVolume { name: name(0), uid: None }).unwrap();
+        }
+        played.drain(0, Drain::Node, true);
+        played.pass(1);
+        played.ask(Mutation::DeleteNode { name: node(0), uid: None }).unwrap();
+        let members = nodes_of(played.state.volumes()[&id].replication.as_ref().unwrap().members());
+        assert_eq!((members.len(), holders(&played)), (count.into(), members));
+    }
+}
+
+#[test]
+fn a_drain_moves_the_single_copy_of_a_snapshot_without_a_volume() {
+    let mut played = Played::with_blocks(&[4096, 512, 4096]);
+    played.create(0, replicated(1)).unwrap();
+    take_snapshot(&mut played);
+    delete(&mut played, None);
+    played.drain(0, Drain::Node, true);
+    assert_eq!(holders(&played), [2]);
+}
+
+#[test]
+fn a_released_volume_gets_a_mirror_only_to_replace_a_replica() {
+    let mut played = Played::serving(4, 3);
+    let id = played.volume().id;
+    played.ask(Mutation::ReleaseVolume { name: name(0), uid: None }).unwrap();
+    played.lose(0);
+    played.pass(599);
+    let replication = |played: &Played| played.state.volumes()[&id].replication.clone().unwrap();
+    assert_eq!(replication(&played).target, None);
+    [1, 3].into_iter().for_each(|seconds| played.pass(seconds));
+    assert_eq!(nodes_of(replication(&played).members()), [1, 2, 3]);
+    adopt(&mut played, id).unwrap();
+    assert_eq!(played.phase(), "Online");
+}
+
 /// The log has a raised count, a snapshot, a failover, a replacement, a drain and a deletion.
 #[test]
 fn a_log_of_level_7_replays_to_its_state() {

@@ -13,6 +13,24 @@ fn each_replica_claims_space_and_hosts_get_the_smallest_block() {
 }
 
 #[test]
+fn a_new_volume_gets_a_block_that_every_pool_can_take() {
+    let mut played = Played::with_blocks(&[4096, 4096, 512]);
+    played.create(0, replicated(2)).unwrap();
+    assert_eq!((played.members(), played.replication().block_size), (vec![0, 1], Some(512)));
+    played.count(3).unwrap();
+    assert_eq!(played.members(), [0, 1, 2]);
+}
+
+#[test]
+fn no_replica_goes_where_its_blocks_could_tear() {
+    let mut played = Played::with_blocks(&[4096, 512, 4096]);
+    played.create(0, replicated(1)).unwrap();
+    played.count(3).unwrap();
+    assert_eq!(played.replicas(), [0, 2]);
+    assert!(played.replication().misplaced.as_ref().unwrap().message.contains("1 with blocks of 512 bytes"));
+}
+
+#[test]
 fn impossible_requests_are_refused_with_a_remedy() {
     let mut played = Played::serving(2, 1);
     let mut refused = |spec| played.create(1, spec).unwrap_err().to_string();

@@ -53,6 +53,11 @@ impl<'a> Order<'a> {
         self.members().eq([self.local])
     }
 
+    /// True if the node serves hosts, or runs the mirror that repairs a released volume.
+    pub(super) fn needs_path(self) -> bool {
+        self.volume.serve || self.volume.is_target()
+    }
+
     /// True if this node is to copy the snapshot now.
     pub(super) fn is_to_copy(self) -> bool {
         self.source().is_some()

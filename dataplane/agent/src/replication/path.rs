@@ -44,7 +44,7 @@ enum Stage {
     Ended,
 }
 
-/// Path that hosts can connect to.
+/// Path that hosts can connect to, unless the volume is released.
 struct Open {
     device: Arc<MirrorDevice>,
     /// True while the exporters have the newest order.
@@ -88,7 +88,8 @@ impl Path {
         open.in_effect = false;
         let same_slot = Order::of(&before).is_some_and(|before| before.local.slot == order.local.slot);
         let same_block = order.block_size().is_none_or(|block| block == open.device.info().block_size());
-        if !(order.volume.serve && same_slot && same_block) {
+        let same_use = order.needs_path() && order.volume.serve == before.serve;
+        if !(same_use && same_slot && same_block) {
             return self.withdraw(agent, Withdrawal::ForNow);
         }
         open.describe(order);
@@ -228,7 +229,7 @@ impl Path {
 
 /// Block size of a path that may be exported now.
 fn block_to_export(agent: &Inner, order: Order<'_>) -> Option<BlockSize> {
-    if !order.volume.serve || !agent.replication.current.get() || order.replication.served_size == 0 {
+    if !order.needs_path() || !agent.replication.current.get() || order.replication.served_size == 0 {
         return None;
     }
     let members = agent.replication.members.borrow();
@@ -253,7 +254,7 @@ impl Open {
     }
 
     fn export(&mut self, agent: &Inner, order: Order<'_>) -> Result<(), Problem> {
-        if self.in_effect {
+        if self.in_effect || !order.volume.serve {
             return Ok(());
         }
         let peers = order.replication.replicas.iter().filter(|replica| replica.id != order.local.id);

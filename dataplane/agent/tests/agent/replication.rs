@@ -244,6 +244,25 @@ fn a_volume_comes_back_from_release_and_trash() {
 }
 
 #[test]
+fn a_released_single_copy_is_moved_without_a_path_for_hosts() {
+    let mut cluster = Cluster::new();
+    cluster.send();
+    cluster.connect();
+    cluster.write(0, 1).unwrap();
+    cluster.volumes[0].serve = false;
+    cluster.send();
+    cluster.until(|cluster| reason(cluster, 0, 1) == Some(Reason::NotServed));
+    cluster.volumes[0].replication = Some(replication(&[InSync, OutOfSync]));
+    cluster.move_to(0);
+    cluster.order().block_size = Some(512);
+    cluster.rebuild(1);
+    cluster.move_to(1);
+    assert_eq!([cluster.path(0), cluster.path(1)], [None; 2]);
+    cluster.volumes[0].serve = true;
+    assert_eq!(survivor(cluster, 1), [1, 0]);
+}
+
+#[test]
 fn only_a_serving_target_confirms_attachments() {
     let mut cluster = Cluster::new().serve(3);
     let confirmed = |cluster: &Cluster| [0, 1].map(|node| cluster.report(node, 1).unwrap().attached_revision);

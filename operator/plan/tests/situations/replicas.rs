@@ -98,7 +98,7 @@ fn a_drain_moves_the_target_at_once_and_the_replica_when_there_is_room() {
 fn a_node_with_a_single_copy_is_not_called_drained() {
     let mut world = online();
     drain(&mut world);
-    assert!(matches!(condition(&node(&world).conditions, "Drained"), ("False", "SingleCopiesLeft", _)));
+    assert_eq!(condition(&node(&world).conditions, "Drained"), ("False", "Draining", "left to move: v"));
 }
 
 #[test]

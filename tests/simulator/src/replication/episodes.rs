@@ -93,7 +93,7 @@ impl World {
         let Script { name, steps: script, .. } =
             if self.random.chance(2, 3) { theme.clone() } else { pick(&mut self.random, SCRIPTS) };
         let loses = script.iter().any(|step| matches!(step, Step::Strike(Fault::Loss, ..)));
-        let spare = self.nodes.len() > 3 && self.faults.lost.is_none();
+        let spare = self.has_spare_node() && self.faults.lost.is_none();
         if redundant && (spare || !loses) && self.random.chance(2, 3) {
             return (name, script.to_vec());
         }

@@ -135,7 +135,7 @@ impl World {
         roles.replicas.iter().all(|(node, role)| {
             *role == ReplicaRole::InSync
                 && self.faults.lost != Some(*node)
-                && (self.users.drained != Some(*node) || roles.version.is_none())
+                && self.users.drained != Some(*node)
         })
     }
 

@@ -125,7 +125,7 @@ impl World {
             }
             Action::Drain => {
                 self.end_drain();
-                if self.living().len() > 3 {
+                if self.has_spare_node() {
                     self.users.drained = Some(node);
                     self.order(Mutation::SetDrain {
                         node: node_name(node),

@@ -40,6 +40,8 @@ pub(super) struct World {
     pub(super) state: State,
     pub(super) fleet: Fleet,
     pub(super) nodes: Vec<Node>,
+    /// Block size of each node's disk.
+    pub(super) blocks: Vec<u32>,
     pub(super) links: Vec<Rc<Link>>,
     /// Machines of the multipath host and of the direct one.
     pub(super) host_machines: [MachineId; 2],
@@ -70,9 +72,10 @@ impl World {
         let mut fleet = Fleet::new(options, &mut random);
         let meters = Meters::default();
         let (count, large_of_four) =
-            (pick(&mut random, &[3, 3, 4, 4, 4, 5, 6, 7]), pick(&mut random, &[0, 1, 2, 4]));
+            (pick(&mut random, &[3, 3, 4, 4, 4, 5, 6, 7]), pick(&mut random, &[0, 1, 3, 3, 4]));
+        let blocks = block_sizes(count, large_of_four, &mut random);
         let nodes: Vec<Node> = (0..count)
-            .map(|number| new_node(number, &mut fleet, &meters, large_of_four, &mut random))
+            .map(|number| new_node(number, &mut fleet, &meters, blocks[number], &mut random))
             .collect();
         let links: Vec<Rc<Link>> = nodes.iter().map(|_| Rc::default()).collect();
         let body = |(number, link)| {
@@ -97,6 +100,7 @@ impl World {
             state: State::new(),
             fleet,
             nodes,
+            blocks,
             links,
             host_machines,
             volumes: Vec::new(),
@@ -126,6 +130,13 @@ impl World {
     /// Volume at which episodes aim.
     pub(super) fn subject(&self) -> &Volume {
         self.volumes.last().expect("episodes begin once a volume is in use")
+    }
+
+    /// True if three replicas have room without any one node.
+    pub(super) fn has_spare_node(&self) -> bool {
+        let block_bytes = self.volumes.iter().map(|volume| volume.hosts.block_bytes.get()).max();
+        let fits = |node: &usize| Some(self.blocks[*node].into()) >= block_bytes;
+        self.living().into_iter().filter(fits).count() > 3
     }
 
     /// Requests of hosts and users so far.
@@ -295,19 +306,26 @@ pub(super) fn pick<T: Clone>(random: &mut SeededRandom, choices: &[T]) -> T {
     choices[usize::try_from(random.below(choices.len() as u64)).unwrap_or(0)].clone()
 }
 
-/// Makes a node that is off. Of four disks, `large_of_four` have blocks of 4096 bytes.
+/// Draws the block sizes of the nodes. Of four disks, `large_of_four` have 4096 bytes.
+fn block_sizes(count: usize, large_of_four: u64, random: &mut SeededRandom) -> Vec<u32> {
+    let mut blocks: Vec<u32> = (0..count).map(|_| if random.chance(large_of_four, 4) { 4096 } else { 512 }).collect();
+    // A single copy begins on node 0, and needs room for three replicas.
+    if blocks.iter().filter(|bytes| **bytes == 4096).count() < 3 {
+        blocks[0] = 512;
+    }
+    blocks
+}
+
+/// Makes a node that is off.
 fn new_node(
     number: usize,
     fleet: &mut Fleet,
     meters: &Meters,
-    large_of_four: u64,
+    block_bytes: u32,
     random: &mut SeededRandom,
 ) -> Node {
     let mut node = Node::new(number, fleet.add(), Rc::new(NvmeTarget));
     let machine = fleet.node(node.machine);
-    // Volumes begin on node 0. With larger blocks than another node has, a power failure could tear one there (docs/reliability.md).
-    let block_bytes =
-        if large_of_four == 4 || (number > 0 && random.chance(large_of_four, 4)) { 4096 } else { 512 };
     fleet.world.create_disk(machine, DISK, DISK_BYTES);
     fleet.world.set_block_bytes(machine, DISK.as_ref(), block_bytes);
     fleet.world.set_clock(machine, DriftingClock::random(random));
