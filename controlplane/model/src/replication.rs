@@ -45,6 +45,9 @@ pub struct ReplicationInternal {
     pub(crate) last_id: u32,
     /// Number of copies that a snapshot keeps once its volume is gone.
     pub(crate) copies: u8,
+    /// True if hosts knew the single copy without a write cache. They may never send a flush, whatever later paths say.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) write_through: bool,
     /// Node that a recovery went without, and that may hold a replica which is not listed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) unread: Option<NodeName>,

@@ -14,7 +14,7 @@ use basalt_lvol::id::VolumeId;
 use basalt_nvme_wire::log::AnaState;
 use basalt_nvmf_target::{
     AllowedHosts as TargetHosts, Clones, HostRule, Namespace, NamespaceIdentity, NewNamespace, Nsid,
-    ReservationStore, Subsystem, SubsystemConfig, Target, TargetError,
+    ReservationState, ReservationStore, Subsystem, SubsystemConfig, Target, TargetError,
 };
 use basalt_nvmf_transport::{ControllerIdRange, HostId, Nqn, NqnError};
 use basalt_reactor::Handle;
@@ -227,6 +227,10 @@ impl Exporter for NvmeTcpExporter {
 
     fn keep_reservations(&self, store: Arc<dyn ReservationStore>) {
         self.target.keep_reservations(store);
+    }
+
+    fn hand_over_reservation(&self, volume: VolumeId) -> Option<ReservationState> {
+        Some(self.subsystem(volume)?.namespaces().first()?.hand_over_reservation())
     }
 
     fn take_over(&self, volume: VolumeId) -> Result<(), ExportError> {

@@ -13,7 +13,7 @@ use basalt_desired::{
 use basalt_ids::{ClusterId, ReplicaId, VolumeId};
 use basalt_lvol::layout::VolumeIdentity;
 use basalt_nvmf_rdma::{Provider, RdmaMeter};
-use basalt_nvmf_target::{ReservationStore, Target};
+use basalt_nvmf_target::{ReservationState, ReservationStore, Target};
 use basalt_nvmf_transport::Endpoint;
 use basalt_reactor::{DiskError, Handle, Remote, SocketError};
 pub use basalt_replica_wire::LocalFuture;
@@ -259,6 +259,12 @@ pub trait Exporter {
     /// reservations.
     fn keep_reservations(&self, store: Arc<dyn ReservationStore>) {
         drop(store);
+    }
+
+    /// Returns the reservation of a volume that is about to be withdrawn. Hosts cannot change it any more.
+    fn hand_over_reservation(&self, volume: VolumeId) -> Option<ReservationState> {
+        let _: VolumeId = volume;
+        None
     }
 
     /// Loads the reservation of a replicated volume anew, and tells hosts to use this path. Does nothing for a protocol without path states.

@@ -36,6 +36,8 @@ struct Inner {
     /// Volumes of the desired state, by the UUID of their namespace.
     volumes: BTreeMap<[u8; 16], (VolumeId, Epoch)>,
     served: BTreeMap<[u8; 16], Served>,
+    /// Reservations that single copies have left to their mirrors, until the control plane keeps them.
+    inherited: BTreeMap<VolumeId, Reservation>,
     /// A change came since the agent looked.
     rung: bool,
     stopped: bool,
@@ -123,7 +125,11 @@ impl Reservations {
         inner.committed = committed;
         inner.volumes =
             desired.volumes.iter().map(|volume| (volume.uuid, (volume.id, volume.epoch))).collect();
-        let Inner { committed, served, .. } = &mut *inner;
+        let Inner { committed, served, inherited, .. } = &mut *inner;
+        inherited.retain(|id, left| {
+            let known = committed_of(committed.as_ref(), *id);
+            known.life == left.life && known.number < left.number && desired.volumes.iter().any(|volume| volume.id == *id)
+        });
         let compared = served
             .values_mut()
             .filter_map(|served| served.compare(committed_of(committed.as_ref(), served.volume)));
@@ -150,6 +156,20 @@ impl Reservations {
         let inner = self.inner();
         let life = committed_of(inner.committed.as_ref(), volume).life;
         inner.served.values().any(|served| served.volume == volume && served.kept.life != life)
+    }
+
+    /// Keeps the state of a single copy for its mirror. One without PTPL was never saved.
+    pub(crate) fn inherit(&self, namespace: [u8; 16], state: &ReservationState) {
+        let mut inner = self.inner();
+        let is_unsaved = !state.is_persistent() && *state != ReservationState::default();
+        let Some(served) = inner.served.get(&namespace).filter(|_| is_unsaved) else { return };
+        let (volume, life) = (served.volume, served.kept.life);
+        let left = Reservation { life, number: served.wanted().number + 1, state: state.encode(namespace) };
+        if left.state.len() > STATE_BYTES_MAX {
+            tracing::warn!(%volume, "the reservation ends: a replicated volume keeps 128 registrants at most");
+        } else if life == committed_of(inner.committed.as_ref(), volume).life {
+            inner.inherited.insert(volume, left);
+        }
     }
 
     /// Forgets a volume that is not served any more.
@@ -215,7 +235,7 @@ impl ReservationStore for Reservations {
     fn load(&self, namespace: [u8; 16]) -> Result<Option<ReservationState>, StoreError> {
         let mut inner = self.inner();
         let (volume, _) = *inner.volumes.get(&namespace).ok_or(StoreError::Unknown)?;
-        let kept = committed_of(inner.committed.as_ref(), volume).clone();
+        let kept = inner.inherited.get(&volume).unwrap_or_else(|| committed_of(inner.committed.as_ref(), volume)).clone();
         let state = match kept.state.is_empty() || planted!("reservation-not-loaded") {
             true => None,
             false => Some(ReservationState::decode(namespace, &kept.state)?),

@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::time::Duration;
 
 use basalt_bdev::{BlockDevice, IoError};
@@ -200,6 +200,7 @@ impl Coordinator {
     fn follow_order(&self) {
         self.edit(|state| {
             let State { order, log, report, .. } = state;
+            self.shared.write_through.store(order.write_through, SeqCst);
             let exists = |id: &ReplicaId| order.replicas.iter().any(|replica| replica.id == *id);
             log.missed.retain(|id, _| exists(id));
             report.failures.retain(|id, _| exists(id));

@@ -205,6 +205,7 @@ impl Job {
         } else {
             self.queue.writers(span)
         };
+        let operation = if self.shared().write_through.load(SeqCst) { forced(operation) } else { operation };
         let Outcome { refused, is_bad_block, .. } = self.send(seats, operation, span, data).await;
         if refused == 0 {
             return Ok(());
@@ -309,6 +310,16 @@ impl Job {
 impl Drop for Job {
     fn drop(&mut self) {
         self.queue.free_slot(self.slot);
+    }
+}
+
+/// Form of a change that is durable when it completes.
+fn forced(operation: Operation) -> Operation {
+    match operation {
+        Operation::Write { .. } => Operation::Write { fua: true },
+        Operation::WriteZeroes { unmap, .. } => Operation::WriteZeroes { unmap, fua: true },
+        Operation::Unmap => Operation::WriteZeroes { unmap: true, fua: true },
+        other => other,
     }
 }
 

@@ -121,6 +121,8 @@ pub(crate) struct Shared {
     pub(crate) unequal: AtomicRegions,
     /// True while a snapshot holds writes back.
     pub(crate) frozen: AtomicBool,
+    /// True if every write of a host is made durable.
+    pub(crate) write_through: AtomicBool,
     pub(crate) locks: RangeLock,
     /// Signal for requests that wait: for a lock, a mark, a lease or a snapshot.
     pub(crate) progress: Signal,
@@ -153,6 +155,7 @@ impl Shared {
             touched: AtomicRegions::default(),
             unequal: AtomicRegions::default(),
             frozen: AtomicBool::new(false),
+            write_through: AtomicBool::new(false),
             locks: RangeLock::new(),
             progress: Signal::default(),
             view_changed: Signal::default(),

@@ -10,7 +10,7 @@ use basalt_nvme_wire::log::AnaState;
 use crate::access_state::AtomicAccessState;
 use crate::changes::Changes;
 use crate::outage::Outage;
-use crate::reservation::{ReservationStore, Reservations, StoreError};
+use crate::reservation::{ReservationState, ReservationStore, Reservations, StoreError};
 use crate::subsystem::Subsystem;
 
 /// A namespace identifier, 1 to [`NAMESPACES_MAX`](crate::NAMESPACES_MAX).
@@ -115,6 +115,11 @@ impl Namespace {
     /// Reservation of the namespace.
     pub(crate) fn reservations(&self) -> &Reservations {
         &self.reservations
+    }
+
+    /// Returns the last reservation of a namespace that is about to be removed. Later reservation commands get a path error.
+    pub fn hand_over_reservation(&self) -> ReservationState {
+        self.reservations.hand_over()
     }
 
     /// ANA group: each namespace is a group of its own, under its own number.

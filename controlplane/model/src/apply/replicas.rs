@@ -423,6 +423,8 @@ fn settle_geometry(volume: &mut Volume) -> bool {
     let before = (replication.block_size, replication.served_size);
     if replication.block_size.is_none() && replication.members().all(|member| member.internal.provisioned) {
         replication.block_size = replication.members().filter_map(|member| member.report()?.block_size).min();
+        let uncached = replication.members().filter_map(Replica::report).any(|report| report.write_through);
+        replication.internal.write_through = uncached && replication.internal.stage != Stage::Forming;
     }
     if replication.members().all(|member| member.size() >= volume.size) {
         replication.served_size = volume.size;

@@ -280,13 +280,31 @@ fn only_a_serving_target_confirms_attachments() {
     assert_eq!(cluster.phase(1), Some(MirrorPhase::Serving));
 }
 
+/// Registration without PTPL.
+fn register(key: u64) -> Command {
+    let mut sqe = Sqe::new(Io::ReservationRegister.code(), 0);
+    sqe.nsid = 1.into();
+    Command { sqe, data: Data::Bytes([[0; 8], key.to_le_bytes()].concat()) }
+}
+
+#[test]
+fn a_registration_outlives_the_raise_from_one_replica() {
+    let mut cluster = Cluster::new();
+    cluster.send();
+    cluster.connect();
+    cluster.command(register(7)).unwrap();
+    cluster.volumes[0].replication = Some(replication(&[InSync, OutOfSync]));
+    cluster.move_to(0);
+    assert_eq!(cluster.command(register(8)), Err(Status::RESERVATION_CONFLICT));
+    assert!(cluster.report(0, 1).unwrap().replica.unwrap().write_through, "memory has no write cache");
+    cluster.order().block_size = Some(512);
+    cluster.rebuild(1);
+    cluster.move_to(1);
+    assert_eq!(cluster.command(register(8)), Err(Status::RESERVATION_CONFLICT));
+}
+
 #[test]
 fn a_registration_moves_with_the_target() {
-    let register = |key: u64| {
-        let mut sqe = Sqe::new(Io::ReservationRegister.code(), 0);
-        sqe.nsid = 1.into();
-        Command { sqe, data: Data::Bytes([[0; 8], key.to_le_bytes()].concat()) }
-    };
     let mut cluster = Cluster::new().serve(3);
     cluster.command(register(7)).unwrap();
     cluster.move_to(1);

@@ -113,6 +113,12 @@ impl Pool {
         }
     }
 
+    /// True if completed writes may be lost before a flush.
+    #[must_use]
+    pub fn has_write_cache(&self) -> bool {
+        self.inner.shared.volatile
+    }
+
     /// Present boot id. It outlives the process if the write caches are known to, and ends with a resume. `None`: a disk has lost writes.
     #[must_use]
     pub fn boot_id(&self) -> Option<BootId> {

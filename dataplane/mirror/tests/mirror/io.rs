@@ -90,6 +90,17 @@ fn flush_and_fua_reach_all_members() {
 }
 
 #[test]
+fn a_write_through_volume_needs_no_flush() {
+    run(async |rig| {
+        rig.order(|order| order.write_through = true);
+        rig.take_over().await;
+        rig.write(0..2, 1).await;
+        rig.hosts[0].unmap(Lba(0), BlockCount(1)).await.unwrap();
+        assert!((1..=3).all(|id| rig.replica(id).durable == Blocks::from([(1, 1)])));
+    });
+}
+
+#[test]
 fn long_and_scattered_requests_keep_their_order() {
     serving(async |rig| {
         let parts =

@@ -126,7 +126,8 @@ impl State {
             }
             Operation::Flush => self.durable = self.blocks.clone(),
             Operation::Unmap | Operation::WriteZeroes { .. } => {
-                self.blocks.retain(|lba, _| !range.contains(lba))
+                self.blocks.retain(|lba, _| !range.contains(lba));
+                self.durable.retain(|lba, _| !(request.operation.forces() && range.contains(lba)));
             }
             Operation::Compare | Operation::CompareAndWrite { .. } => return Err(IoError::Unsupported),
         }

@@ -59,6 +59,8 @@ struct Inner {
     saving: Option<(Change, Arc<Ticket>)>,
     /// Commands that wait for that, in order.
     waiting: VecDeque<Job>,
+    /// True once another namespace is to go on with the state.
+    is_handed_over: bool,
 }
 
 /// One namespace's reservation.
@@ -112,6 +114,13 @@ impl Reservations {
         self.inner().state.clone()
     }
 
+    /// Returns the state, and runs no further command.
+    pub(crate) fn hand_over(&self) -> ReservationState {
+        let mut inner = self.inner();
+        inner.is_handed_over = true;
+        inner.state.clone()
+    }
+
     /// Takes the state of the store, which another node may have changed.
     pub(crate) fn reload(&self) -> Result<(), StoreError> {
         let (Some(store), Some(namespace)) = (&self.store, self.namespace.upgrade()) else { return Ok(()) };
@@ -153,7 +162,7 @@ impl Reservations {
 
     /// Runs one command; nothing is being saved.
     fn run(&self, mut inner: MutexGuard<'_, Inner>, job: Job) {
-        if self.is_standby() {
+        if self.is_standby() || inner.is_handed_over {
             return job.ticket.finish(Status::ANA_INACCESSIBLE);
         }
         let change = match inner.state.apply(job.host, &job.command, self.can_persist()) {
