@@ -166,16 +166,22 @@ impl Replication {
         (exists && current).then_some(&request.members)
     }
 
-    /// Returns true if a mirror wants to drop a standby in service while none of them hears it. The fault may be the target's own link.
+    /// Returns true if a mirror wants to drop a standby in service while none of them hears it, or one has a host that it lacks. The
+    /// fault may be the target's own link.
     pub(crate) fn is_isolated(&self, mirror: &MirrorReport) -> bool {
         let Some(kept) = self.asked_by(mirror) else { return false };
         let standbys = || self.online_members().filter(|member| Some(member.id) != self.target);
         // A takeover asks for no lease before its drops, so the silence of a kept member says nothing then.
         let telling =
             mirror.phase == MirrorPhase::Serving || standbys().all(|member| !kept.contains(&member.id));
-        telling
+        let is_missed = telling
             && standbys().any(|member| !kept.contains(&member.id))
-            && standbys().all(|member| member.misses_target(mirror.epoch))
+            && standbys().all(|member| member.misses_target(mirror.epoch));
+        // Connections that are reset end before any standby misses a lease.
+        let reaches = |host| self.target_replica().is_some_and(|target| target.hosts().any(|other| other == host));
+        let is_cut_off = standbys().all(|member| !kept.contains(&member.id))
+            && standbys().any(|member| member.role == ReplicaRole::InSync && !member.hosts().all(reaches));
+        is_missed || is_cut_off
     }
 
     /// Returns true if all members were purged before they could be brought back from the trash.

@@ -251,6 +251,15 @@ impl Exporter for NvmeTcpExporter {
         hosts.iter().map(|host| host.nqn.to_string()).collect()
     }
 
+    fn silent_hosts(&self, volume: VolumeId) -> Vec<String> {
+        let hosts = self.subsystem(volume).map(|subsystem| subsystem.silent_hosts()).unwrap_or_default();
+        hosts.iter().map(Nqn::to_string).collect()
+    }
+
+    fn probe_hosts(&self, volume: VolumeId) {
+        self.subsystem(volume).iter().for_each(|subsystem| subsystem.probe_hosts());
+    }
+
     fn export_replica(&self, export: &ReplicaExport) -> Result<(), ExportError> {
         self.offer(export).map_err(ExportError::new)
     }

@@ -287,6 +287,17 @@ pub trait Exporter {
         Vec::new()
     }
 
+    /// Names of the connected hosts that give no sign of life.
+    fn silent_hosts(&self, volume: VolumeId) -> Vec<String> {
+        let _: VolumeId = volume;
+        Vec::new()
+    }
+
+    /// Asks the hosts of a volume for a sign of life, ahead of their keep alive.
+    fn probe_hosts(&self, volume: VolumeId) {
+        let _: VolumeId = volume;
+    }
+
     /// Offers a copy to other nodes. For one that is offered, applies the key. Does nothing for a protocol that nodes do not speak.
     ///
     /// # Errors

@@ -178,6 +178,10 @@ impl Coordinator {
         self.handle.timeout(STOP_STEP, self.until(|state| state.sessions_open == 0)).await;
     }
 
+    pub(crate) fn awaits_drop(&self) -> bool {
+        !self.shared.roster().is_whole()
+    }
+
     pub(crate) fn end(&self) {
         self.shared.advance(Phase::Ended);
     }

@@ -84,6 +84,12 @@ impl Mirror {
         self.0.report()
     }
 
+    /// True while I/O waits for the drop of a failed replica.
+    #[must_use]
+    pub fn awaits_drop(&self) -> bool {
+        self.0.awaits_drop()
+    }
+
     /// Figures for metrics.
     #[must_use]
     pub fn figures(&self) -> MirrorFigures {

@@ -5,6 +5,7 @@ mod calls;
 mod challenge;
 mod leave;
 mod notices;
+mod probe;
 mod reservations;
 mod waiting;
 
@@ -110,6 +111,8 @@ pub(crate) struct Controller {
     leave: Leave,
     calls: Calls,
     challenge_sent: Option<NonZeroU32>,
+    /// Time of a probe that is not answered yet.
+    probed_at: Option<Instant>,
 }
 
 impl Controller {
@@ -150,6 +153,7 @@ impl Controller {
             leave: Leave::default(),
             calls: Calls::default(),
             challenge_sent: None,
+            probed_at: None,
         };
         controller.set_keep_alive(keep_alive_ms);
         controller.refresh();

@@ -34,6 +34,10 @@ pub(crate) struct ControllerLink {
     traffic: AtomicBool,
     /// The host has been silent for longer than its keep alive timeout, as the admin queue last saw.
     silent: AtomicBool,
+    /// True if the host is to get an event, so that it gives a sign of life.
+    probe: AtomicBool,
+    /// True while the answer to a probe is overdue.
+    unanswered: AtomicBool,
     queues: Mutex<IoQueues>,
     /// Reservation notices that the admin queue has not taken.
     notices: Mutex<NoticeInbox>,
@@ -84,6 +88,8 @@ impl ControllerLink {
             resets: AtomicU32::new(0),
             traffic: AtomicBool::new(false),
             silent: AtomicBool::new(false),
+            probe: AtomicBool::new(false),
+            unanswered: AtomicBool::new(false),
             queues: Mutex::new(IoQueues {
                 granted: queues_max,
                 most: queues_max,
@@ -183,6 +189,23 @@ impl ControllerLink {
     /// True if the host has been silent for longer than its keep alive timeout.
     pub(crate) fn is_silent(&self) -> bool {
         self.silent.load(Ordering::Relaxed) && !self.traffic.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn ask_for_probe(&self) {
+        self.probe.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn take_probe(&self) -> bool {
+        self.probe.swap(false, Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_unanswered(&self, unanswered: bool) {
+        self.unanswered.store(unanswered, Ordering::Relaxed);
+    }
+
+    /// True unless the host is silent, or has left a probe unanswered.
+    pub(crate) fn is_heard(&self) -> bool {
+        !self.is_silent() && !self.unanswered.load(Ordering::Relaxed)
     }
 
     /// Sets the number of I/O queues; `None` when some are connected already (Base 5.27.1.5).

@@ -392,6 +392,7 @@ impl Queue {
             if controller.is_expired(now) || controller.has_taken_leave(now) {
                 return Activity::Over;
             }
+            controller.probe(now);
         }
         self.refresh()
     }

@@ -176,6 +176,18 @@ impl Subsystem {
         self.state().controllers.values().map(|link| link.association.host.clone()).collect()
     }
 
+    /// Hosts whose controllers have all missed their keep alive timeout, or a probe.
+    pub fn silent_hosts(&self) -> Vec<Nqn> {
+        let state = self.state();
+        let hosts = |heard| state.controllers.values().filter(move |link| link.is_heard() == heard).map(|link| &link.association.host.nqn);
+        hosts(false).filter(|host| hosts(true).all(|other| other != *host)).cloned().collect()
+    }
+
+    /// Asks all hosts for a sign of life.
+    pub fn probe_hosts(&self) {
+        self.state().controllers.values().for_each(|link| link.ask_for_probe());
+    }
+
     /// Hosts that are connected here under an identifier that is not theirs alone.
     pub fn clones(&self) -> Vec<Clones> {
         // One host, as usual, has nobody to share it with.

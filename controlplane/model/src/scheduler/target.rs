@@ -17,7 +17,7 @@ const GATHER: Duration = Duration::from_secs(3);
 const LEADER_GRACE: Duration = Duration::from_secs(2);
 /// Silence towards all standbys after which a target is hung although its daemon is heard. One that works has dropped them by then.
 const HUNG: Duration = Duration::from_secs(4);
-/// Time for which the drops of an isolated target wait for the keep-alive of hosts to show which side is cut off.
+/// Time for which the drops of an isolated target wait for hosts to show which side is cut off.
 const ISOLATED: Duration = Duration::from_secs(5);
 /// Time for which a target stays whose node is lost while it still asks for leases.
 const LOST: Duration = Duration::from_secs(10);
@@ -31,6 +31,8 @@ const CHURN: (Duration, Duration) = (Duration::from_millis(125), Duration::from_
 const STEADY: Duration = Duration::from_secs(2);
 /// Time for which a host reaches only standbys before the target moves.
 const CUT: Duration = Duration::from_secs(5);
+/// The same for a host that has been silent for its keep alive timeout already. A dead one falls silent at the standbys too.
+const CUT_SILENT: Duration = Duration::from_secs(1);
 /// Least time between two such moves.
 const CUT_INTERVAL: Duration = Duration::from_secs(60);
 /// Reason of such a move.
@@ -217,7 +219,9 @@ impl<'a> Review<'a> {
             let message = format!("host {host} reaches node {standby}, but not node {}", target.node());
             let problem = Problem::new(HOST_CUT_OFF, message);
             let known = replication.cut_link.as_ref() == Some(&problem);
-            (self.notes.timers.lasted(Condition::Cut(epoch, host.clone()), CUT) || known).then_some(problem)
+            let is_silent = target.report().is_some_and(|report| report.silent_hosts.contains(host));
+            let wait = if is_silent { CUT_SILENT } else { CUT };
+            (self.notes.timers.lasted(Condition::Cut(epoch, host.clone()), wait) || known).then_some(problem)
         });
         if cut != replication.cut_link {
             self.steps.push(Step::CutLink(cut.clone()));

@@ -183,6 +183,30 @@ fn the_target_follows_a_host_after_five_seconds_and_once_a_minute() {
 }
 
 #[test]
+fn the_silence_of_a_host_counts_towards_the_five_seconds() {
+    let mut played = Played::with_blocks(&[512; 2]);
+    played.create(0, replicated(2)).unwrap();
+    played.deviate(|n, seen| {
+        let report = seen.replica.as_mut().unwrap();
+        if n == 0 { &mut report.silent_hosts } else { &mut report.hosts }.insert("nqn.a".into());
+    });
+    played.pass(1);
+    assert_eq!((played.target(), played.cause()), (Some(1), "HostCutOff"));
+}
+
+#[test]
+fn a_target_whose_connections_are_reset_gives_way_to_the_standby_with_the_host() {
+    let mut played = Played::serving(2, 2);
+    played.reaches = Box::new(|a, b| a == b);
+    played.deviate(|n, seen| {
+        let report = seen.replica.as_mut().unwrap();
+        report.silent_target = None;
+        report.hosts.extend((n == 1).then(|| "nqn.a".to_owned()));
+    });
+    assert_eq!((played.cause(), played.members()), ("TargetIsolated", vec![1]));
+}
+
+#[test]
 fn a_drain_leaves_no_host_behind_unless_the_node_is_to_stop() {
     let mut played = Played::serving(3, 2);
     connect_host(&mut played, &[0]);

@@ -58,6 +58,8 @@ struct Target {
     /// Newest set version that the mirror knows. It may be ahead of the stored order.
     version: SetVersion,
     optimized: bool,
+    /// True if hosts were probed for the drop that the mirror waits for.
+    probed: bool,
     /// Revision of the attached hosts that is in effect.
     attached_revision: Option<u64>,
     /// Wait for the I/O of hosts that were cut off.
@@ -288,7 +290,7 @@ impl Target {
         };
         let mirror = Mirror::start(&agent.handle, setup, order.replication);
         let version = order.replication.set_version;
-        Self { mirror, version, optimized: false, attached_revision: None, drain: None }
+        Self { mirror, version, optimized: false, probed: false, attached_revision: None, drain: None }
     }
 
     fn is_ordered(&self, order: Order<'_>) -> bool {
@@ -309,6 +311,10 @@ impl Target {
     /// Lets hosts in once all earlier targets are fenced, and confirms their list. The exporters have that list by now.
     fn serve(&mut self, agent: &Rc<Inner>, order: Order<'_>) -> Result<(), Problem> {
         let id = order.volume.id;
+        // The fault may be this node's own link. The control plane tells that by the hosts.
+        if !std::mem::replace(&mut self.probed, self.mirror.awaits_drop()) && self.probed {
+            agent.ports.exporters.iter().for_each(|exporter| exporter.probe_hosts(id));
+        }
         if !self.optimized {
             if self.mirror.phase() != MirrorPhase::Serving {
                 return Ok(());

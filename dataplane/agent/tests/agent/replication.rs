@@ -59,6 +59,22 @@ fn a_killed_target_is_replaced_and_rebuilt() {
 }
 
 #[test]
+fn a_target_that_loses_a_member_finds_out_whether_its_host_is_gone_too() {
+    for host_is_cut in [false, true] {
+        let mut cluster = Cluster::new().serve(2);
+        cluster.write(0, 1).unwrap();
+        cluster.world.partition(cluster.machines[0], cluster.machines[1]);
+        if host_is_cut {
+            cluster.world.partition(cluster.machines[0], cluster.machines[3]);
+        }
+        // Less than half of the host's keep alive timeout.
+        cluster.pass(7);
+        let report = cluster.report(0, 1).unwrap().replica.unwrap();
+        assert_eq!((report.silent_hosts.contains(HOST_NQN), report.hosts.is_empty()), (host_is_cut, host_is_cut));
+    }
+}
+
+#[test]
 fn a_target_that_restarts_asks_for_an_epoch() {
     let mut cluster = Cluster::new().serve(2);
     cluster.write(0, 1).unwrap();

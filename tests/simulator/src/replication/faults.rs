@@ -29,6 +29,8 @@ pub(super) enum Fault {
     Pause,
     /// Cut from all but the direct host.
     Isolation,
+    /// Cut from all but the control plane.
+    StorageCut,
     /// Cut from the other nodes.
     PeersCut,
     /// Cut from one other node, in one direction.
@@ -102,7 +104,7 @@ impl Fault {
             Self::PowerFailure => "power failure",
             Self::Blackout => "crash of all",
             Self::Pause => "pause",
-            Self::Isolation | Self::PeersCut | Self::HostCut | Self::ControlCut => "partition",
+            Self::Isolation | Self::StorageCut | Self::PeersCut | Self::HostCut | Self::ControlCut => "partition",
             Self::OneWayCut => "one-way partition",
             Self::Reset | Self::HostAbort => "reset",
             Self::SlowLinks | Self::DelayedData | Self::DamagedData | Self::BadWeather => "bad link",
@@ -189,6 +191,10 @@ impl World {
                 self.strike_links(Fault::PeersCut, node, length);
                 self.cut(machine, multipath, length);
                 self.cut_session(node, length);
+            }
+            Fault::StorageCut => {
+                self.strike_links(Fault::PeersCut, node, length);
+                [multipath, direct].into_iter().for_each(|host| self.cut(machine, host, length));
             }
             Fault::HostCut => self.cut(machine, multipath, length),
             Fault::ControlCut => self.cut_session(node, length),

@@ -6,7 +6,7 @@ use super::episodes::Victim::{Member, Other, Outsider, Same, Standby, Target};
 use super::faults::Fault::{
     self, Blackout, ClockLeap, ControlCut, DamagedData, DelayedData, HostAbort, HostCut, HungRequests,
     Isolation, Kill, Loss, Outage, Pause, PeersCut, PowerFailure, ReadErrors, Reset, Rot, SlowDisk,
-    SlowLinks, SyncErrors, Termination, WriteErrors,
+    SlowLinks, StorageCut, SyncErrors, Termination, WriteErrors,
 };
 use super::users::Action::{Count, Drain, FillPool, Grow, Move, Restore, Snapshot};
 use crate::data::volume::Ask::{Discard, Flush, Write};
@@ -232,6 +232,11 @@ pub(super) const SCRIPTS: &[Script] = &[
         name: "rolling restart",
         bugs: &[],
         steps: &[Load, Strike(Termination, Target, 500), FAILOVER, Load, Strike(Termination, Target, 500), FAILOVER],
+    },
+    Script {
+        name: "target that only the control plane reaches",
+        bugs: &[],
+        steps: &[Sleep(2_500), Load, Strike(StorageCut, Target, 14_000), Served("an isolated target gives way", 12_000)],
     },
 ];
 
