@@ -135,7 +135,7 @@ impl State {
                 rebuild_bandwidth: bandwidth.or(self.repair.rebuild_bandwidth).map(|bytes| bytes.0),
                 snapshots_to_take: Vec::new(),
                 snapshots: Vec::new(),
-                write_through: false,
+                write_through: replication.internal.write_through,
             }),
             ..order
         }

@@ -1,6 +1,6 @@
 //! Reports and counters of replicas.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use basalt_clock::Instant;
@@ -103,15 +103,17 @@ impl Inner {
         let mirror = || {
             path.map_or_else(|| MirrorReport::idle(epoch, MirrorPhase::Fencing), |path| path.report(epoch))
         };
+        let exporters = || self.ports.exporters.iter();
+        let silent_hosts: BTreeSet<_> = exporters().flat_map(|exporter| exporter.silent_hosts(id)).collect();
         ReplicaReport {
             id: order.local.id,
             block_size: pool.map(|pool| pool.block_size().bytes()),
             silent_target: silent.map(|(epoch, _)| epoch),
-            hosts: self.ports.exporters.iter().flat_map(|exporter| exporter.hosts(id)).collect(),
+            hosts: exporters().flat_map(|exporter| exporter.hosts(id)).filter(|host| !silent_hosts.contains(host)).collect(),
             mirror: order.volume.is_target().then(mirror),
             stored: member.and_then(|member| member.stored.clone()),
-            write_through: false,
-            silent_hosts: Default::default(),
+            write_through: pool.is_some_and(|pool| !pool.has_write_cache()),
+            silent_hosts,
         }
     }
 
