@@ -228,11 +228,7 @@ struct Search<'a> {
 impl Search<'_> {
     /// Pools of the first copies, at least one, the target's first. A restored volume begins on the holders of its snapshot, and gets
     /// further replicas by rebuilds.
-    fn all(
-        &self,
-        preferred: Option<&NodeName>,
-        random: &mut dyn Random,
-    ) -> Result<Vec<Placement>, Refusal> {
+    fn all(&self, preferred: Option<&NodeName>, random: &mut dyn Random) -> Result<Vec<Placement>, Refusal> {
         let asked = &self.spec.selector;
         let pinned = asked.node.as_ref().or(preferred);
         if let Some(snapshot) = self.source {
@@ -276,14 +272,13 @@ impl Search<'_> {
             };
             chosen.iter().all(|other| other.node != *node) && self.source.is_none_or(holds)
         };
-        placement::place_replica(self.state, &selector, self.demand, self.reserved, &spread, None, open).map_err(
-            |mut no_fit| {
+        placement::place_replica(self.state, &selector, self.demand, self.reserved, &spread, None, open)
+            .map_err(|mut no_fit| {
                 if self.source.is_some() {
                     no_fit.not_selected += std::mem::take(&mut no_fit.occupied);
                 }
                 no_fit
-            },
-        )
+            })
     }
 }
 

@@ -91,7 +91,9 @@ pub(crate) fn newest_set(
     }
     let lost = replication.replicas.iter().find(|replica| replica.is_lost()).map(Replica::node);
     match lost.or(replication.internal.unread.as_ref()) {
-        Some(node) => Err(format!("a replica on node {node}, which cannot be asked, may have joined after set version {version}")),
+        Some(node) => Err(format!(
+            "a replica on node {node}, which cannot be asked, may have joined after set version {version}"
+        )),
         None => Ok(newest),
     }
 }

@@ -119,7 +119,10 @@ impl fmt::Display for NoFit {
             (self.not_live, "on nodes that are not connected"),
             (self.not_online, "not online"),
             (self.other_disks, "running without some of their disks, or otherwise than is asked for"),
-            (self.small_blocks, "with blocks of 512 bytes, where a power failure could tear its blocks of 4096"),
+            (
+                self.small_blocks,
+                "with blocks of 512 bytes, where a power failure could tear its blocks of 4096",
+            ),
             (self.near_full, "too full for thin volumes"),
             (self.too_small, "with too little free space"),
         ];

@@ -178,7 +178,8 @@ impl Replication {
             && standbys().any(|member| !kept.contains(&member.id))
             && standbys().all(|member| member.misses_target(mirror.epoch));
         // Connections that are reset end before any standby misses a lease.
-        let reaches = |host| self.target_replica().is_some_and(|target| target.hosts().any(|other| other == host));
+        let reaches =
+            |host| self.target_replica().is_some_and(|target| target.hosts().any(|other| other == host));
         let is_cut_off = standbys().all(|member| !kept.contains(&member.id))
             && standbys().any(|member| member.role == ReplicaRole::InSync && !member.hosts().all(reaches));
         is_missed || is_cut_off

@@ -135,7 +135,9 @@ impl DiskWatch {
 
     /// True if the disk still gives what it holds, whatever becomes of writes.
     pub(crate) fn is_readable(&self) -> bool {
-        self.reads.verdict != Verdict::Faulted && self.writes.seen.last != Some(IoError::DeviceGone) && !self.is_given_up()
+        self.reads.verdict != Verdict::Faulted
+            && self.writes.seen.last != Some(IoError::DeviceGone)
+            && !self.is_given_up()
     }
 
     /// True if the disk must be opened anew before it is of use, whatever succeeds on it.

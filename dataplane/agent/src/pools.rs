@@ -91,7 +91,8 @@ impl Inner {
                         "older copies of the pool's disks cannot be told yet: {reason}"
                     );
                 }
-                let is_over = |id| is_copied(&pool, id) || desired.volumes.iter().all(|volume| volume.id != id);
+                let is_over =
+                    |id| is_copied(&pool, id) || desired.volumes.iter().all(|volume| volume.id != id);
                 if let Err(error) = discard_partial_copies(&pool, is_over).await {
                     tracing::warn!(pool = name, %error, "partial copies of snapshots keep their space");
                 }

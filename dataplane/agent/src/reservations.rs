@@ -128,7 +128,9 @@ impl Reservations {
         let Inner { committed, served, inherited, .. } = &mut *inner;
         inherited.retain(|id, left| {
             let known = committed_of(committed.as_ref(), *id);
-            known.life == left.life && known.number < left.number && desired.volumes.iter().any(|volume| volume.id == *id)
+            known.life == left.life
+                && known.number < left.number
+                && desired.volumes.iter().any(|volume| volume.id == *id)
         });
         let compared = served
             .values_mut()
@@ -235,7 +237,11 @@ impl ReservationStore for Reservations {
     fn load(&self, namespace: [u8; 16]) -> Result<Option<ReservationState>, StoreError> {
         let mut inner = self.inner();
         let (volume, _) = *inner.volumes.get(&namespace).ok_or(StoreError::Unknown)?;
-        let kept = inner.inherited.get(&volume).unwrap_or_else(|| committed_of(inner.committed.as_ref(), volume)).clone();
+        let kept = inner
+            .inherited
+            .get(&volume)
+            .unwrap_or_else(|| committed_of(inner.committed.as_ref(), volume))
+            .clone();
         let state = match kept.state.is_empty() || planted!("reservation-not-loaded") {
             true => None,
             false => Some(ReservationState::decode(namespace, &kept.state)?),

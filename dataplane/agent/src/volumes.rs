@@ -308,7 +308,9 @@ impl Inner {
         };
         self.end_replica(id).await;
         self.withdraw(id, reason).await?;
-        discard_partial_copies(pool, |snapshot| snapshot == id).await.map_err(|error| volume_problem(&error))?;
+        discard_partial_copies(pool, |snapshot| snapshot == id)
+            .await
+            .map_err(|error| volume_problem(&error))?;
         match delete().await {
             Ok(()) => {}
             // In a pool that may lack its last change, what is not there may come back.

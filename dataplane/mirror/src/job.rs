@@ -154,7 +154,9 @@ impl Job {
 
     /// True if a host's request has waited for longer than the drop of a member takes.
     fn is_overdue(&self) -> bool {
-        self.arrival.is_some_and(|arrival| self.queue.handle.now() - arrival > self.shared().settings.deadline + Call::LEASE)
+        self.arrival.is_some_and(|arrival| {
+            self.queue.handle.now() - arrival > self.shared().settings.deadline + Call::LEASE
+        })
     }
 
     /// Waits until a request may go to the replicas, and returns its lock.

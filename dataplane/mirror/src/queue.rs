@@ -371,7 +371,11 @@ impl State {
                     slot.outcome.refused |= 1 << seat
                 }
                 // No other copy can take over, and a new epoch would meet the same block.
-                (Err(IoError::Medium), false) if self.roster.members == 1 << seat && port.peer.is_local && slot.operation != Operation::Flush => {
+                (Err(IoError::Medium), false)
+                    if self.roster.members == 1 << seat
+                        && port.peer.is_local
+                        && slot.operation != Operation::Flush =>
+                {
                     slot.outcome.refused |= 1 << seat;
                     slot.outcome.is_bad_block = true;
                 }

@@ -179,7 +179,13 @@ impl Subsystem {
     /// Hosts whose controllers have all missed their keep alive timeout, or a probe.
     pub fn silent_hosts(&self) -> Vec<Nqn> {
         let state = self.state();
-        let hosts = |heard| state.controllers.values().filter(move |link| link.is_heard() == heard).map(|link| &link.association.host.nqn);
+        let hosts = |heard| {
+            state
+                .controllers
+                .values()
+                .filter(move |link| link.is_heard() == heard)
+                .map(|link| &link.association.host.nqn)
+        };
         hosts(false).filter(|host| hosts(true).all(|other| other != *host)).cloned().collect()
     }
 

@@ -107,7 +107,10 @@ pub fn is_copied(pool: &Pool, id: VolumeId) -> bool {
 ///
 /// # Errors
 /// The pool cannot be changed.
-pub async fn discard_partial_copies(pool: &Pool, chosen: impl Fn(VolumeId) -> bool) -> Result<(), VolumeError> {
+pub async fn discard_partial_copies(
+    pool: &Pool,
+    chosen: impl Fn(VolumeId) -> bool,
+) -> Result<(), VolumeError> {
     for id in pool.hidden_volumes().into_iter().filter(|id| chosen(partial_id(*id))) {
         delete(pool, id, PARTIAL_GENERATION).await?;
     }
@@ -149,7 +152,9 @@ impl Copier<'_> {
         let (mut noted, mut noted_at) = (reached, self.handle.now());
         for window in split(reached..raised.size, WINDOW_BYTES).filter(|window| !window.is_empty()) {
             let copied = self.copy_window((&from, &to), window, &mut reached, pace).await;
-            let is_due = copied.as_ref().map_or_else(CopyError::is_resumable, |()| self.handle.now() - noted_at >= NOTE_INTERVAL);
+            let is_due = copied
+                .as_ref()
+                .map_or_else(CopyError::is_resumable, |()| self.handle.now() - noted_at >= NOTE_INTERVAL);
             if is_due && reached > noted {
                 to.flush().await.map_err(CopyError::Write)?;
                 self.pool.rename(partial.id(), &self.name(reached)).await?;
@@ -198,7 +203,9 @@ impl Copier<'_> {
         let pieces = self.changes(window).await?.into_iter().flat_map(|range| split(range, piece_bytes));
         // After an error it starts no more pieces, and waits for those in flight.
         let (mut result, has_failed) = (Ok(()), Cell::new(false));
-        let copies = pieces.take_while(|_| !has_failed.get()).map(async |piece| (piece.end, self.copy(from, to, piece, pace).await));
+        let copies = pieces
+            .take_while(|_| !has_failed.get())
+            .map(async |piece| (piece.end, self.copy(from, to, piece, pace).await));
         let mut running = stream::iter(copies).buffered(COPY_DEPTH);
         while let Some((end, copied)) = running.next().await {
             match copied {

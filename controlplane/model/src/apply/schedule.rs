@@ -152,7 +152,10 @@ impl State {
             (None, Some(snapshot)) if snapshot.taken_at.is_none() => self.room(placement).is_some(),
             (None, snapshot) => snapshot.is_some_and(|snapshot| has_room(snapshot.demand())),
         };
-        let fits = |known: &Replication| known.replicas.len() < ReplicaId::PER_VOLUME_MAX && !tears(self.block_size(placement), known.block_size);
+        let fits = |known: &Replication| {
+            known.replicas.len() < ReplicaId::PER_VOLUME_MAX
+                && !tears(self.block_size(placement), known.block_size)
+        };
         room && self.replication(id).is_some_and(fits) && !self.has_copy(&placement.node, id)
     }
 

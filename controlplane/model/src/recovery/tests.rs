@@ -145,7 +145,8 @@ fn a_node_that_may_have_joined_unnoticed_leaves_the_choice_to_a_person() {
     for (has_orders, silent, verdict) in
         [(true, 2, Verdict::NeedsChoice), (true, 3, Verdict::Recovered), (false, 3, Verdict::NeedsChoice)]
     {
-        let (mut inventories, mut request) = cluster([vec![replica(1, 5, &[1])], vec![replica(2, 4, &[1, 2])], vec![]]);
+        let (mut inventories, mut request) =
+            cluster([vec![replica(1, 5, &[1])], vec![replica(2, 4, &[1, 2])], vec![]]);
         if has_orders {
             give_orders(&mut inventories, &request);
         }

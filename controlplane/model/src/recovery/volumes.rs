@@ -139,8 +139,12 @@ impl Recovery<'_> {
         let may_be_unlisted = existed && !is_snapshot && known().any(|(_, node, _)| !has_orders(*node));
         let unlisted = self.unread.iter().find(|node| may_be_unlisted && replication.on(node).is_none());
         replication.internal.unread = unlisted.cloned();
-        let is_unread = places.iter().any(|(_, node, place)| place.found.is_none() && self.unread.contains(node));
-        let is_whole = !is_unread && unlisted.is_none() && sizes.len() == members.len() && evidence.replicas().all(|replica| !replica.damaged);
+        let is_unread =
+            places.iter().any(|(_, node, place)| place.found.is_none() && self.unread.contains(node));
+        let is_whole = !is_unread
+            && unlisted.is_none()
+            && sizes.len() == members.len()
+            && evidence.replicas().all(|replica| !replica.damaged);
         let verdict = match () {
             () if !existed || (!sizes.is_empty() && (is_snapshot || is_whole)) => Verdict::Recovered,
             () if is_snapshot || evidence.copies().next().is_none() => Verdict::DataMissing,

@@ -74,8 +74,8 @@ impl Review<'_> {
     pub(super) fn queue_rebuilds(&mut self, volume: &Volume, keepers: &[ReplicaId], has_source: bool) {
         let (state, replication) = (self.state, self.replication);
         let Some(target) = replication.target_replica() else { return };
-        // While redundancy is short, a replica that is to go is better than none.
-        let short = replication.online_members().count() < volume.spec.replicas.into();
+        // While redundancy is short or no replacement is found, a replica that is to go is better than none.
+        let short = replication.online_members().count().min(keepers.len()) < volume.spec.replicas.into();
         let mut copies =
             replication.replicas.iter().filter(|replica| replica.role != ReplicaRole::OutOfSync).count();
         for replica in replication.replicas.iter().filter(|replica| !replica.role.is_member()) {

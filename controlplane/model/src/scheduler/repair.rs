@@ -57,7 +57,9 @@ impl Review<'_> {
                 self.remove(Replica::is_lost);
             }
             let stays = |replica: &Replica| replica.role.is_member() && keepers.contains(&replica.id);
-            if !self.steps.is_empty() || (keepers.len() == goal.count && replication.replicas.iter().all(stays)) {
+            if !self.steps.is_empty()
+                || (keepers.len() == goal.count && replication.replicas.iter().all(stays))
+            {
                 return;
             }
         }
@@ -191,7 +193,15 @@ impl Review<'_> {
             .for_each(|snapshot| demand.size.0 = demand.size.0.saturating_add(snapshot.footprint.0));
         let selector = Selector { node: None, ..goal.selector.clone() };
         let free = |node: &NodeName, _: &_| !state.has_copy(node, id);
-        let found = placement::place_replica(state, &selector, demand, &self.batch.reserved, &spread, replication.block_size, free);
+        let found = placement::place_replica(
+            state,
+            &selector,
+            demand,
+            &self.batch.reserved,
+            &spread,
+            replication.block_size,
+            free,
+        );
         let problem = match found {
             Ok(placement) if missing || spread.is_new(state, &placement) => {
                 return self.add(placement, demand);

@@ -188,7 +188,8 @@ impl Played {
         let desired = self.state.desired(&node(n)).unwrap();
         let volumes = desired.volumes.iter().map(|order| (order.id, self.observe(n, order))).collect();
         let Body::ReportNode(mut said) = report(n, n, 1, 1_000, volumes) else { unreachable!() };
-        said.observed.as_mut().unwrap().pools.get_mut(&pool()).unwrap().block_size = self.blocks.get(usize::from(n)).copied();
+        said.observed.as_mut().unwrap().pools.get_mut(&pool()).unwrap().block_size =
+            self.blocks.get(usize::from(n)).copied();
         for order in &desired.trash {
             said.trash.insert(
                 order.volume,
@@ -235,7 +236,11 @@ impl Played {
             let (version, members) = self.records.get(&(order.id, all.local)).cloned().unwrap_or_default();
             seen.replica = Some(ReplicaReport {
                 id: all.local,
-                block_size: self.blocks.get(usize::from(n)).copied().or(Some(if n == 1 { 512 } else { 4096 })),
+                block_size: self.blocks.get(usize::from(n)).copied().or(Some(if n == 1 {
+                    512
+                } else {
+                    4096
+                })),
                 silent_target: target.filter(|target| !self.hears(n, &target.node)).map(|_| order.epoch),
                 stored: target.is_none().then_some(StoredSet { epoch: order.epoch, version, members }),
                 hosts: BTreeSet::new(),

@@ -40,7 +40,9 @@ fn a_single_copy_gets_replicas_with_its_snapshots_and_keeps_its_mirror() {
 fn only_a_volume_that_hosts_knew_without_a_cache_writes_through() {
     for (count, uncached, write_through) in [(1, true, true), (1, false, false), (2, true, false)] {
         let mut played = Played::with_blocks(&[512; 3]);
-        played.deviate(move |n, seen| seen.replica.iter_mut().for_each(|it| it.write_through = uncached == (n == 0)));
+        played.deviate(move |n, seen| {
+            seen.replica.iter_mut().for_each(|it| it.write_through = uncached == (n == 0))
+        });
         played.create(0, replicated(count)).unwrap();
         played.count(3).unwrap();
         assert_eq!(played.order(2).replication.unwrap().write_through, write_through);

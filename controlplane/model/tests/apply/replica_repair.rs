@@ -101,6 +101,20 @@ fn a_replica_whose_rebuilds_fail_is_replaced_after_the_time_of_its_volume() {
 }
 
 #[test]
+fn a_drain_keeps_trying_a_failed_replica_that_nothing_can_replace() {
+    let mut played = Played::serving(3, 2);
+    played.slow = true;
+    played.deviate(|_, seen| {
+        mirror(seen).into_iter().for_each(|it| it.failures = [(ReplicaId(3), "cut".into())].into())
+    });
+    played.drain(1, Drain::Node, true);
+    played.pass(600);
+    played.slow = false;
+    played.pass(1);
+    assert!(played.members().contains(&2));
+}
+
+#[test]
 fn a_member_that_cannot_grow_is_replaced() {
     let mut played = Played::serving(3, 2);
     played.deviate(|n, seen| seen.size = if n == 1 { Bytes(8 << 20) } else { seen.size });

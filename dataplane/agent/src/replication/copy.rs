@@ -67,7 +67,9 @@ impl Inner {
     ) -> Result<Option<Taken>, Obstacle> {
         let id = order.volume.id;
         if !self.replication.has_path(id) {
-            if let Some(state) = self.ports.exporters.iter().find_map(|exporter| exporter.hand_over_reservation(id)) {
+            if let Some(state) =
+                self.ports.exporters.iter().find_map(|exporter| exporter.hand_over_reservation(id))
+            {
                 self.reservations.inherit(order.volume.uuid, &state);
             }
             // Hosts may use the volume without a mirror. Their last write ends before one starts.

@@ -109,7 +109,10 @@ impl Inner {
             id: order.local.id,
             block_size: pool.map(|pool| pool.block_size().bytes()),
             silent_target: silent.map(|(epoch, _)| epoch),
-            hosts: exporters().flat_map(|exporter| exporter.hosts(id)).filter(|host| !silent_hosts.contains(host)).collect(),
+            hosts: exporters()
+                .flat_map(|exporter| exporter.hosts(id))
+                .filter(|host| !silent_hosts.contains(host))
+                .collect(),
             mirror: order.volume.is_target().then(mirror),
             stored: member.and_then(|member| member.stored.clone()),
             write_through: pool.is_some_and(|pool| !pool.has_write_cache()),
@@ -129,7 +132,10 @@ impl Inner {
 /// Keeps a last copy in service whose disk fails only writes: hosts read it, and a rebuild saves it.
 fn keep_readable(items: &Items, order: Order<'_>, report: &mut VolumeReport) {
     if let VolumeHealth::Unavailable(problem @ Problem { reason: Reason::DiskErrors, .. }) = &report.health
-        && items.pools.get(&order.volume.pool).is_some_and(|pool| pool.watches.iter().all(DiskWatch::is_readable))
+        && items
+            .pools
+            .get(&order.volume.pool)
+            .is_some_and(|pool| pool.watches.iter().all(DiskWatch::is_readable))
     {
         report.shortfall = Some(problem.clone());
         report.health = VolumeHealth::Online;

@@ -158,7 +158,9 @@ impl Inner {
         drop(self.in_background(async move {
             let copied = attempt.run(remote, copy).await;
             attempt.running.cancel();
-            if attempt.is_out_of_room() && let Err(error) = discard_partial_copies(&attempt.pool, |snapshot| snapshot == id).await {
+            if attempt.is_out_of_room()
+                && let Err(error) = discard_partial_copies(&attempt.pool, |snapshot| snapshot == id).await
+            {
                 tracing::warn!(snapshot = %id, %error, "a partial copy keeps space that hosts need");
             }
             attempt.agent.copy_ended(id, copied, failures);

@@ -70,7 +70,10 @@ fn a_target_that_loses_a_member_finds_out_whether_its_host_is_gone_too() {
         // Less than half of the host's keep alive timeout.
         cluster.pass(7);
         let report = cluster.report(0, 1).unwrap().replica.unwrap();
-        assert_eq!((report.silent_hosts.contains(HOST_NQN), report.hosts.is_empty()), (host_is_cut, host_is_cut));
+        assert_eq!(
+            (report.silent_hosts.contains(HOST_NQN), report.hosts.is_empty()),
+            (host_is_cut, host_is_cut)
+        );
     }
 }
 

@@ -189,7 +189,11 @@ impl Pool {
     }
 
     /// Waits for the requests of the epochs below one that was raised.
-    pub(super) async fn complete_fence(&self, device: &LogicalVolume, epoch: Epoch) -> Result<VolumeAtEpoch, VolumeError> {
+    pub(super) async fn complete_fence(
+        &self,
+        device: &LogicalVolume,
+        epoch: Epoch,
+    ) -> Result<VolumeAtEpoch, VolumeError> {
         let (id, shared) = (device.id(), device.shared());
         self.inner.retry_waiting(id);
         if !planted!("member-fence-without-drain") {

@@ -104,7 +104,8 @@ impl Coordinator {
         // The control plane moves the target before its replica leaves. Others leave once nobody is joining.
         let stays =
             |id: &ReplicaId| *id == state.order.local || state.role(*id) != Some(ReplicaRole::Leaving);
-        let is_writable = |id: &ReplicaId| state.sessions.get(id).is_none_or(|session| !session.peer.is_read_only);
+        let is_writable =
+            |id: &ReplicaId| state.sessions.get(id).is_none_or(|session| !session.peer.is_read_only);
         let staying: BTreeSet<_> = kept.iter().copied().filter(stays).filter(is_writable).collect();
         let next = if *kept != record.members || staying.is_empty() { kept.clone() } else { staying };
         if next != record.members || state.report.request.is_some() {

@@ -148,7 +148,13 @@ impl Coordinator {
             return Err(CallError::Failed(format!("its blocks have {found}, the volume's {wanted}")));
         }
         let is_read_only = is_local && device.info().read_only();
-        let peer = Arc::new(Peer { device, is_local, is_read_only, uncopied: Default::default(), ending: OnceLock::new() });
+        let peer = Arc::new(Peer {
+            device,
+            is_local,
+            is_read_only,
+            uncopied: Default::default(),
+            ending: OnceLock::new(),
+        });
         Ok(OpenSession { replica, peer, raised, session, link, lease_end: Cell::new(Instant::ORIGIN) })
     }
 

@@ -146,7 +146,9 @@ fn a_copy_resumes_after_a_cut_link_or_a_crash_unless_it_is_discarded() {
         for image in [cut, crashed.take()] {
             let node = Node::import(&handle, in_life(image, 2)).await;
             let ((link, order), moved) = (copy_of(&holder, 3, None), Cell::new(0));
-            copy_snapshot(&handle, &node.pool, &link, order, async |bytes| moved.update(|sum| sum + bytes)).await.unwrap();
+            copy_snapshot(&handle, &node.pool, &link, order, async |bytes| moved.update(|sum| sum + bytes))
+                .await
+                .unwrap();
             assert_eq!((moved.get(), node.pool.hidden_volumes().len()), (PIECE, 0));
             assert_eq!([byte_of(&node, 3, 3 * PIECE).await, byte_of(&node, 3, 599 * MIB).await], [1, 2]);
         }

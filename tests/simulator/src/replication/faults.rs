@@ -104,7 +104,9 @@ impl Fault {
             Self::PowerFailure => "power failure",
             Self::Blackout => "crash of all",
             Self::Pause => "pause",
-            Self::Isolation | Self::StorageCut | Self::PeersCut | Self::HostCut | Self::ControlCut => "partition",
+            Self::Isolation | Self::StorageCut | Self::PeersCut | Self::HostCut | Self::ControlCut => {
+                "partition"
+            }
             Self::OneWayCut => "one-way partition",
             Self::Reset | Self::HostAbort => "reset",
             Self::SlowLinks | Self::DelayedData | Self::DamagedData | Self::BadWeather => "bad link",

@@ -50,7 +50,7 @@ impl Roles {
 pub(super) struct Damage {
     /// Nodes that have lost their power.
     pub(super) powerless: BTreeSet<usize>,
-    /// Nodes that a mirror may have had to do without.
+    /// Nodes that a mirror may have had to do without, or was told to drop.
     pub(super) silent: BTreeSet<usize>,
     /// Nodes whose disks have failed requests.
     pub(super) failing: BTreeSet<usize>,

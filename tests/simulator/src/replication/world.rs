@@ -16,7 +16,7 @@ use crate::run::{Tally, Violation};
 use crate::{event, trace};
 use basalt_bdev::MeteredDevice;
 use basalt_clock::{Instant, Random, SeededRandom, fault};
-use basalt_model::{AllocationUnit, Listener, NodeSpec, State, Transport, VolumeState};
+use basalt_model::{AllocationUnit, Listener, NodeSpec, ReplicaRole, State, Transport, VolumeState};
 use basalt_reactor::Handle;
 use basalt_reactor::sim::{Chance, DriftingClock, NodeId, WorldOptions};
 use std::net::SocketAddr;
@@ -237,6 +237,8 @@ impl World {
             self.volumes[index]
                 .hosts
                 .set_paths(&roles.replicas.keys().map(|node| (*node, self.address(*node))).collect());
+            let leaving = roles.replicas.iter().filter(|(_, role)| **role == ReplicaRole::Leaving);
+            self.damage.silent.extend(leaving.map(|(node, _)| node));
             self.volumes[index].committed(roles, &self.damage);
             self.wake_hosts();
             self.audit_members();
@@ -308,7 +310,8 @@ pub(super) fn pick<T: Clone>(random: &mut SeededRandom, choices: &[T]) -> T {
 
 /// Draws the block sizes of the nodes. Of four disks, `large_of_four` have 4096 bytes.
 fn block_sizes(count: usize, large_of_four: u64, random: &mut SeededRandom) -> Vec<u32> {
-    let mut blocks: Vec<u32> = (0..count).map(|_| if random.chance(large_of_four, 4) { 4096 } else { 512 }).collect();
+    let mut blocks: Vec<u32> =
+        (0..count).map(|_| if random.chance(large_of_four, 4) { 4096 } else { 512 }).collect();
     // A single copy begins on node 0, and needs room for three replicas.
     if blocks.iter().filter(|bytes| **bytes == 4096).count() < 3 {
         blocks[0] = 512;
