@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 pub struct DesiredReplication {
     /// Replica on this node.
     pub local: ReplicaId,
-    /// Replica whose node runs the mirror at the volume's epoch; `None` until all members exist, and for what is not served.
+    /// Replica whose node runs the mirror at the volume's epoch; `None` until all members exist, and for a released volume without a repair.
     pub target: Option<ReplicaId>,
     /// Version of the in-sync set.
     pub set_version: SetVersion,

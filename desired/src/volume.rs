@@ -59,7 +59,7 @@ impl DesiredVolume {
     /// True if this node is to run the volume's mirror.
     #[must_use]
     pub fn is_target(&self) -> bool {
-        self.serve && self.replication.as_ref().is_some_and(|order| order.target == Some(order.local))
+        self.replication.as_ref().is_some_and(|order| order.target == Some(order.local))
     }
 }
 

@@ -39,7 +39,7 @@ struct Inner {
     /// Latest session that was admitted, also by an earlier process.
     session: Cell<Option<Session>>,
     phase: RefCell<Phase>,
-    /// Boot id of the pool when it was last checked. A session never sees two.
+    /// Boot id of the pool when it was last checked. A session that writes never sees two.
     boot: Cell<Option<BootId>>,
     lease: Cell<Option<Lease>>,
     /// Signal to the fence that waits for the lease. Dropping it wakes the fence.
@@ -348,7 +348,8 @@ impl Inner {
 
     fn check_boot(&self) {
         let boot = self.pool.boot_id();
-        if self.boot.replace(boot) != boot {
+        // Each attempt to resume a pool ends its boot id. A read-only session has written nothing that could be lost.
+        if self.boot.replace(boot) != boot && !(self.reads_only() && boot.is_some()) {
             self.end_session(Phase::Ended);
             let (pool, id) = (self.pool.clone(), self.volume.id());
             // Best effort: the disk has failed before, and its health is reported elsewhere.
