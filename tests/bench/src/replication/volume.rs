@@ -202,7 +202,7 @@ fn node_order(index: u64, volumes: Vec<DesiredVolume>) -> DesiredNode {
         id: None,
         layout: PoolLayout::default(),
         extent_bytes: EXTENT_BYTES_DEFAULT,
-        disks: vec![DesiredDisk { path: "/ram".to_owned(), overwrite_foreign_data: false }],
+        disks: vec![DesiredDisk { path: "/ram".to_owned(), overwrite_foreign_data: true }],
         former: Vec::new(),
         checkpoint: 0,
         driver: Default::default(),
