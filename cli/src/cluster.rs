@@ -114,6 +114,10 @@ pub(crate) async fn nodes(client: &Client, name: Option<String>, format: Format)
     ]);
     for node in &nodes {
         let endpoint = node.observed.endpoints.first().map(ToString::to_string).unwrap_or_default();
+        if node.spec.pools.is_empty() {
+            let (name, version) = (node.name.as_str(), &node.observed.version);
+            shown.add_row([name, node_phase(node), "", "", "", "", "", "", "0", &endpoint, version]);
+        }
         for pool in node.spec.pools.keys() {
             let placement = Placement { node: node.name.clone(), pool: pool.clone() };
             let here = volumes
