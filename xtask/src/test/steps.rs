@@ -54,11 +54,14 @@ fn of_crates() -> Result<Vec<Step>> {
         ),
         step(
             "simulate",
-            "300 seeds of the simulator, 20 of attachments and 100 of replication",
+            "300 seeds of the simulator, and seeds of attachments, replication, NVMe disks, vhost-user and RDMA",
             &[
                 &format!("{simulator} -- run {SEEDS}"),
                 &format!("{simulator} -- run --seeds=20 --scenario=attach"),
                 &format!("{simulator} -- run --seeds=100 --scenario=replication"),
+                &format!("{simulator} -- run --seeds=100 --scenario=nvme"),
+                &format!("{simulator} -- run --seeds=100 --scenario=vhost"),
+                &format!("{simulator} -- run --seeds=50 --scenario=rdma"),
             ],
         ),
         step(
@@ -89,6 +92,12 @@ fn end_to_end() -> Result<Vec<Step>> {
             "linux-host",
             "Linux's NVMe/TCP host in guests with two kernels: mkfs, fio with verify, SIGKILL of the target, reservations beside our host",
             &[&format!("{END_TO_END} --test serve --test guest_rig --test linux_host --test host_fates -- --ignored --nocapture")],
+        )
+        .with(&outside),
+        step(
+            "doors",
+            "guests with an NVMe disk under VFIO, with vhost-user-blk and with soft-RoCE",
+            &[&format!("{END_TO_END} --test doors -- --ignored --skip nightly")],
         )
         .with(&outside),
         step(
@@ -135,6 +144,7 @@ pub(super) fn nightly() -> Result<Vec<Step>> {
             &["xtask simulate --scenario=replication --seeds=2000 --from=100"],
         ),
         ignored("cluster", "the long scenarios of the CSI node service", "whole_cluster"),
+        ignored("doors", "the long scenarios of VFIO, vhost-user and RDMA", "doors"),
         ignored("initiator", "the initiator in guests: ublk, Linux 6.1, short memory", "initiator"),
         ignored("replication", "twenty minutes of faults, and multipath of Linux 6.1", "fabric"),
         ignored("pods", "the long scenarios in three nodes", "pods"),

@@ -19,6 +19,7 @@ const SCENARIOS: &[(&str, Scenario<Fabric>)] = &[
     ("linux_6_12_fails_over", |fabric| linux::fails_over(fabric, Kernel::V6_12)),
     ("nightly_linux_6_1_fails_over", |fabric| linux::fails_over(fabric, Kernel::V6_1)),
     ("nightly_twenty_minutes_of_faults", storms::long),
+    ("nightly_a_drain_empties_a_node", storms::drained),
     ("recovery_under_load", recovery::under_load),
     // Last, as it leaves volumes that wait for a choice.
     ("nightly_recovery_from_the_pools_alone", recovery::from_pools_alone),

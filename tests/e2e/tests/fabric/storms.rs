@@ -60,6 +60,25 @@ pub(crate) fn long(fabric: &Fabric) -> Result<()> {
     Ok(())
 }
 
+/// Drains the target's node under load: that of a single copy, then that of two replicas.
+pub(crate) fn drained(fabric: &Fabric) -> Result<()> {
+    let name = "drained";
+    let mut writers = Writers::start(&fabric.volume(name, Writers::SIZE, 1)?)?;
+    for replicas in [2, 3] {
+        let node = &fabric.target(name)?.to_string();
+        fabric.cluster.basalt(&["drain", node])?;
+        fabric.cluster.wait("volumes", name, DEADLINE, "off the drained node", |object| {
+            let listed = object["status"]["replicas"].as_array();
+            listed.is_some_and(|listed| listed.iter().all(|replica| replica["node"] != *node))
+        })?;
+        eprintln!("drain of {node}: hosts waited {:.2?}", writers.go_on()?);
+        fabric.cluster.basalt(&["drain", node, "--cancel"])?;
+        fabric.volume(name, Writers::SIZE, replicas)?;
+    }
+    copies::compare(fabric, name, &writers.stop()?)?;
+    fabric.delete("volumes", name)
+}
+
 /// Checks that I/O goes on while a fault lasts, and that redundancy returns after it.
 fn survive(fabric: &Fabric, volume: &str, writers: &mut Writers, fault: Fault, node: Node) -> Result<()> {
     let started = Instant::now();
