@@ -29,8 +29,9 @@ pub(super) fn check_machine(function: &Function, unsafe_no_iommu: bool) -> Resul
         ));
     }
     if !function.has_iommu() && attribute(&machine.path(NO_IOMMU_SWITCH)) != "Y" {
-        let message =
-            format!("the kernel does not permit VFIO without an IOMMU: write 1 to /{NO_IOMMU_SWITCH}");
+        let message = format!(
+            "the kernel does not permit VFIO without an IOMMU: write 1 to /{NO_IOMMU_SWITCH}, which needs CONFIG_VFIO_NOIOMMU"
+        );
         return Err(Problem::new(Reason::IommuMissing, message));
     }
     let group = machine.functions(&function.path("iommu_group/devices"));

@@ -1,7 +1,7 @@
 //! Emulated NVMe disks, driven through VFIO by a daemon in the guest.
 
 use std::fmt::Display;
-use std::fs::File;
+use std::fs::{self, File};
 use std::path::Path;
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use crate::{image, passes};
 const DEADLINE: Duration = Duration::from_secs(180);
 const DISK_BYTES: u64 = 64 << 20;
 /// Disk in a slot for hot plug.
-const SSD: &str = "nvme,id=ssd,bus=slot,drive=ssd-medium,serial=SSD,max_ioqpairs=4";
+const SSD: &str = "nvme,id=ssd,bus=bay,drive=ssd-medium,serial=SSD,max_ioqpairs=4";
 /// Controller with two namespaces, and two controllers in one IOMMU group.
 const OTHERS: [&str; 5] = [
     "nvme,id=two,addr=11.0,serial=TWO,max_ioqpairs=4",
@@ -24,11 +24,12 @@ const OTHERS: [&str; 5] = [
     "nvme,addr=12.0,multifunction=on,drive=left,serial=LEFT,max_ioqpairs=1",
     "nvme,addr=12.1,drive=right,serial=RIGHT,max_ioqpairs=1",
 ];
-const WORDS: &str = concat!(include_str!("../guest/volume.sh"), include_str!("../guest/vfio.sh"));
 
-#[test]
+#[rstest]
+#[case::short(false)]
+#[case::nightly(true)]
 #[ignore = "boots a guest and needs built programs; cargo xtask test runs it"]
-fn a_pool_outlives_both_drivers_a_power_cut_and_the_removal_of_its_disk() {
+fn a_pool_outlives_both_drivers_a_power_cut_and_the_removal_of_its_disk(#[case] thorough: bool) {
     let (image, dir, monitor) = (image(), tempfile::tempdir().unwrap(), Monitor::new().unwrap());
     let plane = ControlPlane::up(dir.path()).unwrap();
     let cluster = &plane.cluster;
@@ -36,6 +37,7 @@ fn a_pool_outlives_both_drivers_a_power_cut_and_the_removal_of_its_disk() {
     let guest = machine(&image, dir.path())
         .iommu()
         .monitor(&monitor)
+        .env("THOROUGH", &thorough.to_string())
         .env("CLUSTER", ControlPlane::NAME)
         .env("CONTROL", &plane.port.to_string())
         .hook("pools", |words| status(cluster.apply_spec("StorageNode", "node", &node(words))))
@@ -50,25 +52,31 @@ fn a_pool_outlives_both_drivers_a_power_cut_and_the_removal_of_its_disk() {
             let refusal = monitor.run(&format!("device_add {SSD},smart_critical_warning=4")).unwrap();
             status(if refusal.is_empty() { Ok(()) } else { Err(refusal) })
         });
-    passes(guest, &format!("{WORDS}{}", include_str!("../guest/vfio-node.sh")));
+    passes(guest, &script("vfio-node.sh"));
 }
 
 #[rstest]
 #[case::oldest_kernel(Kernel::V6_1, true)]
 #[case::no_iommu(Kernel::V6_12, false)]
 #[ignore = "boots a guest and needs built programs; the nightly tests run it"]
-fn nightly_a_single_daemon_serves_two_namespaces(#[case] kernel: Kernel, #[case] iommu: bool) {
+fn nightly_a_single_daemon_serves_two_namespaces_behind_an_iommu(
+    #[case] kernel: Kernel,
+    #[case] iommu: bool,
+) {
     let (image, dir) = (image(), tempfile::tempdir().unwrap());
     let guest = machine(&image, dir.path()).kernel(kernel).env("IOMMU", &iommu.to_string());
-    passes(
-        if iommu { guest.iommu() } else { guest },
-        &format!("{WORDS}{}", include_str!("../guest/vfio-serve.sh")),
-    );
+    passes(if iommu { guest.iommu() } else { guest }, &script("vfio-serve.sh"));
+}
+
+/// Script of tests/guest, behind the words that it uses.
+fn script(name: &str) -> String {
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/guest");
+    ["volume.sh", "vfio.sh", name].map(|name| fs::read_to_string(folder.join(name)).unwrap()).concat()
 }
 
 /// Guest with all disks, whose media are files in `dir`.
 fn machine<'a>(image: &'a Image, dir: &Path) -> Guest<'a> {
-    let mut guest = Guest::new(image).program("basaltd").unwrap().deadline(5 * DEADLINE);
+    let mut guest = Guest::new(image).program("basaltd").unwrap().deadline(7 * DEADLINE);
     for name in ["ssd-medium", "first", "second", "left", "right"] {
         let path = dir.join(name);
         File::create(&path).unwrap().set_len(DISK_BYTES).unwrap();
@@ -77,18 +85,18 @@ fn machine<'a>(image: &'a Image, dir: &Path) -> Guest<'a> {
             &format!("file,node-name={name},discard=unmap,filename={}", path.display()),
         ]);
     }
-    let devices = ["pcie-root-port,id=slot,addr=10.0,chassis=1", SSD].into_iter().chain(OTHERS);
+    let devices = ["pcie-root-port,id=bay,addr=10.0,chassis=1", SSD].into_iter().chain(OTHERS);
     guest
         .qemu_args(devices.flat_map(|device| ["-device", device]))
         .env("ADDRESS", "127.0.0.1")
         .env("PORT", "4420")
 }
 
-/// Spec of the StorageNode with one pool for each `DRIVER=DISK,DISK`.
+/// Spec of the StorageNode with one pool for each `DRIVER=DISK`.
 fn node(pools: &[&str]) -> Value {
     let pools = pools.iter().enumerate().map(|(index, pool)| {
-        let (driver, disks) = pool.split_once('=').unwrap();
-        json!({"name": format!("pool-{index}"), "driver": driver, "disks": disks.split(',').collect::<Value>()})
+        let (driver, disk) = pool.split_once('=').unwrap();
+        json!({"name": format!("pool-{index}"), "driver": driver, "disks": [disk]})
     });
     json!({"address": "127.0.0.1", "listeners": [{"name": "tcp", "bind": "127.0.0.1:4420"}], "pools": pools.collect::<Value>()})
 }

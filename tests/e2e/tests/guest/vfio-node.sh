@@ -1,8 +1,8 @@
-# A storage node with a pool on the disk SSD, over two boots. The file system on RIGHT outlives the power cut.
-ssd=/pools/0/disks/0
+# A storage node with a pool on the disk SSD, over two boots. The file system on RIGHT outlives the power cut. THOROUGH is true or false.
+ssd=/disks/0
 
 start() {
-    basaltd node --node node --cores 0,1 --no-pin --data-dir /mnt/node --metrics-listen 127.0.0.1:9100 \
+    "$@" basaltd node --node node --cores 0,1 --no-pin --data-dir /mnt/node --metrics-listen 127.0.0.1:9100 \
         --control "127.0.0.1:$CONTROL" --insecure-plaintext --cluster-name "$CLUSTER" >>/run/basaltd.log 2>&1 &
     daemon=$!
 }
@@ -52,6 +52,23 @@ refusals() {
     basaltd pool wipe serial:TWO/2 --force serial:TWO/2
 }
 
+memory_limit() {
+    start prlimit --memlock=4194304 setpriv --bounding-set=-ipc_lock
+    host-call await node /conditions=VfioMemoryLimit /conditions=CAP_IPC_LOCK
+    kill $daemon
+    wait $daemon
+}
+
+shared_controller() {
+    step "pools on both namespaces of a controller, which is given back when they leave the spec"
+    namespace second TWO 2
+    ln -s "$second" /run/link
+    host-call pools vfio=serial:SSD vfio=/run/link vfio=pci:00:11.0
+    host-call await node /disks/{0,1,2}/nvme/driver=vfio /phase=Online
+    host-call pools vfio=serial:SSD
+    eventually has_namespace TWO 1
+}
+
 first_boot() {
     step "a pool under the kernel's driver"
     mkfs.ext4 -q "$state"
@@ -83,28 +100,23 @@ first_boot() {
 }
 
 second_boot() {
-    step "bound again, beside a pool on two namespaces"
+    step "bound again"
     modprobe -a vfio_iommu_type1 vfio-pci
     mount "$state" /mnt
-    namespace second TWO 2
+    if $THOROUGH; then memory_limit; fi
     start
     attach
     survived /mnt/before-cut
-    ln -s "$second" /run/link
-    host-call pools vfio=serial:SSD vfio=/run/link,pci:00:11.0
-    host-call await node /pools/1/disks/{0,1}/nvme/driver=vfio /phase=Online
-    host-call pools vfio=serial:SSD
+    if $THOROUGH; then shared_controller; fi
 
     step "removal and return under I/O, with a health warning"
     load 8
     host-call pull
-    host-call await node $ssd=Offline $ssd=DiskMissing
+    host-call await node $ssd/state=Offline
     eventually host-call plug
-    runs_under vfio $ssd=DiskWarning $ssd/nvme=ReliabilityDegraded
+    runs_under vfio $ssd/state=Suspected $ssd/nvme=ReliabilityDegraded
     goes_on
     curl -s 127.0.0.1:9100/metrics | grep -x 'basalt_disk_critical_warning{pool="pool-0",disk="serial:SSD"} 4'
-    # The disks of the pool that is no longer named come back.
-    eventually has_namespace TWO 1
 
     step "given back under I/O"
     put /mnt/last 2

@@ -1,10 +1,9 @@
 # `basaltd serve` on both namespaces of the disk TWO. IOMMU is true or false.
 NQN=nqn.2026-01.storage.basalt:vfio
 serve="basaltd serve --cores 0,1 --no-pin --listen $ADDRESS:$PORT --nqn $NQN"
-word=
 start() {
     : >/run/basaltd.log
-    $serve --device nvme,pci=00:11.0,$word --device nvme,serial=TWO,nsid=2,$word >>/run/basaltd.log 2>&1 &
+    $serve --device nvme,pci=00:11.0 --device nvme,serial=TWO,nsid=2 >>/run/basaltd.log 2>&1 &
     daemon=$!
     eventually grep -qE '^(ready|basaltd:)' /run/basaltd.log
     grep -qx ready /run/basaltd.log
@@ -20,21 +19,18 @@ modprobe -a vfio_iommu_type1 vfio-pci
 namespace first TWO 1
 namespace second TWO 2
 if ! $IOMMU; then
-    word=unsafe-no-iommu
     refused intel_iommu=on basaltd disk bind serial:TWO
-    refused enable_unsafe_noiommu_mode basaltd disk bind serial:TWO --$word
-    echo 1 >/sys/module/vfio/parameters/enable_unsafe_noiommu_mode
-    echo 64 >/proc/sys/vm/nr_hugepages
-fi
-refused "basaltd disk bind" $serve --device nvme,serial=TWO,$word
-basaltd disk bind serial:TWO ${word:+--$word}
-basaltd disk list | grep 'pci:0000:00:11.0 *TWO *vfio-pci'
-refused "namespace" $serve --device nvme,serial=TWO,nsid=3,$word
-if $IOMMU; then
-    refused IPC_LOCK prlimit --memlock=1048576 setpriv --bounding-set=-ipc_lock $serve --device nvme,serial=TWO
-else
+    refused enable_unsafe_noiommu_mode basaltd disk bind serial:TWO --unsafe-no-iommu
     refused intel_iommu=on $serve --device nvme,serial=TWO
+    # Debian's kernels cannot run VFIO without an IOMMU.
+    has_namespace TWO 1
+    exit
 fi
+refused "basaltd disk bind" $serve --device nvme,serial=TWO
+basaltd disk bind serial:TWO
+basaltd disk list | grep 'pci:0000:00:11.0 *TWO *vfio-pci'
+refused "namespace" $serve --device nvme,serial=TWO,nsid=3
+refused IPC_LOCK prlimit --memlock=1048576 setpriv --bounding-set=-ipc_lock $serve --device nvme,serial=TWO
 
 step "served, killed and served again"
 start
