@@ -22,7 +22,7 @@ enum Subject {
     Pods,
     /// NVMe/TCP over loopback, target and load on a core each, beside a bare exchange of the same messages or another target;
     /// `dataplane half-open` and `dataplane memory` measure what peers cost that do nothing, `dataplane settings` what digests and
-    /// sleeping cost
+    /// sleeping cost; `dataplane vhost` measures vhost-user-blk beside SPDK's
     #[command(disable_help_flag = true)]
     Dataplane {
         /// As `basalt-bench --help` says: --pairs, --seconds, --vs IP:PORT --vs-nqn NQN, --transport rdma --address IP, --only, --json
@@ -49,7 +49,16 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
     match &arguments.subject {
         Subject::Cluster => cluster(&[]),
         Subject::Pods => cluster(&["pods"]),
-        Subject::Dataplane { arguments } => measure(arguments),
+        Subject::Dataplane { arguments } => {
+            if arguments.iter().any(|argument| argument == "vhost") {
+                let build =
+                    workspace::cargo(&["build", "--quiet", "--release", "--package=basalt-daemon"])?.status();
+                if !build.context("cannot run cargo")?.success() {
+                    bail!("basaltd cannot be built");
+                }
+            }
+            measure(arguments)
+        }
         Subject::Replication { arguments } => {
             let folder = Programs::build()?.folder().display().to_string();
             measure(&[&["replication".to_owned(), "--programs".to_owned(), folder][..], arguments].concat())

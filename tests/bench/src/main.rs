@@ -22,6 +22,7 @@ mod settings;
 mod spdk;
 mod subject;
 mod table;
+mod vhost;
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -113,6 +114,8 @@ enum Other {
         #[arg(long, default_value_t = 1000)]
         queue_pairs: usize,
     },
+    /// vhost-user-blk beside SPDK's target, under bdevperf: the bars are 1.2 for IOPS and 0.9 for latency; runs the basaltd beside this program
+    Vhost(vhost::Programs),
     /// Cost of logical volumes: the table of docs/performance.md, "Pools"
     Pool(pool::PoolArguments),
     /// Cost of replicas, rebuilds and failovers
@@ -152,6 +155,9 @@ fn run(arguments: &Arguments) -> Result<()> {
         Some(Other::HalfOpen { connections }) => return half_open(arguments, *connections, duration),
         Some(Other::Memory { queue_pairs }) => return memory(arguments, *queue_pairs),
         Some(Other::Settings) => return settings(arguments, duration),
+        Some(Other::Vhost(programs)) => {
+            return vhost::run(programs, arguments.pairs, duration, &arguments.only, arguments.json);
+        }
         Some(Other::Pool(pools)) => {
             return pool::run(pools, arguments.pairs, duration, &arguments.only, arguments.json);
         }

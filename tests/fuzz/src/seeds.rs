@@ -51,6 +51,9 @@ pub fn all() -> Vec<(&'static str, String, Vec<u8>)> {
         add("controller", name, [&[queue], &entry[..]].concat());
         add("command", name, entry);
     }
+    for (target, name, bytes) in crate::targets::vhost::seeds() {
+        add(target, name, bytes);
+    }
     add("controller", "everything", script());
     for (name, page) in pages() {
         add("page", name, page);

@@ -40,6 +40,8 @@ stands! {
     replica_call = "replica-call",
     controller = "controller",
     bringup = "bringup",
+    vhost_ring = "vhost-ring",
+    vhost_message = "vhost-message",
     hostile_host = "hostile-host",
     hostile_stream = "hostile-stream",
     hostile_controller = "hostile-controller",

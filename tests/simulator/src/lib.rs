@@ -25,3 +25,4 @@ pub mod run;
 pub mod scenario;
 pub mod scheduler;
 pub mod trace;
+pub mod vhost;

@@ -1,7 +1,7 @@
 //! Scenarios, and the choice of one for each seed.
 
 use crate::run::{Scenario, Seed};
-use crate::{attach, cluster, control, data, nvme, rdma, replication};
+use crate::{attach, cluster, control, data, nvme, rdma, replication, vhost};
 
 /// Control plane: members, clients, and stand-ins for daemons.
 const CONTROL: Scenario = Scenario { name: "control", run: control::run };
@@ -24,8 +24,11 @@ pub const REPLICATION: Scenario = Scenario { name: "replication", run: replicati
 /// NVMe over RDMA on the fake provider. Runs only when it is named.
 const RDMA: Scenario = Scenario { name: "rdma", run: rdma::run };
 
+/// A guest on a vhost-user-blk socket. Runs only when it is named.
+const VHOST: Scenario = Scenario { name: "vhost", run: |seed| Ok(vhost::run(seed)) };
+
 /// All scenarios.
-pub const ALL: &[Scenario] = &[CONTROL, DATA, CLUSTER, ATTACH, NVME, RDMA, REPLICATION];
+pub const ALL: &[Scenario] = &[CONTROL, DATA, CLUSTER, ATTACH, NVME, RDMA, REPLICATION, VHOST];
 
 /// Scenarios by the remainder of the seed.
 const TURNS: &[Scenario] = &[CONTROL, DATA, CONTROL, DATA, CLUSTER];

@@ -44,8 +44,11 @@ pub fn run(seed: u64, open: DeviceOpener, observe: &mut dyn FnMut(Instant, Event
         observe,
     };
     while run.requests < REQUESTS {
-        // Few slots at times: a lost kick shows only when nothing else wakes the daemon.
-        for slot in 0..if run.requests % 500 < 50 { 1 } else { Guest::SLOTS } {
+        // A lost kick shows only when the daemon sleeps and nothing else wakes it.
+        if run.rig.random.chance(1, 20) {
+            run.rig.settle();
+        }
+        for slot in 0..Guest::SLOTS {
             run.submit(slot);
         }
         if run.rig.random.chance(1, 20) {

@@ -2,6 +2,7 @@
 
 mod controller;
 mod host;
+pub(crate) mod vhost;
 mod wire;
 
 use crate::sessions;
@@ -53,6 +54,13 @@ pub const ALL: &[Target] = &[
         what: "the host's core: any answers while a controller is brought up or discovered",
         cases: 200_000,
         run: host::run,
+    },
+    Target { name: "vhost-ring", what: "a guest's rings and requests", cases: 2_000, run: vhost::ring },
+    Target {
+        name: "vhost-message",
+        what: "a vhost-user front end's messages",
+        cases: 4_000,
+        run: vhost::message,
     },
     Target {
         name: "hostile-host",

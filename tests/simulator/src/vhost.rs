@@ -1,0 +1,35 @@
+//! vhost-user-blk: a guest's driver over simulated memory, on a simulated disk. The driver and its checks are in [`basalt_vhost::sim`].
+
+use std::path::Path;
+use std::sync::Arc;
+
+use basalt_bdev::BlockDevice;
+use basalt_clock::Instant;
+use basalt_device_uring::{UringDevice, UringOptions};
+use basalt_reactor::{DiskOptions, Handle};
+use basalt_vhost::sim::{self, Event};
+use uuid::Uuid;
+
+use crate::run::{Seed, Tally};
+use crate::{event, trace};
+
+/// Runs the scenario. A violation is a panic.
+pub fn run(seed: Seed) -> Tally {
+    let mut tally = Tally::default();
+    sim::run(seed.0, Box::new(open), &mut |now, step| {
+        trace::set_now(now);
+        event!("{step:?}");
+        tally.simulated = now.since(Instant::ORIGIN);
+        match step {
+            Event::Completed(_) => tally.operations += 1,
+            Event::Fault(kind) => tally.fault(kind, 1),
+        }
+    });
+    tally
+}
+
+fn open(handle: &Handle) -> Arc<dyn BlockDevice> {
+    let disk = DiskOptions { create_with_length: Some(sim::DISK_BYTES), ..DiskOptions::default() };
+    let options = UringOptions { name: "disk".to_owned(), uuid: Uuid::nil(), block_size: None, disk };
+    Arc::new(UringDevice::open(handle, Path::new(sim::DISK_PATH), &options).expect("the disk opens"))
+}
