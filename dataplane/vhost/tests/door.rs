@@ -3,6 +3,7 @@
 
 use std::io::{Read, Write};
 use std::os::fd::AsFd;
+use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
 use std::sync::Arc;
@@ -216,6 +217,7 @@ fn a_socket_has_one_back_end_and_one_front_end() {
     assert!(matches!(listen(&path.join("x")), Err(ListenError::System(..))));
     drop(UnixListener::bind(&path).unwrap());
     let door = listen(&path).unwrap();
+    assert_eq!(path.metadata().unwrap().mode() & 0o777, 0o660);
     assert!(matches!(listen(&path), Err(ListenError::InUse(_))));
     // Sends a part of GET_FEATURES; returns the connection, and whether a reply came.
     let mut ask = |count: usize| {

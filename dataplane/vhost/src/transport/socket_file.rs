@@ -1,7 +1,7 @@
 //! The listening socket and its file.
 
 use std::os::fd::OwnedFd;
-use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
@@ -16,6 +16,8 @@ use super::watched::Watched;
 pub const SOCKET_PATH_BYTES_MAX: usize = 107;
 /// Connections that may wait to be accepted.
 const BACKLOG: i32 = 8;
+/// Mode of the file, whatever the umask. The file is new after each restart, so a QEMU that is not root gets in by the group of the folder.
+const MODE: u32 = 0o660;
 const FLAGS: SocketFlags = SocketFlags::NONBLOCK.union(SocketFlags::CLOEXEC);
 
 /// Reason why a socket is not served.
@@ -68,6 +70,7 @@ impl SocketFile {
         }
         let socket = open()?;
         net::bind(&socket, &address)?;
+        fs::set_permissions(path, fs::Permissions::from_mode(MODE))?;
         net::listen(&socket, BACKLOG)?;
         let socket = Watched::new(handle, socket).map_err(io::Error::other)?;
         Ok(Self { path: path.to_owned(), inode: fs::symlink_metadata(path)?.ino(), socket })
