@@ -326,7 +326,11 @@ impl<T> Connection<T> {
     /// Posts from the backlog as one batch. Only READs and the last request are signaled.
     fn post(&mut self, group: &mut PollGroup, batch: &mut Vec<WorkRequest>) -> Result<(), RdmaError> {
         batch.clear();
-        let count = self.backlog.len().min(self.depth as usize - self.posted.len()).min(group.credits.len());
+        let count = self
+            .backlog
+            .len()
+            .min(self.depth as usize - self.posted.len())
+            .min(group.credits_for(self.posted.len()));
         let credits = group.credits.drain(group.credits.len() - count..);
         for (work, mut credit) in self.backlog.drain(..count).zip(credits) {
             let memory = if work.header_len == 0 {

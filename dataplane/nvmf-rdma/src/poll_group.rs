@@ -16,6 +16,9 @@ pub(crate) const HEADER_BYTES: usize = 64;
 /// Entries of a completion queue. Work requests wait for credits, so it never overruns.
 const COMPLETIONS: u32 = 16_384;
 
+/// Credits that a connection gets from the reserve: a transfer and its response.
+const ASSURED_CREDITS: usize = 2;
+
 /// Needs of the target's or the host's side. They never share a group: a host that connects must not reach memory by guessing a key.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Role {
@@ -106,6 +109,13 @@ impl PollGroup {
         };
         group.replenish()?;
         Ok(group)
+    }
+
+    /// Credits that a connection may take which holds `held`. Half of all are a reserve, so that dead peers cannot stall the others.
+    #[inline]
+    pub(crate) fn credits_for(&self, held: usize) -> usize {
+        let (free, reserve) = (self.credits.len(), self.sizes.completions as usize / 4);
+        free.saturating_sub(reserve).max(ASSURED_CREDITS.saturating_sub(held)).min(free)
     }
 
     /// Posts all free receive buffers.

@@ -66,6 +66,8 @@ abi! {
         IBV_WC_SUCCESS: u32 = 0;
         IBV_WC_WR_FLUSH_ERR: u32 = 5;
         RDMA_PS_TCP: u32 = 0x106;
+        RDMA_OPTION_ID: c_int = 0;
+        RDMA_OPTION_ID_ACK_TIMEOUT: c_int = 3;
         RDMA_CM_EVENT_ADDR_RESOLVED: u32 = 0;
         RDMA_CM_EVENT_ADDR_ERROR: u32 = 1;
         RDMA_CM_EVENT_ROUTE_RESOLVED: u32 = 2;

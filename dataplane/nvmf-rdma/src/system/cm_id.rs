@@ -23,6 +23,8 @@ use crate::verbs::{CmId, Domain, Operation, Sizes, WorkRequest};
 const INLINE_BYTES: u32 = 64;
 /// Highest retry count. For a receiver that is not ready it means no limit; keep alive ends a peer that stays so.
 const RETRIES: u8 = 7;
+/// Code for a retransmission after 0.54 s (4.096 us times 2^17). A lost packet must not outlast the lease of a mirror.
+const ACK_TIMEOUT: u8 = 17;
 /// Code for a wait of 0.64 ms after a receiver was not ready. The default is 655 ms.
 const RNR_TIMER: u8 = 12;
 
@@ -111,6 +113,11 @@ pub(super) struct SystemId {
 
 impl SystemId {
     pub(super) fn new(handle: &Handle, id: RawId) -> Self {
+        let set_option = id.channel.library.rdma_set_option;
+        // SAFETY: the identifier is alive, and the option is one byte (rdma_set_option(3)). After a failure the kernel's default holds.
+        unsafe {
+            set_option(id.raw(), abi::RDMA_OPTION_ID, abi::RDMA_OPTION_ID_ACK_TIMEOUT, &ACK_TIMEOUT, 1)
+        };
         Self {
             handle: handle.clone(),
             library: id.channel.library,

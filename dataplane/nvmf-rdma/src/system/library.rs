@@ -58,6 +58,7 @@ functions! {
         rdma_create_id(*mut rdma_event_channel, *mut *mut rdma_cm_id, Opaque, u32) -> c_int;
         rdma_destroy_id(*mut rdma_cm_id) -> c_int;
         rdma_migrate_id(*mut rdma_cm_id, *mut rdma_event_channel) -> c_int;
+        rdma_set_option(*mut rdma_cm_id, c_int, c_int, *const u8, usize) -> c_int;
         rdma_bind_addr(*mut rdma_cm_id, *const c_void) -> c_int;
         rdma_listen(*mut rdma_cm_id, c_int) -> c_int;
         rdma_resolve_addr(*mut rdma_cm_id, *const c_void, *const c_void, c_int) -> c_int;

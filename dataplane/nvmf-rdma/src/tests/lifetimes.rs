@@ -84,3 +84,22 @@ fn a_listener_comes_back_with_its_device() {
         assert_eq!(controller.next_events().await, Err(QueueError::Closed));
     });
 }
+
+#[test]
+fn a_dead_peer_leaves_credits_for_the_others() {
+    play(async |mut scene| {
+        scene.options.host.io_queues = 4;
+        let (_controller, mut queues) = connect(&scene.handle, &scene.options).await.unwrap();
+        scene.world.partition(scene.nodes[0], scene.nodes[1]);
+        for queue in &mut queues {
+            (0..32).for_each(|tag| queue.submit(tag, scene.read(512)).unwrap());
+            queue.poll(&mut Vec::new());
+        }
+        let (target, device) = (Target::new(TargetOptions::default()), Arc::new(scene.host_device.clone()));
+        let healthy = RdmaTarget::start(&scene.handle, &[], target, device, RdmaMeter::default());
+        scene.options.address =
+            healthy.listen(ListenerAddress::new("10.0.0.2:4420".parse().unwrap())).unwrap();
+        let found = basalt_nvmf_tcp::host::discover(&scene.handle, &scene.options);
+        assert_eq!(scene.handle.timeout(SECOND, found).await, Some(Ok(Vec::new())));
+    });
+}
