@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, clippy::print_stdout, reason = "functions of a test file")]
 
 mod nvme;
+mod rdma;
 mod vhost;
 
 use basalt_e2e::guest::{Guest, Image};
