@@ -31,7 +31,8 @@ start() {
 stop() {
     kill $daemon
     wait $daemon || fail "basaltd does not stop cleanly"
-    ! complaints || fail "the kernel complains"
+    # "invalid service ID" is the answer of a port without a listener.
+    ! complaints | grep -v "invalid service ID" || fail "the kernel complains"
 }
 metric() { curl -s http://127.0.0.1:9100/metrics | awk -v name="$1" 'index($1, name) == 1 { sum += $NF } END { print sum + 0 }'; }
 # Writes in capsules and with keys, and reads everything back.
