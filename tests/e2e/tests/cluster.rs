@@ -68,6 +68,7 @@ const TESTS: &[Test] = &[
         node::all_outages(cluster, Kernel::V6_12, "nvme-tcp")
     }),
     ("nightly_outages_of_ublk", |cluster| node::all_outages(cluster, Kernel::V6_12, "ublk")),
+    ("nightly_node_service_over_rdma", |_| node::rdma::both_hosts_take_rdma_and_fall_back()),
     ("every_process_survives_sigkill", every_process_survives_sigkill),
     ("a_daemon_that_hangs_shows_within_ten_seconds", a_daemon_that_hangs_shows_within_ten_seconds),
     ("an_apiserver_that_hangs_does_no_harm", an_apiserver_that_hangs_does_no_harm),

@@ -65,6 +65,11 @@ impl<'a> Machine<'a> {
     }
 
     pub(super) fn guest(cluster: &'a Cluster, kernel: Kernel, test: impl FnOnce(&Self)) {
+        Self::guest_with(cluster, kernel, &[], test);
+    }
+
+    /// Runs a test in a guest that has `more` of our programs.
+    pub(super) fn guest_with(cluster: &'a Cluster, kernel: Kernel, more: &[&str], test: impl FnOnce(&Self)) {
         let image = Image::ensure(&mut |text| eprintln!("{text}")).unwrap();
         let (folder, listener) = (tempfile::tempdir().unwrap(), TcpListener::bind("127.0.0.1:0").unwrap());
         let port = listener.local_addr().unwrap().port().to_string();
@@ -72,7 +77,7 @@ impl<'a> Machine<'a> {
             scope.spawn(|| {
                 let mut guest =
                     Guest::new(&image).kernel(kernel).env("PORT", &port).env("ADDRESS", "10.0.2.15");
-                for name in PROGRAMS {
+                for name in PROGRAMS.iter().chain(more) {
                     let small = folder.path().join(name);
                     assert!(
                         Command::new("strip")

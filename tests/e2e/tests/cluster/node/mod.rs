@@ -4,6 +4,7 @@ mod claim;
 mod file_systems;
 mod machine;
 mod outages;
+pub(super) mod rdma;
 
 use std::time::{Duration, Instant};
 
