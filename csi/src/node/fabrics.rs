@@ -12,7 +12,7 @@ use basalt_nvmf_transport::{Endpoint, TransportKind};
 use tonic::Status;
 
 use super::Result;
-use super::paths::{Choice, NodePaths};
+use super::paths::{Choice, NodePaths, adopt};
 use super::records::Record;
 use super::system::{cannot, if_present, names_in, wait_for, warn};
 
@@ -60,6 +60,11 @@ pub(super) fn set_paths(record: &Record, nodes: &[NodePaths], io_queues: u16) ->
             controller.set("delete_controller", "1")?;
         }
     }
+    let (mut nodes, known) = (nodes.to_vec(), controllers(record)?);
+    let present: Vec<_> = known.iter().filter_map(Controller::address).collect();
+    for serving in known.iter().filter(|one| !one.is_standby()).filter_map(Controller::address) {
+        adopt(&mut nodes, serving, &present);
+    }
     let dial = |path: Endpoint| {
         if controllers(record)?.iter().any(|controller| controller.address() == Some(path)) {
             return Ok(());
@@ -67,7 +72,7 @@ pub(super) fn set_paths(record: &Record, nodes: &[NodePaths], io_queues: u16) ->
         connect(record, path, io_queues, keep_alive_s).map_err(|error| unreachable_at(record, path, &error))
     };
     let (mut paths, mut outcome) = (Vec::new(), Ok(()));
-    for node in nodes {
+    for node in &nodes {
         let chosen = transport(record, node, dial);
         // A node that is down keeps the RDMA controllers that it has.
         paths.extend(node.over(*chosen.as_ref().unwrap_or(&TransportKind::Rdma)));

@@ -10,7 +10,7 @@ use tonic::Status;
 use super::Result;
 
 /// Addresses of one storage node.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct NodePaths {
     node: String,
     tcp: Vec<SocketAddr>,
@@ -60,6 +60,18 @@ pub(super) fn addresses(nodes: &[NodePaths]) -> [Vec<SocketAddr>; 2] {
     })
 }
 
+/// Counts an RDMA controller that serves as the optimized node's, although its listener has gone. TCP then follows only after its end.
+pub(super) fn adopt(nodes: &mut [NodePaths], serving: Endpoint, present: &[Endpoint]) {
+    let lists = |node: &NodePaths, path: Endpoint| node.over(path.transport).any(|own| own == path);
+    if serving.transport == TransportKind::Rdma
+        && !nodes.iter().any(|node| lists(node, serving))
+        && let Some(optimized) = nodes.first_mut()
+        && !present.iter().any(|path| lists(optimized, *path))
+    {
+        optimized.rdma = vec![serving.address];
+    }
+}
+
 impl NodePaths {
     pub(super) fn over(&self, transport: TransportKind) -> impl Iterator<Item = Endpoint> {
         let addresses = if transport == TransportKind::Tcp { &self.tcp } else { &self.rdma };
@@ -100,5 +112,7 @@ mod tests {
         assert_eq!(node.choice(&[(rdma, true), (tcp, true)], true), Choice::Keep(TransportKind::Tcp));
         node.rdma.clear();
         assert_eq!(node.choice(&[], true), Choice::Keep(TransportKind::Tcp));
+        adopt(std::slice::from_mut(&mut node), rdma, &[rdma, other]);
+        assert_eq!(node.choice(&[(rdma, true)], true), Choice::Keep(TransportKind::Rdma));
     }
 }
