@@ -182,7 +182,7 @@ impl Handle {
         Ok(Descriptor { handle: self.clone(), id, fd })
     }
 
-    /// This reactor's one value of type `T`. `make` is called if nobody holds one.
+    /// The reactor's one value of type `T`. `make` is called if nobody holds one.
     pub fn singleton<T: 'static>(&self, make: impl FnOnce() -> Rc<T>) -> Rc<T> {
         let singletons = &self.local.singletons;
         let found = singletons.borrow().iter().find_map(|held| held.upgrade()?.downcast().ok());
