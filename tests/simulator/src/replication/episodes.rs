@@ -94,7 +94,13 @@ impl World {
             if self.random.chance(2, 3) { theme.clone() } else { pick(&mut self.random, SCRIPTS) };
         let loses = script.iter().any(|step| matches!(step, Step::Strike(Fault::Loss, ..)));
         let spare = self.has_spare_node() && self.faults.lost.is_none();
-        if redundant && (spare || !loses) && self.random.chance(2, 3) {
+        // A target with a deadline below a lease drops its standbys before they miss it.
+        let isolates = script.iter().any(|step| matches!(step, Step::Strike(Fault::StorageCut, ..)));
+        let patient = self
+            .volumes
+            .iter()
+            .all(|volume| self.nodes[volume.roles.target].config.mirror.deadline.as_secs() >= 2);
+        if redundant && (spare || !loses) && (patient || !isolates) && self.random.chance(2, 3) {
             return (name, script.to_vec());
         }
         let mut steps = vec![Step::Load];

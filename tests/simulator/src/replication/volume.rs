@@ -164,7 +164,9 @@ impl Volume {
         });
         let Some((before, after)) = before.zip(after) else { return };
         let whole = [before, after].iter().any(|(all, wanted)| all.members().count() >= *wanted);
-        let crowded = before.0.replicas.len() >= ReplicaId::PER_VOLUME_MAX;
+        // The copy that reaches the limit may be added in the same step.
+        let added = after.0.replicas.iter().filter(|copy| before.0.get(copy.id).is_none()).count();
+        let crowded = before.0.replicas.len() + added >= ReplicaId::PER_VOLUME_MAX;
         // The report of a loss and the deletion may be committed in one step.
         let is_faulted = |node| {
             let mut copies = nodes[node_number(node)].report().into_iter().flat_map(|report| report.volumes);
