@@ -117,7 +117,10 @@ impl Rig {
 
     fn theirs(&self, read_percent: u8, depth: usize) -> Result<f64> {
         let mut command = Command::new(&self.perf);
-        command.args(["-r", &format!("trtype:VFIOUSER traddr:{}", self.spdk.folder().display())]);
+        command.args([
+            "-r",
+            &format!("trtype:VFIOUSER subnqn:{SUBSYSTEM} traddr:{}", self.spdk.folder().display()),
+        ]);
         // The device takes few memory regions, so all memory is in one file.
         command.args([
             "-g",
