@@ -35,10 +35,13 @@ writer=$!
 eventually "[ -s /run/volume/load.0.0 ]"
 echo 1 >/sys/class/nvme/nvme*/reset_controller
 together cut
-ip link set wire down
+# Packets go to a MAC that nobody has. A link that goes down leaves the management queue pair of soft-RoCE in the error state.
+ip neigh replace "$ADDRESS" lladdr 52:54:00:09:00:ff nud permanent dev wire
 eventually '[ "$(metric basalt_target_connections)" = 0 ]'
-ip link set wire up
+host-call meet
+ip neigh delete "$ADDRESS" dev wire
 touch /run/enough
+eventually "! kill -0 $writer 2>/dev/null"
 wait $writer
 umount /run/volume
 nvme disconnect --nqn=$NQN >/dev/null

@@ -67,6 +67,7 @@ host-call meet
 kill -KILL $daemon
 wait $daemon || true
 start
+eventually "! kill -0 $writer 2>/dev/null"
 wait $writer
 dmesg | grep 'Successfully reconnected' >/dev/null || fail "the host did not connect again"
 load --filename="$disk" --offset=8m --verify_only
