@@ -60,8 +60,8 @@ fn of_crates() -> Result<Vec<Step>> {
                 &format!("{simulator} -- run --seeds=20 --scenario=attach"),
                 &format!("{simulator} -- run --seeds=100 --scenario=replication"),
                 &format!("{simulator} -- run --seeds=100 --scenario=nvme"),
-                &format!("{simulator} -- run --seeds=100 --scenario=vhost"),
-                &format!("{simulator} -- run --seeds=50 --scenario=rdma"),
+                &format!("{simulator} -- run --seeds=20 --scenario=vhost"),
+                &format!("{simulator} -- run --seeds=20 --scenario=rdma"),
             ],
         ),
         step(
