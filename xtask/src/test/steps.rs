@@ -97,7 +97,8 @@ fn end_to_end() -> Result<Vec<Step>> {
         step(
             "doors",
             "guests with an NVMe disk under VFIO, with vhost-user-blk and with soft-RoCE",
-            &[&format!("{END_TO_END} --test doors -- --ignored --skip nightly")],
+            // One at a time: a test has up to two guests, and a starved guest loses its RDMA connections.
+            &[&format!("{END_TO_END} --test doors -- --ignored --skip nightly --test-threads=1")],
         )
         .with(&outside),
         step(
