@@ -123,7 +123,8 @@ impl Recovery<'_> {
         let stage = if is_snapshot { Stage::Running } else { Stage::Verifying };
         let mut replication =
             Replication::new(key, stage, Bytes(served.unwrap_or(evidence.size())), block_size);
-        replication.internal.write_through = ordered.is_some_and(|ordered| ordered.write_through);
+        // Without an order, nothing says whether hosts flush.
+        replication.internal.write_through = ordered.is_none_or(|ordered| ordered.write_through);
         // The state cannot list a member on an unknown node. Below its version, the verification finds it in the member records.
         replication.set_version.0 = version.0.saturating_sub((known().count() < members.len()).into());
         let all_listed = places.iter().all(|(.., place)| place.listed.is_some());
