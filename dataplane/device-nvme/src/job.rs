@@ -122,7 +122,8 @@ impl Job {
             transfers.range(dsm::Range::new(first, count), &mut self.transfer)?.emit(&mut sqe);
             sqe.cdw11 = dsm::ATTRIBUTE_DEALLOCATE.into();
         } else {
-            let fua = limits.volatile_cache && self.modifies() && self.request.operation.forces();
+            // The kernel resets the disk of a killed process, and hosts that reconnect would not learn of a lost cache.
+            let fua = limits.volatile_cache && self.modifies();
             let deallocate = self.step == Step::Zero { deallocate: true };
             ReadWrite { fua, deallocate, ..ReadWrite::new(first, count) }.emit(&mut sqe);
         }
@@ -140,8 +141,8 @@ impl Job {
     ) -> Option<Result<(), IoError>> {
         let result = match outcome {
             Outcome::Completed(status, generation) if status.is_success() => {
-                let cached =
-                    shared.limits.volatile_cache && self.modifies() && !self.request.operation.forces();
+                // Dataset Management has no FUA.
+                let cached = shared.limits.volatile_cache && self.step == Step::Deallocate;
                 if cached {
                     namespace.note_cached_write();
                 }

@@ -121,7 +121,17 @@ fn retries_are_bounded() {
 }
 
 #[test]
-fn a_lost_cache_ends_the_service_only_if_it_held_writes() {
+fn an_unflushed_write_outlives_the_cache() {
+    let mut disk = Opened::new(DiskModel::default());
+    disk.flush_on_other_queue().unwrap();
+    disk.write(7).unwrap();
+    disk.rig.disk().strike(DiskFault::PowerLoss);
+    disk.pass(1);
+    assert_eq!(disk.read(), Ok(7));
+}
+
+#[test]
+fn a_lost_cache_ends_the_service_only_if_it_held_changes() {
     for fault in [DiskFault::Hang, DiskFault::Fatal, DiskFault::PowerLoss] {
         for (volatile_cache, flushes, read) in
             [(true, false, Err(IoError::Medium)), (true, true, Ok(7)), (false, false, Ok(7))]
@@ -129,6 +139,7 @@ fn a_lost_cache_ends_the_service_only_if_it_held_writes() {
             let mut disk = Opened::new(DiskModel { volatile_cache, ..DiskModel::default() });
             disk.flush_on_other_queue().unwrap();
             disk.write(7).unwrap();
+            disk.run(0, Request::unmap(0, Lba(1), BlockCount(1))).unwrap();
             if flushes {
                 disk.flush_on_other_queue().unwrap();
             }
