@@ -42,6 +42,13 @@ impl Opened {
         self.run(0, Request::write(0, Lba(0), BlockCount(1), Buffer::copy_of(&[byte; 512]))).map(drop)
     }
 
+    /// Writes block 0 and discards it. The medium holds `byte` until the cache is written back.
+    fn leave_discard_in_cache(&mut self, byte: u8) {
+        self.write(byte).unwrap();
+        self.run(0, Request::unmap(0, Lba(0), BlockCount(1))).unwrap();
+        assert_eq!(self.rig.disk().media[&1].durable[0], byte);
+    }
+
     fn read(&mut self) -> Result<u8, IoError> {
         self.run(0, Request::read(0, Lba(0), BlockCount(1), Payload::None)).map(|bytes| bytes[0])
     }
@@ -161,9 +168,9 @@ fn no_flush_succeeds_after_one_has_failed() {
 
 #[test]
 fn an_idle_disk_that_goes_is_noticed_and_opens_again() {
-    for (fault, durable) in [(DiskFault::Removal, 0), (DiskFault::Dead, 0), (DiskFault::Unbind, 7)] {
+    for (fault, durable) in [(DiskFault::Removal, 7), (DiskFault::Dead, 7), (DiskFault::Unbind, 0)] {
         let mut disk = Opened::new(DiskModel::default());
-        disk.write(7).unwrap();
+        disk.leave_discard_in_cache(7);
         disk.rig.disk().strike(fault);
         disk.pass(if fault == DiskFault::Dead { 60 } else { 1 });
         assert!(matches!(disk.device.controller().state(), ControllerState::Gone(_)), "{fault:?}");
@@ -175,10 +182,10 @@ fn an_idle_disk_that_goes_is_noticed_and_opens_again() {
 #[test]
 fn the_last_user_shuts_the_controller_down() {
     let mut disk = Opened::new(DiskModel::default());
-    disk.write(7).unwrap();
+    disk.leave_discard_in_cache(7);
     drop((disk.channels, disk.device));
     disk.rig.finish(disk.rig.handle(0).sleep(Duration::from_secs(1)));
-    assert_eq!(disk.rig.disk().media[&1].durable[0], 7);
+    assert_eq!(disk.rig.disk().media[&1].durable[0], 0);
 }
 
 #[test]
