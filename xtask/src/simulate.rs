@@ -84,8 +84,7 @@ pub(crate) fn check_absence() -> Result<()> {
     if !holds_planted(&planted_target()?.join("sim/basalt-simulator"))? {
         bail!("the simulator with planted bugs shows none: this check is blind");
     }
-    for program in ["sim/basalt-simulator", "debug/basalt-control", "debug/basaltd", "debug/basalt-operator"]
-    {
+    for program in ["debug/basalt-control", "debug/basaltd", "debug/basalt-operator"] {
         if holds_planted(&target.join(program))? {
             bail!("{program} holds planted bugs");
         }

@@ -29,10 +29,12 @@ pub(super) fn all() -> Result<Vec<Step>> {
 
 /// Returns the steps that check sources and crates.
 fn of_crates() -> Result<Vec<Step>> {
+    // One optimised build serves seeds, fuzzing and planted bugs: a bug that is not chosen changes nothing.
+    let (folder, with_bugs) = (simulate::planted_target()?, [("RUSTFLAGS", "--cfg basalt_planted".into())]);
     // Not quiet: lines of cargo's build are progress.
-    let simulator = "cargo run --locked --profile sim --package basalt-simulator";
-    let folder = simulate::planted_target()?;
-    let planted = format!("{simulator} --target-dir {} -- planted", folder.display());
+    let run = format!("cargo run --locked --profile sim --target-dir {}", folder.display());
+    let simulator = format!("{run} --package basalt-simulator");
+    let planted = format!("{simulator} -- planted");
     let planted_in_pools = format!(
         "cargo test --locked --profile sim --package basalt-lvol --test crash --test stale_disks --target-dir {} -- \
          --nocapture --exact every_planted_bug_is_found",
@@ -63,7 +65,7 @@ fn of_crates() -> Result<Vec<Step>> {
                 &format!("{simulator} -- run --seeds=20 --scenario=vhost"),
                 &format!("{simulator} -- run --seeds=20 --scenario=rdma"),
             ],
-        ),
+        ).with(&with_bugs),
         step(
             "crash",
             "500 workloads on pools and 100,000 distinct states that power cuts leave of them",
@@ -72,10 +74,10 @@ fn of_crates() -> Result<Vec<Step>> {
         step(
             "fuzz",
             "corpora and mutated inputs of everything that reads foreign bytes",
-            &["cargo run --locked --profile sim --package basalt-fuzz -- run"],
-        ),
+            &[&format!("{run} --package basalt-fuzz -- run")],
+        ).with(&with_bugs),
         step("planted", "every planted bug is found", &[&planted, &planted_in_pools])
-            .with(&[("RUSTFLAGS", "--cfg basalt_planted".into())]),
+            .with(&with_bugs),
     ])
 }
 
