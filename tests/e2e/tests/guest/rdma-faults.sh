@@ -52,9 +52,11 @@ stop
 start
 rdma link delete rxe0 &
 eventually "grep -q 'waits for its device' /run/basaltd.log"
+# The kernel keeps a soft-RoCE device while a process has it open (ib_uverbs_remove_one).
+stop
 eventually "[ ! -e /sys/class/infiniband/rxe0 ]"
 add_device
-eventually "tail -n 1 /run/basaltd.log | grep listening >/dev/null"
+start
 
 together "data"
 connect
