@@ -3,7 +3,7 @@
 #
 # OUT/vmlinuz-SERIES  Debian's newest kernel of the series
 # OUT/initrd-SERIES   busybox and the modules that reach the root disk
-# OUT/root.ext4       a read-only Debian with nvme-cli, fio, rdma-core, socat, xfsprogs, the guest's agent and the modules of every kernel
+# OUT/root.ext4       a read-only Debian with nvme-cli, open-iscsi, fio and other tools, the guest's agent and the modules of every kernel
 #
 # Needs root, mmdebstrap, e2fsprogs, cpio, zstd and xz-utils. Nothing outside of OUT is changed.
 set -euo pipefail
@@ -43,6 +43,7 @@ make_root() {
     archives >"$work/sources.list"
     local packages=bash,busybox-static,e2fsprogs,fio,iproute2,jq,kmod,nvme-cli,procps,socat,util-linux,xfsprogs
     packages+=,curl,ibverbs-providers,ibverbs-utils,libssl3,rdma-core,rdmacm-utils
+    packages+=,multipath-tools,open-iscsi,sg3-utils
     # A hook is run by sh, which knows no functions of ours: this script calls itself.
     export work
     export builder=$here/build-image.sh
@@ -61,6 +62,7 @@ boot_modules="virtio_pci virtio_blk virtio_net virtio_console ext4 crc32c_generi
 more_modules="nvme nvme-tcp nvme-fabrics xfs libcrc32c loop fuse ublk_drv dm-mod configfs"
 more_modules+=" vfio-pci vfio_iommu_type1"
 more_modules+=" rdma_rxe siw crc32_generic crc32-pclmul rdma_ucm ib_uverbs nvme-rdma nvmet-rdma nvmet-tcp veth dummy brd"
+more_modules+=" virtio_scsi sd_mod sg iscsi_tcp scsi_dh_alua dm-multipath dm-round-robin dm-service-time"
 closure() {
     local version=$1 name
     shift
