@@ -6,30 +6,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use basalt_nvme_wire::Status;
 use basalt_nvmf_transport::{CommandId, ControllerId, HostId, QueueId};
+use basalt_reservation::Drain;
 
 use crate::changes::Changes;
 use crate::link::ControllerLink;
 use crate::namespace::Namespace;
-use crate::reservation::Ticket;
-
-/// Preempt and Abort that waits for its orders. Dropped with the last of them, which completes the command.
-pub(crate) struct Drain {
-    ticket: Arc<Ticket>,
-    changes: Arc<Changes>,
-}
-
-impl Drain {
-    pub(crate) fn new(ticket: Arc<Ticket>, changes: &Arc<Changes>) -> Self {
-        Self { ticket, changes: Arc::clone(changes) }
-    }
-}
-
-impl Drop for Drain {
-    fn drop(&mut self) {
-        self.ticket.finish(Status::SUCCESS);
-        self.changes.note();
-    }
-}
 
 /// End of a controller's or a connection's I/O queues that waits for its orders. Dropped with the last of them, which reports the end.
 pub(crate) struct QueuesEnd {

@@ -33,6 +33,7 @@ mod target;
 
 pub use abort::AbortOrder;
 pub use access::{AllowedHosts, HostRule};
+pub use basalt_reservation::{ImageError, ReservationState, ReservationStore, Saved, StoreError};
 pub use call_handler::{Answer, Answered, CallHandler};
 pub use clones::Clones;
 pub use discovery::{ListenerAddress, ListenerAddressError};
@@ -41,6 +42,5 @@ pub use io::{BlockCommand, NamespaceSlot, UnmapRanges, status_of};
 pub use namespace::{Namespace, NamespaceIdentity, Nsid};
 pub use queue::{Activity, ConnectError, Queue, Refusal};
 pub use reply::{Reply, Step};
-pub use reservation::{ImageError, ReservationState, ReservationStore, Saved, StoreError};
 pub use subsystem::{NAMESPACES_MAX, Subsystem, SubsystemConfig, SubsystemError};
 pub use target::{NewNamespace, Target, TargetError, TargetOptions};

@@ -6,11 +6,15 @@ use std::sync::{Arc, Weak};
 
 use basalt_bdev::{BlockDevice, Capabilities};
 use basalt_nvme_wire::log::AnaState;
+use basalt_nvmf_transport::HostId;
+use basalt_reservation::{
+    Command, Drain, Notice, Observer, Outcome, ReservationState, ReservationStore, Reservations, StoreError,
+};
 
+use crate::abort::AbortOrder;
 use crate::access_state::AtomicAccessState;
 use crate::changes::Changes;
 use crate::outage::Outage;
-use crate::reservation::{ReservationState, ReservationStore, Reservations, StoreError};
 use crate::subsystem::Subsystem;
 
 /// A namespace identifier, 1 to [`NAMESPACES_MAX`](crate::NAMESPACES_MAX).
@@ -51,7 +55,10 @@ pub struct Namespace {
     pub(crate) backing: Backing,
     access: AtomicAccessState,
     ana_changes: AtomicU64,
-    reservations: Reservations,
+    reservations: Arc<Reservations>,
+    this: Weak<Self>,
+    subsystem: Weak<Subsystem>,
+    changes: Arc<Changes>,
     outage: Outage,
 }
 
@@ -70,21 +77,24 @@ impl Namespace {
     /// A namespace of `subsystem`, with the reservation that its store has.
     pub(crate) fn new(parts: NamespaceParts, subsystem: Weak<Subsystem>) -> Result<Arc<Self>, StoreError> {
         let NamespaceParts { nsid, identity, device, backing, ana, changes, store } = parts;
-        let saved = store.as_ref().map(|store| store.load(identity.uuid)).transpose()?;
-        let state = saved.flatten().unwrap_or_default();
+        let reservations = Reservations::open(identity.uuid, store, backing == Backing::Mirror)?;
         let access = AtomicAccessState::new(ana);
-        access.set_reserved(state.restricts());
         let outage = Outage::new(Arc::clone(&changes));
-        Ok(Arc::new_cyclic(|namespace| Self {
+        let namespace = Arc::new_cyclic(|this| Self {
             nsid,
             identity,
             device,
             backing,
             access,
             ana_changes: AtomicU64::new(1),
-            reservations: Reservations::new(namespace.clone(), subsystem, changes, store, state),
+            reservations,
+            this: this.clone(),
+            subsystem,
+            changes,
             outage,
-        }))
+        });
+        namespace.reservations.observe(&namespace);
+        Ok(namespace)
     }
 
     /// Namespace identifier.
@@ -112,9 +122,14 @@ impl Namespace {
         &self.access
     }
 
-    /// Reservation of the namespace.
-    pub(crate) fn reservations(&self) -> &Reservations {
+    /// Reservation of the namespace. A SCSI disk of the same volume shares it.
+    pub fn reservations(&self) -> &Arc<Reservations> {
         &self.reservations
+    }
+
+    /// Runs a reservation command of one of its hosts.
+    pub(crate) fn reserve(&self, host: HostId, command: Command) -> Outcome {
+        self.reservations.submit(self.this.clone(), host, command)
     }
 
     /// Returns the last reservation of a namespace that is about to be removed. Later reservation commands get a path error.
@@ -161,6 +176,32 @@ impl Namespace {
             self.ana_changes.fetch_add(1, Ordering::AcqRel);
         }
         changed
+    }
+}
+
+impl Observer for Namespace {
+    fn is_standby(&self) -> bool {
+        self.ana() == AnaState::Inaccessible
+    }
+
+    fn set_restricted(&self, restricted: bool) {
+        self.access.set_reserved(restricted);
+    }
+
+    fn notify(&self, host: HostId, notice: Notice) {
+        if let Some(subsystem) = self.subsystem.upgrade() {
+            subsystem.notify(host, self.nsid, notice);
+        }
+    }
+
+    fn abort(&self, hosts: &[HostId], drain: &Arc<Drain>) {
+        for inbox in self.subsystem.upgrade().iter().flat_map(|subsystem| subsystem.inboxes(hosts)) {
+            inbox.give(AbortOrder::namespace(self.identity.uuid, drain));
+        }
+    }
+
+    fn wake(&self) {
+        self.changes.note();
     }
 }
 

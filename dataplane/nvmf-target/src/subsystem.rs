@@ -10,6 +10,7 @@ use basalt_nvme_wire::reservation::Notice;
 use basalt_nvmf_transport::{
     Association, ControllerId, ControllerIdRange, Endpoint, HostId, HostIdentity, Nqn, QueueId,
 };
+use basalt_reservation::StoreError;
 
 use crate::abort::AbortInbox;
 use crate::access::AllowedHosts;
@@ -17,7 +18,6 @@ use crate::call_handler::CallHandler;
 use crate::clones::Clones;
 use crate::link::ControllerLink;
 use crate::namespace::{Namespace, NamespaceParts, Nsid};
-use crate::reservation::StoreError;
 
 /// Namespaces of a subsystem and its highest NSID; adding one beyond is refused. Bounds the ANA log page.
 pub const NAMESPACES_MAX: u32 = 256;

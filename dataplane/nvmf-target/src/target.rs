@@ -9,13 +9,13 @@ use basalt_bdev::BlockDevice;
 use basalt_nvme_wire::fabrics::DISCOVERY_NQN;
 use basalt_nvme_wire::log::AnaState;
 use basalt_nvmf_transport::{ControllerIdRange, Endpoint, Nqn};
+use basalt_reservation::ReservationStore;
 
 use crate::access::AllowedHosts;
 use crate::call_handler::CallHandler;
 use crate::changes::Changes;
 use crate::discovery::ListenerAddress;
 use crate::namespace::{Backing, Namespace, NamespaceIdentity, NamespaceParts, Nsid};
-use crate::reservation::ReservationStore;
 use crate::subsystem::{Subsystem, SubsystemConfig, SubsystemError};
 
 /// Settings of a target.

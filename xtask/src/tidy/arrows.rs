@@ -35,7 +35,9 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("device-nvme", &["bdev", "clock", "dma", "nvme-wire", "reactor"]),
     ("device-uring", &["bdev", "clock", "dma", "reactor"]),
     ("lvol", &["bdev", "clock", "dma", "ids", "reactor", "replica-wire"]),
-    ("vhost", &["bdev", "clock", "dma", "reactor"]),
+    ("reservation", &["nvme-wire", "nvmf-transport"]),
+    ("scsi", &["bdev", "clock", "dma", "reactor", "reservation"]),
+    ("vhost", &["bdev", "clock", "dma", "reactor", "scsi"]),
     ("replica-wire", &["bdev", "ids"]),
     ("replica", &["bdev", "clock", "dma", "ids", "lvol", "reactor", "replica-wire"]),
     ("mirror", &["bdev", "clock", "desired", "dma", "ids", "reactor", "replica-wire"]),
@@ -56,7 +58,10 @@ const ARROWS: &[(&str, &[&str])] = &[
     ),
     ("nvmf-transport", &["ids", "nvme-wire"]),
     ("nvmf-host", &["clock", "dma", "ids", "nvme-wire", "nvmf-transport", "reactor"]),
-    ("nvmf-target", &["bdev", "clock", "dma", "ids", "nvme-wire", "nvmf-transport", "reactor"]),
+    (
+        "nvmf-target",
+        &["bdev", "clock", "dma", "ids", "nvme-wire", "nvmf-transport", "reactor", "reservation"],
+    ),
     (
         "nvmf-engine",
         &["bdev", "clock", "dma", "ids", "nvme-wire", "nvmf-target", "nvmf-transport", "reactor"],
@@ -291,6 +296,8 @@ const PURE: &[&str] = &[
     "plan",
     "raft",
     "reactor",
+    "reservation",
+    "scsi",
 ];
 const KEPT_OUT_OF_PURE: &[&str] = &["async-std", "hyper", "tokio", "tonic"];
 /// Exception: `install` and `plan` use the types of the custom resources, and these depend on the Kubernetes client.

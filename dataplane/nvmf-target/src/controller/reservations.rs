@@ -7,11 +7,12 @@ use basalt_nvme_wire::log::AsyncEvent;
 use basalt_nvme_wire::reservation::NOTICE_MASK_ALL;
 use basalt_nvme_wire::{NSID_ALL, Sqe, Status};
 use basalt_nvmf_transport::CommandId;
+use basalt_reservation::{Command, Outcome, Ticket};
 
 use super::Controller;
 use crate::namespace::Namespace;
 use crate::reply::{Reply, Step};
-use crate::reservation::{Command, Outcome, Ticket};
+use crate::reservation::status_of;
 
 /// A Set Features that ends once every namespace has its new setting.
 #[derive(Debug)]
@@ -72,9 +73,9 @@ impl Controller {
         let host = self.link.association.host.id;
         let mut tickets = Vec::new();
         for namespace in self.meant(sqe.nsid.get())? {
-            match namespace.reservations().submit(host, Command::Persist(persistent)) {
-                Outcome::Now(status) if status.is_success() => {}
-                Outcome::Now(status) => return Err(status),
+            match namespace.reserve(host, Command::Persist(persistent)) {
+                Outcome::Now(Ok(())) => {}
+                Outcome::Now(refused) => return Err(status_of(refused)),
                 Outcome::Later(ticket) => tickets.push(ticket),
             }
         }
@@ -101,7 +102,8 @@ impl Controller {
     /// A Set Features that has ended.
     pub(super) fn next_feature(&mut self) -> Option<(CommandId, Reply)> {
         let ended = |(place, pending): (usize, &PendingFeature)| {
-            let statuses: Option<Vec<Status>> = pending.tickets.iter().map(Ticket::outcome).collect();
+            let statuses: Option<Vec<Status>> =
+                pending.tickets.iter().map(|ticket| Ticket::outcome(ticket).map(status_of)).collect();
             statuses.map(|statuses| (place, statuses))
         };
         let (place, statuses) = self.pending.iter().enumerate().find_map(ended)?;

@@ -1,21 +1,25 @@
-//! Reservations (Base 7.2 to 7.5, 8.19; docs/reservations.md).
+//! NVMe's side of reservations (Base 7.2 to 7.5, 8.19; docs/reservations.md).
 //!
-//! [`state`] is pure: rights, and the changes that commands make. [`shared`] makes it one namespace's, shared between
-//! reactors and kept by a [`ReservationStore`]. [`crate::abort`] ends the commands of preempted hosts.
+//! `basalt-reservation` has the state, which a namespace may share with a SCSI disk. [`crate::abort`] ends the commands of preempted hosts.
 
-mod image;
 mod queue;
 mod report;
-mod shared;
-mod state;
-mod store;
-#[cfg(test)]
-mod tests;
 
-pub use image::ImageError;
+use basalt_nvme_wire::Status;
+use basalt_reservation::Refusal;
 pub(crate) use queue::{Access, KnownRights, Pending, begin};
 pub(crate) use report::report;
-pub(crate) use shared::{Outcome, Reservations, Ticket};
-pub(crate) use state::Command;
-pub use state::ReservationState;
-pub use store::{ReservationStore, Saved, StoreError};
+
+/// Status of a reservation command.
+pub(crate) fn status_of(result: Result<(), Refusal>) -> Status {
+    match result {
+        Ok(()) => Status::SUCCESS,
+        Err(Refusal::Conflict) => Status::RESERVATION_CONFLICT.dnr(),
+        Err(Refusal::Invalid | Refusal::WrongType) => Status::INVALID_FIELD.dnr(),
+        Err(Refusal::NoHost) => Status::HOST_ID_INCONSISTENT.dnr(),
+        Err(Refusal::Full | Refusal::NotSaved) => Status::INTERNAL_ERROR,
+        Err(Refusal::Busy) => Status::COMMAND_INTERRUPTED,
+        Err(Refusal::Standby) => Status::ANA_INACCESSIBLE,
+        Err(Refusal::Gone) => Status::INVALID_NAMESPACE.dnr(),
+    }
+}

@@ -8,9 +8,9 @@ use basalt_nvme_wire::opcode::Io;
 use basalt_nvme_wire::reservation::{Acquire, ONE_KEY_LEN, Register, Release, TWO_KEYS_LEN};
 use basalt_nvme_wire::{Sgl, Sqe, Status};
 use basalt_nvmf_transport::{CommandId, HostId};
+use basalt_reservation::{Command, Outcome, Rights, Ticket};
 
-use super::shared::{Outcome, Ticket};
-use super::state::{Command, Rights};
+use super::status_of;
 use crate::namespace::Namespace;
 use crate::reply::{Reply, Step};
 
@@ -124,8 +124,8 @@ impl Pending {
             _ => return Step::refuse(Status::INVALID_OPCODE),
         };
         let Ok(command) = command else { return Step::refuse(Status::INVALID_FIELD) };
-        match namespace.reservations().submit(host, command) {
-            Outcome::Now(status) => Step::complete(status),
+        match namespace.reserve(host, command) {
+            Outcome::Now(result) => Step::complete(status_of(result)),
             Outcome::Later(ticket) => {
                 self.0.push((CommandId(sqe.command_id.get()), ticket));
                 Step::Pending
@@ -136,7 +136,7 @@ impl Pending {
     /// The next one that has ended.
     pub(crate) fn next(&mut self) -> Option<(CommandId, Reply)> {
         let ended = |(place, (_, ticket)): (usize, &(CommandId, Arc<Ticket>))| {
-            Ticket::outcome(ticket).map(|status| (place, status))
+            Ticket::outcome(ticket).map(|result| (place, status_of(result)))
         };
         let (place, status) = self.0.iter().enumerate().find_map(ended)?;
         let (command, _) = self.0.remove(place);

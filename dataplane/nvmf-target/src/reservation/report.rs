@@ -3,10 +3,9 @@
 use basalt_nvme_wire::fabrics::CONTROLLER_ANY;
 use basalt_nvme_wire::reservation::{REGISTRANT_HOLDS, Report, ReportHeader, ReportRegistrant};
 use basalt_nvme_wire::{Sqe, Status};
+use basalt_reservation::ReservationState;
 use zerocopy::IntoBytes;
 use zerocopy::little_endian::{U16, U32, U64};
-
-use super::state::ReservationState;
 
 /// The data of a report: what there is room for, and zeroes behind it.
 pub(crate) fn report(state: &ReservationState, sqe: &Sqe, bytes_max: u32) -> Result<Vec<u8>, Status> {
@@ -20,21 +19,21 @@ pub(crate) fn report(state: &ReservationState, sqe: &Sqe, bytes_max: u32) -> Res
         return Err(Status::INVALID_FIELD.dnr());
     }
     let header = ReportHeader {
-        generation: U32::new(state.generation),
-        kind: state.held.map_or(0, |held| held.kind().code()),
-        registrants: U16::new(u16::try_from(state.registrants.len()).unwrap_or(u16::MAX)),
+        generation: U32::new(state.generation()),
+        kind: state.reservation().map_or(0, |(kind, _)| kind.code()),
+        registrants: U16::new(u16::try_from(state.registrants().len()).unwrap_or(u16::MAX)),
         reserved_7: [0; 2],
-        persistent: u8::from(state.persistent),
+        persistent: u8::from(state.is_persistent()),
         reserved_10: [0; 54],
     };
     let mut data = header.as_bytes().to_vec();
-    for (host, key) in &state.registrants {
+    for (host, key) in state.registrants() {
         if data.len() + size_of::<ReportRegistrant>() > length {
             break;
         }
         let registrant = ReportRegistrant {
             controller: U16::new(CONTROLLER_ANY),
-            status: if state.holds(*host) { REGISTRANT_HOLDS } else { 0 },
+            status: if state.holds(host) { REGISTRANT_HOLDS } else { 0 },
             reserved_3: [0; 5],
             key: U64::new(key.0),
             host_id: host.0,

@@ -1,23 +1,21 @@
-//! The state machine of one namespace's reservation: pure.
+//! The state machine of one volume's reservation: pure.
 
 use std::collections::BTreeMap;
 
-use basalt_nvme_wire::Status;
 use basalt_nvme_wire::reservation::{
     Acquire, AcquireAction, Notice, PersistenceChange, Register, RegisterAction, Release, ReleaseAction,
     ReservationKey, ReservationType,
 };
 use basalt_nvmf_transport::HostId;
 
-/// Registrants of a namespace; one more is refused with Internal Error.
-pub(super) const REGISTRANTS_MAX: usize = 1024;
+use crate::refusal::Refusal;
 
-const CONFLICT: Status = Status::RESERVATION_CONFLICT.dnr();
-const INVALID: Status = Status::INVALID_FIELD.dnr();
+/// Registrants of a volume; one more is refused with [`Refusal::Full`].
+pub(crate) const REGISTRANTS_MAX: usize = 1024;
 
 /// Holder of a reservation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Held {
+pub(crate) enum Held {
     /// One host.
     By { kind: ReservationType, holder: HostId },
     /// All registrants.
@@ -25,7 +23,7 @@ pub(super) enum Held {
 }
 
 impl Held {
-    pub(super) fn new(kind: ReservationType, host: HostId) -> Self {
+    pub(crate) fn new(kind: ReservationType, host: HostId) -> Self {
         match kind {
             ReservationType::WriteExclusive
             | ReservationType::ExclusiveAccess
@@ -35,51 +33,73 @@ impl Held {
         }
     }
 
-    pub(super) fn kind(&self) -> ReservationType {
+    pub(crate) fn kind(&self) -> ReservationType {
         match self {
             Held::By { kind, .. } | Held::ByAll { kind } => *kind,
         }
     }
 }
 
-/// Rights of a host in a namespace.
+/// Rights of a host in a volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Rights {
-    pub(crate) reads: bool,
-    pub(crate) writes: bool,
+pub struct Rights {
+    /// True if it may read.
+    pub reads: bool,
+    /// True if it may write.
+    pub writes: bool,
 }
 
 impl Rights {
-    pub(crate) const ALL: Self = Self { reads: true, writes: true };
+    /// Rights while nothing is held.
+    pub const ALL: Self = Self { reads: true, writes: true };
+    pub(crate) const NONE: Self = Self { reads: false, writes: false };
 }
 
 /// Command that changes a state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Command {
+pub enum Command {
+    /// NVMe's Reservation Register.
     Register(Register),
+    /// SCSI's REGISTER, and REGISTER AND IGNORE EXISTING KEY.
+    SetKey(SetKey),
+    /// Reserve, Preempt, or Preempt and Abort.
     Acquire(Acquire),
+    /// Release or Clear.
     Release(Release),
     /// Feature 83h: whether the state is kept through a loss of power.
     Persist(bool),
 }
 
-/// Outcome of a command.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Change {
-    pub(super) state: ReservationState,
-    /// Notices, with the hosts that get them.
-    pub(super) notices: Vec<(HostId, Notice)>,
-    /// Hosts whose commands are aborted.
-    pub(super) aborted: Vec<HostId>,
+/// Registration in SCSI's terms (SPC-4, 5.13.7): a key of zero stands for no registration.
+///
+/// A host sends it once on each of its paths. So it also succeeds if the host has the new key already.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct SetKey {
+    /// Key that the host must have; `None` for any.
+    pub current: Option<ReservationKey>,
+    /// Key that the host has afterwards.
+    pub new: ReservationKey,
+    /// APTPL.
+    pub persistence: PersistenceChange,
 }
 
-/// The reservation of one namespace and its registrants.
+/// Outcome of a command.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Change {
+    pub(crate) state: ReservationState,
+    /// Notices, with the hosts that get them.
+    pub(crate) notices: Vec<(HostId, Notice)>,
+    /// Hosts whose commands are aborted.
+    pub(crate) aborted: Vec<HostId>,
+}
+
+/// The reservation of one volume and its registrants.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ReservationState {
-    pub(super) generation: u32,
-    pub(super) persistent: bool,
-    pub(super) registrants: BTreeMap<HostId, ReservationKey>,
-    pub(super) held: Option<Held>,
+    pub(crate) generation: u32,
+    pub(crate) persistent: bool,
+    pub(crate) registrants: BTreeMap<HostId, ReservationKey>,
+    pub(crate) held: Option<Held>,
 }
 
 impl ReservationState {
@@ -88,13 +108,31 @@ impl ReservationState {
         self.persistent
     }
 
+    /// Number of changes of registrations; wraps.
+    pub fn generation(&self) -> u32 {
+        self.generation
+    }
+
+    /// Registrants with their keys, ascending by host.
+    pub fn registrants(&self) -> impl ExactSizeIterator<Item = (HostId, ReservationKey)> {
+        self.registrants.iter().map(|(host, key)| (*host, *key))
+    }
+
+    /// Type of the reservation and the key of its holder, which is zero if all registrants hold it.
+    pub fn reservation(&self) -> Option<(ReservationType, ReservationKey)> {
+        self.held.map(|held| match held {
+            Held::By { kind, holder } => (kind, self.registrants.get(&holder).copied().unwrap_or_default()),
+            Held::ByAll { kind } => (kind, ReservationKey(0)),
+        })
+    }
+
     /// True if some host may not do everything.
     pub(crate) fn restricts(&self) -> bool {
         self.held.is_some()
     }
 
     /// True if `host` holds the reservation, alone or with all registrants.
-    pub(super) fn holds(&self, host: HostId) -> bool {
+    pub fn holds(&self, host: HostId) -> bool {
         match self.held {
             Some(Held::By { holder, .. }) => holder == host,
             Some(Held::ByAll { .. }) => self.registrants.contains_key(&host),
@@ -103,7 +141,7 @@ impl ReservationState {
     }
 
     /// Rights of `host`.
-    pub(super) fn rights(&self, host: HostId) -> Rights {
+    pub(crate) fn rights(&self, host: HostId) -> Rights {
         use ReservationType as Kind;
         let Some(held) = self.held else { return Rights::ALL };
         if self.holds(host) {
@@ -123,13 +161,19 @@ impl ReservationState {
     }
 
     /// Applies `command` of `host`; `can_persist` where there is a store.
-    pub(super) fn apply(&self, host: HostId, command: &Command, can_persist: bool) -> Result<Change, Status> {
+    pub(crate) fn apply(
+        &self,
+        host: HostId,
+        command: &Command,
+        can_persist: bool,
+    ) -> Result<Change, Refusal> {
         let mut change = Change { state: self.clone(), notices: Vec::new(), aborted: Vec::new() };
         match command {
-            Command::Persist(true) if !can_persist => return Err(INVALID),
+            Command::Persist(true) if !can_persist => return Err(Refusal::Invalid),
             Command::Persist(persistent) => change.state.persistent = *persistent,
-            _ if host.0 == [0; 16] => return Err(Status::HOST_ID_INCONSISTENT.dnr()),
+            _ if host.0 == [0; 16] => return Err(Refusal::NoHost),
             Command::Register(register) => change.register(host, register, can_persist)?,
+            Command::SetKey(set) => change.set_key(host, set, can_persist)?,
             Command::Acquire(acquire) => change.acquire(host, acquire)?,
             Command::Release(release) => change.release(host, release)?,
         }
@@ -142,9 +186,9 @@ impl Change {
         self.state.generation = self.state.generation.wrapping_add(1);
     }
 
-    fn register(&mut self, host: HostId, register: &Register, can_persist: bool) -> Result<(), Status> {
+    fn register(&mut self, host: HostId, register: &Register, can_persist: bool) -> Result<(), Refusal> {
         if register.persistence == PersistenceChange::On && !can_persist {
-            return Err(INVALID);
+            return Err(Refusal::Invalid);
         }
         let current = self.state.registrants.get(&host).copied();
         let matches = |key: ReservationKey| register.ignore_key || key == register.current;
@@ -152,7 +196,7 @@ impl Change {
         // replacement (`nvme_pr_register` in drivers/nvme/host/pr.c), others as what it means.
         let action = if register.new.0 == 0 { RegisterAction::Unregister } else { register.action };
         match (action, current) {
-            (RegisterAction::Register, Some(key)) if key != register.new => return Err(CONFLICT),
+            (RegisterAction::Register, Some(key)) if key != register.new => return Err(Refusal::Conflict),
             (RegisterAction::Register, _) => self.admit(host, register.new)?,
             (RegisterAction::Unregister, Some(key)) if matches(key) => {
                 let before = self.state.held;
@@ -163,7 +207,7 @@ impl Change {
             }
             (RegisterAction::Replace, Some(key)) if matches(key) => self.admit(host, register.new)?,
             (RegisterAction::Replace, None) if register.ignore_key => self.admit(host, register.new)?,
-            (RegisterAction::Unregister | RegisterAction::Replace, _) => return Err(CONFLICT),
+            (RegisterAction::Unregister | RegisterAction::Replace, _) => return Err(Refusal::Conflict),
         }
         match register.persistence {
             PersistenceChange::Keep => {}
@@ -174,23 +218,37 @@ impl Change {
         Ok(())
     }
 
-    fn admit(&mut self, host: HostId, key: ReservationKey) -> Result<(), Status> {
+    fn set_key(&mut self, host: HostId, set: &SetKey, can_persist: bool) -> Result<(), Refusal> {
+        let current = self.state.registrants.get(&host).copied().unwrap_or_default();
+        if current != set.new && set.current.is_some_and(|named| named != current) {
+            return Err(Refusal::Conflict);
+        }
+        if current.0 == 0 && set.new.0 == 0 {
+            return Ok(());
+        }
+        let SetKey { new, persistence, .. } = *set;
+        let replace =
+            Register { action: RegisterAction::Replace, ignore_key: true, persistence, current, new };
+        self.register(host, &replace, can_persist)
+    }
+
+    fn admit(&mut self, host: HostId, key: ReservationKey) -> Result<(), Refusal> {
         let registrants = &mut self.state.registrants;
         if !registrants.contains_key(&host) && registrants.len() >= REGISTRANTS_MAX {
-            return Err(Status::INTERNAL_ERROR);
+            return Err(Refusal::Full);
         }
         registrants.insert(host, key);
         Ok(())
     }
 
-    fn check_key(&self, host: HostId, key: ReservationKey, ignore_key: bool) -> Result<(), Status> {
+    fn check_key(&self, host: HostId, key: ReservationKey, ignore_key: bool) -> Result<(), Refusal> {
         if ignore_key {
-            return Err(INVALID);
+            return Err(Refusal::Invalid);
         }
-        if self.state.registrants.get(&host) == Some(&key) { Ok(()) } else { Err(CONFLICT) }
+        if self.state.registrants.get(&host) == Some(&key) { Ok(()) } else { Err(Refusal::Conflict) }
     }
 
-    fn acquire(&mut self, host: HostId, acquire: &Acquire) -> Result<(), Status> {
+    fn acquire(&mut self, host: HostId, acquire: &Acquire) -> Result<(), Refusal> {
         self.check_key(host, acquire.current, acquire.ignore_key)?;
         if acquire.action != AcquireAction::Acquire {
             return self.preempt(host, acquire);
@@ -198,15 +256,15 @@ impl Change {
         match self.state.held {
             None => self.state.held = Some(Held::new(acquire.kind, host)),
             Some(held) if self.state.holds(host) && held.kind() == acquire.kind => {}
-            Some(_) => return Err(CONFLICT),
+            Some(_) => return Err(Refusal::Conflict),
         }
         Ok(())
     }
 
-    fn preempt(&mut self, host: HostId, acquire: &Acquire) -> Result<(), Status> {
+    fn preempt(&mut self, host: HostId, acquire: &Acquire) -> Result<(), Refusal> {
         let named = acquire.preempted;
         let takes_over = match self.state.held {
-            Some(Held::By { .. }) if named.0 == 0 => return Err(INVALID),
+            Some(Held::By { .. }) if named.0 == 0 => return Err(Refusal::Invalid),
             Some(Held::By { holder, .. }) => self.state.registrants.get(&holder) == Some(&named),
             Some(Held::ByAll { .. }) => named.0 == 0,
             None => false,
@@ -223,7 +281,7 @@ impl Change {
             }
         } else {
             if removed.is_empty() || named.0 == 0 {
-                return Err(CONFLICT);
+                return Err(Refusal::Conflict);
             }
             removed.iter().for_each(|other| self.remove(*other));
             removed.retain(|other| *other != host);
@@ -236,7 +294,7 @@ impl Change {
         Ok(())
     }
 
-    fn release(&mut self, host: HostId, release: &Release) -> Result<(), Status> {
+    fn release(&mut self, host: HostId, release: &Release) -> Result<(), Refusal> {
         self.check_key(host, release.current, release.ignore_key)?;
         match (release.action, self.state.held) {
             (ReleaseAction::Clear, _) => {
@@ -247,7 +305,7 @@ impl Change {
             }
             (ReleaseAction::Release, Some(held)) if self.state.holds(host) => {
                 if held.kind().code() != release.kind {
-                    return Err(INVALID);
+                    return Err(Refusal::WrongType);
                 }
                 self.state.held = None;
                 if is_shared(held.kind()) {

@@ -1,6 +1,5 @@
 //! The state machine against a naive model, and saved states.
 
-use basalt_nvme_wire::Status;
 use basalt_nvme_wire::reservation::{
     Acquire, AcquireAction, Notice, PersistenceChange, Register, RegisterAction, Release, ReleaseAction,
     ReservationKey, ReservationType as Kind,
@@ -9,14 +8,14 @@ use basalt_nvmf_transport::HostId;
 use proptest::prelude::*;
 
 use super::image::ImageError;
-use super::state::{Command, Rights};
-use super::{ReservationState, StoreError};
+use super::state::{Command, Rights, SetKey};
+use super::{Refusal, ReservationState, StoreError};
 
 const HOSTS: usize = 4;
 const KEYS: u64 = 4;
 const NAMESPACE: [u8; 16] = [7; 16];
-const CONFLICT: Status = Status::RESERVATION_CONFLICT.dnr();
-const INVALID: Status = Status::INVALID_FIELD.dnr();
+const CONFLICT: Refusal = Refusal::Conflict;
+const INVALID: Refusal = Refusal::Invalid;
 
 fn host(number: usize) -> HostId {
     HostId([u8::try_from(number).unwrap() + 1; 16])
@@ -85,7 +84,7 @@ impl Model {
         }
     }
 
-    fn run(&self, host: usize, command: &Command, can_persist: bool) -> Result<Effect, Status> {
+    fn run(&self, host: usize, command: &Command, can_persist: bool) -> Result<Effect, Refusal> {
         match command {
             Command::Persist(true) if !can_persist => Err(INVALID),
             Command::Persist(on) => Ok(Model { persistent: *on, ..self.clone() }.telling(Vec::new())),
@@ -93,6 +92,7 @@ impl Model {
                 Err(INVALID)
             }
             Command::Register(register) => self.register(host, register),
+            Command::SetKey(set) => self.set_key(host, set, can_persist),
             Command::Acquire(Acquire { ignore_key: true, .. })
             | Command::Release(Release { ignore_key: true, .. }) => Err(INVALID),
             Command::Acquire(Acquire { current, .. }) | Command::Release(Release { current, .. })
@@ -115,7 +115,7 @@ impl Model {
         Effect { model: self, told, aborted: Vec::new() }
     }
 
-    fn register(&self, host: usize, register: &Register) -> Result<Effect, Status> {
+    fn register(&self, host: usize, register: &Register) -> Result<Effect, Refusal> {
         let key_fits = register.ignore_key || register.current.0 == self.keys[host];
         let mut new = self.clone();
         let mut told = Vec::new();
@@ -147,7 +147,20 @@ impl Model {
         Ok(new.telling(told))
     }
 
-    fn preempt(&self, host: usize, acquire: &Acquire) -> Result<Effect, Status> {
+    fn set_key(&self, host: usize, set: &SetKey, can_persist: bool) -> Result<Effect, Refusal> {
+        let (own, SetKey { new, persistence, .. }) = (ReservationKey(self.keys[host]), *set);
+        let action = match (own.0, new.0) {
+            _ if ![None, Some(own)].contains(&set.current) && own != new => return Err(CONFLICT),
+            (0, 0) => return Ok(self.clone().telling(Vec::new())),
+            (0, _) => RegisterAction::Register,
+            (_, 0) => RegisterAction::Unregister,
+            _ => RegisterAction::Replace,
+        };
+        let register = Register { action, ignore_key: false, persistence, current: own, new };
+        self.run(host, &Command::Register(register), can_persist)
+    }
+
+    fn preempt(&self, host: usize, acquire: &Acquire) -> Result<Effect, Refusal> {
         let named = acquire.preempted.0;
         let by_one = self.kind.is_some_and(|kind| !all(kind));
         let takes_over = match self.kind {
@@ -183,7 +196,7 @@ impl Model {
         Ok(Effect { model: new, told, aborted })
     }
 
-    fn release(&self, host: usize, release: &Release) -> Result<Effect, Status> {
+    fn release(&self, host: usize, release: &Release) -> Result<Effect, Refusal> {
         let mut new = self.clone();
         if release.action == ReleaseAction::Clear {
             (new.keys, new.kind) = ([0; HOSTS], None);
@@ -192,7 +205,7 @@ impl Model {
         }
         let Some(kind) = self.kind.filter(|_| self.holds(host)) else { return Ok(new.telling(Vec::new())) };
         if kind.code() != release.kind {
-            return Err(INVALID);
+            return Err(Refusal::WrongType);
         }
         new.kind = None;
         let shared = !matches!(kind, Kind::WriteExclusive | Kind::ExclusiveAccess);
@@ -250,7 +263,9 @@ fn command() -> impl Strategy<Value = Command> {
             Command::Release(Release { action, ignore_key, kind, current })
         },
     );
-    prop_oneof![4 => register, 4 => acquire, 1 => release, 1 => any::<bool>().prop_map(Command::Persist)]
+    let set_key = (prop::option::of(key()), key(), prop::sample::select(vec![Off, On]))
+        .prop_map(|(current, new, persistence)| Command::SetKey(SetKey { current, new, persistence }));
+    prop_oneof![3 => register, 2 => set_key, 4 => acquire, 1 => release, 1 => any::<bool>().prop_map(Command::Persist)]
 }
 
 /// Keys that the hosts know: right most of the time, or hardly anything would be allowed.
@@ -352,7 +367,7 @@ fn sample() -> ReservationState {
 
 #[test]
 fn version_one_is_read_and_written_as_it_always_was() {
-    let golden = include_bytes!("../../tests/golden/reservation-v1.bin");
+    let golden = include_bytes!("../tests/golden/reservation-v1.bin");
     assert_eq!(sample().encode(NAMESPACE), golden, "bytes of version 1 have changed");
     assert_eq!(ReservationState::decode(NAMESPACE, golden), Ok(sample()));
     assert_eq!(ReservationState::decode([8; 16], golden), Err(ImageError::Namespace));
@@ -425,8 +440,8 @@ fn registrants_are_bounded_and_a_host_without_identifier_is_none() {
         state = state.apply(host, &register(1), false).unwrap().state;
     }
     let one_more = state.apply(HostId([0xff; 16]), &register(1), false);
-    assert_eq!(one_more, Err(Status::INTERNAL_ERROR));
+    assert_eq!(one_more, Err(Refusal::Full));
     let nobody = state.apply(HostId([0; 16]), &register(1), false);
-    assert_eq!(nobody, Err(Status::HOST_ID_INCONSISTENT.dnr()));
+    assert_eq!(nobody, Err(Refusal::NoHost));
     assert!(ReservationState::decode(NAMESPACE, &state.encode(NAMESPACE)).is_ok());
 }

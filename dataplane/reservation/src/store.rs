@@ -3,8 +3,8 @@
 use std::fmt;
 use std::io;
 
-use super::image::ImageError;
-use super::state::ReservationState;
+use crate::image::ImageError;
+use crate::state::ReservationState;
 
 /// Reason why a store failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

@@ -8,7 +8,7 @@ use basalt_nvmf_transport::HostId;
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-use super::state::{Held, REGISTRANTS_MAX, ReservationState};
+use crate::state::{Held, REGISTRANTS_MAX, ReservationState};
 
 const MAGIC: [u8; 8] = *b"BSLTRESV";
 const VERSION: u32 = 1;

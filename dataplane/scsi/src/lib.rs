@@ -1,0 +1,30 @@
+//! A SCSI disk over a block device (SPC-4, SBC-3), for any transport (docs/scsi.md).
+//!
+//! [`Target`] and [`LogicalUnit`] are shared between reactors. Their locks are taken when something is configured, never for a read or write.
+//! A transport has an [`Engine`] on each of its reactors: commands of its I_T nexuses go in, and responses come out. `disk` is pure: it turns a
+//! CDB into an answer or a job, and a job into block requests. Nothing here touches a socket or guest memory.
+//!
+//! Begin reading at [`Engine::command`].
+
+mod attention;
+mod disk;
+mod engine;
+mod link;
+mod lun;
+mod message;
+mod sense;
+mod target;
+mod unit;
+
+pub use basalt_reservation::{HostId, Reservations};
+pub use engine::{Engine, TASKS_MAX};
+pub use lun::Lun;
+pub use message::{
+    Command, Event, EventKind, Function, FunctionResult, NexusId, Residual, Response, Step, TaskId,
+};
+pub use sense::{SENSE_BYTES, Sense, Status};
+pub use target::{Initiator, Target, TargetError, UNITS_MAX};
+pub use unit::{AccessState, Identity, LogicalUnit, UnitConfig};
+
+/// Most bytes that one command moves: the largest buffer of a pool.
+pub const TRANSFER_BYTES_MAX: u32 = 1 << 20;

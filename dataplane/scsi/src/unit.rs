@@ -1,0 +1,286 @@
+//! A logical unit: a block device with an identity, an access state and a reservation.
+
+use std::fmt;
+use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
+use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
+
+use basalt_bdev::{BlockDevice, IoError};
+use basalt_clock::Instant;
+use basalt_reservation::{Drain, HostId, Notice, Observer, Reservations};
+
+use crate::attention::{Attention, Attentions};
+use crate::link::{Guard, Link, Order, Seat, lock};
+use crate::sense::Sense;
+
+/// Time for which initiators are told to wait for a device that is gone; afterwards they get medium errors.
+const PATIENCE: Duration = Duration::from_secs(30);
+/// Time without any failure after which a device is waited for anew.
+const FORGOTTEN: Duration = Duration::from_secs(60);
+
+/// Identifiers by which an initiator recognises a unit on every path (docs/volume-identity.md).
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Identity {
+    /// UUID, big-endian: also NVMe's NGUID.
+    pub uuid: [u8; 16],
+    /// Serial number: ASCII, of which 20 characters count.
+    pub serial: String,
+    /// Product identification: ASCII, of which 16 characters count.
+    pub model: String,
+}
+
+/// Asymmetric access state of a target port group (SPC-4, 5.16.2.4).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[repr(u8)]
+pub enum AccessState {
+    /// ANA's Optimized.
+    Optimized = 0x0,
+    /// ANA's Non-Optimized.
+    NonOptimized = 0x1,
+    /// ANA's Inaccessible: the path waits for a takeover, and its device is not used.
+    Standby = 0x2,
+    /// ANA's Persistent Loss.
+    Unavailable = 0x3,
+    /// ANA's Change.
+    Transitioning = 0xf,
+}
+
+impl AccessState {
+    /// Sense data of commands that need the medium, unless the state is an active one.
+    #[inline]
+    pub(crate) fn check(self) -> Result<(), Sense> {
+        match self {
+            Self::Optimized | Self::NonOptimized => Ok(()),
+            Self::Standby => Err(Sense::IN_STANDBY),
+            Self::Unavailable => Err(Sense::UNAVAILABLE),
+            Self::Transitioning => Err(Sense::IN_TRANSITION),
+        }
+    }
+}
+
+/// Parts of a unit that is to be made.
+#[derive(Debug, Clone)]
+pub struct UnitConfig {
+    /// Identifiers that stay.
+    pub identity: Identity,
+    /// The device below. A standby only reads its properties.
+    pub device: Arc<dyn BlockDevice>,
+    /// Reservation of the volume: that of its NVMe namespace, if it has one.
+    pub reservations: Arc<Reservations>,
+    /// Identifier of this node's target port group, and of its one port; not zero.
+    pub port_group: u16,
+    /// First access state of that group.
+    pub access: AccessState,
+}
+
+/// A SCSI disk. Shared between reactors, and between the targets that have it.
+pub struct LogicalUnit {
+    identity: Identity,
+    device: Arc<dyn BlockDevice>,
+    reservations: Arc<Reservations>,
+    port_group: u16,
+    access: AtomicU8,
+    is_restricted: AtomicBool,
+    other_groups: Mutex<Vec<(u16, AccessState)>>,
+    seats: Mutex<Vec<Weak<Seat>>>,
+    /// First and latest failure of a device that is gone.
+    outage: Mutex<Option<(Instant, Instant)>>,
+}
+
+impl LogicalUnit {
+    /// A unit that no target has yet.
+    #[must_use]
+    pub fn new(config: UnitConfig) -> Arc<Self> {
+        let UnitConfig { identity, device, reservations, port_group, access } = config;
+        let unit = Arc::new(Self {
+            identity,
+            device,
+            reservations,
+            port_group,
+            access: AtomicU8::new(access as u8),
+            is_restricted: AtomicBool::new(false),
+            other_groups: Mutex::default(),
+            seats: Mutex::default(),
+            outage: Mutex::default(),
+        });
+        unit.reservations.observe(&unit);
+        unit
+    }
+
+    /// Identifiers that stay.
+    pub fn identity(&self) -> &Identity {
+        &self.identity
+    }
+
+    /// The device below. An initiator learns of a new size with its next command.
+    #[inline]
+    pub fn device(&self) -> &Arc<dyn BlockDevice> {
+        &self.device
+    }
+
+    /// Access state of this node's port group.
+    #[inline]
+    pub fn access(&self) -> AccessState {
+        match self.access.load(Ordering::Acquire) {
+            0x0 => AccessState::Optimized,
+            0x1 => AccessState::NonOptimized,
+            0x2 => AccessState::Standby,
+            0x3 => AccessState::Unavailable,
+            _ => AccessState::Transitioning,
+        }
+    }
+
+    /// Sets the access state of this node's port group, and tells initiators of a change.
+    pub fn set_access(&self, state: AccessState) {
+        if self.access.swap(state as u8, Ordering::AcqRel) != state as u8 {
+            self.tell_all(Attention::AccessState);
+        }
+    }
+
+    /// Sets the port groups of other nodes, for REPORT TARGET PORT GROUPS.
+    pub fn set_other_groups(&self, groups: Vec<(u16, AccessState)>) {
+        let mut known = lock(&self.other_groups);
+        if std::mem::replace(&mut *known, groups) != *known {
+            self.tell_all(Attention::AccessState);
+        }
+    }
+
+    /// Makes this node's path optimized, once for each mirror that begins to serve. Writes that the network has held back stay out: each nexus
+    /// gets a challenge. The caller has reloaded the reservation.
+    pub fn take_over(&self) {
+        for seat in self.seats() {
+            seat.link.challenges.fetch_add(1, Ordering::AcqRel);
+            seat.link.give(Order::Challenge);
+        }
+        self.set_access(AccessState::Optimized);
+    }
+
+    /// True while a nexus can reach the unit, or has commands with its device.
+    pub fn is_in_use(&self) -> bool {
+        lock(&self.seats).iter().any(|seat| seat.strong_count() > 0)
+    }
+
+    #[inline]
+    pub(crate) fn reservations(&self) -> &Arc<Reservations> {
+        &self.reservations
+    }
+
+    /// True if rights are to be checked.
+    #[inline]
+    pub(crate) fn is_restricted(&self) -> bool {
+        self.is_restricted.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn port_group(&self) -> u16 {
+        self.port_group
+    }
+
+    /// All port groups, ascending.
+    pub(crate) fn port_groups(&self) -> Vec<(u16, AccessState)> {
+        let mut groups = lock(&self.other_groups).clone();
+        groups.retain(|(id, _)| *id != self.port_group);
+        groups.push((self.port_group, self.access()));
+        groups.sort_by_key(|(id, _)| *id);
+        groups
+    }
+
+    pub(crate) fn seat(&self, link: &Arc<Link>) -> Arc<Seat> {
+        let seat = Arc::new(Seat { link: Arc::clone(link), attentions: Attentions::default() });
+        let mut seats = lock(&self.seats);
+        seats.retain(|seat| seat.strong_count() > 0);
+        seats.push(Arc::downgrade(&seat));
+        seat
+    }
+
+    fn seats(&self) -> Vec<Arc<Seat>> {
+        lock(&self.seats).iter().filter_map(Weak::upgrade).collect()
+    }
+
+    pub(crate) fn tell_all(&self, attention: Attention) {
+        self.seats().iter().for_each(|seat| seat.attentions.raise(attention));
+    }
+
+    /// Orders the nexuses for which `concerns` is true to abort their commands here.
+    pub(crate) fn order_abort(&self, concerns: impl Fn(&Link) -> bool, guard: &Guard) {
+        for seat in self.seats().into_iter().filter(|seat| concerns(&seat.link)) {
+            seat.link.give(Order::Abort(Arc::clone(&seat), Arc::clone(guard)));
+        }
+    }
+
+    /// Sense data for a request that the device has failed.
+    #[cold]
+    pub(crate) fn sense_of(&self, error: IoError, writes: bool, now: Instant) -> Sense {
+        match error {
+            // A path error: the initiator asks for the access states, and takes another path.
+            IoError::Fenced | IoError::DeviceGone | IoError::TimedOut
+                if self.reservations.is_replicated() =>
+            {
+                Sense::IN_STANDBY
+            }
+            IoError::Fenced => Sense::IN_TRANSITION,
+            IoError::DeviceGone if self.is_awaited(now) => Sense::BECOMING_READY,
+            IoError::TimedOut | IoError::NoMemory | IoError::Aborted => Sense::ABORTED,
+            IoError::Medium | IoError::Shortened | IoError::DeviceGone if writes => Sense::WRITE_ERROR,
+            IoError::Medium | IoError::Shortened | IoError::DeviceGone => Sense::READ_ERROR,
+            IoError::OutOfRange => Sense::OUT_OF_RANGE,
+            IoError::CapacityExceeded => Sense::NO_SPACE,
+            IoError::ReadOnly => Sense::WRITE_PROTECTED,
+            IoError::Miscompare => Sense::MISCOMPARE,
+            IoError::Unsupported => Sense::INVALID_OPCODE,
+            IoError::Malformed | IoError::TooLarge => Sense::INTERNAL_FAILURE,
+        }
+    }
+
+    /// Notes that the device is gone; true while it is waited for.
+    fn is_awaited(&self, now: Instant) -> bool {
+        let mut outage = lock(&self.outage);
+        let since = outage.filter(|(_, last)| now.since(*last) < FORGOTTEN).map_or(now, |(since, _)| since);
+        *outage = Some((since, now));
+        now.since(since) < PATIENCE
+    }
+}
+
+impl Observer for LogicalUnit {
+    fn is_standby(&self) -> bool {
+        self.access().check().is_err()
+    }
+
+    fn set_restricted(&self, restricted: bool) {
+        self.is_restricted.store(restricted, Ordering::Release);
+    }
+
+    fn notify(&self, host: HostId, notice: Notice) {
+        let attention = match notice {
+            Notice::RegistrationPreempted => Attention::RegistrationPreempted,
+            Notice::ReservationReleased => Attention::ReservationReleased,
+            Notice::ReservationPreempted => Attention::ReservationPreempted,
+        };
+        for seat in self.seats().iter().filter(|seat| seat.link.registrant == host) {
+            seat.attentions.raise(attention);
+        }
+    }
+
+    fn abort(&self, hosts: &[HostId], drain: &Arc<Drain>) {
+        self.order_abort(|link| hosts.contains(&link.registrant), &(Arc::clone(drain) as Guard));
+    }
+
+    fn wake(&self) {
+        self.seats().iter().for_each(|seat| seat.link.wake());
+    }
+}
+
+/// A unit equals itself alone.
+impl PartialEq for LogicalUnit {
+    fn eq(&self, other: &Self) -> bool {
+        std::ptr::eq(self, other)
+    }
+}
+
+impl fmt::Debug for LogicalUnit {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("LogicalUnit")
+            .field("serial", &self.identity.serial)
+            .field("access", &self.access())
+            .finish_non_exhaustive()
+    }
+}
