@@ -37,9 +37,9 @@ impl Stripes {
     }
 }
 
-/// Writes of one channel that are with the disk, by stripe; on cache lines of its own.
+/// Writes of one channel that are with the disk, by stripe; on cache lines of its own, which have 128 bytes on some Arm cores.
 #[derive(Debug, Default)]
-#[repr(align(64))]
+#[repr(align(128))]
 struct Marks([AtomicU32; STRIPES]);
 
 /// Lock of one disk.

@@ -18,9 +18,9 @@ pub(crate) struct SwapLock {
     writers: Mutex<Vec<Arc<Mark>>>,
 }
 
-/// Mark of one channel, on a cache line of its own: true while it writes.
+/// Mark of one channel, on a cache line of its own (128 bytes on some Arm cores): true while it writes.
 #[derive(Debug, Default)]
-#[repr(align(64))]
+#[repr(align(128))]
 struct Mark(AtomicBool);
 
 impl SwapLock {

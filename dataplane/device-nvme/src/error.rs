@@ -34,7 +34,8 @@ pub enum NvmeError {
     MemoryLimit,
     /// Memory has no fixed physical address.
     #[error(
-        "without an IOMMU the driver needs huge pages of 2 MiB and CAP_SYS_ADMIN; reserve some with vm.nr_hugepages"
+        "without an IOMMU the driver needs huge pages of 2 MiB and CAP_SYS_ADMIN; reserve some in \
+         /sys/kernel/mm/hugepages/hugepages-2048kB/nr_hugepages"
     )]
     NoHugePages,
     /// Failure of a system call or of the vfio-user server.

@@ -43,16 +43,24 @@ impl fmt::Debug for Lender {
 
 /// Most bytes that [`Lent::prefetch`] requests; the processor fetches the rest by itself.
 const PREFETCH_BYTES: usize = 4096;
+/// Shortest cache line of the supported processors. On a line of 128 bytes every second hint does nothing.
 const CACHE_LINE_BYTES: usize = 64;
 
 /// Asks the processor to have a range in its cache soon. Only a hint: the range need not be readable.
 #[inline]
 pub fn prefetch(start: NonNull<u8>, len: usize) {
-    #[cfg(target_arch = "x86_64")]
     for line in (0..len).step_by(CACHE_LINE_BYTES) {
         let at = start.as_ptr().wrapping_add(line);
+        #[cfg(target_arch = "x86_64")]
         // SAFETY: a hint about any address is allowed.
-        unsafe { core::arch::x86_64::_mm_prefetch::<{ core::arch::x86_64::_MM_HINT_T0 }>(at.cast()) };
+        unsafe {
+            core::arch::x86_64::_mm_prefetch::<{ core::arch::x86_64::_MM_HINT_T0 }>(at.cast())
+        };
+        #[cfg(target_arch = "aarch64")]
+        // SAFETY: a hint about any address is allowed. The intrinsic for it is not stable.
+        unsafe {
+            core::arch::asm!("prfm pldl1keep, [{}]", in(reg) at, options(nostack, readonly, preserves_flags))
+        };
     }
 }
 

@@ -32,5 +32,5 @@ pub use segment::Segment;
 pub use shared::{MemoryLender, SharedMemory, page_bytes};
 pub use slab::{REGIONS_MAX, RegionChange, RegionId};
 
-/// Alignment of every buffer's start in bytes: a page, which satisfies O_DIRECT on every device.
+/// Alignment of every buffer's start in bytes, which satisfies O_DIRECT on every device. A page of the system may be larger: [`page_bytes`].
 pub const ALIGNMENT: usize = 4096;
