@@ -82,19 +82,23 @@ impl Epoll {
             Wait::Until(deadline) => Some(timespec(deadline.since(clock::now()).as_nanos())),
             Wait::Forever => None,
         };
-        let timeout = timeout.as_ref().map_or(std::ptr::null(), std::ptr::from_ref);
-        // SAFETY: `events` is valid for `BATCH` entries, `timeout` is null or valid, there is no signal mask.
-        let count = unsafe {
+        let exact = timeout.as_ref().map_or(std::ptr::null(), std::ptr::from_ref);
+        // SAFETY: `events` is valid for `BATCH` entries, `exact` is null or valid, there is no signal mask.
+        let mut count = unsafe {
             libc::syscall(
                 libc::SYS_epoll_pwait2,
                 self.fd.as_raw_fd(),
                 events.as_mut_ptr(),
                 BATCH,
-                timeout,
+                exact,
                 std::ptr::null::<libc::sigset_t>(),
                 0_usize,
             )
         };
+        // QEMU 7.2's emulation of single programs lacks that call.
+        if count < 0 && io::Error::last_os_error().raw_os_error() == Some(libc::ENOSYS) {
+            count = self.wait_coarsely(&mut events, timeout).into();
+        }
         // An interrupted wait is like one that found nothing; the call cannot fail otherwise.
         let count = usize::try_from(count).unwrap_or(0);
         for event in &events[..count] {
@@ -107,6 +111,23 @@ impl Epoll {
             };
             each(event.u64, readiness);
         }
+    }
+
+    /// Waits with the time-out rounded up to milliseconds.
+    #[cold]
+    fn wait_coarsely(
+        &self,
+        events: &mut [libc::epoll_event],
+        timeout: Option<libc::timespec>,
+    ) -> libc::c_int {
+        let millis = timeout.map_or(-1, |time| {
+            let millis =
+                time.tv_sec.saturating_mul(1000).saturating_add((time.tv_nsec + 999_999) / 1_000_000);
+            i32::try_from(millis).unwrap_or(i32::MAX)
+        });
+        let room = i32::try_from(events.len()).unwrap_or(i32::MAX);
+        // SAFETY: `events` is valid for `room` entries.
+        unsafe { libc::epoll_wait(self.fd.as_raw_fd(), events.as_mut_ptr(), room, millis) }
     }
 }
 
