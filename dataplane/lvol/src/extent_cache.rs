@@ -7,7 +7,9 @@
 //! number still tells addresses, and nothing in it is writable.
 
 use std::sync::OnceLock;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
+
+use basalt_reactor::sync::AtomicU64;
 
 use crate::layout::{ExtentAddress, LEAF_EXTENTS, PIECES, Pieces, VOLUME_EXTENTS_MAX};
 

@@ -6,8 +6,10 @@
 //! is the scheme of RCU and of epoch-based reclamation.
 
 use std::collections::VecDeque;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, PoisonError};
+
+use basalt_reactor::sync::{AtomicBool, AtomicU64, Mutex, MutexGuard};
 
 /// Published by a channel without requests in flight.
 const IDLE: u64 = u64::MAX;

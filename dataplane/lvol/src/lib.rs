@@ -29,6 +29,8 @@ pub mod id;
 mod larger_blocks;
 pub mod layout;
 mod metadata_client;
+#[cfg(all(test, loom))]
+mod models;
 mod page_allocator;
 mod pool;
 mod pool_shared;

@@ -2,10 +2,11 @@
 //! which channels are fenced.
 
 use std::cmp::Ordering;
-use std::sync::atomic::{self, AtomicU64};
+use std::sync::atomic;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use basalt_bdev::provider::EpochError;
+use basalt_reactor::sync::AtomicU64;
 
 use crate::id::Epoch;
 

@@ -3,10 +3,11 @@
 use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 
 use basalt_bdev::provider::{DeviceInfo, DeviceState};
 use basalt_bdev::{IoError, Lba};
+use basalt_reactor::sync::AtomicU64;
 
 use crate::extent_cache::{CachedExtent, CachedPiece, ExtentCache};
 use crate::id::VolumeId;

@@ -11,6 +11,8 @@ mod job;
 mod latency_guard;
 mod limiter;
 mod mirror;
+#[cfg(all(test, loom))]
+mod models;
 mod queue;
 mod range_lock;
 mod region_log;

@@ -3,8 +3,9 @@
 //! A word has one bit for each of 32 neighbouring pages, and a ticket queue. A claim takes a ticket only if it has to wait. Later claims on the
 //! word queue behind it, so none starves. Words are taken in ascending order, so there is no deadlock.
 
-use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::SeqCst;
+
+use basalt_reactor::sync::AtomicU64;
 
 use crate::signal::Signal;
 use crate::span::{PAGE_BYTES, Span, index};

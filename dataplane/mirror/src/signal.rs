@@ -1,10 +1,11 @@
 //! Signal: a condition variable for tasks on any reactor.
 
 use std::future::poll_fn;
-use std::sync::atomic::AtomicBool;
+use std::sync::PoisonError;
 use std::sync::atomic::Ordering::SeqCst;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::task::{Poll, Waker};
+
+use basalt_reactor::sync::{AtomicBool, Mutex, MutexGuard};
 
 /// Wait list. A notification without listeners costs one load.
 #[derive(Default)]

@@ -3,13 +3,14 @@ use std::future::Future;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, Wake, Waker};
 
 use slab::Slab;
 
 use crate::handle::Handle;
 use crate::remote::Shared;
+use crate::sync::AtomicBool;
 
 /// Names a task of one reactor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -54,7 +55,7 @@ impl Wake for TaskWaker {
 }
 
 impl Tasks {
-    fn insert(&mut self, future: LocalFuture, shared: &Arc<Shared>) -> TaskId {
+    pub(crate) fn insert(&mut self, future: LocalFuture, shared: &Arc<Shared>) -> TaskId {
         self.made += 1;
         let generation = self.made;
         let entry = self.slots.vacant_entry();
@@ -117,7 +118,8 @@ pub(crate) fn run_ready(tasks: &RefCell<Tasks>, shared: &Shared) -> bool {
     for _ in 0..count {
         let Some(id) = shared.take_ready() else { break };
         let Some((mut future, task_waker)) = tasks.borrow_mut().begin(id) else { continue };
-        task_waker.queued.store(false, Ordering::Release);
+        // A swap, not a store: a wake that found the task queued wrote here too, and this poll must see its cause.
+        task_waker.queued.swap(false, Ordering::AcqRel);
         let waker = Waker::from(Arc::clone(&task_waker));
         let polled = future.as_mut().poll(&mut Context::from_waker(&waker));
         let ended = match polled {

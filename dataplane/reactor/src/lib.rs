@@ -11,12 +11,15 @@ mod disk;
 mod driver;
 mod executor;
 mod handle;
+#[cfg(all(test, loom))]
+mod models;
 mod reactor;
 pub mod real;
 mod remote;
 pub mod sim;
 mod socket;
 mod stats;
+pub mod sync;
 mod thread;
 mod timer;
 mod watch;

@@ -239,7 +239,7 @@ fn fire_timers(local: &Local, now: Instant) -> Progress {
 impl Drop for Reactor {
     /// Tasks and pollers hold handles, which hold the reactor's state: this takes the ring of references apart.
     fn drop(&mut self) {
-        self.local.shared.ended.store(true, Ordering::SeqCst);
+        self.local.shared.end();
         drop_all(&self.local.tasks);
         drop_pollers(&self.local.pollers);
         self.local.shared.drop_messages();

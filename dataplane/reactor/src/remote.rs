@@ -1,15 +1,14 @@
 use std::collections::VecDeque;
 use std::fmt;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering, fence};
-use std::sync::{Arc, Mutex, PoisonError};
-use std::thread::{self, ThreadId};
-
-use crossbeam_queue::ArrayQueue;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, PoisonError};
 
 use crate::driver::Wake;
 use crate::executor::TaskId;
 use crate::handle::Handle;
 use crate::stats::{ReactorStats, StatsSnapshot};
+use crate::sync::thread::{self, ThreadId};
+use crate::sync::{ArrayQueue, AtomicBool, AtomicUsize, Mutex, MutexGuard, fence};
 
 /// Work for a reactor from another thread.
 pub(crate) type Message = Box<dyn FnOnce(&Handle) + Send>;
@@ -38,7 +37,7 @@ pub(crate) struct Shared {
     sleeping: AtomicBool,
     waker: Arc<dyn Wake>,
     pub(crate) stop: AtomicBool,
-    pub(crate) ended: AtomicBool,
+    ended: AtomicBool,
     home: ThreadId,
     pub(crate) stats: ReactorStats,
 }
@@ -57,6 +56,13 @@ impl Shared {
             home: thread::current().id(),
             stats: ReactorStats::default(),
         }
+    }
+
+    /// Refuses further messages. The reactor calls [`Self::drop_messages`] afterwards.
+    pub(crate) fn end(&self) {
+        self.ended.store(true, Ordering::SeqCst);
+        // Pairs with the fence of a poster's `wake`: the poster sees the end, or the reactor sees the message.
+        fence(Ordering::SeqCst);
     }
 
     /// Drops what waits in the ring.
@@ -112,7 +118,7 @@ impl Shared {
         self.ready_len.load(Ordering::Relaxed)
     }
 
-    fn ready(&self) -> std::sync::MutexGuard<'_, VecDeque<TaskId>> {
+    fn ready(&self) -> MutexGuard<'_, VecDeque<TaskId>> {
         self.ready.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -138,12 +144,13 @@ impl Remote {
             return Err(PostError::Ended);
         }
         self.shared.ring.push(Box::new(work)).map_err(|_| PostError::Full)?;
+        // First, as its fence also keeps the next load behind the push.
+        self.shared.wake();
         if self.shared.ended.load(Ordering::SeqCst) {
             // It ended meanwhile and may not have seen the message: whoever waits for it must learn that it is dropped.
             self.shared.drop_messages();
             return Err(PostError::Ended);
         }
-        self.shared.wake();
         Ok(())
     }
 

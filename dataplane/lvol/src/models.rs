@@ -1,0 +1,136 @@
+//! Models of grace periods and of the extent cache (docs/memory-ordering.md).
+//!
+//! A cell stands for the space of an extent. Loom fails a model in which two accesses to it are not ordered.
+#![allow(clippy::arc_with_non_send_sync, reason = "loom runs its threads on one")]
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::AcqRel;
+
+use basalt_reactor::sync::{AtomicU64, UnsafeCell, check, thread};
+
+use crate::extent_cache::{CachedPiece, ExtentCache};
+use crate::grace_period::{GracePeriods, InFlight};
+use crate::layout::{ExtentAddress, Pieces};
+
+/// Volume whose extent 0 lies at address 1, and is writable in place.
+struct Volume {
+    periods: Arc<GracePeriods>,
+    cache: ExtentCache,
+    snapshots: AtomicU64,
+    space: UnsafeCell<()>,
+}
+
+impl Volume {
+    fn new() -> Arc<Self> {
+        let cache = ExtentCache::default();
+        cache.fill(0, 1, |index| match index {
+            0 => (Pieces::whole(address(1)), u16::MAX),
+            _ => (Pieces::UNMAPPED, 0),
+        });
+        let (snapshots, space) = (AtomicU64::new(1), UnsafeCell::new(()));
+        Arc::new(Self { periods: Arc::default(), cache, snapshots, space })
+    }
+
+    fn piece(&self, piece: usize) -> CachedPiece {
+        self.cache.get(0, &self.snapshots).unwrap().piece(piece)
+    }
+
+    /// Fast path of a write. The request stays in flight; returns its period.
+    fn write(&self, channel: &mut InFlight) -> u64 {
+        let period = channel.begin();
+        if matches!(self.piece(0), CachedPiece::Mapped { writable: true, .. }) {
+            self.space.with_mut(|_| ());
+        }
+        period
+    }
+
+    /// Runs two writes on a channel of another thread. With `overlap` the second begins while the first is in flight.
+    fn write_twice(self: &Arc<Self>, overlap: bool) -> thread::JoinHandle<()> {
+        let volume = Arc::clone(self);
+        thread::spawn(move || {
+            let mut channel = volume.periods.register();
+            let mut first = Some(volume.write(&mut channel));
+            if let Some(period) = first.take_if(|_| !overlap) {
+                channel.end(period);
+            }
+            let second = volume.write(&mut channel);
+            first.into_iter().chain([second]).for_each(|period| channel.end(period));
+        })
+    }
+
+    /// Uses the space as its next owner would, if the grace period is over. Returns the period.
+    fn take_space(&self) -> u64 {
+        let period = self.periods.start();
+        if self.periods.is_over(period) {
+            self.space.with_mut(|_| ());
+        }
+        period
+    }
+}
+
+fn address(extent: u64) -> ExtentAddress {
+    ExtentAddress::new(0, extent).unwrap()
+}
+
+#[test]
+fn no_write_reaches_an_unmapped_extent_after_its_grace_period() {
+    for overlap in [false, true] {
+        check(move || {
+            let volume = Volume::new();
+            let writer = volume.write_twice(overlap);
+            volume.cache.update(0, 1, &Pieces::UNMAPPED, 0);
+            let period = volume.take_space();
+            writer.join().unwrap();
+            assert!(volume.periods.is_over(period));
+        });
+    }
+}
+
+#[test]
+fn no_write_reaches_a_snapshot_after_its_grace_period() {
+    for overlap in [false, true] {
+        check(move || {
+            let volume = Volume::new();
+            let writer = volume.write_twice(overlap);
+            volume.snapshots.fetch_add(1, AcqRel);
+            volume.take_space();
+            writer.join().unwrap();
+        });
+    }
+}
+
+#[test]
+fn a_grant_for_a_neighbour_leaves_a_shared_extent_unwritable() {
+    check(|| {
+        let volume = Volume::new();
+        volume.snapshots.fetch_add(1, AcqRel);
+        let seen = Arc::clone(&volume);
+        let reader = thread::spawn(move || seen.piece(0));
+        volume.cache.update(1, 2, &Pieces::whole(address(2)), u16::MAX);
+        let shared = CachedPiece::Mapped { address: address(1), writable: false, holes: 0 };
+        assert_eq!(reader.join().unwrap(), shared);
+    });
+}
+
+#[test]
+fn a_piece_that_moves_is_found_with_its_data_and_its_neighbour_stays() {
+    check(|| {
+        let volume = Volume::new();
+        let seen = Arc::clone(&volume);
+        let reader = thread::spawn(move || {
+            let [moved, kept] = [0, 1].map(|piece| match seen.piece(piece) {
+                CachedPiece::Mapped { address, .. } => address,
+                CachedPiece::Unmapped => panic!("a mapped piece reads as zeroes"),
+            });
+            assert_eq!(kept, address(1));
+            if moved == address(2) {
+                seen.space.with(|_| ());
+            }
+        });
+        volume.space.with_mut(|_| ());
+        let mut pieces = Pieces::whole(address(1));
+        pieces.set(0, Some(address(2)));
+        volume.cache.update(0, 1, &pieces, 1);
+        reader.join().unwrap();
+    });
+}

@@ -1,0 +1,42 @@
+//! Model of the range lock with its signal (docs/memory-ordering.md).
+#![allow(clippy::arc_with_non_send_sync, reason = "loom runs its threads on one")]
+
+use std::sync::Arc;
+
+use basalt_reactor::sync::{UnsafeCell, block_on, check, thread};
+
+use crate::range_lock::RangeLock;
+use crate::signal::Signal;
+use crate::span::{PAGE_BYTES, Span};
+
+/// Lock, and a cell for the page that all claims have in common. Loom fails a model in which two accesses to it are not ordered.
+struct Mirror {
+    lock: RangeLock,
+    released: Signal,
+    page: UnsafeCell<()>,
+}
+
+impl Mirror {
+    /// Takes the lock as a job does, and writes.
+    fn write(&self, first_page: u64, end_page: u64) {
+        let span = Span { start: first_page * PAGE_BYTES, end: end_page * PAGE_BYTES };
+        let mut claim = self.lock.claim(span, &self.released);
+        if !claim.advance() {
+            block_on(self.released.until(|| claim.advance()));
+        }
+        self.page.with_mut(|_| ());
+    }
+}
+
+#[test]
+fn overlapping_writes_take_turns_and_each_gets_its_turn() {
+    check(|| {
+        let (lock, page) = (RangeLock::new(), UnsafeCell::new(()));
+        let mirror = Arc::new(Mirror { lock, released: Signal::default(), page });
+        let other = Arc::clone(&mirror);
+        // Pages 31 and 32 lie in two words.
+        let writer = thread::spawn(move || other.write(31, 33));
+        mirror.write(30, 33);
+        writer.join().unwrap();
+    });
+}
