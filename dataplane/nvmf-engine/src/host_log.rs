@@ -5,18 +5,15 @@
 use std::error::Error;
 use std::fmt::Display;
 use std::net::IpAddr;
-use std::time::Duration;
 
 use basalt_bdev::OpenError;
 use basalt_clock::Instant;
 use basalt_nvme_wire::pdu::Termination;
 use basalt_nvmf_target::{ConnectError, Nsid, Refusal};
 use basalt_nvmf_transport::Nqn;
+use basalt_stream::RateLimit;
 
 use crate::QueuePair;
-
-/// Time between two lines of a kind.
-const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Event to be logged.
 #[derive(Clone, Copy)]
@@ -96,30 +93,10 @@ const KINDS: [&str; 9] = [
     "connections broke",
 ];
 
-/// Rate limit of one kind of event.
-#[derive(Debug, Clone, Copy, Default)]
-struct Kind {
-    /// Earliest time of the next line.
-    next: Option<Instant>,
-    /// Events since the last line.
-    left_out: u64,
-}
-
-impl Kind {
-    /// Number of events that were left out, if a line may be written now.
-    fn try_log(&mut self, now: Instant) -> Option<u64> {
-        if self.next.is_some_and(|next| now < next) {
-            return None;
-        }
-        self.next = Some(now + INTERVAL);
-        Some(std::mem::take(&mut self.left_out))
-    }
-}
-
 /// Log of one reactor, with the numbers that its metrics need.
 #[derive(Debug, Default)]
 pub struct HostLog {
-    kinds: [Kind; KINDS.len()],
+    kinds: [RateLimit; KINDS.len()],
     violations: u64,
     refusals: u64,
 }
@@ -132,10 +109,8 @@ impl HostLog {
             HostEvent::ConnectRefused(_) => self.refusals += 1,
             _ => {}
         }
-        let kind = &mut self.kinds[event.kind()];
-        match kind.try_log(now) {
-            Some(left_out) => event.log((left_out > 0).then_some(left_out)),
-            None => kind.left_out += 1,
+        if let Some(left_out) = self.kinds[event.kind()].note(now) {
+            event.log((left_out > 0).then_some(left_out));
         }
     }
 
@@ -152,9 +127,7 @@ impl HostLog {
     /// Logs how many events were left out, for each kind whose interval is over.
     pub fn tick(&mut self, now: Instant) {
         for (kind, what) in self.kinds.iter_mut().zip(KINDS) {
-            if kind.left_out > 0
-                && let Some(left_out) = kind.try_log(now)
-            {
+            if let Some(left_out) = kind.take_left_out(now) {
                 tracing::info!(left_out, "more {what}");
             }
         }
@@ -162,7 +135,7 @@ impl HostLog {
 
     /// True while a line is to be written later.
     pub fn is_pending(&self) -> bool {
-        self.kinds.iter().any(|kind| kind.left_out > 0)
+        self.kinds.iter().any(RateLimit::is_pending)
     }
 
     /// Connects that were refused so far.

@@ -5,12 +5,10 @@
 //! a device. It never frames a message and never touches a socket: a [`Transport`] does. Begin reading at [`QueuePair::command`].
 
 mod aborts;
-mod admission;
 mod command_ids;
 mod command_table;
 mod host_log;
 mod in_flight;
-mod mailbox;
 mod queue_channels;
 mod queue_pair;
 #[cfg(test)]
@@ -24,9 +22,7 @@ use basalt_clock::Instant;
 use basalt_dma::BufferPool;
 use basalt_nvmf_target::Namespace;
 
-pub use admission::{Admission, ConnectionLimits, Permit};
 pub use host_log::{HostEvent, HostLog};
-pub use mailbox::{Mailbox, wake};
 pub use queue_pair::{Ended, QueueFull, QueuePair};
 pub use transport::{CapsuleWrite, DataRequest, Transfer, Transport};
 

@@ -6,6 +6,7 @@ use basalt_nvme_wire::opcode::Direction;
 use basalt_nvme_wire::{Sgl, Sqe, Status, fabrics};
 use basalt_nvmf_target::{Activity, BlockCommand, Nsid, Queue, Refusal, Reply, Step, aborted_with};
 use basalt_reactor::Progress;
+use basalt_stream::Permit;
 
 use crate::aborts::Aborts;
 use crate::command_table::{NoPlace, State, Work};
@@ -66,6 +67,14 @@ impl QueuePair {
     #[must_use]
     pub fn queue(&self) -> &Queue {
         &self.queue
+    }
+
+    /// Has the connection count as a link, once it serves a member.
+    #[inline]
+    pub fn classify(&mut self, permit: &mut Permit) {
+        if self.queue().serves_member() {
+            permit.count_as_link(self.quota());
+        }
     }
 
     /// Share of the reactor's memory.

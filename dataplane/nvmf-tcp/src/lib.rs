@@ -12,9 +12,6 @@ mod pdu_writer;
 mod target;
 #[cfg(test)]
 mod tests;
-mod wire;
 
-pub use target::{
-    ListenError, SharedListener, TcpTarget, TcpTargetControl, TcpTargetOptions, TcpTargetStats,
-};
-pub use wire::Wire;
+pub use basalt_stream::{SharedListener, Wire};
+pub use target::{ListenError, TcpTarget, TcpTargetControl, TcpTargetOptions, TcpTargetStats};

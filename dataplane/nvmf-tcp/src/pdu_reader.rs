@@ -5,8 +5,7 @@ use std::io::IoSliceMut;
 use basalt_nvme_wire::digest::{DIGEST_LEN, crc32c};
 use basalt_nvme_wire::pdu::{COMMON_LEN, Digests, FatalStatus, Frame, Kind, Receiver, Violation};
 use basalt_reactor::{Received, SocketError};
-
-use crate::wire::Wire;
+use basalt_stream::Wire;
 
 /// Limits on the data of one PDU, in bytes; more is a violation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

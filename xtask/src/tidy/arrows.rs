@@ -30,6 +30,7 @@ const ARROWS: &[(&str, &[&str])] = &[
         &["client", "crds", "identity", "install", "model", "plan", "proto", "settings", "telemetry"],
     ),
     ("reactor", &["clock", "dma"]),
+    ("stream", &["clock", "dma", "reactor"]),
     ("bdev", &["clock", "dma", "ids", "reactor"]),
     ("device-mem", &["bdev", "clock", "dma", "reactor"]),
     ("device-nvme", &["bdev", "clock", "dma", "nvme-wire", "reactor"]),
@@ -64,7 +65,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ),
     (
         "nvmf-engine",
-        &["bdev", "clock", "dma", "ids", "nvme-wire", "nvmf-target", "nvmf-transport", "reactor"],
+        &["bdev", "clock", "dma", "ids", "nvme-wire", "nvmf-target", "nvmf-transport", "reactor", "stream"],
     ),
     (
         "nvmf-rdma",
@@ -78,6 +79,7 @@ const ARROWS: &[(&str, &[&str])] = &[
             "nvmf-target",
             "nvmf-transport",
             "reactor",
+            "stream",
         ],
     ),
     (
@@ -92,6 +94,7 @@ const ARROWS: &[(&str, &[&str])] = &[
             "nvmf-target",
             "nvmf-transport",
             "reactor",
+            "stream",
         ],
     ),
     (

@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use basalt_clock::Instant;
 use basalt_nvme_wire::rdma::RequestData;
-use basalt_nvmf_engine::ConnectionLimits;
 use basalt_nvmf_target::{ListenerAddress, Target};
 use basalt_nvmf_transport::TransportKind;
 use basalt_reactor::{Handle, PollerId, Progress, Remote};
+use basalt_stream::ConnectionLimits;
 use slab::Slab;
 use zerocopy::FromBytes;
 

@@ -6,8 +6,9 @@ use std::time::Duration;
 use basalt_bdev::Completion;
 use basalt_clock::Instant;
 use basalt_nvme_wire::Sqe;
-use basalt_nvmf_engine::{Context, Ended, HostEvent, HostLog, NamespaceChannels, Permit, QueuePair};
+use basalt_nvmf_engine::{Context, Ended, HostEvent, HostLog, NamespaceChannels, QueuePair};
 use basalt_reactor::{Handle, Progress};
+use basalt_stream::Permit;
 use zerocopy::FromBytes;
 
 use super::LIMITS;
@@ -117,7 +118,7 @@ impl Session {
     pub(super) fn advance(&mut self, shared: &mut Shared) -> Progress {
         let now = shared.handle.now();
         shared.log.note_failures(now, &mut self.pair);
-        self.permit.classify(&mut self.pair);
+        self.pair.classify(&mut self.permit);
         match self.phase {
             Phase::Running => self
                 .engine(shared, |pair, context| pair.retry_devices(context).or(pair.retry_memory(context))),

@@ -10,11 +10,10 @@ use basalt_bdev::Completion;
 use basalt_clock::Instant;
 use basalt_nvme_wire::Sqe;
 use basalt_nvme_wire::rdma::{AcceptData, Rejection, RequestData};
-use basalt_nvmf_engine::{
-    Admission, ConnectionLimits, HostEvent, HostLog, Mailbox, NamespaceChannels, QueuePair, wake,
-};
+use basalt_nvmf_engine::{HostEvent, HostLog, NamespaceChannels, QueuePair};
 use basalt_nvmf_target::{Queue, Target};
 use basalt_reactor::{Handle, Progress, Remote};
+use basalt_stream::{Admission, ConnectionLimits, Mailbox, wake};
 use slab::Slab;
 use zerocopy::{FromBytes, IntoBytes};
 

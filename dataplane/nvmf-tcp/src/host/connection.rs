@@ -11,12 +11,12 @@ use basalt_nvme_wire::pdu::{
 use basalt_nvme_wire::{Cqe, Sgl, Sqe, Status};
 use basalt_nvmf_host::{Command, Data, FusedPair, Outcome, QueueError, Refused};
 use basalt_reactor::Progress;
+use basalt_stream::{SendQueue, Wire};
 use zerocopy::little_endian::U16;
 use zerocopy::{FromBytes, IntoBytes};
 
 use crate::pdu_reader::{Body, DataLimits, Filled, PduReader, Scanned};
-use crate::pdu_writer::PduWriter;
-use crate::wire::Wire;
+use crate::pdu_writer::push_header;
 
 /// Largest transfer in one data PDU that a host takes.
 const TRANSFER_BYTES_MAX: u32 = 64 << 20;
@@ -60,7 +60,7 @@ pub(crate) struct Connection<W> {
     wire: W,
     phase: Phase,
     reader: PduReader,
-    writer: PduWriter,
+    writer: SendQueue,
     digests: Digests,
     host_data_max: u32,
     /// Alignment of data that the controller wants (CPDA).
@@ -79,7 +79,7 @@ impl<W: Wire> Connection<W> {
     /// Begins to initialize a connection for `depth` outstanding commands.
     pub(crate) fn new(wire: W, digests: Digests, depth: u16, in_capsule_max: u32) -> Self {
         let limits = DataLimits { capsule: 0, transfer: TRANSFER_BYTES_MAX };
-        let mut writer = PduWriter::default();
+        let mut writer = SendQueue::default();
         let request = InitializeRequest { data_alignment: 4, digests, r2t_max: 1 };
         writer.push_bytes(&request.emit());
         let slot = || Slot { used: false, tag: 0, sqe: Sqe::default(), data: SlotData::None, damaged: false };
@@ -208,7 +208,7 @@ impl<W: Wire> Connection<W> {
         let mut header = [0; 72];
         header[..8].copy_from_slice(&frame.emit());
         header[8..].copy_from_slice(slot.sqe.as_bytes());
-        self.writer.push_header(&frame, &header);
+        push_header(&mut self.writer, &frame, &header);
         if let Some(data) = in_capsule {
             self.push_data(&frame, data);
         }
@@ -252,7 +252,7 @@ impl<W: Wire> Connection<W> {
     }
 
     fn fail_all(&mut self, error: QueueError, outcomes: &mut Vec<Outcome>) {
-        self.writer = PduWriter::default();
+        self.writer = SendQueue::default();
         // The memory of data on its way is with its slot.
         self.reader.forget_body();
         for id in 0..self.slots.len() {
@@ -487,7 +487,7 @@ impl<W: Wire> Connection<W> {
                 offset,
                 length,
             };
-            self.writer.push_header(&frame, &transfer.emit(&frame));
+            push_header(&mut self.writer, &frame, &transfer.emit(&frame));
             self.push_data(&frame, lent.slice(offset as usize, length as usize));
             offset += length;
         }

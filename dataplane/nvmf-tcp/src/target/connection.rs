@@ -14,15 +14,13 @@ use basalt_nvmf_engine::{
 };
 use basalt_nvmf_target::Queue;
 use basalt_reactor::Progress;
+use basalt_stream::{ReceiveMemory, SendQueue, Wire};
 use smallvec::SmallVec;
 use zerocopy::FromBytes;
 
 use super::options::TcpTargetOptions;
-use super::receive_memory::ReceiveMemory;
 use super::sender::Sender;
 use crate::pdu_reader::{Body, DataLimits, Filled, PduReader, Scanned};
-use crate::pdu_writer::PduWriter;
-use crate::wire::Wire;
 
 /// While data of this size or more is on its way, less is received at once, so that most of it goes straight to its buffer instead of
 /// through the receive memory.
@@ -435,7 +433,7 @@ impl<W: Wire> Connection<W> {
     /// Drops everything but what devices have: called once, when the connection is over.
     pub(crate) fn close(&mut self, channels: &mut NamespaceChannels) {
         self.pair.data_sent(self.sender.writer.pool_bytes());
-        self.sender.writer = PduWriter::default();
+        self.sender.writer = SendQueue::default();
         self.pair.close(channels);
     }
 }

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use basalt_nvmf_engine::ConnectionLimits;
 use basalt_nvmf_transport::{TransportKind, TransportLimits};
+use basalt_stream::ConnectionLimits;
 
 /// Settings of a TCP target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -6,10 +6,10 @@ use basalt_nvme_wire::pdu::{DataTransfer, Digests, FLAG_LAST, FLAG_SUCCESS, Fram
 use basalt_nvme_wire::{Cqe, Sqe};
 use basalt_nvmf_engine::{DataRequest, Transport};
 use basalt_reactor::{Progress, SocketError};
+use basalt_stream::{SendQueue, Wire};
 use zerocopy::IntoBytes;
 
-use crate::pdu_writer::PduWriter;
-use crate::wire::Wire;
+use crate::pdu_writer::push_header;
 
 /// Pieces of output beyond which no more commands are taken: a host that does not read gets no more service.
 const CONGESTED_PIECES: usize = 1024;
@@ -21,7 +21,7 @@ const CONGESTED_BYTES: usize = 64 << 10;
 #[derive(Debug)]
 pub(crate) struct Sender<W> {
     pub(crate) wire: W,
-    pub(crate) writer: PduWriter,
+    pub(crate) writer: SendQueue,
     pub(crate) digests: Digests,
     /// Alignment of data that the host wants (HPDA).
     pub(crate) data_alignment: usize,
@@ -29,7 +29,7 @@ pub(crate) struct Sender<W> {
 
 impl<W: Wire> Sender<W> {
     pub(crate) fn new(wire: W) -> Self {
-        Self { wire, writer: PduWriter::default(), digests: Digests::default(), data_alignment: 4 }
+        Self { wire, writer: SendQueue::default(), digests: Digests::default(), data_alignment: 4 }
     }
 
     /// Sends what the wire takes.
@@ -48,7 +48,7 @@ impl<W: Wire> Sender<W> {
         let frame = Frame::new(Kind::ControllerData, flags, self.digests, length, self.data_alignment);
         let command_id = sqe.command_id.get();
         let transfer = DataTransfer { command_id, transfer_tag: 0, offset: 0, length };
-        self.writer.push_header(&frame, &transfer.emit(&frame));
+        push_header(&mut self.writer, &frame, &transfer.emit(&frame));
         frame.data_digest
     }
 
@@ -75,7 +75,7 @@ impl<W: Wire> Transport for Sender<W> {
         let length = u32::try_from(request.buffer.len()).unwrap_or(u32::MAX);
         let (command_id, transfer_tag) = (request.sqe.command_id.get(), request.tag);
         let header = ReadyToTransfer { command_id, transfer_tag, offset: 0, length }.emit(&frame);
-        self.writer.push_header(&frame, &header);
+        push_header(&mut self.writer, &frame, &header);
     }
 
     /// The success flag stands for the completion where the host does without (TCP 3.3.2.2).
@@ -104,6 +104,6 @@ impl<W: Wire> Transport for Sender<W> {
         let mut header = [0; 24];
         header[..8].copy_from_slice(&frame.emit());
         header[8..].copy_from_slice(completion.as_bytes());
-        self.writer.push_header(&frame, &header);
+        push_header(&mut self.writer, &frame, &header);
     }
 }

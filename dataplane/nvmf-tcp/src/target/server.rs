@@ -7,11 +7,10 @@ use std::rc::Rc;
 use std::sync::{Arc, mpsc};
 use std::task::Wake;
 
-use basalt_nvmf_engine::{Mailbox, wake};
 use basalt_nvmf_target::{ListenerAddress, Target};
 use basalt_reactor::{Handle, PollerId, PostError, Remote, SocketError};
+use basalt_stream::{Mailbox, SharedListener, wake};
 
-use super::listener_group::SharedListener;
 use super::options::TcpTargetOptions;
 use super::worker::Worker;
 

@@ -7,23 +7,19 @@ use std::time::Duration;
 
 use basalt_bdev::Completion;
 use basalt_clock::Instant;
-use basalt_nvmf_engine::{
-    Admission, ConnectionLimits, HostEvent, HostLog, NamespaceChannels, Permit, QueuePair,
-};
+use basalt_nvmf_engine::{HostEvent, HostLog, NamespaceChannels, QueuePair};
 use basalt_nvmf_target::{ListenerAddress, Queue, Target};
-use basalt_reactor::{Handle, Listener, Progress, ReadyList, Socket, SocketError};
+use basalt_reactor::{Handle, Progress, ReadyList, Socket, SocketError};
+use basalt_stream::{
+    ACCEPTS_PER_TURN, Acceptor, Admission, ConnectionLimits, Permit, ReactorLoad, ReceiveMemory,
+    SharedListener,
+};
 use slab::Slab;
 
 use super::connection::{Connection, Context, Phase};
-use super::listener_group::{ListenerGroup, ReactorLoad, SharedListener};
 use super::options::TcpTargetOptions;
-use super::receive_memory::ReceiveMemory;
 use super::server::{ConnectionWaker, ListenError, Order, Orders, TcpTargetStats};
 
-/// Connections that one turn accepts of one listener, so that a flood does not hold the reactor.
-const ACCEPTS_PER_TURN: usize = 16;
-/// Time that a reactor with less to do has to take a connection that is left to it.
-const HANDOVER_TIMEOUT: Duration = Duration::from_millis(5);
 /// Interval at which connections look at the clock.
 const TICK: Duration = Duration::from_millis(100);
 /// Turns in which an idle connection is still polled; after that its socket's readiness is awaited.
@@ -56,11 +52,8 @@ pub(super) struct Worker {
 
 /// Listener of this reactor, shared with others or not.
 struct OpenListener {
-    listener: Listener,
+    acceptor: Acceptor,
     address: ListenerAddress,
-    group: Arc<ListenerGroup>,
-    /// Time until which a connection is left to another reactor.
-    left_until: Option<Instant>,
 }
 
 /// Connection and where it comes from.
@@ -105,41 +98,34 @@ impl Worker {
     pub(super) fn listen(&mut self, address: ListenerAddress) -> Result<SocketAddr, ListenError> {
         let bind = address.bind();
         let failed = |source| ListenError::Bind { address: bind, source };
-        let listener = self.handle.listen(bind).map_err(failed)?;
-        let bound = listener.local_address().map_err(failed)?;
+        let acceptor = Acceptor::listen(&self.handle, bind, &self.load).map_err(failed)?;
+        let bound = acceptor.local_address().map_err(failed)?;
         let address = address.with_bound(bound);
         self.target.add_listener(address.clone());
         tracing::info!(%address, "listening");
-        self.add_listener(listener, address, Arc::default());
+        self.listeners.push(OpenListener { acceptor, address });
         Ok(bound)
-    }
-
-    fn add_listener(&mut self, listener: Listener, address: ListenerAddress, group: Arc<ListenerGroup>) {
-        group.join(&self.load, self.handle.remote());
-        self.listeners.push(OpenListener { listener, address, group, left_until: None });
     }
 
     pub(super) fn share(&self, bound: SocketAddr) -> Result<SharedListener, SocketError> {
         let open = self.listeners.iter().find(|open| open.address.bind() == bound);
-        let open = open.ok_or(SocketError::Closed)?;
-        Ok(SharedListener { listener: open.listener.share()?, group: Arc::clone(&open.group) })
+        open.ok_or(SocketError::Closed)?.acceptor.share()
     }
 
     fn accept_from(&mut self, shared: SharedListener, address: ListenerAddress) {
-        match self.handle.adopt_listener(shared.listener) {
-            Ok(listener) => self.add_listener(listener, address, shared.group),
+        match Acceptor::adopt(&self.handle, shared, &self.load) {
+            Ok(acceptor) => self.listeners.push(OpenListener { acceptor, address }),
             // The other reactor accepts all connections then.
             Err(error) => tracing::warn!(%address, %error, "a reactor cannot share the listener"),
         }
     }
 
     pub(super) fn stop_listening(&mut self, bind: SocketAddr) {
-        let (target, load) = (&self.target, &self.load);
+        let target = &self.target;
         self.listeners.retain(|open| {
             let stays = open.address.bind() != bind;
             if !stays {
                 target.remove_listener(&open.address);
-                open.group.leave(load);
             }
             stays
         });
@@ -188,7 +174,7 @@ impl Worker {
             self.io_queues += 1;
             self.load.set(connections, self.io_queues);
         }
-        session.permit.classify(&mut session.connection.pair);
+        session.connection.pair.classify(&mut session.permit);
         if session.connection.phase != Phase::Over {
             return session.stays_active();
         }
@@ -311,22 +297,8 @@ impl Worker {
         let mut progress = Progress::Idle;
         for at in 0..self.listeners.len() {
             for _ in 0..ACCEPTS_PER_TURN {
-                let OpenListener { listener, address, group, left_until } = &mut self.listeners[at];
-                if !listener.may_accept() {
-                    break;
-                }
-                let now = self.handle.now();
-                match *left_until {
-                    Some(until) if now < until => break,
-                    None if group.leave_to_least(&self.load) => {
-                        *left_until = Some(now + HANDOVER_TIMEOUT);
-                        self.handle.wake_at(now + HANDOVER_TIMEOUT);
-                        break;
-                    }
-                    // Taken by the other reactor, or left too long.
-                    Some(_) | None => *left_until = None,
-                }
-                match listener.accept() {
+                let OpenListener { acceptor, address } = &mut self.listeners[at];
+                match acceptor.accept() {
                     Ok(Some(socket)) => {
                         progress = Progress::Busy;
                         self.admit(socket);
@@ -419,7 +391,6 @@ impl Drop for Worker {
     fn drop(&mut self) {
         for open in &self.listeners {
             self.target.remove_listener(&open.address);
-            open.group.leave(&self.load);
         }
     }
 }

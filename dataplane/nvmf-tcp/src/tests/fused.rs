@@ -11,6 +11,7 @@ use basalt_nvme_wire::pdu::{DataTransfer, Digests, FLAG_LAST, Frame, Kind, Ready
 use basalt_nvme_wire::{Cqe, Fuse, ReadWrite, Sgl, Sqe, Status, fabrics};
 use basalt_nvmf_target::{NamespaceIdentity, Nsid};
 use basalt_nvmf_transport::Nqn;
+use basalt_stream::Wire;
 use rstest::rstest;
 use uuid::Uuid;
 use zerocopy::FromBytes;
@@ -20,7 +21,6 @@ use super::pipe::{End, pipe};
 use super::raw::{NONE, capsule, connect, turns};
 use super::rig::{BLOCKS, Rig, SUBSYSTEM};
 use crate::target::connection::{Connection, Phase};
-use crate::wire::Wire;
 
 const DATA_DIGEST: Digests = Digests { header: false, data: true };
 const MISSING: Status = Status::ABORTED_MISSING_FUSED.dnr();

@@ -4,6 +4,7 @@ use basalt_dma::PeerUsage;
 use basalt_nvme_wire::opcode::{Admin, Io};
 use basalt_nvme_wire::pdu::{DataTransfer, Digests, FLAG_LAST, Frame, Kind, ReadyToTransfer};
 use basalt_nvme_wire::{ReadWrite, Sgl, Sqe};
+use basalt_stream::Wire;
 use rstest::rstest;
 use zerocopy::little_endian::U32;
 
@@ -11,7 +12,6 @@ use super::pipe::{End, pipe};
 use super::raw::{NONE, Who, capsule, connect_as};
 use super::rig::Rig;
 use crate::target::connection::{Connection, Phase};
-use crate::wire::Wire;
 
 const POOL: usize = 4 << 20;
 const LARGE: u32 = 128 << 10;

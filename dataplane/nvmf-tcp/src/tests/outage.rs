@@ -12,6 +12,7 @@ use basalt_nvme_wire::fabrics;
 use basalt_nvme_wire::opcode::Io;
 use basalt_nvme_wire::{Cqe, ReadWrite, Sgl, Sqe, Status};
 use basalt_reactor::Handle;
+use basalt_stream::Wire;
 use uuid::Uuid;
 use zerocopy::FromBytes;
 use zerocopy::little_endian::U32;
@@ -21,7 +22,6 @@ use super::pipe::{End, pipe};
 use super::raw::{NONE, Who, ask_to_connect, capsule, connect_both, turns};
 use super::rig::{BLOCKS, Rig};
 use crate::target::connection::{Connection, Phase};
-use crate::wire::Wire;
 
 const PAUSE: Duration = Duration::from_secs(5);
 

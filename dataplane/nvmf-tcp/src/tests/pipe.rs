@@ -8,8 +8,7 @@ use std::rc::Rc;
 use basalt_clock::{Random, SeededRandom};
 use basalt_dma::Segment;
 use basalt_reactor::{Received, Sent, SocketError};
-
-use crate::wire::Wire;
+use basalt_stream::Wire;
 
 #[derive(Debug)]
 struct Lane {

@@ -17,13 +17,13 @@ use basalt_nvmf_target::{
 use basalt_nvmf_transport::{ControllerIdRange, HostId, Nqn, QueueId};
 use basalt_reactor::real::RealDriver;
 use basalt_reactor::{Handle, Reactor, ReactorOptions};
+use basalt_stream::ReceiveMemory;
 use uuid::Uuid;
 
 use super::pipe::End;
 use crate::TcpTargetOptions;
 use crate::host::connection::Connection as HostConnection;
 use crate::target::connection::{Connection, Context, Phase};
-use crate::target::receive_memory::ReceiveMemory;
 
 pub(super) const SUBSYSTEM: &str = "nqn.2026-01.io.basalt:volume";
 pub(super) const BLOCKS: u64 = 2048;

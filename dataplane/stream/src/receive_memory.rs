@@ -3,12 +3,12 @@
 use basalt_dma::{Buffer, BufferPool, Lent};
 
 /// Bytes that one receive may bring.
-pub(crate) const RECEIVE_BYTES: usize = 256 << 10;
+pub const RECEIVE_BYTES: usize = 256 << 10;
 
-/// Receive memory of one reactor, used by one connection at a time. In-capsule data is lent from it to devices that take it in at once.
+/// Receive memory of one reactor, used by one connection at a time. Data that comes with its command is lent from it to devices that take it in at once.
 ///
 /// A reserve outside of the pool makes sure that hosts are heard though the pool is empty.
-pub(crate) struct ReceiveMemory {
+pub struct ReceiveMemory {
     pool: BufferPool,
     buffer: Buffer,
     /// The memory while pieces of it are lent.
@@ -19,13 +19,14 @@ pub(crate) struct ReceiveMemory {
 }
 
 impl ReceiveMemory {
-    pub(crate) fn new(pool: BufferPool) -> Self {
+    /// Memory that comes from `pool` when it is first needed.
+    pub fn new(pool: BufferPool) -> Self {
         let reserve = Buffer::zeroed(RECEIVE_BYTES);
         Self { pool, buffer: Buffer::default(), lent: None, reserve, on_reserve: false }
     }
 
     /// Takes the memory to receive into, to be given back by [`ReceiveMemory::put_back`].
-    pub(crate) fn take(&mut self) -> Buffer {
+    pub fn take(&mut self) -> Buffer {
         if let Some(lent) = self.lent.take() {
             // If a device still looks at it, its last user gives it back to the pool.
             self.buffer = lent.try_into_buffer().unwrap_or_default();
@@ -38,13 +39,13 @@ impl ReceiveMemory {
     }
 
     /// Gives the memory back; it holds what was received until it is taken again.
-    pub(crate) fn put_back(&mut self, buffer: Buffer) {
+    pub fn put_back(&mut self, buffer: Buffer) {
         *(if self.on_reserve { &mut self.reserve } else { &mut self.buffer }) = buffer;
     }
 
     /// A view of a part of what was received. The memory is not written again while views exist. `None` if it is needed for the next
     /// receive: [`ReceiveMemory::bytes`] is to be copied then.
-    pub(crate) fn lend(&mut self, at: usize, len: usize) -> Option<Lent> {
+    pub fn lend(&mut self, at: usize, len: usize) -> Option<Lent> {
         if self.on_reserve {
             return None;
         }
@@ -58,7 +59,7 @@ impl ReceiveMemory {
     }
 
     /// A part of what was received last, if it is not lent.
-    pub(crate) fn bytes(&self, at: usize, len: usize) -> &[u8] {
+    pub fn bytes(&self, at: usize, len: usize) -> &[u8] {
         &self.reserve[at..at + len]
     }
 }

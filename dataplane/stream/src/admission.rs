@@ -8,8 +8,6 @@ use std::rc::Rc;
 use basalt_dma::{BufferBudget, BufferQuota, PeerUsage};
 use basalt_reactor::Handle;
 
-use crate::QueuePair;
-
 /// Share of the pool from which the budget of links is made: an eighth, out of the quarter that hosts leave.
 const LINK_POOL_DIVISOR: usize = 8;
 
@@ -97,10 +95,10 @@ impl Admission {
 }
 
 impl Permit {
-    /// Moves the connection from the limits of hosts to those of links, once `pair` serves a member.
+    /// Moves the connection and its quota from the limits of hosts to those of links.
     #[inline]
-    pub fn classify(&mut self, pair: &mut QueuePair) {
-        if self.is_link || !pair.queue().serves_member() {
+    pub fn count_as_link(&mut self, quota: &mut BufferQuota) {
+        if self.is_link {
             return;
         }
         let counts = &mut *self.admission.counts.borrow_mut();
@@ -110,7 +108,7 @@ impl Permit {
             self.is_link = true;
             (counts.hosts, counts.links) = (counts.hosts - 1, counts.links + 1);
             (peer.hosts, peer.links) = (peer.hosts - 1, peer.links + 1);
-            pair.quota().move_to(&self.admission.link_budget, &peer.link_usage);
+            quota.move_to(&self.admission.link_budget, &peer.link_usage);
         }
     }
 }
