@@ -30,6 +30,7 @@ const ARROWS: &[(&str, &[&str])] = &[
         &["client", "crds", "identity", "install", "model", "plan", "proto", "settings", "telemetry"],
     ),
     ("reactor", &["clock", "dma"]),
+    ("iscsi", &["bdev", "clock", "dma", "reactor", "scsi", "stream"]),
     ("stream", &["clock", "dma", "reactor"]),
     ("bdev", &["clock", "dma", "ids", "reactor"]),
     ("device-mem", &["bdev", "clock", "dma", "reactor"]),

@@ -1,0 +1,33 @@
+//! iSCSI target (RFC 7143): discovery, login with CHAP, and the transport of SCSI commands over a reactor's sockets.
+//!
+//! The crate owns sessions, sequence numbers, the transfer of data, and who may log in. It never interprets a CDB and never touches a
+//! device: `basalt-scsi` does. Begin reading at [`Targets`] and [`Portals`]; `docs/iscsi.md` has the behaviour.
+//!
+//! Sections cited are those of RFC 7143.
+
+mod chap;
+mod connection;
+mod discovery;
+pub mod initiator;
+mod log;
+mod login;
+mod name;
+mod parameters;
+pub mod pdu;
+mod portals;
+mod reader;
+mod refusal;
+mod sender;
+mod session;
+mod stats;
+mod target;
+mod targets;
+mod text;
+mod worker;
+
+pub use chap::{Chap, Credential, CredentialError};
+pub use name::{Iqn, IqnError};
+pub use portals::{Options, Portals};
+pub use stats::Stats;
+pub use target::{Access, InitiatorRule, Initiators, Portal, Target, TargetConfig};
+pub use targets::{TargetError, Targets};

@@ -1,0 +1,129 @@
+//! One command, and the rules for its Data-Out (RFC 7143 4.2.5.2 and 11.7).
+
+use basalt_clock::Instant;
+use basalt_dma::Buffer;
+use basalt_scsi::TRANSFER_BYTES_MAX;
+
+use crate::parameters::Parameters;
+use crate::pdu::{Field, Header, NO_TAG, flag, opcode};
+use crate::refusal::Violation;
+
+/// One command.
+#[derive(Debug)]
+pub(super) struct Task {
+    pub(super) header: Header,
+    pub(super) state: State,
+    /// Memory for the data of a write: for all of it, or for the unsolicited part while the command is queued.
+    pub(super) buffer: Buffer,
+    /// Bytes of data that have come.
+    pub(super) received: usize,
+    /// Data that is on its way.
+    pub(super) sequence: Option<Sequence>,
+    /// R2Ts that were sent.
+    pub(super) r2ts: u32,
+    /// Bytes of the connection's quota that it holds.
+    pub(super) charged: usize,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum State {
+    /// The command waits for memory or for its turn.
+    Queued,
+    /// The command has memory, and waits for its data.
+    Receiving,
+    /// The engine has the command.
+    Running,
+    /// There is no room for its unsolicited data: that is dropped, and then the command fails.
+    Refused,
+}
+
+/// Data of one R2T, or the unsolicited data of a command.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Sequence {
+    /// Transfer tag; [`NO_TAG`] for unsolicited data.
+    pub(super) tag: u32,
+    /// Offset of its end.
+    pub(super) end: usize,
+    /// DataSN of its next PDU.
+    pub(super) data_sn: u32,
+    pub(super) since: Instant,
+}
+
+impl Task {
+    /// Checks the data that comes with a command against what was negotiated.
+    #[inline]
+    pub(super) fn new(header: &Header, parameters: &Parameters, now: Instant) -> Result<Self, Violation> {
+        let (buffer, state) = (Buffer::default(), State::Queued);
+        let mut task =
+            Self { header: *header, state, buffer, received: 0, sequence: None, r2ts: 0, charged: 0 };
+        let immediate = header.data_bytes();
+        let first_burst = task.bytes_out().min(parameters.first_burst_bytes as usize);
+        if header.task_tag() == NO_TAG {
+            return Err(Violation::Protocol("a command has the reserved task tag"));
+        }
+        if immediate > first_burst || (immediate > 0 && !parameters.immediate_data) {
+            return Err(Violation::Protocol("a command brings more immediate data than it may"));
+        }
+        let end = if header.has(flag::FINAL) { immediate } else { first_burst };
+        if end > immediate && parameters.initial_r2t {
+            return Err(Violation::Protocol("a command announces unsolicited data, and InitialR2T is Yes"));
+        }
+        task.sequence = (end > 0).then_some(Sequence { tag: NO_TAG, end, data_sn: 0, since: now });
+        Ok(task)
+    }
+
+    /// Bytes that the initiator has room for, and bytes that it offers. The disk has no bidirectional command.
+    #[inline]
+    pub(super) fn expected(&self) -> (u32, u32) {
+        let bytes = self.header.get(Field::EXPECTED_BYTES);
+        match (self.header.has(flag::READ), self.header.has(flag::WRITE)) {
+            (_, true) => (0, bytes),
+            (true, false) => (bytes, 0),
+            (false, false) => (0, 0),
+        }
+    }
+
+    /// Most bytes that the command can bring back.
+    #[inline]
+    pub(super) fn bytes_in(&self) -> usize {
+        self.expected().0.min(TRANSFER_BYTES_MAX) as usize
+    }
+
+    /// Bytes that are taken from the initiator. The disk refuses a CDB that asks for more.
+    #[inline]
+    pub(super) fn bytes_out(&self) -> usize {
+        self.expected().1.min(TRANSFER_BYTES_MAX) as usize
+    }
+
+    #[inline]
+    pub(super) fn is_ordered(&self) -> bool {
+        self.header.flags() & flag::ATTRIBUTE == flag::ORDERED
+    }
+
+    /// Checks that a Data-Out is the next one of the sequence under way.
+    pub(super) fn check_data(&self, header: &Header) -> Result<(), Violation> {
+        let sequence = self.sequence.filter(|sequence| sequence.tag == header.get(Field::TRANSFER_TAG));
+        let sequence = sequence.ok_or(Violation::Protocol("a Data-Out was not asked for"))?;
+        let end = self.received + header.data_bytes();
+        if header.get(Field::DATA_SN) != sequence.data_sn
+            || header.get(Field::OFFSET) as usize != self.received
+        {
+            return Err(Violation::Protocol("a Data-Out is out of order"));
+        }
+        if end > sequence.end || (end < sequence.end && header.has(flag::FINAL) && sequence.tag != NO_TAG) {
+            return Err(Violation::Protocol("a sequence of Data-Out has another length than was asked for"));
+        }
+        Ok(())
+    }
+
+    /// Counts the data of a command or a Data-Out. Unsolicited data may end early; an R2T asks for the rest.
+    #[inline]
+    pub(super) fn note_data(&mut self, header: &Header) {
+        self.received += header.data_bytes();
+        self.sequence =
+            self.sequence.filter(|sequence| self.received < sequence.end && !header.has(flag::FINAL));
+        if let Some(sequence) = &mut self.sequence {
+            sequence.data_sn = sequence.data_sn.wrapping_add(u32::from(header.opcode() == opcode::DATA_OUT));
+        }
+    }
+}

@@ -1,0 +1,312 @@
+//! One target: its disks, who may log in, and its sessions.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+
+use basalt_bdev::Capabilities;
+use basalt_scsi::{Engine, HostId, LogicalUnit, Lun, NexusId};
+
+use crate::chap::{Chap, Credential};
+use crate::name::Iqn;
+use crate::refusal::Refusal;
+use crate::targets::TargetError;
+
+/// Sessions of a target, and of one initiator there; a login beyond is refused.
+const SESSIONS_MAX: usize = 1024;
+const SESSIONS_PER_INITIATOR_MAX: usize = 32;
+
+/// Parts of a target that stay.
+#[derive(Debug, Clone)]
+pub struct TargetConfig {
+    /// Name of the target.
+    pub name: Iqn,
+    /// Disks, from LUN 0 on.
+    pub disks: Vec<Arc<LogicalUnit>>,
+    /// Target portal group tag of this node. Each node that serves the target has its own.
+    pub portal_group: u16,
+}
+
+/// Terms on which a target lets initiators in. The default is nobody.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Access {
+    /// Initiators that may log in, and see the target in discovery.
+    pub initiators: Initiators,
+    /// Credentials, if initiators must authenticate.
+    pub chap: Option<Chap>,
+}
+
+/// Initiators that a target allows.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Initiators {
+    /// Everybody, by the default rule.
+    Any,
+    /// Only these.
+    Only(BTreeMap<Iqn, InitiatorRule>),
+}
+
+impl Default for Initiators {
+    fn default() -> Self {
+        Self::Only(BTreeMap::new())
+    }
+}
+
+/// Terms for one initiator.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct InitiatorRule {
+    /// Identifier for reservations, if the host has one as an NVMe host.
+    pub host_id: Option<HostId>,
+    /// The disks are write-protected for it.
+    pub read_only: bool,
+    /// Each of its writes is durable when it completes.
+    pub write_through: bool,
+}
+
+impl Access {
+    fn rule(&self, initiator: &Iqn) -> Option<InitiatorRule> {
+        match &self.initiators {
+            Initiators::Any => Some(InitiatorRule::default()),
+            Initiators::Only(rules) => rules.get(initiator).copied(),
+        }
+    }
+
+    fn credential(&self) -> Option<&Credential> {
+        self.chap.as_ref().map(Chap::initiator)
+    }
+}
+
+/// Address at which another node serves a target.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Portal {
+    /// The address.
+    pub address: SocketAddr,
+    /// Target portal group tag of that node.
+    pub group: u16,
+}
+
+/// An iSCSI target. Shared between reactors; its lock is taken for logins and changes, never for I/O.
+#[derive(Debug)]
+pub struct Target {
+    name: Iqn,
+    portal_group: u16,
+    scsi: Arc<basalt_scsi::Target>,
+    /// Set if all disks lend their memory to reads, and take a write's data in at once.
+    lends: bool,
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    access: Access,
+    is_withdrawn: bool,
+    referrals: Vec<Portal>,
+    sessions: Vec<Weak<Presence>>,
+    last_handle: u16,
+    last_refused: Option<Iqn>,
+}
+
+/// Part of a session that other threads see.
+#[derive(Debug)]
+pub(crate) struct Presence {
+    initiator: Iqn,
+    isid: u64,
+    /// TSIH: unique among the target's sessions, and not zero.
+    pub(crate) handle: u16,
+    pub(crate) is_read_only: bool,
+    is_probed: AtomicBool,
+    is_silent: AtomicBool,
+}
+
+impl Presence {
+    pub(crate) fn take_probe(&self) -> bool {
+        self.is_probed.swap(false, Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_silent(&self, is_silent: bool) {
+        self.is_silent.store(is_silent, Ordering::Relaxed);
+    }
+}
+
+impl Target {
+    pub(crate) fn new(config: TargetConfig, access: Access) -> Result<Self, TargetError> {
+        let TargetConfig { name, disks, portal_group } = config;
+        let lends = disks.iter().all(|disk| disk.device().info().capabilities().contains(Capabilities::LEND));
+        let (scsi, count) = (basalt_scsi::Target::new(), disks.len());
+        for (disk, lun) in disks.into_iter().zip(0..) {
+            scsi.add_unit(Lun(lun), disk).map_err(|_| TargetError::TooManyDisks(count))?;
+        }
+        Ok(Self { name, portal_group, scsi, lends, state: Mutex::new(State { access, ..State::default() }) })
+    }
+
+    /// The name.
+    #[must_use]
+    pub fn name(&self) -> &Iqn {
+        &self.name
+    }
+
+    /// The disk at a LUN.
+    #[must_use]
+    pub fn disk(&self, lun: Lun) -> Option<Arc<LogicalUnit>> {
+        self.scsi.unit(lun)
+    }
+
+    /// Changes who may log in. Sessions are cut off whose initiator is no longer allowed or has another rule, and all are if initiators
+    /// need another credential.
+    pub fn set_access(&self, access: Access) {
+        let mut state = self.state();
+        let old = std::mem::replace(&mut state.access, access);
+        let new = &state.access;
+        if old != *new {
+            let has_changed =
+                |name: Iqn| old.rule(&name) != new.rule(&name) || old.credential() != new.credential();
+            self.scsi.end_nexuses(|initiator| Iqn::new(&initiator.name).map_or(true, has_changed));
+        }
+    }
+
+    /// True while a session that has ended, or was cut off, may still have commands with a device.
+    #[must_use]
+    pub fn is_draining(&self) -> bool {
+        self.scsi.is_draining()
+    }
+
+    /// Sets the portals of other nodes, which discovery lists behind this node's.
+    pub fn set_referrals(&self, referrals: Vec<Portal>) {
+        self.state().referrals = referrals;
+    }
+
+    /// Initiators that are logged in, one entry for each session.
+    #[must_use]
+    pub fn initiators(&self) -> Vec<Iqn> {
+        self.state().sessions().map(|session| session.initiator.clone()).collect()
+    }
+
+    /// Pings all sessions.
+    pub fn probe_initiators(&self) {
+        self.state().sessions().for_each(|session| session.is_probed.store(true, Ordering::Relaxed));
+    }
+
+    /// Initiators whose sessions have all left a ping unanswered for two seconds.
+    #[must_use]
+    pub fn silent_initiators(&self) -> Vec<Iqn> {
+        let (mut silent, mut heard) = (BTreeSet::new(), BTreeSet::new());
+        for session in self.state().sessions() {
+            if session.is_silent.load(Ordering::Relaxed) { &mut silent } else { &mut heard }
+                .insert(session.initiator.clone());
+        }
+        silent.difference(&heard).cloned().collect()
+    }
+
+    /// Last initiator that was refused because it is not allowed, unless it is allowed by now.
+    #[must_use]
+    pub fn last_refused(&self) -> Option<Iqn> {
+        let state = self.state();
+        state.last_refused.clone().filter(|initiator| state.access.rule(initiator).is_none())
+    }
+
+    pub(crate) fn portal_group(&self) -> u16 {
+        self.portal_group
+    }
+
+    pub(crate) fn lends(&self) -> bool {
+        self.lends
+    }
+
+    pub(crate) fn referrals(&self) -> Vec<Portal> {
+        self.state().referrals.clone()
+    }
+
+    pub(crate) fn allows(&self, initiator: &Iqn) -> bool {
+        self.state().access.rule(initiator).is_some()
+    }
+
+    /// Credentials by which an initiator must log in, if it may.
+    pub(crate) fn chap_for(&self, initiator: &Iqn) -> Result<Option<Chap>, Refusal> {
+        let mut state = self.state();
+        state.check(initiator)?;
+        Ok(state.access.chap.clone())
+    }
+
+    /// Opens a session for an initiator that has logged in by `chap`. An earlier one with its ISID ends (6.3.5).
+    ///
+    /// The terms are checked again, under the lock that [`Target::set_access`] holds: a login cannot slip past a change.
+    pub(crate) fn open(
+        &self,
+        initiator: &Iqn,
+        isid: u64,
+        chap: Option<&Chap>,
+        engine: &mut Engine,
+        token: u64,
+    ) -> Result<(NexusId, Arc<Presence>), Refusal> {
+        let mut state = self.state();
+        let InitiatorRule { host_id, read_only, write_through } = state.check(initiator)?;
+        if state.access.credential() != chap.map(Chap::initiator) {
+            return Err(Refusal::Unavailable);
+        }
+        let is_replaced = |session: &Presence| session.isid == isid && session.initiator == *initiator;
+        state.sessions.retain(|session| session.upgrade().is_some_and(|session| !is_replaced(&session)));
+        let own = state.sessions().filter(|session| session.initiator == *initiator).count();
+        if state.sessions.len() >= SESSIONS_MAX || own >= SESSIONS_PER_INITIATOR_MAX {
+            return Err(Refusal::TooManySessions);
+        }
+        let (is_probed, is_silent) = Default::default();
+        let presence = Arc::new(Presence {
+            initiator: initiator.clone(),
+            isid,
+            handle: state.next_handle(),
+            is_read_only: read_only,
+            is_probed,
+            is_silent,
+        });
+        state.sessions.push(Arc::downgrade(&presence));
+        let port = if basalt_clock::planted!("iscsi-session-not-reinstated") {
+            u64::from(presence.handle)
+        } else {
+            isid
+        };
+        let initiator =
+            basalt_scsi::Initiator { name: initiator.to_string(), port, host_id, read_only, write_through };
+        Ok((engine.open(&self.scsi, initiator, token), presence))
+    }
+
+    /// Cuts all sessions off.
+    pub(crate) fn end_sessions(&self) {
+        self.scsi.end_nexuses(|_| true);
+    }
+
+    /// Cuts all sessions off, and refuses logins that are under way.
+    pub(crate) fn withdraw(&self) {
+        self.state().is_withdrawn = true;
+        self.end_sessions();
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl State {
+    fn sessions(&self) -> impl Iterator<Item = Arc<Presence>> {
+        self.sessions.iter().filter_map(Weak::upgrade)
+    }
+
+    fn check(&mut self, initiator: &Iqn) -> Result<InitiatorRule, Refusal> {
+        if self.is_withdrawn {
+            return Err(Refusal::Unavailable);
+        }
+        self.access.rule(initiator).ok_or_else(|| {
+            self.last_refused = Some(initiator.clone());
+            Refusal::NotAllowed
+        })
+    }
+
+    fn next_handle(&mut self) -> u16 {
+        // Ends: there are far fewer sessions than handles.
+        loop {
+            self.last_handle = self.last_handle.checked_add(1).unwrap_or(1);
+            if self.sessions().all(|session| session.handle != self.last_handle) {
+                return self.last_handle;
+            }
+        }
+    }
+}

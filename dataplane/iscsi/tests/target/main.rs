@@ -1,0 +1,8 @@
+//! The target against an initiator, on a simulated network.
+
+mod commands;
+mod discovery;
+mod login;
+mod management;
+mod rig;
+mod time;

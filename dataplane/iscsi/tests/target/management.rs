@@ -1,0 +1,79 @@
+//! Task management, and writes that must stay out.
+
+use std::time::Duration;
+
+use basalt_iscsi::initiator::Settings;
+use basalt_iscsi::pdu::opcode;
+use rstest::rstest;
+
+use crate::rig::{Client, Rig, SLOW, Setup, settings};
+
+fn response(client: &mut Client<'_>) -> u8 {
+    let (header, _) = client.pdu();
+    assert_eq!(header.opcode(), opcode::MANAGE_RESPONSE);
+    header.codes()[0]
+}
+
+#[rstest]
+fn a_write_that_waits_for_its_data_is_aborted_and_its_data_dropped(#[values(1, 2, 4, 5, 6)] function: u8) {
+    let rig = Rig::new(&Setup::default());
+    let mut client = rig.log_in(settings("ImmediateData=No"));
+    let tag = client.begin_write(0, &[1; 512]);
+    client.initiator.manage(function, tag);
+    assert_eq!(response(&mut client), 0);
+    assert_eq!((client.reply(), client.is_closed), (None, false));
+    assert_eq!(rig.log_in(settings("")).read(0, 1), [0; 512]);
+}
+
+#[test]
+fn an_aborted_command_has_no_response_and_frees_its_place() {
+    let rig = Rig::new(&Setup { is_slow: true, ..Setup::default() });
+    let mut client = rig.log_in(settings(""));
+    for _ in 0..300 {
+        let tag = client.begin_write(0, &[1; 512]);
+        client.initiator.manage(1, tag);
+        assert_eq!((response(&mut client), client.initiator.has_room()), (0, true));
+    }
+    for (function, expected) in [(1, 1), (3, 5), (8, 4)] {
+        client.initiator.manage(function, 12_345);
+        assert_eq!(response(&mut client), expected);
+    }
+    assert_eq!(rig.targets.stats().management_requests, 303);
+}
+
+#[test]
+fn a_cold_reset_ends_every_session_behind_its_response() {
+    let rig = Rig::new(&Setup::default());
+    let mut clients = [0, 1].map(|isid| rig.log_in(Settings { isid, ..settings("") }));
+    clients[0].initiator.manage(7, 0);
+    assert_eq!(response(&mut clients[0]), 0);
+    for client in &mut clients {
+        assert_eq!(client.pdu().0.opcode(), opcode::ASYNC);
+        client.assert_closed();
+    }
+}
+
+#[test]
+fn a_write_that_waited_in_a_stopped_process_is_dropped_if_its_initiator_has_left() {
+    let rig = Rig::new(&Setup::default());
+    let mut client = rig.log_in(settings(""));
+    client.begin_write(0, &[1; 512]);
+    client.send();
+    drop(client);
+    rig.stall_process(SLOW);
+    assert_eq!(rig.log_in(Settings { isid: 1, ..settings("") }).read(0, 1), [0; 512]);
+}
+
+#[test]
+fn after_a_takeover_a_write_that_the_network_held_back_is_refused() {
+    let rig = Rig::new(&Setup::default());
+    let mut client = rig.log_in(settings(""));
+    rig.stall_network(true);
+    client.begin_write(0, &[1; 512]);
+    client.send();
+    rig.disk.take_over();
+    assert_eq!(client.reply_within(Duration::from_millis(200)), None);
+    rig.stall_network(false);
+    assert_eq!(client.done().1, 0x08, "BUSY");
+    assert_eq!(client.read(0, 1), [0; 512], "the ping was answered");
+}
