@@ -56,7 +56,8 @@ impl Disk<'_> {
     /// Device identification: designators, each with code set, association and type, and length.
     fn identification(&self) -> Vec<u8> {
         let [high, low] = self.unit.port_group().to_be_bytes();
-        let by_vendor = [ascii(VENDOR, 8), self.serial()].concat();
+        let uuid = u128::from_be_bytes(self.unit.identity().uuid);
+        let by_vendor = format!("{VENDOR:8}{uuid:032x}").into_bytes();
         let designators: [(u8, u8, &[u8]); 4] = [
             // The NGUID as an EUI-64 of 16 bytes, as NVMe's SCSI Translation Reference has it.
             (0x01, 0x02, &self.unit.identity().uuid),
