@@ -1,40 +1,38 @@
 //! `basaltd serve`: one daemon alone, without a control plane: for a benchmark, a test, or another vendor's host.
 
+mod disks;
 mod growth;
 mod listeners;
+mod lun_file;
 mod meters;
 mod vhost;
 
 use std::io::Write;
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
-use basalt_bdev::BlockDevice;
-use basalt_device_mem::{NullDevice, RamDevice};
-use basalt_device_uring::{UringDevice, UringOptions};
-use basalt_nvme_wire::log::AnaState;
 use basalt_nvmf_rdma::RdmaMeter;
-use basalt_nvmf_target::{AllowedHosts, ListenerAddress, NamespaceIdentity, Nsid, SubsystemConfig, Target};
+use basalt_nvmf_target::{AllowedHosts, ListenerAddress, ReservationStore, SubsystemConfig, Target};
 use basalt_nvmf_tcp::TcpTargetControl;
 use basalt_nvmf_transport::{ControllerIdRange, Endpoint, Nqn};
-use basalt_reactor::{DiskOptions, Handle, Polling, ReactorOptions};
+use basalt_reactor::{Handle, Polling, ReactorOptions};
 use basalt_telemetry::{Exporter, ExporterConfig, Readiness};
-use uuid::Uuid;
 
+use self::disks::{Disk, Disks};
 use self::growth::Growth;
 use self::listeners::Listeners;
+use self::lun_file::LunFile;
 use self::meters::Meters;
-use crate::claims;
 use crate::clones::CloneLog;
 use crate::cores::CoreList;
-use crate::device::{DeviceKind, DeviceSpec, named_uuid};
+use crate::device::DeviceSpec;
 use crate::metrics::{self, Sources};
-use crate::nvme::{NvmeDisks, refusal};
+use crate::nvme::NvmeDisks;
 use crate::reactors::{self, Reactors, Start};
-use crate::reservation_files::{self, ReservationFiles};
+use crate::reservation_files::ReservationFiles;
 use crate::signals::StopSignals;
 
 /// Behaviour of a reactor in its idle time.
@@ -58,7 +56,7 @@ pub(crate) struct Options {
         env = "BASALT_LISTEN",
         value_name = "[rdma://]IP:PORT",
         value_delimiter = ',',
-        required_unless_present = "sockets",
+        required_unless_present_any = ["sockets", "scsi_socket"],
         requires = "nqn"
     )]
     listen: Vec<Endpoint>,
@@ -73,16 +71,21 @@ pub(crate) struct Options {
     )]
     advertise: Vec<SocketAddr>,
     /// NQN of the subsystem
-    #[arg(required = false, required_unless_present = "sockets")]
-    #[arg(default_value_if("sockets", clap::builder::ArgPredicate::IsPresent, vhost::UNUSED_NQN))]
+    #[arg(required_unless_present_any = ["sockets", "scsi_socket"])]
     #[arg(long, env = "BASALT_NQN", value_parser = nqn)]
-    nqn: Nqn,
+    nqn: Option<Nqn>,
     /// A namespace: ram,size=256MiB or null or file,path=PATH[,size=1GiB] or nvme,pci=ADDRESS[,nsid=1]; repeat for more
-    #[arg(long = "device", value_name = "KIND[,KEY=VALUE...]", required = true)]
+    #[arg(long = "device", value_name = "KIND[,KEY=VALUE...]", required_unless_present = "lun_file")]
     devices: Vec<DeviceSpec>,
     /// Unix socket at which a virtual machine gets a device by vhost-user-blk; one for each --device, in the same order
     #[arg(long = "vhost", value_name = "SOCKET")]
     sockets: Vec<PathBuf>,
+    /// Unix socket at which a virtual machine gets all devices by vhost-user-scsi, the first as LUN 0
+    #[arg(long = "vhost-scsi", value_name = "SOCKET")]
+    scsi_socket: Option<PathBuf>,
+    /// File with more disks for --vhost-scsi, a line for each, as in `5 file,path=PATH`. SIGHUP reads it again, and plugs and unplugs
+    #[arg(long, value_name = "FILE", requires = "scsi_socket")]
+    lun_file: Option<PathBuf>,
     /// How reactors spend their idle time
     #[arg(long, env = "BASALT_POLLING", value_enum, default_value = "adaptive")]
     polling: PollingChoice,
@@ -123,6 +126,27 @@ impl Options {
         Ok(AllowedHosts::Any)
     }
 
+    /// Name from which the identities of devices follow: the NQN, or else the first socket.
+    fn name(&self) -> anyhow::Result<String> {
+        if let Some(nqn) = &self.nqn {
+            return Ok(nqn.to_string());
+        }
+        vhost::name(self.scsi_socket.iter().chain(&self.sockets).next().context("nothing to serve at")?)
+    }
+
+    /// Opener of devices. It claims the folder of reservations.
+    fn opener(&self, meters: &Meters) -> anyhow::Result<Disks> {
+        let open = |folder: &PathBuf| -> anyhow::Result<(_, Arc<dyn ReservationStore>)> {
+            Ok((folder.clone(), Arc::new(ReservationFiles::open(folder)?)))
+        };
+        Ok(Disks {
+            name: self.name()?,
+            nvme: Arc::new(NvmeDisks::new(self.cores.cores().len())),
+            meters: Arc::clone(&meters.namespaces),
+            state: self.state.as_ref().map(open).transpose()?,
+        })
+    }
+
     fn reactor_options(&self) -> ReactorOptions {
         let polling = match self.polling {
             PollingChoice::Adaptive => Polling::default(),
@@ -136,7 +160,9 @@ impl Options {
 pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     vhost::check(options)?;
     let addresses = listeners::addresses(&options.listen, &options.advertise)?;
-    let target = subsystem(options, options.allowed_hosts()?)?;
+    let (allowed, meters) = (options.allowed_hosts()?, Meters::default());
+    let opener = options.opener(&meters)?;
+    let target = nvme_target(options, &opener, allowed)?;
     let start = Start { cores: &options.cores, pin: !options.no_pin, options: options.reactor_options() };
     start.keep_management_off();
     let readiness = Readiness::new();
@@ -146,7 +172,6 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
         process: "basaltd",
         version: env!("CARGO_PKG_VERSION"),
     };
-    let meters = Meters::default();
     let exporter = Exporter::start_with(&exporter, readiness, meters.collector())?;
     tracing::info!(metrics = %exporter.address(), "basaltd starts");
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -154,21 +179,18 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
         .build()
         .context("cannot start the management thread")?;
     let (tell, told) = std::sync::mpsc::sync_channel(1);
-    let nvme = Arc::new(NvmeDisks::new(options.cores.cores().len()));
     let first = First {
-        nvme: Arc::clone(&nvme),
+        opener: opener.clone(),
         specs: options.devices.clone(),
         nqn: options.nqn.clone(),
         addresses,
         rdma: RdmaMeter::default(),
         target,
-        meters: meters.clone(),
-        state: options.state.clone(),
     };
     let (served, rdma) = (Arc::clone(&first.target), first.rdma.clone());
     let reactors = Reactors::start(start, &served, move |handle, siblings| {
         let outcome = match first.start(handle, &siblings) {
-            Ok(Opened { listeners, disks, devices }) => {
+            Ok(Opened { listeners, disks }) => {
                 let (bound, mut controls) = (listeners.bound.clone(), vec![listeners.tcp.control()]);
                 controls.extend(siblings);
                 // The listeners live as long as the reactor.
@@ -176,24 +198,25 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
                     let _listeners = listeners;
                     std::future::pending::<()>().await;
                 }));
-                Ok((bound, controls, disks, devices))
+                Ok((bound, controls, disks))
             }
             Err(error) => Err(error),
         };
         // Who waits for it is the caller below; it is there.
         drop(tell.send(outcome));
     })?;
-    let (bound, controls, disks, devices) = told.recv().context("the reactor ended while it started")??;
-    vhost::listen(&options.sockets, devices, &reactors.remotes())?;
-    gate.open();
+    let (bound, controls, disks) = told.recv().context("the reactor ended while it started")??;
     let remotes = reactors.remotes();
+    let lun_file = vhost::listen(options, &disks, &opener, &remotes)?;
+    gate.open();
     meters.reactors.set(remotes.clone());
-    let growth = remotes.first().map(|first| Growth::new(disks, first.clone(), Arc::clone(&served)));
+    let files = disks.iter().filter_map(|disk| disk.file.clone()).collect();
+    let growth = remotes.first().map(|first| Growth::new(files, first.clone(), Arc::clone(&served)));
     let sources = Sources { reactors: remotes, controls, rdma, target: served, clones: CloneLog::default() };
-    let outcome = runtime.block_on(serve(options, reactors, bound, sources, growth));
+    let outcome = runtime.block_on(serve(options, reactors, bound, sources, growth, lun_file));
     // A reactor that is stuck must not keep the process.
     runtime.shutdown_background();
-    nvme.shut_down();
+    opener.nvme.shut_down();
     outcome
 }
 
@@ -201,46 +224,27 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
 struct Opened {
     listeners: Listeners,
     /// All devices, in the order of the command line.
-    devices: Vec<Arc<dyn BlockDevice>>,
-    /// Devices that are files or disks.
-    disks: Vec<Arc<UringDevice>>,
+    disks: Vec<Disk>,
 }
 
 /// Input of the first reactor.
 struct First {
-    nvme: Arc<NvmeDisks>,
+    opener: Disks,
     specs: Vec<DeviceSpec>,
-    nqn: Nqn,
+    nqn: Option<Nqn>,
     addresses: Vec<ListenerAddress>,
     rdma: RdmaMeter,
     target: Arc<Target>,
-    meters: Meters,
-    state: Option<PathBuf>,
 }
 
 impl First {
     /// Opens the devices, adds the namespaces and listens, the other reactors with it.
     fn start(&self, handle: &Handle, siblings: &[TcpTargetControl]) -> anyhow::Result<Opened> {
-        let (mut disks, mut devices) = (Vec::new(), Vec::new());
-        for (spec, nsid) in self.specs.iter().zip(1..) {
-            let uuid = namespace_uuid(&self.nqn, nsid);
-            let device = open(handle, spec, uuid, &self.nvme, &mut disks)?;
-            let device = self.meters.namespaces.metered(nsid.to_string(), device);
-            let identity = NamespaceIdentity { uuid: uuid.into_bytes(), nguid: uuid.into_bytes() };
-            devices.push(Arc::clone(&device));
-            let added =
-                self.target.add_namespace(&self.nqn, Nsid(nsid), identity, device, AnaState::Optimized);
-            added.with_context(|| match &self.state {
-                Some(state) => format!(
-                    "cannot serve namespace {nsid}, whose reservation is kept in {}: if that is damaged, put a copy back, or delete it \
-                     to go on without reservation",
-                    reservation_files::path(state, identity.uuid).display()
-                ),
-                None => format!("cannot serve namespace {nsid}"),
-            })?;
-        }
+        let subsystem = self.nqn.as_ref().map(|nqn| (&*self.target, nqn));
+        let open = |(spec, number)| self.opener.open(handle, spec, number, subsystem);
+        let disks = self.specs.iter().zip(1..).map(open).collect::<anyhow::Result<_>>()?;
         let listeners = Listeners::open(handle, siblings, &self.target, &self.addresses, &self.rdma)?;
-        Ok(Opened { listeners, disks, devices })
+        Ok(Opened { listeners, disks })
     }
 }
 
@@ -250,6 +254,7 @@ async fn serve(
     bound: Vec<Endpoint>,
     sources: Sources,
     growth: Option<Growth>,
+    lun_file: Option<LunFile>,
 ) -> anyhow::Result<()> {
     let mut stop = StopSignals::install()?;
     metrics::describe();
@@ -263,8 +268,11 @@ async fn serve(
     if let Some(growth) = growth {
         tokio::spawn(growth.watch());
     }
-    for bound in &bound {
-        tracing::info!(address = %bound, nqn = %options.nqn, "serving");
+    if let Some(lun_file) = lun_file {
+        tokio::spawn(lun_file.follow()?);
+    }
+    for (bound, nqn) in bound.iter().zip(options.nqn.iter().cycle()) {
+        tracing::info!(address = %bound, %nqn, "serving");
     }
     announce(&bound, &options.listen)?;
     reactors.run_until(stop.wait()).await;
@@ -289,108 +297,20 @@ fn announce(bound: &[Endpoint], asked: &[Endpoint]) -> anyhow::Result<()> {
     out.flush().context("cannot write to standard output")
 }
 
-fn subsystem(options: &Options, allowed: AllowedHosts) -> anyhow::Result<Arc<Target>> {
+/// The NVMe target. It has a subsystem if there is an NQN.
+fn nvme_target(options: &Options, opener: &Disks, allowed: AllowedHosts) -> anyhow::Result<Arc<Target>> {
     let target = reactors::target();
-    let config = SubsystemConfig {
-        nqn: options.nqn.clone(),
-        serial: serial(options.nqn.as_str()),
-        model: "Basalt".to_owned(),
-        controller_ids: ControllerIdRange::ALL,
-    };
-    target.add_subsystem(config, allowed)?;
-    if let Some(state) = &options.state {
-        target.keep_reservations(Arc::new(ReservationFiles::open(state)?));
+    if let Some(nqn) = &options.nqn {
+        let config = SubsystemConfig {
+            nqn: nqn.clone(),
+            serial: disks::serial(nqn.as_str()),
+            model: disks::MODEL.to_owned(),
+            controller_ids: ControllerIdRange::ALL,
+        };
+        target.add_subsystem(config, allowed)?;
+    }
+    if let Some((_, store)) = &opener.state {
+        target.keep_reservations(Arc::clone(store));
     }
     Ok(target)
-}
-
-/// The same command line gives the same identity after a restart (docs/volume-identity.md).
-fn namespace_uuid(nqn: &Nqn, nsid: u32) -> Uuid {
-    named_uuid(&format!("{nqn}#{nsid}"))
-}
-
-fn serial(name: &str) -> String {
-    let name = named_uuid(name).simple().to_string();
-    format!("BSLT{}", &name[..16]).to_ascii_uppercase()
-}
-
-/// Opens a device; one that is a file or disk is added to `disks`.
-fn open(
-    handle: &Handle,
-    spec: &DeviceSpec,
-    uuid: Uuid,
-    nvme: &NvmeDisks,
-    disks: &mut Vec<Arc<UringDevice>>,
-) -> anyhow::Result<Arc<dyn BlockDevice>> {
-    match &spec.kind {
-        DeviceKind::Ram { bytes } => Ok(Arc::new(RamDevice::new("ram", uuid, spec.block, *bytes)?)),
-        DeviceKind::Null { bytes } => {
-            Ok(Arc::new(NullDevice::new("null", uuid, spec.block, spec.block.blocks_in(*bytes))?))
-        }
-        DeviceKind::Nvme { name, unsafe_no_iommu } => {
-            Ok(claims::nvme(|| nvme.open_bound(&name.to_string(), *unsafe_no_iommu, uuid))?)
-        }
-        DeviceKind::EmulatedNvme { socket, nsid } => {
-            Ok(nvme.open_emulated(socket, nsid.get(), uuid).map_err(refusal)?)
-        }
-        DeviceKind::File { path, bytes } => {
-            refuse_to_grow(path, *bytes)?;
-            let options = UringOptions {
-                name: path.display().to_string(),
-                uuid,
-                block_size: Some(spec.block),
-                disk: DiskOptions { create_with_length: *bytes, ..DiskOptions::default() },
-            };
-            let device = Arc::new(claims::open(handle, path, &options)?);
-            let disk = device.disk();
-            tracing::info!(
-                path = %path.display(),
-                bytes = disk.length,
-                direct = disk.direct,
-                polled = disk.polled,
-                "disk opened"
-            );
-            disks.push(Arc::clone(&device));
-            Ok(device)
-        }
-    }
-}
-
-/// A file that exists keeps its size: growing it is for a person to do, who knows what is in it.
-fn refuse_to_grow(path: &Path, wanted: Option<u64>) -> anyhow::Result<()> {
-    let Some(wanted) = wanted else { return Ok(()) };
-    let found = match std::fs::metadata(path) {
-        Ok(metadata) if metadata.is_file() => metadata.len(),
-        // Another kind of thing, or nothing, or not to be seen: opening says what is wrong with it.
-        Ok(_) | Err(_) => return Ok(()),
-    };
-    let path = path.display();
-    anyhow::ensure!(
-        found >= wanted,
-        "{path} exists with {found} bytes, and size= asks for {wanted}: leave size= away to serve it as it is; or grow it first, \
-         with truncate --size {wanted} {path}; or name another path for a new file"
-    );
-    Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_file_that_exists_is_not_grown() {
-        let directory = tempfile::tempdir().unwrap();
-        let path = directory.path().join("disk");
-        refuse_to_grow(&path, Some(1 << 30)).unwrap();
-        std::fs::write(&path, [0; 4096]).unwrap();
-        refuse_to_grow(&path, None).unwrap();
-        refuse_to_grow(&path, Some(4096)).unwrap();
-        refuse_to_grow(&path, Some(512)).unwrap();
-        let error = refuse_to_grow(&path, Some(8192)).unwrap_err().to_string();
-        assert!(
-            error.contains("exists with 4096 bytes") && error.contains("truncate --size 8192"),
-            "{error}"
-        );
-        assert_eq!(std::fs::metadata(&path).unwrap().len(), 4096);
-    }
 }

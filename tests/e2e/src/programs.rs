@@ -86,6 +86,15 @@ impl Serve {
         }
     }
 
+    /// Sends SIGHUP to the daemon.
+    ///
+    /// # Panics
+    /// If it does not run.
+    pub fn hang_up(&self) {
+        let pid = rustix::process::Pid::from_child(self.child.as_ref().expect("the daemon runs"));
+        rustix::process::kill_process(pid, rustix::process::Signal::HUP).expect("the daemon takes signals");
+    }
+
     /// Output of the daemon since its last start.
     ///
     /// # Errors

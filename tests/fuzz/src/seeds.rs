@@ -51,7 +51,9 @@ pub fn all() -> Vec<(&'static str, String, Vec<u8>)> {
         add("controller", name, [&[queue], &entry[..]].concat());
         add("command", name, entry);
     }
-    for (target, name, bytes) in crate::targets::vhost::seeds() {
+    for (target, name, bytes) in
+        crate::targets::vhost::seeds().into_iter().chain(crate::targets::scsi::seeds())
+    {
         add(target, name, bytes);
     }
     add("controller", "everything", script());

@@ -42,6 +42,8 @@ stands! {
     bringup = "bringup",
     vhost_ring = "vhost-ring",
     vhost_message = "vhost-message",
+    scsi_command = "scsi-command",
+    vhost_scsi = "vhost-scsi",
     hostile_host = "hostile-host",
     hostile_stream = "hostile-stream",
     hostile_controller = "hostile-controller",

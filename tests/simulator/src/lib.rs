@@ -2,7 +2,7 @@
 //!
 //! One seed decides everything: the order of events, the network, the disks, the clocks, what clients ask for and which
 //! faults strike. The same seed gives the same trace. Begin reading at [`scenario`]; [`run`] guards one run, [`batch`] runs
-//! many, [`planted`] checks the checkers. Only the scenario `vhost` uses the operating system: a memory file and a socket pair.
+//! many, [`planted`] checks the checkers. Only the scenarios `vhost` and `vhost-scsi` use the operating system: a memory file and a socket pair.
 
 pub mod attach;
 pub mod batch;

@@ -26,9 +26,11 @@ const RDMA: Scenario = Scenario { name: "rdma", run: rdma::run };
 
 /// A guest on a vhost-user-blk socket. Runs only when it is named.
 const VHOST: Scenario = Scenario { name: "vhost", run: |seed| Ok(vhost::run(seed)) };
+/// The same guest on a vhost-user-scsi socket.
+const VHOST_SCSI: Scenario = Scenario { name: "vhost-scsi", run: |seed| Ok(vhost::run_scsi(seed)) };
 
 /// All scenarios.
-pub const ALL: &[Scenario] = &[CONTROL, DATA, CLUSTER, ATTACH, NVME, RDMA, REPLICATION, VHOST];
+pub const ALL: &[Scenario] = &[CONTROL, DATA, CLUSTER, ATTACH, NVME, RDMA, REPLICATION, VHOST, VHOST_SCSI];
 
 /// Scenarios by the remainder of the seed.
 const TURNS: &[Scenario] = &[CONTROL, DATA, CONTROL, DATA, CLUSTER];

@@ -1,4 +1,4 @@
-//! vhost-user-blk: a guest's driver over simulated memory, on a simulated disk. The driver and its checks are in [`basalt_vhost::sim`].
+//! vhost-user: a guest's driver over simulated memory, on a simulated disk. The driver and its checks are in [`basalt_vhost::sim`].
 
 use std::path::Path;
 use std::sync::Arc;
@@ -13,10 +13,19 @@ use uuid::Uuid;
 use crate::run::{Seed, Tally};
 use crate::{event, trace};
 
-/// Runs the scenario. A violation is a panic.
+/// Runs the scenario with virtio-blk. A violation is a panic.
 pub fn run(seed: Seed) -> Tally {
+    tally_of(seed, sim::run)
+}
+
+/// Runs it with virtio-scsi.
+pub fn run_scsi(seed: Seed) -> Tally {
+    tally_of(seed, sim::run_scsi)
+}
+
+fn tally_of(seed: Seed, run: impl FnOnce(u64, sim::DeviceOpener, &mut dyn FnMut(Instant, Event))) -> Tally {
     let mut tally = Tally::default();
-    sim::run(seed.0, Box::new(open), &mut |now, step| {
+    run(seed.0, Box::new(open), &mut |now, step| {
         trace::set_now(now);
         event!("{step:?}");
         tally.simulated = now.since(Instant::ORIGIN);

@@ -63,6 +63,7 @@ fn of_crates() -> Result<Vec<Step>> {
                 &format!("{simulator} -- run --seeds=100 --scenario=replication"),
                 &format!("{simulator} -- run --seeds=100 --scenario=nvme"),
                 &format!("{simulator} -- run --seeds=20 --scenario=vhost"),
+                &format!("{simulator} -- run --seeds=10 --scenario=vhost-scsi"),
                 &format!("{simulator} -- run --seeds=20 --scenario=rdma"),
             ],
         ).with(&with_bugs),
@@ -98,7 +99,7 @@ fn end_to_end() -> Result<Vec<Step>> {
         .with(&outside),
         step(
             "doors",
-            "guests with an NVMe disk under VFIO, with vhost-user-blk and with soft-RoCE",
+            "guests with an NVMe disk under VFIO, with vhost-user and with soft-RoCE",
             // One at a time: a test has up to two guests, and a starved guest loses its RDMA connections.
             &[&format!("{END_TO_END} --test doors -- --ignored --skip nightly --test-threads=1")],
         )

@@ -32,18 +32,23 @@ struct Watched {
 pub(super) struct Growth {
     disks: Vec<Watched>,
     remote: Remote,
-    target: Arc<Target>,
+    /// Target whose hosts are told; none for disks that are no namespaces.
+    target: Option<Arc<Target>>,
 }
 
 impl Growth {
     /// Watch over disks that the reactor behind `remote` can open.
-    pub(super) fn new(disks: Vec<Arc<UringDevice>>, remote: Remote, target: Arc<Target>) -> Self {
+    pub(super) fn new(
+        disks: Vec<Arc<UringDevice>>,
+        remote: Remote,
+        target: impl Into<Option<Arc<Target>>>,
+    ) -> Self {
         let watched = |device: Arc<UringDevice>| Watched {
             length: device.disk().length,
             backing: Backing::Sound,
             device,
         };
-        Self { disks: disks.into_iter().map(watched).collect(), remote, target }
+        Self { disks: disks.into_iter().map(watched).collect(), remote, target: target.into() }
     }
 
     /// Looks for as long as it is polled.
@@ -108,8 +113,8 @@ impl Growth {
                 tracing::warn!(%path, length, served, "a disk has shrunk: what is missing cannot be read or written any more");
                 continue;
             }
-            let (device, target) = (Arc::clone(device), Arc::clone(&self.target));
-            let asked = self.remote.post(move |handle| take_over(&device, &target, handle));
+            let (device, target) = (Arc::clone(device), self.target.clone());
+            let asked = self.remote.post(move |handle| take_over(&device, target.as_deref(), handle));
             if let Err(error) = asked {
                 tracing::debug!(%path, %error, "a reactor was not asked to look at a disk; it is asked again");
                 disk.length = 0;
@@ -118,7 +123,7 @@ impl Growth {
     }
 }
 
-fn take_over(device: &UringDevice, target: &Target, handle: &basalt_reactor::Handle) {
+fn take_over(device: &UringDevice, target: Option<&Target>, handle: &basalt_reactor::Handle) {
     let (path, before) = (device.path().display(), device.info().bytes());
     if let Err(error) = device.rescan(handle) {
         tracing::warn!(%path, %error, "a disk that has grown cannot be opened anew");
@@ -127,7 +132,7 @@ fn take_over(device: &UringDevice, target: &Target, handle: &basalt_reactor::Han
     let bytes = device.info().bytes();
     if bytes > before {
         tracing::info!(%path, before, bytes, "a disk has grown");
-        target.note_resize();
+        target.inspect(|target| target.note_resize());
     }
 }
 

@@ -10,11 +10,13 @@ use basalt_bdev::BlockDevice;
 use basalt_clock::{Instant, Random, SeededRandom};
 use basalt_reactor::sim::{Chance, NodeId, World, WorldOptions};
 use basalt_reactor::{Handle, Progress, Reactor, ReactorOptions};
+use basalt_scsi::{AccessState, Identity, LogicalUnit, Lun, Reservations, Target, UnitConfig};
 use vhost::vhost_user::message::{FrontendReq, VhostUserHeaderFlag};
 use vm_memory::ByteValued;
 
-use super::guest::{Answer, Guest, QUEUE_SIZE, QUEUES, REGIONS, take_signal};
+use super::guest::{Answer, Guest, QUEUE_SIZE, REGIONS, take_signal};
 use crate::block::{BlockOptions, Disk, WriteData};
+use crate::scsi::{Controller, ScsiOptions};
 use crate::transport::{Door, DoorStatus, frame, receive_with, send_with};
 
 /// Distance of the front end's addresses from the guest's.
@@ -25,8 +27,51 @@ const STEPS_MAX: u32 = 1_000_000;
 /// Function that opens the device whenever the daemon starts.
 pub type DeviceOpener = Box<dyn Fn(&Handle) -> Arc<dyn BlockDevice>>;
 
+/// Function that makes the SCSI target whenever the daemon starts.
+pub type TargetOpener = Box<dyn Fn(&Handle) -> Arc<Target>>;
+
+/// A target whose LUNs are these devices.
+#[must_use]
+pub fn target_of(devices: impl IntoIterator<Item = Arc<dyn BlockDevice>>) -> Arc<Target> {
+    let target = Target::new();
+    for (lun, device) in (0..).zip(devices) {
+        let identity = Identity { uuid: [lun; 16], serial: "simulated".to_owned(), model: String::new() };
+        let reservations = Reservations::open(identity.uuid, None, false).expect("there is no store to fail");
+        let config =
+            UnitConfig { identity, device, reservations, port_group: 1, access: AccessState::Optimized };
+        target.add_unit(Lun(lun.into()), LogicalUnit::new(config)).expect("the LUN is free");
+    }
+    target
+}
+
+enum Opener {
+    Block(DeviceOpener),
+    Scsi(TargetOpener),
+}
+
+enum AnyDoor {
+    Block(Door<Disk>),
+    Scsi(Door<Controller>),
+}
+
+impl Opener {
+    fn open(&self, handle: &Handle, write_data: WriteData) -> AnyDoor {
+        match self {
+            Self::Block(open) => {
+                let options = BlockOptions { serial: "simulated".to_owned(), write_data };
+                let disk = Disk::open(handle, open(handle), options).expect("the device opens");
+                AnyDoor::Block(Door::open(handle, None, disk))
+            }
+            Self::Scsi(open) => {
+                let options = ScsiOptions { initiator: "simulated".to_owned(), write_data };
+                AnyDoor::Scsi(Door::open(handle, None, Controller::new(handle, open(handle), options)))
+            }
+        }
+    }
+}
+
 struct Daemon {
-    door: Door<Disk>,
+    door: AnyDoor,
     reactor: Reactor,
     next_timer: Option<Instant>,
 }
@@ -38,7 +83,7 @@ pub struct Rig {
     pub(super) world: World,
     pub(super) node: NodeId,
     pub(super) random: SeededRandom,
-    open: DeviceOpener,
+    open: Opener,
     daemon: Option<Daemon>,
     awake: Cell<bool>,
     /// The front end's side of the connection, and of the back end's channel.
@@ -52,10 +97,23 @@ impl Rig {
     /// A running guest that has accepted all features.
     #[must_use]
     pub fn new(seed: u64, open: DeviceOpener) -> Self {
+        Self::with(seed, Opener::Block(open))
+    }
+
+    /// The same with virtio-scsi.
+    #[must_use]
+    pub fn scsi(seed: u64, open: TargetOpener) -> Self {
+        Self::with(seed, Opener::Scsi(open))
+    }
+
+    fn with(seed: u64, open: Opener) -> Self {
         let mut options = WorldOptions::default();
         options.disk.stall = Chance { numerator: 1, denominator: 20 };
         let (world, mut random) = (World::new(seed, options), SeededRandom::new(seed));
-        let (node, guest) = (world.add_node(Ipv4Addr::LOCALHOST.into()), Guest::new(0, 0, random.fork()));
+        let (node, guest) = (
+            world.add_node(Ipv4Addr::LOCALHOST.into()),
+            Guest::new(matches!(open, Opener::Scsi(_)), 0, 0, random.fork()),
+        );
         let awake = Cell::new(true);
         let mut rig = Self {
             guest,
@@ -77,11 +135,15 @@ impl Rig {
     /// State of the socket.
     #[must_use]
     pub fn status(&self) -> DoorStatus {
-        self.daemon.as_ref().map(|daemon| daemon.door.status()).unwrap_or_default()
+        match self.daemon.as_ref().map(|daemon| &daemon.door) {
+            Some(AnyDoor::Block(door)) => door.status(),
+            Some(AnyDoor::Scsi(door)) => door.status(),
+            None => DoorStatus::default(),
+        }
     }
 
     /// Kills the daemon.
-    pub(super) fn kill(&mut self) {
+    pub fn kill(&mut self) {
         self.world.kill(self.node);
         self.daemon = None;
     }
@@ -91,15 +153,15 @@ impl Rig {
         let daemon = self.daemon.get_or_insert_with(|| {
             let reactor = Reactor::new(Box::new(self.world.driver(self.node)), &ReactorOptions::default());
             let write_data = if self.random.chance(1, 2) { WriteData::Copied } else { WriteData::InPlace };
-            let (handle, options) =
-                (reactor.handle(), BlockOptions { serial: "simulated".to_owned(), write_data });
-            let disk = Disk::open(&handle, (self.open)(&handle), options).expect("the device opens");
-            Daemon { door: Door::open(&handle, None, disk), reactor, next_timer: None }
+            Daemon { door: self.open.open(&reactor.handle(), write_data), reactor, next_timer: None }
         });
         let [(socket, served), (channel, told)] =
             [(); 2].map(|()| UnixStream::pair().expect("a socket pair"));
         (self.socket, self.channel) = (Some(socket), Some(channel));
-        daemon.door.adopt(served.into());
+        match &daemon.door {
+            AnyDoor::Block(door) => door.adopt(served.into()),
+            AnyDoor::Scsi(door) => door.adopt(served.into()),
+        }
         self.tell(FrontendReq::SET_BACKEND_REQ_FD, &[], &[told.as_fd()]);
     }
 
@@ -107,8 +169,8 @@ impl Rig {
     pub fn boot(&mut self, declined: u64, first_index: u16) {
         let offered =
             u64::from_ne_bytes(self.ask(FrontendReq::GET_FEATURES, &[]).0.try_into().expect("a number"));
-        self.guest = Guest::new(offered & !declined, first_index, self.random.fork());
-        let shape = [0, 0, 0, 0, 0, 0, 0, 0, QUEUES, QUEUE_SIZE, 0, 0];
+        self.guest = Guest::new(self.guest.is_scsi, offered & !declined, first_index, self.random.fork());
+        let shape = [0, 0, 0, 0, 0, 0, 0, 0, self.guest.queue_count(), QUEUE_SIZE, 0, 0];
         let (shape, mut files) = self.ask(FrontendReq::GET_INFLIGHT_FD, ByteValued::as_slice(&shape));
         self.log = Some((shape, files.remove(0)));
         self.start();
@@ -137,7 +199,7 @@ impl Rig {
 
     /// Stops the queues, as for a pause or reset of the guest.
     pub fn stop(&mut self) {
-        for index in 0..QUEUES {
+        for index in 0..self.guest.queue_count() {
             let base = self.ask(FrontendReq::GET_VRING_BASE, &state(index, 0)).0;
             let used_index = self.guest.word(Guest::ring(index)[2] + 2);
             assert_eq!(base, state(index, used_index), "a queue stops with nothing in flight");

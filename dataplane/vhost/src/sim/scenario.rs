@@ -12,7 +12,7 @@ use virtio_bindings::virtio_blk::{
 };
 use virtio_bindings::virtio_ring::VIRTIO_RING_F_EVENT_IDX;
 
-use super::{Answer, DeviceOpener, Guest, Rig};
+use super::{Answer, DeviceOpener, Guest, Rig, target_of};
 
 /// Path of the simulated disk.
 pub const DISK_PATH: &str = "/disk";
@@ -36,8 +36,20 @@ pub enum Event {
 /// # Panics
 /// If a check fails.
 pub fn run(seed: u64, open: DeviceOpener, observe: &mut dyn FnMut(Instant, Event)) {
+    run_on(Rig::new(seed, open), observe);
+}
+
+/// Runs the scenario with virtio-scsi.
+///
+/// # Panics
+/// If a check fails.
+pub fn run_scsi(seed: u64, open: DeviceOpener, observe: &mut dyn FnMut(Instant, Event)) {
+    run_on(Rig::scsi(seed, Box::new(move |handle| target_of([open(handle)]))), observe);
+}
+
+fn run_on(rig: Rig, observe: &mut dyn FnMut(Instant, Event)) {
     let mut run = Run {
-        rig: Rig::new(seed, open),
+        rig,
         stamps: (0..DISK_BYTES / 512).map(|_| Some(0)).collect(),
         pending: vec![None; Guest::SLOTS.into()],
         requests: 0,
@@ -163,7 +175,7 @@ impl Run<'_> {
     fn lose_power(&mut self) {
         while self.collect() {}
         let rig = &mut self.rig;
-        if rig.guest.features & 1 << VIRTIO_BLK_F_FLUSH != 0 {
+        if rig.guest.is_scsi || rig.guest.features & 1 << VIRTIO_BLK_F_FLUSH != 0 {
             assert_eq!(rig.request(VIRTIO_BLK_T_FLUSH, 0, &[], 0).status, 0);
         }
         assert!(rig.guest.margins_are_intact(), "a write outside of guest memory");

@@ -28,6 +28,9 @@ pub use socket_file::{ListenError, SOCKET_PATH_BYTES_MAX};
 
 /// A type of virtio device: gives descriptor chains their meaning.
 pub(crate) trait DeviceType {
+    /// False if the front end keeps the configuration space itself.
+    const HAS_CONFIG: bool = true;
+
     /// Feature bits of the type. A running guest keeps those that an earlier version offered, so none may ever be withdrawn.
     fn features(&self) -> u64;
 

@@ -55,6 +55,7 @@ pub(crate) struct Queues {
     next: usize,
     /// True if a ring has completions to publish.
     completed: bool,
+    has_resumed: bool,
     grace_until: Instant,
     pub(super) memory: Rc<Memory>,
     pub(super) log: Option<InflightLog>,
@@ -71,6 +72,7 @@ impl Queues {
             queues: Vec::new(),
             next: 0,
             completed: false,
+            has_resumed: false,
             grace_until: Instant::ORIGIN,
             memory: Rc::default(),
             log: None,
@@ -93,25 +95,45 @@ impl Queues {
     /// Takes one request into `chain`; false if there is none.
     #[inline]
     pub(crate) fn pop(&mut self, chain: &mut Chain) -> bool {
-        for _ in 0..self.queues.len() {
-            let index = self.next;
+        self.pop_above(0, chain)
+    }
+
+    /// Takes one request of a queue from number `first` on.
+    #[inline]
+    pub(crate) fn pop_above(&mut self, first: usize, chain: &mut Chain) -> bool {
+        for _ in first..self.queues.len() {
+            let index = self.next.max(first);
             self.next = if index + 1 == self.queues.len() { 0 } else { index + 1 };
-            let queue = &mut self.queues[index];
-            let (Some(ring), None) = (&mut queue.ring, &self.broken) else { continue };
-            match ring.pop(&self.memory, !queue.disabled, chain) {
-                Ok(false) => continue,
-                Ok(true) => {
-                    chain.queue = index;
-                    return true;
-                }
-                Err(RingError::Outside(_)) if self.handle.now() < self.grace_until => {
-                    self.handle.wake_at(self.grace_until);
-                }
-                Err(error) => self.fail(index, error),
+            if self.pop_from(index, chain) {
+                return true;
             }
-            chain.clear();
         }
         false
+    }
+
+    /// Takes one request of one queue.
+    #[inline]
+    pub(crate) fn pop_from(&mut self, index: usize, chain: &mut Chain) -> bool {
+        let Some(queue) = self.queues.get_mut(index) else { return false };
+        let (Some(ring), None) = (&mut queue.ring, &self.broken) else { return false };
+        match ring.pop(&self.memory, !queue.disabled, chain) {
+            Ok(false) => return false,
+            Ok(true) => {
+                chain.queue = index;
+                return true;
+            }
+            Err(RingError::Outside(_)) if self.handle.now() < self.grace_until => {
+                self.handle.wake_at(self.grace_until);
+            }
+            Err(error) => self.fail(index, error),
+        }
+        chain.clear();
+        false
+    }
+
+    /// True once a ring was started that had been in use: the guest was running before.
+    pub(crate) fn has_resumed(&self) -> bool {
+        self.has_resumed
     }
 
     /// Hands a chain back to the guest, with the number of bytes that were written to it.
@@ -185,6 +207,7 @@ impl Queues {
         let log = self.log.as_ref().map(|log| log.queue(index, queue.size)).transpose()?;
         let ring = queue.ring.insert(Ring::start(areas, queue.base, event_index, log)?);
         ring.disarm();
+        self.has_resumed |= ring.was_used();
         if ring.to_replay() > 0 {
             tracing::info!(queue = index, requests = ring.to_replay(), "the in-flight log is replayed");
         }

@@ -240,6 +240,11 @@ impl Ring {
         usize::from(self.next_used.wrapping_sub(event).wrapping_sub(1)) < count
     }
 
+    /// True if requests were taken from the ring before, unless their number has just wrapped.
+    pub(super) fn was_used(&self) -> bool {
+        self.next_available != 0
+    }
+
     pub(super) fn is_idle(&self) -> bool {
         self.outstanding == 0
     }

@@ -71,7 +71,7 @@ impl Session {
     }
 
     /// Serves the rings, and one message.
-    pub(super) fn poll(&mut self, device: &mut impl DeviceType) -> Result<Progress, SessionError> {
+    pub(super) fn poll<D: DeviceType>(&mut self, device: &mut D) -> Result<Progress, SessionError> {
         if self.handle.about_to_sleep() {
             self.queues.arm();
         }
@@ -83,7 +83,9 @@ impl Session {
         if self.deferred.is_some() || self.connection.may_receive() {
             progress = progress.or(self.take_message(device)?);
         }
-        self.announce(device.generation());
+        if D::HAS_CONFIG {
+            self.announce(device.generation());
+        }
         Ok(progress)
     }
 
@@ -119,11 +121,12 @@ impl Session {
         Ok(unchanged || self.queues.stop(index..index + 1))
     }
 
-    fn answer(&mut self, mut message: Message, device: &impl DeviceType) -> Result<(), SessionError> {
+    fn answer<D: DeviceType>(&mut self, mut message: Message, device: &D) -> Result<(), SessionError> {
         let request = message.request;
         let number: u64 = match request {
             FrontendReq::GET_FEATURES => FEATURES | device.features(),
-            FrontendReq::GET_PROTOCOL_FEATURES => PROTOCOL.bits(),
+            FrontendReq::GET_PROTOCOL_FEATURES if D::HAS_CONFIG => PROTOCOL.bits(),
+            FrontendReq::GET_PROTOCOL_FEATURES => PROTOCOL.difference(Protocol::CONFIG).bits(),
             FrontendReq::GET_QUEUE_NUM => QUEUES_MAX.into(),
             FrontendReq::GET_MAX_MEM_SLOTS => REGIONS_MAX as u64,
             FrontendReq::GET_VRING_BASE => {

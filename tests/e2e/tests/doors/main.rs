@@ -4,6 +4,7 @@
 mod nvme;
 mod rdma;
 mod vhost;
+mod vhost_scsi;
 
 use basalt_e2e::guest::{Guest, Image};
 

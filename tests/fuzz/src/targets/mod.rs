@@ -2,6 +2,7 @@
 
 mod controller;
 mod host;
+pub(crate) mod scsi;
 pub(crate) mod vhost;
 mod wire;
 
@@ -61,6 +62,18 @@ pub const ALL: &[Target] = &[
         what: "a vhost-user front end's messages",
         cases: 4_000,
         run: vhost::message,
+    },
+    Target {
+        name: "scsi-command",
+        what: "CDBs of two initiators, with their data",
+        cases: 4_000,
+        run: scsi::commands,
+    },
+    Target {
+        name: "vhost-scsi",
+        what: "a guest's virtio-scsi requests on all queues",
+        cases: 500,
+        run: scsi::requests,
     },
     Target {
         name: "hostile-host",

@@ -1,0 +1,185 @@
+//! Devices of `basaltd serve`, with their identities and reservations.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use anyhow::Context;
+use basalt_bdev::BlockDevice;
+use basalt_device_mem::{NullDevice, RamDevice};
+use basalt_device_uring::{UringDevice, UringOptions};
+use basalt_nvme_wire::log::AnaState;
+use basalt_nvmf_target::{NamespaceIdentity, Nsid, ReservationStore, Target};
+use basalt_nvmf_transport::Nqn;
+use basalt_reactor::{DiskOptions, Handle};
+use basalt_scsi::{AccessState, Identity, LogicalUnit, Reservations, UnitConfig};
+use uuid::Uuid;
+
+use crate::claims;
+use crate::device::{DeviceKind, DeviceSpec, named_uuid};
+use crate::device_meters::DeviceMeters;
+use crate::nvme::{NvmeDisks, refusal};
+use crate::reservation_files;
+
+/// Model number of NVMe, and product identification of SCSI.
+pub(super) const MODEL: &str = "Basalt";
+
+/// A device that is served.
+#[derive(Clone)]
+pub(super) struct Disk {
+    pub(super) device: Arc<dyn BlockDevice>,
+    /// The device without its meter, if it is a file or a disk of the kernel.
+    pub(super) file: Option<Arc<UringDevice>>,
+    /// The device as a SCSI disk. It shares its reservation with the namespace, if there is one.
+    pub(super) unit: Arc<LogicalUnit>,
+}
+
+/// Opener of devices.
+#[derive(Clone)]
+pub(super) struct Disks {
+    /// Name from which identities follow.
+    pub(super) name: String,
+    pub(super) nvme: Arc<NvmeDisks>,
+    pub(super) meters: Arc<DeviceMeters>,
+    /// Folder and store of reservations.
+    pub(super) state: Option<(PathBuf, Arc<dyn ReservationStore>)>,
+}
+
+impl Disks {
+    /// Opens the device with this number: its NSID, and one more than its LUN. It becomes a namespace of `subsystem`, if there is one.
+    pub(super) fn open(
+        &self,
+        handle: &Handle,
+        spec: &DeviceSpec,
+        number: u32,
+        subsystem: Option<(&Target, &Nqn)>,
+    ) -> anyhow::Result<Disk> {
+        // The same command line gives the same identity after a restart (docs/volume-identity.md).
+        let name = format!("{}#{number}", self.name);
+        let (uuid, mut file) = (named_uuid(&name), None);
+        let device =
+            self.meters.metered(number.to_string(), open(handle, spec, uuid, &self.nvme, &mut file)?);
+        let uuid = uuid.into_bytes();
+        let reservations = match subsystem {
+            Some((target, nqn)) => {
+                let identity = NamespaceIdentity { uuid, nguid: uuid };
+                let added = target.add_namespace(
+                    nqn,
+                    Nsid(number),
+                    identity,
+                    Arc::clone(&device),
+                    AnaState::Optimized,
+                );
+                added.map(|namespace| Arc::clone(namespace.reservations())).map_err(anyhow::Error::from)
+            }
+            None => {
+                let store = self.state.as_ref().map(|(_, store)| Arc::clone(store));
+                Reservations::open(uuid, store, false).map_err(anyhow::Error::from)
+            }
+        };
+        let reservations = reservations.with_context(|| match &self.state {
+            Some((folder, _)) => format!(
+                "cannot serve namespace {number}, whose reservation is kept in {}: if that is damaged, put a copy back, or delete it \
+                 to go on without reservation",
+                reservation_files::path(folder, uuid).display()
+            ),
+            None => format!("cannot serve namespace {number}"),
+        })?;
+        // Namespaces share their subsystem's serial number, but each SCSI disk needs its own.
+        let serial = serial(if number == 1 { &self.name } else { &name });
+        let unit = LogicalUnit::new(UnitConfig {
+            identity: Identity { uuid, serial, model: MODEL.to_owned() },
+            device: Arc::clone(&device),
+            reservations,
+            port_group: 1,
+            access: AccessState::Optimized,
+        });
+        Ok(Disk { device, file, unit })
+    }
+}
+
+/// Serial number of the thing with this name.
+pub(super) fn serial(name: &str) -> String {
+    let name = named_uuid(name).simple().to_string();
+    format!("BSLT{}", &name[..16]).to_ascii_uppercase()
+}
+
+/// Opens a device; one that is a file or disk is put into `file` too.
+fn open(
+    handle: &Handle,
+    spec: &DeviceSpec,
+    uuid: Uuid,
+    nvme: &NvmeDisks,
+    file: &mut Option<Arc<UringDevice>>,
+) -> anyhow::Result<Arc<dyn BlockDevice>> {
+    match &spec.kind {
+        DeviceKind::Ram { bytes } => Ok(Arc::new(RamDevice::new("ram", uuid, spec.block, *bytes)?)),
+        DeviceKind::Null { bytes } => {
+            Ok(Arc::new(NullDevice::new("null", uuid, spec.block, spec.block.blocks_in(*bytes))?))
+        }
+        DeviceKind::Nvme { name, unsafe_no_iommu } => {
+            Ok(claims::nvme(|| nvme.open_bound(&name.to_string(), *unsafe_no_iommu, uuid))?)
+        }
+        DeviceKind::EmulatedNvme { socket, nsid } => {
+            Ok(nvme.open_emulated(socket, nsid.get(), uuid).map_err(refusal)?)
+        }
+        DeviceKind::File { path, bytes } => {
+            refuse_to_grow(path, *bytes)?;
+            let options = UringOptions {
+                name: path.display().to_string(),
+                uuid,
+                block_size: Some(spec.block),
+                disk: DiskOptions { create_with_length: *bytes, ..DiskOptions::default() },
+            };
+            let device = Arc::new(claims::open(handle, path, &options)?);
+            let disk = device.disk();
+            tracing::info!(
+                path = %path.display(),
+                bytes = disk.length,
+                direct = disk.direct,
+                polled = disk.polled,
+                "disk opened"
+            );
+            *file = Some(Arc::clone(&device));
+            Ok(device)
+        }
+    }
+}
+
+/// A file that exists keeps its size: growing it is for a person to do, who knows what is in it.
+fn refuse_to_grow(path: &Path, wanted: Option<u64>) -> anyhow::Result<()> {
+    let Some(wanted) = wanted else { return Ok(()) };
+    let found = match std::fs::metadata(path) {
+        Ok(metadata) if metadata.is_file() => metadata.len(),
+        // Another kind of thing, or nothing, or not to be seen: opening says what is wrong with it.
+        Ok(_) | Err(_) => return Ok(()),
+    };
+    let path = path.display();
+    anyhow::ensure!(
+        found >= wanted,
+        "{path} exists with {found} bytes, and size= asks for {wanted}: leave size= away to serve it as it is; or grow it first, \
+         with truncate --size {wanted} {path}; or name another path for a new file"
+    );
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_that_exists_is_not_grown() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("disk");
+        refuse_to_grow(&path, Some(1 << 30)).unwrap();
+        std::fs::write(&path, [0; 4096]).unwrap();
+        refuse_to_grow(&path, None).unwrap();
+        refuse_to_grow(&path, Some(4096)).unwrap();
+        refuse_to_grow(&path, Some(512)).unwrap();
+        let error = refuse_to_grow(&path, Some(8192)).unwrap_err().to_string();
+        assert!(
+            error.contains("exists with 4096 bytes") && error.contains("truncate --size 8192"),
+            "{error}"
+        );
+        assert_eq!(std::fs::metadata(&path).unwrap().len(), 4096);
+    }
+}

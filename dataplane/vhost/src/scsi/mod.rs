@@ -1,0 +1,58 @@
+//! virtio-scsi over a SCSI target (virtio_scsi.h).
+
+mod controller;
+mod events;
+mod wire;
+
+use std::fmt;
+use std::path::Path;
+use std::sync::Arc;
+
+use basalt_reactor::Handle;
+use basalt_scsi::Target;
+
+use crate::block::WriteData;
+use crate::transport::{Door, DoorStatus, ListenError, SocketFile};
+pub(crate) use controller::Controller;
+
+/// Options of a vhost-user-scsi socket.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ScsiOptions {
+    /// Name of the guest as an initiator. Its registrations are kept under it, so it stays the same over restarts.
+    pub initiator: String,
+    /// Memory of write data.
+    pub write_data: WriteData,
+}
+
+/// A vhost-user-scsi socket with all its queues, on one reactor. Dropping it closes it in the background.
+///
+/// The guest sees the target's units at target 0. Units that come, go or grow are noticed in one of the reactor's next turns.
+pub struct ScsiDoor(Door<Controller>);
+
+impl ScsiDoor {
+    /// Serves `target` at `socket`. The caller has fenced earlier processes, as for [`crate::BlockDoor::listen`].
+    ///
+    /// # Errors
+    /// [`ListenError`].
+    pub fn listen(
+        handle: &Handle,
+        socket: &Path,
+        target: Arc<Target>,
+        options: ScsiOptions,
+    ) -> Result<Self, ListenError> {
+        let socket = SocketFile::bind(handle, socket)?;
+        Ok(Self(Door::open(handle, Some(socket), Controller::new(handle, target, options))))
+    }
+
+    /// State of the socket.
+    #[must_use]
+    pub fn status(&self) -> DoorStatus {
+        self.0.status()
+    }
+}
+
+impl fmt::Debug for ScsiDoor {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("ScsiDoor").field(&self.status()).finish()
+    }
+}
