@@ -1,6 +1,6 @@
 //! Debian packages that tests need.
 
-pub use basalt_kube::packages::{Requirement, ensure};
+pub use basalt_kube::packages::{Requirement, ensure, unpacked};
 
 /// Requirements for building and booting a guest.
 pub const GUEST: &[Requirement] = &[
@@ -9,6 +9,16 @@ pub const GUEST: &[Requirement] = &[
     Requirement { program: "mke2fs", package: "e2fsprogs" },
     Requirement { program: "cpio", package: "cpio" },
     Requirement { program: "zstd", package: "zstd" },
+    Requirement { program: "xz", package: "xz-utils" },
+];
+
+/// Requirements for building and booting an Arm guest.
+pub const ARM_GUEST: &[Requirement] = &[
+    Requirement { program: "qemu-system-aarch64", package: "qemu-system-arm" },
+    Requirement { program: "aarch64-linux-gnu-strip", package: "binutils-aarch64-linux-gnu" },
+    Requirement { program: "depmod", package: "kmod" },
+    Requirement { program: "mke2fs", package: "e2fsprogs" },
+    Requirement { program: "cpio", package: "cpio" },
     Requirement { program: "xz", package: "xz-utils" },
 ];
 

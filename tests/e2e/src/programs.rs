@@ -19,6 +19,18 @@ pub fn program(name: &str) -> Result<PathBuf, Error> {
     Ok(Path::new(&folder).join(name))
 }
 
+/// Path of a program that is built for Arm.
+///
+/// # Errors
+/// [`Error::Failed`] when the test does not run under `cargo xtask arm`.
+pub fn arm_program(name: &str) -> Result<PathBuf, Error> {
+    let folder = std::env::var_os("BASALT_ARM_PROGRAMS").ok_or_else(|| Error::Failed {
+        program: name.to_owned(),
+        message: "BASALT_ARM_PROGRAMS is not set; run `cargo xtask arm`".to_owned(),
+    })?;
+    Ok(Path::new(&folder).join(name))
+}
+
 /// `basaltd serve`: a data-plane daemon without a control plane. Killed when dropped.
 #[derive(Debug)]
 pub struct Serve {

@@ -1,7 +1,10 @@
 //! Installation of the Debian packages that tests and tasks need.
 
 use std::fs::{self, File};
+use std::path::PathBuf;
 use std::process::{Command, Stdio};
+
+use sha2::{Digest, Sha256};
 
 use crate::{Error, cache_root};
 
@@ -44,10 +47,65 @@ pub fn ensure(requirements: &[Requirement], say: &mut dyn FnMut(&str)) -> Result
     apt_get(&["update"])?;
     let mut install = vec!["install", "--yes", "--no-install-recommends"];
     install.extend(packages.split(' '));
-    apt_get(&install)
+    apt_get(&install).map(drop)
 }
 
-fn apt_get(args: &[&str]) -> Result<(), Error> {
+/// Returns a cached folder with the files of packages of another architecture, and of all that they depend on. `NAME/SUITE-backports` names a
+/// backport. No script of a package runs, so no emulator is needed.
+///
+/// # Errors
+/// As [`ensure`].
+pub fn unpacked(
+    architecture: &str,
+    suite: &str,
+    packages: &[&str],
+    say: &mut dyn FnMut(&str),
+) -> Result<PathBuf, Error> {
+    let hash = hex::encode(&Sha256::digest(packages.join(","))[..8]);
+    let cache = cache_root()?.join("debian");
+    let folder = cache.join(format!("{suite}-{architecture}-{hash}"));
+    let (path, partial) = (folder.with_extension("lock"), folder.with_extension("partial"));
+    let lock = fs::create_dir_all(&cache)
+        .and_then(|()| File::create(&path))
+        .map_err(Error::file("creating", &path))?;
+    lock.lock().map_err(Error::file("locking", &path))?;
+    if folder.is_dir() {
+        return Ok(folder);
+    }
+    ensure(&[Requirement { program: "mmdebstrap", package: "mmdebstrap" }], say)?;
+    say(&format!("unpacking Debian packages for {architecture} (once): {}", packages.join(" ")));
+    if partial.exists() {
+        fs::remove_dir_all(&partial).map_err(Error::file("removing", &partial))?;
+    }
+    let (main, security) = (archive("Debian", "debian")?, archive("Debian-Security", "debian-security")?);
+    let sources = [(&main, ""), (&main, "-updates"), (&main, "-backports"), (&security, "-security")];
+    let mut command = Command::new("mmdebstrap");
+    command
+        .args(["--variant=extract", "--mode=root", "--aptopt=Acquire::Languages \"none\""])
+        .args([format!("--architectures={architecture}"), format!("--include={}", packages.join(","))])
+        .arg(suite)
+        .arg(&partial)
+        .args(sources.map(|(archive, part)| format!("deb {archive} {suite}{part} main")));
+    let output = command
+        .stdin(Stdio::null())
+        .output()
+        .map_err(|source| Error::Start { program: "mmdebstrap".to_owned(), source })?;
+    if !output.status.success() {
+        let said = String::from_utf8_lossy(&output.stderr).into_owned();
+        return Err(Error::Apt { arguments: "under mmdebstrap".to_owned(), said });
+    }
+    fs::rename(&partial, &folder).map_err(Error::file("renaming", &partial))?;
+    Ok(folder)
+}
+
+/// Address of the archive with this label that the machine uses, else Debian's own.
+fn archive(label: &str, name: &str) -> Result<String, Error> {
+    let known = apt_get(&["indextargets", "--format", "$(REPO_URI)", &format!("Label: {label}")])?;
+    Ok(known.lines().next().map_or_else(|| format!("http://deb.debian.org/{name}"), str::to_owned))
+}
+
+/// Runs apt-get, and returns its output.
+fn apt_get(args: &[&str]) -> Result<String, Error> {
     let mut command = Command::new("apt-get");
     // Packages that bring a service must not start it.
     command.arg("--quiet=2").args(args).env("DEBIAN_FRONTEND", "noninteractive").env("RUNLEVEL", "1");
@@ -56,7 +114,7 @@ fn apt_get(args: &[&str]) -> Result<(), Error> {
         .output()
         .map_err(|source| Error::Start { program: "apt-get".to_owned(), source })?;
     match output.status.success() {
-        true => Ok(()),
+        true => Ok(String::from_utf8_lossy(&output.stdout).into_owned()),
         false => Err(Error::Apt {
             arguments: args.join(" "),
             said: String::from_utf8_lossy(&output.stderr).into_owned(),

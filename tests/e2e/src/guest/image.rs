@@ -10,6 +10,11 @@ use crate::{Error, packages};
 
 /// Source files, in the order in which they are hashed.
 const SOURCES: [&str; 4] = ["agent", "build-image.sh", "host-call", "init"];
+/// Source files of the Arm image.
+const ARM_SOURCES: [&str; 4] = ["../guest/agent", "build-image.sh", "../guest/host-call", "../guest/init"];
+/// Packages of the Arm image. tiny-initramfs keeps larger dependencies of the kernels out.
+const ARM_PACKAGES: &str = "bash busybox-static coreutils diffutils e2fsprogs fio grep iproute2 jq kmod libstdc++6 mount nvme-cli perl-base \
+    socat tar tiny-initramfs util-linux xfsprogs linux-image-arm64/bookworm-backports linux-image-arm64-16k/bookworm-backports";
 
 /// Kernel that a guest can boot, named after its series: the newest one of Debian 12 in that series.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -35,10 +40,21 @@ impl Kernel {
     }
 }
 
+/// Page size of an Arm guest's kernel. Debian has no kernel with pages of 64 KiB.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Pages {
+    /// 4 KiB.
+    Small = 4,
+    /// 16 KiB.
+    Large = 16,
+}
+
 /// Built image.
 #[derive(Clone, Debug)]
 pub struct Image {
     dir: PathBuf,
+    /// Set in the image for Arm.
+    arm: Option<Pages>,
 }
 
 impl Image {
@@ -50,27 +66,62 @@ impl Image {
     pub fn ensure(say: &mut dyn FnMut(&str)) -> Result<Self, Error> {
         packages::ensure(packages::GUEST, say)?;
         let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("guest");
-        let image = Self { dir: basalt_kube::cache_root()?.join("guest").join(fingerprint(&sources)?) };
-        if image.is_complete() {
-            return Ok(image);
+        let dir = basalt_kube::cache_root()?.join("guest").join(fingerprint(&sources, &SOURCES, "")?);
+        Self { dir, arm: None }.built(|image| {
+            say("building the guest image: a Debian root and two kernels (once; minutes)");
+            image.build(&sources, None)
+        })
+    }
+
+    /// Returns the cached image for Arm, as [`Image::ensure`]. Its guests boot Debian's backport with these pages, whatever their [`Kernel`].
+    ///
+    /// # Errors
+    /// As [`Image::ensure`].
+    pub fn ensure_arm(pages: Pages, say: &mut dyn FnMut(&str)) -> Result<Self, Error> {
+        packages::ensure(packages::ARM_GUEST, say)?;
+        let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("guest-arm");
+        let dir = basalt_kube::cache_root()?.join("guest-arm").join(fingerprint(
+            &sources,
+            &ARM_SOURCES,
+            ARM_PACKAGES,
+        )?);
+        Self { dir, arm: Some(pages) }.built(|image| {
+            let files =
+                packages::unpacked("arm64", "bookworm", &Vec::from_iter(ARM_PACKAGES.split(' ')), say)?;
+            say("building the Arm guest's image (once; a minute)");
+            image.build(&sources, Some(&files))
+        })
+    }
+
+    /// Runs `build` unless the image is complete; one process at a time.
+    fn built(self, build: impl FnOnce(&Self) -> Result<(), Error>) -> Result<Self, Error> {
+        if self.is_complete() {
+            return Ok(self);
         }
-        fs::create_dir_all(&image.dir).map_err(Error::file("creating", &image.dir))?;
-        let lock_path = image.dir.join("lock");
+        fs::create_dir_all(&self.dir).map_err(Error::file("creating", &self.dir))?;
+        let lock_path = self.dir.join("lock");
         let lock = File::create(&lock_path).map_err(Error::file("creating", &lock_path))?;
         lock.lock().map_err(Error::file("locking", &lock_path))?;
-        if !image.is_complete() {
-            say("building the guest image: a Debian root and two kernels (once; minutes)");
-            image.build(&sources)?;
+        if !self.is_complete() {
+            build(&self)?;
         }
-        Ok(image)
+        Ok(self)
+    }
+
+    pub(super) fn is_arm(&self) -> bool {
+        self.arm.is_some()
     }
 
     pub(super) fn kernel(&self, kernel: Kernel) -> PathBuf {
-        self.dir.join(format!("vmlinuz-{}", kernel.series()))
+        self.dir.join(format!("vmlinuz-{}", self.suffix(kernel)))
     }
 
     pub(super) fn initrd(&self, kernel: Kernel) -> PathBuf {
-        self.dir.join(format!("initrd-{}", kernel.series()))
+        self.dir.join(format!("initrd-{}", self.suffix(kernel)))
+    }
+
+    fn suffix(&self, kernel: Kernel) -> String {
+        self.arm.map_or_else(|| kernel.series().to_owned(), |pages| format!("{}k", pages as u32))
     }
 
     pub(super) fn root(&self) -> PathBuf {
@@ -85,7 +136,7 @@ impl Image {
         self.mark().is_file()
     }
 
-    fn build(&self, sources: &Path) -> Result<(), Error> {
+    fn build(&self, sources: &Path, packages: Option<&Path>) -> Result<(), Error> {
         let log_path = self.dir.join("build.log");
         let log = File::create(&log_path).map_err(Error::file("creating", &log_path))?;
         let errors = log.try_clone().map_err(Error::file("opening", &log_path))?;
@@ -93,6 +144,7 @@ impl Image {
         let status = Command::new("bash")
             .arg(&script)
             .arg(&self.dir)
+            .args(packages)
             .stdin(Stdio::null())
             .stdout(log)
             .stderr(errors)
@@ -106,9 +158,9 @@ impl Image {
     }
 }
 
-fn fingerprint(sources: &Path) -> Result<String, Error> {
-    let mut hash = Sha256::new();
-    for name in SOURCES {
+fn fingerprint(sources: &Path, names: &[&str], packages: &str) -> Result<String, Error> {
+    let mut hash = Sha256::new_with_prefix(packages);
+    for name in names {
         let path = sources.join(name);
         let text = fs::read(&path).map_err(Error::file("reading", &path))?;
         hash.update(name);

@@ -11,16 +11,47 @@ use std::time::{Duration, Instant};
 
 use super::{End, Image, Kernel, Monitor, Wire};
 use crate::Error;
-use crate::programs::program;
+use crate::programs::{arm_program, program};
 
 const DEFAULT_DEADLINE: Duration = Duration::from_secs(300);
 const DEFAULT_MEMORY_MIB: u32 = 1024;
-const KERNEL_ARGS: &str = "console=ttyS0 quiet no_timer_check panic=-1 mitigations=off random.trust_cpu=on";
+const KERNEL_ARGS: &str = "quiet no_timer_check panic=-1 mitigations=off random.trust_cpu=on";
 const INTERVAL: Duration = Duration::from_millis(50);
 /// Boots after a crash: Debian 12's QEMU (7.2) sometimes ends with a segmentation fault while the machine starts.
 const RESTARTS_MAX: u32 = 2;
 /// Exit status of `host-call` when the test has no such hook.
 const NO_SUCH_HOOK: i32 = 127;
+
+/// Emulator of an architecture.
+struct Board {
+    qemu: &'static str,
+    machine: &'static str,
+    processor: &'static str,
+    console: &'static str,
+    strip: &'static str,
+}
+
+const X86: Board = Board {
+    qemu: "qemu-system-x86_64",
+    machine: "q35",
+    processor: "max,la57=off",
+    console: "ttyS0",
+    strip: "strip",
+};
+/// Core of Graviton 2 and Ampere Altra: it has LSE and pages of 16 KiB, and is quicker to emulate than `max`.
+const ARM: Board = Board {
+    qemu: "qemu-system-aarch64",
+    machine: "virt,gic-version=3",
+    processor: "neoverse-n1",
+    console: "ttyAMA0",
+    strip: "aarch64-linux-gnu-strip",
+};
+
+impl Board {
+    fn of(image: &Image) -> Self {
+        if image.is_arm() { ARM } else { X86 }
+    }
+}
 
 /// Function of the test that the guest's script can call: takes the arguments, returns the exit status for the script.
 pub type Hook<'a> = Box<dyn FnMut(&[&str]) -> i32 + 'a>;
@@ -134,7 +165,8 @@ impl<'a> Guest<'a> {
     /// As [`program`].
     pub fn program(mut self, name: &str) -> Result<Self, Error> {
         self.programs.push(name.to_owned());
-        Ok(self.file(name, &program(name)?))
+        let path = if self.image.is_arm() { arm_program(name)? } else { program(name)? };
+        Ok(self.file(name, &path))
     }
 
     /// Sets the size of the memory.
@@ -374,7 +406,7 @@ impl Job {
             fs::copy(path, self.dir.join(name)).map_err(Error::file("copying", path))?;
         }
         for name in programs {
-            self.run("strip", [name.as_str()])?;
+            self.run(Board::of(guest.image).strip, [name.as_str()])?;
         }
         let packed = ["--create", "--remove-files", "--file=job.tar", "script", "env"];
         self.run("tar", packed.into_iter().chain(files.keys().map(String::as_str)))
@@ -394,28 +426,40 @@ impl Job {
         let file = |name: &str| self.dir.join(name).display().to_string();
         let log_path = self.dir.join("qemu.log");
         let log = File::create(&log_path).map_err(Error::file("creating", &log_path))?;
-        let mut qemu = Command::new("qemu-system-x86_64");
-        qemu.args(["-nodefaults", "-no-user-config", "-display", "none", "-no-reboot", "-machine", "q35"])
-            .args(["-accel", "tcg,thread=multi,tb-size=256", "-cpu", "max,la57=off", "-smp", "2"])
-            .args(hardware.board())
-            .arg("-kernel")
-            .arg(image.kernel(kernel))
-            .arg("-initrd")
-            .arg(image.initrd(kernel))
-            .args(["-append", &format!("{KERNEL_ARGS} {}", hardware.kernel_args.join(" "))])
-            .args(["-serial", &format!("file:{}", file("console.log"))])
-            .args(disk("root", "basalt-root", &image.root()))
-            .args(disk("job", "basalt-job", &self.dir.join("job.tar")))
-            .args(["-netdev", "user,id=net"])
-            .args(["-device", "virtio-net-pci,netdev=net,mac=52:54:00:12:34:56"])
-            .args(["-device", "virtio-serial-pci"])
-            .args(["-chardev", &format!("file,id=output,append=on,path={}", file("output.log"))])
-            .args(["-device", "virtserialport,chardev=output,name=basalt.output"])
-            .args(["-chardev", &format!("socket,id=call,path={}", file("call.sock"))])
-            .args(["-device", "virtserialport,chardev=call,name=basalt.call"])
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(log);
+        let board = Board::of(image);
+        let mut qemu = Command::new(board.qemu);
+        qemu.args([
+            "-nodefaults",
+            "-no-user-config",
+            "-display",
+            "none",
+            "-no-reboot",
+            "-machine",
+            board.machine,
+        ])
+        .args(["-accel", "tcg,thread=multi,tb-size=256", "-cpu", board.processor, "-smp", "2"])
+        .args(hardware.board())
+        .arg("-kernel")
+        .arg(image.kernel(kernel))
+        .arg("-initrd")
+        .arg(image.initrd(kernel))
+        .args([
+            "-append",
+            &format!("console={} {KERNEL_ARGS} {}", board.console, hardware.kernel_args.join(" ")),
+        ])
+        .args(["-serial", &format!("file:{}", file("console.log"))])
+        .args(disk("root", "basalt-root", &image.root()))
+        .args(disk("job", "basalt-job", &self.dir.join("job.tar")))
+        .args(["-netdev", "user,id=net"])
+        .args(["-device", "virtio-net-pci,netdev=net,mac=52:54:00:12:34:56,romfile="])
+        .args(["-device", "virtio-serial-pci"])
+        .args(["-chardev", &format!("file,id=output,append=on,path={}", file("output.log"))])
+        .args(["-device", "virtserialport,chardev=output,name=basalt.output"])
+        .args(["-chardev", &format!("socket,id=call,path={}", file("call.sock"))])
+        .args(["-device", "virtserialport,chardev=call,name=basalt.call"])
+        .stdin(Stdio::null())
+        .stdout(Stdio::null())
+        .stderr(log);
         if let Some(mib) = hardware.nvme_mib {
             let ssd = self.dir.join("ssd.img");
             let made =
@@ -424,7 +468,7 @@ impl Job {
             qemu.args(["-drive", &format!("if=none,id=ssd,file={},format=raw", ssd.display())])
                 .args(["-device", "nvme,drive=ssd,serial=basalt-ssd,max_ioqpairs=4"]);
         }
-        qemu.args(&hardware.qemu_args).spawn().map_err(Error::run("qemu-system-x86_64"))
+        qemu.args(&hardware.qemu_args).spawn().map_err(Error::run(board.qemu))
     }
 }
 
