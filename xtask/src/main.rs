@@ -8,6 +8,8 @@
     reason = "results of a task go to standard output, progress to standard error"
 )]
 
+mod architecture;
+mod arm;
 mod bench;
 mod codegen;
 mod fuzz;
@@ -43,6 +45,8 @@ enum Task {
     Codegen(codegen::Arguments),
     /// Write a container image of each program as an OCI archive; needs no container engine
     Images(images::Arguments),
+    /// Build for Arm, and test the results under emulation
+    Arm(arm::Arguments),
     /// Check dependency arrows, file sizes, unsafe code, names and doc comments
     Tidy,
     /// Measure the figures of docs/performance.md
@@ -86,6 +90,7 @@ fn run(task: Task) -> anyhow::Result<()> {
         Task::Test(arguments) => test::run(&arguments),
         Task::Codegen(arguments) => codegen::run(&arguments),
         Task::Images(arguments) => images::run(&arguments),
+        Task::Arm(arguments) => arm::run(&arguments),
         Task::Tidy => tidy::run(),
         Task::Bench(arguments) => bench::run(&arguments),
         Task::Simulate(arguments) => simulate::run(&arguments),

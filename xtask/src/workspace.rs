@@ -8,6 +8,12 @@ use std::time::SystemTime;
 
 use anyhow::{Context, Result, bail};
 
+use crate::architecture::Architecture;
+
+/// Arguments of cargo for a build that is made more often than its results run: no optimisation, no debug information.
+pub(crate) const QUICK_BUILD: [&str; 2] =
+    ["--config=profile.dev.opt-level=0", "--config=profile.dev.debug=false"];
+
 /// Returns true for a folder without sources. Built files carry the mark of a cache (Cache Directory Tagging Specification), as a folder of sources
 /// may be called `target`.
 pub(crate) fn is_untracked(folder: &Path) -> bool {
@@ -33,6 +39,25 @@ pub(crate) fn target_dir() -> Result<PathBuf> {
         Some(set) => Ok(root().join(set)),
         None => Ok(cache()?.join("target")),
     }
+}
+
+/// Target folder of the whole workspace for another architecture. Its builds wait for no lock of this machine's.
+pub(crate) fn foreign_target_dir(architecture: Architecture) -> Result<PathBuf> {
+    Ok(target_dir()?.join(architecture.name()))
+}
+
+/// Returns the name and the folder of each crate of the data plane.
+pub(crate) fn data_plane() -> Result<Vec<(String, PathBuf)>> {
+    let folder = root().join("dataplane");
+    let mut crates = Vec::new();
+    for entry in fs::read_dir(&folder).with_context(|| format!("cannot list {}", folder.display()))? {
+        let entry = entry?;
+        if entry.path().join("Cargo.toml").is_file() {
+            crates.push((format!("basalt-{}", entry.file_name().display()), entry.path()));
+        }
+    }
+    crates.sort();
+    Ok(crates)
 }
 
 /// Claims the target folder for this tree.
@@ -124,8 +149,19 @@ impl Programs {
         Self::built(command, target_dir()?.join("debug"))
     }
 
+    /// Builds the product for development. For another architecture it is not optimised at all.
+    pub(crate) fn build_for(architecture: Architecture) -> Result<Self> {
+        if architecture == Architecture::NATIVE {
+            return Self::build();
+        }
+        let target = foreign_target_dir(architecture)?;
+        let mut command = architecture.cargo(&["build"], &target, &[])?;
+        command.args(QUICK_BUILD);
+        Self::built(command, target.join(architecture.target()).join("debug"))
+    }
+
     /// Builds the product optimised. No path of this machine is in the programs, so that equal sources give equal bytes.
-    pub(crate) fn build_release() -> Result<Self> {
+    pub(crate) fn build_release(architecture: Architecture) -> Result<Self> {
         // A folder of its own: other flags make other artefacts of every crate.
         let target = target_dir()?.join("product");
         let home = std::env::var_os("CARGO_HOME")
@@ -134,9 +170,9 @@ impl Programs {
         let folders =
             [(root(), "/source"), (&home.context("set HOME or CARGO_HOME")?, "/cargo"), (&target, "/target")];
         let flags = folders.map(|(from, to)| format!("--remap-path-prefix={}={to}", from.display()));
-        let mut command = cargo(&["build", "--release", "--locked", "--config=profile.release.debug=false"])?;
-        command.env("CARGO_TARGET_DIR", &target).env("CARGO_ENCODED_RUSTFLAGS", flags.join("\x1f"));
-        Self::built(command, target.join("release"))
+        let build = ["build", "--release", "--config=profile.release.debug=false"];
+        let command = architecture.cargo(&build, &target, &flags)?;
+        Self::built(command, target.join(architecture.target()).join("release"))
     }
 
     fn built(mut command: Command, dir: PathBuf) -> Result<Self> {

@@ -1,24 +1,26 @@
 //! Container image as an archive in the OCI image layout, with one layer.
 //!
-//! The formats are those of the OCI image specification 1.1: image-layout.md, manifest.md, config.md, layer.md. Equal files give equal bytes: entries
+//! The formats are those of the OCI image specification 1.1: image-layout.md, image-index.md, manifest.md, config.md, layer.md. Equal files give equal bytes: entries
 //! are sorted, belong to root and have no time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{BufWriter, Write};
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use tar::{Builder, EntryType, Header};
 
+use super::system::System;
+
+const INDEX: &str = "application/vnd.oci.image.index.v1+json";
 const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 /// Search path of every image; the one that container runtimes default to.
 pub(super) const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
-/// Image that is put together from files of this machine.
+/// Image that is put together from programs and from files of a system.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Image {
     /// Full name with its tag: `basalt.local/basaltd:0.1.0`.
@@ -27,6 +29,8 @@ pub(crate) struct Image {
     /// Number of the user and of the group; 0 is root.
     pub(crate) user: u32,
     pub(crate) labels: BTreeMap<String, String>,
+    /// Source of shared libraries; this machine by default.
+    pub(super) system: System,
     entries: BTreeMap<PathBuf, Entry>,
 }
 
@@ -51,20 +55,8 @@ impl Image {
     /// Adds a program with the shared libraries that it loads.
     pub(crate) fn add_program(&mut self, path: &str, source: &Path) -> Result<()> {
         self.add(path, Entry::File { source: source.to_owned(), mode: 0o755 });
-        // A static program makes ldd fail, and list nothing.
-        let listed = Command::new("ldd")
-            .arg(source)
-            .env_remove("LD_LIBRARY_PATH")
-            .output()
-            .context("cannot run ldd")?;
-        let listed = String::from_utf8_lossy(&listed.stdout);
-        ensure!(
-            !listed.contains("not found"),
-            "{} needs a library that is missing:\n{listed}",
-            source.display()
-        );
-        for library in listed.split_whitespace().filter(|word| word.starts_with('/')) {
-            self.add(library, Entry::File { source: library.into(), mode: 0o755 });
+        for (library, source) in self.system.libraries(source)? {
+            self.add(&library, Entry::File { source, mode: 0o755 });
         }
         Ok(())
     }
@@ -80,13 +72,25 @@ impl Image {
 
     /// Writes the archive, and returns the digest of the image.
     pub(crate) fn write(&self, path: &Path) -> Result<String> {
-        let layer = Blob::new("application/vnd.oci.image.layer.v1.tar", self.layer()?);
-        let config = Blob::of_json("application/vnd.oci.image.config.v1+json", &self.config(&layer));
-        let manifest = json!({
-            "schemaVersion": 2, "mediaType": MANIFEST, "config": config.descriptor(), "layers": [layer.descriptor()],
-        });
-        let manifest = Blob::of_json(MANIFEST, &manifest);
-        let mut named = manifest.descriptor();
+        self.write_with(&[], path)
+    }
+
+    /// Writes an archive that also holds this image for other architectures, under one name. Returns the digest that the name stands for.
+    pub(super) fn write_with(&self, others: &[Self], path: &Path) -> Result<String> {
+        let (mut blobs, mut manifests) = (Vec::new(), Vec::new());
+        for image in std::iter::once(self).chain(others) {
+            let parts = image.blobs()?;
+            let mut manifest = parts[0].descriptor();
+            manifest["platform"] = json!({ "architecture": image.system.architecture.name(), "os": "linux" });
+            manifests.push(manifest);
+            blobs.extend(parts);
+        }
+        let (config, layer) = (blobs[1].path(), blobs[2].path());
+        if !others.is_empty() {
+            let index = json!({ "schemaVersion": 2, "mediaType": INDEX, "manifests": manifests });
+            blobs.insert(0, Blob::of_json(INDEX, &index));
+        }
+        let mut named = blobs[0].descriptor();
         // containerd reads the first annotation (core/images/annotations.go), other tools the second.
         named["annotations"] =
             json!({ "io.containerd.image.name": self.name, "org.opencontainers.image.ref.name": self.name });
@@ -94,23 +98,30 @@ impl Image {
             ("oci-layout", json!({ "imageLayoutVersion": "1.0.0" })),
             ("index.json", json!({ "schemaVersion": 2, "manifests": [named] })),
             // `docker load` reads this one, unless Docker keeps its images in containerd.
-            (
-                "manifest.json",
-                json!([{ "Config": config.path(), "RepoTags": [self.name], "Layers": [layer.path()] }]),
-            ),
+            ("manifest.json", json!([{ "Config": config, "RepoTags": [self.name], "Layers": [layer] }])),
         ];
         let write = || -> std::io::Result<()> {
             let mut archive = Builder::new(BufWriter::new(File::create(path)?));
             for (name, document) in documents {
                 append_file(&mut archive, name.as_ref(), 0o644, document.to_string().as_bytes())?;
             }
-            for blob in [&manifest, &config, &layer] {
+            for blob in &blobs {
                 append_file(&mut archive, blob.path().as_ref(), 0o644, &blob.bytes)?;
             }
             archive.into_inner()?.flush()
         };
         write().with_context(|| format!("cannot write {}", path.display()))?;
-        Ok(manifest.digest())
+        Ok(blobs[0].digest())
+    }
+
+    /// Returns manifest, configuration and layer.
+    fn blobs(&self) -> Result<[Blob; 3]> {
+        let layer = Blob::new("application/vnd.oci.image.layer.v1.tar", self.layer()?);
+        let config = Blob::of_json("application/vnd.oci.image.config.v1+json", &self.config(&layer));
+        let manifest = json!({
+            "schemaVersion": 2, "mediaType": MANIFEST, "config": config.descriptor(), "layers": [layer.descriptor()],
+        });
+        Ok([Blob::of_json(MANIFEST, &manifest), config, layer])
     }
 
     /// Writes the image's files into a folder.
@@ -122,14 +133,8 @@ impl Image {
     }
 
     fn config(&self, layer: &Blob) -> Value {
-        // Names of architectures are Go's.
-        let architecture = match std::env::consts::ARCH {
-            "x86_64" => "amd64",
-            "aarch64" => "arm64",
-            other => other,
-        };
         json!({
-            "architecture": architecture,
+            "architecture": self.system.architecture.name(),
             "os": "linux",
             "config": {
                 "Entrypoint": self.entrypoint,
@@ -216,7 +221,34 @@ fn header(kind: EntryType, mode: u32, size: u64) -> Header {
 
 #[cfg(test)]
 mod tests {
+    use std::process::Command;
+
     use super::*;
+    use crate::architecture::Architecture;
+
+    #[test]
+    fn one_name_leads_to_the_image_of_each_architecture() {
+        let dir = tempfile::tempdir().unwrap();
+        let [x86, arm] = [Architecture::Amd64, Architecture::Arm64].map(|architecture| {
+            let mut image = Image::new("example.com/a:1", &["/a"]);
+            image.system.architecture = architecture;
+            image.add_link("/a", architecture.name());
+            image
+        });
+        let digest = x86.write_with(&[arm], &dir.path().join("a.tar")).unwrap();
+        tar::Archive::new(File::open(dir.path().join("a.tar")).unwrap()).unpack(dir.path()).unwrap();
+        let read =
+            |name: &str| serde_json::from_slice::<Value>(&fs::read(dir.path().join(name)).unwrap()).unwrap();
+        let blob =
+            |named: &Value| read(&named["digest"].as_str().unwrap().replace("sha256:", "blobs/sha256/"));
+        let named = &read("index.json")["manifests"][0];
+        assert_eq!([&named["digest"], &named["mediaType"]], [&digest, INDEX]);
+        for (place, name) in ["amd64", "arm64"].into_iter().enumerate() {
+            let manifest = &blob(named)["manifests"][place];
+            assert_eq!(manifest["platform"]["architecture"], name);
+            assert_eq!(blob(&blob(manifest)["config"])["architecture"], name);
+        }
+    }
 
     #[test]
     fn equal_files_give_equal_bytes_whatever_their_time_and_order() {

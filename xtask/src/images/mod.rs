@@ -1,7 +1,9 @@
 //! Container images of the product's programs, made without a container engine.
 
 mod archive;
+mod system;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -10,7 +12,9 @@ use anyhow::{Context, Result, ensure};
 use basalt_kube::packages::{self, Requirement};
 
 pub(crate) use archive::Image;
+use system::System;
 
+use crate::architecture::Architecture;
 use crate::progress::Progress;
 use crate::workspace::{self, Programs};
 
@@ -59,6 +63,9 @@ pub(crate) struct Arguments {
     /// Take the development build, as `up` runs it, instead of the optimised one
     #[arg(long)]
     dev: bool,
+    /// Architectures: linux/amd64, linux/arm64, or both in one archive [default: this machine's]
+    #[arg(long, value_delimiter = ',', value_parser = Architecture::of_platform)]
+    platform: Vec<Architecture>,
     /// Folder for the archives, PROGRAM.tar
     #[arg(long, value_name = "DIR", default_value = "target/images")]
     out: PathBuf,
@@ -75,17 +82,68 @@ pub(crate) struct Arguments {
 
 /// Builds the programs and writes their images.
 pub(crate) fn run(arguments: &Arguments) -> Result<()> {
-    let Arguments { dev, out, repository, tag, unpacked } = arguments;
+    let Arguments { dev, platform, out, repository, tag, unpacked } = arguments;
+    let mut architectures: BTreeSet<_> = platform.iter().copied().collect();
+    if architectures.is_empty() {
+        architectures.insert(Architecture::NATIVE);
+    }
+    ensure!(
+        !unpacked || architectures.len() == 1,
+        "a folder holds one architecture: give --unpacked one --platform"
+    );
     fs::create_dir_all(out)
         .with_context(|| format!("cannot make {}: name another folder with --out", out.display()))?;
-    let programs = if *dev { Programs::build()? } else { Programs::build_release()? };
-    for (program, image) in of_product(&programs, repository, tag, Progress::start())? {
+    let mut images = BTreeMap::<_, Vec<_>>::new();
+    for architecture in architectures {
+        let programs =
+            if *dev { Programs::build_for(architecture)? } else { Programs::build_release(architecture)? };
+        for (program, image) in of_product(&programs, architecture, repository, tag, Progress::start())? {
+            images.entry(program).or_default().push(image);
+        }
+    }
+    for (program, _) in PROGRAMS {
+        let (image, others) = images[program].split_first().context("no architecture")?;
         if *unpacked {
             image.unpack(&out.join(program))?;
             println!("{}", out.join(program).display());
         } else {
             let path = out.join(format!("{program}.tar"));
-            println!("{}  {}@{}", path.display(), image.name, image.write(&path)?);
+            println!("{}  {}@{}", path.display(), image.name, image.write_with(others, &path)?);
+        }
+    }
+    Ok(())
+}
+
+/// Unpacks the development images of an architecture, and starts each program and tool with nothing but its image and an emulator.
+pub(crate) fn check_foreign(architecture: Architecture, progress: Progress) -> Result<()> {
+    let emulator = Requirement { program: "qemu-aarch64-static", package: "qemu-user-static" };
+    packages::ensure(&[emulator], &mut |text| progress.say(text))?;
+    let (emulator, programs) =
+        (format!("qemu-{}-static", architecture.machine()), Programs::build_for(architecture)?);
+    let root = programs.path("unpacked-image");
+    for (program, image) in of_product(&programs, architecture, REPOSITORY, VERSION, progress)? {
+        if root.exists() {
+            fs::remove_dir_all(&root).with_context(|| format!("cannot remove {}", root.display()))?;
+        }
+        image.unpack(&root)?;
+        fs::copy(Path::new("/usr/bin").join(&emulator), root.join(&emulator))
+            .context("cannot copy the emulator")?;
+        let start = |words: &[&str]| {
+            Command::new("chroot").arg(&root).arg(format!("/{emulator}")).args(words).output()
+        };
+        let started = start(&[&image.entrypoint[0], "--version"]).context("cannot run chroot")?;
+        let said = String::from_utf8_lossy(&started.stdout);
+        ensure!(started.status.success() && said.contains(VERSION), "{program} does not start: {started:?}");
+        println!("{}: {}", image.name, said.trim());
+        for tool in NODE_TOOLS.iter().filter(|_| program == "basalt-csi") {
+            // The loader lists the libraries instead of running the tool (ld.so(8)).
+            let listed = start(&["-E", "LD_TRACE_LOADED_OBJECTS=1", &format!("/usr/sbin/{}", tool.program)])?;
+            let said = String::from_utf8_lossy(&listed.stdout);
+            ensure!(
+                said.contains("libc.so") && !said.contains("not found"),
+                "{} does not load: {listed:?}",
+                tool.program
+            );
         }
     }
     Ok(())
@@ -94,20 +152,23 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
 /// Returns each program's name and image.
 pub(crate) fn of_product(
     programs: &Programs,
+    architecture: Architecture,
     repository: &str,
     tag: &str,
     progress: Progress,
 ) -> Result<Vec<(&'static str, Image)>> {
-    packages::ensure(&[NODE_TOOLS, RDMA_CORE].concat(), &mut |text| progress.say(text))?;
+    let system =
+        System::with(architecture, &[NODE_TOOLS, RDMA_CORE].concat(), &mut |text| progress.say(text))?;
     let commit = commit();
     let image = |(program, user): (&'static str, u32)| {
         let path = format!("/usr/local/bin/{program}");
         let mut image = Image::new(&format!("{repository}/{program}:{tag}"), &[&path]);
         image.user = user;
+        image.system = system.clone();
         let labels = [("title", program), ("version", VERSION), ("revision", &commit)];
         image.labels =
             labels.map(|(key, value)| (format!("org.opencontainers.image.{key}"), value.to_owned())).into();
-        image.add_program(&path, &stripped(programs, program)?)?;
+        image.add_program(&path, &stripped(programs, architecture, program)?)?;
         image.add_file("/usr/share/doc/basalt/LICENSE", &workspace::root().join("LICENSE"));
         add_copyright(&mut image, "libc6");
         if program == "basalt-csi" {
@@ -123,19 +184,17 @@ pub(crate) fn of_product(
 
 fn add_node_tools(image: &mut Image) -> Result<()> {
     for Requirement { program, package } in NODE_TOOLS {
-        let found = archive::PATH
-            .split(':')
-            .map(|folder| Path::new(folder).join(program))
-            .find(|path| path.is_file());
+        let found =
+            archive::PATH.split(':').find_map(|folder| image.system.find(&format!("{folder}/{program}")));
         let found = found.with_context(|| format!("{program} is missing: install the package {package}"))?;
         image.add_program(&format!("/usr/sbin/{program}"), &found)?;
         add_copyright(image, package);
     }
     // Debian 13's kmod opens these when it meets a compressed module, so ldd does not list them.
     for library in ["liblzma.so.5", "libzstd.so.1"] {
-        let path = format!("/lib/{}-linux-gnu/{library}", std::env::consts::ARCH);
-        if Path::new(&path).is_file() {
-            image.add_program(&path, path.as_ref())?;
+        let path = format!("/lib/{}/{library}", image.system.architecture.triplet());
+        if let Some(found) = image.system.find(&path) {
+            image.add_program(&path, &found)?;
         }
     }
     // e2fsck and resize2fs look here whether a device is mounted.
@@ -145,16 +204,19 @@ fn add_node_tools(image: &mut Image) -> Result<()> {
 
 /// Adds rdma-core, which the programs open at run time. libibverbs in turn opens the providers that `/etc/libibverbs.d` names.
 fn add_rdma_core(image: &mut Image) -> Result<()> {
-    let libraries = format!("/lib/{}-linux-gnu", std::env::consts::ARCH);
+    let (system, libraries) = (image.system.clone(), format!("/lib/{}", image.system.architecture.triplet()));
+    let find = |path: &str| {
+        system
+            .find(path)
+            .with_context(|| format!("{path} is missing: install ibverbs-providers and rdmacm-utils"))
+    };
     // This library brings libibverbs and libnl.
     let connection_manager = format!("{libraries}/librdmacm.so.1");
-    image.add_program(&connection_manager, connection_manager.as_ref())?;
+    image.add_program(&connection_manager, &find(&connection_manager)?)?;
     for folder in ["/etc/libibverbs.d", &format!("/usr{libraries}/libibverbs")] {
-        let entries = fs::read_dir(folder)
-            .with_context(|| format!("cannot list {folder}: install the package ibverbs-providers"))?;
-        for entry in entries {
-            let path = entry?.path();
-            image.add_file(&path.to_string_lossy(), &path);
+        for entry in fs::read_dir(find(folder)?).with_context(|| format!("cannot list {folder}"))? {
+            let path = format!("{folder}/{}", entry?.file_name().display());
+            image.add_file(&path, &find(&path)?);
         }
     }
     add_copyright(image, "libibverbs1");
@@ -162,18 +224,18 @@ fn add_rdma_core(image: &mut Image) -> Result<()> {
     Ok(())
 }
 
-/// Adds the notice of a Debian package, where this machine keeps it.
+/// Adds the notice of a Debian package, where the system keeps it.
 fn add_copyright(image: &mut Image, package: &str) {
     let path = format!("/usr/share/doc/{package}/copyright");
-    if Path::new(&path).is_file() {
-        image.add_file(&path, path.as_ref());
+    if let Some(found) = image.system.find(&path) {
+        image.add_file(&path, &found);
     }
 }
 
 /// Makes a copy of a program without debug information. Symbols stay, for backtraces and profiles.
-fn stripped(programs: &Programs, program: &str) -> Result<PathBuf> {
+fn stripped(programs: &Programs, architecture: Architecture, program: &str) -> Result<PathBuf> {
     let copy = programs.path(&format!("{program}.stripped"));
-    let status = Command::new("strip")
+    let status = Command::new(architecture.tool("strip"))
         .args(["--strip-debug", "--remove-section=.note.gnu.build-id", "-o"])
         .args([&copy, &programs.path(program)])
         .status()

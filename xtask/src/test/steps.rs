@@ -77,9 +77,28 @@ fn of_crates() -> Result<Vec<Step>> {
             "corpora and mutated inputs of everything that reads foreign bytes",
             &[&format!("{run} --package basalt-fuzz -- run")],
         ).with(&with_bugs),
+        step("loom", "models of the atomics that reactors share, in every order of their accesses", &[&loom()?])
+            .with(&[("RUSTFLAGS", "--cfg loom".into())]),
+        step(
+            "arm",
+            "lints for Arm, and the data plane's unit tests in an Arm guest with pages of 16 KiB",
+            &["xtask arm quick lints"],
+        ),
         step("planted", "every planted bug is found", &[&planted, &planted_in_pools])
             .with(&with_bugs),
     ])
+}
+
+/// Command of the models in all crates of the data plane that have some.
+fn loom() -> Result<String> {
+    let crates =
+        workspace::data_plane()?.into_iter().filter(|(_, folder)| folder.join("src/models.rs").is_file());
+    let packages: String = crates.map(|(name, _)| format!(" --package={name}")).collect();
+    let (quick, folder) = (workspace::QUICK_BUILD.join(" "), workspace::target_dir()?.join("loom"));
+    Ok(format!(
+        "cargo test --locked --no-fail-fast --lib {quick} --target-dir {}{packages} -- models::",
+        folder.display()
+    ))
 }
 
 /// Returns the steps that run the product's programs.
@@ -152,6 +171,11 @@ pub(super) fn nightly() -> Result<Vec<Step>> {
         ignored("initiator", "the initiator in guests: ublk, Linux 6.1, short memory", "initiator"),
         ignored("replication", "twenty minutes of faults, and multipath of Linux 6.1", "fabric"),
         ignored("pods", "the long scenarios in three nodes", "pods"),
+        step(
+            "arm",
+            "Arm under emulation: Linux's host, a mixed cluster, images, instruction counts, all data-plane tests",
+            &["xtask arm"],
+        ),
     ])
 }
 

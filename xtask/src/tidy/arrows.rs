@@ -274,6 +274,20 @@ const ARROWS: &[(&str, &[&str])] = &[
             "nvmf-transport",
         ],
     ),
+    (
+        "instructions",
+        &[
+            "bdev",
+            "device-mem",
+            "dma",
+            "nvme-wire",
+            "nvmf-host",
+            "nvmf-target",
+            "nvmf-tcp",
+            "nvmf-transport",
+            "reactor",
+        ],
+    ),
     ("xtask", &["kube"]),
 ];
 

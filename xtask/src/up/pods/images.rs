@@ -6,6 +6,7 @@ use std::process::Command;
 use anyhow::{Context, Result};
 use basalt_kube::{GoProgram, Nodes};
 
+use crate::architecture::Architecture;
 use crate::images::{self, Image};
 use crate::progress::Progress;
 use crate::up::state::State;
@@ -22,7 +23,9 @@ pub(super) fn provide(state: &State, programs: &Programs, progress: Progress) ->
         fs::remove_file(&archive).with_context(|| format!("cannot remove {}", archive.display()))
     };
     provide("busybox", &busybox(progress)?, &Nodes::NAMES)?;
-    for (name, image) in images::of_product(programs, images::REPOSITORY, images::VERSION, progress)? {
+    for (name, image) in
+        images::of_product(programs, Architecture::NATIVE, images::REPOSITORY, images::VERSION, progress)?
+    {
         // Imports take most of a boot, and no pod runs this one.
         if name != "kubectl-basalt" {
             provide(name, &image, &Nodes::NAMES)?;
