@@ -18,8 +18,10 @@ use crate::workspace::{self, Programs, QUICK_BUILD};
 
 /// Crate whose tests wait for the part `tests`: it needs gRPC and TLS, which take longer to build than the rest of the data plane.
 const DAEMON: &str = "basalt-daemon";
-/// Integration tests that `quick` runs beside the unit tests: those of real disks, sockets and shared memory.
-const QUICK_TESTS: [&str; 4] = ["real", "devices", "conformance", "loopback"];
+/// Integration tests that `quick` runs beside the unit tests: those of real disks and sockets.
+const QUICK_TESTS: [&str; 2] = ["real", "loopback"];
+/// Programs of unit tests that `quick` leaves out: they simulate whole networks, which is slow unoptimised and emulated.
+const SLOW_PROGRAMS: [&str; 2] = ["/basalt_nvmf_tcp-", "/basalt_nvmf_rdma-"];
 
 /// Options of `arm`.
 #[derive(clap::Args)]
@@ -76,6 +78,8 @@ fn quick() -> Result<()> {
     let mut selection = vec!["--lib".to_owned()];
     selection.extend(QUICK_TESTS.map(|name| format!("--test={name}")));
     let list = build_tests(&selection, &workspace::target_dir()?.join("arm64-tests"), |name| name != DAEMON)?;
+    let is_quick = |line: &&str| !SLOW_PROGRAMS.iter().any(|slow| line.contains(slow));
+    let list: String = list.split_inclusive('\n').filter(is_quick).collect();
     succeeds(guest_test("crates::quick")?.env("BASALT_ARM_TESTS", list), "the tests in the guest")
 }
 

@@ -10,7 +10,8 @@ use rstest::rstest;
 use crate::{guest, image, passes};
 
 /// Parts of the names of tests that `quick` leaves out: each takes many seconds unoptimised and emulated.
-const SLOW: &[&str] = &[];
+const SLOW: &[&str] =
+    &["layout::journal::", "layout::page::", "layout::record_pages::", "layout::root::", "every_flipped_bit"];
 
 #[test]
 #[ignore = "boots a guest and needs tests that are built for Arm; cargo xtask arm runs it"]
