@@ -5,7 +5,7 @@ mod liveness;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use basalt_clock::{Instant, mark, planted};
+use basalt_clock::{Instant, mark};
 use basalt_dma::{Buffer, BufferQuota, Lent};
 use basalt_reactor::{Progress, Socket};
 use basalt_scsi::EventKind;
@@ -152,7 +152,7 @@ impl Connection {
         if is_stale {
             mark!("iscsi-stale-bytes-dropped");
         }
-        is_stale && !planted!("iscsi-stale-bytes-run")
+        is_stale
     }
 
     fn fill(&mut self, buffer: &mut Buffer) -> Filled {
@@ -376,7 +376,7 @@ impl Connection {
     fn end_logout(&mut self, context: &mut Context) {
         if let Phase::FullFeature(full) = &self.phase
             && let Some(task_tag) = full.logout
-            && (full.session.as_ref().is_none_or(Session::is_idle) || planted!("iscsi-logout-not-drained"))
+            && full.session.as_ref().is_none_or(Session::is_idle)
         {
             self.sender.respond(Header::new(opcode::LOGOUT_RESPONSE, flag::FINAL, task_tag), &[]);
             self.close(context);
@@ -418,6 +418,9 @@ impl Connection {
     /// Looks at the clock.
     pub(crate) fn tick(&mut self, context: &mut Context) {
         let now = context.now;
+        if let Some(session) = self.phase.session_mut() {
+            session.repeat_challenge(now, &mut self.sender);
+        }
         let late = match &self.phase {
             Phase::Login { deadline, .. } => (now >= *deadline).then_some("the login"),
             // Nothing is read any more, and the wait is the target's.

@@ -146,6 +146,13 @@ impl Sender {
         }
     }
 
+    /// True if a device's memory is sent from where it is. It may change: a digest, or a PDU smaller than a block, needs a copy.
+    #[inline]
+    pub(crate) fn sends_lent_data(&self) -> bool {
+        let Parameters { digests, segment_bytes, burst_bytes, .. } = self.parameters;
+        !digests.data && segment_bytes.min(burst_bytes) as usize >= BLOCK_BYTES_MAX
+    }
+
     /// Queues data as Data-In PDUs, and answers their number.
     #[inline]
     fn send_data(
@@ -155,15 +162,14 @@ impl Sender {
         status: Option<(u8, u32)>,
         pool: &BufferPool,
     ) -> u32 {
-        let Parameters { digests, segment_bytes, burst_bytes, .. } = self.parameters;
+        let Parameters { segment_bytes, burst_bytes, .. } = self.parameters;
         let (total, mut step) = (data.len(), segment_bytes.min(burst_bytes) as usize);
         if step >= BLOCK_BYTES_MAX {
             step -= step % BLOCK_BYTES_MAX;
         }
         let mut rest = match data {
             Payload::Buffer(_) => data,
-            // Lent memory may change: a digest, or a PDU smaller than a block, needs a copy.
-            Payload::Lent(_) if !digests.data && step >= BLOCK_BYTES_MAX => data,
+            Payload::Lent(_) if self.sends_lent_data() => data,
             _ => {
                 let mut copy = pool.take_or_allocate(total);
                 data.copy_to(0, &mut copy);

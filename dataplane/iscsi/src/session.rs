@@ -8,11 +8,12 @@ mod task;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::time::Duration;
 
 use basalt_clock::{Instant, mark};
 use basalt_dma::{Buffer, Lent, Payload, pool_bytes};
 use basalt_reactor::Progress;
-use basalt_scsi::{Command, EventKind, Lun, NexusId, Residual, Response, Status, Step};
+use basalt_scsi::{Command, EventKind, Lun, NexusId, Residual, Response, Sense, Status, Step};
 use slab::Slab;
 
 use self::task::{Sequence, State, Task};
@@ -33,6 +34,9 @@ const TAG_PLACE_BITS: u32 = 9;
 const _: () = assert!(WINDOW as usize + IMMEDIATE_MAX < 1 << TAG_PLACE_BITS);
 /// Reason of a Reject (11.17.1).
 const REJECT_TOO_MANY_IMMEDIATE: u8 = 0x06;
+
+/// Interval at which the ping of a challenge is repeated. Linux drops one that comes right behind the login (`libiscsi.c`, `__iscsi_conn_send_pdu`).
+const CHALLENGE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Place of a command in its session.
 pub(crate) type Place = usize;
@@ -55,6 +59,8 @@ pub(crate) struct Session {
     r2ts: u32,
     /// Transfer tag of a ping, and the engine's challenge that its answer confirms.
     challenge: Option<(u32, u64)>,
+    /// Time of that ping.
+    challenged: Instant,
     /// Time of the last Data-Out.
     data_heard: Instant,
     /// Place of the last command, to which unsolicited data most likely belongs.
@@ -86,6 +92,7 @@ impl Session {
             parked_bytes: 0,
             r2ts: 0,
             challenge: None,
+            challenged: context.now,
             data_heard: context.now,
             last: 0,
             _counted: context.targets.counters.sessions.clone(),
@@ -218,7 +225,7 @@ impl Session {
     #[inline]
     fn start(&mut self, place: Place, sender: &mut Sender, context: &mut Context) -> bool {
         let task = &mut self.tasks[place];
-        let is_lent = self.target.lends() && !sender.parameters.digests.data;
+        let is_lent = self.target.lends() && sender.sends_lent_data();
         let bytes = task.bytes_out().max(if is_lent { 0 } else { task.bytes_in() });
         if bytes > 0 {
             let charged = pool_bytes(bytes);
@@ -286,11 +293,9 @@ impl Session {
         match task.state {
             _ if task.sequence.is_some() => {}
             State::Queued | State::Running => {}
-            State::Refused => {
-                let residual = Residual::Under(task.header.get(Field::EXPECTED_BYTES));
-                let response =
-                    Response { status: Status::TaskSetFull, sense: None, data: Payload::None, residual };
-                self.finish(place, response, sender, context);
+            State::Refused => self.fail(place, Status::TaskSetFull, None, sender, context),
+            State::Receiving if let Some((status, sense)) = task.failure => {
+                self.fail(place, status, sense, sender, context)
             }
             State::Receiving if task.received < task.buffer.len() => self.solicit(place, sender, context.now),
             State::Receiving => {
@@ -346,6 +351,19 @@ impl Session {
         }
     }
 
+    /// Ends a command that the engine never gets.
+    fn fail(
+        &mut self,
+        place: Place,
+        status: Status,
+        sense: Option<Sense>,
+        sender: &mut Sender,
+        context: &Context,
+    ) {
+        let residual = Residual::Under(self.tasks[place].header.get(Field::EXPECTED_BYTES));
+        self.finish(place, Response { status, sense, data: Payload::None, residual }, sender, context);
+    }
+
     #[inline]
     fn finish(&mut self, place: Place, response: Response, sender: &mut Sender, context: &Context) {
         let task = self.remove(place, sender);
@@ -383,13 +401,24 @@ impl Session {
             // The function's response follows, and tells the window.
             EventKind::Aborted { tag } => drop(self.remove(place(tag), sender)),
             EventKind::Managed { tag, result } => self.managed(tag, result, sender),
+            EventKind::Cleared(lun) => self.clear(lun),
             EventKind::Challenge(challenge) => {
                 // Never zero, the tag of keep-alive pings, nor the reserved one.
                 let tag = u32::try_from(challenge % u64::from(NO_TAG - 1)).unwrap_or(0) + 1;
-                self.challenge = Some((tag, challenge));
+                (self.challenge, self.challenged) = (Some((tag, challenge)), context.now);
                 sender.ping(tag);
             }
             EventKind::Ended => unreachable!("the connection ends its session"),
+        }
+    }
+
+    /// Pings again while a challenge is not answered.
+    pub(crate) fn repeat_challenge(&mut self, now: Instant, sender: &mut Sender) {
+        if let Some((tag, _)) = self.challenge
+            && now.since(self.challenged) >= CHALLENGE_INTERVAL
+        {
+            self.challenged = now;
+            sender.ping(tag);
         }
     }
 

@@ -168,6 +168,8 @@ pub enum EventKind {
         /// Its outcome.
         result: FunctionResult,
     },
+    /// Another nexus has aborted the commands at this unit. The transport ends those that it has not handed in yet with TASK ABORTED.
+    Cleared(Lun),
     /// A unit has taken over, and the network may still hold older writes. The transport asks the initiator for an answer, and passes this number
     /// to [`Engine::confirm`](crate::Engine::confirm) when that comes. Until then I/O ends with BUSY.
     Challenge(u64),

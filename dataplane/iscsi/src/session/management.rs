@@ -4,7 +4,7 @@
 //! R2Ts have asked for is not waited for: Linux with FastAbort never sends it, and what others send is dropped.
 
 use basalt_clock::{mark, planted};
-use basalt_scsi::{Function, FunctionResult, Lun};
+use basalt_scsi::{Function, FunctionResult, Lun, Status};
 
 use super::Session;
 use super::task::State;
@@ -92,6 +92,13 @@ impl Session {
             self.remove(place, sender);
         }
         self.queued.retain(|place| self.tasks.contains(*place));
+    }
+
+    /// Keeps commands from running that another session's reset or preemption has caught before the engine had them.
+    pub(super) fn clear(&mut self, lun: Lun) {
+        for (_, task) in self.tasks.iter_mut().filter(|(_, task)| Lun::from_bytes(task.header.lun()) == lun) {
+            task.failure = Some((Status::TaskAborted, None));
+        }
     }
 
     /// Answers a function that the engine has ended.

@@ -2,11 +2,14 @@
 
 use basalt_clock::Instant;
 use basalt_dma::Buffer;
-use basalt_scsi::TRANSFER_BYTES_MAX;
+use basalt_scsi::{Sense, Status, TRANSFER_BYTES_MAX};
 
 use crate::parameters::Parameters;
 use crate::pdu::{Field, Header, NO_TAG, flag, opcode};
 use crate::refusal::Violation;
+
+/// Sense data of a command that has lost data (11.4.7.2).
+const PROTOCOL_SERVICE_CRC_ERROR: Sense = Sense::new(0x0b, 0x47, 0x05);
 
 /// One command.
 #[derive(Debug)]
@@ -19,6 +22,8 @@ pub(super) struct Task {
     pub(super) received: usize,
     /// Data that is on its way.
     pub(super) sequence: Option<Sequence>,
+    /// Outcome of a command that must not run. It gets it once no data is on its way.
+    pub(super) failure: Option<(Status, Option<Sense>)>,
     /// R2Ts that were sent.
     pub(super) r2ts: u32,
     /// Bytes of the connection's quota that it holds.
@@ -54,8 +59,16 @@ impl Task {
     #[inline]
     pub(super) fn new(header: &Header, parameters: &Parameters, now: Instant) -> Result<Self, Violation> {
         let (buffer, state) = (Buffer::default(), State::Queued);
-        let mut task =
-            Self { header: *header, state, buffer, received: 0, sequence: None, r2ts: 0, charged: 0 };
+        let mut task = Self {
+            header: *header,
+            state,
+            buffer,
+            received: 0,
+            sequence: None,
+            failure: None,
+            r2ts: 0,
+            charged: 0,
+        };
         let immediate = header.data_bytes();
         let first_burst = task.bytes_out().min(parameters.first_burst_bytes as usize);
         if header.task_tag() == NO_TAG {
@@ -101,13 +114,15 @@ impl Task {
     }
 
     /// Checks that a Data-Out is the next one of the sequence under way.
-    pub(super) fn check_data(&self, header: &Header) -> Result<(), Violation> {
+    pub(super) fn check_data(&mut self, header: &Header) -> Result<(), Violation> {
         let sequence = self.sequence.filter(|sequence| sequence.tag == header.get(Field::TRANSFER_TAG));
         let sequence = sequence.ok_or(Violation::Protocol("a Data-Out was not asked for"))?;
         let end = self.received + header.data_bytes();
-        if header.get(Field::DATA_SN) != sequence.data_sn
-            || header.get(Field::OFFSET) as usize != self.received
-        {
+        // A wrong DataSN implies a lost PDU (7.9).
+        if header.get(Field::DATA_SN) != sequence.data_sn {
+            self.failure = Some((Status::CheckCondition, Some(PROTOCOL_SERVICE_CRC_ERROR)));
+        }
+        if header.get(Field::OFFSET) as usize != self.received {
             return Err(Violation::Protocol("a Data-Out is out of order"));
         }
         if end > sequence.end || (end < sequence.end && header.has(flag::FINAL) && sequence.tag != NO_TAG) {

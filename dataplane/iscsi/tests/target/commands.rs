@@ -99,8 +99,18 @@ fn solicited(client: &mut Client<'_>) -> Header {
         .with(Field::TRANSFER_TAG, client.raw_pdu().0.get(Field::TRANSFER_TAG))
 }
 
+#[test]
+fn a_wrong_data_number_fails_its_command_alone() {
+    let rig = Rig::new(&Setup::default());
+    let mut client = rig.log_in(settings("ImmediateData=No"));
+    let header = solicited(&mut client).with(Field::DATA_SN, 1);
+    client.initiator.send(header, &[1; 1024]);
+    let (response, sense) = client.raw_pdu();
+    assert_eq!((response.codes()[1], sense[4], &sense[14..16]), (2, 0x0b, &[0x47, 0x05][..]));
+    assert_eq!((rig.targets.stats().sessions, rig.log_in(settings("")).read(0, 2)), (1, vec![0; 1024]));
+}
+
 #[rstest]
-#[case::number(|header: Header| header.with(Field::DATA_SN, 1), 512)]
 #[case::offset(|header: Header| header.with(Field::OFFSET, 512), 512)]
 #[case::tag(|header: Header| header.with(Field::TRANSFER_TAG, NO_TAG), 512)]
 #[case::early_end(|header: Header| { let mut header = header; header.0[1] = flag::FINAL; header }, 512)]
@@ -152,4 +162,17 @@ fn a_logout_is_answered_behind_the_commands_that_the_disk_has() {
     assert_eq!((client.done().0, client.pdu().0.opcode()), (tag, opcode::LOGOUT_RESPONSE));
     client.assert_closed();
     rig.assert_clean();
+}
+
+#[test]
+fn reads_that_are_copied_and_never_fetched_stay_within_the_quota() {
+    let rig = Rig::new(&Setup { pool_bytes: Some(16 << 20), ..Setup::default() });
+    let mut client = rig.log_in(settings("MaxRecvDataSegmentLength=2048"));
+    for _ in 0..64 {
+        client.begin_read(0, 2048);
+    }
+    client.send();
+    rig.pass(SLOW);
+    let pool = rig.handle.buffers().stats();
+    assert!(pool.held_bytes - pool.idle_bytes <= 8 << 20, "{pool:?}");
 }

@@ -77,3 +77,28 @@ fn after_a_takeover_a_write_that_the_network_held_back_is_refused() {
     assert_eq!(client.done().1, 0x08, "BUSY");
     assert_eq!(client.read(0, 1), [0; 512], "the ping was answered");
 }
+
+#[rstest]
+fn another_sessions_reset_catches_writes_that_wait_for_their_data(#[values(4, 5, 6)] function: u8) {
+    let rig = Rig::new(&Setup::default());
+    let mut stalled = rig.log_in(settings("ImmediateData=No"));
+    let mut other = rig.log_in(Settings { isid: 1, ..settings("") });
+    // Two: a unit attention would stop only the first.
+    let tags = [0, 1].map(|lba| stalled.begin_write(lba, &[1; 512]));
+    stalled.send();
+    rig.pass(Duration::from_millis(10));
+    other.initiator.manage(function, 0);
+    assert_eq!(response(&mut other), 0);
+    assert_eq!([(); 2].map(|()| stalled.done()), tags.map(|tag| (tag, 0x40, vec![])), "TASK ABORTED");
+    assert_eq!(rig.log_in(Settings { isid: 2, ..settings("") }).read(0, 2), [0; 1024]);
+}
+
+#[test]
+fn the_ping_of_a_takeover_is_repeated_until_it_is_answered() {
+    let rig = Rig::new(&Setup::default());
+    let mut client = rig.log_in(settings(""));
+    rig.disk.take_over();
+    assert_eq!(client.raw_pdu().0.opcode(), opcode::NOP_IN);
+    assert_eq!(client.reply_within(Duration::from_secs(2)), None);
+    client.write(0, &[1; 512]);
+}

@@ -90,6 +90,12 @@ impl Engine {
             Order::Abort(seat, guard) => {
                 let fate = Fate::Answered(Failure::Plain(Status::TaskAborted));
                 self.abort(|_, path| Arc::ptr_eq(&path.seat, &seat), fate, Some(&guard));
+                let paths = if self.is_open(id) { &self.nexuses[id.place].paths[..] } else { &[] };
+                if let Some(&(lun, _)) =
+                    paths.iter().find(|(_, path)| Arc::ptr_eq(&self.paths[*path].seat, &seat))
+                {
+                    self.tell(id.place, EventKind::Cleared(lun));
+                }
             }
             _ if !self.is_open(id) => {}
             Order::Refresh => self.refresh(id.place),

@@ -191,7 +191,9 @@ impl Rig {
                 }
             }
         }
-        events.map(|events| events.into_iter().map(|event| event.kind).collect())
+        // The rig holds no command back.
+        let matters = |kind: &EventKind| !matches!(kind, EventKind::Cleared(_));
+        events.map(|events| events.into_iter().map(|event| event.kind).filter(matters).collect())
     }
 
     /// Runs a command to its end.

@@ -248,6 +248,8 @@ impl Controller {
                 }),
                 // No network holds a guest's writes back.
                 EventKind::Challenge(challenge) => self.engine.confirm(nexus, challenge),
+                // The engine gets each command at once.
+                EventKind::Cleared(_) => {}
                 EventKind::Ended => self.nexus = None,
             }
         }

@@ -58,6 +58,8 @@ fn run(engine: &mut Engine, nexus: NexusId, command: &Command<'_>, data: &[u8]) 
     }
     let mut events = Vec::new();
     while engine.poll(&mut events) == Progress::Busy {}
+    // An earlier PREEMPT AND ABORT leaves this event, which concerns only commands that a transport holds back.
+    events.retain(|event| !matches!(event.kind, EventKind::Cleared(_)));
     match (events.pop().map(|event| event.kind), events.len()) {
         (Some(EventKind::Done { response, .. }), 0) => response,
         (last, _) => panic!("a command ends with one response, not {events:?} and {last:?}"),
