@@ -37,7 +37,7 @@ struct Cli {
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Serve devices over NVMe/TCP without a control plane; prints `ready` when hosts can connect
-    Serve(serve::Options),
+    Serve(Box<serve::Options>),
     /// Be a storage node of a cluster: take pools and volumes from the control plane
     Node {
         #[command(flatten)]

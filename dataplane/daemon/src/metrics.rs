@@ -32,6 +32,8 @@ pub(crate) struct Sources {
     pub(crate) rdma: RdmaMeter,
     /// Target of all reactors.
     pub(crate) target: Arc<Target>,
+    /// iSCSI targets, if the daemon serves that protocol.
+    pub(crate) iscsi: Option<Arc<basalt_iscsi::Targets>>,
     /// Hosts of theirs that the log is told of.
     pub(crate) clones: CloneLog,
 }
@@ -43,6 +45,7 @@ impl Sources {
             reactor_metrics(index, &reactor.stats());
         }
         gauge!("basalt_target_subsystems").set(count(self.target.subsystems().len()));
+        self.iscsi.iter().for_each(|targets| iscsi_metrics(&targets.stats()));
         self.clones.look(&self.target);
         let controls = self.controls.clone();
         // Waits for the reactors' answers, so not on a thread that others need.
@@ -118,6 +121,29 @@ pub(crate) fn describe() {
         "Connections that ended because their hosts violated the protocol"
     );
     describe_gauge!("basalt_target_subsystems", "Subsystems that are served");
+    describe_gauge!("basalt_iscsi_targets", "iSCSI targets that are served");
+    describe_gauge!("basalt_iscsi_connections", "iSCSI connections now");
+    describe_gauge!("basalt_iscsi_sessions", "iSCSI sessions with targets now");
+    describe_counter!(
+        "basalt_iscsi_connections_refused_total",
+        "iSCSI connections closed at once because of a limit"
+    );
+    describe_counter!(
+        "basalt_iscsi_logins_refused_total",
+        "Logins that were refused; the log names initiator, volume and reason"
+    );
+    describe_counter!(
+        "basalt_iscsi_violations_total",
+        "Connections that ended for a wrong digest or another fault of their initiators"
+    );
+    describe_counter!(
+        "basalt_iscsi_timeouts_total",
+        "Connections that ended because their initiators were late"
+    );
+    describe_counter!(
+        "basalt_iscsi_task_management_requests_total",
+        "Aborts and resets that initiators asked for"
+    );
 }
 
 fn reactor_metrics(index: usize, stats: &StatsSnapshot) {
@@ -138,6 +164,17 @@ fn target_metrics(stats: &[TcpTargetStats]) {
     counter!("basalt_target_hosts_refused_total").absolute(hosts_refused);
     let violations = stats.iter().map(|stats| stats.violations).sum();
     counter!("basalt_target_violations_total").absolute(violations);
+}
+
+fn iscsi_metrics(stats: &basalt_iscsi::Stats) {
+    gauge!("basalt_iscsi_targets").set(metric_value(stats.targets));
+    gauge!("basalt_iscsi_connections").set(metric_value(stats.connections));
+    gauge!("basalt_iscsi_sessions").set(metric_value(stats.sessions));
+    counter!("basalt_iscsi_connections_refused_total").absolute(stats.refused);
+    counter!("basalt_iscsi_logins_refused_total").absolute(stats.logins_refused);
+    counter!("basalt_iscsi_violations_total").absolute(stats.violations);
+    counter!("basalt_iscsi_timeouts_total").absolute(stats.timeouts);
+    counter!("basalt_iscsi_task_management_requests_total").absolute(stats.management_requests);
 }
 
 pub(crate) fn count(value: usize) -> f64 {

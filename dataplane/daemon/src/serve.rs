@@ -2,6 +2,7 @@
 
 mod disks;
 mod growth;
+mod iscsi;
 mod listeners;
 mod lun_file;
 mod meters;
@@ -56,7 +57,7 @@ pub(crate) struct Options {
         env = "BASALT_LISTEN",
         value_name = "[rdma://]IP:PORT",
         value_delimiter = ',',
-        required_unless_present_any = ["sockets", "scsi_socket"],
+        required_unless_present_any = ["sockets", "scsi_socket", "portals"],
         requires = "nqn"
     )]
     listen: Vec<Endpoint>,
@@ -71,7 +72,7 @@ pub(crate) struct Options {
     )]
     advertise: Vec<SocketAddr>,
     /// NQN of the subsystem
-    #[arg(required_unless_present_any = ["sockets", "scsi_socket"])]
+    #[arg(required_unless_present_any = ["sockets", "scsi_socket", "portals"])]
     #[arg(long, env = "BASALT_NQN", value_parser = nqn)]
     nqn: Option<Nqn>,
     /// A namespace: ram,size=256MiB or null or file,path=PATH[,size=1GiB] or nvme,pci=ADDRESS[,nsid=1]; repeat for more
@@ -98,12 +99,14 @@ pub(crate) struct Options {
     /// Address of /metrics, /healthz and /readyz; port 0 takes a free one and logs it
     #[arg(long, env = "BASALT_METRICS_LISTEN", value_name = "IP:PORT", default_value = "127.0.0.1:0")]
     metrics_listen: SocketAddr,
-    /// Let every host connect
+    /// Let every host connect, and every iSCSI initiator log in
     #[arg(long)]
     allow_any_host: bool,
     /// Folder for what is kept through a loss of power: reservations of hosts that ask for it. Without it they end with the daemon
     #[arg(long, env = "BASALT_STATE", value_name = "DIR")]
     state: Option<PathBuf>,
+    #[command(flatten)]
+    iscsi: iscsi::Options,
 }
 
 fn nqn(text: &str) -> Result<Nqn, basalt_nvmf_transport::NqnError> {
@@ -126,10 +129,13 @@ impl Options {
         Ok(AllowedHosts::Any)
     }
 
-    /// Name from which the identities of devices follow: the NQN, or else the first socket.
+    /// Name from which the identities of devices follow: the NQN, or else the IQN, or else the first socket.
     fn name(&self) -> anyhow::Result<String> {
         if let Some(nqn) = &self.nqn {
             return Ok(nqn.to_string());
+        }
+        if let Some(iqn) = &self.iscsi.iqn {
+            return Ok(iqn.to_string());
         }
         vhost::name(self.scsi_socket.iter().chain(&self.sockets).next().context("nothing to serve at")?)
     }
@@ -161,6 +167,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     vhost::check(options)?;
     let addresses = listeners::addresses(&options.listen, &options.advertise)?;
     let (allowed, meters) = (options.allowed_hosts()?, Meters::default());
+    let access = options.iscsi.access(options.allow_any_host)?;
     let opener = options.opener(&meters)?;
     let target = nvme_target(options, &opener, allowed)?;
     let start = Start { cores: &options.cores, pin: !options.no_pin, options: options.reactor_options() };
@@ -208,12 +215,23 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     let (bound, controls, disks) = told.recv().context("the reactor ended while it started")??;
     let remotes = reactors.remotes();
     let lun_file = vhost::listen(options, &disks, &opener, &remotes)?;
+    let (iscsi, portals) =
+        options.iscsi.listen(access, &disks, &remotes)?.map(|served| (served.targets, served.chosen)).unzip();
     gate.open();
     meters.reactors.set(remotes.clone());
     let files = disks.iter().filter_map(|disk| disk.file.clone()).collect();
     let growth = remotes.first().map(|first| Growth::new(files, first.clone(), Arc::clone(&served)));
-    let sources = Sources { reactors: remotes, controls, rdma, target: served, clones: CloneLog::default() };
-    let outcome = runtime.block_on(serve(options, reactors, bound, sources, growth, lun_file));
+    let sources =
+        Sources { reactors: remotes, controls, rdma, target: served, iscsi, clones: CloneLog::default() };
+    let outcome = runtime.block_on(serve(
+        options,
+        reactors,
+        bound,
+        portals.unwrap_or_default(),
+        sources,
+        growth,
+        lun_file,
+    ));
     // A reactor that is stuck must not keep the process.
     runtime.shutdown_background();
     opener.nvme.shut_down();
@@ -252,6 +270,7 @@ async fn serve(
     options: &Options,
     reactors: Reactors,
     bound: Vec<Endpoint>,
+    portals: Vec<SocketAddr>,
     sources: Sources,
     growth: Option<Growth>,
     lun_file: Option<LunFile>,
@@ -274,7 +293,7 @@ async fn serve(
     for (bound, nqn) in bound.iter().zip(options.nqn.iter().cycle()) {
         tracing::info!(address = %bound, %nqn, "serving");
     }
-    announce(&bound, &options.listen)?;
+    announce(&bound, &options.listen, &portals)?;
     reactors.run_until(stop.wait()).await;
     let joined = tokio::task::spawn_blocking(move || reactors.join());
     match tokio::time::timeout(STOP_TIMEOUT, joined).await {
@@ -288,10 +307,13 @@ async fn serve(
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The one line that tells a script to go on; the port is named where it was left open.
-fn announce(bound: &[Endpoint], asked: &[Endpoint]) -> anyhow::Result<()> {
+fn announce(bound: &[Endpoint], asked: &[Endpoint], portals: &[SocketAddr]) -> anyhow::Result<()> {
     let mut out = std::io::stdout().lock();
     for (bound, _) in bound.iter().zip(asked).filter(|(_, asked)| asked.address.port() == 0) {
         writeln!(out, "listening {bound}")?;
+    }
+    for portal in portals {
+        writeln!(out, "listening iscsi://{portal}")?;
     }
     writeln!(out, "ready")?;
     out.flush().context("cannot write to standard output")

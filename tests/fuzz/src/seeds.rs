@@ -56,6 +56,9 @@ pub fn all() -> Vec<(&'static str, String, Vec<u8>)> {
     {
         add(target, name, bytes);
     }
+    for (name, bytes) in crate::targets::iscsi::seeds() {
+        add("iscsi-session", name, bytes);
+    }
     add("controller", "everything", script());
     for (name, page) in pages() {
         add("page", name, page);

@@ -44,6 +44,7 @@ stands! {
     vhost_message = "vhost-message",
     scsi_command = "scsi-command",
     vhost_scsi = "vhost-scsi",
+    iscsi_session = "iscsi-session",
     hostile_host = "hostile-host",
     hostile_stream = "hostile-stream",
     hostile_controller = "hostile-controller",

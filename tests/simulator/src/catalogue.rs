@@ -69,6 +69,8 @@ pub fn required(of_replication: bool) -> impl Iterator<Item = (&'static str, &'s
     MARKS
         .iter()
         .copied()
+        // Only the scenario `iscsi` has initiators.
+        .filter(|(_, folder)| *folder != crate::iscsi::FOLDER)
         .filter(move |(name, _)| reachable(name) && crate::replication::owns(name) == of_replication)
 }
 

@@ -14,6 +14,7 @@ pub mod data;
 pub mod findings;
 pub mod history;
 pub mod holding;
+pub mod iscsi;
 pub mod linearize;
 pub mod network;
 pub mod nvme;

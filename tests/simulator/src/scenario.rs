@@ -1,7 +1,7 @@
 //! Scenarios, and the choice of one for each seed.
 
 use crate::run::{Scenario, Seed};
-use crate::{attach, cluster, control, data, nvme, rdma, replication, vhost};
+use crate::{attach, cluster, control, data, iscsi, nvme, rdma, replication, vhost};
 
 /// Control plane: members, clients, and stand-ins for daemons.
 const CONTROL: Scenario = Scenario { name: "control", run: control::run };
@@ -14,6 +14,9 @@ const CLUSTER: Scenario = Scenario { name: "cluster", run: cluster::run };
 
 /// Attachments of one volume. Runs only when it is named.
 const ATTACH: Scenario = Scenario { name: "attach", run: attach::run };
+
+/// Initiators of an iSCSI target. Runs only when it is named.
+const ISCSI: Scenario = Scenario { name: "iscsi", run: iscsi::run };
 
 /// The NVMe driver on a simulated controller. Runs only when it is named.
 const NVME: Scenario = Scenario { name: "nvme", run: nvme::run };
@@ -30,7 +33,8 @@ const VHOST: Scenario = Scenario { name: "vhost", run: |seed| Ok(vhost::run(seed
 const VHOST_SCSI: Scenario = Scenario { name: "vhost-scsi", run: |seed| Ok(vhost::run_scsi(seed)) };
 
 /// All scenarios.
-pub const ALL: &[Scenario] = &[CONTROL, DATA, CLUSTER, ATTACH, NVME, RDMA, REPLICATION, VHOST, VHOST_SCSI];
+pub const ALL: &[Scenario] =
+    &[CONTROL, DATA, CLUSTER, ATTACH, ISCSI, NVME, RDMA, REPLICATION, VHOST, VHOST_SCSI];
 
 /// Scenarios by the remainder of the seed.
 const TURNS: &[Scenario] = &[CONTROL, DATA, CONTROL, DATA, CLUSTER];
@@ -52,6 +56,8 @@ pub fn exercising(bug: &str, folder: &str) -> Vec<Scenario> {
         vec![REPLICATION]
     } else if bug.starts_with("attachment") {
         vec![ATTACH]
+    } else if folder == iscsi::FOLDER {
+        vec![ISCSI]
     } else if folder.starts_with("controlplane") {
         vec![CONTROL]
     } else if bug.starts_with("reservation") {

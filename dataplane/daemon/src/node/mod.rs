@@ -172,6 +172,7 @@ async fn serve(
     tokio::spawn(session::run(session, identity, ends));
     meters.reactors.set(reactors.remotes());
     let sources = Sources {
+        iscsi: None,
         reactors: reactors.remotes(),
         controls,
         rdma: meters.rdma.clone(),

@@ -2,6 +2,7 @@
 
 mod controller;
 mod host;
+pub(crate) mod iscsi;
 pub(crate) mod scsi;
 pub(crate) mod vhost;
 mod wire;
@@ -74,6 +75,12 @@ pub const ALL: &[Target] = &[
         what: "a guest's virtio-scsi requests on all queues",
         cases: 500,
         run: scsi::requests,
+    },
+    Target {
+        name: "iscsi-session",
+        what: "an iSCSI session of valid and damaged PDUs, from its login on",
+        cases: 2_000,
+        run: iscsi::session,
     },
     Target {
         name: "hostile-host",

@@ -1,0 +1,150 @@
+//! iSCSI target of `basaltd serve` (docs/iscsi.md).
+
+use std::fs::File;
+use std::io::Read;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, mpsc};
+
+use anyhow::{Context, ensure};
+use basalt_iscsi::{
+    Access, Chap, Credential, InitiatorRule, Initiators, Iqn, Portals, TargetConfig, Targets,
+};
+use basalt_reactor::{Handle, Remote};
+
+use super::disks::Disk;
+
+/// Bytes that are read of a CHAP file: more than name and secret can have.
+const CHAP_FILE_BYTES_MAX: u64 = 4096;
+
+/// Flags of the iSCSI target.
+#[derive(Debug, clap::Args)]
+#[group(id = "iscsi_flags")]
+#[command(next_help_heading = "iSCSI")]
+pub(super) struct Options {
+    /// Address to listen on for iSCSI initiators; repeat for more. Port 0 takes a free one and prints it
+    #[arg(
+        long = "iscsi",
+        env = "BASALT_ISCSI",
+        value_name = "IP:PORT",
+        value_delimiter = ',',
+        requires = "iqn"
+    )]
+    portals: Vec<SocketAddr>,
+    /// Name of the iSCSI target; the first --device is its LUN 0
+    #[arg(long, env = "BASALT_IQN", requires = "portals")]
+    pub(super) iqn: Option<Iqn>,
+    /// Address that iSCSI discovery tells, one for each --iscsi
+    #[arg(
+        long,
+        env = "BASALT_ISCSI_ADVERTISE",
+        value_name = "IP:PORT",
+        value_delimiter = ',',
+        requires = "portals"
+    )]
+    iscsi_advertise: Vec<SocketAddr>,
+    /// An initiator that may log in; repeat for more. On loopback anybody may if none is named
+    #[arg(
+        long = "allow-initiator",
+        value_name = "IQN",
+        requires = "portals",
+        conflicts_with = "allow_any_host"
+    )]
+    initiators: Vec<Iqn>,
+    /// File with two lines, the CHAP name and secret that initiators must know
+    #[arg(long, env = "BASALT_CHAP", value_name = "FILE", requires = "portals")]
+    chap: Option<PathBuf>,
+    /// File with the target's own CHAP name and secret, for initiators that ask for mutual CHAP
+    #[arg(long, env = "BASALT_TARGET_CHAP", value_name = "FILE", requires = "chap")]
+    target_chap: Option<PathBuf>,
+}
+
+/// The target, once it listens.
+pub(super) struct Served {
+    pub(super) targets: Arc<Targets>,
+    /// Addresses whose ports were left open, with the ports that were bound.
+    pub(super) chosen: Vec<SocketAddr>,
+}
+
+impl Options {
+    /// Checks the flags and reads the credentials, before a file is created. Nobody is let in from elsewhere without a word.
+    pub(super) fn access(&self, allow_any_host: bool) -> anyhow::Result<Access> {
+        let advertised = &self.iscsi_advertise;
+        ensure!(
+            advertised.is_empty() || advertised.len() == self.portals.len(),
+            "give one --iscsi-advertise for each --iscsi, in the same order, or none"
+        );
+        if let Some(address) = advertised.iter().find(|address| address.ip().is_unspecified()) {
+            anyhow::bail!(
+                "--iscsi-advertise {address} is no address that initiators can reach: name one of this machine's"
+            );
+        }
+        let initiators = if self.initiators.is_empty() {
+            if let Some(portal) = self.portals.iter().find(|portal| !portal.ip().is_loopback()) {
+                ensure!(
+                    allow_any_host,
+                    "{portal} is not a loopback address: name the initiators that may log in with --allow-initiator IQN, or say \
+                     --allow-any-host"
+                );
+            }
+            Initiators::Any
+        } else {
+            Initiators::Only(
+                self.initiators.iter().map(|name| (name.clone(), InitiatorRule::default())).collect(),
+            )
+        };
+        let [initiator, target] =
+            [&self.chap, &self.target_chap].map(|path| path.as_deref().map(credential).transpose());
+        let target = target?;
+        Ok(Access { initiators, chap: initiator?.map(|initiator| Chap::new(initiator, target)).transpose()? })
+    }
+
+    /// Serves the disks on all reactors, if there is a portal.
+    pub(super) fn listen(
+        &self,
+        access: Access,
+        disks: &[Disk],
+        reactors: &[Remote],
+    ) -> anyhow::Result<Option<Served>> {
+        let (Some(name), Some((first, siblings))) = (&self.iqn, reactors.split_first()) else {
+            return Ok(None);
+        };
+        let (targets, disks) = (Targets::new(), disks.iter().map(|disk| Arc::clone(&disk.unit)).collect());
+        targets.add(TargetConfig { name: name.clone(), disks, portal_group: 1 }, access)?;
+        let (served, siblings, (tell, told)) =
+            (Arc::clone(&targets), siblings.to_vec(), mpsc::sync_channel(1));
+        let (binds, advertised) = (self.portals.clone(), self.iscsi_advertise.clone());
+        first.post(move |handle| {
+            let portals = Portals::start(handle, &siblings, served, basalt_iscsi::Options::default());
+            let listen = |(at, bind): (usize, &SocketAddr)| {
+                portals
+                    .listen(*bind, advertised.get(at).copied())
+                    .with_context(|| format!("cannot listen for iSCSI on {bind}"))
+            };
+            // The receiver waits below.
+            drop(tell.send(binds.iter().enumerate().map(listen).collect::<anyhow::Result<Vec<_>>>()));
+            keep(handle, portals);
+        })?;
+        let bound = told.recv().context("the reactor ended while it started")??;
+        bound.iter().for_each(|address| tracing::info!(%address, iqn = %name, "serving iSCSI"));
+        let chosen = bound.into_iter().zip(&self.portals).filter(|(_, asked)| asked.port() == 0);
+        Ok(Some(Served { targets, chosen: chosen.map(|(bound, _)| bound).collect() }))
+    }
+}
+
+/// Keeps the portals for as long as their reactor runs.
+fn keep(handle: &Handle, portals: Portals) {
+    drop(handle.spawn(async move {
+        let _portals = portals;
+        std::future::pending::<()>().await;
+    }));
+}
+
+fn credential(path: &Path) -> anyhow::Result<Credential> {
+    let read = || -> anyhow::Result<_> {
+        let mut text = String::new();
+        File::open(path)?.take(CHAP_FILE_BYTES_MAX).read_to_string(&mut text)?;
+        Ok(Credential::parse(&text)?)
+    };
+    read().with_context(|| format!("cannot use the CHAP file {}", path.display()))
+}
