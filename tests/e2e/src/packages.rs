@@ -22,6 +22,9 @@ pub const ARM_GUEST: &[Requirement] = &[
     Requirement { program: "xz", package: "xz-utils" },
 ];
 
+/// Requirements for libiscsi's test suite and tools.
+pub const LIBISCSI: &[Requirement] = &[Requirement { program: "iscsi-test-cu", package: "libiscsi-bin" }];
+
 /// Requirements for disks that stall or take no writes.
 pub const ODD_DISKS: &[Requirement] = &[
     Requirement { program: "losetup", package: "mount" },

@@ -56,7 +56,7 @@ fn of_crates() -> Result<Vec<Step>> {
         ),
         step(
             "simulate",
-            "300 seeds of the simulator, and seeds of attachments, replication, NVMe disks, vhost-user and RDMA",
+            "300 seeds of the simulator, and seeds of attachments, replication, NVMe disks, vhost-user, RDMA and iSCSI",
             &[
                 &format!("{simulator} -- run {SEEDS}"),
                 &format!("{simulator} -- run --seeds=20 --scenario=attach"),
@@ -65,6 +65,7 @@ fn of_crates() -> Result<Vec<Step>> {
                 &format!("{simulator} -- run --seeds=20 --scenario=vhost"),
                 &format!("{simulator} -- run --seeds=10 --scenario=vhost-scsi"),
                 &format!("{simulator} -- run --seeds=20 --scenario=rdma"),
+                &format!("{simulator} -- run --seeds=20 --scenario=iscsi"),
             ],
         ).with(&with_bugs),
         step(
@@ -118,7 +119,7 @@ fn end_to_end() -> Result<Vec<Step>> {
         .with(&outside),
         step(
             "doors",
-            "guests with an NVMe disk under VFIO, with vhost-user and with soft-RoCE",
+            "guests with an NVMe disk under VFIO, with vhost-user, with soft-RoCE and with iSCSI; libiscsi's suite",
             // One at a time: a test has up to two guests, and a starved guest loses its RDMA connections.
             &[&format!("{END_TO_END} --test doors -- --ignored --skip nightly --test-threads=1")],
         )

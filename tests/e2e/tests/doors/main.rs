@@ -1,6 +1,8 @@
 //! Guest tests of the user-space NVMe driver, of vhost-user and of NVMe/RDMA.
 #![allow(clippy::unwrap_used, clippy::print_stdout, reason = "functions of a test file")]
 
+mod iscsi;
+mod libiscsi;
 mod nvme;
 mod rdma;
 mod vhost;
