@@ -22,7 +22,7 @@ enum Subject {
     Pods,
     /// NVMe/TCP over loopback, target and load on a core each, beside a bare exchange of the same messages or another target;
     /// `dataplane half-open` and `dataplane memory` measure what peers cost that do nothing, `dataplane settings` what digests and
-    /// sleeping cost; `dataplane vhost` measures vhost-user-blk beside SPDK's
+    /// sleeping cost; `dataplane vhost` and `dataplane iscsi` measure those targets beside SPDK's
     #[command(disable_help_flag = true)]
     Dataplane {
         /// As `basalt-bench --help` says: --pairs, --seconds, --vs IP:PORT --vs-nqn NQN, --transport rdma --address IP, --only, --json
@@ -50,7 +50,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
         Subject::Cluster => cluster(&[]),
         Subject::Pods => cluster(&["pods"]),
         Subject::Dataplane { arguments } => {
-            if arguments.iter().any(|argument| argument == "vhost") {
+            if arguments.iter().any(|argument| argument == "vhost" || argument == "iscsi") {
                 let build =
                     workspace::cargo(&["build", "--quiet", "--release", "--package=basalt-daemon"])?.status();
                 if !build.context("cannot run cargo")?.success() {

@@ -7,6 +7,7 @@
 
 mod bars;
 mod exchange;
+mod iscsi;
 mod lines;
 mod local;
 mod nvme;
@@ -116,6 +117,8 @@ enum Other {
     },
     /// vhost-user-blk beside SPDK's target, under bdevperf: the bars are 1.2 for IOPS and 0.9 for latency; runs the basaltd beside this program
     Vhost(vhost::Programs),
+    /// iSCSI beside SPDK's target, under iscsi-perf and qemu-img bench: the bar is 1.3; runs the basaltd beside this program
+    Iscsi(iscsi::Programs),
     /// Cost of logical volumes: the table of docs/performance.md, "Pools"
     Pool(pool::PoolArguments),
     /// Cost of replicas, rebuilds and failovers
@@ -157,6 +160,9 @@ fn run(arguments: &Arguments) -> Result<()> {
         Some(Other::Settings) => return settings(arguments, duration),
         Some(Other::Vhost(programs)) => {
             return vhost::run(programs, arguments.pairs, duration, &arguments.only, arguments.json);
+        }
+        Some(Other::Iscsi(programs)) => {
+            return iscsi::run(programs, arguments.pairs, duration, &arguments.only, arguments.json);
         }
         Some(Other::Pool(pools)) => {
             return pool::run(pools, arguments.pairs, duration, &arguments.only, arguments.json);
