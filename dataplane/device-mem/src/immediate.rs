@@ -1,19 +1,22 @@
 //! Channels of devices that are done with a request as soon as they have it.
 
-use std::collections::VecDeque;
-
 use basalt_bdev::provider::DEFAULT_QUEUE_DEPTH;
 use basalt_bdev::{BlockSize, Channel, Completion, IoError, Rejected, Request};
 
+/// Most requests of a batch.
+const BATCH_MAX: usize = 16;
+
 /// Carries a request out at once.
 pub(crate) trait Execute {
-    /// Requests that wait for those behind them: while one is carried out, the memory of the next ones is on its way to the processor.
-    const AHEAD: usize = 0;
-
-    /// Asks for the memory that a request will touch; false if it is not worth a wait.
+    /// Asks for the memory that a request will touch. True if the request is to wait for a batch, whose cache misses overlap.
     fn prepare(&self, request: &Request) -> bool {
         let _: &Request = request;
         false
+    }
+
+    /// Runs `execute_all`, which executes the requests of one batch.
+    fn in_batch(&self, execute_all: impl FnOnce()) {
+        execute_all();
     }
 
     fn execute(&self, request: &mut Request) -> Result<(), IoError>;
@@ -22,52 +25,54 @@ pub(crate) trait Execute {
 /// A channel that only keeps completions until they are asked for.
 pub(crate) struct Immediate<E> {
     executor: E,
-    /// Requests that are prepared ahead, oldest first; at most [`Execute::AHEAD`].
-    ahead: VecDeque<Request>,
+    /// Prepared requests, oldest first.
+    batch: Vec<Request>,
     done: Vec<Completion>,
 }
 
 impl<E: Execute> Immediate<E> {
     pub(crate) fn new(executor: E) -> Self {
-        Self { executor, ahead: VecDeque::new(), done: Vec::new() }
+        Self { executor, batch: Vec::new(), done: Vec::new() }
     }
 
-    fn execute(&mut self, mut request: Request) {
-        let result = self.executor.execute(&mut request);
-        self.done.push(request.complete(result));
-    }
-
-    /// Carries out what waits until no more than `left` do.
-    fn execute_ahead(&mut self, left: usize) {
-        while self.ahead.len() > left
-            && let Some(request) = self.ahead.pop_front()
-        {
-            self.execute(request);
+    #[inline]
+    fn end_batch(&mut self) {
+        let Self { executor, batch, done } = self;
+        if !batch.is_empty() {
+            executor.in_batch(|| done.extend(batch.drain(..).map(|request| execute(executor, request))));
         }
     }
 }
 
 impl<E: Execute> Channel for Immediate<E> {
     fn submit(&mut self, request: Request) -> Result<(), Rejected> {
-        if self.done.len() + self.ahead.len() >= DEFAULT_QUEUE_DEPTH {
+        if self.done.len() + self.batch.len() >= DEFAULT_QUEUE_DEPTH {
             return Err(Rejected(request));
         }
-        if E::AHEAD > 0 && self.executor.prepare(&request) {
-            self.ahead.push_back(request);
-            self.execute_ahead(E::AHEAD);
+        if self.executor.prepare(&request) {
+            self.batch.push(request);
+            if self.batch.len() == BATCH_MAX {
+                self.end_batch();
+            }
         } else {
-            self.execute_ahead(0);
-            self.execute(request);
+            self.end_batch();
+            self.done.push(execute(&self.executor, request));
         }
         Ok(())
     }
 
     fn poll(&mut self, completions: &mut Vec<Completion>) -> usize {
-        self.execute_ahead(0);
+        self.end_batch();
         let count = self.done.len();
         completions.append(&mut self.done);
         count
     }
+}
+
+#[inline]
+fn execute(executor: &impl Execute, mut request: Request) -> Completion {
+    let result = executor.execute(&mut request);
+    request.complete(result)
 }
 
 /// A checked request's place in memory: offset and length in bytes.

@@ -6,7 +6,7 @@ use basalt_bdev::{
     BlockDevice, BlockSize, Capabilities, Channel, DeviceInfo, DeviceState, IoError, OpenError, Operation,
     Request,
 };
-use basalt_dma::{MemoryLender, Payload, Segment, SharedMemory};
+use basalt_dma::{MemoryLender, Payload, Segment, SharedMemory, fence_streams};
 use basalt_reactor::Handle;
 use uuid::Uuid;
 
@@ -100,16 +100,21 @@ struct RamExecutor {
 }
 
 impl Execute for RamExecutor {
-    const AHEAD: usize = 16;
-
     fn prepare(&self, request: &Request) -> bool {
-        // What is written is not waited for: the processor takes whole lines and fetches nothing.
-        if request.operation != Operation::Read || matches!(request.payload, Payload::None) {
-            return false;
+        if request.operation != Operation::Read {
+            return matches!(request.operation, Operation::Write { .. });
         }
         let Ok((offset, len)) = range(self.medium.info.block_size(), request) else { return false };
         self.medium.memory.prefetch(offset, len);
-        true
+        !matches!(request.payload, Payload::None)
+    }
+
+    /// Writes of a batch share the lock and the fence.
+    fn in_batch(&self, execute_all: impl FnOnce()) {
+        self.writer.write(|| {
+            execute_all();
+            fence_streams();
+        });
     }
 
     fn execute(&self, request: &mut Request) -> Result<(), IoError> {
@@ -119,11 +124,7 @@ impl Execute for RamExecutor {
         let memory = &*self.medium.memory;
         match request.operation {
             Operation::Read => match &mut request.payload {
-                payload @ Payload::None => {
-                    let view = self.lender.lend(offset, len);
-                    view.prefetch();
-                    *payload = Payload::Lent(view);
-                }
+                payload @ Payload::None => *payload = Payload::Lent(self.lender.lend(offset, len)),
                 payload => {
                     let mut at = offset;
                     for buffer in payload.buffers_mut() {
@@ -132,9 +133,8 @@ impl Execute for RamExecutor {
                     }
                 }
             },
-            Operation::Write { .. } => {
-                self.writer.write(|| write(memory, offset, request.payload.segments()));
-            }
+            // Always part of a batch.
+            Operation::Write { .. } => write(memory, offset, request.payload.segments()),
             Operation::Flush => {}
             Operation::Unmap | Operation::WriteZeroes { .. } => {
                 self.writer.write(|| memory.zero(offset, len));
@@ -143,6 +143,7 @@ impl Execute for RamExecutor {
             Operation::CompareAndWrite { .. } => self.writer.exclusively(|| {
                 compare(memory, offset, part(&request.payload, 0, len))?;
                 write(memory, offset, part(&request.payload, len, len));
+                fence_streams();
                 Ok(())
             })?,
         }
@@ -152,7 +153,7 @@ impl Execute for RamExecutor {
 
 fn write<'a>(memory: &SharedMemory, mut offset: usize, segments: impl Iterator<Item = Segment<'a>>) {
     for segment in segments {
-        memory.write(offset, &segment);
+        memory.stream(offset, &segment);
         offset += segment.len();
     }
 }

@@ -49,17 +49,32 @@ const CACHE_LINE_BYTES: usize = 64;
 /// Asks the processor to have a range in its cache soon. Only a hint: the range need not be readable.
 #[inline]
 pub fn prefetch(start: NonNull<u8>, len: usize) {
+    prefetch_lines::<false>(start, len);
+}
+
+/// Prefetches into the first cache level, or the second. The second takes more misses at a time, and holds a batch of pages.
+#[inline]
+fn prefetch_lines<const SECOND_LEVEL: bool>(start: NonNull<u8>, len: usize) {
     for line in (0..len).step_by(CACHE_LINE_BYTES) {
         let at = start.as_ptr().wrapping_add(line);
         #[cfg(target_arch = "x86_64")]
         // SAFETY: a hint about any address is allowed.
         unsafe {
-            core::arch::x86_64::_mm_prefetch::<{ core::arch::x86_64::_MM_HINT_T0 }>(at.cast())
+            use core::arch::x86_64::{_MM_HINT_T0, _MM_HINT_T1, _mm_prefetch};
+            if SECOND_LEVEL {
+                _mm_prefetch::<_MM_HINT_T1>(at.cast())
+            } else {
+                _mm_prefetch::<_MM_HINT_T0>(at.cast())
+            }
         };
         #[cfg(target_arch = "aarch64")]
         // SAFETY: a hint about any address is allowed. The intrinsic for it is not stable.
         unsafe {
-            core::arch::asm!("prfm pldl1keep, [{}]", in(reg) at, options(nostack, readonly, preserves_flags))
+            if SECOND_LEVEL {
+                core::arch::asm!("prfm pldl2keep, [{}]", in(reg) at, options(nostack, readonly, preserves_flags));
+            } else {
+                core::arch::asm!("prfm pldl1keep, [{}]", in(reg) at, options(nostack, readonly, preserves_flags));
+            }
         };
     }
 }
@@ -107,10 +122,12 @@ impl Lent {
         self.block.region()
     }
 
-    /// Asks the processor to have the first page in its cache soon: several views of a batch are then fetched at once, where copying one
-    /// after the other waits for each. Only a hint.
+    /// Asks the processor to have the first page of a device's memory in its cache soon. The reader calls it ahead of its copy. Only a hint.
+    #[inline]
     pub fn prefetch(&self) {
-        prefetch(self.start, self.len().min(PREFETCH_BYTES));
+        if self.block.heap().is_none() {
+            prefetch_lines::<true>(self.start, self.len().min(PREFETCH_BYTES));
+        }
     }
 
     /// The bytes, where they stand still: those of a buffer, which nobody writes to as long as there are views of it. None for a device's

@@ -6,12 +6,13 @@ use std::sync::Arc;
 
 use crate::ALIGNMENT;
 use crate::lent::{Lender, Lent, prefetch};
+use crate::non_temporal;
 use crate::segment::Segment;
 
 /// Ranges from this length on are given back to the kernel to make them zero, instead of being written.
 const RELEASE_BYTES_MIN: usize = 256 << 10;
 /// Most bytes that [`SharedMemory::prefetch`] requests. Whole pages are slower in measurements: they take bandwidth from the copy under way.
-const PREFETCH_BYTES: usize = 512;
+const PREFETCH_BYTES: usize = 256;
 
 /// Zeroed memory that several threads copy into and out of at the same time: the medium of a RAM device.
 ///
@@ -96,6 +97,19 @@ impl SharedMemory {
         // SAFETY: the target was checked, the source is readable for its length. A segment may be a view of this very memory,
         // so the ranges may overlap.
         unsafe { ptr::copy(source.as_ptr(), target.as_ptr(), source.len()) }
+    }
+
+    /// Copies a segment's bytes to `offset`, past the cache. Call [`fence_streams`](crate::fence_streams) before another thread learns of them.
+    ///
+    /// # Panics
+    /// If the range exceeds the memory.
+    #[inline]
+    pub fn stream(&self, offset: usize, source: &Segment<'_>) {
+        let target = self.at(offset, source.len());
+        if !source.is_empty() {
+            // SAFETY: the target was checked, the source is readable for its length.
+            unsafe { non_temporal::stream(source.as_ptr(), target.as_ptr(), source.len()) }
+        }
     }
 
     /// Copies bytes from `offset` into all of `target`.
@@ -231,6 +245,21 @@ mod tests {
         drop(memory);
         assert_eq!(view.to_vec(), b"ello");
         assert!(view.still().is_none(), "a device's memory may change under a view");
+    }
+
+    #[test]
+    fn a_stream_equals_a_plain_copy_at_any_alignment_and_overlap() {
+        let bytes: Vec<u8> = (0..=250).cycle().take(3 * 4096).collect();
+        for (from, to, len) in [(1, 8192, 4096), (0, 64, 4096), (128, 0, 512), (0, 4100, 64), (7, 4096, 100)]
+        {
+            let memory = Arc::new(SharedMemory::zeroed(bytes.len()).unwrap());
+            memory.write(0, &Segment::new(&bytes));
+            memory.stream(to, &Segment::lent(&MemoryLender::new(Arc::clone(&memory)).lend(from, len)));
+            crate::fence_streams();
+            let mut expected = bytes.clone();
+            expected.copy_within(from..from + len, to);
+            assert!(memory.equals(0, &Segment::new(&expected)), "{len} bytes from {from} to {to}");
+        }
     }
 
     #[test]

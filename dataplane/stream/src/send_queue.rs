@@ -94,6 +94,9 @@ impl SendQueue {
     /// Queues a payload, which is dropped once it is sent.
     #[inline]
     pub fn push_payload(&mut self, payload: Payload) {
+        if let Payload::Lent(view) = &payload {
+            view.prefetch();
+        }
         if !payload.is_empty() {
             self.pool_bytes += payload.pool_bytes();
             self.pieces.push_back(Piece::Payload(payload));

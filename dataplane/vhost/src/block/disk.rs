@@ -213,7 +213,14 @@ impl Disk {
         }
         let mut completions = std::mem::take(&mut self.completions);
         self.running -= completions.len();
-        for Completion { tag, result, payload } in completions.drain(..) {
+        let mut rest = completions.drain(..);
+        while let Some(Completion { tag, result, payload }) = rest.next() {
+            // The next read is fetched while this one is copied.
+            if let [Completion { tag: next, payload: Payload::Lent(view), .. }, ..] = rest.as_slice()
+                && usize::try_from(*next).is_ok_and(|next| self.jobs[next].operation == Operation::Read)
+            {
+                view.prefetch();
+            }
             let tag = usize::try_from(tag).expect("a tag is a job's index");
             self.quota.release(std::mem::take(&mut self.jobs[tag].charged));
             match result {
@@ -227,6 +234,7 @@ impl Disk {
                 Err(_) => self.finish(queues, tag, Status::IoError, 0),
             }
         }
+        drop(rest);
         self.completions = completions;
         true
     }

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow};
 use basalt_clock::{Random, SeededRandom};
-use basalt_dma::{Segment, SharedMemory};
+use basalt_dma::{Segment, SharedMemory, fence_streams};
 
 use crate::exchange::{COMMON_HEADER, HEADER, SQE, tune};
 use crate::pool::rig::processor_time;
@@ -88,8 +88,9 @@ fn serve(
         members.iter().try_for_each(|mut member| member.write_all(&capsules))?;
         for capsule in capsules.chunks(CAPSULE) {
             let block = usize::try_from(random.below((memory.len() / BLOCK) as u64))?;
-            memory.write(block * BLOCK, &Segment::new(&capsule[CAPSULE - BLOCK..]));
+            memory.stream(block * BLOCK, &Segment::new(&capsule[CAPSULE - BLOCK..]));
         }
+        fence_streams();
         members.iter().try_for_each(|mut member| member.read_exact(&mut responses))?;
         from.write_all(&responses)?;
     }
