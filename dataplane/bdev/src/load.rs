@@ -185,13 +185,19 @@ impl Load {
         self.ready.len() == self.slots.len()
     }
 
+    /// Bytes read and written so far. Cheaper than a report.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        self.completed * self.request_bytes
+    }
+
     /// Results so far.
     #[must_use]
     pub fn report(&self) -> LoadReport {
         LoadReport {
             completed: self.completed,
             failed: self.failed,
-            bytes: self.completed * self.request_bytes,
+            bytes: self.bytes(),
             latency: self.latency.snapshot(),
         }
     }

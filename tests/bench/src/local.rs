@@ -193,7 +193,7 @@ pub(crate) fn run(
         let mut load = polled.borrow_mut();
         let progress = load.poll();
         polls = polls.wrapping_add(1);
-        if polls.is_multiple_of(256) && enough(began.elapsed(), load.report().bytes) {
+        if polls.is_multiple_of(256) && enough(began.elapsed(), load.bytes()) {
             load.stop();
         }
         if load.is_quiet() {

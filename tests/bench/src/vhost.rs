@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail};
 use serde_json::json;
 
 use crate::lines::{self, Line, Part};
@@ -14,6 +14,8 @@ use crate::ratio::in_pairs;
 use crate::spdk::{Spdk, start_target};
 
 const DEVICE_BYTES: u64 = 256 << 20;
+/// Runs that may be needed to write all of a device.
+const FILLS_MAX: usize = 5;
 /// Names of the sockets and logs: ours, then the other.
 const SIDES: [&str; 2] = ["basalt", "spdk"];
 
@@ -92,12 +94,14 @@ impl Rig {
         let side = self.targets.len();
         let process = start_target(command, &self.socket(side))?;
         self.targets.push((Paused::new(process.0.id().try_into()?)?, process));
-        let [iops, _] = self.load(side, "write", 128)?;
-        ensure!(
-            iops * self.seconds as f64 * 4096.0 >= DEVICE_BYTES as f64,
-            "the device is not filled: raise --seconds"
-        );
-        Ok(())
+        // Each run begins at the start, and is slow where pages are touched for the first time.
+        for _ in 0..FILLS_MAX {
+            let [iops, _] = self.load(side, "write", 128)?;
+            if iops * self.seconds as f64 * 4096.0 >= DEVICE_BYTES as f64 {
+                return Ok(());
+            }
+        }
+        bail!("the device is not filled: raise --seconds")
     }
 
     /// One run of 4 KiB requests: IOPS and mean latency in nanoseconds.
