@@ -50,8 +50,10 @@ impl Roles {
 pub(super) struct Damage {
     /// Nodes that have lost their power.
     pub(super) powerless: BTreeSet<usize>,
-    /// Nodes that a mirror may have had to do without, or was told to drop.
+    /// Nodes that a mirror may have had to do without.
     pub(super) silent: BTreeSet<usize>,
+    /// Replicas that their mirror was told to drop, by volume and node.
+    pub(super) leaving: BTreeSet<(VolumeId, usize)>,
     /// Nodes whose disks have failed requests.
     pub(super) failing: BTreeSet<usize>,
     /// Nodes whose pools were filled.
@@ -96,7 +98,8 @@ impl Volume {
         self.roles = roles;
         // A mirror that drops an intact member without need has no excuse.
         let intact = &dropped - &damage.powerless;
-        if !intact.is_empty() && intact.is_subset(&damage.silent) {
+        let had_to_go = |node| damage.silent.contains(node) || damage.leaving.contains(&(self.id, *node));
+        if !intact.is_empty() && intact.iter().all(had_to_go) {
             self.excuse_cached_writes(damage);
         }
         self.excuse_errors(damage);

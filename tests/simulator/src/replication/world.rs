@@ -238,7 +238,7 @@ impl World {
                 .hosts
                 .set_paths(&roles.replicas.keys().map(|node| (*node, self.address(*node))).collect());
             let leaving = roles.replicas.iter().filter(|(_, role)| **role == ReplicaRole::Leaving);
-            self.damage.silent.extend(leaving.map(|(node, _)| node));
+            self.damage.leaving.extend(leaving.map(|(node, _)| (volume.id, *node)));
             self.volumes[index].committed(roles, &self.damage);
             self.wake_hosts();
             self.audit_members();
