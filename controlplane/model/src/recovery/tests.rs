@@ -159,6 +159,19 @@ fn a_node_that_may_have_joined_unnoticed_leaves_the_choice_to_a_person() {
 }
 
 #[test]
+fn a_volume_writes_through_unless_an_order_says_that_its_hosts_flush() {
+    let (mut inventories, request) = cluster([vec![replica(1, 4, &[1])]]);
+    let writes_through = |inventories: &Inventories| {
+        recovered(inventories, &request).1.replication(id(1)).unwrap().internal.write_through
+    };
+    assert!(writes_through(&inventories));
+    give_orders(&mut inventories, &request);
+    let orders = inventories.get_mut(&node(1)).unwrap().orders.as_mut().unwrap();
+    orders.volumes[0].replication.as_mut().unwrap().write_through = false;
+    assert!(!writes_through(&inventories));
+}
+
+#[test]
 fn a_replica_without_a_record_is_no_member() {
     let (inventories, request) = cluster([vec![replica(4, 0, &[])]]);
     let (verdicts, state) = recovered(&inventories, &request);
