@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 
 use basalt_bdev::{BlockDevice, IoError};
@@ -83,6 +83,8 @@ pub struct LogicalUnit {
     is_restricted: AtomicBool,
     other_groups: Mutex<Vec<(u16, AccessState)>>,
     seats: Mutex<Vec<Weak<Seat>>>,
+    /// Seat of the last RESERVE(6). A host's new nexus may take it while the old one drains.
+    reserver: Mutex<Weak<Seat>>,
     /// First and latest failure of a device that is gone.
     outage: Mutex<Option<(Instant, Instant)>>,
 }
@@ -101,6 +103,7 @@ impl LogicalUnit {
             is_restricted: AtomicBool::new(false),
             other_groups: Mutex::default(),
             seats: Mutex::default(),
+            reserver: Mutex::default(),
             outage: Mutex::default(),
         });
         unit.reservations.observe(&unit);
@@ -149,6 +152,8 @@ impl LogicalUnit {
     /// gets a challenge. The caller has reloaded the reservation.
     pub fn take_over(&self) {
         for seat in self.seats() {
+            // A RESERVE(6) has ended with the former target. Its holder learns that as from a reset.
+            seat.attentions.raise(Attention::UnitReset);
             seat.link.challenges.fetch_add(1, Ordering::AcqRel);
             seat.link.give(Order::Challenge);
         }
@@ -163,6 +168,10 @@ impl LogicalUnit {
     #[inline]
     pub(crate) fn reservations(&self) -> &Arc<Reservations> {
         &self.reservations
+    }
+
+    pub(crate) fn reserver(&self) -> MutexGuard<'_, Weak<Seat>> {
+        lock(&self.reserver)
     }
 
     /// True if rights are to be checked.

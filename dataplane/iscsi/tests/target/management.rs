@@ -69,12 +69,14 @@ fn after_a_takeover_a_write_that_the_network_held_back_is_refused() {
     let rig = Rig::new(&Setup::default());
     let mut client = rig.log_in(settings(""));
     rig.stall_network(true);
+    // Two: the unit attention stops only the first.
+    client.begin_write(0, &[1; 512]);
     client.begin_write(0, &[1; 512]);
     client.send();
     rig.disk.take_over();
     assert_eq!(client.reply_within(Duration::from_millis(200)), None);
     rig.stall_network(false);
-    assert_eq!(client.done().1, 0x08, "BUSY");
+    assert_eq!([(); 2].map(|()| client.done().1), [0x02, 0x08], "CHECK CONDITION, BUSY");
     assert_eq!(client.read(0, 1), [0; 512], "the ping was answered");
 }
 
@@ -100,5 +102,6 @@ fn the_ping_of_a_takeover_is_repeated_until_it_is_answered() {
     rig.disk.take_over();
     assert_eq!(client.raw_pdu().0.opcode(), opcode::NOP_IN);
     assert_eq!(client.reply_within(Duration::from_secs(2)), None);
+    client.clear_attention();
     client.write(0, &[1; 512]);
 }

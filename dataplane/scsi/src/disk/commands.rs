@@ -91,9 +91,10 @@ impl Kind {
             Self::TestUnitReady | Self::ReportOpcodes | Self::ReportFunctions | Self::PreventAllow => {
                 Access::Status
             }
-            Self::Read | Self::Verify | Self::Prefetch | Self::ReadDefectData | Self::ModeSense => {
-                Access::Reads
-            }
+            // SPC has a conflict here. Linux then assumes that there is no write cache, and never flushes (`sd_read_cache_type` in
+            // drivers/scsi/sd.c).
+            Self::ModeSense => Access::Status,
+            Self::Read | Self::Verify | Self::Prefetch | Self::ReadDefectData => Access::Reads,
             Self::Write
             | Self::WriteAndVerify
             | Self::CompareAndWrite

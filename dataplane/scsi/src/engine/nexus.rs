@@ -156,7 +156,7 @@ impl Engine {
     #[inline]
     pub(super) fn sweep_path(&mut self, place: usize) {
         if self.paths[place].is_retired && self.paths[place].tasks == 0 {
-            let mut path = self.paths.remove(place);
+            let path = self.paths.remove(place);
             path.end_exclusive();
             path.channel.into_iter().for_each(|channel| self.channels.release(channel));
             self.nexuses[path.nexus].path_count -= 1;

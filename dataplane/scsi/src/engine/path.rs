@@ -27,8 +27,6 @@ pub(super) struct Path {
     told: (u64, BlockCount, bool),
     /// Rights as of a version of the reservation; zero is none.
     rights: (Rights, u64),
-    /// True if RESERVE(6) was taken by way of this path.
-    has_reserved: bool,
     /// Dropped last: its end says that the path holds nothing of the unit.
     pub(super) seat: Arc<Seat>,
 }
@@ -46,7 +44,6 @@ impl Path {
             is_retired: false,
             told: (info.generation(), info.blocks(), info.read_only()),
             rights: (Rights::ALL, 0),
-            has_reserved: false,
             seat,
         }
     }
@@ -109,15 +106,19 @@ impl Path {
     }
 
     /// RESERVE or RELEASE.
-    pub(super) fn set_exclusive(&mut self, held: bool) -> Result<(), Failure> {
+    pub(super) fn set_exclusive(&self, held: bool) -> Result<(), Failure> {
+        let mut reserver = self.unit.reserver();
         self.unit.reservations().set_exclusive(self.seat.link.registrant, held).map_err(failure_of)?;
-        self.has_reserved = held;
+        if held {
+            *reserver = Arc::downgrade(&self.seat);
+        }
         Ok(())
     }
 
-    /// Ends the RESERVE(6) that this path has taken.
-    pub(super) fn end_exclusive(&mut self) {
-        if std::mem::take(&mut self.has_reserved) {
+    /// Ends a RESERVE(6) that was last taken by this path.
+    pub(super) fn end_exclusive(&self) {
+        let reserver = self.unit.reserver();
+        if reserver.as_ptr() == Arc::as_ptr(&self.seat) {
             self.unit.reservations().end_exclusive(|holder| holder == self.seat.link.registrant);
         }
     }

@@ -50,7 +50,7 @@ fn each_type_gives_its_rights() {
         assert_eq!(out(&mut rig, holder, RESERVE, kind, 1, 0), GOOD);
         let found = [holder, registrant, stranger].map(|host| rights(&mut rig, host));
         assert_eq!(found, [all, of_registrant, of_stranger], "type {kind}");
-        assert_eq!(rig.send(stranger, &READY, &[]), GOOD);
+        assert_eq!([&READY[..], &[0x1a, 0, 0x08]].map(|cdb| rig.send(stranger, cdb, &[])), [GOOD; 2]);
         let held = report(&mut rig, stranger, 1);
         assert_eq!((held[3], held[15], held[21]), (2, u8::from(kind < 7), kind));
         assert_eq!(report(&mut rig, stranger, 3).len(), 8 + 2 * 48);
@@ -127,6 +127,19 @@ fn reserve_6_ends_with_a_release_a_reset_or_its_nexus() {
         assert_eq!(out(&mut rig, other, REGISTER, 0, 0, 1), GOOD);
         assert_eq!(rig.send(other, &[0x16], &[]), CONFLICT, "there is a registrant");
     }
+}
+
+#[test]
+fn reserve_6_of_a_new_nexus_outlasts_the_old_one() {
+    let mut rig = Rig::new();
+    let [old, new] =
+        [0, 1].map(|port| rig.host_as(0, Initiator { name: "a".into(), port, ..Initiator::default() }));
+    let other = rig.host(1, "b");
+    assert_eq!([old, new].map(|host| rig.send(host, &[0x16], &[])), [GOOD; 2]);
+    rig.engines[0].close(old.nexus);
+    assert_eq!(rig.send(other, &[0x16], &[]), CONFLICT);
+    rig.engines[0].close(new.nexus);
+    assert_eq!(rig.send(other, &[0x16], &[]), GOOD);
 }
 
 /// Store whose saves end when the test says so.

@@ -110,7 +110,7 @@ fn after_a_takeover_writes_wait_for_the_answer_to_a_challenge() {
     let [EventKind::Challenge(challenge)] = rig.settle()[0][..] else { panic!("no challenge") };
     rig.engines[0].data_out(task, Buffer::copy_of(&[1; 512]).into());
     assert_eq!(only_response(&mut rig.settle()[0]).status, Status::Busy);
-    assert_eq!(rig.send(host, &READY, &[]), [6, 0x2a, 6]);
+    assert_eq!([(); 2].map(|()| rig.send(host, &READY, &[])), [[6, 0x29, 3], [6, 0x2a, 6]]);
     assert_eq!(rig.run(host, &write(0, 1), 0, &[1; 512]).status, Status::Busy);
     rig.engines[0].confirm(host.nexus, challenge);
     assert_eq!(rig.ask(host, &read(0, 1)), [0; 512]);
