@@ -14,6 +14,7 @@ pub(crate) fn volume(volume: &Volume) -> Value {
     let (reason, message) = why(&volume.state);
     let paths = volume.observed.iter().flat_map(|observed| &observed.paths).map(path);
     let rdma_paths = volume.observed.iter().flat_map(|observed| &observed.rdma_paths).map(path);
+    let portals = volume.observed.iter().flat_map(|observed| &observed.portals).map(path);
     json!({
         "name": volume.name,
         "id": volume.id,
@@ -29,6 +30,8 @@ pub(crate) fn volume(volume: &Volume) -> Value {
         "address": address(volume),
         "paths": paths.collect::<Vec<_>>(),
         "rdmaPaths": rdma_paths.collect::<Vec<_>>(),
+        "portals": portals.collect::<Vec<_>>(),
+        "iqn": spec.iscsi.then(|| basalt_model::target_iqn(volume.id)),
         "sockets": basalt_plan::socket_statuses(volume),
         "nqn": identity.nqn,
         "nsid": identity.nsid,
@@ -183,6 +186,7 @@ pub(crate) fn node(node: &Node, volumes: &[Volume], snapshots: &[Snapshot]) -> V
         "listeners": listeners.collect::<Vec<_>>(),
         "endpoints": observed.endpoints,
         "rdmaEndpoints": observed.rdma_endpoints,
+        "portals": observed.portals,
         "unsafeNoIommu": node.spec.unsafe_no_iommu,
         "version": observed.version,
         "pools": pools.collect::<Vec<_>>(),
@@ -241,6 +245,7 @@ pub(crate) mod tests {
                 selector: Selector::default(),
                 reclaim: ReclaimPolicy::Retain,
                 source: None,
+                iscsi: false,
             },
             size: Bytes(1 << 20),
             footprint: Bytes(1 << 20),
@@ -262,6 +267,7 @@ pub(crate) mod tests {
                 replica: None,
                 paths: vec![path],
                 rdma_paths: Vec::new(),
+                portals: Vec::new(),
             }),
             provisioned: true,
             attachments: basalt_model::Attachments::default(),

@@ -126,6 +126,12 @@ fn draw(volume: &Volume) -> String {
     }
     lines.push(format!("\npaths to {}", volume.identity.nqn));
     lines.extend(branches(&path_rows(volume)));
+    if spec.iscsi {
+        lines.push(format!("\nportals of {}", basalt_model::target_iqn(volume.id)));
+        let portals = volume.observed.iter().flat_map(|seen| &seen.portals);
+        lines
+            .extend(branches(&portals.map(|path| path_row(path, "", state.is_served())).collect::<Vec<_>>()));
+    }
     if !volume.sockets.is_empty() {
         lines.push("\nsockets".to_owned());
         lines.extend(branches(
@@ -261,6 +267,18 @@ mod tests {
             shown["sockets"][0]["qemu"].as_str().unwrap().contains("path=/run/a,,b,reconnect"),
             "{shown}"
         );
+    }
+
+    #[test]
+    fn portals_stand_under_the_name_of_their_target() {
+        let mut volume = a_volume();
+        assert!(!draw(&volume).contains("portals") && document::volume(&volume)["iqn"].is_null());
+        volume.spec.iscsi = true;
+        volume.observed.iter_mut().for_each(|seen| seen.portals = seen.paths.clone());
+        let (drawn, shown) = (draw(&volume), document::volume(&volume));
+        let (_, below) = drawn.split_once(shown["iqn"].as_str().unwrap()).unwrap();
+        assert!(below.contains("192.0.2.7:4420"), "{drawn}");
+        assert_eq!(shown["portals"], shown["paths"]);
     }
 
     #[test]

@@ -88,15 +88,15 @@ pub struct StorageNodeSpec {
     #[schemars(length(min = 1, max = 8))]
     #[x_kube(
         merge_strategy = ListMerge::Map(vec!["name".into()]),
-        validation = Rule::new("self.all(a, self.exists_one(b, b.bind == a.bind && b.transport == a.transport))").message(
+        validation = Rule::new("self.all(a, self.exists_one(b, b.bind == a.bind && (b.transport == 'rdma') == (a.transport == 'rdma')))").message(
             "spec.listeners must not bind the same address twice: give each listener a port of its own"),
         validation = Rule::new("self.all(a, !a.bind.matches(r'^(0[.]0[.]0[.]0|\\[[0:.]+\\]):') || \
-            self.exists_one(b, b.transport == a.transport && b.bind.substring(b.bind.lastIndexOf(':') + 1) == \
+            self.exists_one(b, (b.transport == 'rdma') == (a.transport == 'rdma') && b.bind.substring(b.bind.lastIndexOf(':') + 1) == \
             a.bind.substring(a.bind.lastIndexOf(':') + 1)))").message(
             "spec.listeners that bind a wildcard take their port on every address of the machine: give the other \
             listeners another port"),
         validation = Rule::new("self.exists(a, a.transport == 'tcp')").message(
-            "spec.listeners needs one with transport tcp, for hosts and replicas without RDMA: it may have the same address and port")
+            "spec.listeners needs one with transport tcp, for replicas and for hosts without RDMA: it may have the address and port of an RDMA listener")
     )]
     pub listeners: Vec<Listener>,
 
@@ -153,8 +153,11 @@ impl JsonSchema for CoreSet {
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, PartialEq)]
 #[serde(rename_all = "camelCase")]
 #[x_kube(validation = Rule::new("has(self.advertise) || \
-    !self.bind.matches(r'^(0[.]0[.]0[.]0|\\[[0:.]+\\]):')").message(
+    !self.bind.matches(r'^(0[.]0[.]0[.]0|\\[[0:.]+\\])(:|$)')").message(
     "spec.listeners[].advertise is required where bind is a wildcard: give the address and port that hosts reach"))]
+#[x_kube(validation = Rule::new("self.transport == 'iscsi' || \
+    (self.bind.matches(':[0-9]+$') && (!has(self.advertise) || self.advertise.matches(':[0-9]+$')))").message(
+    "spec.listeners[].bind and advertise must be an IP address and a port, for example 192.0.2.7:4420: only iSCSI has a default port"))]
 pub struct Listener {
     /// Name of the listener, unique within the node.
     #[schemars(length(max = 63))]
@@ -162,21 +165,23 @@ pub struct Listener {
         "spec.listeners[].name must be lower-case letters, digits and dashes, for example tcp"))]
     pub name: String,
 
-    /// Transport of the listener: `tcp` or `rdma`. Every volume of the node is served at every listener.
+    /// Transport of the listener: `tcp` and `rdma` serve every volume of the node, `iscsi` those with `transport: iscsi`.
     #[serde(default)]
     pub transport: Transport,
 
-    /// IP address and port that the daemon binds, for example `0.0.0.0:4420` or `[::]:4420`.
+    /// IP address and port that the daemon binds, for example `0.0.0.0:4420` or `[::]:4420`. Without a port, iSCSI takes 3260.
     #[schemars(length(max = 64))]
     #[x_kube(
-        validation = Rule::new("self.matches(r'^([0-9.]+|\\[[0-9a-fA-F]*:[0-9a-fA-F:.]+\\]):[1-9][0-9]{0,4}$')").message(
+        validation = Rule::new("self.matches(r'^([0-9.]+|\\[[0-9a-fA-F]*:[0-9a-fA-F:.]+\\])(:[1-9][0-9]{0,4})?$')").message(
             "spec.listeners[].bind must be an IP address and a port, for example 0.0.0.0:4420 or [::]:4420"),
         validation = Rule::new("!self.matches(r'^([0-9.]+|\\[[0-9a-fA-F]*:[0-9a-fA-F:.]+\\]):[1-9][0-9]{0,4}$') || \
             (isIP(self.replace('[', '').replace(']', '').substring(0, \
             self.replace('[', '').replace(']', '').lastIndexOf(':'))) && \
             int(self.substring(self.lastIndexOf(':') + 1)) <= 65535)").message(
             "spec.listeners[].bind must have a valid IP address and a port from 1 to 65535"),
-        validation = Rule::new(r"!self.matches('^(22[4-9]|23[0-9])[.]|^255[.]255[.]255[.]255:|^\\[[fF][fF]')").message(
+        validation = Rule::new("self.matches(':[0-9]+$') || isIP(self.replace('[', '').replace(']', ''))").message(
+            "spec.listeners[].bind must have a valid IP address"),
+        validation = Rule::new(r"!self.matches('^(22[4-9]|23[0-9])[.]|^255[.]255[.]255[.]255|^\\[[fF][fF]')").message(
             "spec.listeners[].bind must be an address of the machine or a wildcard, not a multicast or broadcast one")
     )]
     pub bind: String,
@@ -185,16 +190,18 @@ pub struct Listener {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 64))]
     #[x_kube(
-        validation = Rule::new("self.matches(r'^([0-9.]+|\\[[0-9a-fA-F]*:[0-9a-fA-F:.]+\\]):[1-9][0-9]{0,4}$')").message(
+        validation = Rule::new("self.matches(r'^([0-9.]+|\\[[0-9a-fA-F]*:[0-9a-fA-F:.]+\\])(:[1-9][0-9]{0,4})?$')").message(
             "spec.listeners[].advertise must be an IP address and a port, for example 192.0.2.7:4420"),
         validation = Rule::new("!self.matches(r'^([0-9.]+|\\[[0-9a-fA-F]*:[0-9a-fA-F:.]+\\]):[1-9][0-9]{0,4}$') || \
             (isIP(self.replace('[', '').replace(']', '').substring(0, \
             self.replace('[', '').replace(']', '').lastIndexOf(':'))) && \
             int(self.substring(self.lastIndexOf(':') + 1)) <= 65535)").message(
             "spec.listeners[].advertise must have a valid IP address and a port from 1 to 65535"),
-        validation = Rule::new("!self.matches(r'^(0[.]0[.]0[.]0|\\[[0:.]+\\]):')").message(
+        validation = Rule::new("self.matches(':[0-9]+$') || isIP(self.replace('[', '').replace(']', ''))").message(
+            "spec.listeners[].advertise must have a valid IP address"),
+        validation = Rule::new("!self.matches(r'^(0[.]0[.]0[.]0|\\[[0:.]+\\])(:|$)')").message(
             "spec.listeners[].advertise must be an address that hosts can reach, not a wildcard"),
-        validation = Rule::new(r"!self.matches('^(22[4-9]|23[0-9])[.]|^255[.]255[.]255[.]255:|^\\[[fF][fF]')").message(
+        validation = Rule::new(r"!self.matches('^(22[4-9]|23[0-9])[.]|^255[.]255[.]255[.]255|^\\[[fF][fF]')").message(
             "spec.listeners[].advertise must be the address of one machine, not a multicast or broadcast one")
     )]
     pub advertise: Option<String>,
@@ -217,6 +224,8 @@ pub enum Transport {
     Tcp,
     /// NVMe/RDMA.
     Rdma,
+    /// iSCSI.
+    Iscsi,
 }
 
 /// Disks that hold logical volumes together.
@@ -435,6 +444,9 @@ pub struct StorageNodeStatus {
     /// Addresses and ports at which hosts reach it by NVMe/RDMA.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub rdma_endpoints: Vec<String>,
+    /// Addresses and ports at which hosts reach it by iSCSI.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub portals: Vec<String>,
     /// Space of all pools together, as a quantity.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub capacity: Option<String>,

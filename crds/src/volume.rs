@@ -31,7 +31,7 @@ use crate::{Condition, Retention, Size, rules};
     status = "VolumeStatus",
     derive = "PartialEq",
     cel,
-    doc = "A block device served over NVMe-oF or vhost-user-blk. `kubectl get bv` says whether it is all right.",
+    doc = "A block device served over NVMe-oF, iSCSI or vhost-user-blk. `kubectl get bv` says whether it is all right.",
     validation = Rule::new("self.metadata.name.size() <= 63").message(
         "metadata.name of a Volume has at most 63 characters: choose a shorter name"),
     validation = rules::no_shrink(),
@@ -77,6 +77,12 @@ use crate::{Condition, Retention, Size, rules};
         self.attachments.all(a, !('*' in self.allowedHosts) && !(a.hostNqn in self.allowedHosts))").message(
         "spec.allowedHosts would let a node of spec.attachments in, so that it could never be cut off: remove \"*\" and the node's NQN \
         from spec.allowedHosts"),
+    validation = Rule::new("self.transport == 'iscsi' || !has(self.allowedHosts) || \
+        self.allowedHosts.all(host, !host.matches('^(iqn|eui|naa)[.]'))").message(
+        "spec.allowedHosts has an iSCSI name, which needs spec.transport: iscsi"),
+    validation = Rule::new("oldSelf.transport != 'iscsi' || self.transport == 'iscsi' || \
+        !has(self.attachments) || self.attachments.size() == 0").message(
+        "spec.transport must stay iscsi while nodes are attached, for they may use it: stop the volume's pods first"),
     validation = Rule::new("!has(self.vhost) || self.transport == 'vhost'").message(
         "spec.vhost needs spec.transport: vhost"),
     validation = Rule::new("self.transport != 'vhost' || !has(self.attachments) || self.attachments.size() == 0").message(
@@ -114,8 +120,8 @@ pub struct VolumeSpec {
     #[serde(default)]
     pub read_only: bool,
 
-    /// `vhost`: virtual machines get a vhost-user-blk socket. `rdma`: the condition `RdmaReady` says whether all paths have RDMA. With any
-    /// value the volume is served at all listeners of its nodes.
+    /// `iscsi`: the volume is also served at the iSCSI listeners of its nodes. `vhost`: virtual machines get a vhost-user-blk socket. `rdma`:
+    /// the condition `RdmaReady` says whether all paths have RDMA. With any value the volume is served at all NVMe listeners of its nodes.
     #[serde(default)]
     pub transport: Transport,
 
@@ -127,15 +133,19 @@ pub struct VolumeSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub topology: Option<Topology>,
 
-    /// The NQNs of the hosts that may connect. Empty or absent: nobody. `["*"]`: any host, which a condition warns of.
+    /// The NQNs and iSCSI names of the hosts that may connect. Empty or absent: nobody. `["*"]`: any host, which a condition warns of.
     #[serde(default)]
     #[schemars(length(max = 128), inner(length(min = 1, max = 223)))]
     #[x_kube(
         merge_strategy = ListMerge::Set,
         validation = Rule::new("self.all(host, host == '*' || \
-            host.matches('^nqn[.][0-9]{4}-[0-9]{2}[.][!-~]+$'))").message(
+            host.matches('^nqn[.][0-9]{4}-[0-9]{2}[.][!-~]+$') || \
+            host.matches('^(iqn[.][0-9]{4}-[0-9]{2}[.][-.:_0-9A-Za-z]+|(eui[.]|naa[.]([0-9A-Fa-f]{16})?)[0-9A-Fa-f]{16})$'))").message(
             "spec.allowedHosts entries must be host NQNs such as nqn.2014-08.org.nvmexpress:uuid:... \
-            (a host prints its own with `cat /etc/nvme/hostnqn`), or \"*\" alone for any host"),
+            (a host prints its own with `cat /etc/nvme/hostnqn`), iSCSI names such as iqn.1993-08.org.debian:01:5f0c \
+            (in /etc/iscsi/initiatorname.iscsi), or \"*\" alone for any host"),
+        validation = Rule::new("self.all(host, !host.matches('(?i)^iqn[.]2026-01[.]storage[.]basalt:'))").message(
+            "spec.allowedHosts must not have names that begin with iqn.2026-01.storage.basalt: list the host's own name, not the target's"),
         validation = Rule::new("!('*' in self) || self.size() == 1").message(
             "spec.allowedHosts with \"*\" lets any host in: remove the other entries, or remove \"*\"")
     )]
@@ -207,7 +217,7 @@ pub struct Attachment {
     #[x_kube(validation = Rule::new("self.matches('^nqn[.][0-9]{4}-[0-9]{2}[.][!-~]+$')").message(
         "spec.attachments[].hostNqn must be a host NQN such as nqn.2014-08.org.nvmexpress:uuid:..."))]
     pub host_nqn: String,
-    /// Host identifier with which the node connects, a UUID. The NQN is refused with any other.
+    /// Host identifier with which the node connects, a UUID. The NQN is refused with any other. The node's iSCSI name is made of it.
     #[schemars(length(max = 36))]
     #[x_kube(validation = Rule::new(UUID).message("spec.attachments[].hostId must be a lower-case UUID"))]
     pub host_id: String,
@@ -262,6 +272,8 @@ pub enum Transport {
     Rdma,
     /// vhost-user-blk.
     Vhost,
+    /// iSCSI, beside NVMe/TCP.
+    Iscsi,
 }
 
 /// Placement of a volume. All given conditions must hold.
@@ -315,6 +327,9 @@ pub struct VolumeStatus {
     /// The NVMe qualified name under which hosts connect.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub nqn: Option<String>,
+    /// The name of its iSCSI target, with `transport: iscsi`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub iqn: Option<String>,
     /// The UUID of the namespace.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub uuid: Option<String>,
@@ -356,6 +371,10 @@ pub struct VolumeStatus {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[x_kube(merge_strategy = ListMerge::Map(vec!["node".into(), "address".into(), "port".into()]))]
     pub rdma_paths: Vec<PathStatus>,
+    /// The same for iSCSI. Hosts see an inaccessible path as a standby (ALUA).
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[x_kube(merge_strategy = ListMerge::Map(vec!["node".into(), "address".into(), "port".into()]))]
+    pub portals: Vec<PathStatus>,
     /// Sockets for virtual machines.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[x_kube(merge_strategy = ListMerge::Map(vec!["node".into()]))]
@@ -374,7 +393,7 @@ pub struct VolumeStatus {
     /// `Ready`: hosts can read and write. `Synced`: the control plane has accepted the spec. `AccessRestricted`: only
     /// named hosts may connect. `AttachmentsSynced`: no attach or detach is under way. With several replicas also `Redundant`: all are in sync;
     /// `Placed`: they lie where count, spread and drains want them; `HostsReachTarget`: no host is cut off from the target.
-    /// By `spec.transport` also `SocketsReady`: each socket can be used; or `RdmaReady`: each node with a path has RDMA.
+    /// By `spec.transport` also `SocketsReady`: each socket can be used; `RdmaReady` or `IscsiReady`: each node with a path has that transport.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[x_kube(merge_strategy = ListMerge::Map(vec!["type".into()]))]
     pub conditions: Vec<Condition>,

@@ -240,7 +240,8 @@ fn hosts() {
     for hosts in [
         json!(["host-1"]),
         json!(["nqn.2014-8.org:x"]),
-        json!(["iqn.1994-05.com.redhat:x"]),
+        json!(["iqn.1994.com.redhat:x"]),
+        json!(["eui.0123"]),
         json!(["nqn.2014-99.x\ty"]),
         json!(["nqn.2014-08.ü"]),
     ] {
@@ -313,6 +314,40 @@ fn addresses() {
     }
     for address in ["224.0.0.1", "239.255.255.255", "ff02::1"] {
         refused::<StorageNode>(&node(|spec| spec["address"] = json!(address)), None, "not a multicast one");
+    }
+}
+
+#[test]
+fn iscsi() {
+    let with =
+        |transport, host| volume(json!({ "size": "1Gi", "transport": transport, "allowedHosts": [host] }));
+    for host in
+        ["iqn.1991-05.com.microsoft:PC-1", "eui.02004567A425678D", "naa.62004567BA64678D0123456789ABCDEF"]
+    {
+        accepted::<Volume>(&with("iscsi", host), None);
+        refused::<Volume>(&with("tcp", host), None, "needs spec.transport: iscsi");
+    }
+    refused::<Volume>(&with("iscsi", "iqn.2026-01.storage.Basalt:host:1"), None, "the host's own name");
+    let node_1 =
+        json!({"node": "a", "hostNqn": "nqn.2014-08.a", "hostId": "0f0f0f0f-0000-4000-8000-000000000001"});
+    let attached =
+        |transport| volume(json!({ "size": "1Gi", "transport": transport, "attachments": [node_1] }));
+    accepted::<Volume>(&attached("iscsi"), Some(&attached("tcp")));
+    refused::<Volume>(&attached("tcp"), Some(&attached("iscsi")), "must stay iscsi");
+
+    let portal = |bind| {
+        let portal = json!({ "name": "iscsi", "transport": "iscsi", "bind": bind });
+        node(|spec| spec["listeners"] = json!([{ "name": "tcp", "bind": "192.0.2.7:4420" }, portal]))
+    };
+    for bind in ["192.0.2.7", "[2001:db8::7]", "192.0.2.7:3261"] {
+        accepted::<StorageNode>(&portal(bind), None);
+    }
+    for (bind, words) in [
+        ("192.0.2.7:4420", "same address twice"),
+        ("0.0.0.0", "advertise is required"),
+        ("192.0.2", "valid IP address"),
+    ] {
+        refused::<StorageNode>(&portal(bind), None, words);
     }
 }
 

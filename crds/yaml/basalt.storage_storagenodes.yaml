@@ -113,36 +113,40 @@ spec:
                       - message: >-
                           spec.listeners[].advertise must be an IP address and a port, for example
                           192.0.2.7:4420
-                        rule: self.matches(r'^([0-9.]+|\[[0-9a-fA-F]*:[0-9a-fA-F:.]+\]):[1-9][0-9]{0,4}$')
+                        rule: self.matches(r'^([0-9.]+|\[[0-9a-fA-F]*:[0-9a-fA-F:.]+\])(:[1-9][0-9]{0,4})?$')
                       - message: >-
                           spec.listeners[].advertise must have a valid IP address and a port from 1 to
                           65535
                         rule: "!self.matches(r'^([0-9.]+|\\[[0-9a-fA-F]*:[0-9a-fA-F:.]+\\]):[1-9][0-9]{0,4}$') || (isIP(self.replace('[', '').replace(']', '').substring(0, self.replace('[', '').replace(']', '').lastIndexOf(':'))) && int(self.substring(self.lastIndexOf(':') + 1)) <= 65535)"
+                      - message: spec.listeners[].advertise must have a valid IP address
+                        rule: self.matches(':[0-9]+$') || isIP(self.replace('[', '').replace(']', ''))
                       - message: >-
                           spec.listeners[].advertise must be an address that hosts can reach, not a
                           wildcard
-                        rule: "!self.matches(r'^(0[.]0[.]0[.]0|\\[[0:.]+\\]):')"
+                        rule: "!self.matches(r'^(0[.]0[.]0[.]0|\\[[0:.]+\\])(:|$)')"
                       - message: >-
                           spec.listeners[].advertise must be the address of one machine, not a multicast
                           or broadcast one
-                        rule: "!self.matches('^(22[4-9]|23[0-9])[.]|^255[.]255[.]255[.]255:|^\\\\[[fF][fF]')"
+                        rule: "!self.matches('^(22[4-9]|23[0-9])[.]|^255[.]255[.]255[.]255|^\\\\[[fF][fF]')"
                     bind:
                       description: >-
                         IP address and port that the daemon binds, for example `0.0.0.0:4420` or
-                        `[::]:4420`.
+                        `[::]:4420`. Without a port, iSCSI takes 3260.
                       maxLength: 64
                       type: string
                       x-kubernetes-validations:
                       - message: >-
                           spec.listeners[].bind must be an IP address and a port, for example
                           0.0.0.0:4420 or [::]:4420
-                        rule: self.matches(r'^([0-9.]+|\[[0-9a-fA-F]*:[0-9a-fA-F:.]+\]):[1-9][0-9]{0,4}$')
+                        rule: self.matches(r'^([0-9.]+|\[[0-9a-fA-F]*:[0-9a-fA-F:.]+\])(:[1-9][0-9]{0,4})?$')
                       - message: spec.listeners[].bind must have a valid IP address and a port from 1 to 65535
                         rule: "!self.matches(r'^([0-9.]+|\\[[0-9a-fA-F]*:[0-9a-fA-F:.]+\\]):[1-9][0-9]{0,4}$') || (isIP(self.replace('[', '').replace(']', '').substring(0, self.replace('[', '').replace(']', '').lastIndexOf(':'))) && int(self.substring(self.lastIndexOf(':') + 1)) <= 65535)"
+                      - message: spec.listeners[].bind must have a valid IP address
+                        rule: self.matches(':[0-9]+$') || isIP(self.replace('[', '').replace(']', ''))
                       - message: >-
                           spec.listeners[].bind must be an address of the machine or a wildcard, not a
                           multicast or broadcast one
-                        rule: "!self.matches('^(22[4-9]|23[0-9])[.]|^255[.]255[.]255[.]255:|^\\\\[[fF][fF]')"
+                        rule: "!self.matches('^(22[4-9]|23[0-9])[.]|^255[.]255[.]255[.]255|^\\\\[[fF][fF]')"
                     name:
                       description: Name of the listener, unique within the node.
                       maxLength: 63
@@ -154,10 +158,11 @@ spec:
                         rule: self.matches('^[a-z0-9]([-a-z0-9]*[a-z0-9])?$')
                     transport:
                       default: tcp
-                      description: "Transport of the listener: `tcp` or `rdma`. Every volume of the node is served at every listener."
+                      description: "Transport of the listener: `tcp` and `rdma` serve every volume of the node, `iscsi` those with `transport: iscsi`."
                       enum:
                       - tcp
                       - rdma
+                      - iscsi
                       type: string
                   required:
                   - bind
@@ -165,7 +170,11 @@ spec:
                   type: object
                   x-kubernetes-validations:
                   - message: "spec.listeners[].advertise is required where bind is a wildcard: give the address and port that hosts reach"
-                    rule: has(self.advertise) || !self.bind.matches(r'^(0[.]0[.]0[.]0|\[[0:.]+\]):')
+                    rule: has(self.advertise) || !self.bind.matches(r'^(0[.]0[.]0[.]0|\[[0:.]+\])(:|$)')
+                  - message: "spec.listeners[].bind and advertise must be an IP address and a port, for example 192.0.2.7:4420: only iSCSI has a default port"
+                    rule: >-
+                      self.transport == 'iscsi' || (self.bind.matches(':[0-9]+$') &&
+                      (!has(self.advertise) || self.advertise.matches(':[0-9]+$')))
                 maxItems: 8
                 minItems: 1
                 type: array
@@ -174,13 +183,15 @@ spec:
                 x-kubernetes-list-type: map
                 x-kubernetes-validations:
                 - message: "spec.listeners must not bind the same address twice: give each listener a port of its own"
-                  rule: self.all(a, self.exists_one(b, b.bind == a.bind && b.transport == a.transport))
+                  rule: >-
+                    self.all(a, self.exists_one(b, b.bind == a.bind && (b.transport == 'rdma') ==
+                    (a.transport == 'rdma')))
                 - message: "spec.listeners that bind a wildcard take their port on every address of the machine: give the other listeners another port"
                   rule: >-
                     self.all(a, !a.bind.matches(r'^(0[.]0[.]0[.]0|\[[0:.]+\]):') ||
-                    self.exists_one(b, b.transport == a.transport && b.bind.substring(b.bind.lastIndexOf(':') + 1)
-                    == a.bind.substring(a.bind.lastIndexOf(':') + 1)))
-                - message: "spec.listeners needs one with transport tcp, for hosts and replicas without RDMA: it may have the same address and port"
+                    self.exists_one(b, (b.transport == 'rdma') == (a.transport == 'rdma') &&
+                    b.bind.substring(b.bind.lastIndexOf(':') + 1) == a.bind.substring(a.bind.lastIndexOf(':') + 1)))
+                - message: "spec.listeners needs one with transport tcp, for replicas and for hosts without RDMA: it may have the address and port of an RDMA listener"
                   rule: self.exists(a, a.transport == 'tcp')
               pools:
                 default: []
@@ -565,6 +576,11 @@ spec:
                 x-kubernetes-list-map-keys:
                 - name
                 x-kubernetes-list-type: map
+              portals:
+                description: Addresses and ports at which hosts reach it by iSCSI.
+                items:
+                  type: string
+                type: array
               rdmaEndpoints:
                 description: Addresses and ports at which hosts reach it by NVMe/RDMA.
                 items:

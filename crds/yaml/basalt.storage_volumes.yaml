@@ -69,15 +69,15 @@ spec:
     schema:
       openAPIV3Schema:
         description: >-
-          A block device served over NVMe-oF or vhost-user-blk. `kubectl get bv` says
-          whether it is all right.
+          A block device served over NVMe-oF, iSCSI or vhost-user-blk. `kubectl get bv`
+          says whether it is all right.
         properties:
           spec:
             description: "Specification of a volume: a block device of a size, served under one NQN and one namespace UUID for its whole life."
             properties:
               allowedHosts:
                 default: []
-                description: "The NQNs of the hosts that may connect. Empty or absent: nobody. `[\"*\"]`: any host, which a condition warns of."
+                description: "The NQNs and iSCSI names of the hosts that may connect. Empty or absent: nobody. `[\"*\"]`: any host, which a condition warns of."
                 items:
                   maxLength: 223
                   minLength: 1
@@ -88,11 +88,15 @@ spec:
                 x-kubernetes-validations:
                 - message: >-
                     spec.allowedHosts entries must be host NQNs such as
-                    nqn.2014-08.org.nvmexpress:uuid:... (a host prints its own with `cat /etc/nvme/hostnqn`), or "*" alone for
-                    any host
+                    nqn.2014-08.org.nvmexpress:uuid:... (a host prints its own with `cat /etc/nvme/hostnqn`), iSCSI names such
+                    as iqn.1993-08.org.debian:01:5f0c (in /etc/iscsi/initiatorname.iscsi), or "*"
+                    alone for any host
                   rule: >-
                     self.all(host, host == '*' ||
-                    host.matches('^nqn[.][0-9]{4}-[0-9]{2}[.][!-~]+$'))
+                    host.matches('^nqn[.][0-9]{4}-[0-9]{2}[.][!-~]+$') ||
+                    host.matches('^(iqn[.][0-9]{4}-[0-9]{2}[.][-.:_0-9A-Za-z]+|(eui[.]|naa[.]([0-9A-Fa-f]{16})?)[0-9A-Fa-f]{16})$'))
+                - message: "spec.allowedHosts must not have names that begin with iqn.2026-01.storage.basalt: list the host's own name, not the target's"
+                  rule: self.all(host, !host.matches('(?i)^iqn[.]2026-01[.]storage[.]basalt:'))
                 - message: "spec.allowedHosts with \"*\" lets any host in: remove the other entries, or remove \"*\""
                   rule: "!('*' in self) || self.size() == 1"
               attachments:
@@ -105,7 +109,7 @@ spec:
                     hostId:
                       description: >-
                         Host identifier with which the node connects, a UUID. The NQN is refused with
-                        any other.
+                        any other. The node's iSCSI name is made of it.
                       maxLength: 36
                       type: string
                       x-kubernetes-validations:
@@ -290,12 +294,13 @@ spec:
               transport:
                 default: tcp
                 description: |-
-                  `vhost`: virtual machines get a vhost-user-blk socket. `rdma`: the condition `RdmaReady` says whether all paths have RDMA. With any
-                  value the volume is served at all listeners of its nodes.
+                  `iscsi`: the volume is also served at the iSCSI listeners of its nodes. `vhost`: virtual machines get a vhost-user-blk socket. `rdma`:
+                  the condition `RdmaReady` says whether all paths have RDMA. With any value the volume is served at all NVMe listeners of its nodes.
                 enum:
                 - tcp
                 - rdma
                 - vhost
+                - iscsi
                 type: string
               trashRetention:
                 description: |-
@@ -349,6 +354,14 @@ spec:
               rule: "!has(self.source) || !has(self.volumeId)"
             - message: "spec.allowedHosts would let a node of spec.attachments in, so that it could never be cut off: remove \"*\" and the node's NQN from spec.allowedHosts"
               rule: "!has(self.attachments) || !has(self.allowedHosts) || self.attachments.all(a, !('*' in self.allowedHosts) && !(a.hostNqn in self.allowedHosts))"
+            - message: "spec.allowedHosts has an iSCSI name, which needs spec.transport: iscsi"
+              rule: >-
+                self.transport == 'iscsi' || !has(self.allowedHosts) ||
+                self.allowedHosts.all(host, !host.matches('^(iqn|eui|naa)[.]'))
+            - message: "spec.transport must stay iscsi while nodes are attached, for they may use it: stop the volume's pods first"
+              rule: >-
+                oldSelf.transport != 'iscsi' || self.transport == 'iscsi' ||
+                !has(self.attachments) || self.attachments.size() == 0
             - message: "spec.vhost needs spec.transport: vhost"
               rule: "!has(self.vhost) || self.transport == 'vhost'"
             - message: "spec.transport: vhost excludes spec.attachments: a volume is for virtual machines or for pods, so stop its pods first"
@@ -406,7 +419,7 @@ spec:
                   `Ready`: hosts can read and write. `Synced`: the control plane has accepted the spec. `AccessRestricted`: only
                   named hosts may connect. `AttachmentsSynced`: no attach or detach is under way. With several replicas also `Redundant`: all are in sync;
                   `Placed`: they lie where count, spread and drains want them; `HostsReachTarget`: no host is cut off from the target.
-                  By `spec.transport` also `SocketsReady`: each socket can be used; or `RdmaReady`: each node with a path has RDMA.
+                  By `spec.transport` also `SocketsReady`: each socket can be used; `RdmaReady` or `IscsiReady`: each node with a path has that transport.
                 items:
                   description: >-
                     Condition contains details for one aspect of the current state of this API
@@ -472,6 +485,10 @@ spec:
                 description: "Replicas that are in sync and in service, of those asked for, for people: 2/3."
                 nullable: true
                 type: string
+              iqn:
+                description: "The name of its iSCSI target, with `transport: iscsi`."
+                nullable: true
+                type: string
               nqn:
                 description: The NVMe qualified name under which hosts connect.
                 nullable: true
@@ -534,6 +551,41 @@ spec:
                 - Deleting
                 nullable: true
                 type: string
+              portals:
+                description: The same for iSCSI. Hosts see an inaccessible path as a standby (ALUA).
+                items:
+                  description: One way to a volume.
+                  properties:
+                    address:
+                      description: IP address that hosts connect to.
+                      type: string
+                    anaState:
+                      description: ANA state that the target reports for this path.
+                      enum:
+                      - optimized
+                      - non-optimized
+                      - inaccessible
+                      - change
+                      type: string
+                    node:
+                      description: The `StorageNode` behind it.
+                      type: string
+                    port:
+                      description: Port that hosts connect to.
+                      format: int32
+                      type: integer
+                  required:
+                  - address
+                  - anaState
+                  - node
+                  - port
+                  type: object
+                type: array
+                x-kubernetes-list-map-keys:
+                - node
+                - address
+                - port
+                x-kubernetes-list-type: map
               rdmaPaths:
                 description: The same for NVMe/RDMA.
                 items:

@@ -7,6 +7,7 @@
 //! default. [`Reservation`], [`Listener`], [`Cores`], [`NvmeReport`], [`PoolHealth`] and [`DiskHealth`] also stand in the replicated log.
 
 mod inventory;
+mod iscsi;
 mod node;
 mod nvme;
 mod replication;
@@ -15,6 +16,7 @@ mod vhost;
 mod volume;
 
 pub use inventory::{FoundCopy, FoundKind, FoundPool, FoundReplica, Inventory, PoolDisks};
+pub use iscsi::{IQN_PREFIX, attached_iqn, is_iscsi_name, target_iqn};
 pub use node::{
     Cores, DesiredDisk, DesiredNode, DesiredPool, EXTENT_BYTES_DEFAULT, Listener, Tombstone, Transport,
     TrashedVolume,

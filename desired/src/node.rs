@@ -60,7 +60,7 @@ pub struct Listener {
     pub advertise: SocketAddr,
 }
 
-/// Transport of NVMe over Fabrics.
+/// Protocol of a listener.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Transport {
@@ -69,6 +69,8 @@ pub enum Transport {
     Tcp,
     /// NVMe/RDMA.
     Rdma,
+    /// iSCSI: the listener is a portal.
+    Iscsi,
 }
 
 /// Cores that run reactors.

@@ -36,6 +36,8 @@ pub struct NodeReport {
     pub endpoints: Vec<SocketAddr>,
     /// Addresses at which hosts reach the node by NVMe/RDMA. Each volume with a path is served at all of them.
     pub rdma_endpoints: Vec<SocketAddr>,
+    /// Addresses at which hosts reach the node by iSCSI.
+    pub portals: Vec<SocketAddr>,
     /// Sockets of the desired state.
     pub sockets: Vec<SocketReport>,
     /// Problems of the node itself: a desired state that could not be kept, listeners, refused tombstones.
@@ -133,6 +135,8 @@ pub struct VolumeReport {
     pub attached_revision: Option<u64>,
     /// TCP addresses at which hosts reach the volume through this node. Those of a replica are optimized only while its mirror serves.
     pub paths: Vec<SocketAddr>,
+    /// The same for iSCSI.
+    pub portals: Vec<SocketAddr>,
     /// State of the replica, if the order names one.
     pub replica: Option<ReplicaReport>,
 }

@@ -45,6 +45,9 @@ pub struct DesiredVolume {
     pub serial: String,
     /// Export to hosts; false for a volume that is put aside, and for snapshots.
     pub serve: bool,
+    /// Export by iSCSI, beside NVMe.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub iscsi: bool,
     /// Hosts that may connect.
     pub allowed_hosts: AllowedHosts,
     /// Attached hosts, which may connect too.
@@ -110,7 +113,7 @@ pub enum Content {
 pub enum AllowedHosts {
     /// Any host.
     Any,
-    /// Hosts with these NQNs; none if empty.
+    /// Hosts with these NQNs or iSCSI names; none if empty.
     Listed(BTreeSet<String>),
 }
 

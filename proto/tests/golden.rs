@@ -88,6 +88,7 @@ fn create_volume() {
             source_snapshot: String::new(),
             read_only: false,
             replica_policy: None,
+            iscsi: false,
         }),
         adopt_volume_id: String::new(),
     };
@@ -238,4 +239,16 @@ fn sockets_rdma_and_drivers() {
         ..Default::default()
     };
     golden(&report, "5201725a0a0a017612050a01701001");
+}
+
+#[test]
+fn iscsi() {
+    let listener = api::Listener { transport: api::Transport::Iscsi.into(), ..Default::default() };
+    golden(&listener, "0803");
+    golden(&api::VolumeSpec { iscsi: true, ..Default::default() }, "5001");
+    golden(&api::UpdateVolumeRequest { iscsi: Some(false), ..Default::default() }, "4800");
+    golden(&api::VolumeObserved { portals: vec![Default::default()], ..Default::default() }, "5a00");
+    golden(&api::NodeStatus { portals: vec!["p".into()], ..Default::default() }, "82010170");
+    golden(&node::DesiredVolume { iscsi: true, ..Default::default() }, "900101");
+    golden(&node::NodeReport { portals: vec!["p".into()], ..Default::default() }, "620170");
 }

@@ -41,6 +41,7 @@ pub fn encode(node: &Node) -> api::Node {
             pools,
             endpoints: node.observed.endpoints.iter().map(ToString::to_string).collect(),
             rdma_endpoints: node.observed.rdma_endpoints.iter().map(ToString::to_string).collect(),
+            portals: node.observed.portals.iter().map(ToString::to_string).collect(),
             sockets: socket::encode(&node.observed.sockets),
             problems: node.observed.problems.iter().map(encode_problem).collect(),
             blank_disks: node
@@ -99,6 +100,7 @@ pub fn decode(node: api::Node) -> Result<Node, WireError> {
             pools: decode_pools(status.pools)?,
             endpoints: decode_addresses("status.endpoints", &status.endpoints)?,
             rdma_endpoints: decode_addresses("status.rdma_endpoints", &status.rdma_endpoints)?,
+            portals: decode_addresses("status.portals", &status.portals)?,
             sockets: socket::decode(status.sockets, uuid)?,
             problems: status.problems.into_iter().map(decode_problem).collect(),
             blank_disks: decode_blank_disks(&status.blank_disks)?,
@@ -200,6 +202,7 @@ pub(crate) fn encode_listener(listener: &Listener) -> api::Listener {
         transport: match listener.transport {
             Transport::Tcp => api::Transport::Tcp.into(),
             Transport::Rdma => api::Transport::Rdma.into(),
+            Transport::Iscsi => api::Transport::Iscsi.into(),
         },
         bind: listener.bind.to_string(),
         advertise: listener.advertise.to_string(),
@@ -211,6 +214,7 @@ pub(crate) fn decode_listener(listener: &api::Listener) -> Result<Listener, Wire
         transport: match listener.transport() {
             api::Transport::Tcp => Transport::Tcp,
             api::Transport::Rdma => Transport::Rdma,
+            api::Transport::Iscsi => Transport::Iscsi,
             api::Transport::Unspecified => {
                 return Err(WireError::Unknown {
                     field: "spec.listeners.transport",
@@ -424,6 +428,7 @@ mod tests {
                 pools: BTreeMap::from([(pool_name, pool)]),
                 endpoints: vec!["10.0.0.1:4420".parse().unwrap()],
                 rdma_endpoints: vec!["10.0.1.1:4420".parse().unwrap()],
+                portals: vec!["10.0.1.1:3260".parse().unwrap()],
                 sockets: [(VolumeId::from_random(5), SocketObserved::default())].into(),
                 problems: vec![problem],
                 blank_disks: [("/dev/b".parse().unwrap(), Bytes(7))].into(),

@@ -101,6 +101,7 @@ mod tests {
                 replica: None,
                 paths: Vec::new(),
                 rdma_paths: Vec::new(),
+                portals: Vec::new(),
             }),
             taken_at,
             replication: Some(replicas::tests::replication()),

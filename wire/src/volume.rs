@@ -167,6 +167,7 @@ pub fn encode_spec(spec: &VolumeSpec) -> api::VolumeSpec {
         reclaim_policy: encode_reclaim(spec.reclaim).into(),
         source_snapshot: text(spec.source.as_ref()),
         read_only: spec.read_only,
+        iscsi: spec.iscsi,
     }
 }
 
@@ -180,6 +181,7 @@ pub fn decode_spec(spec: api::VolumeSpec) -> Result<VolumeSpec, WireError> {
         replica_policy: spec.replica_policy.map(replicas::decode_policy).unwrap_or_default(),
         thin: spec.thin,
         read_only: spec.read_only,
+        iscsi: spec.iscsi,
         allowed_hosts: decode_hosts("spec.allowed_hosts", &spec.allowed_hosts)?,
         selector: Selector {
             node: optional_name("spec.selector.node", &selector.node)?,
@@ -297,6 +299,7 @@ pub fn encode_observed(observed: &VolumeObserved) -> api::VolumeObserved {
         attached_revision: observed.attached_revision.map(|revision| revision.0),
         paths: observed.paths.iter().map(|seen| path(seen, api::Transport::Tcp)).collect(),
         rdma_paths: observed.rdma_paths.iter().map(|seen| path(seen, api::Transport::Rdma)).collect(),
+        portals: observed.portals.iter().map(|seen| path(seen, api::Transport::Iscsi)).collect(),
     }
 }
 
@@ -312,6 +315,7 @@ pub fn decode_observed(observed: api::VolumeObserved) -> Result<VolumeObserved, 
         attached_revision: observed.attached_revision.map(Revision),
         paths: observed.paths.iter().map(decode_path).collect::<Result<_, _>>()?,
         rdma_paths: observed.rdma_paths.iter().map(decode_path).collect::<Result<_, _>>()?,
+        portals: observed.portals.iter().map(decode_path).collect::<Result<_, _>>()?,
         replica: None,
     })
 }
@@ -389,6 +393,7 @@ mod tests {
                 },
                 thin: true,
                 read_only: true,
+                iscsi: true,
                 allowed_hosts: AllowedHosts(BTreeSet::from(["*".parse().unwrap()])),
                 selector: Selector {
                     node: Some("n1".parse().unwrap()),
@@ -423,6 +428,7 @@ mod tests {
                     ana: AnaState::Inaccessible,
                 }],
                 rdma_paths: Vec::new(),
+                portals: Vec::new(),
             }),
             provisioned: true,
             attachments: attachment::tests::attachments(),

@@ -203,6 +203,7 @@ impl Client {
             reclaim_policy: change.reclaim.map(|reclaim| wire::volume::encode_reclaim(reclaim).into()),
             size_bytes: change.size.map(|size| size.0),
             read_only: change.read_only,
+            iscsi: change.iscsi,
             replicas: change.replicas.map(u32::from),
             replica_policy: change.replica_policy.as_ref().map(wire::replicas::encode_policy),
         };

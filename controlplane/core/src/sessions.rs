@@ -26,6 +26,8 @@ const KNOWS_ATTACHMENTS: u32 = 5;
 const KNOWS_REPLICAS: u32 = 6;
 /// The first one with RDMA, vhost-user sockets and user-space disks.
 const KNOWS_TRANSPORTS: u32 = 7;
+/// The first one with iSCSI.
+const KNOWS_ISCSI: u32 = 8;
 /// Most deletions of one node that are proposed at a time; each commit brings up the next.
 const CONFIRMATIONS_MAX: usize = 64;
 
@@ -206,6 +208,7 @@ impl<D: Disk> Member<D> {
     fn protocol(&self) -> (u32, u32) {
         let (lowest, highest) = NODE_PROTOCOL;
         let needed = match self.state.level() {
+            level if level >= FeatureLevel::ISCSI => KNOWS_ISCSI,
             level if level >= FeatureLevel::TRANSPORTS => KNOWS_TRANSPORTS,
             level if level >= FeatureLevel::REPLICATION => KNOWS_REPLICAS,
             level if level >= FeatureLevel::ATTACHMENTS => KNOWS_ATTACHMENTS,
@@ -478,7 +481,16 @@ impl<D: Disk> Member<D> {
                 reason: "NotReported".to_owned(),
                 message: format!("node {} does not report it", node.name),
             };
-            volumes.insert(id, VolumeObserved { health, paths: Vec::new(), rdma_paths: Vec::new(), ..seen });
+            volumes.insert(
+                id,
+                VolumeObserved {
+                    health,
+                    paths: Vec::new(),
+                    rdma_paths: Vec::new(),
+                    portals: Vec::new(),
+                    ..seen
+                },
+            );
         }
         let mut observed = session.observed.clone();
         if let Some(observed) = &mut observed {

@@ -13,6 +13,7 @@ use crate::scheduler::Decision;
 use crate::state::Member;
 use crate::trash::TrashObserved;
 use crate::volume::{AllowedHosts, ReclaimPolicy, Volume, VolumeIdentity, VolumeObserved, VolumeSpec};
+use basalt_desired::Transport;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -59,8 +60,10 @@ impl FeatureLevel {
     pub const REPLICATION: FeatureLevel = FeatureLevel(7);
     /// Level of RDMA listeners, vhost-user sockets, and NVMe disks by address or in user space.
     pub const TRANSPORTS: FeatureLevel = FeatureLevel(8);
+    /// Level of iSCSI.
+    pub const ISCSI: FeatureLevel = FeatureLevel(9);
     /// The highest level that this program supports.
-    pub const SUPPORTED: FeatureLevel = Self::TRANSPORTS;
+    pub const SUPPORTED: FeatureLevel = Self::ISCSI;
 }
 
 impl fmt::Display for FeatureLevel {
@@ -299,6 +302,9 @@ impl Body {
             Body::CreateSnapshot(_) | Body::DeleteSnapshot { .. } | Body::ReleaseSnapshot { .. } => {
                 FeatureLevel::THIN
             }
+            Body::PutNode { spec, .. } if spec.listens_by(Transport::Iscsi) => FeatureLevel::ISCSI,
+            Body::CreateVolume(create) if create.spec.iscsi => FeatureLevel::ISCSI,
+            Body::UpdateVolume { change, .. } if change.iscsi == Some(true) => FeatureLevel::ISCSI,
             Body::PutNode { spec, .. } if spec.needs_transports() => FeatureLevel::TRANSPORTS,
             Body::SetAttachments { change, .. } if change.has_sockets() => FeatureLevel::TRANSPORTS,
             Body::SetAttachments { .. } => FeatureLevel::ATTACHMENTS,
@@ -394,6 +400,9 @@ pub struct VolumeChange {
     /// Rules for its replicas.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replica_policy: Option<ReplicaPolicy>,
+    /// Export by iSCSI, beside NVMe.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub iscsi: Option<bool>,
 }
 
 impl VolumeChange {

@@ -38,6 +38,7 @@ pub(crate) fn refresh_volume(volume: &mut Volume, nodes: &Nodes) -> bool {
             shortfall: shortfall(front).or_else(|| replication.online_members().find_map(shortfall)),
             paths: paths(replication, volume.epoch, |seen| &seen.paths),
             rdma_paths: paths(replication, volume.epoch, |seen| &seen.rdma_paths),
+            portals: paths(replication, volume.epoch, |seen| &seen.portals),
             replica: None,
             ..observed.clone()
         }

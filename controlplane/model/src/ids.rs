@@ -145,7 +145,7 @@ string_id!(
     DiskPath, "disk path", max 1024, "printable characters", is_printable
 );
 string_id!(
-    /// The NVMe qualified name of a host, or `*` for any host (NVMe base specification 2.0, section 4.5).
+    /// The NVMe qualified name of a host (NVMe base specification 2.0, section 4.5). Among allowed hosts also an iSCSI name, or `*` for any.
     HostNqn, "host NQN", max 223, "visible ASCII characters", is_visible_ascii
 );
 

@@ -41,7 +41,7 @@ mod replica_view;
 pub use attachment::{Attachment, AttachmentChange, AttachmentRefusal, Attachments};
 pub use basalt_desired::{
     Cores, DiskDriver, DiskHealth, InvalidNvmeName, Listener, NvmeHealth, NvmeName, NvmeReport, PoolHealth,
-    ReplicaRole, Reservation, Transport,
+    ReplicaRole, Reservation, Transport, attached_iqn, is_iscsi_name, target_iqn,
 };
 pub use basalt_ids::{PoolLayout, ReplicaId, SetVersion};
 pub use command::{

@@ -266,6 +266,9 @@ pub struct NodeObserved {
     /// Addresses at which hosts reach the node now by NVMe/RDMA.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub rdma_endpoints: Vec<SocketAddr>,
+    /// Addresses at which hosts reach the node now by iSCSI.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub portals: Vec<SocketAddr>,
     /// Sockets for virtual machines.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub sockets: BTreeMap<VolumeId, SocketObserved>,

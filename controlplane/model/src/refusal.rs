@@ -475,7 +475,7 @@ words!(
         /// List with at least one entry.
         AtLeastOne => "at least one is needed",
         /// Listeners with one for TCP.
-        OneOfTcp => "one with transport tcp is needed, for hosts and replicas without RDMA",
+        OneOfTcp => "one with transport tcp is needed, for replicas and for hosts without RDMA",
         /// The bounded lists.
         NotTooMany => "there are too many entries",
         /// A percentage of over-provisioning.

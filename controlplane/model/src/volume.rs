@@ -133,6 +133,9 @@ pub struct VolumeSpec {
     /// Write protection: hosts can only read.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub read_only: bool,
+    /// Export by iSCSI, beside NVMe.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub iscsi: bool,
     /// Hosts that may connect.
     pub allowed_hosts: AllowedHosts,
     /// Pools where it may be placed.
@@ -293,6 +296,9 @@ pub struct VolumeObserved {
     /// Paths of NVMe/RDMA.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub rdma_paths: Vec<PathObserved>,
+    /// Paths of iSCSI.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub portals: Vec<PathObserved>,
     /// State of the replica, in the report of a node about one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replica: Option<ReplicaReport>,

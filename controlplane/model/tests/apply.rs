@@ -81,6 +81,7 @@ fn volume_spec(mib: u64) -> VolumeSpec {
         selector: Selector::default(),
         reclaim: ReclaimPolicy::Delete,
         source: None,
+        iscsi: false,
     }
 }
 
@@ -161,6 +162,7 @@ fn seen_online() -> VolumeObserved {
         replica: None,
         paths: Vec::new(),
         rdma_paths: Vec::new(),
+        portals: Vec::new(),
     }
 }
 

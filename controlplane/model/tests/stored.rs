@@ -31,6 +31,7 @@ fn volume(health: VolumeHealth) -> VolumeObserved {
         replica: None,
         paths: vec![path],
         rdma_paths: Vec::new(),
+        portals: Vec::new(),
     }
 }
 
@@ -78,6 +79,7 @@ fn report() -> Body {
             problems: vec![problem()],
             rdma_endpoints: Vec::new(),
             sockets: Default::default(),
+            portals: Vec::new(),
         }),
         volumes: volumes.map(|(health, number)| (VolumeId::from_random(number), volume(health))).collect(),
         trash: BTreeMap::from([(

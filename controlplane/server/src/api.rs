@@ -480,6 +480,7 @@ fn volume_change(message: &api::UpdateVolumeRequest) -> Result<VolumeChange, Wir
             .transpose()?,
         size: message.size_bytes.map(basalt_model::Bytes),
         read_only: message.read_only,
+        iscsi: message.iscsi,
         replicas: message
             .replicas
             .map(u8::try_from)

@@ -1,4 +1,4 @@
-# A node that drives two NVMe disks from user space, and serves by TCP and RDMA. It needs an IOMMU and an RDMA device.
+# A node that drives two NVMe disks from user space, and serves by TCP, RDMA and iSCSI. It needs an IOMMU and an RDMA device.
 apiVersion: basalt.storage/v1alpha1
 kind: StorageNode
 metadata:
@@ -11,6 +11,9 @@ spec:
   - name: rdma
     transport: rdma
     bind: 192.0.2.7:4420
+  - name: iscsi
+    transport: iscsi
+    bind: 192.0.2.7
   pools:
   - name: nvme
     driver: vfio

@@ -22,6 +22,7 @@ use futures::stream::{FuturesUnordered, StreamExt};
 use thiserror::Error;
 
 use crate::disk_health::{LOOK_INTERVAL, PROBE_INTERVAL, probe};
+use crate::iscsi::{IscsiExporter, PortalListeners};
 use crate::items::{Items, Key};
 use crate::notify::Notify;
 use crate::ports::{Ports, StoreError};
@@ -118,6 +119,9 @@ pub(crate) struct Inner {
     pub(crate) reservations: Arc<Reservations>,
     pub(crate) replication: Replication,
     pub(crate) rdma: RefCell<Rdma>,
+    /// Last of the exporters, where the process has iSCSI.
+    pub(crate) iscsi: Option<Rc<IscsiExporter>>,
+    pub(crate) portals: RefCell<PortalListeners>,
     pub(crate) sockets: RefCell<Sockets>,
     last_report: RefCell<NodeReport>,
     /// Time at which disks without any success are probed again.
@@ -132,7 +136,7 @@ impl Agent {
     ///
     /// # Errors
     /// What was kept cannot be read: going on would forget the highest revision, so this is for a person to decide.
-    pub async fn start(handle: &Handle, config: AgentConfig, ports: Ports) -> Result<Self, StoreError> {
+    pub async fn start(handle: &Handle, config: AgentConfig, mut ports: Ports) -> Result<Self, StoreError> {
         let kept = ports.store.load().await?;
         if kept.is_some() {
             mark!("agent-restored");
@@ -141,6 +145,9 @@ impl Agent {
         if let Some(kept) = &kept {
             reservations.take(kept.reservations.clone(), kept);
         }
+        let iscsi =
+            ports.transports.as_ref().map(|transports| Rc::new(IscsiExporter::new(handle, transports)));
+        ports.exporters.extend(iscsi.clone().map(|exporter| exporter as _));
         for exporter in &ports.exporters {
             exporter.keep_reservations(Arc::clone(&reservations) as _);
         }
@@ -154,6 +161,8 @@ impl Agent {
             not_kept: RefCell::new(None),
             reservations,
             rdma: RefCell::default(),
+            iscsi,
+            portals: RefCell::default(),
             sockets: RefCell::default(),
             last_report: RefCell::new(NodeReport::default()),
             next_probe: Cell::new(handle.now()),
@@ -323,11 +332,12 @@ impl Inner {
         self.handle.spawn(work.map(move |()| changed.ring()))
     }
 
-    /// Brings RDMA listeners and sockets in line with their orders, without waiting. Returns the time of the next look.
+    /// Brings RDMA listeners, portals and sockets in line with their orders, without waiting. Returns the time of the next look.
     fn steer_transports(&self, desired: &DesiredNode) -> Instant {
         let Some(transports) = &self.ports.transports else { return Instant::FAR_FUTURE };
         let mut rdma = self.rdma.borrow_mut();
         let next = rdma.steer(&self.handle, transports, desired);
+        let next = next.min(self.portals.borrow_mut().steer(&self.handle, transports, desired));
         next.min(self.sockets.borrow_mut().steer(&self.handle, transports, &rdma, desired))
     }
 

@@ -13,6 +13,7 @@ mod agent;
 mod clones;
 mod disk_health;
 mod growth;
+mod iscsi;
 mod items;
 mod listeners;
 mod notify;

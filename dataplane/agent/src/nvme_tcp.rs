@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use basalt_desired::{AllowedHosts, AttachedHost, DesiredReplica};
+use basalt_desired::{AllowedHosts, AttachedHost, DesiredReplica, is_iscsi_name};
 use basalt_device_nvmf::{host_nqn, replica_nqn};
 use basalt_lvol::id::VolumeId;
 use basalt_nvme_wire::log::AnaState;
@@ -28,7 +28,7 @@ use crate::ports::{
 pub use listeners::NvmeTcpListeners;
 
 /// Model number of every volume's subsystem.
-const MODEL: &str = "Basalt volume";
+pub(crate) const MODEL: &str = "Basalt volume";
 /// Model number of every replica's subsystem.
 const REPLICA_MODEL: &str = "Basalt replica";
 /// NQN of a volume, up to its id.
@@ -100,7 +100,7 @@ impl NvmeTcpExporter {
     }
 
     fn serve(&self, export: Export) -> Result<(), Refusal> {
-        let Export { volume, identity, allowed_hosts, attached_hosts, device, path } = export;
+        let Export { volume, identity, allowed_hosts, attached_hosts, device, path, .. } = export;
         let nqn = Nqn::new(&identity.nqn)?;
         let allowed = hosts(&allowed_hosts, &attached_hosts)?;
         if self.served.borrow().get(&volume) == Some(&nqn) {
@@ -185,7 +185,7 @@ impl NvmeTcpExporter {
 fn hosts(allowed: &AllowedHosts, attached: &[AttachedHost]) -> Result<TargetHosts, NqnError> {
     let AllowedHosts::Listed(listed) = allowed else { return Ok(TargetHosts::Any) };
     let mut rules = BTreeMap::new();
-    for host in listed {
+    for host in listed.iter().filter(|host| !is_iscsi_name(host)) {
         rules.insert(Nqn::new(host)?, HostRule::default());
     }
     for host in attached {

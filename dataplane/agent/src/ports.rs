@@ -38,11 +38,11 @@ pub struct Ports {
     pub store: Rc<dyn StateStore>,
     /// Takes reports.
     pub reporter: Rc<dyn Reporter>,
-    /// RDMA and sockets; `None` in a process that serves by TCP alone.
+    /// RDMA, iSCSI and sockets; `None` in a process that serves by NVMe/TCP alone.
     pub transports: Option<Transports>,
 }
 
-/// Parts of a process that RDMA and the sockets of virtual machines need.
+/// Parts of a process that RDMA, iSCSI and the sockets of virtual machines need.
 #[derive(Clone)]
 pub struct Transports {
     /// Target that has the node's subsystems.
@@ -53,6 +53,8 @@ pub struct Transports {
     pub rdma: Arc<dyn Provider>,
     /// Counters of the RDMA listeners.
     pub rdma_meter: RdmaMeter,
+    /// Registry of the iSCSI targets, which the agent fills.
+    pub iscsi: Arc<basalt_iscsi::Targets>,
     /// Back end of sockets.
     pub sockets: Arc<dyn SocketServer>,
 }
@@ -169,6 +171,8 @@ pub struct Export {
     pub volume: VolumeId,
     /// Names and numbers by which hosts recognise the volume (docs/volume-identity.md).
     pub identity: VolumeIdentity,
+    /// Export by iSCSI, beside NVMe.
+    pub iscsi: bool,
     /// Hosts that may connect.
     pub allowed_hosts: AllowedHosts,
     /// Attached hosts, which may connect too.
@@ -235,6 +239,11 @@ pub trait Exporter {
     /// # Errors
     /// The exporter's own reason; the volume is served as before, or not at all.
     fn export(&self, export: Export) -> Result<(), ExportError>;
+
+    /// True for an exporter that serves only some volumes. Its consent alone does not make a volume served.
+    fn is_optional(&self) -> bool {
+        false
+    }
 
     /// True while a host that [`Exporter::export`] has cut off may still have a request with the volume.
     fn is_draining(&self, volume: VolumeId) -> bool;

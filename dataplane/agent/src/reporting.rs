@@ -34,6 +34,12 @@ impl Inner {
             volume.shortfall = items.clones.look(self.handle.now(), volume.id, found);
         }
         self.report_replicas(&items, &desired, &mut volumes);
+        let portals = self.portals.borrow().addresses();
+        for volume in volumes.iter_mut().filter(|volume| !volume.paths.is_empty()) {
+            if self.iscsi.as_ref().is_some_and(|iscsi| iscsi.serves(volume.id)) {
+                volume.portals.clone_from(&portals);
+            }
+        }
         let mut pools: Vec<_> = desired.pools.iter().map(|pool| pool_report(&items, pool)).collect();
         for disk in pools.iter_mut().flat_map(|pool| &mut pool.disks) {
             add_nvme(disk, self.ports.disks.nvme(&disk.path));
@@ -48,11 +54,13 @@ impl Inner {
             reservations: self.reservations.uncommitted(),
             endpoints: items.endpoints(),
             rdma_endpoints: self.rdma.borrow().endpoints(),
+            portals,
             sockets: self.sockets.borrow().reports(&desired),
             problems: not_kept
                 .into_iter()
                 .chain(problems(&items, &desired))
                 .chain(self.rdma.borrow().problems())
+                .chain(self.portals.borrow().problems())
                 .collect(),
             ..NodeReport::default()
         }
@@ -256,6 +264,7 @@ fn volume_report(items: &Items, desired: &DesiredNode, volume: &DesiredVolume) -
         attached_revision: item.and_then(|item| item.attached_revision),
         replica: None,
         paths,
+        portals: Vec::new(),
     }
 }
 

@@ -229,16 +229,21 @@ impl Inner {
         let export = Export {
             volume: wanted.id,
             identity: identity_of(wanted),
+            iscsi: wanted.iscsi,
             allowed_hosts: wanted.allowed_hosts.clone(),
             attached_hosts: wanted.attached.hosts.clone(),
             device: (self.ports.layers)(wanted.id, device),
             path,
         };
-        let exporters = &self.ports.exporters;
-        let refusals: Vec<_> =
-            exporters.iter().filter_map(|exporter| exporter.export(export.clone()).err()).collect();
-        match refusals.first().map(export_problem) {
-            Some(problem) if refusals.len() == exporters.len() => Err(problem),
+        let (mut is_served, mut refusal) = (false, None);
+        for exporter in &self.ports.exporters {
+            match exporter.export(export.clone()) {
+                Ok(()) => is_served |= !exporter.is_optional(),
+                Err(error) => refusal = refusal.or(Some(export_problem(&error))),
+            }
+        }
+        match refusal {
+            Some(problem) if !is_served => Err(problem),
             refusal => Ok(refusal),
         }
     }

@@ -240,6 +240,7 @@ mod tests {
                 selector: Selector::default(),
                 reclaim: ReclaimPolicy::Delete,
                 source: None,
+                iscsi: false,
             },
             size: Bytes(1 << 20),
             footprint: Bytes(1 << 20),

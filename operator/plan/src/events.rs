@@ -6,7 +6,7 @@ use crate::ownership_reasons::EARLIER_DATA;
 use crate::replicas::{PLACED, REACHED};
 use crate::storage_node_status::DRAINED;
 use crate::volume_status::REFUSED_HOST;
-use crate::{drivers, rdma, sockets};
+use crate::{drivers, iscsi, rdma, sockets};
 
 /// Something to tell users about an object.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -49,7 +49,7 @@ const QUIET: [&str; 3] = ["ControlPlaneUnreachable", "Applying", "Degraded"];
 /// The conditions that people wait for.
 const MAIN: [&str; 3] = ["Ready", DRAINED, sockets::READY];
 /// The conditions that stand in nobody's way but say when something is wrong, and when that is over.
-const SECONDARY: [&str; 5] = ["Synced", PLACED, REACHED, drivers::READY, rdma::READY];
+const SECONDARY: [&str; 6] = ["Synced", PLACED, REACHED, drivers::READY, rdma::READY, iscsi::READY];
 /// The condition of a warning that holds while it is `False`; when it does not, that is the normal case.
 const ADVISORY: &str = "AccessRestricted";
 

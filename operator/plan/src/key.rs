@@ -127,6 +127,7 @@ mod tests {
             },
             reclaim: ReclaimPolicy::Retain,
             source: Some("s".parse().unwrap()),
+            iscsi: false,
         }
     }
 

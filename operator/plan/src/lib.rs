@@ -18,6 +18,7 @@ mod drivers;
 mod events;
 mod immutable;
 mod intent;
+mod iscsi;
 mod key;
 mod object;
 mod ownership;

@@ -16,6 +16,8 @@ use basalt_model::{
 
 /// Most cores that a list may name.
 const CORES_MAX: usize = 1_024;
+/// Well-known port of iSCSI (RFC 7143, 13.8).
+const ISCSI_PORT: u16 = 3260;
 
 /// Reason why a specification means nothing. The rules of the custom resource refuse nearly all of this at `kubectl apply`.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -99,9 +101,10 @@ pub fn node_spec(spec: &StorageNodeSpec) -> Result<model::NodeSpec, InvalidSpec>
             transport: match listener.transport {
                 Transport::Tcp => model::Transport::Tcp,
                 Transport::Rdma => model::Transport::Rdma,
+                Transport::Iscsi => model::Transport::Iscsi,
             },
-            bind: socket("spec.listeners[].bind", &listener.bind)?,
-            advertise: socket("spec.listeners[].advertise", listener.advertised())?,
+            bind: socket("spec.listeners[].bind", &listener.bind, listener.transport)?,
+            advertise: socket("spec.listeners[].advertise", listener.advertised(), listener.transport)?,
         })
     });
     Ok(model::NodeSpec {
@@ -137,6 +140,7 @@ pub fn volume_spec(spec: &VolumeSpec) -> Result<model::VolumeSpec, InvalidSpec> 
         },
         thin: spec.thin,
         read_only: spec.read_only,
+        iscsi: spec.transport == basalt_crds::volume::Transport::Iscsi,
         allowed_hosts: model::AllowedHosts(hosts.collect::<Result<BTreeSet<_>, _>>()?),
         selector: Selector {
             node: topology.node.map(|node| named("spec.topology.node", NodeName::new(node))).transpose()?,
@@ -253,8 +257,16 @@ fn disk(name: &str) -> Result<DiskPath, InvalidSpec> {
     named("spec.pools[].disks", DiskPath::new(name))
 }
 
-fn socket(field: &'static str, value: &str) -> Result<SocketAddr, InvalidSpec> {
-    value.parse().map_err(|source| InvalidSpec::Address { field, value: value.to_owned(), source })
+fn socket(field: &'static str, value: &str, transport: Transport) -> Result<SocketAddr, InvalidSpec> {
+    let with_default_port = |error| match transport {
+        Transport::Iscsi => format!("{value}:{ISCSI_PORT}").parse(),
+        Transport::Tcp | Transport::Rdma => Err(error),
+    };
+    value.parse().or_else(with_default_port).map_err(|source| InvalidSpec::Address {
+        field,
+        value: value.to_owned(),
+        source,
+    })
 }
 
 pub(crate) fn named<T>(field: &'static str, name: Result<T, InvalidName>) -> Result<T, InvalidSpec> {

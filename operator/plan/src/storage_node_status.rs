@@ -203,6 +203,7 @@ impl Draft<'_> {
         self.status.version = Some(observed.version.clone()).filter(|version| !version.is_empty());
         self.status.endpoint = observed.endpoints.first().map(ToString::to_string);
         self.status.rdma_endpoints = observed.rdma_endpoints.iter().map(ToString::to_string).collect();
+        self.status.portals = observed.portals.iter().map(ToString::to_string).collect();
         self.status.volumes = Some(i64::try_from(sight.volumes.len()).unwrap_or(i64::MAX));
         self.status.pools = pools(sight, node);
         self.status.disks = disks(node);

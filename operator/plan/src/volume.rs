@@ -193,6 +193,7 @@ fn drift(present: &Volume, asked: &VolumeSpec) -> Option<VolumeChange> {
         reclaim: (has.reclaim != asked.reclaim).then_some(asked.reclaim),
         size: (has.size != asked.size).then_some(asked.size),
         read_only: (has.read_only != asked.read_only).then_some(asked.read_only),
+        iscsi: (has.iscsi != asked.iscsi).then_some(asked.iscsi),
         replicas: (has.replicas != asked.replicas).then_some(asked.replicas),
         replica_policy: (has.replica_policy != asked.replica_policy).then(|| asked.replica_policy.clone()),
     };

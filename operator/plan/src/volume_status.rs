@@ -15,7 +15,7 @@ use crate::intent::Rejection;
 use crate::ownership::{Deletion, Obstacle, Owned as _};
 use crate::ownership_reasons::{EARLIER_DATA, earlier_data, final_reason};
 use crate::volume::Situation;
-use crate::{rdma, replicas, sockets};
+use crate::{iscsi, rdma, replicas, sockets};
 
 /// Reason that a node reports for a volume whose pool is read-only.
 const POOL_READ_ONLY: &str = "PoolReadOnly";
@@ -169,7 +169,7 @@ impl<'a> Context<'a> {
         let message = format!("the volume is deleted once it is detached from {}", self.attachments.nodes());
         match self.object.spec.transport {
             Transport::Vhost => ConditionReason::new("Deleting", message),
-            Transport::Tcp | Transport::Rdma => {
+            Transport::Tcp | Transport::Rdma | Transport::Iscsi => {
                 ConditionReason::new("StillAttached", format!("{message}: delete the pods that use it"))
             }
         }
@@ -203,6 +203,7 @@ impl Draft<'_> {
         self.conditions.keep(REFUSED_HOST);
         self.conditions.keep(sockets::READY);
         self.conditions.keep(rdma::READY);
+        self.conditions.keep(iscsi::READY);
         replicas::CONDITIONS.iter().for_each(|type_| self.conditions.keep(type_));
     }
 
@@ -216,7 +217,8 @@ impl Draft<'_> {
 
     fn fail(&mut self, phase: VolumePhase, reason: &ConditionReason) {
         self.status.phase = Some(phase);
-        for path in self.status.paths.iter_mut().chain(&mut self.status.rdma_paths) {
+        let VolumeStatus { paths, rdma_paths, portals, .. } = &mut self.status;
+        for path in [paths, rdma_paths, portals].into_iter().flatten() {
             path.ana_state = AnaState::Inaccessible;
         }
         self.conditions.set(READY, Status::False, &reason.name, reason.message.clone());
@@ -255,6 +257,7 @@ impl Draft<'_> {
         // A volume that was taken over from another object counts as adopted.
         self.status.blank = present.blank && self.status.owner_uid == self.context.object.metadata.uid;
         self.status.nqn = Some(present.identity.nqn.clone());
+        self.status.iqn = present.spec.iscsi.then(|| model::target_iqn(present.id));
         self.status.uuid = Some(present.identity.uuid.to_string());
         // Size that hosts see, once the volume is served.
         let served = present.observed.as_ref().map(|observed| observed.size).filter(|size| size.0 > 0);
@@ -269,6 +272,7 @@ impl Draft<'_> {
             !matches!(present.state, VolumeState::Unavailable { .. } | VolumeState::Faulted { .. });
         self.status.paths = paths(present.observed.iter().flat_map(|seen| &seen.paths), reachable);
         self.status.rdma_paths = paths(present.observed.iter().flat_map(|seen| &seen.rdma_paths), reachable);
+        self.status.portals = paths(present.observed.iter().flat_map(|seen| &seen.portals), reachable);
         let first = self.status.paths.first();
         self.status.endpoint = first.map(|path| endpoint(&path.address, path.port));
         let optimized = self.status.paths.iter().find(|path| path.ana_state == AnaState::Optimized);
@@ -283,6 +287,10 @@ impl Draft<'_> {
         self.status.sockets = sockets::socket_statuses(present);
         if let Some((status, reason)) = sockets::condition(object, present, attachments.waiting.as_ref()) {
             self.conditions.set(sockets::READY, status, &reason.name, reason.message);
+        }
+        if object.spec.transport == Transport::Iscsi {
+            let (status, reason) = iscsi::condition(present, &self.status);
+            self.conditions.set(iscsi::READY, status, &reason.name, reason.message);
         }
         if object.spec.transport == Transport::Rdma {
             let (status, reason) = rdma::of_volume(&self.status);
@@ -334,10 +342,15 @@ impl Draft<'_> {
     fn access(&mut self, present: &Volume) {
         let hosts = &present.spec.allowed_hosts;
         if let Some(host) = present.observed.as_ref().and_then(|observed| observed.refused_host.as_ref()) {
+            let name = if model::is_iscsi_name(host) {
+                "name (/etc/iscsi/initiatorname.iscsi"
+            } else {
+                "NQN (/etc/nvme/hostnqn"
+            };
             let message = match present.attachments.is_unused() {
                 true => format!(
                     "host {host} was refused, because spec.allowedHosts does not name it: add it there if it is to use this volume; or, \
-                     if it is one of the hosts there, correct its NQN (/etc/nvme/hostnqn on Linux)"
+                     if it is one of the hosts there, correct its {name} on Linux)"
                 ),
                 false => format!(
                     "host {host} was refused, because it is neither attached nor in spec.allowedHosts: it may be a node that was cut off"

@@ -202,6 +202,7 @@ impl Cluster {
             paths: vec![path.clone()],
             replica: replica_report(order, self.dead.as_ref().map(NodeName::as_str)),
             rdma_paths: Vec::new(),
+            portals: Vec::new(),
         };
         let report = Report {
             full: true,
@@ -288,6 +289,7 @@ fn create_volume(number: u32, rack: u64) -> Result<Mutation> {
         selector: Selector { labels: [("rack".to_owned(), rack.to_string())].into(), ..Selector::default() },
         reclaim: Default::default(),
         source: None,
+        iscsi: false,
     };
     let uid = format!("{number:036}");
     Ok(Mutation::CreateVolume {

@@ -114,6 +114,7 @@ impl Run {
             selector: Selector::default(),
             reclaim: ReclaimPolicy::Delete,
             source: None,
+            iscsi: false,
         };
         let name = VolumeName::new("moving").expect("a valid name");
         let create = Mutation::CreateVolume { name, uid: None, adopt: None, spec };

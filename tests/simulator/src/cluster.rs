@@ -110,6 +110,7 @@ impl Cluster {
                     selector: Selector::default(),
                     reclaim: ReclaimPolicy::Delete,
                     source: None,
+                    iscsi: false,
                 },
             });
         }
@@ -281,6 +282,7 @@ fn a_life_of_snapshots() -> Vec<Mutation> {
         selector: Selector::default(),
         reclaim: ReclaimPolicy::Delete,
         source,
+        iscsi: false,
     };
     let create =
         |name: VolumeName, spec: VolumeSpec| Mutation::CreateVolume { name, uid: uid(), adopt: None, spec };

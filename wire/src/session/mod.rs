@@ -154,6 +154,7 @@ fn encode_volume(volume: &DesiredVolume) -> proto::DesiredVolume {
             AllowedHosts::Listed(hosts) => hosts.iter().cloned().collect(),
         },
         serve: volume.serve,
+        iscsi: volume.iscsi,
         thin: volume.thin,
         snapshot_of: text(snapshot_of.as_ref()),
         restored_from: text(restored_from.as_ref()),
@@ -209,6 +210,7 @@ fn decode_volume(volume: proto::DesiredVolume) -> Result<DesiredVolume, WireErro
             hosts: volume.attached_hosts.into_iter().map(decode_host).collect::<Result<_, _>>()?,
         },
         serve: volume.serve,
+        iscsi: volume.iscsi,
         allowed_hosts: match volume.allowed_hosts.iter().any(|host| host == ANY_HOST) {
             true => AllowedHosts::Any,
             false => AllowedHosts::Listed(volume.allowed_hosts.into_iter().collect()),
@@ -257,6 +259,7 @@ pub fn encode_report(node: &str, report: &NodeReport) -> proto::NodeReport {
         pools: report.pools.iter().map(encode_pool_report).collect(),
         endpoints: report.endpoints.iter().map(SocketAddr::to_string).collect(),
         rdma_endpoints: report.rdma_endpoints.iter().map(SocketAddr::to_string).collect(),
+        portals: report.portals.iter().map(SocketAddr::to_string).collect(),
         sockets: report.sockets.iter().map(encode_socket_report).collect(),
         problems: report.problems.iter().map(encode_problem).collect(),
         blank_disks: report.blank_disks.clone(),
@@ -356,6 +359,7 @@ fn encode_volume_report(
         attached_revision: volume.attached_revision,
         paths: volume.paths.iter().map(|address| path(address, api::Transport::Tcp)).collect(),
         rdma_paths: rdma_paths.iter().map(|address| path(address, api::Transport::Rdma)).collect(),
+        portals: volume.portals.iter().map(|address| path(address, api::Transport::Iscsi)).collect(),
     };
     let replica = volume.replica.as_ref().map(replication::encode_report);
     proto::VolumeReport { id: volume.id.to_string(), observed: Some(observed), replica }
@@ -400,6 +404,7 @@ pub fn decode_report(report: proto::NodeReport, version: &str, boot: BootId) -> 
             pools: decode_pools(report.pools)?,
             endpoints: decode_addresses("report.endpoints", &report.endpoints)?,
             rdma_endpoints: decode_addresses("report.rdma_endpoints", &report.rdma_endpoints)?,
+            portals: decode_addresses("report.portals", &report.portals)?,
             sockets: socket::decode(report.sockets, uuid)?,
             problems: report.problems.into_iter().map(decode_problem).collect(),
             blank_disks: decode_blank_disks(&report.blank_disks)?,

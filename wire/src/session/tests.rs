@@ -23,6 +23,7 @@ fn desired() -> DesiredNode {
         size: 6 << 20,
         thin: true,
         read_only: true,
+        iscsi: true,
         content: Content::Blank,
         provision: Provision::Create,
         nqn: "nqn.2026-01.storage.basalt:volume:2".into(),
@@ -82,6 +83,10 @@ fn desired() -> DesiredNode {
         unsafe_no_iommu: true,
         sockets: vec![socket_order(id)],
     }
+}
+
+fn portal() -> SocketAddr {
+    ([192, 0, 2, 7], 3260).into()
 }
 
 fn rdma() -> SocketAddr {
@@ -185,6 +190,7 @@ fn report(id: VolumeId, address: SocketAddr) -> NodeReport {
             attached_revision: Some(9),
             replica: Some(replica_report()),
             paths: vec![address],
+            portals: vec![portal()],
         }],
         deleted: vec![DeletedVolume { id, generation: Generation(8) }],
         trash: vec![TrashReport { id, generation: Generation(9), purged: true, reclaimable: 1 }],
@@ -194,6 +200,7 @@ fn report(id: VolumeId, address: SocketAddr) -> NodeReport {
         blank_disks: [("/dev/b".into(), 7)].into(),
         rdma_endpoints: vec![rdma()],
         sockets: vec![SocketReport { volume: id, path: Some("/s".into()), connected: true, problem: None }],
+        portals: vec![portal()],
     }
 }
 
@@ -218,6 +225,7 @@ fn reports_arrive_whole() {
     assert_eq!((&disk.problem, &pool.problem), (&Some(problem.clone()), &Some(problem.clone())));
     assert_eq!((&disk.nvme, pool.block_size), (&Some(NvmeReport::default()), Some(512)));
     let socket = basalt_model::SocketObserved { path: Some("/s".into()), connected: true, problem: None };
+    assert_eq!(observed.portals, [portal()]);
     assert_eq!((observed.rdma_endpoints, observed.sockets), (vec![rdma()], [(id, socket)].into()));
     let volume = VolumeObserved {
         health: basalt_model::VolumeHealth::Faulted {
@@ -235,6 +243,11 @@ fn reports_arrive_whole() {
         rdma_paths: vec![PathObserved {
             node: "n1".parse().unwrap(),
             address: rdma(),
+            ana: AnaState::Optimized,
+        }],
+        portals: vec![PathObserved {
+            node: "n1".parse().unwrap(),
+            address: portal(),
             ana: AnaState::Optimized,
         }],
     };

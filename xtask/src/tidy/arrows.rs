@@ -107,6 +107,7 @@ const ARROWS: &[(&str, &[&str])] = &[
             "device-nvmf",
             "dma",
             "ids",
+            "iscsi",
             "lvol",
             "mirror",
             "nvme-wire",
@@ -119,6 +120,7 @@ const ARROWS: &[(&str, &[&str])] = &[
             "reactor",
             "replica",
             "replica-wire",
+            "scsi",
         ],
     ),
     (

@@ -314,6 +314,7 @@ pub fn create_volume(name: &str, mib: u64) -> Mutation {
             selector: Selector::default(),
             reclaim: ReclaimPolicy::Delete,
             source: None,
+            iscsi: false,
         },
     }
 }
@@ -387,6 +388,7 @@ pub fn online(desired: &DesiredNode) -> BTreeMap<VolumeId, VolumeObserved> {
         replica: None,
         paths: vec![path.clone()],
         rdma_paths: Vec::new(),
+        portals: Vec::new(),
     };
     desired.volumes.iter().map(|volume| (volume.id, seen(volume))).collect()
 }

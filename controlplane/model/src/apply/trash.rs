@@ -375,6 +375,7 @@ fn returning(last: Option<VolumeObserved>, generation: u64, size: Bytes) -> Volu
         paths: Vec::new(),
         replica: None,
         rdma_paths: Vec::new(),
+        portals: Vec::new(),
     }
 }
 

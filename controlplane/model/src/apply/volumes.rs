@@ -270,6 +270,7 @@ impl State {
         if let Some(read_only) = change.read_only {
             spec.read_only = read_only;
         }
+        spec.iscsi = change.iscsi.unwrap_or(spec.iscsi);
         spec.replicas = change.replicas.unwrap_or(spec.replicas);
         if let Some(policy) = &change.replica_policy {
             spec.replica_policy = policy.clone();
@@ -287,8 +288,9 @@ impl State {
         }
         let (size, footprint) = self.grown(volume, spec.size)?;
         let is = &volume.spec;
-        let node_acts =
-            spec.allowed_hosts != is.allowed_hosts || spec.read_only != is.read_only || size > volume.size;
+        let node_acts = spec.allowed_hosts != is.allowed_hosts
+            || (spec.read_only, spec.iscsi) != (is.read_only, is.iscsi)
+            || size > volume.size;
         // A new count voids decisions under way, which might remove a replica that is wanted again.
         let node_acts = node_acts
             || (volume.replication.is_some()
@@ -465,6 +467,9 @@ impl State {
         }
         if spec.read_only {
             self.needs(FeatureLevel::READ_ONLY)?;
+        }
+        if spec.iscsi {
+            self.needs(FeatureLevel::ISCSI)?;
         }
         if spec.source.is_some() && !spec.thin && self.level < FeatureLevel::FULL_COPIES {
             return Err(Refusal::OutOfRange { field: Field::Thin, rule: Rule::ThinAsItsSource });

@@ -276,11 +276,12 @@ fn spec_of(evidence: &Evidence<'_>, copies: &Copies) -> Result<VolumeSpec, Inval
         selector: Selector::default(),
         reclaim: ReclaimPolicy::Retain,
         source: None,
+        iscsi: false,
     });
     spec.size = spec.size.min(size);
     spec.thin = evidence.copies().any(|copy| copy.kind == FoundKind::Thin);
     if let Some(order) = evidence.order {
-        (spec.thin, spec.read_only) = (order.thin, order.read_only);
+        (spec.thin, spec.read_only, spec.iscsi) = (order.thin, order.read_only, order.iscsi);
         spec.allowed_hosts.0 = match &order.allowed_hosts {
             basalt_desired::AllowedHosts::Any => [HostNqn::new("*")?].into(),
             basalt_desired::AllowedHosts::Listed(hosts) => {

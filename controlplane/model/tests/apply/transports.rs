@@ -1,4 +1,4 @@
-//! Sockets, RDMA and user-space disks: orders, reports and their feature level.
+//! Sockets, RDMA, iSCSI and user-space disks: orders, reports and their feature level.
 
 use super::played::{Played, number};
 use super::*;
@@ -199,5 +199,58 @@ fn a_state_of_level_8_stays_readable() {
         apply(&mut state, body).result.unwrap();
     }
     check_golden("state-8", &state.encode().unwrap());
+    assert_eq!(State::decode(&state.encode().unwrap()).unwrap(), state);
+}
+
+fn portal(spec: &mut NodeSpec) {
+    let address = ([198, 51, 100, 1], 3260).into();
+    spec.listeners.push(Listener { transport: Transport::Iscsi, bind: address, advertise: address });
+}
+
+fn by_iscsi(iscsi: bool) -> VolumeChange {
+    VolumeChange { iscsi: Some(iscsi), ..VolumeChange::default() }
+}
+
+#[test]
+fn iscsi_needs_level_9_and_is_ordered_at_every_replica() {
+    let mut played = serving(2);
+    let too_early = Err(Refusal::FeatureLevel { needed: FeatureLevel(9), level: FeatureLevel(8) });
+    assert_eq!(played.ask(put(portal)), too_early);
+    assert_eq!(played.change(by_iscsi(true)), too_early);
+    played.apply(Body::SetFeatureLevel { level: FeatureLevel::ISCSI }).unwrap();
+    for iscsi in [true, false] {
+        let orders = sent(&mut played, 1, |played| played.change(by_iscsi(iscsi)).unwrap());
+        assert_eq!(orders.volumes[0].iscsi, iscsi);
+    }
+    played.deviate(|_, seen| seen.portals = seen.paths.clone());
+    played.ask(Mutation::MoveTarget { name: name(0), to: None }).unwrap();
+    let portals = volume(&played).observed.iter().flat_map(|seen| &seen.portals);
+    let states: Vec<_> = portals.map(|path| (number(&path.node), path.ana)).collect();
+    assert_eq!(states, [(1, AnaState::Optimized), (0, AnaState::Inaccessible)]);
+}
+
+#[test]
+fn a_state_of_level_9_stays_readable() {
+    let mut state = ready_at(FeatureLevel::ISCSI);
+    let mut spec = node_spec(false);
+    portal(&mut spec);
+    let address = spec.listeners[1].advertise;
+    let portals = vec![PathObserved { node: node(1), address, ana: AnaState::Optimized }];
+    for body in [
+        Body::PutNode { name: node(1), uid: uid(1), spec },
+        create(1, 1, 1, 1, 10, false),
+        Body::UpdateVolume { name: name(1), uid: uid(1), change: by_iscsi(true) },
+        report(
+            1,
+            1,
+            1,
+            100,
+            [(VolumeId::from_random(1), VolumeObserved { portals, ..seen_online() })].into(),
+        ),
+        report_of(1, |seen| seen.portals = vec![address]),
+    ] {
+        apply(&mut state, body).result.unwrap();
+    }
+    check_golden("state-9", &state.encode().unwrap());
     assert_eq!(State::decode(&state.encode().unwrap()).unwrap(), state);
 }

@@ -122,6 +122,7 @@ fn report(revision: u64) -> node::NodeReport {
         reservations: Vec::new(),
         rdma_endpoints: Vec::new(),
         sockets: Default::default(),
+        portals: Vec::new(),
     }
 }
 
@@ -145,6 +146,7 @@ fn online(volume: &node::DesiredVolume) -> node::VolumeReport {
                 transport: api::Transport::Tcp.into(),
             }],
             rdma_paths: Vec::new(),
+            portals: Vec::new(),
         }),
     }
 }
@@ -163,6 +165,7 @@ fn volume(name: &str) -> Mutation {
             selector: Selector::default(),
             reclaim: ReclaimPolicy::Delete,
             source: None,
+            iscsi: false,
         },
         adopt: None,
     }

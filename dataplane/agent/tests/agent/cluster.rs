@@ -32,7 +32,7 @@ use crate::node::{Node, desired, wanted};
 use crate::support::{Bytes, MIB, volume_id};
 
 /// Machine of the host, after those of the nodes.
-const HOST: usize = 3;
+pub(crate) const HOST: usize = 3;
 pub(crate) const HOST_NQN: &str = "nqn.2026-01.example:host";
 
 pub(crate) struct Cluster {
@@ -59,6 +59,11 @@ pub(crate) struct Cluster {
 
 pub(crate) fn address(machine: usize) -> SocketAddr {
     SocketAddr::from(([10, 0, 0, u8::try_from(machine).unwrap() + 1], 4420))
+}
+
+/// Portal of a node. It listens while a volume asks for iSCSI.
+pub(crate) fn portal(node: usize) -> SocketAddr {
+    SocketAddr::new(address(node).ip(), 3260)
 }
 
 pub(crate) fn replica(id: u32, node: u8, role: ReplicaRole) -> DesiredReplica {
@@ -141,8 +146,14 @@ impl Cluster {
         ports.listeners = Rc::new(NvmeTcpListeners::new(Arc::clone(&target), tcp, Vec::new()));
         let (rdma, rdma_meter) = self.rdma.entry(node).insert_entry(Default::default()).get().clone();
         let sockets = Arc::new(self.listening.entry(node).insert_entry(Socket::default()).get().clone());
-        ports.transports =
-            Some(Transports { target: Arc::clone(&target), siblings: Vec::new(), rdma, rdma_meter, sockets });
+        ports.transports = Some(Transports {
+            target: Arc::clone(&target),
+            siblings: Vec::new(),
+            rdma,
+            rdma_meter,
+            iscsi: Arc::default(),
+            sockets,
+        });
         let agent = self.run(node, async move { Agent::start(&handle, AgentConfig::default(), ports).await });
         self.daemons.insert(node, (agent.unwrap(), target));
     }
@@ -212,10 +223,12 @@ impl Cluster {
         let live =
             self.volumes.iter().filter(|volume| self.trash.iter().all(|gone| gone.volume != volume.id));
         let transports = [Transport::Tcp].into_iter().chain(self.listens_by_rdma.then_some(Transport::Rdma));
+        let iscsi = Listener { transport: Transport::Iscsi, bind: portal(node), advertise: portal(node) };
         DesiredNode {
             node: format!("n{node}"),
             listeners: transports
                 .map(|transport| Listener { transport, bind: address(node), advertise: address(node) })
+                .chain(self.volumes.iter().any(|volume| volume.iscsi).then_some(iscsi))
                 .collect(),
             sockets: self.sockets.get(&node).cloned().into_iter().collect(),
             volumes: live.cloned().filter_map(localize).collect(),

@@ -7,6 +7,7 @@ mod deletion;
 mod desired_states;
 mod disk_health;
 mod guest;
+mod iscsi;
 mod node;
 mod pool_disks;
 mod pools;

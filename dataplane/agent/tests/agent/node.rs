@@ -294,6 +294,7 @@ pub(crate) fn wanted(number: u8, size: u64) -> DesiredVolume {
         serial: format!("BSLT{number}"),
         serve: true,
         allowed_hosts: AllowedHosts::Any,
+        iscsi: false,
     }
 }
 

@@ -47,6 +47,7 @@ pub(super) struct Meters {
     pub(super) sockets: Arc<DeviceMeters>,
     pub(super) socket_transports: watch::Sender<BTreeMap<VolumeId, &'static str>>,
     pub(super) rdma: RdmaMeter,
+    pub(super) iscsi: Arc<basalt_iscsi::Targets>,
     /// The agent's last report.
     pub(super) reports: watch::Sender<Option<NodeReport>>,
 }
@@ -172,6 +173,7 @@ mod tests {
                 attached_revision: None,
                 replica: None,
                 paths: Vec::new(),
+                portals: Vec::new(),
             };
             let volumes = ids.iter().map(report).collect();
             self.meters.forget_gone(&NodeReport { volumes, ..NodeReport::default() });

@@ -235,6 +235,7 @@ fn start_reactors(
                 siblings: siblings.iter().map(|sibling| sibling.remote().clone()).collect(),
                 rdma: basalt_nvmf_rdma::system(),
                 rdma_meter: ends.meters.rdma.clone(),
+                iscsi: Arc::clone(&ends.meters.iscsi),
                 sockets: Arc::new(SocketFolder {
                     folder: ends.vhost_dir,
                     meters: Arc::clone(&ends.meters.sockets),

@@ -326,6 +326,7 @@ pub(crate) mod tests {
             serial: "BSLT7".into(),
             serve: true,
             allowed_hosts: AllowedHosts::Listed(["nqn.2026-01.example:a".to_owned()].into()),
+            iscsi: false,
         };
         let snapshot = DesiredVolume {
             id: volume,

@@ -230,6 +230,7 @@ fn daemon_works(held: &mut Held, name: &NodeName) {
                 attached_revision: volume.attached.revision.map(basalt_model::Revision),
                 paths: vec![path.clone()],
                 rdma_paths: Vec::new(),
+                portals: Vec::new(),
             },
         )
     });

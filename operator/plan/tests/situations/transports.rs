@@ -136,6 +136,29 @@ fn missing_rdma_is_told_and_tcp_goes_on() {
 }
 
 #[test]
+fn iscsi_names_the_node_without_a_portal_and_then_the_target() {
+    let mut world = online();
+    world.change_volume("v", |spec| spec.transport = Transport::Iscsi);
+    world.come_to_rest();
+    assert!(warned(&world, "v", "NoPortal"));
+
+    let transport = storage_node::Transport::Iscsi;
+    let listener = Listener { name: "iscsi".into(), transport, bind: "127.0.0.1".into(), advertise: None };
+    world.change_node("n", |spec| spec.listeners.push(listener));
+    world.control.machine = |seen| seen.portals.push("127.0.0.1:3260".parse().unwrap());
+    world.come_to_rest();
+    let ordered = world.control.state.nodes().values().next().unwrap().spec.listeners[1];
+    assert_eq!(node(&world).portals, [ordered.advertise.to_string()]);
+    let status = volume(&world);
+    assert_eq!((condition(&status.conditions, "IscsiReady").0, status.portals[0].port), ("True", 3260));
+    assert_eq!(status.iqn, status.nqn.as_ref().map(|nqn| nqn.replacen("nqn", "iqn", 1)));
+
+    world.change_volume("v", |spec| spec.transport = Transport::Tcp);
+    world.come_to_rest();
+    assert_eq!((&volume(&world).iqn, volume(&world).portals.len()), (&None, 0));
+}
+
+#[test]
 fn a_disk_in_user_space_shows_what_is_missing_and_then_its_health() {
     let mut world = World::new();
     world.create_node("n");

@@ -656,6 +656,9 @@ impl Control {
                     .iter()
                     .map(|&address| PathObserved { address, ..path.clone() })
                     .collect(),
+                portals: (node_seen.portals.iter().filter(|_| volume.iscsi))
+                    .map(|&address| PathObserved { address, ..path.clone() })
+                    .collect(),
                 paths: vec![path],
                 replica: replicas::report(volume, self.rebuilt_percent),
             };

@@ -245,5 +245,6 @@ fn volume_order(size: u64, replication: Option<DesiredReplication>) -> DesiredVo
         allowed_hosts: AllowedHosts::Any,
         attached: AttachedHosts::default(),
         replication,
+        iscsi: false,
     }
 }

@@ -181,6 +181,7 @@ impl StandIn {
             problems: Vec::new(),
             rdma_endpoints: Vec::new(),
             sockets: Default::default(),
+            portals: Vec::new(),
         }
     }
 
@@ -202,6 +203,7 @@ impl StandIn {
             replica: None,
             paths: if ready && held.serve && !held.missing { vec![path] } else { Vec::new() },
             rdma_paths: Vec::new(),
+            portals: Vec::new(),
         }
     }
 

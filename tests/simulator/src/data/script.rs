@@ -119,6 +119,7 @@ impl Script {
             serial: format!("BSLT{:016X}", bits >> 64),
             serve: !matches!(content, Content::SnapshotOf(_)),
             allowed_hosts: AllowedHosts::Any,
+            iscsi: false,
         });
         self.changed();
         id

@@ -268,5 +268,6 @@ fn spec(size: u64, replicas: u8) -> VolumeSpec {
         selector: Selector::default(),
         reclaim: ReclaimPolicy::Delete,
         source: None,
+        iscsi: false,
     }
 }

@@ -1,0 +1,205 @@
+//! Exports over iSCSI: a volume that asks for it is a target with one disk.
+//!
+//! The disk stands beside the volume's NVMe namespace, and takes its device, reservation and first access state from that. So this
+//! exporter comes after the one of NVMe.
+
+mod portals;
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use basalt_desired::{AllowedHosts, IQN_PREFIX, attached_iqn, is_iscsi_name, target_iqn};
+use basalt_ids::VolumeId;
+use basalt_iscsi::{
+    Access, InitiatorRule, Initiators, Iqn, IqnError, Target, TargetConfig, TargetError, Targets,
+};
+use basalt_nvme_wire::log::AnaState;
+use basalt_reactor::Handle;
+use basalt_scsi::{AccessState, HostId, Identity, LogicalUnit, UnitConfig};
+use thiserror::Error;
+
+pub(crate) use self::portals::PortalListeners;
+use crate::nvme_tcp::MODEL;
+use crate::ports::{DRAIN_POLL, Export, ExportError, Exporter, LocalFuture, Transports, Withdrawal};
+
+/// Reason why a volume is not served by iSCSI.
+#[derive(Debug, Error)]
+enum Refusal {
+    #[error("iSCSI waits for the volume's NVMe namespace")]
+    NoNamespace,
+    #[error("iSCSI waits for the last requests of the volume's earlier sessions")]
+    Draining,
+    #[error("the iSCSI target refused")]
+    Name(#[from] IqnError),
+    #[error("the iSCSI target refused")]
+    Target(#[from] TargetError),
+}
+
+/// Exporter that serves volumes as iSCSI targets.
+pub(crate) struct IscsiExporter {
+    handle: Handle,
+    nvme: Arc<basalt_nvmf_target::Target>,
+    targets: Arc<Targets>,
+    served: RefCell<BTreeMap<VolumeId, Served>>,
+    withdrawn: Rc<Withdrawn>,
+}
+
+struct Served {
+    target: Arc<Target>,
+    disk: Arc<LogicalUnit>,
+}
+
+/// Targets that were removed and may still have I/O. Each holds its volume open.
+#[derive(Default)]
+struct Withdrawn(RefCell<BTreeMap<VolumeId, Arc<Target>>>);
+
+impl Withdrawn {
+    fn is_draining(&self, volume: VolumeId) -> bool {
+        let mut withdrawn = self.0.borrow_mut();
+        withdrawn.retain(|_, target| target.is_draining());
+        withdrawn.contains_key(&volume)
+    }
+}
+
+impl IscsiExporter {
+    pub(crate) fn new(handle: &Handle, transports: &Transports) -> Self {
+        Self {
+            handle: handle.clone(),
+            nvme: Arc::clone(&transports.target),
+            targets: Arc::clone(&transports.iscsi),
+            served: RefCell::default(),
+            withdrawn: Rc::default(),
+        }
+    }
+
+    /// True if the volume has a target.
+    pub(crate) fn serves(&self, volume: VolumeId) -> bool {
+        self.served.borrow().contains_key(&volume)
+    }
+
+    fn serve(&self, export: &Export) -> Result<(), Refusal> {
+        let Export { volume, identity, path, .. } = export;
+        if !export.iscsi {
+            return self.remove(*volume, Withdrawal::ForNow);
+        }
+        let access = Access { initiators: initiators(export)?, chap: None };
+        if let Some(served) = self.served.borrow().get(volume) {
+            served.target.set_access(access);
+            return Ok(());
+        }
+        if self.withdrawn.is_draining(*volume) {
+            return Err(Refusal::Draining);
+        }
+        let namespaces = self.nvme.subsystem(&identity.nqn).map(|subsystem| subsystem.namespaces());
+        let namespace = namespaces.iter().flat_map(|all| all.first()).next().ok_or(Refusal::NoNamespace)?;
+        let group = path.as_ref().map_or(0, |path| u16::from(path.slot)) + 1;
+        let disk = LogicalUnit::new(UnitConfig {
+            identity: Identity {
+                uuid: identity.nguid,
+                serial: String::from_utf8_lossy(&identity.serial).trim_end().to_owned(),
+                model: MODEL.to_owned(),
+            },
+            device: Arc::clone(namespace.device()),
+            reservations: Arc::clone(namespace.reservations()),
+            port_group: group,
+            access: if namespace.ana() == AnaState::Optimized {
+                AccessState::Optimized
+            } else {
+                AccessState::Standby
+            },
+        });
+        let name = Iqn::new(&target_iqn(*volume))?;
+        let config = TargetConfig { name, disks: vec![Arc::clone(&disk)], portal_group: group };
+        let target = self.targets.add(config, access)?;
+        self.served.borrow_mut().insert(*volume, Served { target, disk });
+        Ok(())
+    }
+
+    /// Removes the target of a volume. It drains from then on.
+    fn remove(&self, volume: VolumeId, reason: Withdrawal) -> Result<(), Refusal> {
+        let name = Iqn::new(&target_iqn(volume))?;
+        let removed = match reason {
+            Withdrawal::ForNow => self.targets.remove(&name),
+            Withdrawal::Deleted => self.targets.delete(&name),
+        };
+        self.served.borrow_mut().remove(&volume);
+        self.withdrawn.0.borrow_mut().extend(removed.map(|target| (volume, target)));
+        Ok(())
+    }
+
+    fn with<T>(&self, volume: VolumeId, work: impl FnOnce(&Served) -> T) -> Option<T> {
+        self.served.borrow().get(&volume).map(work)
+    }
+}
+
+/// Hosts that may log in. An entry that is no initiator's name lets nobody in, and must not hold up the detach of another host.
+fn initiators(export: &Export) -> Result<Initiators, IqnError> {
+    let AllowedHosts::Listed(listed) = &export.allowed_hosts else { return Ok(Initiators::Any) };
+    let names = listed.iter().filter(|host| is_iscsi_name(host)).filter_map(|host| Iqn::new(host).ok());
+    let foreign = names.filter(|name| !name.as_str().starts_with(IQN_PREFIX));
+    let mut rules: BTreeMap<_, _> = foreign.map(|name| (name, InitiatorRule::default())).collect();
+    for host in &export.attached_hosts {
+        let rule =
+            InitiatorRule { host_id: Some(HostId(host.id)), read_only: host.read_only, write_through: true };
+        rules.insert(Iqn::new(&attached_iqn(host.id))?, rule);
+    }
+    Ok(Initiators::Only(rules))
+}
+
+fn texts(names: Option<Vec<Iqn>>) -> Vec<String> {
+    names.iter().flatten().map(Iqn::to_string).collect()
+}
+
+impl Exporter for IscsiExporter {
+    fn export(&self, export: Export) -> Result<(), ExportError> {
+        self.serve(&export).map_err(ExportError::new)
+    }
+
+    fn is_optional(&self) -> bool {
+        true
+    }
+
+    fn is_draining(&self, volume: VolumeId) -> bool {
+        self.withdrawn.is_draining(volume)
+            || self.with(volume, |served| served.target.is_draining()) == Some(true)
+    }
+
+    fn withdraw(&self, volume: VolumeId, reason: Withdrawal) -> LocalFuture<Result<(), ExportError>> {
+        let removed = self.remove(volume, reason);
+        let (handle, withdrawn) = (self.handle.clone(), Rc::clone(&self.withdrawn));
+        Box::pin(async move {
+            removed.map_err(ExportError::new)?;
+            while withdrawn.is_draining(volume) {
+                handle.sleep(DRAIN_POLL).await;
+            }
+            Ok(())
+        })
+    }
+
+    fn refused_host(&self, volume: VolumeId) -> Option<String> {
+        self.with(volume, |served| served.target.last_refused())?.map(|name| name.to_string())
+    }
+
+    fn take_over(&self, volume: VolumeId) -> Result<(), ExportError> {
+        self.with(volume, |served| served.disk.take_over());
+        Ok(())
+    }
+
+    fn stand_by(&self, volume: VolumeId) {
+        self.with(volume, |served| served.disk.set_access(AccessState::Standby));
+    }
+
+    fn hosts(&self, volume: VolumeId) -> Vec<String> {
+        texts(self.with(volume, |served| served.target.initiators()))
+    }
+
+    fn silent_hosts(&self, volume: VolumeId) -> Vec<String> {
+        texts(self.with(volume, |served| served.target.silent_initiators()))
+    }
+
+    fn probe_hosts(&self, volume: VolumeId) {
+        self.with(volume, |served| served.target.probe_initiators());
+    }
+}
