@@ -12,6 +12,8 @@ pub const HOST_ID: &str = "hostId";
 pub const READ_ONLY: &str = "readOnly";
 /// Key of [`Attach`] in the volume context and in a class's parameters.
 pub const ATTACH: &str = "attach";
+/// Key whose value `iscsi` stands for [`Attach::Iscsi`], as in a `Volume`.
+pub const TRANSPORT: &str = "transport";
 /// Prefix of the annotation that a Node has, with a volume's name, while it may hold a connection to that volume.
 pub const CONNECTED_PREFIX: &str = "connected.basalt.storage/";
 
@@ -27,21 +29,35 @@ pub enum Attach {
     Ublk,
     /// A loop device over a FUSE file of the initiator.
     Fuse,
+    /// The node's open-iscsi, under dm-multipath.
+    Iscsi,
 }
 
 impl Attach {
     /// Reads the choice from a volume context or a class's parameters.
     ///
     /// # Errors
-    /// `INVALID_ARGUMENT` for an unknown word.
+    /// `INVALID_ARGUMENT` for an unknown word, or two that exclude each other.
     pub fn of(values: &BTreeMap<String, String>) -> Result<Self, Status> {
-        let Some(word) = values.get(ATTACH) else { return Ok(Self::Auto) };
-        let known = [Self::Auto, Self::NvmeTcp, Self::Ublk, Self::Fuse];
-        known.into_iter().find(|choice| choice.as_str() == word).ok_or_else(|| {
+        let word = values.get(ATTACH).map_or("auto", String::as_str);
+        let known = [Self::Auto, Self::NvmeTcp, Self::Ublk, Self::Fuse, Self::Iscsi];
+        let choice = known.into_iter().find(|choice| choice.as_str() == word).ok_or_else(|| {
             Status::invalid_argument(format!(
-                "the parameter attach must be auto, nvme-tcp, ublk or fuse, not {word:?}"
+                "the parameter attach must be auto, nvme-tcp, ublk, fuse or iscsi, not {word:?}"
             ))
-        })
+        })?;
+        match (values.get(TRANSPORT).map(String::as_str), choice) {
+            (Some("iscsi"), Self::Auto | Self::Iscsi) => Ok(Self::Iscsi),
+            (Some(transport @ "iscsi"), _) | (Some(transport @ "tcp"), Self::Iscsi) => {
+                Err(Status::invalid_argument(format!(
+                    "the parameters transport: {transport} and attach: {word} exclude each other: leave attach out"
+                )))
+            }
+            (Some("tcp") | None, _) => Ok(choice),
+            (Some(other), _) => Err(Status::invalid_argument(format!(
+                "the parameter transport must be tcp or iscsi, not {other:?}; with tcp, nodes take RDMA where both ends have it"
+            ))),
+        }
     }
 
     /// Returns the word for the choice.
@@ -51,6 +67,7 @@ impl Attach {
             Self::NvmeTcp => "nvme-tcp",
             Self::Ublk => "ublk",
             Self::Fuse => "fuse",
+            Self::Iscsi => "iscsi",
         }
     }
 }

@@ -15,6 +15,7 @@ use super::size::Range;
 use super::volumes::CLONED_FROM_ANNOTATION;
 use super::{Call, Defaults, snapshots, volumes};
 use crate::capability::Capability;
+use crate::context::Attach;
 use crate::errors::required;
 use crate::v1::volume_content_source::Type as Source;
 use crate::{TOPOLOGY_KEY, v1};
@@ -173,6 +174,7 @@ impl Order {
             "replicas": self.parameters.replicas_or(defaults.replicas),
             "replication": (*replication != Replication::default()).then_some(replication),
             "topology": (*topology != Topology::default()).then_some(topology),
+            "transport": if *attach == Attach::Iscsi { "iscsi" } else { "tcp" },
             "preferredNode": self.preferred_node,
             "trashRetention": trash_retention,
             "source": snapshot.map(|snapshot| json!({ "snapshot": snapshot.name_any() })),

@@ -10,7 +10,7 @@ use tonic::Status;
 
 use super::REPLICAS;
 use super::objects::Object;
-use crate::context::{ATTACH, Attach};
+use crate::context::{ATTACH, Attach, TRANSPORT};
 
 /// Prefix of the parameters that the sidecars add or keep for themselves.
 pub(super) const SIDECAR_PREFIX: &str = "csi.storage.k8s.io/";
@@ -19,8 +19,9 @@ pub(super) const ATTACH_ANNOTATION: &str = "basalt.storage/attach";
 /// Label of a pool that names its zone.
 const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 /// All parameters.
-const NAMES: [&str; 11] = [
+const NAMES: [&str; 12] = [
     ATTACH,
+    TRANSPORT,
     "thin",
     "pool",
     "poolLabels",
@@ -80,7 +81,7 @@ impl Parameters {
     /// Takes one parameter. The error is the remedy.
     fn set(&mut self, name: &str, value: &str) -> Result<(), String> {
         match name {
-            ATTACH => (),
+            ATTACH | TRANSPORT => (),
             "thin" => self.thin = Some(value.parse().map_err(|_| "write \"true\" or \"false\"")?),
             "replicas" => {
                 let count = value.parse().ok().filter(|count| REPLICAS.contains(count));
@@ -147,7 +148,7 @@ mod tests {
     #[test]
     fn every_parameter_is_read_and_documented() {
         let all = json!({
-            "attach": "ublk", "thin": "true", "pool": "p", "poolLabels": "tier=nvme, rack = a", "node": "n",
+            "attach": "ublk", "transport": "tcp", "thin": "true", "pool": "p", "poolLabels": "tier=nvme, rack = a", "node": "n",
             "zone": "z", "trashRetention": "0", "csi.storage.k8s.io/pvc/name": "data",
             "replicas": "1", "spreadLabel": "rack", "rebuildBandwidth": "50Mi", "replaceAfter": "1h",
         });
@@ -176,6 +177,16 @@ mod tests {
     }
 
     #[test]
+    fn iscsi_has_two_spellings_and_no_other_way_to_attach() {
+        for class in [json!({"transport": "iscsi"}), json!({"attach": "iscsi"})] {
+            assert_eq!(parse(class).unwrap().attach, Attach::Iscsi);
+        }
+        for (transport, attach) in [("iscsi", "ublk"), ("tcp", "iscsi")] {
+            assert!(parse(json!({"transport": transport, "attach": attach})).is_err());
+        }
+    }
+
+    #[test]
     fn the_default_of_replicas_yields_to_the_class() {
         let classes = [json!({}), json!({"replicas": "2"}), json!({"node": "n"})];
         assert_eq!(classes.map(|class| parse(class).unwrap().replicas_or(3)), [3, 2, 1]);
@@ -189,7 +200,8 @@ mod tests {
             ("replicas", "4", "or \"3\""),
             ("rebuildBandwidth", "9MB/s", "100Mi"),
             ("replaceAfter", "10", "10m"),
-            ("attach", "iscsi", "nvme-tcp"),
+            ("attach", "nbd", "nvme-tcp"),
+            ("transport", "iSER", "tcp or iscsi"),
             ("fsType", "xfs", "csi.storage.k8s.io/fstype"),
             ("pool", "Fast Pool", "name of a pool"),
             ("node", "", "name of a StorageNode"),

@@ -15,7 +15,7 @@ use tonic::Status;
 use super::methods::Method;
 use super::records::Record;
 use super::system::{cannot, warn};
-use super::{Node, Result, fabrics, paths};
+use super::{Node, Result, fabrics, iscsi, paths};
 
 /// State of a connection, with its device.
 #[derive(Debug, PartialEq, Eq)]
@@ -61,6 +61,9 @@ impl Device {
 }
 
 pub(super) async fn health(node: &Node, record: &Record) -> Result<Health> {
+    if record.method == Method::Iscsi {
+        return iscsi::health(record);
+    }
     if record.method == Method::NvmeTcp {
         return Ok(match fabrics::device(record)? {
             Some(device) if fabrics::is_live(record)? => Health::Connected(device),
@@ -90,6 +93,9 @@ pub(super) async fn device(node: &Node, record: &Record) -> Result<Option<Device
 pub(super) async fn connect(node: &Node, record: &Record) -> Result<Volume> {
     let name = &record.volume;
     let _lock = node.connection_locks.lock(name).await?;
+    if node.records.get(name)?.is_some_and(|present| present.ending) {
+        return Err(Status::aborted(format!("Volume {name} was disconnected meanwhile")));
+    }
     node.records.put(record)?;
     node.records.passed(name, "recorded");
     node.apiserver.announce(name).await?;
@@ -97,10 +103,11 @@ pub(super) async fn connect(node: &Node, record: &Record) -> Result<Volume> {
     // An attachment that is there now cannot be removed and added again before the annotation goes.
     let volume = node.apiserver.volume(name).await?.filter(|volume| admits(volume, record));
     let volume = volume.ok_or_else(|| Status::aborted(format!("Volume {name} was unpublished meanwhile")))?;
-    let nodes = paths::of(&volume)?;
     match record.method.of_initiator() {
-        None => fabrics::attach(record, &nodes, node.io_queues)?,
+        None if record.method == Method::Iscsi => iscsi::attach(record, &volume)?,
+        None => fabrics::attach(record, &paths::of(&volume)?, node.io_queues)?,
         Some(method) => {
+            let nodes = paths::of(&volume)?;
             let Record { volume, nqn, uuid, host_nqn, host_id, read_only, .. } = record.clone();
             let [paths, rdma_paths] = paths::addresses(&nodes);
             let attach =
@@ -122,12 +129,16 @@ pub(super) async fn disconnect(node: &Node, volume: &str) -> Result<()> {
 pub(super) async fn reconcile(node: &Node, name: &str) -> Result<()> {
     let _lock = node.connection_locks.lock(name).await?;
     let Some(record) = node.records.get(name)? else { return node.apiserver.withdraw(name).await };
+    if record.ending {
+        return tear_down(node, name).await;
+    }
     // An object without a status is being restored, and says as little as a missing one.
     let volume = node.apiserver.volume(name).await?.filter(|volume| nqn(volume).is_some());
     let health = health(node, &record).await?;
     match volume {
         Some(volume) if admits(&volume, &record) => match (health, record.method) {
             (Health::Lost, _) => Ok(()),
+            (_, Method::Iscsi) => iscsi::set_paths(&record, &volume),
             (_, Method::NvmeTcp) => fabrics::set_paths(&record, &paths::of(&volume)?, node.io_queues),
             _ => {
                 let [tcp, rdma] = paths::addresses(&paths::of(&volume)?);
@@ -146,6 +157,7 @@ pub(super) async fn reconcile(node: &Node, name: &str) -> Result<()> {
 /// Has the device ask the target for its size. With nvme-tcp the new size shows a moment later.
 pub(super) async fn refresh_size(node: &Node, record: &Record) -> Result<()> {
     match record.method {
+        Method::Iscsi => iscsi::refresh_size(record),
         Method::NvmeTcp => fabrics::set(record, "rescan_controller", "1"),
         _ => node.initiator.refresh_size(&record.volume).await.map(drop).map_err(refusal),
     }
@@ -161,6 +173,10 @@ pub(super) fn admits(volume: &Volume, record: &Record) -> bool {
 async fn tear_down(node: &Node, volume: &str) -> Result<()> {
     if let Some(record) = node.records.get(volume)? {
         match record.method {
+            Method::Iscsi => {
+                node.records.put(&Record { ending: true, ..record.clone() })?;
+                iscsi::detach(&record)?;
+            }
             Method::NvmeTcp => fabrics::detach(&record)?,
             _ => node.initiator.detach(volume).await.map_err(refusal)?,
         }

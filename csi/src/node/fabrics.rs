@@ -2,9 +2,9 @@
 //!
 //! Each path is one controller. Native multipath joins them into one block device, which lives as long as any of them.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{self, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -14,7 +14,7 @@ use tonic::Status;
 use super::Result;
 use super::paths::{Choice, NodePaths, adopt};
 use super::records::Record;
-use super::system::{cannot, if_present, names_in, wait_for, warn};
+use super::system::{attribute, cannot, if_present, names_in, reach, wait_for, warn};
 
 const FABRICS: &str = "/dev/nvme-fabrics";
 const CONTROLLERS: &str = "/sys/class/nvme";
@@ -23,8 +23,6 @@ const RDMA_DEVICES: &str = "/sys/class/infiniband";
 /// Time for RDMA to come back to a node that answers by TCP. It exceeds the keep alive timeout, so the target ends the old controller before
 /// it enables the new one.
 const RDMA_PATIENCE: Duration = Duration::from_secs(KEEP_ALIVE_S as u64 + 2);
-/// Time for a target to accept a TCP connection. A slower path counts as down, and is tried again later.
-const REACH_TIME_MAX: Duration = Duration::from_secs(3);
 /// Keep alive timeout of a volume's only path.
 const KEEP_ALIVE_S: u8 = 10;
 /// Keep alive timeout of one of several paths. Linux leaves requests with a silent target until a keep alive fails, whatever the others say.
@@ -104,7 +102,9 @@ fn transport(
         match node.choice(&known, has_rdma) {
             Choice::Keep(transport) => return Ok(transport),
             _ if !is_up => {
-                let reach = |path| reach(path).map_err(|error| unreachable_at(record, path, &error));
+                let reach = |path: Endpoint| {
+                    reach(path.address).map_err(|error| unreachable_at(record, path, &error))
+                };
                 node.over(TransportKind::Tcp).map(reach).reduce(Result::or).transpose()?;
                 is_up = true;
             }
@@ -118,10 +118,6 @@ fn transport(
             Choice::AwaitRdma => std::thread::sleep(Duration::from_millis(200)),
         }
     }
-}
-
-fn reach(path: Endpoint) -> io::Result<()> {
-    TcpStream::connect_timeout(&path.address, REACH_TIME_MAX).map(drop)
 }
 
 fn unreachable_at(record: &Record, path: Endpoint, error: &io::Error) -> Status {
@@ -166,7 +162,7 @@ fn connect(record: &Record, path: Endpoint, io_queues: u16, keep_alive_s: u8) ->
     }
     // The kernel connects under one lock for all volumes (`nvmf_dev_write`), so a silent address would hold up the others.
     let transport = match path.transport {
-        TransportKind::Tcp => reach(path).map(|()| "tcp")?,
+        TransportKind::Tcp => reach(path.address).map(|()| "tcp")?,
         TransportKind::Rdma => "rdma",
     };
     let options = format!(
@@ -223,11 +219,6 @@ fn controllers(record: &Record) -> Result<Vec<Controller>> {
     Ok(all.filter(is_ours).map(Controller).collect())
 }
 
-/// Reads an attribute; empty if its object lacks it or has gone.
-fn attribute(folder: &Path, name: &str) -> String {
-    fs::read_to_string(folder.join(name)).unwrap_or_default().trim_end().to_owned()
-}
-
 fn parse_address(text: &str) -> Option<SocketAddr> {
     let field = |key| text.split(',').find_map(|pair| pair.strip_prefix(key));
     Some(SocketAddr::new(field("traddr=")?.parse().ok()?, field("trsvcid=")?.parse().ok()?))
@@ -235,6 +226,8 @@ fn parse_address(text: &str) -> Option<SocketAddr> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     #[test]

@@ -13,7 +13,7 @@ use tracing::Instrument;
 use super::connection::{self, Health};
 use super::methods::Method;
 use super::system::{on_thread, warn};
-use super::{Node, Result};
+use super::{Node, Result, mounts};
 use crate::context::CONNECTED_PREFIX;
 
 /// Prefix of the Node's label for each method.
@@ -88,7 +88,7 @@ async fn volume(node: Arc<Node>, name: String) {
     loop {
         tokio::select! {
             Some(volume) = events.next() => {
-                let now = volume.map(|volume| (volume.spec.attachments, volume.status.map(|status| (status.paths, status.rdma_paths))));
+                let now = volume.map(|volume| (volume.spec.attachments, volume.status.map(|status| [status.paths, status.rdma_paths, status.portals])));
                 is_due |= now != seen;
                 seen = now;
             }
@@ -97,6 +97,9 @@ async fn volume(node: Arc<Node>, name: String) {
         let Ok(Some(record)) = node.records.get(&name) else { return };
         let node = node.clone();
         let round = on_thread(async move {
+            if record.ending {
+                release_staging(&node, &record.volume).await?;
+            }
             if is_due || !matches!(connection::health(&node, &record).await?, Health::Connected(_)) {
                 connection::reconcile(&node, &record.volume).await?;
             }
@@ -104,4 +107,13 @@ async fn volume(node: Arc<Node>, name: String) {
         });
         is_due = warn("following the volume", round.await).is_none();
     }
+}
+
+/// Unmounts the staged file system of a connection that is ending. It holds the device open, and kubelet leaves it for the next pod.
+async fn release_staging(node: &Node, name: &str) -> Result<()> {
+    let _lock = node.mount_locks.lock(name).await?;
+    node.records
+        .get(name)?
+        .filter(|record| record.ending)
+        .map_or(Ok(()), |record| mounts::unmount(&record.staging))
 }

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use tonic::Status;
 
-use super::{Node, Result, fabrics, system};
+use super::{Node, Result, fabrics, iscsi, system};
 use crate::context::Attach;
 
 /// Kernel interface behind a volume's device.
@@ -13,23 +13,25 @@ pub(super) enum Method {
     NvmeTcp,
     Ublk,
     Fuse,
+    Iscsi,
 }
 
 impl Method {
-    pub(super) const ALL: [Self; 3] = [Self::NvmeTcp, Self::Ublk, Self::Fuse];
+    pub(super) const ALL: [Self; 4] = [Self::NvmeTcp, Self::Ublk, Self::Fuse, Self::Iscsi];
 
     pub(super) const fn as_str(self) -> &'static str {
         match self {
             Self::NvmeTcp => Attach::NvmeTcp.as_str(),
             Self::Ublk => Attach::Ublk.as_str(),
             Self::Fuse => Attach::Fuse.as_str(),
+            Self::Iscsi => Attach::Iscsi.as_str(),
         }
     }
 
     /// Returns the initiator's name of the method, or `None` if the kernel connects by itself.
     pub(super) const fn of_initiator(self) -> Option<basalt_initiator::Method> {
         match self {
-            Self::NvmeTcp => None,
+            Self::NvmeTcp | Self::Iscsi => None,
             Self::Ublk => Some(basalt_initiator::Method::Ublk),
             Self::Fuse => Some(basalt_initiator::Method::Fuse),
         }
@@ -37,7 +39,10 @@ impl Method {
 
     /// Returns the reason why the method does not work on this node now, if there is one.
     pub(super) async fn obstacle(self, node: &Node) -> Option<String> {
-        let Some(method) = self.of_initiator() else { return fabrics::obstacle().map(str::to_owned) };
+        let Some(method) = self.of_initiator() else {
+            return if self == Self::Iscsi { iscsi::obstacle() } else { fabrics::obstacle() }
+                .map(str::to_owned);
+        };
         match node.initiator.offer().await {
             Ok(offer) if offer.methods.contains(&method) => None,
             Ok(mut offer) => {
@@ -64,6 +69,7 @@ pub(super) async fn choose(node: &Node, choice: Attach) -> Result<Method> {
         Attach::NvmeTcp => &[Method::NvmeTcp],
         Attach::Ublk => &[Method::Ublk],
         Attach::Fuse => &[Method::Fuse],
+        Attach::Iscsi => &[Method::Iscsi],
     };
     let mut reasons = Vec::new();
     for method in allowed {

@@ -8,6 +8,7 @@ mod connection;
 mod fabrics;
 mod file_system;
 mod follow;
+mod iscsi;
 mod locks;
 mod methods;
 mod mounts;

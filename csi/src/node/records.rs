@@ -28,6 +28,9 @@ pub(super) struct Record {
     pub(super) thin: bool,
     pub(super) raw_block: bool,
     pub(super) staging: PathBuf,
+    /// Mark of an iSCSI connection whose end has begun. Its device may stay open for long, and never gets a path again.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) ending: bool,
 }
 
 pub(super) struct Records {

@@ -147,6 +147,7 @@ async fn prepare(node: &Node, staging: &Staging) -> Result<Record> {
             thin: volume.spec.thin,
             raw_block: staging.capability.access == Access::Block,
             staging: path.clone(),
+            ending: false,
         })
     });
     record.ok_or_else(|| {

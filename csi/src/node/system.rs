@@ -1,6 +1,7 @@
 //! Threads, waits, files and programs, with errors as gRPC statuses.
 
 use std::ffi::OsStr;
+use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -13,6 +14,8 @@ use super::Result;
 
 /// Longest wait for the kernel to add, grow or remove a device. Then the call fails, and the next one waits again.
 const KERNEL_WAIT_MAX: Duration = Duration::from_secs(30);
+/// Time for a target to accept a TCP connection. A slower path counts as down, and is tried again later.
+const REACH_TIME_MAX: Duration = Duration::from_secs(3);
 /// Lines from the end of a program's output that an error quotes.
 const QUOTED_LINES_MAX: usize = 8;
 
@@ -66,6 +69,16 @@ pub(super) fn names_in(folder: &Path) -> Result<Vec<String>> {
     names.collect::<io::Result<_>>().map_err(cannot("list", folder))
 }
 
+/// Reads an attribute in sysfs; empty if its object lacks it or has gone.
+pub(super) fn attribute(folder: &Path, name: &str) -> String {
+    fs::read_to_string(folder.join(name)).unwrap_or_default().trim_end().to_owned()
+}
+
+/// Checks that a target accepts a TCP connection.
+pub(super) fn reach(address: SocketAddr) -> io::Result<()> {
+    TcpStream::connect_timeout(&address, REACH_TIME_MAX).map(drop)
+}
+
 /// Runs a program on `subject`, and returns its output. Exit statuses in `tolerated` count as success.
 pub(super) fn run(
     program: &str,
@@ -73,8 +86,12 @@ pub(super) fn run(
     subject: impl AsRef<OsStr>,
     tolerated: &[i32],
 ) -> Result<String> {
-    let output = Command::new(program).args(options).arg(subject).env("LC_ALL", "C").output();
-    let output = output.map_err(cannot("run", Path::new(program)))?;
+    output_of(program, Command::new(program).args(options).arg(subject), tolerated)
+}
+
+/// Runs a command like [`run`]. Errors call it `program`.
+pub(super) fn output_of(program: &str, command: &mut Command, tolerated: &[i32]) -> Result<String> {
+    let output = command.env("LC_ALL", "C").output().map_err(cannot("run", Path::new(program)))?;
     let (printed, errors) =
         (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     if output.status.code().is_some_and(|code| code == 0 || tolerated.contains(&code)) {

@@ -252,6 +252,9 @@ fn csi_node(spec: &StorageClusterSpec) -> Workload {
     pod.container["env"] = json!(
         fields.map(|(name, path)| json!({"name": name, "valueFrom": {"fieldRef": {"fieldPath": path}}}))
     );
+    // The way to the node's open-iscsi. The driver finds it without a flag, so that the image of a version without iSCSI still starts.
+    pod.volumes.push(json!({"name": "proc", "hostPath": {"path": "/proc"}}));
+    pod.mounts.push(json!({"name": "proc", "mountPath": "/host/proc", "readOnly": true}));
     pod.spec["serviceAccountName"] = json!("basalt-csi-node");
     pod.host_path("dev", "/dev", "None");
     pod.host_path("sys", "/sys", "None");

@@ -61,6 +61,7 @@ const TESTS: &[Test] = &[
     ("node_service_keeps_file_systems", node::file_systems),
     ("node_service_on_linux_6_1_nvme_tcp", node::linux_6_1),
     ("node_service_on_linux_6_12_nvme_tcp_and_ublk", node::linux_6_12),
+    ("iscsi_a_claim_fails_over_and_nvme_reads_it", node::iscsi::a_claim_fails_over),
     ("nightly_outages_of_nvme_tcp_on_old_linux", |cluster| {
         node::all_outages(cluster, Kernel::V6_1, "nvme-tcp")
     }),
@@ -68,6 +69,10 @@ const TESTS: &[Test] = &[
         node::all_outages(cluster, Kernel::V6_12, "nvme-tcp")
     }),
     ("nightly_outages_of_ublk", |cluster| node::all_outages(cluster, Kernel::V6_12, "ublk")),
+    ("nightly_iscsi_outages_on_old_linux", |cluster| node::iscsi::all_outages(cluster, Kernel::V6_1)),
+    ("nightly_iscsi_outages_on_new_linux", |cluster| node::iscsi::all_outages(cluster, Kernel::V6_12)),
+    ("nightly_iscsi_survives_crashes", node::iscsi::crashes),
+    ("nightly_iscsi_and_nvme_at_once", node::iscsi::both_protocols_share_data_and_reservations),
     ("nightly_node_service_over_rdma", |_| node::rdma::both_hosts_take_rdma_and_fall_back()),
     ("every_process_survives_sigkill", every_process_survives_sigkill),
     ("a_daemon_that_hangs_shows_within_ten_seconds", a_daemon_that_hangs_shows_within_ten_seconds),

@@ -39,6 +39,7 @@ const PROGRAMS: [(&str, u32); 6] = [
 const NODE_TOOLS: &[Requirement] = &[
     Requirement { program: "blkid", package: "util-linux" },
     Requirement { program: "fstrim", package: "util-linux" },
+    Requirement { program: "nsenter", package: "util-linux" },
     Requirement { program: "mkfs.ext4", package: "e2fsprogs" },
     Requirement { program: "e2fsck", package: "e2fsprogs" },
     Requirement { program: "resize2fs", package: "e2fsprogs" },

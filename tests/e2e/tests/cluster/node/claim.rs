@@ -29,6 +29,13 @@ impl<'a> Claim<'a> {
         Self::create(machine, method, form, json!({"size": "320Mi"}))
     }
 
+    /// The same with two replicas, once both serve.
+    pub(super) fn replicated(machine: &'a Machine<'a>, method: &'a str, form: &'a str) -> Self {
+        let claim = Self::create(machine, method, form, json!({"size": "320Mi", "replicas": 2}));
+        claim.wait("served by both nodes", |status| status["paths"][1].is_object());
+        claim
+    }
+
     /// Restores a snapshot of this volume into one of 512 MiB, and lets the machine in read-only.
     pub(super) fn copy(&self) -> Self {
         let Self { machine, name, .. } = self;
@@ -50,6 +57,9 @@ impl<'a> Claim<'a> {
     fn create(machine: &'a Machine<'a>, method: &'a str, form: &'a str, mut spec: Value) -> Self {
         let name = format!("{form}-{:x}", uuid::Uuid::new_v4().as_fields().0);
         (spec["thin"], spec["trashRetention"]) = (json!(true), json!("0"));
+        if method == "iscsi" {
+            spec["transport"] = json!("iscsi");
+        }
         machine.cluster.apply(&manifest("Volume", &name, &spec)).unwrap();
         let pod = format!("{}/{name}.pod", machine.folder);
         let claim = Self { machine, name, method, form, options: "", read_only: false, pod };

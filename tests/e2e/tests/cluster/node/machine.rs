@@ -122,7 +122,7 @@ impl<'a> Machine<'a> {
         self.try_sh(commands).unwrap_or_else(|output| panic!("{commands}\n{output}"))
     }
 
-    fn try_sh(&self, commands: &str) -> Result<String, String> {
+    pub(super) fn try_sh(&self, commands: &str) -> Result<String, String> {
         let script = format!("(set -e\n{commands}\n) </dev/null 2>&1; printf '\\n{STATUS}%s\\n' $?\n");
         (&self.shell).write_all(script.as_bytes()).map_err(|error| error.to_string())?;
         let mut output = String::new();

@@ -2,6 +2,7 @@
 
 mod claim;
 mod file_systems;
+pub(super) mod iscsi;
 mod machine;
 mod outages;
 pub(super) mod rdma;

@@ -128,6 +128,6 @@ pub(super) fn a_shutdown_without_network(claim: &Claim) {
     claim.verify();
 }
 
-fn target_node(claim: &Claim) -> String {
+pub(super) fn target_node(claim: &Claim) -> String {
     crate::online(claim.machine.cluster, &claim.name)["status"]["targetNode"].as_str().unwrap().to_owned()
 }
