@@ -39,12 +39,11 @@ fn desired() -> DesiredNode {
             hosts: vec![AttachedHost { nqn: "nqn.2026-01.example:c".into(), id: [3; 16], read_only: true }],
         },
     };
-    let hosts = AllowedHosts::Listed(["nqn.2026-01.example:a".to_owned()].into());
     let restored = DesiredVolume {
         id: other,
         content: Content::RestoredFrom(id),
         provision: Provision::Expect,
-        allowed_hosts: hosts,
+        allowed_hosts: AllowedHosts::Listed(["nqn.2026-01.example:a".to_owned()].into()),
         replication: Some(order()),
         ..volume.clone()
     };

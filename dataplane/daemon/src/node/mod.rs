@@ -172,7 +172,7 @@ async fn serve(
     tokio::spawn(session::run(session, identity, ends));
     meters.reactors.set(reactors.remotes());
     let sources = Sources {
-        iscsi: None,
+        iscsi: Some(Arc::clone(&meters.iscsi)),
         reactors: reactors.remotes(),
         controls,
         rdma: meters.rdma.clone(),
