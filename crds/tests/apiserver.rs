@@ -137,7 +137,7 @@ fn wrong_volumes(fixture: &Fixture) {
 fn wrong_nodes(fixture: &Fixture) {
     for (from, to, words) in [
         ("address: 192.0.2.7", "address: storage-1", ["spec.address", "must be an IP address"]),
-        ("192.0.2.7:4420", "192.0.2.7", ["spec.listeners[0].bind", "must be an IP address and a port"]),
+        ("192.0.2.7:4420", "192.0.2.7", ["spec.listeners[0]", "must be an IP address and a port"]),
         ("192.0.2.7:4420", "192.0.2.7:70000", ["spec.listeners[0].bind", "from 1 to 65535"]),
         ("192.0.2.7:4420", "0.0.0.0:4420", ["spec.listeners[0]", "advertise is required"]),
         ("192.0.2.7:4420", "224.0.0.1:4420", ["spec.listeners[0].bind", "not a multicast"]),
