@@ -29,17 +29,20 @@ pub(super) fn all() -> Result<Vec<Step>> {
 
 /// Returns the steps that check sources and crates.
 fn of_crates() -> Result<Vec<Step>> {
-    // One optimised build serves seeds, fuzzing and planted bugs: a bug that is not chosen changes nothing.
+    // One optimised build serves seeds, crash states, fuzzing and planted bugs: a bug that is not chosen changes nothing.
     let (folder, with_bugs) = (simulate::planted_target()?, [("RUSTFLAGS", "--cfg basalt_planted".into())]);
     // Not quiet: lines of cargo's build are progress.
     let run = format!("cargo run --locked --profile sim --target-dir {}", folder.display());
     let simulator = format!("{run} --package basalt-simulator");
     let planted = format!("{simulator} -- planted");
-    let planted_in_pools = format!(
+    let pools = format!(
         "cargo test --locked --profile sim --package basalt-lvol --test crash --test stale_disks --target-dir {} -- \
-         --nocapture --exact every_planted_bug_is_found",
+         --nocapture --exact",
         folder.display()
     );
+    let planted_in_pools = format!("{pools} every_planted_bug_is_found");
+    let crash_effort =
+        [("BASALT_CRASH_SEEDS", "500"), ("BASALT_CRASH_STATES", "150"), ("BASALT_CRASH_LEAST", "100000")];
     Ok(vec![
         step("tidy", "dependency arrows, file sizes, unsafe code, names", &["xtask tidy"]),
         step("format", "rustfmt", &["cargo fmt --all --check -- --color=never"]),
@@ -71,8 +74,8 @@ fn of_crates() -> Result<Vec<Step>> {
         step(
             "crash",
             "500 workloads on pools and 100,000 distinct states that power cuts leave of them",
-            &["xtask crash --least=100000"],
-        ),
+            &[&format!("{pools} every_crash_state_keeps_every_promise")],
+        ).with(&with_bugs).with(&crash_effort.map(|(name, value)| (name, value.into()))),
         step(
             "fuzz",
             "corpora and mutated inputs of everything that reads foreign bytes",
