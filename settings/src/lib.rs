@@ -65,8 +65,11 @@ pub fn read<T: DeserializeOwned>(path: &Path) -> Result<T, FileError> {
         .map_err(|source| FileError::Parse { path: path.to_owned(), source: Box::new(source) })
 }
 
-/// Text of a file by its byte-order mark, UTF-8 without one. The error is the first line with another encoding.
-fn decode(bytes: &[u8]) -> Result<String, usize> {
+/// Text of a file by its byte-order mark, UTF-8 without one.
+///
+/// # Errors
+/// The first line with another encoding, from 1.
+pub fn decode(bytes: &[u8]) -> Result<String, usize> {
     let (encoding, mark) = encoding_rs::Encoding::for_bom(bytes).unwrap_or((encoding_rs::UTF_8, 0));
     let text = &bytes[mark..];
     match encoding.decode_without_bom_handling_and_without_replacement(text) {

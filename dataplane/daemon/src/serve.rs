@@ -6,6 +6,7 @@ mod iscsi;
 mod listeners;
 mod lun_file;
 mod meters;
+mod text_file;
 mod vhost;
 
 use std::io::Write;

@@ -56,12 +56,12 @@ impl Credential {
         Ok(Self { name: name.to_owned(), secret: secret.to_vec() })
     }
 
-    /// Reads the text of a file: the name on the first line, the secret on the second.
+    /// Reads the text of a file: the name on the first line, the secret on the second. Blanks around them do not count.
     ///
     /// # Errors
     /// [`CredentialError`].
     pub fn parse(text: &str) -> Result<Self, CredentialError> {
-        let mut lines = text.lines().filter(|line| !line.is_empty());
+        let mut lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
         match (lines.next(), lines.next(), lines.next()) {
             (Some(name), Some(secret), None) => Self::new(name, secret.as_bytes()),
             _ => Err(CredentialError::Form),
@@ -205,6 +205,10 @@ mod tests {
         for text in ["iqn.2026-01.a:b\ntwelve bytes", "iqn.2026-01.a:b\r\ntwelve bytes\r\n\r\n"] {
             assert_eq!(Credential::parse(text).as_ref(), Ok(&credential));
         }
+        assert_eq!(
+            Credential::parse("name \n twelve bytes\t\n \n"),
+            Credential::new("name", b"twelve bytes")
+        );
         assert_eq!(Credential::parse("name:twelve bytes\n"), Err(CredentialError::Form));
         assert_eq!(Credential::parse("name\nshort\n"), Err(CredentialError::Secret(5)));
         assert_eq!(Credential::new("a\0b", b"twelve bytes"), Err(CredentialError::Name));

@@ -1,7 +1,5 @@
 //! iSCSI target of `basaltd serve` (docs/iscsi.md).
 
-use std::fs::File;
-use std::io::Read;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
@@ -141,10 +139,7 @@ fn keep(handle: &Handle, portals: Portals) {
 }
 
 fn credential(path: &Path) -> anyhow::Result<Credential> {
-    let read = || -> anyhow::Result<_> {
-        let mut text = String::new();
-        File::open(path)?.take(CHAP_FILE_BYTES_MAX).read_to_string(&mut text)?;
-        Ok(Credential::parse(&text)?)
-    };
-    read().with_context(|| format!("cannot use the CHAP file {}", path.display()))
+    let read = super::text_file::read(path, CHAP_FILE_BYTES_MAX);
+    read.and_then(|text| Ok(Credential::parse(&text)?))
+        .with_context(|| format!("cannot use the CHAP file {}", path.display()))
 }

@@ -3,7 +3,6 @@
 //! The file is the desired state. So a daemon that restarts serves the disks that its guest has.
 
 use std::collections::BTreeMap;
-use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -117,14 +116,9 @@ impl LunFile {
     }
 
     fn read(&self) -> anyhow::Result<BTreeMap<Lun, DeviceSpec>> {
-        let (path, mut text) = (self.path.display(), String::new());
-        let read = std::fs::File::open(&self.path)
-            .and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_string(&mut text));
-        let bytes = read.with_context(|| format!("cannot read the LUN file {path}"))?;
-        ensure!(
-            bytes as u64 <= FILE_BYTES_MAX,
-            "{path} is longer than {FILE_BYTES_MAX} bytes: is it a LUN file?"
-        );
+        let path = self.path.display();
+        let text = super::text_file::read(&self.path, FILE_BYTES_MAX)
+            .with_context(|| format!("cannot read the LUN file {path}"))?;
         let wanted = parse(&text, self.fixed).with_context(|| path.to_string())?;
         for (lun, plugged) in &self.plugged {
             // The identity follows from the LUN, so the guest would take other data for the same disk.
@@ -172,7 +166,7 @@ impl LunFile {
 /// Reads lines of a LUN and a device. The first `fixed` LUNs are taken.
 fn parse(text: &str, fixed: usize) -> anyhow::Result<BTreeMap<Lun, DeviceSpec>> {
     let mut wanted = BTreeMap::new();
-    for (number, line) in (1..).zip(text.trim_start_matches('\u{feff}').lines().map(str::trim)) {
+    for (number, line) in (1..).zip(text.lines().map(str::trim)) {
         if line.is_empty() || line.starts_with('#') {
             continue;
         }
@@ -183,6 +177,8 @@ fn parse(text: &str, fixed: usize) -> anyhow::Result<BTreeMap<Lun, DeviceSpec>> 
 }
 
 fn parse_line(line: &str, fixed: usize) -> anyhow::Result<(Lun, DeviceSpec)> {
+    // It would become part of a path.
+    ensure!(!line.contains(" #") && !line.contains("\t#"), "put a comment on a line of its own");
     let Some((lun, spec)) = line.split_once(char::is_whitespace) else {
         bail!("write a LUN and a device, as in `5 file,path=/var/tmp/disk.img`");
     };
@@ -212,6 +208,7 @@ mod tests {
             ("\n256 ram", "line 2: \"256\" is not a LUN"),
             ("1 ram", "use 2 or a higher one"),
             ("3 ram\n3 null", "line 2: LUN 3 is named twice"),
+            ("3 file,path=/a # db", "a line of its own"),
             ("3 tape", "not a kind of device"),
             ("3 nvme,pci=0000:01:00.0", "give it as a --device"),
         ] {
