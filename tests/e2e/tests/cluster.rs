@@ -61,7 +61,7 @@ const TESTS: &[Test] = &[
     ("node_service_keeps_file_systems", node::file_systems),
     ("node_service_on_linux_6_1_nvme_tcp", node::linux_6_1),
     ("node_service_on_linux_6_12_nvme_tcp_and_ublk", node::linux_6_12),
-    ("iscsi_a_claim_fails_over_and_nvme_reads_it", node::iscsi::a_claim_fails_over),
+    ("nightly_iscsi_a_claim_fails_over_and_nvme_reads_it", node::iscsi::a_claim_fails_over),
     ("nightly_outages_of_nvme_tcp_on_old_linux", |cluster| {
         node::all_outages(cluster, Kernel::V6_1, "nvme-tcp")
     }),

@@ -14,9 +14,10 @@ use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, anyhow, bail};
 
 use crate::workspace;
 use steps::Step;
@@ -61,10 +62,13 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
     let started = Instant::now();
     let mut total = Tally::default();
     let (mut failed, mut stuck) = (Vec::new(), Vec::new());
-    for step in all
-        .iter()
-        .filter(|step| arguments.only.is_empty() || arguments.only.iter().any(|name| name == step.name))
-    {
+    let is_chosen =
+        |step: &&Step| arguments.only.is_empty() || arguments.only.iter().any(|name| name == step.name);
+    let mut builds = Some(build_ahead(all.iter().filter(is_chosen), &logs.join("builds.log"))?);
+    for step in all.iter().filter(is_chosen) {
+        if let Some(builds) = builds.take_if(|_| step.build.is_some()) {
+            builds.join().map_err(|_| anyhow!("the thread of builds panicked"))??;
+        }
         let (tally, at) = run_step(step, &logs, started)?;
         if tally.failed > 0 {
             failed.push(step.name);
@@ -84,6 +88,24 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
         std::process::exit(1);
     }
     Ok(())
+}
+
+/// Starts the steps' builds at the lowest priority: end-to-end tests leave the cores idle much of the time. A build that fails is repeated
+/// and reported by its step.
+fn build_ahead<'a>(steps: impl Iterator<Item = &'a Step>, log: &Path) -> Result<JoinHandle<Result<()>>> {
+    let log = File::create(log).with_context(|| format!("cannot write {}", log.display()))?;
+    let mut commands = Vec::new();
+    for step in steps {
+        let Some([program, args @ ..]) = step.build.as_deref() else { continue };
+        let mut command = workspace::command("nice")?;
+        command.args(["-n", "19"]).arg(resolve(program)?).args(args).envs(step.environment.iter().cloned());
+        command.stdout(log.try_clone()?).stderr(log.try_clone()?);
+        commands.push(command);
+    }
+    let run = move || {
+        commands.iter_mut().try_for_each(|command| command.status().map(drop).context("cannot run nice"))
+    };
+    Ok(std::thread::spawn(run))
 }
 
 /// Runs a step; returns also the place where it was stuck.

@@ -13,6 +13,8 @@ pub(super) struct Step {
     pub(super) what: &'static str,
     /// `cargo` and `xtask` stand for the running ones.
     pub(super) commands: Vec<Vec<String>>,
+    /// Command that builds for the step while earlier steps run.
+    pub(super) build: Option<Vec<String>>,
     pub(super) environment: Vec<(&'static str, OsString)>,
 }
 
@@ -22,28 +24,14 @@ const SEEDS: &str = "--seeds=300";
 /// Command of end-to-end tests. They are chosen from the whole workspace: one package alone has other features, and would be compiled again.
 const END_TO_END: &str = "cargo test --locked --workspace";
 
-/// Returns the steps in the order in which they run: quick ones first, then those whose builds others need.
+/// Returns the steps in the order in which they run: quick ones first, and last those that are built meanwhile.
 pub(super) fn all() -> Result<Vec<Step>> {
-    Ok(of_crates()?.into_iter().chain(end_to_end()?).collect())
+    Ok(of_crates().into_iter().chain(end_to_end()?).chain(of_own_builds()?).collect())
 }
 
 /// Returns the steps that check sources and crates.
-fn of_crates() -> Result<Vec<Step>> {
-    // One optimised build serves seeds, crash states, fuzzing and planted bugs: a bug that is not chosen changes nothing.
-    let (folder, with_bugs) = (simulate::planted_target()?, [("RUSTFLAGS", "--cfg basalt_planted".into())]);
-    // Not quiet: lines of cargo's build are progress.
-    let run = format!("cargo run --locked --profile sim --target-dir {}", folder.display());
-    let simulator = format!("{run} --package basalt-simulator");
-    let planted = format!("{simulator} -- planted");
-    let pools = format!(
-        "cargo test --locked --profile sim --package basalt-lvol --test crash --test stale_disks --target-dir {} -- \
-         --nocapture --exact",
-        folder.display()
-    );
-    let planted_in_pools = format!("{pools} every_planted_bug_is_found");
-    let crash_effort =
-        [("BASALT_CRASH_SEEDS", "500"), ("BASALT_CRASH_STATES", "150"), ("BASALT_CRASH_LEAST", "100000")];
-    Ok(vec![
+fn of_crates() -> Vec<Step> {
+    vec![
         step("tidy", "dependency arrows, file sizes, unsafe code, names", &["xtask tidy"]),
         step("format", "rustfmt", &["cargo fmt --all --check -- --color=never"]),
         step(
@@ -57,6 +45,24 @@ fn of_crates() -> Result<Vec<Step>> {
             "tests of all crates, those against a real apiserver and the drift of crds/yaml included",
             &["cargo test --workspace --locked --no-fail-fast"],
         ),
+    ]
+}
+
+/// Returns the steps that need builds with other flags.
+fn of_own_builds() -> Result<Vec<Step>> {
+    // One optimised build serves seeds, crash states, fuzzing and planted bugs: a bug that is not chosen changes nothing.
+    let (folder, with_bugs) = (simulate::planted_target()?, [("RUSTFLAGS", "--cfg basalt_planted".into())]);
+    // Not quiet: lines of cargo's build are progress.
+    let flags = format!("--locked --profile sim --target-dir {}", folder.display());
+    let (run, build) = (format!("cargo run {flags}"), format!("cargo build {flags}"));
+    let simulator = format!("{run} --package basalt-simulator");
+    let planted = format!("{simulator} -- planted");
+    let pool_tests = format!("cargo test {flags} --package basalt-lvol --test crash --test stale_disks");
+    let pools = format!("{pool_tests} -- --nocapture --exact");
+    let planted_in_pools = format!("{pools} every_planted_bug_is_found");
+    let crash_effort =
+        [("BASALT_CRASH_SEEDS", "500"), ("BASALT_CRASH_STATES", "150"), ("BASALT_CRASH_LEAST", "100000")];
+    Ok(vec![
         step(
             "simulate",
             "300 seeds of the simulator, and seeds of attachments, replication, NVMe disks, vhost-user, RDMA and iSCSI",
@@ -70,17 +76,17 @@ fn of_crates() -> Result<Vec<Step>> {
                 &format!("{simulator} -- run --seeds=20 --scenario=rdma"),
                 &format!("{simulator} -- run --seeds=20 --scenario=iscsi"),
             ],
-        ).with(&with_bugs),
+        ).with(&with_bugs).built_by(&format!("{build} --package basalt-simulator")),
         step(
             "crash",
             "500 workloads on pools and 100,000 distinct states that power cuts leave of them",
             &[&format!("{pools} every_crash_state_keeps_every_promise")],
-        ).with(&with_bugs).with(&crash_effort.map(|(name, value)| (name, value.into()))),
+        ).with(&with_bugs).with(&crash_effort.map(|(name, value)| (name, value.into()))).built_by(&format!("{pool_tests} --no-run")),
         step(
             "fuzz",
             "corpora and mutated inputs of everything that reads foreign bytes",
             &[&format!("{run} --package basalt-fuzz -- run")],
-        ).with(&with_bugs),
+        ).with(&with_bugs).built_by(&format!("{build} --package basalt-fuzz")),
         step("loom", "models of the atomics that reactors share, in every order of their accesses", &[&loom()?])
             .with(&[("RUSTFLAGS", "--cfg loom".into())]),
         step(
@@ -90,6 +96,7 @@ fn of_crates() -> Result<Vec<Step>> {
         ),
         step("planted", "every planted bug is found", &[&planted, &planted_in_pools])
             .with(&with_bugs),
+        step("unplanted", "the product's programs hold no planted bug", &["xtask programs", "xtask check-planted"]),
     ])
 }
 
@@ -109,11 +116,7 @@ fn loom() -> Result<String> {
 fn end_to_end() -> Result<Vec<Step>> {
     let outside = outside()?;
     Ok(vec![
-        step(
-            "programs",
-            "the product's programs, without planted bugs",
-            &["xtask programs", "xtask check-planted"],
-        ),
+        step("programs", "the product's programs", &["xtask programs"]),
         step(
             "linux-host",
             "Linux's NVMe/TCP host in guests with two kernels: mkfs, fio with verify, SIGKILL of the target, reservations beside our host",
@@ -192,12 +195,19 @@ fn outside() -> Result<[(&'static str, OsString); 2]> {
 }
 
 fn step(name: &'static str, what: &'static str, commands: &[&str]) -> Step {
-    let commands =
-        commands.iter().map(|command| command.split_whitespace().map(str::to_owned).collect()).collect();
-    Step { name, what, commands, environment: Vec::new() }
+    let commands = commands.iter().copied().map(words).collect();
+    Step { name, what, commands, build: None, environment: Vec::new() }
+}
+
+fn words(command: &str) -> Vec<String> {
+    command.split_whitespace().map(str::to_owned).collect()
 }
 
 impl Step {
+    fn built_by(self, command: &str) -> Self {
+        Self { build: Some(words(command)), ..self }
+    }
+
     fn with(mut self, environment: &[(&'static str, OsString)]) -> Self {
         self.environment.extend_from_slice(environment);
         self
