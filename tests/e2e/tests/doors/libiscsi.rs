@@ -70,8 +70,12 @@ fn run(command: &mut Command) -> (bool, String) {
     (output.status.success(), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
 }
 
-/// Runs one test, in a process of its own: otherwise it meets the unit attentions of the one before. Returns its entry of [`SKIPS`].
-fn run_test(test: &str, portals: &[String]) -> Option<&'static str> {
+/// Runs one test against a daemon of its own, and returns its entry of [`SKIPS`].
+///
+/// Tests depend on what others leave behind: `test_multipathio_compareandwrite.c` (1.19) zeroes 256 blocks and expects zeroes in 257.
+fn run_test(test: &str) -> Option<&'static str> {
+    let folder = tempfile::tempdir().unwrap();
+    let (_serve, portals) = start(folder.path(), &[]);
     // With two paths the tests of reservations would take one host for two.
     let paths = if test.starts_with("MultipathIO.") { 2 } else { 1 };
     let urls = portals[..paths].iter().map(|portal| format!("iscsi://{portal}/{TARGET}/0"));
@@ -104,10 +108,8 @@ fn the_suite_has_no_failure_and_only_known_skips() {
     std::thread::scope(|scope| {
         for _ in 0..DAEMONS {
             scope.spawn(|| {
-                let folder = tempfile::tempdir().unwrap();
-                let (_serve, portals) = start(folder.path(), &[]);
                 while let Some(test) = next() {
-                    let skip = run_test(test, &portals);
+                    let skip = run_test(test);
                     skips.lock().unwrap().extend(skip);
                 }
             });
