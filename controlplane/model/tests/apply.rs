@@ -1231,13 +1231,16 @@ fn golden_commands_and_state_stay_readable() {
 /// Compares what is written now with what was written once.
 #[track_caller]
 fn check_golden(file: &str, bytes: &[u8]) {
-    let folder = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden");
-    let path = folder.join(file);
-    if std::env::var_os("BASALT_BLESS").is_some() {
-        std::fs::create_dir_all(&folder).unwrap();
+    let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(file);
+    if is_to_be_written(&path) {
         std::fs::write(&path, bytes).unwrap();
     }
     assert_eq!(std::fs::read(&path).unwrap(), bytes, "{file} is not what encoding 1 wrote");
+}
+
+/// True for a new golden file under `BASALT_BLESS`. One that exists stands for stored data, and never changes.
+fn is_to_be_written(path: &std::path::Path) -> bool {
+    std::env::var_os("BASALT_BLESS").is_some() && !path.exists()
 }
 
 #[test]

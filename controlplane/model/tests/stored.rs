@@ -130,7 +130,7 @@ fn reports_and_nodes_stay_readable() {
 #[track_caller]
 fn check_golden(file: &str, bytes: &[u8]) {
     let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(file);
-    if std::env::var_os("BASALT_BLESS").is_some() {
+    if std::env::var_os("BASALT_BLESS").is_some() && !path.exists() {
         std::fs::write(&path, bytes).unwrap();
     }
     assert_eq!(std::fs::read(&path).unwrap(), bytes, "{file} is not what encoding 1 wrote");

@@ -219,7 +219,7 @@ fn a_released_volume_gets_a_mirror_only_to_replace_a_replica() {
 #[test]
 fn a_log_of_level_7_replays_to_its_state() {
     let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/log-7");
-    if std::env::var_os("BASALT_BLESS").is_some() {
+    if is_to_be_written(&path) {
         let mut played = Played::serving(3, 1);
         played.count(2).unwrap();
         take_snapshot(&mut played);

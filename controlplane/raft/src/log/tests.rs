@@ -253,7 +253,7 @@ fn golden_segment_and_snapshot_stay_readable() {
     for name in disk.list().unwrap() {
         let file = folder.join(format!("{name}.hex"));
         let bytes: String = disk.content(&name).unwrap().iter().map(|byte| format!("{byte:02x}")).collect();
-        if std::env::var_os("BASALT_BLESS").is_some() {
+        if std::env::var_os("BASALT_BLESS").is_some() && !file.exists() {
             std::fs::create_dir_all(&folder).unwrap();
             std::fs::write(&file, format!("{bytes}\n")).unwrap();
         }
