@@ -3,7 +3,7 @@
 use crate::command::{Body, CreateMirror, CreateSnapshot, CreateVolume, FeatureLevel};
 use crate::ids::{MemberId, NodeName, ObjectUid, PoolName, SnapshotName, VolumeId, VolumeName};
 use crate::mutation::Mutation;
-use crate::placement::{self, Demand, NoFit, Placement, Selector, Spread};
+use crate::placement::{self, Demand, NoFit, Placement, Selector, Service, Spread};
 use crate::refusal::Refusal;
 use crate::replication::{LinkKey, ReplicaRefusal};
 use crate::snapshot::Snapshot;
@@ -230,6 +230,7 @@ impl Search<'_> {
     /// further replicas by rebuilds.
     fn all(&self, preferred: Option<&NodeName>, random: &mut dyn Random) -> Result<Vec<Placement>, Refusal> {
         let asked = &self.spec.selector;
+        let preferred = preferred.filter(|node| self.service().is_offered_by(self.state, node));
         let pinned = asked.node.as_ref().or(preferred);
         if let Some(snapshot) = self.source {
             let named = |held: &Placement| {
@@ -257,10 +258,15 @@ impl Search<'_> {
         if chosen.len() > 1 {
             // The random part spreads volumes that are proposed together.
             chosen.sort_by_cached_key(|Placement { node, .. }| {
-                (Some(node) != pinned, self.state.targets_on(node), random.next_u64())
+                let is_closed = !self.service().is_offered_by(self.state, node);
+                (Some(node) != pinned, is_closed, self.state.targets_on(node), random.next_u64())
             });
         }
         Ok(chosen)
+    }
+
+    fn service(&self) -> Service {
+        Service { block_size: None, iscsi: self.spec.iscsi }
     }
 
     fn next(&self, node: Option<&NodeName>, chosen: &[Placement]) -> Result<Placement, NoFit> {
@@ -272,13 +278,21 @@ impl Search<'_> {
             };
             chosen.iter().all(|other| other.node != *node) && self.source.is_none_or(holds)
         };
-        placement::place_replica(self.state, &selector, self.demand, self.reserved, &spread, None, open)
-            .map_err(|mut no_fit| {
-                if self.source.is_some() {
-                    no_fit.not_selected += std::mem::take(&mut no_fit.occupied);
-                }
-                no_fit
-            })
+        placement::place_replica(
+            self.state,
+            &selector,
+            self.demand,
+            self.reserved,
+            &spread,
+            self.service(),
+            open,
+        )
+        .map_err(|mut no_fit| {
+            if self.source.is_some() {
+                no_fit.not_selected += std::mem::take(&mut no_fit.occupied);
+            }
+            no_fit
+        })
     }
 }
 

@@ -4,7 +4,7 @@ use crate::ids::{Bytes, NodeName, PoolName};
 use crate::node::PoolSpec;
 use crate::space::{Claim, Room};
 use crate::state::State;
-use basalt_desired::PoolHealth;
+use basalt_desired::{PoolHealth, Transport};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -181,6 +181,22 @@ impl<'a> Spread<'a> {
     }
 }
 
+/// Properties of a volume that its hosts depend on.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Service {
+    /// Block size, once the volume has one.
+    pub(crate) block_size: Option<u32>,
+    /// Export by iSCSI.
+    pub(crate) iscsi: bool,
+}
+
+impl Service {
+    /// Returns true if the node has the listeners that the volume's hosts need.
+    pub(crate) fn is_offered_by(self, state: &State, node: &NodeName) -> bool {
+        !self.iscsi || state.nodes().get(node).is_some_and(|node| node.spec.listens_by(Transport::Iscsi))
+    }
+}
+
 /// Chooses the fitting pool with the most free space; among equals the first by name.
 ///
 /// `reserved` is space that commands which are not applied yet will take.
@@ -190,21 +206,21 @@ pub fn place(
     demand: Demand,
     reserved: &BTreeMap<Placement, Claim>,
 ) -> Result<Placement, NoFit> {
-    place_replica(state, selector, demand, reserved, &Spread::default(), None, |_, _| true)
+    place_replica(state, selector, demand, reserved, &Spread::default(), Service::default(), |_, _| true)
 }
 
-/// Chooses like [`place`] among the pools that are `open` to another copy. A new zone comes before free space.
+/// Chooses like [`place`] among the pools that are `open` to another copy. A node that offers the service comes first, then a new zone, then free space.
 pub(crate) fn place_replica(
     state: &State,
     selector: &Selector,
     demand: Demand,
     reserved: &BTreeMap<Placement, Claim>,
     spread: &Spread<'_>,
-    block_size: Option<u32>,
+    service: Service,
     open: impl Fn(&NodeName, &PoolName) -> bool,
 ) -> Result<Placement, NoFit> {
     let mut refused = NoFit { demand, ..NoFit::default() };
-    let mut best: Option<((bool, Bytes), Placement)> = None;
+    let mut best: Option<((bool, bool, Bytes), Placement)> = None;
     for node in state.nodes().values() {
         for (pool, spec) in &node.spec.pools {
             refused.pools += 1;
@@ -233,7 +249,7 @@ pub(crate) fn place_replica(
                 continue;
             }
             let placement = Placement { node: node.name.clone(), pool: pool.clone() };
-            if tears(observed.block_size, block_size) {
+            if tears(observed.block_size, service.block_size) {
                 refused.small_blocks += 1;
                 continue;
             }
@@ -251,7 +267,7 @@ pub(crate) fn place_replica(
                 refused.largest_free = refused.largest_free.max(free);
                 continue;
             }
-            let merit = (spread.is_new(state, &placement), free);
+            let merit = (service.is_offered_by(state, &node.name), spread.is_new(state, &placement), free);
             if best.as_ref().is_none_or(|(most, _)| merit > *most) {
                 best = Some((merit, placement));
             }

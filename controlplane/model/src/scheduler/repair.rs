@@ -6,7 +6,7 @@ use super::{AGAIN, Review, Step};
 use crate::health::newest_set;
 use crate::ids::{Epoch, NodeName, RunningTime};
 use crate::node::Problem;
-use crate::placement::{self, Demand, Placement, Selector, Spread};
+use crate::placement::{self, Demand, Placement, Selector, Service, Spread};
 use crate::replication::{Replica, ReplicaPolicy, Stage};
 use crate::snapshot::Snapshot;
 use crate::volume::{Lifecycle, Volume, VolumeHealth};
@@ -32,6 +32,8 @@ pub(super) struct Goal<'a> {
     pub(super) replace_after: RunningTime,
     /// True if the creation of a copy moves data, and may take any time.
     pub(super) copies_data: bool,
+    /// Export by iSCSI.
+    pub(super) iscsi: bool,
 }
 
 impl Review<'_> {
@@ -49,6 +51,7 @@ impl Review<'_> {
             replace_after: policy.replace_after.unwrap_or(self.state.repair.replace_after),
             copies_data: (volume.restored_from.is_some() && !volume.provisioned)
                 || self.state.snapshots_of(volume.id).next().is_some(),
+            iscsi: volume.spec.iscsi,
         };
         let keepers = self.keepers(&goal);
         if volume.lifecycle != Lifecycle::Active && replication.target.is_none() {
@@ -193,17 +196,13 @@ impl Review<'_> {
             .for_each(|snapshot| demand.size.0 = demand.size.0.saturating_add(snapshot.footprint.0));
         let selector = Selector { node: None, ..goal.selector.clone() };
         let free = |node: &NodeName, _: &_| !state.has_copy(node, id);
-        let found = placement::place_replica(
-            state,
-            &selector,
-            demand,
-            &self.batch.reserved,
-            &spread,
-            replication.block_size,
-            free,
-        );
+        let service = Service { block_size: replication.block_size, iscsi: goal.iscsi };
+        let found =
+            placement::place_replica(state, &selector, demand, &self.batch.reserved, &spread, service, free);
+        // A new zone is no gain where hosts cannot connect.
+        let is_gain = |to: &Placement| spread.is_new(state, to) && service.is_offered_by(state, &to.node);
         let problem = match found {
-            Ok(placement) if missing || spread.is_new(state, &placement) => {
+            Ok(placement) if missing || is_gain(&placement) => {
                 return self.add(placement, demand);
             }
             Err(no_fit) if missing => {

@@ -67,6 +67,7 @@ impl Review<'_> {
             spread_label: None,
             replace_after: self.state.repair.replace_after,
             copies_data: true,
+            iscsi: false,
         };
         let keepers = self.keepers(&goal);
         let whole = self.is_whole(&goal, &keepers);

@@ -1,6 +1,6 @@
 //! Sockets, RDMA, iSCSI and user-space disks: orders, reports and their feature level.
 
-use super::played::{Played, number};
+use super::played::{Played, number, replicated};
 use super::*;
 
 /// Three nodes that serve volume 0 from node 0 on.
@@ -227,6 +227,27 @@ fn iscsi_needs_level_9_and_is_ordered_at_every_replica() {
     let portals = volume(&played).observed.iter().flat_map(|seen| &seen.portals);
     let states: Vec<_> = portals.map(|path| (number(&path.node), path.ana)).collect();
     assert_eq!(states, [(1, AnaState::Optimized), (0, AnaState::Inaccessible)]);
+}
+
+#[test]
+fn copies_of_an_iscsi_volume_go_to_nodes_with_portals_first() {
+    let mut played = Played::new(4);
+    played.apply(Body::SetFeatureLevel { level: FeatureLevel::ISCSI }).unwrap();
+    for n in [2, 3] {
+        let mut spec = node_spec(false);
+        portal(&mut spec);
+        played.ask(Mutation::PutNode { name: node(n), uid: None, spec }).unwrap();
+    }
+    // Node 0 is preferred, and has no portal.
+    played.create(0, VolumeSpec { iscsi: true, ..replicated(1) }).unwrap();
+    assert_eq!(volume(&played).placement.node, node(2));
+    let mut nodes_of = |count| {
+        played.count(count).unwrap();
+        let replicas = &volume(&played).replication.as_ref().unwrap().replicas;
+        BTreeSet::from_iter(replicas.iter().map(|replica| number(&replica.placement.node)))
+    };
+    assert_eq!(nodes_of(2), [2, 3].into());
+    assert_eq!(nodes_of(3), [0, 2, 3].into(), "a copy without a portal is better than none");
 }
 
 #[test]
