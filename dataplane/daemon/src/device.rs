@@ -174,10 +174,10 @@ fn size(text: &str) -> Result<u64, DeviceSpecError> {
     let (number, unit) = text.split_at(digits);
     let shift = match unit {
         "" | "B" => 0,
-        "K" | "KiB" => 10,
-        "M" | "MiB" => 20,
-        "G" | "GiB" => 30,
-        "T" | "TiB" => 40,
+        "K" | "Ki" | "KiB" => 10,
+        "M" | "Mi" | "MiB" => 20,
+        "G" | "Gi" | "GiB" => 30,
+        "T" | "Ti" | "TiB" => 40,
         _ => return Err(wrong()),
     };
     let number: u64 = number.parse().map_err(|_| wrong())?;
@@ -193,6 +193,7 @@ mod tests {
         let read = |text: &str| text.parse::<DeviceSpec>();
         let ram = DeviceKind::Ram { bytes: 256 << 20 };
         assert_eq!(read("ram,size=256MiB").unwrap(), DeviceSpec { kind: ram, block: BlockSize::B512 });
+        assert_eq!(read("ram,size=1Gi"), read("ram,size=1GiB"));
         let null = DeviceKind::Null { bytes: 4096 };
         assert_eq!(
             read("null,size=4096,block=4096").unwrap(),

@@ -58,7 +58,7 @@ pub(crate) struct Options {
         env = "BASALT_LISTEN",
         value_name = "[rdma://]IP:PORT",
         value_delimiter = ',',
-        required_unless_present_any = ["sockets", "scsi_socket", "portals"],
+        required_unless_present_any = ["sockets", "scsi_socket", "portals", "iqn"],
         requires = "nqn"
     )]
     listen: Vec<Endpoint>,
@@ -73,7 +73,7 @@ pub(crate) struct Options {
     )]
     advertise: Vec<SocketAddr>,
     /// NQN of the subsystem
-    #[arg(required_unless_present_any = ["sockets", "scsi_socket", "portals"])]
+    #[arg(required_unless_present_any = ["sockets", "scsi_socket", "portals", "iqn"])]
     #[arg(long, env = "BASALT_NQN", value_parser = nqn)]
     nqn: Option<Nqn>,
     /// A namespace: ram,size=256MiB or null or file,path=PATH[,size=1GiB] or nvme,pci=ADDRESS[,nsid=1]; repeat for more
