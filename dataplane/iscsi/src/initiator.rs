@@ -1,6 +1,6 @@
-//! A small initiator over byte buffers, for the tests, the simulator and the fuzzer of the target.
+//! A small initiator over byte buffers, for the target's tests, simulator, fuzzer and benchmark.
 //!
-//! It logs in, moves the data of commands, and answers pings. It checks every number that the target sends, and recovers from nothing.
+//! The initiator logs in, moves the data of commands, and answers pings. It checks every number that the target sends, and recovers from nothing.
 
 use std::collections::BTreeMap;
 
@@ -71,6 +71,8 @@ pub struct Initiator {
     pub output: Vec<u8>,
     /// Bytes from the target. The caller appends them.
     pub input: Vec<u8>,
+    /// Bytes of the input that are gone through.
+    taken: usize,
     /// Parameters as the target has answered; `segment_bytes` is its limit.
     agreed: Parameters,
     /// Parameters as they were offered; `segment_bytes` is the initiator's limit.
@@ -96,6 +98,7 @@ impl Initiator {
             settings,
             output,
             input,
+            taken: 0,
             agreed,
             offered,
             digests,
@@ -107,8 +110,9 @@ impl Initiator {
             commands,
         };
         let Settings { name, target, chap, .. } = &initiator.settings;
-        let target =
-            target.as_ref().map_or("SessionType=Discovery".to_owned(), |name| format!("TargetName={name}"));
+        let target = target.as_ref().map_or("SessionType=Discovery".to_owned(), |name| {
+            format!("SessionType=Normal TargetName={name}")
+        });
         let method = if chap.is_some() { "CHAP,None" } else { "None" };
         initiator.log_in(SECURITY, &format!("InitiatorName={name} {target} AuthMethod={method}"));
         initiator
@@ -193,15 +197,17 @@ impl Initiator {
                 return Ok(reply);
             }
         }
+        self.input.drain(..std::mem::take(&mut self.taken));
         Ok(None)
     }
 
     fn next_pdu(&mut self) -> Result<Option<(Header, Vec<u8>)>, Fault> {
-        let Some(header) = self.input.first_chunk::<HEADER_BYTES>().copied().map(Header) else {
+        let input = &self.input[self.taken..];
+        let Some(header) = input.first_chunk::<HEADER_BYTES>().copied().map(Header) else {
             return Ok(None);
         };
         let (start, length) = (self.digests.prefix_bytes(&header), header.data_bytes());
-        let Some(pdu) = self.input.get(..start + length + self.digests.trailer_bytes(length)) else {
+        let Some(pdu) = input.get(..start + length + self.digests.trailer_bytes(length)) else {
             return Ok(None);
         };
         let (data, trailer) = pdu[start..].split_at(length);
@@ -213,9 +219,8 @@ impl Initiator {
             length <= self.offered.segment_bytes as usize || header.opcode() == opcode::LOGIN_RESPONSE,
             "segment length",
         )?;
-        let (data, end) = (data.to_vec(), pdu.len());
-        self.input.drain(..end);
-        Ok(Some((header, data)))
+        self.taken += pdu.len();
+        Ok(Some((header, data.to_vec())))
     }
 
     fn count(&mut self, header: &Header) -> Result<(), Fault> {
@@ -250,7 +255,11 @@ impl Initiator {
             }
             opcode::DATA_IN => {
                 ensure(offset == held.len(), "Data-In comes in order")?;
-                held.extend(data);
+                if held.is_empty() {
+                    held = data;
+                } else {
+                    held.extend(data);
+                }
                 if header.has(flag::STATUS) {
                     ensure(header.has(flag::FINAL), "a status is final")?;
                     return Ok(Some(Reply::Done { tag, status, data: held }));

@@ -33,13 +33,6 @@ impl Spdk {
 
     /// Command for one of SPDK's programs, with its configuration: subsystem, method and parameters.
     pub(crate) fn command(&self, program: &Path, calls: &[(&str, &str, Value)]) -> Result<Command> {
-        let mut command = self.command_with_rpc(program, calls)?;
-        command.arg("--no-rpc-server");
-        Ok(command)
-    }
-
-    /// The same for a program that is asked while it runs. The caller names its socket.
-    pub(crate) fn command_with_rpc(&self, program: &Path, calls: &[(&str, &str, Value)]) -> Result<Command> {
         let pools =
             ("iobuf", "iobuf_set_options", json!({ "small_pool_count": 2048, "large_pool_count": 128 }));
         let subsystems = [&pools].into_iter().chain(calls).map(|(subsystem, method, params)| {
@@ -48,7 +41,13 @@ impl Spdk {
         let config = self.folder().join("spdk.json");
         fs::write(&config, json!({ "subsystems": subsystems.collect::<Vec<_>>() }).to_string())?;
         let mut command = Command::new(program);
-        command.args(["--no-pci", "--disable-cpumask-locks", "--num-trace-entries=0", "--json"]);
+        command.args([
+            "--no-pci",
+            "--no-rpc-server",
+            "--disable-cpumask-locks",
+            "--num-trace-entries=0",
+            "--json",
+        ]);
         command.arg(config).arg("--huge-dir").arg(self.huge.path()).env("RUNTIME_DIRECTORY", self.folder());
         Ok(command)
     }

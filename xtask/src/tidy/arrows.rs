@@ -238,6 +238,7 @@ const ARROWS: &[(&str, &[&str])] = &[
             "device-uring",
             "dma",
             "ids",
+            "iscsi",
             "lvol",
             "model",
             "nvme-wire",
