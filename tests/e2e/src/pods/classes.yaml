@@ -37,3 +37,9 @@ metadata: {name: replicated}
 provisioner: basalt.storage
 allowVolumeExpansion: true
 parameters: {attach: fuse, trashRetention: "0", thin: "true", replicas: "3"}
+---
+apiVersion: storage.k8s.io/v1
+kind: StorageClass
+metadata: {name: iscsi}
+provisioner: basalt.storage
+parameters: {transport: iscsi, trashRetention: "0", thin: "true"}

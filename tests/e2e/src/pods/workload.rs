@@ -69,11 +69,17 @@ impl Claim {
 
     /// Starts a pod that holds the claim on `node` and does nothing. Returns its name once it runs.
     pub fn hold(&self, pods: &Pods, node: &str) -> Result<String> {
+        let name = self.ask_for(pods, node)?;
+        until_running(pods, &name)?;
+        Ok(name)
+    }
+
+    /// Applies the claim and such a pod, and returns the pod's name at once.
+    pub fn ask_for(&self, pods: &Pods, node: &str) -> Result<String> {
         let name = format!("{}-on-{node}", self.name);
         let pod =
             json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": self.pod(&[node])});
         pods.apply(&[self.manifest(), pod])?;
-        until_running(pods, &name)?;
         Ok(name)
     }
 

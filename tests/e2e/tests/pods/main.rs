@@ -5,6 +5,7 @@
 
 mod driver;
 mod failover;
+mod iscsi;
 mod replicas;
 mod upgrade;
 mod volumes;
@@ -31,6 +32,7 @@ const SCENARIOS: &[(&str, Scenario)] = &[
     ("nightly_the_driver_is_killed_at_each_step", |pods| leaves_nothing(pods, driver::killed_at_each_step)),
     ("nightly_the_controller_is_killed_in_each_call", |pods| leaves_nothing(pods, driver::controller_killed)),
     ("nightly_readers_share_a_volume", |pods| leaves_nothing(pods, volumes::read_only_many)),
+    ("nightly_an_iscsi_class_reaches_the_node", |pods| leaves_nothing(pods, iscsi::a_class_reaches_the_node)),
     ("nightly_the_taint_alone_releases_a_dead_node", |pods| leaves_nothing(pods, failover::tainted)),
     ("nightly_the_operator_releases_a_dead_node", |pods| {
         leaves_nothing(pods, failover::released_by_the_operator)

@@ -20,21 +20,21 @@ use tonic::{Code, Request, Response, Status};
 use super::Service;
 use crate::{ONLINE_DEADLINE, online};
 
-pub(super) const MIB: i64 = 1 << 20;
-pub(super) const ONCE: Mode = Mode::SingleNodeWriter;
+pub(crate) const MIB: i64 = 1 << 20;
+pub(crate) const ONCE: Mode = Mode::SingleNodeWriter;
 
 pub(super) type Client = ControllerClient<Channel>;
 type PublishContext = BTreeMap<String, String>;
 
 /// Running controller service with its client.
-pub(super) struct Controller<'a> {
+pub(crate) struct Controller<'a> {
     client: Client,
     runtime: Runtime,
     service: Service<'a>,
 }
 
 impl<'a> Controller<'a> {
-    pub(super) fn start(cluster: &'a Cluster) -> Self {
+    pub(crate) fn start(cluster: &'a Cluster) -> Self {
         let (service, runtime) = (Service::controller(cluster), Runtime::new().unwrap());
         let client = runtime.block_on(Client::connect(service.url())).unwrap();
         Self { client, runtime, service }
@@ -57,7 +57,7 @@ impl<'a> Controller<'a> {
         self.runtime.block_on(method(&mut self.client.clone(), request)).map(Response::into_inner)
     }
 
-    pub(super) fn create(&self, request: v1::CreateVolumeRequest) -> Result<v1::Volume, Status> {
+    pub(crate) fn create(&self, request: v1::CreateVolumeRequest) -> Result<v1::Volume, Status> {
         Ok(self.call(Client::create_volume, request)?.volume.unwrap())
     }
 
@@ -65,7 +65,7 @@ impl<'a> Controller<'a> {
         self.call(Client::delete_volume, v1::DeleteVolumeRequest { volume_id: volume.into() }).map(drop)
     }
 
-    pub(super) fn publish(&self, volume: &str, node: &str, mode: Mode) -> Result<PublishContext, Status> {
+    pub(crate) fn publish(&self, volume: &str, node: &str, mode: Mode) -> Result<PublishContext, Status> {
         let request = v1::ControllerPublishVolumeRequest {
             volume_id: volume.into(),
             node_id: node.into(),
@@ -105,7 +105,7 @@ impl<'a> Controller<'a> {
 }
 
 /// Returns the request for a raw block volume.
-pub(super) fn claim(name: &str, bytes: i64, parameters: &[(&str, &str)]) -> v1::CreateVolumeRequest {
+pub(crate) fn claim(name: &str, bytes: i64, parameters: &[(&str, &str)]) -> v1::CreateVolumeRequest {
     v1::CreateVolumeRequest {
         name: name.into(),
         capacity_range: Some(v1::CapacityRange { required_bytes: bytes, limit_bytes: 0 }),

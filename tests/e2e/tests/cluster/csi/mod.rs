@@ -1,7 +1,7 @@
 //! The CSI driver over the development cluster. Its processes run beside the cluster's, and the tests call it as the sidecars would.
 
 pub(crate) mod attachments;
-mod controller;
+pub(crate) mod controller;
 pub(crate) mod provisioning;
 pub(crate) mod sanity;
 

@@ -9,6 +9,7 @@ use tonic::Status;
 
 use super::machine::Machine;
 use super::{DEADLINE, kubectl};
+use crate::csi::controller::{self, Controller, MIB, ONCE};
 
 #[derive(Clone)]
 pub(super) struct Claim<'a> {
@@ -29,9 +30,13 @@ impl<'a> Claim<'a> {
         Self::create(machine, method, form, json!({"size": "320Mi"}))
     }
 
-    /// The same with two replicas, once both serve.
-    pub(super) fn replicated(machine: &'a Machine<'a>, method: &'a str, form: &'a str) -> Self {
-        let claim = Self::create(machine, method, form, json!({"size": "320Mi", "replicas": 2}));
+    /// The same with two replicas, made and published by the controller service for a class with this `transport`.
+    pub(super) fn replicated(machine: &'a Machine<'a>, transport: &'a str, form: &'a str) -> Self {
+        let class = [("transport", transport), ("replicas", "2"), ("thin", "true"), ("trashRetention", "0")];
+        let (csi, claim) = (Controller::start(machine.cluster), Self::named(machine, transport, form));
+        let made = csi.create(controller::claim(&claim.name, 320 * MIB, &class)).unwrap();
+        assert_eq!(made.volume_context, claim.context());
+        csi.publish(&claim.name, &machine.name, ONCE).unwrap();
         claim.wait("served by both nodes", |status| status["paths"][1].is_object());
         claim
     }
@@ -55,16 +60,20 @@ impl<'a> Claim<'a> {
     }
 
     fn create(machine: &'a Machine<'a>, method: &'a str, form: &'a str, mut spec: Value) -> Self {
-        let name = format!("{form}-{:x}", uuid::Uuid::new_v4().as_fields().0);
+        let claim = Self::named(machine, method, form);
         (spec["thin"], spec["trashRetention"]) = (json!(true), json!("0"));
         if method == "iscsi" {
             spec["transport"] = json!("iscsi");
         }
-        machine.cluster.apply(&manifest("Volume", &name, &spec)).unwrap();
-        let pod = format!("{}/{name}.pod", machine.folder);
-        let claim = Self { machine, name, method, form, options: "", read_only: false, pod };
+        machine.cluster.apply(&manifest("Volume", &claim.name, &spec)).unwrap();
         claim.admit(spec.get("source").is_some());
         claim
+    }
+
+    fn named(machine: &'a Machine<'a>, method: &'a str, form: &'a str) -> Self {
+        let name = format!("{form}-{:x}", uuid::Uuid::new_v4().as_fields().0);
+        let pod = format!("{}/{name}.pod", machine.folder);
+        Self { machine, name, method, form, options: "", read_only: false, pod }
     }
 
     pub(super) fn admit(&self, read_only: bool) {
