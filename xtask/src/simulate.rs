@@ -34,14 +34,18 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
     Ok(())
 }
 
+/// Workloads of a crash test, and states of each.
+pub(crate) const CRASH_WORKLOADS: u64 = 500;
+pub(crate) const CRASH_STATES: u64 = 150;
+
 /// Options of `crash`.
 #[derive(clap::Args)]
 pub(crate) struct CrashArguments {
     /// Number of workloads to record
-    #[arg(long, default_value_t = 500, value_parser = clap::value_parser!(u64).range(1..=1 << 30))]
+    #[arg(long, default_value_t = CRASH_WORKLOADS, value_parser = clap::value_parser!(u64).range(1..=1 << 30))]
     workloads: u64,
     /// Number of states of each workload to look at
-    #[arg(long, default_value_t = 150, value_parser = clap::value_parser!(u64).range(1..=1 << 20))]
+    #[arg(long, default_value_t = CRASH_STATES, value_parser = clap::value_parser!(u64).range(1..=1 << 20))]
     states: u64,
     /// The first workload's seed
     #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u64).range(..=1 << 31))]

@@ -151,8 +151,8 @@ pub(crate) struct Challenge {
 }
 
 impl Challenge {
-    /// Answers `CHAP_A` with a challenge. Its bytes come from the operating system, since a reactor's generator is predictable.
-    /// They decide nothing but the response, so a simulation stays repeatable.
+    /// Answers `CHAP_A` with a challenge. The bytes come from the operating system, since a reactor's generator is predictable.
+    /// Only the response depends on them, so a simulation stays repeatable.
     pub(crate) fn issue(algorithms: &str, answer: &mut Vec<u8>) -> Result<Self, Refusal> {
         let algorithm = Algorithm::choose(algorithms).ok_or(Refusal::ChapAlgorithm)?;
         let mut bytes = vec![0; 1 + algorithm.challenge_bytes()];

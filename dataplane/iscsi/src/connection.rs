@@ -145,7 +145,7 @@ impl Connection {
 
     /// Notes that bytes have come; true if they come after a pause, from an initiator that has closed.
     ///
-    /// They may have waited in a stalled network or process, while the initiator has sent the same commands, and later ones, another way.
+    /// Such bytes may have waited in a stalled network or process, while the initiator has sent the same commands, and later ones, another way.
     fn is_stale(&mut self, now: Instant) -> bool {
         let is_stale =
             self.liveness.hear(now) && self.phase.session().is_some() && self.socket.has_peer_ended();

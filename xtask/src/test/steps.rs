@@ -60,8 +60,11 @@ fn of_own_builds() -> Result<Vec<Step>> {
     let pool_tests = format!("cargo test {flags} --package basalt-lvol --test crash --test stale_disks");
     let pools = format!("{pool_tests} -- --nocapture --exact");
     let planted_in_pools = format!("{pools} every_planted_bug_is_found");
-    let crash_effort =
-        [("BASALT_CRASH_SEEDS", "500"), ("BASALT_CRASH_STATES", "150"), ("BASALT_CRASH_LEAST", "100000")];
+    let crash_effort = [
+        ("BASALT_CRASH_SEEDS", simulate::CRASH_WORKLOADS),
+        ("BASALT_CRASH_STATES", simulate::CRASH_STATES),
+        ("BASALT_CRASH_LEAST", 100_000),
+    ];
     Ok(vec![
         step(
             "simulate",
@@ -81,7 +84,7 @@ fn of_own_builds() -> Result<Vec<Step>> {
             "crash",
             "500 workloads on pools and 100,000 distinct states that power cuts leave of them",
             &[&format!("{pools} every_crash_state_keeps_every_promise")],
-        ).with(&with_bugs).with(&crash_effort.map(|(name, value)| (name, value.into()))).built_by(&format!("{pool_tests} --no-run")),
+        ).with(&with_bugs).with(&crash_effort.map(|(name, value)| (name, value.to_string().into()))).built_by(&format!("{pool_tests} --no-run")),
         step(
             "fuzz",
             "corpora and mutated inputs of everything that reads foreign bytes",

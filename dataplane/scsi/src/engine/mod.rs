@@ -33,7 +33,7 @@ pub const TASKS_MAX: usize = 1024;
 /// Runs the commands of all nexuses of one reactor.
 ///
 /// The transport calls [`Engine::poll`] in every turn, after it has handed in commands. It accounts for the memory of data in both directions.
-/// It keeps polling until [`Engine::is_idle`] before it drops the engine: others wait for its commands to end.
+/// An engine is polled until [`Engine::is_idle`] before it is dropped: others wait for its commands to end.
 pub struct Engine {
     handle: Handle,
     inbox: Arc<Inbox>,
