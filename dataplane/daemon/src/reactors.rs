@@ -145,7 +145,9 @@ mod tests {
             let start =
                 Start { cores: &"0,1".parse().unwrap(), pin: false, options: ReactorOptions::default() };
             let reactors = Reactors::start(start, &target(), |_, _| {}).unwrap();
-            reactors.remotes()[victim].post(|_| panic!("a fault in a reactor")).unwrap();
+            // The reactor may have ended by the time that `post` returns.
+            let posted = reactors.remotes()[victim].post(|_| panic!("a fault in a reactor"));
+            assert_ne!(posted, Err(basalt_reactor::PostError::Full));
             let run = reactors.run_until(std::future::pending());
             tokio::time::timeout(Duration::from_secs(60), run).await.unwrap();
             assert!(!reactors.join());
