@@ -45,7 +45,7 @@ enum Part {
     Images,
     /// Instructions per command on both architectures
     Instructions,
-    /// All tests of the data plane, with pages of 4 and 16 KiB
+    /// Tests of the data plane but its long searches, with pages of 4 and 16 KiB
     Tests,
 }
 

@@ -12,6 +12,15 @@ use crate::{guest, image, passes};
 /// Parts of the names of tests that `quick` leaves out: each takes many seconds unoptimised and emulated.
 const SLOW: &[&str] =
     &["layout::journal::", "layout::page::", "layout::record_pages::", "layout::root::", "every_flipped_bit"];
+/// The same for `all`: searches over thousands of pool images in memory. Together they take an hour under emulation.
+const SEARCHES: &[&str] = &[
+    "every_crash_state_keeps",
+    "a_pool_holds_what_a_map",
+    "every_page_in_use_is_guarded",
+    "a_superblock_slot_is_made_good",
+    "a_group_of_the_journal_is_made_good",
+    "many_changed_bits",
+];
 
 #[test]
 #[ignore = "boots a guest and needs tests that are built for Arm; cargo xtask arm runs it"]
@@ -22,7 +31,7 @@ fn quick() {
 #[rstest]
 #[ignore = "boots a guest and needs tests that are built for Arm; cargo xtask arm runs it"]
 fn all(#[values(Pages::Small, Pages::Large)] pages: Pages) {
-    run(pages, "64", &[], Duration::from_secs(90 * 60));
+    run(pages, "64", SEARCHES, Duration::from_secs(90 * 60));
 }
 
 /// Runs the programs of `BASALT_ARM_TESTS`: on each line the folder of a crate, a tab, and a program. `cases` is the number for property tests.
