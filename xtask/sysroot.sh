@@ -28,7 +28,7 @@ mkdir src
 printf '[package]\nname = "empty"\nedition = "2024"\n[workspace]\n' >Cargo.toml
 # Cargo takes the sources from this variable instead of rustup's component (src/cargo/core/compiler/standard_lib.rs).
 RUSTC_BOOTSTRAP=1 __CARGO_TESTS_ONLY_SRC_ROOT=$(echo "$work"/sources/usr/src/rustc-*/library) CARGO_TARGET_DIR=$work/target \
-    cargo build --release --target "$target" -Zbuild-std=std,panic_unwind,test
+    CARGO_ENCODED_RUSTFLAGS=--remap-path-prefix=$work=/rust cargo build --release --target "$target" -Zbuild-std=std,panic_unwind,test
 libraries=root/lib/rustlib/$target/lib
 mkdir -p "$libraries"
 find "target/$target/release/deps" \( -name '*.rlib' -o -name '*.rmeta' \) ! -name 'libempty*' -exec cp -t "$libraries" {} +
