@@ -129,8 +129,11 @@ fn draw(volume: &Volume) -> String {
     if spec.iscsi {
         lines.push(format!("\nportals of {}", basalt_model::target_iqn(volume.id)));
         let portals = volume.observed.iter().flat_map(|seen| &seen.portals);
-        lines
-            .extend(branches(&portals.map(|path| path_row(path, "", state.is_served())).collect::<Vec<_>>()));
+        let rows: Vec<_> = portals.map(|path| path_row(path, "", state.is_served())).collect();
+        lines.extend(branches(&rows));
+        if rows.is_empty() {
+            lines.push("none: the Volume's condition IscsiReady says why".to_owned());
+        }
     }
     if !volume.sockets.is_empty() {
         lines.push("\nsockets".to_owned());

@@ -53,6 +53,13 @@ pub struct Node {
 }
 
 impl Node {
+    /// Returns true if iSCSI hosts reach the node, or will once its daemon has followed its orders.
+    pub(crate) fn has_portal(&self) -> bool {
+        let failed = |problem: &Problem| problem.reason == Reason::ListenFailed.as_str();
+        self.spec.listens_by(Transport::Iscsi)
+            && !(self.observed.portals.is_empty() && self.observed.problems.iter().any(failed))
+    }
+
     /// Node that no daemon has spoken for.
     pub(crate) fn new(name: NodeName, uid: Option<ObjectUid>, spec: NodeSpec, revision: Revision) -> Self {
         Self {

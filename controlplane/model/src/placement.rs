@@ -1,10 +1,10 @@
 //! Choosing the pool for a new volume or replica. Pure; the leader calls it before it proposes.
 
 use crate::ids::{Bytes, NodeName, PoolName};
-use crate::node::PoolSpec;
+use crate::node::{Node, PoolSpec};
 use crate::space::{Claim, Room};
 use crate::state::State;
-use basalt_desired::{PoolHealth, Transport};
+use basalt_desired::PoolHealth;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -193,7 +193,7 @@ pub(crate) struct Service {
 impl Service {
     /// Returns true if the node has the listeners that the volume's hosts need.
     pub(crate) fn is_offered_by(self, state: &State, node: &NodeName) -> bool {
-        !self.iscsi || state.nodes().get(node).is_some_and(|node| node.spec.listens_by(Transport::Iscsi))
+        !self.iscsi || state.nodes().get(node).is_some_and(Node::has_portal)
     }
 }
 

@@ -16,7 +16,7 @@ pub(crate) use rebuilds::Lane;
 
 use crate::compose::new_key;
 use crate::ids::{NodeName, VolumeId};
-use crate::placement::Placement;
+use crate::placement::{Placement, Service};
 use crate::replication::Replication;
 use crate::space::Claim;
 use crate::state::{Change, State};
@@ -79,6 +79,7 @@ struct Review<'a> {
     heard: &'a BTreeSet<NodeName>,
     id: VolumeId,
     replication: &'a Replication,
+    service: Service,
     batch: &'a mut Batch,
     notes: &'a mut Notes,
     steps: Vec<Step>,
@@ -180,7 +181,10 @@ impl Scheduler {
             None => first_mirror(state, id, &mut notes.timers, random).into_iter().collect(),
             Some(replication) => {
                 let (heard, notes) = (&self.heard, &mut notes);
-                let mut review = Review { state, heard, id, replication, batch, notes, steps: Vec::new() };
+                let iscsi = state.volumes.get(&id).is_some_and(|volume| volume.spec.iscsi);
+                let service = Service { block_size: replication.block_size, iscsi };
+                let mut review =
+                    Review { state, heard, id, replication, service, batch, notes, steps: Vec::new() };
                 match (state.volumes.get(&id), state.snapshots.get(&id)) {
                     (Some(volume), _) => review.volume(volume),
                     (None, Some(snapshot)) => review.snapshot(snapshot),

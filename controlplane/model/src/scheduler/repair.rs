@@ -6,7 +6,7 @@ use super::{AGAIN, Review, Step};
 use crate::health::newest_set;
 use crate::ids::{Epoch, NodeName, RunningTime};
 use crate::node::Problem;
-use crate::placement::{self, Demand, Placement, Selector, Service, Spread};
+use crate::placement::{self, Demand, Placement, Selector, Spread};
 use crate::replication::{Replica, ReplicaPolicy, Stage};
 use crate::snapshot::Snapshot;
 use crate::volume::{Lifecycle, Volume, VolumeHealth};
@@ -32,8 +32,6 @@ pub(super) struct Goal<'a> {
     pub(super) replace_after: RunningTime,
     /// True if the creation of a copy moves data, and may take any time.
     pub(super) copies_data: bool,
-    /// Export by iSCSI.
-    pub(super) iscsi: bool,
 }
 
 impl Review<'_> {
@@ -51,7 +49,6 @@ impl Review<'_> {
             replace_after: policy.replace_after.unwrap_or(self.state.repair.replace_after),
             copies_data: (volume.restored_from.is_some() && !volume.provisioned)
                 || self.state.snapshots_of(volume.id).next().is_some(),
-            iscsi: volume.spec.iscsi,
         };
         let keepers = self.keepers(&goal);
         if volume.lifecycle != Lifecycle::Active && replication.target.is_none() {
@@ -103,7 +100,13 @@ impl Review<'_> {
             let troubled =
                 matches!(replica.health, VolumeHealth::Unavailable { .. }) || !self.has_pool(replica);
             let standby = Some(replica.id) != replication.target;
-            (troubled, !replica.role.is_member(), replica.role == ReplicaRole::Leaving, standby)
+            (
+                troubled,
+                !replica.role.is_member(),
+                replica.role == ReplicaRole::Leaving,
+                !self.is_reachable(replica),
+                standby,
+            )
         });
         let mut zones = BTreeSet::new();
         let (first, others): (Vec<&Replica>, Vec<_>) = ranked
@@ -196,7 +199,7 @@ impl Review<'_> {
             .for_each(|snapshot| demand.size.0 = demand.size.0.saturating_add(snapshot.footprint.0));
         let selector = Selector { node: None, ..goal.selector.clone() };
         let free = |node: &NodeName, _: &_| !state.has_copy(node, id);
-        let service = Service { block_size: replication.block_size, iscsi: goal.iscsi };
+        let service = self.service;
         let found =
             placement::place_replica(state, &selector, demand, &self.batch.reserved, &spread, service, free);
         // A new zone is no gain where hosts cannot connect.

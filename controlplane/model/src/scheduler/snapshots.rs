@@ -67,7 +67,6 @@ impl Review<'_> {
             spread_label: None,
             replace_after: self.state.repair.replace_after,
             copies_data: true,
-            iscsi: false,
         };
         let keepers = self.keepers(&goal);
         let whole = self.is_whole(&goal, &keepers);

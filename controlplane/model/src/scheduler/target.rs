@@ -61,7 +61,8 @@ impl<'a> Review<'a> {
             return None;
         }
         // The first replica is on the preferred node.
-        let rank = |member: &&Replica| (!self.is_welcome(member, keepers), member.id);
+        let rank =
+            |member: &&Replica| (!self.is_reachable(member), !self.is_welcome(member, keepers), member.id);
         let chosen = self.successors().min_by_key(rank)?;
         let gathered = replication.members().all(|member| self.is_present(member));
         let cause = (!forming).then(|| Problem::new("Resumed", "the volume is served again"));
@@ -93,7 +94,10 @@ impl<'a> Review<'a> {
             self.notes.retries = 0;
         }
         let for_host = self.follow_hosts(epoch, target, keepers);
-        for_host.or_else(|| self.planned_move(target, keepers)).filter(|_| self.is_settled(epoch))
+        for_host
+            .or_else(|| self.planned_move(target, keepers))
+            .or_else(|| self.move_to_portal(target, keepers))
+            .filter(|_| self.is_settled(epoch))
     }
 
     /// Cause for which any other member is the better target.
@@ -200,6 +204,20 @@ impl<'a> Review<'a> {
         Some((self.best(self.successors().filter(fits), keepers)?, cause))
     }
 
+    /// Move away from a node without the portal that the volume needs, unless a host would lose its path.
+    fn move_to_portal(&self, target: &Replica, keepers: &[ReplicaId]) -> Option<(&'a Replica, Problem)> {
+        if self.is_reachable(target) {
+            return None;
+        }
+        let fits = |member: &&Replica| {
+            self.is_reachable(member)
+                && self.is_welcome(member, keepers)
+                && missing_host(target, member).is_none()
+        };
+        let best = self.best(self.successors().filter(fits), keepers)?;
+        Some((best, Problem::new("NoPortal", format!("node {} had no iSCSI portal", target.node()))))
+    }
+
     /// Move to a member that all hosts reach, when one of them does not reach the target.
     fn follow_hosts(
         &mut self,
@@ -252,11 +270,17 @@ impl<'a> Review<'a> {
             let gained = self.batch.targets.get(member.node()).copied().unwrap_or_default();
             (
                 !self.has_pool(member),
+                !self.is_reachable(member),
                 target.and_then(|target| missing_host(target, member)).is_some(),
                 !self.is_welcome(member, keepers),
                 self.state.targets_on(member.node()) + gained,
             )
         })
+    }
+
+    /// Returns true if a replica's node has the listeners that the volume's hosts need.
+    pub(super) fn is_reachable(&self, replica: &Replica) -> bool {
+        self.service.is_offered_by(self.state, replica.node())
     }
 
     /// Returns true if a target could stay with this replica.

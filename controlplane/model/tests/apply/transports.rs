@@ -229,15 +229,53 @@ fn iscsi_needs_level_9_and_is_ordered_at_every_replica() {
     assert_eq!(states, [(1, AnaState::Optimized), (0, AnaState::Inaccessible)]);
 }
 
-#[test]
-fn copies_of_an_iscsi_volume_go_to_nodes_with_portals_first() {
-    let mut played = Played::new(4);
+fn with_portals(nodes: u8, portals: [u8; 2]) -> Played {
+    let mut played = Played::new(nodes);
     played.apply(Body::SetFeatureLevel { level: FeatureLevel::ISCSI }).unwrap();
-    for n in [2, 3] {
+    for n in portals {
         let mut spec = node_spec(false);
         portal(&mut spec);
         played.ask(Mutation::PutNode { name: node(n), uid: None, spec }).unwrap();
     }
+    played
+}
+
+#[test]
+fn the_target_of_an_iscsi_volume_keeps_to_nodes_with_portals() {
+    let mut played = with_portals(3, [1, 2]);
+    played.create(0, replicated(3)).unwrap();
+    assert_eq!(played.target(), Some(0));
+    played.change(by_iscsi(true)).unwrap();
+    assert_eq!(played.cause(), "NoPortal");
+    let (first, second) = if played.target() == Some(1) { (1, 2) } else { (2, 1) };
+    played.lose(first);
+    assert_eq!((played.target(), played.cause()), (Some(second), "TargetDown"));
+    played.lose(second);
+    assert_eq!(played.target(), Some(0), "NVMe hosts are still served");
+    played.revive(first);
+    assert_eq!((played.target(), played.cause()), (Some(first), "NoPortal"));
+}
+
+#[test]
+fn a_lower_count_keeps_the_copies_with_portals() {
+    let mut played = with_portals(3, [1, 2]);
+    played.create(0, VolumeSpec { iscsi: true, ..replicated(3) }).unwrap();
+    played.count(2).unwrap();
+    assert_eq!(played.replicas(), [1, 2]);
+}
+
+#[test]
+fn a_portal_that_cannot_listen_gets_no_volume() {
+    let mut played = with_portals(3, [1, 2]);
+    let problem = Problem { reason: "ListenFailed".into(), message: String::new() };
+    played.apply(report_of(1, |seen| seen.problems = vec![problem])).unwrap();
+    played.create(0, VolumeSpec { iscsi: true, ..replicated(1) }).unwrap();
+    assert_eq!(volume(&played).placement.node, node(2));
+}
+
+#[test]
+fn copies_of_an_iscsi_volume_go_to_nodes_with_portals_first() {
+    let mut played = with_portals(4, [2, 3]);
     // Node 0 is preferred, and has no portal.
     played.create(0, VolumeSpec { iscsi: true, ..replicated(1) }).unwrap();
     assert_eq!(volume(&played).placement.node, node(2));
