@@ -4,12 +4,16 @@
 mod support;
 
 use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
 
 use basalt_reactor::real::RealDriver;
 use basalt_reactor::{DiskError, DiskLock, DiskOptions, Handle, Reactor, ReactorOptions};
 use support::{Loop, rooted};
 
 const MIB: usize = 1 << 20;
+
+/// Turn of one test. A program that another test starts holds copies of all descriptors, and so their locks, until its exec (flock(2)).
+static TURN: Mutex<()> = Mutex::new(());
 
 fn image(folder: &Path) -> PathBuf {
     let path = folder.join("disk.img");
@@ -48,6 +52,7 @@ fn exclude_one_another(handle: &Handle, paths: &[&Path]) {
 
 #[test]
 fn a_file_and_the_loop_devices_over_it_are_claimed_once() {
+    let _turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
     if !rooted() {
         return;
     }
@@ -79,6 +84,7 @@ fn a_file_and_the_loop_devices_over_it_are_claimed_once() {
 
 #[test]
 fn parts_of_a_file_are_claimed_apart() {
+    let _turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
     if !rooted() {
         return;
     }
@@ -96,6 +102,7 @@ fn parts_of_a_file_are_claimed_apart() {
 
 #[test]
 fn of_a_loop_device_whose_file_is_not_found_only_the_device_is_claimed() {
+    let _turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
     if !rooted() {
         return;
     }
