@@ -279,13 +279,10 @@ fn copies_of_an_iscsi_volume_go_to_nodes_with_portals_first() {
     // Node 0 is preferred, and has no portal.
     played.create(0, VolumeSpec { iscsi: true, ..replicated(1) }).unwrap();
     assert_eq!(volume(&played).placement.node, node(2));
-    let mut nodes_of = |count| {
-        played.count(count).unwrap();
-        let replicas = &volume(&played).replication.as_ref().unwrap().replicas;
-        BTreeSet::from_iter(replicas.iter().map(|replica| number(&replica.placement.node)))
-    };
-    assert_eq!(nodes_of(2), [2, 3].into());
-    assert_eq!(nodes_of(3), [0, 2, 3].into(), "a copy without a portal is better than none");
+    played.count(2).unwrap();
+    assert_eq!(played.replicas(), [2, 3]);
+    played.count(3).unwrap();
+    assert_eq!(played.replicas(), [0, 2, 3], "a copy without a portal is better than none");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Load generator that sends all commands that are due with one system call, so that the target is the limit.
+//! Load generator that sends all commands that are due with one system call, so that it costs less than libiscsi's programs.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};

@@ -12,7 +12,7 @@ use crate::{guest, image, passes};
 /// Parts of the names of tests that `quick` leaves out: each takes many seconds unoptimised and emulated.
 const SLOW: &[&str] =
     &["layout::journal::", "layout::page::", "layout::record_pages::", "layout::root::", "every_flipped_bit"];
-/// The same for `all`: searches over thousands of pool images in memory. Together they take an hour under emulation.
+/// The same for `all`: searches over thousands of pool images in memory. Each search takes many minutes under emulation.
 const SEARCHES: &[&str] = &[
     "every_crash_state_keeps",
     "a_pool_holds_what_a_map",
