@@ -137,8 +137,8 @@ impl Remote {
     /// Runs `work` on the reactor in one of its next turns. Messages of one thread keep their order.
     ///
     /// # Errors
-    /// [`PostError::Full`] and [`PostError::Ended`]; `work` is dropped then. It is also dropped without being run if the
-    /// reactor ends before its turn.
+    /// [`PostError::Full`]: `work` is dropped. [`PostError::Ended`]: it is dropped, unless it ran in the reactor's last turn.
+    /// Without an error it is still dropped if the reactor ends before its turn.
     pub fn post(&self, work: impl FnOnce(&Handle) + Send + 'static) -> Result<(), PostError> {
         if self.shared.ended.load(Ordering::SeqCst) {
             return Err(PostError::Ended);
