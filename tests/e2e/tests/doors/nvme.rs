@@ -13,6 +13,8 @@ use serde_json::{Value, json};
 use crate::{image, passes};
 
 const DEADLINE: Duration = Duration::from_secs(180);
+/// Variable with the path of a vfio.ko that has `CONFIG_VFIO_NOIOMMU`. Without it, a guest without an IOMMU shows only the refusals.
+const MODULE_ENV: &str = "BASALT_VFIO_MODULE";
 const DISK_BYTES: u64 = 64 << 20;
 /// Disk in a slot for hot plug.
 const SSD: &str = "nvme,id=ssd,bus=bay,drive=ssd-medium,serial=SSD,max_ioqpairs=4";
@@ -56,16 +58,18 @@ fn a_pool_outlives_both_drivers_a_power_cut_and_the_removal_of_its_disk(#[case] 
 }
 
 #[rstest]
-#[case::oldest_kernel(Kernel::V6_1, true)]
-#[case::no_iommu(Kernel::V6_12, false)]
+#[case::iommu(true)]
+#[case::no_iommu(false)]
 #[ignore = "boots a guest and needs built programs; the nightly tests run it"]
-fn nightly_a_single_daemon_serves_two_namespaces_behind_an_iommu(
-    #[case] kernel: Kernel,
-    #[case] iommu: bool,
-) {
+fn nightly_a_single_daemon_serves_two_namespaces_on_the_oldest_kernel(#[case] iommu: bool) {
     let (image, dir) = (image(), tempfile::tempdir().unwrap());
-    let guest = machine(&image, dir.path()).kernel(kernel).env("IOMMU", &iommu.to_string());
-    passes(if iommu { guest.iommu() } else { guest }, &script("vfio-serve.sh"));
+    let guest = machine(&image, dir.path()).kernel(Kernel::V6_1).env("IOMMU", &iommu.to_string());
+    let guest = match std::env::var_os(MODULE_ENV) {
+        _ if iommu => guest.iommu(),
+        Some(module) => guest.file("vfio.ko", Path::new(&module)),
+        None => guest,
+    };
+    passes(guest, &script("vfio-serve.sh"));
 }
 
 /// Script of tests/guest, behind the words that it uses.
