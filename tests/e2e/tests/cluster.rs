@@ -20,7 +20,7 @@ mod snapshots;
 #[path = "cluster/transports.rs"]
 mod transports;
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::io::Write as _;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
@@ -317,8 +317,14 @@ fn every_query_of_dashboards_and_rules_is_answered(cluster: &Cluster) {
     every_process_has_metrics_as_prometheus_wants_them(&targets);
 
     // A rate needs two samples, and some counters appear only after their volume is in use.
-    let waited = prometheus.wait("every query", |prometheus| unanswered(prometheus, &queries).is_empty());
-    assert!(waited.is_ok(), "{}", unanswered(&prometheus, &queries).join("\n"));
+    // Quantiles fade when the use is over, so the shortest list names the cause.
+    let lists = RefCell::new(Vec::new());
+    let waited = prometheus.wait("every query", |prometheus| {
+        let mut lists = lists.borrow_mut();
+        lists.push(unanswered(prometheus, &queries));
+        lists.last().is_some_and(Vec::is_empty)
+    });
+    assert!(waited.is_ok(), "{}", lists.take().into_iter().min_by_key(Vec::len).unwrap().join("\n"));
     delete(cluster, "watched");
     prometheus.wait_gone(&counted).unwrap();
 }
@@ -372,7 +378,8 @@ fn use_while_watched(cluster: &Cluster, prometheus: &Prometheus) -> String {
     let object = online(cluster, "watched");
     let id = object["status"]["volumeId"].as_str().unwrap();
     let counted = format!("basalt_volume_io_operations_total{{volume_id=\"{id}\"}}");
-    prometheus.wait_for(&counted).unwrap();
+    // The standby shows the counters too. A rate needs a sample of the target's from before the use.
+    prometheus.wait_for(&format!("count(count by (instance) ({counted})) == 2")).unwrap();
     verify(cluster, &object).unwrap();
     for kind in ["read", "write"] {
         let bytes = format!(
