@@ -1,10 +1,13 @@
 //! One queue pair: commands in, completions out.
 
+mod fused;
+
 use basalt_bdev::{Completion, OpenError, Operation};
 use basalt_dma::{Buffer, BufferQuota, Lent, Payload};
-use basalt_nvme_wire::opcode::Direction;
+use basalt_nvme_wire::opcode::{Admin, Direction};
 use basalt_nvme_wire::{Sgl, Sqe, Status, fabrics};
 use basalt_nvmf_target::{Activity, BlockCommand, Nsid, Queue, Refusal, Reply, Step, aborted_with};
+use basalt_nvmf_transport::CommandId;
 use basalt_reactor::Progress;
 use basalt_stream::Permit;
 
@@ -132,7 +135,10 @@ impl QueuePair {
 
     /// Place for a command; `None` if it was completed, as another one has its identifier.
     fn accept(&mut self, sqe: &Sqe, transport: &mut impl Transport) -> Result<Option<usize>, QueueFull> {
-        let place = self.in_flight.table.insert(sqe);
+        let mut place = self.in_flight.table.insert(sqe);
+        if place == Err(NoPlace::IdInUse) && self.free_forgotten_id(sqe) {
+            place = self.in_flight.table.insert(sqe);
+        }
         if place == Err(NoPlace::Full) {
             return Err(QueueFull);
         }
@@ -141,6 +147,20 @@ impl QueuePair {
             self.skip(sqe, Status::COMMAND_ID_CONFLICT, transport);
         }
         Ok(place.ok())
+    }
+
+    /// Drops an event request whose identifier a fabrics command uses; true if there was one.
+    ///
+    /// SPDK's host forgets its event requests without telling the target (`nvme_ctrlr_destruct_async` in lib/nvme/nvme_ctrlr.c). Then it shuts
+    /// the controller down under their identifiers.
+    #[cold]
+    fn free_forgotten_id(&mut self, sqe: &Sqe) -> bool {
+        let id = sqe.command_id.get();
+        let is_freed = sqe.opcode == Admin::Fabrics.code() && self.queue.cancel_event_request(CommandId(id));
+        if is_freed && let Some(place) = self.in_flight.table.find_awaiting_event(id) {
+            self.in_flight.table.remove(place);
+        }
+        is_freed
     }
 
     /// Completes a command that is not looked at: it has its entry in the submission queue, but no place here.
@@ -412,59 +432,6 @@ impl QueuePair {
         let queue = &self.queue;
         self.in_flight.completed(completion, context, |work, channels| may_run(queue, work, channels));
         self.aborts.settle(&self.in_flight.table, context.channels);
-    }
-
-    /// Begins one half of a fused pair; `data` is that of its capsule. Neither half is completed while its data is on the way, as the host may
-    /// still send it.
-    fn begin_half<T: Transport>(
-        &mut self,
-        place: usize,
-        bytes: u32,
-        work: Work,
-        data: Option<&[u8]>,
-        context: &mut Context<'_, T>,
-    ) {
-        let Some(data) = data else {
-            self.in_flight.request_data(place, bytes, work, context);
-            return;
-        };
-        self.in_flight.table[place].work = work;
-        if data.len() != bytes as usize {
-            self.fail(place, Status::SGL_LENGTH_INVALID.dnr(), context.transport);
-            return;
-        }
-        let buffer = self.in_flight.table.copy_capsule(place, data, context.pool);
-        self.in_flight.table[place].payload = Payload::Buffer(buffer);
-        self.half_ready(place, context);
-    }
-
-    /// Runs a fused pair if the data of both halves is there.
-    fn half_ready<T: Transport>(&mut self, place: usize, context: &mut Context<'_, T>) {
-        let table = &mut self.in_flight.table;
-        table[place].state = State::AwaitingPair;
-        let (first, second) = match table[place].work {
-            Work::FusedFirst { second: Some(second) } => (place, second),
-            Work::FusedSecond { first, .. } => (first, place),
-            _ => return,
-        };
-        if table[first].state != State::AwaitingPair || table[second].state != State::AwaitingPair {
-            return;
-        }
-        let halves = [first, second].map(|place| std::mem::take(&mut table[place].payload));
-        let buffers = halves.into_iter().filter_map(Payload::into_buffer);
-        table[second].payload = Payload::Scattered(buffers.collect());
-        self.run(second, context);
-    }
-
-    /// Ends the first half that waits, if the last command ended it.
-    #[inline]
-    fn end_broken_first(&mut self, transport: &mut impl Transport) {
-        if let Some(first) = self.open_first
-            && let Some(reply) = self.queue.broken_first()
-        {
-            self.open_first = None;
-            self.in_flight.abandon(first, reply.status, transport);
-        }
     }
 
     /// Completes a command with `status` before it is taken up, though the queue has let it in with `step`.

@@ -356,6 +356,14 @@ impl Queue {
         }
     }
 
+    /// Takes an Asynchronous Event Request back without an answer; true if it was outstanding.
+    pub fn cancel_event_request(&mut self, command: CommandId) -> bool {
+        match &mut self.role {
+            Role::Admin(controller) => controller.cancel_event_request(command),
+            _ => false,
+        }
+    }
+
     /// Takes over changes: call when [`Target::version`] grew, and every now and then as devices may be resized.
     pub fn refresh(&mut self) -> Activity {
         match &mut self.role {

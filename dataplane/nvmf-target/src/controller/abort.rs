@@ -11,6 +11,11 @@ use crate::identify;
 use crate::reply::{Reply, Step};
 
 impl Controller {
+    /// Takes an event request back; true if it was outstanding.
+    pub(crate) fn cancel_event_request(&mut self, command: CommandId) -> bool {
+        self.events.cancel(command)
+    }
+
     /// Abort (Base 5.1): takes back an event request; the queue of an I/O command is asked to end it. Dword 0 bit 0 says that the
     /// command runs, or ran, to its end.
     pub(super) fn abort(&mut self, sqe: &Sqe) -> Result<Step, Status> {

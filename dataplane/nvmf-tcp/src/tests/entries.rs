@@ -246,6 +246,23 @@ fn an_event_request_has_its_identifier_until_it_is_answered() {
     assert_eq!(host.admin_wire.drain(), Vec::<u8>::new(), "taken again");
 }
 
+/// SPDK's detach: it forgets its event requests, and shuts the controller down under their identifiers.
+#[test]
+fn a_fabrics_command_takes_over_the_identifier_of_an_event_request() {
+    let mut host = Host::new();
+    for id in [5, 6] {
+        host.admin_wire.inject(&capsule(NONE, &Sqe::new(Admin::AsyncEventRequest.code(), id), &[]));
+    }
+    let configuration = Fabrics::PropertyGet { wide: false, offset: 0x14 };
+    assert_eq!(host.admin(&configuration.emit(5)), (5, Status::SUCCESS));
+    // A reset ends the requests that are left.
+    let reset = Fabrics::PropertySet { wide: false, offset: 0x14, value: 0 };
+    host.admin_wire.inject(&capsule(NONE, &reset.emit(5), &[]));
+    host.turns();
+    let ends: Vec<(u16, Status)> = host.admin_wire.drain().chunks(24).map(completion).collect();
+    assert_eq!(ends, [(5, Status::SUCCESS), (6, Status::ABORT_REQUESTED)]);
+}
+
 #[test]
 fn a_second_half_whose_identifier_is_in_use_breaks_its_pair() {
     let mut host = Host::new();

@@ -1,0 +1,64 @@
+//! Fused pairs: two commands that run as one, once the data of both is there.
+
+use basalt_dma::Payload;
+use basalt_nvme_wire::Status;
+
+use super::QueuePair;
+use crate::Context;
+use crate::command_table::{State, Work};
+use crate::transport::Transport;
+
+impl QueuePair {
+    /// Begins one half of a fused pair; `data` is that of its capsule. Neither half is completed while its data is on the way, as the host may
+    /// still send it.
+    pub(super) fn begin_half<T: Transport>(
+        &mut self,
+        place: usize,
+        bytes: u32,
+        work: Work,
+        data: Option<&[u8]>,
+        context: &mut Context<'_, T>,
+    ) {
+        let Some(data) = data else {
+            self.in_flight.request_data(place, bytes, work, context);
+            return;
+        };
+        self.in_flight.table[place].work = work;
+        if data.len() != bytes as usize {
+            self.fail(place, Status::SGL_LENGTH_INVALID.dnr(), context.transport);
+            return;
+        }
+        let buffer = self.in_flight.table.copy_capsule(place, data, context.pool);
+        self.in_flight.table[place].payload = Payload::Buffer(buffer);
+        self.half_ready(place, context);
+    }
+
+    /// Runs a fused pair if the data of both halves is there.
+    pub(super) fn half_ready<T: Transport>(&mut self, place: usize, context: &mut Context<'_, T>) {
+        let table = &mut self.in_flight.table;
+        table[place].state = State::AwaitingPair;
+        let (first, second) = match table[place].work {
+            Work::FusedFirst { second: Some(second) } => (place, second),
+            Work::FusedSecond { first, .. } => (first, place),
+            _ => return,
+        };
+        if table[first].state != State::AwaitingPair || table[second].state != State::AwaitingPair {
+            return;
+        }
+        let halves = [first, second].map(|place| std::mem::take(&mut table[place].payload));
+        let buffers = halves.into_iter().filter_map(Payload::into_buffer);
+        table[second].payload = Payload::Scattered(buffers.collect());
+        self.run(second, context);
+    }
+
+    /// Ends the first half that waits, if the last command ended it.
+    #[inline]
+    pub(super) fn end_broken_first(&mut self, transport: &mut impl Transport) {
+        if let Some(first) = self.open_first
+            && let Some(reply) = self.queue.broken_first()
+        {
+            self.open_first = None;
+            self.in_flight.abandon(first, reply.status, transport);
+        }
+    }
+}
