@@ -212,8 +212,24 @@ impl Job {
         if refused == 0 {
             return Ok(());
         }
+        if is_bad_block && Box::pin(self.await_other_member(refused)).await.is_ok() {
+            // The member is not the last one any more, so the same error now drops it.
+            return Box::pin(self.modify(operation, span, data)).await;
+        }
         let error = if is_bad_block { IoError::Medium } else { IoError::CapacityExceeded };
         Box::pin(self.roll_back(span, refused, error)).await
+    }
+
+    /// Waits for a member besides `refused`, as long as a replica's join may commit and the request is not overdue.
+    async fn await_other_member(&self, refused: Seats) -> Result<(), IoError> {
+        self.wait_for(|roster| {
+            if roster.readable() & !refused != 0 {
+                return Some(Ok(()));
+            }
+            let may_join = roster.counting & roster.live & !refused != 0;
+            (!may_join || self.is_overdue()).then_some(Err(IoError::Medium))
+        })
+        .await
     }
 
     /// Reads a locked span into `payload`, or into new memory if that is empty.

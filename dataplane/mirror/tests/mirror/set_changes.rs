@@ -114,6 +114,23 @@ fn a_write_that_fails_on_the_last_member_is_undone_on_a_joining_one() {
 }
 
 #[test]
+fn a_write_that_fails_on_the_last_member_succeeds_once_another_has_joined() {
+    serving(async |rig| {
+        rig.drop_member(2).await;
+        rig.drop_member(3).await;
+        rig.write(0..1, 1).await;
+        rig.set_control(false);
+        rig.set_role(3, ReplicaRole::Rebuilding);
+        rig.until(|| rig.report().request.is_some()).await;
+        rig.replica(1).fault = Some(Fault::FailingWrites);
+        let write = rig.begin_write(0, 0..1, 2);
+        rig.sleep(SECOND).await;
+        rig.set_control(true);
+        assert_eq!((write.await, rig.members(), rig.replica(3).blocks[&0]), (Ok(()), vec![3], 2));
+    });
+}
+
+#[test]
 fn a_replica_counts_while_its_join_may_commit() {
     serving(async |rig| {
         rig.drop_member(3).await;
