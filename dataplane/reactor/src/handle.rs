@@ -18,7 +18,7 @@ use basalt_dma::BufferPool;
 use crate::descriptor::Descriptor;
 use crate::disk::{Disk, DiskQueues};
 use crate::driver::{DiskError, DiskLock, DiskOptions, Driver, Progress, SharedListener, SocketError};
-use crate::executor::{Task, Tasks};
+use crate::executor::{Task, Tasks, drop_all};
 use crate::remote::{Remote, Shared};
 use crate::socket::{Listener, Socket};
 use crate::timer::{Sleep, Timers};
@@ -62,6 +62,28 @@ pub(crate) struct Local {
     pub(crate) watches: RefCell<Watches>,
     pub(crate) buffers: BufferPool,
     pub(crate) shared: Arc<Shared>,
+    /// True once the reactor is dropped. Handles may outlive it.
+    pub(crate) is_gone: Cell<bool>,
+}
+
+impl Local {
+    /// Drops all tasks and pollers, also those that their destructors add.
+    pub(crate) fn drop_work(&self) {
+        loop {
+            drop_pollers(&self.pollers);
+            drop_all(&self.tasks);
+            if self.pollers.borrow().slots.is_empty() {
+                return;
+            }
+        }
+    }
+
+    /// Drops work that came too late. It may hold a handle, and would keep this state alive.
+    fn drop_work_if_gone(&self) {
+        if self.is_gone.get() {
+            self.drop_work();
+        }
+    }
 }
 
 /// A reactor as the code that runs on it sees it. Cheap to clone, stays on its thread.
@@ -113,7 +135,9 @@ impl Handle {
 
     /// Runs a future on this reactor, beginning in its next turn (or later in this one).
     pub fn spawn<T: 'static>(&self, future: impl Future<Output = T> + 'static) -> Task<T> {
-        Task::spawn(self, future)
+        let task = Task::spawn(self, future);
+        self.local.drop_work_if_gone();
+        task
     }
 
     /// Ends after `duration`, measured from the beginning of this turn.
@@ -161,6 +185,8 @@ impl Handle {
             pollers.slots.len() - 1
         });
         pollers.slots[index] = slot;
+        drop(pollers);
+        self.local.drop_work_if_gone();
         PollerId { index, generation }
     }
 

@@ -92,6 +92,7 @@ impl Reactor {
             watches: RefCell::new(Watches::default()),
             buffers: BufferPool::new(options.buffer_bytes),
             shared,
+            is_gone: Cell::new(false),
         };
         Self {
             local: Rc::new(local),
@@ -243,7 +244,8 @@ impl Drop for Reactor {
         drop_all(&self.local.tasks);
         drop_pollers(&self.local.pollers);
         self.local.shared.drop_messages();
-        drop_all(&self.local.tasks);
+        self.local.drop_work();
+        self.local.is_gone.set(true);
     }
 }
 

@@ -263,6 +263,22 @@ fn dropping_a_reactor_drops_what_it_ran() {
 }
 
 #[test]
+fn a_reactor_that_is_gone_keeps_no_poller_and_no_task() {
+    let mut bench = Bench::new(1);
+    let (handle, token) = (bench.handle(0), Rc::new(()));
+    bench.reactors[0] = None;
+    let held = (Rc::clone(&token), handle.clone());
+    handle.add_poller(move || {
+        let _held = &held;
+        Progress::Idle
+    });
+    assert_eq!(Rc::strong_count(&token), 1);
+    let held = (Rc::clone(&token), handle.clone());
+    handle.spawn(async move { drop(held) });
+    assert_eq!(Rc::strong_count(&token), 1);
+}
+
+#[test]
 fn a_power_failure_keeps_what_was_synced_and_forced_and_may_tear_the_rest() {
     let mut outcomes = [0; 3];
     for seed in 0..40 {
