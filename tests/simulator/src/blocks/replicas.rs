@@ -4,7 +4,7 @@ use super::candidates::Write;
 use super::{Blocks, Moment, Stamp, WrongRead};
 
 impl Blocks {
-    /// Notes the end of a target without a mirror. Only it may have known where the data of unacknowledged writes lay.
+    /// Notes the end of a target with a single copy. Only it may have known where the data of unacknowledged writes lay.
     pub fn single_copy_restarted(&mut self) {
         self.killed = self.now();
         for block in

@@ -292,9 +292,10 @@ impl World {
         }
         self.control.daemon_dies(node, Duration::from_secs(u32::MAX.into()));
         self.damage.powerless.extend(power.then_some(node));
+        let is_unproven = self.damage.failing.contains(&node) && self.damage.unproven.insert(node);
         for volume in &mut self.volumes {
             volume.node_died(node);
-            if power && volume.roles.members().contains(&node) {
+            if (power || is_unproven) && volume.roles.members().contains(&node) {
                 volume.excuse_cached_writes(&self.damage);
             }
         }
