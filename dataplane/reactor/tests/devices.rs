@@ -8,7 +8,7 @@ use std::path::Path;
 
 use basalt_dma::Payload;
 use basalt_reactor::{Disk, DiskError, DiskKind, DiskOperation, DiskOptions, Reactor};
-use support::{Loop, SmallFileSystem, filled, reactors, read_back, rooted, run, run_length};
+use support::{Loop, SmallFileSystem, filled, reactors, read_back, rooted, run, run_length, turn_until};
 
 const MIB: u64 = 1 << 20;
 const WRITE: DiskOperation = DiskOperation::Write { fua: false };
@@ -131,7 +131,13 @@ fn a_sync_that_failed_on_one_reactor_succeeds_on_none_until_the_disk_is_claimed_
     let late = reactors[1].handle().open_locked(&lock).unwrap();
     assert_eq!(sync(&mut reactors[1], &late), Err(DiskError::WritesLost), "also where it is opened later");
     drop((lock, disks, late));
-    let lock = reactors[1].handle().lock_disk(&device.0, &options).unwrap();
+    // A program that another test starts holds copies of all descriptors, and so the claim, until its exec.
+    let (handle, mut lock) = (reactors[1].handle(), Err(DiskError::InUse));
+    turn_until(&mut reactors[1], || {
+        lock = handle.lock_disk(&device.0, &options);
+        !matches!(lock, Err(DiskError::InUse))
+    });
+    let lock = lock.unwrap();
     let anew = reactors[1].handle().open_locked(&lock).unwrap();
     assert_eq!(sync(&mut reactors[1], &anew), Ok(()));
 }

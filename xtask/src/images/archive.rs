@@ -271,12 +271,15 @@ mod tests {
 
     #[test]
     fn a_program_runs_with_nothing_but_its_image() {
-        let root = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let mut image = Image::new("example.com/ls:1", &["/bin/list"]);
         image.add_program("/bin/ls", "/bin/ls".as_ref()).unwrap();
         image.add_link("/bin/list", "ls");
-        image.unpack(root.path()).unwrap();
-        let listed = Command::new("chroot").arg(root.path()).args(["/bin/list", "/bin"]).output().unwrap();
+        let [unpacked, root] = ["unpacked", "root"].map(|name| dir.path().join(name));
+        image.unpack(&unpacked).unwrap();
+        // A copy by another process. Children of other tests may hold our files open for writing, which forbids running them (execve(2)).
+        assert!(Command::new("cp").arg("--archive").args([&unpacked, &root]).status().unwrap().success());
+        let listed = Command::new("chroot").arg(root).args(["/bin/list", "/bin"]).output().unwrap();
         assert_eq!(String::from_utf8_lossy(&listed.stdout), "list\nls\n", "{listed:?}");
     }
 }

@@ -171,7 +171,6 @@ impl Kubectl {
 #[cfg(test)]
 mod tests {
     use std::fs;
-    use std::os::unix::fs::PermissionsExt as _;
 
     use super::*;
 
@@ -185,8 +184,10 @@ mod tests {
             "#!/bin/sh\ncase \"$*\" in *'get volumes data '*) echo volume/data;; *apply*) cat >> {};; esac\n",
             applied.display()
         );
-        fs::write(&program, script).unwrap();
-        fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
+        let source = dir.path().join("script");
+        fs::write(&source, script).unwrap();
+        // A copy by another process. Children of other tests may hold our file open for writing, which forbids running it (execve(2)).
+        assert!(Command::new("install").args([&source, &program]).status().unwrap().success());
         let example =
             |name: &str| Example { kind: "volumes", name: name.to_owned(), manifest: format!("{name}\n") };
         let kubectl = Kubectl::new(&program, &dir.path().join("kubeconfig"));
