@@ -5,7 +5,7 @@ use basalt_desired::{MirrorPhase, ReplicaRole};
 use basalt_ids::{ReplicaId, SetVersion};
 
 use crate::replica::Fault;
-use crate::rig::{SECOND, serving};
+use crate::rig::{Rig, SECOND, serving};
 
 #[test]
 fn a_write_waits_until_the_drop_is_committed_and_stored() {
@@ -95,16 +95,21 @@ fn the_last_member_is_never_dropped() {
     });
 }
 
+/// Leaves replica 1 as the only member, with failing writes. Replica 3 has asked to join, and the control plane is down.
+async fn fail_last_member_during_a_join(rig: &Rig) {
+    rig.drop_member(2).await;
+    rig.drop_member(3).await;
+    rig.write(0..1, 1).await;
+    rig.set_control(false);
+    rig.set_role(3, ReplicaRole::Rebuilding);
+    rig.until(|| rig.report().request.is_some()).await;
+    rig.replica(1).fault = Some(Fault::FailingWrites);
+}
+
 #[test]
 fn a_write_that_fails_on_the_last_member_is_undone_on_a_joining_one() {
     serving(async |rig| {
-        rig.drop_member(2).await;
-        rig.drop_member(3).await;
-        rig.write(0..1, 1).await;
-        rig.set_control(false);
-        rig.set_role(3, ReplicaRole::Rebuilding);
-        rig.until(|| rig.report().request.is_some()).await;
-        rig.replica(1).fault = Some(Fault::FailingWrites);
+        fail_last_member_during_a_join(&rig).await;
         assert_eq!(rig.begin_write(0, 0..1, 2).await, Err(IoError::Medium));
         assert_eq!(rig.replica(3).blocks[&0], 1);
         rig.set_control(true);
@@ -116,13 +121,7 @@ fn a_write_that_fails_on_the_last_member_is_undone_on_a_joining_one() {
 #[test]
 fn a_write_that_fails_on_the_last_member_succeeds_once_another_has_joined() {
     serving(async |rig| {
-        rig.drop_member(2).await;
-        rig.drop_member(3).await;
-        rig.write(0..1, 1).await;
-        rig.set_control(false);
-        rig.set_role(3, ReplicaRole::Rebuilding);
-        rig.until(|| rig.report().request.is_some()).await;
-        rig.replica(1).fault = Some(Fault::FailingWrites);
+        fail_last_member_during_a_join(&rig).await;
         let write = rig.begin_write(0, 0..1, 2);
         rig.sleep(SECOND).await;
         rig.set_control(true);
