@@ -62,7 +62,9 @@ fn definitions_examples_and_refusals() {
     for manifest in basalt_crds::manifests().unwrap() {
         accepted(&fixture, &manifest.content);
     }
-    output(&fixture, &["wait", "--for=condition=Established", "--timeout=30s", "crd", "--all"]);
+    for until in basalt_kube::DEFINITION_WAITS {
+        output(&fixture, &["wait", until, "--timeout=30s", "crd", "--all"]);
+    }
     for example in ["node-1", "node-2", "node-3", "volume"] {
         accepted(&fixture, &read(&format!("examples/{example}.yaml")));
     }

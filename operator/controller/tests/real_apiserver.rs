@@ -61,7 +61,16 @@ fn define(fixture: &Fixture) {
     for manifest in basalt_crds::manifests().unwrap() {
         apply(fixture, &manifest.content);
     }
-    kubectl(fixture, &["wait", "--for=condition=Established", "--timeout=30s", "crd", "--all"]);
+    for until in basalt_kube::DEFINITION_WAITS {
+        kubectl(fixture, &["wait", until, "--timeout=30s", "crd", "--all"]);
+    }
+    // A first list of each kind, as the operator's watches make: it starts the kind's cache in the apiserver.
+    // Without it the first try to delete the definition fails, and the second one can be lost for five minutes
+    // (apiextensions-apiserver 0.34, `pkg/controller/finalizer/crd_finalizer.go`: a conflict is not retried).
+    let plurals = kubectl(fixture, &["get", "crd", "-o", "jsonpath={.items[*].spec.names.plural}"]);
+    for plural in plurals.split_whitespace() {
+        kubectl(fixture, &["get", "--raw", &format!("/apis/basalt.storage/v1alpha1/{plural}")]);
+    }
 }
 
 /// A client that may do what `deploy/operator-rbac.yaml` allows, and nothing else.

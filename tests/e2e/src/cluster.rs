@@ -137,10 +137,14 @@ impl Cluster {
     }
 
     /// Applies the custom resource definitions, and waits until they are served.
-    pub(crate) fn define_resources(&self) -> Result<(), Error> {
+    ///
+    /// # Errors
+    /// As [`Cluster::apply`].
+    pub fn define_resources(&self) -> Result<(), Error> {
         let definitions = concat!("--filename=", env!("CARGO_MANIFEST_DIR"), "/../../crds/yaml");
-        for [verb, flag] in [["apply", "--server-side"], ["wait", "--for=condition=Established"]] {
-            succeeded("kubectl", &self.kubectl(&[verb, flag, definitions], "")?)?;
+        succeeded("kubectl", &self.kubectl(&["apply", "--server-side", definitions], "")?)?;
+        for until in basalt_kube::DEFINITION_WAITS {
+            succeeded("kubectl", &self.kubectl(&["wait", until, definitions], "")?)?;
         }
         Ok(())
     }

@@ -27,6 +27,13 @@ pub use ports::{free_ports, is_free_port};
 
 use std::path::{Path, PathBuf};
 
+/// Flags of `kubectl wait`, one run for each, after which a new definition (CRD) is served.
+///
+/// `--for=condition` alone fails at once while the conditions are still `null` (kubectl 0.34, `pkg/cmd/wait/condition.go`).
+/// The apiserver writes the first ones together with the accepted names.
+pub const DEFINITION_WAITS: [&str; 2] =
+    ["--for=jsonpath={.status.acceptedNames.listKind}", "--for=condition=Established"];
+
 /// Error at the build, the preparation or the start of the fixture.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {

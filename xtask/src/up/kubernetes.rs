@@ -105,7 +105,9 @@ impl Kubectl {
     pub(super) fn install_resources(&self) -> Result<()> {
         let folder = workspace::root().join("crds/yaml").display().to_string();
         self.run(&["apply", "--server-side", "--force-conflicts", "--filename", &folder], None)?;
-        self.run(&["wait", "--for=condition=Established", "--timeout=30s", "--filename", &folder], None)?;
+        for until in basalt_kube::DEFINITION_WAITS {
+            self.run(&["wait", until, "--timeout=30s", "--filename", &folder], None)?;
+        }
         Ok(())
     }
 

@@ -73,7 +73,9 @@ async fn a_definition_that_goes_takes_no_data_with_it() {
     delete_definitions(&fixture);
     let started = Instant::now();
     while !kubectl(&fixture, &["get", "crd", "-o", "name"]).is_empty() {
-        assert!(started.elapsed() < GONE_DEADLINE, "the definitions are stuck");
+        let conditions =
+            || kubectl(&fixture, &["get", "crd", "-o", "jsonpath={.items[*].status.conditions}"]);
+        assert!(started.elapsed() < GONE_DEADLINE, "the definitions are stuck: {}", conditions());
         turn(&client, &context).await;
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
@@ -117,7 +119,7 @@ async fn outlived(fixture: &Fixture, client: &Client, context: &Arc<Context<Cont
     delete_definitions(fixture);
     let marked = "jsonpath={.metadata.deletionTimestamp}";
     let started = Instant::now();
-    while kubectl(fixture, &["get", "bv/data", "-o", marked]).is_empty() {
+    while OBJECTS.iter().any(|object| kubectl(fixture, &["get", object, "-o", marked]).is_empty()) {
         assert!(started.elapsed() < GONE_DEADLINE, "the objects are not deleted with their definition");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }

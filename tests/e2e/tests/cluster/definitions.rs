@@ -1,6 +1,5 @@
 //! `kubectl delete crd` under volumes in use, and the way back.
 
-use std::path::Path;
 use std::time::Duration;
 
 use basalt_e2e::cluster::Cluster;
@@ -56,9 +55,7 @@ pub(super) fn deleted_definitions_take_no_data(cluster: &Cluster) {
     host(cluster, &before, &["--seed=1", "--check-only"]).unwrap();
     host(cluster, &before, &["--seed=2", "--overwrite"]).unwrap();
 
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../crds/yaml").display().to_string();
-    kubectl(cluster, &["apply", "--server-side", "--filename", &folder]);
-    kubectl(cluster, &["wait", "--for=condition=Established", "--timeout=30s", "crd", "--all"]);
+    cluster.define_resources().unwrap();
     for manifest in &manifests {
         cluster.apply(&manifest.to_string()).unwrap();
     }
