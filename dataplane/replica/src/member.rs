@@ -348,8 +348,7 @@ impl Inner {
 
     fn check_boot(&self) {
         let boot = self.pool.boot_id();
-        // Each attempt to resume a pool ends its boot id. A read-only session has written nothing that could be lost.
-        if self.boot.replace(boot) != boot && !(self.reads_only() && boot.is_some()) {
+        if self.boot.replace(boot) != boot {
             self.end_session(Phase::Ended);
             let (pool, id) = (self.pool.clone(), self.volume.id());
             // Best effort: the disk has failed before, and its health is reported elsewhere.

@@ -147,13 +147,9 @@ impl Inner {
     /// state in memory as the next checkpoint, so the state on disk is known.
     pub(super) async fn resume(self: &Rc<Self>) -> Result<(), ReadOnlyReason> {
         let _lock = self.checkpoint_lock.lock().await;
-        let write_failed = match self.check_writable() {
-            Err(reason) if reason.is_resumable() => matches!(reason, ReadOnlyReason::MetadataWriteFailed(_)),
+        match self.check_writable() {
+            Err(reason) if reason.is_resumable() => {}
             other => return other,
-        };
-        if write_failed {
-            // The failure may have been a flush that lost writes.
-            self.state.borrow_mut().boot = None;
         }
         let unfinished = self.state.borrow_mut().unfinished.take();
         if let Some(unfinished) = unfinished {

@@ -119,7 +119,9 @@ impl Pool {
         self.inner.shared.volatile
     }
 
-    /// Present boot id. It outlives the process if the write caches are known to, and ends with a resume. `None`: a disk has lost writes.
+    /// Present boot id. It outlives the process if the write caches are known to. `None`: a disk has lost writes.
+    ///
+    /// A failed write alone does not end it: a driver reports each failure that may have emptied a cache as [`Condition::WritesLost`].
     #[must_use]
     pub fn boot_id(&self) -> Option<BootId> {
         let inner = &self.inner;

@@ -85,7 +85,7 @@ fn a_member_is_intact_only_while_its_cache_is_known_to_live() {
 }
 
 #[test]
-fn failed_writes_move_the_record_and_end_the_boot_id() {
+fn failed_writes_move_the_record_and_keep_the_boot_id() {
     run(3, |handle| async move {
         let disk = Arc::new(FaultyDevice::new(ram(12 * MIB)));
         let node = Node::create(&handle, disk.clone()).await;
@@ -98,10 +98,11 @@ fn failed_writes_move_the_record_and_end_the_boot_id() {
         }
         disk.faults().clear();
         node.pool.resume().await.unwrap();
-        assert!(!node.raise(session(2, 3)).await.intact);
+        assert!(node.raise(session(2, 3)).await.intact);
         node.store(session(2, 3), 3).await;
         assert_ne!(pages(&node), before);
-        assert_eq!(Node::import(&handle, disk).await.raise(session(3, 1)).await.record, Some(record(3)));
+        let raised = Node::import(&handle, disk).await.raise(session(3, 1)).await;
+        assert_eq!((raised.intact, raised.record), (true, Some(record(3))));
     });
 }
 
