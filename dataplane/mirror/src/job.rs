@@ -212,22 +212,29 @@ impl Job {
         if refused == 0 {
             return Ok(());
         }
-        if is_bad_block && Box::pin(self.await_other_member(refused)).await.is_ok() {
-            // The member is not the last one any more, so the same error now drops it.
-            return Box::pin(self.modify(operation, span, data)).await;
-        }
-        let error = if is_bad_block { IoError::Medium } else { IoError::CapacityExceeded };
+        let error = match is_bad_block {
+            true => match Box::pin(self.await_other_member(refused)).await {
+                // The member is not the last one any more, so the same error now drops it.
+                Ok(()) => return Box::pin(self.modify(operation, span, data)).await,
+                Err(error) => error,
+            },
+            false => IoError::CapacityExceeded,
+        };
         Box::pin(self.roll_back(span, refused, error)).await
     }
 
-    /// Waits for a member besides `refused`, as long as a replica's join may commit and the request is not overdue.
+    /// Waits for a member besides `refused`, as long as a replica's join may commit. An overdue request gets a path error, so that its host retries.
     async fn await_other_member(&self, refused: Seats) -> Result<(), IoError> {
         self.wait_for(|roster| {
             if roster.readable() & !refused != 0 {
                 return Some(Ok(()));
             }
             let may_join = roster.counting & roster.live & !refused != 0;
-            (!may_join || self.is_overdue()).then_some(Err(IoError::Medium))
+            if may_join {
+                self.is_overdue().then_some(Err(IoError::Fenced))
+            } else {
+                Some(Err(IoError::Medium))
+            }
         })
         .await
     }

@@ -110,7 +110,7 @@ async fn fail_last_member_during_a_join(rig: &Rig) {
 fn a_write_that_fails_on_the_last_member_is_undone_on_a_joining_one() {
     serving(async |rig| {
         fail_last_member_during_a_join(&rig).await;
-        assert_eq!(rig.begin_write(0, 0..1, 2).await, Err(IoError::Medium));
+        assert_eq!(rig.begin_write(0, 0..1, 2).await, Err(IoError::Fenced));
         assert_eq!(rig.replica(3).blocks[&0], 1);
         rig.set_control(true);
         rig.write(0..1, 3).await;
