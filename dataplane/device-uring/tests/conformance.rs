@@ -29,7 +29,8 @@ fn run(driver: RealDriver, test: impl AsyncFnOnce(Handle) + 'static) {
 }
 
 fn conforms(path: &Path, block_size: Option<BlockSize>) {
-    for driver in [RealDriver::new().unwrap(), RealDriver::with_threads().unwrap()] {
+    // io_uring comes last: its workers may hold the file, and so the claim, a moment longer than the reactor.
+    for driver in [RealDriver::with_threads().unwrap(), RealDriver::new().unwrap()] {
         let path = path.to_owned();
         run(driver, async move |handle| {
             let options = options(block_size, Some(8 << 20));

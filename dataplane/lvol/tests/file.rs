@@ -8,13 +8,14 @@ use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use basalt_bdev::BlockDevice;
-use basalt_device_uring::{UringDevice, UringOptions};
+use basalt_device_uring::{UringDevice, UringError, UringOptions};
 use basalt_lvol::id::Generation;
 use basalt_lvol::{Pool, PoolHealth, VolumeStatus};
 use basalt_reactor::real::RealDriver;
-use basalt_reactor::{DiskOptions, Handle, Reactor, ReactorOptions};
+use basalt_reactor::{DiskError, DiskOptions, Handle, Reactor, ReactorOptions};
 use support::{Bytes, CLUSTER, MIB, create, named_all, thin, volume, volume_id};
 
 /// Runs a future on a reactor of this thread.
@@ -38,7 +39,16 @@ fn open(handle: &Handle, path: &Path) -> Arc<UringDevice> {
         block_size: None,
         disk: DiskOptions { create_with_length: Some(64 * MIB), ..DiskOptions::default() },
     };
-    Arc::new(UringDevice::open(handle, path, &options).unwrap())
+    // A program that another test starts holds copies of all descriptors, and so an earlier claim, until its exec.
+    let began = Instant::now();
+    loop {
+        match UringDevice::open(handle, path, &options) {
+            Err(UringError::Disk { source: DiskError::InUse, .. }) if began.elapsed().as_secs() < 20 => {
+                std::thread::sleep(Duration::from_millis(10));
+            }
+            opened => return Arc::new(opened.unwrap()),
+        }
+    }
 }
 
 #[test]

@@ -56,6 +56,8 @@ fn a_device_is_sent_discards_for_discards_and_never_for_zeroes() {
         assert_eq!(run(reactor, disk, DiskOperation::WriteZeroes, 8192, Payload::None).result, Ok(()));
         assert_eq!(discards(device), before, "what a discard leaves is undefined");
         assert_eq!(run(reactor, disk, DiskOperation::Discard, 32768, Payload::None).result, Ok(()));
+        // The kernel may count a request after it has answered it.
+        turn_until(reactor, || discards(device) > before);
         assert_eq!(discards(device), before + 1);
         let bytes = read_back(reactor, disk, 0, 32768);
         assert!(bytes[8192..16384].iter().all(|byte| *byte == 0) && bytes[16384] == 7);

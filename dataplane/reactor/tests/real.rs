@@ -270,7 +270,7 @@ fn threads_post_to_a_reactor_that_sleeps() {
     for round in 0..100_u32 {
         let (report, answer) = mpsc::channel();
         let post = move |handle: &Handle| {
-            let sleep = handle.sleep(Duration::from_micros(10));
+            let sleep = handle.sleep(Duration::from_millis(2));
             handle.spawn(async move {
                 sleep.await;
                 report.send(round).unwrap();

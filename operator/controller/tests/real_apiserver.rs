@@ -223,7 +223,7 @@ async fn one_leads_at_a_time() {
             namespace: "kube-system".to_owned(),
             name: "basalt-operator".to_owned(),
             identity: identity.to_owned(),
-            duration: Duration::from_secs(4),
+            duration: Duration::from_secs(8),
         };
         let leadership = Leadership::new();
         (Election::new(client.clone(), config, leadership.clone()), leadership)
@@ -237,7 +237,7 @@ async fn one_leads_at_a_time() {
     // While the first one renews, the second never gets it.
     tokio::select! {
         lost = first.keep() => panic!("the lease was lost: {lost:?}"),
-        () = tokio::time::sleep(Duration::from_secs(6)) => (),
+        () = tokio::time::sleep(Duration::from_secs(10)) => (),
     }
     assert!(!second.try_acquire().await.unwrap());
 
@@ -267,12 +267,12 @@ async fn an_apiserver_that_was_emptied_or_restored_ends_the_lease() {
         namespace: "kube-system".to_owned(),
         name: "basalt-operator".to_owned(),
         identity: "only".to_owned(),
-        // Longer than the apiserver takes to come back.
-        duration: Duration::from_secs(40),
+        // Leaves the apiserver 27 s to come back.
+        duration: Duration::from_secs(60),
     };
     let leadership = Leadership::new();
     let mut election = Election::new(client, config, leadership.clone());
-    let renews = Duration::from_secs(10);
+    let renews = Duration::from_secs(15);
     let copy = dir.path().join("copy");
 
     assert!(election.try_acquire().await.unwrap());

@@ -202,3 +202,13 @@ fn run(program: &str, args: &[&str], target: &Path) -> Result<(), Error> {
     let output = process::run(command, "")?;
     process::succeeded(&format!("{program} {}", args.join(" ")), &output).map(|_| ())
 }
+
+/// True while the kernel has given a block device a write that has not ended.
+///
+/// # Errors
+/// [`Error::File`] when sysfs does not know the device.
+pub fn has_write_in_flight(device: &Path) -> Result<bool, Error> {
+    let path = Path::new("/sys/class/block").join(device.file_name().unwrap_or_default()).join("inflight");
+    let counters = fs::read_to_string(&path).map_err(Error::file("reading", &path))?;
+    Ok(counters.split_whitespace().nth(1) != Some("0"))
+}

@@ -73,11 +73,12 @@ impl Serve {
         let child = self.child.insert(child);
         let started = Instant::now();
         loop {
+            // Before the log is read, so that the log of a daemon that has ended is whole.
+            let ended = child.try_wait().map_err(Error::run("basaltd"))?;
             let said = std::fs::read_to_string(&self.log).map_err(Error::file("reading", &self.log))?;
             if said.lines().any(|line| line == "ready") {
                 return Ok(());
             }
-            let ended = child.try_wait().map_err(Error::run("basaltd"))?;
             if ended.is_some() || started.elapsed() > Self::READY_DEADLINE {
                 let state = ended.map_or_else(|| "not ready in time".to_owned(), |status| status.to_string());
                 return Err(Error::Failed {

@@ -269,7 +269,11 @@ fn a_volume_is_created_used_and_deleted(cluster: &Cluster) {
     verify(cluster, &object).unwrap();
     protected(cluster, &object);
     delete(cluster, "short-lived");
-    assert!(verify(cluster, &object).is_err(), "a deleted volume must not be served");
+    // The object goes when the control plane has the deletion. The node hears of it a moment later.
+    let started = Instant::now();
+    while verify(cluster, &object).is_ok() {
+        assert!(started.elapsed() < ONLINE_DEADLINE, "a deleted volume must not be served");
+    }
 }
 
 /// Hosts are kept from writing while the object says so.

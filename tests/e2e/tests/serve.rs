@@ -5,7 +5,7 @@ use std::fs;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use basalt_e2e::mounts::{ReadOnlyDisk, StallingDisk};
+use basalt_e2e::mounts::{ReadOnlyDisk, StallingDisk, has_write_in_flight};
 use basalt_e2e::programs::Serve;
 use basalt_e2e::{http, packages, promtool};
 use basalt_nvme_wire::pdu::Digests;
@@ -33,8 +33,11 @@ fn a_disk_that_hangs_in_a_write_of_a_killed_daemon_is_not_handed_to_the_next_one
     connect(address).write(1, 0, &[1; 4096]).unwrap();
     disk.stall().unwrap();
     let writer = std::thread::spawn(move || connect(address).write(1, 0, &[2; 4096]));
-    // Time for the kernel to get the write: no sign of that is visible from outside.
-    std::thread::sleep(Duration::from_millis(500));
+    let started = Instant::now();
+    while !has_write_in_flight(disk.path()).unwrap() {
+        assert!(started.elapsed() < Duration::from_secs(30), "the write does not reach the disk");
+        std::thread::sleep(Duration::from_millis(10));
+    }
     daemon.kill();
     writer.join().unwrap().unwrap_err();
     // The next daemon must not get the disk: the hanging write would replace data that it has acknowledged.

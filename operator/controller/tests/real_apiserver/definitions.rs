@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use basalt_crds::{Snapshot, StorageNode, Volume};
 use basalt_model::Lifecycle;
+use basalt_plan::Definition;
 use kube::api::ListParams;
 
 use super::*;
@@ -146,13 +147,15 @@ async fn unreadable(fixture: &Fixture, client: &Client, context: &Arc<Context<Co
     settle(client, context).await;
     let remove = r#"[{"op": "remove", "path": "/rules/2"}]"#;
     kubectl(fixture, &["patch", "clusterrole", "basalt-operator", "--type=json", "-p", remove]);
-    kubectl(fixture, &["delete", "bsnap/snap", "--wait=false"]);
     let started = Instant::now();
     // The authorizer hears of the change a moment later.
-    while ready(fixture, "bsnap/snap", "reason") != "DefinitionUnknown" {
-        assert!(started.elapsed() < GONE_DEADLINE, "{}", ready(fixture, "bsnap/snap", "message"));
-        turn(client, context).await;
+    while !matches!(context.store.definition::<Snapshot>().await, Definition::Unknown { .. }) {
+        assert!(started.elapsed() < GONE_DEADLINE, "the permission stays");
+        tokio::time::sleep(Duration::from_millis(50)).await;
     }
+    kubectl(fixture, &["delete", "bsnap/snap", "--wait=false"]);
+    settle(client, context).await;
+    assert_eq!(ready(fixture, "bsnap/snap", "reason"), "DefinitionUnknown");
     let message = ready(fixture, "bsnap/snap", "message");
     assert!(message.contains("grant it `get` on customresourcedefinitions"), "{message}");
     let lifecycle =

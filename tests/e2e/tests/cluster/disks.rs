@@ -63,9 +63,11 @@ pub(super) fn a_pool_on_a_read_only_disk_says_so(cluster: &Cluster) {
     sparse(&disk);
     mount.make_read_only().unwrap();
     let second = SecondPool::add(cluster, &disk);
-    let node = second.wait("told of the read-only disk", |pools| pools["status"] == "False");
-    let message = condition(&node, "PoolsReady").unwrap()["message"].as_str().unwrap().to_owned();
-    assert!(message.contains("second") && message.to_lowercase().contains("read-only"), "{message}");
+    // The condition is false before the node has tried the disk, too.
+    second.wait("told of the read-only disk", |pools| {
+        let said = pools["message"].as_str().unwrap_or_default();
+        pools["status"] == "False" && said.contains("second") && said.to_lowercase().contains("read-only")
+    });
     second.remove();
 }
 

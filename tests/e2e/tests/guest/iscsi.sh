@@ -64,7 +64,7 @@ dmesg | grep -q 'detected conn error' || fail "the kill went unnoticed"
 
 # Two paths to one disk. Both carry writes, and then one goes.
 node "$second" --login || fail "the second login"
-eventually test -b /dev/sdb
+eventually blockdev --getsize64 /dev/sdb
 cmp /sys/block/sd{a,b}/device/wwid || fail "the paths have different identities"
 dmsetup create both --noudevsync --table "0 $((96 << 11)) multipath 0 0 1 1 round-robin 0 2 1 /dev/sda 1 /dev/sdb 1" || fail "dmsetup"
 begin_load /dev/dm-0

@@ -7,7 +7,7 @@ eventually() {
 }
 sys() { echo /sys/bus/scsi/devices/*:0:0:"$1"/block/*; }
 disk() { local sys; sys=$(sys "$1"); echo "/dev/${sys##*/}"; }
-has_mib() { [ -b "$(disk "$1")" ] && [ "$(cat "$(sys "$1")/size")" = $(($2 << 11)) ]; }
+has_mib() { [ "$(blockdev --getsize64 "$(disk "$1")" 2>/dev/null)" = $(($2 << 20)) ]; }
 is_gone() { [ ! -e "$(sys "$1")" ]; }
 writes() { awk '{ print $5 }' "$(sys 0)/stat"; }
 wrote_over() { [ "$(writes)" -gt "$1" ]; }

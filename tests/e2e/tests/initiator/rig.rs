@@ -182,10 +182,7 @@ pub(crate) fn until(what: &str, mut condition: impl FnMut() -> bool) {
 }
 
 pub(crate) fn await_write(device: &Path) {
-    let counters = Path::new("/sys/class/block").join(device.file_name().unwrap()).join("inflight");
-    until("the write is in flight", || {
-        fs::read_to_string(&counters).unwrap().split_whitespace().nth(1) != Some("0")
-    });
+    until("the write is in flight", || basalt_e2e::mounts::has_write_in_flight(device).unwrap());
 }
 
 /// True if a process has this letter of ps(1).
