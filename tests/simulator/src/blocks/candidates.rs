@@ -25,6 +25,8 @@ pub(super) struct Write {
     /// Last moment at which the write can have had its effect.
     pub(super) settled: Moment,
     pub(super) acknowledged: bool,
+    /// The host got an error that is not one of its path.
+    pub(super) failed: bool,
     pub(super) durable: bool,
     /// A crash came before the write was durable.
     pub(super) perhaps_lost: bool,
@@ -43,6 +45,7 @@ impl Write {
             issued,
             settled: Moment::NEVER,
             acknowledged: false,
+            failed: false,
             durable: false,
             perhaps_lost: false,
             hidden: None,

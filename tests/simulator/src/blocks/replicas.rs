@@ -1,18 +1,32 @@
 //! Rules of the oracle for a volume with replicas. Its hosts send a request again after a failover, so no failure ends an open write.
 
-use super::candidates::Write;
+use super::candidates::{Write, WriteId};
 use super::{Blocks, Moment, Stamp, WrongRead};
 
 impl Blocks {
-    /// Notes the end of a target with a single copy. Only it may have known where the data of unacknowledged writes lay.
+    /// Notes the end of a target without a mirror. Only it may have known where the data of unacknowledged writes lay.
     pub fn single_copy_restarted(&mut self) {
         self.killed = self.now();
-        for block in
-            self.blocks.values_mut().filter(|block| block.writes.iter().any(|write| !write.acknowledged))
-        {
+        self.forget_reads(|write| !write.acknowledged);
+        self.interrupt_snapshots();
+    }
+
+    /// Notes the end of a mirror's only member. A write that it failed may have been readable, though its place in the pool was never stored.
+    pub fn only_member_restarted(&mut self) {
+        self.forget_reads(|write| write.failed);
+    }
+
+    /// Lets blocks that have a chosen write show again what reads have ruled out.
+    fn forget_reads(&mut self, chosen: impl Fn(&Write) -> bool) {
+        for block in self.blocks.values_mut().filter(|block| block.writes.iter().any(&chosen)) {
             block.writes.iter_mut().for_each(|write| write.hidden = None);
         }
-        self.interrupt_snapshots();
+    }
+
+    /// Notes that a write ended with an error that is not one of its path.
+    pub fn write_failed(&mut self, id: WriteId) {
+        let now = self.now();
+        self.each(id, |write| (write.settled, write.failed) = (now, true));
     }
 
     /// Notes that every member has had a power failure: writes that were not durable may be lost.

@@ -237,7 +237,8 @@ fn overcommitted(state: &State) -> Result<(), Violation> {
     for volume in state.volumes().values() {
         *promised.entry(volume.placement.clone()).or_default() += volume.footprint.0;
     }
-    for snapshot in state.snapshots().values() {
+    // A replicated snapshot is admitted without room beside a stale replica, which may hold it later (docs/replication-protocol.md).
+    for snapshot in state.snapshots().values().filter(|snapshot| snapshot.replication.is_none()) {
         *promised.entry(snapshot.placement.clone()).or_default() += snapshot.footprint.0;
     }
     for (placement, bytes) in promised {

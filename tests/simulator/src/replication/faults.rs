@@ -292,10 +292,9 @@ impl World {
         }
         self.control.daemon_dies(node, Duration::from_secs(u32::MAX.into()));
         self.damage.powerless.extend(power.then_some(node));
-        let is_unproven = self.damage.failing.contains(&node) && self.damage.unproven.insert(node);
         for volume in &mut self.volumes {
             volume.node_died(node);
-            if (power || is_unproven) && volume.roles.members().contains(&node) {
+            if power && volume.roles.members().contains(&node) {
                 volume.excuse_cached_writes(&self.damage);
             }
         }
@@ -403,6 +402,11 @@ impl World {
         if faults.late == Chance::NEVER {
             self.damage.failing.insert(node);
             self.volumes.iter().for_each(|volume| volume.excuse_errors(&self.damage));
+        }
+        if fault == Fault::SyncErrors && self.damage.failing_flushes.insert(node) {
+            for volume in self.volumes.iter().filter(|volume| volume.roles.members().contains(&node)) {
+                volume.excuse_cached_writes(&self.damage);
+            }
         }
         self.fleet.world.set_disk_faults(self.machine(node), DISK.as_ref(), faults);
         self.later(if fault == Fault::HungRequests { HANG_WINDOW } else { length }, Remedy::Disk(node));

@@ -56,8 +56,8 @@ pub(super) struct Damage {
     pub(super) leaving: BTreeSet<(VolumeId, usize)>,
     /// Nodes whose disks have failed requests.
     pub(super) failing: BTreeSet<usize>,
-    /// Failing nodes whose process has ended since. Their boot id may have ended with it, so a mirror cannot tell them from powerless ones.
-    pub(super) unproven: BTreeSet<usize>,
+    /// Failing nodes whose flushes fail. Such a flush drops cached writes, as a power failure does.
+    pub(super) failing_flushes: BTreeSet<usize>,
     /// Nodes whose pools were filled.
     pub(super) full: BTreeSet<usize>,
 }
@@ -134,10 +134,10 @@ impl Volume {
 
     pub(super) fn node_died(&mut self, node: usize) {
         self.dead.entry(node).or_insert(self.roles.epoch);
-        // A write that the only member has failed may be readable, though its place in the pool was never stored.
-        let may_have_failed_writes = self.roles.members().len() == 1 && self.hosts.may_fail.get();
-        if node == self.roles.target && (self.served == Epoch::default() || may_have_failed_writes) {
+        if node == self.roles.target && self.served == Epoch::default() {
             self.hosts.volume.tell(Blocks::single_copy_restarted);
+        } else if self.roles.members().iter().eq([&node]) {
+            self.hosts.volume.tell(Blocks::only_member_restarted);
         }
     }
 
@@ -145,11 +145,11 @@ impl Volume {
         self.dead.remove(&node);
     }
 
-    /// Lets writes that were not durable be lost, if a member has lost its power and no other can prove that it has them.
+    /// Lets writes that were not durable be lost, if a member has lost its power, and each other one has too or fails its flushes.
     pub(super) fn excuse_cached_writes(&self, damage: &Damage) {
         let members = self.roles.members();
         let powered = &members - &damage.powerless;
-        if powered.len() < members.len() && powered.is_subset(&damage.unproven) {
+        if powered.len() < members.len() && powered.is_subset(&damage.failing_flushes) {
             event!("{} may have lost cached writes", self.name);
             self.hosts.volume.tell(Blocks::caches_lost);
         }
