@@ -305,6 +305,11 @@ impl HostVolume {
         self.tell(|oracle| oracle.write_given_up(write));
     }
 
+    /// Gives up a write that ended with an error of the volume, not of its path.
+    pub(crate) fn fail(&self, write: WriteId) {
+        self.tell(|oracle| oracle.write_failed(write));
+    }
+
     /// Calls the oracle, if a host has seen the volume.
     pub(crate) fn tell<T>(&self, call: impl FnOnce(&mut Blocks) -> T) -> Option<T> {
         self.oracle.borrow_mut().as_mut().map(call)

@@ -226,7 +226,7 @@ impl Hosts {
         };
         match node {
             Some(node) if of_path => self.abandoned.borrow_mut().extend(write.map(|write| (node, write))),
-            _ if excused => drop(write.map(|write| self.volume.tell(|oracle| oracle.write_failed(write)))),
+            _ if excused => write.into_iter().for_each(|write| self.volume.fail(write)),
             _ => self.volume.broken("hosts see no I/O error", format!("{end:?} by way of node {node:?}")),
         }
     }
