@@ -4,7 +4,7 @@ use std::{process::ExitCode, time::Duration};
 
 use anyhow::{Context, bail};
 use basalt_nvme_wire::Status;
-use basalt_nvmf_host::{BringupError, HostOptions, HostTransport, NamespaceFacts, Route};
+use basalt_nvmf_host::{BringupError, ControllerFacts, HostOptions, HostTransport, NamespaceFacts, Route};
 use basalt_nvmf_rdma::RdmaError;
 use basalt_nvmf_tcp::host::{
     Load, LoadFailure, LoadReport, MultipathOptions, Progress, Work,
@@ -180,6 +180,9 @@ pub(crate) fn perf(arguments: &PerfArguments, target: &Target, format: Format) -
     if arguments.read_percent < 100 && !arguments.overwrite {
         return Ok(refuse_to_overwrite(target, "may hold data"));
     }
+    let session = connect(target)?;
+    let note = development_note(session.facts());
+    session.disconnect()?;
     let duration = Duration::from_secs(arguments.seconds);
     let work = Work::Random { read_percent: arguments.read_percent, duration };
     let mut load = Load::new(NSID, work);
@@ -193,6 +196,9 @@ pub(crate) fn perf(arguments: &PerfArguments, target: &Target, format: Format) -
     })?;
     bar.finish_and_clear();
     show(target, &[("random", report.clone())], format)?;
+    if let Some(note) = note {
+        eprintln!("{note}");
+    }
     if report.failed > 0 { bail!("{}", failures(&report.failures)) } else { Ok(ExitCode::SUCCESS) }
 }
 
@@ -203,11 +209,7 @@ pub(crate) fn verify(
     format: Format,
 ) -> anyhow::Result<ExitCode> {
     let writes = !arguments.check_only;
-    let session = match &target.options.paths[..] {
-        [route] => Session::connect(&target.options.at(route)),
-        _ => Session::connect_paths(&target.options),
-    };
-    let session = session.map_err(|error| explained(error, target))?;
+    let session = connect(target)?;
     let size = region(&session, target, arguments.size)?;
     let full = writes && !arguments.overwrite && holds_data(&session, size, arguments.seed)?;
     session.disconnect()?;
@@ -248,6 +250,28 @@ pub(crate) fn verify(
         print_line(&format!("{}: {} hold what was written", target.name, bytes(report.bytes)));
     }
     Ok(ExitCode::SUCCESS)
+}
+
+fn connect(target: &Target) -> anyhow::Result<Session> {
+    let session = match &target.options.paths[..] {
+        [route] => Session::connect(&target.options.at(route)),
+        _ => Session::connect_paths(&target.options),
+    };
+    session.map_err(|error| explained(error, target))
+}
+
+/// Returns a note if the target or this program is a development build. Basalt's target shows that by a `d` behind its firmware revision.
+fn development_note(facts: &ControllerFacts) -> Option<String> {
+    let which =
+        match (facts.model.starts_with("Basalt") && facts.firmware.ends_with('d'), cfg!(debug_assertions)) {
+            (true, true) => "the target and this program are development builds",
+            (true, false) => "the target is a development build",
+            (false, true) => "this program is a development build",
+            (false, false) => return None,
+        };
+    Some(format!(
+        "note: {which}, so these figures are far too low; `cargo xtask up --release` runs optimised programs"
+    ))
 }
 
 fn run(target: &Target, load: &Load, progress: impl FnMut(Progress)) -> anyhow::Result<LoadReport> {

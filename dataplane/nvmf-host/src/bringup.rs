@@ -29,6 +29,8 @@ pub struct ControllerFacts {
     pub serial: String,
     /// Model number without padding.
     pub model: String,
+    /// Firmware revision without padding.
+    pub firmware: String,
     /// Bytes of data in a command capsule of an I/O queue.
     pub in_capsule_bytes: u32,
     /// Most bytes of data that one command moves.
@@ -142,6 +144,7 @@ impl Bringup {
             subsystem: String::new(),
             serial: String::new(),
             model: String::new(),
+            firmware: String::new(),
             in_capsule_bytes: 0,
             transfer_bytes_max: TRANSFER_BYTES_DEFAULT,
             queue_entries_max: 2,
@@ -276,6 +279,7 @@ impl Bringup {
         self.facts.subsystem = parse_nqn(&page.subnqn).unwrap_or_default().to_owned();
         self.facts.serial = text(&page.sn);
         self.facts.model = text(&page.mn);
+        self.facts.firmware = text(&page.fr);
         if !self.discovery {
             // Capsule sizes in units of 16 bytes; a command takes the first 64.
             let capsule = page.ioccsz.get().checked_sub(4).ok_or(nonsense)?;

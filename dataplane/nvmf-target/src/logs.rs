@@ -104,7 +104,7 @@ pub(crate) fn offset_max(page: LogId, length: usize) -> usize {
 pub(crate) fn firmware() -> Vec<u8> {
     let mut page = vec![0; FIRMWARE_SLOT_LEN];
     page[0] = 1;
-    page[8..16].copy_from_slice(&identify::blank_padded::<8>(env!("CARGO_PKG_VERSION")));
+    page[8..16].copy_from_slice(&identify::blank_padded::<8>(crate::identify::FIRMWARE_REVISION));
     page
 }
 
