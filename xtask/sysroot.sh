@@ -10,7 +10,7 @@ trap 'rm -rf "$work"' EXIT
 cd "$work"
 
 # Package lists of its own leave the machine's as they are.
-archive=$(apt-get indextargets --format '$(REPO_URI)' 'Label: Debian' | sed -n 1p)
+archive=$(apt-get indextargets --format "\$(REPO_URI)" 'Label: Debian' | sed -n 1p)
 for suite in trixie trixie-backports; do
     echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] ${archive:-http://deb.debian.org/debian} $suite main"
 done >sources.list

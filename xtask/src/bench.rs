@@ -5,7 +5,8 @@ use std::process::Command;
 use anyhow::{Context, Result, bail};
 use clap::{Args, Subcommand};
 
-use crate::workspace::{self, Programs};
+use crate::programs::Programs;
+use crate::workspace;
 
 /// Options of `bench`.
 #[derive(Args)]

@@ -14,10 +14,14 @@ mod bench;
 mod codegen;
 mod fuzz;
 mod images;
+mod lint_scripts;
+mod metadata;
+mod programs;
 mod progress;
 mod simulate;
 mod test;
 mod tidy;
+mod tools;
 mod up;
 mod workspace;
 
@@ -39,7 +43,7 @@ enum Task {
     Up(up::UpArguments),
     /// Stop the cluster that `up` started
     Down(up::DownArguments),
-    /// Run everything that CI runs; ends with `N passed, N failed`
+    /// Run the tests; ends with `N passed, N failed`
     Test(test::Arguments),
     /// Write the generated files: the YAML of the custom resources
     Codegen(codegen::Arguments),
@@ -60,11 +64,20 @@ enum Task {
     /// Check that programs, once built, hold no planted bugs
     #[command(hide = true)]
     CheckPlanted,
-    /// Build the product's programs as `up` runs them
+    /// Build the product's programs as the tests run them
     #[command(hide = true)]
     Programs,
-    /// Build the cached Go programs: Kubernetes, Helm, the CSI sidecars and csi-sanity
+    /// Install Kubernetes and Helm, and build the CSI sidecars and csi-sanity
     Fixture,
+    /// Install nextest and the linters
+    #[command(hide = true)]
+    Tools,
+    /// Build Kubernetes from Go modules, and run go vet
+    #[command(hide = true)]
+    Go,
+    /// Run shellcheck, actionlint and gofmt
+    #[command(hide = true)]
+    LintScripts,
     /// The supervisor of a running cluster; `up` starts it
     #[command(hide = true)]
     Supervise(up::SuperviseArguments),
@@ -97,8 +110,11 @@ fn run(task: Task) -> anyhow::Result<()> {
         Task::Crash(arguments) => simulate::crash(&arguments),
         Task::Fuzz(arguments) => fuzz::run(&arguments),
         Task::CheckPlanted => simulate::check_absence(),
-        Task::Programs => workspace::Programs::build().map(|_| ()),
-        Task::Fixture => up::fixture(),
+        Task::Programs => programs::Programs::build().map(|_| ()),
+        Task::Fixture => tools::fixture(),
+        Task::Tools => tools::install(),
+        Task::Go => tools::from_go_modules(),
+        Task::LintScripts => lint_scripts::run(),
         Task::Supervise(arguments) => up::supervise(&arguments),
     }
 }

@@ -57,9 +57,10 @@ pub(crate) struct CrashArguments {
 
 /// Checks the states that power cuts can leave of recorded workloads on pools, on two threads.
 pub(crate) fn crash(arguments: &CrashArguments) -> Result<()> {
-    let test = ["test", "--quiet", "--locked", "--profile=sim", "--package=basalt-lvol", "--test=crash"];
+    let test =
+        ["test", "--quiet", "--locked", "--profile=sim", "--package=basalt-lvol", "--test=integration"];
     let status = workspace::cargo(&test)?
-        .args(["--", "--nocapture", "--exact", "every_crash_state_keeps_every_promise"])
+        .args(["--", "--nocapture", "--exact", "crash::every_crash_state_keeps_every_promise"])
         .env("BASALT_CRASH_SEEDS", arguments.workloads.to_string())
         .env("BASALT_CRASH_STATES", arguments.states.to_string())
         .env("BASALT_CRASH_FROM", arguments.from.to_string())

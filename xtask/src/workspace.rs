@@ -10,13 +10,9 @@ use anyhow::{Context, Result, bail};
 
 use crate::architecture::Architecture;
 
-/// Arguments of cargo for a build that is made more often than its results run: no optimisation, no debug information.
-pub(crate) const QUICK_BUILD: [&str; 2] =
-    ["--config=profile.dev.opt-level=0", "--config=profile.dev.debug=false"];
-
 /// Returns true for a folder without sources. Built files carry the mark of a cache (Cache Directory Tagging Specification), as a folder of sources
 /// may be called `target`.
-pub(crate) fn is_untracked(folder: &Path) -> bool {
+fn is_untracked(folder: &Path) -> bool {
     let named = folder.file_name().is_some_and(|name| name == ".git" || name == "node_modules");
     named || folder.join("CACHEDIR.TAG").exists()
 }
@@ -25,6 +21,27 @@ pub(crate) fn is_untracked(folder: &Path) -> bool {
 pub(crate) fn root() -> &'static Path {
     let manifest = Path::new(env!("CARGO_MANIFEST_DIR"));
     manifest.parent().unwrap_or(manifest)
+}
+
+/// Returns all files of the source tree, relative to its root and sorted.
+pub(crate) fn files() -> Result<Vec<PathBuf>> {
+    let mut files = files_in(root())?;
+    files.sort();
+    Ok(files.iter().filter_map(|path| Some(path.strip_prefix(root()).ok()?.to_owned())).collect())
+}
+
+fn files_in(folder: &Path) -> Result<Vec<PathBuf>> {
+    let mut files = Vec::new();
+    for entry in fs::read_dir(folder).with_context(|| format!("cannot list {}", folder.display()))? {
+        let entry = entry?;
+        let (path, kind) = (entry.path(), entry.file_type()?);
+        if kind.is_dir() && !is_untracked(&path) {
+            files.extend(files_in(&path)?);
+        } else if kind.is_file() {
+            files.push(path);
+        }
+    }
+    Ok(files)
 }
 
 /// Folder of builds that are kept between clones of the source tree.
@@ -87,19 +104,12 @@ fn claim(tree: &Path, target: &Path) -> Result<()> {
 }
 
 fn touch(folder: &Path) -> Result<()> {
-    let entries = fs::read_dir(folder).with_context(|| format!("cannot list {}", folder.display()))?;
-    for entry in entries {
-        let entry = entry?;
-        let (path, kind) = (entry.path(), entry.file_type()?);
-        if kind.is_dir() && !is_untracked(&path) {
-            touch(&path)?;
-        } else if kind.is_file() {
-            File::options()
-                .append(true)
-                .open(&path)
-                .and_then(|file| file.set_modified(SystemTime::now()))
-                .with_context(|| format!("cannot touch {}", path.display()))?;
-        }
+    for path in files_in(folder)? {
+        File::options()
+            .append(true)
+            .open(&path)
+            .and_then(|file| file.set_modified(SystemTime::now()))
+            .with_context(|| format!("cannot touch {}", path.display()))?;
     }
     Ok(())
 }
@@ -127,69 +137,15 @@ pub(crate) fn command(program: impl AsRef<OsStr>) -> Result<Command> {
     Ok(command)
 }
 
-/// Programs of the product, built for a cluster on this machine.
-#[derive(Clone, Debug)]
-pub(crate) struct Programs {
-    dir: PathBuf,
-}
-
-impl Programs {
-    /// Programs that users run.
-    const PRODUCT: [&'static str; 6] =
-        ["basalt-control", "basaltd", "basalt-operator", "kubectl-basalt", "basalt-csi", "basalt-initiator"];
-    /// Programs that only development clusters need.
-    const TOOLS: [&'static str; 2] = ["basalt-certificates", "basalt-figures"];
-
-    /// Builds the programs for development. Cargo's own progress goes to standard error.
-    pub(crate) fn build() -> Result<Self> {
-        // With a test among the targets, dependencies have the features that they have in `cargo test --workspace`, and nothing is compiled twice
-        // (Cargo reference, "Feature resolver version 2").
-        let mut command = cargo(&["build", "--test=serve"])?;
-        command.args(Self::TOOLS.map(|name| format!("--bin={name}")));
-        Self::built(command, target_dir()?.join("debug"))
+/// Runs a command that must succeed, and returns its output.
+pub(crate) fn output(command: &mut Command) -> Result<String> {
+    let program = command.get_program().display().to_string();
+    let output = command.output().with_context(|| format!("cannot run {program}"))?;
+    let (said, errors) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    if !output.status.success() {
+        bail!("{program} failed: {said}{}", errors.trim());
     }
-
-    /// Builds the product for development. For another architecture it is not optimised at all.
-    pub(crate) fn build_for(architecture: Architecture) -> Result<Self> {
-        if architecture == Architecture::NATIVE {
-            return Self::build();
-        }
-        let target = foreign_target_dir(architecture)?;
-        let mut command = architecture.cargo(&["build"], &target, &[])?;
-        command.args(QUICK_BUILD);
-        Self::built(command, target.join(architecture.target()).join("debug"))
-    }
-
-    /// Builds the product optimised. No path of this machine is in the programs, so that equal sources give equal bytes.
-    pub(crate) fn build_release(architecture: Architecture) -> Result<Self> {
-        // A folder of its own: other flags make other artefacts of every crate.
-        let target = target_dir()?.join("product");
-        let home = std::env::var_os("CARGO_HOME")
-            .map(PathBuf::from)
-            .or_else(|| Some(std::env::home_dir()?.join(".cargo")));
-        let folders =
-            [(root(), "/source"), (&home.context("set HOME or CARGO_HOME")?, "/cargo"), (&target, "/target")];
-        let flags = folders.map(|(from, to)| format!("--remap-path-prefix={}={to}", from.display()));
-        let build = ["build", "--release", "--config=profile.release.debug=false"];
-        let command = architecture.cargo(&build, &target, &flags)?;
-        Self::built(command, target.join(architecture.target()).join("release"))
-    }
-
-    fn built(mut command: Command, dir: PathBuf) -> Result<Self> {
-        command.arg("--workspace").args(Self::PRODUCT.map(|name| format!("--bin={name}")));
-        if !command.status().context("cannot run cargo")?.success() {
-            bail!("building the product's programs failed");
-        }
-        Ok(Self { dir })
-    }
-
-    pub(crate) fn folder(&self) -> &Path {
-        &self.dir
-    }
-
-    pub(crate) fn path(&self, name: &str) -> PathBuf {
-        self.dir.join(name)
-    }
+    Ok(said.into_owned())
 }
 
 #[cfg(test)]

@@ -16,7 +16,7 @@ use sha2::{Digest, Sha256};
 use crate::object::Facts;
 
 /// The encoding above. Encoding 1 was Rust's debug output; requests that have such keys are harmless when they are repeated
-/// under a new one (`tests/repeated.rs`).
+/// under a new one (`tests/integration/repeated.rs`).
 const ENCODING: u8 = 2;
 
 /// Key of a mutation. `seen` is the revision of what it changes, 0 where it creates: an intent that was carried out and

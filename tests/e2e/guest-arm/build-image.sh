@@ -12,8 +12,8 @@ guest=$(cd "$(dirname "$0")/../guest" && pwd)
 out=$1 packages=$2
 work=$out/build
 root=$work/root
-boot_modules="virtio_pci virtio_blk virtio_net virtio_console ext4 crc32c_generic overlay"
-more_modules="nvme nvme-tcp xfs libcrc32c loop fuse configfs 9p 9pnet_virtio"
+boot_modules=(virtio_pci virtio_blk virtio_net virtio_console ext4 crc32c_generic overlay)
+more_modules=(nvme nvme-tcp xfs libcrc32c loop fuse configfs 9p 9pnet_virtio)
 
 # `closure VERSION MODULE...` lists the modules' files with all that they need, in the order of loading.
 closure() {
@@ -24,7 +24,7 @@ add_kernel() {
     local version=$1 name=$2 initrd=$work/initrd-$2 file
     mv "$root/boot/vmlinuz-$version" "$out/vmlinuz-$name"
     depmod -b "$root" "$version"
-    closure "$version" $boot_modules $more_modules >"$work/needed"
+    closure "$version" "${boot_modules[@]}" "${more_modules[@]}" >"$work/needed"
     find "$root/lib/modules/$version" -name '*.ko*' | grep -vxFf "$work/needed" | xargs -d '\n' rm
     # An emulated processor is slow at xz.
     find "$root/lib/modules/$version" -name '*.ko.xz' -exec xz -d {} +
@@ -32,7 +32,7 @@ add_kernel() {
 
     mkdir -p "$initrd"/{bin,dev,proc,sys,lower,upper,new,modules}
     cp "$root/bin/busybox" "$initrd/bin/"
-    closure "$version" $boot_modules | while read -r file; do
+    closure "$version" "${boot_modules[@]}" | while read -r file; do
         cp "$file" "$initrd/modules/"
         echo "${file##*/}"
     done >"$initrd/modules/order"
@@ -62,7 +62,7 @@ echo nqn.2014-08.org.nvmexpress:uuid:00000000-0000-4000-8000-000000000001 >"$roo
 echo 00000000-0000-4000-8000-000000000001 >"$root/etc/nvme/hostid"
 install -m 755 "$guest/agent" "$root/basalt-agent"
 install -m 755 "$guest/host-call" "$root/usr/bin/host-call"
-rm -rf "$root"/boot "$root"/usr/lib/linux-image-* "$root"/var/{cache,lib}/apt "$root"/usr/share/{doc,man,locale}
+rm -rf "${root:?}"/boot "$root"/usr/lib/linux-image-* "$root"/var/{cache,lib}/apt "$root"/usr/share/{doc,man,locale}
 rm -f "$out/root.ext4"
 truncate -s 1G "$out/root.ext4"
 mke2fs -q -t ext4 -b 4096 -O '^has_journal,^metadata_csum' -m 0 -d "$root" "$out/root.ext4"

@@ -47,6 +47,7 @@ make_root() {
     # A hook is run by sh, which knows no functions of ours: this script calls itself.
     export work
     export builder=$here/build-image.sh
+    # shellcheck disable=SC2016 # The hook's shell expands the variables.
     mmdebstrap --quiet --variant=minbase --mode=root --include="$packages" \
         --aptopt='Apt::Install-Recommends "false"' --aptopt='Acquire::Languages "none"' \
         --dpkgopt='path-exclude=/usr/share/doc/*' --dpkgopt='path-exclude=/usr/share/man/*' \
@@ -58,11 +59,11 @@ make_root() {
 
 # Keeps the modules that are named, with all that they need, uncompressed (an emulated CPU is slow at xz). Runs the
 # guest's own kmod: the host may have none.
-boot_modules="virtio_pci virtio_blk virtio_net virtio_console ext4 crc32c_generic crc32c_intel overlay"
-more_modules="nvme nvme-tcp nvme-fabrics xfs libcrc32c loop fuse ublk_drv dm-mod configfs"
-more_modules+=" vfio-pci vfio_iommu_type1"
-more_modules+=" rdma_rxe siw crc32_generic crc32-pclmul rdma_ucm ib_uverbs nvme-rdma nvmet-rdma nvmet-tcp veth dummy brd"
-more_modules+=" virtio_scsi sd_mod sg iscsi_tcp scsi_dh_alua dm-multipath dm-round-robin dm-service-time"
+boot_modules=(virtio_pci virtio_blk virtio_net virtio_console ext4 crc32c_generic crc32c_intel overlay)
+more_modules=(nvme nvme-tcp nvme-fabrics xfs libcrc32c loop fuse ublk_drv dm-mod configfs)
+more_modules+=(vfio-pci vfio_iommu_type1)
+more_modules+=(rdma_rxe siw crc32_generic crc32-pclmul rdma_ucm ib_uverbs nvme-rdma nvmet-rdma nvmet-tcp veth dummy brd)
+more_modules+=(virtio_scsi sd_mod sg iscsi_tcp scsi_dh_alua dm-multipath dm-round-robin dm-service-time)
 closure() {
     local version=$1 name
     shift
@@ -77,7 +78,7 @@ install_modules() {
     mkdir -p "$root/lib/modules"
     mv "$tree/lib/modules/$version" "$root/lib/modules/$version"
     chroot "$root" depmod "$version"
-    closure "$version" $boot_modules $more_modules >"$tree/needed"
+    closure "$version" "${boot_modules[@]}" "${more_modules[@]}" >"$tree/needed"
     find "$root/lib/modules/$version" -name '*.ko*' | while read -r file; do
         grep -qxF "${file#"$root"}" "$tree/needed" || rm "$file"
     done
@@ -86,11 +87,11 @@ install_modules() {
 }
 
 make_initrd() {
-    local version=$1 initrd=$2 tree=$work/initrd-$version file
+    local version=$1 initrd=$2 tree=$work/initrd-$1 file
     mkdir -p "$tree"/{bin,dev,proc,sys,lower,upper,new,modules}
     cp "$root/bin/busybox" "$tree/bin/busybox"
     : >"$tree/modules/order"
-    closure "$version" $boot_modules | while read -r file; do
+    closure "$version" "${boot_modules[@]}" | while read -r file; do
         cp "$root$file" "$tree/modules/"
         echo "${file##*/}" >>"$tree/modules/order"
     done
@@ -99,7 +100,7 @@ make_initrd() {
 }
 
 add_kernel() {
-    local series=$1 tree=$work/kernel-$series/tree version
+    local series=$1 tree=$work/kernel-$1/tree version
     dpkg -x "$work/kernel-$series"/*.deb "$tree"
     version=$(basename "$tree"/lib/modules/*)
     cp "$tree/boot/vmlinuz-$version" "$out/vmlinuz-$series"

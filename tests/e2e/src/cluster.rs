@@ -3,9 +3,10 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use basalt_kube::Binary;
+use basalt_kube::Kubernetes;
+use basalt_wait::until;
 use serde_json::{Value, json};
 
 use crate::Error;
@@ -14,8 +15,6 @@ use crate::programs::program;
 
 /// Environment variable with the path of `cargo xtask`'s program; `cargo xtask test` sets it.
 pub const XTASK_ENV: &str = "BASALT_XTASK";
-
-const INTERVAL: Duration = Duration::from_millis(100);
 
 /// Running cluster; stopped and removed when dropped.
 #[derive(Debug)]
@@ -58,7 +57,7 @@ impl Cluster {
 
     /// Returns the commands for a cluster whose processes the test runs itself.
     pub(crate) fn at(state: &Path, kubeconfig: &Path) -> Result<Self, Error> {
-        let kubectl = Binary::ensure(&mut |_| ())?.kubectl();
+        let kubectl = Kubernetes::ensure(&mut |_| ())?.kubectl();
         let (state, kubeconfig) = (state.to_owned(), kubeconfig.to_owned());
         Ok(Self { state, kubeconfig, kubectl, origin: Origin::Test, announced: Vec::new() })
     }
@@ -172,24 +171,16 @@ impl Cluster {
         what: &str,
         mut holds: impl FnMut(&Value) -> bool,
     ) -> Result<Value, Error> {
-        let started = Instant::now();
-        loop {
-            let object = self.get(kind, name)?;
-            if let Some(object) = &object
-                && holds(object)
-            {
-                return Ok(object.clone());
-            }
-            if started.elapsed() > deadline {
-                let status = object
-                    .map_or_else(|| "it does not exist".to_owned(), |object| object["status"].to_string());
-                return Err(Error::Failed {
-                    program: format!("waiting {} s for {kind} {name} to be {what}", deadline.as_secs()),
-                    message: status,
-                });
-            }
-            std::thread::sleep(INTERVAL);
-        }
+        until(&format!("it is {what}"), deadline, || match self.get(kind, name) {
+            Ok(Some(object)) if holds(&object) => Ok(Ok(object)),
+            Ok(Some(object)) => Err(object["status"].to_string()),
+            Ok(None) => Err("it does not exist".to_owned()),
+            Err(error) => Ok(Err(error)),
+        })
+        .map_err(|timed_out| Error::Failed {
+            program: format!("{kind} {name}"),
+            message: timed_out.to_string(),
+        })?
     }
 
     /// Waits until an object is gone.
@@ -197,10 +188,18 @@ impl Cluster {
     /// # Errors
     /// [`Error::Failed`] at the deadline.
     pub fn wait_gone(&self, kind: &str, name: &str, deadline: Duration) -> Result<(), Error> {
-        let kind = format!("{kind}.basalt.storage/{name}");
-        let timeout = format!("--timeout={}s", deadline.as_secs());
-        let output = self.kubectl(&["wait", "--for=delete", &kind, &timeout], "")?;
-        succeeded("kubectl wait --for=delete", &output).map(|_| ())
+        let object = format!("{kind}.basalt.storage/{name}");
+        let args = ["get", &object, "--ignore-not-found", "--output=name"];
+        until("it is gone", deadline, || {
+            match self.kubectl(&args, "").and_then(|output| succeeded("kubectl get", &output)) {
+                Ok(found) if !found.is_empty() => Err("it exists"),
+                outcome => Ok(outcome.map(drop)),
+            }
+        })
+        .map_err(|timed_out| Error::Failed {
+            program: format!("{kind} {name}"),
+            message: timed_out.to_string(),
+        })?
     }
 
     /// Runs kubectl-basalt against the cluster.

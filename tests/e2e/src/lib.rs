@@ -86,12 +86,3 @@ impl Error {
         move |source| Self::Run { program, source }
     }
 }
-
-/// Returns true if the command line chooses a test, as in Rust's own harness. Names that begin with `nightly` count as ignored.
-#[must_use]
-pub fn is_chosen(name: &str) -> bool {
-    let (flags, words): (Vec<_>, Vec<_>) = std::env::args().skip(1).partition(|word| word.starts_with('-'));
-    let has = |flag: &str| flags.iter().any(|given| given == flag);
-    (has("--include-ignored") || has("--ignored") == name.starts_with("nightly"))
-        && (words.is_empty() || words.iter().any(|word| name.contains(word)))
-}

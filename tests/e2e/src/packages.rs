@@ -43,3 +43,15 @@ pub const PROMETHEUS: &[Requirement] = &[
     Requirement { program: "prometheus", package: "prometheus" },
     Requirement { program: "promtool", package: "prometheus" },
 ];
+
+/// Requirements for the CSI node service on this machine.
+pub const NODE_SERVICE: &[Requirement] = &[
+    Requirement { program: "socat", package: "socat" },
+    Requirement { program: "pgrep", package: "procps" },
+    Requirement { program: "blkid", package: "util-linux" },
+    Requirement { program: "mkfs.ext4", package: "e2fsprogs" },
+    Requirement { program: "mkfs.xfs", package: "xfsprogs" },
+];
+
+/// Requirements of all tests but those for Arm.
+pub const NATIVE: [&[Requirement]; 6] = [GUEST, LIBISCSI, ODD_DISKS, NETWORK, PROMETHEUS, NODE_SERVICE];

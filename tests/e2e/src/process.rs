@@ -2,8 +2,10 @@
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
-use std::sync::mpsc::{self, Receiver};
-use std::time::{Duration, Instant};
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
+use std::time::Duration;
+
+use basalt_wait::{Timeout, pause};
 
 use crate::Error;
 
@@ -32,16 +34,27 @@ fn run_within(limit: Duration, mut command: Command, input: &str) -> Result<Outp
     let (stdout, stderr) = (read(child.stdout.take()), read(child.stderr.take()));
     let written = write(child.stdin.take(), input.as_bytes().to_vec());
     let status = wait(&mut child, &program, limit)?;
-    if let Ok(Err(source)) = written.recv_timeout(OUTPUT_LIMIT)
+    if let Some(Err(source)) = receive(&written)
         && source.kind() != ErrorKind::BrokenPipe
     {
         return Err(Error::Run { program, source });
     }
     let rest = |output: Receiver<Vec<u8>>| {
         let message = "a process that it started keeps its output open".to_owned();
-        output.recv_timeout(OUTPUT_LIMIT).map_err(|_| Error::Failed { program: program.clone(), message })
+        receive(&output).ok_or_else(|| Error::Failed { program: program.clone(), message })
     };
     Ok(Output { status, stdout: rest(stdout)?, stderr: rest(stderr)? })
+}
+
+/// Returns the result of a pipe's thread; none after [`OUTPUT_LIMIT`].
+fn receive<T>(result: &Receiver<T>) -> Option<T> {
+    let mut timeout = Timeout::new(OUTPUT_LIMIT);
+    loop {
+        match result.recv_timeout(INTERVAL) {
+            Err(RecvTimeoutError::Timeout) if !timeout.has_expired() => {}
+            received => return received.ok(),
+        }
+    }
 }
 
 /// Waits for the end of a program; one that does not end in time is killed.
@@ -49,17 +62,17 @@ fn run_within(limit: Duration, mut command: Command, input: &str) -> Result<Outp
 /// # Errors
 /// [`Error::Failed`] when it had to be killed.
 pub fn wait(child: &mut Child, program: &str, limit: Duration) -> Result<ExitStatus, Error> {
-    let started = Instant::now();
+    let mut timeout = Timeout::new(limit);
     loop {
         if let Some(status) = child.try_wait().map_err(Error::run(program))? {
             return Ok(status);
         }
-        if started.elapsed() > limit {
+        if timeout.has_expired() {
             child.kill().map_err(Error::run(program))?;
             let message = format!("it did not end within {} s and was killed", limit.as_secs());
             return Err(Error::Failed { program: program.to_owned(), message });
         }
-        std::thread::sleep(INTERVAL);
+        pause("the pace of the polls", INTERVAL);
     }
 }
 

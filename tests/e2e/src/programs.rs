@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crate::Error;
 
@@ -71,23 +71,18 @@ impl Serve {
             .spawn()
             .map_err(Error::run("basaltd"))?;
         let child = self.child.insert(child);
-        let started = Instant::now();
-        loop {
+        let failed = |message| Error::Failed { program: "basaltd serve".to_owned(), message };
+        let outcome = basalt_wait::until("it is ready", Self::READY_DEADLINE, || {
             // Before the log is read, so that the log of a daemon that has ended is whole.
-            let ended = child.try_wait().map_err(Error::run("basaltd"))?;
-            let said = std::fs::read_to_string(&self.log).map_err(Error::file("reading", &self.log))?;
-            if said.lines().any(|line| line == "ready") {
-                return Ok(());
+            let ended = child.try_wait().map_err(|error| error.to_string())?;
+            let said = std::fs::read_to_string(&self.log).map_err(|error| error.to_string())?;
+            match ended {
+                _ if said.lines().any(|line| line == "ready") => Ok(Ok(())),
+                Some(status) => Ok(Err(failed(format!("{status}\n{said}")))),
+                None => Err(said),
             }
-            if ended.is_some() || started.elapsed() > Self::READY_DEADLINE {
-                let state = ended.map_or_else(|| "not ready in time".to_owned(), |status| status.to_string());
-                return Err(Error::Failed {
-                    program: "basaltd serve".to_owned(),
-                    message: format!("{state}\n{said}"),
-                });
-            }
-            std::thread::sleep(Duration::from_millis(10));
-        }
+        });
+        outcome.map_err(|timed_out| failed(timed_out.to_string()))?
     }
 
     /// Ends the daemon with SIGKILL. Has no effect when it does not run.

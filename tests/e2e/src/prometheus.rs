@@ -5,15 +5,15 @@ use std::fs::{self, File};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use basalt_wait::until;
 use serde_json::Value;
 
 use crate::{Error, http};
 
 /// Time for a start, and for the first scrape of every target.
 const DEADLINE: Duration = Duration::from_secs(60);
-const INTERVAL: Duration = Duration::from_millis(200);
 
 /// Running Prometheus on loopback; killed when dropped.
 #[derive(Debug)]
@@ -133,15 +133,10 @@ impl Prometheus {
     /// # Errors
     /// [`Error::Failed`] when it does not hold at the deadline.
     pub fn wait(&self, what: &str, done: impl Fn(&Self) -> bool) -> Result<(), Error> {
-        let started = Instant::now();
-        while !done(self) {
-            if started.elapsed() > DEADLINE {
-                let log = fs::read_to_string(&self.log).map_err(Error::file("reading", &self.log))?;
-                return Err(self.failure(what, format!("not after {} s\n{log}", DEADLINE.as_secs())));
-            }
-            std::thread::sleep(INTERVAL);
-        }
-        Ok(())
+        until("it holds", DEADLINE, || done(self).then_some(()).ok_or("it does not")).or_else(|timed_out| {
+            let log = fs::read_to_string(&self.log).map_err(Error::file("reading", &self.log))?;
+            Err(self.failure(what, format!("{timed_out}\n{log}")))
+        })
     }
 
     fn get(&self, path: &str) -> Result<Value, Error> {

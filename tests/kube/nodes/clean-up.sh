@@ -6,8 +6,9 @@ shopt -s nullglob
 # Detaches the loop devices whose backing file has this name, each after those on top of it: kubelet puts one on a raw block volume.
 # The name comes from sysfs, because a device on a dead FUSE server answers no ioctl about its file.
 detach() {
-    local file device upper
-    for file in $(grep -lsx "$1" /sys/block/loop*/loop/backing_file /dev/null); do
+    local files file device upper
+    mapfile -t files < <(grep -lsx "$1" /sys/block/loop*/loop/backing_file /dev/null)
+    for file in "${files[@]}"; do
         device=/dev/$(cut -d/ -f4 <<<"$file")
         for upper in $(losetup --noheadings --output=NAME --associated "$device"); do
             losetup --detach "$upper"

@@ -3,6 +3,8 @@
 # Runs in the cluster's folder; src/nodes.rs sets the variables. The arguments are the apiserver's command line.
 set -euo pipefail
 [ $$ = 1 ] || { echo "this script would change the host: run it by 'cargo xtask up --pods'" >&2; exit 1; }
+# shellcheck source=tests/wait/wait.sh
+. "$(dirname "$0")/../../wait/wait.sh"
 # Go trades memory for time: it collects garbage less often.
 export GOGC=400
 
@@ -14,23 +16,22 @@ for number in 1 2 3; do
     ip route add "10.244.$number.0/24" via "10.77.0.1$number"
 done
 
-"$FIXTURE" etcd --data-dir=etcd --client=http://127.0.0.1:2379 --peer=http://127.0.0.1:2380 &>logs/etcd.log &
-"$FIXTURE" "$@" --etcd-servers=http://127.0.0.1:2379 &>logs/kube-apiserver.log &
-kubectl() { "$FIXTURE" kubectl --kubeconfig=kubeconfig "$@"; }
-until kubectl get --raw=/readyz; do
-    kill -0 $!
-    sleep 1
-done
+read -r -a flags <<<"$ETCD_FLAGS"
+"$KUBERNETES/etcd" "${flags[@]}" &>logs/etcd.log &
+"$KUBERNETES/kube-apiserver" "$@" --etcd-servers=http://127.0.0.1:2379 &>logs/kube-apiserver.log &
+kubectl() { "$KUBERNETES/kubectl" --kubeconfig=kubeconfig "$@"; }
+is_ready_or_gone() { kubectl get --raw=/readyz || ! kill -0 "$1"; }
+eventually 300 "the apiserver is ready" is_ready_or_gone $!
 for kind in volumesnapshotclasses volumesnapshotcontents volumesnapshots; do
-    kubectl apply --server-side --filename="$SNAPSHOT_CLIENT/config/crd/snapshot.storage.k8s.io_$kind.yaml"
+    kubectl apply --server-side --filename="$SNAPSHOT_DEFINITIONS/snapshot.storage.k8s.io_$kind.yaml"
 done
 
 # No leader election: a busy machine cannot cost a lease.
 alone=(--kubeconfig=kubeconfig --leader-elect=false --secure-port=0)
-"$NODES" kube-controller-manager "${alone[@]}" --root-ca-file=pki/ca.crt \
+"$NODES/kube-controller-manager" "${alone[@]}" --root-ca-file=pki/ca.crt \
     --service-account-private-key-file=pki/service-accounts.key --flex-volume-plugin-dir=control-plane/plugins \
     --node-monitor-grace-period=40s --kube-api-qps=100 --kube-api-burst=200 &>logs/kube-controller-manager.log &
-"$NODES" kube-scheduler "${alone[@]}" &>logs/kube-scheduler.log &
+"$NODES/kube-scheduler" "${alone[@]}" &>logs/kube-scheduler.log &
 "$SNAPSHOT_CONTROLLER" --kubeconfig=kubeconfig --retry-crd-interval-max=5m &>logs/snapshot-controller.log &
 touch control-plane/ready
 wait -n || echo "a service ended with status $?; its log is beside this one"

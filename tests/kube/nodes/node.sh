@@ -5,6 +5,8 @@ shopt -s nullglob
 here=$(dirname "$0")
 number=${NODE#node-}
 [ $$ = 1 ] || { echo "this script would change the host: power-on.sh runs it in namespaces" >&2; exit 1; }
+# shellcheck source=tests/wait/wait.sh
+. "$here/../../wait/wait.sh"
 
 ip link add eth0 address "02:00:00:00:00:1$number" type veth peer name "$NODE" netns "$NETWORK"
 nsenter --net="$NETWORK" ip link set "$NODE" master nodes up
@@ -47,9 +49,7 @@ show "$NODE/log" /var/log
 show "$NODE/run" /run/basalt
 show shared /run/shared
 # /dev is the host's, for its loop devices. Its disks are covered, so that no pool is made of one by mistake.
-for disk in $(find /dev -xdev -type b ! -name 'loop*' ! -name 'ublk*'); do
-    mount --bind /dev/null "$disk"
-done
+find /dev -xdev -type b ! -name 'loop*' ! -name 'ublk*' -print0 | xargs -0 -r -n 1 mount --bind /dev/null
 # Bidirectional mount propagation needs shared mounts. They were made private before, so nothing reaches the host.
 mount --make-rshared /
 
@@ -73,19 +73,18 @@ sed 's|https://127.0.0.1|https://10.77.0.1|' kubeconfig >/run/kubeconfig
 # Go trades memory for time: it collects garbage less often.
 export GOGC=400
 containerd --config="$here/containerd.toml" &>>"logs/$NODE.containerd.log" &
-until [ -S /run/containerd/containerd.sock ]; do
-    kill -0 $!
-    sleep 0.1
-done
+listens_or_is_gone() { [ -S /run/containerd/containerd.sock ] || ! kill -0 "$1"; }
+eventually 300 "containerd listens" listens_or_is_gone $!
+kill -0 $!
 # Before kubelet starts, so that no pod of an earlier run comes back with an old image.
 for archive in "$NODE"/images/*; do
     ctr --connect-timeout=2m --namespace=k8s.io images import "$archive"
     rm "$archive"
 done
-"$NODES" kubelet --config="$here/kubelet.yaml" --kubeconfig=/run/kubeconfig --node-ip="10.77.0.1$number" \
+"$NODES/kubelet" --config="$here/kubelet.yaml" --kubeconfig=/run/kubeconfig --node-ip="10.77.0.1$number" \
     --housekeeping-interval=1m &>>"logs/$NODE.kubelet.log" &
 # The zeros keep kube-proxy from settings of the whole kernel.
-"$NODES" kube-proxy --kubeconfig=/run/kubeconfig --cluster-cidr=10.244.0.0/16 --conntrack-max-per-core=0 \
+"$NODES/kube-proxy" --kubeconfig=/run/kubeconfig --cluster-cidr=10.244.0.0/16 --conntrack-max-per-core=0 \
     --conntrack-tcp-timeout-established=0 --conntrack-tcp-timeout-close-wait=0 &>>"logs/$NODE.kube-proxy.log" &
 touch "$NODE/ready"
 wait -n || echo "a service ended with status $?; its log is beside this one"

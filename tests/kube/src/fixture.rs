@@ -3,16 +3,16 @@
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::thread::sleep;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use crate::{Binary, Component, Error, Layout};
+use crate::{Component, Error, Kubernetes, Layout, Source};
 
 /// Time that the apiserver may take to become ready.
 pub const READY_DEADLINE: Duration = Duration::from_secs(90);
-/// Time that a process may take to end by itself before it is killed.
-const STOP_DEADLINE: Duration = Duration::from_secs(10);
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Script that becomes its arguments, which are killed when standard input closes. Their owner holds the pipe, so they end with it however
+/// it dies. The watcher is a shell of its own, so that its command line does not name the fixture.
+const END_WITH_PIPE: &str =
+    r#"exec 3<&0; sh -c 'read -r _; kill -KILL "$0"' $$ <&3 & exec "$@" </dev/null 3<&-"#;
 /// Lines of a log that go into an error.
 const TAIL_LINES: usize = 15;
 
@@ -30,8 +30,8 @@ impl Fixture {
     /// # Errors
     /// Any [`Error`]; with [`Error::Ended`] and [`Error::NotReady`] comes the end of the log.
     pub fn start(dir: &Path) -> Result<Self, Error> {
-        let binary = Binary::ensure(&mut |_| ())?;
-        Self::start_on(Layout::prepare(dir, binary)?)
+        let kubernetes = Kubernetes::ensure_from(Source::of_cluster(dir)?, &mut |_| ())?;
+        Self::start_on(Layout::prepare(dir, kubernetes)?)
     }
 
     /// Starts the processes on a layout that is prepared already.
@@ -133,10 +133,10 @@ impl Fixture {
         let log =
             File::options().create(true).append(true).open(&path).map_err(Error::file("opening", &path))?;
         let errors = log.try_clone().map_err(Error::file("opening", &path))?;
-        Command::new(&component.program)
+        Command::new("sh")
+            .args(["-c", END_WITH_PIPE, component.name])
+            .arg(&component.program)
             .args(&component.args)
-            // The component ends when the pipe closes, and so with this process.
-            .env("KUBE_FIXTURE_PARENT", "stdin")
             .stdin(Stdio::piped())
             .stdout(log)
             .stderr(errors)
@@ -145,28 +145,28 @@ impl Fixture {
     }
 
     fn wait_ready(&mut self) -> Result<(), Error> {
-        let started = Instant::now();
-        loop {
-            let layout = &self.layout;
-            for (name, child) in [("etcd", &mut self.etcd), ("kube-apiserver", &mut self.apiserver)] {
-                let log = layout.log(name);
-                if let Some(running) = child
-                    && let Some(status) = running.try_wait().map_err(Error::file("waiting for", &log))?
-                {
-                    *child = None;
-                    let tail = tail(&log);
-                    return Err(Error::Ended { name, status, log, tail });
-                }
+        let waited =
+            basalt_wait::until("the apiserver is ready", READY_DEADLINE, || match self.check_running() {
+                Ok(()) if !self.is_ready() => Err("it is not"),
+                outcome => Ok(outcome),
+            });
+        waited.unwrap_or_else(|_| {
+            let log = self.layout.log("kube-apiserver");
+            Err(Error::NotReady { seconds: READY_DEADLINE.as_secs(), tail: tail(&log), log })
+        })
+    }
+
+    fn check_running(&mut self) -> Result<(), Error> {
+        for (name, child) in [("etcd", &mut self.etcd), ("kube-apiserver", &mut self.apiserver)] {
+            let log = self.layout.log(name);
+            if let Some(running) = child
+                && let Some(status) = running.try_wait().map_err(Error::file("waiting for", &log))?
+            {
+                *child = None;
+                return Err(Error::Ended { name, status, tail: tail(&log), log });
             }
-            if self.is_ready() {
-                return Ok(());
-            }
-            if started.elapsed() > READY_DEADLINE {
-                let log = self.layout.log("kube-apiserver");
-                return Err(Error::NotReady { seconds: READY_DEADLINE.as_secs(), tail: tail(&log), log });
-            }
-            sleep(POLL_INTERVAL);
         }
+        Ok(())
     }
 
     fn is_ready(&self) -> bool {
@@ -210,9 +210,6 @@ pub(crate) fn tail(log: &Path) -> String {
 fn end(child: &mut Child) {
     // SIGKILL is enough: etcd replays its log, and the apiserver holds no state. Both calls fail only for a child that has ended.
     if child.kill().is_ok() {
-        let started = Instant::now();
-        while matches!(child.try_wait(), Ok(None)) && started.elapsed() < STOP_DEADLINE {
-            sleep(Duration::from_millis(5));
-        }
+        child.wait().ok();
     }
 }

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use crate::pki::{self, Pki};
-use crate::{Binary, Error, ports};
+use crate::{Error, Kubernetes, ports};
 
 /// Process of the fixture.
 #[derive(Clone, Debug)]
@@ -22,12 +22,13 @@ pub struct Component {
 /// ```text
 /// DIR/kubeconfig          of the administrator
 /// DIR/ports               apiserver, etcd client, etcd peer; kept over re-runs while they are free
+/// DIR/source              of the programs that wrote DIR/etcd
 /// DIR/pki/ DIR/etcd/ DIR/logs/
 /// ```
 #[derive(Clone, Debug)]
 pub struct Layout {
     dir: PathBuf,
-    binary: Binary,
+    kubernetes: Kubernetes,
     pki: Pki,
     ports: Ports,
 }
@@ -44,10 +45,11 @@ impl Layout {
     ///
     /// # Errors
     /// [`Error::File`], [`Error::Certificate`] or [`Error::NoPorts`].
-    pub fn prepare(dir: &Path, binary: Binary) -> Result<Self, Error> {
+    pub fn prepare(dir: &Path, kubernetes: Kubernetes) -> Result<Self, Error> {
         let logs = dir.join("logs");
         fs::create_dir_all(&logs).map_err(Error::file("creating", &logs))?;
         let dir = dir.canonicalize().map_err(Error::file("resolving", dir))?;
+        kubernetes.source().record(&dir)?;
         let pki = Pki::ensure(&dir.join("pki"))?;
         let ports = match read_ports(&dir.join("ports")) {
             Some(ports) if ports.are_free() => ports,
@@ -56,7 +58,7 @@ impl Layout {
                 Ports { apiserver: chosen[0], client: chosen[1], peer: chosen[2] }
             }
         };
-        let layout = Self { dir, binary, pki, ports };
+        let layout = Self { dir, kubernetes, pki, ports };
         let line = format!("{} {} {}\n", ports.apiserver, ports.client, ports.peer);
         pki::write(&layout.dir.join("ports"), &line)?;
         pki::write(&layout.kubeconfig(), &layout.pki.kubeconfig(ports.apiserver)?)?;
@@ -72,7 +74,7 @@ impl Layout {
     /// Command of kubectl, which has the apiserver's version.
     #[must_use]
     pub fn kubectl(&self) -> PathBuf {
-        self.binary.kubectl()
+        self.kubernetes.kubectl()
     }
 
     /// Address of the apiserver.
@@ -96,14 +98,7 @@ impl Layout {
     /// Command line of etcd. Start it first, though the apiserver waits for it.
     #[must_use]
     pub fn etcd(&self) -> Component {
-        self.component(
-            "etcd",
-            vec![
-                format!("--data-dir={}", self.data().display()),
-                format!("--client=http://127.0.0.1:{}", self.ports.client),
-                format!("--peer=http://127.0.0.1:{}", self.ports.peer),
-            ],
-        )
+        self.component("etcd", etcd_flags(&self.data(), self.ports.client, self.ports.peer))
     }
 
     /// Command line of the apiserver without nodes, on loopback.
@@ -148,11 +143,7 @@ impl Layout {
     }
 
     fn component(&self, name: &'static str, args: Vec<String>) -> Component {
-        Component {
-            name,
-            program: self.binary.program(),
-            args: std::iter::once(name.to_owned()).chain(args).collect(),
-        }
+        Component { name, program: self.kubernetes.folder().join(name), args }
     }
 }
 
@@ -160,6 +151,17 @@ impl Ports {
     fn are_free(self) -> bool {
         [self.apiserver, self.client, self.peer].into_iter().all(ports::is_free_port)
     }
+}
+
+/// Flags of a single etcd member on loopback. It does not sync to disk: it must survive a killed process, never a power cut.
+pub(crate) fn etcd_flags(data: &Path, client: u16, peer: u16) -> Vec<String> {
+    vec![
+        file("data-dir", data),
+        format!("--listen-client-urls=http://127.0.0.1:{client}"),
+        format!("--advertise-client-urls=http://127.0.0.1:{client}"),
+        format!("--listen-peer-urls=http://127.0.0.1:{peer}"),
+        "--unsafe-no-fsync".to_owned(),
+    ]
 }
 
 /// Port of the apiserver in a prepared folder.

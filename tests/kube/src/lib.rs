@@ -1,6 +1,6 @@
 //! A real Kubernetes for tests and for `xtask up`.
 //!
-//! The programs come from Go modules (`go/`): [`Binary::ensure`] builds them once and caches the result by the hash of their sources.
+//! [`Kubernetes::ensure`] gets the programs once, from conda-forge or from the Go module in `go/`, and keeps them in the cache.
 //! [`Layout::prepare`] makes certificates, picks ports and writes a kubeconfig into a folder; [`Fixture`] runs the two processes on top of a layout
 //! and stops them when it is dropped. Another supervisor can take the command lines from [`Layout::etcd`] and [`Layout::apiserver`] instead.
 //!
@@ -9,8 +9,11 @@
 //!
 //! [`Nodes`] is the larger cluster, in which pods do run: a control plane and three nodes, each in namespaces of its own.
 
-mod binary;
+mod cache;
+mod conda;
 mod fixture;
+mod go;
+mod kubernetes;
 mod layout;
 mod machine;
 mod nodes;
@@ -19,13 +22,17 @@ mod pki;
 mod ports;
 mod relay;
 
-pub use binary::{Binary, CACHE_ENV, GoProgram, cache_root};
+pub use cache::{CACHE_ENV, cache_root};
+pub use conda::CondaEnvironment;
 pub use fixture::{Fixture, READY_DEADLINE};
+pub use go::{GoProgram, go, missing_toolchain};
+pub use kubernetes::{Kubernetes, SOURCE_ENV, Source, helm};
 pub use layout::{Component, Layout};
 pub use nodes::Nodes;
 pub use ports::{free_ports, is_free_port};
 
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 /// Flags of `kubectl wait`, one run for each, after which a new definition (CRD) is served.
 ///
@@ -53,6 +60,22 @@ pub enum Error {
     Apt {
         /// Arguments of apt-get.
         arguments: String,
+        /// Its standard error.
+        said: String,
+    },
+    /// Value of [`SOURCE_ENV`] that names no source.
+    #[error("{0:?} is no source of Kubernetes' programs: set {SOURCE_ENV} to conda or go, or leave it unset")]
+    UnknownSource(String),
+    /// No package manager for conda-forge.
+    #[error("micromamba, mamba or conda, for the programs from conda-forge: put one of them on the PATH")]
+    NoConda,
+    /// Installation from conda-forge that failed.
+    #[error(
+        "{manager} cannot install from conda-forge; with {SOURCE_ENV}=go the programs are built instead. It said:\n{said}"
+    )]
+    Conda {
+        /// Package manager.
+        manager: &'static str,
         /// Its standard error.
         said: String,
     },
@@ -141,7 +164,7 @@ pub enum Error {
 }
 
 impl Error {
-    fn start(command: &std::process::Command) -> impl FnOnce(std::io::Error) -> Self {
+    fn start(command: &Command) -> impl FnOnce(std::io::Error) -> Self {
         |source| Self::Start { program: command.get_program().display().to_string(), source }
     }
 
@@ -149,4 +172,14 @@ impl Error {
         let path = path.to_owned();
         move |source| Self::File { action, path, source }
     }
+}
+
+/// Runs a command that must succeed, and returns its output.
+fn run(command: &mut Command) -> Result<String, Error> {
+    let output = command.output().map_err(Error::start(command))?;
+    if !output.status.success() {
+        let said = String::from_utf8_lossy(&output.stderr).trim().to_owned();
+        return Err(Error::Command { command: format!("{command:?}"), said });
+    }
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }

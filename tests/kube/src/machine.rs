@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 
@@ -13,7 +13,6 @@ use crate::fixture::tail;
 
 /// Time that a start or an end may take, also on a busy host.
 const DEADLINE: Duration = Duration::from_secs(300);
-const INTERVAL: Duration = Duration::from_millis(50);
 
 /// Handle of a machine. All state is in its folder, so any process can start, enter or kill it.
 #[derive(Debug)]
@@ -79,14 +78,9 @@ impl Machine {
     }
 
     fn until(&self, otherwise: &'static str, holds: impl Fn() -> bool) -> Result<(), Error> {
-        let started = Instant::now();
-        while !holds() {
-            if started.elapsed() > DEADLINE {
-                return Err(self.error(otherwise));
-            }
-            std::thread::sleep(INTERVAL);
-        }
-        Ok(())
+        let attempt = || holds().then_some(()).ok_or(otherwise);
+        basalt_wait::until("the machine has started or ended", DEADLINE, attempt)
+            .map_err(|_| self.error(otherwise))
     }
 
     fn error(&self, problem: &'static str) -> Error {

@@ -6,20 +6,9 @@ use std::process::Command;
 
 use crate::machine::Machine;
 use crate::packages::{self, Requirement};
-use crate::{Binary, Error, GoProgram, Layout, binary, layout, relay};
+use crate::{Error, GoProgram, Kubernetes, Layout, Source, go, layout, relay, run};
 
 const CONTROL_PLANE: &str = "control-plane";
-/// Go module with the definitions of VolumeSnapshots.
-const SNAPSHOT_CLIENT: &str = "github.com/kubernetes-csi/external-snapshotter/client/v8";
-const REQUIREMENTS: &[Requirement] = &[
-    Requirement { program: "containerd", package: "containerd" },
-    Requirement { program: "runc", package: "runc" },
-    Requirement { program: "/usr/lib/cni/ptp", package: "containernetworking-plugins" },
-    Requirement { program: "iptables", package: "iptables" },
-    Requirement { program: "ip", package: "iproute2" },
-    Requirement { program: "losetup", package: "mount" },
-    Requirement { program: "busybox", package: "busybox-static" },
-];
 
 /// Handle of the cluster in a folder. The cluster outlives it, until [`Nodes::stop`]. Every method needs root.
 #[derive(Clone, Debug)]
@@ -30,6 +19,16 @@ pub struct Nodes {
 impl Nodes {
     /// Names of the nodes.
     pub const NAMES: [&str; 3] = ["node-1", "node-2", "node-3"];
+    /// Debian packages that the nodes need.
+    pub const REQUIREMENTS: &[Requirement] = &[
+        Requirement { program: "containerd", package: "containerd" },
+        Requirement { program: "runc", package: "runc" },
+        Requirement { program: "/usr/lib/cni/ptp", package: "containernetworking-plugins" },
+        Requirement { program: "iptables", package: "iptables" },
+        Requirement { program: "ip", package: "iproute2" },
+        Requirement { program: "losetup", package: "mount" },
+        Requirement { program: "busybox", package: "busybox-static" },
+    ];
 
     /// Handle of the cluster in `dir`, running or not.
     #[must_use]
@@ -75,27 +74,48 @@ impl Nodes {
         self.machine(CONTROL_PLANE).wait()
     }
 
+    /// Installs, builds and downloads all that the cluster needs from outside, and returns its Kubernetes. `say` gets a line per slow step.
+    ///
+    /// # Errors
+    /// Any [`Error`] of an installation or a build.
+    pub fn ensure(source: Source, say: &mut dyn FnMut(&str)) -> Result<Kubernetes, Error> {
+        packages::ensure(Self::REQUIREMENTS, say)?;
+        let kubernetes = Kubernetes::ensure_from(source, say)?;
+        kubernetes.ensure_node_programs(say)?;
+        for program in
+            GoProgram::SIDECARS.into_iter().chain([GoProgram::SNAPSHOT_CONTROLLER, GoProgram::RECORDS])
+        {
+            program.ensure(say)?;
+        }
+        go::snapshot_definitions()?;
+        Ok(kubernetes)
+    }
+
+    /// Source of the cluster's programs.
+    ///
+    /// # Errors
+    /// As [`Source::of_cluster`].
+    pub fn source(&self) -> Result<Source, Error> {
+        Source::of_cluster(&self.dir)
+    }
+
     /// Installs and builds what is missing, and starts the control plane, with the objects of an earlier run. No node runs yet.
     ///
     /// # Errors
     /// Any [`Error`]; with [`Error::Machine`] comes the end of the log.
     pub fn start(&self, say: &mut dyn FnMut(&str)) -> Result<(), Error> {
-        packages::ensure(REQUIREMENTS, say)?;
+        let kubernetes = Self::ensure(self.source()?, say)?;
         self.stop()?;
-        let binary = Binary::ensure(say)?;
-        let go = |args: &[&str]| {
-            run(Command::new("go").args(args).arg(SNAPSHOT_CLIENT).current_dir(binary::module()))
-        };
-        go(&["mod", "download"])?;
         let mut command = Command::new("unshare");
         command
             .args(["--net", "--pid", "--mount-proc", "--kill-child", "bash"])
             .arg(script("control-plane.sh"))
-            .env("FIXTURE", binary.program())
-            .env("NODES", GoProgram::NODES.ensure(say)?)
+            .env("KUBERNETES", kubernetes.folder())
+            .env("NODES", kubernetes.ensure_node_programs(say)?)
             .env("SNAPSHOT_CONTROLLER", GoProgram::SNAPSHOT_CONTROLLER.ensure(say)?)
-            .env("SNAPSHOT_CLIENT", go(&["list", "-m", "-f={{.Dir}}"])?.trim())
-            .args(Layout::prepare(&self.dir, binary)?.apiserver_of_nodes().args)
+            .env("SNAPSHOT_DEFINITIONS", go::snapshot_definitions()?)
+            .env("ETCD_FLAGS", layout::etcd_flags(Path::new("etcd"), 2379, 2380).join(" "))
+            .args(Layout::prepare(&self.dir, kubernetes)?.apiserver_of_nodes().args)
             .current_dir(&self.dir);
         self.machine(CONTROL_PLANE).start(command)
     }
@@ -131,7 +151,9 @@ impl Nodes {
         // A node that ended by itself was not cleaned up.
         self.kill(node)?;
         let mut command = self.node_script("power-on.sh", node);
-        command.env("NETWORK", self.network()?).env("NODES", GoProgram::NODES.ensure(&mut |_| ())?);
+        let programs =
+            Kubernetes::ensure_from(self.source()?, &mut |_| ())?.ensure_node_programs(&mut |_| ())?;
+        command.env("NETWORK", self.network()?).env("NODES", programs);
         self.machine(node).start(command)
     }
 
@@ -229,13 +251,4 @@ impl Nodes {
 
 fn script(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("nodes").join(name)
-}
-
-fn run(command: &mut Command) -> Result<String, Error> {
-    let output = command.output().map_err(Error::start(command))?;
-    if !output.status.success() {
-        let said = String::from_utf8_lossy(&output.stderr).trim().to_owned();
-        return Err(Error::Command { command: format!("{command:?}"), said });
-    }
-    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }

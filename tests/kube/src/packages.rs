@@ -1,12 +1,11 @@
 //! Installation of the Debian packages that tests and tasks need.
 
-use std::fs::{self, File};
+use std::collections::BTreeSet;
+use std::fs;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
-use sha2::{Digest, Sha256};
-
-use crate::{Error, cache_root};
+use crate::{Error, cache, cache_root};
 
 /// Program and the package that holds it.
 #[derive(Clone, Copy, Debug)]
@@ -22,32 +21,43 @@ pub struct Requirement {
 /// # Errors
 /// [`Error::Missing`] without apt-get or root, [`Error::Apt`] when apt-get fails.
 pub fn ensure(requirements: &[Requirement], say: &mut dyn FnMut(&str)) -> Result<(), Error> {
-    let missing: Vec<&Requirement> =
-        requirements.iter().filter(|requirement| !is_on_path(requirement.program)).collect();
-    if missing.is_empty() {
+    if missing(requirements).is_empty() {
         return Ok(());
     }
-    let join = |field: fn(&Requirement) -> &'static str| {
-        let mut words: Vec<&str> = missing.iter().map(|requirement| field(requirement)).collect();
-        words.dedup();
-        words.join(" ")
-    };
-    let packages = join(|requirement| requirement.package);
-    if !is_on_path("apt-get") {
-        return Err(Error::Missing { missing: join(|requirement| requirement.program), packages });
+    check_installable(requirements)?;
+    // Tests run side by side, and a second apt-get fails at once.
+    let _lock = cache::lock(&cache_root()?.join("apt.lock"))?;
+    let packages = names(&missing(requirements), |requirement| requirement.package);
+    if packages.is_empty() {
+        return Ok(());
     }
     say(&format!("installing Debian packages: {packages}"));
-    // Tests run side by side, and a second apt-get fails at once.
-    let cache = cache_root()?;
-    let path = cache.join("apt.lock");
-    let lock = fs::create_dir_all(&cache)
-        .and_then(|()| File::create(&path))
-        .map_err(Error::file("creating", &path))?;
-    lock.lock().map_err(Error::file("locking", &path))?;
     apt_get(&["update"])?;
     let mut install = vec!["install", "--yes", "--no-install-recommends"];
     install.extend(packages.split(' '));
     apt_get(&install).map(drop)
+}
+
+/// Checks that [`ensure`] can install what is missing.
+///
+/// # Errors
+/// [`Error::Missing`] without apt-get or root.
+pub fn check_installable(requirements: &[Requirement]) -> Result<(), Error> {
+    let missing = missing(requirements);
+    if missing.is_empty() || (is_on_path("apt-get") && rustix::process::geteuid().is_root()) {
+        return Ok(());
+    }
+    let packages = names(&missing, |requirement| requirement.package);
+    Err(Error::Missing { missing: names(&missing, |requirement| requirement.program), packages })
+}
+
+fn missing(requirements: &[Requirement]) -> Vec<&Requirement> {
+    requirements.iter().filter(|requirement| !is_on_path(requirement.program)).collect()
+}
+
+fn names(requirements: &[&Requirement], field: fn(&Requirement) -> &'static str) -> String {
+    let names: BTreeSet<&str> = requirements.iter().map(|requirement| field(requirement)).collect();
+    Vec::from_iter(names).join(" ")
 }
 
 /// Returns a cached folder with the files of packages of another architecture, and of all that they depend on. `NAME/SUITE-backports` names a
@@ -61,14 +71,9 @@ pub fn unpacked(
     packages: &[&str],
     say: &mut dyn FnMut(&str),
 ) -> Result<PathBuf, Error> {
-    let hash = hex::encode(&Sha256::digest(packages.join(","))[..8]);
-    let cache = cache_root()?.join("debian");
-    let folder = cache.join(format!("{suite}-{architecture}-{hash}"));
-    let (path, partial) = (folder.with_extension("lock"), folder.with_extension("partial"));
-    let lock = fs::create_dir_all(&cache)
-        .and_then(|()| File::create(&path))
-        .map_err(Error::file("creating", &path))?;
-    lock.lock().map_err(Error::file("locking", &path))?;
+    let hash = cache::short_hash(packages.join(","));
+    let folder = cache_root()?.join("debian").join(format!("{suite}-{architecture}-{hash}"));
+    let (_lock, partial) = (cache::lock(&folder.with_extension("lock"))?, folder.with_extension("partial"));
     if folder.is_dir() {
         return Ok(folder);
     }
@@ -122,7 +127,9 @@ fn apt_get(args: &[&str]) -> Result<String, Error> {
     }
 }
 
-fn is_on_path(program: &str) -> bool {
+/// Returns true if a program is on the PATH, or if an absolute path is a file.
+#[must_use]
+pub fn is_on_path(program: &str) -> bool {
     let path = std::env::var_os("PATH").unwrap_or_default();
     // Debian keeps administrators' programs out of users' paths.
     std::env::split_paths(&path)

@@ -5,7 +5,7 @@
 use std::path::Path;
 use std::process::Output;
 
-use basalt_kube::Fixture;
+use basalt_kube::{Fixture, Source};
 
 fn kubectl(fixture: &Fixture, args: &[&str]) -> Output {
     fixture.kubectl().args(args).arg("--request-timeout=5s").output().unwrap()
@@ -29,7 +29,8 @@ fn is_stored(fixture: &Fixture, name: &str) -> bool {
 fn objects_survive_a_kill_and_a_restart_and_not_a_wipe() {
     let dir = tempfile::tempdir().unwrap();
     let mut fixture = Fixture::start(dir.path()).unwrap();
-    assert!(accepted(&fixture, &["version"]).contains("Server Version: v1.34.4"));
+    let version = format!("Server Version: {}", Source::preferred().unwrap().version());
+    assert!(accepted(&fixture, &["version"]).contains(&version));
     store(&fixture, "first");
 
     fixture.kill_apiserver();

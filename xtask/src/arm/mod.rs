@@ -1,6 +1,6 @@
 //! `cargo xtask arm`: builds for Arm, and runs the results under emulation (docs/arm.md).
 //!
-//! The guests are booted by the end-to-end test `arm`; this module builds what runs in them.
+//! The guests are booted by the end-to-end tests in `arm`; this module builds what runs in them.
 
 mod instructions;
 mod trace;
@@ -13,13 +13,14 @@ use clap::ValueEnum;
 use serde_json::Value;
 
 use crate::architecture::Architecture::Arm64;
+use crate::programs::Programs;
 use crate::progress::Progress;
-use crate::workspace::{self, Programs, QUICK_BUILD};
+use crate::workspace;
 
 /// Crate whose tests wait for the part `tests`: it needs gRPC and TLS, which take longer to build than the rest of the data plane.
 const DAEMON: &str = "basalt-daemon";
-/// Integration tests that `quick` runs beside the unit tests: those of real disks and sockets.
-const QUICK_TESTS: [&str; 2] = ["real", "loopback"];
+/// Crates whose integration tests `quick` runs beside the unit tests: those of real disks and sockets.
+const QUICK_TESTS: [&str; 2] = ["/reactor\t", "/nvmf-tcp\t"];
 /// Programs of unit tests that `quick` leaves out: they simulate whole networks, which is slow unoptimised and emulated.
 const SLOW_PROGRAMS: [&str; 2] = ["/basalt_nvmf_tcp-", "/basalt_nvmf_rdma-"];
 
@@ -71,21 +72,23 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
 
 fn lints() -> Result<()> {
     let mut clippy = Arm64.cargo(&["clippy", "--workspace"], &workspace::foreign_target_dir(Arm64)?, &[])?;
-    succeeds(clippy.args(QUICK_BUILD).args(["--", "--deny", "warnings"]), "clippy")
+    succeeds(clippy.args(["--", "--deny", "warnings"]), "clippy")
 }
 
 fn quick() -> Result<()> {
-    let mut selection = vec!["--lib".to_owned()];
-    selection.extend(QUICK_TESTS.map(|name| format!("--test={name}")));
+    let selection = ["--lib", "--test=integration", "--profile=dev"].map(str::to_owned);
     let list = build_tests(&selection, &workspace::target_dir()?.join("arm64-tests"), |name| name != DAEMON)?;
-    let is_quick = |line: &&str| !SLOW_PROGRAMS.iter().any(|slow| line.contains(slow));
+    let is_quick = |line: &&str| match line.contains("/integration-") {
+        true => QUICK_TESTS.iter().any(|folder| line.contains(folder)),
+        false => !SLOW_PROGRAMS.iter().any(|slow| line.contains(slow)),
+    };
     let list: String = list.split_inclusive('\n').filter(is_quick).collect();
     succeeds(guest_test("crates::quick")?.env("BASALT_ARM_TESTS", list), "the tests in the guest")
 }
 
 fn tests() -> Result<()> {
     // Optimised like the tests of this machine: long tests gain more under emulation than their build costs.
-    let selection = ["--tests", "--config=profile.dev.opt-level=1"].map(str::to_owned);
+    let selection = ["--tests"].map(str::to_owned);
     let list = build_tests(&selection, &workspace::target_dir()?.join("arm64-all-tests"), |_| true)?;
     succeeds(guest_test("crates::all")?.env("BASALT_ARM_TESTS", list), "the tests in the guest")
 }
@@ -95,7 +98,7 @@ fn build_tests(selection: &[String], folder: &Path, is_wanted: fn(&str) -> bool)
     let mut cargo =
         Arm64.cargo(&["test", "--no-run", "--message-format=json-render-diagnostics"], folder, &[])?;
     let crates = workspace::data_plane()?.into_iter().filter(|(name, _)| is_wanted(name));
-    cargo.args(QUICK_BUILD).args(selection).args(crates.map(|(name, _)| format!("--package={name}")));
+    cargo.args(selection).args(crates.map(|(name, _)| format!("--package={name}")));
     let output = cargo.stderr(Stdio::inherit()).output().context("cannot run cargo")?;
     ensure!(output.status.success(), "building the tests for Arm failed");
     let programs = test_programs(&String::from_utf8_lossy(&output.stdout));
@@ -127,20 +130,20 @@ fn with_programs(mut test: Command) -> Result<()> {
     succeeds(&mut test, "the test in the guest")
 }
 
-/// Command of tests in tests/e2e/tests/arm. They are chosen from the whole workspace, whose features are built already.
+/// Command of tests in tests/e2e/tests/integration/arm. They are chosen from the whole workspace, whose features are built already.
 fn guest_test(filter: &str) -> Result<Command> {
     let test = [
         "test",
         "--locked",
         "--workspace",
-        "--test=arm",
+        "--test=end_to_end",
         "--",
         "--ignored",
         "--nocapture",
         "--test-threads=1",
     ];
     let mut command = workspace::cargo(&test)?;
-    command.arg(filter);
+    command.arg(format!("arm::{filter}"));
     Ok(command)
 }
 

@@ -15,8 +15,9 @@ pub(crate) use archive::Image;
 use system::System;
 
 use crate::architecture::Architecture;
+use crate::programs::{self, Programs};
 use crate::progress::Progress;
-use crate::workspace::{self, Programs};
+use crate::workspace;
 
 /// Repository that the chart names by default. No registry has it: its images are imported on the nodes.
 pub(crate) const REPOSITORY: &str = "basalt.local";
@@ -58,6 +59,11 @@ const RDMA_CORE: &[Requirement] = &[
     Requirement { program: "rping", package: "rdmacm-utils" },
 ];
 
+/// Returns the Debian packages whose files go into the images.
+pub(crate) fn requirements() -> Vec<Requirement> {
+    [NODE_TOOLS, RDMA_CORE].concat()
+}
+
 /// Options of `images`.
 #[derive(clap::Args)]
 pub(crate) struct Arguments {
@@ -96,8 +102,11 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
         .with_context(|| format!("cannot make {}: name another folder with --out", out.display()))?;
     let mut images = BTreeMap::<_, Vec<_>>::new();
     for architecture in architectures {
-        let programs =
-            if *dev { Programs::build_for(architecture)? } else { Programs::build_release(architecture)? };
+        let programs = if *dev {
+            Programs::build_for(architecture)?
+        } else {
+            Programs::optimised(architecture, &programs::PRODUCT, Progress::start())?
+        };
         for (program, image) in of_product(&programs, architecture, repository, tag, Progress::start())? {
             images.entry(program).or_default().push(image);
         }

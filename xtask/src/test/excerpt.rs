@@ -2,7 +2,7 @@
 
 /// Lines of the log's end.
 const TAIL_LINES: usize = 40;
-/// Lines from the beginning of a panic.
+/// Lines from the beginning of a panic or an error.
 const PANIC_LINES: usize = 12;
 /// Most lines about failures; later ones are left out.
 const FAILURE_LINES_MAX: usize = 150;
@@ -13,10 +13,10 @@ pub(super) fn of(log: &str) -> String {
     let (body, tail) = lines.split_at(lines.len().saturating_sub(TAIL_LINES));
     let mut shown_until = 0;
     let failures = body.iter().enumerate().filter_map(|(at, line)| {
-        if line.contains(" panicked at ") {
+        if line.contains(" panicked at ") || line.starts_with("error") {
             shown_until = at + PANIC_LINES;
         }
-        (at < shown_until || line.contains("FAILED")).then_some(line)
+        (at < shown_until || line.contains("FAILED") || line.contains(" FAIL [")).then_some(line)
     });
     let gap = (!body.is_empty()).then_some(&"[...]");
     failures.take(FAILURE_LINES_MAX).chain(gap).chain(tail).map(|line| format!("    {line}\n")).collect()

@@ -1,217 +1,170 @@
-//! Steps of CI, one after the other.
+//! `cargo xtask test`: a graph of steps, run side by side as far as the cores allow.
 //!
-//! A step that fails does not stop the later ones, unless they need its build. Each step writes to a log of its own; the terminal gets a line per
-//! step, and an excerpt of the log of a step that failed.
+//! [`steps`] lists the steps, [`schedule`] decides when each starts, [`run`] runs one, and [`report`] prints the results. A step that fails stops
+//! only those that need it. Each step writes to a log of its own.
 
+mod changed;
 mod excerpt;
+mod report;
+mod results;
+mod run;
 mod running;
+mod schedule;
 mod steps;
-mod tally;
+mod usage;
 mod watchdog;
 
-use std::ffi::OsString;
-use std::fs::{self, File};
-use std::io::{BufRead, BufReader, Write};
-use std::path::{Path, PathBuf};
-use std::process::Stdio;
-use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::fs;
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Context, Result, bail, ensure};
+
+use changed::Changes;
+use report::Report;
+use run::Runner;
+use schedule::Schedule;
+pub(crate) use steps::SCENARIO_PROGRAMS;
+use steps::{Step, Tier};
 
 use crate::workspace;
-use steps::Step;
-use tally::Tally;
-use watchdog::{Limits, Reached, Watchdog};
 
-/// Time that a command may take: one that hangs must not cost the verdict of the others. The total is several times that of the longest command; it
-/// ends a test that hangs and goes on writing.
-const LIMITS: Limits =
-    Limits { silence: Duration::from_secs(15 * 60), total: Duration::from_secs(4 * 60 * 60) };
+/// Time without a start or an end after which the running steps are shown.
+const HEARTBEAT: Duration = Duration::from_secs(60);
 
 /// Options of `test`.
 #[derive(clap::Args)]
 pub(crate) struct Arguments {
-    /// Run only these steps
+    /// Run only the tests whose names contain one of these
+    #[arg(value_name = "NAME", requires = "only")]
+    names: Vec<String>,
+    /// Run only these steps, and those that they need
     #[arg(long, value_name = "STEP", value_delimiter = ',')]
     only: Vec<String>,
+    /// Run only what the changes since a revision can affect, uncommitted ones included [default: where the branch left origin/main]
+    #[arg(long, value_name = "REVISION", num_args = 0..=1, default_missing_value = "")]
+    changed: Option<String>,
+    /// Add the long steps, which take hours
+    #[arg(long)]
+    full: bool,
+    /// Run the long steps alone
+    #[arg(long, conflicts_with = "full")]
+    nightly: bool,
     /// Show the steps and run none
     #[arg(long)]
     list: bool,
-    /// Run the steps that take too long for CI instead
-    #[arg(long)]
-    nightly: bool,
 }
 
 /// Runs the steps; the last line on standard output is `N passed, N failed`.
 pub(crate) fn run(arguments: &Arguments) -> Result<()> {
-    let all = if arguments.nightly { steps::nightly()? } else { steps::all()? };
-    if let Some(unknown) =
-        arguments.only.iter().find(|name| all.iter().all(|step| step.name != name.as_str()))
-    {
-        bail!("there is no step {unknown}; `cargo xtask test --list` shows them");
-    }
+    let changes = arguments.changed.as_deref().map(Changes::since).transpose()?;
+    let steps = choose(steps::all()?, arguments, changes.as_ref())?;
     if arguments.list {
-        for step in &all {
-            println!("{:14} {}", step.name, step.what);
+        for step in &steps {
+            println!("{:18} {}", step.label(), step.what);
         }
         return Ok(());
     }
     let logs = workspace::target_dir()?.join("xtask-test");
     fs::create_dir_all(&logs).with_context(|| format!("cannot make {}", logs.display()))?;
-    let started = Instant::now();
-    let mut total = Tally::default();
-    let (mut failed, mut stuck) = (Vec::new(), Vec::new());
-    let is_chosen =
-        |step: &&Step| arguments.only.is_empty() || arguments.only.iter().any(|name| name == step.name);
-    let mut builds = Some(build_ahead(all.iter().filter(is_chosen), &logs.join("builds.log"))?);
-    for step in all.iter().filter(is_chosen) {
-        if let Some(builds) = builds.take_if(|_| step.build.is_some()) {
-            builds.join().map_err(|_| anyhow!("the thread of builds panicked"))??;
-        }
-        let (tally, at) = run_step(step, &logs, started)?;
-        if tally.failed > 0 {
-            failed.push(step.name);
-        }
-        stuck.extend(at.map(|at| format!("{}: {at}", step.name)));
-        total.add(tally);
-    }
-    println!("\n{:.0} s in all; logs are in {}", started.elapsed().as_secs_f64(), logs.display());
-    if !failed.is_empty() {
-        println!("failed steps: {}", failed.join(", "));
-    }
-    for stuck in stuck {
-        println!("{stuck}");
-    }
-    println!("{} passed, {} failed", total.passed, total.failed);
-    if total.failed > 0 {
+    let runner = Runner { logs, names: &arguments.names, changes: changes.as_ref() };
+    let report = run_all(&steps, &runner);
+    report.print_summary();
+    ensure!(
+        arguments.names.is_empty() || report.has_failures() || report.has_tests(),
+        "no test of these steps has such a name; those with `nightly` in it need --nightly"
+    );
+    if report.has_failures() {
         std::process::exit(1);
     }
     Ok(())
 }
 
-/// Starts the steps' builds at the lowest priority: end-to-end tests leave the cores idle much of the time. A build that fails is repeated
-/// and reported by its step.
-fn build_ahead<'a>(steps: impl Iterator<Item = &'a Step>, log: &Path) -> Result<JoinHandle<Result<()>>> {
-    let log = File::create(log).with_context(|| format!("cannot write {}", log.display()))?;
-    let mut commands = Vec::new();
-    for step in steps {
-        let Some([program, args @ ..]) = step.build.as_deref() else { continue };
-        let mut command = workspace::command("nice")?;
-        command.args(["-n", "19"]).arg(resolve(program)?).args(args).envs(step.environment.iter().cloned());
-        command.stdout(log.try_clone()?).stderr(log.try_clone()?);
-        commands.push(command);
+/// Returns the steps that the options ask for, with all that they need.
+fn choose(all: Vec<Step>, arguments: &Arguments, changes: Option<&Changes>) -> Result<Vec<Step>> {
+    if let Some(unknown) = arguments.only.iter().find(|name| all.iter().all(|step| step.name != *name)) {
+        bail!("there is no step {unknown}; `cargo xtask test --full --list` shows them");
     }
-    let run = move || {
-        commands.iter_mut().try_for_each(|command| command.status().map(drop).context("cannot run nice"))
+    let is_asked_for = |step: &Step| {
+        let in_tier = arguments.full || (step.tier == Tier::Long) == arguments.nightly;
+        let has_twin = all.iter().any(|other| other.name == step.name && other.tier != step.tier);
+        let is_chosen = match arguments.only.is_empty() {
+            true => in_tier,
+            false => arguments.only.iter().any(|name| name == step.name) && (in_tier || !has_twin),
+        };
+        is_chosen && changes.is_none_or(|changes| changes.affect(step.inputs))
     };
-    Ok(std::thread::spawn(run))
-}
-
-/// Runs a step; returns also the place where it was stuck.
-fn run_step(step: &Step, logs: &Path, started: Instant) -> Result<(Tally, Option<String>)> {
-    let log_path = logs.join(format!("{}.log", step.name));
-    println!("[{:6.1} s] {:14} {}", started.elapsed().as_secs_f64(), step.name, step.what);
-    let step_started = Instant::now();
-    let mut log = File::create(&log_path).with_context(|| format!("cannot write {}", log_path.display()))?;
-    let mut tally = Tally::default();
-    let (mut broken, mut stuck) = (None, None);
-    for command in &step.commands {
-        let (counted, ending) = run_command(command, &step.environment, &mut log)?;
-        tally.add(counted);
-        if let Ending::Stuck(reached) = ending {
-            stuck = Some(place(&fs::read(&log_path)?, reached));
-        }
-        if ending != Ending::Succeeded {
-            broken = Some(command.join(" "));
-            break;
+    let mut chosen: Vec<bool> = all.iter().map(is_asked_for).collect();
+    // A step comes after those that it needs.
+    for (index, step) in all.iter().enumerate().rev() {
+        for need in step.needs {
+            let needed =
+                all.iter().position(|other| other.name == *need).context("a step needs no known one")?;
+            chosen[needed] |= chosen[index];
         }
     }
-    tally.close(broken.is_none());
-    let verdict = if broken.is_none() { "ok" } else { "FAILED" };
-    println!(
-        "[{:6.1} s] {:14} {verdict} in {:.1} s ({} passed, {} failed)",
-        started.elapsed().as_secs_f64(),
-        step.name,
-        step_started.elapsed().as_secs_f64(),
-        tally.passed,
-        tally.failed
-    );
-    if let Some(command) = broken {
-        let excerpt = excerpt::of(&String::from_utf8_lossy(&fs::read(&log_path)?));
-        println!("    {command}\n    from {}:\n{excerpt}", log_path.display());
-    }
-    if let Some(stuck) = &stuck {
-        println!("    {stuck}");
-    }
-    Ok((tally, stuck))
+    Ok(all.into_iter().zip(chosen).filter_map(|(step, is_chosen)| is_chosen.then_some(step)).collect())
 }
 
-/// Outcome of a command.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Ending {
-    Succeeded,
-    Failed,
-    /// Ended for a limit that it has reached.
-    Stuck(Reached),
-}
-
-/// Sentence about a command that was ended, with the test that its log names last.
-fn place(log: &[u8], reached: Reached) -> String {
-    let running = running::at_the_end(&String::from_utf8_lossy(log));
-    let minutes = LIMITS.silence.as_secs() / 60;
-    let hours = LIMITS.total.as_secs() / 3600;
-    match (reached, running) {
-        (Reached::Silence, Some(running)) => {
-            format!("ended, because {running} wrote nothing for {minutes} minutes")
+fn run_all<'a>(steps: &'a [Step], runner: &'a Runner<'a>) -> Report<'a> {
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    let (mut schedule, mut report) = (Schedule::new(steps, cores), Report::start(runner));
+    let (sender, ended) = mpsc::channel();
+    std::thread::scope(|scope| {
+        loop {
+            while let Some(index) = schedule.start_next() {
+                report.started(&steps[index]);
+                let sender = sender.clone();
+                scope.spawn(move || sender.send((index, runner.run(&steps[index]))).ok());
+            }
+            if schedule.running().next().is_none() {
+                break;
+            }
+            match ended.recv_timeout(HEARTBEAT) {
+                Ok((index, outcome)) => {
+                    schedule.end(index, outcome.results.failed == 0);
+                    report.ended(&steps[index], outcome);
+                }
+                Err(RecvTimeoutError::Timeout) => schedule.running().for_each(|step| report.still_runs(step)),
+                Err(RecvTimeoutError::Disconnected) => break,
+            }
         }
-        (Reached::Silence, None) => {
-            format!("ended, because nothing was written for {minutes} minutes; no test was running")
-        }
-        (Reached::Total, Some(running)) => format!("ended after {hours} hours; {running} was running"),
-        (Reached::Total, None) => format!("ended after {hours} hours; no test was running"),
-    }
+    });
+    report.not_run(schedule.waiting().collect());
+    report
 }
 
-/// Runs one command at the root of the source tree; its output goes to the log and is counted line by line.
-fn run_command(
-    command: &[String],
-    environment: &[(&'static str, OsString)],
-    log: &mut File,
-) -> Result<(Tally, Ending)> {
-    let (program, args) = command.split_first().context("a step without a command")?;
-    writeln!(log, "+ {}", command.join(" "))?;
-    let mut child = workspace::command(resolve(program)?)?;
-    child
-        .args(args)
-        .env("CARGO_TERM_COLOR", "never")
-        .envs(environment.iter().map(|(name, value)| (name, value)))
-        .stdout(Stdio::piped())
-        .stderr(log.try_clone()?);
-    let mut child = child.spawn().with_context(|| format!("cannot run {program}"))?;
-    let watchdog = Watchdog::over(&child, log.try_clone()?, LIMITS);
-    let mut tally = Tally::default();
-    if let Some(output) = child.stdout.take() {
-        for line in BufReader::new(output).split(b'\n') {
-            let line = line.context("cannot read the output")?;
-            tally.count(&String::from_utf8_lossy(&line));
-            log.write_all(&line).and_then(|()| log.write_all(b"\n"))?;
-        }
-    }
-    let succeeded = child.wait()?.success();
-    let ending = match (watchdog.dismiss(), succeeded) {
-        (Some(reached), _) => Ending::Stuck(reached),
-        (None, true) => Ending::Succeeded,
-        (None, false) => Ending::Failed,
-    };
-    Ok((tally, ending))
-}
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
 
-/// `cargo` is the cargo that runs us, `xtask` is this program.
-fn resolve(program: &str) -> Result<PathBuf> {
-    Ok(match program {
-        "cargo" => std::env::var_os("CARGO").map_or_else(|| program.into(), PathBuf::from),
-        "xtask" => std::env::current_exe().context("cannot find this program")?,
-        other => other.into(),
-    })
+    use super::*;
+
+    fn chosen(line: &str) -> Vec<String> {
+        #[derive(Parser)]
+        struct Line {
+            #[command(flatten)]
+            arguments: Arguments,
+        }
+        let line = Line::parse_from(format!("test {line}").split_whitespace());
+        choose(steps::all().unwrap(), &line.arguments, None).unwrap().iter().map(Step::label).collect()
+    }
+
+    #[test]
+    fn full_is_the_quick_steps_and_the_nightly_ones() {
+        let (quick, nightly, full) = (chosen(""), chosen("--nightly"), chosen("--full"));
+        assert_eq!(full.len(), steps::all().unwrap().len());
+        assert!(full.iter().all(|step| quick.contains(step) || nightly.contains(step)));
+        assert!(quick.iter().all(|step| !step.contains("long")), "{quick:?}");
+    }
+
+    #[test]
+    fn a_named_step_brings_what_it_needs() {
+        assert_eq!(chosen("--only doors"), ["tools", "programs", "guests", "doors"]);
+        assert_eq!(
+            chosen("--nightly --only programs,doors"),
+            ["tools", "programs", "guests", "doors (long)"]
+        );
+        assert_eq!(chosen("--only loom"), ["loom (long)"]);
+    }
 }

@@ -1,214 +1,344 @@
-//! Steps of CI.
+//! Steps of `cargo xtask test`. Of those that may start, the first in the list does.
 
 use std::ffi::OsString;
 
 use anyhow::{Context, Result};
 
+use crate::programs::{PRODUCT, PROGRAMS_ENV};
 use crate::{simulate, workspace};
 
-/// Commands that belong together; the first that fails ends the step.
+/// Test programs of `basalt-e2e` whose scenarios share a cluster.
+pub(crate) const SCENARIO_PROGRAMS: [&str; 3] = ["whole_cluster", "fabric", "pods"];
+/// Arguments of cargo for all test programs of `basalt-e2e`.
+pub(super) const END_TO_END_TESTS: [&str; 4] =
+    ["--test=end_to_end", "--test=whole_cluster", "--test=fabric", "--test=pods"];
+
+/// Seeds of each scenario in a quick and in a long run. The scenario without a name is all those that take turns.
+const SEEDS: [(&str, u32, u32); 8] = [
+    ("", 60, 300),
+    ("attach", 4, 20),
+    ("replication", 37, 100),
+    ("nvme", 20, 100),
+    ("vhost", 4, 20),
+    ("vhost-scsi", 2, 10),
+    ("rdma", 4, 20),
+    ("iscsi", 4, 20),
+];
+
+/// Actions that belong together.
 #[derive(Debug)]
 pub(super) struct Step {
     pub(super) name: &'static str,
+    pub(super) tier: Tier,
     pub(super) what: &'static str,
-    /// `cargo` and `xtask` stand for the running ones.
-    pub(super) commands: Vec<Vec<String>>,
-    /// Command that builds for the step while earlier steps run.
-    pub(super) build: Option<Vec<String>>,
+    pub(super) actions: Vec<Action>,
+    /// Steps that must have passed. They stand earlier in the list.
+    pub(super) needs: &'static [&'static str],
+    pub(super) load: Load,
+    pub(super) inputs: Inputs,
     pub(super) environment: Vec<(&'static str, OsString)>,
 }
 
-/// Seeds of the simulator in one run.
-const SEEDS: &str = "--seeds=300";
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Tier {
+    /// In every run.
+    Quick,
+    /// Only with `--full` or `--nightly`. A test is long if it has `nightly` in its name.
+    Long,
+}
 
-/// Command of end-to-end tests. They are chosen from the whole workspace: one package alone has other features, and would be compiled again.
-const END_TO_END: &str = "cargo test --locked --workspace";
+#[derive(Debug)]
+pub(super) enum Action {
+    /// Command line; `cargo` and `xtask` stand for the running ones.
+    Command(Vec<String>),
+    /// All tests that are not ignored, each in a process of its own.
+    Unit,
+    /// Listing of the built end-to-end tests, for the two actions below.
+    ListEndToEnd,
+    /// End-to-end tests that a filterset of nextest chooses.
+    EndToEnd(String),
+    /// One of [`SCENARIO_PROGRAMS`].
+    Scenarios(&'static str, Tier),
+}
 
-/// Returns the steps in the order in which they run: quick ones first, and last those that are built meanwhile.
+/// CPU that a step uses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Load {
+    AllCores,
+    /// Average, in percent of a core.
+    Percent(usize),
+}
+
+/// Changes that can affect a step.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Inputs {
+    /// None: the step only prepares others.
+    None,
+    AnyFile,
+    AnyPackage,
+    /// A package or its dependencies.
+    Package(&'static str),
+    /// The product's programs, or the end-to-end tests.
+    Programs,
+}
+
+/// Returns the quick steps, then the long ones.
 pub(super) fn all() -> Result<Vec<Step>> {
-    Ok(of_crates().into_iter().chain(end_to_end()?).chain(of_own_builds()?).collect())
+    let mut steps = preparations()?;
+    steps.extend(end_to_end(Tier::Quick)?);
+    steps.extend(of_crates()?);
+    let long = end_to_end(Tier::Long)?.into_iter().chain(optimised()?).chain(other_builds()?);
+    steps.extend(long.map(|step| Step { tier: Tier::Long, ..step }));
+    Ok(steps)
+}
+
+fn preparations() -> Result<Vec<Step>> {
+    let programs = PRODUCT.into_iter().chain(["basalt-certificates", "basalt-test-setup"]);
+    let programs: String = programs.map(|name| format!(" --bin={name}")).collect();
+    let build =
+        format!("cargo build --profile=test --workspace --locked{programs} {}", END_TO_END_TESTS.join(" "));
+    let setup = Action::Command(vec![built("basalt-test-setup")?]);
+    let steps = [
+        Step::new("tools", "nextest, the linters and Kubernetes, once", commands(&["xtask tools"])).light(),
+        Step::new(
+            "fixture",
+            "the CSI sidecars from Go modules and containerd, once",
+            commands(&["xtask fixture"]),
+        )
+        .light(),
+        Step::new("programs", "the product's programs and the end-to-end tests", commands(&[&build])),
+        Step::new(
+            "guests",
+            "the guests' image and the tests' Debian packages, once",
+            vec![setup, Action::ListEndToEnd],
+        )
+        .light()
+        .needs(&["tools", "programs"]),
+    ];
+    Ok(steps.into_iter().map(|step| step.affected_by(Inputs::None)).collect())
+}
+
+/// Returns the steps that run the product's programs, the longest first.
+fn end_to_end(tier: Tier) -> Result<Vec<Step>> {
+    let length = if tier == Tier::Long { "" } else { "not " };
+    let tests = |modules: &str| Action::EndToEnd(format!("test(/^({modules})::/) & {length}test(/nightly/)"));
+    let scenarios = |program| Action::Scenarios(program, tier);
+    let steps = [
+        (
+            "pods",
+            "three nodes from the chart: upgrade, pods that move, dead nodes, snapshots, uninstall",
+            scenarios("pods"),
+            70,
+        ),
+        (
+            "cluster",
+            "a whole cluster: wrong input, SIGKILL of every process, full disks, the CSI driver",
+            scenarios("whole_cluster"),
+            40,
+        ),
+        ("doors", "guests with VFIO, vhost-user, soft-RoCE and iSCSI; libiscsi's suite", tests("doors"), 90),
+        (
+            "replication",
+            "three replicas in network namespaces: kills, pauses, cuts and moves",
+            scenarios("fabric"),
+            60,
+        ),
+        (
+            "linux-host",
+            "Linux's NVMe/TCP host: mkfs, fio with verify, SIGKILL of the target, reservations",
+            tests("serve|guest_rig|linux_host|host_fates"),
+            70,
+        ),
+        (
+            "initiator",
+            "block devices by FUSE and ublk: restarts of the target, crashes, 50 volumes",
+            tests("initiator"),
+            30,
+        ),
+        (
+            "up",
+            "the other ways up: an existing Kubernetes, the foreground, no root, programs from Go modules",
+            tests("other_ways_up"),
+            40,
+        ),
+    ];
+    let environment = [
+        (PROGRAMS_ENV, workspace::target_dir()?.join("debug").into_os_string()),
+        ("BASALT_XTASK", std::env::current_exe().context("cannot find this program")?.into_os_string()),
+    ];
+    let steps = steps.map(|(name, what, action, percent)| {
+        let needs: &[&str] = match (name, tier) {
+            ("pods" | "cluster", _) => &["guests", "fixture"],
+            ("up", Tier::Long) => &["guests", "go"],
+            _ => &["guests"],
+        };
+        let step = Step { load: Load::Percent(percent), ..Step::new(name, what, vec![action]) };
+        step.needs(needs).affected_by(Inputs::Programs).with(&environment)
+    });
+    let go = Step::new("go", "Kubernetes from Go modules, and go vet", commands(&["xtask go"]));
+    Ok((tier == Tier::Long)
+        .then(|| go.affected_by(Inputs::Package("basalt-kube")))
+        .into_iter()
+        .chain(steps)
+        .collect())
 }
 
 /// Returns the steps that check sources and crates.
-fn of_crates() -> Vec<Step> {
-    vec![
-        step("tidy", "dependency arrows, file sizes, unsafe code, names", &["xtask tidy"]),
-        step("format", "rustfmt", &["cargo fmt --all --check -- --color=never"]),
-        step(
-            "clippy",
-            "lints of all crates, warnings are errors",
-            &["cargo clippy --workspace --all-targets --locked -- --deny warnings"],
-        ),
-        step("fixture", "Kubernetes, Helm and the CSI sidecars from Go modules, once", &["xtask fixture"]),
-        step(
+fn of_crates() -> Result<Vec<Step>> {
+    let build = "cargo build --profile=test --workspace --locked --bin=basalt-simulator";
+    let mut seeds = commands(&[build]);
+    seeds.extend(seed_runs(&[built("basalt-simulator")?], Tier::Quick));
+    let clippy = "cargo clippy --workspace --all-targets --locked -- --deny warnings";
+    Ok(vec![
+        Step::new(
+            "tidy",
+            "dependency arrows, file sizes, unsafe code, names, sleeps",
+            commands(&["xtask tidy"]),
+        )
+        .light()
+        .affected_by(Inputs::AnyFile),
+        Step::new("format", "rustfmt", commands(&["cargo fmt --all --check -- --color=never"])).light(),
+        Step::new("scripts", "shellcheck, actionlint and gofmt", commands(&["xtask lint-scripts"]))
+            .light()
+            .needs(&["tools"]),
+        Step::new(
             "unit",
-            "tests of all crates, those against a real apiserver and the drift of crds/yaml included",
-            &["cargo test --workspace --locked --no-fail-fast"],
-        ),
-    ]
+            "tests of all crates, with crash states, corpora and a real apiserver",
+            vec![Action::Unit],
+        )
+        .needs(&["tools"]),
+        Step::new("simulate", "seeds of every scenario of the simulator", seeds)
+            .affected_by(Inputs::Package("basalt-simulator")),
+        Step::new("clippy", "lints of all crates, warnings are errors", commands(&[clippy])),
+    ])
 }
 
-/// Returns the steps that need builds with other flags.
-fn of_own_builds() -> Result<Vec<Step>> {
-    // One optimised build serves seeds, crash states, fuzzing and planted bugs: a bug that is not chosen changes nothing.
-    let (folder, with_bugs) = (simulate::planted_target()?, [("RUSTFLAGS", "--cfg basalt_planted".into())]);
-    // Not quiet: lines of cargo's build are progress.
-    let flags = format!("--locked --profile sim --target-dir {}", folder.display());
-    let (run, build) = (format!("cargo run {flags}"), format!("cargo build {flags}"));
-    let simulator = format!("{run} --package basalt-simulator");
-    let planted = format!("{simulator} -- planted");
-    let pool_tests = format!("cargo test {flags} --package basalt-lvol --test crash --test stale_disks");
-    let pools = format!("{pool_tests} -- --nocapture --exact");
-    let planted_in_pools = format!("{pools} every_planted_bug_is_found");
+/// Returns the steps of the optimised build. It holds the planted bugs: a bug that is not chosen changes nothing.
+fn optimised() -> Result<Vec<Step>> {
+    let environment = [
+        ("RUSTFLAGS", "--cfg basalt_planted".into()),
+        ("CARGO_TARGET_DIR", simulate::planted_target()?.into_os_string()),
+    ];
+    let simulator = "cargo run --locked --profile=sim --package=basalt-simulator --";
+    let pools = "cargo test --locked --profile=sim --package=basalt-lvol --test=integration -- --nocapture";
     let crash_effort = [
         ("BASALT_CRASH_SEEDS", simulate::CRASH_WORKLOADS),
         ("BASALT_CRASH_STATES", simulate::CRASH_STATES),
         ("BASALT_CRASH_LEAST", 100_000),
     ];
-    Ok(vec![
-        step(
+    let of_simulator = Inputs::Package("basalt-simulator");
+    let steps = [
+        Step::new(
             "simulate",
-            "300 seeds of the simulator, and seeds of attachments, replication, NVMe disks, vhost-user, RDMA and iSCSI",
-            &[
-                &format!("{simulator} -- run {SEEDS}"),
-                &format!("{simulator} -- run --seeds=20 --scenario=attach"),
-                &format!("{simulator} -- run --seeds=100 --scenario=replication"),
-                &format!("{simulator} -- run --seeds=100 --scenario=nvme"),
-                &format!("{simulator} -- run --seeds=20 --scenario=vhost"),
-                &format!("{simulator} -- run --seeds=10 --scenario=vhost-scsi"),
-                &format!("{simulator} -- run --seeds=20 --scenario=rdma"),
-                &format!("{simulator} -- run --seeds=20 --scenario=iscsi"),
-            ],
-        ).with(&with_bugs).built_by(&format!("{build} --package basalt-simulator")),
-        step(
+            "590 seeds, which must reach every mark",
+            seed_runs(&words(simulator), Tier::Long),
+        )
+        .affected_by(of_simulator),
+        Step::new(
             "crash",
-            "500 workloads on pools and 100,000 distinct states that power cuts leave of them",
-            &[&format!("{pools} every_crash_state_keeps_every_promise")],
-        ).with(&with_bugs).with(&crash_effort.map(|(name, value)| (name, value.to_string().into()))).built_by(&format!("{pool_tests} --no-run")),
-        step(
+            "500 workloads on pools, and 100,000 distinct states that power cuts leave",
+            commands(&[&format!("{pools} every_crash_state_keeps_every_promise")]),
+        )
+        .with(&crash_effort.map(|(name, value)| (name, value.to_string().into())))
+        .affected_by(Inputs::Package("basalt-lvol")),
+        Step::new(
             "fuzz",
-            "corpora and mutated inputs of everything that reads foreign bytes",
-            &[&format!("{run} --package basalt-fuzz -- run")],
-        ).with(&with_bugs).built_by(&format!("{build} --package basalt-fuzz")),
-        step("loom", "models of the atomics that reactors share, in every order of their accesses", &[&loom()?])
-            .with(&[("RUSTFLAGS", "--cfg loom".into())]),
-        step(
-            "arm",
-            "lints for Arm, and the data plane's unit tests in an Arm guest with pages of 16 KiB",
-            &["xtask arm quick lints"],
-        ),
-        step("planted", "every planted bug is found", &[&planted, &planted_in_pools])
-            .with(&with_bugs),
-        step("unplanted", "the product's programs hold no planted bug", &["xtask programs", "xtask check-planted"]),
-    ])
+            "mutated inputs of everything that reads foreign bytes",
+            commands(&["cargo run --locked --profile=sim --package=basalt-fuzz -- run"]),
+        )
+        .affected_by(Inputs::Package("basalt-fuzz")),
+        Step::new(
+            "planted",
+            "every planted bug is found",
+            commands(&[&format!("{simulator} planted"), &format!("{pools} every_planted_bug_is_found")]),
+        )
+        .affected_by(of_simulator),
+        Step::new(
+            "soak",
+            "2,000 more seeds of replication",
+            commands(&[&format!("{simulator} run --scenario=replication --seeds=2000 --from=100")]),
+        )
+        .affected_by(of_simulator),
+    ];
+    let unplanted = Step::new(
+        "unplanted",
+        "the product's programs hold no planted bug",
+        commands(&["xtask check-planted"]),
+    );
+    let unplanted = unplanted.needs(&["programs", "planted"]).affected_by(Inputs::Programs);
+    Ok(steps.into_iter().map(|step| step.with(&environment)).chain([unplanted]).collect())
 }
 
-/// Command of the models in all crates of the data plane that have some.
-fn loom() -> Result<String> {
-    let crates =
+/// Returns the steps that need yet other flags or another architecture.
+fn other_builds() -> Result<Vec<Step>> {
+    let with_models =
         workspace::data_plane()?.into_iter().filter(|(_, folder)| folder.join("src/models.rs").is_file());
-    let packages: String = crates.map(|(name, _)| format!(" --package={name}")).collect();
-    let (quick, folder) = (workspace::QUICK_BUILD.join(" "), workspace::target_dir()?.join("loom"));
-    Ok(format!(
-        "cargo test --locked --no-fail-fast --lib {quick} --target-dir {}{packages} -- models::",
-        folder.display()
-    ))
-}
-
-/// Returns the steps that run the product's programs.
-fn end_to_end() -> Result<Vec<Step>> {
-    let outside = outside()?;
+    let packages: String = with_models.map(|(name, _)| format!(" --package={name}")).collect();
+    let loom = format!("cargo test --locked --no-fail-fast --lib --profile=dev{packages} -- models::");
+    let environment = [
+        ("RUSTFLAGS", "--cfg loom".into()),
+        ("CARGO_TARGET_DIR", workspace::target_dir()?.join("loom").into_os_string()),
+    ];
     Ok(vec![
-        step("programs", "the product's programs", &["xtask programs"]),
-        step(
-            "linux-host",
-            "Linux's NVMe/TCP host in guests with two kernels: mkfs, fio with verify, SIGKILL of the target, reservations beside our host",
-            &[&format!("{END_TO_END} --test serve --test guest_rig --test linux_host --test host_fates -- --ignored --nocapture")],
+        Step::new(
+            "loom",
+            "models of the atomics that reactors share, in every order of their accesses",
+            commands(&[&loom]),
         )
-        .with(&outside),
-        step(
-            "doors",
-            "guests with an NVMe disk under VFIO, with vhost-user, with soft-RoCE and with iSCSI; libiscsi's suite",
-            // One at a time: a test has up to two guests, and a starved guest loses its RDMA connections.
-            &[&format!("{END_TO_END} --test doors -- --ignored --skip nightly --test-threads=1")],
-        )
-        .with(&outside),
-        step(
-            "initiator",
-            "block devices by FUSE: restarts of the target, a host that is cut off, crashes, 50 volumes",
-            &[&format!("{END_TO_END} --test initiator -- --ignored --skip nightly")],
-        )
-        .with(&outside),
-        step(
-            "cluster",
-            "a whole cluster: up, wrong input, SIGKILL of every process, full disks, the CSI driver, down and up, the other ways up",
-            &[
-                &format!("{END_TO_END} --test whole_cluster"),
-                &format!("{END_TO_END} --test other_ways_up -- --ignored"),
-            ],
-        )
-        .with(&outside),
-        step(
-            "replication",
-            "three replicas in network namespaces: kills, pauses, cuts and moves under our host and Linux's",
-            &[&format!("{END_TO_END} --test fabric")],
-        )
-        .with(&outside),
-        step(
-            "pods",
-            "three nodes from the chart: upgrade, pods that move, dead nodes, snapshots, a driver that crashes, uninstall",
-            &[&format!("{END_TO_END} --test pods")],
-        )
-        .with(&outside),
-    ])
-}
-
-/// Returns the steps that take too long for CI.
-pub(super) fn nightly() -> Result<Vec<Step>> {
-    let outside = outside()?;
-    let ignored = |name, what, test| {
-        step(name, what, &["xtask programs", &format!("{END_TO_END} --test {test} -- --ignored")])
-            .with(&outside)
-    };
-    Ok(vec![
-        step(
-            "simulate",
-            "2,000 seeds of replication",
-            &["xtask simulate --scenario=replication --seeds=2000 --from=100"],
-        ),
-        ignored("cluster", "the long scenarios of the CSI node service", "whole_cluster"),
-        ignored("doors", "the long scenarios of VFIO, vhost-user and RDMA", "doors"),
-        ignored("initiator", "the initiator in guests: ublk, Linux 6.1, short memory", "initiator"),
-        ignored("replication", "twenty minutes of faults, and multipath of Linux 6.1", "fabric"),
-        ignored("pods", "the long scenarios in three nodes", "pods"),
-        step(
+        .with(&environment),
+        Step::new(
             "arm",
-            "Arm under emulation: Linux's host, a mixed cluster, images, instruction counts, all data-plane tests",
-            &["xtask arm"],
+            "Arm under emulation: lints, the data plane's tests, Linux's host, a mixed cluster, images",
+            commands(&["xtask arm"]),
         ),
     ])
 }
 
-/// Environment of tests that run the product's programs.
-fn outside() -> Result<[(&'static str, OsString); 2]> {
-    Ok([
-        ("BASALT_PROGRAMS", workspace::target_dir()?.join("debug").into_os_string()),
-        ("BASALT_XTASK", std::env::current_exe().context("cannot find this program")?.into_os_string()),
-    ])
+fn seed_runs(simulator: &[String], tier: Tier) -> Vec<Action> {
+    let run = |(scenario, quick, long): (&str, u32, u32)| {
+        let seeds = format!("--seeds={}", if tier == Tier::Quick { quick } else { long });
+        let scenario = (!scenario.is_empty()).then(|| format!("--scenario={scenario}"));
+        Action::Command(simulator.iter().cloned().chain(["run".to_owned(), seeds]).chain(scenario).collect())
+    };
+    SEEDS.into_iter().map(run).collect()
 }
 
-fn step(name: &'static str, what: &'static str, commands: &[&str]) -> Step {
-    let commands = commands.iter().copied().map(words).collect();
-    Step { name, what, commands, build: None, environment: Vec::new() }
+/// Path of a program of the tests' build.
+fn built(name: &str) -> Result<String> {
+    Ok(workspace::target_dir()?.join("debug").join(name).display().to_string())
 }
 
-fn words(command: &str) -> Vec<String> {
-    command.split_whitespace().map(str::to_owned).collect()
+fn commands(lines: &[&str]) -> Vec<Action> {
+    lines.iter().map(|line| Action::Command(words(line))).collect()
+}
+
+fn words(line: &str) -> Vec<String> {
+    line.split_whitespace().map(str::to_owned).collect()
 }
 
 impl Step {
-    fn built_by(self, command: &str) -> Self {
-        Self { build: Some(words(command)), ..self }
+    /// Makes a quick step that uses all cores, and that a change of any package affects.
+    pub(super) fn new(name: &'static str, what: &'static str, actions: Vec<Action>) -> Self {
+        let (tier, load, inputs) = (Tier::Quick, Load::AllCores, Inputs::AnyPackage);
+        Self { name, tier, what, actions, needs: &[], load, inputs, environment: Vec::new() }
+    }
+
+    /// Name for people. A quick and a long step may have one name.
+    pub(super) fn label(&self) -> String {
+        if self.tier == Tier::Long { format!("{} (long)", self.name) } else { self.name.to_owned() }
+    }
+
+    /// Lets the step start at once: it takes seconds, or waits for downloads.
+    fn light(self) -> Self {
+        Self { load: Load::Percent(0), ..self }
+    }
+
+    fn needs(self, needs: &'static [&'static str]) -> Self {
+        Self { needs, ..self }
+    }
+
+    fn affected_by(self, inputs: Inputs) -> Self {
+        Self { inputs, ..self }
     }
 
     fn with(mut self, environment: &[(&'static str, OsString)]) -> Self {

@@ -10,7 +10,8 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use crate::up::process_id::{ProcessId, parent_of};
+use super::usage::tree;
+use crate::up::process_id::ProcessId;
 
 /// Looks per limit of silence.
 const LOOKS: u32 = 100;
@@ -87,8 +88,7 @@ struct Usage(BTreeMap<u32, (u64, u64)>);
 impl Usage {
     /// Returns the sums since the last call. Zero where the kernel does not count (`CONFIG_SCHED_INFO`).
     fn since_last(&mut self, root: u32) -> (Duration, Duration) {
-        let mut now = BTreeMap::new();
-        for_tree(root, |id| now.extend(threads(id)));
+        let now: BTreeMap<_, _> = tree(root).iter().flat_map(|process| threads(process.id)).collect();
         let mut sums = (0, 0);
         for (thread, (ran, waited)) in &now {
             let (ran_before, waited_before) = self.0.get(thread).copied().unwrap_or_default();
@@ -114,29 +114,9 @@ fn threads(process: u32) -> Vec<(u32, (u64, u64))> {
 
 /// Kills a process and what descends from it, parents first, so that none is started anew.
 fn kill_tree(root: u32) {
-    for_tree(root, |id| {
-        if let Some(process) = ProcessId::of(id) {
-            process.kill();
-        }
-    });
-}
-
-/// Visits a process and what descends from it, parents first.
-fn for_tree(root: u32, mut visit: impl FnMut(u32)) {
-    let mut ids = vec![root];
-    let mut at = 0;
-    while let Some(&id) = ids.get(at) {
-        at += 1;
-        let children = children(id);
-        visit(id);
-        ids.extend(children);
+    for process in tree(root).iter().filter_map(|process| ProcessId::of(process.id)) {
+        process.kill();
     }
-}
-
-fn children(parent: u32) -> Vec<u32> {
-    let Ok(entries) = fs::read_dir("/proc") else { return Vec::new() };
-    let ids = entries.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
-    ids.filter(|id| parent_of(*id) == Some(parent)).collect()
 }
 
 #[cfg(test)]

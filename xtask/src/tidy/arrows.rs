@@ -1,13 +1,9 @@
 //! Direction of dependencies, from `cargo metadata`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
-
-use anyhow::{Context, Result, bail};
-use serde::Deserialize;
 
 use super::Finding;
-use crate::workspace;
+use crate::metadata::{Metadata, Node, Package};
 
 /// Allowed dependencies: for each of our crates the ones that it may use outside of its tests, without the prefix `basalt-`. A crate that is missing
 /// here may use none.
@@ -279,6 +275,7 @@ const ARROWS: &[(&str, &[&str])] = &[
             "nvmf-host",
             "nvmf-tcp",
             "nvmf-transport",
+            "wait",
         ],
     ),
     (
@@ -295,7 +292,9 @@ const ARROWS: &[(&str, &[&str])] = &[
             "reactor",
         ],
     ),
-    ("xtask", &["kube"]),
+    ("certificates", &["identity"]),
+    ("kube", &["wait"]),
+    ("xtask", &["kube", "wait"]),
 ];
 
 /// Crates that the simulator runs, and those that only compute: neither they nor their dependencies may bring a runtime, a clock or a network of
@@ -330,55 +329,7 @@ const KEPT_OUT_OF_PURE: &[&str] = &["async-std", "hyper", "tokio", "tonic"];
 /// Exception: `install` and `plan` use the types of the custom resources, and these depend on the Kubernetes client.
 const USES_CRD_TYPES: &[&str] = &["install", "plan"];
 
-#[derive(Deserialize)]
-struct Metadata {
-    packages: Vec<Package>,
-    resolve: Resolve,
-    workspace_members: BTreeSet<String>,
-}
-
-#[derive(Deserialize)]
-struct Package {
-    id: String,
-    name: String,
-    manifest_path: String,
-}
-
-#[derive(Deserialize)]
-struct Resolve {
-    nodes: Vec<Node>,
-}
-
-#[derive(Deserialize)]
-struct Node {
-    id: String,
-    deps: Vec<Dependency>,
-}
-
-#[derive(Deserialize)]
-struct Dependency {
-    pkg: String,
-    dep_kinds: Vec<DependencyKind>,
-}
-
-#[derive(Deserialize)]
-struct DependencyKind {
-    kind: Option<String>,
-}
-
-pub(super) fn check() -> Result<Vec<Finding>> {
-    let output = workspace::cargo(&["metadata", "--format-version=1", "--locked"])?
-        .output()
-        .context("cannot run cargo metadata")?;
-    if !output.status.success() {
-        bail!("cargo metadata: {}", String::from_utf8_lossy(&output.stderr).trim());
-    }
-    let metadata: Metadata =
-        serde_json::from_slice(&output.stdout).context("cargo metadata is not as expected")?;
-    Ok(judge(&metadata))
-}
-
-fn judge(metadata: &Metadata) -> Vec<Finding> {
+pub(super) fn judge(metadata: &Metadata) -> Vec<Finding> {
     let packages: BTreeMap<&str, &Package> =
         metadata.packages.iter().map(|package| (package.id.as_str(), package)).collect();
     let edges: BTreeMap<&str, Vec<&str>> =
@@ -390,9 +341,7 @@ fn judge(metadata: &Metadata) -> Vec<Finding> {
         let Some(package) = packages.get(member.as_str()) else { continue };
         let name = short(&package.name);
         let mut report = |message: String| {
-            let path = Path::new(&package.manifest_path);
-            let path = path.strip_prefix(workspace::root()).unwrap_or(path).to_owned();
-            findings.push(Finding { path, line: None, message });
+            findings.push(Finding { path: package.manifest().to_owned(), line: None, message });
         };
         let own = allowed.get(name).copied().unwrap_or_default();
         for dependency in edges.get(member.as_str()).into_iter().flatten() {
@@ -443,6 +392,7 @@ fn reachable<'a>(from: &'a str, edges: &BTreeMap<&'a str, Vec<&'a str>>) -> BTre
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::metadata::{Dependency, DependencyKind, Resolve};
 
     fn metadata(edges: &[(&str, &str, Option<&str>)], members: &[&str]) -> Metadata {
         let mut names: BTreeSet<&str> = members.iter().copied().collect();
@@ -451,6 +401,7 @@ mod tests {
             packages: names
                 .iter()
                 .map(|name| Package {
+                    targets: Vec::new(),
                     id: (*name).to_owned(),
                     name: (*name).to_owned(),
                     manifest_path: format!("{name}/Cargo.toml"),

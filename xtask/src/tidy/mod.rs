@@ -1,13 +1,17 @@
 //! Rules of style and design that a machine can check.
 
 mod arrows;
+mod builds;
 mod named_files;
+mod sleeps;
 mod sources;
 
 use std::fmt;
 use std::path::PathBuf;
 
 use anyhow::{Result, bail};
+
+use crate::metadata::Metadata;
 
 /// Breach of a rule.
 #[derive(Debug, PartialEq, Eq)]
@@ -30,7 +34,9 @@ impl fmt::Display for Finding {
 
 /// Checks all rules; prints the findings.
 pub(crate) fn run() -> Result<()> {
-    let mut findings = arrows::check()?;
+    let metadata = Metadata::load()?;
+    let mut findings = arrows::judge(&metadata);
+    findings.extend(builds::check(&metadata)?);
     findings.extend(sources::check()?);
     findings.extend(named_files::check()?);
     for finding in &findings {

@@ -7,7 +7,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result};
 
-use super::{Finding, sources};
+use super::Finding;
 use crate::workspace;
 
 const PAGE: &str = "docs/architecture.md";
@@ -17,8 +17,7 @@ const EXTENSIONS: &[&str] = &["md", "proto", "rs", "toml", "yaml"];
 pub(super) fn check() -> Result<Vec<Finding>> {
     let root = workspace::root();
     let text = fs::read_to_string(root.join(PAGE)).with_context(|| format!("cannot read {PAGE}"))?;
-    let mut files = Vec::new();
-    sources::collect(root, &mut files)?;
+    let files = workspace::files()?;
     let names: BTreeSet<&OsStr> = files.iter().filter_map(|file| file.file_name()).collect();
     // A name without a folder stands for a source file of the crate that is spoken of.
     let is_there = |name: &Path| match name.components().count() {

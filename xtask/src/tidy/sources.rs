@@ -1,11 +1,12 @@
 //! Source files: length, names, unsafe code, tests that are left out, notes to oneself, doc comments.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use anyhow::{Context, Result};
 
-use super::Finding;
+use super::{Finding, sleeps};
+use crate::lint_scripts::is_shell;
 use crate::workspace;
 
 /// Lines of a file without its tests.
@@ -29,34 +30,17 @@ const VAGUE_OPENINGS: &[&str] =
     &["It", "That", "These", "They", "This", "Those", "What", "Whatever", "Where", "Whether", "Whoever"];
 
 pub(super) fn check() -> Result<Vec<Finding>> {
-    let mut files = Vec::new();
-    collect(workspace::root(), &mut files)?;
-    files.sort();
     let mut findings = Vec::new();
-    for file in files {
-        let text = fs::read_to_string(&file).with_context(|| format!("cannot read {}", file.display()))?;
-        let path = file.strip_prefix(workspace::root()).unwrap_or(&file);
-        findings.extend(judge(path, &text));
+    for path in workspace::files()? {
+        let is_rust = path.extension().is_some_and(|extension| extension == "rs");
+        if is_rust || is_shell(&path) {
+            let text = fs::read_to_string(workspace::root().join(&path))
+                .with_context(|| format!("cannot read {}", path.display()))?;
+            findings.extend(sleeps::judge(&path, &text));
+            findings.extend(if is_rust { judge(&path, &text) } else { Vec::new() });
+        }
     }
     Ok(findings)
-}
-
-pub(super) fn collect(folder: &Path, files: &mut Vec<PathBuf>) -> Result<()> {
-    let entries = fs::read_dir(folder).with_context(|| format!("cannot list {}", folder.display()))?;
-    for entry in entries {
-        let path = entry?.path();
-        if path.is_symlink() {
-            continue;
-        }
-        if path.is_dir() {
-            if !workspace::is_untracked(&path) {
-                collect(&path, files)?;
-            }
-        } else if path.extension().is_some_and(|extension| extension == "rs") {
-            files.push(path);
-        }
-    }
-    Ok(())
 }
 
 fn judge(path: &Path, text: &str) -> Vec<Finding> {
@@ -75,13 +59,22 @@ fn judge(path: &Path, text: &str) -> Vec<Finding> {
         report(None, format!("{length} lines without tests; split it (limit {LINES_MAX})"));
     }
     let may_be_unsafe = is_in(path, UNSAFE_FOLDERS);
-    let mut previous = "";
+    let (mut previous, mut in_example) = ("", false);
     for (index, line) in text.lines().enumerate() {
         let line_number = Some(index + 1);
         if let Some(word) = vague_opening(previous, line) {
             report(line_number, format!("a doc comment opens with \"{word}\": begin with a noun or a verb"));
         }
         previous = line;
+        if let Some(language) = doc_comment(line).and_then(|text| text.trim().strip_prefix("```")) {
+            in_example = !in_example;
+            if in_example && language != "text" {
+                report(
+                    line_number,
+                    "no step runs doctests: mark the block as `text`, or make it a test".to_owned(),
+                );
+            }
+        }
         let code = without_comment(line);
         if !may_be_unsafe && opens_unsafe(code) {
             report(line_number, "unsafe code outside of the crates that may hold it".to_owned());
@@ -186,6 +179,12 @@ mod tests {
         assert_eq!(messages("a/src/x.rs", concat!("#[", "ignore]\n")).len(), 1);
         assert_eq!(messages("a/src/x.rs", "#[ignore = \"needs a cluster\"]\n"), Vec::<String>::new());
         assert_eq!(messages("a/src/x.rs", concat!("// TO", "DO: this\n")).len(), 1);
+    }
+
+    #[test]
+    fn doctests_are_found() {
+        assert_eq!(messages("a/src/x.rs", "/// ```\n/// f();\n/// ```\n").len(), 1);
+        assert_eq!(messages("a/src/x.rs", "/// ```text\n/// a map\n/// ```\n"), Vec::<String>::new());
     }
 
     #[test]

@@ -1,12 +1,13 @@
 //! Cluster on this machine.
 //!
-//! `up` builds the programs, prepares the state folder ([`state`]), writes the plan ([`processes`]) and starts the supervisor ([`supervisor`]), which
+//! `up` checks the machine ([`preflight`]), builds the programs, prepares the state folder ([`state`]), writes the plan ([`processes`]) and starts the supervisor ([`supervisor`]), which
 //! outlives it with `--detach`. Then it acts as a user would: kubectl applies the examples, and a host connects to each volume. With `--pods`, [`pods`]
 //! installs the chart in three nodes instead.
 
 mod examples;
 mod kubernetes;
 mod pods;
+mod preflight;
 pub(crate) mod process_id;
 mod processes;
 mod state;
@@ -17,10 +18,10 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 
 use anyhow::{Context, Result, bail};
-use basalt_kube::{Binary, Layout};
+use basalt_kube::{Kubernetes, Layout, Source};
 
+use crate::programs::{self, Programs};
 use crate::progress::Progress;
-use crate::workspace::Programs;
 use examples::Examples;
 use kubernetes::{Kubectl, Object};
 use processes::{CLUSTER, Cluster};
@@ -44,6 +45,9 @@ pub(crate) struct UpArguments {
     /// Run three Kubernetes nodes, install the Helm chart, and verify a claim from a pod; needs root
     #[arg(long, conflicts_with = "kubeconfig")]
     pods: bool,
+    /// Run optimised programs, for measurements; their first build takes several times as long
+    #[arg(long)]
+    release: bool,
     /// Value of the chart, as for `helm --set`; may be repeated
     #[arg(long, value_name = "KEY=VALUE", requires = "pods")]
     set: Vec<String>,
@@ -84,6 +88,7 @@ pub(crate) fn up(arguments: &UpArguments) -> Result<()> {
     let progress = Progress::start();
     let state = State::create(arguments.state_dir.as_deref())?;
     arguments.kubeconfig.as_deref().map_or(Ok(()), check_readable)?;
+    preflight::check(arguments, &state)?;
     let lock = state.lock()?;
     let (processes_run, nodes_run) =
         (supervisor::ask(&state, "status")?.is_some(), state.nodes().is_running());
@@ -107,13 +112,14 @@ fn up_as_processes(
     running: bool,
     progress: Progress,
 ) -> Result<Option<Child>> {
-    progress.say("building the product's programs");
-    let programs = Programs::build()?;
-    arguments.kubeconfig.as_deref().map_or(Ok(()), |path| check_version(&programs, path))?;
-    let kubernetes = match arguments.kubeconfig {
-        Some(_) => None,
-        None => Some(Binary::ensure(&mut |text| progress.say(text))?),
+    let fetch = || match arguments.kubeconfig {
+        Some(_) => Ok(None),
+        None => Ok(Some(Kubernetes::ensure_from(Source::of_cluster(&state.kube())?, &mut |text| {
+            progress.say(text)
+        })?)),
     };
+    let (programs, kubernetes) = build_beside(fetch, &programs::CLUSTER, arguments, progress)?;
+    arguments.kubeconfig.as_deref().map_or(Ok(()), |path| check_version(&programs, path))?;
     let mut ports = Ports::load(state)?;
     let examples = Examples::load(state, &mut ports)?;
     let cluster = Cluster::new(state, &programs, &examples.nodes, &mut ports)?;
@@ -121,7 +127,7 @@ fn up_as_processes(
 
     let kubeconfig = arguments.kubeconfig.clone().unwrap_or_else(|| state.kube().join("kubeconfig"));
     // An existing cluster comes with its kubectl.
-    let program = kubernetes.as_ref().map_or_else(|| "kubectl".into(), Binary::kubectl);
+    let program = kubernetes.as_ref().map_or_else(|| "kubectl".into(), Kubernetes::kubectl);
     let kubectl = Kubectl::new(&program, &kubeconfig);
     let started = if running {
         progress.say("the cluster is running already");
@@ -167,6 +173,22 @@ fn up_as_processes(
     // All volumes that are served, also those that users made.
     announce(&kubectl, &kubectl.objects(VOLUMES)?);
     Ok(supervisor)
+}
+
+/// Builds programs while `fetch` gets Kubernetes.
+fn build_beside<T: Send>(
+    fetch: impl FnOnce() -> Result<T> + Send,
+    names: &[&str],
+    arguments: &UpArguments,
+    progress: Progress,
+) -> Result<(Programs, T)> {
+    std::thread::scope(|scope| {
+        let fetched = scope.spawn(|| {
+            fetch().inspect_err(|_| progress.say("getting Kubernetes failed; the cause follows the build"))
+        });
+        let programs = Programs::for_up(names, arguments.release, progress);
+        Ok((programs?, fetched.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?))
+    })
 }
 
 fn check_readable(kubeconfig: &Path) -> Result<()> {
@@ -247,14 +269,14 @@ fn cluster_id(state: &State, programs: &Programs) -> Result<String> {
 fn start(
     state: &State,
     cluster: &Cluster<'_>,
-    kubernetes: Option<Binary>,
+    kubernetes: Option<Kubernetes>,
     kubectl: &Kubectl,
     detach: bool,
     progress: Progress,
 ) -> Result<(Plan, Child)> {
     let mut plan = Plan::default();
-    if let Some(binary) = kubernetes {
-        let layout = Layout::prepare(&state.kube(), binary)?;
+    if let Some(kubernetes) = kubernetes {
+        let layout = Layout::prepare(&state.kube(), kubernetes)?;
         plan.processes.extend([layout.etcd(), layout.apiserver()].map(|component| Process {
             name: component.name.to_owned(),
             program: component.program,
@@ -269,17 +291,6 @@ fn start(
     wait::until_ready(state, kubectl)?;
     kubectl.install_resources()?;
     Ok((plan, supervisor))
-}
-
-/// Builds the Kubernetes fixture, so that later tasks find it.
-pub(crate) fn fixture() -> Result<()> {
-    let progress = Progress::start();
-    let binary = Binary::ensure(&mut |text| progress.say(text))?;
-    for program in basalt_kube::GoProgram::TOOLS.into_iter().chain(basalt_kube::GoProgram::SIDECARS) {
-        program.ensure(&mut |text| progress.say(text))?;
-    }
-    progress.say(&format!("{} is built", binary.program().display()));
-    Ok(())
 }
 
 /// Stops the cluster.
@@ -422,7 +433,7 @@ fn explain(state: &State, programs: &Programs, cluster: &Cluster<'_>, kubectl: &
     eprint!("{}", kubectl.table(&["get", "volumes.basalt.storage"]));
     eprintln!("\ngo on with:");
     eprintln!("  export KUBECONFIG={}", kubectl.kubeconfig().display());
-    eprintln!("  kubectl get bsn,bv");
+    eprintln!("  {} get bsn,bv", kubectl.program().display());
     eprintln!(
         "  {} --config {} status",
         programs.path("kubectl-basalt").display(),

@@ -65,13 +65,8 @@ impl ProcessId {
     }
 }
 
-/// Returns the parent of `pid`.
-pub(crate) fn parent_of(pid: u32) -> Option<u32> {
-    stat_after_name(pid)?.split_whitespace().nth(1)?.parse().ok()
-}
-
 /// Fields of proc(5)'s `stat` from the third on; the second is a name in parentheses that may hold any character.
-fn stat_after_name(pid: u32) -> Option<String> {
+pub(crate) fn stat_after_name(pid: u32) -> Option<String> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     Some(stat.rsplit_once(')')?.1.to_owned())
 }

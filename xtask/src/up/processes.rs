@@ -6,7 +6,7 @@ use anyhow::Result;
 
 use super::state::{Ports, State};
 use super::supervisor::Process;
-use crate::workspace::Programs;
+use crate::programs::Programs;
 
 /// Name of the development cluster; it is in every certificate.
 pub(super) const CLUSTER: &str = "basalt-dev";

@@ -5,6 +5,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
+use basalt_wait::Timeout;
 
 use super::kubernetes::{Kubectl, Object};
 use super::state::State;
@@ -20,9 +21,9 @@ const TAIL_LINES: usize = 8;
 
 /// Waits until the apiserver answers.
 pub(super) fn until_ready(state: &State, kubectl: &Kubectl) -> Result<()> {
-    let started = Instant::now();
+    let mut timeout = Timeout::new(READY_DEADLINE);
     while !kubectl.is_ready() {
-        if started.elapsed() > READY_DEADLINE {
+        if timeout.has_expired() {
             bail!("the apiserver is not ready after {} s\n{}", READY_DEADLINE.as_secs(), diagnosis(state)?);
         }
         sleep(INTERVAL);
@@ -38,7 +39,7 @@ pub(super) fn until_online(
     names: &[String],
     progress: Progress,
 ) -> Result<Vec<Object>> {
-    let started = Instant::now();
+    let (started, mut timeout) = (Instant::now(), Timeout::new(ONLINE_DEADLINE));
     let mut said = String::new();
     loop {
         let objects = kubectl.objects(kind)?;
@@ -50,7 +51,7 @@ pub(super) fn until_online(
         if wanted.len() == names.len() && wanted.iter().all(Object::is_online) {
             return Ok(wanted);
         }
-        if started.elapsed() > ONLINE_DEADLINE {
+        if timeout.has_expired() {
             bail!(
                 "not all of the {kind} are online after {} s\n{}\n{}{}",
                 ONLINE_DEADLINE.as_secs(),

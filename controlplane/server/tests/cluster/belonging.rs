@@ -7,7 +7,8 @@ use basalt_identity::Role;
 use basalt_model::{Mutation, NodeName, Revision};
 
 use crate::fixture::{
-    Cluster, add_member, eventually, http_get, leader, member_id, put_node, replace_member, request, voters,
+    Cluster, add_member, http_get, leader, member_id, put_node, replace_member, request, voters, wait_for,
+    within,
 };
 
 fn node(name: &str) -> NodeName {
@@ -16,7 +17,7 @@ fn node(name: &str) -> NodeName {
 
 /// Moves the leadership away from member 1.
 async fn lead_elsewhere(client: &basalt_client::Client) {
-    eventually("another leader", async || {
+    wait_for("another leader", async || {
         if leader(client).await != 1 {
             return Some(());
         }
@@ -53,7 +54,7 @@ async fn bootstrap_waits_for_every_peer_and_says_so() {
     cluster.prepare(2);
     cluster.spawn(1, true);
     let metrics = cluster.member(1).metrics;
-    eventually("it says what it waits for", async || {
+    wait_for("it says what it waits for", async || {
         let said = std::panic::catch_unwind(|| http_get(metrics, "/readyz")).ok()?;
         said.contains("silent: 2").then_some(())
     })
@@ -88,7 +89,7 @@ async fn a_false_cluster_is_not_followed_and_ends_when_the_real_one_speaks() {
     // The real ones come back: whoever knew them goes on with them, and the false one ends.
     cluster.spawn(2, false);
     cluster.spawn(3, false);
-    eventually("the real cluster", async || {
+    wait_for("the real cluster", async || {
         let nodes = all.nodes().all().await.ok()?.items;
         assert_eq!(nodes.iter().map(|node| node.name.to_string()).collect::<Vec<_>>(), ["real"]);
         Some(())
@@ -121,7 +122,7 @@ async fn a_removed_member_ends_whatever_it_was() {
     remove(4).await;
     removed(&mut cluster, 4).await;
     // The leader.
-    eventually("5 leads", async || {
+    wait_for("5 leads", async || {
         client.transfer_leadership(Some(member_id(5))).await.ok();
         (leader(&client).await == 5).then_some(())
     })
@@ -171,7 +172,7 @@ async fn members_have_addresses_of_their_own_and_transfers_say_what_is_wrong() {
 async fn follow(watch: &mut Watch) -> (bool, Vec<String>, Revision) {
     let (mut anew, mut nodes) = (false, Vec::new());
     loop {
-        let event = tokio::time::timeout(Duration::from_secs(20), watch.next()).await;
+        let event = within(Duration::from_secs(20), watch.next()).await;
         match event.expect("the watch says something").unwrap() {
             Event::Reset => anew = true,
             Event::Node(node) => nodes.push(node.name.to_string()),

@@ -15,7 +15,7 @@ use basalt_proto::{
 use tokio::sync::mpsc;
 use tonic::{Status, Streaming, transport::Endpoint};
 
-use crate::fixture::{Cluster, eventually, leader, put_node, voters};
+use crate::fixture::{Cluster, leader, put_node, voters, wait_for, within};
 
 const INSTANCE: &str = "11111111-1111-4111-8111-111111111111";
 const OTHER_INSTANCE: &str = "22222222-2222-4222-8222-222222222222";
@@ -73,7 +73,7 @@ impl Daemon {
     }
 
     async fn hear(&mut self) -> Result<node::ControlMessage, Status> {
-        let message = tokio::time::timeout(Duration::from_secs(10), self.incoming.message()).await;
+        let message = within(Duration::from_secs(10), self.incoming.message()).await;
         message.expect("the member says something in time")?.ok_or_else(|| Status::ok("the end"))
     }
 
@@ -184,7 +184,7 @@ async fn a_volume_is_created_served_and_deleted() {
     let (revision, desired) = daemon.desired(|_| true).await;
     assert_eq!(desired.pools[0].disks, ["/d"]);
     daemon.say(revision, FromNode::Report(report(revision))).await;
-    eventually("the node is live", async || {
+    wait_for("the node is live", async || {
         let node = client.get_node(&node).await.unwrap()?;
         (node.liveness.is_live() && !node.observed.pools.is_empty()).then_some(())
     })
@@ -199,7 +199,7 @@ async fn a_volume_is_created_served_and_deleted() {
     with_volume.volumes = vec![online(&desired.volumes[0])];
     daemon.say(revision, FromNode::Report(with_volume)).await;
     let name: VolumeName = "v1".parse().unwrap();
-    eventually("the volume is online", async || {
+    wait_for("the volume is online", async || {
         (client.get_volume(&name).await.unwrap()?.state == VolumeState::Online).then_some(())
     })
     .await;
@@ -214,7 +214,7 @@ async fn a_volume_is_created_served_and_deleted() {
     with_trash.trash =
         vec![node::TrashReport { volume_id, generation, purged: false, reclaimable_bytes: 1 << 20 }];
     daemon.say(revision, FromNode::Report(with_trash)).await;
-    eventually("the trash says what it would free", async || {
+    wait_for("the trash says what it would free", async || {
         let trashed = client.trashed(created.id).await.unwrap()?;
         (trashed.reclaimable == Some(Bytes(1 << 20)) && trashed.name == "v1").then_some(())
     })
@@ -228,13 +228,11 @@ async fn a_volume_is_created_served_and_deleted() {
         generation: desired.tombstones[0].generation,
     }];
     daemon.say(revision, FromNode::Report(without)).await;
-    eventually("the data is gone", async || {
-        client.trash().all().await.unwrap().items.is_empty().then_some(())
-    })
-    .await;
+    wait_for("the data is gone", async || client.trash().all().await.unwrap().items.is_empty().then_some(()))
+        .await;
 
     drop(daemon);
-    eventually("the node is lost", async || {
+    wait_for("the node is lost", async || {
         let node = client.get_node(&node).await.unwrap()?;
         matches!(node.liveness, Liveness::Lost { .. }).then_some(())
     })

@@ -4,7 +4,7 @@ use std::process::Command;
 
 use basalt_identity::{CertificateAuthority, Credentials, Identity, Role, Security};
 
-use crate::fixture::{CLUSTER, Cluster, eventually, http_get, leader, voters};
+use crate::fixture::{CLUSTER, Cluster, http_get, leader, voters, wait_for};
 
 /// Runs a command that fails by itself, and gives what it says.
 fn complaint(command: &mut Command) -> String {
@@ -66,7 +66,7 @@ async fn a_member_without_a_majority_names_who_is_silent_and_what_to_do() {
     cluster.kill(3);
     let metrics = cluster.member(1).metrics;
     let words = "of 3 voters 2 must reach each other, and member 1 hears nothing of 2, 3: start them";
-    eventually("readiness names them", async || http_get(metrics, "/readyz").contains(words).then_some(()))
+    wait_for("readiness names them", async || http_get(metrics, "/readyz").contains(words).then_some(()))
         .await;
     let error = cluster.client_of(&[1], Role::Cli).cluster_status().await.unwrap_err().to_string();
     assert!(error.contains(words) && error.contains("basalt-control recover"), "{error}");

@@ -3,14 +3,16 @@
 use std::{
     fs::{self, File},
     path::PathBuf,
+    pin::pin,
     process::{Child, Command, ExitStatus, Stdio},
     sync::Arc,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use basalt_client::{Client, ClientConfig, MembersInfo};
 use basalt_identity::{CertificateAuthority, Credentials, Identity, Role, Security, SubjectName};
 use basalt_model::{MemberId, Mutation, NodeName, NodeSpec, RequestId};
+use basalt_wait::{Timeout, until_async};
 
 pub(crate) const CLUSTER: &str = "test";
 
@@ -139,7 +141,7 @@ impl Cluster {
     /// Waits for a member that ends by itself.
     pub(crate) async fn ends(&mut self, id: u64) -> ExitStatus {
         let mut process = self.member_mut(id).process.take().unwrap();
-        eventually("the member ends", async || process.try_wait().unwrap()).await
+        wait_for("the member ends", async || process.try_wait().unwrap()).await
     }
 
     /// Puts a stopped member's directory aside as a copy, or the copy back.
@@ -208,21 +210,26 @@ impl MemberProcess {
     }
 }
 
-/// Polls until `look` finds what it looks for.
-pub(crate) async fn eventually<T>(what: &str, mut look: impl AsyncFnMut() -> Option<T>) -> T {
-    let end = Instant::now() + Duration::from_secs(30);
-    loop {
-        if let Some(found) = look().await {
-            return found;
+/// Polls until `look` finds what it looks for. A panic in it ends the test.
+pub(crate) async fn wait_for<T>(goal: &str, mut look: impl AsyncFnMut() -> Option<T>) -> T {
+    let attempt = async || look().await.ok_or("not yet");
+    until_async(goal, Duration::from_secs(30), tokio::time::sleep, attempt).await.unwrap()
+}
+
+/// Awaits `future`; none if a [`Timeout`] of `limit` expires first.
+pub(crate) async fn within<T>(limit: Duration, future: impl Future<Output = T>) -> Option<T> {
+    let (mut timeout, mut future) = (Timeout::new(limit), pin!(future));
+    while !timeout.has_expired() {
+        if let Ok(output) = tokio::time::timeout(Duration::from_millis(100), &mut future).await {
+            return Some(output);
         }
-        assert!(Instant::now() < end, "in vain: {what}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
     }
+    None
 }
 
 /// Waits until the leader sees this many voters, and says who is who.
 pub(crate) async fn voters(client: &Client, count: usize) -> MembersInfo {
-    eventually("voters", async || {
+    wait_for("voters", async || {
         let info = client.list_members().await.ok()?;
         let votes = |member: &&basalt_client::MemberInfo| {
             matches!(member.role, basalt_client::MemberRole::Leader | basalt_client::MemberRole::Voter)
@@ -234,7 +241,7 @@ pub(crate) async fn voters(client: &Client, count: usize) -> MembersInfo {
 
 /// The member that leads.
 pub(crate) async fn leader(client: &Client) -> u64 {
-    eventually("a leader", async || client.cluster_status().await.ok()?.leader).await.get()
+    wait_for("a leader", async || client.cluster_status().await.ok()?.leader).await.get()
 }
 
 pub(crate) fn member_id(id: u64) -> MemberId {

@@ -7,7 +7,7 @@ use basalt_identity::Role;
 use basalt_model::Incarnation;
 
 use crate::fixture::{
-    Cluster, add_member, eventually, leader, member_id, put_node, replace_member, request, voters,
+    Cluster, add_member, leader, member_id, put_node, replace_member, request, voters, wait_for,
 };
 
 #[tokio::test]
@@ -18,7 +18,7 @@ async fn leadership_is_transferred_and_an_orderly_stop_hands_it_over() {
     let first = leader(&client).await;
     let next = first % 3 + 1;
     assert_eq!(client.transfer_leadership(Some(member_id(next))).await.unwrap(), member_id(next));
-    eventually("the new leader", async || (leader(&client).await == next).then_some(())).await;
+    wait_for("the new leader", async || (leader(&client).await == next).then_some(())).await;
     assert!(cluster.stop(next).success());
     assert!(cluster.log(next).contains("told to stop"));
     client.change_once(&put_node("n1".parse().unwrap(), "/d")).await.unwrap();
@@ -36,7 +36,7 @@ async fn a_lost_member_is_replaced_and_never_comes_back() {
     cluster.prepare(4);
     client.change(&request("replace"), &replace_member(&cluster, lost, 4)).await.unwrap();
     cluster.spawn(4, false);
-    eventually("member 4 votes and the lost one is gone", async || {
+    wait_for("member 4 votes and the lost one is gone", async || {
         let info = client.list_members().await.ok()?;
         let votes = info.members.iter().any(|member| {
             member.id == member_id(4) && matches!(member.role, MemberRole::Voter | MemberRole::Leader)

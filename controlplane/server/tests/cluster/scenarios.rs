@@ -5,7 +5,7 @@ use basalt_identity::Role;
 use basalt_model::{AttachmentChange, Drain, FeatureLevel, Mutation, Node, NodeName, RepairPolicy, Revision};
 use basalt_proto::api::Reason;
 
-use crate::fixture::{Cluster, http_get, leader, put_node, request, voters};
+use crate::fixture::{Cluster, http_get, leader, put_node, request, voters, within};
 
 fn name(index: u64) -> NodeName {
     format!("node-{index}").parse().unwrap()
@@ -128,7 +128,7 @@ async fn collect(watch: &mut basalt_client::Watch, seen: &mut Vec<Event>, nodes:
         names.collect::<std::collections::BTreeSet<_>>().len()
     };
     while different(seen) < nodes || !matches!(seen.last(), Some(Event::Synced(_))) {
-        let next = tokio::time::timeout(std::time::Duration::from_secs(30), watch.next()).await;
+        let next = within(std::time::Duration::from_secs(30), watch.next()).await;
         seen.push(next.expect("an event comes in time").unwrap());
     }
 }

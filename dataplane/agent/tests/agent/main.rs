@@ -18,7 +18,7 @@ mod reservations;
 mod rot;
 mod snapshots;
 mod sockets;
-#[path = "../../../lvol/tests/support/mod.rs"]
+#[path = "../../../lvol/tests/integration/support/mod.rs"]
 mod support;
 mod volumes;
 

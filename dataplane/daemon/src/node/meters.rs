@@ -91,7 +91,7 @@ impl Meters {
 mod tests {
     use std::cell::RefCell;
     use std::collections::BTreeMap;
-    use std::time::{Duration, Instant};
+    use std::time::Duration;
 
     use basalt_agent::{VolumeHealth, VolumeReport};
     use basalt_bdev::{AsyncChannel, BlockCount, BlockDevice, BlockSize, IoError, Lba, MeteredKind};
@@ -100,6 +100,7 @@ mod tests {
     use basalt_lvol::id::{Generation, VolumeId};
     use basalt_reactor::real::RealDriver;
     use basalt_reactor::{Handle, Reactor, ReactorOptions};
+    use basalt_wait::Timeout;
     use uuid::Uuid;
 
     use super::metrics::tests::report;
@@ -118,10 +119,10 @@ mod tests {
         let handle = reactor.handle();
         let rig = Rig { handle: handle.clone(), served: RefCell::default(), meters: Meters::default() };
         let task = handle.spawn(async move { test(rig).await });
-        let began = Instant::now();
+        let mut timeout = Timeout::new(Duration::from_secs(60));
         while !task.is_done() {
             reactor.turn();
-            assert!(began.elapsed() < Duration::from_secs(60), "no progress");
+            assert!(!timeout.has_expired(), "no progress");
         }
     }
 

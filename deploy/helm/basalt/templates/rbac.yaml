@@ -1,4 +1,4 @@
-{{- /* Members, daemons and initiators get no token. operator/controller/tests/real_apiserver/permissions.txt lists the result. */}}
+{{- /* Members, daemons and initiators get no token. operator/controller/tests/integration/real_apiserver/permissions.txt lists the result. */}}
 {{- range list "basalt-operator" "basalt-csi-controller" "basalt-csi-node" }}
 ---
 apiVersion: v1

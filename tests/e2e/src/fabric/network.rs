@@ -16,7 +16,7 @@ use crate::process::{run, succeeded};
 pub(super) const CONTROL: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 1);
 
 /// Proof that this process has a network, mounts and process ids of its own. The kernel ends all of them with it.
-#[derive(Debug)]
+#[derive(Clone, Copy, Debug)]
 pub struct Network(());
 
 /// Fault of a node's link.
@@ -47,7 +47,7 @@ impl Network {
         const ENTERED_ENV: &str = "BASALT_NETWORK_ENTERED";
         if std::process::id() != 1 || std::env::var_os(ENTERED_ENV).is_none() {
             packages::ensure(packages::NETWORK, &mut |text| eprintln!("{text}"))?;
-            basalt_kube::Binary::ensure(&mut |text| eprintln!("{text}"))?;
+            basalt_kube::Kubernetes::ensure(&mut |text| eprintln!("{text}"))?;
             let mut command = Command::new("unshare");
             command.args(["--net", "--pid", "--mount-proc", "--kill-child"]).env(ENTERED_ENV, "1");
             command.arg(std::env::current_exe()?).args(std::env::args_os().skip(1));

@@ -12,6 +12,7 @@ use basalt_nvmf_host::HostOptions;
 use basalt_nvmf_tcp::host::MultipathOptions;
 use basalt_nvmf_tcp::host::blocking::{BlockingError, Session};
 use basalt_nvmf_transport::{HostId, Nqn};
+use basalt_wait::{Timeout, pause};
 
 use super::{DEADLINE, Node};
 
@@ -70,7 +71,7 @@ impl Writers {
     /// # Errors
     /// An I/O error, wrong data, or the deadline.
     pub fn go_on(&mut self) -> Result<Duration> {
-        let (started, mut wait_us_max) = (Instant::now(), 0);
+        let (mut timeout, mut wait_us_max) = (Timeout::new(DEADLINE), 0);
         for index in 0..self.0.len() {
             let progress = Arc::clone(&self.0[index].progress);
             let goal = progress.writes.load(Ordering::Acquire) + 10;
@@ -79,8 +80,8 @@ impl Writers {
                     self.0.remove(index).stop()?;
                     bail!("a host has ended");
                 }
-                ensure!(started.elapsed() < DEADLINE, "I/O does not go on");
-                std::thread::sleep(REST);
+                ensure!(!timeout.has_expired(), "I/O does not go on");
+                pause("a host's next command", REST);
             }
             wait_us_max = wait_us_max.max(progress.wait_us_max.swap(0, Ordering::Relaxed));
         }
@@ -138,7 +139,7 @@ fn work(session: &Session, number: u8, progress: &Progress) -> Result<Vec<u8>> {
         }
         progress.wait_us_max.fetch_max(u64::try_from(started.elapsed().as_micros())?, Ordering::Relaxed);
         progress.writes.fetch_add((kind >= 10).into(), Ordering::Release);
-        std::thread::sleep(REST);
+        pause("the pace of the load", REST);
     }
     Ok(model)
 }

@@ -6,17 +6,22 @@ use std::io::{BufRead, BufReader, ErrorKind, Write};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::thread::sleep;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use basalt_wait::{Timeout, pause, until};
 
 use super::{End, Image, Kernel, Monitor, Wire};
 use crate::Error;
 use crate::programs::{arm_program, program};
 
+/// Functions that every script can wait with.
+const WAIT: &str = include_str!("../../../wait/wait.sh");
 const DEFAULT_DEADLINE: Duration = Duration::from_secs(300);
 const DEFAULT_MEMORY_MIB: u32 = 1024;
 const KERNEL_ARGS: &str = "quiet no_timer_check panic=-1 mitigations=off random.trust_cpu=on";
 const INTERVAL: Duration = Duration::from_millis(50);
+/// Time for the exit of a QEMU that has closed its socket.
+const EXIT_LIMIT: Duration = Duration::from_secs(1);
 /// Boots after a crash: Debian 12's QEMU (7.2) sometimes ends with a segmentation fault while the machine starts.
 const RESTARTS_MAX: u32 = 2;
 /// Exit status of `host-call` when the test has no such hook.
@@ -277,12 +282,12 @@ impl<'a> Guest<'a> {
         calls: &UnixListener,
         machine: &mut Machine,
     ) -> Result<Option<i32>, Error> {
-        let started = Instant::now();
+        let mut timeout = Timeout::new(self.deadline);
         calls.set_nonblocking(true).map_err(Error::file("setting", &job.socket()))?;
         let mut stream: Option<BufReader<UnixStream>> = None;
         let mut line = Vec::new();
         loop {
-            if started.elapsed() > self.deadline {
+            if timeout.has_expired() {
                 return Err(Error::Deadline { seconds: self.deadline.as_secs(), job: job.dir.clone() });
             }
             let Some(reader) = &mut stream else {
@@ -295,7 +300,7 @@ impl<'a> Guest<'a> {
                         stream = Some(BufReader::new(accepted));
                     }
                     Err(error) if error.kind() == ErrorKind::WouldBlock && machine.is_running() => {
-                        sleep(INTERVAL);
+                        pause("the pace of the polls", INTERVAL);
                     }
                     Err(_) => return Err(machine.no_status(job)),
                 }
@@ -350,19 +355,12 @@ impl Machine {
     /// Error for a guest that has ended, or sent a line that is no status.
     fn no_status(&mut self, job: &Job) -> Error {
         // A QEMU that has closed its end is about to exit.
-        for _ in 0..20 {
-            match self.0.try_wait() {
-                Ok(None) => sleep(INTERVAL),
-                Ok(Some(status)) => {
-                    return Error::NoStatus {
-                        job: job.dir.clone(),
-                        ended: format!("QEMU ended with {status}"),
-                    };
-                }
-                Err(error) => return Error::NoStatus { job: job.dir.clone(), ended: error.to_string() },
-            }
-        }
-        Error::NoStatus { job: job.dir.clone(), ended: "QEMU runs on".to_owned() }
+        let ended = match until("QEMU ends", EXIT_LIMIT, || self.0.try_wait().transpose().ok_or("it runs")) {
+            Ok(Ok(status)) => format!("QEMU ended with {status}"),
+            Ok(Err(error)) => error.to_string(),
+            Err(_) => "QEMU runs on".to_owned(),
+        };
+        Error::NoStatus { job: job.dir.clone(), ended }
     }
 }
 
@@ -398,7 +396,7 @@ impl Job {
         let Guest { environment, files, programs, .. } = guest;
         let variables: String =
             environment.iter().map(|(name, value)| format!("{name}={}\n", quoted(value))).collect();
-        for (name, text) in [("script", script), ("env", &variables), ("output.log", "")] {
+        for (name, text) in [("script", &*[WAIT, script].concat()), ("env", &variables), ("output.log", "")] {
             let path = self.dir.join(name);
             fs::write(&path, text).map_err(Error::file("writing", &path))?;
         }

@@ -9,7 +9,7 @@ mod workload;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use basalt_kube::Nodes;
@@ -31,7 +31,6 @@ pub const BASALT: &str = "/apis/basalt.storage/v1alpha1";
 
 /// Time in which a condition must come true. Kubernetes waits up to two minutes before it repeats a failed operation on a volume.
 const DEADLINE: Duration = Duration::from_secs(300);
-const INTERVAL_MIN: Duration = Duration::from_millis(100);
 
 /// Running cluster; stopped and removed when dropped.
 pub struct Pods {
@@ -114,7 +113,7 @@ impl Pods {
             names.iter().map(|name| Claim { size_mib: 16, class: "anywhere", ..Claim::new(name) }.manifest());
         self.apply(&claims.collect::<Vec<_>>())?;
         for name in &names {
-            eventually("the claims are bound", || {
+            wait_until("the claims are bound", || {
                 let claim = self.get(&format!("{TESTS}/persistentvolumeclaims"), name)?;
                 ensure!(claim["status"]["phase"] == "Bound", "{claim}");
                 Ok(())
@@ -160,17 +159,8 @@ impl std::fmt::Debug for Pods {
 }
 
 /// Repeats `attempt` until it succeeds. The error at the deadline is that of the last attempt.
-pub fn eventually<T>(goal: &str, mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
-    let started = Instant::now();
-    loop {
-        let tried = Instant::now();
-        let outcome = attempt();
-        if outcome.is_ok() || started.elapsed() > DEADLINE {
-            return outcome.with_context(|| format!("waited {} s until {goal}", DEADLINE.as_secs()));
-        }
-        // Costly attempts are made less often: they share the cores with the cluster.
-        std::thread::sleep((tried.elapsed() * 4).clamp(INTERVAL_MIN, INTERVAL_MIN * 20));
-    }
+pub fn wait_until<T>(goal: &str, attempt: impl FnMut() -> Result<T>) -> Result<T> {
+    Ok(basalt_wait::until(goal, DEADLINE, attempt)?)
 }
 
 /// State folder; a cluster that was started for it goes with it.

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 
-use super::{BASALT, Pods, TESTS, eventually};
+use super::{BASALT, Pods, TESTS, wait_until};
 
 /// PersistentVolumeClaim of a test.
 #[derive(Clone, Debug)]
@@ -184,7 +184,7 @@ impl<'a> Writer<'a> {
     /// Waits until one of `nodes` has written a new record, and returns that node.
     pub fn next_record<'n>(&self, nodes: &[&'n str]) -> Result<&'n str> {
         let known = self.records()?.len();
-        eventually(&format!("{} writes on {nodes:?}", self.pod()), || {
+        wait_until(&format!("{} writes on {nodes:?}", self.pod()), || {
             let (records, errors) = (self.records()?, self.errors()?);
             let writer = nodes.iter().copied().find(|node| records[known..].contains(node));
             writer.with_context(|| format!("its last error: {:?}", errors.lines().last()))
@@ -211,7 +211,7 @@ impl<'a> Writer<'a> {
     /// Ends the pod, and waits until its volume is detached.
     pub fn stop(&self) -> Result<()> {
         self.pods.kubectl(&["scale", "statefulset", &self.claim.name, "--replicas=0"])?;
-        eventually("the volume is detached", || {
+        wait_until("the volume is detached", || {
             let attachments = &self.claim.volume(self.pods)?["status"]["attachments"];
             ensure!(attachments[0].is_null(), "{attachments}");
             Ok(())
@@ -231,7 +231,7 @@ impl<'a> Writer<'a> {
 
 /// Waits until commands can be run in a pod.
 fn until_running(pods: &Pods, name: &str) -> Result<()> {
-    eventually(&format!("pod {name} runs"), || {
+    wait_until(&format!("pod {name} runs"), || {
         let status = &pods.get(&format!("{TESTS}/pods"), name)?["status"];
         ensure!(status["phase"] == "Running", "{status}");
         pods.kubectl(&["exec", name, "--", "true"]).map(drop)

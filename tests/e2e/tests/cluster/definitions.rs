@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use basalt_e2e::cluster::Cluster;
+use basalt_e2e::process::succeeded;
+use basalt_wait::until;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
@@ -44,10 +46,14 @@ pub(super) fn deleted_definitions_take_no_data(cluster: &Cluster) {
     let manifests = manifests(cluster);
 
     let definitions = KINDS.map(|kind| format!("crd/{kind}.basalt.storage"));
-    let timeout = format!("--timeout={}s", GONE_DEADLINE.as_secs());
-    let mut args = vec!["delete", timeout.as_str()];
-    args.extend(definitions.iter().map(String::as_str));
-    kubectl(cluster, &args);
+    let definitions = definitions.each_ref().map(String::as_str);
+    kubectl(cluster, &[["delete", "--wait=false"].as_slice(), &definitions[..]].concat());
+    let get = [["get", "--ignore-not-found", "--output=name"].as_slice(), &definitions[..]].concat();
+    until("the definitions are gone", GONE_DEADLINE, || {
+        let left = succeeded("kubectl get", &cluster.kubectl(&get, "").unwrap()).unwrap();
+        if left.is_empty() { Ok(()) } else { Err(left) }
+    })
+    .unwrap();
     // An operator that starts now finds no objects, and must not take that for a deletion.
     let killed = cluster.pid("operator").unwrap();
     signal(cluster, "operator", Signal::KILL);

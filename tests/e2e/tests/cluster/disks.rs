@@ -3,10 +3,10 @@
 use std::fs::{self, File};
 use std::path::Path;
 use std::process::Command;
-use std::time::{Duration, Instant};
 
 use basalt_e2e::cluster::Cluster;
 use basalt_e2e::mounts::Mount;
+use basalt_wait::{Timeout, until};
 use serde_json::{Value, json};
 
 use super::{ONLINE_DEADLINE, applied, condition, delete, is_online, online, verify, volume};
@@ -89,21 +89,18 @@ pub(super) fn a_pool_whose_disk_has_no_room_says_so(cluster: &Cluster) {
     mount.fill().unwrap();
     let there = volume("crowded", "64Mi") + "  topology:\n    poolLabels:\n      disk: second\n";
     cluster.apply(&there).unwrap();
-    let deadline = Instant::now() + ONLINE_DEADLINE;
     let told = |object: &Value, kind| {
         let message = condition(object, kind).and_then(|condition| condition["message"].as_str());
         message.is_some_and(|message| message.contains("no capacity left"))
     };
-    loop {
+    until("the volume and its node speak of the space", ONLINE_DEADLINE, || {
         let object = cluster.get("volumes", "crowded").unwrap().unwrap_or_default();
         let node = cluster.get("storagenodes", NODE).unwrap().unwrap_or_default();
         assert!(!is_online(&object), "a volume without space is said to be online: {object}");
-        if told(&object, "Ready") && told(&node, "PoolsReady") {
-            break;
-        }
-        assert!(Instant::now() < deadline, "who does not speak of the space?\n{object}\n{node}");
-        std::thread::sleep(Duration::from_millis(200));
-    }
+        let is_told = told(&object, "Ready") && told(&node, "PoolsReady");
+        is_told.then_some(()).ok_or_else(|| format!("{object}\n{node}"))
+    })
+    .unwrap();
     verify(cluster, &online(cluster, "data")).unwrap();
     // With room again the pool recovers by itself.
     mount.free().unwrap();
@@ -122,14 +119,14 @@ pub(super) fn a_member_on_a_full_disk_says_so_and_comes_back(cluster: &Cluster) 
     cluster.up_again().unwrap();
 
     mount.fill().unwrap();
-    let deadline = Instant::now() + ONLINE_DEADLINE;
+    let mut timeout = Timeout::new(ONLINE_DEADLINE);
     let mut count = 0;
     let said = |cluster: &Cluster| {
         let log = cluster.log_tail(MEMBER, 60);
         log.contains("No space left on device") && log.contains("free space on the disk")
     };
     while !said(cluster) {
-        assert!(Instant::now() < deadline, "{}", cluster.log_tail(MEMBER, 20));
+        assert!(!timeout.has_expired(), "{}", cluster.log_tail(MEMBER, 20));
         // Two members of three go on.
         let name = format!("meanwhile-{count}");
         applied(cluster, &volume(&name, "16Mi"));
@@ -138,10 +135,8 @@ pub(super) fn a_member_on_a_full_disk_says_so_and_comes_back(cluster: &Cluster) 
         count += 1;
     }
     mount.free().unwrap();
-    while !is_in_step(cluster) {
-        assert!(Instant::now() < deadline + ONLINE_DEADLINE, "{}", members(cluster));
-        std::thread::sleep(Duration::from_millis(200));
-    }
+    until("the member is in step", ONLINE_DEADLINE, || is_in_step(cluster).then_some(()).ok_or("it is not"))
+        .unwrap_or_else(|timed_out| panic!("{timed_out}\n{}", members(cluster)));
 
     cluster.down().unwrap();
     fs::remove_dir_all(&kept).unwrap();

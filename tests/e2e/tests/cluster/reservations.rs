@@ -1,9 +1,10 @@
 //! Persistent reservations of Linux's kernel on a volume of the cluster.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use basalt_e2e::cluster::Cluster;
 use basalt_e2e::guest::{Guest, Image, Kernel};
+use basalt_wait::until;
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -26,11 +27,13 @@ pub(super) fn outlive_daemons_and_leaders(cluster: &Cluster) {
             .hook("other", |words| other_host::act(port, nqn, words))
             .hook("restart", |words| {
                 restart(cluster, if words == ["leader"] { leader(cluster) } else { daemon.clone() });
-                let began = Instant::now();
-                while other_host::act(port, nqn, &["read"]) != 0 && began.elapsed() < ONLINE_DEADLINE {
-                    std::thread::sleep(Duration::from_millis(200));
-                }
-                i32::from(began.elapsed() >= ONLINE_DEADLINE)
+                let served = until("the other host reads", ONLINE_DEADLINE, || {
+                    match other_host::act(port, nqn, &["read"]) {
+                        0 => Ok(()),
+                        status => Err(format!("status {status}")),
+                    }
+                });
+                i32::from(served.inspect_err(|timed_out| eprintln!("{timed_out}")).is_err())
             })
             .deadline(Duration::from_secs(420))
             .run(concat!(include_str!("../guest/volume.sh"), include_str!("../guest/reservations.sh")))

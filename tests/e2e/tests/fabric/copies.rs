@@ -50,7 +50,7 @@ async fn read(handle: &Handle, disk: PathBuf, id: VolumeId) -> Result<Vec<u8>> {
     };
     // The kernel may hold the lock of a killed daemon for a moment.
     let device =
-        basalt_e2e::pods::eventually("the disk is free", || Ok(UringDevice::open(handle, &disk, &options)?))?;
+        basalt_e2e::pods::wait_until("the disk is free", || Ok(UringDevice::open(handle, &disk, &options)?))?;
     let disks = vec![PoolDisk { name, device: Arc::new(device) }];
     let cluster = basalt_lvol::inspect(handle, disks.clone()).await?.cluster;
     let pool = Pool::import(handle, cluster, disks).await?;

@@ -7,6 +7,7 @@ mod linux;
 mod recovery;
 mod storms;
 
+use std::path::Path;
 use std::process::ExitCode;
 
 use anyhow::Result;
@@ -26,11 +27,16 @@ const SCENARIOS: &[(&str, Scenario<Fabric>)] = &[
 ];
 
 fn main() -> Result<ExitCode> {
-    if !harness::has_programs() {
+    if !harness::is_to_run() {
         return Ok(ExitCode::SUCCESS);
     }
     Image::ensure(&mut |text| eprintln!("{text}"))?;
     let network = Network::enter()?;
-    let dir = tempfile::tempdir()?;
-    Ok(harness::run(|| Fabric::up(network, dir.path()), SCENARIOS, Fabric::diagnosis))
+    let up = |state: &Path, _: &str| {
+        // A scenario that failed may have left a fault behind.
+        network.heal()?;
+        std::fs::create_dir(state)?;
+        Fabric::up(network, state)
+    };
+    Ok(harness::run(SCENARIOS, up, |scenario, fabric| scenario(fabric), Fabric::diagnosis))
 }

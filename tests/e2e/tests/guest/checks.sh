@@ -44,15 +44,15 @@ check_sparse_reads_keep_a_controller() {
     local controller
     controller=$(cat /sys/class/nvme/nvme*/cntlid)
     for _ in $(seq 5); do
-        sleep 5.3
+        pause 5.3 "a gap between reads of just over half the keep-alive timeout"
         dd if="$disk" of=/dev/null bs=4k count=1 iflag=direct status=none
     done
-    [ "$(states)" = "live " ] && [ "$(cat /sys/class/nvme/nvme*/cntlid)" = "$controller" ] || { dmesg | tail; fail "the host had to connect again"; }
+    { is_live && [ "$(cat /sys/class/nvme/nvme*/cntlid)" = "$controller" ]; } || { dmesg | tail; fail "the host had to connect again"; }
 }
 
 check_reservations_through_the_kernels_interface() {
     reserve_as_linux
-    host-call kill && host-call start || fail "the target cannot be started again"
+    { host-call kill && host-call start; } || fail "the target cannot be started again"
     [ "$(other write)" = 131 ] || fail "another host writes after a restart"
     # A write waits until the host is connected again; a reservation command ends with EWOULDBLOCK (drivers/nvme/host/pr.c, nvme_send_ns_head_pr_command).
     dd if=/dev/zero of="$disk" bs=4k count=1 oflag=direct status=none || fail "the holder cannot write any more"

@@ -6,24 +6,16 @@
 modprobe nvme-tcp
 connect --nr-io-queues=2
 
-live() {
-    local tries
-    for tries in $(seq 600); do
-        [ "$(states)" = "live " ] && return
-        sleep 0.1
-    done
-    dmesg | tail -20
-    fail "the host is not connected again: $(states)"
-}
+live() { eventually 60 "the host is connected again" is_live || { dmesg | tail -20; fail "the controllers are: $(states)"; }; }
 write() { dd if=/dev/urandom of="$disk" bs=64k count=4 oflag=direct status=none 2>/run/write.log; }
 
 step "restarts while the host comes back"
 fio --name=load --filename="$disk" --size=16m --rw=randrw --bs=4k --ioengine=libaio --direct=1 --iodepth=8 --io_size=16m \
     --verify=crc32c --verify_fatal=1 --do_verify=1 >/run/load.log 2>&1 &
 load=$!
-for pause in 0.3 1 1.02 1.04 1.06 1.08 1.1 1.2 1.3; do
+for gap in 0.3 1 1.02 1.04 1.06 1.08 1.1 1.2 1.3; do
     host-call restart || fail "restart"
-    sleep $pause
+    pause $gap "each restart meets another moment of the reconnection"
 done
 wait $load || { cat /run/load.log; dmesg | tail; fail "fio over a target that restarts"; }
 live
@@ -32,7 +24,7 @@ step "a host that is not allowed for a while"
 host-call deny || fail "deny"
 write &
 writer=$!
-sleep 5
+pause 5 "the time for which the host is denied"
 kill -0 $writer 2>/dev/null || { cat /run/write.log; fail "the write did not wait"; }
 [ -b "$disk" ] || { dmesg | tail; fail "the device is gone"; }
 host-call allow || fail "allow"
@@ -43,7 +35,7 @@ step "a disk that comes back"
 host-call away || fail "away"
 write &
 writer=$!
-sleep 7
+pause 7 "the time for which the disk is away"
 kill -0 $writer 2>/dev/null || { cat /run/write.log; fail "the write did not wait for the disk"; }
 host-call calm || fail "the host asks again without end"
 host-call back || fail "back"
@@ -59,23 +51,15 @@ host-call back || fail "back"
 write || { cat /run/write.log; fail "the disk is back"; }
 
 step "a volume that is deleted"
-(while dd if="$disk" of=/dev/null bs=4k count=1 iflag=direct status=none; do :; done) 2>/run/read.log &
+(while dd if="$disk" of=/dev/null bs=4k count=1 iflag=direct status=none; do : >/run/has-read; done) 2>/run/read.log &
 reader=$!
-sleep 1
+eventually 60 "the reader reads" test -e /run/has-read || { cat /run/read.log; fail "no read before the deletion"; }
 host-call delete || fail "delete"
-for tries in $(seq 100); do
-    [ -b "$disk" ] || break
-    sleep 0.1
-done
-[ ! -b "$disk" ] || { dmesg | tail; fail "the device is still there"; }
+eventually 10 "the device is gone" test ! -b "$disk" || { dmesg | tail; fail "the device is still there"; }
 wait $reader
 # Newer kernels give the controllers up as well.
 if [ "$(printf '%s\n' 6.10 "$(uname -r)" | sort -V | head -1)" = 6.10 ]; then
-    for tries in $(seq 300); do
-        [ -z "$(ls /sys/class/nvme 2>/dev/null)" ] && break
-        sleep 0.1
-    done
-    [ -z "$(ls /sys/class/nvme 2>/dev/null)" ] || { dmesg | tail; fail "the host still tries to connect"; }
+    eventually 30 "the controllers are gone" no_controllers || { dmesg | tail; fail "the host still tries to connect"; }
 fi
 nvme disconnect-all
-step done
+step "done"

@@ -8,13 +8,8 @@ paths() {
         if [ "$(cat "$controller/subsysnqn" "$controller/state")" = "$NQN"$'\n'live ]; then cat "$controller"/nvme*/ana_state; fi
     done 2>/dev/null | sort | tr '\n' ' '
 }
-await_paths() {
-    for _ in $(seq 400); do
-        [ "$(paths)" != "inaccessible inaccessible optimized " ] || return 0
-        sleep 0.3
-    done
-    fail "the paths are: $(paths)"
-}
+has_all_paths() { [ "$(paths)" = "inaccessible inaccessible optimized " ]; }
+await_paths() { eventually 120 "one path is optimized and two are inaccessible" has_all_paths || fail "the paths are: $(paths)"; }
 # Writes a word into a block behind fio's range, and reads it.
 put() { printf '%-4096s' "$1" | dd of="$disk" bs=4k seek=3000 iflag=fullblock oflag=direct status=none || fail "writing $1"; }
 holds() { [ "$(dd if="$disk" bs=4k skip=3000 count=1 iflag=direct status=none | tr -d ' ')" = "$1" ] || fail "$1 is lost"; }
@@ -24,7 +19,7 @@ modprobe nvme-tcp
 echo 8 | tee /sys/module/nvme_core/parameters/{io,admin}_timeout >/dev/null
 
 step "discovery at one node finds all paths"
-# shellcheck disable=SC2086
+# shellcheck disable=SC2086 # Lists of options.
 nvme connect-all $fabric $patience --nr-io-queues=2
 disk=$(device "$NQN")
 await_paths

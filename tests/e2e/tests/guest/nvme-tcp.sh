@@ -6,7 +6,7 @@
 modprobe nvme-tcp
 
 step discover
-# shellcheck disable=SC2086
+# shellcheck disable=SC2086 # Lists of options.
 nvme discover $fabric >/run/discovery || fail "nvme discover"
 grep -q "subnqn: *$NQN\$" /run/discovery || { cat /run/discovery; fail "discovery does not name $NQN"; }
 
@@ -44,6 +44,7 @@ head -c 3000000 /dev/urandom >/run/volume/random
 sum=$(sha256sum </run/volume/random)
 sync
 
+has_grown() { [ "$(blockdev --getsize64 "$disk")" = "$GROWN" ]; }
 # The host is told that the namespace has changed, and nobody connects again.
 grown() {
     step "growth under load"
@@ -53,11 +54,7 @@ grown() {
         --verify=crc32c --verify_fatal=1 --do_verify=1 --io_size=16m >/run/grows.log 2>&1 &
     local load=$!
     host-call grow || fail "the volume cannot be grown"
-    for tries in $(seq 300); do
-        [ "$(blockdev --getsize64 "$disk")" = "$GROWN" ] && break
-        sleep 0.1
-    done
-    [ "$(blockdev --getsize64 "$disk")" = "$GROWN" ] || fail "size is still $(blockdev --getsize64 "$disk"), not $GROWN"
+    eventually 30 "the device has grown" has_grown || fail "size is still $(blockdev --getsize64 "$disk"), not $GROWN"
     wait $load || { cat /run/grows.log; fail "fio over a growing volume"; }
     [ "$(cat /sys/class/nvme/nvme*/cntlid)" = "$before" ] || fail "the host connected again"
     xfs_growfs /run/volume >/run/growfs.log 2>&1 || { cat /run/growfs.log; fail "xfs_growfs"; }
@@ -69,26 +66,20 @@ grown() {
 [ -z "${GROWN:-}" ] || grown
 
 step "SIGKILL under load"
+reads_before=$(reads)
 fio --name=load --filename=/run/volume/load --size=24m --rw=randrw --bs=4k --ioengine=libaio --direct=1 --iodepth=8 \
     --verify=crc32c --verify_fatal=1 --do_verify=1 --io_size=16m >/run/load.log 2>&1 &
 load=$!
 # The kernel's log, not the state `connecting`: that lasts one second where a supervisor restarts the target, and a slow guest misses it.
 reconnects() { dmesg | grep -c 'nvme.*Reconnecting in' || true; }
 known=$(reconnects)
-sleep 2
+# fio only writes while it lays out its file, so reads show that the load has begun.
+eventually 120 "fio reads" exceeds reads $((reads_before + 50)) || { cat /run/load.log; fail "fio does not start"; }
 host-call kill || fail "the target cannot be killed"
-for tries in $(seq 300); do
-    [ "$(reconnects)" -gt "$known" ] && break
-    sleep 0.1
-done
-[ "$(reconnects)" -gt "$known" ] || fail "the host did not notice that the target is gone: $(states)"
+eventually 30 "the host tries to reconnect" exceeds reconnects "$known" || fail "the host did not notice that the target is gone: $(states)"
 host-call start || fail "the target cannot be started again"
 wait $load || { cat /run/load.log; fail "fio over a killed target"; }
-for tries in $(seq 600); do
-    [ "$(states)" = "live " ] && break
-    sleep 0.1
-done
-[ "$(states)" = "live " ] || fail "not live again: $(states)"
+eventually 60 "the host is connected again" is_live || fail "not live again: $(states)"
 
 step "data after SIGKILL"
 umount /run/volume || fail "umount"
@@ -120,10 +111,7 @@ reservations() {
     nvme get-feature "$disk" --namespace-id=1 --feature-id=0x83 | grep -qE 'value:0x0*1$' || fail "feature 83h"
     host-call kill || fail "the target cannot be killed"
     host-call start || fail "the target cannot be started again"
-    for tries in $(seq 600); do
-        [ "$(states)" = "live " ] && break
-        sleep 0.1
-    done
+    eventually 60 "the host is connected again" is_live || fail "not live again: $(states)"
     [ "$(status '.rtype, .ptpls, .regctl' | tr '\n' ' ')" = "1 1 1 " ] || { nvme resv-report "$disk" --eds; fail "the reservation is lost after SIGKILL"; }
     dd if=/dev/urandom of="$disk" bs=4k count=1 oflag=direct status=none || fail "the holder cannot write"
     [ "$(other write)" = 131 ] || fail "another host may write"
@@ -145,11 +133,7 @@ reservations() {
 
 step disconnect
 nvme disconnect --nqn="$NQN" >/dev/null || fail "disconnect"
-for tries in $(seq 50); do
-    [ -z "$(ls /sys/class/nvme 2>/dev/null)" ] && break
-    sleep 0.1
-done
-[ -z "$(ls /sys/class/nvme 2>/dev/null)" ] || fail "controllers are left after disconnect"
+eventually 5 "the controllers are gone" no_controllers || fail "controllers are left after disconnect"
 
 step digests
 connect --nr-io-queues=1 --hdr-digest --data-digest
@@ -159,4 +143,4 @@ nvme disconnect --nqn="$NQN" >/dev/null
 
 step "kernel messages"
 ! complaints || fail "the kernel complains"
-step done
+step "done"

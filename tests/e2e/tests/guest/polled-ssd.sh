@@ -5,13 +5,30 @@ step() { echo "== $* ($(cut -d' ' -f1 /proc/uptime) s)"; }
 fail() { echo "FAILED: $*"; cat /run/basaltd.log 2>/dev/null; exit 1; }
 NQN=nqn.2026-01.storage.basalt:polled-ssd
 
+# True once the SSD has a namespace; its folder in sysfs is $disk then.
+has_ssd() {
+    local serial
+    serial=$(grep -lsx "basalt-ssd *" /sys/class/nvme/nvme*/serial | head -1 || true)
+    [ -n "$serial" ] && disk=$(compgen -G "${serial%/serial}/nvme*n1")
+}
+is_ready() {
+    grep -qsx ready /run/basaltd.log && return
+    kill -0 "$daemon" 2>/dev/null || fail "basaltd ended"
+    return 1
+}
+# True once the volume has a block device, which is $volume then.
+has_volume() {
+    local path
+    for path in /sys/block/nvme*n*; do
+        volume=/dev/${path##*/}
+        [ -e "$path/device/subsysnqn" ] && [ "$(cat "$path/device/subsysnqn")" = $NQN ] && [ -b "$volume" ] && return
+    done
+    return 1
+}
+
 step "an SSD with a queue to ask"
 modprobe nvme poll_queues=1
-for tries in $(seq 100); do
-    ssd=$(grep -lsx "basalt-ssd *" /sys/class/nvme/nvme*/serial | head -1 || true)
-    [ -n "$ssd" ] && disk=$(ls -d "${ssd%/serial}"/nvme*n1 2>/dev/null || true) && [ -n "$disk" ] && break
-    sleep 0.1
-done
+eventually 10 "the SSD has a namespace" has_ssd || fail "no SSD"
 disk=${disk##*/}
 [ "$(cat "/sys/block/$disk/queue/io_poll")" = 1 ] || fail "the kernel does not poll $disk"
 
@@ -20,26 +37,13 @@ chmod +x /run/job/basaltd
 /run/job/basaltd serve --cores 1 --polling busy --listen 127.0.0.1:4420 --nqn $NQN --device "file,path=/dev/$disk" \
     >/run/basaltd.log 2>&1 &
 daemon=$!
-for tries in $(seq 300); do
-    grep -qx ready /run/basaltd.log && break
-    kill -0 $daemon 2>/dev/null || fail "basaltd ended"
-    sleep 0.1
-done
+eventually 30 "basaltd is ready" is_ready || fail "basaltd does not start"
 grep -q "disk opened.*direct=true polled=true" /run/basaltd.log || fail "the disk is not polled"
 
 step "Linux's host"
 modprobe nvme-tcp
 nvme connect --transport=tcp --traddr=127.0.0.1 --trsvcid=4420 --nqn=$NQN --nr-io-queues=1 >/dev/null
-volume=
-for tries in $(seq 100); do
-    for path in /sys/block/nvme*n*; do
-        [ -e "$path/device/subsysnqn" ] && [ "$(cat "$path/device/subsysnqn")" = $NQN ] && [ -b "/dev/${path##*/}" ] &&
-            volume=/dev/${path##*/}
-    done
-    [ -n "$volume" ] && break
-    sleep 0.1
-done
-[ -n "$volume" ] || fail "no block device for $NQN"
+eventually 10 "the volume has a block device" has_volume || fail "no block device for $NQN"
 
 step "written, flushed, verified"
 # The interrupts of the SSD's I/O queues: nothing but flushes may cause any.

@@ -3,7 +3,8 @@
 ip addr add "fd00::${OWN##*.}/64" dev wire nodad
 add_device
 start --listen="rdma://[fd00::${OWN##*.}]:4421"
-descriptors() { find /proc/$daemon/fd -lname '*infinibandevent*' | wc -l; }
+descriptors() { find "/proc/$daemon/fd" -lname '*infinibandevent*' | wc -l; }
+channels_are_closed() { [ "$(descriptors)" -le 1 ]; }
 
 together "other commands, over IPv6"
 fabric="--transport=rdma --traddr=fd00::${ADDRESS##*.} --trsvcid=4421" connect
@@ -15,12 +16,12 @@ dd if=/dev/urandom of="$disk" bs=1M count=2 oflag=direct conv=fsync status=none
 blkdiscard --force --zeroout --length 1MiB "$disk"
 blkdiscard --force --offset 1MiB "$disk"
 cmp -n $((2 << 20)) <(dd if="$disk" bs=1M count=2 iflag=direct status=none) /dev/zero || fail "zeroes do not read as zeroes"
-nvme disconnect --nqn=$NQN >/dev/null
+nvme disconnect --nqn="$NQN" >/dev/null
 connect
 
 together "idle beyond the keep alive timeout"
 turns=$(metric basalt_reactor_turns_total)
-sleep 15
+pause 15 "an idle period longer than the keep-alive timeout"
 turns=$(($(metric basalt_reactor_turns_total) - turns))
 [ $turns -lt 5000 ] || fail "idle reactors took $turns turns"
 [ "$(metric basalt_target_connections)" = 3 ] || fail "the metrics do not show three queues"
@@ -32,29 +33,29 @@ mkdir /run/volume
 mount "$disk" /run/volume
 (until [ -e /run/enough ]; do load --directory=/run/volume --fsync=32; done) &
 writer=$!
-eventually "[ -s /run/volume/load.0.0 ]"
+eventually 180 "fio has made its file" test -s /run/volume/load.0.0
 echo 1 >/sys/class/nvme/nvme*/reset_controller
 together cut
 # Packets go to a MAC that nobody has. A link that goes down leaves the management queue pair of soft-RoCE in the error state.
 ip neigh replace "$ADDRESS" lladdr 52:54:00:09:00:ff nud permanent dev wire
-eventually '[ "$(metric basalt_target_connections)" = 0 ]'
+eventually 180 "the target has no connections" no_connections
 host-call meet
 ip neigh delete "$ADDRESS" dev wire
 touch /run/enough
-eventually "! kill -0 $writer 2>/dev/null"
+eventually 180 "the writer has ended" has_ended $writer
 wait $writer
 umount /run/volume
-nvme disconnect --nqn=$NQN >/dev/null
+nvme disconnect --nqn="$NQN" >/dev/null
 
 together "removal of the device"
-eventually '[ "$(descriptors)" -le 1 ]'
+eventually 180 "the daemon has at most one event descriptor" channels_are_closed
 stop
 start
 rdma link delete rxe0 &
-eventually "grep -q 'waits for its device' /run/basaltd.log"
+eventually 180 "the daemon misses its device" grep -q 'waits for its device' /run/basaltd.log
 # The kernel keeps a soft-RoCE device while a process has it open (ib_uverbs_remove_one).
 stop
-eventually "[ ! -e /sys/class/infiniband/rxe0 ]"
+eventually 180 "the device is gone" test ! -e /sys/class/infiniband/rxe0
 add_device
 start
 
@@ -64,6 +65,6 @@ e2fsck -fn "$disk" >/run/fsck.log 2>&1 || fail "the file system is damaged"
 mount "$disk" /run/volume
 load --directory=/run/volume --verify_only
 umount /run/volume
-nvme disconnect --nqn=$NQN >/dev/null
+nvme disconnect --nqn="$NQN" >/dev/null
 together end
 stop

@@ -8,33 +8,32 @@ together() {
     host-call meet || fail "the other guest has ended"
     step "$@"
 }
-eventually() {
-    local deadline=$((SECONDS + 180))
-    until eval "$1"; do
-        [ $SECONDS -lt $deadline ] || fail "never true: $1"
-        sleep 0.3
-    done
-}
+has_gid() { grep -qs ':ffff:0a09:' /sys/class/infiniband/rxe0/ports/1/gids/[0-3]; }
 add_device() {
     modprobe -a crc32_generic rdma_rxe rdma_ucm nvme-rdma
     ip link set wire mtu 4200
     rdma link add rxe0 type rxe netdev wire
-    eventually "grep -qs ':ffff:0a09:' /sys/class/infiniband/rxe0/ports/1/gids/[0-3]"
+    eventually 180 "the device has a GID for the wire" has_gid
+}
+is_ready() {
+    kill -0 "$daemon" || fail "basaltd has ended"
+    grep -q ready /run/ready
 }
 start() {
     : >/run/ready
     basaltd serve --cores=0,1 --no-pin --nqn=$NQN --allow-any-host --metrics-listen=127.0.0.1:9100 \
         --device=file,path=/run/disk,size=96MiB,block=4096 --listen="rdma://$OWN:$PORT" "$@" >/run/ready 2>>/run/basaltd.log &
     daemon=$!
-    eventually 'kill -0 $daemon || fail "basaltd has ended"; grep -q ready /run/ready'
+    eventually 180 "basaltd is ready" is_ready
 }
 stop() {
-    kill $daemon
-    wait $daemon || fail "basaltd does not stop cleanly"
+    kill "$daemon"
+    wait "$daemon" || fail "basaltd does not stop cleanly"
     # "invalid service ID" is the answer of a port without a listener.
     ! complaints | grep -v "invalid service ID" || fail "the kernel complains"
 }
 metric() { curl -s http://127.0.0.1:9100/metrics | awk -v name="$1" 'index($1, name) == 1 { sum += $NF } END { print sum + 0 }'; }
+no_connections() { [ "$(metric basalt_target_connections)" = 0 ]; }
 # Writes in capsules and with keys, and reads everything back.
 load() {
     fio --name=load --size=2m --rw=randwrite --bssplit=4k/50:8k/20:32k/20:128k/10 --ioengine=libaio --direct=1 --iodepth=16 \

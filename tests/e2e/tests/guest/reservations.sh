@@ -31,4 +31,4 @@ unregister_as_linux
 [ "$(other write)" = 0 ] || fail "a host is kept out though nothing is reserved"
 nvme disconnect-all
 ! complaints || fail "the kernel complains"
-step done
+step "done"

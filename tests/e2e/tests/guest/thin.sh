@@ -9,7 +9,7 @@ connect --nr-io-queues=2
 # A file system takes space, and gives it back when its files are gone and it is trimmed.
 trims() {
     step "$1: written and trimmed"
-    "mkfs.$1" $2 "$disk" >/run/mkfs.log 2>&1 || { cat /run/mkfs.log; fail "mkfs.$1"; }
+    "mkfs.$1" "${@:2}" "$disk" >/run/mkfs.log 2>&1 || { cat /run/mkfs.log; fail "mkfs.$1"; }
     mount "$disk" /run/volume || fail "mount of $1"
     dd if=/dev/urandom of=/run/volume/file bs=1M count=96 conv=fsync status=none || fail "write"
     host-call written 96 || fail "kubectl does not show what $1 has written"
@@ -19,8 +19,8 @@ trims() {
     host-call trimmed 64 || fail "kubectl does not show that $1 was trimmed"
     umount /run/volume || fail "umount of $1"
 }
-trims ext4 "-q -F -E lazy_itable_init=0,lazy_journal_init=0"
-trims xfs "-q -f"
+trims ext4 -q -F -E lazy_itable_init=0,lazy_journal_init=0
+trims xfs -q -f
 
 step "a snapshot under load"
 mount "$disk" /run/volume || fail "mount"
@@ -32,11 +32,14 @@ env --ignore-signal=PIPE fio --name=load --directory=/run/volume --size=24m --rw
     --fsync=32 --time_based --runtime=300 >/run/load.log 2>&1 &
 load=$!
 # fio starts slowly, and ignores the signal at first. It sets its handlers before it makes its file.
-until [ -e /run/volume/load.0.0 ]; do
+has_started() {
+    [ -e /run/volume/load.0.0 ] && return
     kill -0 $load || { cat /run/load.log; fail "fio does not start"; }
-    sleep 0.5
-done
-sleep 2
+    return 1
+}
+eventually 300 "fio has made its file" has_started
+eventually 120 "fio writes" exceeds writes $(($(writes) + 200)) || { cat /run/load.log; fail "no load"; }
+# shellcheck disable=SC2086 # Lists of options.
 subsystems() { nvme discover $fabric | awk '/^subnqn:/ { print $2 }' | sort -u; }
 subsystems >/run/before
 host-call snapshot || fail "no snapshot, or it was not restored"
@@ -47,7 +50,7 @@ restored=$(subsystems | comm -13 /run/before -)
 [ -n "$restored" ] || fail "discovery does not name the restored volume"
 
 step "what was restored mounts clean"
-# shellcheck disable=SC2086
+# shellcheck disable=SC2086 # Lists of options.
 nvme connect $fabric --nqn="$restored" $patience --nr-io-queues=2 >/dev/null
 copy=$(device "$restored")
 [ "$copy" != "$disk" ] || fail "the restored volume is the first one"
@@ -64,4 +67,4 @@ mount -o nouuid "$copy" /run/restored || fail "mount after the snapshot is gone"
 umount /run/restored /run/volume
 nvme disconnect-all
 ! complaints || fail "the kernel complains"
-step done
+step "done"

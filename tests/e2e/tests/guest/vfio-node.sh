@@ -6,8 +6,12 @@ start() {
         --control "127.0.0.1:$CONTROL" --insecure-plaintext --cluster-name "$CLUSTER" >>/run/basaltd.log 2>&1 &
     daemon=$!
 }
-discovered() { [[ $(nvme discover $fabric 2>&1) =~ nqn[^\ ]*basalt:volume[-:0-9a-f]* ]] && NQN=$BASH_REMATCH; }
-attach() { eventually discovered && connect --nr-io-queues=2; }
+# shellcheck disable=SC2086 # Lists of options.
+discovered() { [[ $(nvme discover $fabric 2>&1) =~ nqn[^\ ]*basalt:volume[-:0-9a-f]* ]] && NQN=${BASH_REMATCH[0]}; }
+attach() {
+    eventually 180 "discovery names the volume" discovered
+    connect --nr-io-queues=2
+}
 runs_under() { host-call await node "$ssd/nvme/driver=$1" "${@:2}" && host-call await volume /phase=Online; }
 # `load MIB` writes numbered records from there on, durably and through errors. /run/acknowledged lists those that must survive.
 load() {
@@ -25,7 +29,7 @@ load() {
     goes_on
 }
 acknowledged() { mapfile records </run/acknowledged && [ ${#records[@]} -ge "$1" ]; }
-goes_on() { acknowledged 0 && eventually acknowledged $((${#records[@]} + 20)); }
+goes_on() { acknowledged 0 && eventually 180 "20 more writes are acknowledged" acknowledged $((${#records[@]} + 20)); }
 # `survived LIST`: each block has its acknowledged record, or a later one.
 survived() {
     dd if="$disk" of=/run/image bs=1M skip=4 count=8 seek=4 iflag=direct status=none
@@ -66,7 +70,7 @@ shared_controller() {
     host-call pools vfio=serial:SSD vfio=/run/link vfio=pci:00:11.0
     host-call await node /disks/{0,1,2}/nvme/driver=vfio /phase=Online
     host-call pools vfio=serial:SSD
-    eventually has_namespace TWO 1
+    eventually 180 "the kernel has the controller back" has_namespace TWO 1
 }
 
 first_boot() {
@@ -113,7 +117,7 @@ second_boot() {
     load 8
     host-call pull
     host-call await node $ssd/state=Offline
-    eventually host-call plug
+    eventually 180 "the disk is plugged in" host-call plug
     runs_under vfio $ssd/state=Suspected $ssd/nvme=ReliabilityDegraded
     goes_on
     curl -s 127.0.0.1:9100/metrics | grep -x 'basalt_disk_critical_warning{pool="pool-0",disk="serial:SSD"} 4'
@@ -141,4 +145,4 @@ second_boot() {
 socat "TCP-LISTEN:$CONTROL,bind=127.0.0.1,fork" "TCP:10.0.2.2:$CONTROL" &
 namespace state RIGHT 1
 host-call boots || boot=$?
-if [ $boot = 1 ]; then first_boot; else second_boot; fi
+if [ "$boot" = 1 ]; then first_boot; else second_boot; fi

@@ -2,14 +2,14 @@
 # MODULE, where it exists, is a vfio.ko that can run without an IOMMU.
 MODULE=/run/job/vfio.ko
 # Words that permit a machine without an IOMMU.
-flag= option=
+flags=() option=
 NQN=nqn.2026-01.storage.basalt:vfio
-serve="basaltd serve --cores 0,1 --no-pin --listen $ADDRESS:$PORT --nqn $NQN"
+serve=(basaltd serve --cores "0,1" --no-pin --listen "$ADDRESS:$PORT" --nqn "$NQN")
 start() {
     : >/run/basaltd.log
-    $serve --device nvme,pci=00:11.0$option --device nvme,serial=TWO,nsid=2$option >>/run/basaltd.log 2>&1 &
+    "${serve[@]}" --device "nvme,pci=00:11.0$option" --device "nvme,serial=TWO,nsid=2$option" >>/run/basaltd.log 2>&1 &
     daemon=$!
-    eventually grep -qE '^(ready|basaltd:)' /run/basaltd.log
+    eventually 180 "basaltd is ready or has failed" grep -qE '^(ready|basaltd:)' /run/basaltd.log
     grep -qx ready /run/basaltd.log
 }
 # `pattern FLAG DISK...` writes and verifies blocks of many sizes, or only verifies them.
@@ -26,24 +26,24 @@ namespace second TWO 2
 if ! $IOMMU; then
     refused intel_iommu=on basaltd disk bind serial:TWO
     refused enable_unsafe_noiommu_mode basaltd disk bind serial:TWO --unsafe-no-iommu
-    refused intel_iommu=on $serve --device nvme,serial=TWO
+    refused intel_iommu=on "${serve[@]}" --device nvme,serial=TWO
     has_namespace TWO 1
     # Debian's module cannot run without an IOMMU.
     [ -e $MODULE ] || exit 0
     echo 1 >/sys/module/vfio/parameters/enable_unsafe_noiommu_mode
-    flag=--unsafe-no-iommu option=,unsafe-no-iommu
+    flags=(--unsafe-no-iommu) option=,unsafe-no-iommu
 fi
-refused "basaltd disk bind" $serve --device nvme,serial=TWO$option
-basaltd disk bind serial:TWO $flag
+refused "basaltd disk bind" "${serve[@]}" --device "nvme,serial=TWO$option"
+basaltd disk bind serial:TWO "${flags[@]}"
 basaltd disk list | grep 'pci:0000:00:11.0 *TWO *vfio-pci'
 if $IOMMU; then
-    refused IPC_LOCK prlimit --memlock=1048576 setpriv --bounding-set=-ipc_lock $serve --device nvme,serial=TWO
+    refused IPC_LOCK prlimit --memlock=1048576 setpriv --bounding-set=-ipc_lock "${serve[@]}" --device nvme,serial=TWO
 else
-    refused intel_iommu=on $serve --device nvme,serial=TWO
-    refused nr_hugepages $serve --device nvme,serial=TWO$option
+    refused intel_iommu=on "${serve[@]}" --device nvme,serial=TWO
+    refused nr_hugepages "${serve[@]}" --device "nvme,serial=TWO$option"
     echo 128 >/proc/sys/vm/nr_hugepages
 fi
-refused "namespace" $serve --device nvme,serial=TWO,nsid=3$option
+refused "namespace" "${serve[@]}" --device "nvme,serial=TWO,nsid=3$option"
 
 step "served, killed and served again"
 start

@@ -1,13 +1,6 @@
 # Words of the scripts about VFIO, behind those of volume.sh. ../doors/nvme.rs lists the disks.
 trap '[ $? = 0 ] || { echo "failed: $BASH_COMMAND"; tail -40 /run/basaltd.log; }' EXIT
 
-eventually() {
-    local end=$((SECONDS + 180))
-    until "$@"; do
-        [ $SECONDS -lt $end ] || fail "never true: $*"
-        sleep 0.2
-    done
-}
 # `has_namespace SERIAL NSID`: true if the kernel shows the namespace; its block device is $found then.
 has_namespace() {
     local path serial nsid
@@ -19,11 +12,14 @@ has_namespace() {
     return 1
 }
 # `namespace VARIABLE SERIAL NSID` waits for the block device.
-namespace() { eventually has_namespace "$2" "$3" && printf -v "$1" %s "$found"; }
+namespace() {
+    eventually 180 "the kernel shows namespace $3 of $2" has_namespace "$2" "$3"
+    printf -v "$1" %s "$found"
+}
 # `refused WORDS COMMAND...`: the command fails and says the words.
 refused() {
     local said
-    ! said=$("${@:2}" 2>&1) && [[ $said == *"$1"* ]] || fail "${*:2} should say '$1': $said"
+    { ! said=$("${@:2}" 2>&1) && [[ $said == *"$1"* ]]; } || fail "${*:2} should say '$1': $said"
     echo "$said"
 }
 # `put FILE MIB [FLAG]` writes a file of 1 MiB to $disk, and `holds FILE MIB` compares it.
@@ -32,8 +28,8 @@ holds() { dd if="$disk" bs=1M skip="$2" count=1 iflag=direct status=none | cmp -
 stop() {
     nvme disconnect-all
     : >/run/basaltd.log
-    kill -TERM $daemon
-    wait $daemon || fail "basaltd ended with $?"
+    kill -TERM "$daemon"
+    wait "$daemon" || fail "basaltd ended with $?"
     grep -q "a disk is shut down" /run/basaltd.log || fail "no shutdown notification"
 }
 modprobe -a nvme nvme-tcp

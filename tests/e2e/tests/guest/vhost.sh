@@ -1,18 +1,15 @@
 # Linux's virtio-blk driver on `basaltd serve --vhost`. ../doors/vhost.rs appends the calls of these functions, and has the hooks.
 
 fail() { echo "FAILED: $*"; exit 1; }
-eventually() {
-    for _ in $(seq 600); do "$@" && return; sleep 0.2; done
-    fail "never true: $*"
-}
 has_mib() { [ "$(blockdev --getsize64 "$disk")" = $(($1 << 20)) ]; }
+await_mib() { eventually 120 "the disk has $1 MiB" has_mib "$1" || fail "growth"; }
 writes() { awk '{ print $5 }' "$sys/stat"; }
 wrote_over() { [ "$(writes)" -gt "$1" ]; }
 
 sys=$(dirname "$(grep -l '^BSLT' /sys/block/vd*/serial)")
 disk=/dev/${sys##*/}
 [ -b "$disk" ] || fail "no disk has our serial number"
-[ "$(ls "$sys/mq" | wc -l)" = 2 ] || fail "not one queue for each processor"
+[ "$(compgen -G "$sys/mq/*" | wc -l)" = 2 ] || fail "not one queue for each processor"
 [ "$(cut -c29-30 "$sys/device/features")" = "$RING_FEATURES" ] || fail "indirect descriptors and event index are not $RING_FEATURES"
 
 # Writes and verifies on both queues, and calls each of the named hooks meanwhile, until it succeeds.
@@ -24,8 +21,8 @@ under_load() {
             --verify=crc32c --verify_fatal=1 --verify_state_save=0 >/run/fio 2>&1 || fail "$(cat /run/fio)"
     done &
     for hook in "$@"; do
-        eventually wrote_over $(($(writes) + 50))
-        eventually host-call "$hook"
+        eventually 120 "the disk takes writes" wrote_over $(($(writes) + 50)) || fail "no writes before $hook"
+        eventually 120 "the hook $hook succeeds" host-call "$hook" || fail "$hook"
     done
     touch /run/enough
     wait $! || fail "fio"
@@ -35,32 +32,32 @@ under_load() {
 file_system() {
     head -c 4M /dev/urandom >/run/data
     mkdir -p /run/disk
-    mkfs.ext4 -qF "$disk" && mount "$disk" /run/disk || fail "mkfs"
-    cp /run/data /run/disk/kept && dd if=/dev/zero of=/run/disk/gone bs=4M count=8 oflag=direct status=none || fail "writing files"
+    { mkfs.ext4 -qF "$disk" && mount "$disk" /run/disk; } || fail "mkfs"
+    { cp /run/data /run/disk/kept && dd if=/dev/zero of=/run/disk/gone bs=4M count=8 oflag=direct status=none; } || fail "writing files"
     ! host-call allocated-below 32 || fail "the files take no space"
-    rm /run/disk/gone && sync && fstrim /run/disk && host-call allocated-below 24 || fail "trim frees no space"
-    umount /run/disk && e2fsck -fn "$disk" && mount "$disk" /run/disk || fail "the file system is damaged"
-    cmp /run/data /run/disk/kept && umount /run/disk || fail "a file has changed"
-    [ "$(cat "$sys/queue/write_zeroes_max_bytes")" -gt 0 ] && blkdiscard -fz -l 1M "$disk" || fail "write zeroes"
+    { rm /run/disk/gone && sync && fstrim /run/disk && host-call allocated-below 24; } || fail "trim frees no space"
+    { umount /run/disk && e2fsck -fn "$disk" && mount "$disk" /run/disk; } || fail "the file system is damaged"
+    { cmp /run/data /run/disk/kept && umount /run/disk; } || fail "a file has changed"
+    { [ "$(cat "$sys/queue/write_zeroes_max_bytes")" -gt 0 ] && blkdiscard -fz -l 1M "$disk"; } || fail "write zeroes"
     cmp -n 1M "$disk" /dev/zero || fail "zeroes do not read as zeroes"
 }
 
 growth() {
     host-call grow 96
-    eventually has_mib 96
+    await_mib 96
     host-call grow 128 while-down
-    eventually has_mib 128
-    dd if=/run/data of="$disk" bs=4M seek=31 oflag=direct status=none && cmp -i 0:124M /run/data "$disk" || fail "the new space"
+    await_mib 128
+    { dd if=/run/data of="$disk" bs=4M seek=31 oflag=direct status=none && cmp -i 0:124M /run/data "$disk"; } || fail "the new space"
 }
 
+movable() { [ "$(cat /sys/devices/system/memory/memory*/valid_zones | grep -cx Movable)" = "$1" ]; }
 # Movable memory is used first for the pages of processes, so fio's buffers lie in the new region.
 memory_comes_and_goes() {
-    movable() { [ "$(cat /sys/devices/system/memory/memory*/valid_zones | grep -cx Movable)" = "$1" ]; }
     echo online_movable >/sys/devices/system/memory/auto_online_blocks
     under_load plug
-    eventually movable 1
+    eventually 120 "the new memory is online" movable 1 || fail "plug"
     under_load restart
     host-call unplug || fail "unplug"
-    eventually movable 0
+    eventually 120 "the new memory is gone" movable 0 || fail "unplug"
     under_load pause
 }

@@ -3,11 +3,14 @@ set -euxo pipefail
 sys=$(dirname "$(grep -l "^$SERIAL" /sys/block/vd*/serial)")
 disk=/dev/${sys##*/}
 writes() { awk '{ print $5 }' "$sys/stat"; }
-# Waits until fio has written and verified some more.
-progress() {
-    local goal=$(($(writes) + 200))
-    until (($(writes) > goal)); do kill -0 "$fio"; sleep 0.2; done
+wrote_over() {
+    (($(writes) > $1)) && return
+    kill -0 "$fio" || exit
+    return 1
 }
+# Waits until fio has written and verified some more.
+progress() { eventually 420 "fio writes" wrote_over $(($(writes) + 200)); }
+has_mib() { (($(cat "$sys/size") == $1 << 11)); }
 
 cd /run
 head -c 1M /dev/urandom > early
@@ -24,7 +27,7 @@ touch enough
 wait "$fio"
 
 host-call grow
-until (($(cat "$sys/size") == 96 << 11)); do sleep 0.2; done
+eventually 420 "the disk has 96 MiB" has_mib 96
 dd if=early of="$disk" bs=1M seek=95 oflag=direct
 for mib in 0 95; do dd if="$disk" bs=1M skip="$mib" count=1 iflag=direct | cmp - early; done
 [ "$(dmesg | grep -c "I/O error, dev ${sys##*/}")" = 0 ]

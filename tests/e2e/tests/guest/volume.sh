@@ -10,35 +10,42 @@ fabric="--transport=tcp --traddr=$ADDRESS --trsvcid=$PORT"
 # Time is slow here: generous limits, quick retries.
 patience="--ctrl-loss-tmo=240 --reconnect-delay=1 --keep-alive-tmo=10"
 
-# The block device of a subsystem, once it is there.
-device() {
-    local tries path
-    for tries in $(seq 100); do
-        for path in /sys/block/nvme*n*; do
-            if [ -e "$path/device/subsysnqn" ] && [ "$(cat "$path/device/subsysnqn")" = "$1" ] &&
-                [ "$(cat "$path/size")" -gt 0 ] && [ -b "/dev/${path##*/}" ]; then
-                echo "/dev/${path##*/}"
-                return
-            fi
-        done
-        sleep 0.1
+# Prints the block device of a subsystem; false if there is none yet.
+find_device() {
+    local path
+    for path in /sys/block/nvme*n*; do
+        if [ -e "$path/device/subsysnqn" ] && [ "$(cat "$path/device/subsysnqn")" = "$1" ] &&
+            [ "$(cat "$path/size")" -gt 0 ] && [ -b "/dev/${path##*/}" ]; then
+            echo "/dev/${path##*/}"
+            return
+        fi
     done
-    fail "no block device for $1"
+    return 1
 }
+# The block device of a subsystem, once it is there.
+device() { eventually 10 "$1 has a block device" find_device "$1"; }
 # Connects the volume NQN, with more options if need be; its block device is $disk then.
 connect() {
-    # shellcheck disable=SC2086
+    # shellcheck disable=SC2086 # Lists of options.
     nvme connect $fabric --nqn="$NQN" $patience "$@" >/dev/null || fail "nvme connect"
     disk=$(device "$NQN")
 }
 # The controllers' states, one word each.
 states() { cat /sys/class/nvme/nvme*/state 2>/dev/null | sort -u | tr '\n' ' '; }
+is_live() { [ "$(states)" = "live " ]; }
+no_controllers() { [ -z "$(ls /sys/class/nvme 2>/dev/null)" ]; }
+# Counters of completed requests, over all NVMe devices and their paths: Linux 6.1 counts on the paths only.
+reads() { awk '{ sum += $1 } END { print sum }' /sys/block/nvme*/stat; }
+writes() { awk '{ sum += $5 } END { print sum }' /sys/block/nvme*/stat; }
+# `exceeds COUNTER NUMBER`: the function COUNTER prints a greater number.
+exceeds() { [ "$("$1")" -gt "$2" ]; }
+has_ended() { ! kill -0 "$1" 2>/dev/null; }
 # What the kernel says when a peer breaks the protocol; a reset after SIGKILL says other things.
 complaints() { dmesg | grep -E 'nvme.*(digest error|unexpected|invalid|unsupported|bad |identifiers changed|malformed|protocol error)'; }
 
 # Runs every function `check_*`, each with the volume newly connected, and fails if one has.
 run_checks() {
-    local check failed=
+    local check code failed=
     modprobe nvme-tcp
     for check in $(compgen -A function check_); do
         nvme disconnect-all
@@ -47,7 +54,8 @@ run_checks() {
         # Not as a condition: there bash goes on after a command that fails.
         set +e
         (set -e; "$check")
-        [ $? = 0 ] || failed="$failed $check"
+        code=$?
+        [ $code = 0 ] || failed="$failed $check"
         set -e
     done
     ! complaints || fail "the kernel complains"

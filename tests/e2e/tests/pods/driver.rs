@@ -6,7 +6,7 @@
 use std::fs;
 
 use anyhow::{Result, ensure};
-use basalt_e2e::pods::{Claim, Pods, Writer, eventually};
+use basalt_e2e::pods::{Claim, Pods, Writer, wait_until};
 
 const NODE: &str = "node-2";
 
@@ -47,7 +47,7 @@ pub(super) fn controller_killed(pods: &Pods) -> Result<()> {
         on("operator", &["scale", "deployments", "--replicas=0"])?;
         on("operator", &["delete", "pods", "--ignore-not-found"])?;
         pods.kubectl(&["scale", "statefulset", &claim.name, &format!("--replicas={replicas}")])?;
-        eventually("the controller has changed the Volume", || {
+        wait_until("the controller has changed the Volume", || {
             ensure!(claim.volume(pods)?["spec"]["attachments"].as_array().map_or(0, Vec::len) == replicas);
             Ok(())
         })?;

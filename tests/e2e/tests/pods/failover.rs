@@ -1,7 +1,7 @@
 //! Pods that move between node-2 and node-3, by plan or because their node fails.
 
 use anyhow::{Result, ensure};
-use basalt_e2e::pods::{Claim, Pods, TESTS, Writer, eventually};
+use basalt_e2e::pods::{Claim, Pods, TESTS, Writer, wait_until};
 
 pub(super) const WORKERS: [&str; 2] = ["node-2", "node-3"];
 const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service=nodeshutdown:NoExecute";
@@ -50,7 +50,7 @@ pub(super) fn released_by_the_operator(pods: &Pods) -> Result<()> {
         {"op": "remove", "path": "/spec/template/spec/containers/0/command"}, {"op": "add", "path": "/spec/replicas", "value": 1}]"#;
     pods.kubectl(&["patch", "statefulset/released", "--type=json", "--patch", idle])?;
     let runs_beside = |dead: &str| {
-        eventually("the pod runs on a living node", || {
+        wait_until("the pod runs on a living node", || {
             let pod = pods.get(&format!("{TESTS}/pods"), &writer.pod())?;
             let node = pod["spec"]["nodeName"].as_str().unwrap_or_default();
             ensure!(pod["status"]["phase"] == "Running" && node != dead, "{node}: {}", pod["status"]);
@@ -124,7 +124,7 @@ pub(super) fn evict(pods: &Pods, writer: &Writer<'_>, node: &str) -> Result<()> 
 
 /// Waits until a node that is back has let go of the volume, takes it into service, and verifies.
 pub(super) fn readmit(pods: &Pods, writer: &Writer<'_>, node: &str) -> Result<()> {
-    eventually(&format!("{node} has let go of the volume"), || {
+    wait_until(&format!("{node} has let go of the volume"), || {
         let mut held = pods.inventory()?;
         held.retain(|line| line.starts_with(node) || line.contains(&format!("/nodes/{node}:")));
         // The daemon of a target keeps connections to the other replicas.

@@ -1,14 +1,14 @@
 //! A class with `transport: iscsi`, as far as nodes without Linux's initiator can show it. `cluster/node/iscsi.rs` does the rest in a guest.
 
 use anyhow::{Result, ensure};
-use basalt_e2e::pods::{Claim, Pods, eventually};
+use basalt_e2e::pods::{Claim, Pods, wait_until};
 
 const NODE: &str = "node-2";
 
 pub(super) fn a_class_reaches_the_node(pods: &Pods) -> Result<()> {
     let claim = Claim { class: "iscsi", ..Claim::new("iscsi") };
     let pod = claim.ask_for(pods, NODE)?;
-    eventually("the pod is told what its node lacks", || {
+    wait_until("the pod is told what its node lacks", || {
         let events = pods.kubectl(&["events", &format!("--for=pod/{pod}")])?;
         ensure!(events.contains("systemctl enable --now"), "{events}");
         Ok(())

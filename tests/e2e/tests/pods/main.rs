@@ -10,11 +10,12 @@ mod replicas;
 mod upgrade;
 mod volumes;
 
+use std::path::Path;
 use std::process::ExitCode;
 
 use anyhow::{Result, anyhow, ensure};
 use basalt_e2e::harness;
-use basalt_e2e::pods::{Pods, eventually};
+use basalt_e2e::pods::{Pods, wait_until};
 
 type Scenario = harness::Scenario<Pods>;
 
@@ -53,22 +54,19 @@ const SCENARIOS: &[(&str, Scenario)] = &[
     ("uninstall_waits_for_attached_volumes", upgrade::uninstalled),
 ];
 
-fn main() -> Result<ExitCode> {
-    if !harness::has_programs() {
-        return Ok(ExitCode::SUCCESS);
-    }
-    let dir = tempfile::tempdir()?;
-    let flags: &[&str] =
-        if basalt_e2e::is_chosen(UPGRADE) { &["--set=featureLevel=5", "--no-example"] } else { &[] };
-    Ok(harness::run(|| Pods::up(&dir.path().join("cluster"), flags), SCENARIOS, Pods::diagnosis))
+fn main() -> ExitCode {
+    let up = |state: &Path, first: &str| {
+        Pods::up(state, if first == UPGRADE { &["--set=featureLevel=5", "--no-example"] } else { &[] })
+    };
+    harness::run(SCENARIOS, up, |scenario, pods| scenario(pods), Pods::diagnosis)
 }
 
 /// Runs a scenario, deletes its objects as a user would, and waits until the inventory has nothing new.
 fn leaves_nothing(pods: &Pods, scenario: Scenario) -> Result<()> {
-    let before = eventually("the inventory is taken", || pods.inventory())?;
+    let before = wait_until("the inventory is taken", || pods.inventory())?;
     scenario(pods)?;
     pods.kubectl(&["delete", "statefulsets,pods,volumesnapshots,pvc", "--all", "--wait=false"])?;
-    eventually("nothing is left behind", || {
+    wait_until("nothing is left behind", || {
         let left = &pods.inventory()? - &before;
         ensure!(left.is_empty(), "{left:#?}");
         Ok(())

@@ -1,7 +1,7 @@
 //! A pod on a volume with three replicas.
 
 use anyhow::{Context, Result, ensure};
-use basalt_e2e::pods::{Claim, Pods, Writer, eventually};
+use basalt_e2e::pods::{Claim, Pods, Writer, wait_until};
 use serde_json::Value;
 
 use crate::failover::{WORKERS, drain, evict, place, readmit};
@@ -40,7 +40,7 @@ pub(super) fn killed_and_upgraded(pods: &Pods) -> Result<()> {
 
 /// Waits until the volume is whole at another epoch, and returns that.
 fn after_epoch(pods: &Pods, claim: &Claim, epoch: &Value) -> Result<Value> {
-    eventually("the target has changed", || {
+    wait_until("the target has changed", || {
         let status = &claim.volume(pods)?["status"];
         ensure!(status["epoch"] != *epoch, "{status}");
         Ok(())
@@ -49,7 +49,7 @@ fn after_epoch(pods: &Pods, claim: &Claim, epoch: &Value) -> Result<Value> {
 }
 
 fn until(pods: &Pods, claim: &Claim, phase: &str, in_sync: &str) -> Result<Value> {
-    eventually(&format!("the volume is {phase} with {in_sync} replicas"), || {
+    wait_until(&format!("the volume is {phase} with {in_sync} replicas"), || {
         let status = claim.volume(pods)?["status"].take();
         ensure!(
             status["phase"] == phase && status["inSync"] == in_sync && status["targetNode"].is_string(),

@@ -6,8 +6,9 @@ use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use basalt_e2e::pods::{BASALT, Claim, Pods, Writer, eventually};
+use basalt_e2e::pods::{BASALT, Claim, Pods, Writer, wait_until};
 use basalt_kube::{GoProgram, Nodes};
+use basalt_wait::pause;
 use serde_json::{Value, json};
 
 const CHART: &str = "deploy/helm/basalt";
@@ -25,7 +26,7 @@ pub(super) fn between_levels(pods: &Pods) -> Result<()> {
     let host = Host::start(pods)?;
     upgrade(pods, "image.tag=next,featureLevel=null")?;
     let mut at_rise = None;
-    eventually("the upgrade is done", || {
+    wait_until("the upgrade is done", || {
         let status = status(pods)?;
         if status["featureLevel"] != 5 && at_rise.is_none() {
             at_rise = Some(outdated(pods, "next")?);
@@ -47,7 +48,7 @@ pub(super) fn between_levels(pods: &Pods) -> Result<()> {
 pub(super) fn to_tag(pods: &Pods, version: &str) -> Result<()> {
     tag_all(pods, version)?;
     upgrade(pods, &format!("image.tag={version}"))?;
-    eventually("the upgrade is done", || {
+    wait_until("the upgrade is done", || {
         let status = status(pods)?;
         ensure!(status["phase"] == "Ready" && status["version"] == version, "{status}");
         Ok(())
@@ -112,7 +113,7 @@ pub(super) fn authority_and_member_replaced(pods: &Pods) -> Result<()> {
     let (program, address) =
         (pods.nodes().kubeconfig().with_file_name("bin/kubectl-basalt"), Nodes::address("node-3"));
     for change in ["remove 3", &format!("add 4 --peer-address {address}:7441 --api-address {address}:7440")] {
-        eventually(change, || {
+        wait_until(change, || {
             Ok(pods.nodes().run("node-1", &["sh", "-c", &format!("{cli} {program:?} members {change}")])?)
         })?;
     }
@@ -140,7 +141,7 @@ fn uninstall<'a>(pods: &'a Pods, name: &str) -> Result<Writer<'a>> {
     let claim = Claim::new(name);
     let writer = Writer::start(pods, &claim, &["node-2"])?;
     let volume = claim.volume(pods)?["metadata"]["name"].as_str().context("no name")?.to_owned();
-    eventually("the operator has seen the attachment", || {
+    wait_until("the operator has seen the attachment", || {
         let guard = pods.get("/api/v1/namespaces/basalt/configmaps", "basalt-uninstall-guard")?;
         ensure!(guard["data"].to_string().contains(&volume), "{guard}");
         Ok(())
@@ -149,9 +150,9 @@ fn uninstall<'a>(pods: &'a Pods, name: &str) -> Result<Writer<'a>> {
     ensure!(format!("{refusal:#}").contains(&volume), "{refusal:#}");
     writer.verify()?;
     writer.stop()?;
-    eventually("the release is uninstalled", || pods.helm(&["uninstall", "basalt"]))?;
+    wait_until("the release is uninstalled", || pods.helm(&["uninstall", "basalt"]))?;
     for path in [PODS, "/api/v1/namespaces/basalt/secrets", &format!("{BASALT}/storageclusters")] {
-        eventually("the operator's objects are gone", || {
+        wait_until("the operator's objects are gone", || {
             let left: Vec<_> =
                 pods.list(path)?.iter().map(|object| object["metadata"]["name"].to_string()).collect();
             ensure!(left.is_empty(), "{path}: {left:?}");
@@ -174,7 +175,7 @@ fn status(pods: &Pods) -> Result<Value> {
 }
 
 fn until_phase(pods: &Pods, phase: &str, words: &str) -> Result<()> {
-    eventually(&format!("the StorageCluster is {phase}: {words}"), || {
+    wait_until(&format!("the StorageCluster is {phase}: {words}"), || {
         let status = status(pods)?;
         ensure!(status["phase"] == phase && status["conditions"].to_string().contains(words), "{status}");
         Ok(())
@@ -235,7 +236,7 @@ impl<'a> Host<'a> {
         let spec = json!({"size": "128Mi", "thin": true, "allowedHosts": [Self::NQN], "reclaimPolicy": "Delete", "trashRetention": 0});
         pods.apply(&[json!({"apiVersion": "basalt.storage/v1alpha1", "kind": "Volume", "metadata": {"name": Self::NAME}, "spec": spec})])?;
         let host_id = uuid::Uuid::new_v4();
-        let attached = eventually("the host has a device", || {
+        let attached = wait_until("the host has a device", || {
             let status = &pods.get(&format!("{BASALT}/volumes"), Self::NAME)?["status"];
             let path = format!(
                 "{}:{}",
@@ -267,7 +268,7 @@ impl<'a> Host<'a> {
             let (work, mut longest) = (scope.spawn(work), Duration::ZERO);
             while !work.is_finished() {
                 longest = longest.max(self.ledger()?.modified()?.elapsed().unwrap_or_default());
-                std::thread::sleep(Duration::from_millis(20));
+                pause("the pace of the samples", Duration::from_millis(20));
             }
             work.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
             Ok(longest)
@@ -291,7 +292,7 @@ impl<'a> Host<'a> {
 
     fn next_record(&self) -> Result<()> {
         let known = self.ledger()?.len();
-        eventually("the host writes", || {
+        wait_until("the host writes", || {
             let errors =
                 fs::read_to_string(self.pods.nodes().shared().join(Self::NAME).with_extension("errors"))?;
             ensure!(self.ledger()?.len() > known, "its errors: {errors:?}");

@@ -1,7 +1,7 @@
 //! Expansion, snapshots, clones and shared volumes.
 
 use anyhow::{Result, ensure};
-use basalt_e2e::pods::{Claim, Pods, TESTS, Writer, eventually};
+use basalt_e2e::pods::{Claim, Pods, TESTS, Writer, wait_until};
 use serde_json::{Value, json};
 
 use crate::side_by_side;
@@ -79,7 +79,7 @@ fn raw_block_is_shared_and_grows(pods: &Pods) -> Result<()> {
     claim.check(pods, &second)?;
     grow(pods, &Claim { size_mib: 256, ..claim })?;
     for pod in [writer.pod(), second] {
-        eventually(&format!("{pod} sees the new size"), || {
+        wait_until(&format!("{pod} sees the new size"), || {
             let bytes = pods.kubectl(&["exec", &pod, "--", "blockdev", "--getsize64", "/dev/data"])?;
             ensure!(bytes.trim().parse::<u64>()? == 256 << 20);
             Ok(())
@@ -95,7 +95,7 @@ fn clone_of(claim: &str) -> Value {
 /// Applies a claim's new size, and waits until its status has it.
 fn grow(pods: &Pods, claim: &Claim) -> Result<()> {
     pods.apply(&[claim.manifest()])?;
-    eventually(&format!("claim {} has grown", claim.name), || {
+    wait_until(&format!("claim {} has grown", claim.name), || {
         let status = &pods.get(&format!("{TESTS}/persistentvolumeclaims"), &claim.name)?["status"];
         ensure!(status["capacity"]["storage"] == format!("{}Mi", claim.size_mib), "{status}");
         Ok(())
@@ -105,6 +105,6 @@ fn grow(pods: &Pods, claim: &Claim) -> Result<()> {
 fn file_system_mib(pods: &Pods, writer: &Writer<'_>) -> Result<u64> {
     let script = "echo $(($(stat -f -c '%b * %S' /data) >> 20))";
     let size =
-        eventually("the pod answers", || pods.kubectl(&["exec", &writer.pod(), "--", "sh", "-c", script]))?;
+        wait_until("the pod answers", || pods.kubectl(&["exec", &writer.pod(), "--", "sh", "-c", script]))?;
     Ok(size.trim().parse()?)
 }

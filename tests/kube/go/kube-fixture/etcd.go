@@ -15,19 +15,21 @@ import (
 // startDeadline is how long etcd may take to elect itself before the fixture gives up.
 const startDeadline = 60 * time.Second
 
-// etcdCommand serves a single etcd member. It does not sync to disk: the fixture must survive a killed process, never
-// a power cut, and every test would otherwise wait for the disk.
+// etcdCommand serves a single etcd member. It takes those of etcd's own flags that src/layout.rs sets.
 func etcdCommand() *cobra.Command {
 	var dir, client, peer string
+	var noFsync bool
 	command := &cobra.Command{
 		Use:   "etcd",
-		Short: "one etcd member on loopback, without fsync",
-		RunE:  func(*cobra.Command, []string) error { return serveEtcd(dir, client, peer) },
+		Short: "one etcd member",
+		RunE:  func(*cobra.Command, []string) error { return serveEtcd(dir, client, peer, noFsync) },
 	}
 	command.Flags().StringVar(&dir, "data-dir", "", "folder of the member's data")
-	command.Flags().StringVar(&client, "client", "", "URL for clients")
-	command.Flags().StringVar(&peer, "peer", "", "URL for peers")
-	for _, flag := range []string{"data-dir", "client", "peer"} {
+	command.Flags().StringVar(&client, "listen-client-urls", "", "URL for clients")
+	command.Flags().StringVar(&client, "advertise-client-urls", "", "the same URL")
+	command.Flags().StringVar(&peer, "listen-peer-urls", "", "URL for peers")
+	command.Flags().BoolVar(&noFsync, "unsafe-no-fsync", false, "do not sync to disk")
+	for _, flag := range []string{"data-dir", "listen-client-urls", "listen-peer-urls"} {
 		if err := command.MarkFlagRequired(flag); err != nil {
 			panic(err)
 		}
@@ -35,21 +37,21 @@ func etcdCommand() *cobra.Command {
 	return command
 }
 
-func serveEtcd(dir, client, peer string) error {
+func serveEtcd(dir, client, peer string, noFsync bool) error {
 	clientURL, err := url.Parse(client)
 	if err != nil {
-		return fmt.Errorf("--client: %w", err)
+		return fmt.Errorf("--listen-client-urls: %w", err)
 	}
 	peerURL, err := url.Parse(peer)
 	if err != nil {
-		return fmt.Errorf("--peer: %w", err)
+		return fmt.Errorf("--listen-peer-urls: %w", err)
 	}
 	config := embed.NewConfig()
 	config.Dir = dir
 	config.ListenClientUrls, config.AdvertiseClientUrls = []url.URL{*clientURL}, []url.URL{*clientURL}
 	config.ListenPeerUrls, config.AdvertisePeerUrls = []url.URL{*peerURL}, []url.URL{*peerURL}
 	config.InitialCluster = config.InitialClusterFromName(config.Name)
-	config.UnsafeNoFsync = true
+	config.UnsafeNoFsync = noFsync
 	config.LogLevel = "warn"
 	// Unset, every request is a slow one.
 	config.WarningUnaryRequestDuration = embed.DefaultWarningUnaryRequestDuration

@@ -1,4 +1,4 @@
-// Command kube-nodes holds the parts of Kubernetes that pods need. The first argument picks the component.
+// Command kube-nodes holds the parts of Kubernetes that pods need. It behaves as the component that it is started as.
 //
 // They are apart from kube-fixture, so that a test without pods does not wait for their build.
 package main
@@ -7,6 +7,7 @@ import (
 	"context"
 	"fmt"
 	"os"
+	"path/filepath"
 
 	"github.com/spf13/cobra"
 	"k8s.io/component-base/cli"
@@ -24,11 +25,10 @@ var components = map[string]func() *cobra.Command{
 }
 
 func main() {
-	if len(os.Args) < 2 || components[os.Args[1]] == nil {
-		fmt.Fprintln(os.Stderr, "usage: kube-nodes {kube-controller-manager|kube-proxy|kube-scheduler|kubelet} ...")
+	command, known := components[filepath.Base(os.Args[0])]
+	if !known {
+		fmt.Fprintln(os.Stderr, "start this program as kube-controller-manager, kube-proxy, kube-scheduler or kubelet")
 		os.Exit(2)
 	}
-	// The components read os.Args themselves and expect their own name first.
-	os.Args = os.Args[1:]
-	os.Exit(cli.Run(components[os.Args[0]]()))
+	os.Exit(cli.Run(command()))
 }

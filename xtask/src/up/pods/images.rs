@@ -8,9 +8,9 @@ use basalt_kube::{GoProgram, Nodes};
 
 use crate::architecture::Architecture;
 use crate::images::{self, Image};
+use crate::programs::Programs;
 use crate::progress::Progress;
 use crate::up::state::State;
-use crate::workspace::Programs;
 
 const BUSYBOX: &str = "/bin/busybox";
 

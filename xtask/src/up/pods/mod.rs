@@ -5,19 +5,20 @@ mod images;
 use std::fs::{self, File};
 use std::path::Path;
 use std::process::{Child, Command};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use std::{io, thread};
 
-use anyhow::{Context, Result, bail, ensure};
-use basalt_kube::{Binary, GoProgram, Nodes};
+use anyhow::{Context, Result, anyhow, bail, ensure};
+use basalt_kube::Nodes;
 use serde_json::json;
 
 use super::examples::Example;
 use super::kubernetes::Kubectl;
 use super::state::State;
-use super::{NODES, UpArguments, explain_down, start_supervisor};
+use super::{NODES, UpArguments, build_beside, explain_down, start_supervisor};
+use crate::programs::PRODUCT;
 use crate::progress::Progress;
-use crate::workspace::{self, Programs};
+use crate::workspace;
 
 /// Size of the file that stands for a node's disk; it is sparse.
 const DISK_BYTES: u64 = 8 << 30;
@@ -35,23 +36,20 @@ pub(super) fn up(
     running: bool,
     progress: Progress,
 ) -> Result<Option<Child>> {
-    ensure!(
-        rustix::process::geteuid().is_root(),
-        "--pods needs root, for namespaces and mounts; `up` alone does not"
-    );
     if let Some(bad) = arguments.set.iter().find(|value| !value.contains('=')) {
         bail!("--set {bad:?} has no value: write KEY=VALUE, for example trashRetention=1h");
     }
     let nodes = state.nodes();
-    let program = Binary::ensure(&mut |text| progress.say(text))?.kubectl();
-    let helm = GoProgram::HELM.ensure(&mut |text| progress.say(text))?;
+    let say = move |text: &str| progress.say(text);
+    let fetch =
+        || Ok((Nodes::ensure(nodes.source()?, &mut { say })?.kubectl(), basalt_kube::helm(&mut { say })?));
+    let (programs, (program, helm)) = match running {
+        true => (None, fetch()?),
+        false => build_beside(fetch, &PRODUCT, arguments, progress)
+            .map(|(built, fetched)| (Some(built), fetched))?,
+    };
     let kubectl = Kubectl::new(&program, &nodes.kubeconfig());
-    let supervisor = if running {
-        progress.say("the cluster is running already; it gets new programs only by `down` and `up`");
-        None
-    } else {
-        progress.say("building the product's programs");
-        let programs = Programs::build()?;
+    let supervisor = if let Some(programs) = programs {
         progress.say("starting Kubernetes' control plane");
         nodes.start(&mut |text| progress.say(text))?;
         let supervisor = start_supervisor(state, arguments.detach, &["--pods"])?;
@@ -59,6 +57,9 @@ pub(super) fn up(
         images::provide(state, &programs, progress)?;
         link_programs(state, &[&program, &helm, &programs.path("kubectl-basalt")])?;
         Some(supervisor)
+    } else {
+        progress.say("the cluster is running already; it gets new programs only by `down` and `up`");
+        None
     };
     progress.say("booting three nodes");
     boot(&nodes, &kubectl)?;
@@ -173,18 +174,11 @@ fn storage_node(nodes: &Nodes, node: &str) -> Result<Example> {
 
 /// Repeats a command of kubectl until it succeeds. The error at the deadline shows pods and warnings.
 fn retry(kubectl: &Kubectl, args: &[&str], input: Option<&str>) -> Result<()> {
-    let started = Instant::now();
-    while let Err(error) = kubectl.run(args, input) {
-        ensure!(
-            started.elapsed() < DEADLINE,
-            "after {} s: {error:#}\n{}{}",
-            DEADLINE.as_secs(),
-            kubectl.table(&["get", "storageclusters,storagenodes,pods", "--all-namespaces"]),
-            kubectl.table(&["events", "--all-namespaces", "--types=Warning"]),
-        );
-        thread::sleep(Duration::from_secs(1));
-    }
-    Ok(())
+    let goal = format!("`kubectl {}` succeeds", args.join(" "));
+    basalt_wait::until(&goal, DEADLINE, || kubectl.run(args, input)).map(drop).map_err(|timed_out| {
+        let objects = kubectl.table(&["get", "storageclusters,storagenodes,pods", "--all-namespaces"]);
+        anyhow!("{timed_out}\n{objects}{}", kubectl.table(&["events", "--all-namespaces", "--types=Warning"]))
+    })
 }
 
 /// Gathers the user's programs in one folder, for PATH.

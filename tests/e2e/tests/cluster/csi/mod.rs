@@ -9,11 +9,11 @@ use std::fs::File;
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
 
 use basalt_e2e::cluster::Cluster;
 use basalt_e2e::process::succeeded;
 use basalt_e2e::programs::program;
+use basalt_wait::until;
 
 use crate::ONLINE_DEADLINE;
 
@@ -37,12 +37,11 @@ impl<'a> Service<'a> {
             .env("BASALT_KUBECONFIG", cluster.state().join("kube/kubeconfig"));
         command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log);
         let mut service = Self { cluster, name, socket, child: command.spawn().unwrap() };
-        let started = Instant::now();
-        while UnixStream::connect(&service.socket).is_err() {
+        until(&format!("{name} listens"), ONLINE_DEADLINE, || {
             assert_eq!(service.child.try_wait().unwrap(), None, "{name} has ended");
-            assert!(started.elapsed() < ONLINE_DEADLINE, "{name} does not listen");
-            std::thread::sleep(Duration::from_millis(20));
-        }
+            UnixStream::connect(&service.socket).map(drop)
+        })
+        .unwrap();
         service
     }
 

@@ -5,7 +5,7 @@ use std::fs;
 use std::process::Command;
 
 use basalt_e2e::cluster::Cluster;
-use basalt_e2e::packages::{self, Requirement};
+use basalt_e2e::packages;
 use basalt_e2e::process;
 use basalt_kube::GoProgram;
 use serde_json::Value;
@@ -26,13 +26,8 @@ const LEFT_OUT: [(&str, usize, &str); 5] = [
     ),
 ];
 
-const TOOLS: &[Requirement] = &[
-    Requirement { program: "mkfs.ext4", package: "e2fsprogs" },
-    Requirement { program: "blkid", package: "util-linux" },
-];
-
 pub(crate) fn passes(cluster: &Cluster) {
-    packages::ensure(TOOLS, &mut |line| eprintln!("{line}")).unwrap();
+    packages::ensure(packages::NODE_SERVICE, &mut |line| eprintln!("{line}")).unwrap();
     add_nodes(cluster);
     let before = objects(cluster);
     let initiator = Initiator::start(cluster);

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use super::claim::Claim;
 use super::machine::Machine;
-use super::{DEADLINE, eventually, kubectl, outages};
+use super::{DEADLINE, await_value, kubectl, outages};
 
 const NODES: [&str; 3] = ["node-1", "node-2", "node-3"];
 const START_DAEMONS: &str = "modprobe -a sd_mod iscsi_tcp scsi_dh_alua dm-multipath dm-service-time
@@ -135,7 +135,7 @@ fn the_target_moves_to_a_new_replica(claim: &Claim) {
     let (cluster, before) = (claim.machine.cluster, outages::target_node(claim));
     patch(cluster, "bv", &claim.name, &json!({"replicas": 2}));
     claim.wait("replicated", |status| status["inSync"] == "2/2");
-    eventually("a second path", || claim.sh("ls /sys/block/dm-0/slaves | wc -l") == "2");
+    await_value("there is a second path", &"2", || claim.sh("ls /sys/block/dm-0/slaves | wc -l"));
     let began = Instant::now();
     cluster.basalt(&["volume", "move", &claim.name]).unwrap();
     claim.sh("await_load");

@@ -10,23 +10,18 @@ use std::sync::LazyLock;
 use basalt_csi::v1::node_client::NodeClient;
 use basalt_e2e::cluster::Cluster;
 use basalt_e2e::guest::{Guest, Image, Kernel};
-use basalt_e2e::packages::{self, Requirement};
+use basalt_e2e::packages;
 use basalt_e2e::programs::program;
+use basalt_wait::until;
 use hyper_util::rt::TokioIo;
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Response, Status};
 
-use super::{DEADLINE, eventually, kubectl};
+use super::{DEADLINE, await_value, kubectl};
 
 const PROGRAMS: [&str; 2] = ["basalt-csi", "basalt-initiator"];
-const TOOLS: &[Requirement] = &[
-    Requirement { program: "socat", package: "socat" },
-    Requirement { program: "pgrep", package: "procps" },
-    Requirement { program: "mkfs.ext4", package: "e2fsprogs" },
-    Requirement { program: "mkfs.xfs", package: "xfsprogs" },
-];
 /// A guest sends its packets for 127.0.0.1 to this machine, so the cluster's addresses hold there too.
 const GUEST_SCRIPT: &str = "ip address flush dev lo; echo 1 >/proc/sys/net/ipv4/conf/all/route_localnet
     PATH=/run/job:$PATH bash <>/dev/tcp/10.0.2.2/$PORT >&0";
@@ -49,7 +44,7 @@ pub(super) struct Machine<'a> {
 impl<'a> Machine<'a> {
     /// Runs a test in private mount and process namespaces, which end with the shell.
     pub(super) fn local(cluster: &'a Cluster, test: impl FnOnce(&Self)) {
-        packages::ensure(TOOLS, &mut |text| eprintln!("{text}")).unwrap();
+        packages::ensure(packages::NODE_SERVICE, &mut |text| eprintln!("{text}")).unwrap();
         let (folder, listener) = (tempfile::tempdir().unwrap(), TcpListener::bind("127.0.0.1:0").unwrap());
         let socket = OwnedFd::from(TcpStream::connect(listener.local_addr().unwrap()).unwrap());
         let mut shell = Command::new("unshare")
@@ -99,7 +94,8 @@ impl<'a> Machine<'a> {
     fn run(cluster: &'a Cluster, name: &str, folder: &Path, listener: TcpListener, test: impl FnOnce(&Self)) {
         let kubeconfig = kubectl(cluster, &["config", "view", "--raw", "--flatten"]);
         let (mut shell, folder) = (accept(&listener), folder.display().to_string());
-        writeln!(shell, "cd {folder}; NODE={name}\n{}", include_str!("machine.sh")).unwrap();
+        let functions = concat!(include_str!("../../../../wait/wait.sh"), include_str!("machine.sh"));
+        writeln!(shell, "cd {folder}; NODE={name}\n{functions}").unwrap();
         let machine = Self { cluster, name: name.to_owned(), folder, shell, listener };
         machine.register();
         machine.sh(&format!("echo '{kubeconfig}' >kubeconfig; start_driver; start_initiator"));
@@ -160,13 +156,13 @@ impl<'a> Machine<'a> {
     /// Waits until the Node's label says whether it has a method.
     pub(super) fn await_label(&self, method: &str, usable: bool) {
         let (key, value) = (format!("attach.basalt.storage/{method}"), usable.to_string());
-        eventually(&key, || self.metadata()["labels"][&key] == value);
+        await_value(&format!("{key} is {value}"), &value, || self.metadata()["labels"][&key].clone());
     }
 
     /// Waits until the Node announces this many connections.
     pub(super) fn await_connections(&self, count: usize) {
-        eventually("the Node's annotations", || {
-            self.metadata()["annotations"].to_string().matches("connected.basalt.storage/").count() == count
+        await_value(&format!("the Node announces {count} connections"), &count, || {
+            self.metadata()["annotations"].to_string().matches("connected.basalt.storage/").count()
         });
     }
 
@@ -191,11 +187,7 @@ impl Drop for Machine<'_> {
 
 fn accept(listener: &TcpListener) -> TcpStream {
     listener.set_nonblocking(true).unwrap();
-    let accepted = RUNTIME.block_on(async {
-        let listener = tokio::net::TcpListener::from_std(listener.try_clone()?)?;
-        tokio::time::timeout(DEADLINE, listener.accept()).await??.0.into_std()
-    });
-    let stream = accepted.expect("the machine connects");
+    let (stream, _) = until("the machine connects", DEADLINE, || listener.accept()).unwrap();
     stream.set_nonblocking(false).unwrap();
     stream.set_nodelay(true).unwrap();
     stream.set_read_timeout(Some(DEADLINE)).unwrap();

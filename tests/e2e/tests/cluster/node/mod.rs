@@ -7,10 +7,12 @@ mod machine;
 mod outages;
 pub(super) mod rdma;
 
+use std::fmt::Debug;
 use std::time::{Duration, Instant};
 
 use basalt_e2e::cluster::Cluster;
 use basalt_e2e::guest::Kernel;
+use basalt_wait::until;
 
 use self::claim::Claim;
 use self::machine::Machine;
@@ -105,13 +107,14 @@ fn in_use<'a>(machine: &'a Machine, method: &'a str, form: &'a str, device: &str
     claim
 }
 
+/// Waits until `read` returns `wanted`. A panic in it ends the test.
 #[track_caller]
-fn eventually(goal: &str, mut holds: impl FnMut() -> bool) {
-    let began = Instant::now();
-    while !holds() {
-        assert!(began.elapsed() < DEADLINE, "timed out waiting for {goal}");
-        std::thread::sleep(Duration::from_millis(200));
-    }
+fn await_value<T: PartialEq<W> + Debug, W>(goal: &str, wanted: &W, mut read: impl FnMut() -> T) {
+    until(goal, DEADLINE, || {
+        let found = read();
+        if found == *wanted { Ok(()) } else { Err(format!("found {found:?}")) }
+    })
+    .unwrap();
 }
 
 fn kubectl(cluster: &Cluster, arguments: &[&str]) -> String {

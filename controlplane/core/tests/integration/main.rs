@@ -1,0 +1,8 @@
+//! Tests of whole clusters of members, on a simulated network.
+#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+mod belonging;
+mod cluster;
+mod reservations;
+mod trash;
+mod world;

@@ -1,0 +1,6 @@
+//! Tests of the custom resources: the generated files, their rules, and a real apiserver.
+#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+mod apiserver;
+mod committed;
+mod validation;

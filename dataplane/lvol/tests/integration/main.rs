@@ -1,0 +1,24 @@
+//! Tests of pools and logical volumes through their public interface.
+#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+mod blocks;
+mod caches;
+mod check;
+mod concurrent;
+mod crash;
+mod damaged;
+mod epochs;
+mod faults;
+mod features;
+mod file;
+mod full;
+mod golden;
+mod model;
+mod pool;
+mod rot;
+mod scrub;
+mod stale_disks;
+mod striped;
+mod support;
+mod thin;
+mod trash;

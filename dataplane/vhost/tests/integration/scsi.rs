@@ -1,0 +1,139 @@
+//! virtio-scsi under a simulated guest.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use basalt_bdev::{BlockCount, BlockDevice, BlockSize};
+use basalt_device_mem::{DelayDevice, Delays, RamDevice};
+use basalt_device_uring::{UringDevice, UringOptions};
+use basalt_reactor::{DiskOptions, Handle};
+use basalt_scsi::{Lun, Target};
+use basalt_vhost::sim::scsi::{RESPONSE_BYTES, command};
+use basalt_vhost::sim::{self, Answer, Guest, Rig, target_of};
+use uuid::Uuid;
+use virtio_bindings::virtio_blk::{VIRTIO_BLK_T_IN as READ, VIRTIO_BLK_T_OUT as WRITE};
+
+const WRITE_10: [u8; 9] = [0x2a, 0, 0, 0, 0, 0, 0, 0, 1];
+
+fn ram() -> Arc<dyn BlockDevice> {
+    Arc::new(RamDevice::new("ram", Uuid::nil(), BlockSize::B512, 4 << 20).unwrap())
+}
+
+/// A rig whose guest has taken the first unit attention of LUN 0.
+fn rig_of(target: &Arc<Target>) -> Rig {
+    let target = Arc::clone(target);
+    let mut rig = Rig::scsi(1, Box::new(move |_| Arc::clone(&target)));
+    assert_eq!(rig.request(READ, 0, &[], 512).status, 0);
+    rig
+}
+
+fn answers(rig: &mut Rig) -> Vec<Answer> {
+    rig.settle();
+    rig.guest.answers()
+}
+
+fn ask(rig: &mut Rig, slot: u16, request: Vec<u8>, room: usize) -> Vec<u8> {
+    rig.guest.submit_bytes(slot, request, room);
+    answers(rig).pop().unwrap().data
+}
+
+fn function(subtype: u8, lun: u8, tag: u64) -> Vec<u8> {
+    [[0, 0, 0, 0, subtype, 0, 0, 0], [1, 0, 0x40, lun, 0, 0, 0, 0], tag.to_le_bytes()].concat()
+}
+
+/// Kind, LUN and reason of the next event, if there is one.
+fn event(rig: &mut Rig) -> Option<(u32, u8, u32)> {
+    rig.guest.submit_bytes(Guest::EVENT_SLOT, Vec::new(), 16);
+    let bytes = answers(rig).pop()?.data;
+    let word = |at: usize| u32::from_le_bytes(bytes[at..at + 4].try_into().unwrap());
+    Some((word(0), bytes[7], word(12)))
+}
+
+#[test]
+fn the_guest_keeps_its_data_through_kills_and_power_failures() {
+    let open = |handle: &Handle| -> Arc<dyn BlockDevice> {
+        let disk = DiskOptions { create_with_length: Some(sim::DISK_BYTES), ..DiskOptions::default() };
+        let options = UringOptions { name: "disk".to_owned(), uuid: Uuid::nil(), block_size: None, disk };
+        Arc::new(UringDevice::open(handle, Path::new(sim::DISK_PATH), &options).unwrap())
+    };
+    let mut faults = 0;
+    sim::run_scsi(1, Box::new(open), &mut |_, event| {
+        faults += u32::from(matches!(event, sim::Event::Fault(_)))
+    });
+    assert!(faults > 10);
+}
+
+#[test]
+fn the_largest_transfer_works_and_malformed_requests_fail_alone() {
+    let mut rig = rig_of(&target_of([ram()]));
+    let data: Vec<u8> = (0..251).cycle().take(1 << 20).collect();
+    assert_eq!(rig.request(WRITE, 1, &data, 0).status, 0);
+    let mut other_target = command(0, 0, &[0], &[]);
+    other_target[1] = 1;
+    for (request, room, code) in [
+        (other_target, RESPONSE_BYTES, 3),
+        (vec![1; 50], RESPONSE_BYTES, 9),
+        (command(0, 0, &[0], &[]), 12, 9),
+        (command(0, 0, &WRITE_10, &[0; 512]), RESPONSE_BYTES + 512, 9),
+        (command(0, 0, &[0x08, 0, 0, 0, 2], &[]), RESPONSE_BYTES + 512, 1),
+    ] {
+        assert_eq!(ask(&mut rig, 0, request, room)[11], code);
+    }
+    let absent = ask(&mut rig, 0, command(9, 0, &[0x08, 0, 0, 0, 1], &[]), RESPONSE_BYTES + 512);
+    assert_eq!((&absent[..12], absent[24]), (&[18, 0, 0, 0, 0, 2, 0, 0, 0, 0, 2, 0][..], 0x25));
+    assert!(rig.request(READ, 1, &[], 1 << 20).data == data);
+}
+
+#[test]
+fn a_function_ends_after_the_commands_that_it_aborts() {
+    let delays = Delays { write: Duration::from_secs(1), ..Delays::default() };
+    let mut rig = rig_of(&target_of([Arc::new(DelayDevice::new(ram(), delays)) as _]));
+    for (subtype, code) in [(0, 2), (5, 4)] {
+        // Both are in their rings before the daemon looks.
+        rig.guest.submit_bytes(0, command(0, 77, &WRITE_10, &[1; 512]), RESPONSE_BYTES);
+        rig.guest.submit_bytes(Guest::CONTROL_SLOT, function(subtype, 0, 77), 1);
+        let mut seen = Vec::new();
+        while rig.step() {
+            seen.extend(Some(rig.guest.answers()).filter(|answers| !answers.is_empty()));
+        }
+        assert_eq!((seen.len(), seen[0][0].data[11], &seen[1][0].data[..]), (2, code, &[0][..]));
+    }
+    for (request, code) in
+        [(function(0, 0, 5), 0), (function(5, 3, 0), 12), (function(2, 0, 0), 11), (vec![0; 5], 9)]
+    {
+        assert_eq!(ask(&mut rig, Guest::CONTROL_SLOT, request, 1), [code]);
+    }
+    assert_eq!(ask(&mut rig, Guest::CONTROL_SLOT, vec![1, 0, 0, 0], 5), [0; 5]);
+}
+
+#[test]
+fn events_wait_for_buffers_and_are_repeated_after_a_restart() {
+    let (target, spare) = (target_of([ram(), ram()]), target_of([ram()]));
+    let mut rig = rig_of(&target);
+    let removed = target.remove_unit(Lun(1)).unwrap();
+    target.add_unit(Lun(7), spare.unit(Lun(0)).unwrap()).unwrap();
+    target.unit(Lun(0)).unwrap().device().info().set_blocks(BlockCount(16));
+    rig.settle();
+    assert!(!removed.is_in_use());
+    assert_eq!([(); 3].map(|()| event(&mut rig).unwrap()), [(1, 1, 2), (1, 7, 1), (3, 0, 0x092a)]);
+    rig.kill();
+    rig.connect();
+    rig.start();
+    assert_eq!([(); 3].map(|()| event(&mut rig).unwrap()), [(1 << 31, 0, 0), (3, 0, 0x092a), (3, 7, 0x092a)]);
+    assert_eq!(event(&mut rig), None);
+    // A buffer that waits for an event does not hold up a stop.
+    rig.stop();
+}
+
+#[test]
+fn a_nexus_that_its_owner_ends_is_a_reset_to_the_guest() {
+    let delays = Delays { write: Duration::from_secs(1), ..Delays::default() };
+    let target = target_of([Arc::new(DelayDevice::new(ram(), delays)) as _]);
+    let mut rig = rig_of(&target);
+    rig.guest.submit_bytes(0, command(0, 0, &WRITE_10, &[1; 512]), RESPONSE_BYTES);
+    rig.step();
+    target.end_nexuses(|_| true);
+    assert_eq!(answers(&mut rig)[0].data[11], 4);
+    assert_eq!(rig.request(WRITE, 0, &[2; 512], 0).status, 0);
+}

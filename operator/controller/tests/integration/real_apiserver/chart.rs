@@ -1,0 +1,271 @@
+//! The Helm chart, and the installer with the chart's permissions. No pod runs here; `tests/e2e/tests/pods` has those.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{Ipv4Addr, TcpListener};
+use std::process::Command;
+use std::time::Duration;
+
+use basalt_controller::election::ElectionConfig;
+use basalt_controller::install::{self, Installation};
+use basalt_crds::StorageCluster;
+use basalt_crds::storage_cluster::API_PORT;
+use basalt_kube::Fixture;
+use basalt_telemetry::Readiness;
+use basalt_wait::until;
+use serde_json::{Value, json};
+
+use crate::real_apiserver::{apply, client_as, kubectl};
+
+const CHART: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/helm/basalt");
+const ALL_OPTIONS: &str = "--set=monitoring.serviceMonitor=true,monitoring.prometheusRule=true,monitoring.dashboards=true,\
+    snapshotClass.create=true,deletePodsOfDeadNodes=true,image.pullSecrets={no},storageClass.parameters.thin=false,\
+    controllerNodeSelector.rack=7,members[0].id=1,members[0].node=no,featureLevel=5,trashRetention=0,\
+    volumeDefaults.replicas=3,replication.replaceAfter=30m,replication.rebuildBandwidth=100Mi";
+const DEADLINE: Duration = Duration::from_secs(120);
+
+/// Runs Helm. Returns its output, or its complaint.
+fn helm(fixture: Option<&Fixture>, args: &[&str]) -> Result<String, String> {
+    let home = tempfile::tempdir().unwrap();
+    let mut command = Command::new(basalt_kube::helm(&mut |line| eprintln!("{line}")).unwrap());
+    command
+        .env_clear()
+        .env("HOME", home.path())
+        .envs(fixture.map(|fixture| ("KUBECONFIG", fixture.kubeconfig())));
+    let output = command.arg("--namespace=basalt").args(args).output().unwrap();
+    let [out, err] = [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap());
+    if output.status.success() { Ok(out) } else { Err(out + &err) }
+}
+
+fn render(flags: &[&str]) -> Vec<Value> {
+    let text = helm(None, &[&["template", "basalt", CHART], flags].concat()).unwrap();
+    text.split("\n---\n").map(|document| serde_saphyr::from_str(document).unwrap()).collect()
+}
+
+fn find<'a>(objects: &'a [Value], kind: &str, name: &str) -> &'a Value {
+    objects.iter().find(|object| object["kind"] == kind && object["metadata"]["name"] == name).expect(name)
+}
+
+fn storage_cluster(objects: &[Value]) -> StorageCluster {
+    let pod = &find(objects, "Deployment", "basalt-operator")["spec"]["template"]["metadata"];
+    serde_saphyr::from_str(pod["annotations"]["basalt.storage/storage-cluster"].as_str().unwrap()).unwrap()
+}
+
+/// Returns one line for each account, namespace and resource, with its verbs.
+fn permissions(objects: &[Value]) -> BTreeSet<String> {
+    let words = |list: &Value| serde_json::from_value::<Vec<String>>(list.clone()).unwrap_or_default();
+    let mut verbs = BTreeMap::<String, BTreeSet<String>>::new();
+    for binding in objects.iter().filter(|object| object["roleRef"].is_object()) {
+        let role = find(
+            objects,
+            binding["roleRef"]["kind"].as_str().unwrap(),
+            binding["roleRef"]["name"].as_str().unwrap(),
+        );
+        let [subject] = &binding["subjects"].as_array().unwrap()[..] else { panic!("{binding}") };
+        let (account, scope) = (
+            subject["name"].as_str().unwrap(),
+            binding["metadata"]["namespace"].as_str().unwrap_or("cluster"),
+        );
+        for rule in role["rules"].as_array().unwrap() {
+            for resource in words(&rule["resources"]) {
+                let parts =
+                    [words(&rule["apiGroups"]).join(","), resource, words(&rule["resourceNames"]).join(",")];
+                verbs
+                    .entry(format!("{account} in {scope}: {}", parts.join(" ").trim()))
+                    .or_default()
+                    .extend(words(&rule["verbs"]));
+            }
+        }
+    }
+    verbs.into_iter().map(|(what, verbs)| format!("{what}: {}\n", Vec::from_iter(verbs).join(" "))).collect()
+}
+
+#[test]
+fn each_account_may_do_what_is_listed() {
+    let (usual, most) = (permissions(&render(&[])), permissions(&render(&[ALL_OPTIONS])));
+    let more: String = most.difference(&usual).cloned().collect();
+    let listed = format!("{}\nWith deletePodsOfDeadNodes:\n{more}", String::from_iter(usual));
+    assert!(listed == include_str!("permissions.txt"), "permissions.txt would be:\n{listed}");
+    assert!(!listed.contains('*') && !listed.contains("in cluster: secrets"));
+}
+
+#[test]
+fn options_give_their_objects_and_texts_stay_texts() {
+    helm(None, &["lint", "--strict", CHART]).unwrap();
+    helm(None, &["lint", "--strict", CHART, ALL_OPTIONS]).unwrap();
+    let emptied =
+        render(&["--set=controllerNodeSelector=null,monitoring.labels=null,monitoring.dashboards=true"]);
+    assert!(storage_cluster(&emptied).spec.controller_node_selector.is_empty());
+    let objects = render(&[ALL_OPTIONS]);
+    let spec = storage_cluster(&objects).spec;
+    assert_eq!(spec.image.tag, env!("CARGO_PKG_VERSION"), "appVersion in Chart.yaml");
+    assert_eq!(
+        [&spec.members[0].node, &spec.image.pull_secrets[0], &spec.controller_node_selector["rack"]],
+        ["no", "no", "7"]
+    );
+    assert_eq!(spec.trash_retention.unwrap().to_string(), "0");
+    assert_eq!(find(&objects, "StorageClass", "basalt")["parameters"], json!({"thin": "false"}));
+    assert_eq!(find(&objects, "VolumeSnapshotClass", "basalt")["driver"], "basalt.storage");
+    let rules: Value =
+        serde_saphyr::from_str(include_str!("../../../../../dashboards/rules/basalt.yaml")).unwrap();
+    assert_eq!(find(&objects, "PrometheusRule", "basalt")["spec"], rules);
+    assert_eq!(
+        find(&objects, "ConfigMap", "basalt-dashboards")["data"]["basalt-pool.json"],
+        include_str!("../../../../../dashboards/pool.json")
+    );
+    let selector = &find(&objects, "ServiceMonitor", "basalt")["spec"]["selector"]["matchLabels"];
+    assert_eq!(*selector, find(&objects, "Service", "basalt-metrics")["metadata"]["labels"]);
+}
+
+#[test]
+fn a_wrong_value_is_refused_by_its_name() {
+    for (value, name) in [
+        ("memberCount=2", "memberCount"),
+        ("image.repository=https://example", "repository"),
+        ("image.tga=1", "tga"),
+        ("image.pullPolicy=Always", "pullPolicy"),
+        ("trashRetention=24", "trashRetention"),
+        ("kubeletDir=kubelet", "kubeletDir"),
+        ("members[0].id=1,members[0].node=a,members[1].id=2,members[1].node=a", "node a is named twice"),
+    ] {
+        let said = helm(None, &["template", "basalt", CHART, "--set", value]).unwrap_err();
+        assert!(said.contains(name), "{said}");
+    }
+}
+
+/// Repeats a kubectl command until all that it prints, errors included, is as wanted.
+fn until_printed(fixture: &Fixture, command: &str, wanted: impl Fn(&str) -> bool) -> String {
+    let printed = until(&format!("kubectl {command} prints what is wanted"), DEADLINE, || {
+        let output = fixture.kubectl().arg("--namespace=basalt").args(command.split(' ')).output().unwrap();
+        let said = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+        if wanted(&said) { Ok(said) } else { Err(said) }
+    });
+    printed.unwrap_or_else(|timed_out| panic!("{timed_out}\n{}", kubectl(fixture, &["get", "bsc"])))
+}
+
+#[tokio::test]
+async fn the_installer_works_with_the_charts_permissions() {
+    let dir = tempfile::tempdir().unwrap();
+    let fixture = Fixture::start(dir.path()).unwrap();
+    // Stand-in for the member, on a loopback address of this process.
+    let member =
+        TcpListener::bind((Ipv4Addr::from_bits(0x7f80_0000 | std::process::id()), API_PORT)).unwrap();
+    let address = member.local_addr().unwrap().ip().to_string();
+    helm(Some(&fixture), &["install", "basalt", CHART, "--create-namespace"]).unwrap();
+    let installation = Installation {
+        kube: client_as(&fixture.kubeconfig(), Some("system:serviceaccount:basalt:basalt-operator")).await,
+        manifest: storage_cluster(&render(&["--set=memberCount=1"])),
+        election: ElectionConfig {
+            namespace: "basalt".into(),
+            name: "test".into(),
+            identity: "test".into(),
+            duration: DEADLINE,
+        },
+        readiness: Readiness::new(),
+        clients: tokio::sync::watch::channel(None).0,
+    };
+    let user = tokio::task::spawn_blocking(move || {
+        until_printed(&fixture, "get bsc", |said| {
+            said.contains("Installing") && said.contains("label more nodes")
+        });
+        certificates_are_renewed(&fixture);
+        a_labelled_node_gets_workloads(&fixture, &address);
+        the_node_service_changes_only_its_fields(&fixture);
+        uninstall_waits_for_detach(&fixture);
+    });
+    install::run(installation, async { user.await.unwrap() }).await.unwrap();
+}
+
+fn certificates_are_renewed(fixture: &Fixture) {
+    let other = |file: &str, before: &str| {
+        until_printed(fixture, &format!("get secret basalt-cli -o=jsonpath={{.data.{file}\\.crt}}"), |said| {
+            said.starts_with("LS0t") && said != before
+        })
+    };
+    let (authority, first) = (other("ca", ""), other("tls", ""));
+    kubectl(
+        fixture,
+        &[
+            "-n=basalt",
+            "annotate",
+            "--overwrite",
+            "secret/basalt-cli",
+            "basalt.storage/issued=2001-01-01T00:00:00Z",
+        ],
+    );
+    other("tls", &first);
+    assert_eq!(other("ca", ""), authority);
+    kubectl(fixture, &["-n=basalt", "delete", "--wait=false", "secret/basalt-authority"]);
+    other("ca", &authority);
+}
+
+fn a_labelled_node_gets_workloads(fixture: &Fixture, address: &str) {
+    apply(
+        fixture,
+        "{apiVersion: v1, kind: Node, metadata: {name: a.example, labels: {basalt.storage/storage: 'true'}}}",
+    );
+    let status = json!({"status": {"addresses": [{"type": "InternalIP", "address": address}], "conditions": [{"type": "Ready", "status": "True"}]}});
+    kubectl(fixture, &["patch", "node/a.example", "--subresource=status", "--patch", &status.to_string()]);
+    until_printed(fixture, "get daemonsets,deployments -o=jsonpath={.items[*].metadata.name}", |said| {
+        said == "basalt-control-1 basalt-csi-node basalt-initiator basaltd-a.example basalt-csi-controller basalt-operator"
+    });
+    kubectl(fixture, &["-n=basalt", "get", "secrets", "basalt-control-1", "basaltd-a.example"]);
+}
+
+fn the_node_service_changes_only_its_fields(fixture: &Fixture) {
+    apply(
+        fixture,
+        "{apiVersion: basalt.storage/v1alpha1, kind: Volume, metadata: {name: idle}, spec: {size: 1Gi}}",
+    );
+    for (object, patch, answer) in [
+        ("bv/idle", json!({"spec": {"allowedHosts": ["*"]}}), "may change only"),
+        ("bv/idle", json!({"spec": {"initialized": true}}), "patched"),
+        (
+            "node/a.example",
+            json!({"metadata": {"labels": {"basalt.storage/storage": null}}}),
+            "may change only",
+        ),
+        (
+            "node/a.example",
+            json!({"metadata": {"labels": {"attach.basalt.storage/fuse": "true"}, "annotations": {"connected.basalt.storage/idle": ""}}}),
+            "patched",
+        ),
+    ] {
+        let command = format!(
+            "patch {object} --type=merge --patch={patch} --dry-run=server --as=system:serviceaccount:basalt:basalt-csi-node"
+        );
+        until_printed(fixture, &command, |said| said.contains(answer));
+    }
+}
+
+fn uninstall_waits_for_detach(fixture: &Fixture) {
+    let attach = |name: &str, attachments: Value| {
+        let spec = json!({"size": "1Gi", "attachments": attachments});
+        apply(fixture, &json!({"apiVersion": "basalt.storage/v1alpha1", "kind": "Volume", "metadata": {"name": name}, "spec": spec}).to_string());
+    };
+    for name in ["data", "logs"] {
+        attach(
+            name,
+            json!([{"node": "a", "hostNqn": "nqn.2014-08.example:a", "hostId": uuid::Uuid::new_v4()}]),
+        );
+    }
+    until_printed(fixture, "delete configmap basalt-uninstall-guard --dry-run=server", |said| {
+        said.contains("logs")
+    });
+    let said = helm(Some(fixture), &["uninstall", "basalt"]).unwrap_err();
+    assert!(said.contains("volumes are attached: data, logs."), "{said}");
+    // The refusal has left the release as it was.
+    helm(Some(fixture), &["upgrade", "basalt", CHART, "--set=image.tag=next"]).unwrap();
+    assert!(
+        kubectl(fixture, &["-n=basalt", "get", "configmap/basalt-release", "-o=yaml"])
+            .contains("BASALT_PEERS")
+    );
+    for name in ["data", "logs"] {
+        attach(name, json!([]));
+    }
+    until_printed(fixture, "get configmap basalt-uninstall-guard", |said| said.contains("NotFound"));
+    helm(Some(fixture), &["uninstall", "basalt"]).unwrap();
+    kubectl(fixture, &["get", "bv", "data", "logs"]);
+    assert!(
+        !kubectl(fixture, &["get", "clusterroles,csidrivers,storageclasses", "-o=name"]).contains("basalt")
+    );
+}

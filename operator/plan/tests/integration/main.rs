@@ -1,0 +1,7 @@
+//! Tests of the plans that the operator makes.
+#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+mod properties;
+mod repeated;
+mod situations;
+mod world;

@@ -1,0 +1,18 @@
+//! End-to-end tests that share nothing: each starts its own daemon, guest or cluster.
+#![allow(
+    clippy::unwrap_used,
+    clippy::print_stdout,
+    reason = "a test fails by panicking, and prints its guest's output"
+)]
+
+mod alert_rules;
+mod arm;
+mod doors;
+mod guest_rig;
+mod host_fates;
+mod initiator;
+mod linux_host;
+#[path = "../guest/other_host.rs"]
+mod other_host;
+mod other_ways_up;
+mod serve;

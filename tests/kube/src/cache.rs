@@ -1,0 +1,36 @@
+//! Folder of downloads and builds that outlive a clone of the source tree.
+
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+
+use sha2::{Digest, Sha256};
+
+use crate::Error;
+
+/// Environment variable that names the folder of cached builds; without it, `$HOME/.cache/basalt`.
+pub const CACHE_ENV: &str = "BASALT_CACHE";
+/// Name of the file that is written last into an entry.
+pub(crate) const COMPLETE: &str = "complete";
+
+/// Folder of cached builds: `$BASALT_CACHE`, else `$HOME/.cache/basalt`.
+///
+/// # Errors
+/// [`Error::NoCache`] when neither variable is set.
+pub fn cache_root() -> Result<PathBuf, Error> {
+    let set = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty());
+    set(CACHE_ENV)
+        .map(PathBuf::from)
+        .or_else(|| set("HOME").map(|home| Path::new(&home).join(".cache/basalt")))
+        .ok_or(Error::NoCache)
+}
+
+/// Waits for the lock on a file, and makes the file and its folder first.
+pub(crate) fn lock(path: &Path) -> Result<File, Error> {
+    let file = path.parent().map_or(Ok(()), fs::create_dir_all).and_then(|()| File::create(path));
+    file.and_then(|file| file.lock().map(|()| file)).map_err(Error::file("locking", path))
+}
+
+/// Name of an entry that is made from `inputs`.
+pub(crate) fn short_hash(inputs: impl AsRef<[u8]>) -> String {
+    hex::encode(&Sha256::digest(inputs)[..8])
+}

@@ -1,0 +1,137 @@
+//! Steps and tests that a diff can affect.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result};
+
+use super::steps::Inputs;
+use crate::metadata::{Metadata, Package};
+use crate::programs::PRODUCT;
+use crate::workspace;
+
+/// Effect of the changed files.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Changes {
+    /// Packages whose tests can have another result.
+    packages: BTreeSet<String>,
+    /// True if the product's programs or what drives them have changed.
+    end_to_end: bool,
+    /// True if any file has changed.
+    any: bool,
+}
+
+impl Changes {
+    /// Compares the working tree with the commit at which it left `revision`; with an empty one, `origin/main` or else `main`.
+    pub(super) fn since(revision: &str) -> Result<Self> {
+        let git = |args: &[&str]| workspace::output(workspace::command("git")?.args(args));
+        let base_of = |revision| git(&["merge-base", "--end-of-options", "HEAD", revision]);
+        let base = match revision {
+            "" => base_of("origin/main").or_else(|_| base_of("main")),
+            named => base_of(named),
+        };
+        let base =
+            base.context("--changed finds no commit to compare with; name one, as in `--changed HEAD~1`")?;
+        let names = git(&["diff", "--name-only", "--no-renames", "-z", base.trim()])?
+            + &git(&["ls-files", "--others", "--exclude-standard", "-z"])?;
+        let files: Vec<&Path> = names.split_terminator('\0').map(Path::new).collect();
+        Ok(Self::of(&files, &Metadata::load()?, &workspace::files()?))
+    }
+
+    fn of(changed: &[&Path], metadata: &Metadata, all_files: &[PathBuf]) -> Self {
+        let owner = |file: &Path| metadata.members().find(|package| file.starts_with(package.folder()));
+        // Changed packages, and those of which only the tests can notice.
+        let (mut built, mut tested): (Vec<&Package>, Vec<&Package>) = (Vec::new(), Vec::new());
+        for file in changed {
+            let is_prose = file.extension().is_some_and(|extension| extension == "md");
+            match owner(file) {
+                _ if is_prose => tested.extend(
+                    readers(&format!("/{}\"", file.display()), all_files).into_iter().filter_map(owner),
+                ),
+                // Other crates include golden files and test modules.
+                Some(package) if file.starts_with(package.folder().join("tests")) => {
+                    tested.push(package);
+                    let tests =
+                        format!("/{}/tests/", package.folder().file_name().unwrap_or_default().display());
+                    tested.extend(readers(&tests, all_files).into_iter().filter_map(owner));
+                }
+                Some(package) if package.name != "xtask" => built.push(package),
+                // Manifests, settings, the chart and xtask itself can affect anything.
+                _ => built.extend(metadata.members()),
+            }
+        }
+        add_dependents(&mut built, metadata);
+        let has_program = |package: &&Package| {
+            package
+                .targets
+                .iter()
+                .any(|target| PRODUCT.contains(&&*target.name) || target.name == "basalt-certificates")
+        };
+        let packages: BTreeSet<String> =
+            built.iter().chain(&tested).map(|package| package.name.clone()).collect();
+        let end_to_end = built.iter().any(has_program) || packages.contains("basalt-e2e");
+        Self { packages, end_to_end, any: !changed.is_empty() }
+    }
+
+    pub(super) fn affect(&self, inputs: Inputs) -> bool {
+        match inputs {
+            Inputs::None => false,
+            Inputs::AnyFile => self.any,
+            Inputs::AnyPackage => !self.packages.is_empty(),
+            Inputs::Package(name) => self.packages.contains(name),
+            Inputs::Programs => self.end_to_end,
+        }
+    }
+
+    /// Returns the affected packages in nextest's language of filters.
+    pub(super) fn filterset(&self) -> String {
+        self.packages.iter().fold("none()".to_owned(), |set, name| format!("{set} | package(={name})"))
+    }
+}
+
+/// Returns the Rust files that contain a part of a path, but xtask's, which only name paths.
+fn readers<'a>(part: &str, all_files: &'a [PathBuf]) -> Vec<&'a Path> {
+    let reads =
+        |path: &&Path| fs::read_to_string(workspace::root().join(path)).is_ok_and(|text| text.contains(part));
+    let sources = all_files.iter().filter(|path| path.extension().is_some_and(|extension| extension == "rs"));
+    sources.map(PathBuf::as_path).filter(|path| !path.starts_with("xtask")).filter(reads).collect()
+}
+
+fn add_dependents<'a>(packages: &mut Vec<&'a Package>, metadata: &'a Metadata) {
+    let mut at = 0;
+    while let Some(used) = packages.get(at).copied() {
+        let users =
+            metadata.resolve.nodes.iter().filter(|node| node.deps.iter().any(|edge| edge.pkg == used.id));
+        for user in users.filter_map(|node| metadata.members().find(|package| package.id == node.id)) {
+            if packages.iter().all(|known| known.id != user.id) {
+                packages.push(user);
+            }
+        }
+        at += 1;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_change_affects_its_crate_and_all_that_is_built_on_it() {
+        let (metadata, files) = (Metadata::load().unwrap(), workspace::files().unwrap());
+        let of = |file: &str| Changes::of(&[Path::new(file)], &metadata, &files);
+        let (simulator, lvol) = (Inputs::Package("basalt-simulator"), Inputs::Package("basalt-lvol"));
+        let steps = |changes: Changes| {
+            [Inputs::AnyFile, lvol, simulator, Inputs::Programs].map(|inputs| changes.affect(inputs))
+        };
+        assert_eq!(steps(of("Cargo.lock")), [true; 4]);
+        assert_eq!(steps(of("dataplane/bdev/src/lib.rs")), [true; 4]);
+        assert_eq!(steps(of("csi/src/lib.rs")), [true, false, false, true]);
+        assert_eq!(steps(of("tests/simulator/src/lib.rs")), [true, false, true, false]);
+        let of_pool_tests = of("dataplane/lvol/tests/integration/support/mod.rs").packages;
+        assert_eq!(Vec::from_iter(of_pool_tests), ["basalt-agent", "basalt-lvol", "basalt-replica"]);
+        assert_eq!(of("docs/replication.md").filterset(), "none() | package(=basalt-cli)");
+        assert_eq!(steps(of("docs/arm.md")), [true, false, false, false]);
+        assert_eq!(steps(Changes::of(&[], &metadata, &files)), [false; 4]);
+    }
+}

@@ -1,0 +1,69 @@
+//! Check of all that `up` needs from the machine, before anything is built.
+
+use std::path::Path;
+
+use anyhow::{Result, bail};
+use basalt_kube::packages::{self, is_on_path};
+use basalt_kube::{Nodes, Source};
+
+use super::UpArguments;
+use super::state::State;
+use crate::programs::{self, Programs};
+use crate::{images, workspace};
+
+/// Free space for the first build, with Kubernetes from either source.
+const BUILD_GIB: u64 = 4;
+
+/// Fails with one message that names every missing thing.
+pub(super) fn check(arguments: &UpArguments, state: &State) -> Result<()> {
+    let mut missing =
+        Vec::from_iter(io_uring(&std::fs::read_to_string(IO_URING_SETTING).unwrap_or_default()));
+    match Programs::given().filter(|_| !arguments.release) {
+        Some(given) if !given.path("basaltd").is_file() => {
+            let name = programs::PROGRAMS_ENV;
+            missing.push(format!("basaltd in {}: correct {name}, or unset it", given.folder().display()));
+        }
+        Some(_) => {}
+        None => missing.extend(room_to_build(&workspace::target_dir()?)),
+    }
+    if arguments.pods {
+        missing.extend(for_pods(state.nodes().source()?));
+    } else if arguments.kubeconfig.is_none() {
+        missing.extend(Source::of_cluster(&state.kube())?.missing());
+    } else if !is_on_path("kubectl") {
+        missing.push("kubectl, for --kubeconfig: put it on the PATH".to_owned());
+    }
+    if !missing.is_empty() {
+        bail!("this machine lacks what `up` needs:\n  - {}", missing.join("\n  - "));
+    }
+    Ok(())
+}
+
+fn for_pods(source: Source) -> Vec<String> {
+    let is_root = rustix::process::geteuid().is_root();
+    let root = (!is_root)
+        .then(|| "root, for the namespaces and mounts of --pods: use sudo, or leave --pods out".to_owned());
+    let packages = packages::check_installable(&[Nodes::REQUIREMENTS, &images::requirements()].concat());
+    // The CSI sidecars are built from Go modules with either source.
+    let go = basalt_kube::missing_toolchain();
+    let kubernetes = source.missing().filter(|_| source == Source::Conda);
+    [root, packages.err().map(|error| error.to_string()), go, kubernetes].into_iter().flatten().collect()
+}
+
+/// Linux's switch for io_uring: 1 leaves it to root and one group, 2 to nobody (Documentation/admin-guide/sysctl/kernel.rst).
+const IO_URING_SETTING: &str = "/proc/sys/kernel/io_uring_disabled";
+
+fn io_uring(setting: &str) -> Option<String> {
+    (setting.trim() == "2")
+        .then(|| "io_uring, which is switched off: run `sysctl kernel.io_uring_disabled=0`".to_owned())
+}
+
+fn room_to_build(target: &Path) -> Option<String> {
+    let is_first_build = !target.join("debug").exists();
+    let space = rustix::fs::statvfs(target).ok().filter(|_| is_first_build)?;
+    let free_gib = (space.f_bavail * space.f_frsize) >> 30;
+    (free_gib < BUILD_GIB).then(|| {
+        let (folder, variable) = (target.display(), basalt_kube::CACHE_ENV);
+        format!("{BUILD_GIB} GiB of free space in {folder}, which has {free_gib}: make room, or set {variable} to another folder")
+    })
+}
