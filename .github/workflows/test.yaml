@@ -1,0 +1,40 @@
+name: test
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.workflow }}-${{ github.ref }}
+  cancel-in-progress: true
+
+jobs:
+  test:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    # The tests need Debian's packages, and root for namespaces, loop devices and io_uring.
+    container:
+      image: rust:1.95-bookworm
+      options: --privileged --cgroupns=host --volume /dev:/dev --volume /tmp
+    env:
+      BASALT_CACHE: /var/cache/basalt
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-go@v6
+        with:
+          go-version-file: tests/kube/go/go.mod
+          cache: false
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+      - uses: actions/cache@v4
+        with:
+          path: /var/cache/basalt
+          key: basalt-${{ hashFiles('Cargo.lock', 'tests/kube/go/go.sum', 'tests/e2e/guest/*') }}
+          restore-keys: basalt-
+      - run: rustup component add clippy rustfmt
+      - run: cargo xtask test
