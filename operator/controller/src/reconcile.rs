@@ -17,7 +17,7 @@ use crate::meters;
 use crate::store::{Store, StoreError};
 
 /// More steps than any object needs: a finalizer, some intents, a status. At the limit the object waits for its next turn.
-const STEPS_MAX: usize = 8;
+const STEPS_MAX: usize = 16;
 /// Every object is looked at this often even if nothing is heard of it, in case that an event was lost.
 const RESYNC: Duration = Duration::from_secs(300);
 
@@ -124,8 +124,8 @@ async fn steps<K: Managed, C: ControlPlane>(
             "asked the control plane"
         );
         match answer {
-            Ok(()) => progress.accepted += 1,
-            Err(ControlPlaneError::Rejected(rejection)) => progress.rejection = Some(rejection),
+            Ok(()) => progress.record(intent, Ok(())),
+            Err(ControlPlaneError::Rejected(rejection)) => progress.record(intent, Err(rejection)),
             Err(error @ ControlPlaneError::Unavailable { .. }) => unavailable = Some(error.to_string()),
         }
     }

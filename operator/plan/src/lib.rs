@@ -14,6 +14,7 @@ mod attachments;
 mod condition_reason;
 pub mod dead_nodes;
 mod definition;
+mod drift;
 mod drivers;
 mod events;
 mod immutable;
@@ -45,7 +46,7 @@ pub use storage_node::plan_storage_node;
 pub use volume::plan_volume;
 
 use basalt_crds::Condition;
-use basalt_model::{ClusterId, Node, Snapshot, TrashItem, Volume};
+use basalt_model::{ClusterId, Mutation, Node, Snapshot, TrashItem, Volume};
 
 /// Answer of the control plane to a query about one object.
 #[derive(Debug, Clone)]
@@ -103,8 +104,27 @@ pub struct NodeSight {
 pub struct Progress {
     /// Number of accepted intents.
     pub accepted: u32,
-    /// The answer to the last one, if it was refused.
-    pub rejection: Option<Rejection>,
+    /// Refused changes with their answers, oldest first. None is asked for again in this reconciliation.
+    refused: Vec<(Mutation, Rejection)>,
+}
+
+impl Progress {
+    /// Records the control plane's answer to an intent.
+    pub fn record(&mut self, intent: Intent, answer: Result<(), Rejection>) {
+        match answer {
+            Ok(()) => self.accepted += 1,
+            Err(rejection) => self.refused.push((intent.mutation, rejection)),
+        }
+    }
+
+    fn last_rejection(&self) -> Option<&Rejection> {
+        self.rejection_of(|_| true)
+    }
+
+    /// Returns the last refusal among the changes that `chosen` is true of.
+    fn rejection_of(&self, chosen: impl Fn(&Mutation) -> bool) -> Option<&Rejection> {
+        self.refused.iter().rev().find(|(mutation, _)| chosen(mutation)).map(|(_, rejection)| rejection)
+    }
 }
 
 /// Next steps for one object. The status is written before the intent is sent, and only if the object has not changed meanwhile.

@@ -46,7 +46,7 @@ pub fn plan_snapshot(
     };
     let context =
         snapshot_status::Context { object, generation: facts.generation, cluster, aside, node, now };
-    let rejection = progress.rejection.as_ref();
+    let rejection = progress.last_rejection();
     match (facts.deleted.is_some(), facts.has_finalizer) {
         (true, false) => Plan::idle(),
         (false, false) => Plan::add_finalizer(),

@@ -68,7 +68,7 @@ pub fn plan_storage_node(
         Seen::Answered { cluster, .. } => Some(*cluster),
     };
     let context = storage_node_status::Context { object, generation: facts.generation, cluster, now };
-    let rejection = progress.rejection.as_ref();
+    let rejection = progress.last_rejection();
     match (facts.deleted.is_some(), facts.has_finalizer) {
         (true, false) => Plan::idle(),
         (false, false) => Plan::add_finalizer(),

@@ -2,13 +2,12 @@
 
 use basalt_crds as crds;
 use basalt_crds::VolumeStatus;
-use basalt_model::{
-    InvalidTime, Lifecycle, Mutation, ObjectUid, Retention, Volume, VolumeChange, VolumeName, VolumeSpec,
-};
+use basalt_model::{InvalidTime, Lifecycle, Mutation, ObjectUid, Retention, Volume, VolumeName};
 use k8s_openapi::jiff::Timestamp;
 
 use crate::attachments::AttachmentPlan;
 use crate::definition::Definition;
+use crate::drift::next_change;
 use crate::immutable::contradiction;
 use crate::intent::{Intent, Rejection};
 use crate::object::{Facts, Recorded};
@@ -54,8 +53,8 @@ pub fn plan_volume(
         Seen::Unreachable { .. } => (None, None, None),
         Seen::Answered { cluster, found } => (Some(*cluster), found.aside.as_deref(), found.node.as_ref()),
     };
-    let rejection = progress.rejection.as_ref();
-    let attachments = &AttachmentPlan::new(object, &facts, &recorded(object), seen, rejection);
+    let attachments =
+        &AttachmentPlan::new(object, &facts, &recorded(object), seen, attachments_rejection(progress));
     let context = volume_status::Context {
         object,
         generation: facts.generation,
@@ -68,7 +67,7 @@ pub fn plan_volume(
     match (facts.deleted.is_some(), facts.has_finalizer) {
         (true, false) => Plan::idle(),
         (false, false) => Plan::add_finalizer(),
-        (false, true) => reconcile(context, &assess(object, &facts, seen), rejection),
+        (false, true) => reconcile(context, &assess(object, &facts, seen, progress), progress),
         (true, true) => {
             let deletion = ownership::deletion(&facts, &recorded(object), definition, seen, |present| {
                 deletion_request(object, &facts, present)
@@ -76,22 +75,39 @@ pub fn plan_volume(
             if let Deletion::Requested { present, .. } = deletion
                 && !attachments.entries.is_empty()
             {
-                return reconcile(context, &Situation::Held(present), rejection);
+                return reconcile(context, &Situation::Held(present), progress);
             }
+            let rejection = progress.last_rejection();
             let status = context.status_of_deleted(&deletion, rejection);
             deletion.plan(object.status.as_ref(), status, rejection)
         }
     }
 }
 
+fn attachments_rejection(progress: &Progress) -> Option<&Rejection> {
+    progress.rejection_of(|mutation| matches!(mutation, Mutation::SetAttachments { .. }))
+}
+
 fn reconcile(
     context: volume_status::Context<'_>,
     situation: &Situation<'_>,
-    rejection: Option<&Rejection>,
+    progress: &Progress,
 ) -> Plan<VolumeStatus> {
-    let status = context.status_of_live(situation, rejection);
+    let intent = match situation {
+        Situation::Wanted(intent) | Situation::Drifted { intent, .. } => Some(intent.clone()),
+        Situation::Contradicted { intent, .. } => intent.clone(),
+        _ => None,
+    };
+    let rejection =
+        intent.as_ref().and_then(|intent| progress.rejection_of(|refused| *refused == intent.mutation));
     let old = context.object.status.as_ref();
-    if let Some(intent) = &context.attachments.intent {
+    // Attachments come first, but their refusal holds no other change back.
+    let has_other_work = intent.is_some() && rejection.is_none();
+    if let Some(intent) = &context.attachments.intent
+        && !(has_other_work && attachments_rejection(progress).is_some())
+    {
+        let rejection = attachments_rejection(progress);
+        let status = context.status_of_live(situation, rejection);
         let plan = finish(old, status.clone(), Some(intent.clone()), rejection, false, Finalizer::Keep);
         if !context.attachments.write_ahead || plan.intent.is_none() {
             return plan;
@@ -100,19 +116,19 @@ fn reconcile(
         let ahead = VolumeStatus { attachments: status.attachments, ..old.cloned().unwrap_or_default() };
         return Plan { status: Some(ahead), ..plan };
     }
-    let intent = match situation {
-        Situation::Wanted(intent) | Situation::Drifted { intent, .. } => Some(intent.clone()),
-        Situation::Contradicted { intent, .. } => intent.clone(),
-        _ => None,
-    };
     let settled = matches!(
         situation,
         Situation::Settled(_) | Situation::Held(_) | Situation::Contradicted { intent: None, .. }
     );
-    finish(old, status, intent, rejection, settled, Finalizer::Keep)
+    finish(old, context.status_of_live(situation, rejection), intent, rejection, settled, Finalizer::Keep)
 }
 
-fn assess<'a>(object: &'a crds::Volume, facts: &Facts<'_>, seen: &'a Seen<VolumeSight>) -> Situation<'a> {
+fn assess<'a>(
+    object: &'a crds::Volume,
+    facts: &Facts<'_>,
+    seen: &'a Seen<VolumeSight>,
+    progress: &Progress,
+) -> Situation<'a> {
     let (cluster, sight) = match seen {
         Seen::Unreachable { message } => return Situation::Unreachable(message),
         Seen::Answered { cluster, found } => (*cluster, found),
@@ -143,18 +159,9 @@ fn assess<'a>(object: &'a crds::Volume, facts: &Facts<'_>, seen: &'a Seen<Volume
     match asked {
         Err(error) => Situation::Invalid { error, present: Some(present) },
         Ok((name, spec, adopts)) => {
-            let update = |change| {
+            let intent = next_change(present, &spec, progress).map(|change| {
                 let update = Mutation::UpdateVolume { name, uid: Some(facts.owner.clone()), change };
                 Intent::new(facts, present.modified.0, update)
-            };
-            let intent = drift(present, &spec).map(|mut change| {
-                // An attachment may wait for the allowed hosts to change, and the rest may be refused: it follows later.
-                let attaches = !object.spec.attachments.is_empty()
-                    || object.spec.transport == crds::volume::Transport::Vhost;
-                if change.allowed_hosts.is_some() && attaches {
-                    (change.size, change.replicas, change.replica_policy) = (None, None, None);
-                }
-                update(change)
             });
             let own = object.metadata.uid.as_deref();
             let taken_over = present.uid.as_ref().map(ObjectUid::as_str) != own;
@@ -183,21 +190,6 @@ fn deletion_request(object: &crds::Volume, facts: &Facts<'_>, present: &Volume) 
         }
         crds::volume::ReclaimPolicy::Retain => Mutation::ReleaseVolume { name, uid },
     }
-}
-
-/// Difference between a volume and its specification, in the fields that can change.
-fn drift(present: &Volume, asked: &VolumeSpec) -> Option<VolumeChange> {
-    let has = &present.spec;
-    let change = VolumeChange {
-        allowed_hosts: (has.allowed_hosts != asked.allowed_hosts).then(|| asked.allowed_hosts.clone()),
-        reclaim: (has.reclaim != asked.reclaim).then_some(asked.reclaim),
-        size: (has.size != asked.size).then_some(asked.size),
-        read_only: (has.read_only != asked.read_only).then_some(asked.read_only),
-        iscsi: (has.iscsi != asked.iscsi).then_some(asked.iscsi),
-        replicas: (has.replicas != asked.replicas).then_some(asked.replicas),
-        replica_policy: (has.replica_policy != asked.replica_policy).then(|| asked.replica_policy.clone()),
-    };
-    (change != VolumeChange::default()).then_some(change)
 }
 
 fn recorded(object: &crds::Volume) -> Recorded<'_> {

@@ -104,6 +104,24 @@ fn a_volume_grows_and_says_when_it_does_not_fit() {
 }
 
 #[test]
+fn a_refused_growth_holds_no_other_change_back() {
+    let mut world = online();
+    world.create_node("m");
+    world.come_to_rest();
+    world.change_volume("v", |spec| {
+        spec.size = Size::Text("2Ti".to_owned());
+        spec.allowed_hosts = vec!["nqn.2026-01.example:another-host".to_owned()];
+        (spec.read_only, spec.replicas, spec.reclaim_policy) = (true, 2, ReclaimPolicy::Retain);
+    });
+    world.reconcile_volume("v", Crash::Never);
+    let asked = basalt_plan::volume_spec(&world.volumes["v"].spec).unwrap();
+    let has = &world.control.state.volumes().values().next().unwrap().spec;
+    assert_eq!(has.size.0, 1 << 30);
+    assert_eq!(*has, basalt_model::VolumeSpec { size: has.size, ..asked });
+    assert_eq!(condition(&volume(&world).conditions, "Synced").1, "NoRoom");
+}
+
+#[test]
 fn a_size_in_other_words_is_no_change() {
     let mut world = World::new();
     world.create_node("n");

@@ -277,12 +277,9 @@ impl World {
             if let Some(status) = plan.status.clone().filter(|_| crash != Crash::BeforeStatus) {
                 stored.status = Some(status);
             }
-            match self.step(plan.finalizer, plan.intent, crash, name, Kind::Volume) {
-                Step::Again(answer) => match answer {
-                    Some(Ok(())) => progress.accepted += 1,
-                    Some(Err(rejection)) => progress.rejection = Some(rejection),
-                    None => (),
-                },
+            match self.step(plan.finalizer, plan.intent.clone(), crash, name, Kind::Volume) {
+                Step::Again(Some(answer)) => progress.record(plan.intent.unwrap(), answer),
+                Step::Again(None) => (),
                 Step::Done => return acted,
             }
         }
@@ -304,12 +301,9 @@ impl World {
             if let Some(status) = plan.status.clone().filter(|_| crash != Crash::BeforeStatus) {
                 stored.status = Some(status);
             }
-            match self.step(plan.finalizer, plan.intent, crash, name, Kind::Node) {
-                Step::Again(answer) => match answer {
-                    Some(Ok(())) => progress.accepted += 1,
-                    Some(Err(rejection)) => progress.rejection = Some(rejection),
-                    None => (),
-                },
+            match self.step(plan.finalizer, plan.intent.clone(), crash, name, Kind::Node) {
+                Step::Again(Some(answer)) => progress.record(plan.intent.unwrap(), answer),
+                Step::Again(None) => (),
                 Step::Done => return acted,
             }
         }
@@ -331,12 +325,9 @@ impl World {
             if let Some(status) = plan.status.clone().filter(|_| crash != Crash::BeforeStatus) {
                 stored.status = Some(status);
             }
-            match self.step(plan.finalizer, plan.intent, crash, name, Kind::Snapshot) {
-                Step::Again(answer) => match answer {
-                    Some(Ok(())) => progress.accepted += 1,
-                    Some(Err(rejection)) => progress.rejection = Some(rejection),
-                    None => (),
-                },
+            match self.step(plan.finalizer, plan.intent.clone(), crash, name, Kind::Snapshot) {
+                Step::Again(Some(answer)) => progress.record(plan.intent.unwrap(), answer),
+                Step::Again(None) => (),
                 Step::Done => return acted,
             }
         }
