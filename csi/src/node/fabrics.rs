@@ -32,10 +32,19 @@ const MULTIPATH_KEEP_ALIVE_S: u8 = 5;
 pub(super) fn obstacle() -> Option<&'static str> {
     if !Path::new(FABRICS).exists() || !Path::new("/sys/module/nvme_tcp").exists() {
         Some("the kernel has not loaded the module nvme-tcp: install it and run `modprobe nvme-tcp`")
-    } else if attribute(Path::new("/sys/module/nvme_core/parameters"), "multipath") != "Y" {
+    } else if !has_multipath(Path::new("/sys/module/nvme_core/parameters")) {
         Some("native NVMe multipath is off: boot with nvme_core.multipath=Y")
     } else {
         None
+    }
+}
+
+/// Returns true if the parameters of `nvme_core` show native multipath. RHEL 10 always has it, and no switch for it; `iopolicy` exists only
+/// in kernels that are built with multipath (drivers/nvme/host/multipath.c).
+fn has_multipath(parameters: &Path) -> bool {
+    match attribute(parameters, "multipath").as_str() {
+        "" => parameters.join("iopolicy").exists(),
+        switch => switch == "Y",
     }
 }
 
@@ -229,6 +238,18 @@ mod tests {
     use std::fs;
 
     use super::*;
+
+    #[test]
+    fn multipath_without_a_switch_is_found() {
+        let folder = tempfile::tempdir().unwrap();
+        assert!(!has_multipath(folder.path()));
+        for (name, value, expected) in
+            [("iopolicy", "numa\n", true), ("multipath", "N\n", false), ("multipath", "Y\n", true)]
+        {
+            fs::write(folder.path().join(name), value).unwrap();
+            assert_eq!(has_multipath(folder.path()), expected, "{name}={value}");
+        }
+    }
 
     #[test]
     fn an_inaccessible_path_is_a_standby() {
