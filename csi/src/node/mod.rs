@@ -62,6 +62,8 @@ pub struct Node {
     /// was cut off can always disconnect.
     connection_locks: Locks,
     registration_socket: Option<PathBuf>,
+    /// Kubelet's root, if the driver runs in a pod: mounts elsewhere stay in its container.
+    shared_folder: Option<PathBuf>,
     pod: Option<String>,
     volumes_max: u16,
     io_queues: u16,
@@ -81,6 +83,7 @@ impl Node {
         let initiator =
             settings.initiator_socket.as_deref().unwrap_or(Path::new("/run/basalt/initiator.sock"));
         let socket_in = |folder: &PathBuf| folder.join(format!("{DRIVER_NAME}-reg.sock"));
+        let kubelet_root = settings.registration_dir.as_deref().and_then(Path::parent);
         methods::load_modules();
         Ok(Arc::new(Self {
             apiserver: Apiserver::new(kube, &name),
@@ -90,6 +93,7 @@ impl Node {
             mount_locks: Locks::default(),
             connection_locks: Locks::default(),
             registration_socket: settings.registration_dir.as_ref().map(socket_in),
+            shared_folder: kubelet_root.filter(|_| settings.pod.is_some()).map(Path::to_owned),
             pod: settings.pod.clone(),
             volumes_max: settings.max_volumes.map_or(128, NonZeroU16::get),
             io_queues: settings.io_queues.map_or(4, NonZeroU16::get),

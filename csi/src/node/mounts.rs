@@ -133,13 +133,32 @@ pub(super) fn mount(device: &Path, point: &Path, file_system: &str, options: &Op
     rustix::mount::mount(device, point, file_system, options.flags, data.as_c_str())
 }
 
-/// Creates a mount point: a file for a device, else a folder.
+/// Refuses a mount point that kubelet would not see. `shared` is the one folder whose mounts leave the driver's container.
+///
+/// Kubelet makes the parent of each path (CSI, `NodePublishVolumeRequest.target_path`). If it is missing here, kubelet means another folder, and
+/// would give the pod an empty one on the node's own disk.
+pub(super) fn check_visible(point: &Path, shared: Option<&Path>) -> Result<()> {
+    let resolve = |path: &Path| if_present(path.canonicalize()).map_err(cannot("resolve", path));
+    let parent = point.parent().unwrap_or(point);
+    let problem = match (resolve(parent)?, shared.map(resolve).transpose()?.flatten()) {
+        (None, _) => "does not exist for the driver".to_owned(),
+        (Some(parent), Some(shared)) if !parent.starts_with(&shared) => {
+            format!("is outside {}, which the driver shares with the node", shared.display())
+        }
+        _ => return Ok(()),
+    };
+    Err(Status::failed_precondition(format!(
+        "the folder {} {problem}: set the chart's kubeletDir to the kubelet's --root-dir, without symbolic links",
+        parent.display()
+    )))
+}
+
+/// Creates a mount point in a folder that exists: a file for a device, else a folder.
 pub(super) fn make_point(point: &Path, is_file: bool) -> Result<()> {
-    let made = match point.parent() {
-        Some(parent) if is_file => fs::create_dir_all(parent)
-            .and_then(|()| File::options().create(true).append(true).open(point))
-            .map(drop),
-        _ => fs::create_dir_all(point),
+    let made = match is_file {
+        true => File::options().create(true).append(true).open(point).map(drop),
+        false if point.is_dir() => Ok(()),
+        false => fs::create_dir(point),
     };
     made.map_err(cannot("create", point))
 }
@@ -210,6 +229,25 @@ mod tests {
         assert_eq!(options.data, [context, "discard"]);
         for bad in ["context=\"a", "a\0", &"a".repeat(4001)] {
             assert!(Options::parse(&[bad.to_owned()]).is_err());
+        }
+    }
+
+    #[test]
+    fn no_mount_point_is_made_where_kubelet_does_not_look() {
+        let root = tempfile::tempdir().unwrap();
+        let [shared, link, other] = ["kubelet", "link", "snap"].map(|name| root.path().join(name));
+        fs::create_dir_all(shared.join("pods")).unwrap();
+        std::os::unix::fs::symlink(&shared, &link).unwrap();
+        check_visible(&shared.join("pods/mount"), Some(&link)).unwrap();
+        check_visible(&link.join("pods/mount"), Some(&shared)).unwrap();
+
+        let point = other.join("mount");
+        assert!(make_point(&point, false).is_err() && make_point(&point, true).is_err() && !other.exists());
+        assert!(check_visible(&point, None).unwrap_err().message().contains("kubeletDir"));
+        fs::create_dir(&other).unwrap();
+        check_visible(&point, None).unwrap();
+        for point in [point, shared.join("../snap/mount")] {
+            assert!(check_visible(&point, Some(&shared)).unwrap_err().message().contains("is outside"));
         }
     }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use tonic::{Request, Response, Status};
 
-use super::mounts::Options;
+use super::mounts::{Options, check_visible};
 use super::stage::{self, Staging};
 use super::system::on_thread;
 use super::{Node, Result, publish, space};
@@ -77,6 +77,7 @@ impl v1::node_server::Node for Service {
                 request.volume_capability.as_ref(),
                 &request.volume_context,
             )?;
+            check_visible(&staging.path, node.shared_folder.as_deref())?;
             let _lock = node.mount_locks.lock(&staging.volume).await?;
             stage::stage(&node, &staging).await.map(|_| v1::NodeStageVolumeResponse {})
         })
@@ -108,6 +109,9 @@ impl v1::node_server::Node for Service {
                 request.volume_capability.as_ref(),
                 &request.volume_context,
             )?;
+            for point in [&staging.path, target] {
+                check_visible(point, node.shared_folder.as_deref())?;
+            }
             let _lock = node.mount_locks.lock(&staging.volume).await?;
             publish::publish(&node, &staging, target, request.readonly).await?;
             Ok(v1::NodePublishVolumeResponse {})

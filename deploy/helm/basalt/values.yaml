@@ -39,7 +39,7 @@ daemon:
   # Pins each reactor of basaltd to its core.
   pin: true
 
-# The kubelet's --root-dir on all nodes.
+# The kubelet's --root-dir on all nodes, without symbolic links.
 kubeletDir: /var/lib/kubelet
 # Labels of the nodes on which the operator and the CSI controller may run.
 controllerNodeSelector: {}
