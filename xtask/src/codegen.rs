@@ -1,8 +1,19 @@
 //! Generated files that are committed.
 
-use anyhow::{Context, Result, bail};
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::PathBuf;
+
+use anyhow::{Context, Result, bail, ensure};
 
 use crate::workspace;
+
+/// Folders whose JSON and YAML files the chart has copies of, each with its place there. Flux drops symbolic links that leave a chart.
+const CHART_FILES: [(&str, &str); 3] = [
+    ("crds/yaml", "deploy/helm/basalt/files/crds"),
+    ("dashboards", "deploy/helm/basalt/files/dashboards"),
+    ("dashboards/rules", "deploy/helm/basalt/files/dashboards/rules"),
+];
 
 /// Options of `codegen`.
 #[derive(clap::Args)]
@@ -13,7 +24,44 @@ pub(crate) struct Arguments {
 }
 
 pub(crate) fn run(arguments: &Arguments) -> Result<()> {
-    if arguments.check { check_manifests() } else { write_manifests() }
+    if arguments.check {
+        check_manifests()?;
+        return check_chart_files();
+    }
+    write_manifests()?;
+    for (source, copy) in CHART_FILES {
+        let folder = workspace::root().join(copy);
+        files_in(copy)?.keys().try_for_each(|name| fs::remove_file(folder.join(name)))?;
+        files_in(source)?.iter().try_for_each(|(name, bytes)| fs::write(folder.join(name), bytes))?;
+    }
+    Ok(())
+}
+
+/// Fails unless the chart's copies equal their sources.
+pub(crate) fn check_chart_files() -> Result<()> {
+    for (source, copy) in CHART_FILES {
+        let is_link = workspace::root().join(copy).is_symlink();
+        ensure!(
+            !is_link && files_in(source)? == files_in(copy)?,
+            "{copy} is no copy of {source}; run `cargo xtask codegen` and commit the result"
+        );
+    }
+    Ok(())
+}
+
+/// Returns the JSON and YAML files of a folder, by name.
+fn files_in(folder: &str) -> Result<BTreeMap<PathBuf, Vec<u8>>> {
+    let mut files = BTreeMap::new();
+    for entry in
+        fs::read_dir(workspace::root().join(folder)).with_context(|| format!("cannot list {folder}"))?
+    {
+        let entry = entry?;
+        let is_data = entry.path().extension().is_some_and(|kind| kind == "json" || kind == "yaml");
+        if is_data && entry.file_type()?.is_file() {
+            files.insert(entry.file_name().into(), fs::read(entry.path())?);
+        }
+    }
+    Ok(files)
 }
 
 /// Writes `crds/yaml` from the types in `crds/`.

@@ -45,7 +45,7 @@ enum Task {
     Down(up::DownArguments),
     /// Run the tests; ends with `N passed, N failed`
     Test(test::Arguments),
-    /// Write the generated files: the YAML of the custom resources
+    /// Write the generated files: the YAML of the custom resources, and the chart's copies of it and of the dashboards
     Codegen(codegen::Arguments),
     /// Write a container image of each program as an OCI archive; needs no container engine
     Images(images::Arguments),

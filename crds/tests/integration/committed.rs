@@ -16,7 +16,7 @@ fn the_yaml_is_generated_from_these_types() {
         let committed = fs::read_to_string(folder("yaml").join(manifest.file_name)).unwrap();
         assert!(
             committed == manifest.content,
-            "{} is not what the types say: run `cargo run -p basalt-crds --bin generate-crds`",
+            "{} is not what the types say: run `cargo xtask codegen`",
             manifest.file_name
         );
     }

@@ -42,6 +42,7 @@ pub(crate) fn run() -> Result<()> {
     for finding in &findings {
         println!("{finding}");
     }
+    crate::codegen::check_chart_files()?;
     if findings.is_empty() {
         return Ok(());
     }

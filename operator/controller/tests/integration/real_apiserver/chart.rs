@@ -89,6 +89,26 @@ fn each_account_may_do_what_is_listed() {
 }
 
 #[test]
+fn the_folder_and_its_package_stand_alone() {
+    let dir = tempfile::tempdir().unwrap();
+    let place = dir.path().to_str().unwrap();
+    // A symbolic link stays one, and finds nothing in the new place.
+    assert!(
+        Command::new("cp")
+            .args(["--recursive", "--no-dereference", CHART, place])
+            .status()
+            .unwrap()
+            .success()
+    );
+    let folder = format!("{place}/basalt");
+    let packaged = helm(None, &["package", &folder, "--destination", place]).unwrap();
+    let rendered = |chart: &str| helm(None, &["template", "basalt", chart, ALL_OPTIONS]).unwrap();
+    let whole = rendered(CHART);
+    assert_eq!(whole.matches("\nkind: CustomResourceDefinition\n").count(), 4);
+    assert!(rendered(&folder) == whole && rendered(packaged.split_whitespace().last().unwrap()) == whole);
+}
+
+#[test]
 fn options_give_their_objects_and_texts_stay_texts() {
     helm(None, &["lint", "--strict", CHART]).unwrap();
     helm(None, &["lint", "--strict", CHART, ALL_OPTIONS]).unwrap();
