@@ -20,6 +20,7 @@ use crate::function::{self, Function, Region};
 use crate::health::Health;
 use crate::mapping::{Mapping, layout};
 use crate::queue_pair::{ENTRIES_MAX, QueuePair, abort_timeout};
+use crate::quirks::Quirks;
 
 /// Entries of the admin queue, which has one command at a time. They fill a page of 4 KiB.
 const ADMIN_ENTRIES: u16 = 64;
@@ -34,6 +35,9 @@ pub(crate) struct Admin {
     pub(crate) doorbells: Arc<Doorbells>,
     capabilities: Capabilities,
     memory_capabilities: MemoryCapabilities,
+    pub(crate) quirks: Quirks,
+    /// Time in which the controller must stop, or become ready.
+    ready_timeout: Duration,
     timeout: Duration,
     queue: QueuePair<()>,
     memory: Arc<Mapping>,
@@ -49,10 +53,8 @@ impl Admin {
         mut function: Box<dyn Function>,
         timeout: Duration,
     ) -> Result<Self, NvmeError> {
-        match read(&mut *function, Region::Config, function::PCI_CLASS_REVISION)? {
-            u32::MAX => return Err(NvmeError::Gone),
-            class if class >> 8 != function::PCI_CLASS_NVME => return Err(NvmeError::NotNvme),
-            _ => {}
+        if class(&mut *function)? != function::PCI_CLASS_NVME {
+            return Err(NvmeError::NotNvme);
         }
         let polled = function::PCI_COMMAND_MEMORY | function::PCI_COMMAND_INTX_DISABLE;
         function.change_command(polled, 0).map_err(cannot("enable the device"))?;
@@ -61,6 +63,13 @@ impl Admin {
         let register = half(0)? | half(4)? << 32;
         let (capabilities, memory_capabilities) =
             (Capabilities::parse(register), MemoryCapabilities::parse(register));
+        let ready_timeout = ready_timeout(&mut *function, register)?;
+        let [vendor_low, vendor_high, device_low, device_high] =
+            read(&mut *function, Region::Config, function::PCI_IDS)?.to_le_bytes();
+        let quirks = Quirks::of(
+            u16::from_le_bytes([vendor_low, vendor_high]),
+            u16::from_le_bytes([device_low, device_high]),
+        );
         let doorbells = Arc::new(function.map_doorbells().map_err(cannot("map the doorbells"))?);
         let stride_bytes = memory_capabilities.doorbell_stride_bytes;
         if capabilities.command_sets & 1 == 0 {
@@ -83,6 +92,8 @@ impl Admin {
             doorbells,
             capabilities,
             memory_capabilities,
+            quirks,
+            ready_timeout,
             timeout,
             queue,
             memory,
@@ -109,11 +120,12 @@ impl Admin {
 
     /// Disables and enables the controller. It forgets all commands and I/O queues.
     pub(crate) async fn reset(&mut self) -> Result<(), NvmeError> {
-        let timeout =
-            Duration::from_millis(500) * (u32::from(self.capabilities.ready_timeout_half_seconds) + 1);
         let enable = self.memory_capabilities.enable().0;
         self.write(Property::Configuration as u32, enable & !1)?;
-        self.wait("stop", timeout, |admin| Ok((!admin.status()?.ready).then_some(()))).await?;
+        if !self.quirks.disable_delay.is_zero() {
+            self.handle.sleep(self.quirks.disable_delay).await;
+        }
+        self.wait_for_ready("stop", false).await?;
         self.queue.clear(drop);
         self.io_queues.clear();
         // Only now: the queues of an earlier driver point into memory that has other uses.
@@ -128,7 +140,17 @@ impl Admin {
             self.write(offset + 4, (address >> 32) as u32)?;
         }
         self.write(Property::Configuration as u32, enable)?;
-        self.wait("become ready", timeout, |admin| Ok(admin.status()?.ready.then_some(()))).await
+        self.wait_for_ready("become ready", true).await
+    }
+
+    /// Waits for CSTS.RDY. A controller may answer no read of a register while it resets (SPDK, `nvme_ctrlr_process_init_wait_for_ready_0`),
+    /// so it counts as pulled only if its configuration space is silent too.
+    async fn wait_for_ready(&mut self, action: &'static str, ready: bool) -> Result<(), NvmeError> {
+        let has_changed = |admin: &mut Self| match admin.status() {
+            Err(NvmeError::Gone) => class(&mut *admin.function).map(|_| None),
+            status => Ok((status?.ready == ready).then_some(())),
+        };
+        self.wait(action, self.ready_timeout, has_changed).await
     }
 
     /// Sends the shutdown notification. Success means that the write cache is on the medium.
@@ -275,6 +297,22 @@ pub(crate) fn optional<T>(result: Result<T, NvmeError>) -> Result<Option<T>, Nvm
 
 fn command(opcode: opcode::Admin, nsid: u32, cdw10: u32) -> Sqe {
     Sqe { opcode: opcode.code(), nsid: nsid.into(), cdw10: cdw10.into(), ..Sqe::default() }
+}
+
+fn class(function: &mut dyn Function) -> Result<u32, NvmeError> {
+    match read(function, Region::Config, function::PCI_CLASS_REVISION)? {
+        u32::MAX => Err(NvmeError::Gone),
+        register => Ok(register >> 8),
+    }
+}
+
+/// CAP.TO ends at 127.5 s, and CRTO.CRWMT goes on. Some controllers have the smaller value in CRTO (Linux, `nvme_enable_ctrl`).
+fn ready_timeout(function: &mut dyn Function, capabilities: u64) -> Result<Duration, NvmeError> {
+    let mut half_seconds = u32::from(Capabilities::parse(capabilities).ready_timeout_half_seconds);
+    if capabilities & pcie::HAS_READY_TIMEOUTS != 0 {
+        half_seconds = half_seconds.max(read(function, Region::Registers, pcie::READY_TIMEOUTS)? & 0xffff);
+    }
+    Ok(Duration::from_millis(500) * (half_seconds + 1))
 }
 
 fn read(function: &mut dyn Function, region: Region, offset: u32) -> Result<u32, NvmeError> {

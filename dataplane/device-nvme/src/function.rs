@@ -22,6 +22,8 @@ pub(crate) enum Region {
     Config = VFIO_PCI_CONFIG_REGION_INDEX,
 }
 
+/// Vendor and device id in configuration space.
+pub(crate) const PCI_IDS: u32 = 0x00;
 /// Command register in configuration space, and its bits (linux/pci_regs.h).
 pub(crate) const PCI_COMMAND: u32 = 0x04;
 pub(crate) const PCI_COMMAND_MEMORY: u16 = 0x2;

@@ -91,16 +91,17 @@ pub(crate) async fn controller(admin: &mut Admin) -> Result<(Identity, Limits), 
     // Zero stands for "no limit" in all of these fields.
     let pages = |exponent: u8| (exponent != 0).then(|| (page_bytes as u64) << exponent.min(32));
     let deallocate = [nvm.dmrsl.get().into(), nvm.dmsl.get()].into_iter().filter(|limit| *limit != 0);
+    let broken_commands = if admin.quirks.no_write_zeroes { identify::ONCS_WRITE_ZEROES } else { 0 };
     let limits = Limits {
         version: data.ver.get(),
         namespaces: data.nn.get(),
-        optional_commands: data.oncs.get(),
+        optional_commands: data.oncs.get() & !broken_commands,
         page_bytes,
         transfer_bytes: pages(data.mdts).unwrap_or(u64::MAX).min(COMMAND_BYTES_MAX as u64),
         // MDTS is not meant for Write Zeroes, but disks without WZSL apply it.
         zeroes_bytes: pages(nvm.wzsl).or(pages(data.mdts)).unwrap_or(u64::MAX),
         deallocate_blocks: deallocate.fold(u32::MAX.into(), u64::min),
-        sgl: matches!(data.sgls.get() & 0b11, 1 | 2),
+        sgl: matches!(data.sgls.get() & 0b11, 1 | 2) && !admin.quirks.no_sgl,
         volatile_cache: data.vwc & 1 != 0,
         shutdown_timeout: Duration::from_micros(data.rtd3[1].get().into())
             .clamp(SHUTDOWN_TIMEOUT_MIN, SHUTDOWN_TIMEOUT_MAX),

@@ -20,6 +20,7 @@ mod job;
 mod mapping;
 mod namespace;
 mod queue_pair;
+mod quirks;
 mod shared;
 pub mod sim;
 mod supervisor;

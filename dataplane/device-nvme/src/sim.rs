@@ -9,6 +9,7 @@
 
 mod commands;
 mod disk;
+mod habit;
 mod host_memory;
 pub mod scenario;
 
@@ -21,6 +22,7 @@ use basalt_clock::Instant;
 use basalt_reactor::sim::{World, WorldOptions};
 use basalt_reactor::{Handle, Progress, Reactor, ReactorOptions};
 pub use disk::{CommandFault, DiskFault, DiskModel, Medium, SimDisk};
+pub use habit::Habit;
 
 use crate::shared::{Generation, Message};
 use crate::{Controller, ControllerOptions, NvmeError, supervisor};

@@ -74,6 +74,9 @@ impl Supervisor {
         let mut admin = Admin::new(handle.clone(), function, options.io_timeout)?;
         let memories = (0..options.reactors.max(1)).map(|_| admin.map(queue_arena()?).map(Arc::new));
         let memories = memories.collect::<Result<Vec<_>, _>>()?;
+        if !admin.quirks.start_delay.is_zero() {
+            handle.sleep(admin.quirks.start_delay).await;
+        }
         admin.reset().await?;
         let (identity, limits) = identify::controller(&mut admin).await?;
         let queues = admin.negotiate_queues(memories.len()).await?;

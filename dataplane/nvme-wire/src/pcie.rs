@@ -12,6 +12,10 @@ pub const ADMIN_QUEUE_SIZES: u32 = 0x24;
 pub const ADMIN_SUBMISSION_QUEUE: u32 = 0x28;
 /// Offset of Admin Completion Queue Base Address, 8 bytes (Base 3.1.3.10).
 pub const ADMIN_COMPLETION_QUEUE: u32 = 0x30;
+/// Offset of Controller Ready Timeouts (CRTO). Bits 15:0 have the time until the media are ready, in units of 500 ms.
+pub const READY_TIMEOUTS: u32 = 0x68;
+/// Bit of the Capabilities register (CAP.CRMS.CRWMS) that says that the controller has [`READY_TIMEOUTS`].
+pub const HAS_READY_TIMEOUTS: u64 = 1 << 59;
 /// Offset of the first doorbell. Each queue pair has two: submission tail, then completion head.
 pub const DOORBELLS: u32 = 0x1000;
 

@@ -9,6 +9,7 @@ use basalt_nvme_wire::register::VERSION_2_0;
 use basalt_nvme_wire::{ReadWrite, Sqe, Status, dsm, log};
 use zerocopy::IntoBytes;
 
+use super::Habit;
 use super::disk::{Command, CommandFault, SimDisk};
 use super::host_memory::Piece;
 
@@ -105,6 +106,7 @@ impl SimDisk {
             (Some(Io::DatasetManagement), _) => size_of::<dsm::Range>(),
             _ => return Vec::new(),
         };
+        assert!(!(sqe.addresses_by_sgl() && self.model.habit == Some(Habit::BrokenSgls)), "an SGL");
         self.memory.pieces(sqe, bytes, &self.model)
     }
 
@@ -135,6 +137,7 @@ impl SimDisk {
                 return if expected == blocks { Ok(()) } else { Err(Status::COMPARE_FAILURE) };
             }
             Some(Io::Write) => self.memory.read(data, blocks),
+            Some(Io::WriteZeroes) if self.model.habit == Some(Habit::BrokenWriteZeroes) => {}
             Some(Io::WriteZeroes)
                 if has(identify::ONCS_WRITE_ZEROES) && blocks.len() <= self.model.page_bytes << WZSL =>
             {

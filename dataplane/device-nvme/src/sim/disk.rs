@@ -22,8 +22,8 @@ use basalt_nvme_wire::{Cqe, Sqe, Status};
 use basalt_reactor::sim::World;
 use zerocopy::IntoBytes;
 
-use super::IO_TIMEOUT;
 use super::host_memory::{HostMemory, Piece};
+use super::{Habit, IO_TIMEOUT};
 use crate::NvmeError;
 use crate::doorbells::Doorbells;
 use crate::function::{self, Function, Region};
@@ -50,6 +50,8 @@ pub struct DiskModel {
     pub optional_commands: u16,
     /// Memory that can be mapped for it.
     pub memlock_bytes: usize,
+    /// Its peculiarity, if it has one.
+    pub habit: Option<Habit>,
 }
 
 impl Default for DiskModel {
@@ -63,6 +65,7 @@ impl Default for DiskModel {
             volatile_cache: true,
             optional_commands: ONCS_COMPARE | ONCS_DATASET_MANAGEMENT | ONCS_WRITE_ZEROES,
             memlock_bytes: usize::MAX,
+            habit: None,
         }
     }
 }
@@ -181,6 +184,9 @@ pub struct SimDisk {
     status: ControllerStatus,
     /// Time at which a reset completes.
     reset_due: Option<Instant>,
+    /// Times at which it was last opened, and last enabled or disabled.
+    opened: Instant,
+    switched: Instant,
 }
 
 impl SimDisk {
@@ -205,6 +211,8 @@ impl SimDisk {
             pci_command: 0,
             status: ControllerStatus::default(),
             reset_due: None,
+            opened: Instant::ORIGIN,
+            switched: Instant::ORIGIN,
         }
     }
 
@@ -237,6 +245,7 @@ impl SimDisk {
     pub(super) fn plug_in(&mut self) {
         self.reset();
         (self.fault, self.pci_command, self.memory) = (None, 0, HostMemory::default());
+        self.opened = self.world.now();
     }
 
     /// Takes the commands that the doorbells announce.
@@ -346,6 +355,11 @@ impl SimDisk {
     }
 
     fn configure(&mut self, configuration: Configuration) {
+        assert!(!self.is_within(Habit::FragileAtStart, self.opened, Habit::FRAGILITY), "configured too soon");
+        if configuration.shutdown() == ShutdownNotice::None {
+            self.switched = self.world.now();
+            self.written.insert(Property::Configuration as u32, configuration.0);
+        }
         if !configuration.enabled() {
             match self.status.ready {
                 true => self.reset_due = Some(self.within(IO_TIMEOUT / 2)),
@@ -370,6 +384,23 @@ impl SimDisk {
         }
     }
 
+    /// True if the controller has a habit, and less than `length` has passed since `start`.
+    fn is_within(&self, habit: Habit, start: Instant, length: Duration) -> bool {
+        self.model.habit == Some(habit) && self.world.now() < start + length
+    }
+
+    fn status_register(&self) -> u32 {
+        let is_disabled = self.written.get(&(Property::Configuration as u32)).is_some_and(|cc| cc & 1 == 0);
+        let is_fragile = self.is_within(Habit::FragileInReset, self.switched, Habit::FRAGILITY);
+        assert!(!(is_disabled && is_fragile), "the status was read too soon");
+        if self.is_within(Habit::SilentInReset, self.switched, Habit::SILENCE) {
+            return u32::MAX;
+        }
+        let slow_start = Duration::from_secs(Habit::SLOW_START_SECONDS.into());
+        let is_starting = !is_disabled && self.is_within(Habit::SlowToBeReady, self.switched, slow_start);
+        ControllerStatus { ready: self.status.ready && !is_starting, ..self.status }.emit()
+    }
+
     fn capabilities(&self) -> u64 {
         let (queue_entries_max, page_bytes) = (self.model.entries, self.model.page_bytes);
         Capabilities {
@@ -380,6 +411,7 @@ impl SimDisk {
         }
         .emit()
             | MemoryCapabilities { doorbell_stride_bytes: DOORBELL_STRIDE_BYTES, page_bytes }.emit()
+            | if self.model.habit == Some(Habit::SlowToBeReady) { pcie::HAS_READY_TIMEOUTS } else { 0 }
     }
 }
 
@@ -392,10 +424,14 @@ impl Function for Rc<RefCell<SimDisk>> {
         let disk = self.borrow();
         let found = match (region, offset) {
             _ if disk.fault == Some(DiskFault::Removal) => u32::MAX,
+            (Region::Config, function::PCI_IDS) => disk.model.habit.map_or(0, Habit::pci_ids),
             (Region::Config, function::PCI_COMMAND) => disk.pci_command,
             (Region::Config, function::PCI_CLASS_REVISION) => function::PCI_CLASS_NVME << 8,
             (Region::Registers, 0 | 4) => (disk.capabilities() >> (8 * offset)) as u32,
-            (Region::Registers, _) if offset == Property::Status as u32 => disk.status.emit(),
+            (Region::Registers, _) if offset == Property::Status as u32 => disk.status_register(),
+            (Region::Registers, pcie::READY_TIMEOUTS) if disk.model.habit == Some(Habit::SlowToBeReady) => {
+                2 * Habit::SLOW_START_SECONDS
+            }
             _ => return Err(io::ErrorKind::InvalidInput.into()),
         };
         value.copy_from_slice(&found.to_le_bytes()[..value.len()]);

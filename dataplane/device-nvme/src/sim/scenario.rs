@@ -72,6 +72,7 @@ pub fn run(seed: u64) -> Report {
         volatile_cache: random.chance(2, 3),
         optional_commands: random.next_u64() as u16,
         memlock_bytes: pick(&mut random, &[10 << 20, usize::MAX, usize::MAX]),
+        habit: None,
     };
     let mut noise = vec![0; 2 * RANGE_BYTES];
     random.fill(&mut noise);
