@@ -14,6 +14,10 @@ use uuid::Uuid;
 
 use crate::cores::CoreList;
 
+/// Firmware revision: the version. That of a development build ends in `d`, which `kubectl basalt perf` tells its user.
+const FIRMWARE: &str =
+    if cfg!(debug_assertions) { concat!(env!("CARGO_PKG_VERSION"), "d") } else { env!("CARGO_PKG_VERSION") };
+
 /// Interval of the checks whether all reactors run.
 const WATCH_INTERVAL: Duration = Duration::from_millis(500);
 /// Memory of a reactor that only reads metadata.
@@ -34,7 +38,7 @@ pub(crate) enum ReactorsError {
 pub(crate) fn target() -> Arc<Target> {
     let [low, high, ..] = Uuid::new_v4().into_bytes();
     let first_controller = u16::from_le_bytes([low, high]);
-    Target::new(TargetOptions { first_controller, ..TargetOptions::default() })
+    Target::new(TargetOptions { first_controller, firmware: FIRMWARE, ..TargetOptions::default() })
 }
 
 /// Runs `work` on a reactor of its own, on this thread.

@@ -398,6 +398,7 @@ impl Controller {
             id: self.link.id,
             read_only: self.link.rule.read_only,
             config: self.subsystem.config(),
+            firmware: self.target.options().firmware,
             limits: self.limits,
             namespaces: &namespaces,
         };
@@ -438,7 +439,7 @@ impl Controller {
             LogId::SupportedPages => logs::supported_pages(self.kind),
             LogId::ErrorInformation => logs::errors(),
             LogId::Health => logs::health(&self.namespaces(), now),
-            LogId::FirmwareSlot => logs::firmware(),
+            LogId::FirmwareSlot => logs::firmware(self.target.options().firmware),
             LogId::ChangedNamespaces => logs::changed_namespaces(&self.changed),
             LogId::CommandEffects => logs::command_effects(&self.namespaces()),
             LogId::Ana => logs::ana(&self.subsystem, &self.link, wanted.specific, self.ana_change_count),

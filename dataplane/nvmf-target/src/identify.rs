@@ -23,9 +23,6 @@ use crate::events;
 use crate::namespace::Namespace;
 use crate::subsystem::{NAMESPACES_MAX, SubsystemConfig};
 
-/// Firmware revision: the version. That of a development build ends in `d`, which `kubectl basalt perf` tells its user.
-pub(crate) const FIRMWARE_REVISION: &str =
-    if cfg!(debug_assertions) { concat!(env!("CARGO_PKG_VERSION"), "d") } else { env!("CARGO_PKG_VERSION") };
 /// Aborts that a host may have outstanding, 0's based (ACL).
 pub(crate) const ABORT_LIMIT: u8 = 3;
 /// Keep alive granularity in units of 100 ms.
@@ -48,6 +45,7 @@ pub(crate) struct Subject<'a> {
     pub(crate) id: ControllerId,
     pub(crate) read_only: bool,
     pub(crate) config: &'a SubsystemConfig,
+    pub(crate) firmware: &'a str,
     pub(crate) limits: TransportLimits,
     pub(crate) namespaces: &'a [Arc<Namespace>],
 }
@@ -98,7 +96,7 @@ impl Subject<'_> {
         let mut page: IdentifyController = zeroed();
         page.sn = blank_padded(&self.config.serial);
         page.mn = blank_padded(&self.config.model);
-        page.fr = blank_padded(FIRMWARE_REVISION);
+        page.fr = blank_padded(self.firmware);
         page.mdts = self.transfer_exponent();
         page.cntlid = U16::new(self.id.0);
         page.ver = U32::new(VERSION_2_0);

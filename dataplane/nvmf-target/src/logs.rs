@@ -101,10 +101,10 @@ pub(crate) fn offset_max(page: LogId, length: usize) -> usize {
 }
 
 /// Firmware Slot Information: slot 1 is active and holds this build.
-pub(crate) fn firmware() -> Vec<u8> {
+pub(crate) fn firmware(revision: &str) -> Vec<u8> {
     let mut page = vec![0; FIRMWARE_SLOT_LEN];
     page[0] = 1;
-    page[8..16].copy_from_slice(&identify::blank_padded::<8>(crate::identify::FIRMWARE_REVISION));
+    page[8..16].copy_from_slice(&identify::blank_padded::<8>(revision));
     page
 }
 

@@ -29,11 +29,18 @@ pub struct TargetOptions {
     /// refuses a new path whose identifier is that of a controller which it still wants to reconnect, so that one of before the start must not come again
     /// (drivers/nvme/host/core.c, `nvme_validate_cntlid`).
     pub first_controller: u16,
+    /// Firmware revision that hosts see, at most 8 characters.
+    pub firmware: &'static str,
 }
 
 impl Default for TargetOptions {
     fn default() -> Self {
-        Self { subsystems_max: 4096, io_queues_max: 128, first_controller: 0 }
+        Self {
+            subsystems_max: 4096,
+            io_queues_max: 128,
+            first_controller: 0,
+            firmware: env!("CARGO_PKG_VERSION"),
+        }
     }
 }
 
