@@ -106,9 +106,12 @@ fn choose(all: Vec<Step>, arguments: &Arguments, changes: Option<&Changes>) -> R
     Ok(all.into_iter().zip(chosen).filter_map(|(step, is_chosen)| is_chosen.then_some(step)).collect())
 }
 
+fn cores() -> usize {
+    std::thread::available_parallelism().map_or(1, usize::from)
+}
+
 fn run_all<'a>(steps: &'a [Step], runner: &'a Runner<'a>) -> Report<'a> {
-    let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    let (mut schedule, mut report) = (Schedule::new(steps, cores), Report::start(runner));
+    let (mut schedule, mut report) = (Schedule::new(steps, cores()), Report::start(runner));
     let (sender, ended) = mpsc::channel();
     std::thread::scope(|scope| {
         loop {

@@ -14,7 +14,7 @@ use serde_json::Value;
 use super::changed::Changes;
 use super::results::Results;
 use super::running;
-use super::steps::{Action, END_TO_END_TESTS, Load, Step, Tier};
+use super::steps::{Action, END_TO_END_TESTS, Step, Tier};
 use super::usage::CpuTime;
 use super::watchdog::{Limits, Reached, Watchdog};
 use crate::metadata::Metadata;
@@ -24,8 +24,6 @@ use crate::{tools, workspace};
 /// ends a test that hangs and goes on writing.
 const LIMITS: Limits =
     Limits { silence: Duration::from_secs(15 * 60), total: Duration::from_secs(4 * 60 * 60) };
-/// Niceness of steps that use all cores: they get a tenth of the share of an end-to-end test (sched(7)).
-const BACKGROUND: &str = "10";
 /// Files with which nextest runs built tests without cargo, whose lock another step holds (nextest's manual, "Archiving and reusing builds").
 const BINARIES: &str = "binaries.json";
 const METADATA: &str = "metadata.json";
@@ -78,8 +76,8 @@ impl Runner<'_> {
         let words = self.words(action)?;
         writeln!(log, "+ {}", words.join(" ".as_ref()).display())?;
         let start = usize::try_from(log.metadata()?.len())?;
-        let mut command = workspace::command("nice")?;
-        command.args(["-n", if step.load == Load::AllCores { BACKGROUND } else { "0" }]).args(words);
+        let mut command = workspace::command(&words[0])?;
+        command.args(&words[1..]);
         command.env("CARGO_TERM_COLOR", "never").envs(step.environment.iter().cloned());
         command.stderr(log.try_clone()?);
         match action {
@@ -120,9 +118,14 @@ impl Runner<'_> {
             }
             Action::Unit => {
                 let filter = self.changes.map_or_else(|| "all()".to_owned(), Changes::filterset);
+                // Tests with an apiserver mostly wait.
+                let threads = format!("--test-threads={}", 2 * super::cores());
                 nextest(
-                    &[&run[..], &["--workspace", "--locked", "--lib", "--bins", "--tests", "-E", &filter]]
-                        .concat(),
+                    &[
+                        &run[..],
+                        &[&threads, "--workspace", "--locked", "--lib", "--bins", "--tests", "-E", &filter],
+                    ]
+                    .concat(),
                 )?
             }
             Action::EndToEnd(filter) => {
@@ -148,7 +151,8 @@ impl Runner<'_> {
 
 /// Runs a command under the watchdog, and adds its CPU time. Returns whether it succeeded, and the limit for which it was ended.
 fn supervise(command: &mut Command, log: File, cpu: &mut Duration) -> Result<(bool, Option<Reached>)> {
-    let mut child = command.spawn().context("cannot run nice")?;
+    let mut child =
+        command.spawn().with_context(|| format!("cannot run {}", command.get_program().display()))?;
     let watchdog = Watchdog::over(&child, log, LIMITS);
     *cpu += cpu_until_end(&child)?;
     let reached = watchdog.dismiss();
@@ -165,7 +169,7 @@ fn cpu_until_end(child: &Child) -> Result<Duration> {
         if has_ended {
             return Ok(cpu.total());
         }
-        std::thread::sleep((started.elapsed() / 10).clamp(Duration::from_millis(20), Duration::from_secs(1)));
+        std::thread::sleep((started.elapsed() / 10).clamp(Duration::from_millis(20), Duration::from_secs(3)));
     }
 }
 

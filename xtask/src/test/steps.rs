@@ -97,6 +97,8 @@ fn preparations() -> Result<Vec<Step>> {
     let programs: String = programs.map(|name| format!(" --bin={name}")).collect();
     let build =
         format!("cargo build --profile=test --workspace --locked{programs} {}", END_TO_END_TESTS.join(" "));
+    // The listing needs cargo's lock, which the next build would hold for minutes.
+    let build = vec![Action::Command(words(&build)), Action::ListEndToEnd];
     let setup = Action::Command(vec![built("basalt-test-setup")?]);
     let steps = [
         Step::new("tools", "nextest, the linters and Kubernetes, once", commands(&["xtask tools"])).light(),
@@ -106,14 +108,10 @@ fn preparations() -> Result<Vec<Step>> {
             commands(&["xtask fixture"]),
         )
         .light(),
-        Step::new("programs", "the product's programs and the end-to-end tests", commands(&[&build])),
-        Step::new(
-            "guests",
-            "the guests' image and the tests' Debian packages, once",
-            vec![setup, Action::ListEndToEnd],
-        )
-        .light()
-        .needs(&["tools", "programs"]),
+        Step::new("programs", "the product's programs and the end-to-end tests", build).needs(&["tools"]),
+        Step::new("guests", "the guests' image and the tests' Debian packages, once", vec![setup])
+            .light()
+            .needs(&["programs"]),
     ];
     Ok(steps.into_iter().map(|step| step.affected_by(Inputs::None)).collect())
 }
@@ -136,7 +134,7 @@ fn end_to_end(tier: Tier) -> Result<Vec<Step>> {
             scenarios("whole_cluster"),
             40,
         ),
-        ("doors", "guests with VFIO, vhost-user, soft-RoCE and iSCSI; libiscsi's suite", tests("doors"), 90),
+        ("doors", "guests with vhost-user, soft-RoCE and iSCSI; libiscsi's suite", tests("doors"), 90),
         (
             "replication",
             "three replicas in network namespaces: kills, pauses, cuts and moves",
@@ -226,14 +224,11 @@ fn optimised() -> Result<Vec<Step>> {
         ("BASALT_CRASH_STATES", simulate::CRASH_STATES),
         ("BASALT_CRASH_LEAST", 100_000),
     ];
-    let of_simulator = Inputs::Package("basalt-simulator");
+    let mut seeds = seed_runs(&words(simulator), Tier::Long);
+    seeds.extend(commands(&[&format!("{simulator} run --scenario=replication --seeds=2000 --from=100")]));
     let steps = [
-        Step::new(
-            "simulate",
-            "590 seeds, which must reach every mark",
-            seed_runs(&words(simulator), Tier::Long),
-        )
-        .affected_by(of_simulator),
+        Step::new("simulate", "590 seeds, which must reach every mark, and 2,000 more of replication", seeds)
+            .affected_by(Inputs::Package("basalt-simulator")),
         Step::new(
             "crash",
             "500 workloads on pools, and 100,000 distinct states that power cuts leave",
@@ -251,14 +246,7 @@ fn optimised() -> Result<Vec<Step>> {
             "planted",
             "every planted bug is found",
             commands(&[&format!("{simulator} planted"), &format!("{pools} every_planted_bug_is_found")]),
-        )
-        .affected_by(of_simulator),
-        Step::new(
-            "soak",
-            "2,000 more seeds of replication",
-            commands(&[&format!("{simulator} run --scenario=replication --seeds=2000 --from=100")]),
-        )
-        .affected_by(of_simulator),
+        ),
     ];
     let unplanted = Step::new(
         "unplanted",

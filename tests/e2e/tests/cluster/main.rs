@@ -40,11 +40,14 @@ const TESTS: &[Test] = &[
     ("perf_says_that_it_measures_a_development_build", perf_says_that_it_measures_a_development_build),
     ("deleted_definitions_take_no_data", definitions::deleted_definitions_take_no_data),
     ("every_query_of_dashboards_and_rules_is_answered", every_query_of_dashboards_and_rules_is_answered),
-    ("linux_keeps_its_volume_when_the_daemon_is_killed", linux_keeps_its_volume_when_the_daemon_is_killed),
-    ("trim_gives_space_back_and_a_snapshot_under_load_mounts_clean", snapshots::trim_and_snapshots),
-    ("reservations_outlive_daemons_and_leaders", reservations::outlive_daemons_and_leaders),
     (
-        "transports_a_guest_outlives_its_target_and_its_daemon",
+        "nightly_linux_keeps_its_volume_when_the_daemon_is_killed",
+        linux_keeps_its_volume_when_the_daemon_is_killed,
+    ),
+    ("nightly_trim_gives_space_back_and_a_snapshot_under_load_mounts_clean", snapshots::trim_and_snapshots),
+    ("nightly_reservations_outlive_daemons_and_leaders", reservations::outlive_daemons_and_leaders),
+    (
+        "nightly_transports_a_guest_outlives_its_target_and_its_daemon",
         transports::a_guest_outlives_its_target_and_its_daemon,
     ),
     (
@@ -53,7 +56,7 @@ const TESTS: &[Test] = &[
     ),
     ("node_service_survives_crashes", node::crashes),
     ("node_service_keeps_file_systems", node::file_systems),
-    ("node_service_on_linux_6_1_nvme_tcp", node::linux_6_1),
+    ("nightly_node_service_on_linux_6_1_nvme_tcp", node::linux_6_1),
     ("node_service_on_linux_6_12_nvme_tcp_and_ublk", node::linux_6_12),
     ("nightly_iscsi_a_claim_fails_over_and_nvme_reads_it", node::iscsi::a_claim_fails_over),
     ("nightly_outages_of_nvme_tcp_on_old_linux", |cluster| {
@@ -69,7 +72,7 @@ const TESTS: &[Test] = &[
     ("nightly_iscsi_and_nvme_at_once", node::iscsi::both_protocols_share_data_and_reservations),
     ("nightly_node_service_over_rdma", |_| node::rdma::both_hosts_take_rdma_and_fall_back()),
     ("every_process_survives_sigkill", every_process_survives_sigkill),
-    ("a_daemon_that_hangs_shows_within_ten_seconds", a_daemon_that_hangs_shows_within_ten_seconds),
+    ("a_daemon_that_hangs_shows_as_offline", a_daemon_that_hangs_shows_as_offline),
     ("an_apiserver_that_hangs_does_no_harm", an_apiserver_that_hangs_does_no_harm),
     ("a_second_daemon_of_one_identity_does_no_harm", a_second_daemon_of_one_identity_does_no_harm),
     ("a_member_on_another_clusters_disk_refuses", a_member_on_another_clusters_disk_refuses),
@@ -410,7 +413,8 @@ fn every_process_survives_sigkill(cluster: &Cluster) {
     delete(cluster, "survivor");
 }
 
-fn a_daemon_that_hangs_shows_within_ten_seconds(cluster: &Cluster) {
+/// The tests of `basalt-core` assert on a simulated clock how soon it shows.
+fn a_daemon_that_hangs_shows_as_offline(cluster: &Cluster) {
     let object = online(cluster, "data");
     let node = object["status"]["paths"][0]["node"].as_str().unwrap().to_owned();
     let process = format!("basaltd-{node}");

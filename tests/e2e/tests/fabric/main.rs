@@ -17,7 +17,7 @@ use basalt_e2e::harness::{self, Scenario};
 
 const SCENARIOS: &[(&str, Scenario<Fabric>)] = &[
     ("a_volume_gains_replicas_and_outlives_its_nodes", storms::short),
-    ("linux_6_12_fails_over", |fabric| linux::fails_over(fabric, Kernel::V6_12)),
+    ("nightly_linux_6_12_fails_over", |fabric| linux::fails_over(fabric, Kernel::V6_12)),
     ("nightly_linux_6_1_fails_over", |fabric| linux::fails_over(fabric, Kernel::V6_1)),
     ("nightly_twenty_minutes_of_faults", storms::long),
     ("nightly_a_drain_empties_a_node", storms::drained),

@@ -5,8 +5,8 @@ use basalt_e2e::guest::{Guest, Image, Kernel};
 const SCRIPT: &str = "uname -r; echo \"$GREETING\"; host-call note a b; echo $?; host-call missing; echo $?; nvme version; exit 7";
 
 #[test]
-#[ignore = "boots guests; cargo xtask test runs it"]
-fn a_script_runs_on_every_kernel_calls_the_host_and_gives_its_status() {
+#[ignore = "boots guests; cargo xtask test --full runs it"]
+fn nightly_a_script_runs_on_every_kernel_calls_the_host_and_gives_its_status() {
     let image = Image::ensure(&mut |text| eprintln!("{text}")).unwrap();
     for kernel in Kernel::ALL {
         let mut called = Vec::new();

@@ -89,8 +89,10 @@ impl Volume {
 }
 
 #[rstest]
-#[ignore = "boots a guest; cargo xtask test runs it"]
-fn linux_keeps_its_device_until_the_volume_is_deleted(#[values(Kernel::V6_12, Kernel::V6_1)] kernel: Kernel) {
+#[ignore = "boots a guest; cargo xtask test --full runs it"]
+fn nightly_linux_keeps_its_device_until_the_volume_is_deleted(
+    #[values(Kernel::V6_12, Kernel::V6_1)] kernel: Kernel,
+) {
     let image = Image::ensure(&mut |text| eprintln!("{text}")).unwrap();
     let volume = &Volume::serve();
     let mut guest = Guest::new(&image)

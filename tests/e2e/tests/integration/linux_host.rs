@@ -24,8 +24,10 @@ const SCRIPT: &str = concat!(
 );
 
 #[rstest]
+#[case::linux_6_12(Kernel::V6_12)]
+#[case::nightly_linux_6_1(Kernel::V6_1)]
 #[ignore = "boots a guest and needs built programs; cargo xtask test runs it"]
-fn a_volume_passes_every_check(#[values(Kernel::V6_12, Kernel::V6_1)] kernel: Kernel) {
+fn a_volume_passes_every_check(#[case] kernel: Kernel) {
     let image = Image::ensure(&mut |text| eprintln!("{text}")).unwrap();
     let dir = tempfile::tempdir().unwrap();
     let disk = dir.path().join("disk.img");
@@ -61,8 +63,8 @@ fn a_volume_passes_every_check(#[values(Kernel::V6_12, Kernel::V6_1)] kernel: Ke
 }
 
 #[test]
-#[ignore = "boots a guest and needs built programs; cargo xtask test runs it"]
-fn a_daemon_asks_a_kernels_ssd_for_its_completions() {
+#[ignore = "boots a guest and needs built programs; cargo xtask test --full runs it"]
+fn nightly_a_daemon_asks_a_kernels_ssd_for_its_completions() {
     let image = Image::ensure(&mut |text| eprintln!("{text}")).unwrap();
     let outcome = Guest::new(&image)
         .program("basaltd")

@@ -10,8 +10,14 @@ use rstest::rstest;
 use super::{guest, image, passes};
 
 /// Parts of the names of tests that `quick` leaves out: each takes many seconds unoptimised and emulated.
-const SLOW: &[&str] =
-    &["layout::journal::", "layout::page::", "layout::record_pages::", "layout::root::", "every_flipped_bit"];
+const SLOW: &[&str] = &[
+    "half_open::",
+    "layout::journal::",
+    "layout::page::",
+    "layout::record_pages::",
+    "layout::root::",
+    "every_flipped_bit",
+];
 /// The same for `all`: searches over thousands of pool images in memory. Each search takes many minutes under emulation.
 const SEARCHES: &[&str] = &[
     "every_crash_state_keeps",

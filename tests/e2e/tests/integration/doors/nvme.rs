@@ -29,9 +29,9 @@ const OTHERS: [&str; 5] = [
 
 #[rstest]
 #[case::short(false)]
-#[case::nightly(true)]
-#[ignore = "boots a guest and needs built programs; cargo xtask test runs it"]
-fn a_pool_outlives_both_drivers_a_power_cut_and_the_removal_of_its_disk(#[case] thorough: bool) {
+#[case::thorough(true)]
+#[ignore = "boots a guest and needs built programs; cargo xtask test --full runs it"]
+fn nightly_a_pool_outlives_both_drivers_a_power_cut_and_the_removal_of_its_disk(#[case] thorough: bool) {
     let (image, dir, monitor) = (image(), tempfile::tempdir().unwrap(), Monitor::new().unwrap());
     let plane = ControlPlane::up(dir.path()).unwrap();
     let cluster = &plane.cluster;
