@@ -50,7 +50,7 @@ pub struct DiskModel {
     pub optional_commands: u16,
     /// Memory that can be mapped for it.
     pub memlock_bytes: usize,
-    /// Its peculiarity, if it has one.
+    /// Peculiarity, if it has one.
     pub habit: Option<Habit>,
 }
 

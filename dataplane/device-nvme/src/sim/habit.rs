@@ -5,17 +5,17 @@ use std::time::Duration;
 /// Peculiarity of a simulated controller.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Habit {
-    /// Its registers read as all ones for a while after it is enabled or disabled.
+    /// The registers read as all ones for a while after it is enabled or disabled.
     SilentInReset,
-    /// It takes longer to become ready than CAP.TO says, as its CRTO announces.
+    /// The controller takes longer to become ready than CAP.TO says, as its CRTO announces.
     SlowToBeReady,
-    /// It must not be configured soon after it is opened.
+    /// The controller must not be configured soon after it is opened.
     FragileAtStart,
-    /// Its status must not be read soon after it is disabled.
+    /// The status must not be read soon after it is disabled.
     FragileInReset,
     /// Write Zeroes succeeds and does nothing.
     BrokenWriteZeroes,
-    /// It offers SGLs, and must get none.
+    /// The controller offers SGLs, and must get none.
     BrokenSgls,
 }
 

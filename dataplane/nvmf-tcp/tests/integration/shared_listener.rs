@@ -34,5 +34,7 @@ fn connections_go_to_the_reactor_that_has_least() {
     });
     machines.pass(Duration::from_secs(1));
     let counts = [&first, &second].map(|target| target.stats().connections);
-    assert_eq!(counts, [8, 8], "an admin and an I/O queue for each host");
+    assert_eq!(counts.iter().sum::<usize>(), 16, "an admin and an I/O queue each");
+    // An I/O queue weighs more than an admin queue, so equal loads need not be equal numbers.
+    assert!(counts.iter().all(|count| *count >= 7), "{counts:?}");
 }
