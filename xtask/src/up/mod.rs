@@ -86,9 +86,8 @@ pub(crate) struct SuperviseArguments {
 /// Starts the cluster, or reports on the one that runs.
 pub(crate) fn up(arguments: &UpArguments) -> Result<()> {
     let progress = Progress::start();
-    let state = State::create(arguments.state_dir.as_deref())?;
     arguments.kubeconfig.as_deref().map_or(Ok(()), check_readable)?;
-    preflight::check(arguments, &state)?;
+    let state = preflight::check(arguments)?;
     let lock = state.lock()?;
     let (processes_run, nodes_run) =
         (supervisor::ask(&state, "status")?.is_some(), state.nodes().is_running());
@@ -184,7 +183,7 @@ fn build_beside<T: Send>(
 ) -> Result<(Programs, T)> {
     std::thread::scope(|scope| {
         let fetched = scope.spawn(|| {
-            fetch().inspect_err(|_| progress.say("getting Kubernetes failed; the cause follows the build"))
+            fetch().inspect_err(|error| progress.say(&format!("getting Kubernetes failed: {error:#}")))
         });
         let programs = Programs::for_up(names, arguments.release, progress);
         Ok((programs?, fetched.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?))

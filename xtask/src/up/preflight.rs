@@ -5,6 +5,7 @@ use std::path::Path;
 use anyhow::{Result, bail};
 use basalt_kube::packages::{self, is_on_path};
 use basalt_kube::{Nodes, Source};
+use rustix::fs::{Access, AtFlags, CWD, accessat};
 
 use super::UpArguments;
 use super::state::State;
@@ -14,39 +15,57 @@ use crate::{images, workspace};
 /// Free space for the first build, with Kubernetes from either source.
 const BUILD_GIB: u64 = 4;
 
-/// Fails with one message that names every missing thing.
-pub(super) fn check(arguments: &UpArguments, state: &State) -> Result<()> {
+/// Returns the state folder, or fails with one message that names every missing thing.
+pub(super) fn check(arguments: &UpArguments) -> Result<State> {
     let mut missing =
         Vec::from_iter(io_uring(&std::fs::read_to_string(IO_URING_SETTING).unwrap_or_default()));
+    missing.extend(writable_cache(&workspace::cache()?));
+    let state = State::create(arguments.state_dir.as_deref())
+        .inspect_err(|error| missing.push(format!("a state folder, which --state-dir chooses: {error:#}")));
     match Programs::given().filter(|_| !arguments.release) {
-        Some(given) if !given.path("basaltd").is_file() => {
-            let name = programs::PROGRAMS_ENV;
-            missing.push(format!("basaltd in {}: correct {name}, or unset it", given.folder().display()));
+        Some(given) => {
+            let needed = if arguments.pods { &programs::PRODUCT[..] } else { &programs::CLUSTER };
+            let absent: Vec<_> = needed.iter().copied().filter(|name| !given.path(name).is_file()).collect();
+            let (folder, variable) = (given.folder().display(), programs::PROGRAMS_ENV);
+            let line = format!("{} in {folder}: correct {variable}, or unset it", absent.join(", "));
+            missing.extend((!absent.is_empty()).then_some(line));
         }
-        Some(_) => {}
         None => missing.extend(room_to_build(&workspace::target_dir()?)),
     }
+    let source = match &state {
+        Ok(state) if arguments.pods => state.nodes().source(),
+        Ok(state) => Source::of_cluster(&state.kube()),
+        Err(_) => Source::preferred(),
+    };
+    let source = source.inspect_err(|error| missing.push(error.to_string())).ok();
     if arguments.pods {
-        missing.extend(for_pods(state.nodes().source()?));
+        missing.extend(for_pods(source));
     } else if arguments.kubeconfig.is_none() {
-        missing.extend(Source::of_cluster(&state.kube())?.missing());
+        missing.extend(source.and_then(Source::missing));
     } else if !is_on_path("kubectl") {
         missing.push("kubectl, for --kubeconfig: put it on the PATH".to_owned());
     }
     if !missing.is_empty() {
         bail!("this machine lacks what `up` needs:\n  - {}", missing.join("\n  - "));
     }
-    Ok(())
+    state
 }
 
-fn for_pods(source: Source) -> Vec<String> {
+fn writable_cache(cache: &Path) -> Option<String> {
+    let probe = || accessat(CWD, cache, Access::WRITE_OK, AtFlags::EACCESS).map_err(Into::into);
+    let error = std::fs::create_dir_all(cache).and_then(|()| probe()).err()?;
+    let (folder, variable) = (cache.display(), basalt_kube::CACHE_ENV);
+    Some(format!("the right to write to {folder} ({error}): set {variable} to another folder"))
+}
+
+fn for_pods(source: Option<Source>) -> Vec<String> {
     let is_root = rustix::process::geteuid().is_root();
     let root = (!is_root)
         .then(|| "root, for the namespaces and mounts of --pods: use sudo, or leave --pods out".to_owned());
     let packages = packages::check_installable(&[Nodes::REQUIREMENTS, &images::requirements()].concat());
     // The CSI sidecars are built from Go modules with either source.
     let go = basalt_kube::missing_toolchain();
-    let kubernetes = source.missing().filter(|_| source == Source::Conda);
+    let kubernetes = source.filter(|source| *source == Source::Conda).and_then(Source::missing);
     [root, packages.err().map(|error| error.to_string()), go, kubernetes].into_iter().flatten().collect()
 }
 

@@ -127,13 +127,19 @@ fn without_root(command: &Command) -> Command {
 #[test]
 #[ignore = "needs the built programs; `cargo xtask test` runs it"]
 fn all_that_is_missing_is_named_in_one_message() {
-    let dir = tempfile::tempdir().unwrap();
     let mut up = Command::new(std::env::var_os(XTASK_ENV).unwrap());
-    up.args(["up", "--pods", "--state-dir"]).arg(dir.path().join("cluster"));
+    up.args(["up", "--pods", "--state-dir=/proc/cluster"]);
     let mut up = without_root(&up);
-    up.env("PATH", "/nowhere").env(PROGRAMS_ENV, "/nowhere");
+    up.env("PATH", "/nowhere").env(PROGRAMS_ENV, "/nowhere").env(basalt_kube::CACHE_ENV, "/proc/cache");
     let refusal = process::succeeded("up", &process::run(up, "").unwrap()).unwrap_err().to_string();
-    for missing in ["basaltd in /nowhere", "root, for the namespaces", "install the packages", "Go 1.25"] {
+    for missing in [
+        "to /proc/cache",
+        "--state-dir",
+        "basalt-initiator in /nowhere",
+        "root, for the namespaces",
+        "install the packages",
+        "Go 1.25",
+    ] {
         assert!(refusal.contains(missing), "{refusal}");
     }
 }
