@@ -65,6 +65,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
         }
         return Ok(());
     }
+    check_machine(&steps)?;
     let logs = workspace::target_dir()?.join("xtask-test");
     fs::create_dir_all(&logs).with_context(|| format!("cannot make {}", logs.display()))?;
     let runner = Runner { logs, names: &arguments.names, changes: changes.as_ref() };
@@ -77,6 +78,17 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
     if report.has_failures() {
         std::process::exit(1);
     }
+    Ok(())
+}
+
+/// Fails at once, with one message, if the steps lack root or Go.
+fn check_machine(steps: &[Step]) -> Result<()> {
+    let has = |name: &str| steps.iter().any(|step| step.name == name);
+    let root = (has("guests") && !rustix::process::geteuid().is_root())
+        .then(|| "root, for the end-to-end steps: use sudo, or choose other steps by --only".to_owned());
+    let go = (has("fixture") || has("go")).then(basalt_kube::missing_toolchain).flatten();
+    let missing: Vec<String> = root.into_iter().chain(go).collect();
+    ensure!(missing.is_empty(), "this machine lacks what `test` needs:\n  - {}", missing.join("\n  - "));
     Ok(())
 }
 

@@ -56,11 +56,19 @@ impl<'a> Schedule<'a> {
     fn may_start(&self, step: &Step) -> bool {
         let has_passed = |name: &&str| self.in_state(State::Passed).any(|passed| passed.name == *name);
         // The quick and the long step of one name start the same cluster or the same build.
-        let is_free = self.running().all(|other| other.name != step.name);
+        let is_free = self.running().all(|other| other.name != step.name && other.load != Load::Alone);
         let weight = |step: &Step| if let Load::Percent(percent) = step.load { percent } else { 0 };
         let used: usize = self.running().map(weight).sum();
         let fits = match step.load {
-            Load::AllCores => self.running().all(|other| other.load != Load::AllCores),
+            Load::AllCores => {
+                let earlier = self.waiting().take_while(|other| !std::ptr::eq(*other, step));
+                // An earlier one keeps its turn while it waits only for steps that run.
+                let is_under_way = |name: &&str| self.running().any(|other| other.name == *name);
+                let is_next =
+                    |other: &&Step| other.needs.iter().all(|name| has_passed(name) || is_under_way(name));
+                self.running().chain(earlier.filter(is_next)).all(|other| other.load != Load::AllCores)
+            }
+            Load::Alone => self.running().next().is_none(),
             Load::Percent(percent) => used == 0 || used + percent <= self.cores_percent,
         };
         is_free && fits && step.needs.iter().all(has_passed)
@@ -96,6 +104,35 @@ mod tests {
         assert_eq!(started(&mut schedule), [0; 0]);
         schedule.end(4, true);
         assert_eq!(started(&mut schedule), [3], "a step that is too large for the machine runs alone");
+    }
+
+    #[test]
+    fn a_build_that_waits_for_a_short_step_is_not_overtaken() {
+        let steps = [
+            step("tools", Load::Percent(0), &[]),
+            step("build", Load::AllCores, &["tools"]),
+            step("lints", Load::AllCores, &[]),
+        ];
+        for (passed, next) in [(true, 1), (false, 2)] {
+            let mut schedule = Schedule::new(&steps, 2);
+            assert_eq!(started(&mut schedule), [0]);
+            schedule.end(0, passed);
+            assert_eq!(started(&mut schedule), [next]);
+        }
+    }
+
+    #[test]
+    fn a_step_that_measures_has_the_machine_to_itself() {
+        let steps = [
+            step("build", Load::AllCores, &[]),
+            step("timed", Load::Alone, &[]),
+            step("tidy", Load::Percent(0), &["build"]),
+        ];
+        let mut schedule = Schedule::new(&steps, 2);
+        for index in 0..steps.len() {
+            assert_eq!(started(&mut schedule), [index]);
+            schedule.end(index, true);
+        }
     }
 
     #[test]

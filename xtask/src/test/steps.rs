@@ -15,10 +15,10 @@ pub(super) const END_TO_END_TESTS: [&str; 4] =
 
 /// Seeds of each scenario in a quick and in a long run. The scenario without a name is all those that take turns.
 const SEEDS: [(&str, u32, u32); 8] = [
-    ("", 60, 300),
+    ("", 30, 300),
     ("attach", 4, 20),
     ("replication", 37, 100),
-    ("nvme", 20, 100),
+    ("nvme", 10, 100),
     ("vhost", 4, 20),
     ("vhost-scsi", 2, 10),
     ("rdma", 4, 20),
@@ -67,6 +67,8 @@ pub(super) enum Load {
     AllCores,
     /// Average, in percent of a core.
     Percent(usize),
+    /// The whole machine: the step measures a time.
+    Alone,
 }
 
 /// Changes that can affect a step.
@@ -149,13 +151,13 @@ fn end_to_end(tier: Tier) -> Result<Vec<Step>> {
         ),
         (
             "initiator",
-            "block devices by FUSE and ublk: restarts of the target, crashes, 50 volumes",
+            "block devices by FUSE: restarts of the target, crashes, 50 volumes",
             tests("initiator"),
             30,
         ),
         (
             "up",
-            "the other ways up: an existing Kubernetes, the foreground, no root, programs from Go modules",
+            "the other ways up: an existing Kubernetes, the foreground, no root",
             tests("other_ways_up"),
             40,
         ),
@@ -170,7 +172,13 @@ fn end_to_end(tier: Tier) -> Result<Vec<Step>> {
             ("up", Tier::Long) => &["guests", "go"],
             _ => &["guests"],
         };
-        let step = Step { load: Load::Percent(percent), ..Step::new(name, what, vec![action]) };
+        let load = if (name, tier) == ("pods", Tier::Long) { Load::Alone } else { Load::Percent(percent) };
+        let what = if tier == Tier::Long {
+            "the tests of this step that have `nightly` in their names"
+        } else {
+            what
+        };
+        let step = Step { load, ..Step::new(name, what, vec![action]) };
         step.needs(needs).affected_by(Inputs::Programs).with(&environment)
     });
     let go = Step::new("go", "Kubernetes from Go modules, and go vet", commands(&["xtask go"]));

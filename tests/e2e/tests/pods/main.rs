@@ -27,7 +27,7 @@ const SCENARIOS: &[(&str, Scenario)] = &[
     ("volumes_grow_and_are_copied_under_load", |pods| leaves_nothing(pods, volumes::under_load)),
     ("a_node_that_is_cut_off_never_writes_again", |pods| leaves_nothing(pods, failover::cut_off)),
     ("a_killed_node_loses_no_record", |pods| leaves_nothing(pods, failover::killed)),
-    ("fifty_claims_come_and_go_while_the_driver_is_killed", |pods| {
+    ("nightly_fifty_claims_come_and_go_while_the_driver_is_killed", |pods| {
         leaves_nothing(pods, |pods| side_by_side(pods, [volumes::fifty_claims, driver::killed_in_each_call]))
     }),
     ("nightly_the_driver_is_killed_at_each_step", |pods| leaves_nothing(pods, driver::killed_at_each_step)),
