@@ -422,6 +422,13 @@ pub trait Driver {
     /// Sixty-four random bits.
     fn random_u64(&mut self) -> u64;
 
+    /// Fills `bytes` from the source of secrets, which is independent of [`Driver::random_u64`].
+    fn fill_secret(&mut self, bytes: &mut [u8]);
+
+    /// Runs a job where it delays no turn; a simulation runs it at once. False if the job was dropped,
+    /// because too many wait or there is no thread.
+    fn offload(&mut self, job: Box<dyn FnOnce() + Send>) -> bool;
+
     /// Waker that ends this driver's waits.
     fn waker(&self) -> Arc<dyn Wake>;
 

@@ -116,6 +116,11 @@ impl Handle {
         self.local.driver.borrow_mut().random_u64()
     }
 
+    /// Fills `bytes` with random bytes that are fit for keys and challenges. [`Handle::random_u64`] is not.
+    pub fn fill_secret(&self, bytes: &mut [u8]) {
+        self.driver().fill_secret(bytes);
+    }
+
     /// The reactor's buffers.
     #[must_use]
     pub fn buffers(&self) -> &BufferPool {

@@ -13,6 +13,7 @@ mod executor;
 mod handle;
 #[cfg(all(test, loom))]
 mod models;
+mod offload;
 mod reactor;
 pub mod real;
 mod remote;
@@ -33,6 +34,7 @@ pub use driver::{
 };
 pub use executor::Task;
 pub use handle::{Handle, PollerId};
+pub use offload::Offloaded;
 pub use reactor::{Polling, Reactor, ReactorOptions, Turn};
 pub use remote::{PostError, Remote};
 pub use socket::{Listener, Socket};

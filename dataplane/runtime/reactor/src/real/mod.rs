@@ -5,6 +5,7 @@ mod disks;
 mod engine;
 mod epoll;
 mod group_sync;
+mod helper;
 mod loops;
 mod open;
 mod operation;
@@ -31,6 +32,7 @@ use disks::Disks;
 use engine::Engine;
 use epoll::{Epoll, EventFd, Readiness};
 pub(crate) use group_sync::GroupSync;
+use helper::Helper;
 pub(crate) use open::allocate;
 use sockets::Sockets;
 
@@ -42,6 +44,7 @@ pub struct RealDriver {
     sockets: Sockets,
     disks: Disks,
     random: SeededRandom,
+    helper: Helper,
     /// The ring is used by the thread that made it.
     here: PhantomData<*const ()>,
 }
@@ -78,7 +81,8 @@ impl RealDriver {
         epoll.add(&*wake, epoll::WAKE, false)?;
         let disks = Disks::new(engine(&epoll, &wake), &wake);
         let random = SeededRandom::new(entropy()?);
-        Ok(Self { epoll, wake, sockets: Sockets::default(), disks, random, here: PhantomData })
+        let helper = Helper::default();
+        Ok(Self { epoll, wake, sockets: Sockets::default(), disks, random, helper, here: PhantomData })
     }
 
     /// Engine of the disk operations: `io_uring`, or `threads` where the kernel or the container refuses it.
@@ -106,9 +110,21 @@ impl RealDriver {
 
 fn entropy() -> io::Result<u64> {
     let mut bytes = [0_u8; 8];
-    // SAFETY: the buffer is valid for its length.
-    let count = unsafe { libc::getrandom(bytes.as_mut_ptr().cast(), bytes.len(), 0) };
-    if count == 8 { Ok(u64::from_ne_bytes(bytes)) } else { Err(io::Error::last_os_error()) }
+    fill_from_system(&mut bytes)?;
+    Ok(u64::from_ne_bytes(bytes))
+}
+
+/// Reads the system's generator. Once it has answered, reads of up to 256 bytes are whole, and neither block
+/// nor are interrupted (getrandom(2)).
+fn fill_from_system(bytes: &mut [u8]) -> io::Result<()> {
+    for chunk in bytes.chunks_mut(256) {
+        // SAFETY: the buffer is valid for its length.
+        let count = unsafe { libc::getrandom(chunk.as_mut_ptr().cast(), chunk.len(), 0) };
+        if usize::try_from(count) != Ok(chunk.len()) {
+            return Err(io::Error::last_os_error());
+        }
+    }
+    Ok(())
 }
 
 impl Driver for RealDriver {
@@ -118,6 +134,14 @@ impl Driver for RealDriver {
 
     fn random_u64(&mut self) -> u64 {
         self.random.next_u64()
+    }
+
+    fn fill_secret(&mut self, bytes: &mut [u8]) {
+        fill_from_system(bytes).expect("the system's generator answered when the driver was made");
+    }
+
+    fn offload(&mut self, job: Box<dyn FnOnce() + Send>) -> bool {
+        self.helper.give(job)
     }
 
     fn waker(&self) -> Arc<dyn Wake> {

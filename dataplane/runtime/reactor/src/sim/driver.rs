@@ -20,6 +20,8 @@ pub struct SimDriver {
     index: usize,
     node: NodeId,
     random: SeededRandom,
+    /// Source of secrets: a sequence of its own, so that a handshake shifts no other draw.
+    secrets: SeededRandom,
     wake: Arc<Flag>,
 }
 
@@ -34,7 +36,7 @@ impl Wake for Flag {
 
 impl SimDriver {
     pub(super) fn new(world: World, index: usize, node: NodeId, random: SeededRandom) -> Self {
-        Self { world, index, node, random, wake: Arc::default() }
+        Self { world, index, node, secrets: random.clone().fork(), random, wake: Arc::default() }
     }
 
     fn alive(&self) -> bool {
@@ -50,6 +52,15 @@ impl Driver for SimDriver {
 
     fn random_u64(&mut self) -> u64 {
         self.random.next_u64()
+    }
+
+    fn fill_secret(&mut self, bytes: &mut [u8]) {
+        self.secrets.fill(bytes);
+    }
+
+    fn offload(&mut self, job: Box<dyn FnOnce() + Send>) -> bool {
+        job();
+        true
     }
 
     fn waker(&self) -> Arc<dyn Wake> {
