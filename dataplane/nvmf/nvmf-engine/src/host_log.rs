@@ -64,7 +64,11 @@ impl HostEvent<'_> {
             Self::ConnectRefused(Refusal { host, subsystem, error }) => {
                 let name = |nqn: &Option<Nqn>| nqn.as_ref().map_or("(no valid name)", Nqn::as_str).to_owned();
                 let (host, volume) = (name(host), name(subsystem));
-                tracing::info!(host, volume, reason = %error, left_out, "a host was refused");
+                if matches!(error, ConnectError::Unauthenticated { .. }) {
+                    tracing::warn!(host, volume, reason = %error, "a host failed to authenticate");
+                } else {
+                    tracing::info!(host, volume, reason = %error, left_out, "a host was refused");
+                }
             }
             Self::Broken(error) => tracing::info!(%error, left_out, "a connection broke"),
             Self::Late => tracing::info!(left_out, "closed a connection that did not connect in time"),
@@ -108,6 +112,16 @@ impl HostLog {
     pub fn note(&mut self, now: Instant, event: &HostEvent<'_>) {
         match event {
             HostEvent::Violation(_) => self.violations += 1,
+            // The target counts these, and marks each cause once per host, which bounds the lines.
+            HostEvent::ConnectRefused(Refusal {
+                error: ConnectError::Unauthenticated { is_first, .. },
+                ..
+            }) => {
+                if *is_first {
+                    event.log(None);
+                }
+                return;
+            }
             HostEvent::ConnectRefused(refusal) => {
                 self.refusals += 1;
                 self.crowded_out += u64::from(refusal.error == ConnectError::NoRoom);

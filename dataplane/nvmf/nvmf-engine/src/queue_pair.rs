@@ -495,13 +495,13 @@ impl QueuePair {
     }
 
     fn apply<T: Transport>(&mut self, activity: Activity, context: &mut Context<'_, T>) -> Result<(), Ended> {
+        self.refusals.extend(self.queue.take_refusal());
         match activity {
             Activity::Unchanged => {}
             Activity::Namespaces => self.channels.open(&self.queue, context.now, context.channels),
             Activity::Connected => self.note_connected(context),
             Activity::Over => return Err(Ended::Over),
         }
-        self.refusals.extend(self.queue.take_refusal());
         self.complete_events(context.transport);
         Ok(())
     }

@@ -163,6 +163,11 @@ impl Bringup {
         &self.facts
     }
 
+    /// True until Connect is answered. A transport authenticates right after that answer.
+    pub fn is_connecting(&self) -> bool {
+        self.step == Step::Connect
+    }
+
     /// The next command.
     ///
     /// # Errors

@@ -2,6 +2,7 @@
 
 use basalt_nvme_wire::Status;
 use basalt_nvme_wire::pdu::{Termination, Violation};
+use basalt_nvmf_auth::AuthError;
 
 use crate::refusal::ConnectRefusal;
 
@@ -40,6 +41,9 @@ pub enum BringupError {
     /// The controller refused a Connect.
     #[error("the controller refused the connection: {0}")]
     Connect(Box<ConnectRefusal>),
+    /// A queue did not authenticate.
+    #[error("authentication failed: {0}")]
+    Authentication(AuthError),
     /// The controller refused another command.
     #[error("the controller refused {step}: {status}")]
     Refused {
@@ -60,4 +64,10 @@ pub enum BringupError {
         /// Command that was answered.
         step: &'static str,
     },
+}
+
+impl From<AuthError> for BringupError {
+    fn from(error: AuthError) -> Self {
+        Self::Authentication(error)
+    }
 }

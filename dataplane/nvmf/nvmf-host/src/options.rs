@@ -1,11 +1,13 @@
 //! Settings with which a host connects.
 
 use std::num::NonZeroU64;
+use std::sync::Arc;
 use std::time::Duration;
 
 use basalt_ids::Epoch;
 use basalt_nvme_wire::fabrics::{CONTROLLER_ANY, Command as Fabrics, Connect, ConnectData};
 use basalt_nvme_wire::{Sqe, WireError};
+use basalt_nvmf_auth::Credentials;
 use basalt_nvmf_transport::{ControllerId, HostId, INSTANCE_FIELD, Nqn, QueueId};
 use zerocopy::IntoBytes;
 
@@ -36,6 +38,8 @@ pub struct HostOptions {
     pub instance: Option<NonZeroU64>,
     /// Transport of all queues.
     pub transport: HostTransport,
+    /// Secrets for DH-HMAC-CHAP. Without them, a controller that asks for authentication cannot be used.
+    pub credentials: Option<Arc<Credentials>>,
 }
 
 /// Entries of the admin queue.
@@ -55,6 +59,7 @@ impl HostOptions {
             epoch: None,
             instance: None,
             transport: HostTransport::Tcp,
+            credentials: None,
         }
     }
 

@@ -2,8 +2,8 @@
 //!
 //! Commands go in, a [`Step`] comes out: complete this, send this data, receive that data first, run this
 //! block command. The crate owns admission, identify and log pages, features, reservations and the checks of
-//! block commands. It never touches a socket, a clock or a device's data: a transport does, per connection,
-//! with one [`Queue`].
+//! block commands. It never touches a socket or a device's data: a transport does, per connection, with one
+//! [`Queue`]. Only authentication uses the reactor, for its generator, its helper thread and its time.
 //!
 //! [`Target`] and [`Subsystem`] are shared between reactors (their locks are taken when something is
 //! configured or connects, never per command); a [`Queue`] lives on one reactor. Begin reading at

@@ -225,15 +225,25 @@ impl ControllerLink {
         self.queues().granted
     }
 
-    /// Adds an I/O queue. Returns the reset count that it belongs to.
-    pub(crate) fn join(&self, queue: QueueId) -> Result<u32, JoinError> {
-        let mut state = self.queues();
+    /// Checks that an I/O queue could join now, or once its identifier is free.
+    pub(crate) fn may_join(&self, queue: QueueId) -> Result<(), JoinError> {
+        self.check(&self.queues(), queue)
+    }
+
+    fn check(&self, state: &IoQueues, queue: QueueId) -> Result<(), JoinError> {
         if self.is_gone() || !self.ready.load(Ordering::Acquire) {
             return Err(JoinError::NotReady);
         }
         if queue.is_admin() || queue.0 > state.granted {
             return Err(JoinError::QueueId);
         }
+        Ok(())
+    }
+
+    /// Adds an I/O queue. Returns the reset count that it belongs to.
+    pub(crate) fn join(&self, queue: QueueId) -> Result<u32, JoinError> {
+        let mut state = self.queues();
+        self.check(&state, queue)?;
         if !state.connected.insert(queue) {
             return Err(JoinError::Connected);
         }

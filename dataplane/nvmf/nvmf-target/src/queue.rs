@@ -1,5 +1,6 @@
 //! Queue of one connection: interprets the commands that a transport brings.
 
+mod authenticate;
 mod connect;
 
 use std::net::IpAddr;
@@ -13,9 +14,12 @@ use basalt_ids::Epoch;
 use basalt_nvme_wire::fabrics::{self, ConnectData};
 use basalt_nvme_wire::opcode::{Admin, Io};
 use basalt_nvme_wire::{Sgl, Sqe, Status};
+use basalt_nvmf_auth::AuthCommand;
 use basalt_nvmf_transport::{CommandId, ControllerId, QueueId, TransportLimits};
+use basalt_reactor::Handle;
 
-use self::connect::Joining;
+use self::authenticate::Authenticator;
+use self::connect::{Candidate, Joining};
 pub use self::connect::{ConnectError, Refusal};
 use crate::abort::{AbortInbox, AbortRequest, QueuesEnd};
 use crate::controller::Controller;
@@ -41,7 +45,7 @@ pub enum Activity {
     Unchanged,
     /// The table of namespaces changed: slots mean other namespaces now.
     Namespaces,
-    /// A Connect that had to wait has succeeded.
+    /// A Connect that had to wait, or its authentication, has succeeded.
     Connected,
     /// The queue is over: close the connection.
     Over,
@@ -58,6 +62,8 @@ struct Shape {
 enum Role {
     /// Before Connect.
     Fresh,
+    /// Connect is answered, and takes effect once the host has authenticated.
+    Authenticating(Box<Candidate>),
     /// Connect waits for an earlier queue to end.
     Joining(Box<Joining>),
     Admin(Box<Controller>),
@@ -69,7 +75,7 @@ enum Role {
         command: CommandId,
         ended: Arc<AtomicBool>,
     },
-    /// Disconnected by command.
+    /// Disconnected by command, or refused permanently.
     Ended,
 }
 
@@ -123,10 +129,14 @@ pub struct Queue {
     /// Of a connected queue, also when it was disconnected: its commands may still be with devices. Dropped
     /// after the role, which ends the controller.
     inbox: Option<Arc<AbortInbox>>,
-    /// The answer to a Connect that had to wait.
-    connected: Option<(CommandId, Reply)>,
+    /// The answer to a Connect or an Authentication Send that had to wait.
+    answered: Option<(CommandId, Reply)>,
     /// The Connect that was refused last.
     refusal: Option<Refusal>,
+    /// Reactor that a transaction takes its secrets and its helper thread from.
+    handle: Option<Handle>,
+    /// Present from a Connect on whose host has credentials.
+    authenticator: Option<Box<Authenticator>>,
 }
 
 impl Queue {
@@ -142,8 +152,10 @@ impl Queue {
             role: Role::Fresh,
             shape: Shape { entries: 2, flow_control: true },
             inbox: None,
-            connected: None,
+            answered: None,
             refusal: None,
+            handle: None,
+            authenticator: None,
         }
     }
 
@@ -163,6 +175,14 @@ impl Queue {
         self
     }
 
+    /// Lets hosts authenticate, with the generator and the helper thread of this reactor. Without it, a host
+    /// that has credentials is refused.
+    #[must_use]
+    pub fn authenticating_on(mut self, handle: &Handle) -> Self {
+        self.handle = Some(handle.clone());
+        self
+    }
+
     /// With `is_for_links`, a Connect to anything but a replica's subsystem is refused, and ends the queue.
     #[must_use]
     pub fn only_for_links(mut self, is_for_links: bool) -> Self {
@@ -175,7 +195,9 @@ impl Queue {
         match &self.role {
             Role::Admin(controller) => controller.subsystem().handler().is_some(),
             Role::Io(queue) => queue.subsystem.handler().is_some(),
-            Role::Fresh | Role::Joining(_) | Role::Leaving { .. } | Role::Ended => false,
+            Role::Fresh | Role::Authenticating(_) | Role::Joining(_) | Role::Leaving { .. } | Role::Ended => {
+                false
+            }
         }
     }
 
@@ -190,14 +212,14 @@ impl Queue {
         self.shape.flow_control
     }
 
-    /// True once Connect has succeeded.
+    /// True once Connect has succeeded, with its authentication if it needs one.
     pub fn is_connected(&self) -> bool {
         matches!(self.role, Role::Admin(_) | Role::Io(_))
     }
 
-    /// True until Connect has succeeded for the first time.
+    /// True until the queue is connected for the first time.
     pub fn awaits_connect(&self) -> bool {
-        matches!(self.role, Role::Fresh | Role::Joining(_))
+        matches!(self.role, Role::Fresh | Role::Authenticating(_) | Role::Joining(_))
     }
 
     /// True for the admin queue of a controller.
@@ -215,7 +237,9 @@ impl Queue {
         match &self.role {
             Role::Admin(controller) => Some(controller.link().id),
             Role::Io(queue) => Some(queue.link.id),
-            Role::Fresh | Role::Joining(_) | Role::Leaving { .. } | Role::Ended => None,
+            Role::Fresh | Role::Authenticating(_) | Role::Joining(_) | Role::Leaving { .. } | Role::Ended => {
+                None
+            }
         }
     }
 
@@ -224,7 +248,12 @@ impl Queue {
     pub fn epoch(&self) -> Option<Epoch> {
         match &self.role {
             Role::Io(queue) => queue.link.association.epoch.filter(|_| !self.serves_member()),
-            Role::Fresh | Role::Joining(_) | Role::Admin(_) | Role::Leaving { .. } | Role::Ended => None,
+            Role::Fresh
+            | Role::Authenticating(_)
+            | Role::Joining(_)
+            | Role::Admin(_)
+            | Role::Leaving { .. }
+            | Role::Ended => None,
         }
     }
 
@@ -232,7 +261,12 @@ impl Queue {
     pub fn namespaces(&self) -> &[Arc<Namespace>] {
         match &self.role {
             Role::Io(queue) => &queue.namespaces,
-            Role::Fresh | Role::Joining(_) | Role::Admin(_) | Role::Leaving { .. } | Role::Ended => &[],
+            Role::Fresh
+            | Role::Authenticating(_)
+            | Role::Joining(_)
+            | Role::Admin(_)
+            | Role::Leaving { .. }
+            | Role::Ended => &[],
         }
     }
 
@@ -257,7 +291,9 @@ impl Queue {
                 }
             }
             Role::Io(_) => self.fabrics_on_io(sqe),
+            Role::Admin(_) if AuthCommand::matches(sqe) => self.authenticate(sqe, None),
             Role::Admin(controller) => controller.command(now, sqe, None),
+            Role::Authenticating(_) => self.authenticate(sqe, None),
             Role::Fresh => self.first(sqe),
             Role::Joining(_) => Step::complete(Status::COMMAND_SEQUENCE_ERROR),
             Role::Leaving { .. } | Role::Ended => Step::complete(QUEUE_OVER),
@@ -271,6 +307,8 @@ impl Queue {
             Role::Io(queue) if sqe.opcode == Io::DatasetManagement.code() => {
                 queue.context(self.limits).with_ranges(sqe, data)
             }
+            Role::Io(_) | Role::Admin(_) if AuthCommand::matches(sqe) => self.authenticate(sqe, Some(data)),
+            Role::Authenticating(_) => self.authenticate(sqe, Some(data)),
             Role::Io(queue) => {
                 let context = IoContext {
                     namespaces: &queue.namespaces,
@@ -300,7 +338,7 @@ impl Queue {
                 queue.context(self.limits).may_run(namespace, operation)
             }
             Role::Io(_) | Role::Leaving { .. } | Role::Ended => Err(QUEUE_OVER),
-            Role::Fresh | Role::Joining(_) | Role::Admin(_) => Ok(()),
+            Role::Fresh | Role::Authenticating(_) | Role::Joining(_) | Role::Admin(_) => Ok(()),
         }
     }
 
@@ -323,7 +361,8 @@ impl Queue {
         match &self.role {
             Role::Io(queue) => queue.link.note_traffic(),
             Role::Admin(controller) => controller.link().note_traffic(),
-            Role::Fresh | Role::Joining(_) | Role::Leaving { .. } | Role::Ended => {}
+            Role::Fresh | Role::Authenticating(_) | Role::Joining(_) | Role::Leaving { .. } | Role::Ended => {
+            }
         }
     }
 
@@ -349,17 +388,20 @@ impl Queue {
         match &mut self.role {
             Role::Io(queue) => queue.pairing.take_broken().map(Reply::status),
             // Disconnected.
-            Role::Fresh | Role::Joining(_) | Role::Admin(_) | Role::Leaving { .. } | Role::Ended => {
-                Some(Reply::status(Status::ABORTED_MISSING_FUSED.dnr()))
-            }
+            Role::Fresh
+            | Role::Authenticating(_)
+            | Role::Joining(_)
+            | Role::Admin(_)
+            | Role::Leaving { .. }
+            | Role::Ended => Some(Reply::status(Status::ABORTED_MISSING_FUSED.dnr())),
         }
     }
 
     /// Completes the next pending command that has come to its end, by an event or by a store: call after
     /// commands and after [`Queue::refresh`].
     pub fn next_event(&mut self) -> Option<(CommandId, Reply)> {
-        if let Some(connected) = self.connected.take() {
-            return Some(connected);
+        if let Some(answered) = self.answered.take() {
+            return Some(answered);
         }
         match &mut self.role {
             Role::Admin(controller) => controller.next_event(),
@@ -369,7 +411,9 @@ impl Queue {
                 self.role = Role::Ended;
                 Some((command, Reply::SUCCESS))
             }
-            Role::Fresh | Role::Joining(_) | Role::Leaving { .. } | Role::Ended => None,
+            Role::Fresh | Role::Authenticating(_) | Role::Joining(_) | Role::Leaving { .. } | Role::Ended => {
+                None
+            }
         }
     }
 
@@ -384,9 +428,14 @@ impl Queue {
     /// Applies changes of the configuration. Call it when [`Target::version`] has grown, and periodically,
     /// since devices may be resized.
     pub fn refresh(&mut self) -> Activity {
+        if self.refresh_authentication() == Activity::Connected {
+            return Activity::Connected;
+        }
         match &mut self.role {
-            Role::Fresh | Role::Leaving { .. } => Activity::Unchanged,
+            Role::Fresh | Role::Authenticating(_) | Role::Leaving { .. } => Activity::Unchanged,
             Role::Joining(_) => self.join_again(),
+            // The last answer goes out first.
+            Role::Ended if self.answered.is_some() => Activity::Unchanged,
             Role::Ended => Activity::Over,
             Role::Admin(controller) if controller.link().is_gone() => Activity::Over,
             Role::Admin(controller) => {
@@ -441,6 +490,7 @@ impl Queue {
             fabrics::Command::PropertyGet { .. } | fabrics::Command::PropertySet { .. } => {
                 Step::refuse(Status::INVALID_FIELD)
             }
+            fabrics::Command::Other(_) if AuthCommand::matches(sqe) => self.authenticate(sqe, None),
             fabrics::Command::Other(_) => Step::refuse(Status::INVALID_OPCODE),
         }
     }

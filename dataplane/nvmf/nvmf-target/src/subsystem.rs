@@ -1,5 +1,7 @@
 //! NVM subsystem: a name, its namespaces, the hosts that may connect, and the controllers of those that have.
 
+mod logins;
+
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -8,12 +10,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use basalt_nvme_wire::log::AnaState;
 use basalt_nvme_wire::reservation::Notice;
 use basalt_nvmf_transport::{
-    Association, ControllerId, ControllerIdRange, Endpoint, HostId, HostIdentity, Nqn, QueueId,
+    Association, Authentication, ControllerId, ControllerIdRange, Endpoint, HostId, HostIdentity, Nqn,
+    QueueId,
 };
 use basalt_reservation::StoreError;
 
+use self::logins::Login;
 use crate::abort::AbortInbox;
-use crate::access::AllowedHosts;
+use crate::access::{AllowedHosts, HostRule};
 use crate::call_handler::CallHandler;
 use crate::clones::Clones;
 use crate::link::ControllerLink;
@@ -70,7 +74,7 @@ pub(crate) enum AdmitError {
     Host,
     /// The host's name is allowed with another identifier.
     HostId,
-    /// Too many controllers, of the host or of all.
+    /// Too many controllers, of the host or of all; or a race that the next Connect does not meet.
     Busy,
     /// The subsystem was removed after the host's Connect had found it.
     Ended,
@@ -92,6 +96,7 @@ pub struct Subsystem {
 
 struct State {
     allowed: AllowedHosts,
+    logins: BTreeMap<Nqn, Login>,
     namespaces: Arc<[Arc<Namespace>]>,
     controllers: BTreeMap<ControllerId, Arc<ControllerLink>>,
     /// Start of the search for a free identifier.
@@ -112,6 +117,7 @@ impl Subsystem {
     pub(crate) fn new(config: SubsystemConfig, allowed: AllowedHosts, first_controller: u16) -> Self {
         let state = State {
             allowed,
+            logins: BTreeMap::new(),
             namespaces: Arc::from([]),
             controllers: BTreeMap::new(),
             next_controller: config.controller_ids.at(first_controller),
@@ -201,7 +207,7 @@ impl Subsystem {
         if self.controllers() < 2 { Vec::new() } else { Clones::among(&self.hosts()) }
     }
 
-    /// A number that grows with every change of namespaces, access states and allowed hosts.
+    /// A number that grows with every change of namespaces, access states, allowed hosts and credentials.
     pub(crate) fn version(&self) -> u64 {
         self.version.load(Ordering::Acquire)
     }
@@ -323,37 +329,63 @@ impl Subsystem {
         self.changed();
     }
 
-    /// Makes a controller for a host that may connect.
+    /// Makes a controller for a host that may connect, under the identifier that it was promised, if any.
     pub(crate) fn admit(
         &self,
         association: Association,
         queues_max: u16,
+        promised: Option<ControllerId>,
     ) -> Result<Arc<ControllerLink>, AdmitError> {
         let mut state = self.state();
+        let rule = self.check(&state, &association)?;
+        let id = promised.unwrap_or_else(|| self.next_id(&mut state));
+        if state.controllers.contains_key(&id) {
+            return Err(AdmitError::Busy);
+        }
+        let link = Arc::new(ControllerLink::new(id, association, rule, queues_max));
+        state.controllers.insert(id, Arc::clone(&link));
+        Ok(link)
+    }
+
+    /// Returns the identifier for a host that has yet to authenticate. Nothing is reserved: identifiers are
+    /// handed out in turn, so another host gets this one only after all others.
+    pub(crate) fn promise(&self, association: &Association) -> Result<ControllerId, AdmitError> {
+        let mut state = self.state();
+        self.check(&state, association)?;
+        Ok(self.next_id(&mut state))
+    }
+
+    /// Returns the terms on which an association may get a controller now.
+    fn check(&self, state: &State, association: &Association) -> Result<HostRule, AdmitError> {
+        let host = &association.host;
         if state.ended {
             return Err(AdmitError::Ended);
         }
-        let Some(rule) = state.allowed.rule(&association.host) else {
-            let is_named = state.allowed.allows(&association.host.nqn);
-            return Err(if is_named { AdmitError::HostId } else { AdmitError::Host });
+        let Some(rule) = state.allowed.rule(host) else {
+            return Err(if state.allowed.allows(&host.nqn) { AdmitError::HostId } else { AdmitError::Host });
         };
-        let of_host = |link: &&Arc<ControllerLink>| link.association.host.nqn == association.host.nqn;
-        let ids = self.config.controller_ids;
-        if state.controllers.len() >= CONTROLLERS_MAX.min(ids.len())
+        // The credentials came after Connect had looked for them.
+        let must_authenticate =
+            host.authentication == Authentication::Claimed && state.logins.contains_key(&host.nqn);
+        let of_host = |link: &&Arc<ControllerLink>| link.association.host.nqn == host.nqn;
+        if must_authenticate
+            || state.controllers.len() >= CONTROLLERS_MAX.min(self.config.controller_ids.len())
             || state.controllers.values().filter(of_host).count() >= CONTROLLERS_PER_HOST_MAX
         {
             return Err(AdmitError::Busy);
         }
-        let mut id = state.next_controller;
-        // The loop terminates, because fewer identifiers are in use than the range has.
+        Ok(rule)
+    }
+
+    fn next_id(&self, state: &mut State) -> ControllerId {
+        let (ids, mut id) = (self.config.controller_ids, state.next_controller);
+        // The loop terminates, because `check` has found fewer identifiers in use than the range has.
         while state.controllers.contains_key(&id) {
             id = ids.following(id);
         }
-        let link = Arc::new(ControllerLink::new(id, association, rule, queues_max));
         state.next_controller = ids.following(id);
         state.handed_out = state.handed_out.wrapping_add(1);
-        state.controllers.insert(id, Arc::clone(&link));
-        Ok(link)
+        id
     }
 
     pub(crate) fn controller(&self, id: ControllerId) -> Option<Arc<ControllerLink>> {
@@ -426,8 +458,6 @@ impl fmt::Debug for Subsystem {
 
 #[cfg(test)]
 mod tests {
-    use basalt_nvmf_transport::Authentication;
-
     use super::*;
 
     #[test]
@@ -443,9 +473,9 @@ mod tests {
         let host =
             HostIdentity { nqn: nqn("host"), id: HostId([1; 16]), authentication: Authentication::Claimed };
         let association = Association { host, epoch: None };
-        let admitted = subsystem.admit(association.clone(), 1).unwrap();
+        let admitted = subsystem.admit(association.clone(), 1, None).unwrap();
         subsystem.end();
         assert!(admitted.is_gone());
-        assert_eq!(subsystem.admit(association, 1).unwrap_err(), AdmitError::Ended);
+        assert_eq!(subsystem.admit(association, 1, None).unwrap_err(), AdmitError::Ended);
     }
 }

@@ -3,11 +3,13 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 use std::net::IpAddr;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use basalt_bdev::BlockDevice;
 use basalt_nvme_wire::fabrics::DISCOVERY_NQN;
 use basalt_nvme_wire::log::AnaState;
+use basalt_nvmf_auth::Credentials;
 use basalt_nvmf_transport::{ControllerIdRange, Endpoint, Nqn};
 use basalt_reservation::ReservationStore;
 
@@ -76,6 +78,7 @@ pub struct Target {
     changes: Arc<Changes>,
     state: Mutex<State>,
     discovery: Arc<Subsystem>,
+    failed_authentications: AtomicU64,
 }
 
 /// Namespace that is to be added.
@@ -133,6 +136,7 @@ impl Target {
             changes: Arc::default(),
             state: Mutex::default(),
             discovery: Arc::new(Subsystem::new(config, AllowedHosts::Any, 0)),
+            failed_authentications: AtomicU64::new(0),
         })
     }
 
@@ -339,6 +343,32 @@ impl Target {
         self.existing(nqn)?.set_allowed(allowed);
         self.changed_discovery();
         Ok(())
+    }
+
+    /// Makes `host` authenticate at a subsystem for the rest of that subsystem's life, or replaces its
+    /// credentials. Its controllers end unless they have proved a secret that is still valid. The host must
+    /// also be allowed; set the credentials first.
+    ///
+    /// # Errors
+    /// [`TargetError::NoSubsystem`].
+    pub fn set_credentials(
+        &self,
+        nqn: &Nqn,
+        host: &Nqn,
+        credentials: Credentials,
+    ) -> Result<(), TargetError> {
+        self.existing(nqn)?.set_credentials(host, credentials);
+        self.changed();
+        Ok(())
+    }
+
+    /// Number of queues that have failed to authenticate, over all transports.
+    pub fn failed_authentications(&self) -> u64 {
+        self.failed_authentications.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn count_failed_authentication(&self) {
+        self.failed_authentications.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Adds a namespace.

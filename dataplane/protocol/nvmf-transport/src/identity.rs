@@ -86,6 +86,8 @@ impl fmt::Display for HostId {
 pub enum Authentication {
     /// None: the name is only claimed.
     Claimed,
+    /// DH-HMAC-CHAP, on each queue before it has joined the controller.
+    DhHmacChap,
 }
 
 /// A host, checked before any of its commands.

@@ -2,6 +2,7 @@
 
 use basalt_nvme_wire::Status;
 use basalt_nvme_wire::log::AsyncEvent;
+use basalt_nvmf_auth::{AuthError, Credentials, Reason};
 use basalt_nvmf_host::FusedPair;
 use basalt_nvmf_tcp::host::discover;
 use basalt_nvmf_tcp::{TcpTarget, TcpTargetOptions};
@@ -92,5 +93,29 @@ fn queues_spread_over_reactors_and_share_their_poll_groups() {
         scene.options.host.io_queues = 6;
         let _connected = connect(&scene.handle, &scene.options).await.unwrap();
         assert_eq!((scene.target_device.counts().domains, scene.host_device.counts().domains), (2, 1));
+    });
+}
+
+#[test]
+fn both_ends_authenticate_on_every_queue() {
+    play(async |mut scene| {
+        let secret = |text: &str| text.parse().unwrap();
+        let wrong = Credentials::new(secret("DHHC-1:00:ERERERERERERERERERERERERERERERERERERERERERHYIEm8:"));
+        let right = Credentials {
+            secret: secret("DHHC-1:01:IiIiIiIiIiIiIiIiIiIiIiIiIiIiIiIiIiIiIiIiIiIGuf2I:"),
+            controller_secret: Some(wrong.secret.clone()),
+            ..wrong.clone()
+        };
+        let host = &mut scene.options.host;
+        scene.target.set_credentials(&host.subsystem, &host.host, right.clone()).unwrap();
+        host.credentials = Some(Arc::new(wrong));
+        let refused = connect(&scene.handle, &scene.options).await.unwrap_err();
+        assert_eq!(refused, AuthError::Refused(Reason::Failed).into());
+        scene.options.host.credentials = Some(Arc::new(right));
+        let (_controller, queue) = scene.connect().await;
+        run(&queue, scene.write(7, LARGE)).await;
+        queue.reauthenticate(&scene.options.host).await.unwrap();
+        assert_eq!(run(&queue, scene.read(LARGE)).await, vec![7; LARGE]);
+        assert_eq!(scene.target.failed_authentications(), 1);
     });
 }

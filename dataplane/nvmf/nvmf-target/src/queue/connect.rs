@@ -8,11 +8,13 @@ use basalt_clock::Instant;
 use basalt_ids::Epoch;
 use basalt_nvme_wire::fabrics::{self, CONTROLLER_ANY, ConnectData, DISCOVERY_NQN};
 use basalt_nvme_wire::{ConnectField, Sqe, Status, identify};
+use basalt_nvmf_auth::{AUTHENTICATION_REQUESTED, AuthError};
 use basalt_nvmf_transport::{
     Association, Authentication, CommandId, ControllerId, HostId, HostIdentity, INSTANCE_FIELD, Nqn, QueueId,
 };
 
-use super::{Activity, IoQueue, Queue, Role, Shape};
+use super::authenticate::Authenticator;
+use super::{Activity, IoQueue, QUEUE_OVER, Queue, Role, Shape};
 use crate::abort::AbortInbox;
 use crate::controller::Controller;
 use crate::fused::Pairing;
@@ -81,6 +83,34 @@ pub enum ConnectError {
     /// The controller of an I/O queue is not ready.
     #[error("its controller is not ready")]
     NotReady,
+    /// The host has failed to authenticate, after its Connect or later.
+    #[error("{cause}")]
+    Unauthenticated {
+        /// Cause.
+        cause: AuthError,
+        /// True for the first failure with this cause since the host's last success.
+        is_first: bool,
+    },
+}
+
+impl From<AdmitError> for ConnectError {
+    fn from(error: AdmitError) -> Self {
+        match error {
+            AdmitError::Host => Self::NotAllowed,
+            AdmitError::HostId => Self::OtherIdentifier,
+            AdmitError::Busy => Self::Busy,
+            AdmitError::Ended => Self::NotServed,
+        }
+    }
+}
+
+impl From<JoinError> for ConnectError {
+    fn from(error: JoinError) -> Self {
+        match error {
+            JoinError::NotReady => Self::NotReady,
+            JoinError::QueueId | JoinError::Connected => Self::Stale(ConnectField::QueueId),
+        }
+    }
 }
 
 impl ConnectError {
@@ -98,6 +128,7 @@ impl ConnectError {
             Self::NotReady => Reply::status(invalid),
             Self::NotAllowed | Self::OtherIdentifier => Reply::status(Status::CONNECT_INVALID_HOST),
             Self::Busy | Self::NoRoom => Reply::status(Status::CONNECT_CONTROLLER_BUSY),
+            Self::Unauthenticated { .. } => Reply::status(Status::AUTHENTICATION_REQUIRED),
         }
     }
 }
@@ -124,6 +155,22 @@ pub(super) struct Joining {
     link: Arc<ControllerLink>,
 }
 
+/// Connect that is checked, and has not taken effect.
+#[derive(Debug)]
+pub(super) enum Candidate {
+    Admin {
+        association: Association,
+        keep_alive_ms: u32,
+        instance: Option<NonZeroU64>,
+        /// Identifier that the host was told before it authenticated.
+        promised: Option<ControllerId>,
+    },
+    Io {
+        id: QueueId,
+        link: Arc<ControllerLink>,
+    },
+}
+
 impl Queue {
     pub(super) fn connect(&mut self, now: Instant, sqe: &Sqe, data: &[u8]) -> Step {
         let fabrics::Command::Connect(connect) = fabrics::Command::parse(sqe) else {
@@ -136,7 +183,8 @@ impl Queue {
             Ok(controller) => {
                 let flow_control = connect.attributes & fabrics::ATTRIBUTE_NO_SQ_FLOW == 0;
                 self.shape = Shape { entries: connect.queue_size, flow_control };
-                controller.map_or(Step::Pending, |id| Step::Complete(accepted(id)))
+                let asks = if self.authenticator.is_some() { AUTHENTICATION_REQUESTED } else { 0 };
+                controller.map_or(Step::Pending, |id| Step::Complete(Reply::result(u32::from(id.0) | asks)))
             }
             Err(error) => {
                 let subsystem = fabrics::parse_nqn(&data.subsystem_nqn).and_then(|nqn| Nqn::new(nqn).ok());
@@ -169,7 +217,7 @@ impl Queue {
         if connect.queue_size < 2 || connect.queue_size > u32::from(self.limits.queue_entries_max) {
             return Err(ConnectError::Malformed(ConnectField::QueueSize));
         }
-        let association = association(data)?;
+        let mut association = association(data)?;
         let subsystem = self.subsystem(data)?;
         if self.is_for_links && subsystem.handler().is_none() {
             return Err(ConnectError::NoRoom);
@@ -179,13 +227,18 @@ impl Queue {
         {
             check_epoch(epoch, &subsystem)?;
         }
-        let (queue, id) = (QueueId(connect.queue_id), ControllerId(data.controller_id.get()));
         let host = association.host.nqn.clone();
-        let connected = if queue.is_admin() {
-            self.connect_admin(now, connect, association, &subsystem, data).map(Some)
-        } else {
-            self.connect_io(command, queue, &association, &subsystem, id)
-        };
+        let needs_proof = subsystem.credentials(&host).is_some();
+        if needs_proof {
+            association.host.authentication = Authentication::DhHmacChap;
+        }
+        let connected = self.candidate(connect, data, association, &subsystem).and_then(|candidate| {
+            if needs_proof {
+                self.await_proof(&subsystem, &host, candidate).map(Some)
+            } else {
+                self.admit(now, command, &subsystem, candidate)
+            }
+        });
         if connected == Err(ConnectError::NotAllowed) {
             subsystem.note_refused(host);
         }
@@ -205,58 +258,94 @@ impl Queue {
         }
     }
 
-    fn connect_admin(
-        &mut self,
-        now: Instant,
+    /// Checks the fields that differ between the kinds of queues.
+    fn candidate(
+        &self,
         connect: &fabrics::Connect,
+        data: &ConnectData,
         association: Association,
         subsystem: &Arc<Subsystem>,
-        data: &ConnectData,
-    ) -> Result<ControllerId, ConnectError> {
-        // Controllers are dynamic: a host takes what it gets (oF 4.3).
-        if data.controller_id.get() != CONTROLLER_ANY {
-            return Err(ConnectError::Malformed(ConnectField::ControllerId));
+    ) -> Result<Candidate, ConnectError> {
+        let (id, controller) = (QueueId(connect.queue_id), ControllerId(data.controller_id.get()));
+        if id.is_admin() {
+            // Controllers are dynamic: a host takes what it gets (oF 4.3).
+            if controller.0 != CONTROLLER_ANY {
+                return Err(ConnectError::Malformed(ConnectField::ControllerId));
+            }
+            let instance = data.reserved_768[INSTANCE_FIELD].try_into().map_or(0, u64::from_le_bytes);
+            let (keep_alive_ms, instance) = (connect.keep_alive_ms, NonZeroU64::new(instance));
+            return Ok(Candidate::Admin { association, keep_alive_ms, instance, promised: None });
         }
-        let link = subsystem.admit(association, self.target.options().io_queues_max);
-        let link = link.map_err(|error| match error {
-            AdmitError::Host => ConnectError::NotAllowed,
-            AdmitError::HostId => ConnectError::OtherIdentifier,
-            AdmitError::Busy => ConnectError::Busy,
-            AdmitError::Ended => ConnectError::NotServed,
-        })?;
-        let instance = data.reserved_768[INSTANCE_FIELD].try_into().map_or(0, u64::from_le_bytes);
-        if let Some(instance) = NonZeroU64::new(instance) {
-            link.instance.get_or_init(|| instance);
-        }
-        let id = link.id;
-        self.inbox = Some(subsystem.add_inbox(AbortInbox::new(&link, QueueId::ADMIN)));
-        let (target, subsystem) = (Arc::clone(&self.target), Arc::clone(subsystem));
-        let keep_alive_ms = connect.keep_alive_ms;
-        let mut controller =
-            Controller::new(target, subsystem, link, self.limits, self.here, keep_alive_ms, now);
-        controller.wake_for_answers(self.waker.clone());
-        self.role = Role::Admin(Box::new(controller));
-        Ok(id)
-    }
-
-    fn connect_io(
-        &mut self,
-        command: CommandId,
-        id: QueueId,
-        association: &Association,
-        subsystem: &Arc<Subsystem>,
-        controller: ControllerId,
-    ) -> Result<Option<ControllerId>, ConnectError> {
         if !subsystem.allows(&association.host.nqn) {
             return Err(ConnectError::NotAllowed);
         }
         let is_discovery = Arc::ptr_eq(subsystem, self.target.discovery());
         let link = subsystem.controller(controller).filter(|_| !is_discovery);
         let link = link.ok_or(ConnectError::Stale(ConnectField::ControllerId))?;
-        if link.association != *association {
+        if link.association != association {
             return Err(ConnectError::Stale(ConnectField::HostId));
         }
-        self.join(Joining { command, id, subsystem: Arc::clone(subsystem), link })
+        Ok(Candidate::Io { id, link })
+    }
+
+    /// Keeps a Connect that would succeed now until its host has authenticated. Returns the controller that
+    /// the host is told.
+    fn await_proof(
+        &mut self,
+        subsystem: &Arc<Subsystem>,
+        host: &Nqn,
+        mut candidate: Candidate,
+    ) -> Result<ControllerId, ConnectError> {
+        let handle = self.handle.clone().ok_or(ConnectError::NotAllowed)?;
+        let controller = match &mut candidate {
+            Candidate::Admin { association, promised, .. } => {
+                *promised.insert(subsystem.promise(association)?)
+            }
+            Candidate::Io { id, link } => link.may_join(*id).map(|()| link.id)?,
+        };
+        self.authenticator = Some(Box::new(Authenticator::new(handle, Arc::clone(subsystem), host.clone())));
+        self.role = Role::Authenticating(Box::new(candidate));
+        Ok(controller)
+    }
+
+    /// Lets a Connect take effect. Returns its controller, or `None` while `command` waits.
+    pub(super) fn admit(
+        &mut self,
+        now: Instant,
+        command: CommandId,
+        subsystem: &Arc<Subsystem>,
+        candidate: Candidate,
+    ) -> Result<Option<ControllerId>, ConnectError> {
+        let association = match &candidate {
+            Candidate::Admin { association, .. } => association,
+            Candidate::Io { link, .. } => &link.association,
+        };
+        // The epoch may have been raised while the host authenticated.
+        if let (Some(epoch), Authentication::DhHmacChap) =
+            (association.epoch, association.host.authentication)
+        {
+            check_epoch(epoch, subsystem)?;
+        }
+        let (link, keep_alive_ms) = match candidate {
+            Candidate::Io { id, link } => {
+                return self.join(Joining { command, id, subsystem: Arc::clone(subsystem), link });
+            }
+            Candidate::Admin { association, keep_alive_ms, instance, promised } => {
+                let link = subsystem.admit(association, self.target.options().io_queues_max, promised)?;
+                if let Some(instance) = instance {
+                    link.instance.get_or_init(|| instance);
+                }
+                (link, keep_alive_ms)
+            }
+        };
+        let id = link.id;
+        self.inbox = Some(subsystem.add_inbox(AbortInbox::new(&link, QueueId::ADMIN)));
+        let (target, subsystem) = (Arc::clone(&self.target), Arc::clone(subsystem));
+        let mut controller =
+            Controller::new(target, subsystem, link, self.limits, self.here, keep_alive_ms, now);
+        controller.wake_for_answers(self.waker.clone());
+        self.role = Role::Admin(Box::new(controller));
+        Ok(Some(id))
     }
 
     /// Takes an I/O queue into its controller, or lets it wait for its identifier.
@@ -267,8 +356,7 @@ impl Queue {
                 self.role = Role::Joining(Box::new(joining));
                 return Ok(None);
             }
-            Err(JoinError::NotReady) => return Err(ConnectError::NotReady),
-            Err(JoinError::QueueId) => return Err(ConnectError::Stale(ConnectField::QueueId)),
+            Err(error) => return Err(error.into()),
         };
         let Joining { id, subsystem, link, .. } = joining;
         let version = subsystem.version();
@@ -297,16 +385,23 @@ impl Queue {
         };
         let (command, subsystem, link) =
             (joining.command, Arc::clone(&joining.subsystem), Arc::clone(&joining.link));
+        // After an authentication the command that waits is its last Send, not Connect.
+        let is_connect = self.authenticator.is_none();
         match self.join(*joining) {
             Ok(None) => Activity::Unchanged,
             Ok(Some(controller)) => {
-                self.connected = Some((command, accepted(controller)));
+                self.answered =
+                    Some((command, Reply::result(if is_connect { u32::from(controller.0) } else { 0 })));
                 Activity::Connected
             }
             Err(error) => {
                 let (host, subsystem) = (link.association.host.nqn.clone(), subsystem.config().nqn.clone());
                 self.refusal = Some(Refusal { host: Some(host), subsystem: Some(subsystem), error });
-                self.connected = Some((command, error.reply()));
+                if is_connect {
+                    self.answered = Some((command, error.reply()));
+                } else {
+                    (self.role, self.answered) = (Role::Ended, Some((command, Reply::status(QUEUE_OVER))));
+                }
                 Activity::Unchanged
             }
         }
@@ -321,10 +416,6 @@ fn check_epoch(asked: Epoch, subsystem: &Subsystem) -> Result<(), ConnectError> 
         EpochError::Superseded(seen) => ConnectError::Fenced { asked, seen },
         EpochError::NotRaised => ConnectError::EpochNotRaised(asked),
     })
-}
-
-fn accepted(controller: ControllerId) -> Reply {
-    Reply::result(u32::from(controller.0))
 }
 
 fn association(data: &ConnectData) -> Result<Association, ConnectError> {

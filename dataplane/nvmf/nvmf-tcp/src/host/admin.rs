@@ -97,6 +97,10 @@ impl AsyncQueue {
         Ok([compared, self.outcome(write, deadline).await?])
     }
 
+    pub(crate) fn handle(&self) -> &Handle {
+        &self.0.handle
+    }
+
     fn deadline(&self, timeout: Option<Duration>) -> Instant {
         timeout.map_or(Instant::FAR_FUTURE, |timeout| self.0.handle.now() + timeout)
     }

@@ -9,6 +9,7 @@ use basalt_nvme_wire::pdu::{
     InitializeResponse, Kind, ReadyToTransfer, Receiver, SHORT_LEN, Termination, Violation,
 };
 use basalt_nvme_wire::{Cqe, Sgl, Sqe, Status};
+use basalt_nvmf_auth::AuthCommand;
 use basalt_nvmf_host::{Command, Data, FusedPair, Outcome, QueueError, Refused};
 use basalt_reactor::Progress;
 use basalt_stream::{SendQueue, Wire};
@@ -427,7 +428,7 @@ impl<W: Wire> Connection<W> {
         let id = self.used(entry.command_id.get()).ok_or(Violation::field(COMMAND_ID_AT))?;
         if let SlotData::In { buffer, received } = &self.slots[id].data
             && entry.status().is_success()
-            && *received < buffer.len()
+            && is_short(&self.slots[id].sqe, *received, buffer)
         {
             return Err(Violation::plain(FatalStatus::DataOutOfRange));
         }
@@ -460,7 +461,7 @@ impl<W: Wire> Connection<W> {
         if !body.success {
             return Ok(());
         }
-        if !body.last || *received < buffer.len() {
+        if !body.last || is_short(&slot.sqe, *received, buffer) {
             const FLAGS_AT: u32 = 1;
             return Err(Violation::field(FLAGS_AT));
         }
@@ -532,4 +533,11 @@ fn name_of(error: basalt_reactor::SocketError) -> &'static str {
         E::Unsupported => "not supported here",
         E::System(_) => "the operating system reported an error",
     }
+}
+
+/// True if a command that succeeds lacks data. SPDK answers Authentication Receive with the message alone
+/// (lib/nvmf/auth.c, `nvmf_auth_recv_complete`).
+#[inline]
+fn is_short(sqe: &Sqe, received: usize, buffer: &Buffer) -> bool {
+    received < buffer.len() && !AuthCommand::matches(sqe)
 }

@@ -23,6 +23,7 @@ use basalt_reactor::{Handle, Task};
 
 use super::admin::{AsyncQueue, STAGING_BYTES};
 use super::any_connection::AnyConnection;
+use super::authenticate::{after_connect, authenticate};
 use super::connection::Connection;
 use super::io_queue::IoQueue;
 
@@ -158,6 +159,7 @@ async fn join(
     if !cqe.status().is_success() {
         return Err(BringupError::Connect(Box::new(ConnectRefusal::new(&options.host, id, &cqe))));
     }
+    after_connect(&queue, &options.host, &cqe).await?;
     let mut connection = queue.into_connection().ok_or(QueueError::ClosedHere)?;
     connection.set_in_capsule_max(facts.in_capsule_bytes);
     Ok(connection)
@@ -201,6 +203,8 @@ pub async fn discover(
     options.host.subsystem =
         Nqn::new(DISCOVERY_NQN).map_err(|_| BringupError::Nonsense { step: "Connect" })?;
     options.host.keep_alive = Duration::ZERO;
+    // Credentials belong to a subsystem with namespaces.
+    options.host.credentials = None;
     let admin = open(handle, &options, None, ADMIN_DEPTH)?;
     bring_up(handle, &admin, &options.host).await?;
     let mut discover = Discover::new();
@@ -244,7 +248,11 @@ async fn bring_up(
         match bringup.ask()? {
             Next::Send(command) => {
                 let (cqe, data) = run(admin, command, options.command_timeout).await?;
+                let is_connect = bringup.is_connecting();
                 bringup.answer(&cqe, &data)?;
+                if is_connect {
+                    after_connect(admin, options, &cqe).await?;
+                }
             }
             Next::Wait if waits >= READY_POLLS_MAX => return Err(BringupError::NotReady),
             Next::Wait => {
@@ -256,7 +264,7 @@ async fn bring_up(
     }
 }
 
-async fn run(
+pub(super) async fn run(
     admin: &AsyncQueue,
     command: Command,
     timeout: Duration,
@@ -293,6 +301,14 @@ impl Controller {
     pub async fn admin(&self, command: Command) -> Result<(Cqe, Payload), QueueError> {
         let outcome = self.admin.run(command, Some(self.timeout)).await?;
         outcome.result.map(|cqe| (cqe, outcome.payload))
+    }
+
+    /// Authenticates the admin queue again, with the credentials of `options`.
+    ///
+    /// # Errors
+    /// The cause. The target then ends the controller.
+    pub async fn reauthenticate(&self, options: &HostOptions) -> Result<(), BringupError> {
+        authenticate(&self.admin, options).await
     }
 
     /// Waits for events, and takes them. One task may wait at a time.

@@ -6,11 +6,12 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use basalt_dma::Buffer;
-use basalt_nvmf_host::{Command, FusedPair, Outcome, QueueError, Refused};
+use basalt_nvmf_host::{BringupError, Command, FusedPair, HostOptions, Outcome, QueueError, Refused};
 use basalt_reactor::{Handle, Progress};
 
 use super::admin::{AsyncQueue, STAGING_BYTES};
 use super::any_connection::AnyConnection;
+use super::authenticate::authenticate;
 use super::controller::Shared;
 
 /// An I/O queue pair: commands go in, outcomes come out, nothing blocks. Makes progress only while it is
@@ -107,6 +108,14 @@ impl AsyncIoQueue {
         timeout: Option<Duration>,
     ) -> Result<[Outcome; 2], QueueError> {
         self.0.run_fused(pair, timeout).await
+    }
+
+    /// Authenticates the queue again, with the credentials of `options`. It needs room for one command.
+    ///
+    /// # Errors
+    /// The cause. The target then ends the controller.
+    pub async fn reauthenticate(&self, options: &HostOptions) -> Result<(), BringupError> {
+        authenticate(&self.0, options).await
     }
 
     /// Reason why the queue is over, if it is.

@@ -7,6 +7,7 @@
 
 mod admin;
 mod any_connection;
+mod authenticate;
 pub mod blocking;
 pub(crate) mod connection;
 mod controller;

@@ -15,6 +15,7 @@ mod host_log;
 mod memory;
 mod outage;
 mod reservations;
+mod short_data;
 mod time;
 mod violations;
 mod zeroes;
