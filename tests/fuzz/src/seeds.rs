@@ -60,6 +60,9 @@ pub fn all() -> Vec<(&'static str, String, Vec<u8>)> {
     for (name, bytes) in crate::targets::iscsi::seeds() {
         add("iscsi-session", name, bytes);
     }
+    for (target, name, bytes) in crate::targets::auth::seeds() {
+        add(target, name, bytes);
+    }
     add("controller", "everything", script());
     for (name, page) in pages() {
         add("page", name, page);

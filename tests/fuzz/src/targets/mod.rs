@@ -1,5 +1,6 @@
 //! Targets of fuzzing.
 
+pub(crate) mod auth;
 mod controller;
 mod host;
 pub(crate) mod iscsi;
@@ -56,6 +57,14 @@ pub const ALL: &[Target] = &[
         what: "the host's core: any answers while a controller is brought up or discovered",
         cases: 200_000,
         run: host::run,
+    },
+    Target { name: "auth-message", what: "DH-HMAC-CHAP messages", cases: 500_000, run: auth::message },
+    Target { name: "auth-file", what: "a host's file with its secrets", cases: 200_000, run: auth::file },
+    Target {
+        name: "auth-exchange",
+        what: "both ends of DH-HMAC-CHAP: any messages in any order",
+        cases: 4_000,
+        run: auth::exchange,
     },
     Target { name: "vhost-ring", what: "a guest's rings and requests", cases: 2_000, run: vhost::ring },
     Target {
