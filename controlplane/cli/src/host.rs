@@ -1,9 +1,17 @@
 //! `perf` and `verify`: connect to a volume as an NVMe host, and benchmark it or check its data.
 
-use std::{process::ExitCode, time::Duration};
+use std::{
+    fs::File,
+    io::Read,
+    path::{Path, PathBuf},
+    process::ExitCode,
+    sync::Arc,
+    time::Duration,
+};
 
 use anyhow::{Context, bail};
 use basalt_nvme_wire::Status;
+use basalt_nvmf_auth::{AuthError, HostFile};
 use basalt_nvmf_host::{BringupError, ControllerFacts, HostOptions, HostTransport, NamespaceFacts, Route};
 use basalt_nvmf_rdma::RdmaError;
 use basalt_nvmf_tcp::host::{
@@ -47,6 +55,9 @@ pub(crate) struct TargetArguments {
     /// The NQN of this host; the volume must allow it
     #[arg(long, default_value = "nqn.2026-01.storage.basalt:host:kubectl-basalt")]
     host_nqn: String,
+    /// File with the NQN and the DH-HMAC-CHAP secrets of this host, for a target that asks for them
+    #[arg(long, value_name = "FILE", conflicts_with = "host_nqn")]
+    dhchap: Option<PathBuf>,
     /// Use CRC-32C header and data digests (TCP only)
     #[arg(long)]
     digests: bool,
@@ -131,11 +142,15 @@ pub(crate) async fn target(arguments: &TargetArguments, settings: &Settings) -> 
         (None, Some(nqn)) => (nqn.clone(), arguments.address.clone(), nqn.clone()),
         (None, ..) => bail!("name a volume, or give --address and --nqn"),
     };
-    let host = HostOptions::new(
+    let mut host = HostOptions::new(
         Nqn::new(&nqn)?,
         Nqn::new(&arguments.host_nqn)?,
         HostId(*uuid::Uuid::new_v4().as_bytes()),
     );
+    if let Some(path) = &arguments.dhchap {
+        let file = host_file(path)?;
+        (host.host, host.credentials) = (file.host, Some(Arc::new(file.credentials)));
+    }
     let digests = basalt_nvme_wire::pdu::Digests { header: arguments.digests, data: arguments.digests };
     let only = match (arguments.transport, arguments.digests) {
         (Some(Transport::Rdma), true) => bail!("RDMA has no digests: leave --digests out"),
@@ -147,6 +162,23 @@ pub(crate) async fn target(arguments: &TargetArguments, settings: &Settings) -> 
         name,
         options: MultipathOptions { paths, digests, ..MultipathOptions::new(host, Vec::new()) },
     })
+}
+
+/// Reads the file of `--dhchap`.
+fn host_file(path: &Path) -> anyhow::Result<HostFile> {
+    // The message would show a secret that was given in place of its file.
+    if path.to_string_lossy().contains("DHHC-1:") {
+        bail!("--dhchap takes the name of a file, not a secret");
+    }
+    let read = || {
+        let mut bytes = Vec::new();
+        File::open(path)?.take(HostFile::BYTES_MAX + 1).read_to_end(&mut bytes)?;
+        match basalt_settings::decode(&bytes) {
+            Ok(text) if bytes.len() as u64 <= HostFile::BYTES_MAX => Ok(text.parse()?),
+            _ => bail!("it is not a short text in UTF-8: is it the right file?"),
+        }
+    };
+    read().with_context(|| format!("cannot use --dhchap {}", path.display()))
 }
 
 /// Routes to the paths that this machine can use; never none.
@@ -301,6 +333,9 @@ fn with_advice(error: BlockingError, target: &Target) -> anyhow::Error {
                  with --host-nqn",
                 target.options.host.host
             )
+        }
+        BlockingError::Bringup(BringupError::Authentication(AuthError::Required)) => {
+            anyhow::anyhow!("{subject} requires authentication: give the file of this host with --dhchap")
         }
         _ => anyhow::Error::from(error).context(subject),
     }

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use basalt_e2e::mounts::{ReadOnlyDisk, StallingDisk, has_write_in_flight};
-use basalt_e2e::programs::Serve;
+use basalt_e2e::programs::{Serve, program};
 use basalt_e2e::{http, packages, promtool};
 use basalt_nvme_wire::pdu::Digests;
 use basalt_nvme_wire::reservation::{PersistenceChange, Register, RegisterAction, ReservationKey};
@@ -124,4 +124,61 @@ fn a_daemon_alone_has_metrics_and_probes() {
         if wanted.iter().all(|series| body.contains(series)) { Ok(()) } else { Err(body) }
     })
     .unwrap();
+}
+
+#[test]
+#[ignore = "needs built programs; cargo xtask test runs it"]
+fn hosts_authenticate_by_files_that_sighup_reads_again() {
+    const HOST: &str = "nqn.2026-01.storage.basalt:prover";
+    const OLD: &str = "DHHC-1:00:ERERERERERERERERERERERERERERERERERERERERERHYIEm8:";
+    const NEW: &str = "DHHC-1:01:IiIiIiIiIiIiIiIiIiIiIiIiIiIiIiIiIiIiIiIiIiIGuf2I:";
+    let dir = tempfile::tempdir().unwrap();
+    let file = |name: &str, secret: &str| {
+        fs::write(dir.path().join(name), format!("host = {HOST}\nsecret = {secret}\n")).unwrap();
+        format!("--dhchap={}", dir.path().join(name).display())
+    };
+    let ports = basalt_kube::free_ports(2).unwrap();
+    let [served, metrics] = [0, 1].map(|place| SocketAddr::from(([127, 0, 0, 1], ports[place])));
+    let arguments = [
+        "--no-pin".to_owned(),
+        format!("--listen={served}"),
+        format!("--metrics-listen={metrics}"),
+        format!("--nqn={NQN}"),
+        "--device=ram,size=1MiB".to_owned(),
+        file("target", OLD),
+    ];
+    let daemon = Serve::start(&arguments, &dir.path().join("basaltd.log")).unwrap();
+    let verify = |flag: &str| {
+        let mut command = std::process::Command::new(program("kubectl-basalt").unwrap());
+        command.args(["verify", "--size=128KiB", "--overwrite", "--nqn", NQN, flag]);
+        let output = command.arg(format!("--address={served}")).output().unwrap();
+        if output.status.success() { Ok(()) } else { Err(String::from_utf8(output.stderr).unwrap()) }
+    };
+    let reload = |secret: &str, answer: &str| {
+        file("target", secret);
+        daemon.hang_up();
+        eventually(answer, Duration::from_secs(20), || assert!(daemon.said().unwrap().contains(answer)));
+    };
+    let (old, new) = (file("old", OLD), file("new", NEW));
+    verify(&old).unwrap();
+    assert!(verify("--digests").unwrap_err().contains("does not allow host"), "also on loopback");
+    assert!(verify(&format!("--host-nqn={HOST}")).unwrap_err().contains("--dhchap"));
+    reload(&NEW.replace("Gu", "gu"), "keeps its earlier credentials");
+    verify(&old).unwrap();
+    reload(NEW, "were read again");
+    for _ in 0..2 {
+        assert!(verify(&old).unwrap_err().contains("a secret is wrong"));
+    }
+    verify(&new).unwrap();
+    let said = daemon.said().unwrap();
+    assert_eq!(said.matches("the host's secret is wrong").count(), 1, "{said}");
+    assert!(!said.contains("ERER") && !said.contains("IiIi"), "{said}");
+    eventually("both failures are counted", Duration::from_secs(20), || {
+        assert!(
+            http::get(metrics, "/metrics")
+                .unwrap()
+                .1
+                .contains("basalt_target_authentication_failures_total 2")
+        );
+    });
 }

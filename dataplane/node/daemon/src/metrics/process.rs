@@ -46,6 +46,8 @@ impl Sources {
             reactor_metrics(index, &reactor.stats());
         }
         gauge!("basalt_target_subsystems").set(count(self.target.subsystems().len()));
+        counter!("basalt_target_authentication_failures_total")
+            .absolute(self.target.failed_authentications());
         self.iscsi.iter().for_each(|targets| iscsi_metrics(&targets.stats()));
         self.clones.update(&self.target);
         let controls = self.controls.clone();
@@ -116,6 +118,10 @@ pub(crate) fn describe() {
     describe_counter!(
         "basalt_target_violations_total",
         "Connections that ended because their hosts violated the protocol"
+    );
+    describe_counter!(
+        "basalt_target_authentication_failures_total",
+        "Queues that failed to authenticate; the log names host, volume and reason once"
     );
     describe_gauge!("basalt_target_subsystems", "Subsystems that are served");
     describe_gauge!("basalt_iscsi_targets", "iSCSI targets that are served");

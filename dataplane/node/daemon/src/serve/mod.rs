@@ -3,6 +3,7 @@
 
 mod disks;
 mod growth;
+mod host_files;
 mod iscsi;
 mod listeners;
 mod lun_file;
@@ -26,6 +27,7 @@ use basalt_telemetry::{Exporter, ExporterConfig, Readiness};
 
 use self::disks::{Disk, Disks};
 use self::growth::Growth;
+use self::host_files::HostFiles;
 use self::listeners::Listeners;
 use self::lun_file::LunFile;
 use self::reservation_files::ReservationFiles;
@@ -102,6 +104,10 @@ pub(crate) struct Options {
     /// A host that may connect; repeat for more. On loopback anybody may if none is named
     #[arg(long = "allow-host", value_name = "NQN", value_parser = nqn, conflicts_with = "allow_any_host")]
     allowed: Vec<Nqn>,
+    /// File with the NQN and the DH-HMAC-CHAP secrets of a host that may connect once it has authenticated;
+    /// repeat for more. SIGHUP reads the files again
+    #[arg(long, value_name = "FILE", requires = "listen", conflicts_with = "allow_any_host")]
+    dhchap: Vec<PathBuf>,
     /// Address of /metrics, /healthz and /readyz; port 0 takes a free one and logs it
     #[arg(long, env = "BASALT_METRICS_LISTEN", value_name = "IP:PORT", default_value = "127.0.0.1:0")]
     metrics_listen: SocketAddr,
@@ -122,9 +128,9 @@ fn nqn(text: &str) -> Result<Nqn, basalt_nvmf_transport::NqnError> {
 
 impl Options {
     /// Hosts that may connect. Remote hosts must be allowed explicitly.
-    fn allowed_hosts(&self) -> anyhow::Result<AllowedHosts> {
-        if !self.allowed.is_empty() {
-            return Ok(self.allowed.iter().cloned().collect());
+    fn allowed_hosts(&self, files: &HostFiles) -> anyhow::Result<AllowedHosts> {
+        if !self.allowed.is_empty() || !self.dhchap.is_empty() {
+            return Ok(self.allowed.iter().chain(files.hosts()).cloned().collect());
         }
         if let Some(listen) = self.listen.iter().find(|listen| !listen.address.ip().is_loopback()) {
             anyhow::ensure!(
@@ -173,7 +179,8 @@ impl Options {
 pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     vhost::check(options)?;
     let addresses = listeners::addresses(&options.listen, &options.advertise)?;
-    let (allowed, meters) = (options.allowed_hosts()?, Meters::default());
+    let host_files = HostFiles::read(&options.dhchap)?;
+    let (allowed, meters) = (options.allowed_hosts(&host_files)?, Meters::default());
     let access = options.iscsi.access(options.allow_any_host)?;
     let opener = options.opener(&meters)?;
     let target = nvme_target(options, &opener, allowed)?;
@@ -192,6 +199,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
         .enable_all()
         .build()
         .context("cannot start the management thread")?;
+    host_files.apply(&runtime, &target, options.nqn.as_ref())?;
     let (tell, told) = std::sync::mpsc::sync_channel(1);
     let first = First {
         opener: opener.clone(),
