@@ -91,3 +91,16 @@ fn nightly_a_daemon_serves_its_own_machines_writeback_when_memory_is_short() {
     println!("{}", outcome.output);
     assert_eq!(outcome.status, 0, "{}", outcome.output);
 }
+
+#[test]
+#[ignore = "boots a guest and needs built programs; cargo xtask test --full runs it"]
+fn nightly_linux_and_basalt_authenticate_each_other() {
+    let image = Image::ensure(&mut |text| eprintln!("{text}")).unwrap();
+    let guest = Guest::new(&image).kernel(Kernel::V6_12).env("ADDRESS", "10.9.0.1").env("PORT", "4420");
+    let outcome = (guest.program("basaltd").unwrap().program("kubectl-basalt").unwrap())
+        .deadline(Duration::from_secs(1500))
+        .run(concat!(include_str!("../guest/volume.sh"), include_str!("../guest/authentication.sh")))
+        .unwrap();
+    println!("{}", outcome.output);
+    assert_eq!(outcome.status, 0, "{}", outcome.output);
+}
