@@ -181,8 +181,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     let addresses = listeners::addresses(&options.listen, &options.advertise)?;
     let host_files = HostFiles::read(&options.dhchap)?;
     let (allowed, meters) = (options.allowed_hosts(&host_files)?, Meters::default());
-    let access = options.iscsi.access(options.allow_any_host)?;
-    let opener = options.opener(&meters)?;
+    let (access, opener) = (options.iscsi.access(options.allow_any_host)?, options.opener(&meters)?);
     let target = nvme_target(options, &opener, allowed)?;
     let start = Start { cores: &options.cores, pin: !options.no_pin, options: options.reactor_options() };
     start.keep_management_off();
