@@ -329,7 +329,7 @@ async fn run_on_volume(
     change: VolumeChange,
 ) -> Result<String, ActionError> {
     let volume = Found::owner_of(kube, Kind::VOLUME, &key.name, "volumeId", key.id).await?;
-    let (has_persistent_volume, claim) = claim_of(kube, key).await?;
+    let claim = claim_of(kube, key).await?;
     if claim.as_ref().is_some_and(|claim| claim.name() != key.title) {
         return Err(ActionError::ClaimChanged);
     }
@@ -360,24 +360,30 @@ async fn run_on_volume(
             create(kube, Kind::SNAPSHOT, None, &name, &json!({"volume": key.name})).await
         }
         (VolumeChange::Delete, Some(claim)) => claim.delete("Claim").await,
-        (VolumeChange::Delete, None) if has_persistent_volume => {
-            Err(ActionError::Unclaimed(key.persistent_volume.clone()))
+        (VolumeChange::Delete, None) => {
+            // A PersistentVolume without a claim may have any name.
+            let all = list(kube, Kind::PERSISTENT_VOLUME).await?;
+            match all.iter().find(|object| key.is_handle_of(object)) {
+                Some(unclaimed) => Err(ActionError::Unclaimed(unclaimed.name_any())),
+                None => volume.delete("Volume").await,
+            }
         }
-        (VolumeChange::Delete, None) => volume.delete("Volume").await,
     }
 }
 
-/// Returns true if the volume has a PersistentVolume, and the claim that is bound to that.
-async fn claim_of(kube: &kube::Client, key: &VolumeKey) -> Result<(bool, Option<Found>), ActionError> {
+impl VolumeKey {
+    fn is_handle_of(&self, persistent_volume: &DynamicObject) -> bool {
+        let source = &persistent_volume.data["spec"]["csi"];
+        source["driver"] == DRIVER && source["volumeHandle"] == self.name
+    }
+}
+
+/// Returns the claim that is bound to the volume's PersistentVolume.
+async fn claim_of(kube: &kube::Client, key: &VolumeKey) -> Result<Option<Found>, ActionError> {
     let found = Found::read(kube, Kind::PERSISTENT_VOLUME, None, &key.persistent_volume).await?;
-    let spec = found.as_ref().map(|found| &found.object.data["spec"]);
-    let Some(spec) =
-        spec.filter(|spec| spec["csi"]["driver"] == DRIVER && spec["csi"]["volumeHandle"] == key.name)
-    else {
-        return Ok((false, None));
-    };
-    let claim = Found::referred(kube, Kind::CLAIM, &spec["claimRef"]).await?;
-    Ok((true, claim.filter(|claim| claim.object.data["spec"]["volumeName"] == key.persistent_volume)))
+    let Some(found) = found.filter(|found| key.is_handle_of(&found.object)) else { return Ok(None) };
+    let claim = Found::referred(kube, Kind::CLAIM, &found.object.data["spec"]["claimRef"]).await?;
+    Ok(claim.filter(|claim| claim.object.data["spec"]["volumeName"] == key.persistent_volume))
 }
 
 /// Returns Basalt's default VolumeSnapshotClass, or else its first one.
@@ -396,6 +402,8 @@ async fn delete_snapshot(kube: &kube::Client, id: VolumeId, name: &str) -> Resul
             && (status["snapshotHandle"] == name || spec["source"]["snapshotHandle"] == name)
             && let Some(owner) =
                 Found::referred(kube, Kind::CLAIM_SNAPSHOT, &spec["volumeSnapshotRef"]).await?
+            // A content may ask for a VolumeSnapshot that belongs to another one.
+            && owner.object.data["status"]["boundVolumeSnapshotContentName"] == content.name_any()
         {
             return owner.delete("VolumeSnapshot").await;
         }

@@ -129,11 +129,16 @@ impl Cluster {
         let spec = json!({"volumeSnapshotClassName": "ours", "source": {"persistentVolumeClaimName": "db"}});
         assert_eq!(self.get("volumesnapshot second")["spec"], spec);
 
-        let content = json!({
+        let mut content = json!({
             "apiVersion": "snapshot.storage.k8s.io/v1", "kind": "VolumeSnapshotContent", "metadata": {"name": "c"},
             "spec": {"driver": "basalt.storage", "volumeSnapshotRef": {"namespace": "default", "name": "second"}},
             "status": {"snapshotHandle": "csi"},
         });
+        kubectl(&self.fixture, "create -f -", &content.to_string());
+        let bound = r#"{"status":{"boundVolumeSnapshotContentName":"c"}}"#;
+        kubectl(&self.fixture, &format!("patch volumesnapshot second --type=merge -p {bound}"), "");
+        // This content asks for the same VolumeSnapshot, which is not its own.
+        (content["metadata"]["name"], content["status"]["snapshotHandle"]) = (json!("d"), json!("first"));
         kubectl(&self.fixture, "create -f -", &content.to_string());
         self.create("Snapshot", "csi", &json!({"volume": "pvc-1"}));
         for (number, name, notice) in
@@ -169,6 +174,12 @@ impl Cluster {
         eventually("the pod is gone", LIMIT, || assert!(!self.site.get("volumes").body.contains("postgres")));
         self.done("delete", self.claimed, "confirm=default/db", "Claim default/db is being deleted");
         assert!(self.get("pvc db")["metadata"]["deletionTimestamp"].is_string());
+        let unclaimed = "{apiVersion: v1, kind: PersistentVolume, metadata: {name: spare}, spec: {capacity: \
+             {storage: 10Mi}, accessModes: [ReadWriteOnce], csi: {driver: basalt.storage, volumeHandle: plain}}}";
+        kubectl(&self.fixture, "create -f -", &format!("---\n{unclaimed}"));
+        self.site.act("delete", self.plain, "confirm=plain").has(422, &["spare"]);
+        kubectl(&self.fixture, r#"patch pv spare -p {"metadata":{"finalizers":null}}"#, "");
+        kubectl(&self.fixture, "delete pv spare", "");
         self.done("delete", self.plain, "confirm=plain", "Volume plain is being deleted");
         let left = kubectl(&self.fixture, "get bv -o jsonpath={.items[*].metadata.name}", "");
         assert_eq!(left, "again huge pvc-1 replaced");
