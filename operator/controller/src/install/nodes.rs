@@ -7,7 +7,7 @@ use basalt_crds::{ADDRESS_ANNOTATION, StorageNode};
 use basalt_install::{
     Action, Candidate, LocalVolume, MachinesView, Memory, NodeAction, Observed, Plan, Timers, digest, plan,
 };
-use basalt_model::{MemberId, Mutation, Node, claimed_pool_name, is_claimed_pool};
+use basalt_model::{MemberId, Mutation, Node, claimed_pool_name};
 use basalt_plan::{Event, EventKind};
 use k8s_openapi::api::core::v1::PersistentVolume;
 use kube::Resource as _;
@@ -84,8 +84,9 @@ pub(super) fn view(highest_member: Option<MemberId>, nodes: &[Node]) -> Machines
     };
     let refused_claims = |node: &Node| {
         let refused = node.observed.pools.iter().filter(|(name, pool)| {
-            let is_in_use = pool.problem.as_ref().is_some_and(|problem| problem.reason == "DiskInUse");
-            is_claimed_pool(name.as_str()) && pool.id.is_none() && is_in_use
+            let disks = node.spec.pools.get(*name).into_iter().flat_map(|pool| &pool.disks);
+            let reason = pool.problem.as_ref().map_or("", |problem| problem.reason.as_str());
+            pool.id.is_none() && is_refused_claim(name.as_str(), disks.map(|disk| disk.as_str()), reason)
         });
         (node.name.to_string(), refused.map(|(name, _)| name.to_string()).collect())
     };
@@ -96,6 +97,13 @@ pub(super) fn view(highest_member: Option<MemberId>, nodes: &[Node]) -> Machines
         disks: live().map(disks).collect(),
         refused_claims: live().map(refused_claims).collect(),
     }
+}
+
+/// Returns true if a pool that does not exist has the disk that the rule chose, and that disk has found a
+/// user since. A person may have named another disk in its place.
+fn is_refused_claim<'a>(pool: &str, mut disks: impl Iterator<Item = &'a str>, reason: &str) -> bool {
+    matches!(reason, "DiskInUse" | "DiskHoldsForeignData" | "DiskOfAnotherPool" | "DiskOfAnotherCluster")
+        && disks.any(|path| claimed_pool_name(&digest(path)) == pool)
 }
 
 /// Carries an action out, and returns the event that tells of it.
@@ -184,6 +192,14 @@ mod tests {
 
     use super::*;
 
+    #[test]
+    fn a_claim_is_refused_if_the_disk_of_the_rule_has_found_a_user() {
+        let pool = claimed_pool_name(&digest("/one"));
+        let is_refused = |disk, reason| is_refused_claim(&pool, [disk].into_iter(), reason);
+        assert!(is_refused("/one", "DiskInUse") && is_refused("/one", "DiskHoldsForeignData"));
+        assert!(!is_refused("/one", "DiskMissing") && !is_refused("/named-by-a-person", "DiskInUse"));
+    }
+
     #[tokio::test]
     async fn a_real_apiserver_adds_claimed_pools_to_those_of_people() {
         basalt_identity::install_provider();
@@ -215,7 +231,6 @@ mod tests {
         create().await.unwrap();
         let pools = api.get("a").await.unwrap().spec.pools;
         assert_eq!(Vec::from_iter(pools.iter().map(|pool| &pool.disks[0])), ["/own", "/one", "/two"]);
-        assert!(is_claimed_pool(&pools[1].name));
 
         let withdraw = async |seen: &StorageNode| {
             let (node, version, pool) = ("a".to_owned(), seen.resource_version(), pools[1].name.clone());

@@ -22,8 +22,9 @@ pub(super) async fn open_disks(
     let (mut devices, mut reports) = (Vec::new(), Vec::new());
     for disk in &wanted.disks {
         let (mut device, mut report) = open_disk(opener, &disk.path, wanted.id.is_some(), binding).await;
-        // A rule has chosen this disk from a report, which may be minutes old.
+        // A rule has chosen this disk from a report, which may be minutes old. A person names a replacement.
         if device.is_some()
+            && wanted.renewal.is_none()
             && wanted.id.is_none()
             && is_claimed_pool(&wanted.name)
             && let Err(problem) = opener.check_vacant(&disk.path).await
