@@ -97,6 +97,9 @@ async fn find(settings: &Settings, name: &str) -> anyhow::Result<(String, Option
     let checked = object_name(namespace).and(object_name(claim));
     checked.map_err(|why| anyhow!("{name} is not NAMESPACE/CLAIM: {why}"))?;
     let kubernetes = settings.kubernetes().await?;
+    if settings.is_direct() {
+        crate::same_cluster::check(&settings.client().await?, settings).await?;
+    }
     let claims = Api::<PersistentVolumeClaim>::namespaced(kubernetes.client.clone(), namespace);
     let object = kubernetes.ask(&format!("read claim {name}"), claims.get_opt(claim)).await?;
     let object =

@@ -2,11 +2,13 @@
 
 use std::env;
 use std::fmt::{self, Debug};
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, ensure};
 use basalt_client::root_cause;
+use ipnet::IpNet;
 use kube::api::{Api, ListParams};
 use kube::config::{KubeConfigOptions, Kubeconfig};
 use kube::{Config, Resource};
@@ -58,19 +60,33 @@ pub(crate) enum KubeError {
 impl KubeArguments {
     /// Returns true if a flag or `KUBECONFIG` names a cluster.
     pub(crate) fn names_a_cluster(&self) -> bool {
-        self.kubeconfig.is_some() || self.context.is_some() || self.namespace.is_some() || listed().is_some()
+        self.has_flags() || listed().is_some()
+    }
+
+    /// Returns true if a flag names a cluster.
+    pub(crate) fn has_flags(&self) -> bool {
+        self.kubeconfig.is_some() || self.context.is_some() || self.namespace.is_some()
     }
 
     /// Reads the kubeconfig. `deadline` limits each later request.
     pub(crate) async fn connect(&self, deadline: Duration) -> anyhow::Result<Kubernetes> {
         let mut config = self.config().await?;
         config.connect_timeout = Some(CONNECT_TIMEOUT);
-        let exempt = env::var("NO_PROXY").or_else(|_| env::var("no_proxy")).unwrap_or_default();
-        ensure!(
-            config.proxy_url.take().is_none() || is_exempt(config.cluster_url.host().unwrap_or(""), &exempt),
-            "a proxy before the apiserver is not supported: if {} is reachable without it, add its host to NO_PROXY",
-            config.cluster_url
-        );
+        if let Some(proxy) = config.proxy_url.take() {
+            // kube takes the kubeconfig's `proxy-url`, else these variables (kube-client,
+            // config/file_loader.rs). As in client-go, only the variables have exemptions.
+            let mut named = ["HTTPS_PROXY", "https_proxy"].into_iter().filter_map(|name| env::var(name).ok());
+            ensure!(
+                named.any(|url| url.parse().ok().as_ref() == Some(&proxy)),
+                "a proxy before the apiserver is not supported: use a context without proxy-url, or give --control"
+            );
+            let exempt = env::var("NO_PROXY").or_else(|_| env::var("no_proxy")).unwrap_or_default();
+            let url = &config.cluster_url;
+            ensure!(
+                is_exempt(url.host().unwrap_or(""), url.port_u16().unwrap_or(443), &exempt),
+                "a proxy before the apiserver is not supported: if {url} is reachable without it, add its host to NO_PROXY"
+            );
+        }
         let server = config.cluster_url.to_string().trim_end_matches('/').to_owned();
         let client = kube::Client::try_from(config).context("cannot use the kubeconfig's credentials")?;
         Ok(Kubernetes { client, server, deadline })
@@ -190,12 +206,19 @@ fn listed() -> Option<Vec<PathBuf>> {
     env::var_os("KUBECONFIG").filter(|list| !list.is_empty()).map(|list| env::split_paths(&list).collect())
 }
 
-/// Returns true for loopback, and for a host that `NO_PROXY` names by itself, by its domain or by `*`.
-fn is_exempt(host: &str, no_proxy: &str) -> bool {
-    let host = host.trim_matches(['[', ']']);
-    let names = no_proxy.split(',').map(|name| name.trim().trim_start_matches('.'));
-    let mut names = names.chain(["localhost", "127.0.0.1", "::1"]).filter(|name| !name.is_empty());
-    names.any(|name| name == "*" || name == host || host.ends_with(&format!(".{name}")))
+/// Returns true for loopback, and for a host that `NO_PROXY` names by itself, by its domain or network, or by
+/// `*`. An entry may have a port (`Config` in golang.org/x/net/http/httpproxy).
+fn is_exempt(host: &str, port: u16, no_proxy: &str) -> bool {
+    let (host, port) = (host.trim_matches(['[', ']']), format!(":{port}"));
+    let address = host.parse::<IpAddr>().ok();
+    let names_host = |entry: &str| {
+        let name = entry.strip_suffix(&port).unwrap_or(entry).trim_start_matches("*.");
+        let name = name.trim_start_matches('.').trim_matches(['[', ']']);
+        let is_in = |network: IpNet| address.is_some_and(|address| network.contains(&address));
+        name == "*" || name == host || host.ends_with(&format!(".{name}")) || name.parse().is_ok_and(is_in)
+    };
+    let mut entries = no_proxy.split(',').map(str::trim).filter(|entry| !entry.is_empty());
+    host == "localhost" || address.is_some_and(|address| address.is_loopback()) || entries.any(names_host)
 }
 
 #[cfg(test)]
@@ -203,9 +226,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_proxy_exempts_hosts_and_domains() {
-        assert!(is_exempt("api.corp.example", "other, .corp.example") && is_exempt("192.0.2.1", "*"));
-        assert!(is_exempt("[::1]", "") && is_exempt("192.0.2.1", "192.0.2.1"));
-        assert!(!is_exempt("api.mycorp.example", "corp.example,") && !is_exempt("192.0.2.1", ""));
+    fn no_proxy_exempts_hosts_domains_and_networks() {
+        for (host, no_proxy, expected) in [
+            ("api.corp.example", "other, .corp.example", true),
+            ("api.corp.example", "*.corp.example", true),
+            ("api.corp.example", "api.corp.example:6443", true),
+            ("api.corp.example", "api.corp.example:443", false),
+            ("api.mycorp.example", "corp.example,", false),
+            ("[::1]", "", true),
+            ("192.0.2.1", "*", true),
+            ("192.0.2.1", "192.0.2.1", true),
+            ("192.0.2.1", "192.0.2.0/24", true),
+            ("192.0.2.1", "10.0.0.0/8", false),
+            ("192.0.2.1", "", false),
+        ] {
+            assert_eq!(is_exempt(host, 6443, no_proxy), expected, "{host} with {no_proxy}");
+        }
     }
 }

@@ -21,6 +21,7 @@ mod recover;
 mod release;
 mod repair;
 mod restore;
+mod same_cluster;
 mod settings;
 mod trash;
 mod volume;
@@ -192,6 +193,9 @@ fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
         }
         command => runtime.block_on(async {
             let client = settings.client().await?;
+            if settings.kubernetes.has_flags() || matches!(command, Command::Adopt(_) | Command::Ui(_)) {
+                same_cluster::check(&client, &settings).await?;
+            }
             match command {
                 Command::Status(wait) => cluster::status(&client, &settings, wait, format).await,
                 Command::Nodes { name } => cluster::nodes(&client, name, format).await,

@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{bail, ensure};
-use basalt_client::Client;
+use basalt_client::{Client, ClientError};
 use basalt_model::{
     BalanceRequest, Bytes, FeatureLevel, Move, MoveKind, MoveStage, MoveView, Mutation, Placement,
-    PlanOptions, PoolFill, RebalancePlan, RebalanceView,
+    PlanOptions, PoolFill, RebalancePlan, RebalanceView, RunningTime,
 };
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::{Value, json};
@@ -26,6 +26,9 @@ pub(crate) struct RebalanceArguments {
     /// Show the progress until the rebalance has ended; fail if a move was not carried out
     #[arg(long)]
     wait: bool,
+    /// Longest wait, for example 90s or 2h; the work goes on after it [default: none]
+    #[arg(long, value_name = "TIME", requires = "wait")]
+    timeout: Option<RunningTime>,
     /// Show the rebalance that runs, or the last one, and start none
     #[arg(long, conflicts_with_all = ["bandwidth", "tolerance", "only", "unreplicated"])]
     status: bool,
@@ -89,7 +92,12 @@ pub(crate) async fn run(client: &Client, asked: &RebalanceArguments, format: For
         }
     }
     if let Some(rebalance) = rebalance.as_mut().filter(|_| asked.wait) {
-        follow(client, rebalance, format).await?;
+        let limit = asked.timeout.unwrap_or(RunningTime(u64::MAX));
+        let followed = follow(client, rebalance, format);
+        let Ok(followed) = tokio::time::timeout(Duration::from_millis(limit.0), followed).await else {
+            bail!("timed out after {}; nothing was undone: {}", limit.in_words(), summary(rebalance));
+        };
+        followed?;
     }
     match (format, &rebalance) {
         (Format::Json, _) => print_json(&json!({
@@ -153,7 +161,11 @@ async fn follow(client: &Client, rebalance: &mut RebalanceView, format: Format) 
             return Ok(());
         }
         tokio::time::sleep(POLL_INTERVAL).await;
-        match client.balance().await?.rebalance {
+        let balance = match client.balance().await {
+            Err(ClientError::Unavailable { .. }) => continue,
+            other => other?,
+        };
+        match balance.rebalance {
             Some(next) if next.started == rebalance.started => *rebalance = next,
             _ => bail!(
                 "another rebalance has taken the place of this one: see `kubectl basalt rebalance --status`"

@@ -69,8 +69,17 @@ pub(crate) async fn run(
     format: Format,
 ) -> anyhow::Result<()> {
     if !arguments.from_disks || (!settings.is_direct() && arguments.nodes.is_empty()) {
+        ensure!(
+            !settings.is_direct() || settings.kubernetes.has_flags(),
+            "this recovery works through Kubernetes, and ignores the members that --control or the settings file \
+             names: choose the cluster with --context; without the Helm chart, run `basalt-control recover`"
+        );
         return crate::offline::control_plane::run(settings, arguments, format).await;
     }
+    ensure!(
+        !arguments.wait.is_asked() && arguments.member.is_none() && !arguments.force,
+        "--wait, --member and --force do not apply to a member that you have started yourself: leave them out"
+    );
     let plan = collect(&settings.client().await?, settings, arguments, !arguments.dry_run).await?;
     conclude(&plan, format, arguments.dry_run)
 }

@@ -24,6 +24,7 @@ fn a_kubeconfig_is_enough() {
     rig.install();
     volumes_are_named_by_their_claims(&rig);
     flags_choose_the_cluster(&rig);
+    members_of_another_cluster_are_refused(&rig);
     missing_rights_are_named(&rig);
     diagnosis::of_a_healthy_cluster(&rig);
     diagnosis::a_bundle_has_no_secret(&rig);
@@ -134,6 +135,25 @@ fn flags_choose_the_cluster(rig: &Rig) {
         &rig.plugin(&format!("status --cluster-id={}", uuid::Uuid::new_v4())),
         "does not belong to cluster",
     );
+}
+
+fn members_of_another_cluster_are_refused(rig: &Rig) {
+    let tls = tls_flags(&rig.issue(Role::Cli, "admin", 0)).join(" ");
+    let direct = format!("--control={}:7440,{}:7440 {tls}", address(2), address(3));
+    let record = |id: &Value| {
+        let status = json!({"status": {"clusterId": id}}).to_string();
+        rig.kubectl(
+            &["patch", "storagecluster/basalt", "--subresource=status", "--type=merge", "-p", &status],
+            "",
+        );
+    };
+    record(&json!(uuid::Uuid::new_v4()));
+    for command in ["trash purge --all -n basalt", "adopt --all", "ui", "volume show shop/db"] {
+        refused(&rig.plugin(&format!("{command} {direct}")), "but Kubernetes at https://127.0.0.1:");
+    }
+    refused(&rig.plugin(&format!("recover {direct}")), "choose the cluster with --context");
+    record(&rig.json(&format!("status {direct}"))["cluster"]["id"]);
+    assert!(rig.says(&format!("volume show shop/db {direct}")).starts_with("claim shop/db"));
 }
 
 /// Grants the rights of the manual one by one.
