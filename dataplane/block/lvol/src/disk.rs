@@ -14,9 +14,11 @@ use futures::stream;
 
 use crate::error::{DiskFault, DiskRefusal, FaultCause};
 use crate::foreign_content::{ForeignContent, PROBE_BYTES, recognise};
+use crate::id::DiskId;
 use crate::larger_blocks::LargerBlocks;
 use crate::layout::{
-    CHUNKS, EXTENT_BYTES_MAX, PAGE_BYTES, SLOT_OFFSETS, SUPERBLOCK_BYTES, Superblock, SuperblockError,
+    CHUNKS, DiskGeometry, EXTENT_BYTES_MAX, PAGE_BYTES, Role, SLOT_OFFSETS, SUPERBLOCK_BYTES, Superblock,
+    SuperblockError,
 };
 
 /// Largest transfer of one read or write in bytes.
@@ -58,10 +60,15 @@ pub async fn examine(handle: &Handle, disk: &PoolDisk) -> Result<DiskContent, Di
 
 /// Makes a disk blank, whatever it holds. Its data is lost.
 ///
+/// A disk of a pool leaves that pool before any of its data changes. After an interruption it is untouched,
+/// blank, or like a disk of an interrupted creation, which a new pool accepts.
+///
 /// # Errors
-/// A write failed.
+/// A read or write failed.
 pub async fn wipe(handle: &Handle, disk: &PoolDisk) -> Result<(), DiskFault> {
-    DiskIo::open(handle, disk)?.wipe().await
+    let io = DiskIo::open(handle, disk)?;
+    io.leave_pool().await?;
+    io.wipe().await
 }
 
 /// Open disk.
@@ -280,15 +287,42 @@ impl DiskIo {
         self.flush().await
     }
 
-    /// Zeroes everything by which this and other systems recognise a disk, and flushes.
+    /// Turns a disk of a pool into a member in creation that the pool does not list, so that no import uses
+    /// it.
+    async fn leave_pool(&self) -> Result<(), DiskFault> {
+        let found = self.read_superblock().await?.ok().filter(|found| found.role != Role::MemberInCreation);
+        let Some(found) = found else { return Ok(()) };
+        let geometry = DiskGeometry::member(self.bytes(), self.block.bytes(), found.geometry.extent_bytes);
+        // No pool accepts a disk without a geometry.
+        let Some(geometry) = geometry else { return Ok(()) };
+        self.write_superblock(&Superblock {
+            disk: DiskId::from_bytes(found.disk.to_bytes().map(|byte| !byte)),
+            sequence: found.sequence.saturating_add(1),
+            role: Role::MemberInCreation,
+            geometry,
+            root: None,
+            read_only: false,
+            ..found
+        })
+        .await
+    }
+
+    /// Zeroes everything by which this and other systems recognise a disk, and flushes. The superblocks go
+    /// last: without them, whatever an interruption leaves would count as foreign data.
     pub(crate) async fn wipe(&self) -> Result<(), DiskFault> {
         let probe = self.bytes().min(PROBE_BYTES as u64);
-        // Cover the superblocks and the largest journals, so that no journal group of an earlier pool
-        // survives.
-        let metadata = self.bytes().min(33 << 20);
-        self.write_zeroes(0, metadata).await?;
-        self.write_zeroes(self.bytes() - probe, probe).await?;
-        self.flush().await
+        // Cover the largest journals, so that no journal group of an earlier pool survives.
+        let (metadata, page) = (33 << 20, PAGE_BYTES as u64);
+        let [first, second] = SLOT_OFFSETS;
+        let rest = [first + page..second, second + page..metadata, self.bytes() - probe..self.bytes()];
+        for ranges in [&rest[..], &[first..first + page, second..second + page]] {
+            for range in ranges {
+                self.write_zeroes(range.start, range.end.min(self.bytes()).saturating_sub(range.start))
+                    .await?;
+            }
+            self.flush().await?;
+        }
+        Ok(())
     }
 }
 
