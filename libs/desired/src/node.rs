@@ -128,7 +128,7 @@ pub enum Renewal {
     /// A listed disk may replace one of the pool's. The node reports it if it is blank, and changes nothing.
     Proposed,
     /// The pool of this UUID holds nothing that is needed. The node closes it, and wipes those of its disks
-    /// that are listed.
+    /// that are listed. It refuses while the pool holds a volume without a tombstone or trash entry.
     Replaces(PoolId),
 }
 

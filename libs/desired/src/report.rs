@@ -243,6 +243,8 @@ reasons! {
     DiskNotAdded,
     /// Blank disk that is listed in place of one of the pool's.
     DiskBlank,
+    /// Pool that is not created anew, because it holds volumes that the control plane does not know.
+    UnknownVolumes,
     /// Disk of the pool that came after the pool was opened without it.
     DiskAwaitsRestart,
     /// Disk that a pool runs on and that is not named any more.

@@ -47,10 +47,12 @@ pub(crate) fn runnable(node: &Node, desired: &DesiredNode) -> Vec<Job> {
 }
 
 /// True if an open pool is no longer desired. A pool with a listed or exported volume stays open. One
-/// that is replaced leaves its tombstones to the new pool.
+/// that is replaced closes once all its volumes have tombstones, which it leaves to the new pool.
 pub(crate) fn is_to_close(node: &Node, name: &str, desired: &DesiredNode) -> bool {
-    if desired.pools.iter().any(|wanted| wanted.name == name && node.pools.is_replaced(wanted)) {
-        return true;
+    if let Some(wanted) =
+        desired.pools.iter().find(|wanted| wanted.name == name && node.pools.is_replaced(wanted))
+    {
+        return node.pools.renewal_obstacle(wanted, desired).is_none();
     }
     let volumes = desired.volumes.iter().map(|volume| &volume.pool);
     let mut used = volumes.chain(desired.tombstones.iter().map(|tombstone| &tombstone.pool));

@@ -35,7 +35,7 @@ pub(crate) fn observe(node: &Node) -> NodeReport {
     node.replication.report(&desired, &endpoints, node.stopped.get(), &mut volumes);
     let pool_report = |pool: &DesiredPool| {
         let failure = node.jobs.error(&Job::Pool(pool.name.clone())).map(|error| error.problem);
-        node.pools.report(pool, &desired.node, failure.as_ref())
+        node.pools.report(pool, &desired, failure.as_ref())
     };
     let mut report = NodeReport {
         revision: desired.revision,

@@ -322,11 +322,17 @@ impl Pools {
         self.usage.borrow_mut().invalidate();
     }
 
-    /// Report of a pool on `node`. `failure` is the problem of its last job.
-    pub(crate) fn report(&self, wanted: &DesiredPool, node: &str, failure: Option<&Problem>) -> PoolReport {
+    /// Report of a pool. `failure` is the problem of its last job.
+    pub(crate) fn report(
+        &self,
+        wanted: &DesiredPool,
+        desired: &DesiredNode,
+        failure: Option<&Problem>,
+    ) -> PoolReport {
         let mut report =
             report::pool_report(self.entry(&wanted.name).as_deref(), wanted, failure, &self.usage());
-        report::add_abandon_hint(&mut report, node);
+        report::add_abandon_hint(&mut report, &desired.node);
+        self.add_obstacle(wanted, desired, &mut report);
         let add = |disk: &mut DiskReport| add_nvme(disk, self.disks.nvme(&disk.path));
         report.disks.iter_mut().for_each(add);
         report

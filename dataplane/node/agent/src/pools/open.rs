@@ -123,7 +123,7 @@ async fn import_or_create(
     desired: &DesiredNode,
     devices: Vec<PoolDisk>,
 ) -> Result<Pool, OpenError> {
-    super::renewal::wipe_replaced(handle, wanted, &devices).await?;
+    super::renewal::wipe_replaced(handle, wanted, desired, &devices).await?;
     let found = superblocks(handle, &devices).await?;
     if let Some(known) = found.iter().flatten().find(|disk| disk.role != Role::MemberInCreation) {
         let devices = own_disks(known.pool, devices, &found);

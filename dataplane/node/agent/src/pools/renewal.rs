@@ -1,9 +1,19 @@
 //! The node's part in the replacement of a disk (docs/internals/balance.md): it finds out whether a new disk
 //! is blank, and wipes the remaining disks of a pool that the control plane has emptied.
+//!
+//! A control plane that was restored does not know all volumes, so the node has the last word: a pool is
+//! closed and wiped only if each of its volumes has a tombstone or is in the trash.
 
-use basalt_desired::{DesiredNode, DesiredPool, DiskHealth, DiskReport, Problem, Reason, Renewal};
-use basalt_lvol::{DiskContent, PoolDisk, examine, wipe};
+use std::collections::{BTreeMap, BTreeSet};
+
+use basalt_desired::{
+    DesiredNode, DesiredPool, DiskHealth, DiskReport, PoolReport, Problem, Reason, Renewal,
+};
+use basalt_ids::{ClusterId, Generation, VolumeId};
+use basalt_lvol::layout::Role;
+use basalt_lvol::{DiskContent, ImportError, PoolDisk, VolumeStatus, examine, inspect, wipe};
 use basalt_reactor::Handle;
+use basalt_replica::partial_id;
 
 use super::Pools;
 use super::open::open_disk;
@@ -11,10 +21,41 @@ use super::open_error::OpenError;
 use super::report::not_in_use;
 use crate::ports::DiskBinding;
 
+/// End of the message about a pool whose replacement is refused.
+const REMEDY: &str =
+    "nothing is wiped: name its former disks again, or give its data up as docs/operate/disks.md says";
+
 impl Pools {
     /// True if a pool is open, and a new one is to take its place.
     pub(crate) fn is_replaced(&self, wanted: &DesiredPool) -> bool {
         self.get(&wanted.name).is_some_and(|open| wanted.renewal == Some(Renewal::Replaces(open.id())))
+    }
+
+    /// Problem of an open pool that is to be replaced, and holds volumes that this would destroy.
+    pub(crate) fn renewal_obstacle(&self, wanted: &DesiredPool, desired: &DesiredNode) -> Option<Problem> {
+        let is_affected = wanted.renewal == Some(Renewal::Proposed) || self.is_replaced(wanted);
+        let pool = self.get(&wanted.name).filter(|_| is_affected)?;
+        let hidden: BTreeSet<_> = pool.hidden_volumes().into_iter().collect();
+        let held = pool.volumes().into_iter().filter_map(|(id, status)| match status {
+            VolumeStatus::Ready(record, _) => Some((id, record.generation)),
+            VolumeStatus::Isolated(generation, _) => Some((id, generation)),
+            VolumeStatus::Changing => Some((id, Generation::default())),
+            VolumeStatus::Trash(_) => None,
+        });
+        unknown_volumes(held.filter(|(id, _)| !hidden.contains(id)), pool.cluster(), wanted, desired)
+    }
+
+    /// Reports that obstacle in place of `DiskBlank`, so that the control plane does not begin to empty the
+    /// pool.
+    pub(super) fn add_obstacle(&self, wanted: &DesiredPool, desired: &DesiredNode, report: &mut PoolReport) {
+        let Some(obstacle) = self.renewal_obstacle(wanted, desired) else { return };
+        let problems = report.disks.iter_mut().filter_map(|disk| disk.problem.as_mut());
+        for problem in problems.filter(|problem| problem.reason == Reason::DiskBlank) {
+            problem.clone_from(&obstacle);
+        }
+        if self.is_replaced(wanted) {
+            report.problem = Some(obstacle);
+        }
     }
 
     /// True if an open pool holds on to a disk that is to be replaced.
@@ -70,15 +111,80 @@ pub(super) fn blank(path: &str) -> Problem {
 pub(super) async fn wipe_replaced(
     handle: &Handle,
     wanted: &DesiredPool,
+    desired: &DesiredNode,
     disks: &[PoolDisk],
 ) -> Result<(), OpenError> {
     let Some(Renewal::Replaces(former)) = wanted.renewal else { return Ok(()) };
+    let (mut own, mut has_lead) = (Vec::new(), false);
     for disk in disks {
-        let content = examine(handle, disk).await.map_err(OpenError::of_fault)?;
-        if matches!(content, DiskContent::Pool(found) if found.pool == former) {
-            tracing::info!(disk = disk.name, pool = wanted.name, "wiping a disk of a pool that is replaced");
-            wipe(handle, disk).await.map_err(OpenError::of_fault)?;
+        match examine(handle, disk).await.map_err(OpenError::of_fault)? {
+            // The lead goes first, so that an interruption leaves no pool that lacks some of its disks.
+            DiskContent::Pool(found) if found.pool == former && found.role == Role::Lead => {
+                has_lead = true;
+                own.insert(0, disk.clone());
+            }
+            DiskContent::Pool(found) if found.pool == former => own.push(disk.clone()),
+            _ => {}
         }
     }
+    // Only the lead lists the volumes. Without it, the pool was checked while it was open, or was abandoned.
+    if has_lead {
+        check_emptied(handle, wanted, desired, own.clone()).await?;
+    }
+    for disk in &own {
+        tracing::info!(disk = disk.name, pool = wanted.name, "wiping a disk of a pool that is replaced");
+        wipe(handle, disk).await.map_err(OpenError::of_fault)?;
+    }
     Ok(())
+}
+
+/// Checks that the pool on these disks holds only deleted volumes.
+async fn check_emptied(
+    handle: &Handle,
+    wanted: &DesiredPool,
+    desired: &DesiredNode,
+    disks: Vec<PoolDisk>,
+) -> Result<(), OpenError> {
+    let unreadable = |error: ImportError| {
+        let message = format!("the volumes of the former pool cannot be listed ({error}); {REMEDY}");
+        OpenError::of(Problem::new(Reason::UnknownVolumes, message))
+    };
+    let found = inspect(handle, disks).await.map_err(unreadable)?;
+    let held = (found.volumes.iter())
+        .filter(|volume| {
+            volume.detail.as_ref().is_none_or(|detail| !detail.hidden && detail.deleted.is_none())
+        })
+        .map(|volume| (volume.id, volume.generation));
+    unknown_volumes(held, found.cluster, wanted, desired)
+        .map_or(Ok(()), |problem| Err(OpenError::of(problem)))
+}
+
+/// Problem of a pool of `cluster` that holds volumes which the desired state does not delete. Until the last
+/// step, listed volumes are left to the control plane.
+fn unknown_volumes(
+    held: impl Iterator<Item = (VolumeId, Generation)>,
+    cluster: ClusterId,
+    wanted: &DesiredPool,
+    desired: &DesiredNode,
+) -> Option<Problem> {
+    let deleted = desired.tombstones.iter().map(|one| (one.cluster, &one.pool, one.volume, one.generation));
+    let trashed = desired.trash.iter().map(|one| (one.cluster, &one.pool, one.volume, one.generation));
+    let listed = desired.volumes.iter().filter(|_| wanted.renewal == Some(Renewal::Proposed));
+    let listed = listed.map(|one| (desired.cluster, &one.pool, one.id, Generation(u64::MAX)));
+    let known: BTreeMap<_, _> = (deleted.chain(trashed).chain(listed))
+        .filter(|(issuer, pool, ..)| *issuer == cluster && **pool == wanted.name)
+        .map(|(.., id, generation)| (id, generation))
+        .collect();
+    // A deletion with a lower generation is refused. A damaged partial copy is recognised only by its id.
+    let mut unknown = held.filter(|(id, generation)| {
+        known.get(id).is_none_or(|ordered| ordered < generation) && !known.contains_key(&partial_id(*id))
+    });
+    let (first, _) = unknown.next()?;
+    let more = match unknown.count() {
+        0 => String::new(),
+        more => format!(" and {more} more"),
+    };
+    let message =
+        format!("the pool holds volume {first}{more}, which the control plane has not deleted; {REMEDY}");
+    Some(Problem::new(Reason::UnknownVolumes, message))
 }
