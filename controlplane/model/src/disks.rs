@@ -5,7 +5,7 @@ use crate::node::{DiskObserved, Node, NodeSpec, Problem};
 use crate::placement::Placement;
 use crate::snapshot::Snapshot;
 use crate::volume::Volume;
-use basalt_desired::{DiskHealth, Reason, Renewal};
+use basalt_desired::{DiskHealth, PoolHealth, Reason, Renewal};
 use serde::{Deserialize, Serialize};
 
 /// Record of a pool with a failing disk.
@@ -60,7 +60,8 @@ pub struct Replacement {
 pub enum ReplacementStage {
     /// The node has yet to find the new disk blank. It may be the old one under another path.
     Named,
-    /// The pool is drained, and holds the only usable copy of the volumes and snapshots that are listed.
+    /// The pool is drained, and holds the only usable copy of the volumes, snapshots and trash entries
+    /// that are listed.
     SoleCopies(String),
     /// Everything in the pool has a copy elsewhere, and its replicas are being removed.
     Clearing,
@@ -84,6 +85,15 @@ impl DiskObserved {
             () if self.has_reason(Reason::DiskErrors) && !is_full => Some(DiskSign::Errors),
             () => (log.used_percent >= 100).then_some(DiskSign::Wear),
         }
+    }
+
+    /// Returns true if a disk that stays in its pool can be a disk of the new one.
+    fn is_reusable(&self) -> bool {
+        let refusals = [Reason::DiskInUse, Reason::DiskNotAdded, Reason::DiskTooSmall, Reason::PoolDamaged];
+        self.health != DiskHealth::Offline
+            && !self.capacity.is_zero()
+            && !self.is_not_the_pools()
+            && !refusals.into_iter().any(|reason| self.has_reason(reason))
     }
 
     fn has_reason(&self, reason: Reason) -> bool {
@@ -142,7 +152,7 @@ impl Node {
         }
     }
 
-    /// Returns true if the daemon has found all newly named disks of a pool blank, and the others present.
+    /// Returns true if the daemon has found all newly named disks of a pool blank, and the others usable.
     /// Without a new name, the pool was declared lost, and one blank disk suffices.
     pub(crate) fn has_blank_replacement(&self, pool: &PoolName) -> bool {
         let (Some(replacement), Some(spec), Some(seen)) =
@@ -153,11 +163,34 @@ impl Node {
         let is_blank =
             |disk: &DiskPath| seen.disks.get(disk).is_some_and(|d| d.has_reason(Reason::DiskBlank));
         let is_present = |disk: &DiskPath| {
-            let present =
-                |d: &DiskObserved| d.health != DiskHealth::Offline && !d.has_reason(Reason::DiskInUse);
-            replacement.former_disks.contains(disk) && seen.disks.get(disk).is_some_and(present)
+            replacement.former_disks.contains(disk)
+                && seen.disks.get(disk).is_some_and(DiskObserved::is_reusable)
         };
         spec.disks.iter().any(is_blank) && spec.disks.iter().all(|disk| is_blank(disk) || is_present(disk))
+    }
+
+    /// Returns true if a replacement would wipe a disk of a pool that is not open, and not declared lost. Its
+    /// daemon cannot tell then whether the pool holds volumes that the control plane does not know.
+    pub(crate) fn would_wipe_unseen(&self, pool: &PoolName) -> bool {
+        let Some(seen) = self.observed.pools.get(pool) else { return false };
+        !matches!(seen.health, PoolHealth::Online | PoolHealth::ReadOnly)
+            && !self.is_lost(pool)
+            && seen.disks.values().any(|disk| !disk.has_reason(Reason::DiskBlank))
+    }
+
+    /// Returns the daemon's reason for refusing the replacement of a pool.
+    pub(crate) fn renewal_refusal(&self, pool: &PoolName) -> Option<&Problem> {
+        let seen = self.observed.pools.get(pool)?;
+        let mut problems = seen.problem.iter().chain(seen.disks.values().flat_map(|disk| &disk.problem));
+        problems.find(|problem| problem.reason == Reason::UnknownVolumes.as_str())
+    }
+
+    /// Returns true if a person has answered that refusal by naming the former disks again.
+    pub(crate) fn withdraws_renewal(&self, pool: &PoolName) -> bool {
+        let lists = self.replacements.get(pool).zip(self.spec.pools.get(pool));
+        lists.is_some_and(|(replacement, spec)| replacement.former_disks == spec.disks)
+            && !self.is_lost(pool)
+            && self.renewal_refusal(pool).is_some()
     }
 
     /// Returns true if a pool runs on exactly the disks that are named.
@@ -235,13 +268,24 @@ impl Node {
         left: impl Fn() -> (usize, Option<String>),
     ) -> Option<Problem> {
         let (reason, progress) = match &replacement.stage {
+            _ if let Some(refusal) = self.renewal_refusal(pool) => {
+                ("ReplacementBlocked", refusal.message.clone())
+            }
+            ReplacementStage::Named if self.has_blank_replacement(pool) && self.would_wipe_unseen(pool) => (
+                "ReplacementBlocked",
+                format!(
+                    "it is not open, so the content of its other disks is unknown. Bring back the old disk, or have \
+                     them wiped: kubectl basalt abandon-pool {} {pool} --disks-are-lost",
+                    self.name
+                ),
+            ),
             ReplacementStage::Named => return None,
             ReplacementStage::SoleCopies(names) => (
                 "ReplacementBlocked",
                 format!(
                     "it has the only usable copy of {names}. Copies that can be read move to other nodes. For the \
-                     others, bring back the old disk or a node with another replica, or delete them to give their \
-                     data up"
+                     others, bring back the old disk or a node with another replica, or delete them and purge \
+                     them from the trash to give their data up"
                 ),
             ),
             ReplacementStage::Clearing => {

@@ -175,6 +175,9 @@ impl State {
         if self.has_copy(&to.node, volume.id) {
             return Err("the node holds a replica of the volume, or has yet to delete one");
         }
+        if self.distrusts(to) {
+            return Err("a disk of the pool is failing");
+        }
         let label = volume.spec.replica_policy.spread_label.as_deref();
         let spread = Spread::of(self, label, volume.placements().filter(|at| *at != from));
         if spread.is_new(self, from) && !spread.is_new(self, to) {
@@ -207,6 +210,11 @@ impl State {
     pub(crate) fn is_in_service(&self, placement: &Placement) -> bool {
         let node = self.nodes.get(&placement.node);
         node.is_some_and(|node| node.liveness.is_live() && node.has_online(&placement.pool))
+    }
+
+    /// Returns true if a pool has a failing disk that no person has accepted.
+    pub(crate) fn distrusts(&self, placement: &Placement) -> bool {
+        self.nodes.get(&placement.node).is_some_and(|node| node.distrusts(&placement.pool))
     }
 
     /// Returns the block size that a volume has, or will have with a mirror.

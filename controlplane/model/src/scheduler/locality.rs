@@ -39,9 +39,11 @@ impl<'a> Review<'a> {
     }
 
     /// Returns true for the replica on the pod's node. One that is leaving does not count, because its mirror
-    /// may be dropping it already.
+    /// may be dropping it already. Nor does one on a failing disk.
     pub(super) fn is_local(&self, replica: &Replica) -> bool {
-        replica.role != ReplicaRole::Leaving && self.followed_node() == Some(replica.node())
+        replica.role != ReplicaRole::Leaving
+            && self.followed_node() == Some(replica.node())
+            && !self.state.distrusts(&replica.placement)
     }
 
     /// Adds a replica on the pod's node, if that has none and has room. Returns true if it did.

@@ -105,12 +105,13 @@ impl<'a> Review<'a> {
         self.add_with_data(to, goal);
     }
 
-    /// Returns a test of whether a pool stays far enough from its relief with a new replica.
+    /// Returns a test of whether a pool has no failing disk, and stays far enough from its relief with a new
+    /// replica.
     pub(super) fn headroom_test(&mut self, goal: &Goal<'_>) -> impl Fn(&Placement) -> bool + use<'a> {
         let (state, needed, reserved) = (self.state, self.room_needed(goal), self.batch.reserved.clone());
         let arrivals = self.batch.arrivals.get_or_insert_with(|| state.arrivals()).clone();
         move |to| {
-            state.room(to).is_some_and(|mut room| {
+            state.room(to).filter(|_| !state.distrusts(to)).is_some_and(|mut room| {
                 room.claim.add(reserved.get(to).copied().unwrap_or_default());
                 room.expecting(arrivals.get(to).copied().unwrap_or_default())
                     .holds(needed, DESTINATION_PERCENT_MAX)

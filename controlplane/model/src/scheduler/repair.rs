@@ -104,8 +104,10 @@ impl Review<'_> {
         };
         let mut ranked: Vec<&Replica> = replication.replicas.iter().filter(stays).collect();
         // A move outlasts an absence of its destination, until that is overdue. The old replica stays in sync
-        // meanwhile, because the retained ones do not give full redundancy.
-        let moving = state.moving_replicas(self.id).filter(|(_, new)| new.role != ReplicaRole::Leaving);
+        // meanwhile, because the retained ones do not give full redundancy. A destination that is online
+        // would give it, and so must be healthy.
+        let moving = (state.moving_replicas(self.id))
+            .filter(|(_, new)| new.role != ReplicaRole::Leaving && !state.distrusts(&new.placement));
         let (old, new) = moving.map(|(old, new)| (old.id, new.id)).unzip();
         ranked.sort_by_key(|replica| {
             let is_unhealthy = matches!(replica.health, VolumeHealth::Unavailable { .. })
@@ -113,7 +115,7 @@ impl Review<'_> {
                 || !self.has_writable_pool(replica);
             let standby = Some(replica.id) != replication.target;
             (
-                is_unhealthy && Some(replica.id) != new,
+                is_unhealthy && (Some(replica.id) != new || replica.is_online()),
                 Some(replica.id) == old,
                 (goal.count > 1 && state.is_under_pressure(&replica.placement))
                     .then(|| state.room(&replica.placement).is_some_and(|room| room.near_full)),
@@ -166,7 +168,7 @@ impl Review<'_> {
         };
         let is_redundant = self.is_fully_redundant(goal, retained) || is_early;
         let making_way =
-            replication.replicas.iter().find(|replica| self.makes_way(replica)).map(|one| one.id);
+            replication.replicas.iter().find(|replica| self.makes_way(replica, goal.count)).map(|one| one.id);
         let is_surplus = |replica: &Replica| {
             (is_redundant && !retained.contains(&replica.id)) || making_way == Some(replica.id)
         };

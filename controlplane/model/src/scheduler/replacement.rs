@@ -3,7 +3,7 @@
 //! Nothing is given up by force. The pool is drained like any other, and an in-sync replica leaves only
 //! through its mirror. The one difference is that a replica may go before its successor exists, because the
 //! new pool may be the only place for that. The pool is renewed when no volume or snapshot has a replica in
-//! it.
+//! it, and its trash has copies elsewhere.
 
 use super::Review;
 use super::survey::Action;
@@ -13,6 +13,7 @@ use crate::placement::Placement;
 use crate::replication::{Replica, Replication};
 use crate::snapshot::Snapshot;
 use crate::state::State;
+use crate::trash::Trashed;
 use crate::volume::Volume;
 use basalt_desired::ReplicaRole;
 
@@ -37,12 +38,13 @@ impl State {
 
     fn next_stage(&self, node: &Node, at: &Placement, stage: &ReplacementStage) -> Option<ReplacementStage> {
         if *stage == ReplacementStage::Creating {
-            return (!node.pool_ids.contains_key(&at.pool)).then_some(ReplacementStage::Creating);
+            let has_ended = node.pool_ids.contains_key(&at.pool) || node.withdraws_renewal(&at.pool);
+            return (!has_ended).then_some(ReplacementStage::Creating);
         }
         if node.runs_as_named(&at.pool) {
             return None;
         }
-        if !node.has_blank_replacement(&at.pool) {
+        if !node.has_blank_replacement(&at.pool) || node.would_wipe_unseen(&at.pool) {
             return Some(ReplacementStage::Named);
         }
         if !self.holds_data(at) {
@@ -52,10 +54,13 @@ impl State {
             |known: Option<&Replication>| known.is_none_or(|known| self.others(known, at).next().is_none());
         let volumes = self.volumes_in(at).filter(|volume| is_sole(volume.replication.as_ref()));
         let snapshots = self.snapshots_in(at).filter(|snapshot| is_sole(snapshot.replication.as_ref()));
+        let volumes = volumes.chain(self.unlisted_in(at));
         let mut names: Vec<_> = (volumes.map(|volume| format!("volume {}", volume.name)))
             .chain(snapshots.map(|snapshot| format!("snapshot {}", snapshot.name)))
+            .chain(self.sole_trash_in(at).map(|name| format!("{name} in the trash")))
             .collect();
         names.sort();
+        names.dedup();
         if names.len() > NAMES_MAX {
             let more = names.split_off(NAMES_MAX).len();
             names.push(format!("and {more} more"));
@@ -67,9 +72,39 @@ impl State {
         })
     }
 
-    /// Returns true if a pool has a replica of a volume or snapshot that is not deleted.
+    /// Returns true if a pool has a replica of a volume or snapshot that is not deleted, or the only copy of
+    /// a trash entry.
     pub(crate) fn holds_data(&self, pool: &Placement) -> bool {
-        self.volumes_in(pool).next().is_some() || self.snapshots_in(pool).next().is_some()
+        self.volumes_in(pool).chain(self.unlisted_in(pool)).next().is_some()
+            || self.snapshots_in(pool).next().is_some()
+            || self.sole_trash_in(pool).next().is_some()
+    }
+
+    /// Returns the volumes with a replica in a pool that only its node knows. It may be their newest one.
+    fn unlisted_in(&self, pool: &Placement) -> impl Iterator<Item = &Volume> {
+        let found = self.nodes.get(&pool.node).into_iter().flat_map(|node| &node.observed.unlisted);
+        found
+            .filter(|(_, replica)| replica.pool == pool.pool.as_str())
+            .filter_map(|(id, _)| self.volumes.get(id))
+    }
+
+    /// Returns the names of the trash entries that only a pool holds, and of the replicas that are on their
+    /// way to its trash. A pool that was declared lost has none.
+    fn sole_trash_in(&self, pool: &Placement) -> impl Iterator<Item = &str> {
+        let is_elsewhere = move |copy: &Replica| {
+            copy.placement != *pool && self.stays(&copy.placement) && self.is_in_service(&copy.placement)
+        };
+        let is_sole = move |entry: &&Trashed| {
+            entry.purge.is_none()
+                && entry.placement_on(&pool.node) == pool
+                && !entry.replication().is_some_and(|copies| copies.members().any(is_elsewhere))
+        };
+        let dropped = self.dropped.get(&pool.node).into_iter().flat_map(|all| all.values());
+        let saved =
+            dropped.filter_map(|copy| copy.saved_as.as_deref()).filter(move |one| one.placement == *pool);
+        let is_lost = self.nodes.get(&pool.node).is_none_or(|node| node.is_lost(&pool.pool));
+        let entries = self.trash.on(&pool.node).filter(is_sole).map(Trashed::name);
+        entries.chain(saved.map(|one| one.name.as_str())).filter(move |_| !is_lost)
     }
 
     fn volumes_in(&self, pool: &Placement) -> impl Iterator<Item = &Volume> {
@@ -88,11 +123,14 @@ impl State {
         replication: &'a Replication,
         pool: &Placement,
     ) -> impl Iterator<Item = &'a Replica> {
-        let stays =
-            |at: &Placement| self.replacement_of(at).is_none_or(|stage| *stage == ReplacementStage::Named);
         replication
             .online_members()
-            .filter(move |member| member.placement != *pool && stays(&member.placement))
+            .filter(move |member| member.placement != *pool && self.stays(&member.placement))
+    }
+
+    /// Returns true unless a pool is being emptied for the replacement of its disk.
+    fn stays(&self, pool: &Placement) -> bool {
+        self.replacement_of(pool).is_none_or(|stage| *stage == ReplacementStage::Named)
     }
 
     fn replacement_of(&self, pool: &Placement) -> Option<&ReplacementStage> {
@@ -106,31 +144,47 @@ impl State {
 }
 
 impl Review<'_> {
-    /// Returns true if a replica is to go for the replacement of its disk, without waiting for a successor.
-    /// One that still works waits for as long as a successor can be placed.
-    pub(super) fn makes_way(&self, replica: &Replica) -> bool {
-        let (state, replication) = (self.state, self.replication);
+    /// Returns true if one of `count` replicas is to go for the replacement of its disk, without waiting for
+    /// a successor. One that still works waits for as long as a successor can be placed.
+    pub(super) fn makes_way(&self, replica: &Replica, count: usize) -> bool {
         let works = replica.role == ReplicaRole::InSync && replica.is_online();
         let is_stuck =
-            || replication.misplaced.as_ref().is_some_and(|problem| problem.reason == "NoPoolFits");
-        state.is_clearing(&replica.placement)
-            && state.others(replication, &replica.placement).any(|other| self.is_available(other))
-            && (!works || is_stuck())
+            self.replication.misplaced.as_ref().is_some_and(|problem| problem.reason == "NoPoolFits");
+        (!works || is_stuck) && self.is_dispensable(replica, count)
+    }
+
+    /// Returns true if a replica's pool is being cleared, and the other replicas suffice. One that still
+    /// works is given up only while all the others that are wanted are sound, and at least one.
+    fn is_dispensable(&self, replica: &Replica, count: usize) -> bool {
+        let state = self.state;
+        if !state.is_clearing(&replica.placement) {
+            return false;
+        }
+        let is_sound = |other: &&Replica| {
+            other.role == ReplicaRole::InSync
+                && other.failure.is_none()
+                && state.is_in_service(&other.placement)
+                && !state.counts_as_down(other.node())
+                && !state.distrusts(&other.placement)
+        };
+        let mut others =
+            state.others(self.replication, &replica.placement).filter(|other| self.is_available(other));
+        match replica.role.is_member() && replica.is_online() {
+            true => others.filter(is_sound).count() >= count.saturating_sub(1).max(1),
+            false => others.next().is_some(),
+        }
     }
 
     /// Removes the copies of a snapshot that make way for the replacement of their disk. A copy beside a
     /// replica of its volume goes after that replica. Returns true if one is removed.
     pub(super) fn clear_snapshot(&mut self, snapshot: &Snapshot) -> bool {
         let (state, copies) = (self.state, self.replication);
-        let source = state.replication(snapshot.source);
+        let (source, count) = (state.replication(snapshot.source), copies.internal.copies.into());
         let goes = |copy: &&Replica| match source.map(|source| source.at(&copy.placement)) {
             Some(Some(_)) => false,
             // No further copy is on its way once all are complete.
-            Some(None) if snapshot.incomplete_copies().next().is_none() => {
-                state.is_clearing(&copy.placement)
-                    && state.others(copies, &copy.placement).any(|other| self.is_available(other))
-            }
-            _ => self.makes_way(copy),
+            Some(None) if snapshot.incomplete_copies().next().is_none() => self.is_dispensable(copy, count),
+            _ => self.makes_way(copy, count),
         };
         let going = copies.replicas.iter().find(goes).map(|copy| copy.id);
         self.remove(|copy| Some(copy.id) == going);

@@ -1,5 +1,6 @@
 //! Rebalancing of pools of 1000 MiB, and volumes that follow their pod.
 
+use super::disks::errors;
 use super::played::*;
 use super::*;
 use basalt_clock::{Random, SeededRandom};
@@ -280,4 +281,84 @@ fn a_replica_and_the_target_follow_the_pod_without_losing_a_zone() {
         let created = played.log.iter().find(|command| matches!(command.body, Body::CreateVolume(_)));
         check_golden(&format!("command-11-follow-pod-{replicas}"), &created.unwrap().encode().unwrap());
     }
+}
+
+#[test]
+fn neither_a_rebalance_nor_a_pod_draws_a_replica_onto_a_failing_disk() {
+    let mut played = Played::lopsided(4);
+    played.show(&[2, 3], errors());
+    played.tick(65);
+    assert!(!played.state.nodes()[&node(2)].is_drained(&pool()), "the evacuation is held");
+    assert!(played.plan().moves.iter().all(|planned| matches!(planned.kind, MoveKind::Target { .. })));
+    played.start_move(1, 2);
+    assert_eq!(played.progress().moves[0].obstacle.as_deref(), Some("a disk of the pool is failing"));
+    played.ask(Mutation::Balance(BalanceRequest::Cancel)).unwrap();
+
+    let replica_policy = Some(ReplicaPolicy { follow_pod: true, ..ReplicaPolicy::default() });
+    played.change(VolumeChange { replica_policy, ..VolumeChange::default() }).unwrap();
+    played.attach_to(&[2]);
+    let written = played.log.len();
+    played.tick(45);
+    assert_eq!((played.replicas(), played.log.len()), (vec![0, 1], written));
+}
+
+#[test]
+fn a_copy_under_way_is_given_up_when_its_disk_begins_to_fail() {
+    for follows_pod in [false, true] {
+        let mut played = Played::lopsided(1);
+        played.slow = true;
+        if follows_pod {
+            let replica_policy = Some(ReplicaPolicy { follow_pod: true, ..ReplicaPolicy::default() });
+            played.change(VolumeChange { replica_policy, ..VolumeChange::default() }).unwrap();
+            played.attach_to(&[2]);
+            played.tick(25);
+        } else {
+            played.start_move(1, 2);
+        }
+        assert_eq!(played.replicas(), [0, 1, 2]);
+        played.show(&[2, 3], errors());
+        played.tick(65);
+        played.slow = false;
+        played.tick(5);
+        assert_eq!(played.replicas(), [0, 1], "follows its pod: {follows_pod}");
+    }
+}
+
+#[test]
+fn a_move_keeps_its_source_if_the_destination_turns_read_only() {
+    let mut played = Played::lopsided(1);
+    played.slow = true;
+    played.start_move(1, 2);
+    played.pool_quirk = Box::new(|n, _, seen| {
+        if n == 2 {
+            seen.health = PoolHealth::ReadOnly;
+        }
+    });
+    played.slow = false;
+    played.tick(5);
+    assert_eq!(played.members(), [0, 1]);
+    assert!(matches!(played.stages()[..], [MoveStage::Skipped(_)]), "{:?}", played.progress());
+}
+
+#[test]
+fn a_cancellation_keeps_finished_moves_undoes_the_others_and_allows_a_new_plan() {
+    let mut played = Played::lopsided(4);
+    let first = played.log.len();
+    played.start(played.plan().moves, 25).unwrap();
+    played.tick(1);
+    played.slow = true;
+    played.tick(3);
+    assert_eq!(played.stages()[..3], [MoveStage::Done, MoveStage::Copying, MoveStage::Waiting]);
+    played.ask(Mutation::Balance(BalanceRequest::Cancel)).unwrap();
+    played.change_leader();
+    played.slow = false;
+    played.tick(5);
+    let stages = played.stages();
+    assert!(stages[0] == MoveStage::Done && stages[1..].iter().all(|stage| *stage == MoveStage::Cancelled));
+    assert_eq!((0..4).filter(|n| played.nodes_of(*n) == [0, 1]).count(), 3);
+
+    played.start(played.plan().moves, 100).unwrap();
+    played.tick(10);
+    assert_eq!(played.plan().moves, []);
+    played.check_redundancy_from(first);
 }

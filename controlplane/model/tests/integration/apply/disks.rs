@@ -9,7 +9,11 @@ fn disk(health: DiskHealth, reason: Option<&str>) -> DiskObserved {
     DiskObserved { health, capacity: Bytes(0), problem, nvme: None }
 }
 
-fn errors() -> DiskObserved {
+fn sound() -> DiskObserved {
+    DiskObserved { capacity: Bytes(1 << 30), ..disk(DiskHealth::Online, None) }
+}
+
+pub(super) fn errors() -> DiskObserved {
     disk(DiskHealth::Suspected, Some("DiskErrors"))
 }
 
@@ -20,7 +24,7 @@ fn logged(health: NvmeHealth) -> DiskObserved {
 
 impl Played {
     /// Has these nodes report such a disk, and the others a sound one.
-    fn show(&mut self, nodes: &'static [u8], shown: DiskObserved) {
+    pub(super) fn show(&mut self, nodes: &'static [u8], shown: DiskObserved) {
         self.pool_quirk = Box::new(move |n, _, seen| {
             seen.disks.extend(nodes.contains(&n).then(|| ("/d".parse().unwrap(), shown.clone())));
         });
@@ -54,6 +58,38 @@ impl Played {
         let mut spec = self.state.nodes()[&node(0)].spec.clone();
         spec.pools.get_mut(&pool()).unwrap().disks = vec![path.parse().unwrap()];
         self.ask(Mutation::PutNode { name: node(0), uid: None, spec }).unwrap();
+    }
+
+    /// Gives the pool of node 0 the second disk `/e`, and names the blank `/new` in place of the dead `/d`.
+    /// The former pool has this health, and `/e` this report.
+    fn replace_one_of_two(&mut self, health: PoolHealth, staying: DiskObserved) {
+        for disks in [["/d", "/e"], ["/new", "/e"]] {
+            let mut spec = self.state.nodes()[&node(0)].spec.clone();
+            spec.pools.get_mut(&pool()).unwrap().disks = disks.map(|path| path.parse().unwrap()).into();
+            self.ask(Mutation::PutNode { name: node(0), uid: None, spec }).unwrap();
+        }
+        self.pool_quirk = Box::new(move |n, wanted, seen| {
+            let mut disks = [disk(DiskHealth::Offline, Some("DiskBlank")), staying.clone()];
+            match wanted.id {
+                _ if n != 0 => return,
+                Some(id) if id == PoolId::from_random(1) => seen.health = health,
+                _ => (seen.id, disks) = (Some(PoolId::from_random(2)), [sound(), sound()]),
+            }
+            seen.disks.extend(["/new", "/e"].map(|path| path.parse().unwrap()).into_iter().zip(disks));
+        });
+    }
+
+    fn stage(&self) -> ReplacementStage {
+        self.state.nodes()[&node(0)].replacements[&pool()].stage.clone()
+    }
+
+    /// Changes the report of node 1's pool, and keeps the others.
+    fn also_show(&mut self, change: impl Fn(&mut PoolObserved) + 'static) {
+        let before = std::mem::replace(&mut self.pool_quirk, Box::new(|_, _, _| {}));
+        self.pool_quirk = Box::new(move |n, wanted, seen| match n {
+            1 => change(seen),
+            _ => before(n, wanted, seen),
+        });
     }
 
     fn is_renewed(&self) -> bool {
@@ -225,6 +261,9 @@ fn a_replacement_waits_until_sole_copies_are_deleted_or_have_another() {
     assert_eq!(played.replication().on(&node(0)).unwrap().id, ReplicaId(1), "the old disk may come back");
     played.ask(Mutation::DeleteVolume { name: name(1), uid: None, retention: None }).unwrap();
     played.tick(20);
+    assert!(played.notice(0).unwrap().message.contains("the only usable copy of v1 in the trash."));
+    played.ask(Mutation::AbandonPool { node: node(0), pool: pool() }).unwrap();
+    played.tick(20);
     assert!(played.is_renewed(), "{:?}", played.notice(0));
     assert_eq!(played.members(), [0, 1]);
 }
@@ -238,4 +277,147 @@ fn below_its_level_a_replacement_leaves_no_trace() {
     played.tick(5);
     assert!(played.state.nodes()[&node(0)].replacements.is_empty());
     assert!(played.log.iter().all(|command| command.level < FeatureLevel::MAINTENANCE));
+}
+
+#[test]
+fn a_closed_pool_with_a_disk_that_stays_is_replaced_only_once_it_is_abandoned() {
+    let mut played = serving(3, 3);
+    played.replace_one_of_two(PoolHealth::Faulted, sound());
+    played.tick(20);
+    assert!(!played.is_renewed());
+    assert_eq!((played.stage(), played.reason(0).as_str()), (ReplacementStage::Named, "ReplacementBlocked"));
+    assert!(played.notice(0).unwrap().message.contains("abandon-pool n0 p --disks-are-lost"));
+    played.ask(Mutation::AbandonPool { node: node(0), pool: pool() }).unwrap();
+    played.tick(20);
+    assert!(played.is_renewed(), "{:?}", played.notice(0));
+    assert_eq!(played.members(), [0, 1, 2]);
+}
+
+#[test]
+fn a_replacement_does_not_begin_while_a_disk_that_stays_is_unusable() {
+    let refused =
+        |reason| DiskObserved { capacity: sound().capacity, ..disk(DiskHealth::Faulted, Some(reason)) };
+    let foreign = ["DiskHoldsForeignData", "DiskOfAnotherPool", "DiskOfAnotherCluster", "DiskNotInUse"];
+    let reasons = ["DiskInUse", "DiskNotAdded", "DiskTooSmall", "PoolDamaged"].into_iter().chain(foreign);
+    for staying in reasons.map(refused).chain([disk(DiskHealth::Faulted, Some("DiskFailed"))]) {
+        let mut played = serving(3, 3);
+        played.replace_one_of_two(PoolHealth::Online, staying.clone());
+        played.tick(20);
+        assert!(!played.is_renewed(), "{staying:?}");
+        assert_eq!((played.stage(), played.members()), (ReplacementStage::Named, vec![0, 1, 2]));
+    }
+}
+
+#[test]
+fn a_replica_that_only_its_node_knows_holds_a_replacement_up() {
+    let mut played = serving(3, 3);
+    played.replace_one_of_two(PoolHealth::Online, sound());
+    let other = Selector { node: Some(node(1)), ..Selector::default() };
+    played.create(1, VolumeSpec { selector: other, ..volume_spec(8) }).unwrap();
+    played.count(2).unwrap();
+    played.drain(0, Drain::Node, true);
+    let Body::ReportNode(mut said) = report(0, 0, 1, 1_000, BTreeMap::new()) else { unreachable!() };
+    let mut observed = played.state.nodes()[&node(0)].observed.clone();
+    let found = basalt_desired::UnlistedReplica {
+        pool: pool().to_string(),
+        id: ReplicaId(9),
+        block_size: 512,
+        size: 1,
+    };
+    observed.unlisted.insert(played.state.volume_named(&name(1)).unwrap().id, found);
+    said.observed = Some(observed);
+    played.apply(Body::ReportNode(said)).unwrap();
+    assert_eq!(played.replicas(), [1, 2]);
+
+    // The survey comes before the review that adopts the replica.
+    let mut scheduler = Scheduler::new(&played.state);
+    let actions = scheduler.survey(&played.state, std::time::Duration::ZERO, BTreeMap::new).unwrap();
+    played.apply(Body::Survey(actions)).unwrap();
+    assert_eq!(played.stage(), ReplacementStage::SoleCopies("volume v1".into()));
+}
+
+#[test]
+fn a_renewal_that_the_node_refuses_is_shown_and_ends_with_the_former_list() {
+    let mut played = Played::of(1);
+    played.kill_disk();
+    played.name_disk("/new");
+    played.pool_quirk = Box::new(|_, wanted, seen| {
+        let problem = Problem { reason: "UnknownVolumes".into(), message: "it holds x".into() };
+        seen.problem = matches!(wanted.renewal, Some(Renewal::Replaces(_))).then_some(problem);
+        seen.disks.insert("/new".parse().unwrap(), disk(DiskHealth::Offline, Some("DiskBlank")));
+    });
+    played.tick(5);
+    assert_eq!(
+        (played.stage(), played.reason(0).as_str()),
+        (ReplacementStage::Creating, "ReplacementBlocked")
+    );
+    assert!(played.notice(0).unwrap().message.contains("it holds x"));
+    played.name_disk("/d");
+    played.tick(2);
+    let node = &played.state.nodes()[&node(0)];
+    assert!(node.replacements.is_empty() && node.pool_ids[&pool()] == PoolId::from_random(1));
+}
+
+#[test]
+fn a_working_replica_makes_way_only_for_enough_sound_others() {
+    let troubles: [fn(&mut Played); 3] = [
+        |played| played.lose(1),
+        |played| played.also_show(|seen| seen.health = PoolHealth::ReadOnly),
+        |played| played.also_show(|seen| drop(seen.disks.insert("/d".parse().unwrap(), errors()))),
+    ];
+    for (case, trouble) in troubles.into_iter().enumerate() {
+        let mut played = serving(3, 3);
+        played.take(0, 0, 0);
+        trouble(&mut played);
+        played.tick(65);
+        played.replace_one_of_two(PoolHealth::Online, sound());
+        trouble(&mut played);
+        played.tick(40);
+        let kept = played.replication().on(&node(0)).map(|own| (own.id, own.role.is_member()));
+        assert_eq!(kept, Some((ReplicaId(1), true)), "case {case}");
+        assert_eq!(played.stage(), ReplacementStage::Clearing);
+
+        played.also_show(|_| ());
+        played.revive(1);
+        played.drain(1, Drain::Pool(pool()), false);
+        played.tick(40);
+        assert!(played.is_renewed(), "case {case}: {:?}", played.notice(0));
+        assert_eq!(played.members(), [0, 1, 2]);
+    }
+}
+
+#[test]
+fn a_working_copy_of_a_snapshot_makes_way_only_for_enough_sound_others() {
+    let mut played = serving(3, 3);
+    played.take(0, 0, 0);
+    played.lose(1);
+    // The volume's replica is lost, and leaves at once. The snapshot's copy beside it still works.
+    let id = played.state.snapshot_named(&snapshot_name(0)).unwrap().id;
+    played.lost = Some((0, played.volume().id));
+    played.replace_one_of_two(PoolHealth::Online, sound());
+    played.tick(40);
+    assert!(!played.replicas().contains(&0));
+    assert!(!played.is_renewed());
+    assert!(played.state.snapshots()[&id].placements().any(|at| at.node == node(0)));
+    played.lost = None;
+    played.revive(1);
+    played.tick(40);
+    assert!(played.is_renewed(), "{:?}", played.notice(0));
+}
+
+#[test]
+fn the_only_copy_of_a_trash_entry_holds_a_replacement_up() {
+    for (replicas, is_sole) in [(1, true), (2, false)] {
+        let mut played = serving(2, replicas);
+        played.ask(Mutation::DeleteVolume { name: name(0), uid: None, retention: None }).unwrap();
+        played.replace_one_of_two(PoolHealth::Online, sound());
+        played.tick(5);
+        assert_eq!(played.is_renewed(), !is_sole);
+        if is_sole {
+            assert_eq!(played.stage(), ReplacementStage::SoleCopies("v0 in the trash".into()));
+            played.ask(Mutation::PurgeTrash { id: None }).unwrap();
+            played.tick(5);
+            assert!(played.is_renewed(), "{:?}", played.notice(0));
+        }
+    }
 }

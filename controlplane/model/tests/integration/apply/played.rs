@@ -28,6 +28,8 @@ pub(super) struct Played {
     pub(super) data: BTreeMap<String, u64>,
     /// MiB that copies share with others, by name.
     pub(super) shared: BTreeMap<String, u64>,
+    /// Node that has lost its replica of a volume.
+    pub(super) lost: Option<(u8, VolumeId)>,
     quirk: Quirk,
     /// Deviation of the daemons in their reports of pools.
     pub(super) pool_quirk: PoolQuirk,
@@ -68,6 +70,7 @@ impl Played {
             held: BTreeMap::new(),
             data: BTreeMap::new(),
             shared: BTreeMap::new(),
+            lost: None,
             quirk: Box::new(|_, _| {}),
             pool_quirk: Box::new(|_, _, _| {}),
             blocks: &[],
@@ -303,6 +306,9 @@ impl Played {
                 write_through: false,
                 silent_hosts: Default::default(),
             });
+        }
+        if self.lost == Some((n, order.id)) {
+            seen.health = missing();
         }
         (self.quirk)(n, &mut seen);
         seen
