@@ -161,3 +161,35 @@ fn pools_are_in_the_zone_of_their_storage_node_unless_they_name_one() {
     world.change_node("n", |spec| drop(spec.pools[0].labels.insert(zone.to_owned(), "west".to_owned())));
     assert_eq!(zone_of_n(&mut world).as_deref(), Some("west"));
 }
+
+#[test]
+fn the_condition_of_the_disks_appears_with_an_evacuation_and_outlasts_it() {
+    let mut world = online();
+    assert!(node(&world).conditions.iter().all(|condition| condition.type_ != "DisksSound"));
+    world.control.machine = |seen| {
+        let problem = Some(basalt_model::Problem { reason: "DiskErrors".into(), message: "m".into() });
+        let (health, capacity) = (basalt_model::DiskHealth::Suspected, basalt_model::Bytes(1));
+        let disk = basalt_model::DiskObserved { health, capacity, problem, nvme: None };
+        seen.pools.values_mut().next().unwrap().disks.insert("/disks/n".parse().unwrap(), disk);
+    };
+    world.come_to_rest();
+    let mut scheduler = basalt_model::Scheduler::new(&world.control.state);
+    let mut survey = |seconds| {
+        scheduler.survey(&world.control.state, std::time::Duration::from_secs(seconds), Default::default)
+    };
+    let actions = survey(0).or_else(|| survey(61)).unwrap();
+    world.command(Body::Survey(actions));
+    world.come_to_rest();
+    let (status, reason, message) = condition(&node(&world).conditions, "DisksSound");
+    assert_eq!((status, reason), ("False", "EvacuationHeld"));
+    assert!(message.starts_with("disk /disks/n of pool pool has failed requests"), "{message}");
+    assert!(world.events["n"].iter().any(|event| event.reason == "EvacuationHeld"));
+
+    world.command(Body::SetDrain {
+        node: "n".parse().unwrap(),
+        drain: Drain::Pool("pool".parse().unwrap()),
+        active: false,
+    });
+    world.come_to_rest();
+    assert!(matches!(condition(&node(&world).conditions, "DisksSound"), ("True", "Sound", _)));
+}
