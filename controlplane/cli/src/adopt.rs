@@ -5,7 +5,7 @@
 //! by the UID of an object that is gone. The annotation `basalt.storage/owner-uid` lets a new object act as
 //! that owner.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 
 use anyhow::{Context as _, bail, ensure};
@@ -18,9 +18,11 @@ use kube::{Resource, ResourceExt as _};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
+use crate::kubernetes::Kubernetes;
 use crate::output::{Format, counted, print_json, print_line, print_table, table};
 use crate::restore::{self, Restored};
 use crate::settings::Settings;
+use crate::wait::{Poll, WaitArguments};
 
 /// Objects to adopt.
 #[derive(Debug, clap::Args)]
@@ -32,6 +34,8 @@ pub(crate) struct AdoptArguments {
     /// Kubernetes has lost
     #[arg(long)]
     all: bool,
+    #[command(flatten)]
+    wait: WaitArguments,
 }
 
 /// Kind of Kubernetes object that represents something in the control plane.
@@ -136,7 +140,8 @@ pub(crate) async fn run(
     arguments: &AdoptArguments,
     format: Format,
 ) -> anyhow::Result<()> {
-    let kube = settings.kubernetes().await?.client;
+    let kubernetes = settings.kubernetes().await?;
+    let kube = kubernetes.client.clone();
     let (volumes, snapshots) = (client.volumes().all().await?.items, client.snapshots().all().await?.items);
     let volumes = volumes.into_iter().filter(|volume| volume.state != VolumeState::Released);
     let snapshots = snapshots.into_iter().filter(|snapshot| snapshot.state != VolumeState::Released);
@@ -163,7 +168,7 @@ pub(crate) async fn run(
     adopt::<Snapshot>(&kube, &snapshots.collect(), arguments, &mut done).await?;
     let mut restored = Vec::new();
     if arguments.all && done.missing_crds.is_empty() {
-        restored = restore::run(client, &settings.kubernetes().await?).await?;
+        restored = restore::run(client, &kubernetes).await?;
     }
     show(&done.outcomes, &restored, format)?;
     if !done.missing_crds.is_empty() {
@@ -179,7 +184,44 @@ pub(crate) async fn run(
     ensure!(refused == 0, "{} could not be adopted", counted(refused, "object"));
     let incomplete = restored.iter().filter(|one| one.problem.is_some()).count();
     ensure!(incomplete == 0, "the claims of {} could not be restored", counted(incomplete, "volume"));
-    Ok(())
+    let poll = async || progress(&kubernetes, &done.outcomes, &restored).await;
+    arguments.wait.until("the objects have their data", poll).await
+}
+
+/// Polls the objects that were adopted or created.
+async fn progress(
+    kubernetes: &Kubernetes,
+    outcomes: &[Outcome],
+    restored: &[Restored],
+) -> anyhow::Result<Poll<()>> {
+    let adopted = outcomes.iter().map(|outcome| (outcome.kind.clone(), outcome.name.clone()));
+    let created = restored.iter().map(|one| (Volume::kind(&()).into_owned(), one.volume.clone()));
+    let mut left = adopted.chain(created).collect();
+    remove_settled::<StorageNode>(kubernetes, &mut left).await?;
+    remove_settled::<Volume>(kubernetes, &mut left).await?;
+    remove_settled::<Snapshot>(kubernetes, &mut left).await?;
+    if let Some((kind, name)) = left.first() {
+        return Ok(Poll::Left(format!("the operator has not taken over {kind} {name}")));
+    }
+    let unbound = restore::first_unbound(kubernetes, restored).await?;
+    Ok(unbound.map_or(Poll::Done(()), |claim| Poll::Left(format!("claim {claim} is not bound"))))
+}
+
+/// Removes the objects of one kind that have their data from `left`, which holds kinds and names.
+async fn remove_settled<K: Adopter>(
+    kubernetes: &Kubernetes,
+    left: &mut BTreeSet<(String, String)>,
+) -> anyhow::Result<()> {
+    if left.iter().all(|(kind, _)| *kind != K::kind(&())) {
+        return Ok(());
+    }
+    restore::each(kubernetes, |object: K| {
+        let is_taken = object.conditions().iter().any(|condition| condition.reason == "NameTaken");
+        if object.recorded().is_some() && !is_taken {
+            left.remove(&(K::kind(&()).into_owned(), object.name_any()));
+        }
+    })
+    .await
 }
 
 /// Results over all kinds.

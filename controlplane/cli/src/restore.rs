@@ -42,10 +42,19 @@ struct Present<'a> {
     persistent: BTreeMap<String, PersistentVolume>,
     /// Names of the volumes that a PersistentVolume refers to.
     handles: BTreeSet<String>,
-    /// PersistentVolume of each claim, by namespace and name; `None` while it has none.
-    claims: BTreeMap<(String, String), Option<String>>,
+    /// Claims by namespace and name.
+    claims: BTreeMap<(String, String), Claim>,
     /// PersistentVolume and node of each VolumeAttachment.
     attachments: BTreeSet<(String, String)>,
+}
+
+/// Claim that exists.
+#[derive(Default)]
+struct Claim {
+    /// Name of its PersistentVolume; `None` while it has none.
+    persistent: Option<String>,
+    uid: Option<String>,
+    is_deleted: bool,
 }
 
 /// Creates the missing objects of all volumes that have a record.
@@ -89,7 +98,9 @@ impl<'a> Present<'a> {
         .await?;
         each(kubernetes, |claim: PersistentVolumeClaim| {
             let key = (claim.namespace().unwrap_or_default(), claim.name_any());
-            all.claims.insert(key, claim.spec.and_then(|spec| spec.volume_name));
+            let (uid, is_deleted) = (claim.uid(), claim.metadata.deletion_timestamp.is_some());
+            let persistent = claim.spec.and_then(|spec| spec.volume_name).filter(|name| !name.is_empty());
+            all.claims.insert(key, Claim { persistent, uid, is_deleted });
         })
         .await?;
         each(kubernetes, |VolumeAttachment { spec, .. }| {
@@ -135,7 +146,7 @@ impl<'a> Present<'a> {
         result: &mut Restored,
     ) -> anyhow::Result<()> {
         let Binding { name, namespace, .. } = binding;
-        let (persistent, claim) = binding.objects(volume)?;
+        let (mut persistent, claim) = binding.objects(volume)?;
         let reserved_for =
             |object: &PersistentVolume| object.spec.as_ref().and_then(|spec| spec.claim_ref.clone());
         match self.persistent.get(name) {
@@ -144,18 +155,36 @@ impl<'a> Present<'a> {
             }
             // A PersistentVolume that has been bound since, or was given to another claim, is complete.
             Some(own) if reserved_for(own) != reserved_for(&persistent) => return Ok(()),
-            Some(_) => (),
             None if self.handles.contains(volume.name.as_str()) => return Ok(()),
-            None => self.create(self.global(), &persistent, result).await?,
+            _ => (),
         }
         let key = (namespace.clone(), binding.claim.clone());
         match self.claims.get(&key) {
-            Some(Some(other)) if other != name => bail!(
-                "the claim exists, and has PersistentVolume {other}: if its data may go, delete the claim and adopt again"
+            // Bound to this claim, the PersistentVolume would be reclaimed with it.
+            Some(Claim { is_deleted: true, .. }) => {
+                bail!("the claim is being deleted: adopt again when it is gone")
+            }
+            Some(Claim { persistent: Some(other), .. }) if other != name => bail!(
+                "the claim exists, and has PersistentVolume {other}: if its data may go, stop what would create the \
+                 claim again, delete the claim and adopt again"
             ),
+            // A claim that was bound before stays lost unless the reference has its UID (`syncBoundClaim` in
+            // Kubernetes, `pkg/controller/volume/persistentvolume/pv_controller.go`).
+            Some(Claim { persistent: Some(_), uid, .. }) => {
+                if let Some(reference) = persistent.spec.as_mut().and_then(|spec| spec.claim_ref.as_mut()) {
+                    reference.uid.clone_from(uid);
+                }
+            }
             // Kubernetes binds a pending claim to the PersistentVolume that is reserved for it.
-            Some(_) => return Ok(()),
-            None => (),
+            Some(_) | None => (),
+        }
+        if !self.persistent.contains_key(name) {
+            self.create(self.global(), &persistent, result).await?;
+        }
+        let own = Claim { persistent: Some(name.clone()), ..Claim::default() };
+        if self.claims.contains_key(&key) {
+            self.claims.insert(key, own);
+            return Ok(());
         }
         let namespaces = self.global::<Namespace>();
         if self.kubernetes.ask("read a namespace", namespaces.get_opt(namespace)).await?.is_none() {
@@ -163,7 +192,7 @@ impl<'a> Present<'a> {
             self.create(namespaces, &Namespace { metadata, ..Namespace::default() }, result).await?;
         }
         self.create(Api::namespaced(self.kubernetes.client.clone(), namespace), &claim, result).await?;
-        self.claims.insert(key, Some(name.clone()));
+        self.claims.insert(key, own);
         Ok(())
     }
 
@@ -194,7 +223,25 @@ impl Restored {
     }
 }
 
-async fn each<K>(kubernetes: &Kubernetes, visit: impl FnMut(K)) -> anyhow::Result<()>
+/// Returns the first of the restored claims that Kubernetes has not bound, as `namespace/name`.
+pub(crate) async fn first_unbound(
+    kubernetes: &Kubernetes,
+    restored: &[Restored],
+) -> anyhow::Result<Option<String>> {
+    let mut left: BTreeSet<_> = restored.iter().filter_map(|one| one.claim.clone()).collect();
+    if !left.is_empty() {
+        each(kubernetes, |claim: PersistentVolumeClaim| {
+            if claim.status.as_ref().and_then(|status| status.phase.as_deref()) == Some("Bound") {
+                left.remove(&format!("{}/{}", claim.namespace().unwrap_or_default(), claim.name_any()));
+            }
+        })
+        .await?;
+    }
+    Ok(left.pop_first())
+}
+
+/// Hands every object of a kind to `visit`.
+pub(crate) async fn each<K>(kubernetes: &Kubernetes, visit: impl FnMut(K)) -> anyhow::Result<()>
 where
     K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned,
 {

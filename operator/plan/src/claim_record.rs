@@ -30,7 +30,7 @@ const DRIVER_KEYS: [&str; 5] = [
 pub struct ClaimRecord {
     /// Settings of the `Volume` object.
     pub volume: VolumeSettings,
-    /// The bound PersistentVolume; `None` once its claim was deleted.
+    /// The bound PersistentVolume; `None` once it or its claim was deleted.
     pub binding: Option<Binding>,
 }
 
@@ -145,7 +145,7 @@ impl Binding {
         let volume = spec.csi.as_ref().filter(|source| source.driver == GROUP)?.volume_handle.clone();
         match object.status.as_ref()?.phase.as_deref()? {
             "Bound" => (),
-            "Released" => return Some((volume, None)),
+            "Released" | "Failed" => return Some((volume, None)),
             _ => return None,
         }
         let ObjectReference { namespace, name: claim, .. } = spec.claim_ref.take()?;
@@ -226,6 +226,7 @@ mod tests {
     #[test]
     fn only_the_deletion_of_its_claim_ends_a_binding() {
         assert_eq!(binding(GROUP, "Released"), Some(("pvc-1".to_owned(), None)));
+        assert_eq!(binding(GROUP, "Failed"), Some(("pvc-1".to_owned(), None)));
         assert_eq!(binding(GROUP, "Available"), None);
         assert_eq!(binding("other.example", "Bound"), None);
     }

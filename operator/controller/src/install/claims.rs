@@ -1,8 +1,8 @@
 //! Loop that copies each volume's PersistentVolume and claim into the control plane, for `kubectl basalt
-//! adopt --all`. An object that is absent changes no record.
+//! adopt --all`. An object that is merely absent changes no record, and a deletion that is seen does.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use std::time::Duration;
 
@@ -37,9 +37,16 @@ pub(super) async fn run(objects: &Objects, clients: watch::Receiver<Option<Clien
     let (owners, users, changed) = (Parts::default(), Parts::default(), Notify::new());
     let owner =
         |object: &Volume| Some((object.status.as_ref()?.volume_id.clone()?, VolumeSettings::of(object)));
+    // Volumes that have lost a PersistentVolume since the last complete round.
+    let unbound = RefCell::new(BTreeSet::new());
+    let unbind = |(volume, _): User| {
+        unbound.borrow_mut().insert(volume);
+        changed.notify_one();
+    };
     let writing = async {
         loop {
-            let (records, client) = (records(&owners.borrow(), &users.borrow()), clients.borrow().clone());
+            let (mut due, client) = (unbound.take(), clients.borrow().clone());
+            let records = records(&owners.borrow(), &users.borrow(), &due);
             let is_done = match client {
                 _ if records.is_empty() => true,
                 Some(client) => write(&client, &records).await.unwrap_or_else(|error| {
@@ -48,6 +55,8 @@ pub(super) async fn run(objects: &Objects, clients: watch::Receiver<Option<Clien
                 }),
                 None => false,
             };
+            due.retain(|volume| !is_done && owners.borrow().contains_key(volume));
+            unbound.borrow_mut().extend(due);
             tokio::time::sleep(PAUSE).await;
             if is_done {
                 tokio::select! {
@@ -58,17 +67,19 @@ pub(super) async fn run(objects: &Objects, clients: watch::Receiver<Option<Clien
         }
     };
     tokio::join!(
-        keep::<Volume, _>(objects, &owners, owner, &changed),
-        keep::<PersistentVolume, _>(objects, &users, Binding::of, &changed),
+        keep::<Volume, _>(objects, &owners, owner, drop, &changed),
+        keep::<PersistentVolume, _>(objects, &users, Binding::of, unbind, &changed),
         writing,
     );
 }
 
-/// Watches a kind, and keeps the part that `take` returns of each object.
+/// Watches a kind, and keeps the part that `take` returns of each object. `end` gets the last part of an
+/// object that is deleted, or has none any more.
 async fn keep<K, T: PartialEq>(
     objects: &Objects,
     parts: &Parts<T>,
     take: fn(&K) -> Option<T>,
+    end: impl Fn(T),
     changed: &Notify,
 ) where
     K: kube::Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + 'static,
@@ -83,9 +94,9 @@ async fn keep<K, T: PartialEq>(
                     parts.insert(object.name_any(), part);
                     changed.notify_one();
                 }
-                None => drop(parts.remove(&object.name_any())),
+                None => parts.remove(&object.name_any()).into_iter().for_each(&end),
             },
-            Ok(Event::Delete(object)) => drop(parts.remove(&object.name_any())),
+            Ok(Event::Delete(object)) => parts.remove(&object.name_any()).into_iter().for_each(&end),
             Ok(Event::InitDone) | Err(_) => (),
         }
         std::future::ready(())
@@ -94,13 +105,18 @@ async fn keep<K, T: PartialEq>(
 }
 
 /// Returns the records by the id of their volume. Of two PersistentVolumes for one volume, a bound one wins.
-fn records(owners: &BTreeMap<String, Owner>, users: &BTreeMap<String, User>) -> BTreeMap<String, String> {
+fn records(
+    owners: &BTreeMap<String, Owner>,
+    users: &BTreeMap<String, User>,
+    unbound: &BTreeSet<String>,
+) -> BTreeMap<String, String> {
     let mut records = BTreeMap::new();
-    for (volume, binding) in users.values() {
+    let present = users.values().map(|(volume, binding)| (volume, binding.as_ref()));
+    for (volume, binding) in present.chain(unbound.iter().map(|volume| (volume, None))) {
         if let Some((id, settings)) = owners.get(volume)
             && (binding.is_some() || !records.contains_key(id))
         {
-            let record = ClaimRecord { volume: settings.clone(), binding: binding.clone() };
+            let record = ClaimRecord { volume: settings.clone(), binding: binding.cloned() };
             records.insert(id.clone(), json!(record).to_string());
         }
     }
