@@ -31,7 +31,8 @@ pub use members::{MEMBERS_ANNOTATION, endpoints};
 pub use nodes::{MachinesView, Memory, NodeAction, Timers};
 pub use observed::{ControlView, Machine, Observed, Problems};
 pub use plan::{Action, Plan, failed, plan};
-pub use workloads::{Holder, RELEASE, SELECTOR, metadata};
+pub use upgrade::recent_restart;
+pub use workloads::{Holder, RELEASE, SELECTOR, member_of, metadata};
 
 /// Returns a short digest that tells texts apart. Not for security.
 #[must_use]

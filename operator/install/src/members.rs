@@ -31,7 +31,8 @@ pub(crate) enum PlacementError {
     Moved(MemberStatus),
     #[error(
         "StorageNodes belong to cluster {0}, whose members are not recorded: list in spec.members the nodes that have a \
-         directory /var/lib/basalt/control-ID"
+         directory /var/lib/basalt/control-ID. After a recovery or a replacement, first move the directories of retired \
+         members away: together they could form a second control plane"
     )]
     Forgotten(String),
 }
@@ -57,7 +58,7 @@ pub(crate) fn place(observed: &Observed) -> Result<Vec<MemberStatus>, PlacementE
     if members.is_empty() {
         members = choose(observed)?;
     }
-    Recovery::last(&observed.cluster).correct(&mut members);
+    Recovery::last(&observed.cluster, &observed.storage_nodes).correct(&mut members);
     members.sort_by_key(|member| member.id);
     // A placement can be corrected until the control plane has first answered.
     let bound = observed.cluster.status.as_ref().is_some_and(|status| status.cluster_id.is_some());

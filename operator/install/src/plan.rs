@@ -62,6 +62,13 @@ pub enum Action {
         /// Value of the annotation.
         members: String,
     },
+    /// Update of a StorageNode's [`repair::RECOVERY_ANNOTATION`].
+    RecordRecovery {
+        /// Name of the StorageNode.
+        node: String,
+        /// Value of the annotation.
+        recovery: String,
+    },
     /// Update of a StorageNode's [`ZONE_LABEL`].
     RecordZone {
         /// Name of the StorageNode.
@@ -195,8 +202,9 @@ fn non_disruptive_actions(
     let absent = workloads.iter().filter(|workload| Stored::of(workload, observed) == Stored::Absent);
     let mut actions: Vec<_> = absent.map(|workload| Action::Apply(workload.manifest.clone())).collect();
     actions.extend(zones(observed));
+    actions.extend(repair::copies(observed));
     let Ok(control) = &observed.control else { return actions };
-    actions.extend(repair::additions(&observed.cluster, members, control));
+    actions.extend(repair::additions(observed, members, control));
     let mut in_use: BTreeSet<String> = workloads.iter().map(|workload| workload.name.clone()).collect();
     in_use.extend(control.members.keys().map(|id| workloads::member_name(*id)));
     in_use.extend(control.nodes.iter().map(|node| Holder::Daemon(node.clone()).name()));

@@ -3,17 +3,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use basalt_crds::StorageCluster;
 use basalt_crds::storage_cluster::{API_PORT, Member, MemberStatus};
+use basalt_crds::{StorageCluster, StorageNode};
 use kube::ResourceExt as _;
 use serde::{Deserialize, Serialize};
+use serde_json::json;
 
 use crate::members::{PEER_PORT, socket};
-use crate::{Action, ControlView, Machine};
+use crate::{Action, ControlView, Machine, Observed};
 
 /// Annotation with the [`Repair`] that is under way. While it exists, the installer changes no workload.
 pub const REPAIR_ANNOTATION: &str = "basalt.storage/offline-repair";
-/// Annotation with the [`Recovery`] that was carried out last.
+/// Annotation with the [`Recovery`] that was carried out last. Every StorageNode has a copy, because the
+/// StorageCluster goes with an uninstall, and the directories of retired members do not.
 pub const RECOVERY_ANNOTATION: &str = "basalt.storage/last-recovery";
 
 /// Stage of an offline repair. It is stored before the work that it names begins.
@@ -77,17 +79,21 @@ pub struct Recovery {
 }
 
 impl Recovery {
-    /// Returns the last recovery; an empty one if there was none.
+    /// Returns the last recovery; an empty one if there was none. Each retires all that the one before has,
+    /// so the copy with the most retired members is the latest. In a tie it is the StorageCluster's.
     #[must_use]
-    pub fn last(cluster: &StorageCluster) -> Self {
-        let text = cluster.annotations().get(RECOVERY_ANNOTATION);
-        text.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default()
+    pub fn last(cluster: &StorageCluster, nodes: &[StorageNode]) -> Self {
+        let annotations = nodes.iter().map(StorageNode::annotations).chain([cluster.annotations()]);
+        let copies = annotations.filter_map(|all| serde_json::from_str(all.get(RECOVERY_ANNOTATION)?).ok());
+        copies.max_by_key(|copy: &Self| copy.retired.len()).unwrap_or_default()
     }
 
-    /// Retires all members but the survivor, and places new ones on `machines` until there are as many as
-    /// before. New ids begin above `highest_id` and above all that Kubernetes knows.
+    /// Returns the recovery after this one. It retires all members but the survivor, and places new ones on
+    /// `machines` until there are as many as before. New ids begin above `highest_id` and above all that
+    /// Kubernetes knows.
     #[must_use]
-    pub fn plan(
+    pub fn next(
+        self,
         cluster: &StorageCluster,
         machines: &BTreeMap<String, Machine>,
         former: &[Member],
@@ -95,7 +101,7 @@ impl Recovery {
         highest_id: i64,
     ) -> Self {
         let recorded = cluster.status.as_ref().map_or(&[][..], |status| &status.members);
-        let Self { mut retired, members: placed_last } = Self::last(cluster);
+        let Self { mut retired, members: placed_last } = self;
         retired
             .extend(former.iter().chain(&cluster.spec.members).chain(&placed_last).map(|member| member.id));
         retired.extend(recorded.iter().map(|member| member.id));
@@ -133,14 +139,24 @@ impl Recovery {
     }
 }
 
+/// Returns the changes that give every StorageNode a copy of the last recovery.
+pub(crate) fn copies(observed: &Observed) -> Vec<Action> {
+    let last = Recovery::last(&observed.cluster, &observed.storage_nodes);
+    if last == Recovery::default() {
+        return Vec::new();
+    }
+    let recovery = json!(last).to_string();
+    let is_stale = |node: &&StorageNode| node.annotations().get(RECOVERY_ANNOTATION) != Some(&recovery);
+    let record =
+        |node: &StorageNode| Action::RecordRecovery { node: node.name_any(), recovery: recovery.clone() };
+    observed.storage_nodes.iter().filter(is_stale).map(record).collect()
+}
+
 /// Returns the changes that let the new members of the last recovery into the raft group. A group that has
 /// changed in another way since then is left alone.
-pub(crate) fn additions(
-    cluster: &StorageCluster,
-    members: &[MemberStatus],
-    control: &ControlView,
-) -> Vec<Action> {
-    let placed: BTreeSet<_> = Recovery::last(cluster).members.iter().map(|member| member.id).collect();
+pub(crate) fn additions(observed: &Observed, members: &[MemberStatus], control: &ControlView) -> Vec<Action> {
+    let last = Recovery::last(&observed.cluster, &observed.storage_nodes);
+    let placed: BTreeSet<_> = last.members.iter().map(|member| member.id).collect();
     let is_as_placed = control.members.keys().all(|id| placed.contains(id));
     let is_missing = |id: &i64| is_as_placed && placed.contains(id) && !control.members.contains_key(id);
     let add = |member: &MemberStatus| Action::AddMember {
@@ -154,7 +170,6 @@ pub(crate) fn additions(
 #[cfg(test)]
 mod tests {
     use k8s_openapi::api::core::v1::Node;
-    use serde_json::json;
 
     use super::*;
 
@@ -191,14 +206,26 @@ mod tests {
         ];
         let machines = machines.map(|(name, zone, ready)| machine(name, zone, ready)).into();
         let former = members(&[(1, "a"), (2, "b"), (3, "c")]);
-        let first = Recovery::plan(&cluster(&Recovery::default()), &machines, &former, &former[1], 6);
+        let first =
+            Recovery::default().next(&cluster(&Recovery::default()), &machines, &former, &former[1], 6);
         assert_eq!(
             first,
             Recovery { retired: [1, 3].into(), members: members(&[(2, "b"), (7, "c"), (8, "e")]) }
         );
         // The log of the second survivor has not heard of member 8, and neither has a DaemonSet.
-        let second = Recovery::plan(&cluster(&first), &machines, &first.members[..2], &first.members[1], 7);
+        let second =
+            first.clone().next(&cluster(&first), &machines, &first.members[..2], &first.members[1], 7);
         assert_eq!((second.retired, second.members[1].id), ([1, 2, 3, 8].into(), 9));
+    }
+
+    #[test]
+    fn the_latest_copy_of_a_recovery_counts() {
+        let first = Recovery { retired: [1, 3].into(), members: members(&[(2, "b"), (4, "a")]) };
+        let second = Recovery { retired: [1, 2, 3].into(), members: members(&[(4, "a")]) };
+        for (own, copy) in [(&first, &second), (&second, &first)] {
+            let node = json!({"metadata": cluster(copy).metadata, "spec": {"pools": []}});
+            assert_eq!(Recovery::last(&cluster(own), &[serde_json::from_value(node).unwrap()]), second);
+        }
     }
 
     #[test]

@@ -6,6 +6,7 @@
 //! member stops only if a majority remains, and a daemon only after its targets have moved away. The feature
 //! level is raised last.
 
+use basalt_crds::StorageClusterStatus;
 use basalt_crds::storage_cluster::{UpgradePolicy, UpgradeStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
@@ -113,6 +114,14 @@ pub(crate) fn next(situation: &Situation<'_>, state: &mut Option<UpgradeStatus>)
     }
     *state = (step != Step::Done).then_some(progress);
     step
+}
+
+/// Returns the member or daemon that an upgrade has restarted within the grace period. The control plane may
+/// not have missed it yet.
+#[must_use]
+pub fn recent_restart(status: &StorageClusterStatus, now: Timestamp) -> Option<&str> {
+    let recent = status.upgrade.as_ref().filter(|it| now.duration_since(it.since.0).abs() < GRACE_PERIOD)?;
+    recent.step.as_deref().filter(|step| matches!(step.split_once('/'), Some(("member" | "daemon", _))))
 }
 
 /// Returns the first problems in words; `None` if there are none.

@@ -134,6 +134,12 @@ pub(crate) fn member_name(id: i64) -> String {
     format!("basalt-control-{id}")
 }
 
+/// Returns the id of the member whose pod has these labels.
+#[must_use]
+pub fn member_of(labels: &BTreeMap<String, String>) -> Option<u64> {
+    labels.get(WORKLOAD)?.strip_prefix("basalt-control-")?.parse().ok()
+}
+
 /// DaemonSet or Deployment as it should be.
 #[derive(Clone, Debug)]
 pub(crate) struct Workload {

@@ -28,6 +28,8 @@ pub struct Observed<'a> {
     pub wanted: CordonRequest,
     /// Its cordon in the control plane, or the reason why that does not answer.
     pub known: Result<Option<&'a Cordon>, &'a str>,
+    /// Member or daemon that an upgrade has just restarted. A release may still rely on it.
+    pub restarting: Option<&'a str>,
 }
 
 /// Change of a cordon in the control plane.
@@ -55,7 +57,7 @@ pub struct Plan {
 /// Decides on the guard, the budget and the cordon of a node.
 #[must_use]
 pub fn plan(observed: &Observed<'_>) -> Plan {
-    let Observed { cordoned, guard, wanted, known } = observed;
+    let Observed { cordoned, guard, wanted, known, restarting } = observed;
     let is_guarded = *guard == Guard::Running;
     let request = match (*known, *cordoned) {
         (Err(_), _) | (Ok(None), false) => None,
@@ -74,10 +76,13 @@ pub fn plan(observed: &Observed<'_>) -> Plan {
         },
     };
     let may_stop = *cordoned && request.is_none() && matches!(known, Ok(Some(cordon)) if cordon.may_stop());
+    let postponed = restarting.filter(|_| may_stop).map(|subject| {
+        warning("UpgradeStep", format!("an upgrade of Basalt restarts {subject}: wait for up to a minute"))
+    });
     Plan {
-        holds: !may_stop,
+        holds: !may_stop || postponed.is_some(),
         creates_guard: !cordoned && *guard == Guard::Absent,
-        event: event(observed).filter(|_| request.is_none()),
+        event: postponed.or_else(|| event(observed)).filter(|_| request.is_none()),
         request,
     }
 }
@@ -149,7 +154,13 @@ mod tests {
             let is_released = matches!(known, Ok(Some(cordon)) if cordon.phase == CordonPhase::Released);
             for guard in [Guard::Absent, Guard::Starting, Guard::Stuck, Guard::Running] {
                 let [open, cordoned] = [false, true].map(|cordoned| {
-                    plan(&Observed { cordoned, guard, wanted: CordonRequest::default(), known })
+                    plan(&Observed {
+                        cordoned,
+                        guard,
+                        wanted: CordonRequest::default(),
+                        known,
+                        restarting: None,
+                    })
                 });
                 let case = format!("{known:?} {guard:?}");
                 assert!(open.holds && !cordoned.creates_guard, "{case}");

@@ -1,5 +1,6 @@
 //! The installer's connection to the control plane, and its view of the cluster's health.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::time::Duration;
@@ -73,6 +74,12 @@ impl Connection {
         };
         view.ok_or_else(|| "it is being created".to_owned())
     }
+
+    /// Returns [`ControlView::released`] alone.
+    pub(super) async fn released(&self) -> Result<BTreeSet<String>, ClientError> {
+        let client = self.client()?;
+        released(&client, &client.list_members().await?.members, &client.nodes().all().await?.items).await
+    }
 }
 
 async fn view(client: &Client) -> Result<Option<ControlView>, ClientError> {
@@ -89,15 +96,9 @@ async fn view(client: &Client) -> Result<Option<ControlView>, ClientError> {
     }
     let mut nodes = client.nodes().all().await?.items;
     let names = nodes.iter().map(|node| node.name.to_string()).collect();
-    let mut cordons =
-        if status.level >= FeatureLevel::MAINTENANCE { client.cordons().await? } else { Default::default() };
-    // A node that is down already has its effect on members and replicas.
-    cordons.retain(|name, cordon| {
-        let mut members = group.members.iter().filter(|member| cordon.members.contains(&member.id));
-        let is_live = nodes.iter().any(|node| node.name == *name && node.liveness.is_live());
-        cordon.counts_as_down() && (is_live || members.any(is_healthy))
-    });
-    let released = cordons.keys().map(ToString::to_string).collect();
+    let has_cordons = status.level >= FeatureLevel::MAINTENANCE;
+    let released =
+        if has_cordons { released(client, &group.members, &nodes).await? } else { BTreeSet::new() };
     let machines = super::nodes::view(highest_member, &nodes);
     nodes.retain(|node| !node.abandoned);
     // The control plane checks only its members before it raises the level, and would lock an older daemon
@@ -120,6 +121,22 @@ async fn view(client: &Client) -> Result<Option<ControlView>, ClientError> {
         problems: problems(&nodes, &volumes),
         replicated: volumes.iter().filter(is_mirrored).map(|volume| replicated(volume, &nodes)).collect(),
     }))
+}
+
+/// Returns the running machines that count as down. One that is down already has its effect on members and
+/// replicas.
+async fn released(
+    client: &Client,
+    members: &[MemberInfo],
+    nodes: &[Node],
+) -> Result<BTreeSet<String>, ClientError> {
+    let mut cordons = client.cordons().await?;
+    cordons.retain(|name, cordon| {
+        let mut members = members.iter().filter(|member| cordon.members.contains(&member.id));
+        let is_live = nodes.iter().any(|node| node.name == *name && node.liveness.is_live());
+        cordon.counts_as_down() && (is_live || members.any(is_healthy))
+    });
+    Ok(cordons.keys().map(ToString::to_string).collect())
 }
 
 fn is_healthy(member: &MemberInfo) -> bool {

@@ -76,6 +76,8 @@ struct Pass {
     /// Guards and budgets by name. Those that are left at the end are deleted.
     guards: BTreeMap<String, Pod>,
     budgets: BTreeSet<String>,
+    /// Node and id of each member that has a pod.
+    members: Vec<(String, MemberId)>,
     /// Node of the operator's pod.
     home: Option<String>,
     events: BTreeMap<String, Event>,
@@ -135,14 +137,16 @@ impl Drains {
     ) -> Result<Duration, InstallError> {
         let cluster = self.objects.global::<StorageCluster>().get_opt(NAME).await?;
         // A StorageCluster that was created again knows neither its members nor its level yet.
-        let level = cluster.as_ref().and_then(|cluster| cluster.status.as_ref()?.feature_level);
-        let Some((cluster, level)) = cluster.zip(level) else { return Ok(BUSY_PAUSE) };
-        let hosts = self.hosts(&cluster).await?;
-        let policy = policy(&cluster);
+        let level = cluster.and_then(|cluster| cluster.status?.feature_level);
+        let Some(level) = level else { return Ok(BUSY_PAUSE) };
         let is_supported = level >= FeatureLevel::MAINTENANCE.0.into();
         let known = if is_supported { control.list().await } else { Ok(BTreeMap::new()) };
         let known = known.map_err(|error| error.to_string());
+        // Read after the cordons, so that it shows each restart that was decided without knowing of them.
+        let cluster = self.objects.global::<StorageCluster>().get(NAME).await?;
+        let (policy, status) = (policy(&cluster), cluster.status.clone().unwrap_or_default());
         let mut pass = self.observe(cluster).await?;
+        let hosts = self.hosts(&pass).await?;
         let mut guarded = BTreeSet::new();
         for node in nodes {
             let (name, cordoned) = (node.name_any(), guard::is_cordoned(node));
@@ -157,6 +161,7 @@ impl Drains {
                 guard: pass.guards.get(&guard::name(&name)).map_or(Guard::Absent, state),
                 wanted: CordonRequest { policy, members: members.clone(), unguarded: false },
                 known: known.as_ref().map(|all| all.get(&id)).map_err(String::as_str),
+                restarting: basalt_install::recent_restart(&status, Timestamp::now()),
             };
             pass.is_busy |= cordoned || observed.guard != Guard::Running || observed.known != Ok(None);
             let outcome = self.carry_out(&id, &observed, &mut pass, control).await;
@@ -179,31 +184,41 @@ impl Drains {
         outcome
     }
 
-    /// Returns the storage nodes and the members' nodes, each with its members.
-    async fn hosts(
-        &self,
-        cluster: &StorageCluster,
-    ) -> Result<BTreeMap<String, BTreeSet<MemberId>>, InstallError> {
+    /// Returns the storage nodes and the members' nodes, each with its members. A member that is moved or
+    /// replaced leaves the status before it leaves the group, and keeps its pod until then.
+    async fn hosts(&self, pass: &Pass) -> Result<BTreeMap<String, BTreeSet<MemberId>>, InstallError> {
         let storage = self.objects.global::<StorageNode>().list_metadata(&ListParams::default()).await?;
         let mut hosts: BTreeMap<_, _> =
             storage.iter().map(|node| (node.name_any(), BTreeSet::new())).collect();
-        for member in cluster.status.iter().flat_map(|status| &status.members) {
+        for member in pass.cluster.status.iter().flat_map(|status| &status.members) {
             hosts.entry(member.node.clone()).or_default().extend(MemberId::new(member.id.unsigned_abs()));
+        }
+        for (node, id) in &pass.members {
+            hosts.entry(node.clone()).or_default().insert(*id);
         }
         Ok(hosts)
     }
 
     async fn observe(&self, cluster: StorageCluster) -> Result<Pass, InstallError> {
-        let selector =
-            format!("app.kubernetes.io/name={NAME},{COMPONENT_LABEL} in ({},operator)", guard::COMPONENT);
+        let selector = format!(
+            "app.kubernetes.io/name={NAME},{COMPONENT_LABEL} in ({},operator,control)",
+            guard::COMPONENT
+        );
         let params = ListParams::default().labels(&selector);
         let pods = self.objects.local::<Pod>().list(&params).await?;
         let budgets = self.objects.local::<PodDisruptionBudget>().list_metadata(&params).await?;
         let own = pods.iter().find(|pod| pod.name_any() == self.identity);
         let is_guard =
             |pod: &Pod| pod.labels().get(COMPONENT_LABEL).is_some_and(|label| label == guard::COMPONENT);
+        let member = |pod: &Pod| {
+            Some((
+                pod.spec.as_ref()?.node_name.clone()?,
+                MemberId::new(basalt_install::member_of(pod.labels())?)?,
+            ))
+        };
         Ok(Pass {
             cluster,
+            members: pods.iter().filter_map(member).collect(),
             home: own.and_then(|pod| pod.spec.as_ref()?.node_name.clone()),
             guards: pods.into_iter().filter(is_guard).map(|pod| (pod.name_any(), pod)).collect(),
             budgets: budgets.iter().map(|budget| budget.name_any()).collect(),

@@ -5,6 +5,7 @@ use std::time::Duration;
 use basalt_crds::replication::ReplicationDefaults;
 use basalt_crds::storage_cluster::{ClusterPhase, NAME};
 use basalt_crds::{FIELD_MANAGER, Retention, StorageCluster, StorageClusterStatus, StorageNode, ZONE_LABEL};
+use basalt_install::repair::RECOVERY_ANNOTATION;
 use basalt_install::{Action, MEMBERS_ANNOTATION, Observed, Plan, RELEASE, digest, failed};
 use basalt_model::{FeatureLevel, Mutation};
 use basalt_plan::{Event, EventKind};
@@ -70,12 +71,29 @@ impl Installer {
             _ => Duration::from_secs(2),
         };
         self.store(&observed.cluster, status).await?;
+        if self.is_overtaken(&plan, &observed).await? {
+            return Ok(pause);
+        }
         let outcome = self.carry_out(plan, &observed, &certificates).await;
         // A conflict only says that the observation is out of date.
         let lasting =
             outcome.as_ref().err().filter(|error| !matches!(error, InstallError::Refused { code: 409, .. }));
         self.failure = lasting.map(|error| sentence(error));
         outcome.map(|()| pause)
+    }
+
+    /// Returns true if the plan restarts a member or daemon, and a node was released since the observation.
+    /// The step is stored before this read, and the loop of drains reads in the opposite order. So one of the
+    /// two sees the other.
+    async fn is_overtaken(&self, plan: &Plan, observed: &Observed) -> Result<bool, InstallError> {
+        let is_new = plan.status.upgrade.as_ref().is_some_and(|upgrade| upgrade.since.0 == observed.now);
+        let restarts = is_new && basalt_install::recent_restart(&plan.status, observed.now).is_some();
+        match &observed.control {
+            Ok(control) if restarts && control.level >= FeatureLevel::MAINTENANCE.0 => {
+                Ok(!self.connection.released().await?.is_subset(&control.released))
+            }
+            _ => Ok(false),
+        }
     }
 
     async fn observe(
@@ -204,6 +222,10 @@ impl Installer {
             }
             Action::RecordMembers { node, members } => {
                 let patch = json!({"metadata": {"annotations": {MEMBERS_ANNOTATION: members}}});
+                objects.global::<StorageNode>().patch(&node, params, &Patch::Merge(patch)).await?;
+            }
+            Action::RecordRecovery { node, recovery } => {
+                let patch = json!({"metadata": {"annotations": {RECOVERY_ANNOTATION: recovery}}});
                 objects.global::<StorageNode>().patch(&node, params, &Patch::Merge(patch)).await?;
             }
             Action::RecordZone { node, zone } => {

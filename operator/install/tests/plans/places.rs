@@ -1,6 +1,8 @@
 //! Places of members and daemons.
 
 use basalt_crds::storage_cluster::ClusterPhase::{Degraded, Installing, Ready};
+use basalt_install::repair::RECOVERY_ANNOTATION;
+use kube::ResourceExt as _;
 use serde_json::json;
 
 use crate::world::{World, parse};
@@ -52,10 +54,32 @@ fn a_cluster_is_founded_once_and_found_again_after_an_uninstall() {
 }
 
 #[test]
+fn retired_members_do_not_start_after_a_new_installation() {
+    let pinned = json!([{"id": 1, "node": "a"}, {"id": 2, "node": "b"}, {"id": 3, "node": "c"}]);
+    let mut world = World::new();
+    world.spec().members = parse(pinned.clone());
+    add_storage_node(&mut world, "c1");
+    world.settles(Ready, "");
+    let recovery = json!({"retired": [1, 3], "members": [{"id": 2, "node": "b"}, {"id": 4, "node": "a"}]});
+    world.observed.cluster.annotations_mut().insert(RECOVERY_ANNOTATION.to_owned(), recovery.to_string());
+    world.silent = true;
+    world.tick(usize::MAX);
+    // Without the value, the StorageNodes list the members from before the recovery.
+    for members in [pinned, json!([])] {
+        let mut again = World::new();
+        again.spec().members = parse(members);
+        again.observed.storage_nodes.clone_from(&world.observed.storage_nodes);
+        let placed = again.tick(0).status.members;
+        assert_eq!(Vec::from_iter(placed.iter().map(|member| member.id)), [2, 4]);
+    }
+}
+
+#[test]
 fn data_of_another_cluster_stops_the_installer() {
     let mut world = World::new();
     add_storage_node(&mut world, "c0");
     world.settles(Installing, "whose members are not recorded");
+    world.settles(Installing, "move the directories of retired members away");
     world.spec().members = parse(json!([{"id": 1, "node": "a"}, {"id": 2, "node": "b"}]));
     world.settles(Installing, "the data is of c0");
 }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use basalt_crds::storage_cluster::ClusterPhase;
 use basalt_crds::{StorageClusterSpec, StorageClusterStatus};
+use basalt_install::repair::RECOVERY_ANNOTATION;
 use basalt_install::{Action, ControlView, Machine, Observed, Plan, Problems, ReplicatedVolume, plan};
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use kube::ResourceExt as _;
@@ -320,6 +321,10 @@ impl World {
             Action::RecordMembers { node, members } => {
                 let node = self.observed.storage_nodes.iter_mut().find(|it| it.name_any() == node).unwrap();
                 node.annotations_mut().insert(basalt_install::MEMBERS_ANNOTATION.to_owned(), members);
+            }
+            Action::RecordRecovery { node, recovery } => {
+                let node = self.observed.storage_nodes.iter_mut().find(|it| it.name_any() == node).unwrap();
+                node.annotations_mut().insert(RECOVERY_ANNOTATION.to_owned(), recovery);
             }
             Action::RecordZone { node, zone } => {
                 let node = self.observed.storage_nodes.iter_mut().find(|it| it.name_any() == node).unwrap();

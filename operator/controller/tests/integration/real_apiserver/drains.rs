@@ -8,6 +8,7 @@ use basalt_client::ClientError;
 use basalt_controller::install::drains::{Cordons, Drains};
 use basalt_model::{Body, Cordon, Mutation, NodeName, Presence};
 use k8s_openapi::api::core::v1::Node;
+use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use kube::api::{Patch, PatchParams};
 use serde_json::json;
 
@@ -119,6 +120,8 @@ async fn a_drain_waits_with_a_reason_until_the_node_is_released() {
     a_guard_holds_before_any_decision(&mut scene).await;
     kubectl_drain_is_told_why_and_then_ends(&mut scene).await;
     the_release_ends_when_the_guard_runs_again(&mut scene).await;
+    a_release_waits_for_the_restart_of_an_upgrade(&mut scene).await;
+    a_member_counts_as_long_as_it_has_a_pod(&mut scene).await;
     guards_follow_the_spec(&mut scene).await;
 }
 
@@ -185,6 +188,40 @@ async fn the_release_ends_when_the_guard_runs_again(scene: &mut Scene) {
     scene.pass(true).await;
     assert_eq!(scene.phase(), "");
     assert!(!scene.run("get bsc/basalt -o=jsonpath={.metadata.annotations}").contains("drain.basalt"));
+}
+
+async fn a_release_waits_for_the_restart_of_an_upgrade(scene: &mut Scene) {
+    let restarted = |scene: &Scene, step: &str, seconds_ago: i64| {
+        let since = (Timestamp::now() - SignedDuration::from_secs(seconds_ago)).to_string();
+        scene.set_status("bsc/basalt", &json!({"upgrade": {"target": "t", "step": step, "since": since}}));
+    };
+    scene.run("cordon n-1");
+    restarted(scene, "daemon/n-2", 0);
+    assert_eq!((scene.pass(true).await, scene.phase()), (format!("{GUARD} {GUARD}"), "Released".into()));
+    assert!(scene.run("get bsc/basalt -o=jsonpath={.metadata.annotations}").contains("restarts daemon/n-2"));
+    for (step, seconds_ago) in [("daemon/n-2", 61), ("csi-node/n-2", 0)] {
+        restarted(scene, step, seconds_ago);
+        assert_eq!(scene.pass(true).await, GUARD, "{step}");
+    }
+    scene.set_status("bsc/basalt", &json!({"upgrade": null}));
+    scene.run("uncordon n-1");
+    scene.pass(true).await;
+}
+
+async fn a_member_counts_as_long_as_it_has_a_pod(scene: &mut Scene) {
+    let labels = json!({"app.kubernetes.io/name": "basalt", "app.kubernetes.io/component": "control",
+        "basalt.storage/workload": "basalt-control-7"});
+    let pod = json!({"apiVersion": "v1", "kind": "Pod",
+        "metadata": {"name": "unlisted", "namespace": "basalt", "labels": labels},
+        "spec": {"nodeName": "worker", "terminationGracePeriodSeconds": 0, "containers": [{"name": "c", "image": "i"}]}});
+    apply(&scene.fixture, &pod.to_string());
+    assert!(scene.pass(true).await.contains("basalt-guard-worker"));
+    scene.run("cordon worker");
+    scene.pass(true).await;
+    let cordons = scene.control.state().cordons().clone();
+    assert_eq!(Vec::from_iter(cordons.values().flat_map(|it| &it.members).map(|id| id.get())), [7]);
+    scene.run("delete pod/unlisted");
+    assert_eq!(scene.pass(true).await, format!("{GUARD} {GUARD}"));
 }
 
 async fn guards_follow_the_spec(scene: &mut Scene) {
