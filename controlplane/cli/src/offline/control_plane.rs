@@ -1,6 +1,6 @@
 //! `recover`: begins a new incarnation of the control plane on one member, and retires the others.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context as _, bail, ensure};
 use basalt_crds::storage_cluster::Member;
@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use super::choice::{Choice, Directory, Survey, Wishes, Work, choose, most_advanced};
 use super::job::{self, Job, Kind, MESSAGE_FILE};
-use super::{POD_TIMEOUT, Site, Workload, confirm};
+use super::{POD_TIMEOUT, Site, TakenOver, Workload, confirm};
 use crate::output::{Format, print_json, print_line, table};
 use crate::recover::{self, RecoverArguments};
 use crate::release::is_ready;
@@ -58,7 +58,7 @@ pub(crate) async fn run(
 }
 
 async fn members(site: &Site) -> anyhow::Result<BTreeMap<i64, Workload>> {
-    let retired = Recovery::last(&site.cluster).retired;
+    let retired = site.last_recovery().retired;
     let with_id = |one: Workload| Some((one.name.rsplit('-').next()?.parse().ok()?, one));
     let all = site.workloads("control").await?.into_iter().filter_map(with_id);
     let members: BTreeMap<i64, Workload> = all.filter(|(id, _)| !retired.contains(id)).collect();
@@ -91,6 +91,7 @@ impl Run<'_> {
         let written = self.write(&shown, wishes, repair).await;
         match written {
             Ok(Some(member)) => self.start(member).await,
+            Err(error) if error.is::<TakenOver>() => Err(error),
             written if self.site.repair()? == Some(Repair::Stopping) => {
                 let undone =
                     self.undo().await.context("cannot start the members again: run it with --cancel");
@@ -180,6 +181,7 @@ impl Run<'_> {
     async fn start(&mut self, member: i64) -> anyhow::Result<()> {
         let workload =
             self.members.get(&member).with_context(|| format!("member {member} has no DaemonSet"))?;
+        self.site.copy_recovery().await?;
         self.site.set_stopped(workload, false).await?;
         let poll = async || {
             let is_dead = !self.site.is_node_ready(&workload.node).await?;
@@ -194,7 +196,10 @@ impl Run<'_> {
         self.site.store(None, None).await?;
         ensure!(!is_dead, "member {member} is recovered, and runs as soon as node {node} is ready again");
 
-        let Recovery { retired, members } = Recovery::last(&self.site.cluster);
+        let Recovery { retired, members } = self.site.last_recovery();
+        if !retired.is_empty() {
+            self.say(&self.advice(&retired));
+        }
         let poll = async || {
             let ready = self.site.release.pods(Some("control")).await?;
             let is_up = |member: &&Member| {
@@ -212,6 +217,20 @@ impl Run<'_> {
         self.report(
             &words,
             &json!({"survivor": member, "recovered": true, "members": members, "retired": retired}),
+        )
+    }
+
+    /// Returns the advice on the directories of retired members, with the nodes of those that this run has
+    /// retired.
+    fn advice(&self, retired: &BTreeSet<i64>) -> String {
+        let directory = |id: &i64| {
+            let node = self.members.get(id).map(|it| format!(" on {}", it.node)).unwrap_or_default();
+            format!("/var/lib/basalt/control-{id}{node}")
+        };
+        format!(
+            "move the directories of retired members away, because after a loss of Kubernetes they could form a \
+             second control plane: {}",
+            retired.iter().map(directory).collect::<Vec<_>>().join(", ")
         )
     }
 
@@ -281,7 +300,7 @@ impl Run<'_> {
         let member = |id: &i64| Member { id: *id, node: self.members[id].node.clone() };
         let former: Vec<_> = self.members.keys().map(member).collect();
         let highest = survey.values().filter_map(|directory| directory.log()?.highest_member_id).max();
-        Ok(Recovery::plan(
+        Ok(self.site.last_recovery().next(
             &self.site.cluster,
             &machines,
             &former,

@@ -88,6 +88,7 @@ impl Job {
         });
         let pod = Pod { metadata: serde_json::from_value(metadata)?, spec: Some(spec), status: None };
         let (api, params) = (site.release.api::<Pod>(), PostParams::default());
+        site.check_record().await?;
         let pod = site.kubernetes().ask(&format!("create pod {name}"), api.create(&params, &pod)).await?;
         Ok(Self { name, uid: pod.uid(), node: workload.node.clone() })
     }
@@ -166,6 +167,11 @@ pub(super) async fn remove_leftover(site: &Site, workload: &Workload) -> anyhow:
     delete(site, &name).await.map(drop)
 }
 
+/// Ends the tool that runs beside a workload, and relies on its locks.
+pub(super) async fn remove_beside(site: &Site, workload: &Workload) -> anyhow::Result<()> {
+    remove(site, &Kind::Beside.pod_name(workload)).await
+}
+
 async fn remove(site: &Site, name: &str) -> anyhow::Result<()> {
     let poll = async || {
         let is_gone = delete(site, name).await?;
@@ -177,6 +183,7 @@ async fn remove(site: &Site, name: &str) -> anyhow::Result<()> {
 /// Deletes a pod. Returns true if there was none.
 async fn delete(site: &Site, name: &str) -> anyhow::Result<bool> {
     let (api, params) = (site.release.api::<Pod>(), DeleteParams::default());
+    site.check_record().await?;
     match site.kubernetes().ask(&format!("delete pod {name}"), api.delete(name, &params)).await {
         Ok(_) => Ok(false),
         Err(KubeError::NotFound { .. }) => Ok(true),

@@ -12,8 +12,8 @@ pub(crate) mod pool;
 use std::io::{IsTerminal as _, stdin};
 
 use anyhow::{Context as _, bail, ensure};
-use basalt_crds::StorageCluster;
 use basalt_crds::storage_cluster::{COMPONENT_LABEL, NAME};
+use basalt_crds::{StorageCluster, StorageNode};
 use basalt_install::SELECTOR;
 use basalt_install::repair::{RECOVERY_ANNOTATION, REPAIR_ANNOTATION, Recovery, Repair};
 use basalt_model::RunningTime;
@@ -23,7 +23,7 @@ use kube::ResourceExt as _;
 use kube::api::{Api, Patch, PatchParams};
 use serde_json::{Value, json};
 
-use crate::kubernetes::Kubernetes;
+use crate::kubernetes::{KubeError, Kubernetes};
 use crate::release::Release;
 use crate::settings::Settings;
 use crate::wait::{self, Poll};
@@ -38,11 +38,17 @@ const POD_TIMEOUT: RunningTime = RunningTime(180_000);
 struct Site {
     release: Release,
     cluster: StorageCluster,
+    nodes: Vec<StorageNode>,
     /// Value of [`REPAIR_ANNOTATION`] as it was last read or written.
     record: Option<String>,
     /// Id of this run. It is part of the record, so a run that another has taken over can write no more.
     run: String,
 }
+
+/// Error of a run that finds another record than it has read or written.
+#[derive(Debug, thiserror::Error)]
+#[error("another repair has taken over, so this one ends: `kubectl get bsc` shows the state")]
+struct TakenOver;
 
 /// DaemonSet of a member or of a daemon.
 #[derive(Debug, Clone)]
@@ -59,7 +65,8 @@ impl Site {
         let api = Api::<StorageCluster>::all(release.kubernetes.client.clone());
         let cluster = release.kubernetes.ask("read the StorageCluster", api.get(NAME)).await?;
         let record = cluster.annotations().get(REPAIR_ANNOTATION).cloned();
-        Ok(Self { release, cluster, record, run: uuid::Uuid::new_v4().to_string() })
+        let nodes = release.kubernetes.list(&Api::all(release.kubernetes.client.clone()), "").await?;
+        Ok(Self { release, cluster, nodes, record, run: uuid::Uuid::new_v4().to_string() })
     }
 
     fn kubernetes(&self) -> &Kubernetes {
@@ -78,9 +85,38 @@ impl Site {
         })
     }
 
+    /// Fails with [`TakenOver`] if the record has changed. Every change of a workload or pod follows this
+    /// check.
+    async fn check_record(&self) -> anyhow::Result<()> {
+        let api = self.global::<StorageCluster>();
+        let cluster = self.kubernetes().ask("read the StorageCluster", api.get(NAME)).await?;
+        ensure!(cluster.annotations().get(REPAIR_ANNOTATION) == self.record.as_ref(), TakenOver);
+        Ok(())
+    }
+
+    fn last_recovery(&self) -> Recovery {
+        Recovery::last(&self.cluster, &self.nodes)
+    }
+
+    /// Copies the last recovery to all StorageNodes. The operator does that too, but may not be running.
+    async fn copy_recovery(&self) -> anyhow::Result<()> {
+        let recovery = json!(self.last_recovery()).to_string();
+        let patch = Patch::Merge(json!({"metadata": {"annotations": {RECOVERY_ANNOTATION: recovery}}}));
+        let (api, params) = (self.global::<StorageNode>(), PatchParams::default());
+        for name in self.nodes.iter().map(StorageNode::name_any) {
+            let action = format!("annotate StorageNode {name}");
+            match self.kubernetes().ask(&action, api.patch(&name, &params, &patch)).await {
+                Ok(_) | Err(KubeError::NotFound { .. }) => (),
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Ok(())
+    }
+
     /// Stores the next stage by compare-and-swap, and with it the outcome of a recovery. `None` ends the
     /// repair.
     async fn store(&mut self, repair: Option<&Repair>, recovery: Option<&Recovery>) -> anyhow::Result<()> {
+        self.check_record().await?;
         let record = repair.map(|repair| {
             let mut record = json!(repair);
             record["run"] = json!(self.run);
@@ -129,13 +165,26 @@ impl Site {
         Ok(self.kubernetes().list(&self.release.api(), &selector.join(",")).await?)
     }
 
-    /// Tells Kubernetes to end a workload's pod, or to start it again.
+    /// Tells Kubernetes to end a workload's pod, or to start it again. The patch applies only to the
+    /// generation that was read before the record, so a run that stalls in between undoes no other run's
+    /// order.
     async fn set_stopped(&self, workload: &Workload, stopped: bool) -> anyhow::Result<DaemonSet> {
-        let selector = json!({STOPPED: stopped.then_some("true")});
-        let patch = Patch::Merge(json!({"spec": {"template": {"spec": {"nodeSelector": selector}}}}));
-        let (api, params) = (self.release.api::<DaemonSet>(), PatchParams::default());
-        let action = format!("change DaemonSet {}", workload.name);
-        Ok(self.kubernetes().ask(&action, api.patch(&workload.name, &params, &patch)).await?)
+        let (api, params, name) = (self.release.api::<DaemonSet>(), PatchParams::default(), &workload.name);
+        let set = self.kubernetes().ask(&format!("read DaemonSet {name}"), api.get(name)).await?;
+        self.check_record().await?;
+        let selector = set.spec.as_ref().and_then(|spec| spec.template.spec.as_ref()?.node_selector.as_ref());
+        if selector.is_some_and(|selector| selector.contains_key(STOPPED)) == stopped {
+            return Ok(set);
+        }
+        let path = format!("/spec/template/spec/nodeSelector/{}", STOPPED.replace('/', "~1"));
+        let change = match stopped {
+            true => json!({"op": "add", "path": path, "value": "true"}),
+            false => json!({"op": "remove", "path": path}),
+        };
+        let test = json!({"op": "test", "path": "/metadata/generation", "value": set.metadata.generation});
+        let patch = Patch::Json::<()>(serde_json::from_value(json!([test, change]))?);
+        let action = format!("change DaemonSet {name}, which something else may have changed meanwhile");
+        Ok(self.kubernetes().ask(&action, api.patch(name, &params, &patch)).await?)
     }
 
     /// Stops a workload, and waits until its kubelet has confirmed the end of the pod. Each poll repeats the

@@ -3,20 +3,22 @@
 use std::process::ExitCode;
 
 use anyhow::{Context as _, anyhow, bail, ensure};
+use basalt_crds::Volume;
 use basalt_crds::storage_cluster::ClusterPhase;
 use basalt_crds::volume::ReplicaState;
-use basalt_crds::{StorageNode, Volume};
 use basalt_install::repair::Repair;
 use clap::Subcommand;
+use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt as _;
 use kube::api::ListParams;
 use serde_json::json;
 use uuid::Uuid;
 
-use super::job::{Job, Kind};
-use super::{Site, Workload, confirm};
+use super::job::{self, Job, Kind};
+use super::{Site, TakenOver, Workload, confirm};
 use crate::kubernetes::object_name;
 use crate::output::{Format, counted, print_json, print_line};
+use crate::release::is_ready;
 use crate::settings::Settings;
 
 /// Exit code of a command that could not do its work, as that of `basaltd pool`.
@@ -122,11 +124,13 @@ async fn attempt(site: &mut Site, command: &PoolCommand, format: Format) -> anyh
             tool.extend(destroy_pool.iter().map(|pool| format!("--destroy-pool={pool}")));
             tool.extend(words(&["--", disk]));
             let daemon = daemon(site, node).await?;
+            check_locks(site, &daemon).await?;
             eprintln!("all data on {disk} of node {node} is lost");
             if !consent.ask(&tool)? {
                 return Ok(0);
             }
-            // The daemon runs on, and its locks keep the tool away from the disks that are in service.
+            // The answer may have taken long.
+            check_locks(site, &daemon).await?;
             let (code, output) = run_tool(site, &daemon, Kind::Beside, tool).await?;
             show(output.trim_end(), &json!({"node": node, "disk": disk, "wiped": true}), format)
                 .map(|()| code)
@@ -143,6 +147,33 @@ async fn attempt(site: &mut Site, command: &PoolCommand, format: Format) -> anyh
     }
 }
 
+/// Fails unless the daemon runs, and will go on. Only its locks keep a wipe away from the disks in service.
+async fn check_locks(site: &Site, daemon: &Workload) -> anyhow::Result<()> {
+    if let Some(repair) = site.repair()? {
+        bail!("no disk is wiped during a repair: {}", repair.describe());
+    }
+    ensure!(
+        site.cluster.status.as_ref().and_then(|status| status.phase) != Some(ClusterPhase::Upgrading),
+        "no disk is wiped while an upgrade restarts daemons: wait until `kubectl get bsc` shows its end"
+    );
+    // A ready daemon has opened its pools. One without a StorageNode never becomes ready.
+    let is_spare = site.nodes.iter().all(|node| node.name_any() != daemon.node);
+    let holds_locks = |pod: &Pod| {
+        let mut containers = pod.status.iter().flat_map(|status| status.container_statuses.iter().flatten());
+        let runs = containers.any(|it| it.state.as_ref().is_some_and(|state| state.running.is_some()));
+        runs && pod.metadata.deletion_timestamp.is_none() && (is_spare || is_ready(pod))
+    };
+    ensure!(
+        site.pods(daemon).await?.iter().any(holds_locks),
+        "the daemon of {} is not ready, so nothing protects the disks that are in service: wait, or see \
+         `kubectl -n {} logs daemonset/{}`",
+        daemon.node,
+        site.release.namespace,
+        daemon.name
+    );
+    Ok(())
+}
+
 /// Runs a tool on the disks of a pool while their daemon is stopped.
 async fn on_pool(site: &mut Site, pool: &Pool, mut tool: Vec<String>, format: Format) -> anyhow::Result<u8> {
     let repair = Repair::Pools { node: pool.node.clone() };
@@ -151,7 +182,7 @@ async fn on_pool(site: &mut Site, pool: &Pool, mut tool: Vec<String>, format: Fo
     }
     tool.extend((format == Format::Json).then(|| "--json".to_owned()));
     tool.push("--".to_owned());
-    tool.extend(disks(site, pool).await?);
+    tool.extend(disks(site, pool)?);
     let daemon = daemon(site, &pool.node).await?;
     warn(site, &pool.node).await?;
     if !pool.consent.ask(&tool)? {
@@ -159,6 +190,7 @@ async fn on_pool(site: &mut Site, pool: &Pool, mut tool: Vec<String>, format: Fo
     }
     site.store(Some(&repair), None).await?;
     let work = async {
+        job::remove_beside(site, &daemon).await?;
         site.stop(&daemon).await?;
         run_tool(site, &daemon, Kind::Instead, tool).await
     };
@@ -169,6 +201,7 @@ async fn on_pool(site: &mut Site, pool: &Pool, mut tool: Vec<String>, format: Fo
     let undone = site.undo(std::slice::from_ref(&daemon)).await;
     match &undone {
         Ok(()) => eprintln!("the daemon of {} starts again", pool.node),
+        Err(error) if error.is::<TakenOver>() => (),
         Err(_) => {
             eprintln!("the daemon of {} may still be stopped: run `kubectl basalt pool resume`", pool.node)
         }
@@ -208,10 +241,9 @@ async fn daemon(site: &Site, node: &str) -> anyhow::Result<Workload> {
     Ok(daemon)
 }
 
-async fn disks(site: &Site, Pool { node, name, .. }: &Pool) -> anyhow::Result<Vec<String>> {
-    let object =
-        site.kubernetes().ask("read a StorageNode", site.global::<StorageNode>().get_opt(node)).await?;
-    let pools = object
+fn disks(site: &Site, Pool { node, name, .. }: &Pool) -> anyhow::Result<Vec<String>> {
+    let object = site.nodes.iter().find(|object| object.name_any() == *node);
+    let pools = &object
         .with_context(|| format!("there is no StorageNode {node}: `kubectl get bsn` lists them"))?
         .spec
         .pools;

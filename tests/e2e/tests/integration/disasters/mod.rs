@@ -14,6 +14,9 @@ use serde_json::{Value, json};
 use kubelet::{Process, text};
 use rig::{LIMIT, PODS, Rig, SETS, address};
 
+const CLAIMS: &str = "/api/v1/namespaces/shop/persistentvolumeclaims";
+const PERSISTENT: &str = "/api/v1/persistentvolumes";
+
 #[track_caller]
 fn expect((code, said): (i32, String), wanted: i32, words: &str) -> String {
     assert!(code == wanted && said.contains(words), "wanted {wanted} and {words:?}, got {code}: {said}");
@@ -86,7 +89,8 @@ fn an_interrupted_recovery_begins_one_incarnation_and_gets_new_members() {
     until_message(&rig, "run it again");
     expect(rig.basalt("recover --cancel"), 1, "no way back");
     expect(rig.basalt("pool check node-1 --yes"), 2, "recovers the control plane");
-    expect(rig.basalt("recover --without=node-3 --yes --wait"), 0, "from an interrupted run");
+    let said = expect(rig.basalt("recover --without=node-3 --yes --wait"), 0, "from an interrupted run");
+    assert!(said.contains("/var/lib/basalt/control-3 on node-3"), "{said}");
     expect(rig.basalt("recover --without=node-3 --yes"), 1, "needs no recovery");
     expect(rig.basalt("status --output=json"), 0, "\"incarnation\": 2");
     expect(rig.basalt("trash retention"), 0, "3d 5h");
@@ -136,15 +140,58 @@ fn nightly_a_pool_is_checked_and_repaired_while_its_daemon_is_stopped() {
     expect(rig.basalt("pool check node-1 --yes"), 0, "nothing is wrong");
     interrupt(&rig, "pool check node-1 --yes");
     expect(rig.basalt("pool resume"), 0, "starts again");
-    eventually("the daemon is ready", LIMIT, || {
-        assert_eq!(
-            rig.api.get(PODS, "basaltd-node-1-0").unwrap()["status"]["containerStatuses"][0]["ready"],
-            true
-        );
-    });
+    until_daemon_is_ready(&rig);
     until_online(&rig, "data");
     assert!(!rig.api.list(PODS).unwrap().iter().any(|pod| text(&pod["metadata"]["name"]).contains("repair")));
     assert_eq!(rig.kubelets().overlaps, [].into());
+}
+
+#[test]
+#[ignore = "needs the built programs"]
+fn nightly_no_disk_is_wiped_unless_its_daemon_guards_it() {
+    let rig = Rig::start(1);
+    add_storage(&rig);
+    until_daemon_is_ready(&rig);
+    let disk = rig.path("disk").display().to_string();
+    let wipe = format!("pool wipe node-1 {disk} --destroy-pool={} --yes", uuid::Uuid::new_v4());
+    interrupt(&rig, "pool check node-1 --yes");
+    expect(rig.basalt(&wipe), 2, "kubectl basalt pool resume");
+    expect(rig.basalt("pool resume"), 0, "starts again");
+    until_daemon_is_ready(&rig);
+    expect(rig.basalt(&wipe), 2, "in use");
+    let _frozen = rig.kubelets();
+    rig.api.delete(PODS, "basaltd-node-1-0", 30).unwrap();
+    expect(rig.basalt(&wipe), 2, "the daemon of node-1 is not ready");
+}
+
+fn until_daemon_is_ready(rig: &Rig) {
+    eventually("the daemon is ready", LIMIT, || {
+        let pod = rig.api.get(PODS, "basaltd-node-1-0").unwrap();
+        assert_eq!(pod["status"]["containerStatuses"][0]["ready"], true);
+    });
+}
+
+#[test]
+#[ignore = "needs the built programs"]
+fn nightly_a_repair_that_was_taken_over_stops_nothing() {
+    let rig = Rig::start(1);
+    add_storage(&rig);
+    until_daemon_is_ready(&rig);
+    let is_stopped =
+        || rig.api.get(SETS, "basaltd-node-1").unwrap()["spec"].to_string().contains("stopped-for");
+    // The first run waits for a kubelet to end the daemon.
+    let _frozen = rig.kubelets();
+    let mut command = rig.command("pool check node-1 --yes");
+    command.stdin(Stdio::null()).stderr(File::create(rig.path("said")).unwrap());
+    let mut first = Process(command.spawn().unwrap());
+    eventually("the daemon is to stop", LIMIT, || assert!(is_stopped()));
+    expect(rig.basalt("pool resume"), 0, "starts again");
+    eventually("the first run has ended, or has acted", LIMIT, || {
+        assert!(first.0.try_wait().unwrap().is_some() || is_stopped());
+    });
+    assert!(!is_stopped());
+    let said = fs::read_to_string(rig.path("said")).unwrap();
+    assert!(said.contains("has taken over") && !said.contains("pool resume"), "{said}");
 }
 
 #[test]
@@ -162,6 +209,9 @@ fn nightly_the_state_is_rebuilt_from_the_disks() {
     expect(rig.basalt("recover --from-disks --dry-run"), 0, "nothing was written");
     assert!(!rig.cluster()["metadata"]["annotations"].to_string().contains("offline-repair"));
     expect(rig.basalt("recover --from-disks --yes"), 0, "the control plane is recovered");
+    assert!(
+        rig.object("storagenodes", "node-1")["metadata"]["annotations"].to_string().contains("last-recovery")
+    );
     expect(
         rig.basalt("volumes data --output=json"),
         0,
@@ -186,31 +236,39 @@ fn provision(rig: &Rig, name: &str, phase: &str) -> Value {
             "claimRef": {"namespace": "shop", "name": format!("of-{name}"), "uid": "earlier"},
         },
     }));
-    rig.api.patch_status("/api/v1/persistentvolumes", name, &json!({"status": {"phase": phase}})).unwrap();
+    rig.api.patch_status(PERSISTENT, name, &json!({"status": {"phase": phase}})).unwrap();
     until_online(rig, name)["volumeId"].take()
+}
+
+fn until_recorded(rig: &Rig, count: usize) {
+    eventually("the claims are recorded", LIMIT, || {
+        assert_eq!(rig.basalt("volumes --output=json").1.matches("\"claimRecorded\": true").count(), count);
+    });
+}
+
+/// Creates the namespace `shop`, and in it a claim that names a PersistentVolume.
+fn claim(rig: &Rig, name: &str, persistent: &str) {
+    rig.apply(&json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "shop"}}));
+    let spec = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Mi"}}, "volumeName": persistent});
+    rig.api.create(CLAIMS, &json!({"metadata": {"name": name}, "spec": spec})).unwrap();
 }
 
 #[test]
 #[ignore = "needs the built programs"]
 fn nightly_volumes_get_their_claims_back_after_kubernetes_was_lost() {
-    const CLAIMS: &str = "/api/v1/namespaces/shop/persistentvolumeclaims";
     let mut rig = Rig::start(1);
     add_storage(&rig);
     let names = ["pvc-bound", "pvc-held", "pvc-released"];
     let ids =
         names.map(|name| provision(&rig, name, if name == "pvc-released" { "Released" } else { "Bound" }));
-    eventually("the claims are recorded", LIMIT, || {
-        assert_eq!(rig.basalt("volumes --output=json").1.matches("\"claimRecorded\": true").count(), 3);
-    });
+    until_recorded(&rig, 3);
     expect(rig.basalt("adopt --all"), 0, "nothing to adopt");
-    let mut before = rig.api.get("/api/v1/persistentvolumes", "pvc-bound").unwrap()["spec"].take();
+    let mut before = rig.api.get(PERSISTENT, "pvc-bound").unwrap()["spec"].take();
 
     rig.lose_kubernetes();
     add_storage(&rig);
     // One claim was applied too early and has other data, and Kubernetes knows of that volume's attachment.
-    rig.apply(&json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "shop"}}));
-    let spec = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Mi"}}, "volumeName": "other"});
-    rig.api.create(CLAIMS, &json!({"metadata": {"name": "of-pvc-held"}, "spec": spec})).unwrap();
+    claim(&rig, "of-pvc-held", "other");
     let spec = json!({"attacher": "basalt.storage", "nodeName": "node-1", "source": {"persistentVolumeName": "pvc-held"}});
     rig.api
         .create(
@@ -234,7 +292,7 @@ fn nightly_volumes_get_their_claims_back_after_kubernetes_was_lost() {
         let attached = names.map(|name| rig.object("volumes", name)["status"]["attachments"][0].is_object());
         assert_eq!(attached, [false, true, false]);
     });
-    let persistent = rig.api.get("/api/v1/persistentvolumes", "pvc-bound").unwrap();
+    let persistent = rig.api.get(PERSISTENT, "pvc-bound").unwrap();
     before["claimRef"].as_object_mut().unwrap().remove("uid");
     assert_eq!(persistent["spec"], before);
     assert_eq!(persistent["metadata"]["annotations"]["pv.kubernetes.io/provisioned-by"], "basalt.storage");
@@ -243,12 +301,50 @@ fn nightly_volumes_get_their_claims_back_after_kubernetes_was_lost() {
         [&claim["volumeName"], &claim["storageClassName"], &claim["accessModes"][0]],
         ["pvc-bound", "fast", "ReadWriteOncePod"]
     );
-    assert!(
-        rig.api.get("/api/v1/persistentvolumes", "pvc-released").is_err(),
-        "a deleted claim stays deleted"
-    );
+    assert!(rig.api.get(PERSISTENT, "pvc-released").is_err(), "a deleted claim stays deleted");
 
-    rig.delete_claim("of-pvc-held");
-    expect(rig.basalt("adopt --all"), 0, "created PersistentVolumeClaim");
+    assert!(rig.api.get(PERSISTENT, "pvc-held").is_err(), "a PersistentVolume waits for a claim in use");
+    rig.delete("pvc/of-pvc-held");
+    expect(rig.basalt("adopt --all"), 0, "created PersistentVolume, PersistentVolumeClaim");
     expect(rig.basalt("adopt --all"), 0, "nothing to adopt");
+}
+
+#[test]
+#[ignore = "needs the built programs"]
+fn nightly_a_deleted_persistent_volume_stays_deleted() {
+    let rig = Rig::start(1);
+    add_storage(&rig);
+    provision(&rig, "pvc-deleted", "Bound");
+    until_recorded(&rig, 1);
+    rig.delete("pv/pvc-deleted");
+    // The round that records a later claim has seen the deletion, and the round before the next has ended.
+    for (count, name) in [(2, "pvc-second"), (3, "pvc-third")] {
+        provision(&rig, name, "Bound");
+        until_recorded(&rig, count);
+    }
+    expect(rig.basalt("adopt --all"), 0, "nothing to adopt");
+}
+
+#[test]
+#[ignore = "needs the built programs"]
+fn nightly_a_claim_that_has_survived_is_bound_again() {
+    let mut rig = Rig::start(1);
+    add_storage(&rig);
+    provision(&rig, "pvc-kept", "Bound");
+    until_recorded(&rig, 1);
+    rig.lose_kubernetes();
+    add_storage(&rig);
+    claim(&rig, "of-pvc-kept", "pvc-kept");
+    let mut command = rig.command("adopt --all --wait");
+    command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(File::create(rig.path("said")).unwrap());
+    let mut adopt = Process(command.spawn().unwrap());
+    eventually("only the claim is left to wait for", LIMIT, || {
+        let said = fs::read_to_string(rig.path("said")).unwrap();
+        assert!(said.contains("claim shop/of-pvc-kept is not bound"), "{said}");
+    });
+    assert!(rig.object("volumes", "pvc-kept")["status"]["volumeId"].is_string());
+    let reference = &rig.api.get(PERSISTENT, "pvc-kept").unwrap()["spec"]["claimRef"];
+    assert_eq!(reference["uid"], rig.api.get(CLAIMS, "of-pvc-kept").unwrap()["metadata"]["uid"]);
+    rig.api.patch_status(CLAIMS, "of-pvc-kept", &json!({"status": {"phase": "Bound"}})).unwrap();
+    assert!(eventually("the wait ends", LIMIT, || adopt.0.try_wait().unwrap().unwrap()).success());
 }

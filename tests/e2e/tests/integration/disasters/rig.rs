@@ -227,11 +227,14 @@ impl Rig {
         succeeded("kubectl", &run(kubectl, &object.to_string()).unwrap()).unwrap();
     }
 
-    /// Deletes a claim of the namespace `shop`. No controller would remove its finalizer.
-    pub(super) fn delete_claim(&self, name: &str) {
-        for words in [&["patch", "--patch={\"metadata\":{\"finalizers\":null}}"][..], &["delete"]] {
+    /// Deletes a PersistentVolume, or a claim of the namespace `shop`. No controller would remove its
+    /// finalizer.
+    pub(super) fn delete(&self, object: &str) {
+        for words in
+            [&["delete", "--wait=false"][..], &["patch", "--patch={\"metadata\":{\"finalizers\":null}}"]]
+        {
             let mut kubectl = self.fixture.kubectl();
-            kubectl.args(words).args(["--namespace=shop", "persistentvolumeclaim", name]);
+            kubectl.args(words).args(["--namespace=shop", object]);
             succeeded("kubectl", &run(kubectl, "").unwrap()).unwrap();
         }
     }
