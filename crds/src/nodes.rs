@@ -26,8 +26,8 @@ pub struct NodeRules {
         "spec.nodes.network must be a network in CIDR notation, for example 10.1.0.0/24"))]
     pub network: Option<String>,
 
-    /// Time after which a member of the control plane is replaced if it is silent and its Node is deleted, or is
-    /// not ready and not cordoned, for example 30m or 12h; `never` turns all automatic replacement off.
+    /// Time after which a member of the control plane is replaced if it is silent and its Node is deleted, or
+    /// is not ready and not cordoned, for example 30m or 12h; `never` turns all automatic replacement off.
     /// Absent: 1h.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[x_kube(validation = Rule::new("self.matches('^(never|[1-9][0-9]{0,3}[mh])$')").message(

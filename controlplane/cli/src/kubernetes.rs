@@ -74,7 +74,7 @@ impl KubeArguments {
         config.connect_timeout = Some(CONNECT_TIMEOUT);
         if let Some(proxy) = config.proxy_url.take() {
             // kube takes the kubeconfig's `proxy-url`, else these variables (kube-client,
-            // config/file_loader.rs). As in client-go, only the variables have exemptions.
+            // `ConfigLoader`). As in client-go, only the variables have exemptions.
             let mut named = ["HTTPS_PROXY", "https_proxy"].into_iter().filter_map(|name| env::var(name).ok());
             ensure!(
                 named.any(|url| url.parse().ok().as_ref() == Some(&proxy)),

@@ -69,11 +69,6 @@ pub(crate) async fn run(
     format: Format,
 ) -> anyhow::Result<()> {
     if !arguments.from_disks || (!settings.is_direct() && arguments.nodes.is_empty()) {
-        ensure!(
-            !settings.is_direct() || settings.kubernetes.has_flags(),
-            "this recovery works through Kubernetes, and ignores the members that --control or the settings file \
-             names: choose the cluster with --context; without the Helm chart, run `basalt-control recover`"
-        );
         return crate::offline::control_plane::run(settings, arguments, format).await;
     }
     ensure!(

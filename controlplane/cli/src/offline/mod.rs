@@ -61,6 +61,12 @@ struct Workload {
 
 impl Site {
     async fn open(settings: &Settings) -> anyhow::Result<Self> {
+        anyhow::ensure!(
+            !settings.is_direct() || settings.kubernetes.has_flags(),
+            "this command works through Kubernetes, and ignores the members that --control or the settings file \
+             names: choose the cluster with --context; without the Helm chart, run `basalt-control recover` or \
+             `basaltd pool` on the machine"
+        );
         let release = settings.release().await?;
         let api = Api::<StorageCluster>::all(release.kubernetes.client.clone());
         let cluster = release.kubernetes.ask("read the StorageCluster", api.get(NAME)).await?;
