@@ -32,7 +32,8 @@ const CATALOGUES: [Catalogue; 3] = [
 ];
 
 /// Strings that look like a reason and are none.
-const NO_REASONS: &[&str] = &["LinkKey", "NoExecute", "Snapshot", "StorageNode", "String", "Volume"];
+const NO_REASONS: &[&str] =
+    &["Failed", "LinkKey", "NoExecute", "Snapshot", "StorageNode", "String", "Volume"];
 
 pub(super) fn judge(tree: &Tree) -> Vec<Finding> {
     let mut findings = Vec::new();
