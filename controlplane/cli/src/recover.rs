@@ -73,7 +73,8 @@ pub(crate) async fn run(
     }
     ensure!(
         !arguments.wait.is_asked() && arguments.member.is_none() && !arguments.force,
-        "--wait, --member and --force do not apply to a member that you have started yourself: leave them out"
+        "--wait, --member and --force do not apply to a member that you have started yourself: leave them \
+         out, or give --config=/dev/null to recover an installed cluster"
     );
     let plan = collect(&settings.client().await?, settings, arguments, !arguments.dry_run).await?;
     conclude(&plan, format, arguments.dry_run)

@@ -285,7 +285,8 @@ impl Node {
                 format!(
                     "it has the only usable copy of {names}. Copies that can be read move to other nodes. For the \
                      others, bring back the old disk or a node with another replica, or delete them and purge \
-                     them from the trash to give their data up"
+                     them from the trash to give their data up. `kubectl basalt abandon-pool` gives up the whole trash \
+                     of the pool"
                 ),
             ),
             ReplacementStage::Clearing => {

@@ -167,12 +167,15 @@ impl Review<'_> {
                 && !state.counts_as_down(other.node())
                 && !state.distrusts(&other.placement)
         };
-        let mut others =
-            state.others(self.replication, &replica.placement).filter(|other| self.is_available(other));
-        match replica.role.is_member() && replica.is_online() {
-            true => others.filter(is_sound).count() >= count.saturating_sub(1).max(1),
-            false => others.next().is_some(),
+        let own = &replica.placement;
+        if !(replica.role.is_member() && replica.is_online()) {
+            return state.others(self.replication, own).any(|other| self.is_available(other));
         }
+        // Of two pools that are being cleared, the first counts on the second. Else each would wait for ever.
+        let remains = |at: &Placement| at != own && (state.stays(at) || at > own);
+        let others = self.replication.online_members().filter(|other| remains(&other.placement));
+        others.filter(|other| self.is_available(other)).filter(is_sound).count()
+            >= count.saturating_sub(1).max(1)
     }
 
     /// Removes the copies of a snapshot that make way for the replacement of their disk. A copy beside a

@@ -83,6 +83,12 @@ pub(super) fn renumbered(pods: &Pods) -> Result<()> {
         ensure!(members.matches(prefix).count() == 3, "{members}");
         writer.verify()?;
     }
+    // Else the example's mounts would come back during the next scenario, and count as its leftovers.
+    if pods.get("/api/v1/namespaces/default/pods", "example").is_ok() {
+        wait_until("the example runs", || {
+            pods.kubectl(&["exec", "example", "--namespace=default", "--", "true"])
+        })?;
+    }
     state_addresses(pods, true)
 }
 

@@ -387,6 +387,35 @@ fn a_working_replica_makes_way_only_for_enough_sound_others() {
 }
 
 #[test]
+fn two_replacements_at_once_take_turns() {
+    let mut played = serving(3, 3);
+    for disks in [["/d", "/e"], ["/new", "/e"]] {
+        let mut spec = played.state.nodes()[&node(1)].spec.clone();
+        spec.pools.get_mut(&pool()).unwrap().disks = disks.map(|path| path.parse().unwrap()).into();
+        played.ask(Mutation::PutNode { name: node(1), uid: None, spec }).unwrap();
+    }
+    let former = played.state.nodes()[&node(1)].pool_ids[&pool()];
+    played.replace_one_of_two(PoolHealth::Online, sound());
+    let first = std::mem::replace(&mut played.pool_quirk, Box::new(|_, _, _| {}));
+    played.pool_quirk = Box::new(move |n, wanted, seen| {
+        let mut disks = [disk(DiskHealth::Offline, Some("DiskBlank")), sound()];
+        match wanted.id {
+            _ if n != 1 => return first(n, wanted, seen),
+            Some(id) if id == former => {}
+            _ => (seen.id, disks) = (Some(PoolId::from_random(77)), [sound(), sound()]),
+        }
+        seen.disks.extend(["/new", "/e"].map(|path| path.parse().unwrap()).into_iter().zip(disks));
+    });
+    for _ in 0..80 {
+        played.tick(1);
+        assert!(played.members().len() >= 2);
+    }
+    assert!(played.is_renewed(), "{:?}", played.notice(0));
+    assert_eq!(played.state.nodes()[&node(1)].pool_ids[&pool()], PoolId::from_random(77));
+    assert_eq!(played.members(), [0, 1, 2]);
+}
+
+#[test]
 fn a_working_copy_of_a_snapshot_makes_way_only_for_enough_sound_others() {
     let mut played = serving(3, 3);
     played.take(0, 0, 0);
