@@ -1,0 +1,8 @@
+---
+# Connects the hosts of basalt_clients to their basalt_volumes.
+- name: Connect hosts to volumes
+  hosts: basalt_clients
+  become: true
+  gather_subset: [network]
+  roles:
+    - basalt.storage.connect

@@ -1,0 +1,14 @@
+---
+# Installs Basalt, or adds the nodes and disks that are new in the inventory.
+- name: Install Basalt
+  hosts: "~basalt_(nodes|members)$"
+  any_errors_fatal: true
+  become: true
+  gather_subset: [network]
+  roles:
+    - basalt.storage.defaults
+  tasks:
+    - name: Run the platform's tasks
+      ansible.builtin.include_role:
+        name: basalt.storage.{{ basalt_platform }}
+        tasks_from: main

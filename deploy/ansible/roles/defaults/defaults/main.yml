@@ -1,0 +1,15 @@
+---
+# meta/argument_specs.yml describes each variable.
+basalt_platform: kubernetes
+basalt_cluster_name: basalt
+basalt_version: 0.2.0
+basalt_node_name: "{{ inventory_hostname }}"
+basalt_address: >-
+  {{ ansible_facts.default_ipv4.address | default(ansible_facts.default_ipv6.address) | default('') }}
+basalt_disks: []
+basalt_pools: "{{ [{'name': 'default', 'disks': basalt_disks}] if basalt_disks else [] }}"
+basalt_zone: ""
+basalt_transports: [tcp]
+basalt_allow_reboot: false
+basalt_confirm_wipe: ""
+basalt_manage_hosts: true

@@ -1,0 +1,61 @@
+---
+argument_specs:
+  main:
+    short_description: Variables that all roles of Basalt share
+    description: The other roles depend on this one. It has no tasks.
+    options:
+      basalt_platform:
+        description: Whether Basalt runs in an existing Kubernetes cluster, or as systemd units.
+        type: str
+        choices: [kubernetes, standalone]
+        default: kubernetes
+      basalt_cluster_name:
+        description: Name of the cluster.
+        type: str
+        default: basalt
+      basalt_version:
+        description: Version of Basalt to install. The default is the collection's.
+        type: str
+      basalt_node_name:
+        description: Name of the host in Basalt and in Kubernetes. The default is its inventory name.
+        type: str
+      basalt_address:
+        description:
+          - Address at which the other hosts reach this one.
+          - The default is the IPv4 address of the default route, or else the IPv6 address.
+        type: str
+      basalt_disks:
+        description: Disks of the pool C(default), by paths that survive a reboot.
+        type: list
+        elements: str
+        default: []
+      basalt_pools:
+        description:
+          - Pools of the host, each with C(name), C(disks) and other settings of a pool, such as C(driver).
+          - The default is one pool with O(basalt_disks).
+        type: list
+        elements: dict
+      basalt_zone:
+        description: Failure domain of the host. The replicas of a volume go to different zones.
+        type: str
+        default: ""
+      basalt_transports:
+        description: Transports that the host serves or uses. TCP is always on.
+        type: list
+        elements: str
+        choices: [tcp, rdma, iscsi]
+        default: [tcp]
+      basalt_allow_reboot:
+        description: Whether playbooks may reboot storage nodes and members, one at a time.
+        type: bool
+        default: false
+      basalt_confirm_wipe:
+        description: The cluster's name. With it, the playbook C(uninstall) destroys all data.
+        type: str
+        default: ""
+      basalt_manage_hosts:
+        description:
+          - Whether playbooks check and prepare the operating system.
+          - Turn it off for hosts that another tool configures.
+        type: bool
+        default: true
