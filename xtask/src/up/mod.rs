@@ -60,6 +60,9 @@ pub(crate) struct UpArguments {
     /// Install the previous release, which is built from git; the nodes also get the images of this tree
     #[arg(long, requires = "pods")]
     previous_release: bool,
+    /// Only start the nodes, and leave Basalt's images as archives in pods/images of the state folder
+    #[arg(long, requires = "pods", conflicts_with_all = ["set", "no_example", "previous_release"])]
+    bare: bool,
     /// Folder of disks, logs and certificates [default: $HOME/.cache/basalt/up]
     #[arg(long, value_name = "DIR")]
     state_dir: Option<PathBuf>,

@@ -15,8 +15,9 @@ use crate::up::state::State;
 
 const BUSYBOX: &str = "/bin/busybox";
 
-/// Writes all images, and hands them to the nodes for their next boot.
-pub(super) fn provide(state: &State, programs: &Programs, progress: Progress) -> Result<()> {
+/// Writes all images, and hands them to the nodes for their next boot. With `is_bare`, Basalt's own stay
+/// in a folder instead.
+pub(super) fn provide(state: &State, programs: &Programs, is_bare: bool, progress: Progress) -> Result<()> {
     let provide = |name: &str, image: &Image, nodes: &[&str]| {
         let archive = state.pods().join(format!("{name}.tar"));
         image.write(&archive)?;
@@ -28,7 +29,14 @@ pub(super) fn provide(state: &State, programs: &Programs, progress: Progress) ->
         images::of_product(programs, Architecture::NATIVE, images::REPOSITORY, images::VERSION, progress)?
     {
         // Imports take most of a boot, and no pod runs this one.
-        if name != "kubectl-basalt" {
+        if name == "kubectl-basalt" {
+            continue;
+        }
+        if is_bare {
+            let folder = state.pods().join("images");
+            fs::create_dir_all(&folder).with_context(|| format!("cannot make {}", folder.display()))?;
+            image.write(&folder.join(format!("{name}.tar")))?;
+        } else {
             provide(name, &image, &Nodes::NAMES)?;
         }
     }

@@ -58,7 +58,7 @@ pub(super) fn up(
         nodes.start(&mut |text| progress.say(text))?;
         let supervisor = start_supervisor(state, arguments.detach, &["--pods"])?;
         progress.say("writing images");
-        images::provide(state, &programs, progress)?;
+        images::provide(state, &programs, arguments.bare, progress)?;
         previous.iter().try_for_each(|release| images::provide_previous(state, release))?;
         link_programs(state, &[&program, &helm, &programs.path("kubectl-basalt")])?;
         Some(supervisor)
@@ -68,6 +68,13 @@ pub(super) fn up(
     };
     progress.say("booting three nodes");
     boot(&nodes, &kubectl)?;
+    if arguments.bare {
+        explain_down(state, &state.pods().join("logs"));
+        println!("KUBECONFIG={}", kubectl.kubeconfig().display());
+        return Ok(supervisor);
+    }
+    let label = [&["label", "--overwrite", "nodes"][..], &Nodes::NAMES, &["basalt.storage/storage=true"]];
+    retry(&kubectl, &label.concat(), None)?;
     progress.say("installing deploy/helm/basalt");
     let source = previous.map_or_else(|| workspace::root().to_owned(), |release| release.source());
     install(&helm, &source, &nodes, &arguments.set)?;
@@ -138,7 +145,7 @@ fn supervisor_lock(state: &State) -> Result<File> {
     locked.with_context(|| format!("cannot lock {}", state.pods().display()))
 }
 
-/// Boots the nodes side by side, and labels them for storage.
+/// Boots the nodes side by side, and waits until they are ready.
 fn boot(nodes: &Nodes, kubectl: &Kubectl) -> Result<()> {
     thread::scope(|scope| {
         let boots = Nodes::NAMES.map(|node| scope.spawn(move || nodes.boot(node)));
@@ -146,9 +153,7 @@ fn boot(nodes: &Nodes, kubectl: &Kubectl) -> Result<()> {
             .into_iter()
             .try_for_each(|boot| boot.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
     })?;
-    let label = [&["label", "--overwrite", "nodes"][..], &Nodes::NAMES, &["basalt.storage/storage=true"]];
-    retry(kubectl, &label.concat(), None)?;
-    retry(kubectl, &["wait", "--for=condition=Ready", "nodes", "--all"], None)
+    retry(kubectl, &[&["wait", "--for=condition=Ready", "nodes"][..], &Nodes::NAMES].concat(), None)
 }
 
 /// Installs or upgrades the release from a source tree. Values that an earlier run has set stay.
