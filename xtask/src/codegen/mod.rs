@@ -1,5 +1,6 @@
 //! Generated files that are committed.
 
+mod chart;
 mod resources;
 
 use std::collections::BTreeMap;
@@ -37,11 +38,13 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
         files_in(copy)?.keys().try_for_each(|name| fs::remove_file(folder.join(name)))?;
         files_in(source)?.iter().try_for_each(|(name, bytes)| fs::write(folder.join(name), bytes))?;
     }
+    chart::copy(workspace::root()).context("cannot copy the chart into the Ansible collection")?;
     fs::write(workspace::root().join(resources::PAGE), resources_page()?)
         .context("cannot write the page of resources")
 }
 
-/// Fails unless the chart's copies and the page of resources follow from their sources.
+/// Fails unless the chart's copies, the copy of the chart and the page of resources follow from their
+/// sources.
 pub(crate) fn check_derived_files() -> Result<()> {
     let page = fs::read_to_string(workspace::root().join(resources::PAGE)).unwrap_or_default();
     ensure!(
@@ -56,7 +59,7 @@ pub(crate) fn check_derived_files() -> Result<()> {
             "{copy} is no copy of {source}; run `cargo xtask codegen` and commit the result"
         );
     }
-    Ok(())
+    chart::check(workspace::root())
 }
 
 fn resources_page() -> Result<String> {

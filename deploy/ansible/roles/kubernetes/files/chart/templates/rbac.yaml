@@ -1,0 +1,94 @@
+{{- /* Members, daemons and initiators run as basalt-host, without a token. operator/controller/tests/integration/real_apiserver/permissions.txt lists the result. */}}
+{{- range list "basalt-operator" "basalt-csi-controller" "basalt-csi-node" "basalt-host" }}
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: {{ . }}
+  namespace: {{ quote $.Release.Namespace }}
+  {{- if eq . "basalt-host" }}
+  # Version 0.1.0 has no such account, and after a rollback its DaemonSets go on naming it: the apiserver fills serviceAccountName from the
+  # deprecated field serviceAccount (Kubernetes, Convert_v1_PodSpec_To_core_PodSpec). Without the account, no pod could be created.
+  annotations: {helm.sh/resource-policy: keep}
+  {{- end }}
+
+{{ include "basalt.role" (list $ (print . "-openshift") . $.Release.Namespace) }}
+  # OpenShift's default constraint allows neither a fixed user nor the node's files. Elsewhere this rule has no effect.
+  - apiGroups: [security.openshift.io]
+    resources: [securitycontextconstraints]
+    resourceNames: [{{ has . (list "basalt-csi-node" "basalt-host") | ternary "privileged" "nonroot-v2" }}]
+    verbs: [use]
+{{- end }}
+
+{{ include "basalt.role" (list . "basalt-operator" "basalt-operator" "") }}
+  - {apiGroups: [basalt.storage], resources: [storagenodes, volumes, snapshots], verbs: [get, list, watch, patch]}
+  - {apiGroups: [basalt.storage], resources: [storagenodes/status, volumes/status, snapshots/status], verbs: [patch]}
+  - apiGroups: [apiextensions.k8s.io]
+    resources: [customresourcedefinitions]
+    resourceNames: [storagenodes.basalt.storage, volumes.basalt.storage, snapshots.basalt.storage]
+    verbs: [get]
+  {{- if .Values.deletePodsOfDeadNodes }}
+  - {apiGroups: [""], resources: [pods], verbs: [list, delete]}
+  - {apiGroups: [""], resources: [persistentvolumeclaims, persistentvolumes], verbs: [get]}
+  - {apiGroups: [storage.k8s.io], resources: [volumeattachments], verbs: [list, delete]}
+  {{- end }}
+
+{{ include "basalt.role" (list . "basalt-operator" "basalt-operator" "default") }}
+  # Events about objects without a namespace are in this one.
+  - {apiGroups: [events.k8s.io], resources: [events], verbs: [create, patch]}
+
+{{ include "basalt.role" (list . "basalt-installer" "basalt-operator" "") }}
+  # The control plane keeps a record of each claim, for `kubectl basalt adopt --all`.
+  - {apiGroups: [""], resources: [persistentvolumes], verbs: [list, watch]}
+  - {apiGroups: [basalt.storage], resources: [storageclusters], verbs: [get, list, watch, create, patch]}
+  - {apiGroups: [basalt.storage], resources: [storageclusters/status], verbs: [update]}
+  # The patches are the marks for autoscalers; drain-policy.yaml allows no other.
+  - {apiGroups: [""], resources: [nodes], verbs: [list, watch, patch]}
+  # The rule nodes.claimDisks creates StorageNodes, and spares the disks of PersistentVolumes.
+  - {apiGroups: [basalt.storage], resources: [storagenodes], verbs: [create]}
+  - {apiGroups: [""], resources: [persistentvolumes], verbs: [list]}
+  # This role owns all that the operator makes: its deletion is the uninstall. The patches are the marks of uninstall-guard.yaml.
+  - {apiGroups: [rbac.authorization.k8s.io], resources: [clusterroles], resourceNames: [basalt-installer], verbs: [get, patch]}
+  - {apiGroups: [storage.k8s.io], resources: [csidrivers], resourceNames: [basalt.storage], verbs: [patch]}
+
+{{ include "basalt.role" (list . "basalt-installer" "basalt-operator" .Release.Namespace) }}
+  - {apiGroups: [apps], resources: [daemonsets], verbs: [list, create, patch, delete]}
+  - {apiGroups: [apps], resources: [deployments], verbs: [list, create, patch]}
+  - {apiGroups: [""], resources: [pods], verbs: [list, create, patch, delete]}
+  - {apiGroups: [policy], resources: [poddisruptionbudgets], verbs: [list, create, patch, delete]}
+  - {apiGroups: [""], resources: [secrets], verbs: [get, list, create, patch, delete]}
+  - {apiGroups: [""], resources: [configmaps], resourceNames: [basalt-release], verbs: [get, update]}
+  - {apiGroups: [""], resources: [configmaps], resourceNames: [basalt-uninstall-guard], verbs: [create, patch, delete]}
+  - {apiGroups: [coordination.k8s.io], resources: [leases], verbs: [get, create, update]}
+
+{{ include "basalt.role" (list . "basalt-csi-controller" "basalt-csi-controller" "") }}
+  - {apiGroups: [basalt.storage], resources: [volumes], verbs: [get, list, watch, create, patch, delete]}
+  - {apiGroups: [basalt.storage], resources: [snapshots], verbs: [get, list, watch, create, patch, delete]}
+  - {apiGroups: [basalt.storage], resources: [storagenodes], verbs: [list]}
+  # The sidecars' needs (deploy/kubernetes in their repositories), without Secrets, pods and group snapshots.
+  - {apiGroups: [""], resources: [nodes], verbs: [get, list, watch]}
+  - {apiGroups: [""], resources: [persistentvolumes], verbs: [get, list, watch, create, patch, delete]}
+  - {apiGroups: [""], resources: [persistentvolumeclaims], verbs: [get, list, watch, update]}
+  - {apiGroups: [""], resources: [persistentvolumeclaims/status], verbs: [patch]}
+  - {apiGroups: [""], resources: [events], verbs: [create, patch]}
+  - {apiGroups: [storage.k8s.io], resources: [storageclasses, csinodes, volumeattributesclasses], verbs: [get, list, watch]}
+  - {apiGroups: [storage.k8s.io], resources: [volumeattachments], verbs: [get, list, watch, patch]}
+  - {apiGroups: [storage.k8s.io], resources: [volumeattachments/status], verbs: [patch]}
+  - {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshots], verbs: [get, list]}
+  - {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshotclasses], verbs: [get, list, watch]}
+  - {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshotcontents], verbs: [get, list, watch, update, patch]}
+  - {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshotcontents/status], verbs: [update, patch]}
+
+{{ include "basalt.role" (list . "basalt-csi-controller" "basalt-csi-controller" .Release.Namespace) }}
+  # Capacity tracking. The rules stay without it: the old pod needs them until an upgrade has replaced it.
+  - {apiGroups: [storage.k8s.io], resources: [csistoragecapacities], verbs: [get, list, watch, create, update, delete]}
+  - {apiGroups: [""], resources: [pods], verbs: [get]}
+  - {apiGroups: [apps], resources: [replicasets], verbs: [get]}
+  - {apiGroups: [coordination.k8s.io], resources: [leases], verbs: [get, create, update]}
+
+{{ include "basalt.role" (list . "basalt-csi-node" "basalt-csi-node" "") }}
+  - {apiGroups: [basalt.storage], resources: [volumes], verbs: [get, list, watch, patch]}
+  - {apiGroups: [""], resources: [nodes], verbs: [get, patch]}
+
+{{ include "basalt.role" (list . "basalt-csi-node" "basalt-csi-node" .Release.Namespace) }}
+  - {apiGroups: [""], resources: [pods], verbs: [get]}

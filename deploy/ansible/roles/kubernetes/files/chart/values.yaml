@@ -1,0 +1,108 @@
+# Images are <repository>/<program>:<tag>; `cargo xtask images` builds them.
+image:
+  repository: basalt.local
+  # Empty: the chart's appVersion.
+  tag: ""
+  # IfNotPresent or Never.
+  pullPolicy: IfNotPresent
+  # Names of Secrets in the release's namespace.
+  pullSecrets: []
+
+sidecars:
+  provisioner: registry.k8s.io/sig-storage/csi-provisioner:v5.3.0
+  attacher: registry.k8s.io/sig-storage/csi-attacher:v4.11.0
+  resizer: registry.k8s.io/sig-storage/csi-resizer:v2.1.0
+  # Empty: none runs.
+  snapshotter: registry.k8s.io/sig-storage/csi-snapshotter:v8.4.0
+
+# Members of the control plane that the operator places on labelled nodes, once: 3 or 5, or 1 for a trial.
+memberCount: 3
+# Members placed by hand, each as {id: 1, node: NAME}. The operator replaces none of these.
+members: []
+
+nodes:
+  # Network for the traffic of volumes, such as 10.1.0.0/24. Null: each Node's internal address.
+  network: null
+  # Time after which a member on a Node that is not ready or deleted is replaced: minutes or hours, or never.
+  replaceMemberAfter: 1h
+  # Makes a pool of each blank, local disk of the labelled nodes that meets all conditions. See docs/guide/disks.md.
+  claimDisks:
+    enabled: false
+    # Shell patterns, such as ["SAMSUNG MZQL2*"] and [/dev/disk/by-id/nvme-*]. Empty: any.
+    models: []
+    paths: []
+    minSize: 1Gi
+    maxSize: null
+    nodeSelector: {}
+    poolLabels: {}
+
+# Highest feature level to use. Null: each upgrade ends by raising the level, after which older versions cannot run.
+featureLevel: null
+# Time for which deleted data can be brought back, such as 24h or 0. Null: as `kubectl basalt trash retention` says.
+trashRetention: null
+
+# Defaults for parameters that a StorageClass leaves out.
+volumeDefaults:
+  thin: true
+  # Copies of each volume, on as many nodes: 1, 2 or 3.
+  replicas: 1
+
+# Repair of replicas, such as {replaceAfter: 10m, rebuildBandwidth: 100Mi, rebuildsPerNode: 4,
+# evacuateDisks: true}.
+# An absent field is as `kubectl basalt replication` says.
+replication: {}
+
+# Rule by which `kubectl drain` may finish on a storage node: Standard, Strict, Evict or Unguarded. See docs/operate/maintenance.md.
+drainPolicy: Standard
+
+daemon:
+  # Pins each reactor of basaltd to its core: true, false, or auto for cores that the daemon has to itself.
+  pin: auto
+
+# Each takes resources, tolerations and nodeSelector; sidecars takes only resources. docs/guide/install.md has the defaults.
+pods:
+  operator: {}
+  control: {}
+  daemon: {}
+  csiController: {}
+  sidecars: {}
+  csiNode: {}
+  initiator: {}
+
+# A ResourceQuota without limits for the priority classes system-*-critical. GKE starts no pod without it.
+priorityQuota: true
+# Tells the scheduler the room of each class, so that a pod waits while its new volumes cannot fit.
+capacityTracking: true
+
+# The kubelet's --root-dir on all nodes, without symbolic links.
+kubeletDir: /var/lib/kubelet
+# Labels of the nodes on which the operator and the CSI controller may run.
+controllerNodeSelector: {}
+# Lets the operator delete a dead node's pods that use only Basalt volumes. Grants it the deletion of pods in all namespaces.
+deletePodsOfDeadNodes: false
+
+storageClass:
+  create: true
+  name: basalt
+  default: false
+  reclaimPolicy: Delete
+  # See docs/guide/claims.md. Kubernetes lets nobody change the parameters of a class.
+  parameters: {}
+
+# Needs the CRDs and the controller of VolumeSnapshots.
+snapshotClass:
+  create: false
+  name: basalt
+
+kubevirt:
+  # Names of Basalt's StorageClasses that get a StorageProfile, such as [basalt]. Needs the CRDs of CDI.
+  storageProfiles: []
+
+monitoring:
+  # These two need the CRDs of the Prometheus operator.
+  serviceMonitor: false
+  prometheusRule: false
+  # A ConfigMap with the label grafana_dashboard.
+  dashboards: false
+  # More labels for these three, by which Prometheus and Grafana select them.
+  labels: {}
