@@ -1,5 +1,19 @@
 ---
 # Upgrades the cluster to basalt_version, one host at a time.
+- name: Bring the images to the Kubernetes nodes
+  hosts: "~basalt_(nodes|clients)$"
+  any_errors_fatal: true
+  become: true
+  gather_facts: false
+  roles:
+    - basalt.storage.defaults
+  tasks:
+    - name: Import the archives
+      ansible.builtin.include_role:
+        name: basalt.storage.kubernetes
+        tasks_from: images
+      when: basalt_platform == 'kubernetes'
+
 - name: Upgrade Basalt
   hosts: "~basalt_(nodes|members)$"
   any_errors_fatal: true

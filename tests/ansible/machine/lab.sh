@@ -1,8 +1,9 @@
 #!/bin/bash
 # lab.sh FOLDER: holds the network and the process ids of a set of machines, until its input ends.
 #
-# Prints the process id of their first process, and their control group. The input ends with the test's process
-# at the latest. All machines then end with that first process, and FOLDER and the control group are removed.
+# Prints the process id of their first process, and their control group. The input ends with the test's
+# process at the latest. All machines then end with that first process, and FOLDER and the control group are
+# removed.
 set -euo pipefail
 
 if [ "$1" = --inside ]; then

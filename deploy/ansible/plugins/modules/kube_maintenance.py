@@ -1,0 +1,249 @@
+"""Drain of a node before it stops, and its return."""
+
+from __future__ import annotations
+
+DOCUMENTATION = r"""
+module: kube_maintenance
+short_description: Drain a Kubernetes node once Basalt can spare it, or give it back
+description:
+  - Part of the role C(kubernetes). An annotation of the Node records what this module has begun, so that it
+    ends no cordon and no drain of somebody else. Nothing happens where Basalt is not installed.
+author: The Basalt authors
+extends_documentation_fragment: [basalt.storage.kube]
+options:
+  node:
+    description: Name of the Node.
+    type: str
+    required: true
+  state:
+    description:
+      - V(stopped) returns when the node may stop. A node that does not get that far is given back.
+      - V(started) returns when its replicas are in sync.
+    type: str
+    choices: [stopped, started]
+    required: true
+  drain_arguments:
+    description: Further arguments of C(kubectl drain).
+    type: list
+    elements: str
+    default: []
+  report_after:
+    description: Seconds after which the module returns RV(waiting) instead of waiting on for Basalt.
+    type: int
+"""
+
+EXAMPLES = r"""
+- name: Wait until the node may stop
+  basalt.storage.kube_maintenance:
+    cluster: {}
+    node: node-1
+    state: stopped
+"""
+
+RETURN = r"""
+waiting:
+  description: Reason why the node may not stop yet.
+  type: str
+  returned: after O(report_after)
+"""
+
+from ..module_utils.kube import (
+    STORAGE_NODES,
+    Json,
+    Kube,
+    KubeError,
+    WaitError,
+    annotations_of,
+    condition,
+    labels_of,
+    listed,
+    name_of,
+    run_module,
+)
+
+# Annotation of a Node. Its value lists `cordon` and `targets`, as far as this module has begun them.
+BEGUN = "basalt.storage/ansible-maintenance"
+# Feature level from which guards hold drains back (docs/internals/drains.md).
+GUARD_LEVEL = 11
+
+
+class Maintenance:
+    def __init__(self, kube: Kube, node: Json, cluster: Json) -> None:
+        self.kube, self.name, self.cluster = kube, name_of(node), cluster
+        self.begun = [word for word in annotations_of(node).get(BEGUN, "").split(",") if word]
+        self.is_cordoned = bool(node["spec"].get("unschedulable"))
+        self.storage = kube.get(STORAGE_NODES, self.name)
+        status = cluster.get("status", {})
+        self.is_needed = bool(self.storage) or any(
+            it["node"] == self.name for it in status.get("members", [])
+        )
+        has_guards = (
+            status.get("featureLevel", 0) >= GUARD_LEVEL and cluster["spec"].get("drainPolicy") != "Unguarded"
+        )
+        self.is_guarded = self.is_needed and has_guards
+
+    def stop(self) -> Json | None:
+        kube, report_after, timeout = self.kube, self.kube.params["report_after"], self.kube.timeout
+        if kube.check_mode:
+            self.cordon()
+            return None
+        try:
+            kube.timeout = min(timeout, report_after or timeout)
+            self.until_released()
+        except WaitError as error:
+            if report_after:
+                return {"waiting": str(error)}
+            self.give_back()
+            raise
+        kube.timeout = timeout
+        try:
+            flags = ["--ignore-daemonsets", f"--timeout={timeout}s", *kube.params["drain_arguments"]]
+            kube.kubectl("drain", *flags, "--", self.name, seconds=timeout + 60)
+            # Another node may have failed meanwhile.
+            kube.until(f"{self.name} may stop", self.release_obstacle)
+        except KubeError:
+            self.give_back()
+            raise
+        return None
+
+    def until_released(self) -> None:
+        kube = self.kube
+        if self.is_guarded and not self.is_cordoned:
+            # A node that is cordoned without a running guard is released unchecked.
+            kube.until(f"{self.name} is guarded", self.guard_obstacle)
+        elif self.is_needed and not self.is_guarded and not self.begun:
+            kube.until(
+                "the cluster has no problem", lambda: listed(kube.basalt("status")["problems"]) or None
+            )
+        self.cordon()
+        kube.until(f"{self.name} may stop", self.release_obstacle)
+
+    def cordon(self) -> None:
+        begun = set(self.begun) | (set() if self.is_cordoned else {"cordon"})
+        if self.storage and not self.is_guarded and not condition(self.storage, "Drained"):
+            begun.add("targets")
+        if begun != set(self.begun) or not self.is_cordoned:
+            self.record(sorted(begun), is_cordoned=True)
+        if "targets" in begun and not self.kube.check_mode:
+            self.kube.basalt("drain", "--targets-only", self.name)
+
+    def record(self, begun: list[str], is_cordoned: bool) -> None:
+        """Changes the cordon and the annotation in one step."""
+        before = {"cordoned": self.is_cordoned, "begun": self.begun}
+        if self.kube.change(f"Node {self.name}", before, {"cordoned": is_cordoned, "begun": begun}):
+            patch = {
+                "metadata": {"annotations": {BEGUN: ",".join(begun) or None}},
+                "spec": {"unschedulable": is_cordoned},
+            }
+            self.kube.merge("node", self.name, patch)
+        self.begun, self.is_cordoned = begun, is_cordoned
+
+    def guard_obstacle(self) -> str | None:
+        items = self.kube.items("pods,poddisruptionbudgets", "--selector=app.kubernetes.io/component=guard")
+        budgets = {name_of(it) for it in items if it["kind"] == "PodDisruptionBudget"}
+        guards = [it for it in items if it["spec"].get("nodeName") == self.name and name_of(it) in budgets]
+        return (
+            None if any(it["status"]["phase"] == "Running" for it in guards) else "its guard pod does not run"
+        )
+
+    def verdict(self) -> str | None:
+        """Returns the state of the node's cordon (`of_cordons` in controlplane/cli/src/problems.rs)."""
+        prefix = f"drain of node {self.name}: "
+        lines = self.kube.basalt("status")["problems"]
+        return next((str(line[len(prefix) :]) for line in lines if line.startswith(prefix)), None)
+
+    def release_obstacle(self) -> str | None:
+        if self.is_guarded:
+            verdict = self.verdict() or "the operator has not passed the cordon on"
+            return None if verdict.startswith("NodeReleased: ") else verdict
+        if not self.storage:
+            return None
+        volumes = [it for it in self.kube.basalt("volumes")["volumes"] if it["replicas"] > 1]
+        here = [
+            it for it in volumes if any(r["node"] == self.name and r["target"] for r in it["replicaStates"])
+        ]
+        return listed(
+            [f"the target of volume {it['name']} has not moved" for it in here if it["phase"] != "Released"]
+        )
+
+    def give_back(self) -> None:
+        if "targets" in self.begun and not self.kube.check_mode:
+            self.kube.basalt("drain", "--targets-only", "--cancel", self.name)
+        if self.begun:
+            self.record([], is_cordoned=self.is_cordoned and "cordon" not in self.begun)
+
+    def start(self) -> None:
+        if self.is_cordoned:
+            self.renew_initiator()
+        self.give_back()
+        if self.is_cordoned:
+            self.kube.warn(
+                f"{self.name} stays cordoned as before, and counts as down until it is uncordoned."
+            )
+        if not self.kube.check_mode:
+            self.kube.until(f"{self.name} is back", self.return_obstacle)
+
+    def renew_initiator(self) -> None:
+        """Deletes an outdated initiator, which no upgrade restarts, unless it serves a device."""
+        kube, image = self.kube, self.cluster["spec"]["image"]
+        wanted = f"{image['repository']}/basalt-initiator:{image['tag']}"
+        for pod in kube.items("pods", f"--field-selector=spec.nodeName={self.name}"):
+            running = pod["spec"]["containers"][0]["image"]
+            if labels_of(pod).get("app.kubernetes.io/component") != "initiator" or running == wanted:
+                continue
+            is_used = any(it["spec"]["nodeName"] == self.name for it in kube.items("volumeattachments"))
+            if not is_used and kube.change(f"initiator of {self.name}", running, wanted):
+                kube.kubectl("delete", "pod", name_of(pod), "--wait=false")
+
+    def return_obstacle(self) -> str | None:
+        kube = self.kube
+        if condition(kube.get("node", self.name) or {}, "Ready").get("status") != "True":
+            return "its Node is not ready"
+        if not self.is_needed:
+            return None
+        if self.is_guarded and not self.is_cordoned:
+            return self.verdict()
+        silent = [it["id"] for it in kube.basalt("members")["members"] if it["active"] is False]
+        found = [f"member {it['id']} does not answer" for it in self.members() if it["id"] in silent]
+        if self.storage:
+            if kube.basalt("nodes", self.name)["nodes"][0]["status"] == "Offline":
+                return "its daemon is not connected"
+            for volume in kube.basalt("volumes")["volumes"]:
+                states = [it["state"] for it in volume["replicaStates"] if it["node"] == self.name]
+                if set(states) & {"Rebuilding", "OutOfSync", "Unknown"}:
+                    found.append(f"its replica of volume {volume['name']} is {states[0]}")
+        return listed(found)
+
+    def members(self) -> list[Json]:
+        return [it for it in self.cluster["status"].get("members", []) if it["node"] == self.name]
+
+
+def converge(kube: Kube) -> Json | None:
+    name = kube.params["node"]
+    node = kube.get("node", name)
+    if not node:
+        raise KubeError(f"Kubernetes has no Node {name}: check the context, or set basalt_node_name")
+    cluster = kube.storage_cluster()
+    if not cluster:
+        return None
+    maintenance = Maintenance(kube, node, cluster)
+    if maintenance.is_needed:
+        kube.program("kubectl-basalt")
+    if kube.params["state"] == "stopped":
+        return maintenance.stop()
+    maintenance.start()
+    return None
+
+
+def main() -> None:
+    arguments = {
+        "node": {"type": "str", "required": True},
+        "state": {"type": "str", "choices": ["stopped", "started"], "required": True},
+        "drain_arguments": {"type": "list", "elements": "str", "default": []},
+        "report_after": {"type": "int"},
+    }
+    run_module(arguments, converge)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,261 @@
+"""Removal of a storage node or of one disk."""
+
+from __future__ import annotations
+
+DOCUMENTATION = r"""
+module: kube_remove
+short_description: Move the data off a storage node or a disk, and take it out of Basalt
+description:
+  - Part of the role C(kubernetes). A node's member of the control plane moves too.
+  - A pool cannot lose one disk. It is emptied, and made again of its other disks, which are wiped for that.
+author: The Basalt authors
+extends_documentation_fragment: [basalt.storage.kube]
+options:
+  node:
+    description: Name of the StorageNode.
+    type: str
+    required: true
+  disk:
+    description: Path of the disk. Without it, the whole node is removed.
+    type: str
+  disks_are_lost:
+    description: Whether a node that is not connected, or a pool that is not online, is declared lost.
+    type: bool
+    default: false
+  pools:
+    description: The node's pools in the inventory. A new disk that they have in place of O(disk) replaces it.
+    type: list
+    elements: dict
+    default: []
+"""
+
+EXAMPLES = r"""
+- name: Remove a node
+  basalt.storage.kube_remove:
+    cluster: {}
+    node: node-4
+"""
+
+RETURN = ""
+
+import json
+
+from ..module_utils import kube_members
+from ..module_utils.kube import (
+    STORAGE_LABEL,
+    STORAGE_NODES,
+    Json,
+    Kube,
+    KubeError,
+    Stuck,
+    WaitError,
+    annotations_of,
+    condition,
+    labels_of,
+    listed,
+    run_module,
+)
+from ..module_utils.kube_health import node_obstacle
+from ..module_utils.kube_pods import wipe
+from ..module_utils.kube_spec import POOL_OPTIONS, REMAKE, successor, with_disks
+
+# Time after which a drain that cannot move something counts as failed.
+BLOCKED_SECONDS = 60
+# Reasons of a disk that its pool has never taken.
+REFUSALS = {
+    "DiskHoldsForeignData",
+    "DiskOfAnotherPool",
+    "DiskOfAnotherCluster",
+    "DiskNotInUse",
+    "DiskNotAdded",
+}
+
+
+def remove_node(kube: Kube, cluster: Json, name: str) -> None:
+    machines, item = kube.by_name("nodes"), kube.get(STORAGE_NODES, name)
+    move = kube_members.plan_move(cluster, machines, name)
+    if not item and not move and name not in machines:
+        kube.warn(f"There is no node {name}.")
+    if item and item.get("status", {}).get("clusterId") and "deletionTimestamp" not in item["metadata"]:
+        if condition(item, "Connected").get("reason") == "NodeNotConnected" and item["status"].get("volumes"):
+            abandon(kube, f"the daemon of {name} is not connected", "abandon-node", name)
+        drain(kube, name, None)
+    if move:
+        kube_members.carry_out(kube, move)
+    # The label goes first, or the rule that claims disks would create the StorageNode again.
+    label = labels_of(machines[name]).get(STORAGE_LABEL) if name in machines else None
+    if label and kube.change(f"labels of Node {name}", {STORAGE_LABEL: label}, {}):
+        kube.merge("node", name, {"metadata": {"labels": {STORAGE_LABEL: None}}})
+    if item and kube.change(f"StorageNode {name}", item["spec"], None):
+        kube.kubectl("delete", "--wait=false", "--ignore-not-found", "--", STORAGE_NODES, name)
+
+        def obstacle() -> str | None:
+            left = kube.get(STORAGE_NODES, name)
+            return str(condition(left, "Deletable").get("message", "it is being deleted")) if left else None
+
+        kube.until(f"StorageNode {name} is gone", obstacle)
+
+
+def abandon(kube: Kube, trouble: str, *words: str) -> None:
+    """Declares a node or pool lost, whose replicas could otherwise never be deleted."""
+    if not kube.params["disks_are_lost"]:
+        raise KubeError(
+            f"{trouble}, and has replicas. Bring it back. If it is lost permanently, add "
+            "-e basalt_disks_are_lost=true"
+        )
+    if kube.change(" ".join(words[1:]), "away", "lost"):
+        kube.basalt(*words, "--disks-are-lost")
+
+
+def drain(kube: Kube, node: str, pool: str | None) -> None:
+    """Moves all replicas off a node or pool."""
+    words = ["drain", node, *([f"--pool={pool}"] if pool else [])]
+    subject = f"pool {pool} of {node}" if pool else node
+    if not kube.change(subject, "in use", "empty"):
+        return
+
+    def obstacle() -> str | None:
+        left = kube.basalt(*words)
+        if left["blocked"] or left["singleCopies"]:
+            return Stuck(listed([*left["blocked"], *(f"{it} cannot move" for it in left["singleCopies"])]))
+        return f"left to move: {listed(left['leftToMove'])}" if left["leftToMove"] else None
+
+    kube.basalt(*words)
+    try:
+        kube.until(f"{subject} is empty", obstacle, BLOCKED_SECONDS)
+    except WaitError as error:
+        cancel = f"kubectl basalt {' '.join(words)} --cancel"
+        raise KubeError(
+            f"{error}\nThe drain goes on. Run the playbook again, or end it with `{cancel}`."
+        ) from None
+
+
+def remove_disk(kube: Kube, cluster: Json, name: str, disk: str) -> None:
+    item = read(kube, name)
+    if REMAKE in annotations_of(item):
+        remake(kube, cluster, item)
+        item = read(kube, name)
+    pool = next((it for it in item["spec"].get("pools", []) if disk in it["disks"]), None)
+    if not pool:
+        kube.warn(f"{name} has no disk {disk}.")
+        return
+    new = successor(pool, disk, kube.params["pools"])
+    disks = [new if it == disk else it for it in pool["disks"] if new or it != disk]
+    known = next(
+        (it for it in kube.basalt("nodes", name)["nodes"][0]["pools"] if it["name"] == pool["name"]), None
+    )
+    state: Json = next((it for it in (known or {}).get("disks", []) if it["path"] == disk), {})
+    holds_data = bool(known and known["provisionedBytes"])
+    is_refused = (state.get("problem") or {}).get("reason") in REFUSALS
+    never_joined = is_refused or not (holds_data or (known and known["id"]))
+    # The control plane refuses an edit that would cost data, and replaces a dead disk without a spare node.
+    if not never_joined and not (new and state.get("health") not in ("Online", "Suspected")):
+        if known and holds_data and known["health"] == "Faulted":
+            abandon(kube, f"pool {pool['name']} of {name} is faulted", "abandon-pool", name, pool["name"])
+        drain(kube, name, pool["name"])
+    if never_joined or new or not disks:
+        set_pools(kube, name, pool["name"], disks, None)
+    else:
+        set_pools(kube, name, pool["name"], [], {"pool": {**pool, "disks": disks}, "without": disk})
+        if kube.check_mode:
+            kube.change(f"pool {pool['name']} of {name}, on wiped disks", None, {**pool, "disks": disks})
+        else:
+            remake(kube, cluster, read(kube, name))
+    if not kube.check_mode:
+        until_settled(kube, name, pool["name"])
+
+
+def read(kube: Kube, name: str) -> Json:
+    item = kube.get(STORAGE_NODES, name)
+    if not item:
+        raise KubeError(f"there is no StorageNode {name}: correct basalt_remove_node")
+    return item
+
+
+def set_pools(kube: Kube, name: str, pool: str, disks: list[str], again: Json | None) -> None:
+    """Changes the disks of a pool, and records in the same step if it is to be made again."""
+    item = read(kube, name)
+    pools = with_disks(item["spec"]["pools"], pool, disks)
+    if kube.change(f"pools of StorageNode {name}", item["spec"]["pools"], pools):
+        kube.edit(item, [{"op": "add", "path": "/spec/pools", "value": pools}, *note(item, again)])
+
+
+def note(item: Json, again: Json | None) -> list[Json]:
+    """Returns the operations that set or remove the annotation."""
+    path = "/metadata/annotations/" + REMAKE.replace("/", "~1")
+    if not again:
+        return [{"op": "remove", "path": path}] if REMAKE in annotations_of(item) else []
+    first = [] if annotations_of(item) else [{"op": "add", "path": "/metadata/annotations", "value": {}}]
+    return [*first, {"op": "add", "path": path, "value": json.dumps(again)}]
+
+
+def remake(kube: Kube, cluster: Json, item: Json) -> None:
+    """Wipes the disks of an emptied and removed pool, and creates it again."""
+    name, pool = item["metadata"]["name"], json.loads(annotations_of(item)[REMAKE])["pool"]
+    if not kube.change(f"pool {pool['name']} of {name}, on wiped disks", None, pool):
+        return
+
+    def obstacle() -> str | None:
+        # The control plane lets a pool go only when it holds nothing.
+        if any(it["name"] == pool["name"] for it in kube.basalt("nodes", name)["nodes"][0]["pools"]):
+            return str(condition(read(kube, name), "Synced").get("message", "it is still there"))
+        return None
+
+    kube.until(f"pool {pool['name']} of {name} is removed", obstacle)
+    item = read(kube, name)
+    pools = item["spec"].get("pools", [])
+    taken = [disk for disk in pool["disks"] if any(disk in other["disks"] for other in pools)]
+    if taken:
+        raise KubeError(
+            f"{taken[0]} of {name} was given to another pool meanwhile: remove the annotation {REMAKE}"
+        )
+    for disk in pool["disks"]:
+        wipe(kube, cluster["spec"]["image"], name, disk, cluster["status"]["clusterId"])
+    kube.edit(item, [{"op": "add", "path": "/spec/pools", "value": [*pools, pool]}, *note(item, None)])
+
+
+def until_settled(kube: Kube, name: str, pool: str) -> None:
+    def obstacle() -> str | None:
+        item = read(kube, name)
+        status = item["status"]
+        if status.get("observedGeneration") != item["metadata"]["generation"]:
+            return node_obstacle(item)
+        if condition(item, "Synced").get("status") != "True":
+            return str(condition(item, "Synced").get("message"))
+        # The node's other pools may have troubles of their own.
+        states = [it["state"] for it in status.get("disks", []) if it["pool"] == pool]
+        states += [it["state"] for it in status.get("pools", []) if it["name"] == pool]
+        if set(states) <= {"Online"}:
+            return None
+        sound = condition(item, "DisksSound")
+        if sound.get("status") == "False":
+            text = f"{sound['reason']}: {sound['message']}"
+            return Stuck(text) if sound["reason"] == "ReplacementBlocked" else text
+        return node_obstacle(item) or "it is not online yet"
+
+    kube.until(f"pool {pool} of {name} has changed", obstacle, BLOCKED_SECONDS)
+
+
+def converge(kube: Kube) -> None:
+    cluster, node, disk = kube.installed_cluster(), kube.params["node"], kube.params["disk"]
+    kube.program("kubectl-basalt")
+    if node.startswith("-"):
+        raise KubeError(f"{node} is not the name of a node")
+    if disk is None:
+        remove_node(kube, cluster, node)
+    else:
+        remove_disk(kube, cluster, node, disk)
+
+
+def main() -> None:
+    arguments = {
+        "node": {"type": "str", "required": True},
+        "disk": {"type": "str"},
+        "disks_are_lost": {"type": "bool", "default": False},
+        "pools": {"type": "list", "elements": "dict", "default": [], "options": POOL_OPTIONS},
+    }
+    run_module(arguments, converge)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,22 @@
+---
+- name: Read the inventory
+  ansible.builtin.import_tasks: describe.yml
+
+- name: Empty the disk, and remove it
+  basalt.storage.kube_remove:
+    cluster: "{{ basalt_kubernetes_cluster }}"
+    timeout: "{{ basalt_drain_timeout }}"
+    node: "{{ basalt_kubernetes_leaving.name }}"
+    disks_are_lost: "{{ basalt_disks_are_lost }}"
+    disk: "{{ basalt_remove_disk }}"
+    pools: "{{ basalt_kubernetes_leaving.pools }}"
+  run_once: true
+  delegate_to: "{{ basalt_kube_host }}"
+  vars:
+    ansible_become: "{{ basalt_kube_become }}"
+
+- name: Remind of the inventory
+  ansible.builtin.debug:
+    msg: Take {{ basalt_remove_disk }} out of the inventory, or the playbook install names it again.
+  run_once: true
+  when: basalt_remove_disk in basalt_kubernetes_leaving.pools | map(attribute='disks') | flatten

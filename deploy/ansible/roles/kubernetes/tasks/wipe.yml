@@ -1,0 +1,41 @@
+---
+- name: Read the inventory
+  ansible.builtin.import_tasks: describe.yml
+
+- name: Uninstall, and wipe the disks
+  basalt.storage.kube_uninstall:
+    cluster: "{{ basalt_kubernetes_cluster }}"
+    timeout: "{{ basalt_timeout }}"
+    state: wiped
+    nodes: "{{ basalt_kubernetes_nodes | map(attribute='name') | list }}"
+    image: "{{ basalt_kubernetes_values.image }}"
+  run_once: true
+  delegate_to: "{{ basalt_kube_host }}"
+  vars:
+    ansible_become: "{{ basalt_kube_become }}"
+  register: basalt_kubernetes_wiped
+
+# Files that served as disks stay, blank.
+- name: Find the state of daemons and members
+  ansible.builtin.find:
+    paths: /var/lib/basalt
+    patterns: [daemon, "control-[0-9]*"]
+    file_type: directory
+  register: basalt_kubernetes_state
+  when: basalt_kubernetes_wiped.has_data
+
+- name: Delete that state
+  ansible.builtin.file:
+    path: "{{ item }}"
+    state: absent
+  loop: "{{ basalt_kubernetes_state.files | default([]) | map(attribute='path') | list }}"
+
+- name: Delete claims, volumes, labels and CRDs
+  basalt.storage.kube_uninstall:
+    cluster: "{{ basalt_kubernetes_cluster }}"
+    timeout: "{{ basalt_timeout }}"
+    state: purged
+  run_once: true
+  delegate_to: "{{ basalt_kube_host }}"
+  vars:
+    ansible_become: "{{ basalt_kube_become }}"
