@@ -7,11 +7,13 @@ mod adopt;
 mod bundle;
 mod claims;
 mod cluster;
+mod cordon;
 mod doctor;
 mod document;
 mod host;
 mod kubernetes;
 mod live;
+mod manage;
 mod members;
 mod offline;
 mod output;
@@ -89,6 +91,8 @@ enum Command {
         /// Show only this snapshot
         name: Option<String>,
     },
+    #[command(flatten)]
+    Manage(manage::Command),
     /// Show live IOPS, bandwidth and latency of volumes, nodes, reactors or pools
     Top(live::TopArguments),
     /// Serve a web page of the cluster on this machine, with your rights
@@ -106,6 +110,12 @@ enum Command {
     },
     /// Move targets and replicas away from a node or pool
     Drain(DrainArguments),
+    /// Without Kubernetes: ask for the release of a machine, before a reboot or an upgrade
+    #[command(mut_arg("wait", |wait| wait.help("Wait until the machine may stop")))]
+    Cordon(cordon::CordonArguments),
+    /// Without Kubernetes: put a machine back in service
+    #[command(mut_arg("wait", |wait| wait.help("Wait until its processes and replicas are back")))]
+    Uncordon(cordon::UncordonArguments),
     /// Show or set the cluster's rules for replacements and rebuilds
     Replication(PolicyArguments),
     /// Show a plan that evens out pools and targets, and carry it out
@@ -173,7 +183,11 @@ fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let settings = arguments.settings;
+    let done = |()| ExitCode::SUCCESS;
     match arguments.command {
+        Command::Manage(command) => runtime.block_on(manage::run(&settings, command, format)).map(done),
+        Command::Cordon(asked) => runtime.block_on(cordon::cordon(&settings, asked, format)).map(done),
+        Command::Uncordon(asked) => runtime.block_on(cordon::uncordon(&settings, asked, format)).map(done),
         Command::Doctor(doctor) => runtime.block_on(doctor::run(&settings, &doctor, format)),
         Command::SupportBundle(bundle) => {
             runtime.block_on(bundle::run(&settings, bundle, format)).map(|()| ExitCode::SUCCESS)
@@ -224,6 +238,7 @@ fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
                     cluster::abandon_pool(&client, &node, &pool, disks_are_lost, format).await
                 }
                 Command::Recover(_) | Command::Pool(_) => Ok(()),
+                Command::Manage(_) | Command::Cordon(_) | Command::Uncordon(_) => Ok(()),
                 Command::Adopt(arguments) => adopt::run(&client, &settings, &arguments, format).await,
                 Command::Doctor(_) | Command::SupportBundle(_) => Ok(()),
                 Command::Perf(_) | Command::Verify(_) | Command::Completions { .. } => Ok(()),

@@ -1,6 +1,6 @@
 //! Members of the control plane.
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 use basalt_client::{Client, MemberInfo, MemberRole, MembersInfo};
 use basalt_model::{FeatureLevel, MemberId, Mutation};
 use clap::Subcommand;
@@ -32,8 +32,11 @@ pub(crate) enum MembersCommand {
     /// Enable the features of a newer version, once all members and daemons are upgraded; this cannot be
     /// undone
     RaiseLevel {
-        /// The feature level
-        level: u32,
+        /// The feature level [default: the highest that all support]
+        level: Option<u32>,
+        /// Show the level, and change nothing
+        #[arg(long)]
+        dry_run: bool,
     },
     /// Make another member the leader
     Transfer {
@@ -122,9 +125,8 @@ pub(crate) async fn run(client: &Client, command: MembersCommand, format: Format
             let goal = Goal { wait, votes: Some(new), gone: Some(old), leads: None };
             (change, goal, format!("member {new} replaces member {old} once it has caught up"))
         }
-        MembersCommand::RaiseLevel { level } => {
-            let change = Mutation::SetFeatureLevel { level: FeatureLevel(level) };
-            (change, Goal::default(), format!("the cluster is at feature level {level}"))
+        MembersCommand::RaiseLevel { level, dry_run } => {
+            return raise_level(client, level.map(FeatureLevel), dry_run, format).await;
         }
         MembersCommand::Transfer { to, wait } => {
             let to = client.transfer_leadership(to.map(member_id).transpose()?).await?;
@@ -149,6 +151,45 @@ pub(crate) async fn run(client: &Client, command: MembersCommand, format: Format
             Ok(())
         }
     }
+}
+
+async fn raise_level(
+    client: &Client,
+    level: Option<FeatureLevel>,
+    dry_run: bool,
+    format: Format,
+) -> anyhow::Result<()> {
+    let status = client.cluster_status().await?;
+    let level = match level {
+        Some(level) => level,
+        None => {
+            let members = client.list_members().await?.members;
+            let nodes = client.nodes().all().await?.items;
+            // The control plane checks the members only, and would refuse an older daemon afterwards.
+            let daemons = nodes.iter().filter(|node| !node.abandoned);
+            let daemons = daemons.map(|node| (format!("node {}", node.name), &node.observed.version));
+            let mut all = members.iter().map(|it| (format!("member {}", it.id), &it.version)).chain(daemons);
+            if let Some((who, version)) = all.find(|(_, has)| !has.is_empty() && **has != status.version) {
+                bail!(
+                    "{who} has version {version}, and the leader {}: finish the upgrade first",
+                    status.version
+                );
+            }
+            members.iter().map(|member| member.supports).min().unwrap_or(status.level).max(status.level)
+        }
+    };
+    let revision = match dry_run {
+        true => status.revision,
+        false => client.change_once(&Mutation::SetFeatureLevel { level }).await?.revision,
+    };
+    if format == Format::Json {
+        return print_json(&json!({ "revision": revision, "level": level, "changed": level > status.level }));
+    }
+    print_line(&match dry_run {
+        true => format!("the cluster is at feature level {}, and would be at {level}", status.level),
+        false => format!("the cluster is at feature level {level}"),
+    });
+    Ok(())
 }
 
 async fn list(client: &Client, format: Format) -> anyhow::Result<()> {

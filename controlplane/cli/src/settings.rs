@@ -1,7 +1,7 @@
 //! Connection to the control plane: flags, then environment, then a TOML file, then the release in
 //! Kubernetes.
 
-use std::{env, io, path::PathBuf, time::Duration};
+use std::{env, fs::File, io, path::PathBuf, time::Duration};
 
 use anyhow::{Context, bail};
 use basalt_client::{Client, ClientConfig};
@@ -16,13 +16,15 @@ use crate::release::Release;
 
 /// Default path of the file, below the home directory.
 const DEFAULT_FILE: &str = ".config/basalt/config.toml";
+/// File of the machine, for users who have none of their own.
+const SYSTEM_FILE: &str = "/etc/basalt/cli.toml";
 
 /// Connection to the control plane.
 #[derive(Debug, Clone, Default, clap::Args)]
 pub(crate) struct Settings {
     #[command(flatten)]
     pub(crate) kubernetes: KubeArguments,
-    /// A TOML file with these settings [default: ~/.config/basalt/config.toml]
+    /// A TOML file with these settings [default: ~/.config/basalt/config.toml, else /etc/basalt/cli.toml]
     #[arg(long, global = true, env = "BASALT_CONFIG", value_name = "FILE")]
     config: Option<PathBuf>,
     /// Members of the control plane [default: reach them through Kubernetes]
@@ -140,7 +142,21 @@ impl Settings {
 
     /// Returns true if the settings name the members, so that Kubernetes is not needed to reach them.
     pub(crate) fn is_direct(&self) -> bool {
-        !self.control.is_empty() || self.file().is_ok_and(|file| !file.control.is_empty())
+        self.names_members().unwrap_or(false)
+    }
+
+    /// Returns what [`Self::is_direct`] does, or the error of a file that cannot be read.
+    pub(crate) fn names_members(&self) -> anyhow::Result<bool> {
+        Ok(!self.control.is_empty() || !self.file()?.control.is_empty())
+    }
+
+    /// Waits until no other command with the same key changes a volume, and keeps those out while the result
+    /// lives. A change replaces the whole list of hosts, so of two at once, one would be undone. The key is
+    /// the lock file because only administrators can open it.
+    pub(crate) fn take_turn(&self) -> anyhow::Result<Option<File>> {
+        let Some(key) = self.tls_key.clone().or(self.file()?.tls_key) else { return Ok(None) };
+        let locked = File::open(&key).and_then(|file| file.lock().map(|()| file));
+        Ok(Some(locked.with_context(|| format!("cannot lock {}", key.display()))?))
     }
 
     /// Returns the addresses of the daemons' metrics that the file names.
@@ -154,19 +170,19 @@ impl Settings {
     }
 
     fn file(&self) -> anyhow::Result<SettingsFile> {
-        let (path, named) = match &self.config {
-            Some(path) => (path.clone(), true),
-            None => match env::var_os("HOME") {
-                Some(home) => (PathBuf::from(home).join(DEFAULT_FILE), false),
-                None => return Ok(SettingsFile::default()),
-            },
-        };
-        match basalt_settings::read(&path) {
-            Err(FileError::Read { source, .. }) if !named && source.kind() == io::ErrorKind::NotFound => {
-                Ok(SettingsFile::default())
-            }
-            other => Ok(other?),
+        if let Some(path) = &self.config {
+            return Ok(basalt_settings::read(path)?);
         }
+        let own = env::var_os("HOME").map(|home| PathBuf::from(home).join(DEFAULT_FILE));
+        // A user who names a Kubernetes cluster does not mean the one that this machine belongs to.
+        let system = (!self.kubernetes.names_a_cluster()).then(|| PathBuf::from(SYSTEM_FILE));
+        for path in own.into_iter().chain(system) {
+            match basalt_settings::read(&path) {
+                Err(FileError::Read { source, .. }) if source.kind() == io::ErrorKind::NotFound => {}
+                other => return Ok(other?),
+            }
+        }
+        Ok(SettingsFile::default())
     }
 }
 

@@ -8,7 +8,8 @@ use basalt_model::{Selector, Volume, VolumeId, VolumeSpec};
 
 /// Sentence about the first field that is not true of the volume, and what to do about it. `taken_over`:
 /// another object created the volume.
-pub(crate) fn contradiction(
+#[must_use]
+pub fn contradiction(
     present: &Volume,
     asked: &VolumeSpec,
     adopts: Option<VolumeId>,

@@ -27,7 +27,8 @@ pub fn socket_statuses(volume: &Volume) -> Vec<SocketStatus> {
 
 /// Attachments for the sockets that an object asks for. `present` is its volume, if the control plane has
 /// answered.
-pub(crate) fn asked(object: &crds::Volume, present: Option<&Volume>) -> Vec<Attachment> {
+#[must_use]
+pub fn asked(object: &crds::Volume, present: Option<&Volume>) -> Vec<Attachment> {
     if object.spec.transport != Transport::Vhost || object.metadata.deletion_timestamp.is_some() {
         return Vec::new();
     }

@@ -1,0 +1,187 @@
+//! Manifests: reading them, merging them into a `spec`, and checking one as an apiserver would.
+
+use std::io::Read as _;
+use std::path::Path;
+
+use anyhow::{Context as _, anyhow, bail, ensure};
+use basalt_crds::{GROUP, VERSION, ZONE_LABEL};
+use kube::CustomResourceExt;
+use kube::core::cel::Validator;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+
+use super::{Kind, Request};
+
+/// Largest file that is read. A larger one is refused.
+const FILE_BYTES_MAX: u64 = 64 << 20;
+
+/// Reads the manifests of a file, or of standard input for `-`.
+pub(super) fn read(path: &Path, allows_removal: bool) -> anyhow::Result<Vec<Request>> {
+    let mut text = String::new();
+    let read = match path.to_str() {
+        Some("-") => std::io::stdin().take(FILE_BYTES_MAX).read_to_string(&mut text),
+        _ => std::fs::File::open(path).and_then(|file| file.take(FILE_BYTES_MAX).read_to_string(&mut text)),
+    };
+    let length = read.with_context(|| format!("cannot read {}", path.display()))?;
+    ensure!((length as u64) < FILE_BYTES_MAX, "{} has 64 MiB or more: split it", path.display());
+    parse(&text, allows_removal).with_context(|| format!("cannot use {}", path.display()))
+}
+
+/// Parses YAML documents; JSON is one.
+pub(super) fn parse(text: &str, allows_removal: bool) -> anyhow::Result<Vec<Request>> {
+    let documents: Vec<Value> = serde_saphyr::from_str_multiple(text).map_err(syntax)?;
+    let documents = documents.into_iter().filter(|document| !document.is_null()).zip(1..);
+    let requests = documents.map(|(document, number)| {
+        request(&document, allows_removal).with_context(|| format!("document {number}"))
+    });
+    let requests = requests.collect::<anyhow::Result<Vec<_>>>()?;
+    ensure!(!requests.is_empty(), "it holds no StorageNode, Volume or Snapshot");
+    Ok(requests)
+}
+
+/// Parses the value of `--spec`.
+pub(super) fn fields(text: &str) -> anyhow::Result<Value> {
+    let fields: Value = serde_saphyr::from_str(text).map_err(syntax)?;
+    ensure!(fields.is_object(), "write fields of the spec, for example '{{readOnly: true}}'");
+    Ok(fields)
+}
+
+/// Returns the first line of a parser's error; the others draw the text.
+fn syntax(error: serde_saphyr::Error) -> anyhow::Error {
+    anyhow!("cannot parse the YAML: {}", error.to_string().lines().next().unwrap_or_default())
+}
+
+fn request(document: &Value, allows_removal: bool) -> anyhow::Result<Request> {
+    let kind = match document["kind"].as_str() {
+        Some("StorageNode") => Kind::Node,
+        Some("Volume") => Kind::Volume,
+        Some("Snapshot") => Kind::Snapshot,
+        _ => bail!("kind must be StorageNode, Volume or Snapshot, not {}", document["kind"]),
+    };
+    ensure!(document["apiVersion"] == format!("{GROUP}/{VERSION}"), "apiVersion must be {GROUP}/{VERSION}");
+    let is_known =
+        |key: &&String| ["apiVersion", "kind", "metadata", "spec", "status"].contains(&key.as_str());
+    if let Some(key) = document.as_object().and_then(|fields| fields.keys().find(|key| !is_known(key))) {
+        bail!("unknown field {key}: settings belong below spec");
+    }
+    let name = document["metadata"]["name"].as_str().context("metadata.name is missing, or is no text")?;
+    let patch = document["spec"].clone();
+    ensure!(patch.is_object(), "spec is missing, or has no fields");
+    let zone = document["metadata"]["labels"].get(ZONE_LABEL).filter(|_| kind == Kind::Node).cloned();
+    let edit = Box::new(move |spec: &mut Value| {
+        merge_with_zone(spec, &patch, zone.as_ref());
+        Ok(())
+    });
+    Ok(Request { kind, name: name.to_owned(), exists: None, allows_removal, edit })
+}
+
+/// Merges fields into a `spec`. A field that is left out stays, null resets one, and a list or a set of
+/// labels replaces the present one. A pool that stays in the list keeps the fields that it leaves out.
+pub(super) fn merge(spec: &mut Value, patch: &Value) {
+    let (Some(fields), Some(patch)) = (spec.as_object_mut(), patch.as_object()) else { return };
+    for (key, value) in patch {
+        let merged = |present: Option<&Value>, patch: &Value| {
+            if !patch.is_object() {
+                return patch.clone();
+            }
+            let mut present = present.cloned().unwrap_or_else(|| json!({}));
+            merge(&mut present, patch);
+            present
+        };
+        let value = match (key.as_str(), value) {
+            (_, Value::Null) => {
+                fields.remove(key);
+                continue;
+            }
+            ("replication" | "topology", _) => merged(fields.get(key), value),
+            ("pools", Value::Array(pools)) => {
+                let present = fields.get(key).and_then(Value::as_array);
+                let named = |pool: &Value| present?.iter().find(|present| present["name"] == pool["name"]);
+                pools.iter().map(|pool| merged(named(pool), pool)).collect()
+            }
+            _ => value.clone(),
+        };
+        fields.insert(key.clone(), value);
+    }
+}
+
+/// Merges as [`merge`] does, and puts each pool in `zone` to which the patch gives none of its own.
+pub(super) fn merge_with_zone(spec: &mut Value, patch: &Value, zone: Option<&Value>) {
+    merge(spec, patch);
+    let (Some(zone), Some(pools)) = (zone, spec.get_mut("pools").and_then(Value::as_array_mut)) else {
+        return;
+    };
+    for (index, pool) in pools.iter_mut().enumerate() {
+        let labels = pool.as_object_mut().map(|pool| pool.entry("labels").or_insert_with(|| json!({})));
+        if let Some(labels) = labels.and_then(Value::as_object_mut)
+            && patch["pools"][index]["labels"].get(ZONE_LABEL).is_none()
+        {
+            labels.insert(ZONE_LABEL.to_owned(), zone.clone());
+        }
+    }
+}
+
+/// Returns the custom resource of this name and `spec`, if its schema and its rules accept it.
+pub(super) fn checked<K>(name: &str, spec: &Value) -> anyhow::Result<K>
+where
+    K: CustomResourceExt + Serialize + DeserializeOwned,
+{
+    let definition = serde_json::to_value(K::crd())?;
+    let schema = &definition["spec"]["versions"][0]["schema"]["openAPIV3Schema"];
+    check_shape("spec", spec, &schema["properties"]["spec"])?;
+    let object: K = serde_json::from_value(json!({ "metadata": { "name": name }, "spec": spec }))?;
+    // The rules expect the defaults, which the round trip fills in.
+    if let Err(errors) = Validator::new().validate(schema, &serde_json::to_value(&object)?, None) {
+        bail!("{}", errors.iter().map(|error| error.message.as_str()).collect::<Vec<_>>().join("; "));
+    }
+    Ok(object)
+}
+
+/// Refuses unknown and missing fields, other types, and values that are too long. Serde would ignore the
+/// first, and name no field for the others.
+fn check_shape(path: &str, value: &Value, schema: &Value) -> anyhow::Result<()> {
+    let (fits, wanted) = match schema["type"].as_str() {
+        Some("object") => (value.is_object(), "a set of fields"),
+        Some("array") => (value.is_array(), "a list"),
+        Some("string") => (value.is_string(), "a text; put a number in quotes"),
+        Some("integer") => (value.is_i64(), "a whole number"),
+        Some("boolean") => (value.is_boolean(), "true or false"),
+        _ => (value.is_string() || value.is_u64(), "a text or a positive whole number"),
+    };
+    ensure!(fits, "{path} is {value}, and must be {wanted}");
+    if let Some(choices) = schema["enum"].as_array() {
+        ensure!(choices.contains(value), "{path} is {value}, and must be one of {}", schema["enum"]);
+    }
+    let (length, limit) = match value {
+        Value::String(text) => (text.chars().count(), &schema["maxLength"]),
+        Value::Array(items) => (items.len(), &schema["maxItems"]),
+        Value::Object(fields) => (fields.len(), &schema["maxProperties"]),
+        _ => return Ok(()),
+    };
+    ensure!(limit.as_u64().is_none_or(|limit| length as u64 <= limit), "{path} is longer than {limit}");
+    for item in value.as_array().into_iter().flatten() {
+        check_shape(&format!("{path}[]"), item, &schema["items"])?;
+    }
+    for (key, field) in value.as_object().into_iter().flatten() {
+        let known = schema["properties"].get(key).or_else(|| schema.get("additionalProperties"));
+        let known = known.with_context(|| {
+            let names = schema["properties"].as_object().into_iter().flatten().map(|(name, _)| name.as_str());
+            format!("unknown field {path}.{key}; the fields are {}", names.collect::<Vec<_>>().join(", "))
+        })?;
+        check_shape(&format!("{path}.{key}"), field, known)?;
+    }
+    let required = schema["required"].as_array().into_iter().flatten().filter_map(Value::as_str);
+    match required.into_iter().find(|key| value.get(key).is_none()) {
+        Some(key) => bail!("{path}.{key} is missing"),
+        None => Ok(()),
+    }
+}
+
+/// Returns the fields that are not null.
+pub(super) fn present(mut fields: Value) -> Value {
+    if let Some(fields) = fields.as_object_mut() {
+        fields.retain(|_, value| !value.is_null());
+    }
+    fields
+}

@@ -1,0 +1,188 @@
+//! Plans of the commands, without a control plane. tests/ansible runs them against one.
+
+use basalt_model::{Bytes, NodeSpec, VolumeSpec};
+use clap::Parser as _;
+
+use super::*;
+use crate::document::tests::{a_node, a_volume};
+
+const HOST: &str = "nqn.2014-08.org.example:a";
+
+fn command(words: &[&str]) -> Request {
+    #[derive(clap::Parser)]
+    struct Line {
+        #[command(subcommand)]
+        command: Command,
+    }
+    match Line::parse_from([&["basalt"], words].concat()).command.into_wish().unwrap().0 {
+        flags::Wish::Put(mut requests) => requests.remove(0),
+        flags::Wish::Delete(_) => panic!("{words:?} is a deletion"),
+    }
+}
+
+fn applied(kind: &str, spec: &str) -> Request {
+    let text =
+        format!("apiVersion: basalt.storage/v1alpha1\nkind: {kind}\nmetadata: {{name: a}}\nspec: {spec}");
+    manifest::parse(&text, false).unwrap().remove(0)
+}
+
+fn refusal<T>(result: anyhow::Result<T>) -> String {
+    format!("{:#}", result.err().expect("a refusal"))
+}
+
+fn created(spec: &str) -> anyhow::Result<Step> {
+    volume::creation(&applied("Volume", spec), json!({}))
+}
+
+#[test]
+fn every_stored_field_of_a_volume_survives_an_empty_manifest() {
+    let spec = "{size: 1536Mi, replicas: 2, thin: true, readOnly: true, transport: iscsi, reclaimPolicy: Retain, \
+        allowedHosts: ['iqn.1993-08.org.debian:01:5f0c'], preferredNode: b, source: {snapshot: s}, \
+        topology: {node: node-1, pool: fast, poolLabels: {tier: a}}, \
+        replication: {spreadLabel: rack, followPod: true, replaceAfter: 1h1m1s, rebuildBandwidth: 2Mi}}";
+    let after = created(spec).unwrap().after;
+    let stored =
+        |spec: &Value| basalt_plan::volume_spec(&serde_json::from_value(spec.clone()).unwrap()).unwrap();
+    let volume = basalt_model::Volume { spec: stored(&manifest::fields(spec).unwrap()), ..a_volume() };
+    assert_eq!(stored(&after), volume.spec);
+    for again in ["{}", spec] {
+        assert_eq!(volume::change(&applied("Volume", again), &volume).unwrap().action(), Action::Unchanged);
+    }
+    let reset = volume::change(&applied("Volume", "{replication: {spreadLabel: null}}"), &volume).unwrap();
+    let left = json!({ "followPod": true, "replaceAfter": "3661s", "rebuildBandwidth": "2Mi" });
+    assert_eq!(reset.after["replication"], left);
+}
+
+#[test]
+fn every_stored_field_of_a_node_survives_an_empty_manifest() {
+    let spec = "{address: 'fd00::1', cores: '3', unschedulable: true, unsafeNoIommu: true, listeners: [{name: a}, \
+        {name: b, transport: rdma}, {name: c, transport: iscsi, bind: '[::]:1', advertise: '[fd00::2]:2'}], \
+        pools: [{name: p, disks: ['5e:00.0', /b], driver: vfio, layout: Striped, allocationUnit: 64Ki, \
+        labels: {a: b}, overProvisioningPercent: 200}]}";
+    let stored = node::edited(&applied("StorageNode", spec), None).unwrap();
+    for again in ["{}", "{pools: [{name: p}]}", spec] {
+        assert_eq!(node::edited(&applied("StorageNode", again), Some(&stored)).unwrap(), stored);
+    }
+    let moved = node::edited(&applied("StorageNode", "{address: 'fd00::9'}"), Some(&stored)).unwrap();
+    let binds: Vec<_> = moved.listeners.iter().map(|listener| listener.bind.to_string()).collect();
+    assert_eq!(binds, ["[fd00::9]:4420", "[fd00::9]:4420", "[::]:1"]);
+}
+
+#[test]
+fn a_bad_spec_is_refused_with_its_field() {
+    for (spec, words) in [
+        ("{}", "spec.size is missing"),
+        ("{size: 1Gi, replica: 2}", "unknown field spec.replica; the fields are"),
+        ("{size: 1Gi, replication: {spread: a}}", "unknown field spec.replication.spread"),
+        ("{size: 1Gi, replicas: two}", "spec.replicas is \"two\", and must be a whole number"),
+        ("{size: 1Gi, replicas: 4}", "spec.replicas must be 1, 2 or 3"),
+        ("{size: 512m}", "is not a size"),
+        ("{size: -1}", "spec.size is -1"),
+        ("{size: 1Gi, transport: fc}", "must be one of"),
+        ("{size: 1Gi, allowedHosts: [me]}", "must be host NQNs"),
+        ("{size: 1Gi, vhost: {nodes: [a]}}", "needs spec.transport: vhost"),
+        ("{size: 1Gi, trashRetention: 1h}", "--retention"),
+    ] {
+        let said = refusal(created(spec));
+        assert!(said.contains(words), "{spec}: {said}");
+    }
+    for (spec, words) in [
+        ("{}", "spec.address is missing"),
+        ("{address: 0.0.0.0}", "not a wildcard"),
+        ("{address: 192.0.2.1, pools: [7]}", "spec.pools[] is 7"),
+        ("{address: 192.0.2.1, pools: [{name: a, disks: [/dev/sdb]}]}", "survive a reboot"),
+        ("{address: 192.0.2.1, pools: [{name: a, disks: [/a]}, {name: a, disks: [/b]}]}", "twice"),
+    ] {
+        let said = refusal(node::edited(&applied("StorageNode", spec), None));
+        assert!(said.contains(words), "{spec}: {said}");
+    }
+}
+
+#[test]
+fn a_bad_file_is_refused_with_its_document() {
+    let start = "apiVersion: basalt.storage/v1alpha1\nkind: Volume\n";
+    for (text, words) in [
+        (String::new(), "holds no"),
+        ("a: [".to_owned(), "cannot parse"),
+        ("7".to_owned(), "kind must be"),
+        (format!("{start}spec: {{}}"), "metadata.name"),
+        (
+            format!("{start}metadata: {{name: a}}\nspec: {{}}\n---\n{start}size: 1"),
+            "document 2: unknown field size",
+        ),
+    ] {
+        let said = refusal(manifest::parse(&text, false));
+        assert!(said.contains(words), "{text}: {said}");
+    }
+}
+
+#[test]
+fn nothing_shrinks_or_goes_without_a_word() {
+    let spec = VolumeSpec { size: Bytes(2 << 20), replicas: 2, ..VolumeSpec::default() };
+    let volume = basalt_model::Volume { spec, ..a_volume() };
+    for (spec, words) in [
+        ("{size: 1Mi}", "never shrinks"),
+        ("{replicas: 1}", "--allow-removal"),
+        ("{replicas: null}", "--allow-removal"),
+        ("{thin: true}", "spec.thin"),
+        ("{source: {snapshot: s}}", "spec.source"),
+        ("{volumeId: 00000000-0000-4000-8000-000000000001}", "belongs to volume"),
+    ] {
+        let said = refusal(volume::change(&applied("Volume", spec), &volume));
+        assert!(said.contains(words), "{spec}: {said}");
+    }
+    let fewer = volume::change(&command(&["change", "volume", "a", "--replicas=1"]), &volume).unwrap();
+    assert_eq!(fewer.words(true), "volume a changed (dry run)\n  replicas: 2 -> 1");
+    for spec in ["{pools: []}", "{pools: null}", "{pools: [{name: fast, disks: [/dev/y]}]}"] {
+        let by_flag = command(&["change", "node", "a", "--spec", spec]);
+        for request in [applied("StorageNode", spec), by_flag] {
+            assert!(refusal(node::edited(&request, Some(&a_node().spec))).contains("leaves out"), "{spec}");
+        }
+    }
+}
+
+#[test]
+fn flags_add_and_remove_disks_and_pools() {
+    let change = |spec: &NodeSpec, line: &str| {
+        let words: Vec<_> = "change node a".split(' ').chain(line.split(' ')).collect();
+        node::edited(&command(&words), Some(spec))
+    };
+    let grown = change(&a_node().spec, "--disk /dev/y --disk /dev/x --zone z1").unwrap();
+    let two = change(&grown, "--pool slow --disk /dev/z").unwrap();
+    let pools = node::document(&two)["pools"].clone();
+    assert_eq!(pools[0]["disks"], json!(["/dev/x", "/dev/y"]));
+    assert_eq!(pools[1]["labels"], json!({ "topology.kubernetes.io/zone": "z1" }));
+    assert!(refusal(change(&two, "--disk /dev/w")).contains("--pool"));
+    assert!(refusal(change(&two, "--remove-disk /dev/z")).contains("--remove-pool"));
+    assert!(refusal(change(&two, "--remove-pool none")).contains("no pool none"));
+    assert_eq!(change(&two, "--remove-pool slow").unwrap(), grown);
+    let swapped = change(&grown, "--remove-disk /dev/x --disk /dev/w").unwrap();
+    assert_eq!(node::document(&swapped)["pools"][0]["disks"], json!(["/dev/y", "/dev/w"]));
+}
+
+#[test]
+fn flags_add_and_remove_hosts() {
+    let mut volume = a_volume();
+    volume.spec.allowed_hosts.0.insert(HOST.parse().unwrap());
+    let change = |flag, host| volume::change(&command(&["change", "volume", "a", flag, host]), &volume);
+    let other = "nqn.2014-08.org.example:b";
+    assert_eq!(change("--allow-host", HOST).unwrap().action(), Action::Unchanged);
+    assert_eq!(change("--allow-host", other).unwrap().after["allowedHosts"], json!([HOST, other]));
+    assert_eq!(change("--deny-host", HOST).unwrap().after["allowedHosts"], json!([]));
+    assert!(refusal(change("--deny-host", other)).contains("not among its hosts"));
+}
+
+#[test]
+fn a_record_of_an_operator_is_left_alone() {
+    let owner = ObjectUid::new("u").unwrap();
+    assert!(refusal(applied("Volume", "{}").check(Some(Some(&owner)))).contains("kubectl apply"));
+}
+
+#[test]
+fn a_wait_ends_when_the_volume_is_faulted() {
+    assert!(refusal(volume::unready(&a_volume(), true)).contains("DiskGone"));
+    let mut volume = basalt_model::Volume { state: basalt_model::VolumeState::Online, ..a_volume() };
+    assert_eq!(volume::unready(&volume, true).unwrap(), None);
+    volume.generation += 1;
+    assert!(volume::unready(&volume, true).unwrap().unwrap().contains("not applied"));
+}
