@@ -17,6 +17,7 @@ mod fuzz;
 mod images;
 mod lint_scripts;
 mod metadata;
+mod package;
 mod previous_release;
 mod programs;
 mod progress;
@@ -52,6 +53,8 @@ enum Task {
     Codegen(codegen::Arguments),
     /// Write a container image of each program as an OCI archive; needs no container engine
     Images(images::Arguments),
+    /// Write Debian packages with systemd units, for a cluster without Kubernetes
+    Package(package::Arguments),
     /// Build for Arm, and test the results under emulation
     Arm(arm::Arguments),
     /// Check dependency arrows, file sizes, unsafe code, names, doc comments, links, cited paths and the
@@ -110,6 +113,7 @@ fn run(task: Task) -> anyhow::Result<()> {
         Task::Test(arguments) => test::run(&arguments),
         Task::Codegen(arguments) => codegen::run(&arguments),
         Task::Images(arguments) => images::run(&arguments),
+        Task::Package(arguments) => package::run(&arguments),
         Task::Arm(arguments) => arm::run(&arguments),
         Task::Tidy => tidy::run(),
         Task::Bench(arguments) => bench::run(&arguments),

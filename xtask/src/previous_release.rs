@@ -13,6 +13,8 @@ use crate::workspace;
 
 /// Commit of release 0.1.0.
 const COMMIT: &str = "4ac46f45130f07c189a2af10c9864b994a6f7839";
+/// Version of that release.
+pub(crate) const VERSION: &str = "0.1.0";
 /// Cargo settings that turn the commit's profile `dev` into this tree's. Nothing is optimised then, and a
 /// dependency with the same features is built once for both.
 const PROFILE: &str = r#"

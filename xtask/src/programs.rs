@@ -47,6 +47,11 @@ impl Programs {
         std::path::absolute(dir).ok().map(|dir| Self { dir })
     }
 
+    /// Returns the programs in a folder.
+    pub(crate) fn of_folder(dir: &Path) -> Self {
+        Self { dir: dir.to_owned() }
+    }
+
     /// Builds all programs as the tests run them.
     pub(crate) fn build() -> Result<Self> {
         let names = [&PRODUCT[..], &["basalt-certificates", "basalt-figures"]].concat();
