@@ -1,0 +1,246 @@
+#!/usr/bin/python
+"""Create, change or delete a volume."""
+
+from __future__ import annotations
+
+DOCUMENTATION = r"""
+module: basalt_volume
+short_description: Create, change or delete a Basalt volume
+version_added: 0.2.0
+description:
+  - Manages a volume of a cluster without Kubernetes.
+  - A volume never shrinks, and is never created anew to change an option that is fixed. The task fails instead.
+extends_documentation_fragment:
+  - basalt.storage.cli
+  - basalt.storage.cli.object
+options:
+  name:
+    description: Name of the volume, of at most 63 lower-case letters, digits, dashes and dots.
+    type: str
+    required: true
+  state:
+    description:
+      - V(absent) moves the data to the trash, from which O(volume_id) brings it back.
+      - Hosts that still use the volume lose it.
+    type: str
+    choices: [present, absent]
+    default: present
+  size:
+    description:
+      - Size, such as V(10Gi) or V(1.5Ti). A larger one grows the volume while it is in use.
+      - Required for a new volume, unless O(from_snapshot) or O(volume_id) is given.
+    type: str
+  replicas:
+    description: Number of replicas, from 1 to 3. A new volume has 1. Fewer than before need O(allow_removal).
+    type: int
+  allow_removal:
+    description: Whether O(replicas) may delete replicas.
+    type: bool
+    default: false
+  thin:
+    description: Whether space is taken on the first write instead of being reserved. Fixed at creation.
+    type: bool
+  read_only:
+    description: Whether writes are refused.
+    type: bool
+  allowed_hosts:
+    description: NQNs and iSCSI names of the hosts that may connect, or V(*) alone. A new volume allows none.
+    type: list
+    elements: str
+  allowed_hosts_mode:
+    description:
+      - Whether O(allowed_hosts) is the whole list, or is added to it or removed from it.
+      - Tasks that add or remove hosts of one volume at the same time must be delegated to the same host.
+    type: str
+    choices: [exact, add, remove]
+    default: exact
+  transport:
+    description: Way to reach the volume besides NVMe over Fabrics, which all listeners of its nodes offer.
+    type: str
+    choices: [tcp, rdma, iscsi, vhost]
+  vhost_nodes:
+    description: Nodes that offer a vhost-user-blk socket, with O(transport=vhost).
+    type: list
+    elements: str
+  from_snapshot:
+    description: Snapshot whose content a new volume begins with. Fixed at creation.
+    type: str
+  volume_id:
+    description: Id of a deleted or released volume to bring back under O(name).
+    type: str
+  node:
+    description: Node that must hold the first replica. Fixed at creation.
+    type: str
+  pool:
+    description: Name that the pool of each replica must have. Fixed at creation.
+    type: str
+  pool_labels:
+    description: Labels that the pool of each replica must have. Fixed at creation.
+    type: dict
+  preferred_node:
+    description: Node that gets a new volume if it has room.
+    type: str
+  spread_label:
+    description: Pool label over whose values the replicas are spread. By default, that of the zone.
+    type: str
+  replace_after:
+    description: Time after which an unreachable replica is replaced, such as V(30m).
+    type: str
+  rebuild_bandwidth:
+    description: Limit of the volume's rebuilds in bytes per second, such as V(100Mi).
+    type: str
+  reclaim_policy:
+    description:
+      - With V(Retain), a later O(state=absent) only releases the volume, and its data stays.
+      - The stored policy counts. A task with O(state=absent) fails if it names another.
+    type: str
+    choices: [Delete, Retain]
+  trash_retention:
+    description:
+      - With O(state=absent), the time in the trash, such as V(7d). By default, that of the cluster.
+      - V(0) erases the data at once.
+    type: str
+seealso:
+  - module: basalt.storage.basalt_snapshot
+  - module: basalt.storage.basalt_info
+author: The Basalt authors
+"""
+
+EXAMPLES = r"""
+- name: Create a volume for a database
+  basalt.storage.basalt_volume:
+    name: orders
+    size: 100Gi
+    replicas: 3
+    allowed_hosts:
+      - nqn.2014-08.org.nvmexpress:uuid:5f0c6a7e-6d0c-4f0e-9a53-0c6f3f1c2a11
+  delegate_to: "{{ groups.basalt_nodes[0] }}"
+  become: true
+
+- name: Restore a snapshot as another volume
+  basalt.storage.basalt_volume:
+    name: orders-copy
+    from_snapshot: orders-monday
+    thin: true
+
+- name: Delete a volume, and keep its data for a week
+  basalt.storage.basalt_volume:
+    name: orders-copy
+    state: absent
+    trash_retention: 7d
+"""
+
+RETURN = r"""
+volume:
+  description: The volume as C(kubectl basalt volumes -o json) shows it; null if there is none.
+  returned: success
+  type: dict
+  sample:
+    name: orders
+    id: 01923f6e-7a55-7c3e-8d21-3b1f0c9a4e77
+    phase: Online
+    sizeBytes: 107374182400
+    nqn: nqn.2026-01.storage.basalt:volume:01923f6e-7a55-7c3e-8d21-3b1f0c9a4e77
+    paths: [{node: node-1, address: 192.0.2.1, port: 4420, anaState: optimized}]
+spec:
+  description: Its settings after the change, as the C(spec) of a Volume; null if there is none.
+  returned: success
+  type: dict
+"""
+
+import json
+
+from ansible.module_utils.basic import AnsibleModule
+from ansible_collections.basalt.storage.plugins.module_utils.cli import (
+    OBJECT_ARGUMENTS,
+    Cli,
+    Json,
+    fields,
+    texts,
+)
+
+ARGUMENTS: dict[str, Json] = {
+    **OBJECT_ARGUMENTS,
+    "size": {"type": "str"},
+    "replicas": {"type": "int"},
+    "allow_removal": {"type": "bool", "default": False},
+    "thin": {"type": "bool"},
+    "read_only": {"type": "bool"},
+    "allowed_hosts": {"type": "list", "elements": "str"},
+    "allowed_hosts_mode": {"type": "str", "default": "exact", "choices": ["exact", "add", "remove"]},
+    "transport": {"type": "str", "choices": ["tcp", "rdma", "iscsi", "vhost"]},
+    "vhost_nodes": {"type": "list", "elements": "str"},
+    "from_snapshot": {"type": "str"},
+    "volume_id": {"type": "str"},
+    "node": {"type": "str"},
+    "pool": {"type": "str"},
+    "pool_labels": {"type": "dict"},
+    "preferred_node": {"type": "str"},
+    "spread_label": {"type": "str"},
+    "replace_after": {"type": "str"},
+    "rebuild_bandwidth": {"type": "str"},
+    "reclaim_policy": {"type": "str", "choices": ["Delete", "Retain"]},
+    "trash_retention": {"type": "str"},
+}
+
+
+def specification(options: Json) -> Json:
+    """Returns the `spec` of a Volume, without its hosts."""
+    options = {**options, "pool_labels": texts(options["pool_labels"])}
+    nested = {
+        "topology": fields(options, "node", "pool", "pool_labels"),
+        "replication": fields(options, "spread_label", "replace_after", "rebuild_bandwidth"),
+        "source": options["from_snapshot"] is not None and {"snapshot": options["from_snapshot"]},
+        "vhost": options["vhost_nodes"] is not None and {"nodes": options["vhost_nodes"]},
+    }
+    return {
+        **fields(options, "size", "replicas", "thin", "read_only", "transport"),
+        **fields(options, "volume_id", "preferred_node", "reclaim_policy"),
+        **{key: value for key, value in nested.items() if value},
+    }
+
+
+def converge(cli: Cli, options: Json) -> Json:
+    spec, hosts, mode = specification(options), options["allowed_hosts"], options["allowed_hosts_mode"]
+    present = cli.find("volume", options["name"]) if hosts and mode != "exact" else None
+    if present is None:
+        if hosts is not None and (mode == "exact" or (mode == "add" and hosts)):
+            spec["allowedHosts"] = hosts
+        return cli.apply("Volume", spec)
+    # The program edits the list in its turn, so that tasks of other hosts lose nothing. Only `apply` guards
+    # the replicas.
+    cli.apply("Volume", spec, dry_run=True)
+    if mode == "add":
+        flags = [f"--allow-host={host}" for host in hosts]
+    else:
+        flags = [f"--deny-host={host}" for host in present["allowedHosts"] if host in hosts]
+    return cli.on_object("change", "volume", f"--spec={json.dumps(spec)}", *flags)
+
+
+def delete(cli: Cli, options: Json) -> Json:
+    """Deletes the volume, unless the task says that it means another one or another policy."""
+    named = {"id": options["volume_id"], "reclaimPolicy": options["reclaim_policy"]}
+    present = cli.find("volume", options["name"]) if any(named.values()) else None
+    for key, value in named.items():
+        if present and value and present[key] != value:
+            cli.module.fail_json(
+                msg=f"volume {options['name']} was not deleted, because its {key} is {present[key]} and not"
+                f" {value}: correct the task, or change the volume with `state: present` first"
+            )
+    retention = options["trash_retention"]
+    flags = [] if retention is None else [f"--retention={retention}"]
+    return cli.on_object("delete", "volume", "--ignore-not-found", *flags)
+
+
+def main() -> None:
+    module = AnsibleModule(
+        argument_spec=ARGUMENTS,
+        mutually_exclusive=[("from_snapshot", "volume_id")],
+        supports_check_mode=True,
+    )
+    cli = Cli(module)
+    cli.finish((converge if module.params["state"] == "present" else delete)(cli, module.params))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,149 @@
+"""The modules basalt_node, basalt_volume, basalt_snapshot and basalt_info, against real programs."""
+
+import importlib
+import json
+import os
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+import pytest
+import yaml
+
+from controller import Controller
+from loopback import Loopback
+
+A, B = "nqn.2014-08.org.example:a", "nqn.2014-08.org.example:b"
+MODULES = "ansible_collections.basalt.storage.plugins.modules"
+
+
+@pytest.fixture(scope="module")
+def cluster(programs):
+    with tempfile.TemporaryDirectory() as folder, Loopback(programs, Path(folder), 1, 3) as made:
+        made.register(1)
+        made.register(2)
+        yield made
+
+
+def connection(cluster):
+    return {"config": str(cluster.config), "executable": str(cluster.programs / "kubectl-basalt")}
+
+
+def call(cluster, module, check_mode=False, **options):
+    """Runs a module as Ansible does on a host, without the time that a playbook takes to start."""
+    arguments = {"ANSIBLE_MODULE_ARGS": {**connection(cluster), **options, "_ansible_check_mode": check_mode}}
+    done = subprocess.run(
+        [sys.executable, "-m", f"{MODULES}.basalt_{module}"],
+        input=json.dumps(arguments),
+        env={**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert done.stdout, done.stderr
+    return json.loads(done.stdout)
+
+
+def converge(cluster, module, **options):
+    """Checks that check mode foretells a change and makes none, and that a second run changes nothing."""
+    foretold, made, again = (call(cluster, module, mode, **options) for mode in (True, False, False))
+    assert [one.get("changed") for one in (foretold, made, again)] == [True, True, False], (
+        foretold,
+        made,
+        again,
+    )
+    assert foretold["diff"] == made["diff"]
+    return made
+
+
+def failure(cluster, module, **options):
+    answer = call(cluster, module, **options)
+    assert answer.get("failed"), answer
+    return answer["msg"]
+
+
+def test_a_node_gets_disks_and_loses_none_by_omission(cluster):
+    # Neither a shell nor Ansible may expand this name.
+    first, second = cluster.disk("$HOME 'a'.img"), cluster.disk("b.img")
+    node = {"name": "n3", "address": "127.0.32.3", "listeners": [{"bind": cluster.socket(3)}], "zone": "z"}
+    pool = {"name": "p", "disks": [first], "labels": {"rack": 1}, "allocation_unit": "64Ki"}
+    made = converge(cluster, "node", **node, pools=[pool], cores=1, unschedulable=True)["node"]
+    assert made["pools"][0]["labels"] == {"rack": "1", "topology.kubernetes.io/zone": "z"}
+    grown = call(cluster, "node", name="n3", pools=[{"name": "p", "disks": [first, second]}])["node"]
+    assert [disk["health"] for disk in grown["pools"][0]["disks"]] == ["Online", "Online"]
+    assert "allow_removal: true" in failure(cluster, "node", **node, pools=[pool])
+    assert call(cluster, "node", name="n3", pools=[], allow_removal=True)["node"]["pools"] == []
+    assert converge(cluster, "node", name="n3", state="absent")["node"] is None
+
+
+def test_a_volume_grows_and_never_shrinks_or_loses_replicas_by_surprise(cluster):
+    made = converge(
+        cluster, "volume", name="v", size="2Mi", thin=True, allowed_hosts=[A], replace_after="90m"
+    )
+    assert made["volume"]["phase"] == "Online" and made["diff"]["before"] == {}
+    grown = call(cluster, "volume", name="v", size="4Mi", replicas=2)["volume"]
+    assert (grown["sizeBytes"], grown["allowedHosts"], len(grown["paths"])) == (4 << 20, [A], 2)
+    assert "never shrinks" in failure(cluster, "volume", name="v", size="2Mi")
+    assert "spec.thin" in failure(cluster, "volume", name="v", thin=False)
+    adding = {"name": "v", "allowed_hosts": [B], "allowed_hosts_mode": "add"}
+    assert "allow_removal: true" in failure(cluster, "volume", **adding, replicas=1)
+    assert converge(cluster, "volume", **adding)["volume"]["allowedHosts"] == [A, B]
+    removed = converge(cluster, "volume", name="v", allowed_hosts=[A], allowed_hosts_mode="remove")
+    assert removed["volume"]["allowedHosts"] == [B]
+    assert "not deleted" in failure(cluster, "volume", name="v", state="absent", reclaim_policy="Retain")
+    converge(cluster, "volume", name="v", state="absent", trash_retention="1h")
+    (entry,) = call(cluster, "info", gather=["trash"], name="v")["trash"]
+    assert converge(cluster, "volume", name="v", volume_id=entry["id"])["volume"]["nqn"] == grown["nqn"]
+
+
+def test_a_snapshot_is_taken_once_and_only_for_its_volume(cluster):
+    cluster.ask("create", "volume", "source", "--size=1Mi", "--wait")
+    assert converge(cluster, "snapshot", name="s", volume="source")["snapshot"]["phase"] == "Ready"
+    for state in ("present", "absent"):
+        assert "of volume source" in failure(cluster, "snapshot", name="s", volume="other", state=state)
+    assert converge(cluster, "volume", name="copy", from_snapshot="s")["volume"]["sizeBytes"] == 1 << 20
+    converge(cluster, "snapshot", name="s", volume="source", state="absent")
+
+
+def test_bad_options_fail_with_their_cause(cluster):
+    assert "package basalt-cli" in failure(cluster, "info", executable="/nonexistent/kubectl-basalt")
+    assert "/nonexistent" in failure(cluster, "volume", name="a", size="1Mi", config="/nonexistent")
+    assert "is not a size" in failure(cluster, "volume", name="a", size="10 GB")
+    assert "--all" in failure(cluster, "volume", name="--all", state="absent")
+
+
+def test_a_playbook_uses_the_modules(cluster, tmp_path):
+    found = "found.volumes[0].nqn == made.volume.nqn and found.nodes == [] and found.status.members == 1"
+    tasks = [
+        {
+            "basalt.storage.basalt_volume": {"name": "show", "size": "1Mi", **connection(cluster)},
+            "register": "made",
+        },
+        {"basalt.storage.basalt_info": {"name": "show", **connection(cluster)}, "register": "found"},
+        {"ansible.builtin.assert": {"that": found}},
+    ]
+    playbook = tmp_path / "play.yml"
+    playbook.write_text(json.dumps([{"hosts": "all", "gather_facts": False, "tasks": tasks}]))
+    controller = Controller(tmp_path)
+    inventory = controller.inventory({"here": ["localhost"]}, ansible_connection="local")
+    done = controller.playbook(playbook, inventory, "--diff")
+    assert done.changed == 1 and "+++ after: volume show" in done.output
+
+
+@pytest.mark.parametrize("name", ["node", "volume", "snapshot", "info"])
+def test_the_documented_options_are_the_real_ones(name):
+    def shape(options, inner):
+        keys = ("type", "elements", "default", "choices", "required")
+        return {
+            option: ([facts.get(key) for key in keys], shape(facts.get(inner, {}), inner))
+            for option, facts in options.items()
+        }
+
+    module = importlib.import_module(f"{MODULES}.basalt_{name}")
+    shared = importlib.import_module(
+        "ansible_collections.basalt.storage.plugins.doc_fragments.cli"
+    ).ModuleDocFragment
+    parts = [module.DOCUMENTATION, shared.DOCUMENTATION, *([] if name == "info" else [shared.OBJECT])]
+    documented = {key: facts for part in parts for key, facts in yaml.safe_load(part)["options"].items()}
+    assert shape(documented, "suboptions") == shape(module.ARGUMENTS, "options")
