@@ -21,6 +21,7 @@ from waiting import eventually
 
 ROOT = Path(__file__).resolve().parents[2]
 NAMES = ["node-1", "node-2", "node-3"]
+PASSWORD = "a pass'word $HOME"
 # Check of the workload's file, past the page cache.
 VERIFY = 'test "$(dd if=sample bs=1M iflag=direct | sha256sum)" = "$(cat sample.sha256)"'
 
@@ -95,7 +96,10 @@ class Nodes(Controller):
             "basalt_kube_path": [self.pods / "bin"],
             "basalt_image_archives": self.archives,
             "basalt_helm_values": values | variables.pop("basalt_helm_values", {}),
+            "basalt_registry_username": "user",
+            "basalt_registry_password": PASSWORD,
             "basalt_smoke_test": False,
+            "basalt_timeout": 1800,
         }
         groups = {
             "basalt_nodes": {f"host-{name[-1]}": host(name) for name in disks},

@@ -9,14 +9,13 @@ import tarfile
 
 import pytest
 
-from kubernetes_nodes import NAMES, ROOT, started
+from kubernetes_nodes import NAMES, PASSWORD, ROOT, started
 from waiting import eventually
 
 # A shell, the kubelet or Ansible's run_command would change this name.
 FIRST = "/var/lib/basalt/disk $(HOME) $HOME 'a' $$.img"
 SECOND, THIRD = "/var/lib/basalt/second.img", "/var/lib/basalt/third.img"
 THREE = {name: [FIRST] for name in NAMES}
-PASSWORD = "a pass'word $HOME"
 
 
 @pytest.fixture(scope="module")
@@ -83,8 +82,7 @@ def test_before_the_install_check_mode_is_true_and_mistakes_are_refused(nodes):
 
 
 def test_an_interrupted_install_ends_with_a_tested_class_and_is_idempotent(nodes):
-    login = {"basalt_registry_username": "user", "basalt_registry_password": PASSWORD}
-    inventory = nodes.hosts(THREE, **login)
+    inventory = nodes.hosts(THREE)
     first = nodes.start_playbook("install", inventory, "-vvv", "--diff")
     first.wait_for("Install the chart")
     eventually("Helm has begun", lambda: nodes.names("secrets", "-nbasalt", "-lowner=helm"), 300)
@@ -121,7 +119,7 @@ def test_a_killed_helm_and_a_deleted_class_are_repaired_and_values_by_hand_are_n
     nodes.kubectl(
         "create", "-nbasalt", "-f-", input=json.dumps(secret | {"data": {"release": packed.decode()}})
     )
-    inventory = nodes.hosts(THREE, basalt_registry_username="user", basalt_image_archives="")
+    inventory = nodes.hosts(THREE, basalt_image_archives="")
     nodes.playbook("install", inventory)
 
     nodes.kubectl("delete", "storageclass", "basalt")
@@ -132,7 +130,7 @@ def test_a_killed_helm_and_a_deleted_class_are_repaired_and_values_by_hand_are_n
     assert "the inventory lacks: priorityQuota" in refusal(nodes, "install", inventory)
     storage_class = {"parameters": {"attach": "fuse", "thin": "true"}}
     values = {"priorityQuota": True, "storageClass": storage_class}
-    nodes.playbook("install", nodes.hosts(THREE, basalt_registry_username="user", basalt_helm_values=values))
+    nodes.playbook("install", nodes.hosts(THREE, basalt_helm_values=values))
     assert nodes.get("storageclass", "basalt")["parameters"] == storage_class["parameters"]
 
 

@@ -140,7 +140,7 @@ def remove_disk(kube: Kube, cluster: Json, name: str, disk: str) -> None:
         kube.warn(f"{name} has no disk {disk}.")
         return
     new = successor(pool, disk, kube.params["pools"])
-    disks = [new if it == disk else it for it in pool["disks"] if new or it != disk]
+    disks = [new if new and it == disk else it for it in pool["disks"] if new or it != disk]
     known = next(
         (it for it in kube.basalt("nodes", name)["nodes"][0]["pools"] if it["name"] == pool["name"]), None
     )
