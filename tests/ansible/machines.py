@@ -24,7 +24,11 @@ from waiting import eventually
 BOOT_SECONDS_MAX = 600
 # Debian 12's QEMU sometimes ends with a segmentation fault while the machine starts.
 STARTS_MAX = 3
-KERNEL_ARGUMENTS = "console=ttyS0 quiet no_timer_check panic=-1 mitigations=off random.trust_cpu=on net.ifnames=0"
+# QEMU translates code anew for each address that it runs at, so norandmaps saves most of a program's start.
+KERNEL_ARGUMENTS = (
+    "console=ttyS0 quiet no_timer_check panic=-1 mitigations=off random.trust_cpu=on net.ifnames=0 "
+    "norandmaps nokaslr init_on_alloc=0 audit=0 apparmor=0 nowatchdog cryptomgr.notests"
+)
 # The default key exchange takes seconds in a guest. A connection to a machine that lost power must end.
 SSH_CONFIGURATION = """\
 User root
@@ -48,6 +52,30 @@ RemainAfterExit=yes
 ExecStart=ip address add {address}/24 dev eth0
 ExecStart=ip link set eth0 up
 ExecStart=ip route add default via 192.0.2.1
+"""
+# Emulated, these units, the sandboxes of systemd's services and the events of all devices take half of a boot.
+GUEST_MASKS = (
+    "dev-hugepages.mount dev-mqueue.mount sys-fs-fuse-connections.mount sys-kernel-config.mount uuidd.socket "
+    "modprobe@.service systemd-sysusers.service systemd-random-seed.service systemd-update-utmp.service "
+    "systemd-update-utmp-runlevel.service systemd-repart.service nvmefc-boot-connections.service"
+)
+NO_SANDBOX = """\
+[Service]
+SystemCallFilter=
+SystemCallArchitectures=
+RestrictAddressFamilies=
+IPAddressDeny=
+RestrictNamespaces=no
+RestrictRealtime=no
+RestrictSUIDSGID=no
+LockPersonality=no
+MemoryDenyWriteExecute=no
+WatchdogSec=0
+"""
+FEW_DEVICE_EVENTS = """\
+[Service]
+ExecStart=
+ExecStart=udevadm trigger --action=add --subsystem-match=block --subsystem-match=pci
 """
 
 
@@ -202,8 +230,13 @@ class Guest(Machine):
     def _own_files(self) -> dict[str, str]:
         (kernel,) = (self.lab.image / "root/boot").glob(f"vmlinuz-{self.kernel}.*")
         version = kernel.name.removeprefix("vmlinuz-")
+        services = ("journald", "udevd", "logind", "timesyncd")
         return {
             **super()._own_files(),
+            **{f"etc/systemd/system/{unit}": "" for unit in GUEST_MASKS.split()},
+            **{f"etc/systemd/system/systemd-{name}.service.d/lab.conf": NO_SANDBOX for name in services},
+            "etc/systemd/system/systemd-udev-trigger.service.d/lab.conf": FEW_DEVICE_EVENTS,
+            "etc/systemd/system.conf.d/lab.conf": "[Manager]\nDefaultTimeoutStartSec=10min\nShowStatus=no\n",
             "etc/default/grub": (
                 f'GRUB_TIMEOUT=0\nGRUB_TERMINAL=console\nGRUB_CMDLINE_LINUX="{KERNEL_ARGUMENTS}"\n'
                 f'GRUB_DISABLE_RECOVERY=true\nGRUB_DISABLE_SUBMENU=y\nGRUB_DEFAULT="GNU/Linux, with Linux {version}"\n'
@@ -212,17 +245,18 @@ class Guest(Machine):
             "boot/grub/grub.cfg": (
                 f"linux /boot/{kernel.name} {KERNEL_ARGUMENTS}\ninitrd /boot/initrd.img-{version}\nboot\n"
             ),
-            "etc/fstab": "/dev/vda / ext4 rw 0 0\n",
         }
 
     def _install(self) -> None:
         disk = self.folder / "root.img"
         subprocess.run(["cp", "--reflink=auto", self.lab.image / "root.ext4", disk], check=True)
-        commands = ["mkdir /etc/systemd/system/ssh.service.d"]
+        commands = []
         for index, (name, text) in enumerate(self._own_files().items()):
             (self.folder / f"file-{index}").write_text(text)
-            commands += [f"cd /{os.path.dirname(name)}", f"rm {os.path.basename(name)}"]
-            commands += [f"write file-{index} {os.path.basename(name)}"]
+            folder, file = os.path.split(name)
+            # mkdir of an existing folder would leave a lost inode.
+            commands += [] if (self.lab.image / "root" / folder).exists() else [f"mkdir /{folder}"]
+            commands += [f"cd /{folder}", f"rm {file}", f"write file-{index} {file}"]
         subprocess.run(
             ["debugfs", "-w", "-f", "-", disk],
             input="\n".join(commands).encode(),
@@ -238,7 +272,8 @@ class Guest(Machine):
             self.lab.run(["ip", "link", "set", port, "master", "lab", "up"])
         # One processor: emulating two costs more, and their kernel may crash while it patches its code.
         words = "qemu-system-x86_64 -nodefaults -no-user-config -display none -machine q35 -smp 1"
-        words += f" -accel tcg,tb-size=256 -cpu max,la57=off -m {self.memory_mib}"
+        # With ERMS, memory is copied byte by byte.
+        words += f" -accel tcg,tb-size=512 -cpu max,la57=off,erms=off,fsrm=off -m {self.memory_mib}"
         if self.iommu:
             words += " -device intel-iommu,intremap=on,aw-bits=48"
         words += f" -netdev tap,id=net,ifname={port},script=no,downscript=no"
