@@ -1,5 +1,8 @@
 ---
 # Installs Basalt, or adds the nodes and disks that are new in the inventory.
+- name: Check and prepare the hosts
+  ansible.builtin.import_playbook: prepare.yml
+
 - name: Install Basalt
   hosts: "~basalt_(nodes|members)$"
   any_errors_fatal: true

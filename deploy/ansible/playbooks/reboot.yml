@@ -1,28 +1,20 @@
 ---
-# Reboots the storage nodes and members, one at a time.
-- name: Reboot one host at a time
+# Reboots the storage nodes and members, one at a time, each when Basalt says that it may stop.
+- name: Plan the reboots
   hosts: "~basalt_(nodes|members)$"
-  serial: 1
   any_errors_fatal: true
   become: true
   gather_subset: [network]
-  roles:
-    - basalt.storage.defaults
   tasks:
-    - name: Check that reboots are allowed
-      ansible.builtin.assert:
-        that: basalt_allow_reboot | bool
-        fail_msg: Reboots are not allowed. Add -e basalt_allow_reboot=true.
+    - name: Decide whether to reboot
+      ansible.builtin.import_role:
+        name: basalt.storage.host
+        tasks_from: plan_reboot
 
-    - name: Wait until the host may stop
-      ansible.builtin.include_role:
-        name: basalt.storage.{{ basalt_platform }}
-        tasks_from: stop_node
+    - name: Find an interrupted reboot
+      ansible.builtin.import_role:
+        name: basalt.storage.host
+        tasks_from: find_stopped
 
-    - name: Reboot
-      ansible.builtin.reboot:
-
-    - name: Give the host back
-      ansible.builtin.include_role:
-        name: basalt.storage.{{ basalt_platform }}
-        tasks_from: start_node
+- name: Reboot the hosts
+  ansible.builtin.import_playbook: parts/reboots.yml

@@ -10,6 +10,9 @@ basalt_disks: []
 basalt_pools: "{{ [{'name': 'default', 'disks': basalt_disks}] if basalt_disks else [] }}"
 basalt_zone: ""
 basalt_transports: [tcp]
+basalt_iommu: >-
+  {{ inventory_hostname in basalt_node_hosts
+     and basalt_pools | selectattr('driver', 'defined') | selectattr('driver', 'eq', 'vfio') | list | length > 0 }}
 basalt_allow_reboot: false
 basalt_confirm_wipe: ""
 basalt_manage_hosts: true

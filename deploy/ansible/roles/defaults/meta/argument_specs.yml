@@ -45,6 +45,11 @@ argument_specs:
         elements: str
         choices: [tcp, rdma, iscsi]
         default: [tcp]
+      basalt_iommu:
+        description:
+          - Whether the host needs an IOMMU and vfio-pci.
+          - The default is true if one of its pools has the driver C(vfio).
+        type: bool
       basalt_allow_reboot:
         description: Whether playbooks may reboot storage nodes and members, one at a time.
         type: bool
