@@ -86,13 +86,20 @@ class Running:
         return self.finish(check=False)
 
     def finish(self, check: bool = True) -> Result:
-        try:
-            status = self.process.wait(PLAYBOOK_SECONDS_MAX)
-        finally:
-            if self.process.poll() is None:
-                os.killpg(self.process.pid, signal.SIGKILL)
-            # pytest shows this when the test fails.
-            print(self.output)
+        # xtask ends a step that is silent for long, so the output is passed on as it comes.
+        with self.log.open(errors="replace") as log:
+
+            def has_ended() -> bool:
+                ended = self.process.poll() is not None
+                print(log.read(), end="", flush=True)
+                return ended
+
+            try:
+                eventually("the playbook has ended", has_ended, PLAYBOOK_SECONDS_MAX)
+            finally:
+                if self.process.poll() is None:
+                    os.killpg(self.process.pid, signal.SIGKILL)
+        status = self.process.returncode
         assert status == 0 or not check, f"the playbook failed:\n{self.output[-6000:]}"
         return Result(status, self.output)
 
@@ -141,7 +148,11 @@ class Controller:
         return self._write("inventory", {"all": {"vars": variables, "children": children}})
 
     def start_playbook(
-        self, playbook: str | Path, inventory: Path, *arguments: str, variables: Mapping[str, Any] | None = None
+        self,
+        playbook: str | Path,
+        inventory: Path,
+        *arguments: str,
+        variables: Mapping[str, Any] | None = None,
     ) -> Running:
         """Starts a playbook of the collection by its name, or another by its path."""
         name = str(playbook) if isinstance(playbook, Path) else f"basalt.storage.{playbook}"

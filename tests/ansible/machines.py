@@ -27,7 +27,7 @@ STARTS_MAX = 3
 # QEMU translates code anew for each address that it runs at, so norandmaps saves most of a program's start.
 KERNEL_ARGUMENTS = (
     "console=ttyS0 quiet no_timer_check panic=-1 mitigations=off random.trust_cpu=on net.ifnames=0 "
-    "norandmaps nokaslr init_on_alloc=0 audit=0 apparmor=0 nowatchdog cryptomgr.notests"
+    "norandmaps nokaslr init_on_alloc=0 audit=0 apparmor=0 selinux=0 nowatchdog cryptomgr.notests"
 )
 # The default key exchange takes seconds in a guest. A connection to a machine that lost power must end.
 SSH_CONFIGURATION = """\

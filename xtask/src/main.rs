@@ -20,6 +20,7 @@ mod metadata;
 mod previous_release;
 mod programs;
 mod progress;
+mod python;
 mod simulate;
 mod test;
 mod tidy;
@@ -76,7 +77,7 @@ enum Task {
     Fixture,
     /// Build the images of the previous release from git, once, and print their folder
     PreviousRelease,
-    /// Install nextest and the linters
+    /// Install nextest, Ansible and the linters
     #[command(hide = true)]
     Tools,
     /// Build Kubernetes from Go modules, and run go vet
@@ -85,6 +86,8 @@ enum Task {
     /// Run shellcheck, actionlint and gofmt
     #[command(hide = true)]
     LintScripts,
+    /// Run a program with the Python environment of the Ansible tests on its PATH
+    Python(python::Arguments),
     /// The supervisor of a running cluster; `up` starts it
     #[command(hide = true)]
     Supervise(up::SuperviseArguments),
@@ -123,6 +126,7 @@ fn run(task: Task) -> anyhow::Result<()> {
         Task::Tools => tools::install(),
         Task::Go => tools::from_go_modules(),
         Task::LintScripts => lint_scripts::run(),
+        Task::Python(arguments) => python::run(&arguments),
         Task::Supervise(arguments) => up::supervise(&arguments),
     }
 }

@@ -9,7 +9,7 @@ use basalt_kube::packages::{self, Requirement};
 use basalt_kube::{CondaEnvironment, GoProgram, Nodes, Source};
 
 use crate::progress::Progress;
-use crate::{images, workspace};
+use crate::{images, python, workspace};
 
 const NEXTEST: &str = "0.9.132";
 const ACTIONLINT: &str = "1.7.12";
@@ -26,6 +26,7 @@ pub(crate) fn install() -> Result<()> {
     let say = &mut |text: &str| progress.say(text);
     packages::ensure(PACKAGES, say)?;
     folder(say)?;
+    python::ensure(say)?;
     basalt_kube::Kubernetes::ensure(say)?;
     basalt_kube::helm(say)?;
     Ok(())

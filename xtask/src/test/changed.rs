@@ -11,6 +11,9 @@ use crate::metadata::{Metadata, Package};
 use crate::programs::PRODUCT;
 use crate::workspace;
 
+/// Places that no crate reads, and that only the steps of the Ansible collection do.
+const ANSIBLE: [&str; 3] = ["deploy/ansible", "tests/ansible", "pyproject.toml"];
+
 /// Effect of the changed files.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Changes {
@@ -18,6 +21,8 @@ pub(super) struct Changes {
     packages: BTreeSet<String>,
     /// True if the product's programs or what drives them have changed.
     end_to_end: bool,
+    /// True if the Ansible collection or what checks it has changed.
+    ansible: bool,
     /// True if any file has changed.
     any: bool,
 }
@@ -44,7 +49,8 @@ impl Changes {
         let owner = |file: &Path| metadata.members().find(|package| file.starts_with(package.folder()));
         // Changed packages, and those of which only the tests can notice.
         let (mut built, mut tested): (Vec<&Package>, Vec<&Package>) = (Vec::new(), Vec::new());
-        for file in changed {
+        let is_ansible = |file: &&Path| ANSIBLE.iter().any(|place| file.starts_with(place));
+        for file in changed.iter().filter(|file| !is_ansible(file)) {
             let is_prose = file.extension().is_some_and(|extension| extension == "md");
             match owner(file) {
                 _ if is_prose => tested.extend(
@@ -72,7 +78,8 @@ impl Changes {
         let packages: BTreeSet<String> =
             built.iter().chain(&tested).map(|package| package.name.clone()).collect();
         let end_to_end = built.iter().any(has_program) || packages.contains("basalt-e2e");
-        Self { packages, end_to_end, any: !changed.is_empty() }
+        let ansible = changed.iter().any(is_ansible) || packages.contains("xtask");
+        Self { packages, end_to_end, ansible, any: !changed.is_empty() }
     }
 
     pub(super) fn affect(&self, inputs: Inputs) -> bool {
@@ -82,6 +89,8 @@ impl Changes {
             Inputs::AnyPackage => !self.packages.is_empty(),
             Inputs::Package(name) => self.packages.contains(name),
             Inputs::Programs => self.end_to_end,
+            Inputs::Ansible => self.ansible,
+            Inputs::AnsibleOrPrograms => self.ansible || self.end_to_end,
         }
     }
 
@@ -133,6 +142,11 @@ mod tests {
         assert_eq!(Vec::from_iter(of_pool_tests), ["basalt-agent", "basalt-lvol", "basalt-replica"]);
         assert_eq!(of("docs/guide/replicas.md").filterset(), "none() | package(=basalt-cli)");
         assert_eq!(steps(of("docs/develop/arm.md")), [true, false, false, false]);
+        let ansible = |file| [Inputs::Ansible, Inputs::AnsibleOrPrograms].map(|inputs| of(file).affect(inputs));
+        assert_eq!(steps(of("deploy/ansible/galaxy.yml")), [true, false, false, false]);
+        assert_eq!(ansible("deploy/ansible/galaxy.yml"), [true; 2]);
+        assert_eq!(ansible("operator/csi/src/lib.rs"), [false, true]);
+        assert_eq!(ansible("docs/develop/arm.md"), [false; 2]);
         assert_eq!(steps(Changes::of(&[], &metadata, &files)), [false; 4]);
     }
 }

@@ -85,7 +85,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
 /// Fails at once, with one message, if the steps lack root or Go.
 fn check_machine(steps: &[Step]) -> Result<()> {
     let has = |name: &str| steps.iter().any(|step| step.name == name);
-    let root = (has("guests") && !rustix::process::geteuid().is_root())
+    let root = ((has("guests") || has("machines")) && !rustix::process::geteuid().is_root())
         .then(|| "root, for the end-to-end steps: use sudo, or choose other steps by --only".to_owned());
     let go = (has("fixture") || has("go")).then(basalt_kube::missing_toolchain).flatten();
     let missing: Vec<String> = root.into_iter().chain(go).collect();

@@ -111,6 +111,14 @@ impl Runner<'_> {
                 let rest: Vec<&str> = words[1..].iter().map(String::as_str).collect();
                 return Ok(line(resolve(&words[0])?, &rest));
             }
+            Action::Pytest(step) => {
+                let pytest = ["xtask", "python", "tests/isolate.sh", "pytest", "--quiet", "--step", step];
+                let mut words = line(resolve(pytest[0])?, &pytest[1..]);
+                // The output of a long test shows the watchdog that it is alive.
+                words.extend((*step != "quick").then(|| "--capture=no".into()));
+                words.extend(self.names.iter().map(|name| format!("--name={name}").into()));
+                return Ok(words);
+            }
             Action::ListEndToEnd => {
                 fs::write(self.logs.join(METADATA), Metadata::json()?)?;
                 let list =

@@ -61,6 +61,8 @@ pub(super) enum Action {
     EndToEnd(String),
     /// One of [`SCENARIO_PROGRAMS`].
     Scenarios(&'static str, Tier),
+    /// Tests of the Ansible collection that `tests/ansible/steps.py` gives this name.
+    Pytest(&'static str),
 }
 
 /// CPU that a step uses.
@@ -84,15 +86,21 @@ pub(super) enum Inputs {
     Package(&'static str),
     /// The product's programs, or the end-to-end tests.
     Programs,
+    /// The Ansible collection, its tests or the settings of its linters.
+    Ansible,
+    /// The same, or the product's programs.
+    AnsibleOrPrograms,
 }
 
 /// Returns the quick steps, then the long ones.
 pub(super) fn all() -> Result<Vec<Step>> {
     let mut steps = preparations()?;
     steps.extend(end_to_end(Tier::Quick)?);
+    steps.extend(ansible()?);
     steps.extend(of_crates()?);
     let long =
-        end_to_end(Tier::Long)?.into_iter().chain(upgrade()?).chain(optimised()?).chain(other_builds()?);
+        end_to_end(Tier::Long)?.into_iter().chain(upgrade()?).chain(long_ansible()?);
+    let long = long.chain(optimised()?).chain(other_builds()?);
     steps.extend(long.map(|step| Step { tier: Tier::Long, ..step }));
     Ok(steps)
 }
@@ -106,7 +114,7 @@ fn preparations() -> Result<Vec<Step>> {
     let build = vec![Action::Command(words(&build)), Action::ListEndToEnd];
     let setup = Action::Command(vec![built("basalt-test-setup")?]);
     let steps = [
-        Step::new("tools", "nextest, the linters and Kubernetes, once", commands(&["xtask tools"])).light(),
+        Step::new("tools", "nextest, Ansible, the linters and Kubernetes, once", commands(&["xtask tools"])).light(),
         Step::new(
             "fixture",
             "the CSI sidecars from Go modules and containerd, once",
@@ -117,6 +125,13 @@ fn preparations() -> Result<Vec<Step>> {
         Step::new("guests", "the guests' image and the tests' Debian packages, once", vec![setup])
             .light()
             .needs(&["programs"]),
+        Step::new(
+            "machines",
+            "the Debian root of the Ansible tests' machines, once",
+            commands(&["xtask python python tests/ansible/machine_image.py"]),
+        )
+        .light()
+        .needs(&["tools"]),
     ];
     Ok(steps.into_iter().map(|step| step.affected_by(Inputs::None)).collect())
 }
@@ -206,6 +221,30 @@ fn upgrade() -> Result<[Step; 2]> {
     Ok([build.needs(&["programs"]).affected_by(Inputs::None), Step { load: Load::Alone, ..scenario }])
 }
 
+/// Returns the quick steps of the Ansible collection.
+fn ansible() -> Result<[Step; 2]> {
+    let what = "real playbooks on containers with systemd; the modules; the collection's installation";
+    let tests = ansible_tests("ansible", what, "quick", Load::Percent(100))?;
+    let lint = commands(&["xtask python tests/ansible/lint.sh"]);
+    let lint = Step::new("ansible-lint", "ansible-lint, ruff and mypy", lint).affected_by(Inputs::Ansible);
+    Ok([tests.needs(&["programs", "machines"]), Step { load: Load::Percent(100), ..lint.needs(&["tools"]) }])
+}
+
+/// Returns the long steps of the Ansible collection. Emulated guests need the cores, and the step `pods`
+/// would take the loop devices of other Kubernetes nodes for its own leaks, so both run alone.
+fn long_ansible() -> Result<[Step; 2]> {
+    let hosts = "playbooks on guests: kernel settings, reboots, Linux's host, an upgrade";
+    let hosts = ansible_tests("ansible", hosts, "long", Load::Alone)?;
+    let pods = "playbooks on three Kubernetes nodes";
+    let pods = ansible_tests("ansible-pods", pods, "kubernetes", Load::Alone)?;
+    Ok([hosts.needs(&["programs", "machines", "previous-release"]), pods.needs(&["guests", "fixture"])])
+}
+
+fn ansible_tests(name: &'static str, what: &'static str, tests: &'static str, load: Load) -> Result<Step> {
+    let step = Step { load, ..Step::new(name, what, vec![Action::Pytest(tests)]) };
+    Ok(step.affected_by(Inputs::AnsibleOrPrograms).with(&programs_environment()?))
+}
+
 /// Returns the variables by which end-to-end tests find the programs.
 fn programs_environment() -> Result<[(&'static str, OsString); 2]> {
     Ok([
@@ -231,6 +270,7 @@ fn of_crates() -> Result<Vec<Step>> {
         Step::new("format", "rustfmt", commands(&["cargo fmt --all --check -- --color=never"])).light(),
         Step::new("scripts", "shellcheck, actionlint and gofmt", commands(&["xtask lint-scripts"]))
             .light()
+            .affected_by(Inputs::AnyFile)
             .needs(&["tools"]),
         Step::new(
             "unit",
