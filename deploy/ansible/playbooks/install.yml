@@ -2,6 +2,7 @@
 # Installs Basalt, or adds the nodes and disks that are new in the inventory.
 - name: Check and prepare the hosts
   ansible.builtin.import_playbook: prepare.yml
+
 - name: Bring the images to the Kubernetes nodes
   hosts: "~basalt_(nodes|clients)$"
   any_errors_fatal: true
