@@ -55,9 +55,10 @@ ExecStart=ip route add default via 192.0.2.1
 """
 # Emulated, these units, the sandboxes of systemd's services and the events of all devices take half of a boot.
 GUEST_MASKS = (
-    "dev-hugepages.mount dev-mqueue.mount sys-fs-fuse-connections.mount sys-kernel-config.mount uuidd.socket "
-    "modprobe@.service systemd-sysusers.service systemd-random-seed.service systemd-update-utmp.service "
-    "systemd-update-utmp-runlevel.service systemd-repart.service nvmefc-boot-connections.service"
+    "dev-hugepages.mount dev-mqueue.mount sys-fs-fuse-connections.mount sys-kernel-config.mount "
+    "uuidd.socket modprobe@.service systemd-sysusers.service systemd-random-seed.service "
+    "systemd-update-utmp.service systemd-update-utmp-runlevel.service systemd-repart.service "
+    "nvmefc-boot-connections.service"
 )
 NO_SANDBOX = """\
 [Service]
@@ -239,7 +240,8 @@ class Guest(Machine):
             "etc/systemd/system.conf.d/lab.conf": "[Manager]\nDefaultTimeoutStartSec=10min\nShowStatus=no\n",
             "etc/default/grub": (
                 f'GRUB_TIMEOUT=0\nGRUB_TERMINAL=console\nGRUB_CMDLINE_LINUX="{KERNEL_ARGUMENTS}"\n'
-                f'GRUB_DISABLE_RECOVERY=true\nGRUB_DISABLE_SUBMENU=y\nGRUB_DEFAULT="GNU/Linux, with Linux {version}"\n'
+                f"GRUB_DISABLE_RECOVERY=true\nGRUB_DISABLE_SUBMENU=y\n"
+                f'GRUB_DEFAULT="GNU/Linux, with Linux {version}"\n'
             ),
             # update-grub replaces this.
             "boot/grub/grub.cfg": (

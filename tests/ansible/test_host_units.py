@@ -1,4 +1,4 @@
-"""Preparation and checks of hosts that cannot run here: a folder as their root, and a model of their programs."""
+"""Hosts that cannot run here, with a folder as their root and a model of their programs."""
 
 import json
 import time

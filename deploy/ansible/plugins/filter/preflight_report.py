@@ -58,8 +58,8 @@ def preflight_report(records: Records, started: float) -> dict[str, list[str]]:
         for disk, cluster in findings["pool_disks"].items():
             if not clusters:
                 warnings.append(
-                    f"{host}: the disk {disk} holds a pool of Basalt, and no host says of which cluster: a new "
-                    "cluster refuses it until `basaltd pool wipe` has erased it"
+                    f"{host}: the disk {disk} holds a pool of Basalt, and no host says of which cluster: "
+                    "a new cluster refuses it until `basaltd pool wipe` has erased it"
                 )
             elif cluster not in clusters:
                 problems.append(
@@ -69,9 +69,7 @@ def preflight_report(records: Records, started: float) -> dict[str, list[str]]:
     if len(clusters) > 1:
         owners = hosts_by({host: findings["cluster"] for host, findings in found.items() if findings})
         listed = "; ".join(", ".join(hosts) for hosts in owners.values())
-        problems.append(
-            f"the hosts belong to different clusters ({listed}): give each cluster its own inventory"
-        )
+        problems.append(f"the hosts belong to different clusters ({listed}): give each its own inventory")
     servers = {host: record for host, record in records.items() if record["groups"] != ["client"]}
     problems += inventory_problems(records, servers)
     warnings += inventory_warnings(servers)
@@ -91,10 +89,10 @@ def inventory_problems(records: Records, servers: Records) -> Iterator[str]:
             yield f"{variable} differs between hosts: set it once, for all"
     for name in sorted({record["cluster_name"] for record in records.values()}):
         if not NAME.fullmatch(name):
-            yield f"the cluster is named {name!r}: set basalt_cluster_name to a name of a-z, 0-9, - and ."
+            yield f"the cluster is named {name!r}: set basalt_cluster_name from a-z, 0-9, - and ."
     for host, record in servers.items():
         if not NAME.fullmatch(record["name"]):
-            yield f"{host}: it is named {record['name']!r}: set basalt_node_name to a name of a-z, 0-9, - and ."
+            yield f"{host}: it is named {record['name']!r}: set basalt_node_name from a-z, 0-9, - and ."
     for key, variable in (("name", "basalt_node_name"), ("address", "basalt_address")):
         for value, hosts in hosts_by({host: record[key] for host, record in servers.items()}).items():
             if len(hosts) > 1:

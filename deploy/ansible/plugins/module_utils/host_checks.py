@@ -129,7 +129,7 @@ class Checks:
                     self.pool_disks[path] = verdict.cluster
 
     def cluster(self) -> str:
-        """Returns the id of the cluster that the host's daemon is bound to (dataplane/node/daemon/src/node)."""
+        """Returns the cluster id of the host's daemon (dataplane/node/daemon/src/node/store.rs)."""
         try:
             return str(json.loads(self.system.read("/var/lib/basalt/daemon/identity"))["cluster_id"] or "")
         except (ValueError, KeyError, TypeError):

@@ -17,7 +17,7 @@ class HostError(Exception):
 
 
 class System:
-    """Files below `root`, and programs. `execute` returns status, output and errors; 127 without the program."""
+    """Files below `root`, and programs. `execute` returns the exit status, the output and the errors."""
 
     def __init__(self, root: Path, execute: Callable[[list[str]], tuple[int, str, str]]) -> None:
         self.root = root
