@@ -53,7 +53,7 @@ ExecStart=ip address add {address}/24 dev eth0
 ExecStart=ip link set eth0 up
 ExecStart=ip route add default via 192.0.2.1
 """
-# Emulated, these units, the sandboxes of systemd's services and the events of all devices take half of a boot.
+# Guests do without these units, the sandboxes of systemd's services and most device events, to boot sooner.
 GUEST_MASKS = (
     "dev-hugepages.mount dev-mqueue.mount sys-fs-fuse-connections.mount sys-kernel-config.mount "
     "uuidd.socket modprobe@.service systemd-sysusers.service systemd-random-seed.service "

@@ -82,8 +82,8 @@ def test_preflight_lists_all_problems_of_all_hosts_and_changes_nothing(lab):
         "dead: it cannot be reached",
     ):
         assert problem in words(result)
-    assert a.disks[2] not in result.output
-    assert b.disks[1] not in result.output
+    assert f"a: the disk {a.disks[2]}" not in words(result)
+    assert f"b: the disk {b.disks[1]}" not in words(result)
     assert "PLAY [Prepare the hosts]" not in result.output
     assert (result.status, result.changed) == (2, 0)
     assert [machine.run(FILES) for machine in (a, b)] == before

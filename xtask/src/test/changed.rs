@@ -142,7 +142,8 @@ mod tests {
         assert_eq!(Vec::from_iter(of_pool_tests), ["basalt-agent", "basalt-lvol", "basalt-replica"]);
         assert_eq!(of("docs/guide/replicas.md").filterset(), "none() | package(=basalt-cli)");
         assert_eq!(steps(of("docs/develop/arm.md")), [true, false, false, false]);
-        let ansible = |file| [Inputs::Ansible, Inputs::AnsibleOrPrograms].map(|inputs| of(file).affect(inputs));
+        let ansible =
+            |file| [Inputs::Ansible, Inputs::AnsibleOrPrograms].map(|inputs| of(file).affect(inputs));
         assert_eq!(steps(of("deploy/ansible/galaxy.yml")), [true, false, false, false]);
         assert_eq!(ansible("deploy/ansible/galaxy.yml"), [true; 2]);
         assert_eq!(ansible("operator/csi/src/lib.rs"), [false, true]);

@@ -98,8 +98,7 @@ pub(super) fn all() -> Result<Vec<Step>> {
     steps.extend(end_to_end(Tier::Quick)?);
     steps.extend(ansible()?);
     steps.extend(of_crates()?);
-    let long =
-        end_to_end(Tier::Long)?.into_iter().chain(upgrade()?).chain(long_ansible()?);
+    let long = end_to_end(Tier::Long)?.into_iter().chain(upgrade()?).chain(long_ansible()?);
     let long = long.chain(optimised()?).chain(other_builds()?);
     steps.extend(long.map(|step| Step { tier: Tier::Long, ..step }));
     Ok(steps)
@@ -114,7 +113,8 @@ fn preparations() -> Result<Vec<Step>> {
     let build = vec![Action::Command(words(&build)), Action::ListEndToEnd];
     let setup = Action::Command(vec![built("basalt-test-setup")?]);
     let steps = [
-        Step::new("tools", "nextest, Ansible, the linters and Kubernetes, once", commands(&["xtask tools"])).light(),
+        Step::new("tools", "nextest, Ansible, the linters and Kubernetes, once", commands(&["xtask tools"]))
+            .light(),
         Step::new(
             "fixture",
             "the CSI sidecars from Go modules and containerd, once",

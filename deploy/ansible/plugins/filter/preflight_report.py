@@ -63,8 +63,8 @@ def preflight_report(records: Records, started: float) -> dict[str, list[str]]:
                 )
             elif cluster not in clusters:
                 problems.append(
-                    f"{host}: the disk {disk} holds a pool of another cluster: name another disk; if its data "
-                    "may be lost, erase it with `basaltd pool wipe`"
+                    f"{host}: the disk {disk} holds a pool of another cluster: name another disk; if its "
+                    "data may be lost, erase it with `basaltd pool wipe`"
                 )
     if len(clusters) > 1:
         owners = hosts_by({host: findings["cluster"] for host, findings in found.items() if findings})
@@ -89,10 +89,10 @@ def inventory_problems(records: Records, servers: Records) -> Iterator[str]:
             yield f"{variable} differs between hosts: set it once, for all"
     for name in sorted({record["cluster_name"] for record in records.values()}):
         if not NAME.fullmatch(name):
-            yield f"the cluster is named {name!r}: set basalt_cluster_name from a-z, 0-9, - and ."
+            yield f"the cluster is named {name!r}: set basalt_cluster_name using a-z, 0-9, - and ."
     for host, record in servers.items():
         if not NAME.fullmatch(record["name"]):
-            yield f"{host}: it is named {record['name']!r}: set basalt_node_name from a-z, 0-9, - and ."
+            yield f"{host}: it is named {record['name']!r}: set basalt_node_name using a-z, 0-9, - and ."
     for key, variable in (("name", "basalt_node_name"), ("address", "basalt_address")):
         for value, hosts in hosts_by({host: record[key] for host, record in servers.items()}).items():
             if len(hosts) > 1:
