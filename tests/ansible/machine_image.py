@@ -64,4 +64,6 @@ def ensure() -> Path:
 
 
 if __name__ == "__main__":
+    # The tests run without a network, and could not install these.
+    install(GUEST_TOOLS)
     print(f"The machines' root is in {ensure()}")

@@ -117,6 +117,20 @@ def test_nightly_a_rolling_reboot_waits_for_basalt_and_resumes(lab):
     assert reboot(basalt_reboot_only_if_needed=True) == (True, [], "")
 
 
+def test_nightly_packages_are_installed_once_and_not_in_check_mode(lab):
+    (a,) = lab.containers("a")
+    inventory = lab.inventory({"basalt_nodes": [a]}, basalt_transports=["rdma", "iscsi"])
+    before = a.run(FILES)
+    foretold = lab.playbook("prepare", inventory, "--check", "--diff").output
+    assert "open-iscsi, multipath-tools" in foretold
+    assert "+root - memlock unlimited" in foretold
+    assert a.run(FILES) == before
+    assert lab.playbook("prepare", inventory).changed == 1
+    assert a.run("systemctl is-enabled iscsid multipathd").split() == ["enabled", "enabled"]
+    assert "^Basalt" in a.run("cat /etc/multipath/conf.d/basalt.conf")
+    assert lab.playbook("prepare", inventory).changed == 0
+
+
 @pytest.mark.parametrize("firewall", ["firewalld", "ufw"])
 def test_nightly_the_firewall_lets_basalt_through(lab, firewall):
     (a,) = lab.containers("a")
