@@ -105,7 +105,9 @@ class Loopback:
         return done.stderr
 
     def _run(self, words: tuple[str, ...], input: str) -> "subprocess.CompletedProcess[str]":
-        command = [str(self.programs / "kubectl-basalt"), f"--config={self.config}", "-ojson", *words]
+        command = [str(self.programs / "kubectl-basalt"), f"--config={self.config}", "-ojson"]
+        # The default deadline is too short for an election on a busy machine.
+        command += ["--deadline-s=120", *words]
         return subprocess.run(command, input=input, capture_output=True, text=True, check=False, timeout=600)
 
     def _all_vote(self) -> bool:

@@ -1,15 +1,15 @@
 """The modules basalt_node, basalt_volume, basalt_snapshot and basalt_info, against real programs."""
 
+import contextlib
 import importlib
+import io
 import json
-import os
-import subprocess
-import sys
 import tempfile
 from pathlib import Path
 
 import pytest
 import yaml
+from ansible.module_utils.testing import patch_module_args
 
 from controller import Controller
 from loopback import Loopback
@@ -31,18 +31,11 @@ def connection(cluster):
 
 
 def call(cluster, module, check_mode=False, **options):
-    """Runs a module as Ansible does on a host, without the time that a playbook takes to start."""
-    arguments = {"ANSIBLE_MODULE_ARGS": {**connection(cluster), **options, "_ansible_check_mode": check_mode}}
-    done = subprocess.run(
-        [sys.executable, "-m", f"{MODULES}.basalt_{module}"],
-        input=json.dumps(arguments),
-        env={**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)},
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-    assert done.stdout, done.stderr
-    return json.loads(done.stdout)
+    """Runs a module in this process, which saves the start of a playbook."""
+    arguments, printed = {**connection(cluster), **options, "_ansible_check_mode": check_mode}, io.StringIO()
+    with patch_module_args(arguments), contextlib.redirect_stdout(printed), pytest.raises(SystemExit):
+        importlib.import_module(f"{MODULES}.basalt_{module}").main()
+    return json.loads(printed.getvalue())
 
 
 def converge(cluster, module, **options):
