@@ -18,7 +18,8 @@ use crate::wait::{self, Poll, WaitArguments};
 
 /// Reasons of a disk that only a person can clear.
 const REFUSED: [&str; 3] = ["DiskHoldsForeignData", "DiskOfAnotherPool", "DiskOfAnotherCluster"];
-/// Time after which such a reason ends a wait. The daemon needs a few seconds to notice a disk that was wiped.
+/// Time after which such a reason ends a wait. The daemon needs a few seconds to notice a disk that was
+/// wiped.
 const REFUSED_FOR: Duration = Duration::from_secs(10);
 /// Longest wait for a node to confirm that the last replicas of a pool are deleted.
 const CONFIRMATION_MAX: RunningTime = RunningTime(60_000);
