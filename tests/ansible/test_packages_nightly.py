@@ -21,10 +21,12 @@ printf '%s\\n' 'control = ["{address}:7440"]' 'tls-ca = "/etc/basalt/tls/cli/ca.
     'tls-cert = "/etc/basalt/tls/cli/tls.crt"' 'tls-key = "/etc/basalt/tls/cli/tls.key"' >/etc/basalt/cli.toml
 systemctl enable --now basalt-control basalt-node
 kubectl-basalt create node a --address {address} --disk {disk} --wait --deadline-s 120
-kubectl-basalt create volume data --size 4Mi --wait --allow-host nqn.2026-01.storage.basalt:host:kubectl-basalt
+kubectl-basalt create volume data --size 4Mi --wait \\
+    --allow-host nqn.2026-01.storage.basalt:host:kubectl-basalt
 kubectl-basalt verify data --size 1MiB --overwrite
 """
 UNITS = "basalt-control.service basalt-node.service"
+TLS = "/etc/basalt/tls"
 INSTALL = "dpkg -i /root/basalt-*.deb"
 
 
@@ -41,7 +43,10 @@ def test_a_cluster_runs_hardened_renews_without_a_restart_and_keeps_its_data_thr
         *["inactive"] * 2,
         *["disabled"] * 2,
     ]
-    assert a.run(f"systemd-analyze verify {UNITS} 2>&1; dpkg --verify basalt-node basalt-control basalt-cli") == ""
+    assert a.run(f"systemd-analyze verify {UNITS} 2>&1") == ""
+    # The machine's dpkg leaves documentation out.
+    differing = a.run("dpkg --verify basalt-node basalt-control basalt-cli").splitlines()
+    assert [line for line in differing if not line.startswith("missing     /usr/share/doc/")] == []
     for unit, limit in (("basalt-control", 2.0), ("basalt-node", 4.5)):
         rating = re.search(r"exposure level for \S+: ([\d.]+)", a.run(f"systemd-analyze security {unit}"))
         assert rating and float(rating[1]) <= limit
@@ -50,7 +55,7 @@ def test_a_cluster_runs_hardened_renews_without_a_restart_and_keeps_its_data_thr
 
     processes = a.run(f"systemctl show --property MainPID {UNITS}")
     for identity, folder in ((f"member:1 --address {a.address}", "control"), ("node:a", "node")):
-        a.run(f"basalt-certificates issue --dir /root/authority {identity} --force --out /etc/basalt/tls/{folder}")
+        a.run(f"basalt-certificates issue --dir /root/authority {identity} --force --out {TLS}/{folder}")
     a.run("basalt-certificates show --min-days 300 /etc/basalt/tls/*")
     logs = "journalctl --unit basalt-control --unit basalt-node"
     eventually("both reload", lambda: a.run(logs).count("certificates were reloaded") == 2)
@@ -63,4 +68,5 @@ def test_a_cluster_runs_hardened_renews_without_a_restart_and_keeps_its_data_thr
     assert a.run("find /etc/systemd /etc/basalt -name 'basalt-*' -o -name '*.env'") == ""
     a.run(f"{INSTALL} && cp /root/*.env /etc/basalt && systemctl start {UNITS}")
     a.run("kubectl-basalt uncordon a --wait --deadline-s 120 && kubectl-basalt status --wait")
-    eventually("the data is back", lambda: "ok" in a.run("kubectl-basalt verify data --size 1MiB --check-only >&2 && echo ok", check=False))
+    read = "kubectl-basalt verify data --size 1MiB --check-only >&2 && echo intact"
+    eventually("the data is back", lambda: a.run(read, check=False))

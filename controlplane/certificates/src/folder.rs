@@ -41,7 +41,7 @@ impl Held {
         let credentials = Credentials::from_pem(authority.clone().into(), certificate.into(), key.into())?;
         let certificate = CertificateDer::from_pem_slice(certificate.as_bytes())?;
         // webpki tells the end of the validity only in this error, which it raises before it looks at the
-        // issuer (rustls-webpki 0.103, `check_issuer_independent_properties` in verify_cert.rs).
+        // issuer (rustls-webpki 0.103, `check_issuer_independent_properties`).
         let never = UnixTime::since_unix_epoch(Duration::MAX);
         let Err(webpki::Error::CertExpired { not_after, .. }) = verify(&certificate, "", never) else {
             bail!("{CERTIFICATE} has no time of validity");

@@ -61,7 +61,7 @@ type Edit = Box<dyn Fn(&mut Value) -> anyhow::Result<()>>;
 struct Request {
     kind: Kind,
     name: String,
-    /// Whether the object must exist, or must not; `None` allows both.
+    /// True if the object must exist, false if it must not; `None` allows both.
     exists: Option<bool>,
     /// Permission to remove pools, disks or replicas.
     allows_removal: bool,

@@ -29,7 +29,7 @@ options:
     default: 600
 attributes:
   check_mode:
-    description: Validates the options and compares them with the cluster. A lack of room shows only in a real run.
+    description: Compares the options with the cluster. A lack of room shows only in a real run.
     support: full
   diff_mode:
     description: Shows the settings before and after the change.

@@ -19,7 +19,7 @@ options:
     choices: [status, members, nodes, volumes, snapshots, trash]
     default: [status, members, nodes, volumes, snapshots]
   name:
-    description: Return only the nodes, volumes, snapshots and trash entries of this name. A list may be empty.
+    description: Return only the nodes, volumes, snapshots and trash entries of this name, if any.
     type: str
 attributes:
   check_mode:

@@ -9,7 +9,7 @@ short_description: Register, change or remove a Basalt storage node
 version_added: 0.2.0
 description:
   - Manages the record of a storage node, with its pools and disks, in a cluster without Kubernetes.
-  - The node's daemon takes a disk only if it is blank. The playbook C(basalt.storage.install) sets daemons up.
+  - Its daemon takes only blank disks. The playbook C(basalt.storage.install) sets daemons up.
 extends_documentation_fragment:
   - basalt.storage.cli
   - basalt.storage.cli.object
@@ -74,7 +74,7 @@ options:
       - Takes effect when the daemon starts.
     type: str
   listeners:
-    description: All addresses at which volumes are served. A new node has NVMe/TCP on port 4420 of O(address).
+    description: All addresses at which volumes are served. A new node has NVMe/TCP on port 4420.
     type: list
     elements: dict
     suboptions:
