@@ -38,6 +38,20 @@ fn a_kubeconfig_is_enough() {
     let tls = tls_flags(&rig.issue(Role::Cli, "admin", 0)).join(" ");
     let direct = rig.says(&format!("volumes --control={}:7440,{}:7440 {tls}", address(2), address(3)));
     assert!(direct.contains("pvc-1") && !direct.contains("shop/db"), "{direct}");
+    nothing_is_changed_behind_an_operator(
+        &rig,
+        &format!("--control={}:7440,{}:7440 {tls}", address(2), address(3)),
+    );
+}
+
+fn nothing_is_changed_behind_an_operator(rig: &Rig, direct: &str) {
+    let (name, uid) = ("owned".parse().unwrap(), Some("uid".parse().unwrap()));
+    rig.change(&Mutation::PutNode { name, uid, spec: rig.node_spec(4) });
+    for (command, remedy) in [("delete volume pvc-1", "`kubectl apply`"), ("cordon owned", "`kubectl drain`")]
+    {
+        refused(&rig.plugin(command), &format!("with Kubernetes, use {remedy}"));
+        refused(&rig.plugin(&format!("{command} {direct}")), &format!("StorageNode): use {remedy}"));
+    }
 }
 
 /// Asserts that a command has failed with one line.

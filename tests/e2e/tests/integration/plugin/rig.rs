@@ -108,7 +108,7 @@ impl Rig {
         self.apply(&objects);
     }
 
-    fn node_spec(&self, number: u8) -> NodeSpec {
+    pub(super) fn node_spec(&self, number: u8) -> NodeSpec {
         let disk = self.path(&format!("disk-{number}"));
         File::create(&disk).unwrap().set_len(1 << 30).unwrap();
         let pool: PoolSpec = serde_json::from_value(json!({"disks": [disk], "labels": {}})).unwrap();
