@@ -98,7 +98,7 @@ class Cli:
         """Ends the module with the outcome of `apply`, `change` or `delete`."""
         result = answer["results"][0]
         header = f"{result['kind']} {result['name']}"
-        diff = {"before_header": header, "after_header": header}
+        diff: Json = {"before_header": header, "after_header": header}
         diff.update({side: result[side] or {} for side in ("before", "after")})
         self.module.exit_json(
             changed=answer["changed"], diff=diff, spec=result["after"], **{result["kind"]: result["object"]}

@@ -9,7 +9,7 @@ short_description: Create, change or delete a Basalt volume
 version_added: 0.2.0
 description:
   - Manages a volume of a cluster without Kubernetes.
-  - A volume never shrinks, and is never created anew to change an option that is fixed. The task fails instead.
+  - A volume never shrinks, and is never created anew to change a fixed option. The task fails instead.
 extends_documentation_fragment:
   - basalt.storage.cli
   - basalt.storage.cli.object
