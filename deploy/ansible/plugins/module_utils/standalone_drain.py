@@ -1,0 +1,64 @@
+"""Drains of a node or pool, and wiping of the disks that they have emptied."""
+
+from __future__ import annotations
+
+import re
+import time
+
+from ansible_collections.basalt.storage.plugins.module_utils.standalone import (
+    BasaltError,
+    ask,
+    attempt,
+    examine,
+    run,
+    wait_until,
+)
+
+# Time for which a drain may be blocked without progress before it is cancelled.
+BLOCKED_S_MAX = 30
+
+
+def drain(node: str, pool: str | None, timeout_s: int) -> None:
+    """Moves all replicas away. A blocked drain is cancelled, because it would hold up restarts of others."""
+    command = ("drain", node, *([f"--pool={pool}"] if pool else []))
+    since, fewest = time.monotonic(), None
+
+    def left() -> str | None:
+        nonlocal since, fewest
+        state = ask(*command)
+        count = len(state["leftToMove"])
+        if count != fewest or len(state["blocked"]) < count:
+            since, fewest = time.monotonic(), count
+        elif count and time.monotonic() - since >= min(BLOCKED_S_MAX, timeout_s / 2):
+            ask(*command, "--cancel")
+            raise BasaltError(
+                f"the data of node {node} cannot move, so the drain was cancelled and nothing was removed."
+                f" Add a node, or lower the volumes' replicas: {'; '.join(state['blocked'][:5])}"
+            )
+        return f"{count} left to move; the drain goes on, so run the playbook again" if count else None
+
+    wait_until(f"node {node} is drained", timeout_s, left)
+
+
+def pool_on(disk: str) -> tuple[str, str] | None:
+    """Returns the ids of the cluster and the pool that a disk belongs to."""
+    found = examine(disk)
+    if found["content"] != "unknown":
+        return (found["cluster"], found["pool"]) if found["content"] == "pool" else None
+    # Only the daemon's own driver can read a disk under VFIO.
+    done = attempt("basaltd", "pool", "inspect", "--", disk)
+    ids = re.search(r"([-0-9a-f]{36})\W.*?cluster ([-0-9a-f]{36})", done.stdout + done.stderr, re.DOTALL)
+    return (ids[2], ids[1]) if ids else None
+
+
+def wipe(disk: str, pool: str, timeout_s: int) -> None:
+    """Makes a disk of this pool blank, as soon as the daemon has closed it."""
+
+    def left() -> str | None:
+        try:
+            run("basaltd", "pool", "wipe", f"--destroy-pool={pool}", "--", disk)
+        except BasaltError as error:
+            return str(error)
+        return None
+
+    wait_until(f"{disk} can be wiped", timeout_s, left)

@@ -1,0 +1,161 @@
+#!/usr/bin/python
+"""Stop or restart only when Basalt allows it."""
+
+from __future__ import annotations
+
+DOCUMENTATION = r"""
+module: standalone_cordon
+short_description: Stop or restart only when Basalt allows it
+description:
+  - The host records each cordon before it is set, so that a later run ends it. A cordon that somebody else
+    has set is left in place.
+  - Only the role C(standalone) uses this module, and its options may change.
+options:
+  state:
+    description:
+      - C(released) waits until the host may stop, and C(returned) until it is back.
+      - C(restarted) does both around a restart of one service, if that is outdated.
+    type: str
+    required: true
+    choices: ["released", "returned", "restarted"]
+  name:
+    description: Name of the host in Basalt. C(returned) does not need it.
+    type: str
+  service:
+    description: Service to restart.
+    type: str
+    choices: ["control", "node"]
+  policy:
+    description: Drain policy.
+    type: str
+    choices: ["standard", "strict"]
+    default: "standard"
+  timeout:
+    description: Longest wait, in seconds.
+    type: int
+    required: true
+author: The Basalt authors
+"""
+
+import contextlib
+
+from ansible.module_utils.basic import AnsibleModule
+from ansible_collections.basalt.storage.plugins.module_utils.standalone import (
+    CLI_CONFIG,
+    CONTROL,
+    CORDONS,
+    NODE,
+    SERVICES,
+    BasaltError,
+    Json,
+    Service,
+    ask,
+    attempt,
+    finish,
+    member_cordon,
+    member_identity,
+    own_cordons,
+    wait_for_cluster,
+    waiting,
+    write,
+)
+
+OPTIONS: dict[str, Json] = {
+    "state": {"type": "str", "required": True, "choices": ["released", "returned", "restarted"]},
+    "name": {"type": "str"},
+    "service": {"type": "str", "choices": ["control", "node"]},
+    "policy": {"type": "str", "choices": ["standard", "strict"], "default": "standard"},
+    "timeout": {"type": "int", "required": True},
+}
+
+
+def converge(params: Json, check_mode: bool) -> Json:
+    if not CLI_CONFIG.exists():
+        return {"changed": False}
+    if params["state"] == "returned":
+        cordons = own_cordons()
+        if cordons and not check_mode:
+            enabled = [one for one in SERVICES.values() if one.show()["UnitFileState"] == "enabled"]
+            give_back(cordons, enabled, params["timeout"])
+        return {"changed": bool(cordons)}
+    own = member_identity()
+    member = own["member"] if own else None
+    if params["state"] == "restarted":
+        return {"changed": restart(SERVICES[params["service"]], member, params, check_mode)}
+    # A host on which nothing runs takes nothing with it.
+    runs = bool(CONTROL.pid() or NODE.pid())
+    if runs and not check_mode:
+        release(
+            params["name"] if NODE.program.exists() or not member else member_cordon(member), member, params
+        )
+    return {"changed": runs}
+
+
+def restart(service: Service, member: int | None, params: Json, check_mode: bool) -> bool:
+    cordon = member_cordon(member or 0) if service is CONTROL else params["name"]
+    is_outdated = service.is_outdated()
+    changed = is_outdated or cordon in own_cordons() or not service.pid()
+    if check_mode or not changed:
+        return changed
+    if is_outdated:
+        if service is CONTROL and service.runs_old_program():
+            check_feature_level()
+        release(cordon, member if service is CONTROL else None, params)
+    if is_outdated or not service.pid():
+        service.restart()
+    give_back([cordon] if cordon in own_cordons() else [], [service], params["timeout"])
+    return True
+
+
+def check_feature_level() -> None:
+    """Refuses a rollback to a program that is too old. It checks the level before it misses other flags."""
+    level = ask("status")["cluster"]["featureLevel"]
+    flags = ("--member-id=1", "--api-listen=127.0.0.1:1", "--peer-listen=127.0.0.1:1")
+    if (
+        "--initial-feature-level must"
+        in attempt(str(CONTROL.program), *flags, f"--initial-feature-level={level}").stderr
+    ):
+        raise BasaltError(
+            f"this version does not support the cluster's feature level {level}, so nothing was restarted:"
+            " run upgrade with the version before"
+        )
+
+
+def release(cordon: str, member: int | None, params: Json) -> None:
+    # A record of an interrupted run stays on a failure, because its process may not be back yet.
+    is_fresh = cordon not in own_cordons() and not ask("uncordon", cordon, "--dry-run")["changed"]
+    if is_fresh:
+        write(CORDONS / cordon, "")
+    flags = (f"--member={member}" if member else "--no-member", f"--policy={params['policy']}")
+    try:
+        ask("cordon", cordon, *flags, *waiting(params["timeout"]))
+    except BasaltError as error:
+        if is_fresh:
+            with contextlib.suppress(BasaltError):
+                ask("uncordon", cordon)
+                (CORDONS / cordon).unlink()
+        raise BasaltError(
+            f"Basalt does not let {params['name']} stop, so nothing was stopped: {error}"
+        ) from error
+
+
+def give_back(cordons: list[str], services: list[Service], timeout_s: int) -> None:
+    # The control plane may not have noticed a short absence yet, so the processes are asked first.
+    for service in services:
+        if not service.pid():
+            service.restart()
+    for service in services:
+        service.wait_until_ready(timeout_s)
+    wait_for_cluster(timeout_s)
+    for cordon in cordons:
+        ask("uncordon", cordon, *waiting(timeout_s))
+        (CORDONS / cordon).unlink()
+
+
+def main() -> None:
+    module = AnsibleModule(argument_spec=OPTIONS, supports_check_mode=True)
+    finish(module, lambda: converge(module.params, module.check_mode))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,139 @@
+#!/usr/bin/python
+"""Take a disk out of its pool."""
+
+from __future__ import annotations
+
+DOCUMENTATION = r"""
+module: standalone_remove_disk
+short_description: Take a disk out of its pool
+description:
+  - A pool cannot shrink, so it is drained and removed. Its other disks are then wiped and become a new pool
+    of the same name.
+  - Only the role C(standalone) uses this module, and its options may change.
+options:
+  name:
+    description: Name of the node.
+    type: str
+    required: true
+  disk:
+    description: The disk, as the pool names it.
+    type: str
+    required: true
+  disks_are_lost:
+    description: Whether a pool that is not online is declared lost.
+    type: bool
+    default: false
+  timeout:
+    description: Longest wait, in seconds.
+    type: int
+    required: true
+  drain_timeout:
+    description: Longest wait for the data to move, in seconds.
+    type: int
+    required: true
+author: The Basalt authors
+"""
+
+import json
+import os
+
+from ansible.module_utils.basic import AnsibleModule
+from ansible_collections.basalt.storage.plugins.module_utils.standalone import (
+    RECORDS,
+    BasaltError,
+    Json,
+    ask,
+    examine,
+    find,
+    finish,
+    read,
+    waiting,
+    write,
+)
+from ansible_collections.basalt.storage.plugins.module_utils.standalone_drain import drain, pool_on, wipe
+
+OPTIONS: dict[str, Json] = {
+    "name": {"type": "str", "required": True},
+    "disk": {"type": "str", "required": True},
+    "disks_are_lost": {"type": "bool", "default": False},
+    "timeout": {"type": "int", "required": True},
+    "drain_timeout": {"type": "int", "required": True},
+}
+# The pool's settings, from its removal until it is made again.
+RECORD = RECORDS / "removed-disk.json"
+
+
+def converge(params: Json, check_mode: bool) -> Json:
+    name, disk = params["name"], params["disk"]
+    node = ask("nodes", name)["nodes"][0]
+    pool = next((pool for pool in node["pools"] if find(pool["disks"], "path", disk)), None)
+    record = json.loads(read(RECORD) or "null")
+    if record and record["disk"] != disk:
+        raise BasaltError(f"the removal of {record['disk']} was interrupted: run it again first")
+    if not pool and not record:
+        check_spelling(disk, node)
+        return {"changed": False}
+    if pool and pool["health"] == "Faulted" and not params["disks_are_lost"]:
+        raise BasaltError(
+            f"pool {pool['name']} of node {name} is faulted: repair it, or declare its disks permanently lost"
+            " with -e basalt_disks_are_lost=true"
+        )
+    if pool:
+        record = {"disk": disk, "id": pool["id"], "spec": find(pool_specs(name), "name", pool["name"])}
+    staying = [other for other in record["spec"]["disks"] if other != disk]
+    result = {
+        "changed": True,
+        "diff": {"before": {"disks": record["spec"]["disks"]}, "after": {"disks": staying}},
+    }
+    if check_mode:
+        return result
+    if pool:
+        if pool["health"] == "Faulted":
+            ask("abandon-pool", name, pool["name"], "--disks-are-lost")
+        drain(name, pool["name"], params["drain_timeout"])
+        write(RECORD, json.dumps(record))
+        others = [spec for spec in pool_specs(name) if spec["name"] != pool["name"]]
+        set_pools(name, others, "--allow-removal", *waiting(params["timeout"]))
+    if staying and not find(pools := pool_specs(name), "name", record["spec"]["name"]):
+        for other in staying:
+            if (ids := pool_on(other)) and ids[1] == record["id"]:
+                wipe(other, record["id"], params["timeout"])
+        set_pools(name, [*pools, {**record["spec"], "disks": staying}], *waiting(params["timeout"]))
+    RECORD.unlink()
+    return result
+
+
+def check_spelling(disk: str, node: Json) -> None:
+    """Tells a mistyped path from a disk that an earlier run has removed."""
+    named = [one["path"] for pool in node["pools"] for one in pool["disks"]]
+    is_alias = os.path.realpath(disk) in map(os.path.realpath, named)
+    if is_alias or (disk.startswith("/") and examine(disk)["content"] == "missing"):
+        raise BasaltError(
+            f"node {node['name']} has no disk {disk}; its pools name {', '.join(named) or 'none'}"
+        )
+
+
+def set_pools(name: str, pools: list[Json] | None, *flags: str) -> Json:
+    spec = {} if pools is None else {"pools": pools}
+    manifest = {
+        "apiVersion": "basalt.storage/v1alpha1",
+        "kind": "StorageNode",
+        "metadata": {"name": name},
+        "spec": spec,
+    }
+    return ask("apply", "-f", "-", *flags, text=json.dumps(manifest))
+
+
+def pool_specs(name: str) -> list[Json]:
+    """Returns the node's pools as a manifest has them."""
+    pools: list[Json] = set_pools(name, None, "--dry-run")["results"][0]["before"].get("pools", [])
+    return pools
+
+
+def main() -> None:
+    module = AnsibleModule(argument_spec=OPTIONS, supports_check_mode=True)
+    finish(module, lambda: converge(module.params, module.check_mode))
+
+
+if __name__ == "__main__":
+    main()
