@@ -3,6 +3,6 @@
 - name: Connect hosts to volumes
   hosts: basalt_clients
   become: true
-  gather_subset: [network]
+  gather_facts: false
   roles:
     - basalt.storage.connect

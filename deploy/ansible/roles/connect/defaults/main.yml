@@ -1,0 +1,5 @@
+---
+# meta/argument_specs.yml describes each variable.
+basalt_volumes: []
+basalt_admin_host: "{{ (basalt_member_hosts + basalt_node_hosts) | first | default('') }}"
+basalt_connect_timeout: 120

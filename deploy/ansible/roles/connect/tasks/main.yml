@@ -1,0 +1,44 @@
+---
+- name: Connect and disconnect volumes
+  when: basalt_volumes | length > 0
+  vars:
+    basalt_leaving: "{{ basalt_volumes | selectattr('state', 'defined') | selectattr('state', '==', 'disconnected') }}"
+    basalt_agent_file: "{{ role_path }}/../../plugins/module_utils/connect_paths.py"
+  block:
+    - name: Check that the inventory has a cluster
+      ansible.builtin.assert:
+        that: basalt_admin_host | length > 0
+        fail_msg: The inventory has no host of the cluster. Add the group basalt_nodes, or set basalt_admin_host.
+        quiet: true
+
+    - name: Prepare the NVMe host
+      basalt.storage.connect_host:
+        agent: "{{ lookup('ansible.builtin.file', basalt_agent_file, rstrip=false) }}"
+        connects: "{{ basalt_leaving | length < basalt_volumes | length }}"
+      register: basalt_nvme_host
+
+    # One host at a time, so that each sees the hosts that were allowed before it.
+    - name: Allow the host on its volumes
+      basalt.storage.connect_access:
+        nqn: "{{ basalt_nvme_host.nqn }}"
+        volumes: "{{ basalt_volumes }}"
+        allow: true
+      delegate_to: "{{ basalt_admin_host }}"
+      throttle: 1
+      register: basalt_access
+
+    - name: Bring paths and mounts up to date
+      basalt.storage.connect_volumes:
+        volumes: "{{ basalt_volumes }}"
+        known: "{{ basalt_access.volumes }}"
+        seeds: "{{ basalt_access.seeds }}"
+        timeout: "{{ basalt_connect_timeout }}"
+
+    - name: Take the host off the disconnected volumes
+      when: basalt_leaving | length > 0
+      basalt.storage.connect_access:
+        nqn: "{{ basalt_nvme_host.nqn }}"
+        volumes: "{{ basalt_volumes }}"
+        allow: false
+      delegate_to: "{{ basalt_admin_host }}"
+      throttle: 1
