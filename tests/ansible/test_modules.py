@@ -82,6 +82,9 @@ def test_a_volume_grows_and_never_shrinks_or_loses_replicas_by_surprise(cluster)
     adding = {"name": "v", "allowed_hosts": [B], "allowed_hosts_mode": "add"}
     assert "allow_removal: true" in failure(cluster, "volume", **adding, replicas=1)
     assert converge(cluster, "volume", **adding)["volume"]["allowedHosts"] == [A, B]
+    assert f"{B} would lose" in failure(cluster, "volume", name="v", allowed_hosts=[A])
+    added = converge(cluster, "volume", **{**adding, "name": "new"}, size="1Mi")
+    assert added["volume"]["allowedHosts"] == [B]
     removed = converge(cluster, "volume", name="v", allowed_hosts=[A], allowed_hosts_mode="remove")
     assert removed["volume"]["allowedHosts"] == [B]
     assert "not deleted" in failure(cluster, "volume", name="v", state="absent", reclaim_policy="Retain")

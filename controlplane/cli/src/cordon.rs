@@ -191,28 +191,37 @@ fn members_on(
     nodes: &[Node],
     members: &[MemberInfo],
 ) -> anyhow::Result<BTreeSet<MemberId>> {
-    let known = |id: &u64| {
-        let member = members.iter().find(|member| member.id.get() == *id);
-        Ok(member
-            .with_context(|| format!("there is no member {id}; `kubectl basalt members` lists them"))?
-            .id)
-    };
-    if !asked.member.is_empty() {
-        return asked.member.iter().map(known).collect();
-    }
-    let name = &asked.node;
-    let node = nodes.iter().find(|node| node.name == *name);
-    let node =
-        node.with_context(|| format!("there is no node {name}; for a member's machine, give --member"))?;
-    if asked.no_member {
-        return Ok(BTreeSet::new());
-    }
     let runs_on = |member: &MemberInfo, node: &Node| {
         [&member.peer_address, &member.api_address].into_iter().any(|address| {
             let host = address.rsplit_once(':').map_or("", |(host, _)| host.trim_matches(['[', ']']));
             host == node.name.as_str() || host.parse::<IpAddr>() == Ok(node.spec.address)
         })
     };
+    let name = &asked.node;
+    let node = nodes.iter().find(|node| node.name == *name);
+    let known = |id: &u64| {
+        let member = members.iter().find(|member| member.id.get() == *id);
+        let member = member
+            .with_context(|| format!("there is no member {id}; `kubectl basalt members` lists them"))?;
+        // Under a misspelt name, the machine would be released without a look at its replicas.
+        let is_meant = node.is_some() || name.as_str().starts_with("member-");
+        if let Some(host) = nodes.iter().find(|host| !is_meant && runs_on(member, host)) {
+            bail!(
+                "there is no node {name}, and member {id} runs on node {}: name that, or member-{id} if only the \
+                 member stops",
+                host.name
+            );
+        }
+        Ok(member.id)
+    };
+    if !asked.member.is_empty() {
+        return asked.member.iter().map(known).collect();
+    }
+    let node =
+        node.with_context(|| format!("there is no node {name}; for a member's machine, give --member"))?;
+    if asked.no_member {
+        return Ok(BTreeSet::new());
+    }
     if let Some(member) = members.iter().find(|member| !nodes.iter().any(|node| runs_on(member, node))) {
         bail!(
             "no node has the address of member {}, so it may run on this machine: give --member ID or --no-member",
@@ -334,6 +343,8 @@ mod tests {
         assert_eq!(find("b", &[], &members[..2]), Ok(vec![2]));
         assert!(find("b", &[], &members).unwrap_err().contains("member 3"));
         assert_eq!(find("only-a-member", &[3], &members), Ok(vec![3]));
+        assert!(find("typo", &[2], &members).unwrap_err().contains("runs on node b"));
+        assert_eq!(find("member-2", &[2], &members), Ok(vec![2]));
         assert!(find("typo", &[], &members).is_err() && find("b", &[4], &members).is_err());
     }
 

@@ -34,7 +34,8 @@ options:
     description: Number of replicas, from 1 to 3. A new volume has 1. Fewer than before need O(allow_removal).
     type: int
   allow_removal:
-    description: Whether O(replicas) may delete replicas.
+    description:
+      - Whether O(replicas) may delete replicas, and a whole list in O(allowed_hosts) may drop hosts.
     type: bool
     default: false
   thin:
@@ -202,19 +203,30 @@ def specification(options: Json) -> Json:
 
 def converge(cli: Cli, options: Json) -> Json:
     spec, hosts, mode = specification(options), options["allowed_hosts"], options["allowed_hosts_mode"]
-    present = cli.find("volume", options["name"]) if hosts and mode != "exact" else None
-    if present is None:
-        if hosts is not None and (mode == "exact" or (mode == "add" and hosts)):
-            spec["allowedHosts"] = hosts
+    present = None if hosts is None else cli.find("volume", options["name"])
+    allowed = present["allowedHosts"] if present else []
+    if hosts is not None and mode == "exact":
+        dropped = [] if "*" in hosts else [host for host in allowed if host not in hosts]
+        if dropped and not options["allow_removal"]:
+            cli.module.fail_json(
+                msg=f"{', '.join(dropped)} would lose volume {options['name']}, even if mounted: list"
+                " them, or set `allowed_hosts_mode: add` or `allow_removal: true`"
+            )
+        return cli.apply("Volume", {**spec, "allowedHosts": hosts})
+    if not hosts or (present is None and mode == "remove"):
         return cli.apply("Volume", spec)
-    # The program edits the list in its turn, so that tasks of other hosts lose nothing. Only `apply` guards
-    # the replicas.
-    cli.apply("Volume", spec, dry_run=True)
+    if present is None and cli.module.check_mode:
+        return cli.apply("Volume", {**spec, "allowedHosts": hosts})
+    # The program edits the list in its turn, so that tasks of other hosts lose nothing. Only `apply` creates
+    # the volume, and guards the replicas.
+    applied = cli.apply("Volume", spec, dry_run=present is not None)
     if mode == "add":
         flags = [f"--allow-host={host}" for host in hosts]
     else:
-        flags = [f"--deny-host={host}" for host in present["allowedHosts"] if host in hosts]
-    return cli.on_object("change", "volume", f"--spec={json.dumps(spec)}", *flags)
+        flags = [f"--deny-host={host}" for host in allowed if host in hosts]
+    answer = cli.on_object("change", "volume", f"--spec={json.dumps(spec)}", *flags)
+    answer["results"][0]["before"] = applied["results"][0]["before"]
+    return answer
 
 
 def delete(cli: Cli, options: Json) -> Json:
