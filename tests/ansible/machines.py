@@ -24,6 +24,8 @@ from waiting import eventually
 BOOT_SECONDS_MAX = 600
 # Debian 12's QEMU sometimes ends with a segmentation fault while the machine starts.
 STARTS_MAX = 3
+# In the order of GRUB's menu.
+KERNELS = ("6.12", "6.1")
 # QEMU translates code anew for each address that it runs at, so norandmaps saves most of a program's start.
 KERNEL_ARGUMENTS = (
     "console=ttyS0 quiet no_timer_check panic=-1 mitigations=off random.trust_cpu=on net.ifnames=0 "
@@ -231,6 +233,8 @@ class Guest(Machine):
     def _own_files(self) -> dict[str, str]:
         (kernel,) = (self.lab.image / "root/boot").glob(f"vmlinuz-{self.kernel}.*")
         version = kernel.name.removeprefix("vmlinuz-")
+        # Debian's kernels switch an IOMMU on by default, which others do not.
+        arguments = KERNEL_ARGUMENTS + " intel_iommu=off" * self.iommu
         services = ("journald", "udevd", "logind", "timesyncd")
         return {
             **super()._own_files(),
@@ -239,13 +243,13 @@ class Guest(Machine):
             "etc/systemd/system/systemd-udev-trigger.service.d/lab.conf": FEW_DEVICE_EVENTS,
             "etc/systemd/system.conf.d/lab.conf": "[Manager]\nDefaultTimeoutStartSec=10min\nShowStatus=no\n",
             "etc/default/grub": (
-                f'GRUB_TIMEOUT=0\nGRUB_TERMINAL=console\nGRUB_CMDLINE_LINUX="{KERNEL_ARGUMENTS}"\n'
+                f'GRUB_TIMEOUT=0\nGRUB_TERMINAL=console\nGRUB_CMDLINE_LINUX="{arguments}"\n'
                 f"GRUB_DISABLE_RECOVERY=true\nGRUB_DISABLE_SUBMENU=y\n"
-                f'GRUB_DEFAULT="GNU/Linux, with Linux {version}"\n'
+                f"GRUB_DEFAULT={KERNELS.index(self.kernel)}\n"
             ),
             # update-grub replaces this.
             "boot/grub/grub.cfg": (
-                f"linux /boot/{kernel.name} {KERNEL_ARGUMENTS}\ninitrd /boot/initrd.img-{version}\nboot\n"
+                f"linux /boot/{kernel.name} {arguments}\ninitrd /boot/initrd.img-{version}\nboot\n"
             ),
         }
 
