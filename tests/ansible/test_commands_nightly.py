@@ -85,7 +85,8 @@ def test_data_survives_a_snapshot_a_deletion_and_a_release(cluster):
 
 def test_a_file_is_checked_whole_before_anything_is_created(cluster):
     def document(kind, name, spec):
-        return f"---\napiVersion: basalt.storage/v1alpha1\nkind: {kind}\nmetadata: {{name: {name}}}\nspec: {spec}\n"
+        start = "---\napiVersion: basalt.storage/v1alpha1\n"
+        return f"{start}kind: {kind}\nmetadata: {{name: {name}}}\nspec: {spec}\n"
 
     text = document("Volume", "a", "{size: 1Mi}") + document("Snapshot", "s", "{volume: a}")
     text += document("Volume", "b", "{size: 2Mi, source: {snapshot: s}}")
