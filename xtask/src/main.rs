@@ -17,9 +17,11 @@ mod fuzz;
 mod images;
 mod lint_scripts;
 mod metadata;
+mod package;
 mod previous_release;
 mod programs;
 mod progress;
+mod python;
 mod simulate;
 mod test;
 mod tidy;
@@ -52,6 +54,8 @@ enum Task {
     Codegen(codegen::Arguments),
     /// Write a container image of each program as an OCI archive; needs no container engine
     Images(images::Arguments),
+    /// Write Debian packages with systemd units, for a cluster without Kubernetes
+    Package(package::Arguments),
     /// Build for Arm, and test the results under emulation
     Arm(arm::Arguments),
     /// Check dependency arrows, file sizes, unsafe code, names, doc comments, links, cited paths and the
@@ -76,7 +80,7 @@ enum Task {
     Fixture,
     /// Build the images of the previous release from git, once, and print their folder
     PreviousRelease,
-    /// Install nextest and the linters
+    /// Install nextest, Ansible and the linters
     #[command(hide = true)]
     Tools,
     /// Build Kubernetes from Go modules, and run go vet
@@ -85,6 +89,8 @@ enum Task {
     /// Run shellcheck, actionlint and gofmt
     #[command(hide = true)]
     LintScripts,
+    /// Run a program with the Python environment of the Ansible tests on its PATH
+    Python(python::Arguments),
     /// The supervisor of a running cluster; `up` starts it
     #[command(hide = true)]
     Supervise(up::SuperviseArguments),
@@ -110,6 +116,7 @@ fn run(task: Task) -> anyhow::Result<()> {
         Task::Test(arguments) => test::run(&arguments),
         Task::Codegen(arguments) => codegen::run(&arguments),
         Task::Images(arguments) => images::run(&arguments),
+        Task::Package(arguments) => package::run(&arguments),
         Task::Arm(arguments) => arm::run(&arguments),
         Task::Tidy => tidy::run(),
         Task::Bench(arguments) => bench::run(&arguments),
@@ -123,6 +130,7 @@ fn run(task: Task) -> anyhow::Result<()> {
         Task::Tools => tools::install(),
         Task::Go => tools::from_go_modules(),
         Task::LintScripts => lint_scripts::run(),
+        Task::Python(arguments) => python::run(&arguments),
         Task::Supervise(arguments) => up::supervise(&arguments),
     }
 }
