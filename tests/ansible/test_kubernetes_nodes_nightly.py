@@ -10,6 +10,7 @@ import tarfile
 import pytest
 
 from kubernetes_nodes import NAMES, PASSWORD, ROOT, started
+from machine_image import install
 from waiting import eventually
 
 # A shell, the kubelet or Ansible's run_command would change this name.
@@ -336,6 +337,7 @@ def test_a_live_disk_is_replaced_by_the_one_in_its_place(nodes):
 
 
 def test_archives_reach_the_store_of_cri_o(nodes):
+    install({"skopeo": "skopeo"})
     inventory, images = (
         nodes.hosts({"node-2": []}, basalt_container_runtime="crio"),
         entry_point(nodes, "images"),

@@ -80,9 +80,7 @@ def uninstall(kube: Kube) -> None:
         if "release: not found" not in str(error):
             raise
         if kube.storage_cluster() and kube.get("clusterrole", "basalt-installer"):
-            raise KubeError(
-                f"Basalt is not the Helm release {NAME}: remove it as it was installed"
-            ) from None
+            raise KubeError(f"Basalt is not the Helm release {NAME}: remove it as it was installed") from None
     else:
         # The chart's admission policy refuses this while volumes are attached, also in check mode.
         kube.kubectl("delete", "csidriver", DRIVER, "--ignore-not-found", "--dry-run=server")
@@ -108,8 +106,8 @@ def wipe_disks(kube: Kube) -> Json:
     others = ({name_of(it) for it in storage} | {it["node"] for it in members}) - set(kube.params["nodes"])
     if others:
         raise KubeError(
-            f"Basalt has data on {listed(sorted(others))}, which this play leaves out: check the context, and "
-            "run it for all storage nodes"
+            f"Basalt has data on {listed(sorted(others))}, which this play leaves out: check the context, "
+            "and run it for all storage nodes"
         )
     uninstall(kube)
     disks = [(it, disk) for it in storage for pool in it["spec"].get("pools", []) for disk in pool["disks"]]
@@ -170,7 +168,12 @@ def delete_with_claims(kube: Kube, items: list[Json], field: str, claim_kind: st
     ]
     if kube.change("objects of wiped data", names, None):
         kube.kubectl(
-            "delete", "--filename=-", "--wait=false", stdin=as_list(claims + items), seconds=kube.timeout
+            "delete",
+            "--namespace=",
+            "--filename=-",
+            "--wait=false",
+            stdin=as_list(claims + items),
+            seconds=kube.timeout,
         )
         # A controller puts the finalizers back on an object that is not being deleted.
         deleted = {it["metadata"]["uid"] for it in items}
