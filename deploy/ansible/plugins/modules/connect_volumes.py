@@ -50,7 +50,6 @@ from ansible_collections.basalt.storage.plugins.module_utils.connect_paths impor
 from ansible_collections.basalt.storage.plugins.module_utils.standalone import (
     BasaltError,
     Json,
-    attempt,
     finish,
     read,
     run,
@@ -126,8 +125,7 @@ def wait_for_paths(name: str, volume: Json, link: Path, timeout_s: int) -> None:
         live = {controller.address for controller in own if controller.is_live}
         # Replicas may have moved since the control plane was asked.
         if len(live) < max(1, len(volume["paths"])):
-            log = attempt("journalctl", f"--unit={UNIT}", "--lines=3", "--output=cat").stdout
-            return f"{sorted(live)} of {volume['paths']} are connected; {UNIT} says: {log}"
+            return f"{sorted(live)} of {volume['paths']} are connected; see `journalctl -u {UNIT}`"
         return None if link.exists() else f"udev has not made {link}"
 
     wait_until(f"volume {name} has all its paths", timeout_s, left)
