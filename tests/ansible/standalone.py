@@ -27,7 +27,9 @@ def packages(previous: bool = False) -> str:
         "set BASALT_PACKAGES to a folder of packages, or use cargo xtask test"
     )
     source = ["--previous-release"] if previous else ["--programs", os.environ["BASALT_PROGRAMS"]]
-    subprocess.run([os.environ["BASALT_XTASK"], "package", "--out", FOLDER.name, *source], check=True)
+    subprocess.run(
+        [os.environ["BASALT_XTASK"], "package", "--dev", "--out", FOLDER.name, *source], check=True
+    )
     return packages() if previous else FOLDER.name
 
 
