@@ -8,7 +8,10 @@ use super::*;
 fn events(fixture: &Fixture) -> Vec<Value> {
     let list = kubectl(fixture, &["get", "events.events.k8s.io", "-o", "json"]);
     let list: Value = serde_json::from_str(&list).unwrap();
-    list["items"].as_array().unwrap().clone()
+    // The apiserver may tell of the address of its own Service while it starts (Kubernetes,
+    // `pkg/registry/core/service/ipallocator/controller/repairip.go`).
+    let is_ours = |event: &&Value| event["reportingController"] != "ipallocator-repair-controller";
+    list["items"].as_array().unwrap().iter().filter(is_ours).cloned().collect()
 }
 
 fn refused(note: &str) -> Event {
