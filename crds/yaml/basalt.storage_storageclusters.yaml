@@ -250,8 +250,8 @@ spec:
                       rule: isCIDR(self)
                   replaceMemberAfter:
                     description: |-
-                      Time after which a member of the control plane is replaced if it is silent and its Node is deleted, or is
-                      not ready and not cordoned, for example 30m or 12h; `never` turns all automatic replacement off.
+                      Time after which a member of the control plane is replaced if it is silent and its Node is deleted, or
+                      is not ready and not cordoned, for example 30m or 12h; `never` turns all automatic replacement off.
                       Absent: 1h.
                     nullable: true
                     type: string

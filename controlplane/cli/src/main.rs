@@ -190,12 +190,8 @@ fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
         Command::Cordon(asked) => runtime.block_on(cordon::cordon(&settings, asked, format)).map(done),
         Command::Uncordon(asked) => runtime.block_on(cordon::uncordon(&settings, asked, format)).map(done),
         Command::Doctor(doctor) => runtime.block_on(doctor::run(&settings, &doctor, format)),
-        Command::SupportBundle(bundle) => {
-            runtime.block_on(bundle::run(&settings, bundle, format)).map(|()| ExitCode::SUCCESS)
-        }
-        Command::Recover(recover) => {
-            runtime.block_on(recover::run(&settings, &recover, format)).map(|()| ExitCode::SUCCESS)
-        }
+        Command::SupportBundle(bundle) => runtime.block_on(bundle::run(&settings, bundle, format)).map(done),
+        Command::Recover(recover) => runtime.block_on(recover::run(&settings, &recover, format)).map(done),
         Command::Pool(pool) => Ok(runtime.block_on(offline::pool::run(&settings, &pool, format))),
         Command::Perf(perf) => {
             let target = runtime.block_on(host::target(&perf.target, &settings))?;

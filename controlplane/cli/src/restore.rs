@@ -182,8 +182,8 @@ impl<'a> Present<'a> {
             self.create(self.global(), &persistent, result).await?;
         }
         let own = Claim { persistent: Some(name.clone()), ..Claim::default() };
-        if self.claims.contains_key(&key) {
-            self.claims.insert(key, own);
+        if let Some(existing) = self.claims.get_mut(&key) {
+            *existing = own;
             return Ok(());
         }
         let namespaces = self.global::<Namespace>();
