@@ -1,6 +1,7 @@
 //! Messages of a transaction (include/linux/nvme.h, `nvmf_auth_dhchap_*_data`).
 //!
-//! Numbers are little-endian, and dots are reserved. HL is the hash's length, and DL that of the public value.
+//! Numbers are little-endian, and dots are reserved. HL is the hash's length, and DL that of the public
+//! value.
 //!
 //! ```text
 //!            0     1    2  4   6     7      8       9      10  12   16
@@ -13,8 +14,8 @@
 //! Failure1   00h   F1h  .. id  01h   reason
 //! ```
 //!
-//! A descriptor has the protocol (01h), a reserved byte, the numbers of hashes and of groups, and 30 bytes for
-//! each of the two lists.
+//! A descriptor has the protocol (01h), a reserved byte, the numbers of hashes and of groups, and 30 bytes
+//! for each of the two lists.
 
 use crate::error::Reason;
 

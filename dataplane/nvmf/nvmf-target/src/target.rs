@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 use std::net::IpAddr;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use basalt_bdev::BlockDevice;
@@ -78,6 +78,7 @@ pub struct Target {
     changes: Arc<Changes>,
     state: Mutex<State>,
     discovery: Arc<Subsystem>,
+    has_credentials: AtomicBool,
     failed_authentications: AtomicU64,
 }
 
@@ -136,6 +137,7 @@ impl Target {
             changes: Arc::default(),
             state: Mutex::default(),
             discovery: Arc::new(Subsystem::new(config, AllowedHosts::Any, 0)),
+            has_credentials: AtomicBool::new(false),
             failed_authentications: AtomicU64::new(0),
         })
     }
@@ -358,8 +360,14 @@ impl Target {
         credentials: Credentials,
     ) -> Result<(), TargetError> {
         self.existing(nqn)?.set_credentials(host, credentials);
+        self.has_credentials.store(true, Ordering::Relaxed);
         self.changed();
         Ok(())
+    }
+
+    /// True once any host has had to authenticate.
+    pub(crate) fn has_credentials(&self) -> bool {
+        self.has_credentials.load(Ordering::Relaxed)
     }
 
     /// Number of queues that have failed to authenticate, over all transports.

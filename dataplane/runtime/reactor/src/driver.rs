@@ -11,6 +11,7 @@ use std::sync::atomic::AtomicBool;
 use basalt_clock::Instant;
 use basalt_dma::{Payload, RegionChange, Segment};
 
+use crate::offload::Lane;
 use crate::real::GroupSync;
 
 /// Outcome of a poll. `Busy` means that another poll right away is worthwhile.
@@ -427,7 +428,7 @@ pub trait Driver {
 
     /// Runs a job where it delays no turn; a simulation runs it at once. False if the job was dropped,
     /// because too many wait or there is no thread.
-    fn offload(&mut self, job: Box<dyn FnOnce() + Send>) -> bool;
+    fn offload(&mut self, lane: Lane, job: Box<dyn FnOnce() + Send>) -> bool;
 
     /// Waker that ends this driver's waits.
     fn waker(&self) -> Arc<dyn Wake>;

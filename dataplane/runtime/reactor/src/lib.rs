@@ -34,7 +34,7 @@ pub use driver::{
 };
 pub use executor::Task;
 pub use handle::{Handle, PollerId};
-pub use offload::Offloaded;
+pub use offload::{Lane, Offloaded};
 pub use reactor::{Polling, Reactor, ReactorOptions, Turn};
 pub use remote::{PostError, Remote};
 pub use socket::{Listener, Socket};

@@ -7,6 +7,16 @@ use std::task::{Context, Poll, Waker};
 
 use crate::handle::Handle;
 
+/// Helper thread that does a piece of work. Each has a queue of its own, so that strangers cannot crowd out
+/// the work for peers that are known.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Lane {
+    /// Work for this process, or for a peer that has authenticated.
+    Known,
+    /// Work that anybody on the network can cause.
+    Strangers,
+}
+
 /// Result of [`Handle::offload`]. Work that has not begun when this is dropped is skipped. Work that panics
 /// never ends, so wait with a timeout.
 pub struct Offloaded<T>(Arc<Mutex<Slot<T>>>);
@@ -17,10 +27,11 @@ struct Slot<T> {
 }
 
 impl Handle {
-    /// Runs `work` on the reactor's helper thread, after the work that was given before. `None` if too much
-    /// waits already.
+    /// Runs `work` on a helper thread, after the work that its lane was given before. `None` if too much
+    /// waits there already.
     pub fn offload<T: Send + 'static>(
         &self,
+        lane: Lane,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Option<Offloaded<T>> {
         let slot = Arc::new(Mutex::new(Slot { output: None, waker: None }));
@@ -34,7 +45,7 @@ impl Handle {
             drop(slot);
             waker.into_iter().for_each(Waker::wake);
         };
-        self.driver().offload(Box::new(job)).then_some(Offloaded(slot))
+        self.driver().offload(lane, Box::new(job)).then_some(Offloaded(slot))
     }
 }
 
@@ -85,9 +96,9 @@ mod tests {
         let reactor = Reactor::new(Box::new(RealDriver::new().unwrap()), &ReactorOptions::default());
         let handle = reactor.handle();
         let [(release, released), (ran, runs), (ring, rung)] = [(); 3].map(|()| sync_channel(1));
-        let _first = handle.offload(move || released.recv()).unwrap();
-        drop(handle.offload(move || ran.send(())).unwrap());
-        let mut last = handle.offload(|| 7).unwrap();
+        let _first = handle.offload(Lane::Known, move || released.recv()).unwrap();
+        drop(handle.offload(Lane::Known, move || ran.send(())).unwrap());
+        let mut last = handle.offload(Lane::Known, || 7).unwrap();
         let waker = Waker::from(Arc::new(Bell(ring)));
         assert_eq!(last.take(&waker), None);
         release.send(()).unwrap();

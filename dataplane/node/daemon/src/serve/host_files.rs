@@ -37,8 +37,8 @@ impl HostFiles {
         self.0.keys()
     }
 
-    /// Makes the hosts authenticate at a subsystem, and reads their files again at each SIGHUP. Call it before
-    /// the target listens.
+    /// Makes the hosts authenticate at a subsystem, and reads their files again at each SIGHUP. Call it
+    /// before the target listens.
     pub(super) fn apply(
         self,
         runtime: &Runtime,

@@ -142,7 +142,7 @@ impl Session {
             return;
         }
         let now = shared.handle.now();
-        if self.pair.queue().awaits_connect() && now.since(self.opened) >= CONNECT_TIMEOUT {
+        if self.pair.queue().is_late(now.since(self.opened), CONNECT_TIMEOUT) {
             return self.end(&HostEvent::Late, shared);
         }
         match self

@@ -1,8 +1,8 @@
 //! Authentication of a queue (docs/internals/authentication.md).
 //!
 //! A Connect that needs authentication leaves a [`Candidate`], which holds nothing of the subsystem. Each
-//! Authentication Send is computed off the reactor while the command is pending, so a Receive never waits. The
-//! last Send admits the candidate. Later transactions run beside the queue's other commands.
+//! Authentication Send is computed off the reactor while the command is pending, so a Receive never waits.
+//! The last Send admits the candidate. Later transactions run beside the queue's other commands.
 
 use std::sync::Arc;
 use std::task::Waker;
@@ -15,14 +15,18 @@ use basalt_nvmf_auth::{
     AuthCommand, AuthError, ControllerExchange, Entropy, MESSAGE_BYTES_MAX, Parties, Secret, Verdict,
 };
 use basalt_nvmf_transport::{CommandId, Nqn};
-use basalt_reactor::{Handle, Offloaded};
+use basalt_reactor::{Handle, Lane, Offloaded};
 
 use super::connect::{Candidate, ConnectError, Refusal};
 use super::{Activity, QUEUE_OVER, Queue, Role};
 use crate::reply::{Reply, Step, give};
 use crate::subsystem::Subsystem;
 
-/// Time for a transaction; then the queue ends. The transport's limit for Connect bounds the first one too.
+/// Time from a connection's start until it is admitted, at a target that has credentials. Linux opens all I/O
+/// queues of a controller first, and then authenticates one after another (`nvme_tcp_configure_io_queues` in
+/// drivers/nvme/host/tcp.c), so this covers all their transactions.
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time for a transaction; then the queue ends.
 const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(30);
 /// Delay of the answer to a message that failed.
 const FAILURE_DELAY: Duration = Duration::from_secs(1);
@@ -76,6 +80,11 @@ impl Authenticator {
 }
 
 impl Queue {
+    /// True if a queue of this age should have connected by now. `limit` is the transport's time for Connect.
+    pub fn is_late(&self, age: Duration, limit: Duration) -> bool {
+        self.awaits_connect() && age >= limit && (age >= LOGIN_TIMEOUT || !self.target.has_credentials())
+    }
+
     /// Interprets a command of a queue that has not authenticated, or an Authentication Send or Receive of
     /// one that has.
     #[cold]
@@ -128,8 +137,11 @@ impl Queue {
             None => own.begin(),
             Some(Transaction { deadline, stage: Stage::Open(exchange) }) => match exchange.has_failed() {
                 true => None,
-                // A host may begin again, but gets no more time for it.
-                false if is_negotiate(message) => own.begin().map(|(_, fresh)| (deadline, fresh)),
+                // A host may begin again, but gets no more time for it. A stranger may not: each beginning
+                // costs an exponentiation.
+                false if is_negotiate(message) && self.is_connected() => {
+                    own.begin().map(|(_, fresh)| (deadline, fresh))
+                }
                 false => Some((deadline, exchange)),
             },
             busy => {
@@ -142,7 +154,8 @@ impl Queue {
             return Err(QUEUE_OVER);
         };
         let message = message.to_vec();
-        let work = own.handle.offload(move || {
+        let lane = if self.is_connected() { Lane::Known } else { Lane::Strangers };
+        let work = own.handle.offload(lane, move || {
             let verdict = exchange.take(&message);
             (exchange, verdict)
         });

@@ -379,3 +379,25 @@ fn malformed_commands_are_refused_and_leave_the_transaction_alone() {
     }
     assert_eq!(finish(&mut queue, state), DONE);
 }
+
+#[test]
+fn a_stranger_cannot_begin_twice_on_one_connection() {
+    let mut scene = Scene::new();
+    let (mut queue, _) = scene.candidate(0, CONTROLLER_ANY);
+    negotiate(&mut queue, mutual());
+    let parties = Parties { host: nqn(HOST), subsystem: nqn(SUBSYSTEM), credentials: Arc::new(mutual()) };
+    let (_, again) = AwaitingChallenge::negotiate(parties, Entropy::draw(|bytes| bytes.fill(9)));
+    assert_eq!(send(&mut queue, &again), Step::Pending);
+    scene.refusal(&mut queue);
+    assert_eq!(scene.target.failed_authentications(), 1);
+}
+
+#[test]
+fn the_last_queue_of_a_large_host_has_time_to_wait_for_the_others() {
+    let limit = 10 * SECOND;
+    assert!(Queue::new(target(), LIMITS).is_late(limit, limit));
+    let scene = Scene::new();
+    let fresh = Queue::new(Arc::clone(&scene.target), LIMITS);
+    assert_eq!([59, 60].map(|age| fresh.is_late(age * SECOND, limit)), [false, true]);
+    assert!(!scene.connected().1.is_late(60 * SECOND, limit));
+}

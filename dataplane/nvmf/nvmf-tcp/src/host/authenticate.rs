@@ -9,7 +9,7 @@ use basalt_nvmf_auth::{
     MESSAGE_BYTES_MAX, Parties,
 };
 use basalt_nvmf_host::{BringupError, Command, Data, HostOptions};
-use basalt_reactor::Handle;
+use basalt_reactor::{Handle, Lane};
 
 use super::admin::AsyncQueue;
 use super::controller::run;
@@ -45,7 +45,7 @@ pub(super) async fn authenticate(queue: &AsyncQueue, options: &HostOptions) -> R
     let carrier = Carrier { queue, options };
     carrier.send(negotiate).await?;
     let challenge = carrier.receive().await?;
-    let work = handle.offload(move || state.reply(&challenge)).ok_or(AuthError::Overloaded)?;
+    let work = handle.offload(Lane::Known, move || state.reply(&challenge)).ok_or(AuthError::Overloaded)?;
     let replied = handle.timeout(options.command_timeout, work).await.ok_or(AuthError::TimedOut)?;
     let (state, reply) = carrier.or_refuse(replied).await?;
     carrier.send(reply).await?;

@@ -390,8 +390,7 @@ impl<W: Wire> Connection<W> {
             }
             Phase::Initializing | Phase::Running => {}
         }
-        let is_late = context.now.since(self.opened) >= context.options.connect_timeout;
-        if is_late && self.pair.queue().awaits_connect() {
+        if self.pair.queue().is_late(context.now.since(self.opened), context.options.connect_timeout) {
             context.log.note(context.now, &HostEvent::Late);
             self.phase = Phase::Over;
             return;

@@ -20,7 +20,8 @@ pub struct TcpTargetOptions {
     /// Connections from mirrors to replicas on this reactor that are exempt from both limits. Further ones
     /// count against the limits like hosts.
     pub links_max: usize,
-    /// Time that a connection has until its Connect succeeded; then it is closed.
+    /// Time that a connection has until its Connect succeeded; then it is closed. A target that has
+    /// credentials allows at least 60 s.
     pub connect_timeout: Duration,
     /// Time that a peer has to close after a termination request; then the connection is closed (TCP 3.5).
     pub termination_timeout: Duration,

@@ -7,6 +7,7 @@ use basalt_nvme_wire::{ReadWrite, Status};
 use basalt_nvmf_auth::{AuthError, Credentials, Group, Hash, Reason};
 use basalt_nvmf_host::{BringupError, Data, HostOptions, IoCommand};
 use basalt_nvmf_tcp::host::{connect, discover};
+use basalt_reactor::Lane;
 
 use crate::support::{HOST, SUBSYSTEM, World, exchange, nqn, status};
 
@@ -85,7 +86,7 @@ fn writes_go_on_while_the_helper_is_busy_and_while_the_secret_rotates() {
         let queue = queues.remove(0).into_async(&handle);
         let writes = async || assert_eq!(status(&queue.run(write(), None).await.unwrap()), Status::SUCCESS);
         let (release, released) = mpsc::sync_channel::<()>(1);
-        let _busy = handle.offload(move || released.recv()).unwrap();
+        let _busy = handle.offload(Lane::Known, move || released.recv()).unwrap();
         let (again, own) = (queue.clone(), options.clone());
         let mut rotation = handle.spawn(async move { again.reauthenticate(&own).await });
         for _ in 0..20 {
@@ -106,14 +107,19 @@ fn writes_go_on_while_the_helper_is_busy_and_while_the_secret_rotates() {
 }
 
 #[test]
-fn an_overloaded_target_closes_the_queue_without_a_failure_message() {
+fn an_overloaded_target_closes_new_queues_without_a_failure_message_and_keeps_the_others() {
     let mut world = world(Some(credentials(0, None)), Some(credentials(0, None)));
+    let (controller, _queues) = world.connect();
     let (handle, options) = (world.reactor.handle(), world.options.clone());
     let ((began, running), (release, released)) = (mpsc::sync_channel(1), mpsc::sync_channel::<()>(1));
-    let _busy = handle.offload(move || began.send(()).is_ok() && released.recv().is_ok()).unwrap();
+    let _busy =
+        handle.offload(Lane::Strangers, move || began.send(()).is_ok() && released.recv().is_ok()).unwrap();
     running.recv().unwrap();
-    let waiting: Vec<_> = std::iter::from_fn(|| handle.offload(|| ())).collect();
-    let refused = world.run(async move { connect(&handle, &options).await.unwrap_err() });
+    let waiting: Vec<_> = std::iter::from_fn(|| handle.offload(Lane::Strangers, || ())).collect();
+    let refused = world.run(async move {
+        controller.reauthenticate(&options.host).await.unwrap();
+        connect(&handle, &options).await.unwrap_err()
+    });
     assert_eq!(
         refused,
         BringupError::Refused { step: "Authentication Send", status: Status::INTERNAL_PATH_ERROR }

@@ -24,6 +24,7 @@ use std::sync::Arc;
 use basalt_clock::{Instant, Random, SeededRandom};
 use basalt_dma::{RegionChange, Segment};
 
+use crate::Lane;
 use crate::driver::{
     DiskCompletion, DiskError, DiskId, DiskInfo, DiskLock, DiskOptions, DiskRequest, Driver, ListenerId,
     Progress, Received, Sent, SharedListener, SocketError, SocketId, Wake,
@@ -44,7 +45,8 @@ pub struct RealDriver {
     sockets: Sockets,
     disks: Disks,
     random: SeededRandom,
-    helper: Helper,
+    /// One for each [`Lane`].
+    helpers: [Helper; 2],
     /// The ring is used by the thread that made it.
     here: PhantomData<*const ()>,
 }
@@ -81,8 +83,8 @@ impl RealDriver {
         epoll.add(&*wake, epoll::WAKE, false)?;
         let disks = Disks::new(engine(&epoll, &wake), &wake);
         let random = SeededRandom::new(entropy()?);
-        let helper = Helper::default();
-        Ok(Self { epoll, wake, sockets: Sockets::default(), disks, random, helper, here: PhantomData })
+        let helpers = [Helper::default(), Helper::default()];
+        Ok(Self { epoll, wake, sockets: Sockets::default(), disks, random, helpers, here: PhantomData })
     }
 
     /// Engine of the disk operations: `io_uring`, or `threads` where the kernel or the container refuses it.
@@ -140,8 +142,8 @@ impl Driver for RealDriver {
         fill_from_system(bytes).expect("the system's generator answered when the driver was made");
     }
 
-    fn offload(&mut self, job: Box<dyn FnOnce() + Send>) -> bool {
-        self.helper.give(job)
+    fn offload(&mut self, lane: Lane, job: Box<dyn FnOnce() + Send>) -> bool {
+        self.helpers[lane as usize].give(job)
     }
 
     fn waker(&self) -> Arc<dyn Wake> {

@@ -9,6 +9,7 @@ use basalt_clock::{Instant, Random, SeededRandom};
 use basalt_dma::Segment;
 
 use super::world::{NodeId, World};
+use crate::Lane;
 use crate::driver::{
     DiskCompletion, DiskError, DiskId, DiskInfo, DiskLock, DiskOptions, DiskRequest, Driver, ListenerHold,
     ListenerId, Progress, Received, Sent, SharedListener, SocketError, SocketId, Wake,
@@ -58,7 +59,7 @@ impl Driver for SimDriver {
         self.secrets.fill(bytes);
     }
 
-    fn offload(&mut self, job: Box<dyn FnOnce() + Send>) -> bool {
+    fn offload(&mut self, _: Lane, job: Box<dyn FnOnce() + Send>) -> bool {
         job();
         true
     }
