@@ -116,6 +116,12 @@ def test_nightly_a_rolling_reboot_waits_for_basalt_and_resumes(lab):
     assert reboot(basalt_reboot_only_if_needed=True) == (True, [a], "start_node-b stop_node-a start_node-a")
     assert reboot(basalt_reboot_only_if_needed=True) == (True, [], "")
 
+    # The first part of install gives back a host that it does not manage, too.
+    (lab.folder / "stop_node-a").touch()
+    assert reboot() == (False, [], "")
+    lab.playbook("prepare", inventory, variables={"basalt_manage_hosts": False})
+    assert calls() == ["start_node-a"]
+
 
 def test_nightly_packages_are_installed_once_and_not_in_check_mode(lab):
     (a,) = lab.containers("a")
@@ -139,15 +145,18 @@ def test_nightly_the_firewall_lets_basalt_through(lab, firewall):
         "systemctl start firewalld" if firewall == "firewalld" else "ufw allow 22/tcp && ufw --force enable"
     )
 
-    def answers(port):
+    def answers(port, address=a.address):
         """A port that nobody listens on refuses a connection only if the firewall lets that through."""
-        attempt = lab.run(["timeout", "3", "bash", "-c", f": </dev/tcp/{a.address}/{port}"], check=False)
+        attempt = lab.run(["timeout", "3", "bash", "-c", f": </dev/tcp/{address}/{port}"], check=False)
         return "refused" in attempt.stderr
 
     assert not answers(4420)
     inventory = lab.inventory({"basalt_nodes": [a]}, basalt_platform="standalone")
     assert lab.playbook("prepare", inventory).changed == 1
     assert [answers(port) for port in (4420, 7441, 3260)] == [True, True, False]
+    if firewall == "ufw":
+        a.run("ip address add 192.0.2.200/24 dev eth0")
+        assert not answers(4420, "192.0.2.200")
     a.power_off()
     a.power_on()
     assert lab.playbook("prepare", inventory).changed == 0

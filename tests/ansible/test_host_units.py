@@ -177,6 +177,16 @@ def test_huge_pages_of_others_stay(tmp_path):
     assert host.read(HUGE_PAGES) == "500\n"
 
 
+def test_only_our_own_huge_pages_are_lowered(tmp_path):
+    host = Host(tmp_path, ROCKY)
+    host.prepared(hugepages_mib=64)
+    host.prepared(hugepages_mib=32)
+    assert host.read(HUGE_PAGES) == "16\n"
+    host.write(HUGE_PAGES, "500\n")
+    assert host.prepared(hugepages_mib=32).changes == []
+    assert host.read(HUGE_PAGES) == "500\n"
+
+
 @pytest.mark.parametrize("wrong", [{"hugepages_mib": 3900}, {"firewall_ports": ["--panic-on"]}], ids=str)
 def test_wrong_values_name_their_variable(tmp_path, wrong):
     with pytest.raises(HostError, match=f"basalt_{next(iter(wrong))}"):

@@ -61,6 +61,7 @@ def test_check_mode_bad_input_and_uninstall(lab):
     # The only member's log is lost: the nodes' data must not get a second cluster.
     a.run("systemctl stop basalt-control && rm -r /var/lib/basalt/control/log")
     cluster.refused("install", "no new cluster is founded")
+    cluster.refused("uninstall", "Daemons run and may serve hosts", basalt_force_uninstall=False)
     cluster.nodes[a] = {"basalt_disks": a.disks[1:]}
     cluster.play("uninstall", basalt_confirm_wipe="basalt")
     assert a.run(FILES) == files
@@ -97,7 +98,10 @@ def test_growth_reinstallation_and_removal(lab):
     cluster.check("data")
 
     disk = {"basalt_remove_node": "b", "basalt_remove_disk": b.disks[0]}
-    cluster.play("remove_disk", **disk)
+    cluster.ask("create", "volume", "deleted", "--size=1Mi", "--spec={topology: {node: b}}", "--wait")
+    cluster.ask("delete", "volume", "deleted", "--retention=1h", "--wait")
+    cluster.refused("remove_disk", "holds the trash of deleted", **disk)
+    cluster.play("remove_disk", **disk, basalt_confirm_wipe="basalt")
     assert cluster.play("remove_disk", **disk).changed == 0
     (pool,) = cluster.ask("nodes", "b")["nodes"][0]["pools"]
     assert ([one["path"] for one in pool["disks"]], pool["health"]) == (b.disks[1:], "Online")
@@ -127,6 +131,17 @@ def test_growth_reinstallation_and_removal(lab):
     cluster.play("install", basalt_new_authority=True)
     assert d.run("cat /etc/basalt/tls/control/ca.crt") != authority
     cluster.check("data")
+
+
+def test_clones_with_one_nqn_are_refused(lab):
+    idle, x, y = lab.containers("idle", "x", "y")
+    y.run("cat >/etc/nvme/hostnqn", input=(nqn := x.run("cat /etc/nvme/hostnqn")))
+    leaving = {"basalt_volumes": [{"name": "data", "state": "disconnected"}]}
+    inventory = lab.inventory({"basalt_nodes": [idle], "basalt_clients": {idle: {}, x: leaving, y: leaving}})
+    result = lab.playbook("connect", inventory, check=False)
+    assert result.status != 0
+    assert f"Several hosts have the NQN {nqn.strip()}" in " ".join(result.output.split())
+    assert "Allow the host" not in result.output
 
 
 @pytest.fixture

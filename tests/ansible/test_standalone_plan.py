@@ -164,6 +164,34 @@ def test_no_cluster_is_founded_in_doubt(fields, nodes, words):
     assert "founder" not in made
 
 
+def running(**first):
+    """Surveys of the nodes a and b, which each have a member."""
+    hosts, cluster = [], {"members": [], "nodes": []}
+    for n, name in enumerate("ab", start=1):
+        address, member = f"192.0.2.{n}", {"member": n, "disk": name, "cluster": "x", "has_log": True}
+        own = {"address": address, "member": member, "configured_name": name, "daemon_cluster": "x"}
+        hosts.append(survey(name, cluster=cluster, **own))
+        peer = {"peer": f"{address}:7441", "api": f"{address}:7440"}
+        cluster["members"].append({"id": n, "disk": name, **addresses(peer)})
+        cluster["nodes"].append({"name": name, "address": address, "pools": []})
+    return [{**hosts[0], **first}, hosts[1]]
+
+
+def test_a_node_is_not_removed_under_another_name():
+    target = {"host": "a", "name": "a.example", "address": "192.0.2.1", "in_inventory": True}
+    assert removal(running(), {**target, "name": "a"})["errors"] == []
+    for hosts in (running(name="a.example"), running(name="a.example", configured_name=None), running()[1:]):
+        (error,) = removal(hosts, target)["errors"]
+        assert "node a" in error and "basalt_node_name" in error
+
+
+def test_a_member_keeps_its_address():
+    inventory = {"nodes": ["a", "b"], "members": [], "new_authority": False}
+    assert plan(running(), inventory)["errors"] == []
+    (error,) = plan(running(address="198.51.100.1"), inventory)["errors"]
+    assert "a: its member is at 192.0.2.1:7441" in error
+
+
 def test_restarts_begin_with_what_is_down_and_take_the_leader_after_the_other_members():
     def turn(service, member, runs=True, is_held=False):
         return {"service": service, "member": member, "runs": runs, "is_held": is_held}

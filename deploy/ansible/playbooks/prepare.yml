@@ -24,11 +24,6 @@
           ansible.builtin.import_role:
             name: basalt.storage.host
 
-        - name: Find an interrupted reboot
-          ansible.builtin.import_role:
-            name: basalt.storage.host
-            tasks_from: find_stopped
-
         # Basalt does not know what else runs on a client.
         - name: Name the reboots that are left to you
           when:
@@ -39,6 +34,13 @@
               A reboot is due, because {{ basalt_reboot_reasons | join(' and ') }}.
               {{ 'Reboot this client when it suits you.' if basalt_host_groups == ['client']
                  else 'Run this playbook with -e basalt_allow_reboot=true.' }}
+
+    # The playbook reboot also takes hosts that are not managed.
+    - name: Find an interrupted reboot
+      when: basalt_host_groups != ['client']
+      ansible.builtin.import_role:
+        name: basalt.storage.host
+        tasks_from: find_stopped
 
 - name: Reboot the hosts that need it
   ansible.builtin.import_playbook: parts/reboots.yml

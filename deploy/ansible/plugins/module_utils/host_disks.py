@@ -48,7 +48,7 @@ class Disks:
         nvme = NVME_NAME.fullmatch(name)
         if not nvme and (not name.startswith("/") or {".", ".."} & set(name.split("/"))):
             return Verdict("is neither an absolute path nor an NVMe disk", "name its link in /dev/disk/by-id")
-        path = self._namespace(nvme) if nvme else self.system.path(name)
+        path = nvme_namespace(self.system, nvme) if nvme else self.system.path(name)
         if path and UNSTABLE_NAME.fullmatch(name):
             return Verdict("may be another disk after a reboot", f"name it as {self._stable_name(path)}")
         if not path or not path.exists():
@@ -135,25 +135,25 @@ class Disks:
             or (stat.S_ISREG(status.st_mode) and status.st_size >= DISK_BYTES_MIN)
         }
 
-    def _namespace(self, name: re.Match[str]) -> Path | None:
-        """Finds the block device of an NVMe namespace."""
-        system = self.system
-        address = f"{name['domain'] or '0000:'}{name['pci']}".lower()
-        for controller in system.entries("/sys/class/nvme"):
-            serial, own_address = (system.read(controller / file).strip() for file in ("serial", "address"))
-            if serial != name["serial"] and own_address != address:
-                continue
-            for entry in system.entries(controller):
-                if system.read(entry / "nsid").strip() == (name["namespace"] or "1"):
-                    # Under native multipath, the path nvme0c1n1 belongs to the device nvme0n1.
-                    return system.path("/dev") / re.sub(r"c\d+n", "n", entry.name)
-        return None
-
     def _stable_name(self, path: Path) -> str:
         links = [
             link.name for link in self.system.entries("/dev/disk/by-id") if link.resolve() == path.resolve()
         ]
         return f"/dev/disk/by-id/{links[0]}" if links else "a link in /dev/disk/by-id"
+
+
+def nvme_namespace(system: System, name: re.Match[str]) -> Path | None:
+    """Finds the block device of a namespace that NVME_NAME has matched."""
+    address = f"{name['domain'] or '0000:'}{name['pci']}".lower()
+    for controller in system.entries("/sys/class/nvme"):
+        serial, own_address = (system.read(controller / file).strip() for file in ("serial", "address"))
+        if serial != name["serial"] and own_address != address:
+            continue
+        for entry in system.entries(controller):
+            if system.read(entry / "nsid").strip() == (name["namespace"] or "1"):
+                # Under native multipath, the path nvme0c1n1 belongs to the device nvme0n1.
+                return system.path("/dev") / re.sub(r"c\d+n", "n", entry.name)
+    return None
 
 
 def identity(status: os.stat_result) -> tuple[int, ...]:

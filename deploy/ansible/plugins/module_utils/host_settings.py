@@ -119,11 +119,12 @@ class Preparation:
         if not system.path(HUGE_PAGES).exists():
             raise HostError("this kernel has no huge pages of 2 MiB: set basalt_hugepages_mib to 0")
         before = int(system.read(HUGE_PAGES))
-        if before > pages and not system.path(path).exists():
-            # Somebody else reserves more, and may need them.
-            return
-        self._file(path, [f"w {HUGE_PAGES} - - - - {pages}"])
-        if before == pages:
+        own = system.read(path).split()[-1:]
+        # Somebody else reserves more, and may need them.
+        is_foreign = before > pages and own != [str(before)]
+        if own or not is_foreign:
+            self._file(path, [f"w {HUGE_PAGES} - - - - {pages}"])
+        if before == pages or is_foreign:
             return
         self._change(f"reserve {pages} huge pages", lambda: system.path(HUGE_PAGES).write_text(f"{pages}\n"))
         if not self.check_mode and int(system.read(HUGE_PAGES)) < pages:
@@ -180,11 +181,18 @@ class Preparation:
         if ports and self.system.succeeds("firewall-cmd", "--state"):
             self._open_in_firewalld(ports)
         if ports and "Status: active" in self.system.execute(["ufw", "status"])[1]:
-            rules = re.findall(
-                r"^ufw allow (\S+)(?: comment .*)?$", self.system.run("ufw", "show", "added"), re.M
-            )
-            for port in (port for port in ports if port not in rules):
-                self._command(f"open {port} in ufw", "ufw", "allow", port, "comment", "Basalt")
+            self._open_in_ufw(ports, extra)
+
+    def _open_in_ufw(self, ports: list[str], extra: Sequence[str]) -> None:
+        added = self.system.run("ufw", "show", "added")
+        rules = re.findall(r"^ufw allow (.+?)(?: comment .*)?$", added, re.M)
+        # In Kubernetes the pods listen at the Node's address, which may be another one.
+        address = self.needs.address if self.needs.platform == "standalone" else ""
+        for port in ports:
+            number, protocol = port.split("/")
+            rule = f"to {address} port {number} proto {protocol}" if address and port not in extra else port
+            if rule not in rules and port not in rules:
+                self._command(f"allow {rule} in ufw", "ufw", "allow", *rule.split(), "comment", "Basalt")
 
     def _open_in_firewalld(self, ports: list[str]) -> None:
         links = json.loads(self.system.run("ip", "-json", "address"))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import re
 import subprocess
 import tempfile
 import time
@@ -14,6 +15,9 @@ import uuid
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
+
+from .host_disks import NVME_NAME, nvme_namespace
+from .host_system import System
 
 ETC = Path("/etc/basalt")
 STATE = Path("/var/lib/basalt")
@@ -152,10 +156,19 @@ def daemon_cluster() -> str | None:
     return cluster
 
 
-def examine(disk: str) -> Json:
+def configured_name() -> str | None:
+    """Returns the node name in the daemon's settings. The last assignment counts (systemd.exec(5))."""
+    names = re.findall(r"""^BASALT_NODE=["']?([^"'\s]*)""", read(NODE.settings) or "", re.MULTILINE)
+    return names[-1] if names else None
+
+
+def examine(disk: str, root: Path = Path("/")) -> Json:
     """Returns a disk's `content`, and the `cluster` and `pool` of a pool (docs/internals/disk-format.md)."""
     if not disk.startswith("/"):
-        return {"content": "unknown"}
+        # The kernel does not show a disk while it is under VFIO.
+        name = NVME_NAME.fullmatch(disk)
+        device = name and nvme_namespace(System(root, lambda _: (127, "", "")), name)
+        return examine(str(device)) if device else {"content": "unknown"}
     if not (Path(disk).is_file() or Path(disk).is_block_device()):
         return {"content": "missing"}
     try:

@@ -87,6 +87,7 @@ def plan(hosts: list[Json], inventory: Json) -> Json:
     if errors:
         return result
     members = founding(hosts, inventory) if founds else assign(hosts, inventory, cluster)
+    errors += moving_errors(members, cluster)
     first = next(iter(members), None)
     result.update(
         blind=not cluster and not founds,
@@ -112,11 +113,7 @@ def naming_errors(hosts: list[Json]) -> list[str]:
                 f"{host['host']}: the name {host['name']!r} may have only lower-case letters, digits, '-' and"
                 " '.': set basalt_node_name"
             )
-        if host["configured_name"] not in (None, host["name"]) and host["daemon_cluster"]:
-            errors.append(
-                f"{host['host']}: its daemon is node {host['configured_name']}, and a node cannot be renamed:"
-                f" set basalt_node_name to {host['configured_name']}"
-            )
+        errors += renaming_errors(host)
         try:
             ipaddress.ip_address(host["address"])
         except ValueError:
@@ -125,6 +122,26 @@ def naming_errors(hosts: list[Json]) -> list[str]:
         counts = Counter(host[key] for host in hosts)
         errors += [f"several hosts have the {key} {value!r}" for value, count in counts.items() if count > 1]
     return errors
+
+
+def renaming_errors(host: Json) -> list[str]:
+    if host["configured_name"] in (None, host["name"]) or not host["daemon_cluster"]:
+        return []
+    return [
+        f"{host['host']}: its daemon is node {host['configured_name']}, and a node cannot be renamed:"
+        f" set basalt_node_name to {host['configured_name']}"
+    ]
+
+
+def moving_errors(members: dict[str, Json], cluster: Json | None) -> list[str]:
+    """Refuses a new address for a member. The others would go on dialling the one that is listed."""
+    listed = {member["id"]: member["peerAddress"] for member in cluster["members"]} if cluster else {}
+    return [
+        f"{host}: its member is at {listed[member['id']]}, and cannot move to {member['peer']}: correct"
+        " basalt_address, or first run remove_node with -e basalt_remove_member_only=true, one host at a time"
+        for host, member in members.items()
+        if listed.get(member["id"], member["peer"]) != member["peer"]
+    ]
 
 
 def disk_errors(host: Json, known: Json, founds: bool) -> list[str]:
@@ -254,6 +271,14 @@ def removal(hosts: list[Json], target: Json) -> Json:
     if not node and not target["in_inventory"]:
         errors.append(f"{target['host']!r} is neither a host of the inventory nor a node of the cluster")
     address = node["address"] if node else own["address"] if own else target["address"]
+    # Under a wrong name no node is found, and the host would be stopped without a drain.
+    errors += renaming_errors(own) if own else []
+    names = {host["name"] for host in others}
+    for other in [] if node or errors else cluster["nodes"]:
+        if other["address"] == address and other["name"] not in names:
+            errors.append(
+                f"{target['host']} has the address of node {other['name']}: set its basalt_node_name to that"
+            )
     own_disk = own["member"]["disk"] if own and own["member"] else "none"
     # A host that has taken over the address keeps its member.
     elsewhere = {host["member"]["disk"] for host in others if host["member"]}

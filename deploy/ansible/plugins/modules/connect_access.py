@@ -66,11 +66,12 @@ def converge(params: Json, check_mode: bool) -> Json:
     }
     for name in [] if check_mode else due:
         ask("change", "volume", name, f"--{'allow' if allow else 'deny'}-host={nqn}")
+    named = [entry["name"] for entry in params["volumes"]]
     nodes = ask("nodes")["nodes"] if allow else []
     return {
         "changed": bool(due),
         "diff": {"before": due, "after": after},
-        "volumes": {name: describe(known[name]) for name in hosts},
+        "volumes": {name: describe(known[name]) for name in named if name in known},
         "seeds": [address for node in nodes for address in node["endpoints"]],
     }
 
@@ -79,12 +80,17 @@ def check(entry: Json, volume: Json | None, nqn: str) -> None:
     name = entry["name"]
     if not volume:
         raise BasaltError(f"there is no volume {name!r}: create it first, as with the module basalt_volume")
+    if entry["shared"] and entry["mount"] and not volume["readOnly"]:
+        raise BasaltError(
+            f"volume {name} is shared, and two hosts that mount {entry['fstype']} destroy it: leave out"
+            " `mount` or `shared`, or make the volume read-only"
+        )
     others = [host for host in volume["allowedHosts"] if host not in (nqn, TOOLS)]
     is_new = nqn not in volume["allowedHosts"]
     if others and is_new and not entry["shared"] and not volume["readOnly"]:
         raise BasaltError(
             f"volume {name} allows {', '.join(others)}, and two writers destroy a file system: disconnect the"
-            " other host first, or set `shared: true` if the hosts coordinate their writes"
+            " other host first, or set `shared: true` without `mount` if the hosts coordinate their writes"
         )
 
 

@@ -16,7 +16,7 @@ options:
     elements: "dict"
     required: true
   known:
-    description: The connected volumes, as C(connect_access) returns them.
+    description: The volumes that exist, as C(connect_access) returns them.
     type: dict
     required: true
   seeds:
@@ -76,7 +76,9 @@ def converge(params: Json, check_mode: bool) -> Json:
         if entry["state"] == "connected":
             done = connect(entry, params["known"][entry["name"]], params, check_mode)
         else:
-            done = disconnect(entry["name"], params["timeout"], check_mode)
+            done = disconnect(
+                entry["name"], params["known"].get(entry["name"]), params["timeout"], check_mode
+            )
         steps += [f"{entry['name']}: {step}\n" for step in done]
     return {"changed": bool(steps), "diff": {"before": "", "after": "".join(steps)}}
 
@@ -131,9 +133,15 @@ def wait_for_paths(name: str, volume: Json, link: Path, timeout_s: int) -> None:
     wait_until(f"volume {name} has all its paths", timeout_s, left)
 
 
-def disconnect(name: str, timeout_s: int, check_mode: bool) -> list[str]:
+def disconnect(name: str, volume: Json | None, timeout_s: int, check_mode: bool) -> list[str]:
     path, record = record_of(name)
     if not record:
+        # The role takes the host's access away next, which would cut off a mounted file system.
+        if volume and (device := device_of(volume["uuid"])):
+            raise BasaltError(
+                f"volume {name} is {device}, which this role has not connected: end its use, and run"
+                f" `nvme disconnect --nqn {volume['nqn']}` first"
+            )
         return []
     steps = [*Mount.remove(name, check_mode), "disconnect"]
     if check_mode:

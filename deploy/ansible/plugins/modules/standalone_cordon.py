@@ -51,6 +51,7 @@ from ansible_collections.basalt.storage.plugins.module_utils.standalone import (
     Service,
     ask,
     attempt,
+    configured_name,
     finish,
     member_cordon,
     member_identity,
@@ -71,6 +72,11 @@ OPTIONS: dict[str, Json] = {
 
 def converge(params: Json, check_mode: bool) -> Json:
     if not CLI_CONFIG.exists():
+        if params["state"] != "returned" and (CONTROL.pid() or NODE.pid()):
+            raise BasaltError(
+                f"Basalt runs on this host, and cannot be asked without {CLI_CONFIG}, so nothing was stopped:"
+                " run the playbook install"
+            )
         return {"changed": False}
     if params["state"] == "returned":
         cordons = own_cordons()
@@ -78,6 +84,11 @@ def converge(params: Json, check_mode: bool) -> Json:
             enabled = [one for one in SERVICES.values() if one.show()["UnitFileState"] == "enabled"]
             give_back(cordons, enabled, params["timeout"])
         return {"changed": bool(cordons)}
+    # Under another name, Basalt would not look at this node's replicas.
+    if NODE.pid() and (name := configured_name()) not in (None, params["name"]):
+        raise BasaltError(
+            f"this host's daemon is node {name}, so nothing was stopped: set basalt_node_name to {name}"
+        )
     own = member_identity()
     member = own["member"] if own else None
     if params["state"] == "restarted":

@@ -23,6 +23,10 @@ options:
     description: Whether a pool that is not online is declared lost.
     type: bool
     default: false
+  destroys_trash:
+    description: Whether the pool is removed although deleted volumes or snapshots can be restored from it.
+    type: bool
+    default: false
   timeout:
     description: Longest wait, in seconds.
     type: int
@@ -56,6 +60,7 @@ OPTIONS: dict[str, Json] = {
     "name": {"type": "str", "required": True},
     "disk": {"type": "str", "required": True},
     "disks_are_lost": {"type": "bool", "default": False},
+    "destroys_trash": {"type": "bool", "default": False},
     "timeout": {"type": "int", "required": True},
     "drain_timeout": {"type": "int", "required": True},
 }
@@ -79,6 +84,7 @@ def converge(params: Json, check_mode: bool) -> Json:
             " with -e basalt_disks_are_lost=true"
         )
     if pool:
+        check_trash(pool, params)
         record = {"disk": disk, "id": pool["id"], "spec": find(pool_specs(name), "name", pool["name"])}
     staying = [other for other in record["spec"]["disks"] if other != disk]
     result = {
@@ -91,6 +97,8 @@ def converge(params: Json, check_mode: bool) -> Json:
         if pool["health"] == "Faulted":
             ask("abandon-pool", name, pool["name"], "--disks-are-lost")
         drain(name, pool["name"], params["drain_timeout"])
+        # Volumes may have been deleted during the drain.
+        check_trash(pool, params)
         write(RECORD, json.dumps(record))
         others = [spec for spec in pool_specs(name) if spec["name"] != pool["name"]]
         set_pools(name, others, "--allow-removal", *waiting(params["timeout"]))
@@ -101,6 +109,19 @@ def converge(params: Json, check_mode: bool) -> Json:
         set_pools(name, [*pools, {**record["spec"], "disks": staying}], *waiting(params["timeout"]))
     RECORD.unlink()
     return result
+
+
+def check_trash(pool: Json, params: Json) -> None:
+    """Refuses a pool from which deleted data can be restored, because a drain does not move that."""
+    if params["destroys_trash"] or pool["health"] == "Faulted":
+        return
+    place = (params["name"], pool["name"])
+    trash = ask("trash", "list")["trash"]
+    if names := [one["name"] for one in trash if (one["node"], one["pool"]) == place and not one["purging"]]:
+        raise BasaltError(
+            f"pool {pool['name']} holds the trash of {', '.join(names[:10])}, which would be lost: restore"
+            " that, erase it with `kubectl-basalt trash purge`, or add -e basalt_confirm_wipe=CLUSTER_NAME"
+        )
 
 
 def check_spelling(disk: str, node: Json) -> None:

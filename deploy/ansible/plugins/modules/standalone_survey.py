@@ -40,7 +40,6 @@ author: The Basalt authors
 
 import hashlib
 import json
-import re
 import shutil
 from pathlib import Path
 
@@ -50,13 +49,13 @@ from ansible_collections.basalt.storage.plugins.module_utils.standalone import (
     CLI_CONFIG,
     CONTROL,
     ETC,
-    NODE,
     SERVICES,
     STATE,
     BasaltError,
     Json,
     ask,
     attempt,
+    configured_name,
     daemon_cluster,
     examine,
     finish,
@@ -96,7 +95,6 @@ def converge(params: Json, _check_mode: bool) -> Json:
         except BasaltError as error:
             silence = str(error)
     authority = read(AUTHORITY / "ca.crt") if (AUTHORITY / "ca.key").exists() else None
-    name = re.search(r'^BASALT_NODE="?([^"\n]*)', read(NODE.settings) or "", re.MULTILINE)
     survey = {
         **{key: params[key] for key in ("host", "name", "address", "pools")},
         "architecture": run("dpkg", "--print-architecture").strip(),
@@ -105,7 +103,7 @@ def converge(params: Json, _check_mode: bool) -> Json:
         "highest_member_id": highest_member_id(member) if "basalt-control" in packages else 0,
         "daemon_cluster": daemon_cluster(),
         "cluster_name": (read(STATE / "control/cluster-name") or "").strip() or None,
-        "configured_name": name[1] if name else None,
+        "configured_name": configured_name(),
         "disks": {path: examine(path) for pool in params["pools"] for path in pool["disks"]},
         "authority": hashlib.sha256(authority.encode()).hexdigest() if authority else None,
         "has_certificates": any(ETC.glob("tls/*/tls.crt")),

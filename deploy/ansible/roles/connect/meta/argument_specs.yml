@@ -34,7 +34,7 @@ argument_specs:
             type: str
             default: defaults
           shared:
-            description: Whether to connect although another host may write to the volume.
+            description: Whether to connect although another host may write to it. Only a read-only one is mounted.
             type: bool
             default: false
       basalt_admin_host:

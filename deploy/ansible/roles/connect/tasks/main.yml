@@ -1,9 +1,6 @@
 ---
-- name: Connect and disconnect volumes
+- name: Prepare the hosts that have volumes
   when: basalt_volumes | length > 0
-  vars:
-    basalt_leaving: "{{ basalt_volumes | selectattr('state', 'defined') | selectattr('state', '==', 'disconnected') }}"
-    basalt_agent_file: "{{ role_path }}/../../plugins/module_utils/connect_paths.py"
   block:
     - name: Check that the inventory has a cluster
       ansible.builtin.assert:
@@ -14,9 +11,25 @@
     - name: Prepare the NVMe host
       basalt.storage.connect_host:
         agent: "{{ lookup('ansible.builtin.file', basalt_agent_file, rstrip=false) }}"
-        connects: "{{ basalt_leaving | length < basalt_volumes | length }}"
+        connects: "{{ basalt_disconnected | length < basalt_volumes | length }}"
       register: basalt_nvme_host
 
+# Basalt tells hosts apart only by their NQNs, and clones of one image share theirs.
+- name: Refuse hosts with the same NQN
+  when: basalt_twins | length > 0
+  ansible.builtin.fail:
+    msg: >-
+      Several hosts have the NQN {{ basalt_twins | first }}, so Basalt takes them for one. Delete /etc/nvme/hostnqn and
+      /etc/nvme/hostid on those that have no volume connected.
+  vars:
+    basalt_twins: >-
+      {{ ansible_play_hosts | map('extract', hostvars, 'basalt_nvme_host') | selectattr('nqn', 'defined')
+         | selectattr('nqn') | groupby('nqn', case_sensitive=true) | selectattr('1.1', 'defined') | map('first') }}
+  run_once: true # noqa: run-once[task]
+
+- name: Connect and disconnect volumes
+  when: basalt_volumes | length > 0
+  block:
     # One host at a time, so that each sees the hosts that were allowed before it.
     - name: Allow the host on its volumes
       basalt.storage.connect_access:
@@ -35,7 +48,7 @@
         timeout: "{{ basalt_connect_timeout }}"
 
     - name: Take the host off the disconnected volumes
-      when: basalt_leaving | length > 0
+      when: basalt_disconnected | length > 0
       basalt.storage.connect_access:
         nqn: "{{ basalt_nvme_host.nqn }}"
         volumes: "{{ basalt_volumes }}"

@@ -55,7 +55,9 @@ argument_specs:
         type: bool
         default: false
       basalt_confirm_wipe:
-        description: The cluster's name. With it, the playbook C(uninstall) destroys all data.
+        description:
+          - The cluster's name. With it, the playbook C(uninstall) destroys all data.
+          - Without Kubernetes, it also lets C(remove_node) wipe disks, and C(remove_disk) destroy a pool's trash.
         type: str
         default: ""
       basalt_manage_hosts:

@@ -5,6 +5,9 @@
     msg: Name a host of basalt_nodes and its disk with -e basalt_remove_node=HOST -e basalt_remove_disk=PATH.
   run_once: true
 
+- name: Check the confirmation
+  ansible.builtin.import_tasks: confirm.yml
+
 - name: Find the running cluster
   ansible.builtin.import_tasks: running.yml
 
@@ -16,6 +19,7 @@
         name: "{{ basalt_node_name }}"
         disk: "{{ basalt_remove_disk }}"
         disks_are_lost: "{{ basalt_disks_are_lost }}"
+        destroys_trash: "{{ basalt_wipes }}"
         timeout: "{{ basalt_timeout }}"
         drain_timeout: "{{ basalt_drain_timeout }}"
 

@@ -16,6 +16,17 @@
   ansible.builtin.fail:
     msg: This host belongs to the cluster {{ basalt_surveyed.survey.cluster_name }}. Correct basalt_cluster_name.
 
+- name: Refuse to stop daemons whose volumes are unknown
+  when:
+    - basalt_plan.cluster is not mapping and not basalt_force_uninstall | bool
+    - basalt_surveys | map(attribute='services') | flatten | selectattr('service', '==', 'node') | selectattr('runs')
+      | length > 0
+  ansible.builtin.fail:
+    msg: >-
+      Daemons run and may serve hosts, and the control plane does not answer: {{ basalt_plan.silence }}. Repair it, or
+      add -e basalt_force_uninstall=true, after which the I/O of those hosts waits.
+  run_once: true
+
 - name: Look for hosts that use volumes
   when: basalt_plan.cluster is mapping and not basalt_force_uninstall | bool
   run_once: true

@@ -1,0 +1,96 @@
+"""Refusals of the modules of the roles standalone and connect, with a model of the host."""
+
+import uuid
+from pathlib import Path
+
+import pytest
+from ansible_collections.basalt.storage.plugins.module_utils import standalone
+from ansible_collections.basalt.storage.plugins.module_utils.standalone import BasaltError
+from ansible_collections.basalt.storage.plugins.modules import (
+    connect_access,
+    connect_volumes,
+    standalone_cordon,
+    standalone_remove_disk,
+)
+
+
+@pytest.fixture
+def daemon(tmp_path, monkeypatch):
+    """Folder with the settings of a host on which the daemon of node a runs."""
+    monkeypatch.setattr(standalone.Service, "pid", lambda service: int(service is standalone.NODE))
+    monkeypatch.setattr(standalone.NODE, "settings", tmp_path / "node.env")
+    monkeypatch.setattr(standalone, "MEMBER_LOG", tmp_path / "log")
+    monkeypatch.setattr(standalone_cordon, "CLI_CONFIG", tmp_path / "cli.toml")
+    (tmp_path / "node.env").write_text('#BASALT_NODE=\nBASALT_NODE="a"\n')
+    (tmp_path / "cli.toml").touch()
+    return tmp_path
+
+
+def test_a_host_does_not_stop_under_another_name(daemon):
+    assert standalone_cordon.converge({"state": "released", "name": "a"}, True)["changed"]
+    with pytest.raises(BasaltError, match="set basalt_node_name to a"):
+        standalone_cordon.converge({"state": "released", "name": "a.example"}, True)
+
+
+def test_a_host_that_cannot_ask_stops_only_if_nothing_runs(daemon, monkeypatch):
+    (daemon / "cli.toml").unlink()
+    with pytest.raises(BasaltError, match="cannot be asked"):
+        standalone_cordon.converge({"state": "released", "name": "a"}, True)
+    monkeypatch.setattr(standalone.Service, "pid", lambda _: 0)
+    assert not standalone_cordon.converge({"state": "released", "name": "a"}, True)["changed"]
+
+
+def test_a_shared_volume_is_mounted_only_if_it_is_read_only():
+    entry = {"name": "v", "shared": True, "mount": "/srv", "fstype": "ext4"}
+    volume = {"allowedHosts": [], "readOnly": False}
+    with pytest.raises(BasaltError, match="two hosts that mount ext4"):
+        connect_access.check(entry, volume, "nqn.a")
+    connect_access.check({**entry, "mount": None}, volume, "nqn.a")
+    connect_access.check(entry, {**volume, "readOnly": True}, "nqn.a")
+
+
+def test_a_volume_that_was_connected_by_hand_is_not_cut_off(tmp_path, monkeypatch):
+    monkeypatch.setattr(connect_volumes, "VOLUMES", tmp_path)
+    monkeypatch.setattr(connect_volumes, "device_of", {"here": Path("/dev/nvme1n1")}.get)
+
+    def disconnect(known):
+        volumes = [{"name": "v", "state": "disconnected"}]
+        return connect_volumes.converge({"volumes": volumes, "known": known, "timeout": 1}, True)
+
+    with pytest.raises(BasaltError, match="has not connected"):
+        disconnect({"v": {"uuid": "here", "nqn": "nqn.v"}})
+    assert not disconnect({"v": {"uuid": "elsewhere", "nqn": "nqn.v"}})["changed"]
+    assert not disconnect({})["changed"]
+
+
+def test_a_pool_is_found_on_a_disk_that_is_named_by_its_serial_number(tmp_path):
+    cluster, pool = uuid.UUID(int=1), uuid.UUID(int=2)
+    files = {
+        "sys/class/nvme/nvme0/serial": b"S1\n",
+        "sys/class/nvme/nvme0/nvme0n1/nsid": b"1\n",
+        "dev/nvme0n1": b"BASALT-POOL-DISK" + bytes(32) + cluster.bytes + pool.bytes + bytes(4096),
+    }
+    for name, content in files.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_bytes(content)
+    found = standalone.examine("serial:S1", tmp_path)
+    assert found == {"content": "pool", "cluster": str(cluster), "pool": str(pool)}
+    assert standalone.examine("serial:S2", tmp_path) == {"content": "unknown"}
+
+
+def test_the_trash_of_a_pool_goes_only_with_the_typed_name(monkeypatch):
+    trash = [
+        {"name": "kept", "node": "a", "pool": "p", "purging": False},
+        {"name": "going", "node": "a", "pool": "q", "purging": True},
+        {"name": "elsewhere", "node": "b", "pool": "q", "purging": False},
+    ]
+    monkeypatch.setattr(standalone_remove_disk, "ask", lambda *_: {"trash": trash})
+
+    def check(pool, destroys_trash):
+        params = {"name": "a", "destroys_trash": destroys_trash}
+        standalone_remove_disk.check_trash({"name": pool, "health": "Online"}, params)
+
+    with pytest.raises(BasaltError, match="the trash of kept,"):
+        check("p", False)
+    check("p", True)
+    check("q", False)
