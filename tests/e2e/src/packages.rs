@@ -59,6 +59,9 @@ pub const SCREENS: &[Requirement] = &[
     Requirement { program: "tmux", package: "tmux" },
 ];
 
+/// Requirements for Ansible's import of images into the store of CRI-O.
+pub const IMAGE_STORE: &[Requirement] = &[Requirement { program: "skopeo", package: "skopeo" }];
+
 /// Requirements of all tests but those for Arm.
-pub const NATIVE: [&[Requirement]; 7] =
-    [GUEST, LIBISCSI, ODD_DISKS, NETWORK, PROMETHEUS, NODE_SERVICE, SCREENS];
+pub const NATIVE: [&[Requirement]; 8] =
+    [GUEST, LIBISCSI, ODD_DISKS, NETWORK, PROMETHEUS, NODE_SERVICE, SCREENS, IMAGE_STORE];
