@@ -6,8 +6,8 @@ DOCUMENTATION = r"""
 module: kube_smoke_test
 short_description: Write a claim from one pod, and read it from another
 description:
-  - Part of the role C(kubernetes). The pods run Basalt's own image, so no other has to be pulled. One makes
-    a file system image in the claim. The other, on another node if there is one, verifies its checksums.
+  - Part of the role C(kubernetes). The pods run Basalt's own image, so no other has to be pulled. One writes
+    random data into the claim. The other, on another node if there is one, verifies all of it by checksums.
   - The test leaves nothing behind, not even in the trash, and so reports no change. Check mode skips it.
 author: The Basalt authors
 extends_documentation_fragment: [basalt.storage.kube]
@@ -33,14 +33,20 @@ nodes:
   returned: success, except in check mode
 """
 
+import base64
+import os
 import uuid
 
 from ..module_utils.kube import DRIVER, Json, Kube, KubeError, name_of, run_module
 from ..module_utils.kube_pods import pod_manifest, run_pod
 
-# Name of the test's class, claim and pod.
+# Name of the test's class, claim, sample and pod.
 TEST = "basalt-smoke-test"
-FILE = "/data/sample"
+CLAIM = "/data"
+SOURCE = "/sample"
+# Pieces of the random sample. Each fits into an inode of 4 KiB, and all into a ConfigMap.
+PIECES = 128
+PIECE_BYTES = 3800
 
 
 def test(kube: Kube) -> Json:
@@ -64,30 +70,61 @@ def test(kube: Kube) -> Json:
         "resources": {"requests": {"storage": "512Mi"}},
     }
     claim = {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": TEST}, "spec": spec}
-    # The label shows that the image is this run's. The UUID is random, and seeds all checksums.
-    mark = uuid.uuid4().hex[:12]
+    pieces = {name: base64.b64encode(data).decode() for name, data in sample().items()}
+    source = {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": TEST}, "binaryData": pieces}
+    file = f"{CLAIM}/{uuid.uuid4()}"
     try:
         kube.kubectl(
             "create",
             "--filename=-",
-            stdin={"apiVersion": "v1", "kind": "List", "items": [storage_class, claim]},
+            stdin={"apiVersion": "v1", "kind": "List", "items": [storage_class, claim, source]},
         )
-        make = ["mkfs.ext4", "-qF", "-O", "metadata_csum", "-L", mark, "-d", "/usr/sbin", FILE, "32M"]
-        _, writer = run(kube, image, make, None)
-        output, reader = run(kube, image, ["e2fsck", "-fn", FILE], writer)
-        if f"\n{mark}: " not in output:
+        _, writer = run(kube, image, write_command(SOURCE, file), None)
+        output, reader = run(kube, image, read_command(file), writer)
+        if not is_complete(output):
             raise KubeError(f"the pod on {reader} has not read what the pod on {writer} wrote: {output}")
     finally:
         clean_up(kube)
     return {"nodes": [writer, reader], "msg": f"A pod on {reader} has read what a pod on {writer} wrote."}
 
 
+def sample() -> dict[str, bytes]:
+    return {str(index): os.urandom(PIECE_BYTES) for index in range(PIECES)}
+
+
+def write_command(source: str, file: str) -> list[str]:
+    """Returns the command that packs a folder into a file, with a checksum over each piece, and flushes it.
+
+    Basalt's images have no shell and no cp, so the file is an ext4 image. With inline_data the content of a
+    small file is in its inode, and an inode's checksum covers all of it (Linux's
+    Documentation/filesystems/ext4/checksums.rst). The image's random UUID seeds the checksums.
+    """
+    layout = ["-b", "4096", "-I", "4096", "-N", "512", "-O", "inline_data,metadata_csum,^has_journal"]
+    return ["mkfs.ext4", "-qF", *layout, "-d", source, file, "8M"]
+
+
+def read_command(file: str) -> list[str]:
+    """Returns the command that reads all pieces, and fails if a checksum is wrong."""
+    return ["e2fsck", "-fnv", file]
+
+
+def is_complete(output: str) -> bool:
+    """Returns true if the reader has found all pieces."""
+    return f" {PIECES} regular files\n" in output
+
+
 def run(kube: Kube, image: Json, command: list[str], avoided: str | None) -> tuple[str, str]:
     """Runs a command in a pod with the claim, and returns its output and its node."""
     pod = pod_manifest(TEST, image, "basalt-csi", command)
     pod["spec"]["nodeSelector"] = {"kubernetes.io/os": "linux"}
-    pod["spec"]["volumes"] = [{"name": "data", "persistentVolumeClaim": {"claimName": TEST}}]
-    pod["spec"]["containers"][0]["volumeMounts"] = [{"name": "data", "mountPath": "/data"}]
+    pod["spec"]["volumes"] = [
+        {"name": "data", "persistentVolumeClaim": {"claimName": TEST}},
+        {"name": "source", "configMap": {"name": TEST}},
+    ]
+    pod["spec"]["containers"][0]["volumeMounts"] = [
+        {"name": "data", "mountPath": CLAIM},
+        {"name": "source", "mountPath": SOURCE},
+    ]
     if avoided:
         elsewhere = {"matchFields": [{"key": "metadata.name", "operator": "NotIn", "values": [avoided]}]}
         preferred = {
@@ -102,7 +139,7 @@ def run(kube: Kube, image: Json, command: list[str], avoided: str | None) -> tup
 
 def clean_up(kube: Kube) -> None:
     """Removes the objects of this or an interrupted run, and waits until the volume is gone."""
-    kube.kubectl("delete", "pod,persistentvolumeclaim,storageclass", TEST, "--ignore-not-found")
+    kube.kubectl("delete", "pod,persistentvolumeclaim,configmap,storageclass", TEST, "--ignore-not-found")
 
     def obstacle() -> str | None:
         left = [it for it in kube.items("persistentvolumes") if it["spec"].get("storageClassName") == TEST]
