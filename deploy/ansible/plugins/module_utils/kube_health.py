@@ -87,6 +87,20 @@ def cluster_obstacle(cluster: Json | None, version: str) -> str | None:
     return f"{status['phase']}: {condition(cluster, 'Ready').get('message')}"
 
 
+def boot_obstacle(machine: Json, boot_id: str) -> str | None:
+    """Tells if a Node is the host with this boot id. Names are no proof: other clusters have the same ones.
+
+    The kubelet reports /proc/sys/kernel/random/boot_id (`MachineInfo` in pkg/kubelet/nodestatus/setters.go).
+    """
+    reported = machine.get("status", {}).get("nodeInfo", {}).get("bootID")
+    if reported == boot_id:
+        return None
+    return (
+        f"the Node {name_of(machine)} is not the inventory's host: its boot id is {reported}, and the host's "
+        f"is {boot_id}. Check basalt_kubeconfig and basalt_kube_context, and that the host's kubelet runs"
+    )
+
+
 def node_obstacle(node: Json) -> str | None:
     """Tells if a StorageNode serves with all disks of its spec."""
     name, status = name_of(node), node.get("status", {})

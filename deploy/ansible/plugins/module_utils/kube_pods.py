@@ -9,6 +9,8 @@ from .kube import Json, Kube, KubeError, Stuck, labels_of, listed
 from .kube_health import pod_obstacle
 
 POD_SECURITY = "pod-security.kubernetes.io/enforce"
+# Secret with the inventory's login to the registry.
+PULL_SECRET = "basalt-registry"
 # Time in which a daemon closes the disks of a pool that was removed.
 CLOSE_SECONDS = 60
 # Refusal of `basaltd pool wipe` (`may_wipe` in dataplane/node/daemon/src/pool.rs).
@@ -79,8 +81,8 @@ def run_pod(kube: Kube, manifest: Json, claim: str = "") -> tuple[bool, str, str
         kube.kubectl(*delete)
 
 
-def wipe(kube: Kube, image: Json, node: str, disk: str, cluster_id: str | None) -> None:
-    """Blanks a disk if it belongs to a pool of this cluster. Any other content stays, with a warning."""
+def wipe(kube: Kube, image: Json, node: str, disk: str, owner_id: str | None) -> None:
+    """Blanks a disk if its pool or its cluster has this id. Any other content stays, with a warning."""
     said = ""
 
     def is_wiped(*flags: str) -> bool:
@@ -112,7 +114,7 @@ def wipe(kube: Kube, image: Json, node: str, disk: str, cluster_id: str | None) 
 
     kube.until(f"{disk} of {node} is closed", in_use, CLOSE_SECONDS)
     owner = OWNER.search(said)
-    if owner and owner[2] == cluster_id:
+    if owner and owner_id in owner.groups():
         if not is_wiped(f"--destroy-pool={owner[1]}"):
             raise KubeError(f"cannot wipe {disk} of {node}: {said.strip()}")
     elif not said.rstrip().endswith(" is blank"):

@@ -7,12 +7,16 @@ module: kube_maintenance
 short_description: Drain a Kubernetes node once Basalt can spare it, or give it back
 description:
   - Part of the role C(kubernetes). An annotation of the Node records what this module has begun, so that it
-    ends no cordon and no drain of somebody else. Nothing happens where Basalt is not installed.
+    ends no cordon and no drain of somebody else. Where Basalt is not installed, only the pods are drained.
 author: The Basalt authors
 extends_documentation_fragment: [basalt.storage.kube]
 options:
   node:
     description: Name of the Node.
+    type: str
+    required: true
+  boot_id:
+    description: Content of the host's C(/proc/sys/kernel/random/boot_id), which the Node must report.
     type: str
     required: true
   state:
@@ -37,6 +41,7 @@ EXAMPLES = r"""
   basalt.storage.kube_maintenance:
     cluster: {}
     node: node-1
+    boot_id: 0b8c8a52-5b0e-4a57-9d3c-6f1f4f3b7c11
     state: stopped
 """
 
@@ -60,27 +65,31 @@ from ..module_utils.kube import (
     name_of,
     run_module,
 )
+from ..module_utils.kube_health import boot_obstacle
 
 # Annotation of a Node. Its value lists `cordon` and `targets`, as far as this module has begun them.
 BEGUN = "basalt.storage/ansible-maintenance"
 # Feature level from which guards hold drains back (docs/internals/drains.md).
 GUARD_LEVEL = 11
+# States of a replica that is in sync and in service (`is_usable` in controlplane/model/src/replica_view.rs).
+USABLE = ("Online", "Leaving")
 
 
 class Maintenance:
-    def __init__(self, kube: Kube, node: Json, cluster: Json) -> None:
-        self.kube, self.name, self.cluster = kube, name_of(node), cluster
+    def __init__(self, kube: Kube, node: Json, cluster: Json | None) -> None:
+        self.kube, self.name, self.cluster = kube, name_of(node), cluster or {}
         self.begun = [word for word in annotations_of(node).get(BEGUN, "").split(",") if word]
         self.is_cordoned = bool(node["spec"].get("unschedulable"))
-        self.storage = kube.get(STORAGE_NODES, self.name)
-        status = cluster.get("status", {})
-        self.is_needed = bool(self.storage) or any(
-            it["node"] == self.name for it in status.get("members", [])
+        # The StorageNodes that an uninstall leaves have no daemons.
+        self.storage = kube.get(STORAGE_NODES, self.name) if cluster else None
+        status = self.cluster.get("status", {})
+        self.members = [it["id"] for it in status.get("members", []) if it["node"] == self.name]
+        self.is_needed = bool(self.storage or self.members)
+        self.is_guarded = (
+            self.is_needed
+            and status.get("featureLevel", 0) >= GUARD_LEVEL
+            and self.cluster["spec"].get("drainPolicy") != "Unguarded"
         )
-        has_guards = (
-            status.get("featureLevel", 0) >= GUARD_LEVEL and cluster["spec"].get("drainPolicy") != "Unguarded"
-        )
-        self.is_guarded = self.is_needed and has_guards
 
     def stop(self) -> Json | None:
         kube, report_after, timeout = self.kube, self.kube.params["report_after"], self.kube.timeout
@@ -124,7 +133,7 @@ class Maintenance:
             begun.add("targets")
         if begun != set(self.begun) or not self.is_cordoned:
             self.record(sorted(begun), is_cordoned=True)
-        if "targets" in begun and not self.kube.check_mode:
+        if "targets" in begun and self.storage and not self.kube.check_mode:
             self.kube.basalt("drain", "--targets-only", self.name)
 
     def record(self, begun: list[str], is_cordoned: bool) -> None:
@@ -156,24 +165,21 @@ class Maintenance:
         if self.is_guarded:
             verdict = self.verdict() or "the operator has not passed the cordon on"
             return None if verdict.startswith("NodeReleased: ") else verdict
-        if not self.storage:
-            return None
-        volumes = [it for it in self.kube.basalt("volumes")["volumes"] if it["replicas"] > 1]
-        here = [
-            it for it in volumes if any(r["node"] == self.name and r["target"] for r in it["replicaStates"])
-        ]
-        return listed(
-            [f"the target of volume {it['name']} has not moved" for it in here if it["phase"] != "Released"]
-        )
+        found = []
+        if self.members:
+            found.append(majority_obstacle(self.kube.basalt("members")["members"], self.members))
+        if self.storage:
+            found += [volume_obstacle(it, self.name) for it in self.kube.basalt("volumes")["volumes"]]
+        return listed([text for text in found if text]) or None
 
     def give_back(self) -> None:
-        if "targets" in self.begun and not self.kube.check_mode:
+        if "targets" in self.begun and self.storage and not self.kube.check_mode:
             self.kube.basalt("drain", "--targets-only", "--cancel", self.name)
         if self.begun:
             self.record([], is_cordoned=self.is_cordoned and "cordon" not in self.begun)
 
     def start(self) -> None:
-        if self.is_cordoned:
+        if self.is_cordoned and self.cluster:
             self.renew_initiator()
         self.give_back()
         if self.is_cordoned:
@@ -204,7 +210,7 @@ class Maintenance:
         if self.is_guarded and not self.is_cordoned:
             return self.verdict()
         silent = [it["id"] for it in kube.basalt("members")["members"] if it["active"] is False]
-        found = [f"member {it['id']} does not answer" for it in self.members() if it["id"] in silent]
+        found = [f"member {it} does not answer" for it in self.members if it in silent]
         if self.storage:
             if kube.basalt("nodes", self.name)["nodes"][0]["status"] == "Offline":
                 return "its daemon is not connected"
@@ -214,19 +220,47 @@ class Maintenance:
                     found.append(f"its replica of volume {volume['name']} is {states[0]}")
         return listed(found)
 
-    def members(self) -> list[Json]:
-        return [it for it in self.cluster["status"].get("members", []) if it["node"] == self.name]
+
+def majority_obstacle(members: list[Json], stopping: list[int]) -> str | None:
+    """Tells if the control plane keeps its majority. A lone member passes, as with the policy Standard."""
+    voters = [it for it in members if it["role"] in ("Leader", "Voter")]
+    staying = [it for it in voters if it["id"] not in stopping and it["active"]]
+    if len(voters) == 1 or 2 * len(staying) > len(voters):
+        return None
+    return f"only {len(staying)} of the control plane's {len(voters)} members answer on other nodes"
+
+
+def volume_obstacle(volume: Json, node: str) -> str | None:
+    """Tells if a replicated volume can do without a node."""
+    here = [it for it in volume["replicaStates"] if it["node"] == node]
+    if volume["replicas"] == 1 or volume["phase"] == "Released":
+        return None
+    is_spare = any(it["node"] != node and it["state"] in USABLE for it in volume["replicaStates"])
+    if any(it["inSync"] for it in here) and not is_spare:
+        return f"it has the last usable in-sync replica of volume {volume['name']}"
+    return (
+        f"the target of volume {volume['name']} has not moved" if any(it["target"] for it in here) else None
+    )
 
 
 def converge(kube: Kube) -> Json | None:
     name = kube.params["node"]
-    node = kube.get("node", name)
-    if not node:
-        raise KubeError(f"Kubernetes has no Node {name}: check the context, or set basalt_node_name")
-    cluster = kube.storage_cluster()
-    if not cluster:
-        return None
-    maintenance = Maintenance(kube, node, cluster)
+
+    def read_node() -> Json:
+        node = kube.get("node", name)
+        if not node:
+            raise KubeError(f"Kubernetes has no Node {name}: check the context, or set basalt_node_name")
+        return node
+
+    if kube.params["state"] == "started" and not kube.check_mode:
+        # Until its kubelet is back, a Node shows its state before the reboot. The API server may be down too.
+        kube.until(
+            f"the kubelet of {name} is back", lambda: boot_obstacle(read_node(), kube.params["boot_id"])
+        )
+    node = read_node()
+    if obstacle := boot_obstacle(node, kube.params["boot_id"]):
+        raise KubeError(obstacle)
+    maintenance = Maintenance(kube, node, kube.storage_cluster())
     if maintenance.is_needed:
         kube.program("kubectl-basalt")
     if kube.params["state"] == "stopped":
@@ -238,6 +272,7 @@ def converge(kube: Kube) -> Json | None:
 def main() -> None:
     arguments = {
         "node": {"type": "str", "required": True},
+        "boot_id": {"type": "str", "required": True},
         "state": {"type": "str", "choices": ["stopped", "started"], "required": True},
         "drain_arguments": {"type": "list", "elements": "str", "default": []},
         "report_after": {"type": "int"},

@@ -57,11 +57,10 @@ from datetime import datetime
 
 from ..module_utils.kube import NAME, CommandError, Json, Kube, KubeError, listed, run_module
 from ..module_utils.kube_health import until_ready
-from ..module_utils.kube_pods import ensure_namespace
+from ..module_utils.kube_pods import PULL_SECRET, ensure_namespace
 
 # Description of the revisions that this module makes.
 DESCRIPTION = "Applied by Ansible"
-PULL_SECRET = "basalt-registry"
 # Age at which a pending revision is taken for one whose Helm was killed. It is Helm's default timeout.
 PENDING_SECONDS = 300
 
@@ -81,6 +80,8 @@ def converge(kube: Kube) -> None:
         return
     check_allowed(kube, release, values, has_run=bool(cluster and cluster.get("status", {}).get("version")))
     wanted = json.loads(kube.helm(*command, "--dry-run=server", "--output=json", stdin=values))
+    for text in redundancy_warnings(cluster, values):
+        kube.warn(text)
     ensure_namespace(kube)
     ensure_pull_secret(kube, values["image"]["repository"])
     before, after = summary(kube, release), {"status": "deployed", "values": wanted["config"]}
@@ -166,6 +167,26 @@ def check_allowed(kube: Kube, release: Json, values: Json, has_run: bool) -> Non
             f"the release has version {version[1]}, and basalt_version is {values['image']['tag']}: run the "
             "playbook upgrade, or correct basalt_version"
         )
+
+
+def redundancy_warnings(cluster: Json | None, values: Json) -> list[str]:
+    """Names the redundancy that falls, or that the values only seem to give. Both follow the inventory."""
+    if not cluster:
+        return []
+    found = []
+    before, after = ((it.get("volumeDefaults") or {}).get("replicas") for it in (cluster["spec"], values))
+    if before and after and int(after) < before:
+        found.append(
+            f"The replicas of new volumes fall from {before} to {after}. Set basalt_replicas to keep them."
+        )
+    members, wanted = len(cluster.get("status", {}).get("members", [])), int(values.get("memberCount") or 0)
+    if 0 < members < wanted and not values.get("members"):
+        found.append(
+            f"The control plane has {members} of {wanted} members, because their number is set when a "
+            "cluster is created. Add the others as docs/operate/control-plane.md says, or set memberCount in "
+            "basalt_helm_values."
+        )
+    return found
 
 
 def unnamed(before: Json, after: Json) -> list[str]:

@@ -80,6 +80,7 @@ def remove_node(kube: Kube, cluster: Json, name: str) -> None:
         if condition(item, "Connected").get("reason") == "NodeNotConnected" and item["status"].get("volumes"):
             abandon(kube, f"the daemon of {name} is not connected", "abandon-node", name)
         drain(kube, name, None)
+        warn_of_trash(kube, name, None)
     if move:
         kube_members.carry_out(kube, move)
     # The label goes first, or the rule that claims disks would create the StorageNode again.
@@ -130,6 +131,15 @@ def drain(kube: Kube, node: str, pool: str | None) -> None:
         ) from None
 
 
+def warn_of_trash(kube: Kube, node: str, pool: str | None) -> None:
+    """Names the trash that goes with a node or pool. Each entry shows only one of its places."""
+    entries = [it for it in kube.basalt("trash")["trash"] if it["node"] == node and not it["purging"]]
+    names = [f"{it['kind']} {it['name']}" for it in entries if pool in (None, it["pool"])]
+    if names:
+        subject = f"pool {pool} of {node}" if pool else node
+        kube.warn(f"The trash in {subject} is lost, unless it has a copy elsewhere: {listed(names, 20)}.")
+
+
 def remove_disk(kube: Kube, cluster: Json, name: str, disk: str) -> None:
     item = read(kube, name)
     if REMAKE in annotations_of(item):
@@ -153,10 +163,14 @@ def remove_disk(kube: Kube, cluster: Json, name: str, disk: str) -> None:
         if known and holds_data and known["health"] == "Faulted":
             abandon(kube, f"pool {pool['name']} of {name} is faulted", "abandon-pool", name, pool["name"])
         drain(kube, name, pool["name"])
+    # A replacement waits for trash that has no other copy.
+    if not never_joined and not new:
+        warn_of_trash(kube, name, pool["name"])
     if never_joined or new or not disks:
         set_pools(kube, name, pool["name"], disks, None)
     else:
-        set_pools(kube, name, pool["name"], [], {"pool": {**pool, "disks": disks}, "without": disk})
+        again = {"pool": {**pool, "disks": disks}, "id": known and known["id"], "without": disk}
+        set_pools(kube, name, pool["name"], [], again)
         if kube.check_mode:
             kube.change(f"pool {pool['name']} of {name}, on wiped disks", None, {**pool, "disks": disks})
         else:
@@ -191,7 +205,8 @@ def note(item: Json, again: Json | None) -> list[Json]:
 
 def remake(kube: Kube, cluster: Json, item: Json) -> None:
     """Wipes the disks of an emptied and removed pool, and creates it again."""
-    name, pool = item["metadata"]["name"], json.loads(annotations_of(item)[REMAKE])["pool"]
+    again = json.loads(annotations_of(item)[REMAKE])
+    name, pool = item["metadata"]["name"], again["pool"]
     if not kube.change(f"pool {pool['name']} of {name}, on wiped disks", None, pool):
         return
 
@@ -209,8 +224,9 @@ def remake(kube: Kube, cluster: Json, item: Json) -> None:
         raise KubeError(
             f"{taken[0]} of {name} was given to another pool meanwhile: remove the annotation {REMAKE}"
         )
+    # A path may lead to a disk of another pool by now.
     for disk in pool["disks"]:
-        wipe(kube, cluster["spec"]["image"], name, disk, cluster["status"]["clusterId"])
+        wipe(kube, cluster["spec"]["image"], name, disk, again["id"])
     kube.edit(item, [{"op": "add", "path": "/spec/pools", "value": [*pools, pool]}, *note(item, None)])
 
 

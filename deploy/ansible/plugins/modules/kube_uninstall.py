@@ -20,10 +20,11 @@ options:
     choices: [uninstalled, wiped, purged]
     required: true
   nodes:
-    description: Nodes whose state the caller deletes. V(wiped) is refused if Basalt has others.
-    type: list
-    elements: str
-    default: []
+    description:
+      - Names of the Nodes whose state the caller deletes, each with the boot id of its host.
+      - V(wiped) is refused if Basalt has other nodes, or if a Node is another machine.
+    type: dict
+    default: {}
   image:
     description: The chart value C(image), for the pods that wipe.
     type: dict
@@ -63,12 +64,14 @@ from ..module_utils.kube import (
     name_of,
     run_module,
 )
-from ..module_utils.kube_pods import ensure_namespace, wipe
+from ..module_utils.kube_health import boot_obstacle
+from ..module_utils.kube_pods import PULL_SECRET, ensure_namespace, wipe
 
 KINDS = ["volumes.basalt.storage", "snapshots.basalt.storage", CLUSTERS, STORAGE_NODES]
 CONTENTS = "volumesnapshotcontents.snapshot.storage.k8s.io"
 # Annotations of the operator: the members on each StorageNode, and its marks for autoscalers on a Node.
-MEMBERS, MARKS = "basalt.storage/members", "basalt.storage/marks"
+MEMBERS = "basalt.storage/members"
+MARKS = "basalt.storage/marks"
 # Disks that are wiped at once.
 WIPES_MAX = 8
 
@@ -95,10 +98,19 @@ def uninstall(kube: Kube) -> None:
         kube.until("Basalt's pods are gone", obstacle)
 
 
+def check_hosts(machines: dict[str, Json], boot_ids: dict[str, str]) -> None:
+    """Refuses a Kubernetes cluster other than that of the inventory, whose name was typed."""
+    if not boot_ids:
+        raise KubeError("this play has no host of basalt_nodes: run it for all storage nodes")
+    for name, boot_id in boot_ids.items():
+        if name not in machines:
+            raise KubeError(f"Kubernetes has no Node {name}: check the context")
+        if obstacle := boot_obstacle(machines[name], boot_id):
+            raise KubeError(obstacle)
+
+
 def wipe_disks(kube: Kube) -> Json:
-    strangers = set(kube.params["nodes"]) - kube.by_name("nodes").keys()
-    if strangers:
-        raise KubeError(f"Kubernetes has no Node {listed(sorted(strangers))}: check the context")
+    check_hosts(kube.by_name("nodes"), kube.params["nodes"])
     has_data = kube.defines(STORAGE_NODES)
     storage = kube.items(STORAGE_NODES) if has_data else []
     members = (kube.storage_cluster() or {}).get("status", {}).get("members", [])
@@ -116,11 +128,12 @@ def wipe_disks(kube: Kube) -> Json:
         account = {"apiVersion": "v1", "kind": "ServiceAccount", "metadata": {"name": "basalt-host"}}
         if not kube.get("serviceaccount", "basalt-host"):
             kube.kubectl("create", "--filename=-", stdin=account)
+        image = kube.params["image"]
+        if kube.get("secret", PULL_SECRET):
+            image = {**image, "pullSecrets": [*(image.get("pullSecrets") or []), PULL_SECRET]}
         with ThreadPoolExecutor(WIPES_MAX) as pool:
             wipes = [
-                pool.submit(
-                    wipe, kube, kube.params["image"], name_of(it), disk, it.get("status", {}).get("clusterId")
-                )
+                pool.submit(wipe, kube, image, name_of(it), disk, it.get("status", {}).get("clusterId"))
                 for it, disk in disks
             ]
         for done in wipes:
@@ -150,7 +163,7 @@ def purge(kube: Kube) -> None:
             metadata = {"labels": dict.fromkeys(labels), "annotations": dict.fromkeys(marks)}
             kube.merge("node", name_of(node), {"metadata": metadata})
     if kube.change("CRDs", kinds, None):
-        kube.kubectl("delete", "secret", "basalt-registry", "--ignore-not-found")
+        kube.kubectl("delete", "secret", PULL_SECRET, "--ignore-not-found")
         for kind in kinds:
             release(kube, kube.items(kind))
             kube.kubectl("delete", "customresourcedefinition", kind, seconds=kube.timeout)
@@ -205,7 +218,7 @@ def converge(kube: Kube) -> Json | None:
 def main() -> None:
     arguments = {
         "state": {"type": "str", "choices": ["uninstalled", "wiped", "purged"], "required": True},
-        "nodes": {"type": "list", "elements": "str", "default": []},
+        "nodes": {"type": "dict", "default": {}},
         "image": {"type": "dict", "default": {}},
     }
     run_module(arguments, converge)

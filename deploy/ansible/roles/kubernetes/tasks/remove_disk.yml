@@ -1,4 +1,12 @@
 ---
+# Without the host's pools, a replacement would become a removal.
+- name: Check that the play has the host
+  ansible.builtin.assert:
+    that: basalt_remove_node in ansible_play_hosts or basalt_remove_node not in basalt_node_hosts
+    fail_msg: This play leaves out the host of basalt_remove_node. Add it to --limit.
+    quiet: true
+  run_once: true
+
 - name: Read the inventory
   ansible.builtin.import_tasks: describe.yml
 

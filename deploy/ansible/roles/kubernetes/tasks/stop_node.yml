@@ -1,9 +1,13 @@
 ---
+- name: Identify the host
+  ansible.builtin.import_tasks: identify.yml
+
 - name: Drain the node
   basalt.storage.kube_maintenance:
     cluster: "{{ basalt_kubernetes_cluster }}"
     timeout: "{{ basalt_drain_timeout }}"
     node: "{{ basalt_node_name }}"
+    boot_id: "{{ basalt_kubernetes_boot.content | b64decode | trim }}"
     state: stopped
     drain_arguments: "{{ basalt_drain_arguments }}"
     report_after: 20
@@ -22,6 +26,7 @@
     cluster: "{{ basalt_kubernetes_cluster }}"
     timeout: "{{ basalt_drain_timeout }}"
     node: "{{ basalt_node_name }}"
+    boot_id: "{{ basalt_kubernetes_boot.content | b64decode | trim }}"
     state: stopped
     drain_arguments: "{{ basalt_drain_arguments }}"
   delegate_to: "{{ basalt_kube_host }}"

@@ -2,12 +2,18 @@
 - name: Read the inventory
   ansible.builtin.import_tasks: describe.yml
 
+- name: Identify the hosts
+  ansible.builtin.import_tasks: identify.yml
+
 - name: Uninstall, and wipe the disks
   basalt.storage.kube_uninstall:
     cluster: "{{ basalt_kubernetes_cluster }}"
     timeout: "{{ basalt_timeout }}"
     state: wiped
-    nodes: "{{ basalt_kubernetes_nodes | map(attribute='name') | list }}"
+    nodes: >-
+      {{ dict(basalt_kubernetes_nodes | map(attribute='name')
+              | zip(basalt_kubernetes_hosts | map('extract', hostvars, ['basalt_kubernetes_boot', 'content'])
+                    | map('b64decode') | map('trim'))) }}
     image: "{{ basalt_kubernetes_values.image }}"
   run_once: true
   delegate_to: "{{ basalt_kube_host }}"
@@ -22,7 +28,7 @@
     patterns: [daemon, "control-[0-9]*"]
     file_type: directory
   register: basalt_kubernetes_state
-  when: basalt_kubernetes_wiped.has_data
+  when: basalt_kubernetes_wiped.has_data and inventory_hostname in basalt_node_hosts
 
 - name: Delete that state
   ansible.builtin.file:

@@ -1,0 +1,227 @@
+"""Checks of the role `kubernetes` that keep data and majorities, against canned answers of its programs."""
+
+import json
+import subprocess
+from types import SimpleNamespace
+
+import pytest
+from ansible_collections.basalt.storage.plugins.module_utils import kube_pods
+from ansible_collections.basalt.storage.plugins.module_utils.kube import (
+    STORAGE_NODES,
+    CommandError,
+    Kube,
+    KubeError,
+)
+from ansible_collections.basalt.storage.plugins.module_utils.kube_spec import REMAKE
+from ansible_collections.basalt.storage.plugins.modules import (
+    kube_maintenance,
+    kube_release,
+    kube_remove,
+    kube_smoke_test,
+    kube_uninstall,
+)
+
+CLUSTER, POOL, OTHER_POOL = (f"00000000-0000-0000-0000-00000000000{digit}" for digit in "123")
+
+
+class Canned(Kube):
+    """Cluster whose objects and answers the test sets. Waits ask once."""
+
+    def __init__(self, objects, answers=None, installed=None, **params):
+        cluster = {"kubeconfig": "", "context": "", "namespace": "basalt", "path": []}
+        self.warnings, self.commands = [], []
+        params = {"cluster": cluster, "timeout": 0} | params
+        super().__init__(SimpleNamespace(params=params, check_mode=False, warn=self.warnings.append))
+        self.objects, self.answers, self.installed = objects, answers or {}, installed
+
+    def get(self, kind, name):
+        return self.objects.get(kind)
+
+    def by_name(self, kind):
+        return {"n": self.objects["node"]}
+
+    def storage_cluster(self):
+        return self.installed
+
+    def program(self, name):
+        return name
+
+    def basalt(self, *words):
+        return self.answers[words[0]]
+
+    def _run(self, name, context_flag, words, stdin, seconds):
+        self.commands.append(" ".join(words))
+        return "{}"
+
+
+def machine(ready="True", **metadata):
+    status = {"nodeInfo": {"bootID": "one"}, "conditions": [{"type": "Ready", "status": ready}]}
+    return {"metadata": {"name": "n", **metadata}, "spec": {}, "status": status}
+
+
+def maintenance(state, objects, boot_id="one", **fields):
+    return Canned(
+        objects, node="n", state=state, boot_id=boot_id, drain_arguments=[], report_after=0, **fields
+    )
+
+
+def test_a_cluster_with_the_same_names_is_neither_wiped_nor_drained():
+    wipe = Canned({"node": machine()}, state="wiped", nodes={"n": "two"})
+    stop = maintenance("stopped", {"node": machine()}, boot_id="two")
+    for module, kube in [(kube_uninstall, wipe), (kube_maintenance, stop)]:
+        with pytest.raises(KubeError, match="the Node n is not the inventory's host"):
+            module.converge(kube)
+        assert kube.commands == []
+    kube_uninstall.check_hosts({"n": machine()}, {"n": "one"})
+    with pytest.raises(KubeError, match="no host of basalt_nodes"):
+        kube_uninstall.check_hosts({"n": machine()}, {})
+
+
+def test_without_basalt_a_node_is_drained_and_awaited():
+    kube = maintenance("stopped", {"node": machine(), STORAGE_NODES: {"metadata": {"name": "n"}}})
+    kube_maintenance.converge(kube)
+    assert [command.split()[0] for command in kube.commands] == ["patch", "drain"]
+    assert '"unschedulable": true' in kube.commands[0]
+
+    node = machine("False", annotations={kube_maintenance.BEGUN: "cordon"}) | {
+        "spec": {"unschedulable": True}
+    }
+    with pytest.raises(KubeError, match="until the kubelet of n is back"):
+        kube_maintenance.converge(maintenance("started", {"node": node}, boot_id="two"))
+    kube = maintenance("started", {"node": node})
+    with pytest.raises(KubeError, match="its Node is not ready"):
+        kube_maintenance.converge(kube)
+    assert '"unschedulable": false' in kube.commands[0]
+
+
+def test_a_start_outlasts_an_api_server_that_has_rebooted_too(monkeypatch):
+    kube, errors = maintenance("started", {"node": machine()}, timeout=60), [CommandError("refused")]
+
+    def get(kind, name):
+        if errors:
+            raise errors.pop()
+        return machine()
+
+    kube.get = get
+    monkeypatch.setattr("time.sleep", lambda seconds: None)
+    kube_maintenance.converge(kube)
+    assert not errors
+
+
+def members(*active):
+    return [{"id": index + 1, "role": "Voter", "active": it} for index, it in enumerate(active)]
+
+
+def test_without_guards_a_member_that_fails_during_the_drain_holds_the_node_back():
+    installed = {"spec": {}, "status": {"featureLevel": 10, "members": [{"id": 1, "node": "n"}]}}
+    answers = {"status": {"problems": []}, "members": {"members": members(True, True, True)}}
+    kube = maintenance("stopped", {"node": machine()}, answers=answers, installed=installed)
+    record = kube._run
+
+    def run(name, context_flag, words, stdin, seconds):
+        if words[0] == "drain":
+            answers["members"]["members"] = members(True, True, False)
+        return record(name, context_flag, words, stdin, seconds)
+
+    kube._run = run
+    with pytest.raises(KubeError, match="only 1 of the control plane's 3 members"):
+        kube_maintenance.converge(kube)
+    assert [command.split()[0] for command in kube.commands] == ["patch", "drain", "patch"]
+    assert '"unschedulable": false' in kube.commands[-1]
+
+
+def test_only_voters_that_answer_count_and_a_lone_member_passes():
+    obstacle = kube_maintenance.majority_obstacle
+    assert obstacle(members(True), [1]) is None
+    assert obstacle(members(False, True, True), [1]) is None
+    assert obstacle(members(True, True), [1])
+    assert obstacle(members(True, True, None), [1])
+    assert obstacle([*members(True, True, False), {"id": 4, "role": "Learner", "active": True}], [1])
+
+
+def test_without_guards_the_last_replica_and_a_target_hold_the_node_back():
+    here = {"node": "n", "state": "Online", "inSync": True, "target": False}
+    there = here | {"node": "m", "target": True}
+
+    def obstacle(*states):
+        volume = {"name": "v", "phase": "Online", "replicas": len(states), "replicaStates": states}
+        return kube_maintenance.volume_obstacle(volume, "n")
+
+    assert obstacle(here, there) is obstacle(here | {"target": True}) is None
+    assert "last usable" in obstacle(here, there | {"state": "Unknown"})
+    assert "has not moved" in obstacle(here | {"target": True}, there | {"target": False})
+
+
+def test_a_disk_s_removal_wipes_only_the_pool_that_it_has_emptied_and_names_the_trash(monkeypatch):
+    pool = {"name": "p", "disks": ["/a", "/moved", "/leaving"]}
+    item = {"metadata": {"name": "n", "annotations": {}}, "spec": {"pools": [pool]}}
+    known = {"name": "p", "id": POOL, "provisionedBytes": 0, "health": "Online", "disks": []}
+    entry = {"kind": "volume", "node": "n", "pool": "p", "purging": False}
+    answers = {
+        "nodes": {"nodes": [{"pools": [known]}]},
+        "drain": {"blocked": [], "singleCopies": [], "leftToMove": []},
+        "trash": {"trash": [entry | {"name": "here"}, entry | {"name": "there", "pool": "q"}]},
+    }
+    kube, wiped = Canned({STORAGE_NODES: item}, answers, pools=[]), []
+
+    def edit(item, operations):
+        item["spec"]["pools"] = operations[0]["value"]
+        item["metadata"]["annotations"][REMAKE] = operations[-1].get("value")
+        answers["nodes"]["nodes"][0]["pools"] = []
+
+    def run_pod(kube, pod):
+        *_, flag, _, disk = pod["spec"]["containers"][0]["command"]
+        if flag.startswith("--destroy-pool"):
+            wiped.append((disk, flag))
+            return True, "", "n"
+        owner = OTHER_POOL if disk == "/moved" else POOL
+        return False, f"{disk} is a disk of the pool {owner} of cluster {CLUSTER}; if", "n"
+
+    kube.edit = edit
+    monkeypatch.setattr(kube_pods, "run_pod", run_pod)
+    monkeypatch.setattr(kube_remove, "until_settled", lambda *_: None)
+    cluster = {"spec": {"image": {"repository": "r", "tag": "1"}}, "status": {"clusterId": CLUSTER}}
+    kube_remove.remove_disk(kube, cluster, "n", "/leaving")
+    assert wiped == [("/a", f"--destroy-pool={POOL}")]
+    trash, spared = kube.warnings
+    assert trash == "The trash in pool p of n is lost, unless it has a copy elsewhere: volume here."
+    assert spared.startswith("/moved of n is not wiped")
+
+
+def test_redundancy_that_follows_the_inventory_s_length_is_named():
+    def warnings(replicas, member_count, values):
+        cluster = {
+            "spec": {"volumeDefaults": {"replicas": replicas}},
+            "status": {"members": [{}] * member_count},
+        }
+        return json.dumps(kube_release.redundancy_warnings(cluster, values))
+
+    three = {"volumeDefaults": {"replicas": 3}, "memberCount": 3}
+    assert kube_release.redundancy_warnings(None, three) == []
+    assert warnings(3, 3, three) == warnings(2, 3, three) == warnings(3, 0, three) == "[]"
+    assert "fall from 3 to 2" in warnings(3, 3, {"volumeDefaults": {"replicas": 2}, "memberCount": 1})
+    assert "has 1 of 3 members" in warnings(2, 1, three)
+
+
+def test_the_smoke_test_notices_a_wrong_bit_in_any_part_of_its_sample(tmp_path):
+    source, file, pieces = tmp_path / "source", tmp_path / "file", kube_smoke_test.sample()
+    source.mkdir()
+    for name, data in pieces.items():
+        (source / name).write_bytes(data)
+    subprocess.run(kube_smoke_test.write_command(str(source), str(file)), check=True)
+    written = file.read_bytes()
+
+    def passes(content):
+        file.write_bytes(content)
+        read = subprocess.run(
+            kube_smoke_test.read_command(str(file)), capture_output=True, text=True, check=False
+        )
+        return read.returncode == 0 and kube_smoke_test.is_complete(read.stdout)
+
+    assert passes(written)
+    assert not passes(bytes(len(written)))
+    for data in list(pieces.values())[::40]:
+        for start in (0, 2000, len(data) - 16):
+            damaged = bytearray(written)
+            damaged[written.index(data[start : start + 16]) + 15] ^= 1
+            assert not passes(damaged)
