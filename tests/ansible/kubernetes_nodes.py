@@ -9,13 +9,15 @@ import os
 import shlex
 import subprocess
 import sys
+import uuid
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
 import yaml
 
+import kubernetes_registry
 from controller import Controller
 from waiting import eventually
 
@@ -62,6 +64,38 @@ class Nodes(Controller):
         unshare = (self.pods / name / "pid").read_text()
         first = Path(f"/proc/{unshare}/task/{unshare}/children").read_text().strip()
         return ["nsenter", "--mount", "--net", "--pid", f"--target={first}"]
+
+    @contextmanager
+    def as_another_machine(self, name: str) -> Iterator[None]:
+        """Gives a node another boot id than its kubelet has reported."""
+        other, path = self.folder / "boot_id", "/proc/sys/kernel/random/boot_id"
+        other.write_text(f"{uuid.uuid4()}\n")
+        self.run([*self.enter(name), "mount", "--bind", other, path])
+        try:
+            yield
+        finally:
+            self.run([*self.enter(name), "umount", path])
+
+    @contextmanager
+    def registry(self) -> Iterator[dict[str, Any]]:
+        """Serves the archives on each node's loopback, and yields the variables that pull from there."""
+        with ExitStack() as stack:
+            for name in NAMES:
+                enter = [word for word in self.enter(name) if word not in ("--mount", "--pid")]
+                command = [
+                    sys.executable,
+                    kubernetes_registry.__file__,
+                    str(self.archives),
+                    f"user:{PASSWORD}",
+                ]
+                server = stack.enter_context(subprocess.Popen([*enter, *command], stdout=subprocess.PIPE))
+                stack.callback(server.kill)
+                assert server.stdout and server.stdout.readline() == b"ready\n"
+            yield {
+                "basalt_image_archives": "",
+                "basalt_image_repository": f"{kubernetes_registry.HOST}:{kubernetes_registry.PORT}/basalt",
+                "basalt_helm_values": {"image": {"pullPolicy": "IfNotPresent"}},
+            }
 
     def file(self, name: str, path: str) -> Path:
         """Returns this machine's path of a file below a node's /var."""

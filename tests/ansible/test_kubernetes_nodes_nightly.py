@@ -4,13 +4,13 @@ import base64
 import gzip
 import io
 import json
+import re
 import shutil
 import tarfile
 
 import pytest
 
 from kubernetes_nodes import NAMES, PASSWORD, ROOT, started
-from machine_image import install
 from waiting import eventually
 
 # A shell, the kubelet or Ansible's run_command would change this name.
@@ -25,11 +25,22 @@ def nodes(tmp_path_factory):
         yield made
 
 
+@pytest.fixture(scope="module")
+def registry(nodes):
+    with nodes.registry() as variables:
+        yield variables
+
+
 def refusal(nodes, playbook, inventory, *arguments, **variables):
     """Runs a playbook that must fail, and returns its output on one line."""
     result = nodes.playbook(playbook, inventory, *arguments, variables=variables, check=False)
     assert result.status != 0
-    return " ".join(result.output.split())
+    return one_line(result.output)
+
+
+def one_line(output):
+    """Undoes the folding and quoting of Ansible's YAML."""
+    return " ".join(output.split()).replace("''", "'")
 
 
 def state(nodes):
@@ -45,7 +56,7 @@ def predicted(nodes, playbook, inventory, *arguments, **variables):
     result = nodes.playbook(playbook, inventory, "--check", "--diff", *arguments, variables=variables)
     assert result.changed > 0
     assert state(nodes) == before
-    return result.output
+    return one_line(result.output)
 
 
 def entry_point(nodes, name):
@@ -58,6 +69,10 @@ def entry_point(nodes, name):
 
 def is_cordoned(nodes, name):
     return nodes.get("node", name)["spec"].get("unschedulable", False)
+
+
+def drains(nodes, name):
+    return nodes.basalt("nodes", name)["nodes"][0]["drains"]
 
 
 def is_blank(nodes, name, disk):
@@ -76,10 +91,18 @@ def test_before_the_install_check_mode_is_true_and_mistakes_are_refused(nodes):
     assert "has the image basalt.local/basalt-operator:9.9" in refusal(
         nodes, "install", inventory, basalt_version="9.9"
     )
-    assert "has no Node other" in refusal(
-        nodes, entry_point(nodes, "stop_node"), inventory, basalt_node_name="other"
-    )
-    assert nodes.playbook(entry_point(nodes, "stop_node"), inventory).changed == 0
+
+
+def test_before_the_install_a_node_is_drained_if_it_is_the_inventory_s_host(nodes):
+    inventory, stop = nodes.hosts(THREE), entry_point(nodes, "stop_node")
+    assert "has no Node other" in refusal(nodes, stop, inventory, "--limit=host-2", basalt_node_name="other")
+    with nodes.as_another_machine("node-2"):
+        assert "is not the inventory's host" in refusal(nodes, stop, inventory, "--limit=host-2")
+    assert not is_cordoned(nodes, "node-2")
+    nodes.playbook(stop, inventory, "--limit=host-2")
+    assert is_cordoned(nodes, "node-2")
+    nodes.playbook(entry_point(nodes, "start_node"), inventory, "--limit=host-2")
+    assert not is_cordoned(nodes, "node-2")
 
 
 def test_an_interrupted_install_ends_with_a_tested_class_and_is_idempotent(nodes):
@@ -91,7 +114,10 @@ def test_an_interrupted_install_ends_with_a_tested_class_and_is_idempotent(nodes
     outputs += nodes.playbook(
         "install", inventory, "-vvv", "--diff", variables={"basalt_smoke_test": True}
     ).output
-    assert "has read what a pod on" in outputs
+    reader, writer = re.search(
+        r"A pod on (\S+) has read what a pod on (\S+) wrote", one_line(outputs)
+    ).groups()
+    assert reader != writer
     auth = base64.b64encode(f"user:{PASSWORD}".encode()).decode()
     secret = nodes.get("secret", "basalt-registry", "-nbasalt")["data"][".dockerconfigjson"]
     assert json.loads(base64.b64decode(secret)) == {"auths": {"basalt.local": {"auth": auth}}}
@@ -99,7 +125,8 @@ def test_an_interrupted_install_ends_with_a_tested_class_and_is_idempotent(nodes
 
     assert [nodes.pools(name) for name in NAMES] == [{"default": [FIRST]}] * 3
     assert nodes.names("storageclasses") == ["basalt"]
-    assert nodes.names("pv,pvc,bv", "--all-namespaces") == []
+    assert nodes.names("pv,pvc,bv", "--all-namespaces") == nodes.basalt("trash")["trash"] == []
+    assert "basalt-smoke-test" not in nodes.names("pods,configmaps", "-nbasalt")
     revision = nodes.revision()
     assert nodes.playbook("install", inventory).changed == 0
     assert nodes.playbook("install", inventory, "--check").changed == 0
@@ -205,7 +232,8 @@ def next_release(nodes):
 
 
 def test_only_the_playbook_upgrade_upgrades_and_it_can_be_interrupted(nodes):
-    inventory, checksum = nodes.hosts(THREE, **next_release(nodes)), nodes.checksum()
+    inventory = nodes.hosts(THREE, **next_release(nodes), basalt_helm_values={"drainPolicy": "Unguarded"})
+    checksum = nodes.checksum()
     assert "run the playbook upgrade" in refusal(nodes, "install", inventory, "--check")
     assert "nextvolume" in predicted(nodes, "upgrade", inventory)
     first = nodes.start_playbook("upgrade", inventory)
@@ -219,8 +247,17 @@ def test_only_the_playbook_upgrade_upgrades_and_it_can_be_interrupted(nodes):
     assert "nextvolume" in nodes.get("crd", "volumes.basalt.storage")["spec"]["names"]["shortNames"]
     assert nodes.checksum() == checksum
 
-    for name in ("stop_node", "start_node"):
-        nodes.playbook(entry_point(nodes, name), inventory, "--limit=host-2")
+
+def test_without_guards_targets_are_moved_and_a_stop_upgrades_the_initiator(nodes):
+    inventory = nodes.hosts(THREE)
+    nodes.basalt("volume", "move", "default/example", "--to=node-2")
+    nodes.playbook(entry_point(nodes, "stop_node"), inventory, "--limit=host-2")
+    (volume,) = nodes.basalt("volumes")["volumes"]
+    assert [it["node"] for it in volume["replicaStates"] if it["target"]] in (["node-1"], ["node-3"])
+    assert drains(nodes, "node-2")
+    nodes.playbook(entry_point(nodes, "start_node"), inventory, "--limit=host-2")
+    assert not drains(nodes, "node-2") and not is_cordoned(nodes, "node-2")
+    nodes.checksum()
 
     def initiators():
         pods = nodes.get("pods", "-nbasalt", "-lapp.kubernetes.io/component=initiator")["items"]
@@ -244,9 +281,11 @@ def test_an_uninstall_keeps_the_data_unless_the_name_is_typed(nodes):
         nodes, "uninstall", inventory, basalt_confirm_wipe="basalt"
     )
     nodes.stop_workload()
-    assert "not the cluster's name" in refusal(
-        nodes, "uninstall", inventory, basalt_confirm_wipe="yes"
-    ).replace("''", "'")
+    assert "not the cluster's name" in refusal(nodes, "uninstall", inventory, basalt_confirm_wipe="yes")
+    with nodes.as_another_machine("node-2"):
+        assert "is not the inventory's host" in refusal(
+            nodes, "uninstall", inventory, basalt_confirm_wipe="basalt"
+        )
     assert "leaves out" in refusal(
         nodes, "uninstall", inventory, "--limit=host-1", basalt_confirm_wipe="basalt"
     )
@@ -280,13 +319,18 @@ def test_a_wipe_leaves_blank_disks_and_spares_foreign_data(nodes):
 GROWN = {"node-1": [FIRST], "node-2": [FIRST], "node-3": [FIRST, SECOND]}
 
 
-def test_a_node_is_added(nodes):
-    two = nodes.hosts({name: GROWN[name] for name in NAMES[1:]})
+def test_images_come_from_a_registry_with_a_login_and_a_node_is_added(nodes, registry):
+    two = nodes.hosts({name: GROWN[name] for name in NAMES[1:]}, **registry)
     nodes.playbook("install", two)
+    pods = nodes.get("pods", "-nbasalt", "-lapp.kubernetes.io/component=daemon")["items"]
+    assert {pod["spec"]["containers"][0]["image"].rpartition("/")[0] for pod in pods} == {
+        registry["basalt_image_repository"]
+    }
     nodes.start_workload()
     assert nodes.names("bsn") == NAMES[1:]
-    nodes.playbook("install", nodes.hosts(GROWN, basalt_replicas=2, basalt_helm_values={"memberCount": 1}))
+    assert "has 1 of 3 members" in one_line(nodes.playbook("install", nodes.hosts(GROWN, **registry)).output)
     assert [item["status"]["phase"] for item in nodes.get("bsn")["items"]] == ["Online"] * 3
+    assert "fall from 3 to 2" in predicted(nodes, "install", two)
 
 
 def annotations(nodes, *words):
@@ -296,6 +340,7 @@ def annotations(nodes, *words):
 def test_a_disk_leaves_its_pool_also_after_an_interruption(nodes):
     inventory, checksum = nodes.hosts(GROWN), nodes.checksum()
     variables = {"basalt_remove_node": "host-3", "basalt_remove_disk": SECOND}
+    assert "leaves out the host" in refusal(nodes, "remove_disk", inventory, "--limit=host-1", **variables)
     predicted(nodes, "remove_disk", inventory, **variables)
     first = nodes.start_playbook("remove_disk", inventory, variables=variables)
     eventually("the pool is taken out", lambda: "remake" in annotations(nodes, "bsn", "node-3"), 300)
@@ -329,15 +374,27 @@ def test_a_live_disk_is_replaced_by_the_one_in_its_place(nodes):
     assert "To replace it, run the playbook remove_disk" in refusal(nodes, "install", inventory)
     nodes.stop_workload()
     nodes.kubectl("delete", "pvc/example")
+    (entry,) = eventually("the volume is in the trash", lambda: nodes.basalt("trash")["trash"])
+    variables = {"basalt_remove_node": entry["node"].replace("node", "host"), "basalt_remove_disk": FIRST}
+    assert f"a copy elsewhere: volume {entry['name']}" in predicted(
+        nodes, "remove_disk", nodes.hosts(GROWN), **variables
+    )
     nodes.playbook(
         "remove_disk", inventory, variables={"basalt_remove_node": "host-3", "basalt_remove_disk": FIRST}
     )
     assert nodes.pools("node-3") == {"default": [THIRD]}
     assert not is_blank(nodes, "node-3", THIRD)
+    assert not drains(nodes, "node-3")
+
+
+def test_a_wipe_pulls_its_image_with_the_login(nodes, registry):
+    variables = registry | {"basalt_helm_values": {"image": {"pullPolicy": "Always"}}}
+    inventory = nodes.hosts({"node-1": [FIRST], "node-3": [THIRD]}, **variables)
+    nodes.playbook("uninstall", inventory, variables={"basalt_confirm_wipe": "basalt"})
+    assert is_blank(nodes, "node-1", FIRST) and is_blank(nodes, "node-3", THIRD)
 
 
 def test_archives_reach_the_store_of_cri_o(nodes):
-    install({"skopeo": "skopeo"})
     inventory, images = (
         nodes.hosts({"node-2": []}, basalt_container_runtime="crio"),
         entry_point(nodes, "images"),
