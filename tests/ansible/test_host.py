@@ -7,6 +7,7 @@ import pytest
 import yaml
 
 from controller import COLLECTION
+from waiting import eventually
 
 CLUSTER = uuid.UUID(int=7)
 FILES = "find /etc /var/lib/basalt /var/lib/dpkg -type f -printf '%p %T@\\n' | sort"
@@ -140,10 +141,14 @@ def test_nightly_packages_are_installed_once_and_not_in_check_mode(lab):
 @pytest.mark.parametrize("firewall", ["firewalld", "ufw"])
 def test_nightly_the_firewall_lets_basalt_through(lab, firewall):
     (a,) = lab.containers("a")
-    a.run(f"apt-get -qq update && apt-get -qq install --yes {firewall}")
+    # firewalld ends without /etc/protocols, and does not depend on its package.
+    a.run(f"apt-get -qq update && apt-get -qq install --yes netbase {firewall}")
     a.run(
         "systemctl start firewalld" if firewall == "firewalld" else "ufw allow 22/tcp && ufw --force enable"
     )
+    # firewalld loads its rules after its unit has started.
+    state = "firewall-cmd --state" if firewall == "firewalld" else "ufw status"
+    eventually("it filters", lambda: a.run(state, check=False).startswith(("running", "Status: active")))
 
     def answers(port, address=a.address):
         """A port that nobody listens on refuses a connection only if the firewall lets that through."""

@@ -24,7 +24,7 @@
   vars:
     basalt_twins: >-
       {{ ansible_play_hosts | map('extract', hostvars, 'basalt_nvme_host') | selectattr('nqn', 'defined')
-         | selectattr('nqn') | groupby('nqn', case_sensitive=true) | selectattr('1.1', 'defined') | map('first') }}
+         | selectattr('nqn') | groupby('nqn') | selectattr('1.1', 'defined') | map('first') }}
   run_once: true # noqa: run-once[task]
 
 - name: Connect and disconnect volumes
