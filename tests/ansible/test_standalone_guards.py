@@ -4,13 +4,14 @@ import uuid
 from pathlib import Path
 
 import pytest
-from ansible_collections.basalt.storage.plugins.module_utils import standalone
+from ansible_collections.basalt.storage.plugins.module_utils import standalone, standalone_drain
 from ansible_collections.basalt.storage.plugins.module_utils.standalone import BasaltError
 from ansible_collections.basalt.storage.plugins.modules import (
     connect_access,
     connect_volumes,
     standalone_cordon,
     standalone_remove_disk,
+    standalone_remove_node,
 )
 
 
@@ -49,6 +50,14 @@ def test_a_shared_volume_is_mounted_only_if_it_is_read_only():
     connect_access.check(entry, {**volume, "readOnly": True}, "nqn.a")
 
 
+def test_a_volume_that_two_hosts_may_write_is_mounted_by_neither():
+    entry = {"name": "v", "shared": False, "mount": "/srv", "fstype": "ext4"}
+    volume = {"allowedHosts": ["nqn.a", "nqn.b"], "readOnly": False}
+    with pytest.raises(BasaltError, match="two writers"):
+        connect_access.check(entry, volume, "nqn.a")
+    connect_access.check(entry, {**volume, "allowedHosts": ["nqn.a"]}, "nqn.a")
+
+
 def test_a_volume_that_was_connected_by_hand_is_not_cut_off(tmp_path, monkeypatch):
     monkeypatch.setattr(connect_volumes, "VOLUMES", tmp_path)
     monkeypatch.setattr(connect_volumes, "device_of", {"here": Path("/dev/nvme1n1")}.get)
@@ -84,13 +93,28 @@ def test_the_trash_of_a_pool_goes_only_with_the_typed_name(monkeypatch):
         {"name": "going", "node": "a", "pool": "q", "purging": True},
         {"name": "elsewhere", "node": "b", "pool": "q", "purging": False},
     ]
-    monkeypatch.setattr(standalone_remove_disk, "ask", lambda *_: {"trash": trash})
+    monkeypatch.setattr(standalone_drain, "ask", lambda *_: {"trash": trash})
 
     def check(pool, destroys_trash):
         params = {"name": "a", "destroys_trash": destroys_trash}
-        standalone_remove_disk.check_trash({"name": pool, "health": "Online"}, params)
+        standalone_drain.check_trash({"name": pool, "health": "Online"}, params)
 
     with pytest.raises(BasaltError, match="the trash of kept,"):
         check("p", False)
     check("p", True)
     check("q", False)
+
+    node = {"name": "a", "status": "Online", "pools": [{"name": "p", "health": "Online"}]}
+    monkeypatch.setattr(standalone_remove_node, "ask", lambda *_: {"nodes": [node]})
+    params = {"name": "a", "members": [], "member_only": False, "disks_are_lost": False}
+    with pytest.raises(BasaltError, match="the trash of kept,"):
+        standalone_remove_node.converge({**params, "destroys_trash": False}, True)
+    assert standalone_remove_node.converge({**params, "destroys_trash": True}, True)["changed"]
+
+
+def test_a_pulled_disk_is_a_warning_and_another_name_of_a_disk_an_error(tmp_path):
+    node = {"name": "a", "pools": [{"disks": [{"path": str(tmp_path / "disk")}]}]}
+    (tmp_path / "link").symlink_to("disk")
+    assert "has no disk" in standalone_remove_disk.check_spelling(str(tmp_path / "pulled"), node)[0]
+    with pytest.raises(BasaltError, match="has no disk"):
+        standalone_remove_disk.check_spelling(str(tmp_path / "link"), node)

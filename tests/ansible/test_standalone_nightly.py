@@ -125,6 +125,7 @@ def test_growth_reinstallation_and_removal(lab):
     c.power_off()
     eventually("c is offline", lambda: cluster.ask("nodes", "c")["nodes"][0]["status"] == "Offline")
     cluster.play("remove_node", basalt_remove_node="c", basalt_disks_are_lost=True)
+    assert cluster.play("remove_node", basalt_remove_node="c", basalt_disks_are_lost=True).changed == 0
     del cluster.nodes[c]
     assert sorted(cluster.members()) == ["b", "d"]
     cluster.refused("install", "no host has the certificate authority")

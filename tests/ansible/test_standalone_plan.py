@@ -185,6 +185,19 @@ def test_a_node_is_not_removed_under_another_name():
         assert "node a" in error and "basalt_node_name" in error
 
 
+def test_a_dead_host_that_is_gone_needs_no_address():
+    target = {"host": "c", "name": "c", "address": "", "in_inventory": True}
+    assert removal(running(), target)["errors"] == []
+    assert "set its basalt_address" in removal(running()[1:], target)["errors"][0]
+
+
+def test_replacing_a_disk_takes_no_pool_away():
+    hosts = running()
+    hosts[0]["cluster"]["nodes"][0]["pools"] = [{"name": "p"}]
+    inventory = {"nodes": ["a", "b"], "members": [], "new_authority": False, "replaces_disks": True}
+    assert "lacks its pool p" in plan(hosts, inventory)["errors"][0]
+
+
 def test_a_member_keeps_its_address():
     inventory = {"nodes": ["a", "b"], "members": [], "new_authority": False}
     assert plan(running(), inventory)["errors"] == []

@@ -49,6 +49,8 @@ def finish(module: Any, work: Callable[[], Json]) -> None:
     except (BasaltError, OSError) as error:
         module.fail_json(msg=str(error))
     else:
+        for warning in result.pop("warnings", []):
+            module.warn(warning)
         module.exit_json(**result)
 
 

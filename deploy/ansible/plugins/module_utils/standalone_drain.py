@@ -7,6 +7,7 @@ import time
 
 from ansible_collections.basalt.storage.plugins.module_utils.standalone import (
     BasaltError,
+    Json,
     ask,
     attempt,
     examine,
@@ -62,3 +63,16 @@ def wipe(disk: str, pool: str, timeout_s: int) -> None:
         return None
 
     wait_until(f"{disk} can be wiped", timeout_s, left)
+
+
+def check_trash(pool: Json, params: Json) -> None:
+    """Refuses a pool from which deleted data can be restored, because a drain does not move that."""
+    if params["destroys_trash"] or pool["health"] == "Faulted":
+        return
+    place = (params["name"], pool["name"])
+    trash = ask("trash", "list")["trash"]
+    if names := [one["name"] for one in trash if (one["node"], one["pool"]) == place and not one["purging"]]:
+        raise BasaltError(
+            f"pool {pool['name']} holds the trash of {', '.join(names[:10])}, which would be lost: restore"
+            " that, erase it with `kubectl-basalt trash purge`, or add -e basalt_confirm_wipe=CLUSTER_NAME"
+        )

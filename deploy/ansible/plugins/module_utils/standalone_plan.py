@@ -61,7 +61,7 @@ def cluster_ids(host: Json) -> list[str]:
 
 
 def plan(hosts: list[Json], inventory: Json) -> Json:
-    """Returns the plan. `inventory` has the names of all `nodes` and `members`, and `new_authority`."""
+    """Returns the plan. `inventory` has the names of all `nodes` and `members`, and the run's switches."""
     result = overview(hosts)
     errors, cluster = result["errors"], result["cluster"]
     errors += naming_errors(hosts)
@@ -73,6 +73,8 @@ def plan(hosts: list[Json], inventory: Json) -> Json:
         )
     founds = not cluster and not result["cluster_id"]
     errors += [error for host in hosts for error in disk_errors(host, result, founds)]
+    if cluster and inventory.get("replaces_disks"):
+        errors += omitted_pools(hosts, cluster)
     if not cluster and not founds and not any(has_log(host) for host in hosts):
         errors.append(
             "the nodes belong to a cluster, and no member has its log, so no new cluster is founded: recover"
@@ -166,6 +168,17 @@ def disk_errors(host: Json, known: Json, founds: bool) -> list[str]:
                     " not taken: name a blank disk, or wipe it (docs/operate/pools.md#wiping-a-disk)"
                 )
     return errors
+
+
+def omitted_pools(hosts: list[Json], cluster: Json) -> list[str]:
+    """Refuses to let the permission to replace a disk take a whole pool away, with its trash."""
+    present = {node["name"]: node["pools"] for node in cluster["nodes"]}
+    return [
+        f"{host['host']}: the inventory lacks its pool {pool['name']}: name it, or run remove_disk first"
+        for host in hosts
+        for pool in present.get(host["name"], [])
+        if pool["name"] not in [own["name"] for own in host["pools"]]
+    ]
 
 
 def default_count(inventory: Json) -> int:
@@ -288,7 +301,8 @@ def removal(hosts: list[Json], target: Json) -> Json:
         if member["disk"] not in elsewhere
         and (member["disk"] == own_disk or member["peerAddress"].rpartition(":")[0].strip("[]") == address)
     ]
-    if not own and not node and not address:
+    is_any_homeless = any(member["disk"] not in elsewhere for member in cluster["members"])
+    if not own and not node and not address and is_any_homeless:
         errors.append(f"{target['host']} does not answer, so its member is unknown: set its basalt_address")
     heirs = [host["host"] for host in sorted(others, key=lambda host: not has_log(host))]
     result.update(

@@ -83,11 +83,11 @@ def check(entry: Json, volume: Json | None, nqn: str) -> None:
     if entry["shared"] and entry["mount"] and not volume["readOnly"]:
         raise BasaltError(
             f"volume {name} is shared, and two hosts that mount {entry['fstype']} destroy it: leave out"
-            " `mount` or `shared`, or make the volume read-only"
+            " `mount`, or make the volume read-only"
         )
     others = [host for host in volume["allowedHosts"] if host not in (nqn, TOOLS)]
     is_new = nqn not in volume["allowedHosts"]
-    if others and is_new and not entry["shared"] and not volume["readOnly"]:
+    if others and (is_new or entry["mount"]) and not entry["shared"] and not volume["readOnly"]:
         raise BasaltError(
             f"volume {name} allows {', '.join(others)}, and two writers destroy a file system: disconnect the"
             " other host first, or set `shared: true` without `mount` if the hosts coordinate their writes"

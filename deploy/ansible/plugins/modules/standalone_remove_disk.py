@@ -54,7 +54,12 @@ from ansible_collections.basalt.storage.plugins.module_utils.standalone import (
     waiting,
     write,
 )
-from ansible_collections.basalt.storage.plugins.module_utils.standalone_drain import drain, pool_on, wipe
+from ansible_collections.basalt.storage.plugins.module_utils.standalone_drain import (
+    check_trash,
+    drain,
+    pool_on,
+    wipe,
+)
 
 OPTIONS: dict[str, Json] = {
     "name": {"type": "str", "required": True},
@@ -76,8 +81,7 @@ def converge(params: Json, check_mode: bool) -> Json:
     if record and record["disk"] != disk:
         raise BasaltError(f"the removal of {record['disk']} was interrupted: run it again first")
     if not pool and not record:
-        check_spelling(disk, node)
-        return {"changed": False}
+        return {"changed": False, "warnings": check_spelling(disk, node)}
     if pool and pool["health"] == "Faulted" and not params["disks_are_lost"]:
         raise BasaltError(
             f"pool {pool['name']} of node {name} is faulted: repair it, or declare its disks permanently lost"
@@ -111,27 +115,13 @@ def converge(params: Json, check_mode: bool) -> Json:
     return result
 
 
-def check_trash(pool: Json, params: Json) -> None:
-    """Refuses a pool from which deleted data can be restored, because a drain does not move that."""
-    if params["destroys_trash"] or pool["health"] == "Faulted":
-        return
-    place = (params["name"], pool["name"])
-    trash = ask("trash", "list")["trash"]
-    if names := [one["name"] for one in trash if (one["node"], one["pool"]) == place and not one["purging"]]:
-        raise BasaltError(
-            f"pool {pool['name']} holds the trash of {', '.join(names[:10])}, which would be lost: restore"
-            " that, erase it with `kubectl-basalt trash purge`, or add -e basalt_confirm_wipe=CLUSTER_NAME"
-        )
-
-
-def check_spelling(disk: str, node: Json) -> None:
-    """Tells a mistyped path from a disk that an earlier run has removed."""
+def check_spelling(disk: str, node: Json) -> list[str]:
+    """Refuses another name of a pool's disk. Warns of a missing path: a typo, or a disk that was pulled."""
     named = [one["path"] for pool in node["pools"] for one in pool["disks"]]
-    is_alias = os.path.realpath(disk) in map(os.path.realpath, named)
-    if is_alias or (disk.startswith("/") and examine(disk)["content"] == "missing"):
-        raise BasaltError(
-            f"node {node['name']} has no disk {disk}; its pools name {', '.join(named) or 'none'}"
-        )
+    doubt = f"node {node['name']} has no disk {disk}; its pools name {', '.join(named) or 'none'}"
+    if os.path.realpath(disk) in map(os.path.realpath, named):
+        raise BasaltError(doubt)
+    return [doubt] if disk.startswith("/") and examine(disk)["content"] == "missing" else []
 
 
 def set_pools(name: str, pools: list[Json] | None, *flags: str) -> Json:

@@ -27,6 +27,10 @@ options:
     description: Whether the node's disks are declared lost.
     type: bool
     default: false
+  destroys_trash:
+    description: Whether the trash on the node may be lost.
+    type: bool
+    default: false
   timeout:
     description: Longest wait, in seconds.
     type: int
@@ -52,13 +56,14 @@ from ansible_collections.basalt.storage.plugins.module_utils.standalone import (
     wait_until,
     waiting,
 )
-from ansible_collections.basalt.storage.plugins.module_utils.standalone_drain import drain
+from ansible_collections.basalt.storage.plugins.module_utils.standalone_drain import check_trash, drain
 
 OPTIONS: dict[str, Json] = {
     "name": {"type": "str", "required": True},
     "members": {"type": "list", "elements": "int", "required": True},
     "member_only": {"type": "bool", "default": False},
     "disks_are_lost": {"type": "bool", "default": False},
+    "destroys_trash": {"type": "bool", "default": False},
     "timeout": {"type": "int", "required": True},
     "drain_timeout": {"type": "int", "required": True},
 }
@@ -78,6 +83,9 @@ def converge(params: Json, check_mode: bool) -> Json:
     if node and params["disks_are_lost"] and node["status"] in ("Online", "Degraded"):
         raise BasaltError(f"the daemon of node {name} is connected: leave out basalt_disks_are_lost")
     check_majority(members)
+    pools = node["pools"] if node and not params["disks_are_lost"] else []
+    for pool in pools:
+        check_trash(pool, params)
     result = {
         "changed": bool(node or members),
         "diff": {
@@ -91,6 +99,9 @@ def converge(params: Json, check_mode: bool) -> Json:
         ask("abandon-node", name, "--disks-are-lost")
     if node:
         drain(name, None, params["drain_timeout"])
+    # Volumes may have been deleted during the drain.
+    for pool in pools:
+        check_trash(pool, params)
     # The node goes last, because a second run finds the members by its address.
     for member in members:
         check_majority([member])

@@ -13,7 +13,7 @@
   block:
     - name: Copy the package files
       ansible.builtin.copy:
-        src: "{{ basalt_package_dir }}/{{ basalt_file }}"
+        src: "{{ basalt_package_dir | expanduser | realpath }}/{{ basalt_file }}"
         dest: /var/cache/basalt/
         mode: "0644"
       loop: "{{ basalt_files }}"

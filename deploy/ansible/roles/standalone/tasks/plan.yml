@@ -10,6 +10,7 @@
       nodes: "{{ basalt_node_hosts }}"
       members: "{{ groups.basalt_members | default([]) }}"
       new_authority: "{{ basalt_new_authority | bool }}"
+      replaces_disks: "{{ basalt_replace_disks | bool }}"
   run_once: true
 
 - name: Check the plan

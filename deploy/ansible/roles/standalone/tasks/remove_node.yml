@@ -42,6 +42,7 @@
         members: "{{ basalt_plan.members }}"
         member_only: "{{ basalt_remove_member_only }}"
         disks_are_lost: "{{ basalt_disks_are_lost }}"
+        destroys_trash: "{{ basalt_wipes }}"
         timeout: "{{ basalt_timeout }}"
         drain_timeout: "{{ basalt_drain_timeout }}"
       delegate_to: "{{ basalt_plan.admin }}"

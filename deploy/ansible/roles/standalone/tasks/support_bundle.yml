@@ -18,7 +18,7 @@
     - name: Fetch the archive
       ansible.builtin.fetch:
         src: "{{ basalt_packed.path }}"
-        dest: "{{ basalt_bundle_dir }}/{{ inventory_hostname }}.tar.gz"
+        dest: "{{ basalt_bundle_dir | expanduser | realpath }}/{{ inventory_hostname }}.tar.gz"
         flat: true
       changed_when: false
 
