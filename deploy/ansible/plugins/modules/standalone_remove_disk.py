@@ -23,6 +23,10 @@ options:
     description: Whether a pool that is not online is declared lost.
     type: bool
     default: false
+  destroys_trash:
+    description: Whether the pool is removed although deleted volumes or snapshots can be restored from it.
+    type: bool
+    default: false
   timeout:
     description: Longest wait, in seconds.
     type: int
@@ -50,12 +54,18 @@ from ansible_collections.basalt.storage.plugins.module_utils.standalone import (
     waiting,
     write,
 )
-from ansible_collections.basalt.storage.plugins.module_utils.standalone_drain import drain, pool_on, wipe
+from ansible_collections.basalt.storage.plugins.module_utils.standalone_drain import (
+    check_trash,
+    drain,
+    pool_on,
+    wipe,
+)
 
 OPTIONS: dict[str, Json] = {
     "name": {"type": "str", "required": True},
     "disk": {"type": "str", "required": True},
     "disks_are_lost": {"type": "bool", "default": False},
+    "destroys_trash": {"type": "bool", "default": False},
     "timeout": {"type": "int", "required": True},
     "drain_timeout": {"type": "int", "required": True},
 }
@@ -71,14 +81,14 @@ def converge(params: Json, check_mode: bool) -> Json:
     if record and record["disk"] != disk:
         raise BasaltError(f"the removal of {record['disk']} was interrupted: run it again first")
     if not pool and not record:
-        check_spelling(disk, node)
-        return {"changed": False}
+        return {"changed": False, "warnings": check_spelling(disk, node)}
     if pool and pool["health"] == "Faulted" and not params["disks_are_lost"]:
         raise BasaltError(
             f"pool {pool['name']} of node {name} is faulted: repair it, or declare its disks permanently lost"
             " with -e basalt_disks_are_lost=true"
         )
     if pool:
+        check_trash(pool, params)
         record = {"disk": disk, "id": pool["id"], "spec": find(pool_specs(name), "name", pool["name"])}
     staying = [other for other in record["spec"]["disks"] if other != disk]
     result = {
@@ -91,6 +101,8 @@ def converge(params: Json, check_mode: bool) -> Json:
         if pool["health"] == "Faulted":
             ask("abandon-pool", name, pool["name"], "--disks-are-lost")
         drain(name, pool["name"], params["drain_timeout"])
+        # Volumes may have been deleted during the drain.
+        check_trash(pool, params)
         write(RECORD, json.dumps(record))
         others = [spec for spec in pool_specs(name) if spec["name"] != pool["name"]]
         set_pools(name, others, "--allow-removal", *waiting(params["timeout"]))
@@ -103,14 +115,13 @@ def converge(params: Json, check_mode: bool) -> Json:
     return result
 
 
-def check_spelling(disk: str, node: Json) -> None:
-    """Tells a mistyped path from a disk that an earlier run has removed."""
+def check_spelling(disk: str, node: Json) -> list[str]:
+    """Refuses another name of a pool's disk. Warns of a missing path: a typo, or a disk that was pulled."""
     named = [one["path"] for pool in node["pools"] for one in pool["disks"]]
-    is_alias = os.path.realpath(disk) in map(os.path.realpath, named)
-    if is_alias or (disk.startswith("/") and examine(disk)["content"] == "missing"):
-        raise BasaltError(
-            f"node {node['name']} has no disk {disk}; its pools name {', '.join(named) or 'none'}"
-        )
+    doubt = f"node {node['name']} has no disk {disk}; its pools name {', '.join(named) or 'none'}"
+    if os.path.realpath(disk) in map(os.path.realpath, named):
+        raise BasaltError(doubt)
+    return [doubt] if disk.startswith("/") and examine(disk)["content"] == "missing" else []
 
 
 def set_pools(name: str, pools: list[Json] | None, *flags: str) -> Json:
