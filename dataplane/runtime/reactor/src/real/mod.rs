@@ -5,7 +5,7 @@ mod disks;
 mod engine;
 mod epoll;
 mod group_sync;
-mod helper;
+mod job_thread;
 mod loops;
 mod open;
 mod operation;
@@ -33,7 +33,7 @@ use disks::Disks;
 use engine::Engine;
 use epoll::{Epoll, EventFd, Readiness};
 pub(crate) use group_sync::GroupSync;
-use helper::Helper;
+use job_thread::Helper;
 pub(crate) use open::allocate;
 use sockets::Sockets;
 
