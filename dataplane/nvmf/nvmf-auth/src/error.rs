@@ -55,7 +55,7 @@ pub enum AuthError {
     /// The host's secret was removed from its credentials.
     #[error("the secret that the host has proved was withdrawn: give it the current one")]
     Withdrawn,
-    /// The end cannot accept a message.
+    /// Our own side cannot accept a message.
     #[error(transparent)]
     Unacceptable(#[from] Reason),
     /// The other end sent a failure message.

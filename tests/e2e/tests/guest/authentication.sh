@@ -34,6 +34,9 @@ is_refused() {
     ! nvme connect $fabric --nqn="$NQN" "$@" >/dev/null 2>&1 && eventually 60 "Linux has no controller" no_controllers
 }
 
+# Linux tests a group when it first uses it, in the middle of a transaction (`alg_test` in crypto/testmgr.c).
+# An emulated processor needs longer for the large ones than a transaction may take.
+echo 1 >/sys/module/cryptomgr/parameters/notests
 modprobe -a nvme-tcp nvme-rdma crc32_generic rdma_rxe rdma_ucm dummy nvmet-tcp brd
 ip link add name fabric type dummy
 ip address add "$ADDRESS/24" dev fabric
