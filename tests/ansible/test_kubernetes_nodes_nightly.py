@@ -156,7 +156,7 @@ def test_a_killed_helm_and_a_deleted_class_are_repaired_and_values_by_hand_are_n
     by_hand = ["upgrade", "basalt", str(ROOT / "deploy/helm/basalt"), "-nbasalt", "--reuse-values"]
     nodes.program("helm", *by_hand, "--set=priorityQuota=true")
     assert "the inventory lacks: priorityQuota" in refusal(nodes, "install", inventory)
-    storage_class = {"parameters": {"attach": "fuse", "thin": "true"}}
+    storage_class = {"create": True, "parameters": {"attach": "fuse", "thin": "true"}}
     values = {"priorityQuota": True, "storageClass": storage_class}
     nodes.playbook("install", nodes.hosts(THREE, basalt_helm_values=values))
     assert nodes.get("storageclass", "basalt")["parameters"] == storage_class["parameters"]
@@ -168,7 +168,7 @@ def test_a_disk_with_data_is_never_taken_and_an_unlisted_one_is_never_dropped(no
     inventory = nodes.hosts(
         THREE | {"node-2": [FIRST, THIRD], "node-3": [FIRST, SECOND]}, basalt_image_archives=""
     )
-    assert "DiskHoldsForeignData" in refusal(nodes, "install", inventory)
+    assert f"{THIRD} is not added: disk {THIRD} holds unknown data" in refusal(nodes, "install", inventory)
     nodes.playbook(
         "remove_disk", inventory, variables={"basalt_remove_node": "host-2", "basalt_remove_disk": THIRD}
     )
@@ -330,7 +330,6 @@ def test_images_come_from_a_registry_with_a_login_and_a_node_is_added(nodes, reg
     assert nodes.names("bsn") == NAMES[1:]
     assert "has 1 of 3 members" in one_line(nodes.playbook("install", nodes.hosts(GROWN, **registry)).output)
     assert [item["status"]["phase"] for item in nodes.get("bsn")["items"]] == ["Online"] * 3
-    assert "fall from 3 to 2" in predicted(nodes, "install", two)
 
 
 def annotations(nodes, *words):
@@ -355,7 +354,9 @@ def test_a_disk_leaves_its_pool_also_after_an_interruption(nodes):
 
 def test_a_node_leaves_with_its_replicas_and_its_member_also_after_an_interruption(nodes):
     inventory, checksum, variables = nodes.hosts(GROWN), nodes.checksum(), {"basalt_remove_node": "host-2"}
-    assert "members of the control plane" in predicted(nodes, "remove_node", inventory, **variables)
+    output = predicted(nodes, "remove_node", inventory, **variables)
+    assert "members of the control plane" in output
+    assert "New claims need 3 storage nodes for their replicas, and 2 stay" in output
     first = nodes.start_playbook("remove_node", inventory, variables=variables)
     eventually("the member moves", lambda: "move-member" in annotations(nodes, "bsc", "basalt"), 300)
     first.interrupt()
@@ -366,6 +367,11 @@ def test_a_node_leaves_with_its_replicas_and_its_member_also_after_an_interrupti
     assert [(member["id"], member["node"]) for member in cluster["status"]["members"]] == [(2, "node-1")]
     assert nodes.playbook("remove_node", inventory, variables=variables).changed == 0
     assert nodes.checksum() == checksum
+
+
+def test_new_claims_follow_the_shorter_inventory_with_a_warning(nodes, registry):
+    inventory = nodes.hosts({"node-1": [FIRST], "node-3": [FIRST]}, **registry)
+    assert "fall from 3 to 2" in one_line(nodes.playbook("install", inventory).output)
     nodes.playbook("smoke_test", inventory)
 
 

@@ -95,6 +95,13 @@ def remove_node(kube: Kube, cluster: Json, name: str) -> None:
             return str(condition(left, "Deletable").get("message", "it is being deleted")) if left else None
 
         kube.until(f"StorageNode {name} is gone", obstacle)
+    replicas = cluster["spec"]["volumeDefaults"].get("replicas", 1)
+    staying = len(kube.by_name(STORAGE_NODES).keys() - {name})
+    if item and staying < replicas:
+        kube.warn(
+            f"New claims need {replicas} storage nodes for their replicas, and {staying} stay. Run the "
+            "playbook install with the new inventory."
+        )
 
 
 def abandon(kube: Kube, trouble: str, *words: str) -> None:
