@@ -171,6 +171,10 @@ def test_nightly_the_firewall_lets_basalt_through(lab, firewall):
 def test_nightly_a_guest_is_prepared_and_reboots_only_when_allowed(lab):
     (guest,) = lab.guests("g", disks=3, disk_mib=16, iommu=True, kernel="6.1")
     calls = record_platform(lab)
+    # The iSCSI packages would spend many minutes on replacing the guest's own initial RAM disk.
+    guest.run(
+        "dpkg-divert --no-rename /usr/sbin/update-initramfs && ln -s /bin/true /usr/sbin/update-initramfs"
+    )
     # Debian's kernels have native multipath on.
     guest.run("echo options nvme_core multipath=N >/etc/modprobe.d/off.conf")
     guest.run("modprobe -r nvme nvme_fabrics nvme_core && modprobe nvme")
