@@ -186,9 +186,12 @@ fn volume_state(volume: &Volume, replication: &Replication) -> VolumeState {
     let awaited: Vec<_> = replication.awaited(volume.epoch).map(|member| member.node().as_str()).collect();
     if !awaited.is_empty() {
         let (node, awaited) = (target.node(), awaited.join(" or "));
+        let troubled =
+            describe(replication.awaited(volume.epoch).filter(|member| member.trouble().is_some()));
+        let cause = if troubled.is_empty() { troubled } else { format!(" ({troubled})") };
         let message = format!(
-            "node {node} has restarted and may have lost writes that were acknowledged and not flushed; node {awaited} may still have them. \
-             Bring that back, or give those writes up: kubectl basalt volume recover {} --from {node} --accept-loss",
+            "node {node} has restarted and may have lost writes that were acknowledged and not flushed; node {awaited} may still have them{cause}. \
+             Bring that node or its disk back, or give those writes up: kubectl basalt volume recover {} --from {node} --accept-loss",
             volume.name
         );
         return unavailable("AwaitingReplica", message);

@@ -173,7 +173,7 @@ impl Replication {
     }
 
     /// Unresponsive in-sync replicas that the takeover of this epoch waits for.
-    pub(crate) fn awaited(&self, epoch: Epoch) -> impl Iterator<Item = &Replica> {
+    pub fn awaited(&self, epoch: Epoch) -> impl Iterator<Item = &Replica> {
         let mirror = self.mirror(epoch);
         self.members().filter(move |member| mirror.is_some_and(|mirror| mirror.awaited.contains(&member.id)))
     }

@@ -11,8 +11,8 @@ use crate::run::Violation;
 use basalt_clock::{Instant, Random};
 use basalt_model::recovery::{self, Inventories, Request};
 use basalt_model::{
-    Drain, LinkKey, MemberId, Mutation, NodeName, RunningTime, State, Timestamp, Volume, VolumeChange,
-    VolumeId, VolumeState,
+    Drain, LinkKey, MemberId, Mutation, NodeName, Placement, RunningTime, State, Timestamp, Volume,
+    VolumeChange, VolumeId, VolumeState,
 };
 use basalt_raft::MemoryDisk;
 use std::collections::{BTreeMap, BTreeSet};
@@ -162,6 +162,14 @@ impl World {
         }
     }
 
+    /// Returns the pool of a volume's awaited replica, if a script has destroyed the disks of all that are
+    /// awaited.
+    fn destroyed_pool(&self, volume: &Volume) -> Option<Placement> {
+        let awaited: Vec<_> = volume.replication.as_ref()?.awaited(volume.epoch).collect();
+        let are_destroyed = awaited.iter().all(|copy| self.damage.destroyed.contains(&(volume.id, copy.id)));
+        awaited.first().filter(|_| are_destroyed).map(|copy| copy.placement.clone())
+    }
+
     fn decide(&mut self, volume: &Volume) {
         let (VolumeState::Unavailable { reason, .. } | VolumeState::Faulted { reason, .. }) = &volume.state
         else {
@@ -179,6 +187,11 @@ impl World {
             ("AwaitingReplica" | "SetUnverified" | "NoInSyncReplica", Some(gone)) => {
                 self.order(Mutation::AbandonNode { name: gone.node().clone() });
             }
+            ("AwaitingReplica", None) => match self.destroyed_pool(volume) {
+                Some(_) if self.random.chance(1, 2) => self.order(accept(&volume.placement.node)),
+                Some(Placement { node, pool }) => self.order(Mutation::AbandonPool { node, pool }),
+                None => {}
+            },
             ("SetUnverified" | "InSyncReplicasLost", None) => {
                 self.order(Mutation::SetRetention { retention: RunningTime(3_000) });
                 let mut copies: Vec<_> = shown.replicas.iter().filter(|copy| copy.is_online()).collect();

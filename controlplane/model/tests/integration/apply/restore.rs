@@ -153,7 +153,7 @@ fn a_takeover_waits_until_the_silent_member_is_given_up() {
     };
     assert!(
         reason == "AwaitingReplica"
-            && message.contains("node n2 may still have them")
+            && message.contains("node n2 may still have them (n2: ")
             && message.contains("--accept-loss"),
         "{reason}: {message}"
     );
