@@ -1,10 +1,11 @@
 //! Member: answers the calls of mirrors for one replica.
 //!
 //! A replica serves one session at a time. `RaiseEpoch` starts a new one, unless the replica has seen a
-//! higher epoch, the same epoch from another mirror, or a later session. The new session is `Fencing` while
-//! the replica persists it, drains the I/O and calls of earlier sessions, and waits out a lease that it
-//! granted to another mirror. It is then `Open` until a later session replaces it or the pool may have lost
-//! writes. After a restart the replica assumes that it has just granted a lease.
+//! higher epoch, the same epoch from another mirror, or a later session, or the control plane has not issued
+//! that epoch yet. The new session is `Fencing` while the replica persists it, drains the I/O and calls of
+//! earlier sessions, and waits out a lease that it granted to another mirror. It is then `Open` until a later
+//! session replaces it or the pool may have lost writes. After a restart the replica assumes that it has just
+//! granted a lease.
 //!
 //! A call is admitted or refused at once, in order of arrival. Work on the pool runs as a task, so that it
 //! delays no lease renewal and finishes even if its caller is gone.
@@ -61,6 +62,8 @@ struct Inner {
     requested_snapshots: RefCell<Vec<NewSnapshot>>,
     /// Epoch at which this replica is on the target node and is the only one in sync.
     alone_at: Cell<Option<Epoch>>,
+    /// Highest epoch that the control plane is known to have issued.
+    issued: Cell<Epoch>,
 }
 
 /// Phase of the latest session.
@@ -109,7 +112,14 @@ impl Member {
             snapshot: RefCell::default(),
             requested_snapshots: RefCell::default(),
             alone_at: Cell::default(),
+            issued: Cell::new(session.map(|session| session.epoch).unwrap_or_default()),
         })))
+    }
+
+    /// Admits sessions up to an epoch of the desired state. A higher one would be stored, and would then
+    /// supersede every mirror that the control plane names.
+    pub fn note_issued(&self, epoch: Epoch) {
+        self.0.issued.update(|issued| issued.max(epoch));
     }
 
     /// Sets the snapshots that are requested and not yet committed. A call may take or replace only these.
@@ -201,6 +211,9 @@ impl Inner {
 
     fn raise_epoch(self: &Rc<Self>, session: Session) -> Result<LocalFuture<Answer>, CallError> {
         self.check_mirror(session)?;
+        if session.epoch > self.issued.get() {
+            return Err(CallError::NotReady);
+        }
         if self.session.get().is_some_and(|last| last.epoch == session.epoch && last.number >= session.number)
         {
             // A repeated call gets the same reply as the first, and does not fence again.

@@ -186,6 +186,7 @@ impl Replicas {
                 member
             }
         };
+        member.note_issued(spec.volume.epoch);
         self.export(spec, Rc::new(LayeredMember { member: member.clone(), stack }))?;
         let stored = match spec.replication.target {
             Some(_) => None,
@@ -258,6 +259,7 @@ impl Replicas {
             self.node.volumes.invalidate(id);
         }
         let epoch = spec.volume.epoch;
+        local.member.note_issued(epoch);
         local.member.set_alone_at((spec.is_last_in_sync() && spec.volume.is_target()).then_some(epoch));
         let expects = spec.is_in_sync() && spec.replication.target.is_some_and(|target| target != local.id);
         let known = local.expected.filter(|(known, _)| *known == epoch);

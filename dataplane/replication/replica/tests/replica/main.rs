@@ -18,6 +18,8 @@ use basalt_replica::Member;
 use basalt_replica_wire::{Call, CallError, MemberRecord, Raised, Reply, Responder, Session};
 use support::{Bytes, CLUSTER, MIB, create, named_all, thin, volume_id};
 
+/// Counter of the last epoch that members are told of.
+const ISSUED: u64 = 50;
 const SIZE: u64 = 600 * MIB;
 const DONE: Result<Reply, CallError> = Ok(Reply::Done);
 
@@ -42,6 +44,7 @@ impl Node {
 
     async fn open(handle: &Handle, pool: Pool, block: BlockSize) -> Self {
         let member = Member::open(handle, &pool, volume_id(1), ReplicaId(2), block).await.unwrap();
+        member.note_issued(session(ISSUED, 0).epoch);
         Self { handle: handle.clone(), pool, member }
     }
 

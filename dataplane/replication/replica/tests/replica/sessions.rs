@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use basalt_bdev::IoError;
 use basalt_device_mem::{DelayDevice, Delays};
-use basalt_ids::Generation;
+use basalt_ids::{Epoch, Generation};
 use basalt_replica_wire::{Call, CallError, Responder, Session};
 
 use crate::support::{Bytes, MIB, ram, run, volume_id};
-use crate::{DONE, Node, record, session};
+use crate::{DONE, ISSUED, Node, record, session};
 
 const MOMENT: Duration = Duration::from_millis(10);
 
@@ -37,6 +37,26 @@ fn earlier_sessions_and_other_mirrors_are_refused_also_after_a_restart() {
         node.member.close();
         assert_eq!(bytes.write(0, &[1; 512]).await, Err(IoError::Fenced));
         assert_eq!(node.member.call(session(6, 1), Call::RaiseEpoch).await, Err(CallError::NotReady));
+    });
+}
+
+#[test]
+fn an_epoch_that_was_not_issued_changes_nothing() {
+    run(1, |handle| async move {
+        let (disk, present, next) = (ram(12 * MIB), session(ISSUED, 1), session(ISSUED + 1, 1));
+        let node = Node::create(&handle, disk.clone()).await;
+        node.raise(present).await;
+        let last = Session { epoch: Epoch { incarnation: 2, counter: 0 }, ..next };
+        for early in [next, last] {
+            assert_eq!(node.member.call(early, Call::RaiseEpoch).await, Err(CallError::NotReady));
+            assert!(node.member.call(early, Call::Store(record(1))).await.is_err());
+        }
+        assert_eq!(node.bytes(present).write(0, &[1; 512]).await, Ok(()));
+        let node = Node::import(&handle, disk).await;
+        node.raise(session(ISSUED, 2)).await;
+        node.member.note_issued(next.epoch);
+        node.member.note_issued(present.epoch);
+        node.raise(next).await;
     });
 }
 
