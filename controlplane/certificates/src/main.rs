@@ -175,7 +175,8 @@ fn issue(asked: IssueArguments, now: SystemTime) -> Result<Report> {
     if reason.is_some() && !dry_run {
         authority.issue(&order, &out, now)?;
     }
-    let held = Held::read(&out).ok();
+    // After a dry run the folder may be empty.
+    let held = if dry_run { Held::read(&out).ok() } else { Some(Held::read(&out)?) };
     let mut document = folder::document(&out, held.as_ref(), now);
     (document["changed"], document["reason"]) = (json!(reason.is_some()), json!(reason));
     document["identity"] = json!(order.identity.to_string());
