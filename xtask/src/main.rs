@@ -89,6 +89,9 @@ enum Task {
     /// Run shellcheck, actionlint and gofmt
     #[command(hide = true)]
     LintScripts,
+    /// Check the licences and sources of the dependencies
+    #[command(hide = true)]
+    CheckLicences,
     /// Run a program with the Python environment of the Ansible tests on its PATH
     Python(python::Arguments),
     /// The supervisor of a running cluster; `up` starts it
@@ -130,6 +133,7 @@ fn run(task: Task) -> anyhow::Result<()> {
         Task::Tools => tools::install(),
         Task::Go => tools::from_go_modules(),
         Task::LintScripts => lint_scripts::run(),
+        Task::CheckLicences => tools::check_licences(),
         Task::Python(arguments) => python::run(&arguments),
         Task::Supervise(arguments) => up::supervise(&arguments),
     }

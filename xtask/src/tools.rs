@@ -13,7 +13,9 @@ use crate::{images, python, workspace};
 
 const NEXTEST: &str = "0.9.132";
 const ACTIONLINT: &str = "1.7.12";
-const CONDA: CondaEnvironment = CondaEnvironment(&["cargo-nextest=0.9.132", "actionlint=1.7.12"]);
+const DENY: &str = "0.19.0";
+const CONDA: CondaEnvironment =
+    CondaEnvironment(&["cargo-nextest=0.9.132", "cargo-deny=0.19.0", "actionlint=1.7.12"]);
 const PACKAGES: &[Requirement] = &[
     Requirement { program: "shellcheck", package: "shellcheck" },
     Requirement { program: "ip", package: "iproute2" },
@@ -51,7 +53,16 @@ pub(crate) fn from_go_modules() -> Result<()> {
     workspace::output(basalt_kube::go("vet").arg("./...")).map(drop)
 }
 
-/// Returns the path of `cargo-nextest` or `actionlint`.
+/// Checks the licences and sources of all dependencies against `deny.toml`.
+pub(crate) fn check_licences() -> Result<()> {
+    let mut deny = workspace::command(path("cargo-deny")?)?;
+    let status =
+        deny.args(["--locked", "check", "licenses", "sources"]).status().context("cannot run cargo-deny")?;
+    ensure!(status.success(), "deny.toml does not allow the licence or source of a dependency");
+    Ok(())
+}
+
+/// Returns the path of `cargo-nextest`, `cargo-deny` or `actionlint`.
 pub(crate) fn path(name: &str) -> Result<PathBuf> {
     Ok(folder(&mut |_| ())?.join(name))
 }
@@ -62,16 +73,15 @@ fn folder(say: &mut dyn FnMut(&str)) -> Result<PathBuf> {
     if Source::preferred()? == Source::Conda {
         return Ok(CONDA.ensure(say)?);
     }
-    let prefix = workspace::cache()?.join(format!("tools/nextest-{NEXTEST}-actionlint-{ACTIONLINT}"));
+    let prefix =
+        workspace::cache()?.join(format!("tools/nextest-{NEXTEST}-deny-{DENY}-actionlint-{ACTIONLINT}"));
     let (bin, build) = (prefix.join("bin"), prefix.join("build"));
-    let mut nextest =
-        workspace::cargo(&["install", "--locked", "--debug", "--config=profile.dev.debug=false"])?;
-    nextest
-        .arg(format!("cargo-nextest@{NEXTEST}"))
-        .arg("--root")
-        .arg(&prefix)
-        .env("CARGO_TARGET_DIR", &build);
-    build_once(&bin.join("cargo-nextest"), &mut nextest, say)?;
+    for (name, version) in [("cargo-nextest", NEXTEST), ("cargo-deny", DENY)] {
+        let mut install =
+            workspace::cargo(&["install", "--locked", "--debug", "--config=profile.dev.debug=false"])?;
+        install.arg(format!("{name}@{version}")).arg("--root").arg(&prefix).env("CARGO_TARGET_DIR", &build);
+        build_once(&bin.join(name), &mut install, say)?;
+    }
     if build.exists() {
         fs::remove_dir_all(&build).with_context(|| format!("cannot remove {}", build.display()))?;
     }
@@ -96,6 +106,13 @@ mod tests {
 
     #[test]
     fn both_sources_have_the_same_versions() {
-        assert_eq!(CONDA.0, [format!("cargo-nextest={NEXTEST}"), format!("actionlint={ACTIONLINT}")]);
+        assert_eq!(
+            CONDA.0,
+            [
+                format!("cargo-nextest={NEXTEST}"),
+                format!("cargo-deny={DENY}"),
+                format!("actionlint={ACTIONLINT}")
+            ]
+        );
     }
 }

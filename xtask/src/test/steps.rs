@@ -273,6 +273,14 @@ fn of_crates() -> Result<Vec<Step>> {
             .affected_by(Inputs::AnyFile)
             .needs(&["tools"]),
         Step::new(
+            "licences",
+            "licences and sources of the dependencies",
+            commands(&["xtask check-licences"]),
+        )
+        .light()
+        .affected_by(Inputs::AnyFile)
+        .needs(&["tools"]),
+        Step::new(
             "unit",
             "tests of all crates, with crash states, corpora and a real apiserver",
             vec![Action::Unit],
