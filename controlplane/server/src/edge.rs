@@ -18,6 +18,7 @@ use tonic::{
 };
 
 use crate::{
+    audit,
     driver::{About, Answer, Driver},
     errors,
     guard::Caller,
@@ -68,8 +69,24 @@ impl Edge {
         mutation: Mutation,
         about: About,
     ) -> Result<Changed, Status> {
+        let entry = audit::Entry::of_mutation(caller, &id, &mutation);
+        let changed = self.execute(caller, ClientRequest::Mutate { id, mutation }, about).await;
+        match &changed {
+            Ok(Changed::Here(done)) => entry.done(Some(done.revision.0)),
+            Ok(Changed::AtLeader(_)) => {}
+            Err(status) => entry.failed(&status.message()),
+        }
+        changed
+    }
+
+    async fn execute(
+        &self,
+        caller: &Caller,
+        request: ClientRequest,
+        about: About,
+    ) -> Result<Changed, Status> {
         let began = Instant::now();
-        let answer = self.driver.ask(ClientRequest::Mutate { id, mutation }, about).await;
+        let answer = self.driver.ask(request, about).await;
         let answer = answer.map_err(errors::refused)?;
         match answer.reply {
             Reply::Done { revision, .. } => {

@@ -2,6 +2,7 @@
 
 use std::{
     future::{Ready, ready},
+    net::SocketAddr,
     task::{Context, Poll},
 };
 
@@ -29,6 +30,8 @@ pub(crate) struct Caller {
     pub(crate) identity: Identity,
     /// True when a member forwarded the request for the caller.
     pub(crate) forwarded: bool,
+    /// Address from which the request came: the caller's, or the forwarding member's.
+    pub(crate) address: Option<SocketAddr>,
 }
 
 /// Puts a [`Guard`] before a service.
@@ -77,7 +80,7 @@ where
     }
 
     fn call(&mut self, mut request: http::Request<Body>) -> Self::Future {
-        let peer = request.extensions().get::<PeerInfo>().and_then(|peer| peer.identity.as_ref());
+        let peer = request.extensions().get::<PeerInfo>();
         let cluster = self.status.as_ref().and_then(|status| status.borrow().cluster);
         let checked = check(&self.security, peer, request.headers(), request.uri().path())
             .and_then(|caller| check_cluster(cluster, request.headers()).map(|()| caller));
@@ -88,7 +91,8 @@ where
             }
             Err(status) => {
                 metrics::counter!("basalt_control_calls_denied_total").increment(1);
-                tracing::warn!(method = request.uri().path(), why = status.message(), "a call was denied");
+                let (method, from) = (request.uri().path(), peer.map(|peer| peer.address.to_string()));
+                tracing::warn!(method, from, why = status.message(), "a call was denied");
                 Either::Right(ready(Ok(status.into_http())))
             }
         }
@@ -118,10 +122,10 @@ fn stamp(cluster: Option<ClusterId>) -> Stamp {
     })
 }
 
-/// Returns the caller if it may call `method`. `peer` is the identity in its certificate.
+/// Returns the caller if it may call `method`.
 fn check(
     security: &Security,
-    peer: Option<&Identity>,
+    peer: Option<&PeerInfo>,
     headers: &HeaderMap,
     method: &str,
 ) -> Result<Caller, Box<Status>> {
@@ -133,7 +137,7 @@ fn check(
         identity.map(Some).ok_or_else(|| denied(format!("the header {key} is not an identity")))
     };
     let direct = match security {
-        Security::Tls(_) => peer.cloned(),
+        Security::Tls(_) => peer.and_then(|peer| peer.identity.clone()),
         Security::Plaintext(_) => stated(ASSERTED_IDENTITY_HEADER)?,
     };
     let direct = direct.ok_or_else(|| denied("the caller states no identity".to_owned()))?;
@@ -142,7 +146,11 @@ fn check(
         Role::Member => stated(FORWARDED_IDENTITY_HEADER)?,
         Role::Node | Role::Operator | Role::Cli => None,
     };
-    let caller = Caller { forwarded: forwarded.is_some(), identity: forwarded.unwrap_or(direct) };
+    let caller = Caller {
+        forwarded: forwarded.is_some(),
+        identity: forwarded.unwrap_or(direct),
+        address: peer.map(|peer| peer.address),
+    };
     if caller.identity.cluster() != own_cluster {
         return Err(denied(format!("{} does not belong to cluster {own_cluster}", caller.identity)));
     }
@@ -199,7 +207,7 @@ mod tests {
             check(&plaintext(), None, &headers, method)
         };
         let caller = forward(&member, &cli, CREATE).unwrap();
-        assert_eq!(caller, Caller { identity: cli.clone(), forwarded: true });
+        assert_eq!(caller, Caller { identity: cli.clone(), forwarded: true, address: None });
         assert!(forward(&member, &node, CREATE).is_err());
         assert!(forward(&node, &cli, CREATE).is_err());
         assert!(forward(&cli, &member, SEND).is_err());

@@ -44,6 +44,7 @@ pub(crate) struct ListenError {
 pub(crate) struct PeerInfo {
     /// Identity in the certificate; `None` without TLS.
     pub(crate) identity: Option<Identity>,
+    pub(crate) address: SocketAddr,
 }
 
 /// An accepted connection.
@@ -114,15 +115,20 @@ async fn handshake(
     permit: OwnedSemaphorePermit,
 ) -> io::Result<Connection> {
     stream.set_nodelay(true)?;
+    let address = stream.peer_addr()?;
     let Security::Tls(credentials) = security else {
-        let info = PeerInfo { identity: None };
+        let info = PeerInfo { identity: None, address };
         return Ok(Connection { stream: Stream::Plaintext(stream), info, _permit: permit });
     };
     let stream = TlsAcceptor::from(credentials.server_config()).accept(stream).await?;
     let certificates = stream.get_ref().1.peer_certificates().unwrap_or_default();
     let identity =
         certificates.first().map(Identity::of_certificate).transpose().map_err(io::Error::other)?;
-    Ok(Connection { stream: Stream::Tls(Box::new(stream)), info: PeerInfo { identity }, _permit: permit })
+    Ok(Connection {
+        stream: Stream::Tls(Box::new(stream)),
+        info: PeerInfo { identity, address },
+        _permit: permit,
+    })
 }
 
 impl Connected for Connection {

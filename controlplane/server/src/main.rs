@@ -5,6 +5,7 @@
 
 mod addresses;
 mod api;
+mod audit;
 mod balance;
 mod config;
 mod cordon_gauges;

@@ -9,6 +9,7 @@ use basalt_wire::WireError;
 use tonic::{Request, Response, Status};
 
 use crate::{
+    audit,
     driver::About,
     edge::{self, Changed, Edge},
     errors,
@@ -118,10 +119,14 @@ impl Membership for MembershipService {
         request: Request<proto::TransferLeadershipRequest>,
     ) -> Result<Response<proto::TransferLeadershipResponse>, Status> {
         let (caller, message) = edge::open(request)?;
-        let transfer = ClientRequest::TransferLeader { to: MemberId::new(message.to) };
+        let to = MemberId::new(message.to);
+        let object = to.map_or_else(|| "any member".to_owned(), |to| format!("member {to}"));
+        let entry = audit::Entry::of_action(&caller, "transfer_leadership", object);
+        let transfer = ClientRequest::TransferLeader { to };
         let answer = self.edge.driver.ask(transfer, About::Nothing).await.map_err(errors::refused)?;
         match answer.reply {
             Reply::Transferring { to } => {
+                entry.done(None);
                 Ok(Response::new(proto::TransferLeadershipResponse { to: to.get() }))
             }
             Reply::Failed(RequestError::NotLeader { leader }) => {
@@ -129,7 +134,10 @@ impl Membership for MembershipService {
                 let request = self.edge.forwarded(&caller, message)?;
                 MembershipClient::new(channel).transfer_leadership(request).await
             }
-            Reply::Failed(error) => Err(errors::failed(&error, None)),
+            Reply::Failed(error) => {
+                entry.failed(&error);
+                Err(errors::failed(&error, None))
+            }
             Reply::Done { .. } | Reply::Read { .. } | Reply::Watching { .. } => Err(edge::mismatch()),
         }
     }

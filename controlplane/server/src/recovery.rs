@@ -26,6 +26,7 @@ use tokio::sync::oneshot;
 use tonic::{Code, Request, Response, Status, transport::Server};
 
 use crate::{
+    audit,
     config::Config,
     driver::Clock,
     edge, errors,
@@ -106,7 +107,8 @@ impl Recovery for Collector {
     async fn recover(&self, asked: Request<Document>) -> Result<Response<Document>, Status> {
         let refused = |why: String| errors::status(Code::FailedPrecondition, Reason::Precondition, why);
         let Collected { inventories, offered, request, member } = &mut *self.lock();
-        *request = decode(asked.get_ref()).map_err(|error| errors::invalid(&error))?;
+        let (caller, asked) = edge::open(asked)?;
+        *request = decode(&asked).map_err(|error| errors::invalid(&error))?;
         inventories.retain(|node, _| offered.get(node).is_some_and(|at| at.elapsed() < INVENTORY_AGE_MAX));
         let now = Clock::new().now().wall;
         let planned = recovery::plan(inventories, request, now, || LinkKey(random().to_le_bytes()));
@@ -114,11 +116,16 @@ impl Recovery for Collector {
         if let Some(state) = state.filter(|_| request.commit) {
             let (member, done) =
                 member.take().ok_or_else(|| refused("the recovery has ended already".to_owned()))?;
+            let entry = audit::Entry::of_action(&caller, "recover", "the cluster, from its disks".to_owned());
             let written = member.recover(state, now);
             let failure = written.as_ref().err().map(|fatal| basalt_telemetry::sentence(fatal));
             // The receiver lives as long as the server.
             drop(done.send(written));
-            failure.map_or(Ok(()), |why| Err(refused(format!("the state was not written: {why}"))))?;
+            if let Some(why) = failure {
+                entry.failed(&why);
+                return Err(refused(format!("the state was not written: {why}")));
+            }
+            entry.done(None);
             plan.committed = true;
         }
         Ok(Response::new(encode(&plan)))
