@@ -1,6 +1,6 @@
 //! Processor architectures of the product, and the tools that build for one that this machine lacks.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
@@ -77,11 +77,35 @@ impl Architecture {
             let linker = format!("CARGO_TARGET_{}_LINKER", target.replace('-', "_").to_uppercase());
             command.env(linker, self.tool("gcc"));
             flags.extend(standard_library(&target)?);
+            flags.push(self.use_foreign_openssl(&mut command)?);
         }
         if !flags.is_empty() {
             command.env("CARGO_ENCODED_RUSTFLAGS", flags.join("\x1f"));
         }
         Ok(command)
+    }
+
+    /// Returns a folder with the files of these packages for this architecture. They are of this machine's
+    /// release, because the cross compiler links against that release's C library.
+    pub(crate) fn unpacked(self, names: &[&str], say: &mut dyn FnMut(&str)) -> Result<PathBuf> {
+        let release = std::fs::read_to_string("/etc/os-release").unwrap_or_default();
+        let suite = release.lines().find_map(|line| line.strip_prefix("VERSION_CODENAME="));
+        let suite = suite.context("another architecture needs Debian: /etc/os-release names no release")?;
+        Ok(packages::unpacked(self.name(), suite, names, say)?)
+    }
+
+    /// Points a build to Debian's OpenSSL for this architecture, by the variables of the crates `openssl` and
+    /// `cc`. Returns the flag by which the linker finds the libraries that OpenSSL itself needs.
+    fn use_foreign_openssl(self, command: &mut Command) -> Result<String> {
+        let root = self.unpacked(&["libssl-dev"], &mut |text| eprintln!("{text}"))?;
+        let (headers, libraries) = (root.join("usr/include"), root.join("usr/lib").join(self.triplet()));
+        let target = self.target().replace('-', "_");
+        // Debian keeps opensslconf.h apart from the headers that all architectures share.
+        command
+            .env(format!("CFLAGS_{target}"), format!("-I{}", headers.join(self.triplet()).display()))
+            .env(format!("{}_OPENSSL_INCLUDE_DIR", target.to_uppercase()), headers)
+            .env(format!("{}_OPENSSL_LIB_DIR", target.to_uppercase()), &libraries);
+        Ok(format!("-Clink-arg=-Wl,-rpath-link,{}", libraries.display()))
     }
 
     fn cross_compiler(self) -> &'static [Requirement] {

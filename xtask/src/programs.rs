@@ -6,6 +6,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use basalt_kube::packages::{self, Requirement};
 
 use crate::architecture::Architecture;
 use crate::progress::Progress;
@@ -19,6 +20,11 @@ pub(crate) const PRODUCT: [&str; 6] =
 /// Programs of a cluster without pods.
 pub(crate) const CLUSTER: [&str; 5] =
     ["basalt-control", "basaltd", "basalt-operator", "kubectl-basalt", "basalt-certificates"];
+/// Debian packages that every build of the programs needs.
+pub(crate) const BUILD_REQUIREMENTS: &[Requirement] = &[
+    Requirement { program: "pkg-config", package: "pkg-config" },
+    Requirement { program: "/usr/include/openssl/ssl.h", package: "libssl-dev" },
+];
 /// Least time between two lines about a build.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -86,6 +92,7 @@ impl Programs {
 
     /// Runs a build, and shows its progress and its diagnostics.
     fn built(mut command: Command, dir: PathBuf, names: &[&str], progress: Progress) -> Result<Self> {
+        packages::ensure(BUILD_REQUIREMENTS, &mut |text| progress.say(text))?;
         progress.say(&format!("building {}", names.join(", ")));
         // Chosen from the whole workspace, every build has the same features of its dependencies, and shares
         // them.

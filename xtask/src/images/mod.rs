@@ -59,10 +59,13 @@ const RDMA_CORE: &[Requirement] = &[
     Requirement { program: "/etc/libibverbs.d/rxe.driver", package: "ibverbs-providers" },
     Requirement { program: "rping", package: "rdmacm-utils" },
 ];
+/// Package that depends on OpenSSL's libraries, whose own package has another name in each release.
+const OPENSSL: &[Requirement] =
+    &[Requirement { program: "/usr/include/openssl/ssl.h", package: "libssl-dev" }];
 
 /// Returns the Debian packages whose files go into the images.
 pub(crate) fn requirements() -> Vec<Requirement> {
-    [NODE_TOOLS, RDMA_CORE].concat()
+    [NODE_TOOLS, RDMA_CORE, OPENSSL].concat()
 }
 
 /// Options of `images`.
@@ -169,8 +172,7 @@ pub(crate) fn of_product(
     tag: &str,
     progress: Progress,
 ) -> Result<Vec<(&'static str, Image)>> {
-    let system =
-        System::with(architecture, &[NODE_TOOLS, RDMA_CORE].concat(), &mut |text| progress.say(text))?;
+    let system = System::with(architecture, &requirements(), &mut |text| progress.say(text))?;
     let commit = commit();
     let image = |(program, user): (&'static str, u32)| {
         let path = format!("/usr/local/bin/{program}");
@@ -183,6 +185,9 @@ pub(crate) fn of_product(
         image.add_program(&path, &stripped(programs, architecture, program)?)?;
         image.add_file("/usr/share/doc/basalt/LICENSE", &workspace::root().join("LICENSE"));
         add_copyright(&mut image, "libc6");
+        if system.libraries(&programs.path(program))?.iter().any(|(path, _)| path.contains("/libcrypto.")) {
+            add_copyright(&mut image, "libssl-dev");
+        }
         if program == "basalt-csi" {
             add_node_tools(&mut image)?;
         }

@@ -32,13 +32,8 @@ impl System {
             packages::ensure(requirements, say)?;
             return Ok(Self::default());
         }
-        // The cross compiler links against the C library of this machine's release.
-        let release = fs::read_to_string("/etc/os-release").unwrap_or_default();
-        let suite = release.lines().find_map(|line| line.strip_prefix("VERSION_CODENAME="));
-        let suite =
-            suite.context("images for another architecture need Debian: /etc/os-release names no release")?;
         let names: BTreeSet<&str> = requirements.iter().map(|requirement| requirement.package).collect();
-        let root = packages::unpacked(architecture.name(), suite, &Vec::from_iter(names), say)?;
+        let root = architecture.unpacked(&Vec::from_iter(names), say)?;
         Ok(Self { architecture, root: Some(root) })
     }
 

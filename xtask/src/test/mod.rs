@@ -67,6 +67,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
         return Ok(());
     }
     check_machine(&steps)?;
+    basalt_kube::packages::ensure(crate::programs::BUILD_REQUIREMENTS, &mut |text| println!("{text}"))?;
     let logs = workspace::target_dir()?.join("xtask-test");
     fs::create_dir_all(&logs).with_context(|| format!("cannot make {}", logs.display()))?;
     let runner = Runner { logs, names: &arguments.names, changes: changes.as_ref() };

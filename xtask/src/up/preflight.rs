@@ -30,7 +30,11 @@ pub(super) fn check(arguments: &UpArguments) -> Result<State> {
             let line = format!("{} in {folder}: correct {variable}, or unset it", absent.join(", "));
             missing.extend((!absent.is_empty()).then_some(line));
         }
-        None => missing.extend(room_to_build(&workspace::target_dir()?)),
+        None => {
+            missing.extend(room_to_build(&workspace::target_dir()?));
+            let packages = packages::check_installable(programs::BUILD_REQUIREMENTS);
+            missing.extend(packages.err().map(|error| error.to_string()));
+        }
     }
     let source = match &state {
         Ok(state) if arguments.pods => state.nodes().source(),

@@ -13,7 +13,7 @@ const SOURCES: [&str; 4] = ["agent", "build-image.sh", "host-call", "init"];
 /// Source files of the Arm image.
 const ARM_SOURCES: [&str; 4] = ["../guest/agent", "build-image.sh", "../guest/host-call", "../guest/init"];
 /// Packages of the Arm image. tiny-initramfs keeps larger dependencies of the kernels out.
-const ARM_PACKAGES: &str = "bash busybox-static coreutils diffutils e2fsprogs fio grep iproute2 jq kmod libstdc++6 mount nvme-cli perl-base \
+const ARM_PACKAGES: &str = "bash busybox-static coreutils diffutils e2fsprogs fio grep iproute2 jq kmod libssl3 libstdc++6 mount nvme-cli perl-base \
     socat tar tiny-initramfs util-linux xfsprogs linux-image-arm64/bookworm-backports linux-image-arm64-16k/bookworm-backports";
 
 /// Kernel that a guest can boot, named after its series: the newest one of Debian 12 in that series.
