@@ -10,8 +10,8 @@ use crate::run::Violation;
 use basalt_clock::Random;
 use basalt_desired::{NodeReport, NvmeHealth, NvmeReport};
 use basalt_model::{
-    Attachment, AttachmentChange, BalanceRequest, Bytes, HostId, Move, MoveKind, Mutation, Placement,
-    PlanOptions, PoolHealth, ReplicaPolicy, VolumeChange,
+    Attachment, AttachmentChange, BalanceRequest, Bytes, DiskHealth, DiskObserved, HostId, Move, MoveKind,
+    Mutation, Placement, PlanOptions, PoolHealth, ReplicaPolicy, VolumeChange,
 };
 use std::time::Duration;
 
@@ -120,7 +120,10 @@ impl World {
         }
         self.expect(WORK_MAX, "a dead disk is reported", |world| {
             let pool = world.state.nodes()[&name].pool(&pool_name());
-            pool.filter(|pool| pool.health == PoolHealth::Online).map(|pool| format!("{pool:?}"))
+            let works =
+                |disk: &DiskObserved| matches!(disk.health, DiskHealth::Online | DiskHealth::Suspected);
+            pool.filter(|pool| pool.health == PoolHealth::Online || pool.disks.values().any(works))
+                .map(|pool| format!("{pool:?}"))
         })?;
         let uid = self.state.nodes()[&name].uid.clone();
         self.order(Mutation::PutNode { name, uid, spec: self.node_spec(node) });
