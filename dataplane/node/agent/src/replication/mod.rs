@@ -97,13 +97,17 @@ impl Replication {
         self.context.is_current.set(true);
     }
 
-    /// Tells running mirrors of committed set changes before the state is stored, so that writes do not wait
-    /// for a slow or full data directory. That is safe because no mirror starts from a stored state.
+    /// Tells running mirrors of committed set changes, and members of issued epochs, before the state is
+    /// stored, so that writes do not wait for a slow or full data directory. That is safe because no mirror
+    /// starts from a stored state.
     pub(crate) fn forward_set_changes(&self, desired: &DesiredNode) {
         let mut paths = self.paths.borrow_mut();
         for spec in ReplicaSpec::of_volumes(desired) {
             if let Some(path) = paths.get_mut(&spec.volume.id) {
                 path.forward_set_change(spec);
+            }
+            if let Some(local) = self.replicas.member(spec.volume.id) {
+                local.member.note_issued(spec.volume.epoch);
             }
         }
     }

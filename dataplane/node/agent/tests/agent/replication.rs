@@ -148,6 +148,15 @@ fn a_set_change_waits_for_neither_the_targets_pool_nor_its_data_directory() {
     assert_eq!(survivor(cluster, 2), [1, 0]);
 }
 
+#[test]
+fn a_member_with_a_full_data_directory_follows_a_new_epoch() {
+    let mut cluster = Cluster::new().serve(3);
+    cluster.nodes[2].store_full.set(true);
+    cluster.move_to(1);
+    cluster.write(0, 1).unwrap();
+    assert_eq!(cluster.members(), [true; 3]);
+}
+
 /// Cluster whose last member is on node 0, where no write succeeds any more. Block 0 holds ones.
 fn read_only_last_member() -> (Cluster, Arc<FaultyDevice>) {
     let cluster = Cluster::new();
