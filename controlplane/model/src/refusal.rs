@@ -222,7 +222,7 @@ pub enum Refusal {
     /// The pool holds volumes and uses a disk that the new specification omits.
     #[error(
         "disk {disk} of pool {pool} of node {node} is in use, and the pool holds {volumes} volumes and snapshots: name it again in \
-         spec.pools[].disks. Disks cannot be exchanged or taken away; a disk that has moved can be given its new path once its node reports that it is \
+         spec.pools[].disks. To replace a disk that still works, drain its pool first; a disk that has moved can be given its new path once its node reports that it is \
          missing under its old path"
     )]
     DiskInService {
