@@ -48,13 +48,13 @@ impl Entry {
     }
 
     /// Logs that the change was made.
-    pub(crate) fn done(self, revision: Option<u64>) {
+    pub(crate) fn done(&self, revision: Option<u64>) {
         let Self { caller, change, object, request } = self;
         tracing::info!(target: TARGET, caller, change, object, request, revision, "done");
     }
 
     /// Logs the error that the caller gets.
-    pub(crate) fn failed(self, error: &dyn Display) {
+    pub(crate) fn failed(&self, error: &dyn Display) {
         let Self { caller, change, object, request } = self;
         tracing::info!(target: TARGET, caller, change, object, request, error = error.to_string(), "failed");
     }

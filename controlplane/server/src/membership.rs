@@ -123,7 +123,8 @@ impl Membership for MembershipService {
         let object = to.map_or_else(|| "any member".to_owned(), |to| format!("member {to}"));
         let entry = audit::Entry::of_action(&caller, "transfer_leadership", object);
         let transfer = ClientRequest::TransferLeader { to };
-        let answer = self.edge.driver.ask(transfer, About::Nothing).await.map_err(errors::refused)?;
+        let answer = self.edge.driver.ask(transfer, About::Nothing).await.map_err(errors::refused);
+        let answer = answer.inspect_err(|status| entry.failed(&status.message()))?;
         match answer.reply {
             Reply::Transferring { to } => {
                 entry.done(None);
