@@ -94,11 +94,19 @@ impl Architecture {
         Ok(packages::unpacked(self.name(), suite, names, say)?)
     }
 
+    /// Returns the folder of OpenSSL's libraries for another architecture than this machine's.
+    pub(crate) fn foreign_openssl(self) -> Result<PathBuf> {
+        Ok(self
+            .unpacked(&["libssl-dev"], &mut |text| eprintln!("{text}"))?
+            .join("usr/lib")
+            .join(self.triplet()))
+    }
+
     /// Points a build to Debian's OpenSSL for this architecture, by the variables of the crates `openssl` and
     /// `cc`. Returns the flag by which the linker finds the libraries that OpenSSL itself needs.
     fn use_foreign_openssl(self, command: &mut Command) -> Result<String> {
         let root = self.unpacked(&["libssl-dev"], &mut |text| eprintln!("{text}"))?;
-        let (headers, libraries) = (root.join("usr/include"), root.join("usr/lib").join(self.triplet()));
+        let (headers, libraries) = (root.join("usr/include"), self.foreign_openssl()?);
         let target = self.target().replace('-', "_");
         // Debian keeps opensslconf.h apart from the headers that all architectures share.
         command

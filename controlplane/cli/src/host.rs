@@ -11,7 +11,7 @@ use std::{
 
 use anyhow::{Context, bail};
 use basalt_nvme_wire::Status;
-use basalt_nvmf_auth::{AuthError, HostFile};
+use basalt_nvmf_auth::{AuthError, HostFile, psk::PskFile};
 use basalt_nvmf_host::{BringupError, ControllerFacts, HostOptions, HostTransport, NamespaceFacts, Route};
 use basalt_nvmf_rdma::RdmaError;
 use basalt_nvmf_tcp::host::{
@@ -58,6 +58,9 @@ pub(crate) struct TargetArguments {
     /// File with the NQN and the DH-HMAC-CHAP secrets of this host, for a target that asks for them
     #[arg(long, value_name = "FILE", conflicts_with = "host_nqn")]
     dhchap: Option<PathBuf>,
+    /// File with the NQN and the pre-shared key of this host; every connection then uses TLS (TCP only)
+    #[arg(long, value_name = "FILE", conflicts_with = "host_nqn")]
+    tls_psk: Option<PathBuf>,
     /// Use CRC-32C header and data digests (TCP only)
     #[arg(long)]
     digests: bool,
@@ -148,13 +151,29 @@ pub(crate) async fn target(arguments: &TargetArguments, settings: &Settings) -> 
         HostId(*uuid::Uuid::new_v4().as_bytes()),
     );
     if let Some(path) = &arguments.dhchap {
-        let file = host_file(path)?;
+        let file: HostFile = host_file("--dhchap", path)?;
         (host.host, host.credentials) = (file.host, Some(Arc::new(file.credentials)));
+    }
+    if let Some(path) = &arguments.tls_psk {
+        let file: PskFile = host_file("--tls-psk", path)?;
+        if arguments.dhchap.is_some() && file.host != host.host {
+            bail!(
+                "--dhchap names the host {}, and --tls-psk {}: give the files of one host",
+                host.host,
+                file.host
+            );
+        }
+        if arguments.transport == Some(Transport::Rdma)
+            || paths.iter().all(|path| path.transport != TransportKind::Tcp)
+        {
+            bail!("RDMA has no TLS: use a TCP address, or leave --tls-psk out");
+        }
+        (host.host, host.tls) = (file.host, Some(Arc::new(file.keys)));
     }
     let digests = basalt_nvme_wire::pdu::Digests { header: arguments.digests, data: arguments.digests };
     let only = match (arguments.transport, arguments.digests) {
         (Some(Transport::Rdma), true) => bail!("RDMA has no digests: leave --digests out"),
-        (only, digests) => only.or(digests.then_some(Transport::Tcp)),
+        (only, digests) => only.or((digests || host.tls.is_some()).then_some(Transport::Tcp)),
     };
     let paths =
         routes(&paths, only, basalt_nvmf_rdma::host_transport).with_context(|| format!("volume {name}"))?;
@@ -164,11 +183,14 @@ pub(crate) async fn target(arguments: &TargetArguments, settings: &Settings) -> 
     })
 }
 
-/// Reads the file of `--dhchap`.
-fn host_file(path: &Path) -> anyhow::Result<HostFile> {
+/// Reads the file of `--dhchap` or `--tls-psk`.
+fn host_file<T>(flag: &str, path: &Path) -> anyhow::Result<T>
+where
+    T: std::str::FromStr<Err: std::error::Error + Send + Sync + 'static>,
+{
     // The message would show a secret that was given in place of its file.
-    if path.to_string_lossy().contains("DHHC-1:") {
-        bail!("--dhchap takes the name of a file, not a secret");
+    if ["DHHC-1:", "NVMeTLSkey-1:"].iter().any(|form| path.to_string_lossy().contains(form)) {
+        bail!("{flag} takes the name of a file, not a secret");
     }
     let read = || {
         let mut bytes = Vec::new();
@@ -178,7 +200,7 @@ fn host_file(path: &Path) -> anyhow::Result<HostFile> {
             _ => bail!("it is not a short text in UTF-8: is it the right file?"),
         }
     };
-    read().with_context(|| format!("cannot use --dhchap {}", path.display()))
+    read().with_context(|| format!("cannot use {flag} {}", path.display()))
 }
 
 /// Routes to the paths that this machine can use; never none.
@@ -333,6 +355,12 @@ fn with_advice(error: BlockingError, target: &Target) -> anyhow::Error {
                  with --host-nqn",
                 target.options.host.host
             )
+        }
+        BlockingError::Bringup(BringupError::Connect(refusal))
+            if refusal.status.bare() == Status::AUTHENTICATION_REQUIRED
+                && target.options.host.tls.is_none() =>
+        {
+            anyhow::anyhow!("{subject} requires TLS: give the file of this host with --tls-psk")
         }
         BlockingError::Bringup(BringupError::Authentication(AuthError::Required)) => {
             anyhow::anyhow!("{subject} requires authentication: give the file of this host with --dhchap")

@@ -62,6 +62,9 @@ pub const SCREENS: &[Requirement] = &[
 /// Requirements for Ansible's import of images into the store of CRI-O.
 pub const IMAGE_STORE: &[Requirement] = &[Requirement { program: "skopeo", package: "skopeo" }];
 
+/// Requirements for a TLS client that is not ours.
+pub const OPENSSL: &[Requirement] = &[Requirement { program: "openssl", package: "openssl" }];
+
 /// Requirements of all tests but those for Arm.
-pub const NATIVE: [&[Requirement]; 8] =
-    [GUEST, LIBISCSI, ODD_DISKS, NETWORK, PROMETHEUS, NODE_SERVICE, SCREENS, IMAGE_STORE];
+pub const NATIVE: [&[Requirement]; 9] =
+    [GUEST, LIBISCSI, ODD_DISKS, NETWORK, PROMETHEUS, NODE_SERVICE, SCREENS, IMAGE_STORE, OPENSSL];

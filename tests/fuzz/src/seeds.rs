@@ -60,7 +60,8 @@ pub fn all() -> Vec<(&'static str, String, Vec<u8>)> {
     for (name, bytes) in crate::targets::iscsi::seeds() {
         add("iscsi-session", name, bytes);
     }
-    for (target, name, bytes) in crate::targets::auth::seeds() {
+    for (target, name, bytes) in crate::targets::auth::seeds().into_iter().chain(crate::targets::tls::seeds())
+    {
         add(target, name, bytes);
     }
     add("controller", "everything", script());

@@ -72,6 +72,7 @@ fn run(architecture: Architecture, processor: &str, program: &Path) -> Result<(V
     let mut qemu = Command::new(format!("qemu-{}", architecture.machine()));
     if architecture != Architecture::NATIVE {
         qemu.arg("-L").arg(format!("/usr/{}", architecture.triplet()));
+        qemu.arg("-E").arg(format!("LD_LIBRARY_PATH={}", architecture.foreign_openssl()?.display()));
     }
     // Without `nochain` a block that jumps to the next one directly is not logged.
     qemu.args(["-cpu", processor, "-d", "in_asm,exec,nochain"]).arg(program);

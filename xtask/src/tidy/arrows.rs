@@ -29,6 +29,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("reactor", &["clock", "dma"]),
     ("iscsi", &["bdev", "clock", "dma", "reactor", "scsi", "stream"]),
     ("stream", &["clock", "dma", "reactor"]),
+    ("tls", &["dma", "reactor", "stream"]),
     ("bdev", &["clock", "dma", "ids", "reactor"]),
     ("device-mem", &["bdev", "clock", "dma", "reactor"]),
     ("device-nvme", &["bdev", "clock", "dma", "nvme-wire", "reactor"]),
@@ -105,6 +106,7 @@ const ARROWS: &[(&str, &[&str])] = &[
             "nvmf-transport",
             "reactor",
             "stream",
+            "tls",
         ],
     ),
     (

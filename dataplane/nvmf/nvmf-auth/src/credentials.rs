@@ -88,7 +88,7 @@ impl FromStr for HostFile {
     type Err = FileError;
 
     fn from_str(text: &str) -> Result<Self, FileError> {
-        let [host, secret, previous, controller, hashes, groups] = lines(text)?;
+        let [host, secret, previous, controller, hashes, groups] = lines(text, &KEYS)?;
         let (number, host) = host.ok_or(FileError::Missing("host"))?;
         let host = Nqn::new(host).map_err(|error| FileError::Host(number, error))?;
         let parse =
@@ -107,15 +107,18 @@ impl FromStr for HostFile {
     }
 }
 
-/// Finds the line of each of [`KEYS`].
-fn lines(text: &str) -> Result<[Option<Line<'_>>; KEYS.len()], FileError> {
-    let mut found = [None; KEYS.len()];
+/// Finds the line of each key.
+pub(crate) fn lines<'a, const N: usize>(
+    text: &'a str,
+    keys: &[&str; N],
+) -> Result<[Option<Line<'a>>; N], FileError> {
+    let mut found = [None; N];
     for (number, line) in (1..).zip(text.lines().map(str::trim)) {
         if line.is_empty() || line.starts_with('#') {
             continue;
         }
         let (key, value) = line.split_once('=').ok_or(FileError::Key(number))?;
-        let index = KEYS.iter().position(|known| *known == key.trim()).ok_or(FileError::Key(number))?;
+        let index = keys.iter().position(|known| *known == key.trim()).ok_or(FileError::Key(number))?;
         if found[index].replace((number, value.trim())).is_some() {
             return Err(FileError::Repeated(number));
         }

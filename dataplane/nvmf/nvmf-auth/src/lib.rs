@@ -4,7 +4,8 @@
 //! messages come out. It has no socket, clock or generator. A step may compute for tens of milliseconds, so
 //! callers run it off their reactor. No secret appears in an error or in `Debug` output.
 //!
-//! docs/internals/authentication.md has the protocol. Begin reading at [`ControllerExchange`].
+//! docs/internals/authentication.md has the protocol. Begin reading at [`ControllerExchange`]. [`psk`] has
+//! the keys of TLS.
 
 mod command;
 mod controller;
@@ -15,6 +16,7 @@ mod hash;
 mod host;
 pub mod message;
 mod primes;
+pub mod psk;
 mod response;
 mod secret;
 #[cfg(test)]

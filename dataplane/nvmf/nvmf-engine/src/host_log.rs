@@ -34,6 +34,8 @@ pub enum HostEvent<'a> {
     NotOpened(Nsid, OpenError),
     /// The network device failed a connection.
     Broken(&'a dyn Error),
+    /// A TLS handshake failed: the peer, the host and subsystem that it claimed, and the cause.
+    Handshake(Option<IpAddr>, Option<&'a (Nqn, Nqn)>, &'a dyn Error),
 }
 
 impl HostEvent<'_> {
@@ -50,6 +52,7 @@ impl HostEvent<'_> {
             Self::ConnectRefused(_) => 6,
             Self::NotOpened(..) => 7,
             Self::Broken(_) => 8,
+            Self::Handshake(..) => 9,
         }
     }
 
@@ -71,6 +74,10 @@ impl HostEvent<'_> {
                 }
             }
             Self::Broken(error) => tracing::info!(%error, left_out, "a connection broke"),
+            Self::Handshake(peer, names, reason) => {
+                let (host, volume) = names.map(|(host, volume)| (host.as_str(), volume.as_str())).unzip();
+                tracing::warn!(?peer, host, volume, %reason, left_out, "a TLS handshake failed");
+            }
             Self::Late => tracing::info!(left_out, "closed a connection that did not connect in time"),
             Self::Refused(peer) => {
                 tracing::warn!(?peer, left_out, "closed a connection beyond the limit");
@@ -86,7 +93,7 @@ impl HostEvent<'_> {
 }
 
 /// Text of the summary line for suppressed events, by kind.
-const KINDS: [&str; 9] = [
+const KINDS: [&str; 10] = [
     "hosts violated the protocol",
     "hosts terminated their connections with errors",
     "connections that did not connect in time were closed",
@@ -96,6 +103,7 @@ const KINDS: [&str; 9] = [
     "hosts were refused for other reasons",
     "devices of namespaces could not be opened",
     "connections broke",
+    "TLS handshakes failed",
 ];
 
 /// Log of one reactor, with the numbers that its metrics need.

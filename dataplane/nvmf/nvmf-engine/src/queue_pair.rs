@@ -73,6 +73,11 @@ impl QueuePair {
         &self.queue
     }
 
+    /// Protocol state of the queue, for what a transport learns before the first command.
+    pub fn queue_mut(&mut self) -> &mut Queue {
+        &mut self.queue
+    }
+
     /// Accounts the connection as a replication link, once it serves a replica.
     #[inline]
     pub fn classify(&mut self, permit: &mut Permit) {

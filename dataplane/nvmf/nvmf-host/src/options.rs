@@ -8,6 +8,7 @@ use basalt_ids::Epoch;
 use basalt_nvme_wire::fabrics::{CONTROLLER_ANY, Command as Fabrics, Connect, ConnectData};
 use basalt_nvme_wire::{Sqe, WireError};
 use basalt_nvmf_auth::Credentials;
+use basalt_nvmf_auth::psk::TlsKeys;
 use basalt_nvmf_transport::{ControllerId, HostId, INSTANCE_FIELD, Nqn, QueueId};
 use zerocopy::IntoBytes;
 
@@ -40,6 +41,8 @@ pub struct HostOptions {
     pub transport: HostTransport,
     /// Secrets for DH-HMAC-CHAP. Without them, a controller that asks for authentication cannot be used.
     pub credentials: Option<Arc<Credentials>>,
+    /// Key for TLS. With it, no queue is ever connected in clear text.
+    pub tls: Option<Arc<TlsKeys>>,
 }
 
 /// Entries of the admin queue.
@@ -60,6 +63,7 @@ impl HostOptions {
             instance: None,
             transport: HostTransport::Tcp,
             credentials: None,
+            tls: None,
         }
     }
 

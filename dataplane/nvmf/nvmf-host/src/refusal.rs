@@ -102,7 +102,7 @@ impl fmt::Display for ConnectRefusal {
                 "the subsystem has moved: read the discovery log again, and connect to the address that it lists",
             ),
             Status::AUTHENTICATION_REQUIRED => {
-                write!(f, "{subsystem} requires authentication: give this host its DH-HMAC-CHAP secret")
+                write!(f, "{subsystem} requires authentication: give this host its DH-HMAC-CHAP secret or its TLS key")
             }
             Status::COMMAND_SEQUENCE_ERROR => write!(
                 f,

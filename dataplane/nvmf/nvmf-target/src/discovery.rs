@@ -16,6 +16,10 @@ use zerocopy::little_endian::{U16, U64};
 /// Entries of an admin queue that discovery tells hosts (oF figure 34, ASQSZ; at least 32).
 const ADMIN_QUEUE_ENTRIES: u16 = 32;
 
+/// TREQ and SECTYPE of an entry that needs TLS (libnvme, `NVMF_TREQ_REQUIRED` and `NVMF_TCP_SECTYPE_TLS13`).
+const SECURE_CHANNEL_REQUIRED: u8 = 1;
+const SECURITY_TLS_1_3: u8 = 2;
+
 /// Port identifier of a subsystem's first referral. Those of this node's listeners count from 1.
 const FIRST_REFERRAL_PORT: u16 = 0x8000;
 
@@ -143,13 +147,13 @@ impl fmt::Display for ListenerAddress {
 }
 
 /// The discovery log page for a host that has reached `here`: every subsystem at every listener that it can
-/// reach, and at its referrals.
+/// reach, and at its referrals. A subsystem whose flag says that this host must use TLS has only TCP entries.
 ///
 /// A referral names the subsystem itself, not the other node's discovery service: those would refer to each
 /// other in circles.
 pub(crate) fn page(
     generation: u64,
-    subsystems: &[(Nqn, Vec<Endpoint>)],
+    subsystems: &[(Nqn, Vec<Endpoint>, bool)],
     listeners: &[ListenerAddress],
     here: Option<IpAddr>,
 ) -> Vec<u8> {
@@ -160,22 +164,30 @@ pub(crate) fn page(
             Some(Port { id, transport: listener.transport, number: listener.port(), family, host })
         })
         .collect();
-    let mut header: DiscoveryHeader = zeroed();
-    header.generation = U64::new(generation);
-    header.records =
-        U64::new(subsystems.iter().map(|(_, referrals)| (ports.len() + referrals.len()) as u64).sum());
-    let mut page = header.as_bytes().to_vec();
-    for (nqn, referrals) in subsystems {
-        for port in &ports {
-            page.extend_from_slice(entry(nqn, port).as_bytes());
-        }
+    let mut page = vec![0; size_of::<DiscoveryHeader>()];
+    let mut records = 0;
+    for (nqn, referrals, needs_tls) in subsystems {
+        let mut add = |port: &Port| {
+            if !needs_tls || port.transport == TransportKind::Tcp {
+                page.extend_from_slice(entry(nqn, port, *needs_tls).as_bytes());
+                records += 1;
+            }
+        };
+        ports.iter().for_each(&mut add);
         for (id, &Endpoint { transport, address }) in (FIRST_REFERRAL_PORT..=u16::MAX).zip(referrals) {
             let host = address.ip();
-            let port =
-                Port { id, transport, number: address.port(), family: family(host), host: host.to_string() };
-            page.extend_from_slice(entry(nqn, &port).as_bytes());
+            add(&Port {
+                id,
+                transport,
+                number: address.port(),
+                family: family(host),
+                host: host.to_string(),
+            });
         }
     }
+    let mut header: DiscoveryHeader = zeroed();
+    (header.generation, header.records) = (U64::new(generation), U64::new(records));
+    page[..size_of::<DiscoveryHeader>()].copy_from_slice(header.as_bytes());
     page
 }
 
@@ -192,7 +204,7 @@ fn family(address: IpAddr) -> u8 {
     if address.is_ipv6() { FAMILY_IPV6 } else { FAMILY_IPV4 }
 }
 
-fn entry(nqn: &Nqn, port: &Port) -> DiscoveryEntry {
+fn entry(nqn: &Nqn, port: &Port, needs_tls: bool) -> DiscoveryEntry {
     let mut entry: DiscoveryEntry = zeroed();
     match port.transport {
         TransportKind::Tcp => entry.transport = TRANSPORT_TCP,
@@ -204,6 +216,10 @@ fn entry(nqn: &Nqn, port: &Port) -> DiscoveryEntry {
     entry.family = port.family;
     entry.subsystem_type = SUBSYSTEM_NVM;
     entry.requirements = REQUIREMENTS_OPEN;
+    if needs_tls {
+        entry.requirements |= SECURE_CHANNEL_REQUIRED;
+        entry.specific[0] = SECURITY_TLS_1_3;
+    }
     entry.port_id = U16::new(port.id);
     entry.controller_id = U16::new(CONTROLLER_ANY);
     entry.admin_queue_size = U16::new(ADMIN_QUEUE_ENTRIES);
@@ -222,7 +238,7 @@ mod tests {
         let nqn = Nqn::new("nqn.2026-01.io.basalt:a").unwrap();
         let first = ListenerAddress::new("127.0.0.1:4420".parse().unwrap());
         let second = ListenerAddress::advertised("[::]:4421".parse().unwrap(), "node-1", 4500).unwrap();
-        let page = page(7, &[(nqn, Vec::new())], &[first, second], None);
+        let page = page(7, &[(nqn, Vec::new(), false)], &[first, second], None);
         assert_eq!(page.len(), 3 * 1024);
         assert_eq!((page[0], page[8]), (7, 2));
         let entry = &page[1024..2048];
@@ -240,15 +256,24 @@ mod tests {
         let nqn = Nqn::new("nqn.2026-01.io.basalt:a").unwrap();
         let tcp = ListenerAddress::new("192.0.2.1:4420".parse().unwrap());
         let referrals = vec!["rdma://192.0.2.2:4420".parse().unwrap()];
-        let page = page(1, &[(nqn, referrals)], &[tcp.clone(), tcp.over(TransportKind::Rdma)], None);
+        let page = page(1, &[(nqn, referrals, false)], &[tcp.clone(), tcp.over(TransportKind::Rdma)], None);
         let told: Vec<_> = page[1024..].chunks(1024).map(|e| [e[0], e[768], e[769], e[770]]).collect();
         assert_eq!(told, [[3, 0, 0, 0], [1; 4], [1; 4]]);
+    }
+
+    #[test]
+    fn a_host_that_must_use_tls_is_told_so_and_gets_no_rdma_entry() {
+        let nqn = Nqn::new("nqn.2026-01.io.basalt:a").unwrap();
+        let tcp = ListenerAddress::new("192.0.2.1:4420".parse().unwrap());
+        let page = page(1, &[(nqn, Vec::new(), true)], &[tcp.clone().over(TransportKind::Rdma), tcp], None);
+        assert_eq!((page.len(), page[8]), (2048, 1));
+        assert_eq!([page[1024], page[1024 + 3], page[1024 + 768]], [3, 0b101, 2]);
     }
 
     /// Families, addresses and ports of the entries for a host that has reached `here`.
     fn told(listeners: &[ListenerAddress], here: &str) -> Vec<(u8, String, String)> {
         let nqn = Nqn::new("nqn.2026-01.io.basalt:a").unwrap();
-        let page = page(1, &[(nqn, Vec::new())], listeners, Some(here.parse().unwrap()));
+        let page = page(1, &[(nqn, Vec::new(), false)], listeners, Some(here.parse().unwrap()));
         let (header, entries) = page.split_at(1024);
         assert_eq!(usize::from(header[8]), entries.len() / 1024);
         let text = |field: &[u8]| String::from_utf8_lossy(field).trim_end().to_owned();

@@ -2,6 +2,7 @@
 
 mod authenticate;
 mod connect;
+mod secure_channel;
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -21,6 +22,7 @@ use basalt_reactor::Handle;
 use self::authenticate::Authenticator;
 use self::connect::{Candidate, Joining};
 pub use self::connect::{ConnectError, Refusal};
+use self::secure_channel::SecureChannel;
 use crate::abort::{AbortInbox, AbortRequest, QueuesEnd};
 use crate::controller::Controller;
 use crate::fused::Pairing;
@@ -137,6 +139,7 @@ pub struct Queue {
     handle: Option<Handle>,
     /// Present from a Connect on whose host has credentials.
     authenticator: Option<Box<Authenticator>>,
+    channel: SecureChannel,
 }
 
 impl Queue {
@@ -156,6 +159,7 @@ impl Queue {
             refusal: None,
             handle: None,
             authenticator: None,
+            channel: SecureChannel::default(),
         }
     }
 
@@ -428,6 +432,7 @@ impl Queue {
     /// Applies changes of the configuration. Call it when [`Target::version`] has grown, and periodically,
     /// since devices may be resized.
     pub fn refresh(&mut self) -> Activity {
+        self.refresh_secure_channel();
         if self.refresh_authentication() == Activity::Connected {
             return Activity::Connected;
         }

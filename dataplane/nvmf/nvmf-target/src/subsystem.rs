@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use basalt_nvme_wire::log::AnaState;
 use basalt_nvme_wire::reservation::Notice;
+use basalt_nvmf_auth::psk::TlsKeys;
 use basalt_nvmf_transport::{
     Association, Authentication, ControllerId, ControllerIdRange, Endpoint, HostId, HostIdentity, Nqn,
     QueueId,
@@ -97,6 +98,8 @@ pub struct Subsystem {
 struct State {
     allowed: AllowedHosts,
     logins: BTreeMap<Nqn, Login>,
+    /// Hosts that must use TLS.
+    tls_keys: BTreeMap<Nqn, Arc<TlsKeys>>,
     namespaces: Arc<[Arc<Namespace>]>,
     controllers: BTreeMap<ControllerId, Arc<ControllerLink>>,
     /// Start of the search for a free identifier.
@@ -118,6 +121,7 @@ impl Subsystem {
         let state = State {
             allowed,
             logins: BTreeMap::new(),
+            tls_keys: BTreeMap::new(),
             namespaces: Arc::from([]),
             controllers: BTreeMap::new(),
             next_controller: config.controller_ids.at(first_controller),

@@ -10,6 +10,7 @@ use basalt_bdev::BlockDevice;
 use basalt_nvme_wire::fabrics::DISCOVERY_NQN;
 use basalt_nvme_wire::log::AnaState;
 use basalt_nvmf_auth::Credentials;
+use basalt_nvmf_auth::psk::{TlsKeys, TlsPsk, identity_names};
 use basalt_nvmf_transport::{ControllerIdRange, Endpoint, Nqn};
 use basalt_reservation::ReservationStore;
 
@@ -80,6 +81,8 @@ pub struct Target {
     discovery: Arc<Subsystem>,
     has_credentials: AtomicBool,
     failed_authentications: AtomicU64,
+    has_tls_keys: AtomicBool,
+    failed_handshakes: AtomicU64,
 }
 
 /// Namespace that is to be added.
@@ -139,6 +142,8 @@ impl Target {
             discovery: Arc::new(Subsystem::new(config, AllowedHosts::Any, 0)),
             has_credentials: AtomicBool::new(false),
             failed_authentications: AtomicU64::new(0),
+            has_tls_keys: AtomicBool::new(false),
+            failed_handshakes: AtomicU64::new(0),
         })
     }
 
@@ -379,6 +384,45 @@ impl Target {
         self.failed_authentications.fetch_add(1, Ordering::Relaxed);
     }
 
+    /// Makes `host` use TLS at a subsystem for the rest of that subsystem's life, or replaces its keys. Its
+    /// controllers in clear text or on another key end in their reactors' next turn. The host must also be
+    /// allowed; set the keys first.
+    ///
+    /// # Errors
+    /// [`TargetError::NoSubsystem`].
+    pub fn set_tls_keys(&self, nqn: &Nqn, host: &Nqn, keys: TlsKeys) -> Result<(), TargetError> {
+        let subsystem = self.existing(nqn)?;
+        self.has_tls_keys.store(true, Ordering::Relaxed);
+        // Linux makes the handshakes of all I/O queues before their Connects, as it does for authentication.
+        self.has_credentials.store(true, Ordering::Relaxed);
+        if subsystem.set_tls_keys(host, keys) {
+            self.changed_discovery();
+        }
+        Ok(())
+    }
+
+    /// True once any host has had to use TLS.
+    pub fn has_tls_keys(&self) -> bool {
+        self.has_tls_keys.load(Ordering::Relaxed)
+    }
+
+    /// Keys that a handshake may prove under an identity.
+    pub fn tls_psks(&self, identity: &[u8]) -> Vec<TlsPsk> {
+        let keys =
+            identity_names(identity).and_then(|(host, nqn)| self.subsystem(nqn.as_str())?.tls_keys(&host));
+        keys.map_or_else(Vec::new, |keys| keys.accepted(identity))
+    }
+
+    /// Number of TLS handshakes that have failed.
+    pub fn failed_handshakes(&self) -> u64 {
+        self.failed_handshakes.load(Ordering::Relaxed)
+    }
+
+    /// Counts a TLS handshake that has failed.
+    pub fn count_failed_handshake(&self) {
+        self.failed_handshakes.fetch_add(1, Ordering::Relaxed);
+    }
+
     /// Adds a namespace.
     ///
     /// # Errors
@@ -506,7 +550,9 @@ impl Target {
     pub(crate) fn discovery_page(&self, host: &Nqn, here: Option<IpAddr>) -> Vec<u8> {
         let state = self.state();
         let visible = state.subsystems.values().filter(|one| one.handler().is_none() && one.allows(host));
-        let visible: Vec<_> = visible.map(|one| (one.config().nqn.clone(), one.referrals())).collect();
+        let visible: Vec<_> = visible
+            .map(|one| (one.config().nqn.clone(), one.referrals(), one.tls_keys(host).is_some()))
+            .collect();
         crate::discovery::page(state.discovery_generation, &visible, &state.listeners, here)
     }
 }

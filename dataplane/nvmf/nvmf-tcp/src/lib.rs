@@ -13,6 +13,7 @@ mod pdu_writer;
 mod target;
 #[cfg(test)]
 mod tests;
+mod tls;
 
 pub use basalt_stream::{SharedListener, Wire};
 pub use target::{ListenError, TcpTarget, TcpTargetControl, TcpTargetOptions, TcpTargetStats};

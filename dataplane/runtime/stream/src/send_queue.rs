@@ -123,6 +123,9 @@ impl SendQueue {
     /// # Errors
     /// The wire's; the connection is over.
     pub fn flush(&mut self, wire: &impl Wire) -> Result<Progress, SocketError> {
+        if self.chunks.is_empty() && wire.has_output() {
+            return wire.flush();
+        }
         let mut progress = Progress::Idle;
         for _ in 0..SENDS_PER_FLUSH {
             if self.chunks.is_empty() {

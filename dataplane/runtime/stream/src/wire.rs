@@ -3,11 +3,12 @@
 use std::io::IoSliceMut;
 
 use basalt_dma::Segment;
-use basalt_reactor::{Received, Sent, Socket, SocketError};
+use basalt_reactor::{Progress, Received, Sent, Socket, SocketError};
 
 /// Connected byte stream that never blocks: a reactor's socket, or a pipe of a test.
 pub trait Wire {
-    /// Reads what has come into `targets`, in order.
+    /// Reads what has come into `targets`, in order. A wire with a protocol of its own answers zero bytes
+    /// when it has made progress without data; call again then.
     ///
     /// # Errors
     /// The cause; the connection is over.
@@ -18,6 +19,24 @@ pub trait Wire {
     /// # Errors
     /// The cause; the connection is over.
     fn send(&self, sources: &[Segment<'_>]) -> Result<Sent, SocketError>;
+
+    /// True while the wire holds bytes that it has taken and not passed on. They need [`Wire::flush`].
+    fn has_output(&self) -> bool {
+        false
+    }
+
+    /// Passes on a part of the bytes that the wire holds.
+    ///
+    /// # Errors
+    /// The cause; the connection is over.
+    fn flush(&self) -> Result<Progress, SocketError> {
+        Ok(Progress::Idle)
+    }
+
+    /// Cause of the end, if the wire's own protocol has failed.
+    fn fault(&self) -> Option<&'static str> {
+        None
+    }
 
     /// Tells the peer that nothing more will be sent.
     fn shutdown(&self);

@@ -182,3 +182,136 @@ fn hosts_authenticate_by_files_that_sighup_reads_again() {
         );
     });
 }
+
+const TLS_HOST: &str = "nqn.2026-01.storage.basalt:prover";
+const TLS_KEYS: [&str; 2] = [
+    "NVMeTLSkey-1:00:ERERERERERERERERERERERERERERERERERERERERERHYIEm8:",
+    "NVMeTLSkey-1:01:IiIiIiIiIiIiIiIiIiIiIiIiIiIiIiIiIiIiIiIiIiIGuf2I:",
+];
+
+/// Writes the file of a host, and returns its flag.
+fn psk_file(path: std::path::PathBuf, key: &str) -> String {
+    fs::write(&path, format!("host = {TLS_HOST}\nkey = {key}\n")).unwrap();
+    format!("--tls-psk={}", path.display())
+}
+
+/// Starts a daemon that requires the first of [`TLS_KEYS`]. Returns it with its listener and its metrics.
+fn serve_tls(dir: &std::path::Path) -> (Serve, [SocketAddr; 2]) {
+    let ports = basalt_kube::free_ports(2).unwrap();
+    let [served, metrics] = [0, 1].map(|place| SocketAddr::from(([127, 0, 0, 1], ports[place])));
+    let arguments = [
+        "--no-pin".to_owned(),
+        format!("--listen={served}"),
+        format!("--metrics-listen={metrics}"),
+        format!("--nqn={NQN}"),
+        "--device=ram,size=1MiB".to_owned(),
+        "--allow-host=nqn.2026-01.storage.basalt:other".to_owned(),
+        psk_file(dir.join("target"), TLS_KEYS[0]),
+    ];
+    (Serve::start(&arguments, &dir.join("basaltd.log")).unwrap(), [served, metrics])
+}
+
+#[test]
+#[ignore = "needs built programs; cargo xtask test runs it"]
+fn hosts_use_tls_by_files_that_sighup_reads_again() {
+    let dir = tempfile::tempdir().unwrap();
+    let (daemon, [served, metrics]) = serve_tls(dir.path());
+    let verify = |flag: &str| {
+        let mut command = std::process::Command::new(program("kubectl-basalt").unwrap());
+        command.args(["verify", "--size=512KiB", "--overwrite", "--nqn", NQN, flag]);
+        let output = command.arg(format!("--address={served}")).output().unwrap();
+        if output.status.success() { Ok(()) } else { Err(String::from_utf8(output.stderr).unwrap()) }
+    };
+    let [old, new] = [0, 1].map(|index| psk_file(dir.path().join(index.to_string()), TLS_KEYS[index]));
+    verify(&old).unwrap();
+    assert!(verify(&format!("--host-nqn={TLS_HOST}")).unwrap_err().contains("--tls-psk"));
+    assert!(!verify(&format!("--tls-psk={}", TLS_KEYS[0])).unwrap_err().contains("ERER"));
+    psk_file(dir.path().join("target"), TLS_KEYS[1]);
+    daemon.hang_up();
+    let limit = Duration::from_secs(20);
+    eventually("the file is read", limit, || assert!(daemon.said().unwrap().contains("were read again")));
+    assert!(verify(&old).unwrap_err().contains("handshake was refused"));
+    verify(&new).unwrap();
+    let said = daemon.said().unwrap();
+    assert!(
+        said.contains("a TLS handshake failed") && !said.contains("ERER") && !said.contains("IiIi"),
+        "{said}"
+    );
+    eventually("the failure is counted", limit, || {
+        assert!(
+            http::get(metrics, "/metrics")
+                .unwrap()
+                .1
+                .contains("basalt_target_tls_handshake_failures_total 1")
+        );
+    });
+}
+
+/// OpenSSL's command line derives the key, and is the client. It offers both suites. The
+/// target lacks X448, and so asks for a second hello.
+#[test]
+#[ignore = "needs built programs; cargo xtask test runs it"]
+fn openssl_connects_gets_no_ticket_and_cannot_use_its_key_under_another_name() {
+    use std::io::{Read, Write};
+    use std::process::{Command, Stdio};
+
+    packages::ensure(packages::OPENSSL, &mut |text| eprintln!("{text}")).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let (_daemon, [served, _]) = serve_tls(dir.path());
+    let identity = format!("NVMe0R01 {TLS_HOST} {NQN}");
+    let info =
+        [&[0, 32, 18][..], b"tls13 nvme-tls-psk", &[identity.len().try_into().unwrap()], identity.as_bytes()];
+    let info: String = info.concat().iter().map(|byte| format!("{byte:02x}")).collect();
+    let mut kdf = Command::new("openssl");
+    kdf.args([
+        "kdf",
+        "-keylen",
+        "32",
+        "-kdfopt",
+        "digest:SHA256",
+        "-kdfopt",
+        &format!("hexkey:{}", "11".repeat(32)),
+    ]);
+    let key = kdf.args(["-kdfopt", &format!("hexinfo:{info}"), "HKDF"]).output().unwrap().stdout;
+    let key = String::from_utf8(key).unwrap().trim().replace(':', "");
+    // Status 0 is success, and 191h is Authentication Required.
+    for (host, groups, expected) in
+        [(TLS_HOST, "ffdhe3072", 0), ("nqn.2026-01.storage.basalt:other", "X448:P-384", 0x191)]
+    {
+        let messages = dir.path().join(groups);
+        let mut client = Command::new("openssl");
+        client.args([
+            "s_client",
+            "-quiet",
+            "-no_ign_eof",
+            "-nocommands",
+            "-tls1_3",
+            "-groups",
+            groups,
+            "-psk",
+            &key,
+        ]);
+        client
+            .args(["-psk_identity", &identity, "-connect", &served.to_string(), "-msg", "-msgfile"])
+            .arg(&messages);
+        let mut client = client.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        // ICReq, and a capsule with Connect for an admin queue of 32 entries.
+        let mut pdus = [0; 128 + 72];
+        pdus[..8].copy_from_slice(&[0, 0, 128, 0, 128, 0, 0, 0]);
+        pdus[128..141].copy_from_slice(&[4, 0, 72, 72, 0x48, 4, 0, 0, 0x7f, 0x40, 0, 0, 1]);
+        (pdus[136 + 33], pdus[136 + 39], pdus[136 + 44]) = (4, 1, 31);
+        let mut data = [0; 1024];
+        for (at, field) in [(0, &[0xff; 18][..]), (256, NQN.as_bytes()), (512, host.as_bytes())] {
+            data[at..at + field.len()].copy_from_slice(field);
+        }
+        let mut input = client.stdin.take().unwrap();
+        input.write_all(&[&pdus[..], &data].concat()).unwrap();
+        let mut answers = [0; 128 + 24];
+        client.stdout.as_mut().unwrap().read_exact(&mut answers).unwrap();
+        drop(input);
+        client.wait().unwrap();
+        assert_eq!((u16::from_le_bytes([answers[150], answers[151]]) >> 1) & 0x7ff, expected, "{host}");
+        let messages = fs::read_to_string(messages).unwrap();
+        assert!(messages.contains("Finished") && !messages.contains("NewSessionTicket"), "{messages}");
+    }
+}

@@ -5,6 +5,7 @@ mod controller;
 mod host;
 pub(crate) mod iscsi;
 pub(crate) mod scsi;
+pub(crate) mod tls;
 pub(crate) mod vhost;
 mod wire;
 
@@ -66,6 +67,8 @@ pub const ALL: &[Target] = &[
         cases: 4_000,
         run: auth::exchange,
     },
+    Target { name: "tls-file", what: "a host's file with its TLS keys", cases: 200_000, run: tls::file },
+    Target { name: "tls-identity", what: "identities of TLS keys", cases: 100_000, run: tls::identity },
     Target { name: "vhost-ring", what: "a guest's rings and requests", cases: 2_000, run: vhost::ring },
     Target {
         name: "vhost-message",

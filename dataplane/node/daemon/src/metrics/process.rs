@@ -48,6 +48,7 @@ impl Sources {
         gauge!("basalt_target_subsystems").set(count(self.target.subsystems().len()));
         counter!("basalt_target_authentication_failures_total")
             .absolute(self.target.failed_authentications());
+        counter!("basalt_target_tls_handshake_failures_total").absolute(self.target.failed_handshakes());
         self.iscsi.iter().for_each(|targets| iscsi_metrics(&targets.stats()));
         self.clones.update(&self.target);
         let controls = self.controls.clone();
@@ -122,6 +123,10 @@ pub(crate) fn describe() {
     describe_counter!(
         "basalt_target_authentication_failures_total",
         "Queues that failed to authenticate; the log names host, volume and reason once"
+    );
+    describe_counter!(
+        "basalt_target_tls_handshake_failures_total",
+        "TLS handshakes of hosts that failed; the log names the reason"
     );
     describe_gauge!("basalt_target_subsystems", "Subsystems that are served");
     describe_gauge!("basalt_iscsi_targets", "iSCSI targets that are served");

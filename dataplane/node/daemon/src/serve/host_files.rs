@@ -1,4 +1,4 @@
-//! Files with the DH-HMAC-CHAP credentials of hosts (docs/guide/hosts.md, "Authentication").
+//! Files with the DH-HMAC-CHAP credentials and the TLS keys of hosts (docs/guide/hosts.md).
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt;
@@ -6,23 +6,46 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context, bail, ensure};
+use basalt_nvmf_auth::psk::{PskFile, TlsKeys};
 use basalt_nvmf_auth::{Credentials, HostFile};
-use basalt_nvmf_target::Target;
+use basalt_nvmf_target::{Target, TargetError};
 use basalt_nvmf_transport::Nqn;
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::text_file;
 
-/// Each host with its file, and with the credentials that it had at the start.
-pub(super) struct HostFiles(BTreeMap<Nqn, (PathBuf, Credentials)>);
+/// Each host with its files, and with the secrets that they had at the start.
+pub(super) struct HostFiles(BTreeMap<(Nqn, Kind), (PathBuf, Secrets)>);
+
+/// Kind of a file. A host may have one of each.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Kind {
+    DhChap,
+    Tls,
+}
+
+enum Secrets {
+    DhChap(Credentials),
+    Tls(TlsKeys),
+}
+
+impl Secrets {
+    fn set(self, target: &Target, nqn: &Nqn, host: &Nqn) -> Result<(), TargetError> {
+        match self {
+            Self::DhChap(credentials) => target.set_credentials(nqn, host, credentials),
+            Self::Tls(keys) => target.set_tls_keys(nqn, host, keys),
+        }
+    }
+}
 
 impl HostFiles {
-    pub(super) fn read(paths: &[PathBuf]) -> anyhow::Result<Self> {
+    pub(super) fn read(dhchap: &[PathBuf], tls: &[PathBuf]) -> anyhow::Result<Self> {
         let mut hosts = BTreeMap::new();
-        for path in paths {
-            let HostFile { host, credentials } = read(path)?;
-            if let Some((other, _)) = hosts.insert(host.clone(), (path.clone(), credentials)) {
+        let paths = dhchap.iter().map(|path| (Kind::DhChap, path));
+        for (kind, path) in paths.chain(tls.iter().map(|path| (Kind::Tls, path))) {
+            let (host, secrets) = read(kind, path)?;
+            if let Some((other, _)) = hosts.insert((host.clone(), kind), (path.clone(), secrets)) {
                 bail!(
                     "{} and {} both name the host {host}: give one file for it",
                     other.display(),
@@ -34,7 +57,7 @@ impl HostFiles {
     }
 
     pub(super) fn hosts(&self) -> impl Iterator<Item = &Nqn> {
-        self.0.keys()
+        self.0.keys().map(|(host, _)| host)
     }
 
     /// Makes the hosts authenticate at a subsystem, and reads their files again at each SIGHUP. Call it
@@ -47,14 +70,15 @@ impl HostFiles {
     ) -> anyhow::Result<()> {
         let Some(nqn) = nqn.filter(|_| !self.0.is_empty()).cloned() else { return Ok(()) };
         let (target, mut files) = (Arc::clone(target), Vec::new());
-        for (host, (path, credentials)) in self.0 {
-            target.set_credentials(&nqn, &host, credentials)?;
-            files.push((host, path));
+        for ((host, kind), (path, secrets)) in self.0 {
+            secrets.set(&target, &nqn, &host)?;
+            files.push((host, kind, path));
         }
         let _entered = runtime.enter();
         let mut hangups = signal(SignalKind::hangup()).context("cannot handle SIGHUP")?;
-        let reload =
-            Arc::new(move || files.iter().for_each(|(host, path)| reload(&target, &nqn, host, path)));
+        let reload = Arc::new(move || {
+            files.iter().for_each(|(host, kind, path)| reload(&target, &nqn, host, *kind, path))
+        });
         runtime.spawn(async move {
             while hangups.recv().await.is_some() {
                 let reload = Arc::clone(&reload);
@@ -69,14 +93,10 @@ impl HostFiles {
 }
 
 /// Applies one host's file. A bad one changes nothing, and does not hold up the others.
-fn reload(target: &Target, nqn: &Nqn, host: &Nqn, path: &Path) {
-    let applied = read(path).and_then(|file| {
-        ensure!(
-            file.host == *host,
-            "{} names another host: restart the daemon to change hosts",
-            path.display()
-        );
-        Ok(target.set_credentials(nqn, host, file.credentials)?)
+fn reload(target: &Target, nqn: &Nqn, host: &Nqn, kind: Kind, path: &Path) {
+    let applied = read(kind, path).and_then(|(named, secrets)| {
+        ensure!(named == *host, "{} names another host: restart the daemon to change hosts", path.display());
+        Ok(secrets.set(target, nqn, host)?)
     });
     match applied {
         Ok(()) => tracing::info!(%host, "the credentials of a host were read again"),
@@ -86,11 +106,20 @@ fn reload(target: &Target, nqn: &Nqn, host: &Nqn, path: &Path) {
     }
 }
 
-fn read(path: &Path) -> anyhow::Result<HostFile> {
+fn read(kind: Kind, path: &Path) -> anyhow::Result<(Nqn, Secrets)> {
+    let flag = if kind == Kind::Tls { "--tls-psk" } else { "--dhchap" };
     // The message would show a secret that was given in place of its file.
-    ensure!(!path.to_string_lossy().contains("DHHC-1:"), "--dhchap takes the name of a file, not a secret");
-    let parsed = text_file::read(path, HostFile::BYTES_MAX).and_then(|text| Ok(text.parse()?));
-    let file = parsed.with_context(|| format!("cannot use --dhchap {}", path.display()))?;
+    let is_secret = ["DHHC-1:", "NVMeTLSkey-1:"].iter().any(|form| path.to_string_lossy().contains(form));
+    ensure!(!is_secret, "{flag} takes the name of a file, not a secret");
+    let parsed = text_file::read(path, HostFile::BYTES_MAX).and_then(|text| {
+        Ok(match kind {
+            Kind::DhChap => {
+                text.parse().map(|file: HostFile| (file.host, Secrets::DhChap(file.credentials)))?
+            }
+            Kind::Tls => text.parse().map(|file: PskFile| (file.host, Secrets::Tls(file.keys)))?,
+        })
+    });
+    let file = parsed.with_context(|| format!("cannot use {flag} {}", path.display()))?;
     if path.metadata().is_ok_and(|metadata| metadata.permissions().mode() & 0o004 != 0) {
         tracing::warn!(file = %path.display(), "every user can read the secrets of a host: set the mode to 0600");
     }
@@ -111,7 +140,7 @@ mod tests {
             folder.path().join(name)
         };
         let good = format!("host = nqn.2026-01.io.example:a\nsecret = {SECRET}\n");
-        assert_eq!(HostFiles::read(&[file("a", &good)]).unwrap().hosts().count(), 1);
+        assert_eq!(HostFiles::read(&[file("a", &good)], &[]).unwrap().hosts().count(), 1);
         let cases = [
             (vec![file("a", &good), file("b", &good)], "both name the host"),
             (vec![file("bare", SECRET)], "bare: line 1 is not KEY = VALUE"),
@@ -119,7 +148,7 @@ mod tests {
             (vec![SECRET.into()], "not a secret"),
         ];
         for (paths, expected) in cases {
-            let said = format!("{:#}", HostFiles::read(&paths).err().unwrap());
+            let said = format!("{:#}", HostFiles::read(&paths, &[]).err().unwrap());
             assert!(said.contains(expected) && !said.contains("ERER"), "{said}");
         }
     }

@@ -108,6 +108,10 @@ pub(crate) struct Options {
     /// repeat for more. SIGHUP reads the files again
     #[arg(long, value_name = "FILE", requires = "listen", conflicts_with = "allow_any_host")]
     dhchap: Vec<PathBuf>,
+    /// File with the NQN and the pre-shared key of a host that may connect, and only with TLS; repeat for
+    /// more. SIGHUP reads the files again
+    #[arg(long, value_name = "FILE", requires = "listen", conflicts_with = "allow_any_host")]
+    tls_psk: Vec<PathBuf>,
     /// Address of /metrics, /healthz and /readyz; port 0 takes a free one and logs it
     #[arg(long, env = "BASALT_METRICS_LISTEN", value_name = "IP:PORT", default_value = "127.0.0.1:0")]
     metrics_listen: SocketAddr,
@@ -129,7 +133,7 @@ fn nqn(text: &str) -> Result<Nqn, basalt_nvmf_transport::NqnError> {
 impl Options {
     /// Hosts that may connect. Remote hosts must be allowed explicitly.
     fn allowed_hosts(&self, files: &HostFiles) -> anyhow::Result<AllowedHosts> {
-        if !self.allowed.is_empty() || !self.dhchap.is_empty() {
+        if !self.allowed.is_empty() || files.hosts().next().is_some() {
             return Ok(self.allowed.iter().chain(files.hosts()).cloned().collect());
         }
         if let Some(listen) = self.listen.iter().find(|listen| !listen.address.ip().is_loopback()) {
@@ -179,7 +183,7 @@ impl Options {
 pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     vhost::check(options)?;
     let addresses = listeners::addresses(&options.listen, &options.advertise)?;
-    let host_files = HostFiles::read(&options.dhchap)?;
+    let host_files = HostFiles::read(&options.dhchap, &options.tls_psk)?;
     let (allowed, meters) = (options.allowed_hosts(&host_files)?, Meters::default());
     let (access, opener) = (options.iscsi.access(options.allow_any_host)?, options.opener(&meters)?);
     let target = nvme_target(options, &opener, allowed)?;

@@ -83,6 +83,15 @@ pub enum ConnectError {
     /// The controller of an I/O queue is not ready.
     #[error("its controller is not ready")]
     NotReady,
+    /// The host has a TLS key, and its connection is clear text.
+    #[error("it must use TLS: connect over TCP with --tls and its key")]
+    TlsRequired,
+    /// The key of the connection belongs to another host or subsystem.
+    #[error("its TLS key is that of another host or subsystem: connect with the names of the key")]
+    TlsIdentity,
+    /// The key of the connection is no longer among those of the host.
+    #[error("the TLS key of its connection was withdrawn: give it the current one")]
+    TlsKeyWithdrawn,
     /// The host has failed to authenticate, after its Connect or later.
     #[error("{cause}")]
     Unauthenticated {
@@ -128,7 +137,9 @@ impl ConnectError {
             Self::NotReady => Reply::status(invalid),
             Self::NotAllowed | Self::OtherIdentifier => Reply::status(Status::CONNECT_INVALID_HOST),
             Self::Busy | Self::NoRoom => Reply::status(Status::CONNECT_CONTROLLER_BUSY),
-            Self::Unauthenticated { .. } => Reply::status(Status::AUTHENTICATION_REQUIRED),
+            Self::Unauthenticated { .. } | Self::TlsRequired | Self::TlsIdentity | Self::TlsKeyWithdrawn => {
+                Reply::status(Status::AUTHENTICATION_REQUIRED)
+            }
         }
     }
 }
@@ -219,6 +230,7 @@ impl Queue {
         }
         let mut association = association(data)?;
         let subsystem = self.subsystem(data)?;
+        self.channel.check(&subsystem, &association.host.nqn)?;
         if self.is_for_links && subsystem.handler().is_none() {
             return Err(ConnectError::NoRoom);
         }
@@ -320,6 +332,8 @@ impl Queue {
             Candidate::Admin { association, .. } => association,
             Candidate::Io { link, .. } => &link.association,
         };
+        // The keys may have changed while the host authenticated.
+        self.channel.check(subsystem, &association.host.nqn)?;
         // The epoch may have been raised while the host authenticated.
         if let (Some(epoch), Authentication::DhHmacChap) =
             (association.epoch, association.host.authentication)

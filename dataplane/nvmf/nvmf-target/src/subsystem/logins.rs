@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use basalt_nvmf_auth::psk::TlsKeys;
 use basalt_nvmf_auth::{AuthError, Credentials};
 use basalt_nvmf_transport::{Authentication, Nqn};
 
@@ -35,6 +36,21 @@ impl Subsystem {
     /// Credentials of a host, if it must authenticate.
     pub(crate) fn credentials(&self, host: &Nqn) -> Option<Arc<Credentials>> {
         self.state().logins.get(host).map(|login| Arc::clone(&login.credentials))
+    }
+
+    /// Sets a host's TLS keys; true if they differ.
+    pub(crate) fn set_tls_keys(&self, host: &Nqn, keys: TlsKeys) -> bool {
+        let keys = Arc::new(keys);
+        let differ = self.state().tls_keys.insert(host.clone(), Arc::clone(&keys)) != Some(keys);
+        if differ {
+            self.changed();
+        }
+        differ
+    }
+
+    /// Keys of a host, if it must use TLS.
+    pub(crate) fn tls_keys(&self, host: &Nqn) -> Option<Arc<TlsKeys>> {
+        self.state().tls_keys.get(host).cloned()
     }
 
     /// Notes a failure; true if it is the first with this cause since the host's last success.

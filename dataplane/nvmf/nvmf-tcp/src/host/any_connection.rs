@@ -5,13 +5,14 @@ use std::task::Waker;
 use basalt_dma::Buffer;
 use basalt_nvmf_host::{Command, FusedPair, HostQueue, Outcome, QueueError, Refused};
 use basalt_reactor::{Progress, Socket};
+use basalt_tls::TlsWire;
 
 use super::connection::Connection;
 
 /// Connection with the methods of a [`HostQueue`]. TCP is a variant of its own, so that its calls are direct.
 #[expect(clippy::large_enum_variant, reason = "a box would cost TCP an indirection per command")]
 pub(crate) enum AnyConnection {
-    Tcp(Connection<Socket>),
+    Tcp(Connection<TlsWire<Socket>>),
     Other(Box<dyn HostQueue>),
 }
 
@@ -67,7 +68,10 @@ impl AnyConnection {
 
     pub(crate) fn wake_on_ready(&mut self, waker: Option<Waker>) {
         match self {
-            Self::Tcp(connection) => connection.wire().wake_on_ready(waker),
+            Self::Tcp(connection) => {
+                connection.wire().wake_after_steps(waker.as_ref().unwrap_or(Waker::noop()));
+                connection.wire().inner().wake_on_ready(waker);
+            }
             Self::Other(queue) => queue.wake_on_ready(waker),
         }
     }

@@ -132,7 +132,7 @@ impl<W: Wire> Connection<W> {
     /// Ends the connection; outstanding commands end with the next poll.
     pub(crate) fn end(&mut self, error: QueueError) {
         if self.over().is_none() {
-            self.phase = Phase::Over(error);
+            self.phase = Phase::Over(self.wire.fault().map_or(error, QueueError::Socket));
             self.wire.shutdown();
         }
     }

@@ -204,7 +204,7 @@ pub async fn discover(
         Nqn::new(DISCOVERY_NQN).map_err(|_| BringupError::Nonsense { step: "Connect" })?;
     options.host.keep_alive = Duration::ZERO;
     // Credentials belong to a subsystem with namespaces.
-    options.host.credentials = None;
+    (options.host.credentials, options.host.tls) = (None, None);
     let admin = open(handle, &options, None, ADMIN_DEPTH)?;
     bring_up(handle, &admin, &options.host).await?;
     let mut discover = Discover::new();
@@ -227,7 +227,11 @@ fn open(
         HostTransport::Tcp => {
             let socket =
                 handle.connect(address).map_err(|_| QueueError::Socket("cannot start a connection"))?;
-            AnyConnection::Tcp(Connection::new(socket, options.digests, depth, ADMIN_IN_CAPSULE_BYTES))
+            let wire = crate::tls::connect(socket, handle, &options.host)?;
+            AnyConnection::Tcp(Connection::new(wire, options.digests, depth, ADMIN_IN_CAPSULE_BYTES))
+        }
+        HostTransport::Other(_) if options.host.tls.is_some() => {
+            return Err(QueueError::Socket("only TCP has TLS: use a TCP address").into());
         }
         HostTransport::Other(connector) => {
             let setup = QueueSetup { address, id: id.unwrap_or(QueueId::ADMIN), controller, depth };

@@ -71,7 +71,7 @@ pub(crate) struct Connection<W> {
     pub(crate) pair: QueuePair,
     pub(crate) sender: Sender<W>,
     reader: PduReader,
-    opened: Instant,
+    pub(crate) opened: Instant,
 }
 
 impl<W: Wire> Connection<W> {
@@ -102,7 +102,7 @@ impl<W: Wire> Connection<W> {
 
     /// True while work is in progress that produces no socket event, so the connection must be polled.
     pub(crate) fn has_work(&self) -> bool {
-        self.pair.has_work() || self.reader.holds_back() || !self.sender.writer.is_empty()
+        self.pair.has_work() || self.reader.holds_back() || self.sender.has_output()
     }
 
     /// True while the peer's bytes are wanted.
@@ -347,7 +347,7 @@ impl<W: Wire> Connection<W> {
 
     /// Sends what is queued.
     pub(crate) fn flush(&mut self) -> Progress {
-        if self.sender.writer.is_empty() || self.phase == Phase::Over {
+        if !self.sender.has_output() || self.phase == Phase::Over {
             return Progress::Idle;
         }
         let before = self.sender.writer.pool_bytes();
@@ -355,7 +355,7 @@ impl<W: Wire> Connection<W> {
         self.pair.data_sent(before - self.sender.writer.pool_bytes());
         match flushed {
             Ok(progress) => {
-                if self.sender.writer.is_empty() && matches!(self.phase, Phase::Terminating { .. }) {
+                if !self.sender.has_output() && matches!(self.phase, Phase::Terminating { .. }) {
                     self.sender.wire.shutdown();
                 }
                 progress
@@ -418,7 +418,7 @@ impl<W: Wire> Connection<W> {
         context.log.note_failures(context.now, &mut self.pair);
         match ended {
             Ok(()) => {}
-            Err(Ended::Over) if self.sender.writer.is_empty() => self.phase = Phase::Over,
+            Err(Ended::Over) if !self.sender.has_output() => self.phase = Phase::Over,
             Err(Ended::Over) => {
                 // The last replies go out first.
                 self.phase =

@@ -37,6 +37,12 @@ impl<W: Wire> Sender<W> {
         self.writer.flush(&self.wire)
     }
 
+    /// True while bytes wait here or in the wire.
+    #[inline]
+    pub(crate) fn has_output(&self) -> bool {
+        !self.writer.is_empty() || self.wire.has_output()
+    }
+
     /// True while so much output waits that no more commands are taken.
     pub(crate) fn is_congested(&self) -> bool {
         self.writer.own_bytes() >= CONGESTED_BYTES || self.writer.len() >= CONGESTED_CHUNKS

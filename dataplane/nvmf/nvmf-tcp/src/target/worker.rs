@@ -3,10 +3,12 @@
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::task::Waker;
 use std::time::Duration;
 
 use basalt_bdev::Completion;
 use basalt_clock::Instant;
+use basalt_nvmf_auth::psk::identity_names;
 use basalt_nvmf_engine::{HostEvent, HostLog, NamespaceChannels, QueuePair};
 use basalt_nvmf_target::{ListenerAddress, Queue, Target};
 use basalt_reactor::{Handle, Progress, ReadyList, Socket, SocketError};
@@ -14,11 +16,13 @@ use basalt_stream::{
     ACCEPTS_PER_TURN, Acceptor, Admission, ConnectionLimits, Permit, ReactorLoad, ReceiveMemory,
     SharedListener,
 };
+use basalt_tls::TlsWire;
 use slab::Slab;
 
 use super::connection::{Connection, Context, Phase};
 use super::options::TcpTargetOptions;
 use super::server::{ConnectionWaker, ListenError, TcpTargetStats, WorkerMessage, WorkerMessages};
+use crate::tls;
 
 /// Interval at which connections check their timeouts.
 const TICK: Duration = Duration::from_millis(100);
@@ -58,7 +62,7 @@ struct OpenListener {
 
 /// Connection and where it comes from.
 struct Session {
-    connection: Connection<Socket>,
+    connection: Connection<TlsWire<Socket>>,
     permit: Permit,
     /// Idle turns, while it is polled in every turn.
     active: Option<u32>,
@@ -151,6 +155,7 @@ impl Worker {
         for at in 0..self.active.len() {
             if let Some(session) = sessions.get_mut(self.active[at]) {
                 progress = progress.or(session.work(&mut self.context()));
+                self.note_handshake(session);
             }
         }
         progress = progress.or(self.complete(&mut sessions));
@@ -188,6 +193,23 @@ impl Worker {
             self.forget(&session, connections - 1);
         }
         !ended
+    }
+
+    /// Applies the end of a TLS handshake, if there is one.
+    #[inline]
+    fn note_handshake(&mut self, session: &mut Session) {
+        let connection = &mut session.connection;
+        match connection.sender.wire.take_outcome() {
+            None => {}
+            Some(Ok(psk)) => connection.pair.queue_mut().secure_by(tls::for_queue(psk)),
+            Some(Err(failure)) => {
+                connection.phase = Phase::Over;
+                self.target.count_failed_handshake();
+                let peer = connection.sender.wire.inner().peer_address().ok().map(|address| address.ip());
+                let names = identity_names(&failure.identity);
+                self.log.note(self.handle.now(), &HostEvent::Handshake(peer, names.as_ref(), &failure.error));
+            }
+        }
     }
 
     fn handle_orders(&mut self) {
@@ -275,6 +297,10 @@ impl Worker {
         let mut sessions = std::mem::take(&mut self.sessions);
         for (token, session) in &mut sessions {
             if due {
+                if now.since(session.connection.opened) >= self.options.connect_timeout {
+                    session.connection.sender.wire.time_out();
+                    self.note_handshake(session);
+                }
                 session.connection.tick(&mut self.context());
             } else {
                 session.connection.refresh(&mut self.context());
@@ -336,8 +362,10 @@ impl Worker {
             messages: Arc::clone(&self.messages),
             remote: self.handle.remote(),
         };
-        let queue = queue.woken_by(Arc::new(waker).into()).only_for_links(permit.is_candidate());
-        let connection = Connection::new(socket, index.key(), queue, quota, self.handle.now(), &self.options);
+        let waker = Waker::from(Arc::new(waker));
+        let wire = tls::accept(socket, &self.handle, &self.target, &waker);
+        let queue = queue.woken_by(waker).only_for_links(permit.is_candidate());
+        let connection = Connection::new(wire, index.key(), queue, quota, self.handle.now(), &self.options);
         index.insert(Session { connection, permit, active: None, is_io: false, closed: false });
         self.load.set(self.sessions.len(), self.io_queues);
         self.handle.wake_at(self.next_tick);

@@ -9,3 +9,4 @@ mod loopback;
 mod reservations;
 mod shared_listener;
 mod support;
+mod tls;

@@ -1,0 +1,64 @@
+//! Rules for hosts that must use TLS (docs/internals/tls.md).
+
+use basalt_nvmf_auth::psk::{TlsPsk, identity_names};
+use basalt_nvmf_transport::Nqn;
+
+use super::connect::{ConnectError, Refusal};
+use super::{Queue, Role};
+use crate::subsystem::Subsystem;
+
+/// TLS state of a queue's connection.
+#[derive(Debug, Default)]
+pub(super) struct SecureChannel {
+    /// Key that the handshake has proved; `None` for clear text.
+    proved: Option<Box<TlsPsk>>,
+    /// Version of the subsystem at which the connection was last found good enough.
+    version: u64,
+}
+
+impl SecureChannel {
+    /// Checks that the connection is good enough for a host at a subsystem now.
+    pub(super) fn check(&self, subsystem: &Subsystem, host: &Nqn) -> Result<(), ConnectError> {
+        let keys = subsystem.tls_keys(host);
+        let Some(proved) = &self.proved else {
+            return if keys.is_some() { Err(ConnectError::TlsRequired) } else { Ok(()) };
+        };
+        let identity = proved.identity.as_bytes();
+        if identity_names(identity)
+            .is_none_or(|names| (&names.0, &names.1) != (host, &subsystem.config().nqn))
+        {
+            return Err(ConnectError::TlsIdentity);
+        }
+        let is_valid = keys.is_some_and(|keys| keys.accepted(identity).contains(proved));
+        if is_valid { Ok(()) } else { Err(ConnectError::TlsKeyWithdrawn) }
+    }
+}
+
+impl Queue {
+    /// Notes the key that the connection's handshake has proved. Call it before the first command.
+    pub fn secure_by(&mut self, proved: TlsPsk) {
+        self.channel.proved = Some(Box::new(proved));
+    }
+
+    /// Ends the controller of a queue that is clear text or rests on a withdrawn key, once keys have changed.
+    pub(super) fn refresh_secure_channel(&mut self) {
+        if !self.target.has_tls_keys() {
+            return;
+        }
+        let (subsystem, link): (&Subsystem, _) = match &self.role {
+            Role::Admin(controller) => (controller.subsystem(), controller.link()),
+            Role::Io(queue) => (&queue.subsystem, &queue.link),
+            _ => return,
+        };
+        let (version, host) = (subsystem.version(), &link.association.host.nqn);
+        if std::mem::replace(&mut self.channel.version, version) != version
+            && !link.is_gone()
+            && let Err(error) = self.channel.check(subsystem, host)
+        {
+            let subsystem = Some(subsystem.config().nqn.clone());
+            self.refusal = Some(Refusal { host: Some(host.clone()), subsystem, error });
+            link.end();
+            self.target.changes().note();
+        }
+    }
+}

@@ -1,0 +1,47 @@
+//! TLS for both ends: NVMe's keys as those of a [`TlsWire`] (docs/internals/tls.md).
+
+use std::sync::Arc;
+use std::task::Waker;
+
+use basalt_nvmf_auth::psk::{KeyBytes, TlsPsk};
+use basalt_nvmf_host::{HostOptions, QueueError};
+use basalt_nvmf_target::Target;
+use basalt_reactor::{Handle, Socket};
+use basalt_tls::{Psk, TlsWire};
+
+/// Wraps the socket of a target. TLS and clear text share a listener: an ICReq begins with 00h.
+pub(crate) fn accept(
+    socket: Socket,
+    handle: &Handle,
+    target: &Arc<Target>,
+    waker: &Waker,
+) -> TlsWire<Socket> {
+    if !target.has_tls_keys() {
+        return TlsWire::plain(socket);
+    }
+    let target = Arc::clone(target);
+    let lookup = move |identity: &[u8]| target.tls_psks(identity).into_iter().map(for_wire).collect();
+    let wire = TlsWire::server(socket, handle, Arc::new(lookup));
+    wire.wake_after_steps(waker);
+    wire
+}
+
+/// Wraps the socket of a host.
+pub(crate) fn connect(
+    socket: Socket,
+    handle: &Handle,
+    host: &HostOptions,
+) -> Result<TlsWire<Socket>, QueueError> {
+    const TOO_LONG: &str = "the two NQNs are too long for a TLS identity of version 0: use version 1";
+    let Some(keys) = &host.tls else { return Ok(TlsWire::plain(socket)) };
+    let psk = keys.offered(&host.host, &host.subsystem).ok_or(QueueError::Socket(TOO_LONG))?;
+    Ok(TlsWire::client(socket, handle, for_wire(psk)))
+}
+
+fn for_wire(psk: TlsPsk) -> Psk {
+    Psk { identity: psk.identity.into_bytes(), secret: psk.secret.0 }
+}
+
+pub(crate) fn for_queue(psk: Psk) -> TlsPsk {
+    TlsPsk { identity: String::from_utf8_lossy(&psk.identity).into_owned(), secret: KeyBytes(psk.secret) }
+}

@@ -1,0 +1,257 @@
+//! Wire that is plain, or secured by TLS.
+
+use std::cell::{Cell, RefCell};
+use std::fmt;
+use std::io::IoSliceMut;
+use std::task::Waker;
+
+use basalt_dma::Segment;
+use basalt_reactor::{Handle, Lane, Offloaded, Progress, Received, Sent, SocketError};
+use basalt_stream::Wire;
+
+use crate::channel::{Channel, Fault};
+use crate::handshake::{HANDSHAKE_RECORD, Handshake, Step};
+use crate::{Failure, KeyLookup, Psk, TlsError};
+
+/// Wire with optional TLS. A plain one costs one branch per call.
+///
+/// Receives drive the handshake, and sends take nothing until it is over. The receive that ends it brings no
+/// data, so that the owner can call [`TlsWire::take_outcome`] before the first command.
+pub struct TlsWire<W> {
+    inner: W,
+    is_plain: Cell<bool>,
+    tls: Option<Box<RefCell<Tls>>>,
+}
+
+struct Tls {
+    handle: Handle,
+    lane: Lane,
+    /// Waker for the end of a step.
+    waker: Waker,
+    state: State,
+    outcome: Option<Result<Psk, Failure>>,
+}
+
+enum State {
+    /// A server awaits the first byte, which tells TLS from clear text.
+    Undecided(KeyLookup),
+    /// The handshake awaits the peer.
+    Waiting(Handshake),
+    /// A helper thread has the handshake.
+    Computing(Offloaded<Step>),
+    Open(Channel),
+    Failed(TlsError),
+}
+
+impl<W: Wire> TlsWire<W> {
+    /// Wraps a wire that stays clear text.
+    pub fn plain(inner: W) -> Self {
+        Self { inner, is_plain: Cell::new(true), tls: None }
+    }
+
+    /// Wraps the wire of a client, which never falls back to clear text.
+    pub fn client(inner: W, handle: &Handle, psk: Psk) -> Self {
+        Self::new(inner, handle, Lane::Known, State::Waiting(Handshake::client(psk)))
+    }
+
+    /// Wraps the wire of a server. The wire stays clear text unless its first byte is that of a handshake, so
+    /// no message of the protocol above may begin with 16h.
+    pub fn server(inner: W, handle: &Handle, lookup: KeyLookup) -> Self {
+        Self::new(inner, handle, Lane::Strangers, State::Undecided(lookup))
+    }
+
+    fn new(inner: W, handle: &Handle, lane: Lane, state: State) -> Self {
+        let tls = Tls { handle: handle.clone(), lane, waker: Waker::noop().clone(), state, outcome: None };
+        Self { inner, is_plain: Cell::new(false), tls: Some(Box::new(RefCell::new(tls))) }
+    }
+
+    /// Wire below.
+    pub fn inner(&self) -> &W {
+        &self.inner
+    }
+
+    /// Sets the waker for the end of a step on the helper thread. The owner then receives.
+    pub fn wake_after_steps(&self, waker: &Waker) {
+        if let Some(tls) = self.tls() {
+            tls.borrow_mut().waker = waker.clone();
+        }
+    }
+
+    /// Takes the key that the peer has proved, or the failure; once, when the handshake is over.
+    #[inline]
+    pub fn take_outcome(&self) -> Option<Result<Psk, Failure>> {
+        self.tls()?.borrow_mut().outcome.take()
+    }
+
+    /// Fails a handshake that is under way.
+    pub fn time_out(&self) {
+        if let Some(mut tls) = self.tls().map(RefCell::borrow_mut) {
+            tls.give_up(TlsError::TimedOut);
+        }
+    }
+
+    #[inline]
+    fn tls(&self) -> Option<&RefCell<Tls>> {
+        if self.is_plain.get() { None } else { self.tls.as_deref() }
+    }
+
+    fn receive_secured(
+        &self,
+        tls: &mut Tls,
+        targets: &mut [IoSliceMut<'_>],
+    ) -> Result<Received, SocketError> {
+        match &mut tls.state {
+            State::Open(channel) => channel.receive(&self.inner, targets).map_err(|fault| tls.end(fault)),
+            State::Undecided(lookup) => {
+                let Some(first) = targets.first_mut() else { return Ok(Received::Nothing) };
+                let received = self.inner.receive(&mut [IoSliceMut::new(first)])?;
+                match received {
+                    Received::Bytes(count) if first[0] == HANDSHAKE_RECORD => {
+                        tls.state = State::Waiting(Handshake::server(lookup.clone(), &first[..count]));
+                        return Ok(Received::Bytes(0));
+                    }
+                    Received::Bytes(_) => self.is_plain.set(true),
+                    Received::Nothing | Received::End => {}
+                }
+                Ok(received)
+            }
+            State::Waiting(_) | State::Computing(_) => {
+                let result = tls.shake(&self.inner);
+                // A client that has not reached its server reports the socket's error.
+                if result == Ok(Received::End) || (result.is_err() && tls.lane == Lane::Strangers) {
+                    tls.give_up(TlsError::Ended);
+                }
+                result
+            }
+            State::Failed(_) => Err(SocketError::Closed),
+        }
+    }
+}
+
+impl Tls {
+    /// Moves the handshake on by one stage.
+    fn shake(&mut self, wire: &impl Wire) -> Result<Received, SocketError> {
+        match &mut self.state {
+            State::Computing(work) => match work.take(&self.waker) {
+                None => return Ok(Received::Nothing),
+                Some(Step::Continue(handshake)) => self.state = State::Waiting(handshake),
+                Some(Step::Done(psk, stream)) => {
+                    (self.state, self.outcome) = (State::Open(Channel::new(stream)), Some(Ok(psk)));
+                }
+                Some(Step::Failed(failure, mut alert)) => {
+                    self.fail(failure);
+                    alert.drain(wire)?;
+                    return Err(SocketError::Closed);
+                }
+            },
+            State::Waiting(handshake) if !handshake.is_due() => {
+                let sent = handshake.buffers().drain(wire)?;
+                match handshake.buffers().fill(wire)? {
+                    Received::Nothing if sent == Progress::Idle => return Ok(Received::Nothing),
+                    Received::End => return Ok(Received::End),
+                    Received::Nothing | Received::Bytes(_) => {}
+                }
+            }
+            _ => self.offload(),
+        }
+        Ok(Received::Bytes(0))
+    }
+
+    fn offload(&mut self) {
+        let State::Waiting(handshake) = std::mem::replace(&mut self.state, State::Failed(TlsError::Library))
+        else {
+            unreachable!("only a handshake that waits has a step to take")
+        };
+        let overloaded = handshake.failure(TlsError::Overloaded);
+        match self.handle.offload(self.lane, move || handshake.step()) {
+            Some(work) => self.state = State::Computing(work),
+            None => self.fail(overloaded),
+        }
+    }
+
+    fn give_up(&mut self, error: TlsError) {
+        match &self.state {
+            State::Waiting(handshake) => self.fail(handshake.failure(error)),
+            State::Computing(_) => self.fail(Failure { error, identity: Vec::new() }),
+            State::Undecided(_) | State::Open(_) | State::Failed(_) => {}
+        }
+    }
+
+    fn fail(&mut self, failure: Failure) {
+        (self.state, self.outcome) = (State::Failed(failure.error), Some(Err(failure)));
+    }
+
+    fn end(&mut self, fault: Fault) -> SocketError {
+        match fault {
+            Fault::Socket(error) => error,
+            Fault::Tls(error) => {
+                self.state = State::Failed(error);
+                SocketError::Closed
+            }
+        }
+    }
+}
+
+impl<W: Wire> Wire for TlsWire<W> {
+    #[inline]
+    fn receive(&self, targets: &mut [IoSliceMut<'_>]) -> Result<Received, SocketError> {
+        match self.tls() {
+            None => self.inner.receive(targets),
+            Some(tls) => self.receive_secured(&mut tls.borrow_mut(), targets),
+        }
+    }
+
+    #[inline]
+    fn send(&self, sources: &[Segment<'_>]) -> Result<Sent, SocketError> {
+        let Some(mut tls) = self.tls().map(RefCell::borrow_mut) else { return self.inner.send(sources) };
+        match &mut tls.state {
+            State::Open(channel) => channel.send(&self.inner, sources).map_err(|fault| tls.end(fault)),
+            State::Undecided(_) | State::Waiting(_) | State::Computing(_) => Ok(Sent::Nothing),
+            State::Failed(_) => Err(SocketError::Closed),
+        }
+    }
+
+    #[inline]
+    fn has_output(&self) -> bool {
+        self.tls().is_some_and(|tls| match &tls.borrow().state {
+            State::Open(channel) => channel.stream.get_ref().has_output(),
+            _ => false,
+        })
+    }
+
+    fn flush(&self) -> Result<Progress, SocketError> {
+        let Some(mut tls) = self.tls().map(RefCell::borrow_mut) else { return Ok(Progress::Idle) };
+        let State::Open(channel) = &mut tls.state else { return Ok(Progress::Idle) };
+        channel.stream.get_mut().drain(&self.inner)
+    }
+
+    fn fault(&self) -> Option<&'static str> {
+        let State::Failed(error) = self.tls()?.borrow().state else { return None };
+        Some(error.text())
+    }
+
+    fn shutdown(&self) {
+        if let Some(mut tls) = self.tls().map(RefCell::borrow_mut)
+            && let State::Open(channel) = &mut tls.state
+            && !channel.stream.get_ref().has_output()
+            && channel.stream.shutdown().is_ok()
+        {
+            // `close_notify` is sent if there is room. The protocol above frames its own messages.
+            let _sent = channel.stream.get_mut().drain(&self.inner);
+        }
+        self.inner.shutdown();
+    }
+
+    fn has_peer_ended(&self) -> bool {
+        self.inner.has_peer_ended()
+    }
+}
+
+impl<W: fmt::Debug> fmt::Debug for TlsWire<W> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("TlsWire")
+            .field("inner", &self.inner)
+            .field("is_plain", &self.is_plain)
+            .finish_non_exhaustive()
+    }
+}
