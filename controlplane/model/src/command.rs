@@ -76,10 +76,8 @@ impl FeatureLevel {
     pub const SPACE: FeatureLevel = FeatureLevel(10);
     /// Level of the commands that maintain a running cluster: releases of nodes, evacuations and rebalancing.
     pub const MAINTENANCE: FeatureLevel = FeatureLevel(11);
-    /// Level of the commands that store secrets: those of hosts, and the wrapped keys of encrypted volumes.
-    pub const SECURITY: FeatureLevel = FeatureLevel(12);
     /// The highest level that this program supports.
-    pub const SUPPORTED: FeatureLevel = Self::SECURITY;
+    pub const SUPPORTED: FeatureLevel = Self::MAINTENANCE;
 }
 
 impl fmt::Display for FeatureLevel {
