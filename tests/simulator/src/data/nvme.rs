@@ -199,6 +199,10 @@ impl VolumeIo for NvmeIo {
         })
     }
 
+    fn is_lost(&self) -> bool {
+        self.controller.borrow().as_ref().is_some_and(|controller| controller.over().is_some())
+    }
+
     fn volatile_cache(&self) -> bool {
         self.controller.borrow().as_ref().is_none_or(|controller| controller.facts().volatile_cache)
     }

@@ -80,6 +80,10 @@ pub trait VolumeIo {
     fn blocks(&self) -> u64;
     /// Reads the size again if the volume has announced a change; false if the connection is lost.
     fn look_again(&self) -> Option<Local<bool>>;
+    /// Returns true if the connection has ended, and its host can tell without a request.
+    fn is_lost(&self) -> bool {
+        false
+    }
     /// Returns true if acknowledged writes need a flush to be durable.
     fn volatile_cache(&self) -> bool;
     /// Identity of the volume: all facts that must never change.

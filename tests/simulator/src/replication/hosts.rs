@@ -118,7 +118,8 @@ impl Hosts {
         }
     }
 
-    /// Makes the connections that are missing.
+    /// Makes the connections that are missing. An idle host must reconnect too: a planned move waits until
+    /// the successor has all hosts of the target.
     pub(super) fn connect(self: &Rc<Self>) {
         if self.following.io.borrow().is_none()
             && self.block_bytes.get() > 0
@@ -128,6 +129,7 @@ impl Hosts {
             self.following.io.replace(Some(Rc::new(MultipathIo { multipath, namespace })));
         }
         for (address, connection) in self.direct.borrow().values().cloned() {
+            connection.io.borrow_mut().take_if(|io| io.is_lost());
             if connection.io.borrow().is_some() || connection.connecting.replace(true) {
                 continue;
             }
