@@ -44,6 +44,8 @@ stands! {
     auth_message = "auth-message",
     auth_file = "auth-file",
     auth_exchange = "auth-exchange",
+    tls_file = "tls-file",
+    tls_identity = "tls-identity",
     vhost_ring = "vhost-ring",
     vhost_message = "vhost-message",
     scsi_command = "scsi-command",
