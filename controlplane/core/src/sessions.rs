@@ -30,6 +30,8 @@ const KNOWS_TRANSPORTS: u32 = 7;
 const KNOWS_ISCSI: u32 = 8;
 /// The first one that reports replica records, and waits for a replica that has the only intact cache.
 const KNOWS_RECORDS: u32 = 9;
+/// The first one that encrypts volumes.
+const KNOWS_SECURITY: u32 = 10;
 /// Most deletions of one node that are proposed at a time; each commit brings up the next.
 const CONFIRMATIONS_MAX: usize = 64;
 
@@ -211,6 +213,7 @@ impl<D: Disk> Member<D> {
     fn protocol(&self) -> (u32, u32) {
         let (lowest, highest) = NODE_PROTOCOL;
         let needed = match self.state.level() {
+            level if level >= FeatureLevel::SECURITY => KNOWS_SECURITY,
             level if level >= FeatureLevel::RECORDS => KNOWS_RECORDS,
             level if level >= FeatureLevel::ISCSI => KNOWS_ISCSI,
             level if level >= FeatureLevel::TRANSPORTS => KNOWS_TRANSPORTS,

@@ -76,8 +76,10 @@ impl FeatureLevel {
     pub const SPACE: FeatureLevel = FeatureLevel(10);
     /// Level of the commands that maintain a running cluster: releases of nodes, evacuations and rebalancing.
     pub const MAINTENANCE: FeatureLevel = FeatureLevel(11);
+    /// Level of the commands that store and replace keys.
+    pub const SECURITY: FeatureLevel = FeatureLevel(12);
     /// The highest level that this program supports.
-    pub const SUPPORTED: FeatureLevel = Self::MAINTENANCE;
+    pub const SUPPORTED: FeatureLevel = Self::SECURITY;
 }
 
 impl fmt::Display for FeatureLevel {

@@ -85,7 +85,8 @@ pub struct Welcome {
 /// - 7: RDMA, vhost-user sockets and user-space disks
 /// - 8: iSCSI
 /// - 9: reports of the records that replicas persist
-pub const NODE_PROTOCOL: (u32, u32) = (1, 9);
+/// - 10: encryption
+pub const NODE_PROTOCOL: (u32, u32) = (1, 10);
 
 /// Reason why a session does not begin, or ends.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
