@@ -55,3 +55,22 @@ kind: RoleBinding
 metadata: {name: basalt-operator, namespace: kube-system}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: basalt-operator}
 subjects: [{kind: ServiceAccount, name: basalt-operator, namespace: kube-system}]
+---
+# The namespace of --key-namespace, for the wrapping keys of encrypted volumes.
+apiVersion: v1
+kind: Namespace
+metadata: {name: basalt-keys}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata: {name: basalt-operator, namespace: basalt-keys}
+rules:
+  - apiGroups: [""]
+    resources: [secrets]
+    verbs: [get, create, patch, delete]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata: {name: basalt-operator, namespace: basalt-keys}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: basalt-operator}
+subjects: [{kind: ServiceAccount, name: basalt-operator, namespace: kube-system}]

@@ -48,6 +48,8 @@ use crate::{Condition, Retention, Size, rules};
         "spec.source is immutable once the volume exists: create another Volume to restore another snapshot"),
     validation = kept("thin", "self.spec.thin == oldSelf.spec.thin",
         "spec.thin is immutable once the volume exists: create another Volume and copy into it"),
+    validation = kept("encrypted", &rules::same(&["encrypted"], "false"),
+        "spec.encrypted is immutable once the volume exists: create another Volume and copy into it"),
     printcolumn(name = "Phase", type_ = "string", json_path = ".status.phase",
         description = "Pending, Creating, Online, Degraded, Unavailable, Faulted or Deleting"),
     printcolumn(name = "Size", type_ = "string", json_path = ".spec.size",
@@ -118,6 +120,12 @@ pub struct VolumeSpec {
     /// Immutable once the volume exists.
     #[serde(default)]
     pub thin: bool,
+
+    /// Encryption at rest with AES-256-XTS, under a key that the volume shares with its snapshots and their
+    /// clones. With `source` it must be as for the snapshot's volume. Default: false. Immutable once the volume
+    /// exists.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub encrypted: bool,
 
     /// Write protection: hosts can only read, and writes fail with Namespace is Write Protected. Default:
     /// false. Can be changed at any time.

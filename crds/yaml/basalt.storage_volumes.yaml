@@ -151,6 +151,12 @@ spec:
                 x-kubernetes-list-map-keys:
                 - node
                 x-kubernetes-list-type: map
+              encrypted:
+                description: |-
+                  Encryption at rest with AES-256-XTS, under a key that the volume shares with its snapshots and their
+                  clones. With `source` it must be as for the snapshot's volume. Default: false. Immutable once the volume
+                  exists.
+                type: boolean
               initialized:
                 description: |-
                   True once the volume was formatted or used. Written by the CSI driver. It clears `status.blank`
@@ -789,6 +795,9 @@ spec:
         - fieldPath: .spec.thin
           message: "spec.thin is immutable once the volume exists: create another Volume and copy into it"
           rule: "!has(self.status) || !has(self.status.volumeId) || (has(self.status.conditions) && self.status.conditions.exists(c, c.type == 'Synced' && c.reason == 'NotAsCreated')) || self.spec.thin == oldSelf.spec.thin"
+        - fieldPath: .spec.encrypted
+          message: "spec.encrypted is immutable once the volume exists: create another Volume and copy into it"
+          rule: "!has(self.status) || !has(self.status.volumeId) || (has(self.status.conditions) && self.status.conditions.exists(c, c.type == 'Synced' && c.reason == 'NotAsCreated')) || (has(self.spec.encrypted) ? self.spec.encrypted : false) == (has(oldSelf.spec.encrypted) ? oldSelf.spec.encrypted : false)"
     served: true
     storage: true
     subresources:

@@ -45,6 +45,8 @@ pub(crate) fn volume(volume: &Volume) -> Value {
         "replicaStates": volume.replica_views().map(replica).collect::<Vec<_>>(),
         "replication": replication(volume),
         "thin": spec.thin,
+        "encrypted": spec.encrypted,
+        "key": volume.key,
         "readOnly": spec.read_only,
         "source": spec.source,
         "reclaimPolicy": match spec.reclaim {
@@ -238,6 +240,7 @@ pub(crate) mod tests {
             ana: AnaState::Optimized,
         };
         Volume {
+            key: None,
             id,
             name: VolumeName::new("data").unwrap(),
             uid: None,

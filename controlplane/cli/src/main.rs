@@ -11,6 +11,7 @@ mod cordon;
 mod doctor;
 mod document;
 mod host;
+mod keys;
 mod kubernetes;
 mod live;
 mod manage;
@@ -108,6 +109,12 @@ enum Command {
     Trash {
         #[command(subcommand)]
         command: Option<TrashCommand>,
+    },
+    /// List, rotate or destroy the keys of encrypted volumes
+    #[command(visible_alias = "key")]
+    Keys {
+        #[command(subcommand)]
+        command: Option<keys::KeysCommand>,
     },
     /// Move targets and replicas away from a node or pool
     Drain(DrainArguments),
@@ -228,6 +235,7 @@ fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
                 Command::Trash { command } => {
                     trash::run(&client, command.unwrap_or(TrashCommand::List), format).await
                 }
+                Command::Keys { command } => keys::run(&client, command.unwrap_or_default(), format).await,
                 Command::Top(arguments) => live::top(&client, &settings, arguments, format).await,
                 Command::Ui(arguments) => live::ui(&client, &settings, arguments, format).await,
                 Command::UnbindNode { name } => cluster::unbind_node(&client, &name, format).await,

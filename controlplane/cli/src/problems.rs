@@ -165,6 +165,7 @@ mod tests {
         let volume = Volume { state: VolumeState::Online, ..a_volume() };
         let Volume { id, name, size, identity, placement, epoch, created, modified, .. } = volume.clone();
         let snapshot = Snapshot {
+            key: None,
             id,
             name: "s".parse().unwrap(),
             uid: None,

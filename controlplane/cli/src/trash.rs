@@ -164,6 +164,7 @@ pub(crate) fn document(item: &TrashItem) -> Value {
         "purging": item.purging,
         "replicas": item.former.map(|former| former.replicas),
         "thin": item.former.map(|former| former.thin),
+        "encrypted": item.former.map(|former| former.encrypted),
     })
 }
 

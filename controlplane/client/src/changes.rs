@@ -125,6 +125,10 @@ impl Client {
                 let change = Some(wire::balance::encode_request(request));
                 call!(self, control.change_balance, api::ChangeBalanceRequest { context, change }).revision
             }
+            Mutation::ChangeKey { id, change } => {
+                let (id, change) = (id.to_string(), Some(wire::keys::encode_change(change)));
+                call!(self, control.change_key, api::ChangeKeyRequest { context, id, change }).revision
+            }
             Mutation::DeleteSnapshot { name, .. } => {
                 by_name!(self.delete_snapshot, DeleteSnapshotRequest, context, name)
             }
@@ -193,6 +197,9 @@ impl Client {
         adopt: Option<VolumeId>,
         spec: &VolumeSpec,
     ) -> Result<Committed, ClientError> {
+        if spec.encrypted {
+            self.check_encryption().await?;
+        }
         let message = api::CreateVolumeRequest {
             context,
             name: name.to_string(),

@@ -12,6 +12,7 @@ mod changes;
 mod client;
 mod cordons;
 mod error;
+mod keys;
 mod members;
 mod pages;
 mod recovery;

@@ -11,6 +11,7 @@ mod cordons;
 mod entropy;
 mod founding;
 mod history;
+mod keys;
 mod member;
 mod membership;
 mod peers;

@@ -4,6 +4,7 @@ use crate::api::{Config, Event, EventKind, Fatal, Now, Outputs, RequestError, Ro
 use crate::entropy::Entropy;
 use crate::founding::{Founder, first_state};
 use crate::history::History;
+use crate::keys::DataKeys;
 use crate::pending::{PendingReads, Proposals};
 use crate::running_time::Stopwatch;
 use crate::scheduling::Scheduling;
@@ -35,6 +36,7 @@ pub struct Member<D: Disk> {
     pub(crate) proposals: Proposals,
     pub(crate) pending_reads: PendingReads,
     pub(crate) sessions: Sessions,
+    pub(crate) data_keys: DataKeys,
     pub(crate) stopwatch: Option<Stopwatch>,
     /// Set while this member leads a cluster that may have replicas.
     pub(crate) scheduling: Option<Scheduling>,
@@ -97,6 +99,7 @@ impl<D: Disk> Member<D> {
             proposals: Proposals::default(),
             pending_reads: PendingReads::default(),
             sessions: Sessions::default(),
+            data_keys: DataKeys::default(),
             stopwatch: None,
             scheduling: None,
             outputs: Outputs::default(),
@@ -255,6 +258,7 @@ impl<D: Disk> Member<D> {
         }
         if !self.ready_to_lead() {
             self.scheduling = None;
+            self.data_keys = DataKeys::default();
         }
         if !status.is_leader || self.is_expelled() {
             if self.proposals.len() > 0 {

@@ -26,6 +26,10 @@ impl<D: Disk> Member<D> {
             ClientRequest::Read(read) => self.pending_reads.fresh.push(PendingRead::Read(read, reply_to)),
             ClientRequest::Watch { from } => self.watch(from, reply_to),
             ClientRequest::TransferLeader { to } => self.transfer(to, reply_to),
+            ClientRequest::Keys(request) => match self.keys(request) {
+                Ok(result) => self.reply(reply_to, Reply::Read { revision: self.state.revision(), result }),
+                Err(error) => self.fail(reply_to, error),
+            },
         }
     }
 

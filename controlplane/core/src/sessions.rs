@@ -7,8 +7,8 @@ use crate::pending::{Purpose, Topic};
 use crate::refused::{RefusedDaemons, set_problem};
 use basalt_clock::{Instant, mark, planted};
 use basalt_model::{
-    Body, Change, Epoch, FeatureLevel, KeepReservation, Liveness, Node, NodeName, NodeObserved, Report,
-    ReportNode, Reservation, Revision, TrashObserved, VolumeHealth, VolumeId, VolumeObserved,
+    Body, Change, DataKey, Epoch, FeatureLevel, KeepReservation, Liveness, Node, NodeName, NodeObserved,
+    Report, ReportNode, Reservation, Revision, TrashObserved, VolumeHealth, VolumeId, VolumeObserved,
 };
 use basalt_raft::Disk;
 use std::collections::{BTreeMap, BTreeSet};
@@ -60,6 +60,8 @@ struct Session {
     trash: BTreeMap<VolumeId, TrashObserved>,
     /// Revision of the desired state that was sent last.
     pushed: Option<Revision>,
+    /// Data keys that were sent last.
+    keys: Vec<DataKey>,
     /// True if something has changed since the last reconcile.
     dirty: bool,
     /// True if the last reconcile found nothing to propose.
@@ -163,6 +165,7 @@ impl<D: Disk> Member<D> {
                     reservations: BTreeMap::new(),
                     trash: BTreeMap::new(),
                     pushed: None,
+                    keys: Vec::new(),
                     dirty: true,
                     settled: false,
                 };
@@ -364,6 +367,7 @@ impl<D: Disk> Member<D> {
         if phase == Phase::Binding {
             self.welcome(id);
         }
+        self.push_keys(id, &name);
         self.push_desired(id, &name);
         if phase == Phase::Synced {
             self.propose_reports(id, &name);
@@ -384,6 +388,16 @@ impl<D: Disk> Member<D> {
             timeout: self.config.timing.node_timeout,
         };
         self.outputs.nodes.push((id, ToNode::Welcome(welcome)));
+    }
+
+    /// Sends the node's data keys if they have changed. They go first, so that a volume is not locked for a moment.
+    fn push_keys(&mut self, id: SessionId, name: &NodeName) {
+        let Some(session) = self.sessions.sessions.get_mut(&id) else { return };
+        let keys = self.data_keys.of_node(&self.state, name);
+        if keys != session.keys {
+            session.keys.clone_from(&keys);
+            self.outputs.nodes.push((id, ToNode::DataKeys { term: self.group.status().term, keys }));
+        }
     }
 
     fn push_desired(&mut self, id: SessionId, name: &NodeName) {
@@ -442,7 +456,7 @@ impl<D: Disk> Member<D> {
     }
 
     /// Marks every session as dirty.
-    fn recheck_sessions(&mut self) {
+    pub(crate) fn recheck_sessions(&mut self) {
         for session in self.sessions.sessions.values_mut() {
             session.dirty = true;
         }

@@ -8,6 +8,7 @@ use crate::ids::{
     BootId, Bytes, ClusterId, Incarnation, InstanceId, MemberId, NodeName, ObjectUid, PoolName, RequestId,
     Revision, RunningTime, SnapshotName, Timestamp, VolumeId, VolumeName,
 };
+use crate::key::KeyChange;
 use crate::node::{Liveness, NodeObserved, NodeSpec};
 use crate::placement::Placement;
 use crate::replication::{Drain, LinkKey, RepairPolicy};
@@ -18,6 +19,7 @@ use crate::state::Member;
 use crate::trash::TrashObserved;
 use crate::volume::{Volume, VolumeIdentity, VolumeObserved, VolumeSpec};
 use basalt_desired::Transport;
+use basalt_ids::KeyId;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -300,6 +302,13 @@ pub enum Body {
     Survey(Actions),
     /// Starts or cancels a rebalance, or sets whether failing disks are evacuated.
     Balance(BalanceRequest),
+    /// Rotates or destroys a key, or records a step of the key service.
+    ChangeKey {
+        /// The key.
+        id: KeyId,
+        /// The change.
+        change: KeyChange,
+    },
     /// Makes the first daemon that connected under a name the node's.
     BindNodeInstance {
         /// The node.
@@ -340,10 +349,14 @@ pub enum Body {
 impl Body {
     /// Lowest level at which all members understand the command.
     pub(crate) fn level(&self) -> FeatureLevel {
+        if matches!(self, Body::CreateVolume(create) if create.spec.encrypted) {
+            return FeatureLevel::SECURITY;
+        }
         if let Some(level) = self.policy_level() {
             return level;
         }
         match self {
+            Body::ChangeKey { .. } => FeatureLevel::SECURITY,
             Body::CreateSnapshot(_) | Body::DeleteSnapshot { .. } | Body::ReleaseSnapshot { .. } => {
                 FeatureLevel::THIN
             }

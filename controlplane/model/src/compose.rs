@@ -83,6 +83,7 @@ impl State {
             Mutation::SetDrain { node, drain, active } => Body::SetDrain { node, drain, active },
             Mutation::SetRepairPolicy { policy } => Body::SetRepairPolicy { policy },
             Mutation::Balance(request) => Body::Balance(request),
+            Mutation::ChangeKey { id, change } => Body::ChangeKey { id, change },
             Mutation::AddMember { id, peer_address, api_address } => {
                 Body::PutMember(new_member(self, me, id, None, peer_address, api_address)?)
             }
@@ -164,6 +165,9 @@ fn create_volume(
     mut spec: VolumeSpec,
 ) -> Result<Composed, Refusal> {
     state.check_replicas(&spec)?;
+    if spec.encrypted {
+        needs(state, FeatureLevel::SECURITY)?;
+    }
     // The hint stays out of the log, so it needs no feature level.
     let preferred = spec.selector.preferred.take();
     let size = spec.size.round_up(Volume::SIZE_UNIT).unwrap_or(spec.size);

@@ -23,10 +23,12 @@ impl State {
         let node = self.nodes().get(name)?;
         let stays = |lifecycle: &Lifecycle| !matches!(lifecycle, Lifecycle::Deleting(_));
         let volumes = self.volumes_on(name).filter(|volume| stays(&volume.lifecycle));
+        // A replica is created with its wrapped key, so that no data is ever stored without it.
+        let volumes = volumes.filter(|volume| !self.awaits_key(volume));
         let volumes = volumes.map(|volume| self.desired_volume(volume, name));
         let snapshots = self.snapshots_on(name).filter(|snapshot| stays(&snapshot.lifecycle));
         let snapshots =
-            snapshots.map(|snapshot| self.for_replica(of_snapshot(snapshot), snapshot.source, name));
+            snapshots.map(|snapshot| self.for_replica(of_snapshot(self, snapshot), snapshot.source, name));
         let saved =
             self.dropped.get(name).into_iter().flatten().filter_map(|(_, copy)| copy.saved_as.as_deref());
         let kept = self.trash.on(name).filter(|entry| entry.purge.is_none());
@@ -38,7 +40,7 @@ impl State {
             cores: Some(node.spec.cores.clone()),
             listeners: node.spec.listeners.clone(),
             pools: pools(node),
-            volumes: volumes.chain(snapshots).chain(saved.map(of_snapshot)).collect(),
+            volumes: volumes.chain(snapshots).chain(saved.map(|saved| of_snapshot(self, saved))).collect(),
             tombstones: self
                 .tombstones_on(name)
                 .map(|tombstone| of_tombstone(tombstone, replica(tombstone)))
@@ -83,7 +85,7 @@ impl State {
     }
 
     fn desired_volume(&self, volume: &Volume, node: &NodeName) -> DesiredVolume {
-        let mut desired = self.for_replica(of_volume(volume), volume.id, node);
+        let mut desired = self.for_replica(of_volume(self, volume), volume.id, node);
         let (Some(ordered), Some(replication)) = (&mut desired.replication, &volume.replication) else {
             return desired;
         };
@@ -184,7 +186,7 @@ fn pools(node: &Node) -> Vec<DesiredPool> {
     pools.collect()
 }
 
-fn of_volume(volume: &Volume) -> DesiredVolume {
+fn of_volume(state: &State, volume: &Volume) -> DesiredVolume {
     let VolumeIdentity { nqn, nsid, uuid, nguid, serial } = volume.identity.clone();
     DesiredVolume {
         id: volume.id,
@@ -194,6 +196,7 @@ fn of_volume(volume: &Volume) -> DesiredVolume {
         pool: volume.placement.pool.to_string(),
         size: volume.size.0,
         thin: volume.spec.thin,
+        key: state.wrapped_key(volume.key).cloned(),
         policy: volume.spec.policy(),
         content: volume.restored_from.map_or(Content::Blank, Content::RestoredFrom),
         provision: provision(volume.provisioned),
@@ -209,7 +212,7 @@ fn of_volume(volume: &Volume) -> DesiredVolume {
     }
 }
 
-fn of_snapshot(snapshot: &Snapshot) -> DesiredVolume {
+fn of_snapshot(state: &State, snapshot: &Snapshot) -> DesiredVolume {
     let VolumeIdentity { nqn, nsid, uuid, nguid, serial } = snapshot.identity.clone();
     DesiredVolume {
         id: snapshot.id,
@@ -219,6 +222,7 @@ fn of_snapshot(snapshot: &Snapshot) -> DesiredVolume {
         pool: snapshot.placement.pool.to_string(),
         size: snapshot.size.0,
         thin: true,
+        key: state.wrapped_key(snapshot.key).cloned(),
         policy: VolumePolicy::default(),
         content: Content::SnapshotOf(snapshot.source),
         provision: provision(snapshot.taken_at.is_some()),

@@ -173,6 +173,10 @@ fn volume_state(volume: &Volume, replication: &Replication) -> VolumeState {
             format!("all in-sync replicas are lost ({}); {}", describe(replication.members()), remedy());
         return VolumeState::Faulted { reason: "InSyncReplicasLost".to_owned(), message };
     }
+    let locked = replication.members().find(|member| member.health.is_locked());
+    if let Some(locked) = locked.filter(|_| replication.online_members().next().is_none()) {
+        return locked.health.clone().into();
+    }
     if replication.online_members().next().is_none() {
         let message = format!("no in-sync replica is in service ({})", describe(replication.members()));
         return unavailable("NoInSyncReplica", message);

@@ -8,6 +8,7 @@ use crate::snapshot::Snapshot;
 use crate::space::Claim;
 use crate::volume::{Lifecycle, Volume};
 use basalt_desired::ReplicaRole;
+use basalt_ids::KeyId;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Lookup tables and sums. No entry is empty, so that an index equals one that is built anew.
@@ -21,6 +22,8 @@ pub(crate) struct Index {
     pub(crate) snapshots_by_node: BTreeMap<NodeName, BTreeSet<VolumeId>>,
     pub(crate) snapshots_by_source: BTreeMap<VolumeId, BTreeSet<VolumeId>>,
     pub(crate) clones_by_origin: BTreeMap<VolumeId, BTreeSet<VolumeId>>,
+    /// Volumes and snapshots by their key.
+    pub(crate) by_key: BTreeMap<KeyId, BTreeSet<VolumeId>>,
     pub(crate) claims: BTreeMap<Placement, Claim>,
     /// Sums of [`Volume::unshared_in`].
     pub(crate) mapped: BTreeMap<Placement, u128>,
@@ -47,6 +50,9 @@ impl Index {
             edit(&mut self.claims, placement, |claims| claims.add(volume.claim_on(&placement.node)));
             edit(&mut self.mapped, placement, |sum| *sum += u128::from(volume.unshared_in(placement).0));
         }
+        if let Some(key) = &volume.key {
+            edit(&mut self.by_key, key, |ids| ids.insert(volume.id));
+        }
         self.note_arrivals(volume.replication.as_ref(), |ids| ids.insert(volume.id));
         for socket in volume.attachments.sockets() {
             edit(&mut self.sockets_by_node, &socket.node, |ids| ids.insert(volume.id));
@@ -67,6 +73,9 @@ impl Index {
             edit(&mut self.claims, placement, |claims| claims.remove(volume.claim_on(&placement.node)));
             edit(&mut self.mapped, placement, |sum| *sum -= u128::from(volume.unshared_in(placement).0));
         }
+        if let Some(key) = &volume.key {
+            edit(&mut self.by_key, key, |ids| ids.remove(&volume.id));
+        }
         self.note_arrivals(volume.replication.as_ref(), |ids| ids.remove(&volume.id));
         for socket in volume.attachments.sockets() {
             edit(&mut self.sockets_by_node, &socket.node, |ids| ids.remove(&volume.id));
@@ -84,6 +93,9 @@ impl Index {
             edit(&mut self.snapshots_by_node, &placement.node, |ids| ids.insert(snapshot.id));
             edit(&mut self.claims, placement, |claims| claims.add(snapshot.claim()));
         }
+        if let Some(key) = &snapshot.key {
+            edit(&mut self.by_key, key, |ids| ids.insert(snapshot.id));
+        }
         self.note_arrivals(snapshot.replication.as_ref(), |ids| ids.insert(snapshot.id));
     }
 
@@ -96,6 +108,9 @@ impl Index {
         for placement in snapshot.placements() {
             edit(&mut self.snapshots_by_node, &placement.node, |ids| ids.remove(&snapshot.id));
             edit(&mut self.claims, placement, |claims| claims.remove(snapshot.claim()));
+        }
+        if let Some(key) = &snapshot.key {
+            edit(&mut self.by_key, key, |ids| ids.remove(&snapshot.id));
         }
         self.note_arrivals(snapshot.replication.as_ref(), |ids| ids.remove(&snapshot.id));
     }

@@ -20,6 +20,7 @@ pub mod cordon;
 pub mod disks;
 pub mod encoding;
 pub mod ids;
+pub mod key;
 pub mod mutation;
 pub mod node;
 pub mod placement;
@@ -59,7 +60,7 @@ pub use basalt_desired::{
     ReplicaRole, Reservation, Transport, VolumePolicy, attached_iqn, is_iscsi_name, target_iqn,
 };
 pub use basalt_desired::{VacantDisk, claimed_pool_name, is_claimed_pool};
-pub use basalt_ids::{PoolLayout, ReplicaId, SetVersion};
+pub use basalt_ids::{DataKey, KeyCheck, KeyId, PoolLayout, ReplicaId, SetVersion, WrappedKey};
 pub use command::{
     Body, Command, CreateMirror, CreateSnapshot, CreateVolume, FeatureLevel, Receipt, ReportNode, RequestKey,
     VolumeChange,
@@ -72,6 +73,7 @@ pub use ids::{
     MemberId, NodeName, ObjectUid, PoolId, PoolName, RequestId, Revision, RunningTime, SnapshotName,
     Timestamp, VolumeId, VolumeName,
 };
+pub use key::{Key, KeyChange, KeyRefusal, KeyStage, KeyUser, KeyView};
 pub use mutation::Mutation;
 pub use node::{
     AllocationUnit, DiskObserved, Liveness, Node, NodeObserved, NodeSpec, PoolObserved, PoolSpec, Problem,

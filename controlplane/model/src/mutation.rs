@@ -5,9 +5,11 @@ use crate::balance::BalanceRequest;
 use crate::command::{FeatureLevel, VolumeChange};
 use crate::cordon::CordonRequest;
 use crate::ids::{MemberId, NodeName, ObjectUid, PoolName, RunningTime, SnapshotName, VolumeId, VolumeName};
+use crate::key::KeyChange;
 use crate::node::NodeSpec;
 use crate::replication::{Drain, RepairPolicy};
 use crate::volume::VolumeSpec;
+use basalt_ids::KeyId;
 use serde::{Deserialize, Serialize};
 
 /// Change that a client asks for. The leader adds identifiers, times and placements
@@ -179,6 +181,13 @@ pub enum Mutation {
     },
     /// Starts or cancels a rebalance, or sets whether failing disks are evacuated.
     Balance(BalanceRequest),
+    /// Rotates or destroys a key, or records a step of the key service.
+    ChangeKey {
+        /// The key.
+        id: KeyId,
+        /// The change.
+        change: KeyChange,
+    },
     /// Lets a member take part as soon as it announces itself: first as a learner, then as a voter.
     AddMember {
         /// Id that was never used before.
@@ -238,6 +247,7 @@ impl Mutation {
             Self::SetDrain { .. } => "set_drain",
             Self::SetRepairPolicy { .. } => "set_repair_policy",
             Self::Balance(_) => "balance",
+            Self::ChangeKey { .. } => "change_key",
             Self::AddMember { .. } => "add_member",
             Self::RemoveMember { .. } => "remove_member",
             Self::ReplaceMember { .. } => "replace_member",

@@ -121,6 +121,9 @@ pub enum Refusal {
     /// Refusal about a rebalance.
     #[error(transparent)]
     Balance(#[from] crate::balance::BalanceRefusal),
+    /// Refusal about a key.
+    #[error(transparent)]
+    Key(#[from] crate::key::KeyRefusal),
     /// Unknown member.
     #[error("there is no member {member}")]
     NoSuchMember {
@@ -440,6 +443,8 @@ words!(
         Size => "spec.size",
         /// `spec.thin`
         Thin => "spec.thin",
+        /// `spec.encrypted`
+        Encrypted => "spec.encrypted",
         /// `spec.replicas`
         Replicas => "spec.replicas",
         /// `spec.topology`
@@ -533,6 +538,7 @@ impl Refusal {
             Refusal::Trash(refusal) => refusal.kind(),
             Refusal::Replica(refusal) => refusal.kind(),
             Refusal::Balance(refusal) => refusal.kind(),
+            Refusal::Key(refusal) => refusal.kind(),
             Refusal::Attachment(refusal) => refusal.kind(),
             Refusal::NoSuchNode { .. }
             | Refusal::NoSuchPool { .. }

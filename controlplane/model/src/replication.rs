@@ -312,6 +312,11 @@ impl Replica {
         self.health == VolumeHealth::Online
     }
 
+    /// Returns true if the replica is in service, or lacks only the key to serve hosts.
+    pub(crate) fn is_intact(&self) -> bool {
+        self.is_online() || self.health.is_locked()
+    }
+
     /// Returns true if its data is lost, or was declared so.
     pub fn is_lost(&self) -> bool {
         matches!(self.health, VolumeHealth::Faulted { .. })

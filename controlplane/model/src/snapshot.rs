@@ -8,6 +8,7 @@ use crate::placement::{Demand, Placement};
 use crate::replication::{self, Replication};
 use crate::space::Claim;
 use crate::volume::{Lifecycle, VolumeIdentity, VolumeObserved, VolumeState};
+use basalt_ids::KeyId;
 use serde::{Deserialize, Serialize};
 
 /// A snapshot that a user asked for.
@@ -35,6 +36,9 @@ pub struct Snapshot {
     /// of a holder.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replication: Option<Replication>,
+    /// Key of its family, if it is encrypted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key: Option<KeyId>,
     /// Epoch at which it was requested.
     pub epoch: Epoch,
     /// Counter of changes to its desired state.

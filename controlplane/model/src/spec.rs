@@ -42,6 +42,9 @@ pub struct VolumeSpec {
     /// Snapshot to restore; `None` for an empty volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub source: Option<SnapshotName>,
+    /// Encryption at rest. Fixed at creation.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub encrypted: bool,
 }
 
 /// One thick replica that no host may use. The size is 0, which is refused: the caller sets it.
@@ -59,6 +62,7 @@ impl Default for VolumeSpec {
             selector: Selector::default(),
             reclaim: ReclaimPolicy::default(),
             source: None,
+            encrypted: false,
         }
     }
 }
@@ -92,6 +96,7 @@ impl VolumeSpec {
             thin: self.thin,
             selector: self.selector,
             source: self.source,
+            encrypted: self.encrypted,
         }
     }
 

@@ -8,6 +8,7 @@ use crate::ids::{
     VolumeName,
 };
 use crate::index::Index;
+use crate::key::Key;
 use crate::node::Node;
 use crate::placement::{Demand, Placement};
 use crate::refusal::Refusal;
@@ -17,7 +18,7 @@ use crate::space::{Claim, Room};
 use crate::trash::Trash;
 use crate::volume::{Lifecycle, Tombstone, Volume, VolumeObserved};
 use basalt_desired::Reservation;
-use basalt_ids::ReplicaId;
+use basalt_ids::{KeyId, ReplicaId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -51,6 +52,8 @@ pub struct State {
     pub(crate) repair: RepairPolicy,
     #[serde(default, skip_serializing_if = "Balance::is_default")]
     pub(crate) balance: Balance,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) keys: BTreeMap<KeyId, Key>,
     pub(crate) requests: BTreeMap<RequestId, RequestRecord>,
     /// Index that is derived from the rest: rebuilt after decoding.
     #[serde(skip)]
@@ -193,6 +196,7 @@ impl State {
             dropped: BTreeMap::new(),
             repair: RepairPolicy::default(),
             balance: Balance::default(),
+            keys: BTreeMap::new(),
             requests: BTreeMap::new(),
             index: Index::default(),
         }

@@ -11,7 +11,7 @@ use crate::placement::Placement;
 use crate::refusal::RefusalKind;
 use crate::replication::{self, Replication};
 use crate::snapshot::Snapshot;
-use crate::volume::{Tombstone, Volume, VolumeObserved};
+use crate::volume::{Tombstone, Volume, VolumeObserved, VolumeSpec};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -121,6 +121,8 @@ pub struct FormerSpec {
     pub replicas: u8,
     /// Thin provisioning.
     pub thin: bool,
+    /// Encryption at rest.
+    pub encrypted: bool,
 }
 
 /// Report of a node about one entry.
@@ -285,7 +287,8 @@ impl Trash {
             purging: entry.purge.is_some(),
             former: match &entry.data {
                 TrashedData::Volume(volume) => {
-                    Some(FormerSpec { replicas: volume.spec.replicas, thin: volume.spec.thin })
+                    let VolumeSpec { replicas, thin, encrypted, .. } = volume.spec;
+                    Some(FormerSpec { replicas, thin, encrypted })
                 }
                 TrashedData::Snapshot(_) => None,
             },

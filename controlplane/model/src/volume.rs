@@ -11,6 +11,7 @@ use crate::replication::{self, Replication};
 use crate::socket::SocketObserved;
 use crate::space::Claim;
 use basalt_desired::ReplicaReport;
+use basalt_ids::KeyId;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -43,6 +44,9 @@ pub struct Volume {
     /// Snapshot that it was restored from.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restored_from: Option<VolumeId>,
+    /// Key of its family, if it is encrypted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key: Option<KeyId>,
     /// Epoch of its target.
     pub epoch: Epoch,
     /// Counter of changes to its desired state.
@@ -382,6 +386,11 @@ impl VolumeHealth {
             Self::Unavailable { reason, .. } => reason == basalt_desired::Reason::NotServed.as_str(),
             Self::Creating | Self::Faulted { .. } => false,
         }
+    }
+
+    /// Returns true if the data is sound, and only the key is missing.
+    pub(crate) fn is_locked(&self) -> bool {
+        matches!(self, Self::Unavailable { reason, .. } if reason == basalt_desired::Reason::Locked.as_str())
     }
 
     /// Health of data whose node is not connected.

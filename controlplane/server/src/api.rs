@@ -358,6 +358,34 @@ impl ControlPlane for ControlPlaneService {
         crate::balance::get(&self.edge, request).await
     }
 
+    async fn list_keys(
+        &self,
+        request: Request<api::ListKeysRequest>,
+    ) -> Result<Response<api::ListKeysResponse>, Status> {
+        crate::keys::list(&self.edge, request).await
+    }
+
+    async fn change_key(
+        &self,
+        request: Request<api::ChangeKeyRequest>,
+    ) -> Result<Response<api::ChangeKeyResponse>, Status> {
+        let (caller, message) = edge::open(request)?;
+        let (id, _) = edge::context(message.context.as_ref())?;
+        let key = wire::uuid("id", &message.id).map_err(|error| errors::invalid(&error))?;
+        let change = wire::keys::decode_change(message.change.clone());
+        let mutation =
+            Mutation::ChangeKey { id: key, change: change.map_err(|error| errors::invalid(&error))? };
+        let done = change_or_forward!(self, caller, id, mutation, About::Nothing, message, change_key);
+        Ok(Response::new(api::ChangeKeyResponse { revision: done.revision.0 }))
+    }
+
+    async fn supply_keys(
+        &self,
+        request: Request<api::SupplyKeysRequest>,
+    ) -> Result<Response<api::SupplyKeysResponse>, Status> {
+        crate::keys::supply(&self.edge, request).await
+    }
+
     async fn create_snapshot(
         &self,
         request: Request<api::CreateSnapshotRequest>,

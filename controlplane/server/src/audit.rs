@@ -6,7 +6,7 @@
 
 use std::fmt::Display;
 
-use basalt_model::{BalanceRequest, Drain, Mutation, ObjectUid, RequestId};
+use basalt_model::{BalanceRequest, Drain, KeyChange, Mutation, ObjectUid, RequestId};
 
 use crate::guard::Caller;
 
@@ -99,6 +99,13 @@ fn object(mutation: &Mutation) -> String {
             BalanceRequest::Start { moves, .. } => format!("a rebalance of {} moves", moves.len()),
             BalanceRequest::Cancel => "the rebalance, cancelled".to_owned(),
             BalanceRequest::EvacuateDisks(on) => format!("evacuations, {}", on_or_off(*on)),
+        },
+        Mutation::ChangeKey { id, change } => match change {
+            KeyChange::Rotate => format!("key {id}, to be rotated"),
+            KeyChange::Destroy => format!("key {id}, to be destroyed"),
+            KeyChange::Wrapped(key) => format!("key {id}, wrapped by version {}", key.version),
+            KeyChange::Retired(version) => format!("key {id}, without the versions below {version}"),
+            KeyChange::Destroyed => format!("key {id}, destroyed"),
         },
         Mutation::AddMember { id, peer_address, .. } => format!("member {id} at {peer_address}"),
         Mutation::RemoveMember { id } => format!("member {id}"),

@@ -15,6 +15,7 @@ mod errors;
 mod gauges;
 mod guard;
 mod inspect;
+mod keys;
 mod listen;
 mod membership;
 mod node_wire;

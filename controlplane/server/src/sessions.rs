@@ -222,6 +222,9 @@ impl Writer {
                 // The revision of exactly this state, so that the daemon can refuse an old one.
                 return proto::ControlMessage { term, revision: desired.revision.index, body: Some(body) };
             }
+            ToNode::DataKeys { term, keys } => {
+                (term, control_message::Body::DataKeys(basalt_wire::keys::encode_data_keys(&keys)))
+            }
             ToNode::HeartbeatAck { term } => {
                 let sequence = self.shared.sequence.load(Ordering::Relaxed);
                 (term, control_message::Body::Heartbeat(proto::Heartbeat { sequence }))

@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use basalt_ids::{ClusterId, Epoch, Generation, PoolId, ReplicaId, Revision, SetVersion, VolumeId};
+use basalt_ids::{
+    ClusterId, Epoch, Generation, PoolId, ReplicaId, Revision, SetVersion, VolumeId, WrappedKey,
+};
 use serde::{Deserialize, Serialize};
 
 use crate::node::DesiredNode;
@@ -51,6 +53,9 @@ pub struct FoundCopy {
     pub deleted: bool,
     /// State of a replica of a volume.
     pub replica: Option<FoundReplica>,
+    /// Key of encrypted data.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key: Option<WrappedKey>,
 }
 
 /// Kind of a copy.

@@ -19,6 +19,7 @@ mod report;
 mod vhost;
 mod volume;
 
+pub use basalt_ids::DataKey;
 pub use claim::{VacantDisk, claimed_pool_name, is_claimed_pool};
 pub use inventory::{FoundCopy, FoundKind, FoundPool, FoundReplica, Inventory, PoolDisks};
 pub use iscsi::{IQN_PREFIX, attached_iqn, is_iscsi_name, target_iqn};

@@ -54,6 +54,9 @@ pub struct NodeReport {
     pub vacant_disks: BTreeMap<String, VacantDisk>,
     /// Replicas that the desired state does not name, by volume.
     pub unlisted: BTreeMap<VolumeId, UnlistedReplica>,
+    /// Stored keys of which the desired state knows less, as after the control plane was restored: those of data
+    /// in service that it does not list, and newer wraps. One for each id, ascending.
+    pub unlisted_keys: Vec<basalt_ids::WrappedKey>,
 }
 
 /// Observed state of a pool.
@@ -301,10 +304,12 @@ reasons! {
     CopyFailed,
     /// Export that failed.
     ExportFailed,
-    /// Layer of a volume that waits for something, such as a key.
+    /// Layer of a volume that waits for something.
     LayerWaiting,
     /// Layer of a volume that could not be built.
     LayerFailed,
+    /// Encrypted volume whose data key this node does not have.
+    Locked,
     /// Node that listens nowhere: the volume cannot be reached.
     NoListener,
     /// Address that could not be listened on.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use basalt_ids::{Epoch, Generation, VolumeId};
+use basalt_ids::{Epoch, Generation, VolumeId, WrappedKey};
 use serde::{Deserialize, Serialize};
 
 use crate::policy::VolumePolicy;
@@ -26,6 +26,9 @@ pub struct DesiredVolume {
     /// Thin provisioning of a new volume: it takes space when it is first written.
     #[serde(default)]
     pub thin: bool,
+    /// Key of an encrypted volume or snapshot. Only its wrap ever changes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key: Option<WrappedKey>,
     /// Settings of the volume; the default for a snapshot. Stored as fields of this object.
     #[serde(flatten)]
     pub policy: VolumePolicy,

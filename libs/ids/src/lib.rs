@@ -5,11 +5,13 @@
 
 mod counters;
 mod epoch;
+mod key;
 mod layout;
 mod replica;
 
 pub use counters::{Generation, PurgeOrder, Revision};
 pub use epoch::Epoch;
+pub use key::{DataKey, KeyCheck, WrappedKey};
 pub use layout::PoolLayout;
 pub use replica::{ReplicaId, SetVersion};
 
@@ -72,6 +74,10 @@ uuid_id! {
     /// Volume or snapshot for its whole life: the same on each node that holds a replica, and when it is
     /// renamed or adopted.
     VolumeId
+}
+uuid_id! {
+    /// Key of a family of encrypted volumes and snapshots. It has the bytes of the id of the first volume.
+    KeyId
 }
 uuid_id! {
     /// Pool, as its superblocks name it. Follows its disks when they move to another node.

@@ -78,6 +78,7 @@ fn create_volume() {
             size_bytes: 1 << 30,
             replicas: 1,
             thin: false,
+            encrypted: false,
             allowed_hosts: vec!["*".into()],
             selector: Some(api::VolumeSelector {
                 preferred_node: String::new(),

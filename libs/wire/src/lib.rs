@@ -9,6 +9,7 @@
 pub mod attachment;
 pub mod balance;
 pub mod cordon;
+pub mod keys;
 pub mod node;
 pub mod recovery;
 pub mod replicas;

@@ -7,7 +7,7 @@ use super::volume::{
     decode_epoch, decode_identity, decode_lifecycle, decode_observed, decode_placement, decode_state,
     encode_epoch, encode_identity, encode_observed, encode_placement, encode_state, tombstone_of,
 };
-use super::{WireError, name, optional_name, replicas, required, text, uuid};
+use super::{WireError, name, optional_name, optional_uuid, replicas, required, text, uuid};
 
 /// Encodes a snapshot.
 pub fn encode(snapshot: &Snapshot) -> api::Snapshot {
@@ -36,6 +36,7 @@ pub fn encode(snapshot: &Snapshot) -> api::Snapshot {
         created_at_ms: snapshot.created_at.0,
         created_revision: snapshot.created.0,
         modified_revision: snapshot.modified.0,
+        key_id: text(snapshot.key.as_ref()),
     }
 }
 
@@ -58,6 +59,7 @@ pub fn decode(snapshot: api::Snapshot) -> Result<Snapshot, WireError> {
         state: decode_state(status.phase, status.problem)?,
         observed: status.observed.map(decode_observed).transpose()?,
         replication: status.replication.map(replicas::decode).transpose()?,
+        key: optional_uuid("key_id", &snapshot.key_id)?,
         taken_at: status.taken_at_ms.map(Timestamp),
         created_at: Timestamp(snapshot.created_at_ms),
         created: Revision(snapshot.created_revision),
@@ -77,6 +79,7 @@ mod tests {
     fn snapshot(lifecycle: Lifecycle, state: VolumeState, taken_at: Option<Timestamp>) -> Snapshot {
         let id = VolumeId::from_random(1);
         Snapshot {
+            key: Some(basalt_model::KeyId::from_random(3)),
             id,
             name: "s1".parse().unwrap(),
             uid: Some("u".parse().unwrap()),

@@ -20,6 +20,7 @@ pub fn encode(item: &TrashItem) -> api::Trash {
         purging: item.purging,
         replicas: item.former.map_or(0, |former| former.replicas.into()),
         thin: item.former.is_some_and(|former| former.thin),
+        encrypted: item.former.is_some_and(|former| former.encrypted),
     }
 }
 
@@ -37,7 +38,7 @@ pub fn decode(item: api::Trash) -> Result<TrashItem, WireError> {
         purging: item.purging,
         former: match u8::try_from(item.replicas).map_err(|_| WireError::Range { field: "trash.replicas" })? {
             0 => None,
-            replicas => Some(FormerSpec { replicas, thin: item.thin }),
+            replicas => Some(FormerSpec { replicas, thin: item.thin, encrypted: item.encrypted }),
         },
     })
 }
@@ -60,7 +61,7 @@ mod tests {
             remaining: RunningTime(5),
             reclaimable: Some(Bytes(0)),
             purging: true,
-            former: Some(FormerSpec { replicas: 2, thin: true }),
+            former: Some(FormerSpec { replicas: 2, thin: true, encrypted: true }),
         };
         assert_eq!(decode(api::Trash { replicas: 0, ..encode(&item) }).unwrap().former, None);
         assert_eq!(decode(encode(&item)).unwrap(), item);

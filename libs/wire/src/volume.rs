@@ -46,6 +46,7 @@ pub fn encode(volume: &Volume) -> api::Volume {
         created_revision: volume.created.0,
         modified_revision: volume.modified.0,
         claim_record: volume.claim_record.clone().unwrap_or_default(),
+        key_id: text(volume.key.as_ref()),
     }
 }
 
@@ -64,6 +65,7 @@ pub fn decode(volume: api::Volume) -> Result<Volume, WireError> {
         identity: decode_identity(required("status.identity", status.identity)?)?,
         placement: decode_placement(required("status.placement", status.placement)?)?,
         restored_from: optional_uuid("status.restored_from", &status.restored_from)?,
+        key: optional_uuid("key_id", &volume.key_id)?,
         epoch: decode_epoch(required("status.epoch", status.epoch)?),
         generation: volume.generation,
         lifecycle,
@@ -161,6 +163,7 @@ pub fn encode_spec(spec: &VolumeSpec) -> api::VolumeSpec {
         replica_policy: (!spec.replica_policy.is_default())
             .then(|| replicas::encode_policy(&spec.replica_policy)),
         thin: spec.thin,
+        encrypted: spec.encrypted,
         allowed_hosts: encode_hosts(&spec.allowed_hosts),
         selector: Some(api::VolumeSelector {
             node: text(spec.selector.node.as_ref()),
@@ -187,6 +190,7 @@ pub fn decode_spec(spec: api::VolumeSpec) -> Result<VolumeSpec, WireError> {
         replicas: spec.replicas.try_into().map_err(|_| WireError::Range { field: "spec.replicas" })?,
         replica_policy: spec.replica_policy.map(replicas::decode_policy).unwrap_or_default(),
         thin: spec.thin,
+        encrypted: spec.encrypted,
         allowed_hosts: decode_hosts("spec.allowed_hosts", &spec.allowed_hosts)?,
         selector: Selector {
             node: optional_name("spec.selector.node", &selector.node)?,
@@ -428,6 +432,7 @@ mod tests {
     fn volume(lifecycle: Lifecycle, state: VolumeState) -> Volume {
         let id = VolumeId::from_random(1);
         Volume {
+            key: Some(basalt_model::KeyId::from_random(3)),
             id,
             name: "v1".parse().unwrap(),
             uid: None,
@@ -441,6 +446,7 @@ mod tests {
                     rebuild_bandwidth: Some(Bytes(3)),
                 },
                 thin: true,
+                encrypted: true,
                 allowed_hosts: AllowedHosts(BTreeSet::from(["*".parse().unwrap()])),
                 selector: Selector {
                     node: Some("n1".parse().unwrap()),

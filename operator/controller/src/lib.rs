@@ -14,6 +14,7 @@ pub mod election;
 mod events;
 pub mod grpc;
 pub mod install;
+pub mod keys;
 pub mod kubernetes;
 pub mod leadership;
 pub mod managed;

@@ -6,6 +6,7 @@ use std::process::ExitCode;
 
 use basalt_client::Client as ControlClient;
 use basalt_controller::install::{self, Installation};
+use basalt_controller::keys::{KeyStores, Vault};
 use basalt_controller::operator::{Operator, run};
 use basalt_controller::settings::{Config, Control, Settings};
 use basalt_controller::{election::ElectionConfig, grpc, kubernetes, meters};
@@ -75,11 +76,14 @@ async fn serve(config: Config, readiness: Readiness) -> anyhow::Result<()> {
         identity: config.identity,
         duration: config.lease_duration,
     };
+    let key_stores =
+        KeyStores::new(kube.clone(), &config.key_namespace, config.vault.map(Vault::new).transpose()?);
     let operator = |control| Operator {
         kube: kube.clone(),
         control,
         election: election.clone(),
         delete_pods_of_dead_nodes: config.delete_pods_of_dead_nodes,
+        key_stores: key_stores.clone(),
         readiness: readiness.clone(),
     };
     let mut terminate = signal(SignalKind::terminate())?;

@@ -23,6 +23,7 @@ use crate::control_plane::ControlPlane;
 use crate::dead_nodes::DeadNodes;
 use crate::election::{Election, ElectionConfig, Lost};
 use crate::grpc::Members;
+use crate::keys::{self, KeyStores};
 use crate::kubernetes;
 use crate::leadership::Leadership;
 use crate::managed::Managed;
@@ -54,6 +55,8 @@ pub struct Operator {
     pub election: ElectionConfig,
     /// True if the pods of dead nodes are deleted.
     pub delete_pods_of_dead_nodes: bool,
+    /// Stores of the wrapping keys.
+    pub key_stores: KeyStores,
     /// Readiness checks of the process.
     pub readiness: Readiness,
 }
@@ -180,6 +183,7 @@ async fn lead(
         node_loop,
         snapshot_loop,
         release_dead_nodes(operator, leadership),
+        keys::run(&operator.control, &operator.key_stores, leadership),
         follow(operator.control.clone(), &watch_cache, &triggers),
         count(&volumes, &nodes, &snapshots, &backoff),
         listed(&volumes, &nodes, &snapshots, &gates.resources),

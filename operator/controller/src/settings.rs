@@ -10,6 +10,8 @@ use basalt_telemetry::{LogFormat, LogsError};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
+use crate::keys::VaultConfig;
+
 /// Settings, each from any of the three sources. Names in the file are those of the flags without the dashes
 /// in front.
 #[derive(Debug, Clone, Default, clap::Args, Serialize, Deserialize)]
@@ -46,6 +48,23 @@ pub struct Settings {
     /// Delete a dead node's pods that use only Basalt volumes, once the node is cut off from them
     #[arg(long, env = "BASALT_DELETE_PODS_OF_DEAD_NODES", num_args = 0..=1, default_missing_value = "true")]
     delete_pods_of_dead_nodes: Option<bool>,
+    /// Namespace of the Secrets that hold the wrapping keys of encrypted volumes [default: basalt-keys]
+    #[arg(long, env = "BASALT_KEY_NAMESPACE")]
+    key_namespace: Option<String>,
+    /// URL of Vault or OpenBao, whose transit engine then holds new wrapping keys
+    #[arg(long, env = "BASALT_VAULT_ADDRESS", value_name = "URL")]
+    vault_address: Option<String>,
+    /// Path of the transit engine [default: transit]
+    #[arg(long, env = "BASALT_VAULT_MOUNT", value_name = "PATH")]
+    vault_mount: Option<String>,
+    /// File with a token for Vault; read again for each request
+    #[arg(long, env = "BASALT_VAULT_TOKEN_FILE", value_name = "FILE")]
+    #[serde(default, deserialize_with = "basalt_settings::path")]
+    vault_token_file: Option<PathBuf>,
+    /// The certificate of Vault's authority, PEM [default: those of the system]
+    #[arg(long, env = "BASALT_VAULT_CA", value_name = "FILE")]
+    #[serde(default, deserialize_with = "basalt_settings::path")]
+    vault_ca: Option<PathBuf>,
     /// The certificate of the cluster's authority, PEM
     #[arg(long, env = "BASALT_TLS_CA", value_name = "FILE")]
     #[serde(default, deserialize_with = "basalt_settings::path")]
@@ -91,6 +110,10 @@ pub struct Config {
     pub lease_duration: Duration,
     /// True if the pods of dead nodes are deleted.
     pub delete_pods_of_dead_nodes: bool,
+    /// Namespace of the Secrets with wrapping keys.
+    pub key_namespace: String,
+    /// Transit engine for wrapping keys.
+    pub vault: Option<VaultConfig>,
     /// Format of log lines.
     pub log_format: LogFormat,
     /// Filter of log lines.
@@ -144,6 +167,9 @@ pub enum SettingsError {
         "--storage-cluster makes its own control plane: leave out --control, --tls-* and --insecure-plaintext"
     )]
     TwoControlPlanes,
+    /// Settings of Vault without its address or token.
+    #[error("for Vault, give both --vault-address and --vault-token-file")]
+    Vault,
     /// A lease duration out of range.
     #[error("--lease-seconds must be from 4 to 60, not {0}")]
     Lease(u64),
@@ -196,6 +222,14 @@ impl Settings {
             })?,
             _ => return Err(SettingsError::Security),
         };
+        let vault = match (self.vault_address, self.vault_token_file) {
+            (Some(address), Some(token_file)) => {
+                let mount = self.vault_mount.as_deref().unwrap_or("transit").trim_matches('/').to_owned();
+                Some(VaultConfig { address, mount, token_file, ca: self.vault_ca })
+            }
+            (None, None) if self.vault_mount.is_none() && self.vault_ca.is_none() => None,
+            _ => return Err(SettingsError::Vault),
+        };
         Ok(Config {
             kubeconfig: self.kubeconfig,
             control,
@@ -205,6 +239,8 @@ impl Settings {
             lease_name: self.lease_name.unwrap_or_else(|| "basalt-operator".to_owned()),
             lease_duration: Duration::from_secs(lease_seconds),
             delete_pods_of_dead_nodes: self.delete_pods_of_dead_nodes.unwrap_or(false),
+            key_namespace: self.key_namespace.unwrap_or_else(|| "basalt-keys".to_owned()),
+            vault,
             log_format: self.log_format.as_deref().unwrap_or("text").parse()?,
             log_filter: self.log_filter.unwrap_or_else(|| "info".to_owned()),
         })

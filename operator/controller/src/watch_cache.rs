@@ -227,6 +227,7 @@ mod tests {
     fn volume(number: u128, node: &str) -> Volume {
         let id = VolumeId::from_random(number);
         Volume {
+            key: None,
             id,
             name: VolumeName::new(format!("v-{number}")).unwrap(),
             uid: None,

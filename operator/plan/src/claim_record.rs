@@ -116,6 +116,7 @@ impl VolumeSettings {
                 "replicas": spec.replicas,
                 "replication": (!policy.is_default()).then_some(replication),
                 "thin": spec.thin,
+                "encrypted": spec.encrypted,
                 "readOnly": spec.read_only,
                 "transport": if spec.iscsi { "iscsi" } else { "tcp" },
                 "topology": has_topology.then_some(topology),

@@ -36,6 +36,13 @@ pub fn contradiction(
             asked.thin, is.thin
         ));
     }
+    if asked.encrypted != is.encrypted {
+        return Some(format!(
+            "spec.encrypted is {}, and the volume was created with {}: correct spec.encrypted, or create another Volume and copy \
+             into it",
+            asked.encrypted, is.encrypted
+        ));
+    }
     // The source of a volume that exists already may be left out, and must be beside spec.volumeId.
     let left_out = asked.source.is_none() && (taken_over || adopts.is_some());
     if asked.source != is.source && !left_out {

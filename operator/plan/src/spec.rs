@@ -150,6 +150,7 @@ pub fn volume_spec(spec: &VolumeSpec) -> Result<model::VolumeSpec, InvalidSpec> 
             rebuild_bandwidth: bandwidth(replication.rebuild_bandwidth.as_ref())?,
         },
         thin: spec.thin,
+        encrypted: spec.encrypted,
         allowed_hosts: model::AllowedHosts(hosts.collect::<Result<BTreeSet<_>, _>>()?),
         selector: Selector {
             node: topology.node.map(|node| named("spec.topology.node", NodeName::new(node))).transpose()?,

@@ -221,6 +221,10 @@ impl Draft<'_, VolumeStatus> {
             VolumeState::Online if let Some(full) = present.out_of_space() => {
                 (VolumePhase::Online, true, OUT_OF_SPACE, full.message.clone())
             }
+            VolumeState::Creating if present.spec.encrypted && present.observed.is_none() => {
+                let message = "its key and its data are being created; if this lasts, `kubectl basalt keys list` says why";
+                (VolumePhase::Creating, false, "Creating", message.to_owned())
+            }
             VolumeState::Creating => {
                 (VolumePhase::Creating, false, "Creating", "its node is creating it".to_owned())
             }

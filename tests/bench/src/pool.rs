@@ -1,5 +1,6 @@
 //! `basalt-bench pool`: cost of logical volumes on top of their disks, beside the same disks alone.
 
+mod encryption;
 mod file;
 pub(crate) mod large;
 mod ram;
@@ -52,6 +53,7 @@ const PARTS: &[Part<Effort>] = &[
     Part { name: "allocated", measure: ram::allocated },
     Part { name: "snapshots", measure: ram::through_snapshots },
     Part { name: "overwrites", measure: ram::after_snapshot },
+    Part { name: "encryption", measure: encryption::cost },
     Part { name: "fill", measure: file::sequential_fill },
     Part { name: "first-writes", measure: file::first_writes },
     Part { name: "pause", measure: large::snapshot_pause },

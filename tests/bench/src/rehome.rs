@@ -168,7 +168,7 @@ impl Cluster {
             match message {
                 ToNode::Desired { desired, .. } => drop(newest.insert(session, desired)),
                 ToNode::Refused(refusal) => bail!("a daemon was refused: {refusal}"),
-                ToNode::Welcome(_) | ToNode::HeartbeatAck { .. } => {}
+                ToNode::Welcome(_) | ToNode::DataKeys { .. } | ToNode::HeartbeatAck { .. } => {}
             }
         }
         newest.into_iter().try_for_each(|(session, desired)| self.answer(session, &desired))

@@ -9,6 +9,7 @@ mod access;
 mod administrator;
 mod audit;
 mod balance;
+mod encryption;
 mod episodes;
 mod excuses;
 mod faults;
@@ -26,7 +27,10 @@ use scripts::SCRIPTS;
 use world::World;
 
 /// Prefixes of the marks and planted bugs that belong to this scenario.
-const PREFIXES: [&str; 4] = ["mirror-", "member-", "link-", "failover-"];
+const PREFIXES: [&str; 5] = ["mirror-", "member-", "link-", "failover-", "key-"];
+
+/// One of so many seeds has encrypted volumes.
+const ENCRYPTED_EVERY: u64 = 4;
 
 /// Returns true if the mark or planted bug of this name belongs to this scenario.
 pub fn owns(name: &str) -> bool {
@@ -35,6 +39,9 @@ pub fn owns(name: &str) -> bool {
 
 /// First seed whose theme is the script for a planted bug, and the distance to the next such seed.
 pub fn seeds_aimed_at(bug: &str) -> Option<(u64, u64)> {
+    if encryption::SCRIPTS.iter().any(|script| script.bugs.contains(&bug)) {
+        return Some((1, ENCRYPTED_EVERY));
+    }
     let script = SCRIPTS.iter().position(|script| script.bugs.contains(&bug))?;
     Some((script as u64, SCRIPTS.len() as u64))
 }
@@ -46,6 +53,7 @@ pub fn seeds_aimed_at(bug: &str) -> Option<(u64, u64)> {
 pub fn run(seed: Seed) -> Result<Tally, Violation> {
     let theme = &SCRIPTS[usize::try_from(seed.0 % SCRIPTS.len() as u64).unwrap_or(0)];
     let mut world = World::new(SeededRandom::new(seed.0 ^ 0x4e91_1ca5));
+    world.key_service = (seed.0 % ENCRYPTED_EVERY == 1).then(encryption::KeyService::new);
     world.recover()?;
     world.create_first_volume();
     world.recover()?;
@@ -55,6 +63,10 @@ pub fn run(seed: Seed) -> Result<Tally, Violation> {
     }
     world.delete_all();
     world.recover()?;
+    if world.key_service.is_some() {
+        world.destroy_keys();
+        world.recover()?;
+    }
     control::verify(&mut world.control)?;
     Ok(world.finish())
 }

@@ -31,6 +31,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("stream", &["clock", "dma", "reactor"]),
     ("tls", &["dma", "reactor", "stream"]),
     ("bdev", &["clock", "dma", "ids", "reactor"]),
+    ("crypt", &["bdev", "clock", "dma", "ids", "reactor"]),
     ("device-mem", &["bdev", "clock", "dma", "reactor"]),
     ("device-nvme", &["bdev", "clock", "dma", "nvme-wire", "reactor"]),
     ("device-uring", &["bdev", "clock", "dma", "reactor"]),
@@ -138,6 +139,7 @@ const ARROWS: &[(&str, &[&str])] = &[
         &[
             "bdev",
             "clock",
+            "crypt",
             "desired",
             "device-nvmf",
             "dma",

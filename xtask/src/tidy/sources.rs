@@ -22,6 +22,7 @@ const UNSAFE_FOLDERS: &[&str] = &[
     "dataplane/runtime/dma/",
     "dataplane/nvmf/nvmf-rdma/",
     "dataplane/runtime/reactor/",
+    "dataplane/block/crypt/",
     "dataplane/runtime/tls/",
     "dataplane/targets/vhost/",
     "operator/initiator/src/program/kernel/",

@@ -144,6 +144,7 @@ impl<'a> Cluster<'a> {
             ("kubeconfig", &text(kubeconfig)),
             ("control", &self.control()),
             ("metrics-listen", &self.operator_metrics),
+            ("key-namespace", "kube-system"),
         ]);
         args.extend(self.tls("operator-operator"));
         self.process("operator", "basalt-operator", args)

@@ -62,12 +62,17 @@ async fn inherited(client: &Client, request: &Request) -> anyhow::Result<Value> 
     let item =
         item.with_context(|| format!("no volume has the id {id}; `kubectl basalt trash` lists ids"))?;
     let (replicas, thin) = item.former.map(|former| (former.replicas, former.thin)).unzip();
-    Ok(present(json!({ "size": format_bytes(item.size.0), "replicas": replicas, "thin": thin })))
+    let (size, encrypted) = (format_bytes(item.size.0), item.former.map(|former| former.encrypted));
+    Ok(present(json!({ "size": size, "replicas": replicas, "thin": thin, "encrypted": encrypted })))
 }
 
 pub(super) fn creation(request: &Request, mut spec: Value) -> anyhow::Result<Step> {
     (request.edit)(&mut spec)?;
     let (wanted, spec) = converted(request, &spec)?;
+    ensure!(
+        !spec.encrypted,
+        "spec.encrypted needs the operator, which keeps the keys: apply a Volume object in Kubernetes"
+    );
     let name: VolumeName = request.name.parse()?;
     let adopt = wanted.spec.volume_id.as_deref().map(str::parse).transpose()?;
     let mut after = document(&spec, &basalt_plan::socket_attachments(&wanted, None).into_iter().collect());
@@ -166,6 +171,7 @@ pub(super) fn document(spec: &VolumeSpec, sockets: &BTreeSet<Attachment>) -> Val
         "size": format_bytes(size.0),
         "replicas": replicas,
         "thin": thin,
+        "encrypted": spec.encrypted.then_some(true),
         "readOnly": read_only,
         "transport": if !nodes.is_empty() { "vhost" } else if *iscsi { "iscsi" } else { "tcp" },
         "vhost": (!nodes.is_empty()).then(|| json!({ "nodes": nodes })),

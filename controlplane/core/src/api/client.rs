@@ -1,9 +1,9 @@
 //! Requests of clients to a member, and its replies.
 
 use basalt_model::{
-    ClusterId, Cordon, FeatureLevel, Incarnation, MemberId, Mutation, Node, NodeName, Receipt, Refusal,
-    RepairPolicy, RequestId, Revision, RunningTime, Snapshot, SnapshotName, TrashItem, Volume, VolumeId,
-    VolumeName,
+    ClusterId, Cordon, DataKey, FeatureLevel, Incarnation, KeyId, KeyView, MemberId, Mutation, Node,
+    NodeName, Receipt, Refusal, RepairPolicy, RequestId, Revision, RunningTime, Snapshot, SnapshotName,
+    TrashItem, Volume, VolumeId, VolumeName,
 };
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -32,6 +32,23 @@ pub enum ClientRequest {
         /// The voter; `None` chooses the one with the most recent log.
         to: Option<MemberId>,
     },
+    /// Request about the keys of encrypted volumes; only the leader accepts it. The reply has
+    /// [`ReadResult::Keys`].
+    Keys(KeysRequest),
+}
+
+/// Request about the keys of encrypted volumes.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum KeysRequest {
+    /// One page of keys.
+    List {
+        /// Last key of the page before.
+        after: Option<KeyId>,
+        /// True for only the keys for which the key service has something to do.
+        with_work: bool,
+    },
+    /// Data keys for the nodes, or the reasons why the key service failed. Nothing enters the log.
+    Supply(Vec<(KeyId, Result<DataKey, String>)>),
 }
 
 /// Query of a client.
@@ -115,6 +132,13 @@ pub enum ReadResult {
     },
     /// The settings of the balance, and the last rebalance.
     Balance(basalt_model::BalanceView),
+    /// A page of keys.
+    Keys {
+        /// The keys.
+        items: Vec<KeyView>,
+        /// Last key, if more may follow.
+        next: Option<KeyId>,
+    },
     /// The whole state.
     State(Arc<basalt_model::State>),
     /// The cluster.

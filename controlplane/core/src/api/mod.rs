@@ -4,8 +4,8 @@ mod client;
 mod node;
 
 pub use client::{
-    ClientRequest, ClusterView, Event, EventKind, MemberRole, MemberView, Page, Read, ReadResult, Reply,
-    RequestError,
+    ClientRequest, ClusterView, Event, EventKind, KeysRequest, MemberRole, MemberView, Page, Read,
+    ReadResult, Reply, RequestError,
 };
 pub use node::{Hello, NODE_PROTOCOL, NodeMessage, SessionRefusal, ToNode, Welcome};
 

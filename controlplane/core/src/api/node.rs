@@ -1,7 +1,7 @@
 //! Messages between daemons and members.
 
 use basalt_desired::DesiredNode;
-use basalt_model::{BootId, ClusterId, InstanceId, MemberId, NodeName, Report, Revision};
+use basalt_model::{BootId, ClusterId, DataKey, InstanceId, MemberId, NodeName, Report, Revision};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -52,6 +52,13 @@ pub enum ToNode {
         term: u64,
         /// The state; see [`DesiredNode::revision`].
         desired: Arc<DesiredNode>,
+    },
+    /// Data keys of the node's encrypted volumes, as far as the leader has them.
+    DataKeys {
+        /// The leader's term.
+        term: u64,
+        /// The keys.
+        keys: Vec<DataKey>,
     },
     /// Answer to a heartbeat.
     HeartbeatAck {

@@ -115,6 +115,7 @@ impl State {
             identity: VolumeIdentity::of(trash_id),
             placement,
             replication: None,
+            key: volume.key,
             epoch: volume.epoch,
             generation: 1,
             lifecycle: Lifecycle::Active,
@@ -152,12 +153,12 @@ fn check_choice(volume: &Volume, replication: &Replication, chosen: &Replica) ->
     }
     // A replica that only lacks space for its rebuild can serve.
     let lacks_room = matches!(&chosen.health, VolumeHealth::Unavailable { reason, .. } if reason == Reason::PoolFull.as_str());
-    if !(chosen.is_online() || (lacks_room && chosen.internal.provisioned)) {
+    if !(chosen.is_intact() || (lacks_room && chosen.internal.provisioned)) {
         return Err(format!(
             "the replica on node {node} is not in service; bring it back, or choose another"
         ));
     }
-    let was_whole = |replica: &&Replica| replica.is_online() && replica.in_sync_until.is_some();
+    let was_whole = |replica: &&Replica| replica.is_intact() && replica.in_sync_until.is_some();
     if let Some(other) =
         replication.replicas.iter().find(was_whole).filter(|_| !in_doubt && chosen.in_sync_until.is_none())
     {
@@ -172,7 +173,7 @@ fn check_choice(volume: &Volume, replication: &Replication, chosen: &Replica) ->
 /// Checks that no replica in service was in sync for longer.
 fn check_newest(volume: &Volume, replication: &Replication, chosen: &Replica) -> Result<(), String> {
     let until = |replica| replication.last_membership(replica, volume.epoch);
-    let in_service = replication.replicas.iter().filter(|replica| replica.is_online());
+    let in_service = replication.replicas.iter().filter(|replica| replica.is_intact());
     let newest = in_service.filter_map(|replica| Some((until(replica)?, replica.node()))).max();
     match newest
         .filter(|(version, _)| Some(*version) > until(chosen) && !planted!("failover-older-copy-accepted"))

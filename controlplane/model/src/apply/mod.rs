@@ -6,6 +6,7 @@ mod balance;
 mod claims;
 mod cluster;
 mod cordons;
+mod keys;
 mod loss;
 mod nodes;
 mod pools;
@@ -137,6 +138,7 @@ impl State {
             Body::Schedule(decisions) => Ok(self.schedule(context, decisions)),
             Body::Survey(actions) => Ok(self.take_actions(context, actions)),
             Body::Balance(request) => self.change_balance(context, request),
+            Body::ChangeKey { id, change } => self.change_key(context, *id, change),
             Body::CountTime { elapsed, since } => self.count_time(context, *elapsed, *since),
             Body::PurgeTrash { id } => self.purge_trash(context, *id),
             Body::SetRetention { retention } => self.set_retention(context, *retention),

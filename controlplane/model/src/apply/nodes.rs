@@ -200,6 +200,7 @@ impl State {
             if !new_ids.is_empty() {
                 context.desired(&report.node);
             }
+            observed.unlisted_keys.iter().for_each(|stored| self.adopt_wrap(context, stored));
             self.touch_node(context, &report.node, |node| {
                 node.observed = observed;
                 node.pool_ids.extend(new_ids);
@@ -286,6 +287,7 @@ impl State {
             observed
                 .unlisted
                 .retain(|id, _| self.level >= FeatureLevel::RECORDS && self.volumes.contains_key(id));
+            observed.unlisted_keys.retain(|key| self.keys.contains_key(&key.id));
             observed.sockets.retain(|id, _| {
                 self.volumes.get(id).is_some_and(|volume| volume.sockets.contains_key(&node.name))
             });

@@ -48,7 +48,8 @@ impl State {
         let Some(volume) = self.volumes.get(&id) else { return };
         let Some(replication) = &volume.replication else { return };
         let Some(replica) = replication.on(node) else { return };
-        let (replica, first) = (replica.id, !replica.internal.provisioned && observed.health.is_sound());
+        let exists = observed.health.is_sound() || observed.health.is_locked();
+        let (replica, first) = (replica.id, !replica.internal.provisioned && exists);
         let mirror = observed.replica.as_ref().and_then(|report| report.mirror.clone()).filter(|mirror| {
             (replication.target == Some(replica) && mirror.epoch == volume.epoch)
                 || planted!("failover-request-not-compared")

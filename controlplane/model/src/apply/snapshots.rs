@@ -55,6 +55,7 @@ impl State {
             identity: create.identity.clone(),
             placement,
             replication: first_copies(volume),
+            key: volume.key,
             epoch: self.issue_epoch(),
             generation: 1,
             lifecycle: Lifecycle::Active,

@@ -47,6 +47,7 @@ impl State {
                 return Err(Refusal::PoolNotUsable { node, pool });
             }
         }
+        let key = self.key_for(create)?;
         let footprint = self.room_for(&create.placement, demand, Claim::default())?.guaranteed;
         let replication =
             create.mirror.as_ref().map(|mirror| self.first_replicas(create, mirror)).transpose()?;
@@ -62,6 +63,7 @@ impl State {
             placement: create.placement.clone(),
             replication,
             restored_from: create.restored_from,
+            key,
             epoch,
             generation: 1,
             lifecycle: Lifecycle::Active,
@@ -79,6 +81,7 @@ impl State {
             sockets: Default::default(),
         };
         self.index.add(&volume);
+        key.into_iter().for_each(|key| self.add_key(context, key));
         context.changed(Change::Volume(volume.id));
         let receipt = Receipt::of(&volume);
         self.volumes.insert(volume.id, volume);
@@ -233,6 +236,10 @@ impl State {
             () if spec.thin != volume.spec.thin => Some((
                 Field::Thin,
                 format!("{}; delete this object and create it with that value", volume.spec.thin),
+            )),
+            () if spec.encrypted != volume.spec.encrypted => Some((
+                Field::Encrypted,
+                format!("{}; delete this object and create it with that value", volume.spec.encrypted),
             )),
             () if placed.is_some_and(|placed| !selector.chooses(node, pool, placed)) => Some((
                 Field::Topology,

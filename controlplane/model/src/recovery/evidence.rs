@@ -6,7 +6,7 @@ use basalt_desired::{
     Content, DesiredNode, DesiredReplica, DesiredReplication, DesiredVolume, FoundCopy, FoundKind,
     FoundReplica, Reservation,
 };
-use basalt_ids::{Generation, ReplicaId, Revision, SetVersion};
+use basalt_ids::{Generation, ReplicaId, Revision, SetVersion, WrappedKey};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Evidence about one id.
@@ -133,6 +133,14 @@ impl<'a> Evidence<'a> {
     pub(super) fn name(&self) -> Option<&'a String> {
         let found = || self.copies().max_by_key(|copy| copy.generation).map(|copy| &copy.name);
         self.order.map(|order| &order.name).or(self.object.map(|object| &object.name)).or_else(found)
+    }
+
+    /// Newest wrap of the key of encrypted data. The disks say which key that is, if any has the data.
+    pub(super) fn key(&self) -> Option<&'a WrappedKey> {
+        let stored = self.copies().filter_map(|copy| copy.key.as_ref()).max_by_key(|key| key.version);
+        let ordered = self.order.and_then(|order| order.key.as_ref());
+        let ordered = ordered.filter(|ordered| stored.is_none_or(|stored| stored.check == ordered.check));
+        stored.into_iter().chain(ordered).max_by_key(|key| key.version)
     }
 
     pub(super) fn size(&self) -> u64 {

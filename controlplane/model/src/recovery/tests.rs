@@ -18,7 +18,17 @@ fn id(number: u8) -> VolumeId {
 
 fn copy(number: u8, name: &str, kind: FoundKind) -> FoundCopy {
     let (name, generation, epoch) = (name.to_owned(), Generation(5), Epoch { incarnation: 3, counter: 9 });
-    FoundCopy { id: id(number), name, generation, epoch, size: 1 << 20, kind, deleted: false, replica: None }
+    FoundCopy {
+        id: id(number),
+        name,
+        generation,
+        epoch,
+        size: 1 << 20,
+        kind,
+        deleted: false,
+        replica: None,
+        key: None,
+    }
 }
 
 /// Replica of volume 1.
@@ -252,4 +262,23 @@ fn nodes_of_two_clusters_make_no_state() {
     let pools = inventories.get_mut(&node(2)).unwrap().pools.values_mut();
     pools.flatten().for_each(|pool| pool.cluster = ClusterId::from_random(8));
     assert!(matches!(planned(&inventories, &request), Err(RecoveryError::Clusters(..))));
+}
+
+#[test]
+fn a_family_gets_the_newest_wrap_of_any_copy() {
+    let key = crate::KeyId::from_random(1);
+    let wrap = |version| crate::WrappedKey {
+        id: key,
+        check: crate::KeyCheck([1; 16]),
+        version,
+        wrap: format!("{version}"),
+    };
+    let with = |version, copy| FoundCopy { key: Some(wrap(version)), ..copy };
+    let snapshot = with(3, copy(2, "once", FoundKind::SnapshotOf(id(1))));
+    let (inventories, request) =
+        cluster([vec![with(2, replica(1, 4, &[1, 2])), snapshot], vec![with(1, replica(2, 4, &[1, 2]))]]);
+    let (_, state) = recovered(&inventories, &request);
+    assert!(state.volumes[&id(1)].spec.encrypted);
+    assert_eq!((state.snapshots[&id(2)].key, state.keys[&key].stage), (Some(key), crate::KeyStage::Retiring));
+    assert_eq!(state.desired(&node(2)).unwrap().volumes[0].key, Some(wrap(3)));
 }

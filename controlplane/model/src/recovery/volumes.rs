@@ -7,13 +7,14 @@ use crate::ids::{
     Bytes, Epoch, HostId, HostNqn, InvalidName, NodeName, ObjectUid, PoolName, Revision, SnapshotName,
     VolumeName,
 };
+use crate::key::{Key, KeyStage};
 use crate::placement::Placement;
 use crate::replication::{LinkKey, Replication, Stage};
 use crate::snapshot::Snapshot;
 use crate::trash::{Retention, TrashedData};
 use crate::volume::{Lifecycle, ReclaimPolicy, Volume, VolumeIdentity, VolumeSpec, VolumeState};
 use basalt_desired::{Content, FoundKind, Provision, ReplicaRole};
-use basalt_ids::ReplicaId;
+use basalt_ids::{ReplicaId, WrappedKey};
 
 /// Name of a pool or volume that no evidence names.
 const UNKNOWN: &str = "unknown";
@@ -44,12 +45,28 @@ impl Recovery<'_> {
                     }
                     false => TrashedData::Volume(Box::new(self.volume(evidence, name.parse()?, copies)?)),
                 };
+                evidence.key().into_iter().for_each(|wrapped| self.add_key(wrapped));
                 self.insert(evidence, data).unwrap_or(verdict)
             }
         };
         let copies = evidence.places.iter().map(|(node, place)| (node.clone(), place.describe())).collect();
         self.plan.items.push(Item { id, name: name.clone(), snapshot, verdict, copies });
         Ok(())
+    }
+
+    /// Lists a key with the newest wrap of its family. A rotation may have been under way, so the older wrapping
+    /// keys are retired again.
+    fn add_key(&mut self, wrapped: &WrappedKey) {
+        if self.state.keys.get(&wrapped.id).is_none_or(|known| known.version() < wrapped.version) {
+            let stage = if wrapped.version > 1 { KeyStage::Retiring } else { KeyStage::Ready };
+            let key = Key {
+                wrapped: Some(wrapped.clone()),
+                stage,
+                created_at: self.now,
+                wrapped_at: self.state.revision,
+            };
+            self.state.keys.insert(wrapped.id, key);
+        }
     }
 
     /// Returns the verdict for data that is not in use.
@@ -197,6 +214,7 @@ impl Recovery<'_> {
             identity: VolumeIdentity::of(evidence.id),
             placement: copies.placement,
             replication: copies.replication,
+            key: evidence.key().map(|key| key.id),
             restored_from: match evidence.order.map(|order| order.content) {
                 Some(Content::RestoredFrom(snapshot)) => Some(snapshot),
                 _ => None,
@@ -246,6 +264,7 @@ impl Recovery<'_> {
             identity: VolumeIdentity::of(evidence.id),
             placement: copies.placement,
             replication: copies.replication,
+            key: evidence.key().map(|key| key.id),
             epoch: Epoch::default(),
             generation: evidence.generation(),
             lifecycle,
@@ -278,6 +297,7 @@ fn spec_of(evidence: &Evidence<'_>, copies: &Copies) -> Result<VolumeSpec, Inval
         ..VolumeSpec::default()
     });
     spec.size = spec.size.min(size);
+    spec.encrypted = evidence.key().is_some();
     spec.thin = evidence.copies().any(|copy| copy.kind == FoundKind::Thin);
     if let Some(order) = evidence.order {
         spec = spec.with_policy(order.policy.clone());

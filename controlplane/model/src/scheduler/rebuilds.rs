@@ -86,7 +86,7 @@ impl Review<'_> {
         for replica in replication.replicas.iter().filter(|replica| !replica.role.is_member()) {
             let possible = has_source
                 && (lacks_redundancy || retained.contains(&replica.id))
-                && replica.is_online()
+                && replica.is_intact()
                 && self.has_room(replica, volume.demand());
             let sides = [
                 (RebuildSide::Destination, replica.node().clone()),

@@ -38,6 +38,9 @@ pub(super) struct Goal<'a> {
 impl Review<'_> {
     pub(super) fn volume(&mut self, volume: &Volume) {
         let replication = self.replication;
+        if self.state.awaits_key(volume) {
+            return;
+        }
         if replication.internal.stage == Stage::Verifying {
             return self.steps.extend(replication.newest_set(volume.epoch).ok().map(|_| Step::Verify));
         }
@@ -143,6 +146,8 @@ impl Review<'_> {
         let (unusable, failing) = (Condition::Unusable(replica.id), Condition::Failing(replica.id));
         let timers = &mut self.notes.timers;
         match replica.health {
+            // A new replica would lack the key too.
+            _ if usable && replica.health.is_locked() => false,
             VolumeHealth::Creating => {
                 !goal.copies_data && timers.lasted(unusable, timeout.max(CREATION_TIMEOUT))
             }

@@ -10,6 +10,7 @@ mod balance;
 mod cordons;
 mod disks;
 mod failover;
+mod keys;
 mod played;
 mod replica_life;
 mod replica_repair;

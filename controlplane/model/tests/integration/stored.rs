@@ -82,6 +82,7 @@ fn report() -> Body {
             sockets: Default::default(),
             portals: Vec::new(),
             unlisted: Default::default(),
+            unlisted_keys: Vec::new(),
         }),
         volumes: volumes.map(|(health, number)| (VolumeId::from_random(number), volume(health))).collect(),
         trash: BTreeMap::from([(

@@ -125,6 +125,7 @@ fn report(revision: u64) -> node::NodeReport {
         sockets: Default::default(),
         portals: Vec::new(),
         unlisted: Default::default(),
+        unlisted_keys: Vec::new(),
     }
 }
 

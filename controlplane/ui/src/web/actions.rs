@@ -162,7 +162,11 @@ impl<'a> Subject<'a> {
         };
         Ok(match (records.volumes.get(id), records.snapshots.get(id)) {
             (Some(it), _) if it.state == VolumeState::Released => {
-                let former = FormerSpec { replicas: it.spec.replicas, thin: it.spec.thin };
+                let former = FormerSpec {
+                    replicas: it.spec.replicas,
+                    thin: it.spec.thin,
+                    encrypted: it.spec.encrypted,
+                };
                 deleted(it.name.as_str(), it.size, None, Some(former), false)
             }
             (_, Some(it)) if it.state == VolumeState::Released => {
@@ -310,11 +314,14 @@ fn restore(deleted: &Deleted<'_>, name: String) -> Result<(Change, String), Acti
             "snapshots",
             json!({"snapshotId": deleted.id, "volume": volume, "reclaimPolicy": policy}),
         ),
-        (None, Some(FormerSpec { replicas, thin })) => {
-            let spec = json!({
+        (None, Some(FormerSpec { replicas, thin, encrypted })) => {
+            let mut spec = json!({
                 "volumeId": deleted.id, "size": format_bytes(deleted.size.0), "replicas": replicas, "thin": thin,
                 "reclaimPolicy": policy,
             });
+            if encrypted {
+                spec["encrypted"] = json!(true);
+            }
             (Kind::VOLUME, "volumes", spec)
         }
         (None, None) => return Err(ActionError::FormerSpecUnknown),

@@ -221,7 +221,10 @@ fn summary(state: &State, volume: &Volume) -> Markup {
     facts(&[
         ("Claim", claims),
         ("Pods", pods),
-        ("Size", html! { (size(volume.size)) small { (kind) ", " (used(volume)) " used" } }),
+        (
+            "Size",
+            html! { (size(volume.size)) small { (kind) @if spec.encrypted { ", encrypted" } ", " (used(volume)) " used" } },
+        ),
         (
             "In sync",
             html! { (volume.in_sync_count()) " of " (spec.replicas) small { "epoch " (volume.epoch) } },

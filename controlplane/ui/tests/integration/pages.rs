@@ -29,7 +29,7 @@ pub(crate) fn trashed(number: u128, name: &str) -> TrashItem {
         remaining: RunningTime(90_000),
         reclaimable: None,
         purging: false,
-        former: Some(basalt_model::FormerSpec { replicas: 2, thin: true }),
+        former: Some(basalt_model::FormerSpec { encrypted: false, replicas: 2, thin: true }),
     }
 }
 

@@ -7,7 +7,7 @@ use std::rc::Rc;
 
 use basalt_clock::mark;
 use basalt_desired::{DesiredNode, Inventory, NodeReport, PoolDisks};
-use basalt_ids::{ClusterId, Revision, VolumeId};
+use basalt_ids::{ClusterId, DataKey, Revision, VolumeId};
 use basalt_lvol::Pool;
 use basalt_reactor::Handle;
 use thiserror::Error;
@@ -105,10 +105,18 @@ impl Agent {
         node.desired.save(&desired).await?;
         reservations.commit(committed, &desired);
         work::retry_all(node);
+        node.keyring.forget_unused(&desired);
         node.desired.set(desired);
         node.replication.note_current();
         node.changed.ring();
         Ok(())
+    }
+
+    /// Takes the data keys that the leader has for this node. They stay in memory while their volumes are
+    /// served, and are never stored.
+    pub fn unlock(&self, keys: &[DataKey]) {
+        self.node.keyring.add(keys);
+        self.desired().inspect(|desired| self.node.keyring.forget_unused(desired));
     }
 
     /// Last report.
@@ -205,6 +213,9 @@ fn validate(desired: &DesiredNode) -> Result<(), Refused> {
     }
     if desired.volumes.iter().any(|volume| volume.serial.len() > 20 || !volume.serial.is_ascii()) {
         return Err(Refused::Malformed("a serial number is longer than 20 ASCII characters"));
+    }
+    if desired.volumes.iter().flat_map(|volume| &volume.key).any(|key| !key.is_valid()) {
+        return Err(Refused::Malformed("a wrapped key is empty, too long or without a version"));
     }
     desired.volumes.iter().try_for_each(replication::validate).map_err(Refused::Malformed)
 }

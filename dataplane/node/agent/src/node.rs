@@ -11,7 +11,7 @@ use crate::backoff::Backoff;
 use crate::config::AgentConfig;
 use crate::desired::DesiredState;
 use crate::jobs::Jobs;
-use crate::layers::Layers;
+use crate::layers::{Keyring, Layers};
 use crate::listeners::TcpListeners;
 use crate::notify::Notify;
 use crate::pools::Pools;
@@ -30,6 +30,7 @@ pub(crate) struct Node {
     pub(crate) jobs: Rc<Jobs>,
     pub(crate) exports: Rc<Exports>,
     pub(crate) listeners: TcpListeners,
+    pub(crate) keyring: Rc<Keyring>,
     pub(crate) layers: Rc<Layers>,
     pub(crate) pools: Rc<Pools>,
     pub(crate) volumes: Rc<Volumes>,
@@ -49,7 +50,9 @@ impl Node {
         let jobs = Rc::new(Jobs::new(backoff.clone()));
         let exports =
             Rc::new(Exports::new(handle, ports.exporters, ports.transports.as_ref(), stored.as_ref()));
-        let layers = Rc::new(Layers::new(handle, ports.layers, backoff.clone(), Rc::clone(&changed)));
+        let keyring = Rc::<Keyring>::default();
+        let builders = ports.layers.into_iter().chain([Rc::clone(&keyring) as _]).collect();
+        let layers = Rc::new(Layers::new(handle, builders, backoff.clone(), Rc::clone(&changed)));
         let pools = Rc::new(Pools::new(handle, ports.disks, config.scrub));
         let volumes = Rc::new(Volumes::new(Rc::clone(&exports), Rc::clone(&layers)));
         let dependencies = Dependencies {
@@ -70,6 +73,7 @@ impl Node {
             changed,
             jobs,
             exports,
+            keyring,
             layers,
             pools,
             volumes,

@@ -19,7 +19,7 @@ use crate::layers::LayerBuilder;
 pub struct Ports {
     /// Opener of disks.
     pub disks: Rc<dyn DiskOpener>,
-    /// Builders of the layers that volumes may use, from top to bottom.
+    /// Builders of the layers that volumes may use, from top to bottom. The agent adds encryption below them.
     pub layers: Vec<Rc<dyn LayerBuilder>>,
     /// Exporters of the process. Those for [`Ports::transports`] come after them.
     pub exporters: Vec<Rc<dyn Exporter>>,

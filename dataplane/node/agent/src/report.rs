@@ -1,12 +1,13 @@
 //! Report of the node's actual state, gathered from all its parts.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use basalt_desired::{
     Content, DesiredNode, DesiredPool, DesiredVolume, NodeReport, Problem, Provision, Reason, VolumeHealth,
     VolumeReport,
 };
+use basalt_ids::WrappedKey;
 use basalt_lvol::PoolHealth;
 
 use crate::jobs::Job;
@@ -45,12 +46,29 @@ pub(crate) fn observe(node: &Node) -> NodeReport {
         deleted: node.volumes.deleted(&desired),
         trash: node.volumes.trash().reports(&desired, &node.pools),
         unlisted: replication::unlisted(&node.pools, &desired),
+        unlisted_keys: unlisted_keys(node, &desired),
         endpoints,
         problems: not_stored.into_iter().chain(node_problems(node, &desired)).collect(),
         ..NodeReport::default()
     };
     node.exports.report(&desired, &mut report);
     report
+}
+
+/// Newest wraps of the keys that a restored control plane may have forgotten, or may take for unused.
+fn unlisted_keys(node: &Node, desired: &DesiredNode) -> Vec<WrappedKey> {
+    let listed = desired.volumes.iter().filter_map(|volume| Some((volume.id, volume.key.as_ref()?.version)));
+    let listed: BTreeMap<_, _> = listed.collect();
+    let deleted = desired.tombstones.iter().map(|gone| (gone.volume, gone.generation));
+    let deleted: BTreeMap<_, _> =
+        deleted.chain(desired.trash.iter().map(|gone| (gone.volume, gone.generation))).collect();
+    let mut keys: Vec<_> = node.pools.open_pools().iter().flat_map(|(_, pool)| pool.keys()).collect();
+    keys.retain(|(id, generation, key)| {
+        listed.get(id) < Some(&key.version) && deleted.get(id) < Some(generation)
+    });
+    keys.sort_by_key(|(.., key)| key.version);
+    let newest: BTreeMap<_, _> = keys.into_iter().map(|(.., key)| (key.id, key)).collect();
+    newest.into_values().collect()
 }
 
 /// Problems of the jobs that have no report of their own.

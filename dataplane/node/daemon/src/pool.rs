@@ -416,6 +416,7 @@ pub(crate) mod tests {
                 size: 1 << 30,
                 thin: true,
                 hidden: false,
+                key: None,
             };
             pool.create_volume(volume).await.unwrap();
             Ok::<_, DiskFault>(())
@@ -507,6 +508,7 @@ pub(crate) mod tests {
                 size: record.size,
                 thin: true,
                 hidden: false,
+                key: None,
             };
             pool.create_volume(again).await.unwrap();
             pool.export().await.unwrap();

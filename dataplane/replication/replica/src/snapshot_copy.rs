@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use basalt_bdev::{AsyncChannel, BlockDevice, BlockSize, IoError, Lba, OpenError};
 use basalt_dma::Buffer;
-use basalt_ids::{Generation, VolumeId};
+use basalt_ids::{Generation, VolumeId, WrappedKey};
 use basalt_lvol::layout::{CHUNKS, UNIT_BYTES, VolumeIdentity};
 use basalt_lvol::{LogicalVolume, NewSnapshot, NewVolume, Pool, VolumeError, VolumeStatus};
 use basalt_reactor::Handle;
@@ -35,6 +35,8 @@ const PARTIAL_GENERATION: Generation = Generation(0);
 pub struct SnapshotCopy {
     /// Snapshot to create. This node must not already hold it, except from an earlier copy.
     pub snapshot: NewSnapshot,
+    /// Key of the snapshot, if it is encrypted.
+    pub key: Option<WrappedKey>,
     /// Older snapshot that both nodes hold. Only changes since then are copied, and the rest is shared with
     /// it.
     pub base: Option<VolumeId>,
@@ -265,6 +267,7 @@ impl Copier<'_> {
             size,
             thin: true,
             hidden: true,
+            key: self.request.key.clone(),
         }
     }
 

@@ -25,7 +25,7 @@ use crate::node::{
 };
 use crate::policy::PolicyFields;
 use crate::volume::{decode_epoch, decode_observed, encode_epoch};
-use crate::{WireError, decode_problem, nvme, optional_uuid, required, socket, text, uuid};
+use crate::{WireError, decode_problem, keys, nvme, optional_uuid, required, socket, text, uuid};
 
 /// Encodes a node's desired state. Its revision travels in the envelope of the message.
 pub fn encode_desired(desired: &DesiredNode) -> proto::DesiredState {
@@ -170,6 +170,7 @@ fn encode_volume(volume: &DesiredVolume) -> proto::DesiredVolume {
         serve: volume.serve,
         thin: volume.thin,
         snapshot_of: text(snapshot_of.as_ref()),
+        key: volume.key.as_ref().map(keys::encode_wrapped),
         restored_from: text(restored_from.as_ref()),
         name: volume.name.clone(),
         attached_hosts: volume.attached.hosts.iter().map(encode_host).collect(),
@@ -212,6 +213,7 @@ fn decode_volume(volume: proto::DesiredVolume) -> Result<DesiredVolume, WireErro
         name: if volume.name.is_empty() { volume.id } else { volume.name },
         pool: volume.pool,
         size: volume.size_bytes,
+        key: volume.key.map(keys::decode_wrapped).transpose()?,
         thin: volume.thin,
         policy: policy.decode().to_policy(),
         content,
@@ -285,6 +287,7 @@ pub fn encode_report(node: &str, report: &NodeReport) -> proto::NodeReport {
         blank_disks: report.blank_disks.clone(),
         vacant_disks: crate::vacant::encode(&report.vacant_disks),
         unlisted: report.unlisted.iter().map(replication::encode_unlisted).collect(),
+        unlisted_keys: report.unlisted_keys.iter().map(keys::encode_wrapped).collect(),
         volumes: report
             .volumes
             .iter()
@@ -431,6 +434,11 @@ pub fn decode_report(report: proto::NodeReport, version: &str, boot: BootId) -> 
             problems: report.problems.into_iter().map(decode_problem).collect(),
             blank_disks: decode_blank_disks(&report.blank_disks)?,
             vacant_disks: crate::vacant::decode(report.vacant_disks),
+            unlisted_keys: report
+                .unlisted_keys
+                .into_iter()
+                .map(keys::decode_wrapped)
+                .collect::<Result<_, _>>()?,
             unlisted: report
                 .unlisted
                 .into_iter()

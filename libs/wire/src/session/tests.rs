@@ -22,6 +22,7 @@ fn desired() -> DesiredNode {
         pool: pool.clone(),
         size: 6 << 20,
         thin: true,
+        key: Some(crate::keys::tests::wrapped()),
         policy: crate::policy::tests::full_policy(),
         content: Content::Blank,
         provision: Provision::Create,
@@ -206,6 +207,7 @@ fn report(id: VolumeId, address: SocketAddr) -> NodeReport {
         sockets: vec![SocketReport { volume: id, path: Some("/s".into()), connected: true, problem: None }],
         portals: vec![portal()],
         unlisted: Default::default(),
+        unlisted_keys: Vec::new(),
     }
 }
 

@@ -57,6 +57,12 @@ async fn make(call: &Call, wanted: &CreateRequest) -> Result<Volume, Status> {
             call.volumes.create(&wanted.object(snapshot.as_ref(), call.defaults)?).await?
         }
     };
+    // An apiserver drops the fields that its definition lacks.
+    if wanted.parameters.encrypted && !volume.spec.encrypted {
+        return Err(Status::failed_precondition(
+            "the definition of Volume knows no encryption: upgrade Basalt's CRDs",
+        ));
+    }
     call.volumes.finish(volume, |volume| volume.is_ready() && failure(volume).is_none(), failure).await
 }
 
@@ -174,6 +180,7 @@ impl CreateRequest {
         let spec = serde_json::from_value(json!({
             "size": format_bytes(size),
             "thin": thin.unwrap_or(defaults.thin),
+            "encrypted": self.parameters.encrypted,
             "replicas": self.parameters.replicas_or(defaults.replicas),
             "replication": (*replication != Replication::default()).then_some(replication),
             "topology": (*topology != Topology::default()).then_some(topology),

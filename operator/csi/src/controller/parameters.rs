@@ -17,10 +17,11 @@ pub(super) const SIDECAR_PREFIX: &str = "csi.storage.k8s.io/";
 /// Annotation of a `Volume` with its class's choice of [`Attach`].
 pub(super) const ATTACH_ANNOTATION: &str = "basalt.storage/attach";
 /// All parameters.
-const NAMES: [&str; 13] = [
+const NAMES: [&str; 14] = [
     ATTACH,
     TRANSPORT,
     "thin",
+    "encrypted",
     "pool",
     "poolLabels",
     "node",
@@ -38,6 +39,7 @@ const NAMES: [&str; 13] = [
 pub(super) struct Parameters {
     pub(super) attach: Attach,
     pub(super) thin: Option<bool>,
+    pub(super) encrypted: bool,
     pub(super) replicas: Option<u8>,
     pub(super) replication: Replication,
     pub(super) topology: Topology,
@@ -70,6 +72,7 @@ impl Parameters {
     /// Returns true if the volume was made with these parameters. Defaults may have changed since.
     pub(super) fn describe(&self, volume: &Volume) -> bool {
         self.thin.is_none_or(|thin| thin == volume.spec.thin)
+            && self.encrypted == volume.spec.encrypted
             && self.replicas.is_none_or(|count| i32::from(count) == volume.spec.replicas)
             && self.replication == volume.spec.replication.clone().unwrap_or_default()
             && self.topology == volume.spec.topology.clone().unwrap_or_default()
@@ -82,6 +85,7 @@ impl Parameters {
         match name {
             ATTACH | TRANSPORT => (),
             "thin" => self.thin = Some(value.parse().map_err(|_| "write \"true\" or \"false\"")?),
+            "encrypted" => self.encrypted = value.parse().map_err(|_| "write \"true\" or \"false\"")?,
             "replicas" => {
                 let count = value.parse().ok().filter(|count| REPLICAS.contains(count));
                 self.replicas = Some(count.ok_or("write \"1\", \"2\" or \"3\"")?);
@@ -150,7 +154,8 @@ mod tests {
     #[test]
     fn every_parameter_is_read_and_documented() {
         let all = json!({
-            "attach": "ublk", "transport": "tcp", "thin": "true", "pool": "p", "poolLabels": "tier=nvme, rack = a", "node": "n",
+            "attach": "ublk", "transport": "tcp", "thin": "true", "encrypted": "true",
+            "pool": "p", "poolLabels": "tier=nvme, rack = a", "node": "n",
             "zone": "z", "trashRetention": "0", "csi.storage.k8s.io/pvc/name": "data",
             "replicas": "1", "spreadLabel": "rack", "rebuildBandwidth": "50Mi", "replaceAfter": "1h",
             "followPod": "true",
@@ -165,6 +170,7 @@ mod tests {
         let topology =
             json!({"node": "n", "pool": "p", "poolLabels": {"tier": "nvme", "rack": "a", ZONE_LABEL: "z"}});
         let expected = Parameters {
+            encrypted: true,
             attach: Attach::Ublk,
             thin: Some(true),
             replicas: Some(1),

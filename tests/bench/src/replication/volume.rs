@@ -229,6 +229,7 @@ fn node_order(index: u64, volumes: Vec<DesiredVolume>) -> DesiredNode {
 fn volume_order(size: u64, replication: Option<DesiredReplication>) -> DesiredVolume {
     let id = VolumeId::from_random(1);
     DesiredVolume {
+        key: None,
         id,
         generation: Generation(1),
         epoch: Epoch { incarnation: 1, counter: 1 },

@@ -7,6 +7,7 @@
 mod csi;
 mod definitions;
 mod disks;
+mod encryption;
 mod node;
 #[path = "../guest/other_host.rs"]
 mod other_host;
@@ -59,6 +60,8 @@ const TESTS: &[Test] = &[
         "transports_a_node_without_rdma_says_so_and_serves_by_tcp",
         transports::a_node_without_rdma_says_so_and_serves_by_tcp,
     ),
+    ("encryption_leaves_no_plaintext_and_keys_rotate_lock_and_erase", encryption::life_of_a_key),
+    ("nightly_encryption_is_undone_by_dm_crypt", encryption::dm_crypt_decrypts),
     ("node_service_survives_crashes", node::crashes),
     ("node_service_keeps_file_systems", node::file_systems),
     ("nightly_node_service_on_linux_6_1_nvme_tcp", node::linux_6_1),

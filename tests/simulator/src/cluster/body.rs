@@ -6,7 +6,7 @@ use crate::data::node::Node;
 use crate::run::Violation;
 use basalt_clock::{Instant, Random, SeededRandom};
 use basalt_core::{Hello, NODE_PROTOCOL};
-use basalt_desired::{DesiredNode, DesiredVolume, NodeReport};
+use basalt_desired::{DataKey, DesiredNode, DesiredVolume, NodeReport};
 use basalt_model::{BootId, ClusterId, InstanceId, NodeName, Report, Revision, VolumeId};
 use basalt_wire::session::{decode_desired, decode_report, encode_desired, encode_report};
 use prost::Message;
@@ -19,6 +19,8 @@ use std::rc::Rc;
 pub(crate) struct Link {
     /// The newest desired state, until the agent's machine takes it.
     pub(crate) orders: RefCell<Option<DesiredNode>>,
+    /// The newest data keys, likewise.
+    pub(crate) keys: RefCell<Option<Vec<DataKey>>>,
     /// Last report of the agent; `None` while it does not run.
     pub(crate) report: RefCell<Option<NodeReport>>,
     /// Highest revision that the agent has persisted.
@@ -28,6 +30,12 @@ pub(crate) struct Link {
 impl Link {
     /// Passes a new desired state to the node's agent, once the agent can take it.
     pub(crate) fn hand_over(&self, node: &Node, fleet: &mut Fleet) {
+        if let Some(agent) = node.agent()
+            && let Some(keys) = self.keys.take()
+        {
+            agent.unlock(&keys);
+            fleet.poke(node.machine);
+        }
         let taken = node.taken();
         if let Some(taken) = &taken {
             self.seen.set(self.seen.get().max(taken.revision.index));
@@ -118,6 +126,10 @@ impl NodeBody for AgentBody {
                 detail: format!("{desired:?} as {arrived:?}"),
             }),
         }
+    }
+
+    fn data_keys(&mut self, keys: Vec<DataKey>) {
+        self.link.keys.replace(Some(keys));
     }
 
     fn report(&mut self, _now: Instant, full: bool) -> Option<Report> {

@@ -30,6 +30,9 @@ pub trait NodeBody: Debug {
     /// A desired state that the control plane should never have sent.
     fn desired(&mut self, now: Instant, desired: &DesiredNode) -> Result<(), Violation>;
 
+    /// Takes the data keys of the node. A stand-in has no encrypted volumes.
+    fn data_keys(&mut self, _: Vec<basalt_model::DataKey>) {}
+
     /// Everything, or what changed since the last report; `None` if nothing did.
     fn report(&mut self, now: Instant, full: bool) -> Option<Report>;
 
@@ -184,6 +187,7 @@ impl StandIn {
             sockets: Default::default(),
             portals: Vec::new(),
             unlisted: Default::default(),
+            unlisted_keys: Vec::new(),
         }
     }
 

@@ -102,6 +102,7 @@ impl Script {
         let bits = u128::from(self.random.next_u64()) << 64 | u128::from(self.random.next_u64());
         let id = VolumeId(Uuid::from_u128(bits));
         self.desired.volumes.push(DesiredVolume {
+            key: None,
             attached: basalt_agent::AttachedHosts::default(),
             replication: None,
             id,

@@ -8,7 +8,7 @@ use crate::control::invariants::broken;
 use crate::control::pool_name;
 use crate::pattern;
 use crate::run::Violation;
-use basalt_bdev::{AsyncChannel, BlockDevice, Lba};
+use basalt_bdev::{AsyncChannel, Lba};
 use basalt_dma::Buffer;
 use basalt_lvol::VolumeStatus;
 use basalt_model::{SetVersion, VolumeId};
@@ -49,6 +49,7 @@ impl World {
         let VolumeStatus::Ready(record, copy) = node.agent()?.pool(pool_name().as_str())?.volume(id)? else {
             return None;
         };
+        let copy = super::encryption::decrypted(copy, record.key.as_ref());
         let handle = node.handle()?.clone();
         self.fleet.poke(node.machine);
         Some(handle.clone().spawn(async move {

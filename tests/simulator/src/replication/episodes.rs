@@ -94,6 +94,10 @@ impl World {
         // Scripts destroy copies and expect failovers.
         let redundant = self.volumes.iter().all(|volume| volume.roles.members().len() > 1)
             && self.state.snapshots().values().all(|snapshot| snapshot.placements().count() > 1);
+        if redundant && self.key_service.is_some() && self.random.chance(1, 3) {
+            let Script { name, steps, .. } = pick(&mut self.random, super::encryption::SCRIPTS);
+            return (name, steps.to_vec());
+        }
         let Script { name, steps: script, .. } =
             if self.random.chance(2, 3) { theme.clone() } else { pick(&mut self.random, SCRIPTS) };
         let loses = script.iter().any(|step| matches!(step, Step::Strike(Fault::Loss, ..)));

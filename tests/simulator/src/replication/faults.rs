@@ -290,6 +290,7 @@ impl World {
         self.nodes[node].ended();
         self.links[node].report.take();
         self.links[node].orders.take();
+        self.links[node].keys.take();
         self.audits.retain(|audit| audit.node != node);
         // The kernel closes the stream of a process that was killed.
         if let Some(session) = self.control.daemons[node].session.take_if(|_| !power) {

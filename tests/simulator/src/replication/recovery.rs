@@ -169,6 +169,7 @@ impl World {
             .into_iter()
             .find_map(|node| self.disorder(node).map(|detail| format!("node {node} {detail}")))
             .or_else(|| self.unbalanced())
+            .or_else(|| super::encryption::unfinished(&self.state))
     }
 
     fn is_placed(&self, roles: &Roles) -> bool {

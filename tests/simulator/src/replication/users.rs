@@ -293,6 +293,7 @@ impl World {
 
     fn create(&mut self, kind: &str, spec: VolumeSpec) -> VolumeName {
         let name = VolumeName::new(self.users.name(kind)).expect("a valid name");
+        let spec = VolumeSpec { encrypted: self.key_service.is_some(), ..spec };
         self.order(Mutation::CreateVolume { name: name.clone(), uid: None, adopt: None, spec });
         name
     }

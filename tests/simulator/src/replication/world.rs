@@ -4,6 +4,7 @@
 use super::access::Access;
 use super::administrator::Administrator;
 use super::audit::Audit;
+use super::encryption::KeyService;
 use super::excuses::Damage;
 use super::faults::Faults;
 use super::hosts::{Hosts, REGION_BYTES};
@@ -57,6 +58,8 @@ pub(super) struct World {
     pub(super) users: Users,
     pub(super) administrator: Administrator,
     pub(super) access: Access,
+    /// `None` in a world whose volumes are not encrypted.
+    pub(super) key_service: Option<KeyService>,
     pub(super) faults: Faults,
     pub(super) damage: Damage,
     pub(super) audits: Vec<Audit>,
@@ -118,6 +121,7 @@ impl World {
             users: Users::default(),
             administrator: Administrator::default(),
             access: Access::default(),
+            key_service: None,
             damage: Damage::default(),
             audits: Vec::new(),
             next_requests: None,
@@ -195,7 +199,8 @@ impl World {
 
     /// Lets time pass until the planes have something for each other, or until `end`.
     fn step(&mut self, end: Instant) -> Result<(), Violation> {
-        let due = [self.control.scheduler.next_at(), self.faults.next_end(), self.next_requests];
+        let keys = self.key_service.as_ref().map(|service| service.next_poll);
+        let due = [self.control.scheduler.next_at(), self.faults.next_end(), self.next_requests, keys];
         let until = due.into_iter().flatten().fold(end, Instant::min).max(self.now());
         let (nodes, breakpoints) = (&self.nodes, &self.breakpoints);
         self.fleet.run_while(until, || {
@@ -213,6 +218,7 @@ impl World {
             }
             self.links[node].hand_over(&self.nodes[node], &mut self.fleet);
         }
+        self.serve_keys()?;
         self.end_due_faults();
         if self.next_requests.is_some_and(|next| next <= self.now()) {
             self.single_requests();
@@ -287,6 +293,7 @@ impl World {
 
     fn follow_report(&mut self, node: usize) {
         let Some(mut report) = self.nodes[node].report() else { return };
+        self.note_wraps(node);
         self.add_wear(node, &mut report);
         for copy in &report.volumes {
             let Some(index) = self.volumes.iter().position(|volume| volume.id == copy.id) else { continue };

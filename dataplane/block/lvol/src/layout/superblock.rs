@@ -30,9 +30,11 @@ const MEMBER_BYTES_MIN: u64 = 4 << 20;
 
 /// Ro-compat feature: the pool holds replicas.
 const RO_COMPAT_REPLICAS: u64 = 1 << 1;
+/// Incompat feature: the pool holds encrypted volumes.
+const INCOMPAT_KEYS: u64 = 1 << 1;
 /// Feature bits that this code knows, by word.
 const KNOWN_RO_COMPAT: u64 = RO_COMPAT_REPLICAS;
-const KNOWN_INCOMPAT: u64 = 0;
+const KNOWN_INCOMPAT: u64 = INCOMPAT_KEYS;
 
 /// Byte map in docs/internals/disk-format.md, "Superblock".
 #[derive(FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
@@ -223,6 +225,8 @@ pub struct Superblock {
     pub last_import: u32,
     /// Lead of a pool that holds replicas. A program without replication must not change it.
     pub has_replicas: bool,
+    /// Lead of a pool that holds encrypted volumes. A program without encryption would serve ciphertext.
+    pub has_keys: bool,
     /// The disk has an unknown ro-compat feature: the pool may be read and not changed.
     pub read_only: bool,
 }
@@ -314,6 +318,7 @@ impl Superblock {
             exported: raw.exported.get() != 0,
             last_import: raw.last_import.get(),
             has_replicas: raw.ro_compat.get() & RO_COMPAT_REPLICAS != 0,
+            has_keys: raw.incompat.get() & INCOMPAT_KEYS != 0,
             read_only: raw.ro_compat.get() & !KNOWN_RO_COMPAT != 0,
         })
     }
@@ -331,7 +336,7 @@ impl Superblock {
             length: U32::new(512),
             compat: U64::ZERO,
             ro_compat: U64::new(if self.has_replicas { RO_COMPAT_REPLICAS } else { 0 }),
-            incompat: U64::ZERO,
+            incompat: U64::new(if self.has_keys { INCOMPAT_KEYS } else { 0 }),
             cluster: self.cluster.to_bytes(),
             pool: self.pool.to_bytes(),
             disk: self.disk.to_bytes(),
@@ -417,6 +422,7 @@ mod tests {
             exported: false,
             last_import: 0,
             has_replicas: false,
+            has_keys: false,
             read_only: false,
         }
     }

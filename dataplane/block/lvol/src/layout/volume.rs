@@ -1,10 +1,10 @@
 //! Page of one volume: identity, size, root of its extent map, and replication state.
 
-use basalt_ids::ReplicaId;
+use basalt_ids::{KeyCheck, KeyId, ReplicaId, WrappedKey};
 use basalt_replica_wire::Session;
 use thiserror::Error;
 use zerocopy::little_endian::{U16, U32, U64};
-use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
+use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 use super::page::{RawPointer, at, put};
 use super::{LEVELS_MAX, PAGE_BYTES, PAGE_HEADER_BYTES, PageHeader, PagePointer, RecordPointer, checksum};
@@ -56,7 +56,8 @@ struct Raw {
     family: [u8; 16],
     created: U64,
     deleted: U64,
-    reserved_1: [u8; 352],
+    key: RawKey,
+    reserved_1: [u8; 56],
     replica: RawReplica,
     reserved_2: [u8; 2352],
 }
@@ -66,7 +67,20 @@ const _: () = assert!(std::mem::offset_of!(Raw, nqn) == 128);
 const _: () = assert!(std::mem::offset_of!(Raw, name) == 352);
 const _: () = assert!(std::mem::offset_of!(Raw, map) == 608);
 const _: () = assert!(std::mem::offset_of!(Raw, deleted) == 664);
+const _: () = assert!(std::mem::offset_of!(Raw, key) == 672);
 const _: () = assert!(std::mem::offset_of!(Raw, replica) == 1024);
+
+#[derive(FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
+#[repr(C)]
+struct RawKey {
+    id: [u8; 16],
+    check: [u8; 16],
+    /// 0: the volume is not encrypted.
+    version: U32,
+    wrap_bytes: U16,
+    reserved: [u8; 2],
+    wrap: [u8; WrappedKey::WRAP_BYTES_MAX],
+}
 
 #[derive(FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
@@ -204,6 +218,8 @@ pub struct VolumeRecord {
     /// Position in the purge order, if the volume is in the trash. Its data stays until the pool needs the
     /// space.
     pub deleted: Option<PurgeOrder>,
+    /// Key of encrypted data. The pool only stores it.
+    pub key: Option<WrappedKey>,
     /// Replication state.
     pub replica: ReplicaRecord,
 }
@@ -280,7 +296,8 @@ impl VolumeRecord {
             family: self.family.to_bytes(),
             created: self.created.into(),
             deleted: self.deleted.map_or(0, |order| order.0.saturating_add(1)).into(),
-            reserved_1: [0; 352],
+            key: self.key.as_ref().map_or_else(RawKey::new_zeroed, RawKey::of),
+            reserved_1: [0; 56],
             replica: RawReplica::of(&self.replica),
             reserved_2: [0; 2352],
         };
@@ -336,9 +353,29 @@ impl VolumeRecord {
             family: VolumeId::from_bytes(raw.family),
             created: raw.created.get(),
             deleted: raw.deleted.get().checked_sub(1).map(PurgeOrder),
+            key: raw.key.key()?,
             replica: raw.replica.record()?,
         };
         Ok((record, map))
+    }
+}
+
+impl RawKey {
+    fn of(key: &WrappedKey) -> Self {
+        Self {
+            id: key.id.to_bytes(),
+            check: key.check.0,
+            version: key.version.into(),
+            wrap_bytes: length(&key.wrap, WrappedKey::WRAP_BYTES_MAX),
+            reserved: [0; 2],
+            wrap: padded(key.wrap.as_bytes()),
+        }
+    }
+
+    fn key(&self) -> Result<Option<WrappedKey>, DamageReason> {
+        let version @ 1.. = self.version.get() else { return Ok(None) };
+        let wrap = text(&self.wrap, self.wrap_bytes, self.wrap.len()).ok_or(DamageReason::Field("key"))?;
+        Ok(Some(WrappedKey { id: KeyId::from_bytes(self.id), check: KeyCheck(self.check), version, wrap }))
     }
 }
 
@@ -463,6 +500,12 @@ mod tests {
             family: VolumeId::from_bytes([7; 16]),
             created: 77,
             deleted: Some(PurgeOrder(0)),
+            key: Some(WrappedKey {
+                id: KeyId::from_bytes([7; 16]),
+                check: KeyCheck([3; 16]),
+                version: 2,
+                wrap: "w".repeat(WrappedKey::WRAP_BYTES_MAX),
+            }),
             replica: ReplicaRecord {
                 in_sync: true,
                 boot: [4; 16],

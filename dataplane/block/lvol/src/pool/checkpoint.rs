@@ -196,8 +196,12 @@ impl Inner {
             FrozenVolume::Intact { record, .. } => record.replica.membership.is_some(),
             FrozenVolume::Damaged(..) => state.superblock.has_replicas,
         });
+        let has_keys = volumes.iter().any(|volume| match volume {
+            FrozenVolume::Intact { record, .. } => record.key.is_some(),
+            FrozenVolume::Damaged(..) => state.superblock.has_keys,
+        });
         Checkpoint {
-            superblock: Superblock { sequence, exported, has_replicas, ..state.superblock.clone() },
+            superblock: Superblock { sequence, exported, has_replicas, has_keys, ..state.superblock.clone() },
             root,
             volumes,
             encoded: None,

@@ -188,6 +188,7 @@ pub(super) fn superblock_of(
         exported: false,
         last_import: 0,
         has_replicas: false,
+        has_keys: false,
         read_only: false,
     }
 }

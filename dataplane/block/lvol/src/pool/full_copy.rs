@@ -28,7 +28,7 @@ impl Pool {
     ) -> Result<Arc<LogicalVolume>, VolumeError> {
         let source = {
             let mut state = self.inner.state.borrow_mut();
-            let data = state.snapshot_to_clone(snapshot, new.size)?;
+            let data = state.snapshot_to_clone(snapshot, &new)?;
             let device: Arc<dyn BlockDevice> = data.device.clone().ok_or(VolumeError::NotFound(snapshot))?;
             PoolDisk { name: format!("snapshot {}", data.record.name), device }
         };

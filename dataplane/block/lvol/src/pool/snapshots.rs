@@ -192,7 +192,7 @@ impl Inner {
         let mut state = self.state.borrow_mut();
         state.check_new(self, new.id, &new.name, &new.identity)?;
         let sequence = state.superblock.sequence + 1;
-        let data = state.snapshot_to_clone(snapshot, new.size)?;
+        let data = state.snapshot_to_clone(snapshot, &new)?;
         let family = data.record.family;
         let record = new.into_record(self, family, Some(snapshot), sequence)?;
         let (map, disks) = (data.map.share(), data.disks);
@@ -203,19 +203,20 @@ impl Inner {
 }
 
 impl State {
-    /// Returns a snapshot, after checking that it can be cloned to a volume of `size` bytes.
+    /// Returns a snapshot, after checking that it can be cloned to the new volume.
     pub(super) fn snapshot_to_clone(
         &mut self,
         snapshot: VolumeId,
-        size: u64,
+        new: &NewVolume,
     ) -> Result<&VolumeData, VolumeError> {
         let data = self.ready_mut(snapshot).ok_or(VolumeError::NotFound(snapshot))?;
         if !data.record.flags.snapshot {
             return Err(VolumeError::WrongKind(snapshot, "not a snapshot"));
         }
-        if size < data.record.size {
-            return Err(VolumeError::Shrinks { is: data.record.size, wanted: size });
+        if new.size < data.record.size {
+            return Err(VolumeError::Shrinks { is: data.record.size, wanted: new.size });
         }
+        data.record.check_data_key(new.key.as_ref())?;
         Ok(data)
     }
 

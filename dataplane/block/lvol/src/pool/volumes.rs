@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use basalt_bdev::BlockDevice;
 use basalt_clock::{mark, planted};
+use basalt_ids::WrappedKey;
 
 use super::grants::stripe_of;
 use super::{Inner, Pool, State, Volume, VolumeData};
@@ -37,6 +38,8 @@ pub struct NewVolume {
     pub thin: bool,
     /// Hidden: incomplete, and not to be served before [`Pool::reveal`].
     pub hidden: bool,
+    /// Key of encrypted data. Snapshots inherit it, and a clone must have the key of its snapshot.
+    pub key: Option<WrappedKey>,
 }
 
 /// Status of a volume in its pool.
@@ -63,6 +66,7 @@ impl NewVolume {
         created: u64,
     ) -> Result<VolumeRecord, VolumeError> {
         check_size(self.size, inner.shared.extent_bytes)?;
+        self.key.iter().try_for_each(check_key)?;
         Ok(VolumeRecord {
             id: self.id,
             generation: self.generation,
@@ -77,8 +81,26 @@ impl NewVolume {
             family,
             created,
             deleted: None,
+            key: self.key,
             replica: ReplicaRecord::default(),
         })
+    }
+}
+
+impl VolumeRecord {
+    /// Checks that the data is encrypted with this data key, in whatever wrap, or that neither is there.
+    ///
+    /// # Errors
+    /// [`VolumeError::WrongKind`] names the difference.
+    pub fn check_data_key(&self, key: Option<&WrappedKey>) -> Result<(), VolumeError> {
+        match (&self.key, key) {
+            (None, Some(_)) => Err(VolumeError::WrongKind(self.id, "not encrypted")),
+            (Some(_), None) => Err(VolumeError::WrongKind(self.id, "encrypted")),
+            (Some(own), Some(key)) if (own.id, own.check) != (key.id, key.check) => {
+                Err(VolumeError::WrongKind(self.id, "encrypted with another key"))
+            }
+            _ => Ok(()),
+        }
     }
 }
 
@@ -88,6 +110,10 @@ fn check_size(size: u64, extent_bytes: u64) -> Result<(), VolumeError> {
         true => Err(VolumeError::OutOfBounds("size")),
         false => Ok(()),
     }
+}
+
+fn check_key(key: &WrappedKey) -> Result<(), VolumeError> {
+    if key.is_valid() { Ok(()) } else { Err(VolumeError::OutOfBounds("key")) }
 }
 
 impl Pool {
@@ -256,6 +282,19 @@ impl Pool {
         self.inner.change(id, |data| data.record.name = name.to_owned()).await
     }
 
+    /// Replaces the wrap of a volume's key. It is durable when the future has ended.
+    ///
+    /// # Errors
+    /// [`VolumeError::WrongKind`] unless the volume has this data key.
+    pub async fn rewrap(&self, id: VolumeId, key: &WrappedKey) -> Result<(), VolumeError> {
+        check_key(key)?;
+        let Some(VolumeStatus::Ready(record, _)) = self.volume(id) else {
+            return Err(VolumeError::NotFound(id));
+        };
+        record.check_data_key(Some(key))?;
+        self.inner.change(id, |data| data.record.key = Some(key.clone())).await
+    }
+
     /// Makes a volume read-only, or writable again. Open channels obey at once.
     ///
     /// # Errors
@@ -312,6 +351,19 @@ impl Pool {
         let stuck = state.read_only.is_some()
             && data.device.as_ref().is_some_and(|device| device.shared().has_pending_changes());
         stuck || data.disks & 1_u64.checked_shl(u32::try_from(disk).unwrap_or(u32::MAX)).unwrap_or(0) != 0
+    }
+
+    /// Encrypted volumes and snapshots that are in service and not hidden, each with its generation and key.
+    #[must_use]
+    pub fn keys(&self) -> Vec<(VolumeId, Generation, WrappedKey)> {
+        let state = self.inner.state.borrow();
+        let keys = state.volumes.iter().filter_map(|(id, volume)| match volume {
+            Volume::Ready(data) if !data.record.flags.hidden => {
+                Some((*id, data.record.generation, data.record.key.clone()?))
+            }
+            _ => None,
+        });
+        keys.collect()
     }
 
     /// Ids of the hidden volumes.

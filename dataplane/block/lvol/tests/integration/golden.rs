@@ -8,10 +8,10 @@ use crate::support::{
     Bytes, CLUSTER, MIB, create, flip, named_all, page_of_volume, ram, run, snapshot, thin, volume, volume_id,
 };
 use basalt_bdev::{BlockDevice, BlockSize, IoError};
-use basalt_ids::{ReplicaId, SetVersion};
+use basalt_ids::{KeyCheck, KeyId, ReplicaId, SetVersion, WrappedKey};
 use basalt_lvol::id::{Epoch, Generation, PurgeOrder, Revision};
 use basalt_lvol::layout::{SLOT_OFFSETS, StoredRecord, Superblock, SuperblockError};
-use basalt_lvol::{DiskRefusal, ImportError, Pool, PoolHealth, VolumeStatus, inspect};
+use basalt_lvol::{DiskRefusal, ImportError, NewVolume, Pool, PoolHealth, VolumeStatus, inspect};
 use basalt_reactor::Handle;
 use basalt_replica_wire::{MemberRecord, Session};
 
@@ -139,6 +139,41 @@ fn a_replica_is_still_read() {
             (membership.session, pool.member_record(volume_id(1))),
             (Some(SESSION), Some(stored(&pool, 5)))
         );
+    });
+}
+
+fn key(version: u32) -> WrappedKey {
+    WrappedKey {
+        id: KeyId::from_bytes([1; 16]),
+        check: KeyCheck([2; 16]),
+        version,
+        wrap: format!("secret:{version}"),
+    }
+}
+
+/// Makes an encrypted volume whose wrap is newer than that of its snapshot.
+async fn encrypted(_: Handle, pool: Pool) {
+    pool.create_volume(NewVolume { key: Some(key(1)), ..thin(1, MIB) }).await.unwrap();
+    pool.snapshot(volume_id(1), snapshot(2)).await.unwrap();
+    pool.rewrap(volume_id(1), &key(2)).await.unwrap();
+}
+
+#[test]
+fn wrapped_keys_are_still_read() {
+    let image = golden("v1-encrypted.pages", encrypted);
+    assert_eq!(image[16 + 40], 2, "the incompat bit keeps older programs from serving ciphertext");
+    run(7, |handle| async move {
+        let disks = disks_of(&handle, &image, DISKS).await;
+        let found = inspect(&handle, named_all(&disks)).await.unwrap();
+        let keys: Vec<_> = found.volumes.into_iter().map(|volume| volume.detail.unwrap().key).collect();
+        assert_eq!(keys, [Some(key(2)), Some(key(1))]);
+        let pool = Pool::import(&handle, CLUSTER, named_all(&disks)).await.unwrap();
+        pool.clone_snapshot(volume_id(2), thin(3, MIB)).await.unwrap_err();
+        pool.rewrap(volume_id(1), &WrappedKey { check: KeyCheck([3; 16]), ..key(3) }).await.unwrap_err();
+        for number in [1, 2] {
+            pool.delete_volume(volume_id(number), Generation(10)).await.unwrap();
+        }
+        assert_eq!(image_of(&handle, &disks).await[16 + 40], 0, "the bit goes with the last of them");
     });
 }
 

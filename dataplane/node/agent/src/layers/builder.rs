@@ -4,8 +4,8 @@ use std::fmt;
 use std::sync::Arc;
 
 use basalt_bdev::AnyLayer;
-use basalt_desired::VolumePolicy;
-use basalt_ids::VolumeId;
+use basalt_desired::{Reason, VolumePolicy};
+use basalt_ids::{KeyCheck, VolumeId};
 use basalt_replica_wire::LocalFuture;
 
 /// Builder of one kind of layer. It runs on the agent's reactor and must not block.
@@ -20,6 +20,11 @@ pub trait LayerBuilder {
     /// True if the answer never depends on the policy. Such a builder is not asked again after a change.
     fn is_fixed(&self) -> bool {
         false
+    }
+
+    /// Reason that the volume reports while this builder waits.
+    fn waiting_reason(&self) -> Reason {
+        Reason::LayerWaiting
     }
 }
 
@@ -44,6 +49,8 @@ pub struct LayerRequest<'a> {
     pub is_replicated: bool,
     /// Policy of the volume.
     pub policy: &'a VolumePolicy,
+    /// Check value of the data key of an encrypted volume. It never changes.
+    pub key: Option<KeyCheck>,
     /// Layer that this builder returned last. Returning it again, changed in place or not, disturbs no I/O.
     pub current: Option<&'a Arc<dyn AnyLayer>>,
 }
@@ -56,7 +63,7 @@ pub enum Build {
     Ready(Arc<dyn AnyLayer>),
     /// The layer needs something that takes time.
     Waiting {
-        /// Object of the wait, such as `its key`.
+        /// Object of the wait, such as `its data key`.
         cause: String,
         /// Future of the layer, or of the cause of its failure. It is dropped if the policy changes or the
         /// volume is withdrawn.

@@ -9,6 +9,7 @@
 //! as it arrives. Until then the volume is served with that builder's previous layer.
 
 mod builder;
+mod keyring;
 mod metering;
 mod stack;
 
@@ -22,6 +23,7 @@ use basalt_ids::VolumeId;
 use basalt_reactor::Handle;
 
 pub use self::builder::{Build, LayerBuilder, LayerRequest, Place};
+pub(crate) use self::keyring::Keyring;
 pub use self::metering::Metering;
 use self::stack::{Runner, StackState};
 pub(crate) use self::stack::{Site, Stack};

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use basalt_bdev::{AnyLayer, BlockDevice, LayeredDevice, LowerLayers, PassThrough};
 use basalt_clock::Instant;
 use basalt_desired::{DesiredVolume, Problem, Reason, VolumePolicy};
-use basalt_ids::VolumeId;
+use basalt_ids::{KeyCheck, VolumeId};
 use basalt_reactor::{Handle, Task};
 
 use super::builder::{Build, LayerBuilder, LayerRequest, Place};
@@ -56,6 +56,7 @@ pub(super) struct StackState {
     volume: VolumeId,
     site: Site,
     policy: VolumePolicy,
+    key: Option<KeyCheck>,
     /// One for each builder and place, from top to bottom. Once the stack is live, only those of its lower
     /// layers are left.
     slots: Vec<Slot>,
@@ -91,7 +92,15 @@ impl StackState {
             Site::Replica => &[Place::Replica],
         };
         let slots = places.iter().flat_map(|place| builders.iter().map(|builder| Slot::new(builder, *place)));
-        Self { volume: volume.id, site, policy: volume.policy.clone(), slots: slots.collect(), live: None }
+        let key = volume.key.as_ref().map(|key| key.check);
+        Self {
+            volume: volume.id,
+            site,
+            policy: volume.policy.clone(),
+            key,
+            slots: slots.collect(),
+            live: None,
+        }
     }
 
     /// Makes the builders due again if the policy has changed.
@@ -112,6 +121,7 @@ impl StackState {
                 place: slot.place,
                 is_replicated: self.site != Site::Unreplicated,
                 policy: &self.policy,
+                key: self.key,
                 current: current.as_ref(),
             };
             slot.advance(&request, runner);
@@ -204,7 +214,7 @@ impl Slot {
                 // command.
                 if self.failures == 0 {
                     let message = format!("the {name} layer is waiting for {cause}");
-                    self.problem = Some(Problem::new(Reason::LayerWaiting, message));
+                    self.problem = Some(Problem::new(self.builder.waiting_reason(), message));
                 }
             }
             Build::Failed(cause) => {

@@ -171,6 +171,7 @@ impl SnapshotCopies {
             bases.find(|base| holds(pool, *base) && base.in_sync().any(|other| other.node == holder.node));
         let copy = SnapshotCopy {
             snapshot: new_snapshot(spec.volume),
+            key: spec.volume.key.clone(),
             base: base.map(|base| base.volume.id),
             deadline: self.deadline,
             percent: Rc::default(),

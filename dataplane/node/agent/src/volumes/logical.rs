@@ -13,7 +13,7 @@ use basalt_lvol::{
 
 use crate::jobs::ReconcileError;
 
-/// Returns the logical volume, with the problem of a rename or resize that failed.
+/// Returns the logical volume, with the problem of a rename, rewrap or resize that failed.
 pub(crate) async fn find_or_create(
     pool: &Pool,
     wanted: &DesiredVolume,
@@ -36,8 +36,8 @@ pub(crate) async fn find_or_create(
     Ok(found)
 }
 
-/// Checks that an existing volume is the desired one, raises its generation and epoch, renames it and resizes
-/// it. A failed rename or resize is returned beside the volume, which can still be served.
+/// Checks that an existing volume is the desired one, raises its generation and epoch, and changes its name,
+/// wrap and size. A change that fails is returned beside the volume, which can still be served.
 async fn adopt(
     pool: &Pool,
     wanted: &DesiredVolume,
@@ -69,21 +69,22 @@ async fn adopt(
             "the pool and the desired state disagree on whether this id is a snapshot".to_owned(),
         );
     }
+    record.check_data_key(wanted.key.as_ref()).map_err(|error| volume_problem(&error))?;
     if record.size > wanted.size && !is_snapshot {
         let (is, wanted) = (record.size, wanted.size);
         return conflict(format!("the volume has {is} bytes, but {wanted} are desired; it never shrinks"));
     }
     // A read-only pool still serves its volumes. Their generation and epoch stay lower, which is harmless.
     unless_read_only(pool.raise(wanted.id, wanted.generation, epoch).await)?;
-    let misnamed = rename(pool, wanted, record).await.err();
+    let unapplied = rename(pool, wanted, record).await.and(rewrap(pool, wanted, record).await).err();
     // The device's size counts, because the record also shows a resize whose commit failed.
     if is_snapshot || device.info().bytes() == wanted.size {
-        return Ok((device, misnamed));
+        return Ok((device, unapplied));
     }
     match pool.resize(wanted.id, wanted.size).await {
         Ok(()) => {
             mark!("agent-volume-grown");
-            Ok((device, misnamed))
+            Ok((device, unapplied))
         }
         Err(error) => Ok((device, Some(volume_problem(&error)))),
     }
@@ -115,6 +116,21 @@ async fn rename(pool: &Pool, wanted: &DesiredVolume, record: &VolumeRecord) -> R
     unless_read_only(renamed)
 }
 
+/// Stores a newer wrap of the volume's key. A report of this generation confirms it, and the old wrapping key
+/// is then deleted. So a read-only pool is a failure here, and so is a wrap that may be only in its memory.
+async fn rewrap(pool: &Pool, wanted: &DesiredVolume, record: &VolumeRecord) -> Result<(), Problem> {
+    let Some((stored, key)) = record.key.as_ref().zip(wanted.key.as_ref()) else { return Ok(()) };
+    let is_durable = !matches!(pool.health(), PoolHealth::ReadOnly(ReadOnlyReason::MetadataWriteFailed(_)));
+    // A volume is created with its first wrap.
+    let is_stored = stored.version >= key.version && (is_durable || key.version == 1);
+    if is_stored || planted!("key-wrap-not-stored") {
+        return Ok(());
+    }
+    pool.rewrap(wanted.id, key).await.map_err(|error| volume_problem(&error))?;
+    mark!("key-rewrapped");
+    Ok(())
+}
+
 /// Result of a change that may wait until the pool is writable again.
 fn unless_read_only(result: Result<(), VolumeError>) -> Result<(), Problem> {
     match result {
@@ -137,6 +153,10 @@ async fn create(pool: &Pool, wanted: &DesiredVolume) -> Result<Arc<LogicalVolume
         let taken =
             pool.snapshot(origin, new_snapshot(wanted)).await.map_err(|error| volume_problem(&error))?;
         mark!("agent-snapshot-taken");
+        // The snapshot has inherited the wrap of its volume, which may be behind.
+        if let Some(VolumeStatus::Ready(record, _)) = pool.volume(wanted.id) {
+            rewrap(pool, wanted, &record).await?;
+        }
         return Ok(taken);
     }
     let new = NewVolume {
@@ -148,6 +168,7 @@ async fn create(pool: &Pool, wanted: &DesiredVolume) -> Result<Arc<LogicalVolume
         size: wanted.size,
         thin: wanted.thin,
         hidden: false,
+        key: wanted.key.clone(),
     };
     let created = match wanted.content {
         Content::RestoredFrom(snapshot) => pool.clone_snapshot(snapshot, new).await,

@@ -6,6 +6,7 @@ mod cluster;
 mod deletion;
 mod desired_states;
 mod disk_health;
+mod encryption;
 mod guest;
 mod iscsi;
 mod layers;

@@ -285,6 +285,7 @@ pub(crate) fn desired(index: u64) -> DesiredNode {
 
 pub(crate) fn wanted(number: u8, size: u64) -> DesiredVolume {
     DesiredVolume {
+        key: None,
         attached: basalt_agent::AttachedHosts::default(),
         replication: None,
         thin: false,

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use backon::{BackoffBuilder, ExponentialBuilder};
 use basalt_agent::{Agent, DesiredNode, DesiredVolume, NodeReport, Reason, Refused};
+use basalt_desired::DataKey;
 use basalt_reactor::Handle;
 use basalt_telemetry::Readiness;
 use tokio::sync::{oneshot, watch};
@@ -59,6 +60,13 @@ pub(crate) async fn desired(
                 None
             }
         };
+    }
+}
+
+/// Gives the agent the data keys that come, without waiting for a desired state that is being stored.
+pub(super) async fn keys(agent: Agent, mut keys: watch::Receiver<Vec<DataKey>>) {
+    while keys.changed().await.is_ok() {
+        agent.unlock(&keys.borrow_and_update());
     }
 }
 

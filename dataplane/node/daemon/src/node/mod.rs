@@ -140,6 +140,7 @@ async fn serve(
     let stored = file.load()?;
     let (desired, desired_changes) = watch::channel(stored);
     let desired_states = desired.subscribe();
+    let (keys, key_changes) = watch::channel(Vec::new());
     let (reports, report_changes) = (meters.reports.clone(), meters.reports.subscribe());
     let target = reactors::target();
     let settings = config.agent.clone();
@@ -154,6 +155,7 @@ async fn serve(
         monitor,
         file,
         desired: desired_changes,
+        keys: key_changes,
         reports,
         meters: meters.clone(),
         settings,
@@ -173,7 +175,7 @@ async fn serve(
     };
     let blank_disks =
         blank::watch(config.disk_dir.clone()).context("cannot start the scan for blank disks")?;
-    let ends = SessionEnds { desired, blank_disks, report: report_changes.clone(), state, inventory };
+    let ends = SessionEnds { desired, keys, blank_disks, report: report_changes.clone(), state, inventory };
     tokio::spawn(session::run(session, identity, ends));
     meters.reactors.set(reactors.remotes());
     let sources = Sources {
@@ -210,6 +212,7 @@ struct AgentEnds {
     monitor: Arc<DiskMonitor>,
     file: DesiredFile,
     desired: watch::Receiver<Option<DesiredNode>>,
+    keys: watch::Receiver<Vec<basalt_desired::DataKey>>,
     reports: watch::Sender<Option<NodeReport>>,
     meters: Meters,
     settings: AgentConfig,
@@ -267,6 +270,7 @@ fn start_reactors(
             drop(handle.spawn(inventory::answer(agent.clone(), ends.questions)));
             drop(handle.spawn(disks.release_unwanted(agent.clone())));
             drop(handle.spawn(follow::end(agent.clone(), ends.to_end)));
+            drop(handle.spawn(follow::keys(agent.clone(), ends.keys)));
             follow::desired(&handle, &agent, ends.desired).await;
         });
         drop(task);

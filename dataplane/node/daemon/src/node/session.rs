@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use backon::{BackoffBuilder, ExponentialBuilder};
 use basalt_agent::{DesiredNode, NodeReport, Problem, Reason};
-use basalt_desired::{PoolDisks, ReplicaReport};
+use basalt_desired::{DataKey, PoolDisks, ReplicaReport};
 use basalt_identity::{Connector, Security};
 use basalt_lvol::id::Revision;
 use basalt_proto::node::control_message::Body as FromControl;
@@ -19,6 +19,7 @@ use basalt_proto::node::node_session_client::NodeSessionClient;
 use basalt_proto::node::{ControlMessage, Heartbeat, NodeHello, NodeMessage, RefusalReason, Welcome};
 use basalt_proto::recovery::recovery_client::RecoveryClient;
 use basalt_proto::{NODE_PROTOCOL_VERSION_MAX, NODE_PROTOCOL_VERSION_MIN};
+use basalt_wire::keys::decode_data_keys;
 use basalt_wire::recovery;
 use basalt_wire::session::encode_report;
 use tokio::sync::{mpsc, watch};
@@ -92,6 +93,8 @@ pub(crate) enum SessionState {
 pub(crate) struct SessionEnds {
     /// The newest desired state that came; starts with the one that was saved.
     pub(crate) desired: watch::Sender<Option<DesiredNode>>,
+    /// The data keys that came last.
+    pub(crate) keys: watch::Sender<Vec<DataKey>>,
     /// Report to be sent; `None` before the first one.
     pub(crate) report: watch::Receiver<Option<NodeReport>>,
     /// Blank disks, which are sent with each report.
@@ -518,6 +521,11 @@ impl Stream {
                     return Err(SessionEnd::Behind { sent, seen });
                 }
                 ends.desired.send_replace(Some(desired));
+                Ok(())
+            }
+            Some(FromControl::DataKeys(keys)) => {
+                let keys = decode_data_keys(&keys).map_err(|_| self.protocol("a data key is invalid"))?;
+                ends.keys.send_replace(keys);
                 Ok(())
             }
             Some(FromControl::Heartbeat(_)) => Ok(()),

@@ -310,6 +310,7 @@ pub(crate) mod tests {
     fn full() -> DesiredNode {
         let (cluster, volume) = (ClusterId(Uuid::from_u128(5)), VolumeId(Uuid::from_u128(8)));
         let served = DesiredVolume {
+            key: None,
             attached: basalt_agent::AttachedHosts::default(),
             replication: None,
             id: VolumeId(Uuid::from_u128(7)),

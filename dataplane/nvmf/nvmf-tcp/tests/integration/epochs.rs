@@ -52,6 +52,7 @@ async fn pool_with_volume(handle: Handle) -> (Pool, VolumeAtEpoch) {
         size,
         thin: true,
         hidden: false,
+        key: None,
     };
     pool.create_volume(volume).await.unwrap();
     let served = pool.raise_epoch(VOLUME, epoch(1)).await.unwrap();

@@ -48,6 +48,7 @@ async fn make_history(node: &Node) {
 fn copy_of(holder: &Node, number: u8, base: Option<u8>) -> (LocalLink, SnapshotCopy) {
     let holder = Holder::new(&holder.handle, &holder.pool, volume_id(number)).unwrap();
     let order = SnapshotCopy {
+        key: None,
         snapshot: snapshot(number),
         base: base.map(volume_id),
         deadline: Duration::from_secs(3),

@@ -1,6 +1,7 @@
 //! The commands for disasters, with a real apiserver, operator, members and daemons. `tests/pods` has the
 //! same with real kubelets.
 
+mod keys;
 mod kubelet;
 mod rig;
 

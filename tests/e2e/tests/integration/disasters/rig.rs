@@ -101,6 +101,8 @@ pub(super) struct Rig {
     pub(super) api: Arc<Api>,
     kubelets: Arc<Mutex<Kubelets>>,
     operator: Option<Process>,
+    /// Further flags of the operator.
+    flags: Vec<String>,
     nodes: Vec<String>,
     fixture: Fixture,
     folder: tempfile::TempDir,
@@ -110,6 +112,11 @@ impl Rig {
     /// Installs Basalt with a member and a daemon on each of `count` nodes, and waits until all have a
     /// leader.
     pub(super) fn start(count: u32) -> Self {
+        Self::start_with(count, Vec::new())
+    }
+
+    /// The same with further flags of the operator.
+    pub(super) fn start_with(count: u32, flags: Vec<String>) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let fixture = Fixture::start(&folder.path().join("kube")).unwrap();
         let api = Arc::new(Api::new(&fixture.kubeconfig()));
@@ -125,7 +132,7 @@ impl Rig {
             }
         });
         let nodes = (1..=count).map(|number| format!("node-{number}")).collect();
-        let mut rig = Self { api, kubelets, operator: None, nodes, fixture, folder };
+        let mut rig = Self { api, kubelets, operator: None, flags, nodes, fixture, folder };
         rig.install();
         rig
     }
@@ -165,6 +172,8 @@ impl Rig {
             .arg(self.path("cluster.yaml"));
         command
             .args(["--lease-namespace=basalt", "--lease-seconds=60", "--metrics-listen=127.0.0.1:0"])
+            .arg("--key-namespace=basalt")
+            .args(&self.flags)
             .stdin(Stdio::null());
         self.operator =
             Some(Process(command.stderr(File::create(self.path("operator.log")).unwrap()).spawn().unwrap()));

@@ -99,6 +99,9 @@ pub struct VolumeDetail {
     pub read_only: bool,
     /// Hidden: incomplete, and not served.
     pub hidden: bool,
+    /// Key of encrypted data.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub key: Option<basalt_ids::WrappedKey>,
     /// Size in bytes.
     pub size: u64,
     /// Logical block in bytes.
@@ -225,6 +228,7 @@ impl VolumeDetail {
             kind,
             read_only: record.flags.read_only,
             hidden: record.flags.hidden,
+            key: record.key.clone(),
             size: record.size,
             block_bytes: record.block_bytes,
             extents_mapped,

@@ -181,6 +181,7 @@ impl Inner {
             exported: false,
             last_import: record.last_import,
             has_replicas: false,
+            has_keys: false,
             read_only: false,
         }
     }

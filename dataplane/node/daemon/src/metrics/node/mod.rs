@@ -202,8 +202,14 @@ mod tests {
             device: impl BlockDevice + 'static,
         ) -> Arc<dyn BlockDevice> {
             let policy = &Default::default();
-            let request =
-                LayerRequest { volume: volume(id), place, is_replicated: true, policy, current: None };
+            let request = LayerRequest {
+                key: None,
+                volume: volume(id),
+                place,
+                is_replicated: true,
+                policy,
+                current: None,
+            };
             let Build::Ready(layer) = self.meters.layer().build(&request) else { panic!("no meter") };
             Arc::new(LayeredDevice::new(Arc::new(device), layer))
         }

@@ -81,6 +81,14 @@ controllerNodeSelector: {}
 # Lets the operator delete a dead node's pods that use only Basalt volumes. Grants it the deletion of pods in all namespaces.
 deletePodsOfDeadNodes: false
 
+encryption:
+  # With an address, new wrapping keys of encrypted volumes are kept in the transit engine of Vault or OpenBao, and not in Secrets.
+  vault:
+    address: ""
+    mount: transit
+    # Secret in this namespace with the entries `token` and `ca.crt`.
+    secret: basalt-vault
+
 storageClass:
   create: true
   name: basalt

@@ -1,4 +1,5 @@
 {{- $pod := (include "basalt.pods" . | fromJson).operator | default dict }}
+{{- $vault := dig "encryption" "vault" dict .Values.AsMap }}
 {{- $limits := dig "resources" "limits" dict $pod }}
 {{- $requests := dig "resources" "requests" dict $pod }}
 {{- range $name, $amount := dict "cpu" "100m" "memory" "128Mi" }}
@@ -56,6 +57,13 @@ spec:
             {{- if .Values.deletePodsOfDeadNodes }}
             - --delete-pods-of-dead-nodes
             {{- end }}
+            - --key-namespace={{ .Release.Namespace }}
+            {{- if $vault.address }}
+            - {{ print "--vault-address=" $vault.address | quote }}
+            - {{ print "--vault-mount=" ($vault.mount | default "transit") | quote }}
+            - --vault-token-file=/var/run/vault/token
+            - --vault-ca=/var/run/vault/ca.crt
+            {{- end }}
           env:
             - {name: BASALT_IDENTITY, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
           ports:
@@ -76,9 +84,15 @@ spec:
           volumeMounts:
             - {name: manifest, mountPath: /etc/basalt, readOnly: true}
             - {name: certificate, mountPath: /tmp}
+            {{- if $vault.address }}
+            - {name: vault, mountPath: /var/run/vault, readOnly: true}
+            {{- end }}
       volumes:
         - name: manifest
           downwardAPI:
             items:
               - {path: storage-cluster.yaml, fieldRef: {fieldPath: "metadata.annotations['basalt.storage/storage-cluster']"}}
         - {name: certificate, emptyDir: {medium: Memory}}
+        {{- if $vault.address }}
+        - {name: vault, secret: {secretName: {{ $vault.secret | default "basalt-vault" | quote }}}}
+        {{- end }}

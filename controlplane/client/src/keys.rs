@@ -1,0 +1,50 @@
+//! Keys of encrypted volumes. [`Mutation::ChangeKey`](basalt_model::Mutation::ChangeKey) changes them.
+
+use basalt_model::{DataKey, FeatureLevel, KeyId, KeyView, Refusal, Revision};
+use basalt_proto::api;
+use basalt_wire::keys as wire;
+
+use crate::{Client, ClientError, Pages, Reason, client::control, pages::Page};
+
+impl Client {
+    /// All keys with their families, page by page.
+    pub fn keys(&self) -> Pages<KeyView> {
+        self.list_keys(false)
+    }
+
+    /// The keys for which the key service has something to do, page by page.
+    pub fn keys_with_work(&self) -> Pages<KeyView> {
+        self.list_keys(true)
+    }
+
+    /// Gives the leader data keys for the nodes, or the reasons why they are not to be had. Only the operator may.
+    pub async fn supply_keys(&self, keys: &[(KeyId, Result<DataKey, String>)]) -> Result<(), ClientError> {
+        let request = api::SupplyKeysRequest { keys: keys.iter().map(wire::encode_supplied).collect() };
+        let supply = |channel, request| async move { control(channel).supply_keys(request).await };
+        self.call(request, supply).await.map(drop)
+    }
+
+    /// Refuses encryption while an older member may lead. That would ignore the field, and create a volume in
+    /// clear text.
+    pub(crate) async fn check_encryption(&self) -> Result<(), ClientError> {
+        let (needed, level) = (FeatureLevel::SECURITY, self.cluster_status().await?.level);
+        if level >= needed {
+            return Ok(());
+        }
+        let message = Refusal::FeatureLevel { needed, level }.to_string();
+        Err(ClientError::Refused { reason: Reason::Precondition, field: String::new(), message })
+    }
+
+    fn list_keys(&self, with_work: bool) -> Pages<KeyView> {
+        let client = self.clone();
+        Pages::new(move |page_token| {
+            let client = client.clone();
+            async move {
+                let list = |channel, request| async move { control(channel).list_keys(request).await };
+                let answer = client.call(api::ListKeysRequest { page_token, with_work }, list).await?;
+                let items = answer.keys.into_iter().map(wire::decode).collect::<Result<_, _>>()?;
+                Ok(Page { items, next_token: answer.next_page_token, revision: Revision(answer.revision) })
+            }
+        })
+    }
+}

@@ -1,0 +1,296 @@
+//! Keys of encrypted volumes (docs/internals/encryption.md).
+//!
+//! A volume, its snapshots and their clones are a *family*, and share one data key. The state has only its
+//! wrap. The operator's key service does all work with the key store, and reports each step by a
+//! [`KeyChange`]. A key outlives its family until it is destroyed on explicit order.
+
+use crate::ids::{NodeName, Revision, Timestamp, VolumeId};
+use crate::refusal::RefusalKind;
+use crate::replication::Replication;
+use crate::snapshot::Snapshot;
+use crate::state::State;
+use crate::trash::{Trashed, TrashedData};
+use crate::volume::{Lifecycle, Volume, VolumeObserved};
+use basalt_ids::{KeyId, WrappedKey};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::ops::Bound;
+
+/// Key of one family.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Key {
+    /// Newest wrap; `None` until the key service has made the key.
+    pub wrapped: Option<WrappedKey>,
+    /// Work that is under way.
+    pub stage: KeyStage,
+    /// Time at which the family began.
+    pub created_at: Timestamp,
+    /// Revision that stored the newest wrap.
+    pub wrapped_at: Revision,
+}
+
+/// Stage in the life of a key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum KeyStage {
+    /// The key service has yet to make the key. Nodes do not learn of the volume before.
+    Creating,
+    /// Nothing is under way.
+    Ready,
+    /// The key service is to wrap the data key with a new version of the wrapping key.
+    Rotating,
+    /// The older versions of the wrapping key are kept until all copies have the new wrap.
+    Retiring,
+    /// The key service is to delete the wrapping key.
+    Destroying,
+}
+
+/// Order of an administrator, or step of the key service.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum KeyChange {
+    /// Order to replace the wrapping key.
+    Rotate,
+    /// Order to delete the wrapping key, which erases the family.
+    Destroy,
+    /// First or next wrap.
+    Wrapped(WrappedKey),
+    /// Report that the versions of the wrapping key below this one are deleted.
+    Retired(u32),
+    /// Report that the wrapping key is deleted.
+    Destroyed,
+}
+
+/// Key with its family.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct KeyView {
+    /// Id of the key.
+    pub id: KeyId,
+    /// Record of the key.
+    pub key: Key,
+    /// Volumes and snapshots, those in the trash included.
+    pub family: Vec<KeyUser>,
+    /// True if a volume is served and the leader lacks the data key.
+    pub is_missing: bool,
+    /// Last failure of the key service.
+    pub problem: Option<String>,
+}
+
+/// Volume or snapshot that is encrypted with a key.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct KeyUser {
+    /// Permanent id.
+    pub id: VolumeId,
+    /// Present or last name.
+    pub name: String,
+    /// True for a snapshot.
+    pub is_snapshot: bool,
+    /// True if it is in the trash, or about to go there.
+    pub is_deleted: bool,
+    /// True if all of its replicas have stored the newest wrap.
+    pub has_newest_wrap: bool,
+}
+
+/// Reason why a command about a key is refused.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[serde(rename_all = "snake_case")]
+pub enum KeyRefusal {
+    /// Unknown key.
+    #[error("there is no key {0}: `kubectl basalt keys list` shows all")]
+    Missing(KeyId),
+    /// Change that does not follow from the key's stage.
+    #[error("key {0} is {1}, and cannot take this change now")]
+    Stage(KeyId, KeyStage),
+    /// Key of data that is not deleted.
+    #[error(
+        "key {key} is in use by {user}: delete every volume and snapshot of its family first, also retained ones"
+    )]
+    InUse {
+        /// The key.
+        key: KeyId,
+        /// Kind and name of one user.
+        user: String,
+    },
+    /// Key of data that only a node knows.
+    #[error(
+        "key {key} is in use by data on node {node} that the control plane does not know, as after it was restored from a backup: recover it from the disks"
+    )]
+    Unlisted {
+        /// The key.
+        key: KeyId,
+        /// The node.
+        node: NodeName,
+    },
+    /// Clone with another encryption than its snapshot.
+    #[error(
+        "spec.encrypted must be {0}, as for the volume of the snapshot: a restored volume shares its data and its key"
+    )]
+    AsItsSource(bool),
+    /// More than [`Key::COUNT_MAX`].
+    #[error(
+        "the cluster has {} keys, which is its limit: run `kubectl basalt keys destroy --unused`",
+        Key::COUNT_MAX
+    )]
+    Limit,
+}
+
+impl Key {
+    /// Maximum number of keys.
+    pub const COUNT_MAX: usize = 2 * State::MAX_VOLUMES;
+
+    /// Version of the newest wrap; 0 without one.
+    pub fn version(&self) -> u32 {
+        self.wrapped.as_ref().map_or(0, |wrapped| wrapped.version)
+    }
+
+    /// Returns true unless this is the wrap of another data key.
+    pub(crate) fn may_have(&self, other: &WrappedKey) -> bool {
+        self.wrapped.as_ref().is_none_or(|own| own.check == other.check)
+    }
+}
+
+impl KeyView {
+    /// Returns true if the older versions of the wrapping key can be deleted now.
+    pub fn may_retire(&self) -> bool {
+        let is_confirmed = self.family.iter().all(|user| user.has_newest_wrap);
+        self.key.stage == KeyStage::Retiring && (is_confirmed || basalt_clock::planted!("key-retired-early"))
+    }
+
+    /// Returns true if the key service has something to do.
+    pub fn has_work(&self) -> bool {
+        self.is_missing
+            || self.may_retire()
+            || !matches!(self.key.stage, KeyStage::Ready | KeyStage::Retiring)
+    }
+}
+
+impl std::fmt::Display for KeyStage {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        std::fmt::Debug::fmt(self, f)
+    }
+}
+
+impl std::fmt::Display for KeyUser {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let deleted = if self.is_deleted { "deleted " } else { "" };
+        write!(f, "{deleted}{} {}", if self.is_snapshot { "snapshot" } else { "volume" }, self.name)
+    }
+}
+
+impl KeyRefusal {
+    pub(crate) fn kind(&self) -> RefusalKind {
+        match self {
+            Self::Missing(_) => RefusalKind::NotFound,
+            Self::Stage(..) | Self::InUse { .. } | Self::Unlisted { .. } => RefusalKind::Precondition,
+            Self::AsItsSource(_) => RefusalKind::Invalid,
+            Self::Limit => RefusalKind::Exhausted,
+        }
+    }
+}
+
+impl State {
+    /// The keys by id.
+    pub fn keys(&self) -> &BTreeMap<KeyId, Key> {
+        &self.keys
+    }
+
+    /// Newest wrap of a key.
+    pub fn wrapped_key(&self, id: Option<KeyId>) -> Option<&WrappedKey> {
+        self.keys.get(&id?)?.wrapped.as_ref()
+    }
+
+    /// Returns true for an encrypted volume whose key is not made yet.
+    pub(crate) fn awaits_key(&self, volume: &Volume) -> bool {
+        volume.key.is_some() && self.wrapped_key(volume.key).is_none()
+    }
+
+    /// Returns true if a volume with this key is served.
+    pub fn is_key_served(&self, id: KeyId) -> bool {
+        let mut volumes = self.family_ids(id).filter_map(|id| self.volumes.get(&id));
+        volumes.any(|volume| volume.lifecycle == Lifecycle::Active)
+    }
+
+    /// The keys from the one after `after` on, by id.
+    pub fn keys_after(&self, after: Option<KeyId>) -> impl Iterator<Item = (&KeyId, &Key)> {
+        self.keys.range((after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded))
+    }
+
+    /// These keys, each with its family. The fields that only the leader knows have their defaults.
+    pub fn key_views(&self, ids: impl Iterator<Item = KeyId>) -> impl Iterator<Item = KeyView> {
+        let mut deleted = None;
+        ids.filter_map(move |id| {
+            let key = self.keys.get(&id)?.clone();
+            let deleted = deleted.get_or_insert_with(|| self.deleted_users()).remove(&id);
+            let family = self.users(id).chain(deleted.into_iter().flatten()).collect();
+            Some(KeyView { id, key, family, is_missing: false, problem: None })
+        })
+    }
+
+    /// Ids of the volumes and snapshots with this key that are not in the trash.
+    pub(crate) fn family_ids(&self, id: KeyId) -> impl Iterator<Item = VolumeId> {
+        self.index.by_key.get(&id).into_iter().flatten().copied()
+    }
+
+    /// Volumes and snapshots with this key that are in use or released.
+    pub(crate) fn users(&self, id: KeyId) -> impl Iterator<Item = KeyUser> {
+        self.family_ids(id).filter_map(|id| match self.volumes.get(&id) {
+            Some(volume) => (!volume.is_going()).then(|| volume_user(volume, volume.generation)),
+            None => {
+                let snapshot = self.snapshots.get(&id).filter(|snapshot| !snapshot.is_going())?;
+                Some(snapshot_user(snapshot, snapshot.generation))
+            }
+        })
+    }
+
+    /// Encrypted data that can come back from the trash, by key.
+    pub(crate) fn deleted_users(&self) -> BTreeMap<KeyId, Vec<KeyUser>> {
+        let kept = self.trash.entries().values().filter(|entry| entry.purge.is_none());
+        let saved = self.dropped.values().flatten().filter_map(|(_, copy)| copy.saved_as.as_deref());
+        let saved = saved.filter_map(|snapshot| Some((snapshot.key?, snapshot_user(snapshot, u64::MAX))));
+        let mut users = BTreeMap::<_, Vec<_>>::new();
+        for (key, user) in kept.filter_map(|entry| self.trashed_user(entry)).chain(saved) {
+            users.entry(key).or_default().push(KeyUser { is_deleted: true, ..user });
+        }
+        users
+    }
+
+    /// Nodes give data in the trash no new wrap. It has the newest one if its last generation in service had
+    /// that, and was confirmed.
+    fn trashed_user(&self, entry: &Trashed) -> Option<(KeyId, KeyUser)> {
+        let last = entry.generation().saturating_sub(1);
+        let (id, mut user) = match &entry.data {
+            TrashedData::Volume(volume) => (volume.key?, volume_user(volume, last)),
+            TrashedData::Snapshot(snapshot) => (snapshot.key?, snapshot_user(snapshot, last)),
+        };
+        user.has_newest_wrap &= entry.deleted > self.keys.get(&id)?.wrapped_at;
+        Some((id, user))
+    }
+}
+
+fn volume_user(volume: &Volume, generation: u64) -> KeyUser {
+    let has_newest_wrap = is_confirmed(volume.replication.as_ref(), volume.observed.as_ref(), generation);
+    KeyUser {
+        id: volume.id,
+        name: volume.name.to_string(),
+        is_snapshot: false,
+        is_deleted: false,
+        has_newest_wrap,
+    }
+}
+
+fn snapshot_user(snapshot: &Snapshot, generation: u64) -> KeyUser {
+    let has_newest_wrap = is_confirmed(snapshot.replication.as_ref(), snapshot.observed.as_ref(), generation);
+    let (id, name) = (snapshot.id, snapshot.name.to_string());
+    KeyUser { id, name, is_snapshot: true, is_deleted: false, has_newest_wrap }
+}
+
+/// Returns true if every replica exists and has this generation in effect. A new wrap raises the generation.
+fn is_confirmed(replication: Option<&Replication>, single: Option<&VolumeObserved>, generation: u64) -> bool {
+    let confirms = |observed: Option<&VolumeObserved>| {
+        observed.is_some_and(|seen| seen.generation >= generation && seen.size.0 > 0 && !seen.is_returning())
+    };
+    match replication {
+        Some(all) => all.replicas.iter().all(|replica| confirms(replica.internal.observed.as_ref())),
+        None => confirms(single),
+    }
+}
