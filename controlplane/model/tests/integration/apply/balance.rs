@@ -15,7 +15,11 @@ fn zoned(mib: u64) -> VolumeSpec {
 impl Played {
     /// Cluster whose volumes of 100 MiB are all on nodes 0 and 1 and served by node 0, with two empty nodes.
     fn lopsided(volumes: u8) -> Self {
-        let mut played = Self::of(2);
+        Self::lopsided_at(FeatureLevel::SUPPORTED, volumes)
+    }
+
+    fn lopsided_at(level: FeatureLevel, volumes: u8) -> Self {
+        let mut played = Self::of_level(level, 2);
         (0..volumes).for_each(|n| played.create(n, zoned(100)).unwrap());
         (2..4).for_each(|n| played.add_node(n, ""));
         played.with_small_blocks()
@@ -176,7 +180,7 @@ fn the_bandwidth_is_shared_and_yields_to_a_repair() {
 
 #[test]
 fn a_move_outlasts_its_destination_and_the_leader() {
-    let mut played = Played::lopsided(1);
+    let mut played = Played::lopsided_at(FeatureLevel::MAINTENANCE, 1);
     played.slow = true;
     played.start_move(0, 2);
     played.lose(2);

@@ -108,7 +108,11 @@ impl Played {
 }
 
 fn serving(nodes: usize, replicas: u8) -> Played {
-    let mut played = Played::of(nodes);
+    serving_at(FeatureLevel::SUPPORTED, nodes, replicas)
+}
+
+fn serving_at(level: FeatureLevel, nodes: usize, replicas: u8) -> Played {
+    let mut played = Played::of_level(level, nodes);
     played.create(0, replicated(replicas)).unwrap();
     played
 }
@@ -156,7 +160,7 @@ fn heat_a_full_file_system_and_rare_errors_do_not_but_repeated_errors_do() {
 
 #[test]
 fn many_bad_disks_cause_no_storm_not_even_as_they_recover() {
-    let mut played = serving(6, 3);
+    let mut played = serving_at(FeatureLevel::MAINTENANCE, 6, 3);
     let before = played.replicas();
     played.show(&[0, 1, 2], errors());
     played.tick(100);
@@ -207,7 +211,7 @@ fn an_evacuation_without_room_keeps_its_replicas_and_can_be_dismissed_or_turned_
 
 #[test]
 fn a_named_blank_disk_replaces_a_dead_one_without_a_spare_node() {
-    let mut played = serving(3, 3);
+    let mut played = serving_at(FeatureLevel::MAINTENANCE, 3, 3);
     played.take(0, 0, 0);
     played.kill_disk();
     played.name_disk("/new");

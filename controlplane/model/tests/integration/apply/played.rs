@@ -17,6 +17,8 @@ pub(super) struct Played {
     pub(super) state: State,
     /// Nodes whose daemons are dead.
     pub(super) down: BTreeSet<u8>,
+    /// Nodes whose daemons work, and are not responsive to the scheduler.
+    pub(super) unheard: BTreeSet<u8>,
     /// True while no rebuild ends.
     pub(super) slow: bool,
     pub(super) log: Vec<Command>,
@@ -64,6 +66,7 @@ impl Played {
         let mut played = Self {
             state: State::at_level(FeatureLevel::REPLICATION),
             down: BTreeSet::new(),
+            unheard: BTreeSet::new(),
             slow: false,
             log: Vec::new(),
             reaches: Box::new(|_, _| true),
@@ -87,7 +90,11 @@ impl Played {
 
     /// Cluster at the newest level whose pools have these block sizes.
     pub(super) fn with_blocks(blocks: &'static [u32]) -> Self {
-        let mut played = Self { blocks, state: State::at_level(FeatureLevel::SUPPORTED), ..Self::new(0) };
+        Self::at_level(FeatureLevel::SUPPORTED, blocks)
+    }
+
+    pub(super) fn at_level(level: FeatureLevel, blocks: &'static [u32]) -> Self {
+        let mut played = Self { blocks, state: State::at_level(level), ..Self::new(0) };
         played.apply(Body::Bootstrap { cluster: ClusterId::from_random(1) }).unwrap();
         (0..).zip(blocks).for_each(|(n, _)| played.add_node(n, ""));
         played
@@ -186,7 +193,8 @@ impl Played {
             let mut nodes: Vec<_> = self.state.nodes().keys().map(number).collect();
             nodes.sort_by_key(|n| Some(*n) == target);
             for n in nodes {
-                self.scheduler.set_responsive(&self.state, &node(n), !self.down.contains(&n));
+                let is_heard = !self.down.contains(&n) && !self.unheard.contains(&n);
+                self.scheduler.set_responsive(&self.state, &node(n), is_heard);
                 if !self.down.contains(&n) {
                     self.answer(n);
                 }

@@ -7,7 +7,11 @@ use super::*;
 impl Played {
     /// Cluster at the newest level.
     pub(super) fn of(nodes: usize) -> Self {
-        let mut played = Self::with_blocks(&[512; 8][..nodes]);
+        Self::of_level(FeatureLevel::SUPPORTED, nodes)
+    }
+
+    pub(super) fn of_level(level: FeatureLevel, nodes: usize) -> Self {
+        let mut played = Self::at_level(level, &[512; 8][..nodes]);
         played.pass(10);
         played
     }
