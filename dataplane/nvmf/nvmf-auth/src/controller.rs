@@ -61,6 +61,11 @@ impl ControllerExchange {
         })
     }
 
+    /// True if [`Self::take`] may be too long for a reactor's turn.
+    pub fn may_exponentiate(&self) -> bool {
+        self.parties.credentials.may_exponentiate()
+    }
+
     /// Length of the message that waits for the host, if there is one.
     pub fn waiting_bytes(&self) -> Option<usize> {
         self.outgoing.as_ref().map(Vec::len)

@@ -30,6 +30,11 @@ impl Credentials {
         Self { secret, previous_secret: None, controller_secret: None, hashes, groups }
     }
 
+    /// True if a transaction may need an exponentiation. Otherwise it is a few HMACs, and fits into a turn.
+    pub fn may_exponentiate(&self) -> bool {
+        self.groups.iter().any(|group| *group != Group::Null)
+    }
+
     /// Secrets that a controller accepts from the host.
     pub fn host_secrets(&self) -> impl Iterator<Item = &Secret> {
         std::iter::once(&self.secret).chain(&self.previous_secret)

@@ -19,6 +19,7 @@ mod primes;
 pub mod psk;
 mod response;
 mod secret;
+mod shared_key;
 #[cfg(test)]
 mod tests;
 
@@ -31,3 +32,4 @@ pub use hash::Hash;
 pub use host::{AwaitingChallenge, AwaitingSuccess, HostFailure};
 pub use response::{Entropy, Parties};
 pub use secret::{Secret, SecretError};
+pub use shared_key::SharedKey;

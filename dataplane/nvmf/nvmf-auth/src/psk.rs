@@ -134,6 +134,11 @@ impl TlsKeys {
 }
 
 impl ConfiguredPsk {
+    /// Key that is its own retained key, as in `NVMeTLSkey-1:00`.
+    pub(crate) fn retained(bytes: Zeroizing<Vec<u8>>) -> Self {
+        Self { is_transformed: false, bytes: KeyBytes(bytes) }
+    }
+
     /// Derives identity and key of a handshake (libnvme, src/nvme/linux.c, `derive_nvme_keys`). `None` if an
     /// identity of version 0 is longer than the 255 bytes that its derivation can take.
     pub fn derive(

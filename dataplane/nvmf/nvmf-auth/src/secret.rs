@@ -35,6 +35,11 @@ pub enum SecretError {
 }
 
 impl Secret {
+    /// Secret that is its own key, as in `DHHC-1:00`.
+    pub(crate) fn untransformed(bytes: Zeroizing<Vec<u8>>) -> Self {
+        Self { transform: None, bytes }
+    }
+
     /// Key of the responses of `owner`.
     pub(crate) fn key(&self, owner: &Nqn) -> Zeroizing<Vec<u8>> {
         match self.transform {

@@ -17,3 +17,4 @@ mod tls;
 
 pub use basalt_stream::{SharedListener, Wire};
 pub use target::{ListenError, TcpTarget, TcpTargetControl, TcpTargetOptions, TcpTargetStats};
+pub use tls::is_handshake_refused;

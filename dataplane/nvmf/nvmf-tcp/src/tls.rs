@@ -7,7 +7,7 @@ use basalt_nvmf_auth::psk::{KeyBytes, TlsPsk};
 use basalt_nvmf_host::{HostOptions, QueueError};
 use basalt_nvmf_target::Target;
 use basalt_reactor::{Handle, Socket};
-use basalt_tls::{Psk, TlsWire};
+use basalt_tls::{Psk, TlsError, TlsWire};
 
 /// Wraps the socket of a target. TLS and clear text share a listener: an ICReq begins with 00h.
 pub(crate) fn accept(
@@ -36,6 +36,14 @@ pub(crate) fn connect(
     let Some(keys) = &host.tls else { return Ok(TlsWire::plain(socket)) };
     let psk = keys.offered(&host.host, &host.subsystem).ok_or(QueueError::Socket(TOO_LONG))?;
     Ok(TlsWire::client(socket, handle, for_wire(psk)))
+}
+
+/// True if a host's queue has reached its target, and its handshake was turned down or found no room. A
+/// target that has no keys at all answers in clear text.
+#[must_use]
+pub fn is_handshake_refused(error: QueueError) -> bool {
+    let causes = [TlsError::Refused, TlsError::Protocol, TlsError::Ended, TlsError::Overloaded];
+    causes.iter().any(|cause| error == QueueError::Socket(cause.text()))
 }
 
 fn for_wire(psk: TlsPsk) -> Psk {

@@ -50,6 +50,11 @@ impl Handle {
 }
 
 impl<T> Offloaded<T> {
+    /// Output of work that was short enough to do at once.
+    pub fn ready(output: T) -> Self {
+        Self(Arc::new(Mutex::new(Slot { output: Some(output), waker: None })))
+    }
+
     /// Takes the output, once. If it is not there yet, `waker` is woken when it is.
     pub fn take(&mut self, waker: &Waker) -> Option<T> {
         let mut slot = self.0.lock().unwrap_or_else(PoisonError::into_inner);

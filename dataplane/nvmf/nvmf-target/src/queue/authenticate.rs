@@ -2,7 +2,8 @@
 //!
 //! A Connect that needs authentication leaves a [`Candidate`], which holds nothing of the subsystem. Each
 //! Authentication Send is computed off the reactor while the command is pending, so a Receive never waits.
-//! The last Send admits the candidate. Later transactions run beside the queue's other commands.
+//! Only a host that is limited to the null group is answered at once. The last Send admits the candidate.
+//! Later transactions run beside the queue's other commands.
 
 use std::sync::Arc;
 use std::task::Waker;
@@ -155,10 +156,12 @@ impl Queue {
         };
         let message = message.to_vec();
         let lane = if self.is_connected() { Lane::Known } else { Lane::Strangers };
-        let work = own.handle.offload(lane, move || {
+        let is_slow = exchange.may_exponentiate();
+        let step = move || {
             let verdict = exchange.take(&message);
             (exchange, verdict)
-        });
+        };
+        let work = if is_slow { own.handle.offload(lane, step) } else { Some(Offloaded::ready(step())) };
         let Some(work) = work else {
             self.fail(own, AuthError::Overloaded);
             return Err(QUEUE_OVER);

@@ -39,14 +39,22 @@ pub(super) async fn after_connect(
 pub(super) async fn authenticate(queue: &AsyncQueue, options: &HostOptions) -> Result<(), BringupError> {
     let handle: &Handle = queue.handle();
     let credentials = Arc::clone(options.credentials.as_ref().ok_or(AuthError::Required)?);
+    let is_slow = credentials.may_exponentiate();
     let parties = Parties { host: options.host.clone(), subsystem: options.subsystem.clone(), credentials };
     let (state, negotiate) =
         AwaitingChallenge::negotiate(parties, Entropy::draw(|bytes| handle.fill_secret(bytes)));
     let carrier = Carrier { queue, options };
     carrier.send(negotiate).await?;
     let challenge = carrier.receive().await?;
-    let work = handle.offload(Lane::Known, move || state.reply(&challenge)).ok_or(AuthError::Overloaded)?;
-    let replied = handle.timeout(options.command_timeout, work).await.ok_or(AuthError::TimedOut)?;
+    let replied = if is_slow {
+        let work = handle.offload(Lane::Known, move || state.reply(&challenge));
+        handle
+            .timeout(options.command_timeout, work.ok_or(AuthError::Overloaded)?)
+            .await
+            .ok_or(AuthError::TimedOut)?
+    } else {
+        state.reply(&challenge)
+    };
     let (state, reply) = carrier.or_refuse(replied).await?;
     carrier.send(reply).await?;
     match carrier.or_refuse(state.finish(&carrier.receive().await?)).await? {
