@@ -1,11 +1,13 @@
 //! Replicas of volumes and snapshots, and the policies for them
 //! (docs/internals/control-plane-replication.md).
 
+use crate::command::FeatureLevel;
 use crate::ids::{Bytes, Epoch, NodeName, PoolName, RunningTime, VolumeName};
 use crate::node::Problem;
 use crate::placement::{NoFit, Placement};
 use crate::refusal::RefusalKind;
 use crate::volume::{VolumeHealth, VolumeObserved};
+pub use basalt_desired::LinkKey;
 use basalt_desired::{
     AttachedHosts, DesiredReplica, MirrorPhase, MirrorReport, ReplicaReport, ReplicaRole, StoredSet,
 };
@@ -43,7 +45,8 @@ pub struct Replication {
 /// Part of [`Replication`] that stays in the control plane. Clients have the default.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicationInternal {
-    pub(crate) key: LinkKey,
+    #[serde(flatten)]
+    pub(crate) links: Links,
     pub(crate) stage: Stage,
     /// Highest replica id that was issued.
     pub(crate) last_id: u32,
@@ -64,14 +67,19 @@ pub struct ReplicationInternal {
     pub(crate) attached: Option<AttachedHosts>,
 }
 
-/// Host identifier of the links between the replicas of a volume.
-#[derive(Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LinkKey(#[serde(with = "hex")] pub [u8; 16]);
+/// Key of links, with its history (docs/internals/links.md).
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Links {
+    pub(crate) key: LinkKey,
+    /// True if the key has never travelled in clear text. Links then prove it, and never send it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) authenticated: bool,
+}
 
-/// Form for logs, without the key.
-impl std::fmt::Debug for LinkKey {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("LinkKey")
+impl Links {
+    /// Links with a key that was just drawn, in a cluster at `level`.
+    pub(crate) fn fresh(key: LinkKey, level: FeatureLevel) -> Self {
+        Self { key, authenticated: level >= FeatureLevel::SECURITY }
     }
 }
 
@@ -157,8 +165,8 @@ impl Replication {
     }
 
     /// First set, without replicas yet.
-    pub(crate) fn new(key: LinkKey, stage: Stage, served_size: Bytes, block_size: Option<u32>) -> Self {
-        let internal = ReplicationInternal { key, stage, ..ReplicationInternal::default() };
+    pub(crate) fn new(links: Links, stage: Stage, served_size: Bytes, block_size: Option<u32>) -> Self {
+        let internal = ReplicationInternal { links, stage, ..ReplicationInternal::default() };
         Self { set_version: SetVersion(1), served_size, block_size, internal, ..Self::default() }
     }
 
@@ -170,6 +178,12 @@ impl Replication {
     /// Returns true if the target has reported that it serves at this epoch.
     pub(crate) fn serves(&self, epoch: Epoch) -> bool {
         self.mirror(epoch).is_some_and(|mirror| mirror.phase == MirrorPhase::Serving)
+    }
+
+    /// Returns true if the mirror of this epoch has stored the committed set, and requests no other.
+    pub(crate) fn is_set_stable(&self, epoch: Epoch) -> bool {
+        self.mirror(epoch)
+            .is_some_and(|mirror| mirror.stored_version == self.set_version && mirror.request.is_none())
     }
 
     /// Unresponsive in-sync replicas that the takeover of this epoch waits for.

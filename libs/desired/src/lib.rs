@@ -30,8 +30,8 @@ pub use node::{
 pub use nvme::{DiskDriver, InvalidNvmeName, NvmeController, NvmeHealth, NvmeName, NvmeReport};
 pub use policy::VolumePolicy;
 pub use replication::{
-    DesiredReplica, DesiredReplication, MirrorPhase, MirrorReport, ReplicaReport, ReplicaRole, SetRequest,
-    StoredSet, UnlistedReplica,
+    DesiredReplica, DesiredReplication, LinkKey, MirrorPhase, MirrorReport, ReplicaReport, ReplicaRole,
+    SetRequest, StoredSet, UnlistedReplica,
 };
 pub use report::{
     BLANK_DISKS_MAX, DeletedVolume, DiskHealth, DiskReport, NodeReport, PoolHealth, PoolReport, Problem,

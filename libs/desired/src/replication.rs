@@ -28,9 +28,11 @@ pub struct DesiredReplication {
     pub block_size: Option<u32>,
     /// Size in bytes that hosts see. It follows the volume's size once all in-sync replicas have grown.
     pub served_size: u64,
-    /// Host identifier of links. Replicas admit no other host, and no API shows it.
-    #[serde(with = "hex")]
-    pub key: [u8; 16],
+    /// Secret of the links. Replicas admit no peer without it, and no API shows it.
+    pub key: LinkKey,
+    /// True if links prove the key and never send it. Otherwise it is their host identifier.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub authenticated: bool,
     /// Limit of this volume's rebuilds in bytes per second.
     pub rebuild_bandwidth: Option<u64>,
     /// Snapshots that the mirror is to take.
@@ -42,6 +44,17 @@ pub struct DesiredReplication {
     /// flushes.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub write_through: bool,
+}
+
+/// Secret of the links between the replicas of a volume or snapshot (docs/internals/links.md).
+#[derive(Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LinkKey(#[serde(with = "hex")] pub [u8; 16]);
+
+/// Form for logs, without the key.
+impl std::fmt::Debug for LinkKey {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("LinkKey")
+    }
 }
 
 /// Replica as its peers know it.

@@ -170,11 +170,13 @@ fn a_replica_is_ordered() {
         snapshots_to_take: vec!["t".into()],
         snapshots: vec![node::SnapshotHolders { snapshot_id: "s".into(), replicas: vec![2] }],
         write_through: false,
+        authenticated: false,
     });
     golden(
         &node::DesiredVolume { replication, ..node::DesiredVolume::default() },
         "8a0129080110021803220c080112016e1a01612004280328800430063a010740084a017452060a0173120102",
     );
+    golden(&node::DesiredReplication { authenticated: true, ..node::DesiredReplication::default() }, "6001");
     golden(&api::VolumeTombstone { replica: Some(2), ..api::VolumeTombstone::default() }, "3002");
 }
 

@@ -16,6 +16,7 @@ mod faults;
 mod hosts;
 mod recovery;
 mod scripts;
+mod upgrade;
 mod users;
 mod volume;
 mod world;
@@ -23,7 +24,8 @@ mod world;
 use crate::control;
 use crate::run::{FAULTS_MIN, OPERATIONS_MIN, Seed, Tally, Violation};
 use basalt_clock::SeededRandom;
-use scripts::SCRIPTS;
+use basalt_model::FeatureLevel;
+use scripts::{SCRIPTS, UPGRADES};
 use world::World;
 
 /// Prefixes of the marks and planted bugs that belong to this scenario.
@@ -31,6 +33,9 @@ const PREFIXES: [&str; 5] = ["mirror-", "member-", "link-", "failover-", "key-"]
 
 /// One of so many seeds has encrypted volumes.
 const ENCRYPTED_EVERY: u64 = 4;
+
+/// One of so many seeds begins at the last level with clear-text links, and is upgraded.
+const UPGRADE_EVERY: u64 = 4;
 
 /// Returns true if the mark or planted bug of this name belongs to this scenario.
 pub fn owns(name: &str) -> bool {
@@ -42,6 +47,9 @@ pub fn seeds_aimed_at(bug: &str) -> Option<(u64, u64)> {
     if encryption::SCRIPTS.iter().any(|script| script.bugs.contains(&bug)) {
         return Some((1, ENCRYPTED_EVERY));
     }
+    if UPGRADES.iter().any(|script| script.bugs.contains(&bug)) {
+        return Some((UPGRADE_EVERY - 1, UPGRADE_EVERY));
+    }
     let script = SCRIPTS.iter().position(|script| script.bugs.contains(&bug))?;
     Some((script as u64, SCRIPTS.len() as u64))
 }
@@ -52,12 +60,17 @@ pub fn seeds_aimed_at(bug: &str) -> Option<(u64, u64)> {
 /// Violation of a rule.
 pub fn run(seed: Seed) -> Result<Tally, Violation> {
     let theme = &SCRIPTS[usize::try_from(seed.0 % SCRIPTS.len() as u64).unwrap_or(0)];
-    let mut world = World::new(SeededRandom::new(seed.0 ^ 0x4e91_1ca5));
+    let is_upgraded = seed.0 % UPGRADE_EVERY == UPGRADE_EVERY - 1;
+    let level = if is_upgraded { FeatureLevel::MAINTENANCE } else { FeatureLevel::SUPPORTED };
+    let mut world = World::new(SeededRandom::new(seed.0 ^ 0x4e91_1ca5), level);
     world.key_service = (seed.0 % ENCRYPTED_EVERY == 1).then(encryption::KeyService::new);
     world.recover()?;
     world.create_first_volume();
     world.recover()?;
-    while world.control.tally.faults_total() < FAULTS_MIN || world.requests() < OPERATIONS_MIN {
+    while world.control.tally.faults_total() < FAULTS_MIN
+        || world.requests() < OPERATIONS_MIN
+        || world.is_to_upgrade()
+    {
         world.run_episode(theme)?;
         world.recover()?;
     }

@@ -423,7 +423,7 @@ fn a_link_key_comes_from_the_entropy_of_the_process() {
     }
     world.mutate("v", create).unwrap();
     let desired = world.members[&1].state().desired(&"n1".parse().unwrap()).unwrap();
-    assert_eq!(desired.volumes[0].replication.as_ref().unwrap().key, [0xff; 16]);
+    assert_eq!(desired.volumes[0].replication.as_ref().unwrap().key.0, [0xff; 16]);
 }
 
 #[test]

@@ -2,15 +2,16 @@
 //! again.
 
 use super::Context;
-use crate::command::Receipt;
+use crate::command::{FeatureLevel, Receipt};
 use crate::ids::VolumeId;
 use crate::node::Problem;
 use crate::placement::{Placement, tears};
-use crate::replication::{LinkKey, Replica, Replication, Stage};
+use crate::replication::{LinkKey, Links, Replica, Replication, Stage};
 use crate::scheduler::{Decision, Step};
 use crate::space::Claim;
 use crate::state::State;
 use crate::volume::{Lifecycle, Volume, VolumeObserved};
+use basalt_clock::{mark, planted};
 use basalt_desired::ReplicaRole;
 use basalt_ids::ReplicaId;
 
@@ -26,10 +27,11 @@ impl State {
 
     fn take_step(&mut self, context: &mut Context<'_>, id: VolumeId, step: &Step) {
         match step {
-            Step::Replicate { key } => {
-                self.replicate_volume(context, id, *key);
-                self.replicate_snapshot(context, id, *key);
+            Step::Replicate(links) => {
+                self.replicate_volume(context, id, *links);
+                self.replicate_snapshot(context, id, *links);
             }
+            Step::Rekey { key } => self.rekey(context, id, *key),
             Step::Commit => {
                 let asked = self.volumes.get(&id).zip(self.replication(id));
                 let asked = asked.and_then(|(volume, known)| known.asked_by(known.mirror(volume.epoch)?));
@@ -62,7 +64,7 @@ impl State {
             Step::AddOrigin { placement, key } => {
                 let has_replica = self.replication(id).is_some_and(|known| known.at(placement).is_some());
                 if let Some(origin) = self.origin_of(id).map(|origin| origin.id).filter(|_| has_replica) {
-                    self.replicate_snapshot(context, origin, *key);
+                    self.replicate_snapshot(context, origin, Links::fresh(*key, self.level));
                     self.add_replica(context, origin, placement);
                 }
             }
@@ -84,6 +86,26 @@ impl State {
                 self.annotate(context, id, |known| known.misplaced.clone_from(problem))
             }
             Step::CutLink(problem) => self.annotate(context, id, |known| known.cut_link.clone_from(problem)),
+        }
+    }
+
+    /// Replaces a clear-text key. The new epoch voids the requests of the mirror that is about to lose its
+    /// links.
+    fn rekey(&mut self, context: &mut Context<'_>, id: VolumeId, key: LinkKey) {
+        let Some(known) = self.replication(id).filter(|known| !known.internal.links.authenticated) else {
+            return;
+        };
+        let is_target_stale = known.target_replica().is_some_and(|target| !target.role.is_member());
+        if self.level < FeatureLevel::SECURITY || is_target_stale {
+            return;
+        }
+        mark!("link-key-replaced");
+        let key = if planted!("link-rekey-keeps-key") { known.internal.links.key } else { key };
+        let target = known.target.filter(|_| !planted!("link-rekey-keeps-epoch"));
+        self.touch_replicas(context, id, |known| known.internal.links = Links { key, authenticated: true });
+        if let Some(target) = target {
+            let cause = Problem::new("Rekeyed", "the links between the replicas got a new key");
+            self.name_target(context, id, target, Some(cause));
         }
     }
 
@@ -124,9 +146,9 @@ impl State {
             && self.snapshots_to_take(volume).next().is_none()
     }
 
-    fn replicate_volume(&mut self, context: &mut Context<'_>, id: VolumeId, key: LinkKey) {
+    fn replicate_volume(&mut self, context: &mut Context<'_>, id: VolumeId, links: Links) {
         let Some(volume) = self.volumes.get(&id).filter(|volume| self.may_replicate(volume)) else { return };
-        let mut replication = Replication::new(key, Stage::Running, volume.size, None);
+        let mut replication = Replication::new(links, Stage::Running, volume.size, None);
         let first = adopt_as_first_replica(&mut replication, &volume.placement, volume.observed.clone());
         let recovered = context.is_recovered_since(volume.created);
         self.touch_volume(context, id, |volume| {
@@ -141,13 +163,13 @@ impl State {
         }
     }
 
-    fn replicate_snapshot(&mut self, context: &mut Context<'_>, id: VolumeId, key: LinkKey) {
+    fn replicate_snapshot(&mut self, context: &mut Context<'_>, id: VolumeId, links: Links) {
         let Some(snapshot) = self.snapshots.get(&id).filter(|snapshot| snapshot.replication.is_none()) else {
             return;
         };
         let of_source = self.replication(snapshot.source).and_then(|source| source.block_size);
         let Some(block_size) = of_source.or_else(|| self.block_size(&snapshot.placement)) else { return };
-        let mut replication = Replication::new(key, Stage::Running, snapshot.size, Some(block_size));
+        let mut replication = Replication::new(links, Stage::Running, snapshot.size, Some(block_size));
         adopt_as_first_replica(&mut replication, &snapshot.placement, snapshot.observed.clone());
         let recovered = context.is_recovered_since(snapshot.created);
         self.touch_snapshot(context, id, |snapshot| snapshot.replication = Some(replication));

@@ -301,7 +301,7 @@ impl State {
 /// Initial replicas of a new snapshot: one beside each replica of its volume, and no holder yet.
 fn first_copies(volume: &Volume) -> Option<Replication> {
     let source = volume.replication.as_ref()?;
-    let mut copies = Replication::new(source.internal.key, Stage::Running, volume.size, source.block_size);
+    let mut copies = Replication::new(source.internal.links, Stage::Running, volume.size, source.block_size);
     copies.internal.copies = volume.spec.replicas;
     for placement in volume.placements() {
         copies.add(placement.clone(), ReplicaRole::OutOfSync);

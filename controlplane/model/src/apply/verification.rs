@@ -8,7 +8,7 @@ use crate::command::FeatureLevel;
 use crate::ids::{Bytes, NodeName, PoolName, VolumeId};
 use crate::index::edit;
 use crate::placement::Placement;
-use crate::replication::{LinkKey, Replica, ReplicaInternal, Replication, Stage};
+use crate::replication::{LinkKey, Links, Replica, ReplicaInternal, Replication, Stage};
 use crate::state::{Dropped, State};
 use crate::volume::Lifecycle;
 use basalt_clock::mark;
@@ -115,8 +115,9 @@ impl State {
         key: LinkKey,
         block_size: u32,
     ) {
+        let links = Links::fresh(key, self.level);
         self.touch_volume(context, id, |volume| {
-            let mut replication = Replication::new(key, Stage::Verifying, volume.size, Some(block_size));
+            let mut replication = Replication::new(links, Stage::Verifying, volume.size, Some(block_size));
             // It is unknown whether its hosts flush.
             replication.internal.write_through = true;
             replication.add(volume.placement.clone(), ReplicaRole::InSync).internal.provisioned = true;

@@ -130,6 +130,24 @@ fn the_highest_set_on_the_disks_counts_and_nobody_serves_before_it_is_verified()
 }
 
 #[test]
+fn a_link_key_keeps_its_flag_and_a_new_one_is_authenticated() {
+    let (mut inventories, request) = cluster([vec![replica(1, 4, &[1, 2])], vec![replica(2, 4, &[1, 2])]]);
+    let links = |inventories: &Inventories| {
+        let links = recovered(inventories, &request).1.replication(id(1)).unwrap().internal.links;
+        (links.key, links.authenticated)
+    };
+    assert_eq!(links(&inventories), (LinkKey([1; 16]), true));
+    give_orders(&mut inventories, &request);
+    for authenticated in [false, true] {
+        for orders in inventories.values_mut().filter_map(|inventory| inventory.orders.as_mut()) {
+            let ordered = orders.volumes[0].replication.as_mut().unwrap();
+            (ordered.key, ordered.authenticated) = (LinkKey([2; 16]), authenticated);
+        }
+        assert_eq!(links(&inventories), (LinkKey([2; 16]), authenticated));
+    }
+}
+
+#[test]
 fn a_silent_node_is_waited_for_and_its_member_leaves_the_choice_to_a_person() {
     for has_orders in [false, true] {
         let (mut inventories, mut request) =

@@ -9,7 +9,7 @@ use crate::ids::{
 };
 use crate::key::{Key, KeyStage};
 use crate::placement::Placement;
-use crate::replication::{LinkKey, Replication, Stage};
+use crate::replication::{LinkKey, Links, Replication, Stage};
 use crate::snapshot::Snapshot;
 use crate::trash::{Retention, TrashedData};
 use crate::volume::{Lifecycle, ReclaimPolicy, Volume, VolumeIdentity, VolumeSpec, VolumeState};
@@ -136,10 +136,11 @@ impl Recovery<'_> {
             true => !members.is_empty(),
             false => block_size.is_some() || ordered.is_some_and(|ordered| ordered.target.is_some()),
         };
-        let key = ordered.map_or(key, |ordered| LinkKey(ordered.key));
+        let kept = ordered.map(|ordered| Links { key: ordered.key, authenticated: ordered.authenticated });
+        let links = kept.unwrap_or(Links::fresh(key, self.state.level));
         let stage = if is_snapshot { Stage::Running } else { Stage::Verifying };
         let mut replication =
-            Replication::new(key, stage, Bytes(served.unwrap_or(evidence.size())), block_size);
+            Replication::new(links, stage, Bytes(served.unwrap_or(evidence.size())), block_size);
         // Without a desired state, it is unknown whether hosts flush.
         replication.internal.write_through = ordered.is_none_or(|ordered| ordered.write_through);
         // The state cannot list a member on an unknown node. Below its version, the verification finds it in

@@ -3,7 +3,7 @@
 use crate::ids::{Epoch, NodeName, VolumeId};
 use crate::node::Problem;
 use crate::placement::Placement;
-use crate::replication::LinkKey;
+use crate::replication::{LinkKey, Links};
 use crate::state::State;
 use basalt_desired::ReplicaRole;
 use basalt_ids::{ReplicaId, SetVersion};
@@ -31,7 +31,9 @@ pub(crate) struct Basis {
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Step {
     /// Turns an unreplicated volume or snapshot into a replicated one, with its data as the first replica.
-    Replicate { key: LinkKey },
+    Replicate(Links),
+    /// Replaces a clear-text key, and names the target again at a new epoch.
+    Rekey { key: LinkKey },
     /// Adopts the newest in-sync set that the replicas have persisted, after a recovery of the control plane.
     Verify,
     /// Adopts a replica that a node holds and its desired state does not list. `key` is used if the volume is

@@ -28,7 +28,8 @@
 //! clones (`origins.rs`).
 //!
 //! Work that concerns whole pools or the cluster is begun by a periodic *survey* (`survey.rs`): evacuations,
-//! replacements of disks, and the moves of a rebalance.
+//! replacements of disks, and the moves of a rebalance. Link keys that have travelled in clear text are
+//! replaced at a limited pace (`rekey.rs`).
 //!
 //! # Why it is safe
 //!
@@ -47,6 +48,7 @@ mod evacuation;
 mod locality;
 mod origins;
 mod rebuilds;
+mod rekey;
 mod relief;
 mod repair;
 mod replacement;
@@ -66,7 +68,7 @@ use crate::compose::{new_id, new_key};
 use crate::copy_size::Arrivals;
 use crate::ids::{Bytes, NodeName, VolumeId};
 use crate::placement::{Placement, Service};
-use crate::replication::Replication;
+use crate::replication::{Links, Replication};
 use crate::space::Claim;
 use crate::state::{Change, State};
 use basalt_clock::Random;
@@ -102,6 +104,7 @@ pub struct Scheduler {
     /// Rebuilds that wait for admission, the most urgent first.
     queue: BTreeSet<Rebuild>,
     survey: survey::Survey,
+    rekeys: rekey::Rekeys,
 }
 
 /// State of one volume or snapshot that is carried from one review to the next.
@@ -201,6 +204,7 @@ impl Scheduler {
         !self.urgent.is_empty()
             || !self.routine.is_empty()
             || self.wakeups.first().is_some_and(|(due, _)| *due <= now)
+            || self.rekeys.is_due(now)
     }
 
     /// Runs the reviews that are due, and returns their decisions for
@@ -222,6 +226,7 @@ impl Scheduler {
         for _ in 0..REVIEWS_MAX {
             let Some(id) = self.urgent.pop_first().or_else(|| self.routine.pop_first()) else { break };
             self.routine.remove(&id);
+            self.rekeys.note(state, id);
             let steps = self.review(state, id, now, &mut batch, random);
             decisions.extend(Decision::new(state, id, steps));
             if decisions.len() == DECISIONS_MAX {
@@ -230,6 +235,8 @@ impl Scheduler {
         }
         let admitted = rebuilds::admit(state, &self.queue).take(DECISIONS_MAX - decisions.len());
         decisions.extend(admitted);
+        let room = DECISIONS_MAX - decisions.len();
+        decisions.extend(self.rekeys.admit(state, &self.responsive, now, room, random));
         self.wakeups.extend(decisions.iter().map(|decision| (now + RECHECK_DELAY, decision.id)));
         decisions
     }
@@ -324,14 +331,16 @@ fn start_replication(
         if state.needs_mirror(volume) && state.snapshots_to_take(volume).next().is_some() {
             timers.wake_in(RECHECK_DELAY);
         }
-        return state.may_replicate(volume).then(|| Step::Replicate { key: new_key(random) });
+        return state
+            .may_replicate(volume)
+            .then(|| Step::Replicate(Links::fresh(new_key(random), state.level)));
     }
     let snapshot =
         state.snapshots.get(&id).filter(|snapshot| snapshot.taken_at.is_some() && !snapshot.is_going())?;
     if !state.volumes.contains_key(&snapshot.source) {
         let moves = state.is_drained(&snapshot.placement) && state.block_size(&snapshot.placement).is_some();
-        return moves.then(|| Step::Replicate { key: new_key(random) });
+        return moves.then(|| Step::Replicate(Links::fresh(new_key(random), state.level)));
     }
     let source = state.replication(snapshot.source).filter(|source| source.block_size.is_some())?;
-    Some(Step::Replicate { key: source.internal.key })
+    Some(Step::Replicate(source.internal.links))
 }

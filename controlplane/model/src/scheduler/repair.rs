@@ -391,10 +391,7 @@ impl Review<'_> {
     /// Returns true if the in-sync replicas have persisted the current set, and the mirror requests no
     /// change.
     pub(super) fn is_set_stable(&self, epoch: Epoch) -> bool {
-        let mirror = self.replication.mirror(epoch);
-        mirror.is_some_and(|mirror| {
-            mirror.stored_version == self.replication.set_version && mirror.request.is_none()
-        })
+        self.replication.is_set_stable(epoch)
     }
 
     /// Returns true if a replica is online and its daemon is responsive.

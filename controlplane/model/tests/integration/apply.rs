@@ -11,6 +11,7 @@ mod cordons;
 mod disks;
 mod failover;
 mod keys;
+mod links;
 mod played;
 mod replica_life;
 mod replica_repair;

@@ -10,7 +10,7 @@ use std::time::Duration;
 use basalt_bdev::BlockDevice;
 use basalt_clock::Instant;
 use basalt_desired::{AllowedHosts, AttachedHost, DesiredNode, NodeReport, Tombstone};
-use basalt_device_nvmf::RemoteReplica;
+use basalt_device_nvmf::{LinkSecret, RemoteReplica};
 use basalt_ids::{Epoch, ReplicaId, VolumeId};
 use basalt_lvol::layout::VolumeIdentity;
 use basalt_mirror::MirrorDevice;
@@ -77,7 +77,7 @@ pub struct ReplicaExport {
     /// Id of the replica.
     pub replica: ReplicaId,
     /// Secret that peers must know.
-    pub key: [u8; 16],
+    pub secret: LinkSecret,
     /// Member or holder that answers them.
     pub responder: Rc<dyn Responder>,
     /// Receiver of the commands that standbys forward.

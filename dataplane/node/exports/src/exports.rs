@@ -11,6 +11,7 @@ use std::task::{Context, Poll};
 
 use basalt_clock::{Instant, planted};
 use basalt_desired::{DesiredNode, NodeReport, Problem, Reason, VolumeReport};
+use basalt_device_nvmf::LinkSecret;
 use basalt_ids::{ReplicaId, VolumeId};
 use basalt_nvmf_host::Route;
 use basalt_reactor::Handle;
@@ -170,7 +171,7 @@ impl Exports {
         self.exporters.iter().flat_map(|exporter| exporter.silent_hosts(volume)).collect()
     }
 
-    /// Exports a replica or snapshot to the nodes that know `key`.
+    /// Exports a replica or snapshot to the nodes that know `secret`.
     ///
     /// # Errors
     /// The first refusal.
@@ -178,11 +179,11 @@ impl Exports {
         &self,
         volume: VolumeId,
         replica: ReplicaId,
-        key: [u8; 16],
+        secret: LinkSecret,
         responder: Rc<dyn Responder>,
     ) -> Result<(), Problem> {
         let export =
-            ReplicaExport { volume, replica, key, responder, forwarded: self.forward_handler(volume) };
+            ReplicaExport { volume, replica, secret, responder, forwarded: self.forward_handler(volume) };
         let result = self.exporters.iter().try_for_each(|exporter| exporter.export_replica(&export));
         result.map_err(|error| export_problem(&error))
     }

@@ -17,6 +17,11 @@ pub type LocalFuture<T> = Pin<Box<dyn Future<Output = T>>>;
 pub trait Dialer {
     /// Connects to a replica for one session.
     fn dial(&self, replica: ReplicaId, session: Session) -> LocalFuture<Result<Rc<dyn Link>, CallError>>;
+
+    /// True while a dial waits on this node behind others that succeed. That time is not the replica's fault.
+    fn is_queued(&self) -> bool {
+        false
+    }
 }
 
 /// Connection for one session. The caller enforces deadlines: it may drop any future, and the call may still

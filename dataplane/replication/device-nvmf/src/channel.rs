@@ -14,6 +14,7 @@ use basalt_reactor::{Handle, Progress, Task};
 use slab::Slab;
 
 use crate::association::Association;
+use crate::handshakes::{Purpose, in_turn};
 use crate::transfer::{Transfer, result_of};
 
 /// Queue depth of a channel. Further requests are rejected.
@@ -59,7 +60,9 @@ impl RemoteChannel {
         }
         let id = association.add_queue(handle.remote()).ok_or(OpenError::NoChannels)?;
         let (on, to) = (handle.clone(), Arc::clone(association));
-        let connecting = handle.spawn(async move { connect_queue(&on, &to.options, &to.facts, id).await });
+        let connecting = handle.spawn(async move {
+            in_turn(&on, &to.options, Purpose::Io, connect_queue(&on, &to.options, &to.facts, id)).await
+        });
         Ok(Self {
             handle: handle.clone(),
             info: Arc::clone(info),

@@ -8,13 +8,17 @@
 mod association;
 mod channel;
 mod device;
+mod handshakes;
 mod link;
 mod multipath;
 mod names;
+mod secret;
 mod target_link;
 mod transfer;
 
+pub use handshakes::is_queued;
 pub use link::{RemoteReplica, dial};
 pub use multipath::MultipathVolume;
 pub use names::{host_nqn, replica_nqn};
+pub use secret::LinkSecret;
 pub use target_link::TargetLink;

@@ -10,18 +10,20 @@ use std::task::Poll;
 use std::time::Duration;
 
 use basalt_bdev::{BlockCount, BlockDevice};
-use basalt_ids::{ReplicaId, VolumeId};
-use basalt_nvme_wire::ConnectField;
+use basalt_ids::{Epoch, ReplicaId, VolumeId};
 use basalt_nvme_wire::pdu::Digests;
+use basalt_nvme_wire::{ConnectField, Status};
 use basalt_nvmf_host::{BringupError, HostOptions, HostTransport, Route};
 use basalt_nvmf_tcp::host::{Controller, TcpHostOptions, connect_admin};
-use basalt_nvmf_transport::HostId;
+use basalt_nvmf_tcp::is_handshake_refused;
 use basalt_reactor::Handle;
 use basalt_replica_wire::{Call, CallError, Link, LocalFuture, Reply, Session, decode_answer, encode_call};
 
 use crate::association::Association;
 use crate::device::RemoteDevice;
-use crate::names::{NSID, host_nqn, replica_nqn};
+use crate::handshakes::{Purpose, in_turn};
+use crate::names::{NSID, replica_nqn};
+use crate::secret::LinkSecret;
 
 /// Delay between the connection attempts to successive addresses. A silent address delays a link by no more
 /// than this.
@@ -41,32 +43,38 @@ pub struct RemoteReplica {
     pub volume: VolumeId,
     /// Number within the volume.
     pub replica: ReplicaId,
-    /// Host identifier that the replica accepts, which serves as a shared secret.
-    pub key: [u8; 16],
+    /// Secret that the replica asks for.
+    pub secret: LinkSecret,
     /// TCP addresses of its node, the preferred first.
     pub addresses: Vec<SocketAddr>,
     /// Routes over a faster transport, which are tried first.
     pub faster: Vec<Route>,
 }
 
+impl RemoteReplica {
+    /// Settings of a connection over `route` at `epoch`.
+    pub(crate) fn options(&self, route: &Route, epoch: Epoch) -> TcpHostOptions {
+        let host = self.secret.host(&replica_nqn(self.volume, self.replica), &route.transport);
+        let host = HostOptions { epoch: Some(epoch), ..host };
+        TcpHostOptions::over(route, &host, Digests { header: true, data: true })
+    }
+}
+
 /// Connects to a replica for one session, at the first address that answers. Dropping the link closes it.
 ///
-/// A node that does not export the replica gives [`CallError::NotReady`], any other failure
-/// [`CallError::Unreachable`].
+/// A node that does not export the replica, or lacks an authenticated key, gives [`CallError::NotReady`]. Any
+/// other failure gives [`CallError::Unreachable`].
 #[must_use]
 pub fn dial(
     handle: &Handle,
     replica: RemoteReplica,
     session: Session,
 ) -> LocalFuture<Result<Rc<dyn Link>, CallError>> {
-    let defaults =
-        HostOptions::new(replica_nqn(replica.volume, replica.replica), host_nqn(), HostId(replica.key));
-    let host = HostOptions { io_queues: CHANNELS_MAX, epoch: Some(session.epoch), ..defaults };
-    let tcp = race(handle, &HostTransport::Tcp.routes(&replica.addresses), &host, session);
+    let tcp = race(handle, &HostTransport::Tcp.routes(&replica.addresses), &replica, session);
     if replica.faster.is_empty() {
         return tcp;
     }
-    let (faster, handle) = (race(handle, &replica.faster, &host, session), handle.clone());
+    let (faster, handle) = (race(handle, &replica.faster, &replica, session), handle.clone());
     Box::pin(async move {
         let cause = match handle.timeout(FASTER_TIMEOUT, faster).await {
             Some(Err(CallError::Unreachable(cause))) => cause,
@@ -82,12 +90,13 @@ pub fn dial(
 fn race(
     handle: &Handle,
     routes: &[Route],
-    host: &HostOptions,
+    replica: &RemoteReplica,
     session: Session,
 ) -> LocalFuture<Result<Rc<dyn Link>, CallError>> {
     let attempt = |(index, route)| {
-        let options = TcpHostOptions::over(route, host, Digests { header: true, data: true });
-        Box::pin(RemoteLink::connect(handle.clone(), options, session, STAGGER * index))
+        let mut options = replica.options(route, session.epoch);
+        options.host.io_queues = CHANNELS_MAX;
+        Box::pin(RemoteLink::connect(handle.clone(), replica.volume, options, session, STAGGER * index))
     };
     let mut attempts: Vec<_> = (0_u32..).zip(routes).map(attempt).collect();
     let mut outcome = Err(CallError::Unreachable("its node has no listener".to_owned()));
@@ -118,17 +127,14 @@ struct Admin {
 impl RemoteLink {
     async fn connect(
         handle: Handle,
+        volume: VolumeId,
         options: TcpHostOptions,
         session: Session,
         delay: Duration,
     ) -> Result<Rc<dyn Link>, CallError> {
         handle.sleep(delay).await;
-        let controller = connect_admin(&handle, &options).await.map_err(|error| match error {
-            BringupError::Connect(refusal) if refusal.field == Some(ConnectField::SubsystemNqn) => {
-                CallError::NotReady
-            }
-            error => unreachable_at(options.address, error),
-        })?;
+        let connected = in_turn(&handle, &options, Purpose::Link(volume), connect_admin(&handle, &options));
+        let controller = connected.await.map_err(|error| refusal_of(&options, &error))?;
         let association = Arc::new(Association::new(options, controller.facts().clone()));
         let admin = Rc::new(Admin {
             controller,
@@ -211,6 +217,21 @@ impl Admin {
     fn failure(&self, cause: impl Display) -> CallError {
         unreachable_at(self.association.options.address, cause)
     }
+}
+
+/// Error of a dial. The name of an authenticated host is derived from its key, so a node that has yet to get
+/// the key does not know the name.
+fn refusal_of(options: &TcpHostOptions, error: &BringupError) -> CallError {
+    let is_early = match error {
+        BringupError::Connect(refusal) => {
+            let is_unknown = refusal.status.bare() == Status::CONNECT_INVALID_HOST;
+            refusal.field == Some(ConnectField::SubsystemNqn)
+                || (is_unknown && options.host.credentials.is_some())
+        }
+        BringupError::Queue(error) => is_handshake_refused(*error),
+        _ => false,
+    };
+    if is_early { CallError::NotReady } else { unreachable_at(options.address, error) }
 }
 
 pub(crate) fn unreachable_at(address: SocketAddr, cause: impl Display) -> CallError {

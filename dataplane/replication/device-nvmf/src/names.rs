@@ -1,7 +1,7 @@
 //! Names that both ends of a link use.
 
 use basalt_ids::{ReplicaId, VolumeId};
-use basalt_nvmf_transport::Nqn;
+use basalt_nvmf_transport::{HostId, Nqn};
 
 /// Namespace that holds a replica's data.
 pub(crate) const NSID: u32 = 1;
@@ -12,10 +12,15 @@ pub fn replica_nqn(volume: VolumeId, replica: ReplicaId) -> Nqn {
     nqn(&format!("replica:{volume}:{replica}"))
 }
 
-/// Host NQN of all mirrors. The host identifier tells which volume a mirror belongs to.
+/// Host NQN of all mirrors with a clear-text key. The host identifier tells which volume a mirror belongs to.
 #[must_use]
 pub fn host_nqn() -> Nqn {
     nqn("mirror")
+}
+
+/// Host NQN of a mirror whose identifier is derived from its key.
+pub(crate) fn keyed_host_nqn(id: HostId) -> Nqn {
+    nqn(&format!("mirror:{:032x}", u128::from_be_bytes(id.0)))
 }
 
 fn nqn(name: &str) -> Nqn {

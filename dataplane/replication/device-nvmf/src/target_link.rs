@@ -3,15 +3,11 @@
 use std::net::SocketAddr;
 
 use basalt_ids::Epoch;
-use basalt_nvme_wire::pdu::Digests;
-use basalt_nvmf_host::HostOptions;
-use basalt_nvmf_tcp::host::{Controller, TcpHostOptions, connect_admin};
-use basalt_nvmf_transport::HostId;
+use basalt_nvmf_tcp::host::{Controller, connect_admin};
 use basalt_reactor::Handle;
 use basalt_replica_wire::{CallError, ForwardAnswer, ForwardCall};
 
 use crate::link::{RemoteReplica, unreachable_at};
-use crate::names::{host_nqn, replica_nqn};
 
 /// Association with the subsystem of the target's replica, by TCP. It begins no session, so it fences nobody
 /// and reaches no data. Dropping it closes it.
@@ -32,10 +28,7 @@ impl TargetLink {
         address: SocketAddr,
         epoch: Epoch,
     ) -> Result<Self, CallError> {
-        let defaults =
-            HostOptions::new(replica_nqn(target.volume, target.replica), host_nqn(), HostId(target.key));
-        let host = HostOptions { epoch: Some(epoch), ..defaults };
-        let options = TcpHostOptions { address, host, digests: Digests { header: true, data: true } };
+        let options = target.options(&address.into(), epoch);
         let controller =
             connect_admin(handle, &options).await.map_err(|error| unreachable_at(address, error))?;
         Ok(Self { controller, address })

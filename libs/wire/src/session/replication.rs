@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use basalt_desired::{
-    AttachedHosts, DesiredReplica, DesiredReplication, HostAccess, MirrorPhase, MirrorReport, ReplicaReport,
-    SetRequest, StoredSet, UnlistedReplica,
+    AttachedHosts, DesiredReplica, DesiredReplication, HostAccess, LinkKey, MirrorPhase, MirrorReport,
+    ReplicaReport, SetRequest, StoredSet, UnlistedReplica,
 };
 use basalt_ids::{ReplicaId, SetVersion, VolumeId};
 use basalt_proto::node as proto;
@@ -32,7 +32,8 @@ pub(super) fn encode_order(order: &DesiredReplication) -> proto::DesiredReplicat
         replicas: order.replicas.iter().map(replica).collect(),
         block_size_bytes: order.block_size,
         served_size_bytes: order.served_size,
-        key: order.key.to_vec(),
+        key: order.key.0.to_vec(),
+        authenticated: order.authenticated,
         write_through: order.write_through,
         rebuild_bytes_per_second: order.rebuild_bandwidth,
         snapshots_to_take: order.snapshots_to_take.iter().map(ToString::to_string).collect(),
@@ -61,7 +62,8 @@ pub(super) fn decode_order(order: proto::DesiredReplication) -> Result<DesiredRe
         block_size: block_size("replication.block_size_bytes", order.block_size_bytes)?,
         served_size: order.served_size_bytes,
         write_through: order.write_through,
-        key: order.key.try_into().map_err(|_| WireError::Range { field: "replication.key" })?,
+        key: LinkKey(order.key.try_into().map_err(|_| WireError::Range { field: "replication.key" })?),
+        authenticated: order.authenticated,
         rebuild_bandwidth: order.rebuild_bytes_per_second,
         snapshots_to_take: to_take.collect::<Result<_, _>>()?,
         snapshots: order.snapshots.into_iter().map(decode_holders).collect::<Result<_, _>>()?,

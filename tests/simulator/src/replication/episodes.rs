@@ -2,7 +2,7 @@
 
 use super::faults::Fault;
 use super::hosts::Workload;
-use super::scripts::{SCRIPTS, Script};
+use super::scripts::{SCRIPTS, Script, UPGRADES};
 use super::users::Action;
 use super::world::{World, is_hit, pick};
 use crate::data::volume::Ask;
@@ -91,6 +91,10 @@ impl World {
     }
 
     fn choose_episode(&mut self, theme: &Script) -> (&'static str, Vec<Step>) {
+        if self.is_to_upgrade() && self.random.chance(1, 3) {
+            let Script { name, steps, .. } = pick(&mut self.random, UPGRADES);
+            return (name, steps.to_vec());
+        }
         // Scripts destroy copies and expect failovers.
         let redundant = self.volumes.iter().all(|volume| volume.roles.members().len() > 1)
             && self.state.snapshots().values().all(|snapshot| snapshot.placements().count() > 1);

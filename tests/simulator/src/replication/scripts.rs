@@ -26,6 +26,8 @@ const CLEAN: Step = Sleep(4_200);
 
 const COPY_ASIDE: Step = Do(World::copy_aside);
 const RESTORE: Step = Do(World::restore_control);
+const RAISE: Step = Do(World::raise_level);
+const REKEY: Step = Await(Mark("key-replaced"));
 const REGISTER: Step = Do(World::register);
 const REATTACH: Step = Do(World::reattach);
 
@@ -395,13 +397,41 @@ pub(super) const SCRIPTS: &[Script] = &[
     },
 ];
 
+/// Scripts that raise the feature level of a cluster whose links are clear text. They need no redundancy.
+#[rustfmt::skip]
+pub(super) const UPGRADES: &[Script] = &[
+    Script {
+        name: "upgrade without a fault",
+        bugs: &["link-rekey-keeps-epoch", "link-rekey-keeps-key", "link-former-key-stays"],
+        steps: &[Load, Do(World::upgrade_calmly)],
+    },
+    Script {
+        name: "fault in a rekey",
+        bugs: &[],
+        steps: &[
+            Act(Snapshot, Target), Load, Sleep(300), RAISE, Load, REKEY,
+            OneOf(&[Kill, PowerFailure, Pause, ControlCut, PeersCut, Reset, LeaderCrash], Member, 4_000), Load, Await(Serving), Load,
+        ],
+    },
+    Script {
+        name: "rekey in a rebuild",
+        bugs: &[],
+        steps: &[Load, OneOf(CRASH, Standby, 500), Await(Set), Load, Await(Copy), RAISE, Load, REKEY, Load],
+    },
+    Script {
+        name: "restore from before a rekey",
+        bugs: &[],
+        steps: &[COPY_ASIDE, RAISE, Load, REKEY, Load, Await(Serving), Load, RESTORE],
+    },
+];
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn scripts_name_bugs_that_exist() {
-        for bug in SCRIPTS.iter().flat_map(|script| script.bugs) {
+        for bug in SCRIPTS.iter().chain(UPGRADES).flat_map(|script| script.bugs) {
             assert!(crate::catalogue::bugs().any(|(name, _)| name == *bug), "{bug} is not hunted");
         }
     }

@@ -8,6 +8,7 @@ use super::encryption::KeyService;
 use super::excuses::Damage;
 use super::faults::Faults;
 use super::hosts::{Hosts, REGION_BYTES};
+use super::upgrade::Keys;
 use super::users::Users;
 use super::volume::{Meters, Roles, Volume};
 use crate::cluster::body::{AgentBody, Link};
@@ -21,7 +22,7 @@ use crate::run::{Tally, Violation};
 use crate::{event, trace};
 use basalt_agent::{Metering, Place};
 use basalt_clock::{Instant, Random, SeededRandom, fault, mark};
-use basalt_model::{AllocationUnit, Listener, NodeSpec, State, Transport, VolumeState};
+use basalt_model::{AllocationUnit, FeatureLevel, Listener, NodeSpec, State, Transport, VolumeState};
 use basalt_reactor::Handle;
 use basalt_reactor::sim::{Chance, DriftingClock, NodeId, WorldOptions};
 use std::collections::BTreeMap;
@@ -60,6 +61,7 @@ pub(super) struct World {
     pub(super) access: Access,
     /// `None` in a world whose volumes are not encrypted.
     pub(super) key_service: Option<KeyService>,
+    pub(super) keys: Keys,
     pub(super) faults: Faults,
     pub(super) damage: Damage,
     pub(super) audits: Vec<Audit>,
@@ -76,7 +78,7 @@ pub(super) struct World {
 
 impl World {
     /// Starts a cluster without volumes.
-    pub(super) fn new(mut random: SeededRandom) -> Self {
+    pub(super) fn new(mut random: SeededRandom, level: FeatureLevel) -> Self {
         let mut options = WorldOptions::default();
         options.network.connect_timeout = Duration::from_secs(5);
         // A slow disk is a fault here: checkers must know why a member was dropped.
@@ -100,7 +102,9 @@ impl World {
         control.admin.insists = false;
         control.tick = TICK;
         control.admin.timing.tick = TICK;
-        control.processes.values_mut().for_each(|process| process.config.timing.tick = TICK);
+        for process in control.processes.values_mut() {
+            (process.config.timing.tick, process.config.initial_level) = (TICK, level);
+        }
         let began = fleet.world.now();
         control.scheduler.advance_to(began);
         control::begin(&mut control);
@@ -122,6 +126,7 @@ impl World {
             administrator: Administrator::default(),
             access: Access::default(),
             key_service: None,
+            keys: Keys::default(),
             damage: Damage::default(),
             audits: Vec::new(),
             next_requests: None,
@@ -251,6 +256,7 @@ impl World {
         if before.incarnation() == self.state.incarnation() {
             self.check_commitment(&before, &self.state)?;
         }
+        self.keys.follow(&self.state)?;
         self.use_new_volume();
         self.follow_snapshots();
         self.administrator.follow_trash(&self.state);

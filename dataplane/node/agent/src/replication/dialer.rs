@@ -59,6 +59,10 @@ impl Dialer for NodeDialer {
             links.borrow_mut().extend(counts.then(|| (replica, handle.now())));
         }))
     }
+
+    fn is_queued(&self) -> bool {
+        basalt_device_nvmf::is_queued(&self.handle, self.spec.borrow().id)
+    }
 }
 
 fn local_link(

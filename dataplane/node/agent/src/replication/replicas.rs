@@ -218,8 +218,7 @@ impl Replicas {
     }
 
     fn export(&self, spec: ReplicaSpec<'_>, responder: Rc<dyn Responder>) -> Result<(), Problem> {
-        let (volume, replica, key) = (spec.volume.id, spec.local.id, spec.replication.key);
-        self.node.exports.export_replica(volume, replica, key, responder)
+        self.node.exports.export_replica(spec.volume.id, spec.local.id, spec.secret(), responder)
     }
 
     /// Disconnects all peers from a replica, and stops its member.

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use basalt_bdev::BlockSize;
 use basalt_desired::{Content, DesiredNode, DesiredReplica, DesiredReplication, DesiredVolume, ReplicaRole};
-use basalt_device_nvmf::RemoteReplica;
+use basalt_device_nvmf::{LinkSecret, RemoteReplica};
 use basalt_exports::Exports;
 use basalt_ids::{ReplicaId, VolumeId};
 
@@ -73,12 +73,22 @@ impl<'a> ReplicaSpec<'a> {
         self.replication.block_size.and_then(BlockSize::new)
     }
 
+    /// Secret of the links to and from this node.
+    pub(super) fn secret(self) -> LinkSecret {
+        let key = self.replication.key.0;
+        if self.replication.authenticated {
+            LinkSecret::Authenticated(key)
+        } else {
+            LinkSecret::ClearText(key)
+        }
+    }
+
     /// Addresses and key of a replica on another node.
     pub(super) fn remote(self, replica: &DesiredReplica, exports: &Exports) -> RemoteReplica {
         RemoteReplica {
             volume: self.volume.id,
             replica: replica.id,
-            key: self.replication.key,
+            secret: self.secret(),
             addresses: replica.addresses.clone(),
             faster: exports.rdma_routes(&replica.rdma_addresses),
         }

@@ -24,7 +24,7 @@ use basalt_nvmf_rdma::fake::FakeProvider;
 use basalt_nvmf_target::{Target, TargetOptions};
 use basalt_nvmf_tcp::host::{AsyncMultipath, Multipath, MultipathOptions};
 use basalt_nvmf_tcp::{TcpTarget, TcpTargetOptions};
-use basalt_nvmf_transport::{HostId, Nqn};
+use basalt_nvmf_transport::{HostId, HostIdentity, Nqn};
 use basalt_reactor::sim::{NodeId, World, WorldOptions};
 use basalt_reactor::{Handle, Progress, Reactor, ReactorOptions};
 
@@ -89,7 +89,8 @@ pub(crate) fn replication(roles: &[ReplicaRole]) -> DesiredReplication {
         replicas: (0..).zip(roles).map(|(node, role)| replica(u32::from(node) + 1, node, *role)).collect(),
         block_size: None,
         served_size: MIB,
-        key: [9; 16],
+        key: basalt_desired::LinkKey([9; 16]),
+        authenticated: true,
         rebuild_bandwidth: None,
         snapshots_to_take: Vec::new(),
         snapshots: Vec::new(),
@@ -126,8 +127,13 @@ impl Cluster {
     }
 
     /// Creates the volume with so many replicas, serves it from node 0, and connects the host.
-    pub(crate) fn serve(mut self, replicas: usize) -> Self {
-        self.volumes[0].replication = Some(replication(&vec![ReplicaRole::InSync; replicas]));
+    pub(crate) fn serve(self, replicas: usize) -> Self {
+        self.serve_as(replication(&vec![ReplicaRole::InSync; replicas]))
+    }
+
+    pub(crate) fn serve_as(mut self, order: DesiredReplication) -> Self {
+        let replicas = order.replicas.len();
+        self.volumes[0].replication = Some(order);
         self.send();
         self.until(|cluster| (0..replicas).all(|node| cluster.is_online(node, 1)));
         self.order().block_size = Some(512);
@@ -282,6 +288,13 @@ impl Cluster {
 
     pub(crate) fn phase(&self, node: usize) -> Option<MirrorPhase> {
         self.mirror(node).map(|mirror| mirror.phase)
+    }
+
+    /// Hosts of the links to a node's replica.
+    pub(crate) fn links(&self, node: usize) -> Vec<HostIdentity> {
+        let replica = self.volumes[0].replication.as_ref().unwrap().replicas[node].id;
+        let nqn = basalt_device_nvmf::replica_nqn(self.volumes[0].id, replica);
+        self.daemons[&node].1.subsystem(nqn.as_str()).unwrap().hosts()
     }
 
     /// State and size of a node's path.

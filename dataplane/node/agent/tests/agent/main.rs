@@ -10,6 +10,7 @@ mod encryption;
 mod guest;
 mod iscsi;
 mod layers;
+mod links;
 mod node;
 mod pool_disks;
 mod pools;

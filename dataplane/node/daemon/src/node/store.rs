@@ -9,8 +9,9 @@
 //! ```
 //!
 //! A state with replicas has the magic "BSLTDES2". A release without replication refuses it, and so never
-//! serves one replica as the volume. Only the owner may read the files: the state has the keys of replicas
-//! and attachments.
+//! serves one replica as the volume. A state with authenticated links has "BSLTDES3", so that no older
+//! release sends their keys. Only the owner may read the files: the state has the keys of replicas and
+//! attachments.
 //!
 //! Integers are little endian. A `lock` file keeps a second daemon out of the same directory.
 
@@ -28,6 +29,7 @@ use crate::reactors::cores::WantedCores;
 
 const DESIRED_MAGIC: &[u8; 8] = b"BSLTDES1";
 const REPLICATED_MAGIC: &[u8; 8] = b"BSLTDES2";
+const AUTHENTICATED_MAGIC: &[u8; 8] = b"BSLTDES3";
 const OWNER_ONLY: u32 = 0o600;
 const DESIRED_HEADER_BYTES: usize = 16;
 /// A longer file is not one of ours: a node has at most some thousands of volumes of some hundred bytes each.
@@ -197,13 +199,23 @@ fn encode(desired: &DesiredNode) -> io::Result<Vec<u8>> {
     let body = serde_json::to_vec(desired)?;
     let length = u32::try_from(body.len()).map_err(|_| io::Error::from(io::ErrorKind::FileTooLarge))?;
     let mut bytes = Vec::with_capacity(DESIRED_HEADER_BYTES + body.len());
-    let replicated = desired.volumes.iter().any(|volume| volume.replication.is_some())
-        || desired.tombstones.iter().any(|tombstone| tombstone.replica.is_some());
-    bytes.extend_from_slice(if replicated { REPLICATED_MAGIC } else { DESIRED_MAGIC });
+    bytes.extend_from_slice(magic(desired));
     bytes.extend_from_slice(&length.to_le_bytes());
     bytes.extend_from_slice(&checksum(&bytes, &body).to_le_bytes());
     bytes.extend_from_slice(&body);
     Ok(bytes)
+}
+
+/// Magic number that keeps a state from the releases which would misread it.
+fn magic(desired: &DesiredNode) -> &'static [u8; 8] {
+    let replicated = || desired.volumes.iter().filter_map(|volume| volume.replication.as_ref());
+    if replicated().any(|replication| replication.authenticated) {
+        AUTHENTICATED_MAGIC
+    } else if replicated().next().is_some() || desired.tombstones.iter().any(|gone| gone.replica.is_some()) {
+        REPLICATED_MAGIC
+    } else {
+        DESIRED_MAGIC
+    }
 }
 
 fn decode(bytes: &[u8]) -> Result<DesiredNode, &'static str> {
@@ -211,7 +223,8 @@ fn decode(bytes: &[u8]) -> Result<DesiredNode, &'static str> {
         return Err("it is shorter than its header");
     };
     let (fields, stored) = header.split_at(DESIRED_HEADER_BYTES - 4);
-    if !fields.starts_with(DESIRED_MAGIC) && !fields.starts_with(REPLICATED_MAGIC) {
+    if ![DESIRED_MAGIC, REPLICATED_MAGIC, AUTHENTICATED_MAGIC].iter().any(|magic| fields.starts_with(*magic))
+    {
         return Err("it has no magic number");
     }
     if checksum(fields, body).to_le_bytes() != stored {
@@ -383,10 +396,21 @@ pub(crate) mod tests {
         assert!(encode(&full()).unwrap().starts_with(b"BSLTDES1"));
         let golden = include_bytes!("../../tests/golden/desired-3");
         let replicated = decode(golden).unwrap();
-        assert_eq!(replicated.volumes[0].replication.as_ref().unwrap().key, [0xcd; 16]);
+        assert_eq!(replicated.volumes[0].replication.as_ref().unwrap().key.0, [0xcd; 16]);
         let encoded = encode(&replicated).unwrap();
         assert!(encoded.starts_with(b"BSLTDES2"));
         assert_eq!(decode(&encoded), Ok(replicated));
+    }
+
+    #[test]
+    fn a_state_with_authenticated_links_is_closed_to_releases_that_would_send_the_key() {
+        let mut state = decode(include_bytes!("../../tests/golden/desired-3")).unwrap();
+        let replication = state.volumes[0].replication.as_mut().unwrap();
+        assert!(!replication.authenticated);
+        replication.authenticated = true;
+        assert!(encode(&state).unwrap().starts_with(b"BSLTDES3"));
+        assert!(!format!("{state:?}").contains("205"), "the key is shown");
+        assert_eq!(decode(include_bytes!("../../tests/golden/desired-12-links")), Ok(state));
     }
 
     #[test]

@@ -3,6 +3,7 @@
 
 mod calls;
 mod listeners;
+mod replicas;
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -10,7 +11,6 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use basalt_desired::{AllowedHosts, AttachedHost, DesiredReplica, is_iscsi_name};
-use basalt_device_nvmf::{host_nqn, replica_nqn};
 use basalt_ids::VolumeId;
 use basalt_nvme_wire::log::AnaState;
 use basalt_nvmf_target::{
@@ -22,15 +22,13 @@ use basalt_reactor::Handle;
 use basalt_replica_wire::LocalFuture;
 use thiserror::Error;
 
-use self::calls::CallQueue;
+use self::replicas::Replicas;
 use crate::exporter::{DRAIN_POLL, Export, ExportError, Exporter, ReplicaExport, ReplicaPath, Withdrawal};
 
 pub use listeners::NvmeTcpListeners;
 
 /// Model number of every volume's subsystem.
 pub(crate) const MODEL: &str = "Basalt volume";
-/// Model number of every replica's subsystem.
-const REPLICA_MODEL: &str = "Basalt replica";
 /// NQN of a volume, up to its id.
 const NQN_PREFIX: &str = "nqn.2026-01.storage.basalt:volume:";
 
@@ -63,8 +61,7 @@ pub struct NvmeTcpExporter {
     target: Arc<Target>,
     /// NQNs of the volumes that are served.
     served: RefCell<BTreeMap<VolumeId, Nqn>>,
-    /// NQNs of the replicas that are exported to peers.
-    replicas: RefCell<BTreeMap<VolumeId, Nqn>>,
+    replicas: Replicas,
     draining: Rc<Draining>,
 }
 
@@ -92,9 +89,9 @@ impl NvmeTcpExporter {
     pub fn new(handle: &Handle, target: Arc<Target>) -> Self {
         Self {
             handle: handle.clone(),
+            replicas: Replicas::new(handle, Arc::clone(&target)),
             target,
             served: RefCell::default(),
-            replicas: RefCell::default(),
             draining: Rc::default(),
         }
     }
@@ -133,27 +130,6 @@ impl NvmeTcpExporter {
 
     fn refer(&self, nqn: &Nqn, path: Option<ReplicaPath>) -> Result<(), Refusal> {
         Ok(path.map_or(Ok(()), |path| self.target.set_referrals(nqn, path.referrals))?)
-    }
-
-    fn serve_replica(&self, export: &ReplicaExport) -> Result<(), Refusal> {
-        let nqn = replica_nqn(export.volume, export.replica);
-        let rule = HostRule { id: Some(HostId(export.key)), ..HostRule::default() };
-        let allowed = TargetHosts::Only([(host_nqn(), rule)].into());
-        if self.replicas.borrow().get(&export.volume) == Some(&nqn) {
-            return Ok(self.target.set_allowed_hosts(&nqn, allowed)?);
-        }
-        self.withdraw_replica(export.volume);
-        let config = SubsystemConfig {
-            nqn: nqn.clone(),
-            serial: export.replica.to_string(),
-            model: REPLICA_MODEL.to_owned(),
-            controller_ids: ControllerIdRange::ALL,
-        };
-        let calls =
-            CallQueue::start(&self.handle, Rc::clone(&export.responder), Rc::clone(&export.forwarded));
-        self.target.add_member_subsystem(config, allowed, calls)?;
-        self.replicas.borrow_mut().insert(export.volume, nqn);
-        Ok(())
     }
 
     /// Names of the subsystem and the namespace of a volume that is served.
@@ -262,13 +238,10 @@ impl Exporter for NvmeTcpExporter {
     }
 
     fn export_replica(&self, export: &ReplicaExport) -> Result<(), ExportError> {
-        self.serve_replica(export).map_err(ExportError::new)
+        self.replicas.export(export).map_err(|error| ExportError::new(Refusal::from(error)))
     }
 
     fn withdraw_replica(&self, volume: VolumeId) {
-        let Some(nqn) = self.replicas.borrow_mut().remove(&volume) else { return };
-        if let Err(error) = self.target.remove_subsystem(&nqn) {
-            tracing::warn!(%volume, %error, "cannot withdraw a replica");
-        }
+        self.replicas.withdraw(volume);
     }
 }

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 
 use basalt_bdev::{AsyncChannel, BlockCount, BlockDevice, IoError, Lba, OpenError, Request, conformance};
 use basalt_device_mem::{DelayDevice, Delays, Fault, FaultyDevice, OperationKind};
-use basalt_device_nvmf::{RemoteReplica, dial, host_nqn, replica_nqn};
+use basalt_device_nvmf::{LinkSecret, RemoteReplica, dial, host_nqn, replica_nqn};
 use basalt_dma::{Buffer, Payload};
 use basalt_ids::{Epoch, ReplicaId, VolumeId};
 use basalt_nvme_wire::Status;
@@ -20,6 +20,7 @@ use basalt_replica_wire::{Call, CallError, Link, Reply, Session, decode_call, en
 use crate::scene::{CONNECTIONS_MAX, SECOND, Scene, address, config, host_options, play, ram, write};
 
 const SESSION: Session = Session { epoch: Epoch { incarnation: 1, counter: 2 }, mirror: 3, number: 4 };
+const KEY: [u8; 16] = [9; 16];
 const CHANGES: Call = Call::Changes { since: None, range: 0..1 };
 
 /// Member that leaves questions for changes to the test.
@@ -45,16 +46,16 @@ fn replica() -> RemoteReplica {
         faster: Vec::new(),
         volume: VolumeId::from_bytes([7; 16]),
         replica: ReplicaId(2),
-        key: [9; 16],
+        secret: LinkSecret::ClearText(KEY),
         addresses: vec![address(0)],
     }
 }
 
 fn export(scene: &Scene, device: Arc<dyn BlockDevice>) -> Arc<Member> {
     let member = Arc::new(Member { device: Mutex::new(device), held: Mutex::default() });
-    let RemoteReplica { volume, replica, key, .. } = replica();
+    let RemoteReplica { volume, replica, .. } = replica();
     let allowed =
-        AllowedHosts::Only([(host_nqn(), HostRule { id: Some(HostId(key)), ..HostRule::default() })].into());
+        AllowedHosts::Only([(host_nqn(), HostRule { id: Some(HostId(KEY)), ..HostRule::default() })].into());
     scene.targets[0]
         .add_member_subsystem(config(replica_nqn(volume, replica), 0), allowed, member.clone())
         .unwrap();
@@ -130,7 +131,7 @@ fn only_the_key_finds_a_member_and_a_silent_address_is_passed_over() {
         assert_eq!(reach(replica()).await.err(), Some(CallError::NotReady));
         export(&scene, ram());
         for wrong in [
-            RemoteReplica { key: [8; 16], ..replica() },
+            RemoteReplica { secret: LinkSecret::ClearText([8; 16]), ..replica() },
             RemoteReplica { addresses: Vec::new(), ..replica() },
         ] {
             assert!(matches!(reach(wrong).await, Err(CallError::Unreachable(_))));

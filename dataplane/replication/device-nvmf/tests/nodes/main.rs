@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests")]
 
+mod keys;
 mod link;
 mod scene;
 mod takeover;

@@ -51,7 +51,7 @@ impl Coordinator {
         // A fence waits for the replica to drain, which may be slow on a healthy replica too. The takeover
         // applies its own deadline.
         let limit = self.shared.settings.deadline * 2 + Call::LEASE;
-        match self.within(limit, || true, self.raise_epoch(replica)).await {
+        match self.within(limit, || !self.is_queued(), self.raise_epoch(replica)).await {
             Ok(session) => {
                 debug!(volume = self.name(), %replica, raised = ?session.raised, "session opened");
                 let session = Rc::new(session);
@@ -137,6 +137,11 @@ impl Coordinator {
         }
     }
 
+    /// True while a dial waits for its turn on this node. The deadlines of new sessions stand still then.
+    pub(super) fn is_queued(&self) -> bool {
+        self.setup.dialer.is_queued()
+    }
+
     async fn raise_epoch(&self, replica: ReplicaId) -> Result<OpenSession, CallError> {
         let (number, size, is_local) = self.change(|state| {
             state.sessions_begun += 1;
@@ -144,7 +149,7 @@ impl Coordinator {
         });
         let session = Session { epoch: self.setup.epoch, mirror: self.identity, number };
         let dial = self.setup.dialer.dial(replica, session);
-        let link = OwnedLink(self.within(self.shared.settings.deadline, || true, dial).await?);
+        let link = OwnedLink(self.within(self.shared.settings.deadline, || !self.is_queued(), dial).await?);
         let Reply::Raised(raised) = link.0.call(Call::RaiseEpoch).await? else {
             return Err(CallError::Failed("its reply does not match the call".into()));
         };

@@ -142,8 +142,8 @@ impl Coordinator {
         loop {
             self.until(|_| !sessions().is_empty()).await;
             let timeout = unless(
-                self.deadline(settings.deadline, has_all_writes),
-                self.deadline(settings.blank_wait, is_blank),
+                self.deadline(settings.deadline, || has_all_writes() && !self.is_queued()),
+                self.deadline(settings.blank_wait, || is_blank() && !self.is_queued()),
             );
             let timeout = unless(self.report_awaited(awaited), timeout);
             unless(self.until(|_| is_decided() || sessions().is_empty()), timeout).await;
@@ -157,7 +157,7 @@ impl Coordinator {
 
     /// Reports the silent replicas that block the takeover, once the deadline has passed. Never returns.
     async fn report_awaited(&self, awaited: impl Fn() -> BTreeSet<ReplicaId>) {
-        self.deadline(self.shared.settings.deadline, || !awaited().is_empty()).await;
+        self.deadline(self.shared.settings.deadline, || !awaited().is_empty() && !self.is_queued()).await;
         mark!("mirror-intact-member-awaited");
         loop {
             let named = awaited();

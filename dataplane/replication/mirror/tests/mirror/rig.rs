@@ -33,6 +33,10 @@ pub(crate) struct Rig {
     pub(crate) limiter: Rc<RebuildLimiter>,
     /// Devices to use in place of the replicas' blocks.
     pub(crate) devices: RefCell<Vec<Arc<dyn BlockDevice>>>,
+    /// Time for which a dial of another replica than the first waits, and true if it counts as queued then.
+    pub(crate) dial_wait: Cell<(Duration, bool)>,
+    /// Number of the dials that wait.
+    waiting_dials: Rc<Cell<usize>>,
     replicas: [Replica; 3],
     order: RefCell<DesiredReplication>,
     epoch: Cell<u64>,
@@ -91,7 +95,8 @@ impl Rig {
             replicas: (1..=3).map(replica).collect(),
             block_size: Some(4096),
             served_size,
-            key: [0; 16],
+            key: basalt_desired::LinkKey::default(),
+            authenticated: true,
             rebuild_bandwidth: None,
             snapshots_to_take: Vec::new(),
             snapshots: Vec::new(),
@@ -107,6 +112,8 @@ impl Rig {
             mirror: RefCell::default(),
             limiter: Rc::new(RebuildLimiter::new(None)),
             devices: RefCell::default(),
+            dial_wait: Cell::default(),
+            waiting_dials: Rc::default(),
             replicas: Default::default(),
             order: RefCell::new(order),
             epoch: Cell::new(0),
@@ -270,6 +277,20 @@ impl Dialer for Rig {
         let (handle, replica) = (self.handles[0].clone(), self.replicas[nth].clone());
         let link: Rc<dyn Link> =
             Rc::new(MemoryLink { handle, replica, session, device: self.devices.borrow().get(nth).cloned() });
-        Box::pin(ready(Ok(link)))
+        let (wait, _) = self.dial_wait.get();
+        if nth == 0 || wait.is_zero() {
+            return Box::pin(ready(Ok(link)));
+        }
+        let (handle, waiting) = (self.handles[0].clone(), Rc::clone(&self.waiting_dials));
+        waiting.update(|dials| dials + 1);
+        Box::pin(self.handles[0].spawn(async move {
+            handle.sleep(wait).await;
+            waiting.update(|dials| dials - 1);
+            Ok(link)
+        }))
+    }
+
+    fn is_queued(&self) -> bool {
+        self.dial_wait.get().1 && self.waiting_dials.get() > 0
     }
 }

@@ -25,6 +25,18 @@ fn a_stop_leaves_neither_marks_nor_leases() {
 }
 
 #[test]
+fn a_replica_is_not_dropped_for_the_time_that_its_dial_is_queued_on_this_node() {
+    for (is_queued, members) in [(true, vec![1, 2, 3]), (false, vec![1])] {
+        serving(async move |rig| {
+            rig.write(0..1, 1).await;
+            rig.dial_wait.set((12 * SECOND, is_queued));
+            rig.take_over().await;
+            assert_eq!(rig.members(), members);
+        });
+    }
+}
+
+#[test]
 fn a_torn_fan_out_is_made_equal_before_it_is_read() {
     serving(async |rig| {
         rig.write(0..200, 1).await;

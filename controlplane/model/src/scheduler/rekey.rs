@@ -1,0 +1,84 @@
+//! Replacement of link keys that have travelled in clear text (docs/internals/links.md).
+//!
+//! Reviews fill a queue, and each round takes a few entries from it. A volume with a target gets a new epoch,
+//! so it waits until a takeover would find all of its in-sync replicas.
+
+use super::{Decision, Step};
+use crate::command::FeatureLevel;
+use crate::compose::new_key;
+use crate::ids::{NodeName, VolumeId};
+use crate::replication::{Replica, Replication};
+use crate::state::State;
+use basalt_clock::Random;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+/// Interval of rounds.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// Most keys that one round replaces. Further ones wait for the next.
+const KEYS_MAX: usize = 256;
+/// Most takeovers among them.
+const TAKEOVERS_MAX: usize = 16;
+
+/// Queue of the volumes and snapshots whose keys are to be replaced.
+#[derive(Debug, Default)]
+pub(super) struct Rekeys {
+    waiting: BTreeSet<VolumeId>,
+    /// Time of the next round, in the leader's running time.
+    due: Duration,
+}
+
+impl Rekeys {
+    /// Queues a volume or snapshot that needs a new key, and removes one that does not.
+    pub(super) fn note(&mut self, state: &State, id: VolumeId) {
+        if to_rekey(state, id).is_some() {
+            self.waiting.insert(id);
+        } else {
+            self.waiting.remove(&id);
+        }
+    }
+
+    pub(super) fn is_due(&self, now: Duration) -> bool {
+        !self.waiting.is_empty() && self.due <= now
+    }
+
+    /// Runs a round if one is due, and returns at most `room` decisions. An entry stays queued until a review
+    /// finds its new key, because a decision may be dropped or lost.
+    pub(super) fn admit(
+        &mut self,
+        state: &State,
+        responsive: &BTreeSet<NodeName>,
+        now: Duration,
+        room: usize,
+        random: &mut dyn Random,
+    ) -> Vec<Decision> {
+        if !self.is_due(now) {
+            return Vec::new();
+        }
+        self.due = now + INTERVAL;
+        let mut takeovers = 0;
+        let has_turn = |id: &VolumeId| {
+            let Some(replication) = to_rekey(state, *id) else { return false };
+            if replication.target.is_none() {
+                return true;
+            }
+            let has_turn = takeovers < TAKEOVERS_MAX && is_calm(state, *id, replication, responsive);
+            takeovers += usize::from(has_turn);
+            has_turn
+        };
+        let chosen = self.waiting.iter().copied().filter(has_turn).take(room.min(KEYS_MAX));
+        chosen.filter_map(|id| Decision::new(state, id, vec![Step::Rekey { key: new_key(random) }])).collect()
+    }
+}
+
+fn to_rekey(state: &State, id: VolumeId) -> Option<&Replication> {
+    let replication = state.replication(id).filter(|_| state.level >= FeatureLevel::SECURITY)?;
+    (!replication.internal.links.authenticated).then_some(replication)
+}
+
+/// Returns true if the mirror serves with a stable set, and all in-sync replicas would hear of a new key.
+fn is_calm(state: &State, id: VolumeId, replication: &Replication, responsive: &BTreeSet<NodeName>) -> bool {
+    let Some(epoch) = state.volumes.get(&id).map(|volume| volume.epoch) else { return false };
+    let is_available = |member: &Replica| member.is_online() && responsive.contains(member.node());
+    replication.serves(epoch) && replication.is_set_stable(epoch) && replication.members().all(is_available)
+}

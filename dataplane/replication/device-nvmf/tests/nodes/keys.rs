@@ -1,0 +1,148 @@
+//! Links that prove their key, and many of them at once.
+
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use basalt_bdev::{AsyncChannel, BlockDevice};
+use basalt_device_nvmf::{LinkSecret, RemoteReplica, dial, is_queued, replica_nqn};
+use basalt_ids::{Epoch, ReplicaId, VolumeId};
+use basalt_nvmf_target::{Answer, Answered, CallHandler, ListenerAddress, Target, TargetOptions};
+use basalt_nvmf_tcp::{TcpTarget, TcpTargetOptions};
+use basalt_reactor::real::RealDriver;
+use basalt_reactor::{Handle, Reactor, ReactorOptions, Task};
+use basalt_replica_wire::{Call, CallError, Link, Reply, Session, decode_call, encode_answer};
+
+use crate::scene::{SECOND, address, config, play, ram};
+
+const SESSION: Session = Session { epoch: Epoch { incarnation: 1, counter: 2 }, mirror: 3, number: 4 };
+
+/// Member that grants everything.
+struct Member(Arc<dyn BlockDevice>);
+
+impl CallHandler for Member {
+    fn call(&self, _: Epoch, call: Vec<u8>, answered: Answered) {
+        let device = (decode_call(&call).unwrap().1 == Call::RaiseEpoch).then(|| Arc::clone(&self.0));
+        answered(Answer { bytes: encode_answer(&Ok(Reply::Done)), device });
+    }
+}
+
+fn replica(number: u16, address: SocketAddr) -> RemoteReplica {
+    RemoteReplica {
+        volume: VolumeId::from_random(number.into()),
+        replica: ReplicaId(2),
+        secret: LinkSecret::Authenticated(u128::from(number).to_le_bytes()),
+        addresses: vec![address],
+        faster: Vec::new(),
+    }
+}
+
+fn export(target: &Target, replica: &RemoteReplica, device: Arc<dyn BlockDevice>) {
+    let nqn = replica_nqn(replica.volume, replica.replica);
+    let hosts = replica.secret.hosts(&nqn);
+    let allowed = hosts.iter().map(|host| host.host.clone()).collect();
+    target.add_member_subsystem(config(nqn.clone(), 0), allowed, Arc::new(Member(device))).unwrap();
+    for host in hosts {
+        if let Some(keys) = host.tls {
+            target.set_tls_keys(&nqn, &host.host, (*keys).clone()).unwrap();
+        }
+    }
+}
+
+/// Opens a link, and uses an I/O queue of it once.
+async fn open(handle: Handle, replica: RemoteReplica) -> Result<Rc<dyn Link>, CallError> {
+    let link = dial(&handle, replica, SESSION).await?;
+    link.call(Call::RaiseEpoch).await?;
+    let channel = AsyncChannel::new(&handle, link.device().await?.open(&handle).unwrap());
+    channel.flush().await.unwrap();
+    Ok(link)
+}
+
+#[test]
+fn a_node_without_the_key_is_not_ready_and_gets_no_link_in_clear_text() {
+    play(async |scene| {
+        let reach = async |replica| open(scene.handle.clone(), replica).await.err();
+        let [first, second] = [1, 2].map(|number| replica(number, address(0)));
+        let in_clear = |replica: &RemoteReplica| {
+            let (LinkSecret::Authenticated(key) | LinkSecret::ClearText(key)) = replica.secret;
+            RemoteReplica { secret: LinkSecret::ClearText(key), ..replica.clone() }
+        };
+        // The target has no TLS key at all, and would take this key in clear text.
+        export(&scene.targets[0], &in_clear(&first), ram());
+        assert_eq!(reach(first.clone()).await, Some(CallError::NotReady));
+        export(&scene.targets[0], &second, ram());
+        assert_eq!(reach(first.clone()).await, Some(CallError::NotReady));
+        assert_eq!(
+            reach(RemoteReplica { secret: first.secret, ..second.clone() }).await,
+            Some(CallError::NotReady)
+        );
+        assert!(matches!(reach(in_clear(&second)).await, Some(CallError::Unreachable(_))));
+        assert_eq!(reach(second).await, None);
+    });
+}
+
+#[test]
+fn a_silent_node_holds_up_only_its_own_links_and_they_do_not_count_as_queued() {
+    play(async |scene| {
+        let (handle, device) = (&scene.handle, ram());
+        scene.world.partition(scene.client, scene.nodes[1]);
+        let begin = |number, node| handle.spawn(dial(handle, replica(number, address(node)), SESSION));
+        let silent: Vec<_> = (100..200).map(|number| begin(number, 1)).collect();
+        (0..40).for_each(|number| export(&scene.targets[0], &replica(number, address(0)), device.clone()));
+        let mut healthy: Vec<_> = (0..40).map(|number| begin(number, 0)).collect();
+        let is_queued = |number| is_queued(handle, replica(number, address(0)).volume);
+        drop(scene.within(100, healthy.remove(0)).await.unwrap());
+        assert!(is_queued(39) && !is_queued(0) && !is_queued(199));
+        for link in healthy {
+            drop(scene.within(100, link).await.unwrap());
+        }
+        assert!(!is_queued(39));
+        // Dials that are given up leave no claim behind, whether they ran or waited.
+        silent.into_iter().for_each(Task::abort);
+        scene.world.heal_all();
+        export(&scene.targets[1], &replica(0, address(1)), device);
+        drop(scene.within(100, begin(0, 1)).await.unwrap());
+    });
+}
+
+/// Time for which this thread has run (Documentation/scheduler/sched-stats.rst).
+fn thread_time() -> Duration {
+    let fields = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap();
+    Duration::from_nanos(fields.split(' ').next().unwrap().parse().unwrap())
+}
+
+/// Both ends share one real reactor and its two helper threads. A renewal is timed by the work that the
+/// reactor does meanwhile, so that other processes on the machine do not count.
+#[test]
+fn a_lease_is_renewed_in_time_while_the_links_of_1000_volumes_open_at_once() {
+    let mut limit = rustix::process::getrlimit(rustix::process::Resource::Nofile);
+    limit.current = limit.maximum;
+    rustix::process::setrlimit(rustix::process::Resource::Nofile, limit).unwrap();
+    let mut reactor = Reactor::new(Box::new(RealDriver::new().unwrap()), &ReactorOptions::default());
+    let (handle, target, device) = (reactor.handle(), Target::new(TargetOptions::default()), ram());
+    let served = TcpTarget::start(&handle, Arc::clone(&target), TcpTargetOptions::default());
+    let address = served.listen(ListenerAddress::new("127.0.0.1:0".parse().unwrap())).unwrap();
+    (0..=1000).for_each(|number| export(&target, &replica(number, address), device.clone()));
+    let mut task = reactor.handle().spawn(async move {
+        let leased = open(handle.clone(), replica(0, address)).await.unwrap();
+        let links: Vec<_> =
+            (1..=1000).map(|number| handle.spawn(open(handle.clone(), replica(number, address)))).collect();
+        let (began, mut longest) = (handle.precise_now(), Duration::ZERO);
+        while !links.iter().all(Task::is_done) && handle.now().since(began) < 100 * SECOND {
+            let before = thread_time();
+            handle.sleep(SECOND / 50).await;
+            leased.call(Call::Lease).await.unwrap();
+            longest = longest.max(thread_time() - before);
+        }
+        eprintln!("MEASURE {:?} {longest:?}", handle.precise_now().since(began));
+        handle.stop();
+        let outcomes = links.into_iter().map(|mut link| link.take_output().map(Result::err));
+        (outcomes.filter(|outcome| *outcome != Some(None)).collect::<Vec<_>>(), longest)
+    });
+    reactor.run();
+    let (failures, longest) = task.take_output().unwrap();
+    assert_eq!((failures, target.failed_handshakes()), (vec![], 0));
+    // A mirror asks every 500 ms, and leaves 150 ms for drift.
+    assert!(!longest.is_zero() && longest < Call::LEASE - Duration::from_millis(650), "{longest:?}");
+}
