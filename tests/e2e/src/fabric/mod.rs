@@ -1,6 +1,7 @@
 //! Cluster whose storage nodes have a network namespace each, so that their links can fail. Nobody restarts
 //! its processes but the test.
 
+mod capture;
 mod faults;
 mod network;
 mod recovery;
@@ -18,6 +19,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use basalt_identity::{CertificateAuthority, Identity, Role, SubjectName};
 use basalt_kube::Fixture;
+use basalt_model::FeatureLevel;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
@@ -25,6 +27,7 @@ use crate::cluster::Cluster;
 use crate::mounts::Mount;
 use crate::process::succeeded;
 use crate::programs::program;
+pub use capture::Capture;
 pub use faults::Fault;
 use network::CONTROL;
 pub use network::{LinkFault, Network};
@@ -82,6 +85,14 @@ impl Fabric {
     /// # Errors
     /// The step that failed.
     pub fn up(network: Network, state: &Path) -> Result<Self> {
+        Self::up_at(network, state, FeatureLevel::SUPPORTED)
+    }
+
+    /// Starts a cluster at a feature level.
+    ///
+    /// # Errors
+    /// The step that failed.
+    pub fn up_at(network: Network, state: &Path, level: FeatureLevel) -> Result<Self> {
         fs::create_dir(state.join("logs"))?;
         let apiserver = Fixture::start(&state.join("kube"))?;
         let kubeconfig = apiserver.kubeconfig();
@@ -95,7 +106,7 @@ impl Fabric {
             _apiserver: apiserver,
         };
         fabric.cluster.define_resources()?;
-        fabric.start_all(&kubeconfig)?;
+        fabric.start_all(&kubeconfig, level)?;
         for node in Node::ALL {
             File::create(fabric.disk(node))?.set_len(u64::from(DISK_MIB) << 20)?;
             let spec = json!({
@@ -240,7 +251,7 @@ impl Fabric {
         Ok(succeeded("kubectl", &self.cluster.kubectl(args, "")?)?)
     }
 
-    fn start_all(&self, kubeconfig: &Path) -> Result<()> {
+    fn start_all(&self, kubeconfig: &Path, level: FeatureLevel) -> Result<()> {
         let state = self.cluster.state();
         let apis = [1, 2, 3].map(|id| format!("{CONTROL}:700{id}"));
         let control = format!("--control={}", apis.join(","));
@@ -254,6 +265,7 @@ impl Fabric {
                 format!("--peer-listen={CONTROL}:710{id}"),
                 format!("--api-peers={}", by_id(7000)),
                 format!("--peers={}", by_id(7100)),
+                format!("--initial-feature-level={level}"),
             ]);
             if id == 1 {
                 command.env("BASALT_BOOTSTRAP", "true");

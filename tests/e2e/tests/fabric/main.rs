@@ -4,6 +4,7 @@
 
 mod balance;
 mod copies;
+mod links;
 mod linux;
 mod recovery;
 mod storms;
@@ -15,8 +16,13 @@ use anyhow::Result;
 use basalt_e2e::fabric::{Fabric, Network};
 use basalt_e2e::guest::{Image, Kernel};
 use basalt_e2e::harness::{self, Scenario};
+use basalt_model::FeatureLevel;
+
+const UPGRADE: &str = "links_get_new_keys_under_load_and_then_show_nothing";
 
 const SCENARIOS: &[(&str, Scenario<Fabric>)] = &[
+    // First, as it needs a cluster that begins below the level of authenticated links.
+    (UPGRADE, links::upgraded),
     ("a_volume_gains_replicas_and_outlives_its_nodes", storms::short),
     ("nightly_linux_6_12_fails_over", |fabric| linux::fails_over(fabric, Kernel::V6_12)),
     ("nightly_linux_6_1_fails_over", |fabric| linux::fails_over(fabric, Kernel::V6_1)),
@@ -33,13 +39,17 @@ fn main() -> Result<ExitCode> {
     if !harness::is_to_run() {
         return Ok(ExitCode::SUCCESS);
     }
-    Image::ensure(&mut |text| eprintln!("{text}"))?;
+    // Only nightly scenarios have a guest.
+    if std::env::args().any(|word| word.ends_with("ignored")) {
+        Image::ensure(&mut |text| eprintln!("{text}"))?;
+    }
     let network = Network::enter()?;
-    let up = |state: &Path, _: &str| {
+    let up = |state: &Path, first: &str| {
         // A scenario that failed may have left a fault behind.
         network.heal()?;
         std::fs::create_dir(state)?;
-        Fabric::up(network, state)
+        let level = if first == UPGRADE { FeatureLevel::MAINTENANCE } else { FeatureLevel::SUPPORTED };
+        Fabric::up_at(network, state, level)
     };
     Ok(harness::run(SCENARIOS, up, |scenario, fabric| scenario(fabric), Fabric::diagnosis))
 }
