@@ -383,15 +383,14 @@ mod tests {
         basalt_model::VacantDisk { model: "M".into(), paths: ["/dev/sdb".into()].into() }
     }
 
-    fn node() -> Node {
-        let problem = Problem { reason: "DiskMissing".into(), message: "not there".into() };
+    fn pool_with(problem: &Problem) -> PoolObserved {
         let disk = DiskObserved {
             health: DiskHealth::Offline,
             capacity: Bytes(5),
             problem: Some(problem.clone()),
             nvme: Some(nvme_report()),
         };
-        let pool = PoolObserved {
+        PoolObserved {
             id: Some(PoolId::from_random(3)),
             health: PoolHealth::ReadOnly,
             capacity: Bytes(100),
@@ -401,7 +400,12 @@ mod tests {
             allocation_unit: Bytes(4),
             disks: BTreeMap::from([("/dev/a".parse().unwrap(), disk)]),
             problem: Some(problem.clone()),
-        };
+        }
+    }
+
+    fn node() -> Node {
+        let problem = Problem { reason: "DiskMissing".into(), message: "not there".into() };
+        let pool = pool_with(&problem);
         let pool_name = "p1".parse::<PoolName>().unwrap();
         Node {
             evacuations: BTreeMap::new(),

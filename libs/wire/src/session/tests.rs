@@ -53,11 +53,7 @@ fn desired() -> DesiredNode {
         node: "n1".into(),
         revision: Revision { incarnation: 1, index: 10 },
         cores: Some(Cores::List(vec![0, 2])),
-        listeners: vec![Listener {
-            transport: Transport::Tcp,
-            bind: "0.0.0.0:4420".parse().unwrap(),
-            advertise: "192.0.2.7:4420".parse().unwrap(),
-        }],
+        listeners: vec![listener()],
         pools: vec![DesiredPool {
             renewal: Some(basalt_desired::Renewal::Replaces(PoolId::from_random(9))),
             name: pool.clone(),
@@ -83,6 +79,11 @@ fn desired() -> DesiredNode {
         sockets: vec![socket_order(id)],
         former_access: Default::default(),
     }
+}
+
+fn listener() -> Listener {
+    let (bind, advertise) = ("0.0.0.0:4420".parse().unwrap(), "192.0.2.7:4420".parse().unwrap());
+    Listener { transport: Transport::Tcp, bind, advertise }
 }
 
 fn portal() -> SocketAddr {

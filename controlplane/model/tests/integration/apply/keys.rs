@@ -14,7 +14,7 @@ fn wrap(id: KeyId, version: u32) -> WrappedKey {
 impl Played {
     /// Cluster that serves volume 0, encrypted, from two of three nodes.
     fn with_key() -> (Self, KeyId) {
-        let mut played = Self::new(3);
+        let mut played = Self::of_level(FeatureLevel::SECURITY, 3);
         played.create(0, encrypted(2)).unwrap();
         let id = played.volume().key.unwrap();
         assert!(

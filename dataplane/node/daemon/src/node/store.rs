@@ -9,9 +9,9 @@
 //! ```
 //!
 //! A state with replicas has the magic "BSLTDES2". A release without replication refuses it, and so never
-//! serves one replica as the volume. A state with authenticated links has "BSLTDES3", so that no older
-//! release sends their keys. Only the owner may read the files: the state has the keys of replicas and
-//! attachments.
+//! serves one replica as the volume. A state with authenticated links or encrypted volumes has
+//! "BSLTDES3", so that no older release sends the links' keys or serves ciphertext. Only the owner may read
+//! the files: the state has the keys of replicas and attachments.
 //!
 //! Integers are little endian. A `lock` file keeps a second daemon out of the same directory.
 
@@ -29,7 +29,7 @@ use crate::reactors::cores::WantedCores;
 
 const DESIRED_MAGIC: &[u8; 8] = b"BSLTDES1";
 const REPLICATED_MAGIC: &[u8; 8] = b"BSLTDES2";
-const AUTHENTICATED_MAGIC: &[u8; 8] = b"BSLTDES3";
+const SECURED_MAGIC: &[u8; 8] = b"BSLTDES3";
 const OWNER_ONLY: u32 = 0o600;
 const DESIRED_HEADER_BYTES: usize = 16;
 /// A longer file is not one of ours: a node has at most some thousands of volumes of some hundred bytes each.
@@ -209,8 +209,9 @@ fn encode(desired: &DesiredNode) -> io::Result<Vec<u8>> {
 /// Magic number that keeps a state from the releases which would misread it.
 fn magic(desired: &DesiredNode) -> &'static [u8; 8] {
     let replicated = || desired.volumes.iter().filter_map(|volume| volume.replication.as_ref());
-    if replicated().any(|replication| replication.authenticated) {
-        AUTHENTICATED_MAGIC
+    let is_encrypted = desired.volumes.iter().any(|volume| volume.key.is_some());
+    if is_encrypted || replicated().any(|replication| replication.authenticated) {
+        SECURED_MAGIC
     } else if replicated().next().is_some() || desired.tombstones.iter().any(|gone| gone.replica.is_some()) {
         REPLICATED_MAGIC
     } else {
@@ -223,8 +224,7 @@ fn decode(bytes: &[u8]) -> Result<DesiredNode, &'static str> {
         return Err("it is shorter than its header");
     };
     let (fields, stored) = header.split_at(DESIRED_HEADER_BYTES - 4);
-    if ![DESIRED_MAGIC, REPLICATED_MAGIC, AUTHENTICATED_MAGIC].iter().any(|magic| fields.starts_with(*magic))
-    {
+    if ![DESIRED_MAGIC, REPLICATED_MAGIC, SECURED_MAGIC].iter().any(|magic| fields.starts_with(*magic)) {
         return Err("it has no magic number");
     }
     if checksum(fields, body).to_le_bytes() != stored {
@@ -411,6 +411,17 @@ pub(crate) mod tests {
         assert!(encode(&state).unwrap().starts_with(b"BSLTDES3"));
         assert!(!format!("{state:?}").contains("205"), "the key is shown");
         assert_eq!(decode(include_bytes!("../../tests/golden/desired-12-links")), Ok(state));
+    }
+
+    #[test]
+    fn a_state_with_an_encrypted_volume_is_closed_to_releases_that_would_serve_ciphertext() {
+        let mut state = full();
+        let (id, check) = (basalt_ids::KeyId::from_random(1), basalt_ids::KeyCheck([7; 16]));
+        state.volumes[0].key =
+            Some(basalt_ids::WrappedKey { id, check, version: 1, wrap: "secret:1".into() });
+        let encoded = encode(&state).unwrap();
+        assert!(encoded.starts_with(b"BSLTDES3"));
+        assert_eq!(decode(&encoded), Ok(state));
     }
 
     #[test]

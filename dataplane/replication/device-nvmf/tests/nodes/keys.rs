@@ -135,7 +135,6 @@ fn a_lease_is_renewed_in_time_while_the_links_of_1000_volumes_open_at_once() {
             leased.call(Call::Lease).await.unwrap();
             longest = longest.max(thread_time() - before);
         }
-        eprintln!("MEASURE {:?} {longest:?}", handle.precise_now().since(began));
         handle.stop();
         let outcomes = links.into_iter().map(|mut link| link.take_output().map(Result::err));
         (outcomes.filter(|outcome| *outcome != Some(None)).collect::<Vec<_>>(), longest)
