@@ -182,11 +182,13 @@ impl Review<'_> {
             self.set_role(member, if leaves { ReplicaRole::Leaving } else { ReplicaRole::InSync });
         }
         if self.is_set_stable(epoch) {
-            // At the limit of replicas per volume, the stalest one is removed to free a slot.
+            // At the limit of replicas per volume, the stalest one is removed to free a slot. One that is being
+            // rebuilt stays: it may be about to restore redundancy.
             let at_limit =
                 replication.replicas.len() >= ReplicaId::PER_VOLUME_MAX && retained.len() < goal.count;
-            let stale =
-                |replica: &&Replica| at_limit && !replica.role.is_member() && !retained.contains(&replica.id);
+            let stale = |replica: &&Replica| {
+                at_limit && replica.role == ReplicaRole::OutOfSync && !retained.contains(&replica.id)
+            };
             let oldest =
                 replication.replicas.iter().filter(stale).min_by_key(|replica| replica.in_sync_until);
             self.remove(|replica| {
