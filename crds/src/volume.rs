@@ -122,8 +122,8 @@ pub struct VolumeSpec {
     pub thin: bool,
 
     /// Encryption at rest with AES-256-XTS, under a key that the volume shares with its snapshots and their
-    /// clones. With `source` it must be as for the snapshot's volume. Default: false. Immutable once the volume
-    /// exists.
+    /// clones. With `source` it must be as for the snapshot's volume. Default: false. Immutable once the
+    /// volume exists.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub encrypted: bool,
 

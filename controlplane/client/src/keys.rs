@@ -17,7 +17,7 @@ impl Client {
         self.list_keys(true)
     }
 
-    /// Gives the leader data keys for the nodes, or the reasons why they are not to be had. Only the operator may.
+    /// Gives the leader data keys for the nodes, or the reasons why they are missing. Only the operator may.
     pub async fn supply_keys(&self, keys: &[(KeyId, Result<DataKey, String>)]) -> Result<(), ClientError> {
         let request = api::SupplyKeysRequest { keys: keys.iter().map(wire::encode_supplied).collect() };
         let supply = |channel, request| async move { control(channel).supply_keys(request).await };

@@ -43,8 +43,8 @@ impl DataKeys {
         keys.into_values().cloned().collect()
     }
 
-    /// Takes a result of the key service. A new key comes before its wrap is committed, so that nodes get both
-    /// together.
+    /// Takes a result of the key service. A new key comes before its wrap is committed, so that nodes get
+    /// both together.
     fn take(&mut self, state: &State, id: KeyId, outcome: Result<DataKey, String>) {
         match outcome {
             _ if !state.keys().contains_key(&id) => {}
@@ -88,8 +88,8 @@ impl DataKeys {
 }
 
 impl<D: Disk> Member<D> {
-    /// Answers a request about keys. The state of a deposed leader is good enough: each step that follows from
-    /// it is harmless later, or refused.
+    /// Answers a request about keys. The state of a deposed leader is good enough: each step that follows
+    /// from it is harmless later, or refused.
     ///
     /// # Errors
     /// This member does not lead.

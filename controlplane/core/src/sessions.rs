@@ -390,7 +390,8 @@ impl<D: Disk> Member<D> {
         self.outputs.nodes.push((id, ToNode::Welcome(welcome)));
     }
 
-    /// Sends the node's data keys if they have changed. They go first, so that a volume is not locked for a moment.
+    /// Sends the node's data keys if they have changed. They go first, so that a volume is not locked for a
+    /// moment.
     fn push_keys(&mut self, id: SessionId, name: &NodeName) {
         let Some(session) = self.sessions.sessions.get_mut(&id) else { return };
         let keys = self.data_keys.of_node(&self.state, name);

@@ -215,7 +215,7 @@ impl State {
         self.keys.range((after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded))
     }
 
-    /// These keys, each with its family. The fields that only the leader knows have their defaults.
+    /// Returns these keys with their families. The fields that only the leader knows have their defaults.
     pub fn key_views(&self, ids: impl Iterator<Item = KeyId>) -> impl Iterator<Item = KeyView> {
         let mut deleted = None;
         ids.filter_map(move |id| {

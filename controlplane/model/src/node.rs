@@ -296,8 +296,8 @@ pub struct NodeObserved {
     /// Replicas that the node holds without a desired state, by volume. No API shows them.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub unlisted: BTreeMap<VolumeId, UnlistedReplica>,
-    /// Keys of data that the node holds without a desired state, and wraps that are newer than the desired ones.
-    /// No API shows them.
+    /// Keys of data that the node holds without a desired state, and wraps that are newer than the desired
+    /// ones. No API shows them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unlisted_keys: Vec<basalt_ids::WrappedKey>,
 }

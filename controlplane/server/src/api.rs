@@ -1,7 +1,7 @@
 //! The service `basalt.api.v1.ControlPlane`.
 
 use basalt_core::{Page, Read, ReadResult};
-use basalt_model::{Mutation, Node, NodeName, RunningTime, Snapshot, SnapshotName, Volume, VolumeName};
+use basalt_model::{Mutation, NodeName, RunningTime, SnapshotName, VolumeName};
 use basalt_proto::api::{
     self, control_plane_client::ControlPlaneClient, control_plane_server::ControlPlane, get_snapshot_request,
     get_volume_request, purge_trash_request,
@@ -587,19 +587,4 @@ fn not_found(message: String) -> Status {
 /// been deleted since.
 fn shown<T>(object: Option<T>, what: &str) -> Result<T, Status> {
     object.ok_or_else(|| not_found(format!("{what} of this request has been deleted since")))
-}
-
-/// Returns the watch event for a node.
-pub(crate) fn node_put(node: &Node) -> api::watch_response::Event {
-    api::watch_response::Event::NodePut(wire::node::encode(node))
-}
-
-/// Returns the watch event for a snapshot.
-pub(crate) fn snapshot_put(snapshot: &Snapshot) -> api::watch_response::Event {
-    api::watch_response::Event::SnapshotPut(wire::snapshot::encode(snapshot))
-}
-
-/// Returns the watch event for a volume.
-pub(crate) fn volume_put(volume: &Volume) -> api::watch_response::Event {
-    api::watch_response::Event::VolumePut(wire::volume::encode(volume))
 }

@@ -3,8 +3,9 @@
 use std::{sync::Arc, time::Duration};
 
 use basalt_core::{ClientRequest, Event, EventKind, Page, Read, ReadResult, Reply, RequestError};
-use basalt_model::{Revision, State};
+use basalt_model::{Node, Revision, Snapshot, State, Volume};
 use basalt_proto::api::{self, watch_response};
+use basalt_wire as wire;
 use tokio::{
     sync::{Semaphore, broadcast, mpsc},
     time::{Instant, sleep_until},
@@ -13,7 +14,6 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
 
 use crate::{
-    api::{node_put, snapshot_put, volume_put},
     driver::About,
     edge::{self, Edge},
     errors,
@@ -299,4 +299,19 @@ impl Watch {
     fn stopped() -> End {
         errors::refused(crate::driver::Refused::Stopped).into()
     }
+}
+
+/// Returns the watch event for a node.
+fn node_put(node: &Node) -> watch_response::Event {
+    watch_response::Event::NodePut(wire::node::encode(node))
+}
+
+/// Returns the watch event for a snapshot.
+fn snapshot_put(snapshot: &Snapshot) -> watch_response::Event {
+    watch_response::Event::SnapshotPut(wire::snapshot::encode(snapshot))
+}
+
+/// Returns the watch event for a volume.
+fn volume_put(volume: &Volume) -> watch_response::Event {
+    watch_response::Event::VolumePut(wire::volume::encode(volume))
 }

@@ -54,8 +54,8 @@ pub struct NodeReport {
     pub vacant_disks: BTreeMap<String, VacantDisk>,
     /// Replicas that the desired state does not name, by volume.
     pub unlisted: BTreeMap<VolumeId, UnlistedReplica>,
-    /// Stored keys of which the desired state knows less, as after the control plane was restored: those of data
-    /// in service that it does not list, and newer wraps. One for each id, ascending.
+    /// Stored keys of which the desired state knows less, as after the control plane was restored: those of
+    /// data in service that it does not list, and newer wraps. One for each id, ascending.
     pub unlisted_keys: Vec<basalt_ids::WrappedKey>,
 }
 

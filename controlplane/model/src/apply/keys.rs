@@ -67,8 +67,8 @@ impl State {
         Ok(Receipt::Done)
     }
 
-    /// Takes a node's wrap if it is newer. The state was then restored from before a rotation, and the wrapping key
-    /// of its own wrap may be deleted.
+    /// Takes a node's wrap if it is newer. The state was then restored from before a rotation, and the
+    /// wrapping key of its own wrap may be deleted.
     pub(super) fn adopt_wrap(&mut self, context: &mut Context<'_>, stored: &WrappedKey) {
         let is_older = |key: &&Key| {
             key.version() < stored.version && key.may_have(stored) && !planted!("key-newer-wrap-ignored")

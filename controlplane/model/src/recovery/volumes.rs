@@ -54,8 +54,8 @@ impl Recovery<'_> {
         Ok(())
     }
 
-    /// Lists a key with the newest wrap of its family. A rotation may have been under way, so the older wrapping
-    /// keys are retired again.
+    /// Lists a key with the newest wrap of its family. A rotation may have been under way, so the older
+    /// wrapping keys are retired again.
     fn add_key(&mut self, wrapped: &WrappedKey) {
         if self.state.keys.get(&wrapped.id).is_none_or(|known| known.version() < wrapped.version) {
             let stage = if wrapped.version > 1 { KeyStage::Retiring } else { KeyStage::Ready };

@@ -182,8 +182,8 @@ impl Review<'_> {
             self.set_role(member, if leaves { ReplicaRole::Leaving } else { ReplicaRole::InSync });
         }
         if self.is_set_stable(epoch) {
-            // At the limit of replicas per volume, the stalest one is removed to free a slot. One that is being
-            // rebuilt stays: it may be about to restore redundancy.
+            // At the limit of replicas per volume, the stalest one is removed to free a slot. One that is
+            // being rebuilt stays: it may be about to restore redundancy.
             let at_limit =
                 replication.replicas.len() >= ReplicaId::PER_VOLUME_MAX && retained.len() < goal.count;
             let stale = |replica: &&Replica| {

@@ -65,9 +65,9 @@ impl Xts {
         let tweak = u128::from(number).to_le_bytes();
         let (context, mut written) = (self.0.as_ptr(), 0);
         let length = c_int::try_from(SECTOR_BYTES).unwrap_or(0);
-        // SAFETY: the context has a cipher and a key, and the tweak has the 16 bytes of that cipher's IV. Null
-        // and -1 keep cipher, key and direction. XTS writes as many bytes as it reads, and may work in place
-        // (EVP_EncryptInit(3), EVP_aes_256_xts(3)).
+        // SAFETY: the context has a cipher and a key, and the tweak has the 16 bytes of that cipher's IV.
+        // Null and -1 keep cipher, key and direction. XTS writes as many bytes as it reads, and may work in
+        // place (EVP_EncryptInit(3), EVP_aes_256_xts(3)).
         let is_done = unsafe {
             openssl_sys::EVP_CipherInit_ex(
                 context,

@@ -1,5 +1,5 @@
-//! Wrapping keys in Secrets: one Secret for each family, with an entry for each version. Data keys are wrapped
-//! by AES Key Wrap (RFC 3394).
+//! Wrapping keys in Secrets: one Secret for each family, with an entry for each version. Data keys are
+//! wrapped by AES Key Wrap (RFC 3394).
 
 use aes_kw::KekAes256;
 use basalt_model::{DataKey, KeyId, WrappedKey};

@@ -1,5 +1,5 @@
-//! Wrapping keys in the transit engine of Vault or OpenBao, which never hands them out. The calls are those of
-//! Vault's API documentation, "Transit secrets engine (API)".
+//! Wrapping keys in the transit engine of Vault or OpenBao, which never hands them out. The calls are those
+//! of Vault's API documentation, "Transit secrets engine (API)".
 
 use std::fs;
 use std::net::IpAddr;

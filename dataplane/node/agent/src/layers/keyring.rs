@@ -39,8 +39,8 @@ impl Keyring {
         }
     }
 
-    /// Forgets the keys that are not needed. A key of a served volume stays even if the leader omits it: a new
-    /// leader has no keys at first.
+    /// Forgets the keys that are not needed. A key of a served volume stays even if the leader omits it: a
+    /// new leader has no keys at first.
     pub(crate) fn forget_unused(&self, desired: &DesiredNode) {
         let served = desired.volumes.iter().filter(|volume| volume.serve);
         let served: BTreeSet<_> = served.filter_map(|volume| Some(volume.key.as_ref()?.check)).collect();

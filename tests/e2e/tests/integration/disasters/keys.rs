@@ -20,7 +20,7 @@ path "transit/keys/basalt-key-*"    { capabilities = ["create", "read", "update"
 path "transit/encrypt/basalt-key-*" { capabilities = ["update"] }
 path "transit/decrypt/basalt-key-*" { capabilities = ["update"] }"#;
 
-/// Creates, rotates, recovers and destroys a key. `versions` lists those that the store has of a wrapping key.
+/// Creates, rotates, recovers and destroys a key. `versions` lists a wrapping key's versions in the store.
 fn life_of_a_key(rig: &Rig, store: &str, versions: impl Fn(&str) -> Vec<String>) {
     add_storage(rig);
     let spec = json!({"size": "16Mi", "encrypted": true, "allowedHosts": ["*"]});

@@ -154,8 +154,8 @@ spec:
               encrypted:
                 description: |-
                   Encryption at rest with AES-256-XTS, under a key that the volume shares with its snapshots and their
-                  clones. With `source` it must be as for the snapshot's volume. Default: false. Immutable once the volume
-                  exists.
+                  clones. With `source` it must be as for the snapshot's volume. Default: false. Immutable once the
+                  volume exists.
                 type: boolean
               initialized:
                 description: |-
