@@ -102,7 +102,7 @@ impl Review<'_> {
                     self.set_role(replica, ReplicaRole::OutOfSync);
                 }
             } else if possible
-                && self.is_available(replica)
+                && self.responsive.contains(replica.node())
                 && replica.size() >= replication.served_size
                 && !state.awaits_origin(volume.id, replica)
             {
