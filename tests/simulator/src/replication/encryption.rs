@@ -126,7 +126,8 @@ impl World {
                 wrap: format!("wrap {}", version + 1),
             };
             let lowest = self.key_service.as_ref().and_then(|service| service.lowest.get(&id));
-            if lowest.is_some_and(|lowest| version < *lowest) {
+            // The operator destroys a key without unwrapping it (operator/controller/src/keys/mod.rs).
+            if view.key.stage != KeyStage::Destroying && lowest.is_some_and(|lowest| version < *lowest) {
                 event!("the key service cannot unwrap version {version} of {id}");
                 continue;
             }
