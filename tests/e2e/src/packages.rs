@@ -1,5 +1,6 @@
-//! Debian packages that tests need.
+//! Packages that tests need.
 
+use basalt_kube::CondaEnvironment;
 pub use basalt_kube::packages::{Requirement, ensure, unpacked};
 
 /// Requirements for building and booting a guest.
@@ -68,3 +69,6 @@ pub const OPENSSL: &[Requirement] = &[Requirement { program: "openssl", package:
 /// Requirements of all tests but those for Arm.
 pub const NATIVE: [&[Requirement]; 9] =
     [GUEST, LIBISCSI, ODD_DISKS, NETWORK, PROMETHEUS, NODE_SERVICE, SCREENS, IMAGE_STORE, OPENSSL];
+
+/// Key store of a long test. Debian has no package of it.
+pub const VAULT: CondaEnvironment = CondaEnvironment(&["vault=1.21.4"]);

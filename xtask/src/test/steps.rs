@@ -98,8 +98,8 @@ pub(super) fn all() -> Result<Vec<Step>> {
     steps.extend(end_to_end(Tier::Quick)?);
     steps.extend(ansible()?);
     steps.extend(of_crates()?);
-    let long = end_to_end(Tier::Long)?.into_iter().chain(upgrade()?).chain(long_ansible()?);
-    let long = long.chain(optimised()?).chain(other_builds()?);
+    let long = long_preparations()?.into_iter().chain(end_to_end(Tier::Long)?).chain(upgrade()?);
+    let long = long.chain(long_ansible()?).chain(optimised()?).chain(other_builds()?);
     steps.extend(long.map(|step| Step { tier: Tier::Long, ..step }));
     Ok(steps)
 }
@@ -184,7 +184,7 @@ fn end_to_end(tier: Tier) -> Result<Vec<Step>> {
     let steps = steps.map(|(name, what, action, percent)| {
         let needs: &[&str] = match (name, tier) {
             ("pods" | "cluster", _) => &["guests", "fixture"],
-            ("up", Tier::Long) => &["guests", "go"],
+            ("up", Tier::Long) => &["guests", "go", "vault"],
             _ => &["guests"],
         };
         let load = if (name, tier) == ("pods", Tier::Long) { Load::Alone } else { Load::Percent(percent) };
@@ -196,12 +196,15 @@ fn end_to_end(tier: Tier) -> Result<Vec<Step>> {
         let step = Step { load, ..Step::new(name, what, vec![action]) };
         step.needs(needs).affected_by(Inputs::Programs).with(&environment)
     });
+    Ok(steps.into())
+}
+
+/// Returns the steps that get programs for long end-to-end tests.
+fn long_preparations() -> Result<[Step; 2]> {
     let go = Step::new("go", "Kubernetes from Go modules, and go vet", commands(&["xtask go"]));
-    Ok((tier == Tier::Long)
-        .then(|| go.affected_by(Inputs::Package("basalt-kube")))
-        .into_iter()
-        .chain(steps)
-        .collect())
+    let setup = Action::Command(vec![built("basalt-test-setup")?, "--vault".to_owned()]);
+    let vault = Step::new("vault", "Vault from conda-forge, once", vec![setup]).light().needs(&["programs"]);
+    Ok([go.affected_by(Inputs::Package("basalt-kube")), vault.affected_by(Inputs::None)])
 }
 
 /// Returns the steps that build the previous release and upgrade it to this tree.

@@ -3,16 +3,14 @@
 use std::fs;
 use std::process::{Command, Stdio};
 
+use basalt_e2e::packages::VAULT;
 use basalt_e2e::process::run;
-use basalt_kube::CondaEnvironment;
 use basalt_wait::eventually;
 use serde_json::{Value, json};
 
 use super::kubelet::{Process, text};
 use super::rig::{LIMIT, PODS, Rig};
 use super::{add_storage, basalt_object, expect, until_daemon_is_ready, until_online};
-
-const VAULT: CondaEnvironment = CondaEnvironment(&["vault=1.21.4"]);
 
 /// The policy of docs/guide/encryption.md.
 const POLICY: &str = r#"
