@@ -17,6 +17,7 @@ use basalt_nvmf_tcp::host::pattern;
 use basalt_reactor::real::RealDriver;
 use basalt_reactor::{DiskOptions, Reactor, ReactorOptions};
 use basalt_wait::until;
+use rustix::fs::{SeekFrom, seek};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
@@ -73,6 +74,19 @@ fn files(folder: &Path) -> Vec<PathBuf> {
         .collect()
 }
 
+/// Reads the blocks of a file that hold data (lseek(2)). The holes of the disks would fill gigabytes of the
+/// page cache.
+fn without_holes(path: &Path) -> Vec<u8> {
+    let (mut data, mut end) = (Vec::new(), 0);
+    let Ok(mut file) = File::open(path) else { return data };
+    while let Ok(start) = seek(&file, SeekFrom::Data(end)) {
+        end = seek(&file, SeekFrom::Hole(start)).unwrap();
+        seek(&file, SeekFrom::Start(start)).unwrap();
+        file.by_ref().take(end - start).read_to_end(&mut data).unwrap();
+    }
+    data
+}
+
 /// Counts the sectors of all disks that are the first one of each seed's pattern.
 fn count_on_disks<const N: usize>(cluster: &Cluster, seeds: [u64; N]) -> [usize; N] {
     let heads = seeds.map(|seed| {
@@ -80,16 +94,10 @@ fn count_on_disks<const N: usize>(cluster: &Cluster, seeds: [u64; N]) -> [usize;
         pattern(seed, 0, &mut head);
         head
     });
-    let (mut counts, mut chunk) = ([0; N], vec![0; 1 << 20]);
-    for path in files(&cluster.state().join("disks")) {
-        let mut disk = File::open(path).unwrap();
-        while disk.read_exact(&mut chunk).is_ok() {
-            for sector in chunk.chunks(512).filter(|sector| sector[..8] != [0; 8]) {
-                heads
-                    .iter()
-                    .zip(&mut counts)
-                    .for_each(|(head, count)| *count += usize::from(sector.starts_with(head)));
-            }
+    let mut counts = [0; N];
+    for data in files(&cluster.state().join("disks")).iter().map(|path| without_holes(path)) {
+        for (head, count) in heads.iter().zip(&mut counts) {
+            *count += data.chunks(512).filter(|sector| sector.starts_with(head)).count();
         }
     }
     counts
@@ -110,7 +118,7 @@ fn nothing_is_left_in_clear(cluster: &Cluster, key: &Value) {
         json!(bytes[..16]).to_string().trim_end_matches(']').into(),
     ];
     for path in ["data", "logs"].iter().flat_map(|folder| files(&cluster.state().join(folder))) {
-        let content = fs::read(&path).unwrap_or_default();
+        let content = without_holes(&path);
         let is_found = |form: &Vec<u8>| content.windows(form.len()).any(|window| window == form);
         assert!(!forms.iter().any(is_found), "{} has the data key", path.display());
     }
