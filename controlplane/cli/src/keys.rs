@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use anyhow::{bail, ensure};
 use basalt_client::Client;
-use basalt_model::{KeyChange, KeyId, KeyRefusal, KeyStage, KeyUser, KeyView, Mutation};
+use basalt_model::{Key, KeyChange, KeyId, KeyRefusal, KeyStage, KeyUser, KeyView, Mutation};
 use clap::Subcommand;
 use serde_json::{Value, json};
 
@@ -130,7 +130,7 @@ fn choose(
         keys.retain(|view| is_of_all(view) && view.key.stage != KeyStage::Destroying);
         return Ok(keys);
     };
-    let id = what.trim_start_matches("basalt-key-").parse().ok();
+    let id = what.trim_start_matches(Key::NAME_PREFIX).parse().ok();
     keys.retain(|view| Some(view.id) == id || view.family.iter().any(|user| user.name == what));
     ensure!(
         !keys.is_empty(),
@@ -162,7 +162,7 @@ fn state(view: &KeyView) -> String {
 /// Reason why the work on a key does not end.
 fn obstacle(view: &KeyView) -> Option<String> {
     let behind = || view.family.iter().filter(|user| !user.has_newest_wrap);
-    match &view.problem {
+    match view.problem.as_ref().or(view.held_back.as_ref()) {
         Some(problem) => Some(problem.clone()),
         None if view.has_work() => Some("waiting for the operator".to_owned()),
         None => (view.key.stage == KeyStage::Retiring).then(|| {

@@ -37,6 +37,9 @@ impl DataKeys {
 
     /// Keys of the volumes that a node serves, or may have to after a failover.
     pub(crate) fn of_node(&self, state: &State, node: &NodeName) -> Vec<DataKey> {
+        if self.keys.is_empty() {
+            return Vec::new();
+        }
         let served = state.volumes_on(node).filter(|volume| volume.lifecycle == Lifecycle::Active);
         let keys: BTreeMap<_, _> =
             served.filter_map(|volume| Some((volume.key?, self.get(state, volume.key?)?))).collect();

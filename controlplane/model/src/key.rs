@@ -4,17 +4,20 @@
 //! wrap. The operator's key service does all work with the key store, and reports each step by a
 //! [`KeyChange`]. A key outlives its family until it is destroyed on explicit order.
 
-use crate::ids::{NodeName, Revision, Timestamp, VolumeId};
+use crate::ids::{Incarnation, NodeName, Revision, Timestamp, VolumeId};
+use crate::node::Node;
 use crate::refusal::RefusalKind;
 use crate::replication::Replication;
 use crate::snapshot::Snapshot;
 use crate::state::State;
 use crate::trash::{Trashed, TrashedData};
 use crate::volume::{Lifecycle, Volume, VolumeObserved};
+use basalt_clock::planted;
+use basalt_desired::PoolHealth;
 use basalt_ids::{KeyId, WrappedKey};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use std::ops::Bound;
+use std::ops::{Bound, RangeBounds};
 
 /// Key of one family.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -70,6 +73,8 @@ pub struct KeyView {
     pub key: Key,
     /// Volumes and snapshots, those in the trash included.
     pub family: Vec<KeyUser>,
+    /// Reason why data outside the family may need the older versions of the wrapping key.
+    pub held_back: Option<String>,
     /// True if a volume is served and the leader lacks the data key.
     pub is_missing: bool,
     /// Last failure of the key service.
@@ -121,6 +126,11 @@ pub enum KeyRefusal {
         /// The node.
         node: NodeName,
     },
+    /// Node that has not reported all of its data to a restored control plane.
+    #[error(
+        "the control plane was restored, and does not know yet what node {0} holds: bring the node and its pools online, or abandon what is lost"
+    )]
+    Unreported(NodeName),
     /// Clone with another encryption than its snapshot.
     #[error(
         "spec.encrypted must be {0}, as for the volume of the snapshot: a restored volume shares its data and its key"
@@ -135,6 +145,8 @@ pub enum KeyRefusal {
 }
 
 impl Key {
+    /// Beginning of a wrapping key's name in its store. The id follows.
+    pub const NAME_PREFIX: &str = "basalt-key-";
     /// Maximum number of keys.
     pub const COUNT_MAX: usize = 2 * State::MAX_VOLUMES;
 
@@ -153,7 +165,9 @@ impl KeyView {
     /// Returns true if the older versions of the wrapping key can be deleted now.
     pub fn may_retire(&self) -> bool {
         let is_confirmed = self.family.iter().all(|user| user.has_newest_wrap);
-        self.key.stage == KeyStage::Retiring && (is_confirmed || basalt_clock::planted!("key-retired-early"))
+        self.key.stage == KeyStage::Retiring
+            && (is_confirmed || planted!("key-retired-early"))
+            && (self.held_back.is_none() || planted!("key-unlisted-data-ignored"))
     }
 
     /// Returns true if the key service has something to do.
@@ -181,7 +195,9 @@ impl KeyRefusal {
     pub(crate) fn kind(&self) -> RefusalKind {
         match self {
             Self::Missing(_) => RefusalKind::NotFound,
-            Self::Stage(..) | Self::InUse { .. } | Self::Unlisted { .. } => RefusalKind::Precondition,
+            Self::Stage(..) | Self::InUse { .. } | Self::Unlisted { .. } | Self::Unreported(_) => {
+                RefusalKind::Precondition
+            }
             Self::AsItsSource(_) => RefusalKind::Invalid,
             Self::Limit => RefusalKind::Exhausted,
         }
@@ -222,8 +238,36 @@ impl State {
             let key = self.keys.get(&id)?.clone();
             let deleted = deleted.get_or_insert_with(|| self.deleted_users()).remove(&id);
             let family = self.users(id).chain(deleted.into_iter().flatten()).collect();
-            Some(KeyView { id, key, family, is_missing: false, problem: None })
+            let older = (key.stage == KeyStage::Retiring).then(|| self.check_unlisted(id, ..key.version()));
+            let held_back = older.and_then(Result::err).map(|refusal| refusal.to_string());
+            Some(KeyView { id, key, family, held_back, is_missing: false, problem: None })
         })
+    }
+
+    /// Checks that no data which only a node knows can need these versions of a wrapping key.
+    pub(crate) fn check_unlisted(
+        &self,
+        key: KeyId,
+        versions: impl RangeBounds<u32>,
+    ) -> Result<(), KeyRefusal> {
+        let is_needed = |stored: &WrappedKey| stored.id == key && versions.contains(&stored.version);
+        for node in self.nodes.values().filter(|node| !node.abandoned) {
+            if node.observed.unlisted_keys.iter().any(is_needed) {
+                return Err(KeyRefusal::Unlisted { key, node: node.name.clone() });
+            }
+            if self.incarnation > Incarnation(1) && !self.has_reported_all(node) {
+                return Err(KeyRefusal::Unreported(node.name.clone()));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns true if a node's last report compares all of its pools with this incarnation's desired state.
+    fn has_reported_all(&self, node: &Node) -> bool {
+        let is_open = |health| matches!(health, PoolHealth::Online | PoolHealth::ReadOnly);
+        let mut pools = node.spec.pools.keys().filter(|pool| !node.abandoned_pools.contains(*pool));
+        node.observed.incarnation == Some(self.incarnation)
+            && pools.all(|pool| node.pool(pool).is_some_and(|pool| is_open(pool.health)))
     }
 
     /// Ids of the volumes and snapshots with this key that are not in the trash.

@@ -2,7 +2,8 @@
 
 use crate::disks::{Evacuation, Replacement};
 use crate::ids::{
-    BootId, Bytes, DiskPath, InstanceId, NodeName, ObjectUid, PoolId, PoolName, Revision, Timestamp, VolumeId,
+    BootId, Bytes, DiskPath, Incarnation, InstanceId, NodeName, ObjectUid, PoolId, PoolName, Revision,
+    Timestamp, VolumeId,
 };
 use crate::replication::Drain;
 use crate::socket::SocketObserved;
@@ -297,9 +298,12 @@ pub struct NodeObserved {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub unlisted: BTreeMap<VolumeId, UnlistedReplica>,
     /// Keys of data that the node holds without a desired state, and wraps that are newer than the desired
-    /// ones. No API shows them.
+    /// ones: the oldest and the newest of each key. No API shows them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unlisted_keys: Vec<basalt_ids::WrappedKey>,
+    /// Incarnation of the desired state that the report is about, unless it is the first. No API shows it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub incarnation: Option<Incarnation>,
 }
 
 impl NodeObserved {

@@ -35,6 +35,7 @@ pub fn encode(view: &KeyView) -> api::Key {
         created_at_ms: view.key.created_at.0,
         family: view.family.iter().map(user).collect(),
         missing: view.is_missing,
+        held_back: view.held_back.clone().unwrap_or_default(),
         problem: view.problem.clone().unwrap_or_default(),
     }
 }
@@ -63,6 +64,7 @@ pub fn decode(key: api::Key) -> Result<KeyView, WireError> {
         },
         family: key.family.into_iter().map(user).collect::<Result<_, _>>()?,
         is_missing: key.missing,
+        held_back: Some(key.held_back).filter(|reason| !reason.is_empty()),
         problem: Some(key.problem).filter(|problem| !problem.is_empty()),
     })
 }
@@ -160,6 +162,7 @@ pub(crate) mod tests {
         let (stage, created_at, wrapped_at) = (KeyStage::Retiring, Timestamp(4), Revision(5));
         let (id, name) = (VolumeId::from_random(6), "db".to_owned());
         let view = KeyView {
+            held_back: Some("node a is away".to_owned()),
             id: wrapped().id,
             key: Key { wrapped: Some(wrapped()), stage, created_at, wrapped_at },
             family: vec![KeyUser { id, name, is_snapshot: true, is_deleted: false, has_newest_wrap: true }],

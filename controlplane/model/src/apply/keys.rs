@@ -3,7 +3,6 @@
 use super::Context;
 use crate::command::{CreateVolume, FeatureLevel, Receipt};
 use crate::key::{Key, KeyChange, KeyRefusal, KeyStage};
-use crate::node::Node;
 use crate::refusal::Refusal;
 use crate::state::State;
 use basalt_clock::{mark, planted};
@@ -99,10 +98,7 @@ impl State {
         if let Some(user) = self.users(key).next().as_ref().or(on_its_way) {
             return Err(KeyRefusal::InUse { key, user: user.to_string() }.into());
         }
-        let holds = |node: &&Node| node.observed.unlisted_keys.iter().any(|stored| stored.id == key);
-        if let Some(node) = self.nodes.values().find(holds) {
-            return Err(KeyRefusal::Unlisted { key, node: node.name.clone() }.into());
-        }
+        self.check_unlisted(key, ..)?;
         deleted.iter().for_each(|user| self.purge(context, user.id));
         Ok(())
     }

@@ -288,6 +288,7 @@ impl State {
                 .unlisted
                 .retain(|id, _| self.level >= FeatureLevel::RECORDS && self.volumes.contains_key(id));
             observed.unlisted_keys.retain(|key| self.keys.contains_key(&key.id));
+            observed.incarnation.take_if(|_| self.level < FeatureLevel::SECURITY);
             observed.sockets.retain(|id, _| {
                 self.volumes.get(id).is_some_and(|volume| volume.sockets.contains_key(&node.name))
             });

@@ -83,6 +83,7 @@ fn report() -> Body {
             portals: Vec::new(),
             unlisted: Default::default(),
             unlisted_keys: Vec::new(),
+            incarnation: None,
         }),
         volumes: volumes.map(|(health, number)| (VolumeId::from_random(number), volume(health))).collect(),
         trash: BTreeMap::from([(

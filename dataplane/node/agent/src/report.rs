@@ -55,7 +55,7 @@ pub(crate) fn observe(node: &Node) -> NodeReport {
     report
 }
 
-/// Newest wraps of the keys that a restored control plane may have forgotten, or may take for unused.
+/// Oldest and newest wraps of the keys that a restored control plane may have forgotten, or take for unused.
 fn unlisted_keys(node: &Node, desired: &DesiredNode) -> Vec<WrappedKey> {
     let listed = desired.volumes.iter().filter_map(|volume| Some((volume.id, volume.key.as_ref()?.version)));
     let listed: BTreeMap<_, _> = listed.collect();
@@ -66,9 +66,12 @@ fn unlisted_keys(node: &Node, desired: &DesiredNode) -> Vec<WrappedKey> {
     keys.retain(|(id, generation, key)| {
         listed.get(id) < Some(&key.version) && deleted.get(id) < Some(generation)
     });
-    keys.sort_by_key(|(.., key)| key.version);
-    let newest: BTreeMap<_, _> = keys.into_iter().map(|(.., key)| (key.id, key)).collect();
-    newest.into_values().collect()
+    keys.sort_by_key(|(.., key)| (key.id, key.version));
+    let families = keys.chunk_by(|(.., one), (.., other)| one.id == other.id);
+    let ends = families.flat_map(|family| family.first().into_iter().chain(family.last()));
+    let mut wraps: Vec<_> = ends.map(|(.., key)| key.clone()).collect();
+    wraps.dedup();
+    wraps
 }
 
 /// Problems of the jobs that have no report of their own.

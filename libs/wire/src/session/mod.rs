@@ -11,7 +11,7 @@ use basalt_desired::{
     SocketReport, Tombstone, TrashedVolume, VolumeHealth, VolumeReport,
 };
 use basalt_ids::{ClusterId, Epoch, Generation, PurgeOrder, ReplicaId, Revision, VolumeId};
-use basalt_model::{BootId, Bytes, NodeObserved, Report, TrashObserved};
+use basalt_model::{BootId, Bytes, Incarnation, NodeObserved, Report, TrashObserved};
 use basalt_proto::{
     api,
     node::{self as proto, desired_state},
@@ -278,6 +278,7 @@ fn decode_reservation(kept: proto::VolumeReservation) -> Reservation {
 pub fn encode_report(node: &str, report: &NodeReport) -> proto::NodeReport {
     proto::NodeReport {
         observed_revision: report.revision.index,
+        observed_incarnation: report.revision.incarnation,
         pools: report.pools.iter().map(encode_pool_report).collect(),
         endpoints: report.endpoints.iter().map(SocketAddr::to_string).collect(),
         rdma_endpoints: report.rdma_endpoints.iter().map(SocketAddr::to_string).collect(),
@@ -434,6 +435,8 @@ pub fn decode_report(report: proto::NodeReport, version: &str, boot: BootId) -> 
             problems: report.problems.into_iter().map(decode_problem).collect(),
             blank_disks: decode_blank_disks(&report.blank_disks)?,
             vacant_disks: crate::vacant::decode(report.vacant_disks),
+            incarnation: (report.observed_incarnation > 1)
+                .then_some(Incarnation(report.observed_incarnation)),
             unlisted_keys: report
                 .unlisted_keys
                 .into_iter()

@@ -112,8 +112,12 @@ impl Secrets {
         patched.map(drop).map_err(|error| self.failed(id, &error))
     }
 
+    fn full_name(&self, id: KeyId) -> String {
+        format!("{}/{}", self.namespace, name(id))
+    }
+
     fn missing(&self, id: KeyId, version: u32) -> KeyError {
-        KeyError::Missing { secret: format!("{}/{}", self.namespace, name(id)), version }
+        KeyError::Missing { secret: self.full_name(id), version }
     }
 
     fn failed(&self, id: KeyId, error: &kube::Error) -> KeyError {
@@ -121,6 +125,6 @@ impl Secrets {
             kube::Error::Api(status) => status.message.clone(),
             error => basalt_client::root_cause(error),
         };
-        KeyError::Kubernetes { secret: format!("{}/{}", self.namespace, name(id)), cause }
+        KeyError::Kubernetes { secret: self.full_name(id), cause }
     }
 }

@@ -1,6 +1,6 @@
 //! Key stores, which hold the wrapping keys. A key stays in the store that made it.
 
-use basalt_model::{DataKey, KeyId, WrappedKey};
+use basalt_model::{DataKey, Key, KeyId, WrappedKey};
 use zeroize::Zeroizing;
 
 use super::secrets::{self, Secrets};
@@ -84,7 +84,7 @@ impl KeyStores {
     pub async fn create(&self, id: KeyId) -> Result<(DataKey, WrappedKey), KeyError> {
         let key = DataKey::new(&*random::<{ DataKey::BYTES }>()?)
             .ok_or(KeyError::Random(getrandom::Error::UNEXPECTED))?;
-        let store = self.vault.as_ref().map_or(Store::Secrets(&self.secrets), Store::Vault);
+        let store = self.for_new_keys();
         call!(store, create(id))?;
         let wrapped = self.wrap(&store, id, 1, &key).await?;
         Ok((key, wrapped))
@@ -110,8 +110,7 @@ impl KeyStores {
 
     /// Deletes a wrapping key. One that has wrapped nothing yet would be in the store for new keys.
     pub async fn destroy(&self, id: KeyId, wrapped: Option<&WrappedKey>) -> Result<(), KeyError> {
-        let for_new = self.vault.as_ref().map_or(Store::Secrets(&self.secrets), Store::Vault);
-        call!(wrapped.map_or(Ok(for_new), |wrapped| self.of(wrapped))?, destroy(id))
+        call!(wrapped.map_or(Ok(self.for_new_keys()), |wrapped| self.of(wrapped))?, destroy(id))
     }
 
     /// Wraps a data key, and proves that the store can unwrap it again.
@@ -127,6 +126,10 @@ impl KeyStores {
         self.unwrap(&wrapped).await.map(|_| wrapped)
     }
 
+    fn for_new_keys(&self) -> Store<'_> {
+        self.vault.as_ref().map_or(Store::Secrets(&self.secrets), Store::Vault)
+    }
+
     fn of(&self, wrapped: &WrappedKey) -> Result<Store<'_>, KeyError> {
         match &self.vault {
             _ if wrapped.wrap.starts_with(secrets::PREFIX) => Ok(Store::Secrets(&self.secrets)),
@@ -138,7 +141,7 @@ impl KeyStores {
 
 /// Name of a wrapping key in its store.
 pub(super) fn name(id: KeyId) -> String {
-    format!("basalt-key-{id}")
+    format!("{}{id}", Key::NAME_PREFIX)
 }
 
 /// Bytes from the system's generator.

@@ -188,6 +188,7 @@ impl StandIn {
             portals: Vec::new(),
             unlisted: Default::default(),
             unlisted_keys: Vec::new(),
+            incarnation: None,
         }
     }
 

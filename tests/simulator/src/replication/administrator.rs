@@ -146,6 +146,7 @@ impl World {
 
     /// Looks at all volumes, and decides the doubts that have lasted.
     pub(super) fn decide_doubts(&mut self) {
+        self.decide_for_keys();
         let (now, mut before) = (self.now(), std::mem::take(&mut self.administrator.seen));
         let volumes: Vec<Volume> =
             self.state.volumes().values().filter(|volume| !volume.state.is_served()).cloned().collect();

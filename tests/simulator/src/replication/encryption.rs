@@ -11,7 +11,7 @@ use super::users::Action::{Restore, Snapshot};
 use super::volume::node_number;
 use super::world::World;
 use crate::control::invariants::broken;
-use crate::control::pool_name;
+use crate::control::{node_name, pool_name};
 use crate::event;
 use crate::run::Violation;
 use basalt_bdev::{BlockDevice, LayeredDevice};
@@ -19,7 +19,10 @@ use basalt_clock::{Instant, Random, SeededRandom};
 use basalt_core::{KeysRequest, ReadResult};
 use basalt_crypt::Encryption;
 use basalt_lvol::VolumeStatus;
-use basalt_model::{DataKey, KeyChange, KeyId, KeyStage, KeyView, Mutation, State, VolumeId, WrappedKey};
+use basalt_model::{
+    DataKey, KeyChange, KeyId, KeyRefusal, KeyStage, KeyView, Mutation, SnapshotName, State, VolumeId,
+    WrappedKey,
+};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,6 +32,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Time for which a script stops the key service.
 const OUTAGE: Duration = Duration::from_secs(18);
+
+/// Time in which a restored control plane ends a rotation that nothing holds back.
+const ROTATION: Duration = Duration::from_secs(8);
+
+const UNWRAPPED: &str = "every copy can be unwrapped";
 
 /// Key service of a world whose volumes are encrypted.
 pub(super) struct KeyService {
@@ -70,6 +78,14 @@ pub(super) const SCRIPTS: &[Script] = &[
         bugs: &["key-newer-wrap-ignored"],
         steps: &[
             Do(World::copy_aside), Do(World::rotate_keys), Load, Await(Whole), Do(World::restore_control), Load, Strike(Kill, Member, 300), Load,
+        ],
+    },
+    Script {
+        name: "rotation after a restore from before a snapshot",
+        bugs: &["key-unlisted-data-ignored"],
+        steps: &[
+            Do(World::copy_aside), Act(Snapshot, Target), Load, Sleep(500), Await(Whole), Do(World::rotate_after_restore),
+            Do(World::recover_from_disks), Do(World::delete_found_snapshots), Load,
         ],
     },
     Script {
@@ -164,7 +180,7 @@ impl World {
 
     /// Orders the destruction of all keys. Their volumes and snapshots must be deleted.
     pub(super) fn destroy_keys(&mut self) {
-        self.order_for_keys(&KeyChange::Destroy);
+        self.order_for_keys(&KeyChange::Destroy, |_, _| true);
     }
 
     /// Checks that no copy needs a wrapping key that is about to be deleted.
@@ -181,7 +197,7 @@ impl World {
                 if stored.is_some_and(|stored| *stored < view.key.version()) {
                     let detail =
                         format!("{id} has version {stored:?} on node {node}, and {:?} is retired", view.key);
-                    return Err(broken("every copy can be unwrapped", detail));
+                    return Err(broken(UNWRAPPED, detail));
                 }
             }
         }
@@ -196,15 +212,59 @@ impl World {
         if let Some(Ok(ReadResult::Keys { items, .. })) = answer { items } else { Vec::new() }
     }
 
-    fn order_for_keys(&mut self, change: &KeyChange) {
-        for id in self.state.keys().keys().copied().collect::<Vec<_>>() {
+    fn order_for_keys(&mut self, change: &KeyChange, is_chosen: fn(&State, KeyId) -> bool) {
+        let chosen = self.state.keys().keys().copied().filter(|id| is_chosen(&self.state, *id));
+        for id in chosen.collect::<Vec<_>>() {
             self.order(Mutation::ChangeKey { id, change: change.clone() });
         }
     }
 
     fn rotate_keys(&mut self) -> Result<(), Violation> {
-        self.order_for_keys(&KeyChange::Rotate);
+        self.order_for_keys(&KeyChange::Rotate, State::is_key_served);
         self.await_answers()
+    }
+
+    /// Restores the control plane, rotates, and checks that the snapshots which it has forgotten can still be
+    /// unwrapped.
+    fn rotate_after_restore(&mut self) -> Result<(), Violation> {
+        let lost = self.state.snapshots().clone();
+        self.restore_control()?;
+        self.rotate_keys()?;
+        self.pass(ROTATION)?;
+        let service = self.key_service.as_ref().expect("the volumes are encrypted");
+        for snapshot in lost.values().filter(|snapshot| !snapshot.is_going()) {
+            let lowest = snapshot.key.and_then(|key| service.lowest.get(&key));
+            for node in snapshot.placements().map(|placement| node_number(&placement.node)) {
+                if let Some(stored) =
+                    service.stored.get(&(node, snapshot.id)).filter(|own| Some(*own) < lowest)
+                {
+                    let detail = format!("{} has the deleted version {stored} on node {node}", snapshot.id);
+                    return Err(broken(UNWRAPPED, detail));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Deletes the snapshots that a recovery has found under other names than their users gave them.
+    fn delete_found_snapshots(&mut self) -> Result<(), Violation> {
+        let is_known = |name: &SnapshotName| self.users.snapshots.iter().any(|known| known.name == *name);
+        let names = self.state.snapshots().values().map(|snapshot| snapshot.name.clone());
+        for name in names.filter(|name| !is_known(name)).collect::<Vec<_>>() {
+            self.order(Mutation::DeleteSnapshot { name, uid: None });
+        }
+        self.await_answers()
+    }
+
+    /// Abandons the node that is lost for good, if the list of keys says that a rotation waits for it.
+    pub(super) fn decide_for_keys(&mut self) {
+        let Some(name) = self.faults.lost.map(node_name).filter(|_| self.control.admin.is_idle()) else {
+            return;
+        };
+        let reason = Some(KeyRefusal::Unreported(name.clone()).to_string());
+        if self.state.key_views(self.state.keys().keys().copied()).any(|view| view.held_back == reason) {
+            self.order(Mutation::AbandonNode { name });
+        }
     }
 
     fn stop_key_service(&mut self) -> Result<(), Violation> {

@@ -39,6 +39,22 @@ impl Played {
         self.state.key_views(self.state.keys().keys().copied()).next().unwrap()
     }
 
+    /// Has a node report a change of its last report.
+    fn observe(&mut self, n: u8, change: impl FnOnce(&mut NodeObserved)) {
+        let mut observed = self.state.nodes()[&node(n)].observed.clone();
+        change(&mut observed);
+        let (boot, volumes, trash) = (observed.boot.unwrap(), BTreeMap::new(), BTreeMap::new());
+        let report = ReportNode {
+            node: node(n),
+            instance: instance(n),
+            boot,
+            observed: Some(observed),
+            volumes,
+            trash,
+        };
+        self.apply(Body::ReportNode(report)).unwrap();
+    }
+
     fn snapshot_volume(&mut self) -> SnapshotName {
         let snapshot: SnapshotName = "once".parse().unwrap();
         self.ask(Mutation::CreateSnapshot {
@@ -178,15 +194,49 @@ fn a_locked_replica_is_rebuilt_and_counts_as_data() {
 fn a_restored_state_learns_of_keys_from_the_nodes() {
     let (mut played, id) = Played::with_key();
     played.ask(Mutation::DeleteVolume { name: name(0), uid: None, retention: None }).unwrap();
-    let observed =
-        NodeObserved { unlisted_keys: vec![wrap(id, 3)], ..played.state.nodes()[&node(0)].observed.clone() };
-    let (boot, volumes, trash) = (observed.boot.unwrap(), BTreeMap::new(), BTreeMap::new());
-    let report =
-        ReportNode { node: node(0), instance: instance(0), boot, observed: Some(observed), volumes, trash };
-    played.apply(Body::ReportNode(report)).unwrap();
+    played.observe(0, |observed| observed.unlisted_keys = vec![wrap(id, 3)]);
     assert_eq!(played.key_view().key.wrapped, Some(wrap(id, 3)));
     assert_eq!(
         played.change_key(id, KeyChange::Destroy),
         Err(KeyRefusal::Unlisted { key: id, node: node(0) }.into())
     );
+}
+
+#[test]
+fn unlisted_data_holds_back_the_version_that_it_needs() {
+    let (mut played, id) = Played::with_key();
+    played.rotate(id, 2);
+    played.observe(2, |observed| observed.unlisted_keys = vec![wrap(id, 1), wrap(id, 2)]);
+    assert!(!played.key_view().may_retire());
+    played.observe(2, |observed| observed.unlisted_keys = vec![wrap(id, 2)]);
+    assert!(played.key_view().may_retire());
+}
+
+#[test]
+fn a_restored_state_deletes_no_wrapping_key_before_all_pools_are_reported() {
+    let (mut played, id) = Played::with_key();
+    played.ask(Mutation::DeleteVolume { name: name(0), uid: None, retention: None }).unwrap();
+    played.ask(Mutation::PurgeTrash { id: None }).unwrap();
+    played.rotate(id, 2);
+    assert!(played.key_view().may_retire());
+    played.apply(Body::StartIncarnation { incarnation: Incarnation(2) }).unwrap();
+    let waits_for = |played: &mut Played, n| {
+        let refusal = KeyRefusal::Unreported(node(n));
+        assert_eq!(played.key_view().held_back, Some(refusal.to_string()));
+        assert_eq!(played.change_key(id, KeyChange::Destroy), Err(refusal.into()));
+    };
+    let report = |played: &mut Played, n, health| {
+        played.observe(n, |observed| {
+            observed.incarnation = Some(Incarnation(2));
+            observed.pools.values_mut().for_each(|pool| pool.health = health);
+        });
+    };
+    for n in 0..3 {
+        waits_for(&mut played, n);
+        report(&mut played, n, PoolHealth::Pending);
+        waits_for(&mut played, n);
+        report(&mut played, n, PoolHealth::Online);
+    }
+    assert!(played.key_view().may_retire());
+    played.change_key(id, KeyChange::Destroy).unwrap();
 }
