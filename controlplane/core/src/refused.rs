@@ -12,8 +12,6 @@ use basalt_raft::Disk;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// The reason of the problem.
-const REASON: &str = "DaemonRefused";
 /// Time after its last refusal at which a daemon is forgotten. A running daemon retries every few seconds.
 const FORGET_AFTER: Duration = Duration::from_secs(30);
 
@@ -120,7 +118,7 @@ impl<D: Disk> Member<D> {
             }
             other => format!("its daemon was refused: {other}; update the older of the two"),
         };
-        Some(Problem { reason: REASON.to_owned(), message })
+        Some(Problem { reason: Problem::DAEMON_REFUSED.to_owned(), message })
     }
 
     /// Forgets daemons that have stopped retrying, and updates the problem of nodes without a session.
@@ -167,6 +165,6 @@ impl<D: Disk> Member<D> {
 
 /// Replaces the refusal problem. It is listed first, since it explains the node's other problems.
 pub(crate) fn set_problem(problems: &mut Vec<Problem>, problem: Option<Problem>) {
-    problems.retain(|problem| problem.reason != REASON);
+    problems.retain(|problem| problem.reason != Problem::DAEMON_REFUSED);
     problems.splice(0..0, problem);
 }

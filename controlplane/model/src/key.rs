@@ -5,7 +5,7 @@
 //! [`KeyChange`]. A key outlives its family until it is destroyed on explicit order.
 
 use crate::ids::{Incarnation, NodeName, Revision, Timestamp, VolumeId};
-use crate::node::Node;
+use crate::node::{Node, Problem};
 use crate::refusal::RefusalKind;
 use crate::replication::Replication;
 use crate::snapshot::Snapshot;
@@ -118,7 +118,7 @@ pub enum KeyRefusal {
     },
     /// Key of data that only a node knows.
     #[error(
-        "key {key} is in use by data on node {node} that the control plane does not know, as after it was restored from a backup: recover it from the disks"
+        "key {key} is in use by data on node {node} that the control plane does not know since it was restored: see \"After a restore of the control plane\" in docs/guide/encryption.md"
     )]
     Unlisted {
         /// The key.
@@ -128,7 +128,7 @@ pub enum KeyRefusal {
     },
     /// Node that has not reported all of its data to a restored control plane.
     #[error(
-        "the control plane was restored, and does not know yet what node {0} holds: bring the node and its pools online, or abandon what is lost"
+        "the control plane may have been restored from a backup, and does not know what node {0} holds: bring the node and its pools online, or abandon what is lost"
     )]
     Unreported(NodeName),
     /// Clone with another encryption than its snapshot.
@@ -244,18 +244,22 @@ impl State {
         })
     }
 
-    /// Checks that no data which only a node knows can need these versions of a wrapping key.
+    /// Checks that no data which a restored state has forgotten can need these versions of a wrapping key.
+    /// Without a restore, unlisted data was deleted or abandoned on purpose.
     pub(crate) fn check_unlisted(
         &self,
         key: KeyId,
         versions: impl RangeBounds<u32>,
     ) -> Result<(), KeyRefusal> {
+        let is_restored = self.incarnation > Incarnation(1);
         let is_needed = |stored: &WrappedKey| stored.id == key && versions.contains(&stored.version);
         for node in self.nodes.values().filter(|node| !node.abandoned) {
-            if node.observed.unlisted_keys.iter().any(is_needed) {
+            if is_restored && node.observed.unlisted_keys.iter().any(is_needed) {
                 return Err(KeyRefusal::Unlisted { key, node: node.name.clone() });
             }
-            if self.incarnation > Incarnation(1) && !self.has_reported_all(node) {
+            // Until its recovery, only the refusal of the daemons shows that a state is a copy.
+            let is_refused = node.observed.problems.iter().any(|it| it.reason == Problem::DAEMON_REFUSED);
+            if is_refused || (is_restored && !self.has_reported_all(node)) {
                 return Err(KeyRefusal::Unreported(node.name.clone()));
             }
         }

@@ -324,6 +324,9 @@ pub struct Problem {
 }
 
 impl Problem {
+    /// Reason of a node's problem while the leader refuses a daemon that claims to be it.
+    pub const DAEMON_REFUSED: &str = "DaemonRefused";
+
     pub(crate) fn new(reason: &str, message: impl Into<String>) -> Self {
         Self { reason: reason.to_owned(), message: message.into() }
     }

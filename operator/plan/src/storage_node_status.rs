@@ -25,8 +25,6 @@ pub(crate) const DRAINED: &str = "Drained";
 pub(crate) const DISKS_SOUND: &str = "DisksSound";
 const POOLS_READY: &str = "PoolsReady";
 const ROOM: &str = "PoolsHaveRoom";
-/// The control plane's reason for a node whose daemon is there and not let in: why it is lost.
-const DAEMON_REFUSED: &str = "DaemonRefused";
 /// Maximum number of volumes that a message names as holding a node back.
 const NAMES_MAX: usize = 5;
 
@@ -212,7 +210,10 @@ impl Draft<'_, StorageNodeStatus> {
         let fault = observed.fault().map(of_problem).or(trouble);
         match (node.liveness, fault) {
             (Liveness::Never | Liveness::Lost { .. }, _) => {
-                let refused = observed.problems.iter().find(|problem| problem.reason == DAEMON_REFUSED);
+                let refused = observed
+                    .problems
+                    .iter()
+                    .find(|problem| problem.reason == basalt_model::Problem::DAEMON_REFUSED);
                 let phase =
                     if node.liveness == Liveness::Never { NodePhase::Pending } else { NodePhase::Offline };
                 self.not_ready(phase, &refused.map_or(connection, of_problem));

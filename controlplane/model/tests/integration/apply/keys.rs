@@ -194,6 +194,7 @@ fn a_locked_replica_is_rebuilt_and_counts_as_data() {
 fn a_restored_state_learns_of_keys_from_the_nodes() {
     let (mut played, id) = Played::with_key();
     played.ask(Mutation::DeleteVolume { name: name(0), uid: None, retention: None }).unwrap();
+    played.apply(Body::StartIncarnation { incarnation: Incarnation(2) }).unwrap();
     played.observe(0, |observed| observed.unlisted_keys = vec![wrap(id, 3)]);
     assert_eq!(played.key_view().key.wrapped, Some(wrap(id, 3)));
     assert_eq!(
@@ -203,13 +204,28 @@ fn a_restored_state_learns_of_keys_from_the_nodes() {
 }
 
 #[test]
-fn unlisted_data_holds_back_the_version_that_it_needs() {
+fn unlisted_data_holds_back_the_version_that_it_needs_only_after_a_restore() {
     let (mut played, id) = Played::with_key();
     played.rotate(id, 2);
     played.observe(2, |observed| observed.unlisted_keys = vec![wrap(id, 1), wrap(id, 2)]);
-    assert!(!played.key_view().may_retire());
-    played.observe(2, |observed| observed.unlisted_keys = vec![wrap(id, 2)]);
     assert!(played.key_view().may_retire());
+    played.apply(Body::StartIncarnation { incarnation: Incarnation(2) }).unwrap();
+    (0..3).for_each(|n| played.observe(n, |observed| observed.incarnation = Some(Incarnation(2))));
+    assert_eq!(
+        played.key_view().held_back,
+        Some(KeyRefusal::Unlisted { key: id, node: node(2) }.to_string())
+    );
+    played.observe(2, |observed| observed.unlisted_keys = vec![wrap(id, 2)]);
+    assert_eq!(played.key_view().held_back, None);
+}
+
+#[test]
+fn a_copy_that_refuses_its_daemons_destroys_no_key() {
+    let (mut played, id) = Played::with_key();
+    played.ask(Mutation::DeleteVolume { name: name(0), uid: None, retention: None }).unwrap();
+    let refused = Problem { reason: Problem::DAEMON_REFUSED.to_owned(), message: String::new() };
+    played.observe(1, |observed| observed.problems = vec![refused]);
+    assert_eq!(played.change_key(id, KeyChange::Destroy), Err(KeyRefusal::Unreported(node(1)).into()));
 }
 
 #[test]
