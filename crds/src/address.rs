@@ -1,6 +1,6 @@
 //! Defaults for the address and the listeners of a StorageNode.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::{AddrParseError, IpAddr, SocketAddr};
 
 use kube::ResourceExt as _;
 
@@ -17,6 +17,19 @@ pub const INTERFACES_ANNOTATION: &str = "attach.basalt.storage/addresses";
 const NVME_PORT: u16 = 4420;
 /// Standard port of iSCSI (RFC 7143, 13.8).
 const ISCSI_PORT: u16 = 3260;
+
+impl Transport {
+    /// Parses a listener's `bind` or `advertise`. Only iSCSI has a default port.
+    ///
+    /// # Errors
+    /// The text is no such address.
+    pub fn socket_address(self, text: &str) -> Result<SocketAddr, AddrParseError> {
+        text.parse().or_else(|error| match self {
+            Self::Iscsi => format!("{text}:{ISCSI_PORT}").parse(),
+            Self::Tcp | Self::Rdma => Err(error),
+        })
+    }
+}
 
 impl StorageNode {
     /// Returns [`Self::zoned_spec`] with the defaults for the address and the listeners. The address is empty

@@ -12,6 +12,7 @@
 
 mod address;
 mod conditions;
+pub mod firewall;
 mod kubernetes;
 mod manifests;
 pub mod nodes;

@@ -12,6 +12,7 @@ use kube::{CustomResource, KubeSchema};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::firewall::Firewall;
 use crate::nodes::{NodeRules, Replacement};
 use crate::pods::{Pods, is_default};
 use crate::replication::ReplicationDefaults;
@@ -79,6 +80,10 @@ pub struct StorageClusterSpec {
     /// Rules for the addresses of nodes, for blank disks, and for lost members.
     #[serde(default, skip_serializing_if = "is_default")]
     pub nodes: NodeRules,
+
+    /// Firewall on every node, which keeps pods away from the daemons' listeners.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub firewall: Firewall,
 
     /// Highest feature level to use. Absent: each upgrade ends by raising the level, after which older
     /// versions cannot run.
@@ -259,7 +264,8 @@ pub struct StorageClusterStatus {
     /// The upgrade that is under way.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub upgrade: Option<UpgradeStatus>,
-    /// `Ready`: all pods run as the spec says, and are ready.
+    /// `Ready`: all pods run as the spec says, and are ready. `StorageIsolated`: the firewall is in place;
+    /// the message says who can still reach the listeners.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[x_kube(merge_strategy = ListMerge::Map(vec!["type".into()]))]
     pub conditions: Vec<Condition>,

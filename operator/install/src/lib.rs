@@ -8,6 +8,7 @@
 
 mod addresses;
 mod claims;
+mod firewall;
 pub mod guard;
 mod handover;
 mod local_volumes;

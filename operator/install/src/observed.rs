@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use basalt_crds::storage_cluster::STORAGE_LABEL;
-use basalt_crds::{GROUP, INTERFACES_ANNOTATION, StorageCluster, StorageNode, ZONE_LABEL};
+use basalt_crds::{GROUP, INTERFACES_ANNOTATION, StorageCluster, StorageNode, ZONE_LABEL, firewall};
 use k8s_openapi::api::apps::v1::{DaemonSet, Deployment};
 use k8s_openapi::api::core::v1::{Node, Pod, Taint};
 use k8s_openapi::jiff::Timestamp;
@@ -82,6 +82,8 @@ pub struct Machine {
     pub(crate) interfaces: Vec<IpAddr>,
     /// Volume of another driver that is attached, or about to be.
     pub(crate) foreign_volume: Option<String>,
+    /// State of its firewall, as its node service has reported it.
+    pub(crate) firewall: Option<String>,
     pub(crate) cordoned: bool,
     pub(crate) ready: bool,
     /// CPU that pods can request.
@@ -118,6 +120,7 @@ impl From<&Node> for Machine {
                 .flat_map(|list| list.split(',').filter_map(|address| address.parse().ok()))
                 .collect(),
             foreign_volume: foreign_volume(node),
+            firewall: node.annotations().get(firewall::ANNOTATION).cloned(),
             cordoned: node.spec.as_ref().and_then(|spec| spec.unschedulable) == Some(true),
             ready: conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True"),
             cpu_millis: cpu.and_then(|quantity| scheduling::cpu_millis(&quantity.0)),

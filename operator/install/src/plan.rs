@@ -15,9 +15,12 @@ use crate::units::{self, Slot, Stored};
 use crate::upgrade::{self, CONTROL_PLANE, Situation, Step};
 use crate::workloads::{self, Component, PULL, Workload};
 use crate::{
-    Holder, MEMBERS_ANNOTATION, Machine, NodeAction, Observed, Problems, Timers, digest, members, nodes,
+    Holder, MEMBERS_ANNOTATION, Machine, NodeAction, Observed, Problems, Timers, digest, firewall, members,
+    nodes,
 };
 
+/// Type of the condition that the phase sums up. It is the first of the list.
+const READY: &str = "Ready";
 /// Most image-pull pods that one pass creates, and most that it deletes. The next pass continues.
 const PULLS_MAX: usize = 32;
 /// Age at which an image-pull pod that its kubelet rejected is re-created.
@@ -33,6 +36,8 @@ pub struct Plan {
     pub holders: Vec<Holder>,
     /// Data of the ConfigMap [`crate::RELEASE`]; `None` leaves it as it is.
     pub member_settings: Option<BTreeMap<String, String>>,
+    /// Data of the firewall's ConfigMap, which is written whenever `member_settings` is.
+    pub firewall: BTreeMap<String, String>,
     /// Other changes.
     pub actions: Vec<Action>,
     /// Timers for the [memory](crate::Memory) of the next pass.
@@ -96,6 +101,16 @@ pub enum Action {
 /// Decides the next changes.
 #[must_use]
 pub fn plan(observed: &Observed) -> Plan {
+    let mut plan = Plan { firewall: firewall::settings(observed), ..plan_installation(observed) };
+    let generation = observed.cluster.metadata.generation.unwrap_or_default();
+    let mut conditions = Conditions::new(&plan.status.conditions, generation, observed.now);
+    conditions.keep(READY);
+    firewall::report(observed, &plan.firewall, &mut conditions);
+    plan.status.conditions = conditions.finish();
+    plan
+}
+
+fn plan_installation(observed: &Observed) -> Plan {
     let Observed { cluster, now, .. } = observed;
     let mut plan = Plan { status: cluster.status.clone().unwrap_or_default(), ..Plan::default() };
     if let Some(why) = repair::hold(cluster) {
@@ -164,7 +179,8 @@ fn conclude(
 ) {
     let before = cluster.status.as_ref().map_or(&[][..], |status| &status.conditions);
     let mut conditions = Conditions::new(before, cluster.metadata.generation.unwrap_or_default(), now);
-    conditions.set("Ready", (phase == ClusterPhase::Ready).into(), &format!("{phase:?}"), message);
+    conditions.set(READY, (phase == ClusterPhase::Ready).into(), &format!("{phase:?}"), message);
+    conditions.keep(firewall::CONDITION);
     status.conditions = conditions.finish();
     status.phase = Some(phase);
     status.observed_generation = cluster.metadata.generation;

@@ -16,8 +16,6 @@ use basalt_model::{
 
 /// Maximum number of cores that a list may name.
 const CORES_MAX: usize = 1_024;
-/// Standard port of iSCSI (RFC 7143, 13.8).
-const ISCSI_PORT: u16 = 3260;
 
 /// Reason why a specification is invalid. The rules of the custom resource refuse nearly all of this at
 /// `kubectl apply`.
@@ -277,11 +275,7 @@ fn disk(name: &str) -> Result<DiskPath, InvalidSpec> {
 }
 
 fn socket(field: &'static str, value: &str, transport: Transport) -> Result<SocketAddr, InvalidSpec> {
-    let with_default_port = |error| match transport {
-        Transport::Iscsi => format!("{value}:{ISCSI_PORT}").parse(),
-        Transport::Tcp | Transport::Rdma => Err(error),
-    };
-    value.parse().or_else(with_default_port).map_err(|source| InvalidSpec::Address {
+    transport.socket_address(value).map_err(|source| InvalidSpec::Address {
         field,
         value: value.to_owned(),
         source,

@@ -49,6 +49,7 @@ const NODE_TOOLS: &[Requirement] = &[
     Requirement { program: "xfs_repair", package: "xfsprogs" },
     Requirement { program: "xfs_growfs", package: "xfsprogs" },
     Requirement { program: "modprobe", package: "kmod" },
+    Requirement { program: "nft", package: "nftables" },
 ];
 
 /// Programs that speak NVMe/RDMA.

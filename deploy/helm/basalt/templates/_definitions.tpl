@@ -39,7 +39,7 @@ spec:
   {{- $pin := toString .Values.daemon.pin }}
   daemon: {pin: {{ ne $pin "false" }}, exclusiveOnly: {{ eq $pin "auto" }}}
   pods: {{ omit (include "basalt.pods" . | fromJson) "operator" | toJson }}
-  {{- range $key, $value := pick .Values "sidecars" "memberCount" "members" "nodes" "featureLevel" "trashRetention" "drainPolicy" "volumeDefaults" "replication" "kubeletDir" "capacityTracking" }}
+  {{- range $key, $value := pick .Values "sidecars" "memberCount" "members" "nodes" "firewall" "featureLevel" "trashRetention" "drainPolicy" "volumeDefaults" "replication" "kubeletDir" "capacityTracking" }}
   {{ $key }}: {{ toJson $value }}
   {{- end }}
 {{- end }}

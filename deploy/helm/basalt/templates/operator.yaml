@@ -10,6 +10,11 @@ apiVersion: v1
 kind: ConfigMap
 metadata: {name: basalt-release, namespace: {{ quote .Release.Namespace }}}
 ---
+# Addresses that each node keeps its pods away from. The operator writes them.
+apiVersion: v1
+kind: ConfigMap
+metadata: {name: basalt-firewall, namespace: {{ quote .Release.Namespace }}}
+---
 apiVersion: apps/v1
 kind: Deployment
 metadata:

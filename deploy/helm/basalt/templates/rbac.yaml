@@ -57,7 +57,7 @@ metadata:
   - {apiGroups: [""], resources: [pods], verbs: [list, create, patch, delete]}
   - {apiGroups: [policy], resources: [poddisruptionbudgets], verbs: [list, create, patch, delete]}
   - {apiGroups: [""], resources: [secrets], verbs: [get, list, create, patch, delete]}
-  - {apiGroups: [""], resources: [configmaps], resourceNames: [basalt-release], verbs: [get, update]}
+  - {apiGroups: [""], resources: [configmaps], resourceNames: [basalt-release, basalt-firewall], verbs: [get, update]}
   - {apiGroups: [""], resources: [configmaps], resourceNames: [basalt-uninstall-guard], verbs: [create, patch, delete]}
   - {apiGroups: [coordination.k8s.io], resources: [leases], verbs: [get, create, update]}
 
@@ -92,3 +92,4 @@ metadata:
 
 {{ include "basalt.role" (list . "basalt-csi-node" "basalt-csi-node" .Release.Namespace) }}
   - {apiGroups: [""], resources: [pods], verbs: [get]}
+  - {apiGroups: [""], resources: [configmaps], resourceNames: [basalt-firewall], verbs: [list, watch]}

@@ -1,13 +1,15 @@
 //! The installer's objects in Kubernetes.
 
+use std::collections::BTreeMap;
 use std::fmt::Debug;
 
 use basalt_crds::FIELD_MANAGER;
 use basalt_install::SELECTOR;
 use k8s_openapi::NamespaceResourceScope;
+use k8s_openapi::api::core::v1::ConfigMap;
 use k8s_openapi::api::rbac::v1::ClusterRole;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
-use kube::api::{DeleteParams, ListParams, Patch, PatchParams};
+use kube::api::{DeleteParams, ListParams, Patch, PatchParams, PostParams};
 use kube::{Api, Client, Resource};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -70,6 +72,20 @@ impl Objects {
             .local()
             .patch(name, &PatchParams::apply(FIELD_MANAGER).force(), &Patch::Apply(&manifest))
             .await?)
+    }
+
+    /// Sets the data of one of the chart's ConfigMaps, if it differs.
+    pub(super) async fn set_data(
+        &self,
+        name: &str,
+        data: BTreeMap<String, String>,
+    ) -> Result<(), InstallError> {
+        let maps = self.local::<ConfigMap>();
+        let mut map = maps.get(name).await?;
+        if map.data.take().unwrap_or_default() != data {
+            maps.replace(name, &PostParams::default(), &ConfigMap { data: Some(data), ..map }).await?;
+        }
+        Ok(())
     }
 
     /// Deletes an object if it exists.

@@ -4,14 +4,16 @@ use std::time::Duration;
 
 use basalt_crds::replication::ReplicationDefaults;
 use basalt_crds::storage_cluster::{ClusterPhase, NAME};
-use basalt_crds::{FIELD_MANAGER, Retention, StorageCluster, StorageClusterStatus, StorageNode, ZONE_LABEL};
+use basalt_crds::{
+    FIELD_MANAGER, Retention, StorageCluster, StorageClusterStatus, StorageNode, ZONE_LABEL, firewall,
+};
 use basalt_install::repair::RECOVERY_ANNOTATION;
 use basalt_install::{Action, MEMBERS_ANNOTATION, Observed, Plan, RELEASE, digest, failed};
 use basalt_model::{FeatureLevel, Mutation};
 use basalt_plan::{Event, EventKind};
 use basalt_telemetry::sentence;
 use k8s_openapi::api::apps::v1::{DaemonSet, Deployment};
-use k8s_openapi::api::core::v1::{ConfigMap, Node, Pod, Secret};
+use k8s_openapi::api::core::v1::{Node, Pod, Secret};
 use k8s_openapi::jiff::Timestamp;
 use kube::api::{ListParams, Patch, PatchParams, PostParams};
 use kube::{Resource as _, ResourceExt as _};
@@ -182,15 +184,13 @@ impl Installer {
             certificates.ensure(&self.objects, &subject).await?;
         }
         let Some(settings) = plan.member_settings else { return Ok(()) };
-        let maps = self.objects.local::<ConfigMap>();
-        let release = maps.get(RELEASE).await?;
-        if release.data.as_ref() != Some(&settings) {
-            maps.replace(RELEASE, &PostParams::default(), &ConfigMap { data: Some(settings), ..release })
-                .await?;
-        }
+        self.objects.set_data(RELEASE, settings).await?;
+        // Its failure must not hold back the pods.
+        let firewall = self.objects.set_data(firewall::CONFIG_MAP, plan.firewall).await;
         for action in plan.actions {
             self.act(action, &observed.cluster).await?;
         }
+        firewall?;
         let (Ok(control), None) = (&observed.control, plan.status.upgrade) else { return Ok(()) };
         let spec = &observed.cluster.spec;
         if let Some(retention) = &spec.trash_retention {

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use basalt_crds::Volume;
+use basalt_crds::{Volume, firewall};
 use futures::{Stream, StreamExt};
-use k8s_openapi::api::core::v1::{Node, Pod};
+use k8s_openapi::api::core::v1::{ConfigMap, Node, Pod};
 use kube::api::{ObjectMeta, Patch, PatchParams};
 use kube::runtime::wait::await_condition;
 use kube::runtime::{WatchStreamExt, watcher};
@@ -28,6 +28,7 @@ pub(super) struct Apiserver {
     volumes: Api<Volume>,
     nodes: Api<Node>,
     pods: Api<Pod>,
+    maps: Api<ConfigMap>,
     node: String,
 }
 
@@ -36,6 +37,7 @@ impl Apiserver {
         Self {
             volumes: Api::all(kube.clone()),
             nodes: Api::all(kube.clone()),
+            maps: Api::default_namespaced(kube.clone()),
             pods: Api::default_namespaced(kube),
             node: node.to_owned(),
         }
@@ -50,6 +52,14 @@ impl Apiserver {
         watcher::watch_object(self.volumes.clone(), name)
             .default_backoff()
             .filter_map(|event| std::future::ready(event.ok()))
+    }
+
+    /// Watches the settings of the firewall; they are empty while there are none.
+    pub(super) fn watch_firewall(&self) -> impl Stream<Item = BTreeMap<String, String>> + Send {
+        watcher::watch_object(self.maps.clone(), firewall::CONFIG_MAP)
+            .default_backoff()
+            .filter_map(|event| std::future::ready(event.ok()))
+            .map(|map| map.and_then(|map| map.data).unwrap_or_default())
     }
 
     /// Clears a volume's `status.blank`, and waits until the control plane has persisted that.
@@ -83,16 +93,14 @@ impl Apiserver {
         self.patch_node(Patch::Merge(json!({"metadata": {"labels": labels}}))).await
     }
 
-    /// Publishes the addresses of the machine's interfaces on the Node.
-    pub(super) async fn publish_addresses(&self, addresses: &str) -> Result<()> {
-        let annotations = json!({basalt_crds::INTERFACES_ANNOTATION: addresses});
-        self.patch_node(Patch::Merge(json!({"metadata": {"annotations": annotations}}))).await
+    /// Sets an annotation of the Node.
+    pub(super) async fn annotate(&self, key: &str, value: &str) -> Result<()> {
+        self.patch_node(Patch::Merge(json!({"metadata": {"annotations": {key: value}}}))).await
     }
 
     /// Sets the Node's annotation for a connection, with a value that is new each time.
     pub(super) async fn announce(&self, volume: &str) -> Result<()> {
-        let annotations = json!({format!("{CONNECTED_PREFIX}{volume}"): Uuid::new_v4()});
-        self.patch_node(Patch::Merge(json!({"metadata": {"annotations": annotations}}))).await
+        self.annotate(&format!("{CONNECTED_PREFIX}{volume}"), &Uuid::new_v4().to_string()).await
     }
 
     /// Removes that annotation by compare-and-swap: a request that arrives late must not remove the one of a

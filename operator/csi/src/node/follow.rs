@@ -84,7 +84,7 @@ async fn update_node(node: Arc<Node>, labels: BTreeMap<String, String>) -> Resul
     }
     let addresses = interfaces::addresses()?;
     if annotations.get(basalt_crds::INTERFACES_ANNOTATION) != Some(&addresses) {
-        node.apiserver.publish_addresses(&addresses).await?;
+        node.apiserver.annotate(basalt_crds::INTERFACES_ANNOTATION, &addresses).await?;
     }
     Ok(())
 }

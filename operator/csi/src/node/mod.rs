@@ -9,6 +9,7 @@ mod apiserver;
 mod connection;
 mod fabrics;
 mod file_system;
+mod firewall;
 mod follow;
 mod interfaces;
 mod iscsi;
@@ -130,6 +131,7 @@ impl Node {
             ended = registration => ended?,
             () = follow::volumes(&self) => (),
             () = follow::node_object(&self) => (),
+            () = firewall::maintain(&self) => (),
             () = space::trim_periodically(&self) => (),
             () = stop => (),
         }

@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod disks;
+mod firewall;
 mod machines;
 mod places;
 mod pods;

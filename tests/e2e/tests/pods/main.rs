@@ -8,6 +8,7 @@ mod disasters;
 mod drains;
 mod driver;
 mod failover;
+mod firewall;
 mod iscsi;
 mod machines;
 mod plugin;
@@ -30,6 +31,7 @@ const UPGRADE: &str = "an_upgrade_under_io_raises_the_level_last";
 const SCENARIOS: &[(&str, Scenario)] = &[
     (UPGRADE, upgrade::between_levels),
     ("the_plugin_needs_only_a_kubeconfig", |pods| leaves_nothing(pods, plugin::with_a_kubeconfig)),
+    ("the_firewall_keeps_pods_from_the_listeners", |pods| leaves_nothing(pods, firewall::keeps_pods_out)),
     ("data_follows_its_pod", |pods| leaves_nothing(pods, failover::deleted_and_cordoned)),
     ("a_second_drain_waits_and_is_told_why", drains::second_node_waits),
     ("volumes_grow_and_are_copied_under_load", |pods| leaves_nothing(pods, volumes::under_load)),
@@ -42,6 +44,9 @@ const SCENARIOS: &[(&str, Scenario)] = &[
     ("nightly_the_controller_is_killed_in_each_call", |pods| leaves_nothing(pods, driver::controller_killed)),
     ("nightly_top_and_the_web_page_show_a_claim", |pods| {
         leaves_nothing(pods, screens::show_a_claim_and_grow_it)
+    }),
+    ("nightly_the_firewall_follows_its_settings", |pods| {
+        leaves_nothing(pods, firewall::follows_its_settings)
     }),
     ("nightly_readers_share_a_volume", |pods| leaves_nothing(pods, volumes::read_only_many)),
     ("nightly_an_iscsi_class_reaches_the_node", |pods| leaves_nothing(pods, iscsi::a_class_reaches_the_node)),

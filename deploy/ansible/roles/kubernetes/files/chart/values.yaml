@@ -36,6 +36,12 @@ nodes:
     nodeSelector: {}
     poolLabels: {}
 
+# Keeps pods away from the daemons' listeners, by an nftables table on every node. See docs/operate/security.md.
+firewall:
+  enabled: true
+  # Addresses or networks that may connect in any case, such as [10.244.7.0/24].
+  exempt: []
+
 # Highest feature level to use. Null: each upgrade ends by raising the level, after which older versions cannot run.
 featureLevel: null
 # Time for which deleted data can be brought back, such as 24h or 0. Null: as `kubectl basalt trash retention` says.

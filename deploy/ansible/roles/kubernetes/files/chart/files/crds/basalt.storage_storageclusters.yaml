@@ -84,6 +84,28 @@ spec:
                 minimum: 5.0
                 nullable: true
                 type: integer
+              firewall:
+                description: Firewall on every node, which keeps pods away from the daemons' listeners.
+                properties:
+                  enabled:
+                    description: "If false, pods can connect to the listeners. Absent: true."
+                    nullable: true
+                    type: boolean
+                  exempt:
+                    description: |-
+                      Addresses, or networks in CIDR notation, that may connect: those of pods, or of outside hosts that
+                      reach a listener through a bridge which does not have its address.
+                    items:
+                      maxLength: 64
+                      type: string
+                    maxItems: 256
+                    type: array
+                    x-kubernetes-validations:
+                    - message: >-
+                        spec.firewall.exempt must be IP addresses or networks in CIDR notation, for
+                        example 10.244.7.0/24
+                      rule: self.all(one, isCIDR(one) || isIP(one))
+                type: object
               image:
                 description: Images of Basalt's programs. A change starts a rolling upgrade.
                 properties:
@@ -724,7 +746,9 @@ spec:
                 nullable: true
                 type: string
               conditions:
-                description: "`Ready`: all pods run as the spec says, and are ready."
+                description: |-
+                  `Ready`: all pods run as the spec says, and are ready. `StorageIsolated`: the firewall is in place;
+                  the message says who can still reach the listeners.
                 items:
                   description: >-
                     Condition contains details for one aspect of the current state of this API

@@ -1,0 +1,116 @@
+//! Addresses that the nodes' firewalls protect, and what they leave open (docs/internals/firewall.md).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+
+use basalt_crds::firewall::{EXEMPT, IN_PLACE, LISTENERS, RECEIPT};
+use basalt_crds::storage_cluster::COMPONENT_LABEL;
+use basalt_crds::storage_node::{Listener, Transport};
+use basalt_crds::{Conditions, StorageNode};
+use ipnet::IpNet;
+use kube::ResourceExt as _;
+
+use crate::workloads::Component;
+use crate::{Machine, Observed, Problems, digest, units, upgrade};
+
+/// Type of the StorageCluster's condition.
+pub(crate) const CONDITION: &str = "StorageIsolated";
+
+/// Returns the data of the firewall's ConfigMap.
+pub(crate) fn settings(observed: &Observed) -> BTreeMap<String, String> {
+    let firewall = &observed.cluster.spec.firewall;
+    if firewall.enabled == Some(false) {
+        return BTreeMap::new();
+    }
+    let listeners = observed.storage_nodes.iter().flat_map(|node| protected(node, observed));
+    let machines = observed.machines.values().flat_map(addresses).map(IpNet::from);
+    let network = |text: &String| text.parse().or_else(|_| text.parse::<IpAddr>().map(IpNet::from)).ok();
+    let exempt = IpNet::aggregate(&firewall.exempt.iter().filter_map(network).chain(machines).collect());
+    let (listeners, exempt) = (lines(BTreeSet::from_iter(listeners)), lines(exempt));
+    // With the version, a receipt does not outlast a rollback to an image that keeps no rules.
+    let version = &observed.cluster.spec.image.tag;
+    let receipt = format!("{IN_PLACE} {}", digest(&format!("{listeners} {exempt} {version}")));
+    [(LISTENERS, listeners), (EXEMPT, exempt), (RECEIPT, receipt)]
+        .map(|(key, text)| (key.to_owned(), text))
+        .into()
+}
+
+/// Sets the condition that says who can still reach the listeners.
+pub(crate) fn report(
+    observed: &Observed,
+    settings: &BTreeMap<String, String>,
+    conditions: &mut Conditions<'_>,
+) {
+    let Some(receipt) = settings.get(RECEIPT) else {
+        let message =
+            "every pod can reach the listeners, and use the volumes of its node: set firewall.enabled";
+        return conditions.set(CONDITION, false.into(), "Disabled", message);
+    };
+    if let Some(gaps) = upgrade::summary(gaps(observed, receipt).iter()) {
+        return conditions.set(
+            CONDITION,
+            false.into(),
+            "Incomplete",
+            format!("some pods can reach listeners: {gaps}"),
+        );
+    }
+    let exempt = if observed.cluster.spec.firewall.exempt.is_empty() { "" } else { "firewall.exempt, " };
+    let message = format!(
+        "the pod network cannot reach the listeners; {exempt}pods on the host's network or a second network, privileged pods and other machines can"
+    );
+    conditions.set(CONDITION, true.into(), "Firewalled", message);
+}
+
+/// Returns the nodes without rules, and the listeners that the rules cannot cover.
+fn gaps(observed: &Observed, receipt: &str) -> Problems {
+    let services = observed.pods.iter().filter(|pod| {
+        pod.labels().get(COMPONENT_LABEL).is_some_and(|label| label == Component::CsiNode.label())
+            && units::is_ready(pod)
+    });
+    let served: BTreeSet<_> = services.filter_map(|pod| pod.spec.as_ref()?.node_name.as_ref()).collect();
+    let nodes = observed.machines.iter().filter_map(|(name, machine)| {
+        let why = match machine.firewall.as_deref() {
+            _ if !served.contains(name) => "it has no ready CSI node service, which sets the rules",
+            Some(reported) if reported == receipt => return None,
+            Some(reason) if !reason.starts_with(IN_PLACE) => reason,
+            _ => "it has not set the present rules yet",
+        };
+        Some((format!("node/{name}"), why.to_owned()))
+    });
+    let wildcards = observed.storage_nodes.iter().filter(|node| {
+        node.spec.listeners.iter().filter_map(bound).any(|address| address.ip().is_unspecified())
+    });
+    let why = "a listener binds all addresses, and only the known ones are protected: bind one address";
+    nodes.chain(wildcards.map(|node| (format!("storagenode/{}", node.name_any()), why.to_owned()))).collect()
+}
+
+/// Returns where a node listens by TCP, is about to, or tells hosts that it does.
+fn protected(node: &StorageNode, observed: &Observed) -> Vec<SocketAddr> {
+    let reported = node.status.iter().flat_map(|status| status.endpoint.iter().chain(&status.portals));
+    let mut all: Vec<SocketAddr> = reported.filter_map(|text| text.parse().ok()).collect();
+    let spec = node.effective_spec();
+    let machine = observed.machines.get(&node.name_any()).into_iter().flat_map(addresses);
+    let known: Vec<IpAddr> = machine.chain(spec.address.parse()).collect();
+    for listener in &spec.listeners {
+        let Some(bind) = bound(listener) else { continue };
+        all.extend(listener.transport.socket_address(listener.advertised()));
+        match bind.ip().is_unspecified() {
+            true => all.extend(known.iter().map(|address| SocketAddr::new(*address, bind.port()))),
+            false => all.push(bind),
+        }
+    }
+    all
+}
+
+/// Returns the address of a listener whose traffic passes the firewall, as that of RDMA does not.
+fn bound(listener: &Listener) -> Option<SocketAddr> {
+    listener.transport.socket_address(&listener.bind).ok().filter(|_| listener.transport != Transport::Rdma)
+}
+
+fn addresses(machine: &Machine) -> impl Iterator<Item = IpAddr> {
+    machine.addresses.iter().chain(&machine.interfaces).copied()
+}
+
+fn lines(items: impl IntoIterator<Item = impl ToString>) -> String {
+    items.into_iter().map(|item| item.to_string() + "\n").collect()
+}
