@@ -1,5 +1,7 @@
 //! Packages that tests need.
 
+use std::path::PathBuf;
+
 use basalt_kube::CondaEnvironment;
 pub use basalt_kube::packages::{Requirement, ensure, unpacked};
 
@@ -72,3 +74,11 @@ pub const NATIVE: [&[Requirement]; 9] =
 
 /// Key store of a long test. Debian has no package of it.
 pub const VAULT: CondaEnvironment = CondaEnvironment(&["vault=1.21.4"]);
+
+/// Returns a folder with Debian 13's `tlshd` and nvme-cli. Those of Debian 12 cannot do TLS.
+///
+/// # Errors
+/// As [`unpacked`].
+pub fn tls_tools(say: &mut dyn FnMut(&str)) -> Result<PathBuf, basalt_kube::Error> {
+    unpacked("amd64", "trixie", &["base-files", "ktls-utils", "nvme-cli"], say)
+}

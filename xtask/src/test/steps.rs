@@ -185,6 +185,7 @@ fn end_to_end(tier: Tier) -> Result<Vec<Step>> {
         let needs: &[&str] = match (name, tier) {
             ("pods" | "cluster", _) => &["guests", "fixture"],
             ("up", Tier::Long) => &["guests", "go", "vault"],
+            ("linux-host", Tier::Long) => &["guests", "tlshd"],
             _ => &["guests"],
         };
         let load = if (name, tier) == ("pods", Tier::Long) { Load::Alone } else { Load::Percent(percent) };
@@ -200,11 +201,18 @@ fn end_to_end(tier: Tier) -> Result<Vec<Step>> {
 }
 
 /// Returns the steps that get programs for long end-to-end tests.
-fn long_preparations() -> Result<[Step; 2]> {
+fn long_preparations() -> Result<[Step; 3]> {
     let go = Step::new("go", "Kubernetes from Go modules, and go vet", commands(&["xtask go"]));
-    let setup = Action::Command(vec![built("basalt-test-setup")?, "--vault".to_owned()]);
-    let vault = Step::new("vault", "Vault from conda-forge, once", vec![setup]).light().needs(&["programs"]);
-    Ok([go.affected_by(Inputs::Package("basalt-kube")), vault.affected_by(Inputs::None)])
+    let setup = built("basalt-test-setup")?;
+    let get = |name: &'static str, what| {
+        let step = Step::new(name, what, vec![Action::Command(vec![setup.clone(), name.to_owned()])]);
+        step.light().needs(&["guests"]).affected_by(Inputs::None)
+    };
+    Ok([
+        go.affected_by(Inputs::Package("basalt-kube")),
+        get("vault", "Vault from conda-forge, once"),
+        get("tlshd", "tlshd and nvme-cli from Debian 13, once"),
+    ])
 }
 
 /// Returns the steps that build the previous release and upgrade it to this tree.
