@@ -20,7 +20,7 @@ use basalt_core::{KeysRequest, ReadResult};
 use basalt_crypt::Encryption;
 use basalt_lvol::VolumeStatus;
 use basalt_model::{
-    DataKey, KeyChange, KeyId, KeyRefusal, KeyStage, KeyView, Mutation, SnapshotName, State, VolumeId,
+    DataKey, KeyChange, KeyId, KeyRefusal, KeyStage, KeyView, Lifecycle, Mutation, State, VolumeId,
     WrappedKey,
 };
 use std::collections::BTreeMap;
@@ -85,7 +85,7 @@ pub(super) const SCRIPTS: &[Script] = &[
         bugs: &["key-unlisted-data-ignored"],
         steps: &[
             Do(World::copy_aside), Act(Snapshot, Target), Load, Sleep(500), Await(Whole), Do(World::rotate_after_restore),
-            Do(World::recover_from_disks), Do(World::delete_found_snapshots), Load,
+            Do(World::recover_from_disks), Do(World::adopt_found_snapshots), Load,
         ],
     },
     Script {
@@ -246,12 +246,12 @@ impl World {
         Ok(())
     }
 
-    /// Deletes the snapshots that a recovery has found under other names than their users gave them.
-    fn delete_found_snapshots(&mut self) -> Result<(), Violation> {
-        let is_known = |name: &SnapshotName| self.users.snapshots.iter().any(|known| known.name == *name);
-        let names = self.state.snapshots().values().map(|snapshot| snapshot.name.clone());
-        for name in names.filter(|name| !is_known(name)).collect::<Vec<_>>() {
-            self.order(Mutation::DeleteSnapshot { name, uid: None });
+    /// Adopts the snapshots that a recovery has found without an owner, so that their content is checked.
+    fn adopt_found_snapshots(&mut self) -> Result<(), Violation> {
+        let (state, volume) = (self.state.clone(), self.subject().name.clone());
+        for found in state.snapshots().values().filter(|snapshot| snapshot.lifecycle == Lifecycle::Released) {
+            let (name, volume) = (found.name.clone(), volume.clone());
+            self.order(Mutation::CreateSnapshot { name, uid: None, volume, adopt: Some(found.id) });
         }
         self.await_answers()
     }
