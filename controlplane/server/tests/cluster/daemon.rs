@@ -101,6 +101,7 @@ fn report(revision: u64) -> node::NodeReport {
     node::NodeReport {
         blank_disks: [].into(),
         vacant_disks: [].into(),
+        observed_incarnation: 0,
         observed_revision: revision,
         pools: vec![api::PoolStatus {
             name: "p1".into(),
