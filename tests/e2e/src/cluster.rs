@@ -10,11 +10,14 @@ use basalt_wait::until;
 use serde_json::{Value, json};
 
 use crate::Error;
+use crate::mounts::Mount;
 use crate::process::{run, succeeded};
 use crate::programs::program;
 
 /// Environment variable with the path of `cargo xtask`'s program; `cargo xtask test` sets it.
 pub const XTASK_ENV: &str = "BASALT_XTASK";
+/// File by which `up` knows its folder (`MARKER` in xtask/src/up/state.rs).
+const MARKER: &str = "basalt-development-cluster";
 
 /// Running cluster; stopped and removed when dropped.
 #[derive(Debug)]
@@ -25,6 +28,8 @@ pub struct Cluster {
     origin: Origin,
     /// Lines that `up` wrote on its standard output.
     announced: Vec<String>,
+    /// File system of the processes' data directories, if they are in memory.
+    _data: Option<Mount>,
 }
 
 /// Starter of a cluster's processes.
@@ -47,6 +52,22 @@ impl Cluster {
         Self::new(state, &state.join("kube/kubeconfig"), Origin::Up)
     }
 
+    /// Brings a new cluster up whose members and daemons have their data directories in memory; the pools stay
+    /// on the disk. A build on the same disk can hold each sync up for seconds, and raft then has no leader.
+    ///
+    /// # Errors
+    /// As [`Cluster::up`] and [`Mount::in_memory`].
+    pub fn up_in_memory(state: &Path) -> Result<Self, Error> {
+        let data = Mount::in_memory(&state.with_extension("data"), 2048)?;
+        fs::create_dir(state)
+            .and_then(|()| fs::write(state.join(MARKER), ""))
+            .and_then(|()| std::os::unix::fs::symlink(data.path(), state.join("data")))
+            .map_err(Error::file("making", state))?;
+        let mut cluster = Self::up(state)?;
+        cluster._data = Some(data);
+        Ok(cluster)
+    }
+
     /// Brings a cluster up on an apiserver that runs already.
     ///
     /// # Errors
@@ -59,7 +80,7 @@ impl Cluster {
     pub(crate) fn at(state: &Path, kubeconfig: &Path) -> Result<Self, Error> {
         let kubectl = Kubernetes::ensure(&mut |_| ())?.kubectl();
         let (state, kubeconfig) = (state.to_owned(), kubeconfig.to_owned());
-        Ok(Self { state, kubeconfig, kubectl, origin: Origin::Test, announced: Vec::new() })
+        Ok(Self { state, kubeconfig, kubectl, origin: Origin::Test, announced: Vec::new(), _data: None })
     }
 
     fn new(state: &Path, kubeconfig: &Path, origin: Origin) -> Result<Self, Error> {

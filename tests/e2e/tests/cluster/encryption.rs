@@ -17,7 +17,7 @@ use basalt_nvmf_tcp::host::pattern;
 use basalt_reactor::real::RealDriver;
 use basalt_reactor::{DiskOptions, Reactor, ReactorOptions};
 use basalt_wait::until;
-use rustix::fs::{SeekFrom, seek};
+use rustix::fs::{Advice, SeekFrom, fadvise, seek};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
@@ -79,6 +79,8 @@ fn files(folder: &Path) -> Vec<PathBuf> {
 fn without_holes(path: &Path) -> Vec<u8> {
     let (mut data, mut end) = (Vec::new(), 0);
     let Ok(mut file) = File::open(path) else { return data };
+    // Pages that are read ahead turn an unwritten extent into data (`iomap_seek_data` in fs/iomap/seek.c).
+    fadvise(&file, 0, None, Advice::Random).unwrap();
     while let Ok(start) = seek(&file, SeekFrom::Data(end)) {
         end = seek(&file, SeekFrom::Hole(start)).unwrap();
         seek(&file, SeekFrom::Start(start)).unwrap();

@@ -115,7 +115,7 @@ fn main() -> ExitCode {
         test(cluster);
         Ok(())
     };
-    harness::run(TESTS, |state, _| Ok(Cluster::up(state)?), run, logs)
+    harness::run(TESTS, |state, _| Ok(Cluster::up_in_memory(state)?), run, logs)
 }
 
 fn logs(cluster: &Cluster) -> String {

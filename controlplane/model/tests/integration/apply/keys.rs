@@ -40,7 +40,7 @@ impl Played {
     }
 
     /// Has a node report a change of its last report.
-    fn observe(&mut self, n: u8, change: impl FnOnce(&mut NodeObserved)) {
+    fn change_report(&mut self, n: u8, change: impl FnOnce(&mut NodeObserved)) {
         let mut observed = self.state.nodes()[&node(n)].observed.clone();
         change(&mut observed);
         let (boot, volumes, trash) = (observed.boot.unwrap(), BTreeMap::new(), BTreeMap::new());
@@ -195,7 +195,7 @@ fn a_restored_state_learns_of_keys_from_the_nodes() {
     let (mut played, id) = Played::with_key();
     played.ask(Mutation::DeleteVolume { name: name(0), uid: None, retention: None }).unwrap();
     played.apply(Body::StartIncarnation { incarnation: Incarnation(2) }).unwrap();
-    played.observe(0, |observed| observed.unlisted_keys = vec![wrap(id, 3)]);
+    played.change_report(0, |observed| observed.unlisted_keys = vec![wrap(id, 3)]);
     assert_eq!(played.key_view().key.wrapped, Some(wrap(id, 3)));
     assert_eq!(
         played.change_key(id, KeyChange::Destroy),
@@ -207,15 +207,15 @@ fn a_restored_state_learns_of_keys_from_the_nodes() {
 fn unlisted_data_holds_back_the_version_that_it_needs_only_after_a_restore() {
     let (mut played, id) = Played::with_key();
     played.rotate(id, 2);
-    played.observe(2, |observed| observed.unlisted_keys = vec![wrap(id, 1), wrap(id, 2)]);
+    played.change_report(2, |observed| observed.unlisted_keys = vec![wrap(id, 1), wrap(id, 2)]);
     assert!(played.key_view().may_retire());
     played.apply(Body::StartIncarnation { incarnation: Incarnation(2) }).unwrap();
-    (0..3).for_each(|n| played.observe(n, |observed| observed.incarnation = Some(Incarnation(2))));
+    (0..3).for_each(|n| played.change_report(n, |observed| observed.incarnation = Some(Incarnation(2))));
     assert_eq!(
         played.key_view().held_back,
         Some(KeyRefusal::Unlisted { key: id, node: node(2) }.to_string())
     );
-    played.observe(2, |observed| observed.unlisted_keys = vec![wrap(id, 2)]);
+    played.change_report(2, |observed| observed.unlisted_keys = vec![wrap(id, 2)]);
     assert_eq!(played.key_view().held_back, None);
 }
 
@@ -224,7 +224,7 @@ fn a_copy_that_refuses_its_daemons_destroys_no_key() {
     let (mut played, id) = Played::with_key();
     played.ask(Mutation::DeleteVolume { name: name(0), uid: None, retention: None }).unwrap();
     let refused = Problem { reason: Problem::DAEMON_REFUSED.to_owned(), message: String::new() };
-    played.observe(1, |observed| observed.problems = vec![refused]);
+    played.change_report(1, |observed| observed.problems = vec![refused]);
     assert_eq!(played.change_key(id, KeyChange::Destroy), Err(KeyRefusal::Unreported(node(1)).into()));
 }
 
@@ -242,7 +242,7 @@ fn a_restored_state_deletes_no_wrapping_key_before_all_pools_are_reported() {
         assert_eq!(played.change_key(id, KeyChange::Destroy), Err(refusal.into()));
     };
     let report = |played: &mut Played, n, health| {
-        played.observe(n, |observed| {
+        played.change_report(n, |observed| {
             observed.incarnation = Some(Incarnation(2));
             observed.pools.values_mut().for_each(|pool| pool.health = health);
         });
