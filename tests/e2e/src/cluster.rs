@@ -52,8 +52,8 @@ impl Cluster {
         Self::new(state, &state.join("kube/kubeconfig"), Origin::Up)
     }
 
-    /// Brings a new cluster up whose members and daemons have their data directories in memory; the pools stay
-    /// on the disk. A build on the same disk can hold each sync up for seconds, and raft then has no leader.
+    /// Brings a new cluster up whose members and daemons have their data directories in memory; the pools
+    /// stay on the disk. A build there can hold each sync up for seconds, and raft then has no leader.
     ///
     /// # Errors
     /// As [`Cluster::up`] and [`Mount::in_memory`].
