@@ -294,12 +294,20 @@ impl State {
     pub(crate) fn deleted_users(&self) -> BTreeMap<KeyId, Vec<KeyUser>> {
         let kept = self.trash.entries().values().filter(|entry| entry.purge.is_none());
         let saved = self.dropped.values().flatten().filter_map(|(_, copy)| copy.saved_as.as_deref());
-        let saved = saved.filter_map(|snapshot| Some((snapshot.key?, snapshot_user(snapshot, u64::MAX))));
+        let saved = saved.filter_map(|snapshot| self.saved_user(snapshot));
         let mut users = BTreeMap::<_, Vec<_>>::new();
         for (key, user) in kept.filter_map(|entry| self.trashed_user(entry)).chain(saved) {
             users.entry(key).or_default().push(KeyUser { is_deleted: true, ..user });
         }
         users
+    }
+
+    /// A replica on its way to the trash confirms no wrap. One on lost disks may never arrive, so it holds no
+    /// rotation back; if its node returns, the desired state has the newest wrap for it.
+    fn saved_user(&self, snapshot: &Snapshot) -> Option<(KeyId, KeyUser)> {
+        let at = &snapshot.placement;
+        let has_newest_wrap = self.nodes.get(&at.node).is_none_or(|node| node.is_lost(&at.pool));
+        Some((snapshot.key?, KeyUser { has_newest_wrap, ..snapshot_user(snapshot, 0) }))
     }
 
     /// Nodes give data in the trash no new wrap. It has the newest one if its last generation in service had

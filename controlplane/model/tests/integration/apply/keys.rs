@@ -135,6 +135,20 @@ fn the_old_wrapping_key_stays_until_every_copy_has_the_new_wrap() {
 }
 
 #[test]
+fn a_replica_on_lost_disks_holds_no_rotation_back() {
+    let (mut played, id) = Played::with_key();
+    [1, 0].into_iter().for_each(|n| played.lose(n));
+    played.revive(1);
+    played.ask(Mutation::AbandonNode { name: node(0) }).unwrap();
+    played.ask(Mutation::AcceptLoss { name: name(0), node: node(1) }).unwrap();
+    played.pass(60);
+    played.rotate(id, 2);
+    assert!(played.key_view().may_retire(), "{:?}", played.key_view());
+    let saved = played.state.desired(&node(0)).unwrap().volumes;
+    assert_eq!(Vec::from_iter(saved.into_iter().map(|copy| copy.key)), [Some(wrap(id, 2))]);
+}
+
+#[test]
 fn a_key_outlives_a_purge_and_is_destroyed_only_when_unused() {
     for is_purged_first in [false, true] {
         let (mut played, id) = Played::with_key();
