@@ -2,7 +2,7 @@
 
 use crate::command::{Body, CreateMirror, CreateSnapshot, CreateVolume, FeatureLevel};
 use crate::copy_size::{Arrivals, CopySize};
-use crate::ids::{MemberId, NodeName, ObjectUid, PoolName, SnapshotName, VolumeId, VolumeName};
+use crate::ids::{Bytes, MemberId, NodeName, ObjectUid, PoolName, SnapshotName, VolumeId, VolumeName};
 use crate::mutation::Mutation;
 use crate::placement::{self, Demand, NoFit, Placement, Request, Selector, Service, Spread};
 use crate::refusal::Refusal;
@@ -296,6 +296,7 @@ impl Search<'_> {
         let request = Request {
             selector: &selector,
             demand: self.demand,
+            claimed: &|_| Bytes(0),
             reserved: self.reserved,
             arrivals: &self.arrivals,
             spread: &spread,

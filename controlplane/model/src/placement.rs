@@ -77,7 +77,7 @@ pub struct NoFit {
     pub too_small: u32,
     /// The most free space among those that are too small.
     pub largest_free: Bytes,
-    /// Space that is needed.
+    /// Space that is needed in that pool.
     pub demand: Demand,
 }
 
@@ -97,6 +97,11 @@ impl Demand {
             return Some(Claim { promised: self.size, ..Claim::default() });
         }
         self.size.round_up(allocation_unit).map(|size| Claim { guaranteed: size, ..Claim::default() })
+    }
+
+    /// Returns the demand that remains once a part of it is met.
+    pub(crate) fn without(self, part: Bytes) -> Self {
+        Self { size: Bytes(self.size.0.saturating_sub(part.0)), ..self }
     }
 
     /// Returns the largest size of this kind for which there is room.
@@ -222,8 +227,16 @@ pub fn place(
 ) -> Result<Placement, NoFit> {
     let (arrivals, spread, service) =
         (&state.arrivals(), &Spread::default(), Service { size: demand.size, ..Service::default() });
-    let request =
-        Request { selector, demand, reserved, arrivals, spread, service, size: &|_| CopySize::default() };
+    let request = Request {
+        selector,
+        demand,
+        claimed: &|_| Bytes(0),
+        reserved,
+        arrivals,
+        spread,
+        service,
+        size: &|_| CopySize::default(),
+    };
     request.place(state, |_, _| true)
 }
 
@@ -231,6 +244,8 @@ pub fn place(
 pub(crate) struct Request<'a> {
     pub(crate) selector: &'a Selector,
     pub(crate) demand: Demand,
+    /// Part of the demand that a pool's claim includes already.
+    pub(crate) claimed: &'a dyn Fn(&Placement) -> Bytes,
     /// Space that commands which are not applied yet will take.
     pub(crate) reserved: &'a BTreeMap<Placement, Claim>,
     pub(crate) arrivals: &'a Arrivals,
@@ -312,7 +327,7 @@ impl Request<'_> {
         observed: &PoolObserved,
         refused: &mut NoFit,
     ) -> Option<Rank> {
-        let (demand, size) = (self.demand, (self.size)(placement));
+        let (demand, size) = (self.demand.without((self.claimed)(placement)), (self.size)(placement));
         let mut claim = state.claim(placement);
         claim.add(self.reserved.get(placement).copied().unwrap_or_default());
         let arriving = self.arrivals.get(placement).copied().unwrap_or_default();
@@ -322,7 +337,9 @@ impl Request<'_> {
             refused.near_full += 1;
         } else if demand.claim(observed.allocation_unit).is_none_or(|needed| needed.total() > free) {
             refused.too_small += 1;
-            refused.largest_free = refused.largest_free.max(free);
+            if free >= refused.largest_free {
+                (refused.largest_free, refused.demand) = (free, demand);
+            }
         } else if !size.least.is_zero() && !room.holds(size.least, space::REBUILD_STOP) {
             refused.would_fill += 1;
         } else {

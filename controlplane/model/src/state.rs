@@ -4,8 +4,8 @@ use crate::balance::Balance;
 use crate::command::{FeatureLevel, Receipt};
 use crate::cordon::Cordon;
 use crate::ids::{
-    ClusterId, DiskId, Epoch, Incarnation, MemberId, NodeName, RequestId, Revision, SnapshotName, VolumeId,
-    VolumeName,
+    Bytes, ClusterId, DiskId, Epoch, Incarnation, MemberId, NodeName, RequestId, Revision, SnapshotName,
+    VolumeId, VolumeName,
 };
 use crate::index::Index;
 use crate::key::Key;
@@ -403,6 +403,14 @@ impl State {
     /// Claims of volumes and snapshots on a pool.
     pub fn claim(&self, placement: &Placement) -> Claim {
         self.index.claims.get(placement).copied().unwrap_or_default()
+    }
+
+    /// Space that the snapshots of a volume claim in a pool. Their copies outlast the volume's replica there
+    /// while the volume lacks redundancy.
+    pub(crate) fn claimed_by_snapshots(&self, volume: VolumeId, placement: &Placement) -> Bytes {
+        let present =
+            self.snapshots_of(volume).filter(|snapshot| snapshot.placements().any(|at| at == placement));
+        Bytes(present.map(|snapshot| snapshot.footprint.0).fold(0, u64::saturating_add))
     }
 
     /// The room of a pool, from its node's last report; `None` for an unknown pool.

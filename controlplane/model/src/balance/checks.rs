@@ -186,6 +186,7 @@ impl State {
         let request = Request {
             selector: &Selector { node: None, ..volume.spec.selector.clone() },
             demand: load.demand,
+            claimed: &|_| Bytes(0),
             reserved: &arriving.reserved,
             arrivals: &arriving.data,
             spread: &spread,

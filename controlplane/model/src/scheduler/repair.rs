@@ -273,6 +273,7 @@ impl Review<'_> {
         let request = Request {
             selector: &Selector { node: None, ..goal.selector.clone() },
             demand: self.demand_with_snapshots(goal),
+            claimed: &|pool| state.claimed_by_snapshots(id, pool),
             reserved: &self.batch.reserved,
             arrivals: self.batch.arrivals.get_or_insert_with(|| state.arrivals()),
             spread,
@@ -301,7 +302,8 @@ impl Review<'_> {
             let arriving = arrivals.entry(placement.clone()).or_default();
             arriving.0 = arriving.0.saturating_add(data.0);
         }
-        self.add(placement, self.demand_with_snapshots(goal));
+        let claimed = self.state.claimed_by_snapshots(self.id, &placement);
+        self.add(placement, self.demand_with_snapshots(goal).without(claimed));
         self.steps.extend(origin);
     }
 

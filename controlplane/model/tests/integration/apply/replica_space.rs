@@ -104,6 +104,20 @@ fn a_snapshot_that_is_larger_than_its_volume_needs_room_too() {
 }
 
 #[test]
+fn snapshots_need_no_more_room_in_a_pool_that_holds_them() {
+    let mut played = Played::of(3);
+    played.create(0, VolumeSpec { size: Bytes(300 << 20), ..replicated(3) }).unwrap();
+    (0..2).for_each(|n| played.take(n, 0, 0));
+    [2, 1, 0].into_iter().for_each(|n| played.lose(n));
+    [1, 2].into_iter().for_each(|n| played.revive(n));
+    played.ask(Mutation::AbandonNode { name: node(0) }).unwrap();
+    played.ask(Mutation::AcceptLoss { name: name(0), node: node(1) }).unwrap();
+    (0..3).for_each(|_| played.pass(20));
+    assert_eq!(played.state.snapshots_on(&node(2)).count(), 2);
+    assert_eq!(played.members(), [1, 2], "{:?}", played.replication().misplaced);
+}
+
+#[test]
 fn rebuilds_under_way_count_within_a_batch_and_for_the_next_leader() {
     let mut played = Played::of(3);
     played.thin(0, 0, 500, 500);
