@@ -20,7 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(super) struct Damage {
     /// Nodes whose disks were made to fail.
     pub(super) failing: BTreeMap<usize, Failing>,
-    /// Nodes whose pools were to be filled.
+    /// Nodes whose pools were to be filled, or got a replica of a filler.
     pub(super) full: BTreeSet<usize>,
     /// Nodes whose pools may believe in writes that a failed flush has lost.
     pub(super) deceived: BTreeSet<usize>,

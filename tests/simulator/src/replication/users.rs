@@ -2,7 +2,7 @@
 
 use super::access::{REGISTRANT, host_nqn};
 use super::hosts::Hosts;
-use super::volume::Volume;
+use super::volume::{Volume, node_number};
 use super::world::{World, pick};
 use crate::blocks::Blocks;
 use crate::control::world::Caller;
@@ -289,6 +289,14 @@ impl World {
         self.users.fillers.push(name);
         self.control.tally.fault("full pool", 1);
         self.damage.full.insert(node);
+    }
+
+    /// Watches the pools that fillers move to. A drain moves a filler like any other volume, and it may fill
+    /// its new pool too.
+    pub(super) fn follow_fillers(&mut self) {
+        let fillers = self.users.fillers.iter().filter_map(|name| self.state.volume_named(name));
+        let pools = fillers.flat_map(|filler| filler.placements());
+        self.damage.full.extend(pools.map(|pool| node_number(&pool.node)));
     }
 
     fn create(&mut self, kind: &str, spec: VolumeSpec) -> VolumeName {

@@ -259,6 +259,7 @@ impl World {
         self.keys.follow(&self.state)?;
         self.use_new_volume();
         self.follow_snapshots();
+        self.follow_fillers();
         self.administrator.follow_trash(&self.state);
         (0..self.volumes.len()).for_each(|index| self.follow_roles(index, &before));
         Ok(())
