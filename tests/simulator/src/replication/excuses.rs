@@ -68,7 +68,10 @@ impl World {
         }
         for node in &self.damage.full {
             if pool(*node).is_some_and(|pool| pool.usage().is_full()) {
-                let affected = self.volumes.iter_mut().filter(|volume| volume.roles.members().contains(node));
+                let affected = self
+                    .volumes
+                    .iter_mut()
+                    .filter(|volume| volume.roles.members().contains(node) || volume.awaits_departure(*node));
                 affected.for_each(|volume| volume.member_was_full = now);
             }
         }

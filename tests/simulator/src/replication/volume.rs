@@ -58,6 +58,15 @@ struct CacheLoss {
     is_empty: bool,
 }
 
+/// Planned removal of a replica from the set, as raft has committed it.
+#[derive(Debug, Clone, Copy)]
+struct Departure {
+    replica: ReplicaId,
+    epoch: Epoch,
+    /// Last version of the set with the replica.
+    from: SetVersion,
+}
+
 /// Volume that hosts use.
 pub(super) struct Volume {
     pub(super) id: VolumeId,
@@ -77,12 +86,14 @@ pub(super) struct Volume {
     /// Nodes that are dead, with the epoch at their death.
     dead: BTreeMap<usize, Epoch>,
     uncached: BTreeMap<usize, CacheLoss>,
+    /// Last planned removal of each node's replica.
+    departures: BTreeMap<usize, Departure>,
     meters: Meters,
 }
 
 impl Volume {
     pub(super) fn new(id: VolumeId, name: VolumeName, hosts: Rc<Hosts>, meters: Meters) -> Self {
-        let (roles, served, targets, deposed, dead, uncached) = Default::default();
+        let (roles, served, targets, deposed, dead, uncached, departures) = Default::default();
         let (mirror, member_was_full) = (None, None);
         Self {
             id,
@@ -96,6 +107,7 @@ impl Volume {
             deposed,
             dead,
             uncached,
+            departures,
             meters,
         }
     }
@@ -123,6 +135,29 @@ impl Volume {
         if has_dropped {
             self.excuse_cached_writes();
         }
+    }
+
+    /// Notes the leaving replicas that are no members in the next committed roles.
+    pub(super) fn note_departures(&mut self, before: &State, next: &Roles) {
+        let Some(volume) = before.volumes().get(&self.id) else { return };
+        let Some(set) = &volume.replication else { return };
+        for replica in set.replicas.iter().filter(|replica| replica.role == ReplicaRole::Leaving) {
+            let node = node_number(replica.node());
+            if !next.members().contains(&node) {
+                let departure = Departure { replica: replica.id, epoch: volume.epoch, from: set.set_version };
+                self.departures.insert(node, departure);
+            }
+        }
+    }
+
+    /// Returns true if a node's replica has left the set as planned, and the serving mirror still waits for
+    /// that answer. Until then the mirror must treat the replica as a member.
+    pub(super) fn awaits_departure(&self, node: usize) -> bool {
+        let Some((left, mirror)) = self.departures.get(&node).zip(self.mirror.as_ref()) else { return false };
+        let Some(request) = &mirror.request else { return false };
+        (mirror.epoch, request.from) == (left.epoch, left.from)
+            && mirror.phase == MirrorPhase::Serving
+            && !request.members.contains(&left.replica)
     }
 
     /// Takes the report of a node's mirror; true if it is news.

@@ -290,6 +290,7 @@ impl World {
             return;
         }
         known.hosts.set_paths(&self.paths(&roles));
+        self.volumes[index].note_departures(before, &roles);
         self.volumes[index].committed(roles, is_chosen);
         self.wake_hosts();
         self.audit_members();
