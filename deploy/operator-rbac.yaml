@@ -56,7 +56,7 @@ metadata: {name: basalt-operator, namespace: kube-system}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: basalt-operator}
 subjects: [{kind: ServiceAccount, name: basalt-operator, namespace: kube-system}]
 ---
-# The namespace of --key-namespace, for the wrapping keys of encrypted volumes.
+# The namespace of --key-namespace, for the wrapping keys of encrypted volumes, the sealing key and the Secrets of hosts.
 apiVersion: v1
 kind: Namespace
 metadata: {name: basalt-keys}
@@ -67,7 +67,7 @@ metadata: {name: basalt-operator, namespace: basalt-keys}
 rules:
   - apiGroups: [""]
     resources: [secrets]
-    verbs: [get, create, patch, delete]
+    verbs: [get, list, watch, create, patch, delete]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding

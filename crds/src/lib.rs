@@ -14,6 +14,7 @@ mod address;
 mod conditions;
 pub mod firewall;
 mod kubernetes;
+pub mod login;
 mod manifests;
 pub mod nodes;
 pub mod nvme;

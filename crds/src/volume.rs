@@ -12,6 +12,7 @@ use kube::{CustomResource, KubeSchema};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::login::{Authentication, SealedLogin};
 use crate::replication::Replication;
 use crate::storage_node::{LABEL_KEYS, LABEL_VALUES, label_value};
 use crate::vhost::{SocketStatus, Vhost};
@@ -168,12 +169,28 @@ pub struct VolumeSpec {
     )]
     pub allowed_hosts: Vec<String>,
 
+    /// Names of Secrets of the type `basalt.storage/host` in Basalt's namespace. Each admits one host, which
+    /// must authenticate by DH-HMAC-CHAP, TLS or CHAP. Can be changed at any time.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 128), inner(length(min = 1, max = 253)))]
+    #[x_kube(
+        merge_strategy = ListMerge::Set,
+        validation = Rule::new("self.all(name, name.matches('^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$'))").message(
+            "spec.hostSecrets entries must be names of Secrets, without a namespace; never put a secret itself there")
+    )]
+    pub host_secrets: Vec<String>,
+
     /// Kubernetes nodes that may connect in addition to `allowedHosts`. Written by the CSI driver. A node
     /// that is removed from the list loses access, and leaves `status.attachments` once its I/O has drained.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 128))]
     #[x_kube(merge_strategy = ListMerge::Map(vec!["node".into()]))]
     pub attachments: Vec<Attachment>,
+
+    /// Secrets and addresses of the nodes in `attachments`, by node. Written by the CSI driver.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[schemars(extend("maxProperties" = 256))]
+    pub logins: BTreeMap<String, SealedLogin>,
 
     /// True once the volume was formatted or used. Written by the CSI driver. It clears `status.blank`
     /// permanently, even if this field is removed again.
@@ -261,6 +278,16 @@ pub struct AttachmentStatus {
     /// `Attaching`: the target may not admit the node yet. `Attached`: the target admits it. `Detaching`: the
     /// node is losing access, and may still write.
     pub state: AttachmentState,
+    /// Way in which the target recognises the node: `DhChap` or `Tls` by a secret, `Address` by its addresses
+    /// alone, `None` by its name alone. `Pending`: it cannot connect until it has staged the volume.
+    #[serde(default)]
+    pub authentication: Authentication,
+    /// Addresses from which the node may connect. Absent: any, unless `authentication` is `Pending`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub addresses: Vec<String>,
+    /// Version of the node's login that the target has confirmed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub login: Option<i64>,
 }
 
 /// Progress of an attachment.
@@ -418,12 +445,16 @@ pub struct VolumeStatus {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[x_kube(merge_strategy = ListMerge::Map(vec!["node".into()]))]
     pub attachments: Vec<AttachmentStatus>,
+    /// Public key of the operator, to which nodes seal their entries in `spec.logins`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sealing_key: Option<String>,
     /// True while the volume is safe to format: it was created empty, and was never adopted, opened to
-    /// `allowedHosts` or marked as `initialized`.
+    /// `allowedHosts` or `hostSecrets`, or marked as `initialized`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub blank: bool,
     /// `Ready`: hosts can read and write. `Synced`: the spec is in effect. `AccessRestricted`: only named
-    /// hosts may connect. `AttachmentsSynced`: no attach or detach is in progress. With several replicas,
+    /// hosts may connect. `AttachmentsSynced`: no attach or detach is in progress. `HostSecretsReady`: the
+    /// target has the present version of each Secret in `spec.hostSecrets`. With several replicas,
     /// `Redundant`: all are in sync; `Placed`: their placement satisfies the count, the spread rule and all
     /// drains; `HostsReachTarget`: no host is cut off from the target. By `spec.transport`, `SocketsReady`:
     /// each socket can be used; `RdmaReady` or `IscsiReady`: each node with a path has that transport. Three

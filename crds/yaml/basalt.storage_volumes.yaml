@@ -157,11 +157,53 @@ spec:
                   clones. With `source` it must be as for the snapshot's volume. Default: false. Immutable once the
                   volume exists.
                 type: boolean
+              hostSecrets:
+                description: |-
+                  Names of Secrets of the type `basalt.storage/host` in Basalt's namespace. Each admits one host, which
+                  must authenticate by DH-HMAC-CHAP, TLS or CHAP. Can be changed at any time.
+                items:
+                  maxLength: 253
+                  minLength: 1
+                  type: string
+                maxItems: 128
+                type: array
+                x-kubernetes-list-type: set
+                x-kubernetes-validations:
+                - message: >-
+                    spec.hostSecrets entries must be names of Secrets, without a namespace; never
+                    put a secret itself there
+                  rule: self.all(name, name.matches('^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$'))
               initialized:
                 description: |-
                   True once the volume was formatted or used. Written by the CSI driver. It clears `status.blank`
                   permanently, even if this field is removed again.
                 type: boolean
+              logins:
+                additionalProperties:
+                  description: >-
+                    Secret and addresses of one node, sealed to the operator. An empty login admits
+                    no connection.
+                  properties:
+                    sealed:
+                      description: The sealed box, in base64.
+                      maxLength: 8192
+                      type: string
+                    sealingKey:
+                      description: The `status.sealingKey` that was used.
+                      maxLength: 64
+                      type: string
+                    version:
+                      description: Number that rises with each new content.
+                      format: int64
+                      minimum: 1.0
+                      nullable: true
+                      type: integer
+                  type: object
+                description: >-
+                  Secrets and addresses of the nodes in `attachments`, by node. Written by the
+                  CSI driver.
+                maxProperties: 256
+                type: object
               preferredNode:
                 description: |-
                   Hint for placement: the `StorageNode` that gets the volume if it has room and `topology` allows it.
@@ -420,9 +462,31 @@ spec:
                 items:
                   description: Observed state of one attachment.
                   properties:
+                    addresses:
+                      description: "Addresses from which the node may connect. Absent: any, unless `authentication` is `Pending`."
+                      items:
+                        type: string
+                      type: array
+                    authentication:
+                      default: None
+                      description: |-
+                        Way in which the target recognises the node: `DhChap` or `Tls` by a secret, `Address` by its addresses
+                        alone, `None` by its name alone. `Pending`: it cannot connect until it has staged the volume.
+                      enum:
+                      - None
+                      - Pending
+                      - Address
+                      - DhChap
+                      - Tls
+                      type: string
                     hostNqn:
                       description: NQN with which the node connects.
                       type: string
+                    login:
+                      description: Version of the node's login that the target has confirmed.
+                      format: int64
+                      nullable: true
+                      type: integer
                     node:
                       description: Name of the Node.
                       type: string
@@ -447,7 +511,7 @@ spec:
               blank:
                 description: |-
                   True while the volume is safe to format: it was created empty, and was never adopted, opened to
-                  `allowedHosts` or marked as `initialized`.
+                  `allowedHosts` or `hostSecrets`, or marked as `initialized`.
                 type: boolean
               clusterId:
                 description: >-
@@ -458,7 +522,8 @@ spec:
               conditions:
                 description: |-
                   `Ready`: hosts can read and write. `Synced`: the spec is in effect. `AccessRestricted`: only named
-                  hosts may connect. `AttachmentsSynced`: no attach or detach is in progress. With several replicas,
+                  hosts may connect. `AttachmentsSynced`: no attach or detach is in progress. `HostSecretsReady`: the
+                  target has the present version of each Secret in `spec.hostSecrets`. With several replicas,
                   `Redundant`: all are in sync; `Placed`: their placement satisfies the count, the spread rule and all
                   drains; `HostsReachTarget`: no host is cut off from the target. By `spec.transport`, `SocketsReady`:
                   each socket can be used; `RdmaReady` or `IscsiReady`: each node with a path has that transport. Three
@@ -715,6 +780,10 @@ spec:
                 - node
                 - pool
                 x-kubernetes-list-type: map
+              sealingKey:
+                description: Public key of the operator, to which nodes seal their entries in `spec.logins`.
+                nullable: true
+                type: string
               size:
                 description: Size that hosts see, as a quantity.
                 nullable: true

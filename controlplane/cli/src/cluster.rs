@@ -273,11 +273,8 @@ pub(crate) async fn volumes(
         "name", "phase", "size", "used", "node", "pool", "address", "hosts", "nqn", "in-sync", "claim",
     ]);
     for volume in &volumes {
-        let hosts = if volume.spec.allowed_hosts.any() {
-            "any".to_owned()
-        } else {
-            volume.spec.allowed_hosts.0.len().to_string()
-        };
+        let hosts =
+            if volume.spec.allowed_hosts.any() { "any".to_owned() } else { volume.named_hosts().to_string() };
         shown.add_row([
             volume.name.to_string(),
             phase(&volume.state).to_owned(),

@@ -41,6 +41,7 @@ pub(crate) fn volume(volume: &Volume) -> Value {
         "nguid": identity.nguid.iter().map(|byte| format!("{byte:02x}")).collect::<String>(),
         "serial": identity.serial,
         "allowedHosts": spec.allowed_hosts,
+        "hostSecrets": Vec::from_iter(volume.attachments.secrets.keys()),
         "replicas": spec.replicas,
         "replicaStates": volume.replica_views().map(replica).collect::<Vec<_>>(),
         "replication": replication(volume),

@@ -32,6 +32,8 @@ const KNOWS_ISCSI: u32 = 8;
 const KNOWS_RECORDS: u32 = 9;
 /// The first one that encrypts volumes.
 const KNOWS_SECURITY: u32 = 10;
+/// The first one that authenticates hosts.
+const KNOWS_LOGINS: u32 = 11;
 /// Most deletions of one node that are proposed at a time; each commit brings up the next.
 const CONFIRMATIONS_MAX: usize = 64;
 
@@ -216,6 +218,7 @@ impl<D: Disk> Member<D> {
     fn protocol(&self) -> (u32, u32) {
         let (lowest, highest) = NODE_PROTOCOL;
         let needed = match self.state.level() {
+            level if level >= FeatureLevel::LOGINS => KNOWS_LOGINS,
             level if level >= FeatureLevel::SECURITY => KNOWS_SECURITY,
             level if level >= FeatureLevel::RECORDS => KNOWS_RECORDS,
             level if level >= FeatureLevel::ISCSI => KNOWS_ISCSI,

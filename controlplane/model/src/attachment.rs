@@ -4,8 +4,9 @@
 use crate::ids::{HostId, HostNqn, NodeName, Revision, VolumeName};
 use crate::refusal::RefusalKind;
 use crate::volume::{VolumeHealth, VolumeObserved};
+use basalt_desired::{HostSecret, Login, Proof};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Access of one Kubernetes node to a volume.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -26,7 +27,7 @@ pub struct Attachment {
 impl Attachment {
     /// Host NQN of a daemon's sockets, without the node's name. A recovery from the disks recognises sockets
     /// by it.
-    pub const SOCKET_NQN_PREFIX: &'static str = "nqn.2026-01.storage.basalt:vhost:";
+    pub const SOCKET_NQN_PREFIX: &'static str = basalt_desired::SOCKET_NQN_PREFIX;
 }
 
 /// Attachments of a volume, by state. The three sets are disjoint.
@@ -42,6 +43,12 @@ pub struct Attachments {
     pub attached: BTreeSet<Attachment>,
     /// Hosts that are to be cut off, and may still write.
     pub detaching: BTreeSet<Attachment>,
+    /// Secrets of hosts that are not attached, by name.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub secrets: BTreeMap<String, HostSecret>,
+    /// Logins of wanted attachments, by NQN (docs/internals/logins.md).
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub logins: BTreeMap<String, Login>,
 }
 
 impl Attachments {
@@ -68,11 +75,29 @@ impl Attachments {
         self.detaching.iter().chain(&self.attaching).chain(&self.attached)
     }
 
+    /// Returns the login of an attachment; `None` if its name alone admits it.
+    pub fn login(&self, attachment: &Attachment) -> Option<&Login> {
+        self.logins.get(attachment.host_nqn.as_str())
+    }
+
+    /// Attachments whose hosts get in without a key.
+    pub fn unauthenticated(&self) -> impl Iterator<Item = &Attachment> {
+        let is_safe = |login: &Login| login.proof != Proof::None || *login == Login::closed();
+        self.attached.iter().filter(move |attachment| !self.login(attachment).is_some_and(is_safe))
+    }
+
     /// Attachments after a change at `revision`. An equal list gets a new revision too: after a recovery the
     /// target may have another.
     pub(crate) fn after(&self, change: &AttachmentChange, revision: Revision) -> Self {
         let (before, wanted) = (self.wanted(), &change.attachments);
+        let (mut secrets, mut logins) = (self.secrets.clone(), self.logins.clone());
+        secrets.retain(|name, _| !change.removed_secrets.contains(name));
+        secrets.extend(change.secrets.clone());
+        logins.extend(change.logins.clone());
+        logins.retain(|host, _| wanted.iter().any(|attachment| attachment.host_nqn.as_str() == host));
         Self {
+            secrets,
+            logins,
             version: change.version,
             revision: Some(revision),
             attaching: wanted - &self.attached,
@@ -107,9 +132,37 @@ pub struct AttachmentChange {
     pub attachments: BTreeSet<Attachment>,
     /// Mark of a volume that a node has formatted or used: it is not blank any more.
     pub initialized: bool,
+    /// Secrets to add or replace, by name.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub secrets: BTreeMap<String, HostSecret>,
+    /// Names of the Secrets to remove.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub removed_secrets: BTreeSet<String>,
+    /// Logins to add or replace, by NQN. A login stays for as long as its attachment is wanted.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub logins: BTreeMap<String, Login>,
 }
 
 impl AttachmentChange {
+    /// Returns a change that makes `attachments` the wanted ones, and gives them the next version.
+    pub fn next(replaces: u64, attachments: BTreeSet<Attachment>) -> Self {
+        Self { replaces, version: replaces + 1, attachments, ..Self::default() }
+    }
+
+    /// Returns true if the change concerns a Secret or a login.
+    pub fn is_about_proofs(&self) -> bool {
+        !self.secrets.is_empty() || !self.removed_secrets.is_empty() || !self.logins.is_empty()
+    }
+
+    /// Returns the change without files and keys. The versions still tell changes apart.
+    #[must_use]
+    pub fn redacted(&self) -> Self {
+        let mut change = self.clone();
+        change.secrets.values_mut().for_each(|secret| secret.files.clear());
+        change.logins.values_mut().for_each(|login| login.keys.clear());
+        change
+    }
+
     pub(crate) fn has_sockets(&self) -> bool {
         self.attachments.iter().any(|attachment| attachment.vhost)
     }
@@ -144,6 +197,15 @@ pub enum AttachmentRefusal {
     /// More than [`Attachments::MAX`].
     #[error("a volume has at most {} attachments, with those that are being detached", Attachments::MAX)]
     TooMany,
+    /// Secrets or logins that cannot be stored.
+    #[error(
+        "a volume has at most {} Secrets of up to {} bytes, each for another host; a login has at most {} addresses, and one or two \
+         keys if it has a proof",
+        HostSecret::PER_VOLUME_MAX,
+        HostSecret::BYTES_MAX,
+        Login::ADDRESSES_MAX
+    )]
+    InvalidProofs,
     /// Deletion or release of a volume that is attached.
     #[error("volume {volume} is attached to {}: detach it first", .nodes.join(", "))]
     Attached {
@@ -158,7 +220,7 @@ impl AttachmentRefusal {
     pub(crate) fn kind(&self) -> RefusalKind {
         match self {
             Self::Overtaken => RefusalKind::Conflict,
-            Self::AllowedAnyway { .. } | Self::Ambiguous { .. } => RefusalKind::Invalid,
+            Self::AllowedAnyway { .. } | Self::Ambiguous { .. } | Self::InvalidProofs => RefusalKind::Invalid,
             Self::TooMany => RefusalKind::Exhausted,
             Self::Attached { .. } => RefusalKind::Precondition,
         }

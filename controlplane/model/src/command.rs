@@ -80,8 +80,10 @@ impl FeatureLevel {
     pub const MAINTENANCE: FeatureLevel = FeatureLevel(11);
     /// Level of the commands that store and replace keys.
     pub const SECURITY: FeatureLevel = FeatureLevel(12);
+    /// Level of the secrets of hosts and the logins of attachments.
+    pub const LOGINS: FeatureLevel = FeatureLevel(13);
     /// The highest level that this program supports.
-    pub const SUPPORTED: FeatureLevel = Self::SECURITY;
+    pub const SUPPORTED: FeatureLevel = Self::LOGINS;
 }
 
 impl fmt::Display for FeatureLevel {
@@ -363,6 +365,7 @@ impl Body {
             Body::Survey(_) | Body::Balance(_) => FeatureLevel::MAINTENANCE,
             Body::PutNode { spec, .. } if spec.listens_by(Transport::Iscsi) => FeatureLevel::ISCSI,
             Body::PutNode { spec, .. } if spec.needs_transports() => FeatureLevel::TRANSPORTS,
+            Body::SetAttachments { change, .. } if change.is_about_proofs() => FeatureLevel::LOGINS,
             Body::SetAttachments { change, .. } if change.has_sockets() => FeatureLevel::TRANSPORTS,
             Body::SetAttachments { .. } => FeatureLevel::ATTACHMENTS,
             Body::SetClaimRecord { .. } => FeatureLevel::MAINTENANCE,

@@ -1,5 +1,6 @@
 //! Commands from mutations: the leader decides identifiers, placement and sizes before it proposes.
 
+use crate::attachment::AttachmentChange;
 use crate::command::{Body, CreateMirror, CreateSnapshot, CreateVolume, FeatureLevel};
 use crate::copy_size::{Arrivals, CopySize};
 use crate::ids::{Bytes, MemberId, NodeName, ObjectUid, PoolName, SnapshotName, VolumeId, VolumeName};
@@ -12,7 +13,7 @@ use crate::space::Claim;
 use crate::state::{Member, State};
 use crate::volume::{Volume, VolumeIdentity, VolumeSpec};
 use basalt_clock::Random;
-use basalt_desired::ReplicaRole;
+use basalt_desired::{Login, LoginKey, Proof, ReplicaRole};
 use basalt_ids::ReplicaId;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -56,7 +57,10 @@ impl State {
                 return create_volume(self, reserved, random, name, uid, adopt, spec);
             }
             Mutation::UpdateVolume { name, uid, change } => Body::UpdateVolume { name, uid, change },
-            Mutation::SetAttachments { name, uid, change } => Body::SetAttachments { name, uid, change },
+            Mutation::SetAttachments { name, uid, mut change } => {
+                add_socket_logins(self, random, &name, &mut change);
+                Body::SetAttachments { name, uid, change }
+            }
             Mutation::SetClaimRecord { name, uid, record } => Body::SetClaimRecord { name, uid, record },
             Mutation::DeleteVolume { name, uid, retention } => {
                 let retention = retention.filter(|_| self.level() >= FeatureLevel::TRASH);
@@ -122,6 +126,27 @@ pub(crate) fn new_key(random: &mut dyn Random) -> LinkKey {
     let mut key = LinkKey::default();
     random.fill(&mut key.0);
     key
+}
+
+/// Gives each new socket a key. One that is open gets none: its guest would wait whenever the target learnt
+/// of the key before the socket's node.
+fn add_socket_logins(
+    state: &State,
+    random: &mut dyn Random,
+    name: &VolumeName,
+    change: &mut AttachmentChange,
+) {
+    let Some(volume) = state.volume_named(name).filter(|_| state.level() >= FeatureLevel::LOGINS) else {
+        return;
+    };
+    let open = volume.attachments.wanted();
+    for socket in change.attachments.iter().filter(|attachment| attachment.vhost) {
+        if open.iter().all(|other| other.host_nqn != socket.host_nqn) {
+            let keys = vec![LoginKey(new_key(random).0)];
+            let login = Login { version: 1, proof: Proof::DhChap, keys, addresses: None };
+            change.logins.insert(socket.host_nqn.to_string(), login);
+        }
+    }
 }
 
 fn new_member(

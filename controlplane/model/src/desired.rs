@@ -80,6 +80,7 @@ impl State {
             serial,
             read_only: volume.spec.read_only || attachment.read_only,
             host: attached_host(attachment),
+            key: volume.attachments.login(attachment).and_then(|login| login.keys.first().copied()),
             targets,
         })
     }
@@ -95,7 +96,7 @@ impl State {
             .as_ref()
             .filter(|former| former.revision > desired.attached.revision)
         {
-            desired.attached.clone_from(former);
+            desired.attached.take_newer(former);
         }
         if volume.provisioned {
             // Later replicas are rebuilt: their nodes need not hold the snapshot.
@@ -255,6 +256,8 @@ fn attached(attachments: &Attachments) -> AttachedHosts {
     AttachedHosts {
         revision: attachments.revision.map(|revision| revision.0),
         hosts: attachments.wanted().iter().map(attached_host).collect(),
+        logins: attachments.logins.clone(),
+        secrets: attachments.secrets.clone(),
     }
 }
 

@@ -59,6 +59,7 @@ pub use basalt_desired::{
     Cores, DiskDriver, DiskHealth, InvalidNvmeName, Listener, NvmeHealth, NvmeName, NvmeReport, PoolHealth,
     ReplicaRole, Reservation, Transport, VolumePolicy, attached_iqn, is_iscsi_name, target_iqn,
 };
+pub use basalt_desired::{HostSecret, Login, LoginKey, Proof};
 pub use basalt_desired::{VacantDisk, claimed_pool_name, is_claimed_pool};
 pub use basalt_ids::{DataKey, KeyCheck, KeyId, PoolLayout, ReplicaId, SetVersion, WrappedKey};
 pub use command::{

@@ -89,6 +89,12 @@ impl Volume {
     /// Maximum length of [`Volume::claim_record`].
     pub const CLAIM_RECORD_BYTES_MAX: usize = 4096;
 
+    /// Number of hosts that are allowed by their name or by a Secret.
+    pub fn named_hosts(&self) -> usize {
+        let secrets = self.attachments.secrets.values().map(|secret| secret.host.as_str());
+        BTreeSet::from_iter(self.spec.allowed_hosts.0.iter().map(|host| host.as_str()).chain(secrets)).len()
+    }
+
     /// Returns the unapplied change: the reason why its node serves the volume without its full desired
     /// state.
     pub fn shortfall(&self) -> Option<&Problem> {

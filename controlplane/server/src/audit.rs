@@ -77,7 +77,14 @@ fn object(mutation: &Mutation) -> String {
         | Mutation::MoveTarget { name, to: None } => format!("volume {name}"),
         Mutation::SetAttachments { name, change, .. } => {
             let nodes: Vec<_> = change.attachments.iter().map(|one| one.node.as_str()).collect();
-            format!("volume {name}, attached to [{}]", nodes.join(", "))
+            let lists = [
+                ("with Secrets", Vec::from_iter(change.secrets.keys())),
+                ("without Secrets", Vec::from_iter(&change.removed_secrets)),
+                ("with logins of", Vec::from_iter(change.logins.keys())),
+            ];
+            let lists = lists.iter().filter(|(_, names)| !names.is_empty());
+            let proofs: String = lists.map(|(words, names)| format!(", {words} {names:?}")).collect();
+            format!("volume {name}, attached to [{}]{proofs}", nodes.join(", "))
         }
         Mutation::MoveTarget { name, to: Some(node) } => format!("volume {name}, to node {node}"),
         Mutation::AcceptLoss { name, node } => format!("volume {name}, from node {node}"),

@@ -16,6 +16,7 @@ mod nvme;
 mod policy;
 mod replication;
 mod report;
+mod secrets;
 mod vhost;
 mod volume;
 
@@ -37,7 +38,8 @@ pub use report::{
     BLANK_DISKS_MAX, DeletedVolume, DiskHealth, DiskReport, NodeReport, PoolHealth, PoolReport, Problem,
     Reason, TrashReport, VolumeHealth, VolumeReport,
 };
-pub use vhost::{DesiredSocket, SocketReport, SocketTarget};
+pub use secrets::{HostSecret, Login, LoginKey, Proof};
+pub use vhost::{DesiredSocket, SOCKET_NQN_PREFIX, SocketReport, SocketTarget};
 pub use volume::{
     AllowedHosts, AttachedHost, AttachedHosts, Content, DesiredVolume, HostAccess, Provision, Reservation,
 };

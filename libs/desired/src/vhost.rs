@@ -6,7 +6,11 @@ use basalt_ids::VolumeId;
 use serde::{Deserialize, Serialize};
 
 use crate::report::Problem;
+use crate::secrets::LoginKey;
 use crate::volume::AttachedHost;
+
+/// Host NQN of a daemon's sockets, without the node's name.
+pub const SOCKET_NQN_PREFIX: &str = "nqn.2026-01.storage.basalt:vhost:";
 
 /// Socket that a node should offer for a volume. The node need not hold a replica.
 ///
@@ -30,6 +34,9 @@ pub struct DesiredSocket {
     pub read_only: bool,
     /// Identity with which the node connects. The volume's desired state lists it among the attached hosts.
     pub host: AttachedHost,
+    /// Key that the node proves by DH-HMAC-CHAP; `None` for a socket from below feature level 13.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key: Option<LoginKey>,
     /// Nodes with a path to the volume, ascending by name; this one may be among them.
     pub targets: Vec<SocketTarget>,
 }

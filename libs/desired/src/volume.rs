@@ -1,12 +1,14 @@
 //! Desired state of a volume or snapshot.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use basalt_ids::{Epoch, Generation, VolumeId, WrappedKey};
 use serde::{Deserialize, Serialize};
 
 use crate::policy::VolumePolicy;
 use crate::replication::DesiredReplication;
+use crate::secrets::{HostSecret, Login};
+use crate::vhost::SOCKET_NQN_PREFIX;
 
 /// Volume or snapshot that a node should hold.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -67,7 +69,7 @@ impl DesiredVolume {
     }
 }
 
-/// Hosts that are attached to a volume (docs/internals/attachments.md).
+/// Hosts that are attached to a volume (docs/internals/attachments.md), and the secrets of its hosts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AttachedHosts {
     /// Raft index of the last change of the list; `None` if there was none. The report repeats it once all
@@ -75,6 +77,33 @@ pub struct AttachedHosts {
     pub revision: Option<u64>,
     /// The hosts; NQNs are unique.
     pub hosts: Vec<AttachedHost>,
+    /// Logins by NQN. An attached host without one connects by its name alone.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub logins: BTreeMap<String, Login>,
+    /// Secrets by name. Each admits a host that is not attached.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub secrets: BTreeMap<String, HostSecret>,
+}
+
+impl AttachedHosts {
+    /// Takes a list that a recovered control plane has forgotten. A socket that both lists have keeps the key
+    /// of this one, because its node gets that from the control plane.
+    pub fn take_newer(&mut self, newer: &Self) {
+        let mut known = std::mem::replace(self, newer.clone());
+        for socket in known.hosts.iter().filter(|host| host.nqn.starts_with(SOCKET_NQN_PREFIX)) {
+            self.logins.remove(&socket.nqn);
+            self.logins.extend(known.logins.remove_entry(&socket.nqn));
+        }
+    }
+
+    /// Keeps each login of `before` that is newer than the one here: its host has no other keys any more.
+    pub fn keep_newer_logins(&mut self, before: &Self) {
+        for (host, login) in self.logins.iter_mut().filter(|(_, login)| login.version > 0) {
+            if let Some(newer) = before.logins.get(host).filter(|known| known.version > login.version) {
+                login.clone_from(newer);
+            }
+        }
+    }
 }
 
 /// Host that is attached to a volume.

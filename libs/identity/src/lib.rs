@@ -14,6 +14,7 @@ mod connect;
 mod credentials;
 mod error;
 mod role;
+pub mod sealing;
 mod signer;
 mod tunnel;
 

@@ -229,6 +229,7 @@ fn sockets_rdma_and_drivers() {
         serial: text("s"),
         read_only: true,
         host: Some(node::AttachedHost::default()),
+        key: None,
         targets: vec![node::SocketTarget {
             node: text("n"),
             addresses: vec![text("t")],
@@ -282,4 +283,28 @@ fn recoveries() {
     let access = node::HostAccess { attached_revision: Some(5), ..Default::default() };
     golden(&node::StoredSet { named: vec![1], access: Some(access), ..Default::default() }, "2201012a021805");
     golden(&node::MirrorReport { awaited: vec![2], ..Default::default() }, "520102");
+}
+
+#[test]
+fn secrets_and_logins() {
+    let text = String::from;
+    let secret =
+        api::HostSecret { host: text("h"), version: text("v"), files: [(text("k"), text("t"))].into() };
+    golden(&secret, "0a01681201761a060a016b120174");
+    let (keys, addresses) = (vec![vec![7]], vec![text("a")]);
+    let login = api::Login { version: 9, proof: 2, keys, addresses, any_address: true };
+    golden(&login, "080910021a01072201612801");
+    let (secrets, logins) =
+        ([(text("s"), Default::default())].into(), [(text("l"), Default::default())].into());
+    golden(&api::HostProofs { secrets, logins }, "0a030a017312030a016c");
+    let proofs = || Some(Default::default());
+    golden(&api::Attachments { proofs: proofs(), ..Default::default() }, "3200");
+    let removed_secrets = vec![text("s")];
+    golden(
+        &api::SetAttachmentsRequest { proofs: proofs(), removed_secrets, ..Default::default() },
+        "3a00420173",
+    );
+    golden(&node::DesiredVolume { proofs: proofs(), ..Default::default() }, "aa0100");
+    golden(&node::HostAccess { proofs: proofs(), ..Default::default() }, "2200");
+    golden(&node::DesiredSocket { key: Some(vec![7]), ..Default::default() }, "520107");
 }

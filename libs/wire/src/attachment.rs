@@ -6,7 +6,7 @@ use basalt_desired::AttachedHost;
 use basalt_model::{Attachment, AttachmentChange, Attachments, HostId, Revision, VolumeName};
 use basalt_proto::{api, node};
 
-use crate::{WireError, name, uuid};
+use crate::{WireError, name, secrets, uuid};
 
 /// Encodes the request for a change of a volume's attachments.
 pub fn encode_change(
@@ -21,16 +21,22 @@ pub fn encode_change(
         version: change.version,
         attachments: encode_set(&change.attachments),
         initialized: change.initialized,
+        proofs: secrets::encode(&change.secrets, &change.logins),
+        removed_secrets: change.removed_secrets.iter().cloned().collect(),
     }
 }
 
 /// Decodes the change that a request asks for.
 pub fn decode_change(request: &api::SetAttachmentsRequest) -> Result<AttachmentChange, WireError> {
+    let (secrets, logins) = secrets::decode(request.proofs.clone())?;
     Ok(AttachmentChange {
         replaces: request.replaces,
         version: request.version,
         attachments: decode_set(&request.attachments)?,
         initialized: request.initialized,
+        secrets,
+        removed_secrets: request.removed_secrets.iter().cloned().collect(),
+        logins,
     })
 }
 
@@ -41,16 +47,20 @@ pub(crate) fn encode(attachments: &Attachments) -> api::Attachments {
         attaching: encode_set(&attachments.attaching),
         attached: encode_set(&attachments.attached),
         detaching: encode_set(&attachments.detaching),
+        proofs: secrets::encode_public(&attachments.secrets, &attachments.logins),
     }
 }
 
 pub(crate) fn decode(attachments: &api::Attachments) -> Result<Attachments, WireError> {
+    let (secrets, logins) = secrets::decode(attachments.proofs.clone())?;
     Ok(Attachments {
         version: attachments.version,
         revision: attachments.revision.map(Revision),
         attaching: decode_set(&attachments.attaching)?,
         attached: decode_set(&attachments.attached)?,
         detaching: decode_set(&attachments.detaching)?,
+        secrets,
+        logins,
     })
 }
 
@@ -109,16 +119,32 @@ pub(crate) mod tests {
             attaching: one(1),
             attached: one(2),
             detaching: one(3),
+            ..Attachments::default()
         }
     }
 
     #[test]
+    fn readers_get_no_secret() {
+        let (secrets, logins) = secrets::tests::tables();
+        let stored = Attachments { secrets, logins, ..attachments() };
+        let read = decode(&encode(&stored)).unwrap();
+        assert_eq!((read.secrets["a"].version.as_str(), read.secrets["a"].files.len()), ("1", 0));
+        assert_eq!(read.logins["nqn.c"].addresses, stored.logins["nqn.c"].addresses);
+        assert!(read.logins.values().all(|login| login.keys.is_empty()));
+        assert!(!format!("{stored:?}").contains("hidden"));
+    }
+
+    #[test]
     fn changes_round_trip_and_foreign_ones_are_refused_by_field() {
+        let (secrets, logins) = secrets::tests::tables();
         let change = AttachmentChange {
             replaces: 1,
             version: 2,
             attachments: attachments().wanted(),
             initialized: true,
+            secrets,
+            removed_secrets: ["b".to_owned()].into(),
+            logins,
         };
         let mut request = encode_change(None, &"v".parse().unwrap(), &change);
         assert_eq!(decode_change(&request), Ok(change));

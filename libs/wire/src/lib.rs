@@ -21,6 +21,7 @@ pub mod volume;
 
 mod nvme;
 mod policy;
+mod secrets;
 mod socket;
 
 use std::net::{AddrParseError, SocketAddr};

@@ -26,6 +26,7 @@ pub(crate) fn encode_order(order: &DesiredSocket) -> node::DesiredSocket {
         serial: order.serial.clone(),
         read_only: order.read_only,
         host: Some(encode_host(&order.host)),
+        key: order.key.map(|key| key.0.to_vec()),
         targets: order.targets.iter().map(target).collect(),
     }
 }
@@ -47,6 +48,7 @@ pub(crate) fn decode_order(order: node::DesiredSocket) -> Result<DesiredSocket, 
         serial: order.serial,
         read_only: order.read_only,
         host: decode_host(required("sockets.host", order.host)?)?,
+        key: order.key.map(crate::secrets::decode_key).transpose()?,
         targets: order.targets.into_iter().map(target).collect::<Result<_, WireError>>()?,
     })
 }

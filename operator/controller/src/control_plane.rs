@@ -3,7 +3,7 @@
 use std::future::Future;
 
 use basalt_model::{
-    ClusterId, Node, NodeName, Snapshot, SnapshotName, TrashItem, Volume, VolumeId, VolumeName,
+    ClusterId, FeatureLevel, Node, NodeName, Snapshot, SnapshotName, TrashItem, Volume, VolumeId, VolumeName,
 };
 use basalt_plan::{Intent, Rejection};
 
@@ -12,6 +12,8 @@ use basalt_plan::{Intent, Rejection};
 pub trait ControlPlane: Send + Sync + 'static {
     /// The identity of the cluster that answers.
     fn cluster(&self) -> impl Future<Output = Result<ClusterId, ControlPlaneError>> + Send;
+    /// The feature level at the last answer of [`Self::cluster`].
+    fn level(&self) -> FeatureLevel;
     /// The node of this name.
     fn node(&self, name: &NodeName) -> impl Future<Output = Result<Option<Node>, ControlPlaneError>> + Send;
     /// The volumes whose data is on a node, by id. May lag by a few seconds.

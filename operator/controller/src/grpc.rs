@@ -1,12 +1,13 @@
 //! The control plane over its gRPC API.
 
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use basalt_client::{Client, ClientConfig, ClientError, Reason};
 use basalt_identity::Security;
 use basalt_model::{
-    ClusterId, Node, NodeName, Snapshot, SnapshotName, TrashItem, Volume, VolumeId, VolumeName,
+    ClusterId, FeatureLevel, Node, NodeName, Snapshot, SnapshotName, TrashItem, Volume, VolumeId, VolumeName,
 };
 use basalt_plan::{Intent, Rejection, RejectionKind};
 
@@ -40,13 +41,14 @@ pub struct Members {
     watch_cache: Arc<WatchCache>,
     /// Time and reason of the last failed call.
     failed: Mutex<Option<(Instant, String)>>,
+    level: AtomicU32,
 }
 
 impl Members {
     /// Calls `client`, and answers from `watch_cache` the queries that may lag.
     #[must_use]
     pub fn new(client: Client, watch_cache: Arc<WatchCache>) -> Self {
-        Self { client, watch_cache, failed: Mutex::new(None) }
+        Self { client, watch_cache, failed: Mutex::new(None), level: AtomicU32::new(0) }
     }
 
     fn failed(&self) -> MutexGuard<'_, Option<(Instant, String)>> {
@@ -73,9 +75,14 @@ impl Members {
 impl ControlPlane for Members {
     async fn cluster(&self) -> Result<ClusterId, ControlPlaneError> {
         let status = self.call(self.client.cluster_status()).await?;
+        self.level.store(status.level.0, Ordering::Relaxed);
         status.cluster.ok_or_else(|| ControlPlaneError::Unavailable {
             message: "the control plane is not bootstrapped yet".to_owned(),
         })
+    }
+
+    fn level(&self) -> FeatureLevel {
+        FeatureLevel(self.level.load(Ordering::Relaxed))
     }
 
     async fn node(&self, name: &NodeName) -> Result<Option<Node>, ControlPlaneError> {

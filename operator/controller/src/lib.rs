@@ -20,6 +20,7 @@ pub mod leadership;
 pub mod managed;
 pub mod meters;
 pub mod operator;
+pub mod proofs;
 pub mod reconcile;
 pub mod settings;
 pub mod store;

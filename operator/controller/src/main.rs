@@ -84,6 +84,7 @@ async fn serve(config: Config, readiness: Readiness) -> anyhow::Result<()> {
         election: election.clone(),
         delete_pods_of_dead_nodes: config.delete_pods_of_dead_nodes,
         key_stores: key_stores.clone(),
+        key_namespace: config.key_namespace.clone(),
         readiness: readiness.clone(),
     };
     let mut terminate = signal(SignalKind::terminate())?;

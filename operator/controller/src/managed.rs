@@ -15,6 +15,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::control_plane::{ControlPlane, ControlPlaneError};
+use crate::proofs::ProofReader;
 
 /// A kind of object that the operator reconciles.
 pub trait Managed:
@@ -38,6 +39,7 @@ pub trait Managed:
     fn observe<C: ControlPlane>(
         &self,
         control: &C,
+        proofs: &ProofReader,
     ) -> impl Future<Output = Result<Self::Observed, ControlPlaneError>> + Send;
     /// Plans the next step. `definition` matters only for an object that is being deleted.
     fn plan(
@@ -56,7 +58,11 @@ impl Managed for Volume {
     type Status = VolumeStatus;
     const WORD: &'static str = "volume";
 
-    async fn observe<C: ControlPlane>(&self, control: &C) -> Result<ObservedVolume, ControlPlaneError> {
+    async fn observe<C: ControlPlane>(
+        &self,
+        control: &C,
+        proofs: &ProofReader,
+    ) -> Result<ObservedVolume, ControlPlaneError> {
         // A name that the control plane cannot have is not there; the plan says what is wrong with it.
         let (by_name, released) = match VolumeName::new(self.name_any()) {
             Ok(name) => (control.volume(&name).await?, control.released_volumes(&name)),
@@ -81,7 +87,8 @@ impl Managed for Volume {
             Some(id) => control.trashed(id).await?,
             None => None,
         };
-        Ok(ObservedVolume { by_name, by_id, released, trashed, node })
+        let proofs = proofs.read(self, by_id.as_ref().or(by_name.as_ref()), control.level()).await;
+        Ok(ObservedVolume { by_name, by_id, released, trashed, node, proofs })
     }
 
     fn plan(
@@ -104,7 +111,11 @@ impl Managed for Snapshot {
     type Status = SnapshotStatus;
     const WORD: &'static str = "snapshot";
 
-    async fn observe<C: ControlPlane>(&self, control: &C) -> Result<ObservedSnapshot, ControlPlaneError> {
+    async fn observe<C: ControlPlane>(
+        &self,
+        control: &C,
+        _: &ProofReader,
+    ) -> Result<ObservedSnapshot, ControlPlaneError> {
         let (by_name, released) = match SnapshotName::new(self.name_any()) {
             Ok(name) => (control.snapshot(&name).await?, control.released_snapshots(&name)),
             Err(_) => (None, None),
@@ -125,7 +136,7 @@ impl Managed for Snapshot {
             Some(id) => control.trashed(id).await?,
             None => None,
         };
-        Ok(ObservedSnapshot { by_name, by_id, released, trashed, node })
+        Ok(ObservedSnapshot { by_name, by_id, released, trashed, node, proofs: Default::default() })
     }
 
     fn plan(
@@ -148,7 +159,11 @@ impl Managed for StorageNode {
     type Status = StorageNodeStatus;
     const WORD: &'static str = "storage_node";
 
-    async fn observe<C: ControlPlane>(&self, control: &C) -> Result<ObservedNode, ControlPlaneError> {
+    async fn observe<C: ControlPlane>(
+        &self,
+        control: &C,
+        _: &ProofReader,
+    ) -> Result<ObservedNode, ControlPlaneError> {
         let Ok(name) = NodeName::new(self.name_any()) else { return Ok(ObservedNode::default()) };
         let node = control.node(&name).await?;
         if node.is_none() {

@@ -28,6 +28,7 @@ use crate::kubernetes;
 use crate::leadership::Leadership;
 use crate::managed::Managed;
 use crate::meters::{self, LeaderCounts};
+use crate::proofs::ProofReader;
 use crate::reconcile::{Context, reconcile, retry_after_error};
 use crate::store::Store;
 use crate::watch_cache::{Touched, WatchCache};
@@ -57,6 +58,8 @@ pub struct Operator {
     pub delete_pods_of_dead_nodes: bool,
     /// Stores of the wrapping keys.
     pub key_stores: KeyStores,
+    /// Namespace of the Secrets of hosts, and of the sealing key.
+    pub key_namespace: String,
     /// Readiness checks of the process.
     pub readiness: Readiness,
 }
@@ -159,6 +162,7 @@ async fn lead(
     let context = Arc::new(Context {
         control: Arc::new(Members::new(operator.control.clone(), Arc::clone(&watch_cache))),
         store: Store::new(operator.kube.clone(), operator.election.identity.clone()),
+        proofs: ProofReader::load(&operator.kube, &operator.key_namespace).await,
         leadership: leadership.clone(),
         backoff: Arc::clone(&backoff),
     });
@@ -185,6 +189,7 @@ async fn lead(
         release_dead_nodes(operator, leadership),
         keys::run(&operator.control, &operator.key_stores, leadership),
         follow(operator.control.clone(), &watch_cache, &triggers),
+        context.proofs.watch(&volumes, &triggers.volumes),
         count(&volumes, &nodes, &snapshots, &backoff),
         listed(&volumes, &nodes, &snapshots, &gates.resources),
         check_definitions(&store),
@@ -309,7 +314,7 @@ async fn follow(client: ControlClient, watch_cache: &WatchCache, triggers: &Trig
 async fn probe(client: ControlClient, gate: &Gate, reachable: &watch::Sender<bool>) {
     let mut ticks = tokio::time::interval(PROBE_INTERVAL);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    let mut first = true;
+    let (mut first, mut level) = (true, None);
     loop {
         ticks.tick().await;
         let answer = client.cluster_status().await;
@@ -324,6 +329,12 @@ async fn probe(client: ControlClient, gate: &Gate, reachable: &watch::Sender<boo
             Ok(_) | Err(_) => {}
         }
         first = false;
+        // A higher level lets every volume take logins.
+        if let Ok(status) = &answer
+            && level.replace(status.level).is_some_and(|before| before != status.level)
+        {
+            reachable.send_replace(true);
+        }
         match answer {
             Ok(status) if status.cluster.is_some() => gate.open(),
             Ok(_) => gate.close("it is not bootstrapped yet"),

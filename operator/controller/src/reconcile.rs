@@ -14,6 +14,7 @@ use crate::control_plane::{ControlPlane, ControlPlaneError};
 use crate::leadership::{Leadership, LeadershipLost};
 use crate::managed::Managed;
 use crate::meters;
+use crate::proofs::ProofReader;
 use crate::store::{Store, StoreError};
 
 /// More steps than any object needs: a finalizer, some intents, a status. At the limit the object waits for
@@ -28,6 +29,8 @@ pub struct Context<C> {
     pub control: Arc<C>,
     /// The apiserver.
     pub store: Store,
+    /// Secrets of hosts and logins of nodes.
+    pub proofs: ProofReader,
     /// Leadership, without which nothing is changed.
     pub leadership: Leadership,
     /// Delays of the objects that wait.
@@ -138,7 +141,7 @@ async fn steps<K: Managed, C: ControlPlane>(
 async fn observe<K: Managed, C: ControlPlane>(object: &K, context: &Context<C>) -> Seen<K::Observed> {
     let answers = async {
         let cluster = context.control.cluster().await?;
-        Ok::<_, ControlPlaneError>((cluster, object.observe(&*context.control).await?))
+        Ok::<_, ControlPlaneError>((cluster, object.observe(&*context.control, &context.proofs).await?))
     };
     match answers.await {
         Ok((cluster, found)) => Seen::Answered { cluster, found },

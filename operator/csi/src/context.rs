@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use basalt_model::Proof;
 use tonic::Status;
 
 /// Key of the node's host NQN in the publish context.
@@ -14,9 +15,29 @@ pub const READ_ONLY: &str = "readOnly";
 pub const ATTACH: &str = "attach";
 /// Key whose value `iscsi` stands for [`Attach::Iscsi`], as in a `Volume`.
 pub const TRANSPORT: &str = "transport";
+/// Key of the [least proof](required_proof) in the volume context and in a class's parameters.
+pub const AUTHENTICATION: &str = "authentication";
 /// Prefix of the annotation that a Node has, with a volume's name, while it may hold a connection to that
 /// volume.
 pub const CONNECTED_PREFIX: &str = "connected.basalt.storage/";
+
+/// Reads the least proof that nodes must give from a volume context or a class's parameters.
+///
+/// # Errors
+/// `INVALID_ARGUMENT` for an unknown word, or a way to attach that cannot give the proof.
+pub fn required_proof(values: &BTreeMap<String, String>) -> Result<Proof, Status> {
+    let refusal = match (values.get(AUTHENTICATION).map_or("auto", String::as_str), Attach::of(values)?) {
+        ("auto", _) => return Ok(Proof::None),
+        ("required" | "tls", Attach::Iscsi) => {
+            "nodes do not authenticate by iSCSI: leave the parameter authentication out"
+        }
+        ("tls", Attach::NvmeTcp) => "the parameter authentication: tls needs attach: auto, ublk or fuse",
+        ("required", _) => return Ok(Proof::DhChap),
+        ("tls", _) => return Ok(Proof::Tls),
+        (other, _) => &format!("the parameter authentication must be auto, required or tls, not {other:?}"),
+    };
+    Err(Status::invalid_argument(refusal))
+}
 
 /// A class's choice of how nodes attach its volumes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

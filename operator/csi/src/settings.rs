@@ -60,4 +60,7 @@ pub struct Settings {
     /// Time between trims of each thin volume, 0 for none; a day by default
     #[arg(long, env = "BASALT_TRIM_INTERVAL_SECONDS", value_name = "SECONDS", help_heading = "Node")]
     pub trim_interval_seconds: Option<u64>,
+    /// Time between rotations of the key of each attachment, 0 for none; a week by default
+    #[arg(long, env = "BASALT_KEY_ROTATION_SECONDS", value_name = "SECONDS", help_heading = "Node")]
+    pub key_rotation_seconds: Option<u64>,
 }

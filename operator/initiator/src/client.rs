@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde::de::DeserializeOwned;
 use tokio::net::UnixStream;
 
-use crate::protocol::{self, Attach, Attachment, Call, Failure, Offer, Reply, Request};
+use crate::protocol::{self, Attach, Attachment, Call, Failure, Key, Offer, Reply, Request};
 
 /// Deadline of a call. The initiator finishes a call that it has begun, whether or not its caller waits.
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
@@ -62,6 +62,11 @@ impl Client {
         self.call(Call::SetPaths { volume: volume.to_owned(), paths, rdma_paths }).await
     }
 
+    /// Replaces the key for the later connections of a volume.
+    pub async fn set_key(&self, volume: &str, key: Key) -> Result<Attachment, ClientError> {
+        self.call(Call::SetKey { volume: volume.to_owned(), key }).await
+    }
+
     /// Asks the target for the volume's size, and grows the device to it.
     pub async fn refresh_size(&self, volume: &str) -> Result<Attachment, ClientError> {
         self.call(Call::RefreshSize { volume: volume.to_owned() }).await
@@ -81,8 +86,7 @@ impl Client {
     async fn call<T: DeserializeOwned>(&self, call: Call) -> Result<T, ClientError> {
         let exchange = async {
             let mut stream = UnixStream::connect(&self.socket).await?;
-            // Not `VERSION`: every call above exists in full in version 1, so every initiator can serve it.
-            protocol::send(&mut stream, &Request { version: 1, call }).await?;
+            protocol::send(&mut stream, &Request { version: call.version(), call }).await?;
             io::Result::Ok(serde_json::from_slice::<Reply<T>>(&protocol::receive(&mut stream).await?)?)
         };
         match tokio::time::timeout(CALL_TIMEOUT, exchange).await.unwrap_or_else(|late| Err(late.into())) {

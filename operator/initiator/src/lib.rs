@@ -8,4 +8,4 @@ mod client;
 pub mod protocol;
 
 pub use client::{Client, ClientError};
-pub use protocol::{Attach, Attachment, Code, Failure, Method, Offer, State};
+pub use protocol::{Attach, Attachment, Code, Failure, Key, Method, Offer, State};

@@ -9,13 +9,16 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::{fmt, io};
 
+use basalt_desired::LoginKey;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
 use uuid::Uuid;
 
 /// Highest version that this build serves.
-pub const VERSION: u32 = 1;
+pub const VERSION: u32 = 2;
+/// First version that authenticates to targets.
+pub const VERSION_WITH_KEYS: u32 = 2;
 /// Longest message; a longer one ends the connection.
 const MESSAGE_BYTES_MAX: u64 = 4 << 20;
 
@@ -46,6 +49,13 @@ pub enum Call {
         /// Addresses for RDMA.
         #[serde(default, rename = "rdmaPaths", skip_serializing_if = "Vec::is_empty")]
         rdma_paths: Vec<SocketAddr>,
+    },
+    /// Replaces the key for the later connections of a volume.
+    SetKey {
+        /// Name of the attachment.
+        volume: String,
+        /// The new key.
+        key: Key,
     },
     /// Grows a device to the volume's current size.
     RefreshSize {
@@ -134,6 +144,30 @@ pub struct Attach {
     pub rdma_paths: Vec<SocketAddr>,
     /// Set if the device refuses writes.
     pub read_only: bool,
+    /// Key that this host proves.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key: Option<Key>,
+}
+
+/// Key of a host, with the way in which it is proved (docs/internals/logins.md).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum Key {
+    /// DH-HMAC-CHAP.
+    DhChap(LoginKey),
+    /// TLS. The host then never connects in clear text.
+    Tls(LoginKey),
+}
+
+impl Call {
+    /// Returns the lowest version that has all that the call needs.
+    #[must_use]
+    pub fn version(&self) -> u32 {
+        match self {
+            Self::Attach(Attach { key: Some(_), .. }) | Self::SetKey { .. } => VERSION_WITH_KEYS,
+            _ => 1,
+        }
+    }
 }
 
 /// A volume that has a device.

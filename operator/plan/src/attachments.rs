@@ -19,7 +19,7 @@ use crate::intent::{Intent, Rejection, RejectionKind};
 use crate::object::{Facts, Recorded};
 use crate::ownership::{self, OwnershipError};
 use crate::spec::attachment;
-use crate::{ObservedVolume, Seen, sockets};
+use crate::{ObservedVolume, Seen, proofs, sockets};
 
 /// Next step for the attachments of a volume, and their status.
 #[derive(Debug, Default)]
@@ -46,9 +46,7 @@ impl AttachmentPlan {
         let Seen::Answered { cluster, found } = seen else { return Self::idle(last_known(object)) };
         let none = Attachments::default();
         match ownership::find(facts, recorded, *cluster, found) {
-            Ok(Some(present)) if !present.is_going() => {
-                Self::of(object, facts, present, found.node.as_ref(), rejection)
-            }
+            Ok(Some(present)) if !present.is_going() => Self::of(object, facts, present, found, rejection),
             // The control plane ends no volume that is attached.
             Ok(_) | Err(OwnershipError::Released(_) | OwnershipError::InTrash(_)) => {
                 Self::idle(entries(object, None, &none, &[]))
@@ -82,7 +80,7 @@ impl AttachmentPlan {
         object: &crds::Volume,
         facts: &Facts<'_>,
         present: &Volume,
-        node: Option<&Node>,
+        found: &ObservedVolume,
         rejection: Option<&Rejection>,
     ) -> Self {
         let (has, listed) = (&present.attachments, listed(object));
@@ -98,8 +96,11 @@ impl AttachmentPlan {
         // A higher version means an old copy of the object, or an object that was restored: the write tells
         // them apart.
         let write_ahead = !attachments.is_subset(&has.wanted()) || has.version > version;
-        let intent = (needs_barrier || initialized || attachments != has.wanted()).then(|| {
-            let change = AttachmentChange { replaces: has.version, version, attachments, initialized };
+        let differs = needs_barrier || initialized || attachments != has.wanted();
+        let mut change =
+            AttachmentChange { version, initialized, ..AttachmentChange::next(has.version, attachments) };
+        found.proofs.add_to(&mut change, object, present);
+        let intent = (differs || change.is_about_proofs()).then(|| {
             let (name, uid) = (present.name.clone(), Some(facts.owner.clone()));
             Intent::new(facts, present.modified.0, Mutation::SetAttachments { name, uid, change })
         });
@@ -109,9 +110,9 @@ impl AttachmentPlan {
             && rejection.is_some_and(|rejection| rejection.kind == RejectionKind::Precondition);
         let entries =
             entries(object, Some(present), has, if needs_barrier && !unsupported { listed } else { &[] });
-        let waiting = rejection
-            .map(refused)
-            .or_else(|| under_way(&entries).map(|work| waiting_for_target(&work, present, node)));
+        let waiting = rejection.map(refused).or_else(|| {
+            under_way(&entries).map(|work| waiting_for_target(&work, present, found.node.as_ref()))
+        });
         Self { entries, intent, write_ahead, waiting }
     }
 }
@@ -155,14 +156,22 @@ fn entries(
             if has.attached.contains(asked) { AttachmentState::Attached } else { AttachmentState::Attaching };
         nodes.insert(asked.node.as_str(), (asked.host_nqn.as_str(), state));
     }
-    let entries = nodes.into_iter();
-    entries
-        .map(|(node, (nqn, state))| AttachmentStatus {
-            node: node.to_owned(),
-            host_nqn: nqn.to_owned(),
+    let entry = |(node, (nqn, state)): (&str, (&str, _))| {
+        let old = listed(object).iter().find(|old| old.host_nqn == nqn);
+        let (authentication, addresses, login) =
+            old.map(|old| (old.authentication, old.addresses.clone(), old.login)).unwrap_or_default();
+        let mut entry = AttachmentStatus {
+            node: node.into(),
+            host_nqn: nqn.into(),
             state,
-        })
-        .collect()
+            authentication,
+            addresses,
+            login,
+        };
+        present.iter().for_each(|present| proofs::describe(&mut entry, present));
+        entry
+    };
+    nodes.into_iter().map(entry).collect()
 }
 
 /// Work that is left, as a part of a sentence: "detach a and attach b, c".

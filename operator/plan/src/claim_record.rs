@@ -16,10 +16,11 @@ use serde_json::{Value, json};
 /// sig-storage-lib-external-provisioner, `controller/controller.go`).
 const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
 /// Labels and annotations that the CSI driver has put on a `Volume` and reads again.
-const DRIVER_KEYS: [&str; 5] = [
+const DRIVER_KEYS: [&str; 6] = [
     "app.kubernetes.io/managed-by",
     "velero.io/exclude-from-backup",
     "basalt.storage/attach",
+    "basalt.storage/authentication",
     "basalt.storage/access-mode",
     "basalt.storage/claim",
 ];
@@ -122,6 +123,7 @@ impl VolumeSettings {
                 "topology": has_topology.then_some(topology),
                 "preferredNode": selector.preferred,
                 "allowedHosts": spec.allowed_hosts,
+                "hostSecrets": Vec::from_iter(volume.attachments.secrets.keys()),
                 "attachments": attachments.collect::<Vec<_>>(),
                 "initialized": !volume.blank,
                 "reclaimPolicy": format!("{:?}", spec.reclaim),

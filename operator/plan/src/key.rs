@@ -42,7 +42,8 @@ fn arguments(mutation: &Mutation) -> serde_json::Result<String> {
         Mutation::DeleteNode { name, .. } => serde_json::to_string(&(name,)),
         Mutation::CreateVolume { name, spec, adopt, .. } => serde_json::to_string(&(name, spec, adopt)),
         Mutation::UpdateVolume { name, change, .. } => serde_json::to_string(&(name, change)),
-        Mutation::SetAttachments { name, change, .. } => serde_json::to_string(&(name, change)),
+        // Keys are logged, and a weak password could be guessed from its digest.
+        Mutation::SetAttachments { name, change, .. } => serde_json::to_string(&(name, change.redacted())),
         Mutation::DeleteVolume { name, retention: Some(retention), .. } => {
             serde_json::to_string(&(name, retention))
         }

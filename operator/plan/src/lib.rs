@@ -30,6 +30,7 @@ mod kind;
 mod object;
 mod ownership;
 mod ownership_reasons;
+mod proofs;
 mod rdma;
 mod replicas;
 mod snapshot;
@@ -46,6 +47,7 @@ pub use drivers::nvme_status;
 pub use events::{Event, EventKind};
 pub use immutable::contradiction;
 pub use intent::{Intent, Rejection, RejectionKind};
+pub use proofs::Proofs;
 pub use snapshot::plan_snapshot;
 pub use sockets::{asked as socket_attachments, socket_statuses};
 pub use spec::{InvalidSpec, node_spec, repair_policy, volume_spec};
@@ -94,6 +96,8 @@ pub struct ObservedData<T> {
     pub trashed: Option<TrashItem>,
     /// The node that is to delete it, or to cut a host off.
     pub node: Option<Node>,
+    /// Secrets and logins that the object names; none for a snapshot.
+    pub proofs: Proofs,
 }
 
 /// State of the control plane that concerns one `Volume` object.

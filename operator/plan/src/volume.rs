@@ -108,6 +108,7 @@ fn reconcile(
         Situation::Wanted(intent)
         | Situation::Drifted { intent, .. }
         | Situation::Contradicted { intent: Some(intent), .. } => Next::request(intent),
+        _ if pass.seen.found().is_some_and(|found| found.proofs.is_incomplete()) => Next::Retry,
         Situation::Settled(_) | Situation::Held(_) | Situation::Contradicted { intent: None, .. } => {
             Next::Settled
         }

@@ -13,7 +13,7 @@ use crate::intent::Rejection;
 use crate::kind::Pass;
 use crate::ownership_reasons::note_earlier_data;
 use crate::volume::Situation;
-use crate::{Event, iscsi, rdma, replicas, sockets};
+use crate::{Event, iscsi, proofs, rdma, replicas, sockets};
 
 /// Reason that a node reports for a volume whose pool is read-only.
 const POOL_READ_ONLY: &str = "PoolReadOnly";
@@ -40,6 +40,7 @@ impl ResourceStatus for VolumeStatus {
         ACCESS,
         ROOM,
         REFUSED_HOST,
+        proofs::SECRETS_READY,
         sockets::READY,
         rdma::READY,
         iscsi::READY,
@@ -78,25 +79,25 @@ pub(crate) fn live(
         Situation::Unreachable(message) => draft.unreachable(message),
         Situation::Wanted(_) => draft.pending(rejection),
         Situation::Held(present) => {
-            draft.observe(object, present, attachments);
+            draft.observe(pass, present, attachments);
             draft.not_synced(&held(object, attachments));
         }
         Situation::Settled(present) | Situation::Drifted { present, .. } => {
-            draft.observe(object, present, attachments);
+            draft.observe(pass, present, attachments);
             match rejection {
                 Some(rejection) => draft.not_synced(&refused(rejection)),
                 None => draft.synced(present),
             }
         }
         Situation::Contradicted { present, message, .. } => {
-            draft.observe(object, present, attachments);
+            draft.observe(pass, present, attachments);
             // The reason stays with a rejection too: the rules of the custom resource let the fields be
             // corrected by it.
             let refused = rejection.map_or_else(String::new, |rejection| format!(". Also: {rejection}"));
             draft.not_synced(&ConditionReason::new(crds::NOT_AS_CREATED, format!("{message}{refused}")));
         }
         Situation::Invalid { error, present: Some(present) } => {
-            draft.observe(object, present, attachments);
+            draft.observe(pass, present, attachments);
             draft.not_synced(&ConditionReason::new("Invalid", error.to_string()));
         }
         Situation::Invalid { error, present: None } => {
@@ -104,7 +105,7 @@ pub(crate) fn live(
             draft.mark_paths_inaccessible();
         }
         Situation::DeletedByOther(present) => {
-            draft.observe(object, present, attachments);
+            draft.observe(pass, present, attachments);
             let message = format!(
                 "volume {} is being deleted, which this object did not ask for: delete this object, and \
                  create it again for a new volume",
@@ -164,7 +165,14 @@ impl Draft<'_, VolumeStatus> {
     }
 
     /// Records the control plane's view of our volume.
-    fn observe(&mut self, object: &crds::Volume, present: &Volume, attachments: &AttachmentPlan) {
+    fn observe(&mut self, pass: &Pass<'_, crds::Volume>, present: &Volume, attachments: &AttachmentPlan) {
+        let object = pass.object;
+        if let Some(found) = pass.seen.found() {
+            self.status.sealing_key.clone_from(&found.proofs.sealing_key);
+            if let Some((status, reason)) = found.proofs.condition(object, present) {
+                self.set(proofs::SECRETS_READY, status, &reason);
+            }
+        }
         self.status.volume_id = Some(present.id.to_string());
         self.status.owner_uid = present.uid.as_ref().map(ToString::to_string);
         self.status.cluster_id = self.cluster_id.clone();
@@ -277,7 +285,7 @@ impl Draft<'_, VolumeStatus> {
                      if it is one of the hosts there, correct its {name} on Linux)"
                 ),
                 false => format!(
-                    "host {host} was refused, because it is neither attached nor in spec.allowedHosts: it may be a node that was cut off"
+                    "host {host} was refused, because it is neither attached nor in spec.allowedHosts or spec.hostSecrets: it may be a node that was cut off"
                 ),
             };
             self.conditions.set(REFUSED_HOST, Status::True, "HostNotAllowed", message);
@@ -289,6 +297,10 @@ impl Draft<'_, VolumeStatus> {
             let message =
                 "any host may connect, because spec.allowedHosts is [\"*\"]: list the NQNs of your hosts";
             self.conditions.set(ACCESS, Status::False, "AnyHost", message);
+        } else if !present.attachments.secrets.is_empty() {
+            let message =
+                "only attached nodes and the hosts of spec.hostSecrets and spec.allowedHosts may connect";
+            self.conditions.set(ACCESS, Status::True, "NamedHosts", message);
         } else if present.attachments.all().next().is_some() {
             self.conditions.set(
                 ACCESS,
@@ -325,7 +337,10 @@ impl Draft<'_, VolumeStatus> {
 
 /// True if no host may connect.
 fn is_closed(present: &Volume) -> bool {
-    present.spec.allowed_hosts.0.is_empty() && present.attachments.all().next().is_none()
+    let attachments = &present.attachments;
+    present.spec.allowed_hosts.0.is_empty()
+        && attachments.all().next().is_none()
+        && attachments.secrets.is_empty()
 }
 
 fn paths<'a>(observed: impl Iterator<Item = &'a model::PathObserved>, reachable: bool) -> Vec<PathStatus> {

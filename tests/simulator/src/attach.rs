@@ -154,7 +154,7 @@ impl Run {
         event!("the volume is to be attached to {writers:?}");
         let attachments = writers.iter().map(|(number, read_only)| attachment(*number, *read_only)).collect();
         let replaces = self.volume().attachments.version;
-        let change = AttachmentChange { replaces, version: replaces + 1, attachments, initialized: false };
+        let change = AttachmentChange::next(replaces, attachments);
         self.commit(Body::SetAttachments { name: self.volume().name.clone(), uid: None, change });
     }
 

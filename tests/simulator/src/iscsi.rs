@@ -86,7 +86,7 @@ fn credential() -> Credential {
 }
 
 fn access() -> Access {
-    Access { initiators: Initiators::Any, chap: Chap::new(credential(), None).ok() }
+    Access { initiators: Initiators::Any, chap: Chap::new(credential(), None).ok(), ..Access::default() }
 }
 
 impl Run {

@@ -33,7 +33,7 @@ pub(crate) const STUCK_AFTER: RunningTime = RunningTime(5 * 60_000);
 type Rule = fn(&Facts, &mut Findings) -> Option<()>;
 
 /// All checks, in the order of the output.
-const CHECKS: [(&str, &[Rule]); 10] = [
+const CHECKS: [(&str, &[Rule]); 11] = [
     ("access", &[facts::gaps]),
     ("kernels", &[machines::kernels]),
     ("modules", &[machines::offered_methods, storage::modules, probe::modules]),
@@ -44,6 +44,7 @@ const CHECKS: [(&str, &[Rule]); 10] = [
     ("room", &[machines::pressure, storage::room]),
     ("health", &[machines::readiness, storage::pods, storage::health]),
     ("work", &[storage::stuck_objects, storage::stuck_claims, storage::stuck_work]),
+    ("logins", &[storage::logins]),
 ];
 
 #[derive(Debug, clap::Args)]

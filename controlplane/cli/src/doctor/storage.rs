@@ -102,6 +102,29 @@ pub(super) fn modules(facts: &Facts, findings: &mut Findings) -> Option<()> {
     lines(facts, "modules", findings)
 }
 
+/// Lists the attachments that a host gets by a name alone.
+pub(super) fn logins(facts: &Facts, findings: &mut Findings) -> Option<()> {
+    for volume in &facts.control.as_ref()?.volumes {
+        let subject = || with_claim(facts, &format!("volume {}", volume.name));
+        for attachment in volume.attachments.unauthenticated() {
+            let (message, remedy) = match (volume.attachments.login(attachment), attachment.vhost) {
+                (Some(_), _) => (
+                    "is attached without a secret",
+                    "its kernel, its initiator or iSCSI cannot authenticate; see docs/operate/security.md",
+                ),
+                (None, true) => {
+                    ("has a socket without a secret", "at feature level 13, close and open the socket")
+                }
+                (None, false) => {
+                    ("is attached by its name alone", "at feature level 13, restart the volume's pods")
+                }
+            };
+            findings.warn(&subject(), &format!("node {} {message}", attachment.node), remedy);
+        }
+    }
+    Some(())
+}
+
 /// Suspects a firewall where a process runs and is not heard.
 pub(super) fn ports(facts: &Facts, findings: &mut Findings) -> Option<()> {
     let control = facts.control.as_ref()?;

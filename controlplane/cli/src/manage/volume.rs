@@ -18,8 +18,10 @@ use crate::document::why;
 use crate::wait::{self, Poll, WaitArguments};
 
 /// Fields that mean something only with an operator, and their remedies.
-const KUBERNETES_ONLY: [(&str, &str); 3] = [
+const KUBERNETES_ONLY: [(&str, &str); 5] = [
     ("attachments", "list the hosts in spec.allowedHosts"),
+    ("logins", "leave it out"),
+    ("hostSecrets", "list the hosts in spec.allowedHosts"),
     ("initialized", "leave it out"),
     ("trashRetention", "give --retention to `kubectl basalt delete volume`"),
 ];
@@ -276,7 +278,7 @@ async fn set_sockets(
 ) -> anyhow::Result<()> {
     if attachments != volume.attachments.wanted() {
         let replaces = volume.attachments.version;
-        let change = AttachmentChange { replaces, version: replaces + 1, attachments, initialized: false };
+        let change = AttachmentChange::next(replaces, attachments);
         client
             .change_once(&Mutation::SetAttachments { name: volume.name.clone(), uid: None, change })
             .await?;

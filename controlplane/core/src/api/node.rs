@@ -93,7 +93,8 @@ pub struct Welcome {
 /// - 8: iSCSI
 /// - 9: reports of the records that replicas persist
 /// - 10: encryption
-pub const NODE_PROTOCOL: (u32, u32) = (1, 10);
+/// - 11: secrets and addresses of hosts
+pub const NODE_PROTOCOL: (u32, u32) = (1, 11);
 
 /// Reason why a session does not begin, or ends.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -7,6 +7,7 @@ use crate::ids::{NodeName, ObjectUid, VolumeName};
 use crate::refusal::Refusal;
 use crate::state::State;
 use crate::volume::{AllowedHosts, Volume};
+use basalt_desired::{HostSecret, Login};
 use std::collections::BTreeSet;
 
 impl State {
@@ -27,13 +28,14 @@ impl State {
             return Err(AttachmentRefusal::TooMany.into());
         }
         check_not_allowed(&attachments, &volume.spec.allowed_hosts)?;
+        check_proofs(&attachments)?;
         let (id, node) = (volume.id, volume.placement.node.clone());
         // The generation is not raised: a node refuses a lower one, so a recovery from a backup would stop
         // every volume whose pod has moved since.
         self.touch_volume(context, id, |volume| {
             volume.attachments = attachments;
-            // A virtual machine writes through its socket without marking the volume as initialized.
-            volume.blank &= !change.initialized && !change.has_sockets();
+            // Virtual machines and the hosts of Secrets write without marking the volume as initialized.
+            volume.blank &= !change.initialized && !change.has_sockets() && change.secrets.is_empty();
         });
         self.mark_desired_changed(context, id);
         self.detach_from_lost(context, &node);
@@ -86,4 +88,17 @@ fn check_distinct(attachments: &BTreeSet<Attachment>) -> Result<(), AttachmentRe
         }
     }
     Ok(())
+}
+
+/// Refuses Secrets and logins beyond their limits, and two Secrets of one host.
+fn check_proofs(Attachments { secrets, logins, .. }: &Attachments) -> Result<(), AttachmentRefusal> {
+    let mut hosts = BTreeSet::new();
+    let is_valid = |(name, secret): (&String, &HostSecret)| {
+        name.len() <= HostSecret::NAME_BYTES_MAX && secret.is_valid()
+    };
+    let fits = secrets.len() <= HostSecret::PER_VOLUME_MAX
+        && secrets.iter().all(is_valid)
+        && secrets.values().all(|secret| hosts.insert(&secret.host))
+        && logins.values().all(Login::is_valid);
+    if fits { Ok(()) } else { Err(AttachmentRefusal::InvalidProofs) }
 }

@@ -263,7 +263,7 @@ impl State {
             observed: Some(returning(volume.observed, volume.generation, volume.size)),
             generation,
             modified: context.revision,
-            attachments: Attachments { version: 0, ..volume.attachments },
+            attachments: Attachments { version: 0, secrets: Default::default(), ..volume.attachments },
             blank: false,
             claim_record: None,
             ..volume

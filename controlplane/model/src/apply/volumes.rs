@@ -376,6 +376,7 @@ impl State {
         self.touch_volume(context, id, |volume| {
             volume.uid = None;
             volume.spec.allowed_hosts = AllowedHosts::default();
+            volume.attachments.secrets.clear();
             volume.lifecycle = Lifecycle::Released;
             volume.generation += 1;
             volume.replication.iter_mut().for_each(|replication| replication.retarget(None));

@@ -233,6 +233,8 @@ fn hosts_keep_their_access_and_reservations_and_lost_data_is_not_created_again()
         id: [3; 16],
         read_only: true,
     });
+    orders.volumes[0].attached.logins.insert("nqn.host".into(), crate::Login::closed());
+    orders.volumes[0].attached.secrets.insert("db".into(), crate::HostSecret::default());
     orders.reservations = Some([(id(1), Reservation { life: 1, number: 2, state: vec![3] })].into());
     pools.insert("pool".into(), Err("its disk is missing".into()));
     let before = orders.clone();

@@ -319,6 +319,10 @@ fn attachments(evidence: &Evidence<'_>) -> Result<Attachments, InvalidName> {
     let mut attachments = Attachments::default();
     let Some(order) = evidence.order else { return Ok(attachments) };
     attachments.revision = order.attached.revision.map(Revision);
+    attachments.secrets.clone_from(&order.attached.secrets);
+    if !basalt_clock::planted!("failover-recovery-drops-logins") {
+        attachments.logins.clone_from(&order.attached.logins);
+    }
     for host in &order.attached.hosts {
         let (host_nqn, host_id) = (HostNqn::new(&host.nqn)?, HostId::from_bytes(host.id));
         let listed = evidence.object.and_then(|object| object.hosts.get(&host_nqn).cloned());

@@ -12,6 +12,7 @@ mod disks;
 mod failover;
 mod keys;
 mod links;
+mod logins;
 mod played;
 mod replica_life;
 mod replica_repair;

@@ -214,7 +214,7 @@ fn summary(state: &State, volume: &Volume) -> Markup {
         @if pod_count > PODS_MAX { "and " (pod_count - PODS_MAX) " more" } @else if pod_count == 0 { "none" }
     };
     let hosts = html! {
-        @if spec.allowed_hosts.any() { "any host" } @else { (counted(spec.allowed_hosts.0.len(), "named host")) }
+        @if spec.allowed_hosts.any() { "any host" } @else { (counted(volume.named_hosts(), "named host")) }
         small { (counted(volume.attachments.attached.len(), "attached node")) @if spec.read_only { ", read-only" } }
     };
     let kind = if spec.thin { "thin" } else { "thick" };

@@ -31,9 +31,13 @@ pub(crate) fn carry(current: &DesiredNode, desired: &mut DesiredNode, is_deleted
     }
     desired.former_access = notes;
     let known: BTreeMap<_, _> = current.volumes.iter().map(|volume| (volume.id, &volume.attached)).collect();
+    let was_recovered = desired.revision.incarnation > 1;
     for volume in &mut desired.volumes {
-        if let Some(newer) = known.get(&volume.id).filter(|known| known.revision > volume.attached.revision) {
-            volume.attached.clone_from(newer);
+        match known.get(&volume.id) {
+            Some(newer) if newer.revision > volume.attached.revision => volume.attached.take_newer(newer),
+            // The operator may send the list again before a node has announced its login again.
+            Some(before) if was_recovered => volume.attached.keep_newer_logins(before),
+            _ => (),
         }
     }
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use basalt_bdev::BlockDevice;
 use basalt_clock::Instant;
-use basalt_desired::{AllowedHosts, AttachedHost, DesiredNode, NodeReport, Tombstone};
+use basalt_desired::{AllowedHosts, AttachedHosts, DesiredNode, NodeReport, Tombstone};
 use basalt_device_nvmf::{LinkSecret, RemoteReplica};
 use basalt_ids::{Epoch, ReplicaId, VolumeId};
 use basalt_lvol::layout::VolumeIdentity;
@@ -34,8 +34,8 @@ pub struct Export {
     pub iscsi: bool,
     /// Hosts that may connect.
     pub allowed_hosts: AllowedHosts,
-    /// Attached hosts, which may connect too.
-    pub attached_hosts: Vec<AttachedHost>,
+    /// Attached hosts and those of Secrets, which may connect too.
+    pub attached: AttachedHosts,
     /// Device of the volume, with its layers. An exporter goes on using the device of the first export. Each
     /// reactor that serves it opens it.
     pub device: Arc<dyn BlockDevice>,

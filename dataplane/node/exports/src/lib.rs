@@ -13,6 +13,7 @@
 mod clones;
 mod exporter;
 mod exports;
+mod hosts;
 mod iscsi;
 pub mod nvme_tcp;
 mod rdma;

@@ -40,6 +40,14 @@ impl Secret {
         Self { transform: None, bytes }
     }
 
+    /// Returns the text form.
+    pub(crate) fn expose(&self) -> Zeroizing<String> {
+        let checksum = crc_fast::checksum(Crc32IsoHdlc, &self.bytes).to_le_bytes();
+        let bytes = Zeroizing::new([&self.bytes, &checksum[..4]].concat());
+        let encoded = Zeroizing::new(STANDARD_PAD_INDIFFERENT.encode(&*bytes));
+        Zeroizing::new(format!("DHHC-1:{:02}:{}:", self.transform.map_or(0, |hash| hash as u8), *encoded))
+    }
+
     /// Key of the responses of `owner`.
     pub(crate) fn key(&self, owner: &Nqn) -> Zeroizing<Vec<u8>> {
         match self.transform {

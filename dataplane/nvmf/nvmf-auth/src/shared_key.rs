@@ -1,4 +1,5 @@
-//! Names and secrets that two nodes derive from one link key (docs/internals/links.md).
+//! Names and secrets that two ends derive from the key of a link (docs/internals/links.md) or of a login
+//! (docs/internals/logins.md).
 
 use basalt_nvmf_transport::HostId;
 use zeroize::Zeroizing;
@@ -37,6 +38,32 @@ impl SharedKey<'_> {
         (self.name("chap name"), credentials)
     }
 
+    /// Secret of an attached host. A target accepts that of `other` too. The target proves nothing, so the
+    /// host also gets along with one that asks for no secret.
+    pub fn for_login(self, other: Option<Self>) -> Credentials {
+        Credentials {
+            secret: self.login_secret(),
+            previous_secret: other.map(Self::login_secret),
+            controller_secret: None,
+            hashes: vec![Hash::Sha256],
+            groups: vec![Group::Null],
+        }
+    }
+
+    /// The secret of [`Self::for_login`] as Linux takes it.
+    pub fn login_text(self) -> Zeroizing<String> {
+        self.login_secret().expose()
+    }
+
+    /// Key of an attached host that uses TLS. A target accepts that of `other` too.
+    pub fn for_tls_login(self, other: Option<Self>) -> TlsKeys {
+        TlsKeys { previous_key: other.map(|other| other.for_tls().1.key), ..self.for_tls().1 }
+    }
+
+    fn login_secret(self) -> Secret {
+        Secret::untransformed(self.derive("chap host"))
+    }
+
     fn name(self, label: &str) -> HostId {
         let derived = self.derive(label);
         HostId(std::array::from_fn(|index| derived[index]))
@@ -62,6 +89,10 @@ mod tests {
         assert_eq!(
             Ok(credentials.secret),
             "DHHC-1:00:L3gOg2IVV51PmzIHVLlVcGCSXLvydgyHqjhU+sI4B12mPXLg:".parse()
+        );
+        assert_eq!(
+            *SharedKey(&[7; 16]).login_text(),
+            "DHHC-1:00:L3gOg2IVV51PmzIHVLlVcGCSXLvydgyHqjhU+sI4B12mPXLg:"
         );
         assert_eq!(
             credentials.controller_secret,

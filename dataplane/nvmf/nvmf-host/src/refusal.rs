@@ -102,7 +102,11 @@ impl fmt::Display for ConnectRefusal {
                 "the subsystem has moved: read the discovery log again, and connect to the address that it lists",
             ),
             Status::AUTHENTICATION_REQUIRED => {
-                write!(f, "{subsystem} requires authentication: give this host its DH-HMAC-CHAP secret or its TLS key")
+                write!(
+                    f,
+                    "{subsystem} requires authentication: give this host its DH-HMAC-CHAP secret or its TLS key; an \
+                     attached node must also connect from an address in status.attachments of the Volume"
+                )
             }
             Status::COMMAND_SEQUENCE_ERROR => write!(
                 f,

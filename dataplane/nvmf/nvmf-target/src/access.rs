@@ -1,10 +1,32 @@
 //! Hosts that may connect.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
+use basalt_nvmf_auth::Credentials;
+use basalt_nvmf_auth::psk::TlsKeys;
 use basalt_nvmf_transport::{HostId, HostIdentity, Nqn};
 
 use crate::link::ControllerLink;
+
+/// Hosts of a subsystem, with all that they must prove. The default is nobody.
+#[derive(Debug, Default)]
+pub struct Hosts {
+    /// Hosts that may connect.
+    pub allowed: AllowedHosts,
+    /// Hosts that must authenticate.
+    pub credentials: BTreeMap<Nqn, Credentials>,
+    /// Hosts that must use TLS.
+    pub tls_keys: BTreeMap<Nqn, TlsKeys>,
+    /// Hosts that may connect only from these addresses. A change ends no connection.
+    pub addresses: BTreeMap<Nqn, BTreeSet<IpAddr>>,
+}
+
+impl From<AllowedHosts> for Hosts {
+    fn from(allowed: AllowedHosts) -> Self {
+        Self { allowed, ..Self::default() }
+    }
+}
 
 /// The hosts that may connect to a subsystem. The default is nobody.
 #[derive(Debug, Clone, PartialEq, Eq)]

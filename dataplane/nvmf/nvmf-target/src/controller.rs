@@ -87,6 +87,8 @@ pub(crate) struct Controller {
     limits: TransportLimits,
     /// The address of this machine that the host has reached, where the transport has one.
     here: Option<IpAddr>,
+    /// The address of the host, likewise.
+    pub(crate) peer: Option<IpAddr>,
     lifecycle: Lifecycle,
     configuration: Configuration,
     features: Features,
@@ -134,6 +136,7 @@ impl Controller {
             link,
             limits,
             here,
+            peer: None,
             lifecycle: Lifecycle::Disabled,
             configuration: Configuration(0),
             features: Features::new(kind),
@@ -449,7 +452,7 @@ impl Controller {
             // A host reads the page in chunks and compares the generation: the chunks are of one page.
             LogId::Discovery => match self.discovery_page.take() {
                 Some(page) if wanted.offset > 0 => page,
-                _ => self.target.discovery_page(&self.link.association.host.nqn, self.here),
+                _ => self.target.discovery_page(&self.link.association.host.nqn, self.peer, self.here),
             },
             LogId::ReservationNotification => self.notices.page().as_bytes().to_vec(),
         }

@@ -34,7 +34,7 @@ mod subsystem;
 mod target;
 
 pub use abort::AbortRequest;
-pub use access::{AllowedHosts, HostRule};
+pub use access::{AllowedHosts, HostRule, Hosts};
 pub use basalt_reservation::{ImageError, ReservationState, ReservationStore, Saved, StoreError};
 pub use call_handler::{Answer, Answered, CallHandler};
 pub use clones::Clones;

@@ -123,6 +123,8 @@ pub struct Queue {
     limits: TransportLimits,
     /// The address of this machine that the host has reached.
     here: Option<IpAddr>,
+    /// The address of the host.
+    peer: Option<IpAddr>,
     waker: Option<Waker>,
     /// True if the transport has no room for another host.
     is_for_links: bool,
@@ -150,6 +152,7 @@ impl Queue {
             target,
             limits,
             here: None,
+            peer: None,
             waker: None,
             is_for_links: false,
             role: Role::Fresh,
@@ -168,6 +171,13 @@ impl Queue {
     #[must_use]
     pub fn reached_at(mut self, here: Option<IpAddr>) -> Self {
         self.here = here;
+        self
+    }
+
+    /// Notes the address of the host. Without one, a host that is bound to addresses is refused.
+    #[must_use]
+    pub fn coming_from(mut self, peer: Option<IpAddr>) -> Self {
+        self.peer = peer;
         self
     }
 

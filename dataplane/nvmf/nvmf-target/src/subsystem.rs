@@ -2,8 +2,9 @@
 
 mod logins;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
@@ -100,6 +101,8 @@ struct State {
     logins: BTreeMap<Nqn, Login>,
     /// Hosts that must use TLS.
     tls_keys: BTreeMap<Nqn, Arc<TlsKeys>>,
+    /// Hosts that are bound to addresses.
+    addresses: BTreeMap<Nqn, BTreeSet<IpAddr>>,
     namespaces: Arc<[Arc<Namespace>]>,
     controllers: BTreeMap<ControllerId, Arc<ControllerLink>>,
     /// Start of the search for a free identifier.
@@ -114,6 +117,13 @@ struct State {
     referrals: Vec<Endpoint>,
 }
 
+impl State {
+    fn set_allowed(&mut self, allowed: AllowedHosts) {
+        self.controllers.values().filter(|link| !allowed.keeps(link)).for_each(|link| link.end());
+        self.allowed = allowed;
+    }
+}
+
 impl Subsystem {
     /// A subsystem without namespaces whose first controller has the identifier at index `first_controller`
     /// of its range.
@@ -122,6 +132,7 @@ impl Subsystem {
             allowed,
             logins: BTreeMap::new(),
             tls_keys: BTreeMap::new(),
+            addresses: BTreeMap::new(),
             namespaces: Arc::from([]),
             controllers: BTreeMap::new(),
             next_controller: config.controller_ids.at(first_controller),
@@ -275,14 +286,7 @@ impl Subsystem {
 
     /// Sets the allowed hosts, and ends the controllers of hosts whose access was removed or changed.
     pub(crate) fn set_allowed(&self, allowed: AllowedHosts) {
-        let mut state = self.state();
-        for link in state.controllers.values() {
-            if !allowed.keeps(link) {
-                link.end();
-            }
-        }
-        state.allowed = allowed;
-        drop(state);
+        self.state().set_allowed(allowed);
         self.changed();
     }
 

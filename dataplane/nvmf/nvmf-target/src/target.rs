@@ -14,7 +14,7 @@ use basalt_nvmf_auth::psk::{TlsKeys, TlsPsk, identity_names};
 use basalt_nvmf_transport::{ControllerIdRange, Endpoint, Nqn};
 use basalt_reservation::ReservationStore;
 
-use crate::access::AllowedHosts;
+use crate::access::{AllowedHosts, Hosts};
 use crate::call_handler::CallHandler;
 use crate::changes::Changes;
 use crate::discovery::ListenerAddress;
@@ -208,10 +208,10 @@ impl Target {
     pub fn add_subsystem_with(
         &self,
         config: SubsystemConfig,
-        allowed: AllowedHosts,
+        hosts: impl Into<Hosts>,
         namespace: NewNamespace,
     ) -> Result<Arc<Subsystem>, TargetError> {
-        self.add_backed(config, allowed, namespace, Backing::Local)
+        self.add_backed(config, hosts.into(), namespace, Backing::Local)
     }
 
     /// Adds one node's path to a replicated volume. Hosts get path errors while its mirror does not serve,
@@ -222,10 +222,10 @@ impl Target {
     pub fn add_replicated_subsystem(
         &self,
         config: SubsystemConfig,
-        allowed: AllowedHosts,
+        hosts: impl Into<Hosts>,
         namespace: NewNamespace,
     ) -> Result<Arc<Subsystem>, TargetError> {
-        self.add_backed(config, allowed, namespace, Backing::Mirror)
+        self.add_backed(config, hosts.into(), namespace, Backing::Mirror)
     }
 
     /// Adds the subsystem of a replica. It accepts calls, has only the namespaces that their answers attach,
@@ -248,11 +248,12 @@ impl Target {
     fn add_backed(
         &self,
         config: SubsystemConfig,
-        allowed: AllowedHosts,
+        hosts: Hosts,
         namespace: NewNamespace,
         backing: Backing,
     ) -> Result<Arc<Subsystem>, TargetError> {
-        let subsystem = Arc::new(Subsystem::new(config, allowed, self.first_controller()));
+        let subsystem = Arc::new(Subsystem::new(config, AllowedHosts::default(), self.first_controller()));
+        self.give_hosts(&subsystem, hosts);
         self.add_to(&subsystem, namespace, backing)?;
         self.insert(&subsystem)?;
         Ok(subsystem)
@@ -352,7 +353,25 @@ impl Target {
         Ok(())
     }
 
-    /// Makes `host` authenticate at a subsystem for the rest of that subsystem's life, or replaces its
+    /// Replaces the hosts of a subsystem with their secrets. Controllers end if their host may no longer
+    /// connect, or has not proved a secret that is still valid.
+    ///
+    /// # Errors
+    /// [`TargetError::NoSubsystem`].
+    pub fn set_hosts(&self, nqn: &Nqn, hosts: Hosts) -> Result<(), TargetError> {
+        self.give_hosts(&*self.existing(nqn)?, hosts);
+        self.changed_discovery();
+        Ok(())
+    }
+
+    fn give_hosts(&self, subsystem: &Subsystem, hosts: Hosts) {
+        let has_tls_keys = !hosts.tls_keys.is_empty();
+        self.has_tls_keys.fetch_or(has_tls_keys, Ordering::Relaxed);
+        self.has_credentials.fetch_or(has_tls_keys || !hosts.credentials.is_empty(), Ordering::Relaxed);
+        subsystem.set_hosts(hosts);
+    }
+
+    /// Makes `host` authenticate at a subsystem, or replaces its
     /// credentials. Its controllers end unless they have proved a secret that is still valid. The host must
     /// also be allowed; set the credentials first.
     ///
@@ -384,7 +403,7 @@ impl Target {
         self.failed_authentications.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Makes `host` use TLS at a subsystem for the rest of that subsystem's life, or replaces its keys. Its
+    /// Makes `host` use TLS at a subsystem, or replaces its keys. Its
     /// controllers in clear text or on another key end in their reactors' next turn. The host must also be
     /// allowed; set the keys first.
     ///
@@ -547,10 +566,11 @@ impl Target {
     }
 
     /// The discovery log page that `host` sees, which has reached `here`.
-    pub(crate) fn discovery_page(&self, host: &Nqn, here: Option<IpAddr>) -> Vec<u8> {
+    pub(crate) fn discovery_page(&self, host: &Nqn, peer: Option<IpAddr>, here: Option<IpAddr>) -> Vec<u8> {
         let state = self.state();
         let visible = state.subsystems.values().filter(|one| one.handler().is_none() && one.allows(host));
         let visible: Vec<_> = visible
+            .filter(|one| one.allows_address(host, peer))
             .map(|one| (one.config().nqn.clone(), one.referrals(), one.tls_keys(host).is_some()))
             .collect();
         crate::discovery::page(state.discovery_generation, &visible, &state.listeners, here)

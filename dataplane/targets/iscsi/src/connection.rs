@@ -287,7 +287,13 @@ impl Connection {
             (opcode::TEXT, session) => {
                 let here = self.socket.local_address().ok().map(|address| address.ip().to_canonical());
                 let own = session.as_ref().map(Session::target);
-                let asker = Asker { targets: &context.targets, initiator: &full.initiator, own, here };
+                let asker = Asker {
+                    targets: &context.targets,
+                    initiator: &full.initiator,
+                    own,
+                    here,
+                    peer: self.peer,
+                };
                 full.exchange.step(header, data, asker, sender)?;
             }
             (opcode::LOGOUT, _) => self.log_out(header, context),
@@ -313,8 +319,11 @@ impl Connection {
         let unknown = if context.options.awaits_targets { Refusal::Unavailable } else { Refusal::NotFound };
         let [isid @ .., _, _] = request.lun();
         let outcome = login.step(request, data, &context.targets, unknown).and_then(|answer| {
-            let session =
-                if answer.is_last() { Session::open(login, isid, self.token, context)? } else { None };
+            let session = if answer.is_last() {
+                Session::open(login, self.peer, isid, self.token, context)?
+            } else {
+                None
+            };
             Ok((answer, session))
         });
         let response =

@@ -26,6 +26,8 @@ pub(crate) struct Asker<'a> {
     pub(crate) own: Option<&'a Arc<Target>>,
     /// Address of this machine that it has reached.
     pub(crate) here: Option<IpAddr>,
+    /// Address of the initiator.
+    pub(crate) peer: Option<IpAddr>,
 }
 
 /// Text exchange under way.
@@ -107,7 +109,7 @@ impl Exchange {
 
 /// Appends a target's name and addresses, if it allows the initiator.
 fn describe(target: &Target, asker: Asker<'_>, answer: &mut Vec<u8>) {
-    if !target.allows(asker.initiator) {
+    if !target.allows(asker.initiator) || !target.allows_address(asker.initiator, asker.peer) {
         return;
     }
     text::append(answer, "TargetName", target.name());

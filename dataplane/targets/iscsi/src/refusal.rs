@@ -21,6 +21,11 @@ pub(crate) enum Refusal {
     Deleted,
     #[error("the target does not allow this initiator")]
     NotAllowed,
+    #[error(
+        "its name is attached to a node that has not announced this address for iSCSI: if it is that node, \
+         behind a NAT, annotate its Node with basalt.storage/nat-addresses"
+    )]
+    OtherAddress,
     #[error("the target has reached its limit of sessions")]
     TooManySessions,
     #[error("the target requires CHAP, and the initiator does not offer it")]
@@ -58,7 +63,7 @@ impl Refusal {
             Self::SessionType => 0x0209,
             Self::SecondConnection => 0x020a,
             Self::NoRandomness => 0x0300,
-            Self::Unavailable => 0x0301,
+            Self::Unavailable | Self::OtherAddress => 0x0301,
             Self::TooManySessions => 0x0302,
         }
     }

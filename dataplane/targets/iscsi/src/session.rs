@@ -8,6 +8,7 @@ mod management;
 mod task;
 
 use std::collections::VecDeque;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -78,6 +79,7 @@ impl Session {
     /// Opens the session of a login that has ended well; `None` for discovery.
     pub(crate) fn open(
         login: &Login,
+        peer: Option<IpAddr>,
         isid: [u8; 6],
         token: u64,
         context: &mut Context,
@@ -85,7 +87,7 @@ impl Session {
         let (Some(target), Some(initiator)) = (&login.target, &login.initiator) else { return Ok(None) };
         let isid = isid.into_iter().fold(0, |number, byte| number << 8 | u64::from(byte));
         let (nexus, presence) =
-            target.open(initiator, isid, login.chap.as_ref(), &mut context.engine, token)?;
+            target.open(initiator, peer, isid, login.chap.as_ref(), &mut context.engine, token)?;
         tracing::debug!(%initiator, volume = %target.name(), isid, "iSCSI session started");
         Ok(Some(Self {
             target: Arc::clone(target),

@@ -1,7 +1,7 @@
 //! One target: its disks, who may log in, and its sessions.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
@@ -33,8 +33,12 @@ pub struct TargetConfig {
 pub struct Access {
     /// Initiators that may log in, and see the target in discovery.
     pub initiators: Initiators,
-    /// Credentials, if initiators must authenticate.
+    /// Credentials, if all initiators must authenticate.
     pub chap: Option<Chap>,
+    /// Initiators that have credentials of their own instead.
+    pub own_chap: BTreeMap<Iqn, Chap>,
+    /// Initiators that may log in only from these addresses. Only a change to none ends a session.
+    pub addresses: BTreeMap<Iqn, BTreeSet<IpAddr>>,
 }
 
 /// Initiators that a target allows.
@@ -71,8 +75,17 @@ impl Access {
         }
     }
 
-    fn credential(&self) -> Option<&Credential> {
-        self.chap.as_ref().map(Chap::initiator)
+    fn chap(&self, initiator: &Iqn) -> Option<&Chap> {
+        self.own_chap.get(initiator).or(self.chap.as_ref())
+    }
+
+    fn credential(&self, initiator: &Iqn) -> Option<&Credential> {
+        self.chap(initiator).map(Chap::initiator)
+    }
+
+    fn allows_address(&self, initiator: &Iqn, peer: Option<IpAddr>) -> bool {
+        let is_among = |own: &BTreeSet<_>| peer.is_some_and(|peer| own.contains(&peer.to_canonical()));
+        self.addresses.get(initiator).is_none_or(is_among)
     }
 }
 
@@ -151,15 +164,18 @@ impl Target {
         self.scsi.unit(lun)
     }
 
-    /// Changes who may log in. Ends the sessions of initiators whose access was removed or changed, and all
-    /// sessions if the required credential changes.
+    /// Changes who may log in. Ends the sessions of initiators whose access or credential was removed or
+    /// changed.
     pub fn set_access(&self, access: Access) {
         let mut state = self.state();
         let old = std::mem::replace(&mut state.access, access);
         let new = &state.access;
         if old != *new {
-            let has_changed =
-                |name: Iqn| old.rule(&name) != new.rule(&name) || old.credential() != new.credential();
+            let has_changed = |name: Iqn| {
+                old.rule(&name) != new.rule(&name)
+                    || old.credential(&name) != new.credential(&name)
+                    || new.addresses.get(&name).is_some_and(BTreeSet::is_empty)
+            };
             self.scsi.end_nexuses(|initiator| Iqn::new(&initiator.name).map_or(true, has_changed));
         }
     }
@@ -234,11 +250,15 @@ impl Target {
         self.state().access.rule(initiator).is_some()
     }
 
+    pub(crate) fn allows_address(&self, initiator: &Iqn, peer: Option<IpAddr>) -> bool {
+        self.state().access.allows_address(initiator, peer)
+    }
+
     /// Credentials by which an initiator must log in, if it may.
     pub(crate) fn chap_for(&self, initiator: &Iqn) -> Result<Option<Chap>, Refusal> {
         let mut state = self.state();
         state.check(initiator)?;
-        Ok(state.access.chap.clone())
+        Ok(state.access.chap(initiator).cloned())
     }
 
     /// Opens a session for an initiator that has logged in by `chap`. An earlier one with its ISID ends
@@ -249,6 +269,7 @@ impl Target {
     pub(crate) fn open(
         &self,
         initiator: &Iqn,
+        peer: Option<IpAddr>,
         isid: u64,
         chap: Option<&Chap>,
         engine: &mut Engine,
@@ -256,7 +277,10 @@ impl Target {
     ) -> Result<(NexusId, Arc<Presence>), Refusal> {
         let mut state = self.state();
         let InitiatorRule { host_id, read_only, write_through } = state.check(initiator)?;
-        if state.access.credential() != chap.map(Chap::initiator) {
+        if !state.access.allows_address(initiator, peer) {
+            return Err(Refusal::OtherAddress);
+        }
+        if state.access.credential(initiator) != chap.map(Chap::initiator) {
             return Err(Refusal::Unavailable);
         }
         let is_replaced = |session: &Presence| session.isid == isid && session.initiator == *initiator;

@@ -16,12 +16,23 @@ spec:
         [dyn(object), dyn(oldObject)].map(o, [o.spec, o.metadata, dyn(o.metadata.?labels.orValue({})), dyn(o.metadata.?annotations.orValue({}))])
     - name: open
       expression: >-
-        ['^initialized$', '^(labels|annotations|managedFields|generation)$', '^attach[.]basalt[.]storage/', '^(connected|attach)[.]basalt[.]storage/']
+        ['^(initialized|logins)$', '^(labels|annotations|managedFields|generation)$', '^attach[.]basalt[.]storage/', '^(connected|attach)[.]basalt[.]storage/']
+    - name: logins
+      expression: >-
+        [dyn(object), dyn(oldObject)].map(o, o.spec.?logins.orValue({}))
+    # The apiserver takes the node from the pod that the token is bound to (ServiceAccountTokenPodNodeInfo).
+    - name: nodes
+      expression: >-
+        request.userInfo.?extra[?'authentication.kubernetes.io/node-name'].orValue([])
   validations:
     - expression: >-
         [0, 1, 2, 3].all(i, variables.parts.all(a, variables.parts.all(b,
           a[i].all(key, key.matches(variables.open[i]) || (key in b[i] && a[i][key] == b[i][key])))))
-      message: the node service may change only spec.initialized, and its own labels and annotations
+      message: the node service may change only spec.initialized, and its own login, labels and annotations
+      reason: Forbidden
+    - expression: >-
+        variables.logins.all(a, variables.logins.all(b, a.all(key, key in variables.nodes || (key in b && a[key] == b[key]))))
+      message: the node service may change only the entry of its own node in spec.logins
       reason: Forbidden
 ---
 apiVersion: admissionregistration.k8s.io/v1

@@ -56,7 +56,7 @@ metadata:
   - {apiGroups: [apps], resources: [deployments], verbs: [list, create, patch]}
   - {apiGroups: [""], resources: [pods], verbs: [list, create, patch, delete]}
   - {apiGroups: [policy], resources: [poddisruptionbudgets], verbs: [list, create, patch, delete]}
-  - {apiGroups: [""], resources: [secrets], verbs: [get, list, create, patch, delete]}
+  - {apiGroups: [""], resources: [secrets], verbs: [get, list, watch, create, patch, delete]}
   - {apiGroups: [""], resources: [configmaps], resourceNames: [basalt-release, basalt-firewall], verbs: [get, update]}
   - {apiGroups: [""], resources: [configmaps], resourceNames: [basalt-uninstall-guard], verbs: [create, patch, delete]}
   - {apiGroups: [coordination.k8s.io], resources: [leases], verbs: [get, create, update]}

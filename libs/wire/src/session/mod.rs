@@ -175,6 +175,7 @@ fn encode_volume(volume: &DesiredVolume) -> proto::DesiredVolume {
         name: volume.name.clone(),
         attached_hosts: volume.attached.hosts.iter().map(encode_host).collect(),
         attached_revision: volume.attached.revision,
+        proofs: crate::secrets::encode(&volume.attached.secrets, &volume.attached.logins),
         read_only: read_only.unwrap_or_default(),
         iscsi: iscsi.unwrap_or_default(),
         policy,
@@ -206,6 +207,7 @@ fn decode_volume(volume: proto::DesiredVolume) -> Result<DesiredVolume, WireErro
         identity.nguid.try_into().map_err(|_| WireError::Range { field: "volumes.identity.nguid" })?;
     let policy =
         PolicyFields { policy: volume.policy, read_only: Some(volume.read_only), iscsi: Some(volume.iscsi) };
+    let (secrets, logins) = crate::secrets::decode(volume.proofs)?;
     Ok(DesiredVolume {
         id: uuid("volumes.id", &volume.id)?,
         generation: Generation(volume.generation),
@@ -227,6 +229,8 @@ fn decode_volume(volume: proto::DesiredVolume) -> Result<DesiredVolume, WireErro
         attached: AttachedHosts {
             revision: volume.attached_revision,
             hosts: volume.attached_hosts.into_iter().map(decode_host).collect::<Result<_, _>>()?,
+            logins,
+            secrets,
         },
         serve: volume.serve,
         allowed_hosts: match volume.allowed_hosts.iter().any(|host| host == ANY_HOST) {

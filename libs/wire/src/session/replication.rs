@@ -14,7 +14,7 @@ use crate::attachment::{decode_host, encode_host};
 use crate::node::decode_addresses;
 use crate::replicas::{decode_role, encode_role};
 use crate::volume::{decode_epoch, encode_epoch};
-use crate::{WireError, at_most, required, uuid};
+use crate::{WireError, at_most, required, secrets, uuid};
 
 pub(super) fn encode_order(order: &DesiredReplication) -> proto::DesiredReplication {
     let replica = |replica: &DesiredReplica| proto::DesiredReplica {
@@ -89,6 +89,7 @@ pub(super) fn encode_report(report: &ReplicaReport) -> proto::ReplicaReport {
                 reservation: Some(encode_reservation(None, None, &access.reservation)),
                 attached_hosts: access.attached.hosts.iter().map(encode_host).collect(),
                 attached_revision: access.attached.revision,
+                proofs: secrets::encode(&access.attached.secrets, &access.attached.logins),
             }),
         }),
     }
@@ -183,9 +184,10 @@ fn decode_stored(stored: proto::StoredSet) -> Result<StoredSet, WireError> {
 
 fn decode_access(access: proto::HostAccess) -> Result<HostAccess, WireError> {
     let hosts = access.attached_hosts.into_iter().map(decode_host).collect::<Result<_, _>>()?;
+    let (secrets, logins) = secrets::decode(access.proofs)?;
     Ok(HostAccess {
         reservation: decode_reservation(required("replica.stored.access.reservation", access.reservation)?),
-        attached: AttachedHosts { revision: access.attached_revision, hosts },
+        attached: AttachedHosts { revision: access.attached_revision, hosts, logins, secrets },
     })
 }
 

@@ -37,6 +37,8 @@ fn desired() -> DesiredNode {
         attached: AttachedHosts {
             revision: Some(9),
             hosts: vec![AttachedHost { nqn: "nqn.2026-01.example:c".into(), id: [3; 16], read_only: true }],
+            logins: crate::secrets::tests::tables().1,
+            secrets: crate::secrets::tests::tables().0,
         },
     };
     let restored = DesiredVolume {
@@ -111,6 +113,7 @@ fn socket_order(volume: VolumeId) -> DesiredSocket {
         serial,
         read_only: true,
         host,
+        key: Some(basalt_desired::LoginKey([4; 16])),
         targets: vec![target],
     }
 }

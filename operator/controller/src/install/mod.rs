@@ -8,7 +8,7 @@ mod claims;
 mod connection;
 pub mod drains;
 mod nodes;
-mod objects;
+pub(crate) mod objects;
 mod pass;
 mod uninstall_guard;
 

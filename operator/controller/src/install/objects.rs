@@ -18,7 +18,7 @@ use super::InstallError;
 
 /// The chart's ClusterRole that owns all that the installer makes. No clean-up of a namespace or of CRDs
 /// takes it away.
-pub(super) const OWNER: &str = "basalt-installer";
+pub(crate) const OWNER: &str = "basalt-installer";
 
 /// Kind of object that lives in a namespace.
 pub(super) trait Namespaced:

@@ -17,6 +17,7 @@ use futures::channel::mpsc;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::time::{Instant, sleep};
 
+pub(crate) use self::store::random;
 pub use self::store::{KeyError, KeyStores};
 pub use self::vault::{Vault, VaultConfig};
 use crate::leadership::Leadership;

@@ -145,7 +145,7 @@ pub(super) fn name(id: KeyId) -> String {
 }
 
 /// Bytes from the system's generator.
-pub(super) fn random<const N: usize>() -> Result<Zeroizing<[u8; N]>, KeyError> {
+pub(crate) fn random<const N: usize>() -> Result<Zeroizing<[u8; N]>, KeyError> {
     let mut bytes = Zeroizing::new([0; N]);
     getrandom::fill(&mut *bytes).map_err(KeyError::Random)?;
     Ok(bytes)

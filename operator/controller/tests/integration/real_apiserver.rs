@@ -93,6 +93,7 @@ fn context(client: &Client, control: &Arc<Control>) -> Arc<Context<Control>> {
     let store = Store::new(client.clone(), "test".to_owned());
     Arc::new(Context {
         control: Arc::clone(control),
+        proofs: crate::world::proof_reader(client.clone()),
         store,
         leadership,
         backoff: Arc::new(Backoff::default()),

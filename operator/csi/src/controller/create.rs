@@ -11,7 +11,7 @@ use serde_json::json;
 use tonic::{Code, Status};
 
 use super::objects::{Object, metadata, object_name, title};
-use super::parameters::{ATTACH_ANNOTATION, Parameters, SIDECAR_PREFIX};
+use super::parameters::{ATTACH_ANNOTATION, AUTHENTICATION_ANNOTATION, Parameters, SIDECAR_PREFIX};
 use super::size::Range;
 use super::volumes::CLONED_FROM_ANNOTATION;
 use super::{Call, Defaults, snapshots, volumes};
@@ -72,7 +72,8 @@ fn failure(volume: &Volume) -> Option<Status> {
     let (spec, status) = (&volume.spec, volume.status.as_ref()?);
     let is_adopted =
         spec.volume_id.is_some() || (status.owner_uid.is_some() && status.owner_uid != volume.uid());
-    let is_open = !spec.attachments.is_empty() || !spec.allowed_hosts.is_empty();
+    let is_open =
+        !spec.attachments.is_empty() || !spec.allowed_hosts.is_empty() || !spec.host_secrets.is_empty();
     // Publishing changes the specification, and with it the generation.
     if volume.metadata.generation != Some(1) || spec.initialized || is_adopted || is_open {
         return None;
@@ -173,6 +174,7 @@ impl CreateRequest {
         let Parameters { attach, thin, topology, trash_retention, replication, .. } = &self.parameters;
         let annotations = [
             (ATTACH_ANNOTATION, Some(attach.as_str())),
+            (AUTHENTICATION_ANNOTATION, self.parameters.authentication.as_deref()),
             (CLAIM_ANNOTATION, self.claim.as_deref()),
             (CLONED_FROM_ANNOTATION, self.cloned_from()),
         ];

@@ -5,20 +5,23 @@ use std::collections::BTreeMap;
 use basalt_crds::replication::Replication;
 use basalt_crds::volume::Topology;
 use basalt_crds::{Retention, Size, Volume, ZONE_LABEL};
-use basalt_model::{NodeName, PoolName, RunningTime};
+use basalt_model::{NodeName, PoolName, Proof, RunningTime};
 use tonic::Status;
 
 use super::REPLICAS;
 use super::objects::Object;
-use crate::context::{ATTACH, Attach, TRANSPORT};
+use crate::context::{ATTACH, AUTHENTICATION, Attach, TRANSPORT, required_proof};
 
 /// Prefix of the parameters that the sidecars add or keep for themselves.
 pub(super) const SIDECAR_PREFIX: &str = "csi.storage.k8s.io/";
 /// Annotation of a `Volume` with its class's choice of [`Attach`].
 pub(super) const ATTACH_ANNOTATION: &str = "basalt.storage/attach";
+/// Annotation of a `Volume` whose class requires authentication.
+pub(super) const AUTHENTICATION_ANNOTATION: &str = "basalt.storage/authentication";
 /// All parameters.
-const NAMES: [&str; 14] = [
+const NAMES: [&str; 15] = [
     ATTACH,
+    AUTHENTICATION,
     TRANSPORT,
     "thin",
     "encrypted",
@@ -38,6 +41,8 @@ const NAMES: [&str; 14] = [
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct Parameters {
     pub(super) attach: Attach,
+    /// Value of the parameter, unless it requires nothing.
+    pub(super) authentication: Option<String>,
     pub(super) thin: Option<bool>,
     pub(super) encrypted: bool,
     pub(super) replicas: Option<u8>,
@@ -48,7 +53,9 @@ pub(super) struct Parameters {
 
 impl Parameters {
     pub(super) fn parse(given: &BTreeMap<String, String>) -> Result<Self, Status> {
-        let mut parameters = Self { attach: Attach::of(given)?, ..Self::default() };
+        let is_required = required_proof(given)? != Proof::None;
+        let authentication = given.get(AUTHENTICATION).filter(|_| is_required).cloned();
+        let mut parameters = Self { attach: Attach::of(given)?, authentication, ..Self::default() };
         for (name, value) in given.iter().filter(|(name, _)| !name.starts_with(SIDECAR_PREFIX)) {
             parameters.set(name, value).map_err(|remedy| {
                 Status::invalid_argument(format!(
@@ -77,13 +84,14 @@ impl Parameters {
             && self.replication == volume.spec.replication.clone().unwrap_or_default()
             && self.topology == volume.spec.topology.clone().unwrap_or_default()
             && self.trash_retention == volume.spec.trash_retention
+            && self.authentication.as_deref() == volume.annotation(AUTHENTICATION_ANNOTATION)
             && volume.annotation(ATTACH_ANNOTATION).is_none_or(|word| word == self.attach.as_str())
     }
 
     /// Applies one parameter. The error is advice for the user.
     fn set(&mut self, name: &str, value: &str) -> Result<(), String> {
         match name {
-            ATTACH | TRANSPORT => (),
+            ATTACH | AUTHENTICATION | TRANSPORT => (),
             "thin" => self.thin = Some(value.parse().map_err(|_| "write \"true\" or \"false\"")?),
             "encrypted" => self.encrypted = value.parse().map_err(|_| "write \"true\" or \"false\"")?,
             "replicas" => {
@@ -158,7 +166,7 @@ mod tests {
             "pool": "p", "poolLabels": "tier=nvme, rack = a", "node": "n",
             "zone": "z", "trashRetention": "0", "csi.storage.k8s.io/pvc/name": "data",
             "replicas": "1", "spreadLabel": "rack", "rebuildBandwidth": "50Mi", "replaceAfter": "1h",
-            "followPod": "true",
+            "followPod": "true", "authentication": "tls",
         });
         for name in NAMES {
             assert!(all[name].is_string(), "{name}");
@@ -172,6 +180,7 @@ mod tests {
         let expected = Parameters {
             encrypted: true,
             attach: Attach::Ublk,
+            authentication: Some("tls".to_owned()),
             thin: Some(true),
             replicas: Some(1),
             replication: Replication {
@@ -197,6 +206,13 @@ mod tests {
     }
 
     #[test]
+    fn a_class_cannot_require_a_proof_that_its_nodes_cannot_give() {
+        for (attach, authentication) in [("iscsi", "required"), ("iscsi", "tls"), ("nvme-tcp", "tls")] {
+            assert!(parse(json!({"attach": attach, "authentication": authentication})).is_err());
+        }
+    }
+
+    #[test]
     fn the_default_of_replicas_yields_to_the_class() {
         let classes = [json!({}), json!({"replicas": "2"}), json!({"node": "n"})];
         assert_eq!(classes.map(|class| parse(class).unwrap().replicas_or(3)), [3, 2, 1]);
@@ -211,6 +227,7 @@ mod tests {
             ("rebuildBandwidth", "9MB/s", "100Mi"),
             ("replaceAfter", "10", "10m"),
             ("attach", "nbd", "nvme-tcp"),
+            ("authentication", "true", "auto, required or tls"),
             ("transport", "iSER", "tcp or iscsi"),
             ("fsType", "xfs", "csi.storage.k8s.io/fstype"),
             ("pool", "Fast Pool", "name of a pool"),

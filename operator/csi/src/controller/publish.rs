@@ -2,17 +2,19 @@
 //! `docs/internals/csi.md` has the rules.
 
 use basalt_crds::Volume;
+use basalt_crds::login::LOGINS_LABEL;
 use basalt_crds::volume::{Attachment, AttachmentState, Transport};
+use basalt_model::{FeatureLevel, Proof};
 use k8s_openapi::api::core::v1::Node;
 use kube::api::ObjectMeta;
 use kube::{Api, ResourceExt};
-use serde_json::json;
+use serde_json::{Map, Value, json};
 use tonic::Status;
 
 use super::Call;
 use super::objects::{Object, title};
 use crate::capability::{Capability, Mode};
-use crate::context::{CONNECTED_PREFIX, HOST_ID, HOST_NQN, READ_ONLY};
+use crate::context::{CONNECTED_PREFIX, HOST_ID, HOST_NQN, READ_ONLY, required_proof};
 use crate::errors::{apiserver, is_object_name, required};
 use crate::v1;
 
@@ -36,7 +38,8 @@ pub(super) async fn publish(
         host_id,
         read_only: request.readonly || capability.is_read_only(),
     };
-    let volume = admit(&call, name, &wanted, capability.mode).await?;
+    let needs_login = required_proof(&request.volume_context)? != Proof::None;
+    let volume = admit(&call, name, &wanted, capability.mode, needs_login).await?;
     let is_withdrawn = |volume: &Volume| !volume.spec.attachments.contains(&wanted);
     let decided =
         |volume: &Volume| is_withdrawn(volume) || is_attached(volume, &wanted) || outage(volume).is_some();
@@ -79,7 +82,13 @@ async fn node_metadata(call: &Call, name: &str) -> Result<ObjectMeta, Status> {
 }
 
 /// Adds the attachment to the volume's spec.
-async fn admit(call: &Call, name: &str, wanted: &Attachment, mode: Mode) -> Result<Volume, Status> {
+async fn admit(
+    call: &Call,
+    name: &str,
+    wanted: &Attachment,
+    mode: Mode,
+    needs_login: bool,
+) -> Result<Volume, Status> {
     loop {
         let volume = call.volumes.require(name).await?;
         match next_step(&volume, wanted, mode)? {
@@ -91,11 +100,16 @@ async fn admit(call: &Call, name: &str, wanted: &Attachment, mode: Mode) -> Resu
                 cut_off(call, &volume, Some(&wanted.node)).await?;
             }
             Step::Add => {
-                check_disconnected(call, name, &wanted.node).await?;
+                let node = node_metadata(call, &wanted.node).await?;
+                check_disconnected(name, &wanted.node, &node)?;
+                let login = first_login(&volume, &node);
+                if needs_login && login.is_none() {
+                    return Err(no_login(name, &wanted.node));
+                }
                 let attachments: Vec<_> = volume.spec.attachments.iter().chain([wanted]).collect();
                 let patch = json!({
                     "metadata": {"annotations": {MODE_ANNOTATION: mode.as_str_name()}},
-                    "spec": {"attachments": attachments},
+                    "spec": {"attachments": attachments, "logins": {&wanted.node: login}},
                 });
                 if let Some(volume) = call.volumes.patch(&volume, patch).await? {
                     return Ok(volume);
@@ -107,9 +121,9 @@ async fn admit(call: &Call, name: &str, wanted: &Attachment, mode: Mode) -> Resu
 
 /// Refuses a node that still has the device of an earlier attachment: its queued writes would land on newer
 /// data. The Node must be read after the Volume, which shows that the node cannot reconnect.
-async fn check_disconnected(call: &Call, volume: &str, node: &str) -> Result<(), Status> {
-    let annotations = node_metadata(call, node).await?.annotations.unwrap_or_default();
-    if annotations.contains_key(&format!("{CONNECTED_PREFIX}{volume}")) {
+fn check_disconnected(volume: &str, node: &str, metadata: &ObjectMeta) -> Result<(), Status> {
+    let key = format!("{CONNECTED_PREFIX}{volume}");
+    if metadata.annotations.as_ref().is_some_and(|annotations| annotations.contains_key(&key)) {
         return Err(Status::unavailable(format!(
             "node {node} still holds its old connection to Volume {volume}: check the basalt-csi pod on that node"
         )));
@@ -117,14 +131,33 @@ async fn check_disconnected(call: &Call, volume: &str, node: &str) -> Result<(),
     Ok(())
 }
 
+/// Returns the patch of a node's entry in `spec.logins`. An empty entry keeps everybody out until the node
+/// has announced its login, so a node that announces none gets no entry.
+fn first_login(volume: &Volume, node: &ObjectMeta) -> Option<Value> {
+    let announces = node.labels.as_ref().is_some_and(|labels| labels.contains_key(LOGINS_LABEL))
+        && volume.status.as_ref().is_some_and(|status| status.sealing_key.is_some());
+    announces.then(|| json!({"version": null, "sealingKey": null, "sealed": null}))
+}
+
+fn no_login(volume: &str, node: &str) -> Status {
+    Status::failed_precondition(format!(
+        "the class of Volume {volume} requires authentication, which needs feature level {} and a current basalt-csi \
+         pod on node {node}: see `kubectl get bsc`",
+        FeatureLevel::LOGINS
+    ))
+}
+
 /// Revokes the access of a node, or of all with `None`, and waits until their I/O has drained. Returns false
 /// if the volume has changed since it was read.
 async fn cut_off(call: &Call, volume: &Volume, node: Option<&str>) -> Result<bool, Status> {
     let stays = |attachment: &&Attachment| node.is_some_and(|node| node != attachment.node);
     let kept: Vec<_> = volume.spec.attachments.iter().filter(stays).collect();
+    let logins = volume.spec.logins.keys().filter(|name| kept.iter().all(|kept| kept.node != **name));
+    let logins: Map<_, _> = logins.map(|name| (name.clone(), Value::Null)).collect();
+    let logins = (logins.len() < volume.spec.logins.len()).then_some(logins);
     let patch = json!({
         "metadata": {"annotations": {UNPUBLISHED_ANNOTATION: volume.resource_version()}},
-        "spec": {"attachments": (!kept.is_empty()).then_some(kept)},
+        "spec": {"attachments": (!kept.is_empty()).then_some(kept), "logins": logins},
     });
     let Some(volume) = call.volumes.patch(volume, patch).await? else { return Ok(false) };
     let drained = |volume: &Volume| match node {

@@ -10,11 +10,11 @@ use serde_json::json;
 use tonic::Status;
 
 use super::objects::{Object, title};
-use super::parameters::{ATTACH_ANNOTATION, Parameters};
+use super::parameters::{ATTACH_ANNOTATION, AUTHENTICATION_ANNOTATION, Parameters};
 use super::size::{Range, bytes};
 use super::{Call, snapshots};
 use crate::capability::Capability;
-use crate::context::{ATTACH, Attach};
+use crate::context::{ATTACH, AUTHENTICATION, required_proof};
 use crate::errors::{apiserver, required};
 use crate::signed;
 use crate::v1::volume_content_source::{SnapshotSource, Type as Source, VolumeSource};
@@ -92,7 +92,7 @@ pub(super) async fn validate(
     }
     let volume = call.volumes.require(required("volume_id", &volume_id)?).await?;
     let checked = capabilities(&volume_capabilities)
-        .and(Attach::of(&volume_context))
+        .and(required_proof(&volume_context))
         .and(Parameters::parse(&parameters));
     let message = match checked {
         Ok(checked) if parameters.is_empty() || checked.describe(&volume) => String::new(),
@@ -141,11 +141,12 @@ pub(super) fn capabilities(given: &[v1::VolumeCapability]) -> Result<Vec<Capabil
 
 /// Converts a volume to its CSI message.
 pub(super) fn describe(volume: &Volume) -> v1::Volume {
-    let attach = volume.annotation(ATTACH_ANNOTATION).map(|word| (ATTACH.to_owned(), word.to_owned()));
+    let context = [(ATTACH, ATTACH_ANNOTATION), (AUTHENTICATION, AUTHENTICATION_ANNOTATION)]
+        .map(|(key, annotation)| Some((key.to_owned(), volume.annotation(annotation)?.to_owned())));
     v1::Volume {
         capacity_bytes: signed(size(volume)),
         volume_id: volume.name_any(),
-        volume_context: attach.into_iter().collect(),
+        volume_context: context.into_iter().flatten().collect(),
         content_source: source(volume).map(|source| v1::VolumeContentSource { r#type: Some(source) }),
     }
 }

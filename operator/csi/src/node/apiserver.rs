@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use basalt_crds::login::SealedLogin;
 use basalt_crds::{Volume, firewall};
 use futures::{Stream, StreamExt};
 use k8s_openapi::api::core::v1::{ConfigMap, Node, Pod};
@@ -77,6 +78,14 @@ impl Apiserver {
                 "Volume {name} is still marked as blank: check that basalt-operator and the control plane run"
             ))),
         }
+    }
+
+    /// Writes this node's entry of `spec.logins`.
+    pub(super) async fn set_login(&self, volume: &Volume, login: &SealedLogin) -> Result<()> {
+        let patch = json!({"metadata": {"uid": volume.uid()}, "spec": {"logins": {&self.node: login}}});
+        ask(self.volumes.patch(&volume.name_any(), &PatchParams::default(), &Patch::Merge(patch)))
+            .await
+            .map(drop)
     }
 
     pub(super) async fn node(&self) -> Result<ObjectMeta> {

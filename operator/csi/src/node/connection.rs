@@ -10,13 +10,14 @@ use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 
 use basalt_crds::Volume;
-use basalt_initiator::{Attach, ClientError, Code, State};
+use basalt_initiator::{Attach, ClientError, Code, Key, State};
+use basalt_model::Proof;
 use tonic::Status;
 
 use super::methods::Method;
 use super::records::Record;
 use super::system::{cannot, warn};
-use super::{Node, Result, fabrics, iscsi, paths};
+use super::{Node, Result, fabrics, iscsi, logins, paths};
 
 /// State of a connection, with its device.
 #[derive(Debug, PartialEq, Eq)]
@@ -95,16 +96,23 @@ pub(super) async fn device(node: &Node, record: &Record) -> Result<Option<Device
 pub(super) async fn connect(node: &Node, record: &Record) -> Result<Volume> {
     let name = &record.volume;
     let _lock = node.connection_locks.lock(name).await?;
-    if node.records.get(name)?.is_some_and(|present| present.ending) {
-        return Err(Status::aborted(format!("Volume {name} was disconnected meanwhile")));
-    }
+    let record = &match node.records.get(name)? {
+        Some(present) if present.ending => {
+            return Err(Status::aborted(format!("Volume {name} was disconnected meanwhile")));
+        }
+        // Its key may have been rotated since the caller read it.
+        Some(present) => Record { login: present.login, ..record.clone() },
+        None => record.clone(),
+    };
     node.records.put(record)?;
     node.records.step_done(name, "recorded");
     node.apiserver.announce(name).await?;
     node.records.step_done(name, "announced");
     // Read the attachment after annotating: from then on it cannot be removed and added again unnoticed.
-    let volume = node.apiserver.volume(name).await?.filter(|volume| admits(volume, record));
-    let volume = volume.ok_or_else(|| Status::aborted(format!("Volume {name} was unpublished meanwhile")))?;
+    let mut volume = admitted(node, record).await?;
+    if health(node, record).await? == Health::Lost {
+        volume = logins::establish(node, record, volume).await?;
+    }
     match record.method.of_initiator() {
         None if record.method == Method::Iscsi => iscsi::attach(record, &volume)?,
         None => fabrics::attach(record, &paths::of(&volume)?, node.io_queues)?,
@@ -112,8 +120,9 @@ pub(super) async fn connect(node: &Node, record: &Record) -> Result<Volume> {
             let nodes = paths::of(&volume)?;
             let Record { volume, nqn, uuid, host_nqn, host_id, read_only, .. } = record.clone();
             let [paths, rdma_paths] = paths::addresses(&nodes);
+            let key = initiator_key(record);
             let attach =
-                Attach { volume, method, nqn, uuid, host_nqn, host_id, paths, rdma_paths, read_only };
+                Attach { volume, method, nqn, uuid, host_nqn, host_id, paths, rdma_paths, read_only, key };
             node.initiator.attach(attach).await.map_err(refusal)?;
         }
     }
@@ -127,11 +136,11 @@ pub(super) async fn disconnect(node: &Node, volume: &str) -> Result<()> {
     tear_down(node, volume).await
 }
 
-/// Reconciles the connection with the `Volume` object: updates its paths, or disconnects if the node's access
-/// was revoked.
+/// Reconciles the connection with the `Volume` object: updates its login and its paths, or disconnects if
+/// the node's access was revoked.
 pub(super) async fn reconcile(node: &Node, name: &str) -> Result<()> {
     let _lock = node.connection_locks.lock(name).await?;
-    let Some(record) = node.records.get(name)? else { return node.apiserver.withdraw(name).await };
+    let Some(mut record) = node.records.get(name)? else { return node.apiserver.withdraw(name).await };
     if record.ending {
         return tear_down(node, name).await;
     }
@@ -139,15 +148,12 @@ pub(super) async fn reconcile(node: &Node, name: &str) -> Result<()> {
     let volume = node.apiserver.volume(name).await?.filter(|volume| nqn(volume).is_some());
     let health = health(node, &record).await?;
     match volume {
-        Some(volume) if admits(&volume, &record) => match (health, record.method) {
-            (Health::Lost, _) => Ok(()),
-            (_, Method::Iscsi) => iscsi::set_paths(&record, &volume),
-            (_, Method::NvmeTcp) => fabrics::set_paths(&record, &paths::of(&volume)?, node.io_queues),
-            _ => {
-                let [tcp, rdma] = paths::addresses(&paths::of(&volume)?);
-                node.initiator.set_paths(name, tcp, rdma).await.map(drop).map_err(refusal)
-            }
-        },
+        Some(volume) if admits(&volume, &record) && health == Health::Lost => Ok(()),
+        Some(volume) if admits(&volume, &record) => {
+            // A failure of the login must not hold a failover back.
+            let renewed = renew_login(node, &mut record, &volume).await;
+            set_paths(node, &record, &volume).await.and(renewed)
+        }
         // A missing object alone is no reason to stop I/O that the target still serves.
         None if matches!(health, Health::Connected(_)) => Ok(()),
         _ => {
@@ -170,6 +176,45 @@ pub(super) async fn refresh_size(node: &Node, record: &Record) -> Result<()> {
 pub(super) fn admits(volume: &Volume, record: &Record) -> bool {
     nqn(volume) == Some(&record.nqn)
         && volume.spec.attachments.iter().any(|entry| entry.host_nqn == record.host_nqn)
+}
+
+/// Reads the volume, which must admit the record's host.
+pub(super) async fn admitted(node: &Node, record: &Record) -> Result<Volume> {
+    let name = &record.volume;
+    let volume = node.apiserver.volume(name).await?.filter(|volume| admits(volume, record));
+    volume.ok_or_else(|| Status::aborted(format!("Volume {name} was unpublished meanwhile")))
+}
+
+async fn set_paths(node: &Node, record: &Record, volume: &Volume) -> Result<()> {
+    match record.method {
+        Method::Iscsi => iscsi::set_paths(record, volume),
+        Method::NvmeTcp => fabrics::set_paths(record, &paths::of(volume)?, node.io_queues),
+        Method::Ublk | Method::Fuse => {
+            let [tcp, rdma] = paths::addresses(&paths::of(volume)?);
+            node.initiator.set_paths(&record.volume, tcp, rdma).await.map(drop).map_err(refusal)
+        }
+    }
+}
+
+/// Brings the login up to date: in the record, then at the host, then in the `Volume`.
+async fn renew_login(node: &Node, record: &mut Record, volume: &Volume) -> Result<()> {
+    let Some(own) = &record.login else { return Ok(()) };
+    let renewed = Record { login: Some(own.renewed(node, volume).await?), ..record.clone() };
+    if renewed != *record {
+        node.records.put(&renewed)?;
+        node.records.step_done(&record.volume, "renewed");
+        *record = renewed;
+    }
+    if record.method == Method::NvmeTcp {
+        fabrics::set_key(record)?;
+    } else if let Some(key) = initiator_key(record) {
+        node.initiator.set_key(&record.volume, key).await.map_err(refusal)?;
+    }
+    logins::announce(node, record, volume).await
+}
+
+fn initiator_key(record: &Record) -> Option<Key> {
+    record.key().map(|(proof, key)| if proof == Proof::Tls { Key::Tls(key) } else { Key::DhChap(key) })
 }
 
 /// Removes the device, the record and the annotation. The caller holds the connection lock.

@@ -5,11 +5,13 @@
 //! of them. Without it each controller has a device of its own, so a volume gets one controller and keeps it.
 
 use std::fs::File;
-use std::io::{self, Write};
+use std::io::{self, BufRead, BufReader, Write};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use basalt_nvmf_auth::SharedKey;
 use basalt_nvmf_transport::{Endpoint, TransportKind};
 use tonic::Status;
 
@@ -35,6 +37,20 @@ const MULTIPATH_KEEP_ALIVE_S: u8 = 5;
 pub(super) fn why_unusable() -> Option<&'static str> {
     (!Path::new(FABRICS).exists() || !Path::new("/sys/module/nvme_tcp").exists())
         .then_some("the kernel has not loaded the module nvme-tcp: install it and run `modprobe nvme-tcp`")
+}
+
+/// Returns true if this kernel has DH-HMAC-CHAP. Linux 6.1 lists the option `dhchap_secret` even without it
+/// (`opt_tokens` in drivers/nvme/host/fabrics.c), so only the symbols of `auth.c` tell.
+pub(super) fn can_authenticate() -> bool {
+    static FOUND: AtomicBool = AtomicBool::new(false);
+    let search = || {
+        let mut symbols =
+            BufReader::new(File::open("/proc/kallsyms").ok()?).lines().map_while(io::Result::ok);
+        symbols.find(|line| line.split_whitespace().nth(2) == Some("nvme_auth_negotiate"))
+    };
+    let is_found = FOUND.load(Ordering::Relaxed) || search().is_some();
+    FOUND.store(is_found, Ordering::Relaxed);
+    is_found
 }
 
 /// Returns true if this kernel's devices cannot change their path.
@@ -197,6 +213,15 @@ pub(super) fn is_live(record: &Record) -> Result<bool> {
     Ok(controllers(record)?.iter().any(|controller| controller.is_live() && !controller.is_standby()))
 }
 
+/// Gives the record's key to the controllers that have another. Each then authenticates again while I/O goes
+/// on (`nvme_ctrl_dhchap_secret_store` in sysfs.c).
+pub(super) fn set_key(record: &Record) -> Result<()> {
+    let Some(secret) = record.key().map(|(_, key)| SharedKey(&key.0).login_text()) else { return Ok(()) };
+    let mut outdated =
+        controllers(record)?.into_iter().filter(|one| attribute(&one.0, "dhchap_secret") != *secret);
+    outdated.try_for_each(|controller| controller.set("dhchap_secret", &secret))
+}
+
 /// Writes an attribute of each of the volume's controllers.
 pub(super) fn set(record: &Record, name: &str, value: &str) -> Result<()> {
     controllers(record)?.iter().try_for_each(|controller| controller.set(name, value))
@@ -213,12 +238,15 @@ fn connect(record: &Record, path: Endpoint, io_queues: u16, keep_alive_s: u8) ->
         TransportKind::Tcp => reach(path.address).map(|()| "tcp")?,
         TransportKind::Rdma => "rdma",
     };
-    let options = format!(
+    let mut options = format!(
         "transport={transport},traddr={},trsvcid={},nqn={nqn},hostnqn={host_nqn},hostid={host_id},\
          nr_io_queues={io_queues},keep_alive_tmo={keep_alive_s},reconnect_delay=1,ctrl_loss_tmo=-1",
         path.address.ip(),
         path.address.port()
     );
+    if let Some((_, key)) = record.key() {
+        options.extend([",dhchap_secret=", &SharedKey(&key.0).login_text()]);
+    }
     File::options().read(true).write(true).open(FABRICS)?.write_all(options.as_bytes())
 }
 

@@ -6,6 +6,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use basalt_crds::login::LOGINS_LABEL;
 use futures::StreamExt;
 use tokio::task::JoinHandle;
 use tokio::time::{MissedTickBehavior, interval, sleep};
@@ -45,7 +46,7 @@ pub(super) async fn volumes(node: &Arc<Node>) {
 
 /// Keeps the Node's labels up to date, and removes the annotations that a reboot or a crash has left.
 pub(super) async fn node_object(node: &Arc<Node>) {
-    let mut labels = BTreeMap::new();
+    let mut labels = BTreeMap::from([(LOGINS_LABEL.to_owned(), "true".to_owned())]);
     // The first pauses are short, because the initiator starts at about the same time.
     let mut pause = SCAN_INTERVAL;
     loop {
@@ -89,8 +90,8 @@ async fn update_node(node: Arc<Node>, labels: BTreeMap<String, String>) -> Resul
     Ok(())
 }
 
-/// Reconciles a connection when its object changes, and periodically while it is down, since a partition can
-/// silence the watch.
+/// Reconciles a connection when its object changes or its key is due, and periodically while it is down,
+/// since a partition can silence the watch.
 async fn volume(node: Arc<Node>, name: String) {
     let mut events = pin!(node.apiserver.watch(&name));
     let mut ticks = interval(HEALTH_INTERVAL);
@@ -99,7 +100,10 @@ async fn volume(node: Arc<Node>, name: String) {
     loop {
         tokio::select! {
             Some(volume) = events.next() => {
-                let now = volume.map(|volume| (volume.spec.attachments, volume.status.map(|status| [status.paths, status.rdma_paths, status.portals])));
+                let now = volume.map(|mut volume| {
+                    let status = volume.status.map(|it| (it.sealing_key, [it.paths, it.rdma_paths, it.portals]));
+                    (volume.spec.attachments, volume.spec.logins.remove(&node.name), status)
+                });
                 is_due |= now != seen;
                 seen = now;
             }
@@ -111,6 +115,7 @@ async fn volume(node: Arc<Node>, name: String) {
             if record.ending {
                 release_staging(&node, &record.volume).await?;
             }
+            let is_due = is_due || record.login.as_ref().is_some_and(|login| login.is_due(&node));
             if is_due || !matches!(connection::health(&node, &record).await?, Health::Connected(_)) {
                 connection::reconcile(&node, &record.volume).await?;
             }

@@ -1,5 +1,7 @@
 //! Addresses of the machine's network interfaces, from which the operator takes that of a storage network.
 
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
+
 use if_addrs::{IfAddr, Interface};
 use tonic::Status;
 
@@ -8,12 +10,25 @@ use super::Result;
 /// Most addresses that are published; further ones are left out.
 const ADDRESSES_MAX: usize = 64;
 
-/// Returns the addresses, separated by commas. The kernel lists an interface's primary address first.
+/// Returns the addresses, separated by commas.
 pub(super) fn addresses() -> Result<String> {
+    Ok(own()?.iter().map(IpAddr::to_string).collect::<Vec<_>>().join(","))
+}
+
+/// Returns the source address of the route to `target`. Connecting a UDP socket sends nothing (udp(7)).
+pub(super) fn source_for(target: IpAddr) -> Option<IpAddr> {
+    let any: IpAddr =
+        if target.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let socket = UdpSocket::bind((any, 0)).ok()?;
+    socket.connect((target, 4420)).and_then(|()| socket.local_addr()).ok().map(|local| local.ip())
+}
+
+/// Returns the addresses. The kernel lists an interface's primary address first.
+pub(super) fn own() -> Result<Vec<IpAddr>> {
     let all = if_addrs::get_if_addrs()
         .map_err(|error| Status::internal(format!("cannot list the network interfaces: {error}")))?;
     let own = all.iter().filter(|interface| is_own(&interface.addr)).map(Interface::ip).take(ADDRESSES_MAX);
-    Ok(own.map(|address| address.to_string()).collect::<Vec<_>>().join(","))
+    Ok(own.collect())
 }
 
 /// Returns true for an address at which others reach this machine. One without a subnet is usually that of a
@@ -28,8 +43,6 @@ fn is_own(address: &IfAddr) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use std::net::Ipv4Addr;
-
     use super::*;
 
     #[test]

@@ -1,5 +1,7 @@
 //! The ways to attach a volume, and the probe for them.
 
+use basalt_initiator::protocol::VERSION_WITH_KEYS;
+use basalt_model::Proof;
 use serde::{Deserialize, Serialize};
 use tonic::Status;
 
@@ -37,6 +39,24 @@ impl Method {
         }
     }
 
+    /// Returns the strongest proof that the method can give on this node, and the remedy if that is too weak.
+    async fn strongest_proof(self, node: &Node) -> (Proof, &'static str) {
+        match self {
+            // iscsiadm takes a secret only on its command line.
+            Self::Iscsi => (Proof::None, "it does not authenticate"),
+            Self::NvmeTcp if fabrics::can_authenticate() => (Proof::DhChap, "it is not used with TLS"),
+            Self::NvmeTcp => (Proof::None, "the kernel cannot authenticate: it needs CONFIG_NVME_HOST_AUTH"),
+            // An initiator that does not answer fails the attachment, which must not go on without a key.
+            Self::Ublk | Self::Fuse => match node.initiator.offer().await {
+                Ok(offer) if offer.version < VERSION_WITH_KEYS => (
+                    Proof::None,
+                    "basalt-initiator is too old to authenticate: drain the node, then delete its pod",
+                ),
+                _ => (Proof::Tls, ""),
+            },
+        }
+    }
+
     /// Returns the reason why the method does not work on this node now, if there is one.
     pub(super) async fn why_unusable(self, node: &Node) -> Option<String> {
         let Some(method) = self.of_initiator() else {
@@ -62,8 +82,14 @@ pub(super) fn load_modules() {
     }
 }
 
-/// Returns the best method that the class allows and the node has, for a volume with this number of replicas.
-pub(super) async fn choose(node: &Node, choice: Attach, replicas: i32) -> Result<Method> {
+/// Returns the best method that the class allows and the node has, for a volume with this number of replicas,
+/// and the proof that it is to give.
+pub(super) async fn choose(
+    node: &Node,
+    choice: Attach,
+    required: Proof,
+    replicas: i32,
+) -> Result<(Method, Proof)> {
     let is_single_path = fabrics::is_single_path();
     let allowed: &[Method] = match choice {
         // A ublk device follows a target that moves.
@@ -78,7 +104,14 @@ pub(super) async fn choose(node: &Node, choice: Attach, replicas: i32) -> Result
     for method in allowed {
         let cannot_fail_over = (*method == Method::NvmeTcp && is_single_path && replicas > 1)
             .then(|| "replicas need native NVMe multipath: boot with nvme_core.multipath=Y".to_owned());
-        let Some(reason) = method.why_unusable(node).await.or(cannot_fail_over) else { return Ok(*method) };
+        let reason = match method.why_unusable(node).await.or(cannot_fail_over) {
+            Some(reason) => reason,
+            None => match method.strongest_proof(node).await {
+                (strongest, remedy) if strongest < required => remedy.to_owned(),
+                // TLS costs CPU for each byte, so it is used only where it is required.
+                (strongest, _) => return Ok((*method, strongest.min(Proof::DhChap).max(required))),
+            },
+        };
         reasons.push(format!("{}: {reason}", method.as_str()));
     }
     if choice != Attach::Fuse {

@@ -14,6 +14,7 @@ mod follow;
 mod interfaces;
 mod iscsi;
 mod locks;
+mod logins;
 mod methods;
 mod mounts;
 mod paths;
@@ -29,6 +30,7 @@ mod system;
 use std::num::{NonZeroU16, NonZeroU64};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use basalt_telemetry::Gate;
 
@@ -72,6 +74,7 @@ pub struct Node {
     volumes_max: u16,
     io_queues: u16,
     trim_interval_seconds: Option<NonZeroU64>,
+    rotation_interval: Option<Duration>,
 }
 
 impl Node {
@@ -88,6 +91,7 @@ impl Node {
             settings.initiator_socket.as_deref().unwrap_or(Path::new("/run/basalt/initiator.sock"));
         let socket_in = |folder: &PathBuf| folder.join(format!("{DRIVER_NAME}-reg.sock"));
         let kubelet_root = settings.registration_dir.as_deref().and_then(Path::parent);
+        let rotation_seconds = settings.key_rotation_seconds.unwrap_or(7 * 24 * 3600);
         methods::load_modules();
         Ok(Arc::new(Self {
             apiserver: Apiserver::new(kube, &name),
@@ -102,6 +106,7 @@ impl Node {
             volumes_max: settings.max_volumes.map_or(128, NonZeroU16::get),
             io_queues: settings.io_queues.map_or(4, NonZeroU16::get),
             trim_interval_seconds: NonZeroU64::new(settings.trim_interval_seconds.unwrap_or(24 * 3600)),
+            rotation_interval: (rotation_seconds > 0).then(|| Duration::from_secs(rotation_seconds)),
         }))
     }
 

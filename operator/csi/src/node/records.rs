@@ -2,15 +2,19 @@
 //!
 //! A record is written before the connection is made, and removed after it is gone. Connections end with the
 //! kernel, so the folder belongs on a tmpfs. The next version of the driver reads these files: fields are
-//! only added.
+//! only added. They hold keys, so only their owner may read them.
 
+use std::io::Write;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use basalt_model::{LoginKey, Proof};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::Result;
+use super::logins::OwnLogin;
 use super::methods::Method;
 use super::system::{cannot, if_present, names_in, remove_file, warn};
 use crate::errors::is_object_name;
@@ -33,6 +37,17 @@ pub(super) struct Record {
     /// gets a path again.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) ending: bool,
+    /// Login; `None` for a connection that was made before the cluster took logins.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) login: Option<OwnLogin>,
+}
+
+impl Record {
+    /// Returns the key that the host uses, and the way in which it proves it.
+    pub(super) fn key(&self) -> Option<(Proof, LoginKey)> {
+        let login = &self.login.as_ref()?.login;
+        Some((login.proof, *login.keys.first()?))
+    }
 }
 
 pub(super) struct Records {
@@ -61,7 +76,10 @@ impl Records {
         let write = || {
             let path = self.path(&record.volume).ok_or(io::ErrorKind::InvalidFilename)?;
             let draft = path.with_extension("new");
-            fs::write(&draft, serde_json::to_vec(record)?)?;
+            // The draft of an earlier version may be left, with another mode.
+            if_present(fs::remove_file(&draft))?;
+            let mut file = fs::File::options().write(true).create_new(true).mode(0o600).open(&draft)?;
+            file.write_all(&serde_json::to_vec(record)?)?;
             fs::rename(draft, path)
         };
         write().map_err(cannot("write a record in", &self.folder))

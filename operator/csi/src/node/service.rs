@@ -12,7 +12,7 @@ use super::stage::{self, Staging};
 use super::system::on_thread;
 use super::{Node, Result, publish, space};
 use crate::capability::{Access, Capability};
-use crate::context::Attach;
+use crate::context::{Attach, required_proof};
 use crate::errors::required;
 use crate::v1::node_service_capability::{Rpc, Type, rpc};
 use crate::{TOPOLOGY_KEY, v1};
@@ -188,6 +188,7 @@ fn staging(
         })?,
         capability,
         attach: Attach::of(context)?,
+        required: required_proof(context)?,
     })
 }
 

@@ -4,11 +4,13 @@ use std::path::{Path, PathBuf};
 
 use basalt_crds::Volume;
 use basalt_crds::volume::Attachment;
+use basalt_model::{FeatureLevel, Proof};
 use rustix::mount::MountFlags;
 use tonic::Status;
 
 use super::connection::{self, Device, Health};
 use super::file_system::{self, Content};
+use super::logins::{self, OwnLogin};
 use super::mounts::{self, Options};
 use super::records::Record;
 use super::system::warn;
@@ -23,6 +25,8 @@ pub(super) struct Staging {
     pub(super) capability: Capability,
     pub(super) options: Options,
     pub(super) attach: Attach,
+    /// Least proof that the class requires.
+    pub(super) required: Proof,
 }
 
 impl Staging {
@@ -137,7 +141,18 @@ async fn prepare(node: &Node, staging: &Staging) -> Result<Record> {
         }
     }
     let attachment = own_attachment(node, name, &volume).await?;
-    let method = methods::choose(node, staging.attach, volume.spec.replicas).await?;
+    let (method, proof) =
+        methods::choose(node, staging.attach, staging.required, volume.spec.replicas).await?;
+    let login = match logins::sealing_key(&volume) {
+        Some(_) => Some(OwnLogin::new(node, &volume, proof).await?),
+        None if staging.required == Proof::None => None,
+        None => {
+            return Err(Status::failed_precondition(format!(
+                "the class of Volume {name} requires authentication, which needs feature level {}: see `kubectl get bsc`",
+                FeatureLevel::LOGINS
+            )));
+        }
+    };
     mounts::unmount(path)?;
     let record = volume.status.as_ref().and_then(|status| {
         Some(Record {
@@ -152,6 +167,7 @@ async fn prepare(node: &Node, staging: &Staging) -> Result<Record> {
             raw_block: staging.capability.access == Access::Block,
             staging: path.clone(),
             ending: false,
+            login,
         })
     });
     record.ok_or_else(|| {

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use anyhow::Context;
-use basalt_initiator::{Attach, Attachment, Code, Failure, State};
+use basalt_initiator::{Attach, Attachment, Code, Failure, Key, State};
 use tokio::sync::{OwnedMutexGuard, OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -80,12 +80,14 @@ impl Attachments {
                 != (Attach {
                     paths: attach.paths.clone(),
                     rdma_paths: attach.rdma_paths.clone(),
+                    key: attach.key,
                     ..entry.record.attach.clone()
                 })
             {
                 let message = format!("volume {volume} is attached with other settings: detach it first");
                 return Err(Failure::new(Code::Conflict, message));
             }
+            attach.key.into_iter().for_each(|key| entry.child.set_key(key));
             return self.set_paths(&volume, attach.paths, attach.rdma_paths);
         }
         let slot = Arc::clone(&self.slots).try_acquire_owned().map_err(|_| {
@@ -121,6 +123,13 @@ impl Attachments {
     ) -> Result<Attachment, Failure> {
         let entry = self.entry(volume)?;
         entry.child.set_paths(paths, rdma_paths);
+        entry.alive()
+    }
+
+    /// Replaces a volume's key, likewise without its lock.
+    pub(crate) fn set_key(&self, volume: &str, key: Key) -> Result<Attachment, Failure> {
+        let entry = self.entry(volume)?;
+        entry.child.set_key(key);
         entry.alive()
     }
 

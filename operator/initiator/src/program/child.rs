@@ -6,7 +6,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::Context;
-use basalt_initiator::State;
+use basalt_initiator::{Key, State};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{self, ChildStdin, Command};
 use tokio::sync::watch;
@@ -41,6 +41,7 @@ impl Child {
         let (wanted, desired) = watch::channel(Some(Wanted {
             paths: record.attach.paths.clone(),
             rdma_paths: record.attach.rdma_paths.clone(),
+            key: record.attach.key,
             measurement: 0,
         }));
         let (reports, report) = watch::channel(Report::new(State::Reconnecting, ""));
@@ -79,6 +80,10 @@ impl Child {
 
     pub(crate) fn set_paths(&self, paths: Vec<SocketAddr>, rdma_paths: Vec<SocketAddr>) {
         self.update(|wanted| (wanted.paths, wanted.rdma_paths) = (paths, rdma_paths));
+    }
+
+    pub(crate) fn set_key(&self, key: Key) {
+        self.update(|wanted| wanted.key = Some(key));
     }
 
     /// Asks the target for the volume's size, and waits through reconnections. A lost volume has none.

@@ -52,9 +52,11 @@ impl Records {
         Ok(records)
     }
 
+    /// Writes a record without its key, which a later process has no use for.
     pub(crate) fn write(&self, record: &Record) -> anyhow::Result<()> {
+        let record = Record { attach: Attach { key: None, ..record.attach.clone() }, ..*record };
         let path = self.path(record.mark);
-        fs::write(&path, serde_json::to_vec(record)?)
+        fs::write(&path, serde_json::to_vec(&record)?)
             .with_context(|| format!("cannot write {}", path.display()))
     }
 

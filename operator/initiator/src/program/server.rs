@@ -105,6 +105,7 @@ async fn answer(line: &[u8], attachments: &Attachments) -> Result<Value, Failure
             check_paths(&paths, &rdma_paths)?;
             json!(attachments.set_paths(&volume, paths, rdma_paths)?)
         }
+        Call::SetKey { volume, key } => json!(attachments.set_key(&volume, key)?),
         Call::RefreshSize { volume } => json!(attachments.refresh_size(&volume).await?),
         Call::Detach { volume } => attachments.detach(&volume).await.map(|()| Value::Null)?,
         Call::Unknown => {

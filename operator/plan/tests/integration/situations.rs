@@ -1,6 +1,7 @@
 //! Texts that users read in each situation.
 
 mod attachments;
+mod proofs;
 mod replicas;
 mod transports;
 

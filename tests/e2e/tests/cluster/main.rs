@@ -8,6 +8,7 @@ mod csi;
 mod definitions;
 mod disks;
 mod encryption;
+mod host_secrets;
 mod node;
 #[path = "../guest/other_host.rs"]
 mod other_host;
@@ -62,6 +63,8 @@ const TESTS: &[Test] = &[
     ),
     ("encryption_leaves_no_plaintext_and_keys_rotate_lock_and_erase", encryption::life_of_a_key),
     ("nightly_encryption_is_undone_by_dm_crypt", encryption::dm_crypt_decrypts),
+    ("a_host_gets_in_only_with_its_secret", host_secrets::life_of_a_secret),
+    ("node_service_authenticates_and_rotates_its_keys", node::authenticates),
     ("node_service_survives_crashes", node::crashes),
     ("node_service_keeps_file_systems", node::file_systems),
     ("nightly_node_service_on_linux_6_1_nvme_tcp", node::linux_6_1),

@@ -8,9 +8,13 @@ const NODE: &str = "node-2";
 /// Addresses of that node, and of another.
 const ADDRESSES: [&str; 2] = ["10.77.0.12", "10.77.0.13"];
 
-/// A root pod that has a volume opens no connection to a listener.
+/// A root pod that has a volume opens no connection to a listener, and its node has proved a key.
 pub(super) fn keeps_pods_out(pods: &Pods) -> Result<()> {
-    until_listeners_are(pods, &Claim::new("walled").hold(pods, NODE)?, false, "Firewalled")
+    let claim = Claim::new("walled");
+    let pod = claim.hold(pods, NODE)?;
+    let attachment = claim.volume(pods)?["status"]["attachments"][0].take();
+    ensure!(attachment["authentication"] == "DhChap", "{attachment}");
+    until_listeners_are(pods, &pod, false, "Firewalled")
 }
 
 pub(super) fn follows_its_settings(pods: &Pods) -> Result<()> {

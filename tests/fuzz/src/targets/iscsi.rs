@@ -124,7 +124,8 @@ fn targets(choice: u8) -> Arc<Targets> {
         access: AccessState::Optimized,
     });
     let (targets, name) = (Targets::new(), Iqn::new(TARGET).expect("the name is valid"));
-    let access = Access { initiators: Initiators::Any, chap: Chap::new(credential(), None).ok() };
+    let access =
+        Access { initiators: Initiators::Any, chap: Chap::new(credential(), None).ok(), ..Access::default() };
     targets.add(TargetConfig { name, disks: vec![disk], portal_group: 1 }, access).expect("the name is free");
     targets
 }

@@ -7,13 +7,17 @@ use crate::control::invariants::broken;
 use crate::control::node_name;
 use crate::event;
 use crate::run::Violation;
-use basalt_model::{Attachment, AttachmentChange, HostId, HostNqn, Mutation};
+use basalt_model::{
+    Attachment, AttachmentChange, FeatureLevel, HostId, HostNqn, Login, LoginKey, Mutation, Proof,
+};
 use basalt_nvme_wire::reservation::{
     ParsedReport, PersistenceChange, Register, RegisterAction, ReservationKey,
 };
+use basalt_nvmf_auth::SharedKey;
 use basalt_nvmf_host::{Command, Data, IoCommand};
 use basalt_nvmf_tcp::host::connect;
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Number of the host that registers. Hosts with higher numbers need an attachment.
@@ -32,10 +36,16 @@ pub(super) struct Access {
     guests: u8,
     /// Last of them whose attachment was confirmed. All earlier ones are detached.
     confirmed: Option<u8>,
+    /// True if the last of them has a login.
+    has_login: bool,
 }
 
 pub(super) fn host_nqn(host: u8) -> HostNqn {
     HostNqn::new(format!("nqn.2026-01.sim:host:{host}")).expect("a valid name")
+}
+
+fn key_of(host: u8) -> LoginKey {
+    LoginKey([host; 16])
 }
 
 impl World {
@@ -71,7 +81,7 @@ impl World {
 
     /// Checks key and attachments at the target of a whole cluster, and detaches.
     pub(super) fn check_access(&mut self) -> Result<(), Violation> {
-        let Access { keys, guests, confirmed } = std::mem::take(&mut self.access);
+        let Access { keys, guests, confirmed, has_login } = std::mem::take(&mut self.access);
         if !keys.is_empty() {
             let report = self.run_command(REGISTRANT, Command::report(1, 128))?;
             let key =
@@ -93,6 +103,10 @@ impl World {
                 ));
             }
         }
+        let flush = IoCommand::Flush.with(1, Data::None);
+        if has_login && self.run_command_with(REGISTRANT + guests, None, flush)?.is_some() {
+            return Err(broken("a name without its key is refused", format!("host {}", REGISTRANT + guests)));
+        }
         match guests == 0 || self.attach(None)? {
             true => Ok(()),
             false => Err(broken("only the attached host is let in", "a detach is not confirmed".to_owned())),
@@ -110,11 +124,18 @@ impl World {
             vhost: false,
         };
         let (replaces, version) = (self.state.volumes()[&id].attachments.version, self.now().as_nanos());
+        let login = |host: u8| {
+            let login = Login { version: 1, proof: Proof::DhChap, keys: vec![key_of(host)], addresses: None };
+            (host_nqn(host).to_string(), login)
+        };
+        let login = guest.filter(|_| self.state.level() >= FeatureLevel::LOGINS).map(login);
+        self.access.has_login = login.is_some();
         let change = AttachmentChange {
             replaces,
             version,
             attachments: guest.map(attachment).into_iter().collect(),
-            initialized: false,
+            logins: login.into_iter().collect(),
+            ..AttachmentChange::default()
         };
         self.order(Mutation::SetAttachments { name, uid: None, change });
         self.wait(COMMAND_MAX, |world| {
@@ -125,8 +146,21 @@ impl World {
 
     /// Connects a host to the target and runs one command. Returns its data if it succeeds.
     fn run_command(&mut self, host: u8, command: Command) -> Result<Option<Vec<u8>>, Violation> {
+        self.run_command_with(host, Some(key_of(host)), command)
+    }
+
+    /// Does the same with this key.
+    fn run_command_with(
+        &mut self,
+        host: u8,
+        key: Option<LoginKey>,
+        command: Command,
+    ) -> Result<Option<Vec<u8>>, Violation> {
         let (subject, handle) = (self.subject(), self.host_handles[1].clone());
-        let options = connector(host, self.address(subject.roles.target)).options(&subject.hosts.volume);
+        let mut options = connector(host, self.address(subject.roles.target)).options(&subject.hosts.volume);
+        if let Some(options) = &mut options {
+            options.host.credentials = key.map(|key| Arc::new(SharedKey(&key.0).for_login(None)));
+        }
         let mut task = handle.clone().spawn(async move {
             let (_controller, queues) = connect(&handle, &options?).await.ok()?;
             let outcome =

@@ -163,7 +163,7 @@ impl World {
             vhost: false,
         };
         let attachments = node.map(attachment).into_iter().collect();
-        let change = AttachmentChange { replaces, version: replaces + 1, attachments, initialized: false };
+        let change = AttachmentChange::next(replaces, attachments);
         self.order(Mutation::SetAttachments { name: name.clone(), uid: None, change });
         let replica_policy = Some(ReplicaPolicy { follow_pod: node.is_some(), ..ReplicaPolicy::default() });
         let change = VolumeChange { replica_policy, ..VolumeChange::default() };

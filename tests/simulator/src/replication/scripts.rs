@@ -331,7 +331,7 @@ pub(super) const SCRIPTS: &[Script] = &[
     },
     Script {
         name: "recovery from the disks",
-        bugs: &[],
+        bugs: &["failover-recovery-drops-logins"],
         steps: &[
             REGISTER, REATTACH, Act(Count, Target), Load, OneOf(CRASH, Member, 800), Await(Set), Load, Do(World::recover_from_disks),
             Load,

@@ -23,7 +23,7 @@ fn host(n: u8) -> Attachment {
 
 pub(super) fn change(replaces: u64, hosts: &[u8]) -> AttachmentChange {
     let attachments = hosts.iter().copied().map(host).collect();
-    AttachmentChange { replaces, version: replaces + 1, attachments, initialized: false }
+    AttachmentChange::next(replaces, attachments)
 }
 
 fn set(change: AttachmentChange) -> Body {

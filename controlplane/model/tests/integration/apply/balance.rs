@@ -75,7 +75,7 @@ impl Played {
         };
         let (replaces, attachments) =
             (self.volume().attachments.version, nodes.iter().map(attachment).collect());
-        let change = AttachmentChange { replaces, version: replaces + 1, attachments, initialized: false };
+        let change = AttachmentChange::next(replaces, attachments);
         self.ask(Mutation::SetAttachments { name: name(0), uid: None, change }).unwrap();
     }
 

@@ -119,7 +119,7 @@ fn the_newest_reservation_and_attachments_of_any_replica_hold() {
     let mut played = serving(3, 3);
     let access = |number| HostAccess {
         reservation: Reservation { life: 0, number, state: vec![1] },
-        attached: AttachedHosts { revision: Some(number), hosts: Vec::new() },
+        attached: AttachedHosts { revision: Some(number), ..Default::default() },
     };
     played.deviate(move |n, seen| {
         let stored = seen.replica.iter_mut().flat_map(|report| &mut report.stored);

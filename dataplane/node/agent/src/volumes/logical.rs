@@ -226,7 +226,7 @@ pub(crate) fn export_of(
         identity: identity_of(wanted),
         iscsi: wanted.policy.iscsi,
         allowed_hosts: wanted.allowed_hosts.clone(),
-        attached_hosts: wanted.attached.hosts.clone(),
+        attached: wanted.attached.clone(),
         device,
         path,
     }

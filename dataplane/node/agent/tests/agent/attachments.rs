@@ -5,6 +5,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use basalt_agent::{AttachedHost, AttachedHosts, DesiredNode, DesiredVolume};
+use basalt_desired::{Login, LoginKey, Proof, SOCKET_NQN_PREFIX};
 
 use crate::node::{BusyExporter, FullExporter, Node, desired, settled, wanted};
 use crate::support::{MIB, run, volume_id};
@@ -13,7 +14,7 @@ use crate::support::{MIB, run, volume_id};
 fn attached(revision: u8, size: u64) -> DesiredNode {
     let host =
         AttachedHost { nqn: format!("nqn.2026-01.example:{revision}"), id: [revision; 16], read_only: false };
-    let attached = AttachedHosts { revision: Some(revision.into()), hosts: vec![host] };
+    let attached = AttachedHosts { revision: Some(revision.into()), hosts: vec![host], ..Default::default() };
     DesiredNode { volumes: vec![DesiredVolume { attached, ..wanted(1, size) }], ..desired(revision.into()) }
 }
 
@@ -27,7 +28,7 @@ fn a_list_is_confirmed_once_it_is_durable_and_the_old_host_has_drained() {
         let served_and_confirmed = async || {
             handle.sleep(Duration::from_secs(1)).await;
             (
-                node.exports.borrow()[&volume_id(1)].attached_hosts[0].id[0],
+                node.exports.borrow()[&volume_id(1)].attached.hosts[0].id[0],
                 agent.report().volumes[0].attached_revision,
             )
         };
@@ -46,7 +47,7 @@ fn a_list_is_confirmed_once_it_is_durable_and_the_old_host_has_drained() {
         agent.stop();
         settled(&handle, &node.start(&handle).await).await;
         assert_eq!(
-            node.exports.borrow()[&volume_id(1)].attached_hosts,
+            node.exports.borrow()[&volume_id(1)].attached.hosts,
             attached(2, MIB).volumes[0].attached.hosts
         );
     });
@@ -84,7 +85,32 @@ fn a_recovered_control_plane_brings_no_older_list_back() {
         for (state, host) in [(attached(2, MIB), 2), (recovered, 2), (attached(101, MIB), 101)] {
             agent.apply(state).await.unwrap();
             settled(&handle, &agent).await;
-            assert_eq!(node.exports.borrow()[&volume_id(1)].attached_hosts[0].id, [host; 16]);
+            assert_eq!(node.exports.borrow()[&volume_id(1)].attached.hosts[0].id, [host; 16]);
+        }
+    });
+}
+
+#[test]
+fn after_a_recovery_the_target_has_the_keys_that_its_hosts_use() {
+    run(84, |handle| async move {
+        let node = Node::with_disk("/disk", 64 * MIB);
+        let agent = node.start(&handle).await;
+        let hosts = ["nqn.2026-01.example:node".to_owned(), format!("{SOCKET_NQN_PREFIX}node")];
+        // A node counts its logins, and a socket's key comes from the control plane.
+        for (state, list, key, expected) in [(5, 5, 5, [5, 5]), (100, 2, 2, [5, 2]), (101, 101, 2, [5, 2])] {
+            let mut next = DesiredNode { volumes: attached(list, MIB).volumes, ..desired(state) };
+            next.revision.incarnation = if state < 100 { 1 } else { 2 };
+            for (nqn, version) in hosts.iter().zip([key.into(), 1]) {
+                let login =
+                    Login { version, proof: Proof::DhChap, keys: vec![LoginKey([key; 16])], addresses: None };
+                let attached = &mut next.volumes[0].attached;
+                attached.hosts.push(AttachedHost { nqn: nqn.clone(), id: [9; 16], read_only: false });
+                attached.logins.insert(nqn.clone(), login);
+            }
+            agent.apply(next).await.unwrap();
+            settled(&handle, &agent).await;
+            let logins = node.exports.borrow()[&volume_id(1)].attached.logins.clone();
+            assert_eq!(hosts.each_ref().map(|host| logins[host].keys[0].0[0]), expected, "state {state}");
         }
     });
 }

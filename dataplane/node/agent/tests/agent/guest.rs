@@ -6,7 +6,9 @@ use std::sync::{Arc, Mutex};
 
 use basalt_agent::{LocalFuture, OpenSocket, SocketServer};
 use basalt_bdev::{AsyncChannel, BlockCount, BlockDevice, IoError, Lba, Request};
-use basalt_desired::{AllowedHosts, AttachedHost, DesiredSocket, Problem, SocketReport, SocketTarget};
+use basalt_desired::{
+    AllowedHosts, AttachedHost, DesiredSocket, Login, LoginKey, Problem, Proof, SocketReport, SocketTarget,
+};
 use basalt_dma::{Buffer, Payload};
 use basalt_reactor::{Handle, Task};
 
@@ -61,6 +63,9 @@ impl Cluster {
         let volume = &mut self.volumes[0];
         volume.allowed_hosts = AllowedHosts::Listed([crate::cluster::HOST_NQN.to_owned()].into());
         volume.attached.hosts = admitted.then(host).into_iter().collect();
+        let login =
+            Login { version: 1, proof: Proof::DhChap, keys: vec![LoginKey([5; 16])], addresses: None };
+        volume.attached.logins = admitted.then(|| (host().nqn, login)).into_iter().collect();
         volume.attached.revision = Some(volume.attached.revision.unwrap_or(0) + 1);
         self.send();
     }
@@ -81,6 +86,7 @@ impl Cluster {
             serial: volume.serial,
             read_only: volume.policy.read_only,
             host: host(),
+            key: volume.attached.logins.get(&host().nqn).map(|login| login.keys[0]),
             targets: (0..volume.replication.map_or(1, |order| order.replicas.len())).map(target).collect(),
         };
         self.sockets.insert(node, socket);

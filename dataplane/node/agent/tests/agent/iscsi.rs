@@ -1,6 +1,7 @@
 //! Volumes by iSCSI: access, cut-off, takeover, and what they share with NVMe.
 
 mod forwarding;
+mod logins;
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -52,8 +53,11 @@ struct Session(Rc<RefCell<State>>);
 
 impl Session {
     fn log_in(cluster: &mut Cluster, node: usize, name: &str) -> Result<Self, u16> {
-        let settings =
-            Settings { name: name.to_owned(), target: Some(target_iqn(volume_id(1))), ..Settings::default() };
+        Self::log_in_with(cluster, node, Settings { name: name.to_owned(), ..Settings::default() })
+    }
+
+    fn log_in_with(cluster: &mut Cluster, node: usize, settings: Settings) -> Result<Self, u16> {
+        let settings = Settings { target: Some(target_iqn(volume_id(1))), ..settings };
         let state = State { initiator: Initiator::new(settings), replies: VecDeque::new(), has_ended: false };
         let (session, handle) = (Self(Rc::new(RefCell::new(state))), cluster.handle(HOST));
         let (state, socket) = (Rc::clone(&session.0), handle.connect(portal(node)).unwrap());
@@ -152,7 +156,7 @@ fn change(cluster: &mut Cluster, change: impl FnOnce(&mut basalt_desired::Desire
 fn attached(revision: u64, hosts: &[(u8, bool)]) -> AttachedHosts {
     let host =
         |&(id, read_only)| AttachedHost { nqn: format!("nqn.2026-01.example:{id}"), id: [id; 16], read_only };
-    AttachedHosts { revision: Some(revision), hosts: hosts.iter().map(host).collect() }
+    AttachedHosts { revision: Some(revision), hosts: hosts.iter().map(host).collect(), ..Default::default() }
 }
 
 #[test]

@@ -120,7 +120,7 @@ fn policy(layered: bool) -> VolumePolicy {
 
 /// Desired state with volume 1, which may ask for the layer, and volume 2, which does not.
 fn state(revision: u64, policy: VolumePolicy) -> DesiredNode {
-    let attached = AttachedHosts { revision: Some(revision), hosts: Vec::new() };
+    let attached = AttachedHosts { revision: Some(revision), ..Default::default() };
     let volumes = vec![DesiredVolume { policy, attached, ..wanted(1, MIB) }, wanted(2, MIB)];
     DesiredNode { volumes, ..desired(revision) }
 }

@@ -153,6 +153,23 @@ fn a_socket_waits_for_access_and_a_revocation_waits_for_its_writes() {
 }
 
 #[test]
+fn a_guest_waits_while_its_node_and_the_target_have_different_keys() {
+    for (node, _) in PLACES {
+        let cluster = &mut Cluster::new();
+        let guest = cluster.guest(node);
+        cluster.volumes[0].attached.logins.values_mut().for_each(|login| login.keys[0].0[0] ^= 1);
+        cluster.send();
+        cluster.pass(1);
+        let mut waiting = guest.begin(write(0, 1));
+        cluster.pass(5);
+        assert!(!waiting.is_done());
+        cluster.order_socket(node);
+        cluster.until(|_| waiting.is_done());
+        assert_eq!((waiting.take_output(), guest.run(cluster, read(0))), (Some(Ok(1)), Ok(1)));
+    }
+}
+
+#[test]
 fn the_reservation_of_another_host_keeps_a_guest_from_writing() {
     let command = |opcode: Io, cdw10: u32| Command {
         sqe: Sqe { nsid: 1.into(), cdw10: cdw10.into(), ..Sqe::new(opcode.code(), 0) },

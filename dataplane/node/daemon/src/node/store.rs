@@ -10,7 +10,8 @@
 //!
 //! A state with replicas has the magic "BSLTDES2". A release without replication refuses it, and so never
 //! serves one replica as the volume. A state with authenticated links or encrypted volumes has
-//! "BSLTDES3", so that no older release sends the links' keys or serves ciphertext. Only the owner may read
+//! "BSLTDES3", so that no older release sends the links' keys or serves ciphertext. A state with secrets or
+//! addresses of hosts has "BSLTDES4", so that no older release admits them by name. Only the owner may read
 //! the files: the state has the keys of replicas and attachments.
 //!
 //! Integers are little endian. A `lock` file keeps a second daemon out of the same directory.
@@ -30,6 +31,7 @@ use crate::reactors::cores::WantedCores;
 const DESIRED_MAGIC: &[u8; 8] = b"BSLTDES1";
 const REPLICATED_MAGIC: &[u8; 8] = b"BSLTDES2";
 const SECURED_MAGIC: &[u8; 8] = b"BSLTDES3";
+const PROOFS_MAGIC: &[u8; 8] = b"BSLTDES4";
 const OWNER_ONLY: u32 = 0o600;
 const DESIRED_HEADER_BYTES: usize = 16;
 /// A longer file is not one of ours: a node has at most some thousands of volumes of some hundred bytes each.
@@ -210,7 +212,12 @@ fn encode(desired: &DesiredNode) -> io::Result<Vec<u8>> {
 fn magic(desired: &DesiredNode) -> &'static [u8; 8] {
     let replicated = || desired.volumes.iter().filter_map(|volume| volume.replication.as_ref());
     let is_encrypted = desired.volumes.iter().any(|volume| volume.key.is_some());
-    if is_encrypted || replicated().any(|replication| replication.authenticated) {
+    let mut hosts = desired.volumes.iter().map(|volume| &volume.attached);
+    if hosts.any(|hosts| !hosts.logins.is_empty() || !hosts.secrets.is_empty())
+        || desired.sockets.iter().any(|socket| socket.key.is_some())
+    {
+        PROOFS_MAGIC
+    } else if is_encrypted || replicated().any(|replication| replication.authenticated) {
         SECURED_MAGIC
     } else if replicated().next().is_some() || desired.tombstones.iter().any(|gone| gone.replica.is_some()) {
         REPLICATED_MAGIC
@@ -224,7 +231,8 @@ fn decode(bytes: &[u8]) -> Result<DesiredNode, &'static str> {
         return Err("it is shorter than its header");
     };
     let (fields, stored) = header.split_at(DESIRED_HEADER_BYTES - 4);
-    if ![DESIRED_MAGIC, REPLICATED_MAGIC, SECURED_MAGIC].iter().any(|magic| fields.starts_with(*magic)) {
+    let magics = [DESIRED_MAGIC, REPLICATED_MAGIC, SECURED_MAGIC, PROOFS_MAGIC];
+    if !magics.iter().any(|magic| fields.starts_with(*magic)) {
         return Err("it has no magic number");
     }
     if checksum(fields, body).to_le_bytes() != stored {
@@ -421,6 +429,17 @@ pub(crate) mod tests {
             Some(basalt_ids::WrappedKey { id, check, version: 1, wrap: "secret:1".into() });
         let encoded = encode(&state).unwrap();
         assert!(encoded.starts_with(b"BSLTDES3"));
+        assert_eq!(decode(&encoded), Ok(state));
+    }
+
+    #[test]
+    fn a_state_with_secrets_is_closed_to_releases_that_would_admit_hosts_by_name() {
+        let state = decode(include_bytes!("../../tests/golden/desired-13-logins")).unwrap();
+        let hosts = &state.volumes[0].attached;
+        assert_eq!(hosts.secrets["db-1"].files["chap"], "user\ntwelve bytes");
+        assert_eq!(hosts.logins["nqn.a"].keys, [basalt_desired::LoginKey([0xab; 16])]);
+        let encoded = encode(&state).unwrap();
+        assert!(encoded.starts_with(b"BSLTDES4"));
         assert_eq!(decode(&encoded), Ok(state));
     }
 

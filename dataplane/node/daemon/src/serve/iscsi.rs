@@ -95,7 +95,8 @@ impl Options {
         let [initiator, target] =
             [&self.chap, &self.target_chap].map(|path| path.as_deref().map(credential).transpose());
         let target = target?;
-        Ok(Access { initiators, chap: initiator?.map(|initiator| Chap::new(initiator, target)).transpose()? })
+        let chap = initiator?.map(|initiator| Chap::new(initiator, target)).transpose()?;
+        Ok(Access { initiators, chap, ..Access::default() })
     }
 
     /// Serves the disks on all reactors, if there is a portal.

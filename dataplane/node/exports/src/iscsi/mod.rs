@@ -13,15 +13,13 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use basalt_clock::Instant;
-use basalt_desired::{
-    AllowedHosts, DesiredNode, IQN_PREFIX, NodeReport, attached_iqn, is_iscsi_name, target_iqn,
-};
+use basalt_desired::{DesiredNode, NodeReport, target_iqn};
 use basalt_ids::{Epoch, VolumeId};
-use basalt_iscsi::{Access, InitiatorRule, Initiators, Iqn, IqnError, Target, TargetConfig, TargetError};
+use basalt_iscsi::{Iqn, IqnError, Target, TargetConfig, TargetError};
 use basalt_nvme_wire::log::AnaState;
 use basalt_reactor::Handle;
 use basalt_replica_wire::{ForwardAnswer, ForwardCall, LocalFuture};
-use basalt_scsi::{AccessState, HostId, Identity, LogicalUnit, UnitConfig};
+use basalt_scsi::{AccessState, Identity, LogicalUnit, UnitConfig};
 use thiserror::Error;
 
 use self::portals::PortalListeners;
@@ -108,7 +106,7 @@ impl IscsiExporter {
         if !export.iscsi {
             return self.remove(*volume, Withdrawal::ForNow);
         }
-        let access = Access { initiators: initiators(export)?, chap: None };
+        let access = crate::hosts::iscsi(&export.allowed_hosts, &export.attached)?;
         if let Some(served) = self.served.borrow_mut().get_mut(volume) {
             served.target.set_access(access);
             served.disk.set_other_groups(other_groups(export));
@@ -184,21 +182,6 @@ fn other_groups(export: &Export) -> Vec<(u16, AccessState)> {
     let state = |is_target| if is_target { AccessState::Optimized } else { AccessState::Standby };
     let peers = export.path.iter().flat_map(|path| &path.peers);
     peers.map(|peer| (port_group(peer.slot), state(peer.is_target))).collect()
-}
-
-/// Hosts that may log in. An entry that is no initiator's name lets nobody in, and must not hold up the
-/// detach of another host.
-fn initiators(export: &Export) -> Result<Initiators, IqnError> {
-    let AllowedHosts::Listed(listed) = &export.allowed_hosts else { return Ok(Initiators::Any) };
-    let names = listed.iter().filter(|host| is_iscsi_name(host)).filter_map(|host| Iqn::new(host).ok());
-    let foreign = names.filter(|name| !name.as_str().starts_with(IQN_PREFIX));
-    let mut rules: BTreeMap<_, _> = foreign.map(|name| (name, InitiatorRule::default())).collect();
-    for host in &export.attached_hosts {
-        let rule =
-            InitiatorRule { host_id: Some(HostId(host.id)), read_only: host.read_only, write_through: true };
-        rules.insert(Iqn::new(&attached_iqn(host.id))?, rule);
-    }
-    Ok(Initiators::Only(rules))
 }
 
 fn texts(names: Option<Vec<Iqn>>) -> Vec<String> {

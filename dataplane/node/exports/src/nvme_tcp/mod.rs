@@ -10,14 +10,14 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use basalt_desired::{AllowedHosts, AttachedHost, DesiredReplica, is_iscsi_name};
+use basalt_desired::DesiredReplica;
 use basalt_ids::VolumeId;
 use basalt_nvme_wire::log::AnaState;
 use basalt_nvmf_target::{
-    AllowedHosts as TargetHosts, Clones, HostRule, Namespace, NamespaceIdentity, NewNamespace, Nsid,
-    ReservationState, ReservationStore, Subsystem, SubsystemConfig, Target, TargetError,
+    Clones, Namespace, NamespaceIdentity, NewNamespace, Nsid, ReservationState, ReservationStore, Subsystem,
+    SubsystemConfig, Target, TargetError,
 };
-use basalt_nvmf_transport::{ControllerIdRange, HostId, Nqn, NqnError};
+use basalt_nvmf_transport::{ControllerIdRange, Nqn, NqnError};
 use basalt_reactor::Handle;
 use basalt_replica_wire::LocalFuture;
 use thiserror::Error;
@@ -97,11 +97,11 @@ impl NvmeTcpExporter {
     }
 
     fn serve(&self, export: Export) -> Result<(), Refusal> {
-        let Export { volume, identity, allowed_hosts, attached_hosts, device, path, .. } = export;
+        let Export { volume, identity, allowed_hosts, attached, device, path, .. } = export;
         let nqn = Nqn::new(&identity.nqn)?;
-        let allowed = hosts(&allowed_hosts, &attached_hosts)?;
+        let hosts = crate::hosts::nvme(&allowed_hosts, &attached)?;
         if self.served.borrow().get(&volume) == Some(&nqn) {
-            self.target.set_allowed_hosts(&nqn, allowed)?;
+            self.target.set_hosts(&nqn, hosts)?;
             // The volume may have grown.
             self.target.note_resize();
             return self.refer(&nqn, path);
@@ -121,8 +121,8 @@ impl NvmeTcpExporter {
             ana: if path.is_some() { AnaState::Inaccessible } else { AnaState::Optimized },
         };
         match path {
-            Some(_) => self.target.add_replicated_subsystem(config, allowed, namespace)?,
-            None => self.target.add_subsystem_with(config, allowed, namespace)?,
+            Some(_) => self.target.add_replicated_subsystem(config, hosts, namespace)?,
+            None => self.target.add_subsystem_with(config, hosts, namespace)?,
         };
         self.served.borrow_mut().insert(volume, nqn.clone());
         self.refer(&nqn, path)
@@ -157,20 +157,6 @@ impl NvmeTcpExporter {
     fn subsystem(&self, volume: VolumeId) -> Option<Arc<Subsystem>> {
         self.target.subsystem(self.served.borrow().get(&volume)?.as_str())
     }
-}
-
-fn hosts(allowed: &AllowedHosts, attached: &[AttachedHost]) -> Result<TargetHosts, NqnError> {
-    let AllowedHosts::Listed(listed) = allowed else { return Ok(TargetHosts::Any) };
-    let mut rules = BTreeMap::new();
-    for host in listed.iter().filter(|host| !is_iscsi_name(host)) {
-        rules.insert(Nqn::new(host)?, HostRule::default());
-    }
-    for host in attached {
-        let write_through = !basalt_clock::planted!("attachment-writes-cached");
-        let rule = HostRule { id: Some(HostId(host.id)), read_only: host.read_only, write_through };
-        rules.insert(Nqn::new(&host.nqn)?, rule);
-    }
-    Ok(TargetHosts::Only(rules))
 }
 
 impl Exporter for NvmeTcpExporter {

@@ -76,10 +76,11 @@ impl Connector for LocalConnector {
         // charge could deadlock.
         let budget = BufferBudget::new(pool_bytes, limits.transfer_bytes_max as usize);
         let quota = BufferQuota::new(&budget, &PeerUsage::default());
+        let queue = Queue::new(Arc::clone(&self.0), limits).authenticating_on(handle);
         let session = Rc::new(RefCell::new(Session {
             handle: handle.clone(),
             target: Arc::clone(&self.0),
-            pair: Some(QueuePair::new(Queue::new(Arc::clone(&self.0), limits), 0, quota)),
+            pair: Some(QueuePair::new(queue, 0, quota)),
             channels: NamespaceChannels::new(handle.clone()),
             completions: Vec::new(),
             host: HostEnd { depth: setup.depth.into(), ..HostEnd::default() },

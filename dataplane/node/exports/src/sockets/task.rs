@@ -8,6 +8,7 @@ use basalt_bdev::BlockDevice;
 use basalt_clock::Instant;
 use basalt_desired::{DesiredSocket, Problem, Reason, SocketReport};
 use basalt_device_nvmf::MultipathVolume;
+use basalt_nvmf_auth::{Credentials, SharedKey};
 use basalt_nvmf_host::HostOptions;
 use basalt_nvmf_tcp::host::MultipathOptions;
 use basalt_nvmf_transport::{HostId, Nqn, NqnError};
@@ -68,6 +69,10 @@ pub(super) async fn run(handle: Handle, server: Arc<dyn SocketServer>, mailbox: 
     }
 }
 
+fn credentials(socket: &DesiredSocket) -> Option<Arc<Credentials>> {
+    socket.key.map(|key| Arc::new(SharedKey(&key.0).for_login(None)))
+}
+
 impl Socket {
     fn new(
         handle: &Handle,
@@ -80,6 +85,7 @@ impl Socket {
             // A guest repeats its open writes after a restart of the daemon. Those that the network still
             // holds must not land later.
             instance: Some(NonZeroU64::MIN | handle.random_u64()),
+            credentials: credentials(&spec.socket),
             ..HostOptions::new(Nqn::new(nqn)?, Nqn::new(&host.nqn)?, HostId(host.id))
         };
         let defaults = MultipathOptions::new(host, Vec::new());
@@ -107,6 +113,9 @@ impl Socket {
     fn update(&mut self, spec: Arc<SocketSpec>) {
         if spec.routes != self.spec.routes {
             self.volume.with(|host| host.set_routes(&spec.routes));
+        }
+        if spec.socket.key != self.spec.socket.key {
+            self.volume.with(|host| host.set_secrets(credentials(&spec.socket), None));
         }
         self.spec = spec;
         self.watch_paths();

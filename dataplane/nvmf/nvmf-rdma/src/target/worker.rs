@@ -224,7 +224,8 @@ impl Worker {
         let waker = Arc::new(SessionWaker(token, Arc::clone(&self.inbox)));
         let queue =
             Queue::new(Arc::clone(&self.target), LIMITS).reached_at(request.local).woken_by(waker.into());
-        let queue = queue.only_for_links(permit.is_candidate()).authenticating_on(handle);
+        let queue =
+            queue.coming_from(request.peer).only_for_links(permit.is_candidate()).authenticating_on(handle);
         let answer = AcceptData { receive_size: entries.into(), ..AcceptData::default() };
         // A command needs a transfer and a response.
         let depths = Depths { sends: 2 * u32::from(entries), receives: entries.into() };

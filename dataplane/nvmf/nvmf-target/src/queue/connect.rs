@@ -48,6 +48,12 @@ pub enum ConnectError {
         "its name is attached with another host identifier: connect with the hostId in spec.attachments of the Volume"
     )]
     OtherIdentifier,
+    /// The host has the name of an attached host, and none of its addresses. These may be announced later.
+    #[error(
+        "its name is attached to a node that has not announced this address: if it is that node, behind a NAT, \
+         annotate its Node with basalt.storage/nat-addresses"
+    )]
+    OtherAddress,
     /// No subsystem of that name is served here. One may be a moment later, as after a restart, or elsewhere.
     #[error("no subsystem of that name is currently served here: check the name and the address")]
     NotServed,
@@ -137,9 +143,11 @@ impl ConnectError {
             Self::NotReady => Reply::status(invalid),
             Self::NotAllowed | Self::OtherIdentifier => Reply::status(Status::CONNECT_INVALID_HOST),
             Self::Busy | Self::NoRoom => Reply::status(Status::CONNECT_CONTROLLER_BUSY),
-            Self::Unauthenticated { .. } | Self::TlsRequired | Self::TlsIdentity | Self::TlsKeyWithdrawn => {
-                Reply::status(Status::AUTHENTICATION_REQUIRED)
-            }
+            Self::Unauthenticated { .. }
+            | Self::OtherAddress
+            | Self::TlsRequired
+            | Self::TlsIdentity
+            | Self::TlsKeyWithdrawn => Reply::status(Status::AUTHENTICATION_REQUIRED),
         }
     }
 }
@@ -230,6 +238,9 @@ impl Queue {
         }
         let mut association = association(data)?;
         let subsystem = self.subsystem(data)?;
+        if !subsystem.allows_address(&association.host.nqn, self.peer) {
+            return Err(ConnectError::OtherAddress);
+        }
         self.channel.check(&subsystem, &association.host.nqn)?;
         if self.is_for_links && subsystem.handler().is_none() {
             return Err(ConnectError::NoRoom);
@@ -357,6 +368,7 @@ impl Queue {
         let (target, subsystem) = (Arc::clone(&self.target), Arc::clone(subsystem));
         let mut controller =
             Controller::new(target, subsystem, link, self.limits, self.here, keep_alive_ms, now);
+        controller.peer = self.peer;
         controller.wake_for_answers(self.waker.clone());
         self.role = Role::Admin(Box::new(controller));
         Ok(Some(id))

@@ -1,12 +1,15 @@
 //! Hosts of a subsystem that must authenticate.
 
+use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use basalt_nvmf_auth::psk::TlsKeys;
 use basalt_nvmf_auth::{AuthError, Credentials};
 use basalt_nvmf_transport::{Authentication, Nqn};
 
-use super::Subsystem;
+use super::{State, Subsystem};
+use crate::access::Hosts;
 
 /// Credentials of one host, and the failures that the log has.
 pub(super) struct Login {
@@ -15,22 +18,49 @@ pub(super) struct Login {
     told: Vec<AuthError>,
 }
 
-impl Subsystem {
-    /// Sets a host's credentials, and ends its controllers that have not authenticated.
-    pub(crate) fn set_credentials(&self, host: &Nqn, credentials: Credentials) {
-        let mut state = self.state();
-        if state.logins.get(host).is_some_and(|login| *login.credentials == credentials) {
-            return;
+impl State {
+    /// Sets a host's credentials, and ends its controllers that have not authenticated; true if they differ.
+    fn set_credentials(&mut self, host: &Nqn, credentials: Credentials) -> bool {
+        if self.logins.get(host).is_some_and(|login| *login.credentials == credentials) {
+            return false;
         }
-        state.logins.insert(host.clone(), Login { credentials: Arc::new(credentials), told: Vec::new() });
-        for link in state.controllers.values() {
+        self.logins.insert(host.clone(), Login { credentials: Arc::new(credentials), told: Vec::new() });
+        for link in self.controllers.values() {
             let identity = &link.association.host;
             if identity.nqn == *host && identity.authentication == Authentication::Claimed {
                 link.end();
             }
         }
+        true
+    }
+}
+
+impl Subsystem {
+    /// Replaces all hosts under one lock, so that no Connect finds a name without its secret.
+    pub(crate) fn set_hosts(&self, Hosts { allowed, credentials, tls_keys, addresses }: Hosts) {
+        let mut state = self.state();
+        state.set_allowed(allowed);
+        state.logins.retain(|host, _| credentials.contains_key(host));
+        for (host, credentials) in credentials {
+            state.set_credentials(&host, credentials);
+        }
+        state.tls_keys = tls_keys.into_iter().map(|(host, keys)| (host, Arc::new(keys))).collect();
+        state.addresses = addresses;
         drop(state);
         self.changed();
+    }
+
+    /// Sets a host's credentials, and ends its controllers that have not authenticated.
+    pub(crate) fn set_credentials(&self, host: &Nqn, credentials: Credentials) {
+        if self.state().set_credentials(host, credentials) {
+            self.changed();
+        }
+    }
+
+    /// True if a host may connect from `peer`.
+    pub(crate) fn allows_address(&self, host: &Nqn, peer: Option<IpAddr>) -> bool {
+        let is_among = |own: &BTreeSet<_>| peer.is_some_and(|peer| own.contains(&peer.to_canonical()));
+        self.state().addresses.get(host).is_none_or(is_among)
     }
 
     /// Credentials of a host, if it must authenticate.

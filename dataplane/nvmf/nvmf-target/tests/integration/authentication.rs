@@ -10,7 +10,7 @@ use basalt_nvmf_auth::{
     AUTHENTICATION_REQUESTED, AuthCommand, AuthError, AwaitingChallenge, Credentials, Entropy, Group,
     Parties, Reason, Secret,
 };
-use basalt_nvmf_target::{Activity, AllowedHosts, ConnectError, Queue, Reply, Step, Target};
+use basalt_nvmf_target::{Activity, AllowedHosts, ConnectError, Hosts, Queue, Reply, Step, Target};
 use basalt_nvmf_transport::{Authentication, CommandId};
 use basalt_reactor::sim::{World, WorldOptions};
 use basalt_reactor::{Reactor, ReactorOptions};
@@ -400,4 +400,27 @@ fn the_last_queue_of_a_large_host_has_time_to_wait_for_the_others() {
     let fresh = Queue::new(Arc::clone(&scene.target), LIMITS);
     assert_eq!([59, 60].map(|age| fresh.is_late(age * SECOND, limit)), [false, true]);
     assert!(!scene.connected().1.is_late(60 * SECOND, limit));
+}
+
+#[test]
+fn a_host_at_another_address_may_try_again() {
+    let scene = Scene::new();
+    let addresses = [(nqn(HOST), [[10, 0, 0, 7].into()].into())].into();
+    scene.target.set_hosts(&nqn(SUBSYSTEM), Hosts { addresses, ..AllowedHosts::Any.into() }).unwrap();
+    let refused = Status::AUTHENTICATION_REQUIRED;
+    for (peer, status) in [("10.0.0.8", refused), ("none", refused), ("::ffff:10.0.0.7", Status::SUCCESS)] {
+        let mut queue = Queue::new(Arc::clone(&scene.target), LIMITS).coming_from(peer.parse().ok());
+        assert_eq!(connect(&mut queue, 0, CONTROLLER_ANY, SUBSYSTEM, HOST, 0).status, status, "{peer}");
+    }
+}
+
+#[test]
+fn a_controller_ends_when_the_hosts_lose_its_secret() {
+    let scene = Scene::new();
+    let (mut admin, _io, _) = scene.connected();
+    for (kept, activity) in [(Some((nqn(HOST), mutual())), Activity::Unchanged), (None, Activity::Over)] {
+        let hosts = Hosts { credentials: kept.into_iter().collect(), ..AllowedHosts::Any.into() };
+        scene.target.set_hosts(&nqn(SUBSYSTEM), hosts).unwrap();
+        assert_eq!(admin.refresh(), activity);
+    }
 }

@@ -616,6 +616,16 @@ fn discovery_tells_a_host_what_it_may_connect_to() {
     queue.refresh();
     assert_eq!(queue.next_event().map(|(_, reply)| reply.dw0), Some(AsyncEvent::DiscoveryLogChange.emit()));
     assert_eq!(give(log(&mut queue, LogId::Discovery, 0, 1024))[8], 0, "not allowed, not told");
+    let addresses = [(nqn(HOST), [[10, 0, 0, 7].into()].into())].into();
+    target
+        .set_hosts(&nqn(SUBSYSTEM), basalt_nvmf_target::Hosts { addresses, ..AllowedHosts::Any.into() })
+        .unwrap();
+    for (peer, entries) in [([10, 0, 0, 7], 1), ([10, 0, 0, 8], 0)] {
+        let mut queue = Queue::new(Arc::clone(&target), LIMITS).coming_from(Some(peer.into()));
+        connect(&mut queue, 0, CONTROLLER_ANY, DISCOVERY_NQN, HOST, 0);
+        configure(&mut queue, 0x0046_0001);
+        assert_eq!(give(log(&mut queue, LogId::Discovery, 0, 1024))[8], entries);
+    }
 }
 
 #[test]

@@ -354,7 +354,7 @@ impl Worker {
         };
         let here = socket.local_address().ok().map(|address| address.ip());
         let queue = Queue::new(Arc::clone(&self.target), self.options.limits).reached_at(here);
-        let queue = queue.authenticating_on(&self.handle);
+        let queue = queue.coming_from(address).authenticating_on(&self.handle);
         let index = self.sessions.vacant_entry();
         socket.watch(&self.ready, index.key() as u64);
         let waker = ConnectionWaker {

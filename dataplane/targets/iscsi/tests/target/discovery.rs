@@ -64,3 +64,12 @@ fn a_long_list_comes_in_pieces_and_holds_only_allowed_targets() {
     assert_eq!(ask(&mut client, "SendTargets=All"), (expected.clone(), expected.len().div_ceil(512)));
     assert_eq!(ask(&mut client, &format!("SendTargets={TARGET}-001")).0, "");
 }
+
+#[test]
+fn discovery_tells_nothing_to_a_name_at_another_address() {
+    let rig = Rig::new(&Setup::default());
+    let addresses = [(name(crate::rig::HOST), [[192, 0, 2, 1].into()].into())].into();
+    rig.target.set_access(Access { addresses, ..anybody() });
+    let mut client = rig.log_in(Settings { target: None, ..settings("") });
+    assert_eq!(ask(&mut client, "SendTargets=All").0, "");
+}

@@ -24,7 +24,7 @@ fn with_chap(target: Option<Credential>) -> Access {
 }
 
 fn only(rule: InitiatorRule) -> Access {
-    Access { initiators: Initiators::Only([(name(HOST), rule)].into()), chap: None }
+    Access { initiators: Initiators::Only([(name(HOST), rule)].into()), ..Access::default() }
 }
 
 /// Sends a login request as it is given, and answers status, flags and text of the response.

@@ -30,7 +30,7 @@ pub(crate) fn address(text: &str) -> SocketAddr {
 }
 
 pub(crate) fn anybody() -> Access {
-    Access { initiators: Initiators::Any, chap: None }
+    Access { initiators: Initiators::Any, ..Access::default() }
 }
 
 pub(crate) fn settings(keys: &str) -> Settings {

@@ -294,9 +294,18 @@ fn the_node_service_changes_only_its_fields(fixture: &Fixture) {
         fixture,
         "{apiVersion: basalt.storage/v1alpha1, kind: Volume, metadata: {name: idle}, spec: {size: 1Gi}}",
     );
+    let config = kubectl(fixture, &["config", "view", "--raw", "--output=json"]);
+    let mut config: serde_json::Value = serde_json::from_str(&config).unwrap();
+    let user = &mut config["users"][0]["user"];
+    user["as"] = json!("system:serviceaccount:basalt:basalt-csi-node");
+    user["as-user-extra"] = json!({"authentication.kubernetes.io/node-name": ["a.example"]});
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, config.to_string()).unwrap();
     for (object, patch, answer) in [
         ("bv/idle", json!({"spec": {"allowedHosts": ["*"]}}), "may change only"),
         ("bv/idle", json!({"spec": {"initialized": true}}), "patched"),
+        ("bv/idle", json!({"spec": {"logins": {"a.example": {"version": 1}}}}), "patched"),
+        ("bv/idle", json!({"spec": {"logins": {"b.example": {"version": 1}}}}), "of its own node"),
         (
             "node/a.example",
             json!({"metadata": {"labels": {"basalt.storage/storage": null}}}),
@@ -309,7 +318,8 @@ fn the_node_service_changes_only_its_fields(fixture: &Fixture) {
         ),
     ] {
         let command = format!(
-            "patch {object} --type=merge --patch={patch} --dry-run=server --as=system:serviceaccount:basalt:basalt-csi-node"
+            "patch {object} --type=merge --patch={patch} --dry-run=server --kubeconfig={}",
+            file.path().display()
         );
         until_printed(fixture, &command, |said| said.contains(answer));
     }

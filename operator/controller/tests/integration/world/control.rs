@@ -132,6 +132,10 @@ impl ControlPlane for Control {
         self.read(|state| state.cluster().unwrap())
     }
 
+    fn level(&self) -> basalt_model::FeatureLevel {
+        self.held().state.level()
+    }
+
     async fn node(&self, name: &NodeName) -> Result<Option<Node>, ControlPlaneError> {
         self.read(|state| state.nodes().get(name).cloned())
     }

@@ -14,9 +14,11 @@ use std::sync::Arc;
 use basalt_controller::backoff::Backoff;
 use basalt_controller::leadership::Leadership;
 use basalt_controller::managed::Managed;
+use basalt_controller::proofs::ProofReader;
 use basalt_controller::reconcile::{Context, reconcile};
 use basalt_controller::store::Store;
 use basalt_crds::{Snapshot, StorageNode, Volume};
+use basalt_identity::sealing::SealingKey;
 
 /// More rounds than anything needs to come to rest.
 const ROUNDS_MAX: usize = 40;
@@ -57,6 +59,7 @@ impl World {
         let context = Arc::new(Context {
             control: Arc::clone(&self.control),
             store: Store::new(self.apiserver.client(), "test".to_owned()),
+            proofs: proof_reader(self.apiserver.client()),
             leadership,
             backoff: Arc::new(Backoff::default()),
         });
@@ -85,4 +88,10 @@ impl World {
             assert!(result.is_ok(), "{result:?}");
         }
     }
+}
+
+pub(crate) fn proof_reader(client: kube::Client) -> ProofReader {
+    // Deriving the public key is slow without optimisation, and each crash makes a new operator.
+    static KEY: std::sync::LazyLock<SealingKey> = std::sync::LazyLock::new(|| SealingKey::new([1; 32]));
+    ProofReader::new(client, "default", KEY.clone())
 }

@@ -3,7 +3,7 @@
 
 use std::net::SocketAddr;
 
-use basalt_initiator::State;
+use basalt_initiator::{Key, State};
 use serde::{Deserialize, Serialize};
 
 use crate::kernel::{Geometry, Server};
@@ -14,6 +14,7 @@ pub(crate) struct Wanted {
     /// Addresses of the target, the best first.
     pub(crate) paths: Vec<SocketAddr>,
     pub(crate) rdma_paths: Vec<SocketAddr>,
+    pub(crate) key: Option<Key>,
     /// Sequence number of the last request to read the volume's size.
     pub(crate) measurement: u64,
 }

@@ -20,7 +20,7 @@ use std::rc::Rc;
 use std::sync::mpsc::{self, Receiver, TryRecvError};
 
 use anyhow::Context;
-use basalt_initiator::{Method, State};
+use basalt_initiator::{Key, Method, State};
 use basalt_nvmf_host::HostTransport;
 use basalt_reactor::real::RealDriver;
 use basalt_reactor::{Progress, Reactor, ReactorOptions, Remote};
@@ -53,8 +53,8 @@ fn start() -> anyhow::Result<()> {
     let record: Record =
         serde_json::from_str(&io::stdin().lines().next().context("no record on the input")??)?;
     // Libraries are loaded now or never: they must be locked into memory with the rest.
-    let rdma =
-        if record.attach.rdma_paths.is_empty() { None } else { basalt_nvmf_rdma::host_transport().ok() };
+    let is_tcp_only = record.attach.rdma_paths.is_empty() || matches!(record.attach.key, Some(Key::Tls(_)));
+    let rdma = if is_tcp_only { None } else { basalt_nvmf_rdma::host_transport().ok() };
     kernel::memory::lock()?;
     if record.attach.method == Method::Ublk {
         serve(&record, rdma, ublk::Ublk::add(record.mark).context("cannot add a ublk device")?, None)

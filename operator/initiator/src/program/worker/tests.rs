@@ -65,6 +65,7 @@ impl Scene {
             paths: vec![address(0)],
             rdma_paths: Vec::new(),
             read_only: false,
+            key: None,
         };
         let volume = Rc::new(RefCell::new(Volume::new(&host.handle(), &attach, None).unwrap()));
         let polled = Rc::clone(&volume);
@@ -144,6 +145,7 @@ impl Scene {
         self.volume.borrow_mut().want(Wanted {
             paths: vec![address(index)],
             rdma_paths: Vec::new(),
+            key: None,
             measurement: 0,
         });
     }

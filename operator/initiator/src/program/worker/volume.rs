@@ -5,10 +5,13 @@
 use std::collections::VecDeque;
 use std::mem;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
-use basalt_initiator::{Attach, State};
+use basalt_initiator::{Attach, Key, State};
+use basalt_nvmf_auth::psk::TlsKeys;
+use basalt_nvmf_auth::{Credentials, SharedKey};
 use basalt_nvmf_host::{HostOptions, HostTransport, Outcome, Route};
 use basalt_nvmf_tcp::host::{Multipath, MultipathOptions};
 use basalt_nvmf_transport::{HostId, Nqn};
@@ -28,7 +31,16 @@ pub(crate) fn host_options(attach: &Attach) -> anyhow::Result<HostOptions> {
     let subsystem = Nqn::new(&attach.nqn).context("nqn is invalid")?;
     let host = Nqn::new(&attach.host_nqn).context("hostNqn is invalid")?;
     let defaults = HostOptions::new(subsystem, host, HostId(attach.host_id.into_bytes()));
-    Ok(HostOptions { io_queue_entries: DEPTH + 1, keep_alive: KEEP_ALIVE, ..defaults })
+    let (credentials, tls) = secrets(attach.key);
+    Ok(HostOptions { io_queue_entries: DEPTH + 1, keep_alive: KEEP_ALIVE, credentials, tls, ..defaults })
+}
+
+fn secrets(key: Option<Key>) -> (Option<Arc<Credentials>>, Option<Arc<TlsKeys>>) {
+    match key {
+        None => (None, None),
+        Some(Key::DhChap(key)) => (Some(Arc::new(SharedKey(&key.0).for_login(None))), None),
+        Some(Key::Tls(key)) => (None, Some(Arc::new(SharedKey(&key.0).for_tls_login(None)))),
+    }
 }
 
 fn routes(rdma: Option<&HostTransport>, paths: &[SocketAddr], rdma_paths: &[SocketAddr]) -> Vec<Route> {
@@ -99,7 +111,9 @@ impl Volume {
     }
 
     /// Applies the supervisor's desired state.
-    pub(super) fn want(&mut self, Wanted { paths, rdma_paths, measurement }: Wanted) {
+    pub(super) fn want(&mut self, Wanted { paths, rdma_paths, key, measurement }: Wanted) {
+        let (credentials, tls) = secrets(key);
+        self.host.set_secrets(credentials, tls);
         self.host.set_routes(&routes(self.rdma.as_ref(), &paths, &rdma_paths));
         if mem::replace(&mut self.measurement_wanted, measurement) < measurement {
             self.host.refresh();

@@ -10,7 +10,7 @@ use proptest::prelude::*;
 use super::*;
 
 /// Writes `spec.attachments`; each letter is a node.
-fn attach(world: &mut World, nodes: &str) {
+pub(super) fn attach(world: &mut World, nodes: &str) {
     let attachment = |node: char| Attachment {
         node: node.into(),
         host_nqn: format!("nqn.2026-01.example:{node}"),

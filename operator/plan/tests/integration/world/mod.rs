@@ -63,6 +63,8 @@ pub(crate) struct Control {
     pub(crate) refused_host: Option<String>,
     /// Change of what every daemon reports of its node.
     pub(crate) machine: fn(&mut NodeObserved),
+    /// Secrets and logins that the operator reads.
+    pub(crate) proofs: basalt_plan::Proofs,
 }
 
 /// After which step of a reconciliation the operator dies.
@@ -503,6 +505,7 @@ impl Control {
             random: SeededRandom::new(seed),
             revision: 0,
             rebuilt_percent: 100,
+            proofs: Default::default(),
             machine: |_| {},
             refused_host: None,
         };
@@ -534,7 +537,8 @@ impl Control {
         let aside = self.state.volumes().values();
         let aside = aside.filter(|volume| volume.name == name && volume.lifecycle == Lifecycle::Released);
         let trashed = id.and_then(|id| self.state.trash().find(id));
-        self.see(ObservedVolume { by_name, by_id, released: Some(aside.cloned().collect()), trashed, node })
+        let (released, proofs) = (Some(aside.cloned().collect()), self.proofs.clone());
+        self.see(ObservedVolume { by_name, by_id, released, trashed, node, proofs })
     }
 
     pub(crate) fn see_snapshot(&self, object: &Snapshot) -> Seen<ObservedSnapshot> {
@@ -549,7 +553,8 @@ impl Control {
         let aside =
             aside.filter(|snapshot| snapshot.name == name && snapshot.lifecycle == Lifecycle::Released);
         let trashed = id.and_then(|id| self.state.trash().find(id));
-        self.see(ObservedSnapshot { by_name, by_id, released: Some(aside.cloned().collect()), trashed, node })
+        let (released, proofs) = (Some(aside.cloned().collect()), Default::default());
+        self.see(ObservedSnapshot { by_name, by_id, released, trashed, node, proofs })
     }
 
     pub(crate) fn see_node(&self, name: &str) -> Seen<ObservedNode> {

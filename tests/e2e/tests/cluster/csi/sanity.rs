@@ -72,6 +72,9 @@ pub(crate) fn passes(cluster: &Cluster) {
     assert!(!mounts.contains("/sanity-"), "{mounts}");
     let annotations = kubectl(cluster, "get node a --output=jsonpath={.metadata.annotations}");
     assert!(!annotations.contains("connected.basalt.storage"), "{annotations}");
+    // Other tests play this Node without a node service, so its labels must go.
+    drop(node);
+    kubectl(cluster, "delete node a");
 }
 
 /// Runs the chosen specs with one access type, and returns Ginkgo's reports of all specs.

@@ -20,6 +20,8 @@ pub(super) struct Claim<'a> {
     pub(super) form: &'a str,
     pub(super) options: &'a str,
     pub(super) read_only: bool,
+    /// Volume context.
+    pub(super) context: BTreeMap<String, String>,
     /// The target path.
     pub(super) pod: String,
 }
@@ -33,10 +35,21 @@ impl<'a> Claim<'a> {
     /// The same with two replicas, made and published by the controller service for a class with this
     /// `transport`.
     pub(super) fn replicated(machine: &'a Machine<'a>, transport: &'a str, form: &'a str) -> Self {
-        let class = [("transport", transport), ("replicas", "2"), ("thin", "true"), ("trashRetention", "0")];
-        let (csi, claim) = (Controller::start(machine.cluster), Self::named(machine, transport, form));
-        let made = csi.create(controller::claim(&claim.name, 320 * MIB, &class)).unwrap();
-        assert_eq!(made.volume_context, claim.context());
+        let claim = Self::of_class(machine, transport, form, &[("transport", transport)]);
+        assert_eq!(claim.context["attach"], transport);
+        claim
+    }
+
+    /// The same for a class with these parameters.
+    pub(super) fn of_class(
+        machine: &'a Machine<'a>,
+        method: &'a str,
+        form: &'a str,
+        class: &[(&str, &str)],
+    ) -> Self {
+        let class = [class, &[("replicas", "2"), ("thin", "true"), ("trashRetention", "0")]].concat();
+        let (csi, mut claim) = (Controller::start(machine.cluster), Self::named(machine, method, form));
+        claim.context = csi.create(controller::claim(&claim.name, 320 * MIB, &class)).unwrap().volume_context;
         csi.publish(&claim.name, &machine.name, ONCE).unwrap();
         claim.wait("served by both nodes", |status| status["paths"][1].is_object());
         claim
@@ -74,7 +87,8 @@ impl<'a> Claim<'a> {
     fn named(machine: &'a Machine<'a>, method: &'a str, form: &'a str) -> Self {
         let name = format!("{form}-{:x}", uuid::Uuid::new_v4().as_fields().0);
         let pod = format!("{}/{name}.pod", machine.folder);
-        Self { machine, name, method, form, options: "", read_only: false, pod }
+        let context = [("attach".to_owned(), method.to_owned())].into();
+        Self { machine, name, method, form, options: "", read_only: false, context, pod }
     }
 
     pub(super) fn admit(&self, read_only: bool) {
@@ -137,7 +151,7 @@ impl<'a> Claim<'a> {
             volume_id: self.name.clone(),
             staging_target_path: self.staging(),
             volume_capability: Some(self.capability()),
-            volume_context: self.context(),
+            volume_context: self.context.clone(),
             ..Default::default()
         };
         self.machine.call(async |node| node.node_stage_volume(request).await).map(drop)
@@ -149,7 +163,7 @@ impl<'a> Claim<'a> {
             staging_target_path: self.staging(),
             target_path: self.pod.clone(),
             volume_capability: Some(self.capability()),
-            volume_context: self.context(),
+            volume_context: self.context.clone(),
             readonly: self.read_only,
             ..Default::default()
         };
@@ -212,10 +226,6 @@ impl<'a> Claim<'a> {
 
     fn staging(&self) -> String {
         format!("{}/{}.staging", self.machine.folder, self.name)
-    }
-
-    fn context(&self) -> BTreeMap<String, String> {
-        [("attach".to_owned(), self.method.to_owned())].into()
     }
 
     fn capability(&self) -> v1::VolumeCapability {

@@ -121,10 +121,12 @@ impl<'a> Machine<'a> {
         kubectl(cluster, &["delete", "node", name]);
     }
 
-    /// Creates the Node object.
+    /// Creates the Node object. The targets see a guest at 127.0.0.1.
     pub(super) fn register(&self) {
+        let nat = (self.name != "local").then(|| json!({"basalt.storage/nat-addresses": "127.0.0.1"}));
+        let metadata = json!({"name": self.name, "annotations": nat});
         self.cluster
-            .apply(&json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": self.name}}).to_string())
+            .apply(&json!({"apiVersion": "v1", "kind": "Node", "metadata": metadata}).to_string())
             .unwrap();
     }
 

@@ -4,6 +4,7 @@
 mod claim;
 mod file_systems;
 pub(super) mod iscsi;
+mod logins;
 mod machine;
 mod outages;
 pub(super) mod rdma;
@@ -35,6 +36,10 @@ pub(super) fn crashes(cluster: &Cluster) {
     });
 }
 
+pub(super) fn authenticates(cluster: &Cluster) {
+    Machine::local(cluster, logins::nobody_gets_in_by_name);
+}
+
 pub(super) fn file_systems(cluster: &Cluster) {
     Machine::local(cluster, |machine| {
         file_systems::used_volumes_are_never_formatted(machine);
@@ -48,6 +53,7 @@ pub(super) fn file_systems(cluster: &Cluster) {
 pub(super) fn linux_6_1(cluster: &Cluster) {
     Machine::guest(cluster, Kernel::V6_1, |machine| {
         let claim = in_use(machine, "auto", "xfs", "/dev/nvme");
+        logins::await_authentication(&claim, "Address");
         outages::a_cut_off(&claim);
         claim.delete();
         machine.await_label("nvme-tcp", true);
@@ -58,7 +64,11 @@ pub(super) fn linux_6_1(cluster: &Cluster) {
 
 pub(super) fn linux_6_12(cluster: &Cluster) {
     Machine::guest(cluster, Kernel::V6_12, |machine| {
-        in_use(machine, "auto", "ext4", "/dev/nvme").delete();
+        let claim = in_use(machine, "auto", "ext4", "/dev/nvme");
+        logins::await_authentication(&claim, "DhChap");
+        logins::keys_rotate(&claim);
+        claim.delete();
+        logins::another_address_is_refused(machine);
         in_use(machine, "ublk", "ext4", "/dev/ublk").delete();
         machine.await_label("ublk", true);
         machine.sh("not compgen -G '/sys/class/nvme/*'; not compgen -G '/dev/ublkb*'");

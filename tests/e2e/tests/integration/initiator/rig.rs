@@ -73,6 +73,7 @@ impl Rig {
             // The machine has no RDMA device, so TCP serves.
             rdma_paths: vec![self.paths[0]],
             read_only: false,
+            key: None,
         }
     }
 

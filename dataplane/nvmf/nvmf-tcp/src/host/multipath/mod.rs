@@ -11,10 +11,13 @@ mod path;
 
 use std::fmt;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use basalt_clock::Instant;
 use basalt_nvme_wire::pdu::Digests;
+use basalt_nvmf_auth::Credentials;
+use basalt_nvmf_auth::psk::TlsKeys;
 use basalt_nvmf_host::{BringupError, Command, ControllerFacts, HostOptions, NamespaceFacts, Outcome, Route};
 use basalt_nvmf_transport::ControllerId;
 use basalt_reactor::{Handle, Progress};
@@ -165,6 +168,11 @@ impl Multipath {
         }
         self.active = self.paths.iter().position(|path| Some(&path.route) == active.as_ref());
         self.handle.wake_at(self.handle.now());
+    }
+
+    /// Replaces the secrets for later connections. Those that exist stay until their target ends them.
+    pub fn set_secrets(&mut self, credentials: Option<Arc<Credentials>>, tls: Option<Arc<TlsKeys>>) {
+        (self.options.host.credentials, self.options.host.tls) = (credentials, tls);
     }
 
     /// Fails all commands, now and later. A host that is let in again must not send writes from before it was
