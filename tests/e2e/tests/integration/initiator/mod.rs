@@ -248,7 +248,7 @@ fn calls_can_be_repeated_and_bad_ones_leave_nothing() {
     call(rig.client.detach("a")).unwrap();
     for (line, answer) in [
         (r#"{"version":1,"call":"list","later":1}"#, r#"{"ok":[]}"#),
-        (r#"{"version":2,"call":"list"}"#, "unsupported"),
+        (r#"{"version":3,"call":"list"}"#, "unsupported"),
         (r#"{"version":1,"call":"later"}"#, "unsupported"),
         ("list", "malformed"),
     ] {
