@@ -24,7 +24,7 @@ impl Encryption {
     /// Makes the layer.
     ///
     /// # Errors
-    /// The system's OpenSSL does not offer AES-256-XTS.
+    /// The system's OpenSSL does not offer AES-256.
     pub fn new(key: DataKey) -> Result<Self, ErrorStack> {
         Xts::encrypting(&key).and(Xts::decrypting(&key)).map(|_| Self(key))
     }

@@ -107,3 +107,37 @@ fn compare_and_write_takes_both_halves_as_plaintext() {
         assert_eq!(channel.read(Lba(5), BlockCount(2), Buffer::zeroed(1024)).await.unwrap()[..], [3; 1024]);
     });
 }
+
+#[test]
+fn every_sector_is_that_of_the_xts_of_openssl() {
+    use basalt_clock::{Random, SeededRandom};
+    use openssl::symm::{Cipher, encrypt};
+
+    let mut random = SeededRandom::new(1);
+    for sectors in (1..=20).chain([256]) {
+        let (mut key, mut plaintext) = ([0; DataKey::BYTES], vec![0; sectors * SECTOR_BYTES]);
+        random.fill(&mut key);
+        random.fill(&mut plaintext);
+        let first = [random.next_u64(), u64::MAX - 3, u64::from(u32::MAX)][sectors % 3];
+        let mut expected = Vec::new();
+        for (index, sector) in (0..).zip(plaintext.chunks_mut(SECTOR_BYTES)) {
+            // Whole batches of zeroes, single sectors, and sectors that only begin with them.
+            let zeroes =
+                if (8..16).contains(&index) { 512 } else { [0, 0, 511, 512][random.below(4) as usize] };
+            sector[..zeroes].fill(0);
+            let tweak = u128::from(first.wrapping_add(index)).to_le_bytes();
+            let ciphertext = encrypt(Cipher::aes_256_xts(), &key, Some(&tweak), sector).unwrap();
+            expected.extend(if sector == [0; SECTOR_BYTES] { sector.to_vec() } else { ciphertext });
+        }
+        let key = DataKey::new(&key).unwrap();
+        let ciphers = [Xts::encrypting(&key).unwrap(), Xts::decrypting(&key).unwrap()];
+        for (mut cipher, (from, to)) in
+            ciphers.into_iter().zip([(&plaintext, &expected), (&expected, &plaintext)])
+        {
+            let (mut copied, mut in_place) = (vec![9; from.len()], from.clone());
+            cipher.copy(first, from, &mut copied);
+            cipher.in_place(first, &mut in_place);
+            assert!(copied == *to && in_place == *to, "{sectors} sectors from {first}");
+        }
+    }
+}
