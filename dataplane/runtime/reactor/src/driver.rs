@@ -549,6 +549,9 @@ pub trait Driver {
     /// The cause; the connection is over.
     fn send(&mut self, socket: SocketId, sources: &[Segment<'_>]) -> Result<Sent, SocketError>;
 
+    /// Sends an acknowledgement that TCP would delay.
+    fn acknowledge(&self, _socket: SocketId) {}
+
     /// Tells the peer that nothing more will be sent.
     fn shutdown(&mut self, socket: SocketId);
 

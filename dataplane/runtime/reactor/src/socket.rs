@@ -118,6 +118,11 @@ impl Socket {
         self.handle.local().watches.borrow_mut().set_waker(self.id, waker);
     }
 
+    /// Sends an acknowledgement that TCP would delay. Asks the system: not for every request.
+    pub fn acknowledge(&self) {
+        self.handle.driver().acknowledge(self.id);
+    }
+
     /// Tells the peer that nothing more will be sent.
     pub fn shutdown(&self) {
         self.handle.driver().shutdown(self.id);

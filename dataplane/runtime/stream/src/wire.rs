@@ -38,6 +38,9 @@ pub trait Wire {
         None
     }
 
+    /// Acknowledges what has come at once, where the transport would wait for an answer to carry that.
+    fn acknowledge(&self) {}
+
     /// Tells the peer that nothing more will be sent.
     fn shutdown(&self);
 
@@ -52,6 +55,10 @@ impl Wire for Socket {
 
     fn send(&self, sources: &[Segment<'_>]) -> Result<Sent, SocketError> {
         Socket::send(self, sources)
+    }
+
+    fn acknowledge(&self) {
+        Socket::acknowledge(self);
     }
 
     fn shutdown(&self) {

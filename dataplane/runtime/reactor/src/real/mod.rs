@@ -238,6 +238,10 @@ impl Driver for RealDriver {
         self.sockets.send(socket, sources)
     }
 
+    fn acknowledge(&self, socket: SocketId) {
+        self.sockets.acknowledge(socket);
+    }
+
     fn shutdown(&mut self, socket: SocketId) {
         self.sockets.shutdown(socket);
     }

@@ -321,6 +321,14 @@ impl Sockets {
         }
     }
 
+    /// Setting the option sends an acknowledgement that is pending (`__tcp_sock_set_quickack` in Linux's
+    /// net/ipv4/tcp.c).
+    pub(super) fn acknowledge(&self, id: SocketId) {
+        if let Ok(stream) = self.stream(id) {
+            set_option(stream, libc::IPPROTO_TCP, libc::TCP_QUICKACK, &1_i32.to_ne_bytes());
+        }
+    }
+
     pub(super) fn shutdown(&mut self, id: SocketId) {
         if let Ok(stream) = self.stream(id) {
             // It fails only if the connection is over already.
