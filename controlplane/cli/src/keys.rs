@@ -1,4 +1,4 @@
-//! `keys`: lists, rotates and destroys the keys of encrypted volumes.
+//! `keys`: lists, rotates and destroys the keys of encrypted volumes, and rotates those of links.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +8,9 @@ use basalt_model::{Key, KeyChange, KeyId, KeyRefusal, KeyStage, KeyUser, KeyView
 use clap::Subcommand;
 use serde_json::{Value, json};
 
+use crate::link_keys;
 use crate::output::{Format, counted, print_json, print_line, print_table, table};
+use crate::settings::Settings;
 use crate::wait::{Poll, WaitArguments};
 
 /// Members of a family that a table names.
@@ -30,6 +32,17 @@ pub(crate) enum KeysCommand {
         #[command(flatten)]
         wait: WaitArguments,
     },
+    /// Replace the keys of the links between replicas; hosts pause once, as for a planned move
+    RotateLinks {
+        /// The volume, or its claim as NAMESPACE/CLAIM; its snapshots are included
+        #[arg(required_unless_present = "all")]
+        volume: Option<String>,
+        /// Every volume and snapshot
+        #[arg(long, conflicts_with = "volume")]
+        all: bool,
+        #[command(flatten)]
+        wait: WaitArguments,
+    },
     /// Delete a wrapping key, which erases its family and every copy of it; this cannot be undone
     Destroy {
         /// Id of the key, or the former name of a volume or snapshot that has it
@@ -47,16 +60,25 @@ pub(crate) enum KeysCommand {
 }
 
 /// Carries out one of the commands.
-pub(crate) async fn run(client: &Client, command: KeysCommand, format: Format) -> anyhow::Result<()> {
-    let keys = client.keys().all().await?.items;
+pub(crate) async fn run(
+    client: &Client,
+    settings: &Settings,
+    command: KeysCommand,
+    format: Format,
+) -> anyhow::Result<()> {
+    let keys = client.keys().all();
     match command {
-        KeysCommand::List => list(&keys, format),
+        KeysCommand::List => list(&keys.await?.items, format),
+        KeysCommand::RotateLinks { volume, wait, .. } => {
+            link_keys::rotate(client, settings, volume.as_deref(), wait, format).await
+        }
         KeysCommand::Rotate { what, wait, .. } => {
             let is_made = |view: &KeyView| view.key.wrapped.is_some() && !view.family.is_empty();
-            order(client, &choose(keys, what.as_deref(), is_made)?, KeyChange::Rotate, wait, format).await
+            let chosen = choose(keys.await?.items, what.as_deref(), is_made)?;
+            order(client, &chosen, KeyChange::Rotate, wait, format).await
         }
         KeysCommand::Destroy { what, erase_data, wait, .. } => {
-            let chosen = choose(keys, what.as_deref(), |view| view.family.is_empty())?;
+            let chosen = choose(keys.await?.items, what.as_deref(), |view| view.family.is_empty())?;
             if format == Format::Table {
                 chosen.iter().for_each(print_family);
             }

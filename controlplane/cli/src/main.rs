@@ -13,6 +13,7 @@ mod document;
 mod host;
 mod keys;
 mod kubernetes;
+mod link_keys;
 mod live;
 mod manage;
 mod members;
@@ -110,7 +111,7 @@ enum Command {
         #[command(subcommand)]
         command: Option<TrashCommand>,
     },
-    /// List, rotate or destroy the keys of encrypted volumes
+    /// List, rotate or destroy the keys of encrypted volumes; rotate the keys of links
     #[command(visible_alias = "key")]
     Keys {
         #[command(subcommand)]
@@ -235,7 +236,9 @@ fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
                 Command::Trash { command } => {
                     trash::run(&client, command.unwrap_or(TrashCommand::List), format).await
                 }
-                Command::Keys { command } => keys::run(&client, command.unwrap_or_default(), format).await,
+                Command::Keys { command } => {
+                    keys::run(&client, &settings, command.unwrap_or_default(), format).await
+                }
                 Command::Top(arguments) => live::top(&client, &settings, arguments, format).await,
                 Command::Ui(arguments) => live::ui(&client, &settings, arguments, format).await,
                 Command::UnbindNode { name } => cluster::unbind_node(&client, &name, format).await,

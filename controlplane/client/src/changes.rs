@@ -102,6 +102,10 @@ impl Client {
                     (name.to_string(), to.as_ref().map(ToString::to_string).unwrap_or_default());
                 call!(self, control.move_target, api::MoveTargetRequest { context, name, to_node }).revision
             }
+            Mutation::RotateLinkKeys { name } => {
+                let name = name.as_ref().map(ToString::to_string).unwrap_or_default();
+                call!(self, control.rotate_link_keys, api::RotateLinkKeysRequest { context, name }).revision
+            }
             Mutation::AcceptLoss { name, node } => {
                 let (name, node) = (name.to_string(), node.to_string());
                 call!(self, control.accept_loss, api::AcceptLossRequest { context, name, node }).revision

@@ -147,6 +147,7 @@ impl<D: Disk> Member<D> {
             self.tick_running_time();
             self.tick_scheduling();
             self.tick_cordons();
+            self.tick_socket_keys();
             self.tick_announcements();
             self.reconcile_membership();
         }

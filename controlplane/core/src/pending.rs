@@ -36,6 +36,8 @@ pub(crate) enum Topic {
     Schedule,
     /// The verdicts on cordons.
     Cordons,
+    /// A step in the rotation of the keys of sockets.
+    SocketKeys,
     /// Reservation of a volume by hosts.
     Reservation(VolumeId),
     /// Elapsed running time, which ages the trash.

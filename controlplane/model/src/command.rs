@@ -82,8 +82,10 @@ impl FeatureLevel {
     pub const SECURITY: FeatureLevel = FeatureLevel(12);
     /// Level of the secrets of hosts and the logins of attachments.
     pub const LOGINS: FeatureLevel = FeatureLevel(13);
+    /// Level at which link keys are replaced on request.
+    pub const LINK_ROTATION: FeatureLevel = FeatureLevel(14);
     /// The highest level that this program supports.
-    pub const SUPPORTED: FeatureLevel = Self::LOGINS;
+    pub const SUPPORTED: FeatureLevel = Self::LINK_ROTATION;
 }
 
 impl fmt::Display for FeatureLevel {
@@ -311,6 +313,11 @@ pub enum Body {
         /// The change.
         change: KeyChange,
     },
+    /// Has the link keys of a volume and its snapshots replaced.
+    RotateLinkKeys {
+        /// Name of the volume; `None`: all volumes and snapshots.
+        name: Option<VolumeName>,
+    },
     /// Makes the first daemon that connected under a name the node's.
     BindNodeInstance {
         /// The node.
@@ -359,6 +366,7 @@ impl Body {
         }
         match self {
             Body::ChangeKey { .. } => FeatureLevel::SECURITY,
+            Body::RotateLinkKeys { .. } => FeatureLevel::LINK_ROTATION,
             Body::CreateSnapshot(_) | Body::DeleteSnapshot { .. } | Body::ReleaseSnapshot { .. } => {
                 FeatureLevel::THIN
             }

@@ -88,6 +88,7 @@ impl State {
             Mutation::SetRepairPolicy { policy } => Body::SetRepairPolicy { policy },
             Mutation::Balance(request) => Body::Balance(request),
             Mutation::ChangeKey { id, change } => Body::ChangeKey { id, change },
+            Mutation::RotateLinkKeys { name } => Body::RotateLinkKeys { name },
             Mutation::AddMember { id, peer_address, api_address } => {
                 Body::PutMember(new_member(self, me, id, None, peer_address, api_address)?)
             }

@@ -218,8 +218,8 @@ number!(
     Incarnation
 );
 number!(
-    /// Milliseconds since the Unix epoch, as the leader's clock said when it proposed a command. For display
-    /// only.
+    /// Milliseconds since the Unix epoch, as the leader's clock said when it proposed a command. For display,
+    /// and for the age of keys.
     Timestamp
 );
 number!(

@@ -150,6 +150,11 @@ pub enum Mutation {
         /// Node of that replica; `None` leaves the choice to the leader.
         to: Option<NodeName>,
     },
+    /// Has the link keys of a volume and its snapshots replaced.
+    RotateLinkKeys {
+        /// Name of the volume; `None`: all volumes and snapshots.
+        name: Option<VolumeName>,
+    },
     /// Makes one replica authoritative after all in-sync replicas are lost. Writes that it lacks are lost,
     /// and all other replicas are rebuilt from it.
     AcceptLoss {
@@ -248,6 +253,7 @@ impl Mutation {
             Self::SetRepairPolicy { .. } => "set_repair_policy",
             Self::Balance(_) => "balance",
             Self::ChangeKey { .. } => "change_key",
+            Self::RotateLinkKeys { .. } => "rotate_link_keys",
             Self::AddMember { .. } => "add_member",
             Self::RemoveMember { .. } => "remove_member",
             Self::ReplaceMember { .. } => "replace_member",

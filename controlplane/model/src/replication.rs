@@ -38,6 +38,9 @@ pub struct Replication {
     /// Host that reaches a standby and not the target.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cut_link: Option<Problem>,
+    /// True from a request to rotate the link key until the key is replaced.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub link_key_expired: bool,
     /// Fields that no API shows.
     pub internal: ReplicationInternal,
 }
@@ -168,6 +171,11 @@ impl Replication {
     pub(crate) fn new(links: Links, stage: Stage, served_size: Bytes, block_size: Option<u32>) -> Self {
         let internal = ReplicationInternal { links, stage, ..ReplicationInternal::default() };
         Self { set_version: SetVersion(1), served_size, block_size, internal, ..Self::default() }
+    }
+
+    /// Returns true if the link key has travelled in clear text, or has expired.
+    pub(crate) fn needs_link_key(&self) -> bool {
+        !self.internal.links.authenticated || self.link_key_expired
     }
 
     /// Last report of the target's mirror, if it is about this epoch.

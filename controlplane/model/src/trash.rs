@@ -328,6 +328,17 @@ impl Trash {
         Some(entry)
     }
 
+    /// Marks the link keys of all entries, so that each is replaced if its entry is restored.
+    pub(crate) fn expire_link_keys(&mut self) {
+        for entry in self.entries.values_mut() {
+            let replication = match &mut entry.data {
+                TrashedData::Volume(volume) => &mut volume.replication,
+                TrashedData::Snapshot(snapshot) => &mut snapshot.replication,
+            };
+            replication.iter_mut().for_each(|known| known.link_key_expired = true);
+        }
+    }
+
     /// Forgets the replica of an entry on one node. Returns true if a member is left.
     pub(crate) fn forget_replica(&mut self, id: VolumeId, node: &NodeName) -> bool {
         let Some(entry) = self.entries.get_mut(&id) else { return false };

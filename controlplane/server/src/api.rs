@@ -269,6 +269,18 @@ impl ControlPlane for ControlPlaneService {
         Ok(Response::new(api::MoveTargetResponse { revision: done.revision.0 }))
     }
 
+    async fn rotate_link_keys(
+        &self,
+        request: Request<api::RotateLinkKeysRequest>,
+    ) -> Result<Response<api::RotateLinkKeysResponse>, Status> {
+        let (caller, message) = edge::open(request)?;
+        let (id, _) = edge::context(message.context.as_ref())?;
+        let name = wire::optional_name("name", &message.name).map_err(|error| errors::invalid(&error))?;
+        let mutation = Mutation::RotateLinkKeys { name };
+        let done = change_or_forward!(self, caller, id, mutation, About::Nothing, message, rotate_link_keys);
+        Ok(Response::new(api::RotateLinkKeysResponse { revision: done.revision.0 }))
+    }
+
     async fn accept_loss(
         &self,
         request: Request<api::AcceptLossRequest>,

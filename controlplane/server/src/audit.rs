@@ -74,7 +74,9 @@ fn object(mutation: &Mutation) -> String {
         | Mutation::SetClaimRecord { name, .. }
         | Mutation::DeleteVolume { name, .. }
         | Mutation::ReleaseVolume { name, .. }
+        | Mutation::RotateLinkKeys { name: Some(name) }
         | Mutation::MoveTarget { name, to: None } => format!("volume {name}"),
+        Mutation::RotateLinkKeys { name: None } => "all volumes and snapshots".to_owned(),
         Mutation::SetAttachments { name, change, .. } => {
             let nodes: Vec<_> = change.attachments.iter().map(|one| one.node.as_str()).collect();
             let lists = [

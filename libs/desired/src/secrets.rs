@@ -24,7 +24,7 @@ pub struct Login {
     pub version: u64,
     /// Way in which the host proves its key.
     pub proof: Proof,
-    /// Key that the host uses, and then the one that it will use next. The target accepts both. The API never
+    /// Key that the host uses, and then its next or its former one. The target accepts both. The API never
     /// returns them.
     pub keys: Vec<LoginKey>,
     /// Addresses from which the host may connect; `None` for all.

@@ -97,8 +97,10 @@ impl AttachedHosts {
     }
 
     /// Keeps each login of `before` that is newer than the one here: its host has no other keys any more.
+    /// A socket gets its key from the control plane, and so goes back with it.
     pub fn keep_newer_logins(&mut self, before: &Self) {
-        for (host, login) in self.logins.iter_mut().filter(|(_, login)| login.version > 0) {
+        let others = self.logins.iter_mut().filter(|(host, _)| !host.starts_with(SOCKET_NQN_PREFIX));
+        for (host, login) in others.filter(|(_, login)| login.version > 0) {
             if let Some(newer) = before.logins.get(host).filter(|known| known.version > login.version) {
                 login.clone_from(newer);
             }

@@ -56,6 +56,7 @@ pub const RULES: &[Rule] = &[
     rule("/basalt.api.v1.ControlPlane/ListKeys", PEOPLE_AND_OPERATOR),
     rule("/basalt.api.v1.ControlPlane/ChangeKey", PEOPLE_AND_OPERATOR),
     rule("/basalt.api.v1.ControlPlane/SupplyKeys", &[Role::Operator]),
+    rule("/basalt.api.v1.ControlPlane/RotateLinkKeys", CLI),
     rule("/basalt.api.v1.ControlPlane/GetClusterStatus", PEOPLE_AND_OPERATOR),
     rule("/basalt.api.v1.ControlPlane/Watch", PEOPLE_AND_OPERATOR),
     rule("/basalt.membership.v1.Membership/ListMembers", PEOPLE_AND_OPERATOR),

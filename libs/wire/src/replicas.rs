@@ -77,6 +77,7 @@ pub(crate) fn encode(replication: &Replication) -> api::Replication {
         last_move: replication.last_move.as_ref().map(encode_problem),
         misplaced: replication.misplaced.as_ref().map(encode_problem),
         cut_link: replication.cut_link.as_ref().map(encode_problem),
+        link_key_expired: replication.link_key_expired,
     }
 }
 
@@ -90,6 +91,7 @@ pub(crate) fn decode(replication: api::Replication) -> Result<Replication, WireE
         last_move: replication.last_move.map(decode_problem),
         misplaced: replication.misplaced.map(decode_problem),
         cut_link: replication.cut_link.map(decode_problem),
+        link_key_expired: replication.link_key_expired,
         internal: ReplicationInternal::default(),
     })
 }
@@ -174,6 +176,7 @@ pub(crate) mod tests {
             last_move: problem("A"),
             misplaced: problem("B"),
             cut_link: problem("C"),
+            link_key_expired: true,
             internal: ReplicationInternal::default(),
         }
     }

@@ -96,7 +96,10 @@ impl AttachmentPlan {
         // A higher version means an old copy of the object, or an object that was restored: the write tells
         // them apart.
         let write_ahead = !attachments.is_subset(&has.wanted()) || has.version > version;
-        let differs = needs_barrier || initialized || attachments != has.wanted();
+        // A recovery may have forgotten a step in the rotation of a socket's key, which no object repeats.
+        let is_forgotten = has.sockets().next().is_some()
+            && present.observed.as_ref().is_some_and(|seen| seen.attached_revision > has.revision);
+        let differs = needs_barrier || initialized || is_forgotten || attachments != has.wanted();
         let mut change =
             AttachmentChange { version, initialized, ..AttachmentChange::next(has.version, attachments) };
         found.proofs.add_to(&mut change, object, present);

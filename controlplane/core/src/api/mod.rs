@@ -128,7 +128,7 @@ impl Default for Limits {
 pub struct Now {
     /// Monotonic clock, for deadlines.
     pub monotonic: Instant,
-    /// Wall clock, for display.
+    /// Wall clock, for display and for the age of keys.
     pub wall: Timestamp,
 }
 

@@ -5,5 +5,6 @@ mod belonging;
 mod cluster;
 mod cordons;
 mod reservations;
+mod sockets;
 mod trash;
 mod world;

@@ -7,6 +7,7 @@ mod claims;
 mod cluster;
 mod cordons;
 mod keys;
+mod links;
 mod loss;
 mod nodes;
 mod pools;
@@ -139,6 +140,7 @@ impl State {
             Body::Survey(actions) => Ok(self.take_actions(context, actions)),
             Body::Balance(request) => self.change_balance(context, request),
             Body::ChangeKey { id, change } => self.change_key(context, *id, change),
+            Body::RotateLinkKeys { name } => self.expire_link_keys(context, name.as_ref()),
             Body::CountTime { elapsed, since } => self.count_time(context, *elapsed, *since),
             Body::PurgeTrash { id } => self.purge_trash(context, *id),
             Body::SetRetention { retention } => self.set_retention(context, *retention),

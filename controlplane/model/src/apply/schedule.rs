@@ -2,16 +2,15 @@
 //! again.
 
 use super::Context;
-use crate::command::{FeatureLevel, Receipt};
+use crate::command::Receipt;
 use crate::ids::VolumeId;
 use crate::node::Problem;
 use crate::placement::{Placement, tears};
-use crate::replication::{LinkKey, Links, Replica, Replication, Stage};
+use crate::replication::{Links, Replica, Replication, Stage};
 use crate::scheduler::{Decision, Step};
 use crate::space::Claim;
 use crate::state::State;
 use crate::volume::{Lifecycle, Volume, VolumeObserved};
-use basalt_clock::{mark, planted};
 use basalt_desired::ReplicaRole;
 use basalt_ids::ReplicaId;
 
@@ -89,28 +88,13 @@ impl State {
         }
     }
 
-    /// Replaces a clear-text key. The new epoch voids the requests of the mirror that is about to lose its
-    /// links.
-    fn rekey(&mut self, context: &mut Context<'_>, id: VolumeId, key: LinkKey) {
-        let Some(known) = self.replication(id).filter(|known| !known.internal.links.authenticated) else {
-            return;
-        };
-        let is_target_stale = known.target_replica().is_some_and(|target| !target.role.is_member());
-        if self.level < FeatureLevel::SECURITY || is_target_stale {
-            return;
-        }
-        mark!("link-key-replaced");
-        let key = if planted!("link-rekey-keeps-key") { known.internal.links.key } else { key };
-        let target = known.target.filter(|_| !planted!("link-rekey-keeps-epoch"));
-        self.touch_replicas(context, id, |known| known.internal.links = Links { key, authenticated: true });
-        if let Some(target) = target {
-            let cause = Problem::new("Rekeyed", "the links between the replicas got a new key");
-            self.name_target(context, id, target, Some(cause));
-        }
-    }
-
     /// Changes a field that is not part of any desired state.
-    fn annotate(&mut self, context: &mut Context<'_>, id: VolumeId, change: impl Fn(&mut Replication)) {
+    pub(super) fn annotate(
+        &mut self,
+        context: &mut Context<'_>,
+        id: VolumeId,
+        change: impl Fn(&mut Replication),
+    ) {
         self.touch_volume(context, id, |volume| volume.replication.iter_mut().for_each(&change));
         self.touch_snapshot(context, id, |snapshot| snapshot.replication.iter_mut().for_each(&change));
     }
@@ -170,6 +154,8 @@ impl State {
         let of_source = self.replication(snapshot.source).and_then(|source| source.block_size);
         let Some(block_size) = of_source.or_else(|| self.block_size(&snapshot.placement)) else { return };
         let mut replication = Replication::new(links, Stage::Running, snapshot.size, Some(block_size));
+        replication.link_key_expired =
+            self.replication(snapshot.source).is_some_and(|of| of.link_key_expired);
         adopt_as_first_replica(&mut replication, &snapshot.placement, snapshot.observed.clone());
         let recovered = context.is_recovered_since(snapshot.created);
         self.touch_snapshot(context, id, |snapshot| snapshot.replication = Some(replication));

@@ -303,6 +303,7 @@ fn first_copies(volume: &Volume) -> Option<Replication> {
     let source = volume.replication.as_ref()?;
     let mut copies = Replication::new(source.internal.links, Stage::Running, volume.size, source.block_size);
     copies.internal.copies = volume.spec.replicas;
+    copies.link_key_expired = source.link_key_expired;
     for placement in volume.placements() {
         copies.add(placement.clone(), ReplicaRole::OutOfSync);
     }

@@ -1,4 +1,4 @@
-//! Replacement of link keys that have travelled in clear text (docs/internals/links.md).
+//! Replacement of link keys that have expired, or have travelled in clear text (docs/internals/links.md).
 //!
 //! Reviews fill a queue, and each round takes a few entries from it. A volume with a target gets a new epoch,
 //! so it waits until a takeover would find all of its in-sync replicas.
@@ -73,7 +73,7 @@ impl Rekeys {
 
 fn to_rekey(state: &State, id: VolumeId) -> Option<&Replication> {
     let replication = state.replication(id).filter(|_| state.level >= FeatureLevel::SECURITY)?;
-    (!replication.internal.links.authenticated).then_some(replication)
+    replication.needs_link_key().then_some(replication)
 }
 
 /// Returns true if the mirror serves with a stable set, and all in-sync replicas would hear of a new key.

@@ -54,6 +54,15 @@ pub(crate) fn upgraded(fabric: &Fabric) -> Result<()> {
     }
     let versions = |orders: &[Value]| orders.iter().filter_map(|order| order["set_version"].as_u64()).max();
     ensure!(versions(&orders) == versions(&former), "the rekey has changed an in-sync set");
+    let said = fabric.cluster.basalt(&["keys", "rotate-links", name, "--wait"])?;
+    ensure!(said.contains("2 link keys rotated"), "{said}");
+    wait_until("the volume and its snapshot have new keys", || {
+        let is_kept = |new: &&Value| orders.iter().any(|old| old["key"] == new["key"]);
+        let now = stored(fabric, Node::ALL[0])?;
+        ensure!(now.iter().filter(is_kept).count() == 1 && versions(&now) == versions(&former), "not yet");
+        Ok(())
+    })?;
+    eprintln!("rotation: hosts waited {:.2?}", writers.go_on()?);
     fabric.delete("volumes", "born-safe")?;
     copies::compare(fabric, name, &writers.stop()?)?;
     fabric.delete("snapshots", name)?;

@@ -419,6 +419,19 @@ pub(super) const UPGRADES: &[Script] = &[
         steps: &[Load, OneOf(CRASH, Standby, 500), Await(Set), Load, Await(Copy), RAISE, Load, REKEY, Load],
     },
     Script {
+        name: "rotation without a fault",
+        bugs: &[],
+        steps: &[Load, Do(World::upgrade_calmly), Do(World::rotate_links_calmly)],
+    },
+    Script {
+        name: "fault in a rotation",
+        bugs: &[],
+        steps: &[
+            Act(Snapshot, Target), RAISE, Load, REKEY, Await(Serving), Sleep(1_500), Do(World::rotate_links), Load, REKEY,
+            OneOf(&[Kill, PowerFailure, Pause, ControlCut, PeersCut, Reset, LeaderCrash], Member, 4_000), Load, Await(Serving), Load,
+        ],
+    },
+    Script {
         name: "restore from before a rekey",
         bugs: &[],
         steps: &[COPY_ASIDE, RAISE, Load, REKEY, Load, Await(Serving), Load, RESTORE],

@@ -6,7 +6,7 @@ use crate::control::invariants::broken;
 use crate::event;
 use crate::run::Violation;
 use basalt_device_nvmf::{LinkSecret, RemoteReplica, dial};
-use basalt_model::{FeatureLevel, Mutation, State, VolumeId};
+use basalt_model::{FeatureLevel, Mutation, State, Volume, VolumeId};
 use basalt_replica_wire::Session;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -28,6 +28,8 @@ pub(super) struct Keys {
     clear: BTreeSet<VolumeId>,
     /// Last such key of each volume and snapshot, until it is shown to be useless.
     untried: BTreeMap<VolumeId, Key>,
+    /// Volumes and snapshots with an authenticated key, and that key.
+    authenticated: BTreeMap<VolumeId, Key>,
 }
 
 impl Keys {
@@ -44,6 +46,8 @@ impl Keys {
                 self.untried.insert(volume.id, order.key.0);
             } else if self.overheard.contains(&order.key.0) {
                 return Err(broken("a key that has travelled is replaced", volume.name));
+            } else {
+                self.authenticated.insert(volume.id, order.key.0);
             }
         }
         Ok(())
@@ -51,8 +55,11 @@ impl Keys {
 
     /// Names a key that is yet to be replaced.
     pub(super) fn unreplaced(&self, state: &State) -> Option<String> {
-        let id = self.clear.first().filter(|_| state.level() >= FeatureLevel::SECURITY)?;
-        Some(format!("the links of {id} are clear text"))
+        let has_expired =
+            |volume: &&Volume| volume.replication.as_ref().is_some_and(|set| set.link_key_expired);
+        let expired = state.volumes().values().find(has_expired).map(|volume| &volume.id);
+        let id = self.clear.first().filter(|_| state.level() >= FeatureLevel::SECURITY).or(expired)?;
+        Some(format!("the link key of {id} is clear text or has expired"))
     }
 }
 
@@ -70,14 +77,41 @@ impl World {
     pub(super) fn upgrade_calmly(&mut self) -> Result<(), Violation> {
         let id = self.subject().id;
         if let Some(key) = self.keys.untried.get(&id).copied()
-            && self.links_opened_by(id, key)? == 0
+            && self.links_opened_by(id, LinkSecret::ClearText(key))? == 0
         {
             return Err(broken("a clear-text key opens links until it is replaced", id.to_string()));
         }
+        self.rekey_calmly(Self::raise_level)
+    }
+
+    pub(super) fn rotate_links(&mut self) -> Result<(), Violation> {
+        self.order(Mutation::RotateLinkKeys { name: None });
+        self.pass(Duration::ZERO)
+    }
+
+    /// Rotates the keys of a whole cluster under load. The former key must then open no link.
+    pub(super) fn rotate_links_calmly(&mut self) -> Result<(), Violation> {
+        let id = self.subject().id;
+        let Some(former) = self.keys.authenticated.get(&id).copied().map(LinkSecret::Authenticated) else {
+            return Ok(());
+        };
+        if self.links_opened_by(id, former)? == 0 {
+            return Err(broken("a key opens links until it is replaced", id.to_string()));
+        }
+        self.rekey_calmly(Self::rotate_links)?;
+        self.wait(ANSWER_MAX, |world| world.keys.unreplaced(&world.state).is_none())?;
+        self.pass(FORMER_KEY_MAX)?;
+        match self.links_opened_by(id, former)? {
+            0 => Ok(()),
+            _ => Err(broken("a former key opens no link", id.to_string())),
+        }
+    }
+
+    fn rekey_calmly(&mut self, begin: fn(&mut Self) -> Result<(), Violation>) -> Result<(), Violation> {
         let members =
             |world: &Self| Vec::from_iter(world.volumes.iter().map(|volume| volume.roles.members()));
         let (before, end) = (members(self), self.now() + 2 * FORMER_KEY_MAX);
-        self.raise_level()?;
+        begin(self)?;
         while self.now() < end {
             self.burst(self.volumes.len() - 1);
             if self.wait(Duration::from_millis(400), |world| members(world) != before)? {
@@ -97,15 +131,15 @@ impl World {
         }
         self.pass(FORMER_KEY_MAX)?;
         for (id, key) in std::mem::take(&mut self.keys.untried) {
-            if self.links_opened_by(id, key)? > 0 {
+            if self.links_opened_by(id, LinkSecret::ClearText(key))? > 0 {
                 return Err(broken("a former key opens no link", id.to_string()));
             }
         }
         Ok(())
     }
 
-    /// Dials all replicas of a volume or snapshot from a host's machine, and counts those that accept `key`.
-    fn links_opened_by(&mut self, id: VolumeId, key: Key) -> Result<usize, Violation> {
+    /// Dials all replicas of a volume or snapshot from a host's machine, and counts those that accept the key.
+    fn links_opened_by(&mut self, id: VolumeId, secret: LinkSecret) -> Result<usize, Violation> {
         let of_volume = self.state.volumes().get(&id).and_then(|volume| volume.replication.as_ref());
         let replication = of_volume.or_else(|| self.state.snapshots().get(&id)?.replication.as_ref());
         let handle = &self.host_handles[0];
@@ -113,7 +147,6 @@ impl World {
         let mut dials = Vec::new();
         for replica in replication.iter().flat_map(|all| &all.replicas) {
             let addresses = vec![self.address(node_number(replica.node()))];
-            let secret = LinkSecret::ClearText(key);
             let remote =
                 RemoteReplica { volume: id, replica: replica.id, secret, addresses, faster: Vec::new() };
             let dialled = dial(handle, remote, session);
@@ -123,7 +156,7 @@ impl World {
         self.wait(ANSWER_MAX, |_| dials.iter().all(|dial| dial.is_done()))?;
         let opened =
             dials.iter_mut().filter_map(|dial| dial.take_output()).filter(|is_open| *is_open).count();
-        event!("a clear-text key of {id} opens {opened} of {} links", dials.len());
+        event!("a key of {id} opens {opened} of {} links", dials.len());
         Ok(opened)
     }
 }

@@ -32,6 +32,8 @@ pub fn listed(id: u64) -> basalt_model::Member {
 
 pub struct World {
     pub now: Instant,
+    /// Lead of the wall clock over the monotonic one.
+    pub wall_ahead: Duration,
     pub random: SeededRandom,
     pub members: BTreeMap<u64, basalt_core::Member<MemoryDisk>>,
     pub disks: BTreeMap<u64, MemoryDisk>,
@@ -67,6 +69,7 @@ impl World {
             to_nodes: Vec::new(),
             events: BTreeMap::new(),
             hash: 0,
+            wall_ahead: Duration::ZERO,
         };
         for id in 1..=size {
             let start = if id == 1 {
@@ -100,7 +103,7 @@ impl World {
     }
 
     pub fn now(&self) -> Now {
-        Now { monotonic: self.now, wall: Timestamp(self.now.as_nanos() / 1_000_000) }
+        Now { monotonic: self.now, wall: Timestamp((self.now + self.wall_ahead).as_nanos() / 1_000_000) }
     }
 
     pub fn start(&mut self, id: u64) -> Result<(), Fatal> {

@@ -1,5 +1,7 @@
 //! Keys of links: which are authenticated, and how clear-text ones are replaced.
 
+use basalt_model::Mutation;
+
 use super::played::*;
 use super::*;
 
@@ -107,4 +109,56 @@ fn a_key_that_a_snapshot_takes_from_its_volume_stays_clear_text_although_the_lev
     }
     played.state = state;
     assert_eq!((played.keys(false).len(), played.keys(true)), (2, vec![]));
+}
+
+#[test]
+fn a_rotation_replaces_the_keys_of_a_volume_and_its_snapshot_or_of_all() {
+    let mut played = Played::of_level(FeatureLevel::LOGINS, 3);
+    (0..2).for_each(|n| played.create(n, VolumeSpec { thin: true, ..replicated(3) }).unwrap());
+    played.take(0, 0, 0);
+    played.tick(3);
+    let rotate = |played: &mut Played, name| played.ask(Mutation::RotateLinkKeys { name });
+    assert!(matches!(rotate(&mut played, None), Err(Refusal::FeatureLevel { .. })));
+    played.apply(Body::SetFeatureLevel { level: FeatureLevel::LINK_ROTATION }).unwrap();
+    assert!(rotate(&mut played, Some(name(9))).is_err());
+    for (name, kept) in [(Some(name(0)), 1), (None, 0)] {
+        let (former, epoch) = (played.keys(true), played.volume().epoch);
+        played.unheard.insert(2);
+        rotate(&mut played, name).unwrap();
+        played.tick(2);
+        assert!(played.replication().link_key_expired, "an in-sync replica would not hear of the key");
+        if kept == 1 {
+            let asked =
+                played.log.iter().rfind(|command| matches!(command.body, Body::RotateLinkKeys { .. }));
+            check_golden("command-14-rotate-links", &asked.unwrap().encode().unwrap());
+            check_golden("state-14-expired-links", &played.state.encode().unwrap());
+        }
+        played.unheard.clear();
+        played.change_leader();
+        played.tick(3);
+        let keys = played.keys(true);
+        assert_eq!((keys.len(), keys.iter().filter(|key| former.contains(key)).count()), (3, kept));
+        assert!(played.volume().epoch > epoch && !played.replication().link_key_expired);
+        assert_eq!((played.members(), played.phase()), (vec![0, 1, 2], "Online".into()));
+    }
+}
+
+#[test]
+fn an_expired_key_survives_neither_in_a_new_snapshot_nor_in_the_trash() {
+    let mut played = Played::of(3);
+    (0..2).for_each(|n| played.create(n, VolumeSpec { thin: true, ..replicated(3) }).unwrap());
+    let (former, trashed) = (played.keys(true), played.state.volume_named(&name(1)).unwrap().id);
+    let retention = Some(RunningTime(3_600_000));
+    played.ask(Mutation::DeleteVolume { name: name(1), uid: None, retention }).unwrap();
+    played.unheard.insert(2);
+    played.tick(1);
+    played.ask(Mutation::RotateLinkKeys { name: None }).unwrap();
+    played.take(0, 0, 0);
+    played.unheard.clear();
+    played.tick(3);
+    let spec = VolumeSpec { thin: true, ..replicated(3) };
+    played.ask(Mutation::CreateVolume { name: name(1), uid: None, adopt: Some(trashed), spec }).unwrap();
+    played.tick(5);
+    let keys = played.keys(true);
+    assert!(keys.len() == 3 && keys.iter().all(|key| !former.contains(key)));
 }

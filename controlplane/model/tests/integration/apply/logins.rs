@@ -100,6 +100,44 @@ fn only_a_socket_that_opens_at_level_13_gets_a_key() {
 }
 
 #[test]
+fn the_key_of_a_socket_rotates_in_steps_that_either_node_may_hear_first() {
+    const DAY: u64 = 24 * 3_600_000;
+    let mut played = Played::with_volume_at(FeatureLevel::LOGINS);
+    played.attach_with(&[2], |_| ()).unwrap();
+    played.tick(1);
+    let (mut random, version) = (basalt_clock::SeededRandom::new(1), played.attachments().version);
+    let mut step = |played: &Played, day: u64, silent: &[u8]| {
+        let silent = silent.iter().copied().map(node).collect();
+        played.state.rotate_socket_keys(Timestamp(day * DAY + day % 3), &silent, &mut random)
+    };
+    let keys = |played: &Played| {
+        let accepted = played.attachments().logins["nqn.2026-01.example:2"].keys.clone();
+        (played.state.desired(&node(2)).unwrap().sockets[0].key.unwrap(), accepted)
+    };
+    let mut used = vec![keys(&played).0];
+    // The last step follows a clock that was set back.
+    for day in [100, 104, 108, 112, 116, 50] {
+        let (old_key, old_accepted) = keys(&played);
+        assert_eq!([step(&played, day, &[0]), step(&played, day, &[2])], [None, None], "a node is silent");
+        let body = step(&played, day, &[]).unwrap();
+        let command = Command::new(Timestamp(1), None, body.clone());
+        let mut unconfirmed = played.state.clone();
+        unconfirmed.apply(Revision(unconfirmed.revision().0 + 1), &command).result.unwrap();
+        let mut other = basalt_clock::SeededRandom::new(2);
+        assert_eq!(unconfirmed.rotate_socket_keys(Timestamp(999 * DAY), &[].into(), &mut other), None);
+        played.apply(body).unwrap();
+        played.tick(1);
+        let (key, accepted) = keys(&played);
+        assert!(accepted.contains(&old_key) && old_accepted.contains(&key));
+        assert_eq!(step(&played, day + 3, &[]), None);
+        used.push(key);
+    }
+    used.dedup();
+    assert_eq!((used.len(), played.attachments().version), (4, version));
+    assert!(used[..2].iter().all(|key| !keys(&played).1.contains(key)));
+}
+
+#[test]
 fn proofs_that_no_target_could_use_are_refused() {
     let mut played = Played::with_volume_at(FeatureLevel::LOGINS);
     played.attach_with_proofs().unwrap();

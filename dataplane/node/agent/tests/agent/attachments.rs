@@ -100,9 +100,13 @@ fn after_a_recovery_the_target_has_the_keys_that_its_hosts_use() {
         for (state, list, key, expected) in [(5, 5, 5, [5, 5]), (100, 2, 2, [5, 2]), (101, 101, 2, [5, 2])] {
             let mut next = DesiredNode { volumes: attached(list, MIB).volumes, ..desired(state) };
             next.revision.incarnation = if state < 100 { 1 } else { 2 };
-            for (nqn, version) in hosts.iter().zip([key.into(), 1]) {
-                let login =
-                    Login { version, proof: Proof::DhChap, keys: vec![LoginKey([key; 16])], addresses: None };
+            for nqn in &hosts {
+                let login = Login {
+                    version: key.into(),
+                    proof: Proof::DhChap,
+                    keys: vec![LoginKey([key; 16])],
+                    addresses: None,
+                };
                 let attached = &mut next.volumes[0].attached;
                 attached.hosts.push(AttachedHost { nqn: nqn.clone(), id: [9; 16], read_only: false });
                 attached.logins.insert(nqn.clone(), login);

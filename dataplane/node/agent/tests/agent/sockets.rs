@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use basalt_bdev::{BlockCount, IoError, Lba, Request};
-use basalt_desired::Reason;
+use basalt_desired::{LoginKey, Reason};
 use basalt_device_mem::{DelayDevice, Delays};
 use basalt_dma::{Buffer, Payload};
 use basalt_ids::Generation;
@@ -185,5 +185,22 @@ fn the_reservation_of_another_host_keeps_a_guest_from_writing() {
         assert_eq!(guest.run(cluster, read(0)), Ok(0));
         cluster.command(command(Io::ReservationRelease, write_exclusive)).unwrap();
         guest.run(cluster, write(0, 1)).unwrap();
+    }
+}
+
+#[test]
+fn a_guest_sees_no_error_while_its_key_rotates() {
+    for (node, _) in PLACES {
+        let cluster = &mut Cluster::new();
+        cluster.guest(node).under_load(cluster, |cluster| {
+            for (step, keys) in [[5, 6], [6, 5], [6, 7], [7, 6], [7, 8]].into_iter().enumerate() {
+                let attached = &mut cluster.volumes[0].attached;
+                let login = attached.logins.values_mut().next().unwrap();
+                (login.version, login.keys) = (step as u64 + 2, keys.map(|key| LoginKey([key; 16])).into());
+                attached.revision = attached.revision.map(|revision| revision + 1);
+                cluster.order_socket(node);
+                cluster.pass(1);
+            }
+        });
     }
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use basalt_clock::planted;
 use basalt_device_nvmf::{LinkSecret, replica_nqn};
 use basalt_ids::VolumeId;
-use basalt_nvmf_target::{AllowedHosts, HostRule, SubsystemConfig, Target, TargetError};
+use basalt_nvmf_target::{AllowedHosts, HostRule, Hosts, SubsystemConfig, Target, TargetError};
 use basalt_nvmf_transport::{ControllerIdRange, Nqn};
 use basalt_reactor::{Handle, Task};
 
@@ -58,15 +58,9 @@ impl Replicas {
         };
         let calls =
             CallQueue::start(&self.handle, Rc::clone(&export.responder), Rc::clone(&export.forwarded));
-        // An authenticated host must not be allowed before its proof is required.
-        let at_first = match secret {
-            LinkSecret::ClearText(_) => allowed(&nqn, &[secret]),
-            LinkSecret::Authenticated(_) => AllowedHosts::default(),
-        };
-        self.target.add_member_subsystem(config, at_first, calls)?;
+        self.target.add_member_subsystem(config, AllowedHosts::default(), calls)?;
         self.exported.borrow_mut().insert(export.volume, Exported { nqn: nqn.clone(), secret, grace: None });
-        self.require_proofs(&nqn, secret)?;
-        self.target.set_allowed_hosts(&nqn, allowed(&nqn, &[secret]))
+        self.target.set_hosts(&nqn, hosts(&nqn, &[secret]))
     }
 
     /// Removes the subsystem of a replica, which ends its links.
@@ -80,13 +74,12 @@ impl Replicas {
 
     fn rekey(&self, exported: &mut Exported, secret: LinkSecret) -> Result<(), TargetError> {
         let (nqn, target, handle) = (exported.nqn.clone(), Arc::clone(&self.target), self.handle.clone());
-        self.require_proofs(&nqn, secret)?;
-        target.set_allowed_hosts(&nqn, allowed(&nqn, &[exported.secret, secret]))?;
+        target.set_hosts(&nqn, hosts(&nqn, &[exported.secret, secret]))?;
         exported.secret = secret;
         let grace = self.handle.spawn(async move {
             handle.sleep(FORMER_KEY_GRACE).await;
             if !planted!("link-former-key-stays")
-                && let Err(error) = target.set_allowed_hosts(&nqn, allowed(&nqn, &[secret]))
+                && let Err(error) = target.set_hosts(&nqn, hosts(&nqn, &[secret]))
             {
                 tracing::warn!(%error, "cannot withdraw the former key of a replica");
             }
@@ -94,23 +87,15 @@ impl Replicas {
         exported.grace.replace(grace).into_iter().for_each(Task::abort);
         Ok(())
     }
-
-    fn require_proofs(&self, nqn: &Nqn, secret: LinkSecret) -> Result<(), TargetError> {
-        for host in secret.hosts(nqn) {
-            if let Some(keys) = host.tls {
-                self.target.set_tls_keys(nqn, &host.host, Arc::unwrap_or_clone(keys))?;
-            }
-            if let Some(credentials) = host.credentials {
-                self.target.set_credentials(nqn, &host.host, Arc::unwrap_or_clone(credentials))?;
-            }
-        }
-        Ok(())
-    }
 }
 
 /// Hosts of these secrets. Clear-text keys share one name, so only the last of them counts.
-fn allowed(nqn: &Nqn, secrets: &[LinkSecret]) -> AllowedHosts {
-    let hosts = secrets.iter().flat_map(|secret| secret.hosts(nqn));
-    let rules = hosts.map(|host| (host.host, HostRule { id: Some(host.host_id), ..HostRule::default() }));
-    AllowedHosts::Only(rules.collect())
+fn hosts(nqn: &Nqn, secrets: &[LinkSecret]) -> Hosts {
+    let (mut hosts, mut rules) = (Hosts::default(), BTreeMap::new());
+    for host in secrets.iter().flat_map(|secret| secret.hosts(nqn)) {
+        hosts.tls_keys.extend(host.tls.map(|keys| (host.host.clone(), Arc::unwrap_or_clone(keys))));
+        hosts.credentials.extend(host.credentials.map(|own| (host.host.clone(), Arc::unwrap_or_clone(own))));
+        rules.insert(host.host, HostRule { id: Some(host.host_id), ..HostRule::default() });
+    }
+    Hosts { allowed: AllowedHosts::Only(rules), ..hosts }
 }

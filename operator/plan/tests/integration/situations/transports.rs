@@ -61,6 +61,17 @@ fn the_node_that_asks_gets_a_socket_with_its_qemu_line() {
 }
 
 #[test]
+fn a_socket_is_ordered_again_if_its_target_knows_a_step_that_a_recovery_forgot() {
+    let mut world = with_socket();
+    let forgotten = Some(world.control.state.revision());
+    let revision = |world: &World| world.control.state.volumes().values().next().unwrap().attachments.revision;
+    assert!(revision(&world) < forgotten);
+    world.control.remembered = forgotten;
+    world.come_to_rest();
+    assert!(revision(&world) > forgotten && ordered(&world) == "a");
+}
+
+#[test]
 fn without_a_list_a_socket_is_made_at_the_volume_or_stays() {
     for (mut world, expected) in [(online(), "n"), (with_socket(), "a")] {
         ask(&mut world, None);

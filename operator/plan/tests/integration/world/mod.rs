@@ -61,6 +61,8 @@ pub(crate) struct Control {
     pub(crate) rebuilt_percent: u8,
     /// The host that volumes have refused last.
     pub(crate) refused_host: Option<String>,
+    /// Revision of attachments that the nodes keep until they get a higher one.
+    pub(crate) remembered: Option<basalt_model::Revision>,
     /// Change of what every daemon reports of its node.
     pub(crate) machine: fn(&mut NodeObserved),
     /// Secrets and logins that the operator reads.
@@ -508,6 +510,7 @@ impl Control {
             proofs: Default::default(),
             machine: |_| {},
             refused_host: None,
+            remembered: None,
         };
         control.apply(None, Body::Bootstrap { cluster: ClusterId::from_random(seed.into()) }).unwrap();
         control
@@ -630,7 +633,7 @@ impl Control {
                 allocated: (!volume.thin).then_some(Bytes(volume.size)),
                 shortfall: self.shortfall.clone(),
                 refused_host: self.refused_host.clone(),
-                attached_revision: volume.attached.revision.map(basalt_model::Revision),
+                attached_revision: volume.attached.revision.map(basalt_model::Revision).max(self.remembered),
                 rdma_paths: node_seen
                     .rdma_endpoints
                     .iter()
