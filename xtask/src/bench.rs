@@ -27,8 +27,8 @@ enum Subject {
     Upgrade,
     /// NVMe/TCP over loopback, target and load on a core each, beside a bare exchange of the same messages or
     /// another target; `dataplane half-open` and `dataplane memory` measure what peers cost that do nothing,
-    /// `dataplane settings` what digests and sleeping cost; `dataplane vhost` and `dataplane iscsi` measure
-    /// those targets beside SPDK's
+    /// `dataplane settings` what digests and sleeping cost; `dataplane tls`, `dataplane vhost` and
+    /// `dataplane iscsi` measure those targets beside SPDK's
     #[command(disable_help_flag = true)]
     Dataplane {
         /// As `basalt-bench --help` says: --pairs, --seconds, --vs IP:PORT --vs-nqn NQN, --transport rdma

@@ -24,6 +24,7 @@ mod settings;
 mod spdk;
 mod subject;
 mod table;
+mod tls;
 mod vhost;
 
 use std::net::{IpAddr, SocketAddr};
@@ -116,6 +117,8 @@ enum Other {
     /// The NVMe driver beside SPDK's, on SPDK's emulated controller: the bars are 1.0 for IOPS and for
     /// latency
     Nvme(nvme::Programs),
+    /// NVMe/TCP with TLS beside SPDK's target: the bars are 1.2 for 4 KiB and 1.0 for 128 KiB
+    Tls(nvme::Programs),
     /// Memory of the target with connected, idle queue pairs of depth 128: the bar is 256 MiB for 1,000
     Memory {
         /// Queue pairs
@@ -186,6 +189,9 @@ fn run(arguments: &Arguments) -> Result<()> {
         }
         Some(Other::Nvme(programs)) => {
             return nvme::run(programs, arguments.pairs, duration, &arguments.only, arguments.json);
+        }
+        Some(Other::Tls(programs)) => {
+            return tls::run(programs, arguments.pairs, duration, &arguments.only, arguments.json);
         }
         Some(Other::Serve) => return peers::serve(),
         None => {}

@@ -2,10 +2,9 @@
 //! one for the driver.
 
 use std::path::PathBuf;
-use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Result, anyhow, ensure};
 use basalt_bdev::load::{Load, LoadOptions};
 use basalt_bdev::{BlockDevice, BlockSize, conformance};
 use basalt_device_nvme::{Controller, ControllerOptions, Location, NvmeDevice};
@@ -18,7 +17,7 @@ use crate::exchange::pin;
 use crate::lines::{self, Line, Part};
 use crate::local;
 use crate::ratio::in_pairs;
-use crate::spdk::{Spdk, start_target};
+use crate::spdk::{Spdk, perf_total, start_target};
 use crate::subject::{LOAD_CORE, REGION, SUBSYSTEM, TARGET_CORE};
 
 const BLOCK: BlockSize = BlockSize::B512;
@@ -26,15 +25,15 @@ const BLOCK: BlockSize = BlockSize::B512;
 /// Programs of the measurement.
 #[derive(Clone, clap::Args)]
 pub(crate) struct Programs {
-    /// SPDK's spdk_tgt or nvmf_tgt, built with vfio-user
+    /// SPDK's spdk_tgt or nvmf_tgt; for `nvme`, built with vfio-user
     #[arg(long, value_name = "PROGRAM")]
-    spdk_target: PathBuf,
+    pub(crate) spdk_target: PathBuf,
     /// SPDK's spdk_nvme_perf
     #[arg(long, value_name = "PROGRAM")]
-    spdk_perf: PathBuf,
+    pub(crate) spdk_perf: PathBuf,
     /// A hugetlbfs with 768 MiB free
     #[arg(long, value_name = "DIR", default_value = "/dev/hugepages")]
-    huge_dir: PathBuf,
+    pub(crate) huge_dir: PathBuf,
 }
 
 const PARTS: &[Part<Rig>] = &[
@@ -118,26 +117,10 @@ impl Rig {
     }
 
     fn theirs(&self, read_percent: u8, depth: usize) -> Result<f64> {
-        let mut command = Command::new(&self.perf);
-        command.args([
-            "-r",
-            &format!("trtype:VFIOUSER subnqn:{SUBSYSTEM} traddr:{}", self.spdk.folder().display()),
-        ]);
-        // The device takes few memory regions, so all memory is in one file.
-        command.args([
-            "-g",
-            "-s",
-            "64",
-            "-o",
-            "4096",
-            "-w",
-            if read_percent == 0 { "randwrite" } else { "randread" },
-        ]);
+        let target = format!("trtype:VFIOUSER subnqn:{SUBSYSTEM} traddr:{}", self.spdk.folder().display());
+        let mut command = self.spdk.perf(&self.perf, &target, read_percent > 0);
         command.args([format!("-c[{LOAD_CORE}]"), format!("-q{depth}"), format!("-t{}", self.seconds)]);
-        let said = local::output(command.env("RUNTIME_DIRECTORY", self.spdk.folder()))?;
-        let total =
-            said.rsplit_once("Total").and_then(|(_, row)| row.split_whitespace().nth(1)?.parse().ok());
-        total.with_context(|| format!("spdk_nvme_perf printed no total: {said}"))
+        perf_total(command.args(["-s64", "-o4096"]))
     }
 
     /// Opens the device for one run: it takes one client at a time. The admin thread shares the driver's

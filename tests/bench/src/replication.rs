@@ -1,5 +1,6 @@
 //! `basalt-bench replication`: cost of replicas, rebuilds and failovers.
 
+mod logins;
 mod node;
 mod relay;
 mod volume;
@@ -33,6 +34,7 @@ pub(crate) const PARTS: &[Part<Effort>] = &[
     Part { name: "write-latency", measure: write_latency },
     Part { name: "rebuild-full", measure: full_rebuild },
     Part { name: "rebuild-throttled", measure: throttled_rebuild },
+    Part { name: "logins", measure: logins::storm },
 ];
 
 /// Size of a volume: far more than the caches hold.

@@ -51,6 +51,21 @@ impl Spdk {
         command.arg(config).arg("--huge-dir").arg(self.huge.path()).env("RUNTIME_DIRECTORY", self.folder());
         Ok(command)
     }
+
+    /// Command for `spdk_nvme_perf` with random requests. All its memory is in one file.
+    pub(crate) fn perf(&self, program: &Path, target: &str, reads: bool) -> Command {
+        let mut command = Command::new(program);
+        command.args(["-g", "-r", target, "-w", if reads { "randread" } else { "randwrite" }]);
+        command.env("RUNTIME_DIRECTORY", self.folder());
+        command
+    }
+}
+
+/// Runs `spdk_nvme_perf`, and returns its IOPS.
+pub(crate) fn perf_total(command: &mut Command) -> Result<f64> {
+    let said = crate::local::output(command)?;
+    let total = said.rsplit_once("Total").and_then(|(_, row)| row.split_whitespace().nth(1)?.parse().ok());
+    total.with_context(|| format!("spdk_nvme_perf printed no total: {said}"))
 }
 
 /// Starts a target and waits for its socket. Its log lies beside the socket.

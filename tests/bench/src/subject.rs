@@ -9,6 +9,7 @@ use basalt_bdev::BlockSize;
 use basalt_device_mem::RamDevice;
 use basalt_nvme_wire::log::AnaState;
 use basalt_nvme_wire::pdu::Digests;
+use basalt_nvmf_auth::psk::TlsKeys;
 use basalt_nvmf_host::{HostOptions, HostTransport};
 use basalt_nvmf_rdma::{RdmaMeter, RdmaTarget};
 use basalt_nvmf_target::{
@@ -132,12 +133,13 @@ pub(crate) struct Subject {
     subsystem: Nqn,
     reactor: Option<Remote>,
     transport: HostTransport,
+    tls: Option<Arc<TlsKeys>>,
 }
 
 impl Subject {
     /// Target at any address; `reactor` reports its busy time.
     pub(crate) fn new(address: SocketAddr, subsystem: Nqn, reactor: Option<Remote>) -> Self {
-        Self { address, subsystem, reactor, transport: HostTransport::Tcp }
+        Self { address, subsystem, reactor, transport: HostTransport::Tcp, tls: None }
     }
 
     /// The same target at a listener of another transport.
@@ -145,9 +147,18 @@ impl Subject {
         Self { transport, ..Self::new(address, self.subsystem.clone(), self.reactor.clone()) }
     }
 
+    /// The same target, reached with TLS.
+    pub(crate) fn with_tls(self, keys: &Arc<TlsKeys>) -> Self {
+        Self { tls: Some(Arc::clone(keys)), ..self }
+    }
+
+    pub(crate) fn address(&self) -> SocketAddr {
+        self.address
+    }
+
     fn options(&self, digests: bool) -> Result<TcpHostOptions> {
         let host = HostOptions::new(self.subsystem.clone(), Nqn::new(HOST)?, HostId([5; 16]));
-        let host = HostOptions { transport: self.transport.clone(), ..host };
+        let host = HostOptions { transport: self.transport.clone(), tls: self.tls.clone(), ..host };
         let digests = Digests { header: digests, data: digests };
         Ok(TcpHostOptions { address: self.address, host, digests })
     }
@@ -249,6 +260,12 @@ impl Served {
             });
         })?;
         Ok(bound.recv()??)
+    }
+
+    /// Makes the host use TLS, and returns the target as it reaches it.
+    pub(crate) fn require_tls(&self, keys: &Arc<TlsKeys>) -> Result<Subject> {
+        self.target.set_tls_keys(&self.subsystem, &Nqn::new(HOST)?, TlsKeys::clone(keys))?;
+        Ok(self.subject().with_tls(keys))
     }
 
     /// Address of the listener.

@@ -1,6 +1,7 @@
 //! Thin volume with a node for each replica. This file gives the orders of the control plane; the first node
 //! is the target.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -9,8 +10,8 @@ use anyhow::{Context, Result, ensure};
 use basalt_bdev::{BlockDevice, BlockSize};
 use basalt_desired::{
     AllowedHosts, AttachedHosts, Content, DesiredDisk, DesiredNode, DesiredPool, DesiredReplica,
-    DesiredReplication, DesiredVolume, EXTENT_BYTES_DEFAULT, Listener, MirrorPhase, MirrorReport, NodeReport,
-    Provision, ReplicaRole, Transport, VolumeHealth,
+    DesiredReplication, DesiredVolume, EXTENT_BYTES_DEFAULT, HostSecret, Listener, MirrorPhase, MirrorReport,
+    NodeReport, Provision, ReplicaReport, ReplicaRole, Transport, VolumeHealth,
 };
 use basalt_device_mem::{DelayDevice, Delays, RamDevice};
 use basalt_ids::{ClusterId, Epoch, Generation, PoolLayout, ReplicaId, Revision, SetVersion, VolumeId};
@@ -25,7 +26,7 @@ use uuid::Uuid;
 use super::node::Node;
 use crate::pool::rig::Rig;
 
-const NQN: &str = "nqn.2026-01.storage.basalt:bench-replication";
+pub(super) const NQN: &str = "nqn.2026-01.storage.basalt:bench-replication";
 /// Bytes of a disk beyond its replica.
 const POOL_SPARE_BYTES: u64 = 128 << 20;
 
@@ -35,6 +36,7 @@ pub(super) struct Volume {
     order: DesiredReplication,
     delay: Option<Duration>,
     revision: u64,
+    attached: AttachedHosts,
 }
 
 impl Volume {
@@ -48,13 +50,14 @@ impl Volume {
             block_size: Some(512),
             served_size: bytes,
             key: basalt_desired::LinkKey([1; 16]),
-            authenticated: false,
+            authenticated: true,
             rebuild_bandwidth: None,
             snapshots_to_take: Vec::new(),
             snapshots: Vec::new(),
             write_through: false,
         };
-        let mut volume = Self { nodes: Vec::new(), order, delay, revision: 1 };
+        let mut volume =
+            Self { nodes: Vec::new(), order, delay, revision: 1, attached: AttachedHosts::default() };
         for id in 1..=replicas {
             volume.add(ReplicaId(id.into()), ReplicaRole::InSync)?;
         }
@@ -76,6 +79,26 @@ impl Volume {
 
     pub(super) fn run_with_digests(&self, load: &Load) -> Result<LoadReport> {
         self.load(load, Digests { header: true, data: true })
+    }
+
+    /// Address of the target.
+    pub(super) fn address(&self) -> SocketAddr {
+        self.order.replicas[0].addresses[0]
+    }
+
+    /// Admits hosts by their Secrets, and waits until the target has them.
+    pub(super) fn admit(&mut self, secrets: BTreeMap<String, HostSecret>) -> Result<()> {
+        let revision = Some(self.revision);
+        self.attached = AttachedHosts { revision, secrets, ..AttachedHosts::default() };
+        self.send()?;
+        until(&self.nodes[0], |report| (report.volumes.first()?.attached_revision == revision).then_some(()))
+    }
+
+    /// Returns true if a replica misses its target, or the mirror a replica.
+    pub(super) fn has_lost_lease(&self) -> Result<bool> {
+        let reports = self.nodes.iter().map(Node::report).collect::<Result<Vec<_>>>()?;
+        let mut replicas = reports.iter().filter_map(|report| report.volumes.first()?.replica.as_ref());
+        Ok(replicas.any(ReplicaReport::is_urgent))
     }
 
     /// CPU time of all nodes.
@@ -108,7 +131,7 @@ impl Volume {
 
     fn load(&self, load: &Load, digests: Digests) -> Result<LoadReport> {
         let host = HostOptions::new(Nqn::new(NQN)?, Nqn::new(&format!("{NQN}-host"))?, HostId([2; 16]));
-        let options = TcpHostOptions { address: self.order.replicas[0].addresses[0], host, digests };
+        let options = TcpHostOptions { address: self.address(), host, digests };
         let report =
             blocking::load(&options, load, None, Polling::Adaptive { spin: Duration::ZERO }, |_| {})?;
         ensure!(report.failed == 0, "commands failed: {:?}", report.failures);
@@ -171,10 +194,9 @@ impl Volume {
         self.revision += 1;
         for (node, replica) in self.nodes.iter().zip(&self.order.replicas).rev() {
             let order = DesiredReplication { local: replica.id, ..self.order.clone() };
-            node.apply(node_order(
-                self.revision,
-                vec![volume_order(order.served_size, (self.nodes.len() > 1).then_some(order))],
-            ))?;
+            let volume = volume_order(order.served_size, (self.nodes.len() > 1).then_some(order));
+            let volume = DesiredVolume { attached: self.attached.clone(), ..volume };
+            node.apply(node_order(self.revision, vec![volume]))?;
         }
         Ok(())
     }

@@ -1,20 +1,77 @@
 //! The firewall between pods and the listeners.
 
-use anyhow::{Result, ensure};
+use std::fs::{self, File};
+use std::os::fd::AsFd as _;
+use std::sync::Arc;
+
+use anyhow::{Context, Result, anyhow, ensure};
 use basalt_e2e::pods::{BASALT, Claim, Pods, wait_until};
+use basalt_model::Login;
+use basalt_nvmf_auth::SharedKey;
+use basalt_nvmf_host::HostOptions;
+use basalt_nvmf_tcp::host::TcpHostOptions;
+use basalt_nvmf_tcp::host::blocking::Session;
+use basalt_nvmf_transport::{HostId, Nqn};
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use serde_json::{Value, json};
 
 const NODE: &str = "node-2";
 /// Addresses of that node, and of another.
 const ADDRESSES: [&str; 2] = ["10.77.0.12", "10.77.0.13"];
 
-/// A root pod that has a volume opens no connection to a listener, and its node has proved a key.
+/// A root pod that has a volume opens no connection to a listener, not even with its node's names and key.
 pub(super) fn keeps_pods_out(pods: &Pods) -> Result<()> {
     let claim = Claim::new("walled");
     let pod = claim.hold(pods, NODE)?;
-    let attachment = claim.volume(pods)?["status"]["attachments"][0].take();
-    ensure!(attachment["authentication"] == "DhChap", "{attachment}");
-    until_listeners_are(pods, &pod, false, "Firewalled")
+    let volume = claim.volume(pods)?;
+    ensure!(volume["status"]["attachments"][0]["authentication"] == "DhChap", "{}", volume["status"]);
+    until_listeners_are(pods, &pod, false, "Firewalled")?;
+    let (host, [in_pod, on_node]) = (host_of_node(pods, &volume)?, processes(pods, &pod)?);
+    connect_as(on_node, &host).context("the copy of the node's login does not work on the node")?;
+    let refusal = connect_as(in_pod, &host).err().context("a pod got in with its node's login")?;
+    ensure!(format!("{refusal:#}").contains("refused"), "{refusal:#}");
+    Ok(())
+}
+
+/// Returns all that sysfs shows of a kernel's connection. These nodes attach by FUSE, so it is taken from the
+/// record of the node service.
+fn host_of_node(pods: &Pods, volume: &Value) -> Result<TcpHostOptions> {
+    let text = |value: &Value| value.as_str().map(str::to_owned).context("a field is missing");
+    let path = format!("run/csi/{}.json", text(&volume["metadata"]["name"])?);
+    let mut record: Value = serde_json::from_slice(&fs::read(pods.nodes().folder(NODE).join(path))?)?;
+    let login: Login = serde_json::from_value(record["login"]["login"].take())?;
+    let id = HostId(text(&record["hostId"])?.parse::<uuid::Uuid>()?.into_bytes());
+    let host = HostOptions {
+        credentials: Some(Arc::new(SharedKey(&login.keys[0].0).for_login(None))),
+        ..HostOptions::new(Nqn::new(&text(&record["nqn"])?)?, Nqn::new(&text(&record["hostNqn"])?)?, id)
+    };
+    Ok(TcpHostOptions {
+        address: text(&volume["status"]["endpoint"])?.parse()?,
+        host,
+        digests: Default::default(),
+    })
+}
+
+/// Returns a process of the pod, and its parent, which runs on the node.
+fn processes(pods: &Pods, pod: &str) -> Result<[u32; 2]> {
+    let uid = pods.kubectl(&["get", "pod", pod, "--output=jsonpath={.metadata.uid}"])?;
+    let read = |pid: u32, file: &str| fs::read_to_string(format!("/proc/{pid}/{file}")).ok();
+    let is_in_pod = |pid| read(pid, "cgroup").is_some_and(|groups| groups.contains(uid.trim()));
+    let parent =
+        |pid| read(pid, "status")?.lines().find_map(|line| line.strip_prefix("PPid:")?.trim().parse().ok());
+    let all = fs::read_dir("/proc")?.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
+    let mut pairs = all.filter(|pid| is_in_pod(*pid)).filter_map(|pid| Some([pid, parent(pid)?]));
+    pairs.find(|[_, parent]| !is_in_pod(*parent)).context("the pod has no process")
+}
+
+/// Connects from the network namespace of a process.
+fn connect_as(pid: u32, host: &TcpHostOptions) -> Result<()> {
+    let connect = || {
+        let network = File::open(format!("/proc/{pid}/ns/net"))?;
+        move_into_link_name_space(network.as_fd(), Some(LinkNameSpaceType::Network))?;
+        Ok(Session::connect(host).map(drop)?)
+    };
+    std::thread::scope(|scope| scope.spawn(connect).join()).map_err(|_| anyhow!("the host panicked"))?
 }
 
 pub(super) fn follows_its_settings(pods: &Pods) -> Result<()> {
