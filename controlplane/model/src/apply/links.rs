@@ -18,7 +18,8 @@ impl State {
     ) -> Result<Receipt, Refusal> {
         let mut ids: Vec<VolumeId> = match name {
             Some(name) => {
-                let id = self.active(name, None)?.id;
+                let id =
+                    self.volume_named(name).ok_or_else(|| Refusal::NoSuchVolume { volume: name.clone() })?.id;
                 self.snapshots_of(id).map(|snapshot| snapshot.id).chain([id]).collect()
             }
             None => {

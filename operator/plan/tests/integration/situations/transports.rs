@@ -64,7 +64,8 @@ fn the_node_that_asks_gets_a_socket_with_its_qemu_line() {
 fn a_socket_is_ordered_again_if_its_target_knows_a_step_that_a_recovery_forgot() {
     let mut world = with_socket();
     let forgotten = Some(world.control.state.revision());
-    let revision = |world: &World| world.control.state.volumes().values().next().unwrap().attachments.revision;
+    let revision =
+        |world: &World| world.control.state.volumes().values().next().unwrap().attachments.revision;
     assert!(revision(&world) < forgotten);
     world.control.remembered = forgotten;
     world.come_to_rest();
