@@ -53,7 +53,8 @@ pub(crate) fn a_claim_fails_over(cluster: &Cluster) {
         claim.unmount();
         machine.sh(NOTHING_IS_LEFT);
 
-        let by_nvme = Claim { method: "nvme-tcp", ..claim };
+        let mut by_nvme = Claim { method: "nvme-tcp", ..claim };
+        by_nvme.context.insert("attach".to_owned(), by_nvme.method.to_owned());
         by_nvme.mount();
         by_nvme.verify();
         assert_eq!(wwid, format!("mpath-2{}", machine.sh("tr -d - </sys/block/nvme0n1/nguid")));
