@@ -1,9 +1,9 @@
 //! [`Disk`] on a directory of the real file system.
 
 use super::{Disk, DiskError, DiskFile};
-use std::fs::{File, OpenOptions};
+use std::fs::{File, OpenOptions, Permissions};
 use std::io;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 /// A directory of the operating system, locked against a second user.
@@ -18,10 +18,13 @@ pub struct DirectoryDisk {
 const LOCK: &str = "LOCK";
 
 impl DirectoryDisk {
-    /// Opens a directory, creating it when it is missing. Fails when another process uses it.
+    /// Opens a directory, creating it when it is missing. Fails when another process uses it. The log holds
+    /// keys, so the directory is closed to other users.
     pub fn open(path: &Path) -> Result<Self, DiskError> {
         let error = |operation, source| DiskError::new(operation, &path.display().to_string(), source);
         std::fs::create_dir_all(path).map_err(|source| error("create", source))?;
+        // Only its owner may do that. New files are private in any case.
+        std::fs::set_permissions(path, Permissions::from_mode(0o700)).ok();
         let lock = OpenOptions::new()
             .create(true)
             .truncate(false)
@@ -77,7 +80,7 @@ impl Disk for DirectoryDisk {
     }
 
     fn create(&mut self, name: &str) -> Result<DirectoryFile, DiskError> {
-        self.file(name, OpenOptions::new().create_new(true), "create")
+        self.file(name, OpenOptions::new().create_new(true).mode(0o600), "create")
     }
 
     fn open(&mut self, name: &str) -> Result<DirectoryFile, DiskError> {

@@ -277,3 +277,15 @@ fn the_operating_systems_files_do_the_same() {
     let log = open().unwrap();
     assert_eq!((log.snapshot().unwrap().index, log.last_index().unwrap()), (8, 11));
 }
+
+#[test]
+fn other_users_cannot_read_a_directory_or_its_new_files() {
+    use crate::disk::Disk as _;
+    use std::os::unix::fs::PermissionsExt as _;
+
+    let folder = tempfile::tempdir().unwrap();
+    std::fs::set_permissions(folder.path(), std::fs::Permissions::from_mode(0o755)).unwrap();
+    crate::disk::DirectoryDisk::open(folder.path()).unwrap().create("new").unwrap();
+    let mode = |name| folder.path().join(name).metadata().unwrap().permissions().mode() & 0o777;
+    assert_eq!([mode("."), mode("new")], [0o700, 0o600]);
+}
