@@ -35,7 +35,7 @@ pub(crate) enum KeysCommand {
     /// Replace the keys of the links between replicas; hosts pause once, as for a planned move
     RotateLinks {
         /// The volume, or its claim as NAMESPACE/CLAIM; its snapshots are included
-        #[arg(required_unless_present = "all")]
+        #[arg(required_unless_present = "all", value_name = "VOLUME|--all")]
         volume: Option<String>,
         /// Every volume and snapshot
         #[arg(long, conflicts_with = "volume")]

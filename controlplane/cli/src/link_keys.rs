@@ -30,13 +30,16 @@ pub(crate) async fn rotate(
     let poll = async || {
         let left = replicated(client, volume.as_ref(), |set| set.link_key_expired).await?;
         let words = |one| {
-            format!("{} left, such as {one}; a volume needs all its in-sync replicas online", left.len())
+            format!(
+                "{} left, such as {one}; a volume must be served, with all its in-sync replicas online",
+                left.len()
+            )
         };
         Ok(left.first().map(words).map_or(Poll::Done(()), Poll::Left))
     };
     wait.until("the link keys are rotated", poll).await?;
     if format == Format::Json {
-        return print_json(&json!({ "rotated": names }));
+        return print_json(&json!({ "keys": names, "done": wait.is_asked() }));
     }
     if names.is_empty() {
         print_line("no key was rotated: only volumes with replicas have links");

@@ -143,7 +143,7 @@ impl ProofReader {
 
 fn parse(secret: Secret) -> Result<HostSecret, String> {
     if secret.type_.as_deref() != Some(HOST_TYPE) {
-        return Err(format!("create it again with --type={HOST_TYPE}"));
+        return Err(format!("it has another type: name a Secret that was created with --type={HOST_TYPE}"));
     }
     let version = [secret.uid(), secret.resource_version()].map(Option::unwrap_or_default).join("/");
     let text = |(key, ByteString(bytes))| Some((key, String::from_utf8(bytes).ok()?));

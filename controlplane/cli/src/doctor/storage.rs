@@ -24,7 +24,7 @@ type Class = (&'static str, Severity, &'static str);
 
 /// Class of a line of `status`, by the first of these words that it has. A line without
 /// a class tells of work in progress.
-const LINES: [(&str, Option<Class>); 23] = [
+const LINES: [(&str, Option<Class>); 24] = [
     ("drain of node ", Some(("work", Warning, "see docs/operate/maintenance.md"))),
     ("rebalance: ", None),
     (": Evacuat", Some(("health", Warning, "replace the disk; see docs/operate/disks.md"))),
@@ -32,6 +32,7 @@ const LINES: [(&str, Option<Class>); 23] = [
     (": Full: ", Some(("room", Error, GROW))),
     (": OutOfSpace: ", Some(("room", Error, GROW))),
     (": NearFull: ", Some(("room", Warning, GROW))),
+    (": Unavailable: Locked: ", Some(("health", Error, "bring its key back; see docs/guide/encryption.md"))),
     (
         ": Unavailable: ",
         Some(("health", Error, "bring its nodes and disks back; see docs/operate/replicas.md")),

@@ -42,6 +42,16 @@ pub(super) struct Volume {
 impl Volume {
     /// Serves a volume and writes all of it. `delay` is the time that its disks take for a request.
     pub(super) fn filled(replicas: u8, bytes: u64, delay: Option<Duration>) -> Result<Self> {
+        Self::with_links(false, replicas, bytes, delay)
+    }
+
+    /// The same with links that use TLS if they are `authenticated`.
+    pub(super) fn with_links(
+        authenticated: bool,
+        replicas: u8,
+        bytes: u64,
+        delay: Option<Duration>,
+    ) -> Result<Self> {
         let order = DesiredReplication {
             local: ReplicaId(1),
             target: None,
@@ -50,7 +60,7 @@ impl Volume {
             block_size: Some(512),
             served_size: bytes,
             key: basalt_desired::LinkKey([1; 16]),
-            authenticated: true,
+            authenticated,
             rebuild_bandwidth: None,
             snapshots_to_take: Vec::new(),
             snapshots: Vec::new(),
