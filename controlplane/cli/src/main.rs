@@ -191,8 +191,7 @@ fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let settings = arguments.settings;
-    let done = |()| ExitCode::SUCCESS;
+    let (settings, done) = (arguments.settings, |()| ExitCode::SUCCESS);
     match arguments.command {
         Command::Manage(command) => runtime.block_on(manage::run(&settings, command, format)).map(done),
         Command::Cordon(asked) => runtime.block_on(cordon::cordon(&settings, asked, format)).map(done),
@@ -248,10 +247,9 @@ fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
                 Command::AbandonPool { node, pool, disks_are_lost } => {
                     cluster::abandon_pool(&client, &node, &pool, disks_are_lost, format).await
                 }
-                Command::Recover(_) | Command::Pool(_) => Ok(()),
-                Command::Manage(_) | Command::Cordon(_) | Command::Uncordon(_) => Ok(()),
                 Command::Adopt(arguments) => adopt::run(&client, &settings, &arguments, format).await,
-                Command::Doctor(_) | Command::SupportBundle(_) => Ok(()),
+                Command::Manage(_) | Command::Cordon(_) | Command::Uncordon(_) | Command::Pool(_) => Ok(()),
+                Command::Recover(_) | Command::Doctor(_) | Command::SupportBundle(_) => Ok(()),
                 Command::Perf(_) | Command::Verify(_) | Command::Completions { .. } => Ok(()),
             }?;
             Ok(ExitCode::SUCCESS)

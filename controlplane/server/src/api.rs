@@ -1,7 +1,9 @@
 //! The service `basalt.api.v1.ControlPlane`.
 
-use basalt_core::{Page, Read, ReadResult};
-use basalt_model::{Mutation, NodeName, RunningTime, SnapshotName, VolumeName};
+mod fields;
+
+use basalt_core::{Read, ReadResult};
+use basalt_model::{Mutation, RunningTime};
 use basalt_proto::api::{
     self, control_plane_client::ControlPlaneClient, control_plane_server::ControlPlane, get_snapshot_request,
     get_volume_request, purge_trash_request,
@@ -10,16 +12,12 @@ use basalt_wire::{self as wire, WireError};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Response, Status};
 
+use self::fields::{field, node_name, page, snapshot_name, volume_name};
 use crate::{
     driver::About,
     edge::{self, Changed, Edge},
     errors, watch,
 };
-
-/// Largest page size; larger requests are capped.
-const PAGE_MAX: u32 = 1_000;
-/// Page size when none is asked for.
-const PAGE_DEFAULT: u32 = 100;
 
 /// The service.
 #[derive(Debug, Clone)]
@@ -567,28 +565,6 @@ impl ControlPlane for ControlPlaneService {
         let (_, message) = edge::open(request)?;
         self.watches.start(self.edge.clone(), message).map(Response::new)
     }
-}
-
-fn page(size: u32, token: String) -> Page {
-    let limit = if size == 0 { PAGE_DEFAULT } else { size.min(PAGE_MAX) };
-    // Lossless on every supported platform.
-    Page { after: Some(token).filter(|token| !token.is_empty()), limit: limit as usize }
-}
-
-fn node_name(name: &str) -> Result<NodeName, Status> {
-    wire::name("name", name).map_err(|error| errors::invalid(&error))
-}
-
-fn volume_name(name: &str) -> Result<VolumeName, Status> {
-    wire::name("name", name).map_err(|error| errors::invalid(&error))
-}
-
-fn snapshot_name(name: &str) -> Result<SnapshotName, Status> {
-    wire::name("name", name).map_err(|error| errors::invalid(&error))
-}
-
-fn field<T>(name: &'static str, value: Option<T>) -> Result<T, Status> {
-    value.ok_or_else(|| errors::invalid(&WireError::Missing { field: name }))
 }
 
 fn not_found(message: String) -> Status {

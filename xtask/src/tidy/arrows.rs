@@ -300,6 +300,7 @@ const ARROWS: &[(&str, &[&str])] = &[
             "lvol",
             "model",
             "nvme-wire",
+            "nvmf-auth",
             "nvmf-host",
             "nvmf-rdma",
             "nvmf-target",

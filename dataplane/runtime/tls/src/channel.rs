@@ -134,8 +134,8 @@ impl Channel {
         if count == 0 && !self.has_ended {
             match self.stream.get_mut().fill(wire)? {
                 Received::Bytes(bytes) => {
-                    // SPDK's send buffer for TLS holds one record (`g_ssl_impl_opts` in module/sock/posix/posix.c),
-                    // and Linux delays the acknowledgement of a single segment by 40 ms.
+                    // SPDK's send buffer for TLS holds one record (`g_ssl_impl_opts` in
+                    // module/sock/posix/posix.c), and Linux acknowledges a single segment only after 40 ms.
                     if (RECORD_BYTES..2 * RECORD_BYTES).contains(&bytes) {
                         wire.acknowledge();
                     }

@@ -138,7 +138,7 @@ impl World {
         Ok(())
     }
 
-    /// Dials all replicas of a volume or snapshot from a host's machine, and counts those that accept the key.
+    /// Dials all replicas of a volume or snapshot with a key, and counts those that accept it.
     fn links_opened_by(&mut self, id: VolumeId, secret: LinkSecret) -> Result<usize, Violation> {
         let of_volume = self.state.volumes().get(&id).and_then(|volume| volume.replication.as_ref());
         let replication = of_volume.or_else(|| self.state.snapshots().get(&id)?.replication.as_ref());
