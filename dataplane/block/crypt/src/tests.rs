@@ -123,7 +123,7 @@ fn every_sector_is_that_of_the_xts_of_openssl() {
         for (index, sector) in (0..).zip(plaintext.chunks_mut(SECTOR_BYTES)) {
             // Whole batches of zeroes, single sectors, and sectors that only begin with them.
             let zeroes =
-                if (8..16).contains(&index) { 512 } else { [0, 0, 511, 512][random.below(4) as usize] };
+                if (8..16).contains(&index) { 512 } else { [0, 0, 511, 512][usize::from(sector[511] % 4)] };
             sector[..zeroes].fill(0);
             let tweak = u128::from(first.wrapping_add(index)).to_le_bytes();
             let ciphertext = encrypt(Cipher::aes_256_xts(), &key, Some(&tweak), sector).unwrap();
