@@ -55,9 +55,10 @@ pub(crate) fn collector(driver: Arc<OnceLock<Driver>>, data_dir: PathBuf) -> Col
                 exposition
             });
             let mut exposition = seen.await.unwrap_or_default();
+            let used = tokio::task::spawn_blocking(move || directory_bytes(&data_dir)).await;
             exposition
                 .family("basalt_control_disk_used_bytes", "Bytes of the log and the snapshots")
-                .sample(&[], float(directory_bytes(&data_dir)));
+                .sample(&[], float(used.unwrap_or_default()));
             exposition
         })
     })

@@ -118,7 +118,12 @@ impl Credentials {
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
-            match self.reload_if_changed() {
+            // A read may wait seconds for a busy disk, and would hold up the runtime's heartbeats.
+            let this = Arc::clone(&self);
+            let Ok(reloaded) = tokio::task::spawn_blocking(move || this.reload_if_changed()).await else {
+                return;
+            };
+            match reloaded {
                 Ok(true) => tracing::info!(identity = %self.identity, "certificates were reloaded"),
                 Ok(false) => {}
                 Err(error) => {

@@ -2,7 +2,14 @@
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
-use std::{io, net::SocketAddr, path::Path, sync::Arc};
+use std::{
+    io,
+    net::SocketAddr,
+    path::Path,
+    process::Command,
+    sync::{Arc, mpsc},
+    time::Duration,
+};
 
 use basalt_identity::{
     CertificateAuthority, Connector, Credentials, Identity, IdentityError, Role, Security, SubjectName,
@@ -92,6 +99,26 @@ async fn a_process_never_changes_its_identity() {
         std::fs::rename(path("n2"), path("n1")).unwrap();
     }
     assert!(node.reload_if_changed().is_err());
+}
+
+#[tokio::test]
+async fn a_reload_that_waits_for_the_disk_stalls_no_other_task() {
+    const LONG: Duration = Duration::from_secs(60);
+    let directory = tempfile::tempdir().unwrap();
+    let node = credentials(directory.path(), "c1", Role::Node, "n1");
+    let key = directory.path().join("node-n1.key");
+    std::fs::remove_file(&key).unwrap();
+    assert!(Command::new("mkfifo").arg(&key).status().unwrap().success());
+    tokio::spawn(node.follow_files(LONG));
+    let other_task = tokio::task::spawn_blocking(move || {
+        // The open returns once the reload has begun, whose read then lasts until the close (fifo(7)).
+        let _writer = std::fs::File::create(&key).unwrap();
+        std::fs::remove_file(&key).unwrap();
+        let (sender, has_run) = mpsc::channel();
+        tokio::spawn(async move { sender.send(()) });
+        has_run.recv_timeout(LONG)
+    });
+    assert_eq!(other_task.await.unwrap(), Ok(()));
 }
 
 #[test]
