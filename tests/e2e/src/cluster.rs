@@ -12,12 +12,15 @@ use serde_json::{Value, json};
 use crate::Error;
 use crate::mounts::Mount;
 use crate::process::{run, succeeded};
-use crate::programs::program;
+use crate::programs::{PROGRAMS_ENV, program};
 
 /// Environment variable with the path of `cargo xtask`'s program; `cargo xtask test` sets it.
 pub const XTASK_ENV: &str = "BASALT_XTASK";
 /// File by which `up` knows its folder (`MARKER` in xtask/src/up/state.rs).
 const MARKER: &str = "basalt-development-cluster";
+/// Programs that `up` runs (`CLUSTER` in xtask/src/programs.rs).
+const PROGRAMS: [&str; 5] =
+    ["basalt-control", "basaltd", "basalt-operator", "kubectl-basalt", "basalt-certificates"];
 
 /// Running cluster; stopped and removed when dropped.
 #[derive(Debug)]
@@ -28,8 +31,8 @@ pub struct Cluster {
     origin: Origin,
     /// Lines that `up` wrote on its standard output.
     announced: Vec<String>,
-    /// File system of the processes' data directories, if they are in memory.
-    _data: Option<Mount>,
+    /// File system of the programs and their files, if they are in memory.
+    memory: Option<Mount>,
 }
 
 /// Starter of a cluster's processes.
@@ -49,23 +52,30 @@ impl Cluster {
     /// # Errors
     /// [`Error::Failed`] with the output of `up`.
     pub fn up(state: &Path) -> Result<Self, Error> {
-        Self::new(state, &state.join("kube/kubeconfig"), Origin::Up)
+        Self::new(state, &state.join("kube/kubeconfig"), Origin::Up, None)
     }
 
-    /// Brings a new cluster up whose members and daemons have their data directories in memory; the pools
-    /// stay on the disk. A build there can hold each sync up for seconds, and raft then has no leader.
+    /// Brings a new cluster up whose programs, data directories and logs are in memory; the pools stay on the
+    /// disk. A build there can hold each sync, log line and page fault up for seconds, and raft then has no
+    /// leader.
     ///
     /// # Errors
     /// As [`Cluster::up`] and [`Mount::in_memory`].
     pub fn up_in_memory(state: &Path) -> Result<Self, Error> {
-        let data = Mount::in_memory(&state.with_extension("data"), 2048)?;
+        let memory = Mount::in_memory(&state.with_extension("memory"), 3072)?;
+        let link = |name| {
+            fs::create_dir(memory.path().join(name))?;
+            std::os::unix::fs::symlink(memory.path().join(name), state.join(name))
+        };
         fs::create_dir(state)
             .and_then(|()| fs::write(state.join(MARKER), ""))
-            .and_then(|()| std::os::unix::fs::symlink(data.path(), state.join("data")))
+            .and_then(|()| ["data", "logs"].into_iter().try_for_each(link))
             .map_err(Error::file("making", state))?;
-        let mut cluster = Self::up(state)?;
-        cluster._data = Some(data);
-        Ok(cluster)
+        for name in PROGRAMS {
+            let built = program(name)?;
+            fs::copy(&built, memory.path().join(name)).map_err(Error::file("copying", &built))?;
+        }
+        Self::new(state, &state.join("kube/kubeconfig"), Origin::Up, Some(memory))
     }
 
     /// Brings a cluster up on an apiserver that runs already.
@@ -73,19 +83,19 @@ impl Cluster {
     /// # Errors
     /// As [`Cluster::up`].
     pub fn up_on(state: &Path, kubeconfig: &Path) -> Result<Self, Error> {
-        Self::new(state, kubeconfig, Origin::UpOnApiserver)
+        Self::new(state, kubeconfig, Origin::UpOnApiserver, None)
     }
 
     /// Returns the commands for a cluster whose processes the test runs itself.
     pub(crate) fn at(state: &Path, kubeconfig: &Path) -> Result<Self, Error> {
         let kubectl = Kubernetes::ensure(&mut |_| ())?.kubectl();
         let (state, kubeconfig) = (state.to_owned(), kubeconfig.to_owned());
-        Ok(Self { state, kubeconfig, kubectl, origin: Origin::Test, announced: Vec::new(), _data: None })
+        Ok(Self { state, kubeconfig, kubectl, origin: Origin::Test, announced: Vec::new(), memory: None })
     }
 
-    fn new(state: &Path, kubeconfig: &Path, origin: Origin) -> Result<Self, Error> {
+    fn new(state: &Path, kubeconfig: &Path, origin: Origin, memory: Option<Mount>) -> Result<Self, Error> {
         let mut cluster = Self::at(state, kubeconfig)?;
-        cluster.origin = origin;
+        (cluster.origin, cluster.memory) = (origin, memory);
         let output = cluster.start()?;
         cluster.announced = String::from_utf8_lossy(&output).lines().map(str::to_owned).collect();
         Ok(cluster)
@@ -297,6 +307,7 @@ impl Cluster {
         let program = std::env::var_os(XTASK_ENV).ok_or(Error::NoPrograms)?;
         let mut command = Command::new(program);
         command.args(args).arg("--state-dir").arg(&self.state);
+        command.envs(self.memory.as_ref().map(|memory| (PROGRAMS_ENV, memory.path())));
         if self.origin == Origin::UpOnApiserver {
             // An existing cluster comes with its kubectl.
             let ours = self.kubectl.parent().map(Path::to_owned);
