@@ -19,6 +19,7 @@ pub mod real;
 mod remote;
 pub mod sim;
 mod socket;
+mod spin;
 mod stats;
 pub mod sync;
 mod thread;

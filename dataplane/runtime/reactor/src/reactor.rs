@@ -13,6 +13,7 @@ use crate::driver::{DiskCompletion, Driver, Progress, SocketId};
 use crate::executor::{Tasks, drop_all, run_ready};
 use crate::handle::{Handle, Local, Pollers, drop_pollers, run_pollers};
 use crate::remote::{Remote, Shared};
+use crate::spin::Spin;
 use crate::timer::Timers;
 use crate::watch::Watches;
 
@@ -152,10 +153,10 @@ impl Reactor {
         let stats = &local.shared.stats;
         // A turn lasts until the next one begins, so one clock read per turn is enough.
         let mut last: Option<(Instant, bool)> = None;
-        let mut spin = Duration::ZERO;
+        let mut spin = Spin::new();
         while !local.shared.stop.load(Ordering::Relaxed) {
             local.spin_until.set(match self.polling {
-                Polling::Adaptive { .. } => self.last_busy + spin,
+                Polling::Adaptive { .. } => self.last_busy + spin.time(),
                 Polling::Busy => Instant::FAR_FUTURE,
             });
             let turn = self.turn();
@@ -172,13 +173,18 @@ impl Reactor {
                 && local.shared.may_sleep()
             {
                 stats.holds(local.pollers.borrow().live(), local.tasks.borrow().len());
+                if spin.should_probe(limit) {
+                    let before = local.driver.borrow().now();
+                    std::thread::yield_now();
+                    spin.probed(before, local.driver.borrow().now());
+                }
                 local.driver.borrow_mut().wait(turn.next_timer);
                 local.shared.awake();
                 // The idle turn before it is a part of the rest.
                 stats.turn(false, 0);
                 let slept = local.driver.borrow().now() - began;
                 stats.slept(slept);
-                spin = next_spin(spin, limit, slept);
+                spin.slept(limit, began, slept);
                 last = None;
             }
             if stats.wants_sizes() {
@@ -206,20 +212,6 @@ impl Reactor {
             self.local.shared.stats.took_messages(taken as u64);
         }
         Progress::busy_if(taken > 0)
-    }
-}
-
-/// Initial spin time after a short sleep.
-const SPIN_FIRST: Duration = Duration::from_micros(10);
-
-/// Returns the spin time before the next sleep, given the length of the last one. Spinning for `limit` would
-/// have avoided a short sleep, but not a long one.
-fn next_spin(spin: Duration, limit: Duration, slept: Duration) -> Duration {
-    if slept < limit {
-        (spin * 2).max(SPIN_FIRST).min(limit)
-    } else {
-        let half = spin / 2;
-        if half < SPIN_FIRST { Duration::ZERO } else { half }
     }
 }
 
@@ -253,23 +245,5 @@ impl Drop for Reactor {
 impl fmt::Debug for Reactor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Reactor").field("polling", &self.polling).finish_non_exhaustive()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn looking_grows_with_short_sleeps_and_ends_with_long_ones() {
-        let limit = Duration::from_micros(50);
-        let mut spin = Duration::ZERO;
-        let mut seen = Vec::new();
-        for slept in [1, 1, 1, 1, 49, 50, 1000, 1000, 3] {
-            spin = next_spin(spin, limit, Duration::from_micros(slept));
-            seen.push(spin.as_micros());
-        }
-        assert_eq!(seen, [10, 20, 40, 50, 50, 25, 12, 0, 10]);
-        assert_eq!(next_spin(Duration::ZERO, Duration::ZERO, Duration::ZERO), Duration::ZERO);
     }
 }
