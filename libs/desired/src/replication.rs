@@ -151,7 +151,8 @@ pub struct MirrorReport {
     pub stored_version: SetVersion,
     /// Change of the in-sync set that the mirror waits for.
     pub request: Option<SetRequest>,
-    /// Progress of rebuilds in percent. May lag by a few seconds.
+    /// Progress of rebuilds in percent. May lag by a few seconds. A replica that waits for its rebuild is
+    /// listed with 100 if it has missed nothing.
     pub rebuilds: BTreeMap<ReplicaId, u8>,
     /// Last failure of each replica that has no session, as a sentence.
     pub failures: BTreeMap<ReplicaId, String>,

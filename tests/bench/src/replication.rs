@@ -11,12 +11,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use basalt_nvmf_tcp::host::{Load, Work};
+use basalt_reactor::Polling;
 
 use crate::lines::{Line, Part};
 use crate::local::output;
 use crate::ratio::{in_pairs, median};
 use relay::{Cost, Relay};
-use volume::Volume;
+use volume::{Setup, Volume};
 
 /// Effort for each line.
 pub(crate) struct Effort {
@@ -32,6 +33,8 @@ pub(crate) const PARTS: &[Part<Effort>] = &[
     Part { name: "failover", measure: failovers },
     Part { name: "write-cpu", measure: write_cpu },
     Part { name: "write-latency", measure: write_latency },
+    Part { name: "shared-core", measure: shared_core },
+    Part { name: "absence", measure: absence },
     Part { name: "rebuild-full", measure: full_rebuild },
     Part { name: "rebuild-throttled", measure: throttled_rebuild },
     Part { name: "logins", measure: logins::storm },
@@ -127,14 +130,47 @@ fn process_time() -> Result<Duration> {
 fn write_latency(effort: &Effort) -> Result<Vec<Line>> {
     let volumes =
         [Volume::filled(3, BYTES, Some(DEVICE_DELAY))?, Volume::filled(1, BYTES, Some(DEVICE_DELAY))?];
-    let pairs = in_pairs(effort.pairs, |_, side| {
-        Ok(volumes[side].run(&effort.writes(1))?.latency.mean().as_micros() as f64)
-    })?;
+    let pairs = latencies(effort, &volumes)?;
     Ok(vec![Line::of_costs(
         "write-latency: us at depth 1 on devices of 100 us, 3 replicas to 1",
         1.8,
         &pairs,
     )?])
+}
+
+/// Three nodes on one core: a reactor that spins there delays the peers that it waits for.
+fn shared_core(effort: &Effort) -> Result<Vec<Line>> {
+    let sleeping = Setup { core: Some(0), ..Setup::new(SMALL_BYTES) };
+    let volumes =
+        [Volume::with(3, Setup { polling: Polling::default(), ..sleeping })?, Volume::with(3, sleeping)?];
+    let name = "shared-core: us at depth 1, 3 replicas, default polling to none";
+    Ok(vec![Line::of_costs(name, 1.1, &latencies(effort, &volumes)?)?])
+}
+
+/// Pairs of the mean latencies of two volumes at depth 1, in microseconds.
+fn latencies(effort: &Effort, volumes: &[Volume; 2]) -> Result<Vec<(f64, f64)>> {
+    in_pairs(effort.pairs, |_, side| {
+        Ok(volumes[side].run(&effort.writes(1))?.latency.mean().as_micros() as f64)
+    })
+}
+
+/// The replica leaves right after the volume was filled, when all of its data still counts as unflushed.
+fn absence(effort: &Effort) -> Result<Vec<Line>> {
+    let line = |(name, bytes)| {
+        let mut volume = Volume::with(2, Setup { bytes, ..Setup::new(1 << 30) })?;
+        volume.drop_last()?;
+        let missed = volume.run(&Load { region: Some(1 << 30), ..effort.writes(1) })?.bytes;
+        volume.rebuild(None)?;
+        volume.await_rebuilt()?;
+        let copied = volume.rebuilt_bytes()?;
+        let detail = format!("{} to {} KiB", copied >> 10, missed >> 10);
+        Ok(Line::below(name, 20.0, copied as f64 / missed as f64, "ratio", detail))
+    };
+    let sizes = [
+        ("absence: bytes copied to bytes missed, volume of 1 GiB", 1 << 30),
+        ("absence: bytes copied to bytes missed, volume of 1 TiB", 1 << 40),
+    ];
+    sizes.into_iter().map(line).collect()
 }
 
 /// Two readings of a raw copy: with the digests that a rebuild has, and without.

@@ -15,6 +15,8 @@ use std::time::Duration;
 
 /// Time for which an admitted rebuild may keep failing before it yields its slot, if its nodes have no other.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// Further slots of each node, for replicas that have missed nothing. Their rebuilds move no data.
+const REJOIN_SLOTS: u32 = 64;
 
 /// Side of a rebuild. Each node has separate slots for each side.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -38,6 +40,8 @@ pub(super) struct Rebuild {
     created: Revision,
     id: VolumeId,
     replica: ReplicaId,
+    /// Slots that it may use beyond the limit of a node.
+    extra_slots: u32,
     sides: [(RebuildSide, NodeName); 2],
 }
 
@@ -45,7 +49,9 @@ pub(super) struct Rebuild {
 pub(super) fn admit<'a>(state: &'a State, queue: &'a BTreeSet<Rebuild>) -> impl Iterator<Item = Decision> {
     let mut admitted: BTreeMap<&(RebuildSide, NodeName), u32> = BTreeMap::new();
     queue.iter().filter_map(move |rebuild| {
-        let has_slot = |side| admitted.get(side).copied().unwrap_or_default() < free_slots(state, side);
+        let has_slot = |side| {
+            admitted.get(side).copied().unwrap_or_default() < free_slots(state, side, rebuild.extra_slots)
+        };
         if !rebuild.sides.iter().all(has_slot) {
             return None;
         }
@@ -67,8 +73,8 @@ pub(super) fn admit<'a>(state: &'a State, queue: &'a BTreeSet<Rebuild>) -> impl 
 }
 
 /// Returns the number of free rebuild slots of a node on one side.
-fn free_slots(state: &State, side: &(RebuildSide, NodeName)) -> u32 {
-    (state.repair.rebuilds_per_node + state.moves_on(side))
+fn free_slots(state: &State, side: &(RebuildSide, NodeName), extra: u32) -> u32 {
+    (state.repair.rebuilds_per_node + extra + state.moves_on(side))
         .saturating_sub(state.index.rebuilds.get(side).copied().unwrap_or_default())
 }
 
@@ -98,7 +104,7 @@ impl Review<'_> {
                 if stalled {
                     self.notes.timers.wake_in(STALL_TIMEOUT);
                 }
-                if !possible || (stalled && sides.iter().any(|side| free_slots(state, side) == 0)) {
+                if !possible || (stalled && sides.iter().any(|side| free_slots(state, side, 0) == 0)) {
                     self.set_role(replica, ReplicaRole::OutOfSync);
                 }
             } else if possible
@@ -106,12 +112,12 @@ impl Review<'_> {
                 && replica.size() >= replication.served_size
                 && !state.awaits_origin(volume.id, replica)
             {
+                let has_failed = self.notes.timers.held(&Condition::Failing(replica.id));
+                let progress =
+                    replication.mirror(volume.epoch).and_then(|mirror| mirror.rebuilds.get(&replica.id));
                 self.notes.queued.push(Rebuild {
-                    stalled: self
-                        .notes
-                        .timers
-                        .held(&Condition::Failing(replica.id))
-                        .then_some(volume.modified),
+                    stalled: has_failed.then_some(volume.modified),
+                    extra_slots: if progress == Some(&100) && !has_failed { REJOIN_SLOTS } else { 0 },
                     copies,
                     full: replica.in_sync_until.is_none(),
                     created: volume.created,

@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use basalt_ids::{Epoch, VolumeId};
 
+use crate::handover::HandoverPart;
+use crate::hash::PageHash;
 use crate::record::MemberRecord;
 
 /// Identifier of a session: one mirror's use of one replica. Every call carries it.
@@ -39,6 +41,14 @@ pub enum Call {
     },
     /// Snapshot to take now, in place of an uncommitted one of this id. A session has one in flight at most.
     Snapshot(VolumeId),
+    /// Bytes to read from the disk, at most [`PageHash::PER_CALL_MAX`] pages; answered by [`Reply::Hashes`].
+    Hashes(Range<u64>),
+    /// Part to keep in memory until the next [`Call::Store`]. Accepted only from the session that sent the
+    /// last one, also after its fence.
+    HandOver(HandoverPart),
+    /// Query for the kept part with this index; answered by [`Reply::Inherited`], or by [`Reply::Done`] if
+    /// there is none.
+    Inherit(u16),
 }
 
 impl Call {
@@ -55,6 +65,10 @@ pub enum Reply {
     Raised(Raised),
     /// Changed bytes, ascending. Ranges are merged until they are at most [`Reply::RANGES_MAX`].
     Changes(Vec<Range<u64>>),
+    /// Hash of each page of the range.
+    Hashes(Vec<PageHash>),
+    /// Part that an earlier mirror has handed over.
+    Inherited(HandoverPart),
 }
 
 impl Reply {

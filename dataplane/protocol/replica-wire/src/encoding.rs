@@ -9,6 +9,8 @@ use std::ops::Range;
 use basalt_ids::{Epoch, ReplicaId, SetVersion, VolumeId};
 
 use crate::call::{Call, CallError, Raised, Reply, Session};
+use crate::handover::HandoverPart;
+use crate::hash::PageHash;
 use crate::record::{MemberRecord, Regions};
 
 /// Longest call or answer in bytes.
@@ -32,10 +34,15 @@ const RELEASE: u8 = 3;
 const STORE: u8 = 4;
 const CHANGES: u8 = 5;
 const SNAPSHOT: u8 = 6;
+const HASHES: u8 = 7;
+const HAND_OVER: u8 = 8;
+const INHERIT: u8 = 9;
 
 const DONE: u8 = 0x41;
 const RAISED: u8 = 0x42;
 const CHANGED: u8 = 0x43;
+const HASHED: u8 = 0x44;
+const INHERITED: u8 = 0x45;
 const SUPERSEDED: u8 = 0x81;
 const NO_SESSION: u8 = 0x82;
 const NOT_READY: u8 = 0x83;
@@ -70,6 +77,9 @@ pub fn encode_call(session: Session, call: &Call) -> Vec<u8> {
             begin(CHANGES).words(&[range.start, range.end]).optional(since.map(VolumeId::to_bytes))
         }
         Call::Snapshot(id) => begin(SNAPSHOT).bytes(&id.to_bytes()),
+        Call::Hashes(range) => begin(HASHES).words(&[range.start, range.end]),
+        Call::HandOver(part) => begin(HAND_OVER).part(part),
+        Call::Inherit(index) => begin(INHERIT).bytes(&index.to_le_bytes()),
     };
     written.0
 }
@@ -90,6 +100,9 @@ pub fn decode_call(bytes: &[u8]) -> Result<(Session, Call), DecodeError> {
         STORE => Call::Store(reader.record()?),
         CHANGES => Call::Changes { range: reader.range()?, since: reader.optional(Reader::volume)? },
         SNAPSHOT => Call::Snapshot(reader.volume()?),
+        HASHES => Call::Hashes(reader.range()?),
+        HAND_OVER => Call::HandOver(reader.part()?),
+        INHERIT => Call::Inherit(u16::from_le_bytes(reader.array()?)),
         _ => return Err(DecodeError::Field("kind")),
     };
     Ok((session, call))
@@ -108,10 +121,11 @@ pub fn encode_answer(answer: &Result<Reply, CallError>) -> Vec<u8> {
             .last_flags(
                 record.as_ref().map_or(0, MemberRecord::flags) | if *restarted { RESTARTED } else { 0 },
             ),
-        Ok(Reply::Changes(ranges)) => {
-            let counted = begin(CHANGED).count(ranges.len());
-            ranges.iter().fold(counted, |writer, range| writer.words(&[range.start, range.end]))
+        Ok(Reply::Changes(ranges)) => begin(CHANGED).ranges(ranges),
+        Ok(Reply::Hashes(hashes)) => {
+            hashes.iter().fold(begin(HASHED).count(hashes.len()), |writer, hash| writer.bytes(&hash.0))
         }
+        Ok(Reply::Inherited(part)) => begin(INHERITED).part(part),
         Err(CallError::Superseded(epoch)) => begin(SUPERSEDED).words(&[epoch.incarnation, epoch.counter]),
         Err(CallError::NoSession) => begin(NO_SESSION),
         Err(CallError::NotReady) => begin(NOT_READY),
@@ -137,9 +151,9 @@ pub fn decode_answer(bytes: &[u8]) -> Result<Result<Reply, CallError>, DecodeErr
             record: reader.optional(Reader::record)?,
             restarted: reader.last_flags() & RESTARTED != 0,
         })),
-        CHANGED => {
-            Ok(Reply::Changes(reader.list(Reply::RANGES_MAX, Reader::range, |a, b| a.end <= b.start)?))
-        }
+        CHANGED => Ok(Reply::Changes(reader.ranges()?)),
+        HASHED => Ok(Reply::Hashes(reader.list(PageHash::PER_CALL_MAX, Reader::hash, |_, _| true)?)),
+        INHERITED => Ok(Reply::Inherited(reader.part()?)),
         SUPERSEDED => Err(CallError::Superseded(reader.epoch()?)),
         NO_SESSION => Err(CallError::NoSession),
         NOT_READY => Err(CallError::NotReady),
@@ -217,6 +231,16 @@ impl Writer {
     fn text(self, text: &str) -> Self {
         let end = (0..=TEXT_BYTES_MAX).rfind(|end| text.is_char_boundary(*end)).unwrap_or(0);
         self.count(end).bytes(&text.as_bytes()[..end])
+    }
+
+    fn ranges(self, ranges: &[Range<u64>]) -> Self {
+        ranges.iter().fold(self.count(ranges.len()), |writer, range| writer.words(&[range.start, range.end]))
+    }
+
+    fn part(self, part: &HandoverPart) -> Self {
+        self.words(&[part.set_version.0, part.within.start, part.within.end])
+            .optional(part.replica.map(|replica| replica.0.to_le_bytes()))
+            .ranges(&part.marked)
     }
 
     /// Writes a bitmap without its trailing zero words.
@@ -299,6 +323,23 @@ impl Reader<'_> {
         if range.start <= range.end { Ok(range) } else { Err(DecodeError::Field("range")) }
     }
 
+    fn ranges(&mut self) -> Decoded<Vec<Range<u64>>> {
+        self.list(Reply::RANGES_MAX, Self::range, |a, b| a.end <= b.start)
+    }
+
+    fn hash(&mut self) -> Decoded<PageHash> {
+        self.array().map(PageHash)
+    }
+
+    fn part(&mut self) -> Decoded<HandoverPart> {
+        Ok(HandoverPart {
+            set_version: SetVersion(self.word()?),
+            within: self.range()?,
+            replica: self.optional(Self::replica)?,
+            marked: self.ranges()?,
+        })
+    }
+
     fn regions(&mut self) -> Decoded<Regions> {
         let mut regions = Regions::default();
         for index in 0..self.count(Regions::WORDS)? {
@@ -339,6 +380,13 @@ mod tests {
     const RECORD_HEX: &str = "01 16 0700000000000000 0200 01000000 03000000 0200 0100000000000000 0200000000000000 \
                               0100 02000000 0000";
 
+    const PART_HEX: &str = "0700000000000000 0000000000000000 0900000000000000 01 02000000 0200";
+
+    fn part() -> HandoverPart {
+        let (set_version, replica) = (SetVersion(7), Some(ReplicaId(2)));
+        HandoverPart { set_version, replica, within: 0..9, marked: vec![1..2, 3..4] }
+    }
+
     fn record() -> MemberRecord {
         MemberRecord {
             set_version: SetVersion(7),
@@ -377,6 +425,9 @@ mod tests {
             (Call::Changes { since: None, range: 5..256 }, "05", &format!("{range_hex} 00")),
             (Call::Changes { since: Some(id), range: 5..256 }, "05", &format!("{range_hex} 01 {id_hex}")),
             (Call::Snapshot(id), "06", &id_hex),
+            (Call::Hashes(5..256), "07", range_hex),
+            (Call::HandOver(part()), "08", &format!("{PART_HEX} {SESSION_HEX}")),
+            (Call::Inherit(258), "09", "0201"),
         ] {
             let mut golden = bytes(&format!("01 {kind} {SESSION_HEX} {body}"));
             assert_eq!(encode_call(SESSION, &call), golden);
@@ -408,6 +459,11 @@ mod tests {
             ),
             (Ok(Reply::Changes(vec![1..2, 3..4])), &format!("43 0200 {SESSION_HEX}")),
             (Err(CallError::Superseded(SESSION.epoch)), "81 0100000000000000 0200000000000000"),
+            (
+                Ok(Reply::Hashes(PageHash::of_pages(b"abc"))),
+                "44 0100 ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad",
+            ),
+            (Ok(Reply::Inherited(part())), &format!("45 {PART_HEX} {SESSION_HEX}")),
             (Err(CallError::NoSession), "82"),
             (Err(CallError::NotReady), "83"),
             (Err(CallError::Failed("no".into())), "84 0200 6e6f"),
@@ -426,7 +482,12 @@ mod tests {
         let missed = ids().map(|id| (id, dirty.clone())).collect();
         let record = MemberRecord { members: ids().collect(), dirty, missed, ..record() };
         assert!(encode_call(SESSION, &Call::Store(record.clone())).len() <= MESSAGE_BYTES_MAX);
-        let ranges = Reply::Changes((0..).map(|at| at..at + 1).take(Reply::RANGES_MAX).collect());
+        let marked: Vec<_> = (0..).map(|at| at..at + 1).take(Reply::RANGES_MAX).collect();
+        let ranges = Reply::Changes(marked.clone());
+        assert!(
+            encode_call(SESSION, &Call::HandOver(HandoverPart { marked, ..part() })).len()
+                <= MESSAGE_BYTES_MAX
+        );
         for answer in [Ok(raised(Some(record))), Ok(ranges), Err(CallError::Failed("€".repeat(5000)))] {
             let bytes = encode_answer(&answer);
             assert!(bytes.len() <= MESSAGE_BYTES_MAX && decode_answer(&bytes).is_ok());

@@ -3,6 +3,8 @@
 
 mod call;
 mod encoding;
+mod handover;
+mod hash;
 mod link;
 mod record;
 mod skip;
@@ -10,6 +12,8 @@ mod skip;
 pub use call::{Call, CallError, Raised, Reply, Session};
 pub use encoding::forward::{ForwardAnswer, ForwardCall};
 pub use encoding::{DecodeError, MESSAGE_BYTES_MAX, decode_answer, decode_call, encode_answer, encode_call};
+pub use handover::HandoverPart;
+pub use hash::PageHash;
 pub use link::{Dialer, Link, LocalFuture, Responder};
 pub use record::{MemberRecord, Regions};
 pub use skip::skip_unchanged;

@@ -5,6 +5,7 @@
 //! - [`recorder`] stores member records and requests changes of the in-sync set.
 //! - [`cleaner`] clears the dirty marks of idle regions.
 //! - [`rebuild`] brings an out-of-sync replica back, with the passes of [`copy`].
+//! - [`handover`] passes the chunk log on to the successor.
 //! - [`departure`] prepares the planned removal of a healthy replica.
 //! - [`snapshot`] takes snapshots on all in-sync replicas.
 //!
@@ -14,8 +15,10 @@
 mod cleaner;
 mod copy;
 mod departure;
+mod handover;
 mod rebuild;
 mod recorder;
+mod segment;
 mod session;
 mod snapshot;
 mod takeover;
@@ -38,6 +41,8 @@ use tracing::debug;
 
 use self::departure::Departure;
 use self::session::OpenSession;
+use crate::chunk_log::ChunkLog;
+use crate::hot_regions::HotRegions;
 use crate::job::Job;
 use crate::limiter::Bucket;
 use crate::mirror::{MirrorSetup, MirrorStats};
@@ -46,7 +51,8 @@ use crate::range_lock::RangeLock;
 use crate::region_log::{Geometry, RegionLog};
 use crate::shared::{EndReason, Phase, Shared};
 
-/// Timeout of each of the two steps of a stop: draining and clearing dirty marks, then releasing the leases.
+/// Timeout of each of the two steps of a stop: draining and clearing dirty marks, then handing over and
+/// releasing the leases.
 const STOP_STEP: Duration = Duration::from_millis(200);
 /// First and longest delay between attempts at a call.
 const RETRY_FIRST: Duration = Duration::from_millis(20);
@@ -70,6 +76,8 @@ pub(crate) struct Coordinator {
 struct State {
     desired: DesiredReplication,
     log: RegionLog,
+    chunks: ChunkLog,
+    hot: HotRegions,
     /// Sessions that have a replica index. One that has just ended may still be here.
     sessions: BTreeMap<ReplicaId, Rc<OpenSession>>,
     /// Index of each required replica; empty until the takeover has fenced the replicas.
@@ -96,9 +104,12 @@ impl Coordinator {
         let shared = Arc::new(Shared::new(setup.settings, block_size, geometry, guard));
         setup.device.attach(&shared);
         let report = MirrorReport::idle(setup.epoch, MirrorPhase::Fencing);
+        let log = RegionLog::new(geometry);
         let state = RefCell::new(State {
             desired: desired.clone(),
-            log: RegionLog::new(geometry),
+            chunks: ChunkLog::new(&log, &BTreeSet::new()),
+            log,
+            hot: HotRegions::default(),
             sessions: BTreeMap::new(),
             required: BTreeMap::new(),
             rebuild_tasks: BTreeSet::new(),
@@ -148,6 +159,7 @@ impl Coordinator {
         let mut report = MirrorReport { phase, ..self.state.borrow().report.clone() };
         report.snapshots.retain(|id, _| self.state.borrow().desired.snapshots_to_take.contains(id));
         report.request.take_if(|_| phase == MirrorPhase::NeedsEpoch);
+        report.rebuilds.extend(self.state.borrow().up_to_date().map(|replica| (replica, 100)));
         report
     }
 
@@ -215,9 +227,10 @@ impl Coordinator {
     fn apply_desired(&self) {
         self.edit(|state| {
             self.publish_write_through(state);
-            let State { desired, log, report, .. } = state;
+            let State { desired, log, chunks, report, .. } = state;
             let exists = |id: &ReplicaId| desired.replicas.iter().any(|replica| replica.id == *id);
             log.missed.retain(|id, _| exists(id));
+            chunks.missed.retain(|id, _| exists(id));
             report.failures.retain(|id, _| exists(id));
             // The desired state omits a snapshot while the volume grows, but the control plane may still
             // commit it from an earlier report.
@@ -261,6 +274,8 @@ impl Coordinator {
                 let new = Geometry::new(state.desired.served_size.max(old.size), 1 << old.shift);
                 state.log.grow(new);
                 if new.shift > old.shift {
+                    state.chunks.unflushed.union_with(&shared.written_chunks.take(old));
+                    state.hot = HotRegions::default();
                     shared.dirty_stored.take();
                     shared.dirty_requested.take();
                     shared.needs_resync.store(&shared.needs_resync.load().coarsened(new.shift - old.shift));
@@ -357,6 +372,13 @@ impl State {
             .filter(|replica| replica.role.is_member())
             .map(|replica| replica.id)
             .collect()
+    }
+
+    /// Replicas that wait for a rebuild and have missed nothing.
+    fn up_to_date(&self) -> impl Iterator<Item = ReplicaId> {
+        let waiting =
+            self.log.missed.iter().filter(|(id, _)| self.role(**id) == Some(ReplicaRole::OutOfSync));
+        waiting.filter(|(_, missed)| missed.is_empty() && self.log.dirty.is_empty()).map(|(id, _)| *id)
     }
 
     /// Returns the live sessions of the given replicas.

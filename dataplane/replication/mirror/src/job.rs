@@ -191,8 +191,10 @@ impl Job {
         if self.queue.replica_set().phase == Phase::Serving { Ok(claim) } else { Err(IoError::Fenced) }
     }
 
-    /// Waits until the regions of a locked span are marked dirty on all required replicas.
+    /// Waits until the regions of a locked span are marked dirty on all required replicas, and notes its
+    /// chunks as written.
     async fn mark(&self, span: Span) -> Result<(), IoError> {
+        self.shared().written_chunks.insert(self.shared().geometry(), span);
         self.wait(|_| self.request_marks(span) || planted!("mirror-write-before-dirty-mark")).await
     }
 
@@ -305,7 +307,14 @@ impl Job {
     ) -> Outcome {
         self.queue
             .send(self.slot, mask, operation, span, || data.cloned().map_or(Payload::None, Payload::Lent));
-        poll_fn(|context| self.queue.outcome(self.slot, self.waker(context))).await
+        let outcome = poll_fn(|context| self.queue.outcome(self.slot, self.waker(context))).await;
+        // The caller still has its lock, so the cleaner sees the flag after it has drained.
+        let needs_flush = &self.shared().needs_flush;
+        let is_durable = operation.forces() && outcome.refused == 0;
+        if operation.modifies() && !is_durable && !needs_flush.load(SeqCst) {
+            needs_flush.store(!planted!("mirror-cached-write-taken-for-durable"), SeqCst);
+        }
+        outcome
     }
 
     /// Ends the sessions in `mask`, except that of the last in-sync replica. False if that one was among

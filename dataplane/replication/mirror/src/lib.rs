@@ -21,7 +21,7 @@
 //! # A write
 //!
 //! 1. It takes the range lock, so overlapping writes reach all replicas in the same order.
-//! 2. It waits until its regions are marked dirty on every required replica.
+//! 2. It waits until its regions are marked dirty on every required replica, and notes its chunks in memory.
 //! 3. It checks that the mirror has *authority*: every required replica has a session and has granted a lease
 //!    that is still valid.
 //! 4. It goes to all replicas in parallel.
@@ -51,8 +51,11 @@
 //! `job.rs`. Takeover, set changes, rebuilds and snapshots are tasks on one reactor: begin at
 //! `coordinator.rs`. The two sides meet in `shared.rs`.
 
+mod chunk_log;
+mod chunk_map;
 mod coordinator;
 mod device;
+mod hot_regions;
 mod job;
 mod latency_guard;
 mod limiter;

@@ -8,6 +8,7 @@ use basalt_clock::Instant;
 use basalt_reactor::Handle;
 
 use crate::latency_guard::{Foreground, LatencyGuard};
+use crate::span::SEGMENT_BYTES_MAX;
 
 /// Least bandwidth in bytes per second. A lower limit counts as this one, so that a raised limit takes effect
 /// soon.
@@ -18,7 +19,7 @@ const BURST: Duration = Duration::from_millis(10);
 const GUARD_INTERVAL: Duration = Duration::from_millis(20);
 /// Longest pause after a segment, as a multiple of the segment's time.
 const PAUSE_FACTOR_MAX: u32 = 32;
-/// Minimum rebuild rate of a node under any load: a segment starts at least this often. With timers and
+/// Minimum rebuild rate of a node under any load: a full segment starts at least this often. With timers and
 /// checkpoints that is 32 MiB/s, or 9 hours per TiB.
 const SEGMENT_INTERVAL_MAX: Duration = Duration::from_micros(3500);
 
@@ -56,10 +57,10 @@ impl RebuildLimiter {
         self.bucket.pace(handle, bytes, self.bandwidth.get()).await;
     }
 
-    /// Longest time for which host latency may delay the next segment of one pass. The passes of a node share
-    /// the minimum rate.
-    pub(crate) fn interval_max(&self) -> Duration {
-        SEGMENT_INTERVAL_MAX * self.guard.passes()
+    /// Longest time for which host latency may delay a pass after a segment of `bytes`. The passes of a node
+    /// share the minimum rate.
+    pub(crate) fn interval_max(&self, bytes: u64) -> Duration {
+        SEGMENT_INTERVAL_MAX.mul_f64(bytes as f64 / SEGMENT_BYTES_MAX as f64) * self.guard.passes()
     }
 
     /// Pause after a segment, as a multiple of its time. Zero lets copies run pipelined.

@@ -127,17 +127,27 @@ impl RegionLog {
     }
 
     /// Computes all regions that a returning replica lacks. Its bitmap is trusted only if its own record
-    /// shows that it is the same replica that left.
-    pub(crate) fn record_return(&mut self, replica: ReplicaId, raised: &Raised, version: SetVersion) {
-        match (self.missed.get_mut(&replica), &raised.record) {
+    /// shows that it is the same replica that left. Returns the regions that this log did not account for.
+    pub(crate) fn record_return(
+        &mut self,
+        replica: ReplicaId,
+        raised: &Raised,
+        version: SetVersion,
+    ) -> Regions {
+        let unexpected = match (self.missed.get_mut(&replica), &raised.record) {
             (Some(missed), Some(record)) if record.set_version <= version => {
-                if !planted!("mirror-rebuild-skips-dirty") {
-                    missed.union_with(&self.dirty);
-                    missed.union_with(&self.geometry.rescale(&record.dirty, record.region_shift));
+                if planted!("mirror-rebuild-skips-dirty") {
+                    return Regions::default();
                 }
+                missed.union_with(&self.dirty);
+                let mut own = self.geometry.rescale(&record.dirty, record.region_shift);
+                own.subtract(missed);
+                own
             }
-            _ => drop(self.missed.insert(replica, self.geometry.all())),
-        }
+            _ => self.geometry.all(),
+        };
+        self.missed.entry(replica).or_default().union_with(&unexpected);
+        unexpected
     }
 
     /// Clears dirty marks. The regions become missed for each replica for which `is_flushed` is false.

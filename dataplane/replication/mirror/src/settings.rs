@@ -16,8 +16,10 @@ pub struct MirrorSettings {
     /// Time that a takeover waits for silent replicas, if those that answer are blank: no mirror has served
     /// them.
     pub blank_wait: Duration,
-    /// Time without writes after which a dirty mark is cleared.
+    /// Time without writes after which a dirty mark is cleared, unless its region is hot.
     pub idle: Duration,
+    /// Most bytes of hot regions. Beyond that, those that were written longest ago lose their marks.
+    pub hot_bytes_max: u64,
     /// Least size of a region in bytes. Rounded up to a power of two, and to 4 KiB.
     pub region_bytes_min: u64,
     /// Bytes that a rebuild locks and copies at a time. Rounded to a multiple of 4 KiB, up to 128 KiB.
@@ -33,6 +35,7 @@ impl Default for MirrorSettings {
             deadline: Duration::from_secs(3),
             blank_wait: Duration::from_secs(10),
             idle: Duration::from_secs(5),
+            hot_bytes_max: 1 << 40,
             region_bytes_min: 4 << 20,
             segment_bytes: SEGMENT_BYTES_MAX,
             clear_bytes: CLEAR_EDGE_BYTES,

@@ -10,6 +10,7 @@ use basalt_bdev::{BlockDevice, BlockSize};
 use basalt_clock::{Instant, planted};
 use basalt_ids::ReplicaId;
 
+use crate::chunk_map::AtomicChunkMap;
 use crate::latency_guard::LatencyGuard;
 use crate::range_lock::RangeLock;
 use crate::region_log::{AtomicRegions, Geometry};
@@ -120,6 +121,10 @@ pub(crate) struct Shared {
     pub(crate) dirty_requested: AtomicRegions,
     /// Regions that were written since the cleaner began its round.
     pub(crate) recently_written: AtomicRegions,
+    /// Chunks that were written since the cleaner last took them.
+    pub(crate) written_chunks: AtomicChunkMap,
+    /// True if a cached or refused write has ended since the cleaner's last flush, or if there was none yet.
+    pub(crate) needs_flush: AtomicBool,
     /// Regions that were dirty at the takeover, and are not yet resynced.
     pub(crate) needs_resync: AtomicRegions,
     /// True while a snapshot has frozen writes.
@@ -163,6 +168,8 @@ impl Shared {
             dirty_stored: AtomicRegions::default(),
             dirty_requested: AtomicRegions::default(),
             recently_written: AtomicRegions::default(),
+            written_chunks: AtomicChunkMap::new(),
+            needs_flush: AtomicBool::new(true),
             needs_resync: AtomicRegions::default(),
             frozen: AtomicBool::new(false),
             write_through: AtomicBool::new(false),

@@ -17,6 +17,12 @@ pub(crate) struct Span {
     pub(crate) end: u64,
 }
 
+impl From<Range<u64>> for Span {
+    fn from(Range { start, end }: Range<u64>) -> Self {
+        Self { start, end }
+    }
+}
+
 impl Span {
     pub(crate) fn bytes(self) -> u64 {
         self.end - self.start

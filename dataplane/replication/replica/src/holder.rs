@@ -51,7 +51,7 @@ impl Responder for Holder {
                 intact: true,
                 size,
             })),
-            Call::Lease | Call::Release | Call::Store(_) | Call::Snapshot(_) => Err(CallError::NoSession),
+            _ => Err(CallError::NoSession),
         }))
     }
 

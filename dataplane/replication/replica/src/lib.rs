@@ -7,6 +7,8 @@
 
 mod changes;
 mod device;
+mod handover;
+mod hashes;
 mod holder;
 mod lease;
 mod local_link;

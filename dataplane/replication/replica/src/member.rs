@@ -16,7 +16,7 @@ use std::future::ready;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use basalt_bdev::{BlockDevice, BlockSize, DeviceState};
+use basalt_bdev::{AsyncChannel, BlockDevice, BlockSize, DeviceState};
 use basalt_clock::{Instant, mark, planted};
 use basalt_ids::{Epoch, ReplicaId, VolumeId};
 use basalt_lvol::layout::{BootId, StoredRecord};
@@ -29,6 +29,8 @@ use futures::future::{Shared, join_all, select};
 
 use crate::changes::changes;
 use crate::device::SessionDevice;
+use crate::handover::Handover;
+use crate::hashes::hashes;
 use crate::lease::Lease;
 
 type Answer = Result<Reply, CallError>;
@@ -64,6 +66,9 @@ struct Inner {
     alone_at: Cell<Option<Epoch>>,
     /// Highest epoch that the control plane is known to have issued.
     issued: Cell<Epoch>,
+    handover: RefCell<Handover>,
+    /// Channel of the open session for hashes. Each lease closes it, so that an idle replica has none.
+    hash_channel: RefCell<Option<AsyncChannel>>,
 }
 
 /// Phase of the latest session.
@@ -112,6 +117,8 @@ impl Member {
             snapshot: RefCell::default(),
             requested_snapshots: RefCell::default(),
             alone_at: Cell::default(),
+            handover: RefCell::default(),
+            hash_channel: RefCell::default(),
             issued: Cell::new(session.map(|session| session.epoch).unwrap_or_default()),
         })))
     }
@@ -198,8 +205,22 @@ impl Inner {
             Call::RaiseEpoch => return self.raise_epoch(session),
             Call::Lease => self.grant_lease(session)?,
             Call::Release => self.release(session),
-            Call::Store(_) if self.reads_only() => drop(self.check_open(session)?),
-            Call::Store(record) => return Ok(Box::pin(self.store(session, record)?)),
+            Call::Store(record) => {
+                self.check_open(session)?;
+                self.handover.borrow_mut().note_store(session);
+                if !self.reads_only() {
+                    return Ok(Box::pin(self.store(session, record)?));
+                }
+            }
+            Call::Hashes(range) => {
+                let device = self.check_open(session)?;
+                return hashes(&self.handle, &*device, &mut self.hash_channel.borrow_mut(), range);
+            }
+            Call::HandOver(part) => self.handover.borrow_mut().add(session, part)?,
+            Call::Inherit(index) => {
+                self.check_open(session)?;
+                return Ok(Box::pin(ready(Ok(self.handover.borrow().get(index)))));
+            }
             Call::Snapshot(id) => return Ok(Box::pin(self.snapshot(session, id)?)),
             Call::Changes { since, range } => {
                 self.check_open(session)?;
@@ -298,6 +319,7 @@ impl Inner {
         let now = self.handle.precise_now();
         self.lease.set(Some(Lease::new(Some(session), now)));
         self.heard.set(Some(now));
+        self.hash_channel.take();
         Ok(())
     }
 
@@ -309,7 +331,6 @@ impl Inner {
     }
 
     fn store(self: &Rc<Self>, session: Session, record: MemberRecord) -> Result<Running, CallError> {
-        self.check_open(session)?;
         if self.store.borrow().is_some() {
             return Err(CallError::NotReady);
         }
@@ -375,6 +396,7 @@ impl Inner {
         };
         self.fence.take();
         self.lease_waiter.take();
+        self.hash_channel.take();
         // Without a session the volume may be serving hosts directly, and must not be fenced. After a
         // deletion its id may belong to another replica.
         let has_session = !matches!(before, Phase::Ended) || matches!(*self.phase.borrow(), Phase::Fencing);

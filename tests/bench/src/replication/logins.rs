@@ -14,7 +14,7 @@ use basalt_nvmf_transport::{HostId, Nqn};
 use basalt_reactor::{Handle, Polling, ReactorOptions};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use super::volume::{NQN, Volume};
+use super::volume::{NQN, Setup, Volume};
 use super::{Effort, SMALL_BYTES};
 use crate::lines::Line;
 use crate::tls::KEY;
@@ -34,7 +34,7 @@ pub(super) fn storm(_: &Effort) -> Result<Vec<Line>> {
     // Both ends of all connections are in this process.
     let most = getrlimit(Resource::Nofile).maximum;
     setrlimit(Resource::Nofile, Rlimit { current: most, maximum: most })?;
-    let mut volume = Volume::with_links(true, 3, SMALL_BYTES, None)?;
+    let mut volume = Volume::with(3, Setup { authenticated: true, ..Setup::new(SMALL_BYTES) })?;
     let secrets: Vec<_> = (0..HOSTS).map(secret).collect();
     volume.admit(secrets.iter().map(|secret| (secret.host.clone(), secret.clone())).collect())?;
     let hosts = (0..).zip(&secrets).map(|(number, secret)| options(&volume, number, secret));

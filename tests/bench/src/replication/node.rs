@@ -23,11 +23,9 @@ thread_local! {
 pub(super) struct Node(ReactorThread);
 
 impl Node {
-    pub(super) fn start(disk: Arc<dyn BlockDevice>) -> Result<Self> {
-        // No spinning: the nodes share cores, and all of their CPU time is to be work.
-        let options =
-            ReactorOptions { polling: Polling::Adaptive { spin: Duration::ZERO }, ..Default::default() };
-        let node = Self(basalt_reactor::start("node", None, options, |_| {})?);
+    pub(super) fn start(disk: Arc<dyn BlockDevice>, core: Option<usize>, polling: Polling) -> Result<Self> {
+        let options = ReactorOptions { polling, ..Default::default() };
+        let node = Self(basalt_reactor::start("node", core, options, |_| {})?);
         node.call(async move |handle| {
             // With the default slack of 50 us, a device of 100 us would take half as long again.
             rustix::thread::set_current_timer_slack(Some(NonZeroU64::MIN))?;
@@ -55,6 +53,13 @@ impl Node {
 
     pub(super) fn report(&self) -> Result<NodeReport> {
         self.call(async |_| Ok(agent()?.report()))
+    }
+
+    /// Bytes that the rebuilds of its mirrors have copied.
+    pub(super) fn rebuilt_bytes(&self) -> Result<u64> {
+        self.call(async |_| {
+            Ok(agent()?.mirror_counts().iter().map(|mirror| mirror.stats.rebuilt_bytes).sum())
+        })
     }
 
     /// Time that the reactor has run, in the kernel too.

@@ -30,11 +30,34 @@ pub(super) const NQN: &str = "nqn.2026-01.storage.basalt:bench-replication";
 /// Bytes of a disk beyond its replica.
 const POOL_SPARE_BYTES: u64 = 128 << 20;
 
+/// Properties of a volume and its nodes.
+#[derive(Clone, Copy)]
+pub(super) struct Setup {
+    pub(super) bytes: u64,
+    /// Bytes from the start that hold data. The disks have no room for more.
+    pub(super) filled_bytes: u64,
+    /// Time that a disk takes for a request.
+    pub(super) delay: Option<Duration>,
+    /// True if the links use TLS.
+    pub(super) authenticated: bool,
+    /// Core to which all nodes are pinned.
+    pub(super) core: Option<usize>,
+    pub(super) polling: Polling,
+}
+
+impl Setup {
+    /// Full volume on nodes that do not spin, so that all of their CPU time is work.
+    pub(super) fn new(bytes: u64) -> Self {
+        let polling = Polling::Adaptive { spin: Duration::ZERO };
+        Self { bytes, filled_bytes: bytes, delay: None, authenticated: false, core: None, polling }
+    }
+}
+
 pub(super) struct Volume {
     nodes: Vec<Node>,
     /// Order of the replicas, one for each node. A single node does not get it.
     order: DesiredReplication,
-    delay: Option<Duration>,
+    setup: Setup,
     revision: u64,
     attached: AttachedHosts,
 }
@@ -42,16 +65,12 @@ pub(super) struct Volume {
 impl Volume {
     /// Serves a volume and writes all of it. `delay` is the time that its disks take for a request.
     pub(super) fn filled(replicas: u8, bytes: u64, delay: Option<Duration>) -> Result<Self> {
-        Self::with_links(false, replicas, bytes, delay)
+        Self::with(replicas, Setup { delay, ..Setup::new(bytes) })
     }
 
-    /// The same with links that use TLS if they are `authenticated`.
-    pub(super) fn with_links(
-        authenticated: bool,
-        replicas: u8,
-        bytes: u64,
-        delay: Option<Duration>,
-    ) -> Result<Self> {
+    /// Serves a volume, and writes as much of it as `setup` says.
+    pub(super) fn with(replicas: u8, setup: Setup) -> Result<Self> {
+        let Setup { bytes, authenticated, .. } = setup;
         let order = DesiredReplication {
             local: ReplicaId(1),
             target: None,
@@ -67,7 +86,7 @@ impl Volume {
             write_through: false,
         };
         let mut volume =
-            Self { nodes: Vec::new(), order, delay, revision: 1, attached: AttachedHosts::default() };
+            Self { nodes: Vec::new(), order, setup, revision: 1, attached: AttachedHosts::default() };
         for id in 1..=replicas {
             volume.add(ReplicaId(id.into()), ReplicaRole::InSync)?;
         }
@@ -79,7 +98,11 @@ impl Volume {
                 mirror(report).filter(|mirror| mirror.phase == MirrorPhase::Serving)
             })?;
         }
-        volume.run(&Load { bytes: 128 << 10, ..Load::new(1, Work::Fill) })?;
+        volume.run(&Load {
+            bytes: 128 << 10,
+            region: Some(setup.filled_bytes),
+            ..Load::new(1, Work::Fill)
+        })?;
         Ok(volume)
     }
 
@@ -116,11 +139,20 @@ impl Volume {
         self.nodes.iter().map(Node::cpu_time).sum()
     }
 
-    /// Drops the last replica, and puts a blank one on a new node.
-    pub(super) fn replace_last(&mut self) -> Result<()> {
+    pub(super) fn rebuilt_bytes(&self) -> Result<u64> {
+        self.nodes[0].rebuilt_bytes()
+    }
+
+    /// Takes the last replica out of the in-sync set.
+    pub(super) fn drop_last(&mut self) -> Result<()> {
         self.last()?.role = ReplicaRole::Leaving;
         self.send()?;
-        self.commit(ReplicaRole::OutOfSync)?;
+        self.commit(ReplicaRole::OutOfSync)
+    }
+
+    /// Drops the last replica, and puts a blank one on a new node.
+    pub(super) fn replace_last(&mut self) -> Result<()> {
+        self.drop_last()?;
         let id = ReplicaId(self.last()?.id.0 + 1);
         self.order.replicas.pop();
         self.nodes.pop();
@@ -169,14 +201,14 @@ impl Volume {
             "ram",
             Uuid::nil(),
             BlockSize::B512,
-            self.order.served_size + POOL_SPARE_BYTES,
+            self.setup.filled_bytes + POOL_SPARE_BYTES,
         )?);
         // Fresh memory stalls its first writer for milliseconds per huge page, which no disk does.
         Rig::new()?.fill(&*disk)?;
-        if let Some(delay) = self.delay {
+        if let Some(delay) = self.setup.delay {
             disk = Arc::new(DelayDevice::new(disk, Delays { read: delay, write: delay, flush: delay }));
         }
-        let node = Node::start(disk)?;
+        let node = Node::start(disk, self.setup.core, self.setup.polling)?;
         node.apply(node_order(self.revision, Vec::new()))?;
         let addresses = vec![until(&node, |report| report.endpoints.first().copied())?];
         let slot = u8::try_from(self.nodes.len())?;

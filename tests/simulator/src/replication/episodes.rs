@@ -9,6 +9,7 @@ use crate::data::volume::Ask;
 use crate::run::Violation;
 use crate::{catalogue, event};
 use basalt_clock::{Random, fault};
+use basalt_desired::ReplicaRole;
 use std::time::Duration;
 
 /// Time after which an episode goes on without its cue.
@@ -224,7 +225,10 @@ impl World {
                     mirror.request.as_ref().is_some_and(|request| Some(request.from) == volume.roles.version)
                 }),
                 Cue::Set => volume.roles.version > before.version,
-                Cue::Copy => volume.mirror.as_ref().is_some_and(|mirror| !mirror.rebuilds.is_empty()),
+                Cue::Copy => {
+                    volume.roles.replicas.values().any(|role| *role == ReplicaRole::Rebuilding)
+                        && volume.mirror.as_ref().is_some_and(|mirror| !mirror.rebuilds.is_empty())
+                }
                 Cue::Whole => world.unrepaired().is_none(),
                 Cue::Mark(_) => is_hit(&world.breakpoints),
             }

@@ -139,7 +139,7 @@ pub(super) const SCRIPTS: &[Script] = &[
     },
     Script {
         name: "power failure of a clean member",
-        bugs: &["mirror-dirty-cleared-before-flush"],
+        bugs: &["mirror-dirty-cleared-before-flush", "mirror-cached-write-taken-for-durable"],
         steps: &[Load, Quiet, WRITE, CLEAN, Strike(PowerFailure, Standby, 10), OneOf(&[Kill, HostAbort], Target, 300)],
     },
     Script {
@@ -154,7 +154,10 @@ pub(super) const SCRIPTS: &[Script] = &[
     },
     Script {
         name: "fault in a rebuild",
-        bugs: &["mirror-rebuild-skips-dirty", "mirror-stale-replica-readmitted"],
+        bugs: &[
+            "mirror-rebuild-skips-dirty", "mirror-stale-replica-readmitted", "mirror-rebuild-skips-unflushed-chunks",
+            "mirror-compares-first-page-only",
+        ],
         steps: &[Load, OneOf(CRASH, Standby, 500), Await(Set), Load, Await(Copy), Load, Load, OneOf(CRASH, Outsider, 100)],
     },
     Script {
@@ -167,8 +170,32 @@ pub(super) const SCRIPTS: &[Script] = &[
     },
     Script {
         name: "trim without a member",
-        bugs: &["mirror-copies-one-sides-changes", "mirror-missed-writes-not-logged"],
+        bugs: &["mirror-copies-one-sides-changes", "mirror-missed-writes-not-logged", "mirror-missed-chunks-not-logged"],
         steps: &[Quiet, CLEAN, Strike(Kill, Standby, 4_500), Await(Set), Ask(Discard), Load],
+    },
+    Script {
+        name: "move without a member",
+        bugs: &["mirror-handover-omits-written-chunks", "mirror-handover-hides-missed-chunks"],
+        steps: &[
+            Quiet, Strike(Kill, Standby, 6_000), Await(Set), Load, Sleep(310), Load, Strike(ControlCut, Target, 1_000),
+            Act(Move, Standby), Load, Sleep(20), Load, Await(Serving),
+        ],
+    },
+    Script {
+        name: "crash after a move without a member",
+        bugs: &["member-keeps-old-handover"],
+        steps: &[
+            Quiet, Strike(Kill, Standby, 8_000), Await(Set), WRITE, Act(Move, Standby), Await(Epoch), Await(Serving), WRITE, Load,
+            Load, Sleep(100), Strike(Outage, Target, 300), Strike(Kill, Target, 5),
+        ],
+    },
+    Script {
+        name: "fault in a handover",
+        bugs: &[],
+        steps: &[
+            Load, OneOf(&[DelayedData, SlowDisk, ControlCut], Target, 1_000), Load, Act(Move, Standby), Load,
+            Await(Mark("handover-inherited")), OneOf(&[Kill, PowerFailure, Blackout, Reset], Member, 300), Load,
+        ],
     },
     Script {
         name: "fault in a join",

@@ -186,6 +186,27 @@ fn rebuilds_queue_by_need() {
 }
 
 #[test]
+fn a_replica_that_has_missed_nothing_does_not_queue() {
+    let mut played = Played::serving(3, 3);
+    played.create(1, replicated(2)).unwrap();
+    let policy = RepairPolicy { rebuilds_per_node: 1, ..RepairPolicy::default() };
+    played.ask(Mutation::SetRepairPolicy { policy }).unwrap();
+    played.lose(1);
+    played.slow = true;
+    played.revive(1);
+    let queued = played.replication().replicas.iter().find(|replica| !replica.role.is_member()).unwrap().id;
+    for (percent, phase) in [(99, "Degraded RebuildQueued"), (100, "Degraded Rebuilding")] {
+        played.deviate(move |_, seen| {
+            if let Some(mirror) = seen.replica.as_mut().and_then(|replica| replica.mirror.as_mut()) {
+                mirror.rebuilds.insert(queued, percent);
+            }
+        });
+        played.pass(0);
+        assert_eq!(played.phase(), phase);
+    }
+}
+
+#[test]
 fn replicas_share_a_zone_only_while_no_other_has_room() {
     let mut played = Played::new(3);
     played.add_node(3, "b");

@@ -1,9 +1,10 @@
 //! Copy passes: the resync after a takeover, and the data copy of a rebuild.
 //!
 //! A pass walks over the regions that are left, in windows of 64 MiB. For each window it asks the replicas
-//! which bytes have changed since their newest common snapshot, and processes only those, in segments. Each
-//! segment holds the range lock, so it never races with a host's write. A checkpoint takes the finished
-//! regions off the bitmap. A region with a failed segment stays for the next pass.
+//! which bytes have changed since their newest common snapshot, and processes those of them that the chunk
+//! log marks, in [segments](super::segment). Each segment holds the range lock, so it never races with a
+//! host's write. A checkpoint takes the finished regions off the bitmap. A region with a failed segment stays
+//! for the next pass.
 //!
 //! A pass works on byte offsets, not on region numbers, so the volume may grow meanwhile.
 
@@ -21,11 +22,15 @@ use tracing::{debug, warn};
 
 use super::session::OpenSession;
 use super::{Coordinator, RETRY_FIRST, State, unless};
+use crate::chunk_map::ChunkMap;
 use crate::span::{PAGE_BYTES, SEGMENT_BYTES_MAX, Span, merged};
 use crate::uncopied::Uncopied;
 
 /// Most segments of one pass that are in flight.
 const PIPELINE_DEPTH: usize = 16;
+/// The same for a pass that asks for hashes. A link takes 16 calls, and must have room for a member record
+/// beside a resync and a rebuild.
+const COMPARING_DEPTH: usize = 6;
 /// Size of a window: the bytes that are queried for changes and copied at a time. Also the most that are
 /// copied between checkpoints, whose flush must meet the I/O deadline.
 const WINDOW_BYTES: u64 = 64 << 20;
@@ -106,23 +111,32 @@ impl Pass<'_> {
             shared.settings.segment_bytes.clamp(1, SEGMENT_BYTES_MAX).next_multiple_of(PAGE_BYTES);
         let runs = shared.geometry().spans(&self.left(&self.mirror.state.borrow()));
         let mut has_changes = true;
+        let chunks = self.chunks(&self.mirror.state.borrow());
         for mut rest in runs {
+            let chunks = chunks.as_ref().filter(|chunks| chunks.spans(rest).next() != Some(rest));
             while rest.start < rest.end {
                 if !has_changes {
                     let Some(start) = self.skip_unchanged(rest).await else { return rest.start };
                     rest.start = start;
                 }
+                if let Some(chunks) = chunks {
+                    rest.start = chunks.first(rest).unwrap_or(rest.end);
+                }
                 let Some(window) = rest.chunks(WINDOW_BYTES).next() else { break };
                 rest.start = window.end;
                 // Letting writes skip the replica costs a grace period per window. That would slow a pass
-                // over unmapped space, so it is done only after a window with changes.
-                let unqueried =
-                    Span { start: if has_changes { rest.start } else { rest.end }, end: rest.end };
+                // over unmapped space, so it is done only after a window with changes. It also needs a pass
+                // that copies all changes, not only marked chunks.
+                let may_skip = has_changes && chunks.is_none();
+                let unqueried = Span { start: if may_skip { rest.start } else { rest.end }, end: rest.end };
                 if self.set_unqueried(unqueried).await.is_err() {
                     return window.start;
                 }
-                let Some(changes) = self.changes(window).await else { return window.start };
+                let Some(mut changes) = self.changes(window).await else { return window.start };
                 has_changes = !changes.is_empty();
+                if let Some(chunks) = chunks {
+                    changes = changes.into_iter().flat_map(|change| chunks.spans(change)).collect();
+                }
                 if let Err(reached) = self.begin_all(changes, segment_bytes).await {
                     return reached;
                 }
@@ -196,6 +210,16 @@ impl Pass<'_> {
         }
     }
 
+    /// Chunks in which the replicas may differ; `None` if that may be any.
+    fn chunks(&self, state: &State) -> Option<ChunkMap> {
+        match self.kind {
+            PassKind::Resync => Some(state.chunks.unequal.clone()),
+            PassKind::Rebuild { session, .. } => state
+                .chunks
+                .lacked_by(session.replica, &self.mirror.shared.written_chunks.load(state.log.geometry)),
+        }
+    }
+
     fn is_wanted(&self) -> bool {
         !matches!(self.kind, PassKind::Rebuild { session, .. } if !session.is_live())
     }
@@ -261,18 +285,19 @@ impl Pass<'_> {
     async fn begin(&mut self, segment: Span) {
         let Coordinator { handle, setup, bucket, state, .. } = &**self.mirror;
         let mut destination = None;
-        if let PassKind::Rebuild { index, .. } = self.kind {
+        if let PassKind::Rebuild { session, index, .. } = self.kind {
             let bandwidth = state.borrow().desired.rebuild_bandwidth;
             bucket.pace(handle, segment.bytes(), bandwidth).await;
             setup.limiter.pace(handle, segment.bytes()).await;
-            destination = Some(index);
+            destination = Some((Rc::clone(session), index));
         }
+        let is_blank = destination.as_ref().is_some_and(|(session, _)| session.is_blank());
         let (mirror, began) = (Rc::clone(self.mirror), handle.now());
         let task = handle.spawn(async move {
-            let (job, _counted) = (mirror.job(), mirror.shared.guard.begin_copy());
+            let _counted = mirror.shared.guard.begin_copy();
             match destination {
-                Some(index) => job.copy(segment, index).await,
-                None => job.resync(segment).await,
+                Some((session, index)) => mirror.copy_segment(segment, session, index).await,
+                None => mirror.resync_segment(segment).await,
             }
         });
         self.running.push_back((segment, task));
@@ -283,9 +308,9 @@ impl Pass<'_> {
                 self.finish_down_to(0).await;
                 handle.sleep(((handle.now() - began) * factor).min(PAUSE_MAX)).await;
             };
-            unless(handle.sleep_until(began + setup.limiter.interval_max()), yielding).await;
+            unless(handle.sleep_until(began + setup.limiter.interval_max(segment.bytes())), yielding).await;
         }
-        self.finish_down_to(PIPELINE_DEPTH - 1).await;
+        self.finish_down_to(if is_blank { PIPELINE_DEPTH } else { COMPARING_DEPTH } - 1).await;
     }
 
     /// Waits for the oldest segments until at most `running` are in flight. Cancel-safe: a segment stays
@@ -296,16 +321,11 @@ impl Pass<'_> {
         {
             let (segment, result) = (*segment, task.await);
             self.running.pop_front();
-            let mut state = self.mirror.state.borrow_mut();
-            match (result, self.kind) {
-                (Ok(()), PassKind::Resync) => state.resynced_bytes += segment.bytes(),
-                (Ok(()), PassKind::Rebuild { .. }) => state.rebuilt_bytes += segment.bytes(),
-                (Err(error), _) => {
-                    let geometry = state.log.geometry;
-                    self.failed.extend(geometry.regions(segment).map(|region| geometry.span(region)));
-                    self.failed.dedup();
-                    self.unreadable = self.unreadable.or((error == IoError::Medium).then_some(segment));
-                }
+            if let Err(error) = result {
+                let geometry = self.mirror.shared.geometry();
+                self.failed.extend(geometry.regions(segment).map(|region| geometry.span(region)));
+                self.failed.dedup();
+                self.unreadable = self.unreadable.or((error == IoError::Medium).then_some(segment));
             }
         }
     }

@@ -32,6 +32,7 @@ use tracing::debug;
 use super::copy::{PassKind, REPEAT_MAX};
 use super::session::OpenSession;
 use super::{Coordinator, RETRY_FIRST, RETRY_MAX, State, unless};
+use crate::chunk_map::ChunkMap;
 use crate::region_log::RegionLog;
 use crate::shared::{EndReason, indexes};
 
@@ -142,7 +143,9 @@ impl Coordinator {
         // The missed regions are computed first. A write between the two steps has a dirty mark, which no
         // other task can clear before the replica is attached.
         self.edit(|state| {
-            state.log.record_return(session.replica, &session.raised, state.desired.set_version);
+            let unexpected =
+                state.log.record_return(session.replica, &session.raised, state.desired.set_version);
+            state.chunks.distrust(state.log.geometry, session.replica, &unexpected);
             state.sessions.insert(session.replica, Rc::clone(session));
             state.report.rebuilds.insert(session.replica, 0);
         });
@@ -163,6 +166,7 @@ impl Coordinator {
         debug!(volume = self.name(), replica = %session.replica, "replica is rebuilt and required for writes");
         self.edit(|state| {
             state.required.insert(session.replica, index);
+            state.chunks.missed.insert(session.replica, ChunkMap::new(state.log.geometry));
             state.report.failures.remove(&session.replica);
         });
         self.publish_lease();

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use basalt_clock::{Instant, planted};
 use basalt_ids::ReplicaId;
-use basalt_replica_wire::{Call, CallError, Link, Raised, Reply, Session};
+use basalt_replica_wire::{Call, CallError, Link, LocalFuture, Raised, Reply, Session};
 use futures::future::join_all;
 use tracing::{debug, warn};
 
@@ -42,6 +42,16 @@ impl Drop for OwnedLink {
 impl OpenSession {
     pub(super) fn is_live(&self) -> bool {
         self.peer.end_reason.get().is_none()
+    }
+
+    /// True if no mirror had served the replica before this session.
+    pub(super) fn is_blank(&self) -> bool {
+        self.raised.record.is_none() && !self.raised.damaged
+    }
+
+    /// Makes a call that has no deadline, and whose failure does not end the session.
+    pub(super) fn try_call(&self, call: Call) -> LocalFuture<Result<Reply, CallError>> {
+        self.link.0.call(call)
     }
 }
 
@@ -86,7 +96,10 @@ impl Coordinator {
         let is_due = Cell::new(!sessions.iter().any(|session| members.contains(&session.replica)));
         join_all(sessions.iter().map(async |session| {
             let answer = self.call(session, call.clone(), || is_due.get()).await;
-            is_due.update(|is_due| is_due || (answer.is_ok() && members.contains(&session.replica)));
+            // A replica that gives no hashes keeps its session, so its refusal is an answer too.
+            let has_answered =
+                matches!((call, &answer), (_, Ok(_)) | (Call::Hashes(_), Err(CallError::Failed(_))));
+            is_due.update(|is_due| is_due || (has_answered && members.contains(&session.replica)));
             answer
         }))
         .await
@@ -232,6 +245,7 @@ impl Coordinator {
             self.note_failure(replica, reason.clone());
         }
         self.change(|state| state.sessions.retain(|_, other| !Rc::ptr_eq(other, &session)));
+        self.hand_over(&session).await;
         let released = self.handle.timeout(STOP_STEP, self.release(&session)).await;
         debug!(volume = self.name(), %replica, ?released, "session ended");
         session.link.0.close();

@@ -12,6 +12,7 @@
 //! 4. **Choose.** The mirror merges the dirty logs. It ends the session of a replica whose member record is
 //!    missing or damaged while another has a better one. If there are dirty regions, it keeps only the
 //!    replicas with the most trustworthy cache ([`CacheState`]).
+//! 5. **Inherit.** The predecessor's [handover](super::handover), if there is one, narrows the regions down.
 //!
 //! Every in-sync replica starts as required, with or without a session. So nothing is served until the
 //! control plane has dropped the silent and the rejected ones, and the others have stored that.
@@ -34,6 +35,8 @@ use futures::future::join_all;
 
 use super::session::OpenSession;
 use super::{Coordinator, RETRY_FIRST, RETRY_MAX, unless};
+use crate::chunk_log::ChunkLog;
+use crate::chunk_map::ChunkMap;
 use crate::shared::MASK_BITS;
 
 /// Failed attempts in a row after which a replica's fence is considered failing. A dead process refuses them
@@ -72,10 +75,17 @@ impl Coordinator {
             return pending().await;
         }
         self.recover_log(&sessions);
+        self.inherit(&sessions).await;
         self.change(|state| {
+            let geometry = state.log.geometry;
+            let is_unequal = |region: &usize| state.chunks.unequal.first(geometry.span(*region)).is_some();
+            if !planted!("mirror-no-resync") {
+                self.shared.needs_resync.store(&state.log.dirty.iter().filter(is_unequal).collect());
+            }
             state.required = members.iter().copied().zip(0..MASK_BITS).collect();
             for session in sessions.iter().filter(|session| session.is_live()) {
                 state.log.missed.insert(session.replica, Regions::default());
+                state.chunks.missed.insert(session.replica, ChunkMap::new(geometry));
                 state.sessions.insert(session.replica, Rc::clone(session));
             }
             self.shared.change(|view| {
@@ -130,8 +140,7 @@ impl Coordinator {
             sessions().len() == fences.borrow().len() || (!is_pending && has_all_writes())
         };
         let is_blank = || {
-            sessions().iter().all(|session| session.raised.record.is_none() && !session.raised.damaged)
-                || planted!("mirror-overrules-intact-member")
+            sessions().iter().all(|session| session.is_blank()) || planted!("mirror-overrules-intact-member")
         };
         let awaited = || -> BTreeSet<ReplicaId> {
             let fences = fences.borrow();
@@ -186,9 +195,7 @@ impl Coordinator {
         let state = &mut *self.state.borrow_mut();
         let answers: Vec<_> = sessions.iter().map(|session| (session.replica, &session.raised)).collect();
         state.log.recover(&answers, state.desired.set_version);
-        if !planted!("mirror-no-resync") {
-            self.shared.needs_resync.store(&state.log.dirty);
-        }
+        state.chunks = ChunkLog::new(&state.log, &state.in_sync_set());
         // A readable record ranks highest. A damaged one may mean lost data in any region, and a blank
         // replica ranks lowest.
         let rank = |raised: &Raised| (raised.record.is_some(), raised.damaged);

@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use basalt_bdev::{IoError, Operation};
 use basalt_clock::planted;
 use basalt_dma::{Lent, Payload};
+use basalt_replica_wire::PageHash;
 
 use super::{Job, POOL_FULL, bytes};
 use crate::shared::{ReplicaMask, indexes};
@@ -27,19 +28,45 @@ struct Repair {
 }
 
 impl Job {
-    /// Makes a segment equal on all replicas.
-    pub(crate) async fn resync(&self, span: Span) -> Result<(), IoError> {
+    /// Makes a segment equal on all replicas. `hashes` asks all of them, and gives `None` unless all answer.
+    /// It is polled under the lock.
+    pub(crate) async fn resync(
+        &self,
+        span: Span,
+        hashes: impl Future<Output = Option<Vec<Vec<PageHash>>>>,
+    ) -> Result<(), IoError> {
         let _claim = self.lock(span).await?;
-        self.equalize(span, Repair { preferred: 0, suspect: ReplicaMask::MAX, unreadable: 0 }).await.map(drop)
+        for run in unequal_pages(span, hashes.await.as_deref()) {
+            self.equalize(run, Repair { preferred: 0, suspect: ReplicaMask::MAX, unreadable: 0 }).await?;
+        }
+        Ok(())
     }
 
-    /// Copies a segment from the in-sync replicas to the replica at `to_usize`.
-    pub(crate) async fn copy(&self, span: Span, index: usize) -> Result<(), IoError> {
+    /// Copies a segment from the in-sync replicas to the replica at `index`, and returns the bytes written.
+    /// Pages that match that replica's `hashes` are left out. They are polled under the lock.
+    pub(crate) async fn copy(
+        &self,
+        span: Span,
+        index: usize,
+        hashes: impl Future<Output = Option<Vec<PageHash>>>,
+    ) -> Result<u64, IoError> {
         let claim = self.lock(span).await?;
         let _claim = (!planted!("mirror-rebuild-without-range-lock")).then_some(claim);
         let mut payload = Payload::None;
         self.read(span, &mut payload).await?;
-        self.write_to(index, span, &self.share(&mut payload)).await
+        let data = self.share(&mut payload);
+        let both = hashes.await.map(|found| vec![found, PageHash::of_pages(bytes(&data))]);
+        let mut runs = unequal_pages(span, both.as_deref());
+        // Holes are punched whole, so that a missed trim gives its space back.
+        let is_hole =
+            |chunk: &Span| chunk.bytes() == HOLE_BYTES && is_zero(&bytes(&data)[span.locate(*chunk)]);
+        runs.extend(span.chunks(HOLE_BYTES).filter(is_hole));
+        runs.sort_unstable();
+        let runs = merged(runs);
+        for run in &runs {
+            self.write_to(index, *run, &data.slice(span.locate(*run).start, run.len())).await?;
+        }
+        Ok(runs.into_iter().map(Span::bytes).sum())
     }
 
     /// Reads a locked span, and repairs the replicas that differ from the result or cannot read it.
@@ -192,11 +219,8 @@ impl Job {
 
     /// Writes to one replica, and unmaps where the data is zero. A replica that rejects it loses its session.
     async fn write_to(&self, index: usize, span: Span, data: &Lent) -> Result<(), IoError> {
-        static ZEROES: [u8; 4096] = [0; 4096];
-        let is_zero = |chunk: &Span| {
-            bytes(data)[span.locate(*chunk)].chunks(ZEROES.len()).all(|chunk| *chunk == ZEROES[..chunk.len()])
-        };
-        let (holes, filled): (Vec<_>, Vec<_>) = span.chunks(HOLE_BYTES).partition(is_zero);
+        let (holes, filled): (Vec<_>, Vec<_>) =
+            span.chunks(HOLE_BYTES).partition(|chunk| is_zero(&bytes(data)[span.locate(*chunk)]));
         let mut full = 0;
         for run in merged(holes) {
             full |= self.send(1 << index, Operation::Unmap, run, None).await.refused;
@@ -209,4 +233,21 @@ impl Job {
         // host.
         if self.fail_replicas(full, POOL_FULL) { Ok(()) } else { Err(IoError::Fenced) }
     }
+}
+
+/// Runs of the pages of a segment on which the replicas' hashes do not agree; all of it without hashes.
+fn unequal_pages(span: Span, hashes: Option<&[Vec<PageHash>]>) -> Vec<Span> {
+    const _: () = assert!(PageHash::PAGE_BYTES as u64 == PAGE_BYTES);
+    assert!(span.start.is_multiple_of(PAGE_BYTES), "a segment begins at a page");
+    let Some([first, others @ ..]) = hashes else { return vec![span] };
+    let is_equal = |page: usize| {
+        let page = if planted!("mirror-compares-first-page-only") { 0 } else { page };
+        first.get(page).is_some_and(|hash| others.iter().all(|other| other.get(page) == Some(hash)))
+    };
+    merged(span.chunks(PAGE_BYTES).enumerate().filter(|(nth, _)| !is_equal(*nth)).map(|(_, page)| page))
+}
+
+fn is_zero(data: &[u8]) -> bool {
+    static ZEROES: [u8; 4096] = [0; 4096];
+    data.chunks(ZEROES.len()).all(|chunk| *chunk == ZEROES[..chunk.len()])
 }

@@ -1,6 +1,8 @@
 //! Mirrors over in-memory replicas, on two simulated reactors. The simulator has the real members and links.
 
+mod absence;
 mod io;
+mod marks;
 mod rebuild;
 mod replica;
 mod rig;

@@ -116,7 +116,8 @@ fn missed_regions_outlive_takeover_and_growth() {
         rig.order(|order| order.served_size *= 2);
         beyond.await.unwrap();
         rig.take_over().await;
-        assert_eq!(rig.rebuild(3).await, 2 * REGION + 1);
+        rig.settle().await;
+        assert_eq!(rig.rebuild(3).await, REGION + 1);
         rig.settle().await;
     });
 }

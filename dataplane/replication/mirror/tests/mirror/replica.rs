@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::ready;
+use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -12,7 +13,9 @@ use basalt_bdev::{
 use basalt_clock::Instant;
 use basalt_ids::VolumeId;
 use basalt_reactor::Handle;
-use basalt_replica_wire::{Call, CallError, Link, LocalFuture, MemberRecord, Raised, Reply, Session};
+use basalt_replica_wire::{
+    Call, CallError, HandoverPart, Link, LocalFuture, MemberRecord, PageHash, Raised, Reply, Session,
+};
 
 pub(crate) const BLOCK: usize = 4096;
 const QUEUE_DEPTH: usize = 8;
@@ -43,6 +46,17 @@ pub(crate) struct State {
     /// Questions for changes, and unmaps.
     pub(crate) questions: u64,
     pub(crate) unmaps: u64,
+    pub(crate) flushes: u64,
+    /// Stores that added a dirty mark.
+    pub(crate) marks: u64,
+    /// True if every block counts as mapped. `blocks` then leaves out those that were always zero.
+    pub(crate) is_thick: bool,
+    /// Blocks that were hashed.
+    pub(crate) hashed: u64,
+    pub(crate) handover: Vec<HandoverPart>,
+    /// True for a release that knows neither hashes nor handovers.
+    pub(crate) is_old: bool,
+    pub(crate) is_read_only: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,7 +65,7 @@ pub(crate) enum Fault {
     Dead,
     /// Nothing is answered.
     Silent,
-    /// Calls are answered, I/O is not.
+    /// Calls are answered, I/O and hashes are not.
     HungDisk,
     /// Requests that begin at this block are not answered.
     HungBlock(u64),
@@ -82,6 +96,10 @@ impl State {
     fn answer(&mut self, session: Session, call: Call) -> Result<Reply, CallError> {
         match (call, self.session) {
             _ if self.fault == Some(Fault::Dead) => return Err(CallError::Unreachable("dead".into())),
+            (Call::Hashes(_) | Call::HandOver(_) | Call::Inherit(_), _) if self.is_old => {
+                return Err(CallError::Failed("unknown kind".into()));
+            }
+            (Call::HandOver(part), _) => self.handover.push(part),
             (_, Some(last)) if last.epoch > session.epoch => return Err(CallError::Superseded(last.epoch)),
             (Call::RaiseEpoch, _) => {
                 (self.session, self.fences) = (Some(session), self.fences + 1);
@@ -97,10 +115,26 @@ impl State {
             (_, last) if last != Some(session) => return Err(CallError::NoSession),
             (Call::Lease, _) => self.leased = true,
             (Call::Release, _) => self.leased = false,
+            (Call::Inherit(index), _) => {
+                return Ok(self
+                    .handover
+                    .get(usize::from(index))
+                    .cloned()
+                    .map_or(Reply::Done, Reply::Inherited));
+            }
+            (Call::Hashes(range), _) => {
+                return self.hashes(range.start / BLOCK as u64..range.end / BLOCK as u64);
+            }
+            (Call::Store(_), _) if self.is_read_only => {}
             (Call::Store(record), _) => {
+                let mut added = record.dirty.clone();
+                self.record.iter().for_each(|former| added.subtract(&former.dirty));
+                self.marks += u64::from(!added.is_empty());
+                self.handover.clear();
                 (self.record, self.damaged, self.intact, self.restarted) = (Some(record), false, true, false)
             }
             (Call::Snapshot(id), _) => drop(self.snapshots.insert(id, self.blocks.clone())),
+            (Call::Changes { range, .. }, _) if self.is_thick => return Ok(Reply::Changes(vec![range])),
             (Call::Changes { since, range }, _) => {
                 self.questions += 1;
                 let base = since.map_or(Some(Blocks::new()), |id| self.snapshots.get(&id).cloned());
@@ -112,6 +146,15 @@ impl State {
             }
         }
         Ok(Reply::Done)
+    }
+
+    fn hashes(&mut self, blocks: Range<u64>) -> Result<Reply, CallError> {
+        if self.unreadable.range(blocks.clone()).next().is_some() {
+            return Err(CallError::Failed("bad block".into()));
+        }
+        self.hashed += blocks.end - blocks.start;
+        let hash = |lba| PageHash::of_pages(&[self.blocks.get(&lba).copied().unwrap_or(0); BLOCK]);
+        Ok(Reply::Hashes(blocks.flat_map(hash).collect()))
     }
 
     fn execute(&mut self, session: Session, request: &mut Request) -> Result<(), IoError> {
@@ -136,11 +179,14 @@ impl State {
                         return Err(IoError::CapacityExceeded);
                     }
                     self.unreadable.remove(&lba);
+                    if self.is_thick && block[0] == 0 && !self.blocks.contains_key(&lba) {
+                        continue;
+                    }
                     self.blocks.insert(lba, block[0]);
                     self.durable.extend(fua.then_some((lba, block[0])));
                 }
             }
-            Operation::Flush => self.durable = self.blocks.clone(),
+            Operation::Flush => (self.durable, self.flushes) = (self.blocks.clone(), self.flushes + 1),
             Operation::Unmap | Operation::WriteZeroes { .. } => {
                 self.unmaps += 1;
                 self.blocks.retain(|lba, _| !range.contains(lba));
@@ -172,6 +218,7 @@ impl Link for MemoryLink {
             handle.sleep(delay(&handle)).await;
             let waits = || match replica.state().fault {
                 Some(Fault::SlowSnapshots) => matches!(call, Call::Snapshot(_)),
+                Some(Fault::HungDisk) => matches!(call, Call::Hashes(_)),
                 fault => matches!(fault, Some(Fault::Silent | Fault::HungCalls)),
             };
             while waits() {
@@ -183,6 +230,7 @@ impl Link for MemoryLink {
 
     fn device(&self) -> LocalFuture<Result<Arc<dyn BlockDevice>, CallError>> {
         let info = DeviceInfo::new("replica", uuid::Uuid::nil(), BlockSize::B4096, BlockCount(u64::MAX));
+        info.set_read_only(self.replica.state().is_read_only);
         let own = Arc::new(Device { info, replica: self.replica.clone(), session: self.session });
         Box::pin(ready(Ok(self.device.clone().unwrap_or(own))))
     }

@@ -3,6 +3,7 @@
 
 mod blocks;
 mod records;
+mod repair;
 mod sessions;
 mod snapshots;
 #[path = "../../../../block/lvol/tests/integration/support/mod.rs"]

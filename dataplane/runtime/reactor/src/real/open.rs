@@ -165,7 +165,12 @@ fn open_file(path: &Path, options: &DiskOptions, flags: libc::c_int) -> Result<F
             Err(error) => return Err(cause(&error)),
         }
     }
-    how.custom_flags(flags).open(path).map_err(|error| cause(&error))
+    let file = how.custom_flags(flags).open(path).map_err(|error| cause(&error))?;
+    // A page whose write-back has failed may stay in the cache as if it were clean, and a rebuild would then
+    // take it for the disk's content. This drops clean pages (posix_fadvise(2)).
+    // SAFETY: the call takes only numbers.
+    let _: libc::c_int = unsafe { libc::posix_fadvise(file.as_raw_fd(), 0, 0, libc::POSIX_FADV_DONTNEED) };
+    Ok(file)
 }
 
 /// True if a block device takes no writes, which opening it does not tell of all.

@@ -1,0 +1,45 @@
+//! One segment of a [pass](super::copy). Replicas are compared by hashes, and only differing pages move.
+//!
+//! A replica that gives no hashes, for a bad block or because its release is older, is taken to differ.
+
+use std::rc::Rc;
+
+use basalt_bdev::IoError;
+use basalt_replica_wire::{Call, PageHash, Reply};
+
+use super::Coordinator;
+use super::session::OpenSession;
+use crate::span::Span;
+
+impl Coordinator {
+    /// Makes a segment equal on all replicas.
+    pub(super) async fn resync_segment(&self, segment: Span) -> Result<(), IoError> {
+        let hashes = async {
+            let sessions = self.state.borrow().live(self.state.borrow().sessions.keys());
+            self.hashes(&sessions, segment).await
+        };
+        self.job().resync(segment, hashes).await?;
+        self.state.borrow_mut().resynced_bytes += segment.bytes();
+        Ok(())
+    }
+
+    /// Copies a segment to the replica of a session, which has this `index`.
+    pub(super) async fn copy_segment(
+        &self,
+        segment: Span,
+        session: Rc<OpenSession>,
+        index: usize,
+    ) -> Result<(), IoError> {
+        let hashes =
+            async { if session.is_blank() { None } else { self.hashes(&[session], segment).await?.pop() } };
+        let written = self.job().copy(segment, index, hashes).await?;
+        self.state.borrow_mut().rebuilt_bytes += written;
+        Ok(())
+    }
+
+    async fn hashes(&self, sessions: &[Rc<OpenSession>], segment: Span) -> Option<Vec<Vec<PageHash>>> {
+        let answers = self.call_all(sessions, &Call::Hashes(segment.start..segment.end)).await;
+        let hashes = |answer| if let Ok(Reply::Hashes(hashes)) = answer { Some(hashes) } else { None };
+        answers.into_iter().map(hashes).collect()
+    }
+}
