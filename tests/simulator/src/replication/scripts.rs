@@ -86,7 +86,11 @@ pub(super) const SCRIPTS: &[Script] = &[
     Script {
         name: "power failure of the target",
         bugs: &["mirror-boot-id-ignored", "member-boot-id-ignored"],
-        steps: &[Load, Quiet, WRITE, Strike(PowerFailure, Target, 10)],
+        steps: &[
+            Load, Quiet, WRITE, Strike(PowerFailure, Target, 10), Await(Epoch), Await(Serving), Await(Whole),
+            // Now all processes restart, and only the boot id tells the intact member from the majority.
+            WRITE, Strike(Kill, Standby, 10), Strike(PowerFailure, Other, 10), Strike(PowerFailure, Target, 10),
+        ],
     },
     Script {
         name: "two failovers",
