@@ -87,6 +87,7 @@ pub(crate) async fn operation_lines(
 ) -> anyhow::Result<Vec<String>> {
     let mut lines = problems::of_cordons(client, level).await?;
     lines.extend(crate::rebalance::status_line(client, level).await?);
+    lines.extend(problems::of_keys(client, level).await?);
     Ok(lines)
 }
 

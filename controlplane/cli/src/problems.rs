@@ -4,8 +4,8 @@
 
 use basalt_client::Client;
 use basalt_model::{
-    FeatureLevel, Node, Placement, PoolName, PoolObserved, Problem, Replication, Snapshot, Volume,
-    VolumeState, space,
+    FeatureLevel, KeyStage, KeyView, Node, Placement, PoolName, PoolObserved, Problem, Replication, Snapshot,
+    Volume, VolumeState, space,
 };
 
 use crate::cluster::{phase, snapshot_phase};
@@ -40,6 +40,24 @@ pub(crate) async fn of_cordons(client: &Client, level: FeatureLevel) -> anyhow::
         .iter()
         .map(|(node, it)| format!("drain of node {node}: {}", problem_line(&it.summary())))
         .collect())
+}
+
+/// Returns the lines of the keys that the operator cannot use.
+pub(crate) async fn of_keys(client: &Client, level: FeatureLevel) -> anyhow::Result<Vec<String>> {
+    if level < FeatureLevel::SECURITY {
+        return Ok(Vec::new());
+    }
+    Ok(client.keys().all().await?.items.iter().flat_map(of_key).collect())
+}
+
+/// Returns a line for work on a key that fails, and one for each volume and snapshot that is at risk.
+pub(crate) fn of_key(view: &KeyView) -> Vec<String> {
+    const REMEDY: &str = "if the key is lost, copy the data out now, before a restart locks it";
+    let (Some(problem), stage) = (&view.problem, view.key.stage) else { return Vec::new() };
+    let stuck = (stage != KeyStage::Ready)
+        .then(|| format!("key {}: KeyStuck: it stays {stage} ({problem})", view.id));
+    let at_risk = view.family.iter().filter(|_| !matches!(stage, KeyStage::Creating | KeyStage::Destroying));
+    at_risk.map(|user| format!("{user}: KeyUnavailable: {problem}; {REMEDY}")).chain(stuck).collect()
 }
 
 /// Returns the problem of a pool that is running out of space. A pool with only thick volumes and no

@@ -78,7 +78,9 @@ impl DataKeys {
         let (mut items, mut entries) = (Vec::new(), 0);
         for view in state.key_views(ids.into_iter().filter(is_chosen)) {
             let mut view = KeyView { is_missing: self.is_missing(state, view.id), ..view };
-            view.problem = self.problems.get(&view.id).filter(|_| view.has_work()).cloned();
+            // The operator does not check an unused key, so its last problem may be out of date.
+            let is_checked = view.has_work() || !view.family.is_empty();
+            view.problem = self.problems.get(&view.id).filter(|_| is_checked).cloned();
             let id = view.id;
             entries += 1 + view.family.len();
             items.extend((view.has_work() || !with_work).then_some(view));

@@ -182,12 +182,14 @@ async fn lead(
         snapshots: snapshot_triggers,
         backoff: Arc::clone(&backoff),
     };
+    let (control, stores) = (&operator.control, &operator.key_stores);
     tokio::join!(
         volume_loop,
         node_loop,
         snapshot_loop,
         release_dead_nodes(operator, leadership),
-        keys::run(&operator.control, &operator.key_stores, leadership),
+        keys::run(control, stores, leadership),
+        keys::Check { control, stores, leadership, apiserver: &store, volumes: &volumes }.run(),
         follow(operator.control.clone(), &watch_cache, &triggers),
         context.proofs.watch(&volumes, &triggers.volumes),
         count(&volumes, &nodes, &snapshots, &backoff),

@@ -24,7 +24,12 @@ type Class = (&'static str, Severity, &'static str);
 
 /// Class of a line of `status`, by the first of these words that it has. A line without
 /// a class tells of work in progress.
-const LINES: [(&str, Option<Class>); 24] = [
+const LINES: [(&str, Option<Class>); 26] = [
+    (
+        ": KeyUnavailable: ",
+        Some(("health", Error, "restore the key, or copy the data out now; see docs/guide/encryption.md")),
+    ),
+    (": KeyStuck: ", Some(("work", Warning, "repair the key store; see docs/guide/encryption.md"))),
     ("drain of node ", Some(("work", Warning, "see docs/operate/maintenance.md"))),
     ("rebalance: ", None),
     (": Evacuat", Some(("health", Warning, "replace the disk; see docs/operate/disks.md"))),
@@ -103,10 +108,14 @@ pub(super) fn modules(facts: &Facts, findings: &mut Findings) -> Option<()> {
     lines(facts, "modules", findings)
 }
 
-/// Lists the attachments that a host gets by a name alone.
+/// Lists the attachments that a host gets by a name alone, and secrets that keep nobody out.
 pub(super) fn logins(facts: &Facts, findings: &mut Findings) -> Option<()> {
     for volume in &facts.control.as_ref()?.volumes {
         let subject = || with_claim(facts, &format!("volume {}", volume.name));
+        if volume.spec.allowed_hosts.any() && !volume.attachments.secrets.is_empty() {
+            let message = "it has spec.hostSecrets, but any other host gets in without a secret";
+            findings.warn(&subject(), message, "remove \"*\" from spec.allowedHosts");
+        }
         for attachment in volume.attachments.unauthenticated() {
             let (message, remedy) = match (volume.attachments.login(attachment), attachment.vhost) {
                 (Some(_), _) => (

@@ -2,8 +2,8 @@
 
 use basalt_client::ClusterStatus;
 use basalt_model::{
-    Bytes, FeatureLevel, Liveness, RepairPolicy, Replica, ReplicaId, ReplicaRole, Replication, Timestamp,
-    Volume, VolumeHealth,
+    Bytes, FeatureLevel, Key, KeyStage, KeyUser, KeyView, Liveness, RepairPolicy, Replica, ReplicaId,
+    ReplicaRole, Replication, Revision, Timestamp, Volume, VolumeHealth,
 };
 use serde::de::DeserializeOwned;
 
@@ -35,7 +35,7 @@ fn control(problems: &[&str]) -> Summary {
         answered_by: None,
         leader: None,
         term: 1,
-        revision: basalt_model::Revision(1),
+        revision: Revision(1),
         members: 3,
         nodes: 1,
         volumes: 0,
@@ -148,6 +148,40 @@ fn lines_of_status_get_a_check_and_work_in_progress_is_no_finding() {
             "work warning node a DrainBlocked",
         ],
     );
+}
+
+#[test]
+fn a_lost_key_and_its_stuck_rotation_are_found() {
+    let facts = |stage, problem: Option<&str>| {
+        let (id, name) = (a_volume().id, "data".to_owned());
+        let view = KeyView {
+            id: id.to_string().parse().unwrap(),
+            key: Key { wrapped: None, stage, created_at: Timestamp(0), wrapped_at: Revision(1) },
+            family: vec![KeyUser { id, name, is_snapshot: false, is_deleted: false, has_newest_wrap: true }],
+            held_back: None,
+            is_missing: false,
+            problem: problem.map(str::to_owned),
+        };
+        let problems = crate::problems::of_key(&view);
+        Facts { control: Some(Summary { problems, ..control(&[]) }), ..Facts::default() }
+    };
+    let lost = "health error volume data KeyUnavailable: gone; if the key is lost, copy the data out now";
+    assert_finds(&facts(KeyStage::Rotating, None), &[]);
+    assert_finds(&facts(KeyStage::Ready, Some("gone")), &[lost]);
+    assert_finds(&facts(KeyStage::Rotating, Some("gone")), &[lost, "work warning key "]);
+    assert_finds(&facts(KeyStage::Creating, Some("gone")), &["work warning key "]);
+}
+
+#[test]
+fn secrets_beside_a_wildcard_keep_nobody_out() {
+    let facts = |host: &str| {
+        let mut volume = a_volume();
+        volume.spec.allowed_hosts.0 = [host.parse().unwrap()].into();
+        volume.attachments.secrets.insert("db".to_owned(), Default::default());
+        Facts { control: Some(Summary { volumes: vec![volume], ..control(&[]) }), ..Facts::default() }
+    };
+    assert_finds(&facts("nqn.2026-01.io.example:a"), &[]);
+    assert_finds(&facts("*"), &["logins warning volume data it has spec.hostSecrets"]);
 }
 
 #[test]

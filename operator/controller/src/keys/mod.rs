@@ -4,6 +4,7 @@
 //! The service has no state. The control plane says what each key needs, every step can be repeated, and the
 //! control plane refuses the result of a step that is out of date.
 
+mod check;
 mod secrets;
 mod store;
 mod vault;
@@ -17,6 +18,7 @@ use futures::channel::mpsc;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::time::{Instant, sleep};
 
+pub(crate) use self::check::Check;
 pub(crate) use self::store::random;
 pub use self::store::{KeyError, KeyStores};
 pub use self::vault::{Vault, VaultConfig};
@@ -64,10 +66,7 @@ async fn pass(
         views.retain(|view| failures.get(&view.id).is_none_or(|(at, _)| at.elapsed() >= RETRY_DELAY));
         let steps = views.into_iter().map(|view| async move {
             let mut outcome = Outcome::default();
-            outcome.problem = match leadership.within(step(stores, &view, &mut outcome)).await {
-                Ok(result) => result.err().map(|error| error.to_string()),
-                Err(_) => Some("the key store did not answer in time".to_owned()),
-            };
+            outcome.problem = in_time(leadership, step(stores, &view, &mut outcome)).await.err();
             (view.id, outcome)
         });
         // A store that is slow must not hold back the results of the other. The steps go on during a report.
@@ -80,6 +79,15 @@ async fn pass(
         tokio::join!(working, reporting).1?;
     }
     Ok(())
+}
+
+/// Runs work in a key store while this process leads, and returns a failure in words.
+async fn in_time<T>(
+    leadership: &Leadership,
+    work: impl Future<Output = Result<T, KeyError>>,
+) -> Result<T, String> {
+    let result = leadership.within(work).await.map_err(|_| "the key store did not answer in time")?;
+    result.map_err(|error| error.to_string())
 }
 
 /// Notes failures for the back-off, and logs those that are new.

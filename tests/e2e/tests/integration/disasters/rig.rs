@@ -70,6 +70,11 @@ impl Api {
         Ok(self.runtime.block_on(self.client.request_text(request)).map(drop)?)
     }
 
+    pub(super) fn patch(&self, path: &str, name: &str, patch: &Value) -> Result<()> {
+        let request = Request::new(path).patch(name, &PatchParams::default(), &Patch::Merge(patch))?;
+        Ok(self.runtime.block_on(self.client.request_text(request)).map(drop)?)
+    }
+
     pub(super) fn patch_status(&self, path: &str, name: &str, patch: &Value) -> Result<()> {
         let request = Request::new(path).patch_subresource(
             "status",
