@@ -82,6 +82,14 @@ pub fn decode(bytes: &[u8]) -> Result<String, usize> {
     }
 }
 
+/// As [`decode`], and every line ends with a line feed alone.
+///
+/// # Errors
+/// Those of [`decode`].
+pub fn decode_lines(bytes: &[u8]) -> Result<String, usize> {
+    Ok(decode(bytes)?.replace("\r\n", "\n").replace('\r', "\n"))
+}
+
 /// Path in a settings file, for `#[serde(default, deserialize_with = "basalt_settings::path")]`. An empty one
 /// is refused here, where the error can name the setting; a later "no such file" could not.
 ///

@@ -146,7 +146,8 @@ fn parse(secret: Secret) -> Result<HostSecret, String> {
         return Err(format!("it has another type: name a Secret that was created with --type={HOST_TYPE}"));
     }
     let version = [secret.uid(), secret.resource_version()].map(Option::unwrap_or_default).join("/");
-    let text = |(key, ByteString(bytes))| Some((key, String::from_utf8(bytes).ok()?));
+    // Line ends are unified here, so that daemons of every release can read the texts.
+    let text = |(key, ByteString(bytes))| Some((key, basalt_settings::decode_lines(&bytes).ok()?));
     let files: Option<BTreeMap<_, _>> = secret.data.into_iter().flatten().map(text).collect();
     let files = files.ok_or("its values must be text in UTF-8")?;
     let host = Host::parse(&files).map_err(|error| error.to_string())?.name().to_owned();
@@ -191,6 +192,9 @@ mod tests {
         };
         let chap = b"user\ntwelve bytes\n";
         assert_eq!(read(HOST_TYPE, chap.into()).unwrap().version, "u/7");
+        for saved in ["user\rtwelve bytes\r", "\u{feff}user\r\ntwelve bytes\r\n"] {
+            assert_eq!(read(HOST_TYPE, saved.into()).unwrap().files["chap"].as_bytes(), chap);
+        }
         assert!(read("Opaque", chap.into()).unwrap_err().contains("--type="));
         assert!(read(HOST_TYPE, vec![0xff]).unwrap_err().contains("UTF-8"));
         assert!(read(HOST_TYPE, [&chap[..], &[b'\n'; 4096]].concat()).unwrap_err().contains("4096 bytes"));

@@ -56,6 +56,12 @@ pub enum FileError {
     /// A line has no known key.
     #[error("line {0} is not KEY = VALUE with one of the keys {keys}", keys = KEYS.join(", "))]
     Key(usize),
+    /// A value is in quotes.
+    #[error("line {0} has its value in quotes: remove them")]
+    Quoted(usize),
+    /// A comment follows a value.
+    #[error("line {0} has a comment behind its value: move it to a line of its own")]
+    Comment(usize),
     /// A key is given twice.
     #[error("line {0} repeats a key: each host needs a file of its own")]
     Repeated(usize),
@@ -124,6 +130,12 @@ pub(crate) fn lines<'a, const N: usize>(
         }
         let (key, value) = line.split_once('=').ok_or(FileError::Key(number))?;
         let index = keys.iter().position(|known| *known == key.trim()).ok_or(FileError::Key(number))?;
+        if value.trim_start().starts_with(['"', '\'']) {
+            return Err(FileError::Quoted(number));
+        }
+        if value.split_whitespace().any(|word| word.starts_with('#')) {
+            return Err(FileError::Comment(number));
+        }
         if found[index].replace((number, value.trim())).is_some() {
             return Err(FileError::Repeated(number));
         }

@@ -271,6 +271,9 @@ fn a_file_is_read_and_neither_it_nor_its_errors_show_a_secret() {
     );
     let cases = [
         (third.to_owned(), FileError::Key(1)),
+        (format!("secret = \"{first}\""), FileError::Quoted(1)),
+        (format!("host = '{HOST}'"), FileError::Quoted(1)),
+        (format!("{least}previous-secret = {second} # old"), FileError::Comment(5)),
         (format!("secret = {first}"), FileError::Missing("host")),
         (format!("host = {HOST}"), FileError::Missing("secret")),
         (format!("host = {first}"), FileError::Host(1, basalt_nvmf_transport::NqnError::Prefix)),

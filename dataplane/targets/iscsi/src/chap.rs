@@ -28,6 +28,11 @@ pub enum CredentialError {
     /// The text is not two lines.
     #[error("CHAP credentials are two lines: the name, then the secret")]
     Form,
+    /// The lines are settings, as in `iscsid.conf`.
+    #[error(
+        "CHAP credentials are the bare name and secret: remove labels such as `username =` from both lines"
+    )]
+    Labels,
     /// The name is empty, too long, or has a control character.
     #[error("a CHAP name has 1 to {BYTES_MAX} bytes, and no control character")]
     Name,
@@ -64,6 +69,9 @@ impl Credential {
     pub fn parse(text: &str) -> Result<Self, CredentialError> {
         let mut lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
         match (lines.next(), lines.next(), lines.next()) {
+            (Some(name), Some(secret), None) if has_label(name) && has_label(secret) => {
+                Err(CredentialError::Labels)
+            }
             (Some(name), Some(secret), None) => Self::new(name, secret.as_bytes()),
             _ => Err(CredentialError::Form),
         }
@@ -84,6 +92,17 @@ impl Credential {
             Algorithm::Sha256 => sha2::Sha256::digest(message).to_vec(),
         }
     }
+}
+
+/// True if a line begins like `username =` or `password:`. Names and secrets may have both signs too, so only
+/// known words count.
+fn has_label(line: &str) -> bool {
+    line.split_once(['=', ':']).is_some_and(|(label, _)| {
+        let label = label.trim_end().to_ascii_lowercase();
+        ["user", "name", "password", "secret"]
+            .iter()
+            .any(|word| label.trim_end_matches("_in").ends_with(word))
+    })
 }
 
 impl fmt::Debug for Credential {
@@ -169,7 +188,8 @@ impl Challenge {
 
     /// Checks the initiator's response. Only then is the initiator's own challenge answered, if it sent one.
     pub(crate) fn verify(&self, chap: &Chap, pairs: &Pairs<'_>, answer: &mut Vec<u8>) -> Result<(), Refusal> {
-        let response = pairs.get("CHAP_R").and_then(text::binary).ok_or(Refusal::ChapSequence)?;
+        let response = pairs.get("CHAP_R").and_then(text::binary).filter(|bytes| !bytes.is_empty());
+        let response = response.ok_or(Refusal::ChapSequence)?;
         let expected = chap.initiator.respond(self.algorithm, self.identifier, &self.bytes);
         if !bool::from(expected.ct_eq(&response)) || pairs.get("CHAP_N") != Some(chap.initiator.name()) {
             return Err(Refusal::ChapCredential);
@@ -216,6 +236,20 @@ mod tests {
         assert_eq!(Credential::new("a\0b", b"twelve bytes"), Err(CredentialError::Name));
         assert!(!format!("{credential:?}").contains("secret"));
         assert_eq!(Chap::new(credential.clone(), Some(credential)), Err(CredentialError::SameSecret));
+    }
+
+    #[test]
+    fn labels_are_not_taken_for_name_and_secret() {
+        for text in [
+            "username = alice\npassword = twelve bytes",
+            "Secret: twelve bytes\nUser: alice",
+            "node.session.auth.username_in=alice\nnode.session.auth.password_in=twelve bytes",
+        ] {
+            assert_eq!(Credential::parse(text), Err(CredentialError::Labels));
+        }
+        for text in ["cn=alice\nERERERERERERER==", "alice\nsecret=twelve bytes"] {
+            assert!(Credential::parse(text).is_ok());
+        }
     }
 
     /// The values are those of `printf '\x01twelve bytesabc' | md5sum`, and likewise.

@@ -98,7 +98,7 @@ impl Secrets {
     async fn version(&self, id: KeyId, version: u32) -> Result<KekAes256, KeyError> {
         let data = self.get(id).await?.and_then(|secret| secret.data?.remove(&version.to_string()));
         let key = Zeroizing::new(data.ok_or_else(|| self.missing(id, version))?.0);
-        KekAes256::try_from(&key[..]).map_err(|_| KeyError::WrongKey)
+        wrapping_key(&key, self.full_name(id), version)
     }
 
     async fn get(&self, id: KeyId) -> Result<Option<Secret>, KeyError> {
@@ -126,5 +126,22 @@ impl Secrets {
             error => basalt_client::root_cause(error),
         };
         KeyError::Kubernetes { secret: self.full_name(id), cause }
+    }
+}
+
+fn wrapping_key(entry: &[u8], secret: String, version: u32) -> Result<KekAes256, KeyError> {
+    KekAes256::try_from(entry).map_err(|_| KeyError::Length { secret, version, bytes: entry.len() })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_key_with_a_newline_or_in_base64_is_told_by_its_length() {
+        for bytes in [33, 44] {
+            let said = wrapping_key(&vec![7; bytes], "a/b".to_owned(), 1).err().unwrap().to_string();
+            assert!(said.contains(&format!("a/b has {bytes} bytes")), "{said}");
+        }
     }
 }

@@ -27,6 +27,19 @@ pub enum KeyError {
         /// Version that is needed.
         version: u32,
     },
+    /// Entry of a Secret that is no AES-256 key.
+    #[error(
+        "version {version} in the Secret {secret} has {bytes} bytes, and a wrapping key has 32: restore it without a \
+         newline, and in Base64 only once"
+    )]
+    Length {
+        /// Namespace and name.
+        secret: String,
+        /// Name of the entry.
+        version: u32,
+        /// Length of the entry.
+        bytes: usize,
+    },
     /// Refusal or silence of Vault.
     #[error("cannot use {path} of Vault: {cause}")]
     Vault {

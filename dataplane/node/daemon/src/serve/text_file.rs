@@ -11,9 +11,8 @@ pub(super) fn read(path: &Path, bytes_max: u64) -> anyhow::Result<String> {
     let mut bytes = Vec::new();
     File::open(path)?.take(bytes_max + 1).read_to_end(&mut bytes)?;
     ensure!(bytes.len() as u64 <= bytes_max, "it is longer than {bytes_max} bytes: is it the right file?");
-    let text = basalt_settings::decode(&bytes)
-        .map_err(|line| anyhow!("it is not UTF-8 text from line {line} on: save it as UTF-8"))?;
-    Ok(text.replace("\r\n", "\n").replace('\r', "\n"))
+    basalt_settings::decode_lines(&bytes)
+        .map_err(|line| anyhow!("it is not UTF-8 text from line {line} on: save it as UTF-8"))
 }
 
 #[cfg(test)]
