@@ -25,6 +25,8 @@ use crate::worker::Context;
 
 /// Time that a connection has for its login.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
+/// Delay before a wrong CHAP secret is refused, which slows guessing.
+const FAILURE_DELAY: Duration = Duration::from_secs(1);
 /// Time that an initiator has to close after the target's last PDU.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Bytes that one receive brings without a target, or behind streamed data: the next large write is streamed
@@ -55,6 +57,12 @@ enum Phase {
     Login {
         login: Box<Login>,
         deadline: Instant,
+    },
+    /// The refusal of a login is held back. Nothing is read, so the connection counts against its address's
+    /// limit even if the initiator hangs up.
+    Refusing {
+        response: Header,
+        until: Instant,
     },
     FullFeature(Box<FullFeature>),
     /// The last PDUs are on their way; the initiator has until the deadline to close.
@@ -122,7 +130,7 @@ impl Connection {
             Some(session) => session.start_queued(&mut self.sender, context),
             None => Progress::Idle,
         };
-        if self.is_over() || self.sender.is_congested() {
+        if matches!(self.phase, Phase::Refusing { .. } | Phase::Over) || self.sender.is_congested() {
             return started;
         }
         let mut buffer = memory.take();
@@ -332,9 +340,12 @@ impl Connection {
             Ok(outcome) => outcome,
             Err(refusal) => {
                 context.log.note(context.now, self.peer, Event::LoginRefused(refusal, login));
-                self.sender
-                    .respond(response(0).with(Field::LOGIN_STATUS, u32::from(refusal.status()) << 16), &[]);
-                self.close(context);
+                let response = response(0).with(Field::LOGIN_STATUS, u32::from(refusal.status()) << 16);
+                if refusal == Refusal::ChapCredential {
+                    self.enter(Phase::Refusing { response, until: context.now + FAILURE_DELAY }, context);
+                } else {
+                    self.refuse(response, context);
+                }
                 return Ok(());
             }
         };
@@ -357,6 +368,11 @@ impl Connection {
             logout: None,
         }));
         Ok(())
+    }
+
+    fn refuse(&mut self, response: Header, context: &mut Context) {
+        self.sender.respond(response, &[]);
+        self.close(context);
     }
 
     /// Begins a logout (11.14), or refuses it (11.15.1).
@@ -439,7 +455,8 @@ impl Connection {
             Phase::FullFeature(full) if full.logout.is_some() => None,
             Phase::FullFeature(full) => self.liveness.tick(now, full.session.as_ref(), &mut self.sender),
             Phase::Closing { deadline } if now >= *deadline => return self.abandon(context),
-            Phase::Closing { .. } | Phase::Over => None,
+            Phase::Refusing { response, until } if now >= *until => return self.refuse(*response, context),
+            Phase::Refusing { .. } | Phase::Closing { .. } | Phase::Over => None,
         };
         if let Some(awaited) = late {
             context.log.note(now, self.peer, Event::Late(awaited));
@@ -499,7 +516,7 @@ impl Phase {
         match self {
             Self::Login { .. } => true,
             Self::FullFeature(full) => full.logout.is_none(),
-            Self::Closing { .. } | Self::Over => false,
+            Self::Refusing { .. } | Self::Closing { .. } | Self::Over => false,
         }
     }
 }

@@ -1,5 +1,7 @@
 //! Logins, and who may have them.
 
+use std::time::Duration;
+
 use basalt_iscsi::initiator::{Reply, Settings};
 use basalt_iscsi::pdu::{Field, Header, flag, opcode};
 use basalt_iscsi::{Access, Chap, Credential, InitiatorRule, Initiators, Options};
@@ -66,6 +68,23 @@ fn a_login_without_the_credential_fails(
     rig.target.set_access(with_chap(None));
     assert_eq!(rig.login_status(Settings { chap, target_credential, ..settings("") }), 0x0201);
     assert_eq!((rig.targets.stats().logins_refused, rig.targets.stats().sessions), (1, 0));
+}
+
+#[test]
+fn a_wrong_secret_costs_a_second_and_delays_no_other_login() {
+    let (rig, step) = (Rig::new(&Setup::default()), Duration::from_millis(300));
+    rig.target.set_access(with_chap(None));
+    let connect =
+        |secret| rig.connect(Settings { chap: Some(("5", credential("host", secret))), ..settings("") });
+    let mut wrong = connect("another-secret");
+    assert_eq!(wrong.reply_within(3 * step), None);
+    assert_eq!(wrong.reply_within(step), Some(Reply::Refused(0x0201)));
+    drop(wrong);
+    assert_eq!(connect("another-secret").reply_within(step), None);
+    rig.pass(step);
+    assert_eq!(rig.targets.stats().connections, 1, "hanging up frees no slot");
+    assert_eq!(connect("secret-of-host").reply_within(step), Some(Reply::LoggedIn));
+    rig.assert_clean();
 }
 
 #[test]
