@@ -141,6 +141,11 @@ impl HostLog {
         }
     }
 
+    /// Logs an event that its caller reports only once, so the rate limit must not drop it.
+    pub fn note_once(&self, event: &HostEvent<'_>) {
+        event.log(None);
+    }
+
     /// Logs the refused Connects of a queue pair, and the devices that it could not open.
     pub fn note_failures(&mut self, now: Instant, pair: &mut QueuePair) {
         for refusal in pair.take_refusals() {

@@ -88,8 +88,8 @@ impl fmt::Display for ConnectRefusal {
             Status::CONNECT_INVALID_PARAMETERS => self.write_invalid(f),
             Status::CONNECT_INVALID_HOST => write!(
                 f,
-                "{subsystem} does not allow host {host}: add it to the allowed hosts (spec.allowedHosts of a Volume, \
-                 --allow-host of basaltd serve), or connect as an allowed host"
+                "{subsystem} does not allow host {host}: add it to the allowed hosts (spec.hostSecrets or \
+                 spec.allowedHosts of a Volume, --allow-host of basaltd serve), or connect as an allowed host"
             ),
             Status::CONNECT_CONTROLLER_BUSY => write!(
                 f,
@@ -104,8 +104,8 @@ impl fmt::Display for ConnectRefusal {
             Status::AUTHENTICATION_REQUIRED => {
                 write!(
                     f,
-                    "{subsystem} requires authentication: give this host its DH-HMAC-CHAP secret or its TLS key; an \
-                     attached node must also connect from an address in status.attachments of the Volume"
+                    "{subsystem} requires authentication by TLS, or another address: a host must connect over TCP \
+                     with its TLS key, and an attached node from an address in status.attachments of the Volume"
                 )
             }
             Status::COMMAND_SEQUENCE_ERROR => write!(

@@ -10,14 +10,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use basalt_nvme_wire::log::AnaState;
 use basalt_nvme_wire::reservation::Notice;
-use basalt_nvmf_auth::psk::TlsKeys;
 use basalt_nvmf_transport::{
     Association, Authentication, ControllerId, ControllerIdRange, Endpoint, HostId, HostIdentity, Nqn,
     QueueId,
 };
 use basalt_reservation::StoreError;
 
-use self::logins::Login;
+use self::logins::{Login, TlsLogin};
 use crate::abort::AbortInbox;
 use crate::access::{AllowedHosts, HostRule};
 use crate::call_handler::CallHandler;
@@ -100,7 +99,7 @@ struct State {
     allowed: AllowedHosts,
     logins: BTreeMap<Nqn, Login>,
     /// Hosts that must use TLS.
-    tls_keys: BTreeMap<Nqn, Arc<TlsKeys>>,
+    tls_keys: BTreeMap<Nqn, TlsLogin>,
     /// Hosts that are bound to addresses.
     addresses: BTreeMap<Nqn, BTreeSet<IpAddr>>,
     namespaces: Arc<[Arc<Namespace>]>,

@@ -437,9 +437,12 @@ impl Target {
         self.failed_handshakes.load(Ordering::Relaxed)
     }
 
-    /// Counts a TLS handshake that has failed.
-    pub fn count_failed_handshake(&self) {
+    /// Counts a TLS handshake that has failed. `names` are the host and the subsystem that it claimed.
+    /// Returns `None` unless they have keys, and true if the cause is new since the host's last success.
+    pub fn note_failed_handshake(&self, names: Option<&(Nqn, Nqn)>, cause: &'static str) -> Option<bool> {
         self.failed_handshakes.fetch_add(1, Ordering::Relaxed);
+        let (host, nqn) = names?;
+        self.subsystem(nqn.as_str())?.note_failed_handshake(host, cause)
     }
 
     /// Adds a namespace.

@@ -9,7 +9,7 @@ use basalt_dma::Segment;
 use basalt_reactor::{Handle, Lane, Offloaded, Progress, Received, Sent, SocketError};
 use basalt_stream::Wire;
 
-use crate::channel::{Channel, Fault};
+use crate::channel::{Buffers, Channel, Fault};
 use crate::handshake::{HANDSHAKE_RECORD, Handshake, Step};
 use crate::{Failure, KeyLookup, Psk, TlsError};
 
@@ -40,6 +40,8 @@ enum State {
     /// A helper thread has the handshake.
     Computing(Offloaded<Step>),
     Open(Channel),
+    /// A server's handshake has failed, and its alert awaits [`TlsWire::refuse`].
+    Refusing(TlsError, Buffers),
     Failed(TlsError),
 }
 
@@ -83,6 +85,18 @@ impl<W: Wire> TlsWire<W> {
         self.tls()?.borrow_mut().outcome.take()
     }
 
+    /// Tells the client that its handshake has failed. A server is silent until then, so that its owner can
+    /// delay the answer.
+    pub fn refuse(&self) {
+        if let Some(mut tls) = self.tls().map(RefCell::borrow_mut)
+            && let State::Refusing(error, alert) = &mut tls.state
+        {
+            // The connection ends also if the alert finds no room.
+            let _sent = alert.drain(&self.inner);
+            tls.state = State::Failed(*error);
+        }
+    }
+
     /// Fails a handshake that is under way.
     pub fn time_out(&self) {
         if let Some(mut tls) = self.tls().map(RefCell::borrow_mut) {
@@ -123,6 +137,7 @@ impl<W: Wire> TlsWire<W> {
                 }
                 result
             }
+            State::Refusing(..) => Ok(Received::Nothing),
             State::Failed(_) => Err(SocketError::Closed),
         }
     }
@@ -137,6 +152,9 @@ impl Tls {
                 Some(Step::Continue(handshake)) => self.state = State::Waiting(handshake),
                 Some(Step::Done(psk, stream)) => {
                     (self.state, self.outcome) = (State::Open(Channel::new(stream)), Some(Ok(psk)));
+                }
+                Some(Step::Failed(failure, alert)) if self.lane == Lane::Strangers => {
+                    (self.state, self.outcome) = (State::Refusing(failure.error, alert), Some(Err(failure)));
                 }
                 Some(Step::Failed(failure, mut alert)) => {
                     self.fail(failure);
@@ -173,7 +191,7 @@ impl Tls {
         match &self.state {
             State::Waiting(handshake) => self.fail(handshake.failure(error)),
             State::Computing(_) => self.fail(Failure { error, identity: Vec::new() }),
-            State::Undecided(_) | State::Open(_) | State::Failed(_) => {}
+            State::Undecided(_) | State::Open(_) | State::Refusing(..) | State::Failed(_) => {}
         }
     }
 
@@ -206,7 +224,9 @@ impl<W: Wire> Wire for TlsWire<W> {
         let Some(mut tls) = self.tls().map(RefCell::borrow_mut) else { return self.inner.send(sources) };
         match &mut tls.state {
             State::Open(channel) => channel.send(&self.inner, sources).map_err(|fault| tls.end(fault)),
-            State::Undecided(_) | State::Waiting(_) | State::Computing(_) => Ok(Sent::Nothing),
+            State::Undecided(_) | State::Waiting(_) | State::Computing(_) | State::Refusing(..) => {
+                Ok(Sent::Nothing)
+            }
             State::Failed(_) => Err(SocketError::Closed),
         }
     }

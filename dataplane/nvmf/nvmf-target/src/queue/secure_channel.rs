@@ -37,6 +37,11 @@ impl SecureChannel {
 impl Queue {
     /// Notes the key that the connection's handshake has proved. Call it before the first command.
     pub fn secure_by(&mut self, proved: TlsPsk) {
+        if let Some((host, nqn)) = identity_names(proved.identity.as_bytes())
+            && let Some(subsystem) = self.target.subsystem(nqn.as_str())
+        {
+            subsystem.note_handshake(&host);
+        }
         self.channel.proved = Some(Box::new(proved));
     }
 

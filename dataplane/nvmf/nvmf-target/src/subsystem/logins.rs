@@ -18,7 +18,23 @@ pub(super) struct Login {
     told: Vec<AuthError>,
 }
 
+/// TLS keys of one host, and the failures that the log has.
+pub(super) struct TlsLogin {
+    keys: Arc<TlsKeys>,
+    /// Causes since the host's last success.
+    told: BTreeSet<&'static str>,
+}
+
 impl State {
+    /// Sets a host's TLS keys; true if they differ.
+    fn set_tls_keys(&mut self, host: &Nqn, keys: TlsKeys) -> bool {
+        let differ = self.tls_keys.get(host).is_none_or(|login| *login.keys != keys);
+        if differ {
+            self.tls_keys.insert(host.clone(), TlsLogin { keys: Arc::new(keys), told: BTreeSet::new() });
+        }
+        differ
+    }
+
     /// Sets a host's credentials, and ends its controllers that have not authenticated; true if they differ.
     fn set_credentials(&mut self, host: &Nqn, credentials: Credentials) -> bool {
         if self.logins.get(host).is_some_and(|login| *login.credentials == credentials) {
@@ -44,7 +60,10 @@ impl Subsystem {
         for (host, credentials) in credentials {
             state.set_credentials(&host, credentials);
         }
-        state.tls_keys = tls_keys.into_iter().map(|(host, keys)| (host, Arc::new(keys))).collect();
+        state.tls_keys.retain(|host, _| tls_keys.contains_key(host));
+        for (host, keys) in tls_keys {
+            state.set_tls_keys(&host, keys);
+        }
         state.addresses = addresses;
         drop(state);
         self.changed();
@@ -70,8 +89,7 @@ impl Subsystem {
 
     /// Sets a host's TLS keys; true if they differ.
     pub(crate) fn set_tls_keys(&self, host: &Nqn, keys: TlsKeys) -> bool {
-        let keys = Arc::new(keys);
-        let differ = self.state().tls_keys.insert(host.clone(), Arc::clone(&keys)) != Some(keys);
+        let differ = self.state().set_tls_keys(host, keys);
         if differ {
             self.changed();
         }
@@ -80,7 +98,18 @@ impl Subsystem {
 
     /// Keys of a host, if it must use TLS.
     pub(crate) fn tls_keys(&self, host: &Nqn) -> Option<Arc<TlsKeys>> {
-        self.state().tls_keys.get(host).cloned()
+        self.state().tls_keys.get(host).map(|login| Arc::clone(&login.keys))
+    }
+
+    /// Notes a failed handshake; true if its cause is new, and `None` for a host without keys.
+    pub(crate) fn note_failed_handshake(&self, host: &Nqn, cause: &'static str) -> Option<bool> {
+        self.state().tls_keys.get_mut(host).map(|login| login.told.insert(cause))
+    }
+
+    pub(crate) fn note_handshake(&self, host: &Nqn) {
+        if let Some(login) = self.state().tls_keys.get_mut(host) {
+            login.told.clear();
+        }
     }
 
     /// Notes a failure; true if it is the first with this cause since the host's last success.

@@ -16,7 +16,7 @@ use basalt_stream::{
     ACCEPTS_PER_TURN, Acceptor, Admission, ConnectionLimits, Permit, ReactorLoad, ReceiveMemory,
     SharedListener,
 };
-use basalt_tls::TlsWire;
+use basalt_tls::{Failure, TlsError, TlsWire};
 use slab::Slab;
 
 use super::connection::{Connection, Context, Phase};
@@ -26,6 +26,8 @@ use crate::tls;
 
 /// Interval at which connections check their timeouts.
 const TICK: Duration = Duration::from_millis(100);
+/// Delay before a wrong TLS key is refused, which slows guessing.
+const FAILURE_DELAY: Duration = Duration::from_secs(1);
 /// Turns in which an idle connection is still polled; after that its socket's readiness is awaited.
 const IDLE_TURNS: u32 = 64;
 
@@ -63,6 +65,8 @@ struct OpenListener {
 /// Connection and where it comes from.
 struct Session {
     connection: Connection<TlsWire<Socket>>,
+    /// Time at which a failed handshake is answered.
+    refuse_at: Option<Instant>,
     permit: Permit,
     /// Idle turns, while it is polled in every turn.
     active: Option<u32>,
@@ -202,13 +206,27 @@ impl Worker {
         match connection.sender.wire.take_outcome() {
             None => {}
             Some(Ok(psk)) => connection.pair.queue_mut().secure_by(tls::for_queue(psk)),
-            Some(Err(failure)) => {
-                connection.phase = Phase::Over;
-                self.target.count_failed_handshake();
-                let peer = connection.sender.wire.inner().peer_address().ok().map(|address| address.ip());
-                let names = identity_names(&failure.identity);
-                self.log.note(self.handle.now(), &HostEvent::Handshake(peer, names.as_ref(), &failure.error));
-            }
+            Some(Err(failure)) => self.fail_handshake(session, &failure),
+        }
+    }
+
+    /// Logs a failed handshake, and refuses it now or later. A name without keys has nothing to guess, and is
+    /// refused at once: a link that comes before its key must be able to try again soon.
+    fn fail_handshake(&mut self, session: &mut Session, Failure { error, identity }: &Failure) {
+        let peer = session.connection.sender.wire.inner().peer_address().ok().map(|address| address.ip());
+        let (now, names) = (self.handle.now(), identity_names(identity));
+        let event = HostEvent::Handshake(peer, names.as_ref(), error);
+        let is_first = self.target.note_failed_handshake(names.as_ref(), error.text());
+        match is_first {
+            Some(true) => self.log.note_once(&event),
+            Some(false) => {}
+            None => self.log.note(now, &event),
+        }
+        // An identity of version 1 has a digest of the key, so a wrong key makes it unknown.
+        if is_first.is_some() && matches!(error, TlsError::WrongKey | TlsError::UnknownIdentity) {
+            session.refuse_at = Some(now + FAILURE_DELAY);
+        } else {
+            session.refuse();
         }
     }
 
@@ -301,6 +319,9 @@ impl Worker {
                     session.connection.sender.wire.time_out();
                     self.note_handshake(session);
                 }
+                if session.refuse_at.take_if(|at| now >= *at).is_some() {
+                    session.refuse();
+                }
                 session.connection.tick(&mut self.context());
             } else {
                 session.connection.refresh(&mut self.context());
@@ -366,7 +387,14 @@ impl Worker {
         let wire = tls::accept(socket, &self.handle, &self.target, &waker);
         let queue = queue.woken_by(waker).only_for_links(permit.is_candidate());
         let connection = Connection::new(wire, index.key(), queue, quota, self.handle.now(), &self.options);
-        index.insert(Session { connection, permit, active: None, is_io: false, closed: false });
+        index.insert(Session {
+            connection,
+            refuse_at: None,
+            permit,
+            active: None,
+            is_io: false,
+            closed: false,
+        });
         self.load.set(self.sessions.len(), self.io_queues);
         self.handle.wake_at(self.next_tick);
     }
@@ -388,6 +416,12 @@ impl Session {
             self.active = Some(0);
         }
         progress
+    }
+
+    /// Ends a connection whose handshake has failed.
+    fn refuse(&mut self) {
+        self.connection.sender.wire.refuse();
+        self.connection.phase = Phase::Over;
     }
 
     /// True while there is something to do although the peer says nothing.

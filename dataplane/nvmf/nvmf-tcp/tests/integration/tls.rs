@@ -167,7 +167,7 @@ fn a_forged_record_ends_the_connection() {
 fn neither_end_falls_back_and_the_host_is_told_why() {
     let old = |index| Some(TlsKeys { version: IdentityVersion::V0, ..keys(index) });
     let cases = [
-        (None, Some(keys(0)), "its TLS key", 0),
+        (None, Some(keys(0)), "over TCP with its TLS key", 0),
         (Some(keys(1)), Some(keys(0)), "handshake was refused", 1),
         (old(1), Some(keys(0)), "handshake was refused", 1),
         (Some(keys(0)), None, "does not speak TLS", 0),
@@ -177,6 +177,30 @@ fn neither_end_falls_back_and_the_host_is_told_why() {
         let said = refusal(&mut world).to_string();
         assert!(said.contains(expected), "{said}");
         assert_eq!(world.target.failed_handshakes(), failures, "{said}");
+    }
+}
+
+#[test]
+fn a_wrong_key_is_refused_after_a_second() {
+    for version in [IdentityVersion::V0, IdentityVersion::V1] {
+        let mut world = world(Some(TlsKeys { version, ..keys(1) }), Some(keys(0)));
+        let began = world.reactor.handle().now();
+        refusal(&mut world);
+        assert!(world.reactor.handle().now().since(began) >= Duration::from_secs(1));
+    }
+}
+
+#[test]
+fn a_cause_is_new_again_after_a_success_or_with_other_keys() {
+    let mut world = world(Some(keys(0)), Some(keys(0)));
+    let fail =
+        |world: &World, host| world.target.note_failed_handshake(Some(&(nqn(host), nqn(SUBSYSTEM))), "cause");
+    assert_eq!([HOST, HOST, SUBSYSTEM].map(|host| fail(&world, host)), [Some(true), Some(false), None]);
+    let _connected = world.connect();
+    assert_eq!(fail(&world, HOST), Some(true));
+    for (index, is_new) in [(0, false), (1, true)] {
+        require(&world, keys(index));
+        assert_eq!(fail(&world, HOST), Some(is_new));
     }
 }
 
