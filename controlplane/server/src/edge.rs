@@ -37,6 +37,7 @@ pub(crate) struct Edge {
     pub(crate) cluster_name: Arc<str>,
     security: Security,
     channels: Arc<Mutex<BTreeMap<String, Channel>>>,
+    audited: Arc<audit::Recent>,
 }
 
 /// Outcome of a change.
@@ -58,7 +59,13 @@ pub(crate) struct Done {
 impl Edge {
     /// The edge of a running member.
     pub(crate) fn new(driver: Driver, cluster_name: &str, security: Security) -> Self {
-        Self { driver, cluster_name: cluster_name.into(), security, channels: Arc::default() }
+        Self {
+            driver,
+            cluster_name: cluster_name.into(),
+            security,
+            channels: Arc::default(),
+            audited: Arc::default(),
+        }
     }
 
     /// Executes a mutation here, or returns the channel to the leader.
@@ -69,12 +76,12 @@ impl Edge {
         mutation: Mutation,
         about: About,
     ) -> Result<Changed, Status> {
-        let entry = audit::Entry::of_mutation(caller, &id, &mutation);
+        let entry = audit::Entry::of_mutation(&self.audited, caller, &id, &mutation);
         let changed = self.execute(caller, ClientRequest::Mutate { id, mutation }, about).await;
         match &changed {
             Ok(Changed::Here(done)) => entry.done(Some(done.revision.0)),
             Ok(Changed::AtLeader(_)) => {}
-            Err(status) => entry.failed(&status.message()),
+            Err(status) => entry.failed_once(&self.audited, status.message()),
         }
         changed
     }

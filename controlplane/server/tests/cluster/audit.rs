@@ -1,7 +1,7 @@
 //! The audit log.
 
 use basalt_identity::Role;
-use basalt_model::Mutation;
+use basalt_model::{AllowedHosts, Mutation, VolumeChange};
 
 use crate::fixture::{Cluster, leader, put_node, request, voters};
 
@@ -28,4 +28,21 @@ async fn changes_are_logged_with_their_caller_and_reads_are_not() {
         lines.iter().all(|line| line.contains("put_node") || line.contains("abandon_pool")),
         "{lines:#?}"
     );
+}
+
+#[tokio::test]
+async fn allowed_hosts_are_named_and_a_repeated_refusal_is_logged_once() {
+    let cluster = Cluster::start(1);
+    let client = cluster.client();
+    voters(&client, 1).await;
+    for host in ["nqn.2026-01.io.example:a", "*"] {
+        let allowed_hosts = Some(AllowedHosts([host.parse().unwrap()].into()));
+        let change = VolumeChange { allowed_hosts, ..VolumeChange::default() };
+        let update = Mutation::UpdateVolume { name: "none".parse().unwrap(), uid: None, change };
+        for _ in 0..5 {
+            client.change(&request("allow"), &update).await.unwrap_err();
+        }
+        assert!(cluster.log(1).contains(&format!(r#"hosts="[{host}]""#)), "{}", cluster.log(1));
+    }
+    assert_eq!(cluster.log(1).matches(" audit: ").count(), 4, "{}", cluster.log(1));
 }
