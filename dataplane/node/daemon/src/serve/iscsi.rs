@@ -92,11 +92,16 @@ impl Options {
                 self.initiators.iter().map(|name| (name.clone(), InitiatorRule::default())).collect(),
             )
         };
-        let [initiator, target] =
-            [&self.chap, &self.target_chap].map(|path| path.as_deref().map(credential).transpose());
+        let [initiator, target] = [("--chap", &self.chap), ("--target-chap", &self.target_chap)]
+            .map(|(flag, path)| path.as_deref().map(|path| credential(flag, path)).transpose());
         let target = target?;
         let chap = initiator?.map(|initiator| Chap::new(initiator, target)).transpose()?;
         Ok(Access { initiators, chap, ..Access::default() })
+    }
+
+    /// True if there is a portal, and initiators need no secret.
+    pub(super) fn lacks_chap(&self) -> bool {
+        !self.portals.is_empty() && self.chap.is_none()
     }
 
     /// Serves the disks on all reactors, if there is a portal.
@@ -140,7 +145,10 @@ fn keep(handle: &Handle, portals: Portals) {
     }));
 }
 
-fn credential(path: &Path) -> anyhow::Result<Credential> {
+fn credential(flag: &str, path: &Path) -> anyhow::Result<Credential> {
+    // A value that names no file may be the secret itself, so it is not shown.
+    path.metadata()
+        .with_context(|| format!("{flag} takes the name of a file with the CHAP name and secret"))?;
     let read = super::text_file::read(path, CHAP_FILE_BYTES_MAX);
     read.and_then(|text| Ok(Credential::parse(&text)?))
         .with_context(|| format!("cannot use the CHAP file {}", path.display()))

@@ -185,7 +185,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     let addresses = listeners::addresses(&options.listen, &options.advertise)?;
     let host_files = HostFiles::read(&options.dhchap, &options.tls_psk)?;
     let (allowed, meters) = (options.allowed_hosts(&host_files)?, Meters::default());
-    let (access, opener) = (options.iscsi.access(options.allow_any_host)?, options.opener(&meters)?);
+    let (access, opener) = (iscsi_access(options)?, options.opener(&meters)?);
     let target = nvme_target(options, &opener, allowed)?;
     let start = Start { cores: &options.cores, pin: !options.no_pin, options: options.reactor_options() };
     start.keep_management_off();
@@ -254,6 +254,16 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     runtime.shutdown_background();
     opener.nvme.shut_down();
     outcome
+}
+
+/// Returns the rules for initiators, with a warning if they undo those for NVMe hosts.
+fn iscsi_access(options: &Options) -> anyhow::Result<basalt_iscsi::Access> {
+    if options.iscsi.lacks_chap() && !(options.dhchap.is_empty() && options.tls_psk.is_empty()) {
+        tracing::warn!(
+            "NVMe hosts must authenticate, but iSCSI serves the same disks without a secret: add --chap"
+        );
+    }
+    options.iscsi.access(options.allow_any_host)
 }
 
 /// Devices and listeners that the first reactor has opened.

@@ -69,12 +69,13 @@ fn wrong_flags_are_refused_with_their_remedy() {
     let (chap, same) =
         (chap_flag("chap", folder.path(), "host"), chap_flag("target-chap", folder.path(), "host"));
     let (portal, iqn) = ("--iscsi=127.0.0.1:0", &format!("--iqn={TARGET}")[..]);
-    let refusals: [(&[&str], &str); 7] = [
+    let refusals: [(&[&str], &str); 8] = [
         (&[portal], "--iqn"),
         (&[portal, "--iqn=disk"], "iqn.YYYY-MM.DOMAIN"),
         (&["--iscsi=192.0.2.1:3260", iqn], "--allow-initiator"),
         (&[portal, iqn, "--iscsi-advertise=0.0.0.0:3260"], "not an address that initiators can reach"),
         (&[portal, iqn, "--chap=/dev/null"], "two lines"),
+        (&[portal, iqn, "--chap=alice:secret-of-alice"], "--chap takes the name of a file"),
         (&[portal, iqn, &same], "--chap"),
         (&[portal, iqn, &chap, &same], "give each its own"),
     ];
@@ -82,6 +83,23 @@ fn wrong_flags_are_refused_with_their_remedy() {
         let arguments: Vec<_> =
             flags.iter().chain(&["--no-pin", "--device=null"]).map(ToString::to_string).collect();
         let error = Serve::start(&arguments, &folder.path().join("log")).unwrap_err().to_string();
-        assert!(error.contains(words), "{error}");
+        assert!(error.contains(words) && !error.contains("secret-of"), "{error}");
+    }
+}
+
+#[test]
+#[ignore = "needs built programs; cargo xtask test runs it"]
+fn a_portal_without_chap_beside_authenticated_nvme_gets_a_warning() {
+    let folder = tempfile::tempdir().unwrap();
+    let (file, secret) =
+        (folder.path().join("a"), "DHHC-1:00:ERERERERERERERERERERERERERERERERERERERERERHYIEm8:");
+    fs::write(&file, format!("host = {NQN}-host\nsecret = {secret}\n")).unwrap();
+    let flags =
+        format!("--no-pin --device=null --iscsi=127.0.0.1:0 --iqn={TARGET} --listen=127.0.0.1:0 --nqn={NQN}");
+    for (log, chap) in [("open", None), ("closed", Some(chap_flag("chap", folder.path(), "host")))] {
+        let files = chap.iter().cloned().chain([format!("--dhchap={}", file.display())]);
+        let arguments: Vec<_> = flags.split(' ').map(str::to_owned).chain(files).collect();
+        let said = Serve::start(&arguments, &folder.path().join(log)).unwrap().said().unwrap();
+        assert_eq!(said.contains("add --chap"), chap.is_none(), "{said}");
     }
 }
