@@ -10,6 +10,7 @@ use std::{
 };
 
 use anyhow::{Context, bail};
+use basalt_model::VolumeState;
 use basalt_nvme_wire::Status;
 use basalt_nvmf_auth::{AuthError, HostFile, psk::PskFile};
 use basalt_nvmf_host::{BringupError, ControllerFacts, HostOptions, HostTransport, NamespaceFacts, Route};
@@ -133,6 +134,7 @@ pub(crate) async fn target(arguments: &TargetArguments, settings: &Settings) -> 
         (Some(name), ..) => {
             let volume =
                 cluster::volume(&settings.client().await?, &claims::resolve(settings, name).await?).await?;
+            check_unlocked(name, &volume.state)?;
             let paths = volume.observed.iter().flat_map(|observed| &observed.paths);
             let rdma = volume.observed.iter().flat_map(|observed| &observed.rdma_paths);
             let rdma = rdma.map(|path| Endpoint { transport: TransportKind::Rdma, address: path.address });
@@ -183,6 +185,16 @@ pub(crate) async fn target(arguments: &TargetArguments, settings: &Settings) -> 
     })
 }
 
+/// Refuses a locked volume, whose target could only say that it is not there.
+fn check_unlocked(name: &str, state: &VolumeState) -> anyhow::Result<()> {
+    if matches!(state, VolumeState::Unavailable { reason, .. } if reason == "Locked") {
+        bail!(
+            "volume {name} is Locked, and cannot be read until its key is back: `kubectl basalt keys list` says why"
+        );
+    }
+    Ok(())
+}
+
 /// Reads the file of `--dhchap` or `--tls-psk`.
 fn host_file<T>(flag: &str, path: &Path) -> anyhow::Result<T>
 where
@@ -195,7 +207,7 @@ where
     let read = || {
         let mut bytes = Vec::new();
         File::open(path)?.take(HostFile::BYTES_MAX + 1).read_to_end(&mut bytes)?;
-        match basalt_settings::decode(&bytes) {
+        match basalt_settings::decode_lines(&bytes) {
             Ok(text) if bytes.len() as u64 <= HostFile::BYTES_MAX => Ok(text.parse()?),
             _ => bail!("it is not a short text in UTF-8: is it the right file?"),
         }
@@ -351,8 +363,9 @@ fn with_advice(error: BlockingError, target: &Target) -> anyhow::Error {
             if refusal.status.bare() == Status::CONNECT_INVALID_HOST =>
         {
             anyhow::anyhow!(
-                "{subject} does not allow host {}: add it to spec.allowedHosts of the Volume, or name a host that is listed \
-                 with --host-nqn",
+                "{subject} does not allow host {}: list its Secret in spec.hostSecrets of the Volume and give its \
+                 file with --dhchap or --tls-psk; for a host without a secret, add it to spec.allowedHosts, or name a \
+                 listed one with --host-nqn",
                 target.options.host.host
             )
         }
@@ -535,6 +548,13 @@ mod tests {
         assert_eq!(chosen(&paths, Some(Transport::Rdma)), Err(RdmaError::NoDevice.to_string()));
         assert!(chosen(&paths[..1], Some(Transport::Rdma)).unwrap_err().contains("rdma listener"));
         assert!(chosen(&paths[1..], Some(Transport::Tcp)).unwrap_err().contains("--transport"));
+    }
+
+    #[test]
+    fn a_locked_volume_is_refused_with_the_next_step() {
+        let state = |reason: &str| VolumeState::Unavailable { reason: reason.into(), message: String::new() };
+        assert!(check_unlocked("v", &state("Locked")).unwrap_err().to_string().contains("keys list"));
+        check_unlocked("v", &state("FailingOver")).unwrap();
     }
 
     fn is_free(chunks: &[&[u8]]) -> bool {

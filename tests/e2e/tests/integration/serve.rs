@@ -162,6 +162,7 @@ fn hosts_authenticate_by_files_that_sighup_reads_again() {
     let (old, new) = (file("old", OLD), file("new", NEW));
     verify(&old).unwrap();
     assert!(verify("--digests").unwrap_err().contains("does not allow host"), "also on loopback");
+    assert!(verify("--digests").unwrap_err().contains("spec.hostSecrets"));
     assert!(verify(&format!("--host-nqn={HOST}")).unwrap_err().contains("--dhchap"));
     reload(&NEW.replace("Gu", "gu"), "keeps its earlier credentials");
     verify(&old).unwrap();
@@ -189,9 +190,9 @@ const TLS_KEYS: [&str; 2] = [
     "NVMeTLSkey-1:01:IiIiIiIiIiIiIiIiIiIiIiIiIiIiIiIiIiIiIiIiIiIGuf2I:",
 ];
 
-/// Writes the file of a host, and returns its flag.
+/// Writes the file of a host with carriage returns as line ends, and returns its flag.
 fn psk_file(path: std::path::PathBuf, key: &str) -> String {
-    fs::write(&path, format!("host = {TLS_HOST}\nkey = {key}\n")).unwrap();
+    fs::write(&path, format!("host = {TLS_HOST}\rkey = {key}\r")).unwrap();
     format!("--tls-psk={}", path.display())
 }
 
@@ -218,31 +219,37 @@ fn hosts_use_tls_by_files_that_sighup_reads_again() {
     let (daemon, [served, metrics]) = serve_tls(dir.path());
     let verify = |flag: &str| {
         let mut command = std::process::Command::new(program("kubectl-basalt").unwrap());
-        command.args(["verify", "--size=512KiB", "--overwrite", "--nqn", NQN, flag]);
+        command.args(["verify", "--size=512KiB", "--overwrite", "--nqn", NQN]).args(flag.split(' '));
         let output = command.arg(format!("--address={served}")).output().unwrap();
         if output.status.success() { Ok(()) } else { Err(String::from_utf8(output.stderr).unwrap()) }
     };
     let [old, new] = [0, 1].map(|index| psk_file(dir.path().join(index.to_string()), TLS_KEYS[index]));
     verify(&old).unwrap();
     assert!(verify(&format!("--host-nqn={TLS_HOST}")).unwrap_err().contains("--tls-psk"));
+    let two_paths = verify(&format!("--host-nqn={TLS_HOST} --address={served}")).unwrap_err();
+    assert!(two_paths.contains("--tls-psk"), "{two_paths}");
     assert!(!verify(&format!("--tls-psk={}", TLS_KEYS[0])).unwrap_err().contains("ERER"));
     psk_file(dir.path().join("target"), TLS_KEYS[1]);
     daemon.hang_up();
     let limit = Duration::from_secs(20);
     eventually("the file is read", limit, || assert!(daemon.said().unwrap().contains("were read again")));
-    assert!(verify(&old).unwrap_err().contains("handshake was refused"));
+    for _ in 0..2 {
+        assert!(verify(&old).unwrap_err().contains("handshake was refused"));
+    }
     verify(&new).unwrap();
     let said = daemon.said().unwrap();
     assert!(
-        said.contains("a TLS handshake failed") && !said.contains("ERER") && !said.contains("IiIi"),
+        said.matches("a TLS handshake failed").count() == 1
+            && !said.contains("ERER")
+            && !said.contains("IiIi"),
         "{said}"
     );
-    eventually("the failure is counted", limit, || {
+    eventually("both failures are counted", limit, || {
         assert!(
             http::get(metrics, "/metrics")
                 .unwrap()
                 .1
-                .contains("basalt_target_tls_handshake_failures_total 1")
+                .contains("basalt_target_tls_handshake_failures_total 2")
         );
     });
 }

@@ -47,6 +47,18 @@ pub(super) enum PathError {
 }
 
 impl PathError {
+    /// Failure of a login. The host tries again, because the target may not have its secret yet.
+    pub(super) fn failed_login(&self) -> Option<&BringupError> {
+        let Self::Bringup(error) = self else { return None };
+        match error {
+            BringupError::Connect(refusal) if refusal.status.bare() == Status::AUTHENTICATION_REQUIRED => {
+                Some(error)
+            }
+            BringupError::Authentication(_) => Some(error),
+            _ => None,
+        }
+    }
+
     /// Refusal by which a target tells the host to give up.
     pub(super) fn refusal(&self) -> Option<&BringupError> {
         match self {

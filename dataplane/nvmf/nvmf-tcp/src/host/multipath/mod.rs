@@ -263,9 +263,10 @@ impl Multipath {
         self.paths.iter().any(Path::is_promising)
     }
 
-    /// A target's answer that the host is not allowed, or the volume deleted.
+    /// A target's answer that the host is not allowed or the volume deleted, or else a failed login.
     pub(super) fn refusal(&self) -> Option<&BringupError> {
-        self.paths.iter().find_map(Path::refusal)
+        let failed_login = || self.paths.iter().find_map(|path| path.failure.as_ref()?.failed_login());
+        self.paths.iter().find_map(Path::refusal).or_else(failed_login)
     }
 
     /// Time for which outstanding commands have had no outcome.
