@@ -3,9 +3,12 @@
 use std::process::Command;
 
 use anyhow::{Context, Result, bail};
+use basalt_kube::packages::{self, Requirement};
 use clap::{Args, Subcommand};
 
+use crate::architecture::Architecture;
 use crate::programs::Programs;
+use crate::progress::Progress;
 use crate::workspace;
 
 /// Options of `bench`.
@@ -43,6 +46,14 @@ enum Subject {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         arguments: Vec<String>,
     },
+    /// Volumes of a real cluster of optimised programs, beside the bare disk and SPDK; `volume --idle 1000`
+    /// measures what many idle volumes cost
+    #[command(disable_help_flag = true)]
+    Volume {
+        /// As `basalt-bench volume --help` says: --folder, --spdk-target, --pairs, --seconds, --only, --json
+        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+        arguments: Vec<String>,
+    },
     /// Replicated volumes: failovers of real processes, cost of writes, rebuilds, the control plane after the
     /// death of a node
     #[command(disable_help_flag = true)]
@@ -72,6 +83,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
             let folder = Programs::build()?.folder().display().to_string();
             measure(&[&["replication".to_owned(), "--programs".to_owned(), folder][..], arguments].concat())
         }
+        Subject::Volume { arguments } => volume(arguments),
         Subject::Pool { arguments } => {
             let folder = workspace::target_dir()?.join("bench-pool").display().to_string();
             let ours = ["pool".to_owned(), "--folder".to_owned(), folder];
@@ -80,25 +92,34 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
     }
 }
 
+fn volume(arguments: &[String]) -> Result<()> {
+    let progress = Progress::start();
+    packages::ensure(&[Requirement { program: "fio", package: "fio" }], &mut |text| progress.say(text))?;
+    let names = ["basalt-bench", "basalt-control", "basaltd"];
+    let programs = Programs::optimised(Architecture::NATIVE, &names, progress)?;
+    finish(Command::new(programs.path("basalt-bench")).arg("volume").args(arguments))
+}
+
 fn measure(arguments: &[String]) -> Result<()> {
-    let status = workspace::cargo(&["run", "--quiet", "--release", "--package=basalt-bench", "--"])?
-        .args(arguments)
-        .status()
-        .context("cannot run cargo")?;
-    if !status.success() {
-        bail!("the measurement failed");
-    }
-    Ok(())
+    finish(
+        workspace::cargo(&["run", "--quiet", "--release", "--package=basalt-bench", "--"])?.args(arguments),
+    )
 }
 
 fn cluster(arguments: &[&str]) -> Result<()> {
     let programs = Programs::build()?;
-    let status = Command::new(programs.path("basalt-figures"))
-        .args(arguments)
-        .env("BASALT_PROGRAMS", programs.folder())
-        .env("BASALT_XTASK", std::env::current_exe().context("cannot find this program")?)
-        .status()
-        .context("cannot run basalt-figures")?;
+    finish(
+        Command::new(programs.path("basalt-figures"))
+            .args(arguments)
+            .env("BASALT_PROGRAMS", programs.folder())
+            .env("BASALT_XTASK", std::env::current_exe().context("cannot find this program")?),
+    )
+}
+
+/// Runs a measurement to its end.
+fn finish(command: &mut Command) -> Result<()> {
+    let status =
+        command.status().with_context(|| format!("cannot run {}", command.get_program().display()))?;
     if !status.success() {
         bail!("the measurement failed");
     }

@@ -26,6 +26,7 @@ mod subject;
 mod table;
 mod tls;
 mod vhost;
+mod volume;
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -50,7 +51,7 @@ struct Arguments {
     /// Pairs of runs per row
     #[arg(long, global = true, default_value_t = 15, value_parser = clap::value_parser!(u32).range(1..))]
     pairs: u32,
-    /// Seconds of one run; by default 3, and 0.5 for pools and replication
+    /// Seconds of one run; by default 3, and 0.5 for pools, replication and volumes
     #[arg(long, global = true)]
     seconds: Option<f64>,
     /// Another NVMe/TCP target, with a namespace 1 of at least 256 MiB whose data may be overwritten; the
@@ -139,6 +140,9 @@ enum Other {
         #[arg(long, value_name = "DIR")]
         programs: PathBuf,
     },
+    /// Volumes of a real cluster, beside the bare disk and SPDK; runs the basaltd and the basalt-control
+    /// beside this program
+    Volume(volume::Options),
     /// A target for `memory`, in a process of its own
     #[command(hide = true)]
     Serve,
@@ -158,7 +162,11 @@ fn run(arguments: &Arguments) -> Result<()> {
     let cores = std::thread::available_parallelism()?.get();
     ensure!(cores >= 2, "target and load need a core each, and this machine has {cores}");
     let default =
-        if matches!(arguments.other, Some(Other::Pool(_) | Other::Replication { .. })) { 0.5 } else { 3.0 };
+        if matches!(arguments.other, Some(Other::Pool(_) | Other::Volume(_) | Other::Replication { .. })) {
+            0.5
+        } else {
+            3.0
+        };
     let seconds = arguments.seconds.unwrap_or(default);
     ensure!((0.1..=600.0).contains(&seconds), "--seconds must be from 0.1 to 600, for example 3");
     let duration = Duration::from_secs_f64(seconds);
@@ -193,6 +201,7 @@ fn run(arguments: &Arguments) -> Result<()> {
         Some(Other::Tls(programs)) => {
             return tls::run(programs, arguments.pairs, duration, &arguments.only, arguments.json);
         }
+        Some(Other::Volume(options)) => return volume::run(options, arguments, duration),
         Some(Other::Serve) => return peers::serve(),
         None => {}
     }

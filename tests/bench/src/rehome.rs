@@ -5,6 +5,7 @@
 //! nothing. Time is simulated. The daemons are played on the same thread, and count towards the result.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -261,24 +262,33 @@ fn node_name(number: u32) -> Result<NodeName> {
 }
 
 fn put_node(number: u32) -> Result<Mutation> {
-    let address = "192.0.2.1:4420".parse()?;
+    let labels = [("rack".to_owned(), (number / RACK).to_string())].into();
+    let spec = node_spec("192.0.2.1:4420".parse()?, "/dev/nvme0n1", labels)?;
+    Ok(Mutation::PutNode { name: node_name(number)?, uid: None, spec })
+}
+
+/// Spec of a node with one reactor, and one disk in a pool named `pool`.
+pub(crate) fn node_spec(
+    address: SocketAddr,
+    disk: &str,
+    labels: BTreeMap<String, String>,
+) -> Result<NodeSpec> {
     let pool = PoolSpec {
-        disks: vec!["/dev/nvme0n1".parse()?],
-        labels: [("rack".to_owned(), (number / RACK).to_string())].into(),
+        disks: vec![disk.parse()?],
+        labels,
         over_provisioning: Default::default(),
         layout: Default::default(),
         allocation_unit: Default::default(),
         driver: Default::default(),
     };
-    let spec = NodeSpec {
+    Ok(NodeSpec {
         listeners: vec![Listener { transport: Transport::Tcp, bind: address, advertise: address }],
         address: address.ip(),
         pools: [("pool".parse()?, pool)].into(),
         cores: Cores::Count(1),
         unschedulable: false,
         unsafe_no_iommu: false,
-    };
-    Ok(Mutation::PutNode { name: node_name(number)?, uid: None, spec })
+    })
 }
 
 fn create_volume(number: u32, rack: u64) -> Result<Mutation> {

@@ -1,6 +1,7 @@
-//! SPDK's programs as peers, and targets that listen on a Unix socket.
+//! SPDK's programs as peers, and other servers as child processes.
 
 use std::fs::{self, File};
+use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -70,15 +71,33 @@ pub(crate) fn perf_total(command: &mut Command) -> Result<f64> {
 
 /// Starts a target and waits for its socket. Its log lies beside the socket.
 pub(crate) fn start_target(command: &mut Command, socket: &Path) -> Result<Process> {
-    let log = socket.with_extension("log");
-    let output = File::create(&log)?;
+    start(command, &socket.with_extension("log"), || socket.exists())
+}
+
+/// Starts a server, and waits until it accepts TCP connections.
+pub(crate) fn start_listening(command: &mut Command, log: &Path, address: SocketAddr) -> Result<Process> {
+    start(command, log, || TcpStream::connect(address).is_ok())
+}
+
+/// Returns an unused address on loopback.
+pub(crate) fn free_address() -> Result<SocketAddr> {
+    Ok(TcpListener::bind("127.0.0.1:0")?.local_addr()?)
+}
+
+/// An NVMe/TCP address as SPDK's configuration has it.
+pub(crate) fn listener(address: SocketAddr) -> Value {
+    json!({ "trtype": "TCP", "adrfam": "IPv4", "traddr": address.ip(), "trsvcid": address.port().to_string() })
+}
+
+fn start(command: &mut Command, log: &Path, is_ready: impl Fn() -> bool) -> Result<Process> {
+    let output = File::create(log)?;
     let child = command.stdout(output.try_clone()?).stderr(output).spawn();
     let program = command.get_program().display();
     let mut process = Process(child.with_context(|| format!("cannot run {program}"))?);
     let began = Instant::now();
-    while !socket.exists() {
+    while !is_ready() {
         let starting = process.0.try_wait()?.is_none() && began.elapsed() < START_LIMIT;
-        ensure!(starting, "{program} does not start: {}", fs::read_to_string(&log)?);
+        ensure!(starting, "{program} does not start: {}", fs::read_to_string(log)?);
         std::thread::sleep(Duration::from_millis(20));
     }
     Ok(process)

@@ -27,6 +27,7 @@ pub(crate) const TARGET_CORE: usize = 0;
 pub(crate) const LOAD_CORE: usize = 1;
 pub(crate) const SUBSYSTEM: &str = "nqn.2026-01.storage.basalt:bench";
 pub(crate) const HOST: &str = "nqn.2026-01.storage.basalt:bench-host";
+pub(crate) const HOST_ID: [u8; 16] = [5; 16];
 /// Bytes of the random working set.
 pub(crate) const REGION: u64 = 256 << 20;
 
@@ -157,7 +158,7 @@ impl Subject {
     }
 
     fn options(&self, digests: bool) -> Result<TcpHostOptions> {
-        let host = HostOptions::new(self.subsystem.clone(), Nqn::new(HOST)?, HostId([5; 16]));
+        let host = HostOptions::new(self.subsystem.clone(), Nqn::new(HOST)?, HostId(HOST_ID));
         let host = HostOptions { transport: self.transport.clone(), tls: self.tls.clone(), ..host };
         let digests = Digests { header: digests, data: digests };
         Ok(TcpHostOptions { address: self.address, host, digests })
@@ -174,21 +175,30 @@ impl Subject {
 
     /// Loads the target for `duration`.
     pub(crate) fn run(&self, work: &Work, duration: Duration) -> Result<Figures> {
-        let options = self.options(work.digests)?;
         let random = LoadWork::Random { read_percent: work.read_percent, duration };
         let (bytes, depth, queues) = (work.bytes, work.depth, work.queues);
         let run = Load { bytes, depth, queues, region: Some(REGION), ..Load::new(1, random) };
         let busy = || self.reactor.as_ref().map_or(0, |reactor| reactor.stats().busy_ns);
-        let before = busy();
-        let report = load(&options, &run, Some(LOAD_CORE), Polling::Busy, |_| {})
-            .with_context(|| format!("{} against {}", work.name(), self.address))?;
-        let busy = busy() - before;
+        self.load(&run, work.digests, || Ok(busy()))
+            .with_context(|| format!("{} against {}", work.name(), self.address))
+    }
+
+    /// Runs any load. `busy_ns` reads a counter of the target's busy time.
+    pub(crate) fn load(
+        &self,
+        run: &Load,
+        digests: bool,
+        busy_ns: impl Fn() -> Result<u64>,
+    ) -> Result<Figures> {
+        let before = busy_ns()?;
+        let report = load(&self.options(digests)?, run, Some(LOAD_CORE), Polling::Busy, |_| {})?;
+        let busy = busy_ns()?.saturating_sub(before);
         ensure!(report.failed == 0, "{} of the commands failed", report.failed);
         let per_second = report.commands as f64 / report.elapsed.as_secs_f64();
         let us = |per_mille| report.latency.quantile(per_mille).as_secs_f64() * 1e6;
         Ok(Figures {
             per_second,
-            mib_per_second: per_second * f64::from(bytes) / f64::from(1 << 20),
+            mib_per_second: per_second * f64::from(run.bytes) / f64::from(1 << 20),
             mean_us: report.latency.mean().as_secs_f64() * 1e6,
             p50_us: us(500),
             p99_us: us(990),

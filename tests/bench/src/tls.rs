@@ -2,7 +2,7 @@
 
 use std::fs::OpenOptions;
 use std::io::Write as _;
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::SocketAddr;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use crate::lines::{self, Line, Part};
 use crate::nvme::Programs;
 use crate::paused::Paused;
 use crate::ratio::in_pairs;
-use crate::spdk::{Spdk, start_target};
+use crate::spdk::{Spdk, free_address, listener, start_listening};
 use crate::subject::{HOST, LOAD_CORE, REGION, SUBSYSTEM, Served, Subject, TARGET_CORE, Work};
 
 /// Key of the measurements, which protects nothing.
@@ -79,9 +79,7 @@ pub(crate) fn run(programs: &Programs, pairs: u32, duration: Duration, only: &st
     let key_file = spdk.folder().join("key");
     OpenOptions::new().write(true).create_new(true).mode(0o600).open(&key_file)?.write_all(KEY.as_bytes())?;
     let keys = Arc::new(format!("host = {HOST}\nkey = {KEY}\nidentity-version = 0").parse::<PskFile>()?.keys);
-    let address = TcpListener::bind("127.0.0.1:0")?.local_addr()?;
-    let port = address.port().to_string();
-    let listener = json!({ "trtype": "TCP", "adrfam": "IPv4", "traddr": "127.0.0.1", "trsvcid": port });
+    let address = free_address()?;
     // SPDK's default for TLS is 4 KiB, at which it waits for delayed acknowledgements.
     let buffers = json!({ "impl_name": "ssl", "recv_buf_size": 2 << 20, "send_buf_size": 2 << 20 });
     let calls = [
@@ -100,19 +98,15 @@ pub(crate) fn run(programs: &Programs, pairs: u32, duration: Duration, only: &st
         (
             "nvmf",
             "nvmf_subsystem_add_listener",
-            json!({ "nqn": SUBSYSTEM, "listen_address": listener, "secure_channel": true }),
+            json!({ "nqn": SUBSYSTEM, "listen_address": listener(address), "secure_channel": true }),
         ),
     ];
     let mut command = spdk.command(&programs.spdk_target, &calls)?;
     let log = spdk.folder().join("spdk.log");
-    let target = start_target(command.arg(format!("-m[{TARGET_CORE}]")), &log)?;
-    let listens = (0..1_500).any(|_| {
-        std::thread::sleep(Duration::from_millis(20));
-        TcpStream::connect(address).is_ok()
-    });
+    let target = start_listening(command.arg(format!("-m[{TARGET_CORE}]")), &log, address)?;
     let theirs = Subject::new(address, Nqn::new(SUBSYSTEM)?, None).with_tls(&keys);
-    let filled = if listens { theirs.fill() } else { Err(anyhow::anyhow!("it does not listen")) };
-    filled
+    theirs
+        .fill()
         .with_context(|| format!("SPDK's target: {}", std::fs::read_to_string(&log).unwrap_or_default()))?;
     let (pause, perf) = (Paused::new(target.0.id().try_into()?)?, programs.spdk_perf.clone());
     let rig = Rig { spdk, perf, key_file, keys, theirs, pause, pairs, seconds: duration.as_secs().max(1) };

@@ -287,6 +287,7 @@ const ARROWS: &[(&str, &[&str])] = &[
         &[
             "agent",
             "bdev",
+            "client",
             "clock",
             "core",
             "crypt",
@@ -295,6 +296,7 @@ const ARROWS: &[(&str, &[&str])] = &[
             "device-nvme",
             "device-uring",
             "dma",
+            "identity",
             "ids",
             "iscsi",
             "lvol",

@@ -1,0 +1,190 @@
+//! Thin volumes of a real cluster, beside the bare disk and SPDK. All targets share one core, and the host
+//! has another.
+
+mod cluster;
+mod contender;
+mod cpu_time;
+mod fio;
+mod idle;
+mod spdk_volumes;
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use basalt_nvmf_tcp::host::{Load, Work};
+use serde::Serialize;
+
+use crate::Arguments;
+use crate::ratio::Ratio;
+use crate::subject::Figures;
+use crate::table::{medians, pairs};
+use cluster::{Cluster, Links, Setup};
+use contender::{Contender, Kind};
+
+/// Size of the volume that is read and overwritten.
+const WRITTEN_BYTES: u64 = 128 << 20;
+/// Size of the blank volume that each run of first writes fills.
+const BLANK_BYTES: u64 = 16 << 20;
+/// Length of the sparse files that are the disks.
+const DISK_BYTES: u64 = 64 << 30;
+
+/// Ratios of a table: the first contender to the second. SPDK's logical volumes have neither FUA nor a flush
+/// (`vbdev_lvol_io_type_supported` in its vbdev_lvol.c), so attached volumes are compared with the disk.
+const COMPARISONS: &[(Kind, Kind)] = &[
+    (Kind::Basalt, Kind::Disk),
+    (Kind::Basalt, Kind::Spdk),
+    (Kind::Basalt, Kind::ClearLinks),
+    (Kind::ClearLinks, Kind::Spdk),
+    (Kind::ClearLinks, Kind::SpdkApart),
+    (Kind::Attached, Kind::SynchronousDisk),
+];
+
+#[derive(clap::Args)]
+pub(crate) struct Options {
+    /// Folder for the disks' files, with 6 GiB free; repeat it for more. A tmpfs is a device without noise
+    #[arg(long, value_name = "DIR", default_values = ["/var/tmp", "/dev/shm"])]
+    folder: Vec<PathBuf>,
+    /// SPDK's spdk_tgt or nvmf_tgt; without it SPDK is left out
+    #[arg(long, value_name = "PROGRAM")]
+    spdk_target: Option<PathBuf>,
+    /// A hugetlbfs with 2 GiB free, for SPDK
+    #[arg(long, value_name = "DIR", default_value = "/dev/hugepages")]
+    huge_dir: PathBuf,
+    /// Measure this many idle volumes of three replicas instead, in the first folder
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(3..=10_000))]
+    idle: Option<u32>,
+}
+
+/// Results of one load.
+#[derive(Serialize)]
+struct Table {
+    folder: PathBuf,
+    name: String,
+    rows: Vec<Row>,
+}
+
+#[derive(Serialize)]
+struct Row {
+    name: &'static str,
+    /// Medians. The busy time is the CPU time of all targets' processes.
+    figures: Figures,
+    /// IOPS in relation to those of other rows.
+    ratios: Vec<(&'static str, Ratio)>,
+}
+
+pub(crate) fn run(options: &Options, arguments: &Arguments, duration: Duration) -> Result<()> {
+    let make = |parent: &PathBuf| {
+        tempfile::TempDir::with_prefix_in("basalt-bench-", parent).with_context(|| {
+            format!("cannot write in {}; name another place with --folder", parent.display())
+        })
+    };
+    let folders = options.folder.iter().map(make).collect::<Result<Vec<_>>>()?;
+    if let Some(count) = options.idle {
+        return idle::run(folders[0].path(), count, arguments.json);
+    }
+    let mut tables = Vec::new();
+    for (parent, folder) in options.folder.iter().zip(&folders) {
+        for (replicas, prefix) in [(1, "one replica"), (3, "three replicas")] {
+            let loads = loads(duration).into_iter().map(|(name, load)| (format!("{prefix}: {name}"), load));
+            let loads: Vec<_> = loads.filter(|(name, _)| name.contains(&arguments.only)).collect();
+            if loads.is_empty() {
+                continue;
+            }
+            eprintln!("preparing volumes with {prefix} in {}", parent.display());
+            let blanks = (0..arguments.pairs).map(|_| BLANK_BYTES);
+            let sizes: Vec<_> = std::iter::once(WRITTEN_BYTES).chain(blanks).collect();
+            let contenders = contenders(options, folder.path(), replicas, &sizes)?;
+            for (name, load) in loads {
+                let rows = measure(&contenders, &load, arguments.pairs)?;
+                let table = Table { folder: parent.clone(), name, rows };
+                if !arguments.json {
+                    print(&table);
+                }
+                tables.push(table);
+            }
+        }
+    }
+    ensure!(!tables.is_empty(), "no load has {:?} in its name; try \"three replicas: read\"", arguments.only);
+    if arguments.json {
+        println!("{}", serde_json::to_string_pretty(&tables)?);
+    }
+    Ok(())
+}
+
+/// Loads of 4 KiB commands.
+fn loads(duration: Duration) -> [(&'static str, Load); 4] {
+    let random = |read_percent| Load::new(1, Work::Random { read_percent, duration });
+    [
+        ("read, depth 32", random(100)),
+        ("overwrite, depth 32", random(0)),
+        ("overwrite, depth 1", Load { depth: 1, ..random(0) }),
+        ("first write, depth 32", Load::new(1, Work::Fill)),
+    ]
+}
+
+/// Starts all contenders with volumes of these sizes, and fills the first volume of each.
+fn contenders(options: &Options, folder: &Path, replicas: u8, sizes: &[u64]) -> Result<Vec<Contender>> {
+    let basalt = |kind, links| {
+        let cluster = Cluster::start(folder, Setup { nodes: replicas, links, shares_one_core: true })?;
+        Contender::basalt(kind, cluster, sizes)
+    };
+    let mut all = vec![basalt(Kind::Basalt, Links::Tls)?, basalt(Kind::Attached, Links::Tls)?];
+    if replicas > 1 {
+        all.push(basalt(Kind::ClearLinks, Links::Clear)?);
+    }
+    if let Some(program) = &options.spdk_target {
+        let setup = spdk_volumes::Setup { program, huge_dir: &options.huge_dir, folder, replicas, sizes };
+        all.push(Contender::spdk(Kind::Spdk, &setup)?);
+        if replicas > 1 {
+            all.push(Contender::spdk(Kind::SpdkApart, &setup)?);
+        }
+    }
+    for kind in [Kind::Disk, Kind::SynchronousDisk] {
+        all.push(Contender::disk(kind, folder, sizes)?);
+    }
+    for contender in &all {
+        contender.run(0, &Load { bytes: 128 << 10, depth: 16, ..Load::new(1, Work::Fill) })?;
+    }
+    Ok(all)
+}
+
+/// Runs a load on the contenders in turn, forwards and backwards.
+fn measure(contenders: &[Contender], load: &Load, rounds: u32) -> Result<Vec<Row>> {
+    let differs = |contender: &&Contender| !(reads(load) && contender.kind.writes_through());
+    let mut runs: Vec<_> =
+        contenders.iter().filter(differs).map(|contender| (contender, Vec::new())).collect();
+    for round in 0..rounds as usize {
+        let volume = if load.work == Work::Fill { round + 1 } else { 0 };
+        for (contender, figures) in &mut runs {
+            figures.push(contender.run(volume, load)?);
+        }
+        runs.reverse();
+    }
+    runs.sort_by_key(|(contender, _)| contender.kind);
+    let row = |(contender, ours): &(&Contender, Vec<Figures>)| {
+        let others = runs.iter().filter(|(other, _)| COMPARISONS.contains(&(contender.kind, other.kind)));
+        let ratios = others.filter_map(|(other, theirs)| {
+            Some((other.kind.name(), Ratio::of(&pairs(ours, theirs, |run| run.per_second))?))
+        });
+        Row { name: contender.kind.name(), figures: medians(ours), ratios: ratios.collect() }
+    };
+    Ok(runs.iter().map(row).collect())
+}
+
+fn reads(load: &Load) -> bool {
+    matches!(load.work, Work::Random { read_percent: 100, .. })
+}
+
+fn print(table: &Table) {
+    println!("\n{}, in {}", table.name, table.folder.display());
+    println!("{:24} {:>8} {:>8} {:>7}  ratios of IOPS", "", "IOPS", "p99 us", "CPU us");
+    for Row { name, figures, ratios } in &table.rows {
+        let ratios = ratios.iter().map(|(other, Ratio { median, low, high })| {
+            format!("{median:.2} [{low:.2}, {high:.2}] to {other}")
+        });
+        let (Figures { per_second, p99_us, busy_ns, .. }, ratios) =
+            (figures, Vec::from_iter(ratios).join("; "));
+        println!("{name:24} {per_second:>8.0} {p99_us:>8.0} {:>7.1}  {ratios}", busy_ns / 1e3);
+    }
+}

@@ -1,0 +1,187 @@
+//! A cluster of real processes on loopback: one raft member, and daemons whose pools are sparse files.
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use basalt_client::{Client, ClientConfig};
+use basalt_identity::{Identity, Role, Security};
+use basalt_model::{
+    AllowedHosts, Attachment, AttachmentChange, Bytes, HostId, Mutation, NodeName, Volume, VolumeName,
+    VolumeSpec, VolumeState,
+};
+use basalt_nvmf_transport::Nqn;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use tempfile::TempDir;
+use tokio::runtime::Runtime;
+
+use super::DISK_BYTES;
+use crate::peers::Process;
+use crate::rehome::node_spec;
+use crate::spdk::{free_address, start_listening};
+use crate::subject::{HOST, HOST_ID, Subject, TARGET_CORE};
+
+const COMMON_FLAGS: [&str; 3] =
+    ["--insecure-plaintext=true", "--cluster-name=bench", "--metrics-listen=127.0.0.1:0"];
+/// Changes that are under way at once.
+const CHANGES_AT_ONCE: usize = 16;
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const WAIT_LIMIT: Duration = Duration::from_secs(600);
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Links {
+    Tls,
+    /// As at feature level 11.
+    Clear,
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct Setup {
+    /// Number of nodes, and of each volume's replicas.
+    pub(super) nodes: u8,
+    pub(super) links: Links,
+    /// True if all threads of all daemons run on the targets' core.
+    pub(super) shares_one_core: bool,
+}
+
+pub(super) struct Cluster {
+    pub(super) nodes: Vec<Node>,
+    client: Client,
+    runtime: Runtime,
+    _member: Process,
+    _folder: TempDir,
+}
+
+pub(super) struct Node {
+    pub(super) name: NodeName,
+    address: SocketAddr,
+    command: Command,
+    log: PathBuf,
+    daemon: Option<Process>,
+}
+
+impl Node {
+    pub(super) fn kill(&mut self) {
+        self.daemon = None;
+    }
+
+    pub(super) fn start(&mut self) -> Result<()> {
+        self.daemon = Some(start_listening(&mut self.command, &self.log, self.address)?);
+        Ok(())
+    }
+}
+
+impl Cluster {
+    /// Starts the processes, and waits until all pools are open.
+    pub(super) fn start(parent: &Path, setup: Setup) -> Result<Self> {
+        let (owned, runtime, api) = (tempfile::tempdir_in(parent)?, Runtime::new()?, free_address()?);
+        let folder = owned.path().canonicalize()?;
+        let member = start_member(&folder, api, setup.links)?;
+        let security = Security::Plaintext(Identity::new("bench", Role::Operator, "bench")?);
+        let client =
+            runtime.block_on(async { Client::new(ClientConfig::new(vec![api.to_string()], security)) })?;
+        let mut cluster = Self { nodes: Vec::new(), client, runtime, _member: member, _folder: owned };
+        for number in 0..setup.nodes {
+            let (name, address) = (format!("node-{number}"), free_address()?);
+            let data = folder.join(&name);
+            let disk = data.with_extension("img");
+            std::fs::File::create(&disk)?.set_len(DISK_BYTES)?;
+            let spec = node_spec(address, &disk.to_string_lossy(), [].into())?;
+            cluster.change(&[Mutation::PutNode { name: name.parse()?, uid: None, spec }])?;
+            let mut command = Command::new(program("basaltd")?);
+            if setup.shares_one_core {
+                command = Command::new("taskset");
+                command.args(["--cpu-list", &TARGET_CORE.to_string()]).arg(program("basaltd")?);
+            }
+            command.args(["node", "--no-pin=true", "--node", &name, &format!("--control={api}")]);
+            command.args(COMMON_FLAGS).arg("--data-dir").arg(&data);
+            let mut node =
+                Node { name: name.parse()?, address, command, log: data.with_extension("log"), daemon: None };
+            node.start()?;
+            cluster.nodes.push(node);
+        }
+        let pool = "pool".parse()?;
+        let nodes = || Ok(cluster.runtime.block_on(cluster.client.nodes().all())?.items);
+        until_all(nodes, |node| node.pool(&pool).is_some_and(|pool| pool.unfit().is_none()))?;
+        Ok(cluster)
+    }
+
+    /// Creates thin volumes for the bench's host, and returns them in order once they are online.
+    pub(super) fn create(&self, sizes: &[u64], attached: bool) -> Result<Vec<Volume>> {
+        let attachment = Attachment {
+            node: "host".parse()?,
+            host_nqn: HOST.parse()?,
+            host_id: HostId::from_bytes(HOST_ID),
+            read_only: false,
+            vhost: false,
+        };
+        let (mut creations, mut attachments) = (Vec::new(), Vec::new());
+        for (number, size) in sizes.iter().enumerate() {
+            let name: VolumeName = format!("volume-{number:06}").parse()?;
+            let replicas = self.nodes.len().try_into()?;
+            let mut spec = VolumeSpec { size: Bytes(*size), replicas, thin: true, ..VolumeSpec::default() };
+            if attached {
+                let change = AttachmentChange::next(0, [attachment.clone()].into());
+                attachments.push(Mutation::SetAttachments { name: name.clone(), uid: None, change });
+            } else {
+                spec.allowed_hosts = AllowedHosts([HOST.parse()?].into());
+            }
+            creations.push(Mutation::CreateVolume { name, uid: None, adopt: None, spec });
+        }
+        self.change(&creations)?;
+        self.change(&attachments)?;
+        self.until(|volume| volume.state == VolumeState::Online && volume.attachments.attaching.is_empty())
+    }
+
+    /// Waits until all volumes have reached a goal, and returns them by name.
+    pub(super) fn until(&self, goal: impl Fn(&Volume) -> bool) -> Result<Vec<Volume>> {
+        until_all(|| Ok(self.runtime.block_on(self.client.volumes().all())?.items), goal)
+    }
+
+    pub(super) fn subject(&self, volume: &Volume) -> Result<Subject> {
+        let target =
+            self.nodes.iter().find(|node| node.name == volume.placement.node).context("no target")?;
+        Ok(Subject::new(target.address, Nqn::new(&volume.identity.nqn)?, None))
+    }
+
+    pub(super) fn daemon_pids(&self) -> Vec<u32> {
+        self.nodes.iter().filter_map(|node| Some(node.daemon.as_ref()?.0.id())).collect()
+    }
+
+    fn change(&self, mutations: &[Mutation]) -> Result<()> {
+        let changes = stream::iter(mutations).map(|mutation| self.client.change_once(mutation));
+        self.runtime.block_on(changes.buffer_unordered(CHANGES_AT_ONCE).try_collect::<Vec<_>>())?;
+        Ok(())
+    }
+}
+
+fn start_member(folder: &Path, api: SocketAddr, links: Links) -> Result<Process> {
+    let (mut command, peer) = (Command::new(program("basalt-control")?), free_address()?);
+    command
+        .args(COMMON_FLAGS)
+        .args(["--bootstrap", "--member-id=1", "--data-dir"])
+        .arg(folder.join("control"));
+    command.args([format!("--api-listen={api}"), format!("--api-peers=1={api}")]);
+    command.args([format!("--peer-listen={peer}"), format!("--peers=1={peer}")]);
+    command.args((links == Links::Clear).then_some("--initial-feature-level=11"));
+    start_listening(&mut command, &folder.join("control.log"), api)
+}
+
+fn program(name: &str) -> Result<PathBuf> {
+    Ok(std::env::current_exe()?.with_file_name(name))
+}
+
+fn until_all<T: std::fmt::Debug>(
+    list: impl Fn() -> Result<Vec<T>>,
+    goal: impl Fn(&T) -> bool,
+) -> Result<Vec<T>> {
+    let began = Instant::now();
+    loop {
+        let items = list()?;
+        let Some(late) = items.iter().find(|item| !goal(item)) else { return Ok(items) };
+        ensure!(began.elapsed() < WAIT_LIMIT, "this is not ready after {WAIT_LIMIT:?}: {late:?}");
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
