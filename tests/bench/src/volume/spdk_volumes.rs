@@ -100,12 +100,12 @@ fn export(nqn: &str, devices: &[String], address: SocketAddr) -> Calls {
     let subsystem = json!({ "nqn": nqn, "allow_any_host": true, "max_namespaces": devices.len() });
     let mut calls = vec![("nvmf", "nvmf_create_subsystem", subsystem)];
     for (number, device) in (1..).zip(devices) {
-        // With the device's own UUID, a link within one process would be refused as a duplicate.
-        let uuid = uuid::Uuid::from_u64_pair(address.port().into(), number).to_string();
+        // With the device's own id, a link within one process would be refused as a duplicate.
+        let nguid = uuid::Uuid::from_u64_pair(address.port().into(), number).simple().to_string();
         calls.push((
             "nvmf",
             "nvmf_subsystem_add_ns",
-            json!({ "nqn": nqn, "namespace": { "bdev_name": device, "uuid": uuid } }),
+            json!({ "nqn": nqn, "namespace": { "bdev_name": device, "nguid": nguid } }),
         ));
     }
     calls.push((
