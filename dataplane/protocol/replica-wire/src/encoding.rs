@@ -3,6 +3,7 @@
 //! Decoders never panic. They ignore trailing bytes, so a transport may pad a message.
 
 pub(crate) mod forward;
+pub(crate) mod renewal;
 
 use std::ops::Range;
 
@@ -66,8 +67,7 @@ pub enum DecodeError {
 /// Encodes a call.
 #[must_use]
 pub fn encode_call(session: Session, call: &Call) -> Vec<u8> {
-    let Session { epoch, mirror, number } = session;
-    let begin = |kind| Writer::message(kind).words(&[epoch.incarnation, epoch.counter, mirror, number]);
+    let begin = |kind| Writer::message(kind).session(session);
     let written = match call {
         Call::RaiseEpoch => begin(RAISE_EPOCH),
         Call::Lease => begin(LEASE),
@@ -92,7 +92,7 @@ pub fn decode_call(bytes: &[u8]) -> Result<(Session, Call), DecodeError> {
     let mut reader = Reader(bytes);
     reader.version(MESSAGE_VERSION)?;
     let kind = reader.byte()?;
-    let session = Session { epoch: reader.epoch()?, mirror: reader.word()?, number: reader.word()? };
+    let session = reader.session()?;
     let call = match kind {
         RAISE_EPOCH => Call::RaiseEpoch,
         LEASE => Call::Lease,
@@ -216,6 +216,10 @@ impl Writer {
         words.iter().fold(self, |writer, word| writer.bytes(&word.to_le_bytes()))
     }
 
+    fn session(self, Session { epoch, mirror, number }: Session) -> Self {
+        self.words(&[epoch.incarnation, epoch.counter, mirror, number])
+    }
+
     /// Writes a count. One beyond 16 bits saturates to a value that every decoder rejects.
     fn count(self, count: usize) -> Self {
         self.bytes(&u16::try_from(count).unwrap_or(u16::MAX).to_le_bytes())
@@ -308,6 +312,10 @@ impl Reader<'_> {
 
     fn epoch(&mut self) -> Decoded<Epoch> {
         Ok(Epoch { incarnation: self.word()?, counter: self.word()? })
+    }
+
+    fn session(&mut self) -> Decoded<Session> {
+        Ok(Session { epoch: self.epoch()?, mirror: self.word()?, number: self.word()? })
     }
 
     fn volume(&mut self) -> Decoded<VolumeId> {

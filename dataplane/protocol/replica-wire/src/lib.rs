@@ -11,6 +11,7 @@ mod skip;
 
 pub use call::{Call, CallError, Raised, Reply, Session};
 pub use encoding::forward::{ForwardAnswer, ForwardCall};
+pub use encoding::renewal::Renewal;
 pub use encoding::{DecodeError, MESSAGE_BYTES_MAX, decode_answer, decode_call, encode_answer, encode_call};
 pub use handover::HandoverPart;
 pub use hash::PageHash;

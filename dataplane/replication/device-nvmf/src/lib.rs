@@ -12,6 +12,7 @@ mod handshakes;
 mod link;
 mod multipath;
 mod names;
+mod renewals;
 mod secret;
 mod target_link;
 mod transfer;

@@ -17,12 +17,15 @@ use basalt_nvmf_host::{BringupError, HostOptions, HostTransport, Route};
 use basalt_nvmf_tcp::host::{Controller, TcpHostOptions, connect_admin};
 use basalt_nvmf_tcp::is_handshake_refused;
 use basalt_reactor::Handle;
-use basalt_replica_wire::{Call, CallError, Link, LocalFuture, Reply, Session, decode_answer, encode_call};
+use basalt_replica_wire::{
+    Call, CallError, Link, LocalFuture, Renewal, Reply, Session, decode_answer, encode_call,
+};
 
 use crate::association::Association;
 use crate::device::RemoteDevice;
 use crate::handshakes::{Purpose, in_turn};
 use crate::names::{NSID, replica_nqn};
+use crate::renewals::Batcher;
 use crate::secret::LinkSecret;
 
 /// Delay between the connection attempts to successive addresses. A silent address delays a link by no more
@@ -93,10 +96,11 @@ fn race(
     replica: &RemoteReplica,
     session: Session,
 ) -> LocalFuture<Result<Rc<dyn Link>, CallError>> {
+    let renewal = Renewal { volume: replica.volume, replica: replica.replica, session };
     let attempt = |(index, route)| {
         let mut options = replica.options(route, session.epoch);
         options.host.io_queues = CHANNELS_MAX;
-        Box::pin(RemoteLink::connect(handle.clone(), replica.volume, options, session, STAGGER * index))
+        Box::pin(RemoteLink::connect(handle.clone(), renewal, options, STAGGER * index))
     };
     let mut attempts: Vec<_> = (0_u32..).zip(routes).map(attempt).collect();
     let mut outcome = Err(CallError::Unreachable("its node has no listener".to_owned()));
@@ -109,13 +113,15 @@ fn race(
 }
 
 struct RemoteLink {
-    handle: Handle,
-    session: Session,
+    /// Replica and session of the link.
+    renewal: Renewal,
+    batcher: Rc<Batcher>,
     admin: Rc<Admin>,
 }
 
 /// Part of a link that its tasks share.
 struct Admin {
+    handle: Handle,
     controller: Controller,
     association: Arc<Association>,
     device: OnceCell<Arc<RemoteDevice>>,
@@ -127,16 +133,18 @@ struct Admin {
 impl RemoteLink {
     async fn connect(
         handle: Handle,
-        volume: VolumeId,
+        renewal: Renewal,
         options: TcpHostOptions,
-        session: Session,
         delay: Duration,
     ) -> Result<Rc<dyn Link>, CallError> {
         handle.sleep(delay).await;
-        let connected = in_turn(&handle, &options, Purpose::Link(volume), connect_admin(&handle, &options));
+        let connected =
+            in_turn(&handle, &options, Purpose::Link(renewal.volume), connect_admin(&handle, &options));
         let controller = connected.await.map_err(|error| refusal_of(&options, &error))?;
+        let batcher = Batcher::of(&handle, &options);
         let association = Arc::new(Association::new(options, controller.facts().clone()));
         let admin = Rc::new(Admin {
+            handle: handle.clone(),
             controller,
             association,
             device: OnceCell::new(),
@@ -148,26 +156,25 @@ impl RemoteLink {
             let Err(error) = followed.follow_size().await;
             followed.close(error);
         });
-        Ok(Rc::new(Self { handle, session, admin }))
+        Ok(Rc::new(Self { renewal, batcher, admin }))
     }
 }
 
 impl Link for RemoteLink {
     fn call(&self, call: Call) -> LocalFuture<Result<Reply, CallError>> {
-        let (admin, slow) =
-            (Rc::clone(&self.admin), usize::from(!matches!(call, Call::Lease | Call::Release)));
-        if admin.slow_calls.get() + slow > SLOW_CALLS_MAX {
-            return Box::pin(ready(Err(CallError::NotReady)));
+        let Renewal { session, .. } = self.renewal;
+        if call != Call::Lease || self.admin.controller.over().is_some() {
+            let is_slow = !matches!(call, Call::Lease | Call::Release);
+            return self.admin.call(encode_call(session, &call), is_slow);
         }
-        admin.slow_calls.update(|calls| calls + slow);
-        let bytes = encode_call(self.session, &call);
-        // Run as a task: the call occupies a queue entry until it completes, even if its caller is gone.
-        Box::pin(self.handle.spawn(async move {
-            let answer = admin.controller.call(bytes).await;
-            admin.slow_calls.update(|calls| calls - slow);
-            decode_answer(&answer.map_err(|error| admin.failure(error))?)
-                .map_err(|error| admin.failure(error))?
-        }))
+        let (admin, batcher, renewal) = (Rc::clone(&self.admin), Rc::clone(&self.batcher), self.renewal);
+        Box::pin(async move {
+            let carrier = Rc::clone(&admin);
+            if batcher.renew(renewal, move |bytes| carrier.call(bytes, false)).await {
+                return Ok(Reply::Done);
+            }
+            admin.call(encode_call(session, &Call::Lease), false).await
+        })
     }
 
     fn device(&self) -> LocalFuture<Result<Arc<dyn BlockDevice>, CallError>> {
@@ -194,6 +201,21 @@ impl Drop for RemoteLink {
 }
 
 impl Admin {
+    fn call(self: &Rc<Self>, bytes: Vec<u8>, is_slow: bool) -> LocalFuture<Result<Reply, CallError>> {
+        let (admin, slow) = (Rc::clone(self), usize::from(is_slow));
+        if admin.slow_calls.get() + slow > SLOW_CALLS_MAX {
+            return Box::pin(ready(Err(CallError::NotReady)));
+        }
+        admin.slow_calls.update(|calls| calls + slow);
+        // Run as a task: the call occupies a queue entry until it completes, even if its caller is gone.
+        Box::pin(self.handle.spawn(async move {
+            let answer = admin.controller.call(bytes).await;
+            admin.slow_calls.update(|calls| calls - slow);
+            decode_answer(&answer.map_err(|error| admin.failure(error))?)
+                .map_err(|error| admin.failure(error))?
+        }))
+    }
+
     /// Reads the size after each asynchronous event, until the controller fails or closes.
     async fn follow_size(&self) -> Result<std::convert::Infallible, BringupError> {
         loop {

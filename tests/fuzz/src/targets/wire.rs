@@ -17,7 +17,9 @@ use basalt_nvme_wire::register::{Capabilities, Configuration, ControllerStatus, 
 use basalt_nvme_wire::reservation::{Acquire, NotificationPage, ParsedReport, Register, Release, Report};
 use basalt_nvme_wire::{Cqe, ReadWrite, Sgl, Sqe, dsm};
 use basalt_nvmf_target::ReservationState;
-use basalt_replica_wire::{MESSAGE_BYTES_MAX, decode_answer, decode_call, encode_answer, encode_call};
+use basalt_replica_wire::{
+    MESSAGE_BYTES_MAX, Renewal, decode_answer, decode_call, encode_answer, encode_call,
+};
 use zerocopy::FromBytes;
 
 /// Parses a PDU. The first byte chooses receiver and digests.
@@ -165,6 +167,9 @@ pub(super) fn replica_call(bytes: &[u8]) {
         let again = encode_call(session, &call);
         assert!(again.len() <= MESSAGE_BYTES_MAX);
         assert_eq!(decode_call(&again), Ok((session, call)));
+    }
+    if let Ok(renewals) = Renewal::decode(bytes) {
+        assert!(bytes.starts_with(&Renewal::encode(&renewals)));
     }
     if let Ok(answer) = decode_answer(bytes) {
         let again = encode_answer(&answer);

@@ -121,6 +121,14 @@ pub(super) const SCRIPTS: &[Script] = &[
         steps: &[Quiet, OneOf(&[Isolation, Isolation, ControlCut], Target, 4_500), Act(Move, Standby), Await(Epoch), Await(Serving), Inspect],
     },
     Script {
+        name: "deposed target of two volumes",
+        bugs: &["link-unanswered-renewal-counts"],
+        steps: &[
+            Act(Snapshot, Target), Sleep(1_000), Act(Restore, Target), Sleep(2_500), Await(Mark("renewals-shared")), Quiet,
+            OneOf(&[Isolation, Isolation, ControlCut], Target, 4_500), Act(Move, Standby), Await(Epoch), Await(Serving), Inspect,
+        ],
+    },
+    Script {
         name: "restart of the members under a lease",
         bugs: &["member-forgets-lease"],
         steps: &[

@@ -13,7 +13,7 @@ use basalt_nvmf_target::{AllowedHosts, HostRule, Hosts, SubsystemConfig, Target,
 use basalt_nvmf_transport::{ControllerIdRange, Nqn};
 use basalt_reactor::{Handle, Task};
 
-use super::calls::CallQueue;
+use super::calls::{CallQueue, Responders};
 use crate::exporter::ReplicaExport;
 
 /// Model number of every replica's subsystem.
@@ -27,6 +27,7 @@ pub(super) struct Replicas {
     handle: Handle,
     target: Arc<Target>,
     exported: RefCell<BTreeMap<VolumeId, Exported>>,
+    responders: Rc<Responders>,
 }
 
 struct Exported {
@@ -38,7 +39,7 @@ struct Exported {
 
 impl Replicas {
     pub(super) fn new(handle: &Handle, target: Arc<Target>) -> Self {
-        Self { handle: handle.clone(), target, exported: RefCell::default() }
+        Self { handle: handle.clone(), target, exported: RefCell::default(), responders: Rc::default() }
     }
 
     /// Exports a replica, or replaces its secret.
@@ -56,9 +57,16 @@ impl Replicas {
             model: MODEL.to_owned(),
             controller_ids: ControllerIdRange::ALL,
         };
-        let calls =
-            CallQueue::start(&self.handle, Rc::clone(&export.responder), Rc::clone(&export.forwarded));
+        let calls = CallQueue::start(
+            &self.handle,
+            Rc::clone(&export.responder),
+            Rc::clone(&export.forwarded),
+            Rc::clone(&self.responders),
+        );
         self.target.add_member_subsystem(config, AllowedHosts::default(), calls)?;
+        self.responders
+            .borrow_mut()
+            .insert(export.volume, (export.replica, Rc::downgrade(&export.responder)));
         self.exported.borrow_mut().insert(export.volume, Exported { nqn: nqn.clone(), secret, grace: None });
         self.target.set_hosts(&nqn, hosts(&nqn, &[secret]))
     }
@@ -66,6 +74,7 @@ impl Replicas {
     /// Removes the subsystem of a replica, which ends its links.
     pub(super) fn withdraw(&self, volume: VolumeId) {
         let Some(Exported { nqn, grace, .. }) = self.exported.borrow_mut().remove(&volume) else { return };
+        self.responders.borrow_mut().remove(&volume);
         grace.into_iter().for_each(Task::abort);
         if let Err(error) = self.target.remove_subsystem(&nqn) {
             tracing::warn!(%volume, %error, "cannot withdraw a replica");

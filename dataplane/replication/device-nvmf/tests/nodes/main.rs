@@ -4,5 +4,6 @@
 
 mod keys;
 mod link;
+mod renewals;
 mod scene;
 mod takeover;

@@ -1,0 +1,125 @@
+//! Lease renewals of many links to one node.
+
+use std::rc::Rc;
+use std::sync::{Arc, Mutex};
+
+use basalt_device_nvmf::{LinkSecret, RemoteReplica, dial, replica_nqn};
+use basalt_ids::{Epoch, ReplicaId, VolumeId};
+use basalt_nvmf_target::{AllowedHosts, Answer, Answered, CallHandler};
+use basalt_replica_wire::{Call, CallError, Link, Renewal, Reply, Session, decode_call, encode_answer};
+use futures::future::join_all;
+
+use crate::scene::{SECOND, Scene, address, config, play};
+
+#[derive(Default)]
+struct Node(Mutex<State>);
+
+/// Links are known by the id of their mirror.
+#[derive(Default)]
+struct State {
+    fenced: Option<u64>,
+    stalled: Option<u64>,
+    is_older: bool,
+    /// Number of leases in each call so far.
+    calls: Vec<usize>,
+    held: Vec<Answered>,
+}
+
+impl CallHandler for Node {
+    fn call(&self, _: Epoch, call: Vec<u8>, answered: Answered) {
+        let state = &mut *self.0.lock().unwrap();
+        let mirrors = match Renewal::decode(&call) {
+            Ok(renewals) => renewals.iter().map(|renewal| Some(renewal.session.mirror)).collect(),
+            Err(_) => vec![Some(decode_call(&call).unwrap().0.mirror)],
+        };
+        state.calls.push(mirrors.len());
+        let answer = if mirrors[0] == state.stalled {
+            return state.held.push(answered);
+        } else if state.is_older && mirrors.len() > 1 {
+            Err(CallError::Failed("invalid kind".into()))
+        } else if mirrors.contains(&state.fenced) {
+            Err(CallError::NoSession)
+        } else {
+            Ok(Reply::Done)
+        };
+        answered(Answer { bytes: encode_answer(&answer), device: None });
+    }
+}
+
+struct Rig {
+    scene: Scene,
+    node: Arc<Node>,
+    links: Vec<Rc<dyn Link>>,
+}
+
+impl Rig {
+    async fn new(scene: Scene, count: u8, state: State) -> Self {
+        let (node, mut links) = (Arc::new(Node(Mutex::new(state))), Vec::new());
+        for number in 0..count {
+            let (volume, replica) = (VolumeId::from_bytes([number; 16]), ReplicaId(1));
+            let config = config(replica_nqn(volume, replica), 0);
+            scene.targets[0].add_member_subsystem(config, AllowedHosts::Any, node.clone()).unwrap();
+            let (secret, addresses) = (LinkSecret::ClearText([9; 16]), vec![address(0)]);
+            let remote = RemoteReplica { volume, replica, secret, addresses, faster: Vec::new() };
+            let session =
+                Session { epoch: Epoch { incarnation: 1, counter: 1 }, mirror: number.into(), number: 1 };
+            links.push(dial(&scene.handle, remote, session).await.unwrap());
+        }
+        Self { scene, node, links }
+    }
+
+    /// Renews all leases. Returns the links that have none in time, and the sizes of the calls.
+    async fn round(&self) -> (Vec<usize>, Vec<usize>) {
+        let calls =
+            self.links.iter().map(|link| self.scene.handle.timeout(SECOND / 2, link.call(Call::Lease)));
+        let answers = join_all(calls).await;
+        let without = (0..answers.len()).filter(|link| answers[*link] != Some(Ok(Reply::Done)));
+        let mut sizes = std::mem::take(&mut self.node.0.lock().unwrap().calls);
+        sizes.sort_unstable();
+        (without.collect(), sizes)
+    }
+}
+
+#[test]
+fn renewals_of_one_instant_share_calls_and_a_link_that_has_ended_gets_none() {
+    play(async |scene| {
+        let rig = Rig::new(scene, 70, State::default()).await;
+        assert_eq!(rig.round().await, (vec![], vec![6, 64]));
+        rig.scene.targets[0]
+            .remove_subsystem(&replica_nqn(VolumeId::from_bytes([5; 16]), ReplicaId(1)))
+            .unwrap();
+        rig.scene.handle.sleep(SECOND / 2).await;
+        assert_eq!(rig.round().await, (vec![5], vec![5, 64]));
+    });
+}
+
+#[test]
+fn a_fenced_volume_costs_no_other_its_lease() {
+    play(async |scene| {
+        let mut rig = Rig::new(scene, 3, State { fenced: Some(1), ..State::default() }).await;
+        assert_eq!(rig.round().await, (vec![1], vec![1, 1, 1, 3]));
+        rig.links.remove(1);
+        assert_eq!(rig.round().await, (vec![], vec![2]));
+    });
+}
+
+#[test]
+fn a_stalled_link_costs_no_other_its_lease() {
+    play(async |scene| {
+        let rig = Rig::new(scene, 3, State { stalled: Some(0), ..State::default() }).await;
+        assert_eq!(rig.round().await, (vec![0], vec![1, 1, 1, 3]));
+        assert_eq!(rig.round().await, (vec![0], vec![1, 1, 1]));
+    });
+}
+
+#[test]
+fn an_older_node_is_asked_link_by_link() {
+    play(async |scene| {
+        let rig = Rig::new(scene, 2, State { is_older: true, ..State::default() }).await;
+        assert_eq!(rig.round().await, (vec![], vec![1, 1, 2]));
+        assert_eq!(rig.round().await, (vec![], vec![1, 1]));
+        rig.node.0.lock().unwrap().is_older = false;
+        rig.scene.handle.sleep(5 * SECOND).await;
+        assert_eq!(rig.round().await, (vec![], vec![2]));
+    });
+}
