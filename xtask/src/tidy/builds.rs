@@ -34,6 +34,8 @@ pub(super) fn check(metadata: &Metadata) -> Result<Vec<Finding>> {
 fn features(edges: &str) -> Result<BTreeSet<String>> {
     let mut tree =
         workspace::cargo(&["tree", "--locked", "--workspace", "--prefix=none", "--format={p} [{f}]"])?;
-    let text = workspace::output(tree.args(["--edges", edges]))?;
+    // Without a target, cargo merges the copy of a package for build scripts with that for programs if their
+    // features are equal, and shows the dependencies of only one.
+    let text = workspace::output(tree.args(["--target=host-tuple", "--edges", edges]))?;
     Ok(text.lines().map(|line| line.trim_end_matches(" (*)").to_owned()).collect())
 }
