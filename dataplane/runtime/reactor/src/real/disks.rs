@@ -6,10 +6,10 @@ use std::sync::Arc;
 
 use basalt_dma::RegionChange;
 
-use super::engine::{Engine, Finished, Transfer};
+use super::engine::{Engine, Finished, Kind, Transfer};
 use super::epoll::EventFd;
 use super::group_sync::GroupSync;
-use super::open;
+use super::open::{self, Fua};
 use super::operation::{DiskProperties, Operation, Step};
 use super::threads::ThreadEngine;
 use crate::driver::{
@@ -50,6 +50,8 @@ struct Slot {
     closing: bool,
     /// True if the disk's completions are polled for.
     polled: bool,
+    /// Head of the list of writes that have ended in this poll and need a sync.
+    unsynced: Option<usize>,
 }
 
 /// An open disk.
@@ -58,9 +60,7 @@ struct Open {
     file: File,
     info: DiskInfo,
     properties: DiskProperties,
-    /// True if a durable write is a single FUA write to the device. Otherwise the kernel makes it durable
-    /// with a sync, whose failure may affect other writes too.
-    has_native_fua: bool,
+    fua: Fua,
     /// Claim through which the disk was opened. It holds as long as the disk is open.
     _claim: Option<Arc<FileClaim>>,
     syncs: Arc<GroupSync>,
@@ -81,7 +81,7 @@ impl Open {
             DiskError::NoSpace => !self.info.direct,
             _ => false,
         };
-        if operation == (DiskOperation::Write { fua: true }) && unclear && !self.has_native_fua {
+        if operation == (DiskOperation::Write { fua: true }) && unclear && self.fua != Fua::Native {
             self.syncs.note_lost();
             return DiskError::WritesLost;
         }
@@ -144,12 +144,12 @@ impl Disks {
         };
         let generation = self.slots.get(index as usize).map_or(0, |slot| slot.generation).wrapping_add(1);
         let id = DiskId { index, generation };
-        let open::Described { info, zeroes, has_native_fua } =
+        let open::Described { info, zeroes, fua } =
             open::describe(&file, read_only, id, self.engine.polls())?;
         self.engine.register_file(index, file.as_raw_fd());
         let properties = DiskProperties { kind: info.kind, block_bytes: info.block_bytes, zeroes };
-        let open = Open { file, info: info.clone(), properties, has_native_fua, _claim: claim, syncs };
-        let slot = Slot { generation, open: Some(open), in_flight: 0, closing: false, polled: info.polled };
+        let open = Open { file, info: info.clone(), properties, fua, _claim: claim, syncs };
+        let slot = Slot { generation, open: Some(open), polled: info.polled, ..Slot::default() };
         match self.free_slots.pop() {
             Some(index) => self.slots[index as usize] = slot,
             None => self.slots.push(slot),
@@ -197,7 +197,15 @@ impl Disks {
         let slot = &mut self.slots[request.disk.index as usize];
         slot.in_flight += 1;
         let Some(open) = &slot.open else { panic!("a disk was checked that is closed") };
-        self.operations[key].begin(request, open.properties, self.discards_by_thread);
+        let operation = &mut self.operations[key];
+        operation.begin(request, open.properties, self.discards_by_thread);
+        // After a loss no sync succeeds, but a single write can still be made durable.
+        if operation.kind == Some(Kind::Write { durable: true })
+            && open.fua == Fua::SharedSync
+            && !open.syncs.has_lost()
+        {
+            operation.kind = Some(Kind::Write { durable: false });
+        }
         self.start(key);
         Ok(())
     }
@@ -277,8 +285,8 @@ impl Disks {
                 self.by_threads -= finished.len();
             }
             self.engine.reap(&mut finished);
-            for Finished { key, result } in finished.drain(..) {
-                completions.extend(self.finish(key, result));
+            if !finished.is_empty() {
+                self.finish_all(&mut finished, completions);
             }
             self.finished = finished;
         }
@@ -297,6 +305,22 @@ impl Disks {
         self.engine.disarm();
     }
 
+    /// Handles the results of a poll, and then starts one sync on each disk whose writes need it.
+    fn finish_all(&mut self, finished: &mut Vec<Finished>, completions: &mut Vec<DiskCompletion>) {
+        for Finished { key, result } in finished.drain(..) {
+            let mut next = Some(key);
+            while let Some(key) = next {
+                next = self.operations[key].shares_sync_with.take();
+                completions.extend(self.finish(key, result));
+            }
+        }
+        for index in 0..self.slots.len() {
+            if let Some(key) = self.slots[index].unsynced.take() {
+                self.start(key);
+            }
+        }
+    }
+
     /// Handles the result of one transfer. Returns the completion if the operation is finished.
     fn finish(&mut self, key: usize, result: i32) -> Option<DiskCompletion> {
         let operation = &mut self.operations[key];
@@ -313,6 +337,11 @@ impl Disks {
                 self.start(key);
                 return None;
             }
+            Step::Done if operation.lacks_sync() => {
+                (operation.kind, operation.polled) = (None, false);
+                operation.shares_sync_with = slot.unsynced.replace(key);
+                return None;
+            }
             Step::Done => Ok(()),
             Step::Failed(error) => Err(error),
         };
@@ -320,10 +349,8 @@ impl Disks {
         operation.parts.clear();
         let DiskRequest { disk, tag, payload, operation: what, .. } = operation.request.take()?;
         self.free_operations.push(key);
-        let result = match what {
-            DiskOperation::Sync if open.syncs.has_lost() => Err(DiskError::WritesLost),
-            _ => result,
-        };
+        let was_sync = operation.kind.is_none();
+        let result = if was_sync && open.syncs.has_lost() { Err(DiskError::WritesLost) } else { result };
         let result = result.map_err(|error| open.failure(what, error));
         slot.in_flight -= 1;
         self.close_if_done(disk.index);
@@ -367,11 +394,49 @@ impl Drop for Disks {
                 return;
             }
             for Finished { key, .. } in finished.drain(..) {
-                let operation = &mut self.operations[key];
-                operation.request = None;
-                self.free_operations.push(key);
+                self.free_operations
+                    .extend(std::iter::successors(Some(key), |key| self.operations[*key].shares_sync_with));
             }
             self.finished = finished;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::FileExt;
+
+    use basalt_dma::Buffer;
+
+    use super::*;
+    use crate::driver::ByteOffset;
+
+    #[test]
+    fn writes_with_fua_share_a_sync_that_follows_them_and_decides_their_result() {
+        let (wake, file) = (Arc::new(EventFd::new().unwrap()), tempfile::tempfile().unwrap());
+        file.set_len(1 << 20).unwrap();
+        let (mut disks, (syncs, answer)) = (Disks::new(Engine::threads(&wake), &wake), GroupSync::scripted());
+        let disk = disks.add(file.try_clone().unwrap(), false, None, Arc::new(syncs)).unwrap().id;
+        disks.slots[0].open.as_mut().unwrap().fua = Fua::SharedSync;
+        let lost = Err(DiskError::WritesLost);
+        // The last writes come after a loss, and need no sync.
+        for (byte, errno, syncs, expected) in
+            [(1, 0, 1, Ok(())), (2, libc::ENOSPC, 1, lost), (3, 0, 0, Ok(()))]
+        {
+            for tag in 0..8 {
+                let (operation, payload) =
+                    (DiskOperation::Write { fua: true }, Buffer::copy_of(&[byte; 512]).into());
+                let offset = ByteOffset(tag * 512);
+                disks.submit(DiskRequest { disk, tag, operation, offset, length: 512, payload }).unwrap();
+            }
+            let (mut finished, mut done, mut written) = (Vec::new(), Vec::new(), [0; 4096]);
+            (0..8).for_each(|_| assert!(disks.engine.wait(&mut finished)));
+            assert_eq!(answer(0), 0, "a sync was requested too early");
+            disks.finish_all(&mut finished, &mut done);
+            file.read_exact_at(&mut written, 0).unwrap();
+            assert_eq!((written, done.is_empty(), answer(-errno)), ([byte; 4096], syncs > 0, syncs));
+            disks.poll(&mut done);
+            assert_eq!(done.iter().map(|write| write.result).collect::<Vec<_>>(), [expected; 8]);
         }
     }
 }

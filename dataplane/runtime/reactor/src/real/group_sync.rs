@@ -69,14 +69,15 @@ fn work(waiting: &Receiver<Waiting>, lost: &AtomicBool) {
         let fd = first.fd;
         group.push(first);
         group.extend(waiting.try_iter());
-        let result = sync(fd);
-        if result < 0 {
-            lost.store(true, Ordering::Release);
-        }
-        for Waiting { key, reporter, .. } in group.drain(..) {
-            // A reactor that has ended waits for no answer.
-            let _: bool = reporter.report(Finished { key, result });
-        }
+        report(group.drain(..), sync(fd), lost);
+    }
+}
+
+fn report(group: impl Iterator<Item = Waiting>, result: i32, lost: &AtomicBool) {
+    lost.fetch_or(result < 0, Ordering::Release);
+    for Waiting { key, reporter, .. } in group {
+        // A reactor that has ended waits for no answer.
+        let _: bool = reporter.report(Finished { key, result });
     }
 }
 
@@ -91,5 +92,18 @@ fn sync(fd: RawFd) -> i32 {
             Some(libc::EINTR) => {}
             errno => return -errno.unwrap_or(libc::EIO),
         }
+    }
+}
+
+#[cfg(test)]
+impl GroupSync {
+    /// Group commit without a thread. The function gives the waiting syncs a result, and counts them.
+    pub(super) fn scripted() -> (Self, impl Fn(i32) -> usize) {
+        let ((queue, waiting), lost) = (mpsc::channel(), Arc::<AtomicBool>::default());
+        (Self { queue, lost: Arc::clone(&lost) }, move |result| {
+            let mut count = 0;
+            report(waiting.try_iter().inspect(|_| count += 1), result, &lost);
+            count
+        })
     }
 }

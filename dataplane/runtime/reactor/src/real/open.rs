@@ -29,8 +29,19 @@ pub(super) struct Described {
     pub(super) info: DiskInfo,
     /// True if zeroes may be made without being sent.
     pub(super) zeroes: bool,
-    /// True if a durable write is a single FUA write to the device, with no sync that could fail.
-    pub(super) has_native_fua: bool,
+    pub(super) fua: Fua,
+}
+
+/// Way in which a write with FUA becomes durable.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Fua {
+    /// One command to the device, with no sync that could fail.
+    Native,
+    /// `RWF_DSYNC`. The kernel may use a sync, whose failure affects other writes too.
+    ByKernel,
+    /// A plain write, and then a sync that it shares with others. For devices that can only flush their whole
+    /// cache, which the kernel would request for each write (`iomap_dio_complete` in fs/iomap/direct-io.c).
+    SharedSync,
 }
 
 /// Opens a file or block device, making the file if the options say so.
@@ -98,9 +109,14 @@ pub(super) fn describe(file: &File, read_only: bool, id: DiskId, poll: bool) -> 
         polled: poll && direct && queue.as_ref().is_some_and(|queue| queue.is_positive("io_poll")),
     };
     let zeroes = queue.as_ref().is_none_or(|queue| queue.is_positive("write_zeroes_max_bytes"));
-    let has_native_fua =
-        direct && queue.as_ref().is_some_and(|queue| !volatile_cache || queue.is_positive("fua"));
-    Ok(Described { info, zeroes, has_native_fua })
+    let fua = match queue {
+        _ if !direct => Fua::ByKernel,
+        Some(queue) if !volatile_cache || queue.is_positive("fua") => Fua::Native,
+        Some(_) => Fua::SharedSync,
+        None if Queue::of(metadata.dev()).must_flush() => Fua::SharedSync,
+        None => Fua::ByKernel,
+    };
+    Ok(Described { info, zeroes, fua })
 }
 
 /// True if a block device was taken away while it is open. Its size is 0 from then on (`__blk_mark_disk_dead`
@@ -313,6 +329,11 @@ impl Queue {
 
     fn has_volatile_cache(&self) -> bool {
         self.read("write_cache").is_none_or(|kind| kind.trim() != "write through")
+    }
+
+    /// True if the device is known to have a write cache, but no FUA.
+    fn must_flush(&self) -> bool {
+        self.directory.exists() && self.has_volatile_cache() && !self.is_positive("fua")
     }
 
     /// True if a limit or a switch exists and is not 0.

@@ -44,6 +44,8 @@ pub(super) struct Operation {
     pub(super) by_thread: bool,
     /// Parts of the payload, or of the zeroes, that are left to move.
     pub(super) parts: Vec<libc::iovec>,
+    /// Next write in the list of those that wait for the same sync.
+    pub(super) shares_sync_with: Option<usize>,
     /// Bytes moved.
     pub(super) done: u64,
 }
@@ -89,6 +91,15 @@ impl Operation {
         if sends_zeroes {
             self.next_zeroes();
         }
+    }
+
+    /// True for a write with FUA that was done as a plain one.
+    pub(super) fn lacks_sync(&self) -> bool {
+        self.kind == Some(Kind::Write { durable: false })
+            && self
+                .request
+                .as_ref()
+                .is_some_and(|request| request.operation == DiskOperation::Write { fua: true })
     }
 
     /// Next step after a transfer with this result: a count of bytes or a negative error number.
