@@ -7,6 +7,8 @@
 #![allow(clippy::print_stdout, reason = "prints its results")]
 
 mod bars;
+mod cpu_time;
+mod engines;
 mod exchange;
 mod iscsi;
 mod lines;
@@ -97,6 +99,8 @@ enum Other {
     },
     /// Cost of digests in commands, and of sleeping in latency: the bars are 0.8 and 1.3
     Settings,
+    /// The io_uring socket engines beside epoll, in commands per CPU second: the bar is 1.2 with 256 connections
+    Engines,
     /// The same targets under another load generator, and our pair to its pair with the other target; wants
     /// --vs
     Outside {
@@ -177,6 +181,7 @@ fn run(arguments: &Arguments) -> Result<()> {
     match &arguments.other {
         Some(Other::HalfOpen { connections }) => return half_open(arguments, *connections, duration),
         Some(Other::Memory { queue_pairs }) => return memory(arguments, *queue_pairs),
+        Some(Other::Engines) => return engines::run(arguments, duration),
         Some(Other::Settings) => return settings(arguments, duration),
         Some(Other::Vhost(programs)) => {
             return vhost::run(programs, arguments.pairs, duration, &arguments.only, arguments.json);

@@ -14,6 +14,12 @@ pub(crate) struct Ratio {
     pub(crate) high: f64,
 }
 
+impl std::fmt::Display for Ratio {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{:.2} [{:.2}, {:.2}]", self.median, self.low, self.high)
+    }
+}
+
 impl Ratio {
     /// Median of the ratios of pairs; none if there is no pair.
     pub(crate) fn of(pairs: &[(f64, f64)]) -> Option<Self> {

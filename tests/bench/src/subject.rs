@@ -19,6 +19,7 @@ use basalt_nvmf_tcp::host::blocking::load;
 use basalt_nvmf_tcp::host::{Load, TcpHostOptions, Work as LoadWork};
 use basalt_nvmf_tcp::{TcpTarget, TcpTargetControl, TcpTargetOptions};
 use basalt_nvmf_transport::{ControllerIdRange, HostId, Nqn, TransportKind};
+use basalt_reactor::real::SocketEngine;
 use basalt_reactor::{Polling, ReactorOptions, ReactorThread, Remote, start};
 use serde::Serialize;
 use uuid::Uuid;
@@ -45,7 +46,7 @@ pub(crate) struct Work {
 }
 
 impl Work {
-    const fn of(bytes: u32, depth: u16, queues: u16, read_percent: u8) -> Self {
+    pub(crate) const fn of(bytes: u32, depth: u16, queues: u16, read_percent: u8) -> Self {
         Self { bytes, depth, queues, read_percent, digests: false }
     }
 
@@ -67,6 +68,17 @@ impl Work {
         Self::of(4096, 128, 1, 100).digested(),
         Self::of(4096, 128, 1, 0).digested(),
     ];
+
+    pub(crate) fn load(&self, duration: Duration) -> Load {
+        let Self { bytes, depth, queues, read_percent, .. } = *self;
+        Load {
+            bytes,
+            depth,
+            queues,
+            region: Some(REGION),
+            ..Load::new(1, LoadWork::Random { read_percent, duration })
+        }
+    }
 
     pub(crate) fn has_digests(&self) -> bool {
         self.digests
@@ -175,11 +187,8 @@ impl Subject {
 
     /// Loads the target for `duration`.
     pub(crate) fn run(&self, work: &Work, duration: Duration) -> Result<Figures> {
-        let random = LoadWork::Random { read_percent: work.read_percent, duration };
-        let (bytes, depth, queues) = (work.bytes, work.depth, work.queues);
-        let run = Load { bytes, depth, queues, region: Some(REGION), ..Load::new(1, random) };
         let busy = || self.reactor.as_ref().map_or(0, |reactor| reactor.stats().busy_ns);
-        self.load(&run, work.digests, || Ok(busy()))
+        self.load(&work.load(duration), work.digests, || Ok(busy()))
             .with_context(|| format!("{} against {}", work.name(), self.address))
     }
 
@@ -229,6 +238,15 @@ impl Served {
         Self::with(TcpTargetOptions::default(), Polling::default())
     }
 
+    /// Starts a target that never spins, so that all its CPU time is work.
+    pub(crate) fn on(socket_engine: SocketEngine) -> Result<Self> {
+        let polling = Polling::Adaptive { spin: Duration::ZERO };
+        Self::with_reactor(
+            TcpTargetOptions::default(),
+            ReactorOptions { polling, socket_engine, ..ReactorOptions::default() },
+        )
+    }
+
     /// Starts a target whose timeout for Connect is longer than any measurement.
     pub(crate) fn patient() -> Result<Self> {
         let tcp =
@@ -237,10 +255,13 @@ impl Served {
     }
 
     fn with(tcp: TcpTargetOptions, polling: Polling) -> Result<Self> {
-        let options = ReactorOptions { polling, ..ReactorOptions::default() };
+        Self::with_reactor(tcp, ReactorOptions { polling, ..ReactorOptions::default() })
+    }
+
+    fn with_reactor(tcp: TcpTargetOptions, options: ReactorOptions) -> Result<Self> {
         let reactor = start("target", Some(TARGET_CORE), options, |_| {})?;
         let nqn = Nqn::new(SUBSYSTEM)?;
-        let target = Target::new(TargetOptions::default());
+        let target = Target::new(TargetOptions { io_queues_max: 256, ..TargetOptions::default() });
         let config = SubsystemConfig {
             nqn: nqn.clone(),
             serial: "BSLT0001".to_owned(),

@@ -3,7 +3,6 @@
 
 mod cluster;
 mod contender;
-mod cpu_time;
 mod fio;
 mod idle;
 mod spdk_volumes;
@@ -180,9 +179,7 @@ fn print(table: &Table) {
     println!("\n{}, in {}", table.name, table.folder.display());
     println!("{:24} {:>8} {:>8} {:>7}  ratios of IOPS", "", "IOPS", "p99 us", "CPU us");
     for Row { name, figures, ratios } in &table.rows {
-        let ratios = ratios.iter().map(|(other, Ratio { median, low, high })| {
-            format!("{median:.2} [{low:.2}, {high:.2}] to {other}")
-        });
+        let ratios = ratios.iter().map(|(other, ratio)| format!("{ratio} to {other}"));
         let (Figures { per_second, p99_us, busy_ns, .. }, ratios) =
             (figures, Vec::from_iter(ratios).join("; "));
         println!("{name:24} {per_second:>8.0} {p99_us:>8.0} {:>7.1}  {ratios}", busy_ns / 1e3);

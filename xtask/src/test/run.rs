@@ -89,7 +89,7 @@ impl Runner<'_> {
         let output = String::from_utf8_lossy(&fs::read(&path)?[start..]).into_owned();
         outcome.problems.extend(reached.map(|reached| stuck_at(&output, reached)));
         outcome.results.add(match action {
-            Action::Unit | Action::EndToEnd(_) => Results::of_nextest(&output),
+            Action::Unit(_) | Action::EndToEnd(_) => Results::of_nextest(&output),
             _ => Results::of_harness(&output),
         });
         Ok(succeeded)
@@ -125,8 +125,9 @@ impl Runner<'_> {
                     ["list", "--workspace", "--locked", "--list-type=binaries-only", "--message-format=json"];
                 return nextest(&[&list[..], &END_TO_END_TESTS].concat());
             }
-            Action::Unit => {
-                let filter = self.changes.map_or_else(|| "all()".to_owned(), Changes::filterset);
+            Action::Unit(among) => {
+                let changed = self.changes.map_or_else(|| "all()".to_owned(), Changes::filterset);
+                let filter = format!("({among}) & ({changed})");
                 // Tests with an apiserver mostly wait.
                 let threads = format!("--test-threads={}", 2 * super::cores());
                 nextest(

@@ -14,6 +14,9 @@ pub(crate) const SCENARIO_PROGRAMS: [&str; 3] = ["whole_cluster", "fabric", "pod
 pub(super) const END_TO_END_TESTS: [&str; 4] =
     ["--test=end_to_end", "--test=whole_cluster", "--test=fabric", "--test=pods"];
 
+/// Tests of crates that drive real TCP connections.
+const TCP_TESTS: &str = "kind(test) & (package(basalt-reactor) | package(basalt-nvmf-tcp))";
+
 /// Seeds of each scenario in a quick and in a long run. The scenario without a name is all those that take
 /// turns.
 const SEEDS: [(&str, u32, u32); 8] = [
@@ -53,8 +56,8 @@ pub(super) enum Tier {
 pub(super) enum Action {
     /// Command line; `cargo` and `xtask` stand for the running ones.
     Command(Vec<String>),
-    /// All tests that are not ignored, each in a process of its own.
-    Unit,
+    /// Tests of crates that a filterset of nextest chooses, each in a process of its own.
+    Unit(&'static str),
     /// Listing of the built end-to-end tests, for the two actions below.
     ListEndToEnd,
     /// End-to-end tests that a filterset of nextest chooses.
@@ -99,7 +102,7 @@ pub(super) fn all() -> Result<Vec<Step>> {
     steps.extend(ansible()?);
     steps.extend(of_crates()?);
     let long = long_preparations()?.into_iter().chain(end_to_end(Tier::Long)?).chain(upgrade()?);
-    let long = long.chain(long_ansible()?).chain(optimised()?).chain(other_builds()?);
+    let long = long.chain([on_io_uring()?]).chain(long_ansible()?).chain(optimised()?).chain(other_builds()?);
     steps.extend(long.map(|step| Step { tier: Tier::Long, ..step }));
     Ok(steps)
 }
@@ -200,6 +203,15 @@ fn end_to_end(tier: Tier) -> Result<Vec<Step>> {
     Ok(steps.into())
 }
 
+/// Returns the step that repeats the quick end-to-end tests of TCP on the other socket engine.
+fn on_io_uring() -> Result<Step> {
+    let uses_tcp = |step: &Step| ["doors", "replication", "linux-host", "initiator"].contains(&step.name);
+    let actions = end_to_end(Tier::Quick)?.into_iter().filter(uses_tcp).flat_map(|step| step.actions);
+    let step =
+        Step::new("io-uring", "doors, replication, linux-host and initiator on io_uring", actions.collect());
+    Ok(step.needs(&["guests"]).affected_by(Inputs::Programs).with(&programs_environment()?).on_io_uring())
+}
+
 /// Returns the steps that get programs for long end-to-end tests.
 fn long_preparations() -> Result<[Step; 3]> {
     let go = Step::new("go", "Kubernetes from Go modules, and go vet", commands(&["xtask go"]));
@@ -294,9 +306,16 @@ fn of_crates() -> Result<Vec<Step>> {
         Step::new(
             "unit",
             "tests of all crates, with crash states, corpora and a real apiserver",
-            vec![Action::Unit],
+            vec![Action::Unit("all()")],
         )
         .needs(&["tools"]),
+        Step::new(
+            "io-uring",
+            "tests of the reactor and of NVMe/TCP again, on the other socket engine",
+            vec![Action::Unit(TCP_TESTS)],
+        )
+        .needs(&["tools"])
+        .on_io_uring(),
         Step::new("simulate", "seeds of every scenario of the simulator", seeds)
             .affected_by(Inputs::Package("basalt-simulator")),
         Step::new("clippy", "lints of all crates, warnings are errors", commands(&[clippy])),
@@ -415,6 +434,10 @@ impl Step {
     /// Lets the step start at once: it takes seconds, or waits for downloads.
     fn light(self) -> Self {
         Self { load: Load::Percent(0), ..self }
+    }
+
+    fn on_io_uring(self) -> Self {
+        self.with(&[("BASALT_SOCKET_ENGINE", "io-uring".into())])
     }
 
     fn needs(self, needs: &'static [&'static str]) -> Self {

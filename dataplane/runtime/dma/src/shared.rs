@@ -64,6 +64,12 @@ impl SharedMemory {
         self.len == 0
     }
 
+    /// Address of the first byte, which begins a page.
+    #[must_use]
+    pub fn as_ptr(&self) -> *mut u8 {
+        self.start.as_ptr()
+    }
+
     /// Address of a range.
     ///
     /// # Panics

@@ -12,6 +12,7 @@ use crate::disk::DiskQueues;
 use crate::driver::{DiskCompletion, Driver, Progress, SocketId};
 use crate::executor::{Tasks, drop_all, run_ready};
 use crate::handle::{Handle, Local, Pollers, drop_pollers, run_pollers};
+use crate::real::SocketEngine;
 use crate::remote::{Remote, Shared};
 use crate::spin::Spin;
 use crate::timer::Timers;
@@ -41,6 +42,8 @@ impl Default for Polling {
 pub struct ReactorOptions {
     /// Behaviour when idle.
     pub polling: Polling,
+    /// Engine of the driver that [`crate::start`] makes. By default the environment chooses it.
+    pub socket_engine: SocketEngine,
     /// Messages that the ring from other threads holds; posting to a full one fails.
     pub ring_capacity: usize,
     /// Memory in bytes that the buffer pool may hold.
@@ -49,7 +52,12 @@ pub struct ReactorOptions {
 
 impl Default for ReactorOptions {
     fn default() -> Self {
-        Self { polling: Polling::default(), ring_capacity: 1024, buffer_bytes: 256 << 20 }
+        Self {
+            polling: Polling::default(),
+            socket_engine: SocketEngine::of_environment(),
+            ring_capacity: 1024,
+            buffer_bytes: 256 << 20,
+        }
     }
 }
 

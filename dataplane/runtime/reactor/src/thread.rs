@@ -3,7 +3,6 @@ use std::io;
 use std::sync::mpsc;
 use std::thread::{self, JoinHandle};
 
-use crate::Polling;
 use crate::handle::Handle;
 use crate::reactor::{Reactor, ReactorOptions};
 use crate::real::RealDriver;
@@ -110,11 +109,7 @@ fn prepare(core: Option<usize>, options: &ReactorOptions) -> Result<Reactor, Sta
         BEFORE_PIN.set(affinity().ok());
         pin(core).map_err(|source| StartError::Pin { core, source })?;
     }
-    let driver = match options.polling {
-        Polling::Busy => RealDriver::polling_disks(),
-        Polling::Adaptive { .. } => RealDriver::new(),
-    };
-    let driver = driver.map_err(StartError::Driver)?;
+    let driver = RealDriver::for_options(options).map_err(StartError::Driver)?;
     Ok(Reactor::new(Box::new(driver), options))
 }
 

@@ -7,8 +7,9 @@ use basalt_nvmf_tcp::host::Load;
 use tempfile::NamedTempFile;
 
 use super::cluster::Cluster;
+use super::fio;
 use super::spdk_volumes::{self, SpdkVolumes};
-use super::{cpu_time, fio};
+use crate::cpu_time;
 use crate::subject::{Figures, Subject};
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

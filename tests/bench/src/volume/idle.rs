@@ -7,7 +7,7 @@ use anyhow::Result;
 use basalt_model::VolumeState;
 
 use super::cluster::{Cluster, Links, Setup};
-use super::cpu_time::Meter;
+use crate::cpu_time::Meter;
 use crate::lines::{self, Line, Part};
 
 const VOLUME_BYTES: u64 = 4 << 20;
@@ -21,7 +21,7 @@ pub(super) fn run(folder: &Path, count: u32, json: bool) -> Result<()> {
 fn measure((folder, count): &(PathBuf, u32)) -> Result<Vec<Line>> {
     let mut cluster = Cluster::start(folder, Setup { nodes: 3, links: Links::Tls, shares_one_core: false })?;
     let line = |name, bar, value, unit| {
-        eprintln!("measured: {name}");
+        eprintln!("measured: {name}: {value:.1} {unit}");
         Line::below(name, bar, value, unit, format!("{count} volumes"))
     };
     let since = |name, bar, began: Instant| line(name, bar, began.elapsed().as_secs_f64(), "s");

@@ -81,8 +81,12 @@ impl Fleet {
     /// Adds a reactor to a process that is starting.
     pub fn add_reactor(&mut self, machine: MachineId) -> Handle {
         let machine = &mut self.machines[machine.0];
-        let options =
-            ReactorOptions { polling: Polling::Busy, ring_capacity: 256, buffer_bytes: BUFFER_BYTES };
+        let options = ReactorOptions {
+            polling: Polling::Busy,
+            ring_capacity: 256,
+            buffer_bytes: BUFFER_BYTES,
+            ..ReactorOptions::default()
+        };
         let reactor = Reactor::new(Box::new(self.world.driver(machine.node)), &options);
         let handle = reactor.handle();
         machine.reactors.push(reactor);

@@ -9,6 +9,7 @@ use std::time::Duration;
 use basalt_agent::AgentConfig;
 use basalt_identity::{CertificateFiles, IdentityError};
 use basalt_lvol::ScrubSettings;
+use basalt_reactor::real::{SocketEngine, UnknownEngine};
 use basalt_settings::FileError;
 use basalt_telemetry::{LogFormat, LogsError};
 use serde::{Deserialize, Serialize};
@@ -84,6 +85,9 @@ pub(crate) struct Settings {
     /// CPU that is reserved for this process, in thousandths of a core
     #[arg(long, env = "BASALT_CPU_REQUEST_MILLIS", value_name = "MILLIS")]
     cpu_request_millis: Option<usize>,
+    /// Kernel interface for TCP: epoll, io-uring, io-uring-sqpoll or io-uring-napi; epoll when this is absent
+    #[arg(long, env = SocketEngine::VARIABLE, value_name = "ENGINE")]
+    socket_engine: Option<String>,
     /// How often the metadata of each pool is read and checked, in hours; 0: never, 24 when this is absent
     #[arg(long, env = "BASALT_SCRUB_INTERVAL_HOURS", value_name = "HOURS")]
     scrub_interval_hours: Option<u32>,
@@ -140,6 +144,8 @@ pub(crate) struct Config {
     pub(crate) cores: Option<CoreList>,
     /// Pinning of reactors.
     pub(crate) pinning: Pinning,
+    /// Kernel interface for TCP.
+    pub(crate) socket_engine: SocketEngine,
     /// Settings of scrubs, mirrors and rebuilds.
     pub(crate) agent: AgentConfig,
     /// Format of log lines.
@@ -174,6 +180,9 @@ pub(crate) enum ConfigError {
     /// A deadline of members that is too short or too long.
     #[error("--member-deadline-seconds is {0}; give {min} to {max}", min = MEMBER_DEADLINE_SECONDS.start(), max = MEMBER_DEADLINE_SECONDS.end())]
     MemberDeadline(u32),
+    /// A socket engine that does not exist.
+    #[error("--socket-engine: {0}")]
+    SocketEngine(#[from] UnknownEngine),
     /// A log format that does not exist.
     #[error(transparent)]
     LogFormat(#[from] LogsError),
@@ -229,6 +238,7 @@ impl Settings {
                 }
                 _ => Pinning::Always,
             },
+            socket_engine: self.socket_engine.map_or(Ok(SocketEngine::default()), |name| name.parse())?,
             agent,
             log_format: self.log_format.map_or(Ok(LogFormat::default()), |format| format.parse())?,
             log_filter: self.log_filter.unwrap_or_else(|| "info".to_owned()),

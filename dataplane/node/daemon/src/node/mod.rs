@@ -66,7 +66,8 @@ pub(crate) fn run(config: Config) -> anyhow::Result<()> {
         .decide(config.cores.as_ref(), identity.cores())
         .context("cannot list the usable cores")?;
     let cores = cores(&config, &identity, pin)?;
-    let start = Start { cores: cores.cores(), pin, options: ReactorOptions::default() };
+    let options = ReactorOptions { socket_engine: config.socket_engine, ..ReactorOptions::default() };
+    let start = Start { cores: cores.cores(), pin, options };
     start.keep_management_off();
     let readiness = Readiness::new();
     let exporter_config = ExporterConfig {

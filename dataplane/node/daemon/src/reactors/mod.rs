@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::Context;
 use basalt_nvmf_target::{Target, TargetOptions};
 use basalt_nvmf_tcp::{TcpTarget, TcpTargetControl, TcpTargetOptions};
-use basalt_reactor::real::RealDriver;
+use basalt_reactor::real::{RealDriver, SocketEngine};
 use basalt_reactor::{
     Handle, PostError, Reactor, ReactorOptions, ReactorThread, Remote, StartError, keep_off,
 };
@@ -47,8 +47,12 @@ pub(crate) fn target() -> Arc<Target> {
 
 /// Runs `work` on a reactor of its own, on this thread.
 pub(crate) fn on_this_thread<T: 'static>(work: impl AsyncFnOnce(Handle) -> T + 'static) -> anyhow::Result<T> {
-    let options = ReactorOptions { buffer_bytes: METADATA_BUFFER_BYTES, ..ReactorOptions::default() };
-    let mut reactor = Reactor::new(Box::new(RealDriver::new()?), &options);
+    let options = ReactorOptions {
+        buffer_bytes: METADATA_BUFFER_BYTES,
+        socket_engine: SocketEngine::Epoll,
+        ..ReactorOptions::default()
+    };
+    let mut reactor = Reactor::new(Box::new(RealDriver::for_options(&options)?), &options);
     let handle = reactor.handle();
     let mut task = reactor.handle().spawn(async move {
         let output = work(handle.clone()).await;
@@ -57,6 +61,19 @@ pub(crate) fn on_this_thread<T: 'static>(work: impl AsyncFnOnce(Handle) -> T + '
     });
     reactor.run();
     task.take_output().context("the task did not finish")
+}
+
+/// Falls back to epoll, so that one setting serves nodes with different kernels.
+fn usable(engine: SocketEngine) -> SocketEngine {
+    let Err(error) = engine.probe() else {
+        tracing::info!(%engine, "chose the socket engine");
+        return engine;
+    };
+    tracing::warn!(
+        %engine, %error,
+        "using epoll instead: io_uring needs Linux 6.1 (6.9 for NAPI), and a seccomp profile that allows it"
+    );
+    SocketEngine::Epoll
 }
 
 /// Running reactors, the first one first.
@@ -97,10 +114,11 @@ impl Reactors {
     /// Starts all reactors. `set_up` runs on the first one, once the others serve `target`; it gets their
     /// controls.
     pub(crate) fn start(
-        start: Start<'_>,
+        mut start: Start<'_>,
         target: &Arc<Target>,
         set_up: impl FnOnce(&Handle, Vec<TcpTargetControl>) + Send + 'static,
     ) -> Result<Self, ReactorsError> {
+        start.options.socket_engine = usable(start.options.socket_engine);
         let mut threads = Vec::new();
         let mut siblings = Vec::new();
         let cores = start.cores.cores();

@@ -22,6 +22,7 @@ use basalt_nvmf_rdma::RdmaMeter;
 use basalt_nvmf_target::{AllowedHosts, ListenerAddress, ReservationStore, SubsystemConfig, Target};
 use basalt_nvmf_tcp::TcpTargetControl;
 use basalt_nvmf_transport::{ControllerIdRange, Endpoint, Nqn};
+use basalt_reactor::real::SocketEngine;
 use basalt_reactor::{Handle, Polling, ReactorOptions};
 use basalt_telemetry::{Exporter, ExporterConfig, Readiness};
 
@@ -98,6 +99,9 @@ pub(crate) struct Options {
     /// How reactors spend their idle time
     #[arg(long, env = "BASALT_POLLING", value_enum, default_value = "adaptive")]
     polling: PollingChoice,
+    /// Kernel interface for TCP: epoll, io-uring, io-uring-sqpoll or io-uring-napi
+    #[arg(long, env = SocketEngine::VARIABLE, value_name = "ENGINE", default_value_t)]
+    socket_engine: SocketEngine,
     /// Do not pin reactors to their cores
     #[arg(long)]
     no_pin: bool,
@@ -175,7 +179,7 @@ impl Options {
             PollingChoice::Adaptive => Polling::default(),
             PollingChoice::Busy => Polling::Busy,
         };
-        ReactorOptions { polling, ..ReactorOptions::default() }
+        ReactorOptions { polling, socket_engine: self.socket_engine, ..ReactorOptions::default() }
     }
 }
 

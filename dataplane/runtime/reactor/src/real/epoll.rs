@@ -131,6 +131,12 @@ impl Epoll {
     }
 }
 
+impl AsRawFd for Epoll {
+    fn as_raw_fd(&self) -> libc::c_int {
+        self.fd.as_raw_fd()
+    }
+}
+
 fn timespec(nanos: u128) -> libc::timespec {
     let seconds = i64::try_from(nanos / 1_000_000_000).unwrap_or(i64::MAX);
     let rest = i64::try_from(nanos % 1_000_000_000).unwrap_or(0);

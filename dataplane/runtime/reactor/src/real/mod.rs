@@ -1,4 +1,4 @@
-//! The driver for a machine: io_uring for disks, non-blocking sockets, epoll for readiness and sleeping.
+//! The driver for a machine: io_uring for disks, and epoll or io_uring for sockets and sleeping.
 
 mod clock;
 mod disks;
@@ -9,7 +9,10 @@ mod job_thread;
 mod loops;
 mod open;
 mod operation;
+mod socket_engine;
+mod socket_ring;
 mod sockets;
+mod tcp;
 mod threads;
 mod uring;
 
@@ -24,25 +27,27 @@ use std::sync::Arc;
 use basalt_clock::{Instant, Random, SeededRandom};
 use basalt_dma::{RegionChange, Segment};
 
-use crate::Lane;
 use crate::driver::{
     DiskCompletion, DiskError, DiskId, DiskInfo, DiskLock, DiskOptions, DiskRequest, Driver, ListenerId,
     Progress, Received, Sent, SharedListener, SocketError, SocketId, Wake,
 };
+use crate::{Lane, Polling, ReactorOptions};
 use disks::Disks;
 use engine::Engine;
 use epoll::{Epoll, EventFd, Readiness};
 pub(crate) use group_sync::GroupSync;
 use job_thread::Helper;
 pub(crate) use open::allocate;
+pub use socket_engine::{SocketEngine, UnknownEngine};
+use socket_ring::SocketRing;
 use sockets::Sockets;
 
 /// The machine as one reactor sees it.
 #[derive(Debug)]
 pub struct RealDriver {
+    sockets: Sockets,
     epoll: Epoll,
     wake: Arc<EventFd>,
-    sockets: Sockets,
     disks: Disks,
     random: SeededRandom,
     /// One for each [`Lane`].
@@ -57,7 +62,17 @@ impl RealDriver {
     /// # Errors
     /// If the system gives no epoll or event descriptor.
     pub fn new() -> io::Result<Self> {
-        Self::build(|epoll, wake| Engine::new(epoll, wake, false))
+        Self::for_options(&ReactorOptions::default())
+    }
+
+    /// A driver for a reactor with these options.
+    ///
+    /// # Errors
+    /// If the system gives no epoll or event descriptor, or lacks the socket engine.
+    pub fn for_options(options: &ReactorOptions) -> io::Result<Self> {
+        Self::build(options.socket_engine, |epoll, wake| {
+            Engine::new(epoll, wake, options.polling == Polling::Busy)
+        })
     }
 
     /// A driver that polls disks for completions instead of using interrupts, where kernel and disk support
@@ -66,7 +81,7 @@ impl RealDriver {
     /// # Errors
     /// If the system gives no epoll or event descriptor.
     pub fn polling_disks() -> io::Result<Self> {
-        Self::build(|epoll, wake| Engine::new(epoll, wake, true))
+        Self::for_options(&ReactorOptions { polling: Polling::Busy, ..ReactorOptions::default() })
     }
 
     /// A driver that does not try io_uring: for tests and comparisons.
@@ -74,17 +89,28 @@ impl RealDriver {
     /// # Errors
     /// If the system gives no epoll or event descriptor.
     pub fn with_threads() -> io::Result<Self> {
-        Self::build(|_, wake| Engine::threads(wake))
+        Self::build(SocketEngine::Epoll, |_, wake| Engine::threads(wake))
     }
 
-    fn build(engine: impl FnOnce(&Epoll, &Arc<EventFd>) -> Engine) -> io::Result<Self> {
+    fn build(
+        sockets: SocketEngine,
+        engine: impl FnOnce(&Epoll, &Arc<EventFd>) -> Engine,
+    ) -> io::Result<Self> {
         let epoll = Epoll::new()?;
         let wake = Arc::new(EventFd::new()?);
         epoll.add(&*wake, epoll::WAKE, false)?;
         let disks = Disks::new(engine(&epoll, &wake), &wake);
         let random = SeededRandom::new(entropy()?);
         let helpers = [Helper::default(), Helper::default()];
-        Ok(Self { epoll, wake, sockets: Sockets::default(), disks, random, helpers, here: PhantomData })
+        Ok(Self {
+            epoll,
+            wake,
+            sockets: Sockets::new(SocketRing::new(sockets)?),
+            disks,
+            random,
+            helpers,
+            here: PhantomData,
+        })
     }
 
     /// Engine of the disk operations: `io_uring`, or `threads` where the kernel or the container refuses it.
@@ -95,6 +121,7 @@ impl RealDriver {
 
     /// Takes readiness events, waiting for the first one until `deadline` if there is one to wait for.
     fn take_events(&mut self, wait: epoll::Wait) -> Progress {
+        let Some(wait) = self.sockets.poll_ring(&self.epoll, wait) else { return Progress::Idle };
         let mut progress = Progress::Idle;
         let (sockets, wake) = (&mut self.sockets, &self.wake);
         self.epoll.wait(wait, |token, readiness: Readiness| {
@@ -231,11 +258,17 @@ impl Driver for RealDriver {
     }
 
     fn receive(&mut self, socket: SocketId, targets: &mut [IoSliceMut<'_>]) -> Result<Received, SocketError> {
-        self.sockets.receive(socket, targets)
+        match self.sockets.on_ring(socket, &self.epoll)? {
+            Some((ring, key)) => ring.receive(key, targets),
+            None => self.sockets.receive(socket, targets),
+        }
     }
 
     fn send(&mut self, socket: SocketId, sources: &[Segment<'_>]) -> Result<Sent, SocketError> {
-        self.sockets.send(socket, sources)
+        match self.sockets.on_ring(socket, &self.epoll)? {
+            Some((ring, key)) => ring.send(key, sources),
+            None => self.sockets.send(socket, sources),
+        }
     }
 
     fn acknowledge(&self, socket: SocketId) {

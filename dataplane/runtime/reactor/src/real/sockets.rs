@@ -6,8 +6,12 @@ use std::rc::Rc;
 use basalt_dma::Segment;
 use slab::Slab;
 
-use super::epoll::{Epoll, Readiness, own};
-use crate::driver::{Errno, ListenerHold, ListenerId, Received, Sent, SharedListener, SocketError, SocketId};
+use super::epoll::{Epoll, Readiness, Wait};
+use super::socket_ring::SocketRing;
+use super::tcp::{
+    BULK_BYTES, begin_connect, enable_keepalive, error_of, send_now, set_option, tune_if_local,
+};
+use crate::driver::{ListenerHold, ListenerId, Received, Sent, SharedListener, SocketError, SocketId};
 
 /// Turns for which a socket that had data is polled directly, without waiting for its readiness event.
 const HOT_TURNS: u64 = 256;
@@ -17,23 +21,6 @@ const HOT_SOCKETS_MAX: usize = 4;
 const EVENT_PERIOD: u64 = 8;
 /// The same period while there are only foreign descriptors: their data paths poll memory.
 const FOREIGN_EVENT_PERIOD: u64 = 64;
-/// A receive of this size counts as bulk. Its socket is not polled again before its next event, because
-/// polling takes the lock that the sender needs.
-const BULK_BYTES: usize = 32 << 10;
-/// Congestion control for connections within one machine: the simplest one that every kernel has.
-const LOCAL_CONGESTION: &[u8] = b"reno";
-/// Idle time after which TCP keepalive starts to probe an accepted connection.
-const KEEP_ALIVE_IDLE_SECONDS: u32 = 60;
-/// Interval between keepalive probes.
-const KEEP_ALIVE_INTERVAL_SECONDS: u32 = 15;
-/// Unanswered probes after which the connection is closed.
-const KEEP_ALIVE_PROBES: u32 = 8;
-/// Timeout for unacknowledged data. It equals the keepalive timeout, because no probes are sent while data is
-/// in flight.
-const USER_TIMEOUT_MS: u32 =
-    (KEEP_ALIVE_IDLE_SECONDS + KEEP_ALIVE_INTERVAL_SECONDS * KEEP_ALIVE_PROBES) * 1000;
-/// Parts of one send; more are left for the next.
-const PARTS_MAX: usize = 1024;
 
 /// The sockets of one driver.
 ///
@@ -54,6 +41,8 @@ pub(super) struct Sockets {
     foreign: usize,
     /// Sockets that had an event, until the reactor asks.
     ready_sockets: Vec<SocketId>,
+    /// Ring that takes over established connections, if the engine has one.
+    ring: Option<SocketRing>,
 }
 
 #[derive(Debug)]
@@ -69,24 +58,57 @@ struct Slot {
     hot_until: Option<u64>,
     /// The connection is being made.
     connecting: bool,
+    /// Key of the connection, once the ring has it.
+    ring_key: Option<usize>,
     end: End,
 }
 
 #[derive(Debug)]
 enum End {
     Listener(TcpListener),
-    Stream(TcpStream),
+    Stream(Rc<TcpStream>),
     Foreign(Rc<OwnedFd>),
 }
 
 impl Sockets {
+    pub(super) fn new(ring: Option<SocketRing>) -> Self {
+        Self { ring, ..Self::default() }
+    }
+
+    /// Lets the ring do the wait, if there is one. Returns the wait that is left for `epoll`, or `None` if that
+    /// has no events.
+    pub(super) fn poll_ring(&mut self, epoll: &Epoll, wait: Wait) -> Option<Wait> {
+        match &mut self.ring {
+            Some(ring) => ring.poll(epoll, wait, &mut self.ready_sockets).then_some(Wait::No),
+            None => Some(wait),
+        }
+    }
+
+    /// Returns the ring with the key of an established connection, which leaves `epoll` at its first use.
+    #[inline]
+    pub(super) fn on_ring(
+        &mut self,
+        id: SocketId,
+        epoll: &Epoll,
+    ) -> Result<Option<(&mut SocketRing, usize)>, SocketError> {
+        if self.ring.is_none() || self.connected(id)?.is_none() {
+            return Ok(None);
+        }
+        let slot = &mut self.slots[id.index as usize];
+        if let (Some(ring), End::Stream(stream), None) = (&mut self.ring, &slot.end, slot.ring_key) {
+            epoll.remove(stream);
+            slot.ring_key = Some(ring.add(id, Rc::clone(stream)));
+        }
+        Ok(self.ring.as_mut().zip(slot.ring_key))
+    }
+
     /// Begins a turn; true if readiness events should be taken in it.
     pub(super) fn begin_turn(&mut self) -> bool {
         self.turn += 1;
         if self.turn == self.woken_turn {
             return false;
         }
-        if self.slots.len() == self.foreign {
+        if self.ring.is_none() && self.slots.len() == self.foreign {
             return self.foreign > 0 && self.turn.is_multiple_of(FOREIGN_EVENT_PERIOD);
         }
         !self.asks_directly() || self.turn.is_multiple_of(EVENT_PERIOD)
@@ -141,6 +163,7 @@ impl Sockets {
             ended: false,
             hot_until: None,
             connecting,
+            ring_key: None,
             end,
         });
         Ok((index, generation))
@@ -150,6 +173,9 @@ impl Sockets {
         if self.slot(index, generation).is_some() {
             let slot = self.slots.remove(index as usize);
             self.hot -= usize::from(slot.hot_until.is_some());
+            if let Some((ring, key)) = self.ring.as_mut().zip(slot.ring_key) {
+                ring.close(key);
+            }
         }
     }
 
@@ -216,14 +242,14 @@ impl Sockets {
         stream.set_nodelay(true).map_err(|error| error_of(&error))?;
         tune_if_local(&stream);
         enable_keepalive(&stream);
-        let (index, generation) = self.insert(epoll, End::Stream(stream), false)?;
+        let (index, generation) = self.insert(epoll, End::Stream(stream.into()), false)?;
         Ok(Some(SocketId { index, generation }))
     }
 
     pub(super) fn connect(&mut self, address: SocketAddr, epoll: &Epoll) -> Result<SocketId, SocketError> {
         let stream = begin_connect(address).map_err(|error| error_of(&error))?;
         stream.set_nodelay(true).map_err(|error| error_of(&error))?;
-        let (index, generation) = self.insert(epoll, End::Stream(stream), true)?;
+        let (index, generation) = self.insert(epoll, End::Stream(stream.into()), true)?;
         Ok(SocketId { index, generation })
     }
 
@@ -258,14 +284,14 @@ impl Sockets {
             *hot -= 1;
         }
         let ask = slot.readable || (ask_directly && slot.hot_until.is_some());
-        let End::Stream(stream) = &mut slot.end else { return Err(SocketError::Closed) };
+        let End::Stream(stream) = &slot.end else { return Err(SocketError::Closed) };
         if !ask {
             return Ok(Received::Nothing);
         }
         let wanted: usize = targets.iter().map(|target| target.len()).sum();
         let result = match targets {
-            [target] => stream.read(target),
-            targets => stream.read_vectored(&mut targets[..]),
+            [target] => stream.as_ref().read(target),
+            targets => stream.as_ref().read_vectored(&mut targets[..]),
         };
         match result {
             Ok(0) if wanted > 0 => Ok(Received::End),
@@ -273,6 +299,7 @@ impl Sockets {
             Ok(count) => {
                 // Less than was wanted: the kernel's buffer is empty, and an event will tell when it is not.
                 slot.readable = count == wanted || slot.ended;
+                // Bulk data waits for its event, because polling takes the lock that the sender needs.
                 let until = (count < BULK_BYTES).then_some(turn + HOT_TURNS);
                 let was_hot = std::mem::replace(&mut slot.hot_until, until).is_some();
                 *hot = *hot + usize::from(until.is_some()) - usize::from(was_hot);
@@ -293,25 +320,7 @@ impl Sockets {
         if !slot.writable {
             return Ok(Sent::Nothing);
         }
-        let parts = sources.len().min(PARTS_MAX);
-        // SAFETY: all zeroes is a valid message header without name and control data.
-        let mut message: libc::msghdr = unsafe { std::mem::zeroed() };
-        message.msg_iov = sources.as_ptr().cast_mut().cast();
-        message.msg_iovlen = parts;
-        let flags = libc::MSG_NOSIGNAL | libc::MSG_DONTWAIT;
-        // SAFETY: a segment has the layout of an iovec and its bytes outlive the call, which only reads them.
-        let count = unsafe { libc::sendmsg(stream.as_raw_fd(), &raw const message, flags) };
-        match usize::try_from(count) {
-            Ok(count) => Ok(Sent::Bytes(count)),
-            Err(_) => match io::Error::last_os_error() {
-                error if error.kind() == io::ErrorKind::WouldBlock => {
-                    slot.writable = false;
-                    Ok(Sent::Nothing)
-                }
-                error if error.kind() == io::ErrorKind::Interrupted => Ok(Sent::Nothing),
-                error => Err(error_of(&error)),
-            },
-        }
+        send_now(stream, sources).inspect(|sent| slot.writable = *sent != Sent::Nothing)
     }
 
     fn stream(&self, id: SocketId) -> Result<&TcpStream, SocketError> {
@@ -330,7 +339,10 @@ impl Sockets {
     }
 
     pub(super) fn shutdown(&mut self, id: SocketId) {
-        if let Ok(stream) = self.stream(id) {
+        let key = self.slot(id.index, id.generation).and_then(|slot| slot.ring_key);
+        if let Some((ring, key)) = self.ring.as_mut().zip(key) {
+            ring.shutdown(key);
+        } else if let Ok(stream) = self.stream(id) {
             // It fails only if the connection is over already.
             drop(stream.shutdown(Shutdown::Write));
         }
@@ -368,100 +380,6 @@ impl Sockets {
         // SAFETY: one entry, valid for the call, which does not wait.
         let count = unsafe { libc::poll(&raw mut asked, 1, 0) };
         count > 0
-    }
-}
-
-/// Switches a connection within one machine to a simple congestion control. Nothing is lost or shared there,
-/// but BBR would still pace its sends with timers.
-fn tune_if_local(stream: &TcpStream) {
-    let (Ok(local), Ok(peer)) = (stream.local_addr(), stream.peer_addr()) else { return };
-    if local.ip() != peer.ip() {
-        return;
-    }
-    set_option(stream, libc::IPPROTO_TCP, libc::TCP_CONGESTION, LOCAL_CONGESTION);
-}
-
-/// Enables keepalive, so that the connection of a peer that vanishes, as by loss of power, ends within
-/// minutes.
-fn enable_keepalive(stream: &TcpStream) {
-    let options = [
-        (libc::SOL_SOCKET, libc::SO_KEEPALIVE, 1),
-        (libc::IPPROTO_TCP, libc::TCP_KEEPIDLE, KEEP_ALIVE_IDLE_SECONDS),
-        (libc::IPPROTO_TCP, libc::TCP_KEEPINTVL, KEEP_ALIVE_INTERVAL_SECONDS),
-        (libc::IPPROTO_TCP, libc::TCP_KEEPCNT, KEEP_ALIVE_PROBES),
-        (libc::IPPROTO_TCP, libc::TCP_USER_TIMEOUT, USER_TIMEOUT_MS),
-    ];
-    for (level, name, value) in options {
-        set_option(stream, level, name, &value.to_ne_bytes());
-    }
-}
-
-/// Sets an option that the socket also works without, so a failure is ignored.
-fn set_option(stream: &TcpStream, level: libc::c_int, name: libc::c_int, value: &[u8]) {
-    let length = libc::socklen_t::try_from(value.len()).unwrap_or(0);
-    // SAFETY: the value is readable for its length. A refusal by the system is no reason to refuse the peer.
-    unsafe { libc::setsockopt(stream.as_raw_fd(), level, name, value.as_ptr().cast(), length) };
-}
-
-/// A non-blocking socket on its way to `address`.
-fn begin_connect(address: SocketAddr) -> io::Result<TcpStream> {
-    let family = if address.is_ipv4() { libc::AF_INET } else { libc::AF_INET6 };
-    let kind = libc::SOCK_STREAM | libc::SOCK_NONBLOCK | libc::SOCK_CLOEXEC;
-    // SAFETY: takes no pointers.
-    let socket: OwnedFd = own(unsafe { libc::socket(family, kind, 0) })?;
-    let result = match address {
-        SocketAddr::V4(address) => {
-            let raw = libc::sockaddr_in {
-                sin_family: family_of(family),
-                sin_port: address.port().to_be(),
-                sin_addr: libc::in_addr { s_addr: u32::from_ne_bytes(address.ip().octets()) },
-                sin_zero: [0; 8],
-            };
-            raw_connect(&socket, &raw)
-        }
-        SocketAddr::V6(address) => {
-            let raw = libc::sockaddr_in6 {
-                sin6_family: family_of(family),
-                sin6_port: address.port().to_be(),
-                sin6_flowinfo: address.flowinfo(),
-                sin6_addr: libc::in6_addr { s6_addr: address.ip().octets() },
-                sin6_scope_id: address.scope_id(),
-            };
-            raw_connect(&socket, &raw)
-        }
-    };
-    match result {
-        Err(error) if error.raw_os_error() != Some(libc::EINPROGRESS) => Err(error),
-        _ => Ok(TcpStream::from(socket)),
-    }
-}
-
-fn family_of(family: libc::c_int) -> libc::sa_family_t {
-    if family == libc::AF_INET { 2 } else { 10 }
-}
-
-fn raw_connect<T>(socket: &OwnedFd, address: &T) -> io::Result<()> {
-    let Ok(length) = libc::socklen_t::try_from(size_of::<T>()) else {
-        return Err(io::Error::from_raw_os_error(libc::EINVAL));
-    };
-    let address = std::ptr::from_ref(address).cast();
-    // SAFETY: the address is a complete `sockaddr_in` or `sockaddr_in6` of the given length.
-    let result = unsafe { libc::connect(socket.as_raw_fd(), address, length) };
-    if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
-}
-
-fn error_of(error: &io::Error) -> SocketError {
-    let Some(errno) = error.raw_os_error() else { return SocketError::System(Errno(libc::EIO)) };
-    match errno {
-        libc::EADDRINUSE => SocketError::AddressInUse,
-        libc::EADDRNOTAVAIL => SocketError::AddressUnavailable,
-        libc::ECONNREFUSED => SocketError::Refused,
-        libc::ECONNRESET | libc::EPIPE | libc::ECONNABORTED => SocketError::Reset,
-        libc::ENETUNREACH | libc::EHOSTUNREACH => SocketError::Unreachable,
-        libc::ETIMEDOUT => SocketError::TimedOut,
-        libc::EMFILE | libc::ENFILE => SocketError::TooManyOpen,
-        libc::EACCES | libc::EPERM => SocketError::PermissionDenied,
-        errno => SocketError::System(Errno(errno)),
     }
 }
 

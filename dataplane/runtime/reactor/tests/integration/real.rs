@@ -159,7 +159,7 @@ fn loopback() -> SocketAddr {
 }
 
 /// Two ends of a connection on one reactor.
-fn pair(reactor: &mut Reactor) -> (Socket, Socket) {
+pub(crate) fn pair(reactor: &mut Reactor) -> (Socket, Socket) {
     let handle = reactor.handle();
     let listener = handle.listen(loopback()).unwrap();
     let client = handle.connect(listener.local_address().unwrap()).unwrap();

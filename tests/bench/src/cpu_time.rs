@@ -8,17 +8,17 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 
 /// Counts by thread, because a process's own counter has steps of 10 ms. A thread that ends is left out.
-pub(super) struct Meter<'a> {
+pub(crate) struct Meter<'a> {
     pids: &'a [u32],
     at_start: BTreeMap<PathBuf, u64>,
 }
 
 impl<'a> Meter<'a> {
-    pub(super) fn start(pids: &'a [u32]) -> Result<Self> {
+    pub(crate) fn start(pids: &'a [u32]) -> Result<Self> {
         Ok(Self { pids, at_start: threads(pids)? })
     }
 
-    pub(super) fn elapsed(&self) -> Result<Duration> {
+    pub(crate) fn elapsed(&self) -> Result<Duration> {
         let since =
             |(thread, now): (PathBuf, u64)| now.saturating_sub(*self.at_start.get(&thread).unwrap_or(&0));
         Ok(Duration::from_nanos(threads(self.pids)?.into_iter().map(since).sum()))
