@@ -3,16 +3,17 @@
 
 use std::sync::{
     Arc,
-    atomic::{AtomicU64, Ordering},
+    atomic::{AtomicBool, AtomicU64, Ordering},
 };
 
 use basalt_client::status_words;
 use basalt_core::{NodeMessage, SessionId, SessionRefusal, ToNode};
+use basalt_desired::DesiredNode;
 use basalt_model::{BootId, MemberId};
 use basalt_proto::node::{self as proto, control_message, node_message, node_session_server::NodeSession};
 use basalt_wire::{
     WireError,
-    session::{decode_report, encode_desired},
+    session::{decode_report, delta},
 };
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -64,7 +65,7 @@ impl NodeSession for NodeSessionService {
             shared: Arc::clone(&shared),
             hello: None,
         };
-        let writer = Writer { driver: self.driver.clone(), node, from_member, out, shared };
+        let writer = Writer { driver: self.driver.clone(), node, from_member, out, shared, sent: None };
         tokio::spawn(async move {
             tokio::select! {
                 () = reader.run(stream) => {}
@@ -84,6 +85,8 @@ struct Shared {
     revision: AtomicU64,
     /// The highest term that the daemon said it has seen.
     term: AtomicU64,
+    /// True if the hello offered to take deltas.
+    takes_deltas: AtomicBool,
 }
 
 /// Half of a session that carries messages from the daemon to the member.
@@ -139,6 +142,7 @@ impl Reader {
                     return Err(self.other_identity(&hello.node_name));
                 }
                 let decoded = node_wire::decode_hello(&hello, message.revision).map_err(invalid)?;
+                self.shared.takes_deltas.store(decoded.features.contains(delta::FEATURE), Ordering::Relaxed);
                 self.hello = Some((hello.software_version, decoded.boot));
                 NodeMessage::Hello(decoded)
             }
@@ -171,6 +175,8 @@ struct Writer {
     from_member: mpsc::Receiver<ToNode>,
     out: mpsc::Sender<Result<proto::ControlMessage, Status>>,
     shared: Arc<Shared>,
+    /// Desired state that was sent last.
+    sent: Option<Arc<DesiredNode>>,
 }
 
 impl Writer {
@@ -178,14 +184,15 @@ impl Writer {
     async fn run(mut self) {
         while let Some(message) = self.from_member.recv().await {
             let last = matches!(message, ToNode::Refused(_));
-            let sent = self.out.send(Ok(self.encode(message))).await;
+            let message = self.encode(message);
+            let sent = self.out.send(Ok(message)).await;
             if last || sent.is_err() {
                 return;
             }
         }
     }
 
-    fn encode(&self, message: ToNode) -> proto::ControlMessage {
+    fn encode(&mut self, message: ToNode) -> proto::ControlMessage {
         let current = self.driver.status().borrow().term;
         let (term, body) = match message {
             ToNode::Welcome(welcome) => {
@@ -218,7 +225,9 @@ impl Writer {
             }
             ToNode::Desired { term, desired } => {
                 self.shared.revision.fetch_max(desired.revision.index, Ordering::Relaxed);
-                let body = control_message::Body::DesiredState(encode_desired(&desired));
+                let base = self.sent.replace(Arc::clone(&desired));
+                let base = base.filter(|_| self.shared.takes_deltas.load(Ordering::Relaxed));
+                let body = control_message::Body::DesiredState(delta::encode(base.as_deref(), &desired));
                 // The revision of exactly this state, so that the daemon can refuse an old one.
                 return proto::ControlMessage { term, revision: desired.revision.index, body: Some(body) };
             }

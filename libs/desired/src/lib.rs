@@ -9,6 +9,7 @@
 //! [`PoolHealth`] and [`DiskHealth`] are also stored in the raft log.
 
 mod claim;
+mod delta;
 mod inventory;
 mod iscsi;
 mod node;
@@ -22,6 +23,7 @@ mod volume;
 
 pub use basalt_ids::DataKey;
 pub use claim::{VacantDisk, claimed_pool_name, is_claimed_pool};
+pub use delta::{Delta, Run};
 pub use inventory::{FoundCopy, FoundKind, FoundPool, FoundReplica, Inventory, PoolDisks};
 pub use iscsi::{IQN_PREFIX, attached_iqn, is_iscsi_name, target_iqn};
 pub use node::{

@@ -1,5 +1,6 @@
 //! Messages between daemons and the leader: desired state one way, reports the other.
 
+pub mod delta;
 mod replication;
 
 use std::collections::BTreeMap;
@@ -53,6 +54,7 @@ pub fn encode_desired(desired: &DesiredNode) -> proto::DesiredState {
         incarnation: desired.revision.incarnation,
         node_name: desired.node.clone(),
         unsafe_no_iommu: desired.unsafe_no_iommu,
+        unchanged: Vec::new(),
         sockets: desired.sockets.iter().map(socket::encode_order).collect(),
         cores: desired.cores.as_ref().map(|cores| match cores {
             Cores::Count(count) => desired_state::Cores::CoreCount(*count),

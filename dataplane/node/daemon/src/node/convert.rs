@@ -17,15 +17,16 @@ pub(crate) enum ConvertError {
     Cores(#[from] CoreListError),
 }
 
-/// The desired state, and the cores that it asks for, if any.
+/// The desired state, and the cores that it asks for, if any. `base` is the state that came before it.
 ///
 /// # Errors
 /// [`ConvertError`] names the first field that is invalid.
 pub(crate) fn desired(
+    base: Option<&DesiredNode>,
     state: node::DesiredState,
     index: u64,
 ) -> Result<(DesiredNode, Option<WantedCores>), ConvertError> {
-    let desired = session::decode_desired(state, index)?;
+    let desired = session::delta::decode(base, state, index)?;
     let cores = desired.cores.as_ref().map(wanted).transpose()?;
     Ok((desired, cores))
 }

@@ -21,7 +21,7 @@ use basalt_proto::recovery::recovery_client::RecoveryClient;
 use basalt_proto::{NODE_PROTOCOL_VERSION_MAX, NODE_PROTOCOL_VERSION_MIN};
 use basalt_wire::keys::decode_data_keys;
 use basalt_wire::recovery;
-use basalt_wire::session::encode_report;
+use basalt_wire::session::{delta, encode_report};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
@@ -344,7 +344,7 @@ fn hello(config: &SessionConfig, store: &IdentityFile) -> NodeHello {
         cluster_id: store.cluster_id().unwrap_or_default().to_owned(),
         version_min: NODE_PROTOCOL_VERSION_MIN,
         version_max: NODE_PROTOCOL_VERSION_MAX,
-        features: Vec::new(),
+        features: vec![delta::FEATURE.to_owned()],
         instance_id: store.instance_id().to_string(),
         boot_id: config.boot_id.clone(),
         software_version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -506,13 +506,12 @@ impl Stream {
                 if store.cluster_id().is_some_and(|bound| bound != state.cluster_id) {
                     return Err(self.protocol("a desired state of another cluster came"));
                 }
-                tracing::info!(
-                    revision = message.revision,
-                    volumes = state.volumes.len(),
-                    "new desired state"
-                );
-                let (desired, cores) = convert::desired(state, message.revision)
-                    .map_err(|source| SessionEnd::Desired { endpoint: self.endpoint.clone(), source })?;
+                let volumes_sent = state.volumes.len();
+                let (desired, cores) =
+                    convert::desired(ends.desired.borrow().as_ref(), state, message.revision)
+                        .map_err(|source| SessionEnd::Desired { endpoint: self.endpoint.clone(), source })?;
+                let (revision, volumes) = (message.revision, desired.volumes.len());
+                tracing::info!(revision, volumes, volumes_sent, "new desired state");
                 if let Some(cores) = cores {
                     self.want_cores(cores, store, ends);
                 }

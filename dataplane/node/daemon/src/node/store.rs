@@ -1,30 +1,23 @@
 //! State that a daemon persists across restarts: its identity, and the newest desired state that it accepted.
 //!
-//! Two files in the data directory, each replaced as a whole (written to a temporary file, synced, renamed,
-//! directory synced):
-//!
-//! ```text
-//! identity   JSON {instance_id, cluster_id}
-//! desired    8 magic "BSLTDES1" | 4 length | 4 CRC32C of all other bytes | JSON of `basalt_desired::DesiredNode`
-//! ```
-//!
-//! A state with replicas has the magic "BSLTDES2". A release without replication refuses it, and so never
-//! serves one replica as the volume. A state with authenticated links or encrypted volumes has
-//! "BSLTDES3", so that no older release sends the links' keys or serves ciphertext. A state with secrets or
-//! addresses of hosts has "BSLTDES4", so that no older release admits them by name. Only the owner may read
-//! the files: the state has the keys of replicas and attachments.
-//!
-//! Integers are little endian. A `lock` file keeps a second daemon out of the same directory.
+//! Each file is replaced as a whole: written to a temporary file, synced, renamed, directory synced. Only the
+//! owner may read them, because the state has the keys of replicas and attachments. A `lock` file keeps a
+//! second daemon out of the same directory. docs/internals/desired-state.md has the formats.
+
+mod delta;
 
 use std::fs::{self, File, Permissions, TryLockError};
 use std::io::{self, Write};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use basalt_desired::DesiredNode;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use self::delta::Base;
 use crate::disks::claims;
 use crate::reactors::cores::WantedCores;
 
@@ -161,12 +154,14 @@ impl IdentityFile {
 #[derive(Debug, Clone)]
 pub(crate) struct DesiredFile {
     directory: PathBuf,
+    /// Content of the file, if this process has written it as a base for deltas.
+    base: Arc<Mutex<Option<Base>>>,
 }
 
 impl DesiredFile {
     /// The file in a data directory that [`IdentityFile`] holds.
     pub(crate) fn new(directory: &Path) -> Self {
-        Self { directory: directory.to_owned() }
+        Self { directory: directory.to_owned(), base: Arc::default() }
     }
 
     /// Returns the state that was saved last.
@@ -175,10 +170,12 @@ impl DesiredFile {
     /// [`StoreError`].
     pub(crate) fn load(&self) -> Result<Option<DesiredNode>, StoreError> {
         let path = self.directory.join("desired");
-        match read(&path)? {
-            Some(bytes) => decode(&bytes).map(Some).map_err(|what| StoreError::Damaged { path, what }),
-            None => Ok(None),
-        }
+        let Some(bytes) = read(&path)? else { return Ok(None) };
+        let state = match bytes.starts_with(delta::BASE_MAGIC) {
+            true => delta::decode(&bytes, read(&self.directory.join(delta::FILE))?.as_deref()),
+            false => decode(&bytes),
+        };
+        state.map(Some).map_err(|what| StoreError::Damaged { path, what })
     }
 
     /// Makes a desired state durable; the previous one stays in force on an error.
@@ -186,8 +183,21 @@ impl DesiredFile {
     /// # Errors
     /// [`StoreError`].
     pub(crate) fn save(&self, desired: &DesiredNode) -> Result<(), StoreError> {
-        let bytes = encode(desired).map_err(failed("encode", &self.directory.join("desired")))?;
-        replace(&self.directory, "desired", &bytes)
+        let write = |name, bytes: io::Result<Vec<u8>>| {
+            replace(&self.directory, name, &bytes.map_err(failed("encode", &self.directory.join(name)))?)
+        };
+        let mut base = self.base.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(bytes) = base.as_ref().and_then(|base| base.encode_delta(desired)) {
+            return write(delta::FILE, bytes);
+        }
+        // After a failed write, either state may be in the file.
+        *base = None;
+        let next = Base::of(desired);
+        write("desired", next.as_ref().map_or_else(|| encode(desired), Base::encode))?;
+        *base = next;
+        // A delta that stays names another base, and is ignored.
+        fs::remove_file(self.directory.join(delta::FILE)).ok();
+        Ok(())
     }
 }
 
@@ -198,10 +208,14 @@ fn write_identity(directory: &Path, identity: &Identity) -> Result<(), StoreErro
 }
 
 fn encode(desired: &DesiredNode) -> io::Result<Vec<u8>> {
-    let body = serde_json::to_vec(desired)?;
+    frame(magic(desired), desired)
+}
+
+fn frame(magic: &[u8; 8], content: &impl Serialize) -> io::Result<Vec<u8>> {
+    let body = serde_json::to_vec(content)?;
     let length = u32::try_from(body.len()).map_err(|_| io::Error::from(io::ErrorKind::FileTooLarge))?;
     let mut bytes = Vec::with_capacity(DESIRED_HEADER_BYTES + body.len());
-    bytes.extend_from_slice(magic(desired));
+    bytes.extend_from_slice(magic);
     bytes.extend_from_slice(&length.to_le_bytes());
     bytes.extend_from_slice(&checksum(&bytes, &body).to_le_bytes());
     bytes.extend_from_slice(&body);
@@ -227,11 +241,14 @@ fn magic(desired: &DesiredNode) -> &'static [u8; 8] {
 }
 
 fn decode(bytes: &[u8]) -> Result<DesiredNode, &'static str> {
+    unframe(&[DESIRED_MAGIC, REPLICATED_MAGIC, SECURED_MAGIC, PROOFS_MAGIC], bytes)
+}
+
+fn unframe<T: DeserializeOwned>(magics: &[&[u8; 8]], bytes: &[u8]) -> Result<T, &'static str> {
     let Some((header, body)) = bytes.split_at_checked(DESIRED_HEADER_BYTES) else {
         return Err("it is shorter than its header");
     };
     let (fields, stored) = header.split_at(DESIRED_HEADER_BYTES - 4);
-    let magics = [DESIRED_MAGIC, REPLICATED_MAGIC, SECURED_MAGIC, PROOFS_MAGIC];
     if !magics.iter().any(|magic| fields.starts_with(*magic)) {
         return Err("it has no magic number");
     }

@@ -1,0 +1,73 @@
+//! Delta encoding of a desired state against an earlier one, its base (docs/internals/desired-state.md).
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::DesiredNode;
+
+/// Desired state without the volumes that are as in its base.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Delta {
+    /// The new state, with only the new and the changed volumes.
+    pub state: DesiredNode,
+    /// Volumes to take from the base, in ascending order of both their indexes.
+    pub unchanged: Vec<Run>,
+}
+
+/// Consecutive volumes that a state shares with its base.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Run {
+    /// Index of the first in the base.
+    pub from: usize,
+    /// Its index in the new state.
+    pub to: usize,
+    /// Number of volumes.
+    pub count: usize,
+}
+
+impl Delta {
+    /// Encodes `state` against `base`.
+    #[must_use]
+    pub fn between(base: &DesiredNode, state: &DesiredNode) -> Self {
+        let indexes: BTreeMap<_, _> = base.volumes.iter().map(|volume| volume.id).zip(0_usize..).collect();
+        let (mut volumes, mut unchanged) = (Vec::new(), Vec::<Run>::new());
+        for (to, volume) in state.volumes.iter().enumerate() {
+            let next = unchanged.last().map_or(0, |run| run.from + run.count);
+            let from =
+                indexes.get(&volume.id).filter(|from| **from >= next && base.volumes[**from] == *volume);
+            match (from, unchanged.last_mut()) {
+                (Some(&from), Some(run)) if (from, to) == (next, run.to + run.count) => run.count += 1,
+                (Some(&from), _) => unchanged.push(Run { from, to, count: 1 }),
+                (None, _) => volumes.push(volume.clone()),
+            }
+        }
+        let state = DesiredNode {
+            volumes,
+            node: state.node.clone(),
+            cores: state.cores.clone(),
+            listeners: state.listeners.clone(),
+            pools: state.pools.clone(),
+            tombstones: state.tombstones.clone(),
+            trash: state.trash.clone(),
+            reservations: state.reservations.clone(),
+            sockets: state.sockets.clone(),
+            former_access: state.former_access.clone(),
+            ..*state
+        };
+        Self { state, unchanged }
+    }
+
+    /// Returns the whole state; `None` if the runs do not fit `base`.
+    #[must_use]
+    pub fn apply(self, base: Option<&DesiredNode>) -> Option<DesiredNode> {
+        let (mut changed, mut volumes, mut next) = (self.state.volumes.into_iter(), Vec::new(), 0);
+        for Run { from, to, count } in self.unchanged {
+            volumes.extend(changed.by_ref().take(to.checked_sub(volumes.len())?));
+            next = from.checked_add(count).filter(|_| from >= next && volumes.len() == to)?;
+            volumes.extend_from_slice(base?.volumes.get(from..next)?);
+        }
+        volumes.extend(changed);
+        Some(DesiredNode { volumes, ..self.state })
+    }
+}
