@@ -9,6 +9,8 @@ use crate::wire::Wire;
 
 /// Chunks that one call sends at most; the rest follows with the next.
 const CHUNKS_PER_SEND: usize = 512;
+/// The same for a short queue, which would otherwise spend more on its vector than on its data.
+const CHUNKS_PER_SHORT_SEND: usize = 16;
 /// Sent header bytes that are kept before the vector is moved down.
 const COMPACT_AT: usize = 64 << 10;
 /// Largest block size. A payload begins at a block boundary.
@@ -131,7 +133,10 @@ impl SendQueue {
             if self.chunks.is_empty() {
                 return Ok(progress);
             }
-            let (sent, offered) = self.send_once(wire)?;
+            let (sent, offered) = match self.chunks.len() < CHUNKS_PER_SHORT_SEND {
+                true => self.send_once::<CHUNKS_PER_SHORT_SEND>(wire)?,
+                false => self.send_once::<CHUNKS_PER_SEND>(wire)?,
+            };
             match sent {
                 Sent::Bytes(count) => {
                     progress = Progress::Busy;
@@ -146,11 +151,11 @@ impl SendQueue {
         Ok(progress)
     }
 
-    fn send_once(&self, wire: &impl Wire) -> Result<(Sent, usize), SocketError> {
-        let mut gather =
-            Gather { segments: [Segment::EMPTY; CHUNKS_PER_SEND], count: 0, offered: 0, skip: self.skip };
+    #[inline(never)]
+    fn send_once<const N: usize>(&self, wire: &impl Wire) -> Result<(Sent, usize), SocketError> {
+        let mut gather = Gather { segments: [Segment::EMPTY; N], count: 0, offered: 0, skip: self.skip };
         let mut at = self.head;
-        for chunk in self.chunks.iter().take(CHUNKS_PER_SEND) {
+        for chunk in self.chunks.iter().take(N) {
             match chunk {
                 Chunk::Bytes(len) => {
                     gather.push(Segment::new(&self.bytes[at..at + len]));
@@ -212,20 +217,20 @@ impl SendQueue {
 }
 
 /// Vector of one call.
-struct Gather<'a> {
-    segments: [Segment<'a>; CHUNKS_PER_SEND],
+struct Gather<'a, const N: usize> {
+    segments: [Segment<'a>; N],
     count: usize,
     offered: usize,
     /// Bytes that were sent before.
     skip: usize,
 }
 
-impl<'a> Gather<'a> {
+impl<'a, const N: usize> Gather<'a, N> {
     fn push(&mut self, segment: Segment<'a>) {
         let skipped = self.skip.min(segment.len());
         self.skip -= skipped;
         let rest = segment.skip(skipped);
-        if !rest.is_empty() && self.count < CHUNKS_PER_SEND {
+        if !rest.is_empty() && self.count < N {
             self.segments[self.count] = rest;
             self.offered += rest.len();
             self.count += 1;
