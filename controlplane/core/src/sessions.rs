@@ -497,7 +497,11 @@ impl<D: Disk> Member<D> {
     /// Builds the node's report from its session. Volumes that the daemon has stopped reporting become
     /// unavailable.
     fn report_of(&self, session: &Session, node: &Node) -> ReportNode {
-        let mut volumes = session.volumes.clone();
+        let unknown = session
+            .volumes
+            .iter()
+            .filter(|(id, seen)| self.state.last_report(&node.name, **id) != Some(seen));
+        let mut volumes: BTreeMap<_, _> = unknown.map(|(id, seen)| (*id, seen.clone())).collect();
         for id in self.state.ids_on(&node.name).filter(|id| !session.volumes.contains_key(id)) {
             let Some(seen) = self.state.last_report(&node.name, id).filter(|seen| !seen.is_returning())
             else {

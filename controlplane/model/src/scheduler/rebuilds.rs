@@ -16,7 +16,7 @@ use std::time::Duration;
 /// Time for which an admitted rebuild may keep failing before it yields its slot, if its nodes have no other.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Further slots of each node, for replicas that have missed nothing. Their rebuilds move no data.
-const REJOIN_SLOTS: u32 = 64;
+const REJOIN_SLOTS: u32 = 256;
 
 /// Side of a rebuild. Each node has separate slots for each side.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

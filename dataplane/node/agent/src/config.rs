@@ -25,7 +25,7 @@ pub struct AgentConfig {
 impl Default for AgentConfig {
     fn default() -> Self {
         Self {
-            parallel: 32,
+            parallel: 256,
             retry_min: Duration::from_millis(200),
             retry_max: Duration::from_secs(10),
             scrub: ScrubSettings::default(),

@@ -13,8 +13,7 @@ use std::task::Poll;
 
 use basalt_clock::Instant;
 use basalt_desired::{DesiredNode, NodeReport};
-use futures::FutureExt;
-use futures::stream::{FuturesUnordered, StreamExt};
+use futures::stream::{self, FuturesUnordered, StreamExt};
 
 use crate::jobs::Job;
 use crate::node::Node;
@@ -59,30 +58,26 @@ impl Reconciler {
             if node.stopped.get() && running.is_empty() {
                 return;
             }
-            node.replication.leave_time_for_leases(began).await;
+            let pause = node.replication.leave_time_for_leases(began);
+            let ended = running.by_ref().chain(stream::pending()).take_until(pause);
+            ended.for_each(async |job| self.finish(&job)).await;
             let mut timer = pin!(node.handle.sleep_until(wake_at));
-            let mut done = poll_fn(|context| {
-                if !running.is_empty()
-                    && let Poll::Ready(Some(job)) = running.poll_next_unpin(context)
-                {
-                    return Poll::Ready(Some(job));
+            poll_fn(|context| {
+                while let Poll::Ready(Some(job)) = running.poll_next_unpin(context) {
+                    self.finish(&job);
                 }
                 let rung =
                     node.changed.poll(context).is_ready() | node.exports.poll_changed(context).is_ready();
-                if rung || timer.as_mut().poll(context).is_ready() {
-                    Poll::Ready(None)
-                } else {
-                    Poll::Pending
-                }
+                if rung { Poll::Ready(()) } else { timer.as_mut().poll(context) }
             })
             .await;
-            // All finished jobs are collected, so that they share one pass over the node.
-            while let Some(job) = done {
-                node.jobs.finish(&job);
-                node.pools.invalidate_usage();
-                done = running.next().now_or_never().flatten();
-            }
         }
+    }
+
+    fn finish(&self, job: &Job) {
+        self.node.jobs.finish(job);
+        self.node.pools.invalidate_usage();
+        self.node.changed.ring();
     }
 
     /// Reconciles the parts that need no job. Returns the latest time for the next pass.

@@ -27,6 +27,8 @@ pub(crate) struct Batcher {
     /// Batch that has not been sent yet.
     open: RefCell<Weak<RefCell<Batch>>>,
     paused_until: Cell<Instant>,
+    /// The reactor keeps this table only while it is held.
+    _table: Rc<Batchers>,
 }
 
 /// Renewals with their waiters. Dropping a waiter tells it that it has no lease.
@@ -35,11 +37,16 @@ type Batch = Vec<(Renewal, oneshot::Sender<()>)>;
 impl Batcher {
     /// Returns the batcher that a link with these settings shares with others.
     pub(crate) fn of(handle: &Handle, options: &TcpHostOptions) -> Rc<Self> {
-        let batchers: Rc<Batchers> = handle.singleton(Rc::default);
-        let (mut batchers, key) = (batchers.borrow_mut(), (options.address, options.host.tls.is_some()));
+        let table: Rc<Batchers> = handle.singleton(Rc::default);
+        let (mut batchers, key) = (table.borrow_mut(), (options.address, options.host.tls.is_some()));
         batchers.get(&key).and_then(Weak::upgrade).unwrap_or_else(|| {
             let paused_until = Cell::new(Instant::ORIGIN);
-            let batcher = Rc::new(Self { handle: handle.clone(), open: RefCell::default(), paused_until });
+            let batcher = Rc::new(Self {
+                handle: handle.clone(),
+                open: RefCell::default(),
+                paused_until,
+                _table: Rc::clone(&table),
+            });
             batchers.retain(|_, other| other.strong_count() > 0);
             batchers.insert(key, Rc::downgrade(&batcher));
             batcher

@@ -374,6 +374,12 @@ impl State {
             .collect()
     }
 
+    /// True if the required replicas have no cached write: a dirty mark lasts from before a write until after its
+    /// flush. A needless flush would open an I/O queue to each replica.
+    fn is_flushed(&self) -> bool {
+        self.log.dirty.is_empty()
+    }
+
     /// Replicas that wait for a rebuild and have missed nothing.
     fn up_to_date(&self) -> impl Iterator<Item = ReplicaId> {
         let waiting =

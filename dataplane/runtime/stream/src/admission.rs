@@ -136,6 +136,12 @@ impl Permit {
         self.class == Class::Candidate
     }
 
+    /// True if the connection counts as a link.
+    #[must_use]
+    pub fn is_link(&self) -> bool {
+        self.class == Class::Link
+    }
+
     /// Moves the connection and its quota to the limits of links.
     #[inline]
     pub fn count_as_link(&mut self, quota: &mut BufferQuota) {

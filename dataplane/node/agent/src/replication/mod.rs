@@ -53,7 +53,9 @@ use crate::layers::Site;
 use crate::volumes::Provisioned;
 
 /// Longest pause after a pass. The pass may have been long only because the process was stopped during it.
-const PAUSE_MAX: Duration = Duration::from_millis(50);
+const PAUSE_MAX: Duration = Duration::from_millis(100);
+/// Length of the pause after a pass, in lengths of that pass.
+const PAUSE_FACTOR: u32 = 8;
 
 /// Replication state of a node.
 pub(crate) struct Replication {
@@ -167,12 +169,12 @@ impl Replication {
         outcome
     }
 
-    /// Pauses for as long as the pass since `began` took, so that mirrors can renew their leases. A pass
-    /// visits all volumes, and a failover of thousands causes one pass after another.
+    /// Pauses after the pass since `began`, so that mirrors can renew their leases, and many changes share a
+    /// report. A pass visits all volumes, and a failover of thousands causes one pass after another.
     pub(crate) async fn leave_time_for_leases(&self, began: Instant) {
         if !self.paths.borrow().is_empty() {
             let now = self.node.handle.precise_now();
-            self.node.handle.sleep_until(now + now.since(began).min(PAUSE_MAX)).await;
+            self.node.handle.sleep_until(now + (now.since(began) * PAUSE_FACTOR).min(PAUSE_MAX)).await;
         }
     }
 

@@ -59,8 +59,8 @@ impl From<TargetError> for Refusal {
 pub struct NvmeTcpExporter {
     handle: Handle,
     target: Arc<Target>,
-    /// NQNs of the volumes that are served.
-    served: RefCell<BTreeMap<VolumeId, Nqn>>,
+    /// Subsystems of the volumes that are served.
+    served: RefCell<BTreeMap<VolumeId, Arc<Subsystem>>>,
     replicas: Replicas,
     draining: Rc<Draining>,
 }
@@ -100,7 +100,7 @@ impl NvmeTcpExporter {
         let Export { volume, identity, allowed_hosts, attached, device, path, .. } = export;
         let nqn = Nqn::new(&identity.nqn)?;
         let hosts = crate::hosts::nvme(&allowed_hosts, &attached)?;
-        if self.served.borrow().get(&volume) == Some(&nqn) {
+        if self.subsystem(volume).is_some_and(|served| served.config().nqn == nqn) {
             self.target.set_hosts(&nqn, hosts)?;
             // The volume may have grown.
             self.target.note_resize();
@@ -120,11 +120,11 @@ impl NvmeTcpExporter {
             device,
             ana: if path.is_some() { AnaState::Inaccessible } else { AnaState::Optimized },
         };
-        match path {
+        let subsystem = match path {
             Some(_) => self.target.add_replicated_subsystem(config, hosts, namespace)?,
             None => self.target.add_subsystem_with(config, hosts, namespace)?,
         };
-        self.served.borrow_mut().insert(volume, nqn.clone());
+        self.served.borrow_mut().insert(volume, subsystem);
         self.refer(&nqn, path)
     }
 
@@ -140,7 +140,7 @@ impl NvmeTcpExporter {
 
     /// Removes the subsystem of a volume. Its namespaces drain from then on.
     fn remove(&self, volume: VolumeId, reason: Withdrawal) -> Result<(), Refusal> {
-        let served = self.served.borrow_mut().remove(&volume);
+        let served = self.served.borrow_mut().remove(&volume).map(|served| served.config().nqn.clone());
         let namespaces = match (reason, served) {
             (Withdrawal::ForNow, None) => return Ok(()),
             (Withdrawal::ForNow, Some(nqn)) => self.target.remove_subsystem(&nqn)?,
@@ -155,7 +155,7 @@ impl NvmeTcpExporter {
     }
 
     fn subsystem(&self, volume: VolumeId) -> Option<Arc<Subsystem>> {
-        self.target.subsystem(self.served.borrow().get(&volume)?.as_str())
+        self.served.borrow().get(&volume).cloned()
     }
 }
 

@@ -48,6 +48,8 @@ impl Replicas {
         if let Some(known) =
             self.exported.borrow_mut().get_mut(&export.volume).filter(|known| known.nqn == nqn)
         {
+            // The replica may have grown.
+            self.target.note_resize();
             return if known.secret == secret { Ok(()) } else { self.rekey(known, secret) };
         }
         self.withdraw(export.volume);

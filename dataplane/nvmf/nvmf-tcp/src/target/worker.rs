@@ -30,6 +30,8 @@ const TICK: Duration = Duration::from_millis(100);
 const FAILURE_DELAY: Duration = Duration::from_secs(1);
 /// Turns in which an idle connection is still polled; after that its socket's readiness is awaited.
 const IDLE_TURNS: u32 = 64;
+/// Ticks between the checks of a link's admin queue. A node has thousands, and their only timeout is long.
+const LINK_TICKS: u64 = 10;
 
 /// Listeners, connections and device channels of one reactor.
 pub(super) struct Worker {
@@ -53,6 +55,7 @@ pub(super) struct Worker {
     completions: Vec<Completion>,
     version: u64,
     next_tick: Instant,
+    ticks: u64,
     refused: u64,
 }
 
@@ -83,6 +86,7 @@ impl Worker {
             // Not the present one: earlier changes are taken over in the first turn.
             version: 0,
             next_tick: handle.now() + TICK,
+            ticks: 0,
             channels: NamespaceChannels::new(handle.clone()),
             received: ReceiveMemory::new(handle.buffers().clone()),
             admission: Admission::of(handle, transfer_bytes_max),
@@ -313,7 +317,11 @@ impl Worker {
         }
         self.version = version;
         let mut sessions = std::mem::take(&mut self.sessions);
-        for (token, session) in &mut sessions {
+        self.ticks += u64::from(due);
+        let visits_all = changed || self.ticks.is_multiple_of(LINK_TICKS);
+        for (token, session) in
+            sessions.iter_mut().filter(|(_, one)| visits_all || one.is_io || !one.permit.is_link())
+        {
             if due {
                 if now.since(session.connection.opened) >= self.options.connect_timeout {
                     session.connection.sender.wire.time_out();
@@ -432,7 +440,9 @@ impl Session {
     /// Counts a turn; false once it is not to be polled until its socket is ready.
     fn stays_active(&mut self) -> bool {
         let turns = self.active.unwrap_or(0) + 1;
-        if turns > IDLE_TURNS && !self.connection.has_work() {
+        // Other queues need only the turn in which their socket has nothing more.
+        let limit = if self.is_io { IDLE_TURNS } else { 1 };
+        if turns > limit && !self.connection.has_work() {
             self.active = None;
             return false;
         }

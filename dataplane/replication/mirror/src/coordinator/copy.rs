@@ -343,8 +343,10 @@ impl Pass<'_> {
         self.finish_down_to(0).await;
         // The in-sync replicas are flushed too: a volume that had no mirror before has cached writes without
         // a dirty mark. A resync needs no flush, because its regions stay dirty.
-        let needs_flush =
-            matches!(self.kind, PassKind::Rebuild { .. }) && !planted!("mirror-rebuild-without-flush");
+        let is_idle = |state: &State| state.is_flushed() && self.left(state).is_empty();
+        let needs_flush = matches!(self.kind, PassKind::Rebuild { .. })
+            && !is_idle(&self.mirror.state.borrow())
+            && !planted!("mirror-rebuild-without-flush");
         if (needs_flush && self.mirror.job().flush().await.is_err()) || !self.is_wanted() {
             return;
         }

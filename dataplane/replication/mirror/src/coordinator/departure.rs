@@ -40,6 +40,9 @@ impl Coordinator {
 
     /// Makes the completed writes durable on the required replicas. One whose flush fails loses its session.
     pub(super) async fn flush_for_drop(&self) {
+        if self.state.borrow().is_flushed() {
+            return;
+        }
         // The last in-sync replica stays even if its pool is too full to flush. A host's own flush then fails
         // too, so the host learns of it.
         let _refused = self.job().flush_required().await;
