@@ -8,7 +8,6 @@ use std::sync::{
 
 use basalt_client::status_words;
 use basalt_core::{NodeMessage, SessionId, SessionRefusal, ToNode};
-use basalt_desired::DesiredNode;
 use basalt_model::{BootId, MemberId};
 use basalt_proto::node::{self as proto, control_message, node_message, node_session_server::NodeSession};
 use basalt_wire::{
@@ -176,7 +175,7 @@ struct Writer {
     out: mpsc::Sender<Result<proto::ControlMessage, Status>>,
     shared: Arc<Shared>,
     /// Desired state that was sent last.
-    sent: Option<Arc<DesiredNode>>,
+    sent: Option<Arc<delta::DesiredNode>>,
 }
 
 impl Writer {

@@ -99,7 +99,8 @@ enum Other {
     },
     /// Cost of digests in commands, and of sleeping in latency: the bars are 0.8 and 1.3
     Settings,
-    /// The io_uring socket engines beside epoll, in commands per CPU second: the bar is 1.2 with 256 connections
+    /// The io_uring socket engines beside epoll, in commands per CPU second: the bar is 1.2 with 256
+    /// connections
     Engines,
     /// The same targets under another load generator, and our pair to its pair with the other target; wants
     /// --vs

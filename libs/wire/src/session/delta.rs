@@ -1,6 +1,7 @@
 //! Desired states of one session, each as a delta against the one before.
 
-use basalt_desired::{Delta, DesiredNode, Run};
+pub use basalt_desired::DesiredNode;
+use basalt_desired::{Delta, Run};
 use basalt_proto::node::{DesiredState, VolumeRun};
 
 use super::{decode_desired, encode_desired};

@@ -37,3 +37,20 @@ fn only_cached_writes_need_a_flush_to_clear_their_marks() {
         }
     });
 }
+
+#[test]
+fn a_drop_and_a_return_flush_only_a_volume_with_marks() {
+    serving(async |rig| {
+        for is_dirty in [false, true] {
+            rig.write(0..1, 1 + u8::from(is_dirty)).await;
+            if !is_dirty {
+                rig.settle().await;
+            }
+            let before = [2, 3].map(|id| rig.replica(id).flushes);
+            rig.drop_member(3).await;
+            assert_eq!(rig.replica(2).flushes > before[0], is_dirty);
+            rig.rebuild(3).await;
+            assert_eq!(rig.replica(3).flushes > before[1], is_dirty);
+        }
+    });
+}

@@ -75,8 +75,8 @@ impl Sockets {
         Self { ring, ..Self::default() }
     }
 
-    /// Lets the ring do the wait, if there is one. Returns the wait that is left for `epoll`, or `None` if that
-    /// has no events.
+    /// Lets the ring do the wait, if there is one. Returns the wait that is left for `epoll`, or `None` if
+    /// that has no events.
     pub(super) fn poll_ring(&mut self, epoll: &Epoll, wait: Wait) -> Option<Wait> {
         match &mut self.ring {
             Some(ring) => ring.poll(epoll, wait, &mut self.ready_sockets).then_some(Wait::No),

@@ -30,7 +30,8 @@ struct StoredDelta {
 }
 
 impl Base {
-    /// Returns `None` for a small state, and for one that release 0.1.0 must be able to read after a rollback.
+    /// Returns `None` for a small state, and for one that release 0.1.0 must be able to read after a
+    /// rollback.
     pub(super) fn of(state: &DesiredNode) -> Option<Self> {
         (state.volumes.len() >= VOLUMES_MIN && magic(state) >= SECURED_MAGIC)
             .then(|| Self { id: Uuid::new_v4(), state: state.clone() })

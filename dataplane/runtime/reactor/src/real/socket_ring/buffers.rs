@@ -68,7 +68,8 @@ impl ProvidedBuffers {
     /// Returns a buffer to the kernel.
     pub(super) fn release(&mut self, Filled { id, .. }: Filled) {
         let entries = self.memory.as_ptr().cast::<BufRingEntry>();
-        // SAFETY: the index is inside the ring, and the kernel reads the entry only once the tail has passed it.
+        // SAFETY: the index is inside the ring, and the kernel reads the entry only once the tail has passed
+        // it.
         let entry = unsafe { &mut *entries.add(usize::from(self.tail % COUNT)) };
         entry.set_addr(entries as u64 + offset(id) as u64);
         entry.set_len(BUFFER_BYTES);

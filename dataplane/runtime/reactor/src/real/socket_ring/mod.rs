@@ -77,8 +77,8 @@ fn tag(key: usize, direction: Direction) -> u64 {
 }
 
 impl SocketRing {
-    /// Makes the ring of an engine that has one. `IORING_SETUP_SINGLE_ISSUER` came with multishot receives, in
-    /// Linux 6.0, so an older kernel refuses it.
+    /// Makes the ring of an engine that has one. `IORING_SETUP_SINGLE_ISSUER` came with multishot receives,
+    /// in Linux 6.0, so an older kernel refuses it.
     pub(super) fn new(engine: SocketEngine) -> io::Result<Option<Self>> {
         let mut builder = IoUring::builder();
         builder.setup_cqsize(COMPLETION_ENTRIES).setup_single_issuer().setup_submit_all().dontfork();
