@@ -98,6 +98,7 @@ impl Sockets {
         if let (Some(ring), End::Stream(stream), None) = (&mut self.ring, &slot.end, slot.ring_key) {
             epoll.remove(stream);
             slot.ring_key = Some(ring.add(id, Rc::clone(stream)));
+            self.ready_sockets.push(id);
         }
         Ok(self.ring.as_mut().zip(slot.ring_key))
     }
@@ -174,7 +175,7 @@ impl Sockets {
             let slot = self.slots.remove(index as usize);
             self.hot -= usize::from(slot.hot_until.is_some());
             if let Some((ring, key)) = self.ring.as_mut().zip(slot.ring_key) {
-                ring.close(key);
+                ring.close(key, &mut self.ready_sockets);
             }
         }
     }

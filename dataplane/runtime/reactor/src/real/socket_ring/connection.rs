@@ -99,7 +99,7 @@ impl Connection {
         Ok(received)
     }
 
-    pub(super) fn await_input(&mut self, shared: &mut Resources) {
+    fn await_input(&mut self, shared: &mut Resources) {
         let request = match self.is_bulk || !shared.buffers.has_free() {
             true => self.poll_for(libc::EPOLLIN),
             false => opcode::RecvMulti::new(self.fd(), GROUP).build(),

@@ -99,11 +99,10 @@ impl SocketRing {
         Ok(Some(Self { ring, connections: Slab::new(), shared, watches_epoll: false }))
     }
 
-    /// Takes over an established connection, and returns its key.
+    /// Takes over an established connection, and returns its key. It is watched once a receive has emptied
+    /// it.
     pub(super) fn add(&mut self, id: SocketId, stream: Rc<TcpStream>) -> usize {
-        let key = self.connections.insert(Connection::new(id, self.connections.vacant_key(), stream));
-        self.connections[key].await_input(&mut self.shared);
-        key
+        self.connections.insert(Connection::new(id, self.connections.vacant_key(), stream))
     }
 
     pub(super) fn receive(
@@ -122,11 +121,17 @@ impl SocketRing {
         self.connections[key].shutdown();
     }
 
-    pub(super) fn close(&mut self, key: usize) {
+    /// Closes a connection without waiting for the next turn, which a stopped reactor does not have.
+    pub(super) fn close(&mut self, key: usize, ready: &mut Vec<SocketId>) {
         self.connections[key].close(&mut self.shared);
         if self.connections[key].is_done() {
             self.connections.remove(key);
         }
+        // A cancelled request completes as task work, which only a later call runs (io_uring_setup(2),
+        // `IORING_SETUP_DEFER_TASKRUN`).
+        self.enter(Wait::No);
+        self.enter(Wait::No);
+        self.reap(ready);
     }
 
     /// Submits, waits, and appends the sockets that have news. True if `epoll` has events.
@@ -135,7 +140,7 @@ impl SocketRing {
             let request = opcode::PollAdd::new(Fd(epoll.as_raw_fd()), libc::EPOLLIN.cast_unsigned());
             self.shared.requests.push_back(request.build().user_data(EPOLL_TAG));
         }
-        self.enter(wait);
+        self.enter(if ready.is_empty() { wait } else { Wait::No });
         self.reap(ready);
         !self.watches_epoll
     }
