@@ -27,10 +27,6 @@ use crate::pdu_reader::{Body, DataLimits, Filled, PduReader, Scanned};
 const DIRECT_BYTES_MIN: u32 = 16 << 10;
 /// Bytes of receive memory that one receive uses meanwhile.
 const RECEIVED_WHILE_DIRECT: usize = 12 << 10;
-/// Size of a write whose copy costs more than a system call. A receive of its data takes only enough more for
-/// the next headers, so that the next write's data goes straight to its buffer too.
-const LARGE_BYTES_MIN: usize = 64 << 10;
-const RECEIVED_AFTER_LARGE: usize = 1 << 10;
 /// Receive size on connections without I/O queues. It limits the input that is buffered while a host does not
 /// read its responses.
 const RECEIVED_WITHOUT_IO: usize = 16 << 10;
@@ -178,9 +174,7 @@ impl<W: Wire> Connection<W> {
         let body = self.reader.take_body();
         let result = match &body {
             Some(body) => {
-                if body.end() >= LARGE_BYTES_MIN {
-                    room = room.min(RECEIVED_AFTER_LARGE);
-                } else if body.missing() >= RECEIVED_WHILE_DIRECT {
+                if body.missing() >= RECEIVED_WHILE_DIRECT {
                     room = room.min(RECEIVED_WHILE_DIRECT);
                 }
                 let gap = body.gap(self.pair.transfer_buffer(body.tag));
