@@ -7,8 +7,10 @@
 mod compare;
 mod discard;
 mod granted_write;
+mod merge;
 
 use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
 use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -35,6 +37,8 @@ pub(crate) struct SlowPath {
     /// By index. Each opens with its first use.
     disks: RefCell<Vec<Option<AsyncChannel>>>,
     running: Cell<usize>,
+    /// Requests of each task that has not begun. Tasks begin in this order.
+    batches: RefCell<VecDeque<Vec<Request>>>,
     done: RefCell<Vec<Completion>>,
 }
 
@@ -64,6 +68,7 @@ impl SlowPath {
             fence_count,
             disks: RefCell::default(),
             running: Cell::new(0),
+            batches: RefCell::default(),
             done: RefCell::default(),
         }
     }
@@ -80,13 +85,24 @@ impl SlowPath {
         completions.append(&mut done);
     }
 
-    /// Starts the task of a request.
+    /// Starts the task of a request, or adds it to that of the request before.
     pub(crate) fn start(this: &Rc<Self>, request: Request) {
         this.running.set(this.running.get() + 1);
-        let slow = Rc::clone(this);
+        let (slow, mut batches) = (Rc::clone(this), this.batches.borrow_mut());
+        match batches.back_mut().filter(|batch| this.continues(batch, &request)) {
+            Some(batch) => return batch.push(request),
+            None => batches.push_back(vec![request]),
+        }
         drop(this.handle.spawn(async move {
-            let completion = slow.run(request).await;
-            slow.done.borrow_mut().push(completion);
+            let batch = slow.batches.borrow_mut().pop_front().unwrap_or_default();
+            let merged = slow.write_merged(&batch).await;
+            for request in batch {
+                let completion = match merged {
+                    Some(result) => request.complete(result),
+                    None => slow.run(request).await,
+                };
+                slow.done.borrow_mut().push(completion);
+            }
         }));
     }
 

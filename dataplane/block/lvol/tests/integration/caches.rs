@@ -6,8 +6,9 @@ use std::sync::Arc;
 use crate::support::{
     Bytes, CLUSTER, MIB, create, create_as, in_life, named_all, new_disk, ram, run, thin, volume_id,
 };
-use basalt_bdev::{BlockDevice, IoError};
-use basalt_device_mem::{Fault, FaultyDevice, ImageDevice, OperationKind};
+use basalt_bdev::{BlockDevice, BlockSize, IoError};
+use basalt_clock::SeededRandom;
+use basalt_device_mem::{Fault, FaultyDevice, ImageDevice, OperationKind, RecordingDevice};
 use basalt_lvol::layout::{DamageReason, DiskLayout, EXTENT_BYTES};
 use basalt_lvol::{GrowError, Pool, PoolHealth, ReadOnlyReason, VolumeStatus};
 use basalt_reactor::Handle;
@@ -157,5 +158,34 @@ fn a_pool_that_is_left_in_good_order_needs_no_cache() {
         let bytes = volume(&handle, &pool, 1);
         assert_eq!(bytes.read(0, 4096).await, Ok(vec![7; 4096]));
         assert_eq!(bytes.read(8192, 4096).await, Ok(vec![8; 4096]));
+    });
+}
+
+#[test]
+fn adjacent_first_writes_are_merged_and_each_keeps_its_durability() {
+    run(9, |handle| async move {
+        let disk = Arc::new(RecordingDevice::new(in_life(vec![0; 16 << 20], 1)));
+        let pool = create(&handle, &[Arc::clone(&disk) as _]).await.unwrap();
+        pool.create_volume(thin(1, 2 * MIB)).await.unwrap();
+        let (bytes, recording) = (volume(&handle, &pool, 1), disk.recording());
+        // The writes cross the border of an extent, and leave a gap.
+        let offset = |number: u8| MIB - 20 * 1536 + u64::from(number + number / 25) * 1536;
+        let write = async |number| match number {
+            ..10 => bytes.write(offset(number), &[number; 1536]).await,
+            _ => bytes.write_durably(offset(number), &[number; 1536]).await,
+        };
+        let before = recording.len();
+        futures::future::try_join_all((1..30).map(write)).await.unwrap();
+        let point = recording.len();
+        assert!(point - before < 29, "{} events at the disk", point - before);
+        for seed in 0..8 {
+            let mut image = vec![0; 16 << 20];
+            recording.crash(&mut image, BlockSize::B512, point, &mut SeededRandom::new(seed));
+            let survivor = imported(&handle, &[in_life(image, 2)]).await;
+            for number in 1..30 {
+                let source = volume(&handle, if number < 10 { &pool } else { &survivor }, 1);
+                assert_eq!(source.read(offset(number), 1536).await, Ok(vec![number; 1536]));
+            }
+        }
     });
 }
