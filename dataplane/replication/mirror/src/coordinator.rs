@@ -374,8 +374,9 @@ impl State {
             .collect()
     }
 
-    /// True if the required replicas have no cached write: a dirty mark lasts from before a write until after
-    /// its flush. A needless flush would open an I/O queue to each replica.
+    /// True if no write of a mirror is only in a cache: a dirty mark lasts from before a write until after
+    /// its flush. Writes from before the volume had a mirror have no mark, and the first rebuild flushes
+    /// them. A needless flush would open an I/O queue to each replica.
     fn is_flushed(&self) -> bool {
         self.log.dirty.is_empty()
     }

@@ -80,12 +80,19 @@ def wipe_disks(disks: list[str], cluster: str, check_mode: bool) -> list[str]:
 
 
 def known_disks() -> list[str]:
-    """Returns the disks of the daemon's last desired state (dataplane/node/daemon/src/node/store.rs)."""
-    try:
-        pools = json.loads((DAEMON_STATE / "desired").read_bytes()[16:])["pools"]
-    except (OSError, ValueError):
-        return []
+    """Returns the disks of the daemon's last desired state (docs/internals/desired-state.md)."""
+    stored, later = state_file("desired"), state_file("desired-delta")
+    if later and later["base"] == stored.get("id"):
+        stored = later["delta"]
+    pools = stored.get("state", stored).get("pools", [])
     return [disk["path"] for pool in pools for disk in pool["disks"]]
+
+
+def state_file(name: str) -> Json:
+    try:
+        return dict(json.loads((DAEMON_STATE / name).read_bytes()[16:]))
+    except (OSError, ValueError):
+        return {}
 
 
 def purge(check_mode: bool) -> list[str]:
