@@ -354,6 +354,7 @@ impl Connection {
             self.sender.respond(response, &answer.text);
             return Ok(());
         };
+        context.log.note_login(login);
         response.0[14..16].copy_from_slice(&session.as_ref().map_or(1, Session::handle).to_be_bytes());
         self.sender.respond(response, &answer.text);
         self.sender.parameters = login.parameters;

@@ -45,6 +45,10 @@ pub(crate) enum Refusal {
 }
 
 impl Refusal {
+    pub(crate) fn is_of_authentication(self) -> bool {
+        self.status() == Self::ChapCredential.status()
+    }
+
     /// Status class and detail (RFC 7143 11.13.5). Initiators try again after class 3.
     pub(crate) fn status(self) -> u16 {
         match self {

@@ -6,6 +6,7 @@ use std::ops::Bound;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crate::chap::Chap;
+use crate::log::LoggedFailures;
 use crate::name::Iqn;
 use crate::stats::{Counters, Stats};
 use crate::target::{Access, Target, TargetConfig};
@@ -34,6 +35,7 @@ pub enum TargetError {
 pub struct Targets {
     state: Mutex<State>,
     pub(crate) counters: Counters,
+    pub(crate) logged_failures: LoggedFailures,
 }
 
 #[derive(Debug, Default)]

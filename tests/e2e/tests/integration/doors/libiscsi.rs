@@ -142,6 +142,10 @@ fn only_an_allowed_initiator_with_the_secret_logs_in_and_refusals_are_counted() 
         (ALLOWED, "host%secret-of-host@", "secret-of-disk", "Vendor:Basalt"),
         (ALLOWED, "host%secret-of-host@", "another-secret", "Invalid CHAP_R"),
         (ALLOWED, "host%another-secret@", "secret-of-disk", "Authentication failure"),
+        (ALLOWED, "host%another-secret@", "secret-of-disk", "Authentication failure"),
+        (ALLOWED, "host%secret-of-host@", "secret-of-disk", "Vendor:Basalt"),
+        (ALLOWED, "host%another-secret@", "secret-of-disk", "Authentication failure"),
+        (ALLOWED, "host%another-secret@", "secret-of-disk", "Authentication failure"),
         (ALLOWED, "", "secret-of-disk", "Authentication failure"),
         ("iqn.2026-01.com.example:other", "host%secret-of-host@", "secret-of-disk", "Authorization failure"),
     ] {
@@ -152,10 +156,12 @@ fn only_an_allowed_initiator_with_the_secret_logs_in_and_refusals_are_counted() 
         let (_, said) = run(Command::new("iscsi-inq").args(["--initiator-name", initiator, &url]));
         assert!(said.contains(words), "{url}: {said}");
     }
-    until("three refusals are counted", Duration::from_secs(30), || {
+    until("six refusals are counted", Duration::from_secs(30), || {
         let (_, metrics) = basalt_e2e::http::get(([127, 0, 0, 1], port).into(), "/metrics").unwrap();
-        if metrics.contains("basalt_iscsi_logins_refused_total 3") { Ok(()) } else { Err(metrics) }
+        if metrics.contains("basalt_iscsi_logins_refused_total 6") { Ok(()) } else { Err(metrics) }
     })
     .unwrap();
-    assert!(!serve.said().unwrap().contains("secret-of"));
+    let said = serve.said().unwrap();
+    assert!(!said.contains("secret-of"));
+    assert_eq!(said.matches("CHAP name or secret is wrong").count(), 2, "once after each success: {said}");
 }
