@@ -81,7 +81,7 @@ pub(super) fn another_address_is_refused(machine: &Machine) {
     let annotate = |change: &str| kubectl(machine.cluster, &["annotate", "node", &machine.name, change]);
     let claim = Claim::new(machine, "ublk", "block");
     annotate("basalt.storage/nat-addresses-");
-    assert!(claim.stage().unwrap_err().message().contains("must also connect from an address"));
+    assert!(claim.stage().unwrap_err().message().contains("an attached node from an address"));
     annotate("basalt.storage/nat-addresses=127.0.0.1");
     claim.mount();
     claim.delete();
