@@ -1,5 +1,6 @@
 //! Cost of dirty marks.
 
+use crate::replica::Fault;
 use crate::rig::{SECOND, run, serving};
 
 /// The rig's rounds last 1 s instead of 5, so this stands for 100 writes a second.
@@ -47,8 +48,10 @@ fn a_drop_and_a_return_flush_only_a_volume_with_marks() {
                 rig.settle().await;
             }
             let before = [2, 3].map(|id| rig.replica(id).flushes);
-            rig.drop_member(3).await;
+            rig.replica(3).fault = Some(Fault::Dead);
+            rig.until(|| rig.members() == [1, 2]).await;
             assert_eq!(rig.replica(2).flushes > before[0], is_dirty);
+            rig.replica(3).fault = None;
             rig.rebuild(3).await;
             assert_eq!(rig.replica(3).flushes > before[1], is_dirty);
         }
