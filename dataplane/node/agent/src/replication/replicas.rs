@@ -296,8 +296,10 @@ fn other_replica(found: ReplicaId, desired: ReplicaId) -> Problem {
 }
 
 /// True if a rebuild would take space that the pool reserves for the writes of hosts. A thick replica has its
-/// space already.
+/// space already. An isolated replica is not rebuilt, and its damage must be reported: the extents that are
+/// withheld for it may be what fills the pool, and its deletion frees them.
 fn is_out_of_room(pool: &Pool, spec: ReplicaSpec<'_>) -> bool {
     let rebuilds = !spec.is_in_sync() && spec.replication.target.is_some();
-    rebuilds && spec.volume.thin && space_of(pool).stops_rebuilds()
+    let is_isolated = || matches!(pool.volume(spec.volume.id), Some(VolumeStatus::Isolated(..)));
+    rebuilds && spec.volume.thin && space_of(pool).stops_rebuilds() && !is_isolated()
 }

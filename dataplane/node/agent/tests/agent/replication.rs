@@ -11,6 +11,7 @@ use basalt_desired::{
 };
 use basalt_device_mem::{Fault, FaultyDevice, OperationKind, RamDevice};
 use basalt_ids::{Generation, PurgeOrder, ReplicaId};
+use basalt_lvol::VolumeStatus;
 use basalt_nvme_wire::log::AnaState::{Inaccessible, Optimized};
 use basalt_nvme_wire::opcode::Io;
 use basalt_nvme_wire::{Sqe, Status};
@@ -18,7 +19,7 @@ use basalt_nvmf_host::{Command, Data};
 
 use crate::cluster::{Cluster, HOST_NQN, replica, replication};
 use crate::node::{problem_of, tombstone, wanted};
-use crate::support::{CLUSTER, MIB, ram, snapshot, volume, volume_id};
+use crate::support::{Bytes, CLUSTER, MIB, ram, snapshot, volume, volume_id};
 
 fn reason(cluster: &Cluster, node: usize, number: u8) -> Option<Reason> {
     let health = cluster.report(node, number)?.health;
@@ -538,6 +539,37 @@ fn a_rebuild_waits_while_its_pool_is_nearly_full() {
     assert_eq!(cluster.members(), [true, true, false]);
     cluster.tombstones.insert(2, tombstone(9, 10));
     cluster.rebuild(2);
+}
+
+#[test]
+fn a_damaged_replica_is_reported_as_lost_though_its_pool_is_nearly_full() {
+    let mut cluster = Cluster::new().serve(3);
+    let pool = cluster.agent(2).pool("pool").unwrap();
+    cluster.run(2, async move { pool.create_volume(volume(9, pool.free() - MIB)).await.unwrap() });
+    cluster.kill(2);
+    cluster.write(0, 1).unwrap();
+    assert_eq!(cluster.members(), [true, true, false]);
+    let disk = cluster.nodes[2].disks.borrow()["/disk"].clone().unwrap();
+    let bytes = Bytes::open(&cluster.handle(0), &*disk);
+    cluster.run(0, async move {
+        // Pages of volumes are of kind 3 (docs/internals/disk-format.md).
+        for offset in (0..8 * MIB).step_by(4096) {
+            let mut page = bytes.read(offset, 4096).await.unwrap();
+            if page.starts_with(b"BSLTPAGE\x03") {
+                page[70] ^= 1;
+                bytes.write(offset, &page).await.unwrap();
+            }
+        }
+    });
+    cluster.start(2);
+    cluster.send();
+    cluster.pass(3);
+    let pool = cluster.agent(2).pool("pool").unwrap();
+    assert!(pool.usage().stops_rebuilds());
+    assert!(matches!(pool.volume(volume_id(1)), Some(VolumeStatus::Isolated(..))));
+    let health = cluster.report(2, 1).unwrap().health;
+    assert!(matches!(health, VolumeHealth::Faulted(_)), "{health:?}");
+    assert_eq!(problem_of(&health).reason, Reason::VolumeDamaged);
 }
 
 #[test]
