@@ -5,8 +5,8 @@ use crate::run::Violation;
 use basalt_clock::{Random, SeededRandom};
 use basalt_core::{Event, EventKind, Outputs, Role, Status};
 use basalt_model::{
-    Bytes, Epoch, Lifecycle, MemberId, Placement, PoolHealth, RequestId, Revision, State, Volume, VolumeId,
-    VolumeIdentity, VolumeName,
+    Bytes, Epoch, Lifecycle, MemberId, Placement, PoolHealth, ReplicaId, ReplicaRole, RequestId, Revision,
+    State, Volume, VolumeId, VolumeIdentity, VolumeName,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -29,6 +29,8 @@ pub struct Oracle {
     pub(crate) retained: Retained,
     /// Identities of volumes and places of their data, which never change.
     identities: BTreeMap<VolumeId, (VolumeIdentity, Placement)>,
+    /// Role of each replica of a volume, with the last revision that has listed it.
+    roles: BTreeMap<(VolumeId, ReplicaId), (Revision, ReplicaRole)>,
     /// The highest revision that any client, daemon or watcher was told about.
     pub told: Revision,
     /// How often the cluster changed its leader.
@@ -60,6 +62,7 @@ impl Oracle {
             deletions_begun: BTreeMap::new(),
             retained: Retained::default(),
             identities: BTreeMap::new(),
+            roles: BTreeMap::new(),
             told: Revision(0),
             elections: 0,
         }
@@ -123,6 +126,12 @@ impl Oracle {
         Ok(())
     }
 
+    /// Returns the last committed role of a replica. For a deleted one, that is its role just before the
+    /// command that deleted it.
+    pub fn last_role(&self, volume: VolumeId, replica: ReplicaId) -> Option<ReplicaRole> {
+        self.roles.get(&(volume, replica)).map(|(_, role)| *role)
+    }
+
     fn observe_status(&mut self, status: &Status) -> Result<(), Violation> {
         if status.role != Role::Leader {
             return Ok(());
@@ -145,6 +154,7 @@ impl Oracle {
             EventKind::Volume(volume) => {
                 self.issued(volume.epoch, volume.id)?;
                 self.recognised(volume)?;
+                self.note_roles(event.revision, volume);
                 if matches!(volume.lifecycle, Lifecycle::Deleting(_)) {
                     self.deletion_begun(volume.id, &volume.name)?;
                 }
@@ -174,6 +184,16 @@ impl Oracle {
                 ),
             )),
             _ => Ok(()),
+        }
+    }
+
+    /// Records the roles of a volume's replicas. A member that lags or restarts repeats older revisions.
+    fn note_roles(&mut self, revision: Revision, volume: &Volume) {
+        for replica in volume.replication.iter().flat_map(|all| &all.replicas) {
+            let key = (volume.id, replica.id);
+            if self.roles.get(&key).is_none_or(|(known, _)| *known < revision) {
+                self.roles.insert(key, (revision, replica.role));
+            }
         }
     }
 

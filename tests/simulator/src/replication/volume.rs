@@ -3,6 +3,7 @@
 
 use super::hosts::Hosts;
 use crate::blocks::Blocks;
+use crate::control::invariants::Oracle;
 use crate::data::node::Node;
 use crate::event;
 use basalt_bdev::{IoStats, MeteredKind};
@@ -263,6 +264,7 @@ impl Volume {
         after: &State,
         nodes: &[Node],
         destroyed: &BTreeSet<(VolumeId, ReplicaId)>,
+        oracle: &Oracle,
     ) {
         let [before, after] = [before, after].map(|state| {
             let volume = state.volumes().get(&self.id)?;
@@ -285,9 +287,13 @@ impl Volume {
                 && !is_faulted(copy.node())
         };
         let deleted: Vec<_> = before.0.replicas.iter().filter(needed).filter(|_| !whole).collect();
+        // A step may span several commands, so a rebuild may have begun or ended since `before`.
+        let was_stale = |copy: &Replica| {
+            !copy.role.is_member() && oracle.last_role(self.id, copy.id) == Some(ReplicaRole::OutOfSync)
+        };
         match deleted[..] {
             [] => {}
-            [copy] if crowded && copy.role == ReplicaRole::OutOfSync => mark!("excuse-stale-copy-makes-way"),
+            [copy] if crowded && was_stale(copy) => mark!("excuse-stale-copy-makes-way"),
             _ => self
                 .hosts
                 .volume

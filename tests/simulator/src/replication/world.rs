@@ -284,7 +284,13 @@ impl World {
         if is_chosen {
             self.administrator.note_losers(before, volume);
         } else if roles.epoch.incarnation == known.roles.epoch.incarnation {
-            known.check_deletions(before, &self.state, &self.nodes, &self.damage.destroyed);
+            known.check_deletions(
+                before,
+                &self.state,
+                &self.nodes,
+                &self.damage.destroyed,
+                &self.control.oracle,
+            );
         }
         if roles == known.roles {
             return;
