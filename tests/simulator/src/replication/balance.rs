@@ -11,7 +11,8 @@ use basalt_clock::Random;
 use basalt_desired::{NodeReport, NvmeHealth, NvmeReport};
 use basalt_model::{
     Attachment, AttachmentChange, BalanceRequest, Bytes, DiskHealth, DiskObserved, HostId, Move, MoveKind,
-    Mutation, Placement, PlanOptions, PoolHealth, ReplicaPolicy, VolumeChange,
+    Mutation, NodeName, Placement, PlanOptions, PoolHealth, ReplacementStage, ReplicaPolicy, SnapshotName,
+    VolumeChange,
 };
 use std::time::Duration;
 
@@ -110,6 +111,7 @@ impl World {
             .volumes_on(&name)
             .filter_map(|volume| Some((volume.id, volume.replication.as_ref()?.on(&name)?.id)));
         self.damage.destroyed.extend(replicas);
+        let lost = self.single_copy_snapshots(&name);
         self.volumes.iter_mut().for_each(|volume| volume.cache_lost(node, true));
         self.fleet.world.remove_disk(machine, self.disks[node].as_ref());
         self.disks[node].push('+');
@@ -126,8 +128,34 @@ impl World {
                 .map(|pool| format!("{pool:?}"))
         })?;
         let uid = self.state.nodes()[&name].uid.clone();
-        self.order(Mutation::PutNode { name, uid, spec: self.node_spec(node) });
+        self.order(Mutation::PutNode { name: name.clone(), uid, spec: self.node_spec(node) });
+        lost.into_iter().try_for_each(|snapshot| self.give_up_snapshot(&name, snapshot))?;
         self.await_answers()
+    }
+
+    /// Returns the snapshots that are meant to have one copy, and have it on a node. Scripts begin with two
+    /// copies of everything, but a copy beside a clone goes when the episode deletes that clone.
+    fn single_copy_snapshots(&self, node: &NodeName) -> Vec<SnapshotName> {
+        let single = self.users.snapshots.iter().filter(|known| known.copies == Some(1));
+        single
+            .filter_map(|known| self.state.snapshot_named(&known.name))
+            .filter(|snapshot| snapshot.placements().all(|at| at.node == *node))
+            .map(|snapshot| snapshot.name.clone())
+            .collect()
+    }
+
+    /// Checks that a replacement waits for a snapshot whose only copy was destroyed. Then deletes the
+    /// snapshot, as docs/operate/disks.md tells a person to.
+    fn give_up_snapshot(&mut self, node: &NodeName, name: SnapshotName) -> Result<(), Violation> {
+        let entry = format!("snapshot {name}");
+        self.expect(WORK_MAX, "a replacement waits for an only copy", |world| {
+            match world.state.nodes()[node].replacements.get(&pool_name()).map(|one| &one.stage) {
+                Some(ReplacementStage::SoleCopies(all)) if all.split(", ").any(|one| one == entry) => None,
+                stage => Some(format!("{entry} is lost, and the replacement is at {stage:?}")),
+            }
+        })?;
+        self.order(Mutation::DeleteSnapshot { name, uid: None });
+        Ok(())
     }
 
     /// Has the volume follow a pod on any node with room.

@@ -73,6 +73,8 @@ pub(super) struct Snapshot {
     pub(super) name: SnapshotName,
     pub(super) holding: Shared,
     pub(super) block_bytes: u64,
+    /// Number of copies that it is meant to have: the last replica count of its volume.
+    pub(super) copies: Option<u8>,
     /// Volume that it is of, until it is taken.
     origin: Option<Rc<HostVolume>>,
 }
@@ -167,10 +169,11 @@ impl World {
     /// Tells oracles of the snapshots that raft has committed.
     pub(super) fn follow_snapshots(&mut self) {
         for known in &mut self.users.snapshots {
-            let taken = self
-                .state
-                .snapshot_named(&known.name)
-                .is_some_and(|snapshot| snapshot.state == VolumeState::Online);
+            let Some(snapshot) = self.state.snapshot_named(&known.name) else { continue };
+            if let Some(source) = self.state.volumes().get(&snapshot.source) {
+                known.copies = Some(source.spec.replicas);
+            }
+            let taken = snapshot.state == VolumeState::Online;
             if let Some(origin) = known.origin.take_if(|_| taken) {
                 origin.tell(|oracle| oracle.snapshot_reported(&known.holding));
             }
@@ -253,7 +256,7 @@ impl World {
         let name = SnapshotName::new(self.users.name("snapshot")).expect("a valid name");
         self.order(Mutation::CreateSnapshot { name: name.clone(), uid: None, volume, adopt: None });
         let (block_bytes, origin) = (hosts.block_bytes.get(), Some(Rc::clone(&hosts.volume)));
-        self.users.snapshots.push(Snapshot { name, holding, block_bytes, origin });
+        self.users.snapshots.push(Snapshot { name, holding, block_bytes, copies: None, origin });
         if self.users.snapshots.len() > SNAPSHOTS_MAX {
             self.delete_snapshot();
         }
