@@ -39,6 +39,9 @@ pub struct HostOptions {
     pub instance: Option<NonZeroU64>,
     /// Transport of all queues.
     pub transport: HostTransport,
+    /// True if queues over TCP share connections with others of their reactor. Only Basalt's target knows how
+    /// (docs/internals/shared-connections.md).
+    pub shares_connections: bool,
     /// Secrets for DH-HMAC-CHAP. Without them, a controller that asks for authentication cannot be used.
     pub credentials: Option<Arc<Credentials>>,
     /// Key for TLS. With it, no queue is ever connected in clear text.
@@ -62,6 +65,7 @@ impl HostOptions {
             epoch: None,
             instance: None,
             transport: HostTransport::Tcp,
+            shares_connections: false,
             credentials: None,
             tls: None,
         }

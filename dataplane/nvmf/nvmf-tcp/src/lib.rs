@@ -10,6 +10,7 @@
 pub mod host;
 mod pdu_reader;
 mod pdu_writer;
+mod sharing;
 mod target;
 #[cfg(test)]
 mod tests;

@@ -6,16 +6,17 @@ use std::task::Waker;
 use basalt_nvmf_auth::psk::{KeyBytes, TlsPsk};
 use basalt_nvmf_host::{HostOptions, QueueError};
 use basalt_nvmf_target::Target;
-use basalt_reactor::{Handle, Socket};
+use basalt_reactor::Handle;
+use basalt_stream::AnySocket;
 use basalt_tls::{Psk, TlsError, TlsWire};
 
 /// Wraps the socket of a target. TLS and clear text share a listener: an ICReq begins with 00h.
 pub(crate) fn accept(
-    socket: Socket,
+    socket: AnySocket,
     handle: &Handle,
     target: &Arc<Target>,
     waker: &Waker,
-) -> TlsWire<Socket> {
+) -> TlsWire<AnySocket> {
     if !target.has_tls_keys() {
         return TlsWire::plain(socket);
     }
@@ -28,10 +29,10 @@ pub(crate) fn accept(
 
 /// Wraps the socket of a host.
 pub(crate) fn connect(
-    socket: Socket,
+    socket: AnySocket,
     handle: &Handle,
     host: &HostOptions,
-) -> Result<TlsWire<Socket>, QueueError> {
+) -> Result<TlsWire<AnySocket>, QueueError> {
     const TOO_LONG: &str = "the two NQNs are too long for a TLS identity of version 0: use version 1";
     let Some(keys) = &host.tls else { return Ok(TlsWire::plain(socket)) };
     let psk = keys.offered(&host.host, &host.subsystem).ok_or(QueueError::Socket(TOO_LONG))?;

@@ -58,7 +58,7 @@ impl RemoteReplica {
     /// Settings of a connection over `route` at `epoch`.
     pub(crate) fn options(&self, route: &Route, epoch: Epoch) -> TcpHostOptions {
         let host = self.secret.host(&replica_nqn(self.volume, self.replica), &route.transport);
-        let host = HostOptions { epoch: Some(epoch), ..host };
+        let host = HostOptions { epoch: Some(epoch), shares_connections: true, ..host };
         TcpHostOptions::over(route, &host, Digests { header: true, data: true })
     }
 }

@@ -72,6 +72,11 @@ impl<W: Wire> TlsWire<W> {
         &self.inner
     }
 
+    /// Unwraps a wire that carries clear text.
+    pub fn into_plain(self) -> Option<W> {
+        self.is_plain.get().then_some(self.inner)
+    }
+
     /// Sets the waker for the end of a step on the helper thread. The owner then receives.
     pub fn wake_after_steps(&self, waker: &Waker) {
         if let Some(tls) = self.tls() {

@@ -196,7 +196,11 @@ impl DesiredFile {
         write("desired", next.as_ref().map_or_else(|| encode(desired), Base::encode))?;
         *base = next;
         // A delta that stays names another base, and is ignored.
-        fs::remove_file(self.directory.join(delta::FILE)).ok();
+        if let Err(error) = fs::remove_file(self.directory.join(delta::FILE))
+            && error.kind() != io::ErrorKind::NotFound
+        {
+            tracing::warn!(%error, "cannot remove the outdated file desired-delta");
+        }
         Ok(())
     }
 }

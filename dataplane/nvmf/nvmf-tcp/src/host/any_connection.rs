@@ -4,7 +4,8 @@ use std::task::Waker;
 
 use basalt_dma::Buffer;
 use basalt_nvmf_host::{Command, FusedPair, HostQueue, Outcome, QueueError, Refused};
-use basalt_reactor::{Progress, Socket};
+use basalt_reactor::Progress;
+use basalt_stream::AnySocket;
 use basalt_tls::TlsWire;
 
 use super::connection::Connection;
@@ -12,7 +13,7 @@ use super::connection::Connection;
 /// Connection with the methods of a [`HostQueue`]. TCP is a variant of its own, so that its calls are direct.
 #[expect(clippy::large_enum_variant, reason = "a box would cost TCP an indirection per command")]
 pub(crate) enum AnyConnection {
-    Tcp(Connection<TlsWire<Socket>>),
+    Tcp(Connection<TlsWire<AnySocket>>),
     Other(Box<dyn HostQueue>),
 }
 

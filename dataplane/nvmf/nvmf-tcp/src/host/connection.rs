@@ -519,7 +519,7 @@ fn digest_of(view: &Lent) -> u32 {
     digest.value()
 }
 
-fn name_of(error: basalt_reactor::SocketError) -> &'static str {
+pub(super) fn name_of(error: basalt_reactor::SocketError) -> &'static str {
     use basalt_reactor::SocketError as E;
     match error {
         E::Refused => "connection refused",

@@ -20,12 +20,14 @@ use basalt_nvmf_host::{
 };
 use basalt_nvmf_transport::{ControllerId, Nqn, QueueId};
 use basalt_reactor::{Handle, Task};
+use basalt_stream::{AnySocket, Traffic, connect_shared};
 
 use super::admin::{AsyncQueue, STAGING_BYTES};
 use super::any_connection::AnyConnection;
 use super::authenticate::{after_connect, authenticate};
-use super::connection::Connection;
+use super::connection::{Connection, name_of};
 use super::io_queue::IoQueue;
+use crate::sharing::GREETING;
 
 /// Settings of a host's connections to one controller.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -122,7 +124,7 @@ pub async fn connect(
 /// # Errors
 /// The reason why it cannot be used.
 pub async fn connect_admin(handle: &Handle, options: &TcpHostOptions) -> Result<Controller, BringupError> {
-    let admin = open(handle, options, None, ADMIN_DEPTH)?;
+    let admin = open(handle, options, None, ADMIN_DEPTH).await?;
     let facts = bring_up(handle, &admin, &options.host).await?;
     let timeout = options.host.command_timeout;
     let mut controller = Controller { admin, facts, shared: Rc::default(), timeout, background: Vec::new() };
@@ -152,7 +154,7 @@ async fn join(
     id: QueueId,
 ) -> Result<AnyConnection, BringupError> {
     let entries = options.host.io_queue_entries.min(facts.queue_entries_max);
-    let queue = open(handle, options, Some((facts.id, id)), entries - 1)?;
+    let queue = open(handle, options, Some((facts.id, id)), entries - 1).await?;
     let command = options.host.connect(id, Some(facts.id), entries);
     let command = command.map_err(|_| BringupError::Nonsense { step: "Connect" })?;
     let (cqe, _) = run(&queue, command, options.host.command_timeout).await?;
@@ -180,7 +182,8 @@ pub(super) async fn has_controller(
     let command = options.host.connect(queue, Some(id), 2);
     let command = command.map_err(|_| BringupError::Nonsense { step: "Connect" })?;
     let (cqe, _) =
-        run(&open(handle, options, Some((id, queue)), 1)?, command, options.host.command_timeout).await?;
+        run(&open(handle, options, Some((id, queue)), 1).await?, command, options.host.command_timeout)
+            .await?;
     let refusal = ConnectRefusal::new(&options.host, queue, &cqe);
     match refusal.field {
         // The identifier is free, or another host's by now.
@@ -205,7 +208,7 @@ pub async fn discover(
     options.host.keep_alive = Duration::ZERO;
     // Credentials belong to a subsystem with namespaces.
     (options.host.credentials, options.host.tls) = (None, None);
-    let admin = open(handle, &options, None, ADMIN_DEPTH)?;
+    let admin = open(handle, &options, None, ADMIN_DEPTH).await?;
     bring_up(handle, &admin, &options.host).await?;
     let mut discover = Discover::new();
     while let Next::Send(command) = discover.ask() {
@@ -216,7 +219,7 @@ pub async fn discover(
 }
 
 /// Begins to connect an I/O queue of a controller, or without one an admin queue.
-fn open(
+async fn open(
     handle: &Handle,
     options: &TcpHostOptions,
     io: Option<(ControllerId, QueueId)>,
@@ -225,8 +228,8 @@ fn open(
     let (address, (controller, id)) = (options.address, io.unzip());
     let connection = match &options.host.transport {
         HostTransport::Tcp => {
-            let socket =
-                handle.connect(address).map_err(|_| QueueError::Socket("cannot start a connection"))?;
+            let traffic = if io.is_some() { Traffic::Data } else { Traffic::Control };
+            let socket = open_socket(handle, options, traffic).await?;
             let wire = crate::tls::connect(socket, handle, &options.host)?;
             AnyConnection::Tcp(Connection::new(wire, options.digests, depth, ADMIN_IN_CAPSULE_BYTES))
         }
@@ -239,6 +242,20 @@ fn open(
         }
     };
     Ok(AsyncQueue::new(handle, connection, SMALL_STAGING_BYTES))
+}
+
+async fn open_socket(
+    handle: &Handle,
+    options: &TcpHostOptions,
+    traffic: Traffic,
+) -> Result<AnySocket, QueueError> {
+    let opened = if options.host.shares_connections {
+        let connecting = connect_shared(handle, options.address, traffic, &GREETING);
+        handle.timeout(options.host.command_timeout, connecting).await.ok_or(QueueError::TimedOut)?
+    } else {
+        handle.connect(options.address).map(AnySocket::Dedicated)
+    };
+    opened.map_err(|error| QueueError::Socket(name_of(error)))
 }
 
 async fn bring_up(
@@ -354,9 +371,10 @@ impl Controller {
         if keep_alive > Duration::ZERO {
             let (admin, shared, clock) = (self.admin.clone(), Rc::clone(&self.shared), handle.clone());
             self.background.push(handle.spawn(async move {
-                // Half of the timeout leaves room for a lost one.
+                // Half of the timeout leaves room for a lost one. Controllers share a beat, and so a wake-up.
+                let period = u64::try_from(keep_alive.as_nanos() / 2).unwrap_or(u64::MAX).max(1);
                 while shared.over.get().is_none() {
-                    clock.sleep(keep_alive / 2).await;
+                    clock.sleep(Duration::from_nanos(period - clock.now().as_nanos() % period)).await;
                     let command = Command { sqe: Sqe::new(Admin::KeepAlive.code(), 0), data: Data::None };
                     if let Err(error) = admin.run(command, Some(keep_alive)).await.and_then(|o| o.result) {
                         admin.end(error);

@@ -21,6 +21,7 @@ use zerocopy::FromBytes;
 use super::options::TcpTargetOptions;
 use super::sender::Sender;
 use crate::pdu_reader::{Body, DataLimits, Filled, PduReader, Scanned};
+use crate::sharing::GREETING;
 
 /// While data of this size or more is on its way, less is received at once, so that most of it goes straight
 /// to its buffer instead of through the receive memory.
@@ -72,6 +73,8 @@ pub(crate) struct Connection<W> {
     pub(crate) sender: Sender<W>,
     reader: PduReader,
     pub(crate) opened: Instant,
+    /// True if the connection is over because the peer wants to share it between queues.
+    pub(crate) is_to_be_shared: bool,
 }
 
 impl<W: Wire> Connection<W> {
@@ -92,6 +95,7 @@ impl<W: Wire> Connection<W> {
             sender: Sender::new(wire),
             reader: PduReader::new(Receiver::Controller, limits),
             opened: now,
+            is_to_be_shared: false,
         }
     }
 
@@ -247,6 +251,9 @@ impl<W: Wire> Connection<W> {
             (Kind::HostData, Phase::Running) => {
                 let header = pdu.first_chunk::<SHORT_LEN>().ok_or(sequence)?;
                 self.host_data(scanned, &DataTransfer::parse(header, &scanned.frame)?)?;
+            }
+            (Kind::InitializeRequest, Phase::Initializing) if pdu == GREETING.request => {
+                (self.phase, self.is_to_be_shared) = (Phase::Over, true);
             }
             (Kind::InitializeRequest, Phase::Initializing) => {
                 let header = pdu.first_chunk::<INITIALIZE_LEN>().ok_or(sequence)?;

@@ -11,10 +11,10 @@ use basalt_clock::Instant;
 use basalt_nvmf_auth::psk::identity_names;
 use basalt_nvmf_engine::{HostEvent, HostLog, NamespaceChannels, QueuePair};
 use basalt_nvmf_target::{ListenerAddress, Queue, Target};
-use basalt_reactor::{Handle, Progress, ReadyList, Socket, SocketError};
+use basalt_reactor::{Handle, Progress, ReadyList, SocketError};
 use basalt_stream::{
-    ACCEPTS_PER_TURN, Acceptor, Admission, ConnectionLimits, Permit, ReactorLoad, ReceiveMemory,
-    SharedListener,
+    ACCEPTS_PER_TURN, Acceptor, Admission, AnySocket, Backlog, ConnectionLimits, Permit, ReactorLoad,
+    ReceiveMemory, SharedListener,
 };
 use basalt_tls::{Failure, TlsError, TlsWire};
 use slab::Slab;
@@ -22,6 +22,7 @@ use slab::Slab;
 use super::connection::{Connection, Context, Phase};
 use super::options::TcpTargetOptions;
 use super::server::{ConnectionWaker, ListenError, TcpTargetStats, WorkerMessage, WorkerMessages};
+use crate::sharing::GREETING;
 use crate::tls;
 
 /// Interval at which connections check their timeouts.
@@ -63,11 +64,24 @@ pub(super) struct Worker {
 struct OpenListener {
     acceptor: Acceptor,
     address: ListenerAddress,
+    streams: Backlog,
+}
+
+impl OpenListener {
+    fn new(acceptor: Acceptor, address: ListenerAddress) -> Self {
+        Self { acceptor, address, streams: Backlog::default() }
+    }
+
+    fn accept(&mut self) -> Result<Option<AnySocket>, SocketError> {
+        Ok(self.acceptor.accept()?.map(AnySocket::Dedicated).or_else(|| self.streams.accept()))
+    }
 }
 
 /// Connection and where it comes from.
 struct Session {
-    connection: Connection<TlsWire<Socket>>,
+    connection: Connection<TlsWire<AnySocket>>,
+    /// Address that its listener is bound to.
+    listener: SocketAddr,
     /// Time at which a failed handshake is answered.
     refuse_at: Option<Instant>,
     permit: Permit,
@@ -115,7 +129,7 @@ impl Worker {
         let address = address.with_bound(bound);
         self.target.add_listener(address.clone());
         tracing::info!(%address, "listening");
-        self.listeners.push(OpenListener { acceptor, address });
+        self.listeners.push(OpenListener::new(acceptor, address));
         Ok(bound)
     }
 
@@ -126,7 +140,7 @@ impl Worker {
 
     fn accept_from(&mut self, shared: SharedListener, address: ListenerAddress) {
         match Acceptor::adopt(&self.handle, shared, &self.load) {
-            Ok(acceptor) => self.listeners.push(OpenListener { acceptor, address }),
+            Ok(acceptor) => self.listeners.push(OpenListener::new(acceptor, address)),
             // The other reactor accepts all connections then.
             Err(error) => tracing::warn!(%address, %error, "a reactor cannot share the listener"),
         }
@@ -184,6 +198,9 @@ impl Worker {
         }
         if !session.is_io && session.connection.pair.queue().is_io() {
             session.is_io = true;
+            if session.connection.pair.queue().serves_member() {
+                session.connection.sender.wire.inner().widen_window();
+            }
             self.io_queues += 1;
             self.load.set(connections, self.io_queues);
         }
@@ -197,8 +214,7 @@ impl Worker {
         }
         let ended = session.end(&mut self.channels);
         if ended {
-            let session = sessions.remove(token);
-            self.forget(&session, connections - 1);
+            self.forget(sessions.remove(token), connections - 1);
         }
         !ended
     }
@@ -217,7 +233,7 @@ impl Worker {
     /// Logs a failed handshake, and refuses it now or later. A name without keys has nothing to guess, and is
     /// refused at once: a link that comes before its key must be able to try again soon.
     fn fail_handshake(&mut self, session: &mut Session, Failure { error, identity }: &Failure) {
-        let peer = session.connection.sender.wire.inner().peer_address().ok().map(|address| address.ip());
+        let peer = session.connection.sender.wire.inner().peer_address().map(|address| address.ip());
         let (now, names) = (self.handle.now(), identity_names(identity));
         let event = HostEvent::Handshake(peer, names.as_ref(), error);
         let is_first = self.target.note_failed_handshake(names.as_ref(), error.text());
@@ -352,15 +368,16 @@ impl Worker {
         let mut progress = Progress::Idle;
         for at in 0..self.listeners.len() {
             for _ in 0..ACCEPTS_PER_TURN {
-                let OpenListener { acceptor, address } = &mut self.listeners[at];
-                match acceptor.accept() {
+                let listener = &mut self.listeners[at];
+                match listener.accept() {
                     Ok(Some(socket)) => {
                         progress = Progress::Busy;
-                        self.admit(socket);
+                        let bind = listener.address.bind();
+                        self.admit(socket, bind);
                     }
                     Ok(None) => break,
                     Err(error) => {
-                        self.log.note(self.handle.now(), &HostEvent::NotAccepted(address, &error));
+                        self.log.note(self.handle.now(), &HostEvent::NotAccepted(&listener.address, &error));
                         break;
                     }
                 }
@@ -369,8 +386,8 @@ impl Worker {
         progress
     }
 
-    fn admit(&mut self, socket: Socket) {
-        let address = socket.peer_address().ok().map(|address| address.ip());
+    fn admit(&mut self, socket: AnySocket, listener: SocketAddr) {
+        let address = socket.peer_address().map(|address| address.ip());
         let limits = ConnectionLimits {
             all: self.options.connections_max,
             per_address: self.options.connections_per_address_max,
@@ -381,7 +398,7 @@ impl Worker {
             self.log.note(self.handle.now(), &HostEvent::Refused(address));
             return;
         };
-        let here = socket.local_address().ok().map(|address| address.ip());
+        let here = socket.local_address().map(|address| address.ip());
         let queue = Queue::new(Arc::clone(&self.target), self.options.limits).reached_at(here);
         let queue = queue.coming_from(address).authenticating_on(&self.handle);
         let index = self.sessions.vacant_entry();
@@ -397,6 +414,7 @@ impl Worker {
         let connection = Connection::new(wire, index.key(), queue, quota, self.handle.now(), &self.options);
         index.insert(Session {
             connection,
+            listener,
             refuse_at: None,
             permit,
             active: None,
@@ -407,8 +425,15 @@ impl Worker {
         self.handle.wake_at(self.next_tick);
     }
 
-    /// Notes that a session was removed and `connections` are left.
-    fn forget(&mut self, session: &Session, connections: usize) {
+    /// Notes that a session was removed and `connections` are left. A connection that is to be shared goes
+    /// back to its listener.
+    fn forget(&mut self, session: Session, connections: usize) {
+        if session.connection.is_to_be_shared
+            && let Some(AnySocket::Dedicated(socket)) = session.connection.sender.wire.into_plain()
+            && let Some(listener) = self.listeners.iter().find(|open| open.address.bind() == session.listener)
+        {
+            listener.streams.adopt(&self.handle, socket, session.permit, &GREETING);
+        }
         self.io_queues -= usize::from(session.is_io);
         self.load.set(connections, self.io_queues);
     }
