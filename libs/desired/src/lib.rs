@@ -6,8 +6,9 @@
 //!
 //! Daemons keep the newest [`DesiredNode`] as JSON in their data directory. A field therefore keeps its
 //! stored name, and a new one has a default. [`Reservation`], [`Listener`], [`Cores`], [`NvmeReport`],
-//! [`PoolHealth`] and [`DiskHealth`] are also stored in the raft log.
+//! [`CacheMode`], [`CacheState`], [`PoolHealth`] and [`DiskHealth`] are also stored in the raft log.
 
+mod cache;
 mod claim;
 mod delta;
 mod inventory;
@@ -22,6 +23,7 @@ mod vhost;
 mod volume;
 
 pub use basalt_ids::DataKey;
+pub use cache::{CacheMode, CacheReport, CacheState, DesiredCache};
 pub use claim::{VacantDisk, claimed_pool_name, is_claimed_pool};
 pub use delta::{Delta, Run};
 pub use inventory::{FoundCopy, FoundKind, FoundPool, FoundReplica, Inventory, PoolDisks};

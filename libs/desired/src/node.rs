@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use basalt_ids::{ClusterId, Generation, PoolId, PoolLayout, PurgeOrder, ReplicaId, Revision, VolumeId};
 use serde::{Deserialize, Serialize};
 
+use crate::cache::DesiredCache;
 use crate::nvme::DiskDriver;
 use crate::vhost::DesiredSocket;
 use crate::volume::{DesiredVolume, HostAccess, Reservation};
@@ -118,6 +119,13 @@ pub struct DesiredPool {
     /// by the control plane.
     #[serde(default)]
     pub checkpoint: u64,
+    /// Cache in front of the disks. May be added, changed and removed while the pool holds data.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cache: Option<DesiredCache>,
+    /// Added by the agent: paths of cache disks that were named before, and may still hold dirty data. Empty
+    /// as sent by the control plane.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub former_cache: Vec<String>,
 }
 
 /// Step of the replacement of a pool's disk, which creates the pool anew (docs/internals/balance.md). A

@@ -15,4 +15,7 @@ pub struct VolumePolicy {
     /// Export by iSCSI, in addition to NVMe.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub iscsi: bool,
+    /// Exemption from the caches of its pools.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub uncached: bool,
 }

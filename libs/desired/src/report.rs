@@ -7,6 +7,7 @@ use std::net::SocketAddr;
 use basalt_ids::{Epoch, Generation, PoolId, Revision, VolumeId};
 use serde::{Deserialize, Serialize};
 
+use crate::cache::CacheReport;
 use crate::claim::VacantDisk;
 use crate::nvme::NvmeReport;
 use crate::replication::{ReplicaReport, UnlistedReplica};
@@ -83,6 +84,8 @@ pub struct PoolReport {
     pub problem: Option<Problem>,
     /// Block size in bytes of its volumes; `None` while the pool is not open.
     pub block_size: Option<u32>,
+    /// Cache that the pool has or should have, including one that is still being removed.
+    pub cache: Option<CacheReport>,
 }
 
 /// Health of a pool.
@@ -348,6 +351,11 @@ reasons! {
     SocketFailed,
     /// Volume of a socket to which no path is usable.
     VolumeUnreachable,
+    /// Cache with dirty data that has failed or is missing. Its pool is faulted until the cache disks return.
+    CacheLost,
+    /// Cache that cannot be attached, or was dropped without dirty data. Its pool serves on, so only
+    /// [`CacheReport::problem`] has this reason.
+    CacheOffline,
 }
 
 impl fmt::Display for Reason {

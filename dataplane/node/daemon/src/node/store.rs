@@ -25,6 +25,7 @@ const DESIRED_MAGIC: &[u8; 8] = b"BSLTDES1";
 const REPLICATED_MAGIC: &[u8; 8] = b"BSLTDES2";
 const SECURED_MAGIC: &[u8; 8] = b"BSLTDES3";
 const PROOFS_MAGIC: &[u8; 8] = b"BSLTDES4";
+const CACHED_MAGIC: &[u8; 8] = b"BSLTDES6";
 const OWNER_ONLY: u32 = 0o600;
 const DESIRED_HEADER_BYTES: usize = 16;
 /// A longer file is not one of ours: a node has at most some thousands of volumes of some hundred bytes each.
@@ -231,7 +232,9 @@ fn magic(desired: &DesiredNode) -> &'static [u8; 8] {
     let replicated = || desired.volumes.iter().filter_map(|volume| volume.replication.as_ref());
     let is_encrypted = desired.volumes.iter().any(|volume| volume.key.is_some());
     let mut hosts = desired.volumes.iter().map(|volume| &volume.attached);
-    if hosts.any(|hosts| !hosts.logins.is_empty() || !hosts.secrets.is_empty())
+    if desired.pools.iter().any(|pool| pool.cache.is_some() || !pool.former_cache.is_empty()) {
+        CACHED_MAGIC
+    } else if hosts.any(|hosts| !hosts.logins.is_empty() || !hosts.secrets.is_empty())
         || desired.sockets.iter().any(|socket| socket.key.is_some())
     {
         PROOFS_MAGIC
@@ -245,7 +248,7 @@ fn magic(desired: &DesiredNode) -> &'static [u8; 8] {
 }
 
 fn decode(bytes: &[u8]) -> Result<DesiredNode, &'static str> {
-    unframe(&[DESIRED_MAGIC, REPLICATED_MAGIC, SECURED_MAGIC, PROOFS_MAGIC], bytes)
+    unframe(&[DESIRED_MAGIC, REPLICATED_MAGIC, SECURED_MAGIC, PROOFS_MAGIC, CACHED_MAGIC], bytes)
 }
 
 fn unframe<T: DeserializeOwned>(magics: &[&[u8; 8]], bytes: &[u8]) -> Result<T, &'static str> {
@@ -397,6 +400,8 @@ pub(crate) mod tests {
                 disks: vec![DesiredDisk { path: "/dev/a".into(), overwrite_foreign_data: true }],
                 former: vec!["/dev/b".into()],
                 checkpoint: 11,
+                cache: None,
+                former_cache: Vec::new(),
                 driver: Default::default(),
             }],
             volumes: vec![served, snapshot],
@@ -462,6 +467,17 @@ pub(crate) mod tests {
         let encoded = encode(&state).unwrap();
         assert!(encoded.starts_with(b"BSLTDES4"));
         assert_eq!(decode(&encoded), Ok(state));
+    }
+
+    #[test]
+    fn a_state_with_a_cache_is_closed_to_releases_that_would_bypass_it() {
+        let mut state = decode(include_bytes!("../../tests/golden/desired-15-cache")).unwrap();
+        assert!(state.volumes[0].policy.uncached);
+        assert_eq!(decode(&encode(&state).unwrap()).as_ref(), Ok(&state));
+        assert_eq!(state.pools[0].cache.take().unwrap().mode, basalt_desired::CacheMode::WriteBack);
+        assert!(encode(&state).unwrap().starts_with(b"BSLTDES6"), "a former cache may be dirty");
+        state.pools[0].former_cache.clear();
+        assert!(!encode(&state).unwrap().starts_with(b"BSLTDES6"));
     }
 
     #[test]
