@@ -11,6 +11,7 @@
 //! Begin with [`volume::VolumeSpec`] and [`storage_node::StorageNodeSpec`].
 
 mod address;
+pub mod cache;
 mod conditions;
 pub mod firewall;
 mod kubernetes;

@@ -62,6 +62,15 @@ impl Size {
             _ => Err(SizeError::TooLarge(given)),
         }
     }
+
+    /// The size in bytes, not rounded to a MiB, for settings that may be small or zero. `None` for text that
+    /// is no quantity, or a number beyond 64 bits.
+    #[must_use]
+    pub fn exact_bytes(&self) -> Option<u64> {
+        let given = self.to_string();
+        let is_zero = given.starts_with('0') && factor(given.trim_start_matches(['0', '.'])).is_some();
+        if is_zero { Some(0) } else { parse(&given)?.try_into().ok() }
+    }
 }
 
 impl fmt::Display for Size {

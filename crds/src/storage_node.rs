@@ -13,6 +13,7 @@ use kube::{CustomResource, KubeSchema};
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Serialize};
 
+use crate::cache::Cache;
 use crate::nvme::DiskDriver;
 use crate::{Size, format_bytes};
 
@@ -115,7 +116,13 @@ pub struct StorageNodeSpec {
     #[x_kube(
         merge_strategy = ListMerge::Map(vec!["name".into()]),
         validation = Rule::new("self.all(p, p.disks.all(d, self.exists_one(q, d in q.disks)))").message(
-            "spec.pools must not share a disk: a disk belongs to exactly one pool")
+            "spec.pools must not share a disk: a disk belongs to exactly one pool"),
+        validation = Rule::new("self.all(p, !has(p.cache) || p.cache.disks.all(d, !(d in p.disks) && \
+            self.exists_one(q, d in q.disks || (has(q.cache) && d in q.cache.disks))))").message(
+            "spec.pools[].cache.disks must not be used by a pool or another cache: give each cache its own \
+            disks or partitions"),
+        validation = Rule::new("self.all(p, !has(p.cache) || p.driver != 'vfio')").message(
+            "spec.pools[].cache is not possible under driver vfio: set driver to kernel, or remove the cache")
     )]
     pub pools: Vec<Pool>,
 
@@ -308,6 +315,18 @@ pub struct Pool {
     #[x_kube(validation = Rule::new("self >= 100 && self <= 10000").message(
         "spec.pools[].overProvisioningPercent must be from 100 (no over-provisioning) to 10000"))]
     pub over_provisioning_percent: Option<i32>,
+
+    /// Cache on fast disks in front of the pool's. Can be added, changed and removed while the pool holds
+    /// data. Needs `driver: kernel`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cache: Option<Cache>,
+}
+
+impl Pool {
+    /// Returns the disks of the pool, then those of its cache.
+    pub fn all_disks(&self) -> impl Iterator<Item = &String> {
+        self.disks.iter().chain(self.cache.iter().flat_map(|cache| &cache.disks))
+    }
 }
 
 /// Order in which a pool takes space from its disks.

@@ -10,6 +10,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::Condition;
+use crate::cache::CacheStatus;
 use crate::nvme::NvmeStatus;
 
 /// Observed state of a node. Only the operator writes it.
@@ -105,6 +106,9 @@ pub struct PoolStatus {
     /// Problem of the pool, if there is one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub message: Option<String>,
+    /// Cache of the pool. A removed one is shown until it has drained. The numbers may lag by half a minute.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cache: Option<CacheStatus>,
 }
 
 /// State of a pool.

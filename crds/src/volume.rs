@@ -133,6 +133,10 @@ pub struct VolumeSpec {
     #[serde(default)]
     pub read_only: bool,
 
+    /// If false, the volume bypasses the caches of its pools. Absent: true. Can be changed at any time.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cache: Option<bool>,
+
     /// Additional way to reach the volume. With every value the volume is served at all NVMe listeners of its
     /// nodes. `tcp` (default): no other. `rdma`: the condition `RdmaReady` reports whether every path has
     /// RDMA. `iscsi`: the volume is also served at the iSCSI listeners of its nodes. `vhost`: virtual

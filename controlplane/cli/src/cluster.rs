@@ -243,6 +243,7 @@ pub(crate) async fn nodes(client: &Client, name: Option<String>, format: Format)
         }
     }
     print_table(&shown, "there are no nodes");
+    crate::cache::print(&nodes);
     Ok(())
 }
 

@@ -49,6 +49,7 @@ pub(crate) fn volume(volume: &Volume) -> Value {
         "encrypted": spec.encrypted,
         "key": volume.key,
         "readOnly": spec.read_only,
+        "cache": !spec.uncached,
         "source": spec.source,
         "reclaimPolicy": match spec.reclaim {
             ReclaimPolicy::Delete => "Delete",
@@ -177,6 +178,7 @@ pub(crate) fn node(node: &Node, volumes: &[Volume], snapshots: &[Snapshot]) -> V
             "driver": spec.driver,
             "allocationUnitBytes": seen.map(|pool: &PoolObserved| pool.allocation_unit.0),
             "labels": spec.labels,
+            "cache": crate::cache::document(node, name),
             "disks": disks.collect::<Vec<_>>(),
             "problem": problem(seen.and_then(|pool| pool.problem.as_ref())),
         })
@@ -206,7 +208,7 @@ pub(crate) fn node(node: &Node, volumes: &[Volume], snapshots: &[Snapshot]) -> V
     })
 }
 
-fn problem(problem: Option<&Problem>) -> Value {
+pub(crate) fn problem(problem: Option<&Problem>) -> Value {
     problem.map_or(Value::Null, |problem| json!({ "reason": problem.reason, "message": problem.message }))
 }
 
@@ -304,6 +306,7 @@ pub(crate) mod tests {
             disks: BTreeMap::from([(path.clone(), disk)]),
             problem: Some(Problem { reason: "DiskGone".into(), message: "it is gone".into() }),
             block_size: None,
+            cache: None,
         };
         let address = "192.0.2.7:4420".parse().unwrap();
         Node {
@@ -327,6 +330,7 @@ pub(crate) mod tests {
                         layout: PoolLayout::default(),
                         allocation_unit: AllocationUnit::default(),
                         driver: Default::default(),
+                        cache: None,
                     },
                 )]),
                 cores: Cores::List(vec![0, 2]),

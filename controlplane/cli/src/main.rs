@@ -5,6 +5,7 @@
 
 mod adopt;
 mod bundle;
+mod cache;
 mod claims;
 mod cluster;
 mod cordon;

@@ -17,6 +17,7 @@ pub(crate) fn of_data(nodes: &[Node], volumes: &[Volume], snapshots: &[Snapshot]
     for node in nodes {
         let pools = node.observed.pools.iter().filter(|_| node.liveness.is_live());
         lines.extend(pools.filter_map(|(name, pool)| space_problem(node, name, pool, volumes, snapshots)));
+        lines.extend(crate::cache::problems(node));
         lines.extend(drain(node, volumes, snapshots));
         let notices = node.disk_notices(volumes, snapshots);
         lines.extend(notices.iter().map(|notice| format!("node {}: {}", node.name, problem_line(notice))));

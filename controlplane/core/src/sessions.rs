@@ -34,6 +34,8 @@ const KNOWS_RECORDS: u32 = 9;
 const KNOWS_SECURITY: u32 = 10;
 /// The first one that authenticates hosts.
 const KNOWS_LOGINS: u32 = 11;
+/// The first one that knows caches.
+const KNOWS_CACHES: u32 = 12;
 /// Most deletions of one node that are proposed at a time; each commit brings up the next.
 const CONFIRMATIONS_MAX: usize = 64;
 
@@ -218,6 +220,7 @@ impl<D: Disk> Member<D> {
     fn protocol(&self) -> (u32, u32) {
         let (lowest, highest) = NODE_PROTOCOL;
         let needed = match self.state.level() {
+            level if level >= FeatureLevel::CACHE => KNOWS_CACHES,
             level if level >= FeatureLevel::LOGINS => KNOWS_LOGINS,
             level if level >= FeatureLevel::SECURITY => KNOWS_SECURITY,
             level if level >= FeatureLevel::RECORDS => KNOWS_RECORDS,

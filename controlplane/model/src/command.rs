@@ -84,8 +84,10 @@ impl FeatureLevel {
     pub const LOGINS: FeatureLevel = FeatureLevel(13);
     /// Level at which link keys are replaced on request.
     pub const LINK_ROTATION: FeatureLevel = FeatureLevel(14);
+    /// Level of the caches of pools, and of volumes that bypass them.
+    pub const CACHE: FeatureLevel = FeatureLevel(15);
     /// The highest level that this program supports.
-    pub const SUPPORTED: FeatureLevel = Self::LINK_ROTATION;
+    pub const SUPPORTED: FeatureLevel = Self::CACHE;
 }
 
 impl fmt::Display for FeatureLevel {
@@ -359,7 +361,7 @@ impl Body {
     /// Lowest level at which all members understand the command.
     pub(crate) fn level(&self) -> FeatureLevel {
         if matches!(self, Body::CreateVolume(create) if create.spec.encrypted) {
-            return FeatureLevel::SECURITY;
+            return self.policy_level().unwrap_or(FeatureLevel::FIRST).max(FeatureLevel::SECURITY);
         }
         if let Some(level) = self.policy_level() {
             return level;
@@ -371,6 +373,7 @@ impl Body {
                 FeatureLevel::THIN
             }
             Body::Survey(_) | Body::Balance(_) => FeatureLevel::MAINTENANCE,
+            Body::PutNode { spec, .. } if spec.has_cache() => FeatureLevel::CACHE,
             Body::PutNode { spec, .. } if spec.listens_by(Transport::Iscsi) => FeatureLevel::ISCSI,
             Body::PutNode { spec, .. } if spec.needs_transports() => FeatureLevel::TRANSPORTS,
             Body::SetAttachments { change, .. } if change.is_about_proofs() => FeatureLevel::LOGINS,
@@ -403,15 +406,13 @@ impl Body {
             Body::UpdateVolume { change, .. } => change.replica_policy.as_ref(),
             _ => None,
         };
-        if replica_policy.is_some_and(|policy| policy.follow_pod) {
-            return Some(FeatureLevel::MAINTENANCE);
-        }
+        let follows = replica_policy.filter(|policy| policy.follow_pod).map(|_| FeatureLevel::MAINTENANCE);
         let policy = match self {
             Body::CreateVolume(create) => create.spec.policy(),
             Body::UpdateVolume { change, .. } => change.to_policy(),
             _ => return None,
         };
-        spec::feature_levels(policy).max().filter(|level| *level >= FeatureLevel::ISCSI)
+        spec::feature_levels(policy).chain(follows).max().filter(|level| *level >= FeatureLevel::ISCSI)
     }
 }
 

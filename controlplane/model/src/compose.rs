@@ -307,7 +307,12 @@ impl Search<'_> {
     }
 
     fn service(&self) -> Service {
-        Service { block_size: None, size: self.demand.size, iscsi: self.spec.iscsi }
+        Service {
+            block_size: None,
+            size: self.demand.size,
+            iscsi: self.spec.iscsi,
+            is_single: self.spec.replicas == 1,
+        }
     }
 
     fn next(&self, node: Option<&NodeName>, chosen: &[Placement]) -> Result<Placement, NoFit> {

@@ -184,6 +184,8 @@ fn pools(node: &Node) -> Vec<DesiredPool> {
         renewal: node.renewal(name),
         former: Vec::new(),
         checkpoint: 0,
+        cache: spec.cache.as_ref().map(crate::CacheSpec::desired),
+        former_cache: Vec::new(),
     });
     pools.collect()
 }

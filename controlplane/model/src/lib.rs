@@ -39,6 +39,7 @@ pub mod trash;
 pub mod volume;
 
 mod apply;
+mod cache;
 mod compose;
 mod copy_size;
 mod desired;
@@ -55,6 +56,7 @@ pub use balance::{
     BalanceRefusal, BalanceRequest, BalanceView, Move, MoveKind, MoveStage, MoveView, NodeTargets,
     PlanOptions, PoolFill, RebalancePlan, RebalanceView,
 };
+pub use basalt_desired::{CacheMode, CacheState};
 pub use basalt_desired::{
     Cores, DiskDriver, DiskHealth, InvalidNvmeName, Listener, NvmeHealth, NvmeName, NvmeReport, PoolHealth,
     ReplicaRole, Reservation, Transport, VolumePolicy, attached_iqn, is_iscsi_name, target_iqn,
@@ -62,6 +64,7 @@ pub use basalt_desired::{
 pub use basalt_desired::{HostSecret, Login, LoginKey, Proof};
 pub use basalt_desired::{VacantDisk, claimed_pool_name, is_claimed_pool};
 pub use basalt_ids::{DataKey, KeyCheck, KeyId, PoolLayout, ReplicaId, SetVersion, WrappedKey};
+pub use cache::{CacheObserved, CacheRefusal, CacheSpec};
 pub use command::{
     Body, Command, CreateMirror, CreateSnapshot, CreateVolume, FeatureLevel, Receipt, ReportNode, RequestKey,
     VolumeChange,

@@ -1,5 +1,6 @@
 //! Storage nodes: specification and last report.
 
+use crate::cache::{CacheObserved, CacheSpec};
 use crate::disks::{Evacuation, Replacement};
 use crate::ids::{
     BootId, Bytes, DiskPath, Incarnation, InstanceId, NodeName, ObjectUid, PoolId, PoolName, Revision,
@@ -190,6 +191,9 @@ pub struct PoolSpec {
     /// Driver of its disks. May change while the pool holds data.
     #[serde(default, skip_serializing_if = "DiskDriver::is_default")]
     pub driver: DiskDriver,
+    /// Cache in front of its disks. May change while the pool holds data.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cache: Option<CacheSpec>,
 }
 
 /// Layout of a pool in the replicated log: a lower-case word, left out where it is the default.
@@ -381,6 +385,9 @@ pub struct PoolObserved {
     /// Block size in bytes of its volumes; `None` while the pool is not open.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub block_size: Option<u32>,
+    /// Cache, including one that is still being removed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cache: Option<CacheObserved>,
 }
 
 impl PoolObserved {

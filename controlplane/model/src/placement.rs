@@ -68,6 +68,9 @@ pub struct NoFit {
     /// Pools whose extent maps cannot address the volume's size.
     #[serde(skip)]
     pub small_units: u32,
+    /// Pools with a write-back cache and without consent to single replicas.
+    #[serde(skip)]
+    pub write_back: u32,
     /// Pools that are too full for thin volumes.
     pub near_full: u32,
     /// Pools that the data of a thin replica would fill beyond the limit of rebuilds.
@@ -140,6 +143,10 @@ impl fmt::Display for NoFit {
                 self.small_units,
                 "whose volumes cannot be so large (at most 256Ti, or 16Ti with an allocationUnit of 64Ki)",
             ),
+            (
+                self.write_back,
+                "with a write-back cache (raise spec.replicas, or set cache.allowSingleReplicas)",
+            ),
             (self.near_full, "too full for thin volumes"),
             (self.would_fill, "without room for the data that it holds"),
             (self.too_small, "with too little free space"),
@@ -207,6 +214,8 @@ pub(crate) struct Service {
     pub(crate) size: Bytes,
     /// Export by iSCSI.
     pub(crate) iscsi: bool,
+    /// True if the data is to have only one replica.
+    pub(crate) is_single: bool,
 }
 
 impl Service {
@@ -295,6 +304,7 @@ impl Request<'_> {
                 match online {
                     _ if !self.selector.chooses(&node.name, pool, spec) => refused.not_selected += 1,
                     _ if !open(&node.name, pool) => refused.occupied += 1,
+                    _ if self.service.is_single && spec.bars_single_replicas() => refused.write_back += 1,
                     _ if node.spec.unschedulable || node.is_drained(pool) => refused.unschedulable += 1,
                     _ if state.cordons.contains_key(&node.name) => refused.unschedulable += 1,
                     _ if !node.liveness.is_live() => refused.not_live += 1,

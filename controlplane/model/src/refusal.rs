@@ -124,6 +124,9 @@ pub enum Refusal {
     /// Refusal about a key.
     #[error(transparent)]
     Key(#[from] crate::key::KeyRefusal),
+    /// Refusal about a cache.
+    #[error(transparent)]
+    Cache(#[from] crate::cache::CacheRefusal),
     /// Unknown member.
     #[error("there is no member {member}")]
     NoSuchMember {
@@ -538,6 +541,7 @@ impl Refusal {
             Refusal::Trash(refusal) => refusal.kind(),
             Refusal::Replica(refusal) => refusal.kind(),
             Refusal::Balance(refusal) => refusal.kind(),
+            Refusal::Cache(refusal) => refusal.kind(),
             Refusal::Key(refusal) => refusal.kind(),
             Refusal::Attachment(refusal) => refusal.kind(),
             Refusal::NoSuchNode { .. }

@@ -203,6 +203,7 @@ mod tests {
             disks: BTreeMap::new(),
             problem: None,
             block_size: None,
+            cache: None,
         }
     }
 

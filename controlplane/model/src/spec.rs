@@ -45,12 +45,15 @@ pub struct VolumeSpec {
     /// Encryption at rest. Fixed at creation.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub encrypted: bool,
+    /// Exemption from the caches of its pools.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub uncached: bool,
 }
 
 /// One thick replica that no host may use. The size is 0, which is refused: the caller sets it.
 impl Default for VolumeSpec {
     fn default() -> Self {
-        let VolumePolicy { read_only, iscsi } = VolumePolicy::default();
+        let VolumePolicy { read_only, iscsi, uncached } = VolumePolicy::default();
         Self {
             size: Bytes(0),
             replicas: 1,
@@ -58,6 +61,7 @@ impl Default for VolumeSpec {
             thin: false,
             read_only,
             iscsi,
+            uncached,
             allowed_hosts: AllowedHosts::default(),
             selector: Selector::default(),
             reclaim: ReclaimPolicy::default(),
@@ -70,27 +74,36 @@ impl Default for VolumeSpec {
 impl VolumeSpec {
     /// Returns the settings that the volume's nodes act on.
     pub fn policy(&self) -> VolumePolicy {
-        VolumePolicy { read_only: self.read_only, iscsi: self.iscsi }
+        VolumePolicy { read_only: self.read_only, iscsi: self.iscsi, uncached: self.uncached }
     }
 
     /// Replaces all settings of the policy.
     #[must_use]
     pub fn with_policy(self, policy: VolumePolicy) -> Self {
-        let VolumePolicy { read_only, iscsi } = policy;
-        Self { read_only, iscsi, ..self }
+        let VolumePolicy { read_only, iscsi, uncached } = policy;
+        Self { read_only, iscsi, uncached, ..self }
     }
 
     /// Merges a change into the specification. The result is not validated.
     #[must_use]
     pub fn merged(self, change: VolumeChange) -> Self {
-        let VolumeChange { allowed_hosts, reclaim, size, read_only, replicas, replica_policy, iscsi } =
-            change;
+        let VolumeChange {
+            allowed_hosts,
+            reclaim,
+            size,
+            read_only,
+            replicas,
+            replica_policy,
+            iscsi,
+            uncached,
+        } = change;
         Self {
             size: size.unwrap_or(self.size),
             replicas: replicas.unwrap_or(self.replicas),
             replica_policy: replica_policy.unwrap_or(self.replica_policy),
             read_only: read_only.unwrap_or(self.read_only),
             iscsi: iscsi.unwrap_or(self.iscsi),
+            uncached: uncached.unwrap_or(self.uncached),
             allowed_hosts: allowed_hosts.unwrap_or(self.allowed_hosts),
             reclaim: reclaim.unwrap_or(self.reclaim),
             thin: self.thin,
@@ -113,6 +126,7 @@ impl VolumeSpec {
             replicas: changed(&self.replicas, &wanted.replicas),
             replica_policy: changed(&self.replica_policy, &wanted.replica_policy),
             iscsi: changed(&self.iscsi, &wanted.iscsi),
+            uncached: changed(&self.uncached, &wanted.uncached),
         }
     }
 
@@ -151,6 +165,9 @@ pub struct VolumeChange {
     /// Export by iSCSI, in addition to NVMe.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub iscsi: Option<bool>,
+    /// Exemption from the caches of its pools.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub uncached: Option<bool>,
 }
 
 impl VolumeChange {
@@ -166,11 +183,13 @@ impl VolumeChange {
 
     /// Splits the change into one change per field. Access comes first, and fields that need space last.
     pub fn split(self) -> impl Iterator<Item = Self> {
-        let Self { allowed_hosts, reclaim, size, read_only, replicas, replica_policy, iscsi } = self;
+        let Self { allowed_hosts, reclaim, size, read_only, replicas, replica_policy, iscsi, uncached } =
+            self;
         let fields = [
             Self { allowed_hosts, ..Self::default() },
             Self { read_only, ..Self::default() },
             Self { iscsi, ..Self::default() },
+            Self { uncached, ..Self::default() },
             Self { reclaim, ..Self::default() },
             Self { replica_policy, ..Self::default() },
             Self { replicas, ..Self::default() },
@@ -188,8 +207,8 @@ impl VolumeChange {
 
 /// Returns the feature level of each setting that is in use, in ascending order.
 pub(crate) fn feature_levels(policy: VolumePolicy) -> impl Iterator<Item = FeatureLevel> {
-    let VolumePolicy { read_only, iscsi } = policy;
-    [(read_only, FeatureLevel::READ_ONLY), (iscsi, FeatureLevel::ISCSI)]
+    let VolumePolicy { read_only, iscsi, uncached } = policy;
+    [(read_only, FeatureLevel::READ_ONLY), (iscsi, FeatureLevel::ISCSI), (uncached, FeatureLevel::CACHE)]
         .into_iter()
         .filter_map(|(is_used, level)| is_used.then_some(level))
 }
@@ -200,7 +219,7 @@ pub(crate) mod tests {
 
     /// Policy in which no setting has its default.
     pub(crate) fn full_policy() -> VolumePolicy {
-        VolumePolicy { read_only: true, iscsi: true }
+        VolumePolicy { read_only: true, iscsi: true, uncached: true }
     }
 
     #[test]

@@ -20,7 +20,7 @@ const IMPLIED: [(&str, &str); 4] = [
     ("being copied to", "Creating"),
 ];
 /// Phases and reasons with which I/O waits or fails.
-const CRITICAL: [&str; 5] = ["Unavailable", "Faulted", "Full", "OutOfSpace", "HostCutOff"];
+const CRITICAL: [&str; 6] = ["CacheLost", "Unavailable", "Faulted", "Full", "OutOfSpace", "HostCutOff"];
 /// Reasons of operations that end by themselves.
 const PASSING: [&str; 12] = [
     "Deciding",
@@ -173,6 +173,7 @@ mod tests {
             ("node n1: its daemon is not connected", Warning, "Bring it back", ("node", "n1")),
             ("node n1, pool p: NearFull: 87% is used", Warning, "add a disk", ("node", "n1")),
             ("node n1, pool p: Full: 95% is used", Critical, "add a disk", ("node", "n1")),
+            ("node n1, pool p: CacheLost: gone", Critical, "abandon the pool", ("node", "n1")),
             ("volume v: Degraded: RebuildQueued: 1 of 2", Warning, "rebuildsPerNode", ("volume", "v")),
             ("volume v: Faulted: InSyncReplicasLost: gone", Critical, "volume recover", ("volume", "v")),
             ("volume v: Creating: waiting for node n1", Progress, "Wait", ("volume", "v")),

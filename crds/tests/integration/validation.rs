@@ -607,3 +607,25 @@ fn driver_and_transport_change_under_data() {
     disk["spec"]["attachments"] = json!([{ "node": "a", "hostNqn": "nqn.2026-01.example:a", "hostId": ID }]);
     refused::<Volume>(&disk, None, "stop its pods first");
 }
+
+#[test]
+fn a_cache_has_its_own_disks_under_the_kernel() {
+    let with = |driver: &str, disk: &str, percent: i64| {
+        node(|spec| {
+            let cache = json!({ "disks": [disk], "dirtyLimitPercent": percent, "sequentialCutoff": 0 });
+            spec["pools"] = json!([
+                { "name": "a", "disks": ["/a"], "driver": driver, "cache": cache },
+                { "name": "b", "disks": ["/b"], "cache": { "disks": ["/b-fast"] } },
+                { "name": "c", "disks": ["/c"] },
+            ]);
+        })
+    };
+    accepted::<StorageNode>(&with("kernel", "/fast", 70), None);
+    refused::<StorageNode>(&with("vfio", "/fast", 1), None, "set driver to kernel");
+    for disk in ["/a", "/b-fast", "/c", "pci:0000:5e:00.0", "/x/../y", "/x//y", "/x/", "/dev/nvme0n1"] {
+        refused::<StorageNode>(&with("kernel", disk, 1), None, "cache.disks");
+    }
+    for percent in [0, 71] {
+        refused::<StorageNode>(&with("kernel", "/fast", percent), None, "dirtyLimitPercent");
+    }
+}

@@ -308,3 +308,28 @@ fn secrets_and_logins() {
     golden(&node::HostAccess { proofs: proofs(), ..Default::default() }, "2200");
     golden(&node::DesiredSocket { key: Some(vec![7]), ..Default::default() }, "520107");
 }
+
+#[test]
+fn caches() {
+    let cache = Some(api::CacheSpec {
+        disks: vec!["c".into()],
+        mode: api::CacheMode::WriteBack.into(),
+        sequential_cutoff_bytes: Some(0),
+        dirty_limit_percent: Some(20),
+        allow_single_replicas: true,
+    });
+    golden(&api::PoolSpec { cache: cache.clone(), ..Default::default() }, "420b0a01631001180020142801");
+    golden(&node::DesiredPool { cache, ..Default::default() }, "3a0b0a01631001180020142801");
+    let cache = Some(api::CacheStatus {
+        state: api::CacheState::Lost.into(),
+        mode: api::CacheMode::WriteAround.into(),
+        capacity_bytes: 3,
+        used_bytes: 4,
+        dirty_bytes: 5,
+        hit_percent: Some(0),
+        cleaned_bytes_per_second: 7,
+        problem: Some(api::Problem::default()),
+    });
+    golden(&api::PoolStatus { cache, ..Default::default() }, "6a1008041002180320042805300038074200");
+    golden(&api::VolumePolicy { uncached: Some(true), ..Default::default() }, "1801");
+}

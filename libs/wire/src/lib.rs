@@ -19,6 +19,7 @@ pub mod trash;
 mod vacant;
 pub mod volume;
 
+mod cache;
 mod nvme;
 mod policy;
 mod secrets;

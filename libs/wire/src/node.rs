@@ -11,8 +11,8 @@ use basalt_proto::api::{self, node_spec};
 
 use super::replicas::{decode_drain, encode_drain};
 use super::{
-    WireError, address, decode_problem, encode_problem, name, nvme, optional_name, optional_uuid, required,
-    socket, text, uuid,
+    WireError, address, cache, decode_problem, encode_problem, name, nvme, optional_name, optional_uuid,
+    required, socket, text, uuid,
 };
 
 /// Encodes a node.
@@ -137,6 +137,7 @@ pub fn encode_spec(spec: &NodeSpec) -> api::NodeSpec {
         labels: pool.labels.clone(),
         over_provisioning_percent: pool.over_provisioning.0,
         layout: encode_layout(pool.layout).into(),
+        cache: pool.cache.as_ref().map(cache::encode_spec),
         driver: nvme::encode_driver(pool.driver),
         allocation_unit_bytes: pool.allocation_unit.0,
     });
@@ -185,8 +186,16 @@ pub fn decode_spec(spec: api::NodeSpec) -> Result<NodeSpec, WireError> {
         };
         let layout = decode_layout(pool.layout());
         let driver = nvme::decode_driver("spec.pools.driver", pool.driver)?;
-        let value =
-            PoolSpec { disks, labels: pool.labels, over_provisioning, layout, allocation_unit, driver };
+        let cache = pool.cache.map(cache::decode_spec).transpose()?;
+        let value = PoolSpec {
+            disks,
+            labels: pool.labels,
+            over_provisioning,
+            layout,
+            allocation_unit,
+            driver,
+            cache,
+        };
         insert_once(&mut pools, "spec.pools", name("spec.pools.name", &pool.name)?, value)?;
     }
     Ok(NodeSpec {
@@ -250,6 +259,7 @@ pub fn encode_pools(observed: &NodeObserved) -> Vec<api::PoolStatus> {
         disks: pool.disks.iter().map(|(path, disk)| encode_disk(path, disk)).collect(),
         problem: pool.problem.as_ref().map(encode_problem),
         expected_id: String::new(),
+        cache: pool.cache.as_ref().map(cache::encode_observed),
     };
     observed.pools.iter().map(encode).collect()
 }
@@ -311,6 +321,7 @@ pub fn decode_pools(pools: Vec<api::PoolStatus>) -> Result<BTreeMap<PoolName, Po
             allocation_unit: Bytes(pool.allocation_unit_bytes),
             disks,
             problem: pool.problem.map(decode_problem),
+            cache: pool.cache.map(cache::decode_observed).transpose()?,
         };
         insert_once(&mut decoded, "pools", name("pools.name", &pool.name)?, observed)?;
     }
@@ -398,6 +409,7 @@ mod tests {
             used: Bytes(10),
             block_size: Some(512),
             reclaimable: Bytes(7),
+            cache: Some(cache::tests::observed()),
             allocation_unit: Bytes(4),
             disks: BTreeMap::from([("/dev/a".parse().unwrap(), disk)]),
             problem: Some(problem.clone()),
@@ -427,6 +439,7 @@ mod tests {
                         labels: BTreeMap::from([("k".into(), "v".into())]),
                         over_provisioning: OverProvisioning(150),
                         layout: PoolLayout::Striped,
+                        cache: Some(cache::tests::spec()),
                         allocation_unit: AllocationUnit(64 << 10),
                         driver: DiskDriver::Vfio,
                     },

@@ -29,23 +29,25 @@ impl PolicyFields {
         let VolumeChange {
             read_only,
             iscsi,
+            uncached,
             allowed_hosts: _,
             reclaim: _,
             size: _,
             replicas: _,
             replica_policy: _,
         } = change;
-        let mut policy = api::VolumePolicy { read_only, iscsi };
+        let mut policy = api::VolumePolicy { read_only, iscsi, uncached };
         let (read_only, iscsi) = (policy.read_only.take(), policy.iscsi.take());
         Self { policy: (policy != api::VolumePolicy::default()).then_some(policy), read_only, iscsi }
     }
 
     /// Decodes the settings, as a change of nothing else.
     pub(crate) fn decode(self) -> VolumeChange {
-        let api::VolumePolicy { read_only, iscsi } = self.policy.unwrap_or_default();
+        let api::VolumePolicy { read_only, iscsi, uncached } = self.policy.unwrap_or_default();
         VolumeChange {
             read_only: read_only.or(self.read_only),
             iscsi: iscsi.or(self.iscsi),
+            uncached,
             ..VolumeChange::default()
         }
     }
@@ -57,7 +59,7 @@ pub(crate) mod tests {
 
     /// Policy in which no setting has its default.
     pub(crate) fn full_policy() -> VolumePolicy {
-        VolumePolicy { read_only: true, iscsi: true }
+        VolumePolicy { read_only: true, iscsi: true, uncached: true }
     }
 
     #[test]

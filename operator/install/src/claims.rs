@@ -131,7 +131,7 @@ pub(crate) fn plan(observed: &Observed, control: &ControlView, changes: &mut Cha
                 let offered = control.machines.disks.get(node).into_iter().flatten();
                 let is_named = |disk: &Candidate| {
                     object.spec.pools.iter().any(|pool| {
-                        pool.name == disk.pool || pool.disks.iter().any(|path| disk.paths.contains(path))
+                        pool.name == disk.pool || pool.all_disks().any(|path| disk.paths.contains(path))
                     })
                 };
                 let disks: Vec<_> =

@@ -119,6 +119,7 @@ impl VolumeSettings {
                 "thin": spec.thin,
                 "encrypted": spec.encrypted,
                 "readOnly": spec.read_only,
+                "cache": spec.uncached.then_some(false),
                 "transport": if spec.iscsi { "iscsi" } else { "tcp" },
                 "topology": has_topology.then_some(topology),
                 "preferredNode": selector.preferred,

@@ -98,6 +98,7 @@ mod tests {
             layout: PoolLayout::Striped,
             allocation_unit: AllocationUnit(64 << 10),
             driver: Default::default(),
+            cache: None,
         };
         NodeSpec {
             address: "192.0.2.7".parse().unwrap(),

@@ -13,6 +13,7 @@
 //! Begin with [`plan_volume`], [`plan_snapshot`] and [`plan_storage_node`].
 
 mod attachments;
+mod cache;
 pub mod claim_record;
 mod condition_reason;
 pub mod dead_nodes;
@@ -42,6 +43,7 @@ mod storage_node_status;
 mod volume;
 mod volume_status;
 
+pub use cache::{cache_resource, cache_status};
 pub use definition::Definition;
 pub use drivers::nvme_status;
 pub use events::{Event, EventKind};

@@ -85,6 +85,9 @@ pub enum InvalidSpec {
     /// A rebuild's bandwidth.
     #[error("spec.replication.rebuildBandwidth: {0}")]
     Bandwidth(SizeError),
+    /// A cache's sequential cut-off.
+    #[error("spec.pools[].cache.sequentialCutoff: {0:?} is not a size: write one such as 128Ki, or 0")]
+    Cutoff(String),
     /// A time until replacement.
     #[error("spec.replication.replaceAfter: {0}")]
     ReplaceAfter(InvalidTime),
@@ -175,6 +178,7 @@ fn volume_policy(spec: &VolumeSpec) -> model::VolumePolicy {
     model::VolumePolicy {
         read_only: spec.read_only,
         iscsi: spec.transport == basalt_crds::volume::Transport::Iscsi,
+        uncached: spec.cache == Some(false),
     }
 }
 
@@ -259,6 +263,7 @@ fn pool(pool: &Pool) -> Result<(PoolName, model::PoolSpec), InvalidSpec> {
             PoolLayout::Striped => model::PoolLayout::Striped,
         },
         allocation_unit: model::AllocationUnit(pool.allocation_unit.bytes()),
+        cache: pool.cache.as_ref().map(crate::cache::spec).transpose()?,
         driver: match pool.driver {
             DiskDriver::Kernel => model::DiskDriver::Kernel,
             DiskDriver::Vfio => model::DiskDriver::Vfio,

@@ -355,6 +355,9 @@ fn pools(state: &ObservedNode, node: &Node) -> Vec<PoolStatus> {
             provisioned: Some(format_bytes(claim.total().0)),
             allocation_unit: observed.map(|observed| format_bytes(observed.allocation_unit.0)),
             message: trouble.map(|trouble| trouble.message),
+            cache: observed
+                .and_then(|observed| observed.cache.as_ref())
+                .map(|cache| crate::cache_status(cache, node.liveness.is_live())),
         }
     };
     node.spec.pools.iter().map(status).collect()
@@ -461,7 +464,7 @@ fn name_taken(node: &Node) -> ConditionReason {
 
 /// Blank disks that no pool names.
 fn blank_disks(node: &Node) -> Vec<BlankDisk> {
-    let is_named = |path| node.spec.pools.values().any(|pool| pool.disks.contains(path));
+    let is_named = |path| node.spec.pools.values().any(|pool| pool.all_disks().any(|disk| disk == path));
     let free = node.observed.blank_disks.iter().filter(|(path, _)| !is_named(*path));
     free.map(|(path, size)| BlankDisk { path: path.to_string(), capacity: format_bytes(size.0) }).collect()
 }

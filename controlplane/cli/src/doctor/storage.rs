@@ -24,7 +24,7 @@ type Class = (&'static str, Severity, &'static str);
 
 /// Class of a line of `status`, by the first of these words that it has. A line without
 /// a class tells of work in progress.
-const LINES: [(&str, Option<Class>); 26] = [
+const LINES: [(&str, Option<Class>); 28] = [
     (
         ": KeyUnavailable: ",
         Some(("health", Error, "restore the key, or copy the data out now; see docs/guide/encryption.md")),
@@ -69,6 +69,11 @@ const LINES: [(&str, Option<Class>); 26] = [
     (": Detaching: ", None),
     (": being copied ", None),
     (": Rdma", Some(("modules", Warning, "hosts use TCP meanwhile; see docs/guide/rdma.md"))),
+    (
+        ": CacheLost: ",
+        Some(("health", Error, "bring its disks back, or abandon the pool; see docs/guide/cache.md")),
+    ),
+    (": CacheOffline: ", Some(("health", Warning, "replace or remove the cache; see docs/guide/cache.md"))),
     (", pool ", Some(("health", Error, "see docs/operate/disks.md and docs/operate/pools.md"))),
 ];
 

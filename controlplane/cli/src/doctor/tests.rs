@@ -290,3 +290,11 @@ fn the_text_is_short_and_has_no_control_characters() {
         "{text}"
     );
 }
+
+#[test]
+fn a_lost_cache_is_an_error_and_an_offline_one_a_warning() {
+    for (reason, found) in [("CacheLost", "health error node a"), ("CacheOffline", "health warning node a")] {
+        let control = Some(control(&[&format!("node a, pool p: {reason}: gone")]));
+        assert_finds(&Facts { control, ..Facts::default() }, &[found]);
+    }
+}

@@ -125,7 +125,7 @@ pub(super) fn document(spec: &NodeSpec) -> Value {
         }))
     });
     let pools = spec.pools.iter().map(|(name, pool)| {
-        json!({
+        present(json!({
             "name": name,
             "disks": pool.disks,
             "driver": match pool.driver {
@@ -139,7 +139,8 @@ pub(super) fn document(spec: &NodeSpec) -> Value {
             "allocationUnit": format_bytes(pool.allocation_unit.0),
             "labels": pool.labels,
             "overProvisioningPercent": pool.over_provisioning.0,
-        })
+            "cache": pool.cache.as_ref().map(basalt_plan::cache_resource),
+        }))
     });
     json!({
         "address": spec.address,

@@ -36,7 +36,8 @@ fn created(spec: &str) -> anyhow::Result<Step> {
 
 #[test]
 fn every_stored_field_of_a_volume_survives_an_empty_manifest() {
-    let spec = "{size: 1536Mi, replicas: 2, thin: true, readOnly: true, transport: iscsi, reclaimPolicy: Retain, \
+    let spec = "{size: 1536Mi, replicas: 2, cache: false, \
+        thin: true, readOnly: true, transport: iscsi, reclaimPolicy: Retain, \
         allowedHosts: ['iqn.1993-08.org.debian:01:5f0c'], preferredNode: b, source: {snapshot: s}, \
         topology: {node: node-1, pool: fast, poolLabels: {tier: a}}, \
         replication: {spreadLabel: rack, followPod: true, replaceAfter: 1h1m1s, rebuildBandwidth: 2Mi}}";
@@ -185,4 +186,16 @@ fn a_wait_ends_when_the_volume_is_faulted() {
     assert_eq!(volume::unready(&volume, true).unwrap(), None);
     volume.generation += 1;
     assert!(volume::unready(&volume, true).unwrap().unwrap().contains("not applied"));
+}
+
+#[test]
+fn a_cache_keeps_the_settings_that_a_manifest_leaves_out_and_goes_with_null() {
+    let spec = "{address: 'fd00::1', pools: [{name: p, disks: [/a], cache: {disks: [/c], mode: WriteBack, \
+        sequentialCutoff: 0, dirtyLimitPercent: 5, allowSingleReplicas: true}}]}";
+    let stored = node::edited(&applied("StorageNode", spec), None).unwrap();
+    let edited = |again| node::edited(&applied("StorageNode", again), Some(&stored)).unwrap();
+    assert!(stored.pools.values().all(|pool| pool.cache.is_some()));
+    assert_eq!(edited("{}"), stored);
+    assert_eq!(edited("{pools: [{name: p, cache: {mode: WriteBack}}]}"), stored);
+    assert!(edited("{pools: [{name: p, cache: null}]}").pools.values().all(|pool| pool.cache.is_none()));
 }

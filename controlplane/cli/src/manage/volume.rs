@@ -175,6 +175,7 @@ pub(super) fn document(spec: &VolumeSpec, sockets: &BTreeSet<Attachment>) -> Val
         "thin": thin,
         "encrypted": spec.encrypted.then_some(true),
         "readOnly": read_only,
+        "cache": spec.uncached.then_some(false),
         "transport": if !nodes.is_empty() { "vhost" } else if *iscsi { "iscsi" } else { "tcp" },
         "vhost": (!nodes.is_empty()).then(|| json!({ "nodes": nodes })),
         "allowedHosts": allowed_hosts,

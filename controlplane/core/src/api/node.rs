@@ -94,7 +94,8 @@ pub struct Welcome {
 /// - 9: reports of the records that replicas persist
 /// - 10: encryption
 /// - 11: secrets and addresses of hosts
-pub const NODE_PROTOCOL: (u32, u32) = (1, 11);
+/// - 12: caches
+pub const NODE_PROTOCOL: (u32, u32) = (1, 12);
 
 /// Reason why a session does not begin, or ends.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -35,6 +35,7 @@ impl State {
         spec: &NodeSpec,
     ) -> Result<Receipt, Refusal> {
         check_spec(spec)?;
+        spec.check_caches()?;
         if spec.pools.values().any(|pool| !pool.over_provisioning.is_default()) {
             self.needs(FeatureLevel::THIN)?;
         }
@@ -50,6 +51,7 @@ impl State {
         check_uid(node.uid.as_ref(), uid, name)?;
         check_immutable(node, spec)?;
         self.check_pools(node, spec)?;
+        self.check_write_back(node, spec)?;
         let node = self.nodes.get_mut(name).ok_or_else(|| Refusal::NoSuchNode { node: name.clone() })?;
         let adopted = node.uid.is_none() && uid.is_some();
         if node.spec == *spec && !adopted {
@@ -268,6 +270,9 @@ impl State {
             observed.pools.retain(|pool, _| node.spec.pools.contains_key(pool));
             if self.level < FeatureLevel::TRASH {
                 observed.pools.values_mut().for_each(|pool| pool.reclaimable = Bytes(0));
+            }
+            if self.level < FeatureLevel::CACHE {
+                observed.pools.values_mut().for_each(|pool| pool.cache = None);
             }
             if self.level < FeatureLevel::ATTACHMENTS {
                 observed.blank_disks.clear();

@@ -169,7 +169,9 @@ impl State {
     pub(crate) fn may_add(&self, id: VolumeId, placement: &Placement) -> bool {
         let has_room = |demand| self.room_for(placement, demand, Claim::default()).is_ok();
         let room = match (self.volumes.get(&id), self.snapshots.get(&id)) {
-            (Some(volume), _) => has_room(volume.demand()),
+            (Some(volume), _) => {
+                has_room(volume.demand()) && self.check_consent(&volume.spec, placement).is_ok()
+            }
             // Every member needs the desired state of a snapshot before it can be taken.
             (None, Some(snapshot)) if snapshot.taken_at.is_none() => self.room(placement).is_some(),
             (None, snapshot) => snapshot.is_some_and(|snapshot| has_room(snapshot.demand())),

@@ -47,6 +47,7 @@ impl State {
                 return Err(Refusal::PoolNotUsable { node, pool });
             }
         }
+        self.check_consent(&create.spec, &create.placement)?;
         let key = self.key_for(create)?;
         let footprint = self.room_for(&create.placement, demand, Claim::default())?.guaranteed;
         let replication =
@@ -249,7 +250,7 @@ impl State {
         };
         match differs {
             Some((field, is)) => Err(Refusal::AdoptedAsItIs { id: volume.id, field, is }),
-            None => Ok(()),
+            None => Ok(self.check_consent_to_stay(volume, spec)?),
         }
     }
 
@@ -283,6 +284,9 @@ impl State {
         }
         self.check_volume(&spec)?;
         check_not_allowed(&volume.attachments, &spec.allowed_hosts)?;
+        if spec.replicas < volume.spec.replicas {
+            self.check_consent_to_stay(volume, &spec)?;
+        }
         if spec == volume.spec {
             return Ok(Receipt::Volume { id });
         }

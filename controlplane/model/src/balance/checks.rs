@@ -242,7 +242,12 @@ pub(super) fn check_steady(volume: &Volume) -> Result<(), &'static str> {
 }
 
 fn service(volume: &Volume) -> Service {
-    Service { block_size: None, size: volume.size, iscsi: volume.spec.iscsi }
+    Service {
+        block_size: None,
+        size: volume.size,
+        iscsi: volume.spec.iscsi,
+        is_single: volume.spec.replicas == 1,
+    }
 }
 
 fn skip(why: &str) -> Verdict {

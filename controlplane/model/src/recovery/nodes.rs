@@ -2,6 +2,7 @@
 
 use super::evidence::Evidence;
 use super::{Recovery, RecoveryError};
+use crate::cache::CacheSpec;
 use crate::ids::{DiskPath, InvalidName, NodeName, PoolName};
 use crate::node::{AllocationUnit, Node, NodeSpec, PoolSpec};
 use crate::space::OverProvisioning;
@@ -77,6 +78,8 @@ fn spec_of(orders: Option<&DesiredNode>, object: Option<&NodeSpec>) -> Result<No
     for pool in &orders.pools {
         let name = PoolName::new(&pool.name)?;
         let asked = asked.get(&name);
+        let consents =
+            asked.and_then(|asked| asked.cache.as_ref()).is_some_and(|it| it.allow_single_replicas);
         let ordered = PoolSpec {
             disks: pool.disks.iter().map(|disk| DiskPath::new(&disk.path)).collect::<Result<_, _>>()?,
             labels: asked.map(|asked| asked.labels.clone()).unwrap_or_default(),
@@ -84,6 +87,7 @@ fn spec_of(orders: Option<&DesiredNode>, object: Option<&NodeSpec>) -> Result<No
             layout: pool.layout,
             driver: pool.driver,
             allocation_unit: AllocationUnit(pool.extent_bytes),
+            cache: pool.cache.as_ref().map(|cache| CacheSpec::of(cache, consents)).transpose()?,
         };
         spec.pools.insert(name, ordered);
     }

@@ -50,6 +50,7 @@ fn cluster<const N: usize>(copies: [Vec<FoundCopy>; N]) -> (Inventories, Request
         layout,
         allocation_unit,
         driver: Default::default(),
+        cache: None,
     };
     let spec = NodeSpec {
         listeners: vec![Listener { transport: Transport::Tcp, bind: address, advertise: address }],
@@ -301,4 +302,23 @@ fn a_family_gets_the_newest_wrap_of_any_copy() {
     assert!(state.volumes[&id(1)].spec.encrypted);
     assert_eq!((state.snapshots[&id(2)].key, state.keys[&key].stage), (Some(key), crate::KeyStage::Retiring));
     assert_eq!(state.desired(&node(2)).unwrap().volumes[0].key, Some(wrap(3)));
+}
+
+#[test]
+fn a_cache_comes_from_the_desired_state_and_its_consent_from_the_object() {
+    let (mut inventories, mut request) = cluster([vec![]]);
+    let disks = vec!["/fast".parse().unwrap()];
+    let cache =
+        crate::CacheSpec { disks, dirty_limit_percent: 5, allow_single_replicas: true, ..Default::default() };
+    let object = request.nodes.get_mut(&node(1)).unwrap().as_mut().unwrap();
+    object.pools.values_mut().for_each(|pool| pool.cache = Some(cache.clone()));
+    let orders = recovered(&inventories, &request).1.desired(&node(1));
+    inventories.get_mut(&node(1)).unwrap().orders = orders;
+    let found = |request: &Request| {
+        let (_, state) = recovered(&inventories, request);
+        state.nodes[&node(1)].spec.pools.values().find_map(|pool| pool.cache.clone()).unwrap()
+    };
+    assert_eq!(found(&request), cache);
+    request.nodes.clear();
+    assert_eq!(found(&request), crate::CacheSpec { allow_single_replicas: false, ..cache });
 }

@@ -289,7 +289,9 @@ impl Scheduler {
                 let (responsive, notes) = (&self.responsive, &mut notes);
                 let iscsi = state.volumes.get(&id).is_some_and(|volume| volume.spec.iscsi);
                 let size = state.volumes.get(&id).map_or(replication.served_size, |volume| volume.size);
-                let service = Service { block_size: replication.block_size, size, iscsi };
+                let count = state.volumes.get(&id).map_or(replication.internal.copies, |it| it.spec.replicas);
+                let service =
+                    Service { block_size: replication.block_size, size, iscsi, is_single: count <= 1 };
                 let mut review = Review {
                     state,
                     responsive,

@@ -96,6 +96,7 @@ impl Review<'_> {
     }
 
     /// Returns the replicas to retain, at most `goal.count`. Lost, drained and overdue replicas are left out.
+    /// So is a replica that would be the only one, on a write-back pool without consent to that.
     ///
     /// The best replica of each zone comes first. The ranking prefers, in this order: a healthy replica, one
     /// that no rebalance moves away, a pool with room, the node of the volume's pod, an in-sync replica, one
@@ -103,7 +104,10 @@ impl Review<'_> {
     pub(super) fn retained(&mut self, goal: &Goal<'_>) -> Vec<ReplicaId> {
         let (state, replication) = (self.state, self.replication);
         let stays = |replica: &&Replica| {
-            !self.is_overdue(replica, goal) && !replica.is_lost() && !state.is_drained(&replica.placement)
+            !self.is_overdue(replica, goal)
+                && !replica.is_lost()
+                && !state.is_drained(&replica.placement)
+                && (goal.count > 1 || !state.bars_single_replicas(&replica.placement))
         };
         let mut ranked: Vec<&Replica> = replication.replicas.iter().filter(stays).collect();
         // A move outlasts an absence of its destination, until that is overdue. The old replica stays in sync

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 mod attachments;
 mod balance;
+mod caches;
 mod cordons;
 mod disks;
 mod failover;
@@ -60,6 +61,7 @@ fn node_spec(unschedulable: bool) -> NodeSpec {
                 layout: PoolLayout::default(),
                 allocation_unit: AllocationUnit::default(),
                 driver: Default::default(),
+                cache: None,
             },
         )]),
         cores: Cores::Count(1),
@@ -135,6 +137,7 @@ fn report(n: u8, from: u8, pool_id: u128, mib: u64, volumes: BTreeMap<VolumeId, 
         disks: BTreeMap::new(),
         problem: None,
         block_size: None,
+        cache: None,
     };
     let observed = NodeObserved { pools: BTreeMap::from([(pool(), seen)]), ..NodeObserved::default() };
     Body::ReportNode(ReportNode {

@@ -55,6 +55,7 @@ fn report() -> Body {
             disks: if number == 0 { disks.clone() } else { BTreeMap::new() },
             problem: Some(problem()),
             block_size: None,
+            cache: None,
         };
         (PoolName::new(format!("p{number}")).unwrap(), observed)
     };
@@ -102,6 +103,7 @@ fn node() -> Body {
         layout: PoolLayout::Striped,
         allocation_unit: AllocationUnit(64 << 10),
         driver: Default::default(),
+        cache: None,
     };
     Body::PutNode {
         name: NodeName::new("n1").unwrap(),

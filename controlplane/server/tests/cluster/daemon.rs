@@ -115,6 +115,7 @@ fn report(revision: u64) -> node::NodeReport {
             expected_id: String::new(),
             reclaimable_bytes: 0,
             block_size_bytes: None,
+            cache: None,
         }],
         endpoints: vec!["127.0.0.1:4420".into()],
         problems: Vec::new(),

@@ -282,6 +282,7 @@ fn node_spec(disk: &str) -> NodeSpec {
         layout: basalt_model::PoolLayout::default(),
         allocation_unit: basalt_model::AllocationUnit::default(),
         driver: Default::default(),
+        cache: None,
     };
     NodeSpec {
         address: [127, 0, 0, 1].into(),

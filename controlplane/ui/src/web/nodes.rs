@@ -82,6 +82,7 @@ pub(super) fn one(state: &State, query: &Query) -> Page {
         (cards_of(state, "node", name))
         (charts(&state.stats, |frame| Some(frame.nodes.get(name)?.io)))
         section { h2 { "Pools" } (table(&POOL_TITLES, pools, "The node has no pool.")) }
+        (caches(node))
         div.columns {
             section { h2 { "Disks" } (disks(node)) }
             section { h2 { "Reactors" } (table(&["Reactor", "Busy", ">Turns/s"], reactors, "No rates yet.")) }
@@ -116,6 +117,25 @@ fn pool_cells(state: &State, node: &Node, name: &PoolName, loads: &BTreeMap<&Pla
         td.number { (load.replicas) }
         (rate_cells(rates(state, node).and_then(|rates| rates.pools.get(name.as_str()).copied())))
     }
+}
+
+/// Returns the section about caches; nothing for a node without any.
+fn caches(node: &Node) -> Markup {
+    let caches = node.observed.pools.iter().filter_map(|(pool, seen)| Some((pool, seen.cache.as_ref()?)));
+    let rows = Vec::from_iter(caches.map(|(pool, cache)| {
+        let state = if node.liveness.is_live() { format!("{:?}", cache.state) } else { "Unknown".into() };
+        html! {
+            td.prose { (pool) @if let Some(problem) = &cache.problem { small { (problem.message) } } }
+            td { (badge(&state)) }
+            td { (format!("{:?}", cache.mode)) }
+            td.number { (size(cache.used)) " of " (size(cache.capacity)) }
+            td.number { (Unit::Ratio.format(cache.hit_percent.map(|percent| f64::from(percent) / 100.0))) }
+            td.number { (size(cache.dirty)) }
+            td.number { (size(cache.cleaned_per_second)) "/s" }
+        }
+    }));
+    let titles = ["Pool", "State", "Mode", ">Used", ">Hit ratio", ">Dirty", ">Cleaning"];
+    html! { @if !rows.is_empty() { section { h2 { "Caches" } (table(&titles, rows, "")) } } }
 }
 
 fn disks(node: &Node) -> Markup {

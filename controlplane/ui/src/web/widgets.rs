@@ -16,7 +16,7 @@ pub(super) fn badge(word: &str) -> Markup {
     let tone = match word {
         "Online" | "Ready" | "Optimized" | "Leader" | "Voter" => "good",
         "Degraded" | "Rebuilding" | "OutOfSync" | "Suspected" | "ReadOnly" | "Warning" | "Unknown" => "warn",
-        "Unavailable" | "Faulted" | "Offline" | "Silent" => "bad",
+        "Unavailable" | "Faulted" | "Offline" | "Silent" | "Lost" => "bad",
         "Creating" | "Deleting" | "Pending" | "Leaving" | "Draining" | "Drained" | "Learner" => "busy",
         _ => "idle",
     };

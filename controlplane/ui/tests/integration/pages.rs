@@ -137,3 +137,23 @@ fn wrong_input_changes_nothing_and_says_why() {
     site.act("purge", id, "confirm=data").has(404, &["no such action"]);
     site.act("grow", VolumeId::from_random(9), "size=1Gi").has(404, &["does not exist"]);
 }
+
+#[test]
+fn a_node_shows_its_caches_if_it_has_any() {
+    let site = Site::start(None);
+    site.load([volume(1, "a")]);
+    assert!(!site.get("node?name=n1").body.contains("Caches"));
+    let mut node = node();
+    node.observed.pools.values_mut().next().unwrap().cache = Some(basalt_model::CacheObserved {
+        state: basalt_model::CacheState::Online,
+        mode: basalt_model::CacheMode::WriteBack,
+        capacity: Bytes(1 << 30),
+        used: Bytes(900 << 20),
+        dirty: Bytes(177 << 20),
+        hit_percent: Some(93),
+        cleaned_per_second: Bytes(0),
+        problem: None,
+    });
+    site.monitor.apply(Event::Node(Box::new(node)));
+    site.get("node?name=n1").has(200, &["Caches", "WriteBack", ">93", ">177"]);
+}

@@ -26,7 +26,7 @@ use crate::node::{
 };
 use crate::policy::PolicyFields;
 use crate::volume::{decode_epoch, decode_observed, encode_epoch};
-use crate::{WireError, decode_problem, keys, nvme, optional_uuid, required, socket, text, uuid};
+use crate::{WireError, cache, decode_problem, keys, nvme, optional_uuid, required, socket, text, uuid};
 
 /// Encodes a node's desired state. Its revision travels in the envelope of the message.
 pub fn encode_desired(desired: &DesiredNode) -> proto::DesiredState {
@@ -108,6 +108,7 @@ fn encode_pool(pool: &DesiredPool) -> proto::DesiredPool {
         layout: encode_layout(pool.layout).into(),
         driver: nvme::encode_driver(pool.driver),
         allocation_unit_bytes: pool.extent_bytes,
+        cache: pool.cache.as_ref().map(cache::encode_desired),
         renewal: pool.renewal.map(|renewal| match renewal {
             Renewal::Proposed => proto::desired_pool::Renewal::Proposed(true),
             Renewal::Replaces(id) => proto::desired_pool::Renewal::Replaces(id.to_string()),
@@ -137,6 +138,8 @@ fn decode_pool(pool: proto::DesiredPool) -> Result<DesiredPool, WireError> {
         disks: pool.disks.into_iter().map(disk).collect(),
         former: Vec::new(),
         checkpoint: 0,
+        cache: pool.cache.map(cache::decode_desired).transpose()?,
+        former_cache: Vec::new(),
     })
 }
 
@@ -355,6 +358,7 @@ fn encode_pool_report(pool: &PoolReport) -> api::PoolStatus {
         block_size_bytes: pool.block_size,
         reclaimable_bytes: pool.reclaimable,
         expected_id: String::new(),
+        cache: pool.cache.as_ref().map(cache::encode_report),
         allocation_unit_bytes: pool.allocation_unit,
         disks: pool.disks.iter().map(disk).collect(),
         problem: pool.problem.as_ref().map(encode_problem),

@@ -56,17 +56,7 @@ fn desired() -> DesiredNode {
         revision: Revision { incarnation: 1, index: 10 },
         cores: Some(Cores::List(vec![0, 2])),
         listeners: vec![listener()],
-        pools: vec![DesiredPool {
-            renewal: Some(basalt_desired::Renewal::Replaces(PoolId::from_random(9))),
-            name: pool.clone(),
-            id: Some(PoolId::from_random(11)),
-            layout: PoolLayout::Striped,
-            extent_bytes: 64 << 10,
-            disks: vec![DesiredDisk { path: "/dev/a".into(), overwrite_foreign_data: false }],
-            former: Vec::new(),
-            checkpoint: 0,
-            driver: DiskDriver::Vfio,
-        }],
+        pools: vec![desired_pool(pool.clone())],
         volumes: vec![volume, restored, snapshot],
         tombstones: vec![Tombstone {
             cluster,
@@ -80,6 +70,22 @@ fn desired() -> DesiredNode {
         unsafe_no_iommu: true,
         sockets: vec![socket_order(id)],
         former_access: Default::default(),
+    }
+}
+
+fn desired_pool(name: String) -> DesiredPool {
+    DesiredPool {
+        renewal: Some(basalt_desired::Renewal::Replaces(PoolId::from_random(9))),
+        name,
+        id: Some(PoolId::from_random(11)),
+        layout: PoolLayout::Striped,
+        extent_bytes: 64 << 10,
+        disks: vec![DesiredDisk { path: "/dev/a".into(), overwrite_foreign_data: false }],
+        former: Vec::new(),
+        checkpoint: 0,
+        cache: Some(crate::cache::tests::spec().desired()),
+        former_cache: Vec::new(),
+        driver: DiskDriver::Vfio,
     }
 }
 
@@ -172,6 +178,7 @@ fn report(id: VolumeId, address: SocketAddr) -> NodeReport {
             capacity: 100,
             used: 10,
             reclaimable: 7,
+            cache: Some(crate::cache::tests::report()),
             block_size: Some(512),
             allocation_unit: 4,
             disks: vec![DiskReport {
@@ -232,6 +239,7 @@ fn reports_arrive_whole() {
     let pool = &observed.pools[&"p1".parse().unwrap()];
     assert_eq!((pool.health, pool.capacity, pool.used), (PoolHealth::ReadOnly, Bytes(100), Bytes(10)));
     assert_eq!((pool.reclaimable, pool.allocation_unit, pool.id), (Bytes(7), Bytes(4), report.pools[0].id));
+    assert_eq!(pool.cache, Some(crate::cache::tests::observed()));
     let disk = &pool.disks[&"/dev/a".parse().unwrap()];
     assert_eq!((disk.health, disk.capacity), (DiskHealth::Offline, Bytes(5)));
     assert_eq!((&disk.problem, &pool.problem), (&Some(problem.clone()), &Some(problem.clone())));

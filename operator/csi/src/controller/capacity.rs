@@ -5,6 +5,7 @@
 //! So the estimate errs on the high side.
 
 use basalt_crds::StorageNode;
+use basalt_crds::cache::Cache;
 use basalt_crds::storage_node::{Pool, PoolState, PoolStatus};
 use basalt_crds::volume::Topology;
 use basalt_model::{Bytes, Claim, OverProvisioning, Room};
@@ -33,7 +34,10 @@ pub(super) async fn get(
     let mut nodes = Api::<StorageNode>::all(call.kube).list(&cached).await.map_err(apiserver)?.items;
     nodes.iter_mut().for_each(|node| node.spec = node.zoned_spec());
     let pools = |node| {
-        eligible_pools(node, &parameters.topology).map(|(pool, status)| free(pool, status, thin)).collect()
+        eligible_pools(node, &parameters.topology)
+            .filter(|(pool, _)| replicas > 1 || !pool.cache.as_ref().is_some_and(Cache::bars_single_replicas))
+            .map(|(pool, status)| free(pool, status, thin))
+            .collect()
     };
     let nodes: Vec<Vec<u64>> = nodes.iter().map(pools).collect();
     // A restore can start with fewer replicas than requested. For an empty volume, `CreateVolume` reports

@@ -183,6 +183,7 @@ impl CreateRequest {
             "size": format_bytes(size),
             "thin": thin.unwrap_or(defaults.thin),
             "encrypted": self.parameters.encrypted,
+            "cache": self.parameters.cache,
             "replicas": self.parameters.replicas_or(defaults.replicas),
             "replication": (*replication != Replication::default()).then_some(replication),
             "topology": (*topology != Topology::default()).then_some(topology),

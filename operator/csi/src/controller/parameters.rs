@@ -19,12 +19,13 @@ pub(super) const ATTACH_ANNOTATION: &str = "basalt.storage/attach";
 /// Annotation of a `Volume` whose class requires authentication.
 pub(super) const AUTHENTICATION_ANNOTATION: &str = "basalt.storage/authentication";
 /// All parameters.
-const NAMES: [&str; 15] = [
+const NAMES: [&str; 16] = [
     ATTACH,
     AUTHENTICATION,
     TRANSPORT,
     "thin",
     "encrypted",
+    "cache",
     "pool",
     "poolLabels",
     "node",
@@ -45,6 +46,7 @@ pub(super) struct Parameters {
     pub(super) authentication: Option<String>,
     pub(super) thin: Option<bool>,
     pub(super) encrypted: bool,
+    pub(super) cache: Option<bool>,
     pub(super) replicas: Option<u8>,
     pub(super) replication: Replication,
     pub(super) topology: Topology,
@@ -80,6 +82,7 @@ impl Parameters {
     pub(super) fn describe(&self, volume: &Volume) -> bool {
         self.thin.is_none_or(|thin| thin == volume.spec.thin)
             && self.encrypted == volume.spec.encrypted
+            && self.cache.unwrap_or(true) == volume.spec.cache.unwrap_or(true)
             && self.replicas.is_none_or(|count| i32::from(count) == volume.spec.replicas)
             && self.replication == volume.spec.replication.clone().unwrap_or_default()
             && self.topology == volume.spec.topology.clone().unwrap_or_default()
@@ -94,6 +97,7 @@ impl Parameters {
             ATTACH | AUTHENTICATION | TRANSPORT => (),
             "thin" => self.thin = Some(value.parse().map_err(|_| "write \"true\" or \"false\"")?),
             "encrypted" => self.encrypted = value.parse().map_err(|_| "write \"true\" or \"false\"")?,
+            "cache" => self.cache = Some(value.parse().map_err(|_| "write \"true\" or \"false\"")?),
             "replicas" => {
                 let count = value.parse().ok().filter(|count| REPLICAS.contains(count));
                 self.replicas = Some(count.ok_or("write \"1\", \"2\" or \"3\"")?);
@@ -166,7 +170,7 @@ mod tests {
             "pool": "p", "poolLabels": "tier=nvme, rack = a", "node": "n",
             "zone": "z", "trashRetention": "0", "csi.storage.k8s.io/pvc/name": "data",
             "replicas": "1", "spreadLabel": "rack", "rebuildBandwidth": "50Mi", "replaceAfter": "1h",
-            "followPod": "true", "authentication": "tls",
+            "followPod": "true", "authentication": "tls", "cache": "false",
         });
         for name in NAMES {
             assert!(all[name].is_string(), "{name}");
@@ -179,6 +183,7 @@ mod tests {
             json!({"node": "n", "pool": "p", "poolLabels": {"tier": "nvme", "rack": "a", ZONE_LABEL: "z"}});
         let expected = Parameters {
             encrypted: true,
+            cache: Some(false),
             attach: Attach::Ublk,
             authentication: Some("tls".to_owned()),
             thin: Some(true),

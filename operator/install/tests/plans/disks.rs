@@ -156,3 +156,11 @@ fn pools_of_people_come_first_and_a_node_has_eight() {
     assert_eq!(claimed(&mut world).split(' ').count(), 8);
     assert!(world.message().contains("it has 8 pools already"));
 }
+
+#[test]
+fn a_cache_disk_is_not_claimed() {
+    let mut world = with_rule(json!({}));
+    let pool = json!({"name": "own", "disks": ["/own"], "cache": {"disks": ["/dev/disk/by-id/nvme0n1"]}});
+    world.observed.storage_nodes[0].spec.pools.push(parse(pool));
+    assert_eq!(claimed(&mut world), "own sda sdb");
+}

@@ -283,6 +283,7 @@ pub fn put_node(name: &str) -> Mutation {
         layout: PoolLayout::default(),
         allocation_unit: AllocationUnit::default(),
         driver: Default::default(),
+        cache: None,
     };
     Mutation::PutNode {
         name: node_name(name),
@@ -353,6 +354,7 @@ pub fn observed(mib: u64) -> NodeObserved {
         disks: BTreeMap::new(),
         problem: None,
         block_size: None,
+        cache: None,
     };
     NodeObserved {
         blank_disks: [].into(),

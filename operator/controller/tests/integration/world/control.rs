@@ -254,6 +254,7 @@ fn daemon_works(held: &mut Held, name: &NodeName) {
         disks: BTreeMap::new(),
         problem: None,
         block_size: None,
+        cache: None,
     };
     // The daemon has carried out every order for the trash.
     let in_trash = desired.trash.iter().map(|order| {

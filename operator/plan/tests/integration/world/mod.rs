@@ -162,6 +162,7 @@ impl World {
                     labels: BTreeMap::new(),
                     over_provisioning_percent: None,
                     driver: Default::default(),
+                    cache: None,
                 }],
                 unschedulable: false,
                 unsafe_no_iommu: false,
@@ -676,6 +677,7 @@ impl Control {
             disks: BTreeMap::new(),
             problem: None,
             block_size: None,
+            cache: None,
         };
         let socket =
             basalt_model::SocketObserved { path: Some("/run/v.sock".to_owned()), ..Default::default() };
