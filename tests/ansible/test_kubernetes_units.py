@@ -64,6 +64,15 @@ def test_settings_become_fields_and_transports_become_listeners():
         grown({}, host(spec={"pools": []}))
 
 
+def test_a_cache_keeps_the_settings_that_the_inventory_leaves_out():
+    cache = {"disks": ["/c"], "mode": None, "dirty_limit_percent": 5}
+    node = host(pools=[{"name": "p", "disks": ["/a"], "cache": cache}])
+    spec, _ = grown({}, node)
+    assert spec["pools"][0]["cache"] == {"disks": ["/c"], "dirtyLimitPercent": 5}
+    spec["pools"][0]["cache"]["mode"] = "WriteThrough"
+    assert grown(spec, node)[0] == spec
+
+
 def test_a_node_is_ready_only_with_its_newest_disk():
     ready = {"type": "Ready", "status": "True"}
     conditions = [{"type": "Synced", "status": "True"}, ready]

@@ -12,6 +12,7 @@ HANDOVER_SECONDS = 4
 PAUSE_SECONDS = 120
 # Reasons of a StorageNode that need a person (docs/reference/reasons.md).
 STUCK_REASONS = {
+    "CacheLost",
     "Conflict",
     "DaemonRefused",
     "DiskHoldsForeignData",

@@ -6,6 +6,13 @@ import copy
 
 from .kube import Json, KubeError
 
+CACHE_OPTIONS: Json = {
+    "disks": {"type": "list", "elements": "str", "required": True},
+    "mode": {"type": "str"},
+    "sequential_cutoff": {"type": "str"},
+    "dirty_limit_percent": {"type": "int"},
+    "allow_single_replicas": {"type": "bool"},
+}
 POOL_OPTIONS: Json = {
     "name": {"type": "str", "required": True},
     "disks": {"type": "list", "elements": "str", "required": True},
@@ -14,10 +21,17 @@ POOL_OPTIONS: Json = {
     "allocation_unit": {"type": "str"},
     "labels": {"type": "dict"},
     "over_provisioning_percent": {"type": "int"},
+    "cache": {"type": "dict", "options": CACHE_OPTIONS},
 }
 # Annotation of a StorageNode with the pool that remove_disk has taken out and is to create again.
 REMAKE = "basalt.storage/ansible-remake-pool"
-FIELDS = {"allocation_unit": "allocationUnit", "over_provisioning_percent": "overProvisioningPercent"}
+FIELDS = {
+    "allocation_unit": "allocationUnit",
+    "over_provisioning_percent": "overProvisioningPercent",
+    "sequential_cutoff": "sequentialCutoff",
+    "dirty_limit_percent": "dirtyLimitPercent",
+    "allow_single_replicas": "allowSingleReplicas",
+}
 
 
 def pool_fields(pool: Json) -> Json:
@@ -28,13 +42,15 @@ def pool_fields(pool: Json) -> Json:
             key: str(value).lower() if isinstance(value, bool) else str(value)
             for key, value in fields["labels"].items()
         }
+    if "cache" in fields:
+        fields["cache"] = pool_fields(fields["cache"])
     return fields
 
 
 def grown(spec: Json, node: Json) -> tuple[Json, list[str]]:
     """Returns a spec with all that the inventory adds or changes, and the disks that the inventory lacks.
 
-    No pool, disk or listener is ever removed.
+    No pool, disk of a pool, cache or listener is ever removed.
     """
     if "pools" in node["spec"]:
         raise KubeError(f"{node['name']}: name the pools in basalt_pools, not in basalt_node_spec")
@@ -62,6 +78,8 @@ def grown(spec: Json, node: Json) -> tuple[Json, list[str]]:
                 f"{absent[0]}. To add a disk, name both. To replace it, run the playbook remove_disk. "
                 f"If only its path has changed, use `kubectl edit storagenode {node['name']}`"
             )
+        if "cache" in wanted:
+            wanted["cache"] = {**pool.get("cache", {}), **wanted["cache"]}
         pool.update(wanted, disks=pool["disks"] + new)
     if pools:
         spec["pools"] = list(pools.values())

@@ -59,6 +59,27 @@ options:
       over_provisioning_percent:
         description: Limit of the total size of thin volumes, from 100 to 10000. A new pool has 400.
         type: int
+      cache:
+        description: Cache on fast disks. A cache that is left out stays as it is.
+        type: dict
+        suboptions:
+          disks:
+            description: Paths of 1 to 8 block devices or files. Required for a new cache.
+            type: list
+            elements: str
+          mode:
+            description: Treatment of writes. A new cache has V(WriteThrough).
+            type: str
+            choices: [WriteThrough, WriteBack, WriteAround, PassThrough]
+          sequential_cutoff:
+            description: Length from which a sequential run bypasses it, or V(0). A new cache has V(128Ki).
+            type: str
+          dirty_limit_percent:
+            description: Share of the cache that may be dirty, from 1 to 70. A new cache has 20.
+            type: int
+          allow_single_replicas:
+            description: Whether volumes with one replica may be on the pool under V(WriteBack).
+            type: bool
   allow_removal:
     description:
       - Whether O(pools) may leave out pools and disks. A pool must be empty to be removed.
@@ -145,6 +166,13 @@ from ansible_collections.basalt.storage.plugins.module_utils.cli import (
     texts,
 )
 
+CACHE: dict[str, Json] = {
+    "disks": {"type": "list", "elements": "str"},
+    "mode": {"type": "str", "choices": ["WriteThrough", "WriteBack", "WriteAround", "PassThrough"]},
+    "sequential_cutoff": {"type": "str"},
+    "dirty_limit_percent": {"type": "int"},
+    "allow_single_replicas": {"type": "bool"},
+}
 POOL: dict[str, Json] = {
     "name": {"type": "str", "required": True},
     "disks": {"type": "list", "elements": "str"},
@@ -153,6 +181,7 @@ POOL: dict[str, Json] = {
     "allocation_unit": {"type": "str"},
     "labels": {"type": "dict"},
     "over_provisioning_percent": {"type": "int"},
+    "cache": {"type": "dict", "options": CACHE},
 }
 LISTENER: dict[str, Json] = {
     "name": {"type": "str"},
@@ -173,13 +202,19 @@ ARGUMENTS: dict[str, Json] = {
 }
 
 
+def pool_fields(pool: Json) -> Json:
+    """Returns an entry of `spec.pools`."""
+    cache = fields(pool["cache"], *CACHE) if pool.get("cache") else None
+    return fields({**pool, "labels": texts(pool["labels"]), "cache": cache}, *POOL)
+
+
 def specification(options: Json) -> Json:
     """Returns the `spec` of a StorageNode."""
     spec = fields(options, "address", "cores", "unschedulable", "unsafe_no_iommu")
     if spec.get("cores", "").isdecimal():
         spec["cores"] = int(spec["cores"])
     if options["pools"] is not None:
-        spec["pools"] = [fields({**it, "labels": texts(it["labels"])}, *POOL) for it in options["pools"]]
+        spec["pools"] = [pool_fields(it) for it in options["pools"]]
     if options["listeners"] is not None:
         spec["listeners"] = [
             {"name": it["transport"], **fields(it, *LISTENER)} for it in options["listeners"]

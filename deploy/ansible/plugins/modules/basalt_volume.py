@@ -41,6 +41,9 @@ options:
   thin:
     description: Whether space is taken on the first write instead of being reserved. Fixed at creation.
     type: bool
+  cache:
+    description: Whether the caches of its pools are used. A new volume uses them.
+    type: bool
   read_only:
     description: Whether writes are refused.
     type: bool
@@ -166,6 +169,7 @@ ARGUMENTS: dict[str, Json] = {
     "replicas": {"type": "int"},
     "allow_removal": {"type": "bool", "default": False},
     "thin": {"type": "bool"},
+    "cache": {"type": "bool"},
     "read_only": {"type": "bool"},
     "allowed_hosts": {"type": "list", "elements": "str"},
     "allowed_hosts_mode": {"type": "str", "default": "exact", "choices": ["exact", "add", "remove"]},
@@ -195,7 +199,7 @@ def specification(options: Json) -> Json:
         "vhost": options["vhost_nodes"] is not None and {"nodes": options["vhost_nodes"]},
     }
     return {
-        **fields(options, "size", "replicas", "thin", "read_only", "transport"),
+        **fields(options, "size", "replicas", "thin", "cache", "read_only", "transport"),
         **fields(options, "volume_id", "preferred_node", "reclaim_policy"),
         **{key: value for key, value in nested.items() if value},
     }
