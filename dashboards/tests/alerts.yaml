@@ -398,3 +398,62 @@ tests:
       exp_annotations:
         summary: Writes to volume full that need new space are refused
         description: The pool of one of its replicas is full. `kubectl describe bv full` says which.
+- name: caches that are lost, offline, stuck, at their limit, and at rest
+  interval: 1m
+  input_series:
+  - {series: 'basalt_daemon_node_info{instance="d",node="n"}', values: '1x70'}
+  - {series: 'basalt_cache_state{instance="d",pool="lost",state="lost"}', values: '1x70'}
+  - {series: 'basalt_cache_dirty_bytes{instance="d",pool="lost"}', values: '99x70'}
+  - {series: 'basalt_cache_dirty_limit_bytes{instance="d",pool="lost"}', values: '100x70'}
+  - {series: 'basalt_cache_cleaned_bytes_total{instance="d",pool="lost"}', values: '0x70'}
+  - {series: 'basalt_cache_state{instance="d",pool="offline",state="offline"}', values: '1x70'}
+  - {series: 'basalt_cache_dirty_bytes{instance="d",pool="offline"}', values: '0x70'}
+  - {series: 'basalt_cache_dirty_limit_bytes{instance="d",pool="offline"}', values: '100x70'}
+  - {series: 'basalt_cache_cleaned_bytes_total{instance="d",pool="offline"}', values: '0x70'}
+  - {series: 'basalt_cache_state{instance="d",pool="stuck",state="draining"}', values: '1x70'}
+  - {series: 'basalt_cache_dirty_bytes{instance="d",pool="stuck"}', values: '5x70'}
+  - {series: 'basalt_cache_dirty_limit_bytes{instance="d",pool="stuck"}', values: '100x70'}
+  - {series: 'basalt_cache_cleaned_bytes_total{instance="d",pool="stuck"}', values: '7x70'}
+  - {series: 'basalt_cache_state{instance="d",pool="busy",state="online"}', values: '1x70'}
+  - {series: 'basalt_cache_dirty_bytes{instance="d",pool="busy"}', values: '99x70'}
+  - {series: 'basalt_cache_dirty_limit_bytes{instance="d",pool="busy"}', values: '100x70'}
+  - {series: 'basalt_cache_cleaned_bytes_total{instance="d",pool="busy"}', values: '0+9x70'}
+  - {series: 'basalt_cache_state{instance="d",pool="calm",state="online"}', values: '1x70'}
+  - {series: 'basalt_cache_dirty_bytes{instance="d",pool="calm"}', values: '5x70'}
+  - {series: 'basalt_cache_dirty_limit_bytes{instance="d",pool="calm"}', values: '100x70'}
+  - {series: 'basalt_cache_cleaned_bytes_total{instance="d",pool="calm"}', values: '7x70'}
+  - {series: 'basalt_cache_state{instance="d",pool="calm",state="lost"}', values: '0x70'}
+  - {series: 'basalt_cache_state{instance="d",pool="calm",state="offline"}', values: '0x70'}
+  alert_rule_test:
+  - {alertname: BasaltCacheLost, eval_time: 30s, exp_alerts: []}
+  - eval_time: 2m
+    alertname: BasaltCacheLost
+    exp_alerts:
+    - exp_labels: {severity: critical, instance: d, node: n, pool: lost}
+      exp_annotations:
+        summary: The cache of pool lost of node n is lost with dirty data
+        description: The pool serves nothing. Bring the cache disks back, or abandon the pool.
+  - {alertname: BasaltCacheOffline, eval_time: 4m, exp_alerts: []}
+  - eval_time: 6m
+    alertname: BasaltCacheOffline
+    exp_alerts:
+    - exp_labels: {severity: warning, instance: d, node: n, pool: offline}
+      exp_annotations:
+        summary: The cache of pool offline of node n is offline
+        description: The pool serves from its slow disks. `kubectl basalt status` says why.
+  - {alertname: BasaltCacheNotCleaned, eval_time: 9m, exp_alerts: []}
+  - eval_time: 20m
+    alertname: BasaltCacheNotCleaned
+    exp_alerts:
+    - exp_labels: {severity: warning, instance: d, node: n, pool: stuck}
+      exp_annotations:
+        summary: The cache of pool stuck of node n is not being cleaned
+        description: Dirty data is due, and none reaches the slow disks. Check them and the daemon's log.
+  - {alertname: BasaltCacheDirtyLimitReached, eval_time: 59m, exp_alerts: []}
+  - eval_time: 62m
+    alertname: BasaltCacheDirtyLimitReached
+    exp_alerts:
+    - exp_labels: {severity: warning, instance: d, node: n, pool: busy}
+      exp_annotations:
+        summary: The cache of pool busy of node n stays at its dirty limit
+        description: Hosts write faster than the slow disks take the data. Add disks, or move volumes away.
