@@ -2,7 +2,7 @@ use std::fmt;
 use std::num::NonZeroU16;
 use std::ops::BitOr;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU16, AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use basalt_ids::Epoch;
 use basalt_reactor::{DiskError, Handle};
@@ -380,6 +380,19 @@ pub trait BlockDevice: Send + Sync + fmt::Debug {
     /// # Errors
     /// The cause; nothing is held then.
     fn open(&self, handle: &Handle) -> Result<Box<dyn Channel>, OpenError>;
+
+    /// A queue pair whose requests do not fill a cache while `uncached` is set. Other devices ignore that.
+    ///
+    /// # Errors
+    /// As [`BlockDevice::open`].
+    fn open_with_hint(
+        &self,
+        handle: &Handle,
+        uncached: &Arc<AtomicBool>,
+    ) -> Result<Box<dyn Channel>, OpenError> {
+        let _: &AtomicBool = uncached;
+        self.open(handle)
+    }
 
     /// A queue pair for one reactor on behalf of an association that was opened at `epoch`. Once a higher
     /// epoch is raised, every request ends with [`crate::IoError::Fenced`]. Layers open the device below in

@@ -187,6 +187,7 @@ impl Cluster {
             disks: BTreeMap::new(),
             problem: None,
             block_size: None,
+            cache: None,
         };
         let path = PathObserved {
             node: desired.node.parse()?,
@@ -280,6 +281,7 @@ pub(crate) fn node_spec(
         layout: Default::default(),
         allocation_unit: Default::default(),
         driver: Default::default(),
+        cache: None,
     };
     Ok(NodeSpec {
         listeners: vec![Listener { transport: Transport::Tcp, bind: address, advertise: address }],

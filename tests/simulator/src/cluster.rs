@@ -257,6 +257,7 @@ pub(crate) fn node_spec(data: &Data, number: usize) -> NodeSpec {
                 layout: PoolLayout::default(),
                 allocation_unit: AllocationUnit::default(),
                 driver: Default::default(),
+                cache: None,
             },
         )]),
         cores: Cores::Count(1),

@@ -37,6 +37,18 @@ const RECOVERY_MAX: Duration = Duration::from_secs(120);
 /// # Errors
 /// Violation of a rule.
 pub fn run(seed: Seed) -> Result<Tally, Violation> {
+    play(seed, false)
+}
+
+/// Runs it with caches that come, change and go.
+///
+/// # Errors
+/// Violation of a rule.
+pub fn run_cached(seed: Seed) -> Result<Tally, Violation> {
+    play(seed, true)
+}
+
+fn play(seed: Seed, has_caches: bool) -> Result<Tally, Violation> {
     let mut random = SeededRandom::new(seed.0 ^ 0xda7a);
     let (nodes, hosts) = (1 + random.below(2), 1 + random.below(2));
     let count = |number| usize::try_from(number).unwrap_or(1);
@@ -44,6 +56,9 @@ pub fn run(seed: Seed) -> Result<Tally, Violation> {
     let mut disk_random = SeededRandom::new(seed.0 ^ 0xd15c);
     if disk_random.chance(1, 4) {
         world.let_disks_come_and_go(disk_random);
+    }
+    if has_caches {
+        world.plan_caches(&mut random);
     }
     for number in 0..world.nodes.len() {
         world.start_node(number);

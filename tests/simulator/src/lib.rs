@@ -14,6 +14,7 @@
 pub mod attach;
 pub mod batch;
 pub mod blocks;
+pub mod cache;
 pub mod catalogue;
 pub mod cluster;
 pub mod control;

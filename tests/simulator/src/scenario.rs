@@ -1,7 +1,7 @@
 //! Scenarios, and the choice of one for each seed.
 
 use crate::run::{Scenario, Seed};
-use crate::{attach, cluster, control, data, iscsi, nvme, rdma, replication, vhost};
+use crate::{attach, cache, cluster, control, data, iscsi, nvme, rdma, replication, vhost};
 
 /// Control plane: members, clients, and stand-ins for daemons.
 const CONTROL: Scenario = Scenario { name: "control", run: control::run };
@@ -14,6 +14,12 @@ const CLUSTER: Scenario = Scenario { name: "cluster", run: cluster::run };
 
 /// Attachments of one volume. Runs only when it is named.
 const ATTACH: Scenario = Scenario { name: "attach", run: attach::run };
+
+/// A cache alone. Runs only when it is named.
+const CACHE: Scenario = Scenario { name: "cache", run: cache::run };
+
+/// The data plane with caches. Runs only when it is named.
+const CACHED_POOLS: Scenario = Scenario { name: "cached-pools", run: data::run_cached };
 
 /// Initiators of an iSCSI target. Runs only when it is named.
 const ISCSI: Scenario = Scenario { name: "iscsi", run: iscsi::run };
@@ -34,7 +40,7 @@ const VHOST_SCSI: Scenario = Scenario { name: "vhost-scsi", run: |seed| Ok(vhost
 
 /// All scenarios.
 pub const ALL: &[Scenario] =
-    &[CONTROL, DATA, CLUSTER, ATTACH, ISCSI, NVME, RDMA, REPLICATION, VHOST, VHOST_SCSI];
+    &[CONTROL, DATA, CLUSTER, ATTACH, CACHE, CACHED_POOLS, ISCSI, NVME, RDMA, REPLICATION, VHOST, VHOST_SCSI];
 
 /// Scenarios in rotation, indexed by the seed modulo their number.
 const TURNS: &[Scenario] = &[CONTROL, DATA, CONTROL, DATA, CLUSTER];
@@ -56,6 +62,8 @@ pub fn exercising(bug: &str, folder: &str) -> Vec<Scenario> {
         vec![REPLICATION]
     } else if bug.starts_with("attachment") {
         vec![ATTACH]
+    } else if folder == cache::FOLDER {
+        vec![CACHE]
     } else if folder == iscsi::FOLDER {
         vec![ISCSI]
     } else if folder.starts_with("controlplane") {

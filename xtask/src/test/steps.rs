@@ -19,9 +19,11 @@ const TCP_TESTS: &str = "kind(test) & (package(basalt-reactor) | package(basalt-
 
 /// Seeds of each scenario in a quick and in a long run. The scenario without a name is all those that take
 /// turns.
-const SEEDS: [(&str, u32, u32); 8] = [
+const SEEDS: [(&str, u32, u32); 10] = [
     ("", 30, 300),
     ("attach", 4, 20),
+    ("cache", 6, 40),
+    ("cached-pools", 6, 40),
     ("replication", 54, 200),
     ("nvme", 10, 100),
     ("vhost", 4, 20),

@@ -46,6 +46,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("stream", &["clock", "dma", "reactor"]),
     ("tls", &["dma", "reactor", "stream"]),
     ("bdev", &["clock", "dma", "ids", "reactor"]),
+    ("cache", &["bdev", "clock", "dma", "reactor"]),
     ("crypt", &["bdev", "clock", "dma", "ids", "reactor"]),
     ("device-mem", &["bdev", "clock", "dma", "reactor"]),
     ("device-nvme", &["bdev", "clock", "dma", "nvme-wire", "reactor"]),
@@ -156,6 +157,7 @@ const ARROWS: &[(&str, &[&str])] = &[
         "agent",
         &[
             "bdev",
+            "cache",
             "clock",
             "crypt",
             "desired",
@@ -196,6 +198,7 @@ const ARROWS: &[(&str, &[&str])] = &[
         &[
             "agent",
             "bdev",
+            "cache",
             "clock",
             "desired",
             "device-mem",
@@ -252,6 +255,7 @@ const ARROWS: &[(&str, &[&str])] = &[
         &[
             "agent",
             "bdev",
+            "cache",
             "client",
             "clock",
             "core",
@@ -287,6 +291,7 @@ const ARROWS: &[(&str, &[&str])] = &[
         &[
             "agent",
             "bdev",
+            "cache",
             "client",
             "clock",
             "core",

@@ -205,7 +205,7 @@ impl DiskChannels {
         let channel = &mut self.channels[disk];
         if channel.is_none() {
             let device = self.volume.pool.device(disk).ok_or(OpenError::DeviceGone)?;
-            *channel = Some(device.open(&self.handle)?);
+            *channel = Some(device.open_with_hint(&self.handle, &self.volume.uncached)?);
         }
         channel.as_mut().ok_or(OpenError::DeviceGone)
     }

@@ -121,7 +121,7 @@ impl DiskIo {
         }
     }
 
-    fn fault(&self, operation: &'static str) -> impl Fn(IoError) -> DiskFault {
+    pub(crate) fn fault(&self, operation: &'static str) -> impl Fn(IoError) -> DiskFault {
         move |error| DiskFault { disk: self.name.clone(), operation, source: error.into() }
     }
 
@@ -340,8 +340,9 @@ fn better(
     }
     match (a, b) {
         (Ok(a), Ok(b)) => {
-            let read_only = a.read_only || b.read_only;
-            Ok(Superblock { read_only, ..if a.sequence > b.sequence { a } else { b } })
+            // The label is stored in slot 0 first. While only one slot has it, it is still true.
+            let (read_only, cache) = (a.read_only || b.read_only, a.cache.or(b.cache));
+            Ok(Superblock { read_only, cache, ..if a.sequence > b.sequence { a } else { b } })
         }
         (Ok(found), Err(_)) | (Err(_), Ok(found)) => Ok(found),
         (Err(SuperblockError::Absent), Err(error)) | (Err(error), Err(_)) => Err(error),

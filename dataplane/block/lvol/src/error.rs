@@ -246,8 +246,10 @@ impl From<DiskFault> for ImportError {
 /// Reason why a pool is read-only.
 #[derive(Clone, Debug, Error)]
 pub enum ReadOnlyReason {
-    /// A disk has ro-compat features that this program does not know.
-    #[error("the pool uses features that this program does not know; use a newer version")]
+    /// A disk has ro-compat features that this program does not know, or the pool was opened without its cache.
+    #[error(
+        "the pool has a cache, or uses features that this program does not know; remove the cache, or use a newer version"
+    )]
     UnknownFeature,
     /// Metadata could not be read. The next checkpoint would record the affected volumes as damaged, although
     /// a later read may succeed.

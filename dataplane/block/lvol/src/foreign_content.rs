@@ -61,6 +61,7 @@ impl fmt::Display for ForeignContent {
 const MARKS: &[(usize, &[u8], &str)] = &[
     (512, b"EFI PART", "a GPT partition table"),
     (4096, b"EFI PART", "a GPT partition table"),
+    (8, b"BASALT-CACHE-LOG", "the cache of a Basalt pool"),
     (0, b"SPDKBLOB", "an SPDK blobstore"),
     (0, b"bluestore block device", "a Ceph OSD"),
     (0, b"LUKS\xba\xbe", "a LUKS volume"),

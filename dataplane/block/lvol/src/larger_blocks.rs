@@ -1,6 +1,7 @@
 //! Larger blocks: a device that emulates the logical block of its pool on a device with smaller blocks.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use basalt_bdev::provider::{BlockDevice, Channel, Completion, DeviceInfo, DeviceState, OpenError, Rejected};
 use basalt_bdev::{BlockCount, BlockSize, Lba, Request};
@@ -48,8 +49,16 @@ impl BlockDevice for LargerBlocks {
     }
 
     fn open(&self, handle: &Handle) -> Result<Box<dyn Channel>, OpenError> {
+        self.open_with_hint(handle, &Arc::default())
+    }
+
+    fn open_with_hint(
+        &self,
+        handle: &Handle,
+        uncached: &Arc<AtomicBool>,
+    ) -> Result<Box<dyn Channel>, OpenError> {
         let shift = self.info.block_size().shift() - self.inner.info().block_size().shift();
-        Ok(Box::new(LargerBlocksChannel { inner: self.inner.open(handle)?, shift }))
+        Ok(Box::new(LargerBlocksChannel { inner: self.inner.open_with_hint(handle, uncached)?, shift }))
     }
 }
 

@@ -34,7 +34,7 @@ pub use root::{
     DIRECTORY_RECORDS, DirectoryRecord, DiskRecord, Root, RootError, TwinPointer, decode_directory,
     encode_directory,
 };
-pub use superblock::{DiskGeometry, Role, SUPERBLOCK_BYTES, Superblock, SuperblockError};
+pub use superblock::{CacheLabel, DiskGeometry, Role, SUPERBLOCK_BYTES, Superblock, SuperblockError};
 pub use volume::{
     DamageReason, HISTORY_MAX, HistoryEntry, MapRoot, Membership, NAME_BYTES_MAX, NQN_BYTES_MAX,
     ReplicaRecord, SERIAL_BYTES, VolumeFlags, VolumeIdentity, VolumeRecord,

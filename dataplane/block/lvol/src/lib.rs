@@ -17,6 +17,7 @@
 //!
 //! Begin reading with [`Pool`] for the owner, or with `channel` for the path of a request.
 
+mod cache_label;
 mod channel;
 mod deferred_frees;
 mod disk;
@@ -43,6 +44,7 @@ mod split_payload;
 mod volume;
 mod volume_shared;
 
+pub use cache_label::{patch_cache_label, store_cache_label};
 pub use disk::{DiskContent, PoolDisk, examine, wipe};
 pub use error::{
     CreateError, DifferenceError, DiskFault, DiskRefusal, FaultCause, GrowError, ImportError, MixedBlocks,

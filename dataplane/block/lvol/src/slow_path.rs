@@ -263,7 +263,8 @@ impl SlowPath {
             return Ok(channel.clone());
         }
         let device = self.volume.pool.device(disk).ok_or(IoError::DeviceGone)?;
-        let channel = device.open(&self.handle).map_err(|_| IoError::DeviceGone)?;
+        let channel =
+            device.open_with_hint(&self.handle, &self.volume.uncached).map_err(|_| IoError::DeviceGone)?;
         let channel = AsyncChannel::new(&self.handle, channel);
         disks[disk] = Some(channel.clone());
         Ok(channel)

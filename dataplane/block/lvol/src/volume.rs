@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use basalt_bdev::provider::{
     BlockDevice, Capabilities, Channel, DeviceInfo, DeviceState, EpochError, OpenError,
@@ -47,6 +48,11 @@ impl LogicalVolume {
     #[must_use]
     pub fn id(&self) -> VolumeId {
         self.shared.id
+    }
+
+    /// Sets whether its requests pass a cache below the pool by. This is not stored.
+    pub fn set_uncached(&self, uncached: bool) {
+        self.shared().uncached.store(uncached, Ordering::Relaxed);
     }
 
     /// Refuses all further requests.

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use basalt_bdev::provider::{DeviceInfo, DeviceState};
 use basalt_bdev::{IoError, Lba};
@@ -45,6 +45,8 @@ pub(crate) struct VolumeShared {
     /// Fence counter: incremented by each fence. A channel that was opened at a lower value is fenced.
     pub(crate) fence_count: AtomicU64,
     pub(crate) raised_epoch: RaisedEpoch,
+    /// True while its requests are not to fill a cache below the pool.
+    pub(crate) uncached: Arc<AtomicBool>,
     pub(crate) thick: bool,
     extent_shift: u32,
     chunk_shift: u32,
@@ -71,6 +73,7 @@ impl VolumeShared {
             disks_used: AtomicU64::new(disks_used),
             fence_count: AtomicU64::new(0),
             raised_epoch: RaisedEpoch::new(record.epoch),
+            uncached: Arc::default(),
             thick: record.flags.thick,
             extent_shift: shift(pool.extent_bytes),
             chunk_shift: shift(pool.extent_bytes / CHUNKS as u64),

@@ -55,6 +55,6 @@ pub use basalt_mirror::{MirrorSettings, MirrorStats};
 pub use basalt_replica_wire::LocalFuture;
 pub use config::AgentConfig;
 pub use layers::{Build, LayerBuilder, LayerRequest, Metering, Place};
-pub use pools::PoolCounts;
+pub use pools::{PoolCounts, cache_settings};
 pub use ports::{DiskBinding, DiskOpener, OpenFailure, Ports, Reporter, StateStore, StoreError};
 pub use replication::MirrorCounts;

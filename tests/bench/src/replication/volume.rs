@@ -273,6 +273,8 @@ fn node_order(index: u64, volumes: Vec<DesiredVolume>) -> DesiredNode {
         former: Vec::new(),
         checkpoint: 0,
         driver: Default::default(),
+        cache: None,
+        former_cache: Vec::new(),
     };
     DesiredNode {
         cluster: ClusterId::from_random(1),

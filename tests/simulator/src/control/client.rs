@@ -100,6 +100,7 @@ pub fn node_spec(pool: &PoolName, port: u16, token: Token) -> NodeSpec {
                 layout: PoolLayout::default(),
                 allocation_unit: AllocationUnit::default(),
                 driver: Default::default(),
+                cache: None,
             },
         )]),
         cores: Cores::Count(1),

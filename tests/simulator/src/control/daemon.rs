@@ -173,6 +173,7 @@ impl StandIn {
             disks: BTreeMap::new(),
             problem: None,
             block_size: None,
+            cache: None,
         };
         let pools = if self.has_pool { BTreeMap::from([(self.pool.clone(), pool)]) } else { BTreeMap::new() };
         NodeObserved {

@@ -5,6 +5,7 @@ use crate::data::world::{Later, Used, World};
 use crate::event;
 use basalt_agent::Provision;
 use basalt_clock::{Random, SeededRandom};
+use basalt_desired::{CacheMode, DesiredCache};
 use basalt_lvol::id::{Epoch, Generation, VolumeId};
 use basalt_reactor::sim::{Chance, DiskFaults};
 use std::time::Duration;
@@ -128,6 +129,25 @@ impl World {
             for _ in 0..1 + self.disk_random.below(4) {
                 after += Duration::from_millis(self.disk_random.within(500..8_000));
                 self.later(after, Later::DiskAway(number));
+            }
+        }
+    }
+
+    /// Gives each node two fast disks, which meet the faults of all disks, and plans the changes of its cache.
+    pub fn plan_caches(&mut self, random: &mut SeededRandom) {
+        for number in 0..self.nodes.len() {
+            let paths = ["/dev/fast0", "/dev/fast1"].map(str::to_owned);
+            let node = self.fleet.node(self.nodes[number].machine);
+            paths.iter().for_each(|path| self.fleet.world.create_disk(node, path, 16 << 20));
+            self.disks[number].extend(paths.clone());
+            let mut after = Duration::ZERO;
+            for _ in 0..12 {
+                let disks = paths[..1 + usize::from(random.chance(1, 5))].to_vec();
+                let mode = if random.chance(3, 4) { CacheMode::WriteBack } else { CacheMode::WriteThrough };
+                let cache =
+                    DesiredCache { disks, mode, sequential_cutoff: 128 << 10, dirty_limit_percent: 50 };
+                self.later(after, Later::SetCache(number, random.chance(5, 6).then_some(cache)));
+                after += Duration::from_millis(random.below(6_000));
             }
         }
     }

@@ -40,6 +40,8 @@ impl Script {
             former: Vec::new(),
             checkpoint: 0,
             driver: Default::default(),
+            cache: None,
+            former_cache: Vec::new(),
         };
         let desired = DesiredNode {
             cluster: ClusterId(Uuid::from_u128(u128::from(random.next_u64()))),
@@ -79,6 +81,12 @@ impl Script {
             pool.disks.push(DesiredDisk { path, overwrite_foreign_data: false });
             self.changed();
         }
+    }
+
+    /// Sets or removes the pool's cache.
+    pub fn set_cache(&mut self, cache: Option<basalt_desired::DesiredCache>) {
+        self.desired.pools[0].cache = cache;
+        self.changed();
     }
 
     /// Adds a volume.

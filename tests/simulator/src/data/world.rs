@@ -124,6 +124,8 @@ pub enum Later {
     DiskBack(usize),
     /// A disk is added to the pool in a node's desired state.
     NameDisk(usize, String),
+    /// The cache of a node's pool is changed.
+    SetCache(usize, Option<basalt_desired::DesiredCache>),
     /// A node can persist its desired state again.
     StoreWorks(usize),
     /// A volume is listed in a node's desired state again.
@@ -379,6 +381,7 @@ impl World {
             }
             Later::DiskAway(number) => self.take_disk(number),
             Later::DiskBack(number) => self.bring_disks(number),
+            Later::SetCache(number, cache) => self.scripts[number].set_cache(cache),
             Later::NameDisk(number, path) => {
                 event!("node {number} is told of {path}");
                 self.scripts[number].name_disk(path);

@@ -32,9 +32,11 @@ const MEMBER_BYTES_MIN: u64 = 4 << 20;
 const RO_COMPAT_REPLICAS: u64 = 1 << 1;
 /// Incompat feature: the pool holds encrypted volumes.
 const INCOMPAT_KEYS: u64 = 1 << 1;
+/// Ro-compat feature: the pool has a cache. Incompat feature: that cache may hold dirty data.
+const FEATURE_CACHE: u64 = 1 << 2;
 /// Feature bits that this code knows, by word.
-const KNOWN_RO_COMPAT: u64 = RO_COMPAT_REPLICAS;
-const KNOWN_INCOMPAT: u64 = INCOMPAT_KEYS;
+const KNOWN_RO_COMPAT: u64 = RO_COMPAT_REPLICAS | FEATURE_CACHE;
+const KNOWN_INCOMPAT: u64 = INCOMPAT_KEYS | FEATURE_CACHE;
 
 /// Byte map in docs/internals/disk-format.md, "Superblock".
 #[derive(FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
@@ -66,7 +68,9 @@ struct Raw {
     root: RawTwin,
     exported: U32,
     last_import: U32,
-    reserved: [u8; 256],
+    cache_id: [u8; 16],
+    cache_generation: U64,
+    reserved: [u8; 232],
     checksum: U64,
 }
 
@@ -229,6 +233,19 @@ pub struct Superblock {
     pub has_keys: bool,
     /// The disk has an unknown ro-compat feature: the pool may be read and not changed.
     pub read_only: bool,
+    /// Cache of the pool, on its lead. [`Superblock::encode`] leaves it out.
+    pub cache: Option<CacheLabel>,
+}
+
+/// Label that names a pool's cache.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CacheLabel {
+    /// Random id of the cache.
+    pub id: [u8; 16],
+    /// Number of times that the cache was opened.
+    pub generation: u64,
+    /// True if the disks may be outdated without the cache.
+    pub dirty: bool,
 }
 
 /// Reason why a superblock cannot be used.
@@ -250,6 +267,11 @@ pub enum SuperblockError {
         "the disk uses features that this program does not know (incompat bits {0:#x}); use a newer version"
     )]
     Incompatible(u64),
+    /// The pool was opened without its cache, which may hold dirty data.
+    #[error(
+        "the pool's newest data is in its cache; remove the cache from the pool, and wait until it has drained"
+    )]
+    DirtyCache,
     /// The disk names an encryption key.
     #[error("the disk is encrypted, which this program cannot read; use a newer version")]
     Encrypted,
@@ -263,7 +285,7 @@ impl SuperblockError {
     /// be used instead.
     pub fn is_foreign(&self) -> bool {
         match self {
-            Self::Version(_) | Self::Incompatible(_) | Self::Encrypted => true,
+            Self::Version(_) | Self::Incompatible(_) | Self::DirtyCache | Self::Encrypted => true,
             Self::Absent | Self::Checksum | Self::Field(_) => false,
         }
     }
@@ -320,7 +342,28 @@ impl Superblock {
             has_replicas: raw.ro_compat.get() & RO_COMPAT_REPLICAS != 0,
             has_keys: raw.incompat.get() & INCOMPAT_KEYS != 0,
             read_only: raw.ro_compat.get() & !KNOWN_RO_COMPAT != 0,
+            cache: ((raw.ro_compat.get() | raw.incompat.get()) & FEATURE_CACHE != 0).then_some(CacheLabel {
+                id: raw.cache_id,
+                generation: raw.cache_generation.get(),
+                dirty: raw.incompat.get() & FEATURE_CACHE != 0,
+            }),
         })
+    }
+
+    /// Sets or removes the cache's label in a sector, if that is an intact superblock.
+    pub(crate) fn set_cache_label(sector: &mut [u8], label: Option<CacheLabel>) {
+        let sum = |raw: &Raw| U64::new(checksum(&raw.as_bytes()[..CHECKSUM_OFFSET]));
+        let Some(raw) = Raw::mut_from_bytes(sector).ok().filter(|raw| raw.checksum == sum(raw)) else {
+            return;
+        };
+        let with = |word: U64, is_set| {
+            U64::new(word.get() & !FEATURE_CACHE | if is_set { FEATURE_CACHE } else { 0 })
+        };
+        raw.ro_compat = with(raw.ro_compat, label.is_some());
+        raw.incompat = with(raw.incompat, label.is_some_and(|label| label.dirty));
+        (raw.cache_id, raw.cache_generation) =
+            label.map(|label| (label.id, label.generation.into())).unwrap_or_default();
+        raw.checksum = sum(raw);
     }
 
     /// Encodes the page for a slot.
@@ -361,7 +404,9 @@ impl Superblock {
             root: RawTwin::of(self.root),
             exported: U32::new(u32::from(self.exported)),
             last_import: self.last_import.into(),
-            reserved: [0; 256],
+            cache_id: [0; 16],
+            cache_generation: U64::ZERO,
+            reserved: [0; 232],
             checksum: U64::ZERO,
         };
         raw.checksum = checksum(&raw.as_bytes()[..CHECKSUM_OFFSET]).into();
@@ -423,6 +468,7 @@ mod tests {
             last_import: 0,
             has_replicas: false,
             has_keys: false,
+            cache: None,
             read_only: false,
         }
     }
@@ -481,8 +527,8 @@ mod tests {
         assert_eq!(Superblock::decode(&compat, 1), Ok(lead()));
         let ro_compat = patched(&lead(), 32, &[1]);
         assert!(Superblock::decode(&ro_compat, 1).unwrap().read_only);
-        let incompat = patched(&lead(), 40, &[4]);
-        assert_eq!(Superblock::decode(&incompat, 1), Err(SuperblockError::Incompatible(4)));
+        let incompat = patched(&lead(), 40, &[8]);
+        assert_eq!(Superblock::decode(&incompat, 1), Err(SuperblockError::Incompatible(8)));
         let encrypted = patched(&lead(), 96, &[0x40]);
         assert_eq!(Superblock::decode(&encrypted, 1), Err(SuperblockError::Encrypted));
     }

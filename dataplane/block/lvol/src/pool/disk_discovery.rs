@@ -9,7 +9,7 @@ use basalt_reactor::Handle;
 use crate::disk::{DiskContent, DiskIo, PoolDisk};
 use crate::error::{DiskRefusal, ImportError};
 use crate::id::ClusterId;
-use crate::layout::{DiskRecord, Superblock};
+use crate::layout::{DiskRecord, Superblock, SuperblockError};
 
 /// Open disk of a pool of this cluster.
 pub(super) struct DiscoveredDisk {
@@ -28,7 +28,7 @@ impl DiscoveredDisk {
         // is read here may be lost later.
         io.flush().await?;
         let disk = io.name.clone();
-        let superblock = match io.examine().await? {
+        let mut superblock = match io.examine().await? {
             DiskContent::Pool(superblock) => *superblock,
             DiskContent::Blank => return Err(DiskRefusal::Blank { disk }),
             DiskContent::Foreign(content) => return Err(DiskRefusal::Foreign { disk, content }),
@@ -37,6 +37,10 @@ impl DiscoveredDisk {
         if superblock.cluster != cluster {
             return Err(DiskRefusal::OtherCluster { disk, cluster: superblock.cluster });
         }
+        if superblock.cache.is_some_and(|label| label.dirty) {
+            return Err(DiskRefusal::Unusable { disk, source: SuperblockError::DirtyCache });
+        }
+        superblock.read_only |= superblock.cache.is_some();
         if io.bytes() < superblock.geometry.device_bytes {
             let (bytes, expected) = (io.bytes(), superblock.geometry.device_bytes);
             return Err(DiskRefusal::Shrunk { disk, bytes, expected });

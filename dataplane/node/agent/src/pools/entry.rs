@@ -1,11 +1,14 @@
 //! State of one pool, and its differences from the desired state.
 
+use std::rc::Rc;
+
 use basalt_desired::{
     DesiredDisk, DesiredPool, DiskDriver, DiskHealth, DiskReport, Problem, Reason, Renewal,
 };
 use basalt_ids::VolumeId;
 use basalt_lvol::{Pool, PoolHealth, ReadOnlyReason};
 
+use super::cache::PoolCache;
 use super::disk_health::DiskWatch;
 
 /// Pool that is open or has failed to open.
@@ -26,6 +29,9 @@ pub(super) struct PoolEntry {
     pub(super) unallocated: bool,
     /// Problem that did not prevent the pool from opening.
     pub(super) problem: Option<Problem>,
+    pub(super) cache: Rc<PoolCache>,
+    /// Loss of a dirty cache in service. The pool stays closed, or a bad block would make it come and go.
+    pub(super) cache_loss: Option<Problem>,
 }
 
 impl PoolEntry {
@@ -44,6 +50,7 @@ impl PoolEntry {
         self.pool.as_ref().is_none_or(needs_resumption)
             || self.needs_reopening(wanted)
             || self.unallocated
+            || self.cache.is_pending(wanted)
             || self.awaits_renewal(wanted)
             || self.new_disks(wanted).next().is_some()
     }
@@ -77,6 +84,9 @@ impl PoolEntry {
 
     /// True if the open pool is to be reopened as soon as its disks allow it.
     pub(super) fn needs_reopening(&self, wanted: &DesiredPool) -> bool {
+        if self.cache.state().is_some() {
+            return self.cache.loss().is_some();
+        }
         // With another id or other disks, the same pool might not be found again.
         let same = self.pool.as_ref().is_some_and(|pool| wanted.id == Some(pool.id()))
             && self.watches.iter().all(|watch| watch.is_removed() || is_listed(wanted, watch.path()));

@@ -7,6 +7,7 @@ use basalt_lvol::layout::{Role, Superblock};
 use basalt_lvol::{DiskContent, DiskRefusal, GrowError, NewPoolDisk, Pool, PoolDisk, PoolHealth, examine};
 use basalt_reactor::Handle;
 
+use super::cache::PoolCache;
 use super::disk_health::DiskWatch;
 use super::open::open_disk;
 use super::open_error::OpenError;
@@ -17,6 +18,7 @@ pub(super) async fn add_disk(
     handle: &Handle,
     opener: &dyn DiskOpener,
     pool: &Pool,
+    cache: &PoolCache,
     wanted: &DesiredDisk,
     binding: &DiskBinding,
     renewal: Option<Renewal>,
@@ -24,7 +26,10 @@ pub(super) async fn add_disk(
     let (device, mut report) = open_disk(opener, &wanted.path, true, binding).await;
     if let Some(device) = device {
         let watch = DiskWatch::new(wanted.path.clone(), Arc::clone(&device.device));
-        match add_opened(handle, pool, device, wanted.overwrite_foreign_data, renewal).await {
+        let added =
+            add_opened(handle, pool, cache.wrap(device), wanted.overwrite_foreign_data, renewal).await;
+        cache.follow(pool);
+        match added {
             Ok(()) => {
                 tracing::info!(disk = wanted.path, pool = pool.name(), "added a disk to the pool");
                 return (Some(watch), report);

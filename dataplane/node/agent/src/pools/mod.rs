@@ -10,6 +10,7 @@
 //!
 //! This module knows no volumes: its caller withdraws them before a pool closes.
 
+mod cache;
 mod disk_health;
 mod entry;
 mod growth;
@@ -34,10 +35,12 @@ use basalt_lvol::{
 use basalt_reactor::{DiskError, Handle};
 use basalt_replica::{discard_partial_copies, is_copied};
 
+use self::cache::PoolCache;
+pub use self::cache::cache_settings;
 use self::disk_health::{DiskWatch, POLL_INTERVAL, PROBE_INTERVAL, add_nvme, probe};
 use self::entry::PoolEntry;
 pub(crate) use self::entry::needs_resumption;
-use self::open::{open_disk, open_disks, open_pool};
+use self::open::{Opening, open_disk, open_disks, open_pool};
 use self::open_error::OpenError;
 use self::usage::Usage;
 pub(crate) use self::usage::space_of;
@@ -58,6 +61,8 @@ pub struct PoolCounts {
     pub scrub: ScrubStatus,
     /// Time since the last complete scrub.
     pub scrubbed: Option<Duration>,
+    /// Figures of its cache, while that is in service.
+    pub cache: Option<basalt_cache::Stats>,
 }
 
 /// Pools that are open or have failed to open.
@@ -128,7 +133,11 @@ impl Pools {
         wanted: &DesiredPool,
         desired: &DesiredNode,
     ) -> Result<(Pool, Option<Problem>), ReconcileError> {
-        let name = wanted.name.as_str();
+        let (name, cache) = (wanted.name.as_str(), Rc::<PoolCache>::default());
+        if let Some(loss) = wanted.id.and_then(|_| self.entry(name)?.cache_loss.clone()) {
+            return Err(loss.into());
+        }
+        let opening = Opening { handle: &self.handle, opener: &*self.disks, cache: &cache, wanted, desired };
         let binding = DiskBinding::new(desired, wanted.driver);
         let (devices, mut reports) = open_disks(&*self.disks, wanted, &binding).await;
         let offered = devices.iter().map(|disk| disk.name.clone()).collect();
@@ -140,9 +149,7 @@ impl Pools {
         let opened = match &missing {
             // A new pool is never created from only some of its disks.
             Some(problem) if wanted.id.is_none() || is_early => Err(OpenError::of(problem.clone())),
-            _ => open_pool(&self.handle, wanted, desired, devices)
-                .await
-                .and_then(|pool| self.check_unique(name, pool)),
+            _ => open_pool(&opening, devices).await.and_then(|pool| self.check_unique(name, pool)),
         };
         let pool = match opened {
             Ok(pool) => pool,
@@ -161,6 +168,8 @@ impl Pools {
         // Disks that the pool does not know yet are added by the next job.
         let names: Vec<_> = pool.disks().into_iter().filter_map(|disk| disk.name).collect();
         watches.retain(|watch| names.iter().any(|name| name == watch.path()));
+        cache.follow(&pool);
+        cache.configure(wanted);
         let problem = growth::grow_disks(&pool).await;
         self.prepare(name, &pool, desired).await;
         let unallocated = self.allocate(&pool).await.err();
@@ -173,12 +182,15 @@ impl Pools {
             closed: Vec::new(),
             unallocated: unallocated.is_some(),
             problem,
+            cache,
+            cache_loss: None,
         };
         self.entries.borrow_mut().insert(name.to_owned(), entry);
         Ok((pool, unallocated))
     }
 
-    /// Adds new disks to an open pool, and preallocates its metadata. Fails with the first problem.
+    /// Reconciles the cache of an open pool, adds new disks, and preallocates its metadata. Fails with one of
+    /// the problems.
     pub(crate) async fn grow(
         &self,
         pool: &Pool,
@@ -189,9 +201,12 @@ impl Pools {
             (entry.driver, entry.new_disks(wanted).cloned().collect::<Vec<_>>())
         });
         let (binding, mut not_added) = (DiskBinding::new(desired, driver), None);
+        let cache = self.update(&wanted.name, |entry| Rc::clone(&entry.cache));
+        let uncached = cache.reconcile((&self.handle, &*self.disks), pool, wanted).await.err();
         for disk in disks {
             let (watch, report) =
-                growth::add_disk(&self.handle, &*self.disks, pool, &disk, &binding, wanted.renewal).await;
+                growth::add_disk(&self.handle, &*self.disks, pool, &cache, &disk, &binding, wanted.renewal)
+                    .await;
             let message = report.problem.as_ref().map(|problem| &problem.message);
             not_added =
                 not_added.or_else(|| message.map(|message| Problem::new(Reason::DiskNotAdded, message)));
@@ -199,18 +214,19 @@ impl Pools {
         }
         let unallocated = self.allocate(pool).await.err();
         self.update(&wanted.name, |entry| entry.unallocated = unallocated.is_some());
-        not_added.or(unallocated).map_or(Ok(()), Err)
+        not_added.or(unallocated).or(uncached).map_or(Ok(()), Err)
     }
 
     /// Closes a pool that is not desired any more, and frees its disks. Its data is not touched.
     pub(crate) async fn close(&self, name: &str) {
         // No job finds the pool from here on.
         let entry = self.entries.borrow_mut().remove(name);
-        let Some(pool) = entry.and_then(|entry| entry.pool) else { return };
+        let Some((pool, cache)) = entry.and_then(|entry| Some((entry.pool?, entry.cache))) else { return };
         match pool.export().await {
             Ok(()) => tracing::info!(pool = name, "closed a pool that is no longer in the desired state"),
             Err(reason) => tracing::warn!(pool = name, "closed a read-only pool uncleanly: {reason}"),
         }
+        cache.close(&self.handle).await;
     }
 
     /// Takes a pool out of service if it is likely to open again; after an error it serves on. The caller
@@ -225,7 +241,10 @@ impl Pools {
             (entry.driver, entry.has_lost_disk().then(|| entry.idle_disks(wanted)))
         });
         let binding = DiskBinding::new(desired, wanted.driver);
-        if let Some(paths) = idle {
+        let loss = self.update(&wanted.name, |entry| entry.cache.loss());
+        if let Some(loss) = &loss {
+            tracing::error!(pool = wanted.name, "{}", loss.message);
+        } else if let Some(paths) = idle {
             self.find_returned(pool, wanted, &paths, &binding).await?;
         } else if driver != wanted.driver {
             self.prepare_driver_change(pool, wanted, &binding).await.map_err(
@@ -237,12 +256,15 @@ impl Pools {
         tracing::info!(pool = wanted.name, driver = %wanted.driver, "reopening the pool");
         // No job finds the pool from here on.
         let closed = pool.disks().into_iter().filter_map(|disk| disk.name).collect();
-        self.entries.borrow_mut().insert(wanted.name.clone(), PoolEntry { closed, ..PoolEntry::default() });
+        let cache_loss = loss.filter(|loss| loss.reason == Reason::CacheLost);
+        self.entries
+            .borrow_mut()
+            .insert(wanted.name.clone(), PoolEntry { closed, cache_loss, ..PoolEntry::default() });
         Ok(())
     }
 
     /// Copies the node's own notes on pools into the next desired state: the last checkpoint that was seen,
-    /// and the paths that are no longer listed but may still hold the pool.
+    /// and the paths that are no longer listed but may still hold the pool or its cache.
     pub(crate) fn carry_notes(&self, current: &DesiredNode, desired: &mut DesiredNode) {
         for wanted in desired.pools.iter_mut().filter(|pool| pool.id.is_some()) {
             let Some(before) = current.pools.iter().find(|pool| pool.name == wanted.name) else { continue };
@@ -252,6 +274,11 @@ impl Pools {
             wanted.checkpoint = before.checkpoint;
             let listed = |path: &str, pool: &DesiredPool| pool.disks.iter().any(|disk| disk.path == path);
             let open = self.entry(&wanted.name).filter(|entry| entry.pool.is_some());
+            let cache_disks = |pool: &DesiredPool| pool.cache.clone().map_or(Vec::new(), |cache| cache.disks);
+            let in_use = |path: &&String| open.as_ref().is_none_or(|entry| entry.cache.runs_on(path));
+            let former = before.former_cache.iter().filter(in_use).cloned().chain(cache_disks(before));
+            wanted.former_cache =
+                former.filter(|path| !cache_disks(wanted).contains(path)).take(FORMER_MAX).collect();
             let found =
                 open.is_some_and(|entry| entry.watches.iter().all(|watch| listed(watch.path(), before)));
             let older = before.former.iter().filter(|_| !found);
@@ -331,6 +358,8 @@ impl Pools {
     ) -> PoolReport {
         let mut report =
             report::pool_report(self.entry(&wanted.name).as_deref(), wanted, failure, &self.usage());
+        report.cache =
+            self.entry(&wanted.name).and_then(|entry| entry.cache.report(self.handle.now(), wanted, failure));
         report::add_abandon_hint(&mut report, &desired.node);
         self.add_obstacle(wanted, desired, &mut report);
         let add = |disk: &mut DiskReport| add_nvme(disk, self.disks.nvme(&disk.path));
@@ -343,7 +372,8 @@ impl Pools {
         let counts = self.open_pools().into_iter().map(|(name, pool)| {
             let scrub = pool.scrub_status();
             let scrubbed = scrub.ended.map(|ended| self.handle.now() - ended);
-            PoolCounts { name, usage: pool.usage(), scrub, scrubbed }
+            let cache = self.entry(&name).and_then(|entry| entry.cache.stats());
+            PoolCounts { name, usage: pool.usage(), scrub, scrubbed, cache }
         });
         counts.collect()
     }

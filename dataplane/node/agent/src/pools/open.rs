@@ -2,11 +2,12 @@
 
 use basalt_clock::mark;
 use basalt_desired::{DesiredNode, DesiredPool, DiskHealth, DiskReport, Problem, Reason, is_claimed_pool};
-use basalt_ids::{ClusterId, PoolId};
+use basalt_ids::PoolId;
 use basalt_lvol::layout::{Role, Superblock};
 use basalt_lvol::{CreateError, DiskContent, NewPool, NewPoolDisk, Pool, PoolDisk, examine};
 use basalt_reactor::{DiskError, Handle};
 
+use super::cache::PoolCache;
 use super::open_error::{OpenError, of_another_pool};
 use crate::ports::{DiskBinding, DiskOpener, OpenFailure};
 
@@ -71,30 +72,44 @@ pub(super) async fn open_disk(
     }
 }
 
+/// Context in which a pool opens.
+pub(super) struct Opening<'a> {
+    pub(super) handle: &'a Handle,
+    pub(super) opener: &'a dyn DiskOpener,
+    pub(super) cache: &'a PoolCache,
+    pub(super) wanted: &'a DesiredPool,
+    pub(super) desired: &'a DesiredNode,
+}
+
 /// Imports or creates a pool on disks that are open.
-pub(super) async fn open_pool(
-    handle: &Handle,
-    wanted: &DesiredPool,
-    desired: &DesiredNode,
-    devices: Vec<PoolDisk>,
-) -> Result<Pool, OpenError> {
-    match wanted.id {
-        Some(id) => import_known(handle, id, wanted.checkpoint, desired.cluster, devices).await,
-        None => import_or_create(handle, wanted, desired, devices).await,
+pub(super) async fn open_pool(opening: &Opening<'_>, devices: Vec<PoolDisk>) -> Result<Pool, OpenError> {
+    let devices = devices.into_iter().map(|disk| opening.cache.wrap(disk)).collect();
+    match opening.wanted.id {
+        Some(id) => import_known(opening, id, devices).await,
+        None => import_or_create(opening, devices).await,
     }
 }
 
-async fn import_known(
-    handle: &Handle,
+/// Opens the cache of the pool `id`, and imports that pool through it.
+async fn import(
+    opening: &Opening<'_>,
     id: PoolId,
-    checkpoint: u64,
-    cluster: ClusterId,
     devices: Vec<PoolDisk>,
+    found: &[Found],
 ) -> Result<Pool, OpenError> {
-    let found = superblocks(handle, &devices).await?;
-    let (devices, found) = without_old_leads(id, checkpoint, devices, found)?;
-    let devices = own_disks(id, devices, &found);
-    let pool = Pool::import(handle, cluster, devices).await.map_err(OpenError::of_import)?;
+    let &Opening { handle, opener, cache, wanted, desired } = opening;
+    let labelled =
+        devices.iter().zip(found).filter_map(|(disk, found)| Some((&*disk.name, found.as_deref()?)));
+    let own = labelled.filter(|(_, found)| (found.cluster, found.pool) == (desired.cluster, id)).collect();
+    cache.resume((handle, opener), wanted, own).await.map_err(OpenError::of)?;
+    let pool = Pool::import(handle, desired.cluster, own_disks(id, devices, found)).await;
+    pool.map_err(|error| cache.loss().map_or_else(|| OpenError::of_import(error), OpenError::of))
+}
+
+async fn import_known(opening: &Opening<'_>, id: PoolId, devices: Vec<PoolDisk>) -> Result<Pool, OpenError> {
+    let found = superblocks(opening.handle, &devices).await?;
+    let (devices, found) = without_old_leads(id, opening.wanted.checkpoint, devices, found)?;
+    let pool = import(opening, id, devices, &found).await?;
     if pool.id() == id {
         mark!("agent-pool-imported");
         return Ok(pool);
@@ -118,18 +133,12 @@ async fn superblocks(handle: &Handle, devices: &[PoolDisk]) -> Result<Vec<Found>
 
 /// Opens a pool that the control plane has not heard of. It may exist anyway, if the previous process created
 /// it and ended before its report.
-async fn import_or_create(
-    handle: &Handle,
-    wanted: &DesiredPool,
-    desired: &DesiredNode,
-    devices: Vec<PoolDisk>,
-) -> Result<Pool, OpenError> {
+async fn import_or_create(opening: &Opening<'_>, devices: Vec<PoolDisk>) -> Result<Pool, OpenError> {
+    let &Opening { handle, wanted, desired, .. } = opening;
     super::renewal::wipe_replaced(handle, wanted, desired, &devices).await?;
     let found = superblocks(handle, &devices).await?;
     if let Some(known) = found.iter().flatten().find(|disk| disk.role != Role::MemberInCreation) {
-        let devices = own_disks(known.pool, devices, &found);
-        let pool = Pool::import(handle, desired.cluster, devices).await;
-        let pool = pool.map_err(OpenError::of_import)?;
+        let pool = import(opening, known.pool, devices, &found).await?;
         if pool.name() != wanted.name {
             let message = format!("the disks hold the pool {} ({})", pool.name(), pool.id());
             return Err(OpenError::of(of_another_pool(message, &first_disk(&pool), pool.id())));

@@ -47,6 +47,7 @@ pub(super) fn pool_report(
             disks,
             problem: failure.cloned(),
             block_size: None,
+            cache: None,
         };
     };
     let warning = || {
@@ -54,7 +55,7 @@ pub(super) fn pool_report(
         unlisted
             .or_else(|| without_disk(entry, pool, desired))
             .or_else(|| entry.displaced_disk())
-            .or_else(|| failure.cloned())
+            .or_else(|| failure.filter(|problem| problem.reason != Reason::CacheOffline).cloned())
             .or_else(|| entry.problem.clone())
             .or_else(|| layout_mismatch(pool, desired))
             .or_else(|| unrepaired_damage(pool))
@@ -86,6 +87,7 @@ pub(super) fn pool_report(
         block_size: Some(pool.block_size().bytes()),
         disks,
         problem,
+        cache: None,
     }
 }
 

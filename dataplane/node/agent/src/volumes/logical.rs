@@ -32,6 +32,7 @@ pub(crate) async fn find_or_create(
         .into()),
         None => create(pool, wanted).await.map(|device| (device, None)),
     }?;
+    found.0.set_uncached(wanted.policy.uncached);
     protect(pool, wanted).await?;
     Ok(found)
 }

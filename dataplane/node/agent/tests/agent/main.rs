@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 mod attachments;
+mod cache;
 mod cluster;
 mod deletion;
 mod desired_states;

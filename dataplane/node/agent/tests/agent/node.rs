@@ -272,6 +272,8 @@ pub(crate) fn desired(index: u64) -> DesiredNode {
             former: Vec::new(),
             checkpoint: 0,
             driver: Default::default(),
+            cache: None,
+            former_cache: Vec::new(),
         }],
         volumes: Vec::new(),
         tombstones: Vec::new(),

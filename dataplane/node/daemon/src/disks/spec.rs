@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::str::FromStr;
 
 use basalt_bdev::BlockSize;
-use basalt_desired::{InvalidNvmeName, NvmeName};
+use basalt_desired::{CacheMode, DesiredCache, InvalidNvmeName, NvmeName};
 use sha2::{Digest, Sha256};
 use uuid::Uuid;
 
@@ -43,6 +43,8 @@ pub(crate) enum DeviceKind {
         path: PathBuf,
         /// Made with this size in bytes if it does not exist.
         bytes: Option<u64>,
+        /// Cache on one disk.
+        cache: Option<DesiredCache>,
     },
     /// Namespace of a disk that is bound to vfio-pci.
     Nvme { name: NvmeName, unsafe_no_iommu: bool },
@@ -75,6 +77,12 @@ pub(crate) enum DeviceSpecError {
     /// Malformed block size.
     #[error("{0:?} is not a block size; use 512 or 4096")]
     Block(String),
+    /// Malformed setting of a cache.
+    #[error(
+        "{0:?} is not a setting of a cache; use cache=PATH, and with it \
+         cache-mode=write-through|write-back|write-around|pass-through, cache-cutoff=BYTES and cache-dirty-limit=1..70"
+    )]
+    Cache(String),
     /// A file device without a path.
     #[error("a file device needs path=...")]
     NoPath,
@@ -104,10 +112,12 @@ impl FromStr for DeviceSpec {
             "nvme" => return Ok(Self { kind: nvme(parts)?, block: DEFAULT_BLOCK }),
             "ram" => ("ram", "size=BYTES and block=512|4096"),
             "null" => ("null", "size=BYTES and block=512|4096"),
-            "file" => ("file", "path=PATH, size=BYTES (to create it) and block=512|4096"),
+            "file" => ("file", "path=PATH, size=BYTES (to create it), cache=PATH and block=512|4096"),
             other => return Err(DeviceSpecError::Kind(other.to_owned())),
         };
         let (mut bytes, mut path, mut block) = (None, None, DEFAULT_BLOCK);
+        let (of_cache, parts): (Vec<_>, Vec<_>) =
+            parts.partition(|part| name == "file" && part.starts_with("cache"));
         for part in parts {
             match part.split_once('=') {
                 Some(("size", value)) => bytes = Some(size(value)?),
@@ -127,10 +137,41 @@ impl FromStr for DeviceSpec {
         let kind = match name {
             "ram" => DeviceKind::Ram { bytes: memory },
             "null" => DeviceKind::Null { bytes: memory },
-            _ => DeviceKind::File { path: path.ok_or(DeviceSpecError::NoPath)?, bytes },
+            _ => DeviceKind::File {
+                path: path.ok_or(DeviceSpecError::NoPath)?,
+                bytes,
+                cache: cache(&of_cache)?,
+            },
         };
         Ok(Self { kind, block })
     }
+}
+
+fn cache(parts: &[&str]) -> Result<Option<DesiredCache>, DeviceSpecError> {
+    let mut cache = DesiredCache {
+        disks: Vec::new(),
+        mode: CacheMode::default(),
+        sequential_cutoff: DesiredCache::SEQUENTIAL_CUTOFF_DEFAULT,
+        dirty_limit_percent: DesiredCache::DIRTY_LIMIT_DEFAULT,
+    };
+    let wrong = |part: &str| DeviceSpecError::Cache(part.to_owned());
+    for part in parts {
+        let (key, value) = part.split_once('=').filter(|(_, value)| !value.is_empty()).ok_or(wrong(part))?;
+        match (key, &*value.to_ascii_lowercase().replace(['-', '_'], "")) {
+            ("cache", _) => cache.disks.push(value.to_owned()),
+            ("cache-mode", "writethrough") => cache.mode = CacheMode::WriteThrough,
+            ("cache-mode", "writeback") => cache.mode = CacheMode::WriteBack,
+            ("cache-mode", "writearound") => cache.mode = CacheMode::WriteAround,
+            ("cache-mode", "passthrough") => cache.mode = CacheMode::PassThrough,
+            ("cache-cutoff", _) => cache.sequential_cutoff = size(value)?,
+            ("cache-dirty-limit", _) => match value.trim_end_matches('%').parse() {
+                Ok(percent @ 1..=DesiredCache::DIRTY_LIMIT_MAX) => cache.dirty_limit_percent = percent,
+                _ => return Err(wrong(part)),
+            },
+            _ => return Err(wrong(part)),
+        }
+    }
+    parts.first().map(|first| if cache.disks.is_empty() { Err(wrong(first)) } else { Ok(cache) }).transpose()
 }
 
 fn nvme<'a>(parts: impl Iterator<Item = &'a str>) -> Result<DeviceKind, DeviceSpecError> {
@@ -199,10 +240,28 @@ mod tests {
             read("null,size=4096,block=4096").unwrap(),
             DeviceSpec { kind: null, block: BlockSize::B4096 }
         );
-        let file = DeviceKind::File { path: "/d/a".into(), bytes: None };
+        let file = DeviceKind::File { path: "/d/a".into(), bytes: None, cache: None };
         assert_eq!(read("file,path=/d/a").unwrap().kind, file);
         let nvme = DeviceKind::Nvme { name: "pci:0000:5e:00.0/2".parse().unwrap(), unsafe_no_iommu: false };
         assert_eq!(read("nvme,nsid=2,pci=5E:00.0").unwrap().kind, nvme);
+    }
+
+    #[test]
+    fn caches_are_read() {
+        let read = cache(&["cache-mode=WriteBack", "cache=/f", "cache-cutoff=1Mi", "cache-dirty-limit=5%"]);
+        let (disks, mode) = (vec!["/f".into()], CacheMode::WriteBack);
+        assert_eq!(
+            read,
+            Ok(Some(DesiredCache { disks, mode, sequential_cutoff: 1 << 20, dirty_limit_percent: 5 }))
+        );
+        for wrong in
+            ["cache=", "cache-mode=write-back", "cache=/f,cache-mode=wb", "cache=/f,cache-dirty-limit=71"]
+        {
+            assert!(matches!(
+                format!("file,path=/s,{wrong}").parse::<DeviceSpec>(),
+                Err(DeviceSpecError::Cache(_))
+            ));
+        }
     }
 
     #[test]

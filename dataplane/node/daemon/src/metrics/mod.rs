@@ -5,6 +5,7 @@
 //! scrape, so that their series end with them ([`node`], [`serve`]). Neither way blocks a reactor: requests
 //! are counted in atomics that belong to one channel ([`device_meters`]).
 
+mod caches;
 pub(crate) mod clones;
 pub(crate) mod device_meters;
 mod io_families;

@@ -3,7 +3,9 @@
 use std::sync::Arc;
 
 use basalt_telemetry::{Collector, Exposition};
+use tokio::sync::watch;
 
+use crate::metrics::caches;
 use crate::metrics::device_meters::DeviceMeters;
 use crate::metrics::io_families::IoFamilies;
 use crate::metrics::process::ReactorTimes;
@@ -28,7 +30,11 @@ pub(crate) struct Meters {
     pub(crate) reactors: Arc<ReactorTimes>,
     /// Namespaces by their numbers.
     pub(crate) namespaces: Arc<DeviceMeters>,
+    pub(crate) caches: CacheMeters,
 }
+
+/// Caches by the numbers of their namespaces.
+pub(crate) type CacheMeters = watch::Sender<Vec<(String, basalt_cache::Meter)>>;
 
 impl Meters {
     pub(crate) fn collector(&self) -> Collector {
@@ -37,6 +43,10 @@ impl Meters {
             let mut exposition = Exposition::default();
             meters.reactors.expose(&mut exposition);
             NAMESPACE_FAMILIES.show(&mut exposition, &meters.namespaces.all());
+            let all = meters.caches.borrow();
+            let running: Vec<_> =
+                all.iter().filter_map(|(nsid, meter)| Some((&**nsid, meter.stats()?))).collect();
+            caches::expose("nsid", &running, &mut exposition);
             Box::pin(async move { exposition })
         })
     }

@@ -18,6 +18,8 @@ use crate::disks::claims::{self, refusal};
 use crate::disks::nvme::NvmeDisks;
 use crate::disks::spec::{DeviceKind, DeviceSpec, named_uuid};
 use crate::metrics::device_meters::DeviceMeters;
+use crate::metrics::serve::CacheMeters;
+use crate::serve::caches::Cached;
 use crate::serve::reservation_files;
 
 /// Model number of NVMe, and product identification of SCSI.
@@ -40,6 +42,7 @@ pub(super) struct Disks {
     pub(super) name: String,
     pub(super) nvme: Arc<NvmeDisks>,
     pub(super) meters: Arc<DeviceMeters>,
+    pub(super) caches: CacheMeters,
     /// Folder and store of reservations.
     pub(super) state: Option<(PathBuf, Arc<dyn ReservationStore>)>,
 }
@@ -47,7 +50,7 @@ pub(super) struct Disks {
 impl Disks {
     /// Opens the device with this number: its NSID, and one more than its LUN. It becomes a namespace of
     /// `subsystem`, if there is one.
-    pub(super) fn open(
+    pub(super) async fn open(
         &self,
         handle: &Handle,
         spec: &DeviceSpec,
@@ -57,8 +60,9 @@ impl Disks {
         // The same command line gives the same identity after a restart (docs/reference/volume-identity.md).
         let name = format!("{}#{number}", self.name);
         let (uuid, mut file) = (named_uuid(&name), None);
+        let device = open(handle, spec, uuid, &self.nvme, &mut file)?;
         let device =
-            self.meters.metered(number.to_string(), open(handle, spec, uuid, &self.nvme, &mut file)?);
+            self.meters.metered(number.to_string(), self.with_cache(handle, spec, number, device).await?);
         let uuid = uuid.into_bytes();
         let reservations = match subsystem {
             Some((target, nqn)) => {
@@ -96,6 +100,27 @@ impl Disks {
         });
         Ok(Disk { device, file, unit })
     }
+
+    async fn with_cache(
+        &self,
+        handle: &Handle,
+        spec: &DeviceSpec,
+        number: u32,
+        device: Arc<dyn BlockDevice>,
+    ) -> anyhow::Result<Arc<dyn BlockDevice>> {
+        let DeviceKind::File { path, cache, .. } = &spec.kind else { return Ok(device) };
+        let Some((state, _)) = &self.state else {
+            anyhow::ensure!(
+                cache.is_none(),
+                "a cache needs a folder that ties it to its disk: add --state DIR"
+            );
+            return Ok(device);
+        };
+        let opened = Cached { handle, state, path, wanted: cache.as_ref() }.open(device).await;
+        let (device, meter) = opened.with_context(|| format!("cannot serve {}", path.display()))?;
+        self.caches.send_modify(|all| all.extend(meter.map(|meter| (number.to_string(), meter))));
+        Ok(device)
+    }
 }
 
 /// Serial number that is derived from a name.
@@ -123,7 +148,7 @@ fn open(
         DeviceKind::EmulatedNvme { socket, nsid } => {
             Ok(nvme.open_emulated(socket, nsid.get(), uuid).map_err(refusal)?)
         }
-        DeviceKind::File { path, bytes } => {
+        DeviceKind::File { path, bytes, .. } => {
             refuse_to_grow(path, *bytes)?;
             let options = UringOptions {
                 name: path.display().to_string(),

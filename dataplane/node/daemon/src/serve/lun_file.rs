@@ -134,8 +134,9 @@ impl LunFile {
     /// Opens a disk on a reactor of this thread, as its claim may take seconds.
     fn plug(&mut self, lun: Lun, spec: DeviceSpec) -> anyhow::Result<()> {
         let (opener, named) = (self.opener.clone(), spec.clone());
-        let opened =
-            on_this_thread(async move |handle| opener.open(&handle, &named, u32::from(lun.0) + 1, None));
+        let opened = on_this_thread(async move |handle| {
+            opener.open(&handle, &named, u32::from(lun.0) + 1, None).await
+        });
         let disk = opened.flatten().with_context(|| format!("cannot plug LUN {lun}"))?;
         self.target.add_unit(lun, Arc::clone(&disk.unit))?;
         self.plugged.insert(lun, Plugged { spec, disk, growth: None });
@@ -172,6 +173,10 @@ fn parse(text: &str, fixed: usize) -> anyhow::Result<BTreeMap<Lun, DeviceSpec>> 
             continue;
         }
         let (lun, spec) = parse_line(line, fixed).with_context(|| format!("line {number}"))?;
+        ensure!(
+            !matches!(spec.kind, DeviceKind::File { cache: Some(_), .. }),
+            "line {number}: a disk with a cache cannot be plugged: name it with --device"
+        );
         ensure!(wanted.insert(lun, spec).is_none(), "line {number}: LUN {lun} is named twice");
     }
     Ok(wanted)
@@ -203,7 +208,7 @@ mod tests {
     fn lines_are_read_or_refused_with_their_number() {
         let wanted = parse("# disks\r\n\n 7\tfile,path=/a b \r\n2 ram", 2).unwrap();
         assert_eq!(wanted.keys().collect::<Vec<_>>(), [&Lun(2), &Lun(7)]);
-        assert_eq!(wanted[&Lun(7)].kind, DeviceKind::File { path: "/a b".into(), bytes: None });
+        assert_eq!(wanted[&Lun(7)].kind, DeviceKind::File { path: "/a b".into(), bytes: None, cache: None });
         for (text, words) in [
             ("ram", "line 1: write a LUN and a device"),
             ("\n256 ram", "line 2: \"256\" is not a LUN"),

@@ -1,6 +1,7 @@
 //! `basaltd serve`: one daemon alone, without a control plane: for a benchmark, a test, or another vendor's
 //! host.
 
+mod caches;
 mod disks;
 mod growth;
 mod host_files;
@@ -82,7 +83,7 @@ pub(crate) struct Options {
     #[arg(long, env = "BASALT_NQN", value_parser = nqn)]
     nqn: Option<Nqn>,
     /// A namespace: ram,size=256MiB or null or file,path=PATH[,size=1GiB] or nvme,pci=ADDRESS[,nsid=1];
-    /// repeat for more
+    /// repeat for more. A file can have cache=PATH[,cache-mode=write-back]
     #[arg(long = "device", value_name = "KIND[,KEY=VALUE...]", required_unless_present = "lun_file")]
     devices: Vec<DeviceSpec>,
     /// Unix socket at which a virtual machine gets a device by vhost-user-blk; one for each --device, in the
@@ -123,7 +124,7 @@ pub(crate) struct Options {
     #[arg(long)]
     allow_any_host: bool,
     /// Folder for the reservations that hosts ask to persist through a power loss. Without it
-    /// they end with the daemon
+    /// they end with the daemon. Caches need it too
     #[arg(long, env = "BASALT_STATE", value_name = "DIR")]
     state: Option<PathBuf>,
     #[command(flatten)]
@@ -170,6 +171,7 @@ impl Options {
             name: self.name()?,
             nvme: Arc::new(NvmeDisks::new(self.cores.cores().len())),
             meters: Arc::clone(&meters.namespaces),
+            caches: meters.caches.clone(),
             state: self.state.as_ref().map(open).transpose()?,
         })
     }
@@ -218,21 +220,19 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     };
     let (served, rdma) = (Arc::clone(&first.target), first.rdma.clone());
     let reactors = Reactors::start(start, &served, move |handle, siblings| {
-        let outcome = match first.start(handle, &siblings) {
-            Ok(Opened { listeners, disks }) => {
-                let (bound, mut controls) = (listeners.bound.clone(), vec![listeners.tcp.control()]);
-                controls.extend(siblings);
-                // The listeners live as long as the reactor.
-                drop(handle.spawn(async move {
-                    let _listeners = listeners;
+        let on = handle.clone();
+        drop(handle.spawn(async move {
+            // The receiver waits below.
+            match first.start(&on, &siblings).await {
+                Ok(Opened { listeners, disks }) => {
+                    let controls: Vec<_> = [listeners.tcp.control()].into_iter().chain(siblings).collect();
+                    drop(tell.send(Ok((listeners.bound.clone(), controls, disks))));
+                    // The listeners live as long as the reactor.
                     std::future::pending::<()>().await;
-                }));
-                Ok((bound, controls, disks))
+                }
+                Err(error) => drop(tell.send(Err(error))),
             }
-            Err(error) => Err(error),
-        };
-        // The receiver waits below.
-        drop(tell.send(outcome));
+        }));
     })?;
     let (bound, controls, disks) = told.recv().context("the reactor ended while it started")??;
     let remotes = reactors.remotes();
@@ -289,10 +289,12 @@ struct First {
 
 impl First {
     /// Opens the devices, adds the namespaces and listens, the other reactors with it.
-    fn start(&self, handle: &Handle, siblings: &[TcpTargetControl]) -> anyhow::Result<Opened> {
+    async fn start(&self, handle: &Handle, siblings: &[TcpTargetControl]) -> anyhow::Result<Opened> {
         let subsystem = self.nqn.as_ref().map(|nqn| (&*self.target, nqn));
-        let open = |(spec, number)| self.opener.open(handle, spec, number, subsystem);
-        let disks = self.specs.iter().zip(1..).map(open).collect::<anyhow::Result<_>>()?;
+        let mut disks = Vec::new();
+        for (spec, number) in self.specs.iter().zip(1..) {
+            disks.push(self.opener.open(handle, spec, number, subsystem).await?);
+        }
         let listeners = Listeners::open(handle, siblings, &self.target, &self.addresses, &self.rdma)?;
         Ok(Opened { listeners, disks })
     }

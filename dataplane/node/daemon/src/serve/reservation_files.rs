@@ -108,7 +108,7 @@ impl ReservationStore for ReservationFiles {
 
 fn write_all(folder: &Path, saves: &Receiver<Save>) {
     for Save { namespace, image, saved } in saves {
-        let result = write(folder, namespace, image.as_deref());
+        let result = replace_durably(&file_of(folder, namespace), image.as_deref());
         if let Err(error) = &result {
             let namespace = Uuid::from_bytes(namespace);
             tracing::error!(%namespace, folder = %folder.display(), %error, "a reservation cannot be saved");
@@ -117,22 +117,22 @@ fn write_all(folder: &Path, saves: &Receiver<Save>) {
     }
 }
 
-fn write(folder: &Path, namespace: [u8; 16], image: Option<&[u8]>) -> io::Result<()> {
-    let path = file_of(folder, namespace);
+/// Replaces or removes a file. After a crash, the old or the new one is there.
+pub(super) fn replace_durably(path: &Path, image: Option<&[u8]>) -> io::Result<()> {
     match image {
         Some(image) => {
             let beside = path.with_extension("new");
             let mut file = File::create(&beside)?;
             file.write_all(image)?;
             file.sync_all()?;
-            fs::rename(&beside, &path)?;
+            fs::rename(&beside, path)?;
         }
-        None => match fs::remove_file(&path) {
+        None => match fs::remove_file(path) {
             Err(error) if error.kind() == ErrorKind::NotFound => {}
             other => other?,
         },
     }
-    File::open(folder)?.sync_all()
+    File::open(path.with_file_name("."))?.sync_all()
 }
 
 #[cfg(test)]

@@ -115,6 +115,7 @@ impl Meters {
             mirrors::expose(&meters.mirrors.borrow(), &mut exposition);
             if let Some(report) = &*meters.reports.borrow() {
                 report::expose(report, &mut exposition);
+                super::caches::expose_states(report, &mut exposition);
                 sockets::expose(&report.sockets, &meters.socket_transports.borrow(), &mut exposition);
                 nvme::expose(report, &mut exposition);
             }

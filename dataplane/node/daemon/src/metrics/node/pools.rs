@@ -3,6 +3,7 @@
 use basalt_agent::PoolCounts;
 use basalt_telemetry::Exposition;
 
+use crate::metrics::caches;
 use crate::metrics::values::{count, metric_value};
 
 /// Name, help and value of a family; no value, no sample.
@@ -102,6 +103,8 @@ const COUNTERS: [Words; 6] = [
 
 /// Writes out the pools by name.
 pub(super) fn expose(pools: &[PoolCounts], exposition: &mut Exposition) {
+    let cached: Vec<_> = pools.iter().filter_map(|pool| Some((&*pool.name, pool.cache?))).collect();
+    caches::expose("pool", &cached, exposition);
     for (name, help, value) in GAUGES {
         let mut family = exposition.family(name, help);
         for pool in pools {
@@ -141,6 +144,7 @@ mod tests {
                 ..ScrubStatus::default()
             },
             scrubbed: Some(Duration::from_secs(90)),
+            cache: None,
         };
         let text = |pools: &[PoolCounts]| {
             let mut exposition = Exposition::default();

@@ -98,6 +98,7 @@ pub(super) mod tests {
             disks: disks.iter().map(disk).collect(),
             problem: None,
             block_size: None,
+            cache: None,
         };
         NodeReport { pools: pools.iter().map(pool).collect(), ..NodeReport::default() }
     }

@@ -1,0 +1,186 @@
+//! A cache as its owner sees it.
+
+use std::cell::RefCell;
+use std::fmt;
+use std::rc::{Rc, Weak};
+use std::sync::Arc;
+
+use basalt_bdev::IoError;
+use basalt_reactor::Handle;
+use futures::future::LocalBoxFuture;
+
+use crate::engine::{End, Engine};
+use crate::fast_disks::FastDisks;
+use crate::{CacheError, FastDisk, Meter, Settings, SlowDisk};
+
+/// Note on the slow disks that names their cache. While it exists, they must be written only through that cache.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Label {
+    /// Random id of the cache.
+    pub id: [u8; 16],
+    /// Number of times that the cache was opened.
+    pub generation: u64,
+    /// True if the slow disks may be outdated without the cache.
+    pub dirty: bool,
+}
+
+/// Outcome of [`Anchor::store`].
+pub type Stored<'a> = LocalBoxFuture<'a, Result<(), IoError>>;
+
+/// Store of the label.
+pub trait Anchor {
+    /// Stores or removes the label durably. After a failure or a crash, the old or the new one is there. No
+    /// request touches the reserved bytes of disk 0 meanwhile.
+    fn store(&self, label: Option<Label>) -> Stored<'_>;
+
+    /// Bytes at the start of each slow disk that are never cached; a multiple of 4 KiB.
+    fn reserved_bytes(&self) -> u64 {
+        0
+    }
+
+    /// Sets the label in data that begins in the reserved bytes of disk 0. Writes get the current label, and
+    /// reads `None`.
+    fn patch(&self, offset: u64, data: &mut [u8], label: Option<Label>) {
+        let _: (u64, &mut [u8], Option<Label>) = (offset, data, label);
+    }
+}
+
+/// Parts of a cache.
+#[derive(Clone)]
+pub struct Setup {
+    /// Fast disks, in any order.
+    pub fast: Vec<FastDisk>,
+    /// Slow disks. Each has an index that never changes.
+    pub slow: Vec<(u8, SlowDisk)>,
+    /// Store of the label.
+    pub anchor: Rc<dyn Anchor>,
+    /// First settings.
+    pub settings: Settings,
+}
+
+/// State of a cache. All but the first are final.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum State {
+    /// In service.
+    Online,
+    /// Drained and removed. The slow disks serve alone.
+    Detached,
+    /// Failed without dirty data. The slow disks serve alone.
+    Dropped(CacheError),
+    /// Failed, and still named by the label. The slow disks fail every request.
+    Lost(CacheError),
+    /// Closed by its owner. The slow disks fail every request.
+    Closed,
+}
+
+/// Running cache. It stays on the reactor that opened it, and closes when it is dropped.
+pub struct Cache {
+    engine: Weak<Engine>,
+    state: Rc<RefCell<State>>,
+    meter: Meter,
+    disks: Vec<String>,
+}
+
+impl Cache {
+    /// Makes an empty cache for slow disks without a label, which may be in use. `owner` identifies them.
+    ///
+    /// # Errors
+    /// The cause; the slow disks are not affected. Later failures show in [`Cache::state`].
+    pub async fn create(handle: &Handle, setup: Setup, owner: [u8; 16]) -> Result<Self, CacheError> {
+        Self::start(handle, FastDisks::format(handle, &setup.fast, owner).await?, setup, None).await
+    }
+
+    /// Opens the cache that `label` names, before the slow disks are used. If a clean cache cannot be opened,
+    /// this removes the label and returns `None`.
+    ///
+    /// # Errors
+    /// The cause; the slow disks must not be used.
+    pub async fn open(handle: &Handle, setup: Setup, label: Label) -> Result<Option<Self>, CacheError> {
+        let anchor = Rc::clone(&setup.anchor);
+        let opened = async {
+            Self::start(handle, FastDisks::find(handle, &setup.fast, label).await?, setup, Some(label)).await
+        };
+        match opened.await {
+            Err(error) if !label.dirty => {
+                tracing::warn!("giving up a cache without dirty data: {error}");
+                anchor.store(None).await.map(|()| None).map_err(CacheError::Label)
+            }
+            opened => opened.map(Some),
+        }
+    }
+
+    async fn start(
+        handle: &Handle,
+        fast: FastDisks,
+        setup: Setup,
+        label: Option<Label>,
+    ) -> Result<Self, CacheError> {
+        let disks = fast.members.iter().map(|member| member.name.clone()).collect();
+        let engine = Engine::start(handle, fast, setup, label).await?;
+        let (state, meter) = (Rc::clone(&engine.state), Meter(Arc::downgrade(&engine.shared)));
+        let cache = Self { engine: Rc::downgrade(&engine), state, meter, disks };
+        engine.until_started().await;
+        Ok(cache)
+    }
+
+    /// Sets the slow disks. New ones may be in use; those that are left out must not be. After [`Cache::open`],
+    /// only disk 0 is cleaned until this call, so that no dirty data goes to an old copy of another.
+    ///
+    /// # Errors
+    /// A new disk gave no channel. The new ones stay uncached.
+    pub fn cover(&self, disks: &[(u8, SlowDisk)]) -> Result<(), CacheError> {
+        self.engine.upgrade().map_or(Ok(()), |engine| engine.cover(disks))
+    }
+
+    /// Changes the settings. With `None` the cache drains, and then detaches unless it gets settings again.
+    pub fn configure(&self, settings: Option<Settings>) {
+        self.engine.upgrade().inspect(|engine| engine.configure(settings));
+    }
+
+    /// Current state.
+    #[must_use]
+    pub fn state(&self) -> State {
+        self.state.borrow().clone()
+    }
+
+    /// Waits for a final state.
+    pub async fn ended(&self) -> State {
+        if let Some(engine) = self.engine.upgrade() {
+            engine.until_ended().await;
+        }
+        self.state()
+    }
+
+    /// Reader of its figures.
+    #[must_use]
+    pub fn meter(&self) -> &Meter {
+        &self.meter
+    }
+
+    /// Names of the fast disks that it runs on.
+    #[must_use]
+    pub fn disks(&self) -> &[String] {
+        &self.disks
+    }
+}
+
+impl Drop for Cache {
+    fn drop(&mut self) {
+        self.engine.upgrade().inspect(|engine| engine.stop(End::Close));
+    }
+}
+
+impl fmt::Debug for Cache {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Cache")
+            .field("disks", &self.disks)
+            .field("state", &self.state)
+            .finish_non_exhaustive()
+    }
+}
+
+impl fmt::Debug for Setup {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Setup").field("fast", &self.fast).finish_non_exhaustive()
+    }
+}

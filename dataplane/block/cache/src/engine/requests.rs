@@ -1,0 +1,319 @@
+//! Requests that the ports forward: writes, misses, and hits whose lines lie apart.
+
+use std::ops::Range;
+use std::rc::Rc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use basalt_bdev::{IoError, Operation};
+use basalt_clock::planted;
+use basalt_dma::Payload;
+use futures::StreamExt;
+use futures::channel::mpsc;
+use futures::future::join_all;
+
+use super::cleaner::Placed;
+use super::{Engine, Fault, Permission, Slow};
+use crate::format::{ENTRY_LINES_MAX, LINE, LINE_BYTES};
+use crate::index::{Line, WRITTEN};
+use crate::policy::Streams;
+use crate::shared::{Job, keys_of, split};
+use crate::{Mode, to_usize};
+
+/// Size below which a write is cached in write-back even if it is sequential. Journals write like that.
+const SMALL_WRITE_BYTES: u64 = 64 << 10;
+/// Longest wait for room in the log while nothing is cleaned. Then a slow disk has failed.
+const STUCK_AFTER: Duration = Duration::from_secs(30);
+
+/// Part of a request that runs under one lock.
+struct Part<'a> {
+    operation: Operation,
+    bytes: Range<u64>,
+    data: &'a [u8],
+    slow: &'a Slow,
+    may_fill: bool,
+}
+
+impl Engine {
+    /// Starts a task for each job.
+    pub(super) async fn dispatch(self: Rc<Self>, mut jobs: mpsc::UnboundedReceiver<Job>) {
+        let mut streams = Streams::default();
+        while let Some(mut job) = jobs.next().await {
+            let cutoff = self.settings.get().map_or(0, |settings| settings.sequential_cutoff);
+            let is_small_write =
+                job.operation.modifies() && job.bytes.end - job.bytes.start < SMALL_WRITE_BYTES;
+            if cutoff > 0 && !job.bytes.is_empty() && !(is_small_write && self.mode() == Mode::WriteBack) {
+                job.is_uncached |= streams.note(&job.bytes) >= cutoff;
+            }
+            drop(self.handle.spawn(Rc::clone(&self).serve(job)));
+        }
+    }
+
+    async fn serve(self: Rc<Self>, job: Job) {
+        self.running.update(|count| count + 1);
+        let outcome = self.run_job(&job).await;
+        self.running.update(|count| count - 1);
+        if self.end.get().is_some() {
+            self.changed.notify();
+        }
+        match outcome {
+            // The other reactor may have stopped.
+            Ok(data) => drop(job.reply.send(Ok(data))),
+            Err(Fault::Io(error)) => drop(job.reply.send(Err(error))),
+            // The job is dropped once its channel would find the new route.
+            Err(_) => self.until_ended().await,
+        }
+    }
+
+    async fn run_job(&self, job: &Job) -> Result<Vec<u8>, Fault> {
+        self.until(|| self.permission.get() != Permission::Nothing).await?;
+        let (slow, offset) = self.slow(job.bytes.start)?;
+        self.await_grace_period(&slow).await;
+        let whole_lines_end = slow.device.info().bytes() / LINE_BYTES * LINE_BYTES;
+        let may_fill = !job.is_uncached
+            && offset >= self.anchor.reserved_bytes()
+            && offset + (job.bytes.end - job.bytes.start) <= whole_lines_end;
+        let part = |bytes| Part { operation: job.operation, bytes, data: &job.data, slow: &slow, may_fill };
+        match job.operation {
+            Operation::Flush => slow.flush().await?,
+            Operation::Unmap | Operation::WriteZeroes { .. } => {
+                let mut start = job.bytes.start;
+                while start < job.bytes.end {
+                    let end = (start + 1).next_multiple_of(ENTRY_LINES_MAX * LINE_BYTES).min(job.bytes.end);
+                    self.run_part(&part(start..end)).await?;
+                    start = end;
+                }
+            }
+            _ => return self.run_part(&part(job.bytes.clone())).await,
+        }
+        Ok(Vec::new())
+    }
+
+    /// Runs a part, and again if the log was in its way.
+    async fn run_part(&self, part: &Part<'_>) -> Result<Vec<u8>, Fault> {
+        loop {
+            match self.attempt(part).await {
+                Err(Fault::Evicted) => {}
+                Err(Fault::Full) => {
+                    let cleaned = || self.shared.counters.cleaned_lines.load(Relaxed);
+                    let (before, head) = (cleaned(), self.head());
+                    self.pause(STUCK_AFTER, || self.has_room()).await?;
+                    if !self.has_room() && cleaned() == before && self.shared.written() == head {
+                        return Err(IoError::Medium.into());
+                    }
+                }
+                outcome => return outcome,
+            }
+        }
+    }
+
+    async fn attempt(&self, part: &Part<'_>) -> Result<Vec<u8>, Fault> {
+        let _lock = self.locks.lock(keys_of(&part.bytes)).await;
+        self.until(|| true).await?;
+        let mut data = part.data;
+        match part.operation {
+            Operation::Read => return self.read(part).await,
+            Operation::Compare | Operation::CompareAndWrite { .. } => {
+                let (found, _) = self.load(part.slow, part.bytes.clone()).await?;
+                data = data.strip_prefix(&found[..]).ok_or(IoError::Miscompare)?;
+            }
+            _ => {}
+        }
+        if part.operation.modifies() && !self.write_to_log(part, data).await? {
+            self.write_to_slow(part, data).await?;
+        }
+        Ok(Vec::new())
+    }
+
+    async fn read(&self, part: &Part<'_>) -> Result<Vec<u8>, Fault> {
+        let (keys, may_fill) = (keys_of(&part.bytes), part.may_fill && self.mode() != Mode::PassThrough);
+        let bytes =
+            if may_fill { keys.start * LINE_BYTES..keys.end * LINE_BYTES } else { part.bytes.clone() };
+        let (mut data, is_hit) = self.load(part.slow, bytes.clone()).await?;
+        let counters = &self.shared.counters;
+        if is_hit { &counters.hits } else { &counters.misses }.fetch_add(1, Relaxed);
+        if may_fill {
+            let cached = keys.clone().filter_map(|key| self.shared.lookup(key));
+            let count =
+                cached.inspect(|position| self.shared.index.note_hit(self.shared.slot(*position))).count();
+            if !is_hit && (count > 0 || self.admits(keys)) {
+                self.offer(bytes.start, &data);
+            }
+        }
+        data.truncate(to_usize(part.bytes.end - bytes.start));
+        data.drain(..to_usize(part.bytes.start - bytes.start));
+        Ok(data)
+    }
+
+    /// Reads the current data of locked lines. Also returns true if the slow disk was not needed.
+    async fn load(&self, slow: &Slow, bytes: Range<u64>) -> Result<(Vec<u8>, bool), Fault> {
+        let (mut data, mut lines) = (vec![0; to_usize(bytes.end - bytes.start)], Vec::new());
+        let is_hit = self.shared.serves_hits.load(Relaxed)
+            && keys_of(&bytes).all(|key| {
+                let logged = self.shared.lookup(key).map(|position| lines.push((key, position)));
+                let copy = |line| copy_overlap(key * LINE_BYTES, line, bytes.start, &mut data);
+                let fills = self.fills.borrow();
+                logged.is_some() || fills.get(key).map(copy).is_some()
+            });
+        if !is_hit {
+            slow.used_at.set(self.handle.now());
+            slow.device.read(split(bytes.start).1, &mut data).await?;
+            // A line that has become clean meanwhile was on the slow disk before this request got its lock.
+            lines = self.dirty_among(keys_of(&bytes));
+        }
+        self.read_lines(&lines, bytes.start, &mut data).await?;
+        if bytes.start < self.anchor.reserved_bytes() {
+            self.anchor.patch(bytes.start, &mut data, None);
+        }
+        Ok((data, is_hit))
+    }
+
+    /// Reads lines of the log into their places in `target`, which begins at `address`.
+    pub(super) async fn read_lines(
+        &self,
+        lines: &[Placed],
+        address: u64,
+        target: &mut [u8],
+    ) -> Result<(), Fault> {
+        let runs = || lines.chunk_by(|one, next| (one.0 + 1, one.1 + 1) == *next);
+        let read = join_all(runs().map(|run| self.read_log(run[0].1..run[0].1 + run.len() as u64))).await;
+        for (run, data) in runs().zip(read) {
+            copy_overlap(run[0].0 * LINE_BYTES, &data?, address, target);
+        }
+        Ok(())
+    }
+
+    /// Appends a write as dirty lines. Returns false if it must go to the slow disk instead.
+    async fn write_to_log(&self, part: &Part<'_>, data: &[u8]) -> Result<bool, Fault> {
+        let keys = keys_of(&part.bytes);
+        if data.is_empty() || !part.may_fill || !self.takes_dirty(&keys) {
+            return Ok(false);
+        }
+        let mut edges = Vec::new();
+        for key in keys.clone().filter(|key| is_partial(*key, &part.bytes)) {
+            let (mut line, _) = self.load(part.slow, key * LINE_BYTES..(key + 1) * LINE_BYTES).await?;
+            copy_overlap(part.bytes.start, data, key * LINE_BYTES, &mut line);
+            edges.push((key, line));
+        }
+        if !edges.is_empty() && !self.takes_dirty(&keys) {
+            return Ok(false);
+        }
+        if !self.has_room() {
+            return Err(Fault::Full);
+        }
+        self.fills.borrow_mut().cancel(keys.clone());
+        for key in keys {
+            let line = match edges.iter().find(|(edge, _)| *edge == key) {
+                Some((_, line)) => line,
+                None => &data[to_usize(key * LINE_BYTES - part.bytes.start)..][..LINE],
+            };
+            let hits = self.shared.lookup(key).and_then(|old| self.line_at(old)).map_or(0, Line::hits);
+            self.append_line(Line::new(key, true, hits), line)?;
+        }
+        self.until_written().await.map(|()| true)
+    }
+
+    /// True if these lines may become dirty now. Asks for the label that this needs.
+    fn takes_dirty(&self, keys: &Range<u64>) -> bool {
+        if self.mode() != Mode::WriteBack || keys.end - keys.start > self.shared.layout.segment_slots {
+            return false;
+        }
+        if self.permission.get() == Permission::CleanLines {
+            self.permission.set(Permission::AwaitsDirtyLabel);
+            self.changed.notify();
+        }
+        let added = keys.clone().filter(|key| self.dirty_position(*key).is_none()).count() as u64;
+        self.permission.get() == Permission::DirtyLines
+            && self.uncleaned_slots() < self.window()
+            && self.dirty_lines() + added <= self.dirty_lines_max()
+    }
+
+    /// Passes a write or discard to the slow disk. At any moment, a replay gives the old or the new data, and
+    /// no clean line that differs from the slow disk.
+    async fn write_to_slow(&self, part: &Part<'_>, data: &[u8]) -> Result<(), Fault> {
+        let keys = keys_of(&part.bytes);
+        // A comparison cannot be repeated, so nothing may be left to do after its write.
+        let is_swap = matches!(part.operation, Operation::CompareAndWrite { .. });
+        let mut kept = self.dirty_among(keys.clone());
+        kept.retain(|(key, _)| {
+            is_swap || (is_partial(*key, &part.bytes) && !planted!("cache-dirty-edge-dropped"))
+        });
+        self.write_back(&kept, true).await?;
+        self.mark_clean(&kept);
+
+        let was_cached =
+            self.fills.borrow_mut().cancel(keys.clone()) || self.shared.lookup(keys.start).is_some();
+        let [mut clean, mut dirty] = self.runs_to_invalidate(keys.clone());
+        if planted!("cache-dirty-tombstone-first") {
+            clean.append(&mut dirty);
+        }
+        if planted!("cache-clean-tombstone-last") {
+            dirty.append(&mut clean);
+        }
+        self.invalidate(clean).await?;
+        self.pass_on(part, data, !dirty.is_empty() && !planted!("cache-tombstone-before-flush")).await?;
+        self.invalidate(dirty).await?;
+
+        let fills = part.may_fill && !data.is_empty() && self.mode() == Mode::WriteThrough;
+        if fills && (was_cached || self.admits(keys)) {
+            self.offer(part.bytes.start, data);
+        }
+        Ok(())
+    }
+
+    /// Runs of lines that may be clean in the log, and of dirty ones. These stay dirty while they are locked.
+    fn runs_to_invalidate(&self, keys: Range<u64>) -> [Vec<Range<u64>>; 2] {
+        let is_unknown = self.is_warming() && !planted!("cache-no-tombstone-while-warming");
+        let (mut runs, mut last): ([Vec<Range<u64>>; 2], _) = (Default::default(), None);
+        for key in keys.filter(|key| is_unknown || self.shared.index.find(*key).is_some()) {
+            let dirty = self.dirty_position(key);
+            dirty.inspect(|position| self.shared.index.clear(self.shared.slot(*position), WRITTEN));
+            let (runs, is_same) = (&mut runs[usize::from(dirty.is_some())], last == Some(dirty.is_some()));
+            match runs.last_mut().filter(|run| is_same && key - run.start < ENTRY_LINES_MAX) {
+                Some(run) => run.end = key + 1,
+                None => runs.push(key..key + 1),
+            }
+            last = Some(dirty.is_some());
+        }
+        runs
+    }
+
+    async fn pass_on(&self, part: &Part<'_>, data: &[u8], is_durable: bool) -> Result<(), IoError> {
+        let (Part { operation, bytes, slow, .. }, offset) = (part, split(part.bytes.start).1);
+        let fua = operation.forces() || (is_durable && !data.is_empty());
+        slow.used_at.set(self.handle.now());
+        let result = if data.is_empty() {
+            slow.device
+                .run(*operation, offset..offset + (bytes.end - bytes.start), Payload::None)
+                .await
+                .map(drop)
+        } else if bytes.start < self.anchor.reserved_bytes() {
+            let mut data = data.to_vec();
+            self.anchor.patch(offset, &mut data, self.label.get());
+            slow.device.write(offset, &data, fua).await
+        } else {
+            slow.device.write(offset, data, fua).await
+        };
+        slow.written.update(|count| count + u64::from(!fua || result.is_err()));
+        result?;
+        if is_durable && !fua { slow.flush().await } else { Ok(()) }
+    }
+
+    fn dirty_among(&self, keys: Range<u64>) -> Vec<Placed> {
+        let keys = keys.take_while(|_| self.dirty_lines() > 0);
+        keys.filter_map(|key| Some((key, self.dirty_position(key)?))).collect()
+    }
+}
+
+/// True if `bytes` do not cover the whole line.
+fn is_partial(key: u64, bytes: &Range<u64>) -> bool {
+    key * LINE_BYTES < bytes.start || (key + 1) * LINE_BYTES > bytes.end
+}
+
+/// Copies the bytes that two overlapping slices have in common, given the addresses at which they begin.
+fn copy_overlap(source_at: u64, source: &[u8], target_at: u64, target: &mut [u8]) {
+    let source = &source[to_usize(target_at.saturating_sub(source_at))..];
+    let target = &mut target[to_usize(source_at.saturating_sub(target_at))..];
+    let count = source.len().min(target.len());
+    target[..count].copy_from_slice(&source[..count]);
+}

@@ -1,0 +1,182 @@
+//! Caches of `basaltd serve`. A plain disk has no room for a label, so that is a file in the state's folder.
+
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::{fs, io};
+
+use anyhow::{Context, bail, ensure};
+use basalt_agent::cache_settings;
+use basalt_bdev::{BlockDevice, IoError};
+use basalt_cache::{Anchor, Cache, FastDisk, Label, Meter, Settings, Setup, SlowDisk, State, Stored};
+use basalt_desired::DesiredCache;
+use basalt_device_uring::UringOptions;
+use basalt_reactor::{DiskError, DiskOptions, Handle, Lane};
+use serde::{Deserialize, Serialize};
+
+use super::reservation_files::replace_durably;
+use crate::disks::claims;
+use crate::disks::spec::named_uuid;
+
+const FOLDER: &str = "caches";
+
+/// Content of a slow disk's file.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Record {
+    /// Random, so that a dirty cache is never taken for an unused one after this file was lost.
+    owner: [u8; 16],
+    /// Path of the fast disk.
+    cache: PathBuf,
+    /// Id, generation and dirty flag.
+    label: Option<([u8; 16], u64, bool)>,
+}
+
+struct FileAnchor {
+    handle: Handle,
+    path: PathBuf,
+    record: Record,
+}
+
+impl Anchor for FileAnchor {
+    fn store(&self, label: Option<Label>) -> Stored<'_> {
+        let label = label.map(|Label { id, generation, dirty }| (id, generation, dirty));
+        let (path, record) = (self.path.clone(), Record { label, ..self.record.clone() });
+        let write = move || replace_durably(&path, Some(&serde_json::to_vec(&record)?));
+        Box::pin(async move {
+            self.handle.offload(Lane::Known, write).ok_or(IoError::NoMemory)?.await.map_err(|error| {
+                tracing::error!(path = %self.path.display(), %error, "cannot store the label of a cache");
+                IoError::Medium
+            })
+        })
+    }
+}
+
+/// Slow disk of a daemon with a folder for its state.
+pub(super) struct Cached<'a> {
+    pub(super) handle: &'a Handle,
+    pub(super) state: &'a Path,
+    pub(super) path: &'a Path,
+    pub(super) wanted: Option<&'a DesiredCache>,
+}
+
+impl Cached<'_> {
+    /// Gives a disk the wanted cache, which runs for as long as the reactor. Any other is drained first.
+    pub(super) async fn open(
+        &self,
+        device: Arc<dyn BlockDevice>,
+    ) -> anyhow::Result<(Arc<dyn BlockDevice>, Option<Meter>)> {
+        let file =
+            self.state.join(FOLDER).join(named_uuid(&stable(self.path)?.to_string_lossy()).to_string());
+        let record =
+            read(&file).with_context(|| format!("cannot read {}: restore a copy of it", file.display()))?;
+        let wanted_path = self.wanted.map(|wanted| stable(wanted.disks[0].as_ref())).transpose()?;
+        let (slow, mut running) = (SlowDisk::new(Arc::clone(&device)), None);
+        let setup = |record: &Record, fast| Setup {
+            fast,
+            slow: vec![(0, slow.clone())],
+            anchor: Rc::new(FileAnchor {
+                handle: self.handle.clone(),
+                path: file.clone(),
+                record: record.clone(),
+            }),
+            settings: Settings::DORMANT,
+        };
+        if let Some(record @ Record { label: Some((id, generation, dirty)), .. }) = &record {
+            // The disk may have come back under the new path.
+            let paths = wanted_path.iter().filter(|path| **path != record.cache).chain([&record.cache]);
+            let fast = paths.filter_map(|path| {
+                self.open_fast(path).inspect_err(|error| tracing::warn!("{error:#}")).ok()
+            });
+            let label = Label { id: *id, generation: *generation, dirty: *dirty };
+            running = Cache::open(self.handle, setup(record, fast.collect()), label).await.with_context(|| {
+                let (cache, file) = (record.cache.display(), file.display());
+                format!("its newest data is in the cache {cache}: bring that back, or delete {file} to give that data up")
+            })?;
+        }
+        if let Some(former) =
+            running.take_if(|cache| wanted_path.as_deref() != Some(cache.disks()[0].as_ref()))
+        {
+            tracing::info!(cache = former.disks()[0], "draining a cache that is no longer named");
+            former.configure(None);
+            check(former.ended().await)?;
+        }
+        let Some((wanted, cache)) = self.wanted.zip(wanted_path) else { return Ok((device, None)) };
+        let cache = match running {
+            Some(running) => running,
+            None => {
+                let mut owner = [0; 16];
+                self.handle.fill_secret(&mut owner);
+                let record = Record { owner: record.map_or(owner, |old| old.owner), cache, label: None };
+                ensure!(record.cache != stable(self.path)?, "a disk cannot be its own cache: name another");
+                fs::create_dir_all(self.state.join(FOLDER))
+                    .and_then(|()| fs::File::open(self.state)?.sync_all())?;
+                Cache::create(self.handle, setup(&record, vec![self.open_fast(&record.cache)?]), record.owner)
+                    .await?
+            }
+        };
+        check(cache.state())?;
+        cache.configure(Some(cache_settings(wanted)));
+        let meter = cache.meter().clone();
+        drop(self.handle.spawn(log_end(cache)));
+        Ok((Arc::new(slow), Some(meter)))
+    }
+
+    fn open_fast(&self, path: &Path) -> anyhow::Result<FastDisk> {
+        let name = path.display().to_string();
+        let options = UringOptions {
+            name: name.clone(),
+            uuid: named_uuid(&name),
+            block_size: None,
+            disk: DiskOptions::default(),
+        };
+        let device = claims::open(self.handle, path, &options)?;
+        let is_full = device.allocate(device.info().bytes()) == Err(DiskError::NoSpace);
+        ensure!(!is_full, "the file system has no room for all of {name}: free space, or use a smaller file");
+        Ok(FastDisk { name, device: Arc::new(device) })
+    }
+}
+
+fn read(file: &Path) -> io::Result<Option<Record>> {
+    match fs::read(file) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        bytes => Ok(Some(serde_json::from_slice(&bytes?)?)),
+    }
+}
+
+/// Name of a disk that lasts. A link to a device is kept, because the kernel's own names change.
+fn stable(path: &Path) -> io::Result<PathBuf> {
+    if path.is_file() { path.canonicalize() } else { std::path::absolute(path) }
+}
+
+fn check(state: State) -> anyhow::Result<()> {
+    match state {
+        State::Lost(error) => bail!("the cache has failed, and may hold the newest data: {error}"),
+        _ => Ok(()),
+    }
+}
+
+async fn log_end(cache: Cache) {
+    match cache.ended().await {
+        State::Lost(error) => {
+            tracing::error!("a cache has failed with dirty data, so its device fails: {error}")
+        }
+        State::Dropped(error) => {
+            tracing::warn!("a cache has failed, and its device serves without it: {error}")
+        }
+        _ => {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn golden_record_stays_readable() {
+        let golden = r#"{"owner":[1,1,1,1,1,1,1,1,1,1,1,1,1,1,1,1],"cache":"/dev/fast",
+            "label":[[2,2,2,2,2,2,2,2,2,2,2,2,2,2,2,2],3,true]}"#;
+        let record = Record { owner: [1; 16], cache: "/dev/fast".into(), label: Some(([2; 16], 3, true)) };
+        assert_eq!(serde_json::from_str::<Record>(golden).unwrap(), record);
+    }
+}
