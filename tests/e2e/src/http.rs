@@ -16,6 +16,13 @@ pub fn get(address: SocketAddr, path: &str) -> io::Result<(u16, String)> {
     send(address, &format!("GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n"))
 }
 
+/// Returns the value of a metric's first series; none if the process has none or does not answer.
+#[must_use]
+pub fn metric(address: SocketAddr, name: &str) -> Option<f64> {
+    let (_, page) = get(address, "/metrics").ok()?;
+    page.lines().find(|line| line.split(['{', ' ']).next() == Some(name))?.rsplit(' ').next()?.parse().ok()
+}
+
 /// Web page that `up` has started. Its methods have the results and errors of [`get`].
 #[derive(Debug)]
 pub struct WebPage {

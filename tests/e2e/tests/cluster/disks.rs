@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::{ONLINE_DEADLINE, applied, condition, delete, is_online, online, verify, volume};
 
-const NODE: &str = "node-1";
+pub(super) const NODE: &str = "node-1";
 const MEMBER: &str = "control-3";
 
 /// Node with a second pool that has a problem; the first pool must stay as it is.
@@ -45,7 +45,7 @@ impl<'a> SecondPool<'a> {
     }
 }
 
-fn patch(cluster: &Cluster, pools: &Value) {
+pub(super) fn patch(cluster: &Cluster, pools: &Value) {
     let patch = json!({"spec": {"pools": pools}}).to_string();
     let args = ["patch", "storagenodes.basalt.storage", NODE, "--type=merge", "--patch", &patch];
     let output = cluster.kubectl(&args, "").unwrap();

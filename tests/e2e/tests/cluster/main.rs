@@ -4,6 +4,7 @@
 //! `cargo xtask test` sets no test runs.
 #![allow(clippy::unwrap_used, clippy::print_stdout, reason = "a test: a failed expectation ends it")]
 
+mod cache;
 mod csi;
 mod definitions;
 mod disks;
@@ -52,6 +53,7 @@ const TESTS: &[Test] = &[
         linux_keeps_its_volume_when_the_daemon_is_killed,
     ),
     ("nightly_trim_gives_space_back_and_a_snapshot_under_load_mounts_clean", snapshots::trim_and_snapshots),
+    ("nightly_a_cache_comes_and_goes_under_fio", cache::comes_and_goes_under_fio),
     ("nightly_reservations_outlive_daemons_and_leaders", reservations::outlive_daemons_and_leaders),
     (
         "nightly_transports_a_guest_outlives_its_target_and_its_daemon",
@@ -289,6 +291,7 @@ fn every_query_of_dashboards_and_rules_is_answered(cluster: &Cluster) {
         .filter(|path| path.extension().is_some_and(|extension| extension == "yaml"))
         .collect();
     let dir = tempfile::tempdir().unwrap();
+    cache::set(cluster, Some("WriteThrough"));
     let targets = cluster.metrics_targets().unwrap();
     let prometheus = Prometheus::start(dir.path(), &targets, &rules).unwrap();
     prometheus.wait_scraped(4).unwrap();
@@ -305,6 +308,7 @@ fn every_query_of_dashboards_and_rules_is_answered(cluster: &Cluster) {
     });
     assert!(waited.is_ok(), "{}", lists.take().into_iter().min_by_key(Vec::len).unwrap().join("\n"));
     delete(cluster, "watched");
+    cache::set(cluster, None);
     prometheus.wait_gone(&counted).unwrap();
 }
 

@@ -3,6 +3,7 @@
 //! Words choose scenarios by name; `--ignored` chooses the nightly ones.
 
 mod balance;
+mod cache;
 mod copies;
 mod links;
 mod linux;
@@ -30,6 +31,7 @@ const SCENARIOS: &[(&str, Scenario<Fabric>)] = &[
     ("nightly_a_drain_empties_a_node", storms::drained),
     ("a_rebalance_outlives_the_control_plane", balance::rebalanced),
     ("nightly_a_dead_disk_is_replaced_by_naming_the_new_one", balance::replaced_disk),
+    ("nightly_a_replica_behind_a_lost_cache_is_rebuilt", cache::lost),
     ("recovery_under_load", recovery::under_load),
     // Last, as it leaves volumes that wait for a choice.
     ("nightly_recovery_from_the_pools_alone", recovery::from_pools_alone),

@@ -87,6 +87,68 @@ fn what_cannot_be_written_or_understood_is_not_served() {
     assert!(refused.contains("the saved reservation is damaged"), "{refused}");
 }
 
+#[test]
+#[ignore = "needs built programs; cargo xtask test runs it"]
+fn a_dirty_cache_outlives_sigkill_and_is_required_until_it_is_drained() {
+    let dir = tempfile::tempdir().unwrap();
+    let [slow, fast, away] = ["slow", "fast", "away"].map(|name| dir.path().join(name));
+    for disk in [&slow, &fast] {
+        fs::File::create(disk).unwrap().set_len(16 << 20).unwrap();
+    }
+    let ports = basalt_kube::free_ports(2).unwrap();
+    let [served, metrics] = [0, 1].map(|index| SocketAddr::from(([127, 0, 0, 1], ports[index])));
+    let start = |options: &str| {
+        let arguments = [
+            "--no-pin".to_owned(),
+            format!("--listen={served}"),
+            format!("--metrics-listen={metrics}"),
+            format!("--nqn={NQN}"),
+            format!("--state={}", dir.path().join("state").display()),
+            format!("--device=file,path={}{options}", slow.display()),
+        ];
+        Serve::start(&arguments, &dir.path().join("basaltd.log"))
+    };
+    let is_on_slow_disk = |data: &[u8]| fs::read(&slow).unwrap().starts_with(data);
+    let cached = format!(",cache={},cache-mode=write-back", fast.display());
+    // The cleaner may be faster than the kill, so this repeats until the cache alone has the data.
+    let mut stamps = 1_u64..;
+    let mut kill_dirty = || {
+        until("a kill leaves dirty data", Duration::from_secs(30), || {
+            let (mut daemon, data) =
+                (start(&cached).unwrap(), stamps.next().unwrap().to_le_bytes().repeat(4096));
+            let session = connect(served);
+            // Writes go through until the label says dirty.
+            eventually("the cache takes dirty data", Duration::from_secs(20), || {
+                session.write(1, 0, &[0xff; 4096]).unwrap();
+                assert!(http::metric(metrics, "basalt_cache_dirty_bytes") > Some(0.0));
+            });
+            session.write(1, 0, &data).unwrap();
+            daemon.kill();
+            (!is_on_slow_disk(&data)).then_some(data).ok_or("the slow disk has it")
+        })
+        .unwrap()
+    };
+
+    let data = kill_dirty();
+    fs::rename(&fast, &away).unwrap();
+    for options in [&cached, ""] {
+        let refused = start(options).unwrap_err().to_string();
+        assert!(refused.contains("its newest data is in the cache"), "{refused}");
+    }
+    fs::rename(&away, &fast).unwrap();
+    let daemon = start(&cached).unwrap();
+    let session = connect(served);
+    let blocks = 32_768 >> session.facts().namespaces[0].block_shift;
+    assert!(session.read(1, 0, blocks).unwrap() == data);
+    drop((session, daemon));
+
+    let data = kill_dirty();
+    drop(start("").unwrap());
+    assert!(is_on_slow_disk(&data));
+    fs::remove_file(&fast).unwrap();
+    start("").unwrap();
+}
+
 fn connect(address: SocketAddr) -> Session {
     let host = Nqn::new("nqn.2026-01.storage.basalt:writer").unwrap();
     let host = HostOptions::new(Nqn::new(NQN).unwrap(), host, HostId([0xd1; 16]));
