@@ -11,7 +11,7 @@ import socket
 import stat
 from typing import Any
 
-from .host_disks import Disks, open_files
+from .host_disks import Disks, cache_disks, open_files
 from .host_needs import NO_IOMMU_REMEDY, Needs
 from .host_system import System
 
@@ -121,8 +121,11 @@ class Checks:
             if not isinstance(paths, list) or not paths:
                 self.problems.append(f"the pool {name} has no list `disks`: name its disks")
                 continue
-            for path in map(str, paths):
-                verdict = disks.judge(path, pool.get("driver") == "vfio")
+            if pool.get("cache") is not None and not cache_disks(pool):
+                self.problems.append(f"the cache of the pool {name} has no list `disks`: name its disks")
+            slow = [(path, disks.judge(path, pool.get("driver") == "vfio")) for path in map(str, paths)]
+            fast = [(path, disks.judge(path, False, [it for _, it in slow])) for path in cache_disks(pool)]
+            for path, verdict in slow + fast:
                 if verdict.problem:
                     self.problems.append(f"the disk {path} {verdict.problem}: {verdict.remedy}")
                 if verdict.cluster:

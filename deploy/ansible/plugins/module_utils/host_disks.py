@@ -11,14 +11,22 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
+from typing import Any, NamedTuple
 
 from .host_system import System
 
-# These four are from docs/internals/disk-format.md.
+# These five are from docs/internals/disk-format.md.
 MAGIC = b"BASALT-POOL-DISK"
 SUPERBLOCK_OFFSETS = (0, 512 << 10)
 CLUSTER_FIELD = slice(48, 64)
+POOL_FIELD = slice(64, 80)
 DISK_BYTES_MIN = 8 << 20
+# These five are from docs/internals/cache.md.
+CACHE_MAGIC = b"BASALT-CACHE-LOG"
+CACHE_SUPERBLOCK_OFFSETS = (0, 64 << 10)
+CACHE_OWNER_FIELD = slice(48, 64)
+CACHE_DIRTY_FIELD = slice(112, 120)
+CACHE_BYTES_MIN = 16 << 20
 # The daemon takes a disk for blank if this much is zero at both ends.
 PROBE_BYTES = 1 << 20
 # The rules of a StorageNode (crds/src/storage_node.rs).
@@ -35,8 +43,14 @@ class Verdict:
 
     problem: str = ""
     remedy: str = ""
-    # Id of the cluster whose pool the disk holds.
+    # Ids of the cluster and the pool that the disk belongs to.
     cluster: str = ""
+    pool: str = ""
+
+
+class Cache(NamedTuple):
+    pool: str
+    is_dirty: bool
 
 
 class Disks:
@@ -44,7 +58,10 @@ class Disks:
         self.system = system
         self._names: dict[tuple[int, ...], str] = {}
 
-    def judge(self, name: str, is_vfio: bool) -> Verdict:
+    def judge(self, name: str, is_vfio: bool, slow: list[Verdict] | None = None) -> Verdict:
+        """Judges a disk of a pool, or of a cache if `slow` has the verdicts on its pool's disks."""
+        if slow is not None and not name.startswith("/"):
+            return Verdict("is not an absolute path, which a cache needs", "name its link in /dev/disk/by-id")
         nvme = NVME_NAME.fullmatch(name)
         if not nvme and (not name.startswith("/") or {".", ".."} & set(name.split("/"))):
             return Verdict("is neither an absolute path nor an NVMe disk", "name its link in /dev/disk/by-id")
@@ -59,13 +76,13 @@ class Disks:
                 return Verdict()
             return Verdict("does not exist", "correct its name; `ls -l /dev/disk/by-id` lists the disks")
         try:
-            return self._judge_present(name, path)
+            return self._judge_present(name, path, slow)
         except OSError as error:
             return Verdict(
                 f"cannot be read: {error.strerror}", "check the disk, or take it out of the inventory"
             )
 
-    def _judge_present(self, name: str, path: Path) -> Verdict:
+    def _judge_present(self, name: str, path: Path, slow: list[Verdict] | None) -> Verdict:
         status = path.stat()
         if not stat.S_ISBLK(status.st_mode) and not stat.S_ISREG(status.st_mode):
             return Verdict("is neither a block device nor a file", "name a disk")
@@ -74,20 +91,32 @@ class Disks:
             return Verdict(f"is the same disk as {self._names[key]}", "name each disk once")
         self._names[key] = name
         with path.open("rb") as disk:
+            # The daemon writes past the page cache.
+            os.posix_fadvise(disk.fileno(), 0, PROBE_BYTES, os.POSIX_FADV_DONTNEED)
             size = disk.seek(0, os.SEEK_END)
             first = os.pread(disk.fileno(), PROBE_BYTES, 0)
             last = os.pread(disk.fileno(), PROBE_BYTES, max(size - PROBE_BYTES, 0))
         for offset in SUPERBLOCK_OFFSETS:
             if first.startswith(MAGIC, offset) and size >= PROBE_BYTES:
-                cluster = uuid.UUID(bytes=first[offset:][CLUSTER_FIELD])
-                return Verdict(cluster=str(cluster))
+                cluster, pool = (
+                    str(uuid.UUID(bytes=first[offset:][it])) for it in (CLUSTER_FIELD, POOL_FIELD)
+                )
+                if slow is not None:
+                    return Verdict(f"holds the pool {pool}", "name a blank disk for the cache")
+                return Verdict(cluster=cluster, pool=pool)
+        cache = cache_in(first)
+        if cache and (owner := next((it for it in slow or [] if it.pool == cache.pool), None)):
+            return owner
         process, program = self._open_files.get(key, ("", ""))
         if program == "basaltd":
             return Verdict()
         use = self._use_by_kernel(path, status) or (process and f"is open in process {process} ({program})")
         if use:
             return Verdict(use, "end that use and wipe the disk, or name another disk")
-        if first.strip(b"\0") or last.strip(b"\0"):
+        if cache and (cache.is_dirty or slow is None):
+            remedy = f"name another disk; if that pool may be lost: basaltd pool wipe {name} --force {name}"
+            return Verdict(f"holds the cache of the pool {cache.pool}", remedy)
+        if not cache and (first.strip(b"\0") or last.strip(b"\0")):
             kinds = self.system.execute(
                 ["blkid", "-p", "-o", "value", "-s", "TYPE", "-s", "PTTYPE", str(path)]
             )[1]
@@ -95,8 +124,9 @@ class Disks:
                 "name another disk; if its data may be lost, overwrite its first and last MiB with zeroes"
             )
             return Verdict(f"holds data ({', '.join(kinds.split()) or 'of an unknown kind'})", remedy)
-        if size < DISK_BYTES_MIN:
-            return Verdict(f"has only {size} bytes", "name a disk of at least 8 MiB")
+        size_min = DISK_BYTES_MIN if slow is None else CACHE_BYTES_MIN
+        if size < size_min:
+            return Verdict(f"has only {size} bytes", f"name a disk of at least {size_min >> 20} MiB")
         return Verdict()
 
     def _use_by_kernel(self, path: Path, status: os.stat_result) -> str:
@@ -140,6 +170,20 @@ class Disks:
             link.name for link in self.system.entries("/dev/disk/by-id") if link.resolve() == path.resolve()
         ]
         return f"/dev/disk/by-id/{links[0]}" if links else "a link in /dev/disk/by-id"
+
+
+def cache_in(start: bytes) -> Cache | None:
+    """Finds the superblock of a cache in the first MiB of a disk."""
+    for block in (start[offset : offset + 512] for offset in CACHE_SUPERBLOCK_OFFSETS):
+        if len(block) == 512 and block.startswith(CACHE_MAGIC, 8):
+            return Cache(str(uuid.UUID(bytes=block[CACHE_OWNER_FIELD])), any(block[CACHE_DIRTY_FIELD]))
+    return None
+
+
+def cache_disks(pool: dict[str, Any]) -> list[str]:
+    """Returns the cache disks that a pool names; none if its `cache` is malformed."""
+    disks = pool["cache"].get("disks") if isinstance(pool.get("cache"), dict) else None
+    return list(map(str, disks)) if isinstance(disks, list) else []
 
 
 def nvme_namespace(system: System, name: re.Match[str]) -> Path | None:

@@ -15,6 +15,8 @@ PULL_SECRET = "basalt-registry"
 CLOSE_SECONDS = 60
 # Refusal of `basaltd pool wipe` (`may_wipe` in dataplane/node/daemon/src/pool.rs).
 OWNER = re.compile(r"is a disk of the pool ([-0-9a-f]{36}) of cluster ([-0-9a-f]{36});")
+# Its refusal of a cache, which names no owner (dataplane/block/lvol/src/foreign_content.rs).
+CACHE = "holds the cache of a Basalt pool"
 
 
 def ensure_namespace(kube: Kube) -> None:
@@ -81,8 +83,11 @@ def run_pod(kube: Kube, manifest: Json, claim: str = "") -> tuple[bool, str, str
         kube.kubectl(*delete)
 
 
-def wipe(kube: Kube, image: Json, node: str, disk: str, owner_id: str | None) -> None:
-    """Blanks a disk if its pool or its cluster has this id. Any other content stays, with a warning."""
+def wipe(kube: Kube, image: Json, node: str, disk: str, owner_id: str | None, host_found: str = "") -> None:
+    """Blanks a disk if its pool or its cluster has this id. Any other content stays, with a warning.
+
+    A cache is blanked if its host has found that id for it.
+    """
     said = ""
 
     def is_wiped(*flags: str) -> bool:
@@ -114,8 +119,9 @@ def wipe(kube: Kube, image: Json, node: str, disk: str, owner_id: str | None) ->
 
     kube.until(f"{disk} of {node} is closed", in_use, CLOSE_SECONDS)
     owner = OWNER.search(said)
-    if owner and owner_id in owner.groups():
-        if not is_wiped(f"--destroy-pool={owner[1]}"):
+    is_own_cache = CACHE in said and bool(host_found) and host_found == owner_id
+    if is_own_cache or (owner and owner_id in owner.groups()):
+        if not is_wiped(f"--destroy-pool={owner[1]}" if owner else f"--force={disk}"):
             raise KubeError(f"cannot wipe {disk} of {node}: {said.strip()}")
     elif not said.rstrip().endswith(" is blank"):
         kube.warn(f"{disk} of {node} is not wiped: {said.strip()}")

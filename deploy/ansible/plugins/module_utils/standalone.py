@@ -16,7 +16,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-from .host_disks import NVME_NAME, nvme_namespace
+from .host_disks import NVME_NAME, cache_in, nvme_namespace
 from .host_system import System
 
 ETC = Path("/etc/basalt")
@@ -165,7 +165,10 @@ def configured_name() -> str | None:
 
 
 def examine(disk: str, root: Path = Path("/")) -> Json:
-    """Returns a disk's `content`, and the `cluster` and `pool` of a pool (docs/internals/disk-format.md)."""
+    """Returns a disk's `content`, and the `cluster` and `pool` of a pool (docs/internals/disk-format.md).
+
+    A cache counts as data, and has the id of its pool in `cache_of`.
+    """
     if not disk.startswith("/"):
         # The kernel does not show a disk while it is under VFIO.
         name = NVME_NAME.fullmatch(disk)
@@ -186,6 +189,8 @@ def examine(disk: str, root: Path = Path("/")) -> Json:
         if len(slot) == 512 and slot.startswith(b"BASALT-POOL-DISK"):
             cluster, pool = (str(uuid.UUID(bytes=slot[at : at + 16])) for at in (48, 64))
             return {"content": "pool", "cluster": cluster, "pool": pool}
+    if cache := cache_in(head):
+        return {"content": "data", "cache_of": cache.pool}
     return {"content": "data" if (head + tail).strip(b"\0") else "blank"}
 
 

@@ -53,11 +53,12 @@ def pool_on(disk: str) -> tuple[str, str] | None:
 
 
 def wipe(disk: str, pool: str, timeout_s: int) -> None:
-    """Makes a disk of this pool blank, as soon as the daemon has closed it."""
+    """Makes a disk of this pool or of its cache blank, as soon as the daemon has closed it."""
+    flag = f"--force={disk}" if examine(disk).get("cache_of") == pool else f"--destroy-pool={pool}"
 
     def left() -> str | None:
         try:
-            run("basaltd", "pool", "wipe", f"--destroy-pool={pool}", "--", disk)
+            run("basaltd", "pool", "wipe", flag, "--", disk)
         except BasaltError as error:
             return str(error)
         return None

@@ -17,7 +17,7 @@ attributes:
     support: full
 options:
   pools:
-    description: Pools of the host, each with C(name), C(disks) and optionally C(driver).
+    description: Pools of the host, each with C(name), C(disks) and optionally C(driver) and C(cache).
     type: list
     elements: dict
     default: []
@@ -54,7 +54,7 @@ findings:
       type: list
       elements: str
     pool_disks:
-      description: Disks that hold a pool of Basalt, each with the id of its cluster.
+      description: Disks that hold a pool of Basalt or its cache, each with the id of its cluster.
       type: dict
     cluster:
       description: Id of the cluster that the host's daemon belongs to, or an empty string.

@@ -13,7 +13,7 @@ options:
   state:
     description:
       - V(uninstalled) removes the release, and leaves all data.
-      - V(wiped) also blanks the disks of the cluster's pools.
+      - V(wiped) also blanks the disks of the cluster's pools and of their caches.
       - V(purged), after V(wiped), deletes claims, volumes, labels and CRDs. They are the record of what is
         to be wiped, so they go last.
     type: str
@@ -23,6 +23,10 @@ options:
     description:
       - Names of the Nodes whose state the caller deletes, each with the boot id of its host.
       - V(wiped) is refused if Basalt has other nodes, or if a Node is another machine.
+    type: dict
+    default: {}
+  owners:
+    description: For each Node, the C(pool_disks) of its preflight. A cache that they lack is not wiped.
     type: dict
     default: {}
   image:
@@ -48,6 +52,7 @@ has_data:
 import json
 from concurrent.futures import ThreadPoolExecutor
 
+from ..module_utils.host_disks import cache_disks
 from ..module_utils.kube import (
     CLUSTERS,
     DRIVER,
@@ -122,8 +127,10 @@ def wipe_disks(kube: Kube) -> Json:
             "and run it for all storage nodes"
         )
     uninstall(kube)
-    disks = [(it, disk) for it in storage for pool in it["spec"].get("pools", []) for disk in pool["disks"]]
-    if disks and kube.change("disks", [f"{name_of(it)}: {disk}" for it, disk in disks], "wiped"):
+    pools = [(it, pool) for it in storage for pool in it["spec"].get("pools", [])]
+    caches = [(it, disk) for it, pool in pools for disk in cache_disks(pool)]
+    disks = [(it, disk) for it, pool in pools for disk in pool["disks"]]
+    if disks and kube.change("disks", [f"{name_of(it)}: {disk}" for it, disk in caches + disks], "wiped"):
         ensure_namespace(kube)
         account = {"apiVersion": "v1", "kind": "ServiceAccount", "metadata": {"name": "basalt-host"}}
         if not kube.get("serviceaccount", "basalt-host"):
@@ -131,13 +138,17 @@ def wipe_disks(kube: Kube) -> Json:
         image = kube.params["image"]
         if kube.get("secret", PULL_SECRET):
             image = {**image, "pullSecrets": [*(image.get("pullSecrets") or []), PULL_SECRET]}
-        with ThreadPoolExecutor(WIPES_MAX) as pool:
-            wipes = [
-                pool.submit(wipe, kube, image, name_of(it), disk, it.get("status", {}).get("clusterId"))
-                for it, disk in disks
-            ]
-        for done in wipes:
-            done.result()
+
+        def wipe_own(node: Json, disk: str) -> None:
+            found = kube.params["owners"].get(name_of(node), {}).get(disk, "")
+            wipe(kube, image, name_of(node), disk, node.get("status", {}).get("clusterId"), found)
+
+        # Caches go first, because only the disks of their pools name the cluster.
+        for group in (caches, disks):
+            with ThreadPoolExecutor(WIPES_MAX) as pool:
+                wipes = [pool.submit(wipe_own, it, disk) for it, disk in group]
+            for done in wipes:
+                done.result()
     return {"has_data": has_data}
 
 
@@ -219,6 +230,7 @@ def main() -> None:
     arguments = {
         "state": {"type": "str", "choices": ["uninstalled", "wiped", "purged"], "required": True},
         "nodes": {"type": "dict", "default": {}},
+        "owners": {"type": "dict", "default": {}},
         "image": {"type": "dict", "default": {}},
     }
     run_module(arguments, converge)

@@ -44,6 +44,7 @@ import shutil
 from pathlib import Path
 
 from ansible.module_utils.basic import AnsibleModule
+from ansible_collections.basalt.storage.plugins.module_utils.host_disks import cache_disks
 from ansible_collections.basalt.storage.plugins.module_utils.standalone import (
     AUTHORITY,
     CLI_CONFIG,
@@ -104,7 +105,9 @@ def converge(params: Json, _check_mode: bool) -> Json:
         "daemon_cluster": daemon_cluster(),
         "cluster_name": (read(STATE / "control/cluster-name") or "").strip() or None,
         "configured_name": configured_name(),
-        "disks": {path: examine(path) for pool in params["pools"] for path in pool["disks"]},
+        "disks": {
+            path: examine(path) for pool in params["pools"] for path in pool["disks"] + cache_disks(pool)
+        },
         "authority": hashlib.sha256(authority.encode()).hexdigest() if authority else None,
         "has_certificates": any(ETC.glob("tls/*/tls.crt")),
         "services": [service_state(kind, params, member, packages) for kind in SERVICES],

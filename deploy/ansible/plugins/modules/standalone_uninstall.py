@@ -7,7 +7,7 @@ DOCUMENTATION = r"""
 module: standalone_uninstall
 short_description: Remove Basalt from a host
 description:
-  - The disks of other clusters, and disks without a pool, are never written.
+  - The disks of other clusters, and disks without a pool or its cache, are never written.
   - Only the role C(standalone) uses this module, and its options may change.
 options:
   stage:
@@ -31,6 +31,7 @@ import shutil
 from pathlib import Path
 
 from ansible.module_utils.basic import AnsibleModule
+from ansible_collections.basalt.storage.plugins.module_utils.host_disks import cache_disks
 from ansible_collections.basalt.storage.plugins.module_utils.standalone import (
     AUTHORITY,
     CLI_CONFIG,
@@ -44,6 +45,7 @@ from ansible_collections.basalt.storage.plugins.module_utils.standalone import (
     STATE,
     Json,
     attempt,
+    examine,
     finish,
     run,
 )
@@ -69,14 +71,16 @@ def converge(params: Json, check_mode: bool) -> Json:
 
 
 def wipe_disks(disks: list[str], cluster: str, check_mode: bool) -> list[str]:
-    wiped = []
-    for disk in sorted({*disks, *known_disks()}):
-        ids = pool_on(disk) if disk.startswith("/") or NODE.program.exists() else None
-        if ids and ids[0] == cluster:
-            wiped.append(f"pool {ids[1]} on {disk}")
-            if not check_mode:
-                wipe(disk, ids[1], WIPE_TIMEOUT_S)
-    return wiped
+    disks = sorted({*disks, *known_disks()})
+    found = {disk: pool_on(disk) for disk in disks if disk.startswith("/") or NODE.program.exists()}
+    pools = {disk: ids[1] for disk, ids in found.items() if ids and ids[0] == cluster}
+    caches = {disk: pool for disk in disks if (pool := examine(disk).get("cache_of", "")) in pools.values()}
+    # Caches go first, because only the disks of their pools name the cluster.
+    own = {**caches, **pools}
+    if not check_mode:
+        for disk, pool in own.items():
+            wipe(disk, pool, WIPE_TIMEOUT_S)
+    return [f"pool {pool} on {disk}" for disk, pool in own.items()]
 
 
 def known_disks() -> list[str]:
@@ -85,7 +89,8 @@ def known_disks() -> list[str]:
     if later and later["base"] == stored.get("id"):
         stored = later["delta"]
     pools = stored.get("state", stored).get("pools", [])
-    return [disk["path"] for pool in pools for disk in pool["disks"]]
+    caches = [disk for pool in pools for disk in cache_disks(pool) + pool.get("former_cache", [])]
+    return [disk["path"] for pool in pools for disk in pool["disks"]] + caches
 
 
 def state_file(name: str) -> Json:

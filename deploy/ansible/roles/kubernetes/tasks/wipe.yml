@@ -5,6 +5,14 @@
 - name: Identify the hosts
   ansible.builtin.import_tasks: identify.yml
 
+- name: Find the owners of cache disks
+  basalt.storage.basalt_preflight:
+    platform: kubernetes
+    groups: [node]
+    pools: "{{ basalt_pools }}"
+  register: basalt_kubernetes_disks
+  when: inventory_hostname in basalt_node_hosts and basalt_pools | selectattr('cache', 'defined') | list | length > 0
+
 - name: Uninstall, and wipe the disks
   basalt.storage.kube_uninstall:
     cluster: "{{ basalt_kubernetes_cluster }}"
@@ -14,6 +22,10 @@
       {{ dict(basalt_kubernetes_nodes | map(attribute='name')
               | zip(basalt_kubernetes_hosts | map('extract', hostvars, ['basalt_kubernetes_boot', 'content'])
                     | map('b64decode') | map('trim'))) }}
+    owners: >-
+      {{ dict(basalt_kubernetes_nodes | map(attribute='name')
+              | zip(basalt_kubernetes_hosts | map('extract', hostvars, 'basalt_kubernetes_disks')
+                    | map(attribute='findings', default={'pool_disks': {} }) | map(attribute='pool_disks'))) }}
     image: "{{ basalt_kubernetes_values.image }}"
   run_once: true
   delegate_to: "{{ basalt_kube_host }}"
