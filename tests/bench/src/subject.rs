@@ -169,7 +169,7 @@ impl Subject {
         self.address
     }
 
-    fn options(&self, digests: bool) -> Result<TcpHostOptions> {
+    pub(crate) fn options(&self, digests: bool) -> Result<TcpHostOptions> {
         let host = HostOptions::new(self.subsystem.clone(), Nqn::new(HOST)?, HostId(HOST_ID));
         let host = HostOptions { transport: self.transport.clone(), tls: self.tls.clone(), ..host };
         let digests = Digests { header: digests, data: digests };

@@ -1,6 +1,7 @@
 //! Thin volumes of a real cluster, beside the bare disk and SPDK. All targets share one core, and the host
 //! has another.
 
+mod busy;
 mod cluster;
 mod contender;
 mod fio;
@@ -53,6 +54,11 @@ pub(crate) struct Options {
     /// Measure this many idle volumes of three replicas instead, in the first folder
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(3..=10_000))]
     idle: Option<u32>,
+    /// Measure this many volumes of three replicas instead, in the first folder. All get overwrites at
+    /// depth 1 at once, for --pairs times --seconds
+    #[arg(long, value_name = "COUNT", conflicts_with = "idle")]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=500))]
+    busy: Option<u32>,
 }
 
 /// Results of one load.
@@ -81,6 +87,9 @@ pub(crate) fn run(options: &Options, arguments: &Arguments, duration: Duration) 
     let folders = options.folder.iter().map(make).collect::<Result<Vec<_>>>()?;
     if let Some(count) = options.idle {
         return idle::run(folders[0].path(), count, arguments.json);
+    }
+    if let Some(count) = options.busy {
+        return busy::run(folders[0].path(), count, duration * arguments.pairs, arguments.json);
     }
     let mut tables = Vec::new();
     for (parent, folder) in options.folder.iter().zip(&folders) {
