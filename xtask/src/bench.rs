@@ -11,6 +11,8 @@ use crate::programs::Programs;
 use crate::progress::Progress;
 use crate::workspace;
 
+const FIO: Requirement = Requirement { program: "fio", package: "fio" };
+
 /// Options of `bench`.
 #[derive(Args)]
 pub(crate) struct Arguments {
@@ -46,8 +48,15 @@ enum Subject {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         arguments: Vec<String>,
     },
+    /// A cache on a model of disks: read hits, FUA writes, memory, opening, and hit ratios beside dm-cache's
+    #[command(disable_help_flag = true)]
+    Cache {
+        /// As `basalt-bench cache --help` says: --pairs, --seconds, --traces, --only, --json
+        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+        arguments: Vec<String>,
+    },
     /// Volumes of a real cluster of optimised programs, beside the bare disk and SPDK; `volume --idle 1000`
-    /// measures what many idle volumes cost
+    /// measures what many idle volumes cost, and `volume --busy 64` many busy ones
     #[command(disable_help_flag = true)]
     Volume {
         /// As `basalt-bench volume --help` says: --folder, --spdk-target, --pairs, --seconds, --only, --json
@@ -84,6 +93,11 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
             measure(&[&["replication".to_owned(), "--programs".to_owned(), folder][..], arguments].concat())
         }
         Subject::Volume { arguments } => volume(arguments),
+        Subject::Cache { arguments } => {
+            let progress = Progress::start();
+            packages::ensure(&[FIO], &mut |text| progress.say(text))?;
+            measure(&[&["cache".to_owned()][..], arguments].concat())
+        }
         Subject::Pool { arguments } => {
             let folder = workspace::target_dir()?.join("bench-pool").display().to_string();
             let ours = ["pool".to_owned(), "--folder".to_owned(), folder];
@@ -94,7 +108,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
 
 fn volume(arguments: &[String]) -> Result<()> {
     let progress = Progress::start();
-    packages::ensure(&[Requirement { program: "fio", package: "fio" }], &mut |text| progress.say(text))?;
+    packages::ensure(&[FIO], &mut |text| progress.say(text))?;
     let names = ["basalt-bench", "basalt-control", "basaltd"];
     let programs = Programs::optimised(Architecture::NATIVE, &names, progress)?;
     finish(Command::new(programs.path("basalt-bench")).arg("volume").args(arguments))

@@ -7,6 +7,7 @@
 #![allow(clippy::print_stdout, reason = "prints its results")]
 
 mod bars;
+mod cache;
 mod cpu_time;
 mod engines;
 mod exchange;
@@ -53,7 +54,7 @@ struct Arguments {
     /// Pairs of runs per row
     #[arg(long, global = true, default_value_t = 15, value_parser = clap::value_parser!(u32).range(1..))]
     pairs: u32,
-    /// Seconds of one run; by default 3, and 0.5 for pools, replication and volumes
+    /// Seconds of one run; by default 3, and 0.5 for pools, caches, replication and volumes
     #[arg(long, global = true)]
     seconds: Option<f64>,
     /// Another NVMe/TCP target, with a namespace 1 of at least 256 MiB whose data may be overwritten; the
@@ -139,6 +140,8 @@ enum Other {
     Iscsi(iscsi::Programs),
     /// Cost of logical volumes: the table of docs/reference/performance.md, "Pools"
     Pool(pool::PoolArguments),
+    /// Speed, memory and hit ratio of a cache, on a model of disks
+    Cache(cache::Options),
     /// Cost of replicas, rebuilds and failovers
     Replication {
         /// Folder of the product's programs and of basalt-figures, for the failovers
@@ -166,12 +169,14 @@ fn main() -> ExitCode {
 fn run(arguments: &Arguments) -> Result<()> {
     let cores = std::thread::available_parallelism()?.get();
     ensure!(cores >= 2, "target and load need a core each, and this machine has {cores}");
-    let default =
-        if matches!(arguments.other, Some(Other::Pool(_) | Other::Volume(_) | Other::Replication { .. })) {
-            0.5
-        } else {
-            3.0
-        };
+    let default = if matches!(
+        arguments.other,
+        Some(Other::Pool(_) | Other::Cache(_) | Other::Volume(_) | Other::Replication { .. })
+    ) {
+        0.5
+    } else {
+        3.0
+    };
     let seconds = arguments.seconds.unwrap_or(default);
     ensure!((0.1..=600.0).contains(&seconds), "--seconds must be from 0.1 to 600, for example 3");
     let duration = Duration::from_secs_f64(seconds);
@@ -207,6 +212,7 @@ fn run(arguments: &Arguments) -> Result<()> {
         Some(Other::Tls(programs)) => {
             return tls::run(programs, arguments.pairs, duration, &arguments.only, arguments.json);
         }
+        Some(Other::Cache(options)) => return cache::run(options, arguments, duration),
         Some(Other::Volume(options)) => return volume::run(options, arguments, duration),
         Some(Other::Serve) => return peers::serve(),
         None => {}

@@ -14,8 +14,8 @@ use basalt_reactor::{Handle, Reactor, ReactorOptions};
 use uuid::Uuid;
 
 pub(super) const CLUSTER: ClusterId = ClusterId(Uuid::from_u128(0xb));
-pub(super) const MIB: u64 = 1 << 20;
-pub(super) const GIB: u64 = 1 << 30;
+pub(crate) const MIB: u64 = 1 << 20;
+pub(crate) const GIB: u64 = 1 << 30;
 
 /// Turns of the reactor between two looks at the progress of a load.
 const LOOK_TURNS: u32 = 16;
@@ -23,12 +23,12 @@ const LOOK_TURNS: u32 = 16;
 /// Reactor on this thread, with pools and loads.
 pub(crate) struct Rig {
     reactor: Reactor,
-    pub(super) handle: Handle,
+    pub(crate) handle: Handle,
 }
 
 /// End of a load.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum End {
+pub(crate) enum End {
     After(Duration),
     Requests(u64),
 }
@@ -37,7 +37,7 @@ pub(super) enum End {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Run {
     /// Requests per second.
-    pub(super) per_second: f64,
+    pub(crate) per_second: f64,
     /// Requests per second of this thread's processor time.
     pub(super) per_processor_second: f64,
 }
@@ -55,7 +55,7 @@ impl Rig {
     }
 
     /// Runs a future to its end.
-    pub(super) fn wait<T: 'static>(&mut self, future: impl Future<Output = T> + 'static) -> T {
+    pub(crate) fn wait<T: 'static>(&mut self, future: impl Future<Output = T> + 'static) -> T {
         let mut task = self.handle.spawn(future);
         loop {
             self.reactor.turn();
@@ -66,7 +66,7 @@ impl Rig {
     }
 
     /// Runs a load to its end; fails if a request fails.
-    pub(super) fn load(&mut self, device: &dyn BlockDevice, options: LoadOptions, end: End) -> Result<Run> {
+    pub(crate) fn load(&mut self, device: &dyn BlockDevice, options: LoadOptions, end: End) -> Result<Run> {
         let mut load = Load::new(&self.handle, device, options)?;
         let (busy, began) = (processor_time()?, Instant::now());
         let enough = |load: &Load| match end {
@@ -134,7 +134,7 @@ impl Rig {
 }
 
 /// Load of random requests of 4 KiB over a whole device.
-pub(super) fn random(device: &dyn BlockDevice, read_percent: u8, depth: usize, seed: u64) -> LoadOptions {
+pub(crate) fn random(device: &dyn BlockDevice, read_percent: u8, depth: usize, seed: u64) -> LoadOptions {
     let info = device.info();
     LoadOptions {
         read_percent,
