@@ -100,12 +100,14 @@ impl Run {
         self.fleet.run_until(self.fleet.world.now() + Duration::from_micros(self.random.below(longest)))
     }
 
-    /// Sets which disks fail. The slow ones are always late, and the fast one now and then for long.
+    /// Sets which disks fail. A disk is always a little late, or now and then for long.
     fn set_faults(&mut self, fast_fails: bool, slow_fails: bool) {
         self.ledger.fast_fails.set(fast_fails);
         self.ledger.slow_fails.set(slow_fails);
-        let slow = |path| (path, slow_fails, 1, if path == SLOW[0] { 2 } else { 8 });
-        for (path, fails, one_in, millis) in [(FAST, fast_fails, 400, 600), slow(SLOW[0]), slow(SLOW[1])] {
+        let fast = if self.random.chance(1, 4) { (1, 4) } else { (400, 600) };
+        let second = if self.random.chance(1, 4) { (10, 400) } else { (1, 8) };
+        let disks = [(FAST, fast_fails, fast), (SLOW[0], slow_fails, (1, 2)), (SLOW[1], slow_fails, second)];
+        for (path, fails, (one_in, millis)) in disks {
             let error = Chance { numerator: fails.into(), denominator: 20 };
             let (late, delay) =
                 (Chance { numerator: 1, denominator: one_in }, Duration::ZERO..Duration::from_millis(millis));

@@ -13,7 +13,8 @@ use crate::engine::{End, Engine};
 use crate::fast_disks::FastDisks;
 use crate::{CacheError, FastDisk, Meter, Settings, SlowDisk};
 
-/// Note on the slow disks that names their cache. While it exists, they must be written only through that cache.
+/// Note on the slow disks that names their cache. While it exists, they must be written only through that
+/// cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Label {
     /// Random id of the cache.
@@ -123,8 +124,9 @@ impl Cache {
         Ok(cache)
     }
 
-    /// Sets the slow disks. New ones may be in use; those that are left out must not be. After [`Cache::open`],
-    /// only disk 0 is cleaned until this call, so that no dirty data goes to an old copy of another.
+    /// Sets the slow disks. New ones may be in use; those that are left out must not be. After
+    /// [`Cache::open`], only disk 0 is cleaned until this call, so that no dirty data goes to an old copy of
+    /// another.
     ///
     /// # Errors
     /// A new disk gave no channel. The new ones stay uncached.
@@ -149,6 +151,12 @@ impl Cache {
             engine.until_ended().await;
         }
         self.state()
+    }
+
+    /// Closes it without a drain, and waits until it uses no disk any more.
+    pub async fn close(self) {
+        self.engine.upgrade().inspect(|engine| engine.stop(End::Close));
+        self.ended().await;
     }
 
     /// Reader of its figures.

@@ -30,6 +30,18 @@ pub struct FastDisk {
     pub device: Arc<dyn BlockDevice>,
 }
 
+impl FastDisk {
+    /// Makes the disk blank if it holds a cache of `owner`, with dirty data or without.
+    ///
+    /// # Errors
+    /// The disk cannot be read or written.
+    pub async fn wipe_cache_of(&self, handle: &Handle, owner: [u8; 16]) -> Result<(), CacheError> {
+        let member = Member::open(handle, self).await?;
+        let is_own = member.superblock.version == VERSION && member.superblock.owner == owner;
+        if is_own { member.write_superblock(&[0; LINE]).await } else { Ok(()) }
+    }
+}
+
 pub(crate) struct FastDisks {
     pub(crate) layout: Layout,
     pub(crate) map: SlotMap,

@@ -1,4 +1,4 @@
-//! Exclusive locks on ranges of keys, for the tasks of one reactor.
+//! Exclusive locks on ranges of keys, for the tasks of one reactor. Overlapping ones are granted in order.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -6,36 +6,59 @@ use std::future::poll_fn;
 use std::ops::Range;
 use std::task::{Poll, Waker};
 
-/// Locked ranges by their starts, each with its end and its waiters.
 #[derive(Default)]
-pub(crate) struct RangeLocks(RefCell<BTreeMap<u64, (u64, Vec<Waker>)>>);
+pub(crate) struct RangeLocks(RefCell<State>);
 
+#[derive(Default)]
+struct State {
+    /// Ends of the locked ranges, by their starts.
+    held: BTreeMap<u64, u64>,
+    /// Waiters by their tickets.
+    waiting: BTreeMap<u64, (Range<u64>, Waker)>,
+    tickets: u64,
+}
+
+/// A lock, or a place in the queue for it.
 pub(crate) struct Guard<'a> {
     locks: &'a RangeLocks,
-    start: u64,
+    keys: Range<u64>,
+    ticket: u64,
 }
 
 impl RangeLocks {
     pub(crate) async fn lock(&self, keys: Range<u64>) -> Guard<'_> {
         assert!(!keys.is_empty(), "an empty range locks nothing");
+        self.0.borrow_mut().tickets += 1;
+        let guard = Guard { locks: self, keys: keys.clone(), ticket: self.0.borrow().tickets };
         poll_fn(|context| {
-            let mut held = self.0.borrow_mut();
-            if let Some((_, (end, waiters))) = held.range_mut(..keys.end).next_back()
-                && *end > keys.start
+            let State { held, waiting, .. } = &mut *self.0.borrow_mut();
+            if held.range(..keys.end).next_back().is_some_and(|(_, end)| *end > keys.start)
+                || waiting.range(..guard.ticket).any(|(_, (earlier, _))| guard.overlaps(earlier))
             {
-                waiters.push(context.waker().clone());
+                waiting.insert(guard.ticket, (keys.clone(), context.waker().clone()));
                 return Poll::Pending;
             }
-            held.insert(keys.start, (keys.end, Vec::new()));
-            Poll::Ready(Guard { locks: self, start: keys.start })
+            waiting.remove(&guard.ticket);
+            held.insert(keys.start, keys.end);
+            Poll::Ready(())
         })
-        .await
+        .await;
+        guard
+    }
+}
+
+impl Guard<'_> {
+    fn overlaps(&self, keys: &Range<u64>) -> bool {
+        keys.start < self.keys.end && self.keys.start < keys.end
     }
 }
 
 impl Drop for Guard<'_> {
     fn drop(&mut self) {
-        let released = self.locks.0.borrow_mut().remove(&self.start);
-        released.into_iter().flat_map(|(_, waiters)| waiters).for_each(Waker::wake);
+        let State { held, waiting, .. } = &mut *self.locks.0.borrow_mut();
+        if waiting.remove(&self.ticket).is_none() {
+            held.remove(&self.keys.start);
+        }
+        waiting.values().filter(|(keys, _)| self.overlaps(keys)).for_each(|(_, waker)| waker.wake_by_ref());
     }
 }

@@ -22,8 +22,8 @@ use crate::to_usize;
 /// Value of [`Switch::version`] while requests go straight to the disk.
 const DIRECT: u64 = 0;
 
-/// Device that a cache can cover and leave while it is in use. It has the properties of the disk below. Clones
-/// share the switch.
+/// Device that a cache can cover and leave while it is in use. It has the properties of the disk below.
+/// Clones share the switch.
 #[derive(Clone)]
 pub struct SlowDisk(Arc<Switch>);
 

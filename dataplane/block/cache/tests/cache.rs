@@ -10,11 +10,11 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use basalt_bdev::{BlockDevice, conformance};
+use basalt_bdev::{BlockDevice, IoError, Lba, conformance};
 use basalt_cache::{
     Anchor, Cache, CacheError, FastDisk, Label, Mode, Settings, Setup, SlowDisk, Stats, Stored,
 };
-use basalt_device_mem::{DelayDevice, Delays};
+use basalt_device_mem::{DelayDevice, Delays, Fault, FaultyDevice, OperationKind};
 use basalt_reactor::Handle;
 use support::{Bytes, MIB, ram, run};
 
@@ -177,6 +177,63 @@ fn cleaning_goes_by_address_and_yields_to_hosts() {
 }
 
 #[test]
+fn a_line_that_cannot_be_cleaned_is_kept_and_holds_up_no_other() {
+    run(1, async |handle| {
+        let slow = Arc::new(FaultyDevice::new(ram(256 * MIB)));
+        let mut rig = Rig::on(handle, Mode::WriteBack, slow.clone()).attach().await;
+        slow.faults().inject(Fault {
+            range: Lba(16)..Lba(17),
+            ..Fault::always(OperationKind::Write, IoError::Medium)
+        });
+        rig.scatter(1).await;
+        for line in 0..10_000 {
+            rig.disk().write(MIB + line % 3000 * 4096, &marked(2)).await.unwrap();
+            rig.handle.sleep(SECOND / 1000).await;
+        }
+        assert!(rig.stats().cleaned_bytes > 2 * FAST_BYTES, "{:?}", rig.stats());
+        rig.reopen().await.unwrap();
+        assert_eq!(rig.disk().read(8192, 4096).await.unwrap(), marked(1));
+    });
+}
+
+#[test]
+fn unreadable_clean_data_does_not_cost_the_dirty_data() {
+    run(1, async |handle| {
+        let fast = Arc::new(FaultyDevice::new(ram(FAST_BYTES)));
+        let mut rig = Rig::on(handle, Mode::WriteBack, ram(256 * MIB));
+        rig.setup.fast[0].device = fast.clone();
+        let mut rig = rig.attach().await;
+        rig.read(1..33).await;
+        rig.read(1..33).await;
+        // The first four segments, with their summaries.
+        fast.faults().inject(Fault {
+            range: Lba(2048)..Lba(4096),
+            ..Fault::always(OperationKind::Read, IoError::Medium)
+        });
+        rig.scatter(1).await;
+        for _ in 0..2 {
+            assert_eq!(rig.disk().read(1 << 16, 4096).await.unwrap(), marked(0));
+            assert_eq!(rig.disk().read(8192, 4096).await.unwrap(), marked(1));
+            rig.reopen().await.unwrap();
+        }
+    });
+}
+
+#[test]
+fn a_wide_request_gets_its_turn_among_narrow_ones() {
+    run(1, async |handle| {
+        let slow = DelayDevice::new(ram(MIB), Delays { write: SECOND / 100, ..Delays::default() });
+        let rig = Rig::on(handle.clone(), Mode::WriteAround, Arc::new(slow)).attach().await;
+        for line in 0..4 {
+            let disk = rig.disk();
+            drop(handle.spawn(async move { while disk.write(line * 4096, &marked(1)).await.is_ok() {} }));
+            handle.sleep(SECOND / 300).await;
+        }
+        handle.timeout(SECOND, rig.disk().read(0, 1 << 16)).await.unwrap().unwrap();
+    });
+}
+
+#[test]
 fn a_gap_in_dirty_data_is_never_taken_for_the_end_of_the_log() {
     // A summary, a header and a line. A damaged superblock has a copy.
     for (offset, opens) in
@@ -219,8 +276,8 @@ fn disks_with_data_of_others_are_refused() {
     });
 }
 
-/// The file has the cache's id, and then each sector that is not zero after its offset. `BASALT_WRITE_GOLDEN=1`
-/// writes it if it is missing.
+/// The file has the cache's id, and then each sector that is not zero after its offset.
+/// `BASALT_WRITE_GOLDEN=1` writes it if it is missing.
 #[test]
 fn golden_cache_of_format_1_opens_with_its_dirty_data() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/cache-1");

@@ -37,7 +37,9 @@ struct LedgerAnchor(Handle, Rc<Ledger>);
 impl Anchor for LedgerAnchor {
     fn store(&self, label: Option<Label>) -> basalt_cache::Stored<'_> {
         Box::pin(async move {
-            self.0.sleep(Duration::from_millis(self.0.clone().below(40))).await;
+            let longest =
+                if label.is_some_and(|label| label.dirty) && self.0.clone().chance(1, 3) { 400 } else { 40 };
+            self.0.sleep(Duration::from_millis(self.0.clone().below(longest))).await;
             self.1.label.set(label);
             self.0.sleep(Duration::from_millis(2)).await;
             Ok(())
@@ -215,8 +217,11 @@ fn draw_settings(random: &mut impl Random) -> Settings {
 /// Draws a range near the end of a disk, further from it, or anywhere. Most consist of whole lines.
 fn draw_sectors(random: &mut impl Random) -> Range<usize> {
     let mut below = |bound: usize| usize::try_from(random.below(bound as u64)).unwrap_or(0);
-    let (reach, longest, unit) =
-        ([400, 4000, DISK_SECTORS][below(3)], [8, 8, 32, 200][below(4)], [1, 8, 8][below(3)]);
+    let (reach, longest, unit) = (
+        [40, 400, 4000, DISK_SECTORS, DISK_SECTORS][below(5)],
+        [8, 8, 32, 200][below(4)],
+        [1, 8, 8][below(3)],
+    );
     let (start, base) = ((DISK_SECTORS - 1 - below(reach)) / unit * unit, below(2) * DISK_SECTORS);
     base + start..base + DISK_SECTORS.min(start + (1 + below(longest)).next_multiple_of(unit))
 }

@@ -133,7 +133,8 @@ impl World {
         }
     }
 
-    /// Gives each node two fast disks, which meet the faults of all disks, and plans the changes of its cache.
+    /// Gives each node two fast disks, which meet the faults of all disks, and plans the changes of its
+    /// cache.
     pub fn plan_caches(&mut self, random: &mut SeededRandom) {
         for number in 0..self.nodes.len() {
             let paths = ["/dev/fast0", "/dev/fast1"].map(str::to_owned);

@@ -7,9 +7,9 @@ use basalt_bdev::IoError;
 use basalt_clock::planted;
 use futures::future::join_all;
 
-use super::{Engine, Fault, TICK};
+use super::{Engine, Fault, Need, TICK};
 use crate::format::{LINE, LINE_BITS, LINE_BYTES, RECORD_SLOTS_MAX};
-use crate::index::{DIRTY, WRITTEN};
+use crate::index::{DIRTY, Line, WRITTEN};
 use crate::{Mode, to_usize};
 
 /// Most lines that one round sorts, and most slots that it looks at.
@@ -19,7 +19,8 @@ const ROUND_SLOTS: u64 = 131_072;
 const WRITES_PER_FLUSH: usize = 128;
 /// Time after a host's request for which a slow disk counts as busy.
 const BUSY_FOR: Duration = Duration::from_millis(100);
-/// Pause on a busy disk, as a multiple of the time that the cleaner has taken of it. If it is urgent, it is 1.
+/// Pause on a busy disk, as a multiple of the time that the cleaner has taken of it. If it is urgent, it is
+/// 1.
 const PAUSE_FACTOR: u32 = 9;
 
 /// Key and position of a line.
@@ -39,9 +40,45 @@ impl Engine {
             let has_failed =
                 join_all(disks.map(|lines| self.clean_disk(lines))).await.iter().any(Result::is_err);
             self.advance_cleaned().await?;
-            let may_go_on = !has_failed && (lines.is_empty() || self.cleaned.get() > before);
-            self.pause(TICK, || may_go_on && (self.is_urgent() || lines.len() == ROUND_LINES)).await?;
+            let was_blocked = has_failed && self.is_blocked();
+            if was_blocked {
+                self.move_to_head(lines.clone()).await?;
+                self.advance_cleaned().await?;
+            }
+            let has_moved = lines.is_empty() || self.cleaned.get() > before;
+            let goes_on = || match has_failed {
+                true => (has_moved || !was_blocked) && self.is_blocked(),
+                false => has_moved && (self.is_urgent() || lines.len() == ROUND_LINES),
+            };
+            self.pause(TICK, goes_on).await?;
         }
+    }
+
+    /// True if dirty lines hold back much of the log, and would take less of it side by side.
+    fn is_blocked(&self) -> bool {
+        self.uncleaned_slots() > (self.window() / 2).max(self.dirty_lines() / 8 * 9)
+    }
+
+    /// Appends lines that cannot be cleaned again, so that the log goes on for the other disks.
+    async fn move_to_head(&self, mut lines: Vec<Placed>) -> Result<(), Fault> {
+        lines.retain(|(_, position)| self.is_dirty_at(*position));
+        lines.sort_unstable_by_key(|(_, position)| *position);
+        for lines in lines.chunks(to_usize(RECORD_SLOTS_MAX) - 1) {
+            let read = |(_, position): &Placed| self.read_log(*position..position + 1, Need::Vital);
+            for (&(key, position), data) in lines.iter().zip(join_all(lines.iter().map(read)).await) {
+                let _lock = self.locks.lock(key..key + 1).await;
+                if (self.is_dirty_at(position) || planted!("cache-replaced-line-moved"))
+                    && self.append_line(Line::new(key, true, 0), &data?).is_err()
+                {
+                    return Ok(());
+                }
+            }
+            self.until_written().await?;
+            if !self.has_room() {
+                break;
+            }
+        }
+        Ok(())
     }
 
     /// True while the cache drains, or is half way to one of its limits.
@@ -104,7 +141,7 @@ impl Engine {
             lines.iter().copied().filter(|(_, position)| self.is_dirty_at(*position)).collect();
         for run in lines.chunk_by(|one, next| one.0 + 1 == next.0) {
             let (address, mut data) = (run[0].0 * LINE_BYTES, vec![0; run.len() * LINE]);
-            self.read_lines(run, address, &mut data).await?;
+            self.read_lines(run, address, &mut data, Need::Vital).await?;
             let (slow, offset) = self.slow(address)?;
             slow.device.write(offset, &data, fua).await?;
             for (_, position) in run.iter().filter(|(_, position)| self.is_dirty_at(*position)) {

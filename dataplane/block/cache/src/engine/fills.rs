@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering::SeqCst;
 use basalt_clock::planted;
 
 use super::log::RESERVE_SEGMENTS;
-use super::{Engine, Fault, TICK};
+use super::{Engine, Fault, Need, TICK};
 use crate::format::{LINE, LINE_BYTES};
 use crate::index::Line;
 use crate::policy::Ghosts;
@@ -44,7 +44,9 @@ impl Fills {
 impl Engine {
     /// True if lines that were missed are worth caching: the log was never full, or they were missed before.
     pub(super) fn admits(&self, keys: Range<u64>) -> bool {
-        self.fills.borrow_mut().ghosts.note(keys) || self.shared.tail() == 0
+        let (fills, layout) = (&mut *self.fills.borrow_mut(), &self.shared.layout);
+        let taken = self.head() + fills.waiting.len() as u64 + (RESERVE_SEGMENTS + 1) * layout.segment_slots;
+        fills.ghosts.note(keys) || taken < layout.slots
     }
 
     /// Queues the whole lines of `data` that are not cached. The caller has their lock, and the slow disk has
@@ -82,7 +84,8 @@ impl Engine {
 
     async fn append_waiting(&self, key: u64, is_durable: bool) -> Result<(), Fault> {
         let is_allowed = || is_durable && self.uncleaned_slots() < self.window();
-        self.until(|| self.has_room() || !is_allowed()).await?;
+        // The segment above the reserve is left to writes, which hosts wait for.
+        self.until(|| (self.has_room() && self.free_segments() > RESERVE_SEGMENTS) || !is_allowed()).await?;
         let Fills { waiting, batch, .. } = &mut *self.fills.borrow_mut();
         // A line that was written again since the flush belongs to the next batch.
         match waiting.extract_if(key..=key, |_, (own, _)| own < batch).next() {
@@ -91,13 +94,17 @@ impl Engine {
         }
     }
 
-    /// Frees segments at the tail while room is short.
+    /// Frees segments at the tail while room is short. On average at most seven eighths of a segment stay,
+    /// which bounds the wear. While writes wait, that holds for each segment.
     pub(super) async fn evict(&self) -> Result<(), Fault> {
+        let (share, credit_max) = (self.shared.layout.segment_slots / 8 * 7, self.shared.layout.slots / 8);
+        let mut credit = credit_max;
         loop {
             let segment = self.shared.tail()..self.shared.tail() + self.shared.layout.segment_slots;
             self.until(|| self.free_segments() <= RESERVE_SEGMENTS && self.cleaned.get() >= segment.end)
                 .await?;
-            self.keep_hot_lines(&segment).await?;
+            let limit = if self.free_segments() < RESERVE_SEGMENTS { share } else { share + credit };
+            credit = credit_max.min(credit + share - self.keep_hot_lines(&segment, limit).await?);
             self.persist(|superblock| superblock.tail = segment.end.into()).await?;
             segment.clone().for_each(|position| self.shared.index.remove(self.shared.slot(position)));
             self.shared.tail.store(segment.end, SeqCst);
@@ -105,22 +112,25 @@ impl Engine {
         }
     }
 
-    /// Appends the lines that were hit again. At most seven eighths of a segment stay, so that it gains room.
-    async fn keep_hot_lines(&self, segment: &Range<u64>) -> Result<(), Fault> {
+    /// Appends up to `limit` of the lines that were hit again. Returns their number.
+    async fn keep_hot_lines(&self, segment: &Range<u64>, limit: u64) -> Result<u64, Fault> {
         let hits = |position| Some((Reverse(self.line_at(position)?.hits().checked_sub(1)?), position));
         let mut hot: Vec<_> = segment.clone().filter_map(hits).collect();
         hot.sort_unstable();
-        hot.truncate(to_usize(self.shared.layout.segment_slots / 8 * 7));
+        hot.truncate(to_usize(limit));
         hot.sort_unstable_by_key(|(_, position)| *position);
-        let (Some(&(_, first)), Some(&(_, last))) = (hot.first(), hot.last()) else { return Ok(()) };
-        let data = self.read_log(first..last + 1).await?;
-        for (Reverse(hits), position) in hot {
+        let (Some(&(_, first)), Some(&(_, last))) = (hot.first(), hot.last()) else { return Ok(0) };
+        let data = match self.read_log(first..last + 1, Need::Optional).await {
+            Err(Fault::Unreadable) => return Ok(0),
+            data => data?,
+        };
+        for &(Reverse(hits), position) in &hot {
             let Some(line) = self.line_at(position) else { continue };
             let bytes = &data[to_usize(position - first) * LINE..][..LINE];
             if self.append_line(Line::new(line.key(), false, hits), bytes).is_err() {
                 break;
             }
         }
-        Ok(())
+        Ok(hot.len() as u64)
     }
 }

@@ -101,7 +101,11 @@ impl Engine {
     /// releases its others.
     pub(crate) fn cover(&self, disks: &[(u8, SlowDisk)]) -> Result<(), CacheError> {
         self.slow.borrow_mut().retain(|own, slow| {
-            slow.is_confirmed.set(disks.iter().any(|(index, _)| index == own));
+            slow.is_confirmed.set(
+                disks
+                    .iter()
+                    .any(|(index, disk)| index == own && Arc::ptr_eq(disk.inner(), slow.switch.inner())),
+            );
             slow.is_confirmed.get()
         });
         let mut disks = disks.to_vec();
@@ -191,7 +195,10 @@ impl Engine {
         }
         let (generation, dirty) = self.label.get().map_or((1, false), |old| (old.generation + 1, old.dirty));
         let label = Label { id: self.shared.layout.id, generation, dirty };
-        self.persist(|superblock| superblock.generation = generation.into()).await?;
+        self.persist(|superblock| {
+            (superblock.generation, superblock.dirty) = (generation.into(), u64::from(dirty).into())
+        })
+        .await?;
         self.store_label(Some(label)).await.map_err(|error| self.fail(error))?;
         Ok(label)
     }
@@ -228,7 +235,7 @@ impl Engine {
     }
 
     /// True if the log has no dirty line that counts, written or queued.
-    fn is_clean(&self) -> bool {
+    pub(super) fn is_clean(&self) -> bool {
         self.dirty_lines() == 0 && self.cleaned.get() >= self.dirty_end.get()
     }
 
@@ -260,5 +267,12 @@ impl Engine {
         self.anchor.store(label).await.map_err(CacheError::Label)?;
         self.label.set(label);
         Ok(())
+    }
+}
+
+impl Drop for Engine {
+    /// Fails the requests of other reactors, if this one stops first.
+    fn drop(&mut self) {
+        self.slow.get_mut().values().for_each(|slow| slow.switch.set_route(Route::Blocked));
     }
 }

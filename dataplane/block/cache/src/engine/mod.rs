@@ -105,8 +105,19 @@ enum Fault {
     Full,
     /// A slot was reused while it was read.
     Evicted,
+    /// An optional read of a fast disk failed.
+    Unreadable,
     /// The cache is ending.
     Stopped,
+}
+
+/// Importance of a read of the log.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Need {
+    /// The caller can do without it.
+    Optional,
+    /// No other disk has the data.
+    Vital,
 }
 
 impl From<IoError> for Fault {
@@ -189,9 +200,9 @@ impl Engine {
     }
 
     /// Reads positions within one segment.
-    async fn read_log(&self, positions: Range<u64>) -> Result<Vec<u8>, Fault> {
+    async fn read_log(&self, positions: Range<u64>, need: Need) -> Result<Vec<u8>, Fault> {
         self.until(|| self.shared.written() >= positions.end).await?;
-        let data = self.fast.read(positions.clone()).await.map_err(|error| self.fail(error))?;
+        let data = self.fast.read(positions.clone()).await.map_err(|error| self.fail_read(error, need))?;
         if self.shared.is_intact(positions.start) { Ok(data) } else { Err(Fault::Evicted) }
     }
 
@@ -203,6 +214,11 @@ impl Engine {
         change(&mut superblock);
         self.superblock.set(superblock);
         self.fast.members[0].write_superblock(&superblock.encode()).await.map_err(|error| self.fail(error))
+    }
+
+    /// Ends the cache, unless that would give up dirty data for a read that is not needed.
+    fn fail_read(&self, error: CacheError, need: Need) -> Fault {
+        if need == Need::Optional && !self.is_clean() { Fault::Unreadable } else { self.fail(error) }
     }
 
     fn fail(&self, error: CacheError) -> Fault {

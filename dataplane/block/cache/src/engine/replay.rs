@@ -4,13 +4,13 @@ use std::sync::atomic::Ordering::SeqCst;
 
 use basalt_clock::planted;
 
-use super::{Engine, Fault};
+use super::{Engine, Fault, Need};
 use crate::format::{Entry, Kind, LINE};
 use crate::index::Line;
 use crate::{CacheError, to_usize};
 
 /// Lines after which a replay lets the reactor do other work. Tombstones can cover millions in one segment.
-const LINES_PER_TURN: u64 = 4096;
+const LINES_PER_TURN: u64 = 512;
 
 impl Engine {
     /// Replays the segments that may have dirty lines, and finds the head.
@@ -51,13 +51,24 @@ impl Engine {
         }
     }
 
-    /// Adds the lines below the floor to the index, applies all later tombstones to them, and lowers the floor.
+    /// Adds the lines below the floor to the index, applies all later tombstones to them, and lowers the
+    /// floor.
     pub(super) async fn warm(&self) -> Result<(), Fault> {
         let (layout, floor) = (&self.shared.layout, self.shared.floor.load(SeqCst));
-        let mut segment = self.shared.tail();
-        while self.is_warming() && segment < layout.segment_of(self.head()) {
+        // `applied` counts entries of the segment at the head.
+        let (mut segment, mut applied) = (self.shared.tail(), 0);
+        while self.is_warming() {
+            if segment == layout.segment_of(self.head()) {
+                let entries = self.log.borrow().summary[applied..].to_vec();
+                if entries.is_empty() || planted!("cache-last-tombstones-not-replayed") {
+                    break;
+                }
+                applied += entries.len();
+                self.apply_all(&entries, floor).await;
+                continue;
+            }
             self.until(|| self.shared.written() >= segment + layout.segment_slots).await?;
-            match self.read_summary(segment).await.map_err(|error| self.fail(error))? {
+            match self.read_summary(segment).await.map_err(|error| self.fail_read(error, Need::Optional))? {
                 Some(entries) => self.apply_all(&entries, floor).await,
                 None if segment < self.shared.tail() => {}
                 None => {
@@ -65,10 +76,7 @@ impl Engine {
                     return Ok(());
                 }
             }
-            segment = self.shared.tail().max(segment + layout.segment_slots);
-        }
-        if self.is_warming() && !planted!("cache-last-tombstones-not-replayed") {
-            self.log.borrow().summary.iter().for_each(|entry| self.apply(entry, floor));
+            (segment, applied) = (self.shared.tail().max(segment + layout.segment_slots), 0);
         }
         self.shared.floor.store(0, SeqCst);
         Ok(())

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use basalt_bdev::{IoError, Operation};
+use basalt_bdev::{Capabilities, IoError, Operation};
 use basalt_clock::planted;
 use basalt_dma::Payload;
 use futures::StreamExt;
@@ -13,7 +13,7 @@ use futures::channel::mpsc;
 use futures::future::join_all;
 
 use super::cleaner::Placed;
-use super::{Engine, Fault, Permission, Slow};
+use super::{Engine, Fault, Need, Permission, Slow};
 use crate::format::{ENTRY_LINES_MAX, LINE, LINE_BYTES};
 use crate::index::{Line, WRITTEN};
 use crate::policy::Streams;
@@ -132,7 +132,8 @@ impl Engine {
         let (mut data, is_hit) = self.load(part.slow, bytes.clone()).await?;
         let counters = &self.shared.counters;
         if is_hit { &counters.hits } else { &counters.misses }.fetch_add(1, Relaxed);
-        if may_fill {
+        // A hit counts even in a sequential run, as it does at a port.
+        if may_fill || is_hit {
             let cached = keys.clone().filter_map(|key| self.shared.lookup(key));
             let count =
                 cached.inspect(|position| self.shared.index.note_hit(self.shared.slot(*position))).count();
@@ -148,20 +149,24 @@ impl Engine {
     /// Reads the current data of locked lines. Also returns true if the slow disk was not needed.
     async fn load(&self, slow: &Slow, bytes: Range<u64>) -> Result<(Vec<u8>, bool), Fault> {
         let (mut data, mut lines) = (vec![0; to_usize(bytes.end - bytes.start)], Vec::new());
-        let is_hit = self.shared.serves_hits.load(Relaxed)
+        let is_cached = self.shared.serves_hits.load(Relaxed)
             && keys_of(&bytes).all(|key| {
                 let logged = self.shared.lookup(key).map(|position| lines.push((key, position)));
                 let copy = |line| copy_overlap(key * LINE_BYTES, line, bytes.start, &mut data);
                 let fills = self.fills.borrow();
                 logged.is_some() || fills.get(key).map(copy).is_some()
             });
+        let is_hit = is_cached
+            && match self.read_lines(&lines, bytes.start, &mut data, Need::Optional).await {
+                Err(Fault::Unreadable) => false,
+                outcome => outcome.map(|()| true)?,
+            };
         if !is_hit {
             slow.used_at.set(self.handle.now());
             slow.device.read(split(bytes.start).1, &mut data).await?;
             // A line that has become clean meanwhile was on the slow disk before this request got its lock.
-            lines = self.dirty_among(keys_of(&bytes));
+            self.read_lines(&self.dirty_among(keys_of(&bytes)), bytes.start, &mut data, Need::Vital).await?;
         }
-        self.read_lines(&lines, bytes.start, &mut data).await?;
         if bytes.start < self.anchor.reserved_bytes() {
             self.anchor.patch(bytes.start, &mut data, None);
         }
@@ -174,9 +179,11 @@ impl Engine {
         lines: &[Placed],
         address: u64,
         target: &mut [u8],
+        need: Need,
     ) -> Result<(), Fault> {
         let runs = || lines.chunk_by(|one, next| (one.0 + 1, one.1 + 1) == *next);
-        let read = join_all(runs().map(|run| self.read_log(run[0].1..run[0].1 + run.len() as u64))).await;
+        let read =
+            join_all(runs().map(|run| self.read_log(run[0].1..run[0].1 + run.len() as u64, need))).await;
         for (run, data) in runs().zip(read) {
             copy_overlap(run[0].0 * LINE_BYTES, &data?, address, target);
         }
@@ -234,9 +241,12 @@ impl Engine {
         let keys = keys_of(&part.bytes);
         // A comparison cannot be repeated, so nothing may be left to do after its write.
         let is_swap = matches!(part.operation, Operation::CompareAndWrite { .. });
+        // A disk may ignore a discard, and would then show data from before the dirty lines.
+        let is_hint = part.operation == Operation::Unmap
+            && !part.slow.device.info().capabilities().contains(Capabilities::UNMAP_ZEROES);
         let mut kept = self.dirty_among(keys.clone());
         kept.retain(|(key, _)| {
-            is_swap || (is_partial(*key, &part.bytes) && !planted!("cache-dirty-edge-dropped"))
+            is_swap || is_hint || (is_partial(*key, &part.bytes) && !planted!("cache-dirty-edge-dropped"))
         });
         self.write_back(&kept, true).await?;
         self.mark_clean(&kept);
