@@ -12,11 +12,11 @@
 //! | module | owns |
 //! |---|---|
 //! | `agent`, `reconciler` | the public interface, and the loop |
-//! | `plan`, `work`, `report` | nothing: they find jobs, run them and report, with the parts that `node` holds |
-//! | `replication` | replicas, paths with their mirrors, and copies of snapshots |
-//! | `volumes` | logical volumes, tombstones and the trash |
-//! | `pools`, `layers`, `listeners`, `desired` | pools and disks; layer stacks; TCP listeners; the desired state |
-//! | `jobs`, and the crate `basalt-exports` | running and failed jobs; the protocols and reservations |
+//! | `plan`, `work`, `report` | nothing: they find jobs, run them and report, with the parts that `node`
+//! holds | | `replication` | replicas, paths with their mirrors, and copies of snapshots | | `volumes` |
+//! logical volumes, tombstones and the trash | | `pools`, `layers`, `listeners`, `desired` | pools and disks;
+//! layer stacks; TCP listeners; the desired state | | `jobs`, and the crate `basalt-exports` | running and
+//! failed jobs; the protocols and reservations |
 //!
 //! The crate knows neither files nor the control plane's protocol. Disks, exporters and the store are
 //! [`Ports`], which the daemon and the simulator provide. Begin reading at [`Agent`].

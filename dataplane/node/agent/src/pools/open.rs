@@ -135,7 +135,7 @@ async fn superblocks(handle: &Handle, devices: &[PoolDisk]) -> Result<Vec<Found>
 /// it and ended before its report.
 async fn import_or_create(opening: &Opening<'_>, devices: Vec<PoolDisk>) -> Result<Pool, OpenError> {
     let &Opening { handle, wanted, desired, .. } = opening;
-    super::renewal::wipe_replaced(handle, wanted, desired, &devices).await?;
+    super::renewal::wipe_replaced(opening, &devices).await?;
     let found = superblocks(handle, &devices).await?;
     if let Some(known) = found.iter().flatten().find(|disk| disk.role != Role::MemberInCreation) {
         let pool = import(opening, known.pool, devices, &found).await?;

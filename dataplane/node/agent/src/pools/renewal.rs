@@ -10,13 +10,14 @@ use basalt_desired::{
     DesiredNode, DesiredPool, DiskHealth, DiskReport, PoolReport, Problem, Reason, Renewal,
 };
 use basalt_ids::{ClusterId, Generation, VolumeId};
-use basalt_lvol::layout::Role;
+use basalt_lvol::layout::{Role, Superblock};
 use basalt_lvol::{DiskContent, ImportError, PoolDisk, VolumeStatus, examine, inspect, wipe};
 use basalt_reactor::Handle;
 use basalt_replica::partial_id;
 
 use super::Pools;
-use super::open::open_disk;
+use super::cache::{PoolCache, wipe_cache};
+use super::open::{Opening, open_disk};
 use super::open_error::OpenError;
 use super::report::not_in_use;
 use crate::ports::DiskBinding;
@@ -108,12 +109,8 @@ pub(super) fn blank(path: &str) -> Problem {
 }
 
 /// Wipes the disks of the pool that `wanted` replaces. Any other content is left alone.
-pub(super) async fn wipe_replaced(
-    handle: &Handle,
-    wanted: &DesiredPool,
-    desired: &DesiredNode,
-    disks: &[PoolDisk],
-) -> Result<(), OpenError> {
+pub(super) async fn wipe_replaced(opening: &Opening<'_>, disks: &[PoolDisk]) -> Result<(), OpenError> {
+    let &Opening { handle, opener, wanted, .. } = opening;
     let Some(Renewal::Replaces(former)) = wanted.renewal else { return Ok(()) };
     let (mut own, mut has_lead) = (Vec::new(), false);
     for disk in disks {
@@ -121,35 +118,38 @@ pub(super) async fn wipe_replaced(
             // The lead goes first, so that an interruption leaves no pool that lacks some of its disks.
             DiskContent::Pool(found) if found.pool == former && found.role == Role::Lead => {
                 has_lead = true;
-                own.insert(0, disk.clone());
+                own.insert(0, (disk, *found));
             }
-            DiskContent::Pool(found) if found.pool == former => own.push(disk.clone()),
+            DiskContent::Pool(found) if found.pool == former => own.push((disk, *found)),
             _ => {}
         }
     }
     // Only the lead lists the volumes. Without it, the pool was checked while it was open, or was abandoned.
     if has_lead {
-        check_emptied(handle, wanted, desired, own.clone()).await?;
+        check_emptied(opening, &own).await?;
     }
-    for disk in &own {
+    for (disk, _) in own {
         tracing::info!(disk = disk.name, pool = wanted.name, "wiping a disk of a pool that is replaced");
         wipe(handle, disk).await.map_err(OpenError::of_fault)?;
     }
+    wipe_cache((handle, opener), wanted, former).await;
     Ok(())
 }
 
 /// Checks that the pool on these disks holds only deleted volumes.
-async fn check_emptied(
-    handle: &Handle,
-    wanted: &DesiredPool,
-    desired: &DesiredNode,
-    disks: Vec<PoolDisk>,
-) -> Result<(), OpenError> {
+async fn check_emptied(opening: &Opening<'_>, own: &[(&PoolDisk, Superblock)]) -> Result<(), OpenError> {
+    let (&Opening { handle, opener, wanted, desired, .. }, cache) = (opening, PoolCache::default());
     let unreadable = |error: ImportError| {
         let message = format!("the volumes of the former pool cannot be listed ({error}); {REMEDY}");
         OpenError::of(Problem::new(Reason::UnknownVolumes, message))
     };
-    let found = inspect(handle, disks).await.map_err(unreadable)?;
+    // A cache cannot drain to a dead disk, so it may still hold the newest metadata.
+    let disks = own.iter().map(|(disk, _)| cache.wrap((*disk).clone())).collect();
+    let labelled = own.iter().map(|(disk, found)| (&*disk.name, found)).collect();
+    cache.resume((handle, opener), wanted, labelled).await.map_err(OpenError::of)?;
+    let found = inspect(handle, disks).await;
+    cache.suspend().await;
+    let found = found.map_err(unreadable)?;
     let held = (found.volumes.iter())
         .filter(|volume| {
             volume.detail.as_ref().is_none_or(|detail| !detail.hidden && detail.deleted.is_none())

@@ -8,13 +8,13 @@ use basalt_agent::Agent;
 use basalt_bdev::{BlockDevice, IoError};
 use basalt_cache::Stats;
 use basalt_desired::CacheMode::{self, WriteBack, WriteThrough};
-use basalt_desired::{CacheState, DesiredCache, DesiredNode, NodeReport, PoolHealth, Reason};
+use basalt_desired::{CacheState, DesiredCache, DesiredNode, NodeReport, PoolHealth, Reason, Renewal};
 use basalt_device_mem::{Fault, Faults, FaultyDevice, OperationKind};
-use basalt_lvol::layout::SuperblockError;
+use basalt_lvol::layout::{Role, SLOT_OFFSETS, Superblock, SuperblockError};
 use basalt_lvol::{DiskContent, DiskRefusal, ImportError, Pool, examine};
 use basalt_reactor::Handle;
 
-use crate::node::{Node, eventually, holders, on_disks, pool_reason, settled, wanted};
+use crate::node::{Node, eventually, holders, on_disks, pool_reason, settled, tombstone, wanted};
 use crate::support::{Bytes, CLUSTER, MIB, named, named_all, ram, run, volume_id};
 
 const DISK_BYTES: u64 = 16 * MIB;
@@ -104,10 +104,13 @@ impl Rig {
 
     /// Starts another agent on copies of the slow disks, with `fast` as the cache disk.
     async fn restarted(&self, fast: Option<Arc<dyn BlockDevice>>) -> Self {
-        let node = Rc::new(Node { kept: self.node.kept.clone(), ..Node::default() });
         let slow = [("/a", self.copy_of("/a").await), ("/b", self.copy_of("/b").await)];
-        let all = slow.into_iter().chain(fast.map(|disk| ("/fast", disk)));
-        node.disks.replace(all.map(|(path, disk)| (path.to_owned(), Ok(disk))).collect());
+        self.restarted_on(slow.into_iter().chain(fast.map(|disk| ("/fast", disk)))).await
+    }
+
+    async fn restarted_on(&self, all: impl IntoIterator<Item = (&str, Arc<dyn BlockDevice>)>) -> Self {
+        let node = Rc::new(Node { kept: self.node.kept.clone(), ..Node::default() });
+        node.disks.replace(all.into_iter().map(|(path, disk)| (path.to_owned(), Ok(disk))).collect());
         let agent = node.start(&self.handle).await;
         settled(&self.handle, &agent).await;
         Self { handle: self.handle.clone(), node, agent, faults: Arc::default() }
@@ -213,5 +216,51 @@ fn an_uncached_volume_leaves_the_cache() {
             rig.expect(4).await;
         }
         assert_eq!(rig.stats().read_hits, hits);
+    });
+}
+
+#[test]
+fn a_disk_whose_addition_was_cut_short_is_not_taken_for_the_member_with_its_index() {
+    run(1, async |handle| {
+        let rig = Rig::new(handle.clone(), WriteBack).await;
+        rig.change(|desired| {
+            desired.pools[0].disks = on_disks(1, None, &["/a", "/ab", "/b"]).pools.remove(0).disks
+        })
+        .await;
+        rig.write(4).await.unwrap();
+        let (member, stray) = (rig.copy_of("/b").await, ram(DISK_BYTES));
+        let Ok(DiskContent::Pool(found)) = examine(&handle, &named("b", &member)).await else {
+            panic!("no pool")
+        };
+        let found = Superblock {
+            role: Role::MemberInCreation,
+            disk: basalt_lvol::id::DiskId::from_random(9),
+            ..*found
+        };
+        Bytes::open(&handle, &*stray).write(SLOT_OFFSETS[0], &found.encode(0)).await.unwrap();
+        let (lead, fast) = (rig.copy_of("/a").await, rig.copy_of("/fast").await);
+        rig.restarted_on([("/a", lead), ("/ab", stray), ("/b", member), ("/fast", fast)])
+            .await
+            .expect(4)
+            .await;
+    });
+}
+
+#[test]
+fn a_dead_disk_with_dirty_data_is_replaced_and_the_new_pool_gets_the_cache() {
+    run(1, async |handle| {
+        let rig = Rig::new(handle, WriteBack).await;
+        let id = rig.agent.pool("pool").unwrap().id();
+        let (lead, fast) = (rig.copy_of("/a").await, rig.copy_of("/fast").await);
+        let rig = rig.restarted_on([("/a", lead), ("/new", ram(DISK_BYTES)), ("/fast", fast)]).await;
+        let mut emptied =
+            DesiredNode { tombstones: vec![tombstone(1, 2)], ..on_disks(9, None, &["/a", "/new"]) };
+        emptied.pools[0].renewal = Some(Renewal::Replaces(id));
+        emptied.pools[0].cache.clone_from(&rig.agent.desired().unwrap().pools[0].cache);
+        rig.agent.apply(emptied).await.unwrap();
+        rig.handle.sleep(Duration::from_secs(70)).await;
+        assert_ne!(rig.agent.pool("pool").unwrap().id(), id);
+        rig.change(|desired| desired.pools[0].renewal = None).await;
+        rig.until(Some(CacheState::Online)).await;
     });
 }

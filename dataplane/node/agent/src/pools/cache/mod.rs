@@ -15,7 +15,8 @@ use std::time::Duration;
 
 use basalt_cache::{Cache, CacheError, FastDisk, Mode, Settings, Setup, SlowDisk, State, Stats};
 use basalt_desired::{CacheMode, DesiredCache, DesiredPool, Problem, Reason};
-use basalt_lvol::layout::Superblock;
+use basalt_ids::PoolId;
+use basalt_lvol::layout::{Role, Superblock};
 use basalt_lvol::{Pool, PoolDisk};
 use basalt_reactor::{DiskError, Handle};
 
@@ -53,8 +54,11 @@ impl PoolCache {
         wanted: &DesiredPool,
         mut disks: Vec<(&str, &Superblock)>,
     ) -> Result<(), Problem> {
-        // The import takes the latest copy of a member, and refuses two leads.
-        disks.sort_by_key(|(_, found)| (found.disk_index, std::cmp::Reverse(found.last_import)));
+        // The import takes the latest copy of a member, and refuses two leads. A disk whose addition was cut
+        // short may have the index of a later member.
+        disks.sort_by_key(|(_, found)| {
+            (found.disk_index, found.role == Role::MemberInCreation, std::cmp::Reverse(found.last_import))
+        });
         let leads = disks.partition_point(|(_, found)| found.disk_index == 0);
         let [(_, Superblock { cache: Some(label), .. })] = disks[..leads] else { return Ok(()) };
         disks.dedup_by_key(|(_, found)| found.disk_index);
@@ -144,6 +148,13 @@ impl PoolCache {
         }
     }
 
+    /// Closes the cache, and leaves it attached.
+    pub(super) async fn suspend(self) {
+        if let Some(cache) = self.running.into_inner() {
+            cache.close().await;
+        }
+    }
+
     pub(super) fn state(&self) -> Option<State> {
         self.running.borrow().as_ref().map(Cache::state)
     }
@@ -188,6 +199,19 @@ impl PoolCache {
 
     fn switch(&self, index: usize, path: &str) -> Option<(u8, SlowDisk)> {
         Some((index.try_into().ok()?, self.switches.borrow().get(path)?.clone()))
+    }
+}
+
+/// Wipes the listed cache disks that belong to a pool which is gone.
+pub(super) async fn wipe_cache(
+    (handle, opener): (&Handle, &dyn DiskOpener),
+    wanted: &DesiredPool,
+    gone: PoolId,
+) {
+    for disk in open_fast(opener, wanted.cache.iter().flat_map(|cache| &cache.disks)).await.0 {
+        if let Err(error) = disk.wipe_cache_of(handle, gone.to_bytes()).await {
+            tracing::warn!(pool = wanted.name, "cannot wipe the cache of a pool that is replaced: {error}");
+        }
     }
 }
 
