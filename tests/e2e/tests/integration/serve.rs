@@ -136,6 +136,11 @@ fn a_dirty_cache_outlives_sigkill_and_is_required_until_it_is_drained() {
         assert!(refused.contains("its newest data is in the cache"), "{refused}");
     }
     fs::rename(&away, &fast).unwrap();
+    fs::rename(&slow, &away).unwrap();
+    fs::File::create(&slow).unwrap().set_len(16 << 20).unwrap();
+    let refused = start(&cached).unwrap_err().to_string();
+    assert!(refused.contains("another disk had this path"), "{refused}");
+    fs::rename(&away, &slow).unwrap();
     let daemon = start(&cached).unwrap();
     let session = connect(served);
     let blocks = 32_768 >> session.facts().namespaces[0].block_shift;

@@ -3,6 +3,7 @@
 pub(crate) mod blank;
 pub(crate) mod claims;
 mod folders;
+pub(crate) mod identity;
 pub(crate) mod monitor;
 pub(crate) mod nvme;
 pub(crate) mod spec;

@@ -160,7 +160,7 @@ fn bind_mounts(root: &Path) -> impl Iterator<Item = (PathBuf, String)> {
     Vec::from_iter(table.lines().filter(|line| line.contains(" - devtmpfs ")).filter_map(mount)).into_iter()
 }
 
-fn attribute(path: &Path) -> String {
+pub(super) fn attribute(path: &Path) -> String {
     String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).trim().to_owned()
 }
 

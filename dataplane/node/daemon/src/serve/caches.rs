@@ -15,17 +15,19 @@ use basalt_reactor::{DiskError, DiskOptions, Handle, Lane};
 use serde::{Deserialize, Serialize};
 
 use super::reservation_files::replace_durably;
-use crate::disks::claims;
 use crate::disks::spec::named_uuid;
+use crate::disks::{claims, identity};
 
 const FOLDER: &str = "caches";
 
-/// Content of a slow disk's file.
+/// Content of a slow disk's file, which is named after that disk's identity.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Record {
     /// Random, so that a dirty cache is never taken for an unused one after this file was lost.
     owner: [u8; 16],
+    /// Last path of the slow disk.
+    disk: PathBuf,
     /// Path of the fast disk.
     cache: PathBuf,
     /// Id, generation and dirty flag.
@@ -66,10 +68,8 @@ impl Cached<'_> {
         &self,
         device: Arc<dyn BlockDevice>,
     ) -> anyhow::Result<(Arc<dyn BlockDevice>, Option<Meter>)> {
-        let file =
-            self.state.join(FOLDER).join(named_uuid(&stable(self.path)?.to_string_lossy()).to_string());
-        let record =
-            read(&file).with_context(|| format!("cannot read {}: restore a copy of it", file.display()))?;
+        let disk = stable(self.path)?;
+        let (file, record) = self.find_record(&disk)?;
         let wanted_path = self.wanted.map(|wanted| stable(wanted.disks[0].as_ref())).transpose()?;
         let (slow, mut running) = (SlowDisk::new(Arc::clone(&device)), None);
         let setup = |record: &Record, fast| Setup {
@@ -78,7 +78,7 @@ impl Cached<'_> {
             anchor: Rc::new(FileAnchor {
                 handle: self.handle.clone(),
                 path: file.clone(),
-                record: record.clone(),
+                record: Record { disk: disk.clone(), ..record.clone() },
             }),
             settings: Settings::DORMANT,
         };
@@ -107,8 +107,13 @@ impl Cached<'_> {
             None => {
                 let mut owner = [0; 16];
                 self.handle.fill_secret(&mut owner);
-                let record = Record { owner: record.map_or(owner, |old| old.owner), cache, label: None };
-                ensure!(record.cache != stable(self.path)?, "a disk cannot be its own cache: name another");
+                let record = Record {
+                    owner: record.map_or(owner, |old| old.owner),
+                    disk: disk.clone(),
+                    cache,
+                    label: None,
+                };
+                ensure!(record.cache != disk, "a disk cannot be its own cache: name another");
                 fs::create_dir_all(self.state.join(FOLDER))
                     .and_then(|()| fs::File::open(self.state)?.sync_all())?;
                 Cache::create(self.handle, setup(&record, vec![self.open_fast(&record.cache)?]), record.owner)
@@ -120,6 +125,33 @@ impl Cached<'_> {
         let meter = cache.meter().clone();
         drop(self.handle.spawn(log_end(cache)));
         Ok((Arc::new(slow), Some(meter)))
+    }
+
+    /// Returns the disk's file and its content. Fails if the disk may be a copy of one with a dirty cache.
+    fn find_record(&self, disk: &Path) -> anyhow::Result<(PathBuf, Option<Record>)> {
+        let (folder, identity) = (self.state.join(FOLDER), identity::of(disk)?);
+        ensure!(
+            identity.is_some() || self.wanted.is_none(),
+            "it has no serial number by which a cache could recognise it: give it one, or use a logical volume of LVM"
+        );
+        let file = folder.join(named_uuid(&identity.unwrap_or_default()).to_string());
+        let others = fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
+        for other in others.filter(|other| *other != file && other.extension().is_none()) {
+            let Some((.., dirty)) = read(&other)?.filter(|old| old.disk == disk).and_then(|old| old.label)
+            else {
+                continue;
+            };
+            ensure!(
+                !dirty,
+                "another disk had this path, and has dirty data in a cache: name disks by their links in /dev/disk/by-id; \
+                 if this is an exact copy of it, rename {} to {}; if it is gone, delete that file",
+                other.display(),
+                file.display()
+            );
+            // It may be this disk after all, whose cache would be stale if it got its former identity back.
+            replace_durably(&other, None)?;
+        }
+        read(&file).map(|record| (file, record))
     }
 
     fn open_fast(&self, path: &Path) -> anyhow::Result<FastDisk> {
@@ -137,10 +169,12 @@ impl Cached<'_> {
     }
 }
 
-fn read(file: &Path) -> io::Result<Option<Record>> {
+fn read(file: &Path) -> anyhow::Result<Option<Record>> {
     match fs::read(file) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        bytes => Ok(Some(serde_json::from_slice(&bytes?)?)),
+        bytes => bytes
+            .and_then(|bytes| Ok(serde_json::from_slice(&bytes).map(Some)?))
+            .with_context(|| format!("cannot read {}: restore a copy of it", file.display())),
     }
 }
 
@@ -174,9 +208,14 @@ mod tests {
 
     #[test]
     fn golden_record_stays_readable() {
-        let golden = r#"{"owner":[1,1,1,1,1,1,1,1,1,1,1,1,1,1,1,1],"cache":"/dev/fast",
+        let golden = r#"{"owner":[1,1,1,1,1,1,1,1,1,1,1,1,1,1,1,1],"disk":"/dev/slow","cache":"/dev/fast",
             "label":[[2,2,2,2,2,2,2,2,2,2,2,2,2,2,2,2],3,true]}"#;
-        let record = Record { owner: [1; 16], cache: "/dev/fast".into(), label: Some(([2; 16], 3, true)) };
+        let record = Record {
+            owner: [1; 16],
+            disk: "/dev/slow".into(),
+            cache: "/dev/fast".into(),
+            label: Some(([2; 16], 3, true)),
+        };
         assert_eq!(serde_json::from_str::<Record>(golden).unwrap(), record);
     }
 }
