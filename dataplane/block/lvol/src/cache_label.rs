@@ -1,7 +1,7 @@
 //! Label of a pool's cache in the superblocks of its lead (docs/internals/cache.md).
 //!
-//! The cache lies below the pool, and keeps the label with these functions. A pool that is imported through its
-//! cache never sees it. So a label that an import does see means that the cache is absent.
+//! The cache lies below the pool, and keeps the label with these functions. A pool that is imported through
+//! its cache never sees it. So a label that an import does see means that the cache is absent.
 
 use basalt_reactor::Handle;
 

@@ -246,7 +246,8 @@ impl From<DiskFault> for ImportError {
 /// Reason why a pool is read-only.
 #[derive(Clone, Debug, Error)]
 pub enum ReadOnlyReason {
-    /// A disk has ro-compat features that this program does not know, or the pool was opened without its cache.
+    /// A disk has ro-compat features that this program does not know, or the pool was opened without its
+    /// cache.
     #[error(
         "the pool has a cache, or uses features that this program does not know; remove the cache, or use a newer version"
     )]

@@ -315,3 +315,12 @@ fn the_superblock_is_written_as_it_was() {
         }
     }
 }
+
+#[test]
+fn the_label_of_a_dirty_cache_is_written_as_it_was() {
+    let label = basalt_lvol::layout::CacheLabel { id: [7; 16], generation: 3, dirty: true };
+    let mut sector = std::fs::read(path("v1-pool.pages")).unwrap()[16..][..512].to_vec();
+    basalt_lvol::patch_cache_label(SLOT_OFFSETS[0], &mut sector, Some(label));
+    assert_eq!(sector, std::fs::read(path("v1-cache-label.bin")).unwrap());
+    assert_eq!(Superblock::decode(&sector, 0).unwrap().cache, Some(label));
+}

@@ -6,6 +6,7 @@
 //! `cargo xtask crash` sets them.
 #![allow(clippy::cast_possible_truncation, reason = "a test may panic")]
 
+mod cached;
 mod oracle;
 mod workload;
 
@@ -30,6 +31,9 @@ const SECOND_LIFE: u64 = 23;
 /// Share of states in which only the process has ended: one in so many.
 const PROCESS_ENDS: u64 = 5;
 
+/// Share of workloads that run a second time, on a pool with a cache: one in so many.
+const CACHED: u64 = 7;
+
 /// Content of a state.
 struct Found {
     contents: BTreeMap<VolumeId, Vec<u8>>,
@@ -45,6 +49,11 @@ async fn judge(
     disks: &[Arc<dyn BlockDevice>],
     fill: bool,
 ) -> Result<Option<Found>, String> {
+    let disks = &mut disks.to_vec();
+    let _cached = match run.start.fast {
+        Some(_) => Some(cached::Cached::open(handle, disks).await?),
+        None => None,
+    };
     if fill && let Ok(found) = inspect(handle, named_all(disks)).await {
         let of_space = found.findings.into_iter().find(|finding| finding.subject == "free space");
         of_space.map_or(Ok(()), |finding| Err(finding.explanation))?;
@@ -194,6 +203,7 @@ fn second_life(
     Start {
         seed: tear >> 24,
         images,
+        fast: recorded.start.fast,
         volatile: recorded.start.volatile,
         life,
         extent: recorded.start.extent,
@@ -278,7 +288,13 @@ fn try_workload(recorded: RecordedWorkload, states: usize, again: bool) -> Resul
 /// Runs the workload of a seed and checks `states` of its crash states.
 fn try_seed(seed: u64, states: usize) -> Result<usize, String> {
     let disks: &[u64] = if seed.is_multiple_of(3) { &[8 * MIB, 4 * MIB] } else { &[9 * MIB] };
-    try_workload(workload(Start::new(seed, disks, 2)), states, true)
+    let mut count = try_workload(workload(Start::new(seed, disks, 2)), states, true)?;
+    if seed.is_multiple_of(CACHED) {
+        let start = Start { fast: Some(disks.len()), ..Start::new(seed, &[disks, &[16 * MIB]].concat(), 2) };
+        count +=
+            try_workload(workload(start), states, true).map_err(|wrong| format!("with a cache: {wrong}"))?;
+    }
+    Ok(count)
 }
 
 fn amount(variable: &str, default: u64) -> u64 {
@@ -382,6 +398,7 @@ fn every_planted_bug_is_found() {
         "lvol-purge-not-committed",
         "lvol-return-not-committed",
         "lvol-shared-space-reclaimable",
+        "cache-record-not-durable",
     ];
     std::panic::set_hook(Box::new(|_| {}));
     let (mut hidden, mut found, mut slowest) = (Vec::new(), 0, (std::time::Duration::ZERO, ""));

@@ -15,6 +15,7 @@ use basalt_lvol::id::{Epoch, Generation, VolumeId};
 use basalt_lvol::{LogicalVolume, NewPoolDisk, Pool, VolumeStatus};
 use basalt_reactor::Handle;
 
+use crate::crash::cached::Cached;
 use crate::crash::oracle::{Histories, History, Moment, SECTOR, Write, reached};
 use crate::support::{Bytes, CLUSTER, create_of, named_all, run, snapshot, thin, volume, volume_id};
 
@@ -24,6 +25,8 @@ const STEPS: u64 = 22;
 pub(crate) struct Start {
     pub(crate) seed: u64,
     pub(crate) images: Vec<Vec<u8>>,
+    /// Index of the image of a fast disk, which is the last.
+    pub(crate) fast: Option<usize>,
     /// The disks have a volatile write cache.
     pub(crate) volatile: bool,
     /// Lifetime of the caches, if the disks know it. Only a power failure ends it.
@@ -51,6 +54,7 @@ impl Start {
         Self {
             seed,
             images,
+            fast: None,
             volatile,
             life,
             in_caches: false,
@@ -145,7 +149,7 @@ fn disks(start: &Start) -> (Vec<Arc<dyn BlockDevice>>, Vec<Arc<Recording>>) {
 pub(crate) fn workload(start: Start) -> RecordedWorkload {
     let seed = start.seed;
     run(seed, move |handle| async move {
-        let (devices, recordings) = disks(&start);
+        let (mut devices, recordings) = disks(&start);
         let taken: BTreeSet<VolumeId> = start.existing.keys().copied().collect();
         let numbers = (0..250_u8).rev().filter(|number| !taken.contains(&volume_id(*number))).collect();
         let world = World {
@@ -159,6 +163,10 @@ pub(crate) fn workload(start: Start) -> RecordedWorkload {
             observed.points.borrow_mut().insert(observed.now());
             basalt_reactor::Progress::Idle
         });
+        let cached = match start.fast {
+            Some(_) => Some(Cached::open(&handle, &mut devices).await.unwrap()),
+            None => None,
+        };
         let pool = match start.existing.is_empty() {
             true => {
                 let disks = named_all(&devices).into_iter();
@@ -168,6 +176,7 @@ pub(crate) fn workload(start: Start) -> RecordedWorkload {
             false => Pool::import(&handle, CLUSTER, named_all(&devices)).await.unwrap(),
         };
         let pool_created = world.now();
+        drop(cached.map(|cached| handle.spawn(cached.administer(handle.clone()))));
         if start.tight && start.existing.is_empty() {
             trash::leave_little_room(&pool, &world).await;
         }
