@@ -73,7 +73,11 @@ impl OpenListener {
     }
 
     fn accept(&mut self) -> Result<Option<AnySocket>, SocketError> {
-        Ok(self.acceptor.accept()?.map(AnySocket::Dedicated).or_else(|| self.streams.accept()))
+        // Streams come first, because they need no file descriptor, of which there may be none left.
+        match self.streams.accept() {
+            None => Ok(self.acceptor.accept()?.map(AnySocket::Dedicated)),
+            stream => Ok(stream),
+        }
     }
 }
 
