@@ -162,5 +162,6 @@ fn a_cache_disk_is_not_claimed() {
     let mut world = with_rule(json!({}));
     let pool = json!({"name": "own", "disks": ["/own"], "cache": {"disks": ["/dev/disk/by-id/nvme0n1"]}});
     world.observed.storage_nodes[0].spec.pools.push(parse(pool));
+    world.observed.storage_nodes[0].status = parse(json!({"pools": [{"name": "own", "state": "Online"}]}));
     assert_eq!(claimed(&mut world), "own sda sdb");
 }

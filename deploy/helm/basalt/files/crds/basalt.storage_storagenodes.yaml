@@ -221,6 +221,66 @@ spec:
                         rule: >-
                           string(self) in ['64Ki', '65536', '0.0625Mi', '128Ki', '131072', '0.125Mi',
                           '256Ki', '262144', '0.25Mi', '512Ki', '524288', '0.5Mi', '1Mi', '1048576', '1024Ki']
+                    cache:
+                      description: |-
+                        Cache on fast disks in front of the pool's. Can be added, changed and removed while the pool holds
+                        data. Needs `driver: kernel`.
+                      nullable: true
+                      properties:
+                        allowSingleReplicas:
+                          default: false
+                          description: |-
+                            If true, volumes with one replica may be on the pool in the mode `WriteBack`. They are lost if the
+                            cache fails with dirty data. Default: false.
+                          type: boolean
+                        dirtyLimitPercent:
+                          description: "Share of the cache that may be dirty, in percent: from 1 to 70. Absent: 20."
+                          format: int32
+                          nullable: true
+                          type: integer
+                          x-kubernetes-validations:
+                          - message: spec.pools[].cache.dirtyLimitPercent must be from 1 to 70
+                            rule: self >= 1 && self <= 70
+                        disks:
+                          description: |-
+                            Absolute paths of 1 to 8 block devices or files, by a name that survives a reboot. No other pool or
+                            cache may use them. After a change the node drains the cache, and makes a new one.
+                          items:
+                            maxLength: 255
+                            minLength: 2
+                            type: string
+                          maxItems: 8
+                          minItems: 1
+                          type: array
+                          x-kubernetes-list-type: set
+                          x-kubernetes-validations:
+                          - message: >-
+                              spec.pools[].cache.disks must be absolute paths without ., .., // or a final /,
+                              for example /dev/disk/by-id/nvme-...
+                            rule: self.all(d, d.startsWith('/') && !d.matches('/[.]?[.]?(/|$)'))
+                          - message: "spec.pools[].cache.disks must be names that survive a reboot: use the link in /dev/disk/by-id"
+                            rule: self.all(d, !d.matches('^/dev/((sd|vd|xvd|hd|nvme)[a-z0-9]+|dm-[0-9]+)$'))
+                        mode:
+                          default: WriteThrough
+                          description: |-
+                            Treatment of writes. `WriteThrough` (default): they go to the pool's disks and to the cache.
+                            `WriteBack`: they go to the cache first, so the pool is lost if the cache fails with dirty data.
+                            `WriteAround`: only reads fill the cache. `PassThrough`: the cache is neither filled nor read.
+                          enum:
+                          - WriteThrough
+                          - WriteBack
+                          - WriteAround
+                          - PassThrough
+                          type: string
+                        sequentialCutoff:
+                          description: "Length from which a sequential run bypasses the cache, as a quantity. With 0 none does. Absent: 128Ki."
+                          minimum: 0.0
+                          nullable: true
+                          pattern: ^[0-9]+([.][0-9]+)?([KMGT]i|[kMGT])?$
+                          x-kubernetes-int-or-string: true
+                      required:
+                      - disks
+                      type: object
                     disks:
                       description: |-
                         Absolute paths of block devices or files, by a name that survives a reboot (`/dev/disk/by-id/...`). An
@@ -322,6 +382,12 @@ spec:
                 x-kubernetes-validations:
                 - message: "spec.pools must not share a disk: a disk belongs to exactly one pool"
                   rule: self.all(p, p.disks.all(d, self.exists_one(q, d in q.disks)))
+                - message: "spec.pools[].cache.disks must not be used by a pool or another cache: give each cache its own disks or partitions"
+                  rule: >-
+                    self.all(p, !has(p.cache) || p.cache.disks.all(d, !(d in p.disks) &&
+                    self.exists_one(q, d in q.disks || (has(q.cache) && d in q.cache.disks))))
+                - message: "spec.pools[].cache is not possible under driver vfio: set driver to kernel, or remove the cache"
+                  rule: self.all(p, !has(p.cache) || p.driver != 'vfio')
               unsafeNoIommu:
                 description: |-
                   Permission for `driver: vfio` on a machine without an IOMMU. A disk can then read and write all of the
@@ -550,6 +616,60 @@ spec:
                       description: Unit in which volumes take space from the pool, as a quantity.
                       nullable: true
                       type: string
+                    cache:
+                      description: >-
+                        Cache of the pool. A removed one is shown until it has drained. The numbers may
+                        lag by half a minute.
+                      nullable: true
+                      properties:
+                        capacity:
+                          description: Size, as a quantity.
+                          type: string
+                        cleanedPerSecond:
+                          description: Recent rate at which dirty data went to the pool's disks, as a quantity.
+                          type: string
+                        dirty:
+                          description: Data that the pool's disks do not have yet, as a quantity.
+                          type: string
+                        hitPercent:
+                          description: >-
+                            Share of recent reads that the cache has answered, in percent. Absent before
+                            the first read.
+                          format: int32
+                          nullable: true
+                          type: integer
+                        message:
+                          description: Problem of the cache, if there is one.
+                          nullable: true
+                          type: string
+                        mode:
+                          description: Mode in effect.
+                          enum:
+                          - WriteThrough
+                          - WriteBack
+                          - WriteAround
+                          - PassThrough
+                          type: string
+                        state:
+                          description: State of the cache.
+                          enum:
+                          - Online
+                          - Draining
+                          - Offline
+                          - Lost
+                          - Unknown
+                          type: string
+                        used:
+                          description: Cached data, clean or dirty, as a quantity.
+                          type: string
+                      required:
+                      - capacity
+                      - cleanedPerSecond
+                      - dirty
+                      - mode
+                      - state
+                      - used
+                      type: object
                     capacity:
                       description: Space for volumes, as a quantity.
                       nullable: true

@@ -151,6 +151,10 @@ spec:
                 x-kubernetes-list-map-keys:
                 - node
                 x-kubernetes-list-type: map
+              cache:
+                description: "If false, the volume bypasses the caches of its pools. Absent: true. Can be changed at any time."
+                nullable: true
+                type: boolean
               encrypted:
                 description: |-
                   Encryption at rest with AES-256-XTS, under a key that the volume shares with its snapshots and their

@@ -139,6 +139,46 @@ groups:
       description: >-
         A scrub found metadata that had changed and made it good. What happens to metadata happens to data, which has no checksums
         here: see the daemon's log for the disk, and replace it.
+  - alert: BasaltCacheLost
+    expr: >-
+      (max by (instance, pool) (basalt_cache_state{state="lost"}) == 1)
+      * on (instance) group_left (node) basalt_daemon_node_info
+    for: 1m
+    labels: {severity: critical}
+    annotations:
+      summary: 'The cache of pool {{ $labels.pool }} of node {{ $labels.node }} is lost with dirty data'
+      description: The pool serves nothing. Bring the cache disks back, or abandon the pool.
+  - alert: BasaltCacheOffline
+    expr: >-
+      (max by (instance, pool) (basalt_cache_state{state="offline"}) == 1)
+      * on (instance) group_left (node) basalt_daemon_node_info
+    for: 5m
+    labels: {severity: warning}
+    annotations:
+      summary: 'The cache of pool {{ $labels.pool }} of node {{ $labels.node }} is offline'
+      description: The pool serves from its slow disks. `kubectl basalt status` says why.
+  - alert: BasaltCacheNotCleaned
+    expr: >-
+      (basalt_cache_dirty_bytes > 0 and increase(basalt_cache_cleaned_bytes_total[5m]) == 0
+      and on (instance, pool) (basalt_cache_dirty_bytes > 0.9 * basalt_cache_dirty_limit_bytes
+      or basalt_cache_state{state="draining"} == 1)
+      unless on (instance, pool) basalt_cache_state{state="lost"} == 1)
+      * on (instance) group_left (node) basalt_daemon_node_info
+    for: 10m
+    labels: {severity: warning}
+    annotations:
+      summary: 'The cache of pool {{ $labels.pool }} of node {{ $labels.node }} is not being cleaned'
+      description: Dirty data is due, and none reaches the slow disks. Check them and the daemon's log.
+  - alert: BasaltCacheDirtyLimitReached
+    expr: >-
+      (basalt_cache_dirty_bytes > 0.9 * basalt_cache_dirty_limit_bytes
+      and on (instance, pool) basalt_cache_state{state="online"} == 1)
+      * on (instance) group_left (node) basalt_daemon_node_info
+    for: 1h
+    labels: {severity: warning}
+    annotations:
+      summary: 'The cache of pool {{ $labels.pool }} of node {{ $labels.node }} stays at its dirty limit'
+      description: Hosts write faster than the slow disks take the data. Add disks, or move volumes away.
   - alert: BasaltDiskErrors
     expr: >-
       sum by (instance, disk) (increase(basalt_disk_io_errors_total[5m]))
