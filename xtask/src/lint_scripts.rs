@@ -1,4 +1,4 @@
-//! Linters of all that is not Rust: shell scripts, workflows and Go.
+//! Linters of all that is not Rust: shell scripts, workflows, Go and C.
 
 use std::fs::File;
 use std::io::Read;
@@ -15,8 +15,11 @@ pub(crate) fn run() -> Result<()> {
     shellcheck.arg("--external-sources").args(files.iter().filter(|path| is_shell(path)));
     let mut actionlint = workspace::command(tools::path("actionlint")?)?;
     actionlint.args(files.iter().filter(|path| path.starts_with(".github/workflows")));
+    let mut compiler = workspace::command("cc")?;
+    compiler.args(["-Wall", "-Wextra", "-Werror", "-fsyntax-only"]);
+    compiler.args(files.iter().filter(|path| path.extension().is_some_and(|it| it == "c")));
     let mut failed = Vec::new();
-    for (name, mut linter) in [("shellcheck", shellcheck), ("actionlint", actionlint)] {
+    for (name, mut linter) in [("shellcheck", shellcheck), ("actionlint", actionlint), ("cc", compiler)] {
         if !linter.status().with_context(|| format!("cannot run {name}"))?.success() {
             failed.push(name);
         }

@@ -86,7 +86,7 @@ enum Task {
     /// Build Kubernetes from Go modules, and run go vet
     #[command(hide = true)]
     Go,
-    /// Run shellcheck, actionlint and gofmt
+    /// Run shellcheck, actionlint, gofmt and the warnings of cc
     #[command(hide = true)]
     LintScripts,
     /// Check the licences and sources of the dependencies

@@ -293,10 +293,14 @@ fn of_crates() -> Result<Vec<Step>> {
         .light()
         .affected_by(Inputs::AnyFile),
         Step::new("format", "rustfmt", commands(&["cargo fmt --all --check -- --color=never"])).light(),
-        Step::new("scripts", "shellcheck, actionlint and gofmt", commands(&["xtask lint-scripts"]))
-            .light()
-            .affected_by(Inputs::AnyFile)
-            .needs(&["tools"]),
+        Step::new(
+            "scripts",
+            "shellcheck, actionlint, gofmt and the warnings of cc",
+            commands(&["xtask lint-scripts"]),
+        )
+        .light()
+        .affected_by(Inputs::AnyFile)
+        .needs(&["tools"]),
         Step::new(
             "licences",
             "licences and sources of the dependencies",
@@ -341,7 +345,7 @@ fn optimised() -> Result<Vec<Step>> {
     let mut seeds = seed_runs(&words(simulator), Tier::Long);
     seeds.extend(commands(&[&format!("{simulator} run --scenario=replication --seeds=2000 --from=200")]));
     let steps = [
-        Step::new("simulate", "690 seeds, which must reach every mark, and 2,000 more of replication", seeds)
+        Step::new("simulate", "770 seeds, which must reach every mark, and 2,000 more of replication", seeds)
             .affected_by(Inputs::Package("basalt-simulator")),
         Step::new(
             "crash",
