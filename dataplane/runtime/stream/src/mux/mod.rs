@@ -1,7 +1,7 @@
 //! Stream multiplexer: many byte streams share one TCP connection (docs/internals/shared-connections.md).
 //!
-//! Clients call [`connect_shared`], and servers take streams from a [`Backlog`]. One poller per reactor drives
-//! all connections, so that the data of one turn leaves in one system call.
+//! Clients call [`connect_shared`], and servers take streams from a [`Backlog`]. One poller per reactor
+//! drives all connections, so that the data of one turn leaves in one system call.
 
 mod connection;
 mod frame;
