@@ -197,6 +197,22 @@ fn a_line_that_cannot_be_cleaned_is_kept_and_holds_up_no_other() {
 }
 
 #[test]
+fn lines_behind_a_whole_round_of_failing_ones_are_cleaned() {
+    run(1, async |handle| {
+        let slow = Arc::new(FaultyDevice::new(ram(256 * MIB)));
+        let mut rig = Rig::on(handle, Mode::WriteBack, slow.clone());
+        (rig.setup.fast[0].device, rig.setup.settings.sequential_cutoff) = (ram(256 * MIB), 0);
+        let (rig, range) = (rig.attach().await, Lba(0)..Lba(64 * MIB / 512));
+        slow.faults().inject(Fault { range, ..Fault::always(OperationKind::Write, IoError::Medium) });
+        for block in 0..300 {
+            rig.disk().write(block << 18, &vec![1; 1 << 18]).await.unwrap();
+        }
+        rig.handle.sleep(3 * SECOND).await;
+        assert_eq!(rig.stats().dirty_bytes, 64 * MIB);
+    });
+}
+
+#[test]
 fn unreadable_clean_data_does_not_cost_the_dirty_data() {
     run(1, async |handle| {
         let fast = Arc::new(FaultyDevice::new(ram(FAST_BYTES)));

@@ -32,13 +32,17 @@ pub(super) fn is_same_disk(key: u64, other: u64) -> bool {
 
 impl Engine {
     pub(super) async fn clean(&self) -> Result<(), Fault> {
+        let mut cursor = 0;
         loop {
             let before = self.cleaned.get();
-            let lines = self.oldest_dirty_lines();
-            let disks = lines.chunk_by(|one, next| is_same_disk(one.0, next.0));
-            // The disk's own counters report a failure, and the next round tries again.
-            let has_failed =
-                join_all(disks.map(|lines| self.clean_disk(lines))).await.iter().any(Result::is_err);
+            let (lines, end) = self.round_from(before);
+            let has_failed = !self.clean_round(&lines).await;
+            if has_failed {
+                // The oldest lines may never succeed, so the later ones get rounds of their own.
+                let (later, next) = self.round_from(end.max(cursor));
+                cursor = if next == self.head() { 0 } else { next };
+                self.clean_round(&later).await;
+            }
             self.advance_cleaned().await?;
             let was_blocked = has_failed && self.is_blocked();
             if was_blocked {
@@ -91,12 +95,19 @@ impl Engine {
         self.head().min(self.cleaned.get() + ROUND_SLOTS)
     }
 
-    fn oldest_dirty_lines(&self) -> Vec<Placed> {
+    /// Returns the dirty lines of a round by address, and the position at which it ends.
+    fn round_from(&self, start: u64) -> (Vec<Placed>, u64) {
         let dirty = |position| Some((self.line_at(position).filter(|line| line.has(DIRTY))?.key(), position));
-        let mut lines: Vec<_> =
-            (self.cleaned.get()..self.round_end()).filter_map(dirty).take(ROUND_LINES).collect();
+        let mut rest = start..self.head().min(start + ROUND_SLOTS);
+        let mut lines: Vec<_> = rest.by_ref().filter_map(dirty).take(ROUND_LINES).collect();
         lines.sort_unstable();
-        lines
+        (lines, rest.start)
+    }
+
+    /// Returns false if a disk has failed. Its own counters report that, and a later round tries again.
+    async fn clean_round(&self, lines: &[Placed]) -> bool {
+        let disks = lines.chunk_by(|one, next| is_same_disk(one.0, next.0));
+        join_all(disks.map(|lines| self.clean_disk(lines))).await.iter().all(Result::is_ok)
     }
 
     async fn clean_disk(&self, lines: &[Placed]) -> Result<(), Fault> {

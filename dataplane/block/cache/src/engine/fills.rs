@@ -103,12 +103,14 @@ impl Engine {
             let segment = self.shared.tail()..self.shared.tail() + self.shared.layout.segment_slots;
             self.until(|| self.free_segments() <= RESERVE_SEGMENTS && self.cleaned.get() >= segment.end)
                 .await?;
-            let limit = if self.free_segments() < RESERVE_SEGMENTS { share } else { share + credit };
+            let limit = if self.has_room() { share + credit } else { share };
             credit = credit_max.min(credit + share - self.keep_hot_lines(&segment, limit).await?);
             self.persist(|superblock| superblock.tail = segment.end.into()).await?;
             segment.clone().for_each(|position| self.shared.index.remove(self.shared.slot(position)));
             self.shared.tail.store(segment.end, SeqCst);
             self.changed.notify();
+            // Reads can be faster than writes, and must not pile up records in memory.
+            self.until_written().await?;
         }
     }
 
