@@ -178,7 +178,27 @@ impl NodeSpec {
     }
 }
 
+impl Node {
+    /// Returns true if a pool takes no further single replica. That lasts until its cache has left write-back
+    /// and is drained.
+    pub(crate) fn refuses_single_replicas(&self, pool: &PoolName) -> bool {
+        let Some(spec) = self.spec.pools.get(pool) else { return false };
+        let may_be_dirty = self.pool(pool).and_then(|seen| seen.cache.as_ref()).is_some_and(|seen| {
+            matches!(
+                (seen.state, seen.mode),
+                (CacheState::Draining, _) | (CacheState::Online, CacheMode::WriteBack)
+            )
+        });
+        spec.bars_single_replicas()
+            || (may_be_dirty && spec.cache.as_ref().is_none_or(|cache| !cache.allow_single_replicas))
+    }
+}
+
 impl State {
+    pub(crate) fn refuses_single_replicas(&self, placement: &Placement) -> bool {
+        self.nodes.get(&placement.node).is_some_and(|node| node.refuses_single_replicas(&placement.pool))
+    }
+
     /// Returns true for a write-back pool without consent to single replicas.
     pub(crate) fn bars_single_replicas(&self, placement: &Placement) -> bool {
         let spec = self.nodes.get(&placement.node).and_then(|node| node.spec.pools.get(&placement.pool));
@@ -187,7 +207,7 @@ impl State {
 
     /// Checks that a volume of this specification may have a replica in a pool.
     pub(crate) fn check_consent(&self, spec: &VolumeSpec, pool: &Placement) -> Result<(), CacheRefusal> {
-        match spec.replicas == 1 && self.bars_single_replicas(pool) {
+        match spec.replicas == 1 && self.refuses_single_replicas(pool) {
             true => Err(CacheRefusal::NoConsent(pool.clone())),
             false => Ok(()),
         }

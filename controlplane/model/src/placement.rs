@@ -304,7 +304,9 @@ impl Request<'_> {
                 match online {
                     _ if !self.selector.chooses(&node.name, pool, spec) => refused.not_selected += 1,
                     _ if !open(&node.name, pool) => refused.occupied += 1,
-                    _ if self.service.is_single && spec.bars_single_replicas() => refused.write_back += 1,
+                    _ if self.service.is_single && node.refuses_single_replicas(pool) => {
+                        refused.write_back += 1
+                    }
                     _ if node.spec.unschedulable || node.is_drained(pool) => refused.unschedulable += 1,
                     _ if state.cordons.contains_key(&node.name) => refused.unschedulable += 1,
                     _ if !node.liveness.is_live() => refused.not_live += 1,

@@ -119,6 +119,7 @@ impl Review<'_> {
         ranked.sort_by_key(|replica| {
             let is_unhealthy = matches!(replica.health, VolumeHealth::Unavailable { .. })
                 || state.counts_as_down(replica.node())
+                || (goal.count == 1 && state.refuses_single_replicas(&replica.placement))
                 || !self.has_writable_pool(replica);
             let standby = Some(replica.id) != replication.target;
             (

@@ -198,3 +198,15 @@ fn golden_caches_stay_readable() {
     check_golden("state-15-cache", &played.state.encode().unwrap());
     played.change_leader();
 }
+
+#[test]
+fn a_removed_cache_takes_no_single_replica_until_it_has_drained() {
+    let mut played = Played::cached(1, &[]);
+    let draining = CacheObserved { state: CacheState::Draining, problem: None, ..lost() };
+    played.pool_quirk = Box::new(move |_, _, seen| seen.cache = Some(draining.clone()));
+    played.deviate(|_, _| {});
+    assert_refused(played.create(0, replicated(1)), "write-back");
+    played.pool_quirk = Box::new(|_, _, seen| seen.cache = None);
+    played.deviate(|_, _| {});
+    played.create(0, replicated(1)).unwrap();
+}
