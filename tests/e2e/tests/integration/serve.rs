@@ -151,7 +151,7 @@ fn a_dirty_cache_outlives_sigkill_and_is_required_until_it_is_drained() {
     drop(start("").unwrap());
     assert!(is_on_slow_disk(&data));
     fs::remove_file(&fast).unwrap();
-    start("").unwrap();
+    start(&cached).unwrap();
 }
 
 fn connect(address: SocketAddr) -> Session {

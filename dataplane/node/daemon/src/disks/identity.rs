@@ -28,6 +28,15 @@ pub(crate) fn of(path: &Path) -> io::Result<Option<String>> {
     }))
 }
 
+/// True if two different disks or files have one identity, as a file has with its copy in a snapshot.
+pub(crate) fn is_shared(one: &Path, other: &Path) -> bool {
+    let look = |path: &Path| {
+        let found = path.metadata().ok()?;
+        Some((of(path).ok()?, if found.is_file() { found.dev() } else { found.rdev() }))
+    };
+    look(one).zip(look(other)).is_some_and(|(one, other)| one.0 == other.0 && one.1 != other.1)
+}
+
 fn of_device(folder: &Path) -> Option<String> {
     // Only a partition has a start. Its folder lies in that of its disk.
     let start = attribute(&folder.join("start"));

@@ -105,7 +105,7 @@ impl Cached<'_> {
         let cache = match running {
             Some(running) => running,
             None => {
-                let mut owner = [0; 16];
+                let (mut owner, is_known) = ([0; 16], record.as_ref().is_some_and(|old| old.cache == cache));
                 self.handle.fill_secret(&mut owner);
                 let record = Record {
                     owner: record.map_or(owner, |old| old.owner),
@@ -116,8 +116,18 @@ impl Cached<'_> {
                 ensure!(record.cache != disk, "a disk cannot be its own cache: name another");
                 fs::create_dir_all(self.state.join(FOLDER))
                     .and_then(|()| fs::File::open(self.state)?.sync_all())?;
-                Cache::create(self.handle, setup(&record, vec![self.open_fast(&record.cache)?]), record.owner)
-                    .await?
+                let fast = self.open_fast(&record.cache);
+                match async {
+                    anyhow::Ok(Cache::create(self.handle, setup(&record, vec![fast?]), record.owner).await?)
+                }
+                .await
+                {
+                    Err(error) if is_known => {
+                        tracing::warn!("a device serves without its cache: {error:#}");
+                        return Ok((device, None));
+                    }
+                    made => made?,
+                }
             }
         };
         check(cache.state())?;
@@ -151,7 +161,15 @@ impl Cached<'_> {
             // It may be this disk after all, whose cache would be stale if it got its former identity back.
             replace_durably(&other, None)?;
         }
-        read(&file).map(|record| (file, record))
+        match read(&file)? {
+            Some(Record { disk: twin, label: Some(_), .. }) if identity::is_shared(&twin, disk) => {
+                bail!(
+                    "it looks like a copy of {}, which has a cache: serve it with another --state",
+                    twin.display()
+                )
+            }
+            record => Ok((file, record)),
+        }
     }
 
     fn open_fast(&self, path: &Path) -> anyhow::Result<FastDisk> {
