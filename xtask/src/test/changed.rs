@@ -139,7 +139,10 @@ mod tests {
         assert_eq!(steps(of("operator/csi/src/lib.rs")), [true, false, false, true]);
         assert_eq!(steps(of("tests/simulator/src/lib.rs")), [true, false, true, false]);
         let of_pool_tests = of("dataplane/block/lvol/tests/integration/support/mod.rs").packages;
-        assert_eq!(Vec::from_iter(of_pool_tests), ["basalt-agent", "basalt-lvol", "basalt-replica"]);
+        assert_eq!(
+            Vec::from_iter(of_pool_tests),
+            ["basalt-agent", "basalt-cache", "basalt-lvol", "basalt-replica"]
+        );
         assert_eq!(of("docs/guide/replicas.md").filterset(), "none() | package(=basalt-cli)");
         assert_eq!(steps(of("docs/develop/arm.md")), [true, false, false, false]);
         let ansible =
