@@ -70,16 +70,17 @@ impl Run {
     }
 
     fn live_and_die(&mut self) -> Result<(), Violation> {
-        let is_fast_away = self.random.chance(1, 10);
+        let is_fast_away = self.draw_fast_fault();
         let (handles, ledger) = (self.start(is_fast_away), Rc::clone(&self.ledger));
         drop(handles[0].clone().spawn(async {
             if let Some(process) = Process::open(handles, ledger).await {
                 process.work().await;
             }
         }));
-        let (fault, has_power) = (self.random.below(10), self.random.chance(1, 3));
         self.pass_time()?;
-        self.set_faults(fault == 0, fault == 1);
+        let (fast_fails, has_power) = (self.draw_fast_fault(), self.random.chance(1, 3));
+        let slow_fails = !fast_fails && self.random.chance(1, 9);
+        self.set_faults(fast_fails, slow_fails);
         self.pass_time()?;
         if has_power {
             self.fleet.kill(self.machine);
@@ -90,9 +91,14 @@ impl Run {
         let end = if has_power { "kill" } else { "power failure" };
         event!("{end}; the label is {:?}", self.ledger.label.get());
         self.tally.fault(end, 1);
-        self.tally.fault("disk fault", u64::from(fault < 2));
+        self.tally.fault("disk fault", u64::from(fast_fails || slow_fails));
         self.tally.fault("disk away", is_fast_away.into());
         Ok(())
+    }
+
+    /// Decides whether the fast disk is hit. A clean label is rare, so it is hit more often then.
+    fn draw_fast_fault(&mut self) -> bool {
+        self.random.chance(1, if self.ledger.label.get().is_some_and(|label| !label.dirty) { 2 } else { 10 })
     }
 
     fn pass_time(&mut self) -> Result<(), Violation> {

@@ -111,6 +111,17 @@ impl Process {
                 assert!(made.is_ok() || self.ledger.fast_fails.get(), "no cache is made: {made:?}");
                 self.cache.replace(made.ok().map(Rc::new));
             }
+            drop(handle.spawn(Rc::clone(&self).race()));
+        }
+    }
+
+    /// Reads the sectors of the requests in flight. That may give any of their data, and must leave none behind.
+    async fn race(self: Rc<Self>) {
+        let (channels, busy) = (self.channels(&self.handles[0]), self.ledger.oracle.borrow().busy.clone());
+        for sectors in busy {
+            let (lba, blocks) =
+                (Lba((sectors.start % DISK_SECTORS) as u64), BlockCount(sectors.len() as u64));
+            channels[sectors.start / DISK_SECTORS].run(Request::read(0, lba, blocks, Payload::None)).await;
         }
     }
 
