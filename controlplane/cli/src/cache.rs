@@ -64,7 +64,7 @@ fn rows(node: &Node) -> impl Iterator<Item = [String; 9]> {
             bytes(seen.capacity.0),
             bytes(seen.used.0),
             seen.hit_percent.map_or_else(String::new, |percent| format!("{percent}%")),
-            bytes(seen.dirty.0),
+            if seen.state == CacheState::Lost { "unknown".into() } else { bytes(seen.dirty.0) },
             format!("{}/s", bytes(seen.cleaned_per_second.0)),
         ]
     })

@@ -130,7 +130,7 @@ fn caches(node: &Node) -> Markup {
             td { (format!("{:?}", cache.mode)) }
             td.number { (size(cache.used)) " of " (size(cache.capacity)) }
             td.number { (Unit::Ratio.format(cache.hit_percent.map(|percent| f64::from(percent) / 100.0))) }
-            td.number { (size(cache.dirty)) }
+            td.number { @if cache.state == basalt_model::CacheState::Lost { "unknown" } @else { (size(cache.dirty)) } }
             td.number { (size(cache.cleaned_per_second)) "/s" }
         }
     }));

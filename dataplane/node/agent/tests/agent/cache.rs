@@ -128,6 +128,7 @@ impl Rig {
 fn the_slow_disks_open_alone_only_after_the_cache_has_drained() {
     run(1, async |handle| {
         let rig = Rig::new(handle, WriteBack).await;
+        assert!(rig.change(|_| {}).await.pools[0].cache.as_ref().unwrap().dirty > 0);
         rig.agent.pool("pool").unwrap().outdate_copies().await.unwrap();
         let ([4, 4], Err(ImportError::Disk(refusal))) = rig.alone().await else {
             panic!("it is not refused")

@@ -79,7 +79,7 @@ pub(crate) enum DeviceSpecError {
     Block(String),
     /// Malformed setting of a cache.
     #[error(
-        "{0:?} is not a setting of a cache; use cache=PATH, and with it \
+        "{0:?} cannot be used: a cache needs cache=PATH, and may then have \
          cache-mode=write-through|write-back|write-around|pass-through, cache-cutoff=BYTES and cache-dirty-limit=1..70"
     )]
     Cache(String),

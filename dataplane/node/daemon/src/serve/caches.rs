@@ -85,9 +85,8 @@ impl Cached<'_> {
         if let Some(record @ Record { label: Some((id, generation, dirty)), .. }) = &record {
             // The disk may have come back under the new path.
             let paths = wanted_path.iter().filter(|path| **path != record.cache).chain([&record.cache]);
-            let fast = paths.filter_map(|path| {
-                self.open_fast(path).inspect_err(|error| tracing::warn!("{error:#}")).ok()
-            });
+            let fast = paths
+                .filter_map(|path| self.open_fast(path).inspect_err(|error| tracing::warn!("{error}")).ok());
             let label = Label { id: *id, generation: *generation, dirty: *dirty };
             running = Cache::open(self.handle, setup(record, fast.collect()), label).await.with_context(|| {
                 let (cache, file) = (record.cache.display(), file.display());
@@ -123,7 +122,7 @@ impl Cached<'_> {
                 .await
                 {
                     Err(error) if is_known => {
-                        tracing::warn!("a device serves without its cache: {error:#}");
+                        tracing::warn!("a device serves without its cache: {error}");
                         return Ok((device, None));
                     }
                     made => made?,

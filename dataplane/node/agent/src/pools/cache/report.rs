@@ -35,8 +35,10 @@ impl PoolCache {
         };
         let drains = mode.is_none() || (mode != Some(CacheMode::WriteBack) && stats.dirty_bytes > 0);
         let state = if drains { CacheState::Draining } else { CacheState::Online };
+        // Nobody must take a dirty cache for a clean one.
+        let hides_dirt = |last: Sample| last.stats.dirty_bytes == 0 && stats.dirty_bytes > 0;
         let sample = match self.sample.get() {
-            Some(last) if now < last.at + INTERVAL && last.state == state => last,
+            Some(last) if now < last.at + INTERVAL && last.state == state && !hides_dirt(last) => last,
             Some(last) => last.next(now, state, stats),
             None => Sample { at: now, state, stats, hit_percent: None, cleaned_bytes_per_second: 0 },
         };
