@@ -115,7 +115,8 @@ impl Process {
         }
     }
 
-    /// Reads the sectors of the requests in flight. That may give any of their data, and must leave none behind.
+    /// Reads the sectors of the requests in flight. That may give any of their data, and must leave none
+    /// behind.
     async fn race(self: Rc<Self>) {
         let (channels, busy) = (self.channels(&self.handles[0]), self.ledger.oracle.borrow().busy.clone());
         for sectors in busy {
