@@ -140,6 +140,16 @@ impl World {
         ("random", steps)
     }
 
+    /// Moves the subject's target to that of the first volume. The scheduler spreads them.
+    #[expect(clippy::unnecessary_wraps, reason = "it is a step of a script")]
+    pub(super) fn gather_targets(&mut self) -> Result<(), Violation> {
+        let node = self.volumes[0].roles.target;
+        if self.subject().roles.target != node {
+            self.act(Action::Move, node);
+        }
+        Ok(())
+    }
+
     fn random_cue(&mut self) -> Step {
         let marks: Vec<_> = catalogue::required(true).map(|(mark, _)| mark).collect();
         let mark = Cue::Mark(pick(&mut self.random, &marks));

@@ -124,7 +124,8 @@ pub(super) const SCRIPTS: &[Script] = &[
         name: "deposed target of two volumes",
         bugs: &["link-unanswered-renewal-counts"],
         steps: &[
-            Act(Snapshot, Target), Sleep(1_000), Act(Restore, Target), Sleep(2_500), Await(Mark("renewals-shared")), Quiet,
+            Act(Snapshot, Target), Sleep(1_000), Act(Restore, Target), Sleep(2_500), Do(World::gather_targets), Sleep(1_000),
+            Await(Mark("renewals-shared")), Quiet,
             OneOf(&[Isolation, Isolation, ControlCut], Target, 4_500), Act(Move, Standby), Await(Epoch), Await(Serving), Inspect,
         ],
     },

@@ -124,14 +124,21 @@ async fn neighbour(world: Rc<World>, mut random: SeededRandom) {
     }
 }
 
+/// Tries two sizes of extents, because the chunks of the smallest have no holes.
 fn try_seed(seed: u64) -> Result<(), String> {
+    [64 << 10, 256 << 10].into_iter().try_for_each(|extent| try_extent(seed, extent))
+}
+
+fn try_extent(seed: u64, extent: u64) -> Result<(), String> {
     run(seed, move |handle| async move {
         let mut random = SeededRandom::new(seed);
         // The lead is fast. A write to the member may take longer than a commit.
         let disks: Vec<Arc<dyn BlockDevice>> = [(8 * MIB, 100), (9 * MIB, 200 + 3000 * (seed % 3))]
             .into_iter()
             .map(|(bytes, write)| {
-                let image = vec![0; usize::try_from(bytes).unwrap()];
+                let mut image = vec![0; usize::try_from(bytes).unwrap()];
+                // Only the ends of a blank disk are zero.
+                image[1 << 20..7 << 20].fill(0xa5);
                 let image = ImageDevice::new(Arc::new(image), BlockSize::B512, seed.is_multiple_of(2));
                 let late =
                     LateDevice::new(Arc::new(image), Duration::from_micros(10), Duration::from_micros(write));
@@ -140,7 +147,7 @@ fn try_seed(seed: u64) -> Result<(), String> {
             .collect();
         let named = named_all(&disks).into_iter();
         let named = named.map(|disk| NewPoolDisk { disk, overwrite_foreign_data: false }).collect();
-        let pool = create_of(&handle, named, 64 << 10).await.unwrap();
+        let pool = create_of(&handle, named, extent).await.unwrap();
         pool.create_volume(volume(250, 3 * MIB)).await.unwrap();
         let device = pool.create_volume(thin(1, SECTORS * SECTOR as u64)).await.unwrap();
         let values = vec![vec![0]; usize::try_from(SECTORS).unwrap()];
