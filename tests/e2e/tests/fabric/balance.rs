@@ -11,6 +11,8 @@ use crate::copies;
 
 /// Replaces a disk twice, so that the node ends with its usual path.
 pub(crate) fn replaced_disk(fabric: &Fabric) -> Result<()> {
+    // A replacement waits while the disk has the last copy of something that an earlier scenario has deleted.
+    fabric.cluster.basalt(&["trash", "purge", "--all", "--wait"])?;
     let name = "replaced";
     let mut writers = Writers::start(&fabric.volume(name, Writers::SIZE, 3)?)?;
     let node = fabric.target(name)?;
