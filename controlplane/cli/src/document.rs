@@ -16,7 +16,7 @@ pub(crate) fn volume(volume: &Volume) -> Value {
     let paths = volume.observed.iter().flat_map(|observed| &observed.paths).map(path);
     let rdma_paths = volume.observed.iter().flat_map(|observed| &observed.rdma_paths).map(path);
     let portals = volume.observed.iter().flat_map(|observed| &observed.portals).map(path);
-    json!({
+    let mut document = json!({
         "name": volume.name,
         "id": volume.id,
         "ownerUid": volume.uid,
@@ -59,7 +59,12 @@ pub(crate) fn volume(volume: &Volume) -> Value {
         "epoch": volume.epoch.to_string(),
         "generation": volume.generation,
         "revision": volume.modified,
-    })
+    });
+    // More fields above would exceed the macro's recursion limit.
+    document["checksums"] = json!(spec.has_checksums());
+    document["scrubIntervalSeconds"] = json!(spec.scrub_interval_seconds());
+    document["integrity"] = json!(volume.integrity.as_ref().map(basalt_plan::integrity_status));
+    document
 }
 
 fn path(path: &PathObserved) -> Value {
@@ -120,6 +125,7 @@ pub(crate) fn snapshot(snapshot: &Snapshot) -> Value {
         "holders": holders.collect::<Vec<_>>(),
         "incompleteCopies": incomplete.collect::<Vec<_>>(),
         "takenAtMs": snapshot.taken_at,
+        "integrity": snapshot.integrity.as_ref().map(basalt_plan::integrity_status),
         "epoch": snapshot.epoch.to_string(),
         "generation": snapshot.generation,
         "revision": snapshot.modified,
@@ -274,6 +280,7 @@ pub(crate) mod tests {
                 allocated: Some(Bytes(1 << 20)),
                 shortfall: None,
                 refused_host: None,
+                integrity: None,
                 attached_revision: None,
                 replica: None,
                 paths: vec![path],
@@ -284,6 +291,8 @@ pub(crate) mod tests {
             attachments: basalt_model::Attachments::default(),
             blank: false,
             claim_record: None,
+            scrub_request: None,
+            integrity: None,
             replication: None,
             created_at: Timestamp(0),
             created: Revision(1),

@@ -12,6 +12,7 @@ mod cordon;
 mod doctor;
 mod document;
 mod host;
+mod integrity;
 mod keys;
 mod kubernetes;
 mod link_keys;

@@ -4,8 +4,8 @@
 
 use basalt_client::Client;
 use basalt_model::{
-    FeatureLevel, KeyStage, KeyView, Node, Placement, PoolName, PoolObserved, Problem, Replication, Snapshot,
-    Volume, VolumeState, space,
+    FeatureLevel, Integrity, KeyStage, KeyView, Node, Placement, PoolName, PoolObserved, Problem,
+    Replication, Snapshot, Volume, VolumeState, space,
 };
 
 use crate::cluster::{phase, snapshot_phase};
@@ -24,9 +24,14 @@ pub(crate) fn of_data(nodes: &[Node], volumes: &[Volume], snapshots: &[Snapshot]
     }
     for volume in volumes {
         lines.extend(of_volume(volume, nodes).iter().map(|line| format!("volume {}: {line}", volume.name)));
+        lines.extend(damage(volume.integrity.as_ref()).map(|line| format!("volume {}: {line}", volume.name)));
     }
     for snapshot in snapshots {
         lines.extend(of_snapshot(snapshot, nodes).map(|line| format!("snapshot {}: {line}", snapshot.name)));
+        // The line of a volume covers its snapshots.
+        let own = damage(snapshot.integrity.as_ref().filter(|_| !snapshot.is_going()))
+            .filter(|_| volumes.iter().all(|it| it.id != snapshot.source));
+        lines.extend(own.map(|line| format!("snapshot {}: {line}", snapshot.name)));
     }
     lines
 }
@@ -145,6 +150,11 @@ fn of_snapshot(snapshot: &Snapshot, nodes: &[Node]) -> Option<String> {
         .or_else(|| misplaced(snapshot.replication.as_ref()?))
 }
 
+/// Describes blocks that are bad, lost or in conflict.
+fn damage(integrity: Option<&Integrity>) -> Option<String> {
+    integrity?.problem().as_ref().map(problem_line)
+}
+
 /// Reason why replicas are not where they should be.
 fn misplaced(set: &Replication) -> Option<String> {
     set.misplaced.as_ref().map(problem_line).or_else(|| set.obstacle())
@@ -201,6 +211,8 @@ mod tests {
             state: VolumeState::Online,
             observed: None,
             taken_at: Some(Timestamp(1)),
+            policy: Default::default(),
+            integrity: None,
             created_at: Timestamp(1),
             created,
             modified,

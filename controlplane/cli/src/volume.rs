@@ -1,4 +1,5 @@
-//! Commands on one volume: show its paths and replicas, move its target, or recover it from a stale replica.
+//! Commands on one volume: show its paths and replicas, move its target, scrub it, or recover it from a stale
+//! replica.
 
 use anyhow::{bail, ensure};
 use basalt_client::Client;
@@ -8,8 +9,8 @@ use basalt_model::{AnaState, Mutation, NodeName, PathObserved, ReplicaView, Runn
 use crate::claims::{self, Claims};
 use crate::output::{Format, bytes, print_json, print_line};
 use crate::settings::Settings;
-use crate::wait::{self, Poll};
-use crate::{cluster, document};
+use crate::wait::{self, Poll, WaitArguments};
+use crate::{cluster, document, integrity};
 
 // Flags of a command that always waits for a new target.
 #[derive(Debug, clap::Args)]
@@ -24,7 +25,7 @@ pub(crate) struct TakeoverArguments {
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum VolumeCommand {
-    /// Show the paths and replicas of a volume
+    /// Show the paths, replicas and integrity of a volume
     Show {
         /// The volume, or its claim as NAMESPACE/CLAIM
         name: Option<String>,
@@ -38,6 +39,14 @@ pub(crate) enum VolumeCommand {
         to: Option<NodeName>,
         #[command(flatten)]
         takeover: TakeoverArguments,
+    },
+    /// Verify all data of a volume and its snapshots, and repair it from other replicas
+    #[command(mut_arg("wait", |wait| wait.requires("name").help("Wait for the end; fail if damage is left")))]
+    Scrub {
+        /// The volume, or its claim as NAMESPACE/CLAIM
+        name: Option<String>,
+        #[command(flatten)]
+        wait: WaitArguments,
     },
     /// List the replicas of a volume whose in-sync replicas are lost or unverified, or recover from one of
     /// them
@@ -68,6 +77,7 @@ pub(crate) async fn run(
     match command {
         VolumeCommand::Show { name: None } => list("show").await,
         VolumeCommand::Move { name: None, .. } => list("move").await,
+        VolumeCommand::Scrub { name: None, .. } => list("scrub").await,
         VolumeCommand::Recover { name: None, .. } => list("recover").await,
         VolumeCommand::Show { name: Some(name) } => {
             let (name, claims) = resolve(name).await?;
@@ -81,6 +91,12 @@ pub(crate) async fn run(
             let target = &volume.placement.node;
             ensure!(to.is_none_or(|to| to == *target), "the target has moved on to node {target}");
             Ok(())
+        }
+        VolumeCommand::Scrub { name: Some(name), wait } => {
+            let (name, claims) = resolve(name).await?;
+            let volume = integrity::scrub(client, &name, wait).await?;
+            show(&volume, &claims, format)?;
+            if wait.is_asked() { integrity::check(&volume) } else { Ok(()) }
         }
         VolumeCommand::Recover { name: Some(name), from: Some(node), accept_loss: true, takeover } => {
             let (name, claims) = resolve(name).await?;
@@ -177,6 +193,7 @@ fn draw(volume: &Volume) -> String {
     let version = volume.replication.as_ref().map(|set| format!(" at set version {}", set.set_version));
     lines.push(format!("\nreplicas{}", version.unwrap_or_default()));
     lines.extend(branches(&volume.replica_views().map(replica_row).collect::<Vec<_>>()));
+    lines.extend(integrity::lines(volume, integrity::now()));
     lines.join("\n")
 }
 

@@ -19,8 +19,17 @@ const IMPLIED: [(&str, &str); 4] = [
     ("its disks were declared lost", "Abandoned"),
     ("being copied to", "Creating"),
 ];
-/// Phases and reasons with which I/O waits or fails.
-const CRITICAL: [&str; 6] = ["CacheLost", "Unavailable", "Faulted", "Full", "OutOfSpace", "HostCutOff"];
+/// Phases and reasons with which I/O waits, fails or may return wrong data.
+const CRITICAL: [&str; 8] = [
+    "BlocksLost",
+    "ReplicasDiffer",
+    "CacheLost",
+    "Unavailable",
+    "Faulted",
+    "Full",
+    "OutOfSpace",
+    "HostCutOff",
+];
 /// Reasons of operations that end by themselves.
 const PASSING: [&str; 12] = [
     "Deciding",
@@ -181,6 +190,7 @@ mod tests {
             ("member 2 does not answer the leader at a:1", Warning, "basalt members", ("member", "2")),
             ("drain of node n1: MovingTargets: 2 left", Progress, "Wait", ("node", "n1")),
             ("rebalance: Running: 1 of 2 moves done", Progress, "Wait", ("rebalance", "")),
+            ("volume v: BlocksLost: 1 block", Critical, "backup", ("volume", "v")),
             ("something new", Warning, "Follow the message", ("cluster", "")),
         ] {
             let finding = Finding::parse(line);

@@ -47,10 +47,15 @@ pub(crate) fn counted(count: usize, one: &str) -> String {
     format!("{count} {one}{}", if count == 1 { "" } else { "s" })
 }
 
+/// Returns the time in milliseconds since 1970.
+pub(crate) fn now_ms() -> u64 {
+    u64::try_from(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis())
+        .unwrap_or(u64::MAX)
+}
+
 /// Formats the age of a time, which is in milliseconds since 1970.
 pub(crate) fn ago(at_ms: u64) -> String {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let age = u64::try_from(now.as_millis()).unwrap_or(u64::MAX).saturating_sub(at_ms).max(1);
+    let age = now_ms().saturating_sub(at_ms).max(1);
     format!("{} ago", RunningTime(age).in_words().split(' ').next().unwrap_or_default())
 }
 

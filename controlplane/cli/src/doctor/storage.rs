@@ -24,7 +24,7 @@ type Class = (&'static str, Severity, &'static str);
 
 /// Class of a line of `status`, by the first of these words that it has. A line without
 /// a class tells of work in progress.
-const LINES: [(&str, Option<Class>); 28] = [
+const LINES: [(&str, Option<Class>); 32] = [
     (
         ": KeyUnavailable: ",
         Some(("health", Error, "restore the key, or copy the data out now; see docs/guide/encryption.md")),
@@ -33,6 +33,10 @@ const LINES: [(&str, Option<Class>); 28] = [
     ("drain of node ", Some(("work", Warning, "see docs/operate/maintenance.md"))),
     ("rebalance: ", None),
     (": Evacuat", Some(("health", Warning, "replace the disk; see docs/operate/disks.md"))),
+    (": BlocksLost: ", Some(("health", Error, "restore or overwrite them; see docs/operate/corruption.md"))),
+    (": ReplicasDiffer: ", Some(("health", Error, "check the data; see docs/operate/corruption.md"))),
+    (": BadBlocks: ", Some(("health", Warning, "wait for the repair; see docs/operate/corruption.md"))),
+    (": DiskCorrupts: ", Some(("health", Error, "replace the disk; see docs/operate/corruption.md"))),
     (": ReplacementBlocked: ", Some(("work", Warning, "see docs/operate/disks.md"))),
     (": Full: ", Some(("room", Error, GROW))),
     (": OutOfSpace: ", Some(("room", Error, GROW))),
@@ -102,6 +106,14 @@ fn with_claim(facts: &Facts, subject: &str) -> String {
 }
 
 pub(super) fn health(facts: &Facts, findings: &mut Findings) -> Option<()> {
+    let now = crate::integrity::now();
+    for volume in &facts.control.as_ref()?.volumes {
+        if volume.integrity.as_ref().is_some_and(|integrity| integrity.is_overdue(now)) {
+            let subject = with_claim(facts, &format!("volume {}", volume.name));
+            let remedy = "raise --data-scrub-rate or spec.scrubInterval; see docs/operate/corruption.md";
+            findings.add(Warning, &subject, "no scrub has ended for two intervals", remedy);
+        }
+    }
     lines(facts, "health", findings)
 }
 

@@ -298,3 +298,20 @@ fn a_lost_cache_is_an_error_and_an_offline_one_a_warning() {
         assert_finds(&Facts { control, ..Facts::default() }, &[found]);
     }
 }
+
+#[test]
+fn lost_blocks_are_an_error_and_a_late_scrub_is_a_warning() {
+    use basalt_model::{Integrity, Timestamp};
+
+    use crate::integrity::tests::{one_lost_block, volume_with};
+
+    let facts = |integrity| {
+        let volumes = vec![volume_with(integrity)];
+        let problems = crate::problems::of_data(&[], &volumes, &[]);
+        Facts { control: Some(Summary { problems, volumes, ..control(&[]) }), ..Facts::default() }
+    };
+    let due = |at| Integrity { overdue_at: Some(Timestamp(at)), ..Integrity::default() };
+    assert_finds(&facts(due(u64::MAX)), &[]);
+    assert_finds(&facts(due(1)), &["health warning volume data no scrub has ended"]);
+    assert_finds(&facts(one_lost_block()), &["health error volume data BlocksLost: "]);
+}

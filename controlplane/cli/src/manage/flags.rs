@@ -152,6 +152,12 @@ pub(crate) struct VolumeFlags {
     /// Refuse writes
     #[arg(long, value_name = "BOOL")]
     read_only: Option<bool>,
+    /// Keep checksums of the data; a new volume has them, and they cannot be turned off later
+    #[arg(long, value_name = "BOOL")]
+    checksums: Option<bool>,
+    /// Time between scrubs, for example 30d, or never; a new volume has 7d
+    #[arg(long, value_name = "TIME")]
+    scrub_interval: Option<String>,
     /// Way to reach it besides NVMe over Fabrics
     #[arg(long, value_parser = ["tcp", "rdma", "iscsi", "vhost"])]
     transport: Option<String>,
@@ -296,10 +302,15 @@ fn add_disks(pools: &mut Vec<Value>, name: Option<&str>, disks: &[String]) -> an
 
 impl VolumeFlags {
     fn into_wish(self, exists: bool, fixed: Value, denied: Vec<String>) -> (Wish, Options) {
-        let Self { name, size, replicas, allow_host, read_only, transport, spec: fields, options } = self;
-        let flags = present(
-            json!({ "size": size, "replicas": replicas, "readOnly": read_only, "transport": transport }),
-        );
+        let Self { name, size, replicas, allow_host, read_only, transport, spec: fields, options, .. } = self;
+        let flags = present(json!({
+            "size": size,
+            "replicas": replicas,
+            "readOnly": read_only,
+            "transport": transport,
+            "checksums": self.checksums,
+            "scrubInterval": self.scrub_interval,
+        }));
         let edit = Box::new(move |spec: &mut Value| {
             let mut hosts = list(&spec["allowedHosts"]);
             for host in &denied {

@@ -36,7 +36,7 @@ fn created(spec: &str) -> anyhow::Result<Step> {
 
 #[test]
 fn every_stored_field_of_a_volume_survives_an_empty_manifest() {
-    let spec = "{size: 1536Mi, replicas: 2, cache: false, \
+    let spec = "{size: 1536Mi, replicas: 2, cache: false, checksums: true, scrubInterval: 36h, \
         thin: true, readOnly: true, transport: iscsi, reclaimPolicy: Retain, \
         allowedHosts: ['iqn.1993-08.org.debian:01:5f0c'], preferredNode: b, source: {snapshot: s}, \
         topology: {node: node-1, pool: fast, poolLabels: {tier: a}}, \
@@ -82,6 +82,7 @@ fn a_bad_spec_is_refused_with_its_field() {
         ("{size: 1Gi, transport: fc}", "must be one of"),
         ("{size: 1Gi, allowedHosts: [me]}", "must be host NQNs"),
         ("{size: 1Gi, vhost: {nodes: [a]}}", "needs spec.transport: vhost"),
+        ("{size: 1Gi, scrubInterval: weekly}", "scrubInterval"),
         ("{size: 1Gi, trashRetention: 1h}", "--retention"),
     ] {
         let said = refusal(created(spec));
@@ -198,4 +199,14 @@ fn a_cache_keeps_the_settings_that_a_manifest_leaves_out_and_goes_with_null() {
     assert_eq!(edited("{}"), stored);
     assert_eq!(edited("{pools: [{name: p, cache: {mode: WriteBack}}]}"), stored);
     assert!(edited("{pools: [{name: p, cache: null}]}").pools.values().all(|pool| pool.cache.is_none()));
+}
+
+#[test]
+fn flags_turn_checksums_on_but_not_off() {
+    let change = |flag, volume| volume::change(&command(&["change", "volume", "a", flag]), volume);
+    let (plain, checked) = (a_volume(), crate::integrity::tests::volume_with(Default::default()));
+    assert_eq!(change("--checksums=false", &plain).unwrap().action(), Action::Unchanged);
+    assert_eq!(change("--checksums=true", &plain).unwrap().after["checksums"], true);
+    assert_eq!(change("--scrub-interval=never", &checked).unwrap().after["scrubInterval"], "never");
+    assert!(refusal(change("--checksums=false", &checked)).contains("spec.checksums"));
 }

@@ -110,6 +110,10 @@ pub(super) fn change(request: &Request, volume: &Volume) -> anyhow::Result<Step>
     let (has, asked) = (volume.spec.replicas, spec.replicas);
     ensure!(asked >= has || request.allows_removal, "it has {has} replicas; {asked} needs --allow-removal");
     let change = volume.spec.change_to(&spec);
+    ensure!(
+        change.checksums != Some(false),
+        "spec.checksums cannot be turned off: create a volume without them and copy into it"
+    );
     let sockets = basalt_plan::socket_attachments(&wanted, Some(volume)).into_iter().collect();
     let after = document(&volume.spec.clone().merged(change.clone()), &sockets);
     let name = volume.name.clone();
@@ -176,6 +180,11 @@ pub(super) fn document(spec: &VolumeSpec, sockets: &BTreeSet<Attachment>) -> Val
         "encrypted": spec.encrypted.then_some(true),
         "readOnly": read_only,
         "cache": spec.uncached.then_some(false),
+        "checksums": spec.checksums,
+        "scrubInterval": spec.scrub_interval.map(|seconds| match seconds {
+            0 => "never".to_owned(),
+            _ => exact(RunningTime(seconds.saturating_mul(1_000))),
+        }),
         "transport": if !nodes.is_empty() { "vhost" } else if *iscsi { "iscsi" } else { "tcp" },
         "vhost": (!nodes.is_empty()).then(|| json!({ "nodes": nodes })),
         "allowedHosts": allowed_hosts,

@@ -198,6 +198,11 @@ impl Plan {
                     volume_address(volume),
                 )
             }
+            ("scrub", Subject::Volume(volume)) => {
+                let mutations = vec![Mutation::ScrubVolume { name: volume.name.clone() }];
+                let notice = "The scrub is requested.".into();
+                (Change::ControlPlane { mutations, notice }, volume_address(volume))
+            }
             (_, Subject::Volume(volume)) => {
                 let next = if action == "delete" { "volumes".to_owned() } else { volume_address(volume) };
                 (change_volume(state, volume, action, form)?, next)

@@ -148,6 +148,7 @@ fn of_volume(state: &State, action: &str, volume: &Volume, fields: &Fields<'_>) 
             let fields = fields.choice("to", "New target", nodes.collect(), "");
             Form::new(format!("Move {title}"), explanation, fields, "Move the target")
         }
+        "scrub" => scrub(title),
         "delete" => {
             let explanation = html! {
                 @if binding.is_some() { "Deletes the claim. " } @else { "Deletes the Volume object. " }
@@ -161,6 +162,14 @@ fn of_volume(state: &State, action: &str, volume: &Volume, fields: &Fields<'_>) 
         }
         _ => return None,
     })
+}
+
+fn scrub(title: &str) -> Form {
+    let explanation = html! {
+        "Verifies all data of the volume and its snapshots, and repairs bad blocks from other replicas. \
+         I/O goes on meanwhile."
+    };
+    Form::new(format!("Scrub {title}"), explanation, html! {}, "Start the scrub")
 }
 
 fn restore(deleted: &Deleted<'_>, fields: &Fields<'_>) -> Form {

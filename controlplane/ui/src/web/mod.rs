@@ -52,7 +52,7 @@ const NOTICES_MAX: usize = 64;
 pub struct Clients {
     /// Client for changes to objects.
     pub kubernetes: kube::Client,
-    /// Client for the operations that have no object: moves, drains and purges.
+    /// Client for the operations that have no object: moves, scrubs, drains and purges.
     pub control_plane: basalt_client::Client,
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use basalt_model::{AnaState, ReplicaView, Volume, VolumeState};
+use basalt_model::{AnaState, ReplicaView, RunningTime, Timestamp, Volume, VolumeState};
 use maud::{Markup, html};
 
 use super::chart::charts;
@@ -17,7 +17,7 @@ use super::widgets::{
 use crate::kubernetes::Pod;
 use crate::monitor::State;
 use crate::stats::Io;
-use crate::words::{UNKNOWN, ago, counted, size};
+use crate::words::{UNKNOWN, ago, counted, now_ms, size};
 
 /// Pods that the page of a volume names; it counts the others.
 const PODS_MAX: usize = 8;
@@ -86,6 +86,7 @@ pub(super) fn one(state: &State, query: &Query) -> Page {
             section { h2 { "Replicas" } (table(&["Node", "Pool", "State"], replicas, "It has no replica.")) }
             section { h2 { "Paths" } (paths(volume)) }
         }
+        section { h2 { "Integrity" } (integrity(volume)) }
         section {
             div.heading {
                 h2 { "Snapshots" }
@@ -152,7 +153,12 @@ fn row(state: &State, volume: &Volume) -> Markup {
             a href=(volume_address(volume)) { (title) }
             @if title != volume.name.as_str() { small { (volume.name) } }
         }
-        td { (badge(state.phase(volume))) }
+        td {
+            (badge(state.phase(volume)))
+            @if let Some(integrity) = volume.integrity.as_ref().filter(|it| it.problem().is_some()) {
+                " " (badge(integrity.state.as_str()))
+            }
+        }
         td {
             div.meter {
                 (volume.in_sync_count()) "/" (volume.spec.replicas)
@@ -192,6 +198,7 @@ fn actions(volume: &Volume) -> Markup {
                     (action("Grow", "grow", &id))
                     (action("Replicas", "replicas", &id))
                     @if volume.is_replicated() { (action("Move", "move", &id)) }
+                    @if volume.integrity.is_some() { (action("Scrub", "scrub", &id)) }
                     (action("Delete", "delete", &id))
                 },
             }
@@ -230,6 +237,42 @@ fn summary(state: &State, volume: &Volume) -> Markup {
             html! { (volume.in_sync_count()) " of " (spec.replicas) small { "epoch " (volume.epoch) } },
         ),
         ("Access", hosts),
+    ])
+}
+
+fn integrity(volume: &Volume) -> Markup {
+    let Some(integrity) = &volume.integrity else {
+        return html! {
+            div.card { p.empty { "The data has no checksums. " code { "spec.checksums: true" } " adds them." } }
+        };
+    };
+    let state = html! {
+        (badge(integrity.state.as_str()))
+        @if integrity.unverified > 0 { small { "unverified blocks: " (integrity.unverified) } }
+    };
+    let last = html! {
+        (integrity.scrubbed_at.map_or("never".to_owned(), |at| ago(at.0)))
+        @if integrity.is_overdue(Timestamp(now_ms())) { " " (badge("Overdue")) }
+    };
+    let schedule = match volume.spec.scrub_interval_seconds() {
+        0 => "only on request".to_owned(),
+        seconds => format!("every {}", RunningTime(seconds.saturating_mul(1_000)).in_words()),
+    };
+    let scrub = html! {
+        @if let Some(percent) = integrity.scrub_percent { div.meter { (progress(percent)) } }
+        @else if integrity.scrub_requested { "requested" }
+        @else { "not running" }
+        small { (schedule) }
+    };
+    facts(&[
+        ("Checksums", state),
+        ("Last verified", last),
+        ("Scrub", scrub),
+        (
+            "Corrupt blocks",
+            html! { (integrity.found) " found" small { (integrity.repaired) " repaired by the last scrub" } },
+        ),
+        ("Damage", html! { (integrity.lost) " lost" small { (integrity.conflicts) " in conflict" } }),
     ])
 }
 

@@ -14,10 +14,12 @@ pub(super) const PAGE_ROWS: usize = 50;
 /// Returns a state as a word with a colour.
 pub(super) fn badge(word: &str) -> Markup {
     let tone = match word {
-        "Online" | "Ready" | "Optimized" | "Leader" | "Voter" => "good",
+        "Online" | "Ready" | "Optimized" | "Leader" | "Voter" | "Verified" => "good",
         "Degraded" | "Rebuilding" | "OutOfSync" | "Suspected" | "ReadOnly" | "Warning" | "Unknown" => "warn",
-        "Unavailable" | "Faulted" | "Offline" | "Silent" | "Lost" => "bad",
-        "Creating" | "Deleting" | "Pending" | "Leaving" | "Draining" | "Drained" | "Learner" => "busy",
+        "Unavailable" | "Faulted" | "Offline" | "Silent" | "Lost" | "Damaged" | "Conflicting" => "bad",
+        "Repairing" | "Overdue" => "warn",
+        "Creating" | "Deleting" | "Pending" | "Leaving" | "Draining" | "Drained" | "Learner"
+        | "Verifying" => "busy",
         _ => "idle",
     };
     html! { span class={ "badge " (tone) } { (word) } }

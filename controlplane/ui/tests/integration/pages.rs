@@ -157,3 +157,21 @@ fn a_node_shows_its_caches_if_it_has_any() {
     site.monitor.apply(Event::Node(Box::new(node)));
     site.get("node?name=n1").has(200, &["Caches", "WriteBack", ">93", ">177"]);
 }
+
+#[test]
+fn a_volume_with_checksums_shows_its_scrub_and_offers_one() {
+    let integrity = basalt_model::Integrity {
+        scrub_percent: Some(40),
+        scrubbed_at: Some(Timestamp(1)),
+        overdue_at: Some(Timestamp(2)),
+        found: 7,
+        repaired: 5,
+        ..Default::default()
+    };
+    let (site, id) = (Site::start(None), volume(2, "b").id);
+    site.load([volume(1, "a"), Volume { integrity: Some(integrity), ..volume(2, "b") }]);
+    assert!(!site.get("volume?name=a").has(200, &["no checksums"]).body.contains("do=scrub"));
+    site.get("volume?name=b").has(200, &["do=scrub", "40%", "every 7d", "Overdue", "7 found", "5 repaired"]);
+    site.get(&format!("action?do=scrub&on={id}")).has(200, &["Start the scrub"]);
+    site.act("scrub", id, "").has(422, &["The control plane has not confirmed"]);
+}
