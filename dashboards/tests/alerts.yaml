@@ -277,8 +277,8 @@ tests:
       exp_annotations:
         summary: A disk of pool p of node n does not keep what was written
         description: >-
-          A scrub found metadata that had changed and made it good. What happens to metadata happens to data, which has no checksums
-          here: see the daemon's log for the disk, and replace it.
+          A scrub found metadata that had changed and made it good. Data may have changed too, so scrub the pool's volumes.
+          See the daemon's log for the disk, and replace it.
 
 - name: a pool fills up
   interval: 15s
@@ -457,3 +457,70 @@ tests:
       exp_annotations:
         summary: The cache of pool busy of node n stays at its dirty limit
         description: Hosts write faster than the slow disks take the data. Add disks, or move volumes away.
+
+- name: data is corrupt, lost, in conflict or not scrubbed, and then well again
+  interval: 1m
+  input_series:
+  - {series: 'basalt_daemon_node_info{instance="d",node="n"}', values: '1x150'}
+  - {series: 'basalt_disk_checksum_errors_total{instance="d",pool="p",disk="good"}', values: '0x150'}
+  - {series: 'basalt_disk_checksum_errors_total{instance="d",pool="p",disk="early"}', values: '2x150'}
+  - {series: 'basalt_disk_checksum_errors_total{instance="d",pool="p",disk="late"}', values: '0x70 3x79'}
+  - {series: 'basalt_orphaned_snapshot_blocks_lost', values: '0x9 1x9'}
+  - {series: 'basalt_volume_blocks_lost{volume="v",node="n"}', values: '0x9 1x70 0x69'}
+  - {series: 'basalt_volume_blocks_lost{volume="good",node="n"}', values: '0x150'}
+  - {series: 'basalt_volume_blocks_conflicting{volume="v",node="n"}', values: '0x9 1x70 0x69'}
+  - {series: 'basalt_volume_blocks_conflicting{volume="good",node="n"}', values: '0x150'}
+  - {series: 'basalt_volume_scrub_overdue{volume="v",node="n"}', values: '0x9 1x70 0x69'}
+  - {series: 'basalt_volume_scrub_overdue{volume="good",node="n"}', values: '0x150'}
+  alert_rule_test:
+  - eval_time: 5m
+    alertname: BasaltCorruptionFound
+    exp_alerts:
+    - exp_labels: {severity: warning, instance: d, node: n, pool: p, disk: early}
+      exp_annotations:
+        summary: Disk early of node n has returned corrupt data
+        description: No host got it. Scrub the volumes of its pool. See docs/operate/corruption.md#corruption-was-found.
+  - {alertname: BasaltCorruptionFound, eval_time: 65m, exp_alerts: []}
+  - eval_time: 75m
+    alertname: BasaltCorruptionFound
+    exp_alerts:
+    - exp_labels: {severity: warning, instance: d, node: n, pool: p, disk: late}
+      exp_annotations:
+        summary: Disk late of node n has returned corrupt data
+        description: No host got it. Scrub the volumes of its pool. See docs/operate/corruption.md#corruption-was-found.
+  - {alertname: BasaltCorruptionFound, eval_time: 140m, exp_alerts: []}
+  - {alertname: BasaltDataLost, eval_time: 10m, exp_alerts: []}
+  - eval_time: 12m
+    alertname: BasaltDataLost
+    exp_alerts:
+    - exp_labels: {severity: critical, volume: v}
+      exp_annotations:
+        summary: Volume v or its snapshots have lost blocks
+        description: Reads of them fail. Restore or overwrite them. See docs/operate/corruption.md#blocks-are-lost.
+  - {alertname: BasaltDataLost, eval_time: 85m, exp_alerts: []}
+  - {alertname: BasaltReplicasDiffer, eval_time: 9m, exp_alerts: []}
+  - eval_time: 11m
+    alertname: BasaltReplicasDiffer
+    exp_alerts:
+    - exp_labels: {severity: critical, volume: v}
+      exp_annotations:
+        summary: The replicas of volume v differ
+        description: Hosts may read either copy. Check the data. See docs/operate/corruption.md#replicas-differ.
+  - {alertname: BasaltReplicasDiffer, eval_time: 85m, exp_alerts: []}
+  - {alertname: BasaltScrubOverdue, eval_time: 69m, exp_alerts: []}
+  - eval_time: 72m
+    alertname: BasaltScrubOverdue
+    exp_alerts:
+    - exp_labels: {severity: warning, volume: v}
+      exp_annotations:
+        summary: No scrub of volume v has ended for two intervals
+        description: Corruption may go unnoticed. See docs/operate/corruption.md#a-scrub-is-overdue.
+  - {alertname: BasaltScrubOverdue, eval_time: 85m, exp_alerts: []}
+  - {alertname: BasaltSnapshotDataLost, eval_time: 10m, exp_alerts: []}
+  - eval_time: 12m
+    alertname: BasaltSnapshotDataLost
+    exp_alerts:
+    - exp_labels: {severity: critical}
+      exp_annotations:
+        summary: Snapshots of deleted volumes have lost blocks
+        description: '`kubectl basalt status` names them. See docs/operate/corruption.md#blocks-are-lost.'
