@@ -19,6 +19,8 @@ use basalt_dma::Payload;
 use basalt_reactor::{DiskError, Handle};
 use slab::Slab;
 
+use crate::checksums::channel::CheckedChannel;
+use crate::checksums::checker::Checker;
 use crate::grace_period::InFlight;
 use crate::slow_path::SlowPath;
 use crate::volume_shared::{Lookup, VolumeShared};
@@ -59,9 +61,8 @@ struct FastRequest {
 
 /// Channels to the pool's disks by index. Each opens with its first use.
 struct DiskChannels {
-    volume: Arc<VolumeShared>,
-    handle: Handle,
-    channels: Vec<Option<Box<dyn Channel>>>,
+    checker: Rc<Checker>,
+    channels: Vec<Option<CheckedChannel>>,
 }
 
 impl VolumeChannel {
@@ -71,8 +72,8 @@ impl VolumeChannel {
         fence_count: u64,
     ) -> Result<Self, OpenError> {
         let in_flight = Rc::new(RefCell::new(volume.pool.grace_periods.register()));
-        let mut disks =
-            DiskChannels { volume: Arc::clone(volume), handle: handle.clone(), channels: Vec::new() };
+        let checker = Rc::new(Checker::new(volume, handle));
+        let mut disks = DiskChannels { checker: Rc::clone(&checker), channels: Vec::new() };
         // Tolerate a missing disk: the data on the others stays accessible.
         let (mut opened, mut gone) = (false, None);
         for disk in volume.disks() {
@@ -86,7 +87,7 @@ impl VolumeChannel {
             return Err(error);
         }
         let requests = Slab::with_capacity(DEFAULT_QUEUE_DEPTH);
-        let slow = Rc::new(SlowPath::new(volume, handle, Rc::clone(&in_flight), fence_count));
+        let slow = Rc::new(SlowPath::new(checker, Rc::clone(&in_flight), fence_count));
         Ok(Self {
             volume: Arc::clone(volume),
             fence_count,
@@ -198,14 +199,13 @@ impl VolumeChannel {
 }
 
 impl DiskChannels {
-    fn get(&mut self, disk: usize) -> Result<&mut Box<dyn Channel>, OpenError> {
+    fn get(&mut self, disk: usize) -> Result<&mut CheckedChannel, OpenError> {
         if self.channels.len() <= disk {
             self.channels.resize_with(disk + 1, || None);
         }
         let channel = &mut self.channels[disk];
         if channel.is_none() {
-            let device = self.volume.pool.device(disk).ok_or(OpenError::DeviceGone)?;
-            *channel = Some(device.open_with_hint(&self.handle, &self.volume.uncached)?);
+            *channel = Some(CheckedChannel::open(&self.checker, disk)?);
         }
         channel.as_mut().ok_or(OpenError::DeviceGone)
     }
@@ -276,13 +276,9 @@ impl Drop for VolumeChannel {
         if self.fast.requests.is_empty() {
             return;
         }
-        let handle = self.fast.disks.handle.clone();
+        let handle = self.fast.disks.checker.handle.clone();
         let empty = FastPath {
-            disks: DiskChannels {
-                volume: Arc::clone(&self.volume),
-                handle: handle.clone(),
-                channels: Vec::new(),
-            },
+            disks: DiskChannels { checker: Rc::clone(&self.fast.disks.checker), channels: Vec::new() },
             requests: Slab::new(),
             in_flight: Rc::clone(&self.fast.in_flight),
         };

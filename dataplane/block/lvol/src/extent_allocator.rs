@@ -118,7 +118,7 @@ impl ExtentAllocator {
     }
 
     /// Number of extents of each disk, present or not.
-    fn extents(&self) -> Vec<u64> {
+    pub(crate) fn extents(&self) -> Vec<u64> {
         self.disks.iter().map(|disk| disk.total).collect()
     }
 
@@ -230,6 +230,12 @@ impl ExtentAllocator {
         let first = *self.disks[index].runs.first_key_value()?.0;
         assert!(self.allocate_range(index, first, 1), "a free range can be allocated");
         ExtentAddress::new(index, first)
+    }
+
+    /// Allocates the last free extent of a disk.
+    pub(crate) fn allocate_last_of(&mut self, index: usize) -> Option<ExtentAddress> {
+        let (first, count) = self.disks[index].runs.last_key_value()?;
+        ExtentAddress::new(index, first + count - 1).filter(|address| self.claim(*address))
     }
 
     /// Picks the disk for the next extent. `None`: all disks are full.

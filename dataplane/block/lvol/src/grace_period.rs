@@ -39,6 +39,12 @@ pub(crate) struct InFlight {
     counts: VecDeque<(u64, u32)>,
 }
 
+impl ChannelPeriod {
+    fn is_live(&self) -> bool {
+        !self.closed.load(Ordering::SeqCst) || self.oldest.load(Ordering::SeqCst) != IDLE
+    }
+}
+
 impl GracePeriods {
     fn channels(&self) -> MutexGuard<'_, Vec<Arc<ChannelPeriod>>> {
         self.channels.lock().unwrap_or_else(PoisonError::into_inner)
@@ -48,7 +54,11 @@ impl GracePeriods {
     pub(crate) fn register(self: &Arc<Self>) -> InFlight {
         let published =
             Arc::new(ChannelPeriod { oldest: AtomicU64::new(IDLE), closed: AtomicBool::new(false) });
-        self.channels().push(Arc::clone(&published));
+        let mut channels = self.channels();
+        if channels.len() == channels.capacity() {
+            channels.retain(|channel| channel.is_live());
+        }
+        channels.push(Arc::clone(&published));
         InFlight { periods: Arc::clone(self), published, counts: VecDeque::new() }
     }
 
@@ -60,9 +70,7 @@ impl GracePeriods {
     /// True once every request that began before `period` has ended.
     pub(crate) fn is_over(&self, period: u64) -> bool {
         let mut channels = self.channels();
-        channels.retain(|channel| {
-            !channel.closed.load(Ordering::SeqCst) || channel.oldest.load(Ordering::SeqCst) != IDLE
-        });
+        channels.retain(|channel| channel.is_live());
         channels.iter().all(|channel| channel.oldest.load(Ordering::SeqCst) >= period)
     }
 }

@@ -9,6 +9,7 @@
 //! holds.
 
 mod allocation_bitmap;
+pub(crate) mod checksums;
 mod chunks;
 mod journal;
 mod map;

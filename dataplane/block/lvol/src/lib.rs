@@ -14,11 +14,13 @@
 //! 3. The owner (`pool`) picks the location, and commits the change of the `extent_map` with the journal or a
 //!    checkpoint.
 //! 4. Freed extents are `deferred_frees` until a `grace_period` is over and the change is durable.
+//! 5. Both paths reach the disks through `checksums`, which records and checks those of the data.
 //!
 //! Begin reading with [`Pool`] for the owner, or with `channel` for the path of a request.
 
 mod cache_label;
 mod channel;
+mod checksums;
 mod deferred_frees;
 mod disk;
 mod error;
@@ -32,6 +34,7 @@ mod group_commit;
 pub mod id;
 mod larger_blocks;
 pub mod layout;
+mod lazy_channels;
 mod metadata_client;
 #[cfg(all(test, loom))]
 mod models;
@@ -45,6 +48,7 @@ mod volume;
 mod volume_shared;
 
 pub use cache_label::{patch_cache_label, store_cache_label};
+pub use checksums::{CHECKSUM_MEMORY_DEFAULT, Findings};
 pub use disk::{DiskContent, PoolDisk, examine, wipe};
 pub use error::{
     CreateError, DifferenceError, DiskFault, DiskRefusal, FaultCause, GrowError, ImportError, MixedBlocks,
@@ -52,9 +56,10 @@ pub use error::{
 };
 pub use foreign_content::{ForeignContent, PROBE_BYTES};
 pub use pool::{
-    DiskStatus, Finding, InspectedDisk, InspectedVolume, Inspection, NewPool, NewPoolDisk, NewSnapshot,
-    NewVolume, Pool, PoolHealth, PoolUsage, RESERVE_LIMIT, Remedy, ReplicaDetail, ScrubError, ScrubSettings,
-    ScrubStatus, SnapshotDifference, TrashedVolume, VolumeDetail, VolumeStatus, VolumeUsage, difference,
-    inspect, repair,
+    ChecksumStats, DiskStatus, Finding, InspectedDisk, InspectedVolume, Inspection, NewPool, NewPoolDisk,
+    NewSnapshot, NewVolume, Pool, PoolHealth, PoolUsage, RESERVE_LIMIT, Remedy, ReplicaDetail, ScrubError,
+    ScrubSettings, ScrubStatus, SnapshotDifference, TrashedVolume, VolumeDetail, VolumeStatus, VolumeUsage,
+    difference, inspect, repair,
 };
+pub use slow_path::{Census, Verifier};
 pub use volume::{LogicalVolume, VolumeAtEpoch};

@@ -1,10 +1,13 @@
 //! Requests of channels to the pool's owner, which alone changes metadata. Channels send them from any
 //! reactor.
 
+use std::ops::Range;
+
 use basalt_bdev::IoError;
 use futures::SinkExt;
 use futures::channel::{mpsc, oneshot};
 
+use crate::checksums::cache::Pinned;
 use crate::id::VolumeId;
 use crate::layout::ExtentAddress;
 
@@ -41,6 +44,27 @@ pub(crate) enum MetadataRequest {
     Sync,
     /// Waits until all changes of extent maps so far are in the journal, and `durable` there if asked.
     Commit { durable: bool },
+    /// Request about checksums. No fence refuses it, because a fence waits for the request that needs it.
+    Table(TableRequest),
+}
+
+/// Request about the checksum table.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum TableRequest {
+    /// Loads and pins a page, and opens its region for a write.
+    Pin { page: u64, write: bool },
+    /// Stores a page that the caller has pinned, durably.
+    Store { page: u64 },
+    /// Finds the volume's next suspects from this byte on.
+    Suspects { from: u64 },
+}
+
+/// Suspects of a volume up to the byte `next`.
+#[derive(Debug)]
+pub(crate) struct SuspectRuns {
+    /// Their bytes, and whether they are bad.
+    pub(crate) runs: Vec<(Range<u64>, bool)>,
+    pub(crate) next: u64,
 }
 
 /// Request with its sender and its reply channel.
@@ -65,6 +89,8 @@ pub(crate) enum MetadataResponse {
     Granted(WriteGrant),
     /// Answer to [`MetadataRequest::LoadMapped`]: nothing is mapped from the extent up to this one.
     UnmappedUntil(u64),
+    Pinned(Pinned),
+    Suspects(SuspectRuns),
 }
 
 /// Right to write chunks of an extent. Until it ends, the owner gives no other grant for that extent.

@@ -11,10 +11,12 @@
 //! | `metadata_server`, `grants`, `space_waiters` | requests of channels |
 //! | `journal`, `checkpoint` | how changes become durable |
 //! | `quiesce`, `reclaim` | when space may be reused |
+//! | `checksum_table`, `regions`, `integrity`, `suspects` | checksums of data |
 //! | `inspect`, `scrub`, `usage` | health |
 
 mod changes;
 mod checkpoint;
+mod checksum_table;
 mod create;
 mod deletion;
 mod disk_discovery;
@@ -24,6 +26,7 @@ mod grow;
 mod import;
 mod import_count;
 mod inspect;
+mod integrity;
 mod isolation;
 mod journal;
 mod journal_replay;
@@ -36,11 +39,13 @@ mod purge;
 mod quiesce;
 mod reclaim;
 mod record_pages;
+mod regions;
 mod replicas;
 mod salvaged_pages;
 mod scrub;
 mod snapshots;
 mod space_waiters;
+mod suspects;
 mod trash;
 mod usage;
 mod volumes;
@@ -61,12 +66,14 @@ pub use inspect::{
     Finding, InspectedDisk, InspectedVolume, Inspection, Remedy, ReplicaDetail, VolumeDetail, difference,
     inspect, repair,
 };
+pub use integrity::ChecksumStats;
 pub use scrub::{ScrubError, ScrubSettings, ScrubStatus};
 pub use snapshots::{NewSnapshot, SnapshotDifference};
 pub use trash::TrashedVolume;
 pub use usage::{PoolUsage, RESERVE_LIMIT, VolumeUsage};
 pub use volumes::{NewVolume, VolumeStatus};
 
+use crate::checksums::Switch;
 use crate::deferred_frees::DeferredFrees;
 use crate::disk::DiskIo;
 use crate::error::ReadOnlyReason;
@@ -87,9 +94,11 @@ use checkpoint::{Checkpoint, DurableState};
 use grants::OpenGrant;
 use page_encoder::PageBytes;
 use record_pages::RecordPages;
+use regions::Regions;
 use salvaged_pages::RetainedPages;
 use scrub::ExtentOwners;
 use space_waiters::SpaceWaiter;
+use suspects::Walked;
 
 /// Imported pool. It lives on one reactor; its volumes are block devices for all.
 ///
@@ -122,6 +131,13 @@ struct Inner {
     /// Tasks that are unmapping freed extents on their disks.
     unmapping: Cell<u32>,
     scrub: RefCell<ScrubStatus>,
+    regions: Regions,
+    /// Held while the checksum table is extended or deleted.
+    table_lock: GroupCommitLock,
+    /// Operations that are about to need the table.
+    table_users: Cell<u32>,
+    /// Held while a family of volumes gets checksums.
+    enabling: GroupCommitLock,
     // Flags of background tasks, each of which runs at most once at a time.
     checkpoint_wanted: Cell<bool>,
     serving_space_waiters: Cell<bool>,
@@ -235,6 +251,8 @@ struct VolumeData {
     granted: u32,
     /// Extents that became reclaimable when it was moved to the trash.
     reclaimable: u64,
+    checksums: Arc<Switch>,
+    walked: Walked,
 }
 
 /// Page of a checkpoint.
@@ -372,6 +390,8 @@ impl Inner {
 impl VolumeData {
     fn new(record: VolumeRecord, map: ExtentMap, page: Option<Rc<StoredPage>>) -> Self {
         Self {
+            checksums: Arc::new(Switch::new(record.checksums)),
+            walked: Walked::default(),
             record,
             map,
             disks: 0,

@@ -6,11 +6,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 
 use basalt_bdev::provider::{BlockDevice, DeviceInfo};
-use basalt_bdev::{BlockSize, DeviceStats};
+use basalt_bdev::{BlockSize, DeviceStats, Lba};
 use fnv::FnvHasher;
 
+use crate::checksums::Checksums;
 use crate::grace_period::GracePeriods;
-use crate::layout::{BootId, DISKS_MAX};
+use crate::id::PoolId;
+use crate::layout::checksums::DISK_UNITS;
+use crate::layout::{BootId, DISKS_MAX, ExtentAddress, UNIT_BYTES};
 
 /// Disk with the offset of its first extent.
 #[derive(Clone, Debug)]
@@ -26,6 +29,7 @@ pub(crate) struct PoolShared {
     pub(crate) block: BlockSize,
     pub(crate) extent_bytes: u64,
     pub(crate) grace_periods: Arc<GracePeriods>,
+    pub(crate) checksums: Checksums,
     /// Number of the last durable change of any extent map.
     pub(crate) durable_change: AtomicU64,
     /// Some disk has a volatile write cache: data and journal groups need a flush to be durable.
@@ -60,12 +64,18 @@ pub(crate) fn cache_lifetime_of<'a>(
 }
 
 impl PoolShared {
-    pub(crate) fn new(block: BlockSize, extent_bytes: u64, disks: Vec<Option<MappedDisk>>) -> Self {
+    pub(crate) fn new(
+        id: PoolId,
+        block: BlockSize,
+        extent_bytes: u64,
+        disks: Vec<Option<MappedDisk>>,
+    ) -> Self {
         let volatile = disks.iter().flatten().any(|disk| disk.device.info().volatile_write_cache());
         let shared = Self {
             block,
             extent_bytes,
             grace_periods: Arc::default(),
+            checksums: Checksums::new(id),
             durable_change: AtomicU64::new(0),
             volatile,
             cache_lifetime: AtomicU64::new(0),
@@ -115,6 +125,16 @@ impl PoolShared {
     /// First block of extent 0 of a disk.
     pub(crate) fn data_start(&self, disk: usize) -> u64 {
         self.data_starts[disk].load(Ordering::Acquire)
+    }
+
+    /// Byte offset of a disk's block in the numbering of the checksum table's units.
+    pub(crate) fn position(&self, disk: usize, lba: Lba) -> u64 {
+        disk as u64 * DISK_UNITS * UNIT_BYTES + self.block.offset_of(Lba(lba.0 - self.data_start(disk)))
+    }
+
+    /// First unit of an extent in that numbering.
+    pub(crate) fn first_unit(&self, address: ExtentAddress) -> u64 {
+        address.disk() as u64 * DISK_UNITS + address.extent() * (self.extent_bytes / UNIT_BYTES)
     }
 
     /// Device of a disk, if it is present.

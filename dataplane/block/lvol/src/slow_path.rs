@@ -8,6 +8,7 @@ mod compare;
 mod discard;
 mod granted_write;
 mod merge;
+mod verifier;
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -21,11 +22,15 @@ use basalt_bdev::{AsyncChannel, BlockCount, Completion, IoError, Lba, Operation,
 use basalt_dma::{Buffer, Payload};
 use basalt_reactor::Handle;
 
+use crate::checksums::channel::CheckedChannel;
+use crate::checksums::checker::Checker;
 use crate::grace_period::InFlight;
+use crate::lazy_channels::LazyChannels;
 use crate::metadata_client::{MetadataRequest, MetadataResponse};
 use crate::split_payload::SplitPayload;
 use crate::volume_shared::{Lookup, VolumeShared};
 use discard::Clearing;
+pub use verifier::{Census, Verifier};
 
 /// State that the tasks of one channel share.
 pub(crate) struct SlowPath {
@@ -34,8 +39,8 @@ pub(crate) struct SlowPath {
     in_flight: Rc<RefCell<InFlight>>,
     /// Value of the volume's fence counter when the channel was opened.
     fence_count: u64,
-    /// By index. Each opens with its first use.
-    disks: RefCell<Vec<Option<AsyncChannel>>>,
+    checker: Rc<Checker>,
+    disks: LazyChannels,
     running: Cell<usize>,
     /// Requests of each task that has not begun. Tasks begin in this order.
     batches: RefCell<VecDeque<Vec<Request>>>,
@@ -55,18 +60,14 @@ impl Drop for Begun<'_> {
 }
 
 impl SlowPath {
-    pub(crate) fn new(
-        volume: &Arc<VolumeShared>,
-        handle: &Handle,
-        in_flight: Rc<RefCell<InFlight>>,
-        fence_count: u64,
-    ) -> Self {
+    pub(crate) fn new(checker: Rc<Checker>, in_flight: Rc<RefCell<InFlight>>, fence_count: u64) -> Self {
         Self {
-            volume: Arc::clone(volume),
-            handle: handle.clone(),
+            volume: Arc::clone(&checker.volume),
+            handle: checker.handle.clone(),
+            checker,
             in_flight,
             fence_count,
-            disks: RefCell::default(),
+            disks: LazyChannels::default(),
             running: Cell::new(0),
             batches: RefCell::default(),
             done: RefCell::default(),
@@ -255,19 +256,7 @@ impl SlowPath {
     }
 
     fn disk(&self, disk: usize) -> Result<AsyncChannel, IoError> {
-        let mut disks = self.disks.borrow_mut();
-        if disks.len() <= disk {
-            disks.resize_with(disk + 1, || None);
-        }
-        if let Some(channel) = &disks[disk] {
-            return Ok(channel.clone());
-        }
-        let device = self.volume.pool.device(disk).ok_or(IoError::DeviceGone)?;
-        let channel =
-            device.open_with_hint(&self.handle, &self.volume.uncached).map_err(|_| IoError::DeviceGone)?;
-        let channel = AsyncChannel::new(&self.handle, channel);
-        disks[disk] = Some(channel.clone());
-        Ok(channel)
+        self.disks.get(&self.handle, disk, || Ok(Box::new(CheckedChannel::open(&self.checker, disk)?)))
     }
 
     fn bytes(&self, blocks: u64) -> u64 {

@@ -73,8 +73,7 @@ impl SplitPayload {
     }
 
     /// Puts unused bytes back: the next [`Self::take`] returns them again.
-    #[cfg(test)]
-    fn put_back(&mut self, payload: Payload) {
+    pub(crate) fn put_back(&mut self, payload: Payload) {
         match self {
             Self::None => {}
             Self::Lent { used, .. } => *used -= payload.len(),

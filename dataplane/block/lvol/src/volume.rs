@@ -11,10 +11,12 @@ use basalt_bdev::{BlockCount, DeviceStats};
 use basalt_reactor::Handle;
 
 use crate::channel::VolumeChannel;
+use crate::checksums::{Findings, Switch};
 use crate::id::{Epoch, VolumeId};
 use crate::layout::{CHUNKS, VolumeRecord};
 use crate::metadata_client::MetadataClient;
 use crate::pool_shared::PoolShared;
+use crate::slow_path::Verifier;
 use crate::volume_shared::VolumeShared;
 
 /// Fence counter of a volume on which no epoch was raised since its pool was imported.
@@ -35,8 +37,9 @@ impl LogicalVolume {
         pool: &Arc<PoolShared>,
         metadata: &MetadataClient,
         disks_used: u64,
+        checksums: &Arc<Switch>,
     ) -> Self {
-        let shared = VolumeShared::new(record, info_of(record, pool), pool, metadata, disks_used);
+        let shared = VolumeShared::new(record, info_of(record, pool), pool, metadata, disks_used, checksums);
         Self { shared: Arc::new(shared) }
     }
 
@@ -53,6 +56,27 @@ impl LogicalVolume {
     /// Sets whether its requests pass a cache below the pool by. This is not stored.
     pub fn set_uncached(&self, uncached: bool) {
         self.shared().uncached.store(uncached, Ordering::Relaxed);
+    }
+
+    /// True if reads are checked against checksums.
+    #[must_use]
+    pub fn has_checksums(&self) -> bool {
+        self.shared.checksums.checks()
+    }
+
+    /// Findings of those checks.
+    #[must_use]
+    pub fn findings(&self) -> Findings {
+        Findings {
+            found: self.shared.found.load(Ordering::Relaxed),
+            adopted: self.shared.adopted.load(Ordering::Relaxed),
+        }
+    }
+
+    /// Returns a verifier that works until the next fence.
+    #[must_use]
+    pub fn verifier(&self, handle: &Handle) -> Verifier {
+        Verifier::new(&self.shared, handle, self.shared.fence_count.load(Ordering::Acquire))
     }
 
     /// Refuses all further requests.
@@ -96,6 +120,12 @@ impl VolumeAtEpoch {
     /// `fence_count` is the value of the fence counter when `epoch` was raised.
     pub(crate) fn new(volume: &LogicalVolume, epoch: Epoch, fence_count: u64) -> Self {
         Self { shared: Arc::clone(&volume.shared), fence_count, epoch }
+    }
+
+    /// Returns a verifier that is fenced like the channels.
+    #[must_use]
+    pub fn verifier(&self, handle: &Handle) -> Verifier {
+        Verifier::new(&self.shared, handle, self.fence_count)
     }
 
     /// Epoch at which the volume was opened.
@@ -158,7 +188,7 @@ fn info_of(record: &VolumeRecord, pool: &PoolShared) -> DeviceInfo {
     // atomic on the disk only.
     let of_disks = [Capabilities::COMPARE_AND_WRITE, Capabilities::LEND]
         .into_iter()
-        .filter(|one| all_have(*one))
+        .filter(|one| all_have(*one) && !(record.checksums && *one == Capabilities::LEND))
         .fold(Capabilities::NONE, |all, one| all | one);
     let capabilities = of_disks | Capabilities::UNMAP | Capabilities::WRITE_ZEROES | Capabilities::COMPARE;
     // A thin volume unmaps space, which then reads as zeroes. A thick one keeps it, and reads what its disks

@@ -9,6 +9,7 @@ use basalt_bdev::provider::{DeviceInfo, DeviceState};
 use basalt_bdev::{IoError, Lba};
 use basalt_reactor::sync::AtomicU64;
 
+use crate::checksums::Switch;
 use crate::extent_cache::{CachedChunk, CachedExtent, ExtentCache};
 use crate::id::VolumeId;
 use crate::layout::{CHUNKS, ExtentAddress, UNIT_BYTES, VolumeRecord};
@@ -48,6 +49,11 @@ pub(crate) struct VolumeShared {
     /// True while its requests are not to fill a cache below the pool.
     pub(crate) uncached: Arc<AtomicBool>,
     pub(crate) thick: bool,
+    pub(crate) is_snapshot: bool,
+    pub(crate) checksums: Arc<Switch>,
+    /// Counters of [`crate::Findings`].
+    pub(crate) found: AtomicU64,
+    pub(crate) adopted: AtomicU64,
     extent_shift: u32,
     chunk_shift: u32,
     unit_shift: u32,
@@ -60,6 +66,7 @@ impl VolumeShared {
         pool: &Arc<PoolShared>,
         metadata: &MetadataClient,
         disks_used: u64,
+        checksums: &Arc<Switch>,
     ) -> Self {
         let shift = |bytes: u64| pool.block.blocks_in(bytes).0.ilog2();
         Self {
@@ -75,6 +82,10 @@ impl VolumeShared {
             raised_epoch: RaisedEpoch::new(record.epoch),
             uncached: Arc::default(),
             thick: record.flags.thick,
+            is_snapshot: record.flags.snapshot,
+            checksums: Arc::clone(checksums),
+            found: AtomicU64::new(0),
+            adopted: AtomicU64::new(0),
             extent_shift: shift(pool.extent_bytes),
             chunk_shift: shift(pool.extent_bytes / CHUNKS as u64),
             unit_shift: shift(UNIT_BYTES),

@@ -34,8 +34,10 @@ const RO_COMPAT_REPLICAS: u64 = 1 << 1;
 const INCOMPAT_KEYS: u64 = 1 << 1;
 /// Ro-compat feature: the pool has a cache. Incompat feature: that cache may hold dirty data.
 const FEATURE_CACHE: u64 = 1 << 2;
+/// Ro-compat feature: the pool has a checksum table.
+const RO_COMPAT_CHECKSUMS: u64 = 1 << 3;
 /// Feature bits that this code knows, by word.
-const KNOWN_RO_COMPAT: u64 = RO_COMPAT_REPLICAS | FEATURE_CACHE;
+const KNOWN_RO_COMPAT: u64 = RO_COMPAT_REPLICAS | FEATURE_CACHE | RO_COMPAT_CHECKSUMS;
 const KNOWN_INCOMPAT: u64 = INCOMPAT_KEYS | FEATURE_CACHE;
 
 /// Byte map in docs/internals/disk-format.md, "Superblock".
@@ -231,6 +233,8 @@ pub struct Superblock {
     pub has_replicas: bool,
     /// Lead of a pool that holds encrypted volumes. A program without encryption would serve ciphertext.
     pub has_keys: bool,
+    /// Lead of a pool with checksums of data. A program without them would leave them stale.
+    pub has_checksums: bool,
     /// The disk has an unknown ro-compat feature: the pool may be read and not changed.
     pub read_only: bool,
     /// Cache of the pool, on its lead. [`Superblock::encode`] leaves it out.
@@ -340,6 +344,7 @@ impl Superblock {
             exported: raw.exported.get() != 0,
             last_import: raw.last_import.get(),
             has_replicas: raw.ro_compat.get() & RO_COMPAT_REPLICAS != 0,
+            has_checksums: raw.ro_compat.get() & RO_COMPAT_CHECKSUMS != 0,
             has_keys: raw.incompat.get() & INCOMPAT_KEYS != 0,
             read_only: raw.ro_compat.get() & !KNOWN_RO_COMPAT != 0,
             cache: ((raw.ro_compat.get() | raw.incompat.get()) & FEATURE_CACHE != 0).then_some(CacheLabel {
@@ -378,7 +383,10 @@ impl Superblock {
             version: VERSION.into(),
             length: U32::new(512),
             compat: U64::ZERO,
-            ro_compat: U64::new(if self.has_replicas { RO_COMPAT_REPLICAS } else { 0 }),
+            ro_compat: U64::new(
+                if self.has_replicas { RO_COMPAT_REPLICAS } else { 0 }
+                    | if self.has_checksums { RO_COMPAT_CHECKSUMS } else { 0 },
+            ),
             incompat: U64::new(if self.has_keys { INCOMPAT_KEYS } else { 0 }),
             cluster: self.cluster.to_bytes(),
             pool: self.pool.to_bytes(),
@@ -468,6 +476,7 @@ mod tests {
             last_import: 0,
             has_replicas: false,
             has_keys: false,
+            has_checksums: false,
             cache: None,
             read_only: false,
         }

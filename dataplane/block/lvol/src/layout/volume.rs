@@ -1,7 +1,7 @@
 //! Page of one volume: identity, size, root of its extent map, and replication state.
 
 use basalt_ids::{KeyCheck, KeyId, ReplicaId, WrappedKey};
-use basalt_replica_wire::Session;
+use basalt_replica_wire::{ScrubRecord, Session};
 use thiserror::Error;
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes, KnownLayout, Unaligned};
@@ -46,7 +46,8 @@ struct Raw {
     serial: [u8; SERIAL_BYTES],
     nsid: U32,
     levels: U16,
-    reserved_0: [u8; 2],
+    checksums: u8,
+    reserved_0: u8,
     nqn_bytes: U16,
     name_bytes: U16,
     nqn: [u8; 224],
@@ -59,7 +60,8 @@ struct Raw {
     key: RawKey,
     reserved_1: [u8; 56],
     replica: RawReplica,
-    reserved_2: [u8; 2352],
+    scrub: [[U64; 2]; 5],
+    reserved_2: [u8; 2272],
 }
 
 const _: () = assert!(size_of::<Raw>() == PAGE_BYTES - PAGE_HEADER_BYTES);
@@ -222,6 +224,10 @@ pub struct VolumeRecord {
     pub key: Option<WrappedKey>,
     /// Replication state.
     pub replica: ReplicaRecord,
+    /// True if the data has checksums.
+    pub checksums: bool,
+    /// State of the scrubs of the data.
+    pub scrub: ScrubRecord,
 }
 
 /// Root of an extent map.
@@ -286,7 +292,8 @@ impl VolumeRecord {
             serial: self.identity.serial,
             nsid: self.identity.nsid.into(),
             levels: map.levels.into(),
-            reserved_0: [0; 2],
+            checksums: self.checksums.into(),
+            reserved_0: 0,
             nqn_bytes: length(&self.identity.nqn, NQN_BYTES_MAX),
             name_bytes: length(&self.name, NAME_BYTES_MAX),
             nqn: padded(self.identity.nqn.as_bytes()),
@@ -299,7 +306,8 @@ impl VolumeRecord {
             key: self.key.as_ref().map_or_else(RawKey::new_zeroed, RawKey::of),
             reserved_1: [0; 56],
             replica: RawReplica::of(&self.replica),
-            reserved_2: [0; 2352],
+            scrub: self.scrub.to_words().map(|pair| pair.map(U64::new)),
+            reserved_2: [0; 2272],
         };
         let mut page = header.begin();
         put(&mut page, PAGE_HEADER_BYTES, &raw);
@@ -355,6 +363,8 @@ impl VolumeRecord {
             deleted: raw.deleted.get().checked_sub(1).map(PurgeOrder),
             key: raw.key.key()?,
             replica: raw.replica.record()?,
+            checksums: raw.checksums != 0,
+            scrub: ScrubRecord::from_words(raw.scrub.map(|pair| pair.map(U64::get))),
         };
         Ok((record, map))
     }
@@ -481,6 +491,8 @@ mod tests {
 
     fn record() -> VolumeRecord {
         VolumeRecord {
+            checksums: true,
+            scrub: ScrubRecord::from_words([[1, 2], [3, 4], [5, 6], [7, 8], [9, 10]]),
             id: VolumeId::from_bytes([9; 16]),
             generation: Generation(4),
             epoch: Epoch { incarnation: 1, counter: 2 },

@@ -11,6 +11,7 @@ use basalt_clock::{mark, planted};
 use futures::StreamExt;
 use futures::stream;
 
+use super::checksum_table::table_id;
 use super::page_encoder::{PageBytes, PageEncoder, TopPages};
 use super::record_pages::RecordPages;
 use super::salvaged_pages::RetainedPages;
@@ -200,8 +201,19 @@ impl Inner {
             FrozenVolume::Intact { record, .. } => record.key.is_some(),
             FrozenVolume::Damaged(..) => state.superblock.has_keys,
         });
+        let has_checksums = volumes.iter().any(|volume| match volume {
+            FrozenVolume::Intact { record, .. } => record.checksums || record.id == table_id(),
+            FrozenVolume::Damaged(..) => state.superblock.has_checksums,
+        });
         Checkpoint {
-            superblock: Superblock { sequence, exported, has_replicas, has_keys, ..state.superblock.clone() },
+            superblock: Superblock {
+                sequence,
+                exported,
+                has_replicas,
+                has_keys,
+                has_checksums,
+                ..state.superblock.clone()
+            },
             root,
             volumes,
             encoded: None,

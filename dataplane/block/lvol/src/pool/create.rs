@@ -189,6 +189,7 @@ pub(super) fn superblock_of(
         last_import: 0,
         has_replicas: false,
         has_keys: false,
+        has_checksums: false,
         cache: None,
         read_only: false,
     }

@@ -1,22 +1,33 @@
 //! Full copies of snapshots: thick volumes that begin with a snapshot's data and share nothing with it.
 
 use std::cell::RefCell;
+use std::rc::Rc;
 use std::sync::Arc;
 
-use basalt_bdev::BlockDevice;
 use basalt_clock::mark;
 use futures::{StreamExt, stream};
 
 use super::volumes::NewVolume;
 use super::{Inner, Pool};
+use crate::checksums::length;
 use crate::disk::{DiskIo, PoolDisk};
 use crate::error::VolumeError;
 use crate::extent_allocator::ExtentRun;
 use crate::id::VolumeId;
+use crate::layout::PAGE_BYTES;
+use crate::slow_path::Verifier;
 use crate::volume::LogicalVolume;
 
 /// Most extents that one copy has in flight. Bounds its memory and its share of the disks' queues.
 const COPY_DEPTH: usize = 4;
+
+/// Snapshot that is being copied.
+struct Source {
+    data: DiskIo,
+    /// Present if both have checksums. Bad units are then copied as poison.
+    verifier: Option<Verifier>,
+    copy: VolumeId,
+}
 
 impl Pool {
     /// Creates a thick volume with the data of a snapshot. No checkpoint names the volume before all of its
@@ -26,13 +37,15 @@ impl Pool {
         snapshot: VolumeId,
         new: NewVolume,
     ) -> Result<Arc<LogicalVolume>, VolumeError> {
-        let source = {
+        let (source, verifier) = {
             let mut state = self.inner.state.borrow_mut();
             let data = state.snapshot_to_clone(snapshot, &new)?;
-            let device: Arc<dyn BlockDevice> = data.device.clone().ok_or(VolumeError::NotFound(snapshot))?;
-            PoolDisk { name: format!("snapshot {}", data.record.name), device }
+            let device = data.device.clone().ok_or(VolumeError::NotFound(snapshot))?;
+            let verifier =
+                (new.checksums && device.has_checksums()).then(|| device.verifier(&self.inner.handle));
+            (PoolDisk { name: format!("snapshot {}", data.record.name), device }, verifier)
         };
-        let source = DiskIo::open(&self.inner.handle, &source)?;
+        let source = Source { data: DiskIo::open(&self.inner.handle, &source)?, verifier, copy: new.id };
         let copy =
             self.create_filled(new, async |runs| self.inner.copy(snapshot, &source, runs).await).await?;
         mark!("lvol-snapshot-copied");
@@ -43,12 +56,17 @@ impl Pool {
 impl Inner {
     /// Copies a snapshot durably into zeroed extents. After an error it waits for the writes in flight: their
     /// space is freed next.
-    async fn copy(&self, snapshot: VolumeId, source: &DiskIo, runs: &[ExtentRun]) -> Result<(), VolumeError> {
+    async fn copy(
+        self: &Rc<Self>,
+        snapshot: VolumeId,
+        source: &Source,
+        runs: &[ExtentRun],
+    ) -> Result<(), VolumeError> {
         let targets = runs.iter().flat_map(|run| {
             (0..u64::from(run.extents)).map(|at| ExtentRun { first: run.first + at, extents: 1, ..*run })
         });
         let result = RefCell::new(Ok(()));
-        let copies = (0..source.bytes().div_ceil(self.shared.extent_bytes))
+        let copies = (0..source.data.bytes().div_ceil(self.shared.extent_bytes))
             .zip(targets)
             .take_while(|_| result.borrow().is_ok())
             .map(|(extent, target)| self.copy_extent(snapshot, source, extent, target));
@@ -64,9 +82,9 @@ impl Inner {
 
     /// Copies one extent, unless the snapshot maps nothing of it.
     async fn copy_extent(
-        &self,
+        self: &Rc<Self>,
         snapshot: VolumeId,
-        source: &DiskIo,
+        source: &Source,
         extent: u64,
         target: ExtentRun,
     ) -> Result<(), VolumeError> {
@@ -77,7 +95,20 @@ impl Inner {
         let (disk, offset, bytes) =
             self.locate(&target).expect("only disks that are present have free extents");
         let from = extent * bytes;
-        let content = source.read(from, bytes.min(source.bytes() - from)).await?;
-        Ok(disk.write(offset, &content).await?)
+        let count = bytes.min(source.data.bytes() - from);
+        let content = match &source.verifier {
+            Some(verifier) => {
+                verifier.salvage(from..from + count).await.map_err(source.data.fault("read"))?.to_vec()
+            }
+            None => source.data.read(from, count).await?,
+        };
+        disk.write(offset, &content).await?;
+        if self.records_checksums(source.copy) {
+            let first = self.units_of(&target).start;
+            let content =
+                |unit| content.chunks(PAGE_BYTES).nth(length(unit - first)).unwrap_or(&[0; PAGE_BYTES]);
+            self.set_entries(&[target], |unit| self.shared.checksums.entry_of(content(unit))).await?;
+        }
+        Ok(())
     }
 }

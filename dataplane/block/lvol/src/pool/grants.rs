@@ -127,6 +127,9 @@ impl Inner {
                 return reply(call, Err(IoError::Aborted));
             };
             state.end_grant(&open, ok);
+            if ok {
+                self.note_moved_suspects(&open.chunks, &open.holes);
+            }
             open
         };
         self.defer_frees();
@@ -239,7 +242,7 @@ impl State {
     /// Returns whether a write may take an extent: the last ones are reserved for thick volumes. Reclaimable
     /// extents count as free.
     fn has_extent_for_write(&self) -> bool {
-        self.allocator.total() - self.available() < extent_limit(self.allocator.total())
+        self.available() > 0 && self.used() < extent_limit(self.allocator.total())
     }
 
     /// Returns whether purges of the trash would help a call: they free extents or pages, or make the chunks

@@ -62,6 +62,7 @@ impl Pool {
         inner.commit().await?;
         inner.pages.add_area(record.metadata_pages);
         inner.state.borrow_mut().allocator.grow_disk(index, record.extents);
+        self.complete_table().await;
         io.write_superblock(&Superblock { role: Role::Member, sequence: 2, ..superblock }).await?;
         mark!("lvol-disk-added");
         Ok(())
@@ -102,6 +103,7 @@ impl Pool {
         }
         inner.commit().await?;
         inner.state.borrow_mut().allocator.grow_disk(at, geometry.extents);
+        self.complete_table().await;
         mark!("lvol-disk-grown");
         Ok(())
     }

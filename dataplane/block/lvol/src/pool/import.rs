@@ -62,6 +62,7 @@ impl Pool {
         if counted {
             pool.inner.store_import_count().await;
         }
+        pool.complete_table().await;
         Ok(pool)
     }
 }
@@ -84,7 +85,7 @@ fn assemble(image: MetadataImage, handle: &Handle) -> Pool {
         })
         .collect();
     let block = causes.blocks[0].expect("the lead was found");
-    let shared = Arc::new(PoolShared::new(block, superblock.geometry.extent_bytes, mapped));
+    let shared = Arc::new(PoolShared::new(superblock.pool, block, superblock.geometry.extent_bytes, mapped));
     let (metadata, calls) = metadata_queue();
     let allocator = allocator_of(top.root.layout, &loader.records, &present);
     let journal = Journal {
@@ -117,6 +118,10 @@ fn assemble(image: MetadataImage, handle: &Handle) -> Pool {
         unmap_failures: Cell::new(0),
         unmapping: Cell::new(0),
         scrub: RefCell::default(),
+        regions: Default::default(),
+        table_lock: GroupCommitLock::default(),
+        table_users: Cell::new(0),
+        enabling: GroupCommitLock::default(),
         checkpoint_wanted: Cell::new(false),
         serving_space_waiters: Cell::new(false),
         purging: Cell::new(false),

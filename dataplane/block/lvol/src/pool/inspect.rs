@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use basalt_reactor::Handle;
 use uuid::Uuid;
 
+use super::checksum_table::table_id;
 use super::metadata_image::MetadataImage;
 use super::{Pool, SnapshotDifference, Volume};
 use crate::disk::{DiskContent, DiskIo, PoolDisk, examine};
@@ -81,7 +82,7 @@ impl Pool {
                 (Some(VolumeDetail::new(data, mapped)), isolated.map(|reason| reason.to_string()));
             Some(InspectedVolume { id: data.record.id, generation: data.record.generation, detail, isolated })
         };
-        self.inner.state.borrow().volumes.values().filter_map(describe).collect()
+        self.inner.state.borrow().listed().filter_map(|(_, volume)| describe(volume)).collect()
     }
 }
 
@@ -139,6 +140,9 @@ impl MetadataImage {
                     addresses.extend(chunks.addresses());
                 });
                 detail = Some(VolumeDetail::new(data, mapped));
+            }
+            if directory.volume == table_id() {
+                continue;
             }
             let isolated = self.isolated(loaded).map(|reason| reason.to_string());
             volumes.push(InspectedVolume {
@@ -210,6 +214,10 @@ impl MetadataImage {
                  journal"
             );
             find("journal", explanation, Remedy::Rewrite);
+        }
+        if self.loaded().any(|(directory, loaded)| directory.volume == table_id() && loaded.is_err()) {
+            let explanation = "its metadata is damaged. A new table replaces it, and data is unverified until it has new checksums";
+            find("checksum table", explanation.into(), Remedy::Rewrite);
         }
         if self.contradicts_bitmap() {
             let explanation = "the allocation bitmap of the root marks an extent as free that a volume uses. That harms no volume, unless one \

@@ -24,7 +24,9 @@ impl Pool {
     /// A write failed. Data that hosts have flushed is durable nevertheless.
     pub async fn prepare_for_shutdown(&self) -> Result<(), ReadOnlyReason> {
         self.inner.shared.allow_unflushed_groups(false);
-        self.inner.sync().await
+        let synced = self.inner.sync().await;
+        self.inner.close_regions().await;
+        synced
     }
 
     /// Writes a checkpoint, so that older copies of the disks have a lower [`Pool::last_checkpoint`].
@@ -51,6 +53,7 @@ impl Pool {
             self.inner.retry_waiting(id);
             self.inner.quiesce(id).await;
         }
+        self.inner.close_regions().await;
         self.inner.export_checkpoint().await
     }
 }

@@ -50,6 +50,7 @@ impl Inner {
             }
             MetadataRequest::EndWrite { grant, ok, durable } => self.end_grant(call, grant, ok, durable),
             MetadataRequest::Commit { durable } => self.reply_when_committed(call, durable),
+            MetadataRequest::Table(request) => self.handle_table_call(call, request),
             MetadataRequest::Sync => {
                 let inner = Rc::clone(self);
                 drop(self.handle.spawn(async move {

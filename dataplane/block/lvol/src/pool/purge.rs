@@ -66,10 +66,10 @@ impl State {
     fn reserve_used(&self) -> u64 {
         let total = self.allocator.total();
         let limit = extent_limit(total);
-        if self.reclaimable() == 0 || total - self.available() >= limit {
+        if self.reclaimable() == 0 || self.used() >= limit {
             return 0;
         }
-        (total - self.allocator.free()).saturating_sub(limit)
+        (total - self.allocator.free()).saturating_sub(limit + self.table_extents())
     }
 
     pub(super) fn any_deletion(&self) -> bool {

@@ -150,15 +150,18 @@ impl Inner {
             origin: Some(origin),
             replica: ReplicaRecord::default(),
             created: 0,
+            scrub: Default::default(),
             deleted: None,
             ..data.record.clone()
         };
         data.frozen += 1;
+        let checksums = Arc::clone(&data.checksums);
         if let Some(device) = &data.device {
             // All requests find their extents shared from now on, and ask for a grant.
             device.shared().snapshots.fetch_add(1, Ordering::AcqRel);
         }
-        let placeholder = VolumeData::new(record, ExtentMap::new(&self.pages), None);
+        let placeholder =
+            VolumeData { checksums, ..VolumeData::new(record, ExtentMap::new(&self.pages), None) };
         state.volumes.insert(new.id, Volume::Preparing(Box::new(placeholder)));
         Ok(())
     }
@@ -194,9 +197,14 @@ impl Inner {
         let sequence = state.superblock.sequence + 1;
         let data = state.snapshot_to_clone(snapshot, &new)?;
         let family = data.record.family;
+        let new = NewVolume { checksums: data.record.checksums, ..new };
         let record = new.into_record(self, family, Some(snapshot), sequence)?;
         let (map, disks) = (data.map.share(), data.disks);
-        let clone = VolumeData { disks, ..VolumeData::new(record, map, None) };
+        let clone = VolumeData {
+            disks,
+            checksums: Arc::clone(&data.checksums),
+            ..VolumeData::new(record, map, None)
+        };
         state.volumes.insert(clone.record.id, Volume::Committing(Box::new(clone)));
         Ok(())
     }

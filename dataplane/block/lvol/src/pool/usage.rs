@@ -2,8 +2,8 @@
 
 use std::rc::Rc;
 
+use super::Pool;
 use super::journal::Until;
-use super::{Pool, Volume};
 use crate::id::VolumeId;
 use crate::layout::{CHUNKS, PAGE_BYTES};
 
@@ -22,6 +22,8 @@ pub struct PoolUsage {
     pub used: u64,
     /// Space that only trashed volumes hold. Free for others after a purge.
     pub reclaimable: u64,
+    /// Space of the checksum table. It is neither used nor free.
+    pub checksums: u64,
     /// Size of an extent.
     pub extent: u64,
     /// Part of the used space that is withheld because a damaged volume may use it.
@@ -69,6 +71,7 @@ impl PoolUsage {
     pub fn is_full(&self) -> bool {
         let extent = self.extent.max(1);
         self.used / extent >= extent_limit(self.capacity / extent)
+            || self.used + self.checksums >= self.capacity
     }
 }
 
@@ -103,7 +106,8 @@ impl Pool {
         let (total, free) = (inner.pages.total() as u64, inner.pages.free().1 as u64);
         let mut usage = PoolUsage {
             capacity: state.allocator.total() * extent,
-            used: (state.allocator.total() - state.available()) * extent,
+            used: state.used() * extent,
+            checksums: state.table_extents() * extent,
             reclaimable: state.reclaimable() * extent,
             extent,
             withheld: state.withheld.iter().map(|run| u64::from(run.extents)).sum::<u64>() * extent,
@@ -116,7 +120,7 @@ impl Pool {
             journal_groups: state.journal.sequence.saturating_sub(1),
             ..PoolUsage::default()
         };
-        for data in state.volumes.values().filter_map(Volume::data) {
+        for data in state.listed().filter_map(|(_, volume)| volume.data()) {
             match data.record.flags.snapshot {
                 _ if data.record.deleted.is_some() => usage.deleted += 1,
                 true => usage.snapshots += 1,
@@ -129,9 +133,16 @@ impl Pool {
         usage
     }
 
+    /// Bytes of the checksum table.
+    #[must_use]
+    pub fn checksum_bytes(&self) -> u64 {
+        self.inner.state.borrow().table_extents() * self.extent_bytes()
+    }
+
     /// Reclaims freed space in the background. Under load the next checkpoint does that; call this
     /// periodically for an idle pool.
     pub fn reclaim_idle(&self) {
+        self.release_unused_table();
         if self.inner.state.borrow().deferred_frees.len() == 0 {
             return;
         }
@@ -149,7 +160,7 @@ impl Pool {
     pub fn allocated(&self) -> Vec<(VolumeId, u64)> {
         let chunk = self.inner.shared.extent_bytes / CHUNKS as u64;
         let state = self.inner.state.borrow();
-        let volumes = state.volumes.iter().filter_map(|(id, volume)| Some((*id, volume.data()?)));
+        let volumes = state.listed().filter_map(|(id, volume)| Some((*id, volume.data()?)));
         volumes.map(|(id, data)| (id, data.map.mapped_chunks() * chunk)).collect()
     }
 

@@ -1,6 +1,7 @@
 //! Volumes of a pool: creation, growth, changes of their records.
 
 use std::ops::Range;
+use std::rc::Rc;
 use std::sync::Arc;
 
 use basalt_bdev::BlockDevice;
@@ -38,6 +39,8 @@ pub struct NewVolume {
     pub thin: bool,
     /// Hidden: incomplete, and not to be served before [`Pool::reveal`].
     pub hidden: bool,
+    /// True for checksums of the data. A thin clone has them if its snapshot does, whatever this says.
+    pub checksums: bool,
     /// Key of encrypted data. Snapshots inherit it, and a clone must have the key of its snapshot.
     pub key: Option<WrappedKey>,
 }
@@ -82,6 +85,8 @@ impl NewVolume {
             created,
             deleted: None,
             key: self.key,
+            checksums: self.checksums,
+            scrub: Default::default(),
             replica: ReplicaRecord::default(),
         })
     }
@@ -133,10 +138,11 @@ impl Pool {
     ) -> Result<Arc<LogicalVolume>, VolumeError> {
         let inner = &self.inner;
         let id = new.id;
+        let _table = if new.checksums { Some(self.reserve_table().await?) } else { None };
         let runs = inner.with_room(|| inner.prepare_volume(new.clone())).await?;
         let zeroed = match planted!("lvol-space-not-zeroed") {
             true => Ok(()),
-            false => inner.zero(&runs).await,
+            false => inner.zero(id, &runs).await,
         };
         let filled = match zeroed {
             Ok(()) => fill(&runs).await,
@@ -243,7 +249,7 @@ impl Pool {
         let (runs, first, device) = inner.with_room(|| inner.prepare_growth(id, size)).await?;
         let zeroed = match planted!("lvol-growth-not-zeroed") {
             true => Ok(()),
-            false => inner.zero(&runs).await,
+            false => inner.zero(id, &runs).await,
         };
         if let Err(fault) = zeroed {
             inner.state.borrow_mut().allocator.release(&runs);
@@ -370,7 +376,7 @@ impl Pool {
     #[must_use]
     pub fn hidden_volumes(&self) -> Vec<VolumeId> {
         let state = self.inner.state.borrow();
-        let records = state.volumes.values().filter_map(Volume::data).map(|data| &data.record);
+        let records = state.listed().filter_map(|(_, volume)| volume.data()).map(|data| &data.record);
         records.filter(|record| record.flags.hidden).map(|record| record.id).collect()
     }
 
@@ -385,7 +391,7 @@ impl Pool {
     /// All volumes by id, snapshots included.
     #[must_use]
     pub fn volumes(&self) -> Vec<(VolumeId, VolumeStatus)> {
-        self.inner.state.borrow().volumes.iter().map(|(id, volume)| (*id, volume.status())).collect()
+        self.inner.state.borrow().listed().map(|(id, volume)| (*id, volume.status())).collect()
     }
 }
 
@@ -418,7 +424,11 @@ impl Volume {
 
 impl Inner {
     /// Changes a volume's record and commits it.
-    async fn change(&self, id: VolumeId, change: impl FnOnce(&mut VolumeData)) -> Result<(), VolumeError> {
+    pub(super) async fn change(
+        &self,
+        id: VolumeId,
+        change: impl FnOnce(&mut VolumeData),
+    ) -> Result<(), VolumeError> {
         {
             let mut state = self.state.borrow_mut();
             if let Some(reason) = &state.read_only {
@@ -543,17 +553,18 @@ impl Inner {
 
     /// Makes the device of a volume.
     pub(super) fn device_of(&self, data: &VolumeData) -> Arc<LogicalVolume> {
-        Arc::new(LogicalVolume::new(&data.record, &self.shared, &self.metadata, data.disks))
+        Arc::new(LogicalVolume::new(&data.record, &self.shared, &self.metadata, data.disks, &data.checksums))
     }
 
-    /// Zeroes extents durably.
-    async fn zero(&self, runs: &[ExtentRun]) -> Result<(), DiskFault> {
+    /// Zeroes new extents of a volume durably.
+    async fn zero(self: &Rc<Self>, id: VolumeId, runs: &[ExtentRun]) -> Result<(), DiskFault> {
         for run in in_order(runs) {
             if let Some((disk, offset, bytes)) = self.locate(&run) {
                 disk.write_zeroes(offset, bytes).await?;
             }
         }
-        self.flush_disks_of(runs).await
+        self.flush_disks_of(runs).await?;
+        self.record_zeroes(id, runs).await
     }
 
     /// Flushes the disks that hold new extents. The checkpoint flushes too, but a flush that fails here

@@ -178,9 +178,18 @@ impl SlowPath {
         }
         let channel = self.disk(disk)?;
         let device = self.volume.pool.device(disk).ok_or(IoError::DeviceGone)?;
-        let Some(operation) = how.on(device.info().capabilities(), self.volume.info.capabilities()) else {
-            return Ok(true);
-        };
+        let (disk_can, mut promised) = (device.info().capabilities(), self.volume.info.capabilities());
+        if self.volume.checksums.records() {
+            // A checksum needs known content. An unmap is only a hint, and not worth writing data.
+            if how == Clearing::Unmap
+                && !promised.contains(Capabilities::UNMAP_ZEROES)
+                && !disk_can.contains(Capabilities::WRITE_ZEROES)
+            {
+                return Ok(true);
+            }
+            promised = promised | Capabilities::UNMAP_ZEROES;
+        }
+        let Some(operation) = how.on(disk_can, promised) else { return Ok(true) };
         if let Operation::Write { fua } = operation {
             let mut zeroes = SplitPayload::of(self.zeroes(count)?.into());
             self.write_to_disk(disk, lba, count, &mut zeroes, fua).await?;

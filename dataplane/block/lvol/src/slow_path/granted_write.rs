@@ -9,9 +9,10 @@ use std::ops::Range;
 use basalt_bdev::{BlockCount, IoError};
 use basalt_clock::{mark, planted};
 use basalt_dma::Buffer;
+use basalt_replica_wire::PageCheck;
 
 use super::SlowPath;
-use crate::layout::UNIT_BYTES;
+use crate::layout::{ExtentAddress, PAGE_BYTES, UNIT_BYTES};
 use crate::metadata_client::{Fill, GrantedChunk, MetadataRequest, MetadataResponse, WriteGrant};
 use crate::split_payload::SplitPayload;
 
@@ -28,8 +29,58 @@ impl SlowPath {
             self.end_grant(grant.id, Ok(()), fua).await?;
             return self.write_chunks(&grant.chunks, blocks, payload, fua).await;
         }
+        if self.repair_shared(&grant.chunks, &blocks, payload).await {
+            return self
+                .call(MetadataRequest::EndWrite { grant: grant.id, ok: false, durable: false })
+                .await
+                .map(drop);
+        }
         let result = self.write_chunks(&grant.chunks, blocks, payload, fua).await;
         self.end_grant(grant.id, result, fua).await
+    }
+
+    /// Repairs bad units in place, for all that share them, if the write has the content that they should have.
+    /// True if that was all of the write, whose payload is used then.
+    async fn repair_shared(
+        &self,
+        chunks: &[GrantedChunk],
+        blocks: &Range<u64>,
+        payload: &mut SplitPayload,
+    ) -> bool {
+        let unit = self.volume.unit_blocks();
+        let may_repair = self.volume.checksums.checks()
+            && chunks.iter().any(|granted| matches!(granted.fill, Fill::CopyFrom(_)));
+        if !may_repair || !(blocks.start | blocks.end).is_multiple_of(unit) {
+            return false;
+        }
+        let (data, mut is_done) = (payload.take(self.bytes(blocks.end - blocks.start)), true);
+        let units = chunks.iter().flat_map(|granted| {
+            let part = self.part_of(granted, blocks);
+            (part.start / unit..part.end / unit)
+                .map(move |at| (granted, at % (self.volume.chunk_blocks() / unit)))
+        });
+        for (nth, (granted, at)) in units.enumerate() {
+            is_done &= match granted.fill {
+                Fill::CopyFrom(source) if granted.holes & 1 << at == 0 => {
+                    let content = |target: &mut [u8]| data.copy_to(nth * PAGE_BYTES, target);
+                    self.checker.restore(self.first_unit(source, granted.chunk) + at, content).await
+                        == Ok(true)
+                }
+                _ => false,
+            };
+        }
+        if is_done {
+            payload.put_done(data)
+        } else {
+            payload.put_back(data)
+        }
+        is_done
+    }
+
+    /// First unit of a chunk of a disk's extent, for its checksum.
+    pub(super) fn first_unit(&self, address: ExtentAddress, chunk: usize) -> u64 {
+        self.volume.pool.first_unit(address)
+            + chunk as u64 * self.volume.chunk_blocks() / self.volume.unit_blocks()
     }
 
     /// Asks for the right to write blocks of one extent. `contiguous`: all of their chunks in one extent of a
@@ -40,7 +91,7 @@ impl SlowPath {
         let (head, tail) = if contiguous { (u16::MAX, u16::MAX) } else { self.edges_of(blocks) };
         match self.call(MetadataRequest::GrantWrite { extent, chunks, head, tail, contiguous }).await? {
             MetadataResponse::Granted(grant) => Ok(grant),
-            MetadataResponse::Done | MetadataResponse::UnmappedUntil(_) => Err(IoError::Aborted),
+            _ => Err(IoError::Aborted),
         }
     }
 
@@ -144,9 +195,9 @@ impl SlowPath {
         fua: bool,
     ) -> Result<(), IoError> {
         let all = self.with_fill(granted, part);
-        let mut buffer = match granted.fill {
+        let (mut buffer, unverified) = match granted.fill {
             Fill::CopyFrom(_) => self.fill_of(granted).await?,
-            Fill::Keep | Fill::Zeroes => self.zeroes(all.end - all.start)?,
+            Fill::Keep | Fill::Zeroes => (self.zeroes(all.end - all.start)?, 0),
         };
         let written = payload.take(self.bytes(part.end - part.start));
         let from = usize::try_from(self.bytes(part.start - all.start)).unwrap_or(usize::MAX);
@@ -154,17 +205,31 @@ impl SlowPath {
         payload.put_done(written);
         let lba = self.volume.lba_of(granted.address, self.volume.within_extent(all.start));
         let channel = self.disk(granted.address.disk())?;
-        channel.write(lba, BlockCount(all.end - all.start), buffer, fua).await.map(drop)
+        channel.write(lba, BlockCount(all.end - all.start), buffer, fua).await?;
+        let kept = [0..part.start - all.start, part.end - all.start..all.end - all.start];
+        let kept = kept.into_iter().fold(0, |bits, blocks| bits | self.volume.units_of(blocks));
+        self.checker.forget(self.first_unit(granted.address, granted.chunk), unverified & kept).await
     }
 
-    /// Fill of a whole chunk: zeroes, or a copy with zeroes in its holes.
-    pub(super) async fn fill_of(&self, granted: &GrantedChunk) -> Result<Buffer, IoError> {
+    /// Fill of a whole chunk: zeroes, or a copy with zeroes in its holes and poison for its corrupt units.
+    /// Also returns the bits of the units that are unverified.
+    pub(super) async fn fill_of(&self, granted: &GrantedChunk) -> Result<(Buffer, u16), IoError> {
         let blocks = self.volume.chunk_blocks();
-        let Fill::CopyFrom(source) = granted.fill else { return self.zeroes(blocks) };
+        let Fill::CopyFrom(source) = granted.fill else { return Ok((self.zeroes(blocks)?, 0)) };
         mark!("lvol-piece-copied");
-        let lba = self.volume.lba_of(source, granted.chunk as u64 * blocks);
-        let buffer = self.buffer(blocks)?;
-        let mut buffer = self.disk(source.disk())?.read(lba, BlockCount(blocks), buffer).await?;
+        let (mut buffer, checks) = if self.volume.checksums.records() {
+            let first = self.first_unit(source, granted.chunk);
+            let unchecked = if planted!("lvol-copy-blesses-rot") { u16::MAX } else { granted.holes };
+            self.checker.salvage(first..first + blocks / self.volume.unit_blocks(), unchecked).await?
+        } else {
+            let lba = self.volume.lba_of(source, granted.chunk as u64 * blocks);
+            let buffer = self.buffer(blocks)?;
+            (self.disk(source.disk())?.read(lba, BlockCount(blocks), buffer).await?, Vec::new())
+        };
+        let unverified = checks
+            .iter()
+            .rev()
+            .fold(0, |bits, check| bits << 1 | u16::from(matches!(check, PageCheck::Unverified(_))));
         let unit = usize::try_from(UNIT_BYTES).unwrap_or(usize::MAX);
         for (index, part) in buffer.chunks_mut(unit).enumerate() {
             if granted.holes & 1 << index != 0 {
@@ -172,6 +237,6 @@ impl SlowPath {
                 part.fill(0);
             }
         }
-        Ok(buffer)
+        Ok((buffer, unverified & !granted.holes))
     }
 }

@@ -99,6 +99,9 @@ pub struct VolumeDetail {
     pub read_only: bool,
     /// Hidden: incomplete, and not served.
     pub hidden: bool,
+    /// True if the data has checksums.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub checksums: bool,
     /// Key of encrypted data.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub key: Option<basalt_ids::WrappedKey>,
@@ -228,6 +231,7 @@ impl VolumeDetail {
             kind,
             read_only: record.flags.read_only,
             hidden: record.flags.hidden,
+            checksums: data.record.checksums,
             key: record.key.clone(),
             size: record.size,
             block_bytes: record.block_bytes,

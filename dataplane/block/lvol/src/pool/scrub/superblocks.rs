@@ -182,6 +182,7 @@ impl Inner {
             last_import: record.last_import,
             has_replicas: false,
             has_keys: false,
+            has_checksums: false,
             cache: None,
             read_only: false,
         }

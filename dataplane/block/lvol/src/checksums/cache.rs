@@ -1,0 +1,249 @@
+//! Set-associative cache of the checksum table's pages, which all reactors use without a lock.
+//!
+//! A request *pins* a page, and the owner replaces only pages without pins. A write needs a *writable* page,
+//! whose region is durably marked open. Flags and pins share one word, so the owner either sees a pin or
+//! keeps it from being taken. Each entry has a bit that locks its unit.
+
+use std::fmt;
+use std::ops::{Deref, Range};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
+use std::sync::{Arc, OnceLock};
+
+use super::length;
+use crate::layout::checksums::{Entries, Entry, PAGE_ENTRIES, entry_index};
+
+/// Slots that a page may be in.
+pub(crate) const WAYS: usize = 8;
+/// Memory of a page with its share of the index.
+pub(crate) const SLOT_BYTES: u64 = 8 * PAGE_ENTRIES as u64 + 64;
+/// Fewest and most sets, whatever the setting is: 113 KiB and 226 GiB.
+const SETS: (u64, u64) = (2, 1 << 22);
+
+// State of a page.
+const READY: u64 = 1;
+const WRITABLE: u64 = 2;
+/// The entries differ from those on disk.
+const DIRTY: u64 = 4;
+/// A write has pinned the page since the owner's last poll.
+const WRITTEN: u64 = 8;
+/// Reference bit of the clock algorithm.
+const USED: u64 = 16;
+const PIN: u64 = 1 << 8;
+const WRITE_PIN: u64 = 1 << 36;
+
+// Bits beside an entry.
+const LOCKED: u64 = 1 << 40;
+/// A task waits for the lock. Newcomers leave it to that one.
+const WANTED: u64 = 1 << 41;
+
+type Set = [OnceLock<Arc<Page>>; WAYS];
+
+/// Cache of one pool. Its memory is allocated on first use.
+#[derive(Debug)]
+pub(crate) struct PageCache {
+    bytes_max: AtomicU64,
+    sets: OnceLock<Box<[OnceLock<Box<Set>>]>>,
+}
+
+/// Slot with one page.
+pub(crate) struct Page {
+    number: AtomicU64,
+    state: AtomicU64,
+    entries: Box<[AtomicU64]>,
+}
+
+/// Page that stays in its slot.
+#[derive(Debug)]
+pub(crate) struct Pinned {
+    page: Arc<Page>,
+    weight: u64,
+}
+
+/// Lock of neighbouring units in one page.
+#[derive(Debug)]
+pub(crate) struct UnitLock {
+    pub(crate) page: Pinned,
+    pub(crate) units: Range<u64>,
+    /// True from the start of a write until it has succeeded. A drop meanwhile ends the trust in the entries.
+    pub(crate) is_writing: bool,
+}
+
+impl PageCache {
+    pub(crate) fn new(bytes_max: u64) -> Self {
+        Self { bytes_max: AtomicU64::new(bytes_max), sets: OnceLock::new() }
+    }
+
+    /// Sets the size, unless the cache is in use.
+    pub(crate) fn set_bytes_max(&self, bytes: u64) {
+        self.bytes_max.store(bytes, SeqCst);
+    }
+
+    /// Slots for a page.
+    pub(crate) fn set_of(&self, number: u64) -> &Set {
+        let sets = self.sets.get_or_init(|| {
+            let count = (self.bytes_max.load(SeqCst) / SLOT_BYTES / WAYS as u64).clamp(SETS.0, SETS.1);
+            (0..count).map(|_| OnceLock::new()).collect()
+        });
+        // Neighbours get neighbouring sets, and each disk begins at another one.
+        let spread = number + (number >> 30) * 7919;
+        sets[length(spread % sets.len() as u64)].get_or_init(Box::default)
+    }
+
+    /// Finds a page. Only the owner may rely on the result without a pin.
+    pub(crate) fn find(&self, number: u64) -> Option<&Arc<Page>> {
+        self.set_of(number).iter().map_while(OnceLock::get).find(|page| page.number() == Some(number))
+    }
+
+    /// Pins a page if it is in memory, and writable for a write.
+    pub(crate) fn pin(&self, number: u64, write: bool) -> Option<Pinned> {
+        let page = self.find(number)?;
+        let (needed, flags, weight) =
+            if write { (READY | WRITABLE, USED | WRITTEN, WRITE_PIN) } else { (READY, USED, PIN) };
+        page.state
+            .fetch_update(SeqCst, SeqCst, |state| {
+                (state & needed == needed).then_some((state | flags) + weight)
+            })
+            .ok()?;
+        // The slot may have got another page since it was found.
+        Some(Pinned { page: Arc::clone(page), weight }).filter(|pinned| pinned.number.load(SeqCst) == number)
+    }
+}
+
+impl Page {
+    pub(crate) fn vacant() -> Self {
+        let zero = |_| AtomicU64::new(0);
+        Self { number: zero(0), state: zero(0), entries: (0..PAGE_ENTRIES).map(zero).collect() }
+    }
+
+    /// Number of the page; `None` for a vacant slot.
+    pub(crate) fn number(&self) -> Option<u64> {
+        (self.state.load(SeqCst) & READY != 0).then(|| self.number.load(SeqCst))
+    }
+
+    pub(crate) fn entry(&self, unit: u64) -> Entry {
+        Entry::from_bits(self.entries[entry_index(unit)].load(SeqCst))
+    }
+
+    /// Puts a page into a vacant slot.
+    pub(crate) fn fill(&self, number: u64, entries: &Entries) {
+        for (word, entry) in self.entries.iter().zip(entries) {
+            word.store(entry.to_bits(), Relaxed);
+        }
+        self.number.store(number, SeqCst);
+        self.state.store(READY, SeqCst);
+    }
+
+    /// Vacates the slot, unless the page is pinned or dirty.
+    pub(crate) fn evict(&self) -> bool {
+        self.state
+            .fetch_update(SeqCst, SeqCst, |state| (state < PIN && state & DIRTY == 0).then_some(0))
+            .is_ok()
+    }
+
+    /// True if the page has no pin, and has had none since the last call.
+    pub(crate) fn is_cold(&self) -> bool {
+        let state = self.state.fetch_and(!USED, SeqCst);
+        state < PIN && state & USED == 0
+    }
+
+    /// True if the page is dirty or may become so.
+    pub(crate) fn may_change(&self) -> bool {
+        let state = self.state.load(SeqCst);
+        state >= PIN || state & DIRTY != 0
+    }
+
+    pub(crate) fn allow_writes(&self) {
+        self.state.fetch_or(WRITABLE, SeqCst);
+    }
+
+    /// Sends further writes to the owner. False if one is in flight.
+    pub(crate) fn forbid_writes(&self) -> bool {
+        self.state.fetch_and(!WRITABLE, SeqCst) < WRITE_PIN
+    }
+
+    /// True if a write has begun since the last call.
+    pub(crate) fn take_written(&self) -> bool {
+        self.state.fetch_and(!WRITTEN, SeqCst) & WRITTEN != 0
+    }
+
+    /// Returns the entries of a dirty page, which is clean then.
+    pub(crate) fn take_dirty(&self) -> Option<Box<Entries>> {
+        (self.state.fetch_and(!DIRTY, SeqCst) & DIRTY != 0)
+            .then(|| Box::new(std::array::from_fn(|at| self.entry(at as u64))))
+    }
+
+    pub(crate) fn set_dirty(&self) {
+        if self.state.load(SeqCst) & DIRTY == 0 {
+            self.state.fetch_or(DIRTY, SeqCst);
+        }
+    }
+}
+
+impl UnitLock {
+    /// Returns a lock of no units, which grows from `first` on.
+    pub(crate) fn new(page: Pinned, first: u64) -> Self {
+        Self { page, units: first..first, is_writing: false }
+    }
+
+    /// Locks the units up to `end` in ascending order, which rules out a deadlock. False if one is taken, or
+    /// is wanted by another and the caller has not waited.
+    pub(crate) fn extend(&mut self, end: u64, has_waited: bool) -> bool {
+        let busy = if has_waited { LOCKED } else { LOCKED | WANTED };
+        let lock = |word| (word & busy == 0).then_some(word & !WANTED | LOCKED);
+        while self.units.end < end && self.word(self.units.end).fetch_update(SeqCst, SeqCst, lock).is_ok() {
+            self.units.end += 1;
+        }
+        self.units.end == end
+    }
+
+    /// Announces that the caller waits for the next unit.
+    pub(crate) fn want_next(&self) {
+        self.word(self.units.end).fetch_or(WANTED, SeqCst);
+    }
+
+    pub(crate) fn set(&self, unit: u64, entry: Entry) {
+        assert!(self.units.contains(&unit), "only the holder of its lock changes an entry");
+        let difference = self.page.entry(unit).to_bits() ^ entry.to_bits();
+        // An entry that stays unknown may be so only because its read failed, and must not come back.
+        if difference != 0 || self.is_writing {
+            self.word(unit).fetch_xor(difference, SeqCst);
+            self.page.set_dirty();
+        }
+    }
+
+    fn word(&self, unit: u64) -> &AtomicU64 {
+        &self.page.entries[entry_index(unit)]
+    }
+}
+
+impl Drop for UnitLock {
+    fn drop(&mut self) {
+        for unit in self.units.clone() {
+            if self.is_writing {
+                self.set(unit, self.page.entry(unit).doubted());
+            }
+            self.word(unit).fetch_and(!LOCKED, SeqCst);
+        }
+    }
+}
+
+impl Deref for Pinned {
+    type Target = Page;
+
+    fn deref(&self) -> &Page {
+        &self.page
+    }
+}
+
+impl Drop for Pinned {
+    fn drop(&mut self) {
+        self.page.state.fetch_sub(self.weight, SeqCst);
+    }
+}
+
+impl fmt::Debug for Page {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Page").field("number", &self.number()).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,392 @@
+//! Slow path of checksums: requests that wait for a page or a lock, cover parts of units, or meet damage.
+//!
+//! Only this code declares a unit bad, after a read under its lock. The entry of a bad unit survives a
+//! crash. So each change of it is stored before the lock is released, and after the data is durable.
+
+use std::mem;
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
+use std::time::Duration;
+
+use basalt_bdev::provider::{Channel, OpenError};
+use basalt_bdev::{AsyncChannel, IoError, Lba, Operation, Request};
+use basalt_dma::{Buffer, Payload, crc32c};
+use basalt_reactor::Handle;
+use basalt_replica_wire::PageCheck;
+
+use super::cache::{Pinned, UnitLock};
+use super::{Checksums, Verdict, aligned_parts, disk_of, length, zeroes_crc};
+use crate::layout::checksums::{DISK_UNITS, Entry, PAGE_UNITS};
+use crate::layout::{PAGE_BYTES, UNIT_BYTES};
+use crate::lazy_channels::LazyChannels;
+use crate::metadata_client::{MetadataRequest, MetadataResponse, TableRequest};
+use crate::volume_shared::VolumeShared;
+
+/// First and longest interval at which a taken lock is tried. Its holder may be on another reactor.
+const LOCK_POLL: (Duration, Duration) = (Duration::from_micros(10), Duration::from_micros(500));
+
+/// Checker of one volume's channel. Its callers are in a grace period or hold a grant, and never drop its
+/// futures.
+pub(crate) struct Checker {
+    pub(crate) volume: Arc<VolumeShared>,
+    pub(crate) handle: Handle,
+    disks: LazyChannels,
+}
+
+/// Locked units of one disk.
+struct Claim {
+    locks: Vec<UnitLock>,
+    /// Changed units that are or were bad.
+    to_store: Vec<u64>,
+    has_new_suspects: bool,
+}
+
+impl Claim {
+    fn lock_of(&self, unit: u64) -> &UnitLock {
+        &self.locks[length(unit / PAGE_UNITS - self.locks[0].units.start / PAGE_UNITS)]
+    }
+
+    fn get(&self, unit: u64) -> Entry {
+        self.lock_of(unit).page.entry(unit)
+    }
+
+    fn set(&mut self, unit: u64, entry: Entry) {
+        let before = self.get(unit);
+        if before != entry && (before.is_bad() || entry.is_bad()) {
+            self.to_store.push(unit);
+        }
+        self.has_new_suspects |= before != entry && entry.is_suspect();
+        self.lock_of(unit).set(unit, entry);
+    }
+
+    fn set_writing(&mut self, is_writing: bool) {
+        self.locks.iter_mut().for_each(|lock| lock.is_writing = is_writing);
+    }
+}
+
+/// Locks units of a page.
+pub(crate) async fn lock_units(handle: &Handle, page: Pinned, units: Range<u64>) -> UnitLock {
+    let (mut lock, mut interval) = (UnitLock::new(page, units.start), LOCK_POLL.0);
+    while !lock.extend(units.end, interval > LOCK_POLL.0) {
+        lock.want_next();
+        handle.sleep(interval).await;
+        interval = (2 * interval).min(LOCK_POLL.1);
+    }
+    lock
+}
+
+impl Checker {
+    pub(crate) fn new(volume: &Arc<VolumeShared>, handle: &Handle) -> Self {
+        Self { volume: Arc::clone(volume), handle: handle.clone(), disks: LazyChannels::default() }
+    }
+
+    pub(crate) fn checksums(&self) -> &Checksums {
+        &self.volume.pool.checksums
+    }
+
+    pub(super) fn open_disk(&self, disk: usize) -> Result<Box<dyn Channel>, OpenError> {
+        let device = self.volume.pool.device(disk).ok_or(OpenError::DeviceGone)?;
+        device.open_with_hint(&self.handle, &self.volume.uncached)
+    }
+
+    /// Bytes of a request to a disk, in the numbering of all units.
+    pub(super) fn bytes_of(&self, disk: usize, request: &Request) -> Range<u64> {
+        let start = self.volume.pool.position(disk, request.lba);
+        start..start + self.volume.pool.block.bytes_of(request.blocks)
+    }
+
+    /// Runs a request to a disk.
+    pub(super) async fn run(&self, disk: usize, request: &mut Request) -> Result<(), IoError> {
+        let bytes = self.bytes_of(disk, request);
+        if request.operation == Operation::Read {
+            return self.read(bytes, &mut request.payload).await;
+        }
+        let mut claim = self.claim(units_of(&bytes), true).await?;
+        let result = self.modify(&mut claim, bytes, request).await;
+        result.and(self.release(claim).await)
+    }
+
+    /// Reads and checks units, and puts poison in place of corrupt ones. Those in the bits of `holes` are left
+    /// unchecked.
+    pub(crate) async fn salvage(
+        &self,
+        units: Range<u64>,
+        holes: u16,
+    ) -> Result<(Buffer, Vec<PageCheck>), IoError> {
+        let mut claim = self.claim(units.clone(), false).await?;
+        let found = self.examine(&mut claim, units, holes).await;
+        // The data is right even if the table cannot be written.
+        self.release(claim).await.ok();
+        found
+    }
+
+    /// Checks units. One that the disk cannot read is bad.
+    pub(crate) async fn verify(&self, units: Range<u64>) -> Result<Vec<PageCheck>, IoError> {
+        match self.salvage(units.clone(), 0).await {
+            Err(IoError::Medium) => {}
+            found => return found.map(|(_, checks)| checks),
+        }
+        let mut checks = Vec::new();
+        for unit in units {
+            let mut claim = self.claim(unit..unit + 1, false).await?;
+            checks.push(match self.examine(&mut claim, unit..unit + 1, 0).await {
+                Err(IoError::Medium) => {
+                    let entry = claim.get(unit);
+                    claim.set(unit, entry.with_bad(true));
+                    PageCheck::Bad(entry.crc().filter(|_| entry.is_trusted()))
+                }
+                found => found?.1[0],
+            });
+            self.release(claim).await.ok();
+        }
+        Ok(checks)
+    }
+
+    /// Trusts the unverified units whose content has the given CRC, and returns their number.
+    pub(crate) async fn adopt(&self, first: u64, crcs: &[Option<u32>]) -> Result<u64, IoError> {
+        let units = first..first + crcs.len() as u64;
+        let (mut claim, mut adopted) = (self.claim(units.clone(), false).await?, 0);
+        let (_, checks) = self.examine(&mut claim, units.clone(), 0).await?;
+        for ((unit, check), crc) in units.zip(checks).zip(crcs) {
+            if let Some(crc) = crc.filter(|crc| check == PageCheck::Unverified(*crc)) {
+                claim.set(unit, Entry::trusted(crc));
+                adopted += 1;
+            }
+        }
+        self.volume.adopted.fetch_add(adopted, Relaxed);
+        self.checksums().changes.fetch_add(adopted, SeqCst);
+        self.release(claim).await.map(|()| adopted)
+    }
+
+    /// Drops the checksums of the units in the bits of `mask`, which are copies of unverified data.
+    pub(crate) async fn forget(&self, first: u64, mask: u16) -> Result<(), IoError> {
+        let Some(last) = mask.checked_ilog2() else { return Ok(()) };
+        let mut claim = self.claim(first..first + u64::from(last) + 1, true).await?;
+        for nth in (0..=last).filter(|nth| mask & 1 << nth != 0) {
+            claim.set(first + u64::from(nth), Entry::UNKNOWN);
+        }
+        self.release(claim).await
+    }
+
+    /// Overwrites a bad unit if `content` gives what its checksum says, and returns whether it did.
+    pub(crate) async fn restore(&self, unit: u64, content: impl FnOnce(&mut [u8])) -> Result<bool, IoError> {
+        let entry = self.pin(unit / PAGE_UNITS, false).await?.entry(unit);
+        if !entry.is_bad() {
+            return Ok(false);
+        }
+        let mut data = self.handle.buffers().take_or_allocate(PAGE_BYTES);
+        content(&mut data);
+        if entry != Entry::trusted(crc32c(&data)).with_bad(true) {
+            return Ok(false);
+        }
+        self.overwrite(unit, data).await.map(|()| true)
+    }
+
+    /// Writes a unit in place and durably, whoever shares it.
+    pub(crate) async fn overwrite(&self, unit: u64, data: Buffer) -> Result<(), IoError> {
+        let blocks = self.volume.pool.block.blocks_in(UNIT_BYTES);
+        self.run(disk_of(unit), &mut Request::write_durably(0, self.lba_of(unit), blocks, data)).await
+    }
+
+    async fn read(&self, bytes: Range<u64>, payload: &mut Payload) -> Result<(), IoError> {
+        let units = units_of(&bytes);
+        let mut data = self.read_units(units.clone()).await?;
+        let (mut is_sound, mut contents) = (self.checksums().poisoned(&data) == 0, data.chunks(PAGE_BYTES));
+        for part in aligned_parts(units.clone(), PAGE_UNITS) {
+            let page = self.pin(part.start / PAGE_UNITS, false).await?;
+            is_sound &= part
+                .zip(&mut contents)
+                .all(|(unit, content)| Verdict::of(page.entry(unit), crc32c(content)) != Verdict::Corrupt);
+        }
+        if !is_sound {
+            data = self.salvage(units, 0).await?.0;
+        }
+        let mut wanted = &data[length(bytes.start % UNIT_BYTES)..][..payload.len()];
+        if self.checksums().poisoned(wanted) > 0 {
+            return Err(IoError::Medium);
+        }
+        for buffer in payload.buffers_mut() {
+            let (part, rest) = wanted.split_at(buffer.len());
+            buffer.copy_from_slice(part);
+            wanted = rest;
+        }
+        Ok(())
+    }
+
+    /// Runs a request that changes locked units, and sets their entries.
+    async fn modify(
+        &self,
+        claim: &mut Claim,
+        bytes: Range<u64>,
+        request: &mut Request,
+    ) -> Result<(), IoError> {
+        let units = units_of(&bytes);
+        let (disk, zeroes) = (self.disk(units.start)?, Entry::trusted(zeroes_crc()));
+        let compares = matches!(request.operation, Operation::CompareAndWrite { .. });
+        let mut entries = Vec::new();
+        for (unit, part) in units.clone().zip(aligned_parts(bytes.clone(), UNIT_BYTES)) {
+            let within = length(part.start % UNIT_BYTES)..length(part.end - unit * UNIT_BYTES);
+            let is_whole = within.len() == PAGE_BYTES;
+            let (mut content, check) = match is_whole && !compares {
+                true if request.payload.is_empty() => {
+                    entries.push(zeroes);
+                    continue;
+                }
+                true => (self.handle.buffers().take_or_allocate(PAGE_BYTES), None),
+                false => self
+                    .examine(claim, unit..unit + 1, 0)
+                    .await
+                    .map(|(data, checks)| (data, Some(checks[0])))?,
+            };
+            if compares && self.checksums().poisoned(&content[within.clone()]) > 0 {
+                return Err(IoError::Medium);
+            }
+            if let Some(PageCheck::Bad(Some(_))) = check {
+                // The rest of the unit is corrupt, and must not get a valid checksum as it is.
+                let blocks = self.volume.pool.block.blocks_in(UNIT_BYTES);
+                disk.write(self.lba_of(unit), blocks, Buffer::copy_of(&content), false).await?;
+            }
+            match request.payload.len() {
+                0 => content[within].fill(0),
+                // The new data of a compare-and-write is the second half.
+                all => request.payload.copy_to(all - length(bytes.end - part.start), &mut content[within]),
+            }
+            let stays_unverified = !is_whole && matches!(check, Some(PageCheck::Unverified(_)));
+            entries.push(if stays_unverified { Entry::UNKNOWN } else { self.checksums().entry_of(&content) });
+        }
+        claim.set_writing(true);
+        let completion = disk.run(Request { payload: mem::take(&mut request.payload), ..*request }).await;
+        request.payload = completion.payload;
+        claim.set_writing(completion.result != Err(IoError::Miscompare));
+        completion.result?;
+        if units.clone().zip(&entries).any(|(unit, entry)| entry.is_bad() || claim.get(unit).is_bad()) {
+            disk.flush().await?;
+        }
+        units.zip(entries).for_each(|(unit, entry)| claim.set(unit, entry));
+        claim.set_writing(false);
+        Ok(())
+    }
+
+    /// Same as [`Self::salvage`], for locked units.
+    async fn examine(
+        &self,
+        claim: &mut Claim,
+        units: Range<u64>,
+        holes: u16,
+    ) -> Result<(Buffer, Vec<PageCheck>), IoError> {
+        let (mut data, mut checks) = (self.read_units(units.clone()).await?, Vec::new());
+        for ((nth, unit), content) in (0..).zip(units).zip(data.chunks_mut(PAGE_BYTES)) {
+            let is_hole = holes.checked_shr(nth).is_some_and(|bits| bits & 1 != 0);
+            checks.push(match self.volume.checksums.checks() && !is_hole {
+                true => self.judge(claim, unit, content),
+                false => PageCheck::Unverified(crc32c(content)),
+            });
+        }
+        Ok((data, checks))
+    }
+
+    fn judge(&self, claim: &mut Claim, unit: u64, content: &mut [u8]) -> PageCheck {
+        let (checksums, entry, crc) = (self.checksums(), claim.get(unit), crc32c(content));
+        let (entry, check) = match Verdict::of(entry, crc) {
+            Verdict::Corrupt => {
+                if !entry.is_bad() {
+                    checksums.mismatches[disk_of(unit)].fetch_add(1, Relaxed);
+                    self.volume.found.fetch_add(1, Relaxed);
+                }
+                checksums.poison(content);
+                (entry.with_bad(true), PageCheck::Bad(entry.crc()))
+            }
+            _ if checksums.poisoned(content) > 0 => (entry.with_bad(true), PageCheck::Bad(None)),
+            Verdict::Verified => {
+                if entry.is_suspect() {
+                    checksums.changes.fetch_add(1, SeqCst);
+                }
+                (Entry::trusted(crc), PageCheck::Verified(crc))
+            }
+            Verdict::Unverified => (entry.with_bad(false), PageCheck::Unverified(crc)),
+        };
+        claim.set(unit, entry);
+        check
+    }
+
+    /// Locks units. Without `write` the owner is always asked, because it must know which pages may change.
+    async fn claim(&self, units: Range<u64>, write: bool) -> Result<Claim, IoError> {
+        let mut locks = Vec::new();
+        for part in aligned_parts(units, PAGE_UNITS) {
+            let page = part.start / PAGE_UNITS;
+            let page = if write { self.pin(page, true).await? } else { self.load(page, false).await? };
+            locks.push(lock_units(&self.handle, page, part).await);
+        }
+        Ok(Claim { locks, to_store: Vec::new(), has_new_suspects: false })
+    }
+
+    /// Stores the changes of bad units, and unlocks. After a failure those that were bad stay flagged, so
+    /// that the next write tries again.
+    async fn release(&self, claim: Claim) -> Result<(), IoError> {
+        let mut result = Ok(());
+        for lock in claim.locks {
+            let page = lock.units.start / PAGE_UNITS;
+            let changed: Vec<_> =
+                claim.to_store.iter().copied().filter(|unit| lock.units.contains(unit)).collect();
+            if !changed.is_empty()
+                && let Err(error) = self.call(TableRequest::Store { page }).await
+            {
+                changed.iter().for_each(|unit| lock.set(*unit, lock.page.entry(*unit).with_bad(true)));
+                result = Err(error);
+            }
+            if claim.has_new_suspects || lock.is_writing || !changed.is_empty() {
+                drop(lock);
+                self.checksums().note_suspects(page);
+            }
+        }
+        result
+    }
+
+    async fn pin(&self, page: u64, write: bool) -> Result<Pinned, IoError> {
+        match self.checksums().cache.pin(page, write) {
+            Some(pinned) => Ok(pinned),
+            None => self.load(page, write).await,
+        }
+    }
+
+    async fn load(&self, page: u64, write: bool) -> Result<Pinned, IoError> {
+        match self.call(TableRequest::Pin { page, write }).await? {
+            MetadataResponse::Pinned(pinned) => Ok(pinned),
+            _ => Err(IoError::Aborted),
+        }
+    }
+
+    pub(crate) async fn call(&self, request: TableRequest) -> Result<MetadataResponse, IoError> {
+        self.volume.metadata.call(self.volume.id, 0, MetadataRequest::Table(request)).await
+    }
+
+    async fn read_units(&self, units: Range<u64>) -> Result<Buffer, IoError> {
+        let (disk, block) = (self.disk(units.start)?, self.volume.pool.block);
+        let buffer = |units: u64| self.handle.buffers().take_or_allocate(length(units) * PAGE_BYTES);
+        let read =
+            |first, count| disk.read(self.lba_of(first), block.blocks_in(count * UNIT_BYTES), buffer(count));
+        let (count, most) =
+            (units.end - units.start, block.bytes_of(self.volume.info.max_transfer()) / UNIT_BYTES);
+        if count <= most {
+            return read(units.start, count).await;
+        }
+        let mut all = buffer(count);
+        for (part, target) in aligned_parts(0..count, most).zip(all.chunks_mut(length(most) * PAGE_BYTES)) {
+            target.copy_from_slice(&read(units.start + part.start, part.end - part.start).await?);
+        }
+        Ok(all)
+    }
+
+    fn lba_of(&self, unit: u64) -> Lba {
+        Lba(self.volume.pool.data_start(disk_of(unit)) + unit % DISK_UNITS * self.volume.unit_blocks())
+    }
+
+    fn disk(&self, unit: u64) -> Result<AsyncChannel, IoError> {
+        self.disks.get(&self.handle, disk_of(unit), || self.open_disk(disk_of(unit)))
+    }
+}
+
+fn units_of(bytes: &Range<u64>) -> Range<u64> {
+    bytes.start / UNIT_BYTES..bytes.end.div_ceil(UNIT_BYTES)
+}

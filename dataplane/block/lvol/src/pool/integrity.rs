@@ -1,0 +1,243 @@
+//! Checksums of whole volumes: switching them on, and setting those of space that the owner fills.
+
+use std::cell::Cell;
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::rc::Rc;
+use std::sync::atomic::Ordering::SeqCst;
+
+use basalt_bdev::IoError;
+use basalt_replica_wire::ScrubRecord;
+use futures::{StreamExt, stream};
+
+use super::metadata_server::reply;
+use super::quiesce::POLL_MAX;
+use super::regions::REGION_DEPTH;
+use super::{Inner, Pool, State, Volume, VolumeData};
+use crate::checksums::cache::SLOT_BYTES;
+use crate::checksums::checker::lock_units;
+use crate::checksums::{aligned_parts, disk_of, length, zeroes_crc};
+use crate::error::{DiskFault, VolumeError};
+use crate::extent_allocator::{ExtentRun, in_order, runs_of};
+use crate::id::VolumeId;
+use crate::layout::checksums::{DISK_UNITS, Entry, PAGE_UNITS, REGION_UNITS, sector_offset};
+use crate::layout::{CHUNKS, Chunks, LEAF_EXTENTS, PAGE_BYTES, UNIT_BYTES};
+use crate::metadata_client::{MetadataCall, MetadataResponse, TableRequest};
+
+/// Statistics of a pool's checksums since its import.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ChecksumStats {
+    /// Units that have failed their checksums, by the index of their disk.
+    pub mismatches: Vec<u64>,
+    /// Bytes of memory for pages of the table.
+    pub memory: u64,
+    /// Pages that were read from the table.
+    pub loads: u64,
+    /// Regions that a crash would leave unverified now.
+    pub open_regions: u64,
+    /// Counter that moves when a volume may have gained suspects, or a scrub has settled some.
+    pub changes: u64,
+}
+
+impl Pool {
+    /// Bounds the memory for checksums. It has no effect once one was used.
+    pub fn set_checksum_memory(&self, bytes: u64) {
+        self.inner.shared.checksums.cache.set_bytes_max(bytes);
+    }
+
+    /// Gives checksums to a volume in service, and to all that may share data with it. Their data is
+    /// unverified until it is written or adopted.
+    ///
+    /// # Errors
+    /// The pool has no room for the table, or cannot be changed. The call can be repeated.
+    pub async fn enable_checksums(&self, id: VolumeId) -> Result<(), VolumeError> {
+        let inner = &self.inner;
+        let family = || {
+            let mut state = inner.state.borrow_mut();
+            let data = state.ready_mut(id).ok_or(VolumeError::NotFound(id))?;
+            Ok::<_, VolumeError>((!data.checksums.checks()).then_some(data.record.family))
+        };
+        if family()?.is_none() {
+            return Ok(());
+        }
+        let _lock = inner.enabling.lock().await;
+        let Some(family) = family()? else { return Ok(()) };
+        let _table = self.reserve_table().await?;
+        inner.state.borrow_mut().unchecked(family).for_each(|data| data.checksums.start_recording());
+        inner.wait_grace_period().await;
+        let last = inner.state.borrow().grants_made;
+        while inner.state.borrow().grants.range(..=last).next().is_some() {
+            inner.handle.sleep(POLL_MAX).await;
+        }
+        // All writes are recorded from here on. Older data may lie under the entries of a former owner.
+        let mut extent = 0;
+        while let Some((next, runs)) = inner.next_unchecked(family, extent) {
+            inner.set_entries(&runs, |_| Entry::UNKNOWN).await?;
+            extent = next;
+        }
+        for data in inner.state.borrow_mut().recording(family) {
+            data.record.checksums = true;
+            data.touch();
+        }
+        inner.commit().await?;
+        inner.state.borrow_mut().recording(family).for_each(|data| data.checksums.start_checking());
+        inner.shared.checksums.changes.fetch_add(1, SeqCst);
+        Ok(())
+    }
+
+    /// Stores the state of a volume's scrubs.
+    ///
+    /// # Errors
+    /// The reason why not.
+    pub async fn store_scrub(&self, id: VolumeId, scrub: ScrubRecord) -> Result<(), VolumeError> {
+        self.inner.change(id, |data| data.record.scrub = scrub).await
+    }
+
+    /// Statistics of the checksums.
+    #[must_use]
+    pub fn checksum_stats(&self) -> ChecksumStats {
+        let Inner { shared, regions, records, .. } = &*self.inner;
+        let mismatches = &shared.checksums.mismatches[..records.borrow().len()];
+        ChecksumStats {
+            mismatches: mismatches.iter().map(|count| count.load(SeqCst)).collect(),
+            memory: regions.slots.get() * SLOT_BYTES,
+            loads: regions.loads.get(),
+            open_regions: regions.open(),
+            changes: shared.checksums.changes.load(SeqCst),
+        }
+    }
+
+    /// Index of the disk and offset there of a volume's byte, if it is mapped.
+    #[must_use]
+    pub fn locate_data(&self, id: VolumeId, offset: u64) -> Option<(usize, u64)> {
+        let unit = self.inner.unit_at(&self.inner.chunks_at(id, offset)?, offset)?;
+        let start = self.inner.records.borrow()[disk_of(unit)].data_offset;
+        Some((disk_of(unit), start + unit % DISK_UNITS * UNIT_BYTES + offset % UNIT_BYTES))
+    }
+
+    /// The same for the sector of the table that has its checksum.
+    #[must_use]
+    pub fn locate_checksum(&self, id: VolumeId, offset: u64) -> Option<(usize, u64)> {
+        let unit = self.inner.unit_at(&self.inner.chunks_at(id, offset)?, offset)?;
+        let (disk, start) = self.inner.locate_region(unit / REGION_UNITS)?;
+        Some((disk, start + unit % REGION_UNITS / PAGE_UNITS * PAGE_BYTES as u64 + sector_offset(unit)))
+    }
+}
+
+impl State {
+    /// Volumes of a family whose reads are not checked.
+    fn unchecked(&mut self, family: VolumeId) -> impl Iterator<Item = &mut VolumeData> {
+        let volumes = self.volumes.values_mut().filter_map(Volume::data_mut);
+        volumes.filter(move |data| data.record.family == family && !data.checksums.checks())
+    }
+
+    /// Those among them whose writes are recorded.
+    fn recording(&mut self, family: VolumeId) -> impl Iterator<Item = &mut VolumeData> {
+        self.unchecked(family).filter(|data| data.checksums.records())
+    }
+}
+
+impl Inner {
+    /// Answers a call about the table, in a task.
+    pub(super) fn handle_table_call(self: &Rc<Self>, call: MetadataCall, request: TableRequest) {
+        let inner = Rc::clone(self);
+        drop(self.handle.spawn(async move {
+            let response = match request {
+                TableRequest::Pin { page, write } => {
+                    inner.pin_page(page, write).await.map(MetadataResponse::Pinned)
+                }
+                TableRequest::Store { page } => {
+                    inner.store_pinned(page).await.map(|()| MetadataResponse::Done)
+                }
+                TableRequest::Suspects { from } => {
+                    inner.suspects(call.volume, from).await.map(MetadataResponse::Suspects)
+                }
+            };
+            reply(call, response);
+        }));
+    }
+
+    /// Records the zeroes in new space of a volume, if it has checksums.
+    pub(super) async fn record_zeroes(
+        self: &Rc<Self>,
+        id: VolumeId,
+        runs: &[ExtentRun],
+    ) -> Result<(), DiskFault> {
+        let zeroes = Entry::trusted(zeroes_crc());
+        if self.records_checksums(id) { self.set_entries(runs, |_| zeroes).await } else { Ok(()) }
+    }
+
+    pub(super) fn records_checksums(&self, id: VolumeId) -> bool {
+        self.state
+            .borrow()
+            .volumes
+            .get(&id)
+            .and_then(Volume::data)
+            .is_some_and(|data| data.checksums.records())
+    }
+
+    /// Sets and stores the entries of extents, without opening their regions. The checkpoint that gives them
+    /// a meaning flushes them.
+    pub(super) async fn set_entries(
+        self: &Rc<Self>,
+        runs: &[ExtentRun],
+        entry: impl Fn(u64) -> Entry,
+    ) -> Result<(), DiskFault> {
+        let result = Cell::new(Ok(()));
+        let regions =
+            in_order(runs).into_iter().flat_map(|run| aligned_parts(self.units_of(&run), REGION_UNITS));
+        let set = async |units: Range<u64>| {
+            for part in aligned_parts(units.clone(), PAGE_UNITS) {
+                let page = self.pin_page(part.start / PAGE_UNITS, false).await?;
+                let lock = lock_units(&self.handle, page, part.clone()).await;
+                part.for_each(|unit| lock.set(unit, entry(unit)));
+                // An entry that is unknown only because its read failed must not come back.
+                lock.page.set_dirty();
+            }
+            self.store_region(units.start / REGION_UNITS).await
+        };
+        let mut running = stream::iter(regions.take_while(|_| result.get().is_ok()).map(&set))
+            .buffer_unordered(REGION_DEPTH);
+        while let Some(stored) = running.next().await {
+            result.set(result.get().and(stored));
+        }
+        result.get().map_err(|error: IoError| DiskFault {
+            disk: format!("of pool {}", self.name),
+            operation: "write of checksums",
+            source: error.into(),
+        })
+    }
+
+    pub(super) fn units_of(&self, run: &ExtentRun) -> Range<u64> {
+        let units = self.shared.extent_bytes / UNIT_BYTES;
+        let first = u64::from(run.disk) * DISK_UNITS + run.first * units;
+        first..first + u64::from(run.extents) * units
+    }
+
+    /// Chunks of the extent with a volume's byte.
+    pub(super) fn chunks_at(&self, id: VolumeId, offset: u64) -> Option<Chunks> {
+        Some(self.state.borrow().volumes.get(&id)?.data()?.map.get(offset / self.shared.extent_bytes).0)
+    }
+
+    /// Physical unit of a byte of that extent, if it is mapped.
+    pub(super) fn unit_at(&self, chunks: &Chunks, offset: u64) -> Option<u64> {
+        let units = self.shared.extent_bytes / UNIT_BYTES;
+        let (unit, of_chunk) = (offset / UNIT_BYTES % units, units / CHUNKS as u64);
+        let chunk = length(unit / of_chunk);
+        let address = chunks.get(chunk).filter(|_| chunks.holes(chunk) & 1 << (unit % of_chunk) == 0)?;
+        Some(self.shared.first_unit(address) + unit)
+    }
+
+    /// Space of a family's recording volumes in their first leaf from `extent` on, and the extent after it.
+    /// All are taken in one step, because a new snapshot may get data that its origin then drops.
+    fn next_unchecked(&self, family: VolumeId, extent: u64) -> Option<(u64, Vec<ExtentRun>)> {
+        let mut state = self.state.borrow_mut();
+        let leaves: Vec<_> = state.recording(family).filter_map(|data| data.map.leaf_from(extent)).collect();
+        let first = leaves.iter().map(|(first, _)| *first).min()?;
+        let mut addresses = BTreeSet::new();
+        for (_, leaf) in leaves.iter().filter(|(at, _)| *at == first) {
+            leaf.mapped().for_each(|(_, chunks)| addresses.extend(chunks.addresses()));
+        }
+        Some((first + LEAF_EXTENTS as u64, runs_of(addresses.into_iter().collect())))
+    }
+}

@@ -1,0 +1,222 @@
+//! Verifier: the access of scrubs and repairs to the checksums of a volume.
+
+use std::cell::RefCell;
+use std::fmt;
+use std::ops::Range;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use basalt_bdev::IoError;
+use basalt_dma::Buffer;
+use basalt_reactor::Handle;
+use basalt_replica_wire::{PageCheck, Suspects};
+
+use super::SlowPath;
+use crate::checksums::checker::Checker;
+use crate::checksums::{aligned_parts, length, zeroes_crc};
+use crate::layout::{PAGE_BYTES, UNIT_BYTES};
+use crate::metadata_client::{MetadataRequest, MetadataResponse, SuspectRuns, TableRequest};
+use crate::split_payload::SplitPayload;
+use crate::volume_shared::{Lookup, VolumeShared};
+
+/// Most offsets in a [`Census`].
+const OFFSETS_MAX: usize = 16;
+
+/// Verifier of a volume on one reactor. Cheap to clone.
+///
+/// Ranges are bytes of the volume in whole pages of 4 KiB. Each method fails like a request: with
+/// [`IoError::Fenced`] after the next fence, and with [`IoError::Unsupported`] without checksums. It runs to
+/// its end even if its future is dropped.
+#[derive(Clone)]
+pub struct Verifier(Rc<SlowPath>);
+
+/// Suspects of a whole volume.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Census {
+    /// Pages without a trusted checksum.
+    pub unverified: u64,
+    /// Pages that read as a media error.
+    pub bad: u64,
+    /// Offsets of the first 16 of them.
+    pub bad_offsets: Vec<u64>,
+}
+
+impl Verifier {
+    /// Longest range.
+    pub const BYTES_MAX: u64 = 1 << 20;
+
+    pub(crate) fn new(volume: &Arc<VolumeShared>, handle: &Handle, fence_count: u64) -> Self {
+        let in_flight = Rc::new(RefCell::new(volume.pool.grace_periods.register()));
+        Self(Rc::new(SlowPath::new(Rc::new(Checker::new(volume, handle)), in_flight, fence_count)))
+    }
+
+    /// Reads and checks pages. One that matches an untrusted checksum is trusted from then on.
+    pub async fn verify(&self, range: Range<u64>) -> Result<Vec<PageCheck>, IoError> {
+        let checks = vec![PageCheck::Verified(zeroes_crc()); self.pages(&range)?];
+        self.fold(range, checks, async |checker, checks, pages, units| {
+            checks[pages].copy_from_slice(&checker.verify(units).await?);
+            Ok(())
+        })
+        .await
+    }
+
+    /// Trusts each unverified page whose content still has the given CRC, and returns their number.
+    pub async fn adopt(&self, offset: u64, crcs: &[Option<u32>]) -> Result<u64, IoError> {
+        let (range, crcs) = (offset..offset.saturating_add(crcs.len() as u64 * UNIT_BYTES), crcs.to_vec());
+        self.fold(range, 0, async move |checker, adopted, pages, mut units| {
+            for run in crcs[pages].chunk_by(|one, next| one.is_some() == next.is_some()) {
+                if run[0].is_some() {
+                    *adopted += checker.adopt(units.start, run).await?;
+                }
+                units.start += run.len() as u64;
+            }
+            Ok(())
+        })
+        .await
+    }
+
+    /// Writes poison, which reads as a media error until it is overwritten.
+    pub async fn poison(&self, range: Range<u64>) -> Result<(), IoError> {
+        let (mut poison, slow) = (Buffer::zeroed(self.pages(&range)? * PAGE_BYTES), Rc::clone(&self.0));
+        if slow.volume.info.read_only() {
+            return Err(IoError::ReadOnly);
+        }
+        slow.checker.checksums().poison(&mut poison);
+        let write = async move {
+            let mut payload = SplitPayload::of(poison.into());
+            for blocks in aligned_parts(slow.blocks_of(&range), slow.volume.chunk_blocks()) {
+                slow.write(blocks, &mut payload, false).await?;
+            }
+            Ok(())
+        };
+        self.0.handle.spawn(write).await
+    }
+
+    /// Overwrites mapped pages of a snapshot in place and durably, also for the volumes that share them.
+    pub async fn replace(&self, offset: u64, data: &[u8]) -> Result<(), IoError> {
+        let (range, data) = (offset..offset.saturating_add(data.len() as u64), data.to_vec());
+        let pages = self.pages(&range)?;
+        if !self.0.volume.is_snapshot {
+            return Err(IoError::Unsupported);
+        }
+        let unmapped = self.fold(range, pages, async move |checker, left, pages, units| {
+            *left -= pages.len();
+            for (page, unit) in pages.zip(units) {
+                checker.overwrite(unit, Buffer::copy_of(&data[page * PAGE_BYTES..][..PAGE_BYTES])).await?;
+            }
+            Ok(())
+        });
+        if unmapped.await? == 0 { Ok(()) } else { Err(IoError::Unsupported) }
+    }
+
+    /// Reads pages, with poison in place of corrupt ones. It stays poison when it is written to this pool.
+    pub async fn salvage(&self, range: Range<u64>) -> Result<Buffer, IoError> {
+        let data = Buffer::zeroed(self.pages(&range)? * PAGE_BYTES);
+        self.fold(range, data, async |checker, data, pages, units| {
+            data[pages.start * PAGE_BYTES..pages.end * PAGE_BYTES]
+                .copy_from_slice(&checker.salvage(units, 0).await?.0);
+            Ok(())
+        })
+        .await
+    }
+
+    /// True if one of these whole sectors is poison.
+    #[must_use]
+    pub fn is_poison(&self, sectors: &[u8]) -> bool {
+        self.0.checker.checksums().poisoned(sectors) > 0
+    }
+
+    /// Returns the next pages that are unverified or known to be bad, with bounded work.
+    pub async fn suspects(&self, from: u64) -> Result<Suspects, IoError> {
+        let SuspectRuns { runs, next } = self.suspect_runs(from).await?;
+        Ok(Suspects { ranges: runs.into_iter().map(|(run, _)| run).collect(), next })
+    }
+
+    /// Counts all suspects.
+    pub async fn census(&self) -> Result<Census, IoError> {
+        let (mut census, mut from) = (Census::default(), 0);
+        while from < self.0.volume.info.bytes() {
+            let SuspectRuns { runs, next } = self.suspect_runs(from).await?;
+            for (run, is_bad) in runs {
+                let pages = (run.end - run.start) / UNIT_BYTES;
+                if is_bad {
+                    census.bad += pages;
+                    census
+                        .bad_offsets
+                        .extend(run.step_by(PAGE_BYTES).take(OFFSETS_MAX - census.bad_offsets.len()));
+                } else {
+                    census.unverified += pages;
+                }
+            }
+            from = next;
+            self.0.handle.yield_now().await;
+        }
+        Ok(census)
+    }
+
+    async fn suspect_runs(&self, from: u64) -> Result<SuspectRuns, IoError> {
+        self.pages(&(from..from))?;
+        match self.0.checker.call(TableRequest::Suspects { from }).await? {
+            MetadataResponse::Suspects(runs) => Ok(runs),
+            _ => Err(IoError::Aborted),
+        }
+    }
+
+    /// Checks a range, and returns the number of its pages.
+    fn pages(&self, range: &Range<u64>) -> Result<usize, IoError> {
+        self.0.check()?;
+        match range.end.checked_sub(range.start) {
+            _ if !self.0.volume.checksums.checks() => Err(IoError::Unsupported),
+            _ if range.end > self.0.volume.info.bytes() => Err(IoError::OutOfRange),
+            Some(bytes) if bytes > Self::BYTES_MAX => Err(IoError::TooLarge),
+            Some(bytes) if (range.start | bytes).is_multiple_of(UNIT_BYTES) => Ok(length(bytes / UNIT_BYTES)),
+            _ => Err(IoError::Malformed),
+        }
+    }
+
+    /// Calls `step` in a task for each mapped run of a range, with its pages in the range and its units.
+    async fn fold<T: 'static>(
+        &self,
+        range: Range<u64>,
+        mut value: T,
+        step: impl AsyncFn(&Checker, &mut T, Range<usize>, Range<u64>) -> Result<(), IoError> + 'static,
+    ) -> Result<T, IoError> {
+        self.pages(&range)?;
+        let (slow, all) = (Rc::clone(&self.0), self.0.blocks_of(&range));
+        let walk = async move {
+            let (mut at, unit_blocks) = (all.start, slow.volume.unit_blocks());
+            while at < all.end {
+                let _begun = slow.begin()?;
+                match slow.volume.lookup(at, all.end - at, false) {
+                    Lookup::Mapped { disk, lba, blocks } => {
+                        let (unit, count) =
+                            (slow.volume.pool.position(disk, lba) / UNIT_BYTES, blocks / unit_blocks);
+                        let page = length((at - all.start) / unit_blocks);
+                        step(&slow.checker, &mut value, page..page + length(count), unit..unit + count)
+                            .await?;
+                        at += blocks;
+                    }
+                    Lookup::Unmapped { blocks } | Lookup::NeedsGrant { blocks } => at += blocks,
+                    Lookup::NotCached { extent } => {
+                        drop(slow.call(MetadataRequest::LoadExtents { extent }).await?)
+                    }
+                }
+            }
+            Ok(value)
+        };
+        self.0.handle.spawn(walk).await
+    }
+}
+
+impl SlowPath {
+    fn blocks_of(&self, bytes: &Range<u64>) -> Range<u64> {
+        let block = self.volume.pool.block;
+        block.blocks_in(bytes.start).0..block.blocks_in(bytes.end).0
+    }
+}
+
+impl fmt::Debug for Verifier {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Verifier").field(&self.0.volume).finish()
+    }
+}
