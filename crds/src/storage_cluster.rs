@@ -219,6 +219,15 @@ pub struct Daemon {
     /// True if `pin` holds only for cores that the daemon has to itself. The chart's `pin: auto` sets both.
     #[serde(default, skip_serializing_if = "is_default")]
     pub exclusive_only: bool,
+    /// Most memory for checksums in each pool, in Mi or Gi. Absent: 256Mi. The default memory request of the
+    /// pod does not include it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("pattern" = "^[1-9][0-9]{0,5}[MG]i$"))]
+    pub checksum_memory: Option<String>,
+    /// Limit of each node's scrubs of data per second, in Mi or Gi, or "0" for no limit. Absent: 64Mi.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("pattern" = "^(0|[1-9][0-9]{0,5}[MG]i)$"))]
+    pub data_scrub_rate: Option<String>,
 }
 
 /// Controls of a rolling upgrade.

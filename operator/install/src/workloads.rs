@@ -283,6 +283,14 @@ fn daemon(spec: &StorageClusterSpec, storage: &Storage, members: &[MemberStatus]
         {"name": "BASALT_PIN_EXCLUSIVE_ONLY", "value": spec.daemon.exclusive_only.to_string()},
         {"name": "BASALT_CPU_REQUEST_MILLIS", "valueFrom": {"resourceFieldRef": {"resource": "requests.cpu", "divisor": "1m"}}},
     ]);
+    for (name, value) in [
+        ("BASALT_CHECKSUM_MEMORY", &spec.daemon.checksum_memory),
+        ("BASALT_DATA_SCRUB_RATE", &spec.daemon.data_scrub_rate),
+    ] {
+        if let (Some(value), Some(env)) = (value, pod.container["env"].as_array_mut()) {
+            env.push(json!({"name": name, "value": value}));
+        }
+    }
     pod.requests = storage.requests;
     let mut workload = pod.finish(spec, Some(Holder::Daemon(node.clone())));
     workload.manifest["spec"]["template"]["metadata"]["annotations"][REACTORS] =

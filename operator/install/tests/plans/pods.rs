@@ -178,3 +178,16 @@ fn pod_security_is_named_when_only_the_confined_pod_exists() {
     world.observed.pods.retain(|pod| pod.name_any() == "basalt-csi-controller");
     assert!(message(&world).ends_with("pod-security.kubernetes.io/enforce=privileged"));
 }
+
+#[test]
+fn settings_of_checksums_reach_daemons_as_variables_that_older_images_ignore() {
+    let mut world = World::installed();
+    let mut wanted = world.template("basaltd-a")["containers"][0].clone();
+    wanted["env"].as_array_mut().unwrap().extend([
+        json!({"name": "BASALT_CHECKSUM_MEMORY", "value": "1Gi"}),
+        json!({"name": "BASALT_DATA_SCRUB_RATE", "value": "0"}),
+    ]);
+    world.spec().daemon = parse(json!({"pin": true, "checksumMemory": "1Gi", "dataScrubRate": "0"}));
+    world.settles(Ready, "");
+    assert_eq!(world.template("basaltd-a")["containers"][0], wanted);
+}
