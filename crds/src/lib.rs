@@ -14,6 +14,7 @@ mod address;
 pub mod cache;
 mod conditions;
 pub mod firewall;
+pub mod integrity;
 mod kubernetes;
 pub mod login;
 mod manifests;

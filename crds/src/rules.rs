@@ -88,3 +88,20 @@ pub(crate) fn replace_after() -> Rule {
         "spec.replication.replaceAfter must be a positive number with w, d, h, m or s, for example 10m",
     )
 }
+
+/// Rule against turning checksums off. It asks the status, because a volume may have them by default. An
+/// unchanged `false` passes, so that the status of such an object can still be written.
+pub(crate) fn checksums_stay() -> Rule {
+    let rule = "!has(self.spec.checksums) || self.spec.checksums || !has(self.status) || \
+        !has(self.status.integrity) || (has(oldSelf.spec.checksums) && !oldSelf.spec.checksums)";
+    Rule::new(rule)
+        .message("spec.checksums cannot be turned off: create another Volume without them and copy into it")
+        .field_path(".spec.checksums")
+}
+
+/// Rule for the time between scrubs.
+pub(crate) fn scrub_interval() -> Rule {
+    Rule::new("self.matches('^(never|[1-9][0-9]*[wdhms]([0-9]+[wdhms])*)$')").message(
+        "spec.scrubInterval must be a positive number with w, d, h, m or s, for example 7d, or never",
+    )
+}

@@ -9,6 +9,7 @@ use kube::{CustomResource, KubeSchema};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::integrity::IntegrityStatus;
 use crate::volume::ReclaimPolicy;
 use crate::{Condition, rules};
 
@@ -118,6 +119,9 @@ pub struct SnapshotStatus {
     /// The pool that holds it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pool: Option<String>,
+    /// Findings of checksums and scrubs; absent without checksums. May lag by a few seconds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub integrity: Option<IntegrityStatus>,
     /// `Ready`: volumes can be restored from it. `Synced`: the control plane has accepted the spec.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[x_kube(merge_strategy = ListMerge::Map(vec!["type".into()]))]

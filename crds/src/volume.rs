@@ -12,6 +12,7 @@ use kube::{CustomResource, KubeSchema};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::integrity::IntegrityStatus;
 use crate::login::{Authentication, SealedLogin};
 use crate::replication::Replication;
 use crate::storage_node::{LABEL_KEYS, LABEL_VALUES, label_value};
@@ -37,6 +38,7 @@ use crate::{Condition, Retention, Size, rules};
     validation = Rule::new("self.metadata.name.size() <= 63").message(
         "metadata.name of a Volume has at most 63 characters: choose a shorter name"),
     validation = rules::no_shrink(),
+    validation = rules::checksums_stay(),
     validation = kept("volumeId", &rules::same_id("volumeId"),
         "spec.volumeId is immutable once the volume exists: leave it out, or create another Volume object to adopt another volume"),
     validation = kept("topology", &[
@@ -136,6 +138,19 @@ pub struct VolumeSpec {
     /// If false, the volume bypasses the caches of its pools. Absent: true. Can be changed at any time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cache: Option<bool>,
+
+    /// A checksum for each 4 KiB of data, checked at every read. Absent: true for a new volume from feature
+    /// level 16 on, and unchanged for an existing one. Can be turned on while hosts use the volume, and never
+    /// off. With `source` the default follows the snapshot, and a thin volume always inherits its checksums.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub checksums: Option<bool>,
+
+    /// Time from the end of one scrub to the start of the next, for example 24h or 30d, or `never`. Only a
+    /// volume with checksums is scrubbed. From 1m to 3650d. Absent: 7d. Can be changed at any time.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(max = 32))]
+    #[x_kube(validation = rules::scrub_interval())]
+    pub scrub_interval: Option<String>,
 
     /// Additional way to reach the volume. With every value the volume is served at all NVMe listeners of its
     /// nodes. `tcp` (default): no other. `rdma`: the condition `RdmaReady` reports whether every path has
@@ -444,6 +459,9 @@ pub struct VolumeStatus {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[x_kube(merge_strategy = ListMerge::Map(vec!["node".into(), "pool".into()]))]
     pub replicas: Vec<ReplicaStatus>,
+    /// Findings of checksums and scrubs; absent without checksums. May lag by a few seconds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub integrity: Option<IntegrityStatus>,
     /// Kubernetes nodes that have access, or may have it. An entry leaves once its node is cut off and its
     /// I/O has drained.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

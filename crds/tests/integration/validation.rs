@@ -629,3 +629,28 @@ fn a_cache_has_its_own_disks_under_the_kernel() {
         refused::<StorageNode>(&with("kernel", "/fast", percent), None, "dirtyLimitPercent");
     }
 }
+
+#[test]
+fn checksums_are_turned_on_and_never_off() {
+    let absent = json!({ "size": "2Gi" });
+    let [on, off] = [true, false].map(|value| json!({ "size": "2Gi", "checksums": value }));
+    let summed = |spec: &Value| created(volume(spec.clone()), json!({ "integrity": { "lostBlocks": 0 } }));
+    for old in [&absent, &on] {
+        refused::<Volume>(&summed(&off), Some(&summed(old)), "cannot be turned off");
+        accepted::<Volume>(&placed(off.clone()), Some(&placed(old.clone())));
+    }
+    for (new, old) in [(&on, &off), (&absent, &on), (&off, &off)] {
+        accepted::<Volume>(&summed(new), Some(&summed(old)));
+    }
+}
+
+#[test]
+fn scrub_intervals() {
+    let every = |interval: &str| volume(json!({ "size": "1Gi", "scrubInterval": interval }));
+    for interval in ["7d", "1d12h", "never"] {
+        accepted::<Volume>(&every(interval), None);
+    }
+    for interval in ["7", "0", "0s", "weekly", ""] {
+        refused::<Volume>(&every(interval), None, "for example 7d, or never");
+    }
+}

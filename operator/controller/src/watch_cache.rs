@@ -256,6 +256,8 @@ mod tests {
             attachments: basalt_model::Attachments::default(),
             blank: false,
             claim_record: None,
+            scrub_request: None,
+            integrity: None,
             replication: None,
             created_at: Timestamp(0),
             created: Revision(1),

@@ -108,6 +108,10 @@ impl VolumeSettings {
         });
         let topology = json!({"node": selector.node, "pool": selector.pool, "poolLabels": selector.labels});
         let has_topology = selector.node.is_some() || selector.pool.is_some() || !selector.labels.is_empty();
+        let scrub_interval = spec.scrub_interval.map(|seconds| match seconds {
+            0 => "never".to_owned(),
+            _ => format!("{seconds}s"),
+        });
         let mut annotations = json!(self.annotations);
         annotations[OWNER_UID_ANNOTATION] = json!(volume.uid);
         let object: crds::Volume = parse(json!({
@@ -120,6 +124,8 @@ impl VolumeSettings {
                 "encrypted": spec.encrypted,
                 "readOnly": spec.read_only,
                 "cache": spec.uncached.then_some(false),
+                "checksums": spec.checksums,
+                "scrubInterval": scrub_interval,
                 "transport": if spec.iscsi { "iscsi" } else { "tcp" },
                 "topology": has_topology.then_some(topology),
                 "preferredNode": selector.preferred,

@@ -28,7 +28,7 @@ pub(crate) trait ResourceStatus: Clone + Default + PartialEq {
     fn was_recorded(&self) -> bool;
 
     /// Returns events for changes outside of the conditions.
-    fn other_events(&self, _old: &Self) -> Vec<Event> {
+    fn other_events(&self, _name: &str, _old: &Self) -> Vec<Event> {
         Vec::new()
     }
 }

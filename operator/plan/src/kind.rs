@@ -108,7 +108,7 @@ impl<K: Kind> Pass<'_, K> {
         };
         let old = self.object.status();
         let mut events = events::of_transition(old.map_or(&[], |old| old.conditions()), status.conditions());
-        events.extend(old.into_iter().flat_map(|old| status.other_events(old)));
+        events.extend(status.other_events(self.facts.name, old.unwrap_or(&K::Status::default())));
         // Nobody would read the status of an object that is about to go away.
         let status = Some(status).filter(|status| finalizer != Finalizer::Remove && Some(status) != old);
         Plan { finalizer, intent: None, events, status, requeue }

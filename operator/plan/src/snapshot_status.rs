@@ -12,6 +12,7 @@ use crate::intent::Rejection;
 use crate::kind::Pass;
 use crate::ownership_reasons::note_earlier_data;
 use crate::snapshot::Situation;
+use crate::{Event, integrity, integrity_status};
 
 impl ResourceStatus for SnapshotStatus {
     type Phase = SnapshotPhase;
@@ -31,6 +32,10 @@ impl ResourceStatus for SnapshotStatus {
 
     fn was_recorded(&self) -> bool {
         self.snapshot_id.is_some()
+    }
+
+    fn other_events(&self, name: &str, old: &Self) -> Vec<Event> {
+        integrity::events(&format!("snapshot {name}"), old.integrity.as_ref(), self.integrity.as_ref())
     }
 }
 
@@ -82,6 +87,7 @@ impl Draft<'_, SnapshotStatus> {
         status.taken_at = taken_at.map(|at| at.to_string());
         status.node = Some(present.placement.node.to_string());
         status.pool = Some(present.placement.pool.to_string());
+        status.integrity = present.integrity.as_ref().map(integrity_status);
         let node = &present.placement.node;
         let (phase, reason, message) = match &present.state {
             VolumeState::Creating => {

@@ -91,6 +91,9 @@ pub enum InvalidSpec {
     /// A time until replacement.
     #[error("spec.replication.replaceAfter: {0}")]
     ReplaceAfter(InvalidTime),
+    /// A time between scrubs.
+    #[error("spec.scrubInterval: {0:?} is not a time between scrubs: write one such as 24h or 7d, or never")]
+    ScrubInterval(String),
     /// A volume id.
     #[error("spec.volumeId: {value:?} is not a UUID")]
     VolumeId {
@@ -169,16 +172,29 @@ pub fn volume_spec(spec: &VolumeSpec) -> Result<model::VolumeSpec, InvalidSpec> 
             .as_ref()
             .map(|source| named("spec.source.snapshot", SnapshotName::new(source.snapshot.as_str())))
             .transpose()?,
-        ..model::VolumeSpec::default().with_policy(volume_policy(spec))
+        // A policy cannot tell an absent value from false.
+        checksums: spec.checksums,
+        ..model::VolumeSpec::default().with_policy(volume_policy(spec)?)
     })
 }
 
 /// Settings of a `Volume` that its nodes act on.
-fn volume_policy(spec: &VolumeSpec) -> model::VolumePolicy {
-    model::VolumePolicy {
+fn volume_policy(spec: &VolumeSpec) -> Result<model::VolumePolicy, InvalidSpec> {
+    Ok(model::VolumePolicy {
         read_only: spec.read_only,
         iscsi: spec.transport == basalt_crds::volume::Transport::Iscsi,
         uncached: spec.cache == Some(false),
+        checksums: spec.checksums == Some(true),
+        scrub_interval: spec.scrub_interval.as_deref().map(scrub_seconds).transpose()?,
+        scrub_request: None,
+    })
+}
+
+fn scrub_seconds(text: &str) -> Result<u64, InvalidSpec> {
+    match text.parse() {
+        _ if text == "never" => Ok(0),
+        Ok(model::RunningTime(ms @ 1..)) => Ok(ms / 1000),
+        _ => Err(InvalidSpec::ScrubInterval(text.to_owned())),
     }
 }
 

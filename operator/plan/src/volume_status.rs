@@ -13,7 +13,7 @@ use crate::intent::Rejection;
 use crate::kind::Pass;
 use crate::ownership_reasons::note_earlier_data;
 use crate::volume::Situation;
-use crate::{Event, iscsi, proofs, rdma, replicas, sockets};
+use crate::{Event, integrity, integrity_status, iscsi, proofs, rdma, replicas, sockets};
 
 /// Reason that a node reports for a volume whose pool is read-only.
 const POOL_READ_ONLY: &str = "PoolReadOnly";
@@ -62,8 +62,10 @@ impl ResourceStatus for VolumeStatus {
         self.volume_id.is_some()
     }
 
-    fn other_events(&self, old: &Self) -> Vec<Event> {
-        replicas::events(old, self)
+    fn other_events(&self, name: &str, old: &Self) -> Vec<Event> {
+        let findings =
+            integrity::events(&format!("volume {name}"), old.integrity.as_ref(), self.integrity.as_ref());
+        [replicas::events(old, self), findings].concat()
     }
 }
 
@@ -203,6 +205,7 @@ impl Draft<'_, VolumeStatus> {
         let optimized = self.status.paths.iter().find(|path| path.ana_state == AnaState::Optimized);
         self.status.target_node = optimized.map(|path| path.node.clone());
         replicas::observe(present, &mut self.status, &mut self.conditions);
+        self.status.integrity = present.integrity.as_ref().map(integrity_status);
         self.access(present);
         self.transport(object, present, attachments);
     }

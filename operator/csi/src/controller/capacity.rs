@@ -8,6 +8,7 @@ use basalt_crds::StorageNode;
 use basalt_crds::cache::Cache;
 use basalt_crds::storage_node::{Pool, PoolState, PoolStatus};
 use basalt_crds::volume::Topology;
+use basalt_desired::checksum_table_bytes;
 use basalt_model::{Bytes, Claim, OverProvisioning, Room};
 use kube::Api;
 use kube::api::ListParams;
@@ -36,7 +37,7 @@ pub(super) async fn get(
     let pools = |node| {
         eligible_pools(node, &parameters.topology)
             .filter(|(pool, _)| replicas > 1 || !pool.cache.as_ref().is_some_and(Cache::bars_single_replicas))
-            .map(|(pool, status)| free(pool, status, thin))
+            .map(|(pool, status)| free(pool, status, thin, parameters.checksums.unwrap_or(true)))
             .collect()
     };
     let nodes: Vec<Vec<u64>> = nodes.iter().map(pools).collect();
@@ -83,22 +84,40 @@ fn eligible_pools<'a>(
 }
 
 /// Returns the size of the largest volume that the pool would take.
-fn free(pool: &Pool, status: &PoolStatus, thin: bool) -> u64 {
+fn free(pool: &Pool, status: &PoolStatus, thin: bool, checksums: bool) -> u64 {
     let [capacity, used, guaranteed, provisioned] =
         [&status.capacity, &status.used, &status.committed, &status.provisioned]
             .map(|quantity| Bytes(bytes(quantity.as_ref())));
     // A status does not say how much of the guaranteed space is taken. Thick volumes take theirs at creation.
-    let claim =
-        Claim { guaranteed, promised: Bytes(provisioned.0.saturating_sub(guaranteed.0)), held: guaranteed };
+    let claim = Claim {
+        guaranteed,
+        promised: Bytes(provisioned.0.saturating_sub(guaranteed.0)),
+        held: guaranteed,
+        checksummed: 0,
+    };
     let over = pool.over_provisioning_percent.map(|percent| OverProvisioning(percent.unsigned_abs()));
-    let room = Room::of(capacity, used, over.unwrap_or_default(), claim);
+    let mut room = Room::of(capacity, used, over.unwrap_or_default(), claim);
+    if checksums {
+        // The reported use leaves the table out.
+        let table = checksum_table_bytes(capacity.0, pool.allocation_unit.bytes(), pool.disks.len() as u64);
+        room.written.0 = room.written.0.saturating_add(table);
+    }
     let free = if thin { room.for_promise() } else { room.for_guarantee() };
     free.0 / MIB * MIB
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::{from_value, json};
+
     use super::*;
+
+    #[test]
+    fn the_largest_thick_volume_leaves_room_for_its_checksums() {
+        let pool = from_value(json!({"name": "p", "disks": ["/a"]})).unwrap();
+        let status = from_value(json!({"name": "p", "state": "Online", "capacity": "1Gi"})).unwrap();
+        assert_eq!([false, true].map(|checksums| free(&pool, &status, false, checksums) / MIB), [1024, 1022]);
+    }
 
     #[test]
     fn one_large_node_makes_no_room_for_replicas() {

@@ -184,6 +184,8 @@ impl CreateRequest {
             "thin": thin.unwrap_or(defaults.thin),
             "encrypted": self.parameters.encrypted,
             "cache": self.parameters.cache,
+            "checksums": self.parameters.checksums,
+            "scrubInterval": self.parameters.scrub_interval,
             "replicas": self.parameters.replicas_or(defaults.replicas),
             "replication": (*replication != Replication::default()).then_some(replication),
             "topology": (*topology != Topology::default()).then_some(topology),

@@ -19,13 +19,15 @@ pub(super) const ATTACH_ANNOTATION: &str = "basalt.storage/attach";
 /// Annotation of a `Volume` whose class requires authentication.
 pub(super) const AUTHENTICATION_ANNOTATION: &str = "basalt.storage/authentication";
 /// All parameters.
-const NAMES: [&str; 16] = [
+const NAMES: [&str; 18] = [
     ATTACH,
     AUTHENTICATION,
     TRANSPORT,
     "thin",
     "encrypted",
     "cache",
+    "checksums",
+    "scrubInterval",
     "pool",
     "poolLabels",
     "node",
@@ -47,6 +49,8 @@ pub(super) struct Parameters {
     pub(super) thin: Option<bool>,
     pub(super) encrypted: bool,
     pub(super) cache: Option<bool>,
+    pub(super) checksums: Option<bool>,
+    pub(super) scrub_interval: Option<String>,
     pub(super) replicas: Option<u8>,
     pub(super) replication: Replication,
     pub(super) topology: Topology,
@@ -83,6 +87,8 @@ impl Parameters {
         self.thin.is_none_or(|thin| thin == volume.spec.thin)
             && self.encrypted == volume.spec.encrypted
             && self.cache.unwrap_or(true) == volume.spec.cache.unwrap_or(true)
+            && self.checksums.is_none_or(|asked| Some(asked) == volume.spec.checksums)
+            && (self.scrub_interval.is_none() || self.scrub_interval == volume.spec.scrub_interval)
             && self.replicas.is_none_or(|count| i32::from(count) == volume.spec.replicas)
             && self.replication == volume.spec.replication.clone().unwrap_or_default()
             && self.topology == volume.spec.topology.clone().unwrap_or_default()
@@ -98,6 +104,13 @@ impl Parameters {
             "thin" => self.thin = Some(value.parse().map_err(|_| "write \"true\" or \"false\"")?),
             "encrypted" => self.encrypted = value.parse().map_err(|_| "write \"true\" or \"false\"")?,
             "cache" => self.cache = Some(value.parse().map_err(|_| "write \"true\" or \"false\"")?),
+            "checksums" => self.checksums = Some(value.parse().map_err(|_| "write \"true\" or \"false\"")?),
+            "scrubInterval" => {
+                if value != "never" && !value.parse::<RunningTime>().is_ok_and(|time| time.0 > 0) {
+                    return Err("write a time such as 24h or 7d, or never".to_owned());
+                }
+                self.scrub_interval = Some(value.to_owned());
+            }
             "replicas" => {
                 let count = value.parse().ok().filter(|count| REPLICAS.contains(count));
                 self.replicas = Some(count.ok_or("write \"1\", \"2\" or \"3\"")?);
@@ -171,6 +184,7 @@ mod tests {
             "zone": "z", "trashRetention": "0", "csi.storage.k8s.io/pvc/name": "data",
             "replicas": "1", "spreadLabel": "rack", "rebuildBandwidth": "50Mi", "replaceAfter": "1h",
             "followPod": "true", "authentication": "tls", "cache": "false",
+            "checksums": "true", "scrubInterval": "never",
         });
         for name in NAMES {
             assert!(all[name].is_string(), "{name}");
@@ -184,6 +198,8 @@ mod tests {
         let expected = Parameters {
             encrypted: true,
             cache: Some(false),
+            checksums: Some(true),
+            scrub_interval: Some("never".to_owned()),
             attach: Attach::Ublk,
             authentication: Some("tls".to_owned()),
             thin: Some(true),
@@ -231,6 +247,8 @@ mod tests {
             ("replicas", "4", "or \"3\""),
             ("rebuildBandwidth", "9MB/s", "100Mi"),
             ("replaceAfter", "10", "10m"),
+            ("checksums", "on", "\"true\" or \"false\""),
+            ("scrubInterval", "0", "7d, or never"),
             ("attach", "nbd", "nvme-tcp"),
             ("authentication", "true", "auto, required or tls"),
             ("transport", "iSER", "tcp or iscsi"),

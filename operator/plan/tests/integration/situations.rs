@@ -1,6 +1,7 @@
 //! Texts that users read in each situation.
 
 mod attachments;
+mod integrity;
 mod proofs;
 mod replicas;
 mod transports;
@@ -118,7 +119,7 @@ fn a_refused_growth_holds_no_other_change_back() {
     let asked = basalt_plan::volume_spec(&world.volumes["v"].spec).unwrap();
     let has = &world.control.state.volumes().values().next().unwrap().spec;
     assert_eq!(has.size.0, 1 << 30);
-    assert_eq!(*has, basalt_model::VolumeSpec { size: has.size, ..asked });
+    assert_eq!(*has, basalt_model::VolumeSpec { size: has.size, checksums: Some(true), ..asked });
     assert_eq!(condition(&volume(&world).conditions, "Synced").1, "NoRoom");
 }
 

@@ -236,6 +236,7 @@ fn daemon_works(held: &mut Held, name: &NodeName) {
                 allocated: (!volume.thin).then_some(Bytes(volume.size)),
                 shortfall: None,
                 refused_host: None,
+                integrity: None,
                 replica: None,
                 attached_revision: volume.attached.revision.map(basalt_model::Revision),
                 paths: vec![path.clone()],

@@ -61,6 +61,8 @@ pub(crate) struct Control {
     pub(crate) rebuilt_percent: u8,
     /// The host that volumes have refused last.
     pub(crate) refused_host: Option<String>,
+    /// Report about every volume and snapshot that has checksums.
+    pub(crate) integrity: Option<basalt_desired::IntegrityReport>,
     /// Revision of attachments that the nodes keep until they get a higher one.
     pub(crate) remembered: Option<basalt_model::Revision>,
     /// Change of what every daemon reports of its node.
@@ -511,6 +513,7 @@ impl Control {
             proofs: Default::default(),
             machine: |_| {},
             refused_host: None,
+            integrity: None,
             remembered: None,
         };
         control.apply(None, Body::Bootstrap { cluster: ClusterId::from_random(seed.into()) }).unwrap();
@@ -634,6 +637,7 @@ impl Control {
                 allocated: (!volume.thin).then_some(Bytes(volume.size)),
                 shortfall: self.shortfall.clone(),
                 refused_host: self.refused_host.clone(),
+                integrity: self.integrity.clone().filter(|_| volume.policy.checksums),
                 attached_revision: volume.attached.revision.map(basalt_model::Revision).max(self.remembered),
                 rdma_paths: node_seen
                     .rdma_endpoints
