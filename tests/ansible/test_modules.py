@@ -93,6 +93,14 @@ def test_a_volume_grows_and_never_shrinks_or_loses_replicas_by_surprise(cluster)
     assert converge(cluster, "volume", name="v", volume_id=entry["id"])["volume"]["nqn"] == grown["nqn"]
 
 
+def test_a_volume_gains_checksums_and_keeps_them(cluster):
+    assert not converge(cluster, "volume", name="sums", size="1Mi", checksums=False)["volume"]["checksums"]
+    changed = converge(cluster, "volume", name="sums", checksums=True, scrub_interval="36h")["volume"]
+    assert (changed["checksums"], changed["scrubIntervalSeconds"]) == (True, 36 * 3600)
+    assert not call(cluster, "volume", name="sums", size="1Mi")["changed"]
+    assert "checksums" in failure(cluster, "volume", name="sums", checksums=False)
+
+
 def test_a_snapshot_is_taken_once_and_only_for_its_volume(cluster):
     cluster.ask("create", "volume", "source", "--size=1Mi", "--wait")
     assert converge(cluster, "snapshot", name="s", volume="source")["snapshot"]["phase"] == "Ready"

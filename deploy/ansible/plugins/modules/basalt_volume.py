@@ -44,6 +44,14 @@ options:
   cache:
     description: Whether the caches of its pools are used. A new volume uses them.
     type: bool
+  checksums:
+    description:
+      - Whether the data has checksums. A new volume has them from feature level 16 on.
+      - An existing volume gains them while it is in use. They cannot be turned off.
+    type: bool
+  scrub_interval:
+    description: Time between scrubs of a volume with checksums, such as V(30d), or V(never). At first V(7d).
+    type: str
   read_only:
     description: Whether writes are refused.
     type: bool
@@ -170,6 +178,8 @@ ARGUMENTS: dict[str, Json] = {
     "allow_removal": {"type": "bool", "default": False},
     "thin": {"type": "bool"},
     "cache": {"type": "bool"},
+    "checksums": {"type": "bool"},
+    "scrub_interval": {"type": "str"},
     "read_only": {"type": "bool"},
     "allowed_hosts": {"type": "list", "elements": "str"},
     "allowed_hosts_mode": {"type": "str", "default": "exact", "choices": ["exact", "add", "remove"]},
@@ -200,7 +210,7 @@ def specification(options: Json) -> Json:
     }
     return {
         **fields(options, "size", "replicas", "thin", "cache", "read_only", "transport"),
-        **fields(options, "volume_id", "preferred_node", "reclaim_policy"),
+        **fields(options, "volume_id", "preferred_node", "reclaim_policy", "checksums", "scrub_interval"),
         **{key: value for key, value in nested.items() if value},
     }
 
