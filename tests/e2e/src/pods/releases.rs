@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use basalt_model::FeatureLevel;
 use basalt_wait::pause;
 use serde_json::Value;
@@ -64,12 +64,30 @@ pub fn round_trip(pods: &Pods) -> Result<[Pauses; 3]> {
     let last = roll_out("upgrade that raises the level", &UPGRADE, VERSION, FeatureLevel::SUPPORTED.0)?;
     from_trial.verify()?;
     from_rollback.verify()?;
+    for (name, writer) in [("single", &single), ("mirrored", &replicated)] {
+        add_checksums(pods, &Claim::new(name))?;
+        writer.verify()?;
+    }
     // The new driver detaches and attaches what the old one has attached, through the old initiator.
     for writer in [single, replicated] {
         writer.stop()?;
         writer.resume()?;
     }
     Ok([trial, back, last])
+}
+
+/// Asks for checksums on a volume of the previous release, and waits until all its blocks have one.
+fn add_checksums(pods: &Pods, claim: &Claim) -> Result<()> {
+    let volume = claim.volume(pods)?;
+    ensure!(volume["status"]["integrity"].is_null(), "the upgrade has added checksums: {volume}");
+    let name = volume["metadata"]["name"].as_str().context("no name")?;
+    pods.kubectl(&["patch", "bv", name, "--type=merge", r#"--patch={"spec":{"checksums":true}}"#])?;
+    wait_until("all blocks have checksums", || {
+        let integrity = &claim.volume(pods)?["status"]["integrity"];
+        let is_verified = integrity["state"] == "Verified";
+        ensure!(is_verified && integrity["foundBlocks"] == 0, "{integrity}");
+        Ok(())
+    })
 }
 
 /// Starts a writer whose volume lasts for an hour, and waits until all its replicas are in sync.

@@ -360,6 +360,8 @@ fn every_process_has_metrics_as_prometheus_wants_them(targets: &Path) {
 fn use_while_watched(cluster: &Cluster, prometheus: &Prometheus) -> String {
     cluster.apply(&(volume("watched", "64Mi") + "  replicas: 2\n")).unwrap();
     let object = online(cluster, "watched");
+    // One panel is empty until the first scrub.
+    cluster.basalt(&["volume", "scrub", "watched", "--wait"]).unwrap();
     let id = object["status"]["volumeId"].as_str().unwrap();
     let counted = format!("basalt_volume_io_operations_total{{volume_id=\"{id}\"}}");
     // The standby shows the counters too. A rate needs a sample of the target's from before the use.

@@ -3,11 +3,13 @@
 //! Words choose scenarios by name; `--ignored` chooses the nightly ones.
 
 mod balance;
+mod blocks;
 mod cache;
 mod copies;
 mod links;
 mod linux;
 mod recovery;
+mod rot;
 mod storms;
 
 use std::path::Path;
@@ -32,6 +34,12 @@ const SCENARIOS: &[(&str, Scenario<Fabric>)] = &[
     ("a_rebalance_outlives_the_control_plane", balance::rebalanced),
     ("nightly_a_dead_disk_is_replaced_by_naming_the_new_one", balance::replaced_disk),
     ("nightly_a_replica_behind_a_lost_cache_is_rebuilt", cache::lost),
+    ("rot_is_read_around_and_scrubbed_away", rot::repaired),
+    ("nightly_rot_of_four_kinds_under_linux_and_fio", rot::under_linux),
+    ("nightly_rot_in_a_snapshot_from_before_checksums", rot::in_snapshot),
+    ("nightly_rot_on_the_last_copy", rot::on_last_copy),
+    ("nightly_rot_is_not_reported_after_sigkill", rot::not_after_sigkill),
+    ("nightly_rot_that_goes_on_evacuates_the_disk", rot::evacuated),
     ("recovery_under_load", recovery::under_load),
     // Last, as it leaves volumes that wait for a choice.
     ("nightly_recovery_from_the_pools_alone", recovery::from_pools_alone),
