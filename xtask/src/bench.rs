@@ -56,7 +56,8 @@ enum Subject {
         arguments: Vec<String>,
     },
     /// Volumes of a real cluster of optimised programs, beside the bare disk and SPDK; `volume --idle 1000`
-    /// measures what many idle volumes cost, and `volume --busy 64` many busy ones
+    /// measures what many idle volumes cost, `volume --busy 64` many busy ones, and `volume --checksums`
+    /// checksums
     #[command(disable_help_flag = true)]
     Volume {
         /// As `basalt-bench volume --help` says: --folder, --spdk-target, --pairs, --seconds, --only, --json
@@ -107,6 +108,9 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
 }
 
 fn volume(arguments: &[String]) -> Result<()> {
+    if arguments.iter().any(|argument| argument == "--checksums") {
+        return measure(&[&["volume".to_owned()][..], arguments].concat());
+    }
     let progress = Progress::start();
     packages::ensure(&[FIO], &mut |text| progress.say(text))?;
     let names = ["basalt-bench", "basalt-control", "basaltd"];

@@ -201,6 +201,7 @@ impl Cluster {
             allocated: Some(Bytes(order.size)),
             shortfall: None,
             refused_host: None,
+            integrity: None,
             attached_revision: None,
             paths: vec![path.clone()],
             replica: replica_report(order, self.dead.as_ref().map(NodeName::as_str)),
@@ -303,6 +304,7 @@ fn create_volume(number: u32, rack: u64) -> Result<Mutation> {
         selector: Selector { labels: [("rack".to_owned(), rack.to_string())].into(), ..Selector::default() },
         reclaim: Default::default(),
         source: None,
+        checksums: Some(false),
         ..VolumeSpec::default()
     };
     let uid = format!("{number:036}");

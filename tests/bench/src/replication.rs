@@ -3,7 +3,7 @@
 mod logins;
 mod node;
 mod relay;
-mod volume;
+pub(crate) mod volume;
 
 use std::path::PathBuf;
 use std::process::Command;

@@ -2,6 +2,7 @@
 //! has another.
 
 mod busy;
+mod checksums;
 mod cluster;
 mod contender;
 mod fio;
@@ -59,12 +60,17 @@ pub(crate) struct Options {
     #[arg(long, value_name = "COUNT", conflicts_with = "idle")]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=500))]
     busy: Option<u32>,
+    /// Measure the cost of checksums instead, in the first folder and on 7 GiB of RAM: the bars are 0.9 and
+    /// 0.75. Needs no other program
+    #[arg(long, conflicts_with_all = ["idle", "busy", "spdk_target"])]
+    checksums: bool,
 }
 
 /// Results of one load.
 #[derive(Serialize)]
 struct Table {
-    folder: PathBuf,
+    /// Folder of the disks; none for RAM devices.
+    folder: Option<PathBuf>,
     name: String,
     rows: Vec<Row>,
 }
@@ -85,6 +91,9 @@ pub(crate) fn run(options: &Options, arguments: &Arguments, duration: Duration) 
         })
     };
     let folders = options.folder.iter().map(make).collect::<Result<Vec<_>>>()?;
+    if options.checksums {
+        return checksums::run(folders[0].path(), arguments, duration);
+    }
     if let Some(count) = options.idle {
         return idle::run(folders[0].path(), count, arguments.json);
     }
@@ -105,7 +114,7 @@ pub(crate) fn run(options: &Options, arguments: &Arguments, duration: Duration) 
             let contenders = contenders(options, folder.path(), replicas, &sizes)?;
             for (name, load) in loads {
                 let rows = measure(&contenders, &load, arguments.pairs)?;
-                let table = Table { folder: parent.clone(), name, rows };
+                let table = Table { folder: Some(parent.clone()), name, rows };
                 if !arguments.json {
                     print(&table);
                 }
@@ -185,7 +194,8 @@ fn reads(load: &Load) -> bool {
 }
 
 fn print(table: &Table) {
-    println!("\n{}, in {}", table.name, table.folder.display());
+    let place = table.folder.as_ref().map(|folder| format!(", in {}", folder.display()));
+    println!("\n{}{}", table.name, place.unwrap_or_default());
     println!("{:24} {:>8} {:>8} {:>7}  ratios of IOPS", "", "IOPS", "p99 us", "CPU us");
     for Row { name, figures, ratios } in &table.rows {
         let ratios = ratios.iter().map(|(other, ratio)| format!("{ratio} to {other}"));

@@ -183,6 +183,7 @@ fn thin(number: u32, size: u64) -> NewVolume {
         size,
         thin: true,
         hidden: false,
+        checksums: false,
         key: None,
     }
 }

@@ -1,4 +1,4 @@
-//! Storage node on a thread: the production agent and target on one reactor, over a RAM disk.
+//! Storage node on a thread: the production agent and target on one reactor, over one disk.
 
 use std::cell::RefCell;
 use std::num::NonZeroU64;
@@ -13,7 +13,9 @@ use basalt_bdev::BlockDevice;
 use basalt_desired::{DesiredNode, NodeReport};
 use basalt_nvmf_target::{Target, TargetOptions};
 use basalt_nvmf_tcp::{TcpTarget, TcpTargetOptions};
-use basalt_reactor::{DiskError, Handle, Polling, ReactorOptions, ReactorThread};
+use basalt_reactor::{DiskError, Handle, ReactorOptions, ReactorThread};
+
+use super::volume::Setup;
 
 thread_local! {
     /// Agent of this reactor.
@@ -23,7 +25,8 @@ thread_local! {
 pub(super) struct Node(ReactorThread);
 
 impl Node {
-    pub(super) fn start(disk: Arc<dyn BlockDevice>, core: Option<usize>, polling: Polling) -> Result<Self> {
+    pub(super) fn start(disk: Arc<dyn BlockDevice>, setup: Setup) -> Result<Self> {
+        let Setup { core, polling, checksum_memory, .. } = setup;
         let options = ReactorOptions { polling, ..Default::default() };
         let node = Self(basalt_reactor::start("node", core, options, |_| {})?);
         node.call(async move |handle| {
@@ -40,7 +43,8 @@ impl Node {
                 reporter: machine,
                 transports: None,
             };
-            let config = AgentConfig { rebuild_bandwidth: None, ..AgentConfig::default() };
+            let checksum_memory = checksum_memory.unwrap_or(basalt_lvol::CHECKSUM_MEMORY_DEFAULT);
+            let config = AgentConfig { rebuild_bandwidth: None, checksum_memory, ..AgentConfig::default() };
             AGENT.set(Some(Agent::start(&handle, config, ports).await?));
             Ok(())
         })?;

@@ -26,34 +26,59 @@ use uuid::Uuid;
 use super::node::Node;
 use crate::pool::rig::Rig;
 
-pub(super) const NQN: &str = "nqn.2026-01.storage.basalt:bench-replication";
+pub(crate) const NQN: &str = "nqn.2026-01.storage.basalt:bench-replication";
 /// Bytes of a disk beyond its replica.
 const POOL_SPARE_BYTES: u64 = 128 << 20;
 
 /// Properties of a volume and its nodes.
 #[derive(Clone, Copy)]
-pub(super) struct Setup {
-    pub(super) bytes: u64,
+pub(crate) struct Setup {
+    pub(crate) bytes: u64,
     /// Bytes from the start that hold data. The disks have no room for more.
-    pub(super) filled_bytes: u64,
+    pub(crate) filled_bytes: u64,
     /// Time that a disk takes for a request.
-    pub(super) delay: Option<Duration>,
+    pub(crate) delay: Option<Duration>,
     /// True if the links use TLS.
-    pub(super) authenticated: bool,
+    pub(crate) authenticated: bool,
     /// Core to which all nodes are pinned.
-    pub(super) core: Option<usize>,
-    pub(super) polling: Polling,
+    pub(crate) core: Option<usize>,
+    pub(crate) polling: Polling,
+    /// Memory of each pool for checksums; none for a volume without them.
+    pub(crate) checksum_memory: Option<u64>,
 }
 
 impl Setup {
     /// Full volume on nodes that do not spin, so that all of their CPU time is work.
-    pub(super) fn new(bytes: u64) -> Self {
+    pub(crate) fn new(bytes: u64) -> Self {
         let polling = Polling::Adaptive { spin: Duration::ZERO };
-        Self { bytes, filled_bytes: bytes, delay: None, authenticated: false, core: None, polling }
+        Self {
+            bytes,
+            filled_bytes: bytes,
+            delay: None,
+            authenticated: false,
+            core: None,
+            polling,
+            checksum_memory: None,
+        }
+    }
+
+    fn ram_disk(&self) -> Result<Arc<dyn BlockDevice>> {
+        let mut disk: Arc<dyn BlockDevice> = Arc::new(RamDevice::new(
+            "ram",
+            Uuid::nil(),
+            BlockSize::B512,
+            self.filled_bytes + POOL_SPARE_BYTES,
+        )?);
+        // Fresh memory stalls its first writer for milliseconds per huge page, which no disk does.
+        Rig::new()?.fill(&*disk)?;
+        if let Some(delay) = self.delay {
+            disk = Arc::new(DelayDevice::new(disk, Delays { read: delay, write: delay, flush: delay }));
+        }
+        Ok(disk)
     }
 }
 
-pub(super) struct Volume {
+pub(crate) struct Volume {
     nodes: Vec<Node>,
     /// Order of the replicas, one for each node. A single node does not get it.
     order: DesiredReplication,
@@ -69,7 +94,12 @@ impl Volume {
     }
 
     /// Serves a volume, and writes as much of it as `setup` says.
-    pub(super) fn with(replicas: u8, setup: Setup) -> Result<Self> {
+    pub(crate) fn with(replicas: u8, setup: Setup) -> Result<Self> {
+        Self::on((0..replicas).map(|_| setup.ram_disk()).collect::<Result<_>>()?, setup)
+    }
+
+    /// The same with a replica on each of these disks.
+    pub(crate) fn on(disks: Vec<Arc<dyn BlockDevice>>, setup: Setup) -> Result<Self> {
         let Setup { bytes, authenticated, .. } = setup;
         let order = DesiredReplication {
             local: ReplicaId(1),
@@ -87,11 +117,11 @@ impl Volume {
         };
         let mut volume =
             Self { nodes: Vec::new(), order, setup, revision: 1, attached: AttachedHosts::default() };
-        for id in 1..=replicas {
-            volume.add(ReplicaId(id.into()), ReplicaRole::InSync)?;
+        for (id, disk) in (1..).zip(disks) {
+            volume.add(ReplicaId(id), ReplicaRole::InSync, disk)?;
         }
         volume.create()?;
-        if replicas > 1 {
+        if volume.nodes.len() > 1 {
             volume.order.target = Some(ReplicaId(1));
             volume.send()?;
             until(&volume.nodes[0], |report| {
@@ -103,6 +133,11 @@ impl Volume {
             region: Some(setup.filled_bytes),
             ..Load::new(1, Work::Fill)
         })?;
+        if setup.checksum_memory.is_some() {
+            until(&volume.nodes[0], |report| {
+                report.volumes.first()?.integrity.as_ref()?.unverified.filter(|blocks| *blocks == 0)
+            })?;
+        }
         Ok(volume)
     }
 
@@ -115,7 +150,7 @@ impl Volume {
     }
 
     /// Address of the target.
-    pub(super) fn address(&self) -> SocketAddr {
+    pub(crate) fn address(&self) -> SocketAddr {
         self.order.replicas[0].addresses[0]
     }
 
@@ -135,7 +170,7 @@ impl Volume {
     }
 
     /// CPU time of all nodes.
-    pub(super) fn cpu_time(&self) -> Result<Duration> {
+    pub(crate) fn cpu_time(&self) -> Result<Duration> {
         self.nodes.iter().map(Node::cpu_time).sum()
     }
 
@@ -156,7 +191,7 @@ impl Volume {
         let id = ReplicaId(self.last()?.id.0 + 1);
         self.order.replicas.pop();
         self.nodes.pop();
-        self.add(id, ReplicaRole::OutOfSync)?;
+        self.add(id, ReplicaRole::OutOfSync, self.setup.ram_disk()?)?;
         self.create()
     }
 
@@ -196,19 +231,8 @@ impl Volume {
         until(&self.nodes[0], |report| (mirror(report)?.stored_version == version).then_some(()))
     }
 
-    fn add(&mut self, id: ReplicaId, role: ReplicaRole) -> Result<()> {
-        let mut disk: Arc<dyn BlockDevice> = Arc::new(RamDevice::new(
-            "ram",
-            Uuid::nil(),
-            BlockSize::B512,
-            self.setup.filled_bytes + POOL_SPARE_BYTES,
-        )?);
-        // Fresh memory stalls its first writer for milliseconds per huge page, which no disk does.
-        Rig::new()?.fill(&*disk)?;
-        if let Some(delay) = self.setup.delay {
-            disk = Arc::new(DelayDevice::new(disk, Delays { read: delay, write: delay, flush: delay }));
-        }
-        let node = Node::start(disk, self.setup.core, self.setup.polling)?;
+    fn add(&mut self, id: ReplicaId, role: ReplicaRole, disk: Arc<dyn BlockDevice>) -> Result<()> {
+        let node = Node::start(disk, self.setup)?;
         node.apply(node_order(self.revision, Vec::new()))?;
         let addresses = vec![until(&node, |report| report.endpoints.first().copied())?];
         let slot = u8::try_from(self.nodes.len())?;
@@ -237,7 +261,8 @@ impl Volume {
         for (node, replica) in self.nodes.iter().zip(&self.order.replicas).rev() {
             let order = DesiredReplication { local: replica.id, ..self.order.clone() };
             let volume = volume_order(order.served_size, (self.nodes.len() > 1).then_some(order));
-            let volume = DesiredVolume { attached: self.attached.clone(), ..volume };
+            let mut volume = DesiredVolume { attached: self.attached.clone(), ..volume };
+            volume.policy.checksums = self.setup.checksum_memory.is_some();
             node.apply(node_order(self.revision, vec![volume]))?;
         }
         Ok(())

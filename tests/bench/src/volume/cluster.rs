@@ -108,7 +108,7 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Creates thin volumes for the bench's host, and returns them in order once they are online.
+    /// Creates thin volumes without checksums, and returns them in order once they are online.
     pub(super) fn create(&self, sizes: &[u64], attached: bool) -> Result<Vec<Volume>> {
         let attachment = Attachment {
             node: "host".parse()?,
@@ -121,7 +121,13 @@ impl Cluster {
         for (number, size) in sizes.iter().enumerate() {
             let name: VolumeName = format!("volume-{number:06}").parse()?;
             let replicas = self.nodes.len().try_into()?;
-            let mut spec = VolumeSpec { size: Bytes(*size), replicas, thin: true, ..VolumeSpec::default() };
+            let mut spec = VolumeSpec {
+                size: Bytes(*size),
+                replicas,
+                thin: true,
+                checksums: Some(false),
+                ..VolumeSpec::default()
+            };
             if attached {
                 let change = AttachmentChange::next(0, [attachment.clone()].into());
                 attachments.push(Mutation::SetAttachments { name: name.clone(), uid: None, change });

@@ -14,7 +14,7 @@ use crate::subject::{Figures, Subject};
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Kind {
-    /// Default settings, and a host that may use the write cache.
+    /// Default settings but no checksums, and a host that may use the write cache.
     Basalt,
     /// The same with links in clear text.
     ClearLinks,
@@ -23,7 +23,7 @@ pub(super) enum Kind {
     /// A process for each replica.
     SpdkApart,
     Disk,
-    /// Default settings, and a host that is attached like a pod's node.
+    /// As `Basalt`, with a host that is attached like a pod's node.
     Attached,
     SynchronousDisk,
 }
