@@ -177,6 +177,10 @@ impl Job {
     #[inline]
     fn point_at_data(&mut self, namespace: &Namespace, transfers: &mut Transfers) -> Option<DataPointer> {
         let (offset, bytes) = self.data(namespace);
+        if self.step == Step::Read {
+            // The controller writes by DMA, which a buffer cannot notice.
+            self.request.payload.forget_checksums();
+        }
         if self.step != Step::ReadAndCompare
             && let Some(pointer) =
                 transfers.direct(&self.request.payload, offset..offset + bytes, &mut self.transfer)

@@ -183,10 +183,19 @@ impl CommandTable {
 
     /// Copies in-capsule data. The host never sends it again, so this falls back to the heap if the pool has
     /// no buffer. There are at most as many such buffers as the queue has entries.
-    pub(crate) fn copy_capsule(&mut self, slot: usize, data: &[u8], pool: &BufferPool) -> Buffer {
+    pub(crate) fn copy_capsule(
+        &mut self,
+        slot: usize,
+        data: &[u8],
+        memory: Option<&Buffer>,
+        pool: &BufferPool,
+    ) -> Buffer {
         match self.take_buffer(slot, data.len(), pool) {
             Some(mut buffer) => {
-                buffer.copy_from_slice(data);
+                match memory {
+                    Some(memory) => buffer.copy_with_checksums(data, memory),
+                    None => buffer.copy_from_slice(data),
+                }
                 buffer
             }
             None => Buffer::copy_of(data),

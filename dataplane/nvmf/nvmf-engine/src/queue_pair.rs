@@ -120,8 +120,23 @@ impl QueuePair {
         capsule: &[u8],
         context: &mut Context<'_, T>,
     ) -> Result<Option<CapsuleWrite>, QueueFull> {
+        self.command_in(sqe, capsule, None, context)
+    }
+
+    /// Takes a command as [`Self::command`] does. A copy of its data inherits the checksums that `memory`,
+    /// where the capsule lies, remembers from a digest.
+    ///
+    /// # Errors
+    /// [`QueueFull`]; the command is not taken.
+    pub fn command_in<T: Transport>(
+        &mut self,
+        sqe: &Sqe,
+        capsule: &[u8],
+        memory: Option<&Buffer>,
+        context: &mut Context<'_, T>,
+    ) -> Result<Option<CapsuleWrite>, QueueFull> {
         let Some(slot) = self.accept(sqe, context.transport)? else { return Ok(None) };
-        let write = self.interpret(slot, capsule, context);
+        let write = self.interpret(slot, capsule, memory, context);
         if self.queue.is_admin() {
             self.complete_events(context.transport);
         }
@@ -183,6 +198,7 @@ impl QueuePair {
         &mut self,
         slot: usize,
         capsule: &[u8],
+        memory: Option<&Buffer>,
         context: &mut Context<'_, T>,
     ) -> Option<CapsuleWrite> {
         let sqe = self.in_flight.table[slot].sqe;
@@ -202,7 +218,7 @@ impl QueuePair {
                 Some((_, data)) => self.interpret_data(slot, data, context),
                 None => self.in_flight.request_data(slot, length, Work::Interpret, context),
             },
-            Step::Block(block) => return self.begin(slot, block, in_capsule, context),
+            Step::Block(block) => return self.begin(slot, block, in_capsule, memory, context),
             Step::FuseFirst(block) => {
                 self.open_first = Some(slot);
                 let work = Work::FusedFirst { second: None };
@@ -233,6 +249,7 @@ impl QueuePair {
         slot: usize,
         block: BlockCommand,
         in_capsule: Option<(usize, &[u8])>,
+        memory: Option<&Buffer>,
         context: &mut Context<'_, T>,
     ) -> Option<CapsuleWrite> {
         let channel = match self.channels.get(&self.queue, block.slot, block.operation, context) {
@@ -260,7 +277,7 @@ impl QueuePair {
                 // Memory devices take data in at once: they read it from where it was received.
                 return Some(CapsuleWrite { slot, at, len: data.len() });
             }
-            let buffer = self.in_flight.table.copy_capsule(slot, data, context.pool);
+            let buffer = self.in_flight.table.copy_capsule(slot, data, memory, context.pool);
             self.in_flight.table[slot].payload = Payload::Buffer(buffer);
         }
         self.in_flight.submit(slot, context);
@@ -285,7 +302,7 @@ impl QueuePair {
         data: &[u8],
         context: &mut Context<'_, T>,
     ) {
-        let buffer = self.in_flight.table.copy_capsule(write.slot, data, context.pool);
+        let buffer = self.in_flight.table.copy_capsule(write.slot, data, None, context.pool);
         self.in_flight.table[write.slot].payload = Payload::Buffer(buffer);
         self.in_flight.submit(write.slot, context);
     }

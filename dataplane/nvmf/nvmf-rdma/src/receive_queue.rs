@@ -84,8 +84,9 @@ impl ReceiveQueue {
         }
         self.batch.clear();
         self.missing -= free.len();
-        for (slot, buffer) in free.drain(..) {
-            self.batch.push((slot as u64, Sge::new(buffer.as_ptr(), buffer.capacity(), self.mapping.keys)));
+        for (slot, mut buffer) in free.drain(..) {
+            let sge = Sge::new(buffer.as_mut_ptr(), buffer.capacity(), self.mapping.keys);
+            self.batch.push((slot as u64, sge));
             self.sequence += 1;
             self.posted[slot] = Some((self.sequence, buffer));
         }

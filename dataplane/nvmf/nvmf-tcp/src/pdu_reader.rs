@@ -2,6 +2,7 @@
 
 use std::io::IoSliceMut;
 
+use basalt_dma::Buffer;
 use basalt_nvme_wire::digest::{DIGEST_LEN, crc32c};
 use basalt_nvme_wire::pdu::{COMMON_LEN, Digests, FatalStatus, Frame, Kind, Receiver, Violation};
 use basalt_reactor::{Received, SocketError};
@@ -36,8 +37,6 @@ pub(crate) struct Scanned {
     pub(crate) frame: Frame,
     /// Bytes that belong to it; those of a data PDU end where its data begins.
     pub(crate) consumed: usize,
-    /// False if a capsule's data has another digest than the one that came with it.
-    pub(crate) data_intact: bool,
 }
 
 /// Result of one receive.
@@ -171,8 +170,7 @@ impl PduReader {
             return Ok(None);
         }
         check_header_digest(&frame, bytes)?;
-        let data_intact = streams || !frame.data_digest || data_digest_matches(&frame, bytes);
-        Ok(Some(Scanned { frame, consumed: needed, data_intact }))
+        Ok(Some(Scanned { frame, consumed: needed }))
     }
 }
 
@@ -191,9 +189,11 @@ fn check_header_digest(frame: &Frame, bytes: &[u8]) -> Result<(), Violation> {
     Err(Violation { status: FatalStatus::HeaderDigest, information: sent })
 }
 
-fn data_digest_matches(frame: &Frame, bytes: &[u8]) -> bool {
-    let end = frame.prefix_len() + frame.data_len as usize;
-    digest_at(bytes, end) == crc32c(&bytes[frame.prefix_len()..end])
+/// True if the capsule at offset `at` of `memory` has the data digest that came with it.
+pub(crate) fn data_digest_matches(frame: &Frame, memory: &Buffer, at: usize) -> bool {
+    let start = at + frame.prefix_len();
+    let end = start + frame.data_len as usize;
+    digest_at(memory, end) == memory.digest(start..end)
 }
 
 /// Data of a data PDU on its way into a command's buffer.
@@ -268,9 +268,8 @@ impl Body {
     }
 
     /// True if the digest is that of the data.
-    pub(crate) fn is_intact(&self, destination: &[u8]) -> bool {
-        self.digest.is_none_or(|(digest, _)| {
-            u32::from_le_bytes(digest) == crc32c(&destination[self.start..self.end])
-        })
+    pub(crate) fn is_intact(&self, destination: &Buffer) -> bool {
+        self.digest
+            .is_none_or(|(digest, _)| u32::from_le_bytes(digest) == destination.digest(self.start..self.end))
     }
 }

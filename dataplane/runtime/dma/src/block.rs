@@ -1,8 +1,8 @@
 use std::any::Any;
-use std::cell::Cell;
 use std::ptr::NonNull;
 use std::rc::{Rc, Weak};
 
+use crate::checksums::Checksums;
 use crate::pages::Pages;
 use crate::pool::FreeList;
 use crate::slab::{RegionId, Slab};
@@ -12,9 +12,8 @@ pub(crate) struct Block {
     memory: Memory,
     /// Free list that takes the block back after its last use; dangling for blocks outside any pool.
     pub(crate) home: Weak<FreeList>,
-    /// Start, length and digest of the view that was digested last. Forgotten whenever a buffer becomes a
-    /// view.
-    pub(crate) digest: Cell<Option<(NonNull<u8>, u32, u32)>>,
+    /// Checksums of its pages; always empty for foreign memory.
+    pub(crate) checksums: Checksums,
 }
 
 enum Memory {
@@ -29,7 +28,9 @@ enum Memory {
 impl Block {
     /// Zeroed memory of at least `bytes` bytes, rounded up to whole pages, of no pool.
     pub(crate) fn zeroed(bytes: usize) -> Self {
-        Self { memory: Memory::Own(Pages::zeroed(bytes)), home: Weak::new(), digest: Cell::new(None) }
+        let pages = Pages::zeroed(bytes);
+        let checksums = Checksums::new(pages.start(), pages.size());
+        Self { memory: Memory::Own(pages), home: Weak::new(), checksums }
     }
 
     /// The next `size` bytes of a slab; none when it is used up.
@@ -38,13 +39,13 @@ impl Block {
         Some(Self {
             memory: Memory::Slab { slab: Rc::clone(slab), start, size },
             home,
-            digest: Cell::new(None),
+            checksums: Checksums::new(start, size),
         })
     }
 
     /// A block that only keeps `owner` alive.
     pub(crate) fn foreign(owner: Box<dyn Any>) -> Self {
-        Self { memory: Memory::Foreign { _owner: owner }, home: Weak::new(), digest: Cell::new(None) }
+        Self { memory: Memory::Foreign { _owner: owner }, home: Weak::new(), checksums: Checksums::default() }
     }
 
     /// First byte and size in bytes; `None` for foreign memory.

@@ -1,10 +1,11 @@
 use std::fmt;
-use std::ops::{Deref, DerefMut};
+use std::ops::{Deref, DerefMut, Range};
 use std::ptr::NonNull;
 use std::rc::Rc;
 use std::slice;
 
 use crate::block::Block;
+use crate::checksums::Checksums;
 use crate::lent::Lent;
 use crate::pool::give_back;
 use crate::slab::RegionId;
@@ -47,6 +48,7 @@ impl Buffer {
         assert_eq!(Rc::strong_count(&block), 1, "the block must be unshared");
         let Some((start, size)) = block.heap() else { panic!("foreign memory is never a buffer") };
         let Ok(capacity) = u32::try_from(size) else { panic!("a buffer has at most 4 GiB") };
+        block.checksums.forget();
         Self { place: Some((block, start)), capacity, len: 0 }
     }
 
@@ -86,9 +88,46 @@ impl Buffer {
         self.start().as_ptr()
     }
 
-    /// First byte, for descriptors through which the kernel or a device writes.
+    /// First byte, for descriptors through which the kernel or a device writes. Remembered checksums
+    /// are forgotten, so each transfer must take the pointer anew.
+    #[inline]
     pub fn as_mut_ptr(&mut self) -> *mut u8 {
+        self.forget_checksums();
         self.start().as_ptr()
+    }
+
+    /// CRC32C of a range. If its length is a multiple of 4 KiB, the checksum of each 4 KiB is remembered
+    /// until the memory is next written.
+    ///
+    /// # Panics
+    /// If the range exceeds the length.
+    #[must_use]
+    pub fn digest(&self, range: Range<usize>) -> u32 {
+        let bytes = &self[range];
+        self.checksums().map_or(0, |checksums| checksums.digest(bytes))
+    }
+
+    /// Fills the buffer with `bytes`. If they lie in `source`, their remembered checksums are copied too.
+    ///
+    /// # Panics
+    /// If the lengths differ.
+    pub fn copy_with_checksums(&mut self, bytes: &[u8], source: &Self) {
+        self.copy_from_slice(bytes);
+        if let Some((own, theirs)) = self.checksums().zip(source.checksums()) {
+            own.inherit(self, theirs, bytes);
+        }
+    }
+
+    #[inline]
+    pub(crate) fn forget_checksums(&mut self) {
+        if let Some(checksums) = self.checksums() {
+            checksums.forget();
+        }
+    }
+
+    #[inline]
+    pub(crate) fn checksums(&self) -> Option<&Checksums> {
+        self.place.as_ref().map(|(block, _)| &block.checksums)
     }
 
     /// The region of its pool that the memory lies in; none for memory of its own.
@@ -184,9 +223,10 @@ impl Deref for Buffer {
 }
 
 impl DerefMut for Buffer {
+    #[inline]
     fn deref_mut(&mut self) -> &mut [u8] {
         // SAFETY: as in `deref`; `&mut self` makes this the only view of the range.
-        unsafe { slice::from_raw_parts_mut(self.start().as_ptr(), self.len()) }
+        unsafe { slice::from_raw_parts_mut(self.as_mut_ptr(), self.len()) }
     }
 }
 

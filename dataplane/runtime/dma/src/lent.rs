@@ -1,6 +1,7 @@
 use std::any::Any;
 use std::fmt;
 use std::mem::ManuallyDrop;
+use std::ops::Range;
 use std::ptr::{self, NonNull};
 use std::rc::Rc;
 
@@ -99,7 +100,6 @@ pub struct Lent {
 
 impl Lent {
     pub(crate) fn of_buffer(block: Rc<Block>, start: NonNull<u8>, len: u32, capacity: u32) -> Self {
-        block.digest.set(None);
         Self { block: ManuallyDrop::new(block), start, len, capacity }
     }
 
@@ -147,15 +147,15 @@ impl Lent {
         Some(unsafe { std::slice::from_raw_parts(self.start.as_ptr(), self.len()) })
     }
 
-    /// CRC32C of stable bytes, by the caller's function. Equal views share the result, so a write to several
-    /// replicas is digested once.
-    pub fn digest(&self, crc32c: impl FnOnce(&[u8]) -> u32) -> Option<u32> {
-        let digest = match self.block.digest.get() {
-            Some((start, len, digest)) if (start, len) == (self.start, self.len) => digest,
-            _ => crc32c(self.still()?),
-        };
-        self.block.digest.set(Some((self.start, self.len, digest)));
-        Some(digest)
+    /// CRC32C of stable bytes, as by [`Buffer::digest`]. All views share the remembered values, so a write to
+    /// several replicas is digested once. `None` for a device's memory.
+    #[must_use]
+    pub fn digest(&self) -> Option<u32> {
+        self.digest_of(0..self.len())
+    }
+
+    pub(crate) fn digest_of(&self, range: Range<usize>) -> Option<u32> {
+        Some(self.block.checksums.digest(&self.still()?[range]))
     }
 
     /// Copies the view's bytes from `offset` on into all of `target`.
@@ -230,22 +230,5 @@ impl Drop for Lent {
 impl fmt::Debug for Lent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Lent").field("len", &self.len).finish_non_exhaustive()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_digest_is_shared_until_the_bytes_may_have_changed() {
-        let sum = |bytes: &[u8]| bytes.iter().copied().map(u32::from).sum();
-        let view = Buffer::copy_of(&[1, 2]).into_lent();
-        let digests = [(1, 1), (0, 1), (0, 2)].map(|(at, len)| view.slice(at, len).digest(sum));
-        assert_eq!(digests, [2, 1, 3].map(Some));
-        assert_eq!(view.digest(|_| unreachable!()), Some(3));
-        let mut buffer = view.try_into_buffer().unwrap();
-        buffer[0] = 5;
-        assert_eq!(buffer.into_lent().digest(sum), Some(7));
     }
 }

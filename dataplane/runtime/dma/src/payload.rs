@@ -1,6 +1,7 @@
 use std::slice;
 
 use crate::buffer::Buffer;
+use crate::checksums::{PAGE_BYTES, crc32c};
 use crate::lent::Lent;
 use crate::pool::pool_bytes;
 use crate::segment::Segment;
@@ -113,6 +114,45 @@ impl Payload {
             rest = later;
         }
         assert!(rest.is_empty(), "copy beyond the end of a payload");
+    }
+
+    /// CRC32C of the 4 KiB with this index. It is remembered until the memory is next written, unless the
+    /// page spans two buffers or lies in a device's memory.
+    ///
+    /// # Panics
+    /// If the payload ends before the page does.
+    #[must_use]
+    pub fn page_checksum(&self, page: usize) -> u32 {
+        let offset = page * PAGE_BYTES;
+        let contiguous = match self {
+            Self::None => None,
+            Self::Buffer(buffer) => Some(buffer.digest(offset..offset + PAGE_BYTES)),
+            Self::Lent(view) => view.digest_of(offset..offset + PAGE_BYTES),
+            Self::Scattered(buffers) => {
+                let mut start = 0;
+                buffers.iter().find_map(|buffer| {
+                    let at = offset.checked_sub(start)?;
+                    start += buffer.len();
+                    (at + PAGE_BYTES <= buffer.len()).then(|| buffer.digest(at..at + PAGE_BYTES))
+                })
+            }
+        };
+        contiguous.unwrap_or_else(|| self.checksum_of_copy(offset))
+    }
+
+    /// Out of line, so that only this case has a page on its stack.
+    #[inline(never)]
+    fn checksum_of_copy(&self, offset: usize) -> u32 {
+        let mut page = [0; PAGE_BYTES];
+        self.copy_to(offset, &mut page);
+        crc32c(&page)
+    }
+
+    /// Forgets the remembered checksums of the owned parts. A driver must call it if its device writes to
+    /// addresses that did not come from [`Buffer::as_mut_ptr`].
+    #[inline]
+    pub fn forget_checksums(&mut self) {
+        self.buffers_mut().iter_mut().for_each(Buffer::forget_checksums);
     }
 
     /// A copy of all bytes.

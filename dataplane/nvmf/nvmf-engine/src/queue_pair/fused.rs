@@ -28,7 +28,7 @@ impl QueuePair {
             self.fail(slot, Status::SGL_LENGTH_INVALID.dnr(), context.transport);
             return;
         }
-        let buffer = self.in_flight.table.copy_capsule(slot, data, context.pool);
+        let buffer = self.in_flight.table.copy_capsule(slot, data, None, context.pool);
         self.in_flight.table[slot].payload = Payload::Buffer(buffer);
         self.half_ready(slot, context);
     }

@@ -500,7 +500,7 @@ impl<W: Wire> Connection<W> {
 /// The digest of a view's bytes.
 fn digest_of(view: &Lent) -> u32 {
     const CHUNK: usize = 4096;
-    if let Some(digest) = view.digest(crc32c) {
+    if let Some(digest) = view.digest() {
         return digest;
     }
     let mut scratch = [0; CHUNK];

@@ -20,7 +20,7 @@ use zerocopy::FromBytes;
 
 use super::options::TcpTargetOptions;
 use super::sender::Sender;
-use crate::pdu_reader::{Body, DataLimits, Filled, PduReader, Scanned};
+use crate::pdu_reader::{Body, DataLimits, Filled, PduReader, Scanned, data_digest_matches};
 use crate::sharing::GREETING;
 
 /// While data of this size or more is on its way, less is received at once, so that most of it goes straight
@@ -143,7 +143,7 @@ impl<W: Wire> Connection<W> {
             body.filled(direct);
         }
         let mut writes = CapsuleWrites::new();
-        if let Err((violation, at)) = self.parse(&buffer[..staged], context, &mut writes) {
+        if let Err((violation, at)) = self.parse(&buffer, staged, context, &mut writes) {
             self.terminate(context, violation, &buffer[at..staged]);
             // Commands whose data was to be lent do not run any more.
             writes.clear();
@@ -202,13 +202,15 @@ impl<W: Wire> Connection<W> {
         })
     }
 
-    /// Goes through `bytes`; an error names the violation and where its PDU begins.
+    /// Goes through the first `staged` bytes; an error names the violation and where its PDU begins.
     fn parse(
         &mut self,
-        bytes: &[u8],
+        memory: &Buffer,
+        staged: usize,
         context: &mut Context<'_>,
         writes: &mut CapsuleWrites,
     ) -> Result<(), (Violation, usize)> {
+        let bytes = &memory[..staged];
         let mut at = 0;
         while self.phase != Phase::Over {
             if let Some(mut body) = self.reader.take_body() {
@@ -231,8 +233,7 @@ impl<W: Wire> Connection<W> {
                 self.reader.keep(&bytes[at..]);
                 return Ok(());
             };
-            let pdu = &bytes[at..at + scanned.consumed];
-            let write = self.pdu(&scanned, pdu, context).map_err(|violation| (violation, at))?;
+            let write = self.pdu(&scanned, memory, at, context).map_err(|violation| (violation, at))?;
             writes.extend(write.map(|write| write.behind(at)));
             at += scanned.consumed;
         }
@@ -242,12 +243,17 @@ impl<W: Wire> Connection<W> {
     fn pdu(
         &mut self,
         scanned: &Scanned,
-        pdu: &[u8],
+        memory: &Buffer,
+        start: usize,
         context: &mut Context<'_>,
     ) -> Result<Option<CapsuleWrite>, Violation> {
         let sequence = Violation::plain(FatalStatus::Sequence);
+        let pdu = &memory[start..start + scanned.consumed];
         match (scanned.frame.kind, self.phase) {
-            (Kind::Command, Phase::Running) => return self.capsule(scanned, pdu, context),
+            (Kind::Command, Phase::Running) => {
+                let digested = scanned.frame.data_digest.then_some((memory, start));
+                return self.capsule(scanned, pdu, digested, context);
+            }
             (Kind::HostData, Phase::Running) => {
                 let header = pdu.first_chunk::<SHORT_LEN>().ok_or(sequence)?;
                 self.host_data(scanned, &DataTransfer::parse(header, &scanned.frame)?)?;
@@ -286,21 +292,23 @@ impl<W: Wire> Connection<W> {
     }
 
     /// Hands a command to the queue pair. Answers a write whose data is to be lent, with its offset in the
-    /// PDU.
+    /// PDU. `digested` is the place of a PDU that has a data digest.
     fn capsule(
         &mut self,
         scanned: &Scanned,
         pdu: &[u8],
+        digested: Option<(&Buffer, usize)>,
         context: &mut Context<'_>,
     ) -> Result<Option<CapsuleWrite>, Violation> {
         let frame = &scanned.frame;
         let sequence = Violation::plain(FatalStatus::Sequence);
         // The frame is as long as a capsule's header, of which the entry is the last part.
         let sqe = Sqe::read_from_bytes(&pdu[8..frame.header_len()]).map_err(|_| sequence)?;
-        let taken = if scanned.data_intact {
+        let taken = if digested.is_none_or(|(memory, start)| data_digest_matches(frame, memory, start)) {
             let at = if frame.data_len > 0 { frame.prefix_len() } else { pdu.len() };
             let data = &pdu[at..][..frame.data_len as usize];
-            let write = self.pair.command(&sqe, data, &mut context.with(&mut self.sender));
+            let memory = digested.map(|(memory, _)| memory);
+            let write = self.pair.command_in(&sqe, data, memory, &mut context.with(&mut self.sender));
             write.map(|write| write.map(|write| write.behind(at)))
         } else {
             self.pair.damaged_command(&sqe, &mut self.sender).map(|()| None)

@@ -88,7 +88,7 @@ impl<W: Wire> Transport for Sender<W> {
     fn send_data(&mut self, sqe: &Sqe, data: Payload, completion: &Cqe, implied: bool) {
         let flags = if implied { FLAG_LAST | FLAG_SUCCESS } else { FLAG_LAST };
         let digest = self.push_data_header(sqe, data.len(), flags).then(|| match &data {
-            Payload::Buffer(buffer) => crc32c(buffer),
+            Payload::Buffer(buffer) => buffer.digest(0..buffer.len()),
             data => crc32c(&data.to_vec()),
         });
         self.writer.push_payload(data);
