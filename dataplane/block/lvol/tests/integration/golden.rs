@@ -8,12 +8,13 @@ use crate::support::{
     Bytes, CLUSTER, MIB, create, flip, named_all, page_of_volume, ram, run, snapshot, thin, volume, volume_id,
 };
 use basalt_bdev::{BlockDevice, BlockSize, IoError};
+use basalt_dma::crc32c;
 use basalt_ids::{KeyCheck, KeyId, ReplicaId, SetVersion, WrappedKey};
 use basalt_lvol::id::{Epoch, Generation, PurgeOrder, Revision};
 use basalt_lvol::layout::{SLOT_OFFSETS, StoredRecord, Superblock, SuperblockError};
 use basalt_lvol::{DiskRefusal, ImportError, NewVolume, Pool, PoolHealth, VolumeStatus, inspect};
 use basalt_reactor::Handle;
-use basalt_replica_wire::{MemberRecord, Session};
+use basalt_replica_wire::{MemberRecord, PageCheck, ScrubRecord, Session};
 
 const PAGE: usize = 4096;
 /// Sizes of the disks: a lead and a member.
@@ -174,6 +175,45 @@ fn wrapped_keys_are_still_read() {
             pool.delete_volume(volume_id(number), Generation(10)).await.unwrap();
         }
         assert_eq!(image_of(&handle, &disks).await[16 + 40], 0, "the bit goes with the last of them");
+    });
+}
+
+fn scrub_record() -> ScrubRecord {
+    ScrubRecord::from_words([[1, 4096], [3, 4], [5, 6], [7, 8], [9, 10]])
+}
+
+/// Makes a volume with an unverified, a poisoned and two verified pages, and a record of scrubs.
+async fn checksummed(handle: Handle, pool: Pool) {
+    let device = pool.create_volume(thin(1, MIB)).await.unwrap();
+    let bytes = Bytes::open(&handle, &*device);
+    bytes.write(0, &[1; PAGE]).await.unwrap();
+    pool.enable_checksums(volume_id(1)).await.unwrap();
+    device.verifier(&handle).poison(4096..8192).await.unwrap();
+    bytes.write(8192, &[2; 2 * PAGE]).await.unwrap();
+    pool.store_scrub(volume_id(1), scrub_record()).await.unwrap();
+    pool.export().await.unwrap();
+}
+
+#[test]
+fn checksums_of_data_are_still_read() {
+    let image = golden("v1-checksums.pages", checksummed);
+    assert_eq!(image[16 + 32], 8, "the ro-compat bit keeps older programs from writing");
+    run(8, |handle| async move {
+        let disks = disks_of(&handle, &image, DISKS).await;
+        assert_eq!(inspect(&handle, named_all(&disks)).await.unwrap().findings, []);
+        let pool = Pool::import(&handle, CLUSTER, named_all(&disks)).await.unwrap();
+        let Some(VolumeStatus::Ready(record, device)) = pool.volume(volume_id(1)) else { panic!("served") };
+        assert_eq!((record.checksums, record.scrub), (true, scrub_record()));
+        let (disk, offset) = pool.locate_data(volume_id(1), 3 * 4096).unwrap();
+        flip(&handle, &*disks[disk], offset).await;
+        let (old, new) = (crc32c(&[1; PAGE]), crc32c(&[2; PAGE]));
+        let expected = [
+            PageCheck::Unverified(old),
+            PageCheck::Bad(None),
+            PageCheck::Verified(new),
+            PageCheck::Bad(Some(new)),
+        ];
+        assert_eq!(device.verifier(&handle).verify(0..4 * 4096).await.unwrap(), expected);
     });
 }
 

@@ -4,6 +4,7 @@
 mod blocks;
 mod caches;
 mod check;
+mod checksums;
 mod concurrent;
 mod crash;
 mod damaged;

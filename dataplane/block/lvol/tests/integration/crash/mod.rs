@@ -34,6 +34,9 @@ const PROCESS_ENDS: u64 = 5;
 /// Share of workloads that run a second time, on a pool with a cache: one in so many.
 const CACHED: u64 = 7;
 
+/// Remainders of the seeds, divided by [`CACHED`], that also run a workload with checksums.
+const CHECKSUMMED: [u64; 2] = [2, 5];
+
 /// Content of a state.
 struct Found {
     contents: BTreeMap<VolumeId, Vec<u8>>,
@@ -81,6 +84,9 @@ async fn judge(
     if let Some((id, _)) = pool.volumes().iter().find(|(id, _)| !run.histories.contains_key(id)) {
         return Err(format!("volume {id} was never asked for"));
     }
+    if pool.checksum_stats().mismatches.iter().any(|pages| *pages > 0) {
+        return Err("a false alarm is counted against a disk".into());
+    }
     if fill {
         fill_up(handle, &pool, &contents).await?;
     }
@@ -124,6 +130,9 @@ async fn judge_volume(
     }
     let content = read_all(handle, &*device).await?;
     history.judge_content(point, cut, &content)?;
+    if !record.checksums && history.checksummed.as_ref().is_some_and(|since| oracle::reached(since, point)) {
+        return Err("it forgot that it has checksums".into());
+    }
     Ok(Some(content))
 }
 
@@ -209,6 +218,7 @@ fn second_life(
         extent: recorded.start.extent,
         in_caches: life.is_some() && cut == Cut::Process,
         tight: recorded.start.tight,
+        checksums: recorded.start.checksums,
         users: 2,
         existing: survivors(recorded, found),
         steps: 8,
@@ -293,6 +303,10 @@ fn try_seed(seed: u64, states: usize) -> Result<usize, String> {
         let start = Start { fast: Some(disks.len()), ..Start::new(seed, &[disks, &[16 * MIB]].concat(), 2) };
         count +=
             try_workload(workload(start), states, true).map_err(|wrong| format!("with a cache: {wrong}"))?;
+    }
+    if CHECKSUMMED.contains(&(seed % CACHED)) {
+        let start = Start { checksums: true, ..Start::new(seed, disks, 2) };
+        try_workload(workload(start), states, true).map_err(|wrong| format!("with checksums: {wrong}"))?;
     }
     Ok(count)
 }
@@ -398,6 +412,8 @@ fn every_planted_bug_is_found() {
         "lvol-purge-not-committed",
         "lvol-return-not-committed",
         "lvol-shared-space-reclaimable",
+        "lvol-region-not-marked",
+        "lvol-region-closed-before-flush",
         "cache-record-not-durable",
     ];
     std::panic::set_hook(Box::new(|_| {}));

@@ -73,6 +73,8 @@ pub(crate) struct History {
     pub(crate) trashings: Vec<Trashing>,
     pub(crate) raised: Vec<(Generation, Moment, Option<Moment>)>,
     pub(crate) epochs: Vec<(Epoch, Moment)>,
+    /// Moment at which the enabling of checksums was acknowledged.
+    pub(crate) checksummed: Option<Moment>,
     pub(crate) writes: Vec<Write>,
     /// Present stamps of the sectors.
     pub(crate) live: Vec<u64>,
@@ -95,6 +97,7 @@ impl History {
             trashings: Vec::new(),
             raised: Vec::new(),
             epochs: Vec::new(),
+            checksummed: None,
             writes: Vec::new(),
             live,
         }

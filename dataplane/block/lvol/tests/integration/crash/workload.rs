@@ -1,5 +1,6 @@
 //! Workloads of random operations on recording disks. A seed determines each.
 
+mod checksums;
 mod trash;
 
 use std::cell::RefCell;
@@ -38,6 +39,8 @@ pub(crate) struct Start {
     pub(crate) extent: u64,
     /// One volume fills most of the new pool, so the others have little room.
     pub(crate) tight: bool,
+    /// Most volumes have checksums, and others gain them.
+    pub(crate) checksums: bool,
     /// Number of concurrent users. 0: the workload only creates the pool.
     pub(crate) users: u64,
     /// Volumes that exist at the start. If there are none, the pool is created.
@@ -60,6 +63,7 @@ impl Start {
             in_caches: false,
             extent,
             tight: seed % 4 == 2 && users > 0,
+            checksums: false,
             users,
             existing: Histories::new(),
             steps: STEPS,
@@ -197,6 +201,7 @@ pub(crate) fn workload(start: Start) -> RecordedWorkload {
                 trash: Vec::new(),
                 family: seed % 2 == 1,
                 tight: start.tight,
+                checksums: start.checksums,
                 extent: pool.extent_bytes(),
                 stamps: seed << 32 | user << 24,
             };
@@ -237,6 +242,7 @@ struct User {
     /// Kind of workload: much sharing between volumes.
     family: bool,
     tight: bool,
+    checksums: bool,
     /// Size of an extent in bytes.
     extent: u64,
     stamps: u64,
@@ -258,6 +264,9 @@ impl User {
             if !self.volumes.iter().any(|open| !open.snapshot) {
                 self.create().await;
                 continue;
+            }
+            if self.checksums {
+                self.work_on_checksums().await;
             }
             if self.tight {
                 self.work_in_little_room().await;
@@ -315,7 +324,8 @@ impl User {
         let size = (1 + self.random.below(6)) * self.extent - self.random.below(2) * 4096;
         let id = volume_id(number);
         self.world.begin(id, size, Vec::new());
-        let new = if self.random.chance(3, 4) { thin(number, size) } else { volume(number, size) };
+        let mut new = if self.random.chance(3, 4) { thin(number, size) } else { volume(number, size) };
+        new.checksums = self.checksums && self.random.chance(2, 3);
         match self.pool.create_volume(new).await {
             Ok(device) => self.opened(id, device, false),
             Err(_) => drop(self.world.histories.borrow_mut().remove(&id)),

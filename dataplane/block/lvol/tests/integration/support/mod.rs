@@ -120,6 +120,7 @@ pub fn volume(number: u8, size: u64) -> NewVolume {
         size,
         thin: false,
         hidden: false,
+        checksums: false,
         key: None,
     }
 }
