@@ -51,6 +51,9 @@ pub struct FoundCopy {
     pub kind: FoundKind,
     /// True if it is in the trash.
     pub deleted: bool,
+    /// True if its data has checksums.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub checksums: bool,
     /// State of a replica of a volume.
     pub replica: Option<FoundReplica>,
     /// Key of encrypted data.

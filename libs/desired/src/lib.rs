@@ -11,6 +11,7 @@
 mod cache;
 mod claim;
 mod delta;
+mod integrity;
 mod inventory;
 mod iscsi;
 mod node;
@@ -26,6 +27,7 @@ pub use basalt_ids::DataKey;
 pub use cache::{CacheMode, CacheReport, CacheState, DesiredCache};
 pub use claim::{VacantDisk, claimed_pool_name, is_claimed_pool};
 pub use delta::{Delta, Run};
+pub use integrity::{IntegrityReport, checksum_table_bytes};
 pub use inventory::{FoundCopy, FoundKind, FoundPool, FoundReplica, Inventory, PoolDisks};
 pub use iscsi::{IQN_PREFIX, attached_iqn, is_iscsi_name, target_iqn};
 pub use node::{

@@ -18,4 +18,19 @@ pub struct VolumePolicy {
     /// Exemption from the caches of its pools.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub uncached: bool,
+    /// Checksums of the data. A copy that has them never loses them.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub checksums: bool,
+    /// Seconds from the end of one scrub to the start of the next; 0 for no schedule, and `None` for
+    /// [`Self::SCRUB_INTERVAL_DEFAULT`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub scrub_interval: Option<u64>,
+    /// Number of the last scrub on demand. One is due while the last complete scrub began with another.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub scrub_request: Option<u64>,
+}
+
+impl VolumePolicy {
+    /// Default of [`Self::scrub_interval`]: a week.
+    pub const SCRUB_INTERVAL_DEFAULT: u64 = 7 * 24 * 3600;
 }

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::cache::CacheReport;
 use crate::claim::VacantDisk;
+use crate::integrity::IntegrityReport;
 use crate::nvme::NvmeReport;
 use crate::replication::{ReplicaReport, UnlistedReplica};
 use crate::vhost::SocketReport;
@@ -161,6 +162,8 @@ pub struct VolumeReport {
     pub portals: Vec<SocketAddr>,
     /// State of the replica, if the desired state names one.
     pub replica: Option<ReplicaReport>,
+    /// Integrity of the data, if this copy has checksums.
+    pub integrity: Option<IntegrityReport>,
 }
 
 /// Health of a volume.
@@ -242,6 +245,8 @@ reasons! {
     DiskFailed,
     /// Disk in service whose reads or writes fail.
     DiskErrors,
+    /// Disk in service that keeps returning data that fails its checksums.
+    DiskCorrupts,
     /// Disk that is not part of the pool that runs: it was named later.
     DiskNotInUse,
     /// Disk that was named later and cannot join the pool that runs, or must wait because one of the pool's

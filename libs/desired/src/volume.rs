@@ -31,7 +31,7 @@ pub struct DesiredVolume {
     /// Key of an encrypted volume or snapshot. Only its wrap ever changes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key: Option<WrappedKey>,
-    /// Settings of the volume; the default for a snapshot. Stored as fields of this object.
+    /// Settings of the volume; a snapshot has only those of checksums. Stored as fields of this object.
     #[serde(flatten)]
     pub policy: VolumePolicy,
     /// First content of a new volume.
