@@ -102,6 +102,7 @@ impl Client {
                     (name.to_string(), to.as_ref().map(ToString::to_string).unwrap_or_default());
                 call!(self, control.move_target, api::MoveTargetRequest { context, name, to_node }).revision
             }
+            Mutation::ScrubVolume { name } => by_name!(self.scrub_volume, ScrubVolumeRequest, context, name),
             Mutation::RotateLinkKeys { name } => {
                 let name = name.as_ref().map(ToString::to_string).unwrap_or_default();
                 call!(self, control.rotate_link_keys, api::RotateLinkKeysRequest { context, name }).revision

@@ -36,6 +36,8 @@ const KNOWS_SECURITY: u32 = 10;
 const KNOWS_LOGINS: u32 = 11;
 /// The first one that knows caches.
 const KNOWS_CACHES: u32 = 12;
+/// The first one that knows checksums of data.
+const KNOWS_CHECKSUMS: u32 = 13;
 /// Most deletions of one node that are proposed at a time; each commit brings up the next.
 const CONFIRMATIONS_MAX: usize = 64;
 
@@ -220,6 +222,7 @@ impl<D: Disk> Member<D> {
     fn protocol(&self) -> (u32, u32) {
         let (lowest, highest) = NODE_PROTOCOL;
         let needed = match self.state.level() {
+            level if level >= FeatureLevel::CHECKSUMS => KNOWS_CHECKSUMS,
             level if level >= FeatureLevel::CACHE => KNOWS_CACHES,
             level if level >= FeatureLevel::LOGINS => KNOWS_LOGINS,
             level if level >= FeatureLevel::SECURITY => KNOWS_SECURITY,

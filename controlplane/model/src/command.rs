@@ -86,8 +86,10 @@ impl FeatureLevel {
     pub const LINK_ROTATION: FeatureLevel = FeatureLevel(14);
     /// Level of the caches of pools, and of volumes that bypass them.
     pub const CACHE: FeatureLevel = FeatureLevel(15);
+    /// Level of checksums of data, and of scrubs.
+    pub const CHECKSUMS: FeatureLevel = FeatureLevel(16);
     /// The highest level that this program supports.
-    pub const SUPPORTED: FeatureLevel = Self::CACHE;
+    pub const SUPPORTED: FeatureLevel = Self::CHECKSUMS;
 }
 
 impl fmt::Display for FeatureLevel {
@@ -315,6 +317,11 @@ pub enum Body {
         /// The change.
         change: KeyChange,
     },
+    /// Asks for a scrub of a volume and its snapshots.
+    ScrubVolume {
+        /// Name of the volume.
+        name: VolumeName,
+    },
     /// Has the link keys of a volume and its snapshots replaced.
     RotateLinkKeys {
         /// Name of the volume; `None`: all volumes and snapshots.
@@ -367,6 +374,7 @@ impl Body {
             return level;
         }
         match self {
+            Body::ScrubVolume { .. } => FeatureLevel::CHECKSUMS,
             Body::ChangeKey { .. } => FeatureLevel::SECURITY,
             Body::RotateLinkKeys { .. } => FeatureLevel::LINK_ROTATION,
             Body::CreateSnapshot(_) | Body::DeleteSnapshot { .. } | Body::ReleaseSnapshot { .. } => {

@@ -86,6 +86,7 @@ impl State {
             Mutation::SetCordon { node, cordon } => Body::SetCordon { node, cordon },
             Mutation::SetDrain { node, drain, active } => Body::SetDrain { node, drain, active },
             Mutation::SetRepairPolicy { policy } => Body::SetRepairPolicy { policy },
+            Mutation::ScrubVolume { name } => Body::ScrubVolume { name },
             Mutation::Balance(request) => Body::Balance(request),
             Mutation::ChangeKey { id, change } => Body::ChangeKey { id, change },
             Mutation::RotateLinkKeys { name } => Body::RotateLinkKeys { name },
@@ -194,6 +195,7 @@ fn create_volume(
     if spec.encrypted {
         needs(state, FeatureLevel::SECURITY)?;
     }
+    spec.checksums = checksums_for(state, &spec, adopt.is_some());
     // The hint stays out of the log, so it needs no feature level.
     let preferred = spec.selector.preferred.take();
     let size = spec.size.round_up(Volume::SIZE_UNIT).unwrap_or(spec.size);
@@ -222,7 +224,7 @@ fn create_volume(
         return Err(Refusal::NothingToAdopt { id });
     }
     let source = spec.source.as_ref().map(|name| source_of(state, name)).transpose()?;
-    let demand = Demand { size, thin: spec.thin };
+    let demand = Demand::of(&spec, size);
     let search = Search { state, reserved, arrivals: state.arrivals(), spec: &spec, demand, source };
     let placements = search.all(preferred.as_ref(), random)?;
     let reserved =
@@ -242,6 +244,19 @@ fn create_volume(
     let create =
         CreateVolume { name, uid, id, adopt: false, spec, size, identity, placement, restored_from, mirror };
     Ok(Composed { body: Body::CreateVolume(create), reserved })
+}
+
+/// Decides whether a volume gets checksums. The default is part of the command, so that a command without it
+/// keeps its meaning.
+fn checksums_for(state: &State, spec: &VolumeSpec, is_adopted: bool) -> Option<bool> {
+    let source = spec.source.as_ref().and_then(|name| state.snapshot_named(name));
+    let has_checksums = match source.map(|snapshot| snapshot.policy.checksums) {
+        _ if state.level() < FeatureLevel::CHECKSUMS => spec.has_checksums(),
+        _ if is_adopted => return spec.checksums,
+        Some(true) if spec.is_clone() => true,
+        inherited => spec.checksums.or(inherited).unwrap_or(true),
+    };
+    has_checksums.then_some(true)
 }
 
 /// The snapshot that a new volume is restored from.

@@ -11,7 +11,6 @@ use crate::volume::{AllowedHosts, Lifecycle, Tombstone, Volume, VolumeIdentity};
 use basalt_desired::{
     AttachedHost, AttachedHosts, Content, DesiredDisk, DesiredNode, DesiredPool, DesiredReplica,
     DesiredReplication, DesiredSocket, DesiredVolume, Provision, SocketTarget, Transport, TrashedVolume,
-    VolumePolicy,
 };
 use basalt_ids::{ClusterId, Generation, PurgeOrder, ReplicaId, Revision};
 use std::net::SocketAddr;
@@ -201,7 +200,7 @@ fn of_volume(state: &State, volume: &Volume) -> DesiredVolume {
         size: volume.size.0,
         thin: volume.spec.thin,
         key: state.wrapped_key(volume.key).cloned(),
-        policy: volume.spec.policy(),
+        policy: volume.policy(),
         content: volume.restored_from.map_or(Content::Blank, Content::RestoredFrom),
         provision: provision(volume.provisioned),
         nqn,
@@ -227,7 +226,7 @@ fn of_snapshot(state: &State, snapshot: &Snapshot) -> DesiredVolume {
         size: snapshot.size.0,
         thin: true,
         key: state.wrapped_key(snapshot.key).cloned(),
-        policy: VolumePolicy::default(),
+        policy: snapshot.policy.clone(),
         content: Content::SnapshotOf(snapshot.source),
         provision: provision(snapshot.taken_at.is_some()),
         nqn,

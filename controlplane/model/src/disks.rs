@@ -27,6 +27,8 @@ pub enum DiskSign {
     Wear,
     /// Requests fail, for long or repeatedly.
     Errors,
+    /// Data keeps failing its checksums.
+    Corruption,
     /// The health log has a critical warning other than temperature.
     Warning,
 }
@@ -82,6 +84,7 @@ impl DiskObserved {
             self.problem.as_ref().is_some_and(|problem| problem.message.contains("no capacity left"));
         match () {
             () if log.critical_warning & LASTING_WARNINGS != 0 => Some(DiskSign::Warning),
+            () if self.has_reason(Reason::DiskCorrupts) => Some(DiskSign::Corruption),
             () if self.has_reason(Reason::DiskErrors) && !is_full => Some(DiskSign::Errors),
             () => (log.used_percent >= 100).then_some(DiskSign::Wear),
         }
@@ -235,6 +238,7 @@ impl Node {
         let sign = match sign {
             DiskSign::Wear => "has used up its rated endurance",
             DiskSign::Errors => "has failed requests",
+            DiskSign::Corruption => "has returned corrupt data",
             DiskSign::Warning => "has reported a critical warning",
         };
         let drain = format!("kubectl basalt drain {} --pool {pool}", self.name);

@@ -39,6 +39,7 @@ pub(crate) fn refresh_volume(volume: &mut Volume, nodes: &Nodes) -> bool {
             rdma_paths: paths(replication, volume.epoch, |seen| &seen.rdma_paths),
             portals: paths(replication, volume.epoch, |seen| &seen.portals),
             replica: None,
+            integrity: None,
             ..observed.clone()
         }
     });
@@ -62,8 +63,11 @@ pub(crate) fn refresh_snapshot(snapshot: &mut Snapshot, nodes: &Nodes) -> bool {
         () if snapshot.taken_at.is_none() => VolumeState::Creating,
         () => representative.health.clone().into(),
     };
-    let observed =
-        representative.internal.observed.clone().map(|seen| VolumeObserved { replica: None, ..seen });
+    let observed = representative.internal.observed.clone().map(|seen| VolumeObserved {
+        replica: None,
+        integrity: None,
+        ..seen
+    });
     changed
         | update(&mut snapshot.placement, representative.placement.clone())
         | update(&mut snapshot.observed, observed)

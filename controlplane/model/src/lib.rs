@@ -45,6 +45,7 @@ mod copy_size;
 mod desired;
 mod health;
 mod index;
+mod integrity;
 mod origin;
 mod release;
 mod replica_view;
@@ -56,7 +57,7 @@ pub use balance::{
     BalanceRefusal, BalanceRequest, BalanceView, Move, MoveKind, MoveStage, MoveView, NodeTargets,
     PlanOptions, PoolFill, RebalancePlan, RebalanceView,
 };
-pub use basalt_desired::{CacheMode, CacheState};
+pub use basalt_desired::{CacheMode, CacheState, IntegrityReport};
 pub use basalt_desired::{
     Cores, DiskDriver, DiskHealth, InvalidNvmeName, Listener, NvmeHealth, NvmeName, NvmeReport, PoolHealth,
     ReplicaRole, Reservation, Transport, VolumePolicy, attached_iqn, is_iscsi_name, target_iqn,
@@ -77,6 +78,7 @@ pub use ids::{
     MemberId, NodeName, ObjectUid, PoolId, PoolName, RequestId, Revision, RunningTime, SnapshotName,
     Timestamp, VolumeId, VolumeName,
 };
+pub use integrity::{Damage, Integrity, IntegrityState};
 pub use key::{Key, KeyChange, KeyRefusal, KeyStage, KeyUser, KeyView};
 pub use mutation::Mutation;
 pub use node::{

@@ -150,6 +150,11 @@ pub enum Mutation {
         /// Node of that replica; `None` leaves the choice to the leader.
         to: Option<NodeName>,
     },
+    /// Asks for a scrub of a volume and its snapshots.
+    ScrubVolume {
+        /// Name of the volume.
+        name: VolumeName,
+    },
     /// Has the link keys of a volume and its snapshots replaced.
     RotateLinkKeys {
         /// Name of the volume; `None`: all volumes and snapshots.
@@ -246,6 +251,7 @@ impl Mutation {
             Self::ReleaseSnapshot { .. } => "release_snapshot",
             Self::PurgeTrash { .. } => "purge_trash",
             Self::SetRetention { .. } => "set_retention",
+            Self::ScrubVolume { .. } => "scrub_volume",
             Self::MoveTarget { .. } => "move_target",
             Self::AcceptLoss { .. } => "accept_loss",
             Self::SetCordon { .. } => "set_cordon",

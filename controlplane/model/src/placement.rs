@@ -5,6 +5,7 @@ use crate::ids::{Bytes, NodeName, PoolName};
 use crate::node::{Node, PoolObserved, PoolSpec};
 use crate::space::{self, Claim, Room};
 use crate::state::State;
+use crate::volume::VolumeSpec;
 use basalt_desired::PoolHealth;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -91,15 +92,24 @@ pub struct Demand {
     pub size: Bytes,
     /// Thin provisioning: it takes space when it is first written.
     pub thin: bool,
+    /// Checksums: its pool needs a checksum table.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub checksums: bool,
 }
 
 impl Demand {
+    /// The demand of a volume with this specification, at a size.
+    pub(crate) fn of(spec: &VolumeSpec, size: Bytes) -> Self {
+        Self { size, thin: spec.thin, checksums: spec.has_checksums() }
+    }
+
     /// Returns the claim on a pool with this extent size; `None` if it does not fit a number.
     pub fn claim(self, allocation_unit: Bytes) -> Option<Claim> {
+        let table = Claim { checksummed: self.checksums.into(), ..Claim::default() };
         if self.thin {
-            return Some(Claim { promised: self.size, ..Claim::default() });
+            return Some(Claim { promised: self.size, ..table });
         }
-        self.size.round_up(allocation_unit).map(|size| Claim { guaranteed: size, ..Claim::default() })
+        self.size.round_up(allocation_unit).map(|size| Claim { guaranteed: size, ..table })
     }
 
     /// Returns the demand that remains once a part of it is met.
@@ -109,6 +119,7 @@ impl Demand {
 
     /// Returns the largest size of this kind for which there is room.
     pub fn most(self, room: &Room) -> Bytes {
+        let room = room.for_checksums(self.checksums);
         if self.thin { room.for_promise() } else { room.for_guarantee() }
     }
 }

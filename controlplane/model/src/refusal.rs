@@ -1,5 +1,7 @@
 //! Refusals of commands. A refused command changed nothing.
 
+mod words;
+
 use crate::attachment::AttachmentRefusal;
 use crate::command::FeatureLevel;
 use crate::ids::{
@@ -9,6 +11,8 @@ use crate::placement::NoFit;
 use crate::replication::ReplicaRefusal;
 use crate::trash::TrashRefusal;
 use serde::{Deserialize, Serialize};
+
+pub use words::{Field, Limited, Rule};
 
 /// Reason why a command was refused.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
@@ -336,6 +340,12 @@ pub enum Refusal {
         /// Name.
         snapshot: SnapshotName,
     },
+    /// A scrub needs checksums.
+    #[error("volume {volume} has no checksums, so it cannot be scrubbed: set spec.checksums to true first")]
+    NoChecksums {
+        /// Name.
+        volume: VolumeName,
+    },
     /// The volume was never in service.
     #[error("volume {volume} is not ready yet: a snapshot can be taken once it has been online")]
     VolumeNotReady {
@@ -422,101 +432,6 @@ pub enum Refusal {
     },
 }
 
-macro_rules! words {
-    ($(#[$doc:meta])* $name:ident { $($(#[$vdoc:meta])* $variant:ident => $text:literal),* $(,)? }) => {
-        $(#[$doc])*
-        #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-        #[serde(rename_all = "snake_case")]
-        pub enum $name {
-            $($(#[$vdoc])* $variant),*
-        }
-
-        impl std::fmt::Display for $name {
-            fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-                f.write_str(match self { $(Self::$variant => $text),* })
-            }
-        }
-    };
-}
-
-words!(
-    /// A field of a custom resource.
-    Field {
-        /// `spec.size`
-        Size => "spec.size",
-        /// `spec.thin`
-        Thin => "spec.thin",
-        /// `spec.encrypted`
-        Encrypted => "spec.encrypted",
-        /// `spec.replicas`
-        Replicas => "spec.replicas",
-        /// `spec.topology`
-        Topology => "spec.topology",
-        /// `spec.allowedHosts`
-        AllowedHosts => "spec.allowedHosts",
-        /// `spec.listeners`
-        Listeners => "spec.listeners",
-        /// `spec.pools`
-        Pools => "spec.pools",
-        /// `spec.pools[].disks`
-        Disks => "spec.pools[].disks",
-        /// `spec.cores`
-        Cores => "spec.cores",
-        /// `spec.pools[].overProvisioningPercent`
-        OverProvisioning => "spec.pools[].overProvisioningPercent",
-        /// `spec.pools[].layout`
-        Layout => "spec.pools[].layout",
-        /// `spec.pools[].allocationUnit`
-        AllocationUnit => "spec.pools[].allocationUnit",
-        /// The record of a volume's claim.
-        ClaimRecord => "the record of the claim",
-        /// The address of a member.
-        MemberAddress => "the member's address",
-    }
-);
-words!(
-    /// Rule that a field must satisfy.
-    Rule {
-        /// Greater than zero and small enough for arithmetic.
-        Positive => "it must be at least 1 byte and at most 2^60",
-        /// Size that the extent map of a pool can address.
-        Addressable => "a volume has at most 256Ti, and less in a pool with a smaller allocationUnit: 16Ti with 64Ki",
-        /// Size that is not less than the present one.
-        NotShrink => "a volume never shrinks",
-        /// A volume that shares a snapshot's data.
-        ThinAsItsSource => "it must be true with spec.source until the feature level is raised to 6",
-        /// List with at least one entry.
-        AtLeastOne => "at least one is needed",
-        /// Listeners with one for TCP.
-        OneOfTcp => "one with transport tcp is needed, for replicas and for hosts without RDMA",
-        /// The bounded lists.
-        NotTooMany => "there are too many entries",
-        /// A percentage of over-provisioning.
-        Percentage => "it must be from 100 to 10000",
-        /// Extent size of a pool.
-        Unit => "it must be 64Ki, 128Ki, 256Ki, 512Ki or 1Mi",
-        /// Property that is fixed when a pool is created.
-        Kept => "it is fixed when the pool is created: create another pool on other disks",
-        /// List without duplicates.
-        Distinct => "entries must be distinct",
-        /// Text that is too long.
-        NotTooLong => "it is too long",
-    }
-);
-words!(
-    /// Kind of objects of which a cluster holds a bounded number.
-    Limited {
-        /// Nodes.
-        Nodes => "nodes",
-        /// Volumes.
-        Volumes => "volumes",
-        /// Snapshots.
-        Snapshots => "snapshots",
-        /// Members.
-        Members => "members",
-    }
-);
-
 /// Kind of a refusal, for clients.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RefusalKind {
@@ -589,6 +504,7 @@ impl Refusal {
             | Refusal::SnapshotBeingDeleted { .. }
             | Refusal::SnapshotNotReady { .. }
             | Refusal::VolumeNotReady { .. }
+            | Refusal::NoChecksums { .. }
             | Refusal::BeingSnapshotted { .. }
             | Refusal::BeingRestored { .. }
             | Refusal::NotBound { .. }

@@ -4,10 +4,12 @@
 //! under an id from the same space.
 
 use crate::ids::{Bytes, Epoch, ObjectUid, Revision, SnapshotName, Timestamp, VolumeId, VolumeName};
+use crate::integrity::{self, Integrity, is_default};
 use crate::placement::{Demand, Placement};
 use crate::replication::{self, Replication};
 use crate::space::Claim;
 use crate::volume::{Lifecycle, VolumeIdentity, VolumeObserved, VolumeState};
+use basalt_desired::VolumePolicy;
 use basalt_ids::KeyId;
 use serde::{Deserialize, Serialize};
 
@@ -39,6 +41,12 @@ pub struct Snapshot {
     /// Key of its family, if it is encrypted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key: Option<KeyId>,
+    /// Settings of checksums and scrubs. They follow its volume while that exists.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub policy: VolumePolicy,
+    /// Derived integrity; `None` without checksums.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub integrity: Option<Integrity>,
     /// Epoch at which it was requested.
     pub epoch: Epoch,
     /// Counter of changes to its desired state.
@@ -75,12 +83,22 @@ impl Snapshot {
 
     /// Space demand of each replica. A snapshot of a thin volume has none.
     pub(crate) fn demand(&self) -> Demand {
-        Demand { size: self.footprint, thin: self.footprint.is_zero() }
+        Demand { size: self.footprint, thin: self.footprint.is_zero(), checksums: self.policy.checksums }
     }
 
     /// Returns the claim on each of its pools.
     pub fn claim(&self) -> Claim {
-        Claim { guaranteed: self.footprint, ..Claim::default() }
+        // A pool also gives checksums to the origin of a clone that has them.
+        let has_them = |observed: &Option<VolumeObserved>| integrity::report(observed).is_some();
+        let is_reported = match &self.replication {
+            Some(copies) => copies.replicas.iter().any(|copy| has_them(&copy.internal.observed)),
+            None => has_them(&self.observed),
+        };
+        Claim {
+            guaranteed: self.footprint,
+            checksummed: (self.policy.checksums || is_reported).into(),
+            ..Claim::default()
+        }
     }
 
     /// Returns true while it is being deleted.

@@ -7,6 +7,7 @@
 
 use crate::ids::Bytes;
 use crate::node::PoolObserved;
+use basalt_desired::checksum_table_bytes;
 use serde::{Deserialize, Serialize};
 
 /// Fill level of a pool in percent above which it takes no more thin volumes.
@@ -51,6 +52,8 @@ pub struct Claim {
     pub promised: Bytes,
     /// Part of the guaranteed space that is taken already, as it was reported.
     pub held: Bytes,
+    /// Number of copies with checksums. While there is one, the pool has a checksum table.
+    pub checksummed: u64,
 }
 
 impl Claim {
@@ -59,6 +62,7 @@ impl Claim {
         self.guaranteed.0 += other.guaranteed.0;
         self.promised.0 += other.promised.0;
         self.held.0 += other.held.0;
+        self.checksummed += other.checksummed;
     }
 
     /// Returns the sum of both kinds.
@@ -71,6 +75,7 @@ impl Claim {
         self.guaranteed.0 -= other.guaranteed.0;
         self.promised.0 -= other.promised.0;
         self.held.0 -= other.held.0;
+        self.checksummed -= other.checksummed;
     }
 }
 
@@ -85,13 +90,16 @@ pub struct Room {
     pub claim: Claim,
     /// True if more than [`NEAR_FULL`] is used.
     pub near_full: bool,
+    /// Size of the checksum table, whether or not the pool has one.
+    table: Bytes,
     over: OverProvisioning,
 }
 
 impl Room {
     /// The room of a pool, from its last report and the claims of its volumes.
     pub fn new(pool: &PoolObserved, over: OverProvisioning, claim: Claim) -> Self {
-        Self::of(pool.capacity, pool.used, over, claim)
+        let table = checksum_table_bytes(pool.capacity.0, pool.allocation_unit.0, pool.disks.len() as u64);
+        Self { table: Bytes(table), ..Self::of(pool.capacity, pool.used, over, claim) }
     }
 
     /// The room of a pool with this capacity and this much used.
@@ -101,8 +109,25 @@ impl Room {
             written: Bytes(used.0.saturating_sub(claim.held.0)),
             claim,
             near_full: is_near_full(used, capacity),
+            table: Bytes(0),
             over,
         }
+    }
+
+    /// The room for a copy with or without checksums.
+    pub(crate) fn for_checksums(mut self, checksums: bool) -> Self {
+        self.claim.checksummed += u64::from(checksums);
+        self
+    }
+
+    /// Returns the free and the needed space, if a checksum table is claimed and does not fit.
+    pub(crate) fn table_shortage(&self) -> Option<(Bytes, Bytes)> {
+        let free = Bytes(self.shared().0.saturating_sub(self.written.0));
+        (free < self.claimed_table()).then_some((free, self.table))
+    }
+
+    fn claimed_table(&self) -> Bytes {
+        if self.claim.checksummed > 0 { self.table } else { Bytes(0) }
     }
 
     /// The room once this much more is written.
@@ -135,10 +160,10 @@ impl Room {
     }
 
     /// Returns the space that must stay for thin volumes: their data, and enough that promises stay within
-    /// the limit.
+    /// the limit. The checksum table counts as their data.
     fn needed(&self) -> u64 {
         let needed = (u128::from(self.claim.promised.0) * 100).div_ceil(u128::from(self.over.0.max(1)));
-        u64::try_from(needed).unwrap_or(u64::MAX).max(self.written.0)
+        u64::try_from(needed).unwrap_or(u64::MAX).max(self.written.0.saturating_add(self.claimed_table().0))
     }
 
     /// Returns the space that thick volumes leave.
@@ -154,7 +179,7 @@ impl Room {
 
     /// Returns the most that thin volumes can still be promised.
     pub fn for_promise(&self) -> Bytes {
-        if self.near_full {
+        if self.near_full || self.table_shortage().is_some() {
             return Bytes(0);
         }
         let most = u128::from(self.shared().0) * u128::from(self.over.0) / 100;
@@ -212,7 +237,7 @@ mod tests {
     }
 
     fn claim(guaranteed: u64, promised: u64, held: u64) -> Claim {
-        Claim { guaranteed: Bytes(guaranteed), promised: Bytes(promised), held: Bytes(held) }
+        Claim { guaranteed: Bytes(guaranteed), promised: Bytes(promised), held: Bytes(held), checksummed: 0 }
     }
 
     #[test]

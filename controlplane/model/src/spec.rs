@@ -48,12 +48,20 @@ pub struct VolumeSpec {
     /// Exemption from the caches of its pools.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub uncached: bool,
+    /// Checksums of the data. In a request, `None` is the default for a new volume and no change for another.
+    /// A volume that exists has `Some(true)` or `None`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub checksums: Option<bool>,
+    /// Seconds between scrubs; 0 for no schedule, and `None` for the default.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub scrub_interval: Option<u64>,
 }
 
 /// One thick replica that no host may use. The size is 0, which is refused: the caller sets it.
 impl Default for VolumeSpec {
     fn default() -> Self {
-        let VolumePolicy { read_only, iscsi, uncached } = VolumePolicy::default();
+        let VolumePolicy { read_only, iscsi, uncached, checksums: _, scrub_interval, scrub_request: _ } =
+            VolumePolicy::default();
         Self {
             size: Bytes(0),
             replicas: 1,
@@ -67,21 +75,50 @@ impl Default for VolumeSpec {
             reclaim: ReclaimPolicy::default(),
             source: None,
             encrypted: false,
+            checksums: None,
+            scrub_interval,
         }
     }
 }
 
 impl VolumeSpec {
-    /// Returns the settings that the volume's nodes act on.
+    /// Returns true if the volume has checksums, or is getting them.
+    pub fn has_checksums(&self) -> bool {
+        self.checksums == Some(true)
+    }
+
+    /// Returns the seconds between scrubs; 0 for no schedule.
+    pub fn scrub_interval_seconds(&self) -> u64 {
+        self.scrub_interval.unwrap_or(VolumePolicy::SCRUB_INTERVAL_DEFAULT)
+    }
+
+    /// Returns true for a thin restored volume. It shares the checksums of its snapshot, whatever is asked.
+    pub(crate) fn is_clone(&self) -> bool {
+        self.thin && self.source.is_some()
+    }
+
+    /// Returns the form in which a request is stored with a volume.
+    pub(crate) fn stored(self, had_checksums: bool) -> Self {
+        Self { checksums: (had_checksums || self.has_checksums()).then_some(true), ..self }
+    }
+
+    /// Returns the settings that the volume's nodes act on. A request for a scrub is no setting.
     pub fn policy(&self) -> VolumePolicy {
-        VolumePolicy { read_only: self.read_only, iscsi: self.iscsi, uncached: self.uncached }
+        VolumePolicy {
+            read_only: self.read_only,
+            iscsi: self.iscsi,
+            uncached: self.uncached,
+            checksums: self.has_checksums(),
+            scrub_interval: self.scrub_interval,
+            scrub_request: None,
+        }
     }
 
     /// Replaces all settings of the policy.
     #[must_use]
     pub fn with_policy(self, policy: VolumePolicy) -> Self {
-        let VolumePolicy { read_only, iscsi, uncached } = policy;
-        Self { read_only, iscsi, uncached, ..self }
+        let VolumePolicy { read_only, iscsi, uncached, checksums, scrub_interval, scrub_request: _ } = policy;
+        Self { read_only, iscsi, uncached, checksums: checksums.then_some(true), scrub_interval, ..self }
     }
 
     /// Merges a change into the specification. The result is not validated.
@@ -96,7 +133,10 @@ impl VolumeSpec {
             replica_policy,
             iscsi,
             uncached,
+            checksums,
+            scrub_interval,
         } = change;
+        let stated = |seconds| (seconds != VolumePolicy::SCRUB_INTERVAL_DEFAULT).then_some(seconds);
         Self {
             size: size.unwrap_or(self.size),
             replicas: replicas.unwrap_or(self.replicas),
@@ -104,6 +144,8 @@ impl VolumeSpec {
             read_only: read_only.unwrap_or(self.read_only),
             iscsi: iscsi.unwrap_or(self.iscsi),
             uncached: uncached.unwrap_or(self.uncached),
+            checksums: checksums.or(self.checksums),
+            scrub_interval: scrub_interval.map_or(self.scrub_interval, stated),
             allowed_hosts: allowed_hosts.unwrap_or(self.allowed_hosts),
             reclaim: reclaim.unwrap_or(self.reclaim),
             thin: self.thin,
@@ -127,6 +169,8 @@ impl VolumeSpec {
             replica_policy: changed(&self.replica_policy, &wanted.replica_policy),
             iscsi: changed(&self.iscsi, &wanted.iscsi),
             uncached: changed(&self.uncached, &wanted.uncached),
+            checksums: wanted.checksums.filter(|on| *on != self.has_checksums() && (*on || !self.is_clone())),
+            scrub_interval: changed(&self.scrub_interval_seconds(), &wanted.scrub_interval_seconds()),
         }
     }
 
@@ -168,6 +212,12 @@ pub struct VolumeChange {
     /// Exemption from the caches of its pools.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub uncached: Option<bool>,
+    /// Checksums of the data. They cannot be turned off.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub checksums: Option<bool>,
+    /// Seconds between scrubs; 0 for no schedule.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub scrub_interval: Option<u64>,
 }
 
 impl VolumeChange {
@@ -183,8 +233,18 @@ impl VolumeChange {
 
     /// Splits the change into one change per field. Access comes first, and fields that need space last.
     pub fn split(self) -> impl Iterator<Item = Self> {
-        let Self { allowed_hosts, reclaim, size, read_only, replicas, replica_policy, iscsi, uncached } =
-            self;
+        let Self {
+            allowed_hosts,
+            reclaim,
+            size,
+            read_only,
+            replicas,
+            replica_policy,
+            iscsi,
+            uncached,
+            checksums,
+            scrub_interval,
+        } = self;
         let fields = [
             Self { allowed_hosts, ..Self::default() },
             Self { read_only, ..Self::default() },
@@ -192,6 +252,8 @@ impl VolumeChange {
             Self { uncached, ..Self::default() },
             Self { reclaim, ..Self::default() },
             Self { replica_policy, ..Self::default() },
+            Self { scrub_interval, ..Self::default() },
+            Self { checksums, ..Self::default() },
             Self { replicas, ..Self::default() },
             Self { size, ..Self::default() },
         ];
@@ -207,10 +269,15 @@ impl VolumeChange {
 
 /// Returns the feature level of each setting that is in use, in ascending order.
 pub(crate) fn feature_levels(policy: VolumePolicy) -> impl Iterator<Item = FeatureLevel> {
-    let VolumePolicy { read_only, iscsi, uncached } = policy;
-    [(read_only, FeatureLevel::READ_ONLY), (iscsi, FeatureLevel::ISCSI), (uncached, FeatureLevel::CACHE)]
-        .into_iter()
-        .filter_map(|(is_used, level)| is_used.then_some(level))
+    let VolumePolicy { read_only, iscsi, uncached, checksums, scrub_interval, scrub_request: _ } = policy;
+    [
+        (read_only, FeatureLevel::READ_ONLY),
+        (iscsi, FeatureLevel::ISCSI),
+        (uncached, FeatureLevel::CACHE),
+        (checksums || scrub_interval.is_some(), FeatureLevel::CHECKSUMS),
+    ]
+    .into_iter()
+    .filter_map(|(is_used, level)| is_used.then_some(level))
 }
 
 #[cfg(test)]
@@ -219,7 +286,14 @@ pub(crate) mod tests {
 
     /// Policy in which no setting has its default.
     pub(crate) fn full_policy() -> VolumePolicy {
-        VolumePolicy { read_only: true, iscsi: true, uncached: true }
+        VolumePolicy {
+            read_only: true,
+            iscsi: true,
+            uncached: true,
+            checksums: true,
+            scrub_interval: Some(0),
+            scrub_request: None,
+        }
     }
 
     #[test]
@@ -231,7 +305,8 @@ pub(crate) mod tests {
 
     #[test]
     fn each_setting_can_be_set_and_reset_alone_and_nodes_hear_of_it() {
-        let (plain, full) = (VolumeSpec::default(), VolumeSpec::default().with_policy(full_policy()));
+        let plain = VolumeSpec { checksums: Some(false), ..VolumeSpec::default() };
+        let full = VolumeSpec::default().with_policy(full_policy());
         for (mut spec, wanted) in [(plain.clone(), &full), (full.clone(), &plain)] {
             for change in spec.change_to(wanted).split() {
                 let after = spec.clone().merged(change.clone());

@@ -5,12 +5,13 @@ use crate::ids::{
     Bytes, ClusterId, Epoch, HostNqn, NodeName, ObjectUid, PoolName, Revision, Timestamp, VolumeId,
     VolumeName,
 };
+use crate::integrity::{self, Integrity};
 use crate::node::Problem;
 use crate::placement::{Demand, Placement};
 use crate::replication::{self, Replication};
 use crate::socket::SocketObserved;
 use crate::space::Claim;
-use basalt_desired::ReplicaReport;
+use basalt_desired::{IntegrityReport, ReplicaReport};
 use basalt_ids::KeyId;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -75,6 +76,12 @@ pub struct Volume {
     /// again. The control plane only stores it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub claim_record: Option<String>,
+    /// Revision of the last request for a scrub.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub scrub_request: Option<u64>,
+    /// Derived integrity of the volume and its snapshots; `None` without checksums.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub integrity: Option<Integrity>,
     /// Time at which it was asked for.
     pub created_at: Timestamp,
     /// The revision that created it.
@@ -125,7 +132,7 @@ impl Volume {
 
     /// Space demand of each replica. A snapshot of a thin volume has none.
     pub(crate) fn demand(&self) -> Demand {
-        Demand { size: self.size, thin: self.spec.thin }
+        Demand { size: self.size, thin: self.spec.thin, checksums: self.spec.has_checksums() }
     }
 
     /// Returns the claim on the pool of `placement`.
@@ -144,7 +151,8 @@ impl Volume {
         let promised = if self.spec.thin { self.size } else { Bytes(0) };
         let reported = observed.as_ref().and_then(|observed| observed.allocated).unwrap_or_default();
         let held = if provisioned { guaranteed } else { guaranteed.min(reported) };
-        Claim { guaranteed, promised, held }
+        let checksummed = (self.spec.has_checksums() || integrity::report(observed).is_some()).into();
+        Claim { guaranteed, promised, held, checksummed }
     }
 }
 
@@ -307,6 +315,9 @@ pub struct VolumeObserved {
     /// State of the replica, in the report of a node about one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replica: Option<ReplicaReport>,
+    /// Integrity of the copy, if it has checksums. Progress is stored in coarse steps.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub integrity: Option<IntegrityReport>,
 }
 
 impl VolumeObserved {

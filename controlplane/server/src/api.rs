@@ -267,6 +267,17 @@ impl ControlPlane for ControlPlaneService {
         Ok(Response::new(api::MoveTargetResponse { revision: done.revision.0 }))
     }
 
+    async fn scrub_volume(
+        &self,
+        request: Request<api::ScrubVolumeRequest>,
+    ) -> Result<Response<api::ScrubVolumeResponse>, Status> {
+        let (caller, message) = edge::open(request)?;
+        let (id, _) = edge::context(message.context.as_ref())?;
+        let mutation = Mutation::ScrubVolume { name: volume_name(&message.name)? };
+        let done = change_or_forward!(self, caller, id, mutation, About::Nothing, message, scrub_volume);
+        Ok(Response::new(api::ScrubVolumeResponse { revision: done.revision.0 }))
+    }
+
     async fn rotate_link_keys(
         &self,
         request: Request<api::RotateLinkKeysRequest>,

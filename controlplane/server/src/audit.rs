@@ -128,6 +128,7 @@ fn object(mutation: &Mutation) -> String {
         | Mutation::DeleteVolume { name, .. }
         | Mutation::ReleaseVolume { name, .. }
         | Mutation::RotateLinkKeys { name: Some(name) }
+        | Mutation::ScrubVolume { name }
         | Mutation::MoveTarget { name, to: None } => format!("volume {name}"),
         Mutation::RotateLinkKeys { name: None } => "all volumes and snapshots".to_owned(),
         Mutation::SetAttachments { name, change, .. } => {

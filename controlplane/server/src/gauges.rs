@@ -9,10 +9,12 @@ use std::{
 };
 
 use basalt_core::{Role, Status};
-use basalt_model::{Placement, PoolHealth, ReplicaRole, State, Volume, VolumeState};
+use basalt_model::{
+    Integrity, Lifecycle, Placement, PoolHealth, ReplicaRole, State, Timestamp, Volume, VolumeState,
+};
 use basalt_telemetry::{Collector, Exposition};
 
-use crate::driver::Driver;
+use crate::driver::{Clock, Driver};
 
 /// Registers the help texts of the metrics that are recorded elsewhere.
 pub(crate) fn describe() {
@@ -51,6 +53,7 @@ pub(crate) fn collector(driver: Arc<OnceLock<Driver>>, data_dir: PathBuf) -> Col
                     volumes(&mut exposition, state);
                     replicas(&mut exposition, state);
                     snapshots(&mut exposition, state);
+                    integrity(&mut exposition, state, Clock::new().now().wall);
                 }
                 exposition
             });
@@ -194,6 +197,44 @@ fn replicas(exposition: &mut Exposition, state: &State) {
             );
         }
     }
+}
+
+/// Gauges of the volumes with checksums. They include the snapshots; those without a volume share one.
+fn integrity(exposition: &mut Exposition, state: &State, now: Timestamp) {
+    let mut gauge = |name, help, value: &dyn Fn(&Integrity) -> f64| {
+        let mut family = exposition.family(name, help);
+        for volume in state.volumes().values().filter(|volume| is_for_hosts(volume)) {
+            if let Some(value) = volume.integrity.as_ref().map(value) {
+                family.sample(
+                    &[("volume", volume.name.as_str()), ("node", volume.placement.node.as_str())],
+                    value,
+                );
+            }
+        }
+    };
+    gauge("basalt_volume_blocks_lost", "Blocks without a good copy", &|all| float(all.lost));
+    gauge("basalt_volume_blocks_bad", "Unreadable blocks of all copies", &|all| float(all.bad));
+    gauge("basalt_volume_blocks_conflicting", "Blocks whose copies differ", &|all| float(all.conflicts));
+    gauge("basalt_volume_blocks_unverified", "Blocks without a trusted checksum", &|all| {
+        float(all.unverified)
+    });
+    gauge("basalt_volume_blocks_found", "Blocks that failed their checksums", &|all| float(all.found));
+    gauge("basalt_volume_blocks_repaired", "Repairs of the last scrub", &|all| float(all.repaired));
+    gauge("basalt_volume_scrub_overdue", "1 if a scrub is overdue", &|all| all.is_overdue(now).into());
+    gauge("basalt_volume_scrub_progress_ratio", "Progress of the running scrub", &|all| {
+        f64::from(all.scrub_percent.unwrap_or(0)) / 100.0
+    });
+    gauge("basalt_volume_last_scrub_timestamp_seconds", "End of the last complete scrub", &|all| {
+        float(all.scrubbed_at.unwrap_or_default().0 / 1_000)
+    });
+    let orphans = state.snapshots().values().filter(|snapshot| {
+        snapshot.lifecycle == Lifecycle::Active
+            && !state.volumes().get(&snapshot.source).is_some_and(is_for_hosts)
+    });
+    let lost = orphans.filter_map(|snapshot| Some(snapshot.integrity.as_ref()?.lost));
+    exposition
+        .family("basalt_orphaned_snapshot_blocks_lost", "Lost blocks of snapshots whose volume is gone")
+        .sample(&[], float(lost.fold(0, u64::saturating_add)));
 }
 
 fn snapshots(exposition: &mut Exposition, state: &State) {

@@ -37,6 +37,7 @@ pub const RULES: &[Rule] = &[
     rule("/basalt.api.v1.ControlPlane/DeleteVolume", PEOPLE_AND_OPERATOR),
     rule("/basalt.api.v1.ControlPlane/ReleaseVolume", PEOPLE_AND_OPERATOR),
     rule("/basalt.api.v1.ControlPlane/MoveTarget", PEOPLE_AND_OPERATOR),
+    rule("/basalt.api.v1.ControlPlane/ScrubVolume", PEOPLE_AND_OPERATOR),
     rule("/basalt.api.v1.ControlPlane/AcceptLoss", CLI),
     rule("/basalt.api.v1.ControlPlane/SetCordon", PEOPLE_AND_OPERATOR),
     rule("/basalt.api.v1.ControlPlane/ListCordons", PEOPLE_AND_OPERATOR),

@@ -333,3 +333,50 @@ fn caches() {
     golden(&api::PoolStatus { cache, ..Default::default() }, "6a1008041002180320042805300038074200");
     golden(&api::VolumePolicy { uncached: Some(true), ..Default::default() }, "1801");
 }
+
+#[test]
+fn checksums() {
+    let (checksums, scrub_interval_seconds, scrub_request) = (Some(false), Some(0), Some(6));
+    let policy = api::VolumePolicy { checksums, scrub_interval_seconds, scrub_request, ..Default::default() };
+    golden(&policy, "200028003006");
+    golden(&api::ScrubVolumeRequest { context: None, name: "v".into() }, "120176");
+    let integrity = Some(api::IntegrityReport {
+        unverified_blocks: Some(0),
+        bad_blocks: 2,
+        bad_offsets: vec![3],
+        found_blocks: 4,
+        adopted_blocks: 5,
+        scrub_percent: Some(6),
+        scrubbed_at_seconds: Some(7),
+        scrubbed_request: 8,
+        repaired_blocks: 9,
+        conflicting_blocks: 10,
+    });
+    golden(
+        &api::VolumeObserved { integrity, ..Default::default() },
+        "6215080010021a0103200428053006380740084809500a",
+    );
+    let (snapshot, node) = ("s".into(), "n".into());
+    let summary = api::Integrity {
+        state: api::IntegrityState::Damaged.into(),
+        since_ms: 2,
+        scrub_percent: Some(3),
+        scrub_requested: true,
+        scrubbed_at_ms: Some(5),
+        overdue_at_ms: Some(6),
+        found_blocks: 7,
+        repaired_blocks: 8,
+        unverified_blocks: 9,
+        conflicting_blocks: 10,
+        bad_blocks: 11,
+        lost_blocks: 12,
+        damage: vec![api::Damage { snapshot, node, blocks: 3, offsets: vec![4], lost_offsets: vec![5] }],
+    };
+    golden(&summary, "080510021803200128053006380740084809500a580b600c6a0e0a017312016e18032201042a0105");
+    let (policy, integrity) = (Some(api::VolumePolicy::default()), || Some(api::Integrity::default()));
+    golden(
+        &api::VolumeStatus { integrity: integrity(), scrub_request, ..Default::default() },
+        "8a0100900106",
+    );
+    golden(&api::SnapshotStatus { policy, integrity: integrity(), ..Default::default() }, "6a007200");
+}

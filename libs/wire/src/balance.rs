@@ -197,6 +197,7 @@ pub(crate) fn encode_evacuations(all: &BTreeMap<PoolName, Evacuation>) -> Vec<ap
         let sign = match sign {
             DiskSign::Wear => api::DiskSign::Wear,
             DiskSign::Errors => api::DiskSign::Errors,
+            DiskSign::Corruption => api::DiskSign::Corruption,
             DiskSign::Warning => api::DiskSign::Warning,
         };
         let (stage, message) = match stage {
@@ -218,6 +219,7 @@ pub(crate) fn decode_evacuations(
         let sign = match one.sign() {
             api::DiskSign::Wear => DiskSign::Wear,
             api::DiskSign::Errors => DiskSign::Errors,
+            api::DiskSign::Corruption => DiskSign::Corruption,
             api::DiskSign::Warning => DiskSign::Warning,
             api::DiskSign::Unspecified => return unknown("evacuations.sign", one.sign),
         };

@@ -20,6 +20,7 @@ mod vacant;
 pub mod volume;
 
 mod cache;
+mod integrity;
 mod nvme;
 mod policy;
 mod secrets;

@@ -21,7 +21,18 @@ pub(crate) struct PolicyFields {
 impl PolicyFields {
     /// Encodes a whole policy.
     pub(crate) fn of(policy: VolumePolicy) -> Self {
-        Self::encode(VolumeChange::of_policy(policy))
+        let scrub_request = policy.scrub_request;
+        let mut fields = Self::encode(VolumeChange::of_policy(policy));
+        if scrub_request.is_some() {
+            fields.policy.get_or_insert_default().scrub_request = scrub_request;
+        }
+        fields
+    }
+
+    /// Decodes a whole policy.
+    pub(crate) fn into_policy(self) -> VolumePolicy {
+        let scrub_request = self.policy.and_then(|policy| policy.scrub_request);
+        VolumePolicy { scrub_request, ..self.decode().to_policy() }
     }
 
     /// Encodes the settings of the policy in a change.
@@ -30,24 +41,42 @@ impl PolicyFields {
             read_only,
             iscsi,
             uncached,
+            checksums,
+            scrub_interval,
             allowed_hosts: _,
             reclaim: _,
             size: _,
             replicas: _,
             replica_policy: _,
         } = change;
-        let mut policy = api::VolumePolicy { read_only, iscsi, uncached };
+        let mut policy = api::VolumePolicy {
+            read_only,
+            iscsi,
+            uncached,
+            checksums,
+            scrub_interval_seconds: scrub_interval,
+            scrub_request: None,
+        };
         let (read_only, iscsi) = (policy.read_only.take(), policy.iscsi.take());
         Self { policy: (policy != api::VolumePolicy::default()).then_some(policy), read_only, iscsi }
     }
 
     /// Decodes the settings, as a change of nothing else.
     pub(crate) fn decode(self) -> VolumeChange {
-        let api::VolumePolicy { read_only, iscsi, uncached } = self.policy.unwrap_or_default();
+        let api::VolumePolicy {
+            read_only,
+            iscsi,
+            uncached,
+            checksums,
+            scrub_interval_seconds,
+            scrub_request: _,
+        } = self.policy.unwrap_or_default();
         VolumeChange {
             read_only: read_only.or(self.read_only),
             iscsi: iscsi.or(self.iscsi),
             uncached,
+            checksums,
+            scrub_interval: scrub_interval_seconds,
             ..VolumeChange::default()
         }
     }
@@ -59,13 +88,20 @@ pub(crate) mod tests {
 
     /// Policy in which no setting has its default.
     pub(crate) fn full_policy() -> VolumePolicy {
-        VolumePolicy { read_only: true, iscsi: true, uncached: true }
+        VolumePolicy {
+            read_only: true,
+            iscsi: true,
+            uncached: true,
+            checksums: true,
+            scrub_interval: Some(0),
+            scrub_request: Some(9),
+        }
     }
 
     #[test]
     fn policies_round_trip() {
         for policy in [VolumePolicy::default(), full_policy()] {
-            assert_eq!(PolicyFields::of(policy.clone()).decode().to_policy(), policy);
+            assert_eq!(PolicyFields::of(policy.clone()).into_policy(), policy);
         }
     }
 

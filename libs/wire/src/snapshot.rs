@@ -3,11 +3,12 @@
 use basalt_model::{Bytes, Revision, Snapshot, Timestamp};
 use basalt_proto::api;
 
+use super::policy::PolicyFields;
 use super::volume::{
     decode_epoch, decode_identity, decode_lifecycle, decode_observed, decode_placement, decode_state,
     encode_epoch, encode_identity, encode_observed, encode_placement, encode_state, tombstone_of,
 };
-use super::{WireError, name, optional_name, optional_uuid, replicas, required, text, uuid};
+use super::{WireError, integrity, name, optional_name, optional_uuid, replicas, required, text, uuid};
 
 /// Encodes a snapshot.
 pub fn encode(snapshot: &Snapshot) -> api::Snapshot {
@@ -31,6 +32,8 @@ pub fn encode(snapshot: &Snapshot) -> api::Snapshot {
             released: snapshot.lifecycle == basalt_model::Lifecycle::Released,
             tombstone: tombstone_of(&snapshot.lifecycle),
             replication: snapshot.replication.as_ref().map(replicas::encode),
+            policy: PolicyFields::of(snapshot.policy.clone()).policy,
+            integrity: snapshot.integrity.as_ref().map(integrity::encode),
         }),
         generation: snapshot.generation,
         created_at_ms: snapshot.created_at.0,
@@ -61,6 +64,8 @@ pub fn decode(snapshot: api::Snapshot) -> Result<Snapshot, WireError> {
         replication: status.replication.map(replicas::decode).transpose()?,
         key: optional_uuid("key_id", &snapshot.key_id)?,
         taken_at: status.taken_at_ms.map(Timestamp),
+        policy: PolicyFields { policy: status.policy, read_only: None, iscsi: None }.into_policy(),
+        integrity: status.integrity.map(integrity::decode).transpose()?,
         created_at: Timestamp(snapshot.created_at_ms),
         created: Revision(snapshot.created_revision),
         modified: Revision(snapshot.modified_revision),
@@ -100,6 +105,7 @@ mod tests {
                 allocated: Some(Bytes(9)),
                 shortfall: None,
                 refused_host: None,
+                integrity: None,
                 attached_revision: None,
                 replica: None,
                 paths: Vec::new(),
@@ -107,6 +113,12 @@ mod tests {
                 portals: Vec::new(),
             }),
             taken_at,
+            policy: basalt_model::VolumePolicy {
+                checksums: true,
+                scrub_request: Some(3),
+                ..Default::default()
+            },
+            integrity: Some(integrity::tests::summary()),
             replication: Some(replicas::tests::replication()),
             created_at: Timestamp(5),
             created: Revision(6),

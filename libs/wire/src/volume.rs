@@ -10,8 +10,8 @@ use uuid::Uuid;
 
 use super::policy::PolicyFields;
 use super::{
-    WireError, address, attachment, decode_problem, encode_problem, name, optional_name, optional_uuid,
-    replicas, required, socket, text, uuid,
+    WireError, address, attachment, decode_problem, encode_problem, integrity, name, optional_name,
+    optional_uuid, replicas, required, socket, text, uuid,
 };
 
 /// Encodes a volume.
@@ -34,6 +34,8 @@ pub fn encode(volume: &Volume) -> api::Volume {
             provisioned: volume.provisioned,
             attachments: Some(attachment::encode(&volume.attachments)),
             blank: volume.blank,
+            integrity: volume.integrity.as_ref().map(integrity::encode),
+            scrub_request: volume.scrub_request,
             sockets: socket::encode(&volume.sockets),
             replication: volume.replication.as_ref().map(|all| replicas::encode(&all.as_shown(volume.epoch))),
             released: volume.lifecycle == Lifecycle::Released,
@@ -74,6 +76,8 @@ pub fn decode(volume: api::Volume) -> Result<Volume, WireError> {
         provisioned: status.provisioned,
         attachments: attachment::decode(&status.attachments.unwrap_or_default())?,
         blank: status.blank,
+        integrity: status.integrity.map(integrity::decode).transpose()?,
+        scrub_request: status.scrub_request,
         claim_record: Some(volume.claim_record).filter(|record| !record.is_empty()),
         sockets: socket::decode(status.sockets, name)?,
         replication: status.replication.map(replicas::decode).transpose()?,
@@ -156,7 +160,8 @@ pub(super) fn decode_placement(placement: api::VolumePlacement) -> Result<Placem
 
 /// Encodes the specification of a volume.
 pub fn encode_spec(spec: &VolumeSpec) -> api::VolumeSpec {
-    let PolicyFields { policy, read_only, iscsi } = PolicyFields::of(spec.policy());
+    let settings = VolumeChange { checksums: spec.checksums, ..VolumeChange::of_policy(spec.policy()) };
+    let PolicyFields { policy, read_only, iscsi } = PolicyFields::encode(settings);
     api::VolumeSpec {
         size_bytes: spec.size.0,
         replicas: spec.replicas.into(),
@@ -348,6 +353,7 @@ pub fn encode_observed(observed: &VolumeObserved) -> api::VolumeObserved {
         shortfall: observed.shortfall.as_ref().map(encode_problem),
         refused_host: observed.refused_host.clone().unwrap_or_default(),
         attached_revision: observed.attached_revision.map(|revision| revision.0),
+        integrity: observed.integrity.as_ref().map(integrity::encode_report),
         paths: observed.paths.iter().map(|seen| path(seen, api::Transport::Tcp)).collect(),
         rdma_paths: observed.rdma_paths.iter().map(|seen| path(seen, api::Transport::Rdma)).collect(),
         portals: observed.portals.iter().map(|seen| path(seen, api::Transport::Iscsi)).collect(),
@@ -364,6 +370,7 @@ pub fn decode_observed(observed: api::VolumeObserved) -> Result<VolumeObserved, 
         shortfall: observed.shortfall.map(decode_problem),
         refused_host: Some(observed.refused_host).filter(|host| !host.is_empty()),
         attached_revision: observed.attached_revision.map(Revision),
+        integrity: observed.integrity.map(integrity::decode_report).transpose()?,
         paths: observed.paths.iter().map(decode_path).collect::<Result<_, _>>()?,
         rdma_paths: observed.rdma_paths.iter().map(decode_path).collect::<Result<_, _>>()?,
         portals: observed.portals.iter().map(decode_path).collect::<Result<_, _>>()?,
@@ -475,6 +482,7 @@ mod tests {
                 shortfall: Some(Problem { reason: "PoolFull".into(), message: "m".into() }),
                 refused_host: Some("nqn.2026-01.io.basalt:host".into()),
                 attached_revision: Some(Revision(5)),
+                integrity: Some(integrity::tests::report()),
                 replica: None,
                 paths: vec![PathObserved {
                     node: "n1".parse().unwrap(),
@@ -487,6 +495,8 @@ mod tests {
             provisioned: true,
             attachments: attachment::tests::attachments(),
             blank: true,
+            scrub_request: Some(8),
+            integrity: Some(integrity::tests::summary()),
             claim_record: Some("{}".to_owned()),
             replication: Some(replicas::tests::replication()),
             created_at: Timestamp(5),
@@ -530,6 +540,14 @@ mod tests {
             for change in whole.clone().split().chain([whole]) {
                 assert_eq!(decode_change(encode_change(None, &name, &change)).unwrap(), change);
             }
+        }
+    }
+
+    #[test]
+    fn a_refusal_of_checksums_differs_from_the_default() {
+        for checksums in [None, Some(false), Some(true)] {
+            let spec = VolumeSpec { checksums, ..VolumeSpec::default() };
+            assert_eq!(decode_spec(encode_spec(&spec)).unwrap(), spec);
         }
     }
 

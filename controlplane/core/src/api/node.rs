@@ -95,7 +95,8 @@ pub struct Welcome {
 /// - 10: encryption
 /// - 11: secrets and addresses of hosts
 /// - 12: caches
-pub const NODE_PROTOCOL: (u32, u32) = (1, 12);
+/// - 13: checksums of data
+pub const NODE_PROTOCOL: (u32, u32) = (1, 13);
 
 /// Reason why a session does not begin, or ends.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -116,6 +116,8 @@ impl State {
             placement,
             replication: None,
             key: volume.key,
+            policy: volume.snapshot_policy(),
+            integrity: None,
             epoch: volume.epoch,
             generation: 1,
             lifecycle: Lifecycle::Active,

@@ -6,6 +6,7 @@ mod balance;
 mod claims;
 mod cluster;
 mod cordons;
+mod integrity;
 mod keys;
 mod links;
 mod loss;
@@ -60,6 +61,7 @@ impl State {
             self.requests.insert(key.id.clone(), record);
             self.index.expiry.insert(revision, key.id.clone());
         }
+        self.refresh_integrity(&mut context);
         let mut changes = context.changes;
         changes.sort();
         changes.dedup();
@@ -130,6 +132,7 @@ impl State {
             Body::ConfirmVolumeDeleted { node, volume, generation } => {
                 self.confirm_deleted(context, node, *volume, *generation)
             }
+            Body::ScrubVolume { name } => self.request_scrub(context, name),
             Body::MoveTarget { name, to } => self.move_target(context, name, to),
             Body::AcceptLoss { name, node, trash_ids } => self.accept_loss(context, name, node, trash_ids),
             Body::SetCordon { node, cordon } => self.set_cordon(context, node, cordon.as_ref()),

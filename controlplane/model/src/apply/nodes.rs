@@ -325,13 +325,13 @@ impl State {
             };
             let differs = |seen: &VolumeObserved| known != Some(seen);
             return (is_ours && differs(seen))
-                .then(|| self.storable_replica_report(seen).after(known))?
+                .then(|| self.coarse(self.storable_replica_report(seen), known).after(known))?
                 .filter(differs);
         }
         let volume = self.volumes.get(&id).map(|volume| (&volume.placement, &volume.observed));
         let snapshot = || self.snapshots.get(&id).map(|seen| (&seen.placement, &seen.observed));
         let (placement, known) = volume.or_else(snapshot)?;
-        let seen = self.storable_report(seen).after(known.as_ref())?;
+        let seen = self.coarse(self.storable_report(seen), known.as_ref()).after(known.as_ref())?;
         (placement.node == *node && known.as_ref() != Some(&seen)).then_some(seen)
     }
 

@@ -31,7 +31,7 @@ impl State {
             if replication.on(&placement.node).is_some() {
                 return Err(Refusal::OutOfRange { field: Field::Replicas, rule: Rule::Distinct });
             }
-            self.room_for(placement, Demand { size: create.size, thin: create.spec.thin }, Claim::default())?;
+            self.room_for(placement, Demand::of(&create.spec, create.size), Claim::default())?;
             replication.add(placement.clone(), ReplicaRole::InSync);
         }
         Ok(replication)

@@ -56,6 +56,8 @@ impl State {
             placement,
             replication: first_copies(volume),
             key: volume.key,
+            policy: volume.snapshot_policy(),
+            integrity: None,
             epoch: self.issue_epoch(),
             generation: 1,
             lifecycle: Lifecycle::Active,
@@ -200,6 +202,7 @@ impl State {
         self.mark_desired_changed(context, id);
         let snapshot = self.snapshots.remove(&id)?;
         self.index.remove_snapshot(&snapshot);
+        self.summarize_volume(context, snapshot.source);
         context.changed(Change::SnapshotRemoved(id, snapshot.name.clone()));
         Some(snapshot)
     }

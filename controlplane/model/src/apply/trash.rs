@@ -246,10 +246,11 @@ impl State {
         self.check_adoption(volume, &create.spec)?;
         let asked = create.spec.size.round_up(Volume::SIZE_UNIT).unwrap_or(create.spec.size);
         let size = asked.max(volume.size);
-        let footprint = self.room_to_return(entry, Demand { size, thin: volume.spec.thin })?.guaranteed;
+        let spec =
+            VolumeSpec { thin: volume.spec.thin, ..create.spec.clone().stored(volume.spec.has_checksums()) };
+        let footprint = self.room_to_return(entry, Demand::of(&spec, size))?.guaranteed;
         let (volume, deleted) = (Volume::clone(volume), entry.deleted);
         self.trash.take(create.id);
-        let spec = VolumeSpec { thin: volume.spec.thin, ..create.spec.clone() };
         let generation = volume.generation + 1;
         let volume = Volume {
             name: create.name.clone(),
@@ -266,6 +267,7 @@ impl State {
             attachments: Attachments { version: 0, secrets: Default::default(), ..volume.attachments },
             blank: false,
             claim_record: None,
+            integrity: None,
             ..volume
         };
         basalt_clock::mark!("volume-brought-back");
@@ -274,6 +276,7 @@ impl State {
         self.volumes.insert(volume.id, volume);
         self.reset_reservation(create.id, generation);
         self.refresh_volume(context, create.id);
+        self.share_policy(context, create.id, None);
         self.send_restored(context, create.id, deleted);
         Ok(Receipt::Volume { id: create.id })
     }
@@ -298,7 +301,7 @@ impl State {
         // A snapshot of a thin volume claims nothing.
         let thin = snapshot.footprint.is_zero();
         let size = if thin { Bytes(0) } else { snapshot.size };
-        self.room_to_return(entry, Demand { size, thin })?;
+        self.room_to_return(entry, Demand { size, ..snapshot.demand() })?;
         let (snapshot, deleted) = (Snapshot::clone(snapshot), entry.deleted);
         self.trash.take(create.id);
         let snapshot = Snapshot {
@@ -309,12 +312,15 @@ impl State {
             replication: snapshot.replication.map(|copies| all_returning(copies, snapshot.generation)),
             observed: Some(returning(snapshot.observed, snapshot.generation, snapshot.size)),
             generation: snapshot.generation + 1,
+            integrity: None,
             modified: context.revision,
             ..snapshot
         };
         context.changed(Change::Snapshot(snapshot.id));
         self.index.add_snapshot(&snapshot);
+        let source = snapshot.source;
         self.snapshots.insert(snapshot.id, snapshot);
+        self.share_policy(context, source, None);
         self.refresh_snapshot(context, create.id);
         self.send_restored(context, create.id, deleted);
         Ok(Receipt::Snapshot { id: create.id })
@@ -384,6 +390,7 @@ fn returning(last: Option<VolumeObserved>, generation: u64, size: Bytes) -> Volu
         allocated,
         shortfall: None,
         refused_host: None,
+        integrity: None,
         attached_revision: None,
         paths: Vec::new(),
         replica: None,

@@ -16,9 +16,12 @@ use crate::state::{Change, State};
 use crate::volume::{AllowedHosts, Lifecycle, Tombstone, Volume, VolumeSpec, VolumeState};
 use basalt_desired::PoolHealth;
 use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
 
 /// Maximum size of a volume.
 const SIZE_MAX: Bytes = Bytes(1 << 60);
+/// Range of the time between scrubs.
+const SCRUB_SECONDS: RangeInclusive<u64> = 60..=3_650 * 24 * 3_600;
 
 impl State {
     pub(super) fn create_volume(
@@ -37,7 +40,7 @@ impl State {
             return Err(Refusal::VolumeIdTaken { id: create.id });
         }
         self.check_volume_limit()?;
-        let demand = Demand { size: create.size, thin: create.spec.thin };
+        let demand = Demand::of(&create.spec, create.size);
         if let Some(id) = create.restored_from {
             let snapshot = self.snapshot_to_restore(id, demand)?;
             // A restored volume can only be created in pools that hold its snapshot.
@@ -57,7 +60,7 @@ impl State {
             id: create.id,
             name: create.name.clone(),
             uid: create.uid.clone(),
-            spec: create.spec.clone(),
+            spec: create.spec.clone().stored(false),
             size: create.size,
             footprint,
             identity: create.identity.clone(),
@@ -76,6 +79,8 @@ impl State {
                 && create.restored_from.is_none()
                 && create.spec.allowed_hosts.0.is_empty(),
             claim_record: None,
+            scrub_request: None,
+            integrity: None,
             created_at: context.command.issued_at,
             created: context.revision,
             modified: context.revision,
@@ -163,9 +168,10 @@ impl State {
             || self.trash.entries().contains_key(&id)
     }
 
-    /// Size and footprint of a volume after a request for at least this size. A volume never shrinks.
-    fn grown(&self, volume: &Volume, asked: Bytes) -> Result<(Bytes, Bytes), Refusal> {
-        let size = asked.round_up(Volume::SIZE_UNIT).unwrap_or(SIZE_MAX);
+    /// Size and footprint of a volume under a new specification, if there is room. A volume never shrinks.
+    fn grown(&self, volume: &Volume, spec: &VolumeSpec) -> Result<(Bytes, Bytes), Refusal> {
+        self.check_room_for_table(volume, spec)?;
+        let size = spec.size.round_up(Volume::SIZE_UNIT).unwrap_or(SIZE_MAX);
         if size <= volume.size {
             return Ok((volume.size, volume.footprint));
         }
@@ -174,7 +180,7 @@ impl State {
             let (volume, snapshot) = (volume.name.clone(), snapshot.name.clone());
             return Err(Refusal::BeingSnapshotted { volume, snapshot });
         }
-        let demand = Demand { size, thin: volume.spec.thin };
+        let demand = Demand::of(spec, size);
         let claim = self.room_in_members(&volume.placement, volume.replication.as_ref(), |pool| {
             self.room_for(pool, demand, volume.claim())
         })?;
@@ -193,8 +199,9 @@ impl State {
             self.check_adoption(volume, &create.spec)?;
         }
         // The volume keeps its provisioning. Members of older releases ignored that field of the new object.
-        let spec = VolumeSpec { thin: volume.spec.thin, ..create.spec.clone() };
-        let (size, footprint) = self.grown(volume, spec.size)?;
+        let spec =
+            VolumeSpec { thin: volume.spec.thin, ..create.spec.clone().stored(volume.spec.has_checksums()) };
+        let (size, footprint) = self.grown(volume, &spec)?;
         let generation = volume.generation + 1;
         let epoch = self.issue_epoch();
         self.reset_reservation(create.id, generation);
@@ -212,6 +219,7 @@ impl State {
             volume.generation = generation;
         });
         self.mark_desired_changed(context, create.id);
+        self.share_policy(context, create.id, None);
         Ok(Receipt::Volume { id: create.id })
     }
 
@@ -242,6 +250,9 @@ impl State {
                 Field::Encrypted,
                 format!("{}; delete this object and create it with that value", volume.spec.encrypted),
             )),
+            () if spec.checksums == Some(false) && volume.spec.has_checksums() && !spec.is_clone() => {
+                Some((Field::Checksums, "true or absent, because checksums cannot be turned off".to_owned()))
+            }
             () if placed.is_some_and(|placed| !selector.chooses(node, pool, placed)) => Some((
                 Field::Topology,
                 format!("satisfied by pool {pool} of node {node}, which holds the volume"),
@@ -278,7 +289,10 @@ impl State {
     ) -> Result<Receipt, Refusal> {
         let volume = self.active(name, uid)?;
         let id = volume.id;
-        let spec = volume.spec.clone().merged(change.clone());
+        if change.checksums == Some(false) && volume.spec.has_checksums() {
+            return Err(Refusal::OutOfRange { field: Field::Checksums, rule: Rule::StayOn });
+        }
+        let spec = volume.spec.clone().merged(change.clone()).stored(false);
         if spec.size < volume.spec.size {
             return Err(Refusal::OutOfRange { field: Field::Size, rule: Rule::NotShrink });
         }
@@ -290,7 +304,7 @@ impl State {
         if spec == volume.spec {
             return Ok(Receipt::Volume { id });
         }
-        let (size, footprint) = self.grown(volume, spec.size)?;
+        let (size, footprint) = self.grown(volume, &spec)?;
         let node_acts =
             size > volume.size || spec.differs_for_nodes(&volume.spec, volume.replication.is_some());
         self.touch_volume(context, id, |volume| {
@@ -300,6 +314,7 @@ impl State {
             volume.blank &= volume.spec.allowed_hosts.0.is_empty();
         });
         if node_acts {
+            self.share_policy(context, id, None);
             self.mark_desired_changed(context, id);
             self.snapshots_of(id).for_each(|snapshot| self.mark_desired_changed(context, snapshot.id));
         }
@@ -470,6 +485,9 @@ impl State {
         feature_levels(spec.policy()).try_for_each(|level| self.needs(level))?;
         if spec.source.is_some() && !spec.thin && self.level < FeatureLevel::FULL_COPIES {
             return Err(Refusal::OutOfRange { field: Field::Thin, rule: Rule::ThinAsItsSource });
+        }
+        if spec.scrub_interval.is_some_and(|seconds| seconds != 0 && !SCRUB_SECONDS.contains(&seconds)) {
+            return Err(Refusal::OutOfRange { field: Field::ScrubInterval, rule: Rule::Interval });
         }
         if spec.allowed_hosts.0.len() > AllowedHosts::MAX {
             return Err(Refusal::OutOfRange { field: Field::AllowedHosts, rule: Rule::NotTooMany });

@@ -43,7 +43,7 @@ impl Load {
     pub(super) fn of(state: &State, volume: &Volume) -> Self {
         let footprints = state.snapshots_of(volume.id).map(|snapshot| snapshot.footprint.0);
         let size = Bytes(footprints.fold(volume.size.0, u64::saturating_add));
-        Self { demand: Demand { size, thin: volume.spec.thin }, data: state.copy_size(volume.id) }
+        Self { demand: Demand::of(&volume.spec, size), data: state.copy_size(volume.id) }
     }
 
     /// Returns the guaranteed bytes.

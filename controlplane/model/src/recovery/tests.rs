@@ -26,6 +26,7 @@ fn copy(number: u8, name: &str, kind: FoundKind) -> FoundCopy {
         size: 1 << 20,
         kind,
         deleted: false,
+        checksums: false,
         replica: None,
         key: None,
     }
@@ -321,4 +322,18 @@ fn a_cache_comes_from_the_desired_state_and_its_consent_from_the_object() {
     assert_eq!(found(&request), cache);
     request.nodes.clear();
     assert_eq!(found(&request), crate::CacheSpec { allow_single_replicas: false, ..cache });
+}
+
+#[test]
+fn checksums_are_found_on_the_disks_and_a_scrub_request_in_the_desired_state() {
+    let copies = [copy(1, "data", FoundKind::Thin), copy(2, "orphan", FoundKind::CopiedSnapshot)];
+    let (mut inventories, request) =
+        cluster([copies.map(|copy| FoundCopy { checksums: true, ..copy }).into()]);
+    give_orders(&mut inventories, &request);
+    let orders = inventories.get_mut(&node(1)).unwrap().orders.as_mut().unwrap();
+    orders.volumes.iter_mut().for_each(|order| order.policy.scrub_request = Some(7));
+    let orders = recovered(&inventories, &request).1.desired(&node(1)).unwrap().volumes;
+    let found =
+        Vec::from_iter(orders.iter().map(|order| (order.policy.checksums, order.policy.scrub_request)));
+    assert_eq!(found, [(true, Some(7)); 2]);
 }

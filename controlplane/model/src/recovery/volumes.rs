@@ -13,7 +13,7 @@ use crate::replication::{LinkKey, Links, Replication, Stage};
 use crate::snapshot::Snapshot;
 use crate::trash::{Retention, TrashedData};
 use crate::volume::{Lifecycle, ReclaimPolicy, Volume, VolumeIdentity, VolumeSpec, VolumeState};
-use basalt_desired::{Content, FoundKind, Provision, ReplicaRole};
+use basalt_desired::{Content, FoundKind, Provision, ReplicaRole, VolumePolicy};
 use basalt_ids::{ReplicaId, WrappedKey};
 
 /// Name of a pool or volume that no evidence names.
@@ -229,6 +229,8 @@ impl Recovery<'_> {
             attachments: if in_use { attachments(evidence)? } else { Attachments::default() },
             blank: false,
             claim_record: None,
+            scrub_request: evidence.order.and_then(|order| order.policy.scrub_request),
+            integrity: None,
             created_at: self.now,
             created: self.state.revision,
             modified: self.state.revision,
@@ -272,6 +274,8 @@ impl Recovery<'_> {
             state: VolumeState::Creating,
             observed: None,
             taken_at: copies.existed.then_some(self.now),
+            policy: snapshot_policy(evidence, volume),
+            integrity: None,
             created_at: self.now,
             created,
             modified: self.state.revision,
@@ -299,6 +303,9 @@ fn spec_of(evidence: &Evidence<'_>, copies: &Copies) -> Result<VolumeSpec, Inval
     });
     spec.size = spec.size.min(size);
     spec.encrypted = evidence.key().is_some();
+    // A copy may have checksums only because a relative has, so an object that refuses them is believed.
+    let has_checksums = spec.checksums != Some(false) && evidence.copies().any(|copy| copy.checksums);
+    spec.checksums = has_checksums.then_some(true);
     spec.thin = evidence.copies().any(|copy| copy.kind == FoundKind::Thin);
     if let Some(order) = evidence.order {
         spec = spec.with_policy(order.policy.clone());
@@ -311,6 +318,14 @@ fn spec_of(evidence: &Evidence<'_>, copies: &Copies) -> Result<VolumeSpec, Inval
         };
     }
     Ok(spec)
+}
+
+/// Policy of a snapshot: that of its newest desired state, or else that of its volume or its copies.
+fn snapshot_policy(evidence: &Evidence<'_>, volume: Option<&Volume>) -> VolumePolicy {
+    let known =
+        evidence.order.map(|order| order.policy.clone()).or_else(|| volume.map(Volume::snapshot_policy));
+    let checksums = evidence.copies().any(|copy| copy.checksums);
+    known.unwrap_or(VolumePolicy { checksums, ..VolumePolicy::default() })
 }
 
 /// Attachments of the newest desired state, for the target to confirm. A host that no object lists is named

@@ -11,6 +11,7 @@ mod caches;
 mod cordons;
 mod disks;
 mod failover;
+mod integrity;
 mod keys;
 mod links;
 mod logins;
@@ -158,6 +159,7 @@ fn seen_online() -> VolumeObserved {
         allocated: None,
         shortfall: None,
         refused_host: None,
+        integrity: None,
         attached_revision: None,
         replica: None,
         paths: Vec::new(),
@@ -550,7 +552,7 @@ fn near_full_nothing_thin_is_placed_and_thick_volumes_are_while_they_fit() {
     };
     apply(&mut state, used(86));
     assert!(matches!(apply(&mut state, create_thin(1, 1)).result, Err(Refusal::PoolNearFull { .. })));
-    let demand = Demand { size: Bytes(1 << 20), thin: true };
+    let demand = Demand { size: Bytes(1 << 20), thin: true, checksums: false };
     let no_fit = placement::place(&state, &Selector::default(), demand, &BTreeMap::new()).unwrap_err();
     assert!(no_fit.to_string().contains("1 too full for thin volumes") && !no_fit.is_waiting(), "{no_fit}");
     assert!(apply(&mut state, create(1, 1, 1, 1, 12, false)).result.is_ok());
@@ -790,7 +792,7 @@ fn a_pool_that_is_another_one_is_not_used() {
     let fit = placement::place(
         &state,
         &Selector::default(),
-        Demand { size: Bytes(1), thin: false },
+        Demand { size: Bytes(1), thin: false, checksums: false },
         &BTreeMap::new(),
     );
     assert_eq!(fit.unwrap_err().not_online, 1);
@@ -903,7 +905,7 @@ fn nothing_new_is_put_on_a_pool_that_runs_on_other_disks_than_are_named() {
     apply(&mut state, report(1, 1, 1, 100, BTreeMap::from([(VolumeId::from_random(1), seen_online())])));
     let seen = [("/d", DiskHealth::Faulted, Some("DiskNotInUse")), ("/c", DiskHealth::Online, None)];
     apply(&mut state, report_disks(PoolHealth::Online, Some("DiskNotNamed"), &seen));
-    let demand = Demand { size: Bytes(1), thin: false };
+    let demand = Demand { size: Bytes(1), thin: false, checksums: false };
     let none = placement::place(&state, &Selector::default(), demand, &BTreeMap::new()).unwrap_err();
     assert!(none.other_disks == 1 && none.is_waiting(), "{none}");
     assert!(none.to_string().contains("1 running without some of their disks, or differing"), "{none}");

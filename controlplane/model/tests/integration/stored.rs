@@ -27,6 +27,7 @@ fn volume(health: VolumeHealth) -> VolumeObserved {
         allocated: Some(Bytes(1 << 20)),
         shortfall: Some(problem()),
         refused_host: Some("nqn.2026-01.example:b".into()),
+        integrity: None,
         attached_revision: None,
         replica: None,
         paths: vec![path],

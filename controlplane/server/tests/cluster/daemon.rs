@@ -139,6 +139,7 @@ fn online(volume: &node::DesiredVolume) -> node::VolumeReport {
             allocated_bytes: None,
             shortfall: None,
             refused_host: String::new(),
+            integrity: None,
             attached_revision: None,
             health: api::VolumeHealth::Online.into(),
             problem: None,

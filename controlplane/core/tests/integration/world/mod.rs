@@ -389,6 +389,7 @@ pub fn online(desired: &DesiredNode) -> BTreeMap<VolumeId, VolumeObserved> {
         allocated: None,
         shortfall: None,
         refused_host: None,
+        integrity: None,
         attached_revision: None,
         replica: None,
         paths: vec![path.clone()],

@@ -22,7 +22,7 @@ fn lost() -> CacheObserved {
 }
 
 #[track_caller]
-fn assert_refused<T: std::fmt::Debug>(result: Result<T, Refusal>, words: &str) {
+pub(super) fn assert_refused<T: std::fmt::Debug>(result: Result<T, Refusal>, words: &str) {
     let message = result.unwrap_err().to_string();
     assert!(message.contains(words), "{message}");
 }

@@ -9,7 +9,7 @@ fn disk(health: DiskHealth, reason: Option<&str>) -> DiskObserved {
     DiskObserved { health, capacity: Bytes(0), problem, nvme: None }
 }
 
-fn sound() -> DiskObserved {
+pub(super) fn sound() -> DiskObserved {
     DiskObserved { capacity: Bytes(1 << 30), ..disk(DiskHealth::Online, None) }
 }
 
@@ -121,7 +121,8 @@ fn serving_at(level: FeatureLevel, nodes: usize, replicas: u8) -> Played {
 fn lasting_errors_warnings_and_wear_empty_a_pool() {
     let worn = logged(NvmeHealth { used_percent: 100, ..NvmeHealth::default() });
     let spare_low = logged(NvmeHealth { critical_warning: 1, ..NvmeHealth::default() });
-    for (shown, replicas) in [(errors(), 2), (worn, 1), (spare_low, 2)] {
+    let corrupts = disk(DiskHealth::Suspected, Some("DiskCorrupts"));
+    for (shown, replicas) in [(errors(), 2), (corrupts, 2), (worn, 1), (spare_low, 2)] {
         let mut played = serving(3, replicas);
         played.show(&[0], shown);
         played.tick(55);

@@ -1,0 +1,213 @@
+//! Checksums: their settings and space, requests for scrubs, and summaries of reports.
+
+use super::caches::assert_refused;
+use super::played::*;
+use super::*;
+
+const DAY_MS: u64 = 24 * 3_600_000;
+
+fn with(checksums: Option<bool>) -> VolumeSpec {
+    VolumeSpec { checksums, ..replicated(1) }
+}
+
+fn clean() -> IntegrityReport {
+    IntegrityReport { unverified: Some(0), ..IntegrityReport::default() }
+}
+
+fn bad(offsets: &[u64]) -> IntegrityReport {
+    let bad = offsets.len() as u64;
+    IntegrityReport { bad, found: bad, bad_offsets: offsets.into(), ..clean() }
+}
+
+impl Played {
+    /// Cluster with two replicas of volume 0 and of its snapshot, which is smaller.
+    fn checksummed() -> Self {
+        let mut played = Self::of_level(FeatureLevel::CHECKSUMS, 2);
+        played.create(0, replicated(2)).unwrap();
+        played.take(0, 0, 0);
+        played.change(VolumeChange { size: Some(Bytes(16 << 20)), ..VolumeChange::default() }).unwrap();
+        played
+    }
+
+    /// Has each node report about its copies of the volume and of the snapshot.
+    fn find(&mut self, volume: [IntegrityReport; 2], snapshot: [IntegrityReport; 2]) -> Integrity {
+        self.deviate(move |n, seen| {
+            let reports = if seen.size == Bytes(16 << 20) { &volume } else { &snapshot };
+            seen.integrity = Some(reports[usize::from(n)].clone());
+        });
+        self.integrity()
+    }
+
+    fn integrity(&self) -> Integrity {
+        self.volume().integrity.clone().unwrap()
+    }
+
+    fn set_checksums(&mut self, on: bool) -> Result<(), Refusal> {
+        self.change(VolumeChange { checksums: Some(on), ..VolumeChange::default() })
+    }
+
+    fn set_interval(&mut self, seconds: u64) -> Result<(), Refusal> {
+        self.change(VolumeChange { scrub_interval: Some(seconds), ..VolumeChange::default() })
+    }
+
+    fn scrub(&mut self) -> Result<(), Refusal> {
+        self.ask(Mutation::ScrubVolume { name: name(0) })
+    }
+
+    fn policies(&self) -> Vec<VolumePolicy> {
+        self.state.desired(&node(0)).unwrap().volumes.into_iter().map(|order| order.policy).collect()
+    }
+}
+
+#[test]
+fn nothing_about_checksums_is_stored_below_their_level() {
+    let mut played = Played::of_level(FeatureLevel::CACHE, 2);
+    played.deviate(|_, seen| seen.integrity = Some(clean()));
+    played.create(0, with(Some(false))).unwrap();
+    played.create(1, replicated(2)).unwrap();
+    played.set_checksums(false).unwrap();
+    for refused in [
+        played.create(2, with(Some(true))),
+        played.set_checksums(true),
+        played.set_interval(0),
+        played.scrub(),
+    ] {
+        assert_refused(refused, "raise-level 16");
+    }
+    let stored = String::from_utf8(played.state.encode().unwrap()).unwrap();
+    assert!(!stored.contains("checksums") && !stored.contains("integrity"), "{stored}");
+}
+
+#[test]
+fn a_volume_gains_checksums_with_its_snapshots_and_never_loses_them() {
+    let mut played = Played::of(1);
+    played.create(0, with(Some(false))).unwrap();
+    played.take(0, 0, 0);
+    assert_refused(played.scrub(), "set spec.checksums");
+    played.set_checksums(true).unwrap();
+    assert_refused(played.set_checksums(false), "cannot be turned off");
+    assert_refused(played.set_interval(59), "from 1m");
+    played.set_interval(60).unwrap();
+    let policy = VolumePolicy { checksums: true, scrub_interval: Some(60), ..VolumePolicy::default() };
+    assert_eq!(played.policies(), vec![policy; 2]);
+    let adopt = Some(played.volume().id);
+    let back = |checksums| Mutation::CreateVolume { name: name(0), uid: None, adopt, spec: with(checksums) };
+    for end in [
+        Mutation::ReleaseVolume { name: name(0), uid: None },
+        Mutation::DeleteVolume { name: name(0), uid: None, retention: None },
+    ] {
+        played.ask(end).unwrap();
+        assert_refused(played.ask(back(Some(false))), "spec.checksums must be true or absent");
+        played.ask(back(None)).unwrap();
+        assert_eq!(played.policies(), vec![VolumePolicy { checksums: true, ..VolumePolicy::default() }; 2]);
+    }
+}
+
+#[test]
+fn a_restored_volume_follows_its_snapshot() {
+    let (on, off) = (Some(true), Some(false));
+    for (origin, thin, asked, has) in [
+        (off, true, None, false),
+        (off, true, on, true),
+        (None, false, None, true),
+        (None, false, off, false),
+        (None, true, off, true),
+    ] {
+        let mut played = Played::of(1);
+        played.create(0, with(origin)).unwrap();
+        played.take(0, 0, 0);
+        let spec = VolumeSpec { thin, source: Some(snapshot_name(0)), ..with(asked) };
+        played.create(1, spec.clone()).unwrap();
+        let stored = &played.state.volume_named(&name(1)).unwrap().spec;
+        assert_eq!((stored.has_checksums(), stored.change_to(&spec)), (has, VolumeChange::default()));
+    }
+}
+
+#[test]
+fn the_table_is_reserved_while_a_pool_has_checksums() {
+    // The pool has 1000 MiB, and its table one extent of 4 MiB.
+    let sized = |mib, checksums| VolumeSpec { checksums: Some(checksums), ..volume_spec(mib) };
+    let mut played = Played::of(1);
+    played.show(&[0], super::disks::sound());
+    played.pass(0);
+    assert_refused(played.create(0, sized(1_000, true)), "996Mi free");
+    played.create(1, sized(8, true)).unwrap();
+    assert_refused(played.create(0, sized(992, false)), "988Mi free");
+    played.ask(Mutation::DeleteVolume { name: name(1), uid: None, retention: None }).unwrap();
+    played.create(0, sized(1_000, false)).unwrap();
+    assert_refused(played.set_checksums(true), "0Mi free, and 4Mi are needed");
+}
+
+#[test]
+fn a_request_lasts_until_the_volume_and_every_holder_have_scrubbed() {
+    let mut played = Played::checksummed();
+    assert_eq!(played.integrity().overdue_at, Some(Timestamp(1 + 14 * DAY_MS)));
+    played.scrub().unwrap();
+    let scrubbed_request = played.volume().scrub_request.unwrap();
+    assert!(played.policies().iter().all(|policy| policy.scrub_request == Some(scrubbed_request)));
+    let done = |at| IntegrityReport { scrubbed_request, scrubbed_at: Some(at), repaired: 1, ..clean() };
+    assert!(played.find([clean(), clean()], [done(7), done(8)]).scrub_requested);
+    assert!(played.find([done(9), done(9)], [done(7), clean()]).scrub_requested);
+    let all = played.find([done(9), done(9)], [done(7), done(8)]);
+    assert_eq!((all.state, all.scrub_requested, all.repaired), (IntegrityState::Verified, false, 3));
+    assert_eq!(all.scrubbed_at, Some(Timestamp(7_000)));
+    assert_eq!([6_999, 7_000].map(|ms| all.is_overdue(Timestamp(ms + 14 * DAY_MS))), [false, true]);
+    played.set_interval(0).unwrap();
+    assert_eq!(played.integrity().overdue_at, None);
+}
+
+#[test]
+fn a_block_is_lost_only_if_every_in_sync_copy_is_bad() {
+    let mut played = Played::checksummed();
+    let all = played.find([bad(&[0]), bad(&[4096])], [clean(), clean()]);
+    assert_eq!((all.state, all.bad, all.lost), (IntegrityState::Repairing, 2, 0));
+    let all = played.find([bad(&[0]), clean()], [bad(&[4096, 8192]), bad(&[8192])]);
+    assert_eq!((all.state, all.found, all.lost), (IntegrityState::Damaged, 4, 1));
+    assert!(
+        all.problem().unwrap().message.contains(&format!("offset 8192 of snapshot {}", snapshot_name(0)))
+    );
+    played.ask(Mutation::DeleteSnapshot { name: snapshot_name(0), uid: None }).unwrap();
+    assert_eq!(played.integrity().lost, 0);
+    played.lose(1);
+    assert_eq!(played.integrity().damage[0].lost_offsets, [0]);
+}
+
+#[test]
+fn progress_takes_few_commits() {
+    let mut played = Played::of(1);
+    played.create(0, replicated(1)).unwrap();
+    let before = played.log.len();
+    for percent in 0..=100_u8 {
+        let adopted = 1_000 * u64::from(percent);
+        let (scrub_percent, unverified) = (Some(percent), Some(100_000 - adopted));
+        played.deviate(move |_, seen| {
+            seen.integrity = Some(IntegrityReport { scrub_percent, unverified, adopted, ..clean() })
+        });
+    }
+    assert!(played.log.len() - before < 30);
+    assert_eq!((played.integrity().scrub_percent, played.integrity().unverified), (Some(100), 0));
+}
+
+#[test]
+fn golden_checksums_stay_readable() {
+    let mut played = Played::checksummed();
+    played.set_interval(3_600).unwrap();
+    played.scrub().unwrap();
+    let commands = played.log.iter().filter(|command| command.level == FeatureLevel::CHECKSUMS);
+    for (command, kind) in commands.zip(["create", "interval", "scrub"]) {
+        check_golden(&format!("command-16-{kind}"), &command.encode().unwrap());
+    }
+    let full = IntegrityReport {
+        unverified: Some(1),
+        adopted: 2,
+        scrub_percent: Some(30),
+        scrubbed_at: Some(4),
+        scrubbed_request: 5,
+        repaired: 6,
+        conflicts: 7,
+        ..bad(&[4096])
+    };
+    played.find([full, bad(&[4096])], [bad(&[0]), clean()]);
+    check_golden("state-16-checksums", &played.state.encode().unwrap());
+    played.change_leader();
+}
