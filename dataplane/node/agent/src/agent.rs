@@ -10,6 +10,7 @@ use basalt_desired::{DesiredNode, Inventory, NodeReport, PoolDisks};
 use basalt_ids::{ClusterId, DataKey, Revision, VolumeId};
 use basalt_lvol::Pool;
 use basalt_reactor::Handle;
+use futures::future::join_all;
 use thiserror::Error;
 
 use crate::config::AgentConfig;
@@ -166,19 +167,35 @@ impl Agent {
     pub async fn prepare_for_shutdown(&self) {
         self.stop();
         self.node.replication.stop_mirrors().await;
-        for (name, pool) in self.node.pools.open_pools() {
-            if let Err(reason) = pool.prepare_for_shutdown().await {
-                tracing::warn!(pool = name, "unflushed writes may be lost if the machine stops: {reason}");
-            }
-        }
+        self.flush_pools().await;
         work::store_checkpoints(&self.node).await;
+    }
+
+    /// Last step of a shutdown, after the handover: withdraws the volumes that have checksums, and stores the
+    /// checksums of their last writes. Without it, those are unverified after the next start.
+    pub async fn finish_shutdown(&self) {
+        let Some(desired) = self.desired() else { return };
+        let checked = desired.volumes.iter().filter(|volume| volume.policy.checksums);
+        let withdrawn = join_all(checked.map(|volume| work::vacate_volume(&self.node, volume.id))).await;
+        if !withdrawn.is_empty() {
+            self.flush_pools().await;
+        }
     }
 
     /// Starts no more jobs. Exports stay.
     pub fn stop(&self) {
         self.node.stopped.set(true);
+        self.node.integrity.stop();
         self.node.exports.reservations().stop();
         self.node.changed.ring();
+    }
+
+    async fn flush_pools(&self) {
+        for (name, pool) in self.node.pools.open_pools() {
+            if let Err(reason) = pool.prepare_for_shutdown().await {
+                tracing::warn!(pool = name, "unflushed writes may be lost if the machine stops: {reason}");
+            }
+        }
     }
 
     /// Refuses a revision below the highest that the node or one of its open pools has seen.

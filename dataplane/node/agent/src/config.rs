@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use basalt_lvol::ScrubSettings;
+use basalt_clock::Instant;
+use basalt_lvol::{CHECKSUM_MEMORY_DEFAULT, ScrubSettings};
 use basalt_mirror::MirrorSettings;
 
 /// Settings of an agent.
@@ -16,6 +17,10 @@ pub struct AgentConfig {
     pub retry_max: Duration,
     /// Settings of the scrub of open pools' metadata.
     pub scrub: ScrubSettings,
+    /// Settings of the scrubs of data.
+    pub data_scrub: DataScrubSettings,
+    /// Limit in bytes of the checksums that each pool keeps in memory.
+    pub checksum_memory: u64,
     /// Settings of the mirrors on this node.
     pub mirror: MirrorSettings,
     /// Limit in bytes per second of all rebuilds and snapshot copies that this node runs.
@@ -29,8 +34,32 @@ impl Default for AgentConfig {
             retry_min: Duration::from_millis(200),
             retry_max: Duration::from_secs(10),
             scrub: ScrubSettings::default(),
+            data_scrub: DataScrubSettings::default(),
+            checksum_memory: CHECKSUM_MEMORY_DEFAULT,
             mirror: MirrorSettings::default(),
             rebuild_bandwidth: None,
+        }
+    }
+}
+
+/// Settings of the scrubs of volumes and snapshots that have checksums.
+#[derive(Clone, Copy, Debug)]
+pub struct DataScrubSettings {
+    /// Limit in bytes per second of all scrubs that this node runs.
+    pub rate: Option<u64>,
+    /// Interval at which copies are asked for suspect blocks, and at which a scrub saves its progress.
+    pub poll: Duration,
+    /// Source of seconds since 1970, given the reactor's time. The default counts from a fixed date, which
+    /// suits only a simulation.
+    pub wall_clock: fn(Instant) -> u64,
+}
+
+impl Default for DataScrubSettings {
+    fn default() -> Self {
+        Self {
+            rate: Some(64 << 20),
+            poll: Duration::from_secs(30),
+            wall_clock: |now| 1_800_000_000 + now.since(Instant::ORIGIN).as_secs(),
         }
     }
 }

@@ -67,5 +67,16 @@ fn copy(InspectedVolume { id, generation, detail, .. }: InspectedVolume) -> Opti
         members: replica.members,
     });
     let (name, epoch, size, deleted) = (detail.name, detail.epoch, detail.size, detail.deleted.is_some());
-    Some(FoundCopy { id, name, generation, epoch, size, kind, deleted, replica, key: detail.key })
+    Some(FoundCopy {
+        id,
+        name,
+        generation,
+        epoch,
+        size,
+        kind,
+        deleted,
+        replica,
+        key: detail.key,
+        checksums: detail.checksums,
+    })
 }

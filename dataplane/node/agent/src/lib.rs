@@ -12,11 +12,12 @@
 //! | module | owns |
 //! |---|---|
 //! | `agent`, `reconciler` | the public interface, and the loop |
-//! | `plan`, `work`, `report` | nothing: they find jobs, run them and report, with the parts that `node`
-//! holds | | `replication` | replicas, paths with their mirrors, and copies of snapshots | | `volumes` |
-//! logical volumes, tombstones and the trash | | `pools`, `layers`, `listeners`, `desired` | pools and disks;
-//! layer stacks; TCP listeners; the desired state | | `jobs`, and the crate `basalt-exports` | running and
-//! failed jobs; the protocols and reservations |
+//! | `plan`, `work`, `report` | nothing: they find jobs, run them and report, with the parts of `node` |
+//! | `integrity` | checksums of data, and their scrubs |
+//! | `replication` | replicas, paths with their mirrors, and copies of snapshots |
+//! | `volumes` | logical volumes, tombstones and the trash |
+//! | `pools`, `layers`, `listeners`, `desired` | pools and disks; layers; listeners; the desired state |
+//! | `jobs`, and the crate `basalt-exports` | running and failed jobs; the protocols and reservations |
 //!
 //! The crate knows neither files nor the control plane's protocol. Disks, exporters and the store are
 //! [`Ports`], which the daemon and the simulator provide. Begin reading at [`Agent`].
@@ -26,6 +27,7 @@ mod backoff;
 mod config;
 mod desired;
 mod former_access;
+mod integrity;
 mod inventory;
 mod jobs;
 mod layers;
@@ -53,7 +55,7 @@ pub use basalt_exports::{
 };
 pub use basalt_mirror::{MirrorSettings, MirrorStats};
 pub use basalt_replica_wire::LocalFuture;
-pub use config::AgentConfig;
+pub use config::{AgentConfig, DataScrubSettings};
 pub use layers::{Build, LayerBuilder, LayerRequest, Metering, Place};
 pub use pools::{PoolCounts, cache_settings};
 pub use ports::{DiskBinding, DiskOpener, OpenFailure, Ports, Reporter, StateStore, StoreError};

@@ -10,6 +10,7 @@ use basalt_reactor::Handle;
 use crate::backoff::Backoff;
 use crate::config::AgentConfig;
 use crate::desired::DesiredState;
+use crate::integrity::Integrity;
 use crate::jobs::Jobs;
 use crate::layers::{Keyring, Layers};
 use crate::listeners::TcpListeners;
@@ -35,6 +36,7 @@ pub(crate) struct Node {
     pub(crate) pools: Rc<Pools>,
     pub(crate) volumes: Rc<Volumes>,
     pub(crate) replication: Replication,
+    pub(crate) integrity: Integrity,
 }
 
 impl Node {
@@ -53,7 +55,7 @@ impl Node {
         let keyring = Rc::<Keyring>::default();
         let builders = ports.layers.into_iter().chain([Rc::clone(&keyring) as _]).collect();
         let layers = Rc::new(Layers::new(handle, builders, backoff.clone(), Rc::clone(&changed)));
-        let pools = Rc::new(Pools::new(handle, ports.disks, config.scrub));
+        let pools = Rc::new(Pools::new(handle, ports.disks, config));
         let volumes = Rc::new(Volumes::new(Rc::clone(&exports), Rc::clone(&layers)));
         let dependencies = Dependencies {
             handle: handle.clone(),
@@ -68,6 +70,7 @@ impl Node {
         Self {
             handle: handle.clone(),
             stopped: Cell::new(false),
+            integrity: Integrity::new(dependencies, config),
             desired: DesiredState::new(ports.store, stored, Rc::clone(&changed)),
             listeners: TcpListeners::new(ports.listeners),
             changed,

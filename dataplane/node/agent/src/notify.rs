@@ -1,4 +1,4 @@
-//! Doorbell of the reconciler.
+//! Doorbell of a task, such as the reconciler.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -31,6 +31,11 @@ impl Notify {
     ) -> Task<T> {
         let notify = Rc::clone(self);
         handle.spawn(work.inspect(move |_| notify.ring()))
+    }
+
+    /// Waits for a ring.
+    pub(crate) async fn wait(&self) {
+        std::future::poll_fn(|context| self.poll(context)).await;
     }
 
     /// Ready if it was rung since the last poll.

@@ -82,12 +82,14 @@ impl Reconciler {
 
     /// Reconciles the parts that need no job. Returns the latest time for the next pass.
     fn reconcile_without_waiting(&self, desired: &DesiredNode) -> Instant {
-        let Node { jobs, exports, layers, replication, .. } = &*self.node;
+        let Node { jobs, exports, layers, replication, integrity, .. } = &*self.node;
         let next = exports.reconcile(desired).min(layers.reconcile(desired));
         for id in layers.take_progressed(|id| !jobs.is_busy(id)) {
             jobs.retry_now(&Job::Volume(id));
         }
-        next.min(replication.reconcile(desired))
+        let next = next.min(replication.reconcile(desired));
+        integrity.reconcile(desired, replication);
+        next
     }
 
     fn publish(&self) {

@@ -34,6 +34,7 @@ pub(crate) fn observe(node: &Node) -> NodeReport {
     report_full_pools(node, &desired, &mut volumes);
     node.exports.report_hosts(&mut volumes);
     node.replication.report(&desired, &endpoints, node.stopped.get(), &mut volumes);
+    node.integrity.report(&mut volumes);
     let pool_report = |pool: &DesiredPool| {
         let failure = node.jobs.error(&Job::Pool(pool.name.clone())).map(|error| error.problem);
         node.pools.report(pool, &desired, failure.as_ref())
@@ -103,6 +104,7 @@ fn volume_report(
         refused_host: None,
         attached_revision: entry.attached_revision,
         replica: None,
+        integrity: None,
         paths: if health == VolumeHealth::Online && volume.serve { endpoints.to_vec() } else { Vec::new() },
         portals: Vec::new(),
         health,

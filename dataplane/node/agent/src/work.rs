@@ -121,17 +121,20 @@ async fn vacate(node: &Node, pool: &Pool, name: &str, desired: &DesiredNode) {
     }
     let mut here: BTreeSet<VolumeId> = desired.volumes.iter().map(|volume| volume.id).collect();
     here.extend(node.volumes.ids().into_iter().filter(|id| pool.volume(*id).is_some()));
-    let vacate = async |id: VolumeId| {
-        // The path of a replicated volume needs no pool.
-        if !node.replication.has_path(id)
-            && let Err(problem) = node.volumes.withdraw(id, Withdrawal::ForNow).await
-        {
-            tracing::warn!(volume = %id, "cannot withdraw a volume: {}", problem.message);
-        }
-        node.replication.suspend(id).await;
-        node.volumes.invalidate(id);
-    };
-    join_all(here.difference(&elsewhere).copied().map(vacate)).await;
+    join_all(here.difference(&elsewhere).map(|id| vacate_volume(node, *id))).await;
+}
+
+/// Ends all use of a volume by hosts and peers, as the end of the process would.
+pub(crate) async fn vacate_volume(node: &Node, id: VolumeId) {
+    node.integrity.release(id);
+    // The path of a replicated volume needs no pool.
+    if !node.replication.has_path(id)
+        && let Err(problem) = node.volumes.withdraw(id, Withdrawal::ForNow).await
+    {
+        tracing::warn!(volume = %id, "cannot withdraw a volume: {}", problem.message);
+    }
+    node.replication.suspend(id).await;
+    node.volumes.invalidate(id);
 }
 
 async fn reconcile_volume(node: &Node, job: &Job, id: VolumeId, desired: &DesiredNode) {

@@ -4,7 +4,10 @@
 //! the disk suspected. It is faulted after three polls with failures and no success in between. Once requests
 //! succeed again and no more fail, it goes back to suspected and then to healthy. A condition that the
 //! provider reports, such as a removed disk, overrides the counters.
+//!
+//! A disk is also suspected while many of its blocks fail their checksums.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,6 +29,10 @@ const FAILING_POLLS: u32 = 3;
 const WORKS_AGAIN: Duration = Duration::from_secs(5);
 /// Time without failures after which a disk that works again is healthy.
 const HEALTHY_AGAIN: Duration = Duration::from_secs(30);
+/// Blocks with wrong checksums within [`ROT_WINDOW`] that make a disk suspected.
+const ROT_BLOCKS: usize = 64;
+/// Time for which such a block counts. A suspected disk is healthy again once none does.
+const ROT_WINDOW: Duration = Duration::from_secs(24 * 3600);
 
 /// Health of one direction of a disk's requests, from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Default)]
@@ -77,6 +84,25 @@ impl Trend {
     }
 }
 
+/// Sliding window over the blocks of a disk that have failed their checksums.
+#[derive(Debug, Default)]
+struct Rot {
+    seen: u64,
+    /// Times of the latest ones, the newest first.
+    recent: VecDeque<Instant>,
+    is_suspected: bool,
+}
+
+impl Rot {
+    fn poll(&mut self, now: Instant, mismatches: u64) {
+        (self.seen..mismatches).take(ROT_BLOCKS).for_each(|_| self.recent.push_front(now));
+        self.seen = mismatches;
+        self.recent.truncate(ROT_BLOCKS);
+        self.recent.retain(|at| now.since(*at) < ROT_WINDOW);
+        self.is_suspected = self.recent.len() >= if self.is_suspected { 1 } else { ROT_BLOCKS };
+    }
+}
+
 /// Health tracker of one disk of an open pool.
 #[derive(Debug)]
 pub(super) struct DiskWatch {
@@ -86,6 +112,9 @@ pub(super) struct DiskWatch {
     writes: Trend,
     /// Condition of the medium at the last poll.
     condition: Condition,
+    /// Blocks that have failed their checksums since the pool was opened, for the next poll.
+    pub(super) mismatches: u64,
+    rot: Rot,
 }
 
 impl DiskWatch {
@@ -94,12 +123,26 @@ impl DiskWatch {
         let DeviceFaults { reads, writes } = device.info().faults();
         let trend = |seen| Trend { seen, ..Trend::default() };
         let condition = device.info().condition();
-        Self { path, device, reads: trend(reads), writes: trend(writes), condition }
+        Self {
+            path,
+            device,
+            reads: trend(reads),
+            writes: trend(writes),
+            condition,
+            mismatches: 0,
+            rot: Rot::default(),
+        }
     }
 
     /// The disk's path.
     pub(super) fn path(&self) -> &str {
         &self.path
+    }
+
+    /// Reads and writes that the disk has completed.
+    pub(super) fn requests(&self) -> u64 {
+        let stats = self.device.device_stats();
+        stats.reads.requests + stats.writes.requests
     }
 
     /// Bytes of the disk.
@@ -120,6 +163,7 @@ impl DiskWatch {
         let DeviceFaults { reads, writes } = self.device.info().faults();
         self.reads.poll(now, reads);
         self.writes.poll(now, writes);
+        self.rot.poll(now, self.mismatches);
         self.condition = self.device.info().condition();
         let after = self.health();
         if before == after {
@@ -192,6 +236,10 @@ impl DiskWatch {
             return lasting(DiskHealth::Suspected, Reason::DiskMissing, explanation);
         }
         match trend.verdict {
+            Verdict::Healthy | Verdict::Suspected if self.rot.is_suspected => {
+                let explanation = "the disk keeps returning data that fails its checksums: replace it";
+                lasting(DiskHealth::Suspected, Reason::DiskCorrupts, explanation)
+            }
             Verdict::Healthy => (DiskHealth::Online, None),
             Verdict::Suspected => {
                 let message = format!(
@@ -286,5 +334,21 @@ mod tests {
         seconds.extend([(0, 1); 30]);
         let after = verdicts(IoError::Medium, &seconds);
         assert_eq!((after[3], after[7], after[31], after[32]), (Faulted, Suspected, Suspected, Healthy));
+    }
+
+    #[test]
+    fn only_frequent_rot_is_suspected_and_then_for_a_day() {
+        let mut rot = Rot::default();
+        for (hour, mismatches, is_suspected) in [
+            (0, 63, false),
+            (24, 70, false),
+            (30, 127, true),
+            (53, 128, true),
+            (76, 128, true),
+            (77, 128, false),
+        ] {
+            rot.poll(Instant::ORIGIN + Duration::from_secs(hour * 3600), mismatches);
+            assert_eq!(rot.is_suspected, is_suspected, "hour {hour}");
+        }
     }
 }

@@ -73,6 +73,18 @@ impl PoolEntry {
         wanted.disks.iter().filter(move |disk| all_listed && !self.runs_on(&disk.path))
     }
 
+    /// Tells each watch how many blocks of its disk have failed their checksums.
+    pub(super) fn note_mismatches(&mut self) {
+        let Some(pool) = &self.pool else { return };
+        for (disk, count) in pool.disks().into_iter().zip(pool.checksum_stats().mismatches) {
+            if let Some(watch) =
+                self.watches.iter_mut().find(|watch| disk.name.as_deref() == Some(watch.path()))
+            {
+                watch.mismatches = count;
+            }
+        }
+    }
+
     /// Records the result of an attempt to add a disk.
     pub(super) fn note_disk(&mut self, watch: Option<DiskWatch>, report: DiskReport) {
         self.watches.extend(watch);

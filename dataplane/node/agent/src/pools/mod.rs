@@ -30,7 +30,8 @@ use basalt_clock::Instant;
 use basalt_desired::{DesiredNode, DesiredPool, DiskHealth, DiskReport, PoolReport, Problem, Reason};
 use basalt_ids::{Revision, VolumeId};
 use basalt_lvol::{
-    DiskContent, Finding, Pool, PoolDisk, PoolUsage, Remedy, ScrubSettings, ScrubStatus, examine,
+    ChecksumStats, DiskContent, Finding, Pool, PoolDisk, PoolUsage, Remedy, ScrubSettings, ScrubStatus,
+    examine,
 };
 use basalt_reactor::{DiskError, Handle};
 use basalt_replica::{discard_partial_copies, is_copied};
@@ -44,6 +45,7 @@ use self::open::{Opening, open_disk, open_disks, open_pool};
 use self::open_error::OpenError;
 use self::usage::Usage;
 pub(crate) use self::usage::space_of;
+use crate::config::AgentConfig;
 use crate::jobs::ReconcileError;
 use crate::ports::{DiskBinding, DiskOpener};
 
@@ -63,6 +65,10 @@ pub struct PoolCounts {
     pub scrubbed: Option<Duration>,
     /// Figures of its cache, while that is in service.
     pub cache: Option<basalt_cache::Stats>,
+    /// Stats of the checksums of its data.
+    pub checksums: ChecksumStats,
+    /// Paths of its disks by index; `None` for one that is missing.
+    pub disks: Vec<Option<String>>,
 }
 
 /// Pools that are open or have failed to open.
@@ -70,6 +76,7 @@ pub(crate) struct Pools {
     handle: Handle,
     disks: Rc<dyn DiskOpener>,
     scrub: ScrubSettings,
+    checksum_memory: u64,
     entries: RefCell<BTreeMap<String, PoolEntry>>,
     usage: RefCell<Usage>,
     next_poll: Cell<Instant>,
@@ -78,11 +85,12 @@ pub(crate) struct Pools {
 }
 
 impl Pools {
-    pub(crate) fn new(handle: &Handle, disks: Rc<dyn DiskOpener>, scrub: ScrubSettings) -> Self {
+    pub(crate) fn new(handle: &Handle, disks: Rc<dyn DiskOpener>, config: &AgentConfig) -> Self {
         Self {
             handle: handle.clone(),
             disks,
-            scrub,
+            scrub: config.scrub,
+            checksum_memory: config.checksum_memory,
             entries: RefCell::default(),
             usage: RefCell::default(),
             next_poll: Cell::new(Instant::ORIGIN),
@@ -168,6 +176,7 @@ impl Pools {
         // Disks that the pool does not know yet are added by the next job.
         let names: Vec<_> = pool.disks().into_iter().filter_map(|disk| disk.name).collect();
         watches.retain(|watch| names.iter().any(|name| name == watch.path()));
+        pool.set_checksum_memory(self.checksum_memory);
         cache.follow(&pool);
         cache.configure(wanted);
         let problem = growth::grow_disks(&pool).await;
@@ -304,6 +313,7 @@ impl Pools {
             return self.next_poll.get();
         }
         let mut entries = self.entries.borrow_mut();
+        entries.values_mut().for_each(PoolEntry::note_mismatches);
         let mut watches: Vec<_> = entries.values_mut().flat_map(|entry| &mut entry.watches).collect();
         watches.iter_mut().for_each(|watch| watch.poll(now));
         self.next_poll.set(now + POLL_INTERVAL);
@@ -325,6 +335,11 @@ impl Pools {
     /// Problem of a failing disk that a volume needs.
     pub(crate) fn failing_disk_of(&self, name: &str, volume: VolumeId) -> Option<Problem> {
         self.entry(name)?.failing_disk_of(volume)
+    }
+
+    /// Reads and writes that the disks of a pool have completed, as far as they count them.
+    pub(crate) fn requests(&self, name: &str) -> u64 {
+        self.entry(name).map_or(0, |entry| entry.watches.iter().map(DiskWatch::requests).sum())
     }
 
     /// True if all disks of a pool can still be read.
@@ -373,7 +388,16 @@ impl Pools {
             let scrub = pool.scrub_status();
             let scrubbed = scrub.ended.map(|ended| self.handle.now() - ended);
             let cache = self.entry(&name).and_then(|entry| entry.cache.stats());
-            PoolCounts { name, usage: pool.usage(), scrub, scrubbed, cache }
+            let disks = pool.disks().into_iter().map(|disk| disk.name).collect();
+            PoolCounts {
+                name,
+                usage: pool.usage(),
+                scrub,
+                scrubbed,
+                cache,
+                checksums: pool.checksum_stats(),
+                disks,
+            }
         });
         counts.collect()
     }

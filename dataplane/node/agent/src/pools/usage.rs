@@ -31,7 +31,14 @@ struct Sample {
 /// Use of a pool's space for data alone, which needs no walk over its volumes.
 pub(crate) fn space_of(pool: &Pool) -> PoolUsage {
     let (capacity, extent) = (pool.capacity(), pool.extent_bytes());
-    PoolUsage { capacity, used: capacity - pool.free(), extent, ..PoolUsage::default() }
+    let checksums = pool.checksum_bytes();
+    PoolUsage {
+        capacity,
+        used: (capacity - pool.free()).saturating_sub(checksums),
+        checksums,
+        extent,
+        ..PoolUsage::default()
+    }
 }
 
 impl Sample {

@@ -29,11 +29,11 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use basalt_clock::Instant;
-use basalt_desired::{DesiredNode, DesiredVolume, VolumeHealth, VolumeReport};
+use basalt_desired::{DesiredNode, DesiredVolume, MirrorPhase, VolumeHealth, VolumeReport};
 use basalt_exports::{DRAIN_POLL, Withdrawal};
 use basalt_ids::{Epoch, VolumeId};
 use basalt_lvol::Pool;
-use basalt_mirror::{Mirror, RebuildLimiter};
+use basalt_mirror::{Mirror, RebuildLimiter, Scrubber};
 use futures::future::join_all;
 
 pub(crate) use self::dependencies::Dependencies;
@@ -44,8 +44,7 @@ pub use self::report::MirrorCounts;
 pub(crate) use self::report::unlisted;
 use self::snapshots::SnapshotCopies;
 pub(crate) use self::snapshots::awaits_snapshot;
-use self::spec::ReplicaSpec;
-pub(crate) use self::spec::validate;
+pub(crate) use self::spec::{ReplicaSpec, validate};
 use crate::backoff::Backoff;
 use crate::config::AgentConfig;
 use crate::jobs::ReconcileError;
@@ -248,6 +247,13 @@ impl Replication {
                 report.health = VolumeHealth::Unavailable(problem);
             }
         }
+    }
+
+    /// Epoch and scrubber of a volume's mirror, while that serves here.
+    pub(crate) fn scrubber(&self, id: VolumeId) -> Option<(Epoch, Scrubber)> {
+        let paths = self.paths.borrow();
+        let mirror = paths.get(&id)?.mirror()?;
+        (mirror.phase() == MirrorPhase::Serving).then(|| (mirror.epoch(), mirror.scrubber()))
     }
 
     /// Counters of the running mirrors.

@@ -336,6 +336,9 @@ impl Target {
             changed: Box::new(move || changed.ring()),
         };
         let mirror = Mirror::start(&context.node.handle, setup, spec.replication);
+        if spec.volume.policy.checksums {
+            mirror.enable_checksums();
+        }
         let version = spec.replication.set_version;
         Self { mirror, version, optimized: false, probed: false, attached_revision: None, drain: None }
     }
@@ -349,6 +352,9 @@ impl Target {
     }
 
     fn update(&mut self, spec: ReplicaSpec<'_>) {
+        if spec.volume.policy.checksums {
+            self.mirror.enable_checksums();
+        }
         if self.is_desired(spec) && spec.replication.set_version >= self.version {
             self.version = spec.replication.set_version;
             self.mirror.update(spec.replication);

@@ -172,6 +172,7 @@ impl SnapshotCopies {
         let copy = SnapshotCopy {
             snapshot: new_snapshot(spec.volume),
             key: spec.volume.key.clone(),
+            checksums: spec.volume.policy.checksums,
             base: base.map(|base| base.volume.id),
             deadline: self.deadline,
             percent: Rc::default(),

@@ -10,32 +10,32 @@ use basalt_ids::{ReplicaId, VolumeId};
 
 /// Desired state of this node's replica of a volume or snapshot.
 #[derive(Clone, Copy)]
-pub(super) struct ReplicaSpec<'a> {
-    pub(super) volume: &'a DesiredVolume,
-    pub(super) replication: &'a DesiredReplication,
+pub(crate) struct ReplicaSpec<'a> {
+    pub(crate) volume: &'a DesiredVolume,
+    pub(crate) replication: &'a DesiredReplication,
     /// Replica on this node.
-    pub(super) local: &'a DesiredReplica,
+    pub(crate) local: &'a DesiredReplica,
 }
 
 impl<'a> ReplicaSpec<'a> {
     /// Returns `None` for a volume without replicas.
-    pub(super) fn of(volume: &'a DesiredVolume) -> Option<Self> {
+    pub(crate) fn of(volume: &'a DesiredVolume) -> Option<Self> {
         let replication = volume.replication.as_ref()?;
         let local = replication.replicas.iter().find(|replica| replica.id == replication.local)?;
         Some(Self { volume, replication, local })
     }
 
-    pub(super) fn find(desired: &'a DesiredNode, id: VolumeId) -> Option<Self> {
+    pub(crate) fn find(desired: &'a DesiredNode, id: VolumeId) -> Option<Self> {
         desired.volumes.iter().find(|volume| volume.id == id).and_then(Self::of)
     }
 
     /// Replicas of a node, without those of snapshots.
-    pub(super) fn of_volumes(desired: &'a DesiredNode) -> impl Iterator<Item = Self> {
+    pub(crate) fn of_volumes(desired: &'a DesiredNode) -> impl Iterator<Item = Self> {
         desired.volumes.iter().filter_map(Self::of).filter(|spec| spec.source().is_none())
     }
 
     /// Volume that a snapshot is of; `None` for a volume.
-    pub(super) fn source(self) -> Option<VolumeId> {
+    pub(crate) fn source(self) -> Option<VolumeId> {
         match self.volume.content {
             Content::SnapshotOf(source) => Some(source),
             Content::Blank | Content::RestoredFrom(_) => None,
@@ -43,38 +43,38 @@ impl<'a> ReplicaSpec<'a> {
     }
 
     /// True if this node has an in-sync replica of a volume, or holds a snapshot.
-    pub(super) fn is_in_sync(self) -> bool {
+    pub(crate) fn is_in_sync(self) -> bool {
         self.local.role.is_member()
     }
 
     /// True if no other node has an in-sync replica, or holds the snapshot.
-    pub(super) fn is_last_in_sync(self) -> bool {
+    pub(crate) fn is_last_in_sync(self) -> bool {
         self.in_sync().eq([self.local])
     }
 
     /// True if the node serves hosts, or runs the mirror that repairs a released volume.
-    pub(super) fn needs_path(self) -> bool {
+    pub(crate) fn needs_path(self) -> bool {
         self.volume.serve || self.volume.is_target()
     }
 
     /// True if this node is to copy the snapshot now.
-    pub(super) fn is_to_copy(self) -> bool {
+    pub(crate) fn is_to_copy(self) -> bool {
         self.source().is_some()
             && self.local.role == ReplicaRole::Rebuilding
             && self.in_sync().next().is_some()
     }
 
-    pub(super) fn in_sync(self) -> impl Iterator<Item = &'a DesiredReplica> {
+    pub(crate) fn in_sync(self) -> impl Iterator<Item = &'a DesiredReplica> {
         self.replication.replicas.iter().filter(|replica| replica.role.is_member())
     }
 
     /// Block size that hosts see, once it is committed.
-    pub(super) fn block_size(self) -> Option<BlockSize> {
+    pub(crate) fn block_size(self) -> Option<BlockSize> {
         self.replication.block_size.and_then(BlockSize::new)
     }
 
     /// Secret of the links to and from this node.
-    pub(super) fn secret(self) -> LinkSecret {
+    pub(crate) fn secret(self) -> LinkSecret {
         let key = self.replication.key.0;
         if self.replication.authenticated {
             LinkSecret::Authenticated(key)
@@ -84,7 +84,7 @@ impl<'a> ReplicaSpec<'a> {
     }
 
     /// Addresses and key of a replica on another node.
-    pub(super) fn remote(self, replica: &DesiredReplica, exports: &Exports) -> RemoteReplica {
+    pub(crate) fn remote(self, replica: &DesiredReplica, exports: &Exports) -> RemoteReplica {
         RemoteReplica {
             volume: self.volume.id,
             replica: replica.id,

@@ -169,6 +169,7 @@ async fn create(pool: &Pool, wanted: &DesiredVolume) -> Result<Arc<LogicalVolume
         size: wanted.size,
         thin: wanted.thin,
         hidden: false,
+        checksums: wanted.policy.checksums,
         key: wanted.key.clone(),
     };
     let created = match wanted.content {

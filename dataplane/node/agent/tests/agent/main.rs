@@ -3,6 +3,7 @@
 
 mod attachments;
 mod cache;
+mod checksums;
 mod cluster;
 mod deletion;
 mod desired_states;

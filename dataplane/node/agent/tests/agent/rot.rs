@@ -13,7 +13,7 @@ use crate::node::{Node, on_disks, settled};
 use crate::support::{Bytes, MIB, ram, run};
 
 /// Changes a bit of a disk.
-async fn rot(handle: &Handle, node: &Node, path: &str, offset: u64) {
+pub(crate) async fn rot(handle: &Handle, node: &Node, path: &str, offset: u64) {
     let device = node.disks.borrow()[path].clone().unwrap();
     let channel = AsyncChannel::new(handle, device.open(handle).unwrap());
     let (at, count) = (Lba(offset / 512), BlockCount(1));

@@ -1,0 +1,263 @@
+//! Checksums of data and their scrubs (docs/internals/checksums.md).
+//!
+//! Each local copy of a volume or snapshot whose policy asks for checksums has up to two tasks. One enables
+//! the checksums, and then counts the copy's bad and unverified blocks for the report (`census`). The other
+//! settles suspect blocks and runs full scrubs (`scrub`), through the mirror or on the local copy (`source`).
+//! A replica whose mirror runs on another node has no such task.
+//!
+//! No job waits for these tasks. They are aborted when the copy leaves the desired state, its pool closes or
+//! the agent stops. They never ring the reconciler, which passes once a second while a pool is open.
+
+mod census;
+mod scrub;
+mod slots;
+mod source;
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use basalt_bdev::{BlockDevice, DeviceState};
+use basalt_clock::Instant;
+use basalt_desired::{DesiredNode, DesiredVolume, IntegrityReport, Problem, VolumeReport};
+use basalt_ids::{Epoch, VolumeId};
+use basalt_lvol::{LogicalVolume, Pool, VolumeStatus};
+use basalt_mirror::{RebuildLimiter, Scrubber};
+use basalt_reactor::Task;
+use basalt_replica_wire::ScrubRecord;
+
+use self::slots::Slots;
+use crate::config::{AgentConfig, DataScrubSettings};
+use crate::notify::Notify;
+use crate::replication::{Dependencies, ReplicaSpec, Replication};
+
+/// Copies that get their checksums at a time; further ones wait.
+const ENABLING_MAX: usize = 1;
+/// Copies that are counted at a time; further ones wait.
+const COUNTING_MAX: usize = 8;
+/// Copies that are settled at a time; further ones wait.
+const SETTLING_MAX: usize = 4;
+/// Full scrubs that run at a time; further ones wait.
+const SCRUBBING_MAX: usize = 1;
+/// Least time between two refreshes of the reports. Each change of a report is a raft command.
+const REFRESH_INTERVAL: Duration = Duration::from_millis(900);
+
+/// Integrity of the node's copies.
+pub(crate) struct Integrity {
+    shared: Rc<Shared>,
+    entries: RefCell<BTreeMap<VolumeId, Entry>>,
+    next_refresh: Cell<Instant>,
+    next_poll: Cell<Instant>,
+}
+
+/// Surroundings that all tasks share.
+struct Shared {
+    node: Dependencies,
+    settings: DataScrubSettings,
+    /// Timeout of each call to a holder of a snapshot.
+    deadline: Duration,
+    limiter: RebuildLimiter,
+    enabling: Slots,
+    counting: Slots,
+    settling: Slots,
+    scrubbing: Slots,
+}
+
+/// Copy of a volume or snapshot on this node, as its tasks share it.
+struct LocalCopy {
+    id: VolumeId,
+    shared: Rc<Shared>,
+    pool: Pool,
+    device: Arc<LogicalVolume>,
+    spec: RefCell<DesiredVolume>,
+    /// Reason why the copy has no checksums yet.
+    problem: RefCell<Option<Problem>>,
+    /// Result of the last census.
+    counted: RefCell<IntegrityReport>,
+    census_doorbell: Notify,
+    scrub_doorbell: Notify,
+    /// True if settling should not wait for its next poll.
+    settles_now: Cell<bool>,
+    /// True if a replica has joined, which lacks the record of earlier scrubs.
+    has_new_replica: Cell<bool>,
+}
+
+/// Copy with its tasks.
+struct Entry {
+    copy: Rc<LocalCopy>,
+    census: Option<Task<()>>,
+    /// Task of the scrubs, with the epoch of the mirror that it uses.
+    scrub: Option<(Option<Epoch>, Task<()>)>,
+    /// Record, found blocks and the pool's counter of changes when a census was last asked for.
+    seen: (Option<ScrubRecord>, u64, u64),
+    shown: IntegrityReport,
+}
+
+impl Integrity {
+    pub(crate) fn new(node: Dependencies, config: &AgentConfig) -> Self {
+        let shared = Shared {
+            node,
+            settings: config.data_scrub,
+            deadline: config.mirror.deadline,
+            limiter: RebuildLimiter::new(config.data_scrub.rate),
+            enabling: Slots::new(ENABLING_MAX),
+            counting: Slots::new(COUNTING_MAX),
+            settling: Slots::new(SETTLING_MAX),
+            scrubbing: Slots::new(SCRUBBING_MAX),
+        };
+        Self {
+            shared: Rc::new(shared),
+            entries: RefCell::default(),
+            next_refresh: Cell::new(Instant::ORIGIN),
+            next_poll: Cell::new(Instant::ORIGIN),
+        }
+    }
+
+    /// Starts, wakes and aborts the tasks, without waiting.
+    pub(crate) fn reconcile(&self, desired: &DesiredNode, replication: &Replication) {
+        let node = &self.shared.node;
+        let is_due = |next: &Cell<Instant>, interval: Duration| {
+            let is_due = next.get() <= node.handle.now();
+            if is_due {
+                next.set(node.handle.now() + interval);
+            }
+            is_due
+        };
+        let refreshes = is_due(&self.next_refresh, REFRESH_INTERVAL);
+        let polls = refreshes && is_due(&self.next_poll, self.shared.settings.poll);
+        let (mut before, mut changes) = (self.entries.take(), BTreeMap::new());
+        for volume in desired.volumes.iter().filter(|volume| volume.policy.checksums) {
+            let exists = node.volumes.entry(volume.id).is_some_and(|entry| entry.size > 0);
+            let Some(pool) = node.pools.get(&volume.pool).filter(|_| exists) else { continue };
+            let Some(mut entry) = before.remove(&volume.id).or_else(|| self.start(&pool, volume)) else {
+                continue;
+            };
+            if entry.copy.pool.id() != pool.id() || entry.copy.device.info().state() == DeviceState::Removed {
+                entry.abort();
+                continue;
+            }
+            entry.copy.set_spec(volume);
+            entry.reconcile_scrub(volume, replication.scrubber(volume.id));
+            if refreshes {
+                entry.refresh(
+                    *changes.entry(&volume.pool).or_insert_with(|| pool.checksum_stats().changes),
+                    polls,
+                );
+            }
+            self.entries.borrow_mut().insert(volume.id, entry);
+        }
+        before.into_values().for_each(Entry::abort);
+    }
+
+    /// Completes the reports of the copies that have checksums, or should.
+    pub(crate) fn report(&self, reports: &mut [VolumeReport]) {
+        let entries = self.entries.borrow();
+        for report in reports {
+            let Some(Entry { copy, shown, .. }) = entries.get(&report.id) else { continue };
+            report.integrity = copy.device.has_checksums().then(|| shown.clone());
+            report.shortfall = report.shortfall.take().or_else(|| copy.problem.borrow().clone());
+        }
+    }
+
+    /// Aborts the tasks of a copy whose pool is about to close.
+    pub(crate) fn release(&self, id: VolumeId) {
+        self.entries.borrow_mut().remove(&id).into_iter().for_each(Entry::abort);
+    }
+
+    /// Aborts all tasks. The reports stay as they are.
+    pub(crate) fn stop(&self) {
+        self.entries.borrow_mut().values_mut().for_each(Entry::stop);
+    }
+
+    fn start(&self, pool: &Pool, volume: &DesiredVolume) -> Option<Entry> {
+        let VolumeStatus::Ready(record, device) = pool.volume(volume.id)? else { return None };
+        let shown = census::uncounted(record.scrub, &device);
+        let copy = Rc::new(LocalCopy {
+            id: volume.id,
+            shared: Rc::clone(&self.shared),
+            pool: pool.clone(),
+            device,
+            spec: RefCell::new(volume.clone()),
+            problem: RefCell::default(),
+            counted: RefCell::new(shown.clone()),
+            census_doorbell: Notify::default(),
+            scrub_doorbell: Notify::default(),
+            settles_now: Cell::new(false),
+            has_new_replica: Cell::new(false),
+        });
+        let census = Some(self.shared.node.handle.spawn(census::run(Rc::clone(&copy))));
+        Some(Entry { copy, census, scrub: None, seen: (None, 0, 0), shown })
+    }
+}
+
+impl Entry {
+    /// Runs the task of the scrubs while this node is the one to drive them.
+    fn reconcile_scrub(&mut self, volume: &DesiredVolume, mirror: Option<(Epoch, Scrubber)>) {
+        let is_local = ReplicaSpec::of(volume).is_none_or(|spec| {
+            let is_released = !volume.serve && spec.replication.target.is_none();
+            spec.is_in_sync() && (spec.source().is_some() || is_released)
+        });
+        let (epoch, mirror) = mirror.unzip();
+        let is_wanted = (is_local || mirror.is_some()) && self.copy.device.has_checksums();
+        if let Some((_, task)) = self.scrub.take_if(|(used, _)| !is_wanted || *used != epoch) {
+            task.abort();
+        }
+        if is_wanted && self.scrub.is_none() {
+            let task = self.copy.shared.node.handle.spawn(scrub::run(Rc::clone(&self.copy), mirror));
+            self.scrub = Some((epoch, task));
+        }
+    }
+
+    /// Shows the last census, and asks for another if it may be outdated. Counts of unverified blocks that
+    /// merely move wait for a poll. So does a clean copy when only its pool's `changes` have moved.
+    fn refresh(&mut self, changes: u64, polls: bool) {
+        let counted = self.copy.counted.borrow();
+        let essence = |report: &IntegrityReport| IntegrityReport {
+            unverified: report.unverified.map(|blocks| blocks.min(1)),
+            adopted: 0,
+            ..report.clone()
+        };
+        if polls || essence(&counted) != essence(&self.shown) {
+            self.shown.clone_from(&counted);
+        }
+        let changes = if polls || !census::is_clean(&counted) { changes } else { self.seen.2 };
+        let seen = (self.copy.record(), self.copy.device.findings().found, changes);
+        if std::mem::replace(&mut self.seen, seen) != seen {
+            self.copy.census_doorbell.ring();
+        }
+    }
+
+    fn stop(&mut self) {
+        let scrub = self.scrub.take().map(|(_, task)| task);
+        self.census.take().into_iter().chain(scrub).for_each(Task::abort);
+    }
+
+    fn abort(mut self) {
+        self.stop();
+    }
+}
+
+impl LocalCopy {
+    /// Stored state of the scrubs; `None` while the copy is not in service.
+    fn record(&self) -> Option<ScrubRecord> {
+        let VolumeStatus::Ready(record, _) = self.pool.volume(self.id)? else { return None };
+        Some(record.scrub)
+    }
+
+    fn set_spec(&self, volume: &DesiredVolume) {
+        if *self.spec.borrow() == *volume {
+            return;
+        }
+        let before = self.spec.replace(volume.clone());
+        if let Some((before, now)) = ReplicaSpec::of(&before).zip(ReplicaSpec::of(volume))
+            && now.in_sync().any(|replica| before.in_sync().all(|known| known.id != replica.id))
+        {
+            self.has_new_replica.set(now.source().is_none());
+            self.settles_now.set(true);
+            self.census_doorbell.ring();
+        }
+        self.scrub_doorbell.ring();
+    }
+}

@@ -1,0 +1,180 @@
+//! Checksums of data, and their scrubs.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use basalt_agent::{Agent, AgentConfig, DesiredNode, DesiredVolume, DiskHealth, Reason, VolumeHealth};
+use basalt_desired::{IntegrityReport, ReplicaRole};
+use basalt_reactor::Handle;
+
+use crate::cluster::{Cluster, replication};
+use crate::node::{Node, desired, eventually, holders, settled, tombstone, wanted};
+use crate::rot::rot;
+use crate::snapshots::snapshot;
+use crate::support::{Bytes, MIB, run, volume_id};
+
+fn checked(mut volume: DesiredVolume, request: Option<u64>) -> DesiredVolume {
+    (volume.policy.checksums, volume.policy.scrub_request) = (true, request);
+    volume
+}
+
+/// Settings with which a scrub checks 1 MiB and saves its progress each second.
+fn slow() -> AgentConfig {
+    let mut config = AgentConfig::default();
+    (config.data_scrub.rate, config.data_scrub.poll) = (Some(MIB), Duration::from_secs(1));
+    config
+}
+
+async fn apply(agent: &Agent, index: u64, volume: DesiredVolume) {
+    agent.apply(DesiredNode { volumes: vec![volume], ..desired(index) }).await.unwrap();
+}
+
+/// Starts a node with one volume, and writes its first `mib` MiB.
+async fn filled(handle: &Handle, volume: DesiredVolume, mib: u64) -> (Rc<Node>, Agent) {
+    let node = Node::with_disk("/disk", 64 * MIB);
+    let agent = node.start_with(handle, slow()).await;
+    apply(&agent, 1, volume).await;
+    settled(handle, &agent).await;
+    let bytes = Bytes::open(handle, &*node.device(volume_id(1)));
+    for offset in (0..mib * MIB).step_by(1 << 16) {
+        bytes.write(offset, &vec![7; 1 << 16]).await.unwrap();
+    }
+    (node, agent)
+}
+
+async fn integrity(
+    handle: &Handle,
+    agent: &Agent,
+    holds: impl Fn(&IntegrityReport) -> bool,
+) -> IntegrityReport {
+    let report = eventually(handle, agent, |report| {
+        report.volumes.first().and_then(|volume| volume.integrity.as_ref()).is_some_and(&holds)
+    });
+    report.await.volumes[0].integrity.clone().unwrap()
+}
+
+async fn rot_block(handle: &Handle, node: &Node, agent: &Agent, number: u8, offset: u64) {
+    let (_, at) = agent.pool("pool").unwrap().locate_data(volume_id(number), offset).unwrap();
+    rot(handle, node, "/disk", at).await;
+}
+
+#[test]
+fn a_scrub_names_bad_blocks_and_only_many_make_the_disk_suspected() {
+    run(1, |handle| async move {
+        let volume = |request| checked(DesiredVolume { thin: true, ..wanted(1, 1 << 36) }, request);
+        let (node, agent) = filled(&handle, volume(None), 1).await;
+        rot_block(&handle, &node, &agent, 1, 8192).await;
+        apply(&agent, 2, volume(Some(2))).await;
+        let seen = integrity(&handle, &agent, |seen| seen.scrubbed_request == 2).await;
+        assert_eq!((seen.found, seen.bad, seen.bad_offsets), (1, 1, vec![8192]));
+        assert_eq!(agent.report().pools[0].disks[0].health, DiskHealth::Online);
+        Bytes::open(&handle, &*node.device(volume_id(1))).write(8192, &[1; 4096]).await.unwrap();
+        integrity(&handle, &agent, |seen| seen.bad == 0).await;
+
+        for block in 100..164 {
+            rot_block(&handle, &node, &agent, 1, block * 4096).await;
+        }
+        apply(&agent, 3, volume(Some(3))).await;
+        let report =
+            eventually(&handle, &agent, |report| report.pools[0].disks[0].health == DiskHealth::Suspected)
+                .await;
+        assert_eq!(report.pools[0].disks[0].problem.as_ref().unwrap().reason, Reason::DiskCorrupts);
+        assert_eq!(report.volumes[0].health, VolumeHealth::Online);
+    });
+}
+
+#[test]
+fn an_existing_volume_gains_checksums_once_there_is_room_and_is_scrubbed_on_schedule() {
+    run(2, |handle| async move {
+        let (_node, agent) = filled(&handle, wanted(1, MIB), 1).await;
+        let filler = wanted(2, agent.pool("pool").unwrap().free());
+        agent.apply(DesiredNode { volumes: vec![wanted(1, MIB), filler], ..desired(2) }).await.unwrap();
+        assert_eq!(settled(&handle, &agent).await.volumes[1].health, VolumeHealth::Online);
+        let mut volume = checked(wanted(1, MIB), None);
+        volume.policy.scrub_interval = Some(60);
+        apply(&agent, 3, volume.clone()).await;
+        let seen = eventually(&handle, &agent, |report| report.volumes[0].shortfall.is_some())
+            .await
+            .volumes
+            .remove(0);
+        assert_eq!((seen.health, seen.integrity), (VolumeHealth::Online, None));
+        assert_eq!(seen.shortfall.unwrap().reason, Reason::PoolFull);
+
+        agent
+            .apply(DesiredNode { volumes: vec![volume], tombstones: vec![tombstone(2, 1)], ..desired(4) })
+            .await
+            .unwrap();
+        let seen = integrity(&handle, &agent, |seen| seen.unverified == Some(0)).await;
+        assert_eq!((seen.adopted, seen.found, seen.scrubbed_at), (256, 0, None));
+        handle.sleep(Duration::from_secs(70)).await;
+        let mut report = agent.report();
+        assert_eq!((report.pools[0].used, &report.volumes[0].shortfall), (MIB, &None));
+        assert!(report.volumes.remove(0).integrity.unwrap().scrubbed_at.is_some());
+    });
+}
+
+#[test]
+fn a_scrub_resumes_after_a_stop_that_leaves_no_write_unverified() {
+    run(3, |handle| async move {
+        let (node, agent) = filled(&handle, checked(wanted(1, 12 * MIB), None), 12).await;
+        let bytes = Bytes::open(&handle, &*node.device(volume_id(1)));
+        apply(&agent, 2, checked(wanted(1, 12 * MIB), Some(2))).await;
+        integrity(&handle, &agent, |seen| seen.scrub_percent > Some(0)).await;
+        agent.prepare_for_shutdown().await;
+        bytes.write(11 * MIB, &[1; 4096]).await.unwrap();
+        agent.finish_shutdown().await;
+        assert!(node.exports.borrow().is_empty());
+        for offset in [0, 11 * MIB] {
+            rot_block(&handle, &node, &agent, 1, offset).await;
+        }
+        drop((bytes, agent));
+
+        let agent = node.start_with(&handle, slow()).await;
+        let seen = integrity(&handle, &agent, |seen| seen.scrubbed_request == 2).await;
+        assert_eq!((seen.adopted, seen.bad_offsets), (0, vec![11 * MIB]));
+    });
+}
+
+#[test]
+fn the_scrub_of_a_released_volume_does_not_keep_its_pool_open() {
+    run(4, |handle| async move {
+        let (node, agent) = filled(&handle, checked(wanted(1, 8 * MIB), None), 8).await;
+        apply(&agent, 2, checked(DesiredVolume { serve: false, ..wanted(1, 8 * MIB) }, Some(2))).await;
+        integrity(&handle, &agent, |seen| seen.scrub_percent.is_some()).await;
+        agent.apply(DesiredNode { pools: Vec::new(), ..desired(3) }).await.unwrap();
+        settled(&handle, &agent).await;
+        handle.sleep(Duration::from_secs(1)).await;
+        assert_eq!(holders(&node, "/disk"), 0);
+    });
+}
+
+#[test]
+fn scrubs_repair_a_replica_and_a_snapshot_from_another_node() {
+    let mut cluster = Cluster::new();
+    cluster.volumes[0].policy.checksums = true;
+    let mut cluster = cluster.serve(2);
+    cluster.write(0, 1).unwrap();
+    let held =
+        |role| checked(DesiredVolume { replication: Some(replication(&[role; 2])), ..snapshot(2, 1) }, None);
+    cluster.volumes.push(held(ReplicaRole::OutOfSync));
+    cluster.order().snapshots_to_take = vec![volume_id(2)];
+    cluster.send();
+    cluster.until(|cluster| cluster.mirror(0).is_some_and(|mirror| !mirror.snapshots.is_empty()));
+    cluster.order().snapshots_to_take.clear();
+    cluster.volumes[1] = held(ReplicaRole::InSync);
+    cluster.send();
+    cluster.until(|cluster| (0..2).all(|node| cluster.is_online(node, 2)));
+    cluster.write(0, 2).unwrap();
+
+    for number in [1, 2] {
+        let (handle, node, agent) = (cluster.handle(1), Rc::clone(&cluster.nodes[1]), cluster.agent(1));
+        cluster.run(1, async move { rot_block(&handle, &node, &agent, number, 0).await });
+        cluster.volumes[usize::from(number) - 1].policy.scrub_request = Some(9);
+        cluster.send();
+        let seen = |cluster: &Cluster| cluster.report(1, number).unwrap().integrity.unwrap();
+        cluster.until(|cluster| seen(cluster).scrubbed_request == 9);
+        let IntegrityReport { found, repaired, bad, .. } = seen(&cluster);
+        assert_eq!((found, repaired, bad), (1, 1, 0), "volume {number}");
+    }
+    assert_eq!(cluster.stored(1, 2), Some(1));
+}
