@@ -345,7 +345,7 @@ fn write_pool(text: &mut String, found: &Inspection) -> std::fmt::Result {
             let mark = |on: bool, word| if on { word } else { "" };
             write!(
                 text,
-                ": {} {:?}, {} bytes in blocks of {}, {} extents mapped, epoch {}, set version {}{}{}{}, created by checkpoint {}, {}",
+                ": {} {:?}, {} bytes in blocks of {}, {} extents mapped, epoch {}, set version {}{}{}{}{}, created by checkpoint {}, {}",
                 detail.kind,
                 detail.name,
                 detail.size,
@@ -356,6 +356,7 @@ fn write_pool(text: &mut String, found: &Inspection) -> std::fmt::Result {
                 mark(detail.in_sync, ", in sync"),
                 mark(detail.read_only, ", read-only"),
                 mark(detail.hidden, ", hidden"),
+                mark(detail.checksums, ", checksums"),
                 detail.created,
                 detail.nqn
             )?;
@@ -416,6 +417,7 @@ pub(crate) mod tests {
                 size: 1 << 30,
                 thin: true,
                 hidden: false,
+                checksums: false,
                 key: None,
             };
             pool.create_volume(volume).await.unwrap();
@@ -508,6 +510,7 @@ pub(crate) mod tests {
                 size: record.size,
                 thin: true,
                 hidden: false,
+                checksums: false,
                 key: None,
             };
             pool.create_volume(again).await.unwrap();

@@ -209,7 +209,7 @@ pub(crate) fn named_uuid(name: &str) -> Uuid {
 }
 
 /// A number of bytes with an optional binary unit.
-fn size(text: &str) -> Result<u64, DeviceSpecError> {
+pub(crate) fn size(text: &str) -> Result<u64, DeviceSpecError> {
     let wrong = || DeviceSpecError::Size(text.to_owned());
     let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
     let (number, unit) = text.split_at(digits);

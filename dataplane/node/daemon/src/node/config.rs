@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::num::NonZeroU32;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use basalt_agent::AgentConfig;
 use basalt_identity::{CertificateFiles, IdentityError};
@@ -14,6 +14,7 @@ use basalt_settings::FileError;
 use basalt_telemetry::{LogFormat, LogsError};
 use serde::{Deserialize, Serialize};
 
+use crate::disks::spec::size;
 use crate::reactors::cores::{CoreList, CoreListError};
 use crate::reactors::pinning::Pinning;
 
@@ -94,6 +95,13 @@ pub(crate) struct Settings {
     /// Read rate limit of that check for each pool, in MiB per second; 4 when this is absent
     #[arg(long, env = "BASALT_SCRUB_MIB_PER_SECOND", value_name = "MIB")]
     scrub_mib_per_second: Option<NonZeroU32>,
+    /// How much data all scrubs that this node runs may check in a second; 0: no limit, 64Mi when this is
+    /// absent
+    #[arg(long, env = "BASALT_DATA_SCRUB_RATE", value_name = "SIZE")]
+    data_scrub_rate: Option<Size>,
+    /// Memory for the checksums of each pool; 2Mi hold those of 1Gi of data; 256Mi when this is absent
+    #[arg(long, env = "BASALT_CHECKSUM_MEMORY", value_name = "SIZE")]
+    checksum_memory: Option<Size>,
     /// How long a replica may take to answer before it leaves the in-sync set, from 2 to 20; 3 when this is
     /// absent
     #[arg(long, env = "BASALT_MEMBER_DEADLINE_SECONDS", value_name = "SECONDS")]
@@ -107,6 +115,32 @@ pub(crate) struct Settings {
     /// Which log lines to write, for example info,basalt_agent=debug
     #[arg(long, env = "BASALT_LOG_FILTER")]
     log_filter: Option<String>,
+}
+
+/// Size as it was given. A file may have a number in place of a text.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(untagged, expecting = "expected a size such as \"64Mi\"")]
+enum Size {
+    Bytes(u64),
+    Text(String),
+}
+
+impl From<String> for Size {
+    fn from(text: String) -> Self {
+        Self::Text(text)
+    }
+}
+
+impl Size {
+    /// Bytes of a flag's value. Less than 1 MiB is taken for a forgotten unit.
+    fn bytes(&self, flag: &'static str, may_be_zero: bool) -> Result<u64, ConfigError> {
+        let given = match self {
+            Self::Bytes(bytes) => bytes.to_string(),
+            Self::Text(text) => text.clone(),
+        };
+        let bytes = size(&given).ok().filter(|bytes| *bytes >= 1 << 20 || (may_be_zero && *bytes == 0));
+        bytes.ok_or(ConfigError::Size { flag, given })
+    }
 }
 
 /// Security of the connection to the control plane.
@@ -180,6 +214,14 @@ pub(crate) enum ConfigError {
     /// A deadline of members that is too short or too long.
     #[error("--member-deadline-seconds is {0}; give {min} to {max}", min = MEMBER_DEADLINE_SECONDS.start(), max = MEMBER_DEADLINE_SECONDS.end())]
     MemberDeadline(u32),
+    /// A size that is malformed or too small.
+    #[error("--{flag} is {given:?}; give a size of at least 1Mi, such as 64Mi")]
+    Size {
+        /// The flag.
+        flag: &'static str,
+        /// Its value.
+        given: String,
+    },
     /// A socket engine that does not exist.
     #[error("--socket-engine: {0}")]
     SocketEngine(#[from] UnknownEngine),
@@ -254,6 +296,13 @@ impl Settings {
             }
             agent.mirror.deadline = Duration::from_secs(seconds.into());
         }
+        if let Some(memory) = &self.checksum_memory {
+            agent.checksum_memory = memory.bytes("checksum-memory", false)?;
+        }
+        if let Some(rate) = &self.data_scrub_rate {
+            agent.data_scrub.rate = Some(rate.bytes("data-scrub-rate", true)?).filter(|rate| *rate > 0);
+        }
+        agent.data_scrub.wall_clock = |_| UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
         Ok(agent)
     }
 
@@ -352,6 +401,22 @@ mod tests {
         assert_eq!(with(None, 0), Ok((3, None)));
         assert_eq!(with(Some(20), 100), Ok((20, Some(100 << 20))));
         assert_eq!(with(Some(1), 0), Err("--member-deadline-seconds is 1; give 2 to 20".to_owned()));
+    }
+
+    #[test]
+    fn checksum_settings_are_sizes() {
+        let with = |text: &str| {
+            let file = tempfile::NamedTempFile::new().unwrap();
+            fs::write(file.path(), text).unwrap();
+            let config = settings().or_file(file.path()).unwrap().into_config();
+            let agent = config.map_err(|error| error.to_string())?.agent;
+            Ok((agent.checksum_memory, agent.data_scrub.rate))
+        };
+        assert_eq!(with(""), Ok((256 << 20, Some(64 << 20))));
+        assert_eq!(with("checksum-memory = '1Gi'\ndata-scrub-rate = 0"), Ok((1 << 30, None)));
+        let small = "--data-scrub-rate is \"64\"; give a size of at least 1Mi, such as 64Mi";
+        assert_eq!(with("data-scrub-rate = 64"), Err(small.to_owned()));
+        assert!(with("checksum-memory = 0").is_err() && with("checksum-memory = 'much'").is_err());
     }
 
     #[test]

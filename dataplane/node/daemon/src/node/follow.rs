@@ -90,6 +90,15 @@ pub(crate) async fn end(agent: Agent, to_end: oneshot::Receiver<oneshot::Sender<
     }
 }
 
+/// Waits for the request that follows the handover, has the agent store its last checksums, and confirms.
+pub(crate) async fn finish(agent: Agent, to_finish: oneshot::Receiver<oneshot::Sender<()>>) {
+    if let Ok(finished) = to_finish.await {
+        agent.finish_shutdown().await;
+        // The receiver may have timed out.
+        finished.send(()).ok();
+    }
+}
+
 /// Ends once the desired state no longer names this node as the target of a replicated volume.
 pub(crate) async fn handover(mut states: watch::Receiver<Option<DesiredNode>>) {
     let is_done = |state: &Option<DesiredNode>| {

@@ -55,6 +55,8 @@ const PREPARE_MAX: Duration = Duration::from_secs(5);
 /// Longest wait for the successors of this node's mirrors to be named. The report that asks for them must not
 /// end with the process.
 const HANDOVER_MAX: Duration = Duration::from_millis(500);
+/// Timeout of the last step of a shutdown, which stores the checksums of the last writes.
+const FINISH_MAX: Duration = Duration::from_secs(2);
 
 /// Runs until SIGTERM or SIGINT.
 pub(crate) fn run(config: Config) -> anyhow::Result<()> {
@@ -146,6 +148,7 @@ async fn serve(
     let target = reactors::target();
     let settings = config.agent.clone();
     let (end, to_end) = oneshot::channel();
+    let (finish, to_finish) = oneshot::channel();
     let monitor = Arc::<DiskMonitor>::default();
     tokio::spawn(Arc::clone(&monitor).run());
     let (inventory, questions) = mpsc::channel(1);
@@ -162,6 +165,7 @@ async fn serve(
         settings,
         vhost_dir: config.vhost_dir.clone().unwrap_or_else(|| config.data_dir.join("vhost")),
         to_end,
+        to_finish,
     };
     let (reactors, started) = start_reactors(start, &target, ends)?;
     let controls =
@@ -190,6 +194,20 @@ async fn serve(
     tokio::spawn(meters.gather(sources));
     tokio::spawn(follow::readiness(readiness.clone(), states, report_changes));
     reactors.run_until(stop.wait()).await;
+    shut_down(end, finish, desired_states).await;
+    // Joining waits for each reactor's last turn; its disks are closed then.
+    let sound = tokio::task::spawn_blocking(move || reactors.join()).await?;
+    tokio::task::spawn_blocking(move || nvme.shut_down()).await?;
+    anyhow::ensure!(sound, "a reactor had panicked; see the log");
+    Ok(())
+}
+
+/// Stops the agent, waits for the successors of its mirrors, and then ends the remaining writes.
+async fn shut_down(
+    end: oneshot::Sender<oneshot::Sender<()>>,
+    finish: oneshot::Sender<oneshot::Sender<()>>,
+    desired_states: watch::Receiver<Option<DesiredNode>>,
+) {
     let (prepared, is_prepared) = oneshot::channel();
     if end.send(prepared).is_ok() && tokio::time::timeout(PREPARE_MAX, is_prepared).await.is_err() {
         tracing::warn!("the disks are too slow: unflushed writes may be lost if the machine stops");
@@ -197,11 +215,10 @@ async fn serve(
     if tokio::time::timeout(HANDOVER_MAX, follow::handover(desired_states)).await.is_err() {
         tracing::warn!("some volumes have no other target yet: their hosts wait");
     }
-    // Joining waits for each reactor's last turn; its disks are closed then.
-    let sound = tokio::task::spawn_blocking(move || reactors.join()).await?;
-    tokio::task::spawn_blocking(move || nvme.shut_down()).await?;
-    anyhow::ensure!(sound, "a reactor had panicked; see the log");
-    Ok(())
+    let (finished, is_finished) = oneshot::channel();
+    if finish.send(finished).is_ok() && tokio::time::timeout(FINISH_MAX, is_finished).await.is_err() {
+        tracing::warn!("the disks are too slow: the last writes are unverified after the next start");
+    }
 }
 
 type Started = oneshot::Receiver<Result<Vec<TcpTargetControl>, basalt_agent::StoreError>>;
@@ -220,6 +237,8 @@ struct AgentEnds {
     vhost_dir: PathBuf,
     /// Shutdown request, with the channel for its confirmation.
     to_end: oneshot::Receiver<oneshot::Sender<()>>,
+    /// Request for the last step of the shutdown, likewise.
+    to_finish: oneshot::Receiver<oneshot::Sender<()>>,
 }
 
 /// Starts one reactor per core, with the agent on the first; the receiver gets the targets' controls, in the
@@ -271,6 +290,7 @@ fn start_reactors(
             drop(handle.spawn(inventory::answer(agent.clone(), ends.questions)));
             drop(handle.spawn(disks.release_unwanted(agent.clone())));
             drop(handle.spawn(follow::end(agent.clone(), ends.to_end)));
+            drop(handle.spawn(follow::finish(agent.clone(), ends.to_finish)));
             drop(handle.spawn(follow::keys(agent.clone(), ends.keys)));
             follow::desired(&handle, &agent, ends.desired).await;
         });

@@ -1,5 +1,6 @@
 //! Metrics of a storage node: its volumes, replicas, mirrors, pools, disks and sockets.
 
+mod integrity;
 mod mirrors;
 mod nvme;
 mod pools;
@@ -118,6 +119,7 @@ impl Meters {
                 super::caches::expose_states(report, &mut exposition);
                 sockets::expose(&report.sockets, &meters.socket_transports.borrow(), &mut exposition);
                 nvme::expose(report, &mut exposition);
+                integrity::expose(report, &mut exposition);
             }
             Box::pin(async move { exposition })
         })
@@ -240,6 +242,7 @@ mod tests {
 
         fn report(&self, ids: &[u128]) {
             let report = |id: &u128| VolumeReport {
+                integrity: None,
                 id: volume(*id),
                 generation: Generation::default(),
                 health: VolumeHealth::Online,

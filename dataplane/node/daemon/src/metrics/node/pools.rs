@@ -9,7 +9,16 @@ use crate::metrics::values::{count, metric_value};
 /// Name, help and value of a family; no value, no sample.
 type Words = (&'static str, &'static str, fn(&PoolCounts) -> Option<f64>);
 
-const GAUGES: [Words; 16] = [
+const GAUGES: [Words; 19] = [
+    ("basalt_pool_checksum_bytes", "Space of the table of checksums; not counted as used", |pool| {
+        Some(metric_value(pool.usage.checksums))
+    }),
+    ("basalt_pool_checksum_memory_bytes", "Memory that holds checksums", |pool| {
+        Some(metric_value(pool.checksums.memory))
+    }),
+    ("basalt_pool_checksum_open_regions", "Regions whose checksums a crash would leave in doubt", |pool| {
+        Some(metric_value(pool.checksums.open_regions))
+    }),
     (
         "basalt_pool_provisioned_bytes",
         "Total size of the volumes in the pool, without snapshots and deleted volumes",
@@ -74,7 +83,10 @@ const GAUGES: [Words; 16] = [
     ),
 ];
 
-const COUNTERS: [Words; 6] = [
+const COUNTERS: [Words; 7] = [
+    ("basalt_pool_checksum_loads_total", "Reads of checksums that were not in memory", |pool| {
+        Some(metric_value(pool.checksums.loads))
+    }),
     (
         "basalt_pool_journal_groups_total",
         "Groups of changes that were committed over the pool's life",
@@ -105,6 +117,15 @@ const COUNTERS: [Words; 6] = [
 pub(super) fn expose(pools: &[PoolCounts], exposition: &mut Exposition) {
     let cached: Vec<_> = pools.iter().filter_map(|pool| Some((&*pool.name, pool.cache?))).collect();
     caches::expose("pool", &cached, exposition);
+    let mut errors = exposition
+        .counter("basalt_disk_checksum_errors_total", "Blocks of the disk that have failed their checksums");
+    for pool in pools {
+        for (index, disk) in pool.disks.iter().enumerate() {
+            let Some(disk) = disk else { continue };
+            let blocks = pool.checksums.mismatches.get(index).copied().unwrap_or(0);
+            errors.sample(&[("pool", &pool.name), ("disk", disk)], metric_value(blocks));
+        }
+    }
     for (name, help, value) in GAUGES {
         let mut family = exposition.family(name, help);
         for pool in pools {
@@ -127,7 +148,7 @@ pub(super) fn expose(pools: &[PoolCounts], exposition: &mut Exposition) {
 mod tests {
     use std::time::Duration;
 
-    use basalt_lvol::{PoolUsage, ScrubStatus};
+    use basalt_lvol::{ChecksumStats, PoolUsage, ScrubStatus};
 
     use super::*;
 
@@ -145,6 +166,8 @@ mod tests {
             },
             scrubbed: Some(Duration::from_secs(90)),
             cache: None,
+            checksums: ChecksumStats { mismatches: vec![0, 2], ..ChecksumStats::default() },
+            disks: vec![None, Some("/b".into())],
         };
         let text = |pools: &[PoolCounts]| {
             let mut exposition = Exposition::default();
@@ -153,6 +176,7 @@ mod tests {
         };
         let shown = text(std::slice::from_ref(&counts));
         for line in [
+            "basalt_disk_checksum_errors_total{pool=\"fast\",disk=\"/b\"} 2",
             "basalt_pool_withheld_bytes{pool=\"fast\"} 7",
             "basalt_pool_scrub_runs_total{pool=\"fast\"} 3",
             "basalt_pool_scrub_findings_total{pool=\"fast\"} 5",

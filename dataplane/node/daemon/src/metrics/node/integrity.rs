@@ -1,0 +1,60 @@
+//! Metrics of this node's copies of the volumes and snapshots that have checksums.
+
+use basalt_desired::{IntegrityReport, NodeReport};
+use basalt_telemetry::{Exposition, Family};
+
+use crate::metrics::values::metric_value;
+
+/// Value of a family; no value, no sample.
+type Value = fn(&IntegrityReport) -> Option<f64>;
+
+const GAUGES: [(&str, &str, Value); 6] = [
+    ("basalt_volume_bad_blocks", "Blocks of this copy that read as a media error", |copy| {
+        Some(metric_value(copy.bad))
+    }),
+    ("basalt_volume_unverified_blocks", "Blocks of this copy without a trusted checksum", |copy| {
+        copy.unverified.map(metric_value)
+    }),
+    ("basalt_volume_scrub_position_ratio", "Progress of the running scrub; absent while none runs", |copy| {
+        copy.scrub_percent.map(|percent| f64::from(percent) / 100.0)
+    }),
+    ("basalt_volume_scrub_timestamp_seconds", "End of the last complete scrub, since 1970", |copy| {
+        copy.scrubbed_at.map(metric_value)
+    }),
+    ("basalt_volume_scrub_repaired_blocks", "Blocks that the last complete scrub repaired", |copy| {
+        Some(metric_value(copy.repaired))
+    }),
+    (
+        "basalt_volume_scrub_conflict_blocks",
+        "Blocks in which the last complete scrub could not tell which replica is right",
+        |copy| Some(metric_value(copy.conflicts)),
+    ),
+];
+
+const COUNTERS: [(&str, &str, Value); 2] = [
+    ("basalt_volume_checksum_errors_total", "Blocks of this copy that have failed their checksums", |copy| {
+        Some(metric_value(copy.found))
+    }),
+    (
+        "basalt_volume_adopted_blocks_total",
+        "Blocks of this copy that got a checksum without a write",
+        |copy| Some(metric_value(copy.adopted)),
+    ),
+];
+
+/// Writes out the copies by the ids of their volumes.
+pub(super) fn expose(report: &NodeReport, exposition: &mut Exposition) {
+    let show = |mut family: Family<'_>, value: Value| {
+        for volume in &report.volumes {
+            if let Some(value) = volume.integrity.as_ref().and_then(value) {
+                family.sample(&[("volume_id", &volume.id.to_string())], value);
+            }
+        }
+    };
+    for (name, help, value) in GAUGES {
+        show(exposition.family(name, help), value);
+    }
+    for (name, help, value) in COUNTERS {
+        show(exposition.counter(name, help), value);
+    }
+}
