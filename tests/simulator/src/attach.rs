@@ -114,6 +114,7 @@ impl Run {
             selector: Selector::default(),
             reclaim: ReclaimPolicy::Delete,
             source: None,
+            checksums: Some(false),
             ..VolumeSpec::default()
         };
         let name = VolumeName::new("moving").expect("a valid name");

@@ -66,6 +66,8 @@ pub const FOUND_ELSEWHERE: &[(&str, &str)] = &[
     ),
     ("lvol-purge-not-committed", FOUND_BY_CRASHES),
     ("lvol-raise-not-committed", FOUND_BY_CRASHES),
+    ("lvol-region-closed-before-flush", FOUND_BY_CRASHES),
+    ("lvol-region-not-marked", FOUND_BY_CRASHES),
     ("lvol-return-not-committed", FOUND_BY_CRASHES),
     ("lvol-shared-space-reclaimable", FOUND_BY_CRASHES),
     ("lvol-unshared-before-commit", FOUND_BY_CRASHES),
@@ -79,16 +81,38 @@ pub fn bugs() -> impl Iterator<Item = (&'static str, &'static str)> {
     BUGS.iter().copied().filter(move |(name, _)| !elsewhere(name))
 }
 
-/// Marks that a full run must reach: one of the scenario `replication`, or one of the scenarios that take
-/// turns.
-pub fn required(of_replication: bool) -> impl Iterator<Item = (&'static str, &'static str)> {
+/// Scenarios that must reach a mark.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Group {
+    /// Scenarios that take turns.
+    Turns,
+    /// Scenario `replication`.
+    Replication,
+    /// Scenario `rot`.
+    Rot,
+}
+
+impl Group {
+    fn of(mark: &str) -> Self {
+        if crate::replication::rot::owns(mark) {
+            Self::Rot
+        } else if crate::replication::owns(mark) {
+            Self::Replication
+        } else {
+            Self::Turns
+        }
+    }
+}
+
+/// Marks that a full run of a group must reach.
+pub fn required(group: Group) -> impl Iterator<Item = (&'static str, &'static str)> {
     let reachable = |name: &str| UNREACHABLE.iter().all(|(exempt, _)| *exempt != name);
     MARKS
         .iter()
         .copied()
         // Only the scenario `iscsi` has initiators.
         .filter(|(_, folder)| *folder != crate::iscsi::FOLDER)
-        .filter(move |(name, _)| reachable(name) && crate::replication::owns(name) == of_replication)
+        .filter(move |(name, _)| reachable(name) && Group::of(name) == group)
 }
 
 #[cfg(test)]

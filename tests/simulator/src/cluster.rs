@@ -110,6 +110,7 @@ impl Cluster {
                     selector: Selector::default(),
                     reclaim: ReclaimPolicy::Delete,
                     source: None,
+                    checksums: Some(false),
                     ..VolumeSpec::default()
                 },
             });
@@ -282,6 +283,7 @@ fn a_life_of_snapshots() -> Vec<Mutation> {
         selector: Selector::default(),
         reclaim: ReclaimPolicy::Delete,
         source,
+        checksums: Some(false),
         ..VolumeSpec::default()
     };
     let create =

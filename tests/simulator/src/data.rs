@@ -40,7 +40,7 @@ pub fn run(seed: Seed) -> Result<Tally, Violation> {
     play(seed, false)
 }
 
-/// Runs it with caches that come, change and go.
+/// Runs it with caches that come, change and go. Odd seeds have checksums.
 ///
 /// # Errors
 /// Violation of a rule.
@@ -59,6 +59,10 @@ fn play(seed: Seed, has_caches: bool) -> Result<Tally, Violation> {
     }
     if has_caches {
         world.plan_caches(&mut random);
+        world.scripts.iter_mut().for_each(|script| script.checksums = seed.0 % 2 == 1);
+        if seed.0 % 4 == 3 {
+            world.nodes.iter_mut().for_each(|node| node.config.checksum_memory = 0);
+        }
     }
     for number in 0..world.nodes.len() {
         world.start_node(number);

@@ -2,9 +2,10 @@
 #![allow(clippy::print_stdout, reason = "a command-line tool prints its results")]
 
 use basalt_simulator::batch::{self, Batch, Summary};
+use basalt_simulator::catalogue::{self, Group};
 use basalt_simulator::findings::{self, Verdict};
 use basalt_simulator::run::{self, Report, Scenario, Seed};
-use basalt_simulator::{catalogue, planted, scenario};
+use basalt_simulator::{planted, scenario};
 use clap::{Args, Parser, Subcommand};
 use std::process::ExitCode;
 use std::thread;
@@ -13,7 +14,7 @@ use std::time::{Duration, Instant};
 /// Seeds of a full run, which must reach all marks; shorter runs only report them.
 const FULL_RUN_SEEDS: u64 = 300;
 
-/// Seeds of a full run of the scenario `replication`, which must reach all marks of replication.
+/// Seeds of a full run of the scenario `replication` or `rot`, which must reach all its marks.
 const FULL_REPLICATION_SEEDS: u64 = 200;
 
 /// Failures that are printed in full.
@@ -140,11 +141,15 @@ fn run_seeds(args: &RunArgs) -> ExitCode {
         }
     });
     tell_summary(&summary, started.elapsed());
-    let replication = args.scenario.is_some_and(|chosen| chosen.name == scenario::REPLICATION.name);
-    let missing = tell_missing_marks(&summary, replication);
-    let full = match replication {
-        true => args.seeds >= FULL_REPLICATION_SEEDS,
-        false => args.seeds >= FULL_RUN_SEEDS && args.scenario.is_none(),
+    let group = match args.scenario {
+        Some(chosen) if chosen.name == scenario::REPLICATION.name => Group::Replication,
+        Some(chosen) if chosen.name == scenario::ROT.name => Group::Rot,
+        _ => Group::Turns,
+    };
+    let missing = tell_missing_marks(&summary, group);
+    let full = match group {
+        Group::Replication | Group::Rot => args.seeds >= FULL_REPLICATION_SEEDS,
+        Group::Turns => args.seeds >= FULL_RUN_SEEDS && args.scenario.is_none(),
     };
     for seed in &mended {
         println!("seed {seed} recovers: take it off tests/simulator/open-findings.txt");
@@ -197,9 +202,9 @@ fn tell_summary(summary: &Summary, wall: Duration) {
     println!("excuses: {}", table(excuses));
 }
 
-fn tell_missing_marks(summary: &Summary, of_replication: bool) -> usize {
+fn tell_missing_marks(summary: &Summary, group: Group) -> usize {
     let missing: Vec<(&str, &str)> =
-        catalogue::required(of_replication).filter(|(name, _)| !summary.marks.contains_key(name)).collect();
+        catalogue::required(group).filter(|(name, _)| !summary.marks.contains_key(name)).collect();
     for (name, folder) in &missing {
         println!("mark not reached: {name} ({folder})");
     }

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 pub const SEEDS_MAX: u64 = 600;
 
 /// End of the seed range for a replication bug. Only the seeds whose script targets that bug are run.
-const AIMED_SEEDS_END: u64 = 2_000;
+pub(crate) const AIMED_SEEDS_END: u64 = 2_000;
 
 /// Time limit of the search for one bug. It only guards against runs that a bug makes long.
 const HUNT_MAX: Duration = Duration::from_secs(240);

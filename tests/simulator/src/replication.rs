@@ -15,6 +15,7 @@ mod excuses;
 mod faults;
 mod hosts;
 mod recovery;
+pub mod rot;
 mod scripts;
 mod upgrade;
 mod users;
@@ -22,6 +23,7 @@ mod volume;
 mod world;
 
 use crate::control;
+use crate::planted::AIMED_SEEDS_END;
 use crate::run::{FAULTS_MIN, OPERATIONS_MIN, Seed, Tally, Violation};
 use basalt_clock::SeededRandom;
 use basalt_model::FeatureLevel;
@@ -39,7 +41,7 @@ const UPGRADE_EVERY: u64 = 4;
 
 /// Returns true if the mark or planted bug of this name belongs to this scenario.
 pub fn owns(name: &str) -> bool {
-    PREFIXES.iter().any(|prefix| name.starts_with(prefix))
+    PREFIXES.iter().any(|prefix| name.starts_with(prefix)) && !rot::owns(name)
 }
 
 /// First seed whose theme is the script for a planted bug, and the distance to the next such seed.
@@ -64,6 +66,8 @@ pub fn run(seed: Seed) -> Result<Tally, Violation> {
     let level = if is_upgraded { FeatureLevel::MAINTENANCE } else { FeatureLevel::SUPPORTED };
     let mut world = World::new(SeededRandom::new(seed.0 ^ 0x4e91_1ca5), level);
     world.key_service = (seed.0 % ENCRYPTED_EVERY == 1).then(encryption::KeyService::new);
+    // Checksums could repair what a planted bug has broken, so the seeds that hunt those have none.
+    world.has_checksums = seed.0 >= AIMED_SEEDS_END && !seed.0.is_multiple_of(3);
     world.recover()?;
     world.create_first_volume();
     world.recover()?;
@@ -73,6 +77,9 @@ pub fn run(seed: Seed) -> Result<Tally, Violation> {
     {
         world.run_episode(theme)?;
         world.recover()?;
+    }
+    if world.has_checksums {
+        world.expect_verified()?;
     }
     world.delete_all();
     world.recover()?;

@@ -30,6 +30,9 @@ const NVME: Scenario = Scenario { name: "nvme", run: nvme::run };
 /// Replicated volumes in a whole cluster. Runs only when it is named.
 pub const REPLICATION: Scenario = Scenario { name: "replication", run: replication::run };
 
+/// Wrong data on the disks of that cluster. Runs only when it is named.
+pub const ROT: Scenario = Scenario { name: "rot", run: replication::rot::run };
+
 /// NVMe over RDMA on the fake provider. Runs only when it is named.
 const RDMA: Scenario = Scenario { name: "rdma", run: rdma::run };
 
@@ -39,8 +42,21 @@ const VHOST: Scenario = Scenario { name: "vhost", run: |seed| Ok(vhost::run(seed
 const VHOST_SCSI: Scenario = Scenario { name: "vhost-scsi", run: |seed| Ok(vhost::run_scsi(seed)) };
 
 /// All scenarios.
-pub const ALL: &[Scenario] =
-    &[CONTROL, DATA, CLUSTER, ATTACH, CACHE, CACHED_POOLS, ISCSI, NVME, RDMA, REPLICATION, VHOST, VHOST_SCSI];
+pub const ALL: &[Scenario] = &[
+    CONTROL,
+    DATA,
+    CLUSTER,
+    ATTACH,
+    CACHE,
+    CACHED_POOLS,
+    ISCSI,
+    NVME,
+    RDMA,
+    REPLICATION,
+    ROT,
+    VHOST,
+    VHOST_SCSI,
+];
 
 /// Scenarios in rotation, indexed by the seed modulo their number.
 const TURNS: &[Scenario] = &[CONTROL, DATA, CONTROL, DATA, CLUSTER];
@@ -58,7 +74,9 @@ pub fn named(name: &str) -> Option<Scenario> {
 
 /// Scenarios that can show a planted bug of a crate's folder, the most fitting first.
 pub fn exercising(bug: &str, folder: &str) -> Vec<Scenario> {
-    if replication::owns(bug) {
+    if replication::rot::owns(bug) {
+        vec![ROT]
+    } else if replication::owns(bug) {
         vec![REPLICATION]
     } else if bug.starts_with("attachment") {
         vec![ATTACH]

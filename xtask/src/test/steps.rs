@@ -19,12 +19,13 @@ const TCP_TESTS: &str = "kind(test) & (package(basalt-reactor) | package(basalt-
 
 /// Seeds of each scenario in a quick and in a long run. The scenario without a name is all those that take
 /// turns.
-const SEEDS: [(&str, u32, u32); 10] = [
+const SEEDS: [(&str, u32, u32); 11] = [
     ("", 30, 300),
     ("attach", 4, 20),
     ("cache", 6, 40),
     ("cached-pools", 6, 40),
     ("replication", 54, 200),
+    ("rot", 5, 200),
     ("nvme", 10, 100),
     ("vhost", 4, 20),
     ("vhost-scsi", 2, 10),
@@ -345,7 +346,7 @@ fn optimised() -> Result<Vec<Step>> {
     let mut seeds = seed_runs(&words(simulator), Tier::Long);
     seeds.extend(commands(&[&format!("{simulator} run --scenario=replication --seeds=2000 --from=200")]));
     let steps = [
-        Step::new("simulate", "770 seeds, which must reach every mark, and 2,000 more of replication", seeds)
+        Step::new("simulate", "970 seeds, which must reach every mark, and 2,000 more of replication", seeds)
             .affected_by(Inputs::Package("basalt-simulator")),
         Step::new(
             "crash",
@@ -409,7 +410,10 @@ fn seed_runs(simulator: &[String], tier: Tier) -> Vec<Action> {
         let scenario = (!scenario.is_empty()).then(|| format!("--scenario={scenario}"));
         Action::Command(simulator.iter().cloned().chain(["run".to_owned(), seeds]).chain(scenario).collect())
     };
-    SEEDS.into_iter().map(run).collect()
+    // Seeds of replication have checksums from 2,000 on. The long run gets there by itself.
+    let checksummed = words("run --scenario=replication --seeds=4 --from=2000");
+    let checksummed = (tier == Tier::Quick).then(|| Action::Command([simulator, &checksummed[..]].concat()));
+    SEEDS.into_iter().map(run).chain(checksummed).collect()
 }
 
 /// Path of a program of the tests' build.

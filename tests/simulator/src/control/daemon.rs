@@ -207,6 +207,7 @@ impl StandIn {
             allocated: Some(held.size),
             shortfall: None,
             refused_host: None,
+            integrity: None,
             attached_revision: None,
             replica: None,
             paths: if ready && held.serve && !held.missing { vec![path] } else { Vec::new() },

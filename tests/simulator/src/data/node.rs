@@ -2,6 +2,7 @@
 
 use crate::data::fleet::{Fleet, MachineId};
 use crate::event;
+use crate::run::Violation;
 use basalt_agent::{
     Agent, AgentConfig, DesiredNode, DiskOpener, Exporter, Listeners, LocalFuture, NodeReport, Ports,
     Refused, Reporter, StateStore, StoreError,
@@ -10,14 +11,17 @@ use basalt_bdev::BlockDevice;
 use basalt_device_uring::{UringDevice, UringError, UringOptions};
 use basalt_reactor::{DiskError, DiskOptions, Handle};
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::path::Path;
 use std::rc::Rc;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use uuid::Uuid;
+
+/// Rule that only damaged data fails its checksum.
+pub(crate) const NO_FALSE_ALARM: &str = "checksums raise no false alarm";
 
 /// Maker of a target for one run of a node.
 pub trait Target {
@@ -37,6 +41,8 @@ pub struct NodeMemory {
     saves_fail: Cell<bool>,
     /// Paths of the disks that are missing now.
     away: RefCell<BTreeSet<String>>,
+    /// Disks that the agent has opened, by path.
+    opened: RefCell<BTreeMap<String, Weak<UringDevice>>>,
     applying: Cell<bool>,
 }
 
@@ -172,6 +178,23 @@ impl Node {
         self.memory.agent.borrow().as_ref().and_then(Agent::desired)
     }
 
+    /// Disk that the agent has open.
+    pub(crate) fn disk(&self, path: &str) -> Option<Arc<dyn BlockDevice>> {
+        let disk = self.memory.opened.borrow().get(path)?.upgrade()?;
+        Some(disk)
+    }
+
+    /// Checks that no more pages of a pool have failed their checksums than were damaged.
+    pub(crate) fn check_mismatches(&self, pool: &str, damaged: u64) -> Result<(), Violation> {
+        let Some(pool) = self.agent().and_then(|agent| agent.pool(pool)) else { return Ok(()) };
+        let stats = pool.checksum_stats();
+        if stats.mismatches.iter().sum::<u64>() <= damaged {
+            return Ok(());
+        }
+        let detail = format!("node {} has {damaged} damaged pages, and {stats:?}", self.number);
+        Err(Violation::Invariant { invariant: NO_FALSE_ALARM, detail })
+    }
+
     /// Last report of the agent.
     pub fn report(&self) -> Option<NodeReport> {
         self.memory.report.borrow().clone()
@@ -204,10 +227,13 @@ impl DiskOpener for Disks {
             block_size: None,
             disk: DiskOptions::default(),
         };
-        let opened = UringDevice::open(&self.handle, Path::new(path), &options);
+        let opened = UringDevice::open(&self.handle, Path::new(path), &options).map(Arc::new);
+        if let Ok(device) = &opened {
+            self.memory.opened.borrow_mut().insert(path.to_owned(), Arc::downgrade(device));
+        }
         Box::pin(async move {
             match opened {
-                Ok(device) => Ok(Arc::new(device) as Arc<dyn BlockDevice>),
+                Ok(device) => Ok(device as Arc<dyn BlockDevice>),
                 Err(UringError::Disk { source, .. }) => Err(source),
                 // No block size was asked for, so that none is too small.
                 Err(UringError::BlockSize { .. }) => Err(DiskError::Unsupported),

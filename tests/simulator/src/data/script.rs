@@ -11,13 +11,15 @@ use std::net::SocketAddr;
 use uuid::Uuid;
 
 /// Name of a node's pool.
-const POOL: &str = "pool";
+pub(super) const POOL: &str = "pool";
 
 /// Source of one node's desired state.
 #[derive(Debug)]
 pub struct Script {
     /// Desired state of the node.
     pub desired: DesiredNode,
+    /// True if new volumes get checksums.
+    pub checksums: bool,
     random: SeededRandom,
 }
 
@@ -58,7 +60,7 @@ impl Script {
             sockets: Vec::new(),
             former_access: Default::default(),
         };
-        Self { desired, random }
+        Self { desired, checksums: false, random }
     }
 
     fn changed(&mut self) {
@@ -120,7 +122,7 @@ impl Script {
             pool: POOL.to_owned(),
             size,
             thin,
-            policy: Default::default(),
+            policy: basalt_desired::VolumePolicy { checksums: self.checksums, ..Default::default() },
             content,
             provision: Provision::Create,
             nqn: nqn(id),

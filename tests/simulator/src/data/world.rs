@@ -5,7 +5,7 @@ use crate::blocks::WriteId;
 use crate::data::fleet::{Fleet, MachineId};
 use crate::data::node::{Node, Target};
 use crate::data::nvme::{NvmeConnector, NvmeTarget};
-use crate::data::script::Script;
+use crate::data::script::{POOL, Script};
 use crate::data::snapshots::Snapshot;
 use crate::data::trash::Trashed;
 use crate::data::volume::{Connector, HostVolume, host};
@@ -446,6 +446,7 @@ impl World {
             }
         }
         for (number, node) in self.nodes.iter().enumerate() {
+            node.check_mismatches(POOL, 0)?;
             let Some(report) = node.report() else { continue };
             if self.scripted {
                 self.check_sizes(number, &report)?;

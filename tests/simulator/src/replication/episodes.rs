@@ -5,9 +5,10 @@ use super::hosts::Workload;
 use super::scripts::{SCRIPTS, Script, UPGRADES};
 use super::users::Action;
 use super::world::{World, is_hit, pick};
+use crate::catalogue::{self, Group};
 use crate::data::volume::Ask;
+use crate::event;
 use crate::run::Violation;
-use crate::{catalogue, event};
 use basalt_clock::{Random, fault};
 use basalt_desired::ReplicaRole;
 use std::time::Duration;
@@ -151,7 +152,7 @@ impl World {
     }
 
     fn random_cue(&mut self) -> Step {
-        let marks: Vec<_> = catalogue::required(true).map(|(mark, _)| mark).collect();
+        let marks: Vec<_> = catalogue::required(Group::Replication).map(|(mark, _)| mark).collect();
         let mark = Cue::Mark(pick(&mut self.random, &marks));
         match self.random.below(6) {
             0..3 => Step::Load,
@@ -221,7 +222,7 @@ impl World {
 
     fn await_cue(&mut self, cue: Cue) -> Result<(), Violation> {
         if let Cue::Mark(part) = cue {
-            let marks = catalogue::required(true).filter(|(mark, _)| mark.contains(part));
+            let marks = catalogue::required(Group::Replication).filter(|(mark, _)| mark.contains(part));
             self.breakpoints = marks.map(|(mark, _)| (mark, fault::times_reached(mark))).collect();
             assert!(!self.breakpoints.is_empty(), "no mark is named {part}");
         }

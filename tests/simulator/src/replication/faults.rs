@@ -360,7 +360,14 @@ impl World {
 
     fn terminate(&mut self, node: usize, off: Duration) {
         if let Some((agent, handle)) = self.nodes[node].agent().zip(self.nodes[node].handle()) {
-            drop(handle.spawn(async move { agent.prepare_for_shutdown().await }));
+            let handover = self.has_checksums.then(|| handle.sleep(Duration::from_millis(700)));
+            drop(handle.spawn(async move {
+                agent.prepare_for_shutdown().await;
+                if let Some(handover) = handover {
+                    handover.await;
+                    agent.finish_shutdown().await;
+                }
+            }));
             self.fleet.poke(self.nodes[node].machine);
             self.later(Duration::from_secs(1), Remedy::Restart(node, off));
         }

@@ -12,7 +12,7 @@ use basalt_nvme_wire::Status;
 use basalt_nvme_wire::pdu::Digests;
 use basalt_nvmf_host::NamespaceFacts;
 use basalt_nvmf_tcp::host::{AsyncMultipath, Multipath, MultipathOptions};
-use basalt_reactor::Handle;
+use basalt_reactor::{Handle, Task};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -46,6 +46,9 @@ pub(super) struct Workload {
 }
 
 impl Workload {
+    /// Mix that changes nothing outside the hot spots.
+    pub(super) const WITHOUT_TRIMS: Self = Self { reads: 30, flushes: 5, trims: 0, spread: 4 };
+
     pub(super) fn random(random: &mut SeededRandom) -> Self {
         let (flushes, trims) = (5 * random.below(3), 6 * random.below(3));
         Self { reads: random.within(20..55), flushes, trims, spread: random.below(4).pow(2) }
@@ -174,6 +177,15 @@ impl Hosts {
             let count = if ask == Ask::Discard { REGION_BYTES / 2 / io.block_bytes() } else { 1 };
             (made == 0).then(|| hosts.volume.request(io, ask, io.blocks() - count, count))
         });
+    }
+
+    /// Has the multipath host make one request for these bytes. The caller judges an error.
+    pub(super) fn request(&self, ask: Ask, offset: u64, bytes: u64) -> Task<End> {
+        let io = self.following.io.borrow().clone().expect("the host is connected");
+        let (volume, handle) = (Rc::clone(&self.volume), self.handles[0].clone());
+        let request = volume.request(&*io, ask, offset / io.block_bytes(), bytes / io.block_bytes());
+        volume.made.update(|made| made + 1);
+        self.handles[0].spawn(async move { volume.attempt(&handle, &*io, request).await.0 })
     }
 
     /// Says what the multipath host waits for, if it does.

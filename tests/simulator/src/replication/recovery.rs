@@ -201,7 +201,7 @@ impl World {
         (held != wanted).then(|| format!("holds {held:?}, not {wanted:?}"))
     }
 
-    fn restless(&self) -> Option<String> {
+    pub(super) fn restless(&self) -> Option<String> {
         let auditing = (!self.audits.is_empty()).then(|| "a member cannot be read".to_owned());
         auditing
             .or_else(|| self.volumes.iter().find_map(|volume| volume.hosts.waits()))

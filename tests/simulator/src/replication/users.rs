@@ -202,7 +202,8 @@ impl World {
         self.next_requests = None;
         self.expect(ANSWER_MAX, "volumes are served again", |world| world.subject().hosts.waits())?;
         let volume = &self.state.volumes()[&self.subject().id];
-        self.users.trashed = Some(VolumeSpec { source: None, ..volume.spec.clone() });
+        let checksums = Some(volume.spec.has_checksums());
+        self.users.trashed = Some(VolumeSpec { source: None, checksums, ..volume.spec.clone() });
         self.subject().hosts.set_paths(&BTreeMap::new());
         self.delete(volume.name.clone(), RunningTime(600_000));
         self.await_answers()
@@ -302,14 +303,15 @@ impl World {
         self.damage.full.extend(pools.map(|pool| node_number(&pool.node)));
     }
 
-    fn create(&mut self, kind: &str, spec: VolumeSpec) -> VolumeName {
+    pub(super) fn create(&mut self, kind: &str, spec: VolumeSpec) -> VolumeName {
         let name = VolumeName::new(self.users.name(kind)).expect("a valid name");
-        let spec = VolumeSpec { encrypted: self.key_service.is_some(), ..spec };
+        let checksums = (!self.has_checksums).then_some(false);
+        let spec = VolumeSpec { encrypted: self.key_service.is_some(), checksums, ..spec };
         self.order(Mutation::CreateVolume { name: name.clone(), uid: None, adopt: None, spec });
         name
     }
 
-    fn delete(&mut self, name: VolumeName, retention: RunningTime) {
+    pub(super) fn delete(&mut self, name: VolumeName, retention: RunningTime) {
         self.control.oracle.deletion_asked(&name);
         self.order(Mutation::DeleteVolume { name, uid: None, retention: Some(retention) });
     }
@@ -321,7 +323,7 @@ impl World {
 }
 
 /// Specification of a thick volume for the hosts that need no attachment.
-fn spec(size: u64, replicas: u8) -> VolumeSpec {
+pub(super) fn spec(size: u64, replicas: u8) -> VolumeSpec {
     VolumeSpec {
         size: Bytes(size),
         replicas,

@@ -8,6 +8,7 @@ use super::encryption::KeyService;
 use super::excuses::Damage;
 use super::faults::Faults;
 use super::hosts::{Hosts, REGION_BYTES};
+use super::rot::Rotten;
 use super::upgrade::Keys;
 use super::users::Users;
 use super::volume::{Meters, Roles, Volume};
@@ -62,6 +63,10 @@ pub(super) struct World {
     /// `None` in a world whose volumes are not encrypted.
     pub(super) key_service: Option<KeyService>,
     pub(super) keys: Keys,
+    /// True if new volumes get checksums, once the feature level allows it.
+    pub(super) has_checksums: bool,
+    /// Pages that this episode has damaged; `None` outside the scenario `rot`.
+    pub(super) rotten: Option<Vec<Rotten>>,
     pub(super) faults: Faults,
     pub(super) damage: Damage,
     pub(super) audits: Vec<Audit>,
@@ -127,6 +132,8 @@ impl World {
             access: Access::default(),
             key_service: None,
             keys: Keys::default(),
+            has_checksums: false,
+            rotten: None,
             damage: Damage::default(),
             audits: Vec::new(),
             next_requests: None,
@@ -213,6 +220,7 @@ impl World {
         })?;
         trace::set_now(self.now());
         self.observe_damage();
+        self.check_alarms()?;
         self.judge_errors()?;
         self.finish_audits()?;
         self.control.run_until(self.now())?;
