@@ -8,8 +8,9 @@ use basalt_crds::StorageNode;
 use basalt_crds::cache::Cache;
 use basalt_crds::storage_node::{Pool, PoolState, PoolStatus};
 use basalt_crds::volume::Topology;
-use basalt_desired::checksum_table_bytes;
-use basalt_model::{Bytes, Claim, OverProvisioning, Room};
+use basalt_model::{
+    Bytes, Claim, DiskHealth, DiskObserved, OverProvisioning, PoolHealth, PoolObserved, Room,
+};
 use kube::Api;
 use kube::api::ListParams;
 use tonic::Status;
@@ -93,15 +94,24 @@ fn free(pool: &Pool, status: &PoolStatus, thin: bool, checksums: bool) -> u64 {
         guaranteed,
         promised: Bytes(provisioned.0.saturating_sub(guaranteed.0)),
         held: guaranteed,
-        checksummed: 0,
+        checksummed: checksums.into(),
     };
     let over = pool.over_provisioning_percent.map(|percent| OverProvisioning(percent.unsigned_abs()));
-    let mut room = Room::of(capacity, used, over.unwrap_or_default(), claim);
-    if checksums {
-        // The reported use leaves the table out.
-        let table = checksum_table_bytes(capacity.0, pool.allocation_unit.bytes(), pool.disks.len() as u64);
-        room.written.0 = room.written.0.saturating_add(table);
-    }
+    // The size of the checksum table follows from the allocation unit and the number of disks.
+    let disk = DiskObserved { health: DiskHealth::Online, capacity: Bytes(0), problem: None, nvme: None };
+    let observed = PoolObserved {
+        id: None,
+        health: PoolHealth::Online,
+        capacity,
+        used,
+        reclaimable: Bytes(0),
+        allocation_unit: Bytes(pool.allocation_unit.bytes()),
+        disks: pool.disks.iter().filter_map(|name| Some((name.parse().ok()?, disk.clone()))).collect(),
+        problem: None,
+        block_size: None,
+        cache: None,
+    };
+    let room = Room::new(&observed, over.unwrap_or_default(), claim);
     let free = if thin { room.for_promise() } else { room.for_guarantee() };
     free.0 / MIB * MIB
 }
