@@ -5,9 +5,11 @@ use std::time::Duration;
 
 use basalt_ids::{Epoch, VolumeId};
 
+use crate::check::{PageCheck, Suspects};
 use crate::handover::HandoverPart;
 use crate::hash::PageHash;
 use crate::record::MemberRecord;
+use crate::scrub::ScrubCall;
 
 /// Identifier of a session: one mirror's use of one replica. Every call carries it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,6 +51,8 @@ pub enum Call {
     /// Query for the kept part with this index; answered by [`Reply::Inherited`], or by [`Reply::Done`] if
     /// there is none.
     Inherit(u16),
+    /// Call about checksums. A copy that has none answers [`CallError::NotReady`].
+    Scrub(ScrubCall),
 }
 
 impl Call {
@@ -69,6 +73,10 @@ pub enum Reply {
     Hashes(Vec<PageHash>),
     /// Part that an earlier mirror has handed over.
     Inherited(HandoverPart),
+    /// Pages that are unverified or bad.
+    Suspects(Suspects),
+    /// State of each page of the range.
+    Checks(Vec<PageCheck>),
 }
 
 impl Reply {

@@ -4,6 +4,7 @@
 
 pub(crate) mod forward;
 pub(crate) mod renewal;
+mod scrub;
 
 use std::ops::Range;
 
@@ -44,6 +45,8 @@ const RAISED: u8 = 0x42;
 const CHANGED: u8 = 0x43;
 const HASHED: u8 = 0x44;
 const INHERITED: u8 = 0x45;
+const SUSPECTED: u8 = 0x46;
+const CHECKED: u8 = 0x47;
 const SUPERSEDED: u8 = 0x81;
 const NO_SESSION: u8 = 0x82;
 const NOT_READY: u8 = 0x83;
@@ -80,6 +83,7 @@ pub fn encode_call(session: Session, call: &Call) -> Vec<u8> {
         Call::Hashes(range) => begin(HASHES).words(&[range.start, range.end]),
         Call::HandOver(part) => begin(HAND_OVER).part(part),
         Call::Inherit(index) => begin(INHERIT).bytes(&index.to_le_bytes()),
+        Call::Scrub(call) => Writer::scrub_call(begin, call),
     };
     written.0
 }
@@ -103,7 +107,7 @@ pub fn decode_call(bytes: &[u8]) -> Result<(Session, Call), DecodeError> {
         HASHES => Call::Hashes(reader.range()?),
         HAND_OVER => Call::HandOver(reader.part()?),
         INHERIT => Call::Inherit(u16::from_le_bytes(reader.array()?)),
-        _ => return Err(DecodeError::Field("kind")),
+        _ => Call::Scrub(reader.scrub_call(kind)?),
     };
     Ok((session, call))
 }
@@ -126,6 +130,8 @@ pub fn encode_answer(answer: &Result<Reply, CallError>) -> Vec<u8> {
             hashes.iter().fold(begin(HASHED).count(hashes.len()), |writer, hash| writer.bytes(&hash.0))
         }
         Ok(Reply::Inherited(part)) => begin(INHERITED).part(part),
+        Ok(Reply::Suspects(suspects)) => begin(SUSPECTED).words(&[suspects.next]).ranges(&suspects.ranges),
+        Ok(Reply::Checks(checks)) => begin(CHECKED).checks(checks),
         Err(CallError::Superseded(epoch)) => begin(SUPERSEDED).words(&[epoch.incarnation, epoch.counter]),
         Err(CallError::NoSession) => begin(NO_SESSION),
         Err(CallError::NotReady) => begin(NOT_READY),
@@ -154,6 +160,8 @@ pub fn decode_answer(bytes: &[u8]) -> Result<Result<Reply, CallError>, DecodeErr
         CHANGED => Ok(Reply::Changes(reader.ranges()?)),
         HASHED => Ok(Reply::Hashes(reader.list(PageHash::PER_CALL_MAX, Reader::hash, |_, _| true)?)),
         INHERITED => Ok(Reply::Inherited(reader.part()?)),
+        SUSPECTED => Ok(Reply::Suspects(reader.suspects()?)),
+        CHECKED => Ok(Reply::Checks(reader.checks()?)),
         SUPERSEDED => Err(CallError::Superseded(reader.epoch()?)),
         NO_SESSION => Err(CallError::NoSession),
         NOT_READY => Err(CallError::NotReady),
@@ -382,6 +390,8 @@ impl Reader<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::PageCheck::{Bad, Unverified, Verified};
+    use crate::{ScrubCall, ScrubRecord, Suspects};
 
     const SESSION: Session = Session { epoch: Epoch { incarnation: 1, counter: 2 }, mirror: 3, number: 4 };
     const SESSION_HEX: &str = "0100000000000000 0200000000000000 0300000000000000 0400000000000000";
@@ -436,6 +446,25 @@ mod tests {
             (Call::Hashes(5..256), "07", range_hex),
             (Call::HandOver(part()), "08", &format!("{PART_HEX} {SESSION_HEX}")),
             (Call::Inherit(258), "09", "0201"),
+            (Call::Scrub(ScrubCall::Suspects(5)), "0a", "0500000000000000"),
+            (Call::Scrub(ScrubCall::Verify(5..256)), "0b", range_hex),
+            (
+                Call::Scrub(ScrubCall::Adopt { offset: 5, checksums: vec![None, Some(258)] }),
+                "0c",
+                "0500000000000000 0200 00 01 02010000",
+            ),
+            (Call::Scrub(ScrubCall::Poison(5..256)), "0d", range_hex),
+            (
+                Call::Scrub(ScrubCall::Store(ScrubRecord::from_words([
+                    [5, 256],
+                    [1, 2],
+                    [3, 4],
+                    [1, 2],
+                    [3, 4],
+                ]))),
+                "0e",
+                &format!("{range_hex} {SESSION_HEX} {SESSION_HEX}"),
+            ),
         ] {
             let mut golden = bytes(&format!("01 {kind} {SESSION_HEX} {body}"));
             assert_eq!(encode_call(SESSION, &call), golden);
@@ -472,6 +501,14 @@ mod tests {
                 "44 0100 ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad",
             ),
             (Ok(Reply::Inherited(part())), &format!("45 {PART_HEX} {SESSION_HEX}")),
+            (
+                Ok(Reply::Suspects(Suspects { ranges: vec![1..2, 3..4], next: 5 })),
+                &format!("46 0500000000000000 0200 {SESSION_HEX}"),
+            ),
+            (
+                Ok(Reply::Checks(vec![Verified(1), Unverified(2), Bad(Some(3)), Bad(None)])),
+                "47 0400 00 01000000 01 02000000 02 01 03000000 02 00",
+            ),
             (Err(CallError::NoSession), "82"),
             (Err(CallError::NotReady), "83"),
             (Err(CallError::Failed("no".into())), "84 0200 6e6f"),
@@ -508,6 +545,8 @@ mod tests {
         for (hex, field) in [
             ("01", "kind"),
             ("43 f100", "count"),
+            ("47 0101", "count"),
+            ("47 0100 03", "page state"),
             ("43 0100 0200000000000000 0100000000000000", "range"),
             (&format!("43 0400 {SESSION_HEX} {SESSION_HEX}"), "order"),
             ("42 0010000000000000 02", "flag"),

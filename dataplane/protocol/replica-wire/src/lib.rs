@@ -2,14 +2,18 @@
 //! (docs/internals/replication-protocol.md).
 
 mod call;
+mod check;
 mod encoding;
 mod handover;
 mod hash;
 mod link;
 mod record;
+mod scrub;
 mod skip;
+mod verdict;
 
 pub use call::{Call, CallError, Raised, Reply, Session};
+pub use check::{PageCheck, ScrubRecord, ScrubRun, Suspects};
 pub use encoding::forward::{ForwardAnswer, ForwardCall};
 pub use encoding::renewal::Renewal;
 pub use encoding::{DecodeError, MESSAGE_BYTES_MAX, decode_answer, decode_call, encode_answer, encode_call};
@@ -17,4 +21,6 @@ pub use handover::HandoverPart;
 pub use hash::PageHash;
 pub use link::{Dialer, Link, LocalFuture, Responder};
 pub use record::{MemberRecord, Regions};
+pub use scrub::{LOST_AFTER, LOST_PAGES_MAX, SCRUB_BYTES_MAX, ScrubCall, Scrubbed, next_mapped};
 pub use skip::skip_unchanged;
+pub use verdict::{Verdict, judge};

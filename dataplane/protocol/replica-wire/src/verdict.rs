@@ -1,0 +1,88 @@
+//! Verdict over the copies of one page (docs/internals/repair.md).
+
+use crate::check::PageCheck;
+
+/// Decision on the content of a page.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    /// CRC32C of the right content, which at least one copy can read.
+    Winner(u32),
+    /// Readable copies differ, and nothing tells which is right.
+    Conflict,
+    /// No copy is readable.
+    Lost,
+}
+
+/// Decides between copies of a page that should be equal.
+#[must_use]
+pub fn judge(copies: &[PageCheck]) -> Verdict {
+    let contents = || copies.iter().filter_map(|copy| copy.content());
+    let rank = |content: u32| {
+        let votes = contents().filter(|other| *other == content).count();
+        let is_verified = copies.contains(&PageCheck::Verified(content));
+        (votes, is_verified, !is_verified && copies.contains(&PageCheck::Bad(Some(content))))
+    };
+    match contents().max_by_key(|content| rank(*content)) {
+        None => Verdict::Lost,
+        Some(best) if contents().any(|other| other != best && rank(other) == rank(best)) => Verdict::Conflict,
+        Some(best) => Verdict::Winner(best),
+    }
+}
+
+impl Verdict {
+    /// Returns the checksum that a copy is to adopt: its own, if it is unverified and has not lost.
+    #[must_use]
+    pub fn adoption(self, copy: PageCheck) -> Option<u32> {
+        let PageCheck::Unverified(content) = copy else { return None };
+        (self == Self::Winner(content) || self == Self::Conflict).then_some(content)
+    }
+}
+
+impl PageCheck {
+    /// CRC32C of the content, if the page is readable.
+    #[must_use]
+    pub fn content(self) -> Option<u32> {
+        match self {
+            Self::Verified(content) | Self::Unverified(content) => Some(content),
+            Self::Bad(_) => None,
+        }
+    }
+
+    /// CRC32C that a bad page should have, if that is known.
+    #[must_use]
+    pub fn expected(self) -> Option<u32> {
+        if let Self::Bad(expected) = self { expected } else { None }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::PageCheck::{Bad, Unverified, Verified};
+    use super::Verdict::{Conflict, Lost, Winner};
+    use super::judge;
+
+    #[test]
+    fn each_rule_decides_in_any_order_of_the_copies() {
+        for (mut copies, verdict) in [
+            (vec![Unverified(1), Unverified(1), Verified(2)], Winner(1)),
+            (vec![Verified(1), Unverified(2), Bad(Some(2))], Winner(1)),
+            (vec![Unverified(1), Unverified(2), Bad(Some(1))], Winner(1)),
+            (vec![Unverified(1), Bad(Some(2))], Winner(1)),
+            (vec![Unverified(1), Unverified(2), Bad(None)], Conflict),
+            (vec![Verified(1), Verified(2), Unverified(3)], Conflict),
+            (vec![Verified(1), Verified(1), Verified(2), Verified(2)], Conflict),
+            (vec![Bad(Some(1)), Bad(None)], Lost),
+        ] {
+            for _ in 0..copies.len() {
+                copies.rotate_left(1);
+                assert_eq!(judge(&copies), verdict, "{copies:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_loser_is_not_adopted() {
+        let adopted = [Winner(1), Winner(2), Conflict].map(|verdict| verdict.adoption(Unverified(1)));
+        assert_eq!(adopted, [Some(1), None, Some(1)]);
+    }
+}
