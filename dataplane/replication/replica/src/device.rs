@@ -13,6 +13,7 @@ use basalt_bdev::{
     BlockCount, BlockDevice, BlockSize, Capabilities, Channel, Completion, DeviceInfo, DeviceState, Lba,
     OpenError, Operation, Rejected, Request,
 };
+use basalt_lvol::VolumeAtEpoch;
 use basalt_reactor::Handle;
 
 use crate::partial_blocks::PartialBlocks;
@@ -24,6 +25,8 @@ pub(crate) struct SessionDevice {
     info: Arc<DeviceInfo>,
     /// True if the session may only read, whatever the volume allows.
     pub(crate) reads_only: bool,
+    /// Source of verifiers that are fenced with the session; `None` for a snapshot.
+    pub(crate) fenced: Option<Arc<VolumeAtEpoch>>,
 }
 
 impl SessionDevice {
@@ -40,7 +43,7 @@ impl SessionDevice {
             .with_optimal_io(blocks(below.optimal_io()))
             .with_max_transfer(blocks(below.max_transfer()))
             .with_capabilities(if lends { clears | Capabilities::LEND } else { clears });
-        Self { volume, info: Arc::new(info), reads_only: false }
+        Self { volume, info: Arc::new(info), reads_only: false, fenced: None }
     }
 }
 
@@ -65,7 +68,7 @@ impl BlockDevice for SessionDevice {
     fn open(&self, handle: &Handle) -> Result<Box<dyn Channel>, OpenError> {
         let below = self.volume.info();
         let partial = match self.info.block_size() < below.block_size() {
-            true => Some(PartialBlocks::open(handle, &*self.volume)?),
+            true => Some(PartialBlocks::open(handle, &*self.volume, self.fenced.clone())?),
             false => None,
         };
         Ok(Box::new(SessionChannel {

@@ -33,6 +33,6 @@ pub(crate) fn hashes(
     })))
 }
 
-fn failed(cause: impl Display) -> CallError {
+pub(crate) fn failed(cause: impl Display) -> CallError {
     CallError::Failed(cause.to_string())
 }

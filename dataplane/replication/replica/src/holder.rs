@@ -1,4 +1,4 @@
-//! Holder: lets other nodes copy a committed snapshot.
+//! Holder: lets other nodes copy a committed snapshot, and compare theirs with it.
 
 use std::future::ready;
 use std::sync::Arc;
@@ -11,6 +11,7 @@ use basalt_replica_wire::{Call, CallError, LocalFuture, Raised, Reply, Responder
 
 use crate::changes::changes;
 use crate::device::SessionDevice;
+use crate::scrub_calls;
 
 /// Read-only server of a snapshot, in blocks of 4096 bytes. The data never changes, so it serves any session
 /// and fences none.
@@ -43,6 +44,10 @@ impl Responder for Holder {
         Box::pin(ready(match call {
             Call::Changes { since, range } => {
                 return changes(&self.handle, &self.pool, &self.snapshot, since, range);
+            }
+            Call::Scrub(call) if scrub_calls::is_query(&call) => {
+                let verifier = self.snapshot.verifier(&self.handle);
+                return scrub_calls::answer(&self.handle, &self.pool, self.snapshot.id(), verifier, call);
             }
             Call::RaiseEpoch => Ok(Reply::Raised(Raised {
                 record: None,

@@ -12,12 +12,15 @@ mod hashes;
 mod holder;
 mod lease;
 mod local_link;
+mod local_scrub;
 mod member;
 mod partial_blocks;
+mod scrub_calls;
 mod snapshot_copy;
 
 pub use holder::Holder;
 pub use local_link::LocalLink;
+pub use local_scrub::LocalScrub;
 pub use member::Member;
 pub use snapshot_copy::{
     CopyError, SnapshotCopy, copy_snapshot, discard_partial_copies, is_copied, partial_id,

@@ -20,9 +20,11 @@ use basalt_bdev::{AsyncChannel, BlockDevice, BlockSize, DeviceState};
 use basalt_clock::{Instant, mark, planted};
 use basalt_ids::{Epoch, ReplicaId, VolumeId};
 use basalt_lvol::layout::{BootId, StoredRecord};
-use basalt_lvol::{LogicalVolume, NewSnapshot, Pool, PoolHealth, VolumeError, VolumeStatus};
+use basalt_lvol::{LogicalVolume, NewSnapshot, Pool, PoolHealth, Verifier, VolumeError, VolumeStatus};
 use basalt_reactor::Handle;
-use basalt_replica_wire::{Call, CallError, LocalFuture, MemberRecord, Raised, Reply, Responder, Session};
+use basalt_replica_wire::{
+    Call, CallError, LocalFuture, MemberRecord, Raised, Reply, Responder, ScrubCall, Session,
+};
 use futures::FutureExt;
 use futures::channel::oneshot;
 use futures::future::{Shared, join_all, select};
@@ -32,6 +34,7 @@ use crate::device::SessionDevice;
 use crate::handover::Handover;
 use crate::hashes::hashes;
 use crate::lease::Lease;
+use crate::scrub_calls;
 
 type Answer = Result<Reply, CallError>;
 /// Task of a call in progress. Its caller waits for it, and so does the next fence.
@@ -69,6 +72,8 @@ struct Inner {
     handover: RefCell<Handover>,
     /// Channel of the open session for hashes. Each lease closes it, so that an idle replica has none.
     hash_channel: RefCell<Option<AsyncChannel>>,
+    /// Verifier of the open session, which is closed in the same way.
+    verifier: RefCell<Option<Verifier>>,
 }
 
 /// Phase of the latest session.
@@ -119,6 +124,7 @@ impl Member {
             alone_at: Cell::default(),
             handover: RefCell::default(),
             hash_channel: RefCell::default(),
+            verifier: RefCell::default(),
             issued: Cell::new(session.map(|session| session.epoch).unwrap_or_default()),
         })))
     }
@@ -216,6 +222,7 @@ impl Inner {
                 let device = self.check_open(session)?;
                 return hashes(&self.handle, &*device, &mut self.hash_channel.borrow_mut(), range);
             }
+            Call::Scrub(call) => return self.scrub(session, call),
             Call::HandOver(part) => self.handover.borrow_mut().add(session, part)?,
             Call::Inherit(index) => {
                 self.check_open(session)?;
@@ -282,7 +289,9 @@ impl Inner {
             self.check_fencing(session)?;
             begun = self.pool.fence_in_memory(self.volume.id(), session.epoch).await;
         }
-        let mut device = SessionDevice::new(Arc::new(begun.map_err(failure)?), self.block);
+        let volume = Arc::new(begun.map_err(failure)?);
+        let mut device = SessionDevice::new(volume.clone(), self.block);
+        device.fenced = Some(volume);
         device.reads_only = reads_only;
         loop {
             self.check_fencing(session)?;
@@ -296,6 +305,17 @@ impl Inner {
             self.lease_waiter.replace(Some(waiter));
             select(woken, self.handle.sleep_until(end)).await;
         }
+    }
+
+    fn scrub(&self, session: Session, call: ScrubCall) -> Result<LocalFuture<Answer>, CallError> {
+        let device = self.check_open(session)?;
+        if !self.volume.has_checksums() || (device.reads_only && !scrub_calls::is_query(&call)) {
+            return Err(CallError::NotReady);
+        }
+        let volume = device.fenced.as_ref().ok_or(CallError::NoSession)?;
+        let verifier =
+            self.verifier.borrow_mut().get_or_insert_with(|| volume.verifier(&self.handle)).clone();
+        Ok(scrub_calls::answer(&self.handle, &self.pool, self.volume.id(), verifier, call))
     }
 
     fn reads_only(&self) -> bool {
@@ -320,6 +340,7 @@ impl Inner {
         self.lease.set(Some(Lease::new(Some(session), now)));
         self.heard.set(Some(now));
         self.hash_channel.take();
+        self.verifier.take();
         Ok(())
     }
 
@@ -397,6 +418,7 @@ impl Inner {
         self.fence.take();
         self.lease_waiter.take();
         self.hash_channel.take();
+        self.verifier.take();
         // Without a session the volume may be serving hosts directly, and must not be fenced. After a
         // deletion its id may belong to another replica.
         let has_session = !matches!(before, Phase::Ended) || matches!(*self.phase.borrow(), Phase::Fencing);

@@ -3,24 +3,31 @@
 //!
 //! No lock is needed, because a mirror never has two writes in flight within an aligned 4 KiB. The pool
 //! writes its blocks atomically, so a power failure does not harm the rest of a block.
+//!
+//! If a block fails its checksum, the sectors that a write leaves alone become poison. Only they stay bad.
 
 use std::cell::{Cell, RefCell};
 use std::ops::Range;
 use std::rc::Rc;
+use std::sync::Arc;
 
 use basalt_bdev::{
     AsyncChannel, BlockDevice, BlockSize, Completion, IoError, Lba, OpenError, Operation, Rejected, Request,
 };
 use basalt_dma::{Buffer, Payload};
+use basalt_lvol::VolumeAtEpoch;
 use basalt_reactor::Handle;
 
 /// Most tasks of a channel. Further requests are rejected.
 const TASKS_MAX: usize = 64;
+/// Unit of poison.
+const SECTOR_BYTES: usize = 512;
 
 /// Read-modify-write tasks of one channel.
 pub(crate) struct PartialBlocks {
     handle: Handle,
     volume: AsyncChannel,
+    fenced: Option<Arc<VolumeAtEpoch>>,
     block: BlockSize,
     /// Number of requests whose completions have not been collected.
     running: Cell<usize>,
@@ -28,10 +35,15 @@ pub(crate) struct PartialBlocks {
 }
 
 impl PartialBlocks {
-    pub(crate) fn open(handle: &Handle, volume: &dyn BlockDevice) -> Result<Rc<Self>, OpenError> {
+    pub(crate) fn open(
+        handle: &Handle,
+        volume: &dyn BlockDevice,
+        fenced: Option<Arc<VolumeAtEpoch>>,
+    ) -> Result<Rc<Self>, OpenError> {
         Ok(Rc::new(Self {
             handle: handle.clone(),
             volume: AsyncChannel::new(handle, volume.open(handle)?),
+            fenced,
             block: volume.info().block_size(),
             running: Cell::new(0),
             done: RefCell::default(),
@@ -76,12 +88,17 @@ impl PartialBlocks {
             let at = length(bytes.start, part.start);
             let buffer = match operation {
                 Operation::Read => {
-                    scatter(&self.read(&whole).await?[within], payload, at);
+                    let data = if part == whole {
+                        self.read(&whole).await?
+                    } else {
+                        self.salvage(&whole, within.clone()).await?
+                    };
+                    scatter(&data[within], payload, at);
                     continue;
                 }
                 Operation::Write { .. } => {
                     let mut buffer =
-                        if part == whole { self.buffer(&whole) } else { self.read(&whole).await? };
+                        if part == whole { self.buffer(&whole) } else { self.salvage(&whole, 0..0).await? };
                     payload.copy_to(at, &mut buffer[within]);
                     buffer
                 }
@@ -90,7 +107,7 @@ impl PartialBlocks {
                     continue;
                 }
                 _ => {
-                    let mut buffer = self.read(&whole).await?;
+                    let mut buffer = self.salvage(&whole, 0..0).await?;
                     buffer[within].fill(0);
                     buffer
                 }
@@ -103,6 +120,23 @@ impl PartialBlocks {
             };
         }
         Ok(())
+    }
+
+    /// Reads one block, with poison in place of its bad sectors. Fails if any `needed` byte is among them.
+    async fn salvage(&self, block: &Range<u64>, needed: Range<usize>) -> Result<Buffer, IoError> {
+        let verifier = match (self.read(block).await, &self.fenced) {
+            (Err(IoError::Medium), Some(volume)) => volume.verifier(&self.handle),
+            (read, _) => return read,
+        };
+        match Box::pin(verifier.salvage(block.clone())).await {
+            Ok(data)
+                if data[needed.clone()].chunks(SECTOR_BYTES).any(|sector| verifier.is_poison(sector)) =>
+            {
+                Err(IoError::Medium)
+            }
+            Err(IoError::Unsupported) => Err(IoError::Medium),
+            salvaged => salvaged,
+        }
     }
 
     async fn read(&self, bytes: &Range<u64>) -> Result<Buffer, IoError> {

@@ -3,6 +3,9 @@
 //! The data goes into a hidden volume, the *partial copy*. When that is complete, the snapshot is taken from
 //! it, so the snapshot never exists with only part of its data. The name of the partial copy records the
 //! offset up to which it is durable, and the next attempt resumes there.
+//!
+//! With checksums, a page that the holder cannot read becomes poison. A scrub then fetches it from any other
+//! holder that has it.
 
 use std::cell::Cell;
 use std::ops::Range;
@@ -11,14 +14,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use basalt_bdev::{AsyncChannel, BlockDevice, BlockSize, IoError, Lba, OpenError};
+use basalt_clock::mark;
 use basalt_dma::Buffer;
 use basalt_ids::{Generation, VolumeId, WrappedKey};
 use basalt_lvol::layout::{CHUNKS, UNIT_BYTES, VolumeIdentity};
 use basalt_lvol::{LogicalVolume, NewSnapshot, NewVolume, Pool, VolumeError, VolumeStatus};
 use basalt_reactor::Handle;
-use basalt_replica_wire::{Call, CallError, Link, Reply, skip_unchanged};
+use basalt_replica_wire::{
+    Call, CallError, LOST_AFTER, LOST_PAGES_MAX, Link, Reply, ScrubCall, skip_unchanged,
+};
 use futures::{StreamExt, stream};
 
+use crate::local_scrub::PAGE_BYTES;
 use crate::partial_blocks::length;
 
 /// Bytes of the snapshot that are queried for changes and copied at a time.
@@ -37,6 +44,8 @@ pub struct SnapshotCopy {
     pub snapshot: NewSnapshot,
     /// Key of the snapshot, if it is encrypted.
     pub key: Option<WrappedKey>,
+    /// True if the snapshot has checksums.
+    pub checksums: bool,
     /// Older snapshot that both nodes hold. Only changes since then are copied, and the rest is shared with
     /// it.
     pub base: Option<VolumeId>,
@@ -161,6 +170,9 @@ impl Copier<'_> {
             self.request.base = None;
         }
         let (partial, mut reached) = self.open_partial(raised.size).await?;
+        if self.request.checksums {
+            self.pool.enable_checksums(partial.id()).await?;
+        }
         let from = AsyncChannel::new(self.handle, source.open(self.handle)?);
         let to = AsyncChannel::new(self.handle, partial.open(self.handle)?);
         let (mut saved, mut saved_at) = (reached, self.handle.now());
@@ -267,6 +279,7 @@ impl Copier<'_> {
             size,
             thin: true,
             hidden: true,
+            checksums: self.request.checksums,
             key: self.request.key.clone(),
         }
     }
@@ -291,9 +304,51 @@ impl Copier<'_> {
         chunk: Range<u64>,
         pace: &impl AsyncFn(u64),
     ) -> Result<(), CopyError> {
+        pace(chunk.end - chunk.start).await;
+        match self.transfer(from, to, chunk.clone()).await {
+            Err(CopyError::Read(IoError::Medium)) if self.request.checksums => {
+                self.handle.sleep(LOST_AFTER).await
+            }
+            copied => return copied,
+        }
+        for page in split(chunk, PAGE_BYTES) {
+            match self.transfer(from, to, page.clone()).await {
+                Err(CopyError::Read(IoError::Medium)) => Box::pin(self.poison(page)).await?,
+                copied => copied?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Poisons a page that is bad on the holder, unless the base has given the copy the right content.
+    async fn poison(&self, page: Range<u64>) -> Result<(), CopyError> {
+        // A holder whose disk is gone fails this call.
+        let verify = self.link.call(Call::Scrub(ScrubCall::Verify(page.clone())));
+        let Reply::Checks(checks) = self.with_timeout(verify).await?? else { return Err(CopyError::Answer) };
+        let [source] = checks[..] else { return Err(CopyError::Answer) };
+        let id = partial_id(self.request.snapshot.id);
+        let verifier = self.pool.hidden_volume(id).ok_or(VolumeError::NotFound(id))?.1.verifier(self.handle);
+        let own = verifier.verify(page.clone()).await.map_err(CopyError::Write)?;
+        if source.expected().is_some() && own.iter().all(|own| own.content() == source.expected()) {
+            return Ok(());
+        }
+        if source.content().is_some()
+            || verifier.census().await.map_err(CopyError::Write)?.bad >= LOST_PAGES_MAX
+        {
+            return Err(CopyError::Read(IoError::Medium));
+        }
+        mark!("rot-poison-copied");
+        verifier.poison(page).await.map_err(CopyError::Write)
+    }
+
+    async fn transfer(
+        &self,
+        from: &AsyncChannel,
+        to: &AsyncChannel,
+        chunk: Range<u64>,
+    ) -> Result<(), CopyError> {
         let bytes = chunk.end - chunk.start;
         let block_range = |block: BlockSize| (Lba(block.blocks_in(chunk.start).0), block.blocks_in(bytes));
-        pace(bytes).await;
         let (lba, blocks) = block_range(BlockSize::B4096);
         let read = from.read(lba, blocks, Buffer::zeroed(length(chunk.start, chunk.end)));
         let data = self.with_timeout(read).await?.map_err(CopyError::Read)?;

@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 mod blocks;
+mod checksums;
 mod records;
 mod repair;
 mod sessions;

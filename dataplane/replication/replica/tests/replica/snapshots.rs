@@ -45,10 +45,11 @@ async fn make_history(node: &Node) {
     node.pool.snapshot(volume_id(1), snapshot(3)).await.unwrap();
 }
 
-fn copy_of(holder: &Node, number: u8, base: Option<u8>) -> (LocalLink, SnapshotCopy) {
+pub(crate) fn copy_of(holder: &Node, number: u8, base: Option<u8>) -> (LocalLink, SnapshotCopy) {
     let holder = Holder::new(&holder.handle, &holder.pool, volume_id(number)).unwrap();
     let order = SnapshotCopy {
         key: None,
+        checksums: false,
         snapshot: snapshot(number),
         base: base.map(volume_id),
         deadline: Duration::from_secs(3),

@@ -1,0 +1,115 @@
+//! Rot in replicas and snapshots.
+
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use basalt_bdev::{BlockDevice, BlockSize, IoError};
+use basalt_device_mem::RamDevice;
+use basalt_dma::crc32c;
+use basalt_lvol::VolumeStatus;
+use basalt_reactor::Handle;
+use basalt_replica::{LocalScrub, SnapshotCopy, copy_snapshot};
+use basalt_replica_wire::{
+    Call, CallError, Link, PageCheck, Reply, Responder, ScrubCall, ScrubRecord, Scrubbed,
+};
+
+use crate::snapshots::copy_of;
+use crate::support::{Bytes, MIB, ram, run, snapshot, volume_id};
+use crate::{DONE, Node, SIZE, session};
+
+/// Node whose volume has checksums, and two pages of ones.
+async fn written(handle: &Handle, disk: &Arc<dyn BlockDevice>) -> Node {
+    let node = Node::create(handle, Arc::clone(disk)).await;
+    node.raise(session(2, 1)).await;
+    node.pool.enable_checksums(volume_id(1)).await.unwrap();
+    node.bytes(session(2, 1)).write_durably(0, &[1; 8192]).await.unwrap();
+    node
+}
+
+async fn rot_first_page(node: &Node, disk: &dyn BlockDevice) {
+    let (_, at) = node.pool.locate_data(volume_id(1), 0).unwrap();
+    Bytes::open(&node.handle, disk).write(at, &[9; 4096]).await.unwrap();
+}
+
+#[test]
+fn scrub_calls_need_checksums_and_the_open_session() {
+    run(1, |handle| async move {
+        let node = Node::create(&handle, ram(16 * MIB)).await;
+        node.raise(session(2, 1)).await;
+        let (bytes, ones) = (node.bytes(session(2, 1)), crc32c(&[1; 4096]));
+        bytes.write(0, &[1; 8192]).await.unwrap();
+        let call = |call| node.member.call(session(2, 1), Call::Scrub(call));
+        assert_eq!(call(ScrubCall::Suspects(0)).await, Err(CallError::NotReady));
+        node.pool.enable_checksums(volume_id(1)).await.unwrap();
+        assert_eq!(
+            call(ScrubCall::Adopt { offset: 0, checksums: vec![Some(ones), Some(!ones)] }).await,
+            DONE
+        );
+        let checks = vec![PageCheck::Verified(ones), PageCheck::Unverified(ones)];
+        assert_eq!(call(ScrubCall::Verify(0..8192)).await, Ok(Reply::Checks(checks)));
+        for range in [1..4097, 0..2 * MIB, SIZE..SIZE + 4096] {
+            assert!(matches!(call(ScrubCall::Poison(range)).await, Err(CallError::Failed(_))));
+        }
+        assert_eq!(call(ScrubCall::Poison(0..4096)).await, DONE);
+        assert_eq!(bytes.read(0, 512).await, Err(IoError::Medium));
+        let scrub = ScrubRecord { position: 4096, ..ScrubRecord::default() };
+        assert_eq!(call(ScrubCall::Store(scrub)).await, DONE);
+        let stored = node.pool.volume(volume_id(1));
+        assert!(matches!(stored, Some(VolumeStatus::Ready(record, _)) if record.scrub == scrub));
+
+        let overtaken = call(ScrubCall::Poison(4096..8192));
+        node.raise(session(2, 2)).await;
+        assert_eq!(overtaken.await, Err(CallError::NoSession));
+        assert_eq!(node.bytes(session(2, 2)).read(4096, 512).await, Ok(vec![1; 512]));
+    });
+}
+
+#[test]
+fn sectors_are_written_beside_rot_and_do_not_bless_it() {
+    for block in [BlockSize::B512, BlockSize::B4096] {
+        run(2, |handle| async move {
+            let disk: Arc<dyn BlockDevice> =
+                Arc::new(RamDevice::new("ram", uuid::Uuid::nil(), block, 16 * MIB).unwrap());
+            let node = written(&handle, &disk).await;
+            rot_first_page(&node, &*disk).await;
+            let bytes = node.bytes(session(2, 1));
+            for offset in (0..4096).step_by(512) {
+                assert_eq!(bytes.read(offset, 512).await, Err(IoError::Medium));
+                bytes.write(offset, &[2; 512]).await.unwrap();
+                assert_eq!(bytes.read(offset, 512).await, Ok(vec![2; 512]));
+            }
+            assert_eq!(bytes.read(0, 4096).await, Ok(vec![2; 4096]));
+        });
+    }
+}
+
+#[test]
+fn a_bad_page_of_a_snapshot_is_copied_as_poison_and_repaired_from_another_holder() {
+    run(3, |handle| async move {
+        let disk = ram(16 * MIB);
+        let (rotten, good) = (written(&handle, &disk).await, written(&handle, &ram(16 * MIB)).await);
+        for holder in [&rotten, &good] {
+            holder.pool.snapshot(volume_id(1), snapshot(2)).await.unwrap();
+        }
+        rot_first_page(&rotten, &*disk).await;
+        let (new, (link, copy)) = (Node::create(&handle, ram(16 * MIB)).await, copy_of(&rotten, 2, None));
+        copy_snapshot(&handle, &new.pool, &link, SnapshotCopy { checksums: true, ..copy }, async |_| ())
+            .await
+            .unwrap();
+        for node in [&new, &rotten] {
+            let Some(VolumeStatus::Ready(_, device)) = node.pool.volume(volume_id(2)) else {
+                panic!("no snapshot")
+            };
+            let scrub = async |holders: Vec<Rc<dyn Link>>| {
+                let pass =
+                    LocalScrub::new(&handle, &node.pool, volume_id(2), holders, Duration::from_secs(3))?;
+                pass.scrub(pass.mapped(0).await?.ranges[0].clone()).await
+            };
+            assert_eq!(scrub(Vec::new()).await, Ok(Scrubbed { lost: 1, ..Scrubbed::default() }));
+            let link: Rc<dyn Link> = Rc::new(copy_of(&good, 2, None).0);
+            assert_eq!(scrub(vec![link]).await, Ok(Scrubbed { repaired: 1, ..Scrubbed::default() }));
+            assert_eq!(Bytes::open(&handle, &*device).read(0, 8192).await, Ok(vec![1; 8192]));
+        }
+    });
+}
