@@ -8,6 +8,7 @@
 //! - [`handover`] passes the chunk log on to the successor.
 //! - [`departure`] prepares the planned removal of a healthy replica.
 //! - [`snapshot`] takes snapshots on all in-sync replicas.
+//! - [`relay`] makes the calls about checksums for jobs, and [`scrub`] runs the steps of scrubs.
 //!
 //! No task is cancelled before the mirror ends, because its job may be queued for the range lock, and a
 //! dropped waiter would block that range permanently.
@@ -18,6 +19,8 @@ mod departure;
 mod handover;
 mod rebuild;
 mod recorder;
+mod relay;
+pub(crate) mod scrub;
 mod segment;
 mod session;
 mod snapshot;

@@ -3,7 +3,10 @@
 //! A write takes the range lock, waits for its dirty mark, checks the leases, goes to all replicas, and
 //! checks the leases again.
 
+mod pages;
+mod poison;
 mod repair;
+mod scrub;
 
 use std::future::poll_fn;
 use std::mem;

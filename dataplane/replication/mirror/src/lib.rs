@@ -56,6 +56,7 @@ mod chunk_map;
 mod coordinator;
 mod device;
 mod hot_regions;
+mod integrity;
 mod job;
 mod latency_guard;
 mod limiter;
@@ -71,6 +72,7 @@ mod signal;
 mod span;
 mod uncopied;
 
+pub use coordinator::scrub::Scrubber;
 pub use device::MirrorDevice;
 pub use limiter::RebuildLimiter;
 pub use mirror::{Mirror, MirrorSetup, MirrorStats};

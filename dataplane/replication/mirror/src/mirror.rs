@@ -10,6 +10,7 @@ use basalt_reactor::Handle;
 use basalt_replica_wire::Dialer;
 
 use crate::coordinator::Coordinator;
+use crate::coordinator::scrub::Scrubber;
 use crate::device::MirrorDevice;
 use crate::limiter::RebuildLimiter;
 use crate::settings::MirrorSettings;
@@ -71,6 +72,18 @@ impl Mirror {
     /// Applies a new desired state of the mirror's epoch. One with an older set version is ignored.
     pub fn update(&self, desired: &DesiredReplication) {
         self.0.update(desired);
+    }
+
+    /// Tells the mirror that its volume has checksums, so that repairs use them. Replicas may gain theirs
+    /// later. Call it before the reactor's next turn after the start, and whenever they are switched on.
+    pub fn enable_checksums(&self) {
+        self.0.enable_checksums();
+    }
+
+    /// Returns the handle by which the volume is scrubbed.
+    #[must_use]
+    pub fn scrubber(&self) -> Scrubber {
+        Scrubber(Rc::clone(&self.0))
     }
 
     /// Phase of the [report](Mirror::report), without the cost of the rest.

@@ -11,6 +11,7 @@ use basalt_clock::{Instant, planted};
 use basalt_ids::ReplicaId;
 
 use crate::chunk_map::AtomicChunkMap;
+use crate::integrity::Integrity;
 use crate::latency_guard::LatencyGuard;
 use crate::range_lock::RangeLock;
 use crate::region_log::{AtomicRegions, Geometry};
@@ -138,6 +139,7 @@ pub(crate) struct Shared {
     /// True if a replica may wrongly believe that its cache is intact. The resync then lets two replicas
     /// outvote the third.
     pub(crate) majority_vote: AtomicBool,
+    pub(crate) integrity: Integrity,
     pub(crate) locks: RangeLock,
     /// Signal for requests that wait: for a lock, a mark, a lease or a snapshot.
     pub(crate) wake_jobs: Signal,
@@ -176,6 +178,7 @@ impl Shared {
             wants_cache: AtomicBool::new(false),
             may_cache: AtomicBool::new(false),
             majority_vote: AtomicBool::new(false),
+            integrity: Integrity::default(),
             locks: RangeLock::new(),
             wake_jobs: Signal::default(),
             view_changed: Signal::default(),

@@ -38,6 +38,16 @@ impl Span {
         to_usize(part.start - self.start)..to_usize(part.end - self.start)
     }
 
+    /// Bytes of the pages that the span touches.
+    pub(crate) fn whole_pages(self) -> Range<u64> {
+        self.start - self.start % PAGE_BYTES..self.end.next_multiple_of(PAGE_BYTES)
+    }
+
+    /// Part of the span that lies within `other`; it may be empty.
+    pub(crate) fn within(self, other: Self) -> Self {
+        Self { start: self.start.clamp(other.start, other.end), end: self.end.clamp(other.start, other.end) }
+    }
+
     /// Cuts the span at the multiples of `unit`.
     pub(crate) fn chunks(self, unit: u64) -> impl Iterator<Item = Self> {
         let mut at = self.start;

@@ -29,7 +29,7 @@ use crate::uncopied::Uncopied;
 /// Most segments of one pass that are in flight.
 const PIPELINE_DEPTH: usize = 16;
 /// The same for a pass that asks for hashes. A link takes 16 calls, and must have room for a member record
-/// beside a resync and a rebuild.
+/// and a [relayed](super::relay) call beside a resync and a rebuild.
 const COMPARING_DEPTH: usize = 6;
 /// Size of a window: the bytes that are queried for changes and copied at a time. Also the most that are
 /// copied between checkpoints, whose flush must meet the I/O deadline.
@@ -99,6 +99,7 @@ impl Coordinator {
         let reached = pass.run().await;
         let reached = pass.end_skipping().await.map_or(0, |()| reached);
         pass.checkpoint(reached).await;
+        self.shared.integrity.end_pass(pass.unreadable.is_some());
         pass.unreadable
     }
 }

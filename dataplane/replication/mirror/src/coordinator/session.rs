@@ -25,6 +25,8 @@ pub(super) struct OpenSession {
     pub(super) replica: ReplicaId,
     pub(super) peer: Arc<Peer>,
     pub(super) raised: Raised,
+    /// Start of the [relayed](super::relay) call in flight.
+    pub(super) relay_began: Cell<Option<Instant>>,
     session: Session,
     link: OwnedLink,
     lease_end: Cell<Instant>,
@@ -187,11 +189,19 @@ impl Coordinator {
             uncopied: Default::default(),
             end_reason: OnceLock::new(),
         });
-        Ok(OpenSession { replica, peer, raised, session, link, lease_end: Cell::new(Instant::ORIGIN) })
+        Ok(OpenSession {
+            replica,
+            peer,
+            raised,
+            relay_began: Cell::new(None),
+            session,
+            link,
+            lease_end: Cell::new(Instant::ORIGIN),
+        })
     }
 
     /// Makes a call. The session ends unless the replica answers in time.
-    async fn call(
+    pub(super) async fn call(
         &self,
         session: &OpenSession,
         call: Call,

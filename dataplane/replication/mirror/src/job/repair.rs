@@ -4,7 +4,7 @@
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 
 use basalt_bdev::{IoError, Operation};
-use basalt_clock::planted;
+use basalt_clock::{mark, planted};
 use basalt_dma::{Lent, Payload};
 use basalt_replica_wire::PageHash;
 
@@ -18,13 +18,13 @@ const HOLE_BYTES: u64 = 64 << 10;
 
 /// Roles of the replicas in a repair.
 #[derive(Clone, Copy)]
-struct Repair {
+pub(super) struct Repair {
     /// In-sync replicas to use as the source, if they can read the span.
-    preferred: ReplicaMask,
+    pub(super) preferred: ReplicaMask,
     /// Replicas that may differ, and are compared.
-    suspect: ReplicaMask,
+    pub(super) suspect: ReplicaMask,
     /// In-sync replicas that failed to read the span, and are rewritten.
-    unreadable: ReplicaMask,
+    pub(super) unreadable: ReplicaMask,
 }
 
 impl Job {
@@ -37,7 +37,13 @@ impl Job {
     ) -> Result<(), IoError> {
         let _claim = self.lock(span).await?;
         for run in unequal_pages(span, hashes.await.as_deref()) {
-            self.equalize(run, Repair { preferred: 0, suspect: ReplicaMask::MAX, unreadable: 0 }).await?;
+            match self.equalize(run, Repair { preferred: 0, suspect: ReplicaMask::MAX, unreadable: 0 }).await
+            {
+                Err(IoError::Medium) if self.shared().integrity.may_poison() => {
+                    Box::pin(self.copy_with_poison(run, ReplicaMask::MAX)).await?;
+                }
+                result => drop(result?),
+            }
         }
         Ok(())
     }
@@ -50,10 +56,18 @@ impl Job {
         index: usize,
         hashes: impl Future<Output = Option<Vec<PageHash>>>,
     ) -> Result<u64, IoError> {
+        let has_suspects = self.has_suspects(span).await;
         let claim = self.lock(span).await?;
         let _claim = (!planted!("mirror-rebuild-without-range-lock")).then_some(claim);
         let mut payload = Payload::None;
-        self.read(span, &mut payload).await?;
+        let read = match has_suspects {
+            true => Box::pin(self.read_and_repair(span, 0, &mut payload)).await,
+            false => self.read(span, &mut payload).await,
+        };
+        if read == Err(IoError::Medium) && self.shared().integrity.may_poison() {
+            return Box::pin(self.copy_with_poison(span, 1 << index)).await.map(|()| span.bytes());
+        }
+        read?;
         let data = self.share(&mut payload);
         let both = hashes.await.map(|found| vec![found, PageHash::of_pages(bytes(&data))]);
         let mut runs = unequal_pages(span, both.as_deref());
@@ -126,6 +140,9 @@ impl Job {
     /// Makes a locked span equal on all replicas, and returns its content. Fails with [`IoError::Medium`] if
     /// no in-sync replica can read one of its pages.
     async fn equalize(&self, span: Span, repair: Repair) -> Result<Lent, IoError> {
+        if repair.preferred == 0 && self.shared().integrity.is_enabled() {
+            return Box::pin(self.equalize_by_checksums(span, repair)).await;
+        }
         match self.equalize_from_one(span, repair).await {
             // Retry page by page: the replicas may have different bad pages.
             Err(IoError::Medium)
@@ -142,7 +159,25 @@ impl Job {
         }
     }
 
-    async fn equalize_from_one(&self, span: Span, repair: Repair) -> Result<Lent, IoError> {
+    /// Repairs all pages that a locked span touches: a checksum covers a whole page, and so does the lock.
+    async fn equalize_by_checksums(&self, span: Span, repair: Repair) -> Result<Lent, IoError> {
+        let pages = Span::from(span.whole_pages()).within(self.volume());
+        let repaired = self.repair_pages(pages, repair.suspect).await?;
+        if repair.unreadable != 0 && repaired.counts.repaired > 0 {
+            mark!("rot-read-repaired");
+            self.shared().repaired_reads.fetch_add(1, Relaxed);
+        }
+        let mut whole = self.buffer(span.len());
+        whole.copy_from_slice(&bytes(&repaired.data)[pages.locate(span)]);
+        // The wanted sectors of a bad page may be readable, or a replica that has it may be about to join.
+        for part in repaired.unreadable.into_iter().map(|page| page.within(span)) {
+            let data = self.equalize_from_one(part, Repair { unreadable: 0, ..repair }).await?;
+            data.copy_to(0, &mut whole[span.locate(part)]);
+        }
+        Ok(whole.into_lent())
+    }
+
+    pub(super) async fn equalize_from_one(&self, span: Span, repair: Repair) -> Result<Lent, IoError> {
         let Repair { preferred, suspect, mut unreadable } = repair;
         let (source, data) = loop {
             let index = self.queue.reader(preferred & !unreadable).or_else(|| self.queue.reader(!unreadable));
@@ -218,7 +253,7 @@ impl Job {
     }
 
     /// Writes to one replica, and unmaps where the data is zero. A replica that rejects it loses its session.
-    async fn write_to(&self, index: usize, span: Span, data: &Lent) -> Result<(), IoError> {
+    pub(super) async fn write_to(&self, index: usize, span: Span, data: &Lent) -> Result<(), IoError> {
         let (holes, filled): (Vec<_>, Vec<_>) =
             span.chunks(HOLE_BYTES).partition(|chunk| is_zero(&bytes(data)[span.locate(*chunk)]));
         let mut full = 0;

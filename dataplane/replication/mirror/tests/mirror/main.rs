@@ -1,6 +1,7 @@
 //! Mirrors over in-memory replicas, on two simulated reactors. The simulator has the real members and links.
 
 mod absence;
+mod checksums;
 mod io;
 mod marks;
 mod rebuild;

@@ -14,7 +14,8 @@ use basalt_clock::Instant;
 use basalt_ids::VolumeId;
 use basalt_reactor::Handle;
 use basalt_replica_wire::{
-    Call, CallError, HandoverPart, Link, LocalFuture, MemberRecord, PageHash, Raised, Reply, Session,
+    Call, CallError, HandoverPart, Link, LocalFuture, MemberRecord, PageCheck, PageHash, Raised, Reply,
+    ScrubCall, ScrubRecord, Session, Suspects,
 };
 
 pub(crate) const BLOCK: usize = 4096;
@@ -39,6 +40,13 @@ pub(crate) struct State {
     pub(crate) leased: bool,
     pub(crate) fault: Option<Fault>,
     pub(crate) unreadable: BTreeSet<u64>,
+    pub(crate) unverified: BTreeSet<u64>,
+    pub(crate) has_checksums: bool,
+    pub(crate) scrub: ScrubRecord,
+    /// Calls about checksums that have arrived.
+    pub(crate) scrub_calls: u64,
+    /// Blocks that were written.
+    pub(crate) written: u64,
     pub(crate) reads: u64,
     /// Extra time of a read.
     pub(crate) read_time: Duration,
@@ -72,6 +80,7 @@ pub(crate) enum Fault {
     /// Calls wait, I/O goes on.
     HungCalls,
     SlowSnapshots,
+    SlowScrubs,
     FailingWrites,
     /// No further block can be mapped.
     Full,
@@ -125,6 +134,8 @@ impl State {
             (Call::Hashes(range), _) => {
                 return self.hashes(range.start / BLOCK as u64..range.end / BLOCK as u64);
             }
+            (Call::Scrub(_), _) if !self.has_checksums => return Err(CallError::NotReady),
+            (Call::Scrub(call), _) => return Ok(self.scrub(call)),
             (Call::Store(_), _) if self.is_read_only => {}
             (Call::Store(record), _) => {
                 let mut added = record.dirty.clone();
@@ -146,6 +157,37 @@ impl State {
             }
         }
         Ok(Reply::Done)
+    }
+
+    /// Answers with the byte of each block as its checksum.
+    fn scrub(&mut self, call: ScrubCall) -> Reply {
+        let block = BLOCK as u64;
+        let check = |lba| match self.blocks.get(&lba).copied().map(u32::from) {
+            byte if self.unreadable.contains(&lba) => PageCheck::Bad(byte),
+            byte if self.unverified.contains(&lba) => PageCheck::Unverified(byte.unwrap_or(0)),
+            byte => PageCheck::Verified(byte.unwrap_or(0)),
+        };
+        match call {
+            ScrubCall::Suspects(from) => {
+                let all = self.unreadable.union(&self.unverified).map(|lba| lba * block..(lba + 1) * block);
+                return Reply::Suspects(Suspects {
+                    ranges: all.filter(|range| range.start >= from).collect(),
+                    next: u64::MAX,
+                });
+            }
+            ScrubCall::Verify(range) => {
+                return Reply::Checks((range.start / block..range.end / block).map(check).collect());
+            }
+            ScrubCall::Adopt { offset, checksums } => {
+                let matching =
+                    (offset / block..).zip(checksums).filter(|(lba, sum)| check(*lba).content() == *sum);
+                let adopted: BTreeSet<_> = matching.map(|(lba, _)| lba).collect();
+                self.unverified.retain(|lba| !adopted.contains(lba));
+            }
+            ScrubCall::Poison(range) => self.unreadable.extend(range.start / block..range.end / block),
+            ScrubCall::Store(record) => self.scrub = record,
+        }
+        Reply::Done
     }
 
     fn hashes(&mut self, blocks: Range<u64>) -> Result<Reply, CallError> {
@@ -179,6 +221,8 @@ impl State {
                         return Err(IoError::CapacityExceeded);
                     }
                     self.unreadable.remove(&lba);
+                    self.unverified.remove(&lba);
+                    self.written += 1;
                     if self.is_thick && block[0] == 0 && !self.blocks.contains_key(&lba) {
                         continue;
                     }
@@ -216,8 +260,10 @@ impl Link for MemoryLink {
         let Self { handle, replica, session, .. } = self.clone();
         Box::pin(async move {
             handle.sleep(delay(&handle)).await;
+            replica.state().scrub_calls += u64::from(matches!(call, Call::Scrub(_)));
             let waits = || match replica.state().fault {
                 Some(Fault::SlowSnapshots) => matches!(call, Call::Snapshot(_)),
+                Some(Fault::SlowScrubs) => matches!(call, Call::Scrub(_)),
                 Some(Fault::HungDisk) => matches!(call, Call::Hashes(_)),
                 fault => matches!(fault, Some(Fault::Silent | Fault::HungCalls)),
             };

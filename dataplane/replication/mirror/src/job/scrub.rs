@@ -1,0 +1,186 @@
+//! Calls about checksums, and the scrub of a span (docs/internals/repair.md).
+//!
+//! A scrub first verifies without the range lock, so hosts do not wait where all is well. A write may make
+//! the replicas seem to differ then. They are therefore read again under the lock before anything is judged.
+
+use std::ops::Range;
+use std::sync::{Arc, OnceLock};
+
+use basalt_clock::{mark, planted};
+use basalt_replica_wire::{Call, CallError, PageCheck, Reply, ScrubCall, Scrubbed, Suspects, judge};
+
+use super::Job;
+use crate::integrity::RelayedCall;
+use crate::shared::{Phase, ReplicaMask, indexes};
+use crate::span::{PAGE_BYTES, SEGMENT_BYTES_MAX, Span, merged, to_usize};
+
+/// Values with the indexes of the replicas that they are from.
+type ByReplica<T> = Vec<(usize, T)>;
+
+/// States of the pages of a span on some replicas.
+pub(super) struct Checks {
+    span: Span,
+    replicas: ByReplica<Vec<PageCheck>>,
+}
+
+impl Checks {
+    /// States of one page, with the index of each replica.
+    pub(super) fn of(&self, page: Span) -> impl Iterator<Item = (usize, PageCheck)> {
+        let nth = to_usize((page.start - self.span.start) / PAGE_BYTES);
+        self.replicas.iter().map(move |(index, checks)| (*index, checks[nth]))
+    }
+
+    pub(super) fn copies(&self, page: Span) -> Vec<PageCheck> {
+        self.of(page).map(|(_, check)| check).collect()
+    }
+
+    /// True if all replicas can read a part of the span, and have the same content there.
+    fn agree(&self, part: Span) -> bool {
+        part.chunks(PAGE_BYTES).all(|page| {
+            let mut contents = self.of(page).map(|(_, check)| check.content());
+            contents.next().is_some_and(|first| first.is_some() && contents.all(|other| other == first))
+        })
+    }
+}
+
+impl Job {
+    /// Scrubs whole pages on the in-sync replicas.
+    pub(crate) async fn scrub(&self, span: Span) -> Result<Scrubbed, CallError> {
+        let (span, mut scrubbed) = (span.within(self.volume()), Scrubbed::default());
+        if span.bytes() == 0 {
+            return Ok(scrubbed);
+        }
+        let checks = self.verify(self.replicas_to_scrub(span)?, span).await?;
+        let segments = || span.chunks(SEGMENT_BYTES_MAX);
+        for run in merged(segments().filter(|segment| checks.agree(*segment))) {
+            self.adopt(run, &checks).await?;
+        }
+        for segment in segments().filter(|segment| !checks.agree(*segment)) {
+            let claim = self.lock(segment).await.map_err(|_| CallError::NoSession)?;
+            let _claim = (!planted!("mirror-scrub-without-range-lock")).then_some(claim);
+            self.replicas_to_scrub(segment)?;
+            if !planted!("mirror-scrub-skips-rewrite") {
+                scrubbed += self.repair_pages(segment, 0).await.map_err(|_| CallError::NotReady)?.counts;
+            }
+            self.adopt(segment, &self.verify(self.replicas_to_scrub(segment)?, segment).await?).await?;
+        }
+        if scrubbed.repaired > 0 {
+            mark!("rot-scrub-repaired");
+        }
+        Ok(scrubbed)
+    }
+
+    /// Lists the pages of a range that any in-sync replica maps.
+    pub(crate) async fn mapped(&self, range: Range<u64>) -> Result<Vec<Range<u64>>, CallError> {
+        let (call, mut all) = (Call::Changes { since: None, range: range.clone() }, Vec::new());
+        for (_, answer) in self.call(self.queue.replica_set().in_sync, &call).await? {
+            let Reply::Changes(ranges) = answer? else { return Err(wrong_reply()) };
+            all.extend(ranges);
+        }
+        Ok(union(all, range.into()))
+    }
+
+    /// Lists the next pages that are unverified or bad on any in-sync replica.
+    pub(crate) async fn suspects(&self, from: u64) -> Result<Suspects, CallError> {
+        let (mut all, mut next) = (Vec::new(), self.volume().whole_pages().end);
+        if from >= next {
+            return Ok(Suspects { ranges: all, next });
+        }
+        for (_, answer) in
+            self.call(self.queue.replica_set().in_sync, &Call::Scrub(ScrubCall::Suspects(from))).await?
+        {
+            match answer? {
+                Reply::Suspects(suspects) if suspects.next > from => {
+                    all.extend(suspects.ranges);
+                    next = next.min(suspects.next);
+                }
+                _ => return Err(wrong_reply()),
+            }
+        }
+        Ok(Suspects { ranges: union(all, (from..next).into()), next })
+    }
+
+    /// Makes a call to the replicas in `mask` that have a session. The volume must have checksums.
+    pub(crate) async fn call(
+        &self,
+        mask: ReplicaMask,
+        call: &Call,
+    ) -> Result<ByReplica<Result<Reply, CallError>>, CallError> {
+        let relay = |index| {
+            let peer = self.queue.peer(index)?;
+            Some((index, Arc::new(RelayedCall { peer, call: call.clone(), answer: OnceLock::new() })))
+        };
+        let calls: Vec<_> = indexes(mask).filter_map(relay).collect();
+        self.shared().integrity.state().calls.extend(calls.iter().map(|(_, call)| Arc::clone(call)));
+        self.shared().wake_tasks.notify();
+        let is_answered = |_| calls.iter().all(|(_, call)| call.answer.get().is_some());
+        self.wait(is_answered).await.map_err(|_| CallError::NoSession)?;
+        Ok(calls.iter().filter_map(|(index, call)| Some((*index, call.answer.get()?.clone()))).collect())
+    }
+
+    /// Has the replicas in `mask` check a span that begins at a page.
+    pub(super) async fn verify(&self, mask: ReplicaMask, span: Span) -> Result<Checks, CallError> {
+        let pages = to_usize(span.bytes().div_ceil(PAGE_BYTES));
+        let answers = self.call(mask, &Call::Scrub(ScrubCall::Verify(span.whole_pages()))).await?;
+        let replicas = answers.into_iter().map(|(index, answer)| match answer? {
+            Reply::Checks(checks) if checks.len() == pages => Ok((index, checks)),
+            _ => Err(wrong_reply()),
+        });
+        Ok(Checks { span, replicas: replicas.collect::<Result<_, _>>()? })
+    }
+
+    /// True if a rebuild must compare its sources for a segment, since one of them may be unverified.
+    pub(super) async fn has_suspects(&self, span: Span) -> bool {
+        let integrity = &self.shared().integrity;
+        if !integrity.is_enabled()
+            || self.queue.replica_set().readable().count_ones() < 2
+            || span.within(integrity.state().verified) == span
+        {
+            return false;
+        }
+        let Ok(Suspects { ranges, next }) = self.suspects(span.start).await else { return true };
+        let end = ranges.first().map_or(next, |range| range.start);
+        integrity.state().verified = Span { start: span.start.min(end), end };
+        end < span.end
+    }
+
+    pub(super) fn volume(&self) -> Span {
+        Span { start: 0, end: self.shared().geometry().size }
+    }
+
+    /// Returns the in-sync replicas, if they ought to be equal in a span and the mirror may change them.
+    fn replicas_to_scrub(&self, span: Span) -> Result<ReplicaMask, CallError> {
+        let set = self.queue.replica_set();
+        let serves = set.phase == Phase::Serving && self.shared().has_authority(set, self.queue.handle.now());
+        if serves && set.read_only == 0 && !self.needs_resync(span) {
+            Ok(set.in_sync)
+        } else {
+            Err(CallError::NotReady)
+        }
+    }
+
+    /// Has each replica trust its unverified pages in a part of the checked span, unless they have lost.
+    async fn adopt(&self, part: Span, checks: &Checks) -> Result<(), CallError> {
+        for (nth, (index, own)) in checks.replicas.iter().enumerate() {
+            if !own.iter().any(|check| matches!(check, PageCheck::Unverified(_))) {
+                continue;
+            }
+            let pages = part.chunks(PAGE_BYTES).map(|page| checks.copies(page));
+            let checksums = pages.map(|copies| judge(&copies).adoption(copies[nth])).collect();
+            let call = Call::Scrub(ScrubCall::Adopt { offset: part.start, checksums });
+            self.call(1 << index, &call).await?.into_iter().try_for_each(|(_, answer)| answer.map(drop))?;
+        }
+        Ok(())
+    }
+}
+
+/// Joins ranges in any order to ascending runs of whole pages.
+fn union(mut ranges: Vec<Range<u64>>, within: Span) -> Vec<Range<u64>> {
+    ranges.sort_unstable_by_key(|range| range.start);
+    let pages = ranges.into_iter().map(|range| Span::from(range).within(within).whole_pages().into());
+    merged(pages).into_iter().map(Span::whole_pages).collect()
+}
+
+fn wrong_reply() -> CallError {
+    CallError::Failed("its reply does not match the call".into())
+}

@@ -1,0 +1,171 @@
+//! Repairs and scrubs of volumes with checksums.
+
+use std::cell::Cell;
+use std::rc::Rc;
+
+use basalt_bdev::{BlockCount, IoError, Lba};
+use basalt_desired::{MirrorPhase, ReplicaRole};
+use basalt_mirror::Scrubber;
+use basalt_replica_wire::{CallError, LOST_AFTER, ScrubRecord, Scrubbed};
+
+use crate::replica::Fault;
+use crate::rig::{BLOCKS, Rig, SECOND, filled, serving};
+
+const PAGE: u64 = 4096;
+
+fn enable(rig: &Rig) -> Scrubber {
+    (1..=3).for_each(|id| rig.replica(id).has_checksums = true);
+    let mirror = rig.mirror.borrow();
+    mirror.as_ref().inspect(|mirror| mirror.enable_checksums()).expect("a mirror runs").scrubber()
+}
+
+/// Changes a block of a replica where no checksum shows it.
+fn rot_unseen(rig: &Rig, id: usize, lba: u64, byte: u8) {
+    rig.replica(id).blocks.insert(lba, byte);
+    rig.replica(id).unverified.insert(lba);
+}
+
+#[test]
+fn a_read_rewrites_only_bad_pages_and_takes_them_from_a_verified_copy() {
+    serving(async |rig| {
+        enable(&rig);
+        rig.write(0..8, 1).await;
+        rig.replica(1).unreadable = [2, 5].into();
+        rot_unseen(&rig, 2, 5, 9);
+        let other = Rc::clone(&rig);
+        let read = rig.handles[1]
+            .spawn(async move { other.hosts[1].read(Lba(0), BlockCount(8), filled([0; 8])).await });
+        assert!(read.await.unwrap().iter().all(|byte| *byte == 1));
+        assert_eq!([1, 2, 3].map(|id| rig.replica(id).written), [10, 9, 8]);
+        rig.settle().await;
+    });
+}
+
+#[test]
+fn a_verified_copy_wins_a_resync_but_not_against_an_intact_cache() {
+    for (loses_power, byte) in [(false, 1), (true, 9)] {
+        serving(async move |rig| {
+            rig.drop_member(3).await;
+            rig.write(0..8, 1).await;
+            rot_unseen(&rig, 1, 5, 9);
+            if loses_power {
+                rig.replica(2).lose_power();
+            }
+            rig.start();
+            enable(&rig);
+            rig.until(|| rig.report().phase == MirrorPhase::Serving).await;
+            assert_eq!(rig.read(5..6).await, Ok(vec![byte]));
+            rig.settle().await;
+        });
+    }
+}
+
+#[test]
+fn a_rebuild_takes_the_verified_copy() {
+    serving(async |rig| {
+        enable(&rig);
+        rig.drop_member(3).await;
+        rig.write(0..8, 1).await;
+        rot_unseen(&rig, 1, 5, 9);
+        rig.rebuild(3).await;
+        assert_eq!([1, 2, 3].map(|id| rig.replica(id).blocks[&5]), [1; 3]);
+    });
+}
+
+#[test]
+fn a_rebuild_poisons_only_pages_that_stay_bad_and_that_the_replica_lacks() {
+    serving(async |rig| {
+        let scrubber = enable(&rig);
+        rig.write(0..4, 1).await;
+        rig.drop_member(2).await;
+        rig.drop_member(3).await;
+        rig.write(0..4, 2).await;
+        rig.write(0..1, 1).await;
+        rig.replica(1).unreadable = [0, 1, 2].into();
+        rig.set_role(2, ReplicaRole::Rebuilding);
+        rig.sleep(LOST_AFTER - SECOND).await;
+        assert!(rig.members() == [1] && rig.replica(2).unreadable.is_empty());
+        rig.replica(1).unreadable.remove(&2);
+        rig.until(|| rig.members() == [1, 2]).await;
+        assert_eq!(rig.replica(2).unreadable, [1].into());
+        assert_eq!(scrubber.scrub(0..4 * PAGE).await, Ok(Scrubbed { repaired: 1, conflicts: 0, lost: 1 }));
+        assert_eq!(rig.read(1..2).await, Err(IoError::Medium));
+        rig.write(1..2, 3).await;
+        assert_eq!(rig.read(0..4).await, Ok(vec![1, 3, 2, 2]));
+        rig.settle().await;
+    });
+}
+
+#[test]
+fn a_resync_ends_despite_a_lost_page_and_no_scrub_runs_before() {
+    serving(async |rig| {
+        rig.write(0..4, 1).await;
+        (1..=3).for_each(|id| rig.replica(id).unreadable = [1].into());
+        rig.take_over().await;
+        let scrubber = enable(&rig);
+        assert_eq!(scrubber.scrub(0..4 * PAGE).await, Err(CallError::NotReady));
+        rig.settle().await;
+        assert_eq!(scrubber.scrub(0..4 * PAGE).await, Ok(Scrubbed { lost: 1, ..Scrubbed::default() }));
+    });
+}
+
+#[test]
+fn a_scrub_repairs_adopts_and_leaves_conflicts_alone() {
+    serving(async |rig| {
+        let scrubber = enable(&rig);
+        rig.write(0..64, 1).await;
+        rig.settle().await;
+        let marks = rig.replica(1).marks;
+        rig.replica(3).unreadable = [1].into();
+        for (id, lba, byte) in [(1, 2, 9), (1, 3, 7), (2, 3, 8), (3, 3, 9), (2, 40, 1)] {
+            rot_unseen(&rig, id, lba, byte);
+        }
+        assert_eq!(scrubber.suspects(0).await.unwrap().ranges, [PAGE..4 * PAGE, 40 * PAGE..41 * PAGE]);
+        let mapped = scrubber.mapped(0).await.unwrap();
+        assert_eq!(scrubber.mapped(mapped.next).await.unwrap().next, BLOCKS * PAGE);
+        for repaired in [2, 0] {
+            let scrubbed = scrubber.scrub(mapped.ranges[0].clone()).await;
+            assert_eq!(scrubbed, Ok(Scrubbed { repaired, conflicts: 1, lost: 0 }));
+        }
+        assert_eq!(rig.replica(1).marks, marks + 1);
+        assert_eq!([1, 2, 3].map(|id| rig.replica(id).blocks[&3]), [7, 8, 9]);
+        assert!(scrubber.suspects(0).await.unwrap().ranges.is_empty());
+        let record = ScrubRecord { position: PAGE, ..ScrubRecord::default() };
+        scrubber.store_scrub(record).await.unwrap();
+        assert!((1..=3).all(|id| rig.replica(id).scrub == record));
+    });
+}
+
+#[test]
+fn a_scrub_beside_writes_finds_nothing() {
+    serving(async |rig| {
+        let (scrubber, is_over) = (enable(&rig), Cell::new(false));
+        let scrubs = async {
+            for _ in 0..20 {
+                assert_eq!(scrubber.scrub(0..8 * PAGE).await, Ok(Scrubbed::default()));
+            }
+            is_over.set(true);
+        };
+        futures::future::join(scrubs, rig.load(8, || is_over.get())).await;
+        rig.settle().await;
+    });
+}
+
+#[test]
+fn a_replica_that_cannot_scrub_gets_one_call_at_a_time_and_stays() {
+    serving(async |rig| {
+        let scrubber = enable(&rig);
+        rig.replica(2).fault = Some(Fault::SlowScrubs);
+        for _ in 0..20 {
+            assert!(matches!(scrubber.scrub(0..PAGE).await, Err(CallError::Unreachable(_))));
+        }
+        assert_eq!(rig.replica(2).scrub_calls, 1);
+        rig.replica(2).fault = None;
+        rig.replica(2).has_checksums = false;
+        rig.sleep(SECOND).await;
+        assert_eq!(scrubber.scrub(0..PAGE).await, Err(CallError::NotReady));
+        assert_eq!(rig.stats().member_failures, 0);
+        rig.take_over().await;
+        assert_eq!(scrubber.scrub(0..PAGE).await, Err(CallError::NoSession));
+    });
+}
