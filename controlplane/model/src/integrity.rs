@@ -125,11 +125,14 @@ impl Integrity {
             }
             IntegrityState::Conflicting => (
                 "ReplicasDiffer",
-                format!("blocks whose replicas differ without a majority: {conflicts}; {remedy}"),
+                format!("blocks whose replicas differ without a majority: {conflicts}; {remedy}, then scrub"),
             ),
-            IntegrityState::Damaged => {
-                ("BlocksLost", format!("blocks without a good copy: {lost}{place}; {remedy}"))
-            }
+            IntegrityState::Damaged => (
+                "BlocksLost",
+                format!(
+                    "blocks without a good copy: {lost}{place}; {remedy}, unless a replica that is away can return"
+                ),
+            ),
         };
         Some(Problem::new(reason, message))
     }

@@ -194,10 +194,10 @@ fn decode_progress(mut view: api::MoveProgress) -> Result<MoveView, WireError> {
 
 pub(crate) fn encode_evacuations(all: &BTreeMap<PoolName, Evacuation>) -> Vec<api::Evacuation> {
     let one = |(pool, Evacuation { disk, sign, stage }): (&PoolName, &Evacuation)| {
+        let corrupts = *sign == DiskSign::Corruption;
         let sign = match sign {
             DiskSign::Wear => api::DiskSign::Wear,
-            DiskSign::Errors => api::DiskSign::Errors,
-            DiskSign::Corruption => api::DiskSign::Corruption,
+            DiskSign::Errors | DiskSign::Corruption => api::DiskSign::Errors,
             DiskSign::Warning => api::DiskSign::Warning,
         };
         let (stage, message) = match stage {
@@ -206,7 +206,7 @@ pub(crate) fn encode_evacuations(all: &BTreeMap<PoolName, Evacuation>) -> Vec<ap
             EvacuationStage::Dismissed => (api::EvacuationStage::Dismissed, String::new()),
         };
         let (pool, disk) = (pool.to_string(), disk.to_string());
-        api::Evacuation { pool, disk, sign: sign.into(), stage: stage.into(), message }
+        api::Evacuation { pool, disk, corrupts, sign: sign.into(), stage: stage.into(), message }
     };
     all.iter().map(one).collect()
 }
@@ -218,8 +218,8 @@ pub(crate) fn decode_evacuations(
         let unknown = |field, value| Err(WireError::Unknown { field, value });
         let sign = match one.sign() {
             api::DiskSign::Wear => DiskSign::Wear,
+            api::DiskSign::Errors if one.corrupts => DiskSign::Corruption,
             api::DiskSign::Errors => DiskSign::Errors,
-            api::DiskSign::Corruption => DiskSign::Corruption,
             api::DiskSign::Warning => DiskSign::Warning,
             api::DiskSign::Unspecified => return unknown("evacuations.sign", one.sign),
         };

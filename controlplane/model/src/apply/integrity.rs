@@ -72,6 +72,13 @@ impl State {
     /// progress only in coarse steps.
     pub(super) fn coarse(&self, mut seen: VolumeObserved, known: Option<&VolumeObserved>) -> VolumeObserved {
         seen.integrity.take_if(|_| self.level < FeatureLevel::CHECKSUMS);
+        if let Some(known) = known.and_then(|known| known.integrity.as_ref()).filter(|known| known.bad > 0) {
+            // Damage stays known while a restarted daemon counts it again.
+            let new = seen.integrity.get_or_insert_with(|| known.clone());
+            if new.unverified.is_none() {
+                (new.bad, new.bad_offsets) = (known.bad, known.bad_offsets.clone());
+            }
+        }
         if let Some(new) = &mut seen.integrity {
             new.scrub_percent = new.scrub_percent.map(|percent| percent / 10 * 10);
             if let Some(&IntegrityReport { unverified: Some(before), adopted, .. }) =

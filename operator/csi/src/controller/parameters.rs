@@ -106,8 +106,12 @@ impl Parameters {
             "cache" => self.cache = Some(value.parse().map_err(|_| "write \"true\" or \"false\"")?),
             "checksums" => self.checksums = Some(value.parse().map_err(|_| "write \"true\" or \"false\"")?),
             "scrubInterval" => {
-                if value != "never" && !value.parse::<RunningTime>().is_ok_and(|time| time.0 > 0) {
-                    return Err("write a time such as 24h or 7d, or never".to_owned());
+                if value != "never"
+                    && !value
+                        .parse::<RunningTime>()
+                        .is_ok_and(|time| (60_000..=basalt_model::Retention::MAX.0).contains(&time.0))
+                {
+                    return Err("write a time from 1m to 3650d, such as 24h or 7d, or never".to_owned());
                 }
                 self.scrub_interval = Some(value.to_owned());
             }

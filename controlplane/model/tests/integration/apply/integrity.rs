@@ -173,6 +173,14 @@ fn a_block_is_lost_only_if_every_in_sync_copy_is_bad() {
 }
 
 #[test]
+fn lost_blocks_stay_known_until_a_restarted_daemon_has_counted() {
+    let mut played = Played::checksummed();
+    assert_eq!(played.find([bad(&[0]), bad(&[0])], [clean(), clean()]).lost, 1);
+    assert_eq!(played.find([IntegrityReport::default(), bad(&[0])], [clean(), clean()]).lost, 1);
+    assert_eq!(played.find([clean(), bad(&[0])], [clean(), clean()]).lost, 0);
+}
+
+#[test]
 fn progress_takes_few_commits() {
     let mut played = Played::of(1);
     played.create(0, replicated(1)).unwrap();
