@@ -163,6 +163,84 @@ spec:
                 x-kubernetes-list-map-keys:
                 - type
                 x-kubernetes-list-type: map
+              integrity:
+                description: >-
+                  Findings of checksums and scrubs; absent without checksums. May lag by a few
+                  seconds.
+                nullable: true
+                properties:
+                  badBlocks:
+                    description: Blocks of all replicas that cannot be read now.
+                    format: int64
+                    type: integer
+                  conflictingBlocks:
+                    description: >-
+                      Blocks in which the last scrub found the replicas to differ, with nothing to
+                      tell which is right.
+                    format: int64
+                    type: integer
+                  foundBlocks:
+                    description: >-
+                      Blocks of all replicas that have failed their checksums since their pools were
+                      opened.
+                    format: int64
+                    type: integer
+                  lastScrubbed:
+                    description: End of the last complete scrub.
+                    nullable: true
+                    type: string
+                  lostBlocks:
+                    description: >-
+                      Blocks without a good copy. They read as media errors until they are
+                      overwritten.
+                    format: int64
+                    type: integer
+                  lostOffsets:
+                    description: Byte offsets of the first lost blocks, at most 16.
+                    items:
+                      format: int64
+                      type: integer
+                    type: array
+                  lostSnapshot:
+                    description: "Snapshot to which `lostOffsets` refers. Absent: the volume itself."
+                    nullable: true
+                    type: string
+                  message:
+                    description: Gravest finding and its remedy, if there is one.
+                    nullable: true
+                    type: string
+                  repairedBlocks:
+                    description: Blocks that the last scrub repaired.
+                    format: int64
+                    type: integer
+                  scrubPercent:
+                    description: Progress of the running scrub in percent.
+                    format: int32
+                    nullable: true
+                    type: integer
+                  scrubRequested:
+                    description: True from a request for a scrub until that scrub has ended.
+                    type: boolean
+                  state:
+                    description: |-
+                      `Verified`: every block has a trusted checksum. `Verifying`: some have none yet. `Repairing`: a
+                      replica has bad blocks. `Conflicting`: the replicas differ. `Damaged`: blocks are lost.
+                    type: string
+                  unverifiedBlocks:
+                    description: |-
+                      Blocks without a trusted checksum, after a crash or while checksums are being added. Absent until they
+                      are counted.
+                    format: int64
+                    nullable: true
+                    type: integer
+                required:
+                - badBlocks
+                - conflictingBlocks
+                - foundBlocks
+                - lostBlocks
+                - repairedBlocks
+                - state
+                type: object
               node:
                 description: The `StorageNode` that holds it.
                 nullable: true

@@ -58,6 +58,18 @@ spec:
               daemon:
                 description: Settings of `basaltd`.
                 properties:
+                  checksumMemory:
+                    description: |-
+                      Most memory for checksums in each pool, in Mi or Gi. Absent: 256Mi. The default memory request of the
+                      pod does not include it.
+                    nullable: true
+                    pattern: ^[1-9][0-9]{0,5}[MG]i$
+                    type: string
+                  dataScrubRate:
+                    description: "Limit of each node's scrubs of data per second, in Mi or Gi, or \"0\" for no limit. Absent: 64Mi."
+                    nullable: true
+                    pattern: ^(0|[1-9][0-9]{0,5}[MG]i)$
+                    type: string
                   exclusiveOnly:
                     description: "True if `pin` holds only for cores that the daemon has to itself. The chart's `pin: auto` sets both."
                     type: boolean

@@ -37,7 +37,14 @@ spec:
   image: {{ set (deepCopy .Values.image) "tag" (include "basalt.tag" .) | toJson }}
   controllerNodeSelector: {{ include "basalt.texts" .Values.controllerNodeSelector }}
   {{- $pin := toString .Values.daemon.pin }}
-  daemon: {pin: {{ ne $pin "false" }}, exclusiveOnly: {{ eq $pin "auto" }}}
+  daemon:
+    pin: {{ ne $pin "false" }}
+    exclusiveOnly: {{ eq $pin "auto" }}
+    {{- range $key, $value := omit .Values.daemon "pin" }}
+    {{- if not (kindIs "invalid" $value) }}
+    {{ $key }}: {{ quote $value }}
+    {{- end }}
+    {{- end }}
   pods: {{ omit (include "basalt.pods" . | fromJson) "operator" | toJson }}
   {{- range $key, $value := pick .Values "sidecars" "memberCount" "members" "nodes" "firewall" "featureLevel" "trashRetention" "drainPolicy" "volumeDefaults" "replication" "kubeletDir" "capacityTracking" }}
   {{ $key }}: {{ toJson $value }}

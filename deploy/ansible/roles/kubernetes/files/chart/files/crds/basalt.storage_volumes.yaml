@@ -155,6 +155,13 @@ spec:
                 description: "If false, the volume bypasses the caches of its pools. Absent: true. Can be changed at any time."
                 nullable: true
                 type: boolean
+              checksums:
+                description: |-
+                  A checksum for each 4 KiB of data, checked at every read. Absent: true for a new volume from feature
+                  level 16 on, and unchanged for an existing one. Can be turned on while hosts use the volume, and never
+                  off. With `source` the default follows the snapshot, and a thin volume always inherits its checksums.
+                nullable: true
+                type: boolean
               encrypted:
                 description: |-
                   Encryption at rest with AES-256-XTS, under a key that the volume shares with its snapshots and their
@@ -286,6 +293,18 @@ spec:
                     - message: spec.replication.spreadLabel must be the key of a pool's label, for example rack
                       rule: self.matches('^([-.a-z0-9]+/)?[-_.a-zA-Z0-9]+$')
                 type: object
+              scrubInterval:
+                description: |-
+                  Time from the end of one scrub to the start of the next, for example 24h or 30d, or `never`. Only a
+                  volume with checksums is scrubbed. From 1m to 3650d. Absent: 7d. Can be changed at any time.
+                maxLength: 32
+                nullable: true
+                type: string
+                x-kubernetes-validations:
+                - message: >-
+                    spec.scrubInterval must be a positive number with w, d, h, m or s, for example
+                    7d, or never
+                  rule: self.matches('^(never|[1-9][0-9]*[wdhms]([0-9]+[wdhms])*)$')
               size:
                 description: |-
                   Size of the volume: a quantity such as 10Gi, 1.5Ti or 100M, or a number of bytes, rounded up to the
@@ -603,6 +622,84 @@ spec:
                   example 2/3.
                 nullable: true
                 type: string
+              integrity:
+                description: >-
+                  Findings of checksums and scrubs; absent without checksums. May lag by a few
+                  seconds.
+                nullable: true
+                properties:
+                  badBlocks:
+                    description: Blocks of all replicas that cannot be read now.
+                    format: int64
+                    type: integer
+                  conflictingBlocks:
+                    description: >-
+                      Blocks in which the last scrub found the replicas to differ, with nothing to
+                      tell which is right.
+                    format: int64
+                    type: integer
+                  foundBlocks:
+                    description: >-
+                      Blocks of all replicas that have failed their checksums since their pools were
+                      opened.
+                    format: int64
+                    type: integer
+                  lastScrubbed:
+                    description: End of the last complete scrub.
+                    nullable: true
+                    type: string
+                  lostBlocks:
+                    description: >-
+                      Blocks without a good copy. They read as media errors until they are
+                      overwritten.
+                    format: int64
+                    type: integer
+                  lostOffsets:
+                    description: Byte offsets of the first lost blocks, at most 16.
+                    items:
+                      format: int64
+                      type: integer
+                    type: array
+                  lostSnapshot:
+                    description: "Snapshot to which `lostOffsets` refers. Absent: the volume itself."
+                    nullable: true
+                    type: string
+                  message:
+                    description: Gravest finding and its remedy, if there is one.
+                    nullable: true
+                    type: string
+                  repairedBlocks:
+                    description: Blocks that the last scrub repaired.
+                    format: int64
+                    type: integer
+                  scrubPercent:
+                    description: Progress of the running scrub in percent.
+                    format: int32
+                    nullable: true
+                    type: integer
+                  scrubRequested:
+                    description: True from a request for a scrub until that scrub has ended.
+                    type: boolean
+                  state:
+                    description: |-
+                      `Verified`: every block has a trusted checksum. `Verifying`: some have none yet. `Repairing`: a
+                      replica has bad blocks. `Conflicting`: the replicas differ. `Damaged`: blocks are lost.
+                    type: string
+                  unverifiedBlocks:
+                    description: |-
+                      Blocks without a trusted checksum, after a crash or while checksums are being added. Absent until they
+                      are counted.
+                    format: int64
+                    nullable: true
+                    type: integer
+                required:
+                - badBlocks
+                - conflictingBlocks
+                - foundBlocks
+                - lostBlocks
+                - repairedBlocks
+                - state
+                type: object
               iqn:
                 description: "The name of its iSCSI target, with `transport: iscsi`."
                 nullable: true
@@ -856,6 +953,9 @@ spec:
         - fieldPath: .spec.size
           messageExpression: "'spec.size can never shrink, because that would cut off data: the volume has ' + self.status.size + ', and ' + string(self.spec.size) + ' is less; create a smaller Volume and copy into it'"
           rule: "!has(self.status) || !has(self.status.size) || self.spec.size == oldSelf.spec.size || !isQuantity(string(self.spec.size)) || quantity(string(self.spec.size)).add(1048576).isGreaterThan(quantity(self.status.size))"
+        - fieldPath: .spec.checksums
+          message: "spec.checksums cannot be turned off: create another Volume without them and copy into it"
+          rule: "!has(self.spec.checksums) || self.spec.checksums || !has(self.status) || !has(self.status.integrity) || (has(oldSelf.spec.checksums) && !oldSelf.spec.checksums)"
         - fieldPath: .spec.volumeId
           message: "spec.volumeId is immutable once the volume exists: leave it out, or create another Volume object to adopt another volume"
           rule: "!has(self.status) || !has(self.status.volumeId) || (has(self.status.conditions) && self.status.conditions.exists(c, c.type == 'Synced' && c.reason == 'NotAsCreated')) || !has(self.spec.volumeId) || self.spec.volumeId == self.status.volumeId || (has(oldSelf.spec.volumeId) && self.spec.volumeId == oldSelf.spec.volumeId)"

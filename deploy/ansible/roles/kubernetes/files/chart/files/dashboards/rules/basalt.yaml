@@ -137,8 +137,8 @@ groups:
     annotations:
       summary: 'A disk of pool {{ $labels.pool }} of node {{ $labels.node }} does not keep what was written'
       description: >-
-        A scrub found metadata that had changed and made it good. What happens to metadata happens to data, which has no checksums
-        here: see the daemon's log for the disk, and replace it.
+        A scrub found metadata that had changed and made it good. Data may have changed too, so scrub the pool's volumes.
+        See the daemon's log for the disk, and replace it.
   - alert: BasaltCacheLost
     expr: >-
       (max by (instance, pool) (basalt_cache_state{state="lost"}) == 1)
@@ -267,6 +267,45 @@ groups:
     annotations:
       summary: 'The target of volume {{ $labels.volume }} changed {{ $value }} times in 15 minutes'
       description: Hosts wait at each change. A daemon restarts, or a link comes and goes; `kubectl describe bv {{ $labels.volume }}` has the events.
+- name: basalt-integrity
+  rules:
+  # The second term is for a counter that is above 0 at its first scrape.
+  - alert: BasaltCorruptionFound
+    expr: >-
+      (increase(basalt_disk_checksum_errors_total[1h]) > 0
+      or (basalt_disk_checksum_errors_total > 0 unless last_over_time(basalt_disk_checksum_errors_total[1h] offset 1h)))
+      * on (instance) group_left (node) basalt_daemon_node_info
+    labels: {severity: warning}
+    annotations:
+      summary: 'Disk {{ $labels.disk }} of node {{ $labels.node }} has returned corrupt data'
+      description: No host got it. Scrub the volumes of its pool. See docs/operate/corruption.md#corruption-was-found.
+  - alert: BasaltDataLost
+    expr: max by (volume) (basalt_volume_blocks_lost) > 0
+    for: 1m
+    labels: {severity: critical}
+    annotations:
+      summary: 'Volume {{ $labels.volume }} or its snapshots have lost blocks'
+      description: Reads of them fail. Restore or overwrite them. See docs/operate/corruption.md#blocks-are-lost.
+  - alert: BasaltSnapshotDataLost
+    expr: max(basalt_orphaned_snapshot_blocks_lost) > 0
+    for: 1m
+    labels: {severity: critical}
+    annotations:
+      summary: Snapshots of deleted volumes have lost blocks
+      description: '`kubectl basalt status` names them. See docs/operate/corruption.md#blocks-are-lost.'
+  - alert: BasaltReplicasDiffer
+    expr: max by (volume) (basalt_volume_blocks_conflicting) > 0
+    labels: {severity: critical}
+    annotations:
+      summary: 'The replicas of volume {{ $labels.volume }} differ'
+      description: Hosts may read either copy. Check the data. See docs/operate/corruption.md#replicas-differ.
+  - alert: BasaltScrubOverdue
+    expr: max by (volume) (basalt_volume_scrub_overdue) == 1
+    for: 1h
+    labels: {severity: warning}
+    annotations:
+      summary: 'No scrub of volume {{ $labels.volume }} has ended for two intervals'
+      description: Corruption may go unnoticed. See docs/operate/corruption.md#a-scrub-is-overdue.
 - name: basalt-operator
   rules:
   - alert: BasaltOperatorNotLeading
