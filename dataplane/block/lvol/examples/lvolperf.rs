@@ -73,8 +73,18 @@ fn volume(reactor: &mut Reactor, handle: &Handle) -> Result<(Pool, Arc<dyn Block
     let id = VolumeId(Uuid::from_u128(2));
     let (generation, epoch, name) = (Generation(1), Epoch::default(), "volume".into());
     let (thin, hidden) = (false, false);
-    let volume =
-        NewVolume { id, generation, epoch, name, identity, size: WORKING_SET_BYTES, thin, hidden, key: None };
+    let volume = NewVolume {
+        checksums: false,
+        id,
+        generation,
+        epoch,
+        name,
+        identity,
+        size: WORKING_SET_BYTES,
+        thin,
+        hidden,
+        key: None,
+    };
     let own = handle.clone();
     let mut task = handle.spawn(async move {
         let pool = Pool::create(&own, new).await?;

@@ -238,6 +238,9 @@ impl Channel for VolumeChannel {
             Operation::Write { .. } if planted!("lvol-early-acknowledgement") => {
                 self.submit_acknowledged_early(request)
             }
+            Operation::Write { .. } | Operation::CompareAndWrite { .. } if self.volume.repairs.is_armed() => {
+                self.submit_slow(request)
+            }
             Operation::Read | Operation::Write { .. } | Operation::CompareAndWrite { .. } => {
                 self.submit_mapped(request)
             }

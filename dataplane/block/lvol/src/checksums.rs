@@ -7,6 +7,7 @@
 pub(crate) mod cache;
 pub(crate) mod channel;
 pub(crate) mod checker;
+pub(crate) mod repairs;
 
 use std::collections::BTreeSet;
 use std::ops::Range;

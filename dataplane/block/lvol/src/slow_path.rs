@@ -116,6 +116,9 @@ impl SlowPath {
             }
         }
         let blocks = request.lba.0..request.lba.0 + request.blocks.0;
+        if request.operation.modifies() && !matches!(request.operation, Operation::Write { .. }) {
+            self.disarm(&blocks);
+        }
         match request.operation {
             Operation::Flush => Completion { tag, result: self.flush().await, payload: request.payload },
             Operation::Unmap => {
@@ -173,7 +176,13 @@ impl SlowPath {
         Ok(())
     }
 
+    /// Ends the announced repairs of blocks that are about to change. True if this change is such a repair.
+    fn disarm(&self, blocks: &Range<u64>) -> bool {
+        self.volume.repairs.disarm(self.fence_count, self.bytes(blocks.start)..self.bytes(blocks.end))
+    }
+
     async fn write(&self, blocks: Range<u64>, payload: &mut SplitPayload, fua: bool) -> Result<(), IoError> {
+        let is_repair = self.disarm(&blocks);
         let mut at = blocks.start;
         while at < blocks.end {
             let begun = self.begin()?;
@@ -184,7 +193,7 @@ impl SlowPath {
                 }
                 Lookup::NeedsGrant { blocks } => {
                     drop(begun);
-                    self.write_granted(at..at + blocks, payload, fua).await?;
+                    self.write_granted(at..at + blocks, payload, fua, is_repair).await?;
                     at += blocks;
                 }
                 Lookup::NotCached { extent } => {

@@ -10,6 +10,7 @@ use basalt_bdev::{IoError, Lba};
 use basalt_reactor::sync::AtomicU64;
 
 use crate::checksums::Switch;
+use crate::checksums::repairs::Repairs;
 use crate::extent_cache::{CachedChunk, CachedExtent, ExtentCache};
 use crate::id::VolumeId;
 use crate::layout::{CHUNKS, ExtentAddress, UNIT_BYTES, VolumeRecord};
@@ -51,6 +52,7 @@ pub(crate) struct VolumeShared {
     pub(crate) thick: bool,
     pub(crate) is_snapshot: bool,
     pub(crate) checksums: Arc<Switch>,
+    pub(crate) repairs: Repairs,
     /// Counters of [`crate::Findings`].
     pub(crate) found: AtomicU64,
     pub(crate) adopted: AtomicU64,
@@ -84,6 +86,7 @@ impl VolumeShared {
             thick: record.flags.thick,
             is_snapshot: record.flags.snapshot,
             checksums: Arc::clone(checksums),
+            repairs: Repairs::default(),
             found: AtomicU64::new(0),
             adopted: AtomicU64::new(0),
             extent_shift: shift(pool.extent_bytes),

@@ -454,6 +454,7 @@ mod tests {
                 "0500000000000000 0200 00 01 02010000",
             ),
             (Call::Scrub(ScrubCall::Poison(5..256)), "0d", range_hex),
+            (Call::Scrub(ScrubCall::Repair(5..256)), "0f", range_hex),
             (
                 Call::Scrub(ScrubCall::Store(ScrubRecord::from_words([
                     [5, 256],

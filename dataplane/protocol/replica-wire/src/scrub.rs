@@ -33,6 +33,16 @@ pub enum ScrubCall {
     Poison(Range<u64>),
     /// Record to store durably.
     Store(ScrubRecord),
+    /// Bytes whose next write in this session is a repair, which may go into data that snapshots share.
+    Repair(Range<u64>),
+}
+
+impl ScrubCall {
+    /// True if the call must not land after its caller has released the range lock.
+    #[must_use]
+    pub fn needs_lock(&self) -> bool {
+        matches!(self, Self::Poison(_) | Self::Repair(_))
+    }
 }
 
 /// Findings of a step of a scrub, in pages.

@@ -30,11 +30,12 @@ pub fn judge(copies: &[PageCheck]) -> Verdict {
 }
 
 impl Verdict {
-    /// Returns the checksum that a copy is to adopt: its own, if it is unverified and has not lost.
+    /// Returns the checksum that a copy is to adopt: its own, if it is unverified and has won. A side of
+    /// a conflict that was adopted first would win the next verdict.
     #[must_use]
     pub fn adoption(self, copy: PageCheck) -> Option<u32> {
         let PageCheck::Unverified(content) = copy else { return None };
-        (self == Self::Winner(content) || self == Self::Conflict).then_some(content)
+        (self == Self::Winner(content)).then_some(content)
     }
 }
 
@@ -81,8 +82,8 @@ mod tests {
     }
 
     #[test]
-    fn a_loser_is_not_adopted() {
+    fn only_a_winner_is_adopted() {
         let adopted = [Winner(1), Winner(2), Conflict].map(|verdict| verdict.adoption(Unverified(1)));
-        assert_eq!(adopted, [Some(1), None, Some(1)]);
+        assert_eq!(adopted, [Some(1), None, None]);
     }
 }

@@ -1,6 +1,6 @@
 //! Scrub of a copy that no mirror serves: a plain volume, or a snapshot (docs/internals/repair.md).
 
-use std::cell::OnceCell;
+use std::cell::{Cell, OnceCell};
 use std::fmt;
 use std::ops::Range;
 use std::rc::Rc;
@@ -33,6 +33,8 @@ pub struct LocalScrub {
     volume: Arc<LogicalVolume>,
     verifier: Verifier,
     holders: Vec<Source>,
+    has_absent_peers: bool,
+    has_optional_holders: bool,
     deadline: Duration,
 }
 
@@ -41,6 +43,7 @@ struct Source {
     link: Rc<dyn Link>,
     /// Channel, opened for the first repair.
     channel: OnceCell<AsyncChannel>,
+    is_given_up: Cell<bool>,
 }
 
 impl LocalScrub {
@@ -62,11 +65,29 @@ impl LocalScrub {
                 pool: pool.clone(),
                 verifier: volume.verifier(handle),
                 volume,
-                holders: holders.into_iter().map(|link| Source { link, channel: OnceCell::new() }).collect(),
+                holders: holders
+                    .into_iter()
+                    .map(|link| Source { link, channel: OnceCell::new(), is_given_up: Cell::new(false) })
+                    .collect(),
+                has_absent_peers: false,
+                has_optional_holders: false,
                 deadline,
             }),
             _ => Err(CallError::NotReady),
         }
+    }
+
+    /// Sets whether there are in-sync copies besides the holders. Nothing is adopted then: a page that was
+    /// adopted without a comparison would later win against theirs.
+    #[must_use]
+    pub fn with_absent_peers(self, has_absent_peers: bool) -> Self {
+        Self { has_absent_peers, ..self }
+    }
+
+    /// Sets whether the pass goes on without a holder that fails a call.
+    #[must_use]
+    pub fn with_optional_holders(self, has_optional_holders: bool) -> Self {
+        Self { has_optional_holders, ..self }
     }
 
     /// Lists the next mapped ranges.
@@ -120,7 +141,8 @@ impl LocalScrub {
                 Err(error) => return Err(refusal(error)),
             }
         }
-        if adopted.iter().any(Option::is_some) {
+        let have_all_answered = !self.has_absent_peers && others.len() == self.holders.len();
+        if have_all_answered && adopted.iter().any(Option::is_some) {
             self.verifier.adopt(range.start, &adopted).await.map_err(refusal)?;
         }
         Ok(scrubbed)
@@ -133,14 +155,15 @@ impl LocalScrub {
         pages: usize,
     ) -> Result<Vec<(&Source, Vec<PageCheck>)>, CallError> {
         let call = Call::Scrub(ScrubCall::Verify(range.clone()));
-        let answers =
-            join_all(self.holders.iter().map(|holder| self.with_timeout(holder.link.call(call.clone()))));
+        let asked: Vec<_> = self.holders.iter().filter(|holder| !holder.is_given_up.get()).collect();
+        let answers = join_all(asked.iter().map(|holder| self.with_timeout(holder.link.call(call.clone()))));
         let mut all = Vec::new();
-        for (holder, answer) in self.holders.iter().zip(answers.await) {
+        for (holder, answer) in asked.iter().copied().zip(answers.await) {
             match answer {
                 Ok(Reply::Checks(checks)) if checks.len() == pages => all.push((holder, checks)),
                 Ok(_) => return Err(wrong_reply()),
                 Err(CallError::Failed(_)) => {}
+                Err(_) if self.has_optional_holders => holder.is_given_up.set(true),
                 Err(error) => return Err(error),
             }
         }

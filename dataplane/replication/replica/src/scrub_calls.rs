@@ -26,6 +26,7 @@ pub(crate) fn answer(
                 verifier.adopt(offset, &checksums).await.map(|_| Reply::Done)
             }
             ScrubCall::Poison(range) => verifier.poison(range).await.map(|()| Reply::Done),
+            ScrubCall::Repair(range) => verifier.announce_repair(range).await.map(|()| Reply::Done),
             ScrubCall::Store(record) => {
                 return pool.store_scrub(id, record).await.map(|()| Reply::Done).map_err(failure);
             }

@@ -103,12 +103,19 @@ impl Checker {
             return self.read(bytes, &mut request.payload).await;
         }
         let mut claim = self.claim(units_of(&bytes), true).await?;
+        for unit in units_of(&bytes) {
+            if claim.get(unit).is_bad() {
+                self.examine(&mut claim, unit..unit + 1, 0).await.ok();
+            }
+        }
+        // A unit that reads well again loses its flag first, or a crash during the write would condemn it.
+        self.store_changes(&mut claim).await?;
         let result = self.modify(&mut claim, bytes, request).await;
         result.and(self.release(claim).await)
     }
 
-    /// Reads and checks units, and puts poison in place of corrupt ones. Those in the bits of `holes` are left
-    /// unchecked.
+    /// Reads and checks units, and puts poison in place of corrupt ones. Those in the bits of `holes` are
+    /// left unchecked.
     pub(crate) async fn salvage(
         &self,
         units: Range<u64>,
@@ -119,6 +126,24 @@ impl Checker {
         // The data is right even if the table cannot be written.
         self.release(claim).await.ok();
         found
+    }
+
+    /// Salvages the units of a chunk in the bits of `needed` one by one. The others are zeroes.
+    pub(crate) async fn salvage_each(
+        &self,
+        units: Range<u64>,
+        needed: u16,
+    ) -> Result<(Buffer, Vec<PageCheck>), IoError> {
+        let count = length(units.end - units.start);
+        let mut data = self.handle.buffers().take_or_allocate(count * PAGE_BYTES);
+        let mut checks = vec![PageCheck::Verified(zeroes_crc()); count];
+        data.fill(0);
+        for (nth, unit) in units.enumerate().filter(|(nth, _)| needed & 1 << *nth != 0) {
+            let (content, found) = self.salvage(unit..unit + 1, 0).await?;
+            data[nth * PAGE_BYTES..][..PAGE_BYTES].copy_from_slice(&content);
+            checks[nth] = found[0];
+        }
+        Ok((data, checks))
     }
 
     /// Checks units. One that the disk cannot read is bad.
@@ -159,12 +184,12 @@ impl Checker {
         self.release(claim).await.map(|()| adopted)
     }
 
-    /// Drops the checksums of the units in the bits of `mask`, which are copies of unverified data.
-    pub(crate) async fn forget(&self, first: u64, mask: u16) -> Result<(), IoError> {
-        let Some(last) = mask.checked_ilog2() else { return Ok(()) };
-        let mut claim = self.claim(first..first + u64::from(last) + 1, true).await?;
-        for nth in (0..=last).filter(|nth| mask & 1 << nth != 0) {
-            claim.set(first + u64::from(nth), Entry::UNKNOWN);
+    /// Sets the entries of copied units, which are given by ascending index from `first`.
+    pub(crate) async fn set_entries(&self, first: u64, entries: &[(u64, Entry)]) -> Result<(), IoError> {
+        let Some((last, _)) = entries.last() else { return Ok(()) };
+        let mut claim = self.claim(first..first + last + 1, true).await?;
+        for (nth, entry) in entries {
+            claim.set(first + nth, *entry);
         }
         self.release(claim).await
     }
@@ -321,26 +346,33 @@ impl Checker {
         Ok(Claim { locks, to_store: Vec::new(), has_new_suspects: false })
     }
 
-    /// Stores the changes of bad units, and unlocks. After a failure those that were bad stay flagged, so
-    /// that the next write tries again.
-    async fn release(&self, claim: Claim) -> Result<(), IoError> {
+    /// Stores the changes of bad units. After a failure they stay flagged, so that the next write tries
+    /// again.
+    async fn store_changes(&self, claim: &mut Claim) -> Result<(), IoError> {
         let mut result = Ok(());
-        for lock in claim.locks {
-            let page = lock.units.start / PAGE_UNITS;
-            let changed: Vec<_> =
-                claim.to_store.iter().copied().filter(|unit| lock.units.contains(unit)).collect();
-            if !changed.is_empty()
-                && let Err(error) = self.call(TableRequest::Store { page }).await
-            {
-                changed.iter().for_each(|unit| lock.set(*unit, lock.page.entry(*unit).with_bad(true)));
+        for units in
+            mem::take(&mut claim.to_store).chunk_by(|one, next| one / PAGE_UNITS == next / PAGE_UNITS)
+        {
+            let page = units[0] / PAGE_UNITS;
+            if let Err(error) = self.call(TableRequest::Store { page }).await {
+                units
+                    .iter()
+                    .for_each(|unit| claim.lock_of(*unit).set(*unit, claim.get(*unit).with_bad(true)));
                 result = Err(error);
             }
-            if claim.has_new_suspects || lock.is_writing || !changed.is_empty() {
-                drop(lock);
-                self.checksums().note_suspects(page);
-            }
+            self.checksums().note_suspects(page);
         }
         result
+    }
+
+    async fn release(&self, mut claim: Claim) -> Result<(), IoError> {
+        let stored = self.store_changes(&mut claim).await;
+        for lock in claim.locks.into_iter().filter(|lock| claim.has_new_suspects || lock.is_writing) {
+            let page = lock.units.start / PAGE_UNITS;
+            drop(lock);
+            self.checksums().note_suspects(page);
+        }
+        stored
     }
 
     async fn pin(&self, page: u64, write: bool) -> Result<Pinned, IoError> {

@@ -61,8 +61,8 @@ impl Pool {
         Ok(guard)
     }
 
-    /// Replaces a damaged table, and completes one whose growth was interrupted. Data that it did not cover is
-    /// unverified. A failure leaves the pool read-only, or such checksums only in memory.
+    /// Replaces a damaged table, and completes one whose growth was interrupted. Data that it did not cover
+    /// is unverified. A failure leaves the pool read-only, or such checksums only in memory.
     pub(super) async fn complete_table(&self) {
         if matches!(self.inner.state.borrow().volumes.get(&table_id()), Some(Volume::Damaged { .. })) {
             drop(self.delete_volume(table_id(), Generation(0)).await);
@@ -115,7 +115,8 @@ impl Inner {
             .map_or(0, |salt| u64::from_le_bytes(*salt))
     }
 
-    /// Allocates what the table lacks, on the disk that it covers unless that is full. True if it has changed.
+    /// Allocates what the table lacks, on the disk that it covers unless that is full. True if it has
+    /// changed.
     fn extend_table(&self) -> Result<bool, VolumeError> {
         self.check_writable()?;
         let (mut state, extent_bytes) = (self.state.borrow_mut(), self.shared.extent_bytes);

@@ -5,6 +5,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use basalt_clock::mark;
+use basalt_dma::Buffer;
+use basalt_replica_wire::PageCheck;
 use futures::{StreamExt, stream};
 
 use super::volumes::NewVolume;
@@ -15,6 +17,7 @@ use crate::error::VolumeError;
 use crate::extent_allocator::ExtentRun;
 use crate::id::VolumeId;
 use crate::layout::PAGE_BYTES;
+use crate::layout::checksums::Entry;
 use crate::slow_path::Verifier;
 use crate::volume::LogicalVolume;
 
@@ -96,18 +99,20 @@ impl Inner {
             self.locate(&target).expect("only disks that are present have free extents");
         let from = extent * bytes;
         let count = bytes.min(source.data.bytes() - from);
-        let content = match &source.verifier {
+        let (content, checks) = match &source.verifier {
             Some(verifier) => {
-                verifier.salvage(from..from + count).await.map_err(source.data.fault("read"))?.to_vec()
+                verifier.salvage_with_checks(from..from + count).await.map_err(source.data.fault("read"))?
             }
-            None => source.data.read(from, count).await?,
+            None => (Buffer::copy_of(&source.data.read(from, count).await?), Vec::new()),
         };
         disk.write(offset, &content).await?;
         if self.records_checksums(source.copy) {
             let first = self.units_of(&target).start;
-            let content =
-                |unit| content.chunks(PAGE_BYTES).nth(length(unit - first)).unwrap_or(&[0; PAGE_BYTES]);
-            self.set_entries(&[target], |unit| self.shared.checksums.entry_of(content(unit))).await?;
+            let entry = |nth| match (content.chunks(PAGE_BYTES).nth(nth), checks.get(nth)) {
+                (Some(_), None | Some(PageCheck::Unverified(_))) => Entry::UNKNOWN,
+                (page, _) => self.shared.checksums.entry_of(page.unwrap_or(&[0; PAGE_BYTES])),
+            };
+            self.set_entries(&[target], |unit| entry(length(unit - first))).await?;
         }
         Ok(())
     }

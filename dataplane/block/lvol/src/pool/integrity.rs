@@ -72,6 +72,7 @@ impl Pool {
         // All writes are recorded from here on. Older data may lie under the entries of a former owner.
         let mut extent = 0;
         while let Some((next, runs)) = inner.next_unchecked(family, extent) {
+            inner.check_writable()?;
             inner.set_entries(&runs, |_| Entry::UNKNOWN).await?;
             extent = next;
         }
@@ -131,7 +132,7 @@ impl State {
         volumes.filter(move |data| data.record.family == family && !data.checksums.checks())
     }
 
-    /// Those among them whose writes are recorded.
+    /// Unchecked volumes whose writes are recorded.
     fn recording(&mut self, family: VolumeId) -> impl Iterator<Item = &mut VolumeData> {
         self.unchecked(family).filter(|data| data.checksums.records())
     }

@@ -14,7 +14,9 @@ impl Pool {
     /// # Errors
     /// The pool is still read-only, perhaps for another reason.
     pub async fn resume(&self) -> Result<(), ReadOnlyReason> {
-        self.inner.resume().await
+        self.inner.resume().await?;
+        self.complete_table().await;
+        Ok(())
     }
 
     /// Prepares for the process to exit, which a power-off may follow: makes everything durable, and from

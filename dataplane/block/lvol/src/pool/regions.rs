@@ -38,7 +38,7 @@ pub(super) const REGION_DEPTH: usize = 16;
 #[derive(Default)]
 pub(super) struct Regions {
     all: RefCell<BTreeMap<u64, Rc<Region>>>,
-    /// Those that are not closed, or whose pages may be dirty.
+    /// Regions that are not closed, or whose pages may be dirty.
     watched: RefCell<BTreeSet<u64>>,
     is_polling: Cell<bool>,
     /// Hand of the clock algorithm.

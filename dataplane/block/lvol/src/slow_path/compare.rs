@@ -88,10 +88,10 @@ impl SlowPath {
         let start = granted.chunk as u64 * self.volume.chunk_blocks();
         let channel = self.disk(granted.address.disk())?;
         if granted.fill != Fill::Keep {
-            let (lba, (buffer, unverified)) =
-                (self.volume.lba_of(granted.address, start), self.fill_of(granted).await?);
+            let (lba, (buffer, entries)) =
+                (self.volume.lba_of(granted.address, start), self.fill_of(granted, 0..0).await?);
             channel.write(lba, BlockCount(self.volume.chunk_blocks()), buffer, false).await?;
-            return self.checker.forget(self.first_unit(granted.address, granted.chunk), unverified).await;
+            return self.checker.set_entries(self.first_unit(granted.address, granted.chunk), &entries).await;
         }
         let unit = self.volume.unit_blocks();
         for hole in (0..u64::from(u16::BITS)).filter(|hole| granted.holes & 1 << hole != 0) {

@@ -12,6 +12,7 @@ use basalt_dma::Buffer;
 use basalt_replica_wire::PageCheck;
 
 use super::SlowPath;
+use crate::layout::checksums::Entry;
 use crate::layout::{ExtentAddress, PAGE_BYTES, UNIT_BYTES};
 use crate::metadata_client::{Fill, GrantedChunk, MetadataRequest, MetadataResponse, WriteGrant};
 use crate::split_payload::SplitPayload;
@@ -23,13 +24,14 @@ impl SlowPath {
         blocks: Range<u64>,
         payload: &mut SplitPayload,
         fua: bool,
+        is_repair: bool,
     ) -> Result<(), IoError> {
         let grant = self.grant(&blocks, false).await?;
         if planted!("lvol-mapping-before-data") {
             self.end_grant(grant.id, Ok(()), fua).await?;
             return self.write_chunks(&grant.chunks, blocks, payload, fua).await;
         }
-        if self.repair_shared(&grant.chunks, &blocks, payload).await {
+        if is_repair && self.repair_shared(&grant.chunks, &blocks, payload).await {
             return self
                 .call(MetadataRequest::EndWrite { grant: grant.id, ok: false, durable: false })
                 .await
@@ -39,8 +41,8 @@ impl SlowPath {
         self.end_grant(grant.id, result, fua).await
     }
 
-    /// Repairs bad units in place, for all that share them, if the write has the content that they should have.
-    /// True if that was all of the write, whose payload is used then.
+    /// Repairs bad units in place, for all that share them, if the write has the content that they should
+    /// have. True if that was all of the write, whose payload is used then.
     async fn repair_shared(
         &self,
         chunks: &[GrantedChunk],
@@ -48,11 +50,6 @@ impl SlowPath {
         payload: &mut SplitPayload,
     ) -> bool {
         let unit = self.volume.unit_blocks();
-        let may_repair = self.volume.checksums.checks()
-            && chunks.iter().any(|granted| matches!(granted.fill, Fill::CopyFrom(_)));
-        if !may_repair || !(blocks.start | blocks.end).is_multiple_of(unit) {
-            return false;
-        }
         let (data, mut is_done) = (payload.take(self.bytes(blocks.end - blocks.start)), true);
         let units = chunks.iter().flat_map(|granted| {
             let part = self.part_of(granted, blocks);
@@ -195,9 +192,9 @@ impl SlowPath {
         fua: bool,
     ) -> Result<(), IoError> {
         let all = self.with_fill(granted, part);
-        let (mut buffer, unverified) = match granted.fill {
-            Fill::CopyFrom(_) => self.fill_of(granted).await?,
-            Fill::Keep | Fill::Zeroes => (self.zeroes(all.end - all.start)?, 0),
+        let (mut buffer, entries) = match granted.fill {
+            Fill::CopyFrom(_) => self.fill_of(granted, part.start - all.start..part.end - all.start).await?,
+            Fill::Keep | Fill::Zeroes => (self.zeroes(all.end - all.start)?, Vec::new()),
         };
         let written = payload.take(self.bytes(part.end - part.start));
         let from = usize::try_from(self.bytes(part.start - all.start)).unwrap_or(usize::MAX);
@@ -206,30 +203,35 @@ impl SlowPath {
         let lba = self.volume.lba_of(granted.address, self.volume.within_extent(all.start));
         let channel = self.disk(granted.address.disk())?;
         channel.write(lba, BlockCount(all.end - all.start), buffer, fua).await?;
-        let kept = [0..part.start - all.start, part.end - all.start..all.end - all.start];
-        let kept = kept.into_iter().fold(0, |bits, blocks| bits | self.volume.units_of(blocks));
-        self.checker.forget(self.first_unit(granted.address, granted.chunk), unverified & kept).await
+        self.checker.set_entries(self.first_unit(granted.address, granted.chunk), &entries).await
     }
 
     /// Fill of a whole chunk: zeroes, or a copy with zeroes in its holes and poison for its corrupt units.
-    /// Also returns the bits of the units that are unverified.
-    pub(super) async fn fill_of(&self, granted: &GrantedChunk) -> Result<(Buffer, u16), IoError> {
+    /// `written` are the blocks within the chunk that the caller replaces. Also returns, by index, the
+    /// entries that unverified and corrupt units must get after the write.
+    pub(super) async fn fill_of(
+        &self,
+        granted: &GrantedChunk,
+        written: Range<u64>,
+    ) -> Result<(Buffer, Vec<(u64, Entry)>), IoError> {
         let blocks = self.volume.chunk_blocks();
-        let Fill::CopyFrom(source) = granted.fill else { return Ok((self.zeroes(blocks)?, 0)) };
+        let Fill::CopyFrom(source) = granted.fill else { return Ok((self.zeroes(blocks)?, Vec::new())) };
         mark!("lvol-piece-copied");
+        let kept = (self.volume.units_of(0..written.start) | self.volume.units_of(written.end..blocks))
+            & !granted.holes;
         let (mut buffer, checks) = if self.volume.checksums.records() {
             let first = self.first_unit(source, granted.chunk);
             let unchecked = if planted!("lvol-copy-blesses-rot") { u16::MAX } else { granted.holes };
-            self.checker.salvage(first..first + blocks / self.volume.unit_blocks(), unchecked).await?
+            let units = first..first + blocks / self.volume.unit_blocks();
+            match self.checker.salvage(units.clone(), unchecked).await {
+                Err(IoError::Medium) => Box::pin(self.checker.salvage_each(units, kept)).await?,
+                found => found?,
+            }
         } else {
             let lba = self.volume.lba_of(source, granted.chunk as u64 * blocks);
             let buffer = self.buffer(blocks)?;
             (self.disk(source.disk())?.read(lba, BlockCount(blocks), buffer).await?, Vec::new())
         };
-        let unverified = checks
-            .iter()
-            .rev()
-            .fold(0, |bits, check| bits << 1 | u16::from(matches!(check, PageCheck::Unverified(_))));
         let unit = usize::try_from(UNIT_BYTES).unwrap_or(usize::MAX);
         for (index, part) in buffer.chunks_mut(unit).enumerate() {
             if granted.holes & 1 << index != 0 {
@@ -237,6 +239,15 @@ impl SlowPath {
                 part.fill(0);
             }
         }
-        Ok((buffer, unverified & !granted.holes))
+        let wholly_kept = kept & !self.volume.units_of(written);
+        let entries = (0..).zip(checks).filter_map(|(nth, check): (u64, _)| match check {
+            PageCheck::Unverified(_) if kept & 1 << nth != 0 => Some((nth, Entry::UNKNOWN)),
+            // The checksum still tells which copy on another replica is the right one.
+            PageCheck::Bad(Some(crc)) if wholly_kept & 1 << nth != 0 => {
+                Some((nth, Entry::trusted(crc).with_bad(true)))
+            }
+            _ => None,
+        });
+        Ok((buffer, entries.collect()))
     }
 }

@@ -15,6 +15,7 @@ impl SlowPath {
         let (Some(first), Some(last)) = (batch.first(), batch.last()) else { return false };
         let end = next.lba.0 + next.blocks.0;
         matches!(next.operation, Operation::Write { .. })
+            && !self.volume.repairs.is_armed()
             && (next.operation, next.lba.0) == (last.operation, last.lba.0 + last.blocks.0)
             && self.bytes(end - first.lba.0) <= MERGED_BYTES_MAX
             && self.volume.extent_of(first.lba.0) == self.volume.extent_of(end - 1)

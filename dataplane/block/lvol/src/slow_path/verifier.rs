@@ -75,6 +75,14 @@ impl Verifier {
         .await
     }
 
+    /// Verifies pages, and announces that their next write under this fence has the content that they should
+    /// have now. That write repairs bad ones in place, for snapshots too. No other write may come before it.
+    /// Nothing is announced if this fails or is dropped.
+    pub async fn announce_repair(&self, range: Range<u64>) -> Result<(), IoError> {
+        self.verify(range.clone()).await?;
+        self.0.volume.repairs.arm(self.0.fence_count, range)
+    }
+
     /// Writes poison, which reads as a media error until it is overwritten.
     pub async fn poison(&self, range: Range<u64>) -> Result<(), IoError> {
         let (mut poison, slow) = (Buffer::zeroed(self.pages(&range)? * PAGE_BYTES), Rc::clone(&self.0));
@@ -111,10 +119,19 @@ impl Verifier {
 
     /// Reads pages, with poison in place of corrupt ones. It stays poison when it is written to this pool.
     pub async fn salvage(&self, range: Range<u64>) -> Result<Buffer, IoError> {
-        let data = Buffer::zeroed(self.pages(&range)? * PAGE_BYTES);
-        self.fold(range, data, async |checker, data, pages, units| {
-            data[pages.start * PAGE_BYTES..pages.end * PAGE_BYTES]
-                .copy_from_slice(&checker.salvage(units, 0).await?.0);
+        Ok(self.salvage_with_checks(range).await?.0)
+    }
+
+    pub(crate) async fn salvage_with_checks(
+        &self,
+        range: Range<u64>,
+    ) -> Result<(Buffer, Vec<PageCheck>), IoError> {
+        let pages = self.pages(&range)?;
+        let zeroes = (Buffer::zeroed(pages * PAGE_BYTES), vec![PageCheck::Verified(zeroes_crc()); pages]);
+        self.fold(range, zeroes, async |checker, (data, checks), pages, units| {
+            let found = checker.salvage(units, 0).await?;
+            data[pages.start * PAGE_BYTES..pages.end * PAGE_BYTES].copy_from_slice(&found.0);
+            checks[pages].copy_from_slice(&found.1);
             Ok(())
         })
         .await

@@ -25,7 +25,7 @@ use crate::replication::ReplicaSpec;
 const RETRY_MIN: Duration = Duration::from_millis(500);
 /// Consecutive failures at which a warning is logged.
 const FAILURES_TO_WARN: u32 = 10;
-/// Most polls between two attempts to repair lost blocks.
+/// Most polls between two attempts to repair lost or conflicting blocks.
 const LOST_POLLS_MAX: u32 = 8;
 
 /// Runs until it is aborted.
@@ -51,7 +51,6 @@ pub(super) async fn run(copy: Rc<LocalCopy>, mirror: Option<Scrubber>) {
     };
     loop {
         let Err(error) = scrubs.advance().await else {
-            scrubs.failures = 0;
             continue;
         };
         scrubs.failures = scrubs.failures.saturating_add(1);
@@ -73,7 +72,7 @@ struct Scrubs<'a> {
     /// Pass over the suspects that has begun.
     settling: Option<Pass>,
     settle_at: Instant,
-    /// Polls between two such passes; more than one while blocks stay lost.
+    /// Polls between two such passes; more than one while blocks stay lost or in conflict.
     settle_polls: u32,
     /// Consecutive failures.
     failures: u32,
@@ -109,9 +108,13 @@ impl Scrubs<'_> {
         };
         let (rung, timer) = (pin!(copy.scrub_doorbell.wait()), pin!(handle.sleep_until(wake_at)));
         match select(slot, select(rung, timer)).await {
-            Either::Left((slot, _)) => self.scrub(&slot).await,
-            Either::Right(_) => Ok(()),
+            Either::Left((slot, _)) => self.scrub(&slot).await?,
+            // A scrub that waits for its slot keeps its failures, or it would never give up on a holder.
+            Either::Right(_) if rank.is_some() => return Ok(()),
+            Either::Right(_) => {}
         }
+        self.failures = 0;
+        Ok(())
     }
 
     async fn settle(&mut self, mut pass: Pass) -> Result<(), CallError> {
@@ -128,16 +131,18 @@ impl Scrubs<'_> {
         if self.mirror.is_some() || !has_peers {
             let walked = self.source()?.walk(Blocks::Suspect, &mut pass, &slot).await;
             self.settling = Some(pass);
+            self.record.last.conflicts = self.record.last.conflicts.max(pass.total.conflicts);
             if !walked? {
                 return Ok(());
             }
         }
-        if pass.total.lost == 0 {
+        let is_settled = pass.total.lost + pass.total.conflicts == 0;
+        if is_settled {
             self.settle_polls = 1;
         }
         (self.settling, self.settle_at) =
             (None, handle.now() + copy.shared.settings.poll * self.settle_polls);
-        if pass.total.lost > 0 {
+        if !is_settled {
             self.settle_polls = (self.settle_polls * 2).min(LOST_POLLS_MAX);
         }
         Ok(())

@@ -20,7 +20,7 @@ const STEP_MAX: Duration = Duration::from_secs(30);
 const BUSY_FACTOR: u32 = 8;
 /// Longest step that counts for a pause.
 const PAUSE_BASE_MAX: Duration = Duration::from_millis(100);
-/// Failed attempts after which a pass goes on without the holders that cannot be reached.
+/// Failed attempts after which a pass goes on without the holders that do not answer.
 const ATTEMPTS_WITH_ALL: u32 = 3;
 
 /// Blocks that a pass visits.
@@ -61,7 +61,7 @@ impl<'a> Source<'a> {
     ) -> Result<Self, CallError> {
         let steps = match mirror {
             Some(mirror) => Steps::Mirror(mirror),
-            None => local_steps(copy, Vec::new())?,
+            None => local_steps(copy, Vec::new(), failures)?,
         };
         let mut undialled = Vec::new();
         if let Some(spec) = ReplicaSpec::of(&copy.spec.borrow()).filter(|spec| spec.source().is_some()) {
@@ -169,7 +169,7 @@ impl<'a> Source<'a> {
                 None => return Err(timed_out()),
             }
         }
-        self.steps = local_steps(self.copy, self.links.clone())?;
+        self.steps = local_steps(self.copy, self.links.clone(), self.failures)?;
         Ok(())
     }
 }
@@ -188,10 +188,19 @@ pub(super) async fn in_time<T>(
     copy.shared.node.handle.timeout(STEP_MAX, step).await.ok_or_else(timed_out)?
 }
 
-fn local_steps(copy: &LocalCopy, holders: Vec<Rc<dyn Link>>) -> Result<Steps<'static>, CallError> {
+fn local_steps(
+    copy: &LocalCopy,
+    holders: Vec<Rc<dyn Link>>,
+    failures: u32,
+) -> Result<Steps<'static>, CallError> {
+    let peers = ReplicaSpec::of(&copy.spec.borrow())
+        .map_or(0, |spec| spec.in_sync().filter(|peer| peer.id != spec.local.id).count());
+    let has_absent_peers = holders.len() < peers;
     let local =
         LocalScrub::new(&copy.shared.node.handle, &copy.pool, copy.id, holders, copy.shared.deadline)?;
-    Ok(Steps::Local(Box::new(local)))
+    Ok(Steps::Local(Box::new(
+        local.with_absent_peers(has_absent_peers).with_optional_holders(failures >= ATTEMPTS_WITH_ALL),
+    )))
 }
 
 fn timed_out() -> CallError {

@@ -178,3 +178,18 @@ fn scrubs_repair_a_replica_and_a_snapshot_from_another_node() {
     }
     assert_eq!(cluster.stored(1, 2), Some(1));
 }
+
+#[test]
+fn a_conflict_is_reported_without_a_scrub_and_stays_unverified() {
+    let mut cluster = Cluster::new().serve(2);
+    cluster.write(0, 1).unwrap();
+    let (handle, node, agent) = (cluster.handle(1), Rc::clone(&cluster.nodes[1]), cluster.agent(1));
+    cluster.run(1, async move { rot_block(&handle, &node, &agent, 1, 0).await });
+    cluster.volumes[0].policy.checksums = true;
+    cluster.send();
+    for node in 0..2 {
+        let seen = |cluster: &Cluster| cluster.report(node, 1).unwrap().integrity.unwrap_or_default();
+        cluster.until(|cluster| seen(cluster).conflicts == 1);
+        assert!(seen(&cluster).unverified > Some(0) && seen(&cluster).scrubbed_at.is_none());
+    }
+}

@@ -10,6 +10,7 @@ const VERIFY: u8 = 11;
 const ADOPT: u8 = 12;
 const POISON: u8 = 13;
 const STORE_SCRUB: u8 = 14;
+const REPAIR: u8 = 15;
 const VERIFIED: u8 = 0;
 const UNVERIFIED: u8 = 1;
 const BAD: u8 = 2;
@@ -30,6 +31,7 @@ impl Writer {
                     .fold(head, |writer, checksum| writer.optional(checksum.map(u32::to_le_bytes)))
             }
             ScrubCall::Poison(range) => begin(POISON).words(&[range.start, range.end]),
+            ScrubCall::Repair(range) => begin(REPAIR).words(&[range.start, range.end]),
             ScrubCall::Store(record) => begin(STORE_SCRUB).words(record.to_words().as_flattened()),
         }
     }
@@ -53,6 +55,7 @@ impl Reader<'_> {
                 checksums: self.list(PAGES_MAX, |reader| reader.optional(Self::checksum), |_, _| true)?,
             },
             POISON => ScrubCall::Poison(self.range()?),
+            REPAIR => ScrubCall::Repair(self.range()?),
             STORE_SCRUB => {
                 let mut words = [[0; 2]; 5];
                 for word in words.as_flattened_mut() {

@@ -1,8 +1,8 @@
 //! Relay: makes the calls about checksums for the jobs of all reactors.
 //!
 //! A session has one such call in flight, so they never use up the calls of its link. A late call fails its
-//! job and leaves the session alone, since it changes no data. Poison is the exception: it must not land
-//! after its job has released the range lock, so it has the deadline of a write.
+//! job and leaves the session alone, since it changes no data. Poison and the announcement of a repair must
+//! not land after their job has released the range lock, so they have the deadline of a write.
 
 use std::mem;
 use std::rc::Rc;
@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::fence;
 
-use basalt_replica_wire::{Call, CallError, Reply, ScrubCall};
+use basalt_replica_wire::{Call, CallError, Reply};
 
 use super::session::OpenSession;
 use super::{Coordinator, unless};
@@ -51,7 +51,7 @@ impl Coordinator {
             return give_up();
         }
         began.set(Some(self.handle.now()));
-        let answer = if let Call::Scrub(ScrubCall::Poison(_)) = relayed.call {
+        let answer = if matches!(&relayed.call, Call::Scrub(call) if call.needs_lock()) {
             self.call(session, relayed.call.clone(), || true).await
         } else {
             let mut call = session.try_call(relayed.call.clone());

@@ -8,7 +8,7 @@
 use basalt_bdev::{IoError, Operation};
 use basalt_clock::{mark, planted};
 use basalt_dma::{Lent, Payload};
-use basalt_replica_wire::{CallError, PageCheck, Scrubbed, Verdict, judge};
+use basalt_replica_wire::{Call, CallError, PageCheck, ScrubCall, Scrubbed, Verdict, judge};
 
 use super::scrub::Checks;
 use super::{Job, POOL_FULL, bytes};
@@ -140,9 +140,15 @@ impl Job {
                 Some(_) => {}
             }
         }
-        // A write of bad pages alone repairs them in place, for snapshots too. An unmap would not.
+        // An announced write repairs bad pages in place, for snapshots too. An unmap would not.
         for run in merged(bad) {
             self.mark(run).await?;
+            // A replica that may have missed a write may share an older version with its snapshots.
+            if content.is_in_sync && !self.needs_resync(run) {
+                // The write follows whatever the answer is, so that no page stays armed.
+                let call = Call::Scrub(ScrubCall::Repair(run.whole_pages()));
+                self.call(1 << content.index, &call).await.map_err(|_| IoError::Fenced)?;
+            }
             let outcome =
                 self.send(1 << content.index, Operation::Write { fua: true }, run, Some(&part(run))).await;
             if !self.fail_replicas(outcome.refused, POOL_FULL) {

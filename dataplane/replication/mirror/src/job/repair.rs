@@ -15,6 +15,9 @@ use crate::span::{PAGE_BYTES, SEGMENT_BYTES_MAX, Span, merged};
 /// Granularity at which copied zeroes become holes: the copy-on-write unit of a pool with the default extent
 /// size.
 const HOLE_BYTES: u64 = 64 << 10;
+/// Failure reason for a replica that may keep a refused write.
+const NOT_ROLLED_BACK: &str =
+    "a write that an in-sync replica rejected could not be rolled back on this replica";
 
 /// Roles of the replicas in a repair.
 #[derive(Clone, Copy)]
@@ -122,19 +125,33 @@ impl Job {
             return Ok(());
         }
         for chunk in span.chunks(SEGMENT_BYTES_MAX).filter(|_| !planted!("mirror-refused-write-stays")) {
-            if self
-                .equalize(chunk, Repair { preferred: refused, suspect: ReplicaMask::MAX, unreadable: 0 })
-                .await
-                .is_err()
-            {
-                self.fail_replicas(
-                    ReplicaMask::MAX,
-                    "a write that an in-sync replica rejected could not be rolled back on this replica",
-                );
+            if self.roll_back_segment(chunk, refused).await.is_err() {
+                self.fail_replicas(ReplicaMask::MAX, NOT_ROLLED_BACK);
                 break;
             }
         }
         Err(error)
+    }
+
+    /// Rolls a segment back. With checksums, a block that no in-sync replica can read is equal on them.
+    async fn roll_back_segment(&self, span: Span, refused: ReplicaMask) -> Result<(), IoError> {
+        let repair = Repair { preferred: refused, suspect: ReplicaMask::MAX, unreadable: 0 };
+        let result = self.equalize(span, repair).await.map(drop);
+        let has_peers = self.queue.replica_set().readable().count_ones() > 1;
+        if result != Err(IoError::Medium) || !self.shared().integrity.is_enabled() || !has_peers {
+            return result;
+        }
+        // Block by block, since single sectors of a lost page may be readable.
+        for block in span.chunks(self.shared().block_size.bytes().into()) {
+            match self.equalize_from_one(block, repair).await {
+                // The others have not refused the write, so they may hold its data.
+                Err(IoError::Medium) => {
+                    self.fail_replicas(!self.queue.replica_set().in_sync, NOT_ROLLED_BACK);
+                }
+                result => drop(result?),
+            }
+        }
+        Ok(())
     }
 
     /// Makes a locked span equal on all replicas, and returns its content. Fails with [`IoError::Medium`] if

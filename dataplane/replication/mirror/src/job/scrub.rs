@@ -114,7 +114,14 @@ impl Job {
         self.shared().integrity.state().calls.extend(calls.iter().map(|(_, call)| Arc::clone(call)));
         self.shared().wake_tasks.notify();
         let is_answered = |_| calls.iter().all(|(_, call)| call.answer.get().is_some());
-        self.wait(is_answered).await.map_err(|_| CallError::NoSession)?;
+        let answered = match call {
+            // Not even an overdue request may give up, and release its lock.
+            Call::Scrub(call) if call.needs_lock() => {
+                self.wait_for(|set| is_answered(set).then_some(Ok(()))).await
+            }
+            _ => self.wait(is_answered).await,
+        };
+        answered.map_err(|_| CallError::NoSession)?;
         Ok(calls.iter().filter_map(|(index, call)| Some((*index, call.answer.get()?.clone()))).collect())
     }
 
@@ -159,7 +166,7 @@ impl Job {
         }
     }
 
-    /// Has each replica trust its unverified pages in a part of the checked span, unless they have lost.
+    /// Has each replica trust its unverified pages in a part of the checked span, if they have won.
     async fn adopt(&self, part: Span, checks: &Checks) -> Result<(), CallError> {
         for (nth, (index, own)) in checks.replicas.iter().enumerate() {
             if !own.iter().any(|check| matches!(check, PageCheck::Unverified(_))) {

@@ -37,6 +37,7 @@ fn a_read_rewrites_only_bad_pages_and_takes_them_from_a_verified_copy() {
             .spawn(async move { other.hosts[1].read(Lba(0), BlockCount(8), filled([0; 8])).await });
         assert!(read.await.unwrap().iter().all(|byte| *byte == 1));
         assert_eq!([1, 2, 3].map(|id| rig.replica(id).written), [10, 9, 8]);
+        assert_eq!(rig.replica(1).announced, [2, 5]);
         rig.settle().await;
     });
 }
@@ -129,7 +130,8 @@ fn a_scrub_repairs_adopts_and_leaves_conflicts_alone() {
         }
         assert_eq!(rig.replica(1).marks, marks + 1);
         assert_eq!([1, 2, 3].map(|id| rig.replica(id).blocks[&3]), [7, 8, 9]);
-        assert!(scrubber.suspects(0).await.unwrap().ranges.is_empty());
+        assert!((1..=3).all(|id| rig.replica(id).unverified == [3].into()));
+        assert!(rig.replica(3).unreadable.is_empty());
         let record = ScrubRecord { position: PAGE, ..ScrubRecord::default() };
         scrubber.store_scrub(record).await.unwrap();
         assert!((1..=3).all(|id| rig.replica(id).scrub == record));
@@ -167,5 +169,46 @@ fn a_replica_that_cannot_scrub_gets_one_call_at_a_time_and_stays() {
         assert_eq!(rig.stats().member_failures, 0);
         rig.take_over().await;
         assert_eq!(scrubber.scrub(0..PAGE).await, Err(CallError::NoSession));
+    });
+}
+
+#[test]
+fn a_refused_announcement_does_not_stop_a_repair() {
+    serving(async |rig| {
+        enable(&rig);
+        rig.write(0..1, 1).await;
+        rig.replica(1).unreadable = [0].into();
+        rig.replica(1).has_checksums = false;
+        assert_eq!(rig.read(0..1).await, Ok(vec![1]));
+        assert!(rig.replica(1).unreadable.is_empty());
+        assert_eq!(rig.stats().member_failures, 0);
+    });
+}
+
+#[test]
+fn a_repair_in_a_resync_is_not_announced() {
+    serving(async |rig| {
+        rig.write(0..1, 1).await;
+        rig.replica(2).unreadable = [0].into();
+        rig.start();
+        enable(&rig);
+        rig.until(|| rig.replica(2).unreadable.is_empty()).await;
+        assert!(rig.replica(2).announced.is_empty());
+    });
+}
+
+#[test]
+fn a_refused_write_to_a_lost_page_drops_no_replica() {
+    serving(async |rig| {
+        enable(&rig);
+        rig.write(0..1, 1).await;
+        for id in 1..=3 {
+            rig.replica(id).unreadable = [1].into();
+            rig.replica(id).fault = Some(Fault::Full);
+        }
+        assert_eq!(rig.begin_write(0, 0..3, 2).await, Err(IoError::CapacityExceeded));
+        rig.write(0..1, 3).await;
+        assert_eq!(rig.members(), [1, 2, 3]);
+        assert_eq!(rig.stats().member_failures, 0);
     });
 }

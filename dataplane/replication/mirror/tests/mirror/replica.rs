@@ -41,6 +41,8 @@ pub(crate) struct State {
     pub(crate) fault: Option<Fault>,
     pub(crate) unreadable: BTreeSet<u64>,
     pub(crate) unverified: BTreeSet<u64>,
+    /// Blocks whose repair was announced while they were unreadable.
+    pub(crate) announced: Vec<u64>,
     pub(crate) has_checksums: bool,
     pub(crate) scrub: ScrubRecord,
     /// Calls about checksums that have arrived.
@@ -185,6 +187,9 @@ impl State {
                 self.unverified.retain(|lba| !adopted.contains(lba));
             }
             ScrubCall::Poison(range) => self.unreadable.extend(range.start / block..range.end / block),
+            ScrubCall::Repair(range) => {
+                self.announced.extend(self.unreadable.range(range.start / block..range.end / block))
+            }
             ScrubCall::Store(record) => self.scrub = record,
         }
         Reply::Done

@@ -49,6 +49,7 @@ fn scrub_calls_need_checksums_and_the_open_session() {
         let checks = vec![PageCheck::Verified(ones), PageCheck::Unverified(ones)];
         assert_eq!(call(ScrubCall::Verify(0..8192)).await, Ok(Reply::Checks(checks)));
         for range in [1..4097, 0..2 * MIB, SIZE..SIZE + 4096] {
+            assert!(matches!(call(ScrubCall::Repair(range.clone())).await, Err(CallError::Failed(_))));
             assert!(matches!(call(ScrubCall::Poison(range)).await, Err(CallError::Failed(_))));
         }
         assert_eq!(call(ScrubCall::Poison(0..4096)).await, DONE);
@@ -110,6 +111,29 @@ fn a_bad_page_of_a_snapshot_is_copied_as_poison_and_repaired_from_another_holder
             let link: Rc<dyn Link> = Rc::new(copy_of(&good, 2, None).0);
             assert_eq!(scrub(vec![link]).await, Ok(Scrubbed { repaired: 1, ..Scrubbed::default() }));
             assert_eq!(Bytes::open(&handle, &*device).read(0, 8192).await, Ok(vec![1; 8192]));
+        }
+    });
+}
+
+#[test]
+fn a_holder_adopts_only_what_wins_a_comparison_with_all_others() {
+    run(4, |handle| async move {
+        let holder = async |byte: u8| {
+            let node = Node::create(&handle, ram(16 * MIB)).await;
+            node.raise(session(2, 1)).await;
+            node.bytes(session(2, 1)).write_durably(0, &[byte; 4096]).await.unwrap();
+            node.pool.enable_checksums(volume_id(1)).await.unwrap();
+            node.pool.snapshot(volume_id(1), snapshot(2)).await.unwrap();
+            node
+        };
+        let own = holder(1).await;
+        for (byte, has_absent_peers, adopts) in [(9, false, false), (1, true, false), (1, false, true)] {
+            let other = holder(byte).await;
+            let link: Rc<dyn Link> = Rc::new(copy_of(&other, 2, None).0);
+            let pass = LocalScrub::new(&handle, &own.pool, volume_id(2), vec![link], Duration::from_secs(3));
+            let pass = pass.unwrap().with_absent_peers(has_absent_peers);
+            assert_eq!(pass.scrub(0..4096).await.unwrap().conflicts, u64::from(byte != 1));
+            assert_eq!(pass.suspects(0).await.unwrap().ranges.iter().all(|range| range.start > 0), adopts);
         }
     });
 }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use basalt_bdev::{BlockSize, IoError, Lba};
 use basalt_device_mem::{Fault, FaultyDevice, OperationKind};
+use basalt_dma::crc32c;
 use basalt_lvol::id::Epoch;
 use basalt_replica_wire::PageCheck::{Bad, Unverified, Verified};
 
@@ -83,12 +84,14 @@ fn a_repair_by_rewriting_heals_the_snapshot_too() {
     run(4, |handle| async move {
         let rig = Rig::new(&handle).await;
         rig.pool.snapshot(volume_id(1), snapshot(2)).await.unwrap();
-        rig.assert_rot_is_found(1, 1).await;
+        rig.tamper(1, 1, &page(0xee)).await;
+        rig.verifier(1).announce_repair(PAGE..2 * PAGE).await.unwrap();
         rig.write(1, 1, 2).await;
         assert_eq!(rig.read(2, 1).await, Ok(page(2)));
         assert_eq!(rig.pool.locate_data(volume_id(1), PAGE), rig.pool.locate_data(volume_id(2), PAGE));
         // Other content must stay out of the snapshot.
         rig.assert_rot_is_found(1, 2).await;
+        rig.verifier(1).announce_repair(2 * PAGE..3 * PAGE).await.unwrap();
         rig.write(1, 2, 9).await;
         assert_eq!(rig.read(2, 2).await, Err(IoError::Medium));
         rig.verifier(1).replace(2 * PAGE, &page(3)).await.unwrap_err();
@@ -169,5 +172,60 @@ fn copies_of_unverified_data_are_unverified() {
         for number in [1, 3] {
             assert_eq!(rig.check(number, 1).await, Unverified(sum(2)), "volume {number}");
         }
+    });
+}
+
+#[test]
+fn copy_on_write_keeps_the_checksum_of_a_corrupt_page_that_it_leaves_alone() {
+    run(9, |handle| async move {
+        let rig = Rig::new(&handle).await;
+        rig.pool.snapshot(volume_id(1), snapshot(2)).await.unwrap();
+        for index in 0..3 {
+            rig.tamper(1, index, &page(0xee)).await;
+        }
+        rig.bytes(1).write_durably(0, &[9; 4608]).await.unwrap();
+        for rig in [rig.crashed().await, rig] {
+            let checks = rig.verifier(1).verify(0..3 * PAGE).await.unwrap();
+            assert_eq!(checks, [Verified(sum(9)), Bad(None), Bad(Some(sum(3)))]);
+            assert_eq!(rig.bytes(1).read(PAGE, 512).await, Ok(vec![9; 512]));
+        }
+    });
+}
+
+#[test]
+fn a_host_write_with_the_same_checksum_stays_out_of_the_snapshot() {
+    run(10, |handle| async move {
+        let [old, new] =
+            [[1; 4092], [2; 4092]].map(|body| [&body[..], &crc32c(&body).to_le_bytes()[..]].concat());
+        assert_eq!(crc32c(&old), crc32c(&new));
+        let rig = Rig::new(&handle).await;
+        rig.bytes(1).flush().await.unwrap();
+        // A write in place uses the announcement up too.
+        rig.verifier(1).announce_repair(0..PAGE).await.unwrap();
+        rig.bytes(1).write(0, &old).await.unwrap();
+        rig.pool.snapshot(volume_id(1), snapshot(2)).await.unwrap();
+        rig.assert_rot_is_found(1, 0).await;
+        rig.bytes(1).write(0, &new).await.unwrap();
+        assert_eq!((rig.read(1, 0).await, rig.read(2, 0).await), (Ok(new), Err(IoError::Medium)));
+    });
+}
+
+#[test]
+fn copy_on_write_fails_only_for_unreadable_pages_that_it_needs() {
+    run(11, |handle| async move {
+        let faulty = FaultyDevice::new(blank(BlockSize::B512));
+        let faults = Arc::clone(faulty.faults());
+        let rig = Rig::on(&handle, vec![Arc::new(faulty)], checked(thin(1, MIB))).await;
+        rig.pool.snapshot(volume_id(1), snapshot(2)).await.unwrap();
+        // The last written page, and the hole behind it.
+        let first = rig.pool.locate_data(volume_id(1), 3 * PAGE).unwrap().1 / 512;
+        faults.inject(Fault {
+            range: Lba(first)..Lba(first + 16),
+            ..Fault::always(OperationKind::Read, IoError::Medium)
+        });
+        assert_eq!(rig.bytes(1).write(0, &page(9)).await, Err(IoError::Medium));
+        assert_eq!(rig.bytes(1).write(3 * PAGE, &[9; 512]).await, Err(IoError::Medium));
+        rig.write(1, 3, 9).await;
+        assert_eq!(rig.bytes(1).read(0, 5 * 4096).await, Ok([1, 2, 3, 9, 0].map(page).concat()));
     });
 }
