@@ -52,6 +52,7 @@ async fn pool_with_volume(handle: Handle) -> (Pool, VolumeAtEpoch) {
         size,
         thin: true,
         hidden: false,
+        checksums: false,
         key: None,
     };
     pool.create_volume(volume).await.unwrap();
