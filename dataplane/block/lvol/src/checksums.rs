@@ -132,8 +132,13 @@ impl Checksums {
     }
 
     pub(crate) fn has_poison(&self, payload: &Payload) -> bool {
-        if let Payload::Buffer(buffer) = payload {
-            return self.poisoned(buffer) > 0;
+        let contiguous = match payload {
+            Payload::Buffer(buffer) => Some(&buffer[..]),
+            Payload::Lent(view) => view.still(),
+            Payload::None | Payload::Scattered(_) => None,
+        };
+        if let Some(bytes) = contiguous {
+            return self.poisoned(bytes) > 0;
         }
         let mut start = [0; 16];
         (0..payload.len()).step_by(SECTOR_BYTES).any(|at| {

@@ -6,9 +6,12 @@
 
 use std::fmt;
 use std::ops::{Deref, Range};
+use std::ptr::NonNull;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::{Arc, OnceLock};
+
+use basalt_dma::prefetch;
 
 use super::length;
 use crate::layout::checksums::{Entries, Entry, PAGE_ENTRIES, entry_index};
@@ -37,26 +40,32 @@ const LOCKED: u64 = 1 << 40;
 /// A task waits for the lock. Newcomers leave it to that one.
 const WANTED: u64 = 1 << 41;
 
-type Set = [OnceLock<Arc<Page>>; WAYS];
+/// Slots that are allocated together. They are small and close, so that finding a page seldom misses the
+/// processor's cache.
+type Group = Arc<[Page; GROUP_SLOTS]>;
+const GROUP_SLOTS: usize = 128;
 
 /// Cache of one pool. Its memory is allocated on first use.
 #[derive(Debug)]
 pub(crate) struct PageCache {
     bytes_max: AtomicU64,
-    sets: OnceLock<Box<[OnceLock<Box<Set>>]>>,
+    /// Number of sets, and the slots, way after way.
+    slots: OnceLock<(usize, Box<[OnceLock<Group>]>)>,
 }
 
 /// Slot with one page.
+#[derive(Default)]
 pub(crate) struct Page {
     number: AtomicU64,
     state: AtomicU64,
-    entries: Box<[AtomicU64]>,
+    entries: OnceLock<Box<[AtomicU64; PAGE_ENTRIES]>>,
 }
 
 /// Page that stays in its slot.
 #[derive(Debug)]
 pub(crate) struct Pinned {
-    page: Arc<Page>,
+    group: Group,
+    index: usize,
     weight: u64,
 }
 
@@ -71,7 +80,7 @@ pub(crate) struct UnitLock {
 
 impl PageCache {
     pub(crate) fn new(bytes_max: u64) -> Self {
-        Self { bytes_max: AtomicU64::new(bytes_max), sets: OnceLock::new() }
+        Self { bytes_max: AtomicU64::new(bytes_max), slots: OnceLock::new() }
     }
 
     /// Sets the size, unless the cache is in use.
@@ -79,25 +88,42 @@ impl PageCache {
         self.bytes_max.store(bytes, SeqCst);
     }
 
-    /// Slots for a page.
-    pub(crate) fn set_of(&self, number: u64) -> &Set {
-        let sets = self.sets.get_or_init(|| {
-            let count = (self.bytes_max.load(SeqCst) / SLOT_BYTES / WAYS as u64).clamp(SETS.0, SETS.1);
-            (0..count).map(|_| OnceLock::new()).collect()
-        });
-        // Neighbours get neighbouring sets, and each disk begins at another one.
-        let spread = number + (number >> 30) * 7919;
-        sets[length(spread % sets.len() as u64)].get_or_init(Box::default)
+    /// One of the slots for a page.
+    pub(crate) fn slot(&self, number: u64, way: usize) -> &Page {
+        let (group, index) = self.place(number, way);
+        &group[index]
     }
 
     /// Finds a page. Only the owner may rely on the result without a pin.
-    pub(crate) fn find(&self, number: u64) -> Option<&Arc<Page>> {
-        self.set_of(number).iter().map_while(OnceLock::get).find(|page| page.number() == Some(number))
+    pub(crate) fn find(&self, number: u64) -> Option<&Page> {
+        self.locate(number).map(|(group, index)| &group[index])
+    }
+
+    /// Searches the ways of a set, which are allocated in order.
+    fn locate(&self, number: u64) -> Option<(&Group, usize)> {
+        let places = (0..WAYS).map(|way| self.place(number, way));
+        places
+            .take_while(|(group, index)| group[*index].is_allocated())
+            .find(|(group, index)| group[*index].number() == Some(number))
+    }
+
+    fn place(&self, number: u64, way: usize) -> (&Group, usize) {
+        let (sets, groups) = self.slots.get_or_init(|| {
+            let sets = length((self.bytes_max.load(SeqCst) / SLOT_BYTES / WAYS as u64).clamp(SETS.0, SETS.1));
+            (sets, vec![OnceLock::new(); (sets * WAYS).div_ceil(GROUP_SLOTS)].into())
+        });
+        // Neighbours get neighbouring sets, and each disk begins at another one.
+        let slot = way * sets + length(number + (number >> 30) * 7919) % sets;
+        (
+            groups[slot / GROUP_SLOTS].get_or_init(|| Arc::new(std::array::from_fn(|_| Page::default()))),
+            slot % GROUP_SLOTS,
+        )
     }
 
     /// Pins a page if it is in memory, and writable for a write.
     pub(crate) fn pin(&self, number: u64, write: bool) -> Option<Pinned> {
-        let page = self.find(number)?;
+        let (group, index) = self.locate(number)?;
+        let page = &group[index];
         let (needed, flags, weight) =
             if write { (READY | WRITABLE, USED | WRITTEN, WRITE_PIN) } else { (READY, USED, PIN) };
         page.state
@@ -106,28 +132,39 @@ impl PageCache {
             })
             .ok()?;
         // The slot may have got another page since it was found.
-        Some(Pinned { page: Arc::clone(page), weight }).filter(|pinned| pinned.number.load(SeqCst) == number)
+        Some(Pinned { group: Arc::clone(group), index, weight })
+            .filter(|pinned| pinned.number.load(SeqCst) == number)
     }
 }
 
 impl Page {
-    pub(crate) fn vacant() -> Self {
-        let zero = |_| AtomicU64::new(0);
-        Self { number: zero(0), state: zero(0), entries: (0..PAGE_ENTRIES).map(zero).collect() }
-    }
-
     /// Number of the page; `None` for a vacant slot.
     pub(crate) fn number(&self) -> Option<u64> {
         (self.state.load(SeqCst) & READY != 0).then(|| self.number.load(SeqCst))
     }
 
     pub(crate) fn entry(&self, unit: u64) -> Entry {
-        Entry::from_bits(self.entries[entry_index(unit)].load(SeqCst))
+        Entry::from_bits(self.word(unit).load(SeqCst))
+    }
+
+    /// Asks the processor to fetch a unit's entry.
+    pub(crate) fn prefetch(&self, unit: u64) {
+        prefetch(NonNull::from(self.word(unit)).cast(), 1);
+    }
+
+    /// True if the slot has memory for entries, which it keeps.
+    pub(crate) fn is_allocated(&self) -> bool {
+        self.entries.get().is_some()
+    }
+
+    fn word(&self, unit: u64) -> &AtomicU64 {
+        &self.entries.get().expect("a page in use was filled")[entry_index(unit)]
     }
 
     /// Puts a page into a vacant slot.
     pub(crate) fn fill(&self, number: u64, entries: &Entries) {
-        for (word, entry) in self.entries.iter().zip(entries) {
+        let words = self.entries.get_or_init(|| Box::new([const { AtomicU64::new(0) }; PAGE_ENTRIES]));
+        for (word, entry) in words.iter().zip(entries) {
             word.store(entry.to_bits(), Relaxed);
         }
         self.number.store(number, SeqCst);
@@ -213,7 +250,7 @@ impl UnitLock {
     }
 
     fn word(&self, unit: u64) -> &AtomicU64 {
-        &self.page.entries[entry_index(unit)]
+        self.page.word(unit)
     }
 }
 
@@ -232,13 +269,13 @@ impl Deref for Pinned {
     type Target = Page;
 
     fn deref(&self) -> &Page {
-        &self.page
+        &self.group[self.index]
     }
 }
 
 impl Drop for Pinned {
     fn drop(&mut self) {
-        self.page.state.fetch_sub(self.weight, SeqCst);
+        self.state.fetch_sub(self.weight, SeqCst);
     }
 }
 

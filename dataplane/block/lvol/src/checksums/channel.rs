@@ -8,18 +8,19 @@ use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::mem;
 use std::ops::Range;
+use std::ptr::NonNull;
 use std::rc::Rc;
 
 use basalt_bdev::provider::{Channel, OpenError};
 use basalt_bdev::{Completion, IoError, Operation, Rejected, Request};
-use basalt_dma::Payload;
+use basalt_dma::{Payload, prefetch};
 use slab::Slab;
 
 use super::cache::{Pinned, UnitLock};
 use super::checker::Checker;
 use super::{Verdict, length};
-use crate::layout::UNIT_BYTES;
 use crate::layout::checksums::{Entry, PAGE_UNITS};
+use crate::layout::{PAGE_BYTES, UNIT_BYTES};
 
 /// Bit in the tags of checked requests. Callers use indexes of slabs as tags.
 const CHECKED: u64 = 1 << 62;
@@ -95,17 +96,25 @@ impl CheckedChannel {
         if !(bytes.start | bytes.end).is_multiple_of(UNIT_BYTES) || units.end > (page + 1) * PAGE_UNITS {
             return None;
         }
+        let pin = |write| checksums.cache.pin(page, write).inspect(|page| page.prefetch(units.start));
         match request.operation {
-            Operation::Read => Some(Step::Read(checksums.cache.pin(page, false)?, units)),
-            Operation::Write { .. } if !checksums.has_poison(&request.payload) => {
-                let mut lock = UnitLock::new(checksums.cache.pin(page, true)?, units.start);
-                if !lock.extend(units.end, false) || units.clone().any(|unit| lock.page.entry(unit).is_bad())
+            Operation::Read => Some(Step::Read(pin(false)?, units)),
+            Operation::Write { .. } => {
+                let mut lock = UnitLock::new(pin(true)?, units.start);
+                // The entry arrives from memory meanwhile.
+                let first = request.payload.page_checksum(0);
+                if checksums.has_poison(&request.payload)
+                    || !lock.extend(units.end, false)
+                    || units.clone().any(|unit| lock.page.entry(unit).is_bad())
                 {
                     return None;
                 }
                 lock.is_writing = true;
                 for (nth, unit) in units.enumerate() {
-                    lock.set(unit, Entry::trusted(request.payload.page_checksum(nth)));
+                    lock.set(
+                        unit,
+                        Entry::trusted(if nth == 0 { first } else { request.payload.page_checksum(nth) }),
+                    );
                 }
                 Some(Step::Write(lock))
             }
@@ -129,6 +138,10 @@ impl CheckedChannel {
             Step::Read(page, units) if completion.result.is_ok() => {
                 let data = &mut completion.payload;
                 data.forget_checksums();
+                // The CRC reads a page in several streams, which the processor does not foresee.
+                if let Payload::Buffer(buffer) = data {
+                    prefetch(NonNull::from(&buffer[0]), PAGE_BYTES);
+                }
                 let mut verdicts = units
                     .enumerate()
                     .map(|(nth, unit)| Verdict::of(page.entry(unit), data.page_checksum(nth)));

@@ -10,7 +10,6 @@
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::{Rc, Weak};
-use std::sync::Arc;
 use std::time::Duration;
 
 use basalt_bdev::IoError;
@@ -202,6 +201,7 @@ impl Inner {
         }
         if let Some(slot) = self.vacate(region, number).await? {
             self.regions.loads.update(|loads| loads + 1);
+            self.regions.slots.update(|slots| slots + u64::from(!slot.is_allocated()));
             slot.fill(number, &entries);
         }
         Ok(())
@@ -209,21 +209,13 @@ impl Inner {
 
     /// Returns a vacant slot for a page of the locked region. It waits for no other region's lock, which
     /// could deadlock.
-    async fn vacate(&self, locked: &Region, number: u64) -> Result<Option<&Arc<Page>>, IoError> {
-        let set = self.shared.checksums.cache.set_of(number);
-        let allocate = || {
-            self.regions.slots.update(|slots| slots + 1);
-            Arc::new(Page::vacant())
-        };
-        if let Some(slot) =
-            set.iter().map(|slot| slot.get_or_init(allocate)).find(|slot| slot.number().is_none())
-        {
+    async fn vacate(&self, locked: &Region, number: u64) -> Result<Option<&Page>, IoError> {
+        let slot = |way| self.shared.checksums.cache.slot(number, way % WAYS);
+        if let Some(slot) = (0..WAYS).map(slot).find(|slot| slot.number().is_none()) {
             return Ok(Some(slot));
         }
         let (mut result, hand) = (Ok(None), self.regions.hand.replace((self.regions.hand.get() + 1) % WAYS));
-        for slot in
-            (hand..hand + 2 * WAYS).filter_map(|way| set[way % WAYS].get()).filter(|slot| slot.is_cold())
-        {
+        for slot in (hand..hand + 2 * WAYS).map(slot).filter(|slot| slot.is_cold()) {
             let Some(victim) = slot.number() else { return Ok(Some(slot)) };
             let region = self.regions.get(victim / REGION_PAGES);
             let lock = region.lock.try_lock();
@@ -251,7 +243,7 @@ impl Inner {
             .inspect_err(|_| page.set_dirty())
     }
 
-    fn pages_of(&self, region: &Region) -> impl Iterator<Item = &Arc<Page>> {
+    fn pages_of(&self, region: &Region) -> impl Iterator<Item = &Page> {
         let first = region.number * REGION_PAGES;
         (first..first + REGION_PAGES).filter_map(|number| self.shared.checksums.cache.find(number))
     }
