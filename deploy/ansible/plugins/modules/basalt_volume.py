@@ -239,7 +239,11 @@ def converge(cli: Cli, options: Json) -> Json:
     else:
         flags = [f"--deny-host={host}" for host in allowed if host in hosts]
     answer = cli.on_object("change", "volume", f"--spec={json.dumps(spec)}", *flags)
-    answer["results"][0]["before"] = applied["results"][0]["before"]
+    first, result = applied["results"][0], answer["results"][0]
+    result["before"] = first["before"]
+    if not first["before"]:
+        # Like any creation, this one shows no defaults of the cluster, which check mode cannot know.
+        result["after"] = {**first["after"], "allowedHosts": result["after"]["allowedHosts"]}
     return answer
 
 
