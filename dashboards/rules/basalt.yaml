@@ -285,7 +285,7 @@ groups:
     labels: {severity: critical}
     annotations:
       summary: 'Volume {{ $labels.volume }} or its snapshots have lost blocks'
-      description: Reads of them fail. Restore or overwrite them. See docs/operate/corruption.md#blocks-are-lost.
+      description: Reads of them fail. The volume's status has the remedy. See docs/operate/corruption.md#blocks-are-lost.
   - alert: BasaltSnapshotDataLost
     expr: max(basalt_orphaned_snapshot_blocks_lost) > 0
     for: 1m

@@ -496,7 +496,7 @@ tests:
     - exp_labels: {severity: critical, volume: v}
       exp_annotations:
         summary: Volume v or its snapshots have lost blocks
-        description: Reads of them fail. Restore or overwrite them. See docs/operate/corruption.md#blocks-are-lost.
+        description: Reads of them fail. The volume's status has the remedy. See docs/operate/corruption.md#blocks-are-lost.
   - {alertname: BasaltDataLost, eval_time: 85m, exp_alerts: []}
   - {alertname: BasaltReplicasDiffer, eval_time: 9m, exp_alerts: []}
   - eval_time: 11m

@@ -117,7 +117,13 @@ impl Integrity {
     pub fn problem(&self) -> Option<Problem> {
         let Self { lost, conflicts, bad, .. } = self;
         let place = self.damage.first().map(Damage::place).unwrap_or_default();
-        let remedy = "overwrite them, or restore the data from a backup";
+        // The remedy is for the listed offsets. Lost blocks of the volume itself are listed first.
+        let remedy = match self.damage.first().is_some_and(|damage| damage.snapshot.is_some()) {
+            true => {
+                "delete the snapshot; do not overwrite these offsets, where the volume may have good data"
+            }
+            false => "overwrite these offsets, or restore the data from a backup",
+        };
         let (reason, message) = match self.state {
             IntegrityState::Verified | IntegrityState::Verifying => return None,
             IntegrityState::Repairing => {
@@ -125,12 +131,16 @@ impl Integrity {
             }
             IntegrityState::Conflicting => (
                 "ReplicasDiffer",
-                format!("blocks whose replicas differ without a majority: {conflicts}; {remedy}, then scrub"),
+                format!(
+                    "blocks whose replicas differ without a majority: {conflicts}; check the data, rewrite it \
+                     in a volume or delete the snapshot that has it, then scrub"
+                ),
             ),
             IntegrityState::Damaged => (
                 "BlocksLost",
                 format!(
-                    "blocks without a good copy: {lost}{place}; {remedy}, unless a replica that is away can return"
+                    "blocks without a good copy: {lost}{place}; unless a replica that is away can return, \
+                     {remedy}"
                 ),
             ),
         };

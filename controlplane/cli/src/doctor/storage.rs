@@ -33,7 +33,7 @@ const LINES: [(&str, Option<Class>); 32] = [
     ("drain of node ", Some(("work", Warning, "see docs/operate/maintenance.md"))),
     ("rebalance: ", None),
     (": Evacuat", Some(("health", Warning, "replace the disk; see docs/operate/disks.md"))),
-    (": BlocksLost: ", Some(("health", Error, "restore or overwrite them; see docs/operate/corruption.md"))),
+    (": BlocksLost: ", Some(("health", Error, "follow the message; see docs/operate/corruption.md"))),
     (": ReplicasDiffer: ", Some(("health", Error, "check the data; see docs/operate/corruption.md"))),
     (": BadBlocks: ", Some(("health", Warning, "wait for the repair; see docs/operate/corruption.md"))),
     (": DiskCorrupts: ", Some(("health", Error, "replace the disk; see docs/operate/corruption.md"))),

@@ -290,6 +290,12 @@ pub enum VolumeError {
     /// A disk failed during the preparation. The pool is unchanged.
     #[error(transparent)]
     Disk(#[from] DiskFault),
+    /// The named snapshot has bad blocks, which a full copy without checksums could not mark as lost.
+    #[error(
+        "the snapshot {0} has bad blocks, and a thick volume without checksums cannot mark them as lost; \
+         unless a scrub repairs them, delete this volume, and restore with checksums or as a thin volume"
+    )]
+    SnapshotDamaged(String),
     /// The id is in use.
     #[error("the volume {0} already exists")]
     Exists(VolumeId),

@@ -173,6 +173,19 @@ fn a_block_is_lost_only_if_every_in_sync_copy_is_bad() {
 }
 
 #[test]
+fn only_lost_blocks_of_the_volume_itself_are_to_be_overwritten() {
+    let mut played = Played::checksummed();
+    for (second, offset, remedy) in [
+        (bad(&[0]), "offset 0 on node", "return, overwrite"),
+        (clean(), "offset 8192 of snapshot", "return, delete the snapshot; do not overwrite"),
+    ] {
+        let all = played.find([bad(&[0]), second], [bad(&[8192]), bad(&[8192])]);
+        let said = all.problem().unwrap().message;
+        assert!(said.contains(offset) && said.contains(remedy), "{said}");
+    }
+}
+
+#[test]
 fn lost_blocks_stay_known_until_a_restarted_daemon_has_counted() {
     let mut played = Played::checksummed();
     assert_eq!(played.find([bad(&[0]), bad(&[0])], [clean(), clean()]).lost, 1);

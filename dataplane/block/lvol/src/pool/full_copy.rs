@@ -4,6 +4,7 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use basalt_bdev::IoError;
 use basalt_clock::mark;
 use basalt_dma::Buffer;
 use basalt_replica_wire::PageCheck;
@@ -13,7 +14,7 @@ use super::volumes::NewVolume;
 use super::{Inner, Pool};
 use crate::checksums::length;
 use crate::disk::{DiskIo, PoolDisk};
-use crate::error::VolumeError;
+use crate::error::{DiskFault, VolumeError};
 use crate::extent_allocator::ExtentRun;
 use crate::id::VolumeId;
 use crate::layout::PAGE_BYTES;
@@ -26,10 +27,23 @@ const COPY_DEPTH: usize = 4;
 
 /// Snapshot that is being copied.
 struct Source {
+    name: String,
+    has_checksums: bool,
     data: DiskIo,
     /// Present if both have checksums. Bad units are then copied as poison.
     verifier: Option<Verifier>,
     copy: VolumeId,
+}
+
+impl Source {
+    /// Error for a failed read without a verifier.
+    fn unreadable(&self, fault: DiskFault) -> VolumeError {
+        if self.has_checksums && fault.source == IoError::Medium.into() {
+            VolumeError::SnapshotDamaged(self.name.clone())
+        } else {
+            fault.into()
+        }
+    }
 }
 
 impl Pool {
@@ -40,15 +54,15 @@ impl Pool {
         snapshot: VolumeId,
         new: NewVolume,
     ) -> Result<Arc<LogicalVolume>, VolumeError> {
-        let (source, verifier) = {
+        let (name, device) = {
             let mut state = self.inner.state.borrow_mut();
             let data = state.snapshot_to_clone(snapshot, &new)?;
-            let device = data.device.clone().ok_or(VolumeError::NotFound(snapshot))?;
-            let verifier =
-                (new.checksums && device.has_checksums()).then(|| device.verifier(&self.inner.handle));
-            (PoolDisk { name: format!("snapshot {}", data.record.name), device }, verifier)
+            (data.record.name.clone(), data.device.clone().ok_or(VolumeError::NotFound(snapshot))?)
         };
-        let source = Source { data: DiskIo::open(&self.inner.handle, &source)?, verifier, copy: new.id };
+        let has_checksums = device.has_checksums();
+        let verifier = (new.checksums && has_checksums).then(|| device.verifier(&self.inner.handle));
+        let data = DiskIo::open(&self.inner.handle, &PoolDisk { name: format!("snapshot {name}"), device })?;
+        let source = Source { name, has_checksums, data, verifier, copy: new.id };
         let copy =
             self.create_filled(new, async |runs| self.inner.copy(snapshot, &source, runs).await).await?;
         mark!("lvol-snapshot-copied");
@@ -103,7 +117,11 @@ impl Inner {
             Some(verifier) => {
                 verifier.salvage_with_checks(from..from + count).await.map_err(source.data.fault("read"))?
             }
-            None => (Buffer::copy_of(&source.data.read(from, count).await?), Vec::new()),
+            None => {
+                let content =
+                    source.data.read(from, count).await.map_err(|fault| source.unreadable(fault))?;
+                (Buffer::copy_of(&content), Vec::new())
+            }
         };
         disk.write(offset, &content).await?;
         if self.records_checksums(source.copy) {

@@ -242,9 +242,9 @@ pub(crate) fn released() -> Problem {
 /// Problem for an error of a pool's volume.
 pub(crate) fn volume_problem(error: &VolumeError) -> Problem {
     let reason = match error {
-        VolumeError::ReadOnly(ReadOnlyReason::MetadataWriteFailed(_)) | VolumeError::Disk(_) => {
-            Reason::IoError
-        }
+        VolumeError::ReadOnly(ReadOnlyReason::MetadataWriteFailed(_))
+        | VolumeError::Disk(_)
+        | VolumeError::SnapshotDamaged(_) => Reason::IoError,
         VolumeError::ReadOnly(_) => Reason::PoolReadOnly,
         VolumeError::Full { .. } | VolumeError::DamagedNeighbour { .. } | VolumeError::MetadataFull => {
             Reason::PoolFull

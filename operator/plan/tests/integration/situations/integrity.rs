@@ -93,5 +93,6 @@ fn a_snapshot_tells_of_its_own_loss() {
     let status = world.snapshots["s"].status.clone().unwrap().integrity.unwrap();
     assert_eq!((status.lost_snapshot.as_deref(), status.lost_offsets), (Some("s"), vec![8192]));
     assert_eq!(world.events["s"][0].reason, "DataLost");
+    assert!(world.events["s"][0].note.contains("delete the snapshot"));
     assert_eq!(volume(&world).integrity.as_ref().unwrap().lost_snapshot, None);
 }

@@ -80,6 +80,24 @@ fn copies_do_not_bless_rot() {
 }
 
 #[test]
+fn a_thick_restore_of_a_damaged_snapshot_needs_checksums_and_says_so() {
+    run(12, |handle| async move {
+        let rig = Rig::on(&handle, vec![blank(BlockSize::B512)], checked(thin(1, MIB))).await;
+        rig.pool.snapshot(volume_id(1), snapshot(2)).await.unwrap();
+        rig.tamper(2, 1, &page(0xee)).await;
+        let said = rig.pool.clone_snapshot(volume_id(2), volume(3, MIB)).await.unwrap_err().to_string();
+        for words in ["snapshot volume-2 has bad blocks", "restore with checksums or as a thin volume"] {
+            assert!(said.contains(words), "{said}");
+        }
+        for (number, new) in [(3, checked(volume(3, MIB))), (4, thin(4, MIB))] {
+            rig.pool.clone_snapshot(volume_id(2), new).await.unwrap();
+            assert_eq!(rig.read(number, 0).await, Ok(page(1)));
+            assert_eq!(rig.read(number, 1).await, Err(IoError::Medium));
+        }
+    });
+}
+
+#[test]
 fn a_repair_by_rewriting_heals_the_snapshot_too() {
     run(4, |handle| async move {
         let rig = Rig::new(&handle).await;
