@@ -138,8 +138,12 @@ impl Size {
             Self::Bytes(bytes) => bytes.to_string(),
             Self::Text(text) => text.clone(),
         };
-        let bytes = size(&given).ok().filter(|bytes| *bytes >= 1 << 20 || (may_be_zero && *bytes == 0));
-        bytes.ok_or(ConfigError::Size { flag, given })
+        let wanted = match size(&given) {
+            Ok(bytes) if bytes >= 1 << 20 || (may_be_zero && bytes == 0) => return Ok(bytes),
+            Ok(_) => "a size of at least 1Mi, such as 64Mi",
+            Err(_) => "a whole number of Mi or Gi, such as 1536Mi",
+        };
+        Err(ConfigError::Size { flag, given, wanted })
     }
 }
 
@@ -215,12 +219,14 @@ pub(crate) enum ConfigError {
     #[error("--member-deadline-seconds is {0}; give {min} to {max}", min = MEMBER_DEADLINE_SECONDS.start(), max = MEMBER_DEADLINE_SECONDS.end())]
     MemberDeadline(u32),
     /// A size that is malformed or too small.
-    #[error("--{flag} is {given:?}; give a size of at least 1Mi, such as 64Mi")]
+    #[error("--{flag} is {given:?}; give {wanted}")]
     Size {
         /// The flag.
         flag: &'static str,
         /// Its value.
         given: String,
+        /// Description of a valid value.
+        wanted: &'static str,
     },
     /// A socket engine that does not exist.
     #[error("--socket-engine: {0}")]
@@ -416,6 +422,9 @@ mod tests {
         assert_eq!(with("checksum-memory = '1Gi'\ndata-scrub-rate = 0"), Ok((1 << 30, None)));
         let small = "--data-scrub-rate is \"64\"; give a size of at least 1Mi, such as 64Mi";
         assert_eq!(with("data-scrub-rate = 64"), Err(small.to_owned()));
+        let fraction = "--data-scrub-rate is \"1.5Gi\"; give a whole number of Mi or Gi, such as 1536Mi";
+        assert_eq!(with("data-scrub-rate = '1.5Gi'"), Err(fraction.to_owned()));
+        assert_eq!(with("data-scrub-rate = '1536Mi'"), Ok((256 << 20, Some(1536 << 20))));
         assert!(with("checksum-memory = 0").is_err() && with("checksum-memory = 'much'").is_err());
     }
 
