@@ -148,14 +148,15 @@ fn the_scrub_of_a_released_volume_does_not_keep_its_pool_open() {
     });
 }
 
-#[test]
-fn scrubs_repair_a_replica_and_a_snapshot_from_another_node() {
+/// Cluster whose first nodes hold volume 1, which begins with twos, and its snapshot 2 with ones.
+fn with_snapshot(nodes: usize) -> Cluster {
     let mut cluster = Cluster::new();
     cluster.volumes[0].policy.checksums = true;
-    let mut cluster = cluster.serve(2);
+    let mut cluster = cluster.serve(nodes);
     cluster.write(0, 1).unwrap();
-    let held =
-        |role| checked(DesiredVolume { replication: Some(replication(&[role; 2])), ..snapshot(2, 1) }, None);
+    let held = |role| {
+        checked(DesiredVolume { replication: Some(replication(&vec![role; nodes])), ..snapshot(2, 1) }, None)
+    };
     cluster.volumes.push(held(ReplicaRole::OutOfSync));
     cluster.order().snapshots_to_take = vec![volume_id(2)];
     cluster.send();
@@ -163,8 +164,28 @@ fn scrubs_repair_a_replica_and_a_snapshot_from_another_node() {
     cluster.order().snapshots_to_take.clear();
     cluster.volumes[1] = held(ReplicaRole::InSync);
     cluster.send();
-    cluster.until(|cluster| (0..2).all(|node| cluster.is_online(node, 2)));
+    cluster.until(|cluster| (0..nodes).all(|node| cluster.is_online(node, 2)));
     cluster.write(0, 2).unwrap();
+    cluster
+}
+
+#[test]
+fn a_snapshot_is_scrubbed_and_repaired_although_one_holder_does_not_answer() {
+    let mut cluster = with_snapshot(3);
+    let (handle, node, agent) = (cluster.handle(1), Rc::clone(&cluster.nodes[1]), cluster.agent(1));
+    cluster.run(1, async move { rot_block(&handle, &node, &agent, 2, 0).await });
+    cluster.isolate(2);
+    cluster.volumes[1].policy.scrub_request = Some(9);
+    cluster.send();
+    let seen = |cluster: &Cluster, node| cluster.report(node, 2).unwrap().integrity.unwrap_or_default();
+    cluster.until(|cluster| (0..2).all(|node| seen(cluster, node).scrubbed_request == 9));
+    let IntegrityReport { found, bad, .. } = seen(&cluster, 1);
+    assert_eq!((found, bad, cluster.stored(1, 2)), (1, 0, Some(1)));
+}
+
+#[test]
+fn scrubs_repair_a_replica_and_a_snapshot_from_another_node() {
+    let mut cluster = with_snapshot(2);
 
     for number in [1, 2] {
         let (handle, node, agent) = (cluster.handle(1), Rc::clone(&cluster.nodes[1]), cluster.agent(1));

@@ -154,6 +154,30 @@ fn a_scrub_beside_writes_finds_nothing() {
 }
 
 #[test]
+fn a_scrub_yields_to_hosts_and_speeds_up_when_they_rest() {
+    serving(async |rig| {
+        let scrubber = enable(&rig);
+        // The hosts write elsewhere, so only its pauses can slow the scrub.
+        let count_steps = async |has_load: bool| {
+            let (end, mut steps) = (rig.world.now() + SECOND / 5, 0);
+            let scrubs = async {
+                while rig.world.now() < end {
+                    assert_eq!(scrubber.scrub(1024 * PAGE..1025 * PAGE).await, Ok(Scrubbed::default()));
+                    steps += 1;
+                }
+            };
+            futures::future::join(scrubs, rig.load(8, || !has_load || rig.world.now() >= end)).await;
+            steps
+        };
+        let (idle, busy) = (count_steps(false).await, count_steps(true).await);
+        assert!((2..idle * 2 / 3).contains(&busy), "{busy} steps under load, {idle} without");
+        // The pauses shrink gradually.
+        count_steps(false).await;
+        assert!(count_steps(false).await > idle * 3 / 4);
+    });
+}
+
+#[test]
 fn a_replica_that_cannot_scrub_gets_one_call_at_a_time_and_stays() {
     serving(async |rig| {
         let scrubber = enable(&rig);
