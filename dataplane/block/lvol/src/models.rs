@@ -1,4 +1,4 @@
-//! Models of grace periods and of the extent cache (docs/internals/memory-ordering.md).
+//! Models of grace periods, the extent cache and the checksum cache (docs/internals/memory-ordering.md).
 //!
 //! A cell stands for the space of an extent. Loom fails a model in which two accesses to it are not ordered.
 #![allow(clippy::arc_with_non_send_sync, reason = "loom runs its threads on one")]
@@ -8,8 +8,10 @@ use std::sync::atomic::Ordering::AcqRel;
 
 use basalt_reactor::sync::{AtomicU64, UnsafeCell, check, thread};
 
+use crate::checksums::cache::{PageCache, UnitLock};
 use crate::extent_cache::{CachedChunk, ExtentCache};
 use crate::grace_period::{GracePeriods, InFlight};
+use crate::layout::checksums::{Entry, PAGE_ENTRIES};
 use crate::layout::{Chunks, ExtentAddress};
 
 /// Volume whose extent 0 lies at address 1, and is writable in place.
@@ -133,5 +135,70 @@ fn a_chunk_that_moves_is_found_with_its_data_and_its_neighbour_stays() {
         chunks.set(0, Some(address(2)));
         volume.cache.update(0, 1, &chunks, 1);
         reader.join().unwrap();
+    });
+}
+
+/// Runs `owner` as a model, with a cache of two sets whose first slot holds page 0, clean and writable.
+fn check_cache(owner: fn(&Arc<PageCache>)) {
+    check(move || {
+        // A page is too large for loom's default stack.
+        let spawned = thread::Builder::new().stack_size(1 << 17).spawn(move || {
+            let cache = Arc::new(PageCache::new(0));
+            cache.slot(0, 0).fill(0, &[Entry::trusted(0); PAGE_ENTRIES]);
+            cache.slot(0, 0).allow_writes();
+            owner(&cache);
+        });
+        spawned.unwrap().join().unwrap();
+    });
+}
+
+/// Changes the first entry of page 0 on another thread. The result is false if that got no pin.
+fn write_entry(cache: &Arc<PageCache>) -> thread::JoinHandle<bool> {
+    let cache = Arc::clone(cache);
+    thread::spawn(move || {
+        let Some(page) = cache.pin(0, true) else { return false };
+        let mut lock = UnitLock::new(page, 0);
+        assert!(lock.extend(1, false));
+        lock.set(0, Entry::trusted(1));
+        true
+    })
+}
+
+#[test]
+fn a_pin_never_gets_the_next_page_of_its_slot() {
+    check_cache(|cache| {
+        let seen = Arc::clone(cache);
+        let reader = thread::spawn(move || {
+            if let Some(page) = seen.pin(0, false) {
+                assert_eq!((page.number(), page.entry(0)), (Some(0), Entry::trusted(0)));
+            }
+        });
+        if cache.slot(0, 0).evict() {
+            cache.slot(2, 0).fill(2, &[Entry::trusted(2); PAGE_ENTRIES]);
+        }
+        reader.join().unwrap();
+        assert!(cache.slot(0, 0).evict(), "a pin is left");
+    });
+}
+
+#[test]
+fn an_evicted_page_was_stored_with_every_write() {
+    check_cache(|cache| {
+        let (writer, page) = (write_entry(cache), cache.slot(0, 0));
+        let is_stored = page.take_dirty().is_some_and(|entries| entries[0] == Entry::trusted(1));
+        let is_evicted = page.evict();
+        let has_written = writer.join().unwrap();
+        assert!(!is_evicted || is_stored == has_written);
+    });
+}
+
+#[test]
+fn a_region_closes_only_with_every_write_stored() {
+    check_cache(|cache| {
+        let (writer, page) = (write_entry(cache), cache.slot(0, 0));
+        let closes = page.forbid_writes();
+        let is_stored = page.take_dirty().is_some_and(|entries| entries[0] == Entry::trusted(1));
+        let has_written = writer.join().unwrap();
+        assert!(!closes || is_stored == has_written);
     });
 }

@@ -12,6 +12,7 @@ use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::{Arc, OnceLock};
 
 use basalt_dma::prefetch;
+use basalt_reactor::sync;
 
 use super::length;
 use crate::layout::checksums::{Entries, Entry, PAGE_ENTRIES, entry_index};
@@ -56,8 +57,9 @@ pub(crate) struct PageCache {
 /// Slot with one page.
 #[derive(Default)]
 pub(crate) struct Page {
-    number: AtomicU64,
-    state: AtomicU64,
+    number: sync::AtomicU64,
+    state: sync::AtomicU64,
+    /// Plain atomics, because they are too many for a model.
     entries: OnceLock<Box<[AtomicU64; PAGE_ENTRIES]>>,
 }
 
@@ -228,7 +230,9 @@ impl UnitLock {
     pub(crate) fn extend(&mut self, end: u64, has_waited: bool) -> bool {
         let busy = if has_waited { LOCKED } else { LOCKED | WANTED };
         let lock = |word| (word & busy == 0).then_some(word & !WANTED | LOCKED);
-        while self.units.end < end && self.word(self.units.end).fetch_update(SeqCst, SeqCst, lock).is_ok() {
+        while self.units.end < end
+            && self.page.word(self.units.end).fetch_update(SeqCst, SeqCst, lock).is_ok()
+        {
             self.units.end += 1;
         }
         self.units.end == end
@@ -236,7 +240,7 @@ impl UnitLock {
 
     /// Announces that the caller waits for the next unit.
     pub(crate) fn want_next(&self) {
-        self.word(self.units.end).fetch_or(WANTED, SeqCst);
+        self.page.word(self.units.end).fetch_or(WANTED, SeqCst);
     }
 
     pub(crate) fn set(&self, unit: u64, entry: Entry) {
@@ -244,13 +248,9 @@ impl UnitLock {
         let difference = self.page.entry(unit).to_bits() ^ entry.to_bits();
         // An entry that stays unknown may be so only because its read failed, and must not come back.
         if difference != 0 || self.is_writing {
-            self.word(unit).fetch_xor(difference, SeqCst);
+            self.page.word(unit).fetch_xor(difference, SeqCst);
             self.page.set_dirty();
         }
-    }
-
-    fn word(&self, unit: u64) -> &AtomicU64 {
-        self.page.word(unit)
     }
 }
 
@@ -260,7 +260,7 @@ impl Drop for UnitLock {
             if self.is_writing {
                 self.set(unit, self.page.entry(unit).doubted());
             }
-            self.word(unit).fetch_and(!LOCKED, SeqCst);
+            self.page.word(unit).fetch_and(!LOCKED, SeqCst);
         }
     }
 }
