@@ -1,8 +1,10 @@
 //! Checksums of data (docs/internals/checksums.md).
 //!
-//! They lie between a volume and its disks, and know only physical units of 4 KiB. So snapshots share them
-//! with the data. [`channel`] has the fast path, [`checker`] the rest, and [`cache`] the pages of the table
-//! that are in memory. The pool's owner loads and stores these (`pool::regions`).
+//! This layer lies between a volume and its disks. A checksum belongs to a physical unit of 4 KiB, so
+//! snapshots share it with the data.
+//!
+//! [`channel`] has the fast path, [`checker`] the rest, and [`cache`] the pages of the table that are
+//! in memory. The pool's owner loads and stores these (`pool::regions`).
 
 pub(crate) mod cache;
 pub(crate) mod channel;
@@ -10,7 +12,6 @@ pub(crate) mod checker;
 pub(crate) mod repairs;
 
 use std::collections::BTreeSet;
-use std::ops::Range;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -172,9 +173,4 @@ pub(crate) fn disk_of(unit: u64) -> usize {
 /// Converts a number that is bounded by the size of a request.
 pub(crate) fn length(number: u64) -> usize {
     usize::try_from(number).unwrap_or(usize::MAX)
-}
-
-/// Splits a range at the multiples of `step`.
-pub(crate) fn aligned_parts(Range { start, end }: Range<u64>, step: u64) -> impl Iterator<Item = Range<u64>> {
-    (start / step..end.div_ceil(step)).map(move |at| start.max(at * step)..end.min((at + 1) * step))
 }

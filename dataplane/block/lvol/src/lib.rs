@@ -42,6 +42,7 @@ mod page_allocator;
 mod pool;
 mod pool_shared;
 mod raised_epoch;
+mod ranges;
 mod slow_path;
 mod split_payload;
 mod volume;
@@ -61,5 +62,6 @@ pub use pool::{
     ScrubSettings, ScrubStatus, SnapshotDifference, TrashedVolume, VolumeDetail, VolumeStatus, VolumeUsage,
     difference, inspect, repair,
 };
+pub use ranges::aligned_parts;
 pub use slow_path::{Census, Verifier};
 pub use volume::{LogicalVolume, VolumeAtEpoch};

@@ -20,8 +20,6 @@ use basalt_reactor::Handle;
 
 /// Most tasks of a channel. Further requests are rejected.
 const TASKS_MAX: usize = 64;
-/// Unit of poison.
-const SECTOR_BYTES: usize = 512;
 
 /// Read-modify-write tasks of one channel.
 pub(crate) struct PartialBlocks {
@@ -129,11 +127,7 @@ impl PartialBlocks {
             (read, _) => return read,
         };
         match Box::pin(verifier.salvage(block.clone())).await {
-            Ok(data)
-                if data[needed.clone()].chunks(SECTOR_BYTES).any(|sector| verifier.is_poison(sector)) =>
-            {
-                Err(IoError::Medium)
-            }
+            Ok(data) if verifier.is_poison(&data[needed.clone()]) => Err(IoError::Medium),
             Err(IoError::Unsupported) => Err(IoError::Medium),
             salvaged => salvaged,
         }

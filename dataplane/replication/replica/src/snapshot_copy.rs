@@ -18,7 +18,7 @@ use basalt_clock::mark;
 use basalt_dma::Buffer;
 use basalt_ids::{Generation, VolumeId, WrappedKey};
 use basalt_lvol::layout::{CHUNKS, UNIT_BYTES, VolumeIdentity};
-use basalt_lvol::{LogicalVolume, NewSnapshot, NewVolume, Pool, VolumeError, VolumeStatus};
+use basalt_lvol::{LogicalVolume, NewSnapshot, NewVolume, Pool, VolumeError, VolumeStatus, aligned_parts};
 use basalt_reactor::Handle;
 use basalt_replica_wire::{
     Call, CallError, LOST_AFTER, LOST_PAGES_MAX, Link, Reply, ScrubCall, skip_unchanged,
@@ -231,8 +231,11 @@ impl Copier<'_> {
         let start = skip_unchanged(*reached..self.size, WINDOW_BYTES, first_change).await?;
         let window = start..(start - start % WINDOW_BYTES + WINDOW_BYTES).min(self.size);
         let chunk_bytes = self.pool.extent_bytes() / CHUNKS as u64;
-        let chunks =
-            self.changes(window.clone()).await?.into_iter().flat_map(|range| split(range, chunk_bytes));
+        let chunks = self
+            .changes(window.clone())
+            .await?
+            .into_iter()
+            .flat_map(|range| aligned_parts(range, chunk_bytes));
         // After an error, start no more chunks, and wait for those in flight.
         let (mut result, has_failed) = (Ok(()), Cell::new(false));
         let copies = chunks
@@ -311,7 +314,7 @@ impl Copier<'_> {
             }
             copied => return copied,
         }
-        for page in split(chunk, PAGE_BYTES) {
+        for page in aligned_parts(chunk, PAGE_BYTES) {
             match self.transfer(from, to, page.clone()).await {
                 Err(CopyError::Read(IoError::Medium)) => Box::pin(self.poison(page)).await?,
                 copied => copied?,
@@ -364,10 +367,4 @@ impl Copier<'_> {
     async fn with_timeout<T>(&self, future: impl Future<Output = T>) -> Result<T, CopyError> {
         self.handle.timeout(self.request.deadline, future).await.ok_or(CopyError::TimedOut)
     }
-}
-
-/// Splits a range at the multiples of `unit`.
-fn split(range: Range<u64>, unit: u64) -> impl Iterator<Item = Range<u64>> {
-    let Range { start, end } = range;
-    (start / unit..end.div_ceil(unit)).map(move |index| start.max(index * unit)..end.min((index + 1) * unit))
 }

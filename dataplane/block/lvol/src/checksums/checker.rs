@@ -16,11 +16,12 @@ use basalt_reactor::Handle;
 use basalt_replica_wire::PageCheck;
 
 use super::cache::{Pinned, UnitLock};
-use super::{Checksums, Verdict, aligned_parts, disk_of, length, zeroes_crc};
+use super::{Checksums, Verdict, disk_of, length, zeroes_crc};
 use crate::layout::checksums::{DISK_UNITS, Entry, PAGE_UNITS};
 use crate::layout::{PAGE_BYTES, UNIT_BYTES};
 use crate::lazy_channels::LazyChannels;
 use crate::metadata_client::{MetadataRequest, MetadataResponse, TableRequest};
+use crate::ranges::aligned_parts;
 use crate::volume_shared::VolumeShared;
 
 /// First and longest interval at which a taken lock is tried. Its holder may be on another reactor.
@@ -105,6 +106,7 @@ impl Checker {
         let mut claim = self.claim(units_of(&bytes), true).await?;
         for unit in units_of(&bytes) {
             if claim.get(unit).is_bad() {
+                // An unreadable unit keeps its flag, and the write may still repair it.
                 self.examine(&mut claim, unit..unit + 1, 0).await.ok();
             }
         }
@@ -163,6 +165,7 @@ impl Checker {
                 }
                 found => found?.1[0],
             });
+            // The result is right even if the table cannot be written.
             self.release(claim).await.ok();
         }
         Ok(checks)

@@ -16,13 +16,14 @@ use super::regions::REGION_DEPTH;
 use super::{Inner, Pool, State, Volume, VolumeData};
 use crate::checksums::cache::SLOT_BYTES;
 use crate::checksums::checker::lock_units;
-use crate::checksums::{aligned_parts, disk_of, length, zeroes_crc};
+use crate::checksums::{disk_of, length, zeroes_crc};
 use crate::error::{DiskFault, VolumeError};
 use crate::extent_allocator::{ExtentRun, in_order, runs_of};
 use crate::id::VolumeId;
 use crate::layout::checksums::{DISK_UNITS, Entry, PAGE_UNITS, REGION_UNITS, sector_offset};
 use crate::layout::{CHUNKS, Chunks, LEAF_EXTENTS, PAGE_BYTES, UNIT_BYTES};
 use crate::metadata_client::{MetadataCall, MetadataResponse, TableRequest};
+use crate::ranges::aligned_parts;
 
 /// Statistics of a pool's checksums since its import.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

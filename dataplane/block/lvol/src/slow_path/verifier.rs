@@ -13,9 +13,10 @@ use basalt_replica_wire::{PageCheck, Suspects};
 
 use super::SlowPath;
 use crate::checksums::checker::Checker;
-use crate::checksums::{aligned_parts, length, zeroes_crc};
+use crate::checksums::{length, zeroes_crc};
 use crate::layout::{PAGE_BYTES, UNIT_BYTES};
 use crate::metadata_client::{MetadataRequest, MetadataResponse, SuspectRuns, TableRequest};
+use crate::ranges::aligned_parts;
 use crate::split_payload::SplitPayload;
 use crate::volume_shared::{Lookup, VolumeShared};
 

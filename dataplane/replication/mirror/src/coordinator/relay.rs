@@ -11,6 +11,7 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::fence;
 
 use basalt_replica_wire::{Call, CallError, Reply};
+use tracing::debug;
 
 use super::session::OpenSession;
 use super::{Coordinator, unless};
@@ -67,12 +68,17 @@ impl Coordinator {
         self.change(|_| began.set(None));
     }
 
-    /// Gives a job its answer, unless it has one.
+    /// Gives a job its answer, unless it has one. A failure is logged here, because a repair
+    /// can pass on only an I/O error.
     fn answer(&self, relayed: &RelayedCall, answer: Result<Reply, CallError>) {
         if relayed.answer.set(answer).is_ok() {
             // `OnceLock` only releases. The fence orders the answer before the check for listeners.
             fence(SeqCst);
             self.shared.wake_jobs.notify();
+            if let Some(Err(error)) = relayed.answer.get() {
+                let (replica, call) = (relayed.peer.device.info().name(), &relayed.call);
+                debug!(volume = self.name(), replica, ?call, %error, "a call about checksums has failed");
+            }
         }
     }
 }

@@ -9,6 +9,7 @@ use basalt_bdev::{IoError, Operation};
 use basalt_clock::{mark, planted};
 use basalt_dma::{Lent, Payload};
 use basalt_replica_wire::{Call, CallError, PageCheck, ScrubCall, Scrubbed, Verdict, judge};
+use tracing::debug;
 
 use super::scrub::Checks;
 use super::{Job, POOL_FULL, bytes};
@@ -84,7 +85,11 @@ impl Job {
         }
         // Flush, so that a power failure cannot undo the repair after a host has read its result.
         if !decided.is_empty() && (self.needs_resync(span) || checks.is_some()) {
-            self.flush().await.map_err(|_| IoError::Fenced)?;
+            // The caller would take a media error for an unreadable page.
+            self.flush().await.map_err(|error| {
+                debug!(offset = span.start, %error, "cannot flush a repair");
+                IoError::Fenced
+            })?;
         }
         Ok(Repaired { data, unreadable, counts })
     }
@@ -147,7 +152,7 @@ impl Job {
             if content.is_in_sync && !self.needs_resync(run) {
                 // The write follows whatever the answer is, so that no page stays armed.
                 let call = Call::Scrub(ScrubCall::Repair(run.whole_pages()));
-                self.call(1 << content.index, &call).await.map_err(|_| IoError::Fenced)?;
+                self.relay(1 << content.index, &call).await?;
             }
             let outcome =
                 self.send(1 << content.index, Operation::Write { fua: true }, run, Some(&part(run))).await;

@@ -44,7 +44,7 @@ impl Job {
     async fn poison(&self, page: Span, destinations: ReplicaMask) -> Result<(), IoError> {
         self.mark(page).await?;
         let in_sync = self.queue.replica_set().readable();
-        // A replica whose disk is gone fails this call.
+        // A replica whose disk is gone fails this call. The relay logs the cause, and the pass retries.
         let checks = self.verify(in_sync | destinations, page).await.map_err(|_| IoError::Medium)?;
         let sources =
             || checks.of(page).filter(|(index, _)| in_sync & 1 << index != 0).map(|(_, check)| check);
@@ -62,8 +62,8 @@ impl Job {
         if planted!("mirror-lost-page-not-poisoned") {
             return Ok(());
         }
-        let answers = self.call(mask, &Call::Scrub(ScrubCall::Poison(page.whole_pages()))).await;
-        for (index, answer) in answers.map_err(|_| IoError::Fenced)? {
+        let answers = self.relay(mask, &Call::Scrub(ScrubCall::Poison(page.whole_pages()))).await?;
+        for (index, answer) in answers {
             if let Err(error @ CallError::Failed(_)) = &answer {
                 self.fail_replicas(1 << index, &error.to_string());
             }

@@ -6,6 +6,7 @@
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 
+use basalt_bdev::IoError;
 use basalt_clock::{mark, planted};
 use basalt_replica_wire::{Call, CallError, PageCheck, Reply, ScrubCall, Scrubbed, Suspects, judge};
 
@@ -100,12 +101,22 @@ impl Job {
         Ok(Suspects { ranges: union(all, (from..next).into()), next })
     }
 
-    /// Makes a call to the replicas in `mask` that have a session. The volume must have checksums.
+    /// Same as [`Self::relay`], for a step of a scrub.
     pub(crate) async fn call(
         &self,
         mask: ReplicaMask,
         call: &Call,
     ) -> Result<ByReplica<Result<Reply, CallError>>, CallError> {
+        self.relay(mask, call).await.map_err(|_| CallError::NoSession)
+    }
+
+    /// Makes a call to the replicas in `mask` that have a session. The volume must have checksums. The outer
+    /// error means that the mirror no longer serves.
+    pub(super) async fn relay(
+        &self,
+        mask: ReplicaMask,
+        call: &Call,
+    ) -> Result<ByReplica<Result<Reply, CallError>>, IoError> {
         let relay = |index| {
             let peer = self.queue.peer(index)?;
             Some((index, Arc::new(RelayedCall { peer, call: call.clone(), answer: OnceLock::new() })))
@@ -114,14 +125,13 @@ impl Job {
         self.shared().integrity.state().calls.extend(calls.iter().map(|(_, call)| Arc::clone(call)));
         self.shared().wake_tasks.notify();
         let is_answered = |_| calls.iter().all(|(_, call)| call.answer.get().is_some());
-        let answered = match call {
+        match call {
             // Not even an overdue request may give up, and release its lock.
             Call::Scrub(call) if call.needs_lock() => {
-                self.wait_for(|set| is_answered(set).then_some(Ok(()))).await
+                self.wait_for(|set| is_answered(set).then_some(Ok(()))).await?
             }
-            _ => self.wait(is_answered).await,
-        };
-        answered.map_err(|_| CallError::NoSession)?;
+            _ => self.wait(is_answered).await?,
+        }
         Ok(calls.iter().filter_map(|(index, call)| Some((*index, call.answer.get()?.clone()))).collect())
     }
 
