@@ -78,6 +78,7 @@ impl State {
             uuid: uuid.into_bytes(),
             serial,
             read_only: volume.spec.read_only || attachment.read_only,
+            limits: volume.spec.limits,
             host: attached_host(attachment),
             key: volume.attachments.login(attachment).and_then(|login| login.keys.first().copied()),
             targets,

@@ -5,7 +5,7 @@
 //! names every field or compares whole values, so a setting that is left out does not compile. Other code
 //! passes the policy on as one value (docs/develop/adding-a-volume-setting.md).
 
-use basalt_desired::VolumePolicy;
+use basalt_desired::{IoLimits, VolumePolicy};
 use serde::{Deserialize, Serialize};
 
 use crate::command::FeatureLevel;
@@ -55,13 +55,23 @@ pub struct VolumeSpec {
     /// Seconds between scrubs; 0 for no schedule, and `None` for the default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scrub_interval: Option<u64>,
+    /// I/O limits.
+    #[serde(default, skip_serializing_if = "IoLimits::is_default")]
+    pub limits: IoLimits,
 }
 
 /// One thick replica that no host may use. The size is 0, which is refused: the caller sets it.
 impl Default for VolumeSpec {
     fn default() -> Self {
-        let VolumePolicy { read_only, iscsi, uncached, checksums: _, scrub_interval, scrub_request: _ } =
-            VolumePolicy::default();
+        let VolumePolicy {
+            read_only,
+            iscsi,
+            uncached,
+            checksums: _,
+            scrub_interval,
+            scrub_request: _,
+            limits,
+        } = VolumePolicy::default();
         Self {
             size: Bytes(0),
             replicas: 1,
@@ -77,6 +87,7 @@ impl Default for VolumeSpec {
             encrypted: false,
             checksums: None,
             scrub_interval,
+            limits,
         }
     }
 }
@@ -110,6 +121,7 @@ impl VolumeSpec {
             uncached: self.uncached,
             checksums: self.has_checksums(),
             scrub_interval: self.scrub_interval,
+            limits: self.limits,
             scrub_request: None,
         }
     }
@@ -117,8 +129,17 @@ impl VolumeSpec {
     /// Replaces all settings of the policy.
     #[must_use]
     pub fn with_policy(self, policy: VolumePolicy) -> Self {
-        let VolumePolicy { read_only, iscsi, uncached, checksums, scrub_interval, scrub_request: _ } = policy;
-        Self { read_only, iscsi, uncached, checksums: checksums.then_some(true), scrub_interval, ..self }
+        let VolumePolicy { read_only, iscsi, uncached, checksums, scrub_interval, scrub_request: _, limits } =
+            policy;
+        Self {
+            read_only,
+            iscsi,
+            uncached,
+            checksums: checksums.then_some(true),
+            scrub_interval,
+            limits,
+            ..self
+        }
     }
 
     /// Merges a change into the specification. The result is not validated.
@@ -135,6 +156,7 @@ impl VolumeSpec {
             uncached,
             checksums,
             scrub_interval,
+            limits,
         } = change;
         let stated = |seconds| (seconds != VolumePolicy::SCRUB_INTERVAL_DEFAULT).then_some(seconds);
         Self {
@@ -146,6 +168,7 @@ impl VolumeSpec {
             uncached: uncached.unwrap_or(self.uncached),
             checksums: checksums.or(self.checksums),
             scrub_interval: scrub_interval.map_or(self.scrub_interval, stated),
+            limits: limits.unwrap_or(self.limits),
             allowed_hosts: allowed_hosts.unwrap_or(self.allowed_hosts),
             reclaim: reclaim.unwrap_or(self.reclaim),
             thin: self.thin,
@@ -171,6 +194,7 @@ impl VolumeSpec {
             uncached: changed(&self.uncached, &wanted.uncached),
             checksums: wanted.checksums.filter(|on| *on != self.has_checksums() && (*on || !self.is_clone())),
             scrub_interval: changed(&self.scrub_interval_seconds(), &wanted.scrub_interval_seconds()),
+            limits: changed(&self.limits, &wanted.limits),
         }
     }
 
@@ -218,6 +242,9 @@ pub struct VolumeChange {
     /// Seconds between scrubs; 0 for no schedule.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scrub_interval: Option<u64>,
+    /// I/O limits. They replace all present ones.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub limits: Option<IoLimits>,
 }
 
 impl VolumeChange {
@@ -244,12 +271,14 @@ impl VolumeChange {
             uncached,
             checksums,
             scrub_interval,
+            limits,
         } = self;
         let fields = [
             Self { allowed_hosts, ..Self::default() },
             Self { read_only, ..Self::default() },
             Self { iscsi, ..Self::default() },
             Self { uncached, ..Self::default() },
+            Self { limits, ..Self::default() },
             Self { reclaim, ..Self::default() },
             Self { replica_policy, ..Self::default() },
             Self { scrub_interval, ..Self::default() },
@@ -269,12 +298,14 @@ impl VolumeChange {
 
 /// Returns the feature level of each setting that is in use, in ascending order.
 pub(crate) fn feature_levels(policy: VolumePolicy) -> impl Iterator<Item = FeatureLevel> {
-    let VolumePolicy { read_only, iscsi, uncached, checksums, scrub_interval, scrub_request: _ } = policy;
+    let VolumePolicy { read_only, iscsi, uncached, checksums, scrub_interval, scrub_request: _, limits } =
+        policy;
     [
         (read_only, FeatureLevel::READ_ONLY),
         (iscsi, FeatureLevel::ISCSI),
         (uncached, FeatureLevel::CACHE),
         (checksums || scrub_interval.is_some(), FeatureLevel::CHECKSUMS),
+        (!limits.is_default(), FeatureLevel::LIMITS),
     ]
     .into_iter()
     .filter_map(|(is_used, level)| is_used.then_some(level))
@@ -292,6 +323,7 @@ pub(crate) mod tests {
             uncached: true,
             checksums: true,
             scrub_interval: Some(0),
+            limits: IoLimits::new([1000, 2000, 3000, 4 << 30, 5 << 30, 6 << 30], 7),
             scrub_request: None,
         }
     }

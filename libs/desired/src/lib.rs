@@ -6,7 +6,8 @@
 //!
 //! Daemons keep the newest [`DesiredNode`] as JSON in their data directory. A field therefore keeps its
 //! stored name, and a new one has a default. [`Reservation`], [`Listener`], [`Cores`], [`NvmeReport`],
-//! [`CacheMode`], [`CacheState`], [`PoolHealth`] and [`DiskHealth`] are also stored in the raft log.
+//! [`CacheMode`], [`CacheState`], [`IoLimits`], [`PoolHealth`] and [`DiskHealth`] are also stored in the raft
+//! log.
 
 mod cache;
 mod claim;
@@ -14,6 +15,7 @@ mod delta;
 mod integrity;
 mod inventory;
 mod iscsi;
+mod limits;
 mod node;
 mod nvme;
 mod policy;
@@ -30,6 +32,7 @@ pub use delta::{Delta, Run};
 pub use integrity::{IntegrityReport, checksum_table_bytes};
 pub use inventory::{FoundCopy, FoundKind, FoundPool, FoundReplica, Inventory, PoolDisks};
 pub use iscsi::{IQN_PREFIX, attached_iqn, is_iscsi_name, target_iqn};
+pub use limits::{IoLimits, LimitsError};
 pub use node::{
     Cores, DesiredDisk, DesiredNode, DesiredPool, EXTENT_BYTES_DEFAULT, Listener, Renewal, Tombstone,
     Transport, TrashedVolume,

@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::IoLimits;
+
 /// Settings of one volume that its nodes act on. The target and every other replica get the same value.
 ///
 /// The default is a volume for which nothing was asked. A new field has `#[serde(default)]` and is left out
@@ -28,6 +30,9 @@ pub struct VolumePolicy {
     /// Number of the last scrub on demand. One is due while the last complete scrub began with another.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scrub_request: Option<u64>,
+    /// I/O limits.
+    #[serde(default, skip_serializing_if = "IoLimits::is_default")]
+    pub limits: IoLimits,
 }
 
 impl VolumePolicy {

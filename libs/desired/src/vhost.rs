@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use basalt_ids::VolumeId;
 use serde::{Deserialize, Serialize};
 
+use crate::limits::IoLimits;
 use crate::report::Problem;
 use crate::secrets::LoginKey;
 use crate::volume::AttachedHost;
@@ -39,6 +40,9 @@ pub struct DesiredSocket {
     pub key: Option<LoginKey>,
     /// Nodes with a path to the volume, ascending by name; this one may be among them.
     pub targets: Vec<SocketTarget>,
+    /// I/O limits of the volume, by which the socket throttles its guest before it takes buffers.
+    #[serde(default, skip_serializing_if = "IoLimits::is_default")]
+    pub limits: IoLimits,
 }
 
 /// Node with a path to the volume of a socket.

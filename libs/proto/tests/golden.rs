@@ -230,6 +230,7 @@ fn sockets_rdma_and_drivers() {
         read_only: true,
         host: Some(node::AttachedHost::default()),
         key: None,
+        limits: None,
         targets: vec![node::SocketTarget {
             node: text("n"),
             addresses: vec![text("t")],
@@ -379,4 +380,20 @@ fn checksums() {
         "8a0100900106",
     );
     golden(&api::SnapshotStatus { policy, integrity: integrity(), ..Default::default() }, "6a007200");
+}
+
+#[test]
+fn limits() {
+    let all = api::IoLimits {
+        iops: 1,
+        read_iops: 2,
+        write_iops: 3,
+        bandwidth: 4,
+        read_bandwidth: 5,
+        write_bandwidth: 6,
+        burst_seconds: 7,
+    };
+    golden(&all, "0801100218032004280530063807");
+    golden(&node::DesiredSocket { limits: Some(api::IoLimits::default()), ..Default::default() }, "5a00");
+    golden(&api::VolumePolicy { limits: Some(api::IoLimits::default()), ..Default::default() }, "3a00");
 }

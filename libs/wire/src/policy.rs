@@ -4,7 +4,7 @@
 //! its default. So the message is converted to and from a [`VolumeChange`], and a whole policy is the change
 //! that leads to it from the default.
 
-use basalt_model::{VolumeChange, VolumePolicy};
+use basalt_model::{IoLimits, VolumeChange, VolumePolicy};
 use basalt_proto::api;
 
 /// Fields that carry a policy in the message around it.
@@ -43,6 +43,7 @@ impl PolicyFields {
             uncached,
             checksums,
             scrub_interval,
+            limits,
             allowed_hosts: _,
             reclaim: _,
             size: _,
@@ -56,6 +57,7 @@ impl PolicyFields {
             checksums,
             scrub_interval_seconds: scrub_interval,
             scrub_request: None,
+            limits: limits.map(encode_limits),
         };
         let (read_only, iscsi) = (policy.read_only.take(), policy.iscsi.take());
         Self { policy: (policy != api::VolumePolicy::default()).then_some(policy), read_only, iscsi }
@@ -70,6 +72,7 @@ impl PolicyFields {
             checksums,
             scrub_interval_seconds,
             scrub_request: _,
+            limits,
         } = self.policy.unwrap_or_default();
         VolumeChange {
             read_only: read_only.or(self.read_only),
@@ -77,9 +80,29 @@ impl PolicyFields {
             uncached,
             checksums,
             scrub_interval: scrub_interval_seconds,
+            limits: limits.map(decode_limits),
             ..VolumeChange::default()
         }
     }
+}
+
+pub(crate) fn encode_limits(limits: IoLimits) -> api::IoLimits {
+    let IoLimits { iops, read_iops, write_iops, bandwidth, read_bandwidth, write_bandwidth, burst_seconds } =
+        limits;
+    api::IoLimits { iops, read_iops, write_iops, bandwidth, read_bandwidth, write_bandwidth, burst_seconds }
+}
+
+pub(crate) fn decode_limits(limits: api::IoLimits) -> IoLimits {
+    let api::IoLimits {
+        iops,
+        read_iops,
+        write_iops,
+        bandwidth,
+        read_bandwidth,
+        write_bandwidth,
+        burst_seconds,
+    } = limits;
+    IoLimits { iops, read_iops, write_iops, bandwidth, read_bandwidth, write_bandwidth, burst_seconds }
 }
 
 #[cfg(test)]
@@ -95,6 +118,7 @@ pub(crate) mod tests {
             checksums: true,
             scrub_interval: Some(0),
             scrub_request: Some(9),
+            limits: IoLimits::new([1, 2, 3, 4, 5, 6], 7),
         }
     }
 
@@ -102,6 +126,14 @@ pub(crate) mod tests {
     fn policies_round_trip() {
         for policy in [VolumePolicy::default(), full_policy()] {
             assert_eq!(PolicyFields::of(policy.clone()).into_policy(), policy);
+        }
+    }
+
+    #[test]
+    fn removing_the_limits_differs_from_leaving_them() {
+        for limits in [None, Some(IoLimits::default())] {
+            let change = VolumeChange { limits, ..VolumeChange::default() };
+            assert_eq!(PolicyFields::encode(change.clone()).decode(), change);
         }
     }
 

@@ -9,6 +9,7 @@ use uuid::Uuid;
 
 use crate::attachment::{decode_host, encode_host};
 use crate::node::decode_addresses;
+use crate::policy::{decode_limits, encode_limits};
 use crate::{WireError, decode_problem, encode_problem, required, uuid};
 
 pub(crate) fn encode_order(order: &DesiredSocket) -> node::DesiredSocket {
@@ -27,6 +28,7 @@ pub(crate) fn encode_order(order: &DesiredSocket) -> node::DesiredSocket {
         read_only: order.read_only,
         host: Some(encode_host(&order.host)),
         key: order.key.map(|key| key.0.to_vec()),
+        limits: (!order.limits.is_default()).then(|| encode_limits(order.limits)),
         targets: order.targets.iter().map(target).collect(),
     }
 }
@@ -49,6 +51,7 @@ pub(crate) fn decode_order(order: node::DesiredSocket) -> Result<DesiredSocket, 
         read_only: order.read_only,
         host: decode_host(required("sockets.host", order.host)?)?,
         key: order.key.map(crate::secrets::decode_key).transpose()?,
+        limits: order.limits.map(decode_limits).unwrap_or_default(),
         targets: order.targets.into_iter().map(target).collect::<Result<_, WireError>>()?,
     })
 }

@@ -96,7 +96,8 @@ pub struct Welcome {
 /// - 11: secrets and addresses of hosts
 /// - 12: caches
 /// - 13: checksums of data
-pub const NODE_PROTOCOL: (u32, u32) = (1, 13);
+/// - 14: I/O limits
+pub const NODE_PROTOCOL: (u32, u32) = (1, 14);
 
 /// Reason why a session does not begin, or ends.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -14,7 +14,7 @@ use crate::space::{Claim, Room};
 use crate::spec::feature_levels;
 use crate::state::{Change, State};
 use crate::volume::{AllowedHosts, Lifecycle, Tombstone, Volume, VolumeSpec, VolumeState};
-use basalt_desired::PoolHealth;
+use basalt_desired::{LimitsError, PoolHealth};
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
@@ -488,6 +488,14 @@ impl State {
         }
         if spec.scrub_interval.is_some_and(|seconds| seconds != 0 && !SCRUB_SECONDS.contains(&seconds)) {
             return Err(Refusal::OutOfRange { field: Field::ScrubInterval, rule: Rule::Interval });
+        }
+        if let Err(error) = spec.limits.check() {
+            let rule = match error {
+                LimitsError::Iops(_) => Rule::Iops,
+                LimitsError::Bandwidth(_) => Rule::Bandwidth,
+                LimitsError::Burst => Rule::Burst,
+            };
+            return Err(Refusal::OutOfRange { field: Field::Limits, rule });
         }
         if spec.allowed_hosts.0.len() > AllowedHosts::MAX {
             return Err(Refusal::OutOfRange { field: Field::AllowedHosts, rule: Rule::NotTooMany });

@@ -32,6 +32,8 @@ words!(
         Checksums => "spec.checksums",
         /// `spec.scrubInterval`
         ScrubInterval => "spec.scrubInterval",
+        /// `spec.limits`
+        Limits => "spec.limits",
         /// `spec.replicas`
         Replicas => "spec.replicas",
         /// `spec.topology`
@@ -71,6 +73,12 @@ words!(
         StayOn => "checksums cannot be turned off; leave it out, or copy the data to a new volume",
         /// Time between scrubs.
         Interval => "it must be from 1m to 3650d, or never",
+        /// Limit of requests per second.
+        Iops => "a limit of IOPS must be from 100 to 100M, or 0",
+        /// Limit of bytes per second.
+        Bandwidth => "a limit of bandwidth must be from 10M to 1Ti, or 0",
+        /// Burst of the limits.
+        Burst => "the burst must be at most 1h",
         /// A volume that shares a snapshot's data.
         ThinAsItsSource => "it must be true with spec.source until the feature level is raised to 6",
         /// List with at least one entry.

@@ -13,6 +13,7 @@ mod disks;
 mod failover;
 mod integrity;
 mod keys;
+mod limits;
 mod links;
 mod logins;
 mod played;

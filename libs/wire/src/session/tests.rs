@@ -121,6 +121,7 @@ fn socket_order(volume: VolumeId) -> DesiredSocket {
         host,
         key: Some(basalt_desired::LoginKey([4; 16])),
         targets: vec![target],
+        limits: crate::policy::tests::full_policy().limits,
     }
 }
 

@@ -310,3 +310,13 @@ fn a_state_of_level_9_stays_readable() {
     check_golden("state-9", &state.encode().unwrap());
     assert_eq!(State::decode(&state.encode().unwrap()).unwrap(), state);
 }
+
+#[test]
+fn a_socket_learns_the_limits_of_its_volume() {
+    let mut played = Played::of_level(FeatureLevel::LIMITS, 3);
+    played.create(0, replicated(1)).unwrap();
+    ask_sockets(&mut played, &[2]);
+    let limits = IoLimits { iops: 500, ..IoLimits::default() };
+    let change = VolumeChange { limits: Some(limits), ..VolumeChange::default() };
+    assert_eq!(sent(&mut played, 2, |played| played.change(change).unwrap()).sockets[0].limits, limits);
+}
