@@ -1,9 +1,9 @@
 //! The custom resources of `basalt.storage/v1alpha1` as typed Rust.
 //!
-//! Owns: the schema of [`StorageCluster`], [`StorageNode`], [`Volume`] and [`Snapshot`], what of it the
-//! apiserver refuses by itself (CEL rules whose messages name the field and the remedy), and the committed
-//! YAML under `crds/yaml`, which [`manifests`] generates. Never: talks to a cluster, or decides anything;
-//! that is `operator/plan`.
+//! Owns: the schema of [`StorageCluster`], [`StorageNode`], [`Volume`], [`Snapshot`] and [`Schedule`], what
+//! of it the apiserver refuses by itself (CEL rules whose messages name the field and the remedy), and the
+//! committed YAML under `crds/yaml`, which [`manifests`] generates. Never: talks to a cluster, or decides
+//! anything; that is `operator/plan`.
 //!
 //! A field is added to the schema only once something acts on it, so that no setting is accepted and ignored.
 //! Until then kubectl's strict validation refuses it.
@@ -16,6 +16,7 @@ mod conditions;
 pub mod firewall;
 pub mod integrity;
 mod kubernetes;
+pub mod limits;
 pub mod login;
 mod manifests;
 pub mod nodes;
@@ -25,11 +26,13 @@ pub mod pods;
 pub mod replication;
 mod retention;
 mod rules;
+pub mod schedule;
 mod size;
 pub mod snapshot;
 pub mod storage_cluster;
 pub mod storage_node;
 mod storage_node_status;
+pub mod trim;
 pub mod vhost;
 pub mod volume;
 mod volume_access;
@@ -42,6 +45,7 @@ pub use manifests::{Manifest, ManifestError, manifests};
 pub use object_name::is_object_name;
 pub use retention::Retention;
 pub use rules::NOT_AS_CREATED;
+pub use schedule::{Schedule, ScheduleSpec, ScheduleStatus};
 pub use size::{Size, SizeError, format_bytes};
 pub use snapshot::{Snapshot, SnapshotSpec, SnapshotStatus};
 pub use storage_cluster::{StorageCluster, StorageClusterSpec, StorageClusterStatus};

@@ -105,3 +105,58 @@ pub(crate) fn scrub_interval() -> Rule {
         "spec.scrubInterval must be a positive number with w, d, h, m or s, for example 7d, or never",
     )
 }
+
+/// Rule for the range of the time between scrubs in a new object, which has no status.
+pub(crate) fn new_scrub_interval() -> Rule {
+    scrub_range("has(self.status)")
+}
+
+/// Rule for that range in a change. A stored value passes, so that its object can still be written.
+pub(crate) fn changed_scrub_interval() -> Rule {
+    scrub_range(&same(&["scrubInterval"], "''"))
+}
+
+/// CEL's durations know no days, so only the first number is compared. The control plane checks the sum.
+fn scrub_range(exemption: &str) -> Rule {
+    let time = "self.spec.scrubInterval";
+    let most = "{'w': 521, 'd': 3650, 'h': 87600, 'm': 5256000, 's': 315360000}";
+    let rule = format!(
+        "{exemption} || !has({time}) || !{time}.matches('^[1-9][0-9]*[wdhms]') || \
+         (!{time}.matches('^[1-5]?[0-9]s$|^[0-9]{{10}}') && \
+         int({time}.find('[0-9]+')) <= {most}[{time}.find('[wdhms]')])"
+    );
+    Rule::new(rule)
+        .message("spec.scrubInterval must be from 1m to 3650d, or never")
+        .field_path(".spec.scrubInterval")
+}
+
+/// Rule for a limit of requests per second.
+pub(crate) fn iops_limit(field: &str) -> Rule {
+    rate(field, ("100", "100M"), "requests", "5000 or 5k")
+}
+
+/// Rule for a limit of bytes per second.
+pub(crate) fn bandwidth_limit(field: &str) -> Rule {
+    rate(field, ("10M", "1Ti"), "bytes", "100M for 100 MB/s, and 100Mi for 100 MiB/s")
+}
+
+/// The message is fixed, because six computed ones would take much of a definition's budget of cost.
+fn rate(field: &str, (min, max): (&str, &str), unit: &str, example: &str) -> Rule {
+    let rule = format!(
+        "string(self) == '0' || (isQuantity(string(self)) && !string(self).matches('[mun]$') && \
+         quantity(string(self)).compareTo(quantity('{min}')) >= 0 && \
+         quantity(string(self)).compareTo(quantity('{max}')) <= 0)"
+    );
+    let message = format!(
+        "spec.limits.{field} must be from {min} to {max} {unit} per second, or 0 for no limit: \
+         for example, write {example}"
+    );
+    Rule::new(rule).message(message.as_str())
+}
+
+/// Rule for the burst of the limits.
+pub(crate) fn limit_burst() -> Rule {
+    let rule = "string(self) == '0' || \
+        (string(self).matches('^([0-9]{1,5}[hms]){1,3}$') && duration(string(self)) <= duration('1h'))";
+    Rule::new(rule).message("spec.limits.burst must be a time of at most 1h, for example 10s or 1m, or 0")
+}

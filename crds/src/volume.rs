@@ -39,6 +39,8 @@ use crate::{Condition, Retention, Size, rules};
         "metadata.name of a Volume has at most 63 characters: choose a shorter name"),
     validation = rules::no_shrink(),
     validation = rules::checksums_stay(),
+    validation = rules::new_scrub_interval(),
+    validation = rules::changed_scrub_interval(),
     validation = kept("volumeId", &rules::same_id("volumeId"),
         "spec.volumeId is immutable once the volume exists: leave it out, or create another Volume object to adopt another volume"),
     validation = kept("topology", &[
@@ -151,6 +153,10 @@ pub struct VolumeSpec {
     #[schemars(length(max = 32))]
     #[x_kube(validation = rules::scrub_interval())]
     pub scrub_interval: Option<String>,
+
+    /// I/O limits of all hosts together. An absent rate, or 0, is no limit. Can be changed at any time.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub limits: Option<crate::limits::Limits>,
 
     /// Additional way to reach the volume. With every value the volume is served at all NVMe listeners of its
     /// nodes. `tcp` (default): no other. `rdma`: the condition `RdmaReady` reports whether every path has

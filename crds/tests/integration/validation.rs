@@ -654,3 +654,41 @@ fn scrub_intervals() {
         refused::<Volume>(&every(interval), None, "for example 7d, or never");
     }
 }
+
+#[test]
+fn a_scrub_interval_out_of_range_is_refused_unless_it_is_stored() {
+    let every = |interval: &str| json!({ "size": "2Gi", "scrubInterval": interval });
+    for interval in ["60s", "3650d", "315360000s"] {
+        accepted::<Volume>(&volume(every(interval)), None);
+    }
+    for interval in ["59s", "3651d", "99999999999999999999w"] {
+        refused::<Volume>(&volume(every(interval)), None, "from 1m to 3650d");
+    }
+    let stored = placed(every("1s"));
+    refused::<Volume>(&stored, Some(&placed(json!({ "size": "2Gi" }))), "from 1m to 3650d");
+    accepted::<Volume>(&stored, Some(&stored));
+}
+
+#[test]
+fn limits() {
+    let with = |limits: Value| volume(json!({ "size": "1Gi", "limits": limits }));
+    for limits in [
+        json!({ "iops": 100, "readIops": "5k", "writeIops": "100M", "burst": "1h" }),
+        json!({ "bandwidth": "10M", "readBandwidth": "1.5Gi", "writeBandwidth": "1Ti", "burst": "0m30s" }),
+        json!({ "iops": 0, "bandwidth": "0", "burst": 0 }),
+    ] {
+        accepted::<Volume>(&with(limits), None);
+    }
+    for (field, value, words) in [
+        ("iops", json!(99), "iops must be from"),
+        ("readIops", json!("5K"), "5k"),
+        ("writeIops", json!(-1), "0 for no limit"),
+        ("bandwidth", json!("100MB/s"), "write 100M for 100 MB/s"),
+        ("readBandwidth", json!(100), "readBandwidth must be from"),
+        ("writeBandwidth", json!("2Ti"), "to 1Ti"),
+        ("burst", json!(10), "10s"),
+        ("burst", json!("1h1s"), "at most"),
+    ] {
+        refused::<Volume>(&with(json!({ field: value })), None, words);
+    }
+}

@@ -126,6 +126,7 @@ impl VolumeSettings {
                 "cache": spec.uncached.then_some(false),
                 "checksums": spec.checksums,
                 "scrubInterval": scrub_interval,
+                "limits": crds::limits::Limits::of(spec.limits.rates(), spec.limits.burst_seconds),
                 "transport": if spec.iscsi { "iscsi" } else { "tcp" },
                 "topology": has_topology.then_some(topology),
                 "preferredNode": selector.preferred,
@@ -186,6 +187,8 @@ impl Binding {
                 "volumeName": self.name,
                 // An absent class would become the default class.
                 "storageClassName": self.spec.storage_class_name.as_deref().unwrap_or_default(),
+                // A claim binds only to a PersistentVolume with the same class of attributes.
+                "volumeAttributesClassName": self.spec.volume_attributes_class_name,
                 "accessModes": self.spec.access_modes,
                 "volumeMode": self.spec.volume_mode,
                 "resources": {"requests": size},

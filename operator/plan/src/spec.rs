@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{AddrParseError, SocketAddr};
 use std::num::TryFromIntError;
 
+use basalt_crds::limits::{InvalidRate, Limits, parse_rate};
 use basalt_crds::nvme::DiskDriver;
 use basalt_crds::replication::ReplicationDefaults;
 use basalt_crds::storage_node::{CoreSet, Pool, PoolLayout, StorageNodeSpec, Transport};
@@ -94,6 +95,15 @@ pub enum InvalidSpec {
     /// A time between scrubs.
     #[error("spec.scrubInterval: {0:?} is not a time between scrubs: write one such as 24h or 7d, or never")]
     ScrubInterval(String),
+    /// The spelling of a limit, with the name of its field.
+    #[error("spec.limits.{0}: {1}")]
+    Rate(&'static str, InvalidRate),
+    /// The spelling of a burst.
+    #[error("spec.limits.burst: {0:?} is not a time: write one such as 10s, or 0")]
+    Burst(String),
+    /// The range of a limit.
+    #[error("spec.limits.{0}")]
+    Limits(model::LimitsError),
     /// A volume id.
     #[error("spec.volumeId: {value:?} is not a UUID")]
     VolumeId {
@@ -187,7 +197,21 @@ fn volume_policy(spec: &VolumeSpec) -> Result<model::VolumePolicy, InvalidSpec> 
         checksums: spec.checksums == Some(true),
         scrub_interval: spec.scrub_interval.as_deref().map(scrub_seconds).transpose()?,
         scrub_request: None,
+        limits: spec.limits.as_ref().map(io_limits).transpose()?.unwrap_or_default(),
     })
+}
+
+fn io_limits(asked: &Limits) -> Result<model::IoLimits, InvalidSpec> {
+    let mut rates = [0; 6];
+    for ((rate, given), field) in rates.iter_mut().zip(asked.rates()).zip(model::IoLimits::NAMES) {
+        if let Some(given) = given {
+            *rate = parse_rate(&given.to_string()).map_err(|error| InvalidSpec::Rate(field, error))?;
+        }
+    }
+    let burst = asked.burst.as_ref().map_or_else(|| "0".to_owned(), ToString::to_string);
+    let Ok(model::RunningTime(burst_ms)) = burst.parse() else { return Err(InvalidSpec::Burst(burst)) };
+    let limits = model::IoLimits::new(rates, u32::try_from(burst_ms / 1000).unwrap_or(u32::MAX));
+    limits.check().map(|()| limits).map_err(InvalidSpec::Limits)
 }
 
 fn scrub_seconds(text: &str) -> Result<u64, InvalidSpec> {

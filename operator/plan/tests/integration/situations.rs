@@ -2,6 +2,7 @@
 
 mod attachments;
 mod integrity;
+mod limits;
 mod proofs;
 mod replicas;
 mod transports;
