@@ -63,6 +63,7 @@ async fn make(call: &Call, wanted: &CreateRequest) -> Result<Volume, Status> {
             "the definition of Volume knows no encryption: upgrade Basalt's CRDs",
         ));
     }
+    wanted.parameters.attributes.check_stored(&volume)?;
     call.volumes.finish(volume, |volume| volume.is_ready() && failure(volume).is_none(), failure).await
 }
 
@@ -118,11 +119,6 @@ impl CreateRequest {
         if request.volume_capabilities.is_empty() {
             return Err(Status::invalid_argument("volume_capabilities is required"));
         }
-        if !request.mutable_parameters.is_empty() {
-            return Err(Status::invalid_argument(
-                "a VolumeAttributesClass is not supported: remove volumeAttributesClassName from the claim",
-            ));
-        }
         let source = request.volume_content_source.map(|source| {
             source.r#type.ok_or_else(|| Status::invalid_argument("the source must be a snapshot or a volume"))
         });
@@ -132,7 +128,7 @@ impl CreateRequest {
             name,
             range: Range::parse(request.capacity_range)?,
             capabilities: check_access_modes(volumes::capabilities(&request.volume_capabilities)?)?,
-            parameters: Parameters::parse(&request.parameters)?,
+            parameters: Parameters::parse_with(&request.parameters, &request.mutable_parameters)?,
             source: source.transpose()?,
             preferred_node: preferred.first().and_then(|place| place.segments.get(TOPOLOGY_KEY)).cloned(),
             claim: of_claim("namespace").zip(of_claim("name")).map(|(space, name)| format!("{space}/{name}")),
@@ -186,6 +182,7 @@ impl CreateRequest {
             "cache": self.parameters.cache,
             "checksums": self.parameters.checksums,
             "scrubInterval": self.parameters.scrub_interval,
+            "limits": self.parameters.attributes.limits(),
             "replicas": self.parameters.replicas_or(defaults.replicas),
             "replication": (*replication != Replication::default()).then_some(replication),
             "topology": (*topology != Topology::default()).then_some(topology),

@@ -4,6 +4,7 @@
 //! precondition, and waits for the operator's status. So any call can be cut short and repeated, also by
 //! another process.
 
+mod attributes;
 mod capacity;
 mod create;
 mod objects;
@@ -121,6 +122,7 @@ impl Controller for Service {
             rpc::Type::PublishReadonly,
             rpc::Type::SingleNodeMultiWriter,
             rpc::Type::ExpandVolume,
+            rpc::Type::ModifyVolume,
             rpc::Type::CloneVolume,
             rpc::Type::GetVolume,
             rpc::Type::ListVolumes,
@@ -155,6 +157,13 @@ impl Controller for Service {
         request: Request<v1::ControllerExpandVolumeRequest>,
     ) -> Answer<v1::ControllerExpandVolumeResponse> {
         self.answer(request, volumes::expand).await
+    }
+
+    async fn controller_modify_volume(
+        &self,
+        request: Request<v1::ControllerModifyVolumeRequest>,
+    ) -> Answer<v1::ControllerModifyVolumeResponse> {
+        self.answer(request, attributes::modify).await
     }
 
     async fn controller_publish_volume(

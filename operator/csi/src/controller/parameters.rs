@@ -8,7 +8,7 @@ use basalt_crds::{Retention, Size, Volume, ZONE_LABEL};
 use basalt_model::{NodeName, PoolName, Proof, RunningTime};
 use tonic::Status;
 
-use super::REPLICAS;
+use super::attributes::{self, Attributes};
 use super::objects::Object;
 use crate::context::{ATTACH, AUTHENTICATION, Attach, TRANSPORT, required_proof};
 
@@ -18,8 +18,8 @@ pub(super) const SIDECAR_PREFIX: &str = "csi.storage.k8s.io/";
 pub(super) const ATTACH_ANNOTATION: &str = "basalt.storage/attach";
 /// Annotation of a `Volume` whose class requires authentication.
 pub(super) const AUTHENTICATION_ANNOTATION: &str = "basalt.storage/authentication";
-/// All parameters.
-const NAMES: [&str; 18] = [
+/// Parameters that only a StorageClass has.
+const NAMES: [&str; 17] = [
     ATTACH,
     AUTHENTICATION,
     TRANSPORT,
@@ -33,7 +33,6 @@ const NAMES: [&str; 18] = [
     "node",
     "zone",
     "trashRetention",
-    "replicas",
     "spreadLabel",
     "rebuildBandwidth",
     "replaceAfter",
@@ -51,7 +50,7 @@ pub(super) struct Parameters {
     pub(super) cache: Option<bool>,
     pub(super) checksums: Option<bool>,
     pub(super) scrub_interval: Option<String>,
-    pub(super) replicas: Option<u8>,
+    pub(super) attributes: Attributes,
     pub(super) replication: Replication,
     pub(super) topology: Topology,
     pub(super) trash_retention: Option<Retention>,
@@ -59,6 +58,14 @@ pub(super) struct Parameters {
 
 impl Parameters {
     pub(super) fn parse(given: &BTreeMap<String, String>) -> Result<Self, Status> {
+        Self::parse_with(given, &BTreeMap::new())
+    }
+
+    /// Parses the parameters of a StorageClass, and over them those of a VolumeAttributesClass.
+    pub(super) fn parse_with(
+        given: &BTreeMap<String, String>,
+        mutable: &BTreeMap<String, String>,
+    ) -> Result<Self, Status> {
         let is_required = required_proof(given)? != Proof::None;
         let authentication = given.get(AUTHENTICATION).filter(|_| is_required).cloned();
         let mut parameters = Self { attach: Attach::of(given)?, authentication, ..Self::default() };
@@ -69,17 +76,16 @@ impl Parameters {
                 ))
             })?;
         }
-        if parameters.topology.node.is_some() && parameters.replicas > Some(1) {
-            return Err(Status::invalid_argument(
-                "the StorageClass has the parameter node and several replicas, which need a node each; leave one out",
-            ));
+        parameters.attributes = parameters.attributes.with(mutable)?;
+        if parameters.topology.node.is_some() {
+            parameters.attributes.check_one_node()?;
         }
         Ok(parameters)
     }
 
     /// Returns the number of replicas. The default does not apply to a class that names one node.
     pub(super) fn replicas_or(&self, default: u8) -> u8 {
-        self.replicas.unwrap_or(if self.topology.node.is_some() { 1 } else { default })
+        self.attributes.replicas.unwrap_or(if self.topology.node.is_some() { 1 } else { default })
     }
 
     /// Returns true if the volume was made with these parameters. Defaults may have changed since.
@@ -89,7 +95,7 @@ impl Parameters {
             && self.cache.unwrap_or(true) == volume.spec.cache.unwrap_or(true)
             && self.checksums.is_none_or(|asked| Some(asked) == volume.spec.checksums)
             && (self.scrub_interval.is_none() || self.scrub_interval == volume.spec.scrub_interval)
-            && self.replicas.is_none_or(|count| i32::from(count) == volume.spec.replicas)
+            && self.attributes.describe(volume)
             && self.replication == volume.spec.replication.clone().unwrap_or_default()
             && self.topology == volume.spec.topology.clone().unwrap_or_default()
             && self.trash_retention == volume.spec.trash_retention
@@ -114,10 +120,6 @@ impl Parameters {
                     return Err("write a time from 1m to 3650d, such as 24h or 7d, or never".to_owned());
                 }
                 self.scrub_interval = Some(value.to_owned());
-            }
-            "replicas" => {
-                let count = value.parse().ok().filter(|count| REPLICAS.contains(count));
-                self.replicas = Some(count.ok_or("write \"1\", \"2\" or \"3\"")?);
             }
             "followPod" => {
                 self.replication.follow_pod = value.parse().map_err(|_| "write \"true\" or \"false\"")?
@@ -157,7 +159,11 @@ impl Parameters {
                 }
                 self.trash_retention = Some(Retention::Text(value.to_owned()));
             }
-            _ => return Err(format!("the known ones are {} and {SIDECAR_PREFIX}fstype", NAMES.join(", "))),
+            _ if attributes::NAMES.contains(&name) => self.attributes.set(name, value)?,
+            _ => {
+                let (fixed, mutable) = (NAMES.join(", "), attributes::NAMES.join(", "));
+                return Err(format!("the known ones are {fixed}, {mutable} and {SIDECAR_PREFIX}fstype"));
+            }
         }
         Ok(())
     }
@@ -189,8 +195,10 @@ mod tests {
             "replicas": "1", "spreadLabel": "rack", "rebuildBandwidth": "50Mi", "replaceAfter": "1h",
             "followPod": "true", "authentication": "tls", "cache": "false",
             "checksums": "true", "scrubInterval": "never",
+            "iopsLimit": "3k", "readIopsLimit": "2000", "writeIopsLimit": "0", "limitBurst": "1m",
+            "bandwidthLimit": "3Gi", "readBandwidthLimit": "2Gi", "writeBandwidthLimit": "1Gi",
         });
-        for name in NAMES {
+        for name in NAMES.into_iter().chain(attributes::NAMES) {
             assert!(all[name].is_string(), "{name}");
             assert!(
                 include_str!("../../../../docs/guide/claims.md").contains(&format!("\n| `{name}` |")),
@@ -207,7 +215,11 @@ mod tests {
             attach: Attach::Ublk,
             authentication: Some("tls".to_owned()),
             thin: Some(true),
-            replicas: Some(1),
+            attributes: Attributes {
+                replicas: Some(1),
+                rates: [3000, 2000, 0, 3 << 30, 2 << 30, 1 << 30].map(Some),
+                burst_seconds: Some(60),
+            },
             replication: Replication {
                 spread_label: Some("rack".to_owned()),
                 rebuild_bandwidth: Some(Size::Text("50Mi".to_owned())),

@@ -85,22 +85,32 @@ pub(super) async fn validate(
     call: Call,
     request: v1::ValidateVolumeCapabilitiesRequest,
 ) -> Result<v1::ValidateVolumeCapabilitiesResponse, Status> {
-    let v1::ValidateVolumeCapabilitiesRequest { volume_id, volume_context, volume_capabilities, parameters } =
-        request;
+    let v1::ValidateVolumeCapabilitiesRequest {
+        volume_id,
+        volume_context,
+        volume_capabilities,
+        parameters,
+        mutable_parameters,
+    } = request;
     if volume_capabilities.is_empty() {
         return Err(Status::invalid_argument("volume_capabilities is required"));
     }
     let volume = call.volumes.require(required("volume_id", &volume_id)?).await?;
     let checked = capabilities(&volume_capabilities)
         .and(required_proof(&volume_context))
-        .and(Parameters::parse(&parameters));
+        .and(Parameters::parse_with(&parameters, &mutable_parameters));
     let message = match checked {
-        Ok(checked) if parameters.is_empty() || checked.describe(&volume) => String::new(),
+        Ok(checked) if parameters.is_empty() && checked.attributes.describe(&volume) => String::new(),
+        Ok(checked) if checked.describe(&volume) => String::new(),
         Ok(_) => format!("{} has other parameters", title(&volume)),
         Err(refusal) => refusal.message().to_owned(),
     };
-    let confirmed =
-        validate_volume_capabilities_response::Confirmed { volume_context, volume_capabilities, parameters };
+    let confirmed = validate_volume_capabilities_response::Confirmed {
+        volume_context,
+        volume_capabilities,
+        parameters,
+        mutable_parameters,
+    };
     Ok(v1::ValidateVolumeCapabilitiesResponse { confirmed: message.is_empty().then_some(confirmed), message })
 }
 

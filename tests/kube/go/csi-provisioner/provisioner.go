@@ -64,6 +64,7 @@ func (p *provisioner) Provision(ctx context.Context, order controller.ProvisionO
 		Spec: core.PersistentVolumeSpec{
 			AccessModes:                   order.PVC.Spec.AccessModes,
 			VolumeMode:                    order.PVC.Spec.VolumeMode,
+			VolumeAttributesClassName:     attributesClass(order.PVC),
 			MountOptions:                  order.StorageClass.MountOptions,
 			PersistentVolumeReclaimPolicy: *order.StorageClass.ReclaimPolicy,
 			Capacity:                      core.ResourceList{core.ResourceStorage: *resource.NewQuantity(volume.CapacityBytes, resource.BinarySI)},
@@ -95,6 +96,13 @@ func (p *provisioner) request(ctx context.Context, order controller.ProvisionOpt
 		request.Parameters["csi.storage.k8s.io/pvc/name"] = claim.Name
 		request.Parameters["csi.storage.k8s.io/pvc/namespace"] = claim.Namespace
 		request.Parameters["csi.storage.k8s.io/pv/name"] = order.PVName
+	}
+	if name := attributesClass(claim); name != nil {
+		attributes, err := p.kube.StorageV1().VolumeAttributesClasses().Get(ctx, *name, meta.GetOptions{})
+		if err != nil {
+			return nil, err
+		}
+		request.MutableParameters = attributes.Parameters
 	}
 	for _, wanted := range claim.Spec.AccessModes {
 		multiWriter := p.capabilities[csi.ControllerServiceCapability_RPC_SINGLE_NODE_MULTI_WRITER]
@@ -128,6 +136,14 @@ func (p *provisioner) request(ctx context.Context, order controller.ProvisionOpt
 		err = fmt.Errorf("the driver takes no %s as a source", source.Kind)
 	}
 	return request, err
+}
+
+// attributesClass returns the name of a claim's VolumeAttributesClass, or nil. An empty name means none.
+func attributesClass(claim *core.PersistentVolumeClaim) *string {
+	if ptr.Deref(claim.Spec.VolumeAttributesClassName, "") == "" {
+		return nil
+	}
+	return claim.Spec.VolumeAttributesClassName
 }
 
 // topology returns the segments that the driver has registered on the node of the claim's first pod.

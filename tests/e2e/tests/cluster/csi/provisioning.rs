@@ -3,6 +3,7 @@
 use basalt_csi::v1;
 use basalt_csi::v1::volume_content_source::{SnapshotSource, Type as Source, VolumeSource};
 use basalt_e2e::cluster::Cluster;
+use serde_json::json;
 use tonic::Code;
 
 use super::controller::{Client, Controller, MIB, ONCE, assert_refused, claim, read, write};
@@ -84,6 +85,33 @@ pub(crate) fn a_claim_gets_its_volume_or_leaves_nothing(cluster: &Cluster) {
         [room(&[("zone", "mars")]), room(&[("node", "node-3")]), room(&[]), room(&[("thin", "true")])];
     assert!(rooms[0] == 0 && rooms.is_sorted_by(|less, more| less < more), "{rooms:?}");
     assert_eq!(room(&[("thin", "yes")]), i64::MAX, "the scheduler lets the claim through to its refusal");
+}
+
+pub(crate) fn a_class_changes_limits_and_replicas(cluster: &Cluster) {
+    let csi = Controller::start(cluster);
+    let class = |parameters: &[(&str, &str)]| claim("", 0, parameters).parameters;
+    let mut request = claim("tiered", MIB, &[("iopsLimit", "1k"), ("bandwidthLimit", "100M")]);
+    request.mutable_parameters = class(&[("iopsLimit", "2k")]);
+    assert_eq!(csi.create(request.clone()).unwrap(), csi.create(request.clone()).unwrap());
+    request.mutable_parameters.clear();
+    assert_refused(csi.create(request), Code::AlreadyExists, "other parameters");
+
+    let modify = |parameters: &[(&str, &str)]| {
+        let request = v1::ControllerModifyVolumeRequest {
+            volume_id: "tiered".into(),
+            mutable_parameters: class(parameters),
+        };
+        csi.call(Client::controller_modify_volume, request)
+    };
+    let spec = || online(cluster, "tiered")["spec"].clone();
+    assert_refused(modify(&[("iopsLimit", "3k"), ("thin", "true")]), Code::InvalidArgument, "thin");
+    assert_eq!(spec()["limits"], json!({"iops": 2000, "bandwidth": "100M"}));
+    for _ in 0..2 {
+        modify(&[("iopsLimit", "0"), ("limitBurst", "5s"), ("replicas", "2")]).unwrap();
+    }
+    assert_eq!(spec()["limits"], json!({"bandwidth": "100M", "burst": "5s"}));
+    assert_eq!(spec()["replicas"], 2);
+    csi.delete("tiered").unwrap();
 }
 
 pub(crate) fn restores_and_clones_outlive_their_source(cluster: &Cluster) {

@@ -16,9 +16,7 @@ use super::{Service, add_nodes, kubectl, objects};
 
 /// Specs that never run: words of their names, their number, and the reason. `docs/internals/csi.md` has the
 /// same table.
-const LEFT_OUT: [(&str, usize, &str); 5] = [
-    ("ModifyVolume", 6, "the driver offers no VolumeAttributesClass"),
-    ("volume attribute class", 2, "the driver offers no VolumeAttributesClass"),
+const LEFT_OUT: [(&str, usize, &str); 3] = [
     ("GroupController", 6, "the driver offers no group snapshots"),
     ("node max attach limit", 1, "the node reports its limit, and the scheduler enforces it"),
     (
@@ -83,6 +81,7 @@ fn run(controller: &Service<'_>, node: &Service<'_>, access: &str, choice: &str)
     fs::create_dir(&folder).unwrap();
     // Thin, because a request without a size gets 1 GiB: as much as a disk of this cluster.
     fs::write(folder.join("class.yaml"), "{attach: fuse, thin: 'true'}").unwrap();
+    fs::write(folder.join("attributes.yaml"), "{iopsLimit: 5k}").unwrap();
     let mut command = Command::new(GoProgram::CSI_SANITY.ensure(&mut |line| eprintln!("{line}")).unwrap());
     command.current_dir(&folder).args([
         &format!("--csi.controllerendpoint={}", controller.url()),
@@ -93,6 +92,7 @@ fn run(controller: &Service<'_>, node: &Service<'_>, access: &str, choice: &str)
         &format!("--csi.testvolumesize={}", 16 << 20),
         &format!("--csi.testvolumeexpandsize={}", 32 << 20),
         "--csi.testvolumeparameters=class.yaml",
+        "--csi.testvolumemutableparameters=attributes.yaml",
         "--ginkgo.json-report=report.json",
         "--ginkgo.no-color",
         "--ginkgo.seed=1",
