@@ -101,6 +101,14 @@ def test_a_volume_gains_checksums_and_keeps_them(cluster):
     assert "checksums" in failure(cluster, "volume", name="sums", checksums=False)
 
 
+def test_limits_are_changed_one_by_one(cluster):
+    converge(cluster, "volume", name="slow", size="1Mi", limits={"iops": "5k", "write_bandwidth": "100Mi"})
+    assert not call(cluster, "volume", name="slow", limits={"iops": 5000})["changed"]
+    changed = converge(cluster, "volume", name="slow", limits={"iops": 0})
+    assert changed["spec"]["limits"] == {"writeBandwidth": "100Mi"}
+    assert "write 100M" in failure(cluster, "volume", name="slow", limits={"bandwidth": "100MB/s"})
+
+
 def test_a_snapshot_is_taken_once_and_only_for_its_volume(cluster):
     cluster.ask("create", "volume", "source", "--size=1Mi", "--wait")
     assert converge(cluster, "snapshot", name="s", volume="source")["snapshot"]["phase"] == "Ready"

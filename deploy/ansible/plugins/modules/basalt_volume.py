@@ -52,6 +52,33 @@ options:
   scrub_interval:
     description: Time between scrubs of a volume with checksums, such as V(30d), or V(never). At first V(7d).
     type: str
+  limits:
+    description:
+      - I/O limits of all hosts together. They can be changed while the volume is in use.
+      - A limit that is left out stays as it is, and V(0) removes one.
+    type: dict
+    suboptions:
+      iops:
+        description: Requests per second, reads and writes together, such as V(5000) or V(5k).
+        type: str
+      read_iops:
+        description: Reads per second.
+        type: str
+      write_iops:
+        description: Writes per second.
+        type: str
+      bandwidth:
+        description: Bytes per second, read and written together, such as V(100Mi).
+        type: str
+      read_bandwidth:
+        description: Bytes read per second.
+        type: str
+      write_bandwidth:
+        description: Bytes written per second.
+        type: str
+      burst:
+        description: Time's worth of each rate that an idle volume saves up, such as V(10s).
+        type: str
   read_only:
     description: Whether writes are refused.
     type: bool
@@ -129,6 +156,13 @@ EXAMPLES = r"""
   delegate_to: "{{ groups.basalt_nodes[0] }}"
   become: true
 
+- name: Limit its I/O
+  basalt.storage.basalt_volume:
+    name: orders
+    limits:
+      iops: 5k
+      write_bandwidth: 100Mi
+
 - name: Restore a snapshot as another volume
   basalt.storage.basalt_volume:
     name: orders-copy
@@ -171,6 +205,7 @@ from ansible_collections.basalt.storage.plugins.module_utils.cli import (
     texts,
 )
 
+LIMITS = ("iops", "read_iops", "write_iops", "bandwidth", "read_bandwidth", "write_bandwidth", "burst")
 ARGUMENTS: dict[str, Json] = {
     **OBJECT_ARGUMENTS,
     "size": {"type": "str"},
@@ -180,6 +215,7 @@ ARGUMENTS: dict[str, Json] = {
     "cache": {"type": "bool"},
     "checksums": {"type": "bool"},
     "scrub_interval": {"type": "str"},
+    "limits": {"type": "dict", "options": {name: {"type": "str"} for name in LIMITS}},
     "read_only": {"type": "bool"},
     "allowed_hosts": {"type": "list", "elements": "str"},
     "allowed_hosts_mode": {"type": "str", "default": "exact", "choices": ["exact", "add", "remove"]},
@@ -205,6 +241,7 @@ def specification(options: Json) -> Json:
     nested = {
         "topology": fields(options, "node", "pool", "pool_labels"),
         "replication": fields(options, "spread_label", "replace_after", "rebuild_bandwidth"),
+        "limits": options["limits"] and fields(options["limits"], *LIMITS),
         "source": options["from_snapshot"] is not None and {"snapshot": options["from_snapshot"]},
         "vhost": options["vhost_nodes"] is not None and {"nodes": options["vhost_nodes"]},
     }
