@@ -2,7 +2,6 @@
 //! its CSI handle is the name of the volume.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail};
 use basalt_model::{Volume, VolumeState};
@@ -13,10 +12,6 @@ use serde_json::{Value, json};
 use crate::document;
 use crate::kubernetes::{KubeError, Kubernetes, object_name};
 use crate::settings::Settings;
-
-/// Time for listing the claims beside a control plane that is reached directly, as it is while Kubernetes is
-/// down. After it, the claims are left out.
-const DIRECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Claims as `namespace/name`, by the name of their volume.
 #[derive(Debug, Default)]
@@ -31,19 +26,9 @@ impl Claims {
         Ok(Self(claims))
     }
 
-    /// Reads the claims for a list that is useful without them: a failure is only a warning. With
-    /// `--control`, Kubernetes is asked only if the user names a cluster.
+    /// Reads the claims for a list that is useful without them.
     pub(crate) async fn if_known(settings: &Settings) -> Self {
-        let is_direct = settings.is_direct();
-        if is_direct && !settings.kubernetes.names_a_cluster() {
-            return Self::default();
-        }
-        let read = async { anyhow::Ok(Self::read(&settings.kubernetes().await?).await?) };
-        let read = tokio::time::timeout(if is_direct { DIRECT_TIMEOUT } else { Duration::MAX }, read).await;
-        read.unwrap_or_else(|_| Err(anyhow!("Kubernetes is slow to answer"))).unwrap_or_else(|error| {
-            eprintln!("kubectl-basalt: claims are left out: {error}");
-            Self::default()
-        })
+        settings.read_optional("claims", Self::read).await
     }
 
     /// Returns the claim of the volume with this name.

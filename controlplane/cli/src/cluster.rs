@@ -12,7 +12,7 @@ use crate::claims::{self, Claims};
 use crate::output::{Format, bytes, counted, print_json, print_line, print_table, table};
 use crate::settings::Settings;
 use crate::wait::{Poll, WaitArguments};
-use crate::{document, problems};
+use crate::{document, integrity, problems, schedules};
 
 /// Advice after disks with replicas were declared lost. It must not suggest deleting volumes that have other
 /// replicas.
@@ -39,7 +39,7 @@ pub(crate) async fn status(
         let claims = Claims::if_known(settings).await;
         summary.problems = summary.problems.into_iter().map(|line| claims.annotate(line)).collect();
     }
-    print_summary(summary, format)
+    print_summary(summary, schedules::problems(settings).await, format)
 }
 
 /// State of the cluster, as `status` shows it.
@@ -136,12 +136,17 @@ impl Summary {
     }
 }
 
-fn print_summary(summary: Summary, format: Format) -> anyhow::Result<()> {
+/// Prints the summary. Scripts wait for an empty `problems` before maintenance, and a failed run stays until
+/// the next one, so the lines of schedules have a field of their own.
+fn print_summary(summary: Summary, of_schedules: Vec<String>, format: Format) -> anyhow::Result<()> {
     if format == Format::Json {
-        return print_json(&summary.document());
+        let mut document = summary.document();
+        document["scheduleProblems"] = of_schedules.into();
+        return print_json(&document);
     }
     let [live, volumes, online, released] = summary.counts();
-    let Summary { status, nodes, problems, .. } = summary;
+    let Summary { status, nodes, mut problems, .. } = summary;
+    problems.extend(of_schedules);
     let mut shown = table(["cluster", "leader", "members", "nodes", "volumes", "revision", "version"]);
     shown.add_row([
         status.name,
@@ -279,7 +284,7 @@ pub(crate) async fn volumes(
             if volume.spec.allowed_hosts.any() { "any".to_owned() } else { volume.named_hosts().to_string() };
         shown.add_row([
             volume.name.to_string(),
-            phase(&volume.state).to_owned(),
+            integrity::with_damage(phase(&volume.state), volume.integrity.as_ref()),
             bytes(volume.size.0),
             used(volume).map(bytes).unwrap_or_default(),
             volume.placement.node.to_string(),
@@ -328,7 +333,7 @@ pub(crate) async fn snapshots(
     for snapshot in &snapshots {
         shown.add_row([
             snapshot.name.to_string(),
-            snapshot_phase(&snapshot.state).to_owned(),
+            integrity::with_damage(snapshot_phase(&snapshot.state), snapshot.integrity.as_ref()),
             snapshot.volume.to_string(),
             bytes(snapshot.size.0),
             snapshot_used(snapshot).map(bytes).unwrap_or_default(),
@@ -568,7 +573,8 @@ fn node_problems(node: &Node) -> Vec<String> {
             let why = observed.problem.as_ref().map_or("not online", |problem| &problem.message);
             // Skip a disk's problem if the pool's problem already includes it.
             if !problems.iter().any(|listed| listed.ends_with(why) || listed.contains(&format!("{why}; "))) {
-                problems.push(format!("node {name}, pool {pool}, disk {disk}: {why}"));
+                let line = problems::of_disk(disk, observed.problem.as_ref());
+                problems.push(format!("node {name}, pool {pool}, {line}"));
             }
         }
     }

@@ -2,7 +2,7 @@
 //! bytes.
 
 use basalt_model::{
-    Claim, Cores, DiskHealth, Node, PathObserved, Placement, PoolObserved, Problem, ReclaimPolicy,
+    Claim, Cores, DiskHealth, IoLimits, Node, PathObserved, Placement, PoolObserved, Problem, ReclaimPolicy,
     ReplicaView, Snapshot, Volume, VolumeState,
 };
 use serde_json::{Value, json};
@@ -61,9 +61,22 @@ pub(crate) fn volume(volume: &Volume) -> Value {
         "revision": volume.modified,
     });
     // More fields above would exceed the macro's recursion limit.
+    document["limits"] = limits(&spec.limits);
     document["checksums"] = json!(spec.has_checksums());
     document["scrubIntervalSeconds"] = json!(spec.scrub_interval_seconds());
     document["integrity"] = json!(volume.integrity.as_ref().map(basalt_plan::integrity_status));
+    document
+}
+
+/// I/O limits, with null for a rate that is not limited; null without any.
+fn limits(limits: &IoLimits) -> Value {
+    if limits.is_none() {
+        return Value::Null;
+    }
+    let mut document = json!({ "burstSeconds": limits.burst_seconds });
+    for (name, rate) in IoLimits::NAMES.into_iter().zip(limits.rates()) {
+        document[name] = json!((rate > 0).then_some(rate));
+    }
     document
 }
 

@@ -25,6 +25,12 @@ pub(crate) fn check(volume: &Volume) -> anyhow::Result<()> {
     }
 }
 
+/// Returns a phase for a list, followed by the state of data with bad, lost or conflicting blocks.
+pub(crate) fn with_damage(phase: &str, integrity: Option<&Integrity>) -> String {
+    let damaged = integrity.filter(|it| it.problem().is_some());
+    damaged.map_or_else(|| phase.to_owned(), |it| format!("{phase},{}", it.state.as_str()))
+}
+
 /// Returns the lines of `volume show`; none for a volume without checksums.
 pub(crate) fn lines(volume: &Volume, now: Timestamp) -> Vec<String> {
     let Some(integrity) = &volume.integrity else { return Vec::new() };
@@ -130,5 +136,11 @@ pub(crate) mod tests {
             assert!(shown.contains(words), "{shown}");
         }
         assert_eq!(document::volume(&volume)["integrity"]["lostBlocks"], 1);
+    }
+
+    #[test]
+    fn a_list_marks_only_damaged_data() {
+        assert_eq!(with_damage("Ready", Some(&one_lost_block())), "Ready,Damaged");
+        assert_eq!(with_damage("Ready", Some(&Integrity::default())), "Ready");
     }
 }

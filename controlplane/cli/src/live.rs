@@ -92,7 +92,8 @@ pub(crate) async fn top(
     let TopArguments { view, sort, reverse, filter, batch, count, limit, metrics } = arguments;
     let selection = Selection::new(view, sort.as_deref(), reverse, filter.unwrap_or_default())?;
     let is_batch = batch || count.is_some() || limit.is_some() || format == Format::Json;
-    let kubernetes = if uses_kubernetes(settings) { Some(settings.kubernetes().await?.client) } else { None };
+    let kubernetes =
+        if settings.uses_kubernetes() { Some(settings.kubernetes().await?.client) } else { None };
     let monitor = Monitor::new(DIAGNOSIS);
     let show = async {
         if !is_batch && io::stdin().is_terminal() && io::stdout().is_terminal() {
@@ -178,11 +179,6 @@ async fn summary(client: &Client) -> anyhow::Result<Summary> {
     Ok(Summary { status, members: cluster::members(client).await?, operations })
 }
 
-/// Returns false if the settings name the members and no Kubernetes: the default one may be another cluster.
-fn uses_kubernetes(settings: &Settings) -> bool {
-    !settings.is_direct() || settings.kubernetes.names_a_cluster()
-}
-
 fn print_sheet(sheet: &Sheet, view: View, format: Format) -> anyhow::Result<()> {
     sheet.warnings.iter().for_each(|warning| eprintln!("kubectl-basalt: {warning}"));
     if format == Format::Json {
@@ -201,7 +197,7 @@ impl MetricsSource for Daemons<'_> {
         if !self.addresses.is_empty() {
             return Ok(self.addresses.clone());
         }
-        let release = match uses_kubernetes(self.settings) {
+        let release = match self.settings.uses_kubernetes() {
             true => self.settings.release_if_installed().await.map_err(io::Error::other)?,
             false => None,
         };

@@ -28,6 +28,7 @@ mod release;
 mod repair;
 mod restore;
 mod same_cluster;
+mod schedules;
 mod settings;
 mod trash;
 mod volume;
@@ -94,6 +95,12 @@ enum Command {
     #[command(visible_alias = "snapshot")]
     Snapshots {
         /// Show only this snapshot
+        name: Option<String>,
+    },
+    /// List schedules with their last and next run, and their problems
+    #[command(visible_alias = "schedule")]
+    Schedules {
+        /// Show only this schedule
         name: Option<String>,
     },
     #[command(flatten)]
@@ -198,6 +205,7 @@ fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
         Command::Manage(command) => runtime.block_on(manage::run(&settings, command, format)).map(done),
         Command::Cordon(asked) => runtime.block_on(cordon::cordon(&settings, asked, format)).map(done),
         Command::Uncordon(asked) => runtime.block_on(cordon::uncordon(&settings, asked, format)).map(done),
+        Command::Schedules { name } => runtime.block_on(schedules::list(&settings, name, format)).map(done),
         Command::Doctor(doctor) => runtime.block_on(doctor::run(&settings, &doctor, format)),
         Command::SupportBundle(bundle) => runtime.block_on(bundle::run(&settings, bundle, format)).map(done),
         Command::Recover(recover) => runtime.block_on(recover::run(&settings, &recover, format)).map(done),
@@ -210,51 +218,51 @@ fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
             let target = runtime.block_on(host::target(&verify.target, &settings))?;
             host::verify(&verify, &target, format)
         }
-        command => runtime.block_on(async {
-            let client = settings.client().await?;
-            if settings.kubernetes.has_flags() || matches!(command, Command::Adopt(_) | Command::Ui(_)) {
-                same_cluster::check(&client, &settings).await?;
-            }
-            match command {
-                Command::Status(wait) => cluster::status(&client, &settings, wait, format).await,
-                Command::Nodes { name } => cluster::nodes(&client, name, format).await,
-                Command::Volumes { name, command: None } => {
-                    cluster::volumes(&client, &settings, name, format).await
-                }
-                Command::Volumes { name: None, command: Some(command) } => {
-                    volume::run(&client, &settings, command, format).await
-                }
-                Command::Volumes { name: Some(name), .. } => {
-                    anyhow::bail!("the name follows the command, as in: volume show {name}")
-                }
-                Command::Drain(arguments) => repair::drain(&client, arguments, format).await,
-                Command::Replication(arguments) => repair::policy(&client, &arguments, format).await,
-                Command::Rebalance(arguments) => rebalance::run(&client, &arguments, format).await,
-                Command::Snapshots { name } => cluster::snapshots(&client, &settings, name, format).await,
-                Command::Members { command } => {
-                    members::run(&client, command.unwrap_or(MembersCommand::List), format).await
-                }
-                Command::Trash { command } => {
-                    trash::run(&client, command.unwrap_or(TrashCommand::List), format).await
-                }
-                Command::Keys { command } => {
-                    keys::run(&client, &settings, command.unwrap_or_default(), format).await
-                }
-                Command::Top(arguments) => live::top(&client, &settings, arguments, format).await,
-                Command::Ui(arguments) => live::ui(&client, &settings, arguments, format).await,
-                Command::UnbindNode { name } => cluster::unbind_node(&client, &name, format).await,
-                Command::AbandonNode { name, disks_are_lost } => {
-                    cluster::abandon_node(&client, &name, disks_are_lost, format).await
-                }
-                Command::AbandonPool { node, pool, disks_are_lost } => {
-                    cluster::abandon_pool(&client, &node, &pool, disks_are_lost, format).await
-                }
-                Command::Adopt(arguments) => adopt::run(&client, &settings, &arguments, format).await,
-                Command::Manage(_) | Command::Cordon(_) | Command::Uncordon(_) | Command::Pool(_) => Ok(()),
-                Command::Recover(_) | Command::Doctor(_) | Command::SupportBundle(_) => Ok(()),
-                Command::Perf(_) | Command::Verify(_) | Command::Completions { .. } => Ok(()),
-            }?;
-            Ok(ExitCode::SUCCESS)
-        }),
+        command => runtime.block_on(run_connected(&settings, command, format)).map(done),
+    }
+}
+
+/// Connects to the control plane, and runs a command that [`run`] has not handled.
+async fn run_connected(settings: &Settings, command: Command, format: Format) -> anyhow::Result<()> {
+    let client = settings.client().await?;
+    if settings.kubernetes.has_flags() || matches!(command, Command::Adopt(_) | Command::Ui(_)) {
+        same_cluster::check(&client, settings).await?;
+    }
+    match command {
+        Command::Status(wait) => cluster::status(&client, settings, wait, format).await,
+        Command::Nodes { name } => cluster::nodes(&client, name, format).await,
+        Command::Volumes { name, command: None } => cluster::volumes(&client, settings, name, format).await,
+        Command::Volumes { name: None, command: Some(command) } => {
+            volume::run(&client, settings, command, format).await
+        }
+        Command::Volumes { name: Some(name), .. } => {
+            anyhow::bail!("the name follows the command, as in: volume show {name}")
+        }
+        Command::Drain(arguments) => repair::drain(&client, arguments, format).await,
+        Command::Replication(arguments) => repair::policy(&client, &arguments, format).await,
+        Command::Rebalance(arguments) => rebalance::run(&client, &arguments, format).await,
+        Command::Snapshots { name } => cluster::snapshots(&client, settings, name, format).await,
+        Command::Members { command } => {
+            members::run(&client, command.unwrap_or(MembersCommand::List), format).await
+        }
+        Command::Trash { command } => {
+            trash::run(&client, command.unwrap_or(TrashCommand::List), format).await
+        }
+        Command::Keys { command } => keys::run(&client, settings, command.unwrap_or_default(), format).await,
+        Command::Top(arguments) => live::top(&client, settings, arguments, format).await,
+        Command::Ui(arguments) => live::ui(&client, settings, arguments, format).await,
+        Command::UnbindNode { name } => cluster::unbind_node(&client, &name, format).await,
+        Command::AbandonNode { name, disks_are_lost } => {
+            cluster::abandon_node(&client, &name, disks_are_lost, format).await
+        }
+        Command::AbandonPool { node, pool, disks_are_lost } => {
+            cluster::abandon_pool(&client, &node, &pool, disks_are_lost, format).await
+        }
+        Command::Adopt(arguments) => adopt::run(&client, settings, &arguments, format).await,
+        Command::Manage(_) | Command::Cordon(_) | Command::Uncordon(_) | Command::Pool(_) => Ok(()),
+        Command::Recover(_) | Command::Doctor(_) | Command::SupportBundle(_) => Ok(()),
+        Command::Perf(_) | Command::Verify(_) | Command::Schedules { .. } | Command::Completions { .. } => {
+            Ok(())
+        }
     }
 }

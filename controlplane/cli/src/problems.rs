@@ -4,7 +4,7 @@
 
 use basalt_client::Client;
 use basalt_model::{
-    FeatureLevel, Integrity, KeyStage, KeyView, Node, Placement, PoolName, PoolObserved, Problem,
+    DiskPath, FeatureLevel, Integrity, KeyStage, KeyView, Node, Placement, PoolName, PoolObserved, Problem,
     Replication, Snapshot, Volume, VolumeState, space,
 };
 
@@ -64,6 +64,12 @@ pub(crate) fn of_key(view: &KeyView) -> Vec<String> {
         .then(|| format!("key {}: KeyStuck: it stays {stage} ({problem})", view.id));
     let at_risk = view.family.iter().filter(|_| !matches!(stage, KeyStage::Creating | KeyStage::Destroying));
     at_risk.map(|user| format!("{user}: KeyUnavailable: {problem}; {REMEDY}")).chain(stuck).collect()
+}
+
+/// Describes a disk that is not online. The daemon begins many messages with the path, which is not repeated.
+pub(crate) fn of_disk(path: &DiskPath, problem: Option<&Problem>) -> String {
+    let Some(Problem { reason, message }) = problem else { return format!("disk {path}: not online") };
+    format!("disk {path}: {reason}: {}", message.strip_prefix(&format!("{path}: ")).unwrap_or(message))
 }
 
 /// Returns the problem of a pool that is running out of space. A pool with only thick volumes and no
@@ -265,5 +271,12 @@ mod tests {
         check("snapshot s: being copied to node-1 (40%)", |(.., snapshot)| {
             snapshot.replication = rebuilding(None)
         });
+    }
+
+    #[test]
+    fn a_disk_is_named_once_and_with_its_reason() {
+        let problem = Problem { reason: "DiskCorrupts".into(), message: "/dev/x: replace it".into() };
+        let line = of_disk(&DiskPath::new("/dev/x").unwrap(), Some(&problem));
+        assert_eq!(line, "disk /dev/x: DiskCorrupts: replace it");
     }
 }

@@ -3,7 +3,7 @@
 
 use std::{env, fs::File, io, path::PathBuf, time::Duration};
 
-use anyhow::{Context, bail};
+use anyhow::{Context, anyhow, bail};
 use basalt_client::{Client, ClientConfig};
 use basalt_identity::{CertificateFiles, Credentials, Identity, Role, Security};
 use basalt_model::ClusterId;
@@ -11,13 +11,16 @@ use basalt_settings::FileError;
 use serde::Deserialize;
 use tokio::sync::OnceCell;
 
-use crate::kubernetes::{KubeArguments, Kubernetes};
+use crate::kubernetes::{KubeArguments, KubeError, Kubernetes};
 use crate::release::Release;
 
 /// Default path of the file, below the home directory.
 const DEFAULT_FILE: &str = ".config/basalt/config.toml";
 /// File of the machine, for users who have none of their own.
 const SYSTEM_FILE: &str = "/etc/basalt/cli.toml";
+/// Time for an optional list beside a control plane that is reached directly, as it is while Kubernetes is
+/// down. After it, the list is left out.
+const DIRECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Connection to the control plane.
 #[derive(Debug, Clone, Default, clap::Args)]
@@ -117,6 +120,29 @@ impl Settings {
     /// Returns the connection to Kubernetes.
     pub(crate) async fn kubernetes(&self) -> anyhow::Result<Kubernetes> {
         self.connection.get_or_try_init(|| self.kubernetes.connect(self.deadline())).await.cloned()
+    }
+
+    /// Returns false if the settings name the members and no Kubernetes: the default may be another cluster.
+    pub(crate) fn uses_kubernetes(&self) -> bool {
+        !self.is_direct() || self.kubernetes.names_a_cluster()
+    }
+
+    /// Reads objects for an output that is useful without them: a failure is only a warning.
+    pub(crate) async fn read_optional<T: Default>(
+        &self,
+        plural: &str,
+        read: impl AsyncFnOnce(&Kubernetes) -> Result<T, KubeError>,
+    ) -> T {
+        if !self.uses_kubernetes() {
+            return T::default();
+        }
+        let read = async { anyhow::Ok(read(&self.kubernetes().await?).await?) };
+        let limit = if self.is_direct() { DIRECT_TIMEOUT } else { Duration::MAX };
+        let read = tokio::time::timeout(limit, read).await;
+        read.unwrap_or_else(|_| Err(anyhow!("Kubernetes is slow to answer"))).unwrap_or_else(|error| {
+            eprintln!("kubectl-basalt: {plural} are left out: {error}");
+            T::default()
+        })
     }
 
     /// Returns the release; an error if Basalt is not installed.

@@ -25,7 +25,7 @@ pub(crate) struct TakeoverArguments {
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum VolumeCommand {
-    /// Show the paths, replicas and integrity of a volume
+    /// Show the paths, replicas, limits and integrity of a volume
     Show {
         /// The volume, or its claim as NAMESPACE/CLAIM
         name: Option<String>,
@@ -193,8 +193,20 @@ fn draw(volume: &Volume) -> String {
     let version = volume.replication.as_ref().map(|set| format!(" at set version {}", set.set_version));
     lines.push(format!("\nreplicas{}", version.unwrap_or_default()));
     lines.extend(branches(&volume.replica_views().map(replica_row).collect::<Vec<_>>()));
+    lines.extend(limit_lines(volume));
     lines.extend(integrity::lines(volume, integrity::now()));
     lines.join("\n")
+}
+
+fn limit_lines(volume: &Volume) -> Vec<String> {
+    let limits = basalt_ui::limit_words(&volume.spec.limits);
+    if limits.is_empty() {
+        return Vec::new();
+    }
+    let mut lines = vec!["\nlimits".to_owned()];
+    lines.extend(limits.iter().map(|(title, value)| format!("├─ {:15}  {value}", title.to_lowercase())));
+    lines.push(format!("└─ `kubectl basalt top --filter {}` shows whether it is throttled", volume.name));
+    lines
 }
 
 fn path_row(path: &PathObserved, scheme: &str, served: bool) -> [String; 3] {
@@ -351,5 +363,17 @@ mod tests {
         ));
         assert!(parse("k volumes show").is_ok() && parse("k volume move --to node-1").is_err());
         assert!(parse("k volume recover data --accept-loss").is_err());
+    }
+
+    #[test]
+    fn limits_are_shown_if_a_rate_is_set() {
+        let mut volume = document::tests::a_volume();
+        volume.spec.limits.burst_seconds = 30;
+        assert!(limit_lines(&volume).is_empty() && document::volume(&volume)["limits"].is_null());
+        volume.spec.limits.write_bandwidth = 20 << 20;
+        assert!(draw(&volume).contains("limits\n├─ write bandwidth  20 MiB/s\n├─ burst            30s\n"));
+        let limits = &document::volume(&volume)["limits"];
+        assert_eq!(limits["writeBandwidth"], 20 << 20);
+        assert!(limits["iops"].is_null() && limits["burstSeconds"] == 30);
     }
 }

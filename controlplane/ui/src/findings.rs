@@ -6,6 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
 
+use k8s_openapi::jiff::Timestamp;
+
 use crate::monitor::State;
 
 /// Meaning and remedy of each reason.
@@ -116,7 +118,11 @@ impl Finding {
         // help.
         let is_hindered = message.split_once("waiting for node").is_some_and(|(_, rest)| rest.contains(": "))
             || message.contains(" waits: ");
-        let (severity, advice) = if reasons.iter().any(|reason| CRITICAL.contains(reason)) {
+        let (severity, advice) = if subject.starts_with("schedule ") {
+            // Further reasons belong to a volume, which has a finding of its own.
+            reasons.truncate(1);
+            (Severity::Warning, known(&reasons))
+        } else if reasons.iter().any(|reason| CRITICAL.contains(reason)) {
             (Severity::Critical, known(&reasons))
         } else if is_hindered {
             (Severity::Warning, OTHER)
@@ -143,6 +149,8 @@ pub(crate) fn of(state: &State) -> Vec<Finding> {
     let refusals = refusals.map(|line| Finding::parse(line));
     let refusals: Vec<_> = refusals.filter(|it| !said.contains(&(it.object(), it.advice))).collect();
     findings.extend(refusals);
+    let schedules = state.objects.schedules.all().flat_map(|schedule| schedule.problems(Timestamp::now()));
+    findings.extend(schedules.map(|line| Finding::parse(&line)));
     findings.extend(state.outage.iter().map(|error| Finding {
         severity: Severity::Critical,
         advice: OUTAGE,

@@ -1,4 +1,4 @@
-//! Watches of Kubernetes: claims, their pods, events, and objects that the operator could not carry out.
+//! Watches of Kubernetes: claims, their pods, events, schedules, and objects that the operator has refused.
 //!
 //! Each watch keeps only the few fields that the views show, so the pods of a large cluster take little
 //! memory. A watch that the user may not open leaves its index empty, and the views say why.
@@ -16,7 +16,7 @@ use kube::runtime::watcher::{self, Event};
 use kube::{Client, ResourceExt as _};
 use serde_json::Value;
 
-use crate::Monitor;
+use crate::{Monitor, ScheduleView};
 
 /// Name of the CSI driver.
 pub(crate) const DRIVER: &str = GROUP;
@@ -46,6 +46,8 @@ pub(crate) struct Objects {
     pub(crate) events: [Index<Occurrence>; 2],
     /// Problem lines of StorageClusters, StorageNodes, Volumes and Snapshots, by the name of their object.
     pub(crate) refusals: [Index<String>; 4],
+    /// Schedules by name.
+    pub(crate) schedules: Index<ScheduleView>,
 }
 
 /// Extracts of one kind of object, under keys of the extractor's choice.
@@ -108,7 +110,7 @@ impl Monitor {
         self.watch(client, Feed::new(Kind::PERSISTENT_VOLUME, "", |all| &mut all.bindings, binding)).await
     }
 
-    /// Follows the pods, events and conditions that the web page shows.
+    /// Follows the pods, events, schedules and conditions that the web page shows.
     pub async fn follow_objects(&self, client: &Client) -> Infallible {
         let running = "status.phase!=Succeeded,status.phase!=Failed";
         let (ours, claims) = (
@@ -123,6 +125,12 @@ impl Monitor {
             Feed::new(Kind::NODE, "", |all| &mut all.refusals[1], |it| refusal(it, "node", "Synced")),
             Feed::new(Kind::VOLUME, "", |all| &mut all.refusals[2], |it| refusal(it, "volume", "Synced")),
             Feed::new(Kind::SNAPSHOT, "", |all| &mut all.refusals[3], |it| refusal(it, "snapshot", "Synced")),
+            Feed::new(
+                Kind::SCHEDULE,
+                "",
+                |all| &mut all.schedules,
+                |it| vec![(it.name_any(), ScheduleView::of(it))],
+            ),
         ];
         join_all(feeds.map(|feed| self.watch(client, feed))).await;
         std::future::pending().await
@@ -170,6 +178,7 @@ impl Kind {
     const EVENT: Self = Self::core("Event", "events");
     const CLUSTER: Self = Self::ours("StorageCluster", "storageclusters");
     const NODE: Self = Self::ours("StorageNode", "storagenodes");
+    const SCHEDULE: Self = Self::ours("Schedule", "schedules");
     pub(crate) const VOLUME: Self = Self::ours("Volume", "volumes");
     pub(crate) const SNAPSHOT: Self = Self::ours("Snapshot", "snapshots");
     pub(crate) const CLAIM_SNAPSHOT: Self = Self::csi("VolumeSnapshot", "volumesnapshots");
@@ -208,7 +217,7 @@ impl Kind {
 }
 
 impl Objects {
-    /// Returns the errors of all watches.
+    /// Returns the errors of the watches. Schedules are optional, so only their own page shows their error.
     pub(crate) fn errors(&self) -> impl Iterator<Item = &String> {
         let refusals = self.refusals.iter().map(|index| &index.error);
         [&self.bindings.error, &self.pods.error, &self.events[0].error].into_iter().chain(refusals).flatten()

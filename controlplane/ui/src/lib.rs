@@ -12,10 +12,13 @@ mod control_plane;
 mod findings;
 mod kubernetes;
 mod monitor;
+mod schedule;
 mod stats;
 pub mod top;
 pub mod web;
 mod words;
 
 pub use monitor::{Diagnosis, Monitor, Summary};
+pub use schedule::ScheduleView;
 pub use stats::MetricsSource;
+pub use words::limit_words;

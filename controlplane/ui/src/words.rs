@@ -2,7 +2,7 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use basalt_model::{Bytes, RunningTime};
+use basalt_model::{Bytes, IoLimits, RunningTime};
 
 /// Placeholder for a value that is not known.
 pub(crate) const UNKNOWN: &str = "–";
@@ -31,6 +31,23 @@ impl Unit {
             Self::Ratio => format!("{:.0}%", value * 100.0),
         }
     }
+}
+
+/// Returns the title and the value of each limit that is set, and of their burst.
+pub fn limit_words(limits: &IoLimits) -> Vec<(&'static str, String)> {
+    let requests = |rate: u64| (rate > 0).then(|| rate.to_string());
+    let bytes = |rate: u64| (rate > 0).then(|| Unit::BytesPerSecond.format(Some(rate as f64)));
+    let burst = RunningTime(u64::from(limits.burst_seconds) * 1_000);
+    let all = [
+        ("IOPS", requests(limits.iops)),
+        ("Read IOPS", requests(limits.read_iops)),
+        ("Write IOPS", requests(limits.write_iops)),
+        ("Bandwidth", bytes(limits.bandwidth)),
+        ("Read bandwidth", bytes(limits.read_bandwidth)),
+        ("Write bandwidth", bytes(limits.write_bandwidth)),
+        ("Burst", (burst.0 > 0 && !limits.is_none()).then(|| burst.in_words())),
+    ];
+    all.into_iter().filter_map(|(title, value)| Some((title, value?))).collect()
 }
 
 pub(crate) fn size(bytes: Bytes) -> String {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt::Debug;
 
 use basalt_crds::storage_cluster::STORAGE_LABEL;
-use basalt_crds::{GROUP, Snapshot, StorageCluster, StorageNode, Volume};
+use basalt_crds::{GROUP, Schedule, Snapshot, StorageCluster, StorageNode, Volume};
 use basalt_model::RunningTime;
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, Pod};
@@ -68,7 +68,7 @@ impl Facts {
         let since = Timestamp::now().as_millisecond().saturating_sub_unsigned(stuck_after.0);
         let mut facts =
             Self { stuck_since: Timestamp::from_millisecond(since).unwrap_or_default(), ..Self::default() };
-        if !settings.is_direct() || settings.kubernetes.names_a_cluster() {
+        if settings.uses_kubernetes() {
             match facts.read_kubernetes(settings).await {
                 Err(error) if settings.is_direct() => {
                     facts.gaps.warn("Kubernetes", &error.to_string(), "check that `kubectl version` works");
@@ -137,6 +137,7 @@ impl Facts {
             ApiResource::erase::<StorageNode>(&()),
             ApiResource::erase::<Volume>(&()),
             ApiResource::erase::<Snapshot>(&()),
+            ApiResource::erase::<Schedule>(&()),
         ];
         for resource in kinds {
             let (api, mut objects) =

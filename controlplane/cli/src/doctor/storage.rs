@@ -385,6 +385,18 @@ pub(super) fn stuck_work(facts: &Facts, findings: &mut Findings) -> Option<()> {
     lines(facts, "work", findings)
 }
 
+/// Finds schedules that are late, fail or cannot run.
+pub(super) fn schedules(facts: &Facts, findings: &mut Findings) -> Option<()> {
+    let objects = facts.objects.as_ref().filter(|_| !facts.is_before_install)?;
+    for (_, object) in objects.iter().filter(|(kind, _)| kind == "Schedule") {
+        let lines = basalt_ui::ScheduleView::of(object).problems(Timestamp::now());
+        for (subject, message) in lines.iter().filter_map(|line| line.split_once(": ")) {
+            findings.warn(subject, message, "see docs/operate/schedules.md");
+        }
+    }
+    Some(())
+}
+
 fn is_stuck(facts: &Facts, since: Option<&Time>) -> bool {
     since.is_some_and(|since| since.0 <= facts.stuck_since)
 }

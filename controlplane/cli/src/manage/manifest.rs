@@ -94,7 +94,7 @@ pub(super) fn merge(spec: &mut Value, patch: &Value) {
                 fields.remove(key);
                 continue;
             }
-            ("replication" | "topology" | "cache", _) => merged(fields.get(key), value),
+            ("replication" | "topology" | "cache" | "limits", _) => merged(fields.get(key), value),
             ("pools", Value::Array(pools)) => {
                 let present = fields.get(key).and_then(Value::as_array);
                 let named = |pool: &Value| present?.iter().find(|present| present["name"] == pool["name"]);

@@ -201,10 +201,10 @@ pub(super) fn unready(node: &Node) -> Option<(String, bool)> {
             let disk = seen.and_then(|seen| seen.disks.get(path));
             let problem = disk.and_then(|disk| disk.problem.as_ref());
             if let Some(problem) = problem.filter(|problem| REFUSED.contains(&problem.reason.as_str())) {
-                return Some((format!("disk {path}: {}: {}", problem.reason, problem.message), true));
+                return Some((crate::problems::of_disk(path, Some(problem)), true));
             }
             if !disk.is_some_and(|disk| matches!(disk.health, DiskHealth::Online | DiskHealth::Suspected)) {
-                reasons.push(format!("disk {path}: {}", problem.map_or("not online", |it| &it.message)));
+                reasons.push(crate::problems::of_disk(path, problem));
             }
         }
         if !seen.is_some_and(|seen| seen.health == PoolHealth::Online && seen.other_disks().is_none()) {

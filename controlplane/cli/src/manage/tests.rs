@@ -210,3 +210,16 @@ fn flags_turn_checksums_on_but_not_off() {
     assert_eq!(change("--scrub-interval=never", &checked).unwrap().after["scrubInterval"], "never");
     assert!(refusal(change("--checksums=false", &checked)).contains("spec.checksums"));
 }
+
+#[test]
+fn a_limit_that_is_left_out_stays() {
+    let mut volume = a_volume();
+    volume.spec.limits = basalt_model::IoLimits::new([500, 0, 0, 20 << 20, 0, 0], 90);
+    let after = |spec: &str| {
+        let after = volume::change(&applied("Volume", spec), &volume).unwrap().after;
+        basalt_plan::volume_spec(&serde_json::from_value(after).unwrap()).unwrap().limits
+    };
+    assert_eq!(after("{}"), volume.spec.limits);
+    assert_eq!(after("{limits: {iops: null, readIops: 2k}}").rates(), [0, 2000, 0, 20 << 20, 0, 0]);
+    assert!(after("{limits: null}").is_default());
+}

@@ -181,6 +181,7 @@ pub(super) fn document(spec: &VolumeSpec, sockets: &BTreeSet<Attachment>) -> Val
         "readOnly": read_only,
         "cache": spec.uncached.then_some(false),
         "checksums": spec.checksums,
+        "limits": crds::limits::Limits::of(spec.limits.rates(), spec.limits.burst_seconds),
         "scrubInterval": spec.scrub_interval.map(|seconds| match seconds {
             0 => "never".to_owned(),
             _ => exact(RunningTime(seconds.saturating_mul(1_000))),

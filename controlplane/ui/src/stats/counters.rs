@@ -42,6 +42,7 @@ impl Counters {
             read: now.read.combine(then.read, rate),
             write: now.write.combine(then.write, rate),
             errors: rate(now.errors, then.errors),
+            throttled: rate(now.throttled, then.throttled),
         };
         let mut rates = NodeRates::default();
         for (id, now) in &self.volumes {
@@ -97,6 +98,8 @@ impl Counters {
                 "ring_depth" => reactor.ring_depth = value,
                 _ => {}
             }
+        } else if name == "volume_throttled_requests_total" {
+            self.volumes.entry(label("volume_id")?.parse().ok()?).or_default().throttled += value;
         } else if name == "disk_online" {
             self.pools.insert(label("disk")?.to_owned(), label("pool")?.to_owned());
         } else if name == "daemon_node_info" {
@@ -156,6 +159,9 @@ mod tests {
             .sample(&[("volume_id", &id), ("kind", "flush")], count)
             .sample(&[("volume_id", &VolumeId::from_random(2).to_string()), ("kind", "read")], 7.0);
         text.counter("basalt_volume_io_bytes_total", "").sample(&read, count * 4096.0);
+        text.counter("basalt_volume_throttled_requests_total", "")
+            .sample(&[("volume_id", &id), ("direction", "read")], count / 2.0)
+            .sample(&[("volume_id", &id), ("direction", "write")], count / 4.0);
         text.histogram("basalt_volume_io_seconds", "").sample(&read, [(1.0, count)], count, count / 1024.0);
         text.counter("basalt_disk_io_operations_total", "")
             .sample(&[("disk", disk), ("kind", "read")], count);
@@ -178,6 +184,7 @@ mod tests {
         );
         assert_eq!((rates.pools["fast"].read.operations, rates.pools["fast"].write.operations), (100.0, 0.0));
         assert_eq!(rates.busy(), Some(0.5));
+        assert_eq!(rates.io.throttled, 75.0);
     }
 
     #[test]

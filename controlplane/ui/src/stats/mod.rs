@@ -53,6 +53,8 @@ pub(crate) struct Io {
     pub(crate) write: Flow,
     /// Failed requests of any kind.
     pub(crate) errors: f64,
+    /// Requests that have waited for a volume's I/O limit.
+    pub(crate) throttled: f64,
 }
 
 /// One direction of [`Io`].
@@ -150,5 +152,6 @@ impl AddAssign for Io {
         self.read += other.read;
         self.write += other.write;
         self.errors += other.errors;
+        self.throttled += other.throttled;
     }
 }

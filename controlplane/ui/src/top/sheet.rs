@@ -24,6 +24,7 @@ const DETAILS: [Column; 7] = [
     Column::number("w-latency", "writeLatencySeconds", Unit::Seconds),
     Column::number("errors", "errorsPerSecond", Unit::Count),
 ];
+const THROTTLED: Column = Column::number("throttled", "throttledPerSecond", Unit::Count);
 const BUSY: Column = Column::number("busy", "busyRatio", Unit::Ratio);
 
 /// Sorted and filtered table of one view.
@@ -120,7 +121,9 @@ impl View {
     pub(super) fn columns(self) -> Vec<Column> {
         let (text, number) = (Column::text, Column::number);
         let (names, own) = match self {
-            Self::Volumes => (vec![text("volume"), text("claim")], vec![text("phase"), text("node")]),
+            Self::Volumes => {
+                (vec![text("volume"), text("claim")], vec![text("phase"), text("node"), THROTTLED])
+            }
             Self::Nodes => (vec![text("node"), text("phase")], vec![BUSY]),
             Self::Pools => {
                 let space = [("used", "usedBytes"), ("capacity", "capacityBytes")];
@@ -152,7 +155,7 @@ impl View {
 fn row(names: [&str; 2], io: Option<Io>, own: Vec<Cell>) -> Vec<Cell> {
     let totals =
         io.map(Io::both).map_or([None; 3], |all| [Some(all.operations), Some(all.bytes), all.latency()]);
-    let details = io.map_or([None; 7], |Io { read, write, errors }| {
+    let details = io.map_or([None; 7], |Io { read, write, errors, .. }| {
         let [a, b, c, d] = [read.operations, write.operations, read.bytes, write.bytes].map(Some);
         [a, b, c, d, read.latency(), write.latency(), Some(errors)]
     });
@@ -169,7 +172,8 @@ fn volumes(state: &State) -> Vec<Vec<Cell>> {
         let node = volume.placement.node.as_str();
         let claim = state.claims(volume).next().map_or("", |binding| &binding.claim);
         let io = state.stats.latest().and_then(|frame| frame.volume(volume.id, node));
-        row([volume.name.as_str(), claim], io, vec![text(state.phase(volume)), text(node)])
+        let throttled = Cell::Number(io.map(|io| io.throttled));
+        row([volume.name.as_str(), claim], io, vec![text(state.phase(volume)), text(node), throttled])
     };
     state
         .records

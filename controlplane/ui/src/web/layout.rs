@@ -7,13 +7,14 @@ use super::overview::Verdict;
 use crate::monitor::State;
 
 /// Sections with their links, in the order of their keys.
-const SECTIONS: [(&str, &str); 6] = [
+const SECTIONS: [(&str, &str); 7] = [
     ("Overview", "./"),
     ("Nodes", "nodes"),
     ("Volumes", "volumes"),
     ("Snapshots", "snapshots"),
     ("Events", "events"),
     ("Trash", "trash"),
+    ("Schedules", "schedules"),
 ];
 
 /// Content of a page.
@@ -61,7 +62,7 @@ pub(super) fn frame(state: &State, page: &Page, notice: Option<&str>) -> Markup 
                     (page.body)
                 }
                 footer {
-                    span { kbd { "1" } "–" kbd { "6" } " sections" }
+                    span { kbd { "1" } "–" kbd { "7" } " sections" }
                     span { kbd { "/" } " search" }
                     span { kbd { "j" } kbd { "k" } " rows" }
                     span { kbd { "[" } kbd { "]" } " pages" }

@@ -7,7 +7,9 @@ use maud::{Markup, html};
 
 use super::layout::Page;
 use super::query::{Query, link};
-use super::widgets::{PAGE_ROWS, action, badge, choices, heading, node_link, paged, table, volume_address};
+use super::widgets::{
+    PAGE_ROWS, action, badge, choices, damage_badge, heading, node_link, paged, table, volume_address,
+};
 use crate::kubernetes::Occurrence;
 use crate::monitor::State;
 use crate::words::{UNKNOWN, ago, size};
@@ -49,7 +51,11 @@ pub(super) fn snapshot_table(state: &State, snapshots: &[&Snapshot], names_volum
                     }
                 }
             }
-            td { (badge(phase)) @if let Some(progress) = snapshot.copy_progress() { small { (progress) } } }
+            td {
+                (badge(phase))
+                (damage_badge(snapshot.integrity.as_ref()))
+                @if let Some(progress) = snapshot.copy_progress() { small { (progress) } }
+            }
             td { (ago(snapshot.taken_at.unwrap_or(snapshot.created_at).0)) }
             td.number { (size(snapshot.size)) }
             td.number { (snapshot.observed.as_ref().and_then(|it| it.allocated).map_or(UNKNOWN.into(), size)) }

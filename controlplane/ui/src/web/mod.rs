@@ -14,6 +14,7 @@ mod lists;
 mod nodes;
 mod overview;
 mod query;
+mod schedules;
 mod volumes;
 mod widgets;
 
@@ -171,6 +172,7 @@ fn page(name: &str, state: &State, query: &Query) -> Page {
         "snapshots" => lists::snapshots(state, query),
         "events" => lists::events(state, query),
         "trash" => lists::trash(state, query),
+        "schedules" => schedules::list(state, query),
         "action" => forms::page(state, query, None),
         _ => Page::missing("There is no such page."),
     }

@@ -97,7 +97,7 @@ pub(super) fn cards_of(state: &State, kind: &str, name: &str) -> Markup {
 }
 
 /// Returns a card for each kind of problem, with its remedy.
-fn cards<'a>(state: &State, findings: impl Iterator<Item = &'a Finding>) -> Markup {
+pub(super) fn cards<'a>(state: &State, findings: impl Iterator<Item = &'a Finding>) -> Markup {
     let findings: Vec<_> = findings.collect();
     let groups =
         findings.chunk_by(|left, right| (left.severity, left.advice) == (right.severity, right.advice));
@@ -133,6 +133,7 @@ fn subject(state: &State, finding: &Finding) -> Markup {
     let (address, claim) = match finding.object() {
         ("node", name) => (node_address(name), None),
         ("volume", name) => (link("volume", &[("name", name)]), state.objects.bindings.get(name).next()),
+        ("schedule", name) => (link("schedules", &[("q", name)]), None),
         ("snapshot", name) => (link("snapshots", &[("q", name)]), None),
         _ => return html! { b { (finding.subject) } },
     };

@@ -11,13 +11,13 @@ use super::lists::{events_of, snapshot_table};
 use super::overview::cards_of;
 use super::query::{Query, link};
 use super::widgets::{
-    PAGE_ROWS, action, badge, bar, choices, facts, heading, node_link, paged, rate_cells, table, table_under,
-    volume_address,
+    PAGE_ROWS, action, badge, bar, choices, damage_badge, facts, heading, node_link, paged, rate_cells,
+    table, table_under, volume_address,
 };
 use crate::kubernetes::Pod;
 use crate::monitor::State;
 use crate::stats::Io;
-use crate::words::{UNKNOWN, ago, counted, now_ms, size};
+use crate::words::{UNKNOWN, Unit, ago, counted, limit_words, now_ms, size};
 
 /// Pods that the page of a volume names; it counts the others.
 const PODS_MAX: usize = 8;
@@ -28,6 +28,7 @@ pub(super) fn list(state: &State, query: &Query) -> Page {
         let mut texts = vec![volume.name.as_str(), state.phase(volume), volume.placement.node.as_str()];
         texts.extend(state.claims(volume).map(|binding| &*binding.claim));
         texts.extend(pods(state, volume).map(|pod| &*pod.name));
+        texts.extend(is_throttled(state, volume).then_some("Throttled"));
         matches(&texts) && (node.is_empty() || volume.placements().any(|at| at.node.as_str() == node))
     };
     let mut found: Vec<_> = state.records.volumes.items.iter().filter(is_found).collect();
@@ -81,6 +82,7 @@ pub(super) fn one(state: &State, query: &Query) -> Page {
         }
         (cards_of(state, "volume", name))
         (summary(state, volume))
+        @if !volume.spec.limits.is_none() { section { h2 { "I/O limits" } (limits(state, volume)) } }
         (charts(&state.stats, |frame| frame.volume(volume.id, volume.placement.node.as_str())))
         div.columns.even {
             section { h2 { "Replicas" } (table(&["Node", "Pool", "State"], replicas, "It has no replica.")) }
@@ -123,6 +125,10 @@ fn rates(state: &State, volume: &Volume) -> Option<Io> {
     state.stats.latest()?.volume(volume.id, volume.placement.node.as_str())
 }
 
+fn is_throttled(state: &State, volume: &Volume) -> bool {
+    rates(state, volume).is_some_and(|io| io.throttled > 0.0)
+}
+
 /// Sorts by a number, the largest first, and then by name.
 fn sort(state: &State, volumes: &mut Vec<&Volume>, key: &str) {
     let flow = |volume: &Volume| rates(state, volume).unwrap_or_default().both();
@@ -155,9 +161,8 @@ fn row(state: &State, volume: &Volume) -> Markup {
         }
         td {
             (badge(state.phase(volume)))
-            @if let Some(integrity) = volume.integrity.as_ref().filter(|it| it.problem().is_some()) {
-                " " (badge(integrity.state.as_str()))
-            }
+            @if is_throttled(state, volume) { " " (badge("Throttled")) }
+            (damage_badge(volume.integrity.as_ref()))
         }
         td {
             div.meter {
@@ -238,6 +243,19 @@ fn summary(state: &State, volume: &Volume) -> Markup {
         ),
         ("Access", hosts),
     ])
+}
+
+fn limits(state: &State, volume: &Volume) -> Markup {
+    let now = match rates(state, volume).map(|io| io.throttled) {
+        None => html! { (UNKNOWN) },
+        Some(rate) if rate > 0.0 => html! {
+            (badge("Throttled")) small { "delayed requests: " (Unit::Count.format(Some(rate.ceil()))) "/s" }
+        },
+        Some(_) => html! { "not throttled" },
+    };
+    let limits =
+        limit_words(&volume.spec.limits).into_iter().map(|(title, value)| (title, html! { (value) }));
+    facts(&limits.chain([("Now", now)]).collect::<Vec<_>>())
 }
 
 fn integrity(volume: &Volume) -> Markup {

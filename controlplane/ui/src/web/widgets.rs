@@ -1,6 +1,6 @@
 //! Parts that several pages share.
 
-use basalt_model::{Bytes, Node, Volume};
+use basalt_model::{Bytes, Integrity, Node, Volume};
 use maud::{Markup, html};
 
 use super::query::{Query, link};
@@ -17,12 +17,23 @@ pub(super) fn badge(word: &str) -> Markup {
         "Online" | "Ready" | "Optimized" | "Leader" | "Voter" | "Verified" => "good",
         "Degraded" | "Rebuilding" | "OutOfSync" | "Suspected" | "ReadOnly" | "Warning" | "Unknown" => "warn",
         "Unavailable" | "Faulted" | "Offline" | "Silent" | "Lost" | "Damaged" | "Conflicting" => "bad",
-        "Repairing" | "Overdue" => "warn",
+        "Repairing" | "Overdue" | "NotReady" | "Late" | "Failing" => "warn",
+        "Running" | "Throttled" => "busy",
         "Creating" | "Deleting" | "Pending" | "Leaving" | "Draining" | "Drained" | "Learner"
         | "Verifying" => "busy",
         _ => "idle",
     };
     html! { span class={ "badge " (tone) } { (word) } }
+}
+
+/// Returns the badge of data with bad, lost or conflicting blocks; nothing for sound data.
+pub(super) fn damage_badge(integrity: Option<&Integrity>) -> Markup {
+    html! {
+        @if let Some(integrity) = integrity.filter(|it| it.problem().is_some()) {
+            " " (badge(integrity.state.as_str()))
+            @if integrity.lost > 0 { small { "lost blocks: " (integrity.lost) } }
+        }
+    }
 }
 
 /// Returns a bar that is filled to `part`, from 0 to 1. It is SVG because the content security policy allows

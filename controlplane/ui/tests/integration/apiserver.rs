@@ -52,6 +52,7 @@ fn actions_change_the_right_object_with_the_users_rights() {
     let dir = tempfile::tempdir().unwrap();
     let cluster = Cluster::start(Fixture::start(dir.path()).unwrap());
     cluster.shows_claims_pods_events_and_refusals();
+    cluster.shows_schedules();
     cluster.a_reader_changes_nothing();
     cluster.grows_and_replicates();
     cluster.takes_and_deletes_snapshots();
@@ -91,12 +92,33 @@ impl Cluster {
         });
     }
 
+    fn shows_schedules(&self) {
+        let spec = json!({"task": "Trim", "cron": "30 2 * * *", "timeZone": "<i>", "selector": {}});
+        self.create("Schedule", "night", &spec);
+        let failed = json!({
+            "type": "Succeeded", "status": "False", "reason": "RunFailed", "message": "pvc-1: Faulted: <i>",
+            "lastTransitionTime": "2026-01-01T00:00:00Z",
+        });
+        let run = json!({
+            "number": 1, "scheduledTime": "2026-01-01T00:00:00Z", "startSeconds": 0, "succeeded": 0,
+            "skipped": 0, "pending": 0, "failed": 1, "failures": [{"volume": "pvc-1", "message": "<i>"}],
+        });
+        self.set_status("bsched", "night", &json!({"conditions": [failed], "lastRun": run}));
+        eventually("the page shows the schedule", LIMIT, || {
+            let page = self.site.get("schedules?q=trim");
+            page.has(200, &["Failing", "30 2 * * *", "1 failed", "default/db", "&lt;i&gt;"]);
+            assert!(!page.body.contains("<i>"));
+            self.site.get("").has(200, &["2 problems", "needs attention", "schedules?q=night"]);
+        });
+    }
+
     fn a_reader_changes_nothing(&self) {
         let site = Site::start(Some(config(&self.fixture, Some("reader"))));
         site.load([volume(2, "plain")]);
         eventually("the apiserver refuses", LIMIT, || {
             site.act("grow", self.plain, "size=1Gi").has(403, &["reader", "cannot patch"]);
             site.get("volumes").has(200, &["plain", "may be missing", "forbidden"]);
+            site.get("schedules").has(200, &["are not known", "cannot watch schedules"]);
         });
         assert_eq!(self.get("bv plain")["spec"]["size"], "10Mi");
     }
@@ -254,7 +276,7 @@ fn snapshot_definition((suffix, plural, scope): (&str, &str, &str)) -> String {
 }
 
 /// Returns a snapshot with the id and name of a volume, whose stored form has most of its fields.
-fn snapshot(volume: Volume) -> Snapshot {
+pub(crate) fn snapshot(volume: Volume) -> Snapshot {
     let mut stored = serde_json::to_value(&volume).unwrap();
     (stored["volume"], stored["source"]) = (json!("pvc-1"), json!(VolumeId::from_random(1)));
     serde_json::from_value(stored).unwrap()

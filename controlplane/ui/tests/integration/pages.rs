@@ -175,3 +175,26 @@ fn a_volume_with_checksums_shows_its_scrub_and_offers_one() {
     site.get(&format!("action?do=scrub&on={id}")).has(200, &["Start the scrub"]);
     site.act("scrub", id, "").has(422, &["The control plane has not confirmed"]);
 }
+
+#[test]
+fn lists_show_lost_blocks() {
+    let state = basalt_model::IntegrityState::Damaged;
+    let integrity = Some(basalt_model::Integrity { state, lost: 3, ..Default::default() });
+    let (site, damaged) = (Site::start(None), Volume { integrity, ..volume(1, "a") });
+    site.load([damaged.clone()]);
+    site.monitor.apply(Event::Snapshot(Box::new(crate::apiserver::snapshot(damaged))));
+    for page in ["volumes", "snapshots"] {
+        site.get(page).has(200, &["Damaged", "lost blocks: 3"]);
+    }
+}
+
+#[test]
+fn a_volume_shows_its_limits_if_it_has_any() {
+    let (site, mut limited) = (Site::start(None), volume(2, "b"));
+    limited.spec.limits = basalt_model::IoLimits::new([1250, 0, 0, 0, 0, 20 << 20], 90);
+    site.load([volume(1, "a"), limited]);
+    assert!(!site.get("volume?name=a").body.contains("I/O limits"));
+    let page = site.get("volume?name=b");
+    page.has(200, &["I/O limits", ">1250<", "Write bandwidth", "20 MiB/s", "1m 30s"]);
+    assert!(!page.body.contains("not throttled"), "only the metrics can tell");
+}

@@ -20,12 +20,14 @@ use self::rig::{NAMESPACE, Rig, address, tls_flags};
 fn a_kubeconfig_is_enough() {
     let mut rig = Rig::start();
     refused(&rig.plugin("status"), "Basalt is not installed in Kubernetes at https://127.0.0.1:");
+    assert_eq!(rig.json("schedules"), json!({"schedules": []}), "there is no CRD yet");
     diagnosis::before_the_installation(&rig);
     rig.install();
     volumes_are_named_by_their_claims(&rig);
     flags_choose_the_cluster(&rig);
     members_of_another_cluster_are_refused(&rig);
     missing_rights_are_named(&rig);
+    a_late_schedule_is_shown_and_holds_no_wait(&rig);
     diagnosis::of_a_healthy_cluster(&rig);
     diagnosis::a_bundle_has_no_secret(&rig);
     long_commands_wait(&rig);
@@ -208,6 +210,26 @@ fn missing_rights_are_named(rig: &Rig) {
             "{listed:?}"
         );
     });
+    let status = rig.plugin_with(&kubeconfig, "status");
+    let said = String::from_utf8_lossy(&status.stderr);
+    assert!(status.status.success() && said.contains("schedules are left out"), "{status:?}");
+    refused(&rig.plugin_with(&kubeconfig, "schedules"), "cannot list schedules");
+}
+
+fn a_late_schedule_is_shown_and_holds_no_wait(rig: &Rig) {
+    rig.apply(&[json!({
+        "apiVersion": "basalt.storage/v1alpha1", "kind": "Schedule", "metadata": {"name": "night"},
+        "spec": {"task": "Trim", "cron": "@daily", "selector": {}},
+        "status": {"nextRunTime": "2020-01-01T00:00:00Z"},
+    })]);
+    assert_eq!(rig.json("schedule night")["schedules"][0]["state"], "Late");
+    for command in ["schedules", "status --wait --timeout=30s"] {
+        assert!(rig.says(command).contains("schedule night: ScheduleLate: "), "{command}");
+    }
+    assert!(rig.json("status")["scheduleProblems"][0].is_string());
+    assert!(String::from_utf8_lossy(&rig.plugin("doctor").stdout).contains("ScheduleLate"));
+    refused(&rig.plugin("schedules day"), "there is no schedule day");
+    rig.kubectl(&["delete", "schedules.basalt.storage", "night"], "");
 }
 
 fn long_commands_wait(rig: &Rig) {
