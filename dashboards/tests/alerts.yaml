@@ -524,3 +524,43 @@ tests:
       exp_annotations:
         summary: Snapshots of deleted volumes have lost blocks
         description: '`kubectl basalt status` names them. See docs/operate/corruption.md#blocks-are-lost.'
+- name: schedules that are late, fail or cannot run until they recover, and a suspended one
+  interval: 1m
+  input_series:
+  - {series: 'basalt_schedule_next_run_timestamp_seconds{schedule="late"}', values: '300x20 7200x9'}
+  - {series: 'basalt_schedule_next_run_timestamp_seconds{schedule="failing"}', values: '60+60x30'}
+  - {series: 'basalt_schedule_last_run_failed{schedule="failing"}', values: '1x20 0x9'}
+  - {series: 'basalt_schedule_last_run_failed{schedule="paused"}', values: '1x30'}
+  - {series: 'basalt_schedule_ready{schedule="invalid"}', values: '0x20 1x9'}
+  - {series: 'basalt_schedule_ready{schedule="paused"}', values: '0x30'}
+  - {series: 'basalt_schedule_suspended{schedule="failing"}', values: '0x30'}
+  - {series: 'basalt_schedule_suspended{schedule="invalid"}', values: '0x30'}
+  - {series: 'basalt_schedule_suspended{schedule="paused"}', values: '1x30'}
+  alert_rule_test:
+  - {alertname: BasaltScheduleLate, eval_time: 15m, exp_alerts: []}
+  - eval_time: 17m
+    alertname: BasaltScheduleLate
+    exp_alerts:
+    - exp_labels: {severity: warning, schedule: late}
+      exp_annotations:
+        summary: A run of schedule late is more than 10 minutes late
+        description: The run has not begun. See docs/operate/schedules.md#a-schedule-is-late.
+  - {alertname: BasaltScheduleLate, eval_time: 25m, exp_alerts: []}
+  - {alertname: BasaltScheduleFailing, eval_time: 4m, exp_alerts: []}
+  - eval_time: 6m
+    alertname: BasaltScheduleFailing
+    exp_alerts:
+    - exp_labels: {severity: warning, schedule: failing}
+      exp_annotations:
+        summary: The last run of schedule failing has failed
+        description: Some volumes were not snapshotted or trimmed. See docs/operate/schedules.md#a-run-has-failed.
+  - {alertname: BasaltScheduleFailing, eval_time: 25m, exp_alerts: []}
+  - {alertname: BasaltScheduleNotReady, eval_time: 14m, exp_alerts: []}
+  - eval_time: 16m
+    alertname: BasaltScheduleNotReady
+    exp_alerts:
+    - exp_labels: {severity: warning, schedule: invalid}
+      exp_annotations:
+        summary: Schedule invalid cannot run
+        description: Its condition Ready says why. See docs/operate/schedules.md#a-schedule-is-not-ready.
+  - {alertname: BasaltScheduleNotReady, eval_time: 25m, exp_alerts: []}

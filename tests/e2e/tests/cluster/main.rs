@@ -10,10 +10,12 @@ mod definitions;
 mod disks;
 mod encryption;
 mod host_secrets;
+mod limits;
 mod node;
 #[path = "../guest/other_host.rs"]
 mod other_host;
 mod reservations;
+mod schedules;
 mod screens;
 mod snapshots;
 mod transports;
@@ -53,6 +55,7 @@ const TESTS: &[Test] = &[
         linux_keeps_its_volume_when_the_daemon_is_killed,
     ),
     ("nightly_trim_gives_space_back_and_a_snapshot_under_load_mounts_clean", snapshots::trim_and_snapshots),
+    ("a_schedule_makes_up_for_missed_runs_once", schedules::missed_runs_become_one),
     ("nightly_a_cache_comes_and_goes_under_fio", cache::comes_and_goes_under_fio),
     ("nightly_reservations_outlive_daemons_and_leaders", reservations::outlive_daemons_and_leaders),
     (
@@ -69,6 +72,8 @@ const TESTS: &[Test] = &[
     ("node_service_authenticates_and_rotates_its_keys", node::authenticates),
     ("node_service_survives_crashes", node::crashes),
     ("node_service_keeps_file_systems", node::file_systems),
+    ("node_service_trims_on_request", node::trims_on_request),
+    ("nightly_node_service_trims_xfs", node::trims_xfs),
     ("nightly_node_service_on_linux_6_1_nvme_tcp", node::linux_6_1),
     ("nightly_node_service_without_native_multipath", node::without_multipath),
     ("node_service_on_linux_6_12_nvme_tcp_and_ublk", node::linux_6_12),
@@ -87,6 +92,7 @@ const TESTS: &[Test] = &[
     ("nightly_node_service_over_rdma", |_| node::rdma::both_hosts_take_rdma_and_fall_back()),
     ("every_process_survives_sigkill", every_process_survives_sigkill),
     ("a_daemon_that_hangs_shows_as_offline", a_daemon_that_hangs_shows_as_offline),
+    ("limits_change_live_and_outlive_the_target", limits::change_live_and_outlive_the_target),
     ("an_apiserver_that_hangs_does_no_harm", an_apiserver_that_hangs_does_no_harm),
     ("a_second_daemon_of_one_identity_does_no_harm", a_second_daemon_of_one_identity_does_no_harm),
     ("a_member_on_another_clusters_disk_refuses", a_member_on_another_clusters_disk_refuses),
@@ -98,6 +104,7 @@ const TESTS: &[Test] = &[
         "csi_a_claim_gets_its_volume_or_leaves_nothing",
         csi::provisioning::a_claim_gets_its_volume_or_leaves_nothing,
     ),
+    ("csi_a_class_changes_limits_and_replicas", csi::provisioning::a_class_changes_limits_and_replicas),
     (
         "csi_restores_and_clones_outlive_their_source",
         csi::provisioning::restores_and_clones_outlive_their_source,
@@ -307,6 +314,7 @@ fn every_query_of_dashboards_and_rules_is_answered(cluster: &Cluster) {
         lists.last().is_some_and(Vec::is_empty)
     });
     assert!(waited.is_ok(), "{}", lists.take().into_iter().min_by_key(Vec::len).unwrap().join("\n"));
+    cluster.kubectl(&["delete", "bsched", "watched"], "").unwrap();
     delete(cluster, "watched");
     cache::set(cluster, None);
     prometheus.wait_gone(&counted).unwrap();
@@ -358,7 +366,11 @@ fn every_process_has_metrics_as_prometheus_wants_them(targets: &Path) {
 /// Creates, writes and reads a volume while Prometheus scrapes, so that there are rates and quantiles.
 /// Returns the query for its counters.
 fn use_while_watched(cluster: &Cluster, prometheus: &Prometheus) -> String {
-    cluster.apply(&(volume("watched", "64Mi") + "  replicas: 2\n")).unwrap();
+    // Limits and schedules have metrics only while they exist.
+    let fields = "  replicas: 2\n  limits: {iops: 100000, bandwidth: 1Gi}\n";
+    cluster.apply(&(volume("watched", "64Mi") + fields)).unwrap();
+    let schedule = serde_json::json!({"task": "Trim", "cron": "@yearly", "selector": {}});
+    cluster.apply_spec("Schedule", "watched", &schedule).unwrap();
     let object = online(cluster, "watched");
     // One panel is empty until the first scrub.
     cluster.basalt(&["volume", "scrub", "watched", "--wait"]).unwrap();
