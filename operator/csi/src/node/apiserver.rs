@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use basalt_crds::login::SealedLogin;
-use basalt_crds::{Volume, firewall};
+use basalt_crds::{Volume, firewall, trim};
 use futures::{Stream, StreamExt};
 use k8s_openapi::api::core::v1::{ConfigMap, Node, Pod};
 use kube::api::{ObjectMeta, Patch, PatchParams};
@@ -83,6 +83,16 @@ impl Apiserver {
     /// Writes this node's entry of `spec.logins`.
     pub(super) async fn set_login(&self, volume: &Volume, login: &SealedLogin) -> Result<()> {
         let patch = json!({"metadata": {"uid": volume.uid()}, "spec": {"logins": {&self.node: login}}});
+        ask(self.volumes.patch(&volume.name_any(), &PatchParams::default(), &Patch::Merge(patch)))
+            .await
+            .map(drop)
+    }
+
+    /// Writes the report of a trim by compare-and-swap: it fails if the volume has changed since it was read.
+    pub(super) async fn report_trim(&self, volume: &Volume, report: &trim::Report) -> Result<()> {
+        let annotations = json!({trim::REPORT_ANNOTATION: json!(report).to_string()});
+        let patch =
+            json!({"metadata": {"resourceVersion": volume.resource_version(), "annotations": annotations}});
         ask(self.volumes.patch(&volume.name_any(), &PatchParams::default(), &Patch::Merge(patch)))
             .await
             .map(drop)

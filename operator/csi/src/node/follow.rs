@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use basalt_crds::login::LOGINS_LABEL;
 use futures::StreamExt;
+use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 use tracing::Instrument;
@@ -15,7 +16,7 @@ use tracing::Instrument;
 use super::connection::{self, Health};
 use super::methods::Method;
 use super::system::{on_thread, warn};
-use super::{Node, Result, fabrics, interfaces, mounts};
+use super::{Node, Result, fabrics, interfaces, mounts, trim};
 use crate::context::CONNECTED_PREFIX;
 
 /// Prefix of the Node's label for each method.
@@ -91,15 +92,18 @@ async fn update_node(node: Arc<Node>, labels: BTreeMap<String, String>) -> Resul
 }
 
 /// Reconciles a connection when its object changes or its key is due, and periodically while it is down,
-/// since a partition can silence the watch.
+/// since a partition can silence the watch. The watch also wakes the volume's trim task.
 async fn volume(node: Arc<Node>, name: String) {
     let mut events = pin!(node.apiserver.watch(&name));
     let mut ticks = interval(HEALTH_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let (mut seen, mut is_due) = (None, false);
+    let (trim_asked, receiver) = watch::channel(false);
+    tokio::spawn(trim::maintain(node.clone(), name.clone(), receiver).in_current_span());
     loop {
         tokio::select! {
             Some(volume) = events.next() => {
+                trim_asked.send_replace(volume.as_ref().is_some_and(|it| trim::needs_answer(&node, it)));
                 let now = volume.map(|mut volume| {
                     let status = volume.status.map(|it| (it.sealing_key, [it.paths, it.rdma_paths, it.portals]));
                     (volume.spec.attachments, volume.spec.logins.remove(&node.name), status)

@@ -31,3 +31,8 @@ impl Locks {
         })
     }
 }
+
+/// Returns true if a call waits for this lock. The table, the holder and each waiter have one reference.
+pub(super) fn is_contended(lock: &OwnedMutexGuard<()>) -> bool {
+    Arc::strong_count(OwnedMutexGuard::mutex(lock)) > 2
+}

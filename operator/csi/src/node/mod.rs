@@ -26,6 +26,7 @@ mod shutdown;
 mod space;
 mod stage;
 mod system;
+mod trim;
 
 use std::num::{NonZeroU16, NonZeroU64};
 use std::path::{Path, PathBuf};
@@ -67,6 +68,8 @@ pub struct Node {
     /// Locks of connections, records and annotations, taken after a mount lock. A holder does no I/O on the
     /// device, so a node that was cut off can always disconnect.
     connection_locks: Locks,
+    /// Lock that runs the node's trims one at a time, taken before a mount lock.
+    trim_turn: tokio::sync::Mutex<()>,
     registration_socket: Option<PathBuf>,
     /// Kubelet's root, if the driver runs in a pod: mounts elsewhere stay in its container.
     shared_folder: Option<PathBuf>,
@@ -100,6 +103,7 @@ impl Node {
             records,
             mount_locks: Locks::default(),
             connection_locks: Locks::default(),
+            trim_turn: tokio::sync::Mutex::default(),
             registration_socket: settings.registration_dir.as_ref().map(socket_in),
             shared_folder: kubelet_root.filter(|_| settings.pod.is_some()).map(Path::to_owned),
             pod: settings.pod.clone(),
@@ -137,7 +141,6 @@ impl Node {
             () = follow::volumes(&self) => (),
             () = follow::node_object(&self) => (),
             () = firewall::maintain(&self) => (),
-            () = space::trim_periodically(&self) => (),
             () = stop => (),
         }
         // Kubelet forgets a driver whose socket is gone.

@@ -1,24 +1,19 @@
-//! Space of staged volumes: statistics with the condition, expansion, and trimming.
+//! Space of staged volumes: statistics with the condition, and expansion.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use std::sync::Arc;
-use std::time::{Duration, UNIX_EPOCH};
 
 use tonic::Status;
 
 use super::connection::{self, Device, Health};
 use super::mounts::{self, Mount};
-use super::records::Record;
-use super::system::{cannot, on_thread, run, wait_for, warn};
+use super::system::{cannot, wait_for};
 use super::{Node, Result, file_system};
 use crate::signed;
 use crate::v1::volume_usage::Unit;
 use crate::v1::{NodeGetVolumeStatsResponse, VolumeCondition, VolumeUsage};
 
-/// Range of one run of fstrim. The volume's lock is released between runs, so that other calls can proceed.
-const TRIM_BYTES_MAX: u64 = 16 << 30;
 const LOST: &str =
     "the volume's device is gone, because the node was cut off or basalt-initiator has ended: delete the pod";
 
@@ -57,48 +52,6 @@ pub(super) async fn expand(node: &Node, volume: &str, path: &Path, bytes_min: u6
         file_system::grow(&device, &mount)?;
     }
     Ok(signed(bytes))
-}
-
-/// Trims each thin volume once in each interval. Its UUID picks the moment, which spreads the load and needs
-/// no state.
-pub(super) async fn trim_periodically(node: &Arc<Node>) {
-    let Some(interval) = node.trim_interval_seconds else { return std::future::pending().await };
-    let clock = || UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
-    let mut before = clock();
-    loop {
-        tokio::time::sleep(Duration::from_secs(interval.get().min(60))).await;
-        let now = clock();
-        for record in node.records.all().into_iter().filter(|record| record.thin && !record.raw_block) {
-            let period = |time: u64| time.saturating_add(record.uuid.as_u64_pair().1 % interval) / interval;
-            if period(before) != period(now) {
-                let (work, trimmed) =
-                    (format!("trimming {}", record.volume), on_thread(trim(node.clone(), record)));
-                tokio::spawn(async move { warn(&work, trimmed.await) });
-            }
-        }
-        before = now;
-    }
-}
-
-async fn trim(node: Arc<Node>, record: Record) -> Result<()> {
-    for offset in (0..).map(|index| index * TRIM_BYTES_MAX) {
-        let _lock = node.mount_locks.lock(&record.volume).await?;
-        let Health::Connected(path) = connection::health(&node, &record).await? else { break };
-        let Some(mount) =
-            mount_of(&Device::open(path)?, &record.staging)?.filter(|mount| !mount.refuses_writes)
-        else {
-            break;
-        };
-        // statvfs excludes metadata, so the last range is open-ended.
-        let space = rustix::fs::statvfs(&mount.point).map_err(cannot("measure", &mount.point))?;
-        let is_last = offset + TRIM_BYTES_MAX >= space.f_blocks * space.f_frsize;
-        let range = ["--offset", &offset.to_string(), "--length", &TRIM_BYTES_MAX.to_string()];
-        run("fstrim", if is_last { &range[..2] } else { &range }, &mount.point, &[])?;
-        if is_last {
-            break;
-        }
-    }
-    Ok(())
 }
 
 fn problem(health: &Health, mount: &Mount) -> Option<&'static str> {

@@ -3,7 +3,7 @@
 use std::ffi::OsStr;
 use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
-use std::process::Command;
+use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
@@ -17,6 +17,8 @@ use super::Result;
 const KERNEL_WAIT_MAX: Duration = Duration::from_secs(30);
 /// Time for a target to accept a TCP connection. A slower path counts as down, and is tried again later.
 const REACH_TIME_MAX: Duration = Duration::from_secs(3);
+/// Interval between checks of a program that may have to be killed.
+const CHILD_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Lines from the end of a program's output that an error quotes.
 const QUOTED_LINES_MAX: usize = 8;
 
@@ -93,6 +95,34 @@ pub(super) fn run(
 /// Runs a command like [`run`]. Errors call it `program`.
 pub(super) fn output_of(program: &str, command: &mut Command, tolerated: &[i32]) -> Result<String> {
     let output = command.env("LC_ALL", "C").output().map_err(cannot("run", Path::new(program)))?;
+    check_output(program, &output, tolerated)
+}
+
+/// Runs a command like [`output_of`], but kills it and returns `None` once `is_cancelled`. Its output must
+/// fit into a pipe.
+pub(super) fn output_unless(
+    program: &str,
+    command: &mut Command,
+    is_cancelled: impl Fn() -> bool,
+) -> Result<Option<String>> {
+    command.env("LC_ALL", "C").stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let output = command.spawn().and_then(|mut child| {
+        while child.try_wait()?.is_none() {
+            if is_cancelled() {
+                child.kill()?;
+                return child.wait().map(|_| None);
+            }
+            std::thread::sleep(CHILD_POLL_INTERVAL);
+        }
+        child.wait_with_output().map(Some)
+    });
+    output
+        .map_err(cannot("run", Path::new(program)))?
+        .map(|output| check_output(program, &output, &[]))
+        .transpose()
+}
+
+fn check_output(program: &str, output: &Output, tolerated: &[i32]) -> Result<String> {
     let (printed, errors) =
         (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     if output.status.code().is_some_and(|code| code == 0 || tolerated.contains(&code)) {
