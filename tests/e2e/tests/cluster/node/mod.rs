@@ -8,6 +8,7 @@ mod logins;
 mod machine;
 mod outages;
 pub(super) mod rdma;
+mod trims;
 
 use std::fmt::Debug;
 use std::time::{Duration, Instant};
@@ -48,6 +49,14 @@ pub(super) fn file_systems(cluster: &Cluster) {
             file_systems::a_copy_mounts_beside_its_source(Claim::new(machine, "fuse", form));
         }
     });
+}
+
+pub(super) fn trims_on_request(cluster: &Cluster) {
+    Machine::local(cluster, trims::each_request_is_answered_once);
+}
+
+pub(super) fn trims_xfs(cluster: &Cluster) {
+    Machine::local(cluster, trims::xfs_gives_space_back);
 }
 
 pub(super) fn linux_6_1(cluster: &Cluster) {
