@@ -90,6 +90,8 @@ pub enum Group {
     Replication,
     /// Scenario `rot`.
     Rot,
+    /// Scenario `limits`.
+    Limits,
 }
 
 impl Group {
@@ -98,6 +100,8 @@ impl Group {
             Self::Rot
         } else if crate::replication::owns(mark) {
             Self::Replication
+        } else if crate::limits::owns(mark) {
+            Self::Limits
         } else {
             Self::Turns
         }

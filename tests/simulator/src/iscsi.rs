@@ -6,7 +6,7 @@ mod host;
 use self::host::{DISK_BLOCKS, Host, Ledger};
 use crate::data::fleet::{Fleet, MachineId};
 use crate::run::{FAULTS_MIN, OPERATIONS_MIN, Seed, Tally, Violation};
-use crate::{event, trace};
+use crate::{event, limits, trace};
 use basalt_clock::{Random, SeededRandom};
 use basalt_device_uring::{UringDevice, UringOptions};
 use basalt_iscsi::{
@@ -37,6 +37,7 @@ struct Run {
     machines: [MachineId; 2],
     served: Option<Served>,
     ledger: Rc<Ledger>,
+    has_limits: bool,
     /// Set if all hosts use digests, so that bits may change on the way.
     has_digests: bool,
 }
@@ -53,7 +54,19 @@ struct Served {
 /// # Errors
 /// Violation of a rule.
 pub fn run(seed: Seed) -> Result<Tally, Violation> {
-    let mut run = Run::new(SeededRandom::new(seed.0 ^ 0x15c5));
+    run_with(seed, false)
+}
+
+/// Runs the scenario with I/O limits.
+///
+/// # Errors
+/// Violation of a rule.
+pub fn run_limited(seed: Seed) -> Result<Tally, Violation> {
+    limits::expect_waits(run_with(seed, true)?)
+}
+
+fn run_with(seed: Seed, has_limits: bool) -> Result<Tally, Violation> {
+    let mut run = Run::new(SeededRandom::new(seed.0 ^ 0x15c5), has_limits);
     let began = run.fleet.world.now();
     run.start_target();
     let (handle, ledger) = (run.fleet.start(run.machines[1]), Rc::clone(&run.ledger));
@@ -90,7 +103,7 @@ fn access() -> Access {
 }
 
 impl Run {
-    fn new(mut random: SeededRandom) -> Self {
+    fn new(mut random: SeededRandom, has_limits: bool) -> Self {
         // Writes take far longer than a login, so that an old one can overtake a new one.
         let mut options = WorldOptions::default();
         options.disk.write = Duration::from_micros(50)..Duration::from_millis(3);
@@ -106,6 +119,7 @@ impl Run {
             machines,
             served: None,
             ledger: Rc::default(),
+            has_limits,
             has_digests,
         }
     }
@@ -124,9 +138,14 @@ impl Run {
             disk: Default::default(),
         };
         let device = UringDevice::open(&reactors[0].0, DISK.as_ref(), &options).expect("the disk is free");
+        let device = if self.has_limits {
+            limits::limited(&reactors[0].0, Arc::new(device))
+        } else {
+            Arc::new(device)
+        };
         let disk = LogicalUnit::new(UnitConfig {
             identity: Identity { uuid: [1; 16], serial: "1".into(), model: "simulated".into() },
-            device: Arc::new(device),
+            device,
             reservations: Reservations::open([1; 16], None, false).expect("nothing is loaded"),
             port_group: 1,
             access: AccessState::Optimized,

@@ -23,6 +23,7 @@ pub mod findings;
 pub mod history;
 pub mod holding;
 pub mod iscsi;
+pub mod limits;
 pub mod linearize;
 pub mod network;
 pub mod nvme;

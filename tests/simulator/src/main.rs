@@ -16,6 +16,8 @@ const FULL_RUN_SEEDS: u64 = 300;
 
 /// Seeds of a full run of the scenario `replication` or `rot`, which must reach all its marks.
 const FULL_REPLICATION_SEEDS: u64 = 200;
+/// Seeds of `limits` from which every mark of limits must be reached.
+const FULL_LIMITS_SEEDS: u64 = 12;
 
 /// Failures that are printed in full.
 const FAILURES_TOLD: usize = 5;
@@ -144,11 +146,13 @@ fn run_seeds(args: &RunArgs) -> ExitCode {
     let group = match args.scenario {
         Some(chosen) if chosen.name == scenario::REPLICATION.name => Group::Replication,
         Some(chosen) if chosen.name == scenario::ROT.name => Group::Rot,
+        Some(chosen) if chosen.name == scenario::LIMITS.name => Group::Limits,
         _ => Group::Turns,
     };
     let missing = tell_missing_marks(&summary, group);
     let full = match group {
         Group::Replication | Group::Rot => args.seeds >= FULL_REPLICATION_SEEDS,
+        Group::Limits => args.seeds >= FULL_LIMITS_SEEDS,
         Group::Turns => args.seeds >= FULL_RUN_SEEDS && args.scenario.is_none(),
     };
     for seed in &mended {

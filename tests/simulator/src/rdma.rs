@@ -3,7 +3,7 @@
 use crate::blocks::Stamp;
 use crate::data::fleet::{Fleet, MachineId};
 use crate::run::{FAULTS_MIN, OPERATIONS_MIN, Seed, Tally, Violation};
-use crate::{event, pattern, trace};
+use crate::{event, limits, pattern, trace};
 use basalt_clock::{Random, SeededRandom};
 use basalt_device_uring::{UringDevice, UringOptions};
 use basalt_dma::Buffer;
@@ -57,6 +57,7 @@ struct Run {
     devices: [FakeProvider; 2],
     served: Option<(RdmaTarget, RdmaMeter, [Handle; 2])>,
     ledger: Rc<Ledger>,
+    has_limits: bool,
 }
 
 /// Runs the scenario.
@@ -64,7 +65,19 @@ struct Run {
 /// # Errors
 /// Violation of a rule.
 pub fn run(seed: Seed) -> Result<Tally, Violation> {
-    let mut run = Run::new(SeededRandom::new(seed.0 ^ 0x7d3a));
+    run_with(seed, false)
+}
+
+/// Runs the scenario with I/O limits.
+///
+/// # Errors
+/// Violation of a rule.
+pub fn run_limited(seed: Seed) -> Result<Tally, Violation> {
+    limits::expect_waits(run_with(seed, true)?)
+}
+
+fn run_with(seed: Seed, has_limits: bool) -> Result<Tally, Violation> {
+    let mut run = Run::new(SeededRandom::new(seed.0 ^ 0x7d3a), has_limits);
     let began = run.fleet.world.now();
     run.start_target();
     run.start_hosts();
@@ -94,7 +107,7 @@ pub fn run(seed: Seed) -> Result<Tally, Violation> {
 }
 
 impl Run {
-    fn new(mut random: SeededRandom) -> Self {
+    fn new(mut random: SeededRandom, has_limits: bool) -> Self {
         let mut fleet = Fleet::new(WorldOptions::default(), &mut random);
         let machines = [fleet.add(), fleet.add()];
         fleet.world.create_disk(fleet.node(machines[0]), DISK, 1 << 20);
@@ -114,6 +127,7 @@ impl Run {
             devices: cards.map(FakeProvider::new),
             served: None,
             ledger: Rc::default(),
+            has_limits,
         }
     }
 
@@ -130,6 +144,8 @@ impl Run {
             disk: Default::default(),
         };
         let disk = UringDevice::open(&reactors[0], DISK.as_ref(), &options).expect("the disk is free");
+        let device =
+            if self.has_limits { limits::limited(&reactors[0], Arc::new(disk)) } else { Arc::new(disk) };
         let first_controller = u16::try_from(self.random.below(60_000)).unwrap_or(0);
         let target = Target::new(TargetOptions { first_controller, ..TargetOptions::default() });
         let config = SubsystemConfig {
@@ -139,8 +155,7 @@ impl Run {
             controller_ids: ControllerIdRange::ALL,
         };
         let identity = NamespaceIdentity { uuid: [1; 16], nguid: [1; 16] };
-        let namespace =
-            NewNamespace { nsid: Nsid(1), identity, device: Arc::new(disk), ana: AnaState::Optimized };
+        let namespace = NewNamespace { nsid: Nsid(1), identity, device, ana: AnaState::Optimized };
         target.add_subsystem_with(config, AllowedHosts::Any, namespace).expect("the target is empty");
         let (device, meter) = (Arc::new(self.devices[0].clone()), RdmaMeter::default());
         let served = RdmaTarget::start(&reactors[0], &[reactors[1].remote()], target, device, meter.clone());

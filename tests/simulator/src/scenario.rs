@@ -1,7 +1,7 @@
 //! Scenarios, and the choice of one for each seed.
 
 use crate::run::{Scenario, Seed};
-use crate::{attach, cache, cluster, control, data, iscsi, nvme, rdma, replication, vhost};
+use crate::{attach, cache, cluster, control, data, iscsi, limits, nvme, rdma, replication, vhost};
 
 /// Control plane: members, clients, and stand-ins for daemons.
 const CONTROL: Scenario = Scenario { name: "control", run: control::run };
@@ -41,6 +41,9 @@ const VHOST: Scenario = Scenario { name: "vhost", run: |seed| Ok(vhost::run(seed
 /// The same guest on a vhost-user-scsi socket.
 const VHOST_SCSI: Scenario = Scenario { name: "vhost-scsi", run: |seed| Ok(vhost::run_scsi(seed)) };
 
+/// I/O limits over NVMe/TCP. Runs only when it is named.
+pub const LIMITS: Scenario = Scenario { name: "limits", run: |seed| Ok(limits::run(seed)) };
+
 /// All scenarios.
 pub const ALL: &[Scenario] = &[
     CONTROL,
@@ -56,6 +59,11 @@ pub const ALL: &[Scenario] = &[
     ROT,
     VHOST,
     VHOST_SCSI,
+    LIMITS,
+    Scenario { name: "limited-iscsi", run: iscsi::run_limited },
+    Scenario { name: "limited-rdma", run: rdma::run_limited },
+    Scenario { name: "limited-replication", run: replication::run_limited },
+    Scenario { name: "limited-vhost", run: vhost::run_limited },
 ];
 
 /// Scenarios in rotation, indexed by the seed modulo their number.
@@ -78,6 +86,8 @@ pub fn exercising(bug: &str, folder: &str) -> Vec<Scenario> {
         vec![ROT]
     } else if replication::owns(bug) {
         vec![REPLICATION]
+    } else if limits::owns(bug) {
+        vec![LIMITS]
     } else if bug.starts_with("attachment") {
         vec![ATTACH]
     } else if folder == cache::FOLDER {

@@ -11,8 +11,8 @@ use basalt_reactor::{DiskOptions, Handle};
 use basalt_vhost::sim::{self, Event};
 use uuid::Uuid;
 
-use crate::run::{Seed, Tally};
-use crate::{event, trace};
+use crate::run::{Seed, Tally, Violation};
+use crate::{event, limits, trace};
 
 /// Runs the scenario with virtio-blk. A violation is a panic.
 pub fn run(seed: Seed) -> Tally {
@@ -22,6 +22,16 @@ pub fn run(seed: Seed) -> Tally {
 /// Runs it with virtio-scsi.
 pub fn run_scsi(seed: Seed) -> Tally {
     tally_of(seed, sim::run_scsi)
+}
+
+/// Runs it with virtio-blk and I/O limits.
+///
+/// # Errors
+/// No request was throttled.
+pub fn run_limited(seed: Seed) -> Result<Tally, Violation> {
+    limits::expect_waits(tally_of(seed, |seed, open, observe| {
+        sim::run(seed, Box::new(move |handle| limits::limited(handle, open(handle))), observe);
+    }))
 }
 
 fn tally_of(seed: Seed, run: impl FnOnce(u64, sim::DeviceOpener, &mut dyn FnMut(Instant, Event))) -> Tally {

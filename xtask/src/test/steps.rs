@@ -19,7 +19,7 @@ const TCP_TESTS: &str = "kind(test) & (package(basalt-reactor) | package(basalt-
 
 /// Seeds of each scenario in a quick and in a long run. The scenario without a name is all those that take
 /// turns.
-const SEEDS: [(&str, u32, u32); 11] = [
+const SEEDS: [(&str, u32, u32); 16] = [
     ("", 30, 300),
     ("attach", 4, 20),
     ("cache", 6, 40),
@@ -31,6 +31,11 @@ const SEEDS: [(&str, u32, u32); 11] = [
     ("vhost-scsi", 2, 10),
     ("rdma", 4, 20),
     ("iscsi", 4, 20),
+    ("limits", 2, 24),
+    ("limited-iscsi", 1, 20),
+    ("limited-rdma", 1, 20),
+    ("limited-replication", 1, 54),
+    ("limited-vhost", 1, 12),
 ];
 
 /// Actions that belong together.
@@ -346,8 +351,12 @@ fn optimised() -> Result<Vec<Step>> {
     let mut seeds = seed_runs(&words(simulator), Tier::Long);
     seeds.extend(commands(&[&format!("{simulator} run --scenario=replication --seeds=2000 --from=200")]));
     let steps = [
-        Step::new("simulate", "970 seeds, which must reach every mark, and 2,000 more of replication", seeds)
-            .affected_by(Inputs::Package("basalt-simulator")),
+        Step::new(
+            "simulate",
+            "1,100 seeds, which must reach every mark, and 2,000 more of replication",
+            seeds,
+        )
+        .affected_by(Inputs::Package("basalt-simulator")),
         Step::new(
             "crash",
             "500 workloads on pools, and 100,000 distinct states that power cuts leave",

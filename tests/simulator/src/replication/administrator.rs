@@ -137,6 +137,7 @@ impl World {
             let change = VolumeChange {
                 size: Some(spec.size),
                 replicas: Some(spec.replicas),
+                limits: (!spec.limits.is_none()).then_some(spec.limits),
                 ..VolumeChange::default()
             };
             self.order(Mutation::UpdateVolume { name: name.clone(), uid: None, change });

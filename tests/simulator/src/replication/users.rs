@@ -12,8 +12,8 @@ use crate::holding::Shared;
 use crate::run::Violation;
 use basalt_clock::Random;
 use basalt_model::{
-    AllowedHosts, Bytes, Drain, Mutation, ReclaimPolicy, RepairPolicy, ReplicaPolicy, RunningTime, Selector,
-    SnapshotName, VolumeChange, VolumeName, VolumeSpec, VolumeState,
+    AllowedHosts, Bytes, Drain, IoLimits, Mutation, ReclaimPolicy, RepairPolicy, ReplicaPolicy, RunningTime,
+    Selector, SnapshotName, VolumeChange, VolumeName, VolumeSpec, VolumeState,
 };
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -91,6 +91,8 @@ pub(super) struct Users {
     pub(super) drained: Option<usize>,
     /// Node whose disk reports its wear.
     pub(super) worn: Option<usize>,
+    /// Limits of new volumes.
+    pub(super) limits: IoLimits,
     fillers: Vec<VolumeName>,
     /// Specification of the volume that was deleted last in order to be brought back.
     trashed: Option<VolumeSpec>,
@@ -306,7 +308,12 @@ impl World {
     pub(super) fn create(&mut self, kind: &str, spec: VolumeSpec) -> VolumeName {
         let name = VolumeName::new(self.users.name(kind)).expect("a valid name");
         let checksums = (!self.has_checksums).then_some(false);
-        let spec = VolumeSpec { encrypted: self.key_service.is_some(), checksums, ..spec };
+        let spec = VolumeSpec {
+            encrypted: self.key_service.is_some(),
+            checksums,
+            limits: self.users.limits,
+            ..spec
+        };
         self.order(Mutation::CreateVolume { name: name.clone(), uid: None, adopt: None, spec });
         name
     }
