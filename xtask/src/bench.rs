@@ -33,7 +33,7 @@ enum Subject {
     /// NVMe/TCP over loopback, target and load on a core each, beside a bare exchange of the same messages or
     /// another target; `dataplane half-open` and `dataplane memory` measure what peers cost that do nothing,
     /// `dataplane settings` what digests and sleeping cost; `dataplane tls`, `dataplane vhost` and
-    /// `dataplane iscsi` measure those targets beside SPDK's
+    /// `dataplane iscsi` measure those targets beside SPDK's; `dataplane limits` measures the limiter
     #[command(disable_help_flag = true)]
     Dataplane {
         /// As `basalt-bench --help` says: --pairs, --seconds, --vs IP:PORT --vs-nqn NQN, --transport rdma

@@ -12,6 +12,7 @@ mod cpu_time;
 mod engines;
 mod exchange;
 mod iscsi;
+mod limits;
 mod lines;
 mod local;
 mod nvme;
@@ -103,6 +104,8 @@ enum Other {
     /// The io_uring socket engines beside epoll, in commands per CPU second: the bar is 1.2 with 256
     /// connections
     Engines,
+    /// Cost of I/O limits for a request that is not throttled: the bar is 15 ns
+    Limits,
     /// The same targets under another load generator, and our pair to its pair with the other target; wants
     /// --vs
     Outside {
@@ -188,6 +191,7 @@ fn run(arguments: &Arguments) -> Result<()> {
         Some(Other::HalfOpen { connections }) => return half_open(arguments, *connections, duration),
         Some(Other::Memory { queue_pairs }) => return memory(arguments, *queue_pairs),
         Some(Other::Engines) => return engines::run(arguments, duration),
+        Some(Other::Limits) => return limits::run(arguments),
         Some(Other::Settings) => return settings(arguments, duration),
         Some(Other::Vhost(programs)) => {
             return vhost::run(programs, arguments.pairs, duration, &arguments.only, arguments.json);
