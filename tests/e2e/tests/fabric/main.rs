@@ -6,6 +6,7 @@ mod balance;
 mod blocks;
 mod cache;
 mod copies;
+mod limits;
 mod links;
 mod linux;
 mod recovery;
@@ -29,6 +30,7 @@ const SCENARIOS: &[(&str, Scenario<Fabric>)] = &[
     ("a_volume_gains_replicas_and_outlives_its_nodes", storms::short),
     ("nightly_linux_6_12_fails_over", |fabric| linux::fails_over(fabric, Kernel::V6_12)),
     ("nightly_linux_6_1_fails_over", |fabric| linux::fails_over(fabric, Kernel::V6_1)),
+    ("nightly_limits_hold_under_fio", limits::hold_under_fio),
     ("nightly_twenty_minutes_of_faults", storms::long),
     ("nightly_a_drain_empties_a_node", storms::drained),
     ("a_rebalance_outlives_the_control_plane", balance::rebalanced),

@@ -10,9 +10,11 @@ mod driver;
 mod failover;
 mod firewall;
 mod iscsi;
+mod limits;
 mod machines;
 mod plugin;
 mod replicas;
+mod schedules;
 mod screens;
 mod upgrade;
 mod volumes;
@@ -35,6 +37,7 @@ const SCENARIOS: &[(&str, Scenario)] = &[
     ("data_follows_its_pod", |pods| leaves_nothing(pods, failover::deleted_and_cordoned)),
     ("a_second_drain_waits_and_is_told_why", drains::second_node_waits),
     ("volumes_grow_and_are_copied_under_load", |pods| leaves_nothing(pods, volumes::under_load)),
+    ("limits_follow_the_attributes_class", |pods| leaves_nothing(pods, limits::follow_the_attributes_class)),
     ("a_node_that_is_cut_off_never_writes_again", |pods| leaves_nothing(pods, failover::cut_off)),
     ("a_killed_node_loses_no_record", |pods| leaves_nothing(pods, failover::killed)),
     ("nightly_fifty_claims_come_and_go_while_the_driver_is_killed", |pods| {
@@ -49,6 +52,9 @@ const SCENARIOS: &[(&str, Scenario)] = &[
         leaves_nothing(pods, firewall::follows_its_settings)
     }),
     ("nightly_readers_share_a_volume", |pods| leaves_nothing(pods, volumes::read_only_many)),
+    ("nightly_schedules_take_snapshots_and_trim", |pods| {
+        leaves_nothing(pods, schedules::snapshots_and_trims)
+    }),
     ("nightly_an_iscsi_class_reaches_the_node", |pods| leaves_nothing(pods, iscsi::a_class_reaches_the_node)),
     ("nightly_the_taint_alone_releases_a_dead_node", |pods| leaves_nothing(pods, failover::tainted)),
     ("nightly_the_operator_releases_a_dead_node", |pods| {

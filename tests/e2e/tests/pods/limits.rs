@@ -1,0 +1,37 @@
+//! Limits and replicas by VolumeAttributesClass, through the real provisioner and resizer.
+
+use anyhow::{Result, ensure};
+use basalt_e2e::pods::{Claim, Pods, TESTS, wait_until};
+use serde_json::json;
+
+/// A claim is created with one class, and changed to another.
+pub(super) fn follow_the_attributes_class(pods: &Pods) -> Result<()> {
+    let claim = Claim { class: "anywhere", size_mib: 16, ..Claim::new("limited") };
+    for (name, iops, replicas) in [("bronze", "150", 1), ("silver", "750", 2)] {
+        let class = json!({
+            "apiVersion": "storage.k8s.io/v1",
+            "kind": "VolumeAttributesClass",
+            "metadata": {"name": name},
+            "driverName": "basalt.storage",
+            "parameters": {"iopsLimit": iops, "replicas": replicas.to_string()},
+        });
+        let mut manifest = claim.manifest();
+        manifest["spec"]["volumeAttributesClassName"] = name.into();
+        pods.apply(&[class, manifest])?;
+        wait_until(&format!("the claim and its volume have the class {name}"), || {
+            let status = &pods.get(&format!("{TESTS}/persistentvolumeclaims"), &claim.name)?["status"];
+            ensure!(status["currentVolumeAttributesClassName"] == name, "{status}");
+            let volume = claim.volume(pods)?;
+            let (spec, status) = (&volume["spec"], &volume["status"]);
+            // A quantity is a number or a string.
+            ensure!(spec["limits"]["iops"].to_string().trim_matches('"') == iops, "{spec}");
+            ensure!(status["observedGeneration"] == volume["metadata"]["generation"], "{volume}");
+            ensure!(
+                status["phase"] == "Online" && status["replicas"].as_array().map(Vec::len) == Some(replicas),
+                "{status}"
+            );
+            Ok(())
+        })?;
+    }
+    pods.kubectl(&["delete", "volumeattributesclasses", "bronze", "silver", "--wait=false"]).map(drop)
+}
