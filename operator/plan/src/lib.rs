@@ -35,6 +35,7 @@ mod ownership_reasons;
 mod proofs;
 mod rdma;
 mod replicas;
+pub mod schedule;
 mod snapshot;
 mod snapshot_status;
 mod sockets;

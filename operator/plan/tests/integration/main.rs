@@ -3,5 +3,6 @@
 
 mod properties;
 mod repeated;
+mod schedules;
 mod situations;
 mod world;
