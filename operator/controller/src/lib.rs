@@ -22,6 +22,7 @@ pub mod meters;
 pub mod operator;
 pub mod proofs;
 pub mod reconcile;
+pub mod schedules;
 pub mod settings;
 pub mod store;
 pub mod watch_cache;

@@ -4,8 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use basalt_crds::{Schedule, ScheduleStatus, Status};
 use basalt_plan::Intent;
+use basalt_plan::schedule::{READY, SUCCEEDED};
 use basalt_telemetry::{Collector, Exposition};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use kube::ResourceExt as _;
 use metrics::{counter, describe_counter, describe_gauge, describe_histogram, gauge, histogram};
 
 use crate::control_plane::ControlPlaneError;
@@ -79,10 +83,12 @@ struct Counts {
     /// By kind and phase.
     objects: BTreeMap<(&'static str, &'static str), u32>,
     waiting: u32,
+    schedules: Vec<Schedule>,
 }
 
 /// Locked for a moment when objects are counted and at scrapes.
-static COUNTS: Mutex<Counts> = Mutex::new(Counts { objects: BTreeMap::new(), waiting: 0 });
+static COUNTS: Mutex<Counts> =
+    Mutex::new(Counts { objects: BTreeMap::new(), waiting: 0, schedules: Vec::new() });
 
 impl LeaderCounts {
     /// Gauges of a process that begins to lead.
@@ -103,8 +109,13 @@ impl LeaderCounts {
 
 impl Drop for LeaderCounts {
     fn drop(&mut self) {
-        *counts() = Counts { objects: BTreeMap::new(), waiting: 0 };
+        *counts() = Counts { objects: BTreeMap::new(), waiting: 0, schedules: Vec::new() };
     }
+}
+
+/// Replaces the schedules that are shown. They are cleared with the [`LeaderCounts`].
+pub(crate) fn schedules(all: Vec<Schedule>) {
+    counts().schedules = all;
 }
 
 fn counts() -> MutexGuard<'static, Counts> {
@@ -125,7 +136,47 @@ fn exposition() -> Exposition {
     exposition
         .family("basalt_operator_waiting_objects", "Objects whose reconciliation waits to be tried again")
         .sample(&[], counts.waiting.into());
+    expose_schedules(&counts.schedules, &mut exposition);
     exposition
+}
+
+fn expose_schedules(schedules: &[Schedule], exposition: &mut Exposition) {
+    let mut gauge = |name, help, value: &dyn Fn(&Schedule, &ScheduleStatus) -> Option<f64>| {
+        let mut family = exposition.family(name, help);
+        for schedule in schedules {
+            if let Some(value) =
+                value(schedule, schedule.status.as_ref().unwrap_or(&ScheduleStatus::default()))
+            {
+                family.sample(
+                    &[("schedule", &schedule.name_any()), ("task", schedule.spec.task.as_str())],
+                    value,
+                );
+            }
+        }
+    };
+    let has = |status: &ScheduleStatus, type_: &str, value: Status| {
+        Some(f64::from(
+            status.conditions.iter().any(|one| one.type_ == type_ && one.status == value.as_str()),
+        ))
+    };
+    let seconds = |time: &Time| time.0.as_duration().as_secs_f64();
+    gauge("basalt_schedule_ready", "1 while runs begin at their times", &|_, status| {
+        has(status, READY, Status::True)
+    });
+    gauge("basalt_schedule_suspended", "1 while suspended", &|schedule, _| {
+        Some(schedule.spec.suspend.into())
+    });
+    gauge("basalt_schedule_volumes", "Selected volumes", &|_, status| Some(status.volumes.into()));
+    gauge("basalt_schedule_snapshots", "Retained snapshots", &|_, status| Some(status.snapshots.into()));
+    gauge("basalt_schedule_last_run_failed", "1 if the last finished run failed", &|_, status| {
+        has(status, SUCCEEDED, Status::False)
+    });
+    gauge("basalt_schedule_next_run_timestamp_seconds", "Time of the next run", &|_, status| {
+        status.next_run_time.as_ref().map(seconds)
+    });
+    gauge("basalt_schedule_last_success_timestamp_seconds", "End of the last good run", &|_, status| {
+        status.last_success_time.as_ref().map(seconds)
+    });
 }
 
 #[cfg(test)]

@@ -30,6 +30,7 @@ use crate::managed::Managed;
 use crate::meters::{self, LeaderCounts};
 use crate::proofs::ProofReader;
 use crate::reconcile::{Context, reconcile, retry_after_error};
+use crate::schedules::Schedules;
 use crate::store::Store;
 use crate::watch_cache::{Touched, WatchCache};
 
@@ -182,6 +183,8 @@ async fn lead(
         snapshots: snapshot_triggers,
         backoff: Arc::clone(&backoff),
     };
+    let schedules =
+        Schedules::new(operator.kube.clone(), operator.election.identity.clone(), leadership.clone());
     let (control, stores) = (&operator.control, &operator.key_stores);
     tokio::join!(
         volume_loop,
@@ -193,7 +196,10 @@ async fn lead(
         follow(operator.control.clone(), &watch_cache, &triggers),
         context.proofs.watch(&volumes, &triggers.volumes),
         count(&volumes, &nodes, &snapshots, &backoff),
-        listed(&volumes, &nodes, &snapshots, &gates.resources),
+        async {
+            listed(&volumes, &nodes, &snapshots, &gates.resources).await;
+            schedules.run(&volumes, &snapshots).await;
+        },
         check_definitions(&store),
     );
 }
@@ -382,7 +388,7 @@ fn count_kind<K: Managed>(shown: &LeaderCounts, cache: &Cache<K>, phases: &[&'st
     }
 }
 
-/// Opens the gate once all kinds were listed, and then waits for ever.
+/// Waits until all kinds were listed, and opens the gate.
 async fn listed(
     volumes: &Cache<Volume>,
     nodes: &Cache<StorageNode>,
@@ -395,6 +401,7 @@ async fn listed(
         && snapshots.wait_until_ready().await.is_ok()
     {
         gate.open();
+    } else {
+        std::future::pending::<()>().await;
     }
-    std::future::pending::<()>().await;
 }

@@ -72,7 +72,13 @@ from ..module_utils.kube import (
 from ..module_utils.kube_health import boot_obstacle
 from ..module_utils.kube_pods import PULL_SECRET, ensure_namespace, wipe
 
-KINDS = ["volumes.basalt.storage", "snapshots.basalt.storage", CLUSTERS, STORAGE_NODES]
+KINDS = [
+    "schedules.basalt.storage",
+    "volumes.basalt.storage",
+    "snapshots.basalt.storage",
+    CLUSTERS,
+    STORAGE_NODES,
+]
 CONTENTS = "volumesnapshotcontents.snapshot.storage.k8s.io"
 # Annotations of the operator: the members on each StorageNode, and its marks for autoscalers on a Node.
 MEMBERS = "basalt.storage/members"

@@ -7,6 +7,7 @@ mod definitions;
 mod distributions;
 mod drains;
 mod events;
+mod schedules;
 
 use std::io::Write as _;
 use std::path::Path;

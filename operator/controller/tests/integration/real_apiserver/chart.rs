@@ -108,7 +108,7 @@ fn the_folder_and_its_package_stand_alone() {
     let packaged = helm(None, &["package", &folder, "--destination", place]).unwrap();
     let rendered = |chart: &str| helm(None, &["template", "basalt", chart, ALL_OPTIONS]).unwrap();
     let whole = rendered(CHART);
-    assert_eq!(whole.matches("\nkind: CustomResourceDefinition\n").count(), 4);
+    assert_eq!(whole.matches("\nkind: CustomResourceDefinition\n").count(), 5);
     assert!(rendered(&folder) == whole && rendered(packaged.split_whitespace().last().unwrap()) == whole);
 }
 
@@ -306,6 +306,8 @@ fn the_node_service_changes_only_its_fields(fixture: &Fixture) {
     for (object, patch, answer) in [
         ("bv/idle", json!({"spec": {"allowedHosts": ["*"]}}), "may change only"),
         ("bv/idle", json!({"spec": {"initialized": true}}), "patched"),
+        ("bv/idle", json!({"metadata": {"annotations": {"attach.basalt.storage/trim": "{}"}}}), "patched"),
+        ("bv/idle", json!({"metadata": {"annotations": {"basalt.storage/trim": "1"}}}), "may change only"),
         ("bv/idle", json!({"spec": {"logins": {"a.example": {"version": 1}}}}), "patched"),
         ("bv/idle", json!({"spec": {"logins": {"b.example": {"version": 1}}}}), "of its own node"),
         (

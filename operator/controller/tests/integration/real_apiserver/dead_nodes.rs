@@ -35,12 +35,12 @@ const POD: &str = "
 {apiVersion: storage.k8s.io/v1, kind: VolumeAttachment, metadata: {name: NAME},
   spec: {attacher: basalt.storage, nodeName: NODE, source: {persistentVolumeName: PERSISTENT}}}";
 
-fn set_status(fixture: &Fixture, object: &str, status: &str) {
+pub(super) fn set_status(fixture: &Fixture, object: &str, status: &str) {
     let patch = format!("--patch=status: {{{status}}}");
     kubectl(fixture, &["patch", object, "--subresource=status", "--type=merge", &patch]);
 }
 
-fn ready(status: &str) -> String {
+pub(super) fn ready(status: &str) -> String {
     format!(
         "conditions: [{{type: Ready, status: '{status}', reason: R, message: m, lastTransitionTime: '2020-01-01T00:00:00Z'}}]"
     )
