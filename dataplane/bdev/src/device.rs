@@ -12,6 +12,7 @@ use crate::condition::Condition;
 use crate::device_stats::DeviceStats;
 use crate::error::IoError;
 use crate::faults::{DeviceFaults, FaultLog};
+use crate::limits::Limiter;
 use crate::request::{Completion, Operation, Rejected, Request};
 use crate::units::{BlockCount, BlockSize};
 
@@ -364,6 +365,12 @@ pub trait BlockDevice: Send + Sync + fmt::Debug {
     /// Statistics of the device. Layers add their own to those from below.
     fn device_stats(&self) -> DeviceStats {
         DeviceStats { temperature: self.info().temperature(), ..DeviceStats::default() }
+    }
+
+    /// I/O limits that a target applies to the requests of hosts. It is the same for the device's life.
+    /// Layers ask the device below.
+    fn limiter(&self) -> Option<&Arc<Limiter>> {
+        None
     }
 
     /// Checks if an association may use the device that was opened at `epoch`. Layers ask the device below.

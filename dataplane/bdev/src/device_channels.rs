@@ -53,6 +53,12 @@ impl<N: Clone + PartialEq> DeviceChannels<N> {
         Self { handle, channels: Slab::new(), running: 0, openings: 0 }
     }
 
+    /// Reactor of the channels.
+    #[must_use]
+    pub fn handle(&self) -> &Handle {
+        &self.handle
+    }
+
     /// Counts one more user of the channel to the device `name`; opens it for the first one. An association
     /// that was opened at an epoch shares the channel of that epoch alone, so that it is fenced with it.
     ///

@@ -22,6 +22,7 @@ use slab::Slab;
 
 use crate::device::{BlockDevice, Channel, DeviceInfo, EpochError, OpenError};
 use crate::device_stats::DeviceStats;
+use crate::limits::Limiter;
 use crate::request::{Completion, Rejected, Request};
 
 /// Shared part of a layer. A layer does not change the properties of the device below it.
@@ -181,6 +182,10 @@ impl<L: AnyLayer + ?Sized> BlockDevice for LayeredDevice<L> {
         let lower = self.lower.as_ref().map(|lower| lower.lock().clone()).unwrap_or_default();
         self.top
             .add_stats(lower.iter().rfold(self.device.device_stats(), |below, layer| layer.add_stats(below)))
+    }
+
+    fn limiter(&self) -> Option<&Arc<Limiter>> {
+        self.device.limiter()
     }
 
     fn check_epoch(&self, epoch: Epoch) -> Result<(), EpochError> {
