@@ -165,7 +165,8 @@ impl CommandTable {
         charged
     }
 
-    fn discharge(&mut self, slot: usize) {
+    /// Returns the memory of a command to the quota.
+    pub(crate) fn discharge(&mut self, slot: usize) {
         self.quota.release(std::mem::take(&mut self.commands[slot].charged));
     }
 

@@ -2,15 +2,17 @@
 
 use std::collections::VecDeque;
 
-use basalt_bdev::{BlockCount, ChannelId, Completion, IoError, Lba, Operation, Request, SubmitError};
+use basalt_bdev::{
+    BlockCount, ChannelId, Completion, IoError, Lba, Operation, Request, SubmitError, Throttle,
+};
 use basalt_dma::{Buffer, BufferPool, BufferQuota, Lent, Payload, pool_bytes};
-use basalt_nvme_wire::opcode::Admin;
-use basalt_nvme_wire::{Cqe, Sqe, Status, fabrics};
+use basalt_nvme_wire::{Cqe, Sqe, Status};
 use basalt_nvmf_target::{Reply, aborted_with, fused_statuses, status_of};
 use basalt_reactor::Progress;
 
 use crate::command_table::{CommandTable, State, Work};
 use crate::queue_channels::ASSOCIATION_FENCED;
+use crate::submission_head::SubmissionHead;
 use crate::transport::{DataRequest, Transport};
 use crate::{Context, NamespaceChannels};
 
@@ -20,40 +22,6 @@ const TAG_SLOT_BITS: u32 = 16;
 /// Most bytes that one request fills with zeroes: the largest buffer of a pool, and the largest unit of
 /// allocation.
 const ZEROES_PER_REQUEST_BYTES: u64 = 1 << 20;
-
-/// Submission queue head in the completion of a Connect that turned flow control off (oF 3.3, response).
-const HEAD_NO_FLOW_CONTROL: u16 = 0xffff;
-
-/// Head of the submission queue, as reported in completions.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct SubmissionHead {
-    at: u32,
-    entries: u32,
-    flow_control: bool,
-}
-
-impl SubmissionHead {
-    /// Counts one entry as taken.
-    #[inline]
-    pub(crate) fn advance(&mut self) {
-        self.at = (self.at + 1) % self.entries;
-    }
-
-    /// Applies the parameters that Connect negotiated.
-    pub(crate) fn agree(&mut self, entries: u32, flow_control: bool) {
-        (self.entries, self.flow_control) = (entries, flow_control);
-    }
-
-    /// Field of the completion of `sqe`.
-    #[inline]
-    fn field(self, sqe: &Sqe) -> u16 {
-        match self.flow_control {
-            true => u16::try_from(self.at).unwrap_or(0),
-            false if is_connect(sqe) => HEAD_NO_FLOW_CONTROL,
-            false => 0,
-        }
-    }
-}
 
 /// Outcome of giving a command to its device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -82,6 +50,8 @@ pub(crate) enum DataProgress {
 pub(crate) struct InFlight {
     pub(crate) table: CommandTable,
     pub(crate) head: SubmissionHead,
+    /// Commands that wait for the I/O limits; `None` unless the queue serves a volume to a host.
+    pub(crate) throttle: Option<Throttle>,
     /// First part of the tags of requests.
     tag_base: u64,
     /// Commands that wait for room in a device's queue, in order.
@@ -101,7 +71,8 @@ impl InFlight {
     pub(crate) fn new(connection: usize, quota: BufferQuota, entries: u32, flow_control: bool) -> Self {
         Self {
             table: CommandTable::new(quota),
-            head: SubmissionHead { at: 0, entries, flow_control },
+            head: SubmissionHead::new(entries, flow_control),
+            throttle: None,
             tag_base: (connection as u64) << TAG_SLOT_BITS,
             backlog: VecDeque::new(),
             starved: VecDeque::new(),
@@ -125,9 +96,11 @@ impl InFlight {
         self.submitted
     }
 
-    /// True while commands wait for memory or for a device.
+    /// True while commands wait for the limits, for memory or for a device.
     pub(crate) fn has_waiting(&self) -> bool {
-        !self.backlog.is_empty() || !self.starved.is_empty()
+        !self.backlog.is_empty()
+            || !self.starved.is_empty()
+            || self.throttle.as_ref().is_some_and(Throttle::has_waiting)
     }
 
     /// Bytes of the largest transfer from the host that is under way; `None` if there is no transfer.
@@ -175,6 +148,9 @@ impl InFlight {
             State::NeedsBuffer | State::Ready => {
                 self.backlog.retain(|waiting| *waiting != slot);
                 self.starved.retain(|waiting| *waiting != slot);
+                if let Some(throttle) = &mut self.throttle {
+                    throttle.remove(&|waiting| waiting == slot);
+                }
                 self.complete(slot, &Reply::status(status), transport);
             }
             State::Free | State::AwaitingEvent | State::AwaitingPair | State::Submitted => {
@@ -559,6 +535,7 @@ impl InFlight {
     pub(crate) fn close(&mut self) {
         self.backlog.clear();
         self.starved.clear();
+        self.throttle = None;
         for slot in 0..self.table.len() {
             if !matches!(self.table[slot].state, State::Free | State::Submitted) {
                 self.table.remove(slot);
@@ -579,11 +556,6 @@ fn next_zeroes(
     let block_size = channels.name(channel)?.device().info().block_size();
     let limit = block_size.blocks_in(ZEROES_PER_REQUEST_BYTES).0;
     Some(BlockCount(left.0.min(limit - lba.0 % limit)))
-}
-
-fn is_connect(sqe: &Sqe) -> bool {
-    sqe.opcode == Admin::Fabrics.code()
-        && matches!(fabrics::Command::parse(sqe), fabrics::Command::Connect(_))
 }
 
 /// Copy of a device's memory, in a buffer of the pool, or of the heap where the pool has none. Such buffers

@@ -2,7 +2,7 @@
 //!
 //! A [`QueuePair`] takes commands from a transport, asks [`basalt_nvmf_target::Queue`] what they mean, moves
 //! their data, runs them on block devices and completes them. The crate owns the command table, fused pairs,
-//! aborts, and the order in which commands wait for memory or for a device. It never frames a message and
+//! aborts, and the order in which commands wait for limits, memory or a device. It never frames a message and
 //! never touches a socket: a [`Transport`] does. Begin reading at [`QueuePair::command`].
 
 mod aborts;
@@ -12,6 +12,7 @@ mod host_log;
 mod in_flight;
 mod queue_channels;
 mod queue_pair;
+mod submission_head;
 #[cfg(test)]
 mod tests;
 mod transport;

@@ -1,6 +1,7 @@
 //! One queue pair: commands in, completions out.
 
 mod fused;
+mod limits;
 
 use basalt_bdev::{Completion, OpenError, Operation};
 use basalt_dma::{Buffer, BufferQuota, Lent, Payload};
@@ -261,6 +262,11 @@ impl QueuePair {
         };
         let work = Work::Block(block, channel);
         let from_host = block.operation != Operation::Read && block.bytes > 0;
+        let data = in_capsule.filter(|_| from_host).map(|(_, data)| data);
+        if let Some(cost) = self.over_limit(block.operation, block.bytes) {
+            self.throttle_block(slot, cost, block, channel, data);
+            return None;
+        }
         if from_host && in_capsule.is_none() {
             self.in_flight.request_data(slot, block.bytes, work, context);
             return None;
@@ -344,7 +350,10 @@ impl QueuePair {
                             command.payload = Payload::Buffer(Buffer::copy_of(data));
                         }
                         command.work = Work::Unmap { ranges, next: 0, channel };
-                        self.in_flight.submit(slot, context);
+                        match self.over_limit(Operation::Unmap, 0) {
+                            None => self.in_flight.submit(slot, context),
+                            Some(cost) => self.throttle(slot, cost, State::Ready),
+                        }
                     }
                     Err(status) => {
                         self.in_flight.complete(slot, &Reply::status(status), context.transport);
@@ -379,7 +388,7 @@ impl QueuePair {
     fn note_connected<T: Transport>(&mut self, context: &mut Context<'_, T>) {
         self.in_flight.table.set_entries(self.queue.entries() as usize);
         if self.channels.is_empty() {
-            self.channels.open(&self.queue, context.now, context.channels);
+            self.open_channels(context.now, context.channels);
         }
         self.complete_events(context.transport);
     }
@@ -447,10 +456,11 @@ impl QueuePair {
         self.in_flight.retry_backlog(context, |work, channels| may_run(queue, work, channels))
     }
 
-    /// Retries the commands that wait for memory.
+    /// Retries the commands that wait for the limits or for memory.
     pub fn retry_memory<T: Transport>(&mut self, context: &mut Context<'_, T>) -> Progress {
+        let released = self.release_throttled(context);
         let queue = &self.queue;
-        self.in_flight.retry_starved(context, |work, channels| may_run(queue, work, channels))
+        self.in_flight.retry_starved(context, |work, channels| may_run(queue, work, channels)).or(released)
     }
 
     /// Goes on with a command whose device has finished a request.
@@ -520,10 +530,11 @@ impl QueuePair {
         self.refusals.extend(self.queue.take_refusal());
         match activity {
             Activity::Unchanged => {}
-            Activity::Namespaces => self.channels.open(&self.queue, context.now, context.channels),
+            Activity::Namespaces => self.open_channels(context.now, context.channels),
             Activity::Connected => self.note_connected(context),
             Activity::Over => return Err(Ended::Over),
         }
+        self.fail_throttled(context);
         self.complete_events(context.transport);
         Ok(())
     }

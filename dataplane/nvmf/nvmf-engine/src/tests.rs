@@ -1,10 +1,12 @@
 //! Queue pairs over a transport in memory that moves data as RDMA does: by itself, in any order, into buffers
 //! that it was given.
 
+mod limits;
+
 use std::sync::Arc;
 use std::time::Duration;
 
-use basalt_bdev::BlockSize;
+use basalt_bdev::{BlockSize, LimitedDevice, Limiter};
 use basalt_clock::Instant;
 use basalt_device_mem::RamDevice;
 use basalt_dma::{BufferBudget, BufferPool, BufferQuota, Payload, PeerUsage};
@@ -74,6 +76,8 @@ impl Transport for Memory {
 /// A host with its admin queue and one I/O queue of eight entries.
 struct Host {
     _reactor: Reactor,
+    target: Arc<Target>,
+    limiter: Arc<Limiter>,
     pool: BufferPool,
     channels: NamespaceChannels,
     now: Instant,
@@ -99,6 +103,8 @@ impl Host {
         target.add_subsystem(config, AllowedHosts::Any).unwrap();
         let identity = NamespaceIdentity { uuid: [1; 16], nguid: [1; 16] };
         let ram = RamDevice::new("ram", Uuid::nil(), BlockSize::B512, 1 << 20).unwrap();
+        let limiter = Arc::<Limiter>::default();
+        let ram = LimitedDevice::new(Arc::new(ram), Arc::clone(&limiter));
         target.add_namespace(&nqn, Nsid(1), identity, Arc::new(ram), AnaState::Optimized).unwrap();
         let handle = reactor.handle();
         let pool = handle.buffers().clone();
@@ -110,6 +116,8 @@ impl Host {
         let mut host = Self {
             channels: NamespaceChannels::new(handle.clone()),
             _reactor: reactor,
+            target,
+            limiter,
             pool,
             now: Instant::ORIGIN + Duration::from_secs(1),
             pairs,

@@ -126,10 +126,14 @@ impl Connection {
 
     /// Starts commands that had to wait, receives once, and does what the bytes say.
     pub(crate) fn work(&mut self, memory: &mut ReceiveMemory, context: &mut Context) -> Progress {
-        let started = match self.phase.session_mut() {
-            Some(session) => session.start_queued(&mut self.sender, context),
-            None => Progress::Idle,
-        };
+        let mut started = Progress::Idle;
+        while let Some(session) = self.phase.session_mut() {
+            started = started.or(session.start_queued(&mut self.sender, context));
+            // A silent initiator may have repeated its throttled commands, and sent later ones, another way.
+            if self.liveness.is_paused(context.now) || !session.release_throttled() {
+                break;
+            }
+        }
         if matches!(self.phase, Phase::Refusing { .. } | Phase::Over) || self.sender.is_congested() {
             return started;
         }

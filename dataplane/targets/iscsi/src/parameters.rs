@@ -15,7 +15,7 @@ pub(crate) const SEGMENT_BYTES_MAX: u32 = 128 << 10;
 /// Most data in one PDU of a login, and the default afterwards.
 pub(crate) const LOGIN_SEGMENT_BYTES_MAX: u32 = 8192;
 /// Most data that comes with a command, unasked.
-const FIRST_BURST_BYTES_MAX: u32 = 64 << 10;
+pub(crate) const FIRST_BURST_BYTES_MAX: u32 = 64 << 10;
 /// Values that keys of lengths may have.
 const LENGTHS: RangeInclusive<u32> = 512..=(1 << 24) - 1;
 

@@ -4,6 +4,7 @@
 //! while data is on its way, and the disk judges a write by the state of the moment in which it runs. A
 //! command that is longer than a buffer goes this way once for each part.
 
+mod limits;
 mod management;
 mod task;
 
@@ -20,6 +21,7 @@ use basalt_scsi::{
 };
 use slab::Slab;
 
+use self::limits::Limits;
 use self::task::{Sequence, State, Task};
 use crate::login::Login;
 use crate::pdu::{Field, Header, NO_TAG, flag, opcode};
@@ -62,6 +64,7 @@ pub(crate) struct Session {
     /// Set while the started command is an ORDERED one, which runs alone.
     is_exclusive: bool,
     parked_bytes: usize,
+    limits: Option<Limits>,
     /// R2Ts so far.
     r2ts: u32,
     /// Transfer tag of a ping, and the engine's challenge that its answer confirms.
@@ -98,6 +101,7 @@ impl Session {
             started: 0,
             is_exclusive: false,
             parked_bytes: 0,
+            limits: Limits::of(target, &context.handle),
             r2ts: 0,
             challenge: None,
             challenged: context.now,
@@ -133,7 +137,7 @@ impl Session {
 
     /// True while commands wait that only a later turn can start.
     pub(crate) fn has_queued(&self) -> bool {
-        !self.queued.is_empty()
+        !self.queued.is_empty() || self.is_throttled()
     }
 
     /// True if no command is under way.
@@ -166,7 +170,9 @@ impl Session {
             return Ok(None);
         }
         sender.in_window += u32::from(!header.is_immediate());
-        let may_start = self.queued.is_empty() && self.is_turn_of(&task);
+        let may_start = self.queued.is_empty()
+            && self.is_turn_of(&task)
+            && self.limits.as_mut().is_none_or(|limits| limits.pay(&mut task).is_ok());
         let (bytes, unsolicited) = (task.bytes_out(), task.sequence.map(|sequence| sequence.end));
         // All data is here, and the device takes it in at once: it needs no buffer.
         let lent =
@@ -190,8 +196,9 @@ impl Session {
     /// Lets a command wait. Its unsolicited data is kept outside of the pool, so that waiting commands starve
     /// nobody.
     fn enqueue(&mut self, slot: Slot, unsolicited: usize) {
+        let is_full = self.parked_bytes + unsolicited > self.parked_bytes_max();
         let task = &mut self.tasks[slot];
-        if self.parked_bytes + unsolicited > PARKED_BYTES_MAX {
+        if is_full {
             mark!("iscsi-task-set-full");
             task.state = State::Refused;
             return;
@@ -212,7 +219,7 @@ impl Session {
             && self.is_turn_of(&self.tasks[slot])
             // No quota bounds the parts of a read whose memory is lent.
             && (self.tasks[slot].offset == 0 || !sender.is_congested())
-            && self.start(slot, sender, context)
+            && (self.throttle(slot) || self.start(slot, sender, context))
         {
             self.queued.pop_front();
             progress = Progress::Busy;
@@ -305,7 +312,7 @@ impl Session {
         let task = &mut self.tasks[slot];
         match task.state {
             _ if task.sequence.is_some() => {}
-            State::Queued | State::Running => {}
+            State::Queued | State::Throttled | State::Running => {}
             State::Refused => self.fail(slot, Status::TaskSetFull, None, sender, context),
             State::Receiving if let Some((status, sense)) = task.failure => {
                 self.fail(slot, status, sense, sender, context)
@@ -356,6 +363,9 @@ impl Session {
                     }
                     _ => {}
                 }
+                if let Some(limits) = &mut self.limits {
+                    limits.charge_data(&cdb, &data);
+                }
                 context.engine.data_out(task, data);
             }
             Step::Running => {}
@@ -372,7 +382,7 @@ impl Session {
             task.numbered = sender.send_data(task.position(), data, None, &context.pool);
         }
         task.offset += TRANSFER_BYTES_MAX;
-        (task.state, task.received) = (State::Queued, 0);
+        (task.state, task.received, task.is_paid) = (State::Queued, 0, false);
         self.started -= 1;
         self.queued.push_front(slot);
     }
@@ -411,6 +421,13 @@ impl Session {
         let task = self.tasks.remove(slot);
         match task.state {
             State::Queued => self.parked_bytes -= task.buffer.len(),
+            State::Throttled => {
+                self.parked_bytes -= task.buffer.len();
+                self.started -= 1;
+                if let Some(limits) = &mut self.limits {
+                    limits.throttle.remove(&|waiting| waiting == slot);
+                }
+            }
             State::Receiving | State::Running => self.started -= 1,
             State::Refused => {}
         }

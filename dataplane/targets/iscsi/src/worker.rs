@@ -31,6 +31,7 @@ const IDLE_TURNS: u32 = 64;
 pub(crate) struct Context {
     /// Time of the reactor's turn.
     pub(crate) now: Instant,
+    pub(crate) handle: Handle,
     pub(crate) pool: BufferPool,
     pub(crate) engine: Engine,
     pub(crate) targets: Arc<Targets>,
@@ -79,7 +80,15 @@ impl Worker {
         Self {
             handle: handle.clone(),
             received: ReceiveMemory::new(pool.clone()),
-            context: Context { now, pool, engine: Engine::new(handle), targets, options, log },
+            context: Context {
+                now,
+                handle: handle.clone(),
+                pool,
+                engine: Engine::new(handle),
+                targets,
+                options,
+                log,
+            },
             listeners: BTreeMap::new(),
             connections: Slab::new(),
             active: Vec::new(),

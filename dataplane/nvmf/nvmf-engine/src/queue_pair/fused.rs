@@ -1,6 +1,6 @@
 //! Fused pairs: two commands that run as one, once the data of both is there.
 
-use basalt_dma::Payload;
+use basalt_dma::{Buffer, Payload};
 use basalt_nvme_wire::Status;
 
 use super::QueuePair;
@@ -48,7 +48,16 @@ impl QueuePair {
         let halves = [first, second].map(|slot| std::mem::take(&mut table[slot].payload));
         let buffers = halves.into_iter().filter_map(Payload::into_buffer);
         table[second].payload = Payload::Scattered(buffers.collect());
-        self.run(second, context);
+        let Work::FusedSecond { block, .. } = table[second].work else {
+            unreachable!("the halves are paired")
+        };
+        let Some(cost) = self.over_limit(block.operation, block.bytes) else {
+            return self.run(second, context);
+        };
+        let table = &mut self.in_flight.table;
+        table[second].payload.buffers_mut().iter_mut().for_each(|buffer| *buffer = Buffer::copy_of(buffer));
+        table.discharge(first);
+        self.throttle(second, cost, State::Ready);
     }
 
     /// Ends the first half that waits, if the last command ended it.

@@ -101,6 +101,7 @@ impl Session {
         for (_, task) in self.tasks.iter_mut().filter(|(_, task)| Lun::from_bytes(task.header.lun()) == lun) {
             task.failure = Some((Status::TaskAborted, None));
         }
+        self.release_failed();
     }
 
     /// Answers a function that the engine has ended.

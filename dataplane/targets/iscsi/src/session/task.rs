@@ -32,12 +32,16 @@ pub(super) struct Task {
     pub(super) numbered: u32,
     /// Bytes of the connection's quota that it holds.
     pub(super) charged: usize,
+    /// True once the present part has passed the I/O limits.
+    pub(super) is_paid: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum State {
     /// The command waits for memory or for its turn.
     Queued,
+    /// The command waits for the I/O limits.
+    Throttled,
     /// The command has memory, and waits for its data.
     Receiving,
     /// The engine has the command.
@@ -73,6 +77,7 @@ impl Task {
             offset: 0,
             numbered: 0,
             charged: 0,
+            is_paid: false,
         };
         let immediate = header.data_bytes();
         let first_burst = task.bytes_out().min(parameters.first_burst_bytes as usize);

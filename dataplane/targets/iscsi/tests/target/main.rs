@@ -2,6 +2,7 @@
 
 mod commands;
 mod discovery;
+mod limits;
 mod login;
 mod management;
 mod rig;

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use basalt_bdev::{BlockDevice, BlockSize};
+use basalt_bdev::{BlockDevice, BlockSize, LimitedDevice};
 use basalt_device_mem::{DelayDevice, Delays, RamDevice};
 use basalt_dma::Segment;
 use basalt_iscsi::initiator::{Initiator, Reply, Settings, transfer_cdb};
@@ -80,7 +80,7 @@ impl Rig {
         };
         let disk = LogicalUnit::new(UnitConfig {
             identity: Identity { uuid: [1; 16], serial: "1".into(), model: "test".into() },
-            device,
+            device: Arc::new(LimitedDevice::new(device, Arc::default())),
             reservations: Reservations::open([1; 16], None, false).expect("nothing is loaded"),
             port_group: 1,
             access: AccessState::Optimized,

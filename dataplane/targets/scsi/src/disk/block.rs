@@ -10,13 +10,13 @@ use crate::sense::Sense;
 /// Blocks of WRITE SAME. libiscsi's suite answers a limit of 65,536 with a WRITE of that length.
 pub(super) const WRITE_SAME_BLOCKS_MAX: u64 = 1 << 15;
 /// Blocks of VERIFY without data: all that VERIFY(10) can name.
-const VERIFY_BLOCKS_MAX: u64 = 1 << 16;
+pub(super) const VERIFY_BLOCKS_MAX: u64 = 1 << 16;
 
 /// RDPROTECT, WRPROTECT or VRPROTECT. There is no protection information.
 const PROTECT: u8 = 0xe0;
 const FUA: u8 = 0x08;
 /// BYTCHK: 01b compares with the initiator's data.
-const BYTE_CHECK: u8 = 0x02;
+pub(super) const BYTE_CHECK: u8 = 0x02;
 /// BYTCHK's upper bit, which is not supported.
 const BYTE_CHECK_SAME: u8 = 0x04;
 

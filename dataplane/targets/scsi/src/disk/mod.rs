@@ -3,6 +3,7 @@
 mod block;
 mod cdb;
 pub(crate) mod commands;
+mod cost;
 mod inquiry;
 pub(crate) mod job;
 mod mode;

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use basalt_bdev::{
-    BlockDevice, BlockSize, Capabilities, Channel, Completion, IoError, Lba, OpenError, Operation, Rejected,
-    Request,
+    BlockDevice, BlockSize, Capabilities, Channel, Completion, Cost, IoError, Lba, OpenError, Operation,
+    Rejected, Request, Throttle,
 };
 use basalt_clock::Instant;
 use basalt_dma::{BufferBudget, BufferQuota, MAX_CLASS_BYTES, Payload, PeerUsage, Segment, pool_bytes};
@@ -67,6 +67,8 @@ pub(crate) struct Disk {
     /// Jobs by their tags.
     jobs: Vec<Job>,
     free: Vec<usize>,
+    /// Jobs whose next step waits for the I/O limits. Their data stays in the guest.
+    throttle: Option<Throttle>,
     /// Jobs whose next step is to be submitted.
     ready: VecDeque<usize>,
     /// Jobs whose step is repeated at `retry_at`.
@@ -96,6 +98,7 @@ impl Disk {
             block_size: info.block_size(),
             transfer_bytes_max: transfer.min(MAX_CLASS_BYTES),
             lends: info.capabilities().contains(Capabilities::LEND),
+            throttle: device.limiter().map(|limiter| Throttle::new(handle, limiter)),
             device,
             quota: BufferQuota::new(&budget, &PeerUsage::default()),
             jobs: Vec::new(),
@@ -127,7 +130,7 @@ impl Disk {
             match command::parse(&job.chain, self.device.info(), fua) {
                 Command::Io { operation, offset, len } => {
                     (job.operation, job.offset, job.len, job.done) = (operation, offset, len, 0);
-                    self.ready.push_back(tag);
+                    self.enqueue(tag);
                 }
                 Command::Serial => {
                     let mut serial = self.options.serial.clone().into_bytes();
@@ -139,6 +142,21 @@ impl Disk {
             }
         }
         count > 0
+    }
+
+    /// Queues a job's next step, behind the I/O limits.
+    #[inline]
+    fn enqueue(&mut self, tag: usize) {
+        let job = &self.jobs[tag];
+        if let Some(throttle) = &mut self.throttle
+            && let Some(cost) =
+                Cost::of(job.operation, (job.len - job.done).min(self.transfer_bytes_max) as u64)
+            && !throttle.admit(cost)
+        {
+            throttle.wait(tag, cost);
+        } else {
+            self.ready.push_back(tag);
+        }
     }
 
     /// Tag of the next free job.
@@ -255,7 +273,7 @@ impl Disk {
         }
         job.done += job.step;
         if job.done < job.len {
-            self.ready.push_back(tag);
+            self.enqueue(tag);
         } else {
             self.finish(queues, tag, Status::Ok, written);
         }
@@ -293,6 +311,9 @@ impl DeviceType for Disk {
         if self.retry_at.take_if(|at| *at <= self.handle.now()).is_some() {
             self.ready.extend(self.held.drain(..));
         }
+        while let Some(tag) = self.throttle.as_mut().and_then(Throttle::release) {
+            self.ready.push_back(tag);
+        }
         let (admitted, submitted) = (self.admit(queues), self.submit(queues));
         Progress::busy_if(self.reap(queues) || admitted || submitted)
     }
@@ -307,6 +328,7 @@ impl DeviceType for Disk {
             self.free.clear();
             self.ready.clear();
             self.held.clear();
+            self.throttle.iter_mut().for_each(Throttle::clear);
             self.rejected = None;
         }
         self.running == 0

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use basalt_bdev::{BlockCount, BlockDevice, BlockSize, IoError};
+use basalt_bdev::{BlockCount, BlockDevice, BlockSize, IoError, LimitedDevice, Limiter, Rates};
 use basalt_device_mem::{DelayDevice, Delays, Fault, FaultyDevice, NullDevice, OperationKind, RamDevice};
 use basalt_device_uring::{UringDevice, UringOptions};
 use basalt_reactor::real::RealDriver;
@@ -71,6 +71,23 @@ fn a_request_beyond_the_largest_transfer_is_split() {
         assert_eq!(rig.request(WRITE, 16, &data, 0).status, 0);
         assert!(rig.request(READ, 24, &[], data.len() - 4096).data == data[4096..]);
     }
+}
+
+#[test]
+fn a_throttled_write_blocks_no_read_and_survives_a_reconnect_and_a_stop() {
+    let limiter = Arc::<Limiter>::default();
+    let mut rig = rig_of(0, Arc::new(LimitedDevice::new(ram(), Arc::clone(&limiter))));
+    let began = rig.now();
+    limiter.set(began, Rates { iops: [0, 0, 1], ..Rates::default() });
+    works(&mut rig);
+    rig.guest.submit(1, WRITE, 8, &[8; 4096], 0);
+    assert_eq!(rig.request(READ, 8, &[], 4096).data, [7; 4096]);
+    rig.connect();
+    rig.start();
+    assert!(rig.now().since(began) < Duration::from_millis(900));
+    rig.stop();
+    assert!(rig.now().since(began) >= Duration::from_millis(950));
+    assert_eq!(rig.guest.answers().pop().unwrap().status, 0);
 }
 
 #[test]

@@ -1,0 +1,79 @@
+//! Commands that wait for the limits. The reactor never turns, so its time stands still.
+
+use basalt_bdev::Rates;
+
+use super::*;
+
+/// A host with waiting commands 1 to 4: a write in its capsule, another write, and a fused pair.
+fn throttled() -> Host {
+    let mut host = Host::new(16 << 20);
+    host.limiter.set(host.channels.handle().now(), Rates { iops: [0, 0, 1], ..Rates::default() });
+    let capsule = Sgl::InCapsule { offset: 0, length: 512 };
+    host.send(IO, &command(Io::Write, 0, capsule), &[9; 512]);
+    host.send(IO, &command(Io::Write, 1, capsule), &[1; 512]);
+    host.send(IO, &command(Io::Write, 2, on_host(LARGE)), &[]);
+    for (opcode, id, fuse, byte) in [(Io::Compare, 3, Fuse::First, 1), (Io::Write, 4, Fuse::Second, 4)] {
+        let mut half = command(opcode, id, capsule);
+        half.set_fuse(fuse);
+        host.send(IO, &half, &[byte; 512]);
+    }
+    assert_eq!(host.ended(IO), [(0, Status::SUCCESS)]);
+    host
+}
+
+fn lift(host: &mut Host) {
+    host.limiter.set(host.channels.handle().now(), Rates::default());
+    (0..3).for_each(|_| host.turn());
+}
+
+fn first_byte(host: &mut Host) -> u8 {
+    host.send(IO, &command(Io::Read, 7, on_host(512)), &[]);
+    assert_eq!(host.ended(IO), [(7, Status::SUCCESS)]);
+    host.memory[IO].data.remove(0).to_vec()[0]
+}
+
+#[test]
+fn waiting_writes_hold_no_buffer_and_block_no_read() {
+    let host = &mut throttled();
+    let pool = host.pool.stats();
+    assert_eq!((pool.held_bytes - pool.idle_bytes, host.requested()), (0, vec![]));
+    assert_eq!(first_byte(host), 9);
+    lift(host);
+    assert_eq!(host.ended(IO), [1, 3, 4].map(|id| (id, Status::SUCCESS)));
+    assert_eq!(first_byte(host), 4);
+    let tag = host.requested()[0];
+    host.deliver(tag, 2, true);
+    assert_eq!(host.ended(IO), [(2, Status::SUCCESS)]);
+}
+
+#[test]
+fn an_abort_and_a_disconnect_do_not_wait_for_the_limit() {
+    let host = &mut throttled();
+    let abort = Sqe { cdw10: U32::new(1 << 16 | 1), ..Sqe::new(Admin::Abort.code(), 9) };
+    host.send(ADMIN, &abort, &[]);
+    assert!(host.with(IO, |pair, context| pair.handle_abort_requests(context)));
+    assert_eq!(host.ended(IO), [(1, Status::ABORT_REQUESTED)]);
+    assert_eq!(host.limiter.counts().throttled, [0, 1]);
+    host.pairs[IO].close(&mut host.channels);
+    assert!(!host.pairs[IO].has_work());
+}
+
+#[test]
+fn no_waiting_write_lands_on_a_path_that_has_become_inaccessible() {
+    for is_refreshed in [true, false] {
+        let (host, nqn) = (&mut throttled(), Nqn::new(VOLUME).unwrap());
+        host.target.set_ana(&nqn, Nsid(1), AnaState::Inaccessible).unwrap();
+        if is_refreshed {
+            host.with(IO, |pair, context| pair.refresh(context)).unwrap();
+        } else {
+            lift(host);
+            let tag = host.requested()[0];
+            host.deliver(tag, 2, true);
+        }
+        let ended = host.ended(IO);
+        assert!([1, 2, 4].iter().all(|id| ended.contains(&(*id, Status::ANA_INACCESSIBLE))), "{ended:?}");
+        host.target.set_ana(&nqn, Nsid(1), AnaState::Optimized).unwrap();
+        lift(host);
+        assert_eq!(first_byte(host), 9);
+    }
+}
