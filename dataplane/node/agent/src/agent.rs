@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::rc::Rc;
 
+use basalt_bdev::LimitCounts;
 use basalt_clock::mark;
 use basalt_desired::{DesiredNode, Inventory, NodeReport, PoolDisks};
 use basalt_ids::{ClusterId, DataKey, Revision, VolumeId};
@@ -142,6 +143,12 @@ impl Agent {
     #[must_use]
     pub fn socket_transports(&self) -> BTreeMap<VolumeId, &'static str> {
         self.node.exports.socket_transports()
+    }
+
+    /// Limits and counters of the volumes that have I/O limits or were throttled.
+    #[must_use]
+    pub fn limit_counts(&self) -> BTreeMap<VolumeId, LimitCounts> {
+        self.node.exports.limit_counts()
     }
 
     /// Pool of this name, if it is open.

@@ -9,6 +9,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use basalt_bdev::{BlockDevice, LimitCounts, LimitedDevice};
 use basalt_clock::{Instant, planted};
 use basalt_desired::{DesiredNode, NodeReport, Problem, Reason, VolumeReport};
 use basalt_device_nvmf::LinkSecret;
@@ -21,6 +22,7 @@ use futures::future::join_all;
 use crate::clones::CloneWarnings;
 use crate::exporter::{DRAIN_POLL, Export, ExportError, Exporter, ForwardHandler, ReplicaExport, Withdrawal};
 use crate::iscsi::IscsiExporter;
+use crate::limits::{Limiters, Site};
 use crate::rdma::RdmaExporter;
 use crate::refusals::Refusals;
 use crate::reservations::Reservations;
@@ -34,6 +36,7 @@ pub struct Exports {
     /// Source of the routes to other nodes. It is among the exporters too.
     rdma: Option<Rc<RdmaExporter>>,
     reservations: Arc<Reservations>,
+    limiters: Rc<Limiters>,
     refusals: RefCell<Refusals>,
     clones: RefCell<CloneWarnings>,
 }
@@ -52,18 +55,24 @@ impl Exports {
         if let Some(stored) = stored {
             reservations.commit(stored.reservations.clone(), stored);
         }
+        let limiters = Rc::<Limiters>::default();
         let rdma = transports.map(|transports| {
             let rdma = Rc::new(RdmaExporter::new(handle, transports));
             exporters.push(Rc::clone(&rdma) as _);
             exporters.push(Rc::new(IscsiExporter::new(handle, transports)));
-            exporters.push(Rc::new(SocketExporter::new(handle, transports, Rc::clone(&rdma))));
+            exporters.push(Rc::new(SocketExporter::new(
+                handle,
+                transports,
+                Rc::clone(&rdma),
+                Rc::clone(&limiters),
+            )));
             rdma
         });
         for exporter in &exporters {
             exporter.keep_reservations(Arc::clone(&reservations) as _);
         }
         let (refusals, clones) = Default::default();
-        Self { handle: handle.clone(), exporters, rdma, reservations, refusals, clones }
+        Self { handle: handle.clone(), exporters, rdma, reservations, limiters, refusals, clones }
     }
 
     /// Store of the hosts' reservations.
@@ -72,9 +81,10 @@ impl Exports {
         &self.reservations
     }
 
-    /// Reconciles the exporters' own listeners and sockets, without waiting. Returns the latest time for the
+    /// Reconciles I/O limits, listeners and sockets, without waiting. Returns the latest time for the
     /// next call.
     pub fn reconcile(&self, desired: &DesiredNode) -> Instant {
+        self.limiters.reconcile(self.handle.now(), desired);
         self.exporters.iter().map(|exporter| exporter.reconcile(desired)).min().unwrap_or(Instant::FAR_FUTURE)
     }
 
@@ -94,9 +104,11 @@ impl Exports {
     /// # Errors
     /// The first refusal, if no exporter serves the volume except optional ones.
     pub fn export(&self, export: &Export) -> Result<Option<Problem>, Problem> {
+        let limiter = self.limiters.get(export.volume, Site::Target);
+        let device: Arc<dyn BlockDevice> = Arc::new(LimitedDevice::new(Arc::clone(&export.device), limiter));
         let (mut is_served, mut refusal) = (false, None);
         for exporter in &self.exporters {
-            match exporter.export(export.clone()) {
+            match exporter.export(Export { device: Arc::clone(&device), ..export.clone() }) {
                 Ok(()) => is_served |= !exporter.is_optional(),
                 Err(error) => refusal = refusal.or(Some(export_problem(&error))),
             }
@@ -203,6 +215,12 @@ impl Exports {
     #[must_use]
     pub fn socket_transports(&self) -> BTreeMap<VolumeId, &'static str> {
         self.exporters.iter().flat_map(|exporter| exporter.socket_transports()).collect()
+    }
+
+    /// Limits and counters of the volumes that have I/O limits or were throttled.
+    #[must_use]
+    pub fn limit_counts(&self) -> BTreeMap<VolumeId, LimitCounts> {
+        self.limiters.counts()
     }
 
     /// Adds refused hosts, and warnings about cloned hosts, to the reports of all desired volumes.

@@ -15,6 +15,7 @@ mod exporter;
 mod exports;
 mod hosts;
 mod iscsi;
+mod limits;
 pub mod nvme_tcp;
 mod rdma;
 mod refusals;

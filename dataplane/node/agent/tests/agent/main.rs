@@ -12,6 +12,7 @@ mod encryption;
 mod guest;
 mod iscsi;
 mod layers;
+mod limits;
 mod links;
 mod node;
 mod pool_disks;

@@ -76,6 +76,7 @@ pub(super) async fn counts(handle: Handle, agent: Agent, meters: Meters) {
     loop {
         meters.pools.send_replace(agent.pool_counts());
         meters.mirrors.send_replace(agent.mirror_counts());
+        meters.limits.send_replace(agent.limit_counts());
         meters.socket_transports.send_replace(agent.socket_transports());
         handle.sleep(USAGE_INTERVAL).await;
     }

@@ -30,6 +30,7 @@ pub(crate) use self::mailbox::unopened;
 use self::mailbox::{Doorbell, Mailbox, SocketSpec};
 use self::tick::next_tick;
 use crate::exporter::{Export, ExportError, Exporter, Withdrawal};
+use crate::limits::{Limiters, Site};
 use crate::rdma::RdmaExporter;
 use crate::transports::Transports;
 
@@ -38,6 +39,7 @@ pub(crate) struct SocketExporter {
     handle: Handle,
     transports: Transports,
     rdma: Rc<RdmaExporter>,
+    limiters: Rc<Limiters>,
     tasks: RefCell<BTreeMap<VolumeId, SocketTask>>,
     doorbell: Arc<Doorbell>,
 }
@@ -49,9 +51,14 @@ struct SocketTask {
 }
 
 impl SocketExporter {
-    pub(crate) fn new(handle: &Handle, transports: &Transports, rdma: Rc<RdmaExporter>) -> Self {
+    pub(crate) fn new(
+        handle: &Handle,
+        transports: &Transports,
+        rdma: Rc<RdmaExporter>,
+        limiters: Rc<Limiters>,
+    ) -> Self {
         let (tasks, doorbell) = Default::default();
-        Self { handle: handle.clone(), transports: transports.clone(), rdma, tasks, doorbell }
+        Self { handle: handle.clone(), transports: transports.clone(), rdma, limiters, tasks, doorbell }
     }
 
     /// Routes from the node `here` to all paths of a socket's volume.
@@ -107,7 +114,10 @@ impl Exporter for SocketExporter {
             let remote = siblings.get(reactor).cloned().unwrap_or_else(|| self.handle.remote());
             let mailbox = Mailbox::new(spec, Arc::clone(&self.doorbell));
             let (shared, server) = (mailbox.clone(), Arc::clone(&self.transports.sockets));
-            if remote.post(|handle| drop(handle.spawn(task::run(handle.clone(), server, shared)))).is_err() {
+            let limiter = self.limiters.get(volume, Site::Socket);
+            let start =
+                |handle: &Handle| drop(handle.spawn(task::run(handle.clone(), server, shared, limiter)));
+            if remote.post(start).is_err() {
                 return next_tick(self.handle.now());
             }
             tasks.insert(volume, SocketTask { reactor, mailbox });

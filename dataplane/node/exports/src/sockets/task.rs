@@ -4,7 +4,7 @@ use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::time::Duration;
 
-use basalt_bdev::BlockDevice;
+use basalt_bdev::{BlockDevice, LimitedDevice, Limiter, Rates};
 use basalt_clock::Instant;
 use basalt_desired::{DesiredSocket, Problem, Reason, SocketReport};
 use basalt_device_nvmf::MultipathVolume;
@@ -16,6 +16,7 @@ use basalt_reactor::Handle;
 
 use super::mailbox::{Mailbox, SocketSpec, unopened};
 use super::tick::next_tick;
+use crate::limits::rates;
 use crate::transports::{OpenSocket, SocketServer};
 
 /// Keep alive timeout, as Linux's default.
@@ -35,6 +36,8 @@ struct Socket {
     /// end.
     open: Option<(Box<dyn OpenSocket>, Arc<dyn BlockDevice>)>,
     volume: MultipathVolume,
+    /// Limits in front of the socket's buffers. The target applies them again, to all hosts together.
+    limiter: Arc<Limiter>,
     /// Reason why there is no listener although the volume is known.
     failure: Option<Problem>,
     outage: Option<Problem>,
@@ -44,7 +47,12 @@ struct Socket {
 }
 
 /// Runs a socket until its mailbox has no spec any more.
-pub(super) async fn run(handle: Handle, server: Arc<dyn SocketServer>, mailbox: Mailbox) {
+pub(super) async fn run(
+    handle: Handle,
+    server: Arc<dyn SocketServer>,
+    mailbox: Mailbox,
+    limiter: Arc<Limiter>,
+) {
     let mut current: Option<Socket> = None;
     loop {
         let spec = mailbox.lock().spec.clone();
@@ -54,7 +62,7 @@ pub(super) async fn run(handle: Handle, server: Arc<dyn SocketServer>, mailbox: 
             ended.close().await;
         }
         let Some(spec) = spec else { return mailbox.publish(None, None) };
-        match current.take().map_or_else(|| Socket::new(&handle, &server, &spec), Ok) {
+        match current.take().map_or_else(|| Socket::new(&handle, &server, &spec, &limiter), Ok) {
             Ok(mut socket) => {
                 socket.update(spec);
                 mailbox.publish(Some(socket.report()), socket.transport());
@@ -78,6 +86,7 @@ impl Socket {
         handle: &Handle,
         server: &Arc<dyn SocketServer>,
         spec: &Arc<SocketSpec>,
+        limiter: &Arc<Limiter>,
     ) -> Result<Self, NqnError> {
         let DesiredSocket { nqn, nsid, uuid, host, .. } = &spec.socket;
         let host = HostOptions {
@@ -97,6 +106,7 @@ impl Socket {
             spec: Arc::clone(spec),
             open: None,
             volume: MultipathVolume::new(handle, options),
+            limiter: Arc::clone(limiter),
             failure: None,
             outage: None,
             outage_due: handle.now() + OUTAGE_REPORTED,
@@ -122,16 +132,20 @@ impl Socket {
         if let Some((_, device)) = &self.open {
             device.info().set_read_only(self.spec.socket.read_only);
         }
-        if self.handle.now() < self.retry_at {
+        // A host that was cut off must fail its throttled requests before it is let in again. So its limits
+        // are lifted, one tick before it starts over.
+        let (now, is_lost) = (self.handle.now(), self.volume.with(|host| host.is_lost()));
+        let limits = if is_lost { Rates::default() } else { rates(self.spec.socket.limits) };
+        if self.limiter.set(now, limits) || now < self.retry_at {
             return;
         }
-        if self.volume.with(|host| host.is_lost()) {
+        if is_lost {
             // The socket may be desired before the target lets its host in.
             self.volume.with(|host| host.start_over());
         } else if self.open.is_none()
             && let Some(device) = self.volume.device(&self.spec.socket.name)
         {
-            self.listen(device);
+            self.listen(Arc::new(LimitedDevice::new(device, Arc::clone(&self.limiter))));
         } else {
             return;
         }
@@ -173,6 +187,7 @@ impl Socket {
     /// is let in again, over the data of others.
     async fn close(self) {
         drop(self.volume);
+        self.limiter.set(self.handle.now(), Rates::default());
         if let Some((listener, _)) = self.open {
             self.handle.sleep_until(next_tick(self.handle.now())).await;
             listener.close().await;

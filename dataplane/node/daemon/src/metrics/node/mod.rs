@@ -1,6 +1,7 @@
 //! Metrics of a storage node: its volumes, replicas, mirrors, pools, disks and sockets.
 
 mod integrity;
+mod limits;
 mod mirrors;
 mod nvme;
 mod pools;
@@ -11,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use basalt_agent::{LayerBuilder, Metering, MirrorCounts, NodeReport, Place, PoolCounts};
+use basalt_bdev::LimitCounts;
 use basalt_lvol::id::VolumeId;
 use basalt_nvmf_rdma::RdmaMeter;
 use basalt_telemetry::{Collector, Exposition};
@@ -72,6 +74,7 @@ pub(crate) struct Meters {
     pub(crate) reactors: Arc<ReactorTimes>,
     pub(crate) pools: watch::Sender<Vec<PoolCounts>>,
     pub(crate) mirrors: watch::Sender<Vec<MirrorCounts>>,
+    pub(crate) limits: watch::Sender<BTreeMap<VolumeId, LimitCounts>>,
     /// Sockets by the ids of their volumes, and their transports.
     pub(crate) sockets: Arc<DeviceMeters>,
     pub(crate) socket_transports: watch::Sender<BTreeMap<VolumeId, &'static str>>,
@@ -114,6 +117,7 @@ impl Meters {
             meters.expose_devices(&mut exposition);
             pools::expose(&meters.pools.borrow(), &mut exposition);
             mirrors::expose(&meters.mirrors.borrow(), &mut exposition);
+            limits::expose(&meters.limits.borrow(), &mut exposition);
             if let Some(report) = &*meters.reports.borrow() {
                 report::expose(report, &mut exposition);
                 super::caches::expose_states(report, &mut exposition);
