@@ -88,7 +88,7 @@ impl FeatureLevel {
     pub const CACHE: FeatureLevel = FeatureLevel(15);
     /// Level of checksums of data, and of scrubs.
     pub const CHECKSUMS: FeatureLevel = FeatureLevel(16);
-    /// Level of the I/O limits of volumes.
+    /// Level of the I/O limits of volumes, and of a full trash that purges snapshots first.
     pub const LIMITS: FeatureLevel = FeatureLevel(17);
     /// The highest level that this program supports.
     pub const SUPPORTED: FeatureLevel = Self::LIMITS;

@@ -5,6 +5,7 @@
 //! otherwise it is purged when its time is over. That time is running time, which leaders count and commit,
 //! so that no clock that jumps purges anything.
 
+use crate::command::FeatureLevel;
 use crate::ids::{Bytes, NodeName, PoolName, Revision, RunningTime, Timestamp, VolumeId, VolumeName};
 use crate::index::edit;
 use crate::placement::Placement;
@@ -215,13 +216,18 @@ impl Trashed {
         observed.and_then(allocated).unwrap_or(self.size())
     }
 
+    /// Returns false for a volume, and for the saved data of a deleted replica, which is its own source.
+    fn is_deleted_snapshot(&self) -> bool {
+        matches!(&self.data, TrashedData::Snapshot(snapshot) if snapshot.source != snapshot.id)
+    }
+
     fn due(&self) -> RunningTime {
         RunningTime(self.since.0.saturating_add(self.retention.0))
     }
 }
 
 impl Trash {
-    /// Maximum number of retained entries; beyond it the oldest is purged.
+    /// Maximum number of retained entries; beyond it one is purged.
     pub const MAX: usize = 16_384;
     /// Longest step of the clock. A longer time that a leader has counted is cut to it.
     pub const STEP_MAX: RunningTime = RunningTime(5 * 60_000);
@@ -392,12 +398,17 @@ impl Trash {
         over.into_iter().map(|(_, id)| id).collect()
     }
 
-    /// The oldest retained entry, if there are more than the maximum.
-    pub(crate) fn surplus(&self) -> Option<VolumeId> {
+    /// Returns the entry to purge, if more than the maximum are retained. Schedules delete many snapshots,
+    /// which must not push out deleted volumes: while they fill more than half, the oldest of them goes.
+    pub(crate) fn surplus(&self, level: FeatureLevel) -> Option<VolumeId> {
         if self.due.len() <= Self::MAX {
             return None;
         }
         let kept = self.entries.values().filter(|entry| entry.purge.is_none());
+        let snapshots = kept.clone().filter(|entry| entry.is_deleted_snapshot());
+        if level >= FeatureLevel::LIMITS && snapshots.clone().count() > Self::MAX / 2 {
+            return snapshots.min_by_key(|entry| entry.deleted).map(Trashed::id);
+        }
         kept.min_by_key(|entry| entry.deleted).map(Trashed::id)
     }
 

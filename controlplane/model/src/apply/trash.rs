@@ -74,7 +74,7 @@ impl State {
 
     fn discard(&mut self, context: &mut Context<'_>, data: TrashedData, kept_for: RunningTime) {
         self.trash.put(data, context.revision, context.command.issued_at, kept_for);
-        if let Some(oldest) = self.trash.surplus() {
+        if let Some(oldest) = self.trash.surplus(self.level) {
             self.purge(context, oldest);
         }
     }

@@ -448,6 +448,23 @@ fn the_oldest_trash_is_purged_beyond_the_bound() {
     assert_eq!(purged, [id(0)]);
 }
 
+#[test]
+fn a_flood_of_deleted_snapshots_pushes_no_volume_out() {
+    for (level, first) in [(FeatureLevel::CHECKSUMS, id(2)), (FeatureLevel::LIMITS, id(3))] {
+        let mut state = with_data_at(level, true);
+        apply(&mut state, create(2, 1, 1, 2, 1, false));
+        apply(&mut state, report(1, 1, 1, 100, BTreeMap::from([(id(2), online(1, 1))])));
+        apply(&mut state, delete(2));
+        for n in (3..).take(Trash::MAX) {
+            assert!(apply(&mut state, snapshot(1, 1, 1, n, false)).result.is_ok());
+            apply(&mut state, report(1, 1, 1, 100, BTreeMap::from([(id(n), online(1, 40))])));
+            apply(&mut state, Body::DeleteSnapshot { name: snapshot_name(1), uid: uid(1) });
+        }
+        let purged: Vec<_> = state.tombstones_on(&node(1)).map(|order| order.volume).collect();
+        assert_eq!(purged, [first]);
+    }
+}
+
 /// The bytes of a state with trash, and of the commands that make it. A later version must still read them.
 #[test]
 fn golden_trash_stays_readable() {
