@@ -189,6 +189,84 @@ spec:
                   True once the volume was formatted or used. Written by the CSI driver. It clears `status.blank`
                   permanently, even if this field is removed again.
                 type: boolean
+              limits:
+                description: >-
+                  I/O limits of all hosts together. An absent rate, or 0, is no limit. Can be
+                  changed at any time.
+                nullable: true
+                properties:
+                  bandwidth:
+                    description: "Bytes per second, read and written together: from 10M to 1Ti, for example 100Mi."
+                    nullable: true
+                    x-kubernetes-int-or-string: true
+                    x-kubernetes-validations:
+                    - message: "spec.limits.bandwidth must be from 10M to 1Ti bytes per second, or 0 for no limit: for example, write 100M for 100 MB/s, and 100Mi for 100 MiB/s"
+                      rule: >-
+                        string(self) == '0' || (isQuantity(string(self)) &&
+                        !string(self).matches('[mun]$') && quantity(string(self)).compareTo(quantity('10M')) >= 0 &&
+                        quantity(string(self)).compareTo(quantity('1Ti')) <= 0)
+                  burst:
+                    description: |-
+                      Time's worth of each rate that an idle volume saves up, and may then use at full speed: at most 1h,
+                      for example 10s. Absent: 0.
+                    nullable: true
+                    x-kubernetes-int-or-string: true
+                    x-kubernetes-validations:
+                    - message: spec.limits.burst must be a time of at most 1h, for example 10s or 1m, or 0
+                      rule: >-
+                        string(self) == '0' || (string(self).matches('^([0-9]{1,5}[hms]){1,3}$') &&
+                        duration(string(self)) <= duration('1h'))
+                  iops:
+                    description: "Requests per second, reads and writes together: from 100 to 100M, for example 5000 or 5k."
+                    nullable: true
+                    x-kubernetes-int-or-string: true
+                    x-kubernetes-validations:
+                    - message: "spec.limits.iops must be from 100 to 100M requests per second, or 0 for no limit: for example, write 5000 or 5k"
+                      rule: >-
+                        string(self) == '0' || (isQuantity(string(self)) &&
+                        !string(self).matches('[mun]$') && quantity(string(self)).compareTo(quantity('100')) >= 0 &&
+                        quantity(string(self)).compareTo(quantity('100M')) <= 0)
+                  readBandwidth:
+                    description: Bytes read per second, written like `bandwidth`.
+                    nullable: true
+                    x-kubernetes-int-or-string: true
+                    x-kubernetes-validations:
+                    - message: "spec.limits.readBandwidth must be from 10M to 1Ti bytes per second, or 0 for no limit: for example, write 100M for 100 MB/s, and 100Mi for 100 MiB/s"
+                      rule: >-
+                        string(self) == '0' || (isQuantity(string(self)) &&
+                        !string(self).matches('[mun]$') && quantity(string(self)).compareTo(quantity('10M')) >= 0 &&
+                        quantity(string(self)).compareTo(quantity('1Ti')) <= 0)
+                  readIops:
+                    description: Reads per second, written like `iops`.
+                    nullable: true
+                    x-kubernetes-int-or-string: true
+                    x-kubernetes-validations:
+                    - message: "spec.limits.readIops must be from 100 to 100M requests per second, or 0 for no limit: for example, write 5000 or 5k"
+                      rule: >-
+                        string(self) == '0' || (isQuantity(string(self)) &&
+                        !string(self).matches('[mun]$') && quantity(string(self)).compareTo(quantity('100')) >= 0 &&
+                        quantity(string(self)).compareTo(quantity('100M')) <= 0)
+                  writeBandwidth:
+                    description: Bytes written per second, written like `bandwidth`.
+                    nullable: true
+                    x-kubernetes-int-or-string: true
+                    x-kubernetes-validations:
+                    - message: "spec.limits.writeBandwidth must be from 10M to 1Ti bytes per second, or 0 for no limit: for example, write 100M for 100 MB/s, and 100Mi for 100 MiB/s"
+                      rule: >-
+                        string(self) == '0' || (isQuantity(string(self)) &&
+                        !string(self).matches('[mun]$') && quantity(string(self)).compareTo(quantity('10M')) >= 0 &&
+                        quantity(string(self)).compareTo(quantity('1Ti')) <= 0)
+                  writeIops:
+                    description: Writes per second, written like `iops`.
+                    nullable: true
+                    x-kubernetes-int-or-string: true
+                    x-kubernetes-validations:
+                    - message: "spec.limits.writeIops must be from 100 to 100M requests per second, or 0 for no limit: for example, write 5000 or 5k"
+                      rule: >-
+                        string(self) == '0' || (isQuantity(string(self)) &&
+                        !string(self).matches('[mun]$') && quantity(string(self)).compareTo(quantity('100')) >= 0 &&
+                        quantity(string(self)).compareTo(quantity('100M')) <= 0)
+                type: object
               logins:
                 additionalProperties:
                   description: >-
@@ -956,6 +1034,12 @@ spec:
         - fieldPath: .spec.checksums
           message: "spec.checksums cannot be turned off: create another Volume without them and copy into it"
           rule: "!has(self.spec.checksums) || self.spec.checksums || !has(self.status) || !has(self.status.integrity) || (has(oldSelf.spec.checksums) && !oldSelf.spec.checksums)"
+        - fieldPath: .spec.scrubInterval
+          message: spec.scrubInterval must be from 1m to 3650d, or never
+          rule: "has(self.status) || !has(self.spec.scrubInterval) || !self.spec.scrubInterval.matches('^[1-9][0-9]*[wdhms]') || (!self.spec.scrubInterval.matches('^[1-5]?[0-9]s$|^[0-9]{10}') && int(self.spec.scrubInterval.find('[0-9]+')) <= {'w': 521, 'd': 3650, 'h': 87600, 'm': 5256000, 's': 315360000}[self.spec.scrubInterval.find('[wdhms]')])"
+        - fieldPath: .spec.scrubInterval
+          message: spec.scrubInterval must be from 1m to 3650d, or never
+          rule: "(has(self.spec.scrubInterval) ? self.spec.scrubInterval : '') == (has(oldSelf.spec.scrubInterval) ? oldSelf.spec.scrubInterval : '') || !has(self.spec.scrubInterval) || !self.spec.scrubInterval.matches('^[1-9][0-9]*[wdhms]') || (!self.spec.scrubInterval.matches('^[1-5]?[0-9]s$|^[0-9]{10}') && int(self.spec.scrubInterval.find('[0-9]+')) <= {'w': 521, 'd': 3650, 'h': 87600, 'm': 5256000, 's': 315360000}[self.spec.scrubInterval.find('[wdhms]')])"
         - fieldPath: .spec.volumeId
           message: "spec.volumeId is immutable once the volume exists: leave it out, or create another Volume object to adopt another volume"
           rule: "!has(self.status) || !has(self.status.volumeId) || (has(self.status.conditions) && self.status.conditions.exists(c, c.type == 'Synced' && c.reason == 'NotAsCreated')) || !has(self.spec.volumeId) || self.spec.volumeId == self.status.volumeId || (has(oldSelf.spec.volumeId) && self.spec.volumeId == oldSelf.spec.volumeId)"

@@ -9,7 +9,8 @@ image:
   pullSecrets: []
 
 sidecars:
-  provisioner: registry.k8s.io/sig-storage/csi-provisioner:v5.3.0
+  # Below v6, a new claim with a VolumeAttributesClass is never bound.
+  provisioner: registry.k8s.io/sig-storage/csi-provisioner:v6.1.1
   attacher: registry.k8s.io/sig-storage/csi-attacher:v4.11.0
   resizer: registry.k8s.io/sig-storage/csi-resizer:v2.1.0
   # Empty: none runs.

@@ -285,7 +285,7 @@ groups:
     labels: {severity: critical}
     annotations:
       summary: 'Volume {{ $labels.volume }} or its snapshots have lost blocks'
-      description: Reads of them fail. Restore or overwrite them. See docs/operate/corruption.md#blocks-are-lost.
+      description: Reads of them fail. The volume's status has the remedy. See docs/operate/corruption.md#blocks-are-lost.
   - alert: BasaltSnapshotDataLost
     expr: max(basalt_orphaned_snapshot_blocks_lost) > 0
     for: 1m
@@ -345,3 +345,26 @@ groups:
     annotations:
       summary: '{{ $value }} objects cannot be put into effect'
       description: '`kubectl get basalt` shows which; their conditions say why.'
+- name: basalt-schedules
+  rules:
+  - alert: BasaltScheduleLate
+    expr: time() - max by (schedule) (basalt_schedule_next_run_timestamp_seconds) > 600
+    for: 1m
+    labels: {severity: warning}
+    annotations:
+      summary: 'A run of schedule {{ $labels.schedule }} is more than 10 minutes late'
+      description: The run has not begun. See docs/operate/schedules.md#a-schedule-is-late.
+  - alert: BasaltScheduleFailing
+    expr: max by (schedule) (basalt_schedule_last_run_failed) == 1 unless on (schedule) basalt_schedule_suspended == 1
+    for: 5m
+    labels: {severity: warning}
+    annotations:
+      summary: 'The last run of schedule {{ $labels.schedule }} has failed'
+      description: Some volumes were not snapshotted or trimmed. See docs/operate/schedules.md#a-run-has-failed.
+  - alert: BasaltScheduleNotReady
+    expr: max by (schedule) (basalt_schedule_ready) == 0 unless on (schedule) basalt_schedule_suspended == 1
+    for: 15m
+    labels: {severity: warning}
+    annotations:
+      summary: 'Schedule {{ $labels.schedule }} cannot run'
+      description: Its condition Ready says why. See docs/operate/schedules.md#a-schedule-is-not-ready.

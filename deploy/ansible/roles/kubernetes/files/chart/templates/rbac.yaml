@@ -27,6 +27,12 @@ metadata:
     resources: [customresourcedefinitions]
     resourceNames: [storagenodes.basalt.storage, volumes.basalt.storage, snapshots.basalt.storage]
     verbs: [get]
+  # Schedules select volumes by their claims, and spare the snapshots that a VolumeSnapshotContent names.
+  - {apiGroups: [basalt.storage], resources: [schedules], verbs: [list]}
+  - {apiGroups: [basalt.storage], resources: [schedules/status], verbs: [patch]}
+  - {apiGroups: [basalt.storage], resources: [snapshots], verbs: [create, delete]}
+  - {apiGroups: [""], resources: [persistentvolumeclaims, persistentvolumes], verbs: [list]}
+  - {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshotcontents], verbs: [list]}
   {{- if .Values.deletePodsOfDeadNodes }}
   - {apiGroups: [""], resources: [pods], verbs: [list, delete]}
   - {apiGroups: [""], resources: [persistentvolumeclaims, persistentvolumes], verbs: [get]}
