@@ -73,8 +73,10 @@ impl<'a> Snapshots<'a> {
         let sources = restoring.filter_map(|volume| Some(&volume.spec.source.as_ref()?.snapshot));
         let in_use: BTreeSet<&str> = sources.chain(&self.observed.imported).map(String::as_str).collect();
         let mut actions = Vec::new();
-        for list in self.own.values() {
+        for (volume, list) in &self.own {
             let faulted = list.iter().filter(|one| is_faulted(one.object)).count();
+            let is_replaced = faulted > FAILING_MAX
+                && self.observed.volumes.get(*volume).is_some_and(|volume| is_served(volume));
             // By id, so that a new volume of the same name pushes no snapshot of the old one out.
             let mut ready = BTreeMap::<_, u32>::new();
             for one in list.iter().filter(|one| one.object.metadata.deletion_timestamp.is_none()) {
@@ -83,7 +85,7 @@ impl<'a> Snapshots<'a> {
                 let is_expired = if !is_taken(one.object) {
                     one.age_seconds >= TIMEOUT_SECONDS
                 } else if *newer_ready == 0 {
-                    faulted > FAILING_MAX && is_faulted(one.object) && one.run.abs_diff(list[0].run) == 1
+                    is_replaced && is_faulted(one.object) && one.run.abs_diff(list[0].run) == 1
                 } else {
                     count.is_some_and(|count| *newer_ready >= count)
                         || age_seconds.is_some_and(|age| one.age_seconds >= age)
