@@ -49,6 +49,7 @@ const FUNCTIONS: [(u32, &[&str]); 3] = [
         25,
         &[
             "all",
+            "duration",
             "exists",
             "exists_one",
             "find",
