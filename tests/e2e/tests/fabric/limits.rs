@@ -7,8 +7,9 @@ use basalt_e2e::fabric::Fabric;
 use basalt_e2e::guest::{Guest, Image};
 use serde_json::json;
 
-const WRITE_IOPS: u64 = 300;
-const READ_BANDWIDTH: u64 = 10 << 20;
+// Low enough for an emulated guest.
+const WRITE_IOPS: u64 = 150;
+const READ_BANDWIDTH: u64 = 10_000_000;
 
 /// Runs guest/limits.sh. The target has two reactors, and gives each I/O queue to the one with fewer.
 pub(crate) fn hold_under_fio(fabric: &Fabric) -> Result<()> {
