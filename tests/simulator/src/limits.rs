@@ -3,6 +3,7 @@
 
 mod fences;
 mod rates;
+mod retries;
 mod rig;
 
 use self::fences::Fence;
@@ -38,6 +39,9 @@ pub fn run(seed: Seed) -> Tally {
             tally.fault(name, 1);
         }
     }
+    let mut rig = Rig::new(&mut random);
+    retries::keeps_newer_data(&mut rig);
+    rig.finish(&mut tally);
     tally
 }
 

@@ -9,10 +9,21 @@ use std::time::Duration;
 
 use basalt_clock::{Instant, planted};
 
+use super::order::WriteOrder;
+
 /// Capacity of a bucket without a burst. A reactor that wakes later than this loses tokens.
 const CAPACITY_MIN: Duration = Duration::from_millis(50);
 /// Batches in one second of a rate. It bounds the wake-ups, and the writes to a bucket.
 const BATCHES_PER_SECOND: u64 = 4000;
+/// Largest draw from buckets that stay half full, in requests and in time.
+const AHEAD_REQUESTS: u64 = 16;
+const AHEAD: Duration = Duration::from_millis(16);
+/// Spare credit of all lanes together, in microseconds of the rate: 1 % of 10 s.
+const SPARE_US_MAX: u64 = 100_000;
+/// Largest turn that a lane gets to match another's request, by unit.
+const TURN_MAX: [u64; 2] = [8, 1 << 20];
+/// Time for which a bucket remembers a request after it was due.
+const TURN_MEMORY: Duration = Duration::from_millis(100);
 
 /// Limits of a volume. Each array has the total, the reads and the writes; 0 is no limit.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -36,13 +47,16 @@ pub struct LimitCounts {
     pub waited: [Duration; 2],
 }
 
-/// Lock-free token buckets of one volume. The default has no limits.
+/// Lock-free token buckets of one volume, and the order of its waiting writes. The default has no limits.
 #[derive(Debug, Default)]
 pub struct Limiter {
     version: Version,
+    pub(super) order: WriteOrder,
     burst_seconds: AtomicU32,
     /// Buckets for requests and for bytes, each in the order of [`Rates`].
     buckets: [[Bucket; 3]; 2],
+    /// Credit that lanes have drawn for requests yet to come, by unit.
+    spare_us: [AtomicU64; 2],
     throttled: [AtomicU64; 2],
     waited_us: [AtomicU64; 2],
 }
@@ -58,6 +72,20 @@ struct Bucket {
     rate: AtomicU64,
     /// Time at which the bucket is full again. It is in debt while that is more than its capacity ahead.
     full_at_ns: AtomicU64,
+    /// Largest request that has met debt, and the time at which it is forgotten. A race only missizes a turn.
+    turn: AtomicU64,
+    turn_until_ns: AtomicU64,
+}
+
+/// A lane's demand for tokens of one unit.
+pub(super) struct Demand<'a> {
+    /// Cost of its next request, and the part that its credit lacks.
+    pub(super) request: u64,
+    pub(super) lacking: u64,
+    /// Returns the tokens that all of its waiting requests lack.
+    pub(super) backlog: &'a dyn Fn() -> u64,
+    /// Its share of the spare credit, which a draw replaces.
+    pub(super) spare_us: &'a mut u64,
 }
 
 impl Limiter {
@@ -72,6 +100,7 @@ impl Limiter {
         for (bucket, rate) in self.buckets.iter().flatten().zip(rates.iops.into_iter().chain(rates.bandwidth))
         {
             let used = Instant::from_nanos(bucket.full_at_ns.load(Relaxed)).since(now);
+            bucket.turn_until_ns.store(0, Relaxed);
             let is_new = bucket.rate.swap(rate, Relaxed) == 0;
             let saved = if is_new { Duration::MAX } else { former_capacity.saturating_sub(used) };
             bucket.full_at_ns.store((now + self.capacity().saturating_sub(saved)).as_nanos(), Relaxed);
@@ -95,16 +124,51 @@ impl Limiter {
         self.version.0.load(Acquire)
     }
 
-    /// Draws at least `tokens` of a unit, from the total and from the lane's own bucket. Returns their number
+    /// Draws at least the lacking tokens, from the total and from the lane's own bucket. Returns their number
     /// and the time from which they may be spent.
-    pub(super) fn draw(&self, now: Instant, lane: usize, unit: usize, tokens: u64) -> (u64, Instant) {
+    pub(super) fn draw(&self, now: Instant, lane: usize, unit: usize, demand: Demand<'_>) -> (u64, Instant) {
+        let Demand { request, lacking, backlog, spare_us } = demand;
+        self.return_spare(unit, std::mem::take(spare_us));
         let buckets = [0, 1 + lane].map(|index| &self.buckets[unit][index]);
         let rated = buckets.map(|bucket| (bucket, bucket.rate.load(Relaxed)));
         let limited = rated.into_iter().filter(|(_, rate)| *rate > 0);
         let Some(lowest) = limited.clone().map(|(_, rate)| rate).min() else { return (u64::MAX, now) };
-        let tokens = tokens.max(lowest / BATCHES_PER_SECOND);
-        let full_at = limited.map(|(bucket, rate)| bucket.take(now, tokens, rate)).fold(now, Ord::max);
-        (tokens, full_at - self.capacity())
+        let (capacity, mut tokens) = (self.capacity(), lacking.max(lowest / BATCHES_PER_SECOND));
+        let turn = limited.clone().map(|(bucket, _)| bucket.turn(now)).fold(0, Ord::max);
+        let half_full = (now + (capacity / 2).saturating_sub(AHEAD)).as_nanos();
+        let wanted = if turn > request {
+            tokens = tokens.max(backlog().min(turn));
+            turn
+        } else if limited.clone().all(|(bucket, _)| bucket.full_at_ns.load(Relaxed) <= half_full) {
+            (AHEAD_REQUESTS * request).min(tokens_in(AHEAD.subsec_micros().into(), lowest))
+        } else {
+            0
+        };
+        if wanted > tokens {
+            *spare_us = self.take_spare(unit, (wanted - tokens).saturating_mul(1_000_000).div_ceil(lowest));
+            tokens = wanted.min(tokens + tokens_in(*spare_us, lowest));
+        }
+        let mut latest = now;
+        for (bucket, rate) in limited {
+            let due = bucket.take(now, tokens, rate) - capacity;
+            bucket.remember(now, due, request.min(TURN_MAX[unit]));
+            latest = latest.max(due);
+        }
+        (tokens, latest)
+    }
+
+    /// Grants up to half of the spare credit that is left, since a lane that goes idle keeps its share.
+    fn take_spare(&self, unit: usize, wanted_us: u64) -> u64 {
+        let share = |taken: u64| wanted_us.min((SPARE_US_MAX - taken) / 2);
+        self.spare_us[unit]
+            .fetch_update(Relaxed, Relaxed, |taken| Some(taken + share(taken)))
+            .map_or(0, share)
+    }
+
+    pub(super) fn return_spare(&self, unit: usize, spare_us: u64) {
+        if spare_us > 0 {
+            self.spare_us[unit].fetch_sub(spare_us, Relaxed);
+        }
     }
 
     pub(super) fn count_wait(&self, lane: usize, time: Duration) {
@@ -112,7 +176,7 @@ impl Limiter {
         self.waited_us[lane].fetch_add(u64::try_from(time.as_micros()).unwrap_or(0), Relaxed);
     }
 
-    fn rates(&self) -> Rates {
+    pub(super) fn rates(&self) -> Rates {
         let [iops, bandwidth] =
             self.buckets.each_ref().map(|unit| unit.each_ref().map(|bucket| bucket.rate.load(Relaxed)));
         Rates { iops, bandwidth, burst_seconds: self.burst_seconds.load(Relaxed) }
@@ -123,7 +187,22 @@ impl Limiter {
     }
 }
 
+fn tokens_in(micros: u64, rate: u64) -> u64 {
+    rate.saturating_mul(micros) / 1_000_000
+}
+
 impl Bucket {
+    fn turn(&self, now: Instant) -> u64 {
+        if now.as_nanos() < self.turn_until_ns.load(Relaxed) { self.turn.load(Relaxed) } else { 0 }
+    }
+
+    fn remember(&self, now: Instant, due: Instant, request: u64) {
+        if due > now && request >= self.turn(now) {
+            self.turn.store(request, Relaxed);
+            self.turn_until_ns.store((due + TURN_MEMORY).as_nanos(), Relaxed);
+        }
+    }
+
     /// Takes tokens, and returns the time at which the bucket would have been full without that.
     fn take(&self, now: Instant, tokens: u64, rate: u64) -> Instant {
         let refill_ns = tokens.saturating_mul(1_000_000_000) / rate;

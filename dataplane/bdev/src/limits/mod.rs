@@ -5,6 +5,7 @@
 //! throttle, and not devices, because a request that reaches a device already has its buffer.
 
 mod limiter;
+mod order;
 #[cfg(test)]
 mod tests;
 mod throttle;
@@ -16,7 +17,7 @@ use basalt_ids::Epoch;
 use basalt_reactor::Handle;
 
 pub use self::limiter::{LimitCounts, Limiter, Rates};
-pub use self::throttle::{Cost, Throttle};
+pub use self::throttle::{Cost, Throttle, WindowedThrottle};
 use crate::device::{BlockDevice, Channel, DeviceInfo, EpochError, OpenError};
 use crate::device_stats::DeviceStats;
 

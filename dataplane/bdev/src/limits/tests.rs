@@ -6,7 +6,7 @@ use std::time::Duration;
 use basalt_reactor::sim::{World, WorldOptions};
 use basalt_reactor::{Reactor, ReactorOptions};
 
-use super::{Cost, Limiter, Rates, Throttle};
+use super::{Cost, Limiter, Rates, Throttle, WindowedThrottle};
 
 struct Rig {
     world: World,
@@ -84,7 +84,9 @@ fn reads_get_the_part_of_the_total_that_limited_writes_leave() {
 #[test]
 fn a_request_larger_than_the_bucket_takes_turns_with_small_ones() {
     let mut rig = Rig::new(Rates { bandwidth: [10 << 20, 0, 0], ..Rates::default() });
-    assert_eq!(rig.saturate([Cost::read(1 << 20), Cost::read(4096)]), [51, 49]);
+    let [large, small] = rig.saturate([Cost::read(1 << 20), Cost::read(4096)]);
+    assert!(large >= 25 && small >= 15 * 256, "{large} and {small}");
+    assert!((50..=51).contains(&(large + small / 256)), "{large} and {small}");
 }
 
 #[test]
@@ -116,4 +118,70 @@ fn waiting_writes_keep_their_order_block_no_read_and_leave_with_the_limit() {
     assert_eq!([(); 3].map(|()| throttle.release()), [Some(0), Some(2), None]);
     let counts = rig.limiter.counts();
     assert_eq!((counts.throttled, counts.waited[1]), ([0, 3], Duration::from_millis(2)));
+}
+
+#[test]
+fn a_write_passes_no_overlapping_write_of_another_controller() {
+    for is_dropped in [false, true] {
+        let mut rig = Rig::new(Rates::default());
+        let [mut old, mut sibling, mut new] =
+            [1, 1, 2].map(|key| Throttle::of_controller(&rig.reactor.handle(), &rig.limiter, key));
+        let write = |first| Cost::write(4096).at(first, 8);
+        old.wait(0, write(8));
+        assert!(sibling.admit(write(8)) && new.admit(Cost::read(4096).at(8, 8)));
+        assert_eq!([0, 1, 15, 16].map(|first| new.admit(write(first))), [true, false, false, true]);
+        new.wait(1, write(15));
+        assert_eq!(new.release(), None);
+        if is_dropped {
+            drop(old);
+        } else {
+            assert_eq!(old.release(), Some(0));
+        }
+        rig.pass(Duration::from_millis(1));
+        assert_eq!(new.release(), Some(1));
+    }
+}
+
+#[test]
+fn a_backlog_of_small_requests_gets_turns_as_large_as_those_of_other_queues() {
+    let mut rig = Rig::new(Rates { bandwidth: [10_000_000, 0, 0], ..Rates::default() });
+    let (mut writers, mut reader) = ([(); 32].map(|()| rig.throttle()), rig.throttle());
+    (0..128).for_each(|slot| reader.wait(slot, Cost::read(4096)));
+    for _ in 0..200 {
+        for writer in &mut writers {
+            admitted(writer, Cost::write(128 << 10));
+        }
+        while reader.release().is_some() {}
+        rig.pass(Duration::from_millis(10));
+    }
+    assert!(!reader.has_waiting());
+}
+
+#[test]
+fn queues_draw_ahead_but_all_together_at_most_100_ms() {
+    let mut rig = Rig::new(iops([1000, 0, 0]));
+    // The second round needs the shares of the first one's queues.
+    for _ in 0..2 {
+        let mut queues = [(); 64].map(|()| rig.throttle());
+        for queue in &mut queues {
+            rig.pass(Duration::from_secs(1));
+            assert!(queue.admit(Cost::read(512)));
+        }
+        admitted(&mut rig.throttle(), Cost::read(512));
+        let credit = queues.each_mut().map(|queue| admitted(queue, Cost::read(512)));
+        assert!(credit[0] == 15 && credit.iter().sum::<usize>() <= 100, "{credit:?}");
+    }
+}
+
+#[test]
+fn a_window_caps_a_burst_in_flight_in_the_limited_direction_only() {
+    let rig = Rig::new(Rates { bandwidth: [0, 0, 10 << 20], burst_seconds: 60, ..Rates::default() });
+    let mut throttle = WindowedThrottle::new(&rig.reactor.handle(), &rig.limiter);
+    let costs = [Cost::write(128 << 10), Cost::read(128 << 10)];
+    let started = costs.map(|cost| (0..128).filter(|slot| throttle.admit_or_wait(*slot, cost)).count());
+    assert_eq!(started, [8, 128]);
+    throttle.complete(costs[0]);
+    assert_eq!([throttle.release(), throttle.release()], [Some(8), None]);
+    rig.set(Rates::default());
+    assert_eq!(std::iter::from_fn(|| throttle.release()).count(), 119);
 }

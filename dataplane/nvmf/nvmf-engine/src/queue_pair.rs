@@ -263,7 +263,7 @@ impl QueuePair {
         let work = Work::Block(block, channel);
         let from_host = block.operation != Operation::Read && block.bytes > 0;
         let data = in_capsule.filter(|_| from_host).map(|(_, data)| data);
-        if let Some(cost) = self.over_limit(block.operation, block.bytes) {
+        if let Some(cost) = self.over_limit(&block) {
             self.throttle_block(slot, cost, block, channel, data);
             return None;
         }
@@ -350,7 +350,7 @@ impl QueuePair {
                             command.payload = Payload::Buffer(Buffer::copy_of(data));
                         }
                         command.work = Work::Unmap { ranges, next: 0, channel };
-                        match self.over_limit(Operation::Unmap, 0) {
+                        match self.discard_over_limit() {
                             None => self.in_flight.submit(slot, context),
                             Some(cost) => self.throttle(slot, cost, State::Ready),
                         }

@@ -257,6 +257,13 @@ impl Queue {
         }
     }
 
+    /// Key of an I/O queue's controller. Unlike its ID, no other controller has it while the queue exists.
+    #[must_use]
+    pub fn controller_key(&self) -> Option<usize> {
+        let Role::Io(queue) = &self.role else { return None };
+        Some(Arc::as_ptr(&queue.link).addr())
+    }
+
     /// Epoch at which an I/O queue opens devices: that of its association. A replica's device is bound to one
     /// association, and needs none.
     pub fn epoch(&self) -> Option<Epoch> {

@@ -129,8 +129,7 @@ impl Connection {
         let mut started = Progress::Idle;
         while let Some(session) = self.phase.session_mut() {
             started = started.or(session.start_queued(&mut self.sender, context));
-            // A silent initiator may have repeated its throttled commands, and sent later ones, another way.
-            if self.liveness.is_paused(context.now) || !session.release_throttled() {
+            if !session.release_throttled() {
                 break;
             }
         }

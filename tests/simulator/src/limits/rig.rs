@@ -197,7 +197,7 @@ impl Rig {
         tally.simulated += self.fleet.world.now() - self.began;
     }
 
-    fn pass_while(&mut self, time: Duration, go_on: &dyn Fn() -> bool) {
+    pub(super) fn pass_while(&mut self, time: Duration, go_on: &dyn Fn() -> bool) {
         self.fleet.poke(self.machines[1]);
         self.fleet.run_while(self.fleet.world.now() + time, go_on).expect("a throttled target sleeps");
         trace::set_now(self.fleet.world.now());
@@ -214,7 +214,11 @@ pub(super) fn read(offset: u32, bytes: u32) -> Command {
 
 /// Returns a write of ones.
 pub(super) fn write(offset: u32, bytes: u32) -> Command {
-    let data = Buffer::copy_of(&vec![1; bytes as usize]);
+    fill(offset, bytes, 1)
+}
+
+pub(super) fn fill(offset: u32, bytes: u32, byte: u8) -> Command {
+    let data = Buffer::copy_of(&vec![byte; bytes as usize]);
     IoCommand::Write(blocks(offset, bytes)).with(1, Data::ToController(data.into()))
 }
 

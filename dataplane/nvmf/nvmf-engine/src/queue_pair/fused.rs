@@ -51,7 +51,7 @@ impl QueuePair {
         let Work::FusedSecond { block, .. } = table[second].work else {
             unreachable!("the halves are paired")
         };
-        let Some(cost) = self.over_limit(block.operation, block.bytes) else {
+        let Some(cost) = self.over_limit(&block) else {
             return self.run(second, context);
         };
         let table = &mut self.in_flight.table;

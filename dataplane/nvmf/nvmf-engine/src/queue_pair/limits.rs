@@ -19,16 +19,26 @@ impl QueuePair {
     pub(super) fn open_channels(&mut self, now: Instant, channels: &mut NamespaceChannels) {
         self.channels.open(&self.queue, now, channels);
         if let ([volume], None) = (self.queue.namespaces(), &self.in_flight.throttle) {
-            self.in_flight.throttle =
-                volume.device().limiter().map(|limiter| Throttle::new(channels.handle(), limiter));
+            self.in_flight.throttle = volume
+                .device()
+                .limiter()
+                .zip(self.queue.controller_key())
+                .map(|(limiter, key)| Throttle::of_controller(channels.handle(), limiter, key));
         }
     }
 
     /// Pays for a command, or returns its cost if it has to wait.
     #[inline]
-    pub(super) fn over_limit(&mut self, operation: Operation, bytes: u32) -> Option<Cost> {
+    pub(super) fn over_limit(&mut self, block: &BlockCommand) -> Option<Cost> {
         let throttle = self.in_flight.throttle.as_mut()?;
-        Cost::of(operation, bytes.into()).filter(|cost| !throttle.admit(*cost))
+        let cost = Cost::of(block.operation, block.bytes.into())?.at(block.lba.0, block.blocks.0);
+        (!throttle.admit(cost)).then_some(cost)
+    }
+
+    /// Pays for a discard, or returns its cost. It has many ranges, so it is ordered as if it covered all.
+    pub(super) fn discard_over_limit(&mut self) -> Option<Cost> {
+        let cost = Cost::write(0).at(0, u64::MAX);
+        (!self.in_flight.throttle.as_mut()?.admit(cost)).then_some(cost)
     }
 
     /// Lets a new block command wait, with a copy of its in-capsule data.

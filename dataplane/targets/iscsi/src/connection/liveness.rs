@@ -9,8 +9,6 @@ use crate::session::Session;
 
 /// Silence after which an initiator is pinged.
 const PING_INTERVAL: Duration = Duration::from_secs(15);
-/// The same while commands wait for the I/O limits, because none is released during a [`PAUSE`].
-const THROTTLED_PING_INTERVAL: Duration = Duration::from_millis(300);
 /// Time after which an unanswered ping makes its initiator count as silent.
 const SILENT_AFTER: Duration = Duration::from_secs(2);
 /// Time that an initiator has to answer a ping, to send data that is due, or to use its discovery session.
@@ -38,12 +36,6 @@ impl Liveness {
         now.since(std::mem::replace(&mut self.heard, now)) >= PAUSE
     }
 
-    /// True if nothing has come for a [`PAUSE`].
-    #[inline]
-    pub(super) fn is_paused(&self, now: Instant) -> bool {
-        now >= self.heard + PAUSE
-    }
-
     /// Sends a ping if one is due. Returns what the initiator has timed out on, if anything.
     pub(super) fn tick(
         &mut self,
@@ -56,8 +48,7 @@ impl Liveness {
             return (silence >= ANSWER_TIMEOUT).then_some("a request of a discovery session");
         };
         let is_probed = session.presence().take_probe();
-        let interval = if session.is_throttled() { THROTTLED_PING_INTERVAL } else { PING_INTERVAL };
-        if self.pinged.is_none() && (is_probed || silence >= interval) {
+        if self.pinged.is_none() && (is_probed || silence >= PING_INTERVAL) {
             self.pinged = Some(now);
             sender.ping(0);
         }

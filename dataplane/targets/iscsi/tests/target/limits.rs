@@ -76,12 +76,18 @@ fn a_standby_refuses_a_waiting_write_at_once() {
 }
 
 #[test]
-fn the_write_of_a_silent_initiator_waits_until_it_answers() {
+fn the_write_of_a_silent_session_overwrites_no_newer_one() {
     let rig = Rig::new(&Setup::default());
-    let (mut client, tag) = throttled(&rig);
+    let (mut old, mut new) = (rig.log_in(settings("")), rig.log_in(Settings { isid: 1, ..settings("") }));
+    limit_writes(&rig, 5120);
+    for lba in (0..6).rev() {
+        old.begin_write(lba, &[1; 512]);
+    }
+    assert_eq!(old.done().1, 0);
+    new.write(0, &[2; 512]);
     rig.pass(2 * SECOND);
-    assert_never_written(&rig);
-    assert_eq!(client.done(), (tag, 0, vec![]));
+    assert!((0..5).all(|_| old.done().1 == 0));
+    assert_eq!(new.read(0, 1), [2; 512]);
 }
 
 #[test]

@@ -14,11 +14,18 @@ impl LogicalUnit {
     #[inline]
     pub fn cost(&self, cdb: &[u8; 16], bytes: u64) -> Option<Cost> {
         let cdb = Cdb(cdb);
+        let write = |bytes| {
+            let (first, blocks) = cdb.range();
+            // A WRITE SAME of no blocks may reach to the end of the disk.
+            Cost::write(bytes).at(first, if blocks == 0 { u64::MAX } else { blocks })
+        };
         match identify(cdb).ok()? {
             Kind::Verify if !cdb.flag(BYTE_CHECK) => self.range_bytes(cdb, VERIFY_BLOCKS_MAX).map(Cost::read),
             Kind::Read | Kind::Verify => Some(Cost::read(bytes)),
-            Kind::Write | Kind::WriteAndVerify | Kind::CompareAndWrite => Some(Cost::write(bytes)),
-            Kind::WriteSame | Kind::Unmap => Some(Cost::write(0)),
+            Kind::Write | Kind::WriteAndVerify | Kind::CompareAndWrite => Some(write(bytes)),
+            Kind::WriteSame => Some(write(0)),
+            // Its ranges are in its data.
+            Kind::Unmap => Some(Cost::write(0).at(0, u64::MAX)),
             _ => None,
         }
     }

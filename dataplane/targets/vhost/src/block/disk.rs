@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use basalt_bdev::{
     BlockDevice, BlockSize, Capabilities, Channel, Completion, Cost, IoError, Lba, OpenError, Operation,
-    Rejected, Request, Throttle,
+    Rejected, Request, WindowedThrottle,
 };
 use basalt_clock::Instant;
 use basalt_dma::{BufferBudget, BufferQuota, MAX_CLASS_BYTES, Payload, PeerUsage, Segment, pool_bytes};
@@ -19,6 +19,9 @@ use crate::transport::{Chain, DeviceType, Queues};
 
 /// Requests of one guest at a time. More wait in their rings.
 const JOBS_MAX: usize = 1024;
+/// Throttled jobs, and their bytes, at which requests stay in their rings. A queue's stop waits for its jobs.
+const THROTTLED_JOBS_MAX: usize = 64;
+const THROTTLED_BYTES_MAX: usize = 16 << 20;
 /// Requests that one turn starts. Their cache misses overlap, and the guest works on one batch while we work
 /// on the next.
 const BATCH: usize = 16;
@@ -37,6 +40,14 @@ struct Job {
     step: usize,
     /// Bytes of the quota that the current step holds.
     charged: usize,
+}
+
+impl Job {
+    /// Cost of the first unfinished step.
+    #[inline]
+    fn cost(&self, transfer_bytes_max: usize) -> Option<Cost> {
+        Cost::of(self.operation, (self.len - self.done).min(transfer_bytes_max) as u64)
+    }
 }
 
 impl Default for Job {
@@ -68,7 +79,7 @@ pub(crate) struct Disk {
     jobs: Vec<Job>,
     free: Vec<usize>,
     /// Jobs whose next step waits for the I/O limits. Their data stays in the guest.
-    throttle: Option<Throttle>,
+    throttle: Option<WindowedThrottle>,
     /// Jobs whose next step is to be submitted.
     ready: VecDeque<usize>,
     /// Jobs whose step is repeated at `retry_at`.
@@ -98,7 +109,7 @@ impl Disk {
             block_size: info.block_size(),
             transfer_bytes_max: transfer.min(MAX_CLASS_BYTES),
             lends: info.capabilities().contains(Capabilities::LEND),
-            throttle: device.limiter().map(|limiter| Throttle::new(handle, limiter)),
+            throttle: device.limiter().map(|limiter| WindowedThrottle::new(handle, limiter)),
             device,
             quota: BufferQuota::new(&budget, &PeerUsage::default()),
             jobs: Vec::new(),
@@ -114,6 +125,9 @@ impl Disk {
 
     /// Takes a batch of chains, and only then reads their headers, which are prefetched meanwhile.
     fn admit(&mut self, queues: &mut Queues) -> bool {
+        if self.is_backlogged() {
+            return false;
+        }
         let (mut batch, mut count) = ([0; BATCH], 0);
         while count < BATCH
             && let Some(tag) = self.vacant()
@@ -147,16 +161,25 @@ impl Disk {
     /// Queues a job's next step, behind the I/O limits.
     #[inline]
     fn enqueue(&mut self, tag: usize) {
-        let job = &self.jobs[tag];
         if let Some(throttle) = &mut self.throttle
-            && let Some(cost) =
-                Cost::of(job.operation, (job.len - job.done).min(self.transfer_bytes_max) as u64)
-            && !throttle.admit(cost)
+            && let Some(cost) = self.jobs[tag].cost(self.transfer_bytes_max)
+            && !throttle.admit_or_wait(tag, cost)
         {
-            throttle.wait(tag, cost);
-        } else {
-            self.ready.push_back(tag);
+            return;
         }
+        self.ready.push_back(tag);
+    }
+
+    /// True while the throttle has enough jobs. Only a release ends that, and the same turn reads the rings.
+    #[inline]
+    fn is_backlogged(&self) -> bool {
+        let Some(throttle) = &self.throttle else { return false };
+        let (count, bytes) = throttle.waiting().fold((0, 0), |(count, bytes), tag| {
+            let job = &self.jobs[tag];
+            let has_data = matches!(job.operation, Operation::Read | Operation::Write { .. });
+            (count + 1, bytes + if has_data { job.len - job.done } else { 0 })
+        });
+        count >= THROTTLED_JOBS_MAX || bytes >= THROTTLED_BYTES_MAX
     }
 
     /// Tag of the next free job.
@@ -243,13 +266,19 @@ impl Disk {
             }
             let tag = usize::try_from(tag).expect("a tag is a job's index");
             self.quota.release(std::mem::take(&mut self.jobs[tag].charged));
+            // virtio-blk has no status that asks the guest to try again.
+            if result.is_err_and(|error| error.is_transient() || error == IoError::Fenced) {
+                self.held.push(tag);
+                self.retry_later();
+                continue;
+            }
+            if let Some(throttle) = &mut self.throttle
+                && let Some(cost) = self.jobs[tag].cost(self.transfer_bytes_max)
+            {
+                throttle.complete(cost);
+            }
             match result {
                 Ok(()) => self.advance(queues, tag, &payload),
-                // virtio-blk has no status that asks the guest to try again.
-                Err(error) if error.is_transient() || error == IoError::Fenced => {
-                    self.held.push(tag);
-                    self.retry_later();
-                }
                 Err(IoError::Unsupported) => self.finish(queues, tag, Status::Unsupported, 0),
                 Err(_) => self.finish(queues, tag, Status::IoError, 0),
             }
@@ -311,7 +340,7 @@ impl DeviceType for Disk {
         if self.retry_at.take_if(|at| *at <= self.handle.now()).is_some() {
             self.ready.extend(self.held.drain(..));
         }
-        while let Some(tag) = self.throttle.as_mut().and_then(Throttle::release) {
+        while let Some(tag) = self.throttle.as_mut().and_then(WindowedThrottle::release) {
             self.ready.push_back(tag);
         }
         let (admitted, submitted) = (self.admit(queues), self.submit(queues));
@@ -328,7 +357,7 @@ impl DeviceType for Disk {
             self.free.clear();
             self.ready.clear();
             self.held.clear();
-            self.throttle.iter_mut().for_each(Throttle::clear);
+            self.throttle.iter_mut().for_each(WindowedThrottle::clear);
             self.rejected = None;
         }
         self.running == 0

@@ -91,6 +91,21 @@ fn a_throttled_write_blocks_no_read_and_survives_a_reconnect_and_a_stop() {
 }
 
 #[test]
+fn requests_stay_in_their_rings_behind_a_throttled_backlog() {
+    let limiter = Arc::<Limiter>::default();
+    let mut rig = rig_of(0, Arc::new(LimitedDevice::new(ram(), Arc::clone(&limiter))));
+    let began = rig.now();
+    limiter.set(began, Rates { iops: [0, 100, 0], ..Rates::default() });
+    (1..8).for_each(|slot| rig.guest.submit(slot, READ, 0, &[], 3 << 20));
+    rig.step();
+    assert_eq!(rig.request(WRITE, 0, &[1; 4096], 0).slot, 0);
+    assert!(rig.now().since(began) >= Duration::from_millis(100));
+    rig.settle();
+    assert_eq!(rig.guest.answers().len(), 7);
+    works(&mut rig);
+}
+
+#[test]
 fn a_bad_request_fails_alone() {
     let device = ram();
     let mut rig = rig_of(0, Arc::clone(&device));
