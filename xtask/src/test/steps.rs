@@ -199,7 +199,8 @@ fn end_to_end(tier: Tier) -> Result<Vec<Step>> {
             ("linux-host", Tier::Long) => &["guests", "tlshd"],
             _ => &["guests"],
         };
-        let load = if (name, tier) == ("pods", Tier::Long) { Load::Alone } else { Load::Percent(percent) };
+        let is_timed = matches!((name, tier), ("pods" | "replication", Tier::Long));
+        let load = if is_timed { Load::Alone } else { Load::Percent(percent) };
         let what = if tier == Tier::Long {
             "the tests of this step that have `nightly` in their names"
         } else {
