@@ -9,7 +9,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use basalt_agent::{Build, LayerBuilder, LayerRequest, Metering, Place};
-use basalt_bdev::{AnyLayer, Completion, DeviceInfo, Filter, IoStats, Layer, MeteredKind, Request};
+use basalt_bdev::{
+    AnyLayer, BlockDevice, Completion, DeviceInfo, Filter, IoStats, Layer, LimitedDevice, MeteredKind,
+    Request,
+};
 use basalt_desired::{
     AttachedHosts, DesiredNode, DesiredVolume, MirrorPhase, Reason, ReplicaRole, VolumeHealth, VolumePolicy,
 };
@@ -266,7 +269,11 @@ fn without_layers_the_logical_volume_itself_is_exported() {
         let Some(VolumeStatus::Ready(_, volume)) = agent.pool("pool").unwrap().volume(volume_id(1)) else {
             panic!("no volume");
         };
-        assert!(std::ptr::addr_eq(Arc::as_ptr(&volume), Arc::as_ptr(&node.device(volume_id(1)))));
+        // Every export has a limiter, which adds no channel. A layer would show in the debug output.
+        let exported = node.device(volume_id(1));
+        let bare = LimitedDevice::new(volume, Arc::clone(exported.limiter().unwrap()));
+        assert!(std::ptr::eq(exported.info(), bare.info()));
+        assert_eq!(format!("{exported:?}"), format!("{bare:?}"));
     });
 }
 
