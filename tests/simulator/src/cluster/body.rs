@@ -151,10 +151,6 @@ impl NodeBody for AgentBody {
         self.boot = BootId::from_random(u128::from(self.random.next_u64()));
         self.told = None;
     }
-
-    fn deleted(&self) -> Vec<VolumeId> {
-        self.deleted.keys().copied().collect()
-    }
 }
 
 /// Returns the message after encoding and decoding it, as the wire would.

@@ -38,9 +38,6 @@ pub trait NodeBody: Debug {
 
     /// The machine was switched off and on.
     fn restart(&mut self);
-
-    /// The tombstones that were carried out.
-    fn deleted(&self) -> Vec<VolumeId>;
 }
 
 /// A daemon's session as the daemon sees it.
@@ -115,8 +112,8 @@ pub struct StandIn {
     volumes: BTreeMap<VolumeId, Held>,
     bin: Bin,
     deleted: BTreeMap<VolumeId, u64>,
-    /// Tombstones that are still in the desired state.
-    pending: BTreeSet<VolumeId>,
+    /// Volumes whose data was deleted since the last report.
+    unconfirmed: BTreeSet<VolumeId>,
     ever_deleted: BTreeSet<VolumeId>,
     /// Volumes that were in the trash once.
     trashed: BTreeSet<VolumeId>,
@@ -148,7 +145,7 @@ impl StandIn {
             volumes: BTreeMap::new(),
             bin: Bin::default(),
             deleted: BTreeMap::new(),
-            pending: BTreeSet::new(),
+            unconfirmed: BTreeSet::new(),
             ever_deleted: BTreeSet::new(),
             trashed: BTreeSet::new(),
             told: None,
@@ -255,15 +252,21 @@ impl StandIn {
         });
     }
 
-    fn take_tombstones(&mut self, tombstones: &[Tombstone]) {
-        self.pending = tombstones.iter().map(|tombstone| tombstone.volume).collect();
-        self.deleted.retain(|id, _| self.pending.contains(id));
+    fn take_tombstones(&mut self, tombstones: &[Tombstone]) -> Result<(), Violation> {
+        let pending: BTreeSet<VolumeId> = tombstones.iter().map(|tombstone| tombstone.volume).collect();
+        if let Some(id) = self.unconfirmed.difference(&pending).next() {
+            return Err(self.broken("a tombstone stays until its node confirms it", &id.to_string()));
+        }
+        self.deleted.retain(|id, _| pending.contains(id));
         for tombstone in tombstones {
-            self.volumes.remove(&tombstone.volume);
-            self.bin.take(tombstone.volume);
+            let held = self.volumes.remove(&tombstone.volume);
+            if self.bin.take(tombstone.volume).is_some() || held.is_some_and(|held| !held.missing) {
+                self.unconfirmed.insert(tombstone.volume);
+            }
             self.deleted.insert(tombstone.volume, tombstone.generation.0);
             self.ever_deleted.insert(tombstone.volume);
         }
+        Ok(())
     }
 }
 
@@ -299,7 +302,7 @@ impl NodeBody for StandIn {
         {
             return Err(self.broken("a pool keeps its identity", &format!("{:?}", pool.id)));
         }
-        self.take_tombstones(&desired.tombstones);
+        self.take_tombstones(&desired.tombstones)?;
         self.take_trash(&desired.trash);
         self.take_volumes(now, desired)
     }
@@ -319,6 +322,7 @@ impl NodeBody for StandIn {
             }
         }
         let deleted = self.deleted.clone();
+        self.unconfirmed.clear();
         let trash = self.bin.report(full);
         if !changed && volumes.is_empty() && deleted.is_empty() && trash.is_empty() {
             return None;
@@ -341,9 +345,5 @@ impl NodeBody for StandIn {
         for held in self.volumes.values_mut() {
             held.told = None;
         }
-    }
-
-    fn deleted(&self) -> Vec<VolumeId> {
-        self.ever_deleted.iter().copied().collect()
     }
 }
