@@ -74,6 +74,12 @@ impl Client {
             Mutation::CreateSnapshot { name, volume, adopt, .. } => {
                 return self.create_snapshot(context, name, volume, *adopt).await;
             }
+            Mutation::ImportSnapshot { name, request, .. } => {
+                let message = wire::import::encode_request(context, name, request);
+                let answer = call!(self, control.import_snapshot, message);
+                let snapshot = wire::snapshot::decode(answer.snapshot.ok_or(MISSING)?)?;
+                return Ok(committed(answer.revision, Object::Snapshot(Box::new(snapshot))));
+            }
             Mutation::DeleteNode { name, .. } => by_name!(self.delete_node, DeleteNodeRequest, context, name),
             Mutation::UnbindNode { name } => by_name!(self.unbind_node, UnbindNodeRequest, context, name),
             Mutation::AbandonNode { name } => by_name!(self.abandon_node, AbandonNodeRequest, context, name),
@@ -83,6 +89,11 @@ impl Client {
             }
             Mutation::SetAttachments { name, change, .. } => {
                 call!(self, control.set_attachments, encode_change(context, name, change)).revision
+            }
+            Mutation::RevertVolume { name, request, .. } => {
+                let (name, revert) = (name.to_string(), Some(wire::revert::encode_request(request)));
+                call!(self, control.revert_volume, api::RevertVolumeRequest { context, name, revert })
+                    .revision
             }
             Mutation::SetClaimRecord { name, record, .. } => {
                 let (name, record) = (name.to_string(), record.clone());

@@ -247,7 +247,26 @@ impl Client {
     }
 
     /// Calls one method until a member gives a final answer or the deadline is over.
-    pub(crate) async fn call<Q, A, F, R>(&self, request: Q, method: F) -> Result<A, ClientError>
+    pub(crate) fn call<Q, A, F, R>(
+        &self,
+        request: Q,
+        method: F,
+    ) -> impl Future<Output = Result<A, ClientError>>
+    where
+        Q: Clone,
+        F: Fn(Channel, Request<Q>) -> R,
+        R: Future<Output = Result<Response<A>, Status>>,
+    {
+        self.call_within(self.shared.config.attempt_timeout, request, method)
+    }
+
+    /// Calls as [`Self::call`] does, with another timeout for each attempt.
+    pub(crate) async fn call_within<Q, A, F, R>(
+        &self,
+        timeout: Duration,
+        request: Q,
+        method: F,
+    ) -> Result<A, ClientError>
     where
         Q: Clone,
         F: Fn(Channel, Request<Q>) -> R,
@@ -260,17 +279,14 @@ impl Client {
         let mut other_clusters_in_a_row = 0;
         loop {
             let (endpoint, channel) = self.preferred();
-            let attempt = method(channel, self.request(request.clone(), config.attempt_timeout));
-            let status = match tokio::time::timeout(config.attempt_timeout, attempt).await {
+            let attempt = method(channel, self.request(request.clone(), timeout));
+            let status = match tokio::time::timeout(timeout, attempt).await {
                 Ok(Ok(answer)) => match self.recognise(&endpoint, answer.metadata()) {
                     Ok(()) => return Ok(answer.into_inner()),
                     Err(other_cluster) => other_cluster,
                 },
                 Ok(Err(status)) => status,
-                Err(_) => Status::deadline_exceeded(format!(
-                    "no answer within {} s",
-                    config.attempt_timeout.as_secs()
-                )),
+                Err(_) => Status::deadline_exceeded(format!("no answer within {} s", timeout.as_secs())),
             };
             tracing::debug!(%endpoint, why = error::status_words(&status), "call failed");
             if let Some(denial) = self.shared.tunnel.as_ref().and_then(|_| error::denial(&status)) {

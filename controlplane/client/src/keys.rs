@@ -12,6 +12,16 @@ impl Client {
         self.list_keys(false)
     }
 
+    /// Returns one key; `None` if there is none.
+    pub async fn get_key(&self, id: KeyId) -> Result<Option<KeyView>, ClientError> {
+        // A page begins after its token, which need not be a key.
+        let before = id.0.as_u128().checked_sub(1).map(|bits| uuid::Uuid::from_u128(bits).to_string());
+        let request = api::ListKeysRequest { page_token: before.unwrap_or_default(), with_work: false };
+        let list = |channel, request| async move { control(channel).list_keys(request).await };
+        let first = self.call(request, list).await?.keys.into_iter().next();
+        Ok(first.map(wire::decode).transpose()?.filter(|view| view.id == id))
+    }
+
     /// The keys for which the key service has something to do, page by page.
     pub fn keys_with_work(&self) -> Pages<KeyView> {
         self.list_keys(true)

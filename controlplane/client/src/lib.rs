@@ -8,6 +8,7 @@
 //! Begin with [`Client`] and [`Client::change`]; [`Watch`] is the stream of changes.
 
 mod balance;
+mod calls;
 mod changes;
 mod client;
 mod cordons;

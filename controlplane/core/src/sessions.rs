@@ -40,6 +40,8 @@ const KNOWS_CACHES: u32 = 12;
 const KNOWS_CHECKSUMS: u32 = 13;
 /// The first one that knows I/O limits.
 const KNOWS_LIMITS: u32 = 14;
+/// The first one that knows imported snapshots.
+const KNOWS_BACKUPS: u32 = 15;
 /// Most deletions of one node that are proposed at a time; each commit brings up the next.
 const CONFIRMATIONS_MAX: usize = 64;
 
@@ -224,6 +226,7 @@ impl<D: Disk> Member<D> {
     fn protocol(&self) -> (u32, u32) {
         let (lowest, highest) = NODE_PROTOCOL;
         let needed = match self.state.level() {
+            level if level >= FeatureLevel::BACKUPS => KNOWS_BACKUPS,
             level if level >= FeatureLevel::LIMITS => KNOWS_LIMITS,
             level if level >= FeatureLevel::CHECKSUMS => KNOWS_CHECKSUMS,
             level if level >= FeatureLevel::CACHE => KNOWS_CACHES,

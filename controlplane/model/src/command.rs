@@ -90,8 +90,11 @@ impl FeatureLevel {
     pub const CHECKSUMS: FeatureLevel = FeatureLevel(16);
     /// Level of the I/O limits of volumes, and of a full trash that purges snapshots first.
     pub const LIMITS: FeatureLevel = FeatureLevel(17);
+    /// Level of backups, imported snapshots and reverts.
+    pub const BACKUPS: FeatureLevel = FeatureLevel(18);
+
     /// The highest level that this program supports.
-    pub const SUPPORTED: FeatureLevel = Self::LIMITS;
+    pub const SUPPORTED: FeatureLevel = Self::BACKUPS;
 }
 
 impl fmt::Display for FeatureLevel {
@@ -179,6 +182,8 @@ pub enum Body {
     },
     /// Creates a volume, or adopts a released one.
     CreateVolume(CreateVolume),
+    /// Reverts a volume, takes a revert back, or discards the former content.
+    RevertVolume(crate::RevertVolume),
     /// Changes a volume.
     UpdateVolume {
         /// Name.
@@ -225,6 +230,8 @@ pub enum Body {
     },
     /// Takes a snapshot of a volume, or adopts a released one.
     CreateSnapshot(CreateSnapshot),
+    /// Makes a snapshot that its node fills from a backup.
+    ImportSnapshot(crate::ImportSnapshot),
     /// Puts a snapshot into the trash, or has its node delete it at once where there is nothing to keep.
     DeleteSnapshot {
         /// Name.
@@ -376,6 +383,8 @@ impl Body {
             return level;
         }
         match self {
+            Body::RevertVolume(_) => FeatureLevel::BACKUPS,
+            Body::ImportSnapshot(_) => FeatureLevel::BACKUPS,
             Body::ScrubVolume { .. } => FeatureLevel::CHECKSUMS,
             Body::ChangeKey { .. } => FeatureLevel::SECURITY,
             Body::RotateLinkKeys { .. } => FeatureLevel::LINK_ROTATION,

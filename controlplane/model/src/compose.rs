@@ -56,6 +56,9 @@ impl State {
             Mutation::CreateVolume { name, uid, adopt, spec } => {
                 return create_volume(self, reserved, random, name, uid, adopt, spec);
             }
+            Mutation::RevertVolume { name, uid, request } => {
+                return self.compose_revert(reserved, random, name, uid, request);
+            }
             Mutation::UpdateVolume { name, uid, change } => Body::UpdateVolume { name, uid, change },
             Mutation::SetAttachments { name, uid, mut change } => {
                 add_socket_logins(self, random, &name, &mut change);
@@ -72,6 +75,9 @@ impl State {
                 let identity = VolumeIdentity::of(id);
                 let adopt = adopt.is_some();
                 Body::CreateSnapshot(CreateSnapshot { name, uid, id, adopt, volume, identity })
+            }
+            Mutation::ImportSnapshot { name, uid, request } => {
+                return self.compose_import(reserved, random, name, uid, request);
             }
             Mutation::DeleteSnapshot { name, uid } => Body::DeleteSnapshot { name, uid },
             Mutation::ReleaseSnapshot { name, uid } => Body::ReleaseSnapshot { name, uid },
@@ -182,7 +188,7 @@ fn new_member(
     }
 }
 
-fn create_volume(
+pub(crate) fn create_volume(
     state: &State,
     reserved: &BTreeMap<Placement, Claim>,
     random: &mut dyn Random,
@@ -235,10 +241,13 @@ fn create_volume(
     let other_blocks = copies.is_some_and(|copies| {
         copies.at(&placement).and_then(|holder| holder.report()?.block_size) != copies.block_size
     });
+    let imported = source.and_then(Snapshot::imported_block_size);
+    let other_blocks =
+        other_blocks || imported.zip(state.block_size(&placement)).is_some_and(|(own, pool)| own != pool);
     let mirror = (spec.replicas > 1 || other_blocks).then(|| {
         let is_free = source.is_none() && placements.iter().all(|pool| state.block_size(pool).is_some());
         let block_size = is_free.then(|| placement::smallest_block(state, &spec.selector)).flatten();
-        CreateMirror { key: new_key(random), standbys, block_size }
+        CreateMirror { key: new_key(random), standbys, block_size: block_size.or(imported) }
     });
     let (identity, restored_from) = (VolumeIdentity::of(id), source.map(|snapshot| snapshot.id));
     let create =
@@ -296,6 +305,10 @@ impl Search<'_> {
             if !snapshot.placements().any(named) {
                 let Placement { node, pool } = snapshot.placement.clone();
                 return Err(Refusal::SnapshotElsewhere { snapshot: snapshot.name.clone(), node, pool });
+            }
+            // An import was placed for this volume, and holds its space.
+            if !snapshot.reserved_for(self.demand).is_zero() && self.state.is_live(&snapshot.placement.node) {
+                return Ok(vec![snapshot.placement.clone()]);
             }
         }
         let first = self.next(pinned, &[]).or_else(|_| self.next(asked.node.as_ref(), &[]));

@@ -56,7 +56,7 @@ impl State {
             for id in ids {
                 let volume = self.volumes.get(id).map(|volume| (volume.id, volume.thin_data()));
                 let snapshot =
-                    || self.snapshots.get(id).map(|snapshot| (snapshot.source, snapshot.thin_data()));
+                    || self.snapshots.get(id).map(|snapshot| (snapshot.source, snapshot.arriving_data()));
                 if let Some((family, data)) = volume.or_else(snapshot) {
                     wanted.entry(family).and_modify(|most| *most = data.max(*most)).or_insert(data);
                 }
@@ -108,6 +108,14 @@ impl Snapshot {
     /// Mapped bytes of a snapshot that claims no space; 0 for another.
     pub(crate) fn thin_data(&self) -> Bytes {
         if self.demand().thin { self.mapped() } else { Bytes(0) }
+    }
+
+    /// Data that a new copy brings to its pool, or that an import has yet to write.
+    fn arriving_data(&self) -> Bytes {
+        match self.unfinished_import() {
+            Some(import) => Bytes(import.data.0.saturating_sub(self.mapped().0)),
+            None => self.thin_data(),
+        }
     }
 
     fn mapped(&self) -> Bytes {

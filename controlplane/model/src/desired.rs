@@ -26,6 +26,8 @@ impl State {
         let volumes = volumes.filter(|volume| !self.awaits_key(volume));
         let volumes = volumes.map(|volume| self.desired_volume(volume, name));
         let snapshots = self.snapshots_on(name).filter(|snapshot| stays(&snapshot.lifecycle));
+        let snapshots = snapshots
+            .filter(|it| it.import.is_none() || it.key.is_none() || self.wrapped_key(it.key).is_some());
         let snapshots =
             snapshots.map(|snapshot| self.for_replica(of_snapshot(self, snapshot), snapshot.source, name));
         let saved =
@@ -228,7 +230,10 @@ fn of_snapshot(state: &State, snapshot: &Snapshot) -> DesiredVolume {
         thin: true,
         key: state.wrapped_key(snapshot.key).cloned(),
         policy: snapshot.policy.clone(),
-        content: Content::SnapshotOf(snapshot.source),
+        content: match snapshot.import.is_some() && snapshot.replication.is_none() {
+            true => Content::Imported { base: snapshot.unfinished_import().and_then(|import| import.base) },
+            false => Content::SnapshotOf(snapshot.source),
+        },
         provision: provision(snapshot.taken_at.is_some()),
         nqn,
         nsid,

@@ -2,6 +2,7 @@
 
 use crate::ids::{Epoch, NodeName};
 use crate::node::{Node, Problem};
+use crate::placement::Placement;
 use crate::replication::{Replica, Replication, Stage};
 use crate::snapshot::Snapshot;
 use crate::socket;
@@ -54,6 +55,7 @@ pub(crate) fn refresh_snapshot(snapshot: &mut Snapshot, nodes: &Nodes) -> bool {
     let Some(replication) = &mut snapshot.replication else {
         let (node, taken) = (&snapshot.placement.node, snapshot.taken_at.is_some());
         let state = single_state(&snapshot.lifecycle, snapshot.observed.as_ref(), taken, node, nodes);
+        let state = stranded_import(snapshot, nodes).map_or(state, Into::into);
         return update(&mut snapshot.state, state);
     };
     let changed = refresh_replicas(replication, snapshot.epoch, nodes);
@@ -74,6 +76,16 @@ pub(crate) fn refresh_snapshot(snapshot: &mut Snapshot, nodes: &Nodes) -> bool {
         | update(&mut snapshot.state, state)
 }
 
+/// Health of an import whose node is away. Its owner may then begin again elsewhere.
+fn stranded_import(snapshot: &Snapshot, nodes: &Nodes) -> Option<VolumeHealth> {
+    snapshot.import.as_ref().filter(|_| snapshot.lifecycle == Lifecycle::Active)?;
+    let node = nodes.get(&snapshot.placement.node)?;
+    match node.is_lost(&snapshot.placement.pool) {
+        true => Some(abandoned(&snapshot.placement)),
+        false => (!node.liveness.is_live()).then(|| VolumeHealth::not_connected(&node.name)),
+    }
+}
+
 /// State of an unreplicated volume or snapshot.
 fn single_state(
     lifecycle: &Lifecycle,
@@ -90,6 +102,11 @@ fn single_state(
         (Lifecycle::Active, Some(_)) if reported_once => VolumeHealth::not_connected(node).into(),
         (Lifecycle::Active, _) => VolumeState::Creating,
     }
+}
+
+fn abandoned(Placement { node, pool }: &Placement) -> VolumeHealth {
+    let message = format!("the disks of pool {pool} of node {node} were declared lost");
+    VolumeHealth::Faulted { reason: "Abandoned".to_owned(), message }
 }
 
 fn update<T: PartialEq>(field: &mut T, value: T) -> bool {
@@ -123,8 +140,7 @@ fn refresh_replicas(replication: &mut Replication, epoch: Epoch, nodes: &Nodes) 
 fn replica_health(replica: &Replica, node: Option<&Node>) -> VolumeHealth {
     let (name, pool) = (replica.node(), &replica.placement.pool);
     let Some(node) = node.filter(|node| !node.is_lost(pool)) else {
-        let message = format!("the disks of pool {pool} of node {name} were declared lost");
-        return VolumeHealth::Faulted { reason: "Abandoned".to_owned(), message };
+        return abandoned(&replica.placement);
     };
     match replica.internal.observed.as_ref().map(|observed| observed.health.clone()) {
         Some(lost @ VolumeHealth::Faulted { .. }) if replica.internal.provisioned => lost,

@@ -27,7 +27,7 @@ pub(crate) struct Index {
     pub(crate) claims: BTreeMap<Placement, Claim>,
     /// Sums of [`Volume::unshared_in`].
     pub(crate) mapped: BTreeMap<Placement, u128>,
-    /// Volumes and snapshots whose replica in a pool is out of sync.
+    /// Volumes and snapshots whose replica in a pool is out of sync, and unfinished imports.
     pub(crate) arriving: BTreeMap<Placement, BTreeSet<VolumeId>>,
     /// Replicated volumes of which a node is the target, or is likely to be.
     pub(crate) targets: BTreeMap<NodeName, u32>,
@@ -96,6 +96,9 @@ impl Index {
         if let Some(key) = &snapshot.key {
             edit(&mut self.by_key, key, |ids| ids.insert(snapshot.id));
         }
+        if snapshot.unfinished_import().is_some() {
+            edit(&mut self.arriving, &snapshot.placement, |ids| ids.insert(snapshot.id));
+        }
         self.note_arrivals(snapshot.replication.as_ref(), |ids| ids.insert(snapshot.id));
     }
 
@@ -111,6 +114,9 @@ impl Index {
         }
         if let Some(key) = &snapshot.key {
             edit(&mut self.by_key, key, |ids| ids.remove(&snapshot.id));
+        }
+        if snapshot.unfinished_import().is_some() {
+            edit(&mut self.arriving, &snapshot.placement, |ids| ids.remove(&snapshot.id));
         }
         self.note_arrivals(snapshot.replication.as_ref(), |ids| ids.remove(&snapshot.id));
     }

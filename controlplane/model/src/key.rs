@@ -14,7 +14,7 @@ use crate::trash::{Trashed, TrashedData};
 use crate::volume::{Lifecycle, Volume, VolumeObserved};
 use basalt_clock::planted;
 use basalt_desired::PoolHealth;
-use basalt_ids::{KeyId, WrappedKey};
+use basalt_ids::{KeyCheck, KeyId, WrappedKey};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::ops::{Bound, RangeBounds};
@@ -30,6 +30,9 @@ pub struct Key {
     pub created_at: Timestamp,
     /// Revision that stored the newest wrap.
     pub wrapped_at: Revision,
+    /// Check value of a data key that comes from a backup. The restore supplies the first wrap.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub imported: Option<KeyCheck>,
 }
 
 /// Stage in the life of a key.
@@ -158,6 +161,7 @@ impl Key {
     /// Returns true unless this is the wrap of another data key.
     pub(crate) fn may_have(&self, other: &WrappedKey) -> bool {
         self.wrapped.as_ref().is_none_or(|own| own.check == other.check)
+            && self.imported.is_none_or(|check| check == other.check)
     }
 }
 
@@ -172,6 +176,10 @@ impl KeyView {
 
     /// Returns true if the key service has something to do.
     pub fn has_work(&self) -> bool {
+        if self.key.stage == KeyStage::Creating && self.key.imported.is_some() {
+            return false;
+        }
+
         self.is_missing
             || self.may_retire()
             || !matches!(self.key.stage, KeyStage::Ready | KeyStage::Retiring)

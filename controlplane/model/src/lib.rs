@@ -44,11 +44,13 @@ mod compose;
 mod copy_size;
 mod desired;
 mod health;
+mod import;
 mod index;
 mod integrity;
 mod origin;
 mod release;
 mod replica_view;
+mod revert;
 mod spec;
 mod verification;
 
@@ -78,6 +80,7 @@ pub use ids::{
     MemberId, NodeName, ObjectUid, PoolId, PoolName, RequestId, Revision, RunningTime, SnapshotName,
     Timestamp, VolumeId, VolumeName,
 };
+pub use import::{Import, ImportRefusal, ImportRequest, ImportSnapshot};
 pub use integrity::{Damage, Integrity, IntegrityState};
 pub use key::{Key, KeyChange, KeyRefusal, KeyStage, KeyUser, KeyView};
 pub use mutation::Mutation;
@@ -93,6 +96,7 @@ pub use replication::{
 };
 pub use report::Report;
 pub use reservation::KeepReservation;
+pub use revert::{RevertAction, RevertRefusal, RevertRequest, RevertVolume, Reverts};
 pub use running_time::InvalidTime;
 pub use scheduler::Scheduler;
 pub use snapshot::Snapshot;

@@ -73,6 +73,15 @@ pub enum Mutation {
         /// Fields to change.
         change: VolumeChange,
     },
+    /// Reverts a volume, takes a revert back, or discards the former content.
+    RevertVolume {
+        /// Name of the volume.
+        name: VolumeName,
+        /// UID of the owning Kubernetes object; must match.
+        uid: Option<ObjectUid>,
+        /// The request.
+        request: crate::RevertRequest,
+    },
     /// Replaces the attachments of a volume.
     SetAttachments {
         /// Name of the volume.
@@ -118,6 +127,15 @@ pub enum Mutation {
         volume: VolumeName,
         /// Released or deleted snapshot to adopt.
         adopt: Option<VolumeId>,
+    },
+    /// Makes a snapshot that its node fills from a backup.
+    ImportSnapshot {
+        /// Name of the snapshot.
+        name: SnapshotName,
+        /// UID of the owning Kubernetes object.
+        uid: Option<ObjectUid>,
+        /// The backup, and the volume that is to come from it.
+        request: crate::ImportRequest,
     },
     /// Deletes a snapshot. Its data goes to the trash too.
     DeleteSnapshot {
@@ -244,9 +262,11 @@ impl Mutation {
             Self::UpdateVolume { .. } => "update_volume",
             Self::SetAttachments { .. } => "set_attachments",
             Self::SetClaimRecord { .. } => "set_claim_record",
+            Self::RevertVolume { .. } => "revert_volume",
             Self::DeleteVolume { .. } => "delete_volume",
             Self::ReleaseVolume { .. } => "release_volume",
             Self::CreateSnapshot { .. } => "create_snapshot",
+            Self::ImportSnapshot { .. } => "import_snapshot",
             Self::DeleteSnapshot { .. } => "delete_snapshot",
             Self::ReleaseSnapshot { .. } => "release_snapshot",
             Self::PurgeTrash { .. } => "purge_trash",
@@ -278,9 +298,11 @@ impl Mutation {
             | Self::UpdateVolume { uid, .. }
             | Self::SetAttachments { uid, .. }
             | Self::SetClaimRecord { uid, .. }
+            | Self::RevertVolume { uid, .. }
             | Self::DeleteVolume { uid, .. }
             | Self::ReleaseVolume { uid, .. }
             | Self::CreateSnapshot { uid, .. }
+            | Self::ImportSnapshot { uid, .. }
             | Self::DeleteSnapshot { uid, .. }
             | Self::ReleaseSnapshot { uid, .. } => uid.as_ref(),
             _ => None,

@@ -128,6 +128,12 @@ pub enum Refusal {
     /// Refusal about a key.
     #[error(transparent)]
     Key(#[from] crate::key::KeyRefusal),
+    /// Refusal about a revert.
+    #[error(transparent)]
+    Revert(#[from] crate::RevertRefusal),
+    /// Refusal about an import.
+    #[error(transparent)]
+    Import(#[from] crate::ImportRefusal),
     /// Refusal about a cache.
     #[error(transparent)]
     Cache(#[from] crate::cache::CacheRefusal),
@@ -457,6 +463,8 @@ impl Refusal {
             Refusal::Replica(refusal) => refusal.kind(),
             Refusal::Balance(refusal) => refusal.kind(),
             Refusal::Cache(refusal) => refusal.kind(),
+            Refusal::Revert(refusal) => refusal.kind(),
+            Refusal::Import(refusal) => refusal.kind(),
             Refusal::Key(refusal) => refusal.kind(),
             Refusal::Attachment(refusal) => refusal.kind(),
             Refusal::NoSuchNode { .. }

@@ -3,7 +3,10 @@
 //! On its node a snapshot is a volume that is never served: it is requested, reported and deleted like one,
 //! under an id from the same space.
 
-use crate::ids::{Bytes, Epoch, ObjectUid, Revision, SnapshotName, Timestamp, VolumeId, VolumeName};
+use crate::ids::{
+    Bytes, Epoch, NodeName, ObjectUid, Revision, SnapshotName, Timestamp, VolumeId, VolumeName,
+};
+use crate::import::Import;
 use crate::integrity::{self, Integrity, is_default};
 use crate::placement::{Demand, Placement};
 use crate::replication::{self, Replication};
@@ -41,6 +44,9 @@ pub struct Snapshot {
     /// Key of its family, if it is encrypted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key: Option<KeyId>,
+    /// Set if it comes from a backup. It is then its own source.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub import: Option<Import>,
     /// Settings of checksums and scrubs. They follow its volume while that exists.
     #[serde(default, skip_serializing_if = "is_default")]
     pub policy: VolumePolicy,
@@ -68,9 +74,35 @@ pub struct Snapshot {
 }
 
 impl Snapshot {
+    /// Owner UID of the snapshots that the operator makes for backups and restores.
+    pub const INTERNAL_OWNER: &str = "basalt-backups";
+
+    /// Returns true if it serves a backup or restore. It then has no object, and never enters the trash.
+    pub fn is_internal(&self) -> bool {
+        self.uid.as_ref().is_some_and(|uid| uid.as_str() == Self::INTERNAL_OWNER)
+    }
+
     /// Returns the pools that hold a replica.
     pub fn placements(&self) -> impl Iterator<Item = &Placement> {
         replication::placements(&self.placement, self.replication.as_ref())
+    }
+
+    /// Returns the nodes that can read it now, in a stable order. There are none until it is taken.
+    pub fn live_holders(&self) -> Vec<&NodeName> {
+        match &self.replication {
+            _ if !self.is_usable() => Vec::new(),
+            Some(copies) => copies.online_members().map(|copy| copy.node()).collect(),
+            None => Vec::from_iter((self.state == VolumeState::Online).then_some(&self.placement.node)),
+        }
+    }
+
+    /// Returns the block size of its data in bytes; `None` if it is that of its pool.
+    pub fn block_size(&self) -> Option<u32> {
+        self.replication.as_ref().and_then(|copies| copies.block_size).or_else(|| self.imported_block_size())
+    }
+
+    pub(crate) fn imported_block_size(&self) -> Option<u32> {
+        self.import.as_ref()?.block_size
     }
 
     /// Returns true if this pool has a complete replica.
@@ -94,8 +126,10 @@ impl Snapshot {
             Some(copies) => copies.replicas.iter().any(|copy| has_them(&copy.internal.observed)),
             None => has_them(&self.observed),
         };
+        let reserved = self.reserved();
         Claim {
-            guaranteed: self.footprint,
+            guaranteed: Bytes(self.footprint.0 + reserved.guaranteed.0),
+            promised: reserved.promised,
             checksummed: (self.policy.checksums || is_reported).into(),
             ..Claim::default()
         }

@@ -76,6 +76,9 @@ pub struct Volume {
     /// again. The control plane only stores it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub claim_record: Option<String>,
+    /// Record of its reverts; `None` before the first.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reverts: Option<crate::Reverts>,
     /// Revision of the last request for a scrub.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scrub_request: Option<u64>,

@@ -1,18 +1,17 @@
 //! The service `basalt.api.v1.ControlPlane`.
 
 mod fields;
+mod reads;
 
-use basalt_core::{Read, ReadResult};
 use basalt_model::{Mutation, RunningTime};
 use basalt_proto::api::{
-    self, control_plane_client::ControlPlaneClient, control_plane_server::ControlPlane, get_snapshot_request,
-    get_volume_request, purge_trash_request,
+    self, control_plane_client::ControlPlaneClient, control_plane_server::ControlPlane, purge_trash_request,
 };
 use basalt_wire::{self as wire, WireError};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Response, Status};
 
-use self::fields::{field, node_name, page, snapshot_name, volume_name};
+use self::fields::{field, node_name, snapshot_name, volume_name};
 use crate::{
     driver::About,
     edge::{self, Changed, Edge},
@@ -66,30 +65,14 @@ impl ControlPlane for ControlPlaneService {
         &self,
         request: Request<api::GetNodeRequest>,
     ) -> Result<Response<api::GetNodeResponse>, Status> {
-        let (_, message) = edge::open(request)?;
-        match self.edge.read(Read::Node(node_name(&message.name)?)).await? {
-            (revision, ReadResult::Node(Some(node))) => Ok(Response::new(api::GetNodeResponse {
-                node: Some(wire::node::encode(&node)),
-                revision: revision.0,
-            })),
-            (_, ReadResult::Node(None)) => Err(not_found(format!("there is no node {}", message.name))),
-            _ => Err(edge::mismatch()),
-        }
+        reads::get_node(&self.edge, request).await
     }
 
     async fn list_nodes(
         &self,
         request: Request<api::ListNodesRequest>,
     ) -> Result<Response<api::ListNodesResponse>, Status> {
-        let (_, message) = edge::open(request)?;
-        match self.edge.read(Read::Nodes(page(message.page_size, message.page_token))).await? {
-            (revision, ReadResult::Nodes { items, next }) => Ok(Response::new(api::ListNodesResponse {
-                nodes: items.iter().map(|node| wire::node::encode(node)).collect(),
-                next_page_token: next.unwrap_or_default(),
-                revision: revision.0,
-            })),
-            _ => Err(edge::mismatch()),
-        }
+        reads::list_nodes(&self.edge, request).await
     }
 
     async fn delete_node(
@@ -181,6 +164,19 @@ impl ControlPlane for ControlPlaneService {
         Ok(Response::new(api::SetAttachmentsResponse { revision: done.revision.0 }))
     }
 
+    async fn revert_volume(
+        &self,
+        request: Request<api::RevertVolumeRequest>,
+    ) -> Result<Response<api::RevertVolumeResponse>, Status> {
+        let (caller, message) = edge::open(request)?;
+        let (id, uid) = edge::context(message.context.as_ref())?;
+        let request =
+            wire::revert::decode_request(message.revert.as_ref()).map_err(|error| errors::invalid(&error))?;
+        let mutation = Mutation::RevertVolume { name: volume_name(&message.name)?, uid, request };
+        let done = change_or_forward!(self, caller, id, mutation, About::Nothing, message, revert_volume);
+        Ok(Response::new(api::RevertVolumeResponse { revision: done.revision.0 }))
+    }
+
     async fn set_claim_record(
         &self,
         request: Request<api::SetClaimRecordRequest>,
@@ -197,39 +193,14 @@ impl ControlPlane for ControlPlaneService {
         &self,
         request: Request<api::GetVolumeRequest>,
     ) -> Result<Response<api::GetVolumeResponse>, Status> {
-        let (_, message) = edge::open(request)?;
-        let (read, missing) = match field("key", message.key)? {
-            get_volume_request::Key::Name(name) => {
-                (Read::Volume(volume_name(&name)?), format!("there is no volume {name}"))
-            }
-            get_volume_request::Key::VolumeId(id) => {
-                let parsed = wire::uuid("volume_id", &id).map_err(|error| errors::invalid(&error))?;
-                (Read::VolumeById(parsed), format!("there is no volume with id {id}"))
-            }
-        };
-        match self.edge.read(read).await? {
-            (revision, ReadResult::Volume(Some(volume))) => Ok(Response::new(api::GetVolumeResponse {
-                volume: Some(wire::volume::encode(&volume)),
-                revision: revision.0,
-            })),
-            (_, ReadResult::Volume(None)) => Err(not_found(missing)),
-            _ => Err(edge::mismatch()),
-        }
+        reads::get_volume(&self.edge, request).await
     }
 
     async fn list_volumes(
         &self,
         request: Request<api::ListVolumesRequest>,
     ) -> Result<Response<api::ListVolumesResponse>, Status> {
-        let (_, message) = edge::open(request)?;
-        match self.edge.read(Read::Volumes(page(message.page_size, message.page_token))).await? {
-            (revision, ReadResult::Volumes { items, next }) => Ok(Response::new(api::ListVolumesResponse {
-                volumes: items.iter().map(|volume| wire::volume::encode(volume)).collect(),
-                next_page_token: next.unwrap_or_default(),
-                revision: revision.0,
-            })),
-            _ => Err(edge::mismatch()),
-        }
+        reads::list_volumes(&self.edge, request).await
     }
 
     async fn delete_volume(
@@ -319,12 +290,7 @@ impl ControlPlane for ControlPlaneService {
         &self,
         request: Request<api::ListCordonsRequest>,
     ) -> Result<Response<api::ListCordonsResponse>, Status> {
-        edge::open(request)?;
-        let (revision, ReadResult::Cluster(view)) = self.edge.read(Read::Cluster).await? else {
-            return Err(edge::mismatch());
-        };
-        let cordons = view.cordons.iter().map(|(node, cordon)| wire::cordon::encode(node, cordon)).collect();
-        Ok(Response::new(api::ListCordonsResponse { cordons, revision: revision.0 }))
+        reads::list_cordons(&self.edge, request).await
     }
 
     async fn set_drain(
@@ -425,45 +391,45 @@ impl ControlPlane for ControlPlaneService {
         Ok(Response::new(api::CreateSnapshotResponse { snapshot: Some(snapshot), revision: done.revision.0 }))
     }
 
+    async fn import_snapshot(
+        &self,
+        request: Request<api::ImportSnapshotRequest>,
+    ) -> Result<Response<api::ImportSnapshotResponse>, Status> {
+        let (caller, message) = edge::open(request)?;
+        let (id, uid) = edge::context(message.context.as_ref())?;
+        let request = wire::import::decode_request(&message).map_err(|error| errors::invalid(&error))?;
+        let mutation = Mutation::ImportSnapshot { name: snapshot_name(&message.name)?, uid, request };
+        let done = change_or_forward!(self, caller, id, mutation, About::Snapshot, message, import_snapshot);
+        let snapshot = shown(done.snapshot.as_ref().map(wire::snapshot::encode), "the snapshot")?;
+        Ok(Response::new(api::ImportSnapshotResponse { snapshot: Some(snapshot), revision: done.revision.0 }))
+    }
+
+    async fn list_changes(
+        &self,
+        request: Request<api::ListChangesRequest>,
+    ) -> Result<Response<api::ListChangesResponse>, Status> {
+        crate::calls::list_changes(&self.edge, request).await
+    }
+
+    async fn call_node(
+        &self,
+        request: Request<api::CallNodeRequest>,
+    ) -> Result<Response<api::CallNodeResponse>, Status> {
+        crate::calls::call_node(&self.edge, request).await
+    }
+
     async fn get_snapshot(
         &self,
         request: Request<api::GetSnapshotRequest>,
     ) -> Result<Response<api::GetSnapshotResponse>, Status> {
-        let (_, message) = edge::open(request)?;
-        let (read, missing) = match field("key", message.key)? {
-            get_snapshot_request::Key::Name(name) => {
-                (Read::Snapshot(snapshot_name(&name)?), format!("there is no snapshot {name}"))
-            }
-            get_snapshot_request::Key::SnapshotId(id) => {
-                let parsed = wire::uuid("snapshot_id", &id).map_err(|error| errors::invalid(&error))?;
-                (Read::SnapshotById(parsed), format!("there is no snapshot with id {id}"))
-            }
-        };
-        match self.edge.read(read).await? {
-            (revision, ReadResult::Snapshot(Some(snapshot))) => Ok(Response::new(api::GetSnapshotResponse {
-                snapshot: Some(wire::snapshot::encode(&snapshot)),
-                revision: revision.0,
-            })),
-            (_, ReadResult::Snapshot(None)) => Err(not_found(missing)),
-            _ => Err(edge::mismatch()),
-        }
+        reads::get_snapshot(&self.edge, request).await
     }
 
     async fn list_snapshots(
         &self,
         request: Request<api::ListSnapshotsRequest>,
     ) -> Result<Response<api::ListSnapshotsResponse>, Status> {
-        let (_, message) = edge::open(request)?;
-        match self.edge.read(Read::Snapshots(page(message.page_size, message.page_token))).await? {
-            (revision, ReadResult::Snapshots { items, next }) => {
-                Ok(Response::new(api::ListSnapshotsResponse {
-                    snapshots: items.iter().map(|snapshot| wire::snapshot::encode(snapshot)).collect(),
-                    next_page_token: next.unwrap_or_default(),
-                    revision: revision.0,
-                }))
-            }
-            _ => Err(edge::mismatch()),
-        }
+        reads::list_snapshots(&self.edge, request).await
     }
 
     async fn delete_snapshot(
@@ -492,20 +458,7 @@ impl ControlPlane for ControlPlaneService {
         &self,
         request: Request<api::ListTrashRequest>,
     ) -> Result<Response<api::ListTrashResponse>, Status> {
-        let (_, message) = edge::open(request)?;
-        let id = wire::optional_uuid("id", &message.id).map_err(|error| errors::invalid(&error))?;
-        let all = || Read::Trash(page(message.page_size, message.page_token));
-        match self.edge.read(id.map_or_else(all, Read::TrashById)).await? {
-            (revision, ReadResult::Trash { items, next, retention }) => {
-                Ok(Response::new(api::ListTrashResponse {
-                    trash: items.iter().map(wire::trash::encode).collect(),
-                    next_page_token: next.unwrap_or_default(),
-                    revision: revision.0,
-                    retention_ms: retention.0,
-                }))
-            }
-            _ => Err(edge::mismatch()),
-        }
+        reads::list_trash(&self.edge, request).await
     }
 
     async fn purge_trash(
@@ -544,27 +497,7 @@ impl ControlPlane for ControlPlaneService {
         &self,
         request: Request<api::GetClusterStatusRequest>,
     ) -> Result<Response<api::GetClusterStatusResponse>, Status> {
-        edge::open(request)?;
-        let (revision, ReadResult::Cluster(view)) = self.edge.read(Read::Cluster).await? else {
-            return Err(edge::mismatch());
-        };
-        let total = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
-        Ok(Response::new(api::GetClusterStatusResponse {
-            cluster_id: view.cluster.map(|cluster| cluster.to_string()).unwrap_or_default(),
-            cluster_name: self.edge.cluster_name.to_string(),
-            incarnation: view.incarnation.0,
-            feature_level: view.level.0,
-            repair_policy: Some(wire::replicas::encode_repair(view.repair)),
-            answered_by: self.edge.driver.status().borrow().id.get(),
-            leader_id: view.leader.map_or(0, basalt_model::MemberId::get),
-            term: view.term,
-            revision: revision.0,
-            members_total: total(view.members.len()),
-            nodes_total: total(view.nodes),
-            volumes_total: total(view.volumes),
-            snapshots_total: total(view.snapshots),
-            version: env!("CARGO_PKG_VERSION").to_owned(),
-        }))
+        reads::get_cluster_status(&self.edge, request).await
     }
 
     type WatchStream = ReceiverStream<Result<api::WatchResponse, Status>>;

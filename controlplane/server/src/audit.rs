@@ -143,8 +143,12 @@ fn object(mutation: &Mutation) -> String {
             format!("volume {name}, attached to [{}]{proofs}", nodes.join(", "))
         }
         Mutation::MoveTarget { name, to: Some(node) } => format!("volume {name}, to node {node}"),
+        Mutation::RevertVolume { name, request, .. } => format!("volume {name}, {}", request.action),
         Mutation::AcceptLoss { name, node } => format!("volume {name}, from node {node}"),
         Mutation::CreateSnapshot { name, volume, .. } => format!("snapshot {name} of volume {volume}"),
+        Mutation::ImportSnapshot { name, request, .. } => {
+            format!("snapshot {name} for volume {}", request.volume)
+        }
         Mutation::DeleteSnapshot { name, .. } | Mutation::ReleaseSnapshot { name, .. } => {
             format!("snapshot {name}")
         }

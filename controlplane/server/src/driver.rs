@@ -29,6 +29,7 @@ use crate::{
     addresses::{AddressBook, Sources},
     config::Addresses,
     peers::Peers,
+    relay::Relay,
 };
 
 /// Inputs that wait for the thread. At the limit clients are told that the member is overloaded, and peer
@@ -93,6 +94,8 @@ pub(crate) struct Driver {
     events: broadcast::Sender<EventBatch>,
     addresses: Arc<ArcSwap<AddressBook>>,
     sessions: Arc<AtomicU64>,
+    /// Node calls, which bypass the thread.
+    pub(crate) relay: Relay,
 }
 
 impl std::fmt::Debug for Input {
@@ -200,6 +203,7 @@ pub(crate) fn start(
         events: events.clone(),
         addresses: Arc::clone(&addresses),
         sessions: Arc::new(AtomicU64::new(1)),
+        relay: Relay::default(),
     };
     let peers = peers(Arc::clone(&addresses), driver.inputs.clone());
     let state = DriverState {

@@ -144,7 +144,7 @@ fn check(
     let own_cluster = security.identity().cluster();
     let forwarded = match direct.role() {
         Role::Member => stated(FORWARDED_IDENTITY_HEADER)?,
-        Role::Node | Role::Operator | Role::Cli => None,
+        Role::Node | Role::Operator | Role::Cli | Role::Csi => None,
     };
     let caller = Caller {
         forwarded: forwarded.is_some(),

@@ -23,6 +23,7 @@ use crate::{
     edge, errors,
     guard::Caller,
     node_wire,
+    relay::Route,
 };
 
 /// Most messages queued for a slow daemon. At the limit its session ends, and it reconnects for the full
@@ -56,7 +57,9 @@ impl NodeSession for NodeSessionService {
         self.driver.send(Input::SessionOpened { session, to_node }).map_err(errors::refused)?;
         let (out, outgoing) = mpsc::channel(QUEUE_MAX);
         let shared = Arc::new(Shared::default());
+        let (route, calls) = Route::new();
         let reader = Reader {
+            route: Arc::clone(&route),
             driver: self.driver.clone(),
             session,
             caller,
@@ -64,7 +67,17 @@ impl NodeSession for NodeSessionService {
             shared: Arc::clone(&shared),
             hello: None,
         };
-        let writer = Writer { driver: self.driver.clone(), node, from_member, out, shared, sent: None };
+        let writer = Writer {
+            driver: self.driver.clone(),
+            node,
+            from_member,
+            out,
+            shared,
+            sent: None,
+            route,
+            calls,
+            term: 0,
+        };
         tokio::spawn(async move {
             tokio::select! {
                 () = reader.run(stream) => {}
@@ -97,6 +110,7 @@ struct Reader {
     shared: Arc<Shared>,
     /// Version and boot id of the hello.
     hello: Option<(String, BootId)>,
+    route: Arc<Route>,
 }
 
 /// Tells the member that the session is over, however it ends.
@@ -150,6 +164,10 @@ impl Reader {
                     self.hello.as_ref().ok_or_else(|| invalid(WireError::Missing { field: "hello" }))?;
                 NodeMessage::Report(decode_report(report, version, *boot).map_err(invalid)?)
             }
+            node_message::Body::Answer(answer) => {
+                self.route.answer(answer);
+                return Ok(());
+            }
             node_message::Body::Heartbeat(heartbeat) => {
                 self.shared.sequence.store(heartbeat.sequence, Ordering::Relaxed);
                 NodeMessage::Heartbeat
@@ -176,14 +194,17 @@ struct Writer {
     shared: Arc<Shared>,
     /// Desired state that was sent last.
     sent: Option<Arc<delta::DesiredNode>>,
+    route: Arc<Route>,
+    calls: mpsc::Receiver<proto::NodeCall>,
+    /// Term of the welcome.
+    term: u64,
 }
 
 impl Writer {
     /// Runs until the member refuses or drops the session, or the daemon disconnects.
     async fn run(mut self) {
-        while let Some(message) = self.from_member.recv().await {
-            let last = matches!(message, ToNode::Refused(_));
-            let message = self.encode(message);
+        while let Some(message) = self.next().await {
+            let last = matches!(message.body, Some(control_message::Body::Refusal(_)));
             let sent = self.out.send(Ok(message)).await;
             if last || sent.is_err() {
                 return;
@@ -191,10 +212,27 @@ impl Writer {
         }
     }
 
+    /// Returns the next message. Those of the member, heartbeats among them, go before calls.
+    async fn next(&mut self) -> Option<proto::ControlMessage> {
+        let call = tokio::select! {
+            biased;
+            message = self.from_member.recv() => return Some(self.encode(message?)),
+            call = self.calls.recv() => call?,
+        };
+        let revision = self.shared.revision.load(Ordering::Relaxed);
+        Some(proto::ControlMessage {
+            term: self.term,
+            revision,
+            body: Some(control_message::Body::Call(call)),
+        })
+    }
+
     fn encode(&mut self, message: ToNode) -> proto::ControlMessage {
         let current = self.driver.status().borrow().term;
         let (term, body) = match message {
             ToNode::Welcome(welcome) => {
+                self.term = welcome.term;
+                self.driver.relay.open(&self.node, welcome.version, &self.route);
                 let millis =
                     |duration: std::time::Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
                 let body = control_message::Body::Welcome(proto::Welcome {

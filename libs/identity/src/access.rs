@@ -32,6 +32,7 @@ pub const RULES: &[Rule] = &[
     rule("/basalt.api.v1.ControlPlane/UpdateVolume", PEOPLE_AND_OPERATOR),
     rule("/basalt.api.v1.ControlPlane/SetAttachments", PEOPLE_AND_OPERATOR),
     rule("/basalt.api.v1.ControlPlane/SetClaimRecord", PEOPLE_AND_OPERATOR),
+    rule("/basalt.api.v1.ControlPlane/RevertVolume", PEOPLE_AND_OPERATOR),
     rule("/basalt.api.v1.ControlPlane/GetVolume", PEOPLE_AND_OPERATOR),
     rule("/basalt.api.v1.ControlPlane/ListVolumes", PEOPLE_AND_OPERATOR),
     rule("/basalt.api.v1.ControlPlane/DeleteVolume", PEOPLE_AND_OPERATOR),
@@ -51,6 +52,9 @@ pub const RULES: &[Rule] = &[
     rule("/basalt.api.v1.ControlPlane/ListSnapshots", PEOPLE_AND_OPERATOR),
     rule("/basalt.api.v1.ControlPlane/DeleteSnapshot", PEOPLE_AND_OPERATOR),
     rule("/basalt.api.v1.ControlPlane/ReleaseSnapshot", PEOPLE_AND_OPERATOR),
+    rule("/basalt.api.v1.ControlPlane/ImportSnapshot", PEOPLE_AND_OPERATOR),
+    rule("/basalt.api.v1.ControlPlane/ListChanges", &[Role::Operator, Role::Cli, Role::Csi]),
+    rule("/basalt.api.v1.ControlPlane/CallNode", PEOPLE_AND_OPERATOR),
     rule("/basalt.api.v1.ControlPlane/ListTrash", PEOPLE_AND_OPERATOR),
     rule("/basalt.api.v1.ControlPlane/PurgeTrash", CLI),
     rule("/basalt.api.v1.ControlPlane/SetTrashRetention", PEOPLE_AND_OPERATOR),
@@ -99,6 +103,15 @@ mod tests {
             assert!(!rule.roles.is_empty(), "{}", rule.method);
             assert!(RULES[index + 1..].iter().all(|other| other.method != rule.method), "{}", rule.method);
         }
+    }
+
+    #[test]
+    fn the_csi_controller_only_lists_changes() {
+        let callable = RULES.iter().filter(|rule| rule.roles.contains(&Role::Csi) && rule.roles != EVERYONE);
+        assert_eq!(
+            Vec::from_iter(callable.map(|rule| rule.method)),
+            ["/basalt.api.v1.ControlPlane/ListChanges"]
+        );
     }
 
     #[test]

@@ -19,11 +19,13 @@ pub enum Role {
     Operator,
     /// Person at the command line.
     Cli,
+    /// The CSI controller, which may only list the changed ranges of snapshots.
+    Csi,
 }
 
 impl Role {
     /// All roles.
-    pub const ALL: [Role; 4] = [Role::Member, Role::Node, Role::Operator, Role::Cli];
+    pub const ALL: [Role; 5] = [Role::Member, Role::Node, Role::Operator, Role::Cli, Role::Csi];
 
     /// The word in URIs and file names.
     pub fn as_str(self) -> &'static str {
@@ -32,6 +34,7 @@ impl Role {
             Role::Node => "node",
             Role::Operator => "operator",
             Role::Cli => "cli",
+            Role::Csi => "csi",
         }
     }
 }

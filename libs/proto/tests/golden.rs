@@ -397,3 +397,17 @@ fn limits() {
     golden(&node::DesiredSocket { limits: Some(api::IoLimits::default()), ..Default::default() }, "5a00");
     golden(&api::VolumePolicy { limits: Some(api::IoLimits::default()), ..Default::default() }, "3a00");
 }
+
+#[test]
+fn calls_and_imports() {
+    let body = Some(node::control_message::Body::Call(node::NodeCall { id: 1, call: vec![2] }));
+    golden(&node::ControlMessage { body, ..Default::default() }, "42050801120102");
+    let body = Some(node::node_message::Body::Answer(node::NodeAnswer { id: 1, answer: vec![2] }));
+    golden(&node::NodeMessage { body, ..Default::default() }, "32050801120102");
+    golden(&node::DesiredVolume { import_base: Some(String::new()), ..Default::default() }, "b20100");
+    golden(&api::CallNodeRequest { node: "a".into(), call: vec![2] }, "0a0161120102");
+    golden(&api::Snapshot { imported: Some(Default::default()), ..Default::default() }, "6200");
+    golden(&api::Key { imported_check: Some(vec![1]), ..Default::default() }, "520101");
+    let ranges = vec![api::ChangedRange { start: 1, end: 2 }];
+    golden(&api::ListChangesResponse { size_bytes: 4, ranges, next: Some(3) }, "08041204080110021803");
+}

@@ -32,6 +32,7 @@ pub fn encode(view: &KeyView) -> api::Key {
         stage: stage.into(),
         wrapped: view.key.wrapped.as_ref().map(encode_wrapped),
         wrapped_revision: view.key.wrapped_at.0,
+        imported_check: view.key.imported.map(|check| check.0.to_vec()),
         created_at_ms: view.key.created_at.0,
         family: view.family.iter().map(user).collect(),
         missing: view.is_missing,
@@ -61,6 +62,7 @@ pub fn decode(key: api::Key) -> Result<KeyView, WireError> {
             stage,
             created_at: Timestamp(key.created_at_ms),
             wrapped_at: Revision(key.wrapped_revision),
+            imported: decode_check("imported_check", key.imported_check.as_deref())?,
         },
         family: key.family.into_iter().map(user).collect::<Result<_, _>>()?,
         is_missing: key.missing,
@@ -122,6 +124,10 @@ pub fn decode_data_keys(keys: &node::DataKeys) -> Result<Vec<DataKey>, WireError
     keys.keys.iter().map(|bytes| decode_data_key(bytes)).collect()
 }
 
+pub(crate) fn decode_check(field: &'static str, bytes: Option<&[u8]>) -> Result<Option<KeyCheck>, WireError> {
+    bytes.map(|bytes| bytes.try_into().map(KeyCheck).map_err(|_| WireError::Range { field })).transpose()
+}
+
 fn decode_data_key(bytes: &[u8]) -> Result<DataKey, WireError> {
     DataKey::new(bytes).ok_or(WireError::Range { field: "keys.data_key" })
 }
@@ -164,7 +170,13 @@ pub(crate) mod tests {
         let view = KeyView {
             held_back: Some("node a is away".to_owned()),
             id: wrapped().id,
-            key: Key { wrapped: Some(wrapped()), stage, created_at, wrapped_at },
+            key: Key {
+                wrapped: Some(wrapped()),
+                stage,
+                created_at,
+                wrapped_at,
+                imported: Some(wrapped().check),
+            },
             family: vec![KeyUser { id, name, is_snapshot: true, is_deleted: false, has_newest_wrap: true }],
             is_missing: true,
             problem: Some("sealed".to_owned()),

@@ -9,10 +9,12 @@
 pub mod attachment;
 pub mod balance;
 pub mod cordon;
+pub mod import;
 pub mod keys;
 pub mod node;
 pub mod recovery;
 pub mod replicas;
+pub mod revert;
 pub mod session;
 pub mod snapshot;
 pub mod trash;

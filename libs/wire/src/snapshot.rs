@@ -8,7 +8,9 @@ use super::volume::{
     decode_epoch, decode_identity, decode_lifecycle, decode_observed, decode_placement, decode_state,
     encode_epoch, encode_identity, encode_observed, encode_placement, encode_state, tombstone_of,
 };
-use super::{WireError, integrity, name, optional_name, optional_uuid, replicas, required, text, uuid};
+use super::{
+    WireError, import, integrity, name, optional_name, optional_uuid, replicas, required, text, uuid,
+};
 
 /// Encodes a snapshot.
 pub fn encode(snapshot: &Snapshot) -> api::Snapshot {
@@ -40,12 +42,14 @@ pub fn encode(snapshot: &Snapshot) -> api::Snapshot {
         created_revision: snapshot.created.0,
         modified_revision: snapshot.modified.0,
         key_id: text(snapshot.key.as_ref()),
+        imported: snapshot.import.as_ref().map(import::encode),
     }
 }
 
 /// Decodes a snapshot.
 pub fn decode(snapshot: api::Snapshot) -> Result<Snapshot, WireError> {
     let status = required("status", snapshot.status)?;
+    let policy = PolicyFields { policy: status.policy, read_only: None, iscsi: None }.into_policy();
     Ok(Snapshot {
         id: uuid("id", &snapshot.id)?,
         name: name("name", &snapshot.name)?,
@@ -64,7 +68,8 @@ pub fn decode(snapshot: api::Snapshot) -> Result<Snapshot, WireError> {
         replication: status.replication.map(replicas::decode).transpose()?,
         key: optional_uuid("key_id", &snapshot.key_id)?,
         taken_at: status.taken_at_ms.map(Timestamp),
-        policy: PolicyFields { policy: status.policy, read_only: None, iscsi: None }.into_policy(),
+        import: snapshot.imported.map(|import| import::decode(&import, policy.checksums)).transpose()?,
+        policy,
         integrity: status.integrity.map(integrity::decode).transpose()?,
         created_at: Timestamp(snapshot.created_at_ms),
         created: Revision(snapshot.created_revision),
@@ -113,6 +118,7 @@ mod tests {
                 portals: Vec::new(),
             }),
             taken_at,
+            import: None,
             policy: basalt_model::VolumePolicy {
                 checksums: true,
                 scrub_request: Some(3),

@@ -11,7 +11,7 @@ use uuid::Uuid;
 use super::policy::PolicyFields;
 use super::{
     WireError, address, attachment, decode_problem, encode_problem, integrity, name, optional_name,
-    optional_uuid, replicas, required, socket, text, uuid,
+    optional_uuid, replicas, required, revert, socket, text, uuid,
 };
 
 /// Encodes a volume.
@@ -49,6 +49,7 @@ pub fn encode(volume: &Volume) -> api::Volume {
         modified_revision: volume.modified.0,
         claim_record: volume.claim_record.clone().unwrap_or_default(),
         key_id: text(volume.key.as_ref()),
+        reverts: volume.reverts.as_ref().map(revert::encode),
     }
 }
 
@@ -79,6 +80,7 @@ pub fn decode(volume: api::Volume) -> Result<Volume, WireError> {
         integrity: status.integrity.map(integrity::decode).transpose()?,
         scrub_request: status.scrub_request,
         claim_record: Some(volume.claim_record).filter(|record| !record.is_empty()),
+        reverts: volume.reverts.as_ref().map(revert::decode).transpose()?,
         sockets: socket::decode(status.sockets, name)?,
         replication: status.replication.map(replicas::decode).transpose()?,
         created_at: Timestamp(volume.created_at_ms),
@@ -498,6 +500,16 @@ mod tests {
             scrub_request: Some(8),
             integrity: Some(integrity::tests::summary()),
             claim_record: Some("{}".to_owned()),
+            reverts: Some(basalt_model::Reverts {
+                last: basalt_model::RevertRequest {
+                    volume: VolumeId::from_random(2),
+                    number: 3,
+                    action: basalt_model::RevertAction::Undo,
+                },
+                kept: Some(VolumeId::from_random(4)),
+                history: VolumeId::from_random(5),
+                earlier: vec![VolumeId::from_random(6)],
+            }),
             replication: Some(replicas::tests::replication()),
             created_at: Timestamp(5),
             created: Revision(6),

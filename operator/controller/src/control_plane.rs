@@ -2,6 +2,7 @@
 
 use std::future::Future;
 
+use basalt_calls::{Answer, Call};
 use basalt_model::{
     ClusterId, FeatureLevel, Node, NodeName, Snapshot, SnapshotName, TrashItem, Volume, VolumeId, VolumeName,
 };
@@ -56,6 +57,13 @@ pub trait ControlPlane: Send + Sync + 'static {
         &self,
         node: &NodeName,
     ) -> impl Future<Output = Result<Vec<Snapshot>, ControlPlaneError>> + Send;
+    /// Calls the daemon of a node. A daemon that is absent or silent causes a rejection.
+    fn call_node(
+        &self,
+        node: &NodeName,
+        call: &Call,
+    ) -> impl Future<Output = Result<Answer, ControlPlaneError>> + Send;
+
     /// Asks for a mutation. After [`ControlPlaneError::Unavailable`] it is not known whether it happened.
     fn carry_out(&self, intent: &Intent) -> impl Future<Output = Result<(), ControlPlaneError>> + Send;
 }

@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use basalt_calls::{Answer, Call};
 use basalt_client::{Client, ClientConfig, ClientError, Reason};
 use basalt_identity::Security;
 use basalt_model::{
@@ -141,12 +142,16 @@ impl ControlPlane for Members {
         self.watch_cache.released_snapshots(name)
     }
 
+    async fn call_node(&self, node: &NodeName, call: &Call) -> Result<Answer, ControlPlaneError> {
+        self.call(self.client.call_node(node, call)).await
+    }
+
     async fn carry_out(&self, intent: &Intent) -> Result<(), ControlPlaneError> {
         self.call(self.client.change(&intent.request, &intent.mutation)).await.map(drop)
     }
 }
 
-fn translate(error: ClientError) -> ControlPlaneError {
+pub(crate) fn translate(error: ClientError) -> ControlPlaneError {
     let kind = match error.reason() {
         Some(Reason::NotFound) => RejectionKind::NotFound,
         Some(Reason::Conflict) => RejectionKind::Conflict,

@@ -97,7 +97,8 @@ pub struct Welcome {
 /// - 12: caches
 /// - 13: checksums of data
 /// - 14: I/O limits
-pub const NODE_PROTOCOL: (u32, u32) = (1, 14);
+/// - 15: node calls and imported snapshots
+pub const NODE_PROTOCOL: (u32, u32) = (1, 15);
 
 /// Reason why a session does not begin, or ends.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

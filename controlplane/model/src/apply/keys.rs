@@ -6,7 +6,7 @@ use crate::key::{Key, KeyChange, KeyRefusal, KeyStage};
 use crate::refusal::Refusal;
 use crate::state::State;
 use basalt_clock::{mark, planted};
-use basalt_ids::{KeyId, WrappedKey};
+use basalt_ids::{KeyCheck, KeyId, WrappedKey};
 
 impl State {
     /// Key of a new volume: that of its snapshot, or a new one.
@@ -20,11 +20,12 @@ impl State {
         }
     }
 
-    /// Lists the key of a new volume, unless it has its snapshot's.
-    pub(super) fn add_key(&mut self, context: &Context<'_>, id: KeyId) {
+    /// Lists the key of a new volume or import, unless its family exists.
+    pub(super) fn add_key(&mut self, context: &Context<'_>, id: KeyId, imported: Option<KeyCheck>) {
         let (created_at, wrapped_at) = (context.command.issued_at, context.revision);
         self.keys.entry(id).or_insert(Key {
             wrapped: None,
+            imported,
             stage: KeyStage::Creating,
             created_at,
             wrapped_at,

@@ -124,6 +124,7 @@ impl State {
             state: VolumeState::Creating,
             observed: None,
             taken_at: None,
+            import: None,
             created_at: context.command.issued_at,
             created: context.revision,
             modified: context.revision,

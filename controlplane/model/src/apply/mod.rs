@@ -6,6 +6,7 @@ mod balance;
 mod claims;
 mod cluster;
 mod cordons;
+mod imports;
 mod integrity;
 mod keys;
 mod links;
@@ -14,6 +15,7 @@ mod nodes;
 mod pools;
 mod replicas;
 mod reservations;
+mod revert;
 mod schedule;
 mod snapshots;
 mod trash;
@@ -114,6 +116,7 @@ impl State {
             Body::ReportNode(report) => self.report_node(context, report),
             Body::KeepReservation(request) => self.keep_reservation(context, request),
             Body::SetNodeLiveness { node, liveness } => self.set_liveness(context, node, *liveness),
+            Body::RevertVolume(revert) => self.revert_volume(context, revert),
             Body::CreateVolume(create) => self.create_volume(context, create),
             Body::UpdateVolume { name, uid, change } => {
                 self.update_volume(context, name, uid.as_ref(), change)
@@ -127,6 +130,7 @@ impl State {
             }
             Body::ReleaseVolume { name, uid } => self.release_volume(context, name, uid.as_ref()),
             Body::CreateSnapshot(create) => self.create_snapshot(context, create),
+            Body::ImportSnapshot(import) => self.import_snapshot(context, import),
             Body::DeleteSnapshot { name, uid } => self.delete_snapshot(context, name, uid.as_ref()),
             Body::ReleaseSnapshot { name, uid } => self.release_snapshot(context, name, uid.as_ref()),
             Body::ConfirmVolumeDeleted { node, volume, generation } => {

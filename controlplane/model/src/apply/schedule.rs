@@ -152,7 +152,11 @@ impl State {
             return;
         };
         let of_source = self.replication(snapshot.source).and_then(|source| source.block_size);
-        let Some(block_size) = of_source.or_else(|| self.block_size(&snapshot.placement)) else { return };
+        let Some(block_size) =
+            of_source.or(snapshot.imported_block_size()).or_else(|| self.block_size(&snapshot.placement))
+        else {
+            return;
+        };
         let mut replication = Replication::new(links, Stage::Running, snapshot.size, Some(block_size));
         replication.link_key_expired =
             self.replication(snapshot.source).is_some_and(|of| of.link_key_expired);

@@ -56,6 +56,7 @@ impl State {
             placement,
             replication: first_copies(volume),
             key: volume.key,
+            import: None,
             policy: volume.snapshot_policy(),
             integrity: None,
             epoch: self.issue_epoch(),
@@ -131,6 +132,10 @@ impl State {
         if matches!(snapshot.lifecycle, Lifecycle::Deleting(_)) {
             return Ok(Receipt::Snapshot { id });
         }
+        self.check_not_a_base(snapshot)?;
+        // Imports and the snapshots of backups would fill the trash with data that a store has.
+        let is_internal = self.level >= FeatureLevel::BACKUPS && snapshot.is_internal();
+        let retention = self.retention(None)?.filter(|_| snapshot.import.is_none() && !is_internal);
         let worth_keeping = snapshot.taken_at.is_some() && !snapshot.is_purged();
         let Placement { node, pool } = snapshot.placement.clone();
         let restoring = snapshot.placements().find_map(|placement| self.restoring(id, &placement.node));
@@ -139,7 +144,7 @@ impl State {
             return Err(Refusal::BeingRestored { snapshot, volume });
         }
         if snapshot.replication.is_some() {
-            self.discard_replicas(context, id, self.retention(None)?);
+            self.discard_replicas(context, id, retention);
             return Ok(Receipt::Snapshot { id });
         }
         let lost = self.nodes.get(&node).is_some_and(|node| node.is_lost(&pool));
@@ -149,7 +154,7 @@ impl State {
             self.forget(context, tombstone);
             return Ok(Receipt::Snapshot { id });
         }
-        if let Some(retention) = self.retention(None)?.filter(|_| worth_keeping) {
+        if let Some(retention) = retention.filter(|_| worth_keeping) {
             self.discard_snapshot(context, id, retention);
             return Ok(Receipt::Snapshot { id });
         }

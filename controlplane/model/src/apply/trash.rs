@@ -8,6 +8,7 @@ use crate::node::PoolObserved;
 use crate::placement::{Demand, Placement};
 use crate::refusal::{Limited, Refusal};
 use crate::replication::{Replica, Replication};
+use crate::revert::Reverts;
 use crate::snapshot::Snapshot;
 use crate::space::{self, Claim, Room};
 use crate::state::{Change, State};
@@ -267,6 +268,7 @@ impl State {
             attachments: Attachments { version: 0, secrets: Default::default(), ..volume.attachments },
             blank: false,
             claim_record: None,
+            reverts: volume.reverts.map(|reverts| Reverts { kept: None, ..reverts }),
             integrity: None,
             ..volume
         };

@@ -19,7 +19,7 @@ use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
 /// Maximum size of a volume.
-const SIZE_MAX: Bytes = Bytes(1 << 60);
+pub(super) const SIZE_MAX: Bytes = Bytes(1 << 60);
 /// Range of the time between scrubs.
 const SCRUB_SECONDS: RangeInclusive<u64> = 60..=3_650 * 24 * 3_600;
 
@@ -52,7 +52,7 @@ impl State {
         }
         self.check_consent(&create.spec, &create.placement)?;
         let key = self.key_for(create)?;
-        let footprint = self.room_for(&create.placement, demand, Claim::default())?.guaranteed;
+        let footprint = self.room_beside(create.restored_from, &create.placement, demand)?.guaranteed;
         let replication =
             create.mirror.as_ref().map(|mirror| self.first_replicas(create, mirror)).transpose()?;
         let epoch = self.issue_epoch();
@@ -79,6 +79,7 @@ impl State {
                 && create.restored_from.is_none()
                 && create.spec.allowed_hosts.0.is_empty(),
             claim_record: None,
+            reverts: None,
             scrub_request: None,
             integrity: None,
             created_at: context.command.issued_at,
@@ -87,7 +88,8 @@ impl State {
             sockets: Default::default(),
         };
         self.index.add(&volume);
-        key.into_iter().for_each(|key| self.add_key(context, key));
+        key.into_iter().for_each(|key| self.add_key(context, key, None));
+        self.end_import_reservation(context, create.restored_from);
         context.changed(Change::Volume(volume.id));
         let receipt = Receipt::of(&volume);
         self.volumes.insert(volume.id, volume);
@@ -220,6 +222,7 @@ impl State {
         });
         self.mark_desired_changed(context, create.id);
         self.share_policy(context, create.id, None);
+        self.stop_keeping(context, create.id);
         Ok(Receipt::Volume { id: create.id })
     }
 
@@ -329,9 +332,23 @@ impl State {
         retention: Option<RunningTime>,
     ) -> Result<Receipt, Refusal> {
         let retention = self.retention(retention)?;
-        let cluster = self.cluster.ok_or(Refusal::NotBootstrapped)?;
         let volume = self.owned(name, uid)?;
-        let id = volume.id;
+        let (id, kept) = (volume.id, self.kept_to_delete(volume)?);
+        let receipt = self.delete_data(context, id, retention)?;
+        // A kept volume has no attachment and no snapshot to take, so its deletion is never refused.
+        kept.map(|kept| self.delete_data(context, kept, retention)).transpose()?;
+        Ok(receipt)
+    }
+
+    /// Deletes an existing volume; without a `retention`, at once.
+    pub(super) fn delete_data(
+        &mut self,
+        context: &mut Context<'_>,
+        id: VolumeId,
+        retention: Option<RunningTime>,
+    ) -> Result<Receipt, Refusal> {
+        let cluster = self.cluster.ok_or(Refusal::NotBootstrapped)?;
+        let volume = &self.volumes[&id];
         if matches!(volume.lifecycle, Lifecycle::Deleting(_)) {
             return Ok(Receipt::Volume { id });
         }
@@ -348,7 +365,7 @@ impl State {
         if let Some(snapshot) =
             self.snapshots_to_take(volume).find(|snapshot| never.iter().all(|(id, _)| *id != snapshot.id))
         {
-            let (volume, snapshot) = (name.clone(), snapshot.name.clone());
+            let (volume, snapshot) = (volume.name.clone(), snapshot.name.clone());
             return Err(Refusal::BeingSnapshotted { volume, snapshot });
         }
         if let Some(replication) = &volume.replication {
@@ -392,6 +409,12 @@ impl State {
             return Err(Refusal::BeingSnapshotted { volume: name.clone(), snapshot: snapshot.name.clone() });
         }
         let id = volume.id;
+        self.release_data(context, id);
+        Ok(Receipt::Volume { id })
+    }
+
+    /// Stops serving a detached volume, and frees its name.
+    pub(super) fn release_data(&mut self, context: &mut Context<'_>, id: VolumeId) {
         self.touch_volume(context, id, |volume| {
             volume.uid = None;
             volume.spec.allowed_hosts = AllowedHosts::default();
@@ -401,7 +424,6 @@ impl State {
             volume.replication.iter_mut().for_each(|replication| replication.retarget(None));
         });
         self.mark_desired_changed(context, id);
-        Ok(Receipt::Volume { id })
     }
 
     pub(super) fn confirm_deleted(
@@ -448,7 +470,7 @@ impl State {
     }
 
     /// The volume of this name and object, which must be in use.
-    pub(super) fn active(&self, name: &VolumeName, uid: Option<&ObjectUid>) -> Result<&Volume, Refusal> {
+    pub(crate) fn active(&self, name: &VolumeName, uid: Option<&ObjectUid>) -> Result<&Volume, Refusal> {
         let volume = self.owned(name, uid)?;
         match volume.lifecycle {
             Lifecycle::Active => Ok(volume),
@@ -474,7 +496,7 @@ impl State {
         }
     }
 
-    fn check_volume(&self, spec: &VolumeSpec) -> Result<(), Refusal> {
+    pub(super) fn check_volume(&self, spec: &VolumeSpec) -> Result<(), Refusal> {
         if spec.size.0 == 0 || spec.size > SIZE_MAX {
             return Err(Refusal::OutOfRange { field: Field::Size, rule: Rule::Positive });
         }

@@ -156,8 +156,13 @@ impl<'a> Evidence<'a> {
             .find_map(|copy| if let FoundKind::SnapshotOf(source) = copy.kind { Some(source) } else { None })
     }
 
+    pub(super) fn is_import(&self) -> bool {
+        self.order.is_some_and(|order| matches!(order.content, Content::Imported { .. }))
+    }
+
     pub(super) fn is_snapshot(&self) -> bool {
-        self.source().is_some()
+        self.is_import()
+            || self.source().is_some()
             || self.copies().any(|copy| copy.kind == FoundKind::CopiedSnapshot)
             || self.object.is_some_and(|object| object.snapshot_of.is_some())
     }

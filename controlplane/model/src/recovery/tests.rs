@@ -337,3 +337,19 @@ fn checksums_are_found_on_the_disks_and_a_scrub_request_in_the_desired_state() {
         Vec::from_iter(orders.iter().map(|order| (order.policy.checksums, order.policy.scrub_request)));
     assert_eq!(found, [(true, Some(7)); 2]);
 }
+
+#[test]
+fn imports_are_released_and_an_unsealed_one_is_never_ready() {
+    for is_sealed in [true, false] {
+        let (mut inventories, request) = cluster([vec![copy(2, "restore", FoundKind::CopiedSnapshot)]]);
+        give_orders(&mut inventories, &request);
+        let inventory = inventories.get_mut(&node(1)).unwrap();
+        let order = &mut inventory.orders.as_mut().unwrap().volumes[0];
+        (order.content, order.provision) =
+            (basalt_desired::Content::Imported { base: None }, Provision::Create);
+        inventory.pools.values_mut().flatten().for_each(|pool| pool.copies.retain(|_| is_sealed));
+        let (_, state) = recovered(&inventories, &request);
+        let snapshot = &state.snapshots[&id(2)];
+        assert_eq!((&snapshot.lifecycle, snapshot.taken_at.is_some()), (&Lifecycle::Released, is_sealed));
+    }
+}

@@ -64,6 +64,7 @@ impl Recovery<'_> {
                 stage,
                 created_at: self.now,
                 wrapped_at: self.state.revision,
+                imported: None,
             };
             self.state.keys.insert(wrapped.id, key);
         }
@@ -229,6 +230,7 @@ impl Recovery<'_> {
             attachments: if in_use { attachments(evidence)? } else { Attachments::default() },
             blank: false,
             claim_record: None,
+            reverts: None,
             scrub_request: evidence.order.and_then(|order| order.policy.scrub_request),
             integrity: None,
             created_at: self.now,
@@ -247,8 +249,9 @@ impl Recovery<'_> {
         let named = evidence.object.and_then(|object| VolumeName::new(object.snapshot_of.as_ref()?).ok());
         let source = evidence.source().or_else(|| Some(self.state.volume_named(named.as_ref()?)?.id));
         let volume = source.and_then(|source| self.state.volumes.get(&source));
-        // No desired state tells a released snapshot from another.
-        let wanted = evidence.object.is_some() || evidence.order.is_some();
+        // No desired state tells a released snapshot from another. An import is released: its owner is
+        // unknown, and needs the name to import again.
+        let wanted = evidence.object.is_some() || (evidence.order.is_some() && !evidence.is_import());
         let (lifecycle, uid) = self.owner(evidence, wanted && self.state.snapshot_named(&name).is_none())?;
         let (size, count) = (Bytes(evidence.size()), copies.count());
         copies.replication.iter_mut().for_each(|replication| replication.internal.copies = count);
@@ -273,6 +276,7 @@ impl Recovery<'_> {
             lifecycle,
             state: VolumeState::Creating,
             observed: None,
+            import: (evidence.is_import() && !copies.existed).then(Default::default),
             taken_at: copies.existed.then_some(self.now),
             policy: snapshot_policy(evidence, volume),
             integrity: None,

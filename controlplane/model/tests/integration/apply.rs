@@ -11,6 +11,7 @@ mod caches;
 mod cordons;
 mod disks;
 mod failover;
+mod imports;
 mod integrity;
 mod keys;
 mod limits;
@@ -22,6 +23,7 @@ mod replica_repair;
 mod replica_space;
 mod reservations;
 mod restore;
+mod revert;
 mod transports;
 mod trash;
 

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use basalt_calls::{Answer, Call};
 use basalt_client::Object;
 use basalt_identity::{Connector, Role, Security};
 use basalt_model::{
@@ -290,4 +291,33 @@ async fn a_daemon_that_is_ahead_of_a_restored_cluster_comes_back_after_a_recover
     leader(&client).await;
     let welcome = connect(&cluster).await;
     assert!(matches!(welcome, Some(FromControl::Welcome(_))), "{welcome:?}");
+}
+
+#[tokio::test]
+async fn a_call_reaches_its_daemon_through_a_follower() {
+    let cluster = Cluster::start(3);
+    let client = cluster.client();
+    voters(&client, 3).await;
+    let leader = leader(&client).await;
+    let (name, call): (NodeName, _) = ("n1".parse().unwrap(), Call::Cancel("job".into()));
+    client.change_once(&put_node(name.clone(), "/d")).await.unwrap();
+    let [operator, csi] = [Role::Operator, Role::Csi].map(|role| cluster.client_of(&[leader % 3 + 1], role));
+    assert_eq!(operator.call_node(&name, &call).await.unwrap_err().reason(), Some(api::Reason::Precondition));
+    assert_eq!(csi.call_node(&name, &call).await.unwrap_err().reason(), Some(api::Reason::Forbidden));
+    assert!(csi.list_changes(&"absent".parse().unwrap(), None, 0).await.unwrap_err().is_not_found());
+
+    let mut daemon = Daemon::connect(&cluster, leader, "n1", "n1", INSTANCE).await;
+    daemon.desired(|_| true).await;
+    let answering = async {
+        loop {
+            if let Some(FromControl::Call(node::NodeCall { id, call })) = daemon.hear().await.unwrap().body {
+                assert_eq!(call, br#"{"Cancel":"job"}"#);
+                break daemon
+                    .say(0, FromNode::Answer(node::NodeAnswer { id, answer: br#""Done""#.to_vec() }))
+                    .await;
+            }
+        }
+    };
+    let (answer, ()) = tokio::join!(operator.call_node(&name, &call), answering);
+    assert!(matches!(answer, Ok(Answer::Done)), "{answer:?}");
 }

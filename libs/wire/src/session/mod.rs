@@ -145,7 +145,7 @@ fn decode_pool(pool: proto::DesiredPool) -> Result<DesiredPool, WireError> {
 
 fn encode_volume(volume: &DesiredVolume) -> proto::DesiredVolume {
     let (snapshot_of, restored_from) = match volume.content {
-        Content::Blank => (None, None),
+        Content::Blank | Content::Imported { .. } => (None, None),
         Content::SnapshotOf(origin) => (Some(origin), None),
         Content::RestoredFrom(snapshot) => (None, Some(snapshot)),
     };
@@ -175,6 +175,10 @@ fn encode_volume(volume: &DesiredVolume) -> proto::DesiredVolume {
         serve: volume.serve,
         thin: volume.thin,
         snapshot_of: text(snapshot_of.as_ref()),
+        import_base: match volume.content {
+            Content::Imported { base } => Some(text(base.as_ref())),
+            _ => None,
+        },
         key: volume.key.as_ref().map(keys::encode_wrapped),
         restored_from: text(restored_from.as_ref()),
         name: volume.name.clone(),
@@ -206,6 +210,13 @@ fn decode_volume(volume: proto::DesiredVolume) -> Result<DesiredVolume, WireErro
         (Some(origin), None) => Content::SnapshotOf(origin),
         (None, Some(snapshot)) => Content::RestoredFrom(snapshot),
         (Some(_), Some(_)) => return Err(WireError::Range { field: "volumes.restored_from" }),
+    };
+    let content = match (content, &volume.import_base) {
+        (content, None) => content,
+        (Content::Blank, Some(base)) => {
+            Content::Imported { base: optional_uuid("volumes.import_base", base)? }
+        }
+        (_, Some(_)) => return Err(WireError::Range { field: "volumes.import_base" }),
     };
     let identity = required("volumes.identity", volume.identity)?;
     let nguid =

@@ -4,6 +4,7 @@
 //! The service has no state. The control plane says what each key needs, every step can be repeated, and the
 //! control plane refuses the result of a step that is out of date.
 
+mod backups;
 mod check;
 mod secrets;
 mod store;
@@ -18,6 +19,7 @@ use futures::channel::mpsc;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::time::{Instant, sleep};
 
+pub use self::backups::{data_key, supply_import_key};
 pub(crate) use self::check::Check;
 pub(crate) use self::store::random;
 pub use self::store::{KeyError, KeyStores};

@@ -59,6 +59,15 @@ pub enum KeyError {
     /// Wrapping key that does not belong to the wrap.
     #[error("the wrapping key does not unwrap this key: restore the right one from your backup")]
     WrongKey,
+    /// Refusal or silence of the control plane.
+    #[error(transparent)]
+    ControlPlane(Box<basalt_client::ClientError>),
+    /// Key that is destroyed, or not made yet.
+    #[error("the control plane has no usable key {0}: `kubectl basalt keys list` shows all")]
+    Unknown(KeyId),
+    /// Data key that is not the import's.
+    #[error("key {0} belongs to other data than this backup: delete the Volume, and restore again")]
+    OtherData(KeyId),
     /// Failure of the system's generator.
     #[error("cannot make a random key: {0}")]
     Random(getrandom::Error),
@@ -97,10 +106,15 @@ impl KeyStores {
     pub async fn create(&self, id: KeyId) -> Result<(DataKey, WrappedKey), KeyError> {
         let key = DataKey::new(&*random::<{ DataKey::BYTES }>()?)
             .ok_or(KeyError::Random(getrandom::Error::UNEXPECTED))?;
+        let wrapped = self.first_wrap(id, &key).await?;
+        Ok((key, wrapped))
+    }
+
+    /// Makes a wrapping key unless it exists, and wraps a data key with it.
+    pub(super) async fn first_wrap(&self, id: KeyId, key: &DataKey) -> Result<WrappedKey, KeyError> {
         let store = self.for_new_keys();
         call!(store, create(id))?;
-        let wrapped = self.wrap(&store, id, 1, &key).await?;
-        Ok((key, wrapped))
+        self.wrap(&store, id, 1, key).await
     }
 
     /// Unwraps a data key, and verifies it.

@@ -19,7 +19,7 @@ pub(super) struct Played {
     pub(super) down: BTreeSet<u8>,
     /// Nodes whose daemons work, and are not responsive to the scheduler.
     pub(super) unheard: BTreeSet<u8>,
-    /// True while no rebuild ends.
+    /// True while no rebuild or import ends.
     pub(super) slow: bool,
     pub(super) log: Vec<Command>,
     /// Storage links that work.
@@ -282,7 +282,7 @@ impl Played {
             allocated: self.mib_of(order).map(|mib| Bytes(mib << 20)),
             ..seen_online()
         };
-        if !order.serve && !matches!(order.content, Content::SnapshotOf(_)) {
+        if !order.serve && !order.content.is_snapshot() {
             seen.health = VolumeHealth::Unavailable { reason: "NotServed".into(), message: String::new() };
         }
         if let Some(all) = &order.replication {
@@ -314,6 +314,10 @@ impl Played {
                 write_through: false,
                 silent_hosts: Default::default(),
             });
+        }
+        let is_new = order.provision == basalt_desired::Provision::Create;
+        if self.slow && is_new && matches!(order.content, Content::Imported { .. }) {
+            (seen.health, seen.size) = (VolumeHealth::Creating, Bytes(0));
         }
         if self.lost == Some((n, order.id)) {
             seen.health = missing();

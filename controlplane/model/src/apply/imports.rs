@@ -1,0 +1,161 @@
+//! Commands about imported snapshots.
+
+use super::Context;
+use super::volumes::SIZE_MAX;
+use crate::command::Receipt;
+use crate::ids::{Bytes, VolumeId};
+use crate::import::{Import, ImportRefusal, ImportRequest, ImportSnapshot};
+use crate::key::{Key, KeyRefusal};
+use crate::placement::{Demand, Placement};
+use crate::refusal::{Limited, Refusal};
+use crate::snapshot::Snapshot;
+use crate::space::Claim;
+use crate::state::{Change, State};
+use crate::volume::{Lifecycle, Volume, VolumeIdentity, VolumeState};
+use basalt_desired::VolumePolicy;
+use basalt_ids::KeyId;
+
+impl State {
+    pub(super) fn import_snapshot(
+        &mut self,
+        context: &mut Context<'_>,
+        command: &ImportSnapshot,
+    ) -> Result<Receipt, Refusal> {
+        let ImportSnapshot { name, uid, id, placement, request } = command.clone();
+        if let Some(present) = self.snapshot_named(&name) {
+            return same_import(present, command).map(|()| Receipt::Snapshot { id: present.id });
+        }
+        if self.is_taken(id) {
+            return Err(Refusal::VolumeIdTaken { id });
+        }
+        let base = self.check_import(&request)?;
+        let key = request.key.map(|_| base.and_then(|base| base.key).unwrap_or(KeyId(id.0)));
+        let demand = request.demand(base);
+        let base = base.filter(|base| base.is_held_in(&placement)).map(|base| base.id);
+        self.check_consent(&request.spec, &placement)?;
+        self.room_beside(base, &placement, demand)?;
+
+        self.end_import_reservation(context, base);
+        key.into_iter().for_each(|key| self.add_key(context, key, request.key));
+        let data = if base.is_some() { Bytes(0) } else { request.data.min(request.size) };
+        let (checksums, scrub_interval) = (demand.checksums, request.spec.scrub_interval);
+        let snapshot = Snapshot {
+            id,
+            name,
+            uid,
+            volume: request.volume,
+            source: id,
+            size: request.size,
+            footprint: Bytes(0),
+            identity: VolumeIdentity::of(id),
+            placement,
+            replication: None,
+            key,
+            import: Some(Import { base, block_size: Some(request.block_size), data, reserved: Some(demand) }),
+            policy: VolumePolicy { checksums, scrub_interval, ..VolumePolicy::default() },
+            integrity: None,
+            epoch: self.issue_epoch(),
+            generation: 1,
+            lifecycle: Lifecycle::Active,
+            state: VolumeState::Creating,
+            observed: None,
+            taken_at: None,
+            created_at: context.command.issued_at,
+            created: context.revision,
+            modified: context.revision,
+        };
+        self.index.add_snapshot(&snapshot);
+        context.changed(Change::Snapshot(id));
+        self.snapshots.insert(id, snapshot);
+        self.refresh_snapshot(context, id);
+        self.mark_desired_changed(context, id);
+        Ok(Receipt::Snapshot { id })
+    }
+
+    /// Checks a request, and returns its base. The volume's specification is checked too, so that a mistake
+    /// shows before the data is fetched.
+    pub(crate) fn check_import(&self, request: &ImportRequest) -> Result<Option<&Snapshot>, Refusal> {
+        self.check_volume(&request.spec)?;
+        let size = request.size.0;
+        let is_whole = (1..=SIZE_MAX.0).contains(&size) && size.is_multiple_of(Volume::SIZE_UNIT.0);
+        if !is_whole || !matches!(request.block_size, 512 | 4096) {
+            return Err(ImportRefusal::Geometry.into());
+        }
+        if request.key.is_some() != request.spec.encrypted {
+            return Err(KeyRefusal::AsItsSource(request.key.is_some()).into());
+        }
+        if self.snapshots.len() >= Self::MAX_SNAPSHOTS {
+            return Err(Refusal::LimitReached {
+                what: Limited::Snapshots,
+                limit: Self::MAX_SNAPSHOTS as u64,
+            });
+        }
+        let Some(name) = &request.base else {
+            let is_full = request.key.is_some() && self.keys.len() >= Key::COUNT_MAX;
+            return if is_full { Err(KeyRefusal::Limit.into()) } else { Ok(None) };
+        };
+        let base =
+            self.snapshot_named(name).ok_or_else(|| Refusal::NoSuchSnapshot { snapshot: name.clone() })?;
+        if !base.is_usable() {
+            return Err(Refusal::SnapshotNotReady { snapshot: name.clone() });
+        }
+        let fits = base.import.as_ref().is_some_and(|import| import.block_size == Some(request.block_size))
+            && base.size <= request.size
+            && self.wrapped_key(base.key).map(|wrapped| wrapped.check) == request.key;
+        if fits { Ok(Some(base)) } else { Err(ImportRefusal::Base(name.clone()).into()) }
+    }
+
+    /// Claim of a demand in a pool of the snapshot `source`. Reserved space needs no second admission: the
+    /// imported data may have made the pool nearly full.
+    pub(super) fn room_beside(
+        &self,
+        source: Option<VolumeId>,
+        placement: &Placement,
+        demand: Demand,
+    ) -> Result<Claim, Refusal> {
+        let source = source.and_then(|id| self.snapshots.get(&id));
+        let Some(source) = source.filter(|source| !source.reserved_for(demand).is_zero()) else {
+            return self.room_for(placement, demand, Claim::default());
+        };
+        if source.reserved_for(demand) < demand.size || (demand.checksums && !source.policy.checksums) {
+            return self.room_for(placement, demand, source.reserved());
+        }
+        self.usable(placement)?;
+        self.check_disks_match(placement)?;
+        Ok(self.claim_of(placement, demand))
+    }
+
+    /// Ends the reservation of a snapshot, if it is an import.
+    pub(super) fn end_import_reservation(&mut self, context: &mut Context<'_>, id: Option<VolumeId>) {
+        if let Some(id) = id.filter(|id| self.snapshots.get(id).is_some_and(|it| it.import.is_some())) {
+            self.touch_snapshot(context, id, |snapshot| {
+                snapshot.import.iter_mut().for_each(|import| import.reserved = None);
+            });
+        }
+    }
+
+    /// Refuses to delete the base of an unfinished import.
+    pub(super) fn check_not_a_base(&self, base: &Snapshot) -> Result<(), Refusal> {
+        let arriving = base.placements().filter_map(|at| self.index.arriving.get(at)).flatten();
+        let builds_on_it = |other: &&Snapshot| {
+            other.lifecycle == Lifecycle::Active
+                && other.unfinished_import().is_some_and(|import| import.base == Some(base.id))
+        };
+        match arriving.filter_map(|id| self.snapshots.get(id)).find(builds_on_it) {
+            Some(other) => Err(ImportRefusal::NeededBy(other.name.clone()).into()),
+            None => Ok(()),
+        }
+    }
+}
+
+/// Checks that a request repeats the one that made this snapshot.
+fn same_import(present: &Snapshot, command: &ImportSnapshot) -> Result<(), Refusal> {
+    if present.is_going() {
+        return Err(Refusal::SnapshotBeingDeleted { snapshot: present.name.clone() });
+    }
+    let is_ours = present.uid.is_some() && present.uid == command.uid;
+    match is_ours && present.import.is_some() && present.size == command.request.size {
+        true => Ok(()),
+        false => Err(Refusal::NameTaken { name: present.name.to_string() }),
+    }
+}
