@@ -26,6 +26,8 @@ pub const STORAGE_LABEL: &str = "basalt.storage/storage";
 pub const COMPONENT_LABEL: &str = "app.kubernetes.io/component";
 /// Secret with the certificate of `kubectl basalt`.
 pub const CLI_SECRET: &str = "basalt-cli";
+/// Secret with the certificate of the CSI controller, for the SnapshotMetadata service.
+pub const CSI_SECRET: &str = "basalt-csi";
 /// Port on a member's node for clients and daemons.
 pub const API_PORT: u16 = 7440;
 
@@ -130,6 +132,14 @@ pub struct StorageClusterSpec {
     #[serde(default, skip_serializing_if = "is_default")]
     pub capacity_tracking: bool,
 
+    /// True if the snapshotter serves VolumeGroupSnapshots. It then needs their CRDs.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub group_snapshots: bool,
+
+    /// Sidecar that gives changed blocks to backup programs. Absent: none runs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub snapshot_metadata: Option<SnapshotMetadata>,
+
     /// Controls of a rolling upgrade.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub upgrade: Option<UpgradePolicy>,
@@ -173,6 +183,18 @@ pub enum DrainPolicy {
     Evict,
     /// Basalt takes no notice of cordons and drains.
     Unguarded,
+}
+
+/// Settings of external-snapshot-metadata.
+#[derive(JsonSchema, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+#[serde(rename_all = "camelCase")]
+pub struct SnapshotMetadata {
+    /// Full image name.
+    #[schemars(length(min = 1))]
+    pub image: String,
+    /// Secret in the operator's namespace with the `tls.crt` and `tls.key` that backup programs see.
+    #[schemars(length(min = 1, max = 253))]
+    pub tls_secret: String,
 }
 
 /// Full image names of the CSI sidecars.
@@ -228,6 +250,11 @@ pub struct Daemon {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(extend("pattern" = "^(0|[1-9][0-9]{0,5}[MG]i)$"))]
     pub data_scrub_rate: Option<String>,
+    /// Path at which every storage node has mounted one shared file system. BackupTargets may name folders in
+    /// it. Absent: only S3 can be used.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("pattern" = "^(/[-_A-Za-z0-9][-._A-Za-z0-9]*)+$"))]
+    pub backup_folder: Option<String>,
 }
 
 /// Controls of a rolling upgrade.

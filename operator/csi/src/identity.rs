@@ -9,10 +9,18 @@ use crate::{DRIVER_NAME, v1};
 
 /// Returns the routes of the identity service, to which a role adds its own service.
 pub fn routes() -> Routes {
-    Routes::new(IdentityServer::new(Driver))
+    Routes::new(IdentityServer::new(Driver { has_metadata: false }))
 }
 
-struct Driver;
+/// Returns the routes of the identity service and of the SnapshotMetadata service.
+pub fn routes_with_metadata(control_dir: std::path::PathBuf) -> Routes {
+    Routes::new(IdentityServer::new(Driver { has_metadata: true }))
+        .add_service(crate::metadata::service(control_dir))
+}
+
+struct Driver {
+    has_metadata: bool,
+}
 
 #[tonic::async_trait]
 impl Identity for Driver {
@@ -32,12 +40,15 @@ impl Identity for Driver {
     ) -> Result<Response<v1::GetPluginCapabilitiesResponse>, Status> {
         let kinds = [
             Type::Service(Service { r#type: service::Type::ControllerService.into() }),
+            Type::Service(Service { r#type: service::Type::GroupControllerService.into() }),
             // No volume is bound to a node, but only this capability makes the provisioner name the first
             // pod's node.
             Type::Service(Service { r#type: service::Type::VolumeAccessibilityConstraints.into() }),
             Type::VolumeExpansion(VolumeExpansion { r#type: volume_expansion::Type::Online.into() }),
         ];
-        let capabilities = kinds.map(|kind| v1::PluginCapability { r#type: Some(kind) }).into();
+        let metadata = Type::Service(Service { r#type: service::Type::SnapshotMetadataService.into() });
+        let kinds = kinds.into_iter().chain(self.has_metadata.then_some(metadata));
+        let capabilities = kinds.map(|kind| v1::PluginCapability { r#type: Some(kind) }).collect();
         Ok(Response::new(v1::GetPluginCapabilitiesResponse { capabilities }))
     }
 

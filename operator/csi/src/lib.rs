@@ -1,7 +1,7 @@
 //! The CSI driver `basalt.storage`: identity, controller and node services on a unix socket.
 //!
 //! The crate owns the translation of CSI calls into `Volume` and `Snapshot` objects, and a node's devices and
-//! mounts. It never talks to the control plane, and keeps nothing in memory that must survive a restart.
+//! mounts. Only [`metadata`] talks to the control plane. Nothing in memory must survive a restart.
 //!
 //! Begin with `docs/internals/csi.md`, then [`server::serve`].
 
@@ -11,6 +11,7 @@ pub mod context;
 pub mod controller;
 pub mod errors;
 pub mod identity;
+pub mod metadata;
 pub mod meters;
 pub mod node;
 pub mod server;

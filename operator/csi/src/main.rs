@@ -97,9 +97,12 @@ async fn serve(role: Role, settings: &Settings, endpoint: &Path, serving: Gate) 
             let listener = server::bind(endpoint)?;
             serving.open();
             tokio::spawn(controller::label_old_objects(kube.clone()));
+            let groups = controller::group_service(kube.clone(), controller::Defaults { thin, replicas });
+            let routes =
+                settings.control_dir.clone().map_or_else(identity::routes, identity::routes_with_metadata);
             let service = controller::service(kube, controller::Defaults { thin, replicas });
             tokio::select! {
-                ended = server::serve(listener, identity::routes().add_service(service)) => Ok(ended?),
+                ended = server::serve(listener, routes.add_service(service).add_service(groups)) => Ok(ended?),
                 () = stop => Ok(()),
             }
         }

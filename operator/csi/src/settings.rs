@@ -33,6 +33,10 @@ pub struct Settings {
     /// Number of replicas for classes without the parameter replicas; 1 by default
     #[arg(long, env = "BASALT_DEFAULT_REPLICAS", value_name = "COUNT", help_heading = "Controller")]
     pub default_replicas: Option<u8>,
+    /// Folder with the files endpoints, ca.crt, tls.crt and tls.key; turns the SnapshotMetadata service on
+    #[arg(long, env = "BASALT_CONTROL_DIR", value_name = "DIR", help_heading = "Controller")]
+    #[serde(default, deserialize_with = "basalt_settings::path")]
+    pub control_dir: Option<PathBuf>,
     /// Name of this machine's Node object
     #[arg(long, env = "BASALT_NODE", value_name = "NAME", help_heading = "Node")]
     pub node: Option<String>,

@@ -3,6 +3,8 @@
 //! Each member and each daemon has a DaemonSet of its own, bound to one node. So its pod mounts only its own
 //! key, stays through a drain, and comes back without the operator in the version that it had.
 
+mod snapshot_metadata;
+
 use std::collections::BTreeMap;
 
 use basalt_crds::StorageClusterSpec;
@@ -267,6 +269,10 @@ fn daemon(spec: &StorageClusterSpec, storage: &Storage, members: &[MemberStatus]
     pod.host_path("disks", &format!("{RUN_DIR}/disks"), "None");
     let sockets = format!("{RUN_DIR}/vhost");
     pod.host_path("vhost", &sockets, "None");
+    if let Some(folder) = &spec.daemon.backup_folder {
+        // The node may mount the share after the daemon has started.
+        pod.host_path("backups", folder, "HostToContainer");
+    }
     let items = json!([{"key": ENDPOINTS, "path": ENDPOINTS}]);
     pod.volumes
         .push(json!({"name": "control", "configMap": {"name": RELEASE, "items": items, "optional": true}}));
@@ -286,6 +292,7 @@ fn daemon(spec: &StorageClusterSpec, storage: &Storage, members: &[MemberStatus]
     for (name, value) in [
         ("BASALT_CHECKSUM_MEMORY", &spec.daemon.checksum_memory),
         ("BASALT_DATA_SCRUB_RATE", &spec.daemon.data_scrub_rate),
+        ("BASALT_BACKUP_FOLDER", &spec.daemon.backup_folder),
     ] {
         if let (Some(value), Some(env)) = (value, pod.container["env"].as_array_mut()) {
             env.push(json!({"name": name, "value": value}));
@@ -357,12 +364,14 @@ fn sidecars(spec: &StorageClusterSpec, socket: &Value) -> Vec<Value> {
             "--kube-api-capacity-burst=100",
         ]);
     }
+    let gate = spec.group_snapshots.then_some("--feature-gates=CSIVolumeGroupSnapshot=true");
+    let snapshotter = Vec::from_iter(gate.into_iter().chain(["--extra-create-metadata"]));
     let sidecars: [(&str, &str, &[&str]); 4] = [
         ("provisioner", &spec.sidecars.provisioner, &provisioner),
         ("attacher", &spec.sidecars.attacher, &[]),
         // Volumes grow while in use, so the resizer need not watch all pods.
         ("resizer", &spec.sidecars.resizer, &["--handle-volume-inuse-error=false"]),
-        ("snapshotter", &spec.sidecars.snapshotter, &[]),
+        ("snapshotter", &spec.sidecars.snapshotter, &snapshotter),
     ];
     let sidecars =
         sidecars.into_iter().filter(|(_, image, _)| !image.is_empty()).map(|(name, image, own)| {
@@ -393,7 +402,7 @@ fn csi_controller(spec: &StorageClusterSpec) -> Workload {
     args.extend(
         defaults.replicas.filter(|count| *count > 1).map(|count| format!("--default-replicas={count}")),
     );
-    let pod = Template {
+    let mut pod = Template {
         component: Component::CsiController,
         args,
         spec: json!({
@@ -405,8 +414,9 @@ fn csi_controller(spec: &StorageClusterSpec) -> Workload {
         requests: Requests::SMALL,
         sidecars: sidecars(spec, &socket),
         volumes: vec![json!({"name": "socket", "emptyDir": {}})],
-        mounts: vec![socket],
+        mounts: vec![socket.clone()],
     };
+    snapshot_metadata::add(&mut pod, spec, &socket);
     pod.finish(spec, None)
 }
 

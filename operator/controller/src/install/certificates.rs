@@ -3,7 +3,7 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
-use basalt_crds::storage_cluster::{CLI_SECRET, NAME};
+use basalt_crds::storage_cluster::{CLI_SECRET, CSI_SECRET, NAME};
 use basalt_identity::{Identity, IdentityError, PemPair, Role, Signer, SubjectName};
 use basalt_install::{Holder, digest, metadata};
 use k8s_openapi::ByteString;
@@ -45,6 +45,10 @@ impl Subject {
 
     pub(super) fn cli() -> Self {
         Self::client(CLI_SECRET, Role::Cli, "cli")
+    }
+
+    pub(super) fn csi() -> Self {
+        Self::client(CSI_SECRET, Role::Csi, "controller")
     }
 
     pub(super) fn of(holder: &Holder) -> Self {

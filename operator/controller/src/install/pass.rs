@@ -180,7 +180,8 @@ impl Installer {
         observed: &Observed,
         certificates: &Certificates,
     ) -> Result<(), InstallError> {
-        for subject in plan.holders.iter().map(Subject::of).chain([Subject::cli()]) {
+        let csi = observed.cluster.spec.snapshot_metadata.is_some().then(Subject::csi);
+        for subject in plan.holders.iter().map(Subject::of).chain([Subject::cli()]).chain(csi) {
             certificates.ensure(&self.objects, &subject).await?;
         }
         let Some(settings) = plan.member_settings else { return Ok(()) };

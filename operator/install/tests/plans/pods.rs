@@ -191,3 +191,29 @@ fn settings_of_checksums_reach_daemons_as_variables_that_older_images_ignore() {
     world.settles(Ready, "");
     assert_eq!(world.template("basaltd-a")["containers"][0], wanted);
 }
+
+#[test]
+fn the_csi_controller_gets_a_certificate_only_for_snapshot_metadata() {
+    let mut world = World::installed();
+    assert!(!world.template("basalt-csi-controller")["volumes"].to_string().contains("secret"));
+    world.observed.cluster.spec.snapshot_metadata =
+        Some(parse(json!({"image": "cbt:1", "tlsSecret": "own"})));
+    world.settles(Ready, "");
+    let pod = world.template("basalt-csi-controller");
+    assert_eq!(pod["volumes"][1]["projected"]["sources"][0]["secret"]["name"], "basalt-csi");
+    assert_eq!(pod["containers"].as_array().unwrap().last().unwrap()["image"], "cbt:1");
+}
+
+#[test]
+fn daemons_get_the_backup_folder_with_later_mounts_of_their_nodes() {
+    let mut world = World::installed();
+    world.spec().daemon.backup_folder = Some("/mnt/b".to_owned());
+    world.settles(Ready, "");
+    let daemon = world.template("basaltd-a")["containers"][0].clone();
+    let has = |list: &str, entry| daemon[list].as_array().unwrap().contains(&entry);
+    assert!(has("env", json!({"name": "BASALT_BACKUP_FOLDER", "value": "/mnt/b"})));
+    assert!(has(
+        "volumeMounts",
+        json!({"name": "backups", "mountPath": "/mnt/b", "mountPropagation": "HostToContainer"})
+    ));
+}
