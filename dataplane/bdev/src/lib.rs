@@ -44,7 +44,7 @@ pub use faults::{DeviceFaults, FaultCounts};
 pub use histogram::{HistogramSnapshot, LatencyHistogram};
 pub use io_stats::{IoSnapshot, IoStats, MeteredKind};
 pub use layer::{AnyLayer, Filter, Layer, LayeredDevice, LowerLayers, PassThrough};
-pub use limits::{Cost, LimitCounts, LimitedDevice, Limiter, Rates, Throttle, WindowedThrottle};
+pub use limits::{Cost, LimitCounts, LimitedDevice, Limiter, Rates, Throttle, WindowedThrottle, WriteHolds};
 pub use metered::{MeterFilter, MeteredDevice};
 pub use request::{Completion, Operation, Rejected, Request};
 pub use units::{BlockCount, BlockSize, Lba};

@@ -2,6 +2,7 @@
 //! target of its own, and a violation is a panic.
 
 mod fences;
+mod holds;
 mod rates;
 mod retries;
 mod rig;
@@ -41,6 +42,9 @@ pub fn run(seed: Seed) -> Tally {
     }
     let mut rig = Rig::new(&mut random);
     retries::keeps_newer_data(&mut rig);
+    rig.finish(&mut tally);
+    let mut rig = Rig::new(&mut random);
+    holds::give_snapshots_one_moment(&mut rig);
     rig.finish(&mut tally);
     tally
 }

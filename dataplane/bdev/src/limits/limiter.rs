@@ -15,7 +15,7 @@ use super::order::WriteOrder;
 const CAPACITY_MIN: Duration = Duration::from_millis(50);
 /// Batches in one second of a rate. It bounds the wake-ups, and the writes to a bucket.
 const BATCHES_PER_SECOND: u64 = 4000;
-/// Largest draw from buckets that stay half full, in requests and in time.
+/// Largest draw from buckets that keep half of [`CAPACITY_MIN`], in requests and in time.
 const AHEAD_REQUESTS: u64 = 16;
 const AHEAD: Duration = Duration::from_millis(16);
 /// Spare credit of all lanes together, in microseconds of the rate: 1 % of 10 s.
@@ -52,6 +52,8 @@ pub struct LimitCounts {
 pub struct Limiter {
     version: Version,
     pub(super) order: WriteOrder,
+    /// Time before which no write is admitted.
+    held_until_ns: AtomicU64,
     burst_seconds: AtomicU32,
     /// Buckets for requests and for bytes, each in the order of [`Rates`].
     buckets: [[Bucket; 3]; 2],
@@ -119,6 +121,22 @@ impl Limiter {
         }
     }
 
+    /// Admits no write before `until`. The new version voids the credit that throttles have.
+    pub(super) fn hold_writes(&self, until: Instant) {
+        self.held_until_ns.store(until.as_nanos(), Relaxed);
+        if !planted!("limit-hold-leaves-credit") {
+            self.version.0.fetch_add(1, Release);
+        }
+    }
+
+    pub(super) fn resume_writes(&self) {
+        self.held_until_ns.store(0, Relaxed);
+    }
+
+    pub(super) fn holds_writes(&self, now: Instant) -> bool {
+        now.as_nanos() < self.held_until_ns.load(Relaxed)
+    }
+
     #[inline]
     pub(super) fn version(&self) -> u64 {
         self.version.0.load(Acquire)
@@ -135,11 +153,11 @@ impl Limiter {
         let Some(lowest) = limited.clone().map(|(_, rate)| rate).min() else { return (u64::MAX, now) };
         let (capacity, mut tokens) = (self.capacity(), lacking.max(lowest / BATCHES_PER_SECOND));
         let turn = limited.clone().map(|(bucket, _)| bucket.turn(now)).fold(0, Ord::max);
-        let half_full = (now + (capacity / 2).saturating_sub(AHEAD)).as_nanos();
+        let ample = (now + capacity.saturating_sub(CAPACITY_MIN / 2 + AHEAD)).as_nanos();
         let wanted = if turn > request {
             tokens = tokens.max(backlog().min(turn));
             turn
-        } else if limited.clone().all(|(bucket, _)| bucket.full_at_ns.load(Relaxed) <= half_full) {
+        } else if limited.clone().all(|(bucket, _)| bucket.full_at_ns.load(Relaxed) <= ample) {
             (AHEAD_REQUESTS * request).min(tokens_in(AHEAD.subsec_micros().into(), lowest))
         } else {
             0

@@ -4,6 +4,7 @@
 //! has a [`Throttle`], which draws tokens in small batches and holds the requests that wait. Targets
 //! throttle, and not devices, because a request that reaches a device already has its buffer.
 
+mod holds;
 mod limiter;
 mod order;
 #[cfg(test)]
@@ -16,6 +17,7 @@ use std::sync::atomic::AtomicBool;
 use basalt_ids::Epoch;
 use basalt_reactor::Handle;
 
+pub use self::holds::WriteHolds;
 pub use self::limiter::{LimitCounts, Limiter, Rates};
 pub use self::throttle::{Cost, Throttle, WindowedThrottle};
 use crate::device::{BlockDevice, Channel, DeviceInfo, EpochError, OpenError};

@@ -6,7 +6,7 @@ use std::time::Duration;
 use basalt_reactor::sim::{World, WorldOptions};
 use basalt_reactor::{Reactor, ReactorOptions};
 
-use super::{Cost, Limiter, Rates, Throttle, WindowedThrottle};
+use super::{Cost, Limiter, Rates, Throttle, WindowedThrottle, WriteHolds};
 
 struct Rig {
     world: World,
@@ -184,4 +184,26 @@ fn a_window_caps_a_burst_in_flight_in_the_limited_direction_only() {
     assert_eq!([throttle.release(), throttle.release()], [Some(8), None]);
     rig.set(Rates::default());
     assert_eq!(std::iter::from_fn(|| throttle.release()).count(), 119);
+}
+
+#[test]
+fn a_hold_stops_writes_whatever_their_credit_until_it_ends_or_expires() {
+    for (rates, expires) in [(Rates::default(), false), (iops([100_000, 0, 0]), true)] {
+        let (mut rig, mut holds) = (Rig::new(rates), WriteHolds::default());
+        let (mut throttle, now) = (rig.throttle(), rig.reactor.handle().now());
+        assert!(throttle.admit(Cost::write(512)));
+        let begun = [("a", 1), ("a", 2), ("b", 3)]
+            .map(|(token, nonce)| holds.begin(now, token, nonce, vec![Arc::clone(&rig.limiter)]));
+        assert_eq!(begun, [Some(1), Some(1), None]);
+        assert!(throttle.admit(Cost::read(512)));
+        throttle.charge(Cost::write(512));
+        assert!(!throttle.admit(Cost::write(0)) && !rig.throttle().admit(Cost::write(512)));
+        throttle.wait(7, Cost::write(0));
+        rig.pass(WriteHolds::DURATION_MAX - Duration::from_secs(1));
+        assert_eq!(throttle.release(), None);
+        rig.pass(Duration::from_secs(expires.into()));
+        assert_eq!(holds.end(rig.reactor.handle().now(), "a"), (!expires).then_some(1));
+        rig.pass(Duration::from_millis(3));
+        assert_eq!(throttle.release(), Some(7));
+    }
 }

@@ -18,6 +18,8 @@ const WINDOWS_PER_SECOND: u64 = 20;
 const WINDOW_BYTES_MIN: u64 = 1 << 20;
 /// Time between checks of a write that an older one holds back, possibly on another reactor.
 const HOLD_INTERVAL: Duration = Duration::from_micros(250);
+/// Time between checks whether a write hold has ended.
+const RESUME_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Cost of a request against the limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -94,6 +96,8 @@ pub struct Throttle {
 struct Lane {
     /// Tokens that were drawn and not spent, by unit.
     credit: [u64; 2],
+    /// True if neither a limit nor a write hold applies, so that requests skip the credit.
+    is_free: bool,
     /// Share of the limiter's spare credit, by unit.
     spare_us: [u64; 2],
     /// Time before which the credit must not be spent.
@@ -191,6 +195,10 @@ impl Throttle {
     pub fn charge(&mut self, cost: Cost) {
         self.draw(cost);
         self.spend(cost);
+        if self.limiter.holds_writes(self.handle.now()) {
+            // The rest of the draw would admit further writes.
+            self.lanes[cost.lane()].credit = [0; 2];
+        }
     }
 
     /// True while an older write holds back the first of a lane. The volume's oldest write is never held.
@@ -210,9 +218,13 @@ impl Throttle {
 
     #[inline]
     fn pay(&mut self, cost: Cost) -> bool {
-        let (lane, [requests, bytes]) = (&self.lanes[cost.lane()], cost.tokens());
+        let (lane, is_current) = (&self.lanes[cost.lane()], self.limiter.version() == self.version);
+        if is_current && lane.is_free {
+            return true;
+        }
+        let [requests, bytes] = cost.tokens();
         let is_covered = lane.due.is_none() && lane.credit[0] >= requests && lane.credit[1] >= bytes;
-        let may_run = (is_covered && self.limiter.version() == self.version) || self.refill(cost);
+        let may_run = (is_covered && is_current) || self.refill(cost);
         if may_run {
             self.spend(cost);
         }
@@ -231,7 +243,9 @@ impl Throttle {
     fn refill(&mut self, cost: Cost) -> bool {
         let (version, now) = (self.limiter.version(), self.handle.now());
         if std::mem::replace(&mut self.version, version) != version {
-            self.lanes.iter_mut().for_each(|lane| (lane.credit, lane.due) = ([0; 2], None));
+            self.lanes
+                .iter_mut()
+                .for_each(|lane| (lane.credit, lane.due, lane.is_free) = ([0; 2], None, false));
             if self.has_waiting() {
                 mark!("limit-changed-while-waiting");
                 // The other lane may have been polled already in this turn.
@@ -240,10 +254,18 @@ impl Throttle {
         }
         let due = &mut self.lanes[cost.lane()].due;
         *due = due.filter(|due| *due > now);
-        if due.is_none() {
-            self.draw(cost);
+        if due.is_some() {
+            return false;
         }
-        self.lanes[cost.lane()].due.is_none()
+        if cost.is_write && self.limiter.holds_writes(now) {
+            *due = Some(now + RESUME_INTERVAL);
+            self.handle.wake_at(now + RESUME_INTERVAL);
+            return false;
+        }
+        self.draw(cost);
+        let lane = &mut self.lanes[cost.lane()];
+        lane.is_free = lane.credit == [u64::MAX; 2];
+        lane.due.is_none()
     }
 
     /// Draws the tokens that the credit lacks for a request.

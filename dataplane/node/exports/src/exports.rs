@@ -9,7 +9,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use basalt_bdev::{BlockDevice, LimitCounts, LimitedDevice};
+use basalt_bdev::{BlockDevice, LimitCounts, LimitedDevice, WriteHolds};
 use basalt_clock::{Instant, planted};
 use basalt_desired::{DesiredNode, NodeReport, Problem, Reason, VolumeReport};
 use basalt_device_nvmf::LinkSecret;
@@ -37,6 +37,7 @@ pub struct Exports {
     rdma: Option<Rc<RdmaExporter>>,
     reservations: Arc<Reservations>,
     limiters: Rc<Limiters>,
+    holds: RefCell<WriteHolds>,
     refusals: RefCell<Refusals>,
     clones: RefCell<CloneWarnings>,
 }
@@ -71,8 +72,8 @@ impl Exports {
         for exporter in &exporters {
             exporter.keep_reservations(Arc::clone(&reservations) as _);
         }
-        let (refusals, clones) = Default::default();
-        Self { handle: handle.clone(), exporters, rdma, reservations, limiters, refusals, clones }
+        let (holds, refusals, clones) = Default::default();
+        Self { handle: handle.clone(), exporters, rdma, reservations, limiters, holds, refusals, clones }
     }
 
     /// Store of the hosts' reservations.
@@ -84,6 +85,7 @@ impl Exports {
     /// Reconciles I/O limits, listeners and sockets, without waiting. Returns the latest time for the
     /// next call.
     pub fn reconcile(&self, desired: &DesiredNode) -> Instant {
+        self.holds.borrow_mut().expire(self.handle.now());
         self.limiters.reconcile(self.handle.now(), desired);
         self.exporters.iter().map(|exporter| exporter.reconcile(desired)).min().unwrap_or(Instant::FAR_FUTURE)
     }
@@ -221,6 +223,17 @@ impl Exports {
     #[must_use]
     pub fn limit_counts(&self) -> BTreeMap<VolumeId, LimitCounts> {
         self.limiters.counts()
+    }
+
+    /// Begins a write hold, as [`WriteHolds::begin`]. It also covers exports that are made meanwhile.
+    pub fn hold_writes(&self, token: &str, volumes: &[VolumeId]) -> Option<u64> {
+        let limiters = volumes.iter().map(|volume| self.limiters.get(*volume, Site::Target)).collect();
+        self.holds.borrow_mut().begin(self.handle.precise_now(), token, self.handle.random_u64(), limiters)
+    }
+
+    /// Ends a write hold, as [`WriteHolds::end`].
+    pub fn resume_writes(&self, token: &str) -> Option<u64> {
+        self.holds.borrow_mut().end(self.handle.precise_now(), token)
     }
 
     /// Adds refused hosts, and warnings about cloned hosts, to the reports of all desired volumes.

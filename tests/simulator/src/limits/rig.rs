@@ -39,11 +39,12 @@ pub(super) struct Rig {
     pub(super) target: Arc<Target>,
     /// Commands of loads that each reactor has completed.
     pub(super) completed: Rc<[Cell<u64>; 2]>,
-    limiter: Arc<Limiter>,
+    /// Limiters of [`LIMITED`] and of [`NEIGHBOUR`].
+    pub(super) limiters: [Arc<Limiter>; 2],
     reactors: [(Handle, TcpTarget); 2],
     /// Listener of each reactor: a simulation cannot share one.
     addresses: [SocketAddr; 2],
-    hosts: Handle,
+    pub(super) hosts: Handle,
     /// Machines of the target and of the hosts.
     machines: [MachineId; 2],
     began: Instant,
@@ -79,10 +80,9 @@ impl Rig {
         };
         let disk: Arc<dyn BlockDevice> =
             Arc::new(UringDevice::open(&reactors[0].0, DISK.as_ref(), &options).expect("the disk is free"));
-        let limiter = Arc::new(Limiter::default());
-        let limited: Arc<dyn BlockDevice> =
-            Arc::new(LimitedDevice::new(Arc::clone(&disk), Arc::clone(&limiter)));
-        for (number, volume, device) in [(1, LIMITED, limited), (2, NEIGHBOUR, disk)] {
+        let limiters: [Arc<Limiter>; 2] = Default::default();
+        for (number, volume, limiter) in [(1, LIMITED, &limiters[0]), (2, NEIGHBOUR, &limiters[1])] {
+            let device = Arc::new(LimitedDevice::new(Arc::clone(&disk), Arc::clone(limiter)));
             let config = SubsystemConfig {
                 nqn: name(volume),
                 serial: volume.into(),
@@ -98,7 +98,7 @@ impl Rig {
             random: random.fork(),
             target,
             completed: Rc::default(),
-            limiter,
+            limiters,
             reactors,
             addresses,
             hosts,
@@ -110,7 +110,12 @@ impl Rig {
 
     pub(super) fn set_limits(&self, rates: Rates) {
         event!("{rates:?}");
-        self.limiter.set(self.reactors[0].0.precise_now(), rates);
+        self.limiters[0].set(self.now(), rates);
+    }
+
+    /// Time on the target's clock.
+    pub(super) fn now(&self) -> Instant {
+        self.reactors[0].0.precise_now()
     }
 
     pub(super) fn connect(&mut self, volume: &str, number: u8) -> Host {
@@ -226,6 +231,6 @@ fn blocks(offset: u32, bytes: u32) -> ReadWrite {
     ReadWrite::new((offset / 512).into(), bytes / 512)
 }
 
-async fn status_of(queue: AsyncIoQueue, command: Command) -> Option<Status> {
+pub(super) async fn status_of(queue: AsyncIoQueue, command: Command) -> Option<Status> {
     Some(queue.run(command, None).await.ok()?.result.ok()?.status().bare())
 }

@@ -50,3 +50,24 @@ fn a_socket_is_limited_by_its_target_and_has_the_limits_itself() {
         assert_eq!(guest.device.limiter().unwrap().counts().rates.iops, [100, 0, 0]);
     }
 }
+
+#[test]
+fn only_the_target_holds_writes_and_only_at_its_epoch() {
+    let cluster = &mut Cluster::new().serve(3);
+    cluster.write(0, 1).unwrap();
+    let volumes = [(volume_id(1), cluster.agent(0).desired().unwrap().volumes[0].epoch)];
+    assert_eq!(cluster.agent(1).hold_writes("a", &volumes), None);
+    let nonce = cluster.agent(0).hold_writes("a", &volumes).unwrap();
+    assert_eq!(cluster.agent(0).resume_writes("a"), Some(nonce));
+
+    let began = cluster.world.now();
+    cluster.agent(0).hold_writes("b", &volumes).unwrap();
+    cluster.pass(9);
+    cluster.write(0, 2).unwrap();
+    assert!(cluster.world.now().since(began).as_millis() > 9900);
+    assert_eq!(cluster.agent(0).resume_writes("b"), None);
+
+    cluster.kill(0);
+    cluster.move_to(1);
+    assert_eq!(cluster.agent(1).hold_writes("c", &volumes), None);
+}
