@@ -16,8 +16,7 @@ use super::{Service, add_nodes, kubectl, objects};
 
 /// Specs that never run: words of their names, their number, and the reason. `docs/internals/csi.md` has the
 /// same table.
-const LEFT_OUT: [(&str, usize, &str); 3] = [
-    ("GroupController", 6, "the driver offers no group snapshots"),
+const LEFT_OUT: [(&str, usize, &str); 2] = [
     ("node max attach limit", 1, "the node reports its limit, and the scheduler enforces it"),
     (
         "pagination should detect volumes",

@@ -1,0 +1,76 @@
+//! Effects of an attempt on the apiserver and the control plane.
+
+use std::time::Duration;
+
+use basalt_calls::{Answer, Call, HoldCall, HoldState};
+use basalt_crds::{GroupSnapshot, GroupSnapshotStatus};
+use basalt_model::{Mutation, NodeName, SnapshotName, VolumeId, VolumeState};
+use kube::ResourceExt as _;
+use kube::api::{Patch, PatchParams};
+use serde_json::json;
+
+use super::attempt::{Ports, Target};
+use super::{GroupError, Groups};
+
+/// Interval of the checks whether a snapshot is taken. Hosts wait meanwhile.
+const TAKEN_POLL: Duration = Duration::from_millis(25);
+
+impl Ports for Groups<'_> {
+    async fn save(&self, group: &mut GroupSnapshot, status: GroupSnapshotStatus) -> Result<(), GroupError> {
+        let metadata = json!({"uid": group.uid(), "resourceVersion": group.resource_version()});
+        let patch = Patch::Merge(json!({"metadata": metadata, "status": status}));
+        let (api, name, params) = (self.api(), group.name_any(), PatchParams::default());
+        *group = self.leadership.within(api.patch_status(&name, &params, &patch)).await??;
+        for ready in &status.conditions {
+            tracing::info!(group = name, reason = ready.reason, "{}", ready.message);
+        }
+        Ok(())
+    }
+
+    async fn target(&self, name: &str) -> Result<Target, GroupError> {
+        let volume = self.control.get_volume(&name.parse()?).await?.filter(|volume| volume.state.is_served());
+        let volume = volume.ok_or_else(|| GroupError::NotServed(name.to_owned()))?;
+        Ok(Target { id: volume.id, epoch: volume.epoch, node: volume.placement.node })
+    }
+
+    async fn hold(&self, node: &NodeName, call: HoldCall) -> Result<HoldState, GroupError> {
+        match self.control.call_node(node, &Call::Hold(call)).await? {
+            Answer::Hold(state) => Ok(state),
+            _ => Ok(HoldState::Broken),
+        }
+    }
+
+    async fn snapshot(&self, name: &str, token: &str, volume: &str) -> Result<VolumeId, GroupError> {
+        let (name, uid) = (name.parse::<SnapshotName>()?, Some(token.parse()?));
+        let create =
+            Mutation::CreateSnapshot { name: name.clone(), uid, volume: volume.parse()?, adopt: None };
+        self.leadership.within(self.control.change_once(&create)).await??;
+        // The attempt's timeout bounds this loop.
+        loop {
+            let snapshot = self.control.get_snapshot(&name).await?.ok_or(GroupError::Interrupted)?;
+            if let VolumeState::Faulted { message, .. } = snapshot.state {
+                return Err(GroupError::Faulted { volume: volume.to_owned(), message });
+            }
+            if snapshot.is_usable() {
+                return Ok(snapshot.id);
+            }
+            tokio::time::sleep(TAKEN_POLL).await;
+        }
+    }
+
+    async fn discard(&self, group: &GroupSnapshot, last: u32) -> Result<(), GroupError> {
+        if last == 0 {
+            return Ok(());
+        }
+        let tokens: Vec<_> = (1..=last).map(|attempt| group.token(attempt)).collect();
+        for snapshot in self.control.snapshots().all().await?.items {
+            if snapshot.uid.as_ref().is_some_and(|uid| tokens.iter().any(|token| token == uid.as_str()))
+                && !snapshot.is_going()
+            {
+                let delete = Mutation::DeleteSnapshot { name: snapshot.name, uid: snapshot.uid };
+                self.leadership.within(self.control.change_once(&delete)).await??;
+            }
+        }
+        Ok(())
+    }
+}

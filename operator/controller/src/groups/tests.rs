@@ -1,0 +1,141 @@
+//! Attempts with faults before and after every effect, while a host writes two volumes in turn.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+
+use basalt_calls::{HoldCall, HoldState};
+use basalt_crds::group_snapshot::GroupPhase;
+use basalt_crds::{GroupSnapshot, GroupSnapshotSpec, GroupSnapshotStatus};
+use basalt_model::{Epoch, NodeName, VolumeId};
+
+use super::GroupError;
+use super::attempt::{Ports, Target, take};
+
+#[derive(Debug, Clone, Copy)]
+enum Fault {
+    Crash,
+    LostMessage,
+    Expiry,
+    /// The daemons restart, and a delayed call begins their holds again.
+    Restart,
+    Failover,
+}
+
+/// Cluster in which each volume has a node of its own name.
+#[derive(Default)]
+struct World {
+    faults: BTreeMap<u64, Fault>,
+    step: u64,
+    has_crashed: bool,
+    status: GroupSnapshotStatus,
+    epoch: u64,
+    /// Nonce and epoch, by node.
+    holds: BTreeMap<String, (u64, u64)>,
+    writes: usize,
+    /// Token and number of writes so far, by name.
+    snapshots: BTreeMap<String, (String, usize)>,
+}
+
+impl World {
+    fn advance(&mut self) -> Result<(), GroupError> {
+        self.step += 1;
+        match self.faults.get(&self.step) {
+            Some(Fault::Crash) => self.has_crashed = true,
+            Some(Fault::LostMessage) => return Err(GroupError::Interrupted),
+            Some(Fault::Expiry) => self.holds.clear(),
+            Some(Fault::Restart) => {
+                self.writes += 2;
+                self.holds.values_mut().for_each(|hold| hold.0 = self.step);
+            }
+            Some(Fault::Failover) => self.epoch += 1,
+            None => (),
+        }
+        let hold = self.holds.get(["a", "b"][self.writes % 2]);
+        self.writes += usize::from(hold.is_none_or(|hold| hold.1 != self.epoch));
+        if self.has_crashed { Err(GroupError::Interrupted) } else { Ok(()) }
+    }
+
+    fn effect<T>(&mut self, change: impl FnOnce(&mut Self) -> T) -> Result<T, GroupError> {
+        self.advance()?;
+        let answer = change(self);
+        self.advance().map(|()| answer)
+    }
+}
+
+impl Ports for RefCell<World> {
+    async fn save(&self, group: &mut GroupSnapshot, status: GroupSnapshotStatus) -> Result<(), GroupError> {
+        self.borrow_mut().effect(|world| world.status = status.clone())?;
+        group.status = Some(status);
+        Ok(())
+    }
+
+    async fn target(&self, volume: &str) -> Result<Target, GroupError> {
+        let (id, node) = (VolumeId(uuid::Uuid::nil()), volume.parse()?);
+        self.borrow_mut().effect(|world| Target {
+            id,
+            node,
+            epoch: Epoch { incarnation: 1, counter: world.epoch },
+        })
+    }
+
+    async fn hold(&self, node: &NodeName, call: HoldCall) -> Result<HoldState, GroupError> {
+        self.borrow_mut().effect(|world| match call {
+            HoldCall::Begin { volumes, .. } => {
+                world.holds.insert(node.to_string(), (world.step, volumes[0].1.counter));
+                HoldState::Intact(world.step)
+            }
+            HoldCall::End { .. } => {
+                world.holds.remove(node.as_str()).map_or(HoldState::Broken, |hold| HoldState::Intact(hold.0))
+            }
+        })
+    }
+
+    async fn snapshot(&self, name: &str, token: &str, _: &str) -> Result<VolumeId, GroupError> {
+        self.borrow_mut().effect(|world| {
+            assert_eq!(world.snapshots.insert(name.to_owned(), (token.to_owned(), world.writes)), None);
+            VolumeId(uuid::Uuid::nil())
+        })
+    }
+
+    async fn discard(&self, group: &GroupSnapshot, last: u32) -> Result<(), GroupError> {
+        self.borrow_mut().effect(|world| {
+            world.snapshots.retain(|_, (token, _)| (1..=last).all(|attempt| *token != group.token(attempt)))
+        })
+    }
+}
+
+/// Makes attempts until the group is taken or has failed.
+async fn settle(faults: BTreeMap<u64, Fault>) -> World {
+    let mut world = RefCell::new(World { faults, ..World::default() });
+    let volumes = ["a", "b"].map(str::to_owned);
+    let mut group = GroupSnapshot::new("g", GroupSnapshotSpec { volumes: volumes.to_vec(), selector: None });
+    while matches!(world.get_mut().status.phase, None | Some(GroupPhase::Pending)) {
+        group.status = Some(world.get_mut().status.clone());
+        if take(&world, &mut group, &volumes.clone().into()).await.is_err() {
+            world.get_mut().has_crashed = false;
+        }
+    }
+    world.into_inner()
+}
+
+#[tokio::test]
+async fn after_any_fault_the_members_show_one_moment_and_nothing_else_is_left() {
+    let clean = settle(BTreeMap::new()).await;
+    assert!(clean.status.attempts == 1 && clean.holds.is_empty());
+    for fault in [Fault::Crash, Fault::LostMessage, Fault::Expiry, Fault::Restart, Fault::Failover] {
+        for step in 1..=clean.step {
+            for crash in step + 1..=2 * clean.step {
+                let world = settle([(step, fault), (crash, Fault::Crash)].into()).await;
+                let [a, b] = [0, 1].map(|index| world.snapshots[&world.status.members[index].snapshot].1);
+                assert_eq!((a, world.snapshots.len()), (b, 2), "{fault:?} at {step}, crash at {crash}");
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_group_whose_holds_never_last_fails_and_leaves_nothing() {
+    let world = settle((1..1000).map(|step| (step, Fault::Expiry)).collect()).await;
+    assert_eq!((world.status.phase, world.status.attempts), (Some(GroupPhase::Failed), 5));
+    assert!(world.snapshots.is_empty() && world.status.members.is_empty());
+}

@@ -1,0 +1,148 @@
+//! The group controller service: CSI's volume group snapshots as `GroupSnapshot` objects.
+//!
+//! The error codes are those of "Group Controller Service RPCs" in CSI's spec.md.
+
+use std::collections::BTreeSet;
+
+use basalt_crds::group_snapshot::{GroupMember, GroupPhase, VOLUMES_MAX};
+use basalt_crds::{Condition, GroupSnapshot, GroupSnapshotSpec};
+use kube::ResourceExt;
+use tonic::{Code, Request, Response, Status};
+
+use super::objects::{Object, metadata, object_name, title};
+use super::parameters::SIDECAR_PREFIX;
+use super::{Answer, Call, Defaults, Service, snapshots};
+use crate::errors::required;
+use crate::v1;
+use crate::v1::group_controller_server::{GroupController, GroupControllerServer};
+use crate::v1::group_controller_service_capability::{Rpc, Type, rpc};
+
+/// Returns the group controller service.
+pub fn group_service(kube: kube::Client, defaults: Defaults) -> GroupControllerServer<impl GroupController> {
+    GroupControllerServer::new(Service { kube, defaults })
+}
+
+#[tonic::async_trait]
+impl GroupController for Service {
+    async fn group_controller_get_capabilities(
+        &self,
+        _: Request<v1::GroupControllerGetCapabilitiesRequest>,
+    ) -> Answer<v1::GroupControllerGetCapabilitiesResponse> {
+        let offered = Rpc { r#type: rpc::Type::CreateDeleteGetVolumeGroupSnapshot.into() };
+        let capabilities = vec![v1::GroupControllerServiceCapability { r#type: Some(Type::Rpc(offered)) }];
+        Ok(Response::new(v1::GroupControllerGetCapabilitiesResponse { capabilities }))
+    }
+
+    async fn create_volume_group_snapshot(
+        &self,
+        request: Request<v1::CreateVolumeGroupSnapshotRequest>,
+    ) -> Answer<v1::CreateVolumeGroupSnapshotResponse> {
+        self.answer(request, create).await
+    }
+
+    async fn delete_volume_group_snapshot(
+        &self,
+        request: Request<v1::DeleteVolumeGroupSnapshotRequest>,
+    ) -> Answer<v1::DeleteVolumeGroupSnapshotResponse> {
+        self.answer(request, delete).await
+    }
+
+    async fn get_volume_group_snapshot(
+        &self,
+        request: Request<v1::GetVolumeGroupSnapshotRequest>,
+    ) -> Answer<v1::GetVolumeGroupSnapshotResponse> {
+        self.answer(request, get).await
+    }
+}
+
+impl Object for GroupSnapshot {
+    fn conditions(&self) -> &[Condition] {
+        self.status.as_ref().map_or(&[], |status| &status.conditions)
+    }
+}
+
+async fn create(
+    call: Call,
+    request: v1::CreateVolumeGroupSnapshotRequest,
+) -> Result<v1::CreateVolumeGroupSnapshotResponse, Status> {
+    let name = object_name(required("name", &request.name)?);
+    let volumes = Vec::from_iter(BTreeSet::from_iter(request.source_volume_ids));
+    required("source_volume_ids", volumes.first().map_or("", String::as_str))?;
+    if volumes.len() > VOLUMES_MAX {
+        let message = format!("a group has at most {VOLUMES_MAX} volumes: select fewer claims");
+        return Err(Status::failed_precondition(message));
+    }
+    if let Some(parameter) = request.parameters.keys().find(|name| !name.starts_with(SIDECAR_PREFIX)) {
+        let message = format!("a VolumeGroupSnapshotClass takes no parameters: remove {parameter}");
+        return Err(Status::invalid_argument(message));
+    }
+    let spec = GroupSnapshotSpec { volumes, selector: None };
+    let group = match call.groups.earlier(&name).await? {
+        Some(group) if group.is_made_by_driver() && group.spec == spec => group,
+        Some(group) => return Err(Status::already_exists(format!("another request made {}", title(&group)))),
+        None => {
+            for volume in &spec.volumes {
+                call.volumes.require(volume).await?;
+            }
+            call.groups.create(&GroupSnapshot { metadata: metadata(&name, &[]), spec, status: None }).await?
+        }
+    };
+    let group = call.groups.finish(group, GroupSnapshot::is_ready, failure).await?;
+    Ok(v1::CreateVolumeGroupSnapshotResponse { group_snapshot: Some(describe(&call, &group).await?) })
+}
+
+async fn delete(
+    call: Call,
+    request: v1::DeleteVolumeGroupSnapshotRequest,
+) -> Result<v1::DeleteVolumeGroupSnapshotResponse, Status> {
+    let name = required("group_snapshot_id", &request.group_snapshot_id)?;
+    while let Some(group) = call.groups.get(name).await? {
+        check_members(&group, &request.snapshot_ids)?;
+        if call.groups.delete(group).await? {
+            break;
+        }
+    }
+    Ok(v1::DeleteVolumeGroupSnapshotResponse {})
+}
+
+async fn get(
+    call: Call,
+    request: v1::GetVolumeGroupSnapshotRequest,
+) -> Result<v1::GetVolumeGroupSnapshotResponse, Status> {
+    let group = call.groups.require(required("group_snapshot_id", &request.group_snapshot_id)?).await?;
+    check_members(&group, &request.snapshot_ids)?;
+    Ok(v1::GetVolumeGroupSnapshotResponse { group_snapshot: Some(describe(&call, &group).await?) })
+}
+
+fn members(group: &GroupSnapshot) -> &[GroupMember] {
+    group.status.as_ref().map_or(&[], |status| &status.members)
+}
+
+/// Compares the caller's list of the snapshots, if it gives one.
+fn check_members(group: &GroupSnapshot, given: &[String]) -> Result<(), Status> {
+    let own: BTreeSet<_> = members(group).iter().map(|member| &member.snapshot).collect();
+    if given.is_empty() || own == BTreeSet::from_iter(given) {
+        return Ok(());
+    }
+    Err(Status::invalid_argument(format!("snapshot_ids must be those of {}: {own:?}", title(group))))
+}
+
+/// Returns the reason why a group cannot be taken.
+fn failure(group: &GroupSnapshot) -> Option<Status> {
+    let ready = group.condition("Ready")?;
+    let code = if ready.reason == "NoRoom" { Code::ResourceExhausted } else { Code::Internal };
+    (group.status.as_ref()?.phase? == GroupPhase::Failed).then(|| Status::new(code, &ready.message))
+}
+
+async fn describe(call: &Call, group: &GroupSnapshot) -> Result<v1::VolumeGroupSnapshot, Status> {
+    let mut described = Vec::new();
+    for member in members(group) {
+        described.extend(call.snapshots.get(&member.snapshot).await?.as_ref().map(snapshots::describe));
+    }
+    Ok(v1::VolumeGroupSnapshot {
+        group_snapshot_id: group.name_any(),
+        creation_time: group.status.as_ref().and_then(|status| status.taken_at.as_ref()?.parse().ok()),
+        ready_to_use: group.is_ready() && described.len() == members(group).len(),
+        snapshots: described,
+    })
+}
