@@ -500,16 +500,7 @@ mod tests {
             scrub_request: Some(8),
             integrity: Some(integrity::tests::summary()),
             claim_record: Some("{}".to_owned()),
-            reverts: Some(basalt_model::Reverts {
-                last: basalt_model::RevertRequest {
-                    volume: VolumeId::from_random(2),
-                    number: 3,
-                    action: basalt_model::RevertAction::Undo,
-                },
-                kept: Some(VolumeId::from_random(4)),
-                history: VolumeId::from_random(5),
-                earlier: vec![VolumeId::from_random(6)],
-            }),
+            reverts: Some(reverts()),
             replication: Some(replicas::tests::replication()),
             created_at: Timestamp(5),
             created: Revision(6),
@@ -574,5 +565,18 @@ mod tests {
         refused(|spec| spec.reclaim_policy = 0, "spec.reclaim_policy");
         refused(|spec| spec.allowed_hosts.push("a b".into()), "spec.allowed_hosts");
         refused(|spec| spec.selector.as_mut().unwrap().node = "N".into(), "spec.selector.node");
+    }
+
+    fn reverts() -> basalt_model::Reverts {
+        basalt_model::Reverts {
+            last: basalt_model::RevertRequest {
+                volume: VolumeId::from_random(2),
+                number: 3,
+                action: basalt_model::RevertAction::Undo,
+            },
+            kept: Some(VolumeId::from_random(4)),
+            history: VolumeId::from_random(5),
+            earlier: vec![VolumeId::from_random(6)],
+        }
     }
 }

@@ -17,7 +17,7 @@ pub fn contradiction(
 ) -> Option<String> {
     let is = &present.spec;
     let (node, pool) = (&present.placement.node, &present.placement.pool);
-    if let Some(other) = adopts.filter(|id| *id != present.id) {
+    if let Some(other) = adopts.filter(|id| !present.is_or_was(*id)) {
         return Some(format!(
             "spec.volumeId is {other}, but this object belongs to volume {}: leave spec.volumeId out, or create another Volume \
              object to adopt the other one",

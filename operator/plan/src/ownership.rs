@@ -26,12 +26,21 @@ pub(crate) trait Owned {
     fn placement(&self) -> &Placement;
     fn created(&self) -> Revision;
     fn modified(&self) -> Revision;
+
+    /// Returns true for the id of the data, or one that it had before a revert.
+    fn has_had(&self, id: &str) -> bool {
+        id == self.id().to_string()
+    }
 }
 
 impl Owned for Volume {
     const KIND: &'static str = "Volume";
     const NOUN: &'static str = "volume";
     const FIELD: &'static str = "spec.volumeId";
+
+    fn has_had(&self, id: &str) -> bool {
+        id.parse().is_ok_and(|id| self.is_or_was(id))
+    }
 
     fn id(&self) -> VolumeId {
         self.id
@@ -161,7 +170,7 @@ pub(crate) fn find<'a, T: Owned>(
     if present.uid() != Some(&facts.owner) {
         return Err(OwnershipError::NameTaken(present));
     }
-    match recorded.id.filter(|id| *id != present.id().to_string()) {
+    match recorded.id.filter(|id| !present.has_had(id)) {
         Some(recorded) => Err(OwnershipError::Replaced { recorded, present }),
         None => Ok(Some(present)),
     }
@@ -182,9 +191,9 @@ pub(crate) fn take_over<T: Owned>(
 ) {
     let Seen::Answered { found: ObservedData { by_name: Some(present), .. }, .. } = seen else { return };
     let Some(owner) = present.uid() else { return };
-    let id = present.id().to_string();
-    let is_named = facts.deleted.is_none() && named == Some(&*id);
-    if is_named || (recorded.id == Some(&*id) && recorded.owner == Some(owner.as_str())) {
+    let is_its = |id: Option<&str>| id.is_some_and(|id| present.has_had(id));
+    let is_named = facts.deleted.is_none() && is_its(named);
+    if is_named || (is_its(recorded.id) && recorded.owner == Some(owner.as_str())) {
         facts.owner = owner.clone();
     }
 }

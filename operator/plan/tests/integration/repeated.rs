@@ -24,6 +24,7 @@ fn whatever_the_release_before_has_asked_is_done_once() {
 
     let volume = world.volumes["kept"].status.clone().unwrap().volume_id;
     let snapshot = world.snapshots["kept"].status.clone().unwrap().snapshot_id;
+    world.revert_volume("v", basalt_model::RevertAction::To("s".parse().unwrap()));
     world.delete_volume("kept");
     world.delete_snapshot("kept");
     world.come_to_rest();

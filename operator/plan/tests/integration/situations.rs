@@ -5,6 +5,7 @@ mod integrity;
 mod limits;
 mod proofs;
 mod replicas;
+mod revert;
 mod transports;
 
 use crate::world::{Control, Crash, World};

@@ -180,6 +180,11 @@ impl World {
         }
     }
 
+    pub(crate) fn revert_volume(&mut self, name: &str, action: basalt_model::RevertAction) {
+        let request = self.control.state.volume_named(&name.parse().unwrap()).unwrap().next_revert(action);
+        self.change_volume(name, |spec| spec.revert = Some(basalt_plan::revert_resource(&request)));
+    }
+
     pub(crate) fn change_node(&mut self, name: &str, change: impl FnOnce(&mut StorageNodeSpec)) {
         if let Some(node) = self.nodes.get_mut(name) {
             change(&mut node.spec);
@@ -387,7 +392,9 @@ impl World {
                 assert_eq!(existed, None, "volume {name} is created again");
                 (&volume(name).metadata, false)
             }
-            Mutation::UpdateVolume { name, .. } => (&volume(name).metadata, false),
+            Mutation::UpdateVolume { name, .. } | Mutation::RevertVolume { name, .. } => {
+                (&volume(name).metadata, false)
+            }
             // A deleted object is still detached.
             Mutation::SetAttachments { name, .. } => {
                 (&volume(name).metadata, volume(name).metadata.deletion_timestamp.is_some())

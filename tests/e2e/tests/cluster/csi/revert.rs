@@ -1,0 +1,46 @@
+//! Revert of a claim's volume by the command line.
+
+use basalt_e2e::cluster::Cluster;
+use serde_json::json;
+
+use super::controller::{Controller, MIB, ONCE, claim, read, write};
+use super::{add_nodes, kubectl};
+use crate::{ONLINE_DEADLINE, online, phase};
+
+pub(crate) fn a_claim_is_reverted_and_brought_back(cluster: &Cluster) {
+    revert_and_undo(cluster, &[("replicas", "2")]);
+}
+
+pub(crate) fn a_thick_encrypted_claim_is_reverted(cluster: &Cluster) {
+    revert_and_undo(cluster, &[("replicas", "1"), ("thin", "false"), ("encrypted", "true")]);
+}
+
+fn revert_and_undo(cluster: &Cluster, parameters: &[(&str, &str)]) {
+    add_nodes(cluster);
+    let (csi, name) = (Controller::start(cluster), "reverted");
+    let revert = |flag: &str| cluster.basalt(&["revert", name, flag, "--wait", "--timeout=60s"]);
+    csi.create(claim(name, 16 * MIB, parameters)).unwrap();
+    let host = csi.attach(name, "a", ONCE);
+    write(&host, 1).unwrap();
+    cluster.apply_spec("Snapshot", "earlier", &json!({"volume": name})).unwrap();
+    cluster.wait("snapshots", "earlier", ONLINE_DEADLINE, "ready", |it| phase(it) == "Ready").unwrap();
+    write(&host, 2).unwrap();
+    assert!(revert("--to=earlier").unwrap_err().to_string().contains("may be in use"));
+    drop(host);
+    csi.unpublish(name, "a").unwrap();
+    assert!(revert("--to=absent").unwrap_err().to_string().contains("there is no snapshot"));
+    assert!(online(cluster, name)["spec"]["revert"].is_null());
+
+    for (flag, found, written) in [("--to=earlier", 1, 3), ("--undo", 2, 4), ("--undo", 3, 5)] {
+        revert(flag).unwrap();
+        let host = csi.attach(name, "a", ONCE);
+        assert_eq!(read(&host), found);
+        write(&host, written).unwrap();
+        drop(host);
+        csi.unpublish(name, "a").unwrap();
+    }
+    revert("--discard").unwrap();
+    assert!(!cluster.basalt(&["volumes"]).unwrap().contains("former-"));
+    csi.remove(name);
+    kubectl(cluster, "delete bsnap earlier");
+}
