@@ -1,15 +1,17 @@
-//! `CreateVolume`: an empty volume, a restored snapshot, or a clone.
+//! `CreateVolume`: an empty volume, a restored snapshot or backup, or a clone.
 //!
 //! A clone is restored from a temporary snapshot. The snapshot's name follows from the clone's, so a repeated
 //! call finds it.
 
 use basalt_crds::replication::Replication;
+use basalt_crds::restore::Restore;
 use basalt_crds::volume::{Topology, VolumePhase};
-use basalt_crds::{Snapshot, Volume, format_bytes};
+use basalt_crds::{Backup, Snapshot, Volume, format_bytes};
 use kube::ResourceExt;
 use serde_json::json;
 use tonic::{Code, Status};
 
+use super::backups::{self, Handle};
 use super::objects::{Object, metadata, object_name, title};
 use super::parameters::{ATTACH_ANNOTATION, AUTHENTICATION_ANNOTATION, Parameters, SIDECAR_PREFIX};
 use super::size::Range;
@@ -46,6 +48,12 @@ pub(super) async fn create(
 async fn make(call: &Call, wanted: &CreateRequest) -> Result<Volume, Status> {
     let volume = match call.volumes.earlier(&wanted.name).await? {
         Some(volume) => wanted.check(&volume).map(|()| volume)?,
+        None if let Some(Source::Snapshot(source)) = &wanted.source
+            && let Some(handle) = Handle::parse(&source.snapshot_id)? =>
+        {
+            let backup = backups::require(call, handle).await?;
+            call.volumes.create(&wanted.restoring(&backup, handle, call.defaults)?).await?
+        }
         None => {
             let snapshot = match &wanted.source {
                 None => None,
@@ -61,6 +69,11 @@ async fn make(call: &Call, wanted: &CreateRequest) -> Result<Volume, Status> {
     if wanted.parameters.encrypted && !volume.spec.encrypted {
         return Err(Status::failed_precondition(
             "the definition of Volume knows no encryption: upgrade Basalt's CRDs",
+        ));
+    }
+    if volumes::source(&volume) != wanted.source {
+        return Err(Status::failed_precondition(
+            "the definition of Volume knows no restores: upgrade Basalt's CRDs",
         ));
     }
     wanted.parameters.attributes.check_stored(&volume)?;
@@ -80,13 +93,16 @@ fn failure(volume: &Volume) -> Option<Status> {
         return None;
     }
     match status.phase? {
+        VolumePhase::Pending if spec.restore.is_some() => backups::restore_failure(volume),
         VolumePhase::Pending => volume.refusal(),
         VolumePhase::Faulted => Some(Status::internal(volume.unmet_conditions())),
         // Below feature level 6 the control plane does not record that a volume is blank, so no node would
         // ever format it.
-        VolumePhase::Online if spec.source.is_none() && !status.blank => Some(Status::failed_precondition(
-            "claims need feature level 6: finish the cluster's upgrade, which `kubectl get bsc` shows",
-        )),
+        VolumePhase::Online if spec.source.is_none() && spec.restore.is_none() && !status.blank => {
+            Some(Status::failed_precondition(
+                "claims need feature level 6: finish the cluster's upgrade, which `kubectl get bsc` shows",
+            ))
+        }
         _ => None,
     }
 }
@@ -158,6 +174,16 @@ impl CreateRequest {
         Err(Status::already_exists(format!("{} exists and {difference}", title(volume))))
     }
 
+    /// Returns the object of a volume that is restored from a backup. Such a volume is never blank, so no node
+    /// formats it.
+    fn restoring(&self, backup: &Backup, handle: Handle<'_>, defaults: Defaults) -> Result<Volume, Status> {
+        let size = self.range.fit(backups::size_to_restore(backup, self.parameters.encrypted)?)?;
+        let mut volume = self.sized(size, None, defaults)?;
+        let (target, backup_id) = (handle.target.to_owned(), handle.id.to_owned());
+        volume.spec.restore = Some(Restore { target, backup_id, standby: false });
+        Ok(volume)
+    }
+
     fn object(&self, snapshot: Option<&Snapshot>, defaults: Defaults) -> Result<Volume, Status> {
         let size = match snapshot {
             None => self.range.fit_empty(&self.capabilities)?,
@@ -167,6 +193,10 @@ impl CreateRequest {
                 return Err(Status::failed_precondition(message));
             }
         };
+        self.sized(size, snapshot, defaults)
+    }
+
+    fn sized(&self, size: u64, snapshot: Option<&Snapshot>, defaults: Defaults) -> Result<Volume, Status> {
         let Parameters { attach, thin, topology, trash_retention, replication, .. } = &self.parameters;
         let annotations = [
             (ATTACH_ANNOTATION, Some(attach.as_str())),

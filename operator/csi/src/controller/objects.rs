@@ -28,6 +28,9 @@ const NAME_BYTES_MAX: usize = 63;
 /// deletions.
 const TOKEN_PREFIX: &str = "after:";
 
+/// Objects in one answer of the apiserver.
+const LIST_PAGE_SIZE: u32 = 500;
+
 /// Returns the object name for a CSI name: the name itself if Kubernetes takes it, else a digest.
 pub(super) fn object_name(name: &str) -> String {
     if name.len() <= NAME_BYTES_MAX && is_object_name(name) {
@@ -236,28 +239,40 @@ impl<K: Object> Objects<K> {
         Ok(Some(object))
     }
 
-    /// Returns one page of the `listed` objects in the order of their names, and the token of the next page.
-    pub(super) async fn page(
-        &self,
-        entries_max: i32,
-        token: &str,
-        listed: impl Fn(&K) -> bool,
-    ) -> Result<(Vec<K>, String), Status> {
-        let entries_max = usize::try_from(entries_max)
-            .map_err(|_| Status::invalid_argument("max_entries must not be negative"))?;
-        let after = token.strip_prefix(TOKEN_PREFIX).or(token.is_empty().then_some(""));
-        let after =
-            after.ok_or_else(|| Status::aborted("starting_token is invalid: list again without one"))?;
-        let mut objects = self.api.list(&ListParams::default()).await.map_err(apiserver)?.items;
-        objects.retain(|object| object.name_any().as_str() > after && listed(object));
-        objects.sort_by_cached_key(ResourceExt::name_any);
-        if entries_max == 0 || objects.len() <= entries_max {
-            return Ok((objects, String::new()));
+    /// Returns what `choose` makes of all objects. Only one page of them is in memory at a time.
+    pub(super) async fn list<T>(&self, choose: impl Fn(K) -> Option<T>) -> Result<Vec<T>, Status> {
+        let (mut chosen, mut params) = (Vec::new(), ListParams::default().limit(LIST_PAGE_SIZE));
+        loop {
+            let page = self.api.list(&params).await.map_err(apiserver)?;
+            chosen.extend(page.items.into_iter().filter_map(&choose));
+            params.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
+            if params.continue_token.is_none() {
+                return Ok(chosen);
+            }
         }
-        objects.truncate(entries_max);
-        let next = format!("{TOKEN_PREFIX}{}", objects[entries_max - 1].name_any());
-        Ok((objects, next))
     }
+}
+
+/// Returns one page of entries in the order of their ids, and the token of the next page.
+pub(super) fn page<T>(
+    mut entries: Vec<T>,
+    id: fn(&T) -> String,
+    entries_max: i32,
+    token: &str,
+) -> Result<(Vec<T>, String), Status> {
+    let entries_max = usize::try_from(entries_max)
+        .map_err(|_| Status::invalid_argument("max_entries must not be negative"))?;
+    let after = token.strip_prefix(TOKEN_PREFIX).or(token.is_empty().then_some(""));
+    let after = after.ok_or_else(|| Status::aborted("starting_token is invalid: list again without one"))?;
+    entries.retain(|entry| id(entry).as_str() > after);
+    entries.sort_by_cached_key(id);
+    entries.dedup_by_key(|entry| id(entry));
+    if entries_max == 0 || entries.len() <= entries_max {
+        return Ok((entries, String::new()));
+    }
+    entries.truncate(entries_max);
+    let next = format!("{TOKEN_PREFIX}{}", id(&entries[entries_max - 1]));
+    Ok((entries, next))
 }
 
 /// Returns kind and name, for messages.

@@ -194,6 +194,17 @@ enum Step {
 
 fn next_step(volume: &Volume, wanted: &Attachment, mode: Mode) -> Result<Step, Status> {
     let (title, node) = (title(volume), wanted.node.as_str());
+    if volume.spec.restore.as_ref().is_some_and(|restore| restore.standby) {
+        return Err(Status::failed_precondition(format!(
+            "{title} is a standby: promote it by setting spec.restore.standby to false"
+        )));
+    }
+    if volume.awaits_revert() {
+        return Err(Status::unavailable(format!(
+            "{title} waits for its spec.revert: {}",
+            volume.unmet_conditions()
+        )));
+    }
     if volume.spec.transport == Transport::Vhost {
         return Err(Status::failed_precondition(format!(
             "{title} is for virtual machines: stop them, then set its spec.transport to tcp"

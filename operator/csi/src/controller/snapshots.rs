@@ -1,5 +1,6 @@
 //! Snapshots: those of users, and the temporary ones that clones are restored from.
 
+use basalt_crds::group_snapshot::GROUP_LABEL;
 use basalt_crds::snapshot::SnapshotPhase;
 use basalt_crds::volume::ReclaimPolicy;
 use basalt_crds::{Snapshot, SnapshotSpec};
@@ -7,7 +8,8 @@ use kube::ResourceExt;
 use tonic::Status;
 
 use super::Call;
-use super::objects::{Object, metadata, object_name, title};
+use super::backups::{self, Handle, TARGET_PARAMETER};
+use super::objects::{Object, metadata, object_name, page, title};
 use super::parameters::SIDECAR_PREFIX;
 use super::size::bytes;
 use crate::errors::required;
@@ -23,19 +25,28 @@ pub(super) async fn create(
 ) -> Result<v1::CreateSnapshotResponse, Status> {
     let name = object_name(required("name", &request.name)?);
     let volume = required("source_volume_id", &request.source_volume_id)?;
-    if let Some(parameter) = request.parameters.keys().find(|name| !name.starts_with(SIDECAR_PREFIX)) {
+    let is_unknown = |name: &&String| !name.starts_with(SIDECAR_PREFIX) && *name != TARGET_PARAMETER;
+    if let Some(parameter) = request.parameters.keys().find(is_unknown) {
         return Err(Status::invalid_argument(format!(
-            "a VolumeSnapshotClass takes no parameters: remove {parameter}"
+            "a VolumeSnapshotClass takes no parameters but {TARGET_PARAMETER}: remove {parameter}"
         )));
     }
-    Ok(v1::CreateSnapshotResponse { snapshot: Some(describe(&take(&call, &name, volume, None).await?)) })
+    let snapshot = match request.parameters.get(TARGET_PARAMETER) {
+        Some(target) => backups::create(&call, &name, volume, target, &request.parameters).await?,
+        None => Some(describe(&take(&call, &name, volume, None).await?)),
+    };
+    Ok(v1::CreateSnapshotResponse { snapshot })
 }
 
 pub(super) async fn delete(
     call: Call,
     request: v1::DeleteSnapshotRequest,
 ) -> Result<v1::DeleteSnapshotResponse, Status> {
-    remove(&call, required("snapshot_id", &request.snapshot_id)?, None).await?;
+    match Handle::parse(&request.snapshot_id) {
+        Ok(Some(handle)) => backups::delete(&call, handle).await?,
+        // A malformed handle names nothing, which counts as deleted.
+        Ok(None) | Err(_) => remove(&call, required("snapshot_id", &request.snapshot_id)?, None).await?,
+    }
     Ok(v1::DeleteSnapshotResponse {})
 }
 
@@ -43,16 +54,25 @@ pub(super) async fn list(
     call: Call,
     request: v1::ListSnapshotsRequest,
 ) -> Result<v1::ListSnapshotsResponse, Status> {
-    let listed = |snapshot: &Snapshot| {
-        taken_at(snapshot).is_some()
-            && snapshot.annotation(FOR_CLONE_ANNOTATION).is_none()
-            && (request.source_volume_id.is_empty() || request.source_volume_id == snapshot.spec.volume)
+    let listed = |snapshot: Snapshot| {
+        let is_listed = taken_at(&snapshot).is_some() && snapshot.annotation(FOR_CLONE_ANNOTATION).is_none();
+        is_listed.then(|| describe(&snapshot))
     };
-    let (snapshots, next_token) = match request.snapshot_id.as_str() {
-        "" => call.snapshots.page(request.max_entries, &request.starting_token, listed).await?,
-        name => (call.snapshots.get(name).await?.into_iter().filter(listed).collect(), String::new()),
+    let mut all = match (request.snapshot_id.as_str(), Handle::parse(&request.snapshot_id)?) {
+        (_, Some(handle)) => match backups::require(&call, handle).await {
+            Err(error) if error.code() == tonic::Code::NotFound => Vec::new(),
+            found => Vec::from_iter(backups::describe(&found?)),
+        },
+        ("", None) => {
+            let backups = call.backups.list(|backup| backups::describe(&backup)).await?;
+            [call.snapshots.list(listed).await?, backups].concat()
+        }
+        (name, None) => Vec::from_iter(call.snapshots.get(name).await?.and_then(listed)),
     };
-    let entries = snapshots.iter().map(|snapshot| Entry { snapshot: Some(describe(snapshot)) }).collect();
+    all.retain(|one| request.source_volume_id.is_empty() || request.source_volume_id == one.source_volume_id);
+    let (snapshots, next_token) =
+        page(all, |one| one.snapshot_id.clone(), request.max_entries, &request.starting_token)?;
+    let entries = snapshots.into_iter().map(|snapshot| Entry { snapshot: Some(snapshot) }).collect();
     Ok(v1::ListSnapshotsResponse { entries, next_token })
 }
 
@@ -109,6 +129,10 @@ fn failure(snapshot: &Snapshot) -> Option<Status> {
 /// Deletes a snapshot if it was taken for this clone; with `None`, if it is a user's.
 async fn remove(call: &Call, name: &str, clone: Option<&str>) -> Result<(), Status> {
     while let Some(snapshot) = call.snapshots.get(name).await? {
+        if let Some(group) = snapshot.labels().get(GROUP_LABEL) {
+            let message = format!("{} is part of the group snapshot {group}: delete that", title(&snapshot));
+            return Err(Status::invalid_argument(message));
+        }
         if snapshot.annotation(FOR_CLONE_ANNOTATION) != clone || call.snapshots.delete(snapshot).await? {
             break;
         }
@@ -120,12 +144,13 @@ fn taken_at(snapshot: &Snapshot) -> Option<prost_types::Timestamp> {
     snapshot.status.as_ref()?.taken_at.as_ref()?.parse().ok()
 }
 
-fn describe(snapshot: &Snapshot) -> v1::Snapshot {
+pub(super) fn describe(snapshot: &Snapshot) -> v1::Snapshot {
     v1::Snapshot {
         size_bytes: signed(size(snapshot)),
         snapshot_id: snapshot.name_any(),
         source_volume_id: snapshot.spec.volume.clone(),
         creation_time: taken_at(snapshot),
         ready_to_use: snapshot.is_ready(),
+        group_snapshot_id: snapshot.labels().get(GROUP_LABEL).cloned().unwrap_or_default(),
     }
 }

@@ -9,7 +9,8 @@ use kube::{Api, ResourceExt};
 use serde_json::json;
 use tonic::Status;
 
-use super::objects::{Object, title};
+use super::backups::Handle;
+use super::objects::{Object, page, title};
 use super::parameters::{ATTACH_ANNOTATION, AUTHENTICATION_ANNOTATION, Parameters};
 use super::size::{Range, bytes};
 use super::{Call, snapshots};
@@ -132,8 +133,8 @@ pub(super) async fn list(
     call: Call,
     request: v1::ListVolumesRequest,
 ) -> Result<v1::ListVolumesResponse, Status> {
-    let (volumes, next_token) =
-        call.volumes.page(request.max_entries, &request.starting_token, |_| true).await?;
+    let all = call.volumes.list(Some).await?;
+    let (volumes, next_token) = page(all, Volume::name_any, request.max_entries, &request.starting_token)?;
     let uids = node_uids(&call).await?;
     let entries = volumes.iter().map(|volume| list_volumes_response::Entry {
         volume: Some(describe(volume)),
@@ -162,7 +163,10 @@ pub(super) fn describe(volume: &Volume) -> v1::Volume {
 }
 
 pub(super) fn source(volume: &Volume) -> Option<Source> {
-    let snapshot_id = volume.spec.source.as_ref()?.snapshot.clone();
+    let snapshot_id = match &volume.spec.restore {
+        Some(restore) => Handle { target: &restore.target, id: &restore.backup_id }.to_string(),
+        None => volume.spec.source.as_ref()?.snapshot.clone(),
+    };
     Some(match volume.annotation(CLONED_FROM_ANNOTATION) {
         Some(original) => Source::Volume(VolumeSource { volume_id: original.to_owned() }),
         None => Source::Snapshot(SnapshotSource { snapshot_id }),
