@@ -1,6 +1,6 @@
 //! The custom resources of `basalt.storage/v1alpha1` as typed Rust.
 //!
-//! Owns: the schema of [`StorageCluster`], [`StorageNode`], [`Volume`], [`Snapshot`] and [`Schedule`], what
+//! Owns: the schema of [`StorageCluster`], [`StorageNode`], [`Volume`], [`Backup`] and the other kinds, what
 //! of it the apiserver refuses by itself (CEL rules whose messages name the field and the remedy), and the
 //! committed YAML under `crds/yaml`, which [`manifests`] generates. Never: talks to a cluster, or decides
 //! anything; that is `operator/plan`.
@@ -11,9 +11,12 @@
 //! Begin with [`volume::VolumeSpec`] and [`storage_node::StorageNodeSpec`].
 
 mod address;
+pub mod backup;
+pub mod backup_target;
 pub mod cache;
 mod conditions;
 pub mod firewall;
+pub mod group_snapshot;
 pub mod integrity;
 mod kubernetes;
 pub mod limits;
@@ -24,7 +27,9 @@ pub mod nvme;
 mod object_name;
 pub mod pods;
 pub mod replication;
+pub mod restore;
 mod retention;
+pub mod revert;
 mod rules;
 pub mod schedule;
 mod size;
@@ -36,10 +41,14 @@ pub mod trim;
 pub mod vhost;
 pub mod volume;
 mod volume_access;
+mod volume_states;
 mod zone;
 
 pub use address::{ADDRESS_ANNOTATION, INTERFACES_ANNOTATION};
+pub use backup::{Backup, BackupSpec, BackupStatus};
+pub use backup_target::{BackupTarget, BackupTargetSpec, BackupTargetStatus};
 pub use conditions::{Condition, Conditions, Status};
+pub use group_snapshot::{GroupSnapshot, GroupSnapshotSpec, GroupSnapshotStatus};
 pub use kubernetes::{KUBERNETES_MINOR_MIN, OldKubernetes, check_kubernetes};
 pub use manifests::{Manifest, ManifestError, manifests};
 pub use object_name::is_object_name;

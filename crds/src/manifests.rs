@@ -3,7 +3,7 @@
 use kube::CustomResourceExt;
 use thiserror::Error;
 
-use crate::{Schedule, Snapshot, StorageCluster, StorageNode, Volume};
+use crate::{Backup, BackupTarget, GroupSnapshot, Schedule, Snapshot, StorageCluster, StorageNode, Volume};
 
 /// One generated file under `crds/yaml`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,6 +36,9 @@ pub fn manifests() -> Result<Vec<Manifest>, ManifestError> {
         manifest::<StorageNode>("StorageNode", "basalt.storage_storagenodes.yaml")?,
         manifest::<Volume>("Volume", "basalt.storage_volumes.yaml")?,
         manifest::<Snapshot>("Snapshot", "basalt.storage_snapshots.yaml")?,
+        manifest::<BackupTarget>("BackupTarget", "basalt.storage_backuptargets.yaml")?,
+        manifest::<Backup>("Backup", "basalt.storage_backups.yaml")?,
+        manifest::<GroupSnapshot>("GroupSnapshot", "basalt.storage_groupsnapshots.yaml")?,
         manifest::<Schedule>("Schedule", "basalt.storage_schedules.yaml")?,
         manifest::<StorageCluster>("StorageCluster", "basalt.storage_storageclusters.yaml")?,
     ])

@@ -158,5 +158,43 @@ fn rate(field: &str, (min, max): (&str, &str), unit: &str, example: &str) -> Rul
 pub(crate) fn limit_burst() -> Rule {
     let rule = "string(self) == '0' || \
         (string(self).matches('^([0-9]{1,5}[hms]){1,3}$') && duration(string(self)) <= duration('1h'))";
-    Rule::new(rule).message("spec.limits.burst must be a time of at most 1h, for example 10s or 1m, or 0")
+    Rule::new(rule).message("spec.limits.burst must be a time of at most 1h, for example 10s or 1m, or 0; it counts whole seconds, so write 1s for 500ms")
+}
+
+/// Rule for a field that names an object.
+pub(crate) fn name_of(field: &str, kind: &str) -> Rule {
+    Rule::new("self.matches('^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$')")
+        .message(format!("spec.{field} must be the name of a {kind}").as_str())
+}
+
+/// Pattern of either half of a backup's id.
+const ID_PART: &str = "[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}";
+
+/// Rule for the id of a backup.
+pub(crate) fn backup_id() -> Rule {
+    Rule::new(format!("self.matches('^{ID_PART}[.]{ID_PART}$')")).message(
+        "spec.backupId must be two UUIDs with a dot between, as `kubectl basalt backup list` shows it",
+    )
+}
+
+/// Rule for the id of a backup, or of its history.
+pub(crate) fn backup_or_history_id() -> Rule {
+    Rule::new(format!("self.matches('^{ID_PART}([.]{ID_PART})?$')")).message(
+        "spec.restore.backupId must be an id as `kubectl basalt backup list` shows it, not the name of a Backup",
+    )
+}
+
+/// Rule that keeps a restore from becoming an empty volume, and an existing volume from looking restored.
+pub(crate) fn restore_stays() -> Rule {
+    let is_done = "!has(self.spec.restore) && has(self.status) && has(self.status.volumeId)";
+    Rule::new(format!("({is_done}) || {}", same(&["restore", "backupId"], "''"))).message(
+        "spec.restore cannot be added or name another backup, and stays until the volume exists: create another Volume, \
+         or promote a standby with spec.restore.standby: false",
+    )
+}
+
+/// Rule for the fields that exclude a restore.
+pub(crate) fn restore_alone() -> Rule {
+    Rule::new("!has(self.spec.restore) || (!has(self.spec.source) && !has(self.spec.volumeId))")
+        .message("spec.restore excludes spec.source and spec.volumeId: a volume has one origin")
 }

@@ -1,4 +1,4 @@
-//! `Schedule` (`bsched`): snapshots or trims at the times of a cron expression.
+//! `Schedule` (`bsched`): snapshots, backups or trims at the times of a cron expression.
 
 #![allow(
     unreachable_pub,
@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::Condition;
 
-/// Label of a `Snapshot` with the name of the schedule that took it. Removing it ends the retention.
+/// Label of a `Snapshot` or `Backup` with the name of its schedule. Removing it ends the retention.
 pub const SCHEDULE_LABEL: &str = "basalt.storage/schedule";
 
 /// Specification of a schedule: a task, its times and its volumes.
@@ -31,7 +31,7 @@ pub const SCHEDULE_LABEL: &str = "basalt.storage/schedule";
     status = "ScheduleStatus",
     derive = "PartialEq",
     cel,
-    doc = "Snapshots or trims at regular times. `kubectl get bsched` shows the last run and the next one.",
+    doc = "Snapshots, backups or trims at regular times. `kubectl get bsched` shows the last run and the next one.",
     validation = Rule::new("self.metadata.name.size() <= 63").message(
         "metadata.name of a Schedule has at most 63 characters: choose a shorter name"),
     validation = Rule::new("self.spec.task == oldSelf.spec.task").message(
@@ -39,6 +39,11 @@ pub const SCHEDULE_LABEL: &str = "basalt.storage/schedule";
     validation = Rule::new("self.spec.task != 'Snapshot' || (has(self.spec.retention) && \
         (has(self.spec.retention.count) || has(self.spec.retention.age)))").message(
         "spec.retention needs a count, an age or both, for example {count: 7}: snapshots would fill the pools"),
+    validation = Rule::new("self.spec.task != 'Backup' || (has(self.spec.retention) && \
+        (has(self.spec.retention.count) || has(self.spec.retention.age)))").message(
+        "spec.retention needs a count, an age or both, for example {count: 30}: backups would fill the store"),
+    validation = Rule::new("(self.spec.task == 'Backup') == has(self.spec.target)").message(
+        "spec.target names the BackupTarget of the task Backup: it is required there, and applies to no other task"),
     validation = Rule::new("self.spec.task != 'Trim' || !has(self.spec.retention)").message(
         "spec.retention does not apply to trims: leave it out"),
     printcolumn(name = "Task", type_ = "string", json_path = ".spec.task"),
@@ -58,8 +63,14 @@ pub const SCHEDULE_LABEL: &str = "basalt.storage/schedule";
 )]
 pub struct ScheduleSpec {
     /// Task for each volume. `Snapshot` takes a snapshot. `Trim` returns the free space of a mounted file
-    /// system to the pool. Immutable.
+    /// system to the pool. `Backup` makes a backup in `target`. Immutable.
     pub task: Task,
+
+    /// Name of the BackupTarget, for the task `Backup`. The retention counts each target by itself.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(max = 63))]
+    #[x_kube(validation = crate::rules::name_of("target", "BackupTarget"))]
+    pub target: Option<String>,
 
     /// Times of the runs, as in a CronJob: minute, hour, day of the month, month and day of the week, or a
     /// macro such as `@daily`.
@@ -79,7 +90,7 @@ pub struct ScheduleSpec {
     /// match, so `{}` selects every volume.
     pub selector: Selector,
 
-    /// Limits on each volume's snapshots; required for the task `Snapshot`. A snapshot beyond either limit is
+    /// Limits on each volume's snapshots or backups; required for those tasks. One beyond either limit is
     /// deleted, unless it is the newest ready one or in use.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retention: Option<SnapshotRetention>,
@@ -96,6 +107,8 @@ pub enum Task {
     Snapshot,
     /// Discards the free space of a mounted file system.
     Trim,
+    /// Makes a backup.
+    Backup,
 }
 
 impl Task {
@@ -105,6 +118,7 @@ impl Task {
         match self {
             Self::Snapshot => "Snapshot",
             Self::Trim => "Trim",
+            Self::Backup => "Backup",
         }
     }
 }
@@ -159,12 +173,12 @@ pub enum Operator {
 /// Limits on the snapshots that a schedule keeps of one volume.
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct SnapshotRetention {
-    /// Number of ready snapshots to keep.
+    /// Number of ready snapshots or backups to keep.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 1000))]
     pub count: Option<u32>,
 
-    /// Time for which a snapshot is kept, such as `36h` or `7d`. Counts only while the operator runs.
+    /// Time for which each is kept, such as `36h` or `7d`. Counts only while the operator runs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 32))]
     #[x_kube(validation = Rule::new("self.matches('^[1-9][0-9]*[wdhms]([0-9]+[wdhms])*$')").message(
@@ -182,7 +196,7 @@ pub struct ScheduleStatus {
     /// Number of selected volumes. May lag by a minute.
     #[serde(default)]
     pub volumes: u32,
-    /// Number of snapshots under this schedule's retention. May lag by a minute.
+    /// Number of snapshots or backups under this schedule's retention. May lag by a minute.
     #[serde(default)]
     pub snapshots: u32,
     /// Time of the next run; absent while the schedule is suspended or invalid.

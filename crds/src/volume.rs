@@ -17,6 +17,7 @@ use crate::login::{Authentication, SealedLogin};
 use crate::replication::Replication;
 use crate::storage_node::{LABEL_KEYS, LABEL_VALUES, label_value};
 use crate::vhost::{SocketStatus, Vhost};
+pub use crate::volume_states::{AnaState, PathStatus, ReplicaState, ReplicaStatus, VolumePhase};
 use crate::{Condition, Retention, Size, rules};
 
 /// Specification of a volume: a block device of a size, served under one NQN and one namespace UUID for its
@@ -38,7 +39,10 @@ use crate::{Condition, Retention, Size, rules};
     validation = Rule::new("self.metadata.name.size() <= 63").message(
         "metadata.name of a Volume has at most 63 characters: choose a shorter name"),
     validation = rules::no_shrink(),
+    validation = crate::revert::closed(),
     validation = rules::checksums_stay(),
+    validation = rules::restore_stays(),
+    validation = rules::restore_alone(),
     validation = rules::new_scrub_interval(),
     validation = rules::changed_scrub_interval(),
     validation = kept("volumeId", &rules::same_id("volumeId"),
@@ -246,6 +250,15 @@ pub struct VolumeSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub source: Option<VolumeSource>,
 
+    /// Request to revert the detached volume to a snapshot, or to take that back. It takes effect once.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub revert: Option<crate::revert::Revert>,
+
+    /// Backup to begin with, or to follow as a standby. The volume exists once the data is fetched and
+    /// verified. `encrypted` must be as for the backup's volume. Excludes `source` and `volumeId`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restore: Option<crate::restore::Restore>,
+
     /// Id of an existing volume to adopt, or to restore from the trash, instead of creating a new one.
     /// Excludes `source`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -257,7 +270,8 @@ pub struct VolumeSpec {
 }
 
 /// Rule for a UUID in lower case.
-const UUID: &str = "self.matches('^[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}$')";
+pub(crate) const UUID: &str =
+    "self.matches('^[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}$')";
 
 /// Rule for a field that can be corrected until the volume exists.
 fn kept(field: &str, same: &str, message: &str) -> Rule {
@@ -468,6 +482,13 @@ pub struct VolumeStatus {
     /// Findings of checksums and scrubs; absent without checksums. May lag by a few seconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub integrity: Option<IntegrityStatus>,
+    /// Outcome of `spec.revert`; absent before the first revert.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub revert: Option<crate::revert::RevertStatus>,
+
+    /// State of `spec.restore`, with the time of the data.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restore: Option<crate::restore::RestoreStatus>,
     /// Kubernetes nodes that have access, or may have it. An entry leaves once its node is cut off and its
     /// I/O has drained.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -492,107 +513,4 @@ pub struct VolumeStatus {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[x_kube(merge_strategy = ListMerge::Map(vec!["type".into()]))]
     pub conditions: Vec<Condition>,
-}
-
-/// Network path to a volume.
-#[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq)]
-#[serde(rename_all = "camelCase")]
-pub struct PathStatus {
-    /// Name of the `StorageNode` that serves the path.
-    pub node: String,
-    /// IP address that hosts connect to.
-    pub address: String,
-    /// Port that hosts connect to.
-    pub port: i32,
-    /// ANA state that the target reports for this path.
-    pub ana_state: AnaState,
-}
-
-/// Asymmetric namespace access state (NVMe Base 2.1, section 8.1.1).
-#[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, PartialEq, Eq)]
-pub enum AnaState {
-    /// The path to use.
-    #[serde(rename = "optimized")]
-    Optimized,
-    /// A path that works, and is not preferred.
-    #[serde(rename = "non-optimized")]
-    NonOptimized,
-    /// A standby path, which takes no I/O.
-    #[serde(rename = "inaccessible")]
-    Inaccessible,
-    /// A path that is changing.
-    #[serde(rename = "change")]
-    Change,
-}
-
-/// Observed state of one replica.
-#[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq)]
-#[serde(rename_all = "camelCase")]
-pub struct ReplicaStatus {
-    /// The `StorageNode` that holds it.
-    pub node: String,
-    /// The pool that holds it.
-    pub pool: String,
-    /// State of the replica as its node reports it.
-    pub state: ReplicaState,
-    /// Progress of its rebuild in percent. May lag by a few seconds.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub rebuild_percent: Option<i32>,
-    /// Problem of the replica, if there is one.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub message: Option<String>,
-}
-
-/// State of a replica.
-#[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ReplicaState {
-    /// The replica is being created.
-    Creating,
-    /// The replica is online and in sync.
-    Online,
-    /// The replica is being brought in sync.
-    Rebuilding,
-    /// The replica lacks writes, and waits for its rebuild.
-    OutOfSync,
-    /// The replica is in sync, and is to be removed.
-    Leaving,
-    /// The node or its pool cannot be reached.
-    Unknown,
-    /// The replica has failed: see `message`.
-    Faulted,
-}
-
-/// Phase of a volume.
-#[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, PartialEq, Eq)]
-pub enum VolumePhase {
-    /// Not accepted by the control plane yet.
-    Pending,
-    /// Accepted; its nodes are creating it.
-    Creating,
-    /// Hosts can read and write, and every replica is in sync.
-    Online,
-    /// Hosts can read and write, but a replica is missing.
-    Degraded,
-    /// No in-sync replica can be reached now. No data is known to be lost.
-    Unavailable,
-    /// Data is lost.
-    Faulted,
-    /// Being deleted.
-    Deleting,
-}
-
-impl VolumePhase {
-    /// Returns the value as it is written in the object.
-    #[must_use]
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Pending => "Pending",
-            Self::Creating => "Creating",
-            Self::Online => "Online",
-            Self::Degraded => "Degraded",
-            Self::Unavailable => "Unavailable",
-            Self::Faulted => "Faulted",
-            Self::Deleting => "Deleting",
-        }
-    }
 }

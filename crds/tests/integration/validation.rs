@@ -1,6 +1,6 @@
 //! Refusals of the apiserver and their words, evaluated from the generated definitions without a cluster.
 
-use basalt_crds::{NOT_AS_CREATED, Size, Snapshot, StorageNode, Volume};
+use basalt_crds::{Backup, BackupTarget, NOT_AS_CREATED, Schedule, Size, Snapshot, StorageNode, Volume};
 use kube::CustomResourceExt;
 use kube::core::cel::{Validator, apply_defaults};
 use serde_json::{Value, json};
@@ -691,4 +691,58 @@ fn limits() {
     ] {
         refused::<Volume>(&with(json!({ field: value })), None, words);
     }
+}
+
+#[test]
+fn a_pending_revert_and_a_host_exclude_each_other() {
+    let id = "5f0c2b1e-7d3a-4c58-9e41-2a6b8c0d1e2f";
+    let object = |number: u32, hosts: &[&str]| {
+        let revert = json!({"action": "Undo", "volumeId": id, "number": number});
+        let mut object = volume(json!({"size": "1Gi", "allowedHosts": hosts, "revert": revert}));
+        object["status"] = json!({"volumeId": id, "revert": {"number": 1}});
+        object
+    };
+    let (open, pending, both) = (object(1, &["*"]), object(2, &[]), object(2, &["*"]));
+    refused::<Volume>(&both, Some(&open), "no host can use");
+    refused::<Volume>(&both, Some(&pending), "no host can use");
+    for (new, old) in [(&pending, &open), (&open, &pending), (&both, &both)] {
+        accepted::<Volume>(new, Some(old));
+    }
+}
+
+/// Returns a copy with one field of the spec set.
+fn with_field(object: &Value, field: &str, value: &str) -> Value {
+    let mut object = object.clone();
+    object["spec"][field] = json!(value);
+    object
+}
+
+#[test]
+fn the_examples_of_backups_pass_and_mistakes_in_them_are_named() {
+    let pair = |text: &str| -> [Value; 2] {
+        let text = text.replace("${BASALT_STATE}", "/state");
+        <[&str; 2]>::from(text.split_once("---").unwrap()).map(|one| serde_saphyr::from_str(one).unwrap())
+    };
+    let [folder, backup] = pair(include_str!("../../examples/backups/folder.yaml"));
+    let [bucket, schedule] = pair(include_str!("../../examples/backups/s3.yaml"));
+    accepted::<BackupTarget>(&folder, None);
+    accepted::<BackupTarget>(&bucket, Some(&bucket));
+    accepted::<Backup>(&with_field(&backup, "reclaimPolicy", "Retain"), Some(&backup));
+    accepted::<Schedule>(&schedule, None);
+    refused::<BackupTarget>(&with_field(&bucket, "url", "https://host/b"), None, "belongs in spec.endpoint");
+    refused::<BackupTarget>(&with_field(&folder, "url", "s3://bucket"), None, "is required for S3");
+    refused::<Backup>(&with_field(&backup, "snapshot", "s"), None, "only one of them");
+    refused::<Backup>(&with_field(&backup, "target", "other"), Some(&backup), "are immutable");
+    refused::<Schedule>(&with_field(&schedule, "task", "Snapshot"), None, "no other task");
+}
+
+#[test]
+fn a_standby_can_be_promoted_and_never_becomes_an_empty_volume() {
+    let standby: Value = serde_saphyr::from_str(include_str!("../../examples/backups/standby.yaml")).unwrap();
+    let (mut promoted, plain) = (standby.clone(), volume(json!({"size": "1Gi"})));
+    promoted["spec"]["restore"]["standby"] = json!(false);
+    accepted::<Volume>(&promoted, Some(&standby));
+    refused::<Volume>(&standby, Some(&promoted), "can only be turned off");
+    refused::<Volume>(&plain, Some(&standby), "stays until the volume exists");
+    refused::<Volume>(&promoted, Some(&plain), "cannot be added");
 }
