@@ -144,7 +144,9 @@ pub(crate) async fn run(
     let kube = kubernetes.client.clone();
     let (volumes, snapshots) = (client.volumes().all().await?.items, client.snapshots().all().await?.items);
     let volumes = volumes.into_iter().filter(|volume| volume.state != VolumeState::Released);
-    let snapshots = snapshots.into_iter().filter(|snapshot| snapshot.state != VolumeState::Released);
+    let snapshots = snapshots
+        .into_iter()
+        .filter(|snapshot| snapshot.state != VolumeState::Released && !snapshot.is_internal());
     let nodes = client.nodes().all().await?.items.into_iter();
     let nodes = nodes.map(|node| {
         (node.name.to_string(), Existing { id: None, owner: node.uid, deleting: false, replicas: None })

@@ -8,10 +8,12 @@
 //! which wires everything together.
 
 pub mod backoff;
+mod backups;
 pub mod control_plane;
 pub mod dead_nodes;
 pub mod election;
 mod events;
+mod groups;
 pub mod grpc;
 pub mod install;
 pub mod keys;

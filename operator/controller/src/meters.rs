@@ -12,6 +12,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::ResourceExt as _;
 use metrics::{counter, describe_counter, describe_gauge, describe_histogram, gauge, histogram};
 
+use crate::backups::gauges;
 use crate::control_plane::ControlPlaneError;
 
 /// Registers every metric with its description, and counters with 0, so that they exist from the first
@@ -84,11 +85,12 @@ struct Counts {
     objects: BTreeMap<(&'static str, &'static str), u32>,
     waiting: u32,
     schedules: Vec<Schedule>,
+    backups: Option<gauges::Objects>,
 }
 
 /// Locked for a moment when objects are counted and at scrapes.
 static COUNTS: Mutex<Counts> =
-    Mutex::new(Counts { objects: BTreeMap::new(), waiting: 0, schedules: Vec::new() });
+    Mutex::new(Counts { objects: BTreeMap::new(), waiting: 0, schedules: Vec::new(), backups: None });
 
 impl LeaderCounts {
     /// Gauges of a process that begins to lead.
@@ -109,13 +111,18 @@ impl LeaderCounts {
 
 impl Drop for LeaderCounts {
     fn drop(&mut self) {
-        *counts() = Counts { objects: BTreeMap::new(), waiting: 0, schedules: Vec::new() };
+        *counts() = Counts { objects: BTreeMap::new(), waiting: 0, schedules: Vec::new(), backups: None };
     }
 }
 
 /// Replaces the schedules that are shown. They are cleared with the [`LeaderCounts`].
 pub(crate) fn schedules(all: Vec<Schedule>) {
     counts().schedules = all;
+}
+
+/// Replaces the targets, backups and restores that are shown, likewise.
+pub(crate) fn backups(all: gauges::Objects) {
+    counts().backups = Some(all);
 }
 
 fn counts() -> MutexGuard<'static, Counts> {
@@ -137,6 +144,7 @@ fn exposition() -> Exposition {
         .family("basalt_operator_waiting_objects", "Objects whose reconciliation waits to be tried again")
         .sample(&[], counts.waiting.into());
     expose_schedules(&counts.schedules, &mut exposition);
+    counts.backups.as_ref().unwrap_or(&gauges::Objects::default()).expose(&mut exposition);
     exposition
 }
 

@@ -19,9 +19,11 @@ use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::{ReceiverStream, WatchStream};
 
 use crate::backoff::{Backoff, WatchPauses, random_fraction};
+use crate::backups::Backups;
 use crate::control_plane::ControlPlane;
 use crate::dead_nodes::DeadNodes;
 use crate::election::{Election, ElectionConfig, Lost};
+use crate::groups::Groups;
 use crate::grpc::Members;
 use crate::keys::{self, KeyStores};
 use crate::kubernetes;
@@ -185,6 +187,7 @@ async fn lead(
     };
     let schedules =
         Schedules::new(operator.kube.clone(), operator.election.identity.clone(), leadership.clone());
+    let backups = Arc::clone(&schedules.backups);
     let (control, stores) = (&operator.control, &operator.key_stores);
     tokio::join!(
         volume_loop,
@@ -200,6 +203,8 @@ async fn lead(
             listed(&volumes, &nodes, &snapshots, &gates.resources).await;
             schedules.run(&volumes, &snapshots).await;
         },
+        Groups { kube: &operator.kube, control, store: &store, leadership, snapshots: &snapshots }.run(),
+        Box::pin(Backups::new(operator, &context).run(&volumes, &watch_cache, &backups)),
         check_definitions(&store),
     );
 }

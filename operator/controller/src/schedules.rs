@@ -7,21 +7,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use basalt_crds::{FIELD_MANAGER, GROUP, Schedule, Snapshot, Volume};
+use basalt_crds::{Backup, FIELD_MANAGER, GROUP, Schedule, Snapshot, Volume};
 use basalt_plan::schedule::{ACTION_SECONDS_MAX, Action, Clocks, Observed, Plan, claims, needs_plan, plan};
 use basalt_plan::{Event, EventKind};
 use futures::future::join_all;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::jiff::Timestamp;
 use kube::api::{
-    ApiResource, DeleteParams, DynamicObject, GroupVersionKind, ListParams, Patch, PatchParams, PostParams,
-    Preconditions,
+    ApiResource, DeleteParams, DynamicObject, GroupVersionKind, ListParams, ObjectMeta, Patch, PatchParams,
+    PostParams, Preconditions,
 };
 use kube::{Api, Client, Resource, ResourceExt};
 use kube_runtime::reflector::Store as Cache;
 use serde_json::json;
 use tokio::time::{Instant, timeout};
 
+use crate::backups::Listed;
 use crate::events::Recorder;
 use crate::leadership::{Leadership, LeadershipLost};
 use crate::meters;
@@ -40,6 +41,8 @@ pub struct Schedules {
     kube: Client,
     recorder: Recorder,
     leadership: Leadership,
+    /// Filled by the loop of the backups.
+    pub(crate) backups: Listed,
     /// By the UID of the schedule.
     progress: BTreeMap<Option<String>, Progress>,
 }
@@ -71,7 +74,13 @@ impl Schedules {
     /// Returns a runner whose events name `instance`.
     #[must_use]
     pub fn new(kube: Client, instance: String, leadership: Leadership) -> Self {
-        Self { recorder: Recorder::new(kube.clone(), instance), kube, leadership, progress: BTreeMap::new() }
+        Self {
+            recorder: Recorder::new(kube.clone(), instance),
+            kube,
+            leadership,
+            backups: Listed::default(),
+            progress: BTreeMap::new(),
+        }
     }
 
     /// Runs until the future is dropped. The caches must be complete.
@@ -111,15 +120,10 @@ impl Schedules {
             let counted = progress.counted;
             let clocks = || Clocks { now, elapsed_seconds: counted.elapsed().as_secs().cast_signed() };
             if progress.is_busy || needs_plan(schedule, clocks()) {
-                let mut observed = match shared.take() {
+                let observed = match shared.take() {
                     Some(observed) => observed,
-                    None => self.observe().await.map_err(|error| format!("the operator cannot list claims, PersistentVolumes or VolumeSnapshotContents: {error}")),
+                    None => self.observe(cached).await.map_err(|error| format!("the operator cannot list claims, PersistentVolumes or VolumeSnapshotContents: {error}")),
                 };
-                if let Ok(observed) = &mut observed {
-                    let (volumes, snapshots) = cached();
-                    observed.volumes = volumes.into_iter().map(|one| (one.name_any(), one)).collect();
-                    observed.snapshots = snapshots.into_iter().map(|one| (one.name_any(), one)).collect();
-                }
                 let clocks = clocks();
                 // Also if the write fails: it may have been stored, and no second may count twice.
                 progress.counted += Duration::from_secs(clocks.elapsed_seconds.cast_unsigned());
@@ -137,13 +141,20 @@ impl Schedules {
         Ok(())
     }
 
-    /// Reads the objects that no cache has.
-    async fn observe(&self) -> Result<Observed, RequestError> {
+    /// Reads the objects that all schedules of one pass share.
+    async fn observe(&self, cached: &Cached<'_>) -> Result<Observed, RequestError> {
         let (kube, all) = (|| self.kube.clone(), ListParams::default());
         let persistent = timeout(DEADLINE, Api::<PersistentVolume>::all(kube()).list(&all)).await??;
         let bound = timeout(DEADLINE, Api::<PersistentVolumeClaim>::all(kube()).list(&all)).await??;
         let imported = timeout(DEADLINE, self.imported()).await??;
-        Ok(Observed { claims: claims(&persistent.items, &bound.items), imported, ..Observed::default() })
+        let (volumes, snapshots) = cached();
+        Ok(Observed {
+            volumes: by_name(volumes),
+            snapshots: by_name(snapshots),
+            backups: self.backups.get().map(|cache| by_name(cache.state())),
+            claims: claims(&persistent.items, &bound.items),
+            imported,
+        })
     }
 
     /// Returns the names of the Snapshots that users have made VolumeSnapshotContents for.
@@ -188,13 +199,15 @@ impl Schedules {
 
     async fn take(&self, action: &Action) -> kube::Result<()> {
         let snapshots = Api::<Snapshot>::all(self.kube.clone());
+        let backups = Api::<Backup>::all(self.kube.clone());
         let answer = match action {
+            Action::CreateBackup(backup) => backups.create(&PostParams::default(), backup).await.map(drop),
+            Action::DeleteBackup(backup) => {
+                backups.delete(&backup.name_any(), &if_unchanged(&backup.metadata)).await.map(drop)
+            }
             Action::Create(snapshot) => snapshots.create(&PostParams::default(), snapshot).await.map(drop),
             Action::Delete(snapshot) => {
-                let unchanged =
-                    Preconditions { uid: snapshot.uid(), resource_version: snapshot.resource_version() };
-                let params = DeleteParams::default().preconditions(unchanged);
-                snapshots.delete(&snapshot.name_any(), &params).await.map(drop)
+                snapshots.delete(&snapshot.name_any(), &if_unchanged(&snapshot.metadata)).await.map(drop)
             }
             Action::Annotate(volume, annotations) => {
                 let metadata =
@@ -223,3 +236,12 @@ impl Schedules {
 
 /// Source of all Volumes and Snapshots.
 pub type Cached<'a> = dyn Fn() -> (Vec<Arc<Volume>>, Vec<Arc<Snapshot>>) + Sync + 'a;
+
+fn by_name<K: Resource>(all: Vec<Arc<K>>) -> BTreeMap<String, Arc<K>> {
+    all.into_iter().map(|one| (one.name_any(), one)).collect()
+}
+
+fn if_unchanged(metadata: &ObjectMeta) -> DeleteParams {
+    let (uid, resource_version) = (metadata.uid.clone(), metadata.resource_version.clone());
+    DeleteParams::default().preconditions(Preconditions { uid, resource_version })
+}

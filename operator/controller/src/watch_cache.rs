@@ -4,7 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use basalt_client::Event;
-use basalt_model::{Lifecycle, NodeName, Placement, Snapshot, SnapshotName, Volume, VolumeId, VolumeName};
+use basalt_model::{
+    Lifecycle, Node, NodeName, Placement, Snapshot, SnapshotName, Volume, VolumeId, VolumeName,
+};
+use basalt_plan::backup::Records;
 
 /// A copy of the control plane's volumes and snapshots, which may lag.
 #[derive(Debug, Default)]
@@ -17,7 +20,7 @@ struct Contents {
     volumes: BTreeMap<VolumeId, Volume>,
     by_node: BTreeMap<NodeName, BTreeSet<VolumeId>>,
     snapshots: BTreeMap<VolumeId, Snapshot>,
-    nodes: BTreeSet<NodeName>,
+    nodes: BTreeMap<NodeName, Node>,
     /// Volumes that were released, by the names that they had.
     released_volumes: BTreeMap<VolumeName, BTreeSet<VolumeId>>,
     released_snapshots: BTreeMap<SnapshotName, BTreeSet<VolumeId>>,
@@ -83,13 +86,20 @@ impl WatchCache {
         contents.complete.then(|| ids.filter_map(|id| contents.snapshots.get(id)).cloned().collect())
     }
 
+    /// Lends all records to `reader`; `None` before everything has been seen.
+    pub(crate) fn read<T>(&self, reader: impl FnOnce(Records<'_>) -> T) -> Option<T> {
+        let contents = self.contents();
+        let Contents { nodes, volumes, snapshots, complete, .. } = &*contents;
+        complete.then(|| reader(Records { nodes, volumes, snapshots }))
+    }
+
     /// Applies an event, and returns the objects that it concerns.
     pub fn take(&self, event: &Event) -> Touched {
         let mut touched = Touched::default();
         let mut contents = self.contents();
         match event {
             Event::Node(node) => {
-                contents.nodes.insert(node.name.clone());
+                contents.nodes.insert(node.name.clone(), Node::clone(node));
                 touched.nodes.insert(node.name.to_string());
                 touched.room = true;
             }
@@ -134,8 +144,7 @@ impl WatchCache {
                 touched.room = true;
             }
             Event::Reset => {
-                let before = std::mem::take(&mut *contents);
-                contents.before = Some(Box::new(before));
+                contents.before = Some(Box::new(std::mem::take(&mut *contents)));
             }
             Event::Synced(_) => {
                 contents.complete = true;
@@ -143,8 +152,8 @@ impl WatchCache {
                 touched.volumes.extend(contents.released_volumes.keys().map(ToString::to_string));
                 touched.snapshots.extend(contents.released_snapshots.keys().map(ToString::to_string));
                 if let Some(before) = contents.before.take() {
-                    let volumes = before.volumes.into_values();
-                    for volume in volumes.filter(|volume| !contents.volumes.contains_key(&volume.id)) {
+                    for volume in before.volumes.values().filter(|it| !contents.volumes.contains_key(&it.id))
+                    {
                         touched.volumes.insert(volume.name.to_string());
                         touched.add_nodes(volume.placements());
                     }
@@ -153,7 +162,8 @@ impl WatchCache {
                         touched.snapshots.insert(snapshot.name.to_string());
                         touched.add_nodes(snapshot.placements());
                     }
-                    touched.nodes.extend(before.nodes.difference(&contents.nodes).map(ToString::to_string));
+                    let gone = before.nodes.keys().filter(|name| !contents.nodes.contains_key(*name));
+                    touched.nodes.extend(gone.map(ToString::to_string));
                 }
             }
         }
@@ -256,6 +266,7 @@ mod tests {
             attachments: basalt_model::Attachments::default(),
             blank: false,
             claim_record: None,
+            reverts: None,
             scrub_request: None,
             integrity: None,
             replication: None,

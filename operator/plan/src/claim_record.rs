@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use basalt_calls::Description;
 use basalt_crds::{self as crds, GROUP, OWNER_UID_ANNOTATION, Retention, format_bytes};
 use basalt_model::{Attachment, Volume, VolumeChange};
 use k8s_openapi::api::core::v1::{
@@ -68,6 +69,23 @@ pub enum RestoreError {
     /// Volume with a setting that the new object would reset.
     #[error("it has settings that this version cannot restore: apply its Volume yourself, and adopt again")]
     Settings,
+}
+
+impl ClaimRecord {
+    /// Returns the facts about the claim that a backup stores.
+    pub(crate) fn description(self) -> Description {
+        let annotations = self.volume.annotations;
+        let Some(Binding { namespace, claim, spec, .. }) = self.binding else {
+            return Description { annotations, ..Description::default() };
+        };
+        Description {
+            claim: Some(format!("{namespace}/{claim}")),
+            volume_mode: spec.volume_mode,
+            file_system: spec.csi.and_then(|source| source.fs_type),
+            annotations,
+            ..Description::default()
+        }
+    }
 }
 
 impl VolumeSettings {

@@ -66,7 +66,7 @@ pub(crate) fn of_transition(old: &[Condition], new: &[Condition]) -> Vec<Event> 
             continue;
         }
         let expected = holds(condition) && !is_notice(condition) && condition.reason != OUT_OF_SPACE;
-        let fine = expected || TRANSIENT.contains(&condition.reason.as_str());
+        let fine = expected || is_transient(condition);
         events.push(Event {
             kind: if fine { EventKind::Normal } else { EventKind::Warning },
             reason: condition.reason.clone(),
@@ -89,7 +89,7 @@ fn needs_event(before: Option<&Condition>, now: &Condition) -> bool {
     if QUIET.contains(&now.reason.as_str()) || (holds(now) && now.type_ == ADVISORY) {
         return false;
     }
-    let was_wrong = before.is_some_and(|old| !holds(old) && !TRANSIENT.contains(&old.reason.as_str()));
+    let was_wrong = before.is_some_and(|old| !holds(old) && !is_transient(old));
     !holds(now)
         || MAIN.contains(&now.type_.as_str())
         || (SECONDARY.contains(&now.type_.as_str()) && was_wrong)
@@ -99,6 +99,10 @@ fn needs_event(before: Option<&Condition>, now: &Condition) -> bool {
 /// changes.
 fn is_notice(condition: &Condition) -> bool {
     [EARLIER_DATA, REFUSED_HOST].contains(&condition.type_.as_str())
+}
+
+fn is_transient(condition: &Condition) -> bool {
+    TRANSIENT.iter().chain(&crate::backup::NORMAL_REASONS).any(|reason| *reason == condition.reason)
 }
 
 fn holds(condition: &Condition) -> bool {

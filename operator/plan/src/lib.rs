@@ -13,6 +13,7 @@
 //! Begin with [`plan_volume`], [`plan_snapshot`] and [`plan_storage_node`].
 
 mod attachments;
+pub mod backup;
 mod cache;
 pub mod claim_record;
 mod condition_reason;
@@ -23,6 +24,7 @@ pub mod drains;
 mod drift;
 mod drivers;
 mod events;
+pub mod group;
 mod immutable;
 mod integrity;
 mod intent;
@@ -35,6 +37,7 @@ mod ownership_reasons;
 mod proofs;
 mod rdma;
 mod replicas;
+mod revert;
 pub mod schedule;
 mod snapshot;
 mod snapshot_status;
@@ -53,6 +56,7 @@ pub use immutable::contradiction;
 pub use integrity::integrity_status;
 pub use intent::{Intent, Rejection, RejectionKind};
 pub use proofs::Proofs;
+pub use revert::revert_resource;
 pub use snapshot::plan_snapshot;
 pub use sockets::{asked as socket_attachments, socket_statuses};
 pub use spec::{InvalidSpec, node_spec, repair_policy, volume_spec};

@@ -7,6 +7,8 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::jiff::Timestamp;
 
 use crate::attachments::AttachmentPlan;
+use crate::backup::{restored_spec, wait_reason};
+use crate::condition_reason::ConditionReason;
 use crate::definition::Definition;
 use crate::drift::next_change;
 use crate::immutable::contradiction;
@@ -15,8 +17,8 @@ use crate::kind::{self, Kind, Next, Pass};
 use crate::object::{Facts, Recorded};
 use crate::ownership::{self, Deletion, OwnershipError};
 use crate::ownership_reasons::deletion_draft;
-use crate::spec::{adopted_id, attachment, named, retention, volume_spec};
-use crate::{InvalidSpec, ObservedVolume, Plan, Progress, Seen, sockets, volume_status};
+use crate::spec::{adopted_id, attachment, named, retention};
+use crate::{InvalidSpec, ObservedVolume, Plan, Progress, Seen, revert, sockets, volume_status};
 
 /// Relation between an object that is not being deleted and the control plane.
 #[derive(Debug)]
@@ -29,6 +31,8 @@ pub(crate) enum Situation<'a> {
     DeletedByOther(&'a Volume),
     /// The specification is invalid.
     Invalid { error: InvalidSpec, present: Option<&'a Volume> },
+    /// The volume waits for the data of its backup.
+    Restoring(ConditionReason),
     /// The volume does not exist yet.
     Wanted(Intent),
     /// The volume exists and differs from the specification.
@@ -109,9 +113,10 @@ fn reconcile(
         | Situation::Drifted { intent, .. }
         | Situation::Contradicted { intent: Some(intent), .. } => Next::request(intent),
         _ if pass.seen.found().is_some_and(|found| found.proofs.is_incomplete()) => Next::Retry,
-        Situation::Settled(_) | Situation::Held(_) | Situation::Contradicted { intent: None, .. } => {
-            Next::Settled
-        }
+        Situation::Settled(_)
+        | Situation::Held(_)
+        | Situation::Restoring(_)
+        | Situation::Contradicted { intent: None, .. } => Next::Settled,
         _ => Next::Retry,
     };
     let rejection = match &next {
@@ -154,7 +159,7 @@ fn assess<'a>(
         Ok(found) => found,
     };
     let asked = named("metadata.name", VolumeName::new(facts.name))
-        .and_then(|name| Ok((name, volume_spec(&object.spec)?, adopted_id(&object.spec)?)))
+        .and_then(|name| Ok((name, restored_spec(object, found)?, adopted_id(&object.spec)?)))
         .and_then(|asked| retention(&object.spec).map(|_| asked))
         .and_then(|asked| sockets::check(&object.spec).map(|()| asked))
         .and_then(|asked| {
@@ -163,6 +168,7 @@ fn assess<'a>(
     let Some(present) = found else {
         return match asked {
             Err(error) => Situation::Invalid { error, present: None },
+            Ok(_) if let Some(reason) = wait_reason(object) => Situation::Restoring(reason),
             Ok((name, spec, adopt)) => {
                 let create = Mutation::CreateVolume { name, uid: Some(facts.owner.clone()), adopt, spec };
                 Situation::Wanted(Intent::new(facts, 0, create))
@@ -179,6 +185,11 @@ fn assess<'a>(
                 let update = Mutation::UpdateVolume { name, uid: Some(facts.owner.clone()), change };
                 Intent::new(facts, present.modified.0, update)
             });
+            // A change goes before a revert, which may need it, unless it was refused.
+            let intent = intent
+                .into_iter()
+                .chain(revert::intent(object, facts, present))
+                .min_by_key(|intent| progress.rejection_of(|refused| *refused == intent.mutation).is_some());
             let own = object.metadata.uid.as_deref();
             let taken_over = present.uid.as_ref().map(ObjectUid::as_str) != own;
             match (contradiction(present, &spec, adopts, taken_over), intent) {

@@ -13,7 +13,7 @@ use crate::intent::Rejection;
 use crate::kind::Pass;
 use crate::ownership_reasons::note_earlier_data;
 use crate::volume::Situation;
-use crate::{Event, integrity, integrity_status, iscsi, proofs, rdma, replicas, sockets};
+use crate::{Event, integrity, integrity_status, iscsi, proofs, rdma, replicas, revert, sockets};
 
 /// Reason that a node reports for a volume whose pool is read-only.
 const POOL_READ_ONLY: &str = "PoolReadOnly";
@@ -47,6 +47,7 @@ impl ResourceStatus for VolumeStatus {
         replicas::REDUNDANT,
         replicas::PLACED,
         replicas::REACHED,
+        revert::ACCEPTED,
     ];
 
     fn conditions(&self) -> &[Condition] {
@@ -65,7 +66,7 @@ impl ResourceStatus for VolumeStatus {
     fn other_events(&self, name: &str, old: &Self) -> Vec<Event> {
         let findings =
             integrity::events(&format!("volume {name}"), old.integrity.as_ref(), self.integrity.as_ref());
-        [replicas::events(old, self), findings].concat()
+        [replicas::events(old, self), findings, Vec::from_iter(revert::event(old, self))].concat()
     }
 }
 
@@ -80,6 +81,7 @@ pub(crate) fn live(
     match situation {
         Situation::Unreachable(message) => draft.unreachable(message),
         Situation::Wanted(_) => draft.pending(rejection),
+        Situation::Restoring(reason) => draft.fail(VolumePhase::Pending, reason),
         Situation::Held(present) => {
             draft.observe(pass, present, attachments);
             draft.not_synced(&held(object, attachments));
@@ -206,6 +208,10 @@ impl Draft<'_, VolumeStatus> {
         self.status.target_node = optimized.map(|path| path.node.clone());
         replicas::observe(present, &mut self.status, &mut self.conditions);
         self.status.integrity = present.integrity.as_ref().map(integrity_status);
+        self.status.revert = present.reverts.as_ref().map(revert::status);
+        if let Some(reason) = revert::ignored(object, present) {
+            self.set(revert::ACCEPTED, Status::False, &reason);
+        }
         self.access(present);
         self.transport(object, present, attachments);
     }

@@ -1,6 +1,7 @@
 //! Tests of the operator, against a simulated apiserver and against a real one.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+mod backups;
 mod crash;
 mod real_apiserver;
 mod world;

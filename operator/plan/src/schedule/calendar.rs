@@ -27,7 +27,11 @@ impl Calendar {
             parser.fixed_time_rule(rule).build().parse(&cron.replace('?', "*"))
         };
         // Daylight saving: an expression for every hour keeps its pace. Any other runs once per local time.
-        let mut cron = parse(FixedTimeRule::All)?;
+        let explain = |error| match cron.split([' ', ',', '/']).find(|part| is_backwards(part)) {
+            Some(range) => InvalidSchedule::Backwards(range.to_owned()),
+            None => InvalidSchedule::Cron(error),
+        };
+        let mut cron = parse(FixedTimeRule::All).map_err(explain)?;
         if (0..24).all(|hour| matches!(cron.pattern.hour_match(hour), Ok(true))) {
             cron = parse(FixedTimeRule::SingleValue)?;
         }
@@ -52,6 +56,11 @@ impl Calendar {
         }
         after(low)
     }
+}
+
+fn is_backwards(range: &str) -> bool {
+    let ends = range.split_once('-').map(|(first, last)| (first.parse::<u8>(), last.parse::<u8>()));
+    matches!(ends, Some((Ok(first), Ok(last))) if first > last)
 }
 
 /// Adapter for croner, whose own one needs another version of jiff than k8s-openapi does.

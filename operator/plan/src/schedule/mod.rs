@@ -3,8 +3,10 @@
 //! The wall clock only decides when a run begins. Snapshots are ordered by the numbers of their runs, and age
 //! by running time. The caller stores the status first, and takes the actions only if that succeeded.
 
+mod backups;
 mod calendar;
-mod selection;
+mod origin;
+pub(crate) mod selection;
 mod snapshots;
 mod trims;
 
@@ -12,11 +14,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use basalt_crds::schedule::{Failure, Run, Series, Task};
-use basalt_crds::{Conditions, Schedule, ScheduleSpec, ScheduleStatus, Snapshot, Status, Volume};
+use basalt_crds::{Backup, Conditions, Schedule, ScheduleSpec, ScheduleStatus, Snapshot, Status, Volume};
 use basalt_model::{InvalidTime, RunningTime};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use k8s_openapi::jiff::Timestamp;
 
+use self::backups::Backups;
 use self::calendar::Calendar;
 pub use self::selection::{Claim, claims};
 use self::snapshots::Snapshots;
@@ -46,9 +49,11 @@ pub struct Observed {
     pub volumes: BTreeMap<String, Arc<Volume>>,
     /// All Snapshots by name.
     pub snapshots: BTreeMap<String, Arc<Snapshot>>,
+    /// All Backups by name; `None` until they are listed.
+    pub backups: Option<BTreeMap<String, Arc<Backup>>>,
     /// Bound claims by the names of their Volumes.
     pub claims: BTreeMap<String, Claim>,
-    /// Snapshots that a VolumeSnapshotContent names.
+    /// Handles of the snapshots and backups that a VolumeSnapshotContent names.
     pub imported: BTreeSet<String>,
 }
 
@@ -79,6 +84,10 @@ pub enum Action {
     Create(Box<Snapshot>),
     /// Deletes a Snapshot, unless it has changed.
     Delete(Arc<Snapshot>),
+    /// Creates a Backup, unless its name is taken.
+    CreateBackup(Box<Backup>),
+    /// Deletes a Backup, unless it has changed.
+    DeleteBackup(Arc<Backup>),
     /// Adds annotations to a Volume, unless it has changed.
     Annotate(Arc<Volume>, BTreeMap<String, String>),
 }
@@ -117,6 +126,9 @@ pub fn plan(schedule: &Schedule, observed: Result<&Observed, &str>, clocks: Cloc
             pass.stop("Suspended", "spec.suspend stops runs and deletions".to_owned())
         }
         (_, Err(why)) => pass.not_ready("ScheduleBlocked", why.to_owned()),
+        (_, Ok(Observed { backups: None, .. })) if schedule.spec.task == Task::Backup => {
+            pass.not_ready("ScheduleBlocked", "the operator has not listed the Backups yet".to_owned());
+        }
         (Ok((calendar, age_seconds)), Ok(observed)) => pass.work(&calendar, age_seconds, observed),
     }
     let Pass { mut conditions, status, actions, events, .. } = pass;
@@ -131,6 +143,8 @@ enum InvalidSchedule {
     Cron(#[from] croner::CronError),
     #[error("spec.cron names a date that does not exist: correct its day or month")]
     Never,
+    #[error("spec.cron has the range {0}, which runs backwards: split it in two, as in 22-23,0-2 for 22-2")]
+    Backwards(String),
     #[error("spec.timeZone: {0:?} is unknown: write an IANA name such as Europe/Berlin")]
     Zone(String),
     #[error("spec.retention.age: {0}")]
@@ -170,13 +184,16 @@ impl Pass<'_> {
         let (schedule, clock) = (self.schedule, self.status.running_seconds);
         let volumes = selection::select(&schedule.spec.selector, observed);
         let mut snapshots = Snapshots::new(schedule, observed, clock);
+        let backups = Backups::new(schedule, observed, clock);
         self.status.volumes = count(volumes.len());
-        self.status.snapshots = count(snapshots.count());
+        self.status.snapshots = count(snapshots.count() + backups.count());
         self.actions = snapshots.expired(age_seconds);
+        self.actions.extend(backups.expired(age_seconds));
 
         let mut steps = |run: &Run| {
             let steps = volumes.iter().map(|&volume| match schedule.spec.task {
                 Task::Snapshot => (name(&volume.metadata), snapshots.step(run, volume)),
+                Task::Backup => (name(&volume.metadata), backups.step(run, volume)),
                 Task::Trim => (name(&volume.metadata), trims::step(schedule, run, volume)),
             });
             steps.collect::<Vec<_>>()
@@ -184,6 +201,7 @@ impl Pass<'_> {
         let timeout = match schedule.spec.task {
             Task::Snapshot => snapshots::TIMEOUT_SECONDS,
             Task::Trim => trims::TIMEOUT_SECONDS,
+            Task::Backup => backups::TIMEOUT_SECONDS,
         };
         let due = self.due(calendar).filter(|_| !volumes.is_empty());
         if let Some(run) = self.status.last_run.take_if(|run| run.pending > 0) {

@@ -38,7 +38,7 @@ pub fn claims(persistent: &[PersistentVolume], claims: &[PersistentVolumeClaim])
 }
 
 /// Returns the selected volumes that are not being deleted.
-pub(super) fn select<'a>(selector: &Selector, observed: &'a Observed) -> Vec<&'a Arc<Volume>> {
+pub(crate) fn select<'a>(selector: &Selector, observed: &'a Observed) -> Vec<&'a Arc<Volume>> {
     let live = observed.volumes.values().filter(|volume| volume.metadata.deletion_timestamp.is_none());
     live.filter(|volume| matches(selector, volume, observed.claims.get(name(&volume.metadata)))).collect()
 }

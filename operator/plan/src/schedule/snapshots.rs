@@ -4,32 +4,20 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use basalt_crds::schedule::{Run, SCHEDULE_LABEL};
+use basalt_crds::schedule::Run;
 use basalt_crds::snapshot::SnapshotPhase;
 use basalt_crds::volume::{ReclaimPolicy, VolumePhase};
 use basalt_crds::{Condition, Schedule, Snapshot, SnapshotSpec, Status, Volume};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use sha2::{Digest, Sha256};
 
-use super::{ACTION_SECONDS_MAX, Action, Observed, READY, Step, annotation, name};
+use super::{Action, Observed, READY, Step, name, origin};
 
 /// Running time after which a run fails, and a snapshot that was not taken is deleted.
 pub(super) const TIMEOUT_SECONDS: i64 = 600;
-/// Annotation `UID/RUN/SECONDS`: the schedule, the run's number, and the running time from which the snapshot
-/// ages. An owner reference would delete the snapshot with its schedule.
-const RUN_ANNOTATION: &str = "basalt.storage/schedule-run";
-/// Annotation with the namespace and name of the claim, for people.
-const CLAIM_ANNOTATION: &str = "basalt.storage/claim";
-/// Label that keeps Velero from restoring the object, which would take a new snapshot under an old name.
-const NO_BACKUP_LABEL: &str = "velero.io/exclude-from-backup";
 /// Limit on a volume's failing snapshots. With this many untaken ones, it gets no other. Beyond this many
 /// faulted ones, each new snapshot replaces its faulted predecessor.
 const FAILING_MAX: usize = 3;
 /// Number of Snapshots in the cluster at which schedules fail. The rest is left to users and clones.
 const TOTAL_MAX: usize = 60_000;
-/// Part of a snapshot's 63 characters that its schedule's name may take.
-const PREFIX_CHARS_MAX: usize = 32;
-
 /// Snapshots of one schedule.
 pub(super) struct Snapshots<'a> {
     schedule: &'a Schedule,
@@ -52,7 +40,10 @@ impl<'a> Snapshots<'a> {
     pub(super) fn new(schedule: &'a Schedule, observed: &'a Observed, running_seconds: i64) -> Self {
         let mut own = BTreeMap::<_, Vec<_>>::new();
         for object in observed.snapshots.values() {
-            if let Some((run, since)) = origin(schedule, object) {
+            if let Some((run, since)) = origin::of(schedule, &object.metadata)
+                && object.spec.reclaim_policy == ReclaimPolicy::Delete
+                && object.spec.snapshot_id.is_none()
+            {
                 let age_seconds = running_seconds.saturating_sub(since);
                 own.entry(object.spec.volume.as_str()).or_default().push(Own { object, run, age_seconds });
             }
@@ -71,6 +62,9 @@ impl<'a> Snapshots<'a> {
         let count = self.schedule.spec.retention.as_ref().and_then(|retention| retention.count);
         let restoring = self.observed.volumes.values().filter(|volume| !is_served(volume));
         let sources = restoring.filter_map(|volume| Some(&volume.spec.source.as_ref()?.snapshot));
+        let unfinished =
+            self.observed.backups.iter().flatten().filter(|(_, it)| super::backups::is_under_way(it));
+        let sources = sources.chain(unfinished.filter_map(|(_, backup)| backup.spec.snapshot.as_ref()));
         let in_use: BTreeSet<&str> = sources.chain(&self.observed.imported).map(String::as_str).collect();
         let mut actions = Vec::new();
         for (volume, list) in &self.own {
@@ -81,6 +75,10 @@ impl<'a> Snapshots<'a> {
             let mut ready = BTreeMap::<_, u32>::new();
             for one in list.iter().filter(|one| one.object.metadata.deletion_timestamp.is_none()) {
                 let id = one.object.status.as_ref().and_then(|status| status.volume_id.as_deref());
+                // A revert changes the id, but makes no new volume.
+                let owner =
+                    self.observed.volumes.get(*volume).filter(|it| id.is_some_and(|id| it.is_or_was(id)));
+                let id = owner.and_then(|it| it.status.as_ref()?.volume_id.as_deref()).or(id);
                 let newer_ready = ready.entry(id).or_default();
                 let is_expired = if !is_taken(one.object) {
                     one.age_seconds >= TIMEOUT_SECONDS
@@ -101,7 +99,7 @@ impl<'a> Snapshots<'a> {
 
     pub(super) fn step(&mut self, run: &Run, volume: &Volume) -> Step {
         let volume_name = name(&volume.metadata);
-        let name = self.name_for(run, volume_name);
+        let name = origin::name_for(self.schedule, run, volume_name);
         if let Some(snapshot) = self.observed.snapshots.get(&name) {
             let why = readiness(snapshot).map_or("it has no status", |ready| ready.message.as_str());
             return match is_ready(snapshot) {
@@ -126,32 +124,12 @@ impl<'a> Snapshots<'a> {
             ))
         } else {
             self.room -= 1;
-            Step::Start(Action::Create(Box::new(self.object(&name, run, volume_name))))
+            Step::Start(Action::Create(Box::new(self.object(run, volume_name))))
         }
     }
 
-    /// Returns the same name for each attempt, so that the apiserver refuses a second snapshot.
-    fn name_for(&self, run: &Run, volume: &str) -> String {
-        let prefix: String = name(&self.schedule.metadata).chars().take(PREFIX_CHARS_MAX).collect();
-        let hash = Sha256::digest(format!("{}/{volume}", uid(self.schedule)));
-        let time = run.scheduled_time.0.strftime("%Y%m%d-%H%M");
-        format!("{}-{time}-{}", prefix.trim_end_matches(['.', '-']), hex::encode(&hash[..8]))
-    }
-
-    fn object(&self, snapshot: &str, run: &Run, volume: &str) -> Snapshot {
-        let since = self.running_seconds + i64::from(ACTION_SECONDS_MAX);
-        let origin = format!("{}/{}/{since}", uid(self.schedule), run.number);
-        let mut annotations = BTreeMap::from([(RUN_ANNOTATION.to_owned(), origin)]);
-        if let Some(claim) = self.observed.claims.get(volume) {
-            annotations.insert(CLAIM_ANNOTATION.to_owned(), format!("{}/{}", claim.namespace, claim.name));
-        }
-        let labels = [(SCHEDULE_LABEL, name(&self.schedule.metadata)), (NO_BACKUP_LABEL, "true")];
-        let metadata = ObjectMeta {
-            name: Some(snapshot.to_owned()),
-            labels: Some(labels.map(|(key, value)| (key.to_owned(), value.to_owned())).into()),
-            annotations: Some(annotations),
-            ..ObjectMeta::default()
-        };
+    fn object(&self, run: &Run, volume: &str) -> Snapshot {
+        let metadata = origin::metadata(self.schedule, self.observed, run, volume, self.running_seconds);
         let spec = SnapshotSpec {
             volume: volume.to_owned(),
             reclaim_policy: ReclaimPolicy::Delete,
@@ -161,22 +139,7 @@ impl<'a> Snapshots<'a> {
     }
 }
 
-/// Returns the numbers in [`RUN_ANNOTATION`] if the schedule took the snapshot, and no user has claimed it.
-fn origin(schedule: &Schedule, snapshot: &Snapshot) -> Option<(i64, i64)> {
-    let (owner, numbers) = annotation(&snapshot.metadata, RUN_ANNOTATION)?.split_once('/')?;
-    let (run, since) = numbers.split_once('/')?;
-    let is_own = owner == uid(schedule)
-        && snapshot.metadata.labels.as_ref()?.get(SCHEDULE_LABEL)? == name(&schedule.metadata)
-        && snapshot.spec.reclaim_policy == ReclaimPolicy::Delete
-        && snapshot.spec.snapshot_id.is_none();
-    is_own.then_some((run.parse().ok()?, since.parse().ok()?))
-}
-
-fn uid(schedule: &Schedule) -> &str {
-    schedule.metadata.uid.as_deref().unwrap_or_default()
-}
-
-fn is_served(volume: &Volume) -> bool {
+pub(super) fn is_served(volume: &Volume) -> bool {
     matches!(
         volume.status.as_ref().and_then(|status| status.phase),
         Some(VolumePhase::Online | VolumePhase::Degraded)

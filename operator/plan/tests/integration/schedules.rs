@@ -6,7 +6,7 @@ use std::sync::Arc;
 use basalt_clock::{Random, SeededRandom};
 use basalt_crds::schedule::{Run, SCHEDULE_LABEL};
 use basalt_crds::trim::{REPORT_ANNOTATION, REQUEST_ANNOTATION};
-use basalt_crds::{Schedule, ScheduleStatus, Snapshot, Volume};
+use basalt_crds::{Backup, Schedule, ScheduleStatus, Snapshot, Volume};
 use basalt_plan::schedule::{Action, Claim, Clocks, Observed, needs_plan, plan};
 use k8s_openapi::jiff::Timestamp;
 use serde_json::{Value, from_value, json};
@@ -39,7 +39,7 @@ impl World {
         let metadata = json!({"name": "s", "uid": "u", "generation": 1});
         let mut world = Self {
             schedule: from_value(json!({"metadata": metadata, "spec": spec})).unwrap(),
-            stored: Observed::default(),
+            stored: Observed { backups: Some(BTreeMap::new()), ..Observed::default() },
             time: 0,
             offset: 0,
             created: BTreeMap::new(),
@@ -96,11 +96,21 @@ impl World {
                     self.stored.snapshots.remove(name);
                 }
             }
+            Action::CreateBackup(backup) => {
+                self.backups().entry(backup.metadata.name.clone().unwrap()).or_insert_with(|| backup.into());
+            }
+            Action::DeleteBackup(backup) => {
+                drop(self.backups().remove(backup.metadata.name.as_ref().unwrap()))
+            }
             Action::Annotate(volume, annotations) => {
                 self.annotations(volume.metadata.name.as_ref().unwrap()).extend(annotations);
                 self.trims += 1;
             }
         }
+    }
+
+    fn backups(&mut self) -> &mut BTreeMap<String, Arc<Backup>> {
+        self.stored.backups.as_mut().unwrap()
     }
 
     fn check_deletion(&self, snapshot: &Snapshot, created: i64) {
@@ -276,6 +286,17 @@ fn the_last_snapshot_of_a_replaced_volume_stays() {
 }
 
 #[test]
+fn snapshots_from_before_a_revert_expire() {
+    let mut world = World::new(&json!({"retention": {"age": "60s"}}));
+    world.minutes(2, "Ready");
+    let id = world.stored.volumes["a"].status.clone().unwrap().volume_id;
+    let revert = json!({"number": 1, "action": "Revert", "history": id, "earlier": [id]});
+    world.add("a", "Online").status.as_mut().unwrap().revert = from_value(revert).unwrap();
+    world.minutes(8, "Ready");
+    assert_eq!(world.kept(), ["0809", "0810"]);
+}
+
+#[test]
 fn selectors_see_the_labels_of_volumes_and_claims() {
     let test = |operator: &str, values: &[&str]| json!({"matchExpressions": [{"key": "app", "operator": operator, "values": values}]});
     for (selector, expected) in [
@@ -340,4 +361,31 @@ fn an_invalid_spec_names_its_field() {
         assert_eq!(world.reasons(), ["InvalidSchedule"], "{value}");
         assert!(world.status().conditions[0].message.starts_with(&format!("spec.{field}")));
     }
+}
+
+#[test]
+fn a_range_over_midnight_is_refused_with_its_remedy() {
+    let world = World::new(&json!({"cron": "0 22-2 * * *"}));
+    assert!(world.status().conditions[0].message.contains("22-23,0-2"));
+}
+
+#[test]
+fn bad_backups_push_no_good_one_out_and_do_not_pile_up() {
+    let mut world = World::new(&json!({"task": "Backup", "target": "t"}));
+    let mut three_minutes = |phase: &str, failures: u32| {
+        let status = json!({"phase": phase, "backupId": "a0.b", "failures": failures, "sentBytes": (phase == "Ready").then_some(1)});
+        for _ in 0..3 {
+            world.pass(60);
+            for backup in world.backups().values_mut().filter(|backup| backup.status.is_none()) {
+                Arc::make_mut(backup).status = from_value(status.clone()).unwrap();
+            }
+            world.pass(0);
+        }
+        Vec::from_iter(world.backups().keys().map(|name| name.split('-').nth(2).unwrap())).join(" ")
+    };
+    assert_eq!(three_minutes("Ready", 0), "0802 0803");
+    assert_eq!(three_minutes("Failed", 0), "0802 0803 0806");
+    assert_eq!(three_minutes("Pending", 10), "0802 0803 0809");
+    assert_eq!(three_minutes("Ready", 0), "0811 0812");
+    assert_eq!(three_minutes("Running", 0), "0811 0812 0813");
 }

@@ -1,0 +1,152 @@
+//! Execution of the planner's actions. Only this file sees credentials and keys.
+
+use std::collections::BTreeMap;
+
+use basalt_calls::{Answer, BackupKey, BackupKeyError, BackupWrap, Call, Job, JobState, Task};
+use basalt_crds::{Backup, BackupTarget, FIELD_MANAGER, Volume};
+use basalt_model::{DataKey, Mutation};
+use basalt_plan::backup::{Action, Change, Object, Problem, Reply, Work, store_config};
+use basalt_plan::{Event, RejectionKind};
+use kube::api::{ApiResource, DynamicObject, Patch, PatchParams};
+use kube::{Api, Resource as _};
+use serde_json::json;
+use zeroize::Zeroizing;
+
+use super::Backups;
+use crate::control_plane::{ControlPlane as _, ControlPlaneError};
+use crate::{grpc, keys, meters};
+
+impl Backups<'_> {
+    /// Takes an action within this process's lease, which is also its deadline.
+    pub(super) async fn take(&self, action: Action) -> Result<Reply, Problem> {
+        let result = self.context.leadership.within(Box::pin(self.dispatch(action))).await;
+        result.unwrap_or_else(|_| Err(Problem::no_mover("the operator's request was not answered in time")))
+    }
+
+    async fn dispatch(&self, action: Action) -> Result<Reply, Problem> {
+        match action {
+            Action::Write(object, change, events) => self.write(&object, change, &events).await,
+            Action::Mutate(mutation) => self.mutate(&mutation).await,
+            Action::Run(work) => self.poll(*work).await,
+            Action::WrapKey(target, id) => {
+                let backup_key = self.backup_key(&target).await?;
+                let key = keys::data_key(self.client, self.key_stores, id).await.map_err(Problem::no_key)?;
+                Ok(Reply::Wrapped(backup_key.wrap(&key)))
+            }
+            Action::SupplyKey(target, wrap, id) => {
+                let key = self.unwrap(&target, &wrap).await?;
+                keys::supply_import_key(self.client, self.key_stores, id, &key)
+                    .await
+                    .map_err(Problem::no_key)?;
+                Ok(Reply::Supplied(id))
+            }
+            Action::ReadDefinition => Ok(Reply::Definition(self.context.store.definition::<Backup>().await)),
+        }
+    }
+
+    async fn write(&self, object: &Object, change: Change, events: &[Event]) -> Result<Reply, Problem> {
+        let (resource, metadata, reference) = match object {
+            Object::Target(it) => (ApiResource::erase::<BackupTarget>(&()), it.meta(), it.object_ref(&())),
+            Object::Backup(it) => (ApiResource::erase::<Backup>(&()), it.meta(), it.object_ref(&())),
+            Object::Volume(it) => (ApiResource::erase::<Volume>(&()), it.meta(), it.object_ref(&())),
+        };
+        let api = Api::<DynamicObject>::all_with(self.kube.clone(), &resource);
+        let (kind, name) = (&resource.kind, metadata.name.as_deref().unwrap_or_default());
+        let written = match change {
+            Change::Status(status) => {
+                let metadata =
+                    json!({"name": name, "uid": metadata.uid, "resourceVersion": metadata.resource_version});
+                let patch = json!({"apiVersion": resource.api_version, "kind": kind, "metadata": metadata, "status": status});
+                api.patch_status(name, &PatchParams::apply(FIELD_MANAGER).force(), &Patch::Apply(&patch))
+                    .await
+            }
+            Change::Metadata(mut patch) => {
+                patch["resourceVersion"] = json!(metadata.resource_version);
+                api.patch(name, &PatchParams::default(), &Patch::Merge(&json!({"metadata": patch}))).await
+            }
+        };
+        match written {
+            Ok(_) => (),
+            // The cache was behind.
+            Err(kube::Error::Api(status)) if matches!(status.code, 404 | 409) => return Ok(Reply::Done),
+            Err(error) => {
+                tracing::warn!(kind, name, %error, "a write failed; will try again");
+                return Err(Problem::no_mover(error));
+            }
+        }
+        for event in events {
+            tracing::info!(kind, name, reason = event.reason, "{}", event.note);
+            if self.recorder.publish(reference.clone(), event).await.is_err() {
+                meters::event_lost();
+            }
+        }
+        Ok(Reply::Done)
+    }
+
+    async fn mutate(&self, mutation: &Mutation) -> Result<Reply, Problem> {
+        let error = self.client.change_once(mutation).await.err().map(grpc::translate);
+        meters::asked(mutation.verb(), error.as_ref());
+        match error {
+            None => Ok(Reply::Done),
+            Some(ControlPlaneError::Rejected(rejection)) => Err(rejection.into()),
+            Some(error) => Err(Problem::no_mover(error)),
+        }
+    }
+
+    /// Starts or polls a job, with the credentials as they are now.
+    async fn poll(&self, Work { node, name, target, task }: Work) -> Result<Reply, Problem> {
+        let entries = self.secret(target.spec.credentials_secret.as_deref()).await?;
+        let store = store_config(&target, &|entry| entries.get(entry).map(|bytes| bytes.to_vec()));
+        let store = store.map_err(Problem::invalid_target)?;
+        if task == Task::Probe && target.spec.key_secret.is_some() {
+            self.backup_key(&target).await?;
+        }
+        let call = Call::Job(Box::new(Job { name, store, task }));
+        let mut state = match self.context.control.call_node(&node, &call).await {
+            Ok(Answer::Job(state)) => state,
+            Ok(Answer::Failed(failure)) => Box::new(JobState::Failed(failure)),
+            Ok(_) => return Err(Problem::no_mover(format!("node {node} did not answer with a job's state"))),
+            Err(ControlPlaneError::Rejected(old)) if old.kind == RejectionKind::Unsupported => {
+                return Err(old.into());
+            }
+            Err(error) => return Err(Problem::no_mover(error)),
+        };
+        if let JobState::Failed(failure) = &mut *state {
+            failure.message = format!("node {node}: {}", failure.message);
+        }
+        Ok(Reply::Job(state))
+    }
+
+    async fn backup_key(&self, target: &BackupTarget) -> Result<BackupKey, Problem> {
+        let (entries, entry) =
+            (self.secret(target.spec.key_secret.as_deref()).await?, BackupKey::SECRET_ENTRY);
+        let missing =
+            || Problem::no_key(format!("the Secret of spec.keySecret has no entry `{entry}`: add it"));
+        BackupKey::parse(entries.get(entry).ok_or_else(missing)?).map_err(Problem::no_key)
+    }
+
+    /// Tries every entry, so that backups from before a change of the key stay usable.
+    async fn unwrap(&self, target: &BackupTarget, wrap: &BackupWrap) -> Result<DataKey, Problem> {
+        let entries = self.secret(target.spec.key_secret.as_deref()).await?;
+        let key = entries.values().find_map(|entry| BackupKey::parse(entry).ok()?.unwrap(wrap).ok());
+        key.ok_or_else(|| Problem::no_key(BackupKeyError::WrongKey))
+    }
+
+    /// Returns the entries of a Secret; none without a name.
+    async fn secret(&self, name: Option<&str>) -> Result<BTreeMap<String, Zeroizing<Vec<u8>>>, Problem> {
+        let Some(name) = name else { return Ok(BTreeMap::new()) };
+        let unreadable = |cause: &str| format!("cannot read the Secret {}/{name}: {cause}", self.namespace);
+        match self.secrets.get(name).await {
+            Ok(secret) => Ok(secret
+                .data
+                .into_iter()
+                .flatten()
+                .map(|(key, value)| (key, Zeroizing::new(value.0)))
+                .collect()),
+            Err(kube::Error::Api(status)) if matches!(status.code, 403 | 404) => {
+                Err(Problem::invalid_target(unreadable(&status.message)))
+            }
+            Err(error) => Err(Problem::no_mover(unreadable(&basalt_client::root_cause(&error)))),
+        }
+    }
+}

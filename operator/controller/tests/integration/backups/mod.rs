@@ -1,0 +1,198 @@
+//! Backups, restores and standbys, with an operator that may die after any action.
+
+mod rig;
+
+use basalt_calls::BackupId;
+use basalt_model::Mutation;
+use basalt_plan::Definition;
+use serde_json::json;
+
+use self::rig::Rig;
+
+impl Rig {
+    fn ask(&mut self, name: &str) {
+        self.create("Backup", name, json!({"target": "t", "volume": "data"}));
+    }
+
+    #[track_caller]
+    fn reaches(&mut self, name: &str, reason: &str) {
+        self.until(|rig| {
+            let mut conditions = rig.status(name)["conditions"].as_array().into_iter().flatten();
+            conditions.any(|it| it["type"] == "Ready" && it["reason"] == reason)
+        });
+    }
+
+    fn back_up(&mut self, name: &str) -> BackupId {
+        self.ask(name);
+        self.reaches(name, "Ready");
+        self.status(name)["backupId"].as_str().unwrap().parse().unwrap()
+    }
+
+    /// Creates the Volume `copy`.
+    fn restore(&mut self, id: BackupId, standby: bool) {
+        let restore = json!({"target": "t", "backupId": id, "standby": standby});
+        self.create("Volume", "copy", json!({"size": "1Gi", "thin": true, "restore": restore}));
+    }
+
+    fn fetches(&mut self, id: BackupId) {
+        self.until(|rig| rig.status("copy")["restore"]["backupId"] == json!(id));
+    }
+
+    /// Waits for the volume `copy`, and returns the backup and base of its data.
+    fn content(&mut self) -> (BackupId, Option<BackupId>) {
+        self.reaches("copy", "Online");
+        let state = self.control.state();
+        self.sealed[&state.volume_named(&"copy".parse().unwrap()).unwrap().restored_from.unwrap()]
+    }
+
+    fn lose_snapshots(&mut self) {
+        for snapshot in self.control.state().snapshots().values() {
+            self.mutate(Mutation::DeleteSnapshot { name: snapshot.name.clone(), uid: snapshot.uid.clone() })
+                .unwrap();
+        }
+    }
+}
+
+/// Two backups, a standby that is promoted, and deletions. Returns the number of actions.
+fn life(crash_at: usize) -> usize {
+    let mut rig = Rig::new();
+    (rig.actions, rig.crash_at) = (0, crash_at);
+    let first = rig.back_up("first");
+    rig.restore(first, true);
+    rig.fetches(first);
+    rig.edit("data")["size"] = json!("2Gi");
+    rig.until(|rig| rig.status("data")["size"] == "2Gi");
+    let second = rig.back_up("second");
+    assert_eq!(rig.control.state().volumes().len(), 1, "a standby has no volume");
+
+    rig.edit("copy")["restore"]["standby"] = json!(false);
+    assert_eq!(rig.content(), (second, Some(first)));
+    assert_eq!(rig.status("copy")["size"], "2Gi");
+    rig.until(|rig| rig.snapshots() == [rig.store[1].snapshot]);
+    assert_eq!((rig.store.len(), rig.sealed.len()), (2, 2), "nothing is done twice");
+
+    rig.delete("first");
+    rig.delete("second");
+    rig.until(|rig| rig.snapshots().is_empty());
+    assert!(rig.store.is_empty() && rig.control.state().trash().entries().is_empty());
+    rig.actions
+}
+
+#[test]
+fn a_crash_after_any_action_changes_no_outcome() {
+    for crash_at in 1..=life(0) {
+        eprintln!("crash after action {crash_at}");
+        life(crash_at);
+    }
+}
+
+#[test]
+fn snapshots_are_taken_at_once_and_sent_in_order() {
+    let mut rig = Rig::new();
+    rig.is_store_down = true;
+    rig.ask("z");
+    rig.round();
+    rig.ask("a");
+    rig.reaches("a", "Queued");
+    assert!(rig.status("a")["takenAt"].is_string());
+    rig.reaches("z", "StoreUnavailable");
+    rig.is_store_down = false;
+    rig.reaches("a", "Ready");
+    assert_eq!(Vec::from_iter(rig.store.iter().map(|info| info.description.name.as_str())), ["z", "a"]);
+}
+
+#[test]
+fn a_lost_snapshot_is_not_taken_again() {
+    let mut rig = Rig::new();
+    rig.is_store_down = true;
+    rig.ask("b");
+    rig.reaches("b", "StoreUnavailable");
+    rig.lose_snapshots();
+    rig.is_store_down = false;
+    rig.reaches("b", "SnapshotLost");
+    assert!(rig.store.is_empty() && rig.snapshots().is_empty());
+}
+
+#[test]
+fn an_encrypted_volume_needs_a_backup_key() {
+    let mut rig = Rig::new();
+    rig.create("Volume", "sealed", json!({"size": "1Gi", "encrypted": true}));
+    rig.create("Backup", "b", json!({"target": "t", "volume": "sealed"}));
+    rig.reaches("b", "BackupKeyNeeded");
+    assert!(rig.snapshots().is_empty());
+}
+
+#[test]
+fn only_a_deliberate_deletion_reaches_the_store() {
+    let cases: [fn(&mut Rig, BackupId); 6] = [
+        |rig, _| rig.edit("b")["reclaimPolicy"] = json!("Retain"),
+        |rig, _| rig.edit("t")["readOnly"] = json!(true),
+        |rig, _| drop(rig.objects.remove("t")),
+        |rig, _| rig.definition = Definition::Removed,
+        |rig, id| {
+            rig.create("Backup", "twin", json!({"target": "t", "backupId": id}));
+        },
+        |rig, id| {
+            let export = rig.objects.remove("b").unwrap();
+            rig.until(|rig| rig.snapshots().is_empty());
+            rig.create("Backup", "b", export["spec"].clone())["metadata"]["annotations"] =
+                export["metadata"]["annotations"].clone();
+            rig.reaches("b", "Ready");
+            assert_eq!(rig.status("b")["backupId"], json!(id));
+        },
+    ];
+    for (number, prepare) in cases.into_iter().enumerate() {
+        let mut rig = Rig::new();
+        let id = rig.back_up("b");
+        prepare(&mut rig, id);
+        rig.delete("b");
+        assert_eq!(rig.store.len(), 1, "case {number}");
+    }
+}
+
+#[test]
+fn a_restore_waits_for_the_very_backup_and_a_spec_that_fits() {
+    let mut rig = Rig::new();
+    let [first, _] = ["first", "second"].map(|name| rig.back_up(name));
+    let hidden = rig.store.remove(0);
+    rig.restore(first, false);
+    rig.reaches("copy", "BackupNotFound");
+    rig.store.insert(0, hidden);
+    rig.edit("copy")["size"] = json!("1Mi");
+    rig.reaches("copy", "BackupMismatch");
+    assert_eq!(rig.control.state().volumes().len(), 1);
+    rig.edit("copy")["size"] = json!("1Gi");
+    assert_eq!(rig.content(), (first, None));
+
+    rig.objects.get_mut("copy").unwrap()["status"] = json!(null);
+    (0..10).for_each(|_| rig.round());
+    assert_eq!((rig.content(), rig.sealed.len()), ((first, None), 1), "a lost status restores nothing");
+}
+
+#[test]
+fn a_standby_never_goes_back_and_is_promoted_without_its_store() {
+    let mut rig = Rig::new();
+    let first = rig.back_up("first");
+    rig.restore(first, true);
+    rig.fetches(first);
+    let second = rig.back_up("second");
+    rig.fetches(second);
+    rig.delete("second");
+    (0..30).for_each(|_| rig.round());
+    rig.is_store_down = true;
+    rig.edit("copy")["restore"]["standby"] = json!(false);
+    assert_eq!(rig.content().0, second);
+    assert!(rig.events.iter().any(|reason| reason == "PromotedWithoutCatchUp"));
+}
+
+#[test]
+fn a_lost_import_is_fetched_again_and_goes_with_its_volume() {
+    let mut rig = Rig::new();
+    let id = rig.back_up("b");
+    rig.restore(id, true);
+    rig.fetches(id);
+    rig.lose_snapshots();
+    rig.until(|rig| rig.sealed.len() == 2);
+    rig.objects.remove("copy");
+    rig.until(|rig| rig.snapshots().is_empty());
+}

@@ -1,0 +1,344 @@
+//! The way of a `Backup` to its store: id, snapshot, turn, job.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use basalt_calls::{BackupId, BackupInfo, Description, Outcome, Task};
+use basalt_crds::backup::{BACKUP_ID_ANNOTATION, BackupPhase};
+use basalt_crds::{Backup, BackupStatus, Conditions, FINALIZER, format_bytes};
+use basalt_model::{Lifecycle, Mutation, NodeName, Snapshot, SnapshotName, Volume, VolumeId};
+use serde_json::json;
+
+use super::targets::{check_key, run};
+use super::{
+    Action, Change, Memory, Object, Pass, Problem, internal_owner, is_deleted, is_lost, name, time, uid,
+};
+use crate::claim_record::ClaimRecord;
+use crate::draft::READY;
+use crate::events;
+
+/// Maximum number of backups and deletions that one node is asked for; further ones are queued.
+const NODE_JOBS_MAX: usize = 4;
+/// Number of failures from which a backup lets later ones go first while it backs off.
+const FAILURES_IN_TURN: u32 = 3;
+
+/// State of a backup that nothing blocks.
+enum Stage {
+    /// An action comes before any data is sent.
+    Preparing(&'static str, Action),
+    Sending(Action),
+    Complete,
+    Lost,
+}
+
+impl<'a> Pass<'a> {
+    pub(super) fn backups(&mut self) {
+        let mut open: Vec<_> = self.view.backups.iter().filter(|backup| needs_plan(backup)).collect();
+        // Turns are taken in this order.
+        open.sort_by_cached_key(|backup| {
+            let has_turn = self.earlier.get(uid(&backup.metadata)).is_some_and(|memory| memory.has_turn);
+            let taken = id_of(backup).and_then(|id| self.snapshot_of(backup, id)).map(|it| it.created);
+            (!has_turn, is_deleted(&backup.metadata), taken, name(&backup.metadata).to_owned())
+        });
+        let mut named: Option<BTreeSet<BackupId>> = None;
+        for backup in open {
+            let mut memory = self.recall(&backup.metadata, &backup.spec.target);
+            let action = if is_deleted(&backup.metadata) {
+                let live = self.view.backups.iter().filter(|other| !is_deleted(&other.metadata));
+                let named = named.get_or_insert_with(|| live.filter_map(|other| id_of(other)).collect());
+                self.delete(backup, named, &mut memory)
+            } else {
+                self.make(backup, &mut memory)
+            };
+            self.propose(uid(&backup.metadata), memory, action);
+        }
+    }
+
+    fn make(&mut self, backup: &'a Arc<Backup>, memory: &mut Memory) -> Option<Action> {
+        let mut status = backup.status.clone().unwrap_or_default();
+        let id = id_of(backup).map_or_else(|| self.new_id(backup), Ok);
+        if let (Ok(id), false) = (&id, is_marked(backup)) {
+            let mut finalizers = other_finalizers(backup);
+            finalizers.push(FINALIZER);
+            let patch = json!({"finalizers": finalizers, "annotations": {BACKUP_ID_ANNOTATION: id}});
+            return Some(Action::Write(
+                Object::Backup(Arc::clone(backup)),
+                Change::Metadata(patch),
+                Vec::new(),
+            ));
+        }
+        status.backup_id = id.as_ref().ok().map(ToString::to_string);
+        status.volume = status.volume.or_else(|| backup.spec.volume.clone());
+        status.failures = memory.failures;
+        let stage = id.and_then(|id| self.stage(backup, id, &mut status, memory));
+        let (phase, state, action) = match (stage, memory.problem.clone()) {
+            (Ok(Stage::Complete), _) => {
+                status.failures = 0;
+                (BackupPhase::Ready, Problem::new("Ready", "volumes can be restored from it"), None)
+            }
+            (Ok(Stage::Lost), _) => {
+                let message =
+                    "its snapshot or volume was lost before the data was sent: create another Backup";
+                (BackupPhase::Failed, Problem::new("SnapshotLost", message), None)
+            }
+            (Ok(Stage::Preparing(_, action) | Stage::Sending(action)), Some(problem)) => {
+                (BackupPhase::Pending, problem, Some(action))
+            }
+            (Ok(Stage::Preparing(step, action)), None) => {
+                (BackupPhase::Pending, Problem::new("Creating", step), Some(action))
+            }
+            (Ok(Stage::Sending(action)), None) => {
+                (BackupPhase::Running, Problem::new("Sending", "its data is being sent"), Some(action))
+            }
+            (Err(problem), _) => (BackupPhase::Pending, problem, None),
+        };
+        self.report(backup, status, phase, state).or(action)
+    }
+
+    /// Returns the write of a status, unless the object has it.
+    pub(super) fn report(
+        &self,
+        backup: &Arc<Backup>,
+        status: BackupStatus,
+        phase: BackupPhase,
+        state: Problem,
+    ) -> Option<Action> {
+        let observed_generation = backup.metadata.generation;
+        let mut conditions =
+            Conditions::new(&status.conditions, observed_generation.unwrap_or_default(), self.view.now);
+        conditions.set(READY, (phase == BackupPhase::Ready).into(), state.reason, state.message);
+        let conditions = conditions.finish();
+        let events = events::of_transition(&status.conditions, &conditions);
+        let status = BackupStatus { phase: Some(phase), observed_generation, conditions, ..status };
+        (backup.status.as_ref() != Some(&status))
+            .then(|| Action::Write(Object::Backup(Arc::clone(backup)), Change::Status(json!(status)), events))
+    }
+
+    /// Makes the id from the volume's history and the object's UID.
+    fn new_id(&self, backup: &Backup) -> Result<BackupId, Problem> {
+        let history = match &backup.spec.volume {
+            Some(wanted) => {
+                let object = self.view.objects.iter().find(|object| name(&object.metadata) == wanted);
+                let id = object.and_then(|object| object.status.as_ref()?.volume_id.as_ref()?.parse().ok());
+                id.and_then(|id| self.volume_of(id)).map(Volume::history)
+            }
+            None => self.named_snapshot(backup).map(|snapshot| self.history_of(snapshot)),
+        };
+        let id = history
+            .zip(uid(&backup.metadata).parse().ok())
+            .map(|(history, backup)| BackupId { history, backup });
+        id.ok_or_else(|| {
+            let source =
+                backup.spec.volume.as_deref().or(backup.spec.snapshot.as_deref()).unwrap_or_default();
+            let message = format!(
+                "{source} does not exist yet: `kubectl get bv,bsnap` lists the Volumes and Snapshots"
+            );
+            Problem::new("SourceNotFound", message)
+        })
+    }
+
+    fn stage(
+        &mut self,
+        backup: &'a Backup,
+        id: BackupId,
+        status: &mut BackupStatus,
+        memory: &mut Memory,
+    ) -> Result<Stage, Problem> {
+        match (status.phase, &memory.outcome) {
+            (Some(BackupPhase::Ready), _) => return Ok(Stage::Complete),
+            (Some(BackupPhase::Failed), _) => return Ok(Stage::Lost),
+            (_, Some(Outcome::Backup(info))) => {
+                complete(status, info);
+                return Ok(Stage::Complete);
+            }
+            _ => (),
+        }
+        if is_own(backup, id) {
+            // The name may have passed to another volume since the id was made.
+            let is_right = |snapshot| status.snapshot_id.is_some() || self.history_of(snapshot) == id.history;
+            match self.snapshot_of(backup, id) {
+                Some(snapshot) if is_right(snapshot) && !is_lost(snapshot) => {
+                    return self.send(backup, id, snapshot, status, memory);
+                }
+                None if status.snapshot_id.is_none() && backup.spec.volume.is_some() => {
+                    return self.take_snapshot(backup, id);
+                }
+                _ if status.node.is_none() || memory.has(Problem::NOT_FOUND) => return Ok(Stage::Lost),
+                // The job may have ended before the snapshot was lost.
+                _ => (),
+            }
+        }
+        let target = self.target(&backup.spec.target)?;
+        let action = run(target, self.any_node(memory)?, job_name(backup), Task::Describe { id })?;
+        Ok(Stage::Preparing("the backup is being looked up in the store", action))
+    }
+
+    fn take_snapshot(&self, backup: &Backup, id: BackupId) -> Result<Stage, Problem> {
+        let volume = self.view.records.volumes.values().find(|volume| volume.history() == id.history);
+        let Some(volume) = volume.filter(|volume| volume.lifecycle == Lifecycle::Active) else {
+            return Ok(Stage::Lost);
+        };
+        self.check_level()?;
+        check_key(self.writable(&backup.spec.target)?, volume.key.is_some())?;
+        let name = SnapshotName::new(snapshot_name(id)).map_err(|error| Problem::new("Invalid", error))?;
+        let create = Mutation::CreateSnapshot {
+            name,
+            uid: internal_owner(),
+            volume: volume.name.clone(),
+            adopt: None,
+        };
+        Ok(Stage::Preparing("its snapshot is being taken", Action::Mutate(Box::new(create))))
+    }
+
+    fn send(
+        &mut self,
+        backup: &'a Backup,
+        id: BackupId,
+        snapshot: &Snapshot,
+        status: &mut BackupStatus,
+        memory: &mut Memory,
+    ) -> Result<Stage, Problem> {
+        status.snapshot_id = Some(snapshot.id.to_string());
+        status.volume = Some(snapshot.volume.to_string());
+        status.encrypted = snapshot.key.is_some();
+        let taken_at_ms =
+            snapshot.taken_at.ok_or_else(|| Problem::new("Creating", "its snapshot is being taken"))?.0;
+        (status.taken_at, status.size) = (time(taken_at_ms), Some(format_bytes(snapshot.size.0)));
+        let target = self.writable(&backup.spec.target)?;
+        check_key(target, status.encrypted)?;
+        if memory.moves == 0 && memory.node.is_none() {
+            // The operator before this one may have left a job there.
+            memory.node = status.node.as_ref().and_then(|node| node.parse().ok());
+        }
+        let node = self.holder(snapshot, memory)?;
+        self.take_turn(backup, id.history, &node, memory)?;
+        if let (Some(key), None) = (snapshot.key, &memory.wrap) {
+            return Ok(Stage::Sending(Action::WrapKey(Arc::clone(target), key)));
+        }
+        let (description, key) = (self.describe(backup, snapshot), memory.wrap.clone());
+        let task = Task::Backup { id, snapshot: snapshot.id, taken_at_ms, description, key };
+        let action = run(target, node.clone(), job_name(backup), task)?;
+        (status.node, status.progress) = (Some(node.to_string()), memory.percent.or(status.progress));
+        Ok(Stage::Sending(action))
+    }
+
+    /// Chooses a node with the snapshot. One that also has the base need not read the whole volume.
+    fn holder(&self, snapshot: &Snapshot, memory: &mut Memory) -> Result<NodeName, Problem> {
+        let mut holders = snapshot.live_holders();
+        if memory.node.as_ref().is_none_or(|node| !holders.contains(&node)) {
+            let older = self
+                .internal
+                .values()
+                .filter(|it| it.volume == snapshot.volume && it.created < snapshot.created);
+            let with_base =
+                older.max_by_key(|it| it.created).map(|base| base.live_holders()).unwrap_or_default();
+            holders.sort_by_key(|node| !with_base.contains(node));
+        }
+        memory.choose(&holders).ok_or_else(|| Problem::no_mover("no node that holds its snapshot is online"))
+    }
+
+    /// Claims the history and a slot of the node, for this plan.
+    pub(super) fn take_turn(
+        &mut self,
+        backup: &'a Backup,
+        history: VolumeId,
+        node: &NodeName,
+        memory: &mut Memory,
+    ) -> Result<(), Problem> {
+        let is_backing_off = !memory.has_turn && memory.due > self.view.uptime;
+        if is_backing_off && memory.failures >= FAILURES_IN_TURN {
+            return Ok(());
+        }
+        let load = self.load.entry(node.clone()).or_default();
+        memory.has_turn = self.turns.insert((&backup.spec.target, history)) && *load < NODE_JOBS_MAX;
+        if !memory.has_turn {
+            let queued = || Problem::new("Queued", "it waits for other backups of its volume or its node");
+            return Err(memory.problem.clone().unwrap_or_else(queued));
+        }
+        *load += 1;
+        Ok(())
+    }
+
+    fn describe(&self, backup: &Backup, snapshot: &Snapshot) -> Description {
+        let record = self.volume_of(snapshot.source).and_then(|volume| volume.claim_record.as_ref());
+        let record = record.and_then(|text| serde_json::from_str::<ClaimRecord>(text).ok());
+        let (name, volume) = (name(&backup.metadata).to_owned(), snapshot.volume.to_string());
+        Description { name, volume, ..record.unwrap_or_default().description() }
+    }
+
+    /// Returns the snapshot to copy: by its id once the status has one, because a name can be reused.
+    fn snapshot_of(&self, backup: &Backup, id: BackupId) -> Option<&'a Snapshot> {
+        match backup.status.as_ref().and_then(|status| status.snapshot_id.as_ref()) {
+            Some(recorded) => self.view.records.snapshots.get(&recorded.parse::<VolumeId>().ok()?),
+            None if backup.spec.snapshot.is_some() => self.named_snapshot(backup),
+            None => self.internal.get(snapshot_name(id).as_str()).copied(),
+        }
+    }
+
+    fn history_of(&self, snapshot: &Snapshot) -> VolumeId {
+        self.volume_of(snapshot.source).map_or(snapshot.source, Volume::history)
+    }
+
+    fn named_snapshot(&self, backup: &Backup) -> Option<&'a Snapshot> {
+        let wanted = backup.spec.snapshot.as_deref()?;
+        let mut all = self.view.records.snapshots.values();
+        all.find(|it| it.name.as_str() == wanted && it.lifecycle == Lifecycle::Active && !it.is_internal())
+    }
+}
+
+/// Returns the id of the backup that an object stands for, once it has one.
+pub(super) fn id_of(backup: &Backup) -> Option<BackupId> {
+    let recorded = backup.status.as_ref().and_then(|status| status.backup_id.as_ref());
+    recorded.or(backup.spec.backup_id.as_ref()).or(annotated(backup))?.parse().ok()
+}
+
+/// Returns true if this very object makes the backup. Any other only adopts it.
+pub(super) fn is_own(backup: &Backup, id: BackupId) -> bool {
+    uid(&backup.metadata).parse().ok() == Some(id.backup)
+}
+
+pub(super) fn snapshot_name(id: BackupId) -> String {
+    format!("backup-{}", id.backup)
+}
+
+/// All tasks of an object share this name, so that its deletion replaces its upload.
+pub(super) fn job_name(backup: &Backup) -> String {
+    format!("backup-{}", uid(&backup.metadata))
+}
+
+pub(super) fn other_finalizers(backup: &Backup) -> Vec<&str> {
+    backup.metadata.finalizers.iter().flatten().map(String::as_str).filter(|one| *one != FINALIZER).collect()
+}
+
+fn has_finalizer(backup: &Backup) -> bool {
+    backup.metadata.finalizers.iter().flatten().any(|one| one == FINALIZER)
+}
+
+fn annotated(backup: &Backup) -> Option<&String> {
+    backup.metadata.annotations.as_ref()?.get(BACKUP_ID_ANNOTATION)
+}
+
+fn is_marked(backup: &Backup) -> bool {
+    has_finalizer(backup) && annotated(backup).is_some()
+}
+
+fn needs_plan(backup: &Backup) -> bool {
+    if is_deleted(&backup.metadata) {
+        return has_finalizer(backup);
+    }
+    let is_final = |status: &BackupStatus| {
+        matches!(status.phase, Some(BackupPhase::Ready | BackupPhase::Failed))
+            && status.observed_generation == backup.metadata.generation
+    };
+    !(is_marked(backup) && backup.status.as_ref().is_some_and(is_final))
+}
+
+fn complete(status: &mut BackupStatus, info: &BackupInfo) {
+    status.volume = Some(info.description.volume.clone());
+    status.snapshot_id = Some(info.snapshot.to_string());
+    status.taken_at = time(info.taken_at_ms);
+    status.size = Some(format_bytes(info.size));
+    status.encrypted = info.key.is_some();
+    status.progress = Some(100);
+    status.sent_bytes = Some(info.sent_bytes.cast_signed());
+}

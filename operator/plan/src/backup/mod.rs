@@ -1,0 +1,208 @@
+//! Decisions for backup targets, backups and restores (docs/internals/backup-objects.md).
+//!
+//! The [`Planner`] looks at all objects at once, because backups wait for each other and share bases. It asks
+//! for one [`Action`] per object at a time. A status that differs is written first, and work follows once
+//! the [`View`] shows it. So the planner remembers only answers and timers, which may be lost at any time.
+
+mod action;
+mod backups;
+mod cleanup;
+mod deletion;
+mod memory;
+mod restores;
+mod targets;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use basalt_crds::{self as crds, Backup, BackupTarget};
+use basalt_model::{
+    FeatureLevel, Lifecycle, Node, NodeName, ObjectUid, Snapshot, Volume, VolumeId, VolumeState,
+};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
+use k8s_openapi::jiff::Timestamp;
+
+pub use self::action::{Action, Change, Object, Problem, Reply, Work};
+use self::memory::Memory;
+pub(crate) use self::restores::{restored_spec, wait_reason};
+pub use self::targets::store_config;
+
+/// Reasons of a backup or restore that are no problem.
+pub const NORMAL_REASONS: [&str; 8] =
+    ["Pending", "Creating", "Queued", "Sending", "Restoring", "Standby", "Promoting", "Restored"];
+
+/// Maximum number of actions in flight; further ones wait for a later plan.
+const ACTIONS_MAX: usize = 64;
+
+/// State of the cluster. Each part is complete and may lag, but never goes back.
+#[derive(Clone, Copy)]
+pub struct View<'a> {
+    /// All BackupTargets.
+    pub targets: &'a [Arc<BackupTarget>],
+    /// All Backups.
+    pub backups: &'a [Arc<Backup>],
+    /// All Volume objects.
+    pub objects: &'a [Arc<crds::Volume>],
+    /// The control plane's records.
+    pub records: Records<'a>,
+    /// Feature level of the cluster.
+    pub level: FeatureLevel,
+    /// Wall clock, for conditions.
+    pub now: Timestamp,
+    /// Monotonic clock, for timers.
+    pub uptime: Duration,
+}
+
+/// Records of the control plane.
+#[derive(Clone, Copy)]
+pub struct Records<'a> {
+    /// All nodes.
+    pub nodes: &'a BTreeMap<NodeName, Node>,
+    /// All volumes.
+    pub volumes: &'a BTreeMap<VolumeId, Volume>,
+    /// All snapshots.
+    pub snapshots: &'a BTreeMap<VolumeId, Snapshot>,
+}
+
+/// State machine that drives all backups and restores.
+#[derive(Default)]
+pub struct Planner {
+    /// By subject: the UID of an object, or the id of a snapshot.
+    memories: BTreeMap<String, Memory>,
+}
+
+impl Planner {
+    /// Returns the next actions with their subjects. The result of each must be given to [`Self::record`].
+    pub fn plan(&mut self, view: View<'_>) -> Vec<(String, Action)> {
+        let mut pass = Pass::new(view, std::mem::take(&mut self.memories));
+        pass.targets();
+        pass.restores();
+        pass.backups();
+        pass.clean_up();
+        let Pass { earlier, mut memories, mut actions, .. } = pass;
+        memories.extend(earlier.into_iter().filter(|(_, memory)| memory.is_busy()));
+        let busy = memories.values().filter(|memory| memory.is_busy()).count();
+        actions.sort_by_key(|(subject, _)| memories[subject].served);
+        actions.truncate(ACTIONS_MAX.saturating_sub(busy));
+        for (subject, action) in &actions {
+            memories.entry(subject.clone()).or_default().begin(action, view.uptime);
+        }
+        self.memories = memories;
+        actions
+    }
+
+    /// Records the result of a subject's action.
+    pub fn record(&mut self, subject: &str, result: Result<Reply, Problem>, uptime: Duration) {
+        if let Some(memory) = self.memories.get_mut(subject) {
+            memory.end(result, uptime);
+        }
+    }
+}
+
+/// Plan under construction.
+struct Pass<'a> {
+    view: View<'a>,
+    /// Snapshots of backups, and imports, by name.
+    internal: BTreeMap<&'a str, &'a Snapshot>,
+    /// Histories that have a job, with their targets.
+    turns: BTreeSet<(&'a str, VolumeId)>,
+    /// Number of those jobs on each node.
+    load: BTreeMap<NodeName, usize>,
+    earlier: BTreeMap<String, Memory>,
+    memories: BTreeMap<String, Memory>,
+    actions: Vec<(String, Action)>,
+}
+
+impl<'a> Pass<'a> {
+    fn new(view: View<'a>, earlier: BTreeMap<String, Memory>) -> Self {
+        let internal = view.records.snapshots.values().filter(|snapshot| snapshot.is_internal());
+        Self {
+            view,
+            internal: internal.map(|snapshot| (snapshot.name.as_str(), snapshot)).collect(),
+            turns: BTreeSet::new(),
+            load: BTreeMap::new(),
+            earlier,
+            memories: BTreeMap::new(),
+            actions: Vec::new(),
+        }
+    }
+
+    /// Takes out the memory of an object. A change of its spec or its target ends all waits.
+    fn recall(&mut self, metadata: &ObjectMeta, target: &str) -> Memory {
+        let target = self.target(target).ok().map(|it| (uid(&it.metadata), it.metadata.generation));
+        let version = format!("{:?}", (metadata.generation, is_deleted(metadata), target));
+        match self.earlier.remove(uid(metadata)) {
+            Some(memory) if memory.is_busy() || memory.version == version => memory,
+            earlier => Memory::new(uid(metadata), version, earlier, self.view.uptime),
+        }
+    }
+
+    /// Puts a memory back, and notes the subject's next action unless it has to wait.
+    fn propose(&mut self, subject: &str, memory: Memory, action: Option<Action>) {
+        let action = action.filter(|action| memory.allows(action, self.view.uptime));
+        self.actions.extend(action.map(|action| (subject.to_owned(), action)));
+        self.memories.insert(subject.to_owned(), memory);
+    }
+
+    /// Returns the active volume that has this id, or had it before a revert.
+    fn volume_of(&self, id: VolumeId) -> Option<&'a Volume> {
+        let volumes = self.view.records.volumes;
+        volumes
+            .get(&id)
+            .into_iter()
+            .chain(volumes.values())
+            .find(|it| it.lifecycle == Lifecycle::Active && it.is_or_was(id))
+    }
+
+    fn is_live(&self, node: &NodeName) -> bool {
+        self.view.records.nodes.get(node).is_some_and(|node| node.liveness.is_live())
+    }
+
+    /// Chooses a node for a job that needs no snapshot.
+    fn any_node(&self, memory: &mut Memory) -> Result<NodeName, Problem> {
+        let mut live: Vec<_> = self.view.records.nodes.keys().filter(|node| self.is_live(node)).collect();
+        let first = usize::from(memory.spread) % live.len().max(1);
+        live.rotate_left(first);
+        memory.choose(&live).ok_or_else(|| Problem::no_mover("no storage node is online"))
+    }
+
+    fn is_drained(&self, snapshot: &Snapshot) -> bool {
+        let nodes = self.view.records.nodes;
+        snapshot.placements().any(|at| nodes.get(&at.node).is_some_and(|node| node.is_drained(&at.pool)))
+    }
+
+    fn check_level(&self) -> Result<(), Problem> {
+        if self.view.level >= FeatureLevel::BACKUPS {
+            return Ok(());
+        }
+        let level = FeatureLevel::BACKUPS.0;
+        let message = format!("backups need feature level {level}: finish the upgrade by raising the level");
+        Err(Problem::new("Unsupported", message))
+    }
+}
+
+fn is_lost(snapshot: &Snapshot) -> bool {
+    snapshot.is_going() || matches!(snapshot.state, VolumeState::Faulted { .. })
+}
+
+fn internal_owner() -> Option<ObjectUid> {
+    ObjectUid::new(Snapshot::INTERNAL_OWNER).ok()
+}
+
+fn name(metadata: &ObjectMeta) -> &str {
+    metadata.name.as_deref().unwrap_or_default()
+}
+
+fn uid(metadata: &ObjectMeta) -> &str {
+    metadata.uid.as_deref().unwrap_or_default()
+}
+
+fn is_deleted(metadata: &ObjectMeta) -> bool {
+    metadata.deletion_timestamp.is_some()
+}
+
+/// Rounds down to the second, as the apiserver stores it.
+fn time(unix_ms: u64) -> Option<Time> {
+    Timestamp::from_second((unix_ms / 1000).cast_signed()).ok().map(Time)
+}

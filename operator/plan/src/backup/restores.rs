@@ -1,0 +1,381 @@
+//! Restores and standbys: `Volume` objects that fetch backups into imported snapshots.
+//!
+//! `status.restore` names at most two imports: a complete one, and one that is being filled. The phase
+//! `Restored` hands the complete one to the volume's own plan, which creates the volume from it.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use basalt_calls::{BackupId, BackupInfo, Outcome, Task};
+use basalt_crds::restore::{Restore, RestorePhase, RestoreStatus};
+use basalt_crds::{self as crds, Size, VolumeStatus, format_bytes};
+use basalt_model::{
+    Bytes, ImportRequest, Lifecycle, Mutation, Snapshot, SnapshotName, Volume, VolumeId, VolumeName,
+    VolumeSpec, VolumeState,
+};
+use serde_json::json;
+use sha2::{Digest, Sha256};
+
+use super::targets::{check_key, run};
+use super::{
+    Action, Change, Memory, Object, Pass, Problem, internal_owner, is_deleted, is_lost, name, time, uid,
+};
+use crate::condition_reason::ConditionReason;
+use crate::spec::named;
+use crate::{Event, EventKind, InvalidSpec, volume_spec};
+
+/// Pause between a standby's listings of its history.
+const LIST_INTERVAL: Duration = Duration::from_secs(30);
+/// Time for which a promotion waits for a store that fails, or does not list.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(20);
+/// Time for which a promotion waits for a fetch that neither fails nor advances.
+const STALL_TIMEOUT: Duration = Duration::from_secs(300);
+/// Absence of an import's node after which a standby fetches its data again. A reboot is shorter.
+const STANDBY_ABSENCE_MAX: Duration = Duration::from_secs(600);
+/// The same while somebody waits for the volume.
+const ABSENCE_MAX: Duration = Duration::from_secs(60);
+
+/// Memory of the search for the backup to fetch.
+#[derive(Default)]
+pub(super) struct Search {
+    /// Last answer, and whether it came from a listing.
+    found: Option<(BackupInfo, bool)>,
+    /// True after the store could not give the backup. A newer one may replace it.
+    is_doubted: bool,
+    /// Start of each import's absence.
+    absent_since: BTreeMap<VolumeId, Duration>,
+}
+
+impl Search {
+    pub(super) fn doubt(&mut self, reason: &str) {
+        if [Problem::NOT_FOUND, Problem::DAMAGED].contains(&reason) {
+            (self.found, self.is_doubted) = (None, true);
+        }
+    }
+}
+
+/// Returns the reason why a Volume's restore does not let it be created yet.
+pub(crate) fn wait_reason(object: &crds::Volume) -> Option<ConditionReason> {
+    let spec = object.spec.restore.as_ref()?;
+    match status_of(object) {
+        Some(status)
+            if status.phase == RestorePhase::Restored && status.snapshot.is_some() && !spec.standby =>
+        {
+            None
+        }
+        Some(status) => Some(ConditionReason::new(&status.reason, &status.message)),
+        None => Some(ConditionReason::new("Restoring", "the restore has not begun")),
+    }
+}
+
+/// Converts the spec of a Volume, with the source and the least size that its restore gives it.
+pub(crate) fn restored_spec(
+    object: &crds::Volume,
+    present: Option<&Volume>,
+) -> Result<VolumeSpec, InvalidSpec> {
+    let (mut spec, status) = (volume_spec(&object.spec)?, status_of(object));
+    if object.spec.restore.is_none() && status.is_none() {
+        return Ok(spec);
+    }
+    let fetched = status.and_then(|status| Size::Text(status.size.clone()?).exact_bytes());
+    spec.size = spec.size.max(Bytes(fetched.unwrap_or_default()));
+    let import = status.and_then(|status| status.snapshot.as_deref());
+    spec.source = match present {
+        Some(present) => present.spec.source.clone(),
+        None => import.map(|name| named("status.restore.snapshot", SnapshotName::new(name))).transpose()?,
+    };
+    Ok(spec)
+}
+
+/// Returns the backup that a Volume cannot do without. A standby would take a newer one.
+pub(super) fn needed_backup(object: &crds::Volume) -> Option<BackupId> {
+    let spec = object.spec.restore.as_ref().filter(|spec| !spec.standby && is_open(object))?;
+    status_of(object).and_then(|status| status.fetching.as_ref()).unwrap_or(&spec.backup_id).parse().ok()
+}
+
+/// Returns the name of the import that is being filled. No name is used for two backups or two attempts.
+pub(super) fn import_name(object: &crds::Volume, status: &RestoreStatus) -> Option<String> {
+    let hash = Sha256::digest(format!("{}/{}", uid(&object.metadata), status.fetching.as_ref()?));
+    Some(format!("restore-{}-{}", hex::encode(&hash[..16]), status.fetches))
+}
+
+fn status_of(object: &crds::Volume) -> Option<&RestoreStatus> {
+    object.status.as_ref()?.restore.as_ref()
+}
+
+fn is_open(object: &crds::Volume) -> bool {
+    !is_deleted(&object.metadata) && object.status.as_ref().is_none_or(|status| status.volume_id.is_none())
+}
+
+impl Pass<'_> {
+    pub(super) fn restores(&mut self) {
+        for object in self.view.objects.iter().filter(|object| is_open(object)) {
+            let Some(spec) = &object.spec.restore else { continue };
+            let mut volumes = self.view.records.volumes.values();
+            if volumes
+                .any(|it| it.name.as_str() == name(&object.metadata) && it.lifecycle != Lifecycle::Released)
+            {
+                continue;
+            }
+            let mut memory = self.recall(&object.metadata, &spec.target);
+            let action = if memory.is_busy() {
+                None
+            } else {
+                let status = status_of(object).cloned().unwrap_or_default();
+                Fetch { pass: self, object, spec, status, memory: &mut memory, now: self.view.uptime }.plan()
+            };
+            self.propose(uid(&object.metadata), memory, action);
+        }
+    }
+}
+
+/// Plan for one Volume.
+struct Fetch<'a> {
+    pass: &'a Pass<'a>,
+    object: &'a Arc<crds::Volume>,
+    spec: &'a Restore,
+    status: RestoreStatus,
+    memory: &'a mut Memory,
+    now: Duration,
+}
+
+impl<'a> Fetch<'a> {
+    fn plan(mut self) -> Option<Action> {
+        let held = self.import(self.status.snapshot.as_deref()).filter(|held| !self.is_given_up(held));
+        self.status.phase = match self.status.phase {
+            _ if self.spec.standby => RestorePhase::Standby,
+            RestorePhase::Standby | RestorePhase::Promoting => RestorePhase::Promoting,
+            _ if held.is_some() => RestorePhase::Restored,
+            _ => RestorePhase::Restoring,
+        };
+        self.take_outcome();
+        let step = if self.status.phase == RestorePhase::Restored { Ok(None) } else { self.step(held) };
+        let problem = step.as_ref().err().or(self.memory.problem.as_ref()).cloned();
+        let events = Vec::from_iter(held.and_then(|_| self.end_catch_up(problem.as_ref())));
+        self.summarize(problem);
+        if status_of(self.object) == Some(&self.status) {
+            return step.ok().flatten();
+        }
+        let status =
+            VolumeStatus { restore: Some(self.status), ..self.object.status.clone().unwrap_or_default() };
+        Some(Action::Write(Object::Volume(Arc::clone(self.object)), Change::Status(json!(status)), events))
+    }
+
+    fn import(&self, name: Option<&str>) -> Option<&'a Snapshot> {
+        self.pass.internal.get(name?).copied()
+    }
+
+    /// Returns true if an import has to be fetched again elsewhere. A drain moves only complete ones.
+    fn is_given_up(&mut self, import: &Snapshot) -> bool {
+        let absent_since = &mut self.memory.search.absent_since;
+        let absence = if matches!(import.state, VolumeState::Unavailable { .. }) {
+            self.now.saturating_sub(*absent_since.entry(import.id).or_insert(self.now))
+        } else {
+            absent_since.remove(&import.id);
+            Duration::ZERO
+        };
+        let most = if self.spec.standby { STANDBY_ABSENCE_MAX } else { ABSENCE_MAX };
+        is_lost(import) || absence >= most || (!import.is_usable() && self.pass.is_drained(import))
+    }
+
+    fn take_outcome(&mut self) {
+        match self.memory.outcome.take() {
+            Some(Outcome::Backup(info)) => self.memory.search.found = Some((*info, false)),
+            Some(Outcome::Page(page)) => match page.backups.into_iter().next() {
+                Some(newest) => self.memory.search.found = Some((newest, true)),
+                None => {
+                    self.refuse(Problem::new(Problem::NOT_FOUND, "the store has no backup of that volume"))
+                }
+            },
+            Some(_) => self.memory.succeed(self.now),
+            None => (),
+        }
+    }
+
+    /// Drops the backup that was found, and looks again after a back-off.
+    fn refuse(&mut self, problem: Problem) {
+        self.memory.search.found = None;
+        self.memory.fail(problem, self.now);
+    }
+
+    fn step(&mut self, held: Option<&Snapshot>) -> Result<Option<Action>, Problem> {
+        let Some((info, is_newest)) = self.memory.search.found.clone() else {
+            return self.look_up().map(Some);
+        };
+        let id = Some(info.id.to_string());
+        let is_older = info.taken_at_ms.cast_signed() < self.status.taken_at_millis;
+        if held.is_some() && (is_older || id == self.status.backup_id) {
+            self.rest(is_newest);
+            return Ok(None);
+        }
+        if let Err(problem) = self.check(&info, is_older) {
+            self.refuse(problem);
+            return Ok(None);
+        }
+        let name = import_name(self.object, &self.status).unwrap_or_default();
+        let import = self.import(Some(&name));
+        if id != self.status.fetching || import.is_some_and(|import| self.is_given_up(import)) {
+            (self.status.fetching, self.status.fetches) = (id, self.status.fetches.wrapping_add(1));
+            self.memory.search.is_doubted = false;
+            self.memory.succeed(self.now);
+            return Ok(None);
+        }
+        match import {
+            None => self.create(&name, &info, held).map(Some).map_err(|error| Problem::new("Invalid", error)),
+            Some(import) if import.is_usable() => {
+                let status = &mut self.status;
+                (status.backup_id, status.snapshot) = (status.fetching.take(), Some(name));
+                (status.taken_at, status.taken_at_millis) =
+                    (time(info.taken_at_ms), info.taken_at_ms.cast_signed());
+                status.size = Some(format_bytes(info.size));
+                self.memory.succeed(self.now);
+                Ok(None)
+            }
+            Some(import) => self.fill(import, &info).map(Some),
+        }
+    }
+
+    /// Asks the store for the backup that is being fetched, the one that is named, or the newest.
+    fn look_up(&mut self) -> Result<Action, Problem> {
+        let (status, asked) = (&self.status, &self.spec.backup_id);
+        let begun = status.fetching.as_ref().filter(|_| !self.memory.search.is_doubted);
+        let named =
+            (status.phase == RestorePhase::Restoring).then(|| status.backup_id.as_ref().unwrap_or(asked));
+        let task = match begun.or(named).and_then(|id| id.parse().ok()) {
+            Some(id) => Task::Describe { id },
+            None => {
+                let history = asked.split('.').next().and_then(|history| history.parse().ok());
+                let history =
+                    history.ok_or_else(|| Problem::new("Invalid", "spec.restore.backupId is no id"))?;
+                Task::List { history: Some(history), page: None }
+            }
+        };
+        // With the generation, a listing from before a promotion does not count as its catch-up.
+        let metadata = &self.object.metadata;
+        let job = format!("find-{}-{}", uid(metadata), metadata.generation.unwrap_or_default());
+        run(self.pass.target(&self.spec.target)?, self.pass.any_node(self.memory)?, job, task)
+    }
+
+    /// Goes on after the store had nothing newer than the complete import.
+    fn rest(&mut self, was_listed: bool) {
+        self.memory.succeed(self.now);
+        // The answer is kept until the stored status shows its consequence.
+        if self.status.fetching.take().is_some() {
+            return;
+        }
+        if was_listed && self.status.phase == RestorePhase::Promoting {
+            self.status.phase = RestorePhase::Restored;
+            return;
+        }
+        (self.memory.search.found, self.memory.search.is_doubted) = (None, false);
+        if was_listed {
+            self.memory.due = self.now + LIST_INTERVAL;
+        }
+    }
+
+    fn check(&self, info: &BackupInfo, is_older: bool) -> Result<(), Problem> {
+        let (spec, is_encrypted) = (&self.object.spec, info.key.is_some());
+        let may_grow = self.status.phase != RestorePhase::Restoring || self.status.backup_id.is_some();
+        let message = if is_older {
+            "the fetched data is lost, and the store has only older backups: restore one into another Volume"
+                .to_owned()
+        } else if is_encrypted != spec.encrypted {
+            format!("the encryption must be as for the backup's volume: set encrypted: {is_encrypted}")
+        } else if !may_grow && spec.size.bytes().is_ok_and(|size| size < info.size) {
+            format!(
+                "the backup is larger than the volume: ask for a size of at least {}",
+                format_bytes(info.size)
+            )
+        } else {
+            return check_key(self.pass.target(&self.spec.target)?, is_encrypted);
+        };
+        Err(Problem::new("BackupMismatch", message))
+    }
+
+    fn create(
+        &self,
+        import: &str,
+        info: &BackupInfo,
+        held: Option<&Snapshot>,
+    ) -> Result<Action, InvalidSpec> {
+        let (spec, size) = (volume_spec(&self.object.spec)?, Bytes(info.size));
+        let request = ImportRequest {
+            volume: named("metadata.name", VolumeName::new(name(&self.object.metadata)))?,
+            spec: VolumeSpec { size: spec.size.max(size), ..spec },
+            size,
+            block_size: info.block_size,
+            data: Bytes(info.stored_bytes).min(size),
+            key: info.key.as_ref().map(|key| key.check),
+            base: held
+                .filter(|held| {
+                    held.size <= size
+                        && held.import.as_ref().and_then(|it| it.block_size) == Some(info.block_size)
+                })
+                .map(|held| held.name.clone()),
+        };
+        let name = named("status.restore", SnapshotName::new(import))?;
+        Ok(Action::Mutate(Box::new(Mutation::ImportSnapshot { name, uid: internal_owner(), request })))
+    }
+
+    fn fill(&self, import: &Snapshot, info: &BackupInfo) -> Result<Action, Problem> {
+        let (target, node) = (self.pass.target(&self.spec.target)?, import.placement.node.clone());
+        if let (Some(wrap), Some(key)) = (&info.key, import.key)
+            && self.memory.supplied != Some(key)
+        {
+            return Ok(Action::SupplyKey(Arc::clone(target), wrap.clone(), key));
+        }
+        let held = self.import(self.status.snapshot.as_deref()).map(|held| held.id);
+        let has_base = held.is_some() && import.import.as_ref().is_some_and(|import| import.base == held);
+        let base = self.status.backup_id.as_ref().filter(|_| has_base);
+        let task =
+            Task::Restore { id: info.id, snapshot: import.id, base: base.and_then(|id| id.parse().ok()) };
+        run(target, node, format!("restore-{}", uid(&self.object.metadata)), task)
+    }
+
+    /// Promotes with the complete import if the newest backup cannot be had.
+    fn end_catch_up(&mut self, problem: Option<&Problem>) -> Option<Event> {
+        if problem.is_some_and(|problem| problem.reason == Problem::NO_MOVER) && self.memory.problem.is_none()
+        {
+            // No node has asked the store yet.
+            self.memory.stalled_since = self.now;
+        }
+        let is_fetching = problem.is_none() && self.memory.search.found.is_some();
+        let timeout = if is_fetching { STALL_TIMEOUT } else { CATCH_UP_TIMEOUT };
+        if self.status.phase != RestorePhase::Promoting || self.now < self.memory.stalled_since + timeout {
+            return None;
+        }
+        self.status.phase = RestorePhase::Restored;
+        let why = problem.map_or("the store does not answer", |problem| problem.message.as_str());
+        let note = format!("the volume gets {}, and a newer backup may exist: {why}", self.data());
+        Some(Event { kind: EventKind::Warning, reason: "PromotedWithoutCatchUp".to_owned(), note })
+    }
+
+    fn summarize(&mut self, problem: Option<Problem>) {
+        let data = self.data();
+        let Problem { reason, message } = match (self.status.phase, problem) {
+            (RestorePhase::Restored, _) => {
+                self.status.fetching = None;
+                Problem::new("Restored", format!("the volume begins with {data}"))
+            }
+            (_, Some(problem)) => problem,
+            (RestorePhase::Restoring, None) => Problem::new("Restoring", "the backup is being fetched"),
+            (RestorePhase::Promoting, None) => {
+                Problem::new("Promoting", "the newest backup is being fetched")
+            }
+            (RestorePhase::Standby, None) => {
+                Problem::new("Standby", format!("it has {data}; spec.restore.standby: false promotes it"))
+            }
+        };
+        (self.status.reason, self.status.message) = (reason.to_owned(), message);
+        self.status.progress =
+            self.status.fetching.as_ref().and(self.memory.percent.or(self.status.progress));
+    }
+
+    fn data(&self) -> String {
+        self.status
+            .taken_at
+            .as_ref()
+            .map_or_else(|| "no data yet".to_owned(), |at| format!("the data of {}", at.0))
+    }
+}

@@ -1,0 +1,134 @@
+//! Probes of backup targets, and jobs for them.
+
+use std::num::NonZeroU64;
+use std::sync::Arc;
+use std::time::Duration;
+
+use basalt_calls::{ConfigError, Outcome, StoreConfig, Task};
+use basalt_crds::{BackupTarget, BackupTargetStatus, Conditions, Status};
+use basalt_model::NodeName;
+use serde_json::json;
+
+use super::{Action, Change, Memory, Object, Pass, Problem, Work, name, uid};
+use crate::draft::READY;
+use crate::events;
+
+/// Pause after a probe that succeeded.
+const PROBE_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Returns the configuration of a target. `entry` reads its `credentialsSecret`.
+///
+/// # Errors
+/// [`ConfigError`] names the wrong field or entry.
+pub fn store_config(
+    target: &BackupTarget,
+    entry: &dyn Fn(&str) -> Option<Vec<u8>>,
+) -> Result<StoreConfig, ConfigError> {
+    let spec = &target.spec;
+    let config = StoreConfig {
+        endpoint: spec.endpoint.clone(),
+        region: spec.region.clone(),
+        virtual_hosted: spec.virtual_hosted,
+        bandwidth: spec.bandwidth.as_ref().and_then(|rate| NonZeroU64::new(rate.exact_bytes()?)),
+        read_only: spec.read_only,
+        folder_id: target.status.as_ref().and_then(|status| status.folder_id.clone()),
+        ..StoreConfig::new(&spec.url)?
+    };
+    config.with_secret(entry)
+}
+
+impl<'a> Pass<'a> {
+    pub(super) fn targets(&mut self) {
+        for target in self.view.targets {
+            let mut memory = self.recall(&target.metadata, "");
+            let action = self.probe(target, &mut memory);
+            self.propose(uid(&target.metadata), memory, action);
+        }
+    }
+
+    fn probe(&self, target: &Arc<BackupTarget>, memory: &mut Memory) -> Option<Action> {
+        let (old, generation) = (target.status.clone().unwrap_or_default(), target.metadata.generation);
+        let mut status = BackupTargetStatus { observed_generation: generation, ..old.clone() };
+        let mut conditions = Conditions::new(&old.conditions, generation.unwrap_or_default(), self.view.now);
+        let node = self.any_node(memory);
+        if let Some(Outcome::Probed { folder_id }) = &memory.outcome {
+            status.folder_id = status.folder_id.or_else(|| folder_id.clone());
+            conditions.set(READY, Status::True, "Reachable", "the store has passed its probe");
+        } else if let Some(problem) = node.as_ref().err().or(memory.problem.as_ref()) {
+            conditions.set(READY, Status::False, problem.reason, problem.message.clone());
+        } else if old.observed_generation == generation {
+            conditions.keep(READY);
+        } else {
+            conditions.set(READY, Status::Unknown, "Pending", "the store is being probed");
+        }
+        status.conditions = conditions.finish();
+        if status != old {
+            let events = events::of_transition(&old.conditions, &status.conditions);
+            return Some(Action::Write(
+                Object::Target(Arc::clone(target)),
+                Change::Status(json!(status)),
+                events,
+            ));
+        }
+        if memory.outcome.take().is_some() {
+            memory.succeed(self.view.uptime);
+            // The nodes take turns, so that one which cannot use the store is found.
+            memory.move_on();
+            memory.due = self.view.uptime + PROBE_INTERVAL;
+        }
+        let name = format!("probe-{}-{}", uid(&target.metadata), generation.unwrap_or_default());
+        Some(Action::Run(Box::new(Work {
+            node: node.ok()?,
+            name,
+            target: Arc::clone(target),
+            task: Task::Probe,
+        })))
+    }
+
+    pub(super) fn target(&self, wanted: &str) -> Result<&'a Arc<BackupTarget>, Problem> {
+        let found = self.view.targets.iter().find(|target| name(&target.metadata) == wanted);
+        found.ok_or_else(|| {
+            Problem::new("TargetNotFound", format!("there is no BackupTarget {wanted}: create it"))
+        })
+    }
+
+    pub(super) fn writable(&self, wanted: &str) -> Result<&'a Arc<BackupTarget>, Problem> {
+        Some(self.target(wanted)?).filter(|target| !target.spec.read_only).ok_or_else(|| {
+            Problem::new(
+                "TargetReadOnly",
+                format!("BackupTarget {wanted} has spec.readOnly: choose another one"),
+            )
+        })
+    }
+}
+
+/// Returns the action for a job. A folder is used only after its first probe, which gives it its identity.
+pub(super) fn run(
+    target: &Arc<BackupTarget>,
+    node: NodeName,
+    job: String,
+    task: Task,
+) -> Result<Action, Problem> {
+    let status = target.status.as_ref();
+    if target.spec.url.starts_with("file:") && status.is_none_or(|status| status.folder_id.is_none()) {
+        match status.and_then(|status| status.conditions.first()) {
+            Some(ready) if ready.status == Status::True.as_str() => (),
+            Some(ready) if ready.status == Status::False.as_str() => {
+                return Err(Problem::invalid_target(&ready.message));
+            }
+            _ => return Err(Problem::new("Pending", "the target is being probed")),
+        }
+    }
+    Ok(Action::Run(Box::new(Work { node, name: job, target: Arc::clone(target), task })))
+}
+
+/// Checks that the target has a backup key if the data is encrypted.
+pub(super) fn check_key(target: &BackupTarget, is_encrypted: bool) -> Result<(), Problem> {
+    if is_encrypted && target.spec.key_secret.is_none() {
+        let name = name(&target.metadata);
+        return Err(Problem::no_key(format!(
+            "the volume is encrypted: set spec.keySecret of BackupTarget {name}"
+        )));
+    }
+    Ok(())
+}
