@@ -17,14 +17,21 @@ rules:
   # Without it no deletion is carried out: nobody could tell `kubectl delete bv NAME` from `kubectl delete crd`.
   - apiGroups: [apiextensions.k8s.io]
     resources: [customresourcedefinitions]
-    resourceNames: [storagenodes.basalt.storage, volumes.basalt.storage, snapshots.basalt.storage]
+    resourceNames: [storagenodes.basalt.storage, backups.basalt.storage, volumes.basalt.storage, snapshots.basalt.storage]
     verbs: [get]
+  - {apiGroups: [basalt.storage], resources: [backuptargets], verbs: [list, watch]}
+  - {apiGroups: [basalt.storage], resources: [backups], verbs: [list, watch, create, patch, delete]}
+  - {apiGroups: [basalt.storage], resources: [backuptargets/status, backups/status], verbs: [patch]}
   # Schedules select volumes by their claims, and spare the snapshots that a VolumeSnapshotContent names.
   - {apiGroups: [basalt.storage], resources: [schedules], verbs: [list]}
   - {apiGroups: [basalt.storage], resources: [schedules/status], verbs: [patch]}
   - {apiGroups: [basalt.storage], resources: [snapshots], verbs: [create, delete]}
   - {apiGroups: [""], resources: [persistentvolumeclaims, persistentvolumes], verbs: [list]}
   - {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshotcontents], verbs: [list]}
+  # Group snapshots. Their members are Snapshots.
+  - {apiGroups: [basalt.storage], resources: [groupsnapshots], verbs: [list, patch]}
+  - {apiGroups: [basalt.storage], resources: [groupsnapshots/status], verbs: [patch]}
+  - {apiGroups: [apiextensions.k8s.io], resources: [customresourcedefinitions], resourceNames: [groupsnapshots.basalt.storage], verbs: [get]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding

@@ -74,6 +74,9 @@ from ..module_utils.kube_pods import PULL_SECRET, ensure_namespace, wipe
 
 KINDS = [
     "schedules.basalt.storage",
+    "backuptargets.basalt.storage",
+    "backups.basalt.storage",
+    "groupsnapshots.basalt.storage",
     "volumes.basalt.storage",
     "snapshots.basalt.storage",
     CLUSTERS,

@@ -108,7 +108,7 @@ fn the_folder_and_its_package_stand_alone() {
     let packaged = helm(None, &["package", &folder, "--destination", place]).unwrap();
     let rendered = |chart: &str| helm(None, &["template", "basalt", chart, ALL_OPTIONS]).unwrap();
     let whole = rendered(CHART);
-    assert_eq!(whole.matches("\nkind: CustomResourceDefinition\n").count(), 5);
+    assert_eq!(whole.matches("\nkind: CustomResourceDefinition\n").count(), 8);
     assert!(rendered(&folder) == whole && rendered(packaged.split_whitespace().last().unwrap()) == whole);
 }
 
@@ -173,6 +173,14 @@ fn pods_take_their_values() {
 }
 
 #[test]
+fn the_class_of_group_snapshots_comes_with_the_feature_gate() {
+    let objects = render(&["--set", "groupSnapshotClass.create=true"]);
+    assert_eq!(find(&objects, "VolumeGroupSnapshotClass", "basalt")["driver"], "basalt.storage");
+    assert!(storage_cluster(&objects).spec.group_snapshots);
+    assert!(!storage_cluster(&render(&["--set", "groupSnapshotClass=null"])).spec.group_snapshots);
+}
+
+#[test]
 fn the_scheduler_waits_for_capacities_only_if_they_are_published() {
     // `helm upgrade --reuse-values` lacks the values that are new.
     for (flag, wanted) in
@@ -182,6 +190,14 @@ fn the_scheduler_waits_for_capacities_only_if_they_are_published() {
         assert_eq!(find(&objects, "CSIDriver", "basalt.storage")["spec"]["storageCapacity"], wanted);
         assert_eq!(storage_cluster(&objects).spec.capacity_tracking, wanted);
     }
+}
+
+#[test]
+fn snapshot_metadata_is_served_only_on_request() {
+    assert_eq!(storage_cluster(&render(&["--set", "snapshotMetadata=null"])).spec.snapshot_metadata, None);
+    let objects = render(&["--set", "snapshotMetadata.enabled=true,snapshotMetadata.caCert=pem"]);
+    assert_eq!(find(&objects, "SnapshotMetadataService", "basalt.storage")["spec"]["caCert"], "cGVt");
+    assert!(storage_cluster(&objects).spec.snapshot_metadata.is_some());
 }
 
 #[test]
