@@ -70,7 +70,7 @@ pub(crate) async fn drain(client: &Client, arguments: DrainArguments, format: Fo
     }
     print_line(&match moving.len() {
         _ if node.drains.is_empty() => format!("node {name} takes targets and replicas again"),
-        0 => format!("node {name} has nothing that can move; the drain holds until --cancel"),
+        0 => format!("nothing is left to move from node {name}; the drain holds until --cancel"),
         left => format!("left to move from node {name}: {left}; to wait, repeat the command with --wait"),
     });
     blocked.iter().for_each(|reason| print_line(&format!("cannot move now: {reason}")));
