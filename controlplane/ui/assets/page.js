@@ -85,7 +85,7 @@ const KEYS = {
   "]": () => one("a[rel=next]")?.click(),
   t: switchTheme,
 };
-for (const digit of "1234567") KEYS[digit] = () => one(`#top nav a:nth-child(${digit})`).click();
+for (const digit of "12345678") KEYS[digit] = () => one(`#top nav a:nth-child(${digit})`).click();
 
 addEventListener("keydown", (event) => {
   if (event.ctrlKey || event.metaKey || event.altKey) return;

@@ -8,6 +8,7 @@ use std::sync::LazyLock;
 
 use k8s_openapi::jiff::Timestamp;
 
+use crate::Activity;
 use crate::monitor::State;
 
 /// Meaning and remedy of each reason.
@@ -151,6 +152,11 @@ pub(crate) fn of(state: &State) -> Vec<Finding> {
     findings.extend(refusals);
     let schedules = state.objects.schedules.all().flat_map(|schedule| schedule.problems(Timestamp::now()));
     findings.extend(schedules.map(|line| Finding::parse(&line)));
+    let activities: Vec<_> = state.objects.activities.iter().flat_map(|index| index.all()).collect();
+    let activities = Activity::problems(&activities, Timestamp::now());
+    findings.extend(
+        activities.iter().map(|line| Finding { severity: Severity::Warning, ..Finding::parse(line) }),
+    );
     findings.extend(state.outage.iter().map(|error| Finding {
         severity: Severity::Critical,
         advice: OUTAGE,

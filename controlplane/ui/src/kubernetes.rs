@@ -1,4 +1,4 @@
-//! Watches of Kubernetes: claims, their pods, events, schedules, and objects that the operator has refused.
+//! Watches of Kubernetes: claims, their pods, events, schedules, backups, and refused objects.
 //!
 //! Each watch keeps only the few fields that the views show, so the pods of a large cluster take little
 //! memory. A watch that the user may not open leaves its index empty, and the views say why.
@@ -16,6 +16,7 @@ use kube::runtime::watcher::{self, Event};
 use kube::{Client, ResourceExt as _};
 use serde_json::Value;
 
+use crate::activity::{Activity, Topic};
 use crate::{Monitor, ScheduleView};
 
 /// Name of the CSI driver.
@@ -48,6 +49,8 @@ pub(crate) struct Objects {
     pub(crate) refusals: [Index<String>; 4],
     /// Schedules by name.
     pub(crate) schedules: Index<ScheduleView>,
+    /// Rows of BackupTargets, Backups, GroupSnapshots and Volumes, by the noun of their topic.
+    pub(crate) activities: [Index<Activity>; 4],
 }
 
 /// Extracts of one kind of object, under keys of the extractor's choice.
@@ -123,7 +126,11 @@ impl Monitor {
             Feed::new(Kind::EVENT, claims, |all| &mut all.events[1], occurrence_of_claim),
             Feed::new(Kind::CLUSTER, "", |all| &mut all.refusals[0], |it| refusal(it, "cluster", "Ready")),
             Feed::new(Kind::NODE, "", |all| &mut all.refusals[1], |it| refusal(it, "node", "Synced")),
-            Feed::new(Kind::VOLUME, "", |all| &mut all.refusals[2], |it| refusal(it, "volume", "Synced")),
+            Feed::new(Kind::VOLUME, "", |all| &mut all.refusals[2], |it| refusal(it, "volume", "Synced"))
+                .and(Feed::new(Kind::VOLUME, "", |all| &mut all.activities[3], |it| rows(it, Kind::VOLUME))),
+            Feed::new(Kind::TARGET, "", |all| &mut all.activities[0], |it| rows(it, Kind::TARGET)),
+            Feed::new(Kind::BACKUP, "", |all| &mut all.activities[1], |it| rows(it, Kind::BACKUP)),
+            Feed::new(Kind::GROUP, "", |all| &mut all.activities[2], |it| rows(it, Kind::GROUP)),
             Feed::new(Kind::SNAPSHOT, "", |all| &mut all.refusals[3], |it| refusal(it, "snapshot", "Synced")),
             Feed::new(
                 Kind::SCHEDULE,
@@ -169,6 +176,16 @@ impl Feed {
     ) -> Self {
         Self { kind, fields, update: Box::new(move |all, event| index(all).update(event, extract)) }
     }
+
+    /// Lets this watch also fill the index of another one of the same kind.
+    fn and(self, other: Self) -> Self {
+        let (first, second) = (self.update, other.update);
+        let update: Update = Box::new(move |all, event| {
+            first(all, event.clone());
+            second(all, event);
+        });
+        Self { update, ..self }
+    }
 }
 
 impl Kind {
@@ -179,6 +196,9 @@ impl Kind {
     const CLUSTER: Self = Self::ours("StorageCluster", "storageclusters");
     const NODE: Self = Self::ours("StorageNode", "storagenodes");
     const SCHEDULE: Self = Self::ours("Schedule", "schedules");
+    const TARGET: Self = Self::ours("BackupTarget", "backuptargets");
+    const BACKUP: Self = Self::ours("Backup", "backups");
+    const GROUP: Self = Self::ours("GroupSnapshot", "groupsnapshots");
     pub(crate) const VOLUME: Self = Self::ours("Volume", "volumes");
     pub(crate) const SNAPSHOT: Self = Self::ours("Snapshot", "snapshots");
     pub(crate) const CLAIM_SNAPSHOT: Self = Self::csi("VolumeSnapshot", "volumesnapshots");
@@ -217,6 +237,16 @@ impl Kind {
 }
 
 impl Objects {
+    pub(crate) fn activities_of(&self, topic: Topic) -> &Index<Activity> {
+        let [targets, backups, groups, volumes] = &self.activities;
+        match topic {
+            Topic::Target => targets,
+            Topic::Backup => backups,
+            Topic::Group => groups,
+            Topic::Restore | Topic::Revert => volumes,
+        }
+    }
+
     /// Returns the errors of the watches. Schedules are optional, so only their own page shows their error.
     pub(crate) fn errors(&self) -> impl Iterator<Item = &String> {
         let refusals = self.refusals.iter().map(|index| &index.error);
@@ -310,6 +340,10 @@ fn binding(object: &DynamicObject) -> Vec<(String, Binding)> {
     vec![(text(&spec["csi"]["volumeHandle"]).to_owned(), binding)]
 }
 
+fn rows(object: &DynamicObject, kind: Kind) -> Vec<(String, Activity)> {
+    Activity::of(kind.name, object).into_iter().map(|row| (row.topic.noun().to_owned(), row)).collect()
+}
+
 fn pod(object: &DynamicObject) -> Vec<(String, Pod)> {
     let (name, namespace, spec) =
         (object.name_any(), object.namespace().unwrap_or_default(), &object.data["spec"]);
@@ -361,6 +395,7 @@ fn refusal(object: &DynamicObject, noun: &str, kind: &str) -> Vec<(String, Strin
     let name = object.name_any();
     let conditions = object.data["status"]["conditions"].as_array().into_iter().flatten();
     conditions
+        .filter(|_| !Activity::is_fetching(object))
         .filter(|it| it["type"] == kind && it["status"] == "False" && !PASSING.contains(&text(&it["reason"])))
         .map(|it| (name.clone(), format!("{noun} {name}: {}: {}", text(&it["reason"]), text(&it["message"]))))
         .collect()

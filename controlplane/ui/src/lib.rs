@@ -8,6 +8,7 @@
 //!
 //! Begin with [`Monitor`], then [`web::Server`] and [`top`].
 
+mod activity;
 mod control_plane;
 mod findings;
 mod kubernetes;
@@ -18,6 +19,7 @@ pub mod top;
 pub mod web;
 mod words;
 
+pub use activity::Activity;
 pub use monitor::{Diagnosis, Monitor, Summary};
 pub use schedule::ScheduleView;
 pub use stats::MetricsSource;

@@ -92,6 +92,7 @@ impl ScheduleView {
             "name": name,
             "state": self.state(now),
             "task": spec["task"],
+            "target": spec["target"],
             "cron": spec["cron"],
             "timeZone": self.time_zone(),
             "selector": spec["selector"],
@@ -133,16 +134,16 @@ impl ScheduleView {
     }
 }
 
-fn time(value: &Value) -> Option<Timestamp> {
+pub(crate) fn time(value: &Value) -> Option<Timestamp> {
     text(value).parse().ok()
 }
 
-fn relative(at: Timestamp, now: Timestamp) -> String {
+pub(crate) fn relative(at: Timestamp, now: Timestamp) -> String {
     let distance = RunningTime(at.as_millisecond().abs_diff(now.as_millisecond()).max(1)).in_words();
     if at > now { format!("in {distance}") } else { format!("{distance} ago") }
 }
 
-fn printable(text: &str) -> String {
+pub(crate) fn printable(text: &str) -> String {
     text.replace(char::is_control, " ")
 }
 

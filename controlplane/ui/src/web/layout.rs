@@ -7,7 +7,7 @@ use super::overview::Verdict;
 use crate::monitor::State;
 
 /// Sections with their links, in the order of their keys.
-const SECTIONS: [(&str, &str); 7] = [
+const SECTIONS: [(&str, &str); 8] = [
     ("Overview", "./"),
     ("Nodes", "nodes"),
     ("Volumes", "volumes"),
@@ -15,6 +15,7 @@ const SECTIONS: [(&str, &str); 7] = [
     ("Events", "events"),
     ("Trash", "trash"),
     ("Schedules", "schedules"),
+    ("Backups", "backups"),
 ];
 
 /// Content of a page.
@@ -62,7 +63,7 @@ pub(super) fn frame(state: &State, page: &Page, notice: Option<&str>) -> Markup 
                     (page.body)
                 }
                 footer {
-                    span { kbd { "1" } "–" kbd { "7" } " sections" }
+                    span { kbd { "1" } "–" kbd { "8" } " sections" }
                     span { kbd { "/" } " search" }
                     span { kbd { "j" } kbd { "k" } " rows" }
                     span { kbd { "[" } kbd { "]" } " pages" }

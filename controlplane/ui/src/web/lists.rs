@@ -28,6 +28,7 @@ pub(super) fn snapshots(state: &State, query: &Query) -> Page {
     let (shown, pager) = paged(&found, query);
     let body = html! {
         (heading("Snapshots", found.len(), query, "Search snapshots, claims and volumes", &[]))
+        (super::activities::tabs(query, "Snapshots"))
         (snapshot_table(state, shown, true))
         (pager)
     };

@@ -6,6 +6,7 @@
 //! request passes, and `actions` is the only module that changes anything.
 
 mod actions;
+mod activities;
 mod chart;
 mod forms;
 mod guard;
@@ -169,7 +170,9 @@ fn page(name: &str, state: &State, query: &Query) -> Page {
         "node" => nodes::one(state, query),
         "volumes" => volumes::list(state, query),
         "volume" => volumes::one(state, query),
-        "snapshots" => lists::snapshots(state, query),
+        "snapshots" if query.get("kind").is_empty() => lists::snapshots(state, query),
+        "snapshots" => activities::page(state, query, "Snapshots"),
+        "backups" => activities::page(state, query, "Backups"),
         "events" => lists::events(state, query),
         "trash" => lists::trash(state, query),
         "schedules" => schedules::list(state, query),

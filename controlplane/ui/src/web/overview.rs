@@ -135,7 +135,10 @@ fn subject(state: &State, finding: &Finding) -> Markup {
         ("volume", name) => (link("volume", &[("name", name)]), state.objects.bindings.get(name).next()),
         ("schedule", name) => (link("schedules", &[("q", name)]), None),
         ("snapshot", name) => (link("snapshots", &[("q", name)]), None),
-        _ => return html! { b { (finding.subject) } },
+        (noun, name) => match super::activities::address(noun, name) {
+            Some(address) => (address, None),
+            None => return html! { b { (finding.subject) } },
+        },
     };
     html! {
         a href=(address) {

@@ -40,7 +40,7 @@ pub(super) fn list(state: &State, query: &Query) -> Page {
     let titles = [&["Schedule", "State"][..], &ScheduleView::COLUMNS].concat();
     let none = match index.all().next() {
         _ if !index.is_loaded => "The schedules are not known.",
-        None => "There are no schedules. A Schedule object takes snapshots or trims at regular times.",
+        None => "There are no schedules. A Schedule object snapshots, backs up or trims at regular times.",
         Some(_) => "No schedule matches.",
     };
     let body = html! {

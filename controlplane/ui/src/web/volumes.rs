@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use basalt_model::{AnaState, ReplicaView, RunningTime, Timestamp, Volume, VolumeState};
 use maud::{Markup, html};
 
+use super::activities::of_volume;
 use super::chart::charts;
 use super::layout::Page;
 use super::lists::{events_of, snapshot_table};
@@ -98,6 +99,7 @@ pub(super) fn one(state: &State, query: &Query) -> Page {
             }
             (snapshot_table(state, &snapshots[..snapshots.len().min(PAGE_ROWS)], false))
         }
+        (of_volume(state, name))
         section { h2 { "Events" } (events_of(state, &claims.chain([("Volume", name)]).collect::<Vec<_>>())) }
     };
     Page::new("Volumes", title, body)
@@ -105,12 +107,14 @@ pub(super) fn one(state: &State, query: &Query) -> Page {
 
 /// Returns the page of a name that the control plane lacks. Its object may have been refused.
 fn absent(state: &State, name: &str) -> Page {
-    if !state.findings.iter().any(|finding| finding.object() == ("volume", name)) {
+    let lists = of_volume(state, name);
+    if lists.0.is_empty() && !state.findings.iter().any(|finding| finding.object() == ("volume", name)) {
         return Page::missing("The control plane has no such volume. A deleted one may be in the trash.");
     }
     let body = html! {
         h1 { (name) " " (badge("Pending")) }
         (cards_of(state, "volume", name))
+        (lists)
         section { h2 { "Events" } (events_of(state, &[("Volume", name)])) }
     };
     Page::new("Volumes", name, body)

@@ -17,8 +17,8 @@ pub(super) fn badge(word: &str) -> Markup {
         "Online" | "Ready" | "Optimized" | "Leader" | "Voter" | "Verified" => "good",
         "Degraded" | "Rebuilding" | "OutOfSync" | "Suspected" | "ReadOnly" | "Warning" | "Unknown" => "warn",
         "Unavailable" | "Faulted" | "Offline" | "Silent" | "Lost" | "Damaged" | "Conflicting" => "bad",
-        "Repairing" | "Overdue" | "NotReady" | "Late" | "Failing" => "warn",
-        "Running" | "Throttled" => "busy",
+        "Failed" | "Repairing" | "Overdue" | "NotReady" | "Late" | "Failing" => "warn",
+        "Running" | "Throttled" | "Restoring" | "Promoting" => "busy",
         "Creating" | "Deleting" | "Pending" | "Leaving" | "Draining" | "Drained" | "Learner"
         | "Verifying" => "busy",
         _ => "idle",

@@ -58,6 +58,7 @@ fn actions_change_the_right_object_with_the_users_rights() {
     cluster.takes_and_deletes_snapshots();
     cluster.brings_back();
     cluster.deletes();
+    cluster.shows_backups();
 }
 
 impl Cluster {
@@ -109,6 +110,31 @@ impl Cluster {
             page.has(200, &["Failing", "30 2 * * *", "1 failed", "default/db", "&lt;i&gt;"]);
             assert!(!page.body.contains("<i>"));
             self.site.get("").has(200, &["2 problems", "needs attention", "schedules?q=night"]);
+        });
+    }
+
+    fn shows_backups(&self) {
+        let (id, time) = (self.claimed, "2020-01-01T00:00:00Z");
+        let denied = json!([{
+            "type": "Ready", "status": "False", "reason": "StoreDenied", "message": "<u>", "lastTransitionTime": time,
+        }]);
+        self.create("BackupTarget", "far", &json!({"url": "file:///far"}));
+        self.set_status("bbt", "far", &json!({"conditions": denied}));
+        self.create("Backup", "monday", &json!({"target": "far", "volume": "pvc-1"}));
+        self.set_status("bbk", "monday", &json!({"phase": "Running", "progress": 42}));
+        let restore = json!({"target": "far", "backupId": id, "standby": true});
+        self.create("Volume", "spare", &json!({"size": "10Mi", "restore": restore}));
+        self.set_status("bv", "spare", &json!({"restore": {"phase": "Standby", "takenAt": time}}));
+        self.create("GroupSnapshot", "together", &json!({"volumes": ["pvc-1"]}));
+        let revert = json!({"number": 1, "action": "Revert", "snapshot": "noon", "kept": id, "history": id});
+        self.set_status("bv", "pvc-1", &json!({"revert": revert}));
+        eventually("the page shows them", LIMIT, || {
+            self.site.get("backups?q=default/db").has(200, &["monday", "42%"]);
+            self.site.get("backups?kind=targets").has(200, &["file:///far", "NotReady", "&lt;u&gt;"]);
+            self.site.get("backups?kind=restores").has(200, &["spare", "StandbyOld"]);
+            self.site.get("snapshots?kind=groups").has(200, &["together", "Pending"]);
+            self.site.get("volume?name=pvc-1").has(200, &["monday", "noon", "Undoable"]);
+            self.site.get("volume?name=spare").has(200, &["Standby"]);
         });
     }
 
