@@ -9,6 +9,7 @@ use basalt_model::{
 use serde_json::json;
 
 use crate::claims::{self, Claims};
+use crate::groups::Groups;
 use crate::output::{Format, bytes, counted, print_json, print_line, print_table, table};
 use crate::settings::Settings;
 use crate::wait::{Poll, WaitArguments};
@@ -39,7 +40,9 @@ pub(crate) async fn status(
         let claims = Claims::if_known(settings).await;
         summary.problems = summary.problems.into_iter().map(|line| claims.annotate(line)).collect();
     }
-    print_summary(summary, schedules::problems(settings).await, format)
+    let (of_schedules, of_backups) =
+        tokio::join!(schedules::problems(settings), crate::backup::problems(settings));
+    print_summary(summary, of_schedules, of_backups, format)
 }
 
 /// State of the cluster, as `status` shows it.
@@ -137,16 +140,22 @@ impl Summary {
 }
 
 /// Prints the summary. Scripts wait for an empty `problems` before maintenance, and a failed run stays until
-/// the next one, so the lines of schedules have a field of their own.
-fn print_summary(summary: Summary, of_schedules: Vec<String>, format: Format) -> anyhow::Result<()> {
+/// the next one, so the lines of schedules and backups have fields of their own.
+fn print_summary(
+    summary: Summary,
+    of_schedules: Vec<String>,
+    of_backups: Vec<String>,
+    format: Format,
+) -> anyhow::Result<()> {
     if format == Format::Json {
         let mut document = summary.document();
         document["scheduleProblems"] = of_schedules.into();
+        document["backupProblems"] = of_backups.into();
         return print_json(&document);
     }
     let [live, volumes, online, released] = summary.counts();
     let Summary { status, nodes, mut problems, .. } = summary;
-    problems.extend(of_schedules);
+    problems.extend([of_schedules, of_backups].concat());
     let mut shown = table(["cluster", "leader", "members", "nodes", "volumes", "revision", "version"]);
     shown.add_row([
         status.name,
@@ -318,18 +327,20 @@ pub(crate) async fn snapshots(
         None => client.snapshots().all().await?.items,
     };
     let claims = Claims::if_known(settings).await;
+    let groups = Groups::if_known(settings, &snapshots).await;
     let claim = |snapshot: &Snapshot| claims.named(snapshot.volume.as_str());
     if format == Format::Json {
         let document = |snapshot| {
             let mut document = document::snapshot(snapshot);
             document["claim"] = claims::field(claim(snapshot));
+            document["group"] = groups.of(snapshot).into();
             document
         };
         let snapshots = snapshots.iter().map(document).collect::<Vec<_>>();
         return print_json(&json!({ "snapshots": snapshots }));
     }
     let mut shown =
-        table(["name", "phase", "volume", "size", "used", "node", "pool", "id", "copies", "claim"]);
+        table(["name", "phase", "volume", "size", "used", "node", "pool", "id", "copies", "claim", "group"]);
     for snapshot in &snapshots {
         shown.add_row([
             snapshot.name.to_string(),
@@ -342,6 +353,7 @@ pub(crate) async fn snapshots(
             snapshot.id.to_string(),
             copies(snapshot),
             claim(snapshot).unwrap_or_default().to_owned(),
+            groups.cell(snapshot),
         ]);
     }
     print_table(&shown, "there are no snapshots");

@@ -4,6 +4,7 @@
 //! Begin with [`Command`].
 
 mod adopt;
+mod backup;
 mod bundle;
 mod cache;
 mod claims;
@@ -11,6 +12,7 @@ mod cluster;
 mod cordon;
 mod doctor;
 mod document;
+mod groups;
 mod host;
 mod integrity;
 mod keys;
@@ -27,6 +29,7 @@ mod recover;
 mod release;
 mod repair;
 mod restore;
+mod revert;
 mod same_cluster;
 mod schedules;
 mod settings;
@@ -103,6 +106,9 @@ enum Command {
         /// Show only this schedule
         name: Option<String>,
     },
+    /// Make, list, verify, export, restore or delete backups; promote a standby
+    #[command(subcommand, visible_alias = "backups")]
+    Backup(backup::BackupCommand),
     #[command(flatten)]
     Manage(manage::Command),
     /// Show live IOPS, bandwidth and latency of volumes, nodes, reactors or pools
@@ -126,6 +132,8 @@ enum Command {
         #[command(subcommand)]
         command: Option<keys::KeysCommand>,
     },
+    /// Return a detached volume to one of its snapshots, or take that back
+    Revert(revert::RevertArguments),
     /// Move targets and replicas away from a node or pool
     Drain(DrainArguments),
     /// Without Kubernetes: ask for the release of a machine, before a reboot or an upgrade
@@ -206,6 +214,7 @@ fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
         Command::Cordon(asked) => runtime.block_on(cordon::cordon(&settings, asked, format)).map(done),
         Command::Uncordon(asked) => runtime.block_on(cordon::uncordon(&settings, asked, format)).map(done),
         Command::Schedules { name } => runtime.block_on(schedules::list(&settings, name, format)).map(done),
+        Command::Backup(command) => runtime.block_on(backup::run(&settings, command, format)).map(done),
         Command::Doctor(doctor) => runtime.block_on(doctor::run(&settings, &doctor, format)),
         Command::SupportBundle(bundle) => runtime.block_on(bundle::run(&settings, bundle, format)).map(done),
         Command::Recover(recover) => runtime.block_on(recover::run(&settings, &recover, format)).map(done),
@@ -238,6 +247,7 @@ async fn run_connected(settings: &Settings, command: Command, format: Format) ->
         Command::Volumes { name: Some(name), .. } => {
             anyhow::bail!("the name follows the command, as in: volume show {name}")
         }
+        Command::Revert(arguments) => revert::run(&client, settings, arguments, format).await,
         Command::Drain(arguments) => repair::drain(&client, arguments, format).await,
         Command::Replication(arguments) => repair::policy(&client, &arguments, format).await,
         Command::Rebalance(arguments) => rebalance::run(&client, &arguments, format).await,
@@ -260,9 +270,34 @@ async fn run_connected(settings: &Settings, command: Command, format: Format) ->
         }
         Command::Adopt(arguments) => adopt::run(&client, settings, &arguments, format).await,
         Command::Manage(_) | Command::Cordon(_) | Command::Uncordon(_) | Command::Pool(_) => Ok(()),
-        Command::Recover(_) | Command::Doctor(_) | Command::SupportBundle(_) => Ok(()),
+        Command::Backup(_) | Command::Recover(_) | Command::Doctor(_) | Command::SupportBundle(_) => Ok(()),
         Command::Perf(_) | Command::Verify(_) | Command::Schedules { .. } | Command::Completions { .. } => {
             Ok(())
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_flags_of_backups_exclude_and_need_each_other() {
+        for (line, is_valid) in [
+            ("create shop/db --wait", true),
+            ("create data --snapshot monday", false),
+            ("list --url file:///backups", true),
+            ("list --url file:///backups --target offsite", false),
+            ("verify shop/db --region north", false),
+            ("export shop/db db.img --key-file key", true),
+            ("restore shop/db", false),
+            ("restore shop/db --claim shop/again --class fast", true),
+            ("restore shop/db --claim shop/db --standby", false),
+            ("promote spare --claim shop/db", true),
+            ("delete monday", true),
+        ] {
+            let parsed = Arguments::try_parse_from(format!("basalt backup {line}").split(' '));
+            assert_eq!(parsed.is_ok(), is_valid, "{line}: {parsed:?}");
         }
     }
 }

@@ -148,6 +148,10 @@ fn unapplied(volume: &Volume) -> Option<String> {
 
 fn of_snapshot(snapshot: &Snapshot, nodes: &[Node]) -> Option<String> {
     let state = &snapshot.state;
+    // A standby fills imports all the time, and its Volume reports on them.
+    if snapshot.import.is_some() && *state == VolumeState::Creating {
+        return None;
+    }
     if matches!(state, VolumeState::Creating | VolumeState::Deleting) {
         return Some(format!("{}: {}", phase(state), awaited(&snapshot.placement, nodes)));
     }
@@ -217,6 +221,7 @@ mod tests {
             state: VolumeState::Online,
             observed: None,
             taken_at: Some(Timestamp(1)),
+            import: None,
             policy: Default::default(),
             integrity: None,
             created_at: Timestamp(1),

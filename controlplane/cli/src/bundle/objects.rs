@@ -21,7 +21,7 @@ pub(super) enum Choice {
 }
 
 /// API version, kind, plural and choice. A choice depends only on the kinds before it.
-pub(super) const KINDS: [(&str, &str, &str, Choice); 19] = [
+pub(super) const KINDS: [(&str, &str, &str, Choice); 22] = [
     ("basalt.storage/v1alpha1", "StorageCluster", "storageclusters", Choice::All),
     ("basalt.storage/v1alpha1", "StorageNode", "storagenodes", Choice::All),
     ("v1", "Node", "nodes", Choice::All),
@@ -36,6 +36,9 @@ pub(super) const KINDS: [(&str, &str, &str, Choice); 19] = [
     ("basalt.storage/v1alpha1", "Volume", "volumes", Choice::All),
     ("basalt.storage/v1alpha1", "Snapshot", "snapshots", Choice::All),
     ("basalt.storage/v1alpha1", "Schedule", "schedules", Choice::All),
+    ("basalt.storage/v1alpha1", "GroupSnapshot", "groupsnapshots", Choice::All),
+    ("basalt.storage/v1alpha1", "BackupTarget", "backuptargets", Choice::All),
+    ("basalt.storage/v1alpha1", "Backup", "backups", Choice::All),
     ("storage.k8s.io/v1", "VolumeAttachment", "volumeattachments", Choice::Driver("/spec/attacher")),
     (
         "snapshot.storage.k8s.io/v1",

@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::fmt::Debug;
 
 use basalt_crds::storage_cluster::STORAGE_LABEL;
-use basalt_crds::{GROUP, Schedule, Snapshot, StorageCluster, StorageNode, Volume};
+use basalt_crds::{
+    Backup, BackupTarget, GROUP, GroupSnapshot, Schedule, Snapshot, StorageCluster, StorageNode, Volume,
+};
 use basalt_model::RunningTime;
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, Pod};
@@ -138,6 +140,9 @@ impl Facts {
             ApiResource::erase::<Volume>(&()),
             ApiResource::erase::<Snapshot>(&()),
             ApiResource::erase::<Schedule>(&()),
+            ApiResource::erase::<GroupSnapshot>(&()),
+            ApiResource::erase::<BackupTarget>(&()),
+            ApiResource::erase::<Backup>(&()),
         ];
         for resource in kinds {
             let (api, mut objects) =

@@ -43,7 +43,16 @@ const CHECKS: [(&str, &[Rule]); 11] = [
     ("zones", &[machines::zones, machines::members, storage::zones]),
     ("room", &[machines::pressure, storage::room]),
     ("health", &[machines::readiness, storage::pods, storage::health]),
-    ("work", &[storage::stuck_objects, storage::stuck_claims, storage::stuck_work, storage::schedules]),
+    (
+        "work",
+        &[
+            storage::stuck_objects,
+            storage::stuck_claims,
+            storage::stuck_work,
+            storage::schedules,
+            storage::backups,
+        ],
+    ),
     ("logins", &[storage::logins]),
 ];
 

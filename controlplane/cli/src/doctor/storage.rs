@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use basalt_crds::storage_cluster::COMPONENT_LABEL;
 use basalt_model::{VolumeState, space};
+use basalt_ui::Activity;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
@@ -296,6 +297,7 @@ pub(super) fn stuck_objects(facts: &Facts, findings: &mut Findings) -> Option<()
         let subject = with_claim(facts, &format!("{} {}", kind.to_lowercase(), object.name_any()));
         let unapplied =
             ["Synced", "AttachmentsSynced"].into_iter().find_map(|name| unmet(&object.data, name));
+        let unapplied = unapplied.filter(|_| !Activity::is_fetching(object));
         let is_old = |condition: &&Value| {
             let since =
                 condition["lastTransitionTime"].as_str().and_then(|time| time.parse::<Timestamp>().ok());
@@ -393,6 +395,17 @@ pub(super) fn schedules(facts: &Facts, findings: &mut Findings) -> Option<()> {
         for (subject, message) in lines.iter().filter_map(|line| line.split_once(": ")) {
             findings.warn(subject, message, "see docs/operate/schedules.md");
         }
+    }
+    Some(())
+}
+
+/// Finds targets, backups, restores, group snapshots and reverts that fail, and standbys with old data.
+pub(super) fn backups(facts: &Facts, findings: &mut Findings) -> Option<()> {
+    let objects = facts.objects.as_ref().filter(|_| !facts.is_before_install)?;
+    let all: Vec<_> = objects.iter().flat_map(|(kind, object)| Activity::of(kind, object)).collect();
+    let lines = Activity::problems(&Vec::from_iter(&all), Timestamp::now());
+    for (subject, message) in lines.iter().filter_map(|line| line.split_once(": ")) {
+        findings.warn(subject, message, "see docs/operate/backups.md and docs/reference/reasons.md");
     }
     Some(())
 }

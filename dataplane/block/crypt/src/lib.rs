@@ -28,6 +28,13 @@ impl Encryption {
     pub fn new(key: DataKey) -> Result<Self, ErrorStack> {
         Xts::encrypting(&key).and(Xts::decrypting(&key)).map(|_| Self(key))
     }
+
+    /// Decrypts whole sectors outside a device, as those of a backup. `offset` is the byte of the volume at
+    /// which they begin.
+    pub fn decrypt(&self, offset: u64, sectors: &mut [u8]) {
+        let mut cipher = Xts::decrypting(&self.0).expect("`Encryption::new` has made the same cipher");
+        cipher.in_place(offset / SECTOR_BYTES as u64, sectors);
+    }
 }
 
 impl Layer for Encryption {

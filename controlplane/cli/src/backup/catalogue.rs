@@ -1,0 +1,245 @@
+//! The list of a store's backups, and the choice of one by a name that the user knows.
+
+use anyhow::{Context as _, bail};
+use basalt_backup::Store;
+use basalt_calls::{
+    Answer, BackupId, BackupInfo, Call, FailureKind, Job, JobState, Outcome, StoreConfig, Task,
+};
+use basalt_client::Client;
+use basalt_model::{NodeName, RunningTime, VolumeId};
+use futures::{StreamExt as _, stream};
+use k8s_openapi::jiff::Timestamp;
+use serde_json::{Value, json};
+
+use super::objects::fresh_name;
+use super::printable;
+use crate::settings::Settings;
+use crate::wait::{Poll, until};
+
+/// Time that a node has for one page. After it, the command fails.
+const PAGE_TIMEOUT: RunningTime = RunningTime(300_000);
+/// Histories that this machine reads at once; the others wait.
+const HISTORIES_IN_FLIGHT: usize = 8;
+const UNKNOWN_ANSWER: &str = "the answer is unknown: install the plugin of the cluster's version";
+
+/// Reader of a store's list.
+pub(super) enum Catalogue<'a> {
+    /// The plugin reads the store itself.
+    Direct(&'a dyn Store),
+    /// A daemon reads it: a folder, or a server inside the cluster, may be out of this machine's reach.
+    Relayed(Box<Relay>),
+}
+
+/// Node that reads a store for the plugin.
+pub(super) struct Relay {
+    client: Client,
+    node: NodeName,
+    store: StoreConfig,
+}
+
+/// Result of a listing.
+#[derive(Default)]
+pub(super) struct Listing {
+    pub(super) backups: Vec<BackupInfo>,
+    /// A message for each history that cannot be read.
+    pub(super) damaged: Vec<String>,
+}
+
+impl Catalogue<'_> {
+    /// Chooses a live node to read the store.
+    pub(super) async fn relayed(settings: &Settings, store: StoreConfig) -> anyhow::Result<Self> {
+        let client = settings.client().await?;
+        if settings.is_direct() {
+            crate::same_cluster::check(&client, settings).await?;
+        }
+        let node = client.nodes().all().await?.items.into_iter().find(|node| node.liveness.is_live());
+        let node = node.context("no node is online to read the store; `backup list --url` needs none")?;
+        Ok(Self::Relayed(Box::new(Relay { client, node: node.name, store })))
+    }
+
+    /// Lists the backups that have this name, or all. Each history has its newest backup first.
+    pub(super) async fn list(&self, name: Option<&str>) -> anyhow::Result<Listing> {
+        let id = name.and_then(|name| name.parse::<BackupId>().ok());
+        let history = id.map(|id| id.history).or_else(|| name?.parse().ok());
+        let mut all = match self {
+            Self::Direct(store) => read(*store, history).await?,
+            Self::Relayed(relay) => relay.list(history).await?,
+        };
+        all.backups.retain(|backup| match (id, history, name) {
+            (Some(id), ..) => backup.id == id,
+            (None, None, Some(name)) => has_name(backup, name),
+            _ => true,
+        });
+        Ok(all)
+    }
+
+    /// Returns the newest backup that has this name.
+    pub(super) async fn find(&self, name: &str) -> anyhow::Result<BackupInfo> {
+        match (self, name.parse::<BackupId>()) {
+            (_, Err(_)) => newest(self.list(Some(name)).await?, name),
+            (Self::Direct(store), Ok(id)) => Ok(basalt_backup::describe(*store, id).await?),
+            (Self::Relayed(relay), Ok(id)) => match relay.run(Task::Describe { id }).await? {
+                Outcome::Backup(backup) => Ok(*backup),
+                _ => bail!(UNKNOWN_ANSWER),
+            },
+        }
+    }
+}
+
+/// Returns a backup for programs.
+pub(super) fn document(backup: &BackupInfo) -> Value {
+    let about = &backup.description;
+    json!({
+        "id": backup.id,
+        "history": backup.id.history,
+        "name": about.name,
+        "volume": about.volume,
+        "claim": crate::claims::field(about.claim.as_deref()),
+        "volumeMode": about.volume_mode,
+        "fsType": about.file_system,
+        "takenAt": taken_at(backup),
+        "sizeBytes": backup.size,
+        "blockSize": backup.block_size,
+        "storedBytes": backup.stored_bytes,
+        "sentBytes": backup.sent_bytes,
+        "encrypted": backup.key.is_some(),
+    })
+}
+
+/// Returns the time of the data, in UTC.
+pub(super) fn taken_at(backup: &BackupInfo) -> String {
+    Timestamp::from_second((backup.taken_at_ms / 1_000).cast_signed()).unwrap_or_default().to_string()
+}
+
+/// Returns the backup's claim, or else its volume.
+pub(super) fn origin(backup: &BackupInfo) -> &str {
+    backup.description.claim.as_ref().unwrap_or(&backup.description.volume)
+}
+
+/// Names a backup in a sentence.
+pub(super) fn title(backup: &BackupInfo) -> String {
+    format!("the backup of {} from {}", origin(backup), taken_at(backup))
+}
+
+fn has_name(backup: &BackupInfo, name: &str) -> bool {
+    [&*backup.description.name, &backup.description.volume, origin(backup)].contains(&name)
+        || (name.ends_with('/') && origin(backup).starts_with(name))
+}
+
+/// Refuses to choose between volumes: after a loss, the newest one of a name is often the empty replacement.
+fn newest(mut found: Listing, name: &str) -> anyhow::Result<BackupInfo> {
+    if let Some(damage) = found.damaged.first() {
+        bail!("a part of the store cannot be read, so name the backup by its id: {}", printable(damage));
+    }
+    found.backups.dedup_by_key(|backup| backup.id.history);
+    if found.backups.len() > 1 {
+        let each = found.backups.iter().take(10).map(|it| format!("{} ({})", it.id, taken_at(it)));
+        bail!(
+            "{name} fits several volumes: give an id; their newest are {}",
+            Vec::from_iter(each).join(", ")
+        );
+    }
+    found
+        .backups
+        .pop()
+        .with_context(|| format!("no backup fits {name}; `kubectl basalt backup list` shows all"))
+}
+
+async fn read(store: &dyn Store, history: Option<VolumeId>) -> anyhow::Result<Listing> {
+    let histories = match history {
+        Some(history) => vec![history],
+        None => basalt_backup::histories(store).await?,
+    };
+    let lists = stream::iter(histories).map(|one| basalt_backup::list(store, Some(one), None, usize::MAX));
+    let (mut lists, mut all) = (lists.buffered(HISTORIES_IN_FLIGHT), Listing::default());
+    while let Some(list) = lists.next().await {
+        match list {
+            Err(failure)
+                if history.is_none()
+                    && matches!(failure.kind, FailureKind::Damaged | FailureKind::Unsupported) =>
+            {
+                all.damaged.push(failure.message);
+            }
+            list => all.backups.extend(list?),
+        }
+    }
+    Ok(all)
+}
+
+impl Relay {
+    async fn list(&self, history: Option<VolumeId>) -> anyhow::Result<Listing> {
+        let (mut all, mut page) = (Listing::default(), None);
+        loop {
+            let Outcome::Page(listed) = self.run(Task::List { history, page }).await? else {
+                bail!(UNKNOWN_ANSWER)
+            };
+            all.backups.extend(listed.backups);
+            page = listed.next;
+            if page.is_none() {
+                return Ok(all);
+            }
+        }
+    }
+
+    /// Runs a job to its end. Its failure can be downcast to [`basalt_calls::Failure`].
+    async fn run(&self, task: Task) -> anyhow::Result<Outcome> {
+        let Self { client, node, store } = self;
+        let call = Call::Job(Box::new(Job { name: fresh_name("plugin"), store: store.clone(), task }));
+        let poll = async || match client.call_node(node, &call).await? {
+            Answer::Job(state) => match *state {
+                JobState::Done(outcome) => Ok(Poll::Done(outcome)),
+                JobState::Failed(failure) => Err(failure.into()),
+                JobState::Queued | JobState::Running { .. } => {
+                    Ok(Poll::Left(format!("node {node} reads it")))
+                }
+            },
+            Answer::Failed(failure) => Err(failure.into()),
+            _ => bail!(UNKNOWN_ANSWER),
+        };
+        until("the store is read", PAGE_TIMEOUT, poll).await.with_context(|| format!("node {node}"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use basalt_calls::Description;
+
+    use super::*;
+
+    fn backup(history: u128, taken_at_ms: u64) -> BackupInfo {
+        let (name, volume, claim) = ("monday".to_owned(), "pvc-1".to_owned(), Some("shop/db".to_owned()));
+        BackupInfo {
+            id: BackupId { history: VolumeId::from_random(history), backup: uuid::Uuid::new_v4() },
+            taken_at_ms,
+            size: 1 << 20,
+            block_size: 512,
+            snapshot: VolumeId::from_random(9),
+            stored_bytes: 0,
+            sent_bytes: 0,
+            description: Description { name, volume, claim, ..Description::default() },
+            key: None,
+        }
+    }
+
+    #[test]
+    fn a_backup_has_the_names_of_its_object_volume_claim_and_namespace() {
+        let names = ["monday", "pvc-1", "shop/db", "shop/", "shop", "shop/d", "db"];
+        assert_eq!(
+            names.map(|name| has_name(&backup(1, 0), name)),
+            [true, true, true, true, false, false, false]
+        );
+    }
+
+    #[test]
+    fn a_name_stands_for_the_newest_backup_only_if_that_is_certain() {
+        let find = |backups, damaged| newest(Listing { backups, damaged }, "shop/db");
+        assert_eq!(find(vec![backup(1, 7), backup(1, 5)], vec![]).unwrap().taken_at_ms, 7);
+        for (backups, damaged, words) in [
+            (vec![], vec![], "no backup fits"),
+            (vec![backup(1, 7), backup(2, 5)], vec![], "several volumes"),
+            (vec![backup(1, 7)], vec!["head/3".to_owned()], "head/3"),
+        ] {
+            assert!(find(backups, damaged).unwrap_err().to_string().contains(words), "{words}");
+        }
+    }
+}

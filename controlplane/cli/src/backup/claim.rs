@@ -1,0 +1,195 @@
+//! Claim for a restored volume, bound to a static PersistentVolume. That needs no snapshot controller, and
+//! also works for a standby, whose Volume exists long before its claim.
+
+use anyhow::{Context as _, anyhow, bail, ensure};
+use basalt_calls::Description;
+use basalt_crds::GROUP;
+use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::api::storage::v1::StorageClass;
+use serde_json::{Map, Value, json};
+
+use super::objects::{Objects, name_of, text};
+use crate::kubernetes::{Kubernetes, object_name};
+
+/// Parameters of a class that reach the node through the PersistentVolume.
+const OF_NODE: [&str; 3] = ["attach", "authentication", "transport"];
+/// Parameters of a class that are fields of the Volume under the same name.
+const OF_VOLUME: [&str; 6] = ["cache", "checksums", "replicas", "scrubInterval", "thin", "trashRetention"];
+const FS_TYPE: &str = "csi.storage.k8s.io/fstype";
+
+// Flags of the commands that can create a claim.
+#[derive(Debug, Default, clap::Args)]
+pub(super) struct ClaimArguments {
+    /// Create this claim for the volume
+    #[arg(long, value_name = "NAMESPACE/CLAIM")]
+    pub(super) claim: Option<String>,
+    /// StorageClass of the claim [default: Basalt's default or only class]
+    #[arg(long, value_name = "NAME", requires = "claim")]
+    class: Option<String>,
+    /// Volume mode of the claim [default: as in the backup, else Filesystem]
+    #[arg(long, requires = "claim", value_parser = ["Filesystem", "Block"])]
+    pub(super) volume_mode: Option<String>,
+    /// File system on the volume [default: as in the backup, else the class's]
+    #[arg(long, requires = "claim", value_parser = ["ext4", "xfs"])]
+    fs_type: Option<String>,
+    /// Access mode of the claim [default: ReadWriteOnce]
+    #[arg(long, requires = "claim")]
+    #[arg(value_parser = ["ReadWriteOnce", "ReadWriteOncePod", "ReadOnlyMany", "ReadWriteMany"])]
+    access_mode: Option<String>,
+}
+
+/// Claim that is to be created.
+pub(super) struct Claim<'a> {
+    flags: &'a ClaimArguments,
+    namespace: &'a str,
+    name: &'a str,
+    /// Null in a cluster without a class of Basalt.
+    class: Value,
+}
+
+impl ClaimArguments {
+    /// Finds the class. Returns `None` without `--claim`.
+    pub(super) async fn resolve(&self, kubernetes: &Kubernetes) -> anyhow::Result<Option<Claim<'_>>> {
+        let Some(claim) = &self.claim else { return Ok(None) };
+        let (namespace, name) = claim.split_once('/').context("--claim takes NAMESPACE/CLAIM")?;
+        object_name(namespace).and(object_name(name)).map_err(|why| anyhow!("--claim: {why}"))?;
+        let all =
+            Objects::of::<StorageClass>(kubernetes).list(&|class| class["provisioner"] == GROUP).await?;
+        let is_meant = |class: &&Value| match &self.class {
+            Some(name) => name_of(class) == name,
+            None if all.len() == 1 => true,
+            None => class["metadata"]["annotations"]["storageclass.kubernetes.io/is-default-class"] == "true",
+        };
+        let class = match all.iter().find(is_meant) {
+            Some(class) => class.clone(),
+            None if all.is_empty() && self.class.is_none() => Value::Null,
+            None => bail!(
+                "give --class with one of Basalt's classes: {:?}",
+                Vec::from_iter(all.iter().map(name_of))
+            ),
+        };
+        Ok(Some(Claim { flags: self, namespace, name, class }))
+    }
+}
+
+impl Claim<'_> {
+    /// Sets the class's parameters in the spec of a new Volume, and returns the names of those left out.
+    pub(super) fn shape(&self, spec: &mut Value) -> Vec<&str> {
+        let mut left_out = Vec::new();
+        for (name, value) in self.class["parameters"].as_object().into_iter().flatten() {
+            match name.as_str() {
+                "node" | "pool" => spec["topology"][name] = value.clone(),
+                "zone" => spec["topology"]["poolLabels"][basalt_crds::ZONE_LABEL] = value.clone(),
+                "poolLabels" => {
+                    for (key, label) in text(value).split(',').filter_map(|pair| pair.split_once('=')) {
+                        spec["topology"]["poolLabels"][key.trim()] = json!(label.trim());
+                    }
+                }
+                "attach" | "transport" if value == "iscsi" => spec["transport"] = value.clone(),
+                name if OF_VOLUME.contains(&name) => {
+                    spec[name] = text(value).parse().unwrap_or(value.clone())
+                }
+                name if OF_NODE.contains(&name) || [FS_TYPE, "encrypted"].contains(&name) => {}
+                name => left_out.push(name),
+            }
+        }
+        left_out
+    }
+
+    /// Creates the PersistentVolume and the claim. An interrupted call can be repeated.
+    pub(super) async fn create(
+        &self,
+        kubernetes: &Kubernetes,
+        volume: &Value,
+        about: &Description,
+        dry_run: bool,
+    ) -> anyhow::Result<()> {
+        let [persistent, claim] = self.objects(volume, about)?;
+        let (name, volumes) = (name_of(volume), Objects::of::<PersistentVolume>(kubernetes));
+        let claims = Objects::of::<PersistentVolumeClaim>(kubernetes).within(self.namespace);
+        if let Some(existing) = claims.get(self.name).await? {
+            let Self { namespace, name: claim, .. } = self;
+            ensure!(
+                existing["spec"]["volumeName"] == name,
+                "claim {namespace}/{claim} exists, and is never overwritten: choose another name, or delete it"
+            );
+            return Ok(());
+        }
+        let is_user =
+            |it: &Value| it["spec"]["csi"]["driver"] == GROUP && it["spec"]["csi"]["volumeHandle"] == name;
+        match &volumes.list(&is_user).await?[..] {
+            [] => drop(volumes.create(&persistent, dry_run).await?),
+            [own] if name_of(own) == name && own["spec"]["claimRef"] == persistent["spec"]["claimRef"] => {}
+            [other, ..] => bail!("volume {name} has the PersistentVolume {} already", name_of(other)),
+        }
+        claims.create(&claim, dry_run).await.map(drop)
+    }
+
+    /// Returns the PersistentVolume and the claim. Each names the other, so neither binds to a third object.
+    fn objects(&self, volume: &Value, about: &Description) -> anyhow::Result<[Value; 2]> {
+        let (Self { flags, class, .. }, parameters) = (self, &self.class["parameters"]);
+        ensure!(
+            parameters["encrypted"] != "true" || volume["spec"]["encrypted"] == true,
+            "class {} promises encryption, and the backup is not encrypted: give another --class",
+            name_of(class)
+        );
+        let mode = flags.volume_mode.as_deref().or(about.volume_mode.as_deref()).unwrap_or("Filesystem");
+        let access = flags.access_mode.as_deref().unwrap_or("ReadWriteOnce");
+        ensure!(access != "ReadWriteMany" || mode == "Block", "ReadWriteMany needs --volume-mode Block");
+        let fs_type =
+            flags.fs_type.as_deref().or(about.file_system.as_deref()).or(parameters[FS_TYPE].as_str());
+        let attributes: Map<_, _> = OF_NODE
+            .into_iter()
+            .filter_map(|key| Some((key.to_owned(), parameters.get(key)?.clone())))
+            .collect();
+        let (name, size) = (name_of(volume), json!({"storage": volume["spec"]["size"]}));
+        let reference = json!({"namespace": self.namespace, "name": self.name});
+        let persistent = json!({
+            // Without the annotation, the provisioner ignores the reclaim policy.
+            "metadata": {"name": name, "annotations": {"pv.kubernetes.io/provisioned-by": GROUP}},
+            "spec": {
+                "storageClassName": name_of(class), "accessModes": [access], "volumeMode": mode,
+                "capacity": size, "claimRef": reference, "mountOptions": class["mountOptions"],
+                "persistentVolumeReclaimPolicy": class["reclaimPolicy"].as_str().unwrap_or("Retain"),
+                "csi": {
+                    "driver": GROUP, "volumeHandle": name, "volumeAttributes": attributes,
+                    "fsType": (mode != "Block").then(|| fs_type.unwrap_or("ext4")),
+                },
+            },
+        });
+        let spec = json!({
+            "storageClassName": name_of(class), "accessModes": [access], "volumeMode": mode,
+            "resources": {"requests": size}, "volumeName": name,
+        });
+        Ok([persistent, json!({"metadata": reference, "spec": spec})])
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_claim_follows_its_class_and_keeps_the_backups_file_system() {
+        let parameters = json!({"replicas": "3", "thin": "false", "pool": "1", "attach": "fuse", "iopsLimit": "5k", FS_TYPE: "ext4"});
+        let class =
+            json!({"metadata": {"name": "fast"}, "reclaimPolicy": "Delete", "parameters": parameters});
+        let mut claim = Claim { flags: &ClaimArguments::default(), namespace: "shop", name: "db", class };
+        let mut volume = json!({"metadata": {"name": "again"}, "spec": {"size": "1Gi"}});
+        assert_eq!(claim.shape(&mut volume["spec"]), ["iopsLimit"]);
+        assert_eq!(
+            volume["spec"],
+            json!({"size": "1Gi", "replicas": 3, "thin": false, "topology": {"pool": "1"}})
+        );
+
+        let about = Description { file_system: Some("xfs".to_owned()), ..Description::default() };
+        let [persistent, object] = claim.objects(&volume, &about).unwrap();
+        let source = json!({"driver": GROUP, "volumeHandle": "again", "fsType": "xfs", "volumeAttributes": {"attach": "fuse"}});
+        assert_eq!(persistent["spec"]["csi"], source);
+        assert_eq!(persistent["spec"]["claimRef"], object["metadata"]);
+        assert_eq!(object["spec"]["volumeName"], "again");
+
+        claim.class["parameters"]["encrypted"] = json!("true");
+        assert!(claim.objects(&volume, &about).unwrap_err().to_string().contains("not encrypted"));
+    }
+}

@@ -1,0 +1,184 @@
+//! Untyped access to the Kubernetes objects of backups and restores.
+
+use anyhow::{Context as _, anyhow, bail, ensure};
+use basalt_crds::{Backup, BackupTarget, GroupSnapshot, Volume};
+use basalt_ui::Activity;
+use k8s_openapi::jiff::Timestamp;
+use kube::Resource;
+use kube::api::{Api, ApiResource, DeleteParams, DynamicObject, ListParams, Patch, PatchParams, PostParams};
+use serde_json::{Value, json};
+
+use crate::kubernetes::{KubeError, Kubernetes, object_name};
+use crate::settings::Settings;
+use crate::wait::Poll;
+
+/// Reasons that no wait resolves.
+const FINAL: [&str; 5] =
+    ["BackupDamaged", "BackupKeyNeeded", "BackupMismatch", "BackupNotFound", "TargetInvalid"];
+
+/// Objects of one kind.
+pub(super) struct Objects {
+    kubernetes: Kubernetes,
+    resource: ApiResource,
+    api: Api<DynamicObject>,
+}
+
+/// Connects to the cluster that the user means.
+pub(super) async fn connect(settings: &Settings) -> anyhow::Result<Kubernetes> {
+    ensure!(
+        settings.uses_kubernetes(),
+        "backups need Kubernetes: name its cluster with KUBECONFIG, --kubeconfig or --context; list, verify \
+         and export also take --url"
+    );
+    settings.kubernetes().await
+}
+
+/// Returns the lines of `status` for targets, backups, restores, group snapshots and reverts.
+pub(crate) async fn problems(settings: &Settings) -> Vec<String> {
+    let all = settings.read_optional("backups", activities).await;
+    Activity::problems(&Vec::from_iter(&all), Timestamp::now())
+}
+
+async fn activities(kubernetes: &Kubernetes) -> Result<Vec<Activity>, KubeError> {
+    let kinds = [
+        Objects::of::<BackupTarget>,
+        Objects::of::<Backup>,
+        Objects::of::<GroupSnapshot>,
+        Objects::of::<Volume>,
+    ];
+    let mut all = Vec::new();
+    for objects in kinds.map(|of| of(kubernetes)) {
+        objects.visit(&mut |object| all.extend(Activity::of(&objects.resource.kind, &object))).await?;
+    }
+    Ok(all)
+}
+
+impl Objects {
+    pub(super) fn of<K: Resource<DynamicType = ()>>(kubernetes: &Kubernetes) -> Self {
+        let resource = ApiResource::erase::<K>(&());
+        let api = Api::all_with(kubernetes.client.clone(), &resource);
+        Self { kubernetes: kubernetes.clone(), resource, api }
+    }
+
+    pub(super) fn within(mut self, namespace: &str) -> Self {
+        self.api = Api::namespaced_with(self.kubernetes.client.clone(), namespace, &self.resource);
+        self
+    }
+
+    pub(super) async fn get(&self, name: &str) -> anyhow::Result<Option<Value>> {
+        object_name(name).map_err(|why| anyhow!(why))?;
+        let object = self.kubernetes.ask(&self.action("read", name), self.api.get_opt(name)).await?;
+        Ok(object.map(|object| json!(object)))
+    }
+
+    pub(super) async fn require(&self, name: &str) -> anyhow::Result<Value> {
+        self.get(name).await?.with_context(|| format!("there is no {} {name}", self.resource.kind))
+    }
+
+    /// Lists the objects that `keep` chooses.
+    pub(super) async fn list(&self, keep: &dyn Fn(&Value) -> bool) -> anyhow::Result<Vec<Value>> {
+        let mut kept = Vec::new();
+        self.visit(&mut |object| kept.extend(Some(json!(object)).filter(keep))).await?;
+        Ok(kept)
+    }
+
+    /// Creates an object from its metadata and spec.
+    pub(super) async fn create(&self, object: &Value, dry_run: bool) -> anyhow::Result<Value> {
+        let (action, mut object) = (self.action("create", name_of(object)), object.clone());
+        (object["apiVersion"], object["kind"]) =
+            (json!(self.resource.api_version), json!(self.resource.kind));
+        let (object, parameters) =
+            (serde_json::from_value(object)?, PostParams { dry_run, field_manager: None });
+        Ok(json!(self.kubernetes.ask(&action, self.api.create(&parameters, &object)).await?))
+    }
+
+    /// Merges `spec` into an object. The UID makes this fail if the object was replaced.
+    pub(super) async fn change(&self, object: &Value, spec: Value) -> anyhow::Result<()> {
+        let patch = Patch::Merge(json!({"metadata": {"uid": object["metadata"]["uid"]}, "spec": spec}));
+        let (name, parameters) = (name_of(object), PatchParams::default());
+        self.kubernetes.ask(&self.action("change", name), self.api.patch(name, &parameters, &patch)).await?;
+        Ok(())
+    }
+
+    pub(super) async fn delete(&self, name: &str) -> anyhow::Result<()> {
+        let parameters = DeleteParams::default();
+        self.kubernetes.ask(&self.action("delete", name), self.api.delete(name, &parameters)).await?;
+        Ok(())
+    }
+
+    /// Polls an object until `is_done` holds for its status.
+    pub(super) async fn poll(&self, name: &str, is_done: fn(&Value) -> bool) -> anyhow::Result<Poll<()>> {
+        let object = self.require(name).await?;
+        let status = &object["status"];
+        let is_current = status["observedGeneration"] == object["metadata"]["generation"];
+        // A promotion falls back on the data that the standby has.
+        let can_fall_back = status["restore"]["backupId"].is_string();
+        let is_final = is_current && !can_fall_back && FINAL.contains(&text(&ready(status)["reason"]));
+        if is_done(status) {
+            return Ok(Poll::Done(()));
+        } else if status["phase"] == "Failed" || is_final {
+            bail!("{} {name}: {}; the object stays until you delete it", self.resource.kind, state(status));
+        }
+        Ok(Poll::Left(state(status)))
+    }
+
+    /// Visits every object. A cluster without the CRD has none.
+    async fn visit(&self, visit: &mut dyn FnMut(DynamicObject)) -> Result<(), KubeError> {
+        match self.kubernetes.visit(&self.api, &self.resource.plural, ListParams::default(), visit).await {
+            Err(KubeError::NotFound { .. }) => Ok(()),
+            listed => listed,
+        }
+    }
+
+    fn action(&self, verb: &str, name: &str) -> String {
+        format!("{verb} {} {name}", self.resource.kind)
+    }
+}
+
+/// Returns a string of an object, or an empty one.
+pub(super) fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}
+
+pub(super) fn name_of(object: &Value) -> &str {
+    text(&object["metadata"]["name"])
+}
+
+/// Makes a name that begins like `stem`, and is no longer than 63 characters.
+pub(super) fn fresh_name(stem: &str) -> String {
+    let stem: String =
+        stem.chars().take(54).map(|it| if it.is_ascii_alphanumeric() { it } else { '-' }).collect();
+    format!("{stem}-{:08x}", uuid::Uuid::new_v4().as_fields().0)
+}
+
+pub(super) fn is_ready(status: &Value) -> bool {
+    ready(status)["status"] == "True"
+}
+
+/// Describes the condition `Ready` and the progress.
+pub(super) fn state(status: &Value) -> String {
+    let percent = status["progress"].as_u64().or(status["restore"]["progress"].as_u64());
+    let percent = percent.map(|percent| format!(" ({percent}%)")).unwrap_or_default();
+    match ready(status) {
+        Value::Null => "the operator has not seen it yet".to_owned(),
+        ready => {
+            super::printable(&format!("{}: {}{percent}", text(&ready["reason"]), text(&ready["message"])))
+        }
+    }
+}
+
+fn ready(status: &Value) -> &Value {
+    let mut conditions = status["conditions"].as_array().into_iter().flatten();
+    conditions.find(|condition| condition["type"] == "Ready").unwrap_or(&Value::Null)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_fresh_name_is_valid_for_any_claim() {
+        let name = fresh_name(&format!("shop/{}db", "db.".repeat(80)));
+        assert!(name.starts_with("shop-db-") && name.len() == 63 && object_name(&name).is_ok(), "{name}");
+    }
+}

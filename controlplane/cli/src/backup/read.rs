@@ -1,0 +1,154 @@
+//! `backup list`, `verify` and `export`, which need only the store.
+
+use std::cell::RefCell;
+use std::fs::File;
+use std::io::Read as _;
+use std::path::PathBuf;
+
+use anyhow::{Context as _, bail, ensure};
+use basalt_backup_store::Target;
+use basalt_calls::{BackupInfo, BackupKey};
+use basalt_crypt::Encryption;
+use basalt_model::DataKey;
+use serde_json::json;
+use tokio::signal::unix::{SignalKind, signal};
+
+use super::catalogue::{Catalogue, Listing, document, origin, taken_at, title};
+use super::image::Image;
+use super::target::StoreArguments;
+use super::{printable, report};
+use crate::output::{Format, bytes, print_json, print_table, table};
+use crate::settings::Settings;
+use crate::wait::Progress;
+
+/// Bytes that are read of a key file. A longer file is no key.
+const KEY_FILE_BYTES_MAX: u64 = 4_096;
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct ListArguments {
+    /// Show only the backups of this volume, of NAMESPACE/CLAIM, or of NAMESPACE/
+    name: Option<String>,
+    #[command(flatten)]
+    store: StoreArguments,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct VerifyArguments {
+    /// Id or name of the backup; a volume or NAMESPACE/CLAIM stands for its newest
+    backup: String,
+    /// File with the backup key, for an encrypted volume
+    #[arg(long, value_name = "FILE")]
+    key_file: Option<PathBuf>,
+    #[command(flatten)]
+    store: StoreArguments,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct ExportArguments {
+    #[command(flatten)]
+    source: VerifyArguments,
+    /// The image to write
+    file: PathBuf,
+    /// Replace the file if it exists
+    #[arg(long)]
+    overwrite: bool,
+}
+
+/// Prints the backups. Fails afterwards if a history cannot be read.
+pub(super) async fn list(settings: &Settings, asked: ListArguments, format: Format) -> anyhow::Result<()> {
+    let (config, name) = (asked.store.config(settings).await?, asked.name.as_deref());
+    let none = format!("{} has no {}backups", config.url, if name.is_some() { "such " } else { "" });
+    let Listing { mut backups, damaged } = match asked.store.is_direct() {
+        true => Catalogue::Direct(&Target::open(&config)?).list(name).await?,
+        false => Catalogue::relayed(settings, config).await?.list(name).await?,
+    };
+    backups
+        .sort_by(|one, other| origin(one).cmp(origin(other)).then(other.taken_at_ms.cmp(&one.taken_at_ms)));
+    if format == Format::Json {
+        print_json(&json!({"backups": Vec::from_iter(backups.iter().map(document)), "damaged": damaged}))?;
+    } else {
+        let mut shown = table(["claim or volume", "taken", "size", "sent", "encrypted", "name", "id"]);
+        for backup in &backups {
+            shown.add_row([
+                printable(origin(backup)),
+                taken_at(backup),
+                bytes(backup.size),
+                bytes(backup.sent_bytes),
+                backup.key.is_some().to_string(),
+                printable(&backup.description.name),
+                backup.id.to_string(),
+            ]);
+        }
+        print_table(&shown, if damaged.is_empty() { &none } else { "" });
+    }
+    ensure!(damaged.is_empty(), "the list is incomplete: {}", printable(&damaged.join("; ")));
+    Ok(())
+}
+
+/// Reads and checks every object that a backup needs.
+pub(super) async fn verify(
+    settings: &Settings,
+    asked: VerifyArguments,
+    format: Format,
+) -> anyhow::Result<()> {
+    let (store, backup, key) = asked.open(settings).await?;
+    basalt_backup::verify(&store, backup.id, &progress("verifying")).await?;
+    let note = match (&backup.key, &key) {
+        (None, _) => "",
+        (Some(_), Some(_)) => ", and the key opens it",
+        (Some(_), None) => "; it is encrypted, and --key-file also checks your key",
+    };
+    let result = json!({"backup": document(&backup), "keyChecked": key.is_some()});
+    report(format, &result, &format!("{} is intact{note}", title(&backup)))
+}
+
+/// Writes a backup to an image.
+pub(super) async fn export(
+    settings: &Settings,
+    asked: ExportArguments,
+    format: Format,
+) -> anyhow::Result<()> {
+    let (store, backup, key) = asked.source.open(settings).await?;
+    ensure!(
+        backup.key.is_none() || key.is_some(),
+        "the volume was encrypted: give --key-file with its backup key"
+    );
+    let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+    let image =
+        Image::create(&asked.file, backup.size, asked.overwrite, key.map(Encryption::new).transpose()?)?;
+    let (file, progress) = (asked.file.display().to_string(), progress("exporting"));
+    tokio::select! {
+        restored = basalt_backup::restore(&store, &image, backup.id, None, 0, &progress) => restored?,
+        _ = interrupt.recv() => bail!("interrupted; {file} was not written"),
+        _ = terminate.recv() => bail!("terminated; {file} was not written"),
+    };
+    image.finish().with_context(|| format!("cannot write {file}"))?;
+    drop(progress);
+    let words = format!("{file} has {} ({})", title(&backup), bytes(backup.size));
+    report(format, &json!({"backup": document(&backup), "file": file}), &words)
+}
+
+impl VerifyArguments {
+    /// Returns the store, the backup, and its data key if it has one and a key file is given.
+    async fn open(&self, settings: &Settings) -> anyhow::Result<(Target, BackupInfo, Option<DataKey>)> {
+        let key = self.key()?;
+        let config = self.store.config(settings).await?;
+        let store =
+            Target::open(&config).with_context(|| format!("cannot read {} from this machine", config.url))?;
+        let backup = Catalogue::Direct(&store).find(&self.backup).await?;
+        let key = key.zip(backup.key.as_ref()).map(|(key, wrapped)| key.unwrap(wrapped)).transpose()?;
+        Ok((store, backup, key))
+    }
+
+    fn key(&self) -> anyhow::Result<Option<BackupKey>> {
+        let (Some(path), mut content) = (&self.key_file, Vec::new()) else { return Ok(None) };
+        let read = File::open(path).and_then(|file| file.take(KEY_FILE_BYTES_MAX).read_to_end(&mut content));
+        read.context("cannot read the file of --key-file")?;
+        Ok(Some(BackupKey::parse(&content)?))
+    }
+}
+
+fn progress(verb: &'static str) -> impl Fn(u64, u64) {
+    let progress = RefCell::new(Progress::new());
+    move |done, size| progress.borrow_mut().show(&format!("{verb}: {} of {}", bytes(done), bytes(size)))
+}

@@ -1,0 +1,236 @@
+//! `backup restore` and `promote`, through `spec.restore` of a Volume.
+
+use anyhow::{Context as _, ensure};
+use basalt_calls::{BackupInfo, Description};
+use basalt_crds::{Volume, format_bytes};
+use serde_json::{Value, json};
+
+use super::catalogue::{Catalogue, document, title};
+use super::claim::{Claim, ClaimArguments};
+use super::objects::{Objects, connect, fresh_name, is_ready, name_of, state, text};
+use super::{report, target};
+use crate::output::{Format, parse_bytes};
+use crate::settings::Settings;
+use crate::wait::WaitArguments;
+
+/// Annotation of a restored Volume with the backup's description. A promotion thus needs no store, which may
+/// be lost with the other site.
+const ORIGIN_ANNOTATION: &str = "basalt.storage/backup-origin";
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct RestoreArguments {
+    /// Id or name of the backup; a volume or NAMESPACE/CLAIM stands for its newest
+    backup: String,
+    /// The BackupTarget [default: the only one]
+    #[arg(long, value_name = "NAME")]
+    target: Option<String>,
+    /// Name of the new Volume [default: the claim's, with a random end]
+    #[arg(long, value_name = "NAME", required_unless_present = "claim")]
+    volume: Option<String>,
+    /// Keep fetching the newest backup of that volume, until `promote`
+    #[arg(long, conflicts_with = "claim")]
+    standby: bool,
+    /// Size of the volume [default: that of the backup]
+    #[arg(long, value_parser = parse_bytes)]
+    size: Option<u64>,
+    /// Number of replicas [default: the class's parameter, else 1]
+    #[arg(long, value_parser = clap::value_parser!(u8).range(1..=3))]
+    replicas: Option<u8>,
+    /// Reserve all space of the volume
+    #[arg(long)]
+    thick: bool,
+    /// NQN of a host that may connect, or "*"; can be repeated
+    #[arg(long, value_name = "NAME", conflicts_with = "claim")]
+    allow_host: Vec<String>,
+    #[command(flatten)]
+    claim: ClaimArguments,
+    #[command(flatten)]
+    wait: WaitArguments,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct PromoteArguments {
+    /// The standby Volume
+    volume: String,
+    #[command(flatten)]
+    claim: ClaimArguments,
+    #[command(flatten)]
+    wait: WaitArguments,
+}
+
+/// Creates a Volume from a backup, and its claim.
+pub(super) async fn restore(
+    settings: &Settings,
+    asked: RestoreArguments,
+    format: Format,
+) -> anyhow::Result<()> {
+    let kubernetes = connect(settings).await?;
+    let claim = asked.claim.resolve(&kubernetes).await?;
+    let target = target::find(settings, asked.target.as_deref()).await?;
+    let backup = find(settings, &target, &asked.backup).await?;
+    let volume = asked.object(&target, &backup, claim.as_ref())?;
+    let (name, volumes) = (name_of(&volume), Objects::of::<Volume>(&kubernetes));
+    // The dry run finds a missing namespace or right, and a name that is taken, before anything exists.
+    for dry_run in [true, false] {
+        let stored = volumes.create(&volume, dry_run).await?;
+        ensure!(
+            stored["spec"]["restore"].is_object(),
+            "the definition of Volume knows no restore: upgrade the CRDs"
+        );
+        if let Some(claim) = &claim {
+            let created = claim.create(&kubernetes, &volume, &backup.description, dry_run).await;
+            created.with_context(|| match dry_run {
+                true => "nothing was created".to_owned(),
+                false => format!("volume {name} lacks its claim, which `backup promote {name} --claim` adds"),
+            })?;
+        }
+    }
+    let is_done = if asked.standby { has_data } else { is_ready };
+    asked
+        .wait
+        .until(&format!("volume {name} has its data"), async || volumes.poll(name, is_done).await)
+        .await?;
+    let subject = subject(name, &asked.claim);
+    let words = match (asked.standby, asked.wait.is_asked()) {
+        (true, _) => format!("{subject} is a standby, and follows the backups of {}", backup.id.history),
+        (false, true) => format!("{subject} is restored from {}", title(&backup)),
+        (false, false) => {
+            format!("{subject} is being restored from {}; see `kubectl get bv {name}`", title(&backup))
+        }
+    };
+    let mut result = result(&volumes.require(name).await?, &asked.claim);
+    result["backup"] = document(&backup);
+    report(format, &result, &words)
+}
+
+/// Promotes a standby, and creates its claim. A repetition finishes what is left.
+pub(super) async fn promote(
+    settings: &Settings,
+    asked: PromoteArguments,
+    format: Format,
+) -> anyhow::Result<()> {
+    let kubernetes = connect(settings).await?;
+    let (name, volumes) = (&asked.volume, Objects::of::<Volume>(&kubernetes));
+    let mut volume = volumes.require(name).await?;
+    ensure!(volume["spec"]["restore"].is_object(), "volume {name} is no standby");
+    if !has_data(&volume["status"]) {
+        eprintln!("kubectl-basalt: volume {name} has no data yet: {}", state(&volume["status"]));
+    }
+    let mut change = json!({"restore": {"standby": false}});
+    let claim = match asked.claim.resolve(&kubernetes).await? {
+        None => None,
+        Some(claim) => {
+            let is_open = volume["spec"]["allowedHosts"][0] == "*";
+            ensure!(!is_open, "no pod can use a volume that allows any host: clear its spec.allowedHosts");
+            let mut wanted = json!({});
+            claim.shape(&mut wanted);
+            if let Some(transport) = wanted.get("transport") {
+                change["transport"] = transport.clone();
+            }
+            volume["spec"]["size"] = json!(format_bytes(size(&volume)));
+            let about = origin(settings, &volume, &asked.claim).await?;
+            claim.create(&kubernetes, &volume, &about, true).await.context("nothing was changed")?;
+            Some((claim, about))
+        }
+    };
+    volumes.change(&volume, change).await?;
+    if let Some((claim, about)) = claim {
+        claim.create(&kubernetes, &volume, &about, false).await?;
+    }
+    asked
+        .wait
+        .until(&format!("volume {name} is served"), async || volumes.poll(name, is_ready).await)
+        .await?;
+    let (volume, subject) = (volumes.require(name).await?, subject(name, &asked.claim));
+    let words = match is_ready(&volume["status"]) {
+        true => format!(
+            "{subject} is promoted, with the data of {}",
+            text(&volume["status"]["restore"]["takenAt"])
+        ),
+        false => format!("{subject} is being promoted; see `kubectl get bv {name}`"),
+    };
+    report(format, &result(&volume, &asked.claim), &words)
+}
+
+impl RestoreArguments {
+    /// Returns the Volume. Flags come before the parameters of the claim's class.
+    fn object(
+        &self,
+        target: &Value,
+        backup: &BackupInfo,
+        claim: Option<&Claim<'_>>,
+    ) -> anyhow::Result<Value> {
+        let (size, target_name) = (self.size.unwrap_or(backup.size), name_of(target));
+        ensure!(size >= backup.size, "--size must be at least the backup's {}", format_bytes(backup.size));
+        ensure!(
+            backup.key.is_none() || target["spec"]["keySecret"].is_string(),
+            "the volume was encrypted: put the backup key into a Secret, and name that in spec.keySecret of \
+             BackupTarget {target_name}"
+        );
+        let id = if self.standby { backup.id.history.to_string() } else { backup.id.to_string() };
+        let mut spec = json!({
+            "size": format_bytes(size), "thin": true, "encrypted": backup.key.is_some(),
+            "allowedHosts": self.allow_host,
+            "restore": {"target": target_name, "backupId": id, "standby": self.standby},
+        });
+        for name in claim.map(|claim| claim.shape(&mut spec)).unwrap_or_default() {
+            eprintln!("kubectl-basalt: the class's parameter {name} is not applied: set it on the Volume");
+        }
+        if let Some(replicas) = self.replicas {
+            spec["replicas"] = json!(replicas);
+        }
+        if self.thick {
+            spec["thin"] = json!(false);
+        }
+        let name = self.volume.clone().or_else(|| self.claim.claim.as_deref().map(fresh_name));
+        let mut metadata =
+            json!({"name": name, "annotations": {ORIGIN_ANNOTATION: json!(backup.description).to_string()}});
+        if let Some(claim) = &self.claim.claim {
+            metadata["annotations"]["basalt.storage/claim"] = json!(claim);
+            metadata["labels"]["velero.io/exclude-from-backup"] = json!("true");
+        }
+        Ok(json!({"metadata": metadata, "spec": spec}))
+    }
+}
+
+async fn find(settings: &Settings, target: &Value, name: &str) -> anyhow::Result<BackupInfo> {
+    Catalogue::relayed(settings, target::config(settings, target).await?).await?.find(name).await
+}
+
+/// Returns the description of a standby's backups. Only a standby that was applied by hand needs the store.
+async fn origin(settings: &Settings, volume: &Value, flags: &ClaimArguments) -> anyhow::Result<Description> {
+    let recorded = serde_json::from_str(text(&volume["metadata"]["annotations"][ORIGIN_ANNOTATION])).ok();
+    if recorded.is_some() || flags.volume_mode.is_some() {
+        return Ok(recorded.unwrap_or_default());
+    }
+    let restore = &volume["spec"]["restore"];
+    let history = text(&restore["backupId"]).split('.').next().unwrap_or_default();
+    let backup =
+        async { find(settings, &target::find(settings, restore["target"].as_str()).await?, history).await };
+    Ok(backup
+        .await
+        .context("give --volume-mode and --fs-type, because the store does not tell them")?
+        .description)
+}
+
+/// Returns the size of a standby, which grows with its backups.
+fn size(volume: &Value) -> u64 {
+    let bytes = |size: &Value| serde_json::from_value::<basalt_crds::Size>(size.clone()).ok()?.bytes().ok();
+    bytes(&volume["spec"]["size"]).max(bytes(&volume["status"]["restore"]["size"])).unwrap_or_default()
+}
+
+fn has_data(status: &Value) -> bool {
+    status["restore"]["backupId"].is_string()
+}
+
+fn subject(volume: &str, flags: &ClaimArguments) -> String {
+    format!(
+        "volume {volume}{}",
+        flags.claim.as_ref().map(|claim| format!(" (claim {claim})")).unwrap_or_default()
+    )
+}
+
+fn result(volume: &Value, flags: &ClaimArguments) -> Value {
+    let (claim, status) = (crate::claims::field(flags.claim.as_deref()), &volume["status"]);
+    json!({"volume": name_of(volume), "claim": claim, "phase": status["phase"], "restore": status["restore"]})
+}

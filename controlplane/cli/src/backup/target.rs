@@ -1,0 +1,132 @@
+//! The store that a command means: that of a BackupTarget, or one that flags and variables describe.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::{env, fs};
+
+use anyhow::{Context as _, bail, ensure};
+use basalt_calls::{StoreConfig, StoreUrl};
+use basalt_crds::BackupTarget;
+use k8s_openapi::ByteString;
+use k8s_openapi::api::core::v1::Secret;
+use serde_json::Value;
+
+use super::objects::{Objects, connect, name_of};
+use crate::settings::Settings;
+
+// Flags of the commands that also work without a cluster.
+#[derive(Debug, Default, clap::Args)]
+pub(super) struct StoreArguments {
+    /// The BackupTarget [default: the only one]
+    #[arg(long, value_name = "NAME", conflicts_with = "url")]
+    target: Option<String>,
+    /// Use no cluster: s3://BUCKET/PREFIX, with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or file:///PATH
+    #[arg(long)]
+    url: Option<String>,
+    /// The S3 server as this machine reaches it [default: the target's; with --url, AWS_ENDPOINT_URL]
+    #[arg(long, value_name = "URL")]
+    endpoint: Option<String>,
+    /// The bucket's region [default: AWS_REGION, else us-east-1]
+    #[arg(long, requires = "url", conflicts_with = "target")]
+    region: Option<String>,
+    /// Name the bucket in the host name instead of the path
+    #[arg(long, requires = "url", conflicts_with = "target")]
+    virtual_hosted: bool,
+    /// Certificate authority of the S3 server, PEM [default: AWS_CA_BUNDLE, else the system's]
+    #[arg(long, value_name = "FILE", requires = "url", conflicts_with = "target")]
+    ca_file: Option<PathBuf>,
+}
+
+impl StoreArguments {
+    /// Returns true if the flags say how this machine reaches the store.
+    pub(super) fn is_direct(&self) -> bool {
+        self.url.is_some() || self.endpoint.is_some()
+    }
+
+    /// Returns the configuration of the store, which is read-only.
+    pub(super) async fn config(&self, settings: &Settings) -> anyhow::Result<StoreConfig> {
+        let config = match &self.url {
+            Some(url) => {
+                self.described(url, &|name| env::var(name).ok().filter(|value| !value.is_empty()))?
+            }
+            None => config(settings, &find(settings, self.target.as_deref()).await?).await?,
+        };
+        let is_bucket = matches!(config.url, StoreUrl::S3 { .. });
+        ensure!(is_bucket || self.endpoint.is_none(), "a folder has no endpoint: leave --endpoint out");
+        let endpoint = self.endpoint.clone().or(config.endpoint);
+        let config = StoreConfig { endpoint, read_only: true, ..config };
+        config.validate()?;
+        Ok(config)
+    }
+
+    /// Completes the flags from the variables that the AWS CLI reads too.
+    fn described(&self, url: &str, variable: &dyn Fn(&str) -> Option<String>) -> anyhow::Result<StoreConfig> {
+        let first = |flag: &Option<String>, names: [&str; 2]| {
+            flag.clone().or_else(|| names.into_iter().find_map(variable))
+        };
+        let mut config = StoreConfig::new(url)?;
+        if let StoreUrl::S3 { .. } = config.url {
+            config.endpoint = first(&self.endpoint, ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"]);
+            config.region = first(&self.region, ["AWS_REGION", "AWS_DEFAULT_REGION"]);
+            config.virtual_hosted = self.virtual_hosted;
+            if let Some(path) = self.ca_file.clone().or_else(|| variable("AWS_CA_BUNDLE").map(PathBuf::from))
+            {
+                let ca = fs::read_to_string(&path);
+                config.ca = Some(ca.with_context(|| format!("cannot read {}", path.display()))?);
+            }
+        }
+        Ok(config.with_secret(|name| variable(name).map(String::into_bytes))?)
+    }
+}
+
+/// Returns the BackupTarget of this name, or else the only one.
+pub(super) async fn find(settings: &Settings, name: Option<&str>) -> anyhow::Result<Value> {
+    let all = Objects::of::<BackupTarget>(&connect(settings).await?).list(&|_| true).await?;
+    let names = all.iter().map(name_of).collect::<Vec<_>>().join(", ");
+    match (name, &all[..]) {
+        (_, []) => bail!("there is no BackupTarget: docs/guide/backups.md shows how to create one"),
+        (None, [only]) => Ok(only.clone()),
+        (None, _) => bail!("there are several BackupTargets: give --target with one of {names}"),
+        (Some(name), _) => {
+            let named = all.iter().find(|target| name_of(target) == name).cloned();
+            named.with_context(|| format!("there is no BackupTarget {name}; the cluster has {names}"))
+        }
+    }
+}
+
+/// Returns the configuration of a BackupTarget, with the credentials from its Secret.
+pub(super) async fn config(settings: &Settings, target: &Value) -> anyhow::Result<StoreConfig> {
+    let object: BackupTarget = serde_json::from_value(target.clone())?;
+    let mut entries = BTreeMap::<String, ByteString>::new();
+    if let Some(name) = &object.spec.credentials_secret {
+        let release = settings.release_if_installed().await?;
+        let release = release.with_context(|| format!("give -n with the namespace of the Secret {name}"))?;
+        let secrets = Objects::of::<Secret>(&release.kubernetes).within(&release.namespace);
+        entries = serde_json::from_value(secrets.require(name).await?["data"].take()).unwrap_or_default();
+    }
+    let config = basalt_plan::backup::store_config(&object, &|name| entries.get(name).map(|it| it.0.clone()));
+    config.with_context(|| format!("BackupTarget {}", name_of(target)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn flags_come_before_variables_and_credentials_are_required() {
+        let variables = BTreeMap::from([
+            ("AWS_ACCESS_KEY_ID", "id"),
+            ("AWS_SECRET_ACCESS_KEY", "secret"),
+            ("AWS_ENDPOINT_URL", "http://127.0.0.1:1"),
+            ("AWS_ENDPOINT_URL_S3", "http://127.0.0.1:2"),
+            ("AWS_REGION", "north"),
+        ]);
+        let flags = StoreArguments { region: Some("south".to_owned()), ..StoreArguments::default() };
+        let config =
+            flags.described("s3://bucket", &|name| variables.get(name).map(ToString::to_string)).unwrap();
+        assert_eq!([config.endpoint.unwrap(), config.region.unwrap()], ["http://127.0.0.1:2", "south"]);
+        let refusal = flags.described("s3://bucket", &|_| None).unwrap_err().to_string();
+        assert!(refusal.contains("AWS_ACCESS_KEY_ID is missing"), "{refusal}");
+        assert!(flags.described("file:///backups", &|_| None).is_ok());
+    }
+}
