@@ -553,7 +553,7 @@ tests:
     - exp_labels: {severity: warning, schedule: failing}
       exp_annotations:
         summary: The last run of schedule failing has failed
-        description: Some volumes were not snapshotted or trimmed. See docs/operate/schedules.md#a-run-has-failed.
+        description: Some volumes were not snapshotted, backed up or trimmed. See docs/operate/schedules.md#a-run-has-failed.
   - {alertname: BasaltScheduleFailing, eval_time: 25m, exp_alerts: []}
   - {alertname: BasaltScheduleNotReady, eval_time: 14m, exp_alerts: []}
   - eval_time: 16m
@@ -564,3 +564,63 @@ tests:
         summary: Schedule invalid cannot run
         description: Its condition Ready says why. See docs/operate/schedules.md#a-schedule-is-not-ready.
   - {alertname: BasaltScheduleNotReady, eval_time: 25m, exp_alerts: []}
+# The clock of a test begins at 0, so old timestamps are negative.
+- name: backups, targets, restores and standbys that fail or fall behind until they recover
+  interval: 5m
+  input_series:
+  - {series: 'basalt_backup_target_ready{target="far"}', values: '0x4 1'}
+  - {series: 'basalt_backup_target_ready{target="near"}', values: '1x5'}
+  - {series: 'basalt_backup_failing{target="far",volume="db"}', values: '1x4 0'}
+  - {series: 'basalt_backup_failing{target="near",volume="db"}', values: '0x5'}
+  - {series: 'basalt_backup_unfinished_since_timestamp_seconds{target="far",volume="db"}', values: '-21000x4 stale'}
+  - {series: 'basalt_backup_unfinished_since_timestamp_seconds{target="near",volume="db"}', values: '0+300x5'}
+  - {series: 'basalt_restore_failing{target="far",volume="db"}', values: '1x4 0'}
+  - {series: 'basalt_restore_failing{target="near",volume="db"}', values: '0x5'}
+  - {series: 'basalt_standby_data_timestamp_seconds{target="far",volume="db"}', values: '-107400x4 1500'}
+  - {series: 'basalt_standby_data_timestamp_seconds{target="near",volume="db"}', values: '0x5'}
+  alert_rule_test:
+  - {alertname: BasaltBackupTargetUnavailable, eval_time: 10m, exp_alerts: []}
+  - eval_time: 20m
+    alertname: BasaltBackupTargetUnavailable
+    exp_alerts:
+    - exp_labels: {severity: warning, target: far}
+      exp_annotations:
+        summary: Backup target far cannot be used
+        description: Backups and restores wait. See docs/operate/backups.md#a-target-is-unavailable.
+  - {alertname: BasaltBackupTargetUnavailable, eval_time: 26m, exp_alerts: []}
+  - {alertname: BasaltBackupFailing, eval_time: 10m, exp_alerts: []}
+  - eval_time: 20m
+    alertname: BasaltBackupFailing
+    exp_alerts:
+    - exp_labels: {severity: warning, target: far, volume: db}
+      exp_annotations:
+        summary: The newest backup of volume db to far fails
+        description: Its condition Ready says why. See docs/operate/backups.md#a-backup-fails.
+  - {alertname: BasaltBackupFailing, eval_time: 26m, exp_alerts: []}
+  - {alertname: BasaltBackupLate, eval_time: 10m, exp_alerts: []}
+  - eval_time: 20m
+    alertname: BasaltBackupLate
+    exp_alerts:
+    - exp_labels: {severity: warning, target: far, volume: db}
+      exp_annotations:
+        summary: A backup of volume db to far is unfinished after 6 hours
+        description: It is slow, or waits. See docs/operate/backups.md#a-backup-is-late.
+  - {alertname: BasaltBackupLate, eval_time: 26m, exp_alerts: []}
+  - {alertname: BasaltRestoreFailing, eval_time: 10m, exp_alerts: []}
+  - eval_time: 20m
+    alertname: BasaltRestoreFailing
+    exp_alerts:
+    - exp_labels: {severity: warning, target: far, volume: db}
+      exp_annotations:
+        summary: Volume db cannot fetch its backup from far
+        description: Its status.restore says why. See docs/operate/backups.md#a-restore-fails.
+  - {alertname: BasaltRestoreFailing, eval_time: 26m, exp_alerts: []}
+  - {alertname: BasaltStandbyOld, eval_time: 10m, exp_alerts: []}
+  - eval_time: 20m
+    alertname: BasaltStandbyOld
+    exp_alerts:
+    - exp_labels: {severity: warning, target: far, volume: db}
+      exp_annotations:
+        summary: The data of standby db is more than 30 hours old
+        description: A promotion loses all later writes. See docs/operate/backups.md#a-standby-is-old.
+  - {alertname: BasaltStandbyOld, eval_time: 26m, exp_alerts: []}
