@@ -19,11 +19,13 @@ const TCP_TESTS: &str = "kind(test) & (package(basalt-reactor) | package(basalt-
 
 /// Seeds of each scenario in a quick and in a long run. The scenario without a name is all those that take
 /// turns.
-const SEEDS: [(&str, u32, u32); 16] = [
+const SEEDS: [(&str, u32, u32); 18] = [
     ("", 30, 300),
     ("attach", 4, 20),
+    ("backup", 6, 200),
     ("cache", 6, 40),
     ("cached-pools", 6, 40),
+    ("imports", 4, 60),
     ("replication", 54, 200),
     ("rot", 5, 200),
     ("nvme", 10, 100),
@@ -110,7 +112,11 @@ pub(super) fn all() -> Result<Vec<Step>> {
     steps.extend(ansible()?);
     steps.extend(of_crates()?);
     let long = long_preparations()?.into_iter().chain(end_to_end(Tier::Long)?).chain(upgrade()?);
-    let long = long.chain([on_io_uring()?]).chain(long_ansible()?).chain(optimised()?).chain(other_builds()?);
+    let long = long
+        .chain([restore()?, on_io_uring()?])
+        .chain(long_ansible()?)
+        .chain(optimised()?)
+        .chain(other_builds()?);
     steps.extend(long.map(|step| Step { tier: Tier::Long, ..step }));
     Ok(steps)
 }
@@ -251,6 +257,14 @@ fn upgrade() -> Result<[Step; 2]> {
     let scenario = scenario.needs(&["guests", "fixture", "previous-release"]).affected_by(Inputs::Programs);
     let scenario = scenario.with(&programs_environment()?).with(&[("BASALT_PREVIOUS_RELEASE", "1".into())]);
     Ok([build.needs(&["programs"]).affected_by(Inputs::None), Step { load: Load::Alone, ..scenario }])
+}
+
+/// Returns the step that wipes a cluster with pods, and restores its claim in another.
+fn restore() -> Result<Step> {
+    let what = "a cluster is wiped, and a pod in a new one finds its records in a backup";
+    let step = Step::new("restore", what, vec![Action::Scenarios("pods", Tier::Long)]);
+    let step = step.needs(&["guests", "fixture"]).affected_by(Inputs::Programs);
+    Ok(Step { load: Load::Alone, ..step.with(&programs_environment()?).with(&[("BASALT_WIPE", "1".into())]) })
 }
 
 /// Returns the quick steps of the Ansible collection.

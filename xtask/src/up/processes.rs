@@ -130,6 +130,7 @@ impl<'a> Cluster<'a> {
                     ("control", &self.control()),
                     ("data-dir", &text(&self.state.data(&name))),
                     ("metrics-listen", &node.metrics),
+                    ("backup-folder", &text(&self.state.backups())),
                 ]));
                 args.extend(self.tls(&format!("node-{}", node.name)));
                 args.push("--no-pin".to_owned());

@@ -40,7 +40,7 @@ impl State {
             )
             .with_context(|| format!("cannot write to {}", state.dir.display()))?;
         }
-        for folder in [state.run(), state.logs(), state.disks()] {
+        for folder in [state.run(), state.logs(), state.disks(), state.backups()] {
             fs::create_dir_all(&folder).with_context(|| format!("cannot make {}", folder.display()))?;
         }
         Ok(state)
@@ -168,6 +168,11 @@ impl State {
     /// Data of a process.
     pub(crate) fn data(&self, process: &str) -> PathBuf {
         self.dir.join("data").join(process)
+    }
+
+    /// Folder below which the daemons accept backup targets.
+    pub(crate) fn backups(&self) -> PathBuf {
+        self.dir.join("backups")
     }
 
     /// Configuration of kubectl-basalt: addresses of the control plane, and its certificate.

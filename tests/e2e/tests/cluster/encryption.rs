@@ -66,7 +66,7 @@ fn unwrapped(cluster: &Cluster, key: &Value) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-fn files(folder: &Path) -> Vec<PathBuf> {
+pub(super) fn files(folder: &Path) -> Vec<PathBuf> {
     let paths = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
     paths
         .flat_map(|path| if path.is_dir() { files(&path) } else { vec![path] })

@@ -4,6 +4,7 @@
 //! `cargo xtask test` sets no test runs.
 #![allow(clippy::unwrap_used, clippy::print_stdout, reason = "a test: a failed expectation ends it")]
 
+mod backups;
 mod cache;
 mod csi;
 mod definitions;
@@ -56,6 +57,14 @@ const TESTS: &[Test] = &[
     ),
     ("nightly_trim_gives_space_back_and_a_snapshot_under_load_mounts_clean", snapshots::trim_and_snapshots),
     ("a_schedule_makes_up_for_missed_runs_once", schedules::missed_runs_become_one),
+    ("backups_through_a_faulty_proxy", backups::through_a_faulty_proxy),
+    ("nightly_backups_in_a_folder", backups::in_a_folder),
+    ("nightly_backups_encrypted_and_replicated", backups::encrypted_and_replicated),
+    ("nightly_backups_outlive_daemons_and_the_operator", backups::outlive_daemons_and_the_operator),
+    ("nightly_backups_damage_is_named", backups::damage_is_named),
+    ("nightly_backups_by_a_schedule", backups::by_a_schedule),
+    ("nightly_backups_in_a_second_cluster", backups::in_a_second_cluster),
+    ("nightly_backups_of_an_unchanged_tebibyte", backups::of_an_unchanged_tebibyte),
     ("nightly_a_cache_comes_and_goes_under_fio", cache::comes_and_goes_under_fio),
     ("nightly_reservations_outlive_daemons_and_leaders", reservations::outlive_daemons_and_leaders),
     (
@@ -104,12 +113,17 @@ const TESTS: &[Test] = &[
         "csi_a_claim_gets_its_volume_or_leaves_nothing",
         csi::provisioning::a_claim_gets_its_volume_or_leaves_nothing,
     ),
+    ("csi_snapshots_list_their_changed_blocks", csi::metadata::snapshots_list_their_changed_blocks),
     ("csi_a_class_changes_limits_and_replicas", csi::provisioning::a_class_changes_limits_and_replicas),
     (
         "csi_restores_and_clones_outlive_their_source",
         csi::provisioning::restores_and_clones_outlive_their_source,
     ),
     ("csi_the_access_mode_decides_who_shares", csi::attachments::the_access_mode_decides_who_shares),
+    ("csi_group_snapshots_keep_the_order_of_writes", csi::groups::keep_the_order_of_writes),
+    ("csi_a_claim_is_reverted_and_brought_back", csi::revert::a_claim_is_reverted_and_brought_back),
+    ("nightly_csi_a_thick_encrypted_claim_is_reverted", csi::revert::a_thick_encrypted_claim_is_reverted),
+    ("nightly_csi_a_backup_handle_outlives_all_objects", csi::backups::a_handle_outlives_all_objects),
     ("csi_sanity_passes", csi::sanity::passes),
     (
         "csi_a_node_that_is_cut_off_never_writes_again",
@@ -302,6 +316,7 @@ fn every_query_of_dashboards_and_rules_is_answered(cluster: &Cluster) {
     let targets = cluster.metrics_targets().unwrap();
     let prometheus = Prometheus::start(dir.path(), &targets, &rules).unwrap();
     prometheus.wait_scraped(4).unwrap();
+    let delete_backups = backups::for_metrics(cluster);
     let counted = use_while_watched(cluster, &prometheus);
     every_process_has_metrics_as_prometheus_wants_them(&targets);
 
@@ -316,6 +331,7 @@ fn every_query_of_dashboards_and_rules_is_answered(cluster: &Cluster) {
     assert!(waited.is_ok(), "{}", lists.take().into_iter().min_by_key(Vec::len).unwrap().join("\n"));
     cluster.kubectl(&["delete", "bsched", "watched"], "").unwrap();
     delete(cluster, "watched");
+    delete_backups();
     cache::set(cluster, None);
     prometheus.wait_gone(&counted).unwrap();
 }

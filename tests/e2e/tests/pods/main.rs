@@ -4,6 +4,7 @@
 //! The scenarios share one cluster and run one after the other, so they have a harness of their own. Words
 //! choose scenarios by name; `--ignored` chooses the nightly ones, `--include-ignored` all.
 
+mod backups;
 mod disasters;
 mod drains;
 mod driver;
@@ -91,7 +92,16 @@ const FROM_PREVIOUS_RELEASE: &[(&str, Scenario)] =
         releases::round_trip(pods).map(drop)
     })];
 
+/// Environment variable that chooses [`WIPED`] instead, which destroys its cluster.
+const WIPE_ENV: &str = "BASALT_WIPE";
+const WIPED: &[(&str, Scenario)] =
+    &[("nightly_backups_outlive_their_cluster", backups::outlive_their_cluster)];
+
 fn main() -> ExitCode {
+    if std::env::var_os(WIPE_ENV).is_some() {
+        let up = |state: &Path, _: &str| Pods::up(state, backups::UP_FLAGS);
+        return harness::run(WIPED, up, |scenario, pods| scenario(pods), Pods::diagnosis);
+    }
     if std::env::var_os(PREVIOUS_RELEASE_ENV).is_some() {
         let up = |state: &Path, _: &str| Pods::up(state, &releases::UP_FLAGS);
         return harness::run(FROM_PREVIOUS_RELEASE, up, |scenario, pods| scenario(pods), Pods::diagnosis);
