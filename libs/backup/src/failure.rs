@@ -1,0 +1,27 @@
+//! Failures that several operations share.
+
+use basalt_calls::{BackupId, Failure, FailureKind};
+
+pub(crate) fn damaged(key: &str, problem: &str) -> Failure {
+    let remedy = "put a good copy back, or delete the backups that need it";
+    Failure::new(FailureKind::Damaged, format!("the object {key} is damaged ({problem}): {remedy}"))
+}
+
+pub(crate) fn missing(key: &str) -> Failure {
+    damaged(key, "it is missing")
+}
+
+pub(crate) fn not_found(id: BackupId) -> Failure {
+    Failure::new(
+        FailureKind::NotFound,
+        format!("the target has no backup {id}: see `kubectl basalt backup list`"),
+    )
+}
+
+pub(crate) fn conflict() -> Failure {
+    Failure::new(FailureKind::Unavailable, "another job has changed the backups of this volume: try again")
+}
+
+pub(crate) fn is_damage(failure: &Failure) -> bool {
+    failure.kind == FailureKind::Damaged
+}

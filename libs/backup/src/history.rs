@@ -1,0 +1,202 @@
+//! Histories: the objects of one volume, and the head through which every change commits.
+//!
+//! The head with the highest number is the state. A change proposes the next number by create-if-absent. The
+//! answer proves nothing: a repeated request finds its own object, and a late one succeeds on a number that
+//! was pruned. So every job loops: it loads the head, stops if that shows its change, and proposes otherwise.
+
+use basalt_calls::{BackupId, BackupInfo};
+use basalt_clock::planted;
+use basalt_ids::VolumeId;
+use futures::{StreamExt, TryStreamExt, stream};
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use crate::failure::{conflict, damaged, is_damage, missing, not_found};
+use crate::pack::{Form, PackId};
+use crate::page::{Pointer, SIZE_MAX};
+use crate::{Result, Store, document};
+
+pub(crate) const HISTORIES: &str = "histories";
+/// Most tries of a step that races with other jobs. Then the job fails, and can be repeated.
+pub(crate) const TRIES_MAX: usize = 16;
+/// Small requests that are in flight together.
+pub(crate) const REQUESTS_MAX: usize = 16;
+/// Heads that are not pruned. A listing is not atomic, and must not miss the old and the new head alike.
+const HEADS_KEPT: u32 = 4;
+
+/// State of a history.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Head {
+    /// Number in the object's name; 0 before the first head.
+    #[serde(skip)]
+    pub(crate) number: u32,
+    /// Published backups, the oldest data first.
+    pub(crate) backups: Vec<Entry>,
+    pub(crate) pending: Vec<Run>,
+    /// Tombstones: the ids that were deleted last.
+    pub(crate) deleted: Vec<Uuid>,
+}
+
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Entry {
+    pub(crate) id: Uuid,
+    pub(crate) run: u32,
+    pub(crate) taken_at_ms: u64,
+}
+
+/// Run: one attempt at a backup.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct Run {
+    pub(crate) id: Uuid,
+    /// Number of the head that began it, which is in the names of all its objects.
+    #[serde(rename = "run")]
+    pub(crate) number: u32,
+    pub(crate) nonce: Uuid,
+    pub(crate) snapshot: VolumeId,
+    /// Snapshot that the tree holds from its position on, if that is known.
+    pub(crate) base: Option<VolumeId>,
+    pub(crate) start: Checkpoint,
+}
+
+/// Checkpoint: a whole tree that equals the snapshot below the chunk `position`.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Checkpoint {
+    pub(crate) root: Option<Pointer>,
+    pub(crate) position: u64,
+    pub(crate) sent_bytes: u64,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Manifest {
+    pub(crate) info: BackupInfo,
+    pub(crate) root: Option<Pointer>,
+}
+
+impl Head {
+    pub(crate) fn entry(&self, id: Uuid) -> Option<Entry> {
+        self.backups.iter().find(|entry| entry.id == id).copied()
+    }
+
+    pub(crate) fn run(&self, id: Uuid) -> Option<Run> {
+        self.pending.iter().find(|run| run.id == id).copied()
+    }
+
+    /// Returns true if a run may still publish, so that none of its objects is garbage.
+    pub(crate) fn is_open(&self, run: u32) -> bool {
+        if run > self.number {
+            return !planted!("backup-later-run-collected");
+        }
+        self.pending.iter().any(|pending| pending.number == run) && !planted!("backup-pending-run-collected")
+    }
+}
+
+#[derive(Clone, Copy)]
+pub(crate) struct History<'a> {
+    pub(crate) store: &'a dyn Store,
+    pub(crate) id: VolumeId,
+}
+
+impl History<'_> {
+    pub(crate) async fn head(self) -> Result<Head> {
+        let mut newest = self.numbers("head").await?.pop();
+        for _ in 0..TRIES_MAX {
+            let Some(number) = newest else { return Ok(Head::default()) };
+            let key = self.key("head", number);
+            let head = document::read::<Head>(self.store, &key).await?;
+            // Since the listing, the head may have been pruned, and a late proposal may have taken its name.
+            if head.is_none() || !planted!("backup-head-not-confirmed") {
+                newest = self.numbers("head").await?.pop();
+            }
+            if newest == Some(number) {
+                return Ok(Head { number, ..head.ok_or_else(|| missing(&key))? });
+            }
+        }
+        Err(conflict())
+    }
+
+    /// Proposes a changed head as its own successor. Returns the store's answer.
+    pub(crate) async fn propose(self, head: &Head) -> Result<bool> {
+        let key = self.key("head", head.number + 1);
+        if planted!("backup-head-overwritten") {
+            return self.store.put(&key, document::emit(head)).await.map(|()| true);
+        }
+        self.store.create(&key, document::emit(head)).await
+    }
+
+    pub(crate) async fn prune_heads(self, newest: u32) -> Result<()> {
+        self.prune("head", &|number| number <= newest.saturating_sub(HEADS_KEPT)).await
+    }
+
+    pub(crate) async fn prune(self, folder: &str, is_garbage: &dyn Fn(u32) -> bool) -> Result<()> {
+        let garbage = self.numbers(folder).await?.into_iter().filter(|number| is_garbage(*number));
+        self.delete_all(garbage.map(|number| self.key(folder, number)).collect()).await
+    }
+
+    pub(crate) async fn delete_all(self, keys: Vec<String>) -> Result<()> {
+        stream::iter(&keys)
+            .map(|key| self.store.delete(key))
+            .buffer_unordered(REQUESTS_MAX)
+            .try_collect()
+            .await
+    }
+
+    /// Reads the manifest of a published backup.
+    pub(crate) async fn find(self, backup: Uuid) -> Result<Manifest> {
+        let entry = self.published(backup).await?;
+        self.unless_deleted(backup, self.manifest(entry).await).await
+    }
+
+    pub(crate) async fn manifest(self, entry: Entry) -> Result<Manifest> {
+        let (key, id) = (self.key("manifests", entry.run), BackupId { history: self.id, backup: entry.id });
+        match document::read::<Manifest>(self.store, &key).await? {
+            Some(manifest) if manifest.info.id == id && manifest.info.size <= SIZE_MAX => Ok(manifest),
+            Some(_) => Err(damaged(&key, "it describes another backup")),
+            None => Err(missing(&key)),
+        }
+    }
+
+    /// Tells damage from a deletion that has overtaken a read, and names the damaged backup.
+    pub(crate) async fn unless_deleted<T>(self, backup: Uuid, mut read: Result<T>) -> Result<T> {
+        if let Err(failure) = &mut read
+            && is_damage(failure)
+        {
+            self.published(backup).await?;
+            failure.message = format!("backup {}: {failure}", BackupId { history: self.id, backup });
+        }
+        read
+    }
+
+    /// Lists the names in a folder that are numbers, in ascending order.
+    pub(crate) async fn numbers(self, folder: &str) -> Result<Vec<u32>> {
+        let names = self.store.list(&format!("{HISTORIES}/{}/{folder}", self.id)).await?;
+        let mut numbers: Vec<u32> = names.iter().filter_map(|name| name.parse().ok()).collect();
+        numbers.retain(|number| *number < u32::MAX);
+        numbers.sort_unstable();
+        numbers.dedup();
+        Ok(numbers)
+    }
+
+    /// Lists a folder of packs, with the smallest form of each pack first.
+    pub(crate) async fn packs(self, folder: u32) -> Result<Vec<(PackId, Form)>> {
+        let names = self.store.list(&self.key("packs", folder)).await?;
+        let mut packs: Vec<_> = names.iter().filter_map(|name| PackId::parse(name)).collect();
+        packs.retain(|(pack, _)| pack.folder() == folder);
+        packs.sort_unstable();
+        packs.dedup();
+        Ok(packs)
+    }
+
+    pub(crate) fn key(self, folder: &str, number: u32) -> String {
+        format!("{HISTORIES}/{}/{folder}/{number:010}", self.id)
+    }
+
+    pub(crate) fn pack_key(self, pack: PackId, form: Form) -> String {
+        format!("{}/{}", self.key("packs", pack.folder()), pack.name(form))
+    }
+
+    async fn published(self, backup: Uuid) -> Result<Entry> {
+        self.head().await?.entry(backup).ok_or_else(|| not_found(BackupId { history: self.id, backup }))
+    }
+}

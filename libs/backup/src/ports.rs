@@ -1,0 +1,61 @@
+//! Traits that a caller implements: the object store, the snapshot to read, and the image to fill.
+//!
+//! The futures need not be `Send`. A job has several of them in flight, and may drop any of them.
+
+use std::ops::Range;
+
+use basalt_calls::Failure;
+use basalt_ids::VolumeId;
+use futures::future::LocalBoxFuture;
+
+/// The result of a call, as a future. A failure ends the job, which returns it unchanged.
+pub type Reply<'a, T> = LocalBoxFuture<'a, Result<T, Failure>>;
+
+/// An object store whose reads and listings show every completed write.
+///
+/// Keys are relative to the target's prefix. An object appears whole or not at all, and is durable once its
+/// write is answered. Retries and bandwidth limits belong to the implementation; any request may be repeated.
+pub trait Store {
+    /// Reads an object or a range of it. Gives `None` if it is absent, and fewer bytes or none if it is too
+    /// short.
+    fn get<'a>(&'a self, key: &'a str, range: Option<Range<u64>>) -> Reply<'a, Option<Vec<u8>>>;
+
+    /// Writes an object, whether it exists or not.
+    fn put<'a>(&'a self, key: &'a str, bytes: Vec<u8>) -> Reply<'a, ()>;
+
+    /// Writes an object if it is absent. Gives false if it exists, even from an earlier try of this request.
+    fn create<'a>(&'a self, key: &'a str, bytes: Vec<u8>) -> Reply<'a, bool>;
+
+    /// Deletes an object. An absent one is no failure.
+    fn delete<'a>(&'a self, key: &'a str) -> Reply<'a, ()>;
+
+    /// Lists the objects and folders directly in `folder`, which has no trailing slash. Gives the last
+    /// segment of each name, from all pages, in any order. An absent folder is empty.
+    fn list<'a>(&'a self, folder: &'a str) -> Reply<'a, Vec<String>>;
+}
+
+/// A snapshot that is backed up.
+pub trait Source {
+    /// Gives one page of the ranges that may differ from the snapshot `base`, discarded ones included, from
+    /// the byte `from` on. Without a base, gives the allocated ranges. Gives `None` if the base is not here.
+    fn changes(&self, base: Option<VolumeId>, from: u64) -> Reply<'_, Option<basalt_calls::Changes>>;
+
+    /// Reads at most 4 MiB. Both ends are multiples of 64 KiB, or the end of the snapshot.
+    fn read(&self, range: Range<u64>) -> Reply<'_, Vec<u8>>;
+}
+
+/// An image that a restore fills. Calls ascend, one at a time. Both ends of a range are multiples of 64 KiB,
+/// or the end of the image.
+pub trait Sink {
+    /// Writes at most 4 MiB of verified data.
+    fn write(&self, offset: u64, bytes: Vec<u8>) -> Reply<'_, ()>;
+
+    /// Makes a range of any length read as zeroes. Only called for an image that began with a base.
+    fn zero(&self, range: Range<u64>) -> Reply<'_, ()>;
+
+    /// Reports that the image is complete below `offset`, after each 256 MiB of data. A sink that flushes and
+    /// records the offset can resume from it.
+    fn checkpoint(&self, _offset: u64) -> Reply<'_, ()> {
+        Box::pin(async { Ok(()) })
+    }
+}

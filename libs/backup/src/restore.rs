@@ -1,0 +1,135 @@
+//! Restore and verification: walk the index, fetch and verify chunks, write them. The three stages overlap.
+
+mod diff;
+
+use std::ops::Range;
+
+use basalt_calls::{BackupId, BackupInfo, FailureKind};
+use futures::channel::mpsc::{self, Receiver, Sender};
+use futures::future::try_join3;
+use futures::{SinkExt, StreamExt, TryStreamExt};
+
+use self::diff::{Change, Diff, Old, Step};
+use crate::history::History;
+use crate::page::CHUNK;
+use crate::reader::Reader;
+use crate::{Progress, Reply, Result, Sink, Store};
+
+/// Steps of up to 4 MiB that are fetched at a time.
+const STEPS_IN_FLIGHT: usize = 8;
+const BYTES_PER_CHECKPOINT: usize = 256 << 20;
+
+/// Changes with their data.
+type Fetched = (Vec<Change>, Vec<u8>);
+
+/// Makes `sink` equal to a backup, from the byte `from` on. The caller flushes it afterwards.
+///
+/// The sink began as zeroes, or as the backup `base` with zeroes after its end. Earlier tries of the same
+/// restore may have written to it. If the base is deleted or damaged, all is written or zeroed.
+///
+/// # Errors
+/// `NotFound`, also if the backup is deleted meanwhile, `Damaged`, or the failure of the store or the sink.
+pub async fn restore(
+    store: &dyn Store,
+    sink: &dyn Sink,
+    id: BackupId,
+    base: Option<BackupId>,
+    from: u64,
+    progress: Progress<'_>,
+) -> Result<BackupInfo> {
+    let [history, base_history] = [id, base.unwrap_or(id)].map(|id| History { store, id: id.history });
+    let manifest = history.find(id.backup).await?;
+    let old = match base {
+        None => Old::Known(None),
+        Some(base) => match base_history.find(base.backup).await {
+            Err(failure) if matches!(failure.kind, FailureKind::NotFound | FailureKind::Damaged) => {
+                Old::lost()
+            }
+            base => Old::Known(base?.root),
+        },
+    };
+    let (reader, base_reader, size) = (Reader::new(history), Reader::new(base_history), manifest.info.size);
+    let diff = Diff::new((&reader, manifest.root), (&base_reader, old), from / CHUNK..size.div_ceil(CHUNK));
+    let ((steps, to_fetch), (fetched, to_write)) = (mpsc::channel(STEPS_IN_FLIGHT), mpsc::channel(1));
+    let stages = try_join3(
+        walk(diff, steps),
+        fetch(&reader, to_fetch, fetched),
+        write(sink, to_write, size, progress),
+    );
+    let outcome = Box::pin(stages).await;
+    history.unless_deleted(id.backup, outcome).await?;
+    progress(size, size);
+    Ok(manifest.info)
+}
+
+/// Reads a whole backup and checks all of its checksums.
+///
+/// # Errors
+/// `NotFound`, `Damaged` with the first damaged object, or the store's failure.
+pub async fn verify(store: &dyn Store, id: BackupId, progress: Progress<'_>) -> Result<BackupInfo> {
+    restore(store, &NullSink, id, None, 0, progress).await
+}
+
+async fn walk(mut diff: Diff<'_>, mut steps: Sender<Step>) -> Result<()> {
+    while let Some(step) = diff.step().await? {
+        steps.send(step).await.expect("a stage that fails ends all stages");
+    }
+    Ok(())
+}
+
+async fn fetch(reader: &Reader<'_>, steps: Receiver<Step>, mut fetched: Sender<Fetched>) -> Result<()> {
+    let mut reads = steps
+        .map(|step| async move { reader.chunks(&step.pointers).await.map(|bytes| (step.changes, bytes)) })
+        .buffered(STEPS_IN_FLIGHT);
+    while let Some(step) = reads.try_next().await? {
+        fetched.send(step).await.expect("a stage that fails ends all stages");
+    }
+    Ok(())
+}
+
+async fn write(
+    sink: &dyn Sink,
+    mut fetched: Receiver<Fetched>,
+    size: u64,
+    progress: Progress<'_>,
+) -> Result<()> {
+    let (mut reached, mut unsaved_bytes) = (0, 0);
+    while let Some((changes, mut bytes)) = fetched.next().await {
+        let mut used = 0;
+        for Change { chunks, is_zero } in changes {
+            let start = chunks.start * CHUNK;
+            reached = size.min(chunks.end * CHUNK);
+            if is_zero {
+                sink.zero(start..reached).await?;
+                continue;
+            }
+            let length = usize::try_from(reached - start).expect("a step has at most 4 MiB");
+            let data = if length == bytes.len() {
+                std::mem::take(&mut bytes)
+            } else {
+                bytes[used..][..length].to_vec()
+            };
+            sink.write(start, data).await?;
+            used += length;
+        }
+        unsaved_bytes += used;
+        if unsaved_bytes >= BYTES_PER_CHECKPOINT {
+            sink.checkpoint(reached).await?;
+            unsaved_bytes = 0;
+        }
+        progress(reached, size);
+    }
+    Ok(())
+}
+
+struct NullSink;
+
+impl Sink for NullSink {
+    fn write(&self, _offset: u64, _bytes: Vec<u8>) -> Reply<'_, ()> {
+        Box::pin(async { Ok(()) })
+    }
+
+    fn zero(&self, _range: Range<u64>) -> Reply<'_, ()> {
+        Box::pin(async { Ok(()) })
+    }
+}

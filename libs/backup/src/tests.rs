@@ -1,0 +1,248 @@
+//! Tests of costs, edge cases and the stored format. The simulator's scenario `backup` has the races.
+
+use std::cell::Cell;
+use std::fs;
+use std::ops::Range;
+use std::path::Path;
+
+use basalt_calls::{BackupId, BackupInfo, BackupKey, Description, Failure, FailureKind};
+use basalt_clock::{Random, SeededRandom};
+use basalt_ids::{DataKey, VolumeId};
+use futures::executor::block_on;
+use uuid::Uuid;
+
+use crate::memory::{MemoryImage, MemoryStore};
+use crate::page::{CHUNK, SIZE_MAX, hash};
+use crate::*;
+
+/// Store that counts its traffic.
+#[derive(Default)]
+struct Rig {
+    inner: MemoryStore,
+    requests: Cell<u64>,
+    sent_bytes: Cell<u64>,
+    /// Count of sent bytes from which writes fail.
+    quota: Cell<Option<u64>>,
+    overwrites: bool,
+}
+
+impl Store for Rig {
+    fn get<'a>(&'a self, key: &'a str, range: Option<Range<u64>>) -> Reply<'a, Option<Vec<u8>>> {
+        self.count(0).get(key, range)
+    }
+
+    fn put<'a>(&'a self, key: &'a str, bytes: Vec<u8>) -> Reply<'a, ()> {
+        if self.quota.get().is_some_and(|quota| self.sent_bytes.get() > quota) {
+            return Box::pin(async { Err(Failure::new(FailureKind::NoSpace, "full")) });
+        }
+        self.count(bytes.len()).put(key, bytes)
+    }
+
+    fn create<'a>(&'a self, key: &'a str, bytes: Vec<u8>) -> Reply<'a, bool> {
+        if self.overwrites {
+            self.inner.objects.borrow_mut().remove(key);
+        }
+        self.count(bytes.len()).create(key, bytes)
+    }
+
+    fn delete<'a>(&'a self, key: &'a str) -> Reply<'a, ()> {
+        self.count(0).delete(key)
+    }
+
+    fn list<'a>(&'a self, folder: &'a str) -> Reply<'a, Vec<String>> {
+        self.count(0).list(folder)
+    }
+}
+
+impl Rig {
+    fn count(&self, bytes: usize) -> &MemoryStore {
+        self.requests.update(|count| count + 1);
+        self.sent_bytes.update(|count| count + bytes as u64);
+        &self.inner
+    }
+
+    /// Makes a backup, and keeps its snapshot as the only base.
+    fn backup(&self, image: &mut MemoryImage, number: u64) -> BackupInfo {
+        let info = block_on(backup(self, image, info(image, number), 1, &|_, _| ())).unwrap();
+        image.bases.clear();
+        image.bases.insert(info.snapshot, image.clone());
+        info
+    }
+
+    fn assert_holds(&self, number: u64, image: &MemoryImage) -> BackupInfo {
+        let restored = MemoryImage::new(image.size);
+        let info = block_on(restore(self, &restored, id(number), None, 0, &|_, _| ())).unwrap();
+        assert_eq!(image.differences(&restored), [0; 0]);
+        info
+    }
+
+    fn keys(&self, part: &str) -> Vec<String> {
+        self.inner.objects.borrow().keys().filter(|key| key.contains(part)).cloned().collect()
+    }
+}
+
+fn id(number: u64) -> BackupId {
+    BackupId { history: VolumeId::from_random(0), backup: Uuid::from_u128(number.into()) }
+}
+
+fn info(image: &MemoryImage, number: u64) -> BackupInfo {
+    image.info(id(number), VolumeId::from_random(number.into()), number)
+}
+
+fn noise(seed: u64, bytes: usize) -> Vec<u8> {
+    let mut bytes = vec![0; bytes];
+    SeededRandom::new(seed).fill(&mut bytes);
+    bytes
+}
+
+#[test]
+fn a_change_below_full_pages_costs_less_than_a_tenth_more() {
+    let (rig, mut image) = (Rig::default(), MemoryImage::new(1 << 40));
+    let places = (0..16).map(|slot| slot << 36);
+    for (place, level) in places.clone().flat_map(|place| (0..5).map(move |level| (place, level))) {
+        (0..16).for_each(|slot| image.fill(place + slot * page::span(level) * CHUNK, b"data"));
+    }
+    rig.backup(&mut image, 1);
+    places.for_each(|place| image.fill(place, &noise(place, CHUNK_BYTES)));
+    rig.sent_bytes.set(0);
+    rig.backup(&mut image, 2);
+    assert!(rig.sent_bytes.get() <= 16 * CHUNK * 11 / 10, "{:?}", rig.sent_bytes);
+    rig.requests.set(0);
+    assert_eq!(rig.backup(&mut image, 3).sent_bytes, 0);
+    assert!(rig.requests.get() <= 21, "{:?}", rig.requests);
+    // The compact copy has a table that takes two reads.
+    image.discard(0..9 << 36);
+    image.bases.clear();
+    assert!(rig.backup(&mut image, 4).sent_bytes < 1000);
+    (1..4).for_each(|number| block_on(delete(&rig, id(number))).unwrap());
+    assert_eq!(rig.keys("/1-0.").len(), 1);
+    rig.assert_holds(4, &image);
+}
+
+#[test]
+fn an_interrupted_backup_resumes_and_its_restore_joins_reads() {
+    let (rig, image) = (Rig::default(), MemoryImage::new(200 * CHUNK));
+    image.fill(0, &noise(1, 200 * CHUNK_BYTES));
+    rig.quota.set(Some(image.size / 2));
+    let run = |nonce| block_on(backup_in_packs(&rig, &image, info(&image, 1), nonce, &|_, _| (), 1 << 20));
+    assert_eq!(run(1).unwrap_err().kind, FailureKind::NoSpace);
+    assert_eq!(block_on(describe(&rig, id(1))).unwrap_err().kind, FailureKind::NotFound);
+    rig.quota.set(None);
+    assert_eq!(run(2).unwrap(), run(3).unwrap());
+    assert!(rig.sent_bytes.get() <= image.size * 11 / 10, "{:?}", rig.sent_bytes);
+    rig.requests.set(0);
+    rig.assert_holds(1, &image);
+    assert!(rig.requests.get() < 50, "{:?}", rig.requests);
+}
+
+#[test]
+fn the_largest_volume_is_backed_up_to_its_last_chunk() {
+    let (rig, mut image) = (Rig::default(), MemoryImage::new(SIZE_MAX));
+    assert_eq!(rig.backup(&mut image, 1).stored_bytes, 0);
+    rig.assert_holds(1, &image);
+    image.fill(SIZE_MAX - CHUNK, b"last");
+    image.bases.clear();
+    rig.backup(&mut image, 2);
+    rig.assert_holds(2, &image);
+    image.size += 1;
+    let refused = block_on(backup(&rig, &image, info(&image, 3), 1, &|_, _| ()));
+    assert_eq!(refused.unwrap_err().kind, FailureKind::Invalid);
+}
+
+#[test]
+fn a_delta_writes_only_what_differs() {
+    let (rig, mut image) = (Rig::default(), MemoryImage::new(1 << 30));
+    image.fill(0, &noise(1, 3 * CHUNK_BYTES));
+    rig.backup(&mut image, 1);
+    image.fill(CHUNK, b"new");
+    rig.backup(&mut image, 2);
+    let written = MemoryImage::new(image.size);
+    block_on(restore(&rig, &written, id(2), Some(id(1)), 0, &|_, _| ())).unwrap();
+    assert_eq!(image.differences(&written), [0, 2 * CHUNK]);
+}
+
+#[test]
+fn listings_are_paged_with_the_newest_data_first() {
+    let (rig, mut image) = (Rig::default(), MemoryImage::new(CHUNK));
+    let [second, third, first] = [2, 3, 1].map(|number| rig.backup(&mut image, number));
+    assert_eq!(block_on(list(&rig, None, None, 2)).unwrap(), [third, second]);
+    assert_eq!(block_on(list(&rig, None, Some(id(2)), 2)).unwrap(), [first]);
+    assert_eq!(block_on(list(&rig, Some(VolumeId::from_random(9)), None, 2)).unwrap(), []);
+}
+
+#[test]
+fn a_probe_refuses_a_store_that_overwrites() {
+    for (overwrites, kind) in [(false, None), (true, Some(FailureKind::Unsupported))] {
+        let rig = Rig { overwrites, ..Rig::default() };
+        assert_eq!(block_on(probe(&rig, 1)).err().map(|failure| failure.kind), kind);
+        assert!(rig.keys("").is_empty());
+    }
+}
+
+#[test]
+fn a_newer_format_is_not_touched() {
+    let rig = Rig::default();
+    rig.backup(&mut MemoryImage::new(CHUNK), 1);
+    let checked = "basalt-backup 2\n{}\n";
+    let head = format!("{} {checked}", hex::encode(hash(checked.as_bytes())));
+    block_on(rig.put(&rig.keys("/head/").pop().unwrap(), head.into_bytes())).unwrap();
+    assert_eq!(block_on(delete(&rig, id(1))).unwrap_err().kind, FailureKind::Unsupported);
+}
+
+/// History with every kind of object: backup 1 is deleted, 2 is published, and 3 is unfinished.
+fn example() -> (Rig, MemoryImage, BackupInfo) {
+    let (rig, mut image) = (Rig::default(), MemoryImage::new(20 * CHUNK + 4096));
+    image.fill(0, &noise(1, CHUNK_BYTES));
+    image.fill(2 * CHUNK, b"kept");
+    image.fill(20 * CHUNK, &[7; 4096]);
+    rig.backup(&mut image, 1);
+    image.fill(0, &noise(2, CHUNK_BYTES));
+    let key = Some(BackupKey::parse(&[1; 32]).unwrap().wrap(&DataKey::new(&noise(3, 64)).unwrap()));
+    let description: Description = serde_json::from_str(
+        r#"{"name":"nightly","volume":"db","claim":"shop/db","volumeMode":"Filesystem","fileSystem":"ext4"}"#,
+    )
+    .unwrap();
+    let second = BackupInfo { key, description, ..info(&image, 2) };
+    let second = block_on(backup(&rig, &image, second, 1, &|_, _| ())).unwrap();
+    block_on(delete(&rig, id(1))).unwrap();
+    rig.quota.set(Some(rig.sent_bytes.get() + 700));
+    block_on(backup(&rig, &image, info(&image, 3), 1, &|_, _| ())).unwrap_err();
+    assert_eq!(rig.keys("/checkpoints/").len(), 1);
+    (rig, image, second)
+}
+
+#[test]
+fn every_damaged_object_is_named() {
+    let (rig, ..) = example();
+    let head = rig.keys("/head/").pop();
+    for key in [rig.keys("/packs/"), rig.keys("/manifests/")].concat().into_iter().chain(head) {
+        let good = rig.inner.objects.borrow()[&key].clone();
+        let mut flipped = good.clone();
+        flipped[good.len() - 1] ^= 1;
+        for bad in [flipped, good[..good.len() / 2].to_vec(), Vec::new()] {
+            block_on(rig.inner.put(&key, bad)).unwrap();
+            let failure = block_on(verify(&rig, id(2), &|_, _| ())).unwrap_err();
+            assert!(failure.kind == FailureKind::Damaged && failure.message.contains(&key), "{failure}");
+        }
+        block_on(rig.inner.put(&key, good)).unwrap();
+    }
+}
+
+#[test]
+fn version_1_equals_its_golden_files() {
+    let (made, mut image, info) = example();
+    let (folder, stored) = (Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/v1"), Rig::default());
+    let is_blessed = std::env::var_os("BASALT_BLESS").is_some() && !folder.exists();
+    for (key, bytes) in made.inner.objects.take() {
+        let path = folder.join(&key);
+        if is_blessed {
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(&path, &bytes).unwrap();
+        }
+        assert!(fs::read(&path).unwrap() == bytes, "{key} differs");
+        block_on(stored.put(&key, bytes)).unwrap();
+    }
+    assert_eq!(stored.assert_holds(2, &image), info);
+    assert_eq!(stored.backup(&mut image, 3).sent_bytes, 0);
+    stored.assert_holds(3, &image);
+}

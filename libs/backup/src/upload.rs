@@ -1,0 +1,172 @@
+//! Backup of a snapshot: begin a run, send the changed chunks, publish.
+//!
+//! A run edits its parent's tree in ascending order. Each pack ends with the pages that its chunks have
+//! changed, so each is a checkpoint with a whole tree. A later run of the same backup starts from that tree,
+//! and fences the earlier run by replacing it in the head.
+
+mod transfer;
+
+use basalt_calls::{BackupInfo, Failure, FailureKind};
+use basalt_clock::{mark, planted};
+use uuid::Uuid;
+
+use self::transfer::{Stop, Transfer};
+use crate::failure::{conflict, is_damage};
+use crate::history::{Checkpoint, Entry, Head, History, Manifest, Run, TRIES_MAX};
+use crate::pack::PACK_BYTES;
+use crate::page::{CHUNK, SIZE_MAX};
+use crate::{Progress, Result, Source, Store, document};
+
+/// Most backups of a history. A further one is refused.
+const BACKUPS_MAX: usize = 10_000;
+/// Most unfinished backups of a history. A further one fences the oldest, which loses its progress.
+const PENDING_MAX: usize = 16;
+
+/// Makes or resumes the backup that `info` describes, and returns `info` with its counts of bytes. A backup
+/// that is already published is only described.
+///
+/// # Errors
+/// `Invalid` for a deleted id or beyond a limit, `Unavailable` if another job took over, `Damaged`, or the
+/// failure of the store or the source.
+pub async fn backup(
+    store: &dyn Store,
+    source: &dyn Source,
+    info: BackupInfo,
+    nonce: u128,
+    progress: Progress<'_>,
+) -> Result<BackupInfo> {
+    backup_in_packs(store, source, info, nonce, progress, PACK_BYTES).await
+}
+
+/// Like [`backup`], with packs of about `pack_bytes`, up to 16 MiB.
+///
+/// # Errors
+/// Those of [`backup`].
+pub async fn backup_in_packs(
+    store: &dyn Store,
+    source: &dyn Source,
+    info: BackupInfo,
+    nonce: u128,
+    progress: Progress<'_>,
+    pack_bytes: usize,
+) -> Result<BackupInfo> {
+    if info.size > SIZE_MAX {
+        return Err(Failure::new(FailureKind::Invalid, "a backup holds at most 256 TiB"));
+    }
+    let history = History { store, id: info.id.history };
+    let transfer =
+        Transfer { history, source, size: info.size, progress, pack_bytes: pack_bytes.min(PACK_BYTES) };
+    let mut broken = None;
+    while let Some(run) = begin(history, &info, Uuid::from_u128(nonce), broken).await? {
+        match Box::pin(transfer.run(run)).await {
+            Ok(end) => return publish(history, run, info, end).await,
+            Err(Stop::Index(failure)) if is_damage(&failure) && broken.is_none() => broken = Some(run.number),
+            Err(Stop::Index(failure) | Stop::Data(failure)) => return Err(failure),
+        }
+    }
+    Ok(history.find(info.id.backup).await?.info)
+}
+
+/// Commits a new run, unless the backup is published. It starts from nothing if it replaces the run `broken`,
+/// whose tree is damaged.
+async fn begin(
+    history: History<'_>,
+    info: &BackupInfo,
+    nonce: Uuid,
+    broken: Option<u32>,
+) -> Result<Option<Run>> {
+    let id = info.id.backup;
+    for _ in 0..TRIES_MAX {
+        let mut head = history.head().await?;
+        if head.entry(id).is_some() {
+            return Ok(None);
+        }
+        let own = head.run(id).filter(|run| run.nonce == nonce);
+        if own.is_some_and(|run| Some(run.number) != broken) {
+            return Ok(own);
+        }
+        admit(&head, info)?;
+        let (number, snapshot) = (head.number + 1, info.snapshot);
+        let mut run = Run { id, number, nonce, snapshot, base: None, start: Checkpoint::default() };
+        match (broken, own) {
+            (None, _) => match inherit(history, &head, info.size, &mut run).await {
+                // The run keeps what it could inherit, and sends the rest.
+                Err(failure) if is_damage(&failure) => {}
+                inherited => inherited?,
+            },
+            (Some(_), Some(_)) => mark!("backup-damaged-parent-left"),
+            (Some(_), None) => return Err(conflict()),
+        }
+        head.pending.retain(|other| other.id != id);
+        head.pending.push(run);
+        head.pending.drain(..head.pending.len().saturating_sub(PENDING_MAX));
+        if history.propose(&head).await? && planted!("backup-create-believed") {
+            return Ok(Some(run));
+        }
+    }
+    Err(conflict())
+}
+
+fn admit(head: &Head, info: &BackupInfo) -> Result<()> {
+    let message = if head.deleted.contains(&info.id.backup) && !planted!("backup-tombstone-ignored") {
+        format!("the backup {} has been deleted: make a new one", info.id)
+    } else if head.backups.len() >= BACKUPS_MAX {
+        format!("the target holds {BACKUPS_MAX} backups of this volume, which is the limit: delete some")
+    } else {
+        return Ok(());
+    };
+    Err(Failure::new(FailureKind::Invalid, message))
+}
+
+/// Starts a run from the last checkpoint of its predecessor, or else from the newest backup.
+async fn inherit(history: History<'_>, head: &Head, size: u64, run: &mut Run) -> Result<()> {
+    if let Some(earlier) = head.run(run.id) {
+        run.start.root = earlier.start.root;
+        let saved = document::read(history.store, &history.key("checkpoints", earlier.number)).await?;
+        run.start = saved.unwrap_or(earlier.start);
+        let is_same = earlier.snapshot == run.snapshot || planted!("backup-other-snapshot-resumed");
+        if is_same && run.start.position <= size.div_ceil(CHUNK) {
+            mark!("backup-resumed");
+            run.base = earlier.base;
+        } else {
+            run.start.position = 0;
+        }
+    } else if let Some(newest) = head.backups.last() {
+        let parent = history.manifest(*newest).await?;
+        run.start.root = parent.root;
+        // A list of changes omits the data of a larger base that lies beyond the end.
+        run.base = (parent.info.size <= size || planted!("backup-larger-parent-kept"))
+            .then_some(parent.info.snapshot);
+    }
+    Ok(())
+}
+
+async fn publish(history: History<'_>, run: Run, info: BackupInfo, end: Checkpoint) -> Result<BackupInfo> {
+    let entry = Entry { id: run.id, run: run.number, taken_at_ms: info.taken_at_ms };
+    let info = BackupInfo {
+        stored_bytes: end.root.map_or(0, |root| root.total),
+        sent_bytes: end.sent_bytes,
+        ..info
+    };
+    let manifest = document::emit(&Manifest { info, root: end.root });
+    history.store.put(&history.key("manifests", run.number), manifest).await?;
+    for _ in 0..TRIES_MAX {
+        let mut head = history.head().await?;
+        if let Some(entry) = head.entry(run.id) {
+            history.prune("checkpoints", &|run| !head.is_open(run)).await?;
+            history.prune_heads(head.number).await?;
+            return Ok(history.unless_deleted(run.id, history.manifest(entry).await).await?.info);
+        }
+        if head.run(run.id).is_none_or(|it| it.number != run.number)
+            && !planted!("backup-fenced-run-publishes")
+        {
+            mark!("backup-run-fenced");
+            break;
+        }
+        head.pending.retain(|other| other.id != run.id);
+        head.backups.push(entry);
+        head.backups.sort_by_key(|entry| entry.taken_at_ms);
+        history.propose(&head).await?;
+    }
+    Err(conflict())
+}
