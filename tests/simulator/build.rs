@@ -21,7 +21,7 @@ fn main() -> io::Result<()> {
     let root = PathBuf::from(env::var_os("CARGO_MANIFEST_DIR").unwrap_or_default()).join("../..");
     let mut marks = BTreeMap::new();
     let mut bugs = BTreeMap::new();
-    for side in ["controlplane", "dataplane"] {
+    for side in ["controlplane", "dataplane", "libs/backup"] {
         println!("cargo::rerun-if-changed={}", root.join(side).display());
         for folder in crates(&root, side)? {
             if !NOT_SIMULATED.contains(&folder.as_str()) {

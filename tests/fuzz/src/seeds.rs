@@ -64,6 +64,9 @@ pub fn all() -> Vec<(&'static str, String, Vec<u8>)> {
     {
         add(target, name, bytes);
     }
+    for (name, bytes) in crate::targets::backup::seeds() {
+        add("backup-object", name, bytes);
+    }
     add("controller", "everything", script());
     for (name, page) in pages() {
         add("page", name, page);

@@ -46,6 +46,7 @@ stands! {
     auth_exchange = "auth-exchange",
     tls_file = "tls-file",
     tls_identity = "tls-identity",
+    backup_object = "backup-object",
     vhost_ring = "vhost-ring",
     vhost_message = "vhost-message",
     scsi_command = "scsi-command",

@@ -92,6 +92,8 @@ pub enum Group {
     Rot,
     /// Scenario `limits`.
     Limits,
+    /// Scenario `backup`.
+    Backup,
 }
 
 impl Group {
@@ -102,6 +104,8 @@ impl Group {
             Self::Replication
         } else if crate::limits::owns(mark) {
             Self::Limits
+        } else if crate::backup::owns(mark) {
+            Self::Backup
         } else {
             Self::Turns
         }

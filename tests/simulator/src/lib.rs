@@ -12,6 +12,7 @@
 //! oracles.
 
 pub mod attach;
+pub mod backup;
 pub mod batch;
 pub mod blocks;
 pub mod cache;

@@ -18,6 +18,8 @@ const FULL_RUN_SEEDS: u64 = 300;
 const FULL_REPLICATION_SEEDS: u64 = 200;
 /// Seeds of `limits` from which every mark of limits must be reached.
 const FULL_LIMITS_SEEDS: u64 = 12;
+/// Seeds of `backup` from which every mark of backups must be reached.
+const FULL_BACKUP_SEEDS: u64 = 40;
 
 /// Failures that are printed in full.
 const FAILURES_TOLD: usize = 5;
@@ -147,12 +149,14 @@ fn run_seeds(args: &RunArgs) -> ExitCode {
         Some(chosen) if chosen.name == scenario::REPLICATION.name => Group::Replication,
         Some(chosen) if chosen.name == scenario::ROT.name => Group::Rot,
         Some(chosen) if chosen.name == scenario::LIMITS.name => Group::Limits,
+        Some(chosen) if chosen.name == scenario::BACKUP.name => Group::Backup,
         _ => Group::Turns,
     };
     let missing = tell_missing_marks(&summary, group);
     let full = match group {
         Group::Replication | Group::Rot => args.seeds >= FULL_REPLICATION_SEEDS,
         Group::Limits => args.seeds >= FULL_LIMITS_SEEDS,
+        Group::Backup => args.seeds >= FULL_BACKUP_SEEDS,
         Group::Turns => args.seeds >= FULL_RUN_SEEDS && args.scenario.is_none(),
     };
     for seed in &mended {

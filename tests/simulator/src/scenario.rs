@@ -1,7 +1,7 @@
 //! Scenarios, and the choice of one for each seed.
 
 use crate::run::{Scenario, Seed};
-use crate::{attach, cache, cluster, control, data, iscsi, limits, nvme, rdma, replication, vhost};
+use crate::{attach, backup, cache, cluster, control, data, iscsi, limits, nvme, rdma, replication, vhost};
 
 /// Control plane: members, clients, and stand-ins for daemons.
 const CONTROL: Scenario = Scenario { name: "control", run: control::run };
@@ -15,11 +15,17 @@ const CLUSTER: Scenario = Scenario { name: "cluster", run: cluster::run };
 /// Attachments of one volume. Runs only when it is named.
 const ATTACH: Scenario = Scenario { name: "attach", run: attach::run };
 
+/// Backups in an object store. Runs only when it is named.
+pub const BACKUP: Scenario = Scenario { name: "backup", run: |seed| Ok(backup::run(seed)) };
+
 /// A cache alone. Runs only when it is named.
 const CACHE: Scenario = Scenario { name: "cache", run: cache::run };
 
 /// The data plane with caches. Runs only when it is named.
 const CACHED_POOLS: Scenario = Scenario { name: "cached-pools", run: data::run_cached };
+
+/// Imports and reads of snapshots on one node. Runs only when it is named.
+const IMPORTS: Scenario = Scenario { name: "imports", run: data::imports::run };
 
 /// Initiators of an iSCSI target. Runs only when it is named.
 const ISCSI: Scenario = Scenario { name: "iscsi", run: iscsi::run };
@@ -50,8 +56,10 @@ pub const ALL: &[Scenario] = &[
     DATA,
     CLUSTER,
     ATTACH,
+    BACKUP,
     CACHE,
     CACHED_POOLS,
+    IMPORTS,
     ISCSI,
     NVME,
     RDMA,
@@ -90,6 +98,10 @@ pub fn exercising(bug: &str, folder: &str) -> Vec<Scenario> {
         vec![LIMITS]
     } else if bug.starts_with("attachment") {
         vec![ATTACH]
+    } else if bug.starts_with("import-") {
+        vec![IMPORTS]
+    } else if backup::owns(bug) {
+        vec![BACKUP]
     } else if folder == cache::FOLDER {
         vec![CACHE]
     } else if folder == iscsi::FOLDER {

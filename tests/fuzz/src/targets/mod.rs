@@ -1,6 +1,7 @@
 //! Targets of fuzzing.
 
 pub(crate) mod auth;
+pub(crate) mod backup;
 mod controller;
 mod host;
 pub(crate) mod iscsi;
@@ -69,6 +70,7 @@ pub const ALL: &[Target] = &[
     },
     Target { name: "tls-file", what: "a host's file with its TLS keys", cases: 200_000, run: tls::file },
     Target { name: "tls-identity", what: "identities of TLS keys", cases: 100_000, run: tls::identity },
+    Target { name: "backup-object", what: "objects in a backup target", cases: 2_000, run: backup::object },
     Target { name: "vhost-ring", what: "a guest's rings and requests", cases: 2_000, run: vhost::ring },
     Target {
         name: "vhost-message",
