@@ -18,7 +18,9 @@ use crate::document::why;
 use crate::wait::{self, Poll, WaitArguments};
 
 /// Fields that mean something only with an operator, and their remedies.
-const KUBERNETES_ONLY: [(&str, &str); 5] = [
+const KUBERNETES_ONLY: [(&str, &str); 7] = [
+    ("restore", "write an image with `kubectl basalt backup export`"),
+    ("revert", "use `kubectl basalt revert`"),
     ("attachments", "list the hosts in spec.allowedHosts"),
     ("logins", "leave it out"),
     ("hostSecrets", "list the hosts in spec.allowedHosts"),
@@ -96,7 +98,9 @@ pub(super) fn change(request: &Request, volume: &Volume) -> anyhow::Result<Step>
     if has_former_sockets {
         fields.remove("vhost");
     }
-    let id = fields.remove("volumeId").filter(|id| *id != json!(volume.id));
+    let id = fields
+        .remove("volumeId")
+        .filter(|id| !id.as_str().is_some_and(|id| id.parse().is_ok_and(|id| volume.is_or_was(id))));
     ensure!(id.is_none(), "this name belongs to volume {}, not to spec.volumeId: choose another", volume.id);
     let (wanted, spec) = converted(request, &spec)?;
     if let Some(sentence) = basalt_plan::contradiction(volume, &spec, None, false) {
