@@ -174,8 +174,8 @@ impl CreateRequest {
         Err(Status::already_exists(format!("{} exists and {difference}", title(volume))))
     }
 
-    /// Returns the object of a volume that is restored from a backup. Such a volume is never blank, so no node
-    /// formats it.
+    /// Returns the object of a volume that is restored from a backup. Such a volume is never blank, so no
+    /// node formats it.
     fn restoring(&self, backup: &Backup, handle: Handle<'_>, defaults: Defaults) -> Result<Volume, Status> {
         let size = self.range.fit(backups::size_to_restore(backup, self.parameters.encrypted)?)?;
         let mut volume = self.sized(size, None, defaults)?;
