@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use basalt_calls::{Answer, Call};
 use basalt_clock::SeededRandom;
 use basalt_controller::control_plane::{ControlPlane, ControlPlaneError};
 use basalt_crds::{Snapshot as SnapshotObject, StorageNode, Volume as VolumeObject};
@@ -179,6 +180,12 @@ impl ControlPlane for Control {
         let state = self.state();
         let aside = state.released_snapshots(None);
         Some(aside.filter(|snapshot| snapshot.name == *name).cloned().collect())
+    }
+
+    async fn call_node(&self, node: &NodeName, _: &Call) -> Result<Answer, ControlPlaneError> {
+        let message =
+            self.read(|_| format!("node {node}: its daemon is not connected to the control plane"))?;
+        Err(Rejection { kind: RejectionKind::Precondition, message }.into())
     }
 
     async fn carry_out(&self, intent: &Intent) -> Result<(), ControlPlaneError> {
