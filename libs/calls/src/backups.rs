@@ -1,0 +1,129 @@
+//! Backups as their users see them: ids and catalogue entries.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::str::FromStr;
+
+use basalt_ids::VolumeId;
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use crate::BackupWrap;
+
+/// Name of a backup within its target, written `<history>.<backup>`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(into = "String", try_from = "String")]
+pub struct BackupId {
+    /// History: all backups of one volume, named by the volume's id.
+    pub history: VolumeId,
+    /// The backup within the history.
+    pub backup: Uuid,
+}
+
+/// Error for a text that is no [`BackupId`].
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "{0:?} is not a backup id: expected two UUIDs joined by a dot, as `kubectl basalt backup list` shows"
+)]
+pub struct BackupIdError(String);
+
+/// Catalogue entry of a published backup.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct BackupInfo {
+    /// The backup.
+    pub id: BackupId,
+    /// Time of the data, in milliseconds since the Unix epoch.
+    pub taken_at_ms: u64,
+    /// Size of the volume in bytes.
+    pub size: u64,
+    /// Block size of the volume in bytes.
+    pub block_size: u32,
+    /// The snapshot that was read.
+    pub snapshot: VolumeId,
+    /// Bytes in the store that the backup refers to, shared ones included.
+    pub stored_bytes: u64,
+    /// Bytes that the backup has added to the store.
+    pub sent_bytes: u64,
+    /// Origin of the data.
+    pub description: Description,
+    /// The data key, if the volume is encrypted.
+    pub key: Option<BackupWrap>,
+}
+
+/// Origin of a backup, for people and for restores. Stored as JSON, so every field has a default.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Description {
+    /// Name of the Backup object.
+    pub name: String,
+    /// Name of the Volume.
+    pub volume: String,
+    /// The volume's claim, as `namespace/name`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub claim: Option<String>,
+    /// The claim's volume mode: `Filesystem` or `Block`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub volume_mode: Option<String>,
+    /// Type of the file system, such as `ext4`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub file_system: Option<String>,
+    /// Annotations that a restored Volume needs.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub annotations: BTreeMap<String, String>,
+}
+
+/// One page of a target's backups: by history, and the newest first within a history.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupPage {
+    /// The backups. The last page may be empty.
+    pub backups: Vec<BackupInfo>,
+    /// Token of the next page, if there is one.
+    pub next: Option<String>,
+}
+
+impl fmt::Display for BackupId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}.{}", self.history, self.backup)
+    }
+}
+
+impl FromStr for BackupId {
+    type Err = BackupIdError;
+
+    fn from_str(text: &str) -> Result<Self, BackupIdError> {
+        let parsed = text.split_once('.').and_then(|(history, backup)| {
+            Some(Self { history: history.parse().ok()?, backup: backup.parse().ok()? })
+        });
+        parsed.ok_or_else(|| BackupIdError(text.to_owned()))
+    }
+}
+
+impl TryFrom<String> for BackupId {
+    type Error = BackupIdError;
+
+    fn try_from(text: String) -> Result<Self, BackupIdError> {
+        text.parse()
+    }
+}
+
+impl From<BackupId> for String {
+    fn from(id: BackupId) -> Self {
+        id.to_string()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_id_is_two_uuids() {
+        let id = BackupId { history: VolumeId::from_random(1), backup: Uuid::from_u128(2) };
+        assert_eq!(id.to_string().parse(), Ok(id));
+        assert_eq!(serde_json::to_value(id).unwrap(), id.to_string());
+        for text in [id.history.to_string(), format!("{id}.1"), "../..".to_owned()] {
+            assert!(text.parse::<BackupId>().is_err(), "{text}");
+        }
+    }
+}
