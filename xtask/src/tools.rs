@@ -29,6 +29,9 @@ pub(crate) fn install() -> Result<()> {
     packages::ensure(PACKAGES, say)?;
     folder(say)?;
     python::ensure(say)?;
+    if basalt_kube::s3::SEAWEEDFS.is_available() {
+        basalt_kube::s3::SEAWEEDFS.ensure(say)?;
+    }
     basalt_kube::Kubernetes::ensure(say)?;
     basalt_kube::helm(say)?;
     Ok(())

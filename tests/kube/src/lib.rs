@@ -23,6 +23,7 @@ pub mod packages;
 mod pki;
 mod ports;
 mod relay;
+pub mod s3;
 
 pub use cache::{CACHE_ENV, cache_root};
 pub use conda::CondaEnvironment;

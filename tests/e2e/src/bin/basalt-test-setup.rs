@@ -13,6 +13,9 @@ fn main() -> anyhow::Result<()> {
         None => {
             packages::ensure(&packages::NATIVE.concat(), &mut say)?;
             Image::ensure(&mut say)?;
+            if basalt_kube::s3::SEAWEEDFS.is_available() {
+                basalt_kube::s3::SEAWEEDFS.ensure(&mut say)?;
+            }
         }
     }
     Ok(())
