@@ -64,9 +64,16 @@ const RDMA_CORE: &[Requirement] = &[
 const OPENSSL: &[Requirement] =
     &[Requirement { program: "/usr/include/openssl/ssl.h", package: "libssl-dev" }];
 
+/// Programs that reach S3 servers over TLS.
+const S3_PROGRAMS: [&str; 2] = ["basaltd", "kubectl-basalt"];
+/// Mozilla's root certificates. The system's bundle would bring the build machine's private ones too.
+const ROOTS: &str = "/usr/share/ca-certificates/mozilla";
+const CA_CERTIFICATES: &[Requirement] =
+    &[Requirement { program: "update-ca-certificates", package: "ca-certificates" }];
+
 /// Returns the Debian packages whose files go into the images.
 pub(crate) fn requirements() -> Vec<Requirement> {
-    [NODE_TOOLS, RDMA_CORE, OPENSSL].concat()
+    [NODE_TOOLS, RDMA_CORE, OPENSSL, CA_CERTIFICATES].concat()
 }
 
 /// Options of `images`.
@@ -195,6 +202,9 @@ pub(crate) fn of_product(
         if RDMA_PROGRAMS.contains(&program) {
             add_rdma_core(&mut image)?;
         }
+        if S3_PROGRAMS.contains(&program) {
+            add_roots(&mut image)?;
+        }
         Ok((program, image))
     };
     PROGRAMS.into_iter().map(image).collect()
@@ -240,6 +250,19 @@ fn add_rdma_core(image: &mut Image) -> Result<()> {
     }
     add_copyright(image, "libibverbs1");
     add_copyright(image, "libnl-3-200");
+    Ok(())
+}
+
+/// Adds the root certificates. They are numbered, because their names may be too long for an archive.
+fn add_roots(image: &mut Image) -> Result<()> {
+    let folder =
+        image.system.find(ROOTS).context("no root certificates: install the package ca-certificates")?;
+    let entries = fs::read_dir(folder).with_context(|| format!("cannot list {ROOTS}"))?;
+    let files = entries.map(|entry| Ok(entry?.path())).collect::<Result<BTreeSet<_>>>()?;
+    for (number, file) in files.iter().enumerate() {
+        image.add_file(&format!("/etc/ssl/certs/{number}.pem"), file);
+    }
+    add_copyright(image, "ca-certificates");
     Ok(())
 }
 

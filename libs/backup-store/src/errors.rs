@@ -1,0 +1,116 @@
+//! Errors of S3 requests: which of them pass, and what the user can do about the others.
+
+use std::error::Error;
+use std::iter;
+use std::time::Duration;
+
+use basalt_calls::{Failure, FailureKind};
+use http::HeaderMap;
+
+/// Failure of one attempt at a request.
+#[derive(Debug, Clone, thiserror::Error)]
+pub(crate) enum RequestError {
+    /// An answer other than 2xx. Only the code is kept of its body, which may echo the session token.
+    #[error("the store answered {status} ({code})")]
+    Refused { status: u16, code: String, retry_after: Duration },
+    #[error("cannot connect: {0}")]
+    Connect(String),
+    #[error("the store was silent for {0:?}")]
+    Idle(Duration),
+    #[error("no valid answer: {0}")]
+    Broken(String),
+    #[error("the object is longer than any that a backup has")]
+    TooLong,
+    #[error("{0}")]
+    Config(String),
+}
+
+impl RequestError {
+    pub(crate) fn refusal(status: u16, headers: &HeaderMap, body: &[u8]) -> Self {
+        let body = String::from_utf8_lossy(body);
+        let code = body.split_once("<Code>").map_or_else(
+            || "no S3 error code".to_owned(),
+            |(_, rest)| rest.chars().take_while(char::is_ascii_alphanumeric).take(64).collect(),
+        );
+        let seconds =
+            headers.get(http::header::RETRY_AFTER).and_then(|value| value.to_str().ok()?.parse().ok());
+        Self::Refused { status, code, retry_after: Duration::from_secs(seconds.unwrap_or(0)) }
+    }
+
+    /// Returns true if the store says that the object is absent. A bare 404, as from a gateway that has lost
+    /// its route, does not.
+    pub(crate) fn is_absent(&self) -> bool {
+        matches!(self, Self::Refused { status: 404, code, .. } if code == "NoSuchKey")
+    }
+
+    pub(crate) fn kind(&self) -> FailureKind {
+        self.judge().0
+    }
+
+    /// Returns the failure of `request`, with its remedy.
+    pub(crate) fn failure(&self, request: &str) -> Failure {
+        let (kind, remedy) = self.judge();
+        Failure::new(kind, format!("cannot {request}: {self}; {remedy}"))
+    }
+
+    fn judge(&self) -> (FailureKind, &'static str) {
+        use FailureKind::{Damaged, Denied, Invalid, NoSpace, Unavailable, Unsupported};
+        let (status, code) = match self {
+            Self::Refused { status, code, .. } => (*status, code.as_str()),
+            Self::Connect(_) => {
+                return (
+                    Unavailable,
+                    "check the endpoint and ca.crt; daemons use their node's DNS, not the cluster's",
+                );
+            }
+            Self::Idle(_) | Self::Broken(_) => return (Unavailable, "check the store and the network"),
+            Self::TooLong => return (Damaged, "let no other program write to the target"),
+            Self::Config(_) => return (Invalid, "correct the target"),
+        };
+        match (status, code) {
+            (_, "ExpiredToken" | "TokenRefreshRequired" | "InvalidToken") => {
+                (Denied, "renew the credentials")
+            }
+            (_, "RequestTimeTooSkewed") => (Denied, "set the clocks of this machine and of the store"),
+            (_, "NoSuchBucket") => (Invalid, "create the bucket, or correct the URL"),
+            (_, "InvalidObjectState") => {
+                (Unsupported, "bring the object back from its archive storage class")
+            }
+            (507, _) | (_, "QuotaExceeded" | "XMinioAdminBucketQuotaExceeded") => {
+                (NoSpace, "free space in the store")
+            }
+            (501, _) => (Unsupported, "use a store that has conditional writes (If-None-Match)"),
+            // 409 is a race of two conditional writes, and does not say that either has succeeded.
+            (408 | 409 | 429 | 500.., _)
+            | (_, "SlowDown" | "RequestTimeout" | "IncompleteBody" | "XAmzContentSHA256Mismatch") => {
+                (Unavailable, "check the store's health and load")
+            }
+            (401 | 403, _) => {
+                (Denied, "check the credentials, and their rights to list, get, put and delete")
+            }
+            _ => (Invalid, "check the region and the endpoint"),
+        }
+    }
+}
+
+impl From<reqwest::Error> for RequestError {
+    fn from(error: reqwest::Error) -> Self {
+        if error.is_connect() { Self::Connect(root_cause(&error)) } else { Self::Broken(root_cause(&error)) }
+    }
+}
+
+impl From<object_store::Error> for RequestError {
+    /// Finds the transport's error below the layers of `object_store`.
+    fn from(error: object_store::Error) -> Self {
+        let ours = causes(&error).find_map(|cause| cause.downcast_ref::<Self>());
+        ours.cloned().unwrap_or_else(|| Self::Broken(root_cause(&error)))
+    }
+}
+
+pub(crate) fn root_cause(error: &(dyn Error + 'static)) -> String {
+    causes(error).last().unwrap_or(error).to_string()
+}
+
+fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
+    iter::successors(Some(error), |&error| error.source())
+}
