@@ -7,6 +7,7 @@
 
 mod disks;
 mod metrics;
+mod mover;
 mod node;
 mod pool;
 mod reactors;

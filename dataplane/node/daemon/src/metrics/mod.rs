@@ -9,6 +9,7 @@ mod caches;
 pub(crate) mod clones;
 pub(crate) mod device_meters;
 mod io_families;
+pub(crate) mod mover;
 pub(crate) mod node;
 pub(crate) mod process;
 pub(crate) mod serve;

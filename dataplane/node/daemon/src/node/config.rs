@@ -52,6 +52,11 @@ pub(crate) struct Settings {
     #[arg(long, env = "BASALT_VHOST_DIR")]
     #[serde(default, deserialize_with = "basalt_settings::path")]
     vhost_dir: Option<PathBuf>,
+    /// Folder below which backup targets may be: a shared file system with the same path on all nodes. Only
+    /// buckets can be targets when this is absent
+    #[arg(long, env = "BASALT_BACKUP_FOLDER", value_name = "DIR")]
+    #[serde(default, deserialize_with = "basalt_settings::path")]
+    backup_folder: Option<PathBuf>,
     /// Address of /metrics, /healthz and /readyz
     #[arg(long, env = "BASALT_METRICS_LISTEN")]
     metrics_listen: Option<SocketAddr>,
@@ -174,6 +179,8 @@ pub(crate) struct Config {
     pub(crate) disk_dir: Option<PathBuf>,
     /// Folder of the sockets for virtual machines, if it is not the default.
     pub(crate) vhost_dir: Option<PathBuf>,
+    /// Folder below which backup targets may be.
+    pub(crate) backup_folder: Option<PathBuf>,
     /// Address at which metrics are served.
     pub(crate) metrics_listen: SocketAddr,
     /// Security of the connection to the control plane.
@@ -276,6 +283,7 @@ impl Settings {
             data_dir: need("data-dir", self.data_dir)?,
             disk_dir: self.disk_dir,
             vhost_dir: self.vhost_dir,
+            backup_folder: self.backup_folder.and_then(|folder| std::path::absolute(folder).ok()),
             metrics_listen: need("metrics-listen", self.metrics_listen)?,
             security,
             cores: self.cores.map(|cores| cores.parse()).transpose()?,

@@ -5,6 +5,7 @@
 //! neither waits for the other. `ports` gives the agent this machine's disks and the data directory
 //! (`store`).
 
+mod calls;
 pub(crate) mod config;
 mod convert;
 mod follow;
@@ -31,6 +32,7 @@ use basalt_reactor::{Handle, ReactorOptions};
 use basalt_telemetry::{Exporter, ExporterConfig, Readiness};
 use tokio::sync::{mpsc, oneshot, watch};
 
+use self::calls::Calls;
 use self::config::{Config, SecurityConfig};
 use self::ports::{MachineDisks, ManagementStore, ReportSender};
 use self::session::{SessionConfig, SessionEnds, SessionState};
@@ -164,11 +166,12 @@ async fn serve(
         meters: meters.clone(),
         settings,
         vhost_dir: config.vhost_dir.clone().unwrap_or_else(|| config.data_dir.join("vhost")),
+        backup_folder: config.backup_folder.clone(),
         to_end,
         to_finish,
     };
     let (reactors, started) = start_reactors(start, &target, ends)?;
-    let controls =
+    let (controls, calls) =
         started.await.context("the reactor ended while it started")?.context("the agent did not start")?;
     let (state, states) = watch::channel(SessionState::Disconnected("not connected yet".to_owned()));
     let session = SessionConfig {
@@ -180,7 +183,8 @@ async fn serve(
     };
     let blank_disks =
         blank::watch(config.disk_dir.clone()).context("cannot start the scan for blank disks")?;
-    let ends = SessionEnds { desired, keys, blank_disks, report: report_changes.clone(), state, inventory };
+    let report = report_changes.clone();
+    let ends = SessionEnds { desired, keys, blank_disks, report, state, inventory, calls };
     tokio::spawn(session::run(session, identity, ends));
     meters.reactors.set(reactors.remotes());
     let sources = Sources {
@@ -221,7 +225,7 @@ async fn shut_down(
     }
 }
 
-type Started = oneshot::Receiver<Result<Vec<TcpTargetControl>, basalt_agent::StoreError>>;
+type Started = oneshot::Receiver<Result<(Vec<TcpTargetControl>, Arc<Calls>), basalt_agent::StoreError>>;
 
 /// Ends of the agent's channels to the rest of the daemon.
 struct AgentEnds {
@@ -235,6 +239,7 @@ struct AgentEnds {
     meters: Meters,
     settings: AgentConfig,
     vhost_dir: PathBuf,
+    backup_folder: Option<PathBuf>,
     /// Shutdown request, with the channel for its confirmation.
     to_end: oneshot::Receiver<oneshot::Sender<()>>,
     /// Request for the last step of the shutdown, likewise.
@@ -242,7 +247,7 @@ struct AgentEnds {
 }
 
 /// Starts one reactor per core, with the agent on the first; the receiver gets the targets' controls, in the
-/// order of the reactors.
+/// order of the reactors, and the handlers of node calls.
 fn start_reactors(
     start: Start<'_>,
     target: &Arc<Target>,
@@ -283,7 +288,7 @@ fn start_reactors(
                 Ok(agent) => agent,
                 Err(error) => return drop(tell.send(Err(error))),
             };
-            if tell.send(Ok(controls)).is_err() {
+            if tell.send(Ok((controls, Calls::start(&handle, &agent, ends.backup_folder)))).is_err() {
                 return;
             }
             drop(handle.spawn(follow::counts(handle.clone(), agent.clone(), ends.meters)));

@@ -6,6 +6,7 @@
 //! is older than what this daemon has seen ends the session.
 
 use std::future::pending;
+use std::sync::Arc;
 use std::time::Duration;
 
 use backon::{BackoffBuilder, ExponentialBuilder};
@@ -16,24 +17,28 @@ use basalt_lvol::id::Revision;
 use basalt_proto::node::control_message::Body as FromControl;
 use basalt_proto::node::node_message::Body as FromNode;
 use basalt_proto::node::node_session_client::NodeSessionClient;
-use basalt_proto::node::{ControlMessage, Heartbeat, NodeHello, NodeMessage, RefusalReason, Welcome};
+use basalt_proto::node::{
+    ControlMessage, Heartbeat, NodeAnswer, NodeHello, NodeMessage, RefusalReason, Welcome,
+};
 use basalt_proto::recovery::recovery_client::RecoveryClient;
 use basalt_proto::{NODE_PROTOCOL_VERSION_MAX, NODE_PROTOCOL_VERSION_MIN};
 use basalt_wire::keys::decode_data_keys;
 use basalt_wire::recovery;
 use basalt_wire::session::{delta, encode_report};
 use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::{Channel, Endpoint};
 
+use super::calls::Calls;
 use super::convert::{self, ConvertError};
 use super::inventory;
 use super::store::{IdentityFile, StoreError};
 use crate::disks::blank::BlankDisks;
 use crate::reactors::cores::{CoresInUse, WantedCores};
 
-/// Messages that wait for the stream: a heartbeat and a report or two; a full queue delays the next report.
+/// Messages that wait for the stream: heartbeats, reports and answers. A full queue delays the next one.
 const OUTGOING_MAX: usize = 16;
 /// Desired states of a node with thousands of volumes fit; a longer message ends the session.
 const MESSAGE_BYTES_MAX: usize = 64 << 20;
@@ -103,6 +108,8 @@ pub(crate) struct SessionEnds {
     pub(crate) state: watch::Sender<SessionState>,
     /// Questions to the agent's reactor.
     pub(crate) inventory: mpsc::Sender<inventory::Question>,
+    /// Handlers of node calls.
+    pub(crate) calls: Arc<Calls>,
 }
 
 impl SessionEnds {
@@ -422,13 +429,14 @@ impl Stream {
         let mut beats = interval(Duration::from_millis(welcome.heartbeat_interval_ms).max(HEARTBEAT_MIN));
         beats.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut heard = Instant::now();
+        let mut answers = JoinSet::new();
         // The new leader knows nothing of what is here: it gets the whole report first.
         ends.report.mark_changed();
         loop {
             let silence_timeout = silence_timeout(welcome, ends.is_urgent());
             tokio::select! {
                 message = self.receive() => {
-                    self.take(message?, store, ends)?;
+                    self.take(message?, store, ends, &mut answers)?;
                     heard = Instant::now();
                 }
                 _ = beats.tick() => {
@@ -438,6 +446,7 @@ impl Stream {
                         self.store_cores(cores, store, ends);
                     }
                 }
+                Some(Ok(answer)) = answers.join_next() => self.send(ends, FromNode::Answer(answer)).await?,
                 Ok(()) = ends.blank_disks.changed() => ends.report.mark_changed(),
                 changed = ends.report.changed() => {
                     if changed.is_err() {
@@ -496,6 +505,7 @@ impl Stream {
         message: ControlMessage,
         store: &mut IdentityFile,
         ends: &mut SessionEnds,
+        answers: &mut JoinSet<NodeAnswer>,
     ) -> Result<(), SessionEnd> {
         if message.term < self.term {
             return Err(self.protocol("its term went back"));
@@ -525,6 +535,10 @@ impl Stream {
             Some(FromControl::DataKeys(keys)) => {
                 let keys = decode_data_keys(&keys).map_err(|_| self.protocol("a data key is invalid"))?;
                 ends.keys.send_replace(keys);
+                Ok(())
+            }
+            Some(FromControl::Call(call)) => {
+                answers.spawn(Arc::clone(&ends.calls).answer(call));
                 Ok(())
             }
             Some(FromControl::Heartbeat(_)) => Ok(()),

@@ -1,0 +1,83 @@
+//! The agent's snapshots as sources and sinks of backups.
+
+use std::ops::Range;
+
+use basalt_agent::{AccessError, ImportWriter, SnapshotAccess, SnapshotReader};
+use basalt_backup::{Reply, Sink, Source};
+use basalt_calls::{Changes, ChangesCall, Failure, FailureKind};
+use basalt_ids::VolumeId;
+
+use crate::metrics::mover as metrics;
+
+/// Ranges in a page of changes. Their JSON takes less than 256 KiB.
+const PAGE_RANGES_MAX: usize = 4096;
+
+/// Snapshot that a backup reads.
+pub(super) struct Snapshot(pub(super) SnapshotReader);
+
+/// Import that a restore fills.
+pub(super) struct Import<'a>(pub(super) &'a ImportWriter);
+
+/// Answers a call for changed ranges.
+pub(crate) async fn changes(snapshots: &SnapshotAccess, call: &ChangesCall) -> Result<Changes, Failure> {
+    let listed = async { page(&snapshots.open(call.snapshot).await?, call.base, call.from).await };
+    listed.await.map_err(|error| match error {
+        AccessError::NotHere(_) | AccessError::BaseAbsent => Failure::new(FailureKind::NotFound, error),
+        error => failure(error),
+    })
+}
+
+impl Source for Snapshot {
+    fn changes(&self, base: Option<VolumeId>, from: u64) -> Reply<'_, Option<Changes>> {
+        Box::pin(async move {
+            match page(&self.0, base, from).await {
+                Err(AccessError::BaseAbsent) => Ok(None),
+                listed => listed.map(Some).map_err(failure),
+            }
+        })
+    }
+
+    fn read(&self, range: Range<u64>) -> Reply<'_, Vec<u8>> {
+        Box::pin(async move {
+            let length = usize::try_from(range.end - range.start).unwrap_or(usize::MAX);
+            let bytes = self.0.read(range.start, length).await.map_err(failure)?;
+            metrics::count_read(length);
+            Ok(bytes)
+        })
+    }
+}
+
+impl Sink for Import<'_> {
+    fn write(&self, offset: u64, bytes: Vec<u8>) -> Reply<'_, ()> {
+        Box::pin(async move {
+            let length = bytes.len();
+            self.0.write(offset, bytes).await.map_err(failure)?;
+            metrics::count_written(length);
+            Ok(())
+        })
+    }
+
+    fn zero(&self, range: Range<u64>) -> Reply<'_, ()> {
+        Box::pin(async move { self.0.zero(range).await.map_err(failure) })
+    }
+
+    fn checkpoint(&self, offset: u64) -> Reply<'_, ()> {
+        Box::pin(async move { self.0.save(offset).await.map_err(failure) })
+    }
+}
+
+/// Converts the error of a job. A snapshot that is absent may be on its way, and a bad block may be repaired.
+pub(super) fn failure(error: AccessError) -> Failure {
+    let kind = match error {
+        AccessError::PoolFull { .. } => FailureKind::NoSpace,
+        AccessError::Invalid(_) => FailureKind::Invalid,
+        _ => FailureKind::Unavailable,
+    };
+    Failure::new(kind, error)
+}
+
+async fn page(reader: &SnapshotReader, base: Option<VolumeId>, from: u64) -> Result<Changes, AccessError> {
+    let page = reader.changes(base, from, PAGE_RANGES_MAX).await?;
+    let ranges = page.changes.into_iter().map(|change| change.range).collect();
+    Ok(Changes { size: reader.size(), ranges, next: page.next })
+}
