@@ -140,6 +140,20 @@ pub enum Content {
     SnapshotOf(VolumeId),
     /// Copy of this snapshot.
     RestoredFrom(VolumeId),
+    /// Snapshot without a volume, which the mover fills (docs/internals/imports.md). It exists once it is
+    /// sealed.
+    Imported {
+        /// Snapshot in the same pool that it may begin as: not larger, and with the same key.
+        base: Option<VolumeId>,
+    },
+}
+
+impl Content {
+    /// True for a snapshot, whether taken or imported.
+    #[must_use]
+    pub fn is_snapshot(self) -> bool {
+        matches!(self, Self::SnapshotOf(_) | Self::Imported { .. })
+    }
 }
 
 /// Hosts that may connect to a volume.

@@ -3,6 +3,7 @@
 
 pub mod faults;
 pub mod fleet;
+pub mod imports;
 pub mod node;
 pub mod nvme;
 pub mod script;

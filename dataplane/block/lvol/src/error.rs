@@ -1,6 +1,6 @@
 //! Errors of pools, disks and volumes.
 
-use std::rc::Rc;
+use std::sync::Arc;
 
 use basalt_bdev::{IoError, OpenError};
 use thiserror::Error;
@@ -271,7 +271,7 @@ pub enum ReadOnlyReason {
     Exported,
     /// A write of metadata failed, so the state on disk is unknown.
     #[error("a write of metadata failed ({0}); the pool is read-only until one succeeds")]
-    MetadataWriteFailed(Rc<DiskFault>),
+    MetadataWriteFailed(Arc<DiskFault>),
 }
 
 impl ReadOnlyReason {

@@ -61,6 +61,7 @@ use std::sync::Arc;
 use basalt_bdev::BlockSize;
 use basalt_reactor::Handle;
 
+pub use changes::Change;
 pub use create::{NewPool, NewPoolDisk};
 pub use inspect::{
     Finding, InspectedDisk, InspectedVolume, Inspection, Remedy, ReplicaDetail, VolumeDetail, difference,

@@ -8,12 +8,13 @@ use std::rc::Rc;
 use basalt_bdev::LimitCounts;
 use basalt_clock::mark;
 use basalt_desired::{DesiredNode, Inventory, NodeReport, PoolDisks};
-use basalt_ids::{ClusterId, DataKey, Revision, VolumeId};
+use basalt_ids::{ClusterId, DataKey, Epoch, Revision, VolumeId};
 use basalt_lvol::Pool;
 use basalt_reactor::Handle;
 use futures::future::join_all;
 use thiserror::Error;
 
+use crate::access::SnapshotAccess;
 use crate::config::AgentConfig;
 use crate::node::Node;
 use crate::pools::PoolCounts;
@@ -149,6 +150,30 @@ impl Agent {
     #[must_use]
     pub fn limit_counts(&self) -> BTreeMap<VolumeId, LimitCounts> {
         self.node.exports.limit_counts()
+    }
+
+    /// Makes new writes to volumes wait for a group snapshot, and returns the nonce of the hold. Returns
+    /// `None` unless each mirror serves here at the given epoch: until then, its predecessor may take writes.
+    #[must_use]
+    pub fn hold_writes(&self, token: &str, volumes: &[(VolumeId, Epoch)]) -> Option<u64> {
+        let desired = self.desired()?;
+        let served = volumes.iter().map(|&(id, epoch)| {
+            let volume = desired.volumes.iter().find(|volume| volume.id == id)?;
+            (volume.replication.is_none() || self.node.replication.scrubber(id)?.0 == epoch).then_some(id)
+        });
+        self.node.exports.hold_writes(token, &served.collect::<Option<Vec<_>>>()?)
+    }
+
+    /// Ends a write hold. Returns its nonce if it has stood until now.
+    #[must_use]
+    pub fn resume_writes(&self, token: &str) -> Option<u64> {
+        self.node.exports.resume_writes(token)
+    }
+
+    /// Makes a handle by which other threads read and import snapshots.
+    #[must_use]
+    pub fn snapshot_access(&self) -> SnapshotAccess {
+        SnapshotAccess::start(&self.node)
     }
 
     /// Pool of this name, if it is open.

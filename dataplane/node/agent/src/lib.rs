@@ -12,7 +12,9 @@
 //! | module | owns |
 //! |---|---|
 //! | `agent`, `reconciler` | the public interface, and the loop |
+//! | `access` | the mover's calls, which read and import snapshots |
 //! | `plan`, `work`, `report` | nothing: they find jobs, run them and report, with the parts of `node` |
+//! | `import_locks` | the writer of each import |
 //! | `integrity` | checksums of data, and their scrubs |
 //! | `replication` | replicas, paths with their mirrors, and copies of snapshots |
 //! | `volumes` | logical volumes, tombstones and the trash |
@@ -22,11 +24,13 @@
 //! The crate knows neither files nor the control plane's protocol. Disks, exporters and the store are
 //! [`Ports`], which the daemon and the simulator provide. Begin reading at [`Agent`].
 
+mod access;
 mod agent;
 mod backoff;
 mod config;
 mod desired;
 mod former_access;
+mod import_locks;
 mod integrity;
 mod inventory;
 mod jobs;
@@ -43,6 +47,7 @@ mod report;
 mod volumes;
 mod work;
 
+pub use access::{AccessError, Changes, ImportWriter, SnapshotAccess, SnapshotReader, TRANSFER_BYTES_MAX};
 pub use agent::{Agent, Refused};
 pub use basalt_desired::{
     AllowedHosts, AttachedHost, AttachedHosts, Content, DeletedVolume, DesiredDisk, DesiredNode, DesiredPool,
@@ -53,6 +58,7 @@ pub use basalt_exports::{
     Export, ExportError, Exporter, ForwardHandler, Listeners, OpenSocket, PeerPath, ReplicaExport,
     ReplicaPath, SocketServer, Transports, Withdrawal, nvme_tcp,
 };
+pub use basalt_lvol::Change;
 pub use basalt_mirror::{MirrorSettings, MirrorStats};
 pub use basalt_replica_wire::LocalFuture;
 pub use config::{AgentConfig, DataScrubSettings};

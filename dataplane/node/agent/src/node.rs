@@ -10,6 +10,7 @@ use basalt_reactor::Handle;
 use crate::backoff::Backoff;
 use crate::config::AgentConfig;
 use crate::desired::DesiredState;
+use crate::import_locks::ImportLocks;
 use crate::integrity::Integrity;
 use crate::jobs::Jobs;
 use crate::layers::{Keyring, Layers};
@@ -37,6 +38,7 @@ pub(crate) struct Node {
     pub(crate) volumes: Rc<Volumes>,
     pub(crate) replication: Replication,
     pub(crate) integrity: Integrity,
+    pub(crate) imports: ImportLocks,
 }
 
 impl Node {
@@ -70,6 +72,7 @@ impl Node {
         Self {
             handle: handle.clone(),
             stopped: Cell::new(false),
+            imports: ImportLocks::default(),
             integrity: Integrity::new(dependencies, config),
             desired: DesiredState::new(ports.store, stored, Rc::clone(&changed)),
             listeners: TcpListeners::new(ports.listeners),

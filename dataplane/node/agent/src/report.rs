@@ -134,7 +134,7 @@ fn report_full_pools(node: &Node, desired: &DesiredNode, reports: &mut [VolumeRe
         || desired.volumes.iter().map(|volume| node.pools.usage().is_full(&volume.pool).then_some(volume));
     let source = |volume: &DesiredVolume| match volume.content {
         Content::SnapshotOf(source) => Some(source),
-        Content::Blank | Content::RestoredFrom(_) => None,
+        Content::Blank | Content::RestoredFrom(_) | Content::Imported { .. } => None,
     };
     let sources: BTreeSet<_> = affected().flatten().filter_map(source).collect();
     for (volume, report) in affected().zip(reports) {
@@ -190,7 +190,7 @@ fn unexported_health(
         None if entry.applied.is_none() => untried_health(volume),
         None if entry.awaits_snapshot() => VolumeHealth::Creating,
         // A snapshot is never exported to hosts, so it is online once it exists.
-        None if matches!(volume.content, Content::SnapshotOf(_)) => VolumeHealth::Online,
+        None if volume.content.is_snapshot() => VolumeHealth::Online,
         None => VolumeHealth::Unavailable(released()),
     }
 }

@@ -134,6 +134,7 @@ pub(crate) async fn vacate_volume(node: &Node, id: VolumeId) {
         tracing::warn!(volume = %id, "cannot withdraw a volume: {}", problem.message);
     }
     node.replication.suspend(id).await;
+    node.imports.release(id).await;
     node.volumes.invalidate(id);
 }
 
@@ -164,6 +165,9 @@ async fn provision(
     if let Some(VolumeStatus::Trash(_)) = pool.volume(wanted.id) {
         restore_from_trash(&pool, wanted).await?;
     }
+    if awaits_seal(&pool, wanted) {
+        return Ok(None);
+    }
     if wanted.replication.is_some() {
         return node.replication.provision(&pool, wanted, desired).await;
     }
@@ -174,6 +178,12 @@ async fn provision(
         return Ok(None);
     }
     node.volumes.reconcile_unreplicated(&pool, wanted).await.map(Some)
+}
+
+/// True for an import whose snapshot is not durable yet.
+fn awaits_seal(pool: &Pool, wanted: &DesiredVolume) -> bool {
+    matches!((wanted.content, wanted.provision), (Content::Imported { .. }, Provision::Create))
+        && matches!(pool.volume(wanted.id), None | Some(VolumeStatus::Changing))
 }
 
 /// Carries out a tombstone.
@@ -230,6 +240,7 @@ async fn remove_volume(
         Some(VolumeStatus::Ready(record, _)) if record.generation > generation => Withdrawal::ForNow,
         _ => reason,
     };
+    node.imports.release(id).await;
     node.replication.release(id).await;
     node.volumes.withdraw(id, reason).await?;
     discard_partial_copies(pool, |snapshot| snapshot == id).await.map_err(|error| volume_problem(&error))?;

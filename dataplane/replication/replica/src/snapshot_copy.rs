@@ -143,6 +143,24 @@ pub fn partial_id(snapshot: VolumeId) -> VolumeId {
     VolumeId::from_bytes(snapshot.to_bytes().map(|byte| !byte))
 }
 
+/// Describes the partial copy of a snapshot, without checksums or a key.
+#[must_use]
+pub fn partial_volume(snapshot: &NewSnapshot, name: String, size: u64) -> NewVolume {
+    let NewSnapshot { id, epoch, identity, .. } = snapshot.clone();
+    NewVolume {
+        id: partial_id(id),
+        generation: PARTIAL_GENERATION,
+        epoch,
+        name,
+        identity: VolumeIdentity { nqn: format!("partial copy of {id}"), ..identity },
+        size,
+        thin: true,
+        hidden: true,
+        checksums: false,
+        key: None,
+    }
+}
+
 async fn delete(pool: &Pool, id: VolumeId, generation: Generation) -> Result<(), VolumeError> {
     if pool.volume(id).is_some() { pool.delete_volume(id, generation).await } else { Ok(()) }
 }
@@ -271,20 +289,8 @@ impl Copier<'_> {
     }
 
     fn partial_copy(&self, size: u64) -> NewVolume {
-        let NewSnapshot { id, epoch, identity, .. } = self.request.snapshot.clone();
-        let identity = VolumeIdentity { nqn: format!("partial copy of {id}"), ..identity };
-        NewVolume {
-            id: partial_id(id),
-            generation: PARTIAL_GENERATION,
-            epoch,
-            name: self.name(0),
-            identity,
-            size,
-            thin: true,
-            hidden: true,
-            checksums: self.request.checksums,
-            key: self.request.key.clone(),
-        }
+        let plain = partial_volume(&self.request.snapshot, self.name(0), size);
+        NewVolume { checksums: self.request.checksums, key: self.request.key.clone(), ..plain }
     }
 
     async fn changes(&self, window: Range<u64>) -> Result<Vec<Range<u64>>, CopyError> {

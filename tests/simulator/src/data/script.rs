@@ -108,6 +108,11 @@ impl Script {
         self.order(size, true, Content::RestoredFrom(snapshot))
     }
 
+    /// Adds an import.
+    pub fn import(&mut self, size: u64, base: Option<VolumeId>) -> VolumeId {
+        self.order(size, true, Content::Imported { base })
+    }
+
     fn order(&mut self, size: u64, thin: bool, content: Content) -> VolumeId {
         let bits = u128::from(self.random.next_u64()) << 64 | u128::from(self.random.next_u64());
         let id = VolumeId(Uuid::from_u128(bits));
@@ -130,7 +135,7 @@ impl Script {
             uuid: id.to_bytes(),
             nguid: id.to_bytes(),
             serial: format!("BSLT{:016X}", bits >> 64),
-            serve: !matches!(content, Content::SnapshotOf(_)),
+            serve: !content.is_snapshot(),
             allowed_hosts: AllowedHosts::Any,
         });
         self.changed();

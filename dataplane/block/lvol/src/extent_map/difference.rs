@@ -12,6 +12,13 @@ impl ExtentMap {
         differ(self.part(levels), other.part(levels), &mut call);
     }
 
+    /// Returns the first extent of the next leaf that the maps do not share, beginning with the leaf that
+    /// covers `from`.
+    pub(crate) fn next_unshared_leaf(&self, other: &Self, from: u64) -> Option<u64> {
+        let levels = self.levels.max(other.levels);
+        next_unshared(self.part(levels), other.part(levels), from)
+    }
+
     fn part(&self, levels: u16) -> Part<'_> {
         Part { node: self.root.as_ref(), first: 0, level: levels }
     }
@@ -46,6 +53,16 @@ impl<'a> Part<'a> {
             Body::Inner { .. } => None,
         }
     }
+}
+
+fn next_unshared(a: Part<'_>, b: Part<'_>, from: u64) -> Option<u64> {
+    if a.node.map(Rc::as_ptr) == b.node.map(Rc::as_ptr) || a.first + covered(a.level) <= from {
+        return None;
+    }
+    if a.level == 0 {
+        return Some(a.first);
+    }
+    (0..NODE_CHILDREN).find_map(|index| next_unshared(a.child(index), b.child(index), from))
 }
 
 fn differ(a: Part<'_>, b: Part<'_>, call: &mut impl FnMut(u64)) {

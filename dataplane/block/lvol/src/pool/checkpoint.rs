@@ -5,6 +5,7 @@
 //! one is durable.
 
 use std::rc::Rc;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use basalt_clock::{mark, planted};
@@ -230,7 +231,7 @@ impl Inner {
         checkpoint.superblock.root = Some(encoded.root);
         if let Err(fault) = self.write_encoded(&checkpoint.superblock, &encoded.pages).await {
             mark!("lvol-commit-failed");
-            let reason = ReadOnlyReason::MetadataWriteFailed(Rc::new(fault));
+            let reason = ReadOnlyReason::MetadataWriteFailed(Arc::new(fault));
             let mut state = self.state.borrow_mut();
             state.read_only = Some(reason.clone());
             checkpoint.encoded = Some(encoded);

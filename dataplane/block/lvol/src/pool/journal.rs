@@ -32,6 +32,7 @@
 //! journal write fails, the pool is read-only until a resume has written a checkpoint.
 
 use std::rc::Rc;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use basalt_clock::{mark, planted};
@@ -106,7 +107,7 @@ impl Inner {
             return Ok(());
         }
         // Another caller did the commit. Its flush may have come before data that was written in place.
-        self.flush_disks().await.map_err(|fault| ReadOnlyReason::MetadataWriteFailed(Rc::new(fault)))
+        self.flush_disks().await.map_err(|fault| ReadOnlyReason::MetadataWriteFailed(Arc::new(fault)))
     }
 
     /// Flushes the disks. That makes all written groups durable, unless some are unflushed ones, which need a
@@ -148,7 +149,7 @@ impl Inner {
 
     fn journal_failed(&self, fault: DiskFault) -> ReadOnlyReason {
         mark!("lvol-journal-failed");
-        let reason = ReadOnlyReason::MetadataWriteFailed(Rc::new(fault));
+        let reason = ReadOnlyReason::MetadataWriteFailed(Arc::new(fault));
         self.state.borrow_mut().read_only = Some(reason.clone());
         reason
     }

@@ -43,7 +43,7 @@ use self::replicas::Replicas;
 pub use self::report::MirrorCounts;
 pub(crate) use self::report::unlisted;
 use self::snapshots::SnapshotCopies;
-pub(crate) use self::snapshots::awaits_snapshot;
+pub(crate) use self::snapshots::{awaits_snapshot, holds};
 pub(crate) use self::spec::{ReplicaSpec, validate};
 use crate::backoff::Backoff;
 use crate::config::AgentConfig;

@@ -279,7 +279,7 @@ impl Attempt {
 }
 
 /// True if the pool has the committed content of a snapshot.
-pub(super) fn holds(pool: &Pool, snapshot: ReplicaSpec<'_>) -> bool {
+pub(crate) fn holds(pool: &Pool, snapshot: ReplicaSpec<'_>) -> bool {
     let id = snapshot.volume.id;
     matches!(pool.volume(id), Some(VolumeStatus::Ready(..))) && (snapshot.is_in_sync() || is_copied(pool, id))
 }

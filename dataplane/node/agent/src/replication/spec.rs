@@ -34,10 +34,11 @@ impl<'a> ReplicaSpec<'a> {
         desired.volumes.iter().filter_map(Self::of).filter(|spec| spec.source().is_none())
     }
 
-    /// Volume that a snapshot is of; `None` for a volume.
+    /// Volume that a snapshot is of; `None` for a volume. An import is its own source.
     pub(crate) fn source(self) -> Option<VolumeId> {
         match self.volume.content {
             Content::SnapshotOf(source) => Some(source),
+            Content::Imported { .. } => Some(self.volume.id),
             Content::Blank | Content::RestoredFrom(_) => None,
         }
     }

@@ -64,7 +64,7 @@ async fn adopt(
     if record.identity != identity_of(wanted) {
         return conflict(format!("the volume is known to hosts as {}", record.identity.nqn));
     }
-    let is_snapshot = matches!(wanted.content, Content::SnapshotOf(_));
+    let is_snapshot = wanted.content.is_snapshot();
     if record.flags.snapshot != is_snapshot {
         return conflict(
             "the pool and the desired state disagree on whether this id is a snapshot".to_owned(),
@@ -175,6 +175,7 @@ async fn create(pool: &Pool, wanted: &DesiredVolume) -> Result<Arc<LogicalVolume
     let created = match wanted.content {
         Content::RestoredFrom(snapshot) => pool.clone_snapshot(snapshot, new).await,
         Content::Blank | Content::SnapshotOf(_) => pool.create_volume(new).await,
+        Content::Imported { .. } => Err(VolumeError::NotFound(wanted.id)),
     };
     let created = created.map_err(|error| volume_problem(&error))?;
     if wanted.content != Content::Blank {

@@ -50,7 +50,7 @@ pub(crate) struct VolumeEntry {
 }
 
 impl VolumeEntry {
-    /// True if the volume cannot exist before a snapshot is taken or copied.
+    /// True if the volume cannot exist before a snapshot is taken, copied or imported.
     pub(crate) fn awaits_snapshot(&self) -> bool {
         self.applied.is_some() && self.size == 0
     }

@@ -10,6 +10,7 @@ mod desired_states;
 mod disk_health;
 mod encryption;
 mod guest;
+mod imports;
 mod iscsi;
 mod layers;
 mod limits;

@@ -519,6 +519,8 @@ fn a_restore_waits_for_a_copy_and_never_uses_a_leftover() {
     cluster.send();
     cluster.until(|cluster| reason(cluster, 2, 2) == Some(Reason::CopyFailed));
     assert_eq!(cluster.report(2, 3).unwrap().health, VolumeHealth::Creating);
+    let access = cluster.agent(2).snapshot_access();
+    assert!(cluster.run(2, async move { access.open(volume_id(2)).await.is_err() }), "the leftover is read");
     cluster.until(|cluster| cluster.is_online(2, 3));
     assert_eq!([cluster.stored(1, 3), cluster.stored(2, 3)], [Some(1); 2]);
 }

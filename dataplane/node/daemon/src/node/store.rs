@@ -489,6 +489,14 @@ pub(crate) mod tests {
     }
 
     #[test]
+    fn an_import_is_stored_with_its_base() {
+        let mut state = full();
+        state.volumes[1].content = Content::Imported { base: Some(state.volumes[0].id) };
+        assert_eq!(decode(include_bytes!("../../tests/golden/desired-18-import")).as_ref(), Ok(&state));
+        assert_eq!(decode(&encode(&state).unwrap()), Ok(state));
+    }
+
+    #[test]
     fn only_the_owner_may_read_the_state() {
         let directory = tempfile::tempdir().unwrap();
         let left = File::create(directory.path().join("desired.new")).unwrap();

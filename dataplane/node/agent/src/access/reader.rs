@@ -1,0 +1,148 @@
+//! Reader of a committed snapshot: its data, and its changes since another one.
+
+use std::sync::Arc;
+
+use basalt_bdev::BlockSize;
+use basalt_ids::VolumeId;
+use basalt_lvol::layout::VolumeRecord;
+use basalt_lvol::{Change, LogicalVolume, Pool, VolumeStatus};
+
+use super::transfer::{Transfer, check_transfer};
+use super::{AccessError, SnapshotAccess, listed};
+use crate::node::Node;
+use crate::replication::{ReplicaSpec, holds};
+
+/// Most changes in a page, whatever the caller asks for.
+const PAGE_CHANGES_MAX: usize = 1 << 16;
+/// Leaves of the extent map after which a page ends. The reactor does other work between any two.
+const PAGE_LEAVES_MAX: usize = 256;
+
+/// Page of changes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Changes {
+    /// Changes in ascending order. Any page may be empty.
+    pub changes: Vec<Change>,
+    /// Offset of the next page; `None` after the last one.
+    pub next: Option<u64>,
+}
+
+/// Reader of a snapshot. It does not keep the snapshot from being deleted.
+#[derive(Clone, Debug)]
+pub struct SnapshotReader {
+    access: SnapshotAccess,
+    id: VolumeId,
+    size: u64,
+    block_size: u32,
+}
+
+impl SnapshotAccess {
+    /// Opens a snapshot.
+    ///
+    /// # Errors
+    /// [`AccessError::NotHere`] unless this node has all of its committed content.
+    pub async fn open(&self, id: VolumeId) -> Result<SnapshotReader, AccessError> {
+        let access = self.clone();
+        self.call(move |node| async move {
+            let Held { record, block, .. } = Held::find(&node, id)?;
+            Ok(SnapshotReader { access, id, size: record.size, block_size: block.bytes() })
+        })
+        .await
+    }
+}
+
+impl SnapshotReader {
+    /// Size of the snapshot in bytes.
+    #[must_use]
+    pub fn size(&self) -> u64 {
+        self.size
+    }
+
+    /// Block size in bytes that the hosts of its volume see.
+    #[must_use]
+    pub fn block_size(&self) -> u32 {
+        self.block_size
+    }
+
+    /// Lists up to `count_max` changes since `base`, beginning at the byte `from`. Without a base it lists
+    /// the allocated ranges. A smaller base counts as padded with zeroes.
+    ///
+    /// # Errors
+    /// [`AccessError::BaseAbsent`] unless the base is in the same pool.
+    pub async fn changes(
+        &self,
+        base: Option<VolumeId>,
+        from: u64,
+        count_max: usize,
+    ) -> Result<Changes, AccessError> {
+        let (id, count_max) = (self.id, count_max.clamp(1, PAGE_CHANGES_MAX));
+        self.access.call(move |node| async move { page(&node, id, base, from, count_max).await }).await
+    }
+
+    /// Reads whole pages of 4 KiB, and verifies their checksums if they have any. Ciphertext stays as it is.
+    ///
+    /// # Errors
+    /// [`AccessError::BadBlock`]; [`AccessError::NotHere`] once the snapshot is deleted.
+    pub async fn read(&self, offset: u64, bytes: usize) -> Result<Vec<u8>, AccessError> {
+        check_transfer(offset, bytes, self.size)?;
+        // Memory that is filled here causes no page faults on the reactor. Zeroes would be mapped lazily.
+        let (id, mut data) = (self.id, vec![u8::MAX; bytes]);
+        let read = self.access.call(move |node| async move {
+            let transfer = Transfer::open(&node.handle, &Held::find(&node, id)?.device)?;
+            match transfer.read(offset, &mut data).await {
+                Ok(()) => Ok(data),
+                Err(error) => Held::find(&node, id).and(Err(error)),
+            }
+        });
+        read.await
+    }
+}
+
+/// Committed snapshot in a pool of this node.
+pub(super) struct Held {
+    pub(super) record: VolumeRecord,
+    pool: Pool,
+    device: Arc<LogicalVolume>,
+    block: BlockSize,
+}
+
+impl Held {
+    pub(super) fn find(node: &Node, id: VolumeId) -> Result<Self, AccessError> {
+        let (wanted, pool) = listed(node, id)?;
+        let spec = ReplicaSpec::of(&wanted);
+        let is_committed = spec.is_none_or(|spec| holds(&pool, spec));
+        match pool.volume(id) {
+            Some(VolumeStatus::Ready(record, device)) if record.flags.snapshot && is_committed => {
+                let block = spec.and_then(ReplicaSpec::block_size).unwrap_or(pool.block_size());
+                Ok(Self { record, pool, device, block })
+            }
+            _ => Err(AccessError::NotHere(id)),
+        }
+    }
+
+    /// Finds the base for a snapshot in `pool`.
+    pub(super) fn base(node: &Node, id: VolumeId, pool: &Pool) -> Result<Self, AccessError> {
+        Self::find(node, id).ok().filter(|base| base.pool.id() == pool.id()).ok_or(AccessError::BaseAbsent)
+    }
+}
+
+async fn page(
+    node: &Node,
+    id: VolumeId,
+    base: Option<VolumeId>,
+    from: u64,
+    count_max: usize,
+) -> Result<Changes, AccessError> {
+    let (mut changes, mut next) = (Vec::new(), Some(from));
+    for _ in 0..PAGE_LEAVES_MAX {
+        let Some(from) = next.filter(|_| changes.len() <= count_max) else { break };
+        let pool = Held::find(node, id)?.pool;
+        if let Some(base) = base {
+            Held::base(node, base, &pool)?;
+        }
+        next = pool.next_snapshot_changes(id, base, from, &mut changes)?;
+        node.handle.yield_now().await;
+    }
+    let next = changes.get(count_max).map(|change| change.range.start).or(next);
+    changes.truncate(count_max);
+    Ok(Changes { changes, next })
+}

@@ -1,0 +1,225 @@
+//! Imports and reads of snapshots, as the mover makes them.
+
+use std::ops::Range;
+use std::rc::Rc;
+
+use basalt_agent::{
+    AccessError, Agent, Change, Changes, Content, DesiredNode, DesiredVolume, ImportWriter, Provision,
+    Reason, VolumeHealth,
+};
+use basalt_desired::ReplicaRole::{InSync, Rebuilding};
+use basalt_ids::{KeyCheck, KeyId, WrappedKey};
+use basalt_reactor::Handle;
+
+use crate::cluster::{Cluster, replication};
+use crate::node::{Node, desired, eventually, health_of, holders, problem_of, settled, tombstone, wanted};
+use crate::rot::rot;
+use crate::snapshots::snapshot;
+use crate::support::{Bytes, MIB, run, volume_id};
+
+const CHUNK: u64 = 64 << 10;
+const TIB: u64 = 1 << 40;
+
+fn import(number: u8, size: u64, base: Option<u8>) -> DesiredVolume {
+    DesiredVolume { content: Content::Imported { base: base.map(volume_id) }, size, ..snapshot(number, 0) }
+}
+
+async fn start(handle: &Handle, volumes: Vec<DesiredVolume>) -> (Rc<Node>, Agent) {
+    let node = Node::with_disk("/disk", 64 * MIB);
+    let agent = node.start(handle).await;
+    agent.apply(DesiredNode { volumes, ..desired(1) }).await.unwrap();
+    settled(handle, &agent).await;
+    (node, agent)
+}
+
+async fn writer_of(agent: &Agent, number: u8, over_base: bool) -> ImportWriter {
+    sendable(agent.snapshot_access().import(volume_id(number), "backup", over_base)).await.unwrap().unwrap()
+}
+
+/// Fills two chunks at the start of an import with sevens, and seals it.
+async fn fill(agent: &Agent, number: u8) {
+    let writer = writer_of(agent, number, false).await;
+    sendable(writer.write(0, vec![7; 128 << 10])).await.unwrap();
+    writer.seal().await.unwrap();
+}
+
+fn sendable<T: Send>(value: T) -> T {
+    value
+}
+
+fn page(changes: &[(Range<u64>, bool)], next: Option<u64>) -> Changes {
+    Changes {
+        changes: changes.iter().cloned().map(|(range, mapped)| Change { range, mapped }).collect(),
+        next,
+    }
+}
+
+#[test]
+fn an_import_resumes_after_a_restart_and_is_hidden_until_its_seal() {
+    run(1, |handle| async move {
+        let (node, agent) = start(&handle, vec![import(1, 8 * MIB, None)]).await;
+        let (first, data) =
+            (writer_of(&agent, 1, false).await, [[1; 4096], [2; 4096], [3; 4096]].concat().repeat(200));
+        first.write(CHUNK, data.clone()).await.unwrap();
+        first.save(4 * MIB).await.unwrap();
+        agent.stop();
+        assert!(matches!(first.seal().await, Err(AccessError::Stopped)));
+
+        let agent = node.start(&handle).await;
+        let access = agent.snapshot_access();
+        assert_eq!(health_of(&settled(&handle, &agent).await, 1), VolumeHealth::Creating);
+        assert!(matches!(access.open(volume_id(1)).await, Err(AccessError::NotHere(_))));
+        assert!(agent.inventory(Default::default()).await.pools["pool"].as_ref().unwrap().copies.is_empty());
+        let (second, third) = (writer_of(&agent, 1, false).await, writer_of(&agent, 1, false).await);
+        assert!(matches!(second.zero(0..MIB).await, Err(AccessError::Superseded)));
+        assert_eq!(third.resume_at(), 4 * MIB);
+        third.seal().await.unwrap();
+        eventually(&handle, &agent, |report| health_of(report, 1) == VolumeHealth::Online).await;
+        assert!(access.import(volume_id(1), "backup", false).await.unwrap().is_none());
+
+        let reader = access.open(volume_id(1)).await.unwrap();
+        assert_eq!((reader.size(), reader.block_size()), (8 * MIB, 512));
+        assert!(sendable(reader.read(CHUNK, data.len())).await.unwrap() == data);
+        for (offset, bytes) in [(512, 4096), (8 * MIB, 4096), (0, 5 << 20), (u64::MAX, 4096)] {
+            assert!(matches!(reader.read(offset, bytes).await, Err(AccessError::Invalid(_))));
+        }
+    });
+}
+
+#[test]
+fn changes_of_huge_snapshots_are_exact_and_paged() {
+    run(2, |handle| async move {
+        let imports = vec![import(1, MIB, None), import(2, TIB, Some(1)), import(3, TIB, Some(2))];
+        let (_node, agent) = start(&handle, imports).await;
+        let access = agent.snapshot_access();
+        assert!(matches!(access.import(volume_id(2), "backup", true).await, Err(AccessError::BaseAbsent)));
+        fill(&agent, 1).await;
+        let writer = writer_of(&agent, 2, true).await;
+        writer.zero(CHUNK..4 << 30).await.unwrap();
+        writer.write(TIB - 4096, vec![1; 4096]).await.unwrap();
+        writer.seal().await.unwrap();
+
+        let reader = access.open(volume_id(2)).await.unwrap();
+        let since = |base: u8, from, count| reader.changes(Some(volume_id(base)), from, count);
+        let last = TIB - CHUNK;
+        assert_eq!(since(1, 0, 1).await.unwrap(), page(&[(CHUNK..2 * CHUNK, false)], Some(last)));
+        assert_eq!(since(1, last, 1).await.unwrap(), page(&[(last..TIB, true)], None));
+        assert_eq!(since(1, u64::MAX, 1).await.unwrap(), page(&[], None));
+        assert_eq!(
+            reader.changes(None, 0, 9).await.unwrap(),
+            page(&[(0..CHUNK, true), (last..TIB, true)], None)
+        );
+        assert!(matches!(since(3, 0, 9).await, Err(AccessError::BaseAbsent)));
+        writer_of(&agent, 3, true).await.seal().await.unwrap();
+        assert_eq!(since(3, 0, 9).await.unwrap(), page(&[], None));
+    });
+}
+
+#[test]
+fn a_small_write_of_a_host_is_one_changed_chunk() {
+    for thin in [true, false] {
+        run(3, |handle| async move {
+            let mut volumes = vec![DesiredVolume { thin, ..wanted(1, MIB) }];
+            let (node, agent) = start(&handle, volumes.clone()).await;
+            let (bytes, access) =
+                (Bytes::open(&handle, &*node.device(volume_id(1))), agent.snapshot_access());
+            for number in [2, 3] {
+                bytes.write(CHUNK + u64::from(number) * 4096, &[number; 512]).await.unwrap();
+                volumes.push(snapshot(number, 1));
+                agent
+                    .apply(DesiredNode { volumes: volumes.clone(), ..desired(number.into()) })
+                    .await
+                    .unwrap();
+                settled(&handle, &agent).await;
+            }
+            let changes = access.open(volume_id(3)).await.unwrap().changes(Some(volume_id(2)), 0, 9).await;
+            assert_eq!(changes.unwrap(), page(&[(CHUNK..2 * CHUNK, true)], None));
+            assert!(access.open(volume_id(1)).await.is_err(), "a volume is no snapshot");
+        });
+    }
+}
+
+#[test]
+fn an_import_has_its_key_and_checksums() {
+    run(4, |handle| async move {
+        let key = WrappedKey {
+            id: KeyId::from_random(1),
+            check: KeyCheck([7; 16]),
+            version: 1,
+            wrap: "secret:1".into(),
+        };
+        let mut checked = DesiredVolume { key: Some(key.clone()), ..import(1, MIB, None) };
+        checked.policy.checksums = true;
+        let (node, agent) = start(&handle, vec![checked, import(2, MIB, Some(1))]).await;
+        fill(&agent, 1).await;
+        let (pool, access) = (agent.pool("pool").unwrap(), agent.snapshot_access());
+        assert_eq!(pool.keys()[0].2, key);
+        let without_key = access.import(volume_id(2), "backup", true).await;
+        assert!(matches!(without_key, Err(AccessError::BaseAbsent)));
+        rot(&handle, &node, "/disk", pool.locate_data(volume_id(1), 8192).unwrap().1).await;
+        let read = access.open(volume_id(1)).await.unwrap().read(0, 1 << 20).await.map(drop);
+        assert!(matches!(read, Err(AccessError::BadBlock { offset: 8192 })), "{read:?}");
+    });
+}
+
+#[test]
+fn an_import_leaves_room_for_hosts_and_its_writer_blocks_nothing() {
+    run(5, |handle| async move {
+        let (node, agent) = start(&handle, vec![import(1, TIB, None)]).await;
+        let usage = || agent.pool("pool").unwrap().usage();
+        let (writer, mut offset) = (writer_of(&agent, 1, false).await, 0);
+        let error = loop {
+            match writer.write(offset, vec![1; 4096]).await {
+                Ok(()) => offset += MIB,
+                Err(error) => break error,
+            }
+        };
+        assert!(matches!(error, AccessError::PoolFull { .. }) && !usage().is_full(), "{error}");
+        assert!(matches!(writer.seal().await, Err(AccessError::Superseded)));
+
+        let writer = writer_of(&agent, 1, false).await;
+        agent.apply(DesiredNode { tombstones: vec![tombstone(1, 2)], ..desired(2) }).await.unwrap();
+        eventually(&handle, &agent, |report| report.deleted.len() == 1 && usage().used == 0).await;
+        agent.apply(DesiredNode { pools: Vec::new(), ..desired(3) }).await.unwrap();
+        eventually(&handle, &agent, |_| holders(&node, "/disk") == 0).await;
+        assert!(matches!(writer.seal().await, Err(AccessError::NotHere(_))));
+    });
+}
+
+#[test]
+fn a_lost_import_is_reported_and_never_refilled() {
+    run(6, |handle| async move {
+        let lost = DesiredVolume { provision: Provision::Expect, ..import(1, MIB, None) };
+        let (_node, agent) = start(&handle, Vec::new()).await;
+        agent.apply(DesiredNode { volumes: vec![lost], ..desired(2) }).await.unwrap();
+        assert_eq!(problem_of(&health_of(&settled(&handle, &agent).await, 1)).reason, Reason::VolumeMissing);
+        assert!(agent.snapshot_access().import(volume_id(1), "backup", false).await.is_err());
+    });
+}
+
+#[test]
+fn thin_and_thick_volumes_with_one_or_three_replicas_are_restored() {
+    let mut cluster = Cluster::new();
+    cluster.volumes.push(import(2, MIB, None));
+    cluster.send();
+    cluster.until(|cluster| cluster.is_online(0, 1));
+    let agent = cluster.agent(0);
+    cluster.run(0, async move { fill(&agent, 2).await });
+    cluster.until(|cluster| cluster.is_online(0, 2));
+    for (number, thin, replicas) in [(3, true, 1), (4, false, 1), (5, true, 3), (6, false, 3)] {
+        let on = |roles: [_; 3]| (replicas > 1).then(|| replication(&roles));
+        cluster.volumes[1].replication = on([InSync, Rebuilding, Rebuilding]);
+        let content = Content::RestoredFrom(volume_id(2));
+        cluster.volumes.push(DesiredVolume {
+            content,
+            thin,
+            replication: on([InSync; 3]),
+            ..wanted(number, MIB)
+        });
+        cluster.send();
+        for node in 0..replicas {
+            cluster.until(|cluster| cluster.is_online(node, number));
+            assert_eq!(cluster.stored(node, number), Some(7));
+        }
+    }
+}
