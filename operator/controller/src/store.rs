@@ -109,7 +109,7 @@ impl Store {
     /// cache (apiserver 0.34, `pkg/storage/cacher/delegator.go`). Its metadata suffices: the
     /// deletionTimestamp and the condition `Terminating` are one write (apiextensions-apiserver 0.34,
     /// `pkg/registry/customresourcedefinition/etcd.go`).
-    pub async fn definition<K: Managed>(&self) -> Definition {
+    pub async fn definition<K: kube::Resource<DynamicType = ()>>(&self) -> Definition {
         let name = format!("{}.{}", K::plural(&()), K::group(&()));
         let api: Api<CustomResourceDefinition> = Api::all(self.client.clone());
         match api.get_metadata_opt(&name).await {

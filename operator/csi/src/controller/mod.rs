@@ -5,8 +5,10 @@
 //! another process.
 
 mod attributes;
+mod backups;
 mod capacity;
 mod create;
+mod groups;
 mod objects;
 mod parameters;
 mod publish;
@@ -16,10 +18,11 @@ mod volumes;
 
 use std::time::Duration;
 
-use basalt_crds::{Snapshot, Volume};
+use basalt_crds::{Backup, GroupSnapshot, Snapshot, Volume};
 use tokio::time::{Instant, timeout};
 use tonic::{Request, Response, Status};
 
+pub use self::groups::group_service;
 use self::objects::Objects;
 use crate::v1;
 use crate::v1::controller_server::{Controller, ControllerServer};
@@ -68,6 +71,8 @@ struct Call {
     defaults: Defaults,
     volumes: Objects<Volume>,
     snapshots: Objects<Snapshot>,
+    backups: Objects<Backup>,
+    groups: Objects<GroupSnapshot>,
 }
 
 type Answer<T> = Result<Response<T>, Status>;
@@ -89,6 +94,8 @@ impl Service {
             defaults: self.defaults,
             volumes: Objects::new(self.kube.clone(), deadline),
             snapshots: Objects::new(self.kube.clone(), deadline),
+            backups: Objects::new(self.kube.clone(), deadline),
+            groups: Objects::new(self.kube.clone(), deadline),
         };
         let answer = timeout(limit * 19 / 20, handler(call, request.into_inner())).await;
         answer.map_err(|_| Status::deadline_exceeded("the apiserver does not answer"))?.map(Response::new)

@@ -40,6 +40,10 @@ impl<'a> Controller<'a> {
         Self { client, runtime, service }
     }
 
+    pub(super) fn url(&self) -> String {
+        self.service.url()
+    }
+
     /// Kills the process and starts another.
     pub(super) fn restart(self) -> Self {
         let cluster = self.service.cluster;

@@ -2,8 +2,12 @@
 //! as the sidecars would.
 
 pub(crate) mod attachments;
+pub(crate) mod backups;
 pub(crate) mod controller;
+pub(crate) mod groups;
+pub(crate) mod metadata;
 pub(crate) mod provisioning;
+pub(crate) mod revert;
 pub(crate) mod sanity;
 
 use std::fs::File;
