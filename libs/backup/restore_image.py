@@ -103,7 +103,7 @@ def walk(history: Path, pointer: Pointer, level: int, first: int) -> Iterator[tu
         return
     mask = int.from_bytes(item[:2], "little")
     slots = (slot for slot in range(SLOTS) if mask >> slot & 1)
-    for slot, child in zip(slots, struct.iter_unpack("<IIII8x32s", item[2:]), strict=True):
+    for slot, child in zip(slots, struct.iter_unpack("<IIII8x32s", item[2:])):
         yield from walk(history, Pointer(*child), level - 1, first + slot * SLOTS ** (level - 1))
 
 
@@ -112,9 +112,11 @@ def decryptor(key_file: Path, wrapped: dict[str, str]) -> Callable[[int, bytes],
     from cryptography.hazmat.primitives import ciphers, keywrap
 
     backup_key = key_file.read_bytes()
-    if len(backup_key) != KEY_BYTES:
+    if backup_key[KEY_BYTES:] in (b"", b"\n", b"\r\n"):
+        backup_key = backup_key[:KEY_BYTES]
+    else:
         text = backup_key.decode().strip()
-        backup_key = bytes.fromhex(text) if len(text) == 2 * KEY_BYTES else base64.b64decode(text)
+        backup_key = bytes.fromhex(text) if len(text) == 2 * KEY_BYTES else base64.b64decode(text + "=", "-_")
     try:
         key = keywrap.aes_key_unwrap(backup_key, bytes.fromhex(wrapped["wrap"]))
     except keywrap.InvalidUnwrap:

@@ -11,11 +11,12 @@ mkdir -p "${collection%/*}"
 cp -r deploy/ansible "$collection"
 
 failed=()
-ruff check --no-cache --quiet deploy/ansible tests/ansible || failed+=("ruff check")
-ruff format --no-cache --quiet --check deploy/ansible tests/ansible || failed+=("ruff format")
+ruff check --no-cache --quiet deploy/ansible tests/ansible libs/backup || failed+=("ruff check")
+ruff format --no-cache --quiet --check deploy/ansible tests/ansible libs/backup || failed+=("ruff format")
 MYPYPATH=$work mypy --cache-dir "$cache/collection" --package ansible_collections.basalt.storage.plugins ||
     failed+=("mypy on the collection")
 MYPYPATH=tests/ansible mypy --cache-dir "$cache/rig" tests/ansible/conftest.py || failed+=("mypy on the test rig")
+mypy --cache-dir "$cache/backup" libs/backup/restore_image.py || failed+=("mypy on the restore script")
 (cd "$collection" && LC_ALL=C.UTF-8 ANSIBLE_HOME=$work/home ANSIBLE_COLLECTIONS_PATH=$work \
     ansible-lint --strict --nocolor </dev/null 2>&1 | cat) || failed+=(ansible-lint)
 

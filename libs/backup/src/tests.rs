@@ -4,6 +4,7 @@ use std::cell::Cell;
 use std::fs;
 use std::ops::Range;
 use std::path::Path;
+use std::process::Command;
 
 use basalt_calls::{BackupId, BackupInfo, BackupKey, Description, Failure, FailureKind};
 use basalt_clock::{Random, SeededRandom};
@@ -245,4 +246,34 @@ fn version_1_equals_its_golden_files() {
     assert_eq!(stored.assert_holds(2, &image), info);
     assert_eq!(stored.backup(&mut image, 3).sent_bytes, 0);
     stored.assert_holds(3, &image);
+}
+
+#[test]
+fn the_python_script_restores_the_same_images() {
+    let (rig, mut image, _) = example();
+    rig.quota.set(None);
+    image.size = 300 * CHUNK + 8192;
+    image.discard(0..CHUNK);
+    image.fill(255 * CHUNK, &noise(4, 1000).repeat(100));
+    rig.backup(&mut image, 4);
+    rig.backup(&mut MemoryImage::new(CHUNK), 5);
+    let folder = tempfile::tempdir().unwrap();
+    for (key, bytes) in rig.inner.objects.borrow().iter() {
+        let path = folder.path().join(key);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(path, bytes).unwrap();
+    }
+    for id in (1..=5).map(id) {
+        let file = folder.path().join(id.to_string());
+        let mut script = Command::new("python3");
+        script.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/restore_image.py")).arg("--ciphertext");
+        let output = script.arg(folder.path()).arg(id.to_string()).arg(&file).output().unwrap();
+        let expected = block_on(describe(&rig, id)).ok().map(|info| {
+            let restored = MemoryImage::new(info.size);
+            block_on(restore(&rig, &restored, id, None, 0, &|_, _| ())).unwrap();
+            block_on(restored.read(0..info.size)).unwrap()
+        });
+        assert_eq!(output.status.success(), expected.is_some(), "{id}: {output:?}");
+        assert!(fs::read(file).ok() == expected, "{id} differs");
+    }
 }

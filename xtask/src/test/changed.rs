@@ -21,7 +21,7 @@ pub(super) struct Changes {
     packages: BTreeSet<String>,
     /// True if the product's programs or what drives them have changed.
     end_to_end: bool,
-    /// True if the Ansible collection or what checks it has changed.
+    /// True if the Ansible collection, a Python script or what checks them has changed.
     ansible: bool,
     /// True if any file has changed.
     any: bool,
@@ -78,7 +78,8 @@ impl Changes {
         let packages: BTreeSet<String> =
             built.iter().chain(&tested).map(|package| package.name.clone()).collect();
         let end_to_end = built.iter().any(has_program) || packages.contains("basalt-e2e");
-        let ansible = changed.iter().any(is_ansible) || packages.contains("xtask");
+        let is_python = |file: &&Path| file.extension().is_some_and(|extension| extension == "py");
+        let ansible = changed.iter().any(|it| is_ansible(it) || is_python(it)) || packages.contains("xtask");
         Self { packages, end_to_end, ansible, any: !changed.is_empty() }
     }
 
