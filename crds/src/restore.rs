@@ -10,7 +10,10 @@ use kube::KubeSchema;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::rules;
+use crate::{Volume, rules};
+
+/// Reason of a Volume that an older operator has created empty, in spite of `spec.restore`.
+pub const NOT_RESTORED: &str = "NotRestored";
 
 /// Backup that a volume begins with.
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
@@ -47,7 +50,7 @@ pub struct RestoreStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup_id: Option<String>,
 
-    /// Time of that data.
+    /// Time of that data. Absent while the data is lost and has to be fetched again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub taken_at: Option<Time>,
 
@@ -96,4 +99,16 @@ pub enum RestorePhase {
     Promoting,
     /// The data is complete, and the volume is created from it.
     Restored,
+}
+
+impl Volume {
+    /// Returns true if the volume was created empty although `spec.restore` is set. An older operator shows
+    /// it as blank.
+    #[must_use]
+    pub fn missed_its_restore(&self) -> bool {
+        let status = self.spec.restore.as_ref().and(self.status.as_ref());
+        status.is_some_and(|status| {
+            status.blank || status.conditions.iter().any(|it| it.reason == NOT_RESTORED)
+        })
+    }
 }

@@ -7,6 +7,7 @@ use basalt_model as model;
 use basalt_model::{Problem, Volume, VolumeState};
 
 use crate::attachments::AttachmentPlan;
+use crate::backup::missed_restore;
 use crate::condition_reason::{ConditionReason, camel_case, refused};
 use crate::draft::{Draft, READY, ResourceStatus, SYNCED, SharedFields};
 use crate::intent::Rejection;
@@ -194,6 +195,11 @@ impl Draft<'_, VolumeStatus> {
         self.status.epoch = Some(present.epoch.to_string());
         let read_only = present.shortfall().filter(|problem| problem.reason == POOL_READ_ONLY);
         self.state(present, read_only);
+        if let Some(reason) = missed_restore(object, present) {
+            // No node may format it, which would make it look like a restore of no files.
+            self.status.blank = false;
+            self.not_ready(VolumePhase::Faulted, &reason);
+        }
         if let Some(Problem { message, .. }) = present.out_of_space() {
             self.conditions.set(ROOM, Status::False, OUT_OF_SPACE, message.clone());
         }

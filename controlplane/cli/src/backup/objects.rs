@@ -112,7 +112,7 @@ impl Objects {
         let status = &object["status"];
         let is_current = status["observedGeneration"] == object["metadata"]["generation"];
         // A promotion falls back on the data that the standby has.
-        let can_fall_back = status["restore"]["backupId"].is_string();
+        let can_fall_back = status["restore"]["takenAt"].is_string();
         let is_final = is_current && !can_fall_back && FINAL.contains(&text(&ready(status)["reason"]));
         if is_done(status) {
             return Ok(Poll::Done(()));

@@ -3,6 +3,7 @@
 use anyhow::{Context as _, ensure};
 use basalt_calls::{BackupInfo, Description};
 use basalt_crds::{Volume, format_bytes};
+use basalt_model::FeatureLevel;
 use serde_json::{Value, json};
 
 use super::catalogue::{Catalogue, document, title};
@@ -67,6 +68,12 @@ pub(super) async fn restore(
     let kubernetes = connect(settings).await?;
     let claim = asked.claim.resolve(&kubernetes).await?;
     let target = target::find(settings, asked.target.as_deref()).await?;
+    // Below this level a rollback is possible, whose operator would create the volume empty.
+    let (level, needed) = (settings.client().await?.cluster_status().await?.level, FeatureLevel::BACKUPS);
+    ensure!(
+        level >= needed,
+        "a restore needs feature level {needed}: finish the upgrade, and raise the level"
+    );
     let backup = find(settings, &target, &asked.backup).await?;
     let volume = asked.object(&target, &backup, claim.as_ref())?;
     let (name, volumes) = (name_of(&volume), Objects::of::<Volume>(&kubernetes));
@@ -220,7 +227,7 @@ fn size(volume: &Value) -> u64 {
 }
 
 fn has_data(status: &Value) -> bool {
-    status["restore"]["backupId"].is_string()
+    status["restore"]["takenAt"].is_string()
 }
 
 fn subject(volume: &str, flags: &ClaimArguments) -> String {

@@ -12,6 +12,7 @@ use serde_json::{Map, Value, json};
 use tonic::Status;
 
 use super::Call;
+use super::backups::not_restored;
 use super::objects::{Object, title};
 use crate::capability::{Capability, Mode};
 use crate::context::{CONNECTED_PREFIX, HOST_ID, HOST_NQN, READ_ONLY, required_proof};
@@ -194,11 +195,7 @@ enum Step {
 
 fn next_step(volume: &Volume, wanted: &Attachment, mode: Mode) -> Result<Step, Status> {
     let (title, node) = (title(volume), wanted.node.as_str());
-    if volume.spec.restore.as_ref().is_some_and(|restore| restore.standby) {
-        return Err(Status::failed_precondition(format!(
-            "{title} is a standby: promote it by setting spec.restore.standby to false"
-        )));
-    }
+    check_restored(volume)?;
     if volume.awaits_revert() {
         return Err(Status::unavailable(format!(
             "{title} waits for its spec.revert: {}",
@@ -250,6 +247,24 @@ fn next_step(volume: &Volume, wanted: &Attachment, mode: Mode) -> Result<Step, S
     }
 }
 
+/// Refuses a volume that lacks the data of its backup. Until the volume exists its status has no sealing key,
+/// so a node would also be attached without a login.
+fn check_restored(volume: &Volume) -> Result<(), Status> {
+    let Some(restore) = &volume.spec.restore else { return Ok(()) };
+    let title = title(volume);
+    if volume.missed_its_restore() {
+        Err(not_restored(volume))
+    } else if restore.standby {
+        Err(Status::failed_precondition(format!(
+            "{title} is a standby: promote it by setting spec.restore.standby to false"
+        )))
+    } else if volume.status.as_ref().is_none_or(|status| status.volume_id.is_none()) {
+        Err(Status::unavailable(format!("{title} is being restored: {}", volume.unmet_conditions())))
+    } else {
+        Ok(())
+    }
+}
+
 fn is_attached(volume: &Volume, wanted: &Attachment) -> bool {
     let mut observed = volume.status.iter().flat_map(|status| &status.attachments);
     volume.is_observed()
@@ -287,6 +302,17 @@ mod tests {
 
     fn step_for_a(volume: &Volume, mode: Mode) -> Result<Step, Code> {
         next_step(volume, &attachment("a"), mode).map_err(|refusal| refusal.code())
+    }
+
+    #[test]
+    fn a_restore_is_attached_only_with_its_data() {
+        let mut volume = volume(ONCE, &[], None);
+        volume.spec.restore = Some(basalt_crds::restore::Restore::default());
+        assert_eq!(step_for_a(&volume, ONCE), Err(Code::Unavailable));
+        volume.status.as_mut().unwrap().volume_id = Some("id".to_owned());
+        assert_eq!(step_for_a(&volume, ONCE), Ok(Step::Add));
+        volume.status.as_mut().unwrap().blank = true;
+        assert_eq!(step_for_a(&volume, ONCE), Err(Code::FailedPrecondition));
     }
 
     #[test]

@@ -25,7 +25,7 @@ use k8s_openapi::jiff::Timestamp;
 
 pub use self::action::{Action, Change, Object, Problem, Reply, Work};
 use self::memory::Memory;
-pub(crate) use self::restores::{restored_spec, wait_reason};
+pub(crate) use self::restores::{missed_restore, restored_spec, wait_reason};
 pub use self::targets::store_config;
 
 /// Reasons of a backup or restore that are no problem.

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use basalt_calls::{BackupId, BackupInfo, Outcome, Task};
-use basalt_crds::restore::{Restore, RestorePhase, RestoreStatus};
+use basalt_crds::restore::{NOT_RESTORED, Restore, RestorePhase, RestoreStatus};
 use basalt_crds::{self as crds, Size, VolumeStatus, format_bytes};
 use basalt_model::{
     Bytes, ImportRequest, Lifecycle, Mutation, Snapshot, SnapshotName, Volume, VolumeId, VolumeName,
@@ -67,6 +67,17 @@ pub(crate) fn wait_reason(object: &crds::Volume) -> Option<ConditionReason> {
         Some(status) => Some(ConditionReason::new(&status.reason, &status.message)),
         None => Some(ConditionReason::new("Restoring", "the restore has not begun")),
     }
+}
+
+/// Returns the reason for a volume that an older operator has created empty. A recovered control plane may
+/// have forgotten a volume's origin, so the object's own status must lack the restore too.
+pub(crate) fn missed_restore(object: &crds::Volume, present: &Volume) -> Option<ConditionReason> {
+    let began_empty = present.spec.source.is_none() && present.restored_from.is_none();
+    let is_own = present.uid.as_ref().is_some_and(|owner| owner.as_str() == uid(&object.metadata));
+    let message = "an older operator has created this volume EMPTY, without the backup's data: restore into \
+        another Volume, or remove spec.restore to keep this one";
+    (began_empty && is_own && wait_reason(object).is_some())
+        .then(|| ConditionReason::new(NOT_RESTORED, message))
 }
 
 /// Converts the spec of a Volume, with the source and the least size that its restore gives it.
@@ -143,6 +154,7 @@ struct Fetch<'a> {
 impl<'a> Fetch<'a> {
     fn plan(mut self) -> Option<Action> {
         let held = self.import(self.status.snapshot.as_deref()).filter(|held| !self.is_given_up(held));
+        self.status.taken_at = held.and(time(self.status.taken_at_millis.cast_unsigned()));
         self.status.phase = match self.status.phase {
             _ if self.spec.standby => RestorePhase::Standby,
             RestorePhase::Standby | RestorePhase::Promoting => RestorePhase::Promoting,

@@ -192,7 +192,22 @@ fn a_lost_import_is_fetched_again_and_goes_with_its_volume() {
     rig.restore(id, true);
     rig.fetches(id);
     rig.lose_snapshots();
-    rig.until(|rig| rig.sealed.len() == 2);
+    rig.is_store_down = true;
+    rig.until(|rig| rig.status("copy")["restore"]["takenAt"].is_null());
+    rig.is_store_down = false;
+    rig.until(|rig| rig.sealed.len() == 2 && rig.status("copy")["restore"]["takenAt"].is_string());
     rig.objects.remove("copy");
     rig.until(|rig| rig.snapshots().is_empty());
+}
+
+#[test]
+fn a_volume_that_an_older_operator_created_empty_is_not_ready() {
+    let mut rig = Rig::new();
+    let id = rig.back_up("b");
+    rig.edit("data")["restore"] = json!({"target": "t", "backupId": id});
+    rig.reaches("data", "NotRestored");
+    assert!(rig.status("data")["phase"] == "Faulted" && rig.status("data")["blank"] != true);
+    rig.edit("data")["restore"] = json!(null);
+    rig.reaches("data", "Online");
+    assert!(rig.sealed.is_empty());
 }
