@@ -60,7 +60,8 @@ impl RequestError {
             Self::Connect(_) => {
                 return (
                     Unavailable,
-                    "check the endpoint and ca.crt; daemons use their node's DNS, not the cluster's",
+                    "check the endpoint and ca.crt; daemons use their node's DNS, so give a Service's IP address \
+                     instead of its *.svc name",
                 );
             }
             Self::Idle(_) | Self::Broken(_) => return (Unavailable, "check the store and the network"),
@@ -113,4 +114,15 @@ pub(crate) fn root_cause(error: &(dyn Error + 'static)) -> String {
 
 fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
     iter::successors(Some(error), |&error| error.source())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failed_connection_tells_how_to_name_a_service() {
+        let failure = RequestError::Connect("no such host".to_owned()).failure("list");
+        assert!(failure.message.contains("IP address instead of its *.svc name"), "{failure}");
+    }
 }

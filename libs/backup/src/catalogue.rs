@@ -1,6 +1,6 @@
 //! Listings of published backups.
 
-use basalt_calls::{BackupId, BackupInfo, FailureKind};
+use basalt_calls::{BackupId, BackupInfo, BackupPage, Failure, FailureKind};
 use basalt_ids::VolumeId;
 use futures::future::join_all;
 
@@ -29,43 +29,78 @@ pub async fn histories(store: &dyn Store) -> Result<Vec<VolumeId>> {
 }
 
 /// Lists the backups that follow `after`: by history, and the newest data first. Fewer than `limit` are the
-/// end.
+/// end. It skips nothing, so the first of a history is its newest.
 ///
 /// # Errors
-/// `Unavailable` if `after` has been deleted, `Damaged`, or the store's failure.
+/// `Unavailable` if `after` has been deleted or the target is incomplete, `Damaged`, or the store's failure.
 pub async fn list(
     store: &dyn Store,
     history: Option<VolumeId>,
     after: Option<BackupId>,
     limit: usize,
 ) -> Result<Vec<BackupInfo>> {
-    let ids = match history {
+    let page = survey(store, history, &after.map(|id| id.to_string()).unwrap_or_default(), limit).await?;
+    page.damaged.into_iter().next().map_or(Ok(page.backups), Err)
+}
+
+/// Like [`list`], but names what it cannot read, and goes on. That counts towards `limit`. `token` is empty,
+/// or `next` of the previous page: the last backup or history that it has passed.
+///
+/// # Errors
+/// `Invalid` for another token, `Unavailable` if its backup has been deleted, or the store's failure.
+pub async fn survey(
+    store: &dyn Store,
+    history: Option<VolumeId>,
+    token: &str,
+    limit: usize,
+) -> Result<BackupPage> {
+    let (after, passed) = (token.parse::<BackupId>().ok(), token.parse::<VolumeId>().ok());
+    if !token.is_empty() && after.is_none() && passed.is_none() {
+        return Err(Failure::new(FailureKind::Invalid, "the page token is unknown: list from the start"));
+    }
+    let mut ids = match history {
         Some(id) => vec![id],
         None => histories(store).await?,
     };
-    let mut found = Vec::new();
+    ids.retain(|id| Some(*id) > passed && after.is_none_or(|after| *id >= after.history));
+    let room = |page: &BackupPage| limit.saturating_sub(page.backups.len() + page.damaged.len());
+    let mut page = BackupPage::default();
     for id in ids {
-        if found.len() == limit || after.is_some_and(|after| id < after.history) {
-            continue;
-        }
-        let history = History { store, id };
-        let mut entries = history.head().await?.backups;
-        if let Some(after) = after.filter(|after| after.history == id) {
+        let (history, after) = (History { store, id }, after.filter(|after| after.history == id));
+        let last_run = if after.is_none() { history.last_run().await? } else { 0 };
+        let (mut entries, problem) = match history.head().await {
+            Ok(head) => (head.backups, history.check_complete(head.number, last_run).err()),
+            Err(failure) if is_unreadable(&failure) && after.is_none() => (Vec::new(), Some(failure)),
+            Err(failure) => return Err(failure),
+        };
+        page.damaged.extend(problem);
+        if let Some(after) = after {
             entries.truncate(entries.iter().position(|entry| entry.id == after.backup).ok_or_else(conflict)?);
         }
-        while found.len() < limit && !entries.is_empty() {
-            let batch =
-                entries.split_off(entries.len().saturating_sub(REQUESTS_MAX.min(limit - found.len())));
+        while !entries.is_empty() {
+            let batch = entries.split_off(entries.len().saturating_sub(room(&page).clamp(1, REQUESTS_MAX)));
+            let last = BackupId { history: id, backup: batch[0].id };
             let reads = batch.into_iter().rev().map(|entry| async move {
                 history.unless_deleted(entry.id, history.manifest(entry).await).await
             });
             for manifest in join_all(reads).await {
                 match manifest {
                     Err(failure) if failure.kind == FailureKind::NotFound => {}
-                    manifest => found.push(manifest?.info),
+                    Err(failure) if is_unreadable(&failure) => page.damaged.push(failure),
+                    manifest => page.backups.push(manifest?.info),
                 }
             }
+            if room(&page) == 0 {
+                return Ok(BackupPage { next: Some(last.to_string()), ..page });
+            }
+        }
+        if room(&page) == 0 {
+            return Ok(BackupPage { next: Some(id.to_string()), ..page });
         }
     }
-    Ok(found)
+    Ok(page)
+}
+
+fn is_unreadable(failure: &Failure) -> bool {
+    matches!(failure.kind, FailureKind::Damaged | FailureKind::Unsupported)
 }

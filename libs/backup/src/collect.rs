@@ -35,7 +35,7 @@ const ITEMS_PER_WALK: usize = 200_000;
 ///
 /// # Errors
 /// `Damaged` if another backup's index is unreadable: this backup is then gone, but its space is not freed.
-/// Otherwise the store's failure.
+/// `Unavailable` if the target is an incomplete copy. Otherwise the store's failure.
 pub async fn delete(store: &dyn Store, id: BackupId) -> Result<()> {
     let history = History { store, id: id.history };
     for _ in 0..TRIES_MAX {
@@ -50,8 +50,10 @@ pub async fn delete(store: &dyn Store, id: BackupId) -> Result<()> {
 }
 
 async fn unpublish(history: History<'_>, id: Uuid) -> Result<Head> {
+    let last_run = history.last_run().await?;
     for _ in 0..TRIES_MAX {
         let mut head = history.head().await?;
+        history.check_complete(head.number, last_run)?;
         if head.deleted.contains(&id) {
             return Ok(head);
         }

@@ -4,7 +4,7 @@
 //! answer proves nothing: a repeated request finds its own object, and a late one succeeds on a number that
 //! was pruned. So every job loops: it loads the head, stops if that shows its change, and proposes otherwise.
 
-use basalt_calls::{BackupId, BackupInfo};
+use basalt_calls::{BackupId, BackupInfo, Failure, FailureKind};
 use basalt_clock::planted;
 use basalt_ids::VolumeId;
 use futures::{StreamExt, TryStreamExt, stream};
@@ -114,6 +114,25 @@ impl History<'_> {
             }
         }
         Err(conflict())
+    }
+
+    /// Returns the highest run that has a manifest, or 0.
+    pub(crate) async fn last_run(self) -> Result<u32> {
+        Ok(self.numbers("manifests").await?.pop().unwrap_or(0))
+    }
+
+    /// Refuses a head whose successors would reuse the numbers of runs. `last_run` must be read before the
+    /// head: a run commits its head before its manifest, so a concurrent job then causes no refusal.
+    pub(crate) fn check_complete(self, head: u32, last_run: u32) -> Result<()> {
+        if last_run <= head {
+            return Ok(());
+        }
+        let message = format!(
+            "the target is incomplete, because {} is newer than every head: finish copying the target, or put \
+             the newest head back",
+            self.key("manifests", last_run)
+        );
+        Err(Failure::new(FailureKind::Unavailable, message))
     }
 
     /// Proposes a changed head as its own successor. Returns the store's answer.

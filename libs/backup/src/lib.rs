@@ -24,7 +24,7 @@ mod tests;
 mod tree;
 mod upload;
 
-pub use catalogue::{describe, histories, list};
+pub use catalogue::{describe, histories, list, survey};
 pub use collect::{DEAD_BYTES_IGNORED, delete};
 pub use page::CHUNK_BYTES;
 pub use ports::{Reply, Sink, Source, Store};

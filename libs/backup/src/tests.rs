@@ -172,6 +172,52 @@ fn listings_are_paged_with_the_newest_data_first() {
 }
 
 #[test]
+fn damage_hides_no_healthy_backup_and_makes_no_older_one_the_newest() {
+    let (rig, mut image) = (Rig::default(), MemoryImage::new(CHUNK));
+    let [first, second, _] = [1, 2, 3].map(|number| rig.backup(&mut image, number));
+    let manifest = rig.keys("/manifests/").pop().unwrap();
+    let [one, other] = [1, 2].map(|it| format!("histories/{}/head/0000000001", VolumeId::from_random(it)));
+    let (healthy, bad) = ([second, first], [manifest, one, other]);
+    bad.iter().for_each(|key| block_on(rig.put(key, Vec::new())).unwrap());
+    for limit in 1..=6 {
+        let (mut backups, mut damaged, mut next) = (Vec::new(), Vec::new(), Some(String::new()));
+        while let Some(token) = next {
+            let page = block_on(survey(&rig, None, &token, limit)).unwrap();
+            backups.extend(page.backups);
+            damaged.extend(page.damaged);
+            next = page.next;
+        }
+        assert_eq!(backups, healthy);
+        assert_eq!(damaged.len(), bad.len());
+        assert!(damaged.iter().zip(&bad).all(|(failure, key)| failure.message.contains(key)), "{damaged:?}");
+    }
+    assert_eq!(block_on(list(&rig, Some(id(1).history), None, 1)).unwrap_err().kind, FailureKind::Damaged);
+}
+
+#[test]
+fn a_copy_that_lacks_heads_is_not_changed() {
+    for (heads, listed) in [(0, 0), (2, 1)] {
+        let (rig, mut image) = (Rig::default(), MemoryImage::new(CHUNK));
+        for number in [1, 2] {
+            image.fill(0, &noise(number, 100));
+            rig.backup(&mut image, number);
+        }
+        rig.keys("/head/")[heads..].iter().for_each(|key| block_on(rig.delete(key)).unwrap());
+        let before = rig.inner.objects.borrow().clone();
+        for failure in [
+            block_on(backup(&rig, &image, info(&image, 3), 1, &|_, _| ())).unwrap_err(),
+            block_on(delete(&rig, id(1))).unwrap_err(),
+            block_on(list(&rig, None, None, 1)).unwrap_err(),
+        ] {
+            assert!(failure.message.contains("incomplete"), "{failure}");
+        }
+        assert!(*rig.inner.objects.borrow() == before);
+        let page = block_on(survey(&rig, None, "", 9)).unwrap();
+        assert_eq!((page.backups.len(), page.damaged.len()), (listed, 1));
+    }
+}
+
+#[test]
 fn a_probe_refuses_a_store_that_overwrites() {
     for (overwrites, kind) in [(false, None), (true, Some(FailureKind::Unsupported))] {
         let rig = Rig { overwrites, ..Rig::default() };

@@ -26,8 +26,8 @@ const PENDING_MAX: usize = 16;
 /// that is already published is only described.
 ///
 /// # Errors
-/// `Invalid` for a deleted id or beyond a limit, `Unavailable` if another job took over, `Damaged`, or the
-/// failure of the store or the source.
+/// `Invalid` for a deleted id or beyond a limit, `Unavailable` if another job took over or the target is an
+/// incomplete copy, `Damaged`, or the failure of the store or the source.
 pub async fn backup(
     store: &dyn Store,
     source: &dyn Source,
@@ -76,8 +76,10 @@ async fn begin(
     broken: Option<u32>,
 ) -> Result<Option<Run>> {
     let id = info.id.backup;
+    let last_run = history.last_run().await?;
     for _ in 0..TRIES_MAX {
         let mut head = history.head().await?;
+        history.check_complete(head.number, last_run)?;
         if head.entry(id).is_some() {
             return Ok(None);
         }
@@ -148,13 +150,16 @@ async fn publish(history: History<'_>, run: Run, info: BackupInfo, end: Checkpoi
         sent_bytes: end.sent_bytes,
         ..info
     };
-    let manifest = document::emit(&Manifest { info, root: end.root });
-    history.store.put(&history.key("manifests", run.number), manifest).await?;
+    let manifest = Manifest { info, root: end.root };
+    history.store.put(&history.key("manifests", run.number), document::emit(&manifest)).await?;
     for _ in 0..TRIES_MAX {
         let mut head = history.head().await?;
         if let Some(entry) = head.entry(run.id) {
             history.prune("checkpoints", &|run| !head.is_open(run)).await?;
             history.prune_heads(head.number).await?;
+            if entry.run == run.number {
+                return Ok(manifest.info);
+            }
             return Ok(history.unless_deleted(run.id, history.manifest(entry).await).await?.info);
         }
         if head.run(run.id).is_none_or(|it| it.number != run.number)

@@ -8,7 +8,7 @@ use basalt_ids::VolumeId;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::BackupWrap;
+use crate::{BackupWrap, Failure};
 
 /// Name of a backup within its target, written `<history>.<backup>`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
@@ -78,6 +78,9 @@ pub struct Description {
 pub struct BackupPage {
     /// The backups. The last page may be empty.
     pub backups: Vec<BackupInfo>,
+    /// The reason for each history or backup that is left out.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub damaged: Vec<Failure>,
     /// Token of the next page, if there is one.
     pub next: Option<String>,
 }

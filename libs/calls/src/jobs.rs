@@ -59,7 +59,8 @@ pub enum Task {
     List {
         /// The only history to list.
         history: Option<VolumeId>,
-        /// [`BackupPage::next`] of the previous page.
+        /// [`BackupPage::next`] of the previous page, or empty for the first. `None` asks for the newest
+        /// backup alone, and fails if that cannot be read.
         page: Option<String>,
     },
 }

@@ -3,7 +3,7 @@
 use anyhow::{Context as _, bail};
 use basalt_backup::Store;
 use basalt_calls::{
-    Answer, BackupId, BackupInfo, Call, FailureKind, Job, JobState, Outcome, StoreConfig, Task,
+    Answer, BackupId, BackupInfo, BackupPage, Call, Job, JobState, Outcome, StoreConfig, Task,
 };
 use basalt_client::Client;
 use basalt_model::{NodeName, RunningTime, VolumeId};
@@ -41,8 +41,17 @@ pub(super) struct Relay {
 #[derive(Default)]
 pub(super) struct Listing {
     pub(super) backups: Vec<BackupInfo>,
-    /// A message for each history that cannot be read.
+    /// A message for each history or backup that cannot be read.
     pub(super) damaged: Vec<String>,
+}
+
+impl Listing {
+    /// Adds a page, and returns the token of the next.
+    fn add(&mut self, page: BackupPage) -> Option<String> {
+        self.backups.extend(page.backups);
+        self.damaged.extend(page.damaged.into_iter().map(|failure| failure.message));
+        page.next
+    }
 }
 
 impl Catalogue<'_> {
@@ -150,31 +159,22 @@ async fn read(store: &dyn Store, history: Option<VolumeId>) -> anyhow::Result<Li
         Some(history) => vec![history],
         None => basalt_backup::histories(store).await?,
     };
-    let lists = stream::iter(histories).map(|one| basalt_backup::list(store, Some(one), None, usize::MAX));
+    let lists = stream::iter(histories).map(|one| basalt_backup::survey(store, Some(one), "", usize::MAX));
     let (mut lists, mut all) = (lists.buffered(HISTORIES_IN_FLIGHT), Listing::default());
     while let Some(list) = lists.next().await {
-        match list {
-            Err(failure)
-                if history.is_none()
-                    && matches!(failure.kind, FailureKind::Damaged | FailureKind::Unsupported) =>
-            {
-                all.damaged.push(failure.message);
-            }
-            list => all.backups.extend(list?),
-        }
+        all.add(list?);
     }
     Ok(all)
 }
 
 impl Relay {
     async fn list(&self, history: Option<VolumeId>) -> anyhow::Result<Listing> {
-        let (mut all, mut page) = (Listing::default(), None);
+        let (mut all, mut page) = (Listing::default(), Some(String::new()));
         loop {
             let Outcome::Page(listed) = self.run(Task::List { history, page }).await? else {
                 bail!(UNKNOWN_ANSWER)
             };
-            all.backups.extend(listed.backups);
-            page = listed.next;
+            page = all.add(listed);
             if page.is_none() {
                 return Ok(all);
             }

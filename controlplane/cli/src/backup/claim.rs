@@ -85,6 +85,10 @@ impl Claim<'_> {
                         spec["topology"]["poolLabels"][key.trim()] = json!(label.trim());
                     }
                 }
+                "spreadLabel" | "rebuildBandwidth" | "replaceAfter" => {
+                    spec["replication"][name] = value.clone()
+                }
+                "followPod" => spec["replication"][name] = json!(value == "true"),
                 "attach" | "transport" if value == "iscsi" => spec["transport"] = value.clone(),
                 name if OF_VOLUME.contains(&name) => {
                     spec[name] = text(value).parse().unwrap_or(value.clone())
@@ -96,6 +100,23 @@ impl Claim<'_> {
         left_out
     }
 
+    /// Returns a warning for each way in which a Volume's spec differs from what the class would give.
+    pub(super) fn warnings(&self, spec: &Value) -> Vec<String> {
+        let (mut wanted, mut warnings) = (json!({}), Vec::new());
+        for name in self.shape(&mut wanted) {
+            warnings.push(format!("the class's parameter {name} is not applied: set it on the Volume"));
+        }
+        for (name, value) in wanted.as_object().into_iter().flatten().filter(|it| spec[it.0] != *it.1) {
+            warnings.push(format!("the Volume's spec.{name} differs from the class's {value}"));
+        }
+        if wanted["replicas"].is_null() && spec["replicas"].as_u64().unwrap_or(1) == 1 {
+            warnings.push(
+                "the volume has one replica, whatever the chart's default: see its spec.replicas".to_owned(),
+            );
+        }
+        warnings
+    }
+
     /// Creates the PersistentVolume and the claim. An interrupted call can be repeated.
     pub(super) async fn create(
         &self,
@@ -105,6 +126,9 @@ impl Claim<'_> {
         dry_run: bool,
     ) -> anyhow::Result<()> {
         let [persistent, claim] = self.objects(volume, about)?;
+        if !dry_run {
+            self.warnings(&volume["spec"]).iter().for_each(|warning| eprintln!("kubectl-basalt: {warning}"));
+        }
         let (name, volumes) = (name_of(volume), Objects::of::<PersistentVolume>(kubernetes));
         let claims = Objects::of::<PersistentVolumeClaim>(kubernetes).within(self.namespace);
         if let Some(existing) = claims.get(self.name).await? {
@@ -168,6 +192,21 @@ impl Claim<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn no_protection_of_the_class_is_dropped_silently() {
+        let class = json!({"parameters": {"replicas": "3", "spreadLabel": "rack", "authentication": "tls"}});
+        let mut claim = Claim { flags: &ClaimArguments::default(), namespace: "shop", name: "db", class };
+        let mut spec = json!({"replicas": 1});
+        assert_eq!(claim.warnings(&spec).len(), 2);
+        claim.shape(&mut spec);
+        assert_eq!(spec, json!({"replicas": 3, "replication": {"spreadLabel": "rack"}}));
+        assert!(claim.warnings(&spec).is_empty());
+        let [persistent, _] = claim.objects(&json!({"spec": spec}), &Description::default()).unwrap();
+        assert_eq!(persistent["spec"]["csi"]["volumeAttributes"]["authentication"], "tls");
+        claim.class = Value::Null;
+        assert!(claim.warnings(&json!({}))[0].contains("one replica"));
+    }
 
     #[test]
     fn a_claim_follows_its_class_and_keeps_the_backups_file_system() {

@@ -133,6 +133,7 @@ pub(super) async fn promote(
             claim.shape(&mut wanted);
             if let Some(transport) = wanted.get("transport") {
                 change["transport"] = transport.clone();
+                volume["spec"]["transport"] = transport.clone();
             }
             volume["spec"]["size"] = json!(format_bytes(size(&volume)));
             let about = origin(settings, &volume, &asked.claim).await?;
@@ -180,8 +181,8 @@ impl RestoreArguments {
             "allowedHosts": self.allow_host,
             "restore": {"target": target_name, "backupId": id, "standby": self.standby},
         });
-        for name in claim.map(|claim| claim.shape(&mut spec)).unwrap_or_default() {
-            eprintln!("kubectl-basalt: the class's parameter {name} is not applied: set it on the Volume");
+        if let Some(claim) = claim {
+            claim.shape(&mut spec);
         }
         if let Some(replicas) = self.replicas {
             spec["replicas"] = json!(replicas);

@@ -16,8 +16,7 @@ use uuid::Uuid;
 use super::snapshots::{Import, Snapshot, failure};
 use super::{Run, Worker, unavailable};
 
-/// Backups in a page of a listing. Each costs a request, and a standby asks often and needs only the first.
-const FIRST_PAGE_BACKUPS: usize = 1;
+/// Backups in a page of a listing. Each costs a request.
 const PAGE_BACKUPS: usize = 64;
 
 /// The daemon's worker.
@@ -112,11 +111,12 @@ async fn describe(target: &Target, id: BackupId) -> Result<Outcome, Failure> {
 }
 
 async fn list(target: &Target, history: Option<VolumeId>, page: Option<&str>) -> Result<Outcome, Failure> {
-    let after = page.map(str::parse::<BackupId>).transpose().map_err(invalid)?;
-    let limit = if after.is_none() { FIRST_PAGE_BACKUPS } else { PAGE_BACKUPS };
-    let backups = basalt_backup::list(target, history, after, limit).await?;
-    let next = backups.get(limit - 1).map(|last| last.id.to_string());
-    Ok(Outcome::Page(BackupPage { backups, next }))
+    if let Some(token) = page {
+        return basalt_backup::survey(target, history, token, PAGE_BACKUPS).await.map(Outcome::Page);
+    }
+    let backups = basalt_backup::list(target, history, None, 1).await?;
+    let next = backups.last().map(|last| last.id.to_string());
+    Ok(Outcome::Page(BackupPage { backups, next, damaged: Vec::new() }))
 }
 
 /// Refuses a folder outside `allowed`, and changes to a folder whose identity is unknown. A [`StoreUrl`] has
