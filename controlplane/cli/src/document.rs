@@ -304,6 +304,7 @@ pub(crate) mod tests {
             attachments: basalt_model::Attachments::default(),
             blank: false,
             claim_record: None,
+            reverts: None,
             scrub_request: None,
             integrity: None,
             replication: None,

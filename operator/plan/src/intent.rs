@@ -19,7 +19,7 @@ pub struct Intent {
 
 impl Intent {
     /// Verbs of the mutations that the operator makes.
-    pub const VERBS: [&str; 10] = [
+    pub const VERBS: [&str; 11] = [
         "put_node",
         "delete_node",
         "create_volume",
@@ -27,6 +27,7 @@ impl Intent {
         "set_attachments",
         "delete_volume",
         "release_volume",
+        "revert_volume",
         "create_snapshot",
         "delete_snapshot",
         "release_snapshot",

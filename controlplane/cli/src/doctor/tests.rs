@@ -156,7 +156,13 @@ fn a_lost_key_and_its_stuck_rotation_are_found() {
         let (id, name) = (a_volume().id, "data".to_owned());
         let view = KeyView {
             id: id.to_string().parse().unwrap(),
-            key: Key { wrapped: None, stage, created_at: Timestamp(0), wrapped_at: Revision(1) },
+            key: Key {
+                wrapped: None,
+                stage,
+                created_at: Timestamp(0),
+                wrapped_at: Revision(1),
+                imported: None,
+            },
             family: vec![KeyUser { id, name, is_snapshot: false, is_deleted: false, has_newest_wrap: true }],
             held_back: None,
             is_missing: false,
