@@ -212,7 +212,9 @@ spec:
                     nullable: true
                     x-kubernetes-int-or-string: true
                     x-kubernetes-validations:
-                    - message: spec.limits.burst must be a time of at most 1h, for example 10s or 1m, or 0
+                    - message: >-
+                        spec.limits.burst must be a time of at most 1h, for example 10s or 1m, or 0; it
+                        counts whole seconds, so write 1s for 500ms
                       rule: >-
                         string(self) == '0' || (string(self).matches('^([0-9]{1,5}[hms]){1,3}$') &&
                         duration(string(self)) <= duration('1h'))
@@ -371,6 +373,90 @@ spec:
                     - message: spec.replication.spreadLabel must be the key of a pool's label, for example rack
                       rule: self.matches('^([-.a-z0-9]+/)?[-_.a-zA-Z0-9]+$')
                 type: object
+              restore:
+                description: |-
+                  Backup to begin with, or to follow as a standby. The volume exists once the data is fetched and
+                  verified. `encrypted` must be as for the backup's volume. Excludes `source` and `volumeId`.
+                nullable: true
+                properties:
+                  backupId:
+                    description: |-
+                      Id of the backup, as `kubectl basalt backup list` shows it. The part before the dot alone names the
+                      newest backup of that volume. Immutable.
+                    maxLength: 73
+                    type: string
+                    x-kubernetes-validations:
+                    - message: >-
+                        spec.restore.backupId must be an id as `kubectl basalt backup list` shows it,
+                        not the name of a Backup
+                      rule: >-
+                        self.matches('^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}([.][0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12})?$')
+                  standby:
+                    default: false
+                    description: |-
+                      True to keep fetching the newest backup of the same volume, and to serve no host. Setting it to false
+                      promotes the standby, permanently.
+                    type: boolean
+                  target:
+                    description: Name of the BackupTarget.
+                    maxLength: 63
+                    type: string
+                    x-kubernetes-validations:
+                    - message: spec.restore.target must be the name of a BackupTarget
+                      rule: self.matches('^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$')
+                required:
+                - backupId
+                - target
+                type: object
+                x-kubernetes-validations:
+                - message: "spec.restore.standby can only be turned off: create another Volume for a new standby"
+                  rule: oldSelf.standby || !self.standby
+              revert:
+                description: >-
+                  Request to revert the detached volume to a snapshot, or to take that back. It
+                  takes effect once.
+                nullable: true
+                properties:
+                  action:
+                    description: |-
+                      `Revert`: serve the content of `snapshot`, and keep the present content. `Undo`: exchange the present
+                      and the kept content. `Discard`: delete the kept content.
+                    enum:
+                    - Revert
+                    - Undo
+                    - Discard
+                    type: string
+                  number:
+                    description: |-
+                      One more than `status.revert.number`, or 1 for the first request. With another, the request is
+                      ignored.
+                    format: int64
+                    minimum: 1.0
+                    type: integer
+                  snapshot:
+                    description: Name of a Snapshot of this volume.
+                    maxLength: 63
+                    minLength: 1
+                    nullable: true
+                    type: string
+                    x-kubernetes-validations:
+                    - message: spec.revert.snapshot must be the name of a Snapshot
+                      rule: self.matches('^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$')
+                  volumeId:
+                    description: Present value of `status.volumeId`. With another, the request is ignored.
+                    maxLength: 36
+                    type: string
+                    x-kubernetes-validations:
+                    - message: spec.revert.volumeId must be the value of status.volumeId
+                      rule: self.matches('^[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}$')
+                required:
+                - action
+                - number
+                - volumeId
+                type: object
+                x-kubernetes-validations:
+                - message: "spec.revert.snapshot is required with action: Revert, and must be left out with Undo and Discard"
+                  rule: has(self.snapshot) == (self.action == 'Revert')
               scrubInterval:
                 description: |-
                   Time from the end of one scrub to the start of the next, for example 24h or 30d, or `never`. Only a
@@ -959,6 +1045,107 @@ spec:
                 - node
                 - pool
                 x-kubernetes-list-type: map
+              restore:
+                description: State of `spec.restore`, with the time of the data.
+                nullable: true
+                properties:
+                  backupId:
+                    description: Id of the backup whose data is complete in this cluster.
+                    nullable: true
+                    type: string
+                  fetches:
+                    default: 0
+                    description: Number of fetches that have begun.
+                    format: uint32
+                    minimum: 0.0
+                    type: integer
+                  fetching:
+                    description: Id of the backup that is being fetched.
+                    nullable: true
+                    type: string
+                  message:
+                    default: ""
+                    description: The present step or problem, in a sentence.
+                    type: string
+                  phase:
+                    default: Restoring
+                    description: "`Restoring`, or `Standby` and then `Promoting`; finally `Restored`."
+                    enum:
+                    - Restoring
+                    - Standby
+                    - Promoting
+                    - Restored
+                    type: string
+                  progress:
+                    description: Progress of that fetch in percent.
+                    format: int32
+                    nullable: true
+                    type: integer
+                  reason:
+                    default: ""
+                    description: >-
+                      The present step or problem, in one word. The condition `Ready` repeats it
+                      until the volume exists.
+                    type: string
+                  size:
+                    description: >-
+                      Size of that data, as a quantity. A standby's volume gets this size if
+                      `spec.size` is less.
+                    nullable: true
+                    type: string
+                  snapshot:
+                    description: >-
+                      Name of the snapshot that holds that data until the volume exists. It has no
+                      object.
+                    nullable: true
+                    type: string
+                  takenAt:
+                    description: Time of that data. Absent while the data is lost and has to be fetched again.
+                    format: date-time
+                    nullable: true
+                    type: string
+                  takenAtMillis:
+                    default: 0
+                    description: The same time in Unix milliseconds. No older backup is fetched.
+                    format: int64
+                    type: integer
+                type: object
+              revert:
+                description: Outcome of `spec.revert`; absent before the first revert.
+                nullable: true
+                properties:
+                  action:
+                    description: Action of that request.
+                    enum:
+                    - Revert
+                    - Undo
+                    - Discard
+                    type: string
+                  earlier:
+                    description: Values that `status.volumeId` has had before, at most 64.
+                    items:
+                      type: string
+                    type: array
+                  history:
+                    description: Id under which the volume's backups are stored.
+                    type: string
+                  kept:
+                    description: Id of the released volume with the content that `Undo` brings back.
+                    nullable: true
+                    type: string
+                  number:
+                    description: Number of the last request that took effect.
+                    format: int64
+                    type: integer
+                  snapshot:
+                    description: Snapshot of that request.
+                    nullable: true
+                    type: string
+                required:
+                - action
+                - history
+                - number
+                type: object
               sealingKey:
                 description: Public key of the operator, to which nodes seal their entries in `spec.logins`.
                 nullable: true
@@ -1031,9 +1218,16 @@ spec:
         - fieldPath: .spec.size
           messageExpression: "'spec.size can never shrink, because that would cut off data: the volume has ' + self.status.size + ', and ' + string(self.spec.size) + ' is less; create a smaller Volume and copy into it'"
           rule: "!has(self.status) || !has(self.status.size) || self.spec.size == oldSelf.spec.size || !isQuantity(string(self.spec.size)) || quantity(string(self.spec.size)).add(1048576).isGreaterThan(quantity(self.status.size))"
+        - fieldPath: .spec.revert
+          message: "spec.revert needs a volume that no host can use: stop its pods, and leave out spec.allowedHosts, spec.hostSecrets and transport: vhost until status.revert shows it"
+          rule: "!has(self.spec.revert) || self.spec.revert.action == 'Discard' || !has(self.status) || !has(self.status.volumeId) || self.spec.revert.volumeId != self.status.volumeId || self.spec.revert.number != (has(self.status.revert) ? self.status.revert.number + 1 : 1) || (has(self.spec.attachments) ? self.spec.attachments.size() : 0) + (has(self.spec.allowedHosts) ? self.spec.allowedHosts.size() : 0) + (has(self.spec.hostSecrets) ? self.spec.hostSecrets.size() : 0) + (self.spec.transport == 'vhost' ? 1 : 0) <= (has(oldSelf.spec.revert) && self.spec.revert.action == oldSelf.spec.revert.action && self.spec.revert.volumeId == oldSelf.spec.revert.volumeId && self.spec.revert.number == oldSelf.spec.revert.number ? (has(oldSelf.spec.attachments) ? oldSelf.spec.attachments.size() : 0) + (has(oldSelf.spec.allowedHosts) ? oldSelf.spec.allowedHosts.size() : 0) + (has(oldSelf.spec.hostSecrets) ? oldSelf.spec.hostSecrets.size() : 0) + (oldSelf.spec.transport == 'vhost' ? 1 : 0) : 0)"
         - fieldPath: .spec.checksums
           message: "spec.checksums cannot be turned off: create another Volume without them and copy into it"
           rule: "!has(self.spec.checksums) || self.spec.checksums || !has(self.status) || !has(self.status.integrity) || (has(oldSelf.spec.checksums) && !oldSelf.spec.checksums)"
+        - message: "spec.restore cannot be added or name another backup, and stays until the volume exists: create another Volume, or promote a standby with spec.restore.standby: false"
+          rule: "(!has(self.spec.restore) && has(self.status) && has(self.status.volumeId)) || (has(self.spec.restore) && has(self.spec.restore.backupId) ? self.spec.restore.backupId : '') == (has(oldSelf.spec.restore) && has(oldSelf.spec.restore.backupId) ? oldSelf.spec.restore.backupId : '')"
+        - message: "spec.restore excludes spec.source and spec.volumeId: a volume has one origin"
+          rule: "!has(self.spec.restore) || (!has(self.spec.source) && !has(self.spec.volumeId))"
         - fieldPath: .spec.scrubInterval
           message: spec.scrubInterval must be from 1m to 3650d, or never
           rule: "has(self.status) || !has(self.spec.scrubInterval) || !self.spec.scrubInterval.matches('^[1-9][0-9]*[wdhms]') || (!self.spec.scrubInterval.matches('^[1-5]?[0-9]s$|^[0-9]{10}') && int(self.spec.scrubInterval.find('[0-9]+')) <= {'w': 521, 'd': 3650, 'h': 87600, 'm': 5256000, 's': 315360000}[self.spec.scrubInterval.find('[wdhms]')])"

@@ -69,6 +69,8 @@ daemon:
   checksumMemory: null
   # Limit of each node's scrubs of data per second, such as 200Mi, or 0 for no limit. Null: 64Mi.
   dataScrubRate: null
+  # Path at which every storage node has mounted one shared file system for backups, such as /mnt/backups. Null: only S3.
+  backupFolder: null
 
 # Each takes resources, tolerations and nodeSelector; sidecars takes only resources. docs/guide/install.md has the defaults.
 pods:
@@ -112,6 +114,20 @@ storageClass:
 snapshotClass:
   create: false
   name: basalt
+
+# Also turns on the snapshotter's feature gate. Needs the CRDs of VolumeGroupSnapshots in version v1beta2.
+groupSnapshotClass:
+  create: false
+  name: basalt
+
+# Changed blocks for backup programs (docs/guide/snapshots.md). Needs the CRD of SnapshotMetadataServices.
+snapshotMetadata:
+  enabled: false
+  image: registry.k8s.io/sig-storage/csi-snapshot-metadata:v1.0.0
+  # Secret with tls.crt and tls.key for basalt-snapshot-metadata.NAMESPACE.svc.
+  tlsSecret: basalt-snapshot-metadata
+  # Authority of that certificate, as PEM.
+  caCert: ""
 
 kubevirt:
   # Names of Basalt's StorageClasses that get a StorageProfile, such as [basalt]. Needs the CRDs of CDI.

@@ -46,6 +46,14 @@ spec:
     {{- end }}
     {{- end }}
   pods: {{ omit (include "basalt.pods" . | fromJson) "operator" | toJson }}
+  {{- if (.Values.groupSnapshotClass).create }}
+  groupSnapshots: true
+  {{- end }}
+  {{- if (.Values.snapshotMetadata).enabled }}
+  snapshotMetadata:
+    image: {{ required "snapshotMetadata.image is needed" .Values.snapshotMetadata.image | quote }}
+    tlsSecret: {{ required "snapshotMetadata.tlsSecret is needed" .Values.snapshotMetadata.tlsSecret | quote }}
+  {{- end }}
   {{- range $key, $value := pick .Values "sidecars" "memberCount" "members" "nodes" "firewall" "featureLevel" "trashRetention" "drainPolicy" "volumeDefaults" "replication" "kubeletDir" "capacityTracking" }}
   {{ $key }}: {{ toJson $value }}
   {{- end }}

@@ -46,3 +46,11 @@ metadata: {name: {{ quote .Values.snapshotClass.name }}}
 driver: basalt.storage
 deletionPolicy: Delete
 {{- end }}
+{{- if (.Values.groupSnapshotClass).create }}
+---
+apiVersion: groupsnapshot.storage.k8s.io/v1beta2
+kind: VolumeGroupSnapshotClass
+metadata: {name: {{ .Values.groupSnapshotClass.name | default "basalt" | quote }}}
+driver: basalt.storage
+deletionPolicy: Delete
+{{- end }}

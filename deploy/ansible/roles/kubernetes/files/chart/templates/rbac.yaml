@@ -25,14 +25,21 @@ metadata:
   - {apiGroups: [basalt.storage], resources: [storagenodes/status, volumes/status, snapshots/status], verbs: [patch]}
   - apiGroups: [apiextensions.k8s.io]
     resources: [customresourcedefinitions]
-    resourceNames: [storagenodes.basalt.storage, volumes.basalt.storage, snapshots.basalt.storage]
+    resourceNames: [storagenodes.basalt.storage, backups.basalt.storage, volumes.basalt.storage, snapshots.basalt.storage]
     verbs: [get]
+  - {apiGroups: [basalt.storage], resources: [backuptargets], verbs: [list, watch]}
+  - {apiGroups: [basalt.storage], resources: [backups], verbs: [list, watch, create, patch, delete]}
+  - {apiGroups: [basalt.storage], resources: [backuptargets/status, backups/status], verbs: [patch]}
   # Schedules select volumes by their claims, and spare the snapshots that a VolumeSnapshotContent names.
   - {apiGroups: [basalt.storage], resources: [schedules], verbs: [list]}
   - {apiGroups: [basalt.storage], resources: [schedules/status], verbs: [patch]}
   - {apiGroups: [basalt.storage], resources: [snapshots], verbs: [create, delete]}
   - {apiGroups: [""], resources: [persistentvolumeclaims, persistentvolumes], verbs: [list]}
   - {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshotcontents], verbs: [list]}
+  # Group snapshots. Their members are Snapshots.
+  - {apiGroups: [basalt.storage], resources: [groupsnapshots], verbs: [list, patch]}
+  - {apiGroups: [basalt.storage], resources: [groupsnapshots/status], verbs: [patch]}
+  - {apiGroups: [apiextensions.k8s.io], resources: [customresourcedefinitions], resourceNames: [groupsnapshots.basalt.storage], verbs: [get]}
   {{- if .Values.deletePodsOfDeadNodes }}
   - {apiGroups: [""], resources: [pods], verbs: [list, delete]}
   - {apiGroups: [""], resources: [persistentvolumeclaims, persistentvolumes], verbs: [get]}
@@ -69,9 +76,11 @@ metadata:
 
 {{ include "basalt.role" (list . "basalt-csi-controller" "basalt-csi-controller" "") }}
   - {apiGroups: [basalt.storage], resources: [volumes], verbs: [get, list, watch, create, patch, delete]}
+  - {apiGroups: [basalt.storage], resources: [backups], verbs: [get, list, watch, create, patch, delete]}
   - {apiGroups: [basalt.storage], resources: [snapshots], verbs: [get, list, watch, create, patch, delete]}
   - {apiGroups: [basalt.storage], resources: [storagenodes], verbs: [list]}
-  # The sidecars' needs (deploy/kubernetes in their repositories), without Secrets, pods and group snapshots.
+  - {apiGroups: [basalt.storage], resources: [groupsnapshots], verbs: [get, list, watch, create, delete]}
+  # The sidecars' needs (deploy/kubernetes in their repositories), without Secrets and pods.
   - {apiGroups: [""], resources: [nodes], verbs: [get, list, watch]}
   - {apiGroups: [""], resources: [persistentvolumes], verbs: [get, list, watch, create, patch, delete]}
   - {apiGroups: [""], resources: [persistentvolumeclaims], verbs: [get, list, watch, update]}
@@ -84,6 +93,11 @@ metadata:
   - {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshotclasses], verbs: [get, list, watch]}
   - {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshotcontents], verbs: [get, list, watch, update, patch]}
   - {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshotcontents/status], verbs: [update, patch]}
+  {{- if (.Values.groupSnapshotClass).create }}
+  - {apiGroups: [groupsnapshot.storage.k8s.io], resources: [volumegroupsnapshotclasses], verbs: [get, list, watch]}
+  - {apiGroups: [groupsnapshot.storage.k8s.io], resources: [volumegroupsnapshotcontents], verbs: [get, list, watch, update, patch]}
+  - {apiGroups: [groupsnapshot.storage.k8s.io], resources: [volumegroupsnapshotcontents/status], verbs: [update, patch]}
+  {{- end }}
 
 {{ include "basalt.role" (list . "basalt-csi-controller" "basalt-csi-controller" .Release.Namespace) }}
   # Capacity tracking. The rules stay without it: the old pod needs them until an upgrade has replaced it.

@@ -58,8 +58,8 @@ spec:
     schema:
       openAPIV3Schema:
         description: >-
-          Snapshots or trims at regular times. `kubectl get bsched` shows the last run
-          and the next one.
+          Snapshots, backups or trims at regular times. `kubectl get bsched` shows the
+          last run and the next one.
         properties:
           spec:
             description: "Specification of a schedule: a task, its times and its volumes."
@@ -79,13 +79,13 @@ spec:
                     *(@(yearly|annually|monthly|weekly|daily|midnight|hourly)|[-0-9*?,/]+( +[-0-9A-Za-z*?,/]+){4}) *$')
               retention:
                 description: |-
-                  Limits on each volume's snapshots; required for the task `Snapshot`. A snapshot beyond either limit is
+                  Limits on each volume's snapshots or backups; required for those tasks. One beyond either limit is
                   deleted, unless it is the newest ready one or in use.
                 nullable: true
                 properties:
                   age:
                     description: >-
-                      Time for which a snapshot is kept, such as `36h` or `7d`. Counts only while the
+                      Time for which each is kept, such as `36h` or `7d`. Counts only while the
                       operator runs.
                     maxLength: 32
                     nullable: true
@@ -96,7 +96,7 @@ spec:
                         for example 7d
                       rule: self.matches('^[1-9][0-9]*[wdhms]([0-9]+[wdhms])*$')
                   count:
-                    description: Number of ready snapshots to keep.
+                    description: Number of ready snapshots or backups to keep.
                     format: uint32
                     maximum: 1000.0
                     minimum: 1.0
@@ -158,13 +158,24 @@ spec:
                   True to stop runs and deletions. Runs that are missed meanwhile are not made up
                   for.
                 type: boolean
+              target:
+                description: >-
+                  Name of the BackupTarget, for the task `Backup`. The retention counts each
+                  target by itself.
+                maxLength: 63
+                nullable: true
+                type: string
+                x-kubernetes-validations:
+                - message: spec.target must be the name of a BackupTarget
+                  rule: self.matches('^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$')
               task:
                 description: |-
                   Task for each volume. `Snapshot` takes a snapshot. `Trim` returns the free space of a mounted file
-                  system to the pool. Immutable.
+                  system to the pool. `Backup` makes a backup in `target`. Immutable.
                 enum:
                 - Snapshot
                 - Trim
+                - Backup
                 type: string
               timeZone:
                 description: "IANA time zone of `cron`, such as `Europe/Berlin`. Absent: UTC."
@@ -339,7 +350,9 @@ spec:
                 type: integer
               snapshots:
                 default: 0
-                description: Number of snapshots under this schedule's retention. May lag by a minute.
+                description: >-
+                  Number of snapshots or backups under this schedule's retention. May lag by a
+                  minute.
                 format: uint32
                 minimum: 0.0
                 type: integer
@@ -363,6 +376,12 @@ spec:
           rule: >-
             self.spec.task != 'Snapshot' || (has(self.spec.retention) &&
             (has(self.spec.retention.count) || has(self.spec.retention.age)))
+        - message: "spec.retention needs a count, an age or both, for example {count: 30}: backups would fill the store"
+          rule: >-
+            self.spec.task != 'Backup' || (has(self.spec.retention) &&
+            (has(self.spec.retention.count) || has(self.spec.retention.age)))
+        - message: "spec.target names the BackupTarget of the task Backup: it is required there, and applies to no other task"
+          rule: (self.spec.task == 'Backup') == has(self.spec.target)
         - message: "spec.retention does not apply to trims: leave it out"
           rule: self.spec.task != 'Trim' || !has(self.spec.retention)
     served: true

@@ -58,6 +58,13 @@ spec:
               daemon:
                 description: Settings of `basaltd`.
                 properties:
+                  backupFolder:
+                    description: |-
+                      Path at which every storage node has mounted one shared file system. BackupTargets may name folders in
+                      it. Absent: only S3 can be used.
+                    nullable: true
+                    pattern: ^(/[-_A-Za-z0-9][-._A-Za-z0-9]*)+$
+                    type: string
                   checksumMemory:
                     description: |-
                       Most memory for checksums in each pool, in Mi or Gi. Absent: 256Mi. The default memory request of the
@@ -118,6 +125,9 @@ spec:
                         example 10.244.7.0/24
                       rule: self.all(one, isCIDR(one) || isIP(one))
                 type: object
+              groupSnapshots:
+                description: True if the snapshotter serves VolumeGroupSnapshots. It then needs their CRDs.
+                type: boolean
               image:
                 description: Images of Basalt's programs. A change starts a rolling upgrade.
                 properties:
@@ -697,6 +707,25 @@ spec:
                 - provisioner
                 - resizer
                 - snapshotter
+                type: object
+              snapshotMetadata:
+                description: "Sidecar that gives changed blocks to backup programs. Absent: none runs."
+                nullable: true
+                properties:
+                  image:
+                    description: Full image name.
+                    minLength: 1
+                    type: string
+                  tlsSecret:
+                    description: >-
+                      Secret in the operator's namespace with the `tls.crt` and `tls.key` that backup
+                      programs see.
+                    maxLength: 253
+                    minLength: 1
+                    type: string
+                required:
+                - image
+                - tlsSecret
                 type: object
               trashRetention:
                 description: |-

@@ -360,7 +360,7 @@ groups:
     labels: {severity: warning}
     annotations:
       summary: 'The last run of schedule {{ $labels.schedule }} has failed'
-      description: Some volumes were not snapshotted or trimmed. See docs/operate/schedules.md#a-run-has-failed.
+      description: Some volumes were not snapshotted, backed up or trimmed. See docs/operate/schedules.md#a-run-has-failed.
   - alert: BasaltScheduleNotReady
     expr: max by (schedule) (basalt_schedule_ready) == 0 unless on (schedule) basalt_schedule_suspended == 1
     for: 15m
@@ -368,3 +368,40 @@ groups:
     annotations:
       summary: 'Schedule {{ $labels.schedule }} cannot run'
       description: Its condition Ready says why. See docs/operate/schedules.md#a-schedule-is-not-ready.
+- name: basalt-backups
+  rules:
+  - alert: BasaltBackupTargetUnavailable
+    expr: max by (target) (basalt_backup_target_ready) == 0
+    for: 15m
+    labels: {severity: warning}
+    annotations:
+      summary: 'Backup target {{ $labels.target }} cannot be used'
+      description: Backups and restores wait. See docs/operate/backups.md#a-target-is-unavailable.
+  - alert: BasaltBackupFailing
+    expr: max by (target, volume) (basalt_backup_failing) == 1
+    for: 15m
+    labels: {severity: warning}
+    annotations:
+      summary: 'The newest backup of volume {{ $labels.volume }} to {{ $labels.target }} fails'
+      description: Its condition Ready says why. See docs/operate/backups.md#a-backup-fails.
+  - alert: BasaltBackupLate
+    expr: time() - max by (target, volume) (basalt_backup_unfinished_since_timestamp_seconds != 0) > 6 * 3600
+    for: 5m
+    labels: {severity: warning}
+    annotations:
+      summary: 'A backup of volume {{ $labels.volume }} to {{ $labels.target }} is unfinished after 6 hours'
+      description: It is slow, or waits. See docs/operate/backups.md#a-backup-is-late.
+  - alert: BasaltRestoreFailing
+    expr: max by (target, volume) (basalt_restore_failing) == 1
+    for: 15m
+    labels: {severity: warning}
+    annotations:
+      summary: 'Volume {{ $labels.volume }} cannot fetch its backup from {{ $labels.target }}'
+      description: Its status.restore says why. See docs/operate/backups.md#a-restore-fails.
+  - alert: BasaltStandbyOld
+    expr: time() - max by (target, volume) (basalt_standby_data_timestamp_seconds != 0) > 30 * 3600
+    for: 5m
+    labels: {severity: warning}
+    annotations:
+      summary: 'The data of standby {{ $labels.volume }} is more than 30 hours old'
+      description: A promotion loses all later writes. See docs/operate/backups.md#a-standby-is-old.
