@@ -111,9 +111,9 @@ async fn settle(faults: BTreeMap<u64, Fault>) -> World {
     let mut group = GroupSnapshot::new("g", GroupSnapshotSpec { volumes: volumes.to_vec(), selector: None });
     while matches!(world.get_mut().status.phase, None | Some(GroupPhase::Pending)) {
         group.status = Some(world.get_mut().status.clone());
-        if take(&world, &mut group, &volumes.clone().into()).await.is_err() {
-            world.get_mut().has_crashed = false;
-        }
+        // Whatever the outcome, the next operator knows only the stored status.
+        drop(take(&world, &mut group, &volumes.clone().into()).await);
+        world.get_mut().has_crashed = false;
     }
     world.into_inner()
 }
