@@ -4,7 +4,7 @@ mod proxy;
 
 use std::fs::{self, File};
 use std::hash::{BuildHasher, RandomState};
-use std::io::{self, Read, Write};
+use std::io::{self, BufRead, BufReader, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
@@ -121,6 +121,7 @@ fn request(address: SocketAddr, line: &str) -> io::Result<()> {
     let (mut stream, mut answer) = (TcpStream::connect(address)?, String::new());
     stream.set_read_timeout(Some(START_MAX))?;
     write!(stream, "{line} HTTP/1.0\r\nHost: {address}\r\n\r\n")?;
-    stream.read_to_string(&mut answer)?;
+    // SeaweedFS may keep the connection open.
+    BufReader::new(stream).read_line(&mut answer)?;
     if answer.starts_with("HTTP/1.0 2") { Ok(()) } else { Err(io::Error::other(answer)) }
 }
