@@ -18,7 +18,8 @@ pub(crate) fn a_thick_encrypted_claim_is_reverted(cluster: &Cluster) {
 fn revert_and_undo(cluster: &Cluster, parameters: &[(&str, &str)]) {
     add_nodes(cluster);
     let (csi, name) = (Controller::start(cluster), "reverted");
-    let revert = |flag: &str| cluster.basalt(&["revert", name, flag, "--wait", "--timeout=60s"]);
+    let kubeconfig = format!("--kubeconfig={}", cluster.state().join("kube/kubeconfig").display());
+    let revert = |flag: &str| cluster.basalt(&["revert", name, flag, &kubeconfig, "--wait", "--timeout=60s"]);
     csi.create(claim(name, 16 * MIB, parameters)).unwrap();
     let host = csi.attach(name, "a", ONCE);
     write(&host, 1).unwrap();
