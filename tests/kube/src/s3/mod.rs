@@ -123,5 +123,7 @@ fn request(address: SocketAddr, line: &str) -> io::Result<()> {
     write!(stream, "{line} HTTP/1.0\r\nHost: {address}\r\n\r\n")?;
     // SeaweedFS may keep the connection open.
     BufReader::new(stream).read_line(&mut answer)?;
-    if answer.starts_with("HTTP/1.0 2") { Ok(()) } else { Err(io::Error::other(answer)) }
+    // After a lost answer, the bucket exists already.
+    let is_done = answer.starts_with("HTTP/1.0 2") || answer.starts_with("HTTP/1.0 409");
+    if is_done { Ok(()) } else { Err(io::Error::other(answer)) }
 }

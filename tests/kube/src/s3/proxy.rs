@@ -116,11 +116,11 @@ impl Shared {
             Some(Fault::Stall) => return io::copy(&mut client, &mut io::sink()).map(drop),
             _ => self.state().uploaded_bytes += body.len() as u64,
         }
-        let (mut server, mut answer) = (TcpStream::connect(self.server)?, Vec::new());
+        let mut server = TcpStream::connect(self.server)?;
         server.set_nodelay(true)?;
         write!(server, "{head}Connection: close\r\n\r\n")?;
         server.write_all(&body)?;
-        server.read_to_end(&mut answer)?;
+        let mut answer = read_answer(&mut BufReader::new(server), head.starts_with("HEAD "))?;
         match fault {
             Some(Fault::LoseAnswer) => answer.clear(),
             Some(Fault::CutAnswer) => answer.truncate(answer.len().saturating_sub(3)),
@@ -158,7 +158,58 @@ fn read_request(client: &TcpStream) -> io::Result<(String, Vec<u8>)> {
     }
 }
 
+/// Reads one answer by its framing (RFC 9112, 6.3). SeaweedFS often keeps a connection open for minutes after
+/// it has announced to close it.
+fn read_answer(server: &mut dyn BufRead, is_head: bool) -> io::Result<Vec<u8>> {
+    let mut answer = Vec::new();
+    while !copy_line(server, &mut answer)?.is_empty() {}
+    let head = String::from_utf8_lossy(&answer).to_ascii_lowercase();
+    if is_head || matches!(head.split(' ').nth(1), Some("204" | "304")) {
+        return Ok(answer);
+    }
+    let header = |name: &str| head.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);
+    if header("transfer-encoding:") != Some("chunked") {
+        let length = header("content-length:").and_then(|it| it.parse().ok()).unwrap_or(u64::MAX);
+        Read::take(server, length).read_to_end(&mut answer)?;
+        return Ok(answer);
+    }
+    loop {
+        let length = u64::from_str_radix(&copy_line(server, &mut answer)?, 16).map_err(io::Error::other)?;
+        Read::take(&mut *server, length).read_to_end(&mut answer)?;
+        while !copy_line(server, &mut answer)?.is_empty() {}
+        if length == 0 {
+            return Ok(answer);
+        }
+    }
+}
+
+/// Appends a line to `answer`, and returns it without its end.
+fn copy_line(server: &mut dyn BufRead, answer: &mut Vec<u8>) -> io::Result<String> {
+    let mut line = String::new();
+    server.read_line(&mut line)?;
+    answer.extend_from_slice(line.as_bytes());
+    Ok(line.trim_end().to_owned())
+}
+
 fn response(status: u16, body: &str) -> Vec<u8> {
     let headers = format!("Connection: close\r\nETag: \"0\"\r\nContent-Length: {}", body.len());
     format!("HTTP/1.1 {status} Injected\r\n{headers}\r\n\r\n{body}").into_bytes()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_answer_ends_before_its_connection() {
+        for (answer, is_head) in [
+            ("HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nab", false),
+            ("HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n", true),
+            ("HTTP/1.1 204 No Content\r\n\r\n", false),
+            ("HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\na\r\n0\r\n\r\nabcde\r\n0\r\n\r\n", false),
+        ] {
+            let stream = format!("{answer}more");
+            assert_eq!(read_answer(&mut stream.as_bytes(), is_head).unwrap(), answer.as_bytes());
+        }
+    }
 }
