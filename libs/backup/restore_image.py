@@ -6,9 +6,11 @@ It follows docs/internals/backup-format.md. No job may change the folder meanwhi
 
 import argparse
 import base64
+import codecs
 import hashlib
 import io
 import json
+import os
 import struct
 import sys
 from collections.abc import Callable, Iterator
@@ -114,6 +116,8 @@ def decryptor(key_file: Path, wrapped: dict[str, str]) -> Callable[[int, bytes],
     backup_key = key_file.read_bytes()
     if backup_key[KEY_BYTES:] in (b"", b"\n", b"\r\n"):
         backup_key = backup_key[:KEY_BYTES]
+    elif backup_key.startswith((codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        sys.exit(f"{key_file} begins with a byte order mark (BOM); save it as plain ASCII")
     else:
         text = backup_key.decode().strip()
         backup_key = bytes.fromhex(text) if len(text) == 2 * KEY_BYTES else base64.b64decode(text + "=", "-_")
@@ -150,6 +154,7 @@ def main() -> None:
         if not arguments.key_file:
             sys.exit("the volume is encrypted; pass --key-file")
         decrypt = decryptor(arguments.key_file, manifest["info"]["key"])
+    os.umask(0o077)
     with arguments.image.open("xb") as image:
         try:
             if root := manifest["root"]:

@@ -3,6 +3,7 @@
 use std::cell::Cell;
 use std::fs;
 use std::ops::Range;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::process::Command;
 
@@ -320,6 +321,7 @@ fn the_python_script_restores_the_same_images() {
             block_on(restored.read(0..info.size)).unwrap()
         });
         assert_eq!(output.status.success(), expected.is_some(), "{id}: {output:?}");
+        assert!(file.metadata().ok().is_none_or(|it| it.mode() & 0o777 == 0o600));
         assert!(fs::read(file).ok() == expected, "{id} differs");
     }
 }

@@ -33,6 +33,9 @@ pub enum BackupKeyError {
          `openssl rand -hex 32`"
     )]
     Malformed(usize),
+    /// The input is text with an editor's mark of its encoding.
+    #[error("the backup key begins with a byte order mark (BOM): save it as plain ASCII")]
+    ByteOrderMark,
     /// The data key was wrapped by another key.
     #[error("the backup was made with another backup key: supply the key that its target had at that time")]
     WrongKey,
@@ -45,7 +48,7 @@ impl BackupKey {
     /// Parses 32 raw bytes, or their hexadecimal or base64 form with any white space around it.
     ///
     /// # Errors
-    /// [`BackupKeyError::Malformed`].
+    /// [`BackupKeyError::Malformed`] or [`BackupKeyError::ByteOrderMark`].
     pub fn parse(input: &[u8]) -> Result<Self, BackupKeyError> {
         let text = input.trim_ascii();
         let unpadded = text.strip_suffix(b"=").unwrap_or(text);
@@ -58,7 +61,10 @@ impl BackupKey {
                 .ok(),
         };
         let key = bytes.and_then(|bytes| <[u8; KEY_BYTES]>::try_from(Zeroizing::new(bytes).as_slice()).ok());
-        key.map(|key| Self(Zeroizing::new(key))).ok_or(BackupKeyError::Malformed(input.len()))
+        key.map(|key| Self(Zeroizing::new(key))).ok_or(match input {
+            [0xef, 0xbb, 0xbf, ..] | [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => BackupKeyError::ByteOrderMark,
+            _ => BackupKeyError::Malformed(input.len()),
+        })
     }
 
     /// Wraps a data key. The result is the same each time.
@@ -106,5 +112,7 @@ mod tests {
         let other = BackupKey::parse(&[b' '; KEY_BYTES]).unwrap();
         assert_eq!(other.unwrap(&wrapped), Err(BackupKeyError::WrongKey));
         assert_eq!(BackupKey::parse(b"password").unwrap_err(), BackupKeyError::Malformed(8));
+        let marked = format!("\u{feff}{}", hex::encode(raw));
+        assert_eq!(BackupKey::parse(marked.as_bytes()).unwrap_err(), BackupKeyError::ByteOrderMark);
     }
 }
