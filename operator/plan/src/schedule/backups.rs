@@ -69,7 +69,9 @@ impl<'a> Backups<'a> {
                     let is_old = age_seconds.is_some_and(|age| one.age_seconds >= age);
                     *ready > 0 && (is_old || count.is_some_and(|count| *ready >= count))
                 } else {
-                    is_stuck(one.object) && *ready + *stuck > 0
+                    let is_former_target = self.schedule.spec.target.as_deref() != Some(*target);
+                    (is_stuck(one.object) && *ready + *stuck > 0)
+                        || (is_former_target && lacks_target(one.object))
                 };
                 *ready += u32::from(is_ready);
                 *stuck += u32::from(is_stuck(one.object));
@@ -131,6 +133,14 @@ pub(super) fn is_under_way(backup: &Backup) -> bool {
 fn is_stuck(backup: &Backup) -> bool {
     phase(backup) == Some(BackupPhase::Failed)
         || backup.status.as_ref().is_some_and(|status| status.failures >= FAILURES_MAX)
+}
+
+/// Returns true for a backup that holds no data, because it never had a target to write to.
+fn lacks_target(backup: &Backup) -> bool {
+    backup.status.as_ref().is_some_and(|status| {
+        let reason = status.conditions.first().map(|ready| ready.reason.as_str());
+        status.snapshot_id.is_none() && matches!(reason, Some("TargetNotFound" | "TargetReadOnly"))
+    })
 }
 
 fn phase(backup: &Backup) -> Option<BackupPhase> {

@@ -389,3 +389,20 @@ fn bad_backups_push_no_good_one_out_and_do_not_pile_up() {
     assert_eq!(three_minutes("Ready", 0), "0811 0812");
     assert_eq!(three_minutes("Running", 0), "0811 0812 0813");
 }
+
+#[test]
+fn a_corrected_target_replaces_the_backup_that_waits_for_the_wrong_one() {
+    let mut world = World::new(&json!({"task": "Backup", "target": "typo"}));
+    world.pass(60);
+    let ready = json!({
+        "type": "Ready", "status": "False", "reason": "TargetNotFound", "message": "",
+        "lastTransitionTime": "2020-01-01T00:00:00Z",
+    });
+    Arc::make_mut(world.backups().values_mut().next().unwrap()).status =
+        from_value(json!({"phase": "Pending", "conditions": [ready]})).unwrap();
+    world.pass(0);
+    assert_eq!(world.backups().len(), 1);
+    world.schedule.spec.target = Some("t".to_owned());
+    (0..2).for_each(|_| world.pass(0));
+    assert_eq!(Vec::from_iter(world.backups().values().map(|it| it.spec.target.as_str())), ["t"]);
+}
