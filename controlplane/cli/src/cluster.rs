@@ -1,15 +1,15 @@
-//! Commands that show the cluster, its nodes, volumes and snapshots, and that unbind or abandon a node.
+//! Commands that show the cluster, its nodes and volumes, and that unbind or abandon a node.
 
 use anyhow::{Context, bail};
 use basalt_client::{Client, ClusterStatus, MemberInfo, MemberRole};
 use basalt_model::{
     Claim, DiskHealth, Drain, Liveness, Mutation, Node, NodeName, Placement, PoolHealth, PoolObserved,
-    Snapshot, SnapshotName, Volume, VolumeName, VolumeState,
+    Snapshot, Volume, VolumeName, VolumeState,
 };
 use serde_json::json;
 
+use crate::backup::Standbys;
 use crate::claims::{self, Claims};
-use crate::groups::Groups;
 use crate::output::{Format, bytes, counted, print_json, print_line, print_table, table};
 use crate::settings::Settings;
 use crate::wait::{Poll, WaitArguments};
@@ -40,9 +40,12 @@ pub(crate) async fn status(
         let claims = Claims::if_known(settings).await;
         summary.problems = summary.problems.into_iter().map(|line| claims.annotate(line)).collect();
     }
-    let (of_schedules, of_backups) =
-        tokio::join!(schedules::problems(settings), crate::backup::problems(settings));
-    print_summary(summary, of_schedules, of_backups, format)
+    let (of_schedules, of_backups, standbys) = tokio::join!(
+        schedules::problems(settings),
+        crate::backup::problems(settings),
+        Standbys::if_known(settings)
+    );
+    print_summary(summary, of_schedules, of_backups, &standbys, format)
 }
 
 /// State of the cluster, as `status` shows it.
@@ -145,10 +148,11 @@ fn print_summary(
     summary: Summary,
     of_schedules: Vec<String>,
     of_backups: Vec<String>,
+    standbys: &Standbys,
     format: Format,
 ) -> anyhow::Result<()> {
     if format == Format::Json {
-        let mut document = summary.document();
+        let mut document = standbys.add_to(summary.document());
         document["scheduleProblems"] = of_schedules.into();
         document["backupProblems"] = of_backups.into();
         return print_json(&document);
@@ -170,6 +174,7 @@ fn print_summary(
         status.version,
     ]);
     print_table(&shown, "");
+    standbys.print_below();
     if problems.is_empty() {
         print_line("\nno problems found");
     } else {
@@ -268,6 +273,7 @@ pub(crate) async fn volumes(
     name: Option<String>,
     format: Format,
 ) -> anyhow::Result<()> {
+    let mut standbys = Standbys::default();
     let (volumes, claims) = match name {
         Some(namespace) if namespace.find('/').is_some_and(|at| at + 1 == namespace.len()) => {
             let claims = Claims::read(&settings.kubernetes().await?).await?;
@@ -277,13 +283,21 @@ pub(crate) async fn volumes(
         }
         Some(name) => {
             let (name, claims) = claims::resolve_with_claim(settings, &name).await?;
-            (vec![volume(client, &name).await?], claims)
+            match volume(client, &name).await {
+                Ok(volume) => (vec![volume], claims),
+                Err(error) => return Standbys::show_or(settings, &name, format, error).await,
+            }
         }
-        None => (client.volumes().all().await?.items, Claims::if_known(settings).await),
+        None => {
+            let volumes = client.volumes().all().await?.items;
+            let (claims, all) = tokio::join!(Claims::if_known(settings), Standbys::if_known(settings));
+            standbys = all;
+            (volumes, claims)
+        }
     };
     if format == Format::Json {
         let volumes = volumes.iter().map(|volume| claims.document(volume)).collect::<Vec<_>>();
-        return print_json(&json!({ "volumes": volumes }));
+        return print_json(&standbys.add_to(json!({ "volumes": volumes })));
     }
     let mut shown = table([
         "name", "phase", "size", "used", "node", "pool", "address", "hosts", "nqn", "in-sync", "claim",
@@ -306,64 +320,8 @@ pub(crate) async fn volumes(
         ]);
     }
     print_table(&shown, "there are no volumes");
+    standbys.print_below();
     Ok(())
-}
-
-/// Prints snapshots with their source volume and placement.
-pub(crate) async fn snapshots(
-    client: &Client,
-    settings: &Settings,
-    name: Option<String>,
-    format: Format,
-) -> anyhow::Result<()> {
-    let snapshots = match name {
-        Some(name) => {
-            let name: SnapshotName = name.parse()?;
-            let snapshot = client.get_snapshot(&name).await?;
-            vec![snapshot.with_context(|| {
-                format!("there is no snapshot {name}; `kubectl basalt snapshots` lists them")
-            })?]
-        }
-        None => client.snapshots().all().await?.items,
-    };
-    let claims = Claims::if_known(settings).await;
-    let groups = Groups::if_known(settings, &snapshots).await;
-    let claim = |snapshot: &Snapshot| claims.named(snapshot.volume.as_str());
-    if format == Format::Json {
-        let document = |snapshot| {
-            let mut document = document::snapshot(snapshot);
-            document["claim"] = claims::field(claim(snapshot));
-            document["group"] = groups.of(snapshot).into();
-            document
-        };
-        let snapshots = snapshots.iter().map(document).collect::<Vec<_>>();
-        return print_json(&json!({ "snapshots": snapshots }));
-    }
-    let mut shown =
-        table(["name", "phase", "volume", "size", "used", "node", "pool", "id", "copies", "claim", "group"]);
-    for snapshot in &snapshots {
-        shown.add_row([
-            snapshot.name.to_string(),
-            integrity::with_damage(snapshot_phase(&snapshot.state), snapshot.integrity.as_ref()),
-            snapshot.volume.to_string(),
-            bytes(snapshot.size.0),
-            snapshot_used(snapshot).map(bytes).unwrap_or_default(),
-            snapshot.placement.node.to_string(),
-            snapshot.placement.pool.to_string(),
-            snapshot.id.to_string(),
-            copies(snapshot),
-            claim(snapshot).unwrap_or_default().to_owned(),
-            groups.cell(snapshot),
-        ]);
-    }
-    print_table(&shown, "there are no snapshots");
-    Ok(())
-}
-
-/// Number of complete copies of a snapshot, and the progress of the others.
-fn copies(snapshot: &Snapshot) -> String {
-    let complete = snapshot.replication.as_ref().map_or(1, |set| set.members().count());
-    snapshot.copy_progress().map_or_else(|| complete.to_string(), |words| format!("{complete}, {words}"))
 }
 
 /// The phase of a snapshot as its custom resource names it.

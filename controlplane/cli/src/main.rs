@@ -33,6 +33,7 @@ mod revert;
 mod same_cluster;
 mod schedules;
 mod settings;
+mod snapshots;
 mod trash;
 mod volume;
 mod wait;
@@ -251,7 +252,7 @@ async fn run_connected(settings: &Settings, command: Command, format: Format) ->
         Command::Drain(arguments) => repair::drain(&client, arguments, format).await,
         Command::Replication(arguments) => repair::policy(&client, &arguments, format).await,
         Command::Rebalance(arguments) => rebalance::run(&client, &arguments, format).await,
-        Command::Snapshots { name } => cluster::snapshots(&client, settings, name, format).await,
+        Command::Snapshots { name } => snapshots::list(&client, settings, name, format).await,
         Command::Members { command } => {
             members::run(&client, command.unwrap_or(MembersCommand::List), format).await
         }

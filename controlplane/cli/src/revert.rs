@@ -12,6 +12,7 @@ use basalt_model::{
 use kube::api::{Api, Patch, PatchParams};
 use serde_json::json;
 
+use crate::backup::Standbys;
 use crate::output::{Format, print_json, print_line};
 use crate::settings::Settings;
 use crate::wait::{self, Poll, WaitArguments};
@@ -48,7 +49,11 @@ pub(crate) async fn run(
     let RevertArguments { volume, to, undo, discard, wait } = arguments;
     let name: basalt_model::VolumeName = claims::resolve(settings, &volume).await?.parse()?;
     let read = async || client.get_volume(&name).await?.with_context(|| format!("there is no volume {name}"));
-    let volume = read().await?;
+    let volume = read().await;
+    if volume.is_err() {
+        Standbys::if_known(settings).await.refuse(name.as_str())?;
+    }
+    let volume = volume?;
     let other = if undo { RevertAction::Undo } else { RevertAction::Discard };
     let request = volume.next_revert(to.map_or(other, RevertAction::To));
     if !discard {

@@ -46,6 +46,11 @@ impl WaitArguments {
         until(goal, self.timeout.unwrap_or(RunningTime(3_600_000)), poll).await
     }
 
+    /// Implies `--wait` if the command cannot go on without the work's result.
+    pub(crate) fn or(self, is_needed: bool) -> Self {
+        Self { wait: self.wait || is_needed, ..self }
+    }
+
     /// Returns true with `--wait`.
     pub(crate) fn is_asked(self) -> bool {
         self.wait

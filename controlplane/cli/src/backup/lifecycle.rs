@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::catalogue::Catalogue;
 use super::objects::{Objects, connect, fresh_name, is_ready, name_of, state, text};
-use super::{report, target};
+use super::{Standbys, report, target};
 use crate::output::Format;
 use crate::settings::Settings;
 use crate::wait::{Poll, WaitArguments, until};
@@ -60,7 +60,7 @@ pub(super) async fn create(
             ("volume", crate::claims::resolve(settings, given).await?, Objects::of::<Volume>(&kubernetes))
         }
     };
-    objects.require(&source).await?;
+    Standbys::of(&objects.require(&source).await?).refuse(&source)?;
     let (name, backups) =
         (asked.name.unwrap_or_else(|| fresh_name(given)), Objects::of::<Backup>(&kubernetes));
     let spec = json!({"target": name_of(&target), field: source});

@@ -10,9 +10,11 @@ mod lifecycle;
 mod objects;
 mod read;
 mod restore;
+mod standbys;
 mod target;
 
 pub(crate) use self::objects::problems;
+pub(crate) use self::standbys::Standbys;
 use crate::output::Format;
 use crate::settings::Settings;
 

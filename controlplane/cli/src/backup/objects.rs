@@ -123,7 +123,7 @@ impl Objects {
     }
 
     /// Visits every object. A cluster without the CRD has none.
-    async fn visit(&self, visit: &mut dyn FnMut(DynamicObject)) -> Result<(), KubeError> {
+    pub(super) async fn visit(&self, visit: &mut dyn FnMut(DynamicObject)) -> Result<(), KubeError> {
         match self.kubernetes.visit(&self.api, &self.resource.plural, ListParams::default(), visit).await {
             Err(KubeError::NotFound { .. }) => Ok(()),
             listed => listed,

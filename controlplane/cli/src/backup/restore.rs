@@ -135,26 +135,26 @@ pub(super) async fn promote(
                 change["transport"] = transport.clone();
                 volume["spec"]["transport"] = transport.clone();
             }
-            volume["spec"]["size"] = json!(format_bytes(size(&volume)));
             let about = origin(settings, &volume, &asked.claim).await?;
             claim.create(&kubernetes, &volume, &about, true).await.context("nothing was changed")?;
             Some((claim, about))
         }
     };
     volumes.change(&volume, change).await?;
+    // The last backup may be larger, so the claim has to wait for it.
+    let next = if claim.is_some() { ", to create its claim" } else { "" };
+    let poll = async || volumes.poll(name, is_ready).await;
+    asked.wait.or(claim.is_some()).until(&format!("volume {name} is served{next}"), poll).await?;
+    let (mut volume, subject) = (volumes.require(name).await?, subject(name, &asked.claim));
+    if bytes(&volume["spec"]["size"]) < Some(size(&volume)) {
+        volume["spec"]["size"] = json!(format_bytes(size(&volume)));
+        volumes.change(&volume, json!({"size": volume["spec"]["size"]})).await?;
+    }
     if let Some((claim, about)) = claim {
         claim.create(&kubernetes, &volume, &about, false).await?;
     }
-    asked
-        .wait
-        .until(&format!("volume {name} is served"), async || volumes.poll(name, is_ready).await)
-        .await?;
-    let (volume, subject) = (volumes.require(name).await?, subject(name, &asked.claim));
     let words = match is_ready(&volume["status"]) {
-        true => format!(
-            "{subject} is promoted, with the data of {}",
-            text(&volume["status"]["restore"]["takenAt"])
-        ),
+        true => format!("{subject} is promoted: {}", text(&volume["status"]["restore"]["message"])),
         false => format!("{subject} is being promoted; see `kubectl get bv {name}`"),
     };
     report(format, &result(&volume, &asked.claim), &words)
@@ -222,9 +222,12 @@ async fn origin(settings: &Settings, volume: &Value, flags: &ClaimArguments) -> 
 }
 
 /// Returns the size of a standby, which grows with its backups.
-fn size(volume: &Value) -> u64 {
-    let bytes = |size: &Value| serde_json::from_value::<basalt_crds::Size>(size.clone()).ok()?.bytes().ok();
+pub(super) fn size(volume: &Value) -> u64 {
     bytes(&volume["spec"]["size"]).max(bytes(&volume["status"]["restore"]["size"])).unwrap_or_default()
+}
+
+fn bytes(size: &Value) -> Option<u64> {
+    serde_json::from_value::<basalt_crds::Size>(size.clone()).ok()?.bytes().ok()
 }
 
 fn has_data(status: &Value) -> bool {

@@ -119,6 +119,10 @@ impl<'a> Pass<'a> {
         let history = match &backup.spec.volume {
             Some(wanted) => {
                 let object = self.view.objects.iter().find(|object| name(&object.metadata) == wanted);
+                if object.and_then(|object| object.spec.restore.as_ref()).is_some_and(|it| it.standby) {
+                    let message = format!("{wanted} is a standby: promote it, or back up its original");
+                    return Err(Problem::new("SourceNotFound", message));
+                }
                 let id = object.and_then(|object| object.status.as_ref()?.volume_id.as_ref()?.parse().ok());
                 id.and_then(|id| self.volume_of(id)).map(Volume::history)
             }

@@ -360,6 +360,7 @@ impl<'a> Fetch<'a> {
         self.status.phase = RestorePhase::Restored;
         let why = problem.map_or("the store does not answer", |problem| problem.message.as_str());
         let note = format!("the volume gets {}, and a newer backup may exist: {why}", self.data());
+        (self.status.reason, self.status.message) = ("Restored".to_owned(), note.clone());
         Some(Event { kind: EventKind::Warning, reason: "PromotedWithoutCatchUp".to_owned(), note })
     }
 
@@ -368,7 +369,9 @@ impl<'a> Fetch<'a> {
         let Problem { reason, message } = match (self.status.phase, problem) {
             (RestorePhase::Restored, _) => {
                 self.status.fetching = None;
-                Problem::new("Restored", format!("the volume begins with {data}"))
+                // The message of a promotion without its catch-up stays.
+                let said = (self.status.reason == "Restored").then(|| self.status.message.clone());
+                Problem::new("Restored", said.unwrap_or_else(|| format!("the volume begins with {data}")))
             }
             (_, Some(problem)) => problem,
             (RestorePhase::Restoring, None) => Problem::new("Restoring", "the backup is being fetched"),

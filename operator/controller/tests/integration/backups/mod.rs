@@ -183,6 +183,16 @@ fn a_standby_never_goes_back_and_is_promoted_without_its_store() {
     rig.edit("copy")["restore"]["standby"] = json!(false);
     assert_eq!(rig.content().0, second);
     assert!(rig.events.iter().any(|reason| reason == "PromotedWithoutCatchUp"));
+    assert!(rig.status("copy")["restore"]["message"].to_string().contains("a newer backup may exist"));
+}
+
+#[test]
+fn a_backup_of_a_standby_says_why_it_waits() {
+    let mut rig = Rig::new();
+    let id = rig.back_up("first");
+    rig.restore(id, true);
+    rig.create("Backup", "b", json!({"target": "t", "volume": "copy"}));
+    rig.until(|rig| rig.status("b").to_string().contains("is a standby"));
 }
 
 #[test]
