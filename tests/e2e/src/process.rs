@@ -23,7 +23,11 @@ pub fn run(command: Command, input: &str) -> Result<Output, Error> {
     run_within(LIMIT, command, input)
 }
 
-fn run_within(limit: Duration, mut command: Command, input: &str) -> Result<Output, Error> {
+/// Runs a command as [`run`] does, with another limit. Load stretches it, unlike a program's own timeout.
+///
+/// # Errors
+/// As [`run`].
+pub fn run_within(limit: Duration, mut command: Command, input: &str) -> Result<Output, Error> {
     let program = command.get_program().to_string_lossy().into_owned();
     let mut child = command
         .stdin(Stdio::piped())

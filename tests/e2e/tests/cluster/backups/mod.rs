@@ -14,6 +14,7 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use self::rig::{Site, Store};
+use crate::disks::{NODE, patch};
 use crate::encryption::files;
 use crate::{ONLINE_DEADLINE, restarted, signal};
 
@@ -60,7 +61,10 @@ fn round_trip(cluster: &Cluster, store: &Store) {
     let expected = image(16, &[(OLD, 4), (NEW, 1)]);
     assert!(store.export("second") == expected && store.export("third") == expected);
     refused(store.backup("export second image"), "--overwrite");
-    assert_eq!(site.plugin("status").unwrap()["backupProblems"], json!([]));
+    // A probe that has met a change of the leader is a problem until its next attempt.
+    eventually("`status` has no problem of backups", ONLINE_DEADLINE, || {
+        assert_eq!(site.plugin("status").unwrap()["backupProblems"], json!([]));
+    });
     site.close("original restored");
     assert!(store.names().is_empty());
 }
@@ -145,16 +149,16 @@ pub(super) fn damage_is_named(cluster: &Cluster) {
     refused(store.backup("verify first"), name);
     refused(store.backup("export first image"), name);
     assert_eq!(fs::read_dir(store.path("")).unwrap().count(), 2, "only the key and the store are there");
-    refused(site.plugin("backup restore first --volume=restored --wait --timeout=2m"), name);
+    refused(site.plugin("backup restore first --volume=restored --wait"), name);
     eventually("`status` names the object", ONLINE_DEADLINE, || {
         assert!(site.plugin("status").unwrap()["backupProblems"].to_string().contains(name));
     });
     assert!(site.status("volumes", "restored", |_| true)["nqn"].is_null());
-    site.kubectl("delete bv restored --timeout=2m");
+    site.delete("bv restored");
 
     // A backup without an object is deleted by its id.
     site.kubectl(r#"patch bbk first --type=merge --patch={"spec":{"reclaimPolicy":"Retain"}}"#);
-    site.kubectl("delete bbk first --timeout=2m");
+    site.delete("bbk first");
     assert_eq!(store.names(), ["first"]);
     site.finish(&format!("delete {}", id.as_str().unwrap()));
     assert!(store.names().is_empty());
@@ -210,7 +214,13 @@ pub(super) fn in_a_second_cluster(cluster: &Cluster) {
         far.status("volumes", "spare", |status| status["restore"]["backupId"] == newest["backupId"]);
     assert!(followed["restore"]["takenAt"] == newest["takenAt"] && followed["nqn"].is_null(), "{followed}");
     assert_eq!(far.plugin("status").unwrap()["backupProblems"], json!([]));
-    // A promotion fetches the last backup first.
+    for line in ["status", "volumes", "volumes claimed", "volume show claimed"] {
+        assert_eq!(far.plugin(line).unwrap()["standbys"][0]["name"], "claimed", "{line}");
+    }
+    refused(far.plugin("revert spare --undo"), "is a standby");
+    // A promotion fetches the last backup first, and takes its size.
+    site.kubectl(r#"patch bv original --type=merge --patch={"spec":{"size":"32Mi"}}"#);
+    site.status("volumes", "original", |status| status["size"] == "32Mi");
     site.write(NEW, 6);
     site.finish("create original --name=third");
     far.finish("promote spare");
@@ -219,12 +229,20 @@ pub(super) fn in_a_second_cluster(cluster: &Cluster) {
         far.finish("promote claimed --claim=default/db --volume-mode=Block");
     }
     assert_eq!(far.kubectl("get pvc db --output=jsonpath={.spec.volumeName}"), "claimed");
+    assert_eq!(far.kubectl("get pv claimed --output=jsonpath={.spec.capacity.storage}"), "32Mi");
+    assert_eq!(far.kubectl("get bv spare --output=jsonpath={.spec.size}"), "32Mi");
     site.close("original");
 }
 
 pub(super) fn of_an_unchanged_tebibyte(cluster: &Cluster) {
     let store = Store::bucket(cluster);
     let site = Site::new(cluster, &store, json!({}));
+    // A sparse disk that may promise 12 TiB: the volume, its snapshots, the import and the restored volume.
+    let disk = tempfile::NamedTempFile::new().unwrap();
+    disk.as_file().set_len(128 << 30).unwrap();
+    let before = cluster.get("storagenodes", NODE).unwrap().unwrap()["spec"]["pools"].take();
+    let large = json!({"name": "large", "disks": [disk.path()], "overProvisioningPercent": 10_000});
+    patch(cluster, &json!([before[0], large]));
     site.create_original(json!({"size": "1Ti"}));
     site.write(OLD, 64);
     site.finish("create original");
@@ -241,6 +259,8 @@ pub(super) fn of_an_unchanged_tebibyte(cluster: &Cluster) {
     site.finish("restore original --volume=restored --allow-host=*");
     site.check("restored", OLD, 64);
     site.close("original restored");
+    patch(cluster, &before);
+    site.status("storagenodes", NODE, |status| status["pools"][1].is_null());
     assert!(times[2] <= Duration::from_secs(2), "the median is over 2 s");
 }
 

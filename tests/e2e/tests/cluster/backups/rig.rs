@@ -6,7 +6,7 @@ use std::process::Command;
 
 use basalt_e2e::Error;
 use basalt_e2e::cluster::Cluster;
-use basalt_e2e::process::{run, succeeded};
+use basalt_e2e::process::{run_within, succeeded};
 use basalt_e2e::programs::program;
 use basalt_kube::s3::{ACCESS_KEY_ID, BUCKET, S3Server, SEAWEEDFS};
 use basalt_wait::until;
@@ -117,11 +117,19 @@ impl<'a> Site<'a> {
     /// Runs a command of `backup`, and waits for its work.
     #[track_caller]
     pub(super) fn finish(&self, line: &str) -> Value {
-        self.plugin(&format!("backup {line} --wait --timeout=2m")).unwrap()
+        self.plugin(&format!("backup {line} --wait")).unwrap()
     }
 
     pub(super) fn kubectl(&self, line: &str) -> String {
         succeeded(line, &self.cluster.kubectl(&Vec::from_iter(line.split(' ')), "").unwrap()).unwrap()
+    }
+
+    /// Deletes objects, and waits until they are gone. kubectl's own timeout would ignore the machine's load.
+    pub(super) fn delete(&self, objects: &str) {
+        let deleted = self.kubectl(&format!("delete {objects} --wait=false --output=name"));
+        for (kind, name) in deleted.lines().filter_map(|line| line.split_once(".basalt.storage/")) {
+            self.cluster.wait_gone(kind, name, 2 * ONLINE_DEADLINE).unwrap();
+        }
     }
 
     /// Waits for a status, and returns it.
@@ -150,14 +158,14 @@ impl<'a> Site<'a> {
 
     /// Deletes the backups, these volumes and the target. The operator must leave no snapshot behind.
     pub(super) fn close(self, volumes: &str) {
-        self.kubectl("delete bbk --all --timeout=2m");
+        self.delete("bbk --all");
         self.kubectl(&format!(
             r#"patch bv {volumes} --type=merge --patch={{"spec":{{"trashRetention":"0"}}}}"#
         ));
-        self.kubectl(&format!("delete bv {volumes} --timeout=2m"));
-        self.kubectl("delete bbt store --timeout=2m");
+        self.delete(&format!("bv {volumes}"));
+        self.delete("bbt store");
         until("the operator's snapshots are gone", ONLINE_DEADLINE, || {
-            let listed = self.cluster.basalt(&["snapshots"]).unwrap();
+            let listed = self.cluster.basalt(&["snapshots"]).map_err(|error| error.to_string())?;
             (!listed.contains("backup-") && !listed.contains("restore-")).then_some(()).ok_or(listed)
         })
         .unwrap();
@@ -170,5 +178,5 @@ impl<'a> Site<'a> {
 }
 
 fn document(line: &str, command: Command) -> Result<Value, Error> {
-    Ok(succeeded(line, &run(command, "")?)?.parse().unwrap())
+    Ok(succeeded(line, &run_within(2 * ONLINE_DEADLINE, command, "")?)?.parse().unwrap())
 }
