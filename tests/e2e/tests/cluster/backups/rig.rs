@@ -157,7 +157,7 @@ impl<'a> Site<'a> {
     }
 
     /// Deletes the backups, these volumes and the target. The operator must leave no snapshot behind.
-    pub(super) fn close(self, volumes: &str) {
+    pub(super) fn close(&self, volumes: &str) {
         self.delete("bbk --all");
         self.kubectl(&format!(
             r#"patch bv {volumes} --type=merge --patch={{"spec":{{"trashRetention":"0"}}}}"#
