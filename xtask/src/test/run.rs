@@ -111,6 +111,9 @@ impl Runner<'_> {
                 let rest: Vec<&str> = words[1..].iter().map(String::as_str).collect();
                 return Ok(line(resolve(&words[0])?, &rest));
             }
+                        Action::Background(words) => {
+                return Ok([vec!["nice".into()], self.words(&Action::Command(words.clone()))?].concat());
+            }
             Action::Pytest(step) => {
                 let pytest = ["xtask", "python", "tests/isolate.sh", "pytest", "--quiet", "--step", step];
                 let mut words = line(resolve(pytest[0])?, &pytest[1..]);

@@ -65,7 +65,10 @@ pub(super) enum Tier {
 #[derive(Debug)]
 pub(super) enum Action {
     /// Command line; `cargo` and `xtask` stand for the running ones.
-    Command(Vec<String>),
+        Command(Vec<String>),
+    /// The same with a low priority. A cluster that waits for the CPU lives longer, and uses more of it.
+    Background(Vec<String>),
+
     /// Tests of crates that a filterset of nextest chooses, each in a process of its own.
     Unit(&'static str),
     /// Listing of the built end-to-end tests, for the two actions below.
@@ -113,7 +116,7 @@ pub(super) fn all() -> Result<Vec<Step>> {
     steps.extend(of_crates()?);
     let long = long_preparations()?.into_iter().chain(end_to_end(Tier::Long)?).chain(upgrade()?);
     let long = long
-        .chain([restore()?, on_io_uring()?])
+        .chain([restore()?, on_io_uring()?, operator_crashes()])
         .chain(long_ansible()?)
         .chain(optimised()?)
         .chain(other_builds()?);
@@ -267,6 +270,14 @@ fn restore() -> Result<Step> {
     Ok(Step { load: Load::Alone, ..step.with(&programs_environment()?).with(&[("BASALT_WIPE", "1".into())]) })
 }
 
+/// Returns the step that kills the operator at each of its calls. The quick run takes a sample of them.
+fn operator_crashes() -> Step {
+    let tests = Action::Unit("package(basalt-controller) & test(/^crash::/)");
+    let step = Step::new("unit", "a crash of the operator before and after each of its calls", vec![tests]);
+    let step = step.needs(&["tools"]).affected_by(Inputs::Package("basalt-controller"));
+    step.with(&[("BASALT_CRASH_EVERY_CALL", "1".into())])
+}
+
 /// Returns the quick steps of the Ansible collection.
 fn ansible() -> Result<[Step; 2]> {
     let what = "real playbooks on containers with systemd; the modules; the collection's installation";
@@ -304,6 +315,7 @@ fn of_crates() -> Result<Vec<Step>> {
     let build = "cargo build --profile=test --workspace --locked --bin=basalt-simulator";
     let mut seeds = commands(&[build]);
     seeds.extend(seed_runs(&[built("basalt-simulator")?], Tier::Quick));
+        let tests = "cargo test --no-run --workspace --locked --lib --bins --tests";
     let clippy = "cargo clippy --workspace --all-targets --locked -- --deny warnings";
     Ok(vec![
         Step::new(
@@ -333,7 +345,7 @@ fn of_crates() -> Result<Vec<Step>> {
         Step::new(
             "unit",
             "tests of all crates, with crash states, corpora and a real apiserver",
-            vec![Action::Unit("all()")],
+            vec![Action::Background(words(tests)), Action::Unit("all()")],
         )
         .needs(&["tools"]),
         Step::new(
