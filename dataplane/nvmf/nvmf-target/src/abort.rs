@@ -12,6 +12,7 @@ use basalt_reservation::Drain;
 use crate::changes::Changes;
 use crate::link::ControllerLink;
 use crate::namespace::Namespace;
+use crate::queue::QUEUE_OVER;
 
 /// Tracker for the shutdown of a controller's or a connection's I/O queues. Each abort request holds a
 /// reference, and dropping the last one reports that the queues have drained.
@@ -155,7 +156,7 @@ impl AbortRequest {
     pub fn status(&self) -> Status {
         match self.0 {
             AbortScope::Namespace { .. } => Status::ABORTED_PREEMPT,
-            AbortScope::Queue { .. } | AbortScope::Host { .. } => Status::ABORTED_SQ_DELETION,
+            AbortScope::Queue { .. } | AbortScope::Host { .. } => QUEUE_OVER,
             AbortScope::Command(_) => Status::ABORT_REQUESTED,
         }
     }

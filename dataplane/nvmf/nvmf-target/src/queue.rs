@@ -38,7 +38,7 @@ use crate::target::Target;
 /// take another path or wait for this one to come back. Linux fails a command to the application that is
 /// answered with any other error six times, which takes no time (drivers/nvme/host/core.c,
 /// `nvme_decide_disposition`).
-const QUEUE_OVER: Status = Status::INTERNAL_PATH_ERROR;
+pub(crate) const QUEUE_OVER: Status = Status::INTERNAL_PATH_ERROR;
 
 /// Event of a queue for its transport.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -1,6 +1,6 @@
 //! Commands that wait for the limits. The reactor never turns, so its time stands still.
 
-use basalt_bdev::Rates;
+use basalt_bdev::{Rates, WriteHolds};
 
 use super::*;
 
@@ -24,6 +24,16 @@ fn throttled() -> Host {
 fn lift(host: &mut Host) {
     host.limiter.set(host.channels.handle().now(), Rates::default());
     (0..3).for_each(|_| host.turn());
+}
+
+/// Closes only the admin connection, and enables a new controller. The old I/O queue aborts its commands.
+fn reconnect(host: &mut Host) {
+    let budget = BufferBudget::new(host.pool.stats().limit_bytes, LARGE as usize);
+    let quota = BufferQuota::new(&budget, &PeerUsage::default());
+    host.pairs[ADMIN] = QueuePair::new(Queue::new(Arc::clone(&host.target), LIMITS), ADMIN, quota);
+    host.connect(ADMIN, 0, CONTROLLER_ANY);
+    host.send(ADMIN, &Fabrics::PropertySet { wide: false, offset: 0x14, value: 0x0046_0001 }.emit(2), &[]);
+    assert!(host.with(IO, |pair, context| pair.handle_abort_requests(context)));
 }
 
 fn first_byte(host: &mut Host) -> u8 {
@@ -76,4 +86,24 @@ fn no_waiting_write_lands_on_a_path_that_has_become_inaccessible() {
         lift(host);
         assert_eq!(first_byte(host), 9);
     }
+}
+
+#[test]
+fn throttled_commands_of_a_replaced_controller_get_a_path_error() {
+    let host = &mut throttled();
+    reconnect(host);
+    let ended = host.ended(IO);
+    assert!([1, 2, 4].iter().all(|id| ended.contains(&(*id, Status::INTERNAL_PATH_ERROR))), "{ended:?}");
+    assert!(!host.pairs[IO].has_work());
+}
+
+#[test]
+fn a_held_write_of_a_replaced_controller_gets_a_path_error() {
+    let (host, mut holds) = (&mut Host::new(16 << 20), WriteHolds::default());
+    holds.begin(host.channels.handle().now(), "group", 1, vec![Arc::clone(&host.limiter)]).unwrap();
+    host.send(IO, &command(Io::Write, 1, Sgl::InCapsule { offset: 0, length: 512 }), &[1; 512]);
+    assert!(host.ended(IO).is_empty());
+    reconnect(host);
+    assert_eq!(host.ended(IO), [(1, Status::INTERNAL_PATH_ERROR)]);
+    assert!(!host.pairs[IO].has_work());
 }
