@@ -67,11 +67,13 @@ pub const ALL: &[Scenario] = &[
     ROT,
     VHOST,
     VHOST_SCSI,
+    Scenario { name: "vhost-migration", run: |seed| Ok(vhost::run_migration(seed)) },
     LIMITS,
     Scenario { name: "limited-iscsi", run: iscsi::run_limited },
     Scenario { name: "limited-rdma", run: rdma::run_limited },
     Scenario { name: "limited-replication", run: replication::run_limited },
     Scenario { name: "limited-vhost", run: vhost::run_limited },
+    Scenario { name: "limited-vhost-scsi", run: vhost::run_limited_scsi },
 ];
 
 /// Scenarios in rotation, indexed by the seed modulo their number.

@@ -24,6 +24,11 @@ pub fn run_scsi(seed: Seed) -> Tally {
     tally_of(seed, sim::run_scsi)
 }
 
+/// Runs it with live migrations.
+pub fn run_migration(seed: Seed) -> Tally {
+    tally_of(seed, sim::run_migration)
+}
+
 /// Runs it with virtio-blk and I/O limits.
 ///
 /// # Errors
@@ -31,6 +36,16 @@ pub fn run_scsi(seed: Seed) -> Tally {
 pub fn run_limited(seed: Seed) -> Result<Tally, Violation> {
     limits::expect_waits(tally_of(seed, |seed, open, observe| {
         sim::run(seed, Box::new(move |handle| limits::limited(handle, open(handle))), observe);
+    }))
+}
+
+/// Runs it with virtio-scsi and I/O limits.
+///
+/// # Errors
+/// No request was throttled.
+pub fn run_limited_scsi(seed: Seed) -> Result<Tally, Violation> {
+    limits::expect_waits(tally_of(seed, |seed, open, observe| {
+        sim::run_scsi(seed, Box::new(move |handle| limits::limited(handle, open(handle))), observe);
     }))
 }
 

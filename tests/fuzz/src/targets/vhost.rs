@@ -15,6 +15,10 @@ const WRITE: u32 = 1;
 /// The input is guest memory from the first descriptor table on: rings, indirect tables and requests.
 pub(super) fn ring(input: &[u8]) {
     let mut rig = rig(input);
+    // Seldom, as it copies the memory.
+    if input.len() % 8 == 1 {
+        rig.begin_migration();
+    }
     rig.guest.write(Guest::ring(0)[0], input);
     rig.settle();
     // Once more, with a used index that the in-flight log may contradict.
@@ -68,10 +72,15 @@ pub(crate) fn seeds() -> Vec<(&'static str, &'static str, Vec<u8>)> {
     let questions: &[&[u32]] = &[&[1], &[15], &[17], &[36], &[24, 0, 8, 0, 0, 0], &log(31), &[2, 0, 1], &[4]];
     let memory: &[&[u32]] =
         &[&region(5), &region(38), &region(37), &[13, 0, 0], &[14, 1, 0], &[18, 0, 0], &[21]];
+    let dirty_log = [6, 0x1000, 0, 0x8000, 0];
+    let logged = [9, 0, 1, 0x1000, 0x7f00, 0x1280, 0x7f00, 0x1200, 0x7f00, 0x1280, 0];
+    let migration: &[&[u32]] =
+        &[&dirty_log, &[2, 1 << 26, 1], &logged, &[11, 0, 0], &[12, 0, 0], &dirty_log, &[2, 0, 1]];
     vec![
         ("vhost-message", "queue", stream(queue)),
         ("vhost-message", "questions", stream(questions)),
         ("vhost-message", "memory", stream(memory)),
+        ("vhost-message", "migration", stream(migration)),
         ("vhost-ring", "every-type", every_type()),
     ]
 }

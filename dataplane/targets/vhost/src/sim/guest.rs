@@ -18,13 +18,14 @@ const QUEUES: u16 = 2;
 pub(super) const QUEUE_SIZE: u16 = 32;
 /// Descriptors that one slot owns.
 const SLOT_DESCRIPTORS: u16 = 8;
-const SLOT_BYTES: u64 = 4 << 20;
+pub(super) const SLOT_BYTES: u64 = 4 << 20;
 const NEXT: u16 = 1;
 const WRITE: u16 = 2;
 const INDIRECT: u16 = 4;
 /// Bytes at both ends of the memory file that are in no region.
 const MARGIN: u64 = 0x1000;
 const END: u64 = (2 * Guest::SLOTS as u64 + 1) * SLOT_BYTES;
+pub(super) const FILE_BYTES: u64 = END + MARGIN;
 /// Starts and ends of the regions. An address is also the offset in the file. The border runs through the
 /// data of slot 0.
 pub(super) const REGIONS: [(u64, u64); 2] = [(MARGIN, SLOT_BYTES + 0x2200), (SLOT_BYTES + 0x2200, END)];
@@ -51,6 +52,8 @@ pub(super) struct DriverQueue {
 pub struct Guest {
     /// The memory.
     pub memory: File,
+    /// Memory of the destination during a migration.
+    pub(super) destination: Option<File>,
     pub(super) queues: Vec<DriverQueue>,
     pub(super) features: u64,
     /// Writable chunks of each slot's request; empty while it is free.
@@ -77,8 +80,7 @@ impl Guest {
 
     /// A guest whose ring indices begin at `first_index`.
     pub(super) fn new(is_scsi: bool, features: u64, first_index: u16, random: SeededRandom) -> Self {
-        let memory = File::from(memfd_create("guest", MemfdFlags::CLOEXEC).expect("a memfd"));
-        memory.set_len(END + MARGIN).expect("a sparse file");
+        let memory = memory_file(FILE_BYTES);
         let event = || eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK).expect("an eventfd");
         let count = if is_scsi { 2 + QUEUES } else { QUEUES };
         let queues = (0..count)
@@ -86,7 +88,7 @@ impl Guest {
             .collect();
         let slots = usize::from(2 * Self::SLOTS);
         let (slots, commands) = (vec![Vec::new(); slots], vec![None; slots]);
-        let guest = Self { memory, queues, features, slots, commands, is_scsi, random };
+        let guest = Self { memory, destination: None, queues, features, slots, commands, is_scsi, random };
         for [_, available, used] in (0..count).map(Self::ring) {
             guest.write(available + 2, &first_index.to_le_bytes());
             guest.write(used + 2, &first_index.to_le_bytes());
@@ -108,7 +110,9 @@ impl Guest {
 
     /// Writes to guest memory.
     pub fn write(&self, address: u64, bytes: &[u8]) {
-        self.memory.write_all_at(bytes, address).expect("guest memory is writable");
+        for memory in self.destination.iter().chain([&self.memory]) {
+            memory.write_all_at(bytes, address).expect("guest memory is writable");
+        }
     }
 
     fn read(&self, address: u64, len: usize) -> Vec<u8> {
@@ -248,6 +252,12 @@ impl Guest {
         assert_eq!(written, RESPONSE_BYTES + if status == 0 { room } else { 0 }, "the used length");
         Some(Answer { slot, status, data: data.split_off(RESPONSE_BYTES) })
     }
+}
+
+pub(super) fn memory_file(bytes: u64) -> File {
+    let file = File::from(memfd_create("guest", MemfdFlags::CLOEXEC).expect("a memfd"));
+    file.set_len(bytes).expect("a sparse file");
+    file
 }
 
 /// Clears an eventfd; true if it was signalled.

@@ -5,10 +5,11 @@
 //! used by one thread alone, so a seed decides everything. A failed check panics.
 
 mod guest;
+mod migration;
 mod rig;
 mod scenario;
 pub mod scsi;
 
 pub use guest::{Answer, Guest};
 pub use rig::{DeviceOpener, Rig, TargetOpener, target_of};
-pub use scenario::{DISK_BYTES, DISK_PATH, Event, run, run_scsi};
+pub use scenario::{DISK_BYTES, DISK_PATH, Event, run, run_migration, run_scsi};

@@ -1,6 +1,7 @@
 //! A front end that acts as QEMU does, and a daemon that can be killed.
 
 use std::cell::Cell;
+use std::fs::File;
 use std::net::Ipv4Addr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
@@ -11,7 +12,7 @@ use basalt_clock::{Instant, Random, SeededRandom};
 use basalt_reactor::sim::{Chance, NodeId, World, WorldOptions};
 use basalt_reactor::{Handle, Progress, Reactor, ReactorOptions};
 use basalt_scsi::{AccessState, Identity, LogicalUnit, Lun, Reservations, Target, UnitConfig};
-use vhost::vhost_user::message::{FrontendReq, VhostUserHeaderFlag};
+use vhost::vhost_user::message::{FrontendReq, VhostUserHeaderFlag, VhostUserVirtioFeatures};
 use vm_memory::ByteValued;
 
 use super::guest::{Answer, Guest, QUEUE_SIZE, REGIONS, take_signal};
@@ -21,6 +22,7 @@ use crate::transport::{ServerHandle, SocketStatus, frame, receive_with, send_wit
 
 /// Distance of the front end's addresses from the guest's.
 const USER_OFFSET: u64 = 0x7f00_0000_0000;
+const LOG_ALL: u64 = VhostUserVirtioFeatures::LOG_ALL.bits();
 /// Steps after which a wait counts as endless.
 const STEPS_MAX: u32 = 1_000_000;
 
@@ -96,6 +98,7 @@ pub struct Rig {
     channel: Option<UnixStream>,
     /// Description and file of the in-flight log.
     log: Option<(Vec<u8>, OwnedFd)>,
+    pub(super) dirty_log: Option<File>,
 }
 
 impl Rig {
@@ -131,6 +134,7 @@ impl Rig {
             socket: None,
             channel: None,
             log: None,
+            dirty_log: None,
         };
         rig.connect();
         rig.boot(0, 0);
@@ -175,7 +179,12 @@ impl Rig {
     pub fn boot(&mut self, declined: u64, first_index: u16) {
         let offered =
             u64::from_ne_bytes(self.ask(FrontendReq::GET_FEATURES, &[]).0.try_into().expect("a number"));
-        self.guest = Guest::new(self.guest.is_scsi, offered & !declined, first_index, self.random.fork());
+        self.guest =
+            Guest::new(self.guest.is_scsi, offered & !declined & !LOG_ALL, first_index, self.random.fork());
+        self.start_with_new_log();
+    }
+
+    pub(super) fn start_with_new_log(&mut self) {
         let shape = [0, 0, 0, 0, 0, 0, 0, 0, self.guest.queue_count(), QUEUE_SIZE, 0, 0];
         let (shape, mut files) = self.ask(FrontendReq::GET_INFLIGHT_FD, ByteValued::as_slice(&shape));
         self.log = Some((shape, files.remove(0)));
@@ -184,21 +193,25 @@ impl Rig {
 
     /// Starts the queues at their used indices, which is all that a front end knows after a crash.
     pub fn start(&mut self) {
-        self.tell(FrontendReq::SET_FEATURES, &self.guest.features.to_ne_bytes(), &[]);
+        // QEMU reads a dirty log for the last time when the device stops.
+        self.copy_dirty_pages();
+        self.tell_features();
         if let Some((shape, file)) = &self.log {
             self.tell(FrontendReq::SET_INFLIGHT_FD, shape, &[file.as_fd()]);
         }
         self.tell_region(FrontendReq::SET_MEM_TABLE, 0);
         self.tell_region(FrontendReq::ADD_MEM_REG, 1);
         for (index, queue) in (0..).zip(&self.guest.queues) {
-            let [table, available, used] = Guest::ring(index);
-            let addresses = [table, used, available, 0].map(|address| (address + USER_OFFSET).to_ne_bytes());
+            let [.., used] = Guest::ring(index);
             self.tell(FrontendReq::SET_VRING_NUM, &state(index, QUEUE_SIZE), &[]);
             self.tell(FrontendReq::SET_VRING_BASE, &state(index, self.guest.word(used + 2)), &[]);
-            self.tell(FrontendReq::SET_VRING_ADDR, &[state(index, 0), addresses.concat()].concat(), &[]);
+            self.tell_addresses(index);
             self.tell(FrontendReq::SET_VRING_KICK, &u64::from(index).to_ne_bytes(), &[queue.kick.as_fd()]);
             self.tell(FrontendReq::SET_VRING_CALL, &u64::from(index).to_ne_bytes(), &[queue.call.as_fd()]);
             self.tell(FrontendReq::SET_VRING_ENABLE, &state(index, 1), &[]);
+        }
+        if self.is_migrating() {
+            self.replace_dirty_log();
         }
         self.ask(FrontendReq::GET_FEATURES, &[]);
     }
@@ -279,19 +292,38 @@ impl Rig {
         true
     }
 
+    pub(super) fn tell_features(&self) {
+        let features = self.guest.features | if self.is_migrating() { LOG_ALL } else { 0 };
+        self.tell(FrontendReq::SET_FEATURES, &features.to_ne_bytes(), &[]);
+    }
+
+    pub(super) fn tell_addresses(&self, index: u16) {
+        let [table, available, used] = Guest::ring(index).map(|address| address + USER_OFFSET);
+        let addresses = [table, used, available, used - USER_OFFSET].map(u64::to_ne_bytes).concat();
+        self.tell(
+            FrontendReq::SET_VRING_ADDR,
+            &[state(index, self.is_migrating().into()), addresses].concat(),
+            &[],
+        );
+    }
+
     fn tell_region(&self, request: FrontendReq, region: usize) {
         let (start, end) = REGIONS[region];
         let fields = [start, end - start, start + USER_OFFSET, start].map(u64::to_ne_bytes);
         self.tell(request, &[state(1, 0), fields.concat()].concat(), &[self.guest.memory.as_fd()]);
     }
 
-    fn tell(&self, request: FrontendReq, payload: &[u8], fds: &[BorrowedFd<'_>]) {
+    pub(super) fn tell(&self, request: FrontendReq, payload: &[u8], fds: &[BorrowedFd<'_>]) {
         let sent = self.send(&frame(request.into(), VhostUserHeaderFlag::empty(), payload), fds);
         assert!(sent, "the back end has hung up: {:?}", self.status());
     }
 
-    fn ask(&mut self, request: FrontendReq, payload: &[u8]) -> (Vec<u8>, Vec<OwnedFd>) {
+    pub(super) fn ask(&mut self, request: FrontendReq, payload: &[u8]) -> (Vec<u8>, Vec<OwnedFd>) {
         self.tell(request, payload, &[]);
+        self.reply(request)
+    }
+
+    pub(super) fn reply(&mut self, request: FrontendReq) -> (Vec<u8>, Vec<OwnedFd>) {
         let (mut bytes, mut fds) = ([0; 64], Vec::new());
         let count = self.until(|rig| {
             receive_with(rig.socket.as_ref()?.as_fd(), &mut bytes, &mut fds).ok().filter(|count| *count > 0)

@@ -37,7 +37,7 @@ pub enum Event {
 /// # Panics
 /// If a check fails.
 pub fn run(seed: u64, open: DeviceOpener, observe: &mut dyn FnMut(Instant, Event)) {
-    run_on(Rig::new(seed, open), observe);
+    run_on(Rig::new(seed, open), false, observe);
 }
 
 /// Runs the scenario with virtio-scsi.
@@ -45,10 +45,22 @@ pub fn run(seed: u64, open: DeviceOpener, observe: &mut dyn FnMut(Instant, Event
 /// # Panics
 /// If a check fails.
 pub fn run_scsi(seed: u64, open: DeviceOpener, observe: &mut dyn FnMut(Instant, Event)) {
-    run_on(Rig::scsi(seed, Box::new(move |handle| target_of([open(handle)]))), observe);
+    run_on(scsi_rig(seed, open), false, observe);
 }
 
-fn run_on(rig: Rig, observe: &mut dyn FnMut(Instant, Event)) {
+/// Runs the scenario with live migrations: an even seed with virtio-blk, an odd one with virtio-scsi.
+///
+/// # Panics
+/// If a check fails.
+pub fn run_migration(seed: u64, open: DeviceOpener, observe: &mut dyn FnMut(Instant, Event)) {
+    run_on(if seed.is_multiple_of(2) { Rig::new(seed, open) } else { scsi_rig(seed, open) }, true, observe);
+}
+
+fn scsi_rig(seed: u64, open: DeviceOpener) -> Rig {
+    Rig::scsi(seed, Box::new(move |handle| target_of([open(handle)])))
+}
+
+fn run_on(rig: Rig, migrates: bool, observe: &mut dyn FnMut(Instant, Event)) {
     let mut run = Run {
         rig,
         stamps: (0..DISK_BYTES / 512).map(|_| Some(0)).collect(),
@@ -66,6 +78,9 @@ fn run_on(rig: Rig, observe: &mut dyn FnMut(Instant, Event)) {
         }
         if run.rig.random.chance(1, 20) {
             run.strike();
+        }
+        if migrates && run.rig.random.chance(1, 4) {
+            run.migrate();
         }
         run.collect();
     }
@@ -167,6 +182,35 @@ impl Run<'_> {
             _ => {
                 self.lose_power();
                 "power lost"
+            }
+        };
+        (self.observe)(self.rig.world.now(), Event::Fault(kind));
+    }
+
+    /// Takes one step of a migration.
+    fn migrate(&mut self) {
+        let rig = &mut self.rig;
+        let kind = match rig.random.below(8) {
+            _ if !rig.is_migrating() => return rig.begin_migration(),
+            0..3 => return rig.copy_dirty_pages(),
+            3 => {
+                rig.resize_dirty_log();
+                "dirty log resized"
+            }
+            4 => {
+                rig.cancel_migration();
+                "migration cancelled"
+            }
+            5 => {
+                rig.stop_and_copy();
+                rig.start();
+                rig.cancel_migration();
+                "switchover failed"
+            }
+            _ => {
+                rig.stop_and_copy();
+                rig.switch_over();
+                "guest migrated"
             }
         };
         (self.observe)(self.rig.world.now(), Event::Fault(kind));

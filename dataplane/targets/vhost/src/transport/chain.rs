@@ -5,11 +5,12 @@ use std::rc::Rc;
 use std::sync::atomic::{Ordering, compiler_fence};
 
 use basalt_dma::{Lent, Segment};
+use basalt_vmm::Window;
 use virtio_queue::desc::split::Descriptor;
 use vm_memory::ByteValued;
 
+use super::dirty::DirtyLog;
 use super::fault::RingError;
-use super::mapping::Window;
 use super::memory::Memory;
 
 /// Descriptors of one chain, and chunks in each direction. A longer chain counts as a loop.
@@ -87,6 +88,15 @@ impl Chain {
             chunks.bytes = 0;
         }
         self.memory = None;
+    }
+
+    /// Marks all writable bytes, whenever they were written.
+    #[cold]
+    pub(super) fn mark_dirty(&self, log: &DirtyLog) {
+        for &(start, bytes) in &self.writable.list {
+            let address = self.memory.as_ref().and_then(|memory| memory.guest_address(start));
+            log.mark(address.expect("a chunk lies in its chain's memory"), bytes as u64);
+        }
     }
 
     /// Address of the first readable byte, for prefetching.

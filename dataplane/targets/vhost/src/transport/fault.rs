@@ -3,6 +3,7 @@
 use std::io;
 
 use basalt_reactor::SocketError;
+use basalt_vmm::MapError;
 use vhost::vhost_user::message::FrontendReq;
 
 /// Reason why a connection ends.
@@ -20,7 +21,7 @@ pub(crate) enum SessionError {
     Malformed(FrontendReq),
     #[error("a message has too many file descriptors, or basaltd is at its limit of open files")]
     Descriptors,
-    #[error("features {0:#x} were not offered: use neither packed rings, an IOMMU nor live migration")]
+    #[error("features {0:#x} were not offered: use neither packed rings nor an IOMMU")]
     Features(u64),
     #[error("queue {0} is beyond the limit of {max} queues: lower num-queues", max = super::QUEUES_MAX)]
     QueueIndex(u32),
@@ -36,6 +37,18 @@ pub(crate) enum SessionError {
     Map(io::Error),
     #[error("shared memory is gone: its file was shortened, or has run out of space or huge pages")]
     MemoryLost,
+    #[error("the dirty log of the migration does not cover all guest memory")]
+    DirtyLog,
+}
+
+impl From<MapError> for SessionError {
+    fn from(error: MapError) -> Self {
+        match error {
+            MapError::Region => Self::Region,
+            MapError::MemoryLimit => Self::MemoryLimit,
+            MapError::Map(error) => Self::Map(error),
+        }
+    }
 }
 
 /// Reason why a device takes no requests until it is reset.
@@ -59,4 +72,6 @@ pub(crate) enum RingError {
     Outside(u64),
     #[error("the in-flight log does not fit the ring")]
     Log,
+    #[error("requests in flight were left behind, as by a migration while the source's daemon was down")]
+    Undrained,
 }

@@ -5,11 +5,10 @@ use std::ptr::NonNull;
 use std::rc::Rc;
 
 use basalt_dma::Lender;
+use basalt_vmm::{LossFlag, Window};
 use vhost::vhost_user::message::VhostUserMemoryRegion;
 
 use super::fault::{RingError, SessionError};
-use super::mapping::Window;
-use super::sigbus::LossFlag;
 
 /// Regions of one guest. The front end is told, and plugs in no more.
 pub(super) const REGIONS_MAX: usize = 256;
@@ -98,6 +97,19 @@ impl Memory {
             .last()
             .and_then(|region| region.window.tail(usize::try_from(address - region.guest_address).ok()?))
             .ok_or(RingError::Outside(address))
+    }
+
+    /// The guest address of one of our addresses.
+    pub(super) fn guest_address(&self, place: NonNull<u8>) -> Option<u64> {
+        self.regions.iter().find_map(|region| {
+            let offset = place.addr().get().checked_sub(region.window.tail(0)?.0.addr().get())? as u64;
+            (offset < region.bytes).then(|| region.guest_address + offset)
+        })
+    }
+
+    /// Guest address and size of each region.
+    pub(super) fn ranges(&self) -> impl Iterator<Item = (u64, u64)> {
+        self.regions.iter().map(|region| (region.guest_address, region.bytes))
     }
 
     /// The memory at an address of the front end.

@@ -2,29 +2,24 @@
 
 mod chain;
 mod connection;
+mod dirty;
 mod fault;
 mod inflight;
-mod mapping;
 mod memory;
 mod message;
 mod queues;
 mod ring;
 mod server;
 mod session;
-mod sigbus;
-mod socket_file;
-mod watched;
 
 use basalt_reactor::Progress;
+pub use basalt_vmm::{ListenError, SOCKET_PATH_BYTES_MAX, SocketStatus};
+pub(crate) use basalt_vmm::{SocketFile, receive_with, send_with};
 
 pub(crate) use chain::Chain;
-pub(crate) use connection::{receive_with, send_with};
 pub(crate) use message::frame;
 pub(crate) use queues::{QUEUES_MAX, Queues};
 pub(crate) use server::ServerHandle;
-pub use server::SocketStatus;
-pub(crate) use socket_file::SocketFile;
-pub use socket_file::{ListenError, SOCKET_PATH_BYTES_MAX};
 
 /// A type of virtio device: gives descriptor chains their meaning.
 pub(crate) trait DeviceType {

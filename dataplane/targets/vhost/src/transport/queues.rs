@@ -7,15 +7,15 @@ use std::time::Duration;
 
 use basalt_clock::Instant;
 use basalt_reactor::Handle;
+use basalt_vmm::{LossFlag, Watched};
 use virtio_bindings::virtio_ring::VIRTIO_RING_F_EVENT_IDX;
 
 use super::chain::Chain;
+use super::dirty::DirtyLog;
 use super::fault::RingError;
 use super::inflight::InflightLog;
 use super::memory::Memory;
-use super::ring::{Addresses, Areas, Ring};
-use super::sigbus::LossFlag;
-use super::watched::Watched;
+use super::ring::{Addresses, Areas, Ring, used_bytes};
 
 /// Queues of one device: all that the eight bits in a kick message can name.
 pub(crate) const QUEUES_MAX: u16 = 256;
@@ -28,6 +28,8 @@ const REMAP_GRACE: Duration = Duration::from_secs(5);
 pub(super) struct Queue {
     pub(super) size: u16,
     pub(super) addresses: Addresses,
+    /// Address under which writes to the used ring are logged, if they are.
+    pub(super) log_address: Option<u64>,
     pub(super) base: u16,
     /// True while no new request is taken. Some front ends never enable their rings, so a ring begins
     /// enabled.
@@ -40,6 +42,13 @@ pub(super) struct Queue {
 }
 
 impl Queue {
+    #[inline]
+    fn mark_used_ring(&self, log: &DirtyLog) {
+        if let (Some(address), Some(_)) = (self.log_address, &self.ring) {
+            log.mark(address, used_bytes(self.size) as u64);
+        }
+    }
+
     pub(super) fn set_call(&mut self, call: Option<OwnedFd>) {
         self.call = call;
         // An interrupt may have gone to the old one, or to none.
@@ -61,6 +70,7 @@ pub(crate) struct Queues {
     grace_until: Instant,
     pub(super) memory: Rc<Memory>,
     pub(super) log: Option<InflightLog>,
+    pub(super) dirty: DirtyLog,
     pub(super) lost: LossFlag,
     pub(super) features: u64,
     /// Queue that broke the device, and how. No request is taken until all queues were stopped.
@@ -78,6 +88,7 @@ impl Queues {
             grace_until: Instant::ORIGIN,
             memory: Rc::default(),
             log: None,
+            dirty: DirtyLog::default(),
             lost: LossFlag::default(),
             features: 0,
             broken: None,
@@ -144,6 +155,9 @@ impl Queues {
     pub(crate) fn complete(&mut self, chain: &mut Chain, written: usize) {
         let ring = self.queues[chain.queue].ring.as_mut().expect("a ring stops only when it is idle");
         ring.complete(chain.head, u32::try_from(written).expect("the walker bounds a chain"));
+        if self.dirty.is_on() {
+            chain.mark_dirty(&self.dirty);
+        }
         chain.clear();
         self.completed = true;
     }
@@ -157,6 +171,7 @@ impl Queues {
             if queue.ring.as_mut().is_some_and(Ring::publish) {
                 signal(queue.call.as_ref());
             }
+            queue.mark_used_ring(&self.dirty);
         }
     }
 
@@ -210,6 +225,7 @@ impl Queues {
         let log = self.log.as_ref().map(|log| log.queue(index, queue.size)).transpose()?;
         let ring = queue.ring.insert(Ring::start(areas, queue.base, event_index, log)?);
         ring.disarm();
+        self.dirty.note_start();
         self.has_resumed |= ring.was_used();
         if ring.to_replay() > 0 {
             tracing::info!(queue = index, requests = ring.to_replay(), "replaying the in-flight log");
@@ -226,6 +242,8 @@ impl Queues {
         let named = self.queues.iter_mut().take(indices.end).skip(indices.start);
         for queue in named.filter(|queue| queue.kick.is_some()) {
             if queue.ring.as_ref().is_none_or(drained) {
+                // Requests for kicks were written since the last completion.
+                queue.mark_used_ring(&self.dirty);
                 queue.base = queue.ring.take().map_or(queue.base, Ring::stop);
                 (queue.kick, queue.disabled) = (None, false);
             } else {

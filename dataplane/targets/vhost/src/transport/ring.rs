@@ -1,5 +1,6 @@
 //! One running split virtqueue (virtio_ring.h).
 
+use basalt_vmm::Window;
 use std::collections::VecDeque;
 use std::ptr::NonNull;
 use std::rc::Rc;
@@ -8,7 +9,6 @@ use std::sync::atomic::{Ordering, fence};
 use super::chain::{Chain, DESCRIPTOR_BYTES};
 use super::fault::RingError;
 use super::inflight::QueueLog;
-use super::mapping::Window;
 use super::memory::Memory;
 
 /// Offsets in `vring_avail` and `vring_used`. The event index follows the entries.
@@ -19,6 +19,17 @@ const ENTRIES: usize = 4;
 const SUPPRESS: u16 = 1;
 /// Requests by which descriptors are prefetched ahead. They lie in the cache of the guest's core.
 const PREFETCH_DISTANCE: u16 = 8;
+
+/// Size of the used ring of a queue with `size` entries.
+pub(super) fn used_bytes(size: u16) -> usize {
+    ENTRIES + 8 * usize::from(size) + 2
+}
+
+/// Content of the next used entry while requests are in flight, which is no head. Unlike the in-flight log it
+/// migrates with the guest (docs/internals/live-migration.md). Other versions of the daemon read it.
+fn busy_marker(index: u16) -> [u32; 2] {
+    [u32::from_ne_bytes(*b"BUSY"), u32::from(index).to_le()]
+}
 
 /// Addresses of a ring's parts in the front end.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
@@ -43,12 +54,16 @@ impl Areas {
             size,
             descriptors: memory.window(at.descriptors, DESCRIPTOR_BYTES * entries, 16)?,
             available: memory.window(at.available, ENTRIES + 2 * entries + 2, 2)?,
-            used: memory.window(at.used, ENTRIES + 8 * entries + 2, 4)?,
+            used: memory.window(at.used, used_bytes(size), 4)?,
         })
     }
 
     fn slot(&self, index: u16) -> usize {
         usize::from(index & (self.size - 1))
+    }
+
+    fn used_entry(&self, index: u16) -> usize {
+        ENTRIES + 8 * self.slot(index)
     }
 
     fn head_at(&self, index: u16) -> u16 {
@@ -79,6 +94,8 @@ pub(super) struct Ring {
     replay: VecDeque<u16>,
     /// Heads whose completion is not published.
     batch: Vec<u16>,
+    /// Offset and content of the batch's first used entry. It replaces the busy marker as late as possible.
+    first_used: (usize, [u32; 2]),
     log: Option<QueueLog>,
     /// Head and header of the last request. A driver at depth 1 uses the same again, so their cache misses
     /// can overlap.
@@ -100,6 +117,10 @@ impl Ring {
             Some(log) => (log.recover(next_used)?, next_used),
             None => (Vec::new(), base),
         };
+        let was_busy = areas.used.read::<[u32; 2]>(areas.used_entry(next_used)) == busy_marker(next_used);
+        if was_busy && log.is_some() && replay.is_empty() {
+            return Err(RingError::Undrained);
+        }
         for head in &replay {
             in_flight[usize::from(*head)] = true;
             next_available = next_available.wrapping_add(1);
@@ -115,6 +136,7 @@ impl Ring {
             outstanding: 0,
             replay: replay.into(),
             batch: Vec::new(),
+            first_used: Default::default(),
             log,
             last: (0, NonNull::dangling()),
         })
@@ -212,8 +234,12 @@ impl Ring {
     /// Fills the next entry of the used ring. The guest sees it after [`Self::publish`].
     #[inline]
     pub(super) fn complete(&mut self, head: u16, written: u32) {
-        let offset = ENTRIES + 8 * self.areas.slot(self.next_used);
-        self.areas.used.write(offset, [u32::from(head).to_le(), written.to_le()]);
+        let (offset, entry) = (self.areas.used_entry(self.next_used), [head.into(), written].map(u32::to_le));
+        if self.batch.is_empty() {
+            self.first_used = (offset, entry);
+        } else {
+            self.areas.used.write(offset, entry);
+        }
         self.next_used = self.next_used.wrapping_add(1);
         self.batch.push(head);
         if let Some(log) = &self.log {
@@ -227,6 +253,11 @@ impl Ring {
         if count == 0 {
             return false;
         }
+        if self.outstanding > count || !self.replay.is_empty() {
+            // The guest has read this entry: a request in flight may fill it at any time.
+            self.areas.used.write(self.areas.used_entry(self.next_used), busy_marker(self.next_used));
+        }
+        self.areas.used.write(self.first_used.0, self.first_used.1);
         fence(Ordering::Release);
         self.areas.used.write(INDEX, self.next_used.to_le());
         if let Some(log) = &self.log {

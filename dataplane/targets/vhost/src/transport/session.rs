@@ -5,32 +5,34 @@ use std::time::Duration;
 
 use basalt_clock::Instant;
 use basalt_reactor::{Handle, Progress};
+use basalt_vmm::{Watched, Window, send_with};
 use vhost::vhost_user::message::{
-    BackendReq, FrontendReq, VhostUserConfig, VhostUserHeaderFlag, VhostUserMemoryRegion,
+    BackendReq, FrontendReq, VhostUserConfig, VhostUserHeaderFlag, VhostUserLog, VhostUserMemoryRegion,
     VhostUserProtocolFeatures as Protocol, VhostUserVirtioFeatures, VhostUserVringAddr,
+    VhostUserVringAddrFlags,
 };
 use virtio_bindings::virtio_config::{VIRTIO_F_ACCESS_PLATFORM, VIRTIO_F_RING_PACKED, VIRTIO_F_VERSION_1};
 use virtio_bindings::virtio_ring::{VIRTIO_RING_F_EVENT_IDX, VIRTIO_RING_F_INDIRECT_DESC};
 
 use super::DeviceType;
-use super::connection::{Connection, send_with};
+use super::connection::Connection;
 use super::fault::SessionError;
 use super::inflight::InflightLog;
 use super::memory::{Memory, REGIONS_MAX, Region};
 use super::message::{Message, frame};
 use super::queues::{QUEUES_MAX, Queues};
 use super::ring::Addresses;
-use super::watched::Watched;
 
 const FEATURES: u64 = 1 << VIRTIO_F_VERSION_1
     | 1 << VIRTIO_RING_F_INDIRECT_DESC
     | 1 << VIRTIO_RING_F_EVENT_IDX
+    | VhostUserVirtioFeatures::LOG_ALL.bits()
     | VhostUserVirtioFeatures::PROTOCOL_FEATURES.bits();
 /// Features that cannot be ignored. Others can: QEMU passes on bits that it handles itself
 /// (hw/block/vhost-user-blk.c, `acked_features`).
-const REFUSED_FEATURES: u64 =
-    1 << VIRTIO_F_RING_PACKED | 1 << VIRTIO_F_ACCESS_PLATFORM | VhostUserVirtioFeatures::LOG_ALL.bits();
+const REFUSED_FEATURES: u64 = 1 << VIRTIO_F_RING_PACKED | 1 << VIRTIO_F_ACCESS_PLATFORM;
 const PROTOCOL: Protocol = Protocol::MQ
+    .union(Protocol::LOG_SHMFD)
     .union(Protocol::REPLY_ACK)
     .union(Protocol::BACKEND_REQ)
     .union(Protocol::CONFIG)
@@ -149,6 +151,13 @@ impl Session {
                 message.payload[..16].copy_from_slice([bytes, 0].map(u64::to_ne_bytes).as_flattened());
                 return self.connection.reply(request, &message.payload, &[file.as_fd()]);
             }
+            FrontendReq::SET_LOG_BASE => {
+                let VhostUserLog { mmap_size, mmap_offset } = message.field(0)?;
+                let bitmap = Window::map(message.fd()?, mmap_offset, mmap_size, &self.queues.lost)?;
+                self.queues.dirty.set_bitmap(bitmap, &self.queues.memory)?;
+                // QEMU takes any payload, and rust-vmm's front end its own.
+                return self.connection.reply(request, &message.payload, &[]);
+            }
             _ => {
                 self.apply(&mut message)?;
                 if !message.wants_reply {
@@ -174,6 +183,7 @@ impl Session {
                 if queues.features & REFUSED_FEATURES != 0 {
                     return Err(SessionError::Features(queues.features & REFUSED_FEATURES));
                 }
+                queues.dirty.switch(queues.features & VhostUserVirtioFeatures::LOG_ALL.bits() != 0);
             }
             FrontendReq::SET_BACKEND_REQ_FD => self.backend_channel = Some(message.fd()?),
             FrontendReq::SET_INFLIGHT_FD => {
@@ -209,7 +219,10 @@ impl Session {
                 queues.queue(index).size = valid.ok_or(SessionError::QueueSize(size))?;
             }
             FrontendReq::SET_VRING_ADDR => {
-                queues.queue(message.queue_state()?.0).addresses = addresses(message)?
+                let VhostUserVringAddr { flags, log, .. } = message.field(0)?;
+                let is_logged = flags & VhostUserVringAddrFlags::VHOST_VRING_F_LOG.bits() != 0;
+                let queue = queues.queue(message.queue_state()?.0);
+                (queue.addresses, queue.log_address) = (addresses(message)?, is_logged.then_some(log));
             }
             FrontendReq::SET_VRING_BASE => {
                 let (index, base) = message.queue_state()?;

@@ -48,19 +48,45 @@ fn has_fault(rig: &mut Rig, words: &str) {
     assert!(rig.status().fault.is_some_and(|fault| fault.contains(words)), "{words}: {:?}", rig.status());
 }
 
+fn open(handle: &Handle) -> Arc<dyn BlockDevice> {
+    let disk = DiskOptions { create_with_length: Some(sim::DISK_BYTES), ..DiskOptions::default() };
+    let options = UringOptions { name: String::new(), uuid: Uuid::nil(), block_size: None, disk };
+    Arc::new(UringDevice::open(handle, Path::new(sim::DISK_PATH), &options).unwrap())
+}
+
 #[test]
 fn a_guest_loses_nothing_under_faults_and_a_seed_repeats() {
-    let open = |handle: &Handle| -> Arc<dyn BlockDevice> {
-        let disk = DiskOptions { create_with_length: Some(sim::DISK_BYTES), ..DiskOptions::default() };
-        let options = UringOptions { name: String::new(), uuid: Uuid::nil(), block_size: None, disk };
-        Arc::new(UringDevice::open(handle, Path::new(sim::DISK_PATH), &options).unwrap())
-    };
     let traces = [1, 1, 2, 3].map(|seed| {
         let mut trace = Vec::new();
         sim::run(seed, Box::new(open), &mut |now, event| trace.push((now, event)));
         trace
     });
     assert!(traces[0] == traces[1] && traces[1] != traces[2]);
+}
+
+#[test]
+fn a_migration_leaves_no_page_behind() {
+    for seed in 0..2 {
+        let mut events = Vec::new();
+        sim::run_migration(seed, Box::new(open), &mut |_, event| events.push(event));
+        assert!(events.contains(&sim::Event::Fault("guest migrated")));
+    }
+}
+
+#[test]
+fn a_ring_that_migrates_without_a_drain_repeats_no_completed_request() {
+    let delays = Delays { read: Duration::from_secs(1), write: Duration::ZERO, flush: Duration::ZERO };
+    let mut rig = rig_of(0, Arc::new(DelayDevice::new(ram(), delays)));
+    rig.begin_migration();
+    // The write overtakes the read, so the used index points at the write in the available ring.
+    rig.guest.submit(2, READ, 0, &[], 4096);
+    assert_eq!(rig.request(WRITE, 8, &[1; 4096], 0).slot, 0);
+    rig.switch_over();
+    has_fault(&mut rig, "left behind");
+    assert_eq!(rig.guest.answers(), []);
+    rig.stop();
+    rig.boot(0, 0);
+    works(&mut rig);
 }
 
 #[test]
@@ -169,7 +195,9 @@ fn a_ring_that_lies_stops_the_device_until_its_reset() {
 #[test]
 fn a_bad_message_ends_its_connection() {
     let mut rig = rig_of(0, ram());
-    let messages: [(&[u32], &str); 8] = [
+    let messages: [(&[u32], &str); 10] = [
+        (&[6, 1, 16, 8, 0, 0, 0], "does not cover"),
+        (&[6, 1, 16, 0, 1, 0, 0], "beyond the end of its file"),
         (&[1, 2, 0], "version 1"),
         (&[1, 1, 1 << 20], "version 1"),
         (&[999, 1, 0], "request 999"),
