@@ -96,7 +96,10 @@ pub(crate) fn closed() -> Rule {
     let hosts = |object: &str| {
         let lists = ["attachments", "allowedHosts", "hostSecrets"]
             .map(|list| format!("(has({object}.spec.{list}) ? {object}.spec.{list}.size() : 0)"));
-        format!("{} + ({object}.spec.transport == 'vhost' ? 1 : 0)", lists.join(" + "))
+        format!(
+            "{} + ({object}.spec.transport in ['vhost', 'vhost-scsi', 'vfio-user'] ? 1 : 0)",
+            lists.join(" + ")
+        )
     };
     let same = ["action", "volumeId", "number"]
         .map(|field| format!("self.spec.revert.{field} == oldSelf.spec.revert.{field}"));
@@ -110,6 +113,6 @@ pub(crate) fn closed() -> Rule {
         hosts("oldSelf"),
     );
     let message = "spec.revert needs a volume that no host can use: stop its pods, and leave out \
-                   spec.allowedHosts, spec.hostSecrets and transport: vhost until status.revert shows it";
+                   spec.allowedHosts, spec.hostSecrets and a VM's transport until status.revert shows it";
     Rule::new(rule).message(message).field_path(".spec.revert")
 }

@@ -9,7 +9,7 @@ use kube::KubeSchema;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// Nodes that offer a volume's vhost-user-blk sockets.
+/// Nodes that offer a volume's sockets for virtual machines.
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct Vhost {
     /// Names of the `StorageNode`s that offer a socket; they need not hold a replica. A node that is removed

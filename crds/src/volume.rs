@@ -35,7 +35,7 @@ use crate::{Condition, Retention, Size, rules};
     status = "VolumeStatus",
     derive = "PartialEq",
     cel,
-    doc = "A block device served over NVMe-oF, iSCSI or vhost-user-blk. `kubectl get bv` shows its health.",
+    doc = "A block device served over NVMe-oF, iSCSI or a VM's socket. `kubectl get bv` shows its health.",
     validation = Rule::new("self.metadata.name.size() <= 63").message(
         "metadata.name of a Volume has at most 63 characters: choose a shorter name"),
     validation = rules::no_shrink(),
@@ -95,12 +95,16 @@ use crate::{Condition, Retention, Size, rules};
     validation = Rule::new("oldSelf.transport != 'iscsi' || self.transport == 'iscsi' || \
         !has(self.attachments) || self.attachments.size() == 0").message(
         "spec.transport must stay iscsi while nodes are attached, because they may use it: stop the volume's pods first"),
-    validation = Rule::new("!has(self.vhost) || self.transport == 'vhost'").message(
-        "spec.vhost needs spec.transport: vhost"),
-    validation = Rule::new("self.transport != 'vhost' || !has(self.attachments) || self.attachments.size() == 0").message(
-        "spec.transport: vhost excludes spec.attachments: a volume is for virtual machines or for pods, so stop its pods first"),
-    validation = Rule::new("self.transport != 'vhost' || !has(self.allowedHosts) || !('*' in self.allowedHosts)").message(
-        "spec.allowedHosts with \"*\" excludes spec.transport: vhost, because no socket could be cut off: remove \"*\"; a socket needs no entry")
+    validation = Rule::new("!has(self.vhost) || self.transport in ['vhost', 'vhost-scsi', 'vfio-user']").message(
+        "spec.vhost needs spec.transport: vhost, vhost-scsi or vfio-user"),
+    validation = Rule::new("!(self.transport in ['vhost', 'vhost-scsi', 'vfio-user']) || \
+        !has(self.attachments) || self.attachments.size() == 0").message(
+        "spec.transport: vhost, vhost-scsi or vfio-user excludes spec.attachments: \
+        a volume is for virtual machines or for pods, so stop its pods first"),
+    validation = Rule::new("!(self.transport in ['vhost', 'vhost-scsi', 'vfio-user']) || \
+        !has(self.allowedHosts) || !('*' in self.allowedHosts)").message(
+        "spec.allowedHosts with \"*\" excludes spec.transport: vhost, vhost-scsi and vfio-user, \
+        because no socket could be cut off: remove \"*\"; a socket needs no entry")
 )]
 pub struct VolumeSpec {
     /// Size of the volume: a quantity such as 10Gi, 1.5Ti or 100M, or a number of bytes, rounded up to the
@@ -165,12 +169,13 @@ pub struct VolumeSpec {
     /// Additional way to reach the volume. With every value the volume is served at all NVMe listeners of its
     /// nodes. `tcp` (default): no other. `rdma`: the condition `RdmaReady` reports whether every path has
     /// RDMA. `iscsi`: the volume is also served at the iSCSI listeners of its nodes. `vhost`: virtual
-    /// machines get a vhost-user-blk socket.
+    /// machines get a vhost-user-blk socket. `vhost-scsi`: the socket is a vhost-user-scsi controller.
+    /// `vfio-user`: it is an NVMe controller. A change closes the present sockets.
     #[serde(default)]
     pub transport: Transport,
 
-    /// Nodes that offer a vhost-user-blk socket; needs `transport: vhost`. Absent: the nodes that have a
-    /// socket already, or else the node where the volume is placed.
+    /// Nodes that offer a socket; needs the transport `vhost`, `vhost-scsi` or `vfio-user`. Absent: the nodes
+    /// that have a socket already, or else the node where the volume is placed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub vhost: Option<Vhost>,
 
@@ -365,6 +370,20 @@ pub enum Transport {
     Vhost,
     /// iSCSI, in addition to NVMe/TCP.
     Iscsi,
+    /// vhost-user-scsi.
+    #[serde(rename = "vhost-scsi")]
+    VhostScsi,
+    /// NVMe over vfio-user.
+    #[serde(rename = "vfio-user")]
+    VfioUser,
+}
+
+impl Transport {
+    /// Returns true if virtual machines reach the volume at sockets.
+    #[must_use]
+    pub fn has_sockets(self) -> bool {
+        matches!(self, Self::Vhost | Self::VhostScsi | Self::VfioUser)
+    }
 }
 
 /// Placement of a volume. All given conditions must hold.

@@ -42,6 +42,8 @@ const KNOWS_CHECKSUMS: u32 = 13;
 const KNOWS_LIMITS: u32 = 14;
 /// The first one that knows imported snapshots.
 const KNOWS_BACKUPS: u32 = 15;
+/// The first one that knows the protocols of sockets.
+const KNOWS_CONTROLLERS: u32 = 16;
 /// Most deletions of one node that are proposed at a time; each commit brings up the next.
 const CONFIRMATIONS_MAX: usize = 64;
 
@@ -226,6 +228,7 @@ impl<D: Disk> Member<D> {
     fn protocol(&self) -> (u32, u32) {
         let (lowest, highest) = NODE_PROTOCOL;
         let needed = match self.state.level() {
+            level if level >= FeatureLevel::CONTROLLERS => KNOWS_CONTROLLERS,
             level if level >= FeatureLevel::BACKUPS => KNOWS_BACKUPS,
             level if level >= FeatureLevel::LIMITS => KNOWS_LIMITS,
             level if level >= FeatureLevel::CHECKSUMS => KNOWS_CHECKSUMS,

@@ -19,7 +19,7 @@ pub struct Attachment {
     pub host_id: HostId,
     /// Write protection for this node alone.
     pub read_only: bool,
-    /// True if the host is the node's daemon, which offers a vhost-user-blk socket.
+    /// True if the host is the node's daemon, which offers a virtual machine's socket.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub vhost: bool,
 }

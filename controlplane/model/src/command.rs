@@ -92,9 +92,11 @@ impl FeatureLevel {
     pub const LIMITS: FeatureLevel = FeatureLevel(17);
     /// Level of backups, imported snapshots and reverts.
     pub const BACKUPS: FeatureLevel = FeatureLevel(18);
+    /// Level of sockets that are SCSI or NVMe controllers.
+    pub const CONTROLLERS: FeatureLevel = FeatureLevel(19);
 
     /// The highest level that this program supports.
-    pub const SUPPORTED: FeatureLevel = Self::BACKUPS;
+    pub const SUPPORTED: FeatureLevel = Self::CONTROLLERS;
 }
 
 impl fmt::Display for FeatureLevel {

@@ -81,6 +81,7 @@ impl State {
             serial,
             read_only: volume.spec.read_only || attachment.read_only,
             limits: volume.spec.limits,
+            protocol: volume.spec.socket_protocol,
             host: attached_host(attachment),
             key: volume.attachments.login(attachment).and_then(|login| login.keys.first().copied()),
             targets,

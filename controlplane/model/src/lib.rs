@@ -59,7 +59,7 @@ pub use balance::{
     BalanceRefusal, BalanceRequest, BalanceView, Move, MoveKind, MoveStage, MoveView, NodeTargets,
     PlanOptions, PoolFill, RebalancePlan, RebalanceView,
 };
-pub use basalt_desired::{CacheMode, CacheState, IntegrityReport, IoLimits, LimitsError};
+pub use basalt_desired::{CacheMode, CacheState, IntegrityReport, IoLimits, LimitsError, SocketProtocol};
 pub use basalt_desired::{
     Cores, DiskDriver, DiskHealth, InvalidNvmeName, Listener, NvmeHealth, NvmeName, NvmeReport, PoolHealth,
     ReplicaRole, Reservation, Transport, VolumePolicy, attached_iqn, is_iscsi_name, target_iqn,

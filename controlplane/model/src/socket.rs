@@ -8,14 +8,14 @@ use crate::node::{Node, Problem};
 use crate::state::State;
 use crate::volume::Volume;
 use basalt_clock::Random;
-use basalt_desired::{Login, LoginKey};
+use basalt_desired::{Login, LoginKey, SocketProtocol};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Time between two steps of a key's rotation in milliseconds: half a week.
 const KEY_STEP_MS: u64 = 7 * 12 * 3_600_000;
 
-/// State of a vhost-user-blk socket. The default is that of one which was not reported yet.
+/// State of a virtual machine's socket. The default is that of one which was not reported yet.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SocketObserved {
     /// Path at which the daemon listens; `None` while it does not.
@@ -24,6 +24,13 @@ pub struct SocketObserved {
     pub connected: bool,
     /// Reason why there is no socket, or why its I/O waits or has ended.
     pub problem: Option<Problem>,
+}
+
+impl SocketObserved {
+    /// Returns true if the daemon listens, and speaks `protocol`.
+    pub fn listens_by(&self, protocol: SocketProtocol) -> bool {
+        self.path.as_deref().map(SocketProtocol::of_path) == Some(protocol)
+    }
 }
 
 /// Sockets that a volume has now. A new one waits for all detaches, so that no late write of its predecessor

@@ -5,7 +5,7 @@
 //! names every field or compares whole values, so a setting that is left out does not compile. Other code
 //! passes the policy on as one value (docs/develop/adding-a-volume-setting.md).
 
-use basalt_desired::{IoLimits, VolumePolicy};
+use basalt_desired::{IoLimits, SocketProtocol, VolumePolicy};
 use serde::{Deserialize, Serialize};
 
 use crate::command::FeatureLevel;
@@ -58,6 +58,9 @@ pub struct VolumeSpec {
     /// I/O limits.
     #[serde(default, skip_serializing_if = "IoLimits::is_default")]
     pub limits: IoLimits,
+    /// Protocol of its sockets for virtual machines.
+    #[serde(default, skip_serializing_if = "SocketProtocol::is_default")]
+    pub socket_protocol: SocketProtocol,
 }
 
 /// One thick replica that no host may use. The size is 0, which is refused: the caller sets it.
@@ -71,6 +74,7 @@ impl Default for VolumeSpec {
             scrub_interval,
             scrub_request: _,
             limits,
+            socket_protocol,
         } = VolumePolicy::default();
         Self {
             size: Bytes(0),
@@ -88,6 +92,7 @@ impl Default for VolumeSpec {
             checksums: None,
             scrub_interval,
             limits,
+            socket_protocol,
         }
     }
 }
@@ -122,6 +127,7 @@ impl VolumeSpec {
             checksums: self.has_checksums(),
             scrub_interval: self.scrub_interval,
             limits: self.limits,
+            socket_protocol: self.socket_protocol,
             scrub_request: None,
         }
     }
@@ -129,8 +135,16 @@ impl VolumeSpec {
     /// Replaces all settings of the policy.
     #[must_use]
     pub fn with_policy(self, policy: VolumePolicy) -> Self {
-        let VolumePolicy { read_only, iscsi, uncached, checksums, scrub_interval, scrub_request: _, limits } =
-            policy;
+        let VolumePolicy {
+            read_only,
+            iscsi,
+            uncached,
+            checksums,
+            scrub_interval,
+            scrub_request: _,
+            limits,
+            socket_protocol,
+        } = policy;
         Self {
             read_only,
             iscsi,
@@ -138,6 +152,7 @@ impl VolumeSpec {
             checksums: checksums.then_some(true),
             scrub_interval,
             limits,
+            socket_protocol,
             ..self
         }
     }
@@ -157,6 +172,7 @@ impl VolumeSpec {
             checksums,
             scrub_interval,
             limits,
+            socket_protocol,
         } = change;
         let stated = |seconds| (seconds != VolumePolicy::SCRUB_INTERVAL_DEFAULT).then_some(seconds);
         Self {
@@ -169,6 +185,7 @@ impl VolumeSpec {
             checksums: checksums.or(self.checksums),
             scrub_interval: scrub_interval.map_or(self.scrub_interval, stated),
             limits: limits.unwrap_or(self.limits),
+            socket_protocol: socket_protocol.unwrap_or(self.socket_protocol),
             allowed_hosts: allowed_hosts.unwrap_or(self.allowed_hosts),
             reclaim: reclaim.unwrap_or(self.reclaim),
             thin: self.thin,
@@ -195,6 +212,7 @@ impl VolumeSpec {
             checksums: wanted.checksums.filter(|on| *on != self.has_checksums() && (*on || !self.is_clone())),
             scrub_interval: changed(&self.scrub_interval_seconds(), &wanted.scrub_interval_seconds()),
             limits: changed(&self.limits, &wanted.limits),
+            socket_protocol: changed(&self.socket_protocol, &wanted.socket_protocol),
         }
     }
 
@@ -245,6 +263,9 @@ pub struct VolumeChange {
     /// I/O limits. They replace all present ones.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub limits: Option<IoLimits>,
+    /// Protocol of its sockets for virtual machines.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub socket_protocol: Option<SocketProtocol>,
 }
 
 impl VolumeChange {
@@ -272,11 +293,13 @@ impl VolumeChange {
             checksums,
             scrub_interval,
             limits,
+            socket_protocol,
         } = self;
         let fields = [
             Self { allowed_hosts, ..Self::default() },
             Self { read_only, ..Self::default() },
             Self { iscsi, ..Self::default() },
+            Self { socket_protocol, ..Self::default() },
             Self { uncached, ..Self::default() },
             Self { limits, ..Self::default() },
             Self { reclaim, ..Self::default() },
@@ -298,14 +321,23 @@ impl VolumeChange {
 
 /// Returns the feature level of each setting that is in use, in ascending order.
 pub(crate) fn feature_levels(policy: VolumePolicy) -> impl Iterator<Item = FeatureLevel> {
-    let VolumePolicy { read_only, iscsi, uncached, checksums, scrub_interval, scrub_request: _, limits } =
-        policy;
+    let VolumePolicy {
+        read_only,
+        iscsi,
+        uncached,
+        checksums,
+        scrub_interval,
+        scrub_request: _,
+        limits,
+        socket_protocol,
+    } = policy;
     [
         (read_only, FeatureLevel::READ_ONLY),
         (iscsi, FeatureLevel::ISCSI),
         (uncached, FeatureLevel::CACHE),
         (checksums || scrub_interval.is_some(), FeatureLevel::CHECKSUMS),
         (!limits.is_default(), FeatureLevel::LIMITS),
+        (!socket_protocol.is_default(), FeatureLevel::CONTROLLERS),
     ]
     .into_iter()
     .filter_map(|(is_used, level)| is_used.then_some(level))
@@ -324,6 +356,7 @@ pub(crate) mod tests {
             checksums: true,
             scrub_interval: Some(0),
             limits: IoLimits::new([1000, 2000, 3000, 4 << 30, 5 << 30, 6 << 30], 7),
+            socket_protocol: SocketProtocol::VfioUser,
             scrub_request: None,
         }
     }

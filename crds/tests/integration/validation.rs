@@ -609,6 +609,20 @@ fn driver_and_transport_change_under_data() {
 }
 
 #[test]
+fn controllers_have_the_rules_of_sockets() {
+    for transport in ["vhost-scsi", "vfio-user"] {
+        let mut disk = volume(json!({ "size": "2Gi", "transport": transport, "vhost": { "nodes": ["a"] } }));
+        accepted::<Volume>(&disk, None);
+        disk["spec"]["allowedHosts"] = json!(["*"]);
+        refused::<Volume>(&disk, None, "no socket could be cut off");
+        disk["spec"]["allowedHosts"] = json!([]);
+        disk["spec"]["attachments"] =
+            json!([{ "node": "a", "hostNqn": "nqn.2026-01.example:a", "hostId": ID }]);
+        refused::<Volume>(&disk, None, "stop its pods first");
+    }
+}
+
+#[test]
 fn a_cache_has_its_own_disks_under_the_kernel() {
     let with = |driver: &str, disk: &str, percent: i64| {
         node(|spec| {

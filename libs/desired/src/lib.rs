@@ -48,7 +48,7 @@ pub use report::{
     Reason, TrashReport, VolumeHealth, VolumeReport,
 };
 pub use secrets::{HostSecret, Login, LoginKey, Proof};
-pub use vhost::{DesiredSocket, SOCKET_NQN_PREFIX, SocketReport, SocketTarget};
+pub use vhost::{DesiredSocket, SOCKET_NQN_PREFIX, SocketProtocol, SocketReport, SocketTarget};
 pub use volume::{
     AllowedHosts, AttachedHost, AttachedHosts, Content, DesiredVolume, HostAccess, Provision, Reservation,
 };

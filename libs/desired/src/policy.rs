@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::IoLimits;
+use crate::{IoLimits, SocketProtocol};
 
 /// Settings of one volume that its nodes act on. The target and every other replica get the same value.
 ///
@@ -33,6 +33,9 @@ pub struct VolumePolicy {
     /// I/O limits.
     #[serde(default, skip_serializing_if = "IoLimits::is_default")]
     pub limits: IoLimits,
+    /// Protocol of its sockets for virtual machines.
+    #[serde(default, skip_serializing_if = "SocketProtocol::is_default")]
+    pub socket_protocol: SocketProtocol,
 }
 
 impl VolumePolicy {

@@ -1,4 +1,4 @@
-//! Desired state and reports of vhost-user-blk sockets (docs/guide/vms.md).
+//! Desired state and reports of sockets for virtual machines (docs/guide/vms.md).
 
 use std::net::SocketAddr;
 
@@ -43,6 +43,60 @@ pub struct DesiredSocket {
     /// I/O limits of the volume, by which the socket throttles its guest before it takes buffers.
     #[serde(default, skip_serializing_if = "IoLimits::is_default")]
     pub limits: IoLimits,
+    /// Protocol that it speaks.
+    #[serde(default, skip_serializing_if = "SocketProtocol::is_default")]
+    pub protocol: SocketProtocol,
+}
+
+/// Protocol of a socket, which decides the device that a guest sees.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum SocketProtocol {
+    /// vhost-user-blk: a virtio disk.
+    #[default]
+    VhostBlk,
+    /// vhost-user-scsi: a SCSI controller with one disk.
+    VhostScsi,
+    /// vfio-user: an NVMe controller with one namespace.
+    VfioUser,
+}
+
+impl SocketProtocol {
+    /// Returns true for vhost-user-blk.
+    #[must_use]
+    pub fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
+
+    /// Value of a Volume's `spec.transport`.
+    #[must_use]
+    pub fn transport(self) -> &'static str {
+        match self {
+            Self::VhostBlk => "vhost",
+            Self::VhostScsi => "vhost-scsi",
+            Self::VfioUser => "vfio-user",
+        }
+    }
+
+    /// End of the socket's file name. vhost-user does not negotiate the type of device, so a guest that
+    /// reconnects must never find another type at its path.
+    #[must_use]
+    pub fn suffix(self) -> &'static str {
+        match self {
+            Self::VhostBlk => ".sock",
+            Self::VhostScsi => ".scsi",
+            Self::VfioUser => ".nvme",
+        }
+    }
+
+    /// Protocol of the socket that a daemon reports at `path`.
+    #[must_use]
+    pub fn of_path(path: &str) -> Self {
+        [Self::VhostScsi, Self::VfioUser]
+            .into_iter()
+            .find(|it| path.ends_with(it.suffix()))
+            .unwrap_or_default()
+    }
 }
 
 /// Node with a path to the volume of a socket.

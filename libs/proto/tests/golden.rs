@@ -231,6 +231,7 @@ fn sockets_rdma_and_drivers() {
         host: Some(node::AttachedHost::default()),
         key: None,
         limits: None,
+        protocol: 0,
         targets: vec![node::SocketTarget {
             node: text("n"),
             addresses: vec![text("t")],
@@ -410,4 +411,12 @@ fn calls_and_imports() {
     golden(&api::Key { imported_check: Some(vec![1]), ..Default::default() }, "520101");
     let ranges = vec![api::ChangedRange { start: 1, end: 2 }];
     golden(&api::ListChangesResponse { size_bytes: 4, ranges, next: Some(3) }, "08041204080110021803");
+}
+
+#[test]
+fn socket_protocols() {
+    let protocol = api::SocketProtocol::VhostScsi.into();
+    golden(&node::DesiredSocket { protocol, ..Default::default() }, "6001");
+    let socket_protocol = Some(api::SocketProtocol::VfioUser.into());
+    golden(&api::VolumePolicy { socket_protocol, ..Default::default() }, "4002");
 }

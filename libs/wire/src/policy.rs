@@ -4,8 +4,10 @@
 //! its default. So the message is converted to and from a [`VolumeChange`], and a whole policy is the change
 //! that leads to it from the default.
 
-use basalt_model::{IoLimits, VolumeChange, VolumePolicy};
+use basalt_model::{IoLimits, SocketProtocol, VolumeChange, VolumePolicy};
 use basalt_proto::api;
+
+use crate::WireError;
 
 /// Fields that carry a policy in the message around it.
 ///
@@ -30,9 +32,9 @@ impl PolicyFields {
     }
 
     /// Decodes a whole policy.
-    pub(crate) fn into_policy(self) -> VolumePolicy {
+    pub(crate) fn into_policy(self) -> Result<VolumePolicy, WireError> {
         let scrub_request = self.policy.and_then(|policy| policy.scrub_request);
-        VolumePolicy { scrub_request, ..self.decode().to_policy() }
+        Ok(VolumePolicy { scrub_request, ..self.decode()?.to_policy() })
     }
 
     /// Encodes the settings of the policy in a change.
@@ -44,6 +46,7 @@ impl PolicyFields {
             checksums,
             scrub_interval,
             limits,
+            socket_protocol,
             allowed_hosts: _,
             reclaim: _,
             size: _,
@@ -58,13 +61,14 @@ impl PolicyFields {
             scrub_interval_seconds: scrub_interval,
             scrub_request: None,
             limits: limits.map(encode_limits),
+            socket_protocol: socket_protocol.map(encode_protocol),
         };
         let (read_only, iscsi) = (policy.read_only.take(), policy.iscsi.take());
         Self { policy: (policy != api::VolumePolicy::default()).then_some(policy), read_only, iscsi }
     }
 
     /// Decodes the settings, as a change of nothing else.
-    pub(crate) fn decode(self) -> VolumeChange {
+    pub(crate) fn decode(self) -> Result<VolumeChange, WireError> {
         let api::VolumePolicy {
             read_only,
             iscsi,
@@ -73,16 +77,35 @@ impl PolicyFields {
             scrub_interval_seconds,
             scrub_request: _,
             limits,
+            socket_protocol,
         } = self.policy.unwrap_or_default();
-        VolumeChange {
+        Ok(VolumeChange {
             read_only: read_only.or(self.read_only),
             iscsi: iscsi.or(self.iscsi),
             uncached,
             checksums,
             scrub_interval: scrub_interval_seconds,
             limits: limits.map(decode_limits),
+            socket_protocol: socket_protocol.map(decode_protocol).transpose()?,
             ..VolumeChange::default()
-        }
+        })
+    }
+}
+
+pub(crate) fn encode_protocol(protocol: SocketProtocol) -> i32 {
+    i32::from(match protocol {
+        SocketProtocol::VhostBlk => api::SocketProtocol::VhostBlk,
+        SocketProtocol::VhostScsi => api::SocketProtocol::VhostScsi,
+        SocketProtocol::VfioUser => api::SocketProtocol::VfioUser,
+    })
+}
+
+pub(crate) fn decode_protocol(value: i32) -> Result<SocketProtocol, WireError> {
+    match api::SocketProtocol::try_from(value) {
+        Ok(api::SocketProtocol::VhostBlk) => Ok(SocketProtocol::VhostBlk),
+        Ok(api::SocketProtocol::VhostScsi) => Ok(SocketProtocol::VhostScsi),
+        Ok(api::SocketProtocol::VfioUser) => Ok(SocketProtocol::VfioUser),
+        Err(_) => Err(WireError::Unknown { field: "policy.socket_protocol", value }),
     }
 }
 
@@ -119,21 +142,29 @@ pub(crate) mod tests {
             scrub_interval: Some(0),
             scrub_request: Some(9),
             limits: IoLimits::new([1, 2, 3, 4, 5, 6], 7),
+            socket_protocol: SocketProtocol::VhostScsi,
         }
     }
 
     #[test]
     fn policies_round_trip() {
         for policy in [VolumePolicy::default(), full_policy()] {
-            assert_eq!(PolicyFields::of(policy.clone()).into_policy(), policy);
+            assert_eq!(PolicyFields::of(policy.clone()).into_policy(), Ok(policy));
         }
+    }
+
+    #[test]
+    fn an_unknown_protocol_is_refused() {
+        let policy = Some(api::VolumePolicy { socket_protocol: Some(3), ..api::VolumePolicy::default() });
+        let error = PolicyFields { policy, read_only: None, iscsi: None }.decode().unwrap_err();
+        assert_eq!(error.field(), "policy.socket_protocol");
     }
 
     #[test]
     fn removing_the_limits_differs_from_leaving_them() {
         for limits in [None, Some(IoLimits::default())] {
             let change = VolumeChange { limits, ..VolumeChange::default() };
-            assert_eq!(PolicyFields::encode(change.clone()).decode(), change);
+            assert_eq!(PolicyFields::encode(change.clone()).decode(), Ok(change));
         }
     }
 
@@ -147,7 +178,7 @@ pub(crate) mod tests {
     #[test]
     fn a_setting_in_the_message_overrides_the_older_field() {
         let policy = Some(api::VolumePolicy { read_only: Some(true), ..api::VolumePolicy::default() });
-        let decoded = PolicyFields { policy, read_only: Some(false), iscsi: Some(true) }.decode();
+        let decoded = PolicyFields { policy, read_only: Some(false), iscsi: Some(true) }.decode().unwrap();
         assert_eq!((decoded.read_only, decoded.iscsi), (Some(true), Some(true)));
     }
 }

@@ -49,7 +49,7 @@ pub fn encode(snapshot: &Snapshot) -> api::Snapshot {
 /// Decodes a snapshot.
 pub fn decode(snapshot: api::Snapshot) -> Result<Snapshot, WireError> {
     let status = required("status", snapshot.status)?;
-    let policy = PolicyFields { policy: status.policy, read_only: None, iscsi: None }.into_policy();
+    let policy = PolicyFields { policy: status.policy, read_only: None, iscsi: None }.into_policy()?;
     Ok(Snapshot {
         id: uuid("id", &snapshot.id)?,
         name: name("name", &snapshot.name)?,

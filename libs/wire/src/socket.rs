@@ -1,4 +1,4 @@
-//! Desired and observed state of vhost-user-blk sockets.
+//! Desired and observed state of sockets for virtual machines.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use uuid::Uuid;
 
 use crate::attachment::{decode_host, encode_host};
 use crate::node::decode_addresses;
-use crate::policy::{decode_limits, encode_limits};
+use crate::policy::{decode_limits, decode_protocol, encode_limits, encode_protocol};
 use crate::{WireError, decode_problem, encode_problem, required, uuid};
 
 pub(crate) fn encode_order(order: &DesiredSocket) -> node::DesiredSocket {
@@ -29,6 +29,7 @@ pub(crate) fn encode_order(order: &DesiredSocket) -> node::DesiredSocket {
         host: Some(encode_host(&order.host)),
         key: order.key.map(|key| key.0.to_vec()),
         limits: (!order.limits.is_default()).then(|| encode_limits(order.limits)),
+        protocol: encode_protocol(order.protocol),
         targets: order.targets.iter().map(target).collect(),
     }
 }
@@ -52,6 +53,7 @@ pub(crate) fn decode_order(order: node::DesiredSocket) -> Result<DesiredSocket, 
         host: decode_host(required("sockets.host", order.host)?)?,
         key: order.key.map(crate::secrets::decode_key).transpose()?,
         limits: order.limits.map(decode_limits).unwrap_or_default(),
+        protocol: decode_protocol(order.protocol)?,
         targets: order.targets.into_iter().map(target).collect::<Result<_, WireError>>()?,
     })
 }

@@ -207,7 +207,7 @@ pub fn decode_spec(spec: api::VolumeSpec) -> Result<VolumeSpec, WireError> {
         },
         reclaim,
         source: optional_name("spec.source_snapshot", &spec.source_snapshot)?,
-        ..VolumeSpec::default().merged(policy.decode())
+        ..VolumeSpec::default().merged(policy.decode()?)
     })
 }
 
@@ -248,7 +248,7 @@ pub fn decode_change(request: api::UpdateVolumeRequest) -> Result<VolumeChange, 
         size: request.size_bytes.map(Bytes),
         replicas: count.map_err(|_| WireError::Range { field: "replicas" })?,
         replica_policy: request.replica_policy.map(replicas::decode_policy),
-        ..policy.decode()
+        ..policy.decode()?
     })
 }
 

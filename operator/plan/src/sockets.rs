@@ -1,9 +1,9 @@
-//! Sockets of a `Volume` with `transport: vhost`: the attachments that represent them, and their status.
+//! Sockets of a `Volume` for virtual machines: the attachments that represent them, and their status.
 
 use basalt_crds::vhost::SocketStatus;
 use basalt_crds::volume::Transport;
 use basalt_crds::{self as crds, Status};
-use basalt_model::{Attachment, HostId, Volume, VolumeId};
+use basalt_model::{Attachment, HostId, SocketProtocol, Volume, VolumeId};
 use sha2::{Digest, Sha256};
 
 use crate::InvalidSpec;
@@ -29,7 +29,7 @@ pub fn socket_statuses(volume: &Volume) -> Vec<SocketStatus> {
 /// answered.
 #[must_use]
 pub fn asked(object: &crds::Volume, present: Option<&Volume>) -> Vec<Attachment> {
-    if object.spec.transport != Transport::Vhost || object.metadata.deletion_timestamp.is_some() {
+    if !object.spec.transport.has_sockets() || object.metadata.deletion_timestamp.is_some() {
         return Vec::new();
     }
     let nodes: Vec<&str> = match (&object.spec.vhost, present) {
@@ -50,6 +50,15 @@ pub fn asked(object: &crds::Volume, present: Option<&Volume>) -> Vec<Attachment>
     nodes.into_iter().filter_map(|node| attachment(node).ok()).collect()
 }
 
+/// Protocol of a transport's sockets; the default if it has none.
+pub(crate) fn protocol(transport: Transport) -> SocketProtocol {
+    match transport {
+        Transport::VhostScsi => SocketProtocol::VhostScsi,
+        Transport::VfioUser => SocketProtocol::VfioUser,
+        Transport::Vhost | Transport::Tcp | Transport::Rdma | Transport::Iscsi => SocketProtocol::VhostBlk,
+    }
+}
+
 /// Refuses nodes that can have no socket.
 pub(crate) fn check(spec: &crds::VolumeSpec) -> Result<(), InvalidSpec> {
     spec.vhost.iter().flat_map(|vhost| &vhost.nodes).try_for_each(|node| attachment(node).map(drop))
@@ -63,6 +72,7 @@ pub(crate) fn condition(
     attaching: Option<&ConditionReason>,
 ) -> Option<(Status, ConditionReason)> {
     let asked = asked(object, Some(present));
+    let wanted = protocol(object.spec.transport);
     let problem_of = |socket: &Attachment| {
         let (node, seen) = (&socket.node, present.sockets.get(&socket.node));
         let applying = || ConditionReason::new("Applying", format!("node {node} has no socket yet"));
@@ -74,7 +84,11 @@ pub(crate) fn condition(
             Some(ConditionReason { name, message }) => {
                 Some(ConditionReason::new(name, format!("node {node}: {message}")))
             }
-            None => seen.is_none_or(|seen| seen.path.is_none()).then(applying),
+            None if present.spec.socket_protocol != wanted => Some(ConditionReason::new(
+                "Applying",
+                "spec.transport is not in effect yet: the condition Synced says why",
+            )),
+            None => seen.is_none_or(|seen| !seen.listens_by(wanted)).then(applying),
         }
     };
     let message = "status.sockets has QEMU's arguments. The guest's memory must be shared: \
@@ -102,8 +116,19 @@ fn attachment(node: &str) -> Result<Attachment, InvalidSpec> {
 /// Arguments for one disk; those of several volumes can stand side by side. QEMU's options write a comma
 /// twice.
 fn qemu_arguments(volume: VolumeId, path: &str) -> String {
+    let kind = match SocketProtocol::of_path(path) {
+        SocketProtocol::VhostBlk => "blk",
+        SocketProtocol::VhostScsi => "scsi",
+        // Only the JSON form of -device takes an address (QEMU's docs/system/devices/vfio-user.rst).
+        SocketProtocol::VfioUser => {
+            let path = serde_json::Value::from(path);
+            return format!(
+                r#"-device {{"driver":"vfio-user-pci","socket":{{"type":"unix","path":{path}}}}}"#
+            );
+        }
+    };
     let (id, path) = (hex::encode(&volume.to_bytes()[..4]), path.replace(',', ",,"));
     format!(
-        "-chardev socket,id=basalt-{id},path={path},reconnect=1 -device vhost-user-blk-pci,chardev=basalt-{id}"
+        "-chardev socket,id=basalt-{id},path={path},reconnect=1 -device vhost-user-{kind}-pci,chardev=basalt-{id}"
     )
 }

@@ -198,6 +198,7 @@ fn volume_policy(spec: &VolumeSpec) -> Result<model::VolumePolicy, InvalidSpec> 
         scrub_interval: spec.scrub_interval.as_deref().map(scrub_seconds).transpose()?,
         scrub_request: None,
         limits: spec.limits.as_ref().map(io_limits).transpose()?.unwrap_or_default(),
+        socket_protocol: crate::sockets::protocol(spec.transport),
     })
 }
 

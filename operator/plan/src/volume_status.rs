@@ -132,7 +132,9 @@ pub(crate) fn live(
 fn held(object: &crds::Volume, attachments: &AttachmentPlan) -> ConditionReason {
     let message = format!("the volume is deleted once it is detached from {}", attachments.nodes());
     match object.spec.transport {
-        Transport::Vhost => ConditionReason::new("Deleting", message),
+        Transport::Vhost | Transport::VhostScsi | Transport::VfioUser => {
+            ConditionReason::new("Deleting", message)
+        }
         Transport::Tcp | Transport::Rdma | Transport::Iscsi => {
             ConditionReason::new("StillAttached", format!("{message}: delete the pods that use it"))
         }

@@ -159,7 +159,7 @@ pub(crate) struct VolumeFlags {
     #[arg(long, value_name = "TIME")]
     scrub_interval: Option<String>,
     /// Way to reach it besides NVMe over Fabrics
-    #[arg(long, value_parser = ["tcp", "rdma", "iscsi", "vhost"])]
+    #[arg(long, value_parser = ["tcp", "rdma", "iscsi", "vhost", "vhost-scsi", "vfio-user"])]
     transport: Option<String>,
     /// Other fields of a Volume's spec, as YAML or JSON
     #[arg(long, value_name = "FIELDS", value_parser = manifest::fields)]

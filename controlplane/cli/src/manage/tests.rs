@@ -223,3 +223,20 @@ fn a_limit_that_is_left_out_stays() {
     assert_eq!(after("{limits: {iops: null, readIops: 2k}}").rates(), [0, 2000, 0, 20 << 20, 0, 0]);
     assert!(after("{limits: null}").is_default());
 }
+
+#[test]
+fn sockets_keep_their_nodes_and_their_protocol_until_those_are_changed() {
+    let mut volume = a_volume();
+    let spec = json!({ "size": "1Gi", "transport": "vhost-scsi", "vhost": { "nodes": ["a"] } });
+    let object = basalt_crds::Volume::new("v", serde_json::from_value(spec).unwrap());
+    volume.attachments.attached.extend(basalt_plan::socket_attachments(&object, None));
+    volume.spec.socket_protocol = basalt_model::SocketProtocol::VhostScsi;
+    for (spec, transport, nodes) in [
+        ("{}", "vhost-scsi", json!(["a"])),
+        ("{transport: vfio-user}", "vfio-user", json!(["a"])),
+        ("{transport: tcp}", "tcp", json!(null)),
+    ] {
+        let after = volume::change(&applied("Volume", spec), &volume).unwrap().after;
+        assert_eq!((&after["transport"], &after["vhost"]["nodes"]), (&json!(transport), &nodes));
+    }
+}

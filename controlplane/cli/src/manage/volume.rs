@@ -80,9 +80,9 @@ pub(super) fn creation(request: &Request, mut spec: Value) -> anyhow::Result<Ste
     let name: VolumeName = request.name.parse()?;
     let adopt = wanted.spec.volume_id.as_deref().map(str::parse).transpose()?;
     let mut after = document(&spec, &basalt_plan::socket_attachments(&wanted, None).into_iter().collect());
-    if wanted.spec.transport == crds::volume::Transport::Vhost {
+    if wanted.spec.transport.has_sockets() {
         // Without `vhost.nodes`, the socket's node is known only after the placement.
-        after["transport"] = json!("vhost");
+        after["transport"] = json!(wanted.spec.transport);
     }
     let mutation = Some(Mutation::CreateVolume { name: name.clone(), uid: None, adopt, spec });
     Ok(step(request, Value::Null, after, Work { name, mutation, wanted: Some(wanted) }))
@@ -93,7 +93,9 @@ pub(super) fn change(request: &Request, volume: &Volume) -> anyhow::Result<Step>
     let before = document(&volume.spec, &sockets(volume));
     let mut spec = before.clone();
     (request.edit)(&mut spec)?;
-    let has_former_sockets = spec["transport"] != "vhost" && spec["vhost"] == before["vhost"];
+    let has_sockets =
+        serde_json::from_value(spec["transport"].clone()).is_ok_and(crds::volume::Transport::has_sockets);
+    let has_former_sockets = !has_sockets && spec["vhost"] == before["vhost"];
     let fields = spec.as_object_mut().context("spec has no fields")?;
     if has_former_sockets {
         fields.remove("vhost");
@@ -172,6 +174,7 @@ pub(super) fn document(spec: &VolumeSpec, sockets: &BTreeSet<Attachment>) -> Val
     let VolumeSpec { size, replicas, replica_policy, thin, read_only, iscsi, allowed_hosts, .. } = spec;
     let unless_empty = |fields: Value| Some(present(fields)).filter(|fields| *fields != json!({}));
     let nodes: Vec<_> = sockets.iter().map(|socket| &socket.node).collect();
+    let (protocol, has_sockets) = (spec.socket_protocol, !nodes.is_empty());
     // `in_words` keeps only the two largest units.
     let exact = |time: RunningTime| {
         let words = time.in_words().replace(' ', "");
@@ -190,8 +193,8 @@ pub(super) fn document(spec: &VolumeSpec, sockets: &BTreeSet<Attachment>) -> Val
             0 => "never".to_owned(),
             _ => exact(RunningTime(seconds.saturating_mul(1_000))),
         }),
-        "transport": if !nodes.is_empty() { "vhost" } else if *iscsi { "iscsi" } else { "tcp" },
-        "vhost": (!nodes.is_empty()).then(|| json!({ "nodes": nodes })),
+        "transport": if has_sockets { protocol.transport() } else if *iscsi { "iscsi" } else { "tcp" },
+        "vhost": has_sockets.then(|| json!({ "nodes": nodes })),
         "allowedHosts": allowed_hosts,
         "replication": unless_empty(json!({
             "spreadLabel": replica_policy.spread_label,
@@ -324,7 +327,10 @@ pub(super) fn unready(volume: &Volume, counts_replicas: bool) -> anyhow::Result<
     }
     let is_open = |socket: &&Attachment| {
         volume.attachments.attached.contains(socket)
-            && volume.sockets.get(&socket.node).is_some_and(|seen| seen.path.is_some())
+            && volume
+                .sockets
+                .get(&socket.node)
+                .is_some_and(|seen| seen.listens_by(volume.spec.socket_protocol))
     };
     Ok(volume.attachments.all().find(|socket| !is_open(socket)).map(|Attachment { node, .. }| {
         let problem = volume.sockets.get(node).and_then(|seen| seen.problem.as_ref());

@@ -98,7 +98,8 @@ pub struct Welcome {
 /// - 13: checksums of data
 /// - 14: I/O limits
 /// - 15: node calls and imported snapshots
-pub const NODE_PROTOCOL: (u32, u32) = (1, 15);
+/// - 16: sockets that are SCSI or NVMe controllers
+pub const NODE_PROTOCOL: (u32, u32) = (1, 16);
 
 /// Reason why a session does not begin, or ends.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

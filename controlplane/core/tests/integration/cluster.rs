@@ -497,7 +497,7 @@ fn second_daemons_and_foreign_ones_are_refused() {
     let old = Hello { version_max: 4, ..mine.clone() };
     world.say(leader, 8, NodeMessage::Hello(old));
     world.run(SECOND / 10);
-    assert_eq!(refusal(world.heard(8)), SessionRefusal::Version { min: 15, max: 15 });
+    assert_eq!(refusal(world.heard(8)), SessionRefusal::Version { min: 16, max: 16 });
     let future = Hello { revision: Revision(1 << 50), ..mine };
     world.say(leader, 6, NodeMessage::Hello(future));
     world.run(SECOND / 10);

@@ -332,7 +332,8 @@ fn paths(volume: &Volume) -> Markup {
     }
     for (node, socket) in &volume.sockets {
         let state = if socket.connected { "Connected" } else { "No guest" };
-        rows.push(row(node.as_str(), "vhost", socket.path.as_deref().unwrap_or("not open"), state));
+        let transport = volume.spec.socket_protocol.transport();
+        rows.push(row(node.as_str(), transport, socket.path.as_deref().unwrap_or("not open"), state));
     }
     html! {
         (table(&["Node", "Transport", "Address", "State"], rows, "The volume has no path."))

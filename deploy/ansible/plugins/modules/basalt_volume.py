@@ -96,9 +96,9 @@ options:
   transport:
     description: Way to reach the volume besides NVMe over Fabrics, which all listeners of its nodes offer.
     type: str
-    choices: [tcp, rdma, iscsi, vhost]
+    choices: [tcp, rdma, iscsi, vhost, vhost-scsi, vfio-user]
   vhost_nodes:
-    description: Nodes that offer a vhost-user-blk socket, with O(transport=vhost).
+    description: Nodes that offer a socket, if O(transport) is V(vhost), V(vhost-scsi) or V(vfio-user).
     type: list
     elements: str
   from_snapshot:
@@ -219,7 +219,7 @@ ARGUMENTS: dict[str, Json] = {
     "read_only": {"type": "bool"},
     "allowed_hosts": {"type": "list", "elements": "str"},
     "allowed_hosts_mode": {"type": "str", "default": "exact", "choices": ["exact", "add", "remove"]},
-    "transport": {"type": "str", "choices": ["tcp", "rdma", "iscsi", "vhost"]},
+    "transport": {"type": "str", "choices": ["tcp", "rdma", "iscsi", "vhost", "vhost-scsi", "vfio-user"]},
     "vhost_nodes": {"type": "list", "elements": "str"},
     "from_snapshot": {"type": "str"},
     "volume_id": {"type": "str"},

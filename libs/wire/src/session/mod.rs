@@ -233,7 +233,7 @@ fn decode_volume(volume: proto::DesiredVolume) -> Result<DesiredVolume, WireErro
         size: volume.size_bytes,
         key: volume.key.map(keys::decode_wrapped).transpose()?,
         thin: volume.thin,
-        policy: policy.into_policy(),
+        policy: policy.into_policy()?,
         content,
         provision,
         nqn: identity.nqn,

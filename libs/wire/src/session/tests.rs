@@ -122,6 +122,7 @@ fn socket_order(volume: VolumeId) -> DesiredSocket {
         key: Some(basalt_desired::LoginKey([4; 16])),
         targets: vec![target],
         limits: crate::policy::tests::full_policy().limits,
+        protocol: basalt_desired::SocketProtocol::VfioUser,
     }
 }
 

@@ -3,7 +3,7 @@
 
 use basalt_crds::Volume;
 use basalt_crds::login::LOGINS_LABEL;
-use basalt_crds::volume::{Attachment, AttachmentState, Transport};
+use basalt_crds::volume::{Attachment, AttachmentState};
 use basalt_model::{FeatureLevel, Proof};
 use k8s_openapi::api::core::v1::Node;
 use kube::api::ObjectMeta;
@@ -202,7 +202,7 @@ fn next_step(volume: &Volume, wanted: &Attachment, mode: Mode) -> Result<Step, S
             volume.unmet_conditions()
         )));
     }
-    if volume.spec.transport == Transport::Vhost {
+    if volume.spec.transport.has_sockets() {
         return Err(Status::failed_precondition(format!(
             "{title} is for virtual machines: stop them, then set its spec.transport to tcp"
         )));
@@ -331,7 +331,7 @@ mod tests {
     #[test]
     fn a_volume_of_virtual_machines_is_refused() {
         let mut disk = volume(ONCE, &[], None);
-        disk.spec.transport = Transport::Vhost;
+        disk.spec.transport = basalt_crds::volume::Transport::Vhost;
         assert_eq!(step_for_a(&disk, ONCE), Err(Code::FailedPrecondition));
     }
 

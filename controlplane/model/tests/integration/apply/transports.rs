@@ -320,3 +320,35 @@ fn a_socket_learns_the_limits_of_its_volume() {
     let change = VolumeChange { limits: Some(limits), ..VolumeChange::default() };
     assert_eq!(sent(&mut played, 2, |played| played.change(change).unwrap()).sockets[0].limits, limits);
 }
+
+fn speaking(protocol: SocketProtocol) -> VolumeChange {
+    VolumeChange { socket_protocol: Some(protocol), ..VolumeChange::default() }
+}
+
+#[test]
+fn no_protocol_of_sockets_is_stored_below_its_level() {
+    let mut played = Played::of_level(FeatureLevel::BACKUPS, 1);
+    played.create(0, replicated(1)).unwrap();
+    played.change(speaking(SocketProtocol::VhostBlk)).unwrap();
+    for change in [SocketProtocol::VhostScsi, SocketProtocol::VfioUser].map(speaking) {
+        caches::assert_refused(played.create(1, replicated(1).merged(change.clone())), "raise-level 19");
+        caches::assert_refused(played.change(change), "raise-level 19");
+    }
+    assert!(!String::from_utf8(played.state.encode().unwrap()).unwrap().contains("socket_protocol"));
+}
+
+#[test]
+fn golden_protocols_reach_a_socket_and_stay_readable() {
+    let mut played = Played::of_level(FeatureLevel::CONTROLLERS, 3);
+    played.create(0, replicated(1).merged(speaking(SocketProtocol::VhostScsi))).unwrap();
+    let desired = sent(&mut played, 2, |played| ask_sockets(played, &[2]));
+    assert_eq!(desired.sockets[0].protocol, SocketProtocol::VhostScsi);
+    let desired = sent(&mut played, 2, |played| played.change(speaking(SocketProtocol::VfioUser)).unwrap());
+    assert_eq!(desired.sockets[0].protocol, SocketProtocol::VfioUser);
+    let mut commands = played.log.iter().filter(|command| command.level == FeatureLevel::CONTROLLERS);
+    for kind in ["create", "change"] {
+        check_golden(&format!("command-19-{kind}"), &commands.next().unwrap().encode().unwrap());
+    }
+    check_golden("state-19-controllers", &played.state.encode().unwrap());
+    played.change_leader();
+}

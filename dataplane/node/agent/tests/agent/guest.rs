@@ -86,6 +86,7 @@ impl Cluster {
             serial: volume.serial,
             read_only: volume.policy.read_only,
             limits: volume.policy.limits,
+            protocol: volume.policy.socket_protocol,
             host: host(),
             key: volume.attached.logins.get(&host().nqn).map(|login| login.keys[0]),
             targets: (0..volume.replication.map_or(1, |order| order.replicas.len())).map(target).collect(),

@@ -61,6 +61,23 @@ fn the_node_that_asks_gets_a_socket_with_its_qemu_line() {
 }
 
 #[test]
+fn a_socket_is_ready_once_it_speaks_the_new_protocol() {
+    let mut world = with_socket();
+    for (transport, words) in [
+        (Transport::VhostScsi, "v.scsi,reconnect=1 -device vhost-user-scsi-pci,"),
+        (Transport::VfioUser, r#""vfio-user-pci","socket":{"type":"unix","path":"/run/v.nvme"}}"#),
+        (Transport::Vhost, "v.sock,reconnect=1 -device vhost-user-blk-pci,"),
+    ] {
+        world.change_volume("v", |spec| spec.transport = transport);
+        world.reconcile_volume("v", Crash::Never);
+        assert_eq!(condition(&volume(&world).conditions, "SocketsReady").0, "False");
+        world.come_to_rest();
+        assert_eq!(condition(&volume(&world).conditions, "SocketsReady").0, "True");
+        assert!(volume(&world).sockets[0].qemu.as_ref().unwrap().contains(words));
+    }
+}
+
+#[test]
 fn a_socket_is_ordered_again_if_its_target_knows_a_step_that_a_recovery_forgot() {
     let mut world = with_socket();
     let forgotten = Some(world.control.state.revision());

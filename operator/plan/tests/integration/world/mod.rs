@@ -690,14 +690,16 @@ impl Control {
             block_size: None,
             cache: None,
         };
-        let socket =
-            basalt_model::SocketObserved { path: Some("/run/v.sock".to_owned()), ..Default::default() };
+        let socket = |suffix| basalt_model::SocketObserved {
+            path: Some(format!("/run/v{suffix}")),
+            ..Default::default()
+        };
         let mut seen = NodeObserved {
             vacant_disks: [].into(),
             blank_disks: [format!("/disks/{name}"), "/disks/spare".to_owned()]
                 .map(|path| (path.parse().unwrap(), Bytes(POOL_BYTES)))
                 .into(),
-            sockets: sockets.iter().map(|order| (order.volume, socket.clone())).collect(),
+            sockets: sockets.iter().map(|order| (order.volume, socket(order.protocol.suffix()))).collect(),
             version: "0".to_owned(),
             pools: BTreeMap::from([(pool, observed)]),
             ..NodeObserved::default()
