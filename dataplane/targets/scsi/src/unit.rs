@@ -80,6 +80,7 @@ pub struct LogicalUnit {
     device: Arc<dyn BlockDevice>,
     reservations: Arc<Reservations>,
     port_group: u16,
+    pub(crate) is_proxy: bool,
     access: AtomicU8,
     is_restricted: AtomicBool,
     other_groups: Mutex<Vec<(u16, AccessState)>>,
@@ -95,12 +96,24 @@ impl LogicalUnit {
     /// A unit that no target has yet.
     #[must_use]
     pub fn new(config: UnitConfig) -> Arc<Self> {
+        Self::with(config, false)
+    }
+
+    /// A unit whose device is a host of another target. It refuses reservations, which would not bind that
+    /// target's other hosts. The device waits for paths itself, so its failures are final.
+    #[must_use]
+    pub fn proxy(config: UnitConfig) -> Arc<Self> {
+        Self::with(config, true)
+    }
+
+    fn with(config: UnitConfig, is_proxy: bool) -> Arc<Self> {
         let UnitConfig { identity, device, reservations, port_group, access } = config;
         let unit = Arc::new(Self {
             identity,
             device,
             reservations,
             port_group,
+            is_proxy,
             access: AtomicU8::new(access as u8),
             is_restricted: AtomicBool::new(false),
             other_groups: Mutex::default(),
@@ -243,7 +256,7 @@ impl LogicalUnit {
                 Sense::IN_STANDBY
             }
             IoError::Fenced => Sense::IN_TRANSITION,
-            IoError::DeviceGone if self.is_awaited(now) => Sense::BECOMING_READY,
+            IoError::DeviceGone if !self.is_proxy && self.is_awaited(now) => Sense::BECOMING_READY,
             IoError::TimedOut | IoError::NoMemory | IoError::Aborted => Sense::ABORTED,
             IoError::Medium | IoError::Shortened | IoError::DeviceGone if writes => Sense::WRITE_ERROR,
             IoError::Medium | IoError::Shortened | IoError::DeviceGone => Sense::READ_ERROR,

@@ -133,6 +133,7 @@ impl Disk<'_> {
     fn supports(&self, kind: Kind) -> bool {
         match kind {
             Kind::Unmap => self.is_thin(),
+            Kind::Reserve | Kind::Release | Kind::ReserveIn | Kind::ReserveOut => !self.unit.is_proxy,
             Kind::CompareAndWrite => self.can(Capabilities::COMPARE_AND_WRITE),
             _ => true,
         }

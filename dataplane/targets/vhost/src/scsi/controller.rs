@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use basalt_bdev::Cost;
 use basalt_dma::{ALIGNMENT, BufferBudget, BufferQuota, MAX_CLASS_BYTES, Payload, PeerUsage, pool_bytes};
 use basalt_reactor::{Handle, Progress};
 use basalt_scsi::{
@@ -19,6 +20,7 @@ use virtio_bindings::virtio_scsi::{
 
 use super::ScsiOptions;
 use super::events::Events;
+use super::limits::Limits;
 use super::wire::{self, CONTROL_QUEUE, Code, Control, EVENT_QUEUE, REQUEST_BYTES, Request};
 use crate::block::WriteData;
 use crate::transport::{Chain, DeviceType, Queues};
@@ -35,7 +37,11 @@ const WRITES: [u8; 2] = [0x2a, 0x8a];
 #[derive(Default)]
 struct Job {
     chain: Chain,
-    /// `None` while the job is free.
+    /// The command while it waits for the I/O limits or for memory. Its data stays in the guest.
+    waiting: Option<Request>,
+    /// Cost that the throttle has counted, or will when it releases the job.
+    cost: Option<Cost>,
+    /// The command while the engine has it.
     request: Option<Request>,
     /// Bytes of the quota that it holds.
     charged: usize,
@@ -63,6 +69,7 @@ pub(crate) struct Controller {
     events: Option<Events>,
     /// True once the guest has sent a command, or was told to look at everything again.
     is_known: bool,
+    limits: Option<Limits>,
     quota: BufferQuota,
     jobs: Vec<Job>,
     free: Vec<usize>,
@@ -79,6 +86,7 @@ impl Controller {
             handle.singleton(|| BufferBudget::new(handle.buffers().stats().limit_bytes, MAX_CLASS_BYTES));
         Self {
             handle: handle.clone(),
+            limits: Limits::of(&target, handle),
             target,
             options,
             engine: Engine::new(handle),
@@ -98,11 +106,15 @@ impl Controller {
     /// Starts up to `limit` commands. Returns their number, and true if no other is left in the rings.
     fn admit(&mut self, queues: &mut Queues, nexus: NexusId, limit: usize) -> (usize, bool) {
         for count in 0..limit {
-            let slot = match self.starved.take() {
+            let slot = match self.starved.take().or_else(|| self.limits.as_mut()?.throttle.release()) {
                 Some(slot) => slot,
                 None if self.free.is_empty() && self.jobs.len() == TASKS_MAX => return (count, false),
+                None if self.is_backlogged() => return (count, false),
                 None => {
                     let Some(slot) = self.take(queues) else { return (count, true) };
+                    if !self.accept(queues, slot) {
+                        continue;
+                    }
                     slot
                 }
             };
@@ -126,24 +138,46 @@ impl Controller {
         queues.pop_above(EVENT_QUEUE + 1, &mut self.jobs[slot].chain).then(|| self.free.pop())?
     }
 
-    /// Hands a command to the engine; false while memory is short.
+    /// True while the throttle has enough commands. A task management function needs all that came before it.
     #[inline]
-    fn start(&mut self, queues: &mut Queues, nexus: NexusId, slot: usize) -> bool {
+    fn is_backlogged(&self) -> bool {
+        self.limits.as_ref().is_some_and(|limits| limits.is_backlogged(|slot| self.jobs[slot].waiting))
+            && !matches!(self.managing, Managing::Taken(_))
+    }
+
+    /// Reads a new command and pays for it; false if it was refused, or waits for the I/O limits.
+    #[inline]
+    fn accept(&mut self, queues: &mut Queues, slot: usize) -> bool {
         let job = &mut self.jobs[slot];
         let request = match Request::parse(&job.chain) {
             Ok(request) => request,
             Err(code) => {
                 let written = wire::refuse(&job.chain, code);
                 self.finish(queues, slot, written);
-                return true;
+                return false;
             }
+        };
+        job.waiting = Some(request);
+        let Some(limits) = &mut self.limits else { return true };
+        job.cost = limits.cost(&request);
+        job.cost.is_none_or(|cost| limits.throttle.admit_or_wait(slot, cost))
+    }
+
+    /// Hands a command to the engine; false while memory is short.
+    #[inline]
+    fn start(&mut self, queues: &mut Queues, nexus: NexusId, slot: usize) -> bool {
+        let job = &mut self.jobs[slot];
+        let Some(request) = job.waiting else {
+            // It was aborted in the throttle.
+            self.release(slot);
+            return true;
         };
         let bytes = request.data_in.max(request.data_out).min(TRANSFER_BYTES_MAX) as usize;
         let charge = if bytes == 0 { 0 } else { pool_bytes(bytes) };
         if queues.is_memory_lost() || !self.quota.try_charge(charge) {
             return false;
         }
-        (job.request, job.charged) = (Some(request), charge);
+        (job.request, job.charged) = (job.waiting.take(), charge);
         self.run(queues, nexus, slot, &request);
         true
     }
@@ -178,8 +212,18 @@ impl Controller {
 
     #[inline]
     fn finish(&mut self, queues: &mut Queues, slot: usize, written: usize) {
+        queues.complete(&mut self.jobs[slot].chain, written);
+        self.release(slot);
+    }
+
+    #[inline]
+    fn release(&mut self, slot: usize) {
         let job = &mut self.jobs[slot];
-        queues.complete(&mut job.chain, written);
+        if let Some(limits) = &mut self.limits
+            && let Some(cost) = job.cost.take()
+        {
+            limits.throttle.complete(cost);
+        }
         self.quota.release(std::mem::take(&mut job.charged));
         job.request = None;
         self.free.push(slot);
@@ -229,7 +273,29 @@ impl Controller {
     /// The engine's tag of a command at `lun` with the guest's `tag`, or with any.
     fn find(&self, lun: Lun, tag: Option<u64>) -> Option<u64> {
         let is_meant = |request: Request| request.lun == lun && tag.is_none_or(|tag| tag == request.tag);
-        self.jobs.iter().position(|job| job.request.is_some_and(is_meant)).map(|slot| slot as u64)
+        self.jobs
+            .iter()
+            .position(|job| job.request.or(job.waiting).is_some_and(is_meant))
+            .map(|slot| slot as u64)
+    }
+
+    /// Begins a function, and ends the throttled commands that it concerns. Their jobs stay in the throttle.
+    fn manage(&mut self, queues: &mut Queues, nexus: NexusId, function: Function) {
+        let code = self.abort_code();
+        for (slot, job) in (0..).zip(&mut self.jobs) {
+            let concerns = |request: &mut Request| match function {
+                Function::AbortTask { tag, .. } => tag == slot,
+                Function::AbortTaskSet(lun) | Function::ClearTaskSet(lun) | Function::ResetUnit(lun) => {
+                    lun == request.lun
+                }
+                Function::ResetTarget | Function::ResetNexus => true,
+            };
+            if job.waiting.take_if(concerns).is_some() {
+                let written = wire::refuse(&job.chain, code);
+                queues.complete(&mut job.chain, written);
+            }
+        }
+        self.engine.manage(nexus, 0, function);
     }
 
     /// Passes the engine's events on to the guest.
@@ -341,7 +407,7 @@ impl DeviceType for Controller {
         if let (Managing::Taken(control), true) = (self.managing, is_empty) {
             (self.managing, is_busy) = (Managing::Running(control), true);
             match self.function(control) {
-                Ok(function) => self.engine.manage(nexus, 0, function),
+                Ok(function) => self.manage(queues, nexus, function),
                 Err(code) => self.end_function(code),
             }
         }
@@ -356,6 +422,7 @@ impl DeviceType for Controller {
         if self.engine.is_idle() {
             self.quota.release(self.jobs.drain(..).map(|job| job.charged).sum());
             self.free.clear();
+            self.limits.iter_mut().for_each(|limits| limits.throttle.clear());
             (self.starved, self.managing, self.control) = (None, Managing::None, Chain::default());
         }
         self.engine.is_idle()

@@ -2,6 +2,7 @@
 
 mod controller;
 mod events;
+mod limits;
 mod wire;
 
 use std::fmt;
@@ -51,6 +52,11 @@ impl ScsiServer {
     #[must_use]
     pub fn status(&self) -> SocketStatus {
         self.0.status()
+    }
+
+    /// As [`crate::BlockServer::close`].
+    pub fn close(self) -> impl Future<Output = ()> {
+        self.0.close()
     }
 }
 

@@ -4,11 +4,11 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use basalt_bdev::{BlockCount, BlockDevice, BlockSize};
+use basalt_bdev::{BlockCount, BlockDevice, BlockSize, LimitedDevice, Limiter, Rates};
 use basalt_device_mem::{DelayDevice, Delays, RamDevice};
 use basalt_device_uring::{UringDevice, UringOptions};
 use basalt_reactor::{DiskOptions, Handle};
-use basalt_scsi::{Lun, Target};
+use basalt_scsi::{AccessState, Identity, LogicalUnit, Lun, Reservations, Target, UnitConfig};
 use basalt_vhost::sim::scsi::{RESPONSE_BYTES, command};
 use basalt_vhost::sim::{self, Answer, Guest, Rig, target_of};
 use uuid::Uuid;
@@ -168,4 +168,63 @@ fn a_nexus_that_its_owner_ends_is_a_reset_to_the_guest() {
     target.end_nexuses(|_| true);
     assert_eq!(answers(&mut rig)[0].data[11], 4);
     assert_eq!(rig.request(WRITE, 0, &[2; 512], 0).status, 0);
+}
+
+/// A rig whose disk takes 100 requests per second.
+fn limited_rig() -> Rig {
+    let limiter = Arc::<Limiter>::default();
+    let rig = rig_of(&target_of([Arc::new(LimitedDevice::new(ram(), Arc::clone(&limiter))) as _]));
+    limiter.set(rig.now(), Rates { iops: [100, 0, 0], ..Rates::default() });
+    rig
+}
+
+#[test]
+fn commands_keep_to_the_limits() {
+    let mut rig = limited_rig();
+    let began = rig.now();
+    for _ in 0..100 {
+        assert_eq!(rig.request(WRITE, 0, &[1; 16 << 10], 0).status, 0);
+    }
+    assert!((850..1050).contains(&rig.now().since(began).as_millis()));
+}
+
+#[test]
+fn a_throttled_write_is_aborted_at_once_and_never_lands() {
+    for (subtype, code) in [(0, 2), (1, 2), (4, 4), (5, 4)] {
+        let mut rig = limited_rig();
+        assert_eq!(rig.request(WRITE, 0, &vec![1; 2 << 20], 0).status, 0);
+        let began = rig.now();
+        rig.guest.submit_bytes(0, command(0, 77, &WRITE_10, &[2; 512]), RESPONSE_BYTES);
+        rig.guest.submit_bytes(Guest::CONTROL_SLOT, function(subtype, 0, 77), 1);
+        let mut seen = Vec::new();
+        while seen.len() < 2 {
+            assert!(rig.step());
+            seen.extend(rig.guest.answers());
+        }
+        assert_eq!((seen[0].data[11], &seen[1].data[..]), (code, &[0][..]));
+        assert!(rig.now().since(began) < Duration::from_millis(10));
+        assert!(answers(&mut rig).is_empty());
+        assert_eq!(rig.request(READ, 0, &[], 512).data[0], 1);
+        rig.stop();
+    }
+}
+
+#[test]
+fn a_proxy_refuses_reservations_and_fails_at_once_when_it_is_cut_off() {
+    let (target, device) = (Target::new(), ram());
+    let unit = LogicalUnit::proxy(UnitConfig {
+        identity: Identity { uuid: [1; 16], serial: String::new(), model: String::new() },
+        device: Arc::clone(&device),
+        reservations: Reservations::open([1; 16], None, false).unwrap(),
+        port_group: 1,
+        access: AccessState::Optimized,
+    });
+    target.add_unit(Lun(0), unit).unwrap();
+    let mut rig = rig_of(&target);
+    for opcode in [0x16, 0x17, 0x5e, 0x5f] {
+        let response = ask(&mut rig, 0, command(0, 0, &[opcode], &[]), RESPONSE_BYTES);
+        assert_eq!((response[14], response[24]), (5, 0x20), "INVALID COMMAND OPERATION CODE");
+    }
+    device.info().set_removed();
+    assert_eq!(ask(&mut rig, 0, command(0, 0, &WRITE_10, &[1; 512]), RESPONSE_BYTES)[14], 3, "MEDIUM ERROR");
 }
