@@ -19,7 +19,7 @@ const TCP_TESTS: &str = "kind(test) & (package(basalt-reactor) | package(basalt-
 
 /// Seeds of each scenario in a quick and in a long run. The scenario without a name is all those that take
 /// turns.
-const SEEDS: [(&str, u32, u32); 18] = [
+const SEEDS: [(&str, u32, u32); 20] = [
     ("", 30, 300),
     ("attach", 4, 20),
     ("backup", 6, 200),
@@ -31,6 +31,7 @@ const SEEDS: [(&str, u32, u32); 18] = [
     ("nvme", 10, 100),
     ("vhost", 4, 20),
     ("vhost-scsi", 2, 10),
+    ("vhost-migration", 2, 40),
     ("rdma", 4, 20),
     ("iscsi", 4, 20),
     ("limits", 2, 24),
@@ -38,6 +39,7 @@ const SEEDS: [(&str, u32, u32); 18] = [
     ("limited-rdma", 1, 20),
     ("limited-replication", 1, 54),
     ("limited-vhost", 1, 12),
+    ("limited-vhost-scsi", 1, 12),
 ];
 
 /// Actions that belong together.
@@ -203,8 +205,10 @@ fn end_to_end(tier: Tier) -> Result<Vec<Step>> {
     let environment = programs_environment()?;
     let steps = steps.map(|(name, what, action, percent)| {
         let needs: &[&str] = match (name, tier) {
+            ("cluster", Tier::Long) => &["guests", "fixture", "qemu"],
             ("pods" | "cluster", _) => &["guests", "fixture"],
             ("up", Tier::Long) => &["guests", "go", "vault"],
+            ("doors", Tier::Long) => &["guests", "qemu"],
             ("linux-host", Tier::Long) => &["guests", "tlshd"],
             _ => &["guests"],
         };
@@ -231,7 +235,7 @@ fn on_io_uring() -> Result<Step> {
 }
 
 /// Returns the steps that get programs for long end-to-end tests.
-fn long_preparations() -> Result<[Step; 3]> {
+fn long_preparations() -> Result<[Step; 4]> {
     let go = Step::new("go", "Kubernetes from Go modules, and go vet", commands(&["xtask go"]));
     let setup = built("basalt-test-setup")?;
     let get = |name: &'static str, what| {
@@ -241,6 +245,7 @@ fn long_preparations() -> Result<[Step; 3]> {
     Ok([
         go.affected_by(Inputs::Package("basalt-kube")),
         get("vault", "Vault from conda-forge, once"),
+        get("qemu", "QEMU with vfio-user from Debian 13's backports, once"),
         get("tlshd", "tlshd and nvme-cli from Debian 13, once"),
     ])
 }

@@ -26,7 +26,7 @@ pub struct Transports {
     pub sockets: Arc<dyn SocketServer>,
 }
 
-/// Back end that serves devices to virtual machines: vhost-user-blk in the daemon.
+/// Back end that serves devices to virtual machines: vhost-user and vfio-user in the daemon.
 pub trait SocketServer: Send + Sync {
     /// Serves `device`, which has one channel, on this reactor. The data of a write must not change until it
     /// completes.

@@ -12,6 +12,7 @@ mod disks;
 mod encryption;
 mod host_secrets;
 mod limits;
+mod live_migration;
 mod node;
 #[path = "../guest/other_host.rs"]
 mod other_host;
@@ -71,10 +72,13 @@ const TESTS: &[Test] = &[
         "nightly_transports_a_guest_outlives_its_target_and_its_daemon",
         transports::a_guest_outlives_its_target_and_its_daemon,
     ),
+    ("nightly_transports_scsi_and_nvme_controllers", transports::scsi_and_nvme_controllers),
     (
         "transports_a_node_without_rdma_says_so_and_serves_by_tcp",
         transports::a_node_without_rdma_says_so_and_serves_by_tcp,
     ),
+    ("nightly_live_migration_on_virtio_blk", |cluster| live_migration::under_fio(cluster, "vhost")),
+    ("nightly_live_migration_on_virtio_scsi", |cluster| live_migration::under_fio(cluster, "vhost-scsi")),
     ("encryption_leaves_no_plaintext_and_keys_rotate_lock_and_erase", encryption::life_of_a_key),
     ("nightly_encryption_is_undone_by_dm_crypt", encryption::dm_crypt_decrypts),
     ("a_host_gets_in_only_with_its_secret", host_secrets::life_of_a_secret),

@@ -45,6 +45,50 @@ pub(super) fn a_guest_outlives_its_target_and_its_daemon(cluster: &Cluster) {
     online(cluster, "data");
 }
 
+pub(super) fn scsi_and_nvme_controllers(cluster: &Cluster) {
+    let image = Image::ensure(&mut |text| eprintln!("{text}")).unwrap();
+    let spec = format!("replicas: 3\n  transport: vhost-scsi\n  vhost: {{nodes: [{HERE}]}}");
+    cluster.apply(&volume(DISK, "32Mi").replace("allowedHosts: [\"*\"]", &spec)).unwrap();
+    let (mut paths, mut before) = (Vec::new(), "");
+    for (transport, suffix, modules, disk, mib) in [
+        ("vhost-scsi", ".scsi", "sd_mod virtio_scsi", "sda", "32"),
+        ("vfio-user", ".nvme", "nvme", "nvme0n1", "48"),
+    ] {
+        patch(cluster, "bv", DISK, &json!({"transport": transport, "limits": {"iops": 100}}));
+        move_to(cluster, "node-1", "tcp");
+        let object = until(cluster, "given its socket", |object| {
+            object["status"]["sockets"][0]["path"].as_str().is_some_and(|path| path.ends_with(suffix))
+        });
+        let socket = &object["status"]["sockets"][0];
+        let path = Path::new(socket["path"].as_str().unwrap());
+        paths.push(path.to_owned());
+        let guest = match transport {
+            "vfio-user" => Guest::new(&image).vfio_user(path).unwrap(),
+            _ => Guest::new(&image).shared_memory().qemu_args(socket["qemu"].as_str().unwrap().split(' ')),
+        };
+        let outcome = guest
+            .env("MODULES", modules)
+            .env("DISK", disk)
+            .env("ID", object["status"]["volumeId"].as_str().unwrap())
+            .env("MIB", mib)
+            .env("BEFORE", std::mem::replace(&mut before, disk))
+            .hook("kill-target", |_| kill_target(cluster))
+            .hook("grow", |mib| {
+                until(cluster, "in use", |object| object["status"]["sockets"][0]["connected"] == true);
+                patch(cluster, "bv", DISK, &json!({"size": format!("{}Mi", mib[0])}));
+                0
+            })
+            .deadline(Duration::from_secs(420))
+            .run(include_str!("../guest/volume_controller.sh"))
+            .unwrap();
+        assert_eq!(outcome.status, 0, "{transport}: {}", outcome.output);
+    }
+    delete(cluster, DISK);
+    let are_gone = |_: &Value| !paths.iter().any(|path| path.exists());
+    cluster.wait("storagenodes", HERE, ONLINE_DEADLINE, "without the sockets", are_gone).unwrap();
+    online(cluster, "data");
+}
+
 pub(super) fn a_node_without_rdma_says_so_and_serves_by_tcp(cluster: &Cluster) {
     cluster.apply(&format!("{}  topology: {{node: {HERE}}}\n", volume("fabric", "64Mi"))).unwrap();
     let tcp = cluster.get("storagenodes", HERE).unwrap().unwrap()["spec"]["listeners"][0].take();

@@ -497,6 +497,14 @@ pub(crate) mod tests {
     }
 
     #[test]
+    fn the_protocols_of_sockets_are_stored() {
+        let state = decode(include_bytes!("../../tests/golden/desired-19-controllers")).unwrap();
+        assert_eq!(state.volumes[0].policy.socket_protocol, basalt_desired::SocketProtocol::VhostScsi);
+        assert_eq!(state.sockets[0].protocol, basalt_desired::SocketProtocol::VfioUser);
+        assert_eq!(decode(&encode(&state).unwrap()), Ok(state));
+    }
+
+    #[test]
     fn only_the_owner_may_read_the_state() {
         let directory = tempfile::tempdir().unwrap();
         let left = File::create(directory.path().join("desired.new")).unwrap();

@@ -1,4 +1,4 @@
-//! Files of the node's vhost-user-blk sockets.
+//! Files of the node's sockets for virtual machines.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -6,12 +6,17 @@ use std::sync::Arc;
 
 use basalt_agent::{LocalFuture, OpenSocket, SocketServer};
 use basalt_bdev::BlockDevice;
-use basalt_desired::{DesiredSocket, Problem, Reason, SocketReport};
+use basalt_desired::{DesiredSocket, Problem, Reason, SocketProtocol, SocketReport};
 use basalt_lvol::id::VolumeId;
+use basalt_nvmf_vfio_user::{NvmeOptions, NvmeServer};
 use basalt_reactor::Handle;
-use basalt_vhost::{BlockOptions, BlockServer, WriteData};
+use basalt_scsi::{AccessState, Identity, LogicalUnit, Lun, Reservations, Target, UnitConfig};
+use basalt_vhost::{BlockOptions, BlockServer, ScsiOptions, ScsiServer, WriteData};
 
 use crate::metrics::device_meters::DeviceMeters;
+
+/// Product identification of SCSI, as over iSCSI.
+const MODEL: &str = "Basalt volume";
 
 /// Folder with one socket for each volume.
 pub(super) struct SocketFolder {
@@ -22,7 +27,13 @@ pub(super) struct SocketFolder {
 struct Listening {
     volume: VolumeId,
     path: PathBuf,
-    server: BlockServer,
+    server: Server,
+}
+
+enum Server {
+    Block(BlockServer),
+    Scsi(ScsiServer),
+    Nvme(NvmeServer),
 }
 
 impl SocketServer for SocketFolder {
@@ -33,15 +44,49 @@ impl SocketServer for SocketFolder {
         device: Arc<dyn BlockDevice>,
     ) -> Result<Box<dyn OpenSocket>, Problem> {
         let folder = fs::create_dir_all(&self.folder).and_then(|()| std::path::absolute(&self.folder));
-        let path =
-            folder.map_err(|error| unusable(&self.folder, error))?.join(format!("{}.sock", socket.volume));
+        let name = format!("{}{}", socket.volume, socket.protocol.suffix());
+        let path = folder.map_err(|error| unusable(&self.folder, error))?.join(name);
+        let device = self.meters.metered(socket.volume.to_string(), device);
+        let server =
+            Server::listen(handle, &path, socket, device).map_err(|error| unusable(&self.folder, error))?;
+        Ok(Box::new(Listening { volume: socket.volume, path, server }))
+    }
+}
+
+impl Server {
+    fn listen(
+        handle: &Handle,
+        path: &Path,
+        socket: &DesiredSocket,
+        device: Arc<dyn BlockDevice>,
+    ) -> anyhow::Result<Self> {
         // The one copy of a write. Replicas, and a repetition after a failover, get the same bytes whatever
         // the guest does to its memory.
-        let options = BlockOptions { serial: socket.serial.clone(), write_data: WriteData::Copied };
-        let device = self.meters.metered(socket.volume.to_string(), device);
-        let server = BlockServer::listen(handle, &path, device, options)
-            .map_err(|error| unusable(&self.folder, error))?;
-        Ok(Box::new(Listening { volume: socket.volume, path, server }))
+        let write_data = WriteData::Copied;
+        // A volume's NGUID is its UUID (docs/reference/volume-identity.md).
+        let (serial, uuid) = (socket.serial.clone(), socket.uuid);
+        Ok(match socket.protocol {
+            SocketProtocol::VhostBlk => {
+                Self::Block(BlockServer::listen(handle, path, device, BlockOptions { serial, write_data })?)
+            }
+            SocketProtocol::VhostScsi => {
+                let unit = LogicalUnit::proxy(UnitConfig {
+                    identity: Identity { uuid, serial, model: MODEL.to_owned() },
+                    device,
+                    reservations: Reservations::open(uuid, None, false)?,
+                    port_group: 1,
+                    access: AccessState::Optimized,
+                });
+                let target = Target::new();
+                target.add_unit(Lun(0), unit)?;
+                let options = ScsiOptions { initiator: socket.host.nqn.clone(), write_data };
+                Self::Scsi(ScsiServer::listen(handle, path, target, options)?)
+            }
+            SocketProtocol::VfioUser => {
+                let options = NvmeOptions { serial, uuid, nguid: uuid, write_data };
+                Self::Nvme(NvmeServer::listen(handle, path, device, options)?)
+            }
+        })
     }
 }
 
@@ -56,7 +101,11 @@ fn unusable(folder: &Path, error: impl Into<anyhow::Error>) -> Problem {
 
 impl OpenSocket for Listening {
     fn report(&self) -> SocketReport {
-        let status = self.server.status();
+        let status = match &self.server {
+            Server::Block(server) => server.status(),
+            Server::Scsi(server) => server.status(),
+            Server::Nvme(server) => server.status(),
+        };
         SocketReport {
             volume: self.volume,
             path: Some(self.path.display().to_string()),
@@ -66,6 +115,10 @@ impl OpenSocket for Listening {
     }
 
     fn close(self: Box<Self>) -> LocalFuture<()> {
-        Box::pin(self.server.close())
+        match self.server {
+            Server::Block(server) => Box::pin(server.close()),
+            Server::Scsi(server) => Box::pin(server.close()),
+            Server::Nvme(server) => Box::pin(server.close()),
+        }
     }
 }

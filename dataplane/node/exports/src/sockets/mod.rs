@@ -1,4 +1,4 @@
-//! Exports over vhost-user sockets, for virtual machines (docs/guide/transports.md).
+//! Exports over Unix sockets, for virtual machines (docs/guide/transports.md).
 //!
 //! A socket is an attached NVMe host of its volume, and the volume's target may be any node. The socket's
 //! access is granted, revoked and drained at the volume's subsystem like that of any host, so this exporter
@@ -34,7 +34,7 @@ use crate::limits::{Limiters, Site};
 use crate::rdma::RdmaExporter;
 use crate::transports::Transports;
 
-/// Exporter that serves volumes on vhost-user sockets.
+/// Exporter that serves volumes on Unix sockets.
 pub(crate) struct SocketExporter {
     handle: Handle,
     transports: Transports,

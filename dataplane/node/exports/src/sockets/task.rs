@@ -57,7 +57,7 @@ pub(super) async fn run(
     loop {
         let spec = mailbox.lock().spec.clone();
         if let Some(ended) =
-            current.take_if(|socket| !spec.as_ref().is_some_and(|spec| socket.has_host_of(&spec.socket)))
+            current.take_if(|socket| !spec.as_ref().is_some_and(|spec| socket.can_become(&spec.socket)))
         {
             ended.close().await;
         }
@@ -114,10 +114,11 @@ impl Socket {
         })
     }
 
-    /// True if `desired` names the same host.
-    fn has_host_of(&self, desired: &DesiredSocket) -> bool {
+    /// True if `desired` names the same host and protocol.
+    fn can_become(&self, desired: &DesiredSocket) -> bool {
         let own = &self.spec.socket.host;
         (&own.nqn, own.id) == (&desired.host.nqn, desired.host.id)
+            && self.spec.socket.protocol == desired.protocol
     }
 
     fn update(&mut self, spec: Arc<SocketSpec>) {
