@@ -25,6 +25,8 @@ const UNSAFE_FOLDERS: &[&str] = &[
     "dataplane/block/crypt/",
     "dataplane/runtime/tls/",
     "dataplane/targets/vhost/",
+    "dataplane/targets/vmm/",
+    "dataplane/nvmf/nvmf-vfio-user/",
     "operator/initiator/src/program/kernel/",
 ];
 

@@ -10,20 +10,10 @@ use std::sync::Arc;
 
 use basalt_bdev::BlockDevice;
 use basalt_reactor::Handle;
+pub use basalt_vmm::WriteData;
 
 use crate::transport::{ListenError, ServerHandle, SocketFile, SocketStatus};
 pub(crate) use disk::Disk;
-
-/// Memory in which the device gets the data of a write.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum WriteData {
-    /// A buffer of the reactor's pool: for devices that replicate or checksum, or whose disks others use too.
-    #[default]
-    Copied,
-    /// The guest's own, if it is contiguous and aligned. The guest can change it, or take it away, while the
-    /// device reads it.
-    InPlace,
-}
 
 /// Options of a vhost-user-blk socket.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -1,22 +1,14 @@
 //! The Unix socket to a front end. Never blocks, however a message is cut.
 
-use std::io::{IoSlice, IoSliceMut};
-use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
+use basalt_vmm::{Watched, receive_with, send_with};
 use rustix::io::Errno;
-use rustix::net::{
-    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, ReturnFlags, SendAncillaryBuffer,
-    SendAncillaryMessage, SendFlags, recvmsg, sendmsg,
-};
-use vhost::vhost_user::message::{FrontendReq, MAX_ATTACHED_FD_ENTRIES, VhostUserHeaderFlag};
+use vhost::vhost_user::message::{FrontendReq, VhostUserHeaderFlag};
 use vm_memory::ByteValued;
 
 use super::fault::SessionError;
 use super::message::{HEADER_BYTES, Message, frame};
-use super::watched::Watched;
-
-const CONTROL_BYTES: usize = rustix::cmsg_space!(ScmRights(MAX_ATTACHED_FD_ENTRIES));
 
 pub(super) struct Connection {
     socket: Watched,
@@ -89,37 +81,4 @@ fn session_error(error: Errno) -> SessionError {
         Errno::MFILE => SessionError::Descriptors,
         error => SessionError::Socket(error.into()),
     }
-}
-
-/// Receives bytes and appends their file descriptors. `EMFILE` if some were dropped, or there are too many.
-pub(crate) fn receive_with(
-    socket: BorrowedFd<'_>,
-    room: &mut [u8],
-    fds: &mut Vec<OwnedFd>,
-) -> Result<usize, Errno> {
-    let mut space = [MaybeUninit::uninit(); CONTROL_BYTES];
-    let mut control = RecvAncillaryBuffer::new(&mut space);
-    let flags = RecvFlags::DONTWAIT | RecvFlags::CMSG_CLOEXEC;
-    let received = recvmsg(socket, &mut [IoSliceMut::new(room)], &mut control, flags)?;
-    for message in control.drain() {
-        if let RecvAncillaryMessage::ScmRights(rights) = message {
-            fds.extend(rights);
-        }
-    }
-    if received.flags.contains(ReturnFlags::CTRUNC) || fds.len() > MAX_ATTACHED_FD_ENTRIES {
-        return Err(Errno::MFILE);
-    }
-    Ok(received.bytes)
-}
-
-/// Sends all bytes at once, with file descriptors.
-pub(crate) fn send_with(socket: BorrowedFd<'_>, bytes: &[u8], fds: &[BorrowedFd<'_>]) -> Result<(), Errno> {
-    let mut space = [MaybeUninit::uninit(); CONTROL_BYTES];
-    let mut control = SendAncillaryBuffer::new(&mut space);
-    if !fds.is_empty() && !control.push(SendAncillaryMessage::ScmRights(fds)) {
-        return Err(Errno::MFILE);
-    }
-    let sent =
-        sendmsg(socket, &[IoSlice::new(bytes)], &mut control, SendFlags::DONTWAIT | SendFlags::NOSIGNAL)?;
-    if sent == bytes.len() { Ok(()) } else { Err(Errno::AGAIN) }
 }

@@ -11,12 +11,11 @@
 use std::io;
 use std::os::fd::OwnedFd;
 
+use basalt_vmm::{LossFlag, Window};
 use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, ftruncate, memfd_create};
 use vhost::vhost_user::message::VhostUserInflight;
 
 use super::fault::{RingError, SessionError};
-use super::mapping::Window;
-use super::sigbus::LossFlag;
 
 const VERSION: usize = 8;
 const ENTRIES: usize = 10;

@@ -1,197 +1,67 @@
-//! The poller of one socket: serves one front end after the other.
+//! The server of one vhost-user socket.
 
-use std::cell::RefCell;
-use std::future::poll_fn;
 use std::os::fd::OwnedFd;
-use std::rc::Rc;
-use std::task::{Poll, Waker};
-use std::time::Duration;
 
-use basalt_clock::Instant;
-use basalt_reactor::{Handle, PollerId, Progress};
+use basalt_reactor::Handle;
+use basalt_vmm::{Backend, SocketFile, SocketStatus, Turn};
 
 use super::DeviceType;
-use super::fault::{RingError, SessionError};
+use super::fault::SessionError;
 use super::session::Session;
-use super::socket_file::SocketFile;
 
-/// Pause after an accept has failed, as at the limit of open files.
-const ACCEPT_PAUSE: Duration = Duration::from_secs(1);
-
-/// State of a socket.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct SocketStatus {
-    /// True while a front end is connected.
-    pub connected: bool,
-    /// Queues that the guest has started.
-    pub queues: usize,
-    /// Reason why the device or its last connection ended, until a guest is served again.
-    pub fault: Option<String>,
-}
-
-/// Owner of a server. Dropping it hangs up; the poller stays until the device has drained.
-pub(crate) struct ServerHandle<D: DeviceType>(Rc<RefCell<Server<D>>>);
+/// [`basalt_vmm::ServerHandle`] for a type of virtio device.
+pub(crate) struct ServerHandle<D: DeviceType>(basalt_vmm::ServerHandle<Vhost<D>>);
 
 impl<D: DeviceType + 'static> ServerHandle<D> {
-    /// Starts a server. Without a listener it gets connections by [`Self::adopt`].
     pub(crate) fn open(handle: &Handle, listener: Option<SocketFile>, device: D) -> Self {
-        let server = Rc::new(RefCell::new(Server {
-            handle: handle.clone(),
-            name: listener.as_ref().map(|file| file.path.display().to_string()).unwrap_or_default(),
-            listener,
-            accept_from: Instant::ORIGIN,
-            device,
-            state: State::Vacant(None),
-            poller: None,
-            broken: None,
-            fault: None,
-            has_refused: false,
-        }));
-        let polled = Rc::clone(&server);
-        server.borrow_mut().poller = Some(handle.add_poller(move || polled.borrow_mut().poll()));
-        Self(server)
+        Self(basalt_vmm::ServerHandle::open(handle, listener, Vhost(device)))
     }
 
     pub(crate) fn adopt(&self, socket: OwnedFd) {
-        self.0.borrow_mut().adopt(socket);
+        self.0.adopt(socket);
     }
 
     pub(crate) fn status(&self) -> SocketStatus {
-        let server = self.0.borrow();
-        let (connected, queues) = match &server.state {
-            State::Serving(session) => (true, session.queues.running()),
-            State::Vacant(_) | State::Closing(_) => (false, 0),
-        };
-        let fault = server.fault.clone().filter(|_| queues == 0 || server.broken.is_some());
-        SocketStatus { connected, queues, fault }
+        self.0.status()
     }
 
-    /// Hangs up now. The future ends when the device has drained.
     pub(crate) fn close(self) -> impl Future<Output = ()> {
-        let server = Rc::clone(&self.0);
-        poll_fn(move |context| {
-            let mut server = server.borrow_mut();
-            server.state = State::Closing(Some(context.waker().clone()));
-            if server.poller.is_none() { Poll::Ready(()) } else { Poll::Pending }
-        })
+        self.0.close()
     }
 }
 
-impl<D: DeviceType> Drop for ServerHandle<D> {
-    fn drop(&mut self) {
-        let mut server = self.0.borrow_mut();
-        server.listener = None;
-        server.state = State::Closing(None);
-        server.handle.wake_at(server.handle.now());
-    }
-}
+struct Vhost<D>(D);
 
-enum State {
-    /// No front end is served. The next one waits until the device has drained: a late write of the last must
-    /// not overtake its own.
-    Vacant(Option<OwnedFd>),
-    Serving(Box<Session>),
-    Closing(Option<Waker>),
-}
+impl<D: DeviceType> Backend for Vhost<D> {
+    const PROTOCOL: &str = "vhost-user";
+    type Session = Session;
 
-struct Server<D> {
-    handle: Handle,
-    /// Path of the socket, for the log.
-    name: String,
-    listener: Option<SocketFile>,
-    accept_from: Instant,
-    device: D,
-    state: State,
-    /// `None` once the server has closed.
-    poller: Option<PollerId>,
-    /// Fault of the rings at the last poll.
-    broken: Option<(usize, RingError)>,
-    fault: Option<String>,
-    /// True once a second front end was logged. One that reconnects would fill the log.
-    has_refused: bool,
-}
-
-impl<D: DeviceType> Server<D> {
-    fn poll(&mut self) -> Progress {
-        let progress = match &mut self.state {
-            State::Serving(session) => match session.poll(&mut self.device) {
-                Ok(progress) if session.queues.broken == self.broken => progress,
-                Ok(_) => {
-                    self.broken = session.queues.broken;
-                    self.note(self.broken.map(|(queue, error)| {
-                        format!("queue {queue}: {error}; the device is stopped until the guest resets it")
-                    }));
-                    Progress::Busy
-                }
-                Err(error) => self.end(&error),
-            },
-            _ if !self.device.drain() => Progress::Idle,
-            State::Vacant(next) => next.take().map_or(Progress::Idle, |socket| self.begin(socket)),
-            State::Closing(waker) => {
-                waker.take().into_iter().for_each(Waker::wake);
-                self.poller.take().into_iter().for_each(|poller| self.handle.remove_poller(poller));
-                Progress::Busy
-            }
-        };
-        progress.or(self.accept())
+    fn begin(&mut self, handle: &Handle, socket: OwnedFd) -> Result<Session, String> {
+        Session::new(handle, socket).map_err(|error| error.to_string())
     }
 
-    fn accept(&mut self) -> Progress {
-        let may_accept =
-            self.handle.now() >= self.accept_from && !matches!(self.state, State::Vacant(Some(_)));
-        match self.listener.as_ref().filter(|_| may_accept).map_or(Ok(None), SocketFile::accept) {
-            Ok(None) => return Progress::Idle,
-            Ok(Some(socket)) => self.adopt(socket),
-            Err(error) => {
-                self.note(Some(format!("a front end cannot be accepted: {error}")));
-                self.accept_from = self.handle.now() + ACCEPT_PAUSE;
-                self.handle.wake_at(self.accept_from);
-            }
+    #[inline]
+    fn poll(&mut self, session: &mut Session) -> Turn {
+        let before = session.queues.broken;
+        match session.poll(&mut self.0) {
+            Ok(progress) if session.queues.broken == before => Turn::Served(progress),
+            Ok(_) => Turn::Fault(session.queues.broken.map(|(queue, error)| {
+                format!("queue {queue}: {error}; the device is stopped until the guest resets it")
+            })),
+            Err(SessionError::Disconnected) => Turn::Ended(None),
+            Err(error) => Turn::Ended(Some(error.to_string())),
         }
-        Progress::Busy
     }
 
-    /// Takes a new connection, unless a front end is served. A peer that never sent a whole message is none.
-    fn adopt(&mut self, socket: OwnedFd) {
-        if let State::Serving(session) = &self.state {
-            if session.last_message.is_some() && !session.connection.has_peer_ended() {
-                if !std::mem::replace(&mut self.has_refused, true) {
-                    tracing::warn!(
-                        socket = self.name,
-                        "refused a second front end: a socket serves one at a time"
-                    );
-                }
-                return;
-            }
-            self.end(&SessionError::Disconnected);
-        }
-        self.state = State::Vacant(Some(socket));
+    fn queues(&self, session: &Session) -> usize {
+        session.queues.running()
     }
 
-    fn begin(&mut self, socket: OwnedFd) -> Progress {
-        match Session::new(&self.handle, socket) {
-            Ok(session) => self.state = State::Serving(Box::new(session)),
-            Err(error) => return self.end(&error),
-        }
-        tracing::info!(socket = self.name, "a vhost-user front end has connected");
-        Progress::Busy
+    fn has_peer(session: &Session) -> bool {
+        session.last_message.is_some() && !session.connection.has_peer_ended()
     }
 
-    fn end(&mut self, error: &SessionError) -> Progress {
-        (self.state, self.broken, self.has_refused) = (State::Vacant(None), None, false);
-        if matches!(error, SessionError::Disconnected) {
-            tracing::info!(socket = self.name, "{error}");
-            self.note(None);
-        } else {
-            self.note(Some(error.to_string()));
-        }
-        Progress::Busy
-    }
-
-    fn note(&mut self, fault: Option<String>) {
-        if let Some(words) = fault.as_ref().filter(|_| fault != self.fault) {
-            tracing::warn!(socket = self.name, "{words}");
-        }
-        self.fault = fault;
+    fn drain(&mut self) -> bool {
+        self.0.drain()
     }
 }

@@ -5,14 +5,19 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use basalt_reactor::{Descriptor, Handle, ReadyList, SocketError};
 
 /// A descriptor that knows without a system call whether a read is worth trying.
-pub(super) enum Watched {
+pub enum Watched {
+    /// The reactor notes each edge in the list.
     ByReactor(Descriptor, ReadyList),
     /// A simulated reactor watches nothing, so every read is tried.
     Never(OwnedFd),
 }
 
 impl Watched {
-    pub(super) fn new(handle: &Handle, fd: OwnedFd) -> Result<Self, SocketError> {
+    /// Watches `fd`.
+    ///
+    /// # Errors
+    /// The reactor's reason to watch no more.
+    pub fn new(handle: &Handle, fd: OwnedFd) -> Result<Self, SocketError> {
         match handle.watch_descriptor(fd.try_clone().map_err(|_| SocketError::TooManyOpen)?) {
             Ok(descriptor) => {
                 let edges = ReadyList::new();
@@ -24,13 +29,14 @@ impl Watched {
         }
     }
 
+    /// False if a read would block.
     #[inline]
-    pub(super) fn may_read(&self) -> bool {
+    pub fn may_read(&self) -> bool {
         !matches!(self, Self::ByReactor(_, edges) if edges.is_empty())
     }
 
     /// Notes that a read would block.
-    pub(super) fn exhausted(&self) {
+    pub fn exhausted(&self) {
         if let Self::ByReactor(_, edges) = self {
             edges.take(&mut Vec::new());
         }

@@ -29,11 +29,13 @@ struct Entry {
 }
 
 /// Flag of one front end: some of its memory is gone.
-#[derive(Clone, Default)]
-pub(super) struct LossFlag(Arc<AtomicBool>);
+#[derive(Debug, Clone, Default)]
+pub struct LossFlag(Arc<AtomicBool>);
 
 impl LossFlag {
-    pub(super) fn is_set(&self) -> bool {
+    /// True once an access has found memory gone.
+    #[inline]
+    pub fn is_set(&self) -> bool {
         // The handler runs on this thread, within an earlier access.
         compiler_fence(SeqCst);
         self.0.load(Relaxed)
@@ -41,7 +43,7 @@ impl LossFlag {
 }
 
 /// Guard of one mapping.
-pub(super) struct Guard {
+pub(crate) struct Guard {
     entry: &'static Entry,
     _lost: LossFlag,
 }
@@ -51,7 +53,7 @@ impl Guard {
     ///
     /// # Safety
     /// The range is a whole mapping that outlives the guard, and its content may change at any time.
-    pub(super) unsafe fn new(start: *mut u8, len: usize, lost: &LossFlag) -> Option<Self> {
+    pub(crate) unsafe fn new(start: *mut u8, len: usize, lost: &LossFlag) -> Option<Self> {
         PREVIOUS.get_or_init(install);
         let flag = Arc::as_ptr(&lost.0).cast_mut();
         let claim =

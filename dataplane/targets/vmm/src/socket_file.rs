@@ -10,7 +10,7 @@ use basalt_reactor::Handle;
 use rustix::io::Errno;
 use rustix::net::{self, AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 
-use super::watched::Watched;
+use crate::watched::Watched;
 
 /// Longest path of a socket: `sun_path` without its final zero (unix(7)).
 pub const SOCKET_PATH_BYTES_MAX: usize = 107;
@@ -42,15 +42,18 @@ pub enum ListenError {
 }
 
 /// A listening socket. Dropping it removes its file.
-pub(crate) struct SocketFile {
-    pub(super) path: PathBuf,
+pub struct SocketFile {
+    pub(crate) path: PathBuf,
     inode: u64,
     socket: Watched,
 }
 
 impl SocketFile {
     /// Listens at `path`. A socket that a dead process has left there is replaced.
-    pub(crate) fn bind(handle: &Handle, path: &Path) -> Result<Self, ListenError> {
+    ///
+    /// # Errors
+    /// [`ListenError`].
+    pub fn bind(handle: &Handle, path: &Path) -> Result<Self, ListenError> {
         if !(1..=SOCKET_PATH_BYTES_MAX).contains(&path.as_os_str().len()) {
             return Err(ListenError::Length(path.to_owned()));
         }
@@ -79,7 +82,7 @@ impl SocketFile {
 
     /// Takes a connection, if one waits.
     #[inline]
-    pub(super) fn accept(&self) -> Result<Option<OwnedFd>, Errno> {
+    pub(crate) fn accept(&self) -> Result<Option<OwnedFd>, Errno> {
         if !self.socket.may_read() {
             return Ok(None);
         }

@@ -8,8 +8,18 @@ use std::rc::Rc;
 
 use vm_memory::{ByteValued, FileOffset, MmapRegion};
 
-use super::fault::SessionError;
-use super::sigbus::{Guard, LossFlag};
+use crate::sigbus::{Guard, LossFlag};
+
+/// Reason why a file is not mapped.
+#[derive(Debug)]
+pub enum MapError {
+    /// The range is empty, or beyond the end of the file.
+    Region,
+    /// The process has too many mappings, or the range is too large.
+    MemoryLimit,
+    /// The system refused.
+    Map(io::Error),
+}
 
 struct Mapping {
     // Dropped first: the range may be mapped anew as soon as it is free.
@@ -21,7 +31,7 @@ struct Mapping {
 ///
 /// The other process writes at any time, so each access is volatile and no reference is formed.
 #[derive(Clone)]
-pub(super) struct Window {
+pub struct Window {
     mapping: Rc<Mapping>,
     start: NonNull<u8>,
     len: usize,
@@ -29,31 +39,34 @@ pub(super) struct Window {
 
 impl Window {
     /// Maps `bytes` of a file from `offset` on. Neither needs to be a multiple of the page size.
-    pub(super) fn map(fd: OwnedFd, offset: u64, bytes: u64, lost: &LossFlag) -> Result<Self, SessionError> {
+    ///
+    /// # Errors
+    /// [`MapError`].
+    pub fn map(fd: OwnedFd, offset: u64, bytes: u64, lost: &LossFlag) -> Result<Self, MapError> {
         let file = File::from(fd);
-        let file_bytes = file.metadata().map_err(SessionError::Map)?.len();
+        let file_bytes = file.metadata().map_err(MapError::Map)?.len();
         if bytes == 0 || offset.checked_add(bytes).is_none_or(|end| end > file_bytes) {
-            return Err(SessionError::Region);
+            return Err(MapError::Region);
         }
-        let page = page_bytes(&file).map_err(SessionError::Map)?;
-        let size = |bytes: u64| usize::try_from(bytes).map_err(|_| SessionError::MemoryLimit);
+        let page = page_bytes(&file).map_err(MapError::Map)?;
+        let size = |bytes: u64| usize::try_from(bytes).map_err(|_| MapError::MemoryLimit);
         let lead = offset % page;
         let len = size((lead + bytes).next_multiple_of(page))?;
         let region: MmapRegion = MmapRegion::from_file(FileOffset::new(file, offset - lead), len)
-            .map_err(|error| SessionError::Map(io::Error::other(error)))?;
-        let start = NonNull::new(region.as_ptr()).ok_or(SessionError::Region)?;
+            .map_err(|error| MapError::Map(io::Error::other(error)))?;
+        let start = NonNull::new(region.as_ptr()).ok_or(MapError::Region)?;
         // SAFETY: the range is the new mapping, and `Mapping` drops the guard before it. The advice only
         // keeps it out of core dumps.
         let guard = unsafe {
             libc::madvise(start.as_ptr().cast(), len, libc::MADV_DONTDUMP);
             Guard::new(start.as_ptr(), len, lost)
         };
-        let mapping = Rc::new(Mapping { _guard: guard.ok_or(SessionError::MemoryLimit)?, _region: region });
-        Self { mapping, start, len }.narrow(size(lead)?, size(bytes)?, 1).ok_or(SessionError::Region)
+        let mapping = Rc::new(Mapping { _guard: guard.ok_or(MapError::MemoryLimit)?, _region: region });
+        Self { mapping, start, len }.narrow(size(lead)?, size(bytes)?, 1).ok_or(MapError::Region)
     }
 
     /// A part of the window; `None` unless it lies within and begins at a multiple of `alignment`.
-    pub(super) fn narrow(&self, offset: usize, len: usize, alignment: usize) -> Option<Self> {
+    pub fn narrow(&self, offset: usize, len: usize, alignment: usize) -> Option<Self> {
         let (start, rest) = self.tail(offset)?;
         (len <= rest && start.addr().get().is_multiple_of(alignment)).then(|| Self {
             mapping: Rc::clone(&self.mapping),
@@ -64,25 +77,28 @@ impl Window {
 
     /// Address of a byte, and the bytes from there to the end.
     #[inline]
-    pub(super) fn tail(&self, offset: usize) -> Option<(NonNull<u8>, usize)> {
+    pub fn tail(&self, offset: usize) -> Option<(NonNull<u8>, usize)> {
         // SAFETY: the offset lies within the mapping.
         (offset < self.len).then(|| (unsafe { self.start.add(offset) }, self.len - offset))
     }
 
+    /// Reads a value. Panics unless it lies within the window and is aligned.
     #[inline]
-    pub(super) fn read<T: ByteValued>(&self, offset: usize) -> T {
+    pub fn read<T: ByteValued>(&self, offset: usize) -> T {
         // SAFETY: the address is mapped and aligned, and any bytes are a `T`.
         unsafe { self.place::<T>(offset).read_volatile() }
     }
 
+    /// Writes a value. Panics unless it lies within the window and is aligned.
     #[inline]
-    pub(super) fn write<T: ByteValued>(&self, offset: usize, value: T) {
+    pub fn write<T: ByteValued>(&self, offset: usize, value: T) {
         // SAFETY: the address is mapped, aligned and writable.
         unsafe { self.place::<T>(offset).write_volatile(value) }
     }
 
+    /// Asks the processor for the cache line of a byte.
     #[inline]
-    pub(super) fn prefetch(&self, offset: usize) {
+    pub fn prefetch(&self, offset: usize) {
         if let Some((start, _)) = self.tail(offset) {
             basalt_dma::prefetch(start, 1);
         }
