@@ -196,7 +196,13 @@ impl InFlight {
         context: &mut Context<'_, T>,
     ) {
         let command = &mut self.table[slot];
+        // A command that has waited must be checked again, which the end of a transfer does.
+        let may_lend = command.state == State::Free && matches!(work, Work::Block(..));
         (command.work, command.length, command.state) = (work, length, State::NeedsBuffer);
+        if may_lend && let Some(view) = context.transport.lend_data(&command.sqe) {
+            command.payload = Payload::Lent(view);
+            return self.submit(slot, context);
+        }
         if !self.starved.is_empty() || !self.try_request_data(slot, context) {
             self.starved.push_back(slot);
         }

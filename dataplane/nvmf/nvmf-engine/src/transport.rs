@@ -1,6 +1,6 @@
 //! Messages that a transport carries for a queue pair.
 
-use basalt_dma::{Buffer, Payload};
+use basalt_dma::{Buffer, Lent, Payload};
 use basalt_nvme_wire::{Cqe, Sqe};
 
 /// Transfer of a command's data from the host to the controller.
@@ -70,6 +70,11 @@ pub trait Transport {
 
     /// True if the host has ended the connection, though the transport may not have come to it yet.
     fn has_host_left(&mut self) -> bool;
+
+    /// A view of all data of a block command in the host's own memory, if its device may read it there.
+    fn lend_data(&mut self, _sqe: &Sqe) -> Option<Lent> {
+        None
+    }
 
     /// Moves a command's data from the host into a buffer.
     fn request_data(&mut self, request: DataRequest<'_>);

@@ -29,6 +29,8 @@ pub(super) const MODEL: &str = "Basalt";
 #[derive(Clone)]
 pub(super) struct Disk {
     pub(super) device: Arc<dyn BlockDevice>,
+    /// UUID and NGUID of the namespace.
+    pub(super) uuid: [u8; 16],
     /// The device without its meter, if it is a file or a disk of the kernel.
     pub(super) file: Option<Arc<UringDevice>>,
     /// The device as a SCSI disk. It shares its reservation with the namespace, if there is one.
@@ -98,7 +100,7 @@ impl Disks {
             port_group: 1,
             access: AccessState::Optimized,
         });
-        Ok(Disk { device, file, unit })
+        Ok(Disk { device, uuid, file, unit })
     }
 
     async fn with_cache(

@@ -146,7 +146,7 @@ impl LunFile {
 
     /// Removes a disk, waits for its commands, and flushes it: the guest cannot do that any more.
     fn unplug(&self, lun: Lun, plugged: Plugged) -> anyhow::Result<()> {
-        let Plugged { disk: Disk { device, file, unit }, growth, .. } = plugged;
+        let Plugged { disk: Disk { device, file, unit, .. }, growth, .. } = plugged;
         growth.inspect(AbortHandle::abort);
         self.target.remove_unit(lun);
         while unit.is_in_use() {

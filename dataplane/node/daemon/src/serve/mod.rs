@@ -64,7 +64,7 @@ pub(crate) struct Options {
         env = "BASALT_LISTEN",
         value_name = "[rdma://]IP:PORT",
         value_delimiter = ',',
-        required_unless_present_any = ["sockets", "scsi_socket", "portals", "iqn"],
+        required_unless_present_any = ["sockets", "scsi_socket", "nvme_sockets", "portals", "iqn"],
         requires = "nqn"
     )]
     listen: Vec<Endpoint>,
@@ -79,7 +79,7 @@ pub(crate) struct Options {
     )]
     advertise: Vec<SocketAddr>,
     /// NQN of the subsystem
-    #[arg(required_unless_present_any = ["sockets", "scsi_socket", "portals", "iqn"])]
+    #[arg(required_unless_present_any = ["sockets", "scsi_socket", "nvme_sockets", "portals", "iqn"])]
     #[arg(long, env = "BASALT_NQN", value_parser = nqn)]
     nqn: Option<Nqn>,
     /// A namespace: ram,size=256MiB or null or file,path=PATH[,size=1GiB] or nvme,pci=ADDRESS[,nsid=1];
@@ -97,6 +97,10 @@ pub(crate) struct Options {
     /// again, and plugs and unplugs
     #[arg(long, value_name = "FILE", requires = "scsi_socket")]
     lun_file: Option<PathBuf>,
+    /// Unix socket at which a virtual machine gets a device as an NVMe controller, by vfio-user; one for each
+    /// --device, in the same order
+    #[arg(long = "vfio-user", value_name = "SOCKET")]
+    nvme_sockets: Vec<PathBuf>,
     /// How reactors spend their idle time
     #[arg(long, env = "BASALT_POLLING", value_enum, default_value = "adaptive")]
     polling: PollingChoice,
@@ -159,7 +163,8 @@ impl Options {
         if let Some(iqn) = &self.iscsi.iqn {
             return Ok(iqn.to_string());
         }
-        vhost::name(self.scsi_socket.iter().chain(&self.sockets).next().context("nothing to serve at")?)
+        let mut sockets = self.scsi_socket.iter().chain(&self.sockets).chain(&self.nvme_sockets);
+        vhost::name(sockets.next().context("nothing to serve at")?)
     }
 
     /// Opener of devices. It claims the folder of reservations.

@@ -1,10 +1,11 @@
-//! vhost-user sockets of `basaltd serve`.
+//! vhost-user and vfio-user sockets of `basaltd serve`.
 
 use std::path::Path;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use anyhow::Context;
+use basalt_nvmf_vfio_user::{NvmeOptions, NvmeServer};
 use basalt_reactor::{Handle, Remote};
 use basalt_scsi::{Lun, Target, UNITS_MAX};
 use basalt_vhost::{BlockOptions, BlockServer, ListenError, ScsiOptions, ScsiServer, WriteData};
@@ -18,11 +19,13 @@ const GROWTH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Checks that sockets and devices pair up, before a file is created.
 pub(super) fn check(options: &Options) -> anyhow::Result<()> {
-    let (sockets, devices) = (options.sockets.len(), options.devices.len());
-    anyhow::ensure!(
-        sockets == 0 || sockets == devices,
-        "{sockets} --vhost and {devices} --device: a socket serves one disk, so give one --vhost for each --device"
-    );
+    let devices = options.devices.len();
+    for (flag, sockets) in [("--vhost", options.sockets.len()), ("--vfio-user", options.nvme_sockets.len())] {
+        anyhow::ensure!(
+            sockets == 0 || sockets == devices,
+            "{sockets} {flag} and {devices} --device: a socket serves one disk, so give one {flag} for each --device"
+        );
+    }
     anyhow::ensure!(
         options.scsi_socket.is_none() || devices <= UNITS_MAX,
         "{devices} --device: --vhost-scsi serves at most {UNITS_MAX} disks"
@@ -35,8 +38,8 @@ pub(super) fn name(socket: &Path) -> anyhow::Result<String> {
     Ok(std::path::absolute(socket)?.to_string_lossy().into_owned())
 }
 
-/// Serves each device at the vhost-user-blk socket of the same position, and all at the vhost-user-scsi
-/// socket. The reactors take the sockets in turn. Returns the file of more LUNs, if there is one.
+/// Serves each device at the vhost-user-blk and vfio-user sockets of the same position, and all at the
+/// vhost-user-scsi socket. The reactors take the sockets in turn. Returns the file of more LUNs, if any.
 ///
 /// The devices are open, so their claims are held: the kernel has ended all writes of a killed daemon before
 /// any is replayed.
@@ -53,6 +56,14 @@ pub(super) fn listen(
         let options = BlockOptions { serial: serial.clone(), write_data: WriteData::InPlace };
         keep(reactor, move |handle| BlockServer::listen(handle, &path, device, options))?;
         tracing::info!(socket = %socket.display(), serial, "serving vhost-user-blk");
+    }
+    for ((socket, disk), reactor) in options.nvme_sockets.iter().zip(disks).zip(&mut reactors) {
+        let (serial, path, Disk { device, uuid, .. }) =
+            (disks::serial(&name(socket)?), socket.clone(), disk.clone());
+        let options =
+            NvmeOptions { serial: serial.clone(), uuid, nguid: uuid, write_data: WriteData::InPlace };
+        keep(reactor, move |handle| NvmeServer::listen(handle, &path, device, options))?;
+        tracing::info!(socket = %socket.display(), serial, "serving NVMe over vfio-user");
     }
     let (Some(socket), Some(reactor)) = (&options.scsi_socket, reactors.next()) else { return Ok(None) };
     let target = Target::new();
