@@ -69,7 +69,7 @@ spec:
     schema:
       openAPIV3Schema:
         description: >-
-          A block device served over NVMe-oF, iSCSI or vhost-user-blk. `kubectl get bv`
+          A block device served over NVMe-oF, iSCSI or a VM's socket. `kubectl get bv`
           shows its health.
         properties:
           spec:
@@ -558,12 +558,15 @@ spec:
                   Additional way to reach the volume. With every value the volume is served at all NVMe listeners of its
                   nodes. `tcp` (default): no other. `rdma`: the condition `RdmaReady` reports whether every path has
                   RDMA. `iscsi`: the volume is also served at the iSCSI listeners of its nodes. `vhost`: virtual
-                  machines get a vhost-user-blk socket.
+                  machines get a vhost-user-blk socket. `vhost-scsi`: the socket is a vhost-user-scsi controller.
+                  `vfio-user`: it is an NVMe controller. A change closes the present sockets.
                 enum:
                 - tcp
                 - rdma
                 - vhost
                 - iscsi
+                - vhost-scsi
+                - vfio-user
                 type: string
               trashRetention:
                 description: |-
@@ -579,8 +582,8 @@ spec:
                   rule: string(self).matches('^(0|([0-9]+[wdhms])+)$')
               vhost:
                 description: |-
-                  Nodes that offer a vhost-user-blk socket; needs `transport: vhost`. Absent: the nodes that have a
-                  socket already, or else the node where the volume is placed.
+                  Nodes that offer a socket; needs the transport `vhost`, `vhost-scsi` or `vfio-user`. Absent: the nodes
+                  that have a socket already, or else the node where the volume is placed.
                 nullable: true
                 properties:
                   nodes:
@@ -628,16 +631,12 @@ spec:
               rule: >-
                 oldSelf.transport != 'iscsi' || self.transport == 'iscsi' ||
                 !has(self.attachments) || self.attachments.size() == 0
-            - message: "spec.vhost needs spec.transport: vhost"
-              rule: "!has(self.vhost) || self.transport == 'vhost'"
-            - message: "spec.transport: vhost excludes spec.attachments: a volume is for virtual machines or for pods, so stop its pods first"
-              rule: >-
-                self.transport != 'vhost' || !has(self.attachments) || self.attachments.size()
-                == 0
-            - message: "spec.allowedHosts with \"*\" excludes spec.transport: vhost, because no socket could be cut off: remove \"*\"; a socket needs no entry"
-              rule: >-
-                self.transport != 'vhost' || !has(self.allowedHosts) || !('*' in
-                self.allowedHosts)
+            - message: "spec.vhost needs spec.transport: vhost, vhost-scsi or vfio-user"
+              rule: "!has(self.vhost) || self.transport in ['vhost', 'vhost-scsi', 'vfio-user']"
+            - message: "spec.transport: vhost, vhost-scsi or vfio-user excludes spec.attachments: a volume is for virtual machines or for pods, so stop its pods first"
+              rule: "!(self.transport in ['vhost', 'vhost-scsi', 'vfio-user']) || !has(self.attachments) || self.attachments.size() == 0"
+            - message: "spec.allowedHosts with \"*\" excludes spec.transport: vhost, vhost-scsi and vfio-user, because no socket could be cut off: remove \"*\"; a socket needs no entry"
+              rule: "!(self.transport in ['vhost', 'vhost-scsi', 'vfio-user']) || !has(self.allowedHosts) || !('*' in self.allowedHosts)"
           status:
             description: Observed state of a volume. Only the operator writes it.
             nullable: true
@@ -1219,8 +1218,8 @@ spec:
           messageExpression: "'spec.size can never shrink, because that would cut off data: the volume has ' + self.status.size + ', and ' + string(self.spec.size) + ' is less; create a smaller Volume and copy into it'"
           rule: "!has(self.status) || !has(self.status.size) || self.spec.size == oldSelf.spec.size || !isQuantity(string(self.spec.size)) || quantity(string(self.spec.size)).add(1048576).isGreaterThan(quantity(self.status.size))"
         - fieldPath: .spec.revert
-          message: "spec.revert needs a volume that no host can use: stop its pods, and leave out spec.allowedHosts, spec.hostSecrets and transport: vhost until status.revert shows it"
-          rule: "!has(self.spec.revert) || self.spec.revert.action == 'Discard' || !has(self.status) || !has(self.status.volumeId) || self.spec.revert.volumeId != self.status.volumeId || self.spec.revert.number != (has(self.status.revert) ? self.status.revert.number + 1 : 1) || (has(self.spec.attachments) ? self.spec.attachments.size() : 0) + (has(self.spec.allowedHosts) ? self.spec.allowedHosts.size() : 0) + (has(self.spec.hostSecrets) ? self.spec.hostSecrets.size() : 0) + (self.spec.transport == 'vhost' ? 1 : 0) <= (has(oldSelf.spec.revert) && self.spec.revert.action == oldSelf.spec.revert.action && self.spec.revert.volumeId == oldSelf.spec.revert.volumeId && self.spec.revert.number == oldSelf.spec.revert.number ? (has(oldSelf.spec.attachments) ? oldSelf.spec.attachments.size() : 0) + (has(oldSelf.spec.allowedHosts) ? oldSelf.spec.allowedHosts.size() : 0) + (has(oldSelf.spec.hostSecrets) ? oldSelf.spec.hostSecrets.size() : 0) + (oldSelf.spec.transport == 'vhost' ? 1 : 0) : 0)"
+          message: "spec.revert needs a volume that no host can use: stop its pods, and leave out spec.allowedHosts, spec.hostSecrets and a VM's transport until status.revert shows it"
+          rule: "!has(self.spec.revert) || self.spec.revert.action == 'Discard' || !has(self.status) || !has(self.status.volumeId) || self.spec.revert.volumeId != self.status.volumeId || self.spec.revert.number != (has(self.status.revert) ? self.status.revert.number + 1 : 1) || (has(self.spec.attachments) ? self.spec.attachments.size() : 0) + (has(self.spec.allowedHosts) ? self.spec.allowedHosts.size() : 0) + (has(self.spec.hostSecrets) ? self.spec.hostSecrets.size() : 0) + (self.spec.transport in ['vhost', 'vhost-scsi', 'vfio-user'] ? 1 : 0) <= (has(oldSelf.spec.revert) && self.spec.revert.action == oldSelf.spec.revert.action && self.spec.revert.volumeId == oldSelf.spec.revert.volumeId && self.spec.revert.number == oldSelf.spec.revert.number ? (has(oldSelf.spec.attachments) ? oldSelf.spec.attachments.size() : 0) + (has(oldSelf.spec.allowedHosts) ? oldSelf.spec.allowedHosts.size() : 0) + (has(oldSelf.spec.hostSecrets) ? oldSelf.spec.hostSecrets.size() : 0) + (oldSelf.spec.transport in ['vhost', 'vhost-scsi', 'vfio-user'] ? 1 : 0) : 0)"
         - fieldPath: .spec.checksums
           message: "spec.checksums cannot be turned off: create another Volume without them and copy into it"
           rule: "!has(self.spec.checksums) || self.spec.checksums || !has(self.status) || !has(self.status.integrity) || (has(oldSelf.spec.checksums) && !oldSelf.spec.checksums)"
