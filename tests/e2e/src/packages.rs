@@ -1,6 +1,7 @@
 //! Packages that tests need.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use basalt_kube::CondaEnvironment;
 pub use basalt_kube::packages::{Requirement, ensure, unpacked};
@@ -81,4 +82,24 @@ pub const VAULT: CondaEnvironment = CondaEnvironment(&["vault=1.21.4"]);
 /// As [`unpacked`].
 pub fn tls_tools(say: &mut dyn FnMut(&str)) -> Result<PathBuf, basalt_kube::Error> {
     unpacked("amd64", "trixie", &["base-files", "ktls-utils", "nvme-cli"], say)
+}
+
+/// Returns a folder with the QEMU of Debian 13's backports. The client for vfio-user came with QEMU 10.1.
+///
+/// # Errors
+/// As [`unpacked`].
+pub fn recent_qemu(say: &mut dyn FnMut(&str)) -> Result<PathBuf, basalt_kube::Error> {
+    let packages = ["qemu-system-x86", "qemu-system-common", "qemu-system-data", "seabios"]
+        .map(|name| format!("{name}/trixie-backports"));
+    unpacked("amd64", "trixie", &packages.each_ref().map(String::as_str), say)
+}
+
+/// Returns the command for the QEMU in the folder of [`recent_qemu`], with its own libraries and firmware.
+pub(crate) fn qemu_in(root: &Path) -> Command {
+    let libraries = root.join("usr/lib/x86_64-linux-gnu");
+    let mut qemu = Command::new(libraries.join("ld-linux-x86-64.so.2"));
+    qemu.arg("--library-path").arg(&libraries).arg(root.join("usr/bin/qemu-system-x86_64"));
+    qemu.arg("-L").arg(root.join("usr/share/qemu")).arg("-L").arg(root.join("usr/share/seabios"));
+    qemu.env("QEMU_MODULE_DIR", libraries.join("qemu"));
+    qemu
 }

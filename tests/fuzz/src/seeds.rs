@@ -52,8 +52,10 @@ pub fn all() -> Vec<(&'static str, String, Vec<u8>)> {
         add("controller", name, [&[queue], &entry[..]].concat());
         add("command", name, entry);
     }
-    for (target, name, bytes) in
-        crate::targets::vhost::seeds().into_iter().chain(crate::targets::scsi::seeds())
+    for (target, name, bytes) in crate::targets::vhost::seeds()
+        .into_iter()
+        .chain(crate::targets::scsi::seeds())
+        .chain(crate::targets::vfio_user::seeds())
     {
         add(target, name, bytes);
     }

@@ -47,6 +47,8 @@ stands! {
     tls_file = "tls-file",
     tls_identity = "tls-identity",
     backup_object = "backup-object",
+    vfio_user_queue = "vfio-user-queue",
+    vfio_user_message = "vfio-user-message",
     vhost_ring = "vhost-ring",
     vhost_message = "vhost-message",
     scsi_command = "scsi-command",

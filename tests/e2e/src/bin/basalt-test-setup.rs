@@ -9,7 +9,8 @@ fn main() -> anyhow::Result<()> {
     match std::env::args().nth(1).as_deref() {
         Some("vault") => drop(packages::VAULT.ensure(&mut say)?),
         Some("tlshd") => drop(packages::tls_tools(&mut say)?),
-        Some(other) => anyhow::bail!("{other} is neither vault nor tlshd"),
+        Some("qemu") => drop(packages::recent_qemu(&mut say)?),
+        Some(other) => anyhow::bail!("{other} is not vault, tlshd or qemu"),
         None => {
             packages::ensure(&packages::NATIVE.concat(), &mut say)?;
             Image::ensure(&mut say)?;

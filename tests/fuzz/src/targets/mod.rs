@@ -7,6 +7,7 @@ mod host;
 pub(crate) mod iscsi;
 pub(crate) mod scsi;
 pub(crate) mod tls;
+pub(crate) mod vfio_user;
 pub(crate) mod vhost;
 mod wire;
 
@@ -71,6 +72,18 @@ pub const ALL: &[Target] = &[
     Target { name: "tls-file", what: "a host's file with its TLS keys", cases: 200_000, run: tls::file },
     Target { name: "tls-identity", what: "identities of TLS keys", cases: 100_000, run: tls::identity },
     Target { name: "backup-object", what: "objects in a backup target", cases: 2_000, run: backup::object },
+    Target {
+        name: "vfio-user-queue",
+        what: "a guest's NVMe commands and page lists",
+        cases: 1_000,
+        run: vfio_user::queue,
+    },
+    Target {
+        name: "vfio-user-message",
+        what: "a vfio-user client's messages",
+        cases: 1_000,
+        run: vfio_user::messages,
+    },
     Target { name: "vhost-ring", what: "a guest's rings and requests", cases: 2_000, run: vhost::ring },
     Target {
         name: "vhost-message",
