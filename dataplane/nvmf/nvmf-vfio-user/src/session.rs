@@ -221,6 +221,7 @@ impl Session {
         let (all, fds) = (&mut self.bus.vectors[..vector_count(index)?.into()], &mut self.connection.fds);
         let named = all.get_mut(start as usize..start.saturating_add(count) as usize).ok_or(Errno::INVAL)?;
         match flags ^ vfio::VFIO_IRQ_SET_ACTION_TRIGGER {
+            _ if index != vfio::VFIO_PCI_MSIX_IRQ_INDEX => {}
             vfio::VFIO_IRQ_SET_DATA_NONE if count == 0 => all.fill_with(Vector::default),
             vfio::VFIO_IRQ_SET_DATA_NONE => named.iter_mut().for_each(Vector::signal),
             vfio::VFIO_IRQ_SET_DATA_EVENTFD if fds.is_empty() || fds.len() == named.len() => {
@@ -286,6 +287,8 @@ fn region_bytes(index: u32) -> Result<u32, Errno> {
 fn vector_count(index: u32) -> Result<u16, Errno> {
     match index {
         vfio::VFIO_PCI_MSIX_IRQ_INDEX => Ok(QUEUES),
+        // Never raised. QEMU warns of a PCI Express device that has none.
+        vfio::VFIO_PCI_ERR_IRQ_INDEX => Ok(1),
         vfio::VFIO_PCI_NUM_IRQS.. => Err(Errno::INVAL),
         _ => Ok(0),
     }

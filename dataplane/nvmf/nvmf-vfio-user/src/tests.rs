@@ -324,6 +324,8 @@ fn an_interrupt_waits_for_its_eventfd() {
     assert!(rig.ask(SET_IRQS, [20_u32, 0x24, 2, 65, 1].as_bytes(), &[fd.as_fd()]).is_err());
     rig.ask(SET_IRQS, [20_u32, 0x24, 2, 0, 1].as_bytes(), &[fd.as_fd()]).unwrap();
     assert!(is_signalled() && !is_signalled());
+    // The interrupt for errors exists, and is not vector 0.
+    rig.ask(SET_IRQS, [20_u32, 0x24, 3, 0, 1].as_bytes(), &[]).unwrap();
     assert_eq!(rig.run(0, command(Admin::Identify.code(), [DATA, 0], [1, 0])), OK);
     assert!(is_signalled());
 }
