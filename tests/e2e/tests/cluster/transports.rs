@@ -62,9 +62,11 @@ pub(super) fn scsi_and_nvme_controllers(cluster: &Cluster) {
         let socket = &object["status"]["sockets"][0];
         let path = Path::new(socket["path"].as_str().unwrap());
         paths.push(path.to_owned());
+        // Before 8.2, QEMU does not start vhost-user-scsi on a socket that reconnects.
+        let arguments = socket["qemu"].as_str().unwrap().replace(",reconnect=1", "");
         let guest = match transport {
             "vfio-user" => Guest::new(&image).vfio_user(path).unwrap(),
-            _ => Guest::new(&image).shared_memory().qemu_args(socket["qemu"].as_str().unwrap().split(' ')),
+            _ => Guest::new(&image).shared_memory().qemu_args(arguments.split(' ')),
         };
         let outcome = guest
             .env("MODULES", modules)
