@@ -10,8 +10,9 @@ use std::time::Duration;
 
 use basalt_wait::{Timeout, pause, until};
 
-use super::{End, Image, Kernel, Monitor, Wire};
+use super::{End, Image, Kernel, Monitor, Wire, migration};
 use crate::Error;
+use crate::packages::{qemu_in, recent_qemu};
 use crate::programs::{arm_program, program};
 
 /// Functions that every script can wait with.
@@ -63,12 +64,16 @@ impl Board {
 /// the script.
 pub type Hook<'a> = Box<dyn FnMut(&[&str]) -> i32 + 'a>;
 
+/// Function that returns QEMU's arguments for the destination of a migration.
+type Destination<'a> = Box<dyn FnMut(&[&str]) -> Vec<String> + 'a>;
+
 /// Settings of a guest.
 pub struct Guest<'a> {
     image: &'a Image,
     kernel: Kernel,
     environment: BTreeMap<String, String>,
     hooks: BTreeMap<&'static str, Hook<'a>>,
+    destination: Option<Destination<'a>>,
     deadline: Duration,
     files: BTreeMap<String, PathBuf>,
     /// Names of the files that are programs.
@@ -79,8 +84,10 @@ pub struct Guest<'a> {
 }
 
 /// Emulated machine, as far as tests choose it.
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct Hardware {
+    /// Folder of a QEMU to use instead of the machine's.
+    qemu_root: Option<PathBuf>,
     memory_mib: u32,
     shared_memory: bool,
     iommu: bool,
@@ -123,6 +130,7 @@ impl<'a> Guest<'a> {
             kernel: Kernel::default(),
             environment: BTreeMap::new(),
             hooks: BTreeMap::new(),
+            destination: None,
             deadline: DEFAULT_DEADLINE,
             files: BTreeMap::new(),
             programs: Vec::new(),
@@ -149,6 +157,15 @@ impl<'a> Guest<'a> {
     #[must_use]
     pub fn hook(mut self, name: &'static str, hook: impl FnMut(&[&str]) -> i32 + 'a) -> Self {
         self.hooks.insert(name, Box::new(hook));
+        self
+    }
+
+    /// Lets the script call `host-call migrate ARGS`, which moves the guest to a new QEMU. `arguments` gets
+    /// ARGS, and its result replaces [`Self::qemu_args`] there. `host-call migrate-and-fail ARGS` compares
+    /// both memories at the end, kills the new QEMU, and resumes the old one.
+    #[must_use]
+    pub fn destination(mut self, arguments: impl FnMut(&[&str]) -> Vec<String> + 'a) -> Self {
+        self.destination = Some(Box::new(arguments));
         self
     }
 
@@ -189,6 +206,16 @@ impl<'a> Guest<'a> {
     pub fn shared_memory(mut self) -> Self {
         self.hardware.shared_memory = true;
         self
+    }
+
+    /// Gives the guest the PCI device at a vfio-user socket, under a QEMU that has the client.
+    ///
+    /// # Errors
+    /// As [`recent_qemu`].
+    pub fn vfio_user(mut self, socket: &Path) -> Result<Self, basalt_kube::Error> {
+        self.hardware.qemu_root = Some(recent_qemu(&mut |text| eprintln!("{text}"))?);
+        let device = format!(r#"{{"driver":"vfio-user-pci","socket":{{"type":"unix","path":{socket:?}}}}}"#);
+        Ok(self.shared_memory().qemu_args(["-device", &device]))
     }
 
     /// Gives the guest an IOMMU, switched on.
@@ -275,8 +302,48 @@ impl<'a> Guest<'a> {
 
     /// One run of QEMU; `None` if it ends with a power cut.
     fn boot(&mut self, job: &Job, calls: &UnixListener) -> Result<Option<i32>, Error> {
-        let mut machine = Machine(job.boot(self.image, self.kernel, &self.hardware)?);
+        let mut machine = self.start(job, self.hardware.clone())?;
         self.serve(job, calls, &mut machine)
+    }
+
+    fn start(&self, job: &Job, mut hardware: Hardware) -> Result<Machine, Error> {
+        let monitor = Monitor::new()?;
+        if self.destination.is_some() {
+            hardware.qemu_args.extend(monitor.qemu_args());
+        }
+        Ok(Machine(job.boot(self.image, self.kernel, &hardware)?, monitor))
+    }
+
+    /// Answers a call. A migration replaces the machine and its stream.
+    fn answer(
+        &mut self,
+        line: &str,
+        job: &Job,
+        calls: &UnixListener,
+        machine: &mut Machine,
+        stream: &mut UnixStream,
+    ) -> Result<i32, Error> {
+        let words: Vec<_> = line.split_whitespace().collect();
+        let (["call", name @ ("migrate" | "migrate-and-fail"), rest @ ..], Some(destination)) =
+            (&words[..], &mut self.destination)
+        else {
+            return Ok(self.call(line));
+        };
+        let (fails, uri) = (*name != "migrate", format!("unix:{}/migration.sock", job.dir.display()));
+        let mut qemu_args = destination(rest);
+        qemu_args.extend(["-incoming", &uri].into_iter().chain(fails.then_some("-S")).map(str::to_owned));
+        let next = self.start(job, Hardware { qemu_args, ..self.hardware.clone() })?;
+        migration::migrate(&machine.1, &next.1, &uri)?;
+        let (accepted, _) = calls.accept().map_err(Error::file("accepting at", &job.socket()))?;
+        if fails {
+            migration::compare_memory([&machine.1, &next.1], self.hardware.memory_mib, &job.dir)?;
+            drop(next);
+            machine.1.run("cont")?;
+        } else {
+            accepted.set_read_timeout(Some(INTERVAL)).map_err(Error::file("setting", &job.socket()))?;
+            (*machine, *stream) = (next, accepted);
+        }
+        Ok(0)
     }
 
     /// Answers the guest's calls until it reports a status.
@@ -321,7 +388,7 @@ impl<'a> Guest<'a> {
                     if text.trim() == "call power-cut" {
                         return Ok(None);
                     }
-                    let status = self.call(text.trim());
+                    let status = self.answer(text.trim(), job, calls, machine, reader.get_mut())?;
                     writeln!(reader.get_mut(), "{status}").map_err(Error::file("writing", &job.socket()))?;
                 }
                 // The part of a line that was read stays in `line`.
@@ -348,8 +415,8 @@ impl<'a> Guest<'a> {
     }
 }
 
-/// Running QEMU; killed when dropped.
-struct Machine(Child);
+/// Running QEMU, with the monitor for its migration; killed when dropped.
+struct Machine(Child, Monitor);
 
 impl Machine {
     fn is_running(&mut self) -> bool {
@@ -429,7 +496,7 @@ impl Job {
         let log_path = self.dir.join("qemu.log");
         let log = File::create(&log_path).map_err(Error::file("creating", &log_path))?;
         let board = Board::of(image);
-        let mut qemu = Command::new(board.qemu);
+        let mut qemu = hardware.qemu_root.as_deref().map_or_else(|| Command::new(board.qemu), qemu_in);
         qemu.args([
             "-nodefaults",
             "-no-user-config",

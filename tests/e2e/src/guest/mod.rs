@@ -9,10 +9,11 @@
 //! [`Guest::iommu`].
 //!
 //! Two hooks are built in. `host-call power-cut` kills QEMU and boots the script again; `host-call boots`
-//! ends with the number of this boot, from 1.
+//! ends with the number of this boot, from 1. [`Guest::destination`] adds two for live migration.
 
 mod image;
 mod machine;
+mod migration;
 mod monitor;
 mod wire;
 

@@ -34,7 +34,13 @@ impl Monitor {
     /// # Errors
     /// [`Error::File`] if QEMU does not answer.
     pub fn run(&self, command: &str) -> Result<String, Error> {
-        self.ask(command).map_err(Error::file("asking QEMU", &self.socket()))
+        let output = self.execute("human-monitor-command", &json!({ "command-line": command }))?;
+        Ok(output.as_str().unwrap_or_default().to_owned())
+    }
+
+    /// Runs a QMP command.
+    pub(super) fn execute(&self, command: &str, arguments: &Value) -> Result<Value, Error> {
+        self.ask(command, arguments).map_err(Error::file("asking QEMU", &self.socket()))
     }
 
     pub(super) fn qemu_args(&self) -> [String; 2] {
@@ -45,16 +51,15 @@ impl Monitor {
         self.dir.path().join("monitor.sock")
     }
 
-    fn ask(&self, command: &str) -> io::Result<String> {
+    fn ask(&self, command: &str, arguments: &Value) -> io::Result<Value> {
         let mut stream = UnixStream::connect(self.socket())?;
         stream.set_read_timeout(Some(DEADLINE))?;
-        let request =
-            json!({ "execute": "human-monitor-command", "arguments": { "command-line": command }, "id": 1 });
+        let request = json!({ "execute": command, "arguments": arguments, "id": 1 });
         writeln!(stream, "{}{request}", json!({ "execute": "qmp_capabilities" }))?;
         for line in BufReader::new(stream).lines() {
             let answer: Value = serde_json::from_str(&line?)?;
             if answer["id"] == 1 {
-                let output = answer["return"].as_str().map(str::to_owned);
+                let output = answer.get("return").cloned();
                 return output.ok_or_else(|| io::Error::other(answer.to_string()));
             }
         }
