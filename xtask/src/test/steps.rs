@@ -212,7 +212,7 @@ fn end_to_end(tier: Tier) -> Result<Vec<Step>> {
             ("linux-host", Tier::Long) => &["guests", "tlshd"],
             _ => &["guests"],
         };
-        let is_timed = matches!((name, tier), ("pods" | "replication", Tier::Long));
+        let is_timed = matches!((name, tier), ("pods" | "replication" | "cluster", Tier::Long));
         let load = if is_timed { Load::Alone } else { Load::Percent(percent) };
         let what = if tier == Tier::Long {
             "the tests of this step that have `nightly` in their names"
