@@ -139,6 +139,11 @@ impl Target {
 }
 
 impl Store for Target {
+    fn compute(&self, work: Box<dyn FnOnce() + Send>) {
+        self.runtime.spawn(async { work() });
+    }
+
+
     fn get<'a>(&'a self, key: &'a str, range: Option<Range<u64>>) -> Reply<'a, Option<Vec<u8>>> {
         self.spawn(key, |backend, key| match backend {
             Backend::Bucket(bucket) => async move { bucket.get(&key, range).await }.boxed(),

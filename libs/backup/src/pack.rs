@@ -118,18 +118,20 @@ impl PackWriter {
     }
 }
 
-/// Appends the content of a stored chunk to `out`. Returns false if it is damaged.
-pub(crate) fn decode_chunk(item: &[u8], pointer: &Pointer, out: &mut Vec<u8>) -> bool {
+/// Appends the content of a stored chunk to `out`. Returns false if it cannot be decompressed.
+pub(crate) fn expand_chunk(item: &[u8], out: &mut Vec<u8>) -> bool {
     let start = out.len();
     if item.len() == CHUNK_BYTES {
         out.extend_from_slice(item);
-    } else {
-        out.extend_from_slice(&ZEROES);
-        if !matches!(block::decompress_into(item, &mut out[start..]), Ok(CHUNK_BYTES)) {
-            return false;
-        }
+        return true;
     }
-    basalt_clock::planted!("backup-chunk-not-verified") || hash(&out[start..]) == pointer.sha256
+    out.extend_from_slice(&ZEROES);
+    matches!(block::decompress_into(item, &mut out[start..]), Ok(CHUNK_BYTES))
+}
+
+/// True if `content` is the chunk that `pointer` names.
+pub(crate) fn is_intact(content: &[u8], pointer: &Pointer) -> bool {
+    basalt_clock::planted!("backup-chunk-not-verified") || hash(content) == pointer.sha256
 }
 
 /// Bytes of items in the original pack with this header.

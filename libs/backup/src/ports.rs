@@ -32,6 +32,11 @@ pub trait Store {
     /// Lists the objects and folders directly in `folder`, which has no trailing slash. Gives the last
     /// segment of each name, from all pages, in any order. An absent folder is empty.
     fn list<'a>(&'a self, folder: &'a str) -> Reply<'a, Vec<String>>;
+
+    /// Runs work that only needs the CPU, on another thread if the store has any.
+    fn compute(&self, work: Box<dyn FnOnce() + Send>) {
+        work();
+    }
 }
 
 /// A snapshot that is backed up.

@@ -6,8 +6,9 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::rc::Rc;
 
-use basalt_calls::Failure;
+use basalt_calls::{Failure, FailureKind};
 use basalt_clock::mark;
+use futures::channel::oneshot;
 use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 
 use crate::Result;
@@ -64,12 +65,19 @@ impl<'a> Reader<'a> {
     /// Reads the content of chunks into one buffer.
     pub(crate) async fn chunks(&self, pointers: &[Pointer]) -> Result<Vec<u8>> {
         let mut out = Vec::new();
-        let mut decode = |bytes: &[u8], pointer: &Pointer| {
+        let mut decode = |bytes: &[u8], _: &Pointer| {
             out.reserve_exact(pointers.len() * CHUNK_BYTES - out.len());
-            pack::decode_chunk(bytes, pointer, &mut out)
+            pack::expand_chunk(bytes, &mut out)
         };
-        self.read(pointers, &mut decode).await?;
-        Ok(out)
+        let forms = self.read(pointers, &mut decode).await?;
+        // Without SHA instructions, one thread hashes less than the network brings.
+        let (wanted, (done, verdict)) = (pointers.to_vec(), oneshot::channel());
+        self.history.store.compute(Box::new(move || {
+            let bad = out.chunks(CHUNK_BYTES).zip(&wanted).position(|(it, at)| !pack::is_intact(it, at));
+            drop(done.send(bad.map_or(Ok(out), Err)));
+        }));
+        let verdict = verdict.await.map_err(|error| Failure::new(FailureKind::Unavailable, error))?;
+        verdict.map_err(|bad| self.damage(&pointers[bad], forms[bad]))
     }
 
     /// Makes a compact copy of the items of one pack, which ascend.
@@ -78,18 +86,20 @@ impl<'a> Reader<'a> {
         let mut decode = |bytes: &[u8], pointer: &Pointer| {
             copy.extend_from_slice(bytes);
             chunk.clear();
-            hash(bytes) == pointer.sha256 || pack::decode_chunk(bytes, pointer, &mut chunk)
+            hash(bytes) == pointer.sha256
+                || (pack::expand_chunk(bytes, &mut chunk) && pack::is_intact(&chunk, pointer))
         };
         self.read(pointers, &mut decode).await?;
         Ok(copy)
     }
 
-    /// Hands the items to `decode` in the given order. It returns false for a damaged one.
+    /// Hands the items to `decode` in the given order, and gives the form that each came from. `decode`
+    /// returns false for a damaged one.
     async fn read(
         &self,
         pointers: &[Pointer],
         decode: &mut dyn FnMut(&[u8], &Pointer) -> bool,
-    ) -> Result<()> {
+    ) -> Result<Vec<Form>> {
         if let Some(pointer) = pointers.iter().find(|it| !(1..=CHUNK).contains(&u64::from(it.length))) {
             return Err(self.damage(pointer, Form::Original));
         }
@@ -98,13 +108,15 @@ impl<'a> Reader<'a> {
         let packs = stream::iter(sorted.chunk_by(|left, right| left.pack == right.pack));
         let reads = packs.map(|pointers| self.read_pack(pointers).boxed_local());
         let items: Vec<Item> = reads.buffered(PACKS_IN_FLIGHT).try_concat().await?;
+        let mut forms = Vec::new();
         for pointer in pointers {
             let item = &items[sorted.partition_point(|other| other < pointer)];
             if !decode(item.bytes(), pointer) {
                 return Err(self.damage(pointer, item.form));
             }
+            forms.push(item.form);
         }
-        Ok(())
+        Ok(forms)
     }
 
     async fn read_pack(&self, pointers: &[Pointer]) -> Result<Vec<Item>> {
