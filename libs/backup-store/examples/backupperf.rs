@@ -140,11 +140,10 @@ impl Source for Image {
 
 impl Sink for Image {
     fn write(&self, offset: u64, bytes: Vec<u8>) -> Reply<'_, ()> {
-                // In the daemon, too, another thread writes: the pool's reactor.
+        // In the daemon, too, another thread writes: the pool's reactor.
         let file = self.file.try_clone();
         let written = tokio::task::spawn_blocking(move || file?.write_all_at(&bytes, offset));
         Box::pin(async { reply(written.await.expect("a write does not panic")).await })
-
     }
 
     fn zero(&self, _range: Range<u64>) -> Reply<'_, ()> {

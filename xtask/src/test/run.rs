@@ -111,7 +111,7 @@ impl Runner<'_> {
                 let rest: Vec<&str> = words[1..].iter().map(String::as_str).collect();
                 return Ok(line(resolve(&words[0])?, &rest));
             }
-                        Action::Background(words) => {
+            Action::Background(words) => {
                 return Ok([vec!["nice".into()], self.words(&Action::Command(words.clone()))?].concat());
             }
             Action::Pytest(step) => {

@@ -67,7 +67,7 @@ pub(super) enum Tier {
 #[derive(Debug)]
 pub(super) enum Action {
     /// Command line; `cargo` and `xtask` stand for the running ones.
-        Command(Vec<String>),
+    Command(Vec<String>),
     /// The same with a low priority. A cluster that waits for the CPU lives longer, and uses more of it.
     Background(Vec<String>),
 
@@ -320,7 +320,7 @@ fn of_crates() -> Result<Vec<Step>> {
     let build = "cargo build --profile=test --workspace --locked --bin=basalt-simulator";
     let mut seeds = commands(&[build]);
     seeds.extend(seed_runs(&[built("basalt-simulator")?], Tier::Quick));
-        let tests = "cargo test --no-run --workspace --locked --lib --bins --tests";
+    let tests = "cargo test --no-run --workspace --locked --lib --bins --tests";
     let clippy = "cargo clippy --workspace --all-targets --locked -- --deny warnings";
     Ok(vec![
         Step::new(

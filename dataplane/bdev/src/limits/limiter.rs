@@ -146,8 +146,7 @@ impl Limiter {
     /// and the time from which they may be spent.
     pub(super) fn draw(&self, now: Instant, lane: usize, unit: usize, demand: Demand<'_>) -> (u64, Instant) {
         let Demand { request, lacking, backlog, spare_us } = demand;
-                let held_us = std::mem::take(spare_us);
-
+        let held_us = std::mem::take(spare_us);
         let buckets = [0, 1 + lane].map(|index| &self.buckets[unit][index]);
         let rated = buckets.map(|bucket| (bucket, bucket.rate.load(Relaxed)));
         let limited = rated.into_iter().filter(|(_, rate)| *rate > 0);
@@ -167,7 +166,7 @@ impl Limiter {
             0
         };
         if wanted > tokens {
-                        let wanted_us = (wanted - tokens).saturating_mul(1_000_000).div_ceil(lowest);
+            let wanted_us = (wanted - tokens).saturating_mul(1_000_000).div_ceil(lowest);
             *spare_us = self.renew_spare(unit, held_us, wanted_us);
             tokens = wanted.min(tokens + tokens_in(*spare_us, lowest));
         } else {
@@ -182,14 +181,13 @@ impl Limiter {
         (tokens, latest)
     }
 
-        /// Replaces a lane's share by up to half of the spare credit that the others have left, since a lane that
+    /// Replaces a lane's share by up to half of the spare credit that the others have left, since a lane that
     /// goes idle keeps its share. A share that stays the same costs no write.
     fn renew_spare(&self, unit: usize, held_us: u64, wanted_us: u64) -> u64 {
         let share = |taken: u64| wanted_us.min((SPARE_US_MAX - (taken - held_us)) / 2);
         let renewed = |taken: u64| (share(taken) != held_us).then(|| taken - held_us + share(taken));
         let (Ok(taken) | Err(taken)) = self.spare_us[unit].fetch_update(Relaxed, Relaxed, renewed);
         share(taken)
-
     }
 
     pub(super) fn return_spare(&self, unit: usize, spare_us: u64) {

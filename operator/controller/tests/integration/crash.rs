@@ -147,7 +147,7 @@ async fn crash_everywhere(when: When) {
     let calm = live(None).await;
     let calls = calm.faults.calls();
     assert!(calls > 100, "{calls} calls are hardly a life");
-        // The time grows with the square of the calls, so only `cargo xtask test --full` tries them all.
+    // The time grows with the square of the calls, so only `cargo xtask test --full` tries them all.
     let stride = if std::env::var_os("BASALT_CRASH_EVERY_CALL").is_some() { 1 } else { 7 };
     for call in (0..calls).step_by(stride) {
         let world = live(Some(Fault { call, when })).await;
