@@ -70,7 +70,6 @@ pub(super) enum Action {
     Command(Vec<String>),
     /// The same with a low priority. A cluster that waits for the CPU lives longer, and uses more of it.
     Background(Vec<String>),
-
     /// Tests of crates that a filterset of nextest chooses, each in a process of its own.
     Unit(&'static str),
     /// Listing of the built end-to-end tests, for the two actions below.
