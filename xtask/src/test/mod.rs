@@ -180,7 +180,7 @@ mod tests {
         assert_eq!(chosen("--only doors"), ["tools", "programs", "guests", "doors"]);
         assert_eq!(
             chosen("--nightly --only programs,doors"),
-            ["tools", "programs", "guests", "doors (long)"]
+            ["tools", "programs", "guests", "qemu (long)", "doors (long)"]
         );
         assert_eq!(chosen("--only loom"), ["loom (long)"]);
     }

@@ -1,7 +1,7 @@
 # A volume of the cluster behind a SCSI or NVMe controller. Variables: MODULES; DISK, the device's name;
 # ID, the volume's id; MIB, its size; BEFORE, the DISK of the guest before, if there was one.
 set -euxo pipefail
-disk=/dev/$DISK
+disk=/dev/${DISK:?}
 has_mib() { [ "$(blockdev --getsize64 "$disk")" = $(($1 << 20)) ]; }
 writes() { awk '{ print $5 }' "/sys/block/$DISK/stat"; }
 wrote_over() {
