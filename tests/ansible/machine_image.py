@@ -37,8 +37,9 @@ def install(tools: dict[str, str]) -> None:
         return
     # Packages that bring a service must not start it.
     environment = {**os.environ, "DEBIAN_FRONTEND": "noninteractive", "RUNLEVEL": "1"}
+    options = ["--yes", "--no-install-recommends", "--option=DPkg::Lock::Timeout=600"]
     with locked(cache() / "apt.lock"):
-        for arguments in (["update"], ["install", "--yes", "--no-install-recommends", *missing]):
+        for arguments in (["update"], ["install", *options, *missing]):
             subprocess.run(["apt-get", "--quiet=2", *arguments], env=environment, check=True)
 
 
