@@ -20,6 +20,8 @@ const FLIPPED_BITS_MAX: u32 = 16;
 
 /// Damaged pool of Basalt.
 const DAMAGED_POOL: ForeignContent = ForeignContent("a damaged Basalt pool");
+/// File system of `basaltd files` on a whole disk.
+const FILES: ForeignContent = ForeignContent("Basalt files");
 /// Data of an unknown system.
 const UNKNOWN: ForeignContent = ForeignContent("unknown data");
 
@@ -40,13 +42,16 @@ impl ForeignContent {
     #[must_use]
     pub fn remedy(self, disk: &str) -> String {
         let wipe = format!("wipe it: basaltd pool wipe {disk} --force {disk}");
-        match self == DAMAGED_POOL {
-            false => format!("; if that may be lost, {wipe}"),
-            true => format!(
+        match self {
+            FILES => format!(
+                ": mount them without --volume (basaltd files mount {disk} FOLDER). Only if they may be lost, {wipe}"
+            ),
+            DAMAGED_POOL => format!(
                 ": both of its superblocks are unusable, and its data may still be there. The disk was not changed. If you have a copy of the \
                  disk from after the last use of the pool, write the first MiB of the copy back. Only if all data of the pool may be lost, \
                  {wipe}"
             ),
+            _ => format!("; if that may be lost, {wipe}"),
         }
     }
 }
@@ -80,6 +85,9 @@ const MARKS: &[(usize, &[u8], &str)] = &[
     (82, b"FAT32   ", "a FAT file system"),
     (54, b"FAT1", "a FAT file system"),
     (510, &[0x55, 0xaa], "an MBR partition table"),
+    // Both superblocks (docs/internals/files.md). They come last, as a later system may not erase them.
+    (0, b"BASALTFS", FILES.0),
+    (4096, b"BASALTFS", FILES.0),
 ];
 
 /// Recognises content by the first and last bytes of a disk, up to [`PROBE_BYTES`] each. `None`: all of them
@@ -126,6 +134,16 @@ mod tests {
             let mut first = vec![0; PROBE_BYTES];
             first[*offset..offset + mark.len()].copy_from_slice(mark);
             assert_eq!(recognise(&first, &[0; 4096]), Some(ForeignContent(name)));
+        }
+    }
+
+    #[test]
+    fn files_are_recognised_by_either_superblock_and_are_to_be_mounted() {
+        for at in [0, 4096] {
+            let mut first = vec![0; PROBE_BYTES];
+            first[at..at + 8].copy_from_slice(b"BASALTFS");
+            let remedy = recognise(&first, &[0; 4096]).unwrap().remedy("sdb");
+            assert!(remedy.contains("basaltd files mount sdb"), "{remedy}");
         }
     }
 

@@ -1,9 +1,6 @@
 //! Block device below the files: a whole disk, or a volume of a pool that belongs to no cluster.
 
-use std::time::SystemTime;
-
 use anyhow::{Context, bail, ensure};
-use basalt_files::Files;
 use basalt_lvol::id::{ClusterId, Epoch, Generation, Revision, VolumeId};
 use basalt_lvol::layout::{DiskLayout, EXTENT_BYTES, VolumeIdentity};
 use basalt_lvol::{
@@ -29,7 +26,6 @@ impl Storage {
         volume: Option<&str>,
     ) -> anyhow::Result<Self> {
         let Some(name) = volume else { return Self::whole(&disks) };
-        refuse_files(handle, &disks).await?;
         Self::volume(import(handle, disks).await?, name)
     }
 
@@ -40,7 +36,6 @@ impl Storage {
         volume: Option<(&str, u64)>,
     ) -> anyhow::Result<Self> {
         let Some((name, size)) = volume else { return Self::whole(&disks) };
-        refuse_files(handle, &disks).await?;
         let pool = match examine(handle, &disks[0]).await? {
             DiskContent::Pool(_) => import(handle, disks).await?,
             _ => Pool::create(handle, new_pool(disks)).await?,
@@ -83,15 +78,6 @@ impl Storage {
         })?;
         Ok(Self { disk, pool: Some(pool) })
     }
-}
-
-/// Refuses a disk that holds files without a pool. The pool's own message would advise wiping it.
-async fn refuse_files(handle: &Handle, disks: &[PoolDisk]) -> anyhow::Result<()> {
-    for PoolDisk { name, device } in disks {
-        let has_files = Files::open(handle, device.clone(), SystemTime::now).await.is_ok();
-        ensure!(!has_files, "{name} holds files without a pool: mount it without --volume");
-    }
-    Ok(())
 }
 
 async fn import(handle: &Handle, disks: Vec<PoolDisk>) -> anyhow::Result<Pool> {

@@ -20,6 +20,11 @@ refused 'XFS' files mount foreign m
 refused 'files already' files format disk
 refused 'without --volume' files mount disk --volume db m
 refused 'without --volume' files format blank disk --volume db --size 32Mi
+refused 'without --volume' "$BASALTD" pool inspect disk
+# Files whose superblocks are both damaged.
+printf BASALTFS >damaged
+truncate --size 64M damaged
+refused 'Basalt files' files format damaged --volume db --size 32Mi
 refused 'mount point' files mount disk
 refused '1MiB' files format blank --volume db --size 4096
 refused '--volume' files format blank disk
