@@ -66,6 +66,17 @@ impl Disk {
         Ok(())
     }
 
+    /// Reads the sectors after the last whole block, which [`Disk::read`] cannot reach.
+    pub(crate) async fn read_tail(&self) -> Result<Buffer, IoError> {
+        let bytes = self.info().bytes();
+        let length = bytes % BLOCK_BYTES;
+        if length == 0 {
+            return Ok(Buffer::default());
+        }
+        let (lba, blocks) = self.blocks(bytes - length, length);
+        self.channel.read(lba, blocks, self.handle.buffers().take_or_allocate(index(length))).await
+    }
+
     /// Writes whole blocks.
     pub(crate) async fn write(&self, mut address: u64, mut buffer: Buffer, fua: bool) -> Result<(), IoError> {
         while !buffer.is_empty() {

@@ -145,7 +145,7 @@ async fn is_blank(disk: &Disk) -> Result<bool> {
             return Ok(false);
         }
     }
-    Ok(true)
+    Ok(disk.read_tail().await?.iter().all(|byte| *byte == 0))
 }
 
 /// Sequential reader of an area.

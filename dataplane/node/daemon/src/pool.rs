@@ -4,6 +4,7 @@ use std::fmt::{Display, Write as _};
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::rc::Rc;
 use std::sync::Arc;
 
 use anyhow::Context;
@@ -208,22 +209,21 @@ async fn wipe_disk(
     named: bool,
     destroyed: Option<Uuid>,
 ) -> anyhow::Result<()> {
-    let zones = raw.zones(handle).map_err(refusal)?;
-    match raw.ordinary(handle, zones.is_some()).await {
-        Ok(ordinary) => {
-            let disk = PoolDisk { name, device: ordinary.device };
-            may_wipe(&disk, &examine(handle, &disk).await?, named, destroyed).map_err(anyhow::Error::msg)?;
-            if zones.is_none() {
-                wipe(handle, &disk).await?;
-            }
-        }
+    let check = async |disk: &PoolDisk| {
+        may_wipe(disk, &examine(handle, disk).await?, named, destroyed).map_err(anyhow::Error::msg)
+    };
+    let Some(zones) = raw.zones(handle).map_err(refusal)? else {
+        let disk = PoolDisk { name, device: raw.device() };
+        check(&disk).await?;
+        return Ok(wipe(handle, &disk).await?);
+    };
+    match raw.translate(handle, Rc::clone(&zones), true).await {
+        Ok(device) => check(&PoolDisk { name, device }).await?,
         Err(Problem { reason: Reason::DiskHoldsForeignData | Reason::PoolDamaged, .. }) if named => {}
+        // A read error may pass, and may hide an intact pool, which `--force` must not destroy.
         Err(problem) => return Err(refusal(problem)),
     }
-    if let Some(zones) = zones {
-        basalt_zoned::erase(handle, &*zones).await?;
-    }
-    Ok(())
+    Ok(basalt_zoned::erase(handle, &*zones).await?)
 }
 
 /// Fails with the remedy unless the person has named what would be lost.

@@ -102,6 +102,10 @@ fn only_a_blank_device_is_formatted() {
             assert_eq!(Files::format(&handle, device.clone()).await, Err(FilesError::Foreign));
             assert!(device.to_vec() == bytes);
         }
+        let mut odd = vec![0; (3 << 20) + 512];
+        assert_eq!(Files::format(&handle, image(odd.clone())).await, Ok(()));
+        odd[(3 << 20) + 511] = 1;
+        assert_eq!(Files::format(&handle, image(odd)).await, Err(FilesError::Foreign));
         let used = image(sample(&handle).await);
         assert_eq!(Files::format(&handle, used).await, Err(FilesError::AlreadyFormatted));
         assert_eq!(Files::format(&handle, image(vec![0; 4096])).await, Err(FilesError::UnsuitableDevice));

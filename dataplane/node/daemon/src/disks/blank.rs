@@ -91,6 +91,9 @@ fn is_partition(name: &str) -> bool {
 }
 
 /// Size of a disk or file that a pool would take as blank: both of its ends are zero, and no zone is written.
+///
+/// The translation layer has the last word on a zoned disk. Its check reads every conventional zone, or the
+/// whole map of a formatted disk, which is too much for each scan.
 fn size_if_blank(path: &Path) -> io::Result<Option<u64>> {
     let kind = fs::metadata(path)?.file_type();
     if !kind.is_block_device() && !kind.is_file() {

@@ -39,9 +39,19 @@ impl RawDisk {
     /// Returns the disk itself, or its translation on this reactor. Writes nothing.
     pub(crate) async fn ordinary(&self, handle: &Handle, read_only: bool) -> Result<OrdinaryDisk, Problem> {
         let Some(zones) = self.zones(handle)? else { return Ok(self.device().into()) };
-        let opened = TranslatedDisk::open(handle, zones, Options { read_only, ..Options::default() }).await;
-        let translated = opened.map_err(|error| self.problem(&error))?;
+        let translated = self.translate(handle, zones, read_only).await?;
         Ok(OrdinaryDisk { device: Arc::<TranslatedDisk>::clone(&translated), translated: Some(translated) })
+    }
+
+    /// Opens the translation layer on this disk's `zones`. Writes nothing.
+    pub(crate) async fn translate(
+        &self,
+        handle: &Handle,
+        zones: Rc<dyn ZonedDisk>,
+        read_only: bool,
+    ) -> Result<Arc<TranslatedDisk>, Problem> {
+        let opened = TranslatedDisk::open(handle, zones, Options { read_only, ..Options::default() }).await;
+        opened.map_err(|error| self.problem(&error))
     }
 
     /// Returns the zones, if the disk has any.
@@ -61,7 +71,8 @@ impl RawDisk {
         }
     }
 
-    fn device(&self) -> Arc<dyn BlockDevice> {
+    /// Returns the disk without a translation.
+    pub(crate) fn device(&self) -> Arc<dyn BlockDevice> {
         match self {
             Self::Kernel(device) => Arc::<UringDevice>::clone(device),
             Self::Vfio(device) => Arc::<NvmeDevice>::clone(device),

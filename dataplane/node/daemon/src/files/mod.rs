@@ -12,7 +12,7 @@ use std::time::SystemTime;
 use anyhow::{Context, bail, ensure};
 use basalt_files::fuse::Server;
 use basalt_files::{Files, FilesError};
-use basalt_lvol::{DiskContent, PoolDisk, examine};
+use basalt_lvol::PoolDisk;
 use basalt_reactor::{Handle, Lane};
 use clap::Subcommand;
 use clap::builder::NonEmptyStringValueParser;
@@ -86,15 +86,8 @@ fn with_disks(
 
 async fn format(handle: &Handle, storage: &Storage) -> anyhow::Result<()> {
     let PoolDisk { name, device } = storage.disk.clone();
-    // The pool's check also covers the sectors after the last whole block.
-    let formatted = match examine(handle, &storage.disk).await? {
-        DiskContent::Blank => Files::format(handle, device).await,
-        _ => Files::open(handle, device, SystemTime::now).await.and(Err(FilesError::AlreadyFormatted)),
-    };
-    match formatted {
-        Err(FilesError::Foreign | FilesError::NotFormatted) => {
-            bail!("{name} holds {}", storage.content(handle).await?)
-        }
+    match Files::format(handle, device).await {
+        Err(FilesError::Foreign) => bail!("{name} holds {}", storage.content(handle).await?),
         formatted => formatted.with_context(|| format!("cannot format {name}"))?,
     }
     Ok(writeln!(std::io::stdout(), "{name} is formatted")?)
