@@ -115,7 +115,12 @@ pub(crate) async fn controller(admin: &mut Admin) -> Result<(Identity, Limits), 
     Ok((Identity { serial, model, firmware }, limits))
 }
 
-pub(crate) async fn namespaces(admin: &mut Admin, limits: &Limits) -> Result<Vec<Format>, NvmeError> {
+/// Formats of the active namespaces. `known` is the previous result.
+pub(crate) async fn namespaces(
+    admin: &mut Admin,
+    limits: &Limits,
+    known: &[Format],
+) -> Result<Vec<Format>, NvmeError> {
     let ids: Vec<u32> = if limits.version >= VERSION_1_2 {
         let list: [U32; NAMESPACES_MAX] = admin.identify(Cns::ActiveNamespaces, 0).await?;
         list.iter().map(|id| id.get()).take_while(|id| *id != 0).collect()
@@ -137,10 +142,17 @@ pub(crate) async fn namespaces(admin: &mut Admin, limits: &Limits) -> Result<Vec
         match command_set(admin, limits, id).await? {
             NVM_COMMAND_SET => {}
             zns::COMMAND_SET => {
-                format.zone_size = admin.identify_zoned(id).await?.zone_size(data.flbas);
-                if format.zone_size.is_none() {
-                    let reason = "may resize or finish its zones by itself; use another namespace";
-                    format.info.unusable = Some(reason.to_owned());
+                let (zone_size, reason) = match optional(admin.identify_zoned(id).await)? {
+                    Some(zoned) => (zoned.zone_size(data.flbas), "may resize or finish its zones by itself"),
+                    // One refusal must not remove a namespace that is in service.
+                    None => (
+                        known.iter().find(|old| old.is_same(&format)).and_then(|old| old.zone_size),
+                        "is zoned, but the controller refuses to describe its zones",
+                    ),
+                };
+                format.zone_size = zone_size;
+                if zone_size.is_none() {
+                    format.info.unusable = Some(format!("{reason}; use another namespace"));
                 }
             }
             _ => format.info.unusable = Some("holds no blocks; use another namespace".to_owned()),
@@ -165,6 +177,12 @@ fn has_blocks(command_set: u8) -> bool {
 }
 
 impl Format {
+    /// True if both have the same identifiers and block size.
+    pub(crate) fn is_same(&self, other: &Self) -> bool {
+        (self.info.id, self.info.block_bytes, self.unique_ids)
+            == (other.info.id, other.info.block_bytes, other.unique_ids)
+    }
+
     fn parse(id: u32, data: &IdentifyNamespace, limits: &Limits) -> Self {
         let block_bytes = 1_u32.checked_shl(data.block_shift().into()).unwrap_or(0);
         let fits = u64::from(block_bytes) <= limits.transfer_bytes.min(limits.zeroes_bytes);

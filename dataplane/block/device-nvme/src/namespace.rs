@@ -76,16 +76,9 @@ impl Namespace {
     /// Updates the namespace from what the controller reports. One whose format or identity has changed is
     /// treated as a different namespace.
     pub(crate) fn update(&self, formats: &[Format], health: Option<Health>) {
-        let key = |format: &Format| {
-            (
-                format.info.id,
-                format.info.block_bytes,
-                format.unique_ids,
-                format.zone_size,
-                format.info.unusable.is_none(),
-            )
-        };
-        let Some(now) = formats.iter().find(|now| key(now) == key(&self.format)) else {
+        let usage = |format: &Format| (format.zone_size, format.info.unusable.is_none());
+        let is_this = |now: &&Format| now.is_same(&self.format) && usage(now) == usage(&self.format);
+        let Some(now) = formats.iter().find(is_this) else {
             return self.info.set_removed();
         };
         let (was, is) = (self.info.bytes(), now.info.bytes);

@@ -153,7 +153,8 @@ impl Supervisor {
         self.next_survey = self.handle.now() + SURVEY_PERIOD;
         let health = optional(self.admin.health().await)?;
         self.shared.inventory().health = health;
-        let formats = identify::namespaces(&mut self.admin, &self.shared.limits).await?;
+        let known = self.shared.inventory().formats.clone();
+        let formats = identify::namespaces(&mut self.admin, &self.shared.limits, &known).await?;
         let mut inventory = self.shared.inventory();
         for namespace in inventory.open_namespaces() {
             namespace.update(&formats, health);

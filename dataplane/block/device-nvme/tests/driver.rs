@@ -260,6 +260,24 @@ fn zone_commands_outlive_resets_of_the_controller() {
 }
 
 #[test]
+fn a_refused_zoned_identify_fails_only_a_namespace_that_was_never_described() {
+    let mut rig = Rig::new(1, DiskModel::default(), 1);
+    rig.disk().zone_states = vec![0x1; 128];
+    rig.disk().refuses_zoned_identify = true;
+    let controller = rig.open().unwrap();
+    let message = controller.device(1, "disk", Uuid::nil()).unwrap_err().to_string();
+    assert!(message.contains("refuses to describe its zones"), "{message}");
+    let plain = controller.device(3, "disk", Uuid::nil()).unwrap();
+
+    rig.disk().refuses_zoned_identify = false;
+    rig.finish(rig.handle(0).sleep(Duration::from_secs(31)));
+    let zoned = controller.device(1, "disk", Uuid::nil()).unwrap();
+    rig.disk().refuses_zoned_identify = true;
+    rig.finish(rig.handle(0).sleep(Duration::from_secs(31)));
+    assert_eq!([zoned.info().state(), plain.info().state()], [DeviceState::Present; 2]);
+}
+
+#[test]
 fn refusals_name_their_cause() {
     let mut rig = Rig::new(1, DiskModel { memlock_bytes: 2 << 20, ..DiskModel::default() }, 1);
     assert!(matches!(rig.open(), Err(NvmeError::MemoryLimit)));

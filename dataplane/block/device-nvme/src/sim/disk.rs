@@ -173,6 +173,8 @@ pub struct SimDisk {
     pub critical_warning: u8,
     /// Codes of the states of the zones of namespace 1; empty if that is not zoned.
     pub zone_states: Vec<u8>,
+    /// True if Identify Namespace of the zoned command set is refused.
+    pub refuses_zoned_identify: bool,
     pub(super) memory: HostMemory,
     pub(super) queues: BTreeMap<u16, Queue>,
     pub(super) commands: Vec<Command>,
@@ -200,6 +202,7 @@ impl SimDisk {
             admin_faults: VecDeque::new(),
             critical_warning: 0,
             zone_states: Vec::new(),
+            refuses_zoned_identify: false,
             memory: HostMemory::default(),
             queues: BTreeMap::new(),
             commands: Vec::new(),

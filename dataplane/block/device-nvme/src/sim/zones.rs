@@ -18,7 +18,7 @@ impl SimDisk {
         let mut page = vec![0; 4096];
         match (cns, sqe.cdw11.get() >> 24) {
             (Cns::NamespaceDescriptors, 0) => page[..5].copy_from_slice(&[4, 1, 0, 0, 2]),
-            (Cns::CommandSetNamespace, 2) => {
+            (Cns::CommandSetNamespace, 2) if !self.refuses_zoned_identify => {
                 page[2832..2840].copy_from_slice(&self.zone_blocks().to_le_bytes());
             }
             _ => return None,
