@@ -1,6 +1,7 @@
 //! Greedy garbage collector: moves the live blocks of the emptiest zone to the head, one record at a time.
 //!
-//! It runs in the writer's task, so no write or discard can come between reading a block and moving it.
+//! The collector runs in the writer's task, so no write or discard can come between reading a block and
+//! moving it.
 
 use std::rc::Rc;
 use std::sync::atomic::Ordering::Relaxed;
