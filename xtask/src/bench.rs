@@ -12,6 +12,12 @@ use crate::progress::Progress;
 use crate::workspace;
 
 const FIO: Requirement = Requirement { program: "fio", package: "fio" };
+const IP: Requirement = Requirement { program: "ip", package: "iproute2" };
+const FILES: &[Requirement] = &[
+    Requirement { program: "db_bench", package: "rocksdb-tools" },
+    Requirement { program: "losetup", package: "mount" },
+    Requirement { program: "mkfs.ext4", package: "e2fsprogs" },
+];
 
 /// Options of `bench`.
 #[derive(Args)]
@@ -32,8 +38,9 @@ enum Subject {
     Upgrade,
     /// NVMe/TCP over loopback, target and load on a core each, beside a bare exchange of the same messages or
     /// another target; `dataplane half-open` and `dataplane memory` measure what peers cost that do nothing,
-    /// `dataplane settings` what digests and sleeping cost; `dataplane tls`, `dataplane vhost` and
-    /// `dataplane iscsi` measure those targets beside SPDK's; `dataplane limits` measures the limiter
+    /// `dataplane settings` what digests and sleeping cost; `dataplane tls`, `dataplane vhost`,
+    /// `dataplane vfio-user` and `dataplane iscsi` measure those targets beside SPDK's; `dataplane xdp`
+    /// measures user-space TCP beside the kernel's, and `dataplane limits` the limiter
     #[command(disable_help_flag = true)]
     Dataplane {
         /// As `basalt-bench --help` says: --pairs, --seconds, --vs IP:PORT --vs-nqn NQN, --transport rdma
@@ -52,6 +59,13 @@ enum Subject {
     #[command(disable_help_flag = true)]
     Cache {
         /// As `basalt-bench cache --help` says: --pairs, --seconds, --traces, --only, --json
+        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+        arguments: Vec<String>,
+    },
+    /// RocksDB's db_bench on `basaltd files mount` beside ext4, on a loop device; needs root
+    #[command(disable_help_flag = true)]
+    Files {
+        /// As `basalt-bench files --help` says: --folder, --keys, --pairs, --only, --json
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         arguments: Vec<String>,
     },
@@ -80,14 +94,19 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
         Subject::Pods => cluster(&["pods"]),
         Subject::Upgrade => cluster(&["upgrade"]),
         Subject::Dataplane { arguments } => {
-            if arguments.iter().any(|argument| argument == "vhost" || argument == "iscsi") {
-                let build =
-                    workspace::cargo(&["build", "--quiet", "--release", "--package=basalt-daemon"])?.status();
-                if !build.context("cannot run cargo")?.success() {
-                    bail!("basaltd cannot be built");
-                }
+            let names = |subject: &str| arguments.iter().any(|argument| argument == subject);
+            if names("xdp") {
+                ensure_packages(&[IP])?;
+            }
+            if ["vhost", "iscsi", "vfio-user", "xdp"].into_iter().any(names) {
+                build_daemon()?;
             }
             measure(arguments)
+        }
+        Subject::Files { arguments } => {
+            ensure_packages(FILES)?;
+            build_daemon()?;
+            measure(&[&["files".to_owned()][..], arguments].concat())
         }
         Subject::Replication { arguments } => {
             let folder = Programs::build()?.folder().display().to_string();
@@ -95,8 +114,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
         }
         Subject::Volume { arguments } => volume(arguments),
         Subject::Cache { arguments } => {
-            let progress = Progress::start();
-            packages::ensure(&[FIO], &mut |text| progress.say(text))?;
+            ensure_packages(&[FIO])?;
             measure(&[&["cache".to_owned()][..], arguments].concat())
         }
         Subject::Pool { arguments } => {
@@ -116,6 +134,21 @@ fn volume(arguments: &[String]) -> Result<()> {
     let names = ["basalt-bench", "basalt-control", "basaltd"];
     let programs = Programs::optimised(Architecture::NATIVE, &names, progress)?;
     finish(Command::new(programs.path("basalt-bench")).arg("volume").args(arguments))
+}
+
+fn ensure_packages(requirements: &[Requirement]) -> Result<()> {
+    let progress = Progress::start();
+    packages::ensure(requirements, &mut |text| progress.say(text))?;
+    Ok(())
+}
+
+/// Builds the `basaltd` that `basalt-bench` finds beside itself.
+fn build_daemon() -> Result<()> {
+    let build = workspace::cargo(&["build", "--quiet", "--release", "--package=basalt-daemon"])?.status();
+    if !build.context("cannot run cargo")?.success() {
+        bail!("basaltd cannot be built");
+    }
+    Ok(())
 }
 
 fn measure(arguments: &[String]) -> Result<()> {

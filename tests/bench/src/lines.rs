@@ -33,6 +33,17 @@ impl Line {
         Ok(Self { name, value: median, bar, unit: "ratio", pass: low >= bar, detail })
     }
 
+    /// One line as [`Self::of_pairs`] for each of the values that a run gives.
+    pub(crate) fn of_each<const N: usize>(
+        names: [&'static str; N],
+        bar: f64,
+        pairs: &[([f64; N], [f64; N])],
+    ) -> Result<Vec<Self>> {
+        let column =
+            |index: usize| Vec::from_iter(pairs.iter().map(|(ours, theirs)| (ours[index], theirs[index])));
+        (0..N).map(|index| Self::of_pairs(names[index], bar, &column(index))).collect()
+    }
+
     /// Line with the ratio of pairs of which less is better.
     pub(crate) fn of_costs(name: &'static str, bar: f64, pairs: &[(f64, f64)]) -> Result<Self> {
         let pass = Ratio::of(pairs).is_some_and(|ratio| ratio.high <= bar);

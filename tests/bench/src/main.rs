@@ -9,8 +9,10 @@
 mod bars;
 mod cache;
 mod cpu_time;
+mod daemon;
 mod engines;
 mod exchange;
+mod files;
 mod iscsi;
 mod limits;
 mod lines;
@@ -19,6 +21,7 @@ mod nvme;
 mod outside;
 mod paused;
 mod peers;
+mod perf;
 mod pool;
 mod ratio;
 mod rdma;
@@ -29,8 +32,10 @@ mod spdk;
 mod subject;
 mod table;
 mod tls;
+mod vfio_user;
 mod vhost;
 mod volume;
+mod xdp;
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -141,6 +146,15 @@ enum Other {
     /// iSCSI beside SPDK's target, under iscsi-perf and qemu-img bench: the bar is 1.3; runs the basaltd
     /// beside this program
     Iscsi(iscsi::Programs),
+    /// The NVMe controller for guests beside SPDK's, under spdk_nvme_perf: the bar is 1.2; runs the basaltd
+    /// beside this program
+    VfioUser(nvme::Programs),
+    /// User-space TCP beside the kernel's sockets, over veth and under spdk_nvme_perf; needs root, and runs
+    /// the basaltd beside this program
+    Xdp(xdp::Programs),
+    /// RocksDB's db_bench on `basaltd files mount` beside ext4; needs root, and runs the basaltd beside this
+    /// program
+    Files(files::Options),
     /// Cost of logical volumes: the table of docs/reference/performance.md, "Pools"
     Pool(pool::PoolArguments),
     /// Speed, memory and hit ratio of a cache, on a model of disks
@@ -187,21 +201,19 @@ fn run(arguments: &Arguments) -> Result<()> {
         return rdma::run(arguments, duration);
     }
     ensure!(arguments.address.is_none(), "--address is for --transport rdma");
+    let (pairs, only, json) = (arguments.pairs, arguments.only.as_str(), arguments.json);
     match &arguments.other {
         Some(Other::HalfOpen { connections }) => return half_open(arguments, *connections, duration),
         Some(Other::Memory { queue_pairs }) => return memory(arguments, *queue_pairs),
         Some(Other::Engines) => return engines::run(arguments, duration),
         Some(Other::Limits) => return limits::run(arguments),
         Some(Other::Settings) => return settings(arguments, duration),
-        Some(Other::Vhost(programs)) => {
-            return vhost::run(programs, arguments.pairs, duration, &arguments.only, arguments.json);
-        }
-        Some(Other::Iscsi(programs)) => {
-            return iscsi::run(programs, arguments.pairs, duration, &arguments.only, arguments.json);
-        }
-        Some(Other::Pool(pools)) => {
-            return pool::run(pools, arguments.pairs, duration, &arguments.only, arguments.json);
-        }
+        Some(Other::Vhost(programs)) => return vhost::run(programs, pairs, duration, only, json),
+        Some(Other::Iscsi(programs)) => return iscsi::run(programs, pairs, duration, only, json),
+        Some(Other::VfioUser(programs)) => return vfio_user::run(programs, pairs, duration, only, json),
+        Some(Other::Xdp(programs)) => return xdp::run(programs, pairs, duration, only, json),
+        Some(Other::Files(options)) => return files::run(options, pairs, only, json),
+        Some(Other::Pool(pools)) => return pool::run(pools, pairs, duration, only, json),
         Some(Other::Replication { programs }) => {
             let effort = replication::Effort { pairs: arguments.pairs, duration, programs: programs.clone() };
             return lines::measure(replication::PARTS, &effort, &arguments.only, arguments.json);
@@ -210,12 +222,8 @@ fn run(arguments: &Arguments) -> Result<()> {
         Some(Other::Local { peer, file }) => {
             return local(arguments, peer.as_deref(), file.as_deref(), duration);
         }
-        Some(Other::Nvme(programs)) => {
-            return nvme::run(programs, arguments.pairs, duration, &arguments.only, arguments.json);
-        }
-        Some(Other::Tls(programs)) => {
-            return tls::run(programs, arguments.pairs, duration, &arguments.only, arguments.json);
-        }
+        Some(Other::Nvme(programs)) => return nvme::run(programs, pairs, duration, only, json),
+        Some(Other::Tls(programs)) => return tls::run(programs, pairs, duration, only, json),
         Some(Other::Cache(options)) => return cache::run(options, arguments, duration),
         Some(Other::Volume(options)) => return volume::run(options, arguments, duration),
         Some(Other::Serve) => return peers::serve(),

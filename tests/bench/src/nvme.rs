@@ -1,7 +1,7 @@
 //! The NVMe driver beside SPDK's, both on SPDK's emulated controller over vfio-user: one core for the device,
 //! one for the driver.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Result, anyhow, ensure};
@@ -16,16 +16,22 @@ use uuid::Uuid;
 use crate::exchange::pin;
 use crate::lines::{self, Line, Part};
 use crate::local;
+use crate::peers::Process;
+use crate::perf::Perf;
 use crate::ratio::in_pairs;
-use crate::spdk::{Spdk, perf_total, start_target};
-use crate::subject::{LOAD_CORE, REGION, SUBSYSTEM, TARGET_CORE};
+use crate::spdk::{Spdk, start_target};
+use crate::subject::{LOAD_CORE, REGION, SUBSYSTEM, TARGET_CORE, Work};
 
 const BLOCK: BlockSize = BlockSize::B512;
+/// Name of a controller's socket. SPDK's programs take only its folder.
+pub(crate) const SOCKET: &str = "cntrl";
+/// Options of `spdk_nvme_perf` for memory that it can share with a controller: one file of huge pages.
+pub(crate) const PERF_MEMORY: &[&str] = &["-g", "-s64"];
 
 /// Programs of the measurement.
 #[derive(Clone, clap::Args)]
 pub(crate) struct Programs {
-    /// SPDK's spdk_tgt or nvmf_tgt; for `nvme`, built with vfio-user
+    /// SPDK's spdk_tgt or nvmf_tgt; for `nvme` and `vfio-user`, built with vfio-user
     #[arg(long, value_name = "PROGRAM")]
     pub(crate) spdk_target: PathBuf,
     /// SPDK's spdk_nvme_perf
@@ -51,25 +57,15 @@ const PARTS: &[Part<Rig>] = &[
 
 struct Rig {
     spdk: Spdk,
-    perf: PathBuf,
+    perf: Perf,
     pairs: u32,
     seconds: u64,
 }
 
 pub(crate) fn run(programs: &Programs, pairs: u32, duration: Duration, only: &str, json: bool) -> Result<()> {
-    let spdk = Spdk::new(&programs.huge_dir)?;
-    let ram = json!({ "name": "ram", "block_size": BLOCK.bytes(), "num_blocks": BLOCK.blocks_in(REGION).0 });
-    let address = json!({ "trtype": "VFIOUSER", "traddr": spdk.folder(), "trsvcid": "0" });
-    let calls = [
-        ("bdev", "bdev_malloc_create", ram),
-        ("nvmf", "nvmf_create_transport", json!({ "trtype": "VFIOUSER" })),
-        ("nvmf", "nvmf_create_subsystem", json!({ "nqn": SUBSYSTEM, "allow_any_host": true })),
-        ("nvmf", "nvmf_subsystem_add_ns", json!({ "nqn": SUBSYSTEM, "namespace": { "bdev_name": "ram" } })),
-        ("nvmf", "nvmf_subsystem_add_listener", json!({ "nqn": SUBSYSTEM, "listen_address": address })),
-    ];
-    let mut command = spdk.command(&programs.spdk_target, &calls)?;
-    let rig = Rig { spdk, perf: programs.spdk_perf.clone(), pairs, seconds: duration.as_secs().max(1) };
-    let _target = start_target(command.arg(format!("-m[{TARGET_CORE}]")), &rig.spdk.folder().join("cntrl"))?;
+    let (spdk, perf) = (Spdk::new(&programs.huge_dir)?, Perf::new(&programs.spdk_perf, PERF_MEMORY)?);
+    let rig = Rig { spdk, perf, pairs, seconds: duration.as_secs().max(1) };
+    let _target = start_controller(&rig.spdk, &programs.spdk_target)?;
     // Speed counts only if the data is right.
     rig.with_device(|reactor, device| {
         let handle = reactor.handle();
@@ -81,6 +77,26 @@ pub(crate) fn run(programs: &Programs, pairs: u32, duration: Duration, only: &st
         Ok(())
     })?;
     lines::measure(PARTS, &rig, only, json)
+}
+
+/// Starts SPDK's controller on the targets' core, with a RAM device. Its socket is in the folder of `spdk`.
+pub(crate) fn start_controller(spdk: &Spdk, program: &Path) -> Result<Process> {
+    let ram = json!({ "name": "ram", "block_size": BLOCK.bytes(), "num_blocks": BLOCK.blocks_in(REGION).0 });
+    let address = json!({ "trtype": "VFIOUSER", "traddr": spdk.folder(), "trsvcid": "0" });
+    let calls = [
+        ("bdev", "bdev_malloc_create", ram),
+        ("nvmf", "nvmf_create_transport", json!({ "trtype": "VFIOUSER" })),
+        ("nvmf", "nvmf_create_subsystem", json!({ "nqn": SUBSYSTEM, "allow_any_host": true })),
+        ("nvmf", "nvmf_subsystem_add_ns", json!({ "nqn": SUBSYSTEM, "namespace": { "bdev_name": "ram" } })),
+        ("nvmf", "nvmf_subsystem_add_listener", json!({ "nqn": SUBSYSTEM, "listen_address": address })),
+    ];
+    let mut command = spdk.command(program, &calls)?;
+    start_target(command.arg(format!("-m[{TARGET_CORE}]")), &spdk.folder().join(SOCKET))
+}
+
+/// SPDK's transport ID of the controller whose socket is in `folder`.
+pub(crate) fn transport_id(folder: &Path) -> String {
+    format!("trtype:VFIOUSER subnqn:{SUBSYSTEM} traddr:{}", folder.display())
 }
 
 impl Rig {
@@ -117,10 +133,8 @@ impl Rig {
     }
 
     fn theirs(&self, read_percent: u8, depth: usize) -> Result<f64> {
-        let target = format!("trtype:VFIOUSER subnqn:{SUBSYSTEM} traddr:{}", self.spdk.folder().display());
-        let mut command = self.spdk.perf(&self.perf, &target, read_percent > 0);
-        command.args([format!("-c[{LOAD_CORE}]"), format!("-q{depth}"), format!("-t{}", self.seconds)]);
-        perf_total(command.args(["-s64", "-o4096"]))
+        let work = Work::of(4096, depth.try_into()?, 1, read_percent);
+        self.perf.iops(&transport_id(self.spdk.folder()), &work, self.seconds)
     }
 
     /// Opens the device for one run: it takes one client at a time. The admin thread shares the driver's

@@ -3,6 +3,8 @@
 use anyhow::{Context, Result};
 use rustix::process::{Pid, Signal, kill_process};
 
+use crate::peers::Process;
+
 /// Paused process; continued when dropped.
 #[derive(Debug)]
 pub(crate) struct Paused(Pid);
@@ -10,6 +12,24 @@ pub(crate) struct Paused(Pid);
 /// Turn of a paused process: the process is paused again when this is dropped.
 #[derive(Debug)]
 pub(crate) struct Turn<'a>(&'a Paused);
+
+/// Child process that shares its core with another, and so runs only in its turns; killed when dropped.
+pub(crate) struct PausedChild {
+    pause: Paused,
+    _process: Process,
+}
+
+impl PausedChild {
+    /// Pauses the process.
+    pub(crate) fn new(process: Process) -> Result<Self> {
+        Ok(Self { pause: Paused::new(process.0.id().try_into()?)?, _process: process })
+    }
+
+    /// Lets the process run.
+    pub(crate) fn turn(&self) -> Result<Turn<'_>> {
+        self.pause.turn()
+    }
+}
 
 impl Paused {
     /// Pauses the process.

@@ -52,21 +52,6 @@ impl Spdk {
         command.arg(config).arg("--huge-dir").arg(self.huge.path()).env("RUNTIME_DIRECTORY", self.folder());
         Ok(command)
     }
-
-    /// Command for `spdk_nvme_perf` with random requests. All its memory is in one file.
-    pub(crate) fn perf(&self, program: &Path, target: &str, reads: bool) -> Command {
-        let mut command = Command::new(program);
-        command.args(["-g", "-r", target, "-w", if reads { "randread" } else { "randwrite" }]);
-        command.env("RUNTIME_DIRECTORY", self.folder());
-        command
-    }
-}
-
-/// Runs `spdk_nvme_perf`, and returns its IOPS.
-pub(crate) fn perf_total(command: &mut Command) -> Result<f64> {
-    let said = crate::local::output(command)?;
-    let total = said.rsplit_once("Total").and_then(|(_, row)| row.split_whitespace().nth(1)?.parse().ok());
-    total.with_context(|| format!("spdk_nvme_perf printed no total: {said}"))
 }
 
 /// Starts a target and waits for its socket. Its log lies beside the socket.
@@ -89,7 +74,8 @@ pub(crate) fn listener(address: SocketAddr) -> Value {
     json!({ "trtype": "TCP", "adrfam": "IPv4", "traddr": address.ip(), "trsvcid": address.port().to_string() })
 }
 
-fn start(command: &mut Command, log: &Path, is_ready: impl Fn() -> bool) -> Result<Process> {
+/// Starts a server with its output in `log`, and waits until it is ready.
+pub(crate) fn start(command: &mut Command, log: &Path, is_ready: impl Fn() -> bool) -> Result<Process> {
     let output = File::create(log)?;
     let child = command.stdout(output.try_clone()?).stderr(output).spawn();
     let program = command.get_program().display();

@@ -4,7 +4,6 @@ use std::fs::OpenOptions;
 use std::io::Write as _;
 use std::net::SocketAddr;
 use std::os::unix::fs::OpenOptionsExt as _;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,9 +15,10 @@ use serde_json::json;
 use crate::lines::{self, Line, Part};
 use crate::nvme::Programs;
 use crate::paused::Paused;
+use crate::perf::Perf;
 use crate::ratio::in_pairs;
 use crate::spdk::{Spdk, free_address, listener, start_listening};
-use crate::subject::{HOST, LOAD_CORE, REGION, SUBSYSTEM, Served, Subject, TARGET_CORE, Work};
+use crate::subject::{HOST, REGION, SUBSYSTEM, Served, Subject, TARGET_CORE, Work};
 
 /// Key of the measurements, which protects nothing.
 pub(crate) const KEY: &str = "NVMeTLSkey-1:01:AQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQHMnzFi:";
@@ -64,9 +64,7 @@ const PARTS: &[Part<Rig>] = &[
 
 /// SPDK's target, which is paused except for its own runs. Ours is started for each run.
 struct Rig {
-    spdk: Spdk,
-    perf: PathBuf,
-    key_file: PathBuf,
+    perf: Perf,
     keys: Arc<TlsKeys>,
     theirs: Subject,
     pause: Paused,
@@ -108,8 +106,10 @@ pub(crate) fn run(programs: &Programs, pairs: u32, duration: Duration, only: &st
     theirs
         .fill()
         .with_context(|| format!("SPDK's target: {}", std::fs::read_to_string(&log).unwrap_or_default()))?;
-    let (pause, perf) = (Paused::new(target.0.id().try_into()?)?, programs.spdk_perf.clone());
-    let rig = Rig { spdk, perf, key_file, keys, theirs, pause, pairs, seconds: duration.as_secs().max(1) };
+    let pause = Paused::new(target.0.id().try_into()?)?;
+    let perf =
+        Perf::new(&programs.spdk_perf, &["-g", "-s128", "-Sssl", "--psk-path", &key_file.to_string_lossy()])?;
+    let rig = Rig { perf, keys, theirs, pause, pairs, seconds: duration.as_secs().max(1) };
     lines::measure(PARTS, &rig, only, json)
 }
 
@@ -130,10 +130,7 @@ impl Rig {
             }
         })?;
         let bar = if work.bytes == 4096 { 1.2 } else { 1.0 };
-        let line = |host: usize| {
-            Line::of_pairs(names[host], bar, &Vec::from_iter(pairs.iter().map(|(a, b)| (a[host], b[host]))))
-        };
-        (0..2).map(line).collect()
+        Line::of_each(names, bar, &pairs)
     }
 
     fn perf(&self, address: SocketAddr, work: &Work) -> Result<f64> {
@@ -141,9 +138,6 @@ impl Rig {
         let target = format!(
             "trtype:TCP adrfam:IPv4 traddr:127.0.0.1 trsvcid:{port} subnqn:{SUBSYSTEM} hostnqn:{HOST}"
         );
-        let mut command = self.spdk.perf(&self.perf, &target, work.reads());
-        command.args(["-s128", "-Sssl", "--psk-path"]).arg(&self.key_file);
-        command.args([format!("-c[{LOAD_CORE}]"), format!("-o{}", work.bytes)]);
-        crate::spdk::perf_total(command.args([format!("-q{}", work.depth), format!("-t{}", self.seconds)]))
+        self.perf.iops(&target, work, self.seconds)
     }
 }

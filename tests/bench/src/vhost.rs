@@ -8,13 +8,13 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use serde_json::json;
 
+use crate::daemon;
 use crate::lines::{self, Line, Part};
-use crate::paused::Paused;
-use crate::peers::Process;
+use crate::paused::PausedChild;
 use crate::ratio::in_pairs;
 use crate::spdk::{Spdk, start_target};
+use crate::subject::REGION;
 
-const DEVICE_BYTES: u64 = 256 << 20;
 /// Runs that may be needed to write all of a device.
 const FILLS_MAX: usize = 5;
 /// Names of the sockets and logs: ours, then the other.
@@ -52,7 +52,7 @@ const PARTS: &[Part<Rig>] = &[
 
 /// Both targets. They share a core, so each is paused except for its own runs.
 struct Rig {
-    targets: Vec<(Paused, Process)>,
+    targets: Vec<PausedChild>,
     spdk: Spdk,
     bdevperf: PathBuf,
     pairs: u32,
@@ -67,16 +67,8 @@ pub(crate) fn run(programs: &Programs, pairs: u32, duration: Duration, only: &st
         pairs,
         seconds: duration.as_secs().max(1),
     };
-    let mut ours = Command::new(std::env::current_exe()?.with_file_name("basaltd"));
-    ours.args([
-        "serve",
-        "--cores=0",
-        "--polling=busy",
-        &format!("--device=ram,size={DEVICE_BYTES}"),
-        "--vhost",
-    ]);
-    rig.start(ours.arg(rig.socket(0)))?;
-    let ram = json!({ "name": "ram", "block_size": 512, "num_blocks": DEVICE_BYTES / 512 });
+    rig.start(daemon::serve("busy")?.arg("--vhost").arg(rig.socket(0)))?;
+    let ram = json!({ "name": "ram", "block_size": 512, "num_blocks": REGION / 512 });
     let controller = json!({ "ctrlr": SIDES[1], "dev_name": "ram" });
     let calls =
         [("bdev", "bdev_malloc_create", ram), ("vhost_blk", "vhost_create_blk_controller", controller)];
@@ -94,11 +86,11 @@ impl Rig {
     fn start(&mut self, command: &mut Command) -> Result<()> {
         let side = self.targets.len();
         let process = start_target(command, &self.socket(side))?;
-        self.targets.push((Paused::new(process.0.id().try_into()?)?, process));
+        self.targets.push(PausedChild::new(process)?);
         // Each run begins at the start, and is slow where pages are touched for the first time.
         for _ in 0..FILLS_MAX {
             let [iops, _] = self.load(side, "write", 128)?;
-            if iops * self.seconds as f64 * 4096.0 >= DEVICE_BYTES as f64 {
+            if iops * self.seconds as f64 * 4096.0 >= REGION as f64 {
                 return Ok(());
             }
         }
@@ -117,7 +109,7 @@ impl Rig {
         // virtio-user shares few files, and only memory that is there from the start.
         command.args(["-m", "0x2", "--single-file-segments", "-s", "256", "-o", "4096", "-w", pattern]);
         command.args(["-q", &depth.to_string(), "-t", &self.seconds.to_string()]);
-        let _turn = self.targets[side].0.turn()?;
+        let _turn = self.targets[side].turn()?;
         let output = command.output().with_context(|| format!("cannot run {}", self.bdevperf.display()))?;
         let (said, complaint) =
             (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));

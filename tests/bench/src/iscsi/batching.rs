@@ -9,7 +9,8 @@ use anyhow::{Result, bail, ensure};
 use basalt_clock::{Random, SeededRandom};
 use basalt_iscsi::initiator::{Initiator, Reply, Settings, transfer_cdb};
 
-use super::{DEVICE_BYTES, IQN};
+use super::IQN;
+use crate::subject::REGION;
 
 const BYTES: u32 = 4096;
 const BLOCKS: u32 = BYTES / 512;
@@ -28,7 +29,7 @@ pub(super) fn iops(portal: SocketAddr, writes: bool, depth: u32, duration: Durat
     while done < sent || began.elapsed() < duration {
         let is_running = began.elapsed() < duration;
         while is_running && sent - done < depth && session.initiator.has_room() {
-            let lba = random.below(DEVICE_BYTES / u64::from(BYTES)) * u64::from(BLOCKS);
+            let lba = random.below(REGION / u64::from(BYTES)) * u64::from(BLOCKS);
             session.initiator.command(transfer_cdb(writes, lba, BLOCKS), SIMPLE, data_in, &data_out);
             sent += 1;
         }

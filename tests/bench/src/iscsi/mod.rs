@@ -12,17 +12,17 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use serde_json::json;
 
+use crate::daemon;
 use crate::exchange::pin;
 use crate::lines::{self, Line, Part};
-use crate::paused::Paused;
-use crate::peers::Process;
+use crate::paused::PausedChild;
 use crate::ratio::in_pairs;
 use crate::spdk::{Spdk, start_target};
+use crate::subject::REGION;
 
-const DEVICE_BYTES: u64 = 256 << 20;
 const IQN: &str = "iqn.2026-01.com.example:bench";
 /// Writes for each second of a run: `qemu-img bench` takes a count, and no time.
-const WRITES_PER_SECOND: u64 = DEVICE_BYTES / 4096;
+const WRITES_PER_SECOND: u64 = REGION / 4096;
 /// Bar for IOPS at depth 32.
 const BAR: f64 = 1.3;
 
@@ -76,7 +76,7 @@ const PARTS: &[Part<Rig>] = &[
 
 /// Both targets, ours first. They share a core, so each is paused except for its own runs.
 struct Rig {
-    targets: Vec<(Paused, Process)>,
+    targets: Vec<PausedChild>,
     portals: [SocketAddr; 2],
     spdk: Spdk,
     pairs: u32,
@@ -88,9 +88,8 @@ pub(crate) fn run(programs: &Programs, pairs: u32, duration: Duration, only: &st
         [(); 2].map(|()| TcpListener::bind("127.0.0.1:0")).map(|listener| listener?.local_addr());
     let (portals, spdk) = ([ours?, theirs?], Spdk::new(&programs.huge_dir)?);
     let mut rig = Rig { targets: Vec::new(), portals, spdk, pairs, seconds: duration.as_secs().max(1) };
-    let mut ours = Command::new(std::env::current_exe()?.with_file_name("basaltd"));
-    ours.args(["serve", "--cores=0", "--polling=busy", "--iqn", IQN, &format!("--iscsi={}", portals[0])]);
-    ours.arg(format!("--device=ram,size={DEVICE_BYTES},block=512"));
+    let mut ours = daemon::serve("busy")?;
+    ours.args(["--iqn", IQN, &format!("--iscsi={}", portals[0])]);
     rig.start(&mut ours, "basalt.log")?;
     let portal = json!({ "host": "127.0.0.1", "port": portals[1].port().to_string() });
     let node = json!({
@@ -101,7 +100,7 @@ pub(crate) fn run(programs: &Programs, pairs: u32, duration: Duration, only: &st
         (
             "bdev",
             "bdev_malloc_create",
-            json!({ "name": "ram", "block_size": 512, "num_blocks": DEVICE_BYTES / 512 }),
+            json!({ "name": "ram", "block_size": 512, "num_blocks": REGION / 512 }),
         ),
         (
             "iscsi",
@@ -132,13 +131,13 @@ impl Rig {
         attempts
             .find(|()| TcpStream::connect(self.portals[side]).is_ok())
             .context("a target does not listen")?;
-        self.targets.push((Paused::new(process.0.id().try_into()?)?, process));
+        self.targets.push(PausedChild::new(process)?);
         self.iops(side, Load::QemuImg).map(drop)
     }
 
     /// Runs a load once.
     fn iops(&self, side: usize, load: Load) -> Result<f64> {
-        let (portal, seconds, _turn) = (self.portals[side], self.seconds, self.targets[side].0.turn()?);
+        let (portal, seconds, _turn) = (self.portals[side], self.seconds, self.targets[side].turn()?);
         match load {
             Load::IscsiPerf => number_after(
                 &output(&format!("iscsi-perf -r -m 32 -b 8 -t {seconds}"), portal)?,

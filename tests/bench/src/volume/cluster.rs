@@ -18,6 +18,7 @@ use tempfile::TempDir;
 use tokio::runtime::Runtime;
 
 use super::DISK_BYTES;
+use crate::daemon::program;
 use crate::peers::Process;
 use crate::rehome::node_spec;
 use crate::spdk::{free_address, start_listening};
@@ -173,10 +174,6 @@ fn start_member(folder: &Path, api: SocketAddr, links: Links) -> Result<Process>
     command.args([format!("--peer-listen={peer}"), format!("--peers=1={peer}")]);
     command.args((links == Links::Clear).then_some("--initial-feature-level=11"));
     start_listening(&mut command, &folder.join("control.log"), api)
-}
-
-fn program(name: &str) -> Result<PathBuf> {
-    Ok(std::env::current_exe()?.with_file_name(name))
 }
 
 fn until_all<T: std::fmt::Debug>(
