@@ -1,8 +1,7 @@
 //! Properties of a network interface, by netdevice(7). Sysfs may show another network namespace.
 
-use std::ffi::CStr;
 use std::io;
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::AsRawFd;
 
 use rustix::net::{AddressFamily, SocketFlags, SocketType, netdevice, socket_with};
@@ -67,21 +66,11 @@ impl Interface {
     }
 }
 
+/// IPv4 addresses of an interface, also those with a label such as `eth0:1`.
 fn addresses(name: &str) -> io::Result<Vec<Ipv4Addr>> {
-    let (mut first, mut found) = (std::ptr::null_mut(), Vec::new());
-    // SAFETY: the list and its names are valid until it is freed. An address is null, or of the type that its
-    // family tells (getifaddrs(3)).
-    unsafe {
-        checked(libc::getifaddrs(&raw mut first))?;
-        for entry in std::iter::successors(first.as_ref(), |entry| entry.ifa_next.as_ref()) {
-            let label = CStr::from_ptr(entry.ifa_name).to_string_lossy();
-            let family = entry.ifa_addr.as_ref().map(|address| i32::from(address.sa_family));
-            if label.split(':').next() == Some(name) && family == Some(libc::AF_INET) {
-                let address = entry.ifa_addr.cast::<libc::sockaddr_in>().read_unaligned();
-                found.push(address.sin_addr.s_addr.to_ne_bytes().into());
-            }
-        }
-        libc::freeifaddrs(first);
-    }
-    Ok(found)
+    let own = |entry: &if_addrs::Interface| match entry.ip() {
+        IpAddr::V4(address) if entry.name.split(':').next() == Some(name) => Some(address),
+        _ => None,
+    };
+    Ok(if_addrs::get_if_addrs()?.iter().filter_map(own).collect())
 }
