@@ -51,7 +51,7 @@ pub(super) struct Connection {
     pub(super) watch: Option<(ReadyList, u64)>,
     /// Time of its next timer.
     pub(super) due: Instant,
-    /// True while `flow` is in `scheduled`.
+    /// True while `flow` waits for a visit.
     pub(super) is_scheduled: bool,
     scheduled: ReadyList,
     flow: u64,

@@ -58,6 +58,7 @@ pub struct Stack {
     backlog: Backlog,
     /// Flows that may have something to send.
     scheduled: ReadyList,
+    /// Scheduled flows that wait for room in the queue, in the order of their turns.
     flows: Vec<u64>,
     next_timer: Instant,
 }
@@ -142,12 +143,16 @@ impl Stack {
                 }
             }
         }
-        let progress = Progress::busy_if(!self.scheduled.is_empty() && queue.has_room());
-        self.scheduled.take(&mut self.flows);
-        while let Some(flow) = self.flows.pop() {
-            self.visit(now, flow, queue);
+        let mut flows = std::mem::take(&mut self.flows);
+        self.scheduled.take(&mut flows);
+        let sends = !flows.is_empty() && queue.has_room();
+        flows.retain(|flow| !self.visit(now, *flow, queue));
+        if sends && !flows.is_empty() {
+            // Round robin: the first flow that is left has filled the queue, so it goes last.
+            flows.rotate_left(1);
         }
-        progress
+        self.flows = flows;
+        Progress::busy_if(sends)
     }
 
     /// Ends all connections. The next output tells their peers.
@@ -172,16 +177,15 @@ impl Stack {
         }
     }
 
-    /// Sends the segments of one connection, and forgets it if it has ended.
-    fn visit(&mut self, now: Instant, flow: u64, queue: &mut dyn Transmit) {
-        let Some(shared) = self.connections.get(&flow) else { return };
+    /// Sends the segments of one connection, and forgets it if it has ended. False if the queue is full.
+    fn visit(&mut self, now: Instant, flow: u64, queue: &mut dyn Transmit) -> bool {
+        let Some(shared) = self.connections.get(&flow) else { return true };
         let mut connection = shared.borrow_mut();
-        connection.is_scheduled = false;
         let timeout = connection.check_timeouts(now);
         loop {
             // smoltcp must not find the queue full: it would forget a fast retransmission and its timer.
             if !queue.has_room() {
-                return connection.schedule();
+                return false;
             }
             let (mtu, header) = (self.options.mtu, connection.header);
             let mut link = Link { mtu, header, packet: None, queue: Some(queue) };
@@ -189,16 +193,18 @@ impl Stack {
                 break;
             }
         }
+        connection.is_scheduled = false;
         if matches!(connection.tcp().state(), State::Closed | State::Listen) {
             drop(connection);
             self.connections.remove(&flow);
             self.half_open.retain(|other| *other != flow);
-            return;
+            return true;
         }
         let timer = self.interface.poll_at(ticks(now), &connection.set);
         let timer = timer.map(|at| Instant::from_nanos(at.total_micros().cast_unsigned() * TICK_NANOS));
         connection.due = timer.map_or(timeout, |timer| timer.min(timeout));
         self.next_timer = self.next_timer.min(connection.due);
+        true
     }
 }
 

@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod network;
+mod scripted;
 
 use std::io::IoSliceMut;
 use std::ops::Range;

@@ -16,9 +16,9 @@ pub(crate) const SERVER: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(192, 0, 
 pub(crate) const CLIENT: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 2);
 /// Offset of the TCP header in a frame.
 pub(crate) const TCP: usize = 34;
-const TO_SERVER: [u8; 14] = [2, 0, 0, 0, 0, 1, 2, 0, 0, 0, 0, 2, 8, 0];
+pub(crate) const TO_SERVER: [u8; 14] = [2, 0, 0, 0, 0, 1, 2, 0, 0, 0, 0, 2, 8, 0];
 const TO_CLIENT: [u8; 14] = [2, 0, 0, 0, 0, 2, 2, 0, 0, 0, 0, 1, 8, 0];
-const MTU: usize = 1500;
+pub(crate) const MTU: usize = 1500;
 const STEP: Duration = Duration::from_millis(1);
 
 pub(crate) struct Network {
@@ -148,14 +148,14 @@ pub(crate) fn repair_checksum(frame: &mut [u8]) {
 
 /// Frames of one end in one step.
 #[derive(Default)]
-struct Queue {
-    room: usize,
-    sent: Vec<Vec<u8>>,
+pub(crate) struct Queue {
+    pub(crate) room: usize,
+    pub(crate) sent: Vec<Vec<u8>>,
     /// Newest first.
     incoming: Vec<Vec<u8>>,
 }
 
-struct Frame(Vec<u8>);
+pub(crate) struct Frame(Vec<u8>);
 
 impl Transmit for Queue {
     fn has_room(&self) -> bool {

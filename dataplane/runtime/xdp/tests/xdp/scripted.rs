@@ -1,0 +1,103 @@
+//! One stack, and a host whose segments each test spells out. It acts as Linux does and smoltcp does not.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use basalt_clock::Instant;
+use basalt_reactor::Sent;
+use basalt_stream::Wire;
+use basalt_xdp::{Socket, Stack, StackOptions};
+use smoltcp::phy::ChecksumCapabilities;
+use smoltcp::wire::{IpProtocol, Ipv4Packet, Ipv4Repr, TcpControl, TcpPacket, TcpRepr, TcpSeqNumber};
+
+use crate::network::{CLIENT, MTU, Queue, SERVER, TCP, TO_SERVER};
+
+/// Sequence number of the host's first byte.
+const FIRST: TcpSeqNumber = TcpSeqNumber(1);
+
+struct Host {
+    stack: Stack,
+    now: Instant,
+    /// Port of the last connection, and the sequence number of the server's first byte on it.
+    port: u16,
+    first: TcpSeqNumber,
+}
+
+/// Segment of the host. Its numbers count bytes of data from the start of each direction.
+#[derive(Clone, Copy)]
+struct Segment {
+    control: TcpControl,
+    offset: usize,
+    bytes: usize,
+    acknowledged: usize,
+    window: u16,
+}
+
+const ACK: Segment =
+    Segment { control: TcpControl::None, offset: 0, bytes: 0, acknowledged: 0, window: 9000 };
+
+impl Host {
+    fn new() -> Self {
+        let (listeners, owners) = (vec![SERVER], Arc::default());
+        let options = StackOptions { listeners, mtu: MTU, partial_checksums: false, owners, index: 0 };
+        Self { stack: Stack::new(options, 0), now: Instant::ORIGIN, port: 0, first: FIRST }
+    }
+
+    fn connect(&mut self) -> Socket {
+        self.port += 1;
+        self.send(Segment { control: TcpControl::Syn, ..ACK });
+        self.first = self.output(10)[0].seq_number() + 1;
+        self.send(ACK);
+        self.output(10);
+        self.stack.backlog().accept().unwrap()
+    }
+
+    fn send(&mut self, segment: Segment) {
+        let is_syn = segment.control == TcpControl::Syn;
+        let tcp = TcpRepr {
+            src_port: self.port,
+            dst_port: SERVER.port(),
+            control: segment.control,
+            seq_number: FIRST + segment.offset - usize::from(is_syn),
+            ack_number: (!is_syn).then_some(self.first + segment.acknowledged),
+            window_len: segment.window,
+            window_scale: is_syn.then_some(0),
+            max_seg_size: None,
+            sack_permitted: false,
+            sack_ranges: [None; 3],
+            timestamp: None,
+            payload: &vec![1; segment.bytes],
+        };
+        let (src_addr, dst_addr, payload_len) = (CLIENT, *SERVER.ip(), tcp.buffer_len());
+        let ip = Ipv4Repr { src_addr, dst_addr, next_header: IpProtocol::Tcp, payload_len, hop_limit: 64 };
+        let (mut frame, checksums) = (TO_SERVER.to_vec(), ChecksumCapabilities::default());
+        frame.resize(TCP + payload_len, 0);
+        ip.emit(&mut Ipv4Packet::new_unchecked(&mut frame[TO_SERVER.len()..]), &checksums);
+        let mut packet = TcpPacket::new_unchecked(&mut frame[TCP..]);
+        tcp.emit(&mut packet, &src_addr.into(), &dst_addr.into(), &checksums);
+        assert_eq!(self.stack.input(self.now, &frame, &mut Queue::default()), None);
+    }
+
+    /// Lets 10 ms pass, and returns the segments of one output into a queue with `room`.
+    fn output(&mut self, room: usize) -> Vec<TcpPacket<Vec<u8>>> {
+        let mut queue = Queue::default();
+        (queue.room, self.now) = (room, self.now + Duration::from_millis(10));
+        self.stack.output(self.now, &mut queue);
+        queue.sent.iter().map(|frame| TcpPacket::new_checked(frame[TCP..].to_vec()).unwrap()).collect()
+    }
+}
+
+fn write(socket: &Socket, bytes: usize) {
+    assert_eq!(socket.send(&[vec![2; bytes][..].into()]), Ok(Sent::Bytes(bytes)));
+}
+
+#[test]
+fn connections_take_turns_at_a_full_queue() {
+    let mut host = Host::new();
+    let sockets = [(); 3].map(|()| host.connect());
+    for socket in &sockets {
+        write(socket, 5000);
+    }
+    let ports = [(); 6].map(|()| host.output(1)[0].dst_port());
+    assert_eq!(ports, [1, 2, 3, 1, 2, 3]);
+}
