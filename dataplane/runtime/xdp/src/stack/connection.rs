@@ -7,10 +7,11 @@ use basalt_clock::Instant;
 use basalt_reactor::{ReadyList, SocketError};
 use smoltcp::iface::{SocketHandle, SocketSet, SocketStorage};
 use smoltcp::socket::tcp::{self, CongestionControl, SocketBuffer, State};
-use smoltcp::wire::TcpSeqNumber;
+use smoltcp::wire::{TcpControl, TcpSeqNumber};
 
-use super::ethernet::{Header, Incoming};
+use super::ethernet::{Header, Incoming, Kind};
 use super::owners::Claim;
+use super::synthetic::{Bare, without_fin};
 
 /// Bytes in each direction. It must be the largest window of its scale: smoltcp also scales the window of its
 /// SYN, and would accept data beyond a buffer of another size (`remote_last_win` of its TCP socket).
@@ -23,6 +24,13 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
 const PROBE_DELAY: Duration = Duration::from_secs(60);
 const PROBE_INTERVAL: Duration = Duration::from_secs(15);
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(180);
+/// Copies of an acknowledgement that start a fast retransmission: a window update, and three duplicates.
+const REPLAYS: usize = 4;
+
+/// Function that gives an IP packet to smoltcp.
+pub(super) trait Ingress: FnMut(&mut SocketSet<'_>, &[u8]) {}
+
+impl<F: FnMut(&mut SocketSet<'_>, &[u8])> Ingress for F {}
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Phase {
@@ -57,6 +65,10 @@ pub(super) struct Connection {
     flow: u64,
     /// Highest acknowledgement that smoltcp has accepted, but for that of the FIN.
     acknowledged: TcpSeqNumber,
+    /// Last window that came with that acknowledgement.
+    window: u16,
+    /// Sequence number of the first byte that the socket's owner has not read.
+    pub(super) unread: TcpSeqNumber,
     heard_at: Instant,
     probe_at: Instant,
     _claim: Claim,
@@ -85,6 +97,8 @@ impl Connection {
             scheduled: scheduled.clone(),
             flow: syn.flow,
             acknowledged: syn.ack,
+            window: syn.window,
+            unread: syn.seq + 1,
             heard_at: now,
             probe_at: now + PROBE_DELAY,
             _claim: claim,
@@ -108,24 +122,29 @@ impl Connection {
         }
     }
 
-    /// Takes a segment of the peer, which `process` gives to smoltcp.
-    pub(super) fn input(
-        &mut self,
-        now: Instant,
-        segment: &Incoming<'_>,
-        process: impl FnOnce(&mut SocketSet<'_>),
-    ) {
+    /// Takes a segment of the peer, which `ingress` gives to smoltcp.
+    pub(super) fn input(&mut self, now: Instant, segment: &Incoming<'_>, mut ingress: impl Ingress) {
         let (state, queued) = (self.tcp().state(), self.tcp().send_queue());
         // Duplicate acknowledgements would make smoltcp stop the timer of a lone FIN, and never repeat it.
         let has_lone_fin = queued == 0 && matches!(state, State::FinWait1 | State::Closing | State::LastAck);
-        if has_lone_fin && segment.is_bare && segment.ack == self.acknowledged {
+        if has_lone_fin && segment.kind == Kind::Bare && segment.ack == self.acknowledged {
             return;
         }
-        process(&mut self.set);
+        if state == State::Listen {
+            self.unread = segment.seq + 1;
+        }
+        self.deliver(segment, &mut ingress);
         if state == State::SynReceived || self.tcp().send_queue() < queued {
             self.acknowledged = segment.ack;
         }
-        if segment.is_syn {
+        if segment.ack == self.acknowledged {
+            self.window = segment.window;
+        }
+        if state == State::FinWait1 && self.tcp().state() == State::FinWait2 && segment.window == 0 {
+            // smoltcp would probe the closed window without a pause. Nothing is left to send, so open it.
+            self.inject(TcpControl::None, segment.ack, 1, &mut ingress);
+        }
+        if segment.kind == Kind::Syn {
             // A host that has restarted may use the same port. It answers a probe with a reset.
             self.probe_at = now;
         } else {
@@ -133,6 +152,15 @@ impl Connection {
         }
         self.schedule();
         self.wake();
+    }
+
+    /// Restarts a sender that has data and no timer. smoltcp ends up so if the peer closes its window on
+    /// data in flight, as Linux does when it is out of memory. Duplicate acknowledgements start a window
+    /// probe if the window is still closed, and a fast retransmission otherwise.
+    pub(super) fn restart_sender(&mut self, mut ingress: impl Ingress) {
+        for _ in 0..REPLAYS {
+            self.inject(TcpControl::None, self.acknowledged, self.window, &mut ingress);
+        }
     }
 
     /// Applies the timeouts, and returns the time of the next one.
@@ -154,6 +182,42 @@ impl Connection {
             self.probe();
         }
         deadline.min(self.probe_at)
+    }
+
+    /// Gives a segment to smoltcp. Scaling rounds our window down, so its edge can move back by three bytes,
+    /// and a correct peer can be beyond it (RFC 7323, section 2.4).
+    fn deliver(&mut self, segment: &Incoming<'_>, ingress: &mut impl Ingress) {
+        let (is_open, next) =
+            (!matches!(self.tcp().state(), State::Listen | State::SynReceived), self.next());
+        match segment.kind {
+            // smoltcp would drop it. An owner that reads only once its output has left would wait forever.
+            Kind::Bare if is_open && next < segment.seq && segment.seq <= next + BUFFER_BYTES => {
+                self.inject(TcpControl::None, segment.ack, segment.window, ingress);
+            }
+            // smoltcp would cut the data at the edge, and still take the FIN.
+            Kind::LastData => {
+                ingress(&mut self.set, &without_fin(segment.packet));
+                if self.next() == segment.seq + segment.data_bytes {
+                    self.inject(TcpControl::Fin, segment.ack, segment.window, ingress);
+                }
+            }
+            _ => ingress(&mut self.set, segment.packet),
+        }
+    }
+
+    /// Gives smoltcp a segment without data, at the sequence number that it expects.
+    fn inject(&mut self, control: TcpControl, ack: TcpSeqNumber, window: u16, ingress: &mut impl Ingress) {
+        let packet = Bare { control, seq: self.next(), ack, window }.emit(self.peer, self.local);
+        ingress(&mut self.set, &packet);
+    }
+
+    /// Next sequence number of the peer: RCV.NXT of RFC 9293, which smoltcp keeps private.
+    fn next(&mut self) -> TcpSeqNumber {
+        let has_fin = matches!(
+            self.tcp().state(),
+            State::CloseWait | State::Closing | State::LastAck | State::TimeWait
+        );
+        self.unread + self.tcp().recv_queue() + usize::from(has_fin)
     }
 
     /// Requests one keep-alive probe. smoltcp's probe has a zero in place of the last byte that was sent, so

@@ -25,6 +25,30 @@ pub trait Transmit {
     fn frame(&mut self, bytes: usize) -> &mut [u8];
 }
 
+/// Class of a segment, by its flags and data.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Kind {
+    /// Request for a connection.
+    Syn,
+    /// Acknowledgement without data, SYN, FIN or RST.
+    Bare,
+    /// Data and a FIN.
+    LastData,
+    Other,
+}
+
+impl Kind {
+    fn of(tcp: &TcpPacket<&[u8]>) -> Self {
+        match (tcp.syn(), tcp.ack(), tcp.fin(), tcp.payload().is_empty()) {
+            _ if tcp.rst() => Self::Other,
+            (true, false, _, _) => Self::Syn,
+            (false, true, false, true) => Self::Bare,
+            (false, true, true, false) => Self::LastData,
+            _ => Self::Other,
+        }
+    }
+}
+
 /// Intact segment for a listener.
 pub(super) struct Incoming<'a> {
     pub(super) packet: &'a [u8],
@@ -32,10 +56,12 @@ pub(super) struct Incoming<'a> {
     pub(super) flow: u64,
     pub(super) local: SocketAddrV4,
     pub(super) peer: SocketAddrV4,
-    pub(super) is_syn: bool,
-    /// True if it has neither data nor SYN, FIN or RST.
-    pub(super) is_bare: bool,
+    pub(super) kind: Kind,
+    pub(super) seq: TcpSeqNumber,
+    pub(super) data_bytes: usize,
     pub(super) ack: TcpSeqNumber,
+    /// Window as on the wire, before scaling.
+    pub(super) window: u16,
     /// Header for answers.
     pub(super) header: Header,
 }
@@ -67,9 +93,11 @@ impl<'a> Incoming<'a> {
             flow: (listener as u64) << 48 | u64::from(source.to_bits()) << 16 | u64::from(peer.port()),
             local,
             peer,
-            is_syn: tcp.syn() && !tcp.ack() && !tcp.rst(),
-            is_bare: tcp.segment_len() == 0 && !tcp.rst(),
+            kind: Kind::of(&tcp),
+            seq: tcp.seq_number(),
+            data_bytes: tcp.payload().len(),
             ack: tcp.ack_number(),
+            window: tcp.window_len(),
             header: header.into_inner(),
         })
     }

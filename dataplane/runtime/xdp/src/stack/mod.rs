@@ -4,6 +4,7 @@ mod connection;
 mod ethernet;
 mod owners;
 mod socket;
+mod synthetic;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
@@ -17,9 +18,9 @@ use smoltcp::iface::{Config, Interface, PollResult, SocketSet};
 use smoltcp::socket::tcp::State;
 use smoltcp::wire::HardwareAddress;
 
-use self::connection::{Connection, Phase};
+use self::connection::{Connection, Ingress, Phase};
 pub use self::ethernet::Transmit;
-use self::ethernet::{Header, Incoming, Link};
+use self::ethernet::{Header, Incoming, Kind, Link};
 use self::owners::Claim;
 pub use self::owners::Owners;
 pub use self::socket::{Backlog, Socket};
@@ -108,22 +109,19 @@ impl Stack {
         let segment = Incoming::parse(frame, &self.options)?;
         if !self.connections.contains_key(&segment.flow) {
             match self.options.owners.claim(segment.flow, self.options.index) {
-                Ok(claim) if segment.is_syn => self.open(now, &segment, claim),
+                Ok(claim) if segment.kind == Kind::Syn => self.open(now, &segment, claim),
                 Ok(_) => {}
                 Err(owner) => return Some(owner),
             }
         }
-        let (mtu, header) = (self.options.mtu, segment.header);
-        let mut link = Link { mtu, header, packet: Some(segment.packet), queue: Some(queue) };
+        let mut ingress = ingress(&mut self.interface, now, self.options.mtu, segment.header, queue);
         let Some(shared) = self.connections.get(&segment.flow) else {
             // Without a socket, smoltcp answers with a reset.
-            self.interface.poll_ingress_single(ticks(now), &mut link, &mut SocketSet::new(Vec::new()));
+            ingress(&mut SocketSet::new(Vec::new()), segment.packet);
             return None;
         };
         let mut connection = shared.borrow_mut();
-        connection.input(now, &segment, |set| {
-            self.interface.poll_ingress_single(ticks(now), &mut link, set);
-        });
+        connection.input(now, &segment, ingress);
         if matches!(connection.phase, Phase::HalfOpen { .. }) && connection.tcp().may_send() {
             connection.phase = Phase::Open;
             self.half_open.retain(|flow| *flow != segment.flow);
@@ -200,7 +198,12 @@ impl Stack {
             self.half_open.retain(|other| *other != flow);
             return true;
         }
-        let timer = self.interface.poll_at(ticks(now), &connection.set);
+        let mut timer = self.interface.poll_at(ticks(now), &connection.set);
+        if timer.is_none() && connection.tcp().send_queue() > 0 {
+            let header = connection.header;
+            connection.restart_sender(ingress(&mut self.interface, now, self.options.mtu, header, queue));
+            timer = self.interface.poll_at(ticks(now), &connection.set);
+        }
         let timer = timer.map(|at| Instant::from_nanos(at.total_micros().cast_unsigned() * TICK_NANOS));
         connection.due = timer.map_or(timeout, |timer| timer.min(timeout));
         self.next_timer = self.next_timer.min(connection.due);
@@ -211,6 +214,20 @@ impl Stack {
 impl std::fmt::Debug for Stack {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Stack").field("connections", &self.connections()).finish_non_exhaustive()
+    }
+}
+
+/// Entry to smoltcp for the packets of one peer. Immediate answers go to `queue`.
+fn ingress(
+    interface: &mut Interface,
+    now: Instant,
+    mtu: usize,
+    header: Header,
+    queue: &mut dyn Transmit,
+) -> impl Ingress {
+    move |set: &mut SocketSet<'_>, packet: &[u8]| {
+        let mut link = Link { mtu, header, packet: Some(packet), queue: Some(&mut *queue) };
+        interface.poll_ingress_single(ticks(now), &mut link, set);
     }
 }
 

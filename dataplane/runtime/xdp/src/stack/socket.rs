@@ -63,6 +63,7 @@ impl Wire for Socket {
         if total == 0 {
             return Ok(Received::Nothing);
         }
+        connection.unread += total;
         // The window has grown.
         connection.schedule();
         Ok(Received::Bytes(total))

@@ -4,16 +4,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use basalt_clock::Instant;
-use basalt_reactor::Sent;
+use basalt_reactor::{Received, Sent};
 use basalt_stream::Wire;
 use basalt_xdp::{Socket, Stack, StackOptions};
 use smoltcp::phy::ChecksumCapabilities;
 use smoltcp::wire::{IpProtocol, Ipv4Packet, Ipv4Repr, TcpControl, TcpPacket, TcpRepr, TcpSeqNumber};
 
 use crate::network::{CLIENT, MTU, Queue, SERVER, TCP, TO_SERVER};
+use crate::receive;
 
 /// Sequence number of the host's first byte.
 const FIRST: TcpSeqNumber = TcpSeqNumber(1);
+/// Window of a server whose buffer is empty.
+const WINDOW: usize = 0xffff << 2;
 
 struct Host {
     stack: Stack,
@@ -85,6 +88,25 @@ impl Host {
         self.stack.output(self.now, &mut queue);
         queue.sent.iter().map(|frame| TcpPacket::new_checked(frame[TCP..].to_vec()).unwrap()).collect()
     }
+
+    /// Lets two seconds pass, and returns the bytes of data in each segment of the server.
+    fn listen(&mut self) -> Vec<usize> {
+        let segments = (0..200).flat_map(|_| self.output(10));
+        segments.map(|segment| TcpPacket::new_unchecked(segment.as_ref()).payload().len()).collect()
+    }
+
+    /// Sends a whole window. Its first byte is acknowledged alone, which moves the edge back by three bytes.
+    fn fill_window(&mut self, last: TcpControl) {
+        self.send(Segment { bytes: 1, ..ACK });
+        self.output(10);
+        for offset in (1..WINDOW).step_by(1000) {
+            let bytes = (WINDOW - offset).min(1000);
+            let control = if offset + bytes == WINDOW { last } else { TcpControl::None };
+            self.send(Segment { control, offset, bytes, ..ACK });
+        }
+        let answer = &self.output(10)[0];
+        assert_eq!(answer.window_len(), 0);
+    }
 }
 
 fn write(socket: &Socket, bytes: usize) {
@@ -100,4 +122,61 @@ fn connections_take_turns_at_a_full_queue() {
     }
     let ports = [(); 6].map(|()| host.output(1)[0].dst_port());
     assert_eq!(ports, [1, 2, 3, 1, 2, 3]);
+}
+
+#[test]
+fn an_acknowledgement_from_beyond_a_closed_window_counts() {
+    let mut host = Host::new();
+    let socket = host.connect();
+    host.fill_window(TcpControl::None);
+    write(&socket, 100);
+    assert_eq!(host.output(10).len(), 1);
+    host.send(Segment { offset: WINDOW, acknowledged: 100, ..ACK });
+    assert_eq!(host.listen(), [0; 0]);
+}
+
+#[test]
+fn a_fin_from_beyond_the_window_loses_no_data() {
+    let mut host = Host::new();
+    let socket = host.connect();
+    host.fill_window(TcpControl::Fin);
+    assert_eq!(receive(&socket), Ok(Received::Bytes(WINDOW - 3)));
+    assert_eq!(receive(&socket), Ok(Received::Nothing));
+    host.output(10);
+    host.send(Segment { control: TcpControl::Fin, offset: WINDOW - 3, bytes: 3, ..ACK });
+    assert_eq!(receive(&socket), Ok(Received::Bytes(3)));
+    assert_eq!(receive(&socket), Ok(Received::End));
+}
+
+#[test]
+fn a_window_that_closes_on_data_in_flight_is_probed() {
+    let mut host = Host::new();
+    let socket = host.connect();
+    write(&socket, 100);
+    host.output(10);
+    host.send(Segment { window: 0, ..ACK });
+    assert_eq!(host.listen().first(), Some(&1));
+}
+
+#[test]
+fn data_that_a_closed_window_dropped_is_repeated_when_it_opens() {
+    let mut host = Host::new();
+    let socket = host.connect();
+    write(&socket, 100);
+    host.output(10);
+    host.send(Segment { acknowledged: 40, window: 0, ..ACK });
+    host.send(Segment { acknowledged: 40, ..ACK });
+    assert_eq!(host.listen().first(), Some(&60));
+}
+
+#[test]
+fn a_closed_window_is_not_probed_after_the_fin() {
+    let mut host = Host::new();
+    let socket = host.connect();
+    write(&socket, 100);
+    socket.shutdown();
+    host.output(10);
+    host.send(Segment { acknowledged: 40, window: 0, ..ACK });
+    host.send(Segment { acknowledged: 101, window: 0, ..ACK });
+    assert_eq!(host.listen().len(), 0);
 }
