@@ -163,6 +163,16 @@ impl Connection {
         }
     }
 
+    /// True if the stack is done with it. Its socket can still read what has come.
+    pub(super) fn has_ended(&mut self) -> bool {
+        match self.tcp().state() {
+            State::Closed | State::Listen => true,
+            // At the end of this state, smoltcp would discard the unread data and forget the FIN.
+            State::TimeWait => self.phase == Phase::Open,
+            _ => false,
+        }
+    }
+
     /// Applies the timeouts, and returns the time of the next one.
     pub(super) fn check_timeouts(&mut self, now: Instant) -> Instant {
         let deadline = match self.phase {

@@ -15,7 +15,6 @@ use std::sync::Arc;
 use basalt_clock::Instant;
 use basalt_reactor::{Progress, ReadyList};
 use smoltcp::iface::{Config, Interface, PollResult, SocketSet};
-use smoltcp::socket::tcp::State;
 use smoltcp::wire::HardwareAddress;
 
 use self::connection::{Connection, Ingress, Phase};
@@ -192,7 +191,7 @@ impl Stack {
             }
         }
         connection.is_scheduled = false;
-        if matches!(connection.tcp().state(), State::Closed | State::Listen) {
+        if connection.has_ended() {
             drop(connection);
             self.connections.remove(&flow);
             self.half_open.retain(|other| *other != flow);

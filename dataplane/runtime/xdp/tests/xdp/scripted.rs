@@ -180,3 +180,15 @@ fn a_closed_window_is_not_probed_after_the_fin() {
     host.send(Segment { acknowledged: 101, window: 0, ..ACK });
     assert_eq!(host.listen().len(), 0);
 }
+
+#[test]
+fn unread_data_outlasts_the_close_of_both_sides() {
+    let mut host = Host::new();
+    let socket = host.connect();
+    socket.shutdown();
+    host.output(10);
+    host.send(Segment { control: TcpControl::Fin, bytes: 100, acknowledged: 1, ..ACK });
+    assert_eq!(host.listen(), [0]);
+    assert_eq!(receive(&socket), Ok(Received::Bytes(100)));
+    assert_eq!(receive(&socket), Ok(Received::End));
+}
