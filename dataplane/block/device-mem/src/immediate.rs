@@ -21,6 +21,12 @@ pub(crate) trait Execute {
     }
 
     fn execute(&self, request: &mut Request) -> Result<(), IoError>;
+
+    /// Executes a request of a batch, and may meanwhile prefetch for the `next` one.
+    fn execute_before(&self, request: &mut Request, next: Option<&Request>) -> Result<(), IoError> {
+        let _: Option<&Request> = next;
+        self.execute(request)
+    }
 }
 
 /// A channel that only keeps completions until they are asked for.
@@ -40,7 +46,12 @@ impl<E: Execute> Immediate<E> {
     fn end_batch(&mut self) {
         let Self { executor, batch, done } = self;
         if !batch.is_empty() {
-            executor.in_batch(|| done.extend(batch.drain(..).map(|request| execute(executor, request))));
+            executor.in_batch(|| {
+                let mut rest = batch.drain(..);
+                while let Some(request) = rest.next() {
+                    done.push(execute(executor, request, rest.as_slice().first()));
+                }
+            });
         }
     }
 }
@@ -57,7 +68,7 @@ impl<E: Execute> Channel for Immediate<E> {
             }
         } else {
             self.end_batch();
-            self.done.push(execute(&self.executor, request));
+            self.done.push(execute(&self.executor, request, None));
         }
         Ok(())
     }
@@ -71,8 +82,8 @@ impl<E: Execute> Channel for Immediate<E> {
 }
 
 #[inline]
-fn execute(executor: &impl Execute, mut request: Request) -> Completion {
-    let result = executor.execute(&mut request);
+fn execute(executor: &impl Execute, mut request: Request, next: Option<&Request>) -> Completion {
+    let result = executor.execute_before(&mut request, next);
     request.complete(result)
 }
 

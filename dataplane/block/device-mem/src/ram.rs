@@ -118,6 +118,10 @@ impl Execute for RamExecutor {
     }
 
     fn execute(&self, request: &mut Request) -> Result<(), IoError> {
+        self.execute_before(request, None)
+    }
+
+    fn execute_before(&self, request: &mut Request, next: Option<&Request>) -> Result<(), IoError> {
         let info = &self.medium.info;
         provider::check(info, request)?;
         let (offset, len) = range(info.block_size(), request)?;
@@ -134,7 +138,10 @@ impl Execute for RamExecutor {
                 }
             },
             // Always part of a batch.
-            Operation::Write { .. } => write(memory, offset, request.payload.segments()),
+            Operation::Write { .. } => {
+                let next = next.and_then(|next| range(info.block_size(), next).ok());
+                write(memory, offset, request.payload.segments(), next.map(|(offset, _)| offset));
+            }
             Operation::Flush => {}
             Operation::Unmap | Operation::WriteZeroes { .. } => {
                 self.writer.write(|| memory.zero(offset, len));
@@ -142,7 +149,7 @@ impl Execute for RamExecutor {
             Operation::Compare => compare(memory, offset, request.payload.segments())?,
             Operation::CompareAndWrite { .. } => self.writer.exclusively(|| {
                 compare(memory, offset, part(&request.payload, 0, len))?;
-                write(memory, offset, part(&request.payload, len, len));
+                write(memory, offset, part(&request.payload, len, len), None);
                 fence_streams();
                 Ok(())
             })?,
@@ -151,9 +158,14 @@ impl Execute for RamExecutor {
     }
 }
 
-fn write<'a>(memory: &SharedMemory, mut offset: usize, segments: impl Iterator<Item = Segment<'a>>) {
+fn write<'a>(
+    memory: &SharedMemory,
+    mut offset: usize,
+    segments: impl Iterator<Item = Segment<'a>>,
+    next: Option<usize>,
+) {
     for segment in segments {
-        memory.stream(offset, &segment);
+        memory.stream(offset, &segment, next);
         offset += segment.len();
     }
 }

@@ -1,12 +1,13 @@
 //! The guest's memory map. Others keep guest addresses, which are translated at each access.
 #![allow(unsafe_code, reason = "guest memory is shared with another process")]
 
+use std::cell::Cell;
 use std::ops::Range;
 use std::os::fd::OwnedFd;
 use std::ptr::{self, NonNull};
 use std::sync::atomic::{Ordering, compiler_fence};
 
-use basalt_dma::{Lender, Lent, Segment};
+use basalt_dma::{Lender, Lent, Segment, copy_and_prefetch};
 use basalt_vmm::{LossFlag, MapError, Window};
 use rustix::io::Errno;
 use vfio_bindings::bindings::vfio;
@@ -44,6 +45,8 @@ pub(crate) struct Memory {
     /// Sorted by address.
     regions: Vec<Region>,
     pub(crate) lost: LossFlag,
+    /// Source of the copy after the next one into the guest, which that one prefetches.
+    pub(crate) ahead: Cell<Option<*const u8>>,
 }
 
 impl Memory {
@@ -120,7 +123,7 @@ impl Memory {
     pub(crate) fn write(&self, address: u64, source: Segment<'_>) -> Option<()> {
         self.visit(address, source.len(), Access::WRITE, |chunk, done, len| {
             // SAFETY: the chunk is mapped and writable, and `done + len` is within the source.
-            unsafe { ptr::copy(source.as_ptr().add(done), chunk.as_ptr(), len) };
+            unsafe { copy_and_prefetch(source.as_ptr().add(done), chunk.as_ptr(), len, self.ahead.take()) };
         })
     }
 

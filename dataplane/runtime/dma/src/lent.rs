@@ -46,7 +46,7 @@ impl fmt::Debug for Lender {
 /// Most bytes that [`Lent::prefetch`] requests; the processor fetches the rest by itself.
 const PREFETCH_BYTES: usize = 4096;
 /// Shortest cache line of the supported processors. On a line of 128 bytes every second hint does nothing.
-const CACHE_LINE_BYTES: usize = 64;
+pub(crate) const CACHE_LINE_BYTES: usize = 64;
 
 /// Asks the processor to have a range in its cache soon. Only a hint: the range need not be readable.
 #[inline]
@@ -59,27 +59,31 @@ pub fn prefetch(start: NonNull<u8>, len: usize) {
 #[inline]
 fn prefetch_lines<const SECOND_LEVEL: bool>(start: NonNull<u8>, len: usize) {
     for line in (0..len).step_by(CACHE_LINE_BYTES) {
-        let at = start.as_ptr().wrapping_add(line);
-        #[cfg(target_arch = "x86_64")]
-        // SAFETY: a hint about any address is allowed.
-        unsafe {
-            use core::arch::x86_64::{_MM_HINT_T0, _MM_HINT_T1, _mm_prefetch};
-            if SECOND_LEVEL {
-                _mm_prefetch::<_MM_HINT_T1>(at.cast())
-            } else {
-                _mm_prefetch::<_MM_HINT_T0>(at.cast())
-            }
-        };
-        #[cfg(target_arch = "aarch64")]
-        // SAFETY: a hint about any address is allowed. The intrinsic for it is not stable.
-        unsafe {
-            if SECOND_LEVEL {
-                core::arch::asm!("prfm pldl2keep, [{}]", in(reg) at, options(nostack, readonly, preserves_flags));
-            } else {
-                core::arch::asm!("prfm pldl1keep, [{}]", in(reg) at, options(nostack, readonly, preserves_flags));
-            }
-        };
+        prefetch_line::<SECOND_LEVEL>(start.as_ptr().wrapping_add(line));
     }
+}
+
+#[inline]
+pub(crate) fn prefetch_line<const SECOND_LEVEL: bool>(at: *const u8) {
+    #[cfg(target_arch = "x86_64")]
+    // SAFETY: a hint about any address is allowed.
+    unsafe {
+        use core::arch::x86_64::{_MM_HINT_T0, _MM_HINT_T1, _mm_prefetch};
+        if SECOND_LEVEL {
+            _mm_prefetch::<_MM_HINT_T1>(at.cast())
+        } else {
+            _mm_prefetch::<_MM_HINT_T0>(at.cast())
+        }
+    };
+    #[cfg(target_arch = "aarch64")]
+    // SAFETY: a hint about any address is allowed. The intrinsic for it is not stable.
+    unsafe {
+        if SECOND_LEVEL {
+            core::arch::asm!("prfm pldl2keep, [{}]", in(reg) at, options(nostack, readonly, preserves_flags));
+        } else {
+            core::arch::asm!("prfm pldl1keep, [{}]", in(reg) at, options(nostack, readonly, preserves_flags));
+        }
+    };
 }
 
 /// A read-only view of memory that is kept alive by its owner: a device's memory, or a [`Buffer`] with

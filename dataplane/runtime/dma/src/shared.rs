@@ -5,8 +5,8 @@ use std::ptr::{self, NonNull};
 use std::sync::Arc;
 
 use crate::ALIGNMENT;
+use crate::copy;
 use crate::lent::{Lender, Lent, prefetch};
-use crate::non_temporal;
 use crate::segment::Segment;
 
 /// Ranges from this length on are given back to the kernel to make them zero, instead of being written.
@@ -22,6 +22,8 @@ const PREFETCH_BYTES: usize = 256;
 pub struct SharedMemory {
     start: NonNull<u8>,
     len: usize,
+    /// True if plain stores are faster than non-temporal ones on this processor.
+    has_slow_streams: bool,
 }
 
 // SAFETY: the memory belongs to the value alone and is reached only by copies through raw pointers, which may
@@ -49,7 +51,7 @@ impl SharedMemory {
         };
         // SAFETY: the range is the mapping made above. Huge pages are a wish: without them it is only slower.
         unsafe { libc::madvise(start.as_ptr().cast(), mapped, libc::MADV_HUGEPAGE) };
-        Ok(Self { start, len })
+        Ok(Self { start, len, has_slow_streams: copy::has_slow_streams() })
     }
 
     /// Size in bytes.
@@ -108,17 +110,26 @@ impl SharedMemory {
         unsafe { ptr::copy(source.as_ptr(), target.as_ptr(), source.len()) }
     }
 
-    /// Copies a segment's bytes to `offset`, past the cache. Call [`fence_streams`](crate::fence_streams)
-    /// before another thread learns of them.
+    /// Copies a segment's bytes to `offset`, past the cache where that is faster. `next` is the offset of the
+    /// copy that follows, as a hint. Call [`fence_streams`](crate::fence_streams) before another thread
+    /// learns of the bytes.
     ///
     /// # Panics
     /// If the range exceeds the memory.
     #[inline]
-    pub fn stream(&self, offset: usize, source: &Segment<'_>) {
-        let target = self.at(offset, source.len());
-        if !source.is_empty() {
-            // SAFETY: the target was checked, the source is readable for its length.
-            unsafe { non_temporal::stream(source.as_ptr(), target.as_ptr(), source.len()) }
+    pub fn stream(&self, offset: usize, source: &Segment<'_>, next: Option<usize>) {
+        let target = self.at(offset, source.len()).as_ptr();
+        if source.is_empty() {
+            return;
+        }
+        // SAFETY: the target was checked, the source is readable for its length.
+        unsafe {
+            if self.has_slow_streams {
+                let next = next.map(|offset| self.as_ptr().wrapping_add(offset).cast_const());
+                copy::copy_and_prefetch(source.as_ptr(), target, source.len(), next);
+            } else {
+                copy::stream(source.as_ptr(), target, source.len());
+            }
         }
     }
 
@@ -262,11 +273,16 @@ mod tests {
     #[test]
     fn a_stream_equals_a_plain_copy_at_any_alignment_and_overlap() {
         let bytes: Vec<u8> = (0..=250).cycle().take(3 * 4096).collect();
-        for (from, to, len) in [(1, 8192, 4096), (0, 64, 4096), (128, 0, 512), (0, 4100, 64), (7, 4096, 100)]
-        {
-            let memory = Arc::new(SharedMemory::zeroed(bytes.len()).unwrap());
+        let copies =
+            [(1, 8192, 4096), (0, 64, 4096), (128, 0, 512), (0, 4100, 64), (7, 4096, 100), (3, 6000, 5003)];
+        for ((from, to, len), has_slow_streams) in copies.into_iter().flat_map(|c| [(c, false), (c, true)]) {
+            let mut memory = SharedMemory::zeroed(bytes.len()).unwrap();
+            memory.has_slow_streams = has_slow_streams;
+            let memory = Arc::new(memory);
             memory.write(0, &Segment::new(&bytes));
-            memory.stream(to, &Segment::lent(&MemoryLender::new(Arc::clone(&memory)).lend(from, len)));
+            let view = MemoryLender::new(Arc::clone(&memory)).lend(from, len);
+            // A hint beyond the end is harmless.
+            memory.stream(to, &Segment::lent(&view), Some(1 << 40));
             crate::fence_streams();
             let mut expected = bytes.clone();
             expected.copy_within(from..from + len, to);

@@ -90,7 +90,7 @@ fn serve(
         members.iter().try_for_each(|mut member| member.write_all(&capsules))?;
         for capsule in capsules.chunks(CAPSULE) {
             let block = usize::try_from(random.below((memory.len() / BLOCK) as u64))?;
-            memory.stream(block * BLOCK, &Segment::new(&capsule[CAPSULE - BLOCK..]));
+            memory.stream(block * BLOCK, &Segment::new(&capsule[CAPSULE - BLOCK..]), None);
         }
         fence_streams();
         members.iter().try_for_each(|mut member| member.read_exact(&mut responses))?;

@@ -15,7 +15,6 @@ use basalt_bdev::{BlockDevice, Completion, IoError, OpenError};
 use basalt_clock::Instant;
 use basalt_dma::Payload;
 use basalt_nvme_wire::Sqe;
-use basalt_nvme_wire::opcode::Io;
 use basalt_nvmf_engine::QueuePair;
 use basalt_reactor::{Handle, Progress};
 
@@ -215,7 +214,6 @@ impl Controller {
             bus.doorbells.disarm(queue.ring.doorbell);
         }
         self.last_queue = id;
-        queue.has_read = self.batch.iter().any(|sqe| sqe.opcode == Io::Read.code());
         Ok(self.batch.iter().take_while(|sqe| queue.start(sqe, &mut self.subsystem, bus)).count() > 0)
     }
 
@@ -234,10 +232,11 @@ impl Controller {
         let mut rest = finished.drain(..);
         while let Some(completion) = rest.next() {
             // The next read is fetched while this one is copied.
-            if let [Completion { tag, payload: Payload::Lent(view), .. }, ..] = rest.as_slice()
-                && self.queues[QueuePair::connection_of(*tag)].as_ref().is_some_and(|queue| queue.has_read)
-            {
-                view.prefetch();
+            if let Some(bus) = bus {
+                bus.memory.ahead.set(match rest.as_slice() {
+                    [Completion { payload: Payload::Lent(view), .. }, ..] => Some(view.as_ptr()),
+                    _ => None,
+                });
             }
             self.completed(completion, bus);
         }

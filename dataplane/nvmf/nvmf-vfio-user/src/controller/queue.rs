@@ -44,8 +44,6 @@ pub(super) struct SubmissionQueue {
     pub(super) pair: QueuePair,
     /// True if the guest was asked to write the doorbell's register.
     pub(super) is_armed: bool,
-    /// True if its last batch had a read. Data of writes is not worth a prefetch when they complete.
-    pub(super) has_read: bool,
     commands: Commands,
 }
 
@@ -57,7 +55,6 @@ impl SubmissionQueue {
             completes_to: Some(completes_to),
             pair: subsystem.queue_pair(id),
             is_armed: false,
-            has_read: false,
             commands: Commands::default(),
         }
     }
