@@ -35,8 +35,7 @@ pub fn ensure(requirements: &[Requirement], say: &mut dyn FnMut(&str)) -> Result
     apt_get(&["update"])?;
     // Other programs hold dpkg's lock too, such as unattended-upgrades on a machine that has just booted.
     // apt-get waits for it only if told to (apt-pkg/deb/debsystem.cc, `debSystem::Lock`).
-    let mut install =
-        vec!["install", "--yes", "--no-install-recommends", "--option=DPkg::Lock::Timeout=600"];
+    let mut install = vec!["install", "--yes", "--no-install-recommends", "--option=DPkg::Lock::Timeout=600"];
     install.extend(packages.split(' '));
     apt_get(&install).map(drop)
 }
