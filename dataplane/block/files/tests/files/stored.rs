@@ -5,12 +5,12 @@ use std::time::SystemTime;
 
 use basalt_bdev::BlockSize;
 use basalt_clock::SeededRandom;
-use basalt_device_mem::{Crashes, RecordingDevice};
+use basalt_device_mem::{Crashes, RamDevice, RecordingDevice};
 use basalt_files::{Files, FilesError, Kind};
 use basalt_reactor::Handle;
 
 use crate::erratic::{Erratic, Flaw};
-use crate::support::run;
+use crate::support::{Bytes, run};
 use crate::{ROOT, clock, fresh, get, image, open, put};
 
 /// Sectors of a device of 1 MiB that are not zero, each after its number in two bytes.
@@ -102,10 +102,12 @@ fn only_a_blank_device_is_formatted() {
             assert_eq!(Files::format(&handle, device.clone()).await, Err(FilesError::Foreign));
             assert!(device.to_vec() == bytes);
         }
-        let mut odd = vec![0; (3 << 20) + 512];
-        assert_eq!(Files::format(&handle, image(odd.clone())).await, Ok(()));
-        odd[(3 << 20) + 511] = 1;
-        assert_eq!(Files::format(&handle, image(odd)).await, Err(FilesError::Foreign));
+        // An image has whole pages, so a RAM device provides the sector after the last block.
+        for (byte, expected) in [(0, Ok(())), (1, Err(FilesError::Foreign))] {
+            let odd = RamDevice::new("odd", Default::default(), BlockSize::B512, (3 << 20) + 512).unwrap();
+            Bytes::open(&handle, &odd).write(3 << 20, &[byte; 512]).await.unwrap();
+            assert_eq!(Files::format(&handle, Arc::new(odd)).await, expected);
+        }
         let used = image(sample(&handle).await);
         assert_eq!(Files::format(&handle, used).await, Err(FilesError::AlreadyFormatted));
         assert_eq!(Files::format(&handle, image(vec![0; 4096])).await, Err(FilesError::UnsuitableDevice));
