@@ -1,8 +1,11 @@
 //! Refusals of the apiserver and their words, evaluated from the generated definitions without a cluster.
 
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+
 use basalt_crds::{Backup, BackupTarget, NOT_AS_CREATED, Schedule, Size, Snapshot, StorageNode, Volume};
 use kube::CustomResourceExt;
-use kube::core::cel::{Validator, apply_defaults};
+use kube::core::cel::{CompiledSchema, Validator, compile_schema};
 use serde_json::{Value, json};
 
 fn schema<K: CustomResourceExt>() -> Value {
@@ -12,10 +15,13 @@ fn schema<K: CustomResourceExt>() -> Value {
 
 /// All messages that the rules of `K` have about `object`, as a change of `old` if there is one.
 fn refusals<K: CustomResourceExt>(object: &Value, old: Option<&Value>) -> Vec<String> {
-    let schema = schema::<K>();
-    let object = apply_defaults(&schema, object);
-    let old = old.map(|old| apply_defaults(&schema, old));
-    match Validator::new().validate(&schema, &object, old.as_ref()) {
+    thread_local!(static COMPILED: RefCell<BTreeMap<&'static str, CompiledSchema>> = RefCell::default());
+    let outcome = COMPILED.with_borrow_mut(|compiled| {
+        let schema = compiled.entry(K::crd_name()).or_insert_with(|| compile_schema(&schema::<K>()));
+        // Defaults are applied first, as in the apiserver (kube-cel, `Validator::validate_compiled`).
+        Validator::new().validate_compiled(schema, object, old)
+    });
+    match outcome {
         Ok(()) => Vec::new(),
         Err(errors) => errors.into_vec().into_iter().map(|error| error.message).collect(),
     }

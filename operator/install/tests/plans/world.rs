@@ -41,6 +41,10 @@ pub(crate) fn parse<T: DeserializeOwned>(value: Value) -> T {
     serde_json::from_value(value).unwrap()
 }
 
+fn parse_all<'a, T: DeserializeOwned>(values: impl Iterator<Item = &'a Value>) -> Vec<T> {
+    values.map(|value| T::deserialize(value).unwrap()).collect()
+}
+
 fn text(value: &Value) -> String {
     value.as_str().unwrap().to_owned()
 }
@@ -259,10 +263,10 @@ impl World {
                 "state": if exists { json!({"running": {"startedAt": since.to_string()}}) } else { json!({"waiting": {"reason": "ErrImagePull"}}) },
             }]});
         }
-        let of_kind = |kind: &str| self.workloads.values().filter(|it| it["kind"] == kind).cloned().collect();
-        self.observed.daemon_sets = parse(of_kind("DaemonSet"));
-        self.observed.deployments = parse(of_kind("Deployment"));
-        self.observed.pods = self.pods.values().map(|(pod, _)| parse(pod.clone())).collect();
+        let of_kind = |kind: &'static str| self.workloads.values().filter(move |it| it["kind"] == kind);
+        self.observed.daemon_sets = parse_all(of_kind("DaemonSet"));
+        self.observed.deployments = parse_all(of_kind("Deployment"));
+        self.observed.pods = parse_all(self.pods.values().map(|(pod, _)| pod));
         let ready =
             (1..=self.group.highest).filter(|id| self.is_ready(&format!("basalt-control-{id}"))).collect();
         let (members, has_majority) = self.group.step(&ready);

@@ -183,7 +183,7 @@ impl Session {
     async fn check(&self, number: u8, range: std::ops::Range<usize>) {
         let found = self.read_range(number, range.clone()).await;
         let expected = &self.expected[&number].bytes[range.clone()];
-        if let Some(at) = found.iter().zip(expected).position(|(found, expected)| found != expected) {
+        if let Some(at) = differences(&found, expected).next() {
             panic!("volume {number} differs from the model at byte {} of {range:?}", range.start + at);
         }
     }
@@ -282,9 +282,9 @@ impl Session {
         let Some(other) = self.expected[&number].relative else { return };
         let (Some(one), Some(two)) = (self.expected.get(&number), self.expected.get(&other)) else { return };
         let listed = self.pool.difference(volume_id(other), volume_id(number)).unwrap().ranges;
-        for (at, (one, two)) in one.bytes.iter().zip(&two.bytes).enumerate() {
-            let told = || listed.iter().any(|range| range.contains(&(at as u64)));
-            assert!(one == two || told(), "byte {at} of {number} and {other} differs; told were {listed:?}");
+        for at in differences(&one.bytes, &two.bytes) {
+            let is_told = listed.iter().any(|range| range.contains(&(at as u64)));
+            assert!(is_told, "byte {at} of {number} and {other} differs; told were {listed:?}");
         }
     }
 
@@ -326,6 +326,15 @@ impl Session {
         assert_eq!(self.pool.free(), self.pool.capacity(), "space was lost");
         self.refused
     }
+}
+
+/// Returns the offsets of the bytes that differ. Equal pages are passed over at the speed of `memcmp`.
+fn differences<'a>(one: &'a [u8], two: &'a [u8]) -> impl Iterator<Item = usize> + 'a {
+    const PAGE: usize = 4096;
+    let pages = one.chunks(PAGE).zip(two.chunks(PAGE)).enumerate().filter(|(_, (one, two))| one != two);
+    pages.flat_map(|(page, (one, two))| {
+        (page * PAGE..).zip(one.iter().zip(two)).filter_map(|(at, (one, two))| (one != two).then_some(at))
+    })
 }
 
 #[test]

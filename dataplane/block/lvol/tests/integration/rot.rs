@@ -16,10 +16,12 @@ const PAGE: usize = 4096;
 const JOURNAL: std::ops::Range<usize> = 1 << 20..2 << 20;
 
 /// Content of each volume.
-type Contents = BTreeMap<VolumeId, Vec<u8>>;
+type Contents = Arc<BTreeMap<VolumeId, Vec<u8>>>;
+/// Content of a disk. Thousands of damaged disks share it.
+type Image = Arc<Vec<u8>>;
 
-fn device(image: Vec<u8>) -> Arc<ImageDevice> {
-    Arc::new(ImageDevice::new(Arc::new(image), BlockSize::B512, true))
+fn device(image: impl Into<Image>) -> Arc<ImageDevice> {
+    Arc::new(ImageDevice::new(image.into(), BlockSize::B512, true))
 }
 
 async fn read_all(handle: &Handle, device: &dyn BlockDevice) -> Vec<u8> {
@@ -34,7 +36,7 @@ async fn read_all(handle: &Handle, device: &dyn BlockDevice) -> Vec<u8> {
 }
 
 /// Makes a pool with every kind of page and with journal groups, and returns the content of its volumes.
-fn sample() -> (Vec<u8>, Contents) {
+fn sample() -> (Image, Contents) {
     run(1, |handle| async move {
         let disk = device(vec![0; 24 << 20]);
         let disks: [Arc<dyn BlockDevice>; 1] = [Arc::<ImageDevice>::clone(&disk)];
@@ -68,12 +70,12 @@ fn sample() -> (Vec<u8>, Contents) {
             bytes.unmap((extent + 10) << 16, 65536).await.unwrap();
             bytes.flush().await.unwrap();
         }
-        let mut contents = Contents::new();
+        let mut contents = BTreeMap::new();
         for (id, status) in pool.volumes() {
             let VolumeStatus::Ready(_, device) = status else { panic!("in service") };
             contents.insert(id, read_all(&handle, &*device).await);
         }
-        (disk.to_vec(), contents)
+        (disk.to_vec().into(), contents.into())
     })
 }
 
@@ -90,18 +92,18 @@ enum Effect {
     Refused,
 }
 
-/// Imports a damaged image. Volumes in service must have their content.
-fn effect(image: Vec<u8>, contents: &Contents) -> Effect {
-    let contents = contents.clone();
+/// Imports an image with these bits flipped. Volumes in service must have their content.
+fn effect(image: &Image, flipped: &[usize], contents: &Contents) -> Effect {
+    let (disk, flipped, contents) = (device(Arc::clone(image)), flipped.to_vec(), Arc::clone(contents));
     run(2, move |handle| async move {
-        let sequence = |image: &[u8]| {
-            SLOT_OFFSETS.map(|at| {
-                let at = usize::try_from(at).unwrap();
-                u64::from_le_bytes(image[at + 128..at + 136].try_into().unwrap())
-            })
-        };
-        let before = sequence(&image);
-        let disk = device(image);
+        let bytes = Bytes::open(&handle, &*disk);
+        for bit in flipped {
+            let (offset, byte) = ((bit / 8 / 512 * 512) as u64, bit / 8 % 512);
+            let mut sector = bytes.read(offset, 512).await.unwrap();
+            sector[byte] ^= 1 << (bit % 8);
+            bytes.write(offset, &sector).await.unwrap();
+        }
+        let before = sequences(&bytes).await;
         let disks: [Arc<dyn BlockDevice>; 1] = [Arc::<ImageDevice>::clone(&disk)];
         let pool = match Pool::import(&handle, CLUSTER, named_all(&disks)).await {
             Ok(pool) => pool,
@@ -113,7 +115,7 @@ fn effect(image: Vec<u8>, contents: &Contents) -> Effect {
             return Effect::ReadOnly;
         }
         let mut isolated = Vec::new();
-        for (id, expected) in &contents {
+        for (id, expected) in &*contents {
             match pool.volume(*id) {
                 Some(VolumeStatus::Ready(_, device)) => {
                     assert!(read_all(&handle, &*device).await == *expected, "volume {id} lies");
@@ -126,18 +128,21 @@ fn effect(image: Vec<u8>, contents: &Contents) -> Effect {
         if !isolated.is_empty() {
             return Effect::Isolated(isolated);
         }
-        if sequence(&disk.to_vec()) == before { Effect::None } else { Effect::Healed }
+        if sequences(&bytes).await == before { Effect::None } else { Effect::Healed }
     })
 }
 
-fn flipped(image: &[u8], bit: usize) -> Vec<u8> {
-    let mut image = image.to_vec();
-    image[bit / 8] ^= 1 << (bit % 8);
-    image
+/// Reads the sequence numbers of the superblock's slots.
+async fn sequences(disk: &Bytes) -> Vec<u8> {
+    let mut numbers = Vec::new();
+    for slot in SLOT_OFFSETS {
+        numbers.extend(&disk.read(slot, 512).await.unwrap()[128..136]);
+    }
+    numbers
 }
 
 /// Makes a pool without journal groups, so that an import writes nothing unless it finds damage.
-fn quiet() -> (Vec<u8>, Contents) {
+fn quiet() -> (Image, Contents) {
     let (image, contents) = sample();
     let image = run(3, move |handle| async move {
         let disk = device(image);
@@ -145,20 +150,20 @@ fn quiet() -> (Vec<u8>, Contents) {
         drop(Pool::import(&handle, CLUSTER, named_all(&disks)).await.unwrap());
         disk.to_vec()
     });
-    (image, contents)
+    (image.into(), contents)
 }
 
 #[test]
 fn every_page_in_use_is_guarded_in_every_byte() {
     let (image, contents) = quiet();
-    assert_eq!(effect(image.clone(), &contents), Effect::None);
+    assert_eq!(effect(&image, &[], &contents), Effect::None);
     let mut random = SeededRandom::new(5);
     let mut kinds: BTreeMap<u16, usize> = BTreeMap::new();
     for page in (2 << 20..image.len()).step_by(PAGE) {
         if !image[page..].starts_with(b"BSLTPAGE") {
             continue;
         }
-        let first = effect(flipped(&image, 8 * (page + 100)), &contents);
+        let first = effect(&image, &[8 * (page + 100)], &contents);
         let kind = u16::from_le_bytes(image[page + 8..page + 10].try_into().unwrap());
         if first != Effect::None {
             *kinds.entry(kind).or_default() += 1;
@@ -168,7 +173,7 @@ fn every_page_in_use_is_guarded_in_every_byte() {
         let more: Vec<usize> = (0..10).map(|_| usize::try_from(random.below(4096)).unwrap()).collect();
         for byte in (0..128).step_by(11).chain(more) {
             let bit = 8 * (page + byte) + usize::try_from(random.below(8)).unwrap();
-            let found = effect(flipped(&image, bit), &contents);
+            let found = effect(&image, &[bit], &contents);
             assert_eq!(found, first, "kind {kind}, byte {byte} of the page at {page}");
         }
     }
@@ -183,14 +188,12 @@ fn a_superblock_slot_is_made_good_by_the_other_one() {
     for slot in SLOT_OFFSETS {
         for byte in 0..512 {
             let bit = 8 * (usize::try_from(slot).unwrap() + byte) + byte % 8;
-            let found = effect(flipped(&image, bit), &contents);
+            let found = effect(&image, &[bit], &contents);
             assert_eq!(found, Effect::None, "byte {byte} of the slot at {slot}");
         }
     }
-    let both = SLOT_OFFSETS
-        .iter()
-        .fold(image, |image, slot| flipped(&image, 8 * usize::try_from(*slot).unwrap() + 999));
-    assert_eq!(effect(both, &contents), Effect::Refused);
+    let both = SLOT_OFFSETS.map(|slot| 8 * usize::try_from(slot).unwrap() + 999);
+    assert_eq!(effect(&image, &both, &contents), Effect::Refused);
 }
 
 #[test]
@@ -213,13 +216,13 @@ fn a_group_of_the_journal_is_made_good_by_its_copy_or_stops_the_pool() {
         let [(_, sequence, first), (_, _, second)] = pair else { panic!("in pairs") };
         for byte in (0..512).step_by(7) {
             for at in [first, second] {
-                let found = effect(flipped(&image, 8 * (at + byte) + byte % 8), &contents);
+                let found = effect(&image, &[8 * (at + byte) + byte % 8], &contents);
                 assert_eq!(found, Effect::Healed, "group {sequence}, byte {byte}");
             }
         }
-        let both = flipped(&flipped(&image, 8 * (first + 70)), 8 * (second + 80));
+        let both = [8 * (first + 70), 8 * (second + 80)];
         if pair[0] != copies[copies.len() - 2] {
-            assert_eq!(effect(both, &contents), Effect::ReadOnly, "group {sequence}");
+            assert_eq!(effect(&image, &both, &contents), Effect::ReadOnly, "group {sequence}");
         }
     }
 }
@@ -229,7 +232,7 @@ fn many_changed_bits_never_make_it_panic_or_lie_about_what_is_intact() {
     let (image, _) = sample();
     let mut random = SeededRandom::new(77);
     for _ in 0..150 {
-        let mut damaged = image.clone();
+        let mut damaged = image.to_vec();
         for _ in 0..1 + random.below(40) {
             let byte = usize::try_from(random.below(5 << 20)).unwrap();
             damaged[byte] ^= 1 << random.below(8);

@@ -163,7 +163,7 @@ async fn fill_up(handle: &Handle, pool: &Pool, contents: &BTreeMap<VolumeId, Vec
     if free > 0 {
         let filler =
             pool.create_volume(volume(255, free)).await.map_err(|error| format!("filling: {error}"))?;
-        if read_all(handle, &*filler).await?.iter().any(|byte| *byte != 0) {
+        if read_all(handle, &*filler).await?.chunks(SECTOR).any(|sector| sector != [0; SECTOR]) {
             return Err("a new volume shows old data".into());
         }
         let bytes = Bytes::open(handle, &*filler);
