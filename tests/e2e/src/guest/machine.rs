@@ -19,7 +19,9 @@ use crate::programs::{arm_program, program};
 const WAIT: &str = include_str!("../../../wait/wait.sh");
 const DEFAULT_DEADLINE: Duration = Duration::from_secs(300);
 const DEFAULT_MEMORY_MIB: u32 = 1024;
-const KERNEL_ARGS: &str = "quiet no_timer_check panic=-1 mitigations=off random.trust_cpu=on";
+/// With `norandmaps` all processes have libc at one address, so QEMU translates it once.
+const KERNEL_ARGS: &str =
+    "quiet no_timer_check panic=-1 mitigations=off random.trust_cpu=on norandmaps init_on_alloc=0";
 const INTERVAL: Duration = Duration::from_millis(50);
 /// Time for the exit of a QEMU that has closed its socket.
 const EXIT_LIMIT: Duration = Duration::from_secs(1);
@@ -41,7 +43,8 @@ struct Board {
 const X86: Board = Board {
     qemu: "qemu-system-x86_64",
     machine: "q35",
-    processor: "max,la57=off",
+    // With ERMS or FSRM, Linux and libc copy by `rep movsb`, which QEMU emulates byte by byte.
+    processor: "max,la57=off,erms=off,fsrm=off",
     console: "ttyS0",
     strip: "strip",
 };
