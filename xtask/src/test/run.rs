@@ -28,6 +28,8 @@ const LIMITS: Limits =
 /// "Archiving and reusing builds").
 const BINARIES: &str = "binaries.json";
 const METADATA: &str = "metadata.json";
+/// Variable with a program that cargo calls in place of rustc. It does not enter cargo's fingerprints.
+const WRAPPER: &str = "RUSTC_WRAPPER";
 
 /// Settings of all steps of a run.
 pub(super) struct Runner<'a> {
@@ -80,7 +82,11 @@ impl Runner<'_> {
         let mut command = workspace::command(&words[0])?;
         command.args(&words[1..]);
         command.env("CARGO_TERM_COLOR", "never").envs(step.environment.iter().cloned());
-        command.stderr(log.try_clone()?);
+        // kubectl, promtool and the apiserver trade memory for time: they collect garbage less often.
+        command.env("GOGC", "300").stderr(log.try_clone()?);
+        if matches!(action, Action::Background(_) | Action::Unit(_)) && std::env::var_os(WRAPPER).is_none() {
+            command.env(WRAPPER, workspace::root().join("tests/rustc.sh"));
+        }
         match action {
             Action::ListEndToEnd => command.stdout(File::create(self.logs.join(BINARIES))?),
             _ => command.stdout(log.try_clone()?),

@@ -167,26 +167,26 @@ fn end_to_end(tier: Tier) -> Result<Vec<Step>> {
             "pods",
             "three nodes from the chart: upgrade, pods that move, dead nodes, snapshots, uninstall",
             scenarios("pods"),
-            70,
+            100,
         ),
         (
             "cluster",
             "a whole cluster: wrong input, SIGKILL of every process, full disks, the CSI driver",
             scenarios("whole_cluster"),
-            40,
+            100,
         ),
-        ("doors", "guests with vhost-user, soft-RoCE and iSCSI; libiscsi's suite", tests("doors"), 90),
+        ("doors", "guests with vhost-user, soft-RoCE and iSCSI; libiscsi's suite", tests("doors"), 100),
         (
             "replication",
             "three replicas in network namespaces: kills, pauses, cuts and moves",
             scenarios("fabric"),
-            60,
+            100,
         ),
         (
             "linux-host",
             "Linux's NVMe/TCP host: mkfs, fio with verify, SIGKILL of the target, reservations",
             tests("serve|guest_rig|linux_host|host_fates|xdp"),
-            70,
+            100,
         ),
         (
             "initiator",
@@ -198,7 +198,7 @@ fn end_to_end(tier: Tier) -> Result<Vec<Step>> {
             "up",
             "the other ways up: an existing Kubernetes, the foreground, no root; the plugin by a kubeconfig",
             tests("other_ways_up|plugin|disasters"),
-            40,
+            70,
         ),
     ];
     let environment = programs_environment()?;
@@ -322,11 +322,11 @@ fn programs_environment() -> Result<[(&'static str, OsString); 2]> {
     ])
 }
 
-/// Returns the steps that check sources and crates.
+/// Returns the steps that check sources and crates. Those that can wait for the CPU come before the unit
+/// tests, and use what the clusters leave.
 fn of_crates() -> Result<Vec<Step>> {
     let build = "cargo build --profile=test --workspace --locked --bin=basalt-simulator";
-    let mut seeds = commands(&[build]);
-    seeds.extend(seed_runs(&[built("basalt-simulator")?], Tier::Quick));
+    let seeds = [words(build)].into_iter().chain(seed_runs(&[built("basalt-simulator")?], Tier::Quick));
     let tests = "cargo test --no-run --workspace --locked --lib --bins --tests";
     let clippy = "cargo clippy --workspace --all-targets --locked -- --deny warnings";
     Ok(vec![
@@ -354,12 +354,25 @@ fn of_crates() -> Result<Vec<Step>> {
         .light()
         .affected_by(Inputs::AnyFile)
         .needs(&["tools"]),
+        Step::new("unit-programs", "the test programs of all crates", vec![Action::Background(words(tests))])
+            .affected_by(Inputs::None),
+        Step::new(
+            "clippy",
+            "lints of all crates, warnings are errors",
+            vec![Action::Background(words(clippy))],
+        ),
+        Step::new(
+            "simulate",
+            "seeds of every scenario of the simulator",
+            seeds.map(Action::Background).collect(),
+        )
+        .affected_by(Inputs::Package("basalt-simulator")),
         Step::new(
             "unit",
             "tests of all crates, with crash states, corpora and a real apiserver",
-            vec![Action::Background(words(tests)), Action::Unit("all()")],
+            vec![Action::Unit("all()")],
         )
-        .needs(&["tools"]),
+        .needs(&["tools", "unit-programs"]),
         Step::new(
             "io-uring",
             "tests of the reactor and of NVMe/TCP again, on the other socket engine",
@@ -367,9 +380,6 @@ fn of_crates() -> Result<Vec<Step>> {
         )
         .needs(&["tools"])
         .on_io_uring(),
-        Step::new("simulate", "seeds of every scenario of the simulator", seeds)
-            .affected_by(Inputs::Package("basalt-simulator")),
-        Step::new("clippy", "lints of all crates, warnings are errors", commands(&[clippy])),
     ])
 }
 
@@ -388,12 +398,12 @@ fn optimised() -> Result<Vec<Step>> {
         ("BASALT_CRASH_LEAST", 100_000),
     ];
     let mut seeds = seed_runs(&words(simulator), Tier::Long);
-    seeds.extend(commands(&[&format!("{simulator} run --scenario=replication --seeds=2000 --from=200")]));
+    seeds.push(words(&format!("{simulator} run --scenario=replication --seeds=2000 --from=200")));
     let steps = [
         Step::new(
             "simulate",
             "1,100 seeds, which must reach every mark, and 2,000 more of replication",
-            seeds,
+            seeds.into_iter().map(Action::Command).collect(),
         )
         .affected_by(Inputs::Package("basalt-simulator")),
         Step::new(
@@ -464,15 +474,16 @@ fn other_builds() -> Result<Vec<Step>> {
     ])
 }
 
-fn seed_runs(simulator: &[String], tier: Tier) -> Vec<Action> {
+/// Returns the command lines that run the seeds of each scenario.
+fn seed_runs(simulator: &[String], tier: Tier) -> Vec<Vec<String>> {
     let run = |(scenario, quick, long): (&str, u32, u32)| {
         let seeds = format!("--seeds={}", if tier == Tier::Quick { quick } else { long });
         let scenario = (!scenario.is_empty()).then(|| format!("--scenario={scenario}"));
-        Action::Command(simulator.iter().cloned().chain(["run".to_owned(), seeds]).chain(scenario).collect())
+        simulator.iter().cloned().chain(["run".to_owned(), seeds]).chain(scenario).collect()
     };
     // Seeds of replication have checksums from 2,000 on. The long run gets there by itself.
     let checksummed = words("run --scenario=replication --seeds=4 --from=2000");
-    let checksummed = (tier == Tier::Quick).then(|| Action::Command([simulator, &checksummed[..]].concat()));
+    let checksummed = (tier == Tier::Quick).then(|| [simulator, &checksummed[..]].concat());
     SEEDS.into_iter().map(run).chain(checksummed).collect()
 }
 
