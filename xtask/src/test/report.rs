@@ -123,9 +123,16 @@ fn reruns(step: &Step, outcome: &Outcome) -> Vec<String> {
     );
     // The start of a cluster is no scenario that a name could choose.
     let failed = outcome.results.tests.iter().filter(|test| !test.passed && test.name != "up");
-    let mut commands: Vec<String> = failed.map(|test| format!("{whole} {}", test.name)).collect();
+    let mut commands: Vec<String> =
+        failed.map(|test| format!("{whole} {}", shell_word(&test.name))).collect();
     commands.extend(outcome.results.replays.iter().cloned());
     if commands.is_empty() { vec![whole] } else { commands }
+}
+
+/// Quotes a name if a shell would not pass it on as it is. Those of pytest hold their parameters.
+fn shell_word(name: &str) -> String {
+    let is_plain = name.chars().all(|letter| letter.is_ascii_alphanumeric() || "_:.-".contains(letter));
+    if is_plain { name.to_owned() } else { format!("'{}'", name.replace('\'', r"'\''")) }
 }
 
 /// Writes a duration as minutes and seconds.
@@ -151,5 +158,18 @@ mod tests {
             after(&Step { tier: Tier::Long, ..step }, log),
             ["cargo xtask test --nightly --only pods b"]
         );
+    }
+
+    #[test]
+    fn a_shell_gets_a_name_with_parameters_as_one_word() {
+        let name = "test_units.py::test_a[apt-get -o 'x' \"{{ $HOME }}\"]";
+        let step = Step::new("ansible", "", Vec::new());
+        let results = Results::of_harness(&format!("test {name} ... FAILED (1.0 s)"));
+        let script = format!(
+            "cargo() {{ printf %s \"$5\"; }}; {}",
+            reruns(&step, &Outcome { results, ..Outcome::default() })[0]
+        );
+        let output = std::process::Command::new("sh").args(["-c", &script]).output().unwrap();
+        assert_eq!(String::from_utf8_lossy(&output.stdout), name);
     }
 }
