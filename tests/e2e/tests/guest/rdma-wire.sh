@@ -38,14 +38,7 @@ found=$(awk '/^(trtype|trsvcid|traddr):/ { printf "%s ", $2 }' /run/discovery.lo
 [ "$found" = "rdma 4420 $ADDRESS tcp 4420 $ADDRESS rdma 4421 $ADDRESS " ] || fail "discovery tells $found"
 
 step "our host"
-# A guest that gets no processor for seconds loses its connections. Only that is tried again.
-verify() {
-    for _ in 1 2 3; do
-        kubectl-basalt verify --size=512KiB "$@" >/run/verify.log 2>&1 && return
-        grep -E 'retry counter|not answer|closed the connection' /run/verify.log || break
-    done
-    fail "verify $*"
-}
+verify() { kubectl-basalt verify --size=512KiB "$@" >/run/verify.log 2>&1 || fail "verify $*"; }
 verify --address="rdma://$ADDRESS:4430" --nqn="$NQN-linux" --overwrite --block-size=4KiB --seed=2
 verify --address="rdma://$ADDRESS:4430" --nqn="$NQN-linux" --overwrite
 verify --address="rdma://$ADDRESS:4421" --nqn="$NQN" --overwrite
