@@ -26,7 +26,7 @@ const SEEDS: [(&str, u32, u32); 20] = [
     ("cache", 6, 40),
     ("cached-pools", 6, 40),
     ("imports", 4, 60),
-    ("replication", 54, 200),
+    ("replication", 62, 200),
     ("rot", 5, 200),
     ("nvme", 10, 100),
     ("vhost", 4, 20),
@@ -378,7 +378,7 @@ fn of_crates() -> Result<Vec<Step>> {
             "tests of the reactor and of NVMe/TCP again, on the other socket engine",
             vec![Action::Unit(TCP_TESTS)],
         )
-        .needs(&["tools"])
+        .needs(&["tools", "unit-programs"])
         .on_io_uring(),
     ])
 }
@@ -402,7 +402,7 @@ fn optimised() -> Result<Vec<Step>> {
     let steps = [
         Step::new(
             "simulate",
-            "1,100 seeds, which must reach every mark, and 2,000 more of replication",
+            "1,400 seeds, which must reach every mark, and 2,000 more of replication",
             seeds.into_iter().map(Action::Command).collect(),
         )
         .affected_by(Inputs::Package("basalt-simulator")),
