@@ -1,5 +1,4 @@
-//! Runs of every target on its corpus and a few mutated inputs; `cargo xtask test` runs more of them,
-//! optimised.
+//! Runs of every target on its corpus and a few mutated inputs. The long step `fuzz` runs more, optimised.
 
 use basalt_fuzz::{Corpus, corpus_folder, run, seeds, targets};
 

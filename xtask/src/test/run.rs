@@ -28,8 +28,6 @@ const LIMITS: Limits =
 /// "Archiving and reusing builds").
 const BINARIES: &str = "binaries.json";
 const METADATA: &str = "metadata.json";
-/// Variable with a program that cargo calls in place of rustc. It does not enter cargo's fingerprints.
-const WRAPPER: &str = "RUSTC_WRAPPER";
 
 /// Settings of all steps of a run.
 pub(super) struct Runner<'a> {
@@ -82,11 +80,8 @@ impl Runner<'_> {
         let mut command = workspace::command(&words[0])?;
         command.args(&words[1..]);
         command.env("CARGO_TERM_COLOR", "never").envs(step.environment.iter().cloned());
-        // kubectl, promtool and the apiserver trade memory for time: they collect garbage less often.
-        command.env("GOGC", "300").stderr(log.try_clone()?);
-        if matches!(action, Action::Background(_) | Action::Unit(_)) && std::env::var_os(WRAPPER).is_none() {
-            command.env(WRAPPER, workspace::root().join("tests/rustc.sh"));
-        }
+        command.envs(defaults(action).into_iter().filter(|(name, _)| std::env::var_os(name).is_none()));
+        command.stderr(log.try_clone()?);
         match action {
             Action::ListEndToEnd => command.stdout(File::create(self.logs.join(BINARIES))?),
             _ => command.stdout(log.try_clone()?),
@@ -166,6 +161,17 @@ impl Runner<'_> {
         words.extend(self.names.iter().map(Into::into));
         Ok(words)
     }
+}
+
+/// Returns the variables that make an action quicker, unless the user has set them.
+fn defaults(action: &Action) -> Vec<(&'static str, OsString)> {
+    // kubectl, promtool and the apiserver trade memory for time: they collect garbage less often.
+    let mut variables = vec![("GOGC", "300".into())];
+    if matches!(action, Action::Background(_) | Action::Unit(_)) {
+        // It does not enter cargo's fingerprints, so the steps without it share these builds.
+        variables.push(("RUSTC_WRAPPER", workspace::root().join("tests/rustc.sh").into()));
+    }
+    variables
 }
 
 /// Runs a command under the watchdog, and adds its CPU time. Returns whether it succeeded, and the limit for

@@ -1,7 +1,7 @@
 //! Order in which steps start.
 //!
-//! End-to-end tests mostly wait, so several share the cores by their weights. Builds and unit tests use all
-//! cores; one of them runs at a time, beside those.
+//! End-to-end steps share the cores by their weights. Builds and unit tests use all cores; one of them runs
+//! at a time, beside those.
 
 use super::steps::{Load, Step};
 

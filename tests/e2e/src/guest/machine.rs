@@ -19,7 +19,8 @@ use crate::programs::{arm_program, program};
 const WAIT: &str = include_str!("../../../wait/wait.sh");
 const DEFAULT_DEADLINE: Duration = Duration::from_secs(300);
 const DEFAULT_MEMORY_MIB: u32 = 1024;
-/// With `norandmaps` all processes have libc at one address, so QEMU translates it once.
+/// With `norandmaps` all processes have libc at one address, so QEMU translates it once. Debian's kernels
+/// would also zero all memory that they allocate.
 const KERNEL_ARGS: &str =
     "quiet no_timer_check panic=-1 mitigations=off random.trust_cpu=on norandmaps init_on_alloc=0";
 const INTERVAL: Duration = Duration::from_millis(50);
