@@ -50,20 +50,28 @@ impl Changes {
         // Changed packages, and those of which only the tests can notice.
         let (mut built, mut tested): (Vec<&Package>, Vec<&Package>) = (Vec::new(), Vec::new());
         let is_ansible = |file: &&Path| ANSIBLE.iter().any(|place| file.starts_with(place));
+        let paths = lines_with_paths(all_files);
+        let readers = |part: String| {
+            let naming = paths.iter().filter(|(_, line)| line.contains(&part));
+            naming.filter_map(|(source, _)| owner(source)).collect::<Vec<_>>()
+        };
         for file in changed.iter().filter(|file| !is_ansible(file)) {
             let is_prose = file.extension().is_some_and(|extension| extension == "md");
             match owner(file) {
-                _ if is_prose => tested.extend(
-                    readers(&format!("/{}\"", file.display()), all_files).into_iter().filter_map(owner),
-                ),
+                _ if is_prose => tested.extend(readers(format!("/{}\"", file.display()))),
                 // Other crates include golden files and test modules.
                 Some(package) if file.starts_with(package.folder().join("tests")) => {
                     tested.push(package);
-                    let tests =
-                        format!("/{}/tests/", package.folder().file_name().unwrap_or_default().display());
-                    tested.extend(readers(&tests, all_files).into_iter().filter_map(owner));
+                    tested.extend(readers(from_crate(package, "tests/".as_ref())));
                 }
-                Some(package) if package.name != "xtask" => built.push(package),
+                Some(package) if !package.folder().starts_with("xtask") => {
+                    built.push(package);
+                    // A test may include a module of a crate that it does not depend on.
+                    tested.extend(readers(from_crate(
+                        package,
+                        file.strip_prefix(package.folder()).unwrap_or(file),
+                    )));
+                }
                 // Manifests, settings, the chart and xtask itself can affect anything.
                 _ => built.extend(metadata.members()),
             }
@@ -101,12 +109,21 @@ impl Changes {
     }
 }
 
-/// Returns the Rust files that contain a part of a path, but xtask's, which only name paths.
-fn readers<'a>(part: &str, all_files: &'a [PathBuf]) -> Vec<&'a Path> {
-    let reads =
-        |path: &&Path| fs::read_to_string(workspace::root().join(path)).is_ok_and(|text| text.contains(part));
-    let sources = all_files.iter().filter(|path| path.extension().is_some_and(|extension| extension == "rs"));
-    sources.map(PathBuf::as_path).filter(|path| !path.starts_with("xtask")).filter(reads).collect()
+/// Returns the lines of Rust files that have a slash in a string, but xtask's, which only name paths.
+fn lines_with_paths(all_files: &[PathBuf]) -> Vec<(&Path, String)> {
+    let is_source = |path: &&PathBuf| path.extension().is_some_and(|extension| extension == "rs");
+    let mut lines = Vec::new();
+    for path in all_files.iter().filter(is_source).filter(|path| !path.starts_with("xtask")) {
+        let text = fs::read_to_string(workspace::root().join(path)).unwrap_or_default();
+        let has_path = |line: &&str| line.split_once('"').is_some_and(|(_, string)| string.contains('/'));
+        lines.extend(text.lines().filter(has_path).map(|line| (path.as_path(), line.to_owned())));
+    }
+    lines
+}
+
+/// Returns the end of every path by which another crate can name something in a package.
+fn from_crate(package: &Package, within: &Path) -> String {
+    format!("/{}/{}", package.folder().file_name().unwrap_or_default().display(), within.display())
 }
 
 fn add_dependents<'a>(packages: &mut Vec<&'a Package>, metadata: &'a Metadata) {
@@ -139,6 +156,8 @@ mod tests {
         assert_eq!(steps(of("dataplane/bdev/src/lib.rs")), [true; 4]);
         assert_eq!(steps(of("operator/csi/src/lib.rs")), [true, false, false, true]);
         assert_eq!(steps(of("tests/simulator/src/lib.rs")), [true, false, true, false]);
+        assert!(of("dataplane/node/agent/src/pools/cache/anchor.rs").affect(lvol));
+        assert!(!of("dataplane/node/agent/src/lib.rs").affect(lvol));
         let of_pool_tests = of("dataplane/block/lvol/tests/integration/support/mod.rs").packages;
         assert_eq!(
             Vec::from_iter(of_pool_tests),
