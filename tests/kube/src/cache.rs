@@ -7,8 +7,6 @@ use sha2::{Digest, Sha256};
 
 use crate::Error;
 
-/// Environment variable that names the folder of cached builds; without it, `$HOME/.cache/basalt`.
-pub const CACHE_ENV: &str = "BASALT_CACHE";
 /// Name of the file that is written last into an entry.
 pub(crate) const COMPLETE: &str = "complete";
 
@@ -17,11 +15,7 @@ pub(crate) const COMPLETE: &str = "complete";
 /// # Errors
 /// [`Error::NoCache`] when neither variable is set.
 pub fn cache_root() -> Result<PathBuf, Error> {
-    let set = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty());
-    set(CACHE_ENV)
-        .map(PathBuf::from)
-        .or_else(|| set("HOME").map(|home| Path::new(&home).join(".cache/basalt")))
-        .ok_or(Error::NoCache)
+    basalt_launcher::cache_root().ok_or(Error::NoCache)
 }
 
 /// Waits for the lock on a file, and makes the file and its folder first.

@@ -25,7 +25,8 @@ mod ports;
 mod relay;
 pub mod s3;
 
-pub use cache::{CACHE_ENV, cache_root};
+pub use basalt_launcher::CACHE_ENV;
+pub use cache::cache_root;
 pub use conda::CondaEnvironment;
 pub use fixture::{Fixture, READY_DEADLINE};
 pub use go::{GoProgram, go, missing_toolchain};

@@ -429,8 +429,8 @@ const ARROWS: &[(&str, &[&str])] = &[
         ],
     ),
     ("certificates", &["identity"]),
-    ("kube", &["wait"]),
-    ("xtask", &["kube", "wait"]),
+    ("kube", &["launcher", "wait"]),
+    ("xtask", &["kube", "launcher", "wait"]),
 ];
 
 /// Crates that the simulator runs, and those that only compute: neither they nor their dependencies may bring

@@ -83,7 +83,7 @@ fn io_uring(setting: &str) -> Option<String> {
 }
 
 fn room_to_build(target: &Path) -> Option<String> {
-    let is_first_build = !target.join("debug").exists();
+    let is_first_build = !target.join("debug/basaltd").exists();
     let space = rustix::fs::statvfs(target).ok().filter(|_| is_first_build)?;
     let free_gib = (space.f_bavail * space.f_frsize) >> 30;
     (free_gib < BUILD_GIB).then(|| {
