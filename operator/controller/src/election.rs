@@ -107,7 +107,8 @@ impl Election {
         self.newest = 0;
         let written = match self.api.get_opt(&self.config.name).await? {
             None => self.api.create(&PostParams::default(), &self.mine(None)).await,
-            Some(lease) => match self.watched.turn(&lease, &self.config.identity, started) {
+            // The holder may have written this version while the read was under way.
+            Some(lease) => match self.watched.turn(&lease, &self.config.identity, Instant::now()) {
                 Turn::Wait => return Ok(false),
                 Turn::Take => self.replace(&self.mine(Some(&lease))).await,
             },

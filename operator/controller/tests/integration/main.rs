@@ -3,5 +3,6 @@
 
 mod backups;
 mod crash;
+mod election;
 mod real_apiserver;
 mod world;
