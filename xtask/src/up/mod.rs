@@ -139,7 +139,7 @@ fn up_as_processes(
     let program = kubernetes.as_ref().map_or_else(|| "kubectl".into(), Kubernetes::kubectl);
     let kubectl = Kubectl::new(&program, &kubeconfig);
     let started = if running {
-        progress.say("the cluster is running already");
+        progress.say("the cluster is running already; it gets new programs only by `down` and `up`");
         // An apiserver that was emptied has lost the definitions too.
         kubectl.install_resources()?;
         check_owner(state, &programs, &kubectl, &examples)?;
@@ -300,9 +300,9 @@ fn start(
     plan.processes.extend(cluster.control_plane());
     plan.processes.extend(cluster.data_plane());
     supervisor::publish(state, &plan)?;
-    let supervisor = start_supervisor(state, detach, &[])?;
+    let mut supervisor = start_supervisor(state, detach, &[])?;
     progress.say("starting the control plane, the data plane and the apiserver");
-    wait::until_ready(state, kubectl)?;
+    wait::until_ready(state, kubectl, &mut supervisor)?;
     kubectl.install_resources()?;
     Ok((plan, supervisor))
 }

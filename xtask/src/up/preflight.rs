@@ -1,5 +1,6 @@
 //! Check of all that `up` needs from the machine, before anything is built.
 
+use std::os::unix::net::SocketAddr;
 use std::path::Path;
 
 use anyhow::{Result, bail};
@@ -17,11 +18,11 @@ const BUILD_GIB: u64 = 4;
 
 /// Returns the state folder, or fails with one message that names every missing thing.
 pub(super) fn check(arguments: &UpArguments) -> Result<State> {
-    let mut missing =
-        Vec::from_iter(io_uring(&std::fs::read_to_string(IO_URING_SETTING).unwrap_or_default()));
+    let mut missing = Vec::from_iter(io_uring());
     missing.extend(writable_cache(&workspace::cache()?));
     let state = State::create(arguments.state_dir.as_deref())
         .inspect_err(|error| missing.push(format!("a state folder, which --state-dir chooses: {error:#}")));
+    missing.extend(state.as_ref().ok().and_then(room_for_socket));
     match Programs::given().filter(|_| !arguments.release) {
         Some(given) => {
             let needed = if arguments.pods { &programs::PRODUCT[..] } else { &programs::CLUSTER };
@@ -31,7 +32,7 @@ pub(super) fn check(arguments: &UpArguments) -> Result<State> {
             missing.extend((!absent.is_empty()).then_some(line));
         }
         None => {
-            missing.extend(room_to_build(&workspace::target_dir()?));
+            missing.extend(room_to_build(&workspace::target_dir()?, arguments.release));
             let packages = packages::check_installable(programs::BUILD_REQUIREMENTS);
             missing.extend(packages.err().map(|error| error.to_string()));
         }
@@ -73,17 +74,28 @@ fn for_pods(source: Option<Source>) -> Vec<String> {
     [root, packages.err().map(|error| error.to_string()), go, kubernetes].into_iter().flatten().collect()
 }
 
-/// Linux's switch for io_uring: 1 leaves it to root and one group, 2 to nobody
-/// (Documentation/admin-guide/sysctl/kernel.rst).
-const IO_URING_SETTING: &str = "/proc/sys/kernel/io_uring_disabled";
-
-fn io_uring(setting: &str) -> Option<String> {
-    (setting.trim() == "2")
-        .then(|| "io_uring, which is switched off: run `sysctl kernel.io_uring_disabled=0`".to_owned())
+/// Tries a ring: Linux's switch can leave io_uring to root and one group
+/// (Documentation/admin-guide/sysctl/kernel.rst), and a seccomp profile can forbid it.
+fn io_uring() -> Option<String> {
+    let error = io_uring::IoUring::new(1).err()?;
+    Some(format!(
+        "io_uring ({error}): run `sysctl kernel.io_uring_disabled=0`, or allow it in the container's seccomp profile"
+    ))
 }
 
-fn room_to_build(target: &Path) -> Option<String> {
-    let is_first_build = !target.join("debug/basaltd").exists();
+/// The path of a socket has at most 107 bytes (unix(7)).
+fn room_for_socket(state: &State) -> Option<String> {
+    let socket = state.socket();
+    SocketAddr::from_pathname(&socket).is_err().then(|| {
+        format!(
+            "a shorter path in --state-dir: {} is too long for a socket, which has 107 bytes",
+            socket.display()
+        )
+    })
+}
+
+fn room_to_build(target: &Path, release: bool) -> Option<String> {
+    let is_first_build = !target.join(if release { "product" } else { "debug/basaltd" }).exists();
     let space = rustix::fs::statvfs(target).ok().filter(|_| is_first_build)?;
     let free_gib = (space.f_bavail * space.f_frsize) >> 30;
     (free_gib < BUILD_GIB).then(|| {

@@ -1,6 +1,7 @@
 //! Waits with a deadline, and the reasons when it is missed.
 
 use std::fs;
+use std::process::Child;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
@@ -19,10 +20,13 @@ const QUIET: Duration = Duration::from_secs(5);
 const INTERVAL: Duration = Duration::from_millis(200);
 const TAIL_LINES: usize = 8;
 
-/// Waits until the apiserver answers.
-pub(super) fn until_ready(state: &State, kubectl: &Kubectl) -> Result<()> {
+/// Waits until the apiserver answers, for as long as the supervisor lives.
+pub(super) fn until_ready(state: &State, kubectl: &Kubectl, supervisor: &mut Child) -> Result<()> {
     let mut timeout = Timeout::new(READY_DEADLINE);
     while !kubectl.is_ready() {
+        if supervisor.try_wait()?.is_some() {
+            bail!("the cluster did not start: {}", diagnosis(state)?);
+        }
         if timeout.has_expired() {
             bail!("the apiserver is not ready after {} s\n{}", READY_DEADLINE.as_secs(), diagnosis(state)?);
         }

@@ -147,6 +147,24 @@ fn all_that_is_missing_is_named_in_one_message() {
 }
 
 #[test]
+#[ignore = "needs the built programs; `cargo xtask test` runs it"]
+fn a_supervisor_that_cannot_listen_ends_up_with_the_reason() {
+    let dir = tempfile::tempdir().unwrap();
+    let up = |state: &Path| {
+        let output = process::run(xtask(&["up", "--detach"], state), "").unwrap();
+        process::succeeded("up", &output).unwrap_err().to_string()
+    };
+    let refusal = up(&dir.path().join("x".repeat(100)));
+    assert!(refusal.contains("a shorter path in --state-dir"), "{refusal}");
+
+    let state = dir.path().join("cluster");
+    std::fs::create_dir_all(state.join("run/supervisor.sock")).unwrap();
+    File::create(state.join("basalt-development-cluster")).unwrap();
+    let failure = up(&state);
+    assert!(failure.contains("the cluster did not start") && failure.contains("cannot remove"), "{failure}");
+}
+
+#[test]
 #[ignore = "builds programs for minutes; `cargo xtask test --full` runs it"]
 fn nightly_up_builds_its_programs_and_runs_kubernetes_from_go_modules() {
     let dir = tempfile::tempdir().unwrap();
