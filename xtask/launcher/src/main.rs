@@ -8,7 +8,7 @@ use std::io;
 use std::os::unix::process::CommandExt;
 use std::process::{ExitCode, Stdio};
 
-use basalt_launcher::{cargo, claim_target_dir, root};
+use basalt_launcher::{cargo, claim_target_dir, root, target_dir};
 
 fn main() -> ExitCode {
     let Err(error) = launch();
@@ -20,7 +20,13 @@ fn launch() -> io::Result<Infallible> {
     claim_target_dir()?;
     // Without `--package`, the dependencies have the features of the whole workspace, as in all other builds.
     let mut run = cargo(&["run", "--bin=xtask", "--manifest-path"])?;
-    run.arg(root().join("Cargo.toml")).arg("--").args(std::env::args_os().skip(1));
+    run.arg(root().join("Cargo.toml"));
+    // The first build would name hundreds of crates. Later ones must show a wait for the lock.
+    if !target_dir()?.join("debug/xtask").exists() {
+        eprintln!("downloading crates and building xtask (once; about a minute)");
+        run.arg("--quiet");
+    }
+    run.arg("--").args(std::env::args_os().skip(1));
     // The user's arguments may be relative paths.
     let error = run.current_dir(".").stdin(Stdio::inherit()).exec();
     Err(io::Error::other(format!("cannot run cargo: {error}")))
