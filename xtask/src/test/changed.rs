@@ -13,6 +13,8 @@ use crate::workspace;
 
 /// Places that no crate reads, and that only the steps of the Ansible collection do.
 const ANSIBLE: [&str; 3] = ["deploy/ansible", "tests/ansible", "pyproject.toml"];
+/// Page of the docs that is compiled into a program. Only tests read the others.
+const PAGE_IN_PROGRAM: &str = "docs/reference/reasons.md";
 
 /// Effect of the changed files.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -58,6 +60,9 @@ impl Changes {
         for file in changed.iter().filter(|file| !is_ansible(file)) {
             let is_prose = file.extension().is_some_and(|extension| extension == "md");
             match owner(file) {
+                _ if file.starts_with(PAGE_IN_PROGRAM) => {
+                    built.extend(readers(format!("/{PAGE_IN_PROGRAM}\"")))
+                }
                 _ if is_prose => tested.extend(readers(format!("/{}\"", file.display()))),
                 // Other crates include golden files and test modules.
                 Some(package) if file.starts_with(package.folder().join("tests")) => {
@@ -165,6 +170,7 @@ mod tests {
         );
         assert_eq!(of("docs/guide/replicas.md").filterset(), "none() | package(=basalt-cli)");
         assert_eq!(steps(of("docs/develop/arm.md")), [true, false, false, false]);
+        assert!(of("docs/reference/reasons.md").affect(Inputs::Programs));
         let ansible =
             |file| [Inputs::Ansible, Inputs::AnsibleOrPrograms].map(|inputs| of(file).affect(inputs));
         assert_eq!(steps(of("deploy/ansible/galaxy.yml")), [true, false, false, false]);

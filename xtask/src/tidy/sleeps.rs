@@ -36,12 +36,16 @@ pub(super) fn judge(path: &Path, text: &str) -> Vec<Finding> {
 fn sleeps_in_rust(line: &str) -> bool {
     let code = line.split("//").next().unwrap_or_default().trim();
     let names_module = ["thread::", "time::"].iter().any(|module| code.contains(module));
-    let calls = ["thread", "time"].iter().any(|module| code.contains(&format!("{module}::sleep(")));
+    // tokio's function may be named without a call: `until_async` takes it.
+    let calls = [("thread", ""), ("time", "("), ("time", "_until(")]
+        .iter()
+        .any(|(module, rest)| code.contains(&format!("{module}::sleep{rest}")));
     calls || (code.starts_with("use ") && names_module && words(code).any(|word| word == "sleep"))
 }
 
 fn sleeps_in_shell(line: &str) -> bool {
-    words(line.split('#').next().unwrap_or_default()).any(|word| word == "sleep" || word == "usleep")
+    let code = line.split_whitespace().take_while(|word| !word.starts_with('#'));
+    code.flat_map(words).any(|word| word == "sleep" || word == "usleep")
 }
 
 fn words(code: &str) -> impl Iterator<Item = &str> {
@@ -62,7 +66,10 @@ mod tests {
         assert_eq!(lines("csi/src/a.rs", rust), [4, 5]);
         assert_eq!(lines("csi/tests/a.rs", rust), [1, 4, 5]);
         assert_eq!(lines("tests/bench/src/a.rs", rust), [0; 0]);
-        let shell = "# nap\nuntil up; do nap 1; done\npause 1 'why'\n";
-        assert_eq!(lines("tests/e2e/tests/a.sh", shell), [2]);
+        let rust =
+            "use std::{\n    thread::nap,\n};\ntime::nap_until(A);\nuntil_async(A, B, time::nap, C);\n";
+        assert_eq!(lines("csi/tests/a.rs", rust), [2, 4]);
+        let shell = "# nap\nuntil up; do nap 1; done\npause 1 'why' # nap\n[ ${#a} = 0 ] && nap 1\n";
+        assert_eq!(lines("tests/e2e/tests/a.sh", shell), [2, 4]);
     }
 }
