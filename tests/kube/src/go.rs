@@ -28,7 +28,7 @@ impl GoProgram {
     /// Helm 4.
     pub(crate) const HELM: Self = Self("helm.sh/helm/v4/cmd/helm");
     /// Conformance test of CSI drivers.
-    pub const CSI_SANITY: Self = Self("github.com/kubernetes-csi/csi-test/v5/cmd/csi-sanity");
+    pub const CSI_SANITY: Self = Self("./csi-sanity");
     /// Workload that writes and verifies checksummed records.
     pub const RECORDS: Self = Self("./records");
     /// Sidecars of a CSI controller. The provisioner is a stand-in; the others are upstream's.
