@@ -322,8 +322,8 @@ fn programs_environment() -> Result<[(&'static str, OsString); 2]> {
     ])
 }
 
-/// Returns the steps that check sources and crates. Those that can wait for the CPU come before the unit
-/// tests, and use what the clusters leave.
+/// Returns the steps that check sources and crates. The builds that can wait for the CPU come before the
+/// unit tests, and use what the clusters leave.
 fn of_crates() -> Result<Vec<Step>> {
     let build = "cargo build --profile=test --workspace --locked --bin=basalt-simulator";
     let seeds = [words(build)].into_iter().chain(seed_runs(&[built("basalt-simulator")?], Tier::Quick));
@@ -364,7 +364,7 @@ fn of_crates() -> Result<Vec<Step>> {
         Step::new(
             "simulate",
             "seeds of every scenario of the simulator",
-            seeds.map(Action::Background).collect(),
+            seeds.map(Action::Command).collect(),
         )
         .affected_by(Inputs::Package("basalt-simulator")),
         Step::new(
