@@ -6,18 +6,23 @@ use serde_json::json;
 
 /// A claim is created with one class, and changed to another.
 pub(super) fn follow_the_attributes_class(pods: &Pods) -> Result<()> {
-    let claim = Claim { class: "anywhere", size_mib: 16, ..Claim::new("limited") };
-    for (name, iops, replicas) in [("bronze", "150", 1), ("silver", "750", 2)] {
-        let class = json!({
+    let classes = [("bronze", "150", 1), ("silver", "750", 2)];
+    // The classes come first, as the guide demands. The resizer never returns to a claim whose class it did
+    // not know yet (`updatePVC` in external-resizer 2.1, `pkg/modifycontroller`).
+    pods.apply(&classes.map(|(name, iops, replicas)| {
+        json!({
             "apiVersion": "storage.k8s.io/v1",
             "kind": "VolumeAttributesClass",
             "metadata": {"name": name},
             "driverName": "basalt.storage",
             "parameters": {"iopsLimit": iops, "replicas": replicas.to_string()},
-        });
+        })
+    }))?;
+    let claim = Claim { class: "anywhere", size_mib: 16, ..Claim::new("limited") };
+    for (name, iops, replicas) in classes {
         let mut manifest = claim.manifest();
         manifest["spec"]["volumeAttributesClassName"] = name.into();
-        pods.apply(&[class, manifest])?;
+        pods.apply(&[manifest])?;
         wait_until(&format!("the claim and its volume have the class {name}"), || {
             let status = &pods.get(&format!("{TESTS}/persistentvolumeclaims"), &claim.name)?["status"];
             ensure!(status["currentVolumeAttributesClassName"] == name, "{status}");
