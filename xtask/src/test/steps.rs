@@ -209,6 +209,7 @@ fn end_to_end(tier: Tier) -> Result<Vec<Step>> {
             ("up", Tier::Long) => &["guests", "go", "vault"],
             ("doors", Tier::Long) => &["guests", "qemu"],
             ("linux-host", Tier::Long) => &["guests", "tlshd"],
+            ("initiator", Tier::Long) => &["guests", "rocksdb"],
             _ => &["guests"],
         };
         let is_timed = matches!((name, tier), ("pods" | "replication" | "cluster", Tier::Long));
@@ -234,7 +235,7 @@ fn on_io_uring() -> Result<Step> {
 }
 
 /// Returns the steps that get programs for long end-to-end tests.
-fn long_preparations() -> Result<[Step; 4]> {
+fn long_preparations() -> Result<[Step; 5]> {
     let go = Step::new("go", "Kubernetes from Go modules, and go vet", commands(&["xtask go"]));
     let setup = built("basalt-test-setup")?;
     let get = |name: &'static str, what| {
@@ -246,6 +247,7 @@ fn long_preparations() -> Result<[Step; 4]> {
         get("vault", "Vault from conda-forge, once"),
         get("qemu", "QEMU with vfio-user from Debian 13's backports, once"),
         get("tlshd", "tlshd and nvme-cli from Debian 13, once"),
+        get("rocksdb", "RocksDB's tools from Debian, once"),
     ])
 }
 

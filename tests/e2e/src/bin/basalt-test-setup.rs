@@ -10,7 +10,8 @@ fn main() -> anyhow::Result<()> {
         Some("vault") => drop(packages::VAULT.ensure(&mut say)?),
         Some("tlshd") => drop(packages::tls_tools(&mut say)?),
         Some("qemu") => drop(packages::recent_qemu(&mut say)?),
-        Some(other) => anyhow::bail!("{other} is not vault, tlshd or qemu"),
+        Some("rocksdb") => packages::ensure(packages::ROCKSDB, &mut say)?,
+        Some(other) => anyhow::bail!("{other} is not vault, tlshd, qemu or rocksdb"),
         None => {
             packages::ensure(&packages::NATIVE.concat(), &mut say)?;
             Image::ensure(&mut say)?;
