@@ -16,7 +16,7 @@ use basalt_lvol::{Pool, PoolDisk, VolumeStatus};
 use basalt_nvmf_tcp::host::pattern;
 use basalt_reactor::real::RealDriver;
 use basalt_reactor::{DiskOptions, Reactor, ReactorOptions};
-use basalt_wait::until;
+use basalt_wait::{eventually, until};
 use rustix::fs::{Advice, SeekFrom, fadvise, seek};
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -155,8 +155,11 @@ fn a_volume_without_its_key_is_locked(cluster: &Cluster, key: &Value) {
     let is_locked =
         |object: &Value| condition(object, "Ready").is_some_and(|ready| ready["reason"] == "Locked");
     cluster.wait("volumes", "sealed", ONLINE_DEADLINE, "locked", is_locked).unwrap();
-    let listed = cluster.basalt(&["keys"]).unwrap();
-    assert!(listed.contains("Locked") && listed.contains("restore it from your backup"), "{listed}");
+    // The remedy comes from the operator, which may not have reached the new leader yet.
+    eventually("`keys` names the remedy", ONLINE_DEADLINE, || {
+        let listed = cluster.basalt(&["keys"]).unwrap();
+        assert!(listed.contains("Locked") && listed.contains("restore it from your backup"), "{listed}");
+    });
     on_secret(cluster, key, &["patch", "--type=merge", &format!("--patch={backup}")]);
     for name in ["sealed", "sealed-clone"] {
         online(cluster, name);

@@ -24,6 +24,7 @@ pub(crate) fn upgraded(fabric: &Fabric) -> Result<()> {
     let (former, clear) = (stored(fabric, Node::ALL[0])?, capture.take());
     ensure!(shows_key(&clear, &former[0])? && shows_data(&clear), "the capture misses clear text");
 
+    let epoch = fabric.healthy(name)?["epoch"].take();
     fabric.cluster.basalt(&["members", "raise-level", &FeatureLevel::SUPPORTED.to_string()])?;
     for node in Node::ALL {
         wait_until("all keys are replaced", || {
@@ -34,6 +35,11 @@ pub(crate) fn upgraded(fabric: &Fabric) -> Result<()> {
             Ok(())
         })?;
     }
+    // A daemon stores a key before it uses it.
+    wait_until("the volume is served with its new key", || {
+        ensure!(fabric.healthy(name)?["epoch"] != epoch, "the epoch is still {epoch}");
+        Ok(())
+    })?;
     eprintln!("rekey: hosts waited {:.2?}", writers.go_on()?);
     // Packets from before the rekey may still be on their way to the capture.
     writers.go_on()?;

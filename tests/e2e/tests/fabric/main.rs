@@ -20,6 +20,7 @@ use anyhow::Result;
 use basalt_e2e::fabric::{Fabric, Network};
 use basalt_e2e::guest::{Image, Kernel};
 use basalt_e2e::harness::{self, Scenario};
+use basalt_e2e::mounts::Mount;
 use basalt_model::FeatureLevel;
 
 const UPGRADE: &str = "links_get_new_keys_under_load_and_then_show_nothing";
@@ -51,8 +52,9 @@ fn main() -> Result<ExitCode> {
     if !harness::is_to_run() {
         return Ok(ExitCode::SUCCESS);
     }
+    let is_nightly = std::env::args().any(|word| word.ends_with("ignored"));
     // Only nightly scenarios have a guest.
-    if std::env::args().any(|word| word.ends_with("ignored")) {
+    if is_nightly {
         Image::ensure(&mut |text| eprintln!("{text}"))?;
     }
     let network = Network::enter()?;
@@ -60,8 +62,15 @@ fn main() -> Result<ExitCode> {
         // A scenario that failed may have left a fault behind.
         network.heal()?;
         std::fs::create_dir(state)?;
+        // The quick scenarios run beside builds, which can hold a sync up until a healthy replica is dropped.
+        let memory = (!is_nightly).then(|| Mount::in_memory(state, 1024)).transpose()?;
         let level = if first == UPGRADE { FeatureLevel::MAINTENANCE } else { FeatureLevel::SUPPORTED };
-        Fabric::up_at(network, state, level)
+        Ok((Fabric::up_at(network, state, level)?, memory))
     };
-    Ok(harness::run(SCENARIOS, up, |scenario, fabric| scenario(fabric), Fabric::diagnosis))
+    Ok(harness::run(
+        SCENARIOS,
+        up,
+        |scenario, (fabric, _)| scenario(fabric),
+        |(fabric, _)| fabric.diagnosis(),
+    ))
 }
