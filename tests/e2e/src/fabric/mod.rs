@@ -241,10 +241,10 @@ impl Fabric {
     /// Deletes an object, and waits until it is gone.
     ///
     /// # Errors
-    /// The message of kubectl.
+    /// The message of kubectl, or the deadline.
     pub fn delete(&self, kind: &str, name: &str) -> Result<()> {
-        let timeout = format!("--timeout={}s", DEADLINE.as_secs());
-        self.kubectl(&["delete", &format!("{kind}.basalt.storage"), name, &timeout]).map(drop)
+        self.kubectl(&["delete", &format!("{kind}.basalt.storage"), name, "--wait=false"])?;
+        Ok(self.cluster.wait_gone(kind, name, DEADLINE)?)
     }
 
     fn kubectl(&self, args: &[&str]) -> Result<String> {

@@ -6,6 +6,8 @@ use serde_json::{Value, json};
 
 use crate::side_by_side;
 
+const SNAPSHOTS: &str = "/apis/snapshot.storage.k8s.io/v1/namespaces/tests/volumesnapshots";
+
 pub(super) fn under_load(pods: &Pods) -> Result<()> {
     side_by_side(pods, [xfs_grows_and_is_cloned, snapshot_is_restored, raw_block_is_shared_and_grows])
 }
@@ -56,17 +58,20 @@ fn snapshot_is_restored(pods: &Pods) -> Result<()> {
         "apiVersion": "snapshot.storage.k8s.io/v1", "kind": "VolumeSnapshot", "metadata": {"name": "origin"},
         "spec": {"volumeSnapshotClassName": "basalt", "source": {"persistentVolumeClaimName": "origin"}},
     })])?;
-    pods.kubectl(&[
-        "wait",
-        "volumesnapshot/origin",
-        "--for=jsonpath={.status.readyToUse}=true",
-        "--timeout=5m",
-    ])?;
+    wait_until("the snapshot is ready", || {
+        let status = &pods.get(SNAPSHOTS, "origin")?["status"];
+        ensure!(status["readyToUse"] == true, "{status}");
+        Ok(())
+    })?;
     let source = json!({"apiGroup": "snapshot.storage.k8s.io", "kind": "VolumeSnapshot", "name": "origin"});
     let claim = Claim { class: "thick", size_mib: 256, source, records, ..Claim::new("restored") };
     let restored = Writer::start(pods, &claim, &["node-2"])?;
     ensure!(file_system_mib(pods, &restored)? > 192);
-    pods.kubectl(&["delete", "volumesnapshot/origin", "--timeout=5m"])?;
+    pods.kubectl(&["delete", "volumesnapshot/origin", "--wait=false"])?;
+    wait_until("the snapshot is gone", || {
+        ensure!(pods.list(SNAPSHOTS)?.iter().all(|snapshot| snapshot["metadata"]["name"] != "origin"));
+        Ok(())
+    })?;
     restored.verify()?;
     writer.verify()
 }

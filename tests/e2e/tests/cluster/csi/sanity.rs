@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::process::Command;
+use std::time::Duration;
 
 use basalt_e2e::cluster::Cluster;
 use basalt_e2e::packages;
@@ -95,10 +96,9 @@ fn run(controller: &Service<'_>, node: &Service<'_>, access: &str, choice: &str)
         "--ginkgo.json-report=report.json",
         "--ginkgo.no-color",
         "--ginkgo.seed=1",
-        "--ginkgo.timeout=5m",
         choice,
     ]);
-    let output = process::run(command, "").unwrap();
+    let output = process::run_within(Duration::from_secs(300), command, "").unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&[output.stdout, output.stderr].concat()));
     let report: Value = serde_json::from_slice(&fs::read(folder.join("report.json")).unwrap()).unwrap();
     report[0]["SpecReports"]
