@@ -110,6 +110,7 @@ fn main() -> ExitCode {
 }
 
 fn run(task: Task) -> anyhow::Result<()> {
+    // The launcher has claimed the folder already, but this program may be started without it.
     if !matches!(task, Task::Supervise(_) | Task::Down(_)) {
         workspace::claim_target_dir()?;
     }

@@ -49,7 +49,7 @@ pub const DEFINITION_WAITS: [&str; 2] =
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// No folder for the cache: neither `BASALT_CACHE` nor `HOME` is set.
-    #[error("no place for the cache: set HOME or {CACHE_ENV}")]
+    #[error("{}", basalt_launcher::NO_CACHE)]
     NoCache,
     /// Missing programs that cannot be installed.
     #[error("{missing} missing, and this is not a Debian with root: install the packages {packages}")]

@@ -9,6 +9,8 @@ use std::time::SystemTime;
 
 /// Environment variable that names the folder of cached builds; without it, `$HOME/.cache/basalt`.
 pub const CACHE_ENV: &str = "BASALT_CACHE";
+/// Error message for a [`cache_root`] of none.
+pub const NO_CACHE: &str = "no place for the cache: set HOME or BASALT_CACHE";
 
 /// Root of the source tree.
 #[must_use]
@@ -29,9 +31,8 @@ pub fn cache_root() -> Option<PathBuf> {
 /// When there is no place for the cache.
 pub fn target_dir() -> io::Result<PathBuf> {
     let folder = path_in("CARGO_TARGET_DIR").or_else(|| Some(cache_root()?.join("target")));
-    let missing = || io::Error::other(format!("no place for the cache: set HOME or {CACHE_ENV}"));
     // Cargo resolves a relative path against its working directory, which is the root for builds.
-    Ok(root().join(folder.ok_or_else(missing)?))
+    Ok(root().join(folder.ok_or_else(|| io::Error::other(NO_CACHE))?))
 }
 
 fn path_in(variable: &str) -> Option<PathBuf> {

@@ -13,8 +13,8 @@ use crate::workspace;
 
 /// Places that no crate reads, and that only the steps of the Ansible collection do.
 const ANSIBLE: [&str; 3] = ["deploy/ansible", "tests/ansible", "pyproject.toml"];
-/// Page of the docs that is compiled into a program. Only tests read the others.
-const PAGE_IN_PROGRAM: &str = "docs/reference/reasons.md";
+/// Pages of the docs that are part of a program or of the packages. Only tests read the others.
+const SHIPPED_PAGES: [&str; 2] = ["docs/reference/reasons.md", "docs/guide/standalone.md"];
 
 /// Effect of the changed files.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -58,11 +58,9 @@ impl Changes {
             naming.filter_map(|(source, _)| owner(source)).collect::<Vec<_>>()
         };
         for file in changed.iter().filter(|file| !is_ansible(file)) {
-            let is_prose = file.extension().is_some_and(|extension| extension == "md");
+            let is_prose = file.extension().is_some_and(|extension| extension == "md")
+                && !SHIPPED_PAGES.iter().any(|page| file.starts_with(page));
             match owner(file) {
-                _ if file.starts_with(PAGE_IN_PROGRAM) => {
-                    built.extend(readers(format!("/{PAGE_IN_PROGRAM}\"")))
-                }
                 _ if is_prose => tested.extend(readers(format!("/{}\"", file.display()))),
                 // Other crates include golden files and test modules.
                 Some(package) if file.starts_with(package.folder().join("tests")) => {
@@ -177,6 +175,7 @@ mod tests {
         assert_eq!(ansible("deploy/ansible/galaxy.yml"), [true; 2]);
         assert_eq!(ansible("operator/csi/src/lib.rs"), [false, true]);
         assert_eq!(ansible("docs/develop/arm.md"), [false; 2]);
+        assert!(of("docs/guide/standalone.md").affect(Inputs::AnsibleOrPrograms));
         assert_eq!(steps(Changes::of(&[], &metadata, &files)), [false; 4]);
     }
 }

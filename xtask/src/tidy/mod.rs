@@ -4,6 +4,7 @@ mod arrows;
 mod builds;
 mod catalogues;
 mod citations;
+mod dependencies;
 mod links;
 mod markdown;
 mod sleeps;
@@ -39,7 +40,7 @@ impl fmt::Display for Finding {
 /// Checks all rules; prints the findings.
 pub(crate) fn run() -> Result<()> {
     let metadata = Metadata::load()?;
-    let mut findings = arrows::judge(&metadata);
+    let mut findings = dependencies::judge(&metadata);
     findings.extend(builds::check(&metadata)?);
     findings.extend(sources::check()?);
     let tree = tree::Tree::load()?;

@@ -37,9 +37,8 @@ fn sleeps_in_rust(line: &str) -> bool {
     let code = line.split("//").next().unwrap_or_default().trim();
     let names_module = ["thread::", "time::"].iter().any(|module| code.contains(module));
     // tokio's function may be named without a call: `until_async` takes it.
-    let calls = [("thread", ""), ("time", "("), ("time", "_until(")]
-        .iter()
-        .any(|(module, rest)| code.contains(&format!("{module}::sleep{rest}")));
+    let calls =
+        ["thread::sleep", "time::sleep(", "time::sleep_until("].iter().any(|call| code.contains(call));
     calls || (code.starts_with("use ") && names_module && words(code).any(|word| word == "sleep"))
 }
 

@@ -35,6 +35,7 @@ const NODES: &str = "storagenodes.basalt.storage";
 const VOLUMES: &str = "volumes.basalt.storage";
 /// Exit status of kubectl-basalt when it would have to overwrite data.
 const HOLDS_DATA: i32 = 3;
+const RUNNING_ALREADY: &str = "the cluster is running already; it gets new programs only by `down` and `up`";
 
 /// Options of `up`.
 #[derive(clap::Args)]
@@ -139,7 +140,7 @@ fn up_as_processes(
     let program = kubernetes.as_ref().map_or_else(|| "kubectl".into(), Kubernetes::kubectl);
     let kubectl = Kubectl::new(&program, &kubeconfig);
     let started = if running {
-        progress.say("the cluster is running already; it gets new programs only by `down` and `up`");
+        progress.say(RUNNING_ALREADY);
         // An apiserver that was emptied has lost the definitions too.
         kubectl.install_resources()?;
         check_owner(state, &programs, &kubectl, &examples)?;

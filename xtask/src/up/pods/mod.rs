@@ -16,7 +16,7 @@ use super::examples::Example;
 use super::kubernetes::Kubectl;
 use super::state::{Ports, State};
 use super::web::{self, WebPage};
-use super::{NODES, UpArguments, build_beside, explain_down, start_supervisor};
+use super::{NODES, RUNNING_ALREADY, UpArguments, build_beside, explain_down, start_supervisor};
 use crate::previous_release::PreviousRelease;
 use crate::programs::PRODUCT;
 use crate::progress::Progress;
@@ -63,7 +63,7 @@ pub(super) fn up(
         link_programs(state, &[&program, &helm, &programs.path("kubectl-basalt")])?;
         Some(supervisor)
     } else {
-        progress.say("the cluster is running already; it gets new programs only by `down` and `up`");
+        progress.say(RUNNING_ALREADY);
         None
     };
     progress.say("booting three nodes");
