@@ -22,9 +22,10 @@ const PROFILE: &str = r#"
 opt-level = 0
 debug = false
 incremental = false
+codegen-units = 1
 
 [profile.dev.package."*"]
-codegen-units = 16
+codegen-units = 1
 
 [profile.dev.package.ring]
 opt-level = 0
@@ -71,6 +72,11 @@ impl PreviousRelease {
             .open(&settings)
             .and_then(|mut file| file.write_all(PROFILE.as_bytes()));
         appended.with_context(|| format!("cannot write {}", settings.display()))?;
+        // With this tree's resolver, the dependencies get this tree's features. No setting chooses it.
+        let manifest = self.source().join("Cargo.toml");
+        fs::read_to_string(&manifest)
+            .and_then(|text| fs::write(&manifest, text.replace(r#"resolver = "3""#, r#"resolver = "1""#)))
+            .with_context(|| format!("cannot change {}", manifest.display()))?;
         let mut command = workspace::cargo(&["xtask", "images", "--dev", "--out"])?;
         command.arg(self.folder.join("images")).current_dir(self.source()).env_remove("CARGO_INCREMENTAL");
         // Only intermediate files go into this tree's folder, so the programs there are not replaced (Cargo
