@@ -105,6 +105,10 @@ impl GoProgram {
         let stale = go("list").args(["-deps", "-f={{if .Stale}}.{{end}}", self.0]).output();
         let total = stale.map_err(Error::NoGo)?.stdout.iter().filter(|byte| **byte == b'.').count();
         let mut build = go("build");
+        // A compiler with one thread on each core takes an eighth less CPU time than one with several. The
+        // number of compilers follows GOMAXPROCS too, unless `-p` gives it (`go help build`).
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        build.env("GOMAXPROCS", "1").arg(format!("-p={cores}"));
         build.args(["-v", "-ldflags", &linker_flags(), "-o"]).arg(&unfinished).arg(self.0);
         let mut child = build.stderr(Stdio::piped()).spawn().map_err(Error::NoGo)?;
         // With `-v`, Go prints a line for each package that it compiles.
