@@ -15,7 +15,7 @@ pub(crate) const COMPLETE: &str = "complete";
 /// # Errors
 /// [`Error::NoCache`] when neither variable is set.
 pub fn cache_root() -> Result<PathBuf, Error> {
-    basalt_launcher::cache_root().ok_or(Error::NoCache)
+    basalt_launcher::cache_root().map_err(Error::NoCache)
 }
 
 /// Waits for the lock on a file, and makes the file and its folder first.

@@ -49,8 +49,8 @@ pub const DEFINITION_WAITS: [&str; 2] =
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// No folder for the cache: neither `BASALT_CACHE` nor `HOME` is set.
-    #[error("{}", basalt_launcher::NO_CACHE)]
-    NoCache,
+    #[error(transparent)]
+    NoCache(std::io::Error),
     /// Missing programs that cannot be installed.
     #[error("{missing} missing, and this is not a Debian with root: install the packages {packages}")]
     Missing {

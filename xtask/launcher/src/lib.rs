@@ -9,8 +9,6 @@ use std::time::SystemTime;
 
 /// Environment variable that names the folder of cached builds; without it, `$HOME/.cache/basalt`.
 pub const CACHE_ENV: &str = "BASALT_CACHE";
-/// Error message for a [`cache_root`] of none.
-pub const NO_CACHE: &str = "no place for the cache: set HOME or BASALT_CACHE";
 
 /// Root of the source tree.
 #[must_use]
@@ -19,10 +17,13 @@ pub fn root() -> &'static Path {
     manifest.ancestors().nth(2).unwrap_or(manifest)
 }
 
-/// Folder of cached builds: `$BASALT_CACHE`, else `$HOME/.cache/basalt`. None if neither is set.
-#[must_use]
-pub fn cache_root() -> Option<PathBuf> {
-    path_in(CACHE_ENV).or_else(|| Some(path_in("HOME")?.join(".cache/basalt")))
+/// Folder of cached builds: `$BASALT_CACHE`, else `$HOME/.cache/basalt`.
+///
+/// # Errors
+/// When neither variable is set.
+pub fn cache_root() -> io::Result<PathBuf> {
+    let folder = path_in(CACHE_ENV).or_else(|| Some(path_in("HOME")?.join(".cache/basalt")));
+    folder.ok_or_else(|| io::Error::other(format!("no place for the cache: set HOME or {CACHE_ENV}")))
 }
 
 /// Target folder of cargo: `$CARGO_TARGET_DIR`, else in the cache, so that a fresh clone is warm.
@@ -30,9 +31,12 @@ pub fn cache_root() -> Option<PathBuf> {
 /// # Errors
 /// When there is no place for the cache.
 pub fn target_dir() -> io::Result<PathBuf> {
-    let folder = path_in("CARGO_TARGET_DIR").or_else(|| Some(cache_root()?.join("target")));
+    let folder = match path_in("CARGO_TARGET_DIR") {
+        Some(folder) => folder,
+        None => cache_root()?.join("target"),
+    };
     // Cargo resolves a relative path against its working directory, which is the root for builds.
-    Ok(root().join(folder.ok_or_else(|| io::Error::other(NO_CACHE))?))
+    Ok(root().join(folder))
 }
 
 fn path_in(variable: &str) -> Option<PathBuf> {
