@@ -215,6 +215,18 @@ impl Cluster {
         })?
     }
 
+    /// Deletes the Basalt objects that kubectl selects by the words of `objects`, and waits until each is
+    /// gone. kubectl's own timeout would ignore the machine's load.
+    ///
+    /// # Errors
+    /// [`Error::Failed`] with the refusal of kubectl, or at the deadline.
+    pub fn delete(&self, objects: &str, deadline: Duration) -> Result<(), Error> {
+        let args = ["delete", "--wait=false", "--output=name"].into_iter().chain(objects.split(' '));
+        let deleted = succeeded("kubectl delete", &self.kubectl(&Vec::from_iter(args), "")?)?;
+        let mut objects = deleted.lines().filter_map(|line| line.split_once(".basalt.storage/"));
+        objects.try_for_each(|(kind, name)| self.wait_gone(kind, name, deadline))
+    }
+
     /// Waits until an object is gone.
     ///
     /// # Errors

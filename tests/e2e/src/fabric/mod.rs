@@ -25,7 +25,6 @@ use serde_json::{Value, json};
 
 use crate::cluster::Cluster;
 use crate::mounts::Mount;
-use crate::process::succeeded;
 use crate::programs::program;
 pub use capture::Capture;
 pub use faults::Fault;
@@ -77,6 +76,8 @@ pub struct Fabric {
     processes: RefCell<BTreeMap<String, (Command, Child)>>,
     file_systems: Vec<Mount>,
     _apiserver: Fixture,
+    /// Last, as the other file systems are mounted in it.
+    _memory: Option<Mount>,
 }
 
 impl Fabric {
@@ -85,14 +86,14 @@ impl Fabric {
     /// # Errors
     /// The step that failed.
     pub fn up(network: Network, state: &Path) -> Result<Self> {
-        Self::up_at(network, state, FeatureLevel::SUPPORTED)
+        Self::up_at(network, state, FeatureLevel::SUPPORTED, None)
     }
 
-    /// Starts a cluster at a feature level.
+    /// Starts a cluster at a feature level. It keeps `memory`, a file system at `state`, until its end.
     ///
     /// # Errors
     /// The step that failed.
-    pub fn up_at(network: Network, state: &Path, level: FeatureLevel) -> Result<Self> {
+    pub fn up_at(network: Network, state: &Path, level: FeatureLevel, memory: Option<Mount>) -> Result<Self> {
         fs::create_dir(state.join("logs"))?;
         let apiserver = Fixture::start(&state.join("kube"))?;
         let kubeconfig = apiserver.kubeconfig();
@@ -104,6 +105,7 @@ impl Fabric {
             processes: RefCell::default(),
             file_systems: file_systems.into_iter().collect::<Result<_, _>>()?,
             _apiserver: apiserver,
+            _memory: memory,
         };
         fabric.cluster.define_resources()?;
         fabric.start_all(&kubeconfig, level)?;
@@ -243,12 +245,7 @@ impl Fabric {
     /// # Errors
     /// The message of kubectl, or the deadline.
     pub fn delete(&self, kind: &str, name: &str) -> Result<()> {
-        self.kubectl(&["delete", &format!("{kind}.basalt.storage"), name, "--wait=false"])?;
-        Ok(self.cluster.wait_gone(kind, name, DEADLINE)?)
-    }
-
-    fn kubectl(&self, args: &[&str]) -> Result<String> {
-        Ok(succeeded("kubectl", &self.cluster.kubectl(args, "")?)?)
+        Ok(self.cluster.delete(&format!("{kind}.basalt.storage {name}"), DEADLINE)?)
     }
 
     fn start_all(&self, kubeconfig: &Path, level: FeatureLevel) -> Result<()> {

@@ -177,8 +177,7 @@ fn online(cluster: &Cluster, name: &str) -> Value {
 }
 
 fn delete(cluster: &Cluster, name: &str) {
-    cluster.kubectl(&["delete", "volumes.basalt.storage", name, "--wait=false"], "").unwrap();
-    cluster.wait_gone("volumes", name, ONLINE_DEADLINE).unwrap();
+    cluster.delete(&format!("bv {name} --ignore-not-found"), ONLINE_DEADLINE).unwrap();
 }
 
 /// Writes to the start of the volume as an NVMe/TCP host and reads back.

@@ -44,8 +44,7 @@ pub(super) fn missed_runs_become_one(cluster: &Cluster) {
         kubectl("get bsnap --selector=basalt.storage/schedule=yearly --output=json").parse().unwrap();
     let [snapshot] = &list["items"].as_array().unwrap()[..] else { panic!("{list}") };
     assert!(snapshot["spec"]["volume"] == "labelled" && phase(snapshot) == "Ready", "{snapshot}");
-    kubectl("delete bsnap --selector=basalt.storage/schedule=yearly --wait=false");
-    cluster.wait_gone("snapshots", snapshot["metadata"]["name"].as_str().unwrap(), ONLINE_DEADLINE).unwrap();
+    cluster.delete("bsnap --selector=basalt.storage/schedule=yearly", ONLINE_DEADLINE).unwrap();
     delete(cluster, "labelled");
     delete(cluster, "unlabelled");
 }

@@ -91,11 +91,7 @@ pub(super) fn trim_and_snapshots(cluster: &Cluster) {
         .hook("written", |words| hook(has_taken(cluster, "thin", mib(words))))
         .hook("trimmed", |words| hook(comes_down_to(cluster, "thin", mib(words))))
         .hook("snapshot", |_| hook(snapshot_and_restore(cluster, &restored)))
-        .hook("forget", |_| {
-            let args = ["delete", "snapshots.basalt.storage", "moment", "--wait=false"];
-            let asked = cluster.kubectl(&args, "").map(|_| ());
-            hook(asked.and_then(|()| cluster.wait_gone("snapshots", "moment", ONLINE_DEADLINE)))
-        })
+        .hook("forget", |_| hook(cluster.delete("bsnap moment", ONLINE_DEADLINE)))
         .deadline(Duration::from_secs(540))
         .run(concat!(include_str!("../guest/volume.sh"), include_str!("../guest/thin.sh")))
         .unwrap();

@@ -36,10 +36,9 @@ pub(crate) fn upgraded(fabric: &Fabric) -> Result<()> {
         })?;
     }
     // A daemon stores a key before it uses it.
-    wait_until("the volume is served with its new key", || {
-        ensure!(fabric.healthy(name)?["epoch"] != epoch, "the epoch is still {epoch}");
-        Ok(())
-    })?;
+    let is_rekeyed = |object: &Value| object["status"]["epoch"] != epoch;
+    fabric.cluster.wait("volumes", name, DEADLINE, "at a new epoch", is_rekeyed)?;
+    fabric.healthy(name)?;
     eprintln!("rekey: hosts waited {:.2?}", writers.go_on()?);
     // Packets from before the rekey may still be on their way to the capture.
     writers.go_on()?;

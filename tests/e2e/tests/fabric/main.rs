@@ -65,12 +65,7 @@ fn main() -> Result<ExitCode> {
         // The quick scenarios run beside builds, which can hold a sync up until a healthy replica is dropped.
         let memory = (!is_nightly).then(|| Mount::in_memory(state, 1024)).transpose()?;
         let level = if first == UPGRADE { FeatureLevel::MAINTENANCE } else { FeatureLevel::SUPPORTED };
-        Ok((Fabric::up_at(network, state, level)?, memory))
+        Fabric::up_at(network, state, level, memory)
     };
-    Ok(harness::run(
-        SCENARIOS,
-        up,
-        |scenario, (fabric, _)| scenario(fabric),
-        |(fabric, _)| fabric.diagnosis(),
-    ))
+    Ok(harness::run(SCENARIOS, up, |scenario, fabric| scenario(fabric), Fabric::diagnosis))
 }

@@ -6,6 +6,7 @@ use basalt_e2e::pods::{BASALT, Claim, Pods, Writer, wait_until};
 use serde_json::{Value, json};
 
 use crate::side_by_side;
+use crate::volumes::ready_snapshot;
 
 /// Name of the schedule of snapshots, and of its claim.
 const MINUTELY: &str = "minutely";
@@ -114,12 +115,5 @@ fn import(pods: &Pods, name: &str) -> Result<Value> {
     });
     let snapshot = json!({"source": {"volumeSnapshotContentName": name}});
     pods.apply(&[object("VolumeSnapshotContent", content), object("VolumeSnapshot", snapshot)])?;
-    pods.kubectl(&[
-        "wait",
-        "volumesnapshot",
-        name,
-        "--for=jsonpath={.status.readyToUse}=true",
-        "--timeout=5m",
-    ])?;
-    Ok(json!({"apiGroup": "snapshot.storage.k8s.io", "kind": "VolumeSnapshot", "name": name}))
+    ready_snapshot(pods, name)
 }

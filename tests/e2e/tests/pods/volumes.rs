@@ -8,6 +8,15 @@ use crate::side_by_side;
 
 const SNAPSHOTS: &str = "/apis/snapshot.storage.k8s.io/v1/namespaces/tests/volumesnapshots";
 
+/// Waits until a VolumeSnapshot is ready, and returns it as the source of a claim.
+pub(super) fn ready_snapshot(pods: &Pods, name: &str) -> Result<Value> {
+    wait_until("the snapshot is ready", || {
+        let status = &pods.get(SNAPSHOTS, name)?["status"];
+        ensure!(status["readyToUse"] == true, "{status}");
+        Ok(json!({"apiGroup": "snapshot.storage.k8s.io", "kind": "VolumeSnapshot", "name": name}))
+    })
+}
+
 pub(super) fn under_load(pods: &Pods) -> Result<()> {
     side_by_side(pods, [xfs_grows_and_is_cloned, snapshot_is_restored, raw_block_is_shared_and_grows])
 }
@@ -58,12 +67,7 @@ fn snapshot_is_restored(pods: &Pods) -> Result<()> {
         "apiVersion": "snapshot.storage.k8s.io/v1", "kind": "VolumeSnapshot", "metadata": {"name": "origin"},
         "spec": {"volumeSnapshotClassName": "basalt", "source": {"persistentVolumeClaimName": "origin"}},
     })])?;
-    wait_until("the snapshot is ready", || {
-        let status = &pods.get(SNAPSHOTS, "origin")?["status"];
-        ensure!(status["readyToUse"] == true, "{status}");
-        Ok(())
-    })?;
-    let source = json!({"apiGroup": "snapshot.storage.k8s.io", "kind": "VolumeSnapshot", "name": "origin"});
+    let source = ready_snapshot(pods, "origin")?;
     let claim = Claim { class: "thick", size_mib: 256, source, records, ..Claim::new("restored") };
     let restored = Writer::start(pods, &claim, &["node-2"])?;
     ensure!(file_system_mib(pods, &restored)? > 192);

@@ -124,12 +124,9 @@ impl<'a> Site<'a> {
         succeeded(line, &self.cluster.kubectl(&Vec::from_iter(line.split(' ')), "").unwrap()).unwrap()
     }
 
-    /// Deletes objects, and waits until they are gone. kubectl's own timeout would ignore the machine's load.
+    /// Deletes objects, and waits until they are gone.
     pub(super) fn delete(&self, objects: &str) {
-        let deleted = self.kubectl(&format!("delete {objects} --wait=false --output=name"));
-        for (kind, name) in deleted.lines().filter_map(|line| line.split_once(".basalt.storage/")) {
-            self.cluster.wait_gone(kind, name, 2 * ONLINE_DEADLINE).unwrap();
-        }
+        self.cluster.delete(objects, 2 * ONLINE_DEADLINE).unwrap();
     }
 
     /// Waits for a status, and returns it.

@@ -85,8 +85,7 @@ fn select_by_label(cluster: &Cluster) {
         kubectl(cluster, "get bgsnap ledger --output=jsonpath={.status.members[*].volume}"),
         VOLUMES[0]
     );
-    kubectl(cluster, "delete bgsnap ledger --wait=false");
-    cluster.wait_gone("groupsnapshots", "ledger", ONLINE_DEADLINE).unwrap();
+    cluster.delete("bgsnap ledger", ONLINE_DEADLINE).unwrap();
 }
 
 fn write(hosts: &[Session; 2], number: u64) {
