@@ -83,6 +83,9 @@ fn connections_that_nobody_reads_starve_no_other() {
 fn timers_other_threads_and_data_end_a_sleep() {
     for mut reactor in reactors() {
         let ((client, server), handle) = (pair(&mut reactor), reactor.handle());
+        // The client can send once it has heard of the connection, which a kernel thread may report late.
+        send(&mut reactor, &server, b"x");
+        turn_until(&mut reactor, || client.receive(&mut [0]) == Ok(Received::Bytes(1)));
         let (pause, remote) = (handle.sleep(Duration::from_millis(5)), reactor.remote());
         handle.spawn(async move {
             pause.await;
