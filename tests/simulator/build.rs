@@ -9,9 +9,7 @@ use std::{env, fs, io};
 /// Folders with code that the simulator cannot run, or that only describes the macros.
 const NOT_SIMULATED: &[&str] = &[
     "controlplane/server",
-    "controlplane/cli",
     "controlplane/client",
-    "dataplane/runtime/clock",
     "dataplane/node/daemon",
     "dataplane/block/device-uring",
 ];

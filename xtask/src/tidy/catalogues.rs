@@ -16,7 +16,7 @@ struct Catalogue {
 const CATALOGUES: [Catalogue; 3] = [
     Catalogue {
         page: "docs/reference/metrics.md",
-        folders: &["controlplane", "dataplane", "libs", "operator"],
+        folders: &["console", "controlplane", "dataplane", "libs", "operator"],
         names: metrics,
     },
     Catalogue {

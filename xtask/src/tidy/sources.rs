@@ -177,7 +177,7 @@ mod tests {
     #[test]
     fn a_good_file_has_no_findings() {
         assert_eq!(
-            messages("controlplane/cli/src/main.rs", "//! Doc.\nfn main() {}\n"),
+            messages("console/cli/src/main.rs", "//! Doc.\nfn main() {}\n"),
             Vec::<String>::new()
         );
     }

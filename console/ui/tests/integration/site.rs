@@ -16,7 +16,7 @@ use tokio::runtime::Runtime;
 pub(crate) const LIMIT: Duration = Duration::from_secs(30);
 
 /// Stored state with the node `n1` and its pool `p`. Every release reads it.
-const STATE: &[u8] = include_bytes!("../../../model/tests/golden/state-1");
+const STATE: &[u8] = include_bytes!("../../../../controlplane/model/tests/golden/state-1");
 
 pub(crate) struct Site {
     pub(crate) monitor: Monitor,
