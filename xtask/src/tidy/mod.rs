@@ -41,7 +41,7 @@ impl fmt::Display for Finding {
 pub(crate) fn run() -> Result<()> {
     let metadata = Metadata::load()?;
     let mut findings = dependencies::judge(&metadata);
-    findings.extend(builds::check(&metadata));
+    findings.extend(builds::check(&metadata)?);
     findings.extend(sources::check()?);
     let tree = tree::Tree::load()?;
     findings
