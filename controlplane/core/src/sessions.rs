@@ -7,43 +7,13 @@ use crate::pending::{Purpose, Topic};
 use crate::refused::{RefusedDaemons, set_problem};
 use basalt_clock::{Instant, mark, planted};
 use basalt_model::{
-    Body, Change, DataKey, Epoch, FeatureLevel, KeepReservation, Liveness, Node, NodeName, NodeObserved,
-    Report, ReportNode, Reservation, Revision, TrashObserved, VolumeHealth, VolumeId, VolumeObserved,
+    Body, Change, DataKey, Epoch, KeepReservation, Liveness, Node, NodeName, NodeObserved, Report,
+    ReportNode, Reservation, Revision, TrashObserved, VolumeHealth, VolumeId, VolumeObserved,
 };
 use basalt_raft::Disk;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// The first protocol version with thin volumes.
-const KNOWS_THIN: u32 = 2;
-/// The first one with read-only volumes and units of allocation.
-const KNOWS_READ_ONLY: u32 = 3;
-/// The first one with persistent reservations and the trash.
-const KNOWS_TRASH: u32 = 4;
-/// The first one with attachments.
-const KNOWS_ATTACHMENTS: u32 = 5;
-/// The first one with replicas.
-const KNOWS_REPLICAS: u32 = 6;
-/// The first one with RDMA, vhost-user sockets and user-space disks.
-const KNOWS_TRANSPORTS: u32 = 7;
-/// The first one with iSCSI.
-const KNOWS_ISCSI: u32 = 8;
-/// The first one that reports replica records, and waits for a replica that has the only intact cache.
-const KNOWS_RECORDS: u32 = 9;
-/// The first one that encrypts volumes.
-const KNOWS_SECURITY: u32 = 10;
-/// The first one that authenticates hosts.
-const KNOWS_LOGINS: u32 = 11;
-/// The first one that knows caches.
-const KNOWS_CACHES: u32 = 12;
-/// The first one that knows checksums of data.
-const KNOWS_CHECKSUMS: u32 = 13;
-/// The first one that knows I/O limits.
-const KNOWS_LIMITS: u32 = 14;
-/// The first one that knows imported snapshots.
-const KNOWS_BACKUPS: u32 = 15;
-/// The first one that knows the protocols of sockets.
-const KNOWS_CONTROLLERS: u32 = 16;
 /// Most deletions of one node that are proposed at a time; each commit brings up the next.
 const CONFIRMATIONS_MAX: usize = 64;
 
@@ -226,26 +196,7 @@ impl<D: Disk> Member<D> {
     /// create a thin volume thick, let hosts write despite read-only flags or reservations, or serve data in
     /// the trash.
     fn protocol(&self) -> (u32, u32) {
-        let (lowest, highest) = NODE_PROTOCOL;
-        let needed = match self.state.level() {
-            level if level >= FeatureLevel::CONTROLLERS => KNOWS_CONTROLLERS,
-            level if level >= FeatureLevel::BACKUPS => KNOWS_BACKUPS,
-            level if level >= FeatureLevel::LIMITS => KNOWS_LIMITS,
-            level if level >= FeatureLevel::CHECKSUMS => KNOWS_CHECKSUMS,
-            level if level >= FeatureLevel::CACHE => KNOWS_CACHES,
-            level if level >= FeatureLevel::LOGINS => KNOWS_LOGINS,
-            level if level >= FeatureLevel::SECURITY => KNOWS_SECURITY,
-            level if level >= FeatureLevel::RECORDS => KNOWS_RECORDS,
-            level if level >= FeatureLevel::ISCSI => KNOWS_ISCSI,
-            level if level >= FeatureLevel::TRANSPORTS => KNOWS_TRANSPORTS,
-            level if level >= FeatureLevel::REPLICATION => KNOWS_REPLICAS,
-            level if level >= FeatureLevel::ATTACHMENTS => KNOWS_ATTACHMENTS,
-            level if level >= FeatureLevel::TRASH => KNOWS_TRASH,
-            level if level >= FeatureLevel::READ_ONLY => KNOWS_READ_ONLY,
-            level if level >= FeatureLevel::THIN => KNOWS_THIN,
-            _ => lowest,
-        };
-        (needed, highest)
+        (self.state.level().node_protocol(), NODE_PROTOCOL.1)
     }
 
     fn report(&mut self, id: SessionId, report: Report) {

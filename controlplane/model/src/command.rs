@@ -1,6 +1,8 @@
 //! Commands: the only way to change a state. They are versioned and complete: nothing is decided when they
 //! are applied.
 
+mod levels;
+
 use crate::attachment::AttachmentChange;
 use crate::balance::BalanceRequest;
 use crate::cordon::{CordonRequest, CordonReview};
@@ -22,88 +24,9 @@ use basalt_desired::Transport;
 use basalt_ids::KeyId;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use std::fmt;
 
+pub use self::levels::FeatureLevel;
 pub use crate::spec::VolumeChange;
-
-/// Feature level of a cluster: the behaviour that all its members and daemons understand. New behaviour is
-/// only used behind a committed level that all members support.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(transparent)]
-pub struct FeatureLevel(pub u32);
-
-impl FeatureLevel {
-    /// The first level: that of a cluster that was created when there was no other.
-    pub const FIRST: FeatureLevel = FeatureLevel(1);
-    /// Level of thin volumes, volumes that grow, snapshots, and volumes that are restored from them.
-    pub const THIN: FeatureLevel = FeatureLevel(2);
-    /// Level at which a node can be abandoned.
-    pub const ABANDON: FeatureLevel = FeatureLevel(2);
-    /// Level of striped pools.
-    pub const STRIPED: FeatureLevel = FeatureLevel(3);
-    /// Level at which a pool can be abandoned, cannot lose a disk that is in service, and accepts no new data
-    /// while its disks differ from its specification.
-    pub const POOLS: FeatureLevel = FeatureLevel(3);
-    /// Level of pools with the unit of allocation that is asked for.
-    pub const ALLOCATION_UNIT: FeatureLevel = FeatureLevel(4);
-    /// Level of volumes that are read-only for hosts.
-    pub const READ_ONLY: FeatureLevel = FeatureLevel(4);
-    /// Level at which a disk that may be a copy of a pool's disk can be removed.
-    pub const COPIES: FeatureLevel = FeatureLevel(4);
-    /// Level at which a specification is refused if it does not match the volume that it adopts.
-    pub const ADOPTION: FeatureLevel = FeatureLevel(4);
-    /// Level at which nodes learn of the adoption of a snapshot, which changes its name.
-    pub const NAMES: FeatureLevel = FeatureLevel(4);
-    /// Level at which volumes name the host that they refused last.
-    pub const REFUSED_HOSTS: FeatureLevel = FeatureLevel(5);
-    /// Level at which reservations of hosts are persisted with their volume.
-    pub const RESERVATIONS: FeatureLevel = FeatureLevel(5);
-    /// Level of the trash: deleted data is kept for a time.
-    pub const TRASH: FeatureLevel = FeatureLevel(5);
-    /// Level of attachments, blank volumes and the list of a node's blank disks.
-    pub const ATTACHMENTS: FeatureLevel = FeatureLevel(6);
-    /// Level of thick volumes that are restored from snapshots. Older daemons would make them thin.
-    pub const FULL_COPIES: FeatureLevel = FeatureLevel(6);
-    /// Level of replicas, drains and the higher limit of volumes.
-    pub const REPLICATION: FeatureLevel = FeatureLevel(7);
-    /// Level of RDMA listeners, vhost-user sockets, and NVMe disks by address or in user space.
-    pub const TRANSPORTS: FeatureLevel = FeatureLevel(8);
-    /// Level of iSCSI.
-    pub const ISCSI: FeatureLevel = FeatureLevel(9);
-    /// Level at which nodes report their replicas' member records, and replicas that are not chosen go to the
-    /// trash.
-    pub const RECORDS: FeatureLevel = FeatureLevel(10);
-    /// Level at which snapshot replicas report their copy progress, clones move with their origin, and a
-    /// volume must fit its pool's extent map.
-    pub const SPACE: FeatureLevel = FeatureLevel(10);
-    /// Level of the commands that maintain a running cluster: releases of nodes, evacuations and rebalancing.
-    pub const MAINTENANCE: FeatureLevel = FeatureLevel(11);
-    /// Level of the commands that store and replace keys.
-    pub const SECURITY: FeatureLevel = FeatureLevel(12);
-    /// Level of the secrets of hosts and the logins of attachments.
-    pub const LOGINS: FeatureLevel = FeatureLevel(13);
-    /// Level at which link keys are replaced on request.
-    pub const LINK_ROTATION: FeatureLevel = FeatureLevel(14);
-    /// Level of the caches of pools, and of volumes that bypass them.
-    pub const CACHE: FeatureLevel = FeatureLevel(15);
-    /// Level of checksums of data, and of scrubs.
-    pub const CHECKSUMS: FeatureLevel = FeatureLevel(16);
-    /// Level of the I/O limits of volumes, and of a full trash that purges snapshots first.
-    pub const LIMITS: FeatureLevel = FeatureLevel(17);
-    /// Level of backups, imported snapshots and reverts.
-    pub const BACKUPS: FeatureLevel = FeatureLevel(18);
-    /// Level of sockets that are SCSI or NVMe controllers.
-    pub const CONTROLLERS: FeatureLevel = FeatureLevel(19);
-
-    /// The highest level that this program supports.
-    pub const SUPPORTED: FeatureLevel = Self::CONTROLLERS;
-}
-
-impl fmt::Display for FeatureLevel {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
-    }
-}
 
 /// Entry of the replicated log: one change to the state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -5,6 +5,10 @@ use basalt_model::Revision;
 use basalt_proto::node as proto;
 use basalt_wire::{self as wire, WireError};
 
+// Daemons take their versions from `basalt_proto`, and members from the table of feature levels.
+const _: () = assert!(basalt_proto::NODE_PROTOCOL_VERSION_MIN == basalt_core::NODE_PROTOCOL.0);
+const _: () = assert!(basalt_proto::NODE_PROTOCOL_VERSION_MAX == basalt_core::NODE_PROTOCOL.1);
+
 /// Decodes the first message of a daemon.
 pub(crate) fn decode_hello(hello: &proto::NodeHello, revision: u64) -> Result<Hello, WireError> {
     Ok(Hello {

@@ -12,7 +12,7 @@ use basalt_proto::node::{NodeAnswer, NodeCall};
 use tokio::sync::{mpsc, oneshot};
 
 /// The first protocol version with node calls.
-const KNOWS_CALLS: u32 = 15;
+const KNOWS_CALLS: u32 = basalt_model::FeatureLevel::BACKUPS.node_protocol();
 /// Most unanswered calls of one node. Further ones fail at once.
 const PENDING_MAX: usize = 256;
 /// Largest call or answer. A larger one fails the call.

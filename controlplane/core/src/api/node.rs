@@ -1,7 +1,9 @@
 //! Messages between daemons and members.
 
 use basalt_desired::DesiredNode;
-use basalt_model::{BootId, ClusterId, DataKey, InstanceId, MemberId, NodeName, Report, Revision};
+use basalt_model::{
+    BootId, ClusterId, DataKey, FeatureLevel, InstanceId, MemberId, NodeName, Report, Revision,
+};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -82,24 +84,10 @@ pub struct Welcome {
     pub timeout: Duration,
 }
 
-/// Lowest and highest version of the node protocol that this program speaks. The versions add:
-///
-/// - 2: thin volumes, growth and snapshots
-/// - 3: read-only volumes and allocation units
-/// - 4: persistent reservations and the trash
-/// - 5: attachments
-/// - 6: replicas
-/// - 7: RDMA, vhost-user sockets and user-space disks
-/// - 8: iSCSI
-/// - 9: reports of the records that replicas persist
-/// - 10: encryption
-/// - 11: secrets and addresses of hosts
-/// - 12: caches
-/// - 13: checksums of data
-/// - 14: I/O limits
-/// - 15: node calls and imported snapshots
-/// - 16: sockets that are SCSI or NVMe controllers
-pub const NODE_PROTOCOL: (u32, u32) = (1, 16);
+/// Lowest and highest version of the node protocol that this program speaks. The table of
+/// [`FeatureLevel`] says what each version adds.
+pub const NODE_PROTOCOL: (u32, u32) =
+    (FeatureLevel::FIRST.node_protocol(), FeatureLevel::SUPPORTED.node_protocol());
 
 /// Reason why a session does not begin, or ends.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

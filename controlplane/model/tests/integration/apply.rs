@@ -14,6 +14,7 @@ mod failover;
 mod imports;
 mod integrity;
 mod keys;
+mod levels;
 mod limits;
 mod links;
 mod logins;
