@@ -15,6 +15,7 @@ pub mod backup;
 pub mod backup_target;
 pub mod cache;
 mod conditions;
+mod defaults;
 pub mod firewall;
 pub mod group_snapshot;
 pub mod integrity;

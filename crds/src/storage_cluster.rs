@@ -32,7 +32,7 @@ pub const CSI_SECRET: &str = "basalt-csi";
 pub const API_PORT: u16 = 7440;
 
 /// Specification of the installation. The Helm chart's values have the same names.
-#[derive(CustomResource, KubeSchema, Serialize, Deserialize, Clone, Debug, PartialEq)]
+#[derive(CustomResource, KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 #[kube(
     group = "basalt.storage",
@@ -198,7 +198,7 @@ pub struct SnapshotMetadata {
 }
 
 /// Full image names of the CSI sidecars.
-#[derive(JsonSchema, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+#[derive(JsonSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct Sidecars {
     /// Image of external-provisioner.
     pub provisioner: String,
@@ -222,7 +222,7 @@ pub struct Member {
 }
 
 /// Defaults for the volumes of claims.
-#[derive(JsonSchema, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+#[derive(JsonSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct VolumeDefaults {
     /// True for thin provisioning: volumes take space only as they are written.
     pub thin: bool,
@@ -233,7 +233,7 @@ pub struct VolumeDefaults {
 }
 
 /// Settings of all daemons.
-#[derive(JsonSchema, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+#[derive(JsonSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 #[serde(rename_all = "camelCase")]
 pub struct Daemon {
     /// True if reactors are pinned to their cores.

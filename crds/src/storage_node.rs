@@ -250,7 +250,7 @@ pub enum Transport {
 }
 
 /// Disks that hold logical volumes together.
-#[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, PartialEq)]
+#[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct Pool {
     /// Name of the pool, unique within the node.

@@ -42,6 +42,7 @@ mod apply;
 mod cache;
 mod compose;
 mod copy_size;
+mod defaults;
 mod desired;
 mod health;
 mod import;

@@ -173,7 +173,7 @@ impl NodeSpec {
 }
 
 /// Specification of a pool.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PoolSpec {
     /// The disks, in order.
     pub disks: Vec<DiskPath>,
