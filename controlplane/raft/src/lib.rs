@@ -16,7 +16,9 @@ mod membership;
 mod trace;
 mod transfer;
 
-pub use disk::{CrashStyle, DirectoryDisk, Disk, DiskError, DiskFault, DiskFile, MemoryDisk};
+#[cfg(feature = "testing")]
+pub use disk::{CrashStyle, DiskFault};
+pub use disk::{DirectoryDisk, Disk, DiskError, DiskFile, MemoryDisk};
 pub use error::LogError;
 pub use group::{Applied, Group, GroupConfig, GroupStatus, MemberProgress, Progress, ProposeError};
 pub use log::{Identity, Log, LogConfig, Snapshot};

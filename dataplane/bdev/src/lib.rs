@@ -17,6 +17,7 @@
 
 mod async_channel;
 mod condition;
+#[cfg(feature = "testing")]
 pub mod conformance;
 mod device;
 mod device_channels;
@@ -30,6 +31,7 @@ mod limits;
 pub mod load;
 mod metered;
 pub mod provider;
+pub mod relay;
 mod request;
 mod swap_lock;
 mod units;

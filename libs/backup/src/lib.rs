@@ -11,6 +11,7 @@ mod collect;
 mod document;
 mod failure;
 mod history;
+#[cfg(feature = "testing")]
 pub mod memory;
 mod pack;
 mod page;

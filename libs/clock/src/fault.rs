@@ -1,51 +1,65 @@
 //! Marks and planted bugs: how a simulation knows that it reached a rare place, and that its checkers would
 //! notice a bug.
 //!
-//! A *mark* names a place of interest in production code (`mark!("torn-tail")`). It does nothing unless a
-//! recorder is installed on the current thread, which only a simulation does.
+//! A *mark* names a place of interest in production code (`mark!("torn-tail")`). It exists only with the
+//! feature `testing`, and does nothing unless a recorder is installed on the current thread.
 //!
 //! A *planted bug* is a wrong branch that exists only when the crate is compiled with `--cfg basalt_planted`,
 //! and is taken only when a test chose it at run time on the current thread. Without the flag `planted!` is
 //! the constant `false`, so a release binary holds neither the branch nor its name.
 
-use std::cell::RefCell;
-use std::collections::BTreeMap;
+#[cfg(feature = "testing")]
+pub use marks::{reached, record_marks, take_marks, times_reached};
 
-thread_local! {
-    static MARKS: RefCell<Option<BTreeMap<&'static str, u64>>> = const { RefCell::new(None) };
-}
+#[cfg(feature = "testing")]
+mod marks {
+    use std::cell::RefCell;
+    use std::collections::BTreeMap;
 
-/// Notes that the named place was reached. A no-op unless [`record_marks`] was called on this thread.
-#[inline]
-pub fn reached(mark: &'static str) {
-    MARKS.with(|marks| {
-        if let Some(marks) = marks.borrow_mut().as_mut() {
-            *marks.entry(mark).or_insert(0) += 1;
-        }
-    });
-}
+    thread_local! {
+        static MARKS: RefCell<Option<BTreeMap<&'static str, u64>>> = const { RefCell::new(None) };
+    }
 
-/// Starts to record marks on this thread, forgetting what was recorded before.
-pub fn record_marks() {
-    MARKS.with(|marks| *marks.borrow_mut() = Some(BTreeMap::new()));
-}
+    /// Notes that the named place was reached. A no-op unless [`record_marks`] was called on this thread.
+    #[inline]
+    pub fn reached(mark: &'static str) {
+        MARKS.with(|marks| {
+            if let Some(marks) = marks.borrow_mut().as_mut() {
+                *marks.entry(mark).or_insert(0) += 1;
+            }
+        });
+    }
 
-/// Returns how often a mark was reached on this thread since [`record_marks`].
-pub fn times_reached(mark: &str) -> u64 {
-    MARKS.with(|marks| marks.borrow().as_ref().and_then(|marks| marks.get(mark).copied()).unwrap_or(0))
-}
+    /// Starts to record marks on this thread, forgetting what was recorded before.
+    pub fn record_marks() {
+        MARKS.with(|marks| *marks.borrow_mut() = Some(BTreeMap::new()));
+    }
 
-/// Stops recording and returns how often each mark was reached on this thread.
-pub fn take_marks() -> BTreeMap<&'static str, u64> {
-    MARKS.with(|marks| marks.borrow_mut().take().unwrap_or_default())
+    /// Returns how often a mark was reached on this thread since [`record_marks`].
+    pub fn times_reached(mark: &str) -> u64 {
+        MARKS.with(|marks| marks.borrow().as_ref().and_then(|marks| marks.get(mark).copied()).unwrap_or(0))
+    }
+
+    /// Stops recording and returns how often each mark was reached on this thread.
+    pub fn take_marks() -> BTreeMap<&'static str, u64> {
+        MARKS.with(|marks| marks.borrow_mut().take().unwrap_or_default())
+    }
 }
 
 /// Marks a place: `mark!("snapshot-installed")`.
+#[cfg(feature = "testing")]
 #[macro_export]
 macro_rules! mark {
     ($name:literal) => {
         $crate::fault::reached($name)
     };
+}
+
+/// Marks a place. Without the feature `testing`, the program holds neither code nor a name for it.
+#[cfg(not(feature = "testing"))]
+#[macro_export]
+macro_rules! mark {
+    ($name:literal) => {{}};
 }
 
 /// True when the named bug is planted and chosen on this thread: `if planted!("vote-not-persisted") { ... }`.

@@ -1,3 +1,4 @@
+#[cfg(feature = "testing")]
 use std::cell::Cell;
 use std::fmt;
 use std::ops::{Add, AddAssign, Sub};
@@ -87,9 +88,11 @@ pub trait Clock {
 }
 
 /// A clock that stands still until it is told to move: for tests of pure cores.
+#[cfg(feature = "testing")]
 #[derive(Debug)]
 pub struct ManualClock(Cell<Instant>);
 
+#[cfg(feature = "testing")]
 impl ManualClock {
     /// A clock that shows `start`.
     #[must_use]
@@ -103,6 +106,7 @@ impl ManualClock {
     }
 }
 
+#[cfg(feature = "testing")]
 impl Clock for ManualClock {
     fn now(&self) -> Instant {
         self.0.get()

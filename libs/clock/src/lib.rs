@@ -9,5 +9,7 @@ pub mod fault;
 mod instant;
 mod random;
 
-pub use instant::{Clock, Instant, ManualClock};
+#[cfg(feature = "testing")]
+pub use instant::ManualClock;
+pub use instant::{Clock, Instant};
 pub use random::{Random, SeededRandom};

@@ -4,7 +4,9 @@ mod directory;
 mod memory;
 
 pub use directory::{DirectoryDisk, DirectoryFile};
-pub use memory::{CrashStyle, DiskFault, MemoryDisk, MemoryFile};
+#[cfg(feature = "testing")]
+pub use memory::faults::{CrashStyle, DiskFault};
+pub use memory::{MemoryDisk, MemoryFile};
 
 use std::io;
 

@@ -23,6 +23,7 @@ mod namespace;
 mod queue_pair;
 mod quirks;
 mod shared;
+#[cfg(feature = "testing")]
 pub mod sim;
 mod supervisor;
 mod transfer;

@@ -1,7 +1,7 @@
 //! An NVMe controller on the PCI bus of a virtual machine, over vfio-user (docs/internals/vfio-user.md).
 //!
 //! `session` answers the client's messages, `bus` is what they set up, and `controller` carries commands
-//! between the guest's queues and the engine of NVMe-oF. [`sim`] is a client for tests and the fuzzer.
+//! between the guest's queues and the engine of NVMe-oF. `sim` is a client for tests and the fuzzer.
 //! Nothing here has a thread, blocks, or trusts a client or guest. Begin reading at [`NvmeServer`].
 //!
 //! "vfio-user" in a comment is QEMU's docs/interop/vfio-user.rst, "Base" the NVM Express Base Specification
@@ -14,6 +14,7 @@ mod controller;
 mod doorbells;
 mod memory;
 mod session;
+#[cfg(feature = "testing")]
 pub mod sim;
 #[cfg(test)]
 mod tests;

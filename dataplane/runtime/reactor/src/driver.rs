@@ -6,6 +6,7 @@ use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
+#[cfg(feature = "testing")]
 use std::sync::atomic::AtomicBool;
 
 use basalt_clock::Instant;
@@ -186,6 +187,7 @@ pub struct SharedListener(pub(crate) ListenerHold);
 #[derive(Debug)]
 pub(crate) enum ListenerHold {
     Real(TcpListener),
+    #[cfg(feature = "testing")]
     Simulated(ListenerId),
 }
 
@@ -262,6 +264,7 @@ pub(crate) struct FileClaim {
 }
 
 /// A simulated disk that is claimed.
+#[cfg(feature = "testing")]
 #[derive(Debug)]
 pub(crate) struct SimulatedClaim {
     /// The process that has it.
@@ -276,6 +279,7 @@ pub(crate) enum Claim {
     /// The machine's.
     File(Arc<FileClaim>),
     /// A simulated disk's.
+    #[cfg(feature = "testing")]
     Simulated(Arc<SimulatedClaim>),
 }
 
@@ -300,6 +304,7 @@ impl DiskLock {
     pub fn metadata(&self) -> Option<Metadata> {
         match &self.claim {
             Claim::File(claim) => claim.file.metadata().ok(),
+            #[cfg(feature = "testing")]
             Claim::Simulated(_) => None,
         }
     }
@@ -320,7 +325,7 @@ impl DiskLock {
     pub fn allocate(&self, bytes: u64) -> Result<(), DiskError> {
         match &self.claim {
             Claim::File(claim) if !self.read_only => crate::real::allocate(&claim.file, bytes),
-            Claim::File(_) | Claim::Simulated(_) => Ok(()),
+            _ => Ok(()),
         }
     }
 

@@ -2,7 +2,7 @@
 //!
 //! Owns [`Reactor`] (turns over and over), [`Handle`] (what code on the reactor uses), [`Remote`] (what other
 //! threads use) and the [`Driver`] trait behind which everything outside of the process lies:
-//! [`real::RealDriver`] on a machine, [`sim::SimDriver`] in a simulated world. Never blocks in a turn, never
+//! [`real::RealDriver`] on a machine, `sim::SimDriver` in a simulated world. Never blocks in a turn, never
 //! holds a lock during I/O, knows nothing of blocks, pools or protocols. Begin reading at [`Reactor::turn`].
 #![allow(unsafe_code, reason = "system calls, rings and descriptors are this crate's job")]
 
@@ -17,6 +17,8 @@ mod offload;
 mod reactor;
 pub mod real;
 mod remote;
+mod signal;
+#[cfg(feature = "testing")]
 pub mod sim;
 mod socket;
 mod spin;
@@ -38,6 +40,7 @@ pub use handle::{Handle, PollerId};
 pub use offload::{Lane, Offloaded};
 pub use reactor::{Polling, Reactor, ReactorOptions, Turn};
 pub use remote::{PostError, Remote};
+pub use signal::Signal;
 pub use socket::{Listener, Socket};
 pub use stats::{ReactorStats, StatsSnapshot};
 pub use thread::{ReactorThread, StartError, keep_off, start, usable_cores};

@@ -10,6 +10,7 @@
 mod chap;
 mod connection;
 mod discovery;
+#[cfg(feature = "testing")]
 pub mod initiator;
 mod log;
 mod login;

@@ -1,7 +1,7 @@
 //! vhost-user back ends: a virtual machine reaches a block device through shared memory.
 //!
 //! `transport` owns the socket, its messages, guest memory, the rings and the in-flight log. It knows no
-//! device type. `block` and `scsi` are virtio-blk and virtio-scsi on top of it, and [`sim`] is a front end
+//! device type. `block` and `scsi` are virtio-blk and virtio-scsi on top of it, and `sim` is a front end
 //! with a guest for the simulator and the fuzzer. Nothing here has a thread, blocks, or trusts a front end or
 //! guest. Begin reading at [`BlockServer`] or [`ScsiServer`].
 //!
@@ -11,6 +11,7 @@
 
 mod block;
 mod scsi;
+#[cfg(feature = "testing")]
 pub mod sim;
 mod transport;
 

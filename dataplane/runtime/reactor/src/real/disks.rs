@@ -126,6 +126,7 @@ impl Disks {
 
     /// The kernel holds what is being written, and so the open file that holds the claim.
     pub(super) fn open_locked(&mut self, lock: &DiskLock) -> Result<DiskInfo, DiskError> {
+        #[allow(irrefutable_let_patterns, reason = "the feature `testing` adds a variant")]
         let Claim::File(claim) = lock.claim() else { return Err(DiskError::NotADisk) };
         let file = claim.file.try_clone().map_err(|error| open::cause(&error))?;
         self.add(file, lock.read_only(), Some(Arc::clone(claim)), Arc::clone(&claim.syncs))

@@ -201,6 +201,7 @@ impl Sockets {
         shared: SharedListener,
         epoll: &Epoll,
     ) -> Result<ListenerId, SocketError> {
+        #[allow(irrefutable_let_patterns, reason = "the feature `testing` adds a variant")]
         let ListenerHold::Real(listener) = shared.0 else { return Err(SocketError::Unsupported) };
         let (index, generation) = self.insert(epoll, End::Listener(listener), false)?;
         Ok(ListenerId { index, generation })

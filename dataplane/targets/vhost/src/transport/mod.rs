@@ -13,10 +13,13 @@ mod server;
 mod session;
 
 use basalt_reactor::Progress;
+pub(crate) use basalt_vmm::SocketFile;
 pub use basalt_vmm::{ListenError, SOCKET_PATH_BYTES_MAX, SocketStatus};
-pub(crate) use basalt_vmm::{SocketFile, receive_with, send_with};
+#[cfg(feature = "testing")]
+pub(crate) use basalt_vmm::{receive_with, send_with};
 
 pub(crate) use chain::Chain;
+#[cfg(feature = "testing")]
 pub(crate) use message::frame;
 pub(crate) use queues::{QUEUES_MAX, Queues};
 pub(crate) use server::ServerHandle;

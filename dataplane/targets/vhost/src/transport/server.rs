@@ -1,5 +1,6 @@
 //! The server of one vhost-user socket.
 
+#[cfg(feature = "testing")]
 use std::os::fd::OwnedFd;
 
 use basalt_reactor::Handle;
@@ -17,6 +18,7 @@ impl<D: DeviceType + 'static> ServerHandle<D> {
         Self(basalt_vmm::ServerHandle::open(handle, listener, Vhost(device)))
     }
 
+    #[cfg(feature = "testing")]
     pub(crate) fn adopt(&self, socket: OwnedFd) {
         self.0.adopt(socket);
     }
