@@ -38,3 +38,12 @@ jobs:
           restore-keys: basalt-
       - run: rustup component add clippy rustfmt
       - run: cargo xtask test
+
+  shipped:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    container: rust:1.95-bookworm
+    steps:
+      - uses: actions/checkout@v5
+      - run: rustup component add clippy
+      - run: cargo xtask test --only shipped
