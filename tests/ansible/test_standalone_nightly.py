@@ -4,7 +4,7 @@ import tarfile
 
 import pytest
 
-from standalone import PREVIOUS_VERSION, Cluster, packages
+from standalone import PREVIOUS_LEVEL, PREVIOUS_VERSION, Cluster, packages
 from waiting import eventually
 
 FILES = "find /etc/basalt /var/lib/basalt /var/cache/basalt -type f 2>/dev/null | sort"
@@ -170,9 +170,9 @@ def test_upgrade_settings_certificates_and_reboots(old):
     assert cluster.processes()["c"][1] == processes["c"][1]
     cluster.play("upgrade")
     assert PREVIOUS_VERSION not in {node["version"] for node in cluster.ask("nodes")["nodes"]}
-    assert cluster.ask("status")["cluster"]["featureLevel"] == 9
+    assert cluster.ask("status")["cluster"]["featureLevel"] == PREVIOUS_LEVEL
     assert cluster.play("upgrade", basalt_raise_feature_level=True).changed == 1
-    assert cluster.ask("status")["cluster"]["featureLevel"] > 9
+    assert cluster.ask("status")["cluster"]["featureLevel"] > PREVIOUS_LEVEL
     cluster.check("data")
 
     # A wrong setting stops one daemon, and reaches no other host.

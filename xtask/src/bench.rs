@@ -131,8 +131,10 @@ fn volume(arguments: &[String]) -> Result<()> {
     }
     let progress = Progress::start();
     packages::ensure(&[FIO], &mut |text| progress.say(text))?;
-    let names = ["basalt-bench", "basalt-control", "basaltd"];
-    let programs = Programs::optimised(Architecture::NATIVE, &names, progress)?;
+    // Two builds into one folder, so that the benchmark's features stay out of the measured programs.
+    Programs::shipped(Architecture::NATIVE, &["basalt-control", "basaltd"], progress)?;
+    let programs =
+        Programs::optimised(Architecture::NATIVE, &["--package=basalt-bench"], &["basalt-bench"], progress)?;
     finish(Command::new(programs.path("basalt-bench")).arg("volume").args(arguments))
 }
 

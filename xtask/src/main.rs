@@ -22,6 +22,7 @@ mod previous_release;
 mod programs;
 mod progress;
 mod python;
+mod semver;
 mod simulate;
 mod test;
 mod tidy;
@@ -70,7 +71,7 @@ enum Task {
     Crash(simulate::CrashArguments),
     /// Fuzz parsers, state machines and NVMe/TCP sessions until a fault is found
     Fuzz(fuzz::Arguments),
-    /// Check that programs, once built, hold no planted bugs
+    /// Build the shipped programs, and check that they hold no planted bugs, marks or simulators
     #[command(hide = true)]
     CheckPlanted,
     /// Build the product's programs as the tests run them
@@ -78,7 +79,7 @@ enum Task {
     Programs,
     /// Install Kubernetes and Helm, and build the CSI sidecars and csi-sanity
     Fixture,
-    /// Build the images of the previous release from git, once, and print their folder
+    /// Build the images of the earlier releases from git, once, and print the folder of the latest
     PreviousRelease,
     /// Install nextest, Ansible and the linters
     #[command(hide = true)]
@@ -92,6 +93,9 @@ enum Task {
     /// Check the licences and sources of the dependencies
     #[command(hide = true)]
     CheckLicences,
+    /// Compare the public crates with the last release, by cargo-semver-checks
+    #[command(hide = true)]
+    CheckSemver,
     /// Run a program with the Python environment of the Ansible tests on its PATH
     Python(python::Arguments),
     /// The supervisor of a running cluster; `up` starts it
@@ -135,6 +139,7 @@ fn run(task: Task) -> anyhow::Result<()> {
         Task::Go => tools::from_go_modules(),
         Task::LintScripts => lint_scripts::run(),
         Task::CheckLicences => tools::check_licences(),
+        Task::CheckSemver => semver::check(),
         Task::Python(arguments) => python::run(&arguments),
         Task::Supervise(arguments) => up::supervise(&arguments),
     }

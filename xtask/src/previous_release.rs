@@ -1,20 +1,42 @@
-//! Build of the release before this one, from git, for the test of an upgrade.
+//! Builds of the earlier releases, from git, for the tests of upgrades.
 //!
-//! The commit is unpacked in the cache, and its own xtask writes its images there.
+//! A commit is unpacked in the cache. Its programs are built there against this tree's compiled dependencies,
+//! and put into images as this tree's are.
 
 use std::fs::{self, File};
-use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 
+use crate::architecture::Architecture;
+use crate::metadata::Metadata;
+use crate::programs::{PRODUCT, Programs};
 use crate::progress::Progress;
-use crate::workspace;
+use crate::{images, workspace};
 
-/// Commit of release 0.1.0.
-const COMMIT: &str = "4ac46f45130f07c189a2af10c9864b994a6f7839";
-/// Version of that release.
-pub(crate) const VERSION: &str = "0.1.0";
+/// Version of the release before this one.
+pub(crate) const VERSION: &str = RELEASES[1].version;
+/// Earlier releases, the oldest first.
+pub(crate) const RELEASES: [Release; 2] = [
+    Release {
+        version: "0.1.0",
+        commit: "4ac46f45130f07c189a2af10c9864b994a6f7839",
+        more_programs: &[],
+        // Its code uses none of these features.
+        edits: &[
+            (r#"axum = "0.8.9""#, r#"axum = { version = "0.8.9", default-features = false }"#),
+            (r#"-build = "0.14.9""#, r#"-build = { version = "0.14.9", default-features = false }"#),
+            (r#", "tls-native-roots", "zstd""#, ""),
+            (r#", "admission""#, ""),
+        ],
+    },
+    Release {
+        version: "0.2.0",
+        commit: "b761c91c0ef381648c11b59b7bf891115baa6972",
+        more_programs: &["basalt-certificates"],
+        edits: &[(r#"resolver = "1""#, r#"resolver = "3""#)],
+    },
+];
 /// Cargo settings that turn the commit's profile `dev` into this tree's. Nothing is optimised then, and a
 /// dependency with the same features is built once for both.
 const PROFILE: &str = r#"
@@ -31,28 +53,34 @@ codegen-units = 1
 opt-level = 0
 "#;
 
-/// Folder of the built release.
+/// Release in the history of this repository.
+#[derive(Clone, Copy)]
+pub(crate) struct Release {
+    pub(crate) version: &'static str,
+    commit: &'static str,
+    /// Programs without an image.
+    more_programs: &'static [&'static str],
+    /// Replacements in its root manifest, which take from its dependencies the features that ours lack.
+    edits: &'static [(&'static str, &'static str)],
+}
+
+/// Folder of a built release.
 pub(crate) struct PreviousRelease {
+    pub(crate) version: &'static str,
     folder: PathBuf,
 }
 
 impl PreviousRelease {
-    /// Builds the release, unless the cache has it.
-    pub(crate) fn ensure(progress: Progress) -> Result<Self> {
-        let release = Self { folder: workspace::cache()?.join("releases").join(COMMIT) };
-        let folder = &release.folder;
-        let lock = fs::create_dir_all(folder).and_then(|()| File::open(folder));
-        let _lock = lock
-            .and_then(|lock| lock.lock().map(|()| lock))
-            .with_context(|| format!("cannot lock {}", folder.display()))?;
-        let complete = folder.join("complete");
-        if !complete.exists() {
-            progress.say(&format!("building commit {COMMIT:.7} in {}, once", folder.display()));
-            unpack(workspace::root(), COMMIT, &release.source())?;
-            release.build()?;
-            fs::write(&complete, "").with_context(|| format!("cannot write {}", complete.display()))?;
-        }
-        Ok(release)
+    /// Returns the release before this one, built.
+    pub(crate) fn latest(progress: Progress) -> Result<Self> {
+        let [.., latest] = RELEASES;
+        Self::ensure(latest, progress)
+    }
+
+    /// Returns the releases from a version on, built.
+    pub(crate) fn since(version: &str, progress: Progress) -> Result<Vec<Self>> {
+        let releases = RELEASES.into_iter().skip_while(|release| release.version != version);
+        releases.map(|release| Self::ensure(release, progress)).collect()
     }
 
     /// Source tree, with the chart and its values for `up --pods`.
@@ -65,40 +93,88 @@ impl PreviousRelease {
         self.folder.join(format!("images/{program}.tar"))
     }
 
-    fn build(&self) -> Result<()> {
-        let (settings, target) = (self.source().join(".cargo/config.toml"), self.folder.join("target"));
-        let appended = File::options()
-            .append(true)
-            .open(&settings)
-            .and_then(|mut file| file.write_all(PROFILE.as_bytes()));
-        appended.with_context(|| format!("cannot write {}", settings.display()))?;
-        // With this tree's resolver, the dependencies get this tree's features. No setting chooses it.
-        let manifest = self.source().join("Cargo.toml");
-        fs::read_to_string(&manifest)
-            .and_then(|text| fs::write(&manifest, text.replace(r#"resolver = "3""#, r#"resolver = "1""#)))
-            .with_context(|| format!("cannot change {}", manifest.display()))?;
-        let mut command = workspace::cargo(&["xtask", "images", "--dev", "--out"])?;
-        command.arg(self.folder.join("images")).current_dir(self.source()).env_remove("CARGO_INCREMENTAL");
+    pub(crate) fn programs(&self) -> Programs {
+        Programs::of_folder(&self.folder.join("target/debug"))
+    }
+
+    /// Builds a release, unless the cache has it.
+    fn ensure(release: Release, progress: Progress) -> Result<Self> {
+        let Release { version, commit, .. } = release;
+        let built = Self { version, folder: workspace::cache()?.join("releases").join(commit) };
+        let folder = &built.folder;
+        let lock = fs::create_dir_all(folder.join("images")).and_then(|()| File::open(folder));
+        let _lock = lock
+            .and_then(|lock| lock.lock().map(|()| lock))
+            .with_context(|| format!("cannot lock {}", folder.display()))?;
+        let complete = folder.join("complete");
+        if !complete.exists() {
+            progress.say(&format!("building release {version} in {}, once", folder.display()));
+            unpack(workspace::root(), commit, &built.source())?;
+            share_dependencies(&built.source(), release.edits)
+                .and_then(|()| built.build(release, progress))
+                .with_context(|| format!("cannot build release {version} in {}", folder.display()))?;
+            fs::write(&complete, "").with_context(|| format!("cannot write {}", complete.display()))?;
+        }
+        Ok(built)
+    }
+
+    fn build(&self, release: Release, progress: Progress) -> Result<()> {
+        let (mut command, target) = (workspace::cargo(&["build"])?, self.folder.join("target"));
+        command.current_dir(self.source()).env_remove("CARGO_INCREMENTAL");
         // Only intermediate files go into this tree's folder, so the programs there are not replaced (Cargo
         // reference, "Build Cache"). The crates of the two trees differ in version, and so in their file
         // names.
         command.env("CARGO_BUILD_BUILD_DIR", workspace::target_dir()?).env("CARGO_TARGET_DIR", &target);
-        ensure!(
-            command.status().context("cannot run cargo")?.success(),
-            "commit {COMMIT:.7} cannot be built"
-        );
-        fs::remove_dir_all(&target).with_context(|| format!("cannot remove {}", target.display()))
+        let names = [&PRODUCT[..], release.more_programs].concat();
+        let programs = Programs::of_workspace(command, target.join("debug"), &names, progress)?;
+        let images =
+            images::of_product(&programs, Architecture::NATIVE, images::REPOSITORY, self.version, progress)?;
+        for (program, mut image) in images {
+            for (key, value) in [("version", release.version), ("revision", release.commit)] {
+                image.labels.insert(format!("org.opencontainers.image.{key}"), value.to_owned());
+            }
+            image.write(&self.image(program))?;
+        }
+        Ok(())
     }
 }
 
 /// Runs `previous-release`.
 pub(crate) fn run() -> Result<()> {
-    println!("{}", PreviousRelease::ensure(Progress::start())?.folder.display());
+    let progress = Progress::start();
+    let latest = PreviousRelease::latest(progress)?;
+    PreviousRelease::since(RELEASES[0].version, progress)?;
+    println!("{}", latest.folder.display());
     Ok(())
 }
 
+/// Gives the dependencies of an unpacked release this tree's versions, profile and features.
+///
+/// The features come from an added member that depends on all of this tree's crates. Cargo unifies features
+/// over the members of a `--workspace` build (Cargo reference, "Feature unification"), and compiles only what
+/// the named programs need. It warns about crates without a library, but their features count too.
+fn share_dependencies(source: &Path, edits: &[(&str, &str)]) -> Result<()> {
+    fs::copy(workspace::root().join("Cargo.lock"), source.join("Cargo.lock"))?;
+    fs::write(source.join(".cargo/config.toml"), PROFILE)?;
+    let mut manifest = fs::read_to_string(source.join("Cargo.toml"))?;
+    for (old, new) in edits.iter().chain(&[("members = [", r#"members = ["features","#)]) {
+        ensure!(manifest.contains(old), "its Cargo.toml lacks `{old}`");
+        manifest = manifest.replace(old, new);
+    }
+    fs::write(source.join("Cargo.toml"), manifest)?;
+    let mut member = "[package]\nname = \"features\"\nedition = \"2024\"\n[dependencies]\n".to_owned();
+    for package in Metadata::load()?.members() {
+        let path = serde_json::to_string(&workspace::root().join(package.folder()))?;
+        member += &format!("{}.path = {path}\n", package.name);
+    }
+    let folder = source.join("features");
+    fs::create_dir_all(folder.join("src"))?;
+    fs::write(folder.join("src/lib.rs"), "")?;
+    Ok(fs::write(folder.join("Cargo.toml"), member)?)
+}
+
 /// Replaces `folder` with the files of a commit.
-fn unpack(repository: &Path, commit: &str, folder: &Path) -> Result<()> {
+pub(crate) fn unpack(repository: &Path, commit: &str, folder: &Path) -> Result<()> {
     let git = |arguments: &[&str]| {
         workspace::command("git")?.current_dir(repository).args(arguments).output().context("cannot run git")
     };
@@ -117,9 +193,10 @@ fn unpack(repository: &Path, commit: &str, folder: &Path) -> Result<()> {
     if folder.exists() {
         fs::remove_dir_all(folder).with_context(|| format!("cannot remove {}", folder.display()))?;
     }
-    tar::Archive::new(archive.stdout.as_slice())
-        .unpack(folder)
-        .with_context(|| format!("cannot fill {}", folder.display()))
+    let mut archive = tar::Archive::new(archive.stdout.as_slice());
+    // With the commit's times, cargo would take the build of another tree of that version for this one's.
+    archive.set_preserve_mtime(false);
+    archive.unpack(folder).with_context(|| format!("cannot fill {}", folder.display()))
 }
 
 #[cfg(test)]

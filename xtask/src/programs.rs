@@ -20,6 +20,17 @@ pub(crate) const PRODUCT: [&str; 6] =
 /// Programs of a cluster without pods.
 pub(crate) const CLUSTER: [&str; 5] =
     ["basalt-control", "basaltd", "basalt-operator", "kubectl-basalt", "basalt-certificates"];
+/// Cargo arguments that choose the packages of the shipped programs. Without the rest of the workspace, no
+/// test turns on a feature for them. Every shipped build names all, so that their features never differ.
+pub(crate) const SHIPPED: [&str; 7] = [
+    "--package=basalt-certificates",
+    "--package=basalt-cli",
+    "--package=basalt-controller",
+    "--package=basalt-csi",
+    "--package=basalt-daemon",
+    "--package=basalt-initiator",
+    "--package=basalt-server",
+];
 /// Debian packages that every build of the programs needs.
 pub(crate) const BUILD_REQUIREMENTS: &[Requirement] = &[
     Requirement { program: "pkg-config", package: "pkg-config" },
@@ -39,11 +50,11 @@ impl Programs {
     /// quickest to build.
     pub(crate) fn for_up(names: &[&str], release: bool, progress: Progress) -> Result<Self> {
         if release {
-            return Self::optimised(Architecture::NATIVE, names, progress);
+            return Self::shipped(Architecture::NATIVE, names, progress);
         }
         match Self::given() {
             Some(programs) => Ok(programs),
-            None => Self::built(cargo(&["build"])?, target_dir()?.join("debug"), names, progress),
+            None => Self::of_workspace(cargo(&["build"])?, target_dir()?.join("debug"), names, progress),
         }
     }
 
@@ -62,7 +73,7 @@ impl Programs {
     pub(crate) fn build() -> Result<Self> {
         let names = [&PRODUCT[..], &["basalt-certificates", "basalt-figures"]].concat();
         let command = cargo(&["build", "--profile=test"])?;
-        Self::built(command, target_dir()?.join("debug"), &names, Progress::start())
+        Self::of_workspace(command, target_dir()?.join("debug"), &names, Progress::start())
     }
 
     /// Builds the product for development. For another architecture it is not optimised at all.
@@ -72,11 +83,26 @@ impl Programs {
         }
         let target = foreign_target_dir(architecture)?;
         let command = architecture.cargo(&["build"], &target, &[])?;
-        Self::built(command, target.join(architecture.target()).join("debug"), &PRODUCT, Progress::start())
+        Self::of_workspace(
+            command,
+            target.join(architecture.target()).join("debug"),
+            &PRODUCT,
+            Progress::start(),
+        )
+    }
+
+    /// Builds programs as they are shipped: optimised, and without code for tests.
+    pub(crate) fn shipped(architecture: Architecture, names: &[&str], progress: Progress) -> Result<Self> {
+        Self::optimised(architecture, &SHIPPED, names, progress)
     }
 
     /// Builds programs optimised. No path of this machine is in them, so that equal sources give equal bytes.
-    pub(crate) fn optimised(architecture: Architecture, names: &[&str], progress: Progress) -> Result<Self> {
+    pub(crate) fn optimised(
+        architecture: Architecture,
+        packages: &[&str],
+        names: &[&str],
+        progress: Progress,
+    ) -> Result<Self> {
         // A folder of its own: other flags make other artefacts of every crate.
         let target = target_dir()?.join("product");
         let home = std::env::var_os("CARGO_HOME")
@@ -86,17 +112,27 @@ impl Programs {
         let folders = [(workspace::root(), "/source"), (&home, "/cargo"), (&target, "/target")];
         let flags = folders.map(|(from, to)| format!("--remap-path-prefix={}={to}", from.display()));
         let build = ["build", "--release", "--config=profile.release.debug=false"];
-        let command = architecture.cargo(&build, &target, &flags)?;
+        let command = architecture.cargo(&[&build[..], packages].concat(), &target, &flags)?;
         Self::built(command, target.join(architecture.target()).join("release"), names, progress)
+    }
+
+    /// Runs a development build. Chosen from the whole workspace, all such builds have the same features of
+    /// their dependencies, and share them.
+    pub(crate) fn of_workspace(
+        mut command: Command,
+        dir: PathBuf,
+        names: &[&str],
+        progress: Progress,
+    ) -> Result<Self> {
+        command.arg("--workspace");
+        Self::built(command, dir, names, progress)
     }
 
     /// Runs a build, and shows its progress and its diagnostics.
     fn built(mut command: Command, dir: PathBuf, names: &[&str], progress: Progress) -> Result<Self> {
         packages::ensure(BUILD_REQUIREMENTS, &mut |text| progress.say(text))?;
         progress.say(&format!("building {}", names.join(", ")));
-        // Chosen from the whole workspace, every build has the same features of its dependencies, and shares
-        // them.
-        command.arg("--workspace").args(names.iter().map(|name| format!("--bin={name}")));
+        command.args(names.iter().map(|name| format!("--bin={name}")));
         let bar = [("CARGO_TERM_PROGRESS_WHEN", "always"), ("CARGO_TERM_PROGRESS_WIDTH", "160")];
         command.envs(bar).env("CARGO_TERM_COLOR", "never");
         let mut child = command.stderr(Stdio::piped()).spawn().context("cannot run cargo")?;

@@ -3,8 +3,11 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 
+use crate::architecture::Architecture;
+use crate::programs::{PRODUCT, Programs};
+use crate::progress::Progress;
 use crate::workspace;
 
 /// Options of `simulate`.
@@ -76,29 +79,36 @@ pub(crate) fn crash(arguments: &CrashArguments) -> Result<()> {
     Ok(())
 }
 
-/// Mark in a program before the name of each planted bug.
-const PLANTED_MARK: &[u8] = b"planted-bug:";
+/// Kinds of test code, each with text that it leaves in a program: the prefix of a bug's name, or the file
+/// that a panic would name.
+const TEST_CODE: [(&str, &str); 4] = [
+    ("planted bugs", "planted-bug:"),
+    ("marks", "clock/src/fault.rs"),
+    ("the simulated world", "reactor/src/sim/"),
+    ("fake verbs", "nvmf-rdma/src/fake/"),
+];
 
 /// Target folder of the simulator with planted bugs: other flags make other artefacts of every crate.
 pub(crate) fn planted_target() -> Result<PathBuf> {
     Ok(workspace::target_dir()?.join("planted"))
 }
 
-/// Checks that programs hold no planted bug, and that the check would find one. All programs must be built.
+/// Builds the shipped programs, and checks that they hold no test code. The simulator with planted bugs must
+/// be built: it shows that the check finds each kind.
 pub(crate) fn check_absence() -> Result<()> {
-    let target = workspace::target_dir()?;
-    if !holds_planted(&planted_target()?.join("sim/basalt-simulator"))? {
-        bail!("the simulator with planted bugs shows none: this check is blind");
-    }
-    for program in ["debug/basalt-control", "debug/basaltd", "debug/basalt-operator"] {
-        if holds_planted(&target.join(program))? {
-            bail!("{program} holds planted bugs");
-        }
+    let found = test_code_in(&planted_target()?.join("sim/basalt-simulator"))?;
+    ensure!(found.len() == TEST_CODE.len(), "the simulator shows only {found:?}: this check is blind");
+    let names = [&PRODUCT[..], &["basalt-certificates"]].concat();
+    let programs = Programs::shipped(Architecture::NATIVE, &names, Progress::start())?;
+    for name in names {
+        let found = test_code_in(&programs.path(name))?;
+        ensure!(found.is_empty(), "the shipped {name} holds {}", found.join(", "));
     }
     Ok(())
 }
 
-fn holds_planted(program: &Path) -> Result<bool> {
+fn test_code_in(program: &Path) -> Result<Vec<&'static str>> {
     let bytes = fs::read(program).with_context(|| format!("cannot read {}", program.display()))?;
-    Ok(bytes.windows(PLANTED_MARK.len()).any(|window| window == PLANTED_MARK))
+    let text = String::from_utf8_lossy(&bytes);
+    Ok(TEST_CODE.into_iter().filter(|(_, sign)| text.contains(sign)).map(|(kind, _)| kind).collect())
 }

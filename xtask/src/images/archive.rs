@@ -23,7 +23,7 @@ pub(super) const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin
 /// Image that is put together from programs and from files of a system.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Image {
-    /// Full name with its tag: `basalt.local/basaltd:0.2.0`.
+    /// Full name with its tag: `basalt.local/basaltd:0.3.0`.
     pub(crate) name: String,
     pub(crate) entrypoint: Vec<String>,
     /// Number of the user and of the group; 0 is root.

@@ -117,7 +117,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
         let programs = if *dev {
             Programs::build_for(architecture)?
         } else {
-            Programs::optimised(architecture, &programs::PRODUCT, Progress::start())?
+            Programs::shipped(architecture, &programs::PRODUCT, Progress::start())?
         };
         for (program, image) in of_product(&programs, architecture, repository, tag, Progress::start())? {
             images.entry(program).or_default().push(image);
@@ -328,7 +328,7 @@ fn tag(text: &str) -> Result<String, &'static str> {
     match letters && (1..=128).contains(&text.len()) && !text.starts_with(['.', '-']) {
         true => Ok(text.to_owned()),
         false => Err(
-            "write at most 128 letters, digits, dots, dashes and underscores, with no dot or dash first: 0.2.0-rc.1",
+            "write at most 128 letters, digits, dots, dashes and underscores, with no dot or dash first: 0.3.0-rc.1",
         ),
     }
 }
@@ -347,7 +347,7 @@ mod tests {
         {
             assert!(repository(bad).is_err(), "{bad}");
         }
-        assert!(tag("v0.2.0-RC_1").is_ok());
+        assert!(tag("v0.3.0-RC_1").is_ok());
         for bad in ["", "-a", "1+2", "a/b", &"a".repeat(129)] {
             assert!(tag(bad).is_err(), "{bad}");
         }

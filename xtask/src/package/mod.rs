@@ -3,7 +3,7 @@
 mod libraries;
 
 use std::collections::BTreeMap;
-use std::fs::{self, File, Permissions};
+use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -77,7 +77,7 @@ pub(crate) struct Arguments {
     /// Take the programs in this folder, and build none
     #[arg(long, value_name = "DIR")]
     programs: Option<PathBuf>,
-    /// Package the daemon and the member of the previous release, for the test of an upgrade
+    /// Package the programs of the previous release, for the test of an upgrade
     #[arg(long, conflicts_with = "programs")]
     previous_release: bool,
     /// Version of the packages [default: that of the programs' release]
@@ -115,12 +115,10 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
 
 fn write_all(arguments: &Arguments, staging: &Path) -> Result<()> {
     let Arguments { dev, programs, previous_release, package_version, out } = arguments;
-    // The previous release has no command line that could create a node.
-    let packages: Vec<_> = PACKAGES.iter().filter(|it| it.settings.is_some() || !previous_release).collect();
-    let names: Vec<_> = packages.iter().flat_map(|package| package.programs).copied().collect();
+    let names: Vec<_> = PACKAGES.iter().flat_map(|package| package.programs).copied().collect();
     let programs = match programs {
         Some(dir) => Programs::of_folder(dir),
-        None if *previous_release => unpack_previous(&names, staging)?,
+        None if *previous_release => PreviousRelease::latest(Progress::start())?.programs(),
         None => Programs::for_up(&names, !dev, Progress::start())?,
     };
     for path in names.iter().map(|name| programs.path(name)) {
@@ -134,30 +132,13 @@ fn write_all(arguments: &Arguments, staging: &Path) -> Result<()> {
         metadata: serde_json::from_str(&Metadata::json()?)?,
         staging,
     };
-    for package in packages {
+    for package in &PACKAGES {
         let name = format!("{}_{}_{}.deb", package.name, build.version, Architecture::NATIVE.name());
         build.write(package, &staging.join(&name)).with_context(|| format!("cannot make {name}"))?;
         fs::rename(staging.join(&name), out.join(&name)).with_context(|| format!("cannot write {name}"))?;
         println!("{}", out.join(name).display());
     }
     Ok(())
-}
-
-/// Takes programs out of the previous release's images, each of which has one uncompressed layer.
-fn unpack_previous(names: &[&str], staging: &Path) -> Result<Programs> {
-    let release = PreviousRelease::ensure(Progress::start())?;
-    let folder = staging.join("previous");
-    for name in names {
-        let (image, inside) = (folder.join("images").join(name), format!("usr/local/bin/{name}"));
-        tar::Archive::new(File::open(release.image(name))?).unpack(&image)?;
-        let manifest: serde_json::Value = serde_json::from_slice(&fs::read(image.join("manifest.json"))?)?;
-        let layer = manifest[0]["Layers"][0].as_str().context("the image has no layer")?;
-        let mut layer = tar::Archive::new(File::open(image.join(layer))?);
-        let mut entries = layer.entries_with_seek()?.flatten();
-        let program = entries.find(|entry| entry.path().is_ok_and(|path| *path == *Path::new(&inside)));
-        program.with_context(|| format!("the image of {name} lacks {inside}"))?.unpack(folder.join(name))?;
-    }
-    Ok(Programs::of_folder(&folder))
 }
 
 impl Package {
@@ -264,7 +245,7 @@ fn version(text: &str) -> Result<String, &'static str> {
     let letters = text.chars().all(|letter| letter.is_ascii_alphanumeric() || ".+-~".contains(letter));
     match letters && text.starts_with(|first: char| first.is_ascii_digit()) && !text.ends_with('-') {
         true => Ok(text.to_owned()),
-        false => Err("write letters, digits and . + - ~, with a digit first: 0.2.0~rc1"),
+        false => Err("write letters, digits and . + - ~, with a digit first: 0.3.0~rc1"),
     }
 }
 
@@ -274,7 +255,7 @@ mod tests {
 
     #[test]
     fn versions_that_dpkg_refuses_are_refused() {
-        assert!([VERSION, "0.2.0~rc1-2+b1"].iter().all(|good| version(good).is_ok()));
+        assert!([VERSION, "0.3.0~rc1-2+b1"].iter().all(|good| version(good).is_ok()));
         assert!(["", "v1", "1-", "1/../2", "1\nDepends: a"].iter().all(|bad| version(bad).is_err()));
     }
 

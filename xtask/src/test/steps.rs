@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use anyhow::{Context, Result, ensure};
 
 use crate::metadata::Metadata;
-use crate::programs::{PRODUCT, PROGRAMS_ENV};
+use crate::programs::{PRODUCT, PROGRAMS_ENV, SHIPPED};
 use crate::{simulate, workspace};
 
 /// Test programs of `basalt-e2e` whose scenarios share a cluster.
@@ -197,7 +197,7 @@ fn end_to_end(tier: Tier) -> Result<Vec<Step>> {
         (
             "up",
             "the other ways up: an existing Kubernetes, the foreground, no root; the plugin by a kubeconfig",
-            tests("other_ways_up|plugin|disasters"),
+            tests("bad_files|other_ways_up|plugin|disasters"),
             70,
         ),
     ];
@@ -251,16 +251,16 @@ fn long_preparations() -> Result<[Step; 5]> {
     ])
 }
 
-/// Returns the steps that build the previous release and upgrade it to this tree.
+/// Returns the steps that build the earlier releases and upgrade them to this tree.
 fn upgrade() -> Result<[Step; 2]> {
     let build = Step::new(
         "previous-release",
-        "the images of the previous release, once",
+        "the images of the earlier releases, once",
         commands(&["xtask previous-release"]),
     );
     let scenario = Step::new(
         "upgrade",
-        "the previous release is upgraded, rolled back and upgraded again while pods write",
+        "pods write while 0.2.0 is upgraded and rolled back, and 0.1.0 is upgraded by way of it",
         vec![Action::Scenarios("pods", Tier::Long)],
     );
     let scenario = scenario.needs(&["guests", "fixture", "previous-release"]).affected_by(Inputs::Programs);
@@ -441,10 +441,10 @@ fn optimised() -> Result<Vec<Step>> {
     ];
     let unplanted = Step::new(
         "unplanted",
-        "the product's programs hold no planted bug",
+        "the shipped programs hold no planted bug, mark or simulator",
         commands(&["xtask check-planted"]),
     );
-    let unplanted = unplanted.needs(&["programs", "planted"]).affected_by(Inputs::Programs);
+    let unplanted = unplanted.needs(&["planted"]).affected_by(Inputs::Programs);
     Ok(steps.into_iter().map(|step| step.with(&environment)).chain([unplanted]).collect())
 }
 
@@ -463,11 +463,17 @@ fn other_builds() -> Result<Vec<Step>> {
     ];
     Ok(vec![
         Step::new(
+            "shipped",
+            "lints of the shipped packages without the feature `testing`, warnings are errors",
+            commands(&[&format!("cargo clippy --locked {} -- --deny warnings", SHIPPED.join(" "))]),
+        ),
+        Step::new(
             "loom",
             "models of the atomics that reactors share, in every order of their accesses",
             commands(&[&loom]),
         )
         .with(&environment),
+        Step::new("semver", "the public crates break no program of 0.2.0", commands(&["xtask check-semver"])),
         Step::new(
             "arm",
             "Arm under emulation: lints, the data plane's tests, Linux's host, a mixed cluster, images",

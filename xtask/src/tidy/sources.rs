@@ -176,10 +176,7 @@ mod tests {
 
     #[test]
     fn a_good_file_has_no_findings() {
-        assert_eq!(
-            messages("console/cli/src/main.rs", "//! Doc.\nfn main() {}\n"),
-            Vec::<String>::new()
-        );
+        assert_eq!(messages("console/cli/src/main.rs", "//! Doc.\nfn main() {}\n"), Vec::<String>::new());
     }
 
     #[test]

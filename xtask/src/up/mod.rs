@@ -22,6 +22,7 @@ use std::process::{Child, Command, Output, Stdio};
 use anyhow::{Context, Result, bail};
 use basalt_kube::{Kubernetes, Layout, Source};
 
+use crate::previous_release::{self, RELEASES};
 use crate::programs::{self, Programs};
 use crate::progress::Progress;
 use examples::Examples;
@@ -58,9 +59,10 @@ pub(crate) struct UpArguments {
     /// Leave out the example claim and its pod
     #[arg(long, requires = "pods")]
     no_example: bool,
-    /// Install the previous release, which is built from git; the nodes also get the images of this tree
-    #[arg(long, requires = "pods")]
-    previous_release: bool,
+    /// Install the previous release or an older one, built from git; the nodes also get all later images
+    #[arg(long, requires = "pods", value_name = "VERSION", num_args = 0..=1)]
+    #[arg(default_missing_value = previous_release::VERSION, value_parser = RELEASES.map(|it| it.version))]
+    previous_release: Option<String>,
     /// Only start the nodes, and leave Basalt's images as archives in pods/images of the state folder
     #[arg(long, requires = "pods", conflicts_with_all = ["set", "no_example", "previous_release"])]
     bare: bool,

@@ -1,4 +1,4 @@
-//! Upgrade from the previous release to this tree, back, and up again, while pods write.
+//! Upgrades from the earlier releases to this tree, and a rollback, while pods write.
 
 use std::time::Duration;
 
@@ -11,9 +11,13 @@ use super::{BASALT, Claim, Pods, Writer, wait_until};
 
 /// Flags of [`Pods::up`] for the cluster that [`round_trip`] needs.
 pub const UP_FLAGS: [&str; 2] = ["--previous-release", "--no-example"];
+/// Flags of [`Pods::up`] for the cluster that [`from_first`] needs.
+pub const FIRST_UP_FLAGS: [&str; 2] = ["--previous-release=0.1.0", "--no-example"];
 
-/// Version and feature level of the commit that `cargo xtask previous-release` builds.
-const PREVIOUS: (&str, u32) = ("0.1.0", 9);
+/// Versions and feature levels of the commits that `cargo xtask previous-release` builds.
+const FIRST: (&str, u32) = ("0.1.0", 9);
+const PREVIOUS: (&str, u32) = ("0.2.0", 19);
+const CURRENT: (&str, u32) = (VERSION, FeatureLevel::SUPPORTED.0);
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 const UPGRADE: [&str; 4] = ["upgrade", "basalt", "deploy/helm/basalt", "--reset-then-reuse-values"];
 /// Time in which all pods must have been restarted, one after the other.
@@ -33,50 +37,88 @@ pub struct Pauses {
 /// Upgrades at the old feature level, rolls back, and upgrades to the highest level. No I/O may fail, and
 /// each release must read what the other has written.
 pub fn round_trip(pods: &Pods) -> Result<[Pauses; 3]> {
-    let (previous, level) = PREVIOUS;
-    until_release(pods, previous, level)?;
-    let (single, replicated) =
-        (start(pods, "single", "ext4", "node-2")?, start(pods, "mirrored", "replicated", "node-2")?);
-    let roll_out = |rollout, helm: &[&str], version, level| {
-        eprintln!("{rollout}");
-        let writers = [&single, &replicated];
-        let [single, replicated] = longest_pauses(writers, || {
-            pods.helm(helm)?;
-            until_release(pods, version, level)?;
-            writers.iter().try_for_each(|writer| writer.next_record(&["node-2"]).map(drop))
-        })?;
-        eprintln!("longest pauses: {single:.2?} with one replica, {replicated:.2?} with three");
-        writers.iter().try_for_each(|writer| writer.verify())?;
-        anyhow::Ok(Pauses { rollout, single, replicated })
-    };
-
+    let workload = Workload::start(pods, PREVIOUS)?;
+    let (_, level) = PREVIOUS;
     let hold = format!("--set=featureLevel={level}");
-    let trial = roll_out("upgrade at the old level", &[&UPGRADE[..], &[&hold]].concat(), VERSION, level)?;
+    let trial = workload.roll_out(
+        "upgrade at the old level",
+        &[&UPGRADE[..], &[&hold]].concat(),
+        (VERSION, level),
+    )?;
     let from_trial = start(pods, "trial", "replicated", "node-3")?;
 
-    let back = roll_out("rollback", &["rollback", "basalt"], previous, level)?;
+    let back = workload.roll_out("rollback", &["rollback", "basalt"], PREVIOUS)?;
     from_trial.verify()?;
-    // The previous operator would never remove a budget, and no node could be drained.
-    let budgets = pods.list("/apis/policy/v1/namespaces/basalt/poddisruptionbudgets")?;
-    ensure!(budgets.is_empty(), "the rollback has left disruption budgets: {budgets:?}");
     let from_rollback = start(pods, "back", "anywhere", "node-3")?;
 
-    let last = roll_out("upgrade that raises the level", &UPGRADE, VERSION, FeatureLevel::SUPPORTED.0)?;
+    let last = workload.roll_out("upgrade that raises the level", &UPGRADE, CURRENT)?;
     from_trial.verify()?;
     from_rollback.verify()?;
-    for (name, writer) in [("single", &single), ("mirrored", &replicated)] {
-        add_checksums(pods, &Claim::new(name))?;
-        writer.verify()?;
-    }
-    // The new driver detaches and attaches what the old one has attached, through the old initiator.
-    for writer in [single, replicated] {
-        writer.stop()?;
-        writer.resume()?;
-    }
+    workload.attach_again()?;
     Ok([trial, back, last])
 }
 
-/// Asks for checksums on a volume of the previous release, and waits until all its blocks have one.
+/// Upgrades the first release to the previous one, and that to this tree. No I/O may fail, and the first
+/// release's volumes must take checksums.
+pub fn from_first(pods: &Pods) -> Result<()> {
+    let note = pods.state.dir.join(format!("pods/source-{}", PREVIOUS.0));
+    let source = std::fs::read_to_string(&note).with_context(|| format!("cannot read {}", note.display()))?;
+    let chart = format!("{source}/deploy/helm/basalt");
+    let upgrade = ["upgrade", "basalt", &chart, "--reset-then-reuse-values"];
+
+    let workload = Workload::start(pods, FIRST)?;
+    workload.roll_out("upgrade to the previous release", &upgrade, PREVIOUS)?;
+    workload.roll_out("upgrade to this tree", &UPGRADE, CURRENT)?;
+    for (name, writer) in ["single", "mirrored"].into_iter().zip(&workload.writers) {
+        add_checksums(pods, &Claim::new(name))?;
+        writer.verify()?;
+    }
+    workload.attach_again()
+}
+
+/// Pods that write throughout, to a volume with one replica and to one with three.
+struct Workload<'a> {
+    pods: &'a Pods,
+    writers: [Writer<'a>; 2],
+}
+
+impl<'a> Workload<'a> {
+    fn start(pods: &'a Pods, (version, level): (&str, u32)) -> Result<Self> {
+        until_release(pods, version, level)?;
+        let writers =
+            [start(pods, "single", "ext4", "node-2")?, start(pods, "mirrored", "replicated", "node-2")?];
+        Ok(Self { pods, writers })
+    }
+
+    /// Runs Helm, waits for a version and level, and verifies the data.
+    fn roll_out(
+        &self,
+        rollout: &'static str,
+        helm: &[&str],
+        (version, level): (&str, u32),
+    ) -> Result<Pauses> {
+        eprintln!("{rollout}");
+        let [single, replicated] = longest_pauses(self.writers.each_ref(), || {
+            self.pods.helm(helm)?;
+            until_release(self.pods, version, level)?;
+            self.writers.iter().try_for_each(|writer| writer.next_record(&["node-2"]).map(drop))
+        })?;
+        eprintln!("longest pauses: {single:.2?} with one replica, {replicated:.2?} with three");
+        self.writers.iter().try_for_each(Writer::verify)?;
+        Ok(Pauses { rollout, single, replicated })
+    }
+
+    /// Lets the new driver detach and attach what the old one has attached, through the old initiator.
+    fn attach_again(self) -> Result<()> {
+        for writer in self.writers {
+            writer.stop()?;
+            writer.resume()?;
+        }
+        Ok(())
+    }
+}
+
+/// Asks for checksums on a volume of the first release, and waits until all its blocks have one.
 fn add_checksums(pods: &Pods, claim: &Claim) -> Result<()> {
     let volume = claim.volume(pods)?;
     ensure!(volume["status"]["integrity"].is_null(), "the upgrade has added checksums: {volume}");

@@ -85,12 +85,14 @@ const SCENARIOS: &[(&str, Scenario)] = &[
     ("uninstall_waits_for_attached_volumes", upgrade::uninstalled),
 ];
 
-/// Environment variable that chooses [`FROM_PREVIOUS_RELEASE`] instead, which needs a cluster of its own.
+/// Environment variable that chooses the upgrades of releases instead. Each needs a cluster of its own.
 const PREVIOUS_RELEASE_ENV: &str = "BASALT_PREVIOUS_RELEASE";
 const FROM_PREVIOUS_RELEASE: &[(&str, Scenario)] =
     &[("nightly_the_previous_release_is_upgraded_and_rolled_back", |pods| {
         releases::round_trip(pods).map(drop)
     })];
+const FROM_FIRST_RELEASE: &[(&str, Scenario)] =
+    &[("nightly_the_first_release_is_upgraded_by_way_of_the_previous", releases::from_first)];
 
 /// Environment variable that chooses [`WIPED`] instead, which destroys its cluster.
 const WIPE_ENV: &str = "BASALT_WIPE";
@@ -103,8 +105,13 @@ fn main() -> ExitCode {
         return harness::run(WIPED, up, |scenario, pods| scenario(pods), Pods::diagnosis);
     }
     if std::env::var_os(PREVIOUS_RELEASE_ENV).is_some() {
-        let up = |state: &Path, _: &str| Pods::up(state, &releases::UP_FLAGS);
-        return harness::run(FROM_PREVIOUS_RELEASE, up, |scenario, pods| scenario(pods), Pods::diagnosis);
+        let runs =
+            [(FROM_PREVIOUS_RELEASE, releases::UP_FLAGS), (FROM_FIRST_RELEASE, releases::FIRST_UP_FLAGS)];
+        let codes = runs.map(|(scenarios, flags)| {
+            let up = |state: &Path, _: &str| Pods::up(state, &flags);
+            harness::run(scenarios, up, |scenario, pods| scenario(pods), Pods::diagnosis)
+        });
+        return if codes == [ExitCode::SUCCESS; 2] { ExitCode::SUCCESS } else { ExitCode::FAILURE };
     }
     let up = |state: &Path, first: &str| {
         Pods::up(state, if first == UPGRADE { &["--set=featureLevel=5", "--no-example"] } else { &[] })

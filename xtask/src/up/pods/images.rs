@@ -49,17 +49,19 @@ pub(super) fn provide(state: &State, programs: &Programs, is_bare: bool, progres
     Ok(())
 }
 
-/// Hands the images of the previous release to the nodes.
+/// Hands the images of an earlier release to the nodes, and notes its sources' folder in `source-VERSION`.
 pub(super) fn provide_previous(state: &State, release: &PreviousRelease) -> Result<()> {
     for program in PRODUCT.into_iter().filter(|program| *program != "kubectl-basalt") {
         // The cache may be on another file system than the nodes.
-        let archive = state.pods().join(format!("previous-{program}.tar"));
+        let archive = state.pods().join(format!("{program}-{}.tar", release.version));
         fs::copy(release.image(program), &archive)
             .with_context(|| format!("cannot write {}", archive.display()))?;
         Nodes::NAMES.iter().try_for_each(|node| state.nodes().add_image(node, &archive))?;
         fs::remove_file(&archive).with_context(|| format!("cannot remove {}", archive.display()))?;
     }
-    Ok(())
+    let note = state.pods().join(format!("source-{}", release.version));
+    fs::write(&note, release.source().display().to_string())
+        .with_context(|| format!("cannot write {}", note.display()))
 }
 
 /// Image of workloads. Its entry point only sleeps, so it is the sandbox of every pod too.

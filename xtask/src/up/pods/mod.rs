@@ -42,7 +42,10 @@ pub(super) fn up(
     if let Some(bad) = arguments.set.iter().find(|value| !value.contains('=')) {
         bail!("--set {bad:?} has no value: write KEY=VALUE, for example trashRetention=1h");
     }
-    let previous = arguments.previous_release.then(|| PreviousRelease::ensure(progress)).transpose()?;
+    let previous = match &arguments.previous_release {
+        Some(version) => PreviousRelease::since(version, progress)?,
+        None => Vec::new(),
+    };
     let nodes = state.nodes();
     let say = move |text: &str| progress.say(text);
     let fetch =
@@ -76,7 +79,7 @@ pub(super) fn up(
     let label = [&["label", "--overwrite", "nodes"][..], &Nodes::NAMES, &["basalt.storage/storage=true"]];
     retry(&kubectl, &label.concat(), None)?;
     progress.say("installing deploy/helm/basalt");
-    let source = previous.map_or_else(|| workspace::root().to_owned(), |release| release.source());
+    let source = previous.first().map_or_else(|| workspace::root().to_owned(), PreviousRelease::source);
     install(&helm, &source, &nodes, &arguments.set)?;
     let storage: Vec<_> =
         Nodes::NAMES.iter().map(|node| storage_node(&nodes, node)).collect::<Result<_>>()?;
