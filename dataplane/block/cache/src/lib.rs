@@ -1,8 +1,8 @@
 //! Cache of fast disks in front of slow ones (docs/internals/cache.md).
 //!
-//! A [`SlowDisk`] wraps a device, and passes its requests on until a [`Cache`] covers it. Then read hits go
-//! from the `port` of their reactor straight to a fast disk. The `engine` on the cache's own reactor runs all
-//! other requests, and alone changes the log and the `index`.
+//! A [`SlowDisk`] wraps a device, and passes its requests on until a [`Cache`] covers it. Then read `hits` go
+//! from their reactor straight to a fast disk. All other requests are relayed to the `engine` on the cache's
+//! own reactor, which alone changes the log and the `index`.
 //!
 //! This crate knows no pools: an [`Anchor`] stores the label that ties the slow disks to their cache. Begin
 //! reading at [`Cache`], or at `engine::requests` for the path of a request.
@@ -13,12 +13,11 @@ mod engine;
 mod error;
 mod fast_disks;
 mod format;
+mod hits;
 mod index;
 mod policy;
-mod port;
 mod range_lock;
 mod shared;
-mod signal;
 mod slow_disk;
 
 pub use cache::{Anchor, Cache, Label, Setup, State, Stored};

@@ -5,10 +5,10 @@ use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex, Weak};
 
-use basalt_bdev::{BlockDevice, IoError, Operation};
+use basalt_bdev::BlockDevice;
+use basalt_bdev::relay::Relay;
 use basalt_clock::planted;
 use basalt_reactor::Remote;
-use futures::channel::{mpsc, oneshot};
 
 use crate::fast_disks::SlotMap;
 use crate::format::{LINE_BITS, LINE_BYTES, Layout};
@@ -30,9 +30,9 @@ pub(crate) struct Shared {
     pub(crate) written: AtomicU64,
     /// False if clean lines are not to be read.
     pub(crate) serves_hits: AtomicBool,
-    /// Queue of the engine. The depths of the channels bound it. It is closed when the cache has ended.
-    pub(crate) jobs: mpsc::UnboundedSender<Job>,
-    /// Reactors with a port, which are woken at the end.
+    /// Relay to the engine. It is closed when the cache has ended. Unserved requests are submitted again.
+    pub(crate) jobs: Arc<Relay<Access>>,
+    /// Reactors with a hit reader, which are woken at the end.
     pub(crate) reactors: Mutex<Vec<Remote>>,
     pub(crate) counters: Counters,
 }
@@ -45,16 +45,13 @@ pub(crate) struct Counters {
     pub(crate) dirty_lines_max: AtomicU64,
 }
 
-/// Request for the engine.
-pub(crate) struct Job {
-    pub(crate) operation: Operation,
+/// Message of a relayed request.
+#[derive(Clone)]
+pub(crate) struct Access {
     /// Addresses, as made by [`address`].
     pub(crate) bytes: Range<u64>,
-    pub(crate) data: Vec<u8>,
     /// True if the request must not fill the cache.
     pub(crate) is_uncached: bool,
-    /// Sender of the outcome and of a read's data. If it is dropped, the request is submitted again.
-    pub(crate) reply: oneshot::Sender<Result<Vec<u8>, IoError>>,
 }
 
 /// Figures of a cache. Counters begin when it opens.

@@ -1,13 +1,14 @@
 //! Switch in front of a slow disk: requests go straight to the disk, or to the cache that covers it.
 
-use std::cell::{Cell, RefCell};
+use std::cell::Cell;
 use std::fmt;
 use std::rc::{self, Rc};
 use std::sync::atomic::Ordering::{Relaxed, Release, SeqCst};
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
-use basalt_bdev::provider::{DEFAULT_QUEUE_DEPTH, check};
+use basalt_bdev::provider::check;
+use basalt_bdev::relay::Inbox;
 use basalt_bdev::{
     BlockDevice, Channel, Completion, DeviceInfo, DeviceStats, IoError, OpenError, Operation, Rejected,
     Request,
@@ -15,8 +16,8 @@ use basalt_bdev::{
 use basalt_dma::Payload;
 use basalt_reactor::{Handle, Progress};
 
-use crate::port::{Call, Inbox, Port};
-use crate::shared::{Shared, address};
+use crate::hits::HitReader;
+use crate::shared::{Access, Shared, address};
 use crate::to_usize;
 
 /// Value of [`Switch::version`] while requests go straight to the disk.
@@ -112,9 +113,8 @@ impl BlockDevice for SlowDisk {
             handle: handle.clone(),
             direct: Some(direct),
             uncached: Arc::clone(uncached),
-            port: (DIRECT, rc::Weak::new(), 0),
-            cached_requests: 0,
-            inbox: Rc::default(),
+            reader: (DIRECT, rc::Weak::new(), 0),
+            inbox: Inbox::default(),
         }))
     }
 }
@@ -131,11 +131,10 @@ struct SwitchChannel {
     /// `None` only during the drop.
     direct: Option<Direct>,
     uncached: Arc<AtomicBool>,
-    /// Version of the route, its port, and the disk's index.
-    port: (u64, rc::Weak<Port>, u8),
-    /// Requests that will come back through the inbox.
-    cached_requests: usize,
-    inbox: Rc<RefCell<Inbox>>,
+    /// Version of the route, its reader, and the disk's index.
+    reader: (u64, rc::Weak<HitReader>, u8),
+    /// Requests that do not go straight to the disk.
+    inbox: Inbox,
 }
 
 /// Channel to the disk itself.
@@ -162,25 +161,24 @@ impl Direct {
 }
 
 impl SwitchChannel {
-    fn submit_cached(&mut self, mut request: Request, version: u64) -> Result<(), Rejected> {
-        if self.cached_requests >= DEFAULT_QUEUE_DEPTH {
-            return Err(Rejected(request));
-        }
-        let mut port = self.port.1.upgrade().filter(|_| self.port.0 == version);
-        if port.is_none() {
+    fn submit_cached(&mut self, request: Request, version: u64) -> Result<(), Rejected> {
+        let mut reader = self.reader.1.upgrade().filter(|_| self.reader.0 == version);
+        if reader.is_none() {
             let route = self.disk.state().route.clone();
             match route {
                 Route::Direct => return self.submit(request),
                 Route::Cache(shared, index) => {
-                    self.port = (version, Rc::downgrade(port.insert(Port::of(&self.handle, &shared))), index);
+                    self.reader =
+                        (version, Rc::downgrade(reader.insert(HitReader::of(&self.handle, &shared))), index);
                 }
                 Route::Blocked => {}
             }
         }
-        self.cached_requests += 1;
+        let mut call = self.inbox.admit(request)?;
+        let request = &mut call.request;
         let block = self.disk.info().block_size();
-        match check(self.disk.info(), &request).and(port.ok_or(IoError::DeviceGone)) {
-            Ok(port) => {
+        match check(self.disk.info(), request).and(reader.ok_or(IoError::DeviceGone)) {
+            Ok(reader) => {
                 let (offset, len) = match request.operation {
                     Operation::Flush => (0, 0),
                     _ => (block.offset_of(request.lba), block.bytes_of(request.blocks)),
@@ -189,34 +187,24 @@ impl SwitchChannel {
                 if request.operation == Operation::Read && matches!(request.payload, Payload::None) {
                     request.payload = self.handle.buffers().take_or_allocate(to_usize(len)).into();
                 }
-                let (start, is_uncached) = (address(self.port.2, offset), self.uncached.load(Relaxed));
-                port.submit(Call {
-                    request,
-                    bytes: start..start + len,
-                    is_uncached,
-                    inbox: Rc::clone(&self.inbox),
-                });
+                let (start, is_uncached) = (address(self.reader.2, offset), self.uncached.load(Relaxed));
+                reader.submit(call, Access { bytes: start..start + len, is_uncached });
             }
-            Err(error) => self.inbox.borrow_mut().completions.push(request.complete(Err(error))),
+            Err(error) => call.complete(Err(error)),
         }
         Ok(())
     }
 
     fn poll_inbox(&mut self, completions: &mut Vec<Completion>) {
-        let returned = std::mem::take(&mut self.inbox.borrow_mut().returned);
-        for request in returned {
-            self.cached_requests -= 1;
+        for request in self.inbox.take_unserved() {
             match self.submit(request) {
                 Ok(()) => self.handle.wake_at(self.handle.now()),
                 Err(Rejected(request)) => {
-                    self.cached_requests += 1;
-                    self.inbox.borrow_mut().returned.push_back(request);
+                    self.inbox.admit(request).expect("it was just taken out").hand_back()
                 }
             }
         }
-        let ready = &mut self.inbox.borrow_mut().completions;
-        self.cached_requests -= ready.len();
-        completions.append(ready);
+        self.inbox.poll(completions);
     }
 }
 
@@ -241,7 +229,7 @@ impl Channel for SwitchChannel {
     fn poll(&mut self, completions: &mut Vec<Completion>) -> usize {
         let before = completions.len();
         self.direct.iter_mut().for_each(|direct| direct.poll(completions));
-        if self.cached_requests > 0 {
+        if !self.inbox.is_idle() {
             self.poll_inbox(completions);
         }
         completions.len() - before

@@ -1,29 +1,9 @@
-//! Condition variable and fair reader-writer lock for the tasks of one reactor.
+//! Fair reader-writer lock for the tasks of one reactor.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
-use std::future::poll_fn;
-use std::task::{Poll, Waker};
 
-#[derive(Default)]
-pub(crate) struct Signal(RefCell<Vec<Waker>>);
-
-impl Signal {
-    pub(crate) fn notify(&self) {
-        self.0.borrow_mut().drain(..).for_each(Waker::wake);
-    }
-
-    pub(crate) async fn until(&self, condition: impl Fn() -> bool) {
-        poll_fn(|context| {
-            if condition() {
-                return Poll::Ready(());
-            }
-            self.0.borrow_mut().push(context.waker().clone());
-            Poll::Pending
-        })
-        .await;
-    }
-}
+use basalt_reactor::Signal;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Access {

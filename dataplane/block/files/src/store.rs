@@ -12,13 +12,13 @@ use std::rc::Rc;
 use std::time::{Duration, SystemTime};
 
 use basalt_bdev::{Capabilities, IoError};
+use basalt_reactor::Signal;
 
 use crate::disk::Disk;
 use crate::error::{FilesError, Result};
 use crate::format::{HEADER_BYTES, MIB, Record, area_bytes, data_ranges, index};
 use crate::free_list::FreeList;
 use crate::journal::{Journal, PENDING_BYTES_MAX};
-use crate::lock::Signal;
 use crate::tree::Tree;
 use crate::{FileId, NAME_BYTES_MAX, Space};
 

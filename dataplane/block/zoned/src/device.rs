@@ -1,24 +1,32 @@
 //! The consumer's side: a block device whose channels send their requests to the reactor that opened it.
 
+use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
+use basalt_bdev::provider::check;
+use basalt_bdev::relay::{Inbox, Relay, Sender};
 use basalt_bdev::{
-    BlockCount, BlockDevice, BlockSize, Capabilities, Channel, DeviceInfo, DeviceState, OpenError,
+    BlockCount, BlockDevice, BlockSize, Capabilities, Channel, Completion, DeviceInfo, DeviceState, IoError,
+    OpenError, Operation, Rejected, Request,
 };
+use basalt_dma::Payload;
 use basalt_reactor::Handle;
 
 use crate::disk::ZonedDisk;
 use crate::error::ZonedError;
+use crate::format::BLOCK_BYTES;
 use crate::log::Log;
 use crate::medium::Medium;
-use crate::port::{Job, Port};
-use crate::queue::{Sender, queue};
 use crate::recovery::{Recovered, recover};
 use crate::store::Store;
+use crate::to_usize;
 use crate::writer::Writer;
+
+/// Message of a relayed request: its blocks.
+pub(crate) type Blocks = Range<usize>;
 
 /// Options of [`TranslatedDisk::open`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -53,9 +61,9 @@ pub struct Stats {
 /// A zoned disk as an ordinary device, with blocks of 4 KiB and a volatile write cache.
 #[derive(Debug, Clone)]
 pub struct TranslatedDisk {
-    pub(crate) shared: Arc<Shared>,
-    pub(crate) reads: Arc<Sender<Job>>,
-    pub(crate) changes: Arc<Sender<Job>>,
+    shared: Arc<Shared>,
+    reads: Arc<Relay<Blocks>>,
+    changes: Arc<Relay<Blocks>>,
 }
 
 #[derive(Debug)]
@@ -103,7 +111,7 @@ impl TranslatedDisk {
         let [host_bytes, disk_bytes, moved_bytes, zone_resets, free_zones] = [0; 5].map(AtomicU64::new);
         let shared = Arc::new(Shared { info, host_bytes, disk_bytes, moved_bytes, zone_resets, free_zones });
         let store = Rc::new(Store::new(medium, Arc::clone(&shared), map));
-        let ((reads, read_jobs), (changes, change_jobs)) = (queue(), queue());
+        let ((reads, read_jobs), (changes, change_jobs)) = (Relay::new(), Relay::new());
         drop(handle.spawn(Rc::clone(&store).serve_reads(read_jobs)));
         drop(handle.spawn(Writer::new(Log::new(store, disk, roles, template, head)).run(change_jobs)));
         Ok(Arc::new(Self { shared, reads, changes }))
@@ -131,6 +139,46 @@ impl BlockDevice for TranslatedDisk {
         if self.changes.is_closed() || self.info().state() == DeviceState::Removed {
             return Err(OpenError::DeviceGone);
         }
-        Ok(Box::new(Port::new(handle, self.clone())))
+        let [reads, changes] = [&self.reads, &self.changes].map(|relay| Sender::connect(handle, relay, 0));
+        let (handle, shared) = (handle.clone(), Arc::clone(&self.shared));
+        Ok(Box::new(TranslatedChannel { handle, shared, reads, changes, inbox: Inbox::default() }))
+    }
+}
+
+struct TranslatedChannel {
+    handle: Handle,
+    shared: Arc<Shared>,
+    reads: Sender<Blocks>,
+    changes: Sender<Blocks>,
+    inbox: Inbox,
+}
+
+impl Channel for TranslatedChannel {
+    fn submit(&mut self, request: Request) -> Result<(), Rejected> {
+        let mut call = self.inbox.admit(request)?;
+        let request = &mut call.request;
+        let blocks = to_usize(request.lba.0)..to_usize(request.lba.0.saturating_add(request.blocks.0));
+        match check(&self.shared.info, request) {
+            Err(error) => call.complete(Err(error)),
+            Ok(()) if request.operation == Operation::Read => {
+                if matches!(request.payload, Payload::None) {
+                    request.payload =
+                        self.handle.buffers().take_or_allocate(blocks.len() * BLOCK_BYTES).into();
+                }
+                self.reads.send(call, blocks);
+            }
+            Ok(()) => self.changes.send(call, blocks),
+        }
+        Ok(())
+    }
+
+    fn poll(&mut self, completions: &mut Vec<Completion>) -> usize {
+        let before = completions.len();
+        self.inbox.poll(completions);
+        for request in self.inbox.take_unserved() {
+            self.shared.info.note(request.operation, Err(IoError::DeviceGone));
+            completions.push(request.complete(Err(IoError::DeviceGone)));
+        }
+        completions.len() - before
     }
 }

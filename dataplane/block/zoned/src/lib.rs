@@ -14,8 +14,6 @@ mod format;
 mod log;
 mod map;
 mod medium;
-mod port;
-mod queue;
 mod recovery;
 mod scan;
 mod store;

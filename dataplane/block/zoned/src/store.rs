@@ -7,12 +7,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use basalt_bdev::IoError;
+use basalt_bdev::relay::{Job, Receiver};
 
-use crate::device::Shared;
+use crate::device::{Blocks, Shared};
+use crate::format::BLOCK_BYTES;
 use crate::map::Map;
 use crate::medium::Medium;
-use crate::port::Job;
-use crate::queue::{Receiver, Sender, queue};
 
 const READERS_POLL_INTERVAL: Duration = Duration::from_micros(100);
 
@@ -32,16 +32,18 @@ impl Store {
         Self { medium, shared, map: map.into(), lost: RefCell::default(), readers }
     }
 
-    /// Worker pool: each read goes to an idle task. The pool grows to the most reads that were in flight.
-    pub(crate) async fn serve_reads(self: Rc<Self>, jobs: Receiver<Job>) {
-        let (mut workers, idle) = (Vec::new(), Rc::new(RefCell::new(Vec::new())));
-        while let Some(job) = jobs.next().await {
-            let index = idle.borrow_mut().pop().unwrap_or(workers.len());
-            if index == workers.len() {
-                workers.push(self.start_worker(index, Rc::clone(&idle)));
-            }
-            workers[index].send(job);
-        }
+    pub(crate) async fn serve_reads(self: Rc<Self>, jobs: Receiver<Blocks>) {
+        let (handle, mut sources) = (self.medium.handle.clone(), Vec::new());
+        let read = async move |mut job: Job<Blocks>| {
+            let result = self.read(&mut job, &mut sources).await;
+            self.complete(job, result);
+        };
+        jobs.serve(handle, read).await;
+    }
+
+    pub(crate) fn complete(&self, job: Job<Blocks>, result: Result<(), IoError>) {
+        self.shared.info.note(job.operation, result);
+        job.complete(result);
     }
 
     /// Grace period of a zone that the map no longer points to. The driver's timeouts bound it.
@@ -51,26 +53,18 @@ impl Store {
         }
     }
 
-    fn start_worker(self: &Rc<Self>, index: usize, idle: Rc<RefCell<Vec<usize>>>) -> Arc<Sender<Job>> {
-        let (store, (sender, jobs)) = (Rc::clone(self), queue::<Job>());
-        drop(self.medium.handle.spawn(async move {
-            let mut sources = Vec::new();
-            while let Some(mut job) = jobs.next().await {
-                let result = store.read(&mut job, &mut sources).await;
-                job.complete(result);
-                idle.borrow_mut().push(index);
-            }
-        }));
-        sender
-    }
-
-    async fn read(&self, job: &mut Job, sources: &mut Vec<Option<usize>>) -> Result<(), IoError> {
+    async fn read(&self, job: &mut Job<Blocks>, sources: &mut Vec<Option<usize>>) -> Result<(), IoError> {
         sources.clear();
-        sources.extend(job.blocks.clone().map(|block| self.map.borrow().get(block)));
+        sources.extend(job.message.clone().map(|block| self.map.borrow().get(block)));
+        for (block, source) in job.data_mut().chunks_mut(BLOCK_BYTES).zip(&*sources) {
+            if source.is_none() {
+                block.fill(0);
+            }
+        }
         let counts =
             sources.iter().flatten().map(|&address| &self.readers[self.medium.layout.zone_of(address)]);
         counts.clone().for_each(|count| count.set(count.get() + 1));
-        let result = self.medium.gather(sources, &mut job.data).await;
+        let result = self.medium.gather(sources, job.data_mut()).await;
         counts.for_each(|count| count.set(count.get() - 1));
         if sources.iter().flatten().any(|address| self.lost.borrow().contains(address)) {
             return Err(IoError::Medium);

@@ -9,13 +9,13 @@ use std::rc::Rc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use basalt_bdev::relay::{Job, Receiver};
 use basalt_bdev::{Condition, DeviceState, IoError, Operation};
 
 use crate::collector::Collector;
+use crate::device::Blocks;
 use crate::format::BLOCK_BYTES;
 use crate::log::{Log, Purpose, Record};
-use crate::port::Job;
-use crate::queue::Receiver;
 use crate::store::Store;
 
 /// Requests of one group commit. Further ones wait for the next.
@@ -58,7 +58,7 @@ impl Writer {
     }
 
     /// Serves until the device and all its channels are dropped.
-    pub(crate) async fn run(mut self, jobs: Receiver<Job>) {
+    pub(crate) async fn run(mut self, mut jobs: Receiver<Blocks>) {
         let handle = self.store.medium.handle.clone();
         let mut group = Vec::with_capacity(GROUP_JOBS_MAX);
         let (mut timeout, mut health_due) = (IDLE_TIME, handle.now());
@@ -67,10 +67,10 @@ impl Writer {
                 self.copy_health();
                 health_due = handle.now() + IDLE_TIME;
             }
-            match handle.timeout(std::mem::replace(&mut timeout, IDLE_TIME), jobs.next()).await {
+            match handle.timeout(std::mem::replace(&mut timeout, IDLE_TIME), jobs.receive()).await {
                 Some(Some(first)) => {
                     group.push(first);
-                    group.extend(jobs.ready().take(GROUP_JOBS_MAX - 1));
+                    group.extend(std::iter::from_fn(|| jobs.try_receive()).take(GROUP_JOBS_MAX - 1));
                     self.serve(&mut group).await;
                 }
                 Some(None) => break,
@@ -86,32 +86,34 @@ impl Writer {
         }
     }
 
-    async fn serve(&mut self, group: &mut Vec<Job>) {
+    async fn serve(&mut self, group: &mut Vec<Job<Blocks>>) {
         if let Err(error) = self.change(group).await {
             self.stop(error);
         }
-        group.extract_if(.., |job| !job.operation.forces()).for_each(|job| job.complete(self.status()));
+        group
+            .extract_if(.., |job| !job.operation.forces())
+            .for_each(|job| self.store.complete(job, self.status()));
         if !group.is_empty()
             && self.status().is_ok()
             && let Err(error) = self.log.flush().await
         {
             self.stop(error);
         }
-        group.drain(..).for_each(|job| job.complete(self.status()));
+        group.drain(..).for_each(|job| self.store.complete(job, self.status()));
     }
 
-    async fn change(&mut self, group: &[Job]) -> Result<(), IoError> {
+    async fn change(&mut self, group: &[Job<Blocks>]) -> Result<(), IoError> {
         self.status()?;
         self.writes.clear();
         for (index, job) in group.iter().enumerate() {
             match job.operation {
                 Operation::Write { .. } => {
-                    self.store.shared.host_bytes.fetch_add(job.data.len() as u64, Relaxed);
-                    self.writes.extend(job.blocks.clone().map(|block| (block, Reverse(index))));
+                    self.store.shared.host_bytes.fetch_add(job.data().len() as u64, Relaxed);
+                    self.writes.extend(job.message.clone().map(|block| (block, Reverse(index))));
                 }
                 Operation::Unmap | Operation::WriteZeroes { .. } => {
-                    self.writes.retain(|(block, _)| !job.blocks.contains(block));
-                    self.discard(job.blocks.clone()).await?;
+                    self.writes.retain(|(block, _)| !job.message.contains(block));
+                    self.discard(job.message.clone()).await?;
                 }
                 Operation::Flush => {}
                 other => unreachable!("{other:?} is not sent to the writer"),
@@ -129,7 +131,7 @@ impl Writer {
         Ok(())
     }
 
-    async fn write(&mut self, group: &[Job]) -> Result<(), IoError> {
+    async fn write(&mut self, group: &[Job<Blocks>]) -> Result<(), IoError> {
         let mut done = 0;
         while done < self.writes.len() {
             self.begin_change().await?;
@@ -139,7 +141,7 @@ impl Writer {
             let writes = &left[..left.len().min(self.log.record_blocks_max())];
             self.record.reuse(writes.iter().map(|&(block, _)| block), 0..0);
             for (target, &(block, Reverse(index))) in self.record.bytes.chunks_mut(BLOCK_BYTES).zip(writes) {
-                let Job { blocks, data, .. } = &group[index];
+                let (blocks, data) = (&group[index].message, group[index].data());
                 target.copy_from_slice(&data[(block - blocks.start) * BLOCK_BYTES..][..BLOCK_BYTES]);
             }
             self.log.append(&mut self.record).await?;

@@ -68,7 +68,6 @@ mod range_lock;
 mod region_log;
 mod settings;
 mod shared;
-mod signal;
 mod span;
 mod uncopied;
 

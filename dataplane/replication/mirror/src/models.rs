@@ -3,10 +3,10 @@
 
 use std::sync::Arc;
 
+use basalt_reactor::Signal;
 use basalt_reactor::sync::{UnsafeCell, block_on, check, thread};
 
 use crate::range_lock::RangeLock;
-use crate::signal::Signal;
 use crate::span::{PAGE_BYTES, Span};
 
 /// Lock, and a cell for the page that all claims have in common. Loom fails a model in which two accesses to

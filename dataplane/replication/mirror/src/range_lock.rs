@@ -6,9 +6,9 @@
 
 use std::sync::atomic::Ordering::SeqCst;
 
+use basalt_reactor::Signal;
 use basalt_reactor::sync::AtomicU64;
 
-use crate::signal::Signal;
 use crate::span::{PAGE_BYTES, Span, to_usize};
 
 /// Words of the table: a prime, so that strided access spreads. Pages that are a multiple of about 128 MiB

@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use basalt_bdev::{BlockDevice, BlockSize};
 use basalt_clock::{Instant, planted};
 use basalt_ids::ReplicaId;
+use basalt_reactor::Signal;
 
 use crate::chunk_map::AtomicChunkMap;
 use crate::integrity::Integrity;
@@ -16,7 +17,6 @@ use crate::latency_guard::LatencyGuard;
 use crate::range_lock::RangeLock;
 use crate::region_log::{AtomicRegions, Geometry};
 use crate::settings::MirrorSettings;
-use crate::signal::Signal;
 use crate::uncopied::Uncopied;
 
 /// Set of replicas, with one bit for each replica index. A replica has an index while it has a session or is

@@ -3,8 +3,8 @@
 //! Owns [`Buffer`] (memory that moves with a request and comes back with its completion), [`BufferPool`]
 //! (hands out and takes back without allocation), [`Lent`] (a read-only view of memory that someone else
 //! owns) and [`Payload`] (what a request carries). A [`MemoryMap`] registers a pool's memory with a device.
-//! Buffers are not `Send`: they stay on the reactor that took them. Never does I/O. Begin reading at
-//! [`Buffer`].
+//! Buffers are not `Send`: they stay on the reactor that took them, and a [`Loan`] lets another one use their
+//! bytes. Never does I/O. Begin reading at [`Buffer`].
 #![allow(unsafe_code, reason = "raw aligned memory is this crate's job")]
 
 mod arena;
@@ -15,6 +15,7 @@ mod buffer_quota;
 mod checksums;
 mod copy;
 mod lent;
+mod loan;
 mod memory_map;
 mod pages;
 mod payload;
@@ -29,6 +30,7 @@ pub use buffer_quota::{BufferBudget, BufferQuota, PeerUsage};
 pub use checksums::crc32c;
 pub use copy::{copy_and_prefetch, fence_streams};
 pub use lent::{Lender, Lent, prefetch};
+pub use loan::{Loan, Loaned};
 pub use memory_map::MemoryMap;
 pub use payload::Payload;
 pub use pool::{BufferPool, MAX_CLASS_BYTES, MIN_CLASS_BYTES, PoolStats, pool_bytes};

@@ -8,9 +8,9 @@ use std::rc::Rc;
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
+use basalt_bdev::relay::Relay;
 use basalt_clock::{Instant, planted};
 use basalt_reactor::Handle;
-use futures::channel::mpsc;
 use futures::future::join_all;
 
 use super::{Engine, Fault, Fills, Permission, Slow, TICK};
@@ -18,7 +18,7 @@ use crate::device::Device;
 use crate::fast_disks::FastDisks;
 use crate::format::LINE_BYTES;
 use crate::index::Index;
-use crate::shared::{Job, Shared};
+use crate::shared::{Access, Shared};
 use crate::slow_disk::Route;
 use crate::{CacheError, Label, Mode, Setup, SlowDisk, State};
 
@@ -42,8 +42,8 @@ impl Engine {
         setup: Setup,
         label: Option<Label>,
     ) -> Result<Rc<Self>, CacheError> {
-        let (sender, jobs) = mpsc::unbounded();
-        let engine = Rc::new(Self::new(handle, fast, &setup, sender));
+        let (relay, jobs) = Relay::new();
+        let engine = Rc::new(Self::new(handle, fast, &setup, relay));
         engine.label.set(label);
         engine.configure(Some(setup.settings));
         if label.is_some() {
@@ -59,7 +59,7 @@ impl Engine {
         Ok(engine)
     }
 
-    fn new(handle: &Handle, fast: FastDisks, setup: &Setup, jobs: mpsc::UnboundedSender<Job>) -> Self {
+    fn new(handle: &Handle, fast: FastDisks, setup: &Setup, jobs: Arc<Relay<Access>>) -> Self {
         let (layout, superblock) = (fast.layout, fast.members[0].superblock);
         let shared = Shared {
             layout,
@@ -181,7 +181,7 @@ impl Engine {
         for slow in self.slow.take().values() {
             slow.switch.set_route(if is_free { Route::Direct } else { Route::Blocked });
         }
-        self.shared.jobs.close_channel();
+        self.shared.jobs.close();
         // A reactor that cannot take the message is awake already, or has stopped.
         let reactors = self.shared.reactors.lock().unwrap_or_else(PoisonError::into_inner);
         reactors.iter().for_each(|reactor| reactor.post(|_| {}).unwrap_or_default());

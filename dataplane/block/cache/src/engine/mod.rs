@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use basalt_bdev::IoError;
 use basalt_clock::Instant;
-use basalt_reactor::Handle;
+use basalt_reactor::{Handle, Signal};
 
 use self::fills::Fills;
 pub(crate) use self::lifecycle::End;
@@ -32,7 +32,6 @@ use crate::format::{LINE_BYTES, Superblock};
 use crate::index::{DIRTY, Line};
 use crate::range_lock::RangeLocks;
 use crate::shared::{Shared, split};
-use crate::signal::Signal;
 use crate::{Anchor, CacheError, Label, Mode, Settings, SlowDisk, State};
 
 /// Interval of background work that is not urgent.

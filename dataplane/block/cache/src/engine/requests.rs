@@ -1,15 +1,15 @@
-//! Requests that the ports forward: writes, misses, and hits whose lines lie apart.
+//! Requests that are relayed to the engine: writes, misses, and hits whose lines lie apart.
 
+use std::cell::RefCell;
 use std::ops::Range;
 use std::rc::Rc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use basalt_bdev::relay::{Job, Receiver};
 use basalt_bdev::{Capabilities, IoError, Operation};
 use basalt_clock::planted;
 use basalt_dma::Payload;
-use futures::StreamExt;
-use futures::channel::mpsc;
 use futures::future::join_all;
 
 use super::cleaner::Placed;
@@ -17,7 +17,7 @@ use super::{Engine, Fault, Need, Permission, Slow};
 use crate::format::{ENTRY_LINES_MAX, LINE, LINE_BYTES};
 use crate::index::{Line, WRITTEN};
 use crate::policy::Streams;
-use crate::shared::{Job, keys_of, split};
+use crate::shared::{Access, keys_of, split};
 use crate::{Mode, to_usize};
 
 /// Size below which a write is cached in write-back even if it is sequential. Journals write like that.
@@ -35,64 +35,65 @@ struct Part<'a> {
 }
 
 impl Engine {
-    /// Starts a task for each job.
-    pub(super) async fn dispatch(self: Rc<Self>, mut jobs: mpsc::UnboundedReceiver<Job>) {
-        let mut streams = Streams::default();
-        while let Some(mut job) = jobs.next().await {
-            let cutoff = self.settings.get().map_or(0, |settings| settings.sequential_cutoff);
-            let is_small_write =
-                job.operation.modifies() && job.bytes.end - job.bytes.start < SMALL_WRITE_BYTES;
-            if cutoff > 0 && !job.bytes.is_empty() && !(is_small_write && self.mode() == Mode::WriteBack) {
-                job.is_uncached |= streams.note(&job.bytes) >= cutoff;
-            }
-            drop(self.handle.spawn(Rc::clone(&self).serve(job)));
-        }
+    /// Serves jobs until the cache has ended.
+    pub(super) async fn dispatch(self: Rc<Self>, jobs: Receiver<Access>) {
+        let (handle, streams) = (self.handle.clone(), Rc::new(RefCell::new(Streams::default())));
+        jobs.serve(handle, async move |job| self.serve(job, &streams).await).await;
     }
 
-    async fn serve(self: Rc<Self>, job: Job) {
+    async fn serve(&self, mut job: Job<Access>, streams: &RefCell<Streams>) {
+        let Access { bytes, is_uncached } = &mut job.message;
+        let cutoff = self.settings.get().map_or(0, |settings| settings.sequential_cutoff);
+        let is_small_write = job.operation.modifies() && bytes.end - bytes.start < SMALL_WRITE_BYTES;
+        if cutoff > 0 && !bytes.is_empty() && !(is_small_write && self.mode() == Mode::WriteBack) {
+            *is_uncached |= streams.borrow_mut().note(bytes) >= cutoff;
+        }
         self.running.update(|count| count + 1);
-        let outcome = self.run_job(&job).await;
+        let outcome = self.run_job(&mut job).await;
         self.running.update(|count| count - 1);
         if self.end.get().is_some() {
             self.changed.notify();
         }
         match outcome {
-            // The other reactor may have stopped.
-            Ok(data) => drop(job.reply.send(Ok(data))),
-            Err(Fault::Io(error)) => drop(job.reply.send(Err(error))),
+            Ok(()) => job.complete(Ok(())),
+            Err(Fault::Io(error)) => job.complete(Err(error)),
             // The job is dropped once its channel would find the new route.
             Err(_) => self.until_ended().await,
         }
     }
 
-    async fn run_job(&self, job: &Job) -> Result<Vec<u8>, Fault> {
+    async fn run_job(&self, job: &mut Job<Access>) -> Result<(), Fault> {
+        let (operation, access) = (job.operation, job.message.clone());
         self.until(|| self.permission.get() != Permission::Nothing).await?;
-        let (slow, offset) = self.slow(job.bytes.start)?;
+        let (slow, offset) = self.slow(access.bytes.start)?;
         self.await_grace_period(&slow).await;
         let whole_lines_end = slow.device.info().bytes() / LINE_BYTES * LINE_BYTES;
-        let may_fill = !job.is_uncached
+        let may_fill = !access.is_uncached
             && offset >= self.anchor.reserved_bytes()
-            && offset + (job.bytes.end - job.bytes.start) <= whole_lines_end;
-        let part = |bytes| Part { operation: job.operation, bytes, data: &job.data, slow: &slow, may_fill };
-        match job.operation {
+            && offset + (access.bytes.end - access.bytes.start) <= whole_lines_end;
+        let (data, target): (&[u8], &mut [u8]) =
+            if operation == Operation::Read { (&[], job.data_mut()) } else { (job.data(), &mut []) };
+        let part = |bytes| Part { operation, bytes, data, slow: &slow, may_fill };
+        match operation {
             Operation::Flush => slow.flush().await?,
             Operation::Unmap | Operation::WriteZeroes { .. } => {
-                let mut start = job.bytes.start;
-                while start < job.bytes.end {
-                    let end = (start + 1).next_multiple_of(ENTRY_LINES_MAX * LINE_BYTES).min(job.bytes.end);
-                    self.run_part(&part(start..end)).await?;
+                let mut start = access.bytes.start;
+                while start < access.bytes.end {
+                    let end =
+                        (start + 1).next_multiple_of(ENTRY_LINES_MAX * LINE_BYTES).min(access.bytes.end);
+                    self.run_part(&part(start..end), target).await?;
                     start = end;
                 }
             }
-            _ => return self.run_part(&part(job.bytes.clone())).await,
+            _ => self.run_part(&part(access.bytes), target).await?,
         }
-        Ok(Vec::new())
+        Ok(())
     }
 
-    /// Runs a part, and again if the log was in its way.
-    async fn run_part(&self, part: &Part<'_>) -> Result<Vec<u8>, Fault> {
+    /// Runs a part, and again if the log was in its way. A read fills `target`.
+    async fn run_part(&self, part: &Part<'_>, target: &mut [u8]) -> Result<(), Fault> {
         loop {
-            match self.attempt(part).await {
+            match self.attempt(part, target).await {
                 Err(Fault::Evicted) => {}
                 Err(Fault::Full) => {
                     let cleaned = || self.shared.counters.cleaned_lines.load(Relaxed);
@@ -107,14 +108,15 @@ impl Engine {
         }
     }
 
-    async fn attempt(&self, part: &Part<'_>) -> Result<Vec<u8>, Fault> {
+    async fn attempt(&self, part: &Part<'_>, target: &mut [u8]) -> Result<(), Fault> {
         let _lock = self.locks.lock(keys_of(&part.bytes)).await;
         self.until(|| true).await?;
         let mut data = part.data;
         match part.operation {
-            Operation::Read => return self.read(part).await,
+            Operation::Read => return self.read(part, target).await,
             Operation::Compare | Operation::CompareAndWrite { .. } => {
-                let (found, _) = self.load(part.slow, part.bytes.clone()).await?;
+                let mut found = vec![0; to_usize(part.bytes.end - part.bytes.start)];
+                self.load(part.slow, part.bytes.start, &mut found).await?;
                 data = data.strip_prefix(&found[..]).ok_or(IoError::Miscompare)?;
             }
             _ => {}
@@ -122,55 +124,58 @@ impl Engine {
         if part.operation.modifies() && !self.write_to_log(part, data).await? {
             self.write_to_slow(part, data).await?;
         }
-        Ok(Vec::new())
+        Ok(())
     }
 
-    async fn read(&self, part: &Part<'_>) -> Result<Vec<u8>, Fault> {
+    async fn read(&self, part: &Part<'_>, target: &mut [u8]) -> Result<(), Fault> {
         let (keys, may_fill) = (keys_of(&part.bytes), part.may_fill && self.mode() != Mode::PassThrough);
         let bytes =
             if may_fill { keys.start * LINE_BYTES..keys.end * LINE_BYTES } else { part.bytes.clone() };
-        let (mut data, is_hit) = self.load(part.slow, bytes.clone()).await?;
+        let mut widened = (bytes != part.bytes).then(|| vec![0; to_usize(bytes.end - bytes.start)]);
+        let data = widened.as_deref_mut().unwrap_or(&mut *target);
+        let is_hit = self.load(part.slow, bytes.start, data).await?;
         let counters = &self.shared.counters;
         if is_hit { &counters.hits } else { &counters.misses }.fetch_add(1, Relaxed);
-        // A hit counts even in a sequential run, as it does at a port.
+        // A hit counts even in a sequential run, as it does at a hit reader.
         if may_fill || is_hit {
             let cached = keys.clone().filter_map(|key| self.shared.lookup(key));
             let count =
                 cached.inspect(|position| self.shared.index.note_hit(self.shared.slot(*position))).count();
             if !is_hit && (count > 0 || self.admits(keys)) {
-                self.offer(bytes.start, &data);
+                self.offer(bytes.start, data);
             }
         }
-        data.truncate(to_usize(part.bytes.end - bytes.start));
-        data.drain(..to_usize(part.bytes.start - bytes.start));
-        Ok(data)
+        if let Some(lines) = widened {
+            copy_overlap(bytes.start, &lines, part.bytes.start, target);
+        }
+        Ok(())
     }
 
-    /// Reads the current data of locked lines. Also returns true if the slow disk was not needed.
-    async fn load(&self, slow: &Slow, bytes: Range<u64>) -> Result<(Vec<u8>, bool), Fault> {
-        let (mut data, mut lines) = (vec![0; to_usize(bytes.end - bytes.start)], Vec::new());
+    /// Fills `data` with the current data of locked lines. Returns true if the slow disk was not needed.
+    async fn load(&self, slow: &Slow, address: u64, data: &mut [u8]) -> Result<bool, Fault> {
+        let (bytes, mut lines) = (address..address + data.len() as u64, Vec::new());
         let is_cached = self.shared.serves_hits.load(Relaxed)
             && keys_of(&bytes).all(|key| {
                 let logged = self.shared.lookup(key).map(|position| lines.push((key, position)));
-                let copy = |line| copy_overlap(key * LINE_BYTES, line, bytes.start, &mut data);
+                let copy = |line| copy_overlap(key * LINE_BYTES, line, bytes.start, data);
                 let fills = self.fills.borrow();
                 logged.is_some() || fills.get(key).map(copy).is_some()
             });
         let is_hit = is_cached
-            && match self.read_lines(&lines, bytes.start, &mut data, Need::Optional).await {
+            && match self.read_lines(&lines, bytes.start, data, Need::Optional).await {
                 Err(Fault::Unreadable) => false,
                 outcome => outcome.map(|()| true)?,
             };
         if !is_hit {
             slow.used_at.set(self.handle.now());
-            slow.device.read(split(bytes.start).1, &mut data).await?;
+            slow.device.read(split(bytes.start).1, data).await?;
             // A line that has become clean meanwhile was on the slow disk before this request got its lock.
-            self.read_lines(&self.dirty_among(keys_of(&bytes)), bytes.start, &mut data, Need::Vital).await?;
+            self.read_lines(&self.dirty_among(keys_of(&bytes)), bytes.start, data, Need::Vital).await?;
         }
         if bytes.start < self.anchor.reserved_bytes() {
-            self.anchor.patch(bytes.start, &mut data, None);
+            self.anchor.patch(bytes.start, data, None);
         }
-        Ok((data, is_hit))
+        Ok(is_hit)
     }
 
     /// Reads lines of the log into their places in `target`, which begins at `address`.
@@ -198,7 +203,8 @@ impl Engine {
         }
         let mut edges = Vec::new();
         for key in keys.clone().filter(|key| is_partial(*key, &part.bytes)) {
-            let (mut line, _) = self.load(part.slow, key * LINE_BYTES..(key + 1) * LINE_BYTES).await?;
+            let mut line = vec![0; LINE];
+            self.load(part.slow, key * LINE_BYTES, &mut line).await?;
             copy_overlap(part.bytes.start, data, key * LINE_BYTES, &mut line);
             edges.push((key, line));
         }
