@@ -14,6 +14,8 @@ use crate::{images, python, workspace};
 const NEXTEST: &str = "0.9.132";
 const ACTIONLINT: &str = "1.7.12";
 const DENY: &str = "0.19.0";
+/// Version of cargo-semver-checks. It must read the rustdoc JSON of our Rust, which is format 57 for 1.95.
+const SEMVER_CHECKS: &str = "0.51.0";
 const CONDA: CondaEnvironment =
     CondaEnvironment(&["cargo-nextest=0.9.132", "cargo-deny=0.19.0", "actionlint=1.7.12"]);
 const PACKAGES: &[Requirement] = &[
@@ -70,6 +72,13 @@ pub(crate) fn path(name: &str) -> Result<PathBuf> {
     Ok(folder(&mut |_| ())?.join(name))
 }
 
+/// Returns the path of `cargo-semver-checks`, and builds it first if need be.
+pub(crate) fn semver_checks(say: &mut dyn FnMut(&str)) -> Result<PathBuf> {
+    let prefix = workspace::cache()?.join(format!("tools/semver-checks-{SEMVER_CHECKS}"));
+    install_crates(&prefix, &[("cargo-semver-checks", SEMVER_CHECKS)], say)?;
+    Ok(prefix.join("bin/cargo-semver-checks"))
+}
+
 /// Returns the folder of the tools, and installs them first if need be: from where Kubernetes comes, else
 /// from their sources.
 fn folder(say: &mut dyn FnMut(&str)) -> Result<PathBuf> {
@@ -78,20 +87,29 @@ fn folder(say: &mut dyn FnMut(&str)) -> Result<PathBuf> {
     }
     let prefix =
         workspace::cache()?.join(format!("tools/nextest-{NEXTEST}-deny-{DENY}-actionlint-{ACTIONLINT}"));
+    install_crates(&prefix, &[("cargo-nextest", NEXTEST), ("cargo-deny", DENY)], say)?;
+    let bin = prefix.join("bin");
+    let mut actionlint = workspace::command("go")?;
+    actionlint.args(["install", &format!("github.com/rhysd/actionlint/cmd/actionlint@v{ACTIONLINT}")]);
+    build_once(&bin.join("actionlint"), actionlint.env("GOBIN", &bin), say)?;
+    Ok(bin)
+}
+
+/// Builds the programs of crates, each given by name and version, without optimisation.
+fn install_crates(prefix: &Path, crates: &[(&str, &str)], say: &mut dyn FnMut(&str)) -> Result<()> {
     let (bin, build) = (prefix.join("bin"), prefix.join("build"));
-    for (name, version) in [("cargo-nextest", NEXTEST), ("cargo-deny", DENY)] {
+    for (name, version) in crates {
         let mut install =
             workspace::cargo(&["install", "--locked", "--debug", "--config=profile.dev.debug=false"])?;
-        install.arg(format!("{name}@{version}")).arg("--root").arg(&prefix).env("CARGO_TARGET_DIR", &build);
+        // The manifest of cargo-semver-checks optimises all dependencies, also in this profile.
+        install.arg(r#"--config=profile.dev.package."*".opt-level=0"#);
+        install.arg(format!("{name}@{version}")).arg("--root").arg(prefix).env("CARGO_TARGET_DIR", &build);
         build_once(&bin.join(name), &mut install, say)?;
     }
     if build.exists() {
         fs::remove_dir_all(&build).with_context(|| format!("cannot remove {}", build.display()))?;
     }
-    let mut actionlint = workspace::command("go")?;
-    actionlint.args(["install", &format!("github.com/rhysd/actionlint/cmd/actionlint@v{ACTIONLINT}")]);
-    build_once(&bin.join("actionlint"), actionlint.env("GOBIN", &bin), say)?;
-    Ok(bin)
+    Ok(())
 }
 
 fn build_once(program: &Path, command: &mut Command, say: &mut dyn FnMut(&str)) -> Result<()> {

@@ -1,12 +1,20 @@
 //! Dependencies that each crate may have. [`super::dependencies`] checks them.
 
+/// Top-level folders of the product, from the bottom up. A crate uses only its own folder and earlier ones.
+/// All other folders lie above these.
+pub(super) const FOLDERS: &[&str] = &["libs", "crds", "controlplane", "dataplane", "operator", "console"];
+
 /// Allowed dependencies: for each of our crates the ones that it may use outside of its tests, without the
 /// prefix `basalt-`. A crate that is missing here may use none.
 pub(super) const ARROWS: &[(&str, &[&str])] = &[
     ("backup", &["calls", "clock", "ids"]),
+    ("kubeconfig", &["input"]),
+    ("settings", &["input"]),
+    ("identity", &["input"]),
+    ("telemetry", &["input"]),
     ("desired", &["ids"]),
     ("calls", &["ids"]),
-    ("backup-store", &["backup", "calls"]),
+    ("backup-store", &["backup", "calls", "input"]),
     ("model", &["clock", "desired", "ids"]),
     ("raft", &["clock", "model"]),
     ("core", &["clock", "desired", "model", "raft"]),
@@ -28,7 +36,7 @@ pub(super) const ARROWS: &[(&str, &[&str])] = &[
         ],
     ),
     ("client", &["calls", "identity", "model", "proto", "wire"]),
-    ("ui", &["client", "crds", "model", "telemetry"]),
+    ("ui", &["client", "crds", "input", "model", "telemetry"]),
     ("install", &["crds"]),
     ("plan", &["calls", "crds", "model"]),
     (
@@ -39,6 +47,8 @@ pub(super) const ARROWS: &[(&str, &[&str])] = &[
             "crds",
             "identity",
             "initiator",
+            "input",
+            "kubeconfig",
             "model",
             "nvmf-auth",
             "nvmf-transport",
@@ -54,7 +64,9 @@ pub(super) const ARROWS: &[(&str, &[&str])] = &[
             "crds",
             "host-secret",
             "identity",
+            "input",
             "install",
+            "kubeconfig",
             "model",
             "plan",
             "proto",
@@ -254,6 +266,7 @@ pub(super) const ARROWS: &[(&str, &[&str])] = &[
             "files",
             "identity",
             "ids",
+            "input",
             "iscsi",
             "lvol",
             "nvme-wire",
@@ -289,7 +302,9 @@ pub(super) const ARROWS: &[(&str, &[&str])] = &[
             "crypt",
             "dma",
             "identity",
+            "input",
             "install",
+            "kubeconfig",
             "model",
             "nvme-wire",
             "nvmf-auth",
@@ -399,6 +414,7 @@ pub(super) const ARROWS: &[(&str, &[&str])] = &[
             "client",
             "clock",
             "crds",
+            "http",
             "identity",
             "kube",
             "model",
@@ -423,8 +439,12 @@ pub(super) const ARROWS: &[(&str, &[&str])] = &[
             "reactor",
         ],
     ),
-    ("certificates", &["identity"]),
-    ("kube", &["launcher", "wait"]),
+    (
+        "consumer",
+        &["bdev", "calls", "client", "crds", "desired", "files", "identity", "model", "reactor", "wire"],
+    ),
+    ("certificates", &["identity", "input", "settings"]),
+    ("kube", &["http", "launcher", "wait"]),
     ("xtask", &["kube", "launcher", "wait"]),
 ];
 

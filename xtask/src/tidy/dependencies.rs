@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Finding;
-use super::arrows::{ARROWS, KEPT_OUT_OF_PURE, PURE, USES_CRD_TYPES};
+use super::arrows::{ARROWS, FOLDERS, KEPT_OUT_OF_PURE, PURE, USES_CRD_TYPES};
 use crate::metadata::{Metadata, Node, Package};
 
 pub(super) fn judge(metadata: &Metadata) -> Vec<Finding> {
@@ -23,6 +23,12 @@ pub(super) fn judge(metadata: &Metadata) -> Vec<Finding> {
         let own = allowed.get(name).copied().unwrap_or_default();
         for dependency in edges.get(member.as_str()).into_iter().flatten() {
             let Some(used) = packages.get(dependency) else { continue };
+            if metadata.workspace_members.contains(*dependency) && height(used) > height(package) {
+                report(format!(
+                    "{name} must not depend on {}, which is in a folder above its own: move one of them",
+                    short(&used.name)
+                ));
+            }
             if metadata.workspace_members.contains(*dependency) && !own.contains(&short(&used.name)) {
                 report(format!(
                     "{name} must not depend on {}; the arrows are in tidy/arrows.rs",
@@ -39,6 +45,10 @@ pub(super) fn judge(metadata: &Metadata) -> Vec<Finding> {
         }
     }
     findings
+}
+
+fn height(package: &Package) -> usize {
+    FOLDERS.iter().position(|folder| package.folder().starts_with(folder)).unwrap_or(FOLDERS.len())
 }
 
 fn short(name: &str) -> &str {
@@ -111,6 +121,21 @@ mod tests {
         let findings = judge(&metadata(&[("basalt-model", "basalt-raft", None)], &members));
         assert_eq!(findings.len(), 1);
         assert!(findings[0].message.starts_with("model must not depend on raft"), "{}", findings[0]);
+    }
+
+    #[test]
+    fn a_listed_arrow_into_a_higher_folder_is_found() {
+        for (model, wire, findings) in [
+            ("libs", "controlplane", 0),
+            ("controlplane", "libs", 1),
+            ("console", "dataplane", 1),
+            ("tests", "console", 1),
+        ] {
+            let mut metadata = metadata(&[("wire", "model", None)], &["model", "wire"]);
+            metadata.packages[0].manifest_path = format!("{model}/model/Cargo.toml");
+            metadata.packages[1].manifest_path = format!("{wire}/wire/Cargo.toml");
+            assert_eq!(judge(&metadata).len(), findings, "{wire} uses {model}");
+        }
     }
 
     #[test]
