@@ -22,6 +22,7 @@ UNIT = 512
 SLOTS = 16
 ROOT_LEVEL = 8
 KEY_BYTES = 32
+KEY_FILE_BYTES_MAX = 4096
 LZ4_LONG = 15
 LZ4_MORE = 255
 
@@ -113,7 +114,10 @@ def decryptor(key_file: Path, wrapped: dict[str, str]) -> Callable[[int, bytes],
     """Returns a function that decrypts the unit at an offset."""
     from cryptography.hazmat.primitives import ciphers, keywrap
 
-    backup_key = key_file.read_bytes()
+    with key_file.open("rb") as source:
+        backup_key = source.read(KEY_FILE_BYTES_MAX + 1)
+    if len(backup_key) > KEY_FILE_BYTES_MAX:
+        sys.exit(f"{key_file} is longer than 4 KiB: is it the right file?")
     if backup_key[KEY_BYTES:] in (b"", b"\n", b"\r\n"):
         backup_key = backup_key[:KEY_BYTES]
     elif backup_key.startswith((codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):

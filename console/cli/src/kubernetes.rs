@@ -6,11 +6,10 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Context as _, anyhow, ensure};
+use anyhow::{Context as _, ensure};
 use basalt_client::root_cause;
 use ipnet::IpNet;
 use kube::api::{Api, ListParams};
-use kube::config::{KubeConfigOptions, Kubeconfig};
 use kube::{Config, Resource};
 use serde::de::DeserializeOwned;
 
@@ -60,7 +59,7 @@ pub(crate) enum KubeError {
 impl KubeArguments {
     /// Returns true if a flag or `KUBECONFIG` names a cluster.
     pub(crate) fn names_a_cluster(&self) -> bool {
-        self.has_flags() || listed().is_some()
+        self.has_flags() || basalt_kubeconfig::listed().is_some()
     }
 
     /// Returns true if a flag names a cluster.
@@ -70,7 +69,7 @@ impl KubeArguments {
 
     /// Reads the kubeconfig. `deadline` limits each later request.
     pub(crate) async fn connect(&self, deadline: Duration) -> anyhow::Result<Kubernetes> {
-        let mut config = self.config().await?;
+        let mut config = self.config()?;
         config.connect_timeout = Some(CONNECT_TIMEOUT);
         if let Some(proxy) = config.proxy_url.take() {
             // kube takes the kubeconfig's `proxy-url`, else these variables (kube-client,
@@ -94,12 +93,9 @@ impl KubeArguments {
 
     /// Follows client-go (`tools/clientcmd/loader.go`): the flag, else those files of `KUBECONFIG` that
     /// exist, else the file in the home directory, else the service account of a pod.
-    async fn config(&self) -> anyhow::Result<Config> {
-        let mut paths = match (&self.kubeconfig, listed()) {
-            (Some(path), _) => vec![path.clone()],
-            (None, Some(paths)) => paths,
-            (None, None) => Vec::from_iter(env::home_dir().map(|home| home.join(".kube/config"))),
-        };
+    fn config(&self) -> anyhow::Result<Config> {
+        let mut paths =
+            self.kubeconfig.clone().map_or_else(basalt_kubeconfig::default_paths, |path| vec![path]);
         paths.retain(|path| self.kubeconfig.is_some() || path.exists());
         if paths.is_empty() {
             return Config::incluster().ok().filter(|_| self.context.is_none()).context(
@@ -107,21 +103,7 @@ impl KubeArguments {
                  --config (`cargo xtask up` writes such a file and says where)",
             );
         }
-        let mut merged = Kubeconfig::default();
-        for path in paths {
-            // Further lines of a parser's error quote the file, which holds keys.
-            merged = Kubeconfig::read_from(&path).and_then(|file| merged.merge(file)).map_err(|error| {
-                let cause = root_cause(&error);
-                anyhow!(
-                    "cannot read the kubeconfig {}: {}",
-                    path.display(),
-                    cause.lines().next().unwrap_or("")
-                )
-            })?;
-        }
-        let options = KubeConfigOptions { context: self.context.clone(), ..KubeConfigOptions::default() };
-        let config = Config::from_custom_kubeconfig(merged, &options).await;
-        config.map_err(|error| anyhow!("{error}; `kubectl config get-contexts` lists the contexts"))
+        Ok(basalt_kubeconfig::load(&paths, self.context.as_deref())?)
     }
 }
 
@@ -199,11 +181,6 @@ pub(crate) fn object_name(text: &str) -> Result<String, String> {
         return Ok(text.to_owned());
     }
     Err(format!("{text:?} is not a name in Kubernetes: use lower-case letters, digits, '-' and '.'"))
-}
-
-/// Returns the files of `KUBECONFIG`.
-fn listed() -> Option<Vec<PathBuf>> {
-    env::var_os("KUBECONFIG").filter(|list| !list.is_empty()).map(|list| env::split_paths(&list).collect())
 }
 
 /// Returns true for loopback, and for a host that `NO_PROXY` names by itself, by its domain or network, or by

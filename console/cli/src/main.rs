@@ -192,7 +192,7 @@ enum Command {
 
 fn main() -> ExitCode {
     basalt_identity::install_provider();
-    let arguments = Arguments::parse();
+    let arguments = basalt_settings::arguments::<Arguments>();
     match run(arguments) {
         Ok(code) => code,
         Err(error) => {

@@ -1,7 +1,14 @@
 //! Connection to the control plane: flags, then environment, then a TOML file, then the release in
 //! Kubernetes.
 
-use std::{env, fs::File, io, path::PathBuf, time::Duration};
+use std::{
+    env,
+    fs::File,
+    io,
+    path::PathBuf,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use anyhow::{Context, anyhow, bail};
 use basalt_client::{Client, ClientConfig};
@@ -59,10 +66,13 @@ pub(crate) struct Settings {
     connection: OnceCell<Kubernetes>,
     #[arg(skip)]
     release: OnceCell<Option<Release>>,
+    // Read once: `--config` may name a pipe.
+    #[arg(skip)]
+    given_file: OnceLock<Result<SettingsFile, Arc<FileError>>>,
 }
 
 /// Content of the settings file.
-#[derive(Debug, Default, Deserialize)]
+#[derive(Debug, Clone, Default, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 struct SettingsFile {
     #[serde(default)]
@@ -197,7 +207,10 @@ impl Settings {
 
     fn file(&self) -> anyhow::Result<SettingsFile> {
         if let Some(path) = &self.config {
-            return Ok(basalt_settings::read(path)?);
+            return Ok(self
+                .given_file
+                .get_or_init(|| basalt_settings::read(path).map_err(Arc::new))
+                .clone()?);
         }
         let own = env::var_os("HOME").map(|home| PathBuf::from(home).join(DEFAULT_FILE));
         // A user who names a Kubernetes cluster does not mean the one that this machine belongs to.

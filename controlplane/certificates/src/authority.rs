@@ -1,7 +1,6 @@
 //! An authority that is kept: it is never made by accident and never replaced, since every process of its
 //! cluster trusts only it.
 
-use std::fs;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
@@ -56,7 +55,7 @@ impl Authority {
     /// Opens the authority in a folder.
     pub(crate) fn load(dir: &Path) -> Result<Self> {
         let read = |name| {
-            fs::read_to_string(dir.join(name)).with_context(|| {
+            basalt_input::read_pem(&dir.join(name)).with_context(|| {
                 format!(
                     "cannot read {}: restore the folder from its backup; for a new cluster, run \
                      `basalt-certificates init` on an empty one",
@@ -115,7 +114,7 @@ impl Authority {
         let _lock = folder::locked(out)?;
         ensure!(
             !out.join(CA_KEY).exists()
-                || fs::read_to_string(out.join(CA)).is_ok_and(|it| it == self.certificate),
+                || basalt_input::read_pem(&out.join(CA)).is_ok_and(|it| it == self.certificate),
             "{} holds another authority: name another folder with --out",
             out.display()
         );

@@ -31,8 +31,9 @@ pub(crate) struct Held {
 
 impl Held {
     pub(crate) fn read(dir: &Path) -> Result<Self> {
-        let read =
-            |name| fs::read_to_string(dir.join(name)).map_err(|error| anyhow!("cannot read {name}: {error}"));
+        let read = |name| {
+            basalt_input::read_pem(&dir.join(name)).map_err(|error| anyhow!("cannot read {name}: {error}"))
+        };
         Self::of(read(CA)?, &read(CERTIFICATE)?, &read(KEY)?)
     }
 

@@ -109,7 +109,7 @@ struct Report {
 }
 
 fn main() -> ExitCode {
-    let arguments = Arguments::parse();
+    let arguments = basalt_settings::arguments::<Arguments>();
     let is_json = arguments.output == "json";
     match run(arguments, SystemTime::now()) {
         Ok(None) => ExitCode::SUCCESS,
@@ -118,7 +118,7 @@ fn main() -> ExitCode {
             if is_sound { ExitCode::SUCCESS } else { UNSOUND.into() }
         }
         Err(error) => {
-            eprintln!("basalt-certificates: {error:#}");
+            eprintln!("basalt-certificates: {}", basalt_input::shorten(&format!("{error:#}")));
             ExitCode::FAILURE
         }
     }

@@ -77,7 +77,7 @@ const EXIT_DIRECTORY_LOST: u8 = 3;
 
 fn main() -> ExitCode {
     basalt_identity::install_provider();
-    let arguments = Arguments::parse();
+    let arguments = basalt_settings::arguments::<Arguments>();
     match go(arguments) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {

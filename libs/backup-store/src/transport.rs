@@ -52,6 +52,8 @@ impl Transport {
                 builder.tls_certs_only(roots.ok_or_else(|| invalid("ca.crt holds no certificate in PEM"))?);
         } else if !uses_tls {
             builder = builder.tls_certs_only(Vec::new());
+        } else {
+            basalt_input::check_system_roots().map_err(|error| invalid(error.to_string()))?;
         }
         let client = builder.build().map_err(|error| {
             let cause = root_cause(&error);

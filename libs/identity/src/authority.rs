@@ -47,7 +47,7 @@ impl CertificateAuthority {
         let certificate_path = directory.join(CA_CERTIFICATE);
         let key = if key_path.exists() && certificate_path.exists() {
             check_cluster(&certificate_path, &cluster)?;
-            fs::read_to_string(&key_path).map_err(file("read", &key_path))?
+            basalt_input::read_pem(&key_path).map_err(file("read", &key_path))?
         } else {
             let PemPair { certificate, key } = Signer::generate(&cluster)?;
             write_private(&key_path, &key)?;
@@ -97,7 +97,8 @@ impl CertificateAuthority {
 
 fn check_cluster(path: &Path, expected: &str) -> Result<(), IdentityError> {
     let content = || IdentityError::Content { path: path.to_owned(), expected: "an authority's certificate" };
-    let certificate = CertificateDer::from_pem_file(path).map_err(|_| content())?;
+    let pem = basalt_input::read_pem(path).map_err(file("read", path))?;
+    let certificate = CertificateDer::from_pem_slice(pem.as_bytes()).map_err(|_| content())?;
     let certificate = webpki::EndEntityCert::try_from(&certificate).map_err(IdentityError::Parse)?;
     let found =
         certificate.valid_uri_names().find_map(|uri| uri.strip_prefix("basalt://")).ok_or_else(content)?;

@@ -1,7 +1,6 @@
 //! TLS configurations of one process, loaded from its files and again when the files change.
 
 use std::{
-    fs,
     path::Path,
     sync::{Arc, Mutex, PoisonError},
     time::Duration,
@@ -136,7 +135,8 @@ impl Credentials {
 
 impl Bytes {
     fn read(files: &CertificateFiles) -> Result<Self, IdentityError> {
-        let read = |path: &Path| fs::read(path).map_err(file("read", path));
+        let read =
+            |path: &Path| basalt_input::read_pem(path).map(String::into_bytes).map_err(file("read", path));
         Ok(Self { ca: read(&files.ca)?, certificate: read(&files.certificate)?, key: read(&files.key)? })
     }
 }

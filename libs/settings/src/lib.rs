@@ -5,11 +5,16 @@
 //! or without a byte-order mark, and UTF-16 with one.
 
 use std::path::{Path, PathBuf};
-use std::{fs, io};
+use std::{io, process};
 
+use basalt_input::{LINE_CHARS_MAX, decode, excerpt, shorten};
 use serde::de::{DeserializeOwned, Deserializer, Error as _};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+
+/// Largest settings file.
+const BYTES_MAX: u64 = 1 << 20;
+const CONTENT_AS_PATH: &str = "the path has several lines: give the name of a file, not its content";
 
 /// Error in a settings file.
 #[derive(Debug, thiserror::Error)]
@@ -31,12 +36,12 @@ pub enum FileError {
         line: usize,
     },
     /// File that is no TOML, or holds an unknown setting or a wrong value.
-    #[error("the settings file {}: {source}", path.display())]
+    #[error("the settings file {}: {reason}", path.display())]
     Parse {
         /// The file.
         path: PathBuf,
         /// Place and reason.
-        source: Box<toml::de::Error>,
+        reason: String,
     },
     /// Settings that cannot be merged with the file's; a bug in the program.
     #[error("the settings cannot be merged")]
@@ -60,46 +65,82 @@ pub fn or_file<T: Serialize + DeserializeOwned>(given: &T, path: &Path) -> Resul
 /// # Errors
 /// [`FileError`] names the file and what to do.
 pub fn read<T: DeserializeOwned>(path: &Path) -> Result<T, FileError> {
-    let bytes = fs::read(path).map_err(|source| FileError::Read { path: path.to_owned(), source })?;
+    let bytes = basalt_input::read(path, BYTES_MAX)
+        .map_err(|source| FileError::Read { path: path.to_owned(), source })?;
     let text = decode(&bytes).map_err(|line| FileError::Encoding { path: path.to_owned(), line })?;
     toml::from_str(&text)
-        .map_err(|source| FileError::Parse { path: path.to_owned(), source: Box::new(source) })
+        .map_err(|error| FileError::Parse { path: path.to_owned(), reason: describe(&error, &text) })
 }
 
-/// Text of a file by its byte-order mark, UTF-8 without one.
-///
-/// # Errors
-/// The first line with another encoding, from 1.
-pub fn decode(bytes: &[u8]) -> Result<String, usize> {
-    let (encoding, mark) = encoding_rs::Encoding::for_bom(bytes).unwrap_or((encoding_rs::UTF_8, 0));
-    let text = &bytes[mark..];
-    match encoding.decode_without_bom_handling_and_without_replacement(text) {
-        Some(text) => Ok(text.into_owned()),
-        None => {
-            let valid = std::str::from_utf8(text).err().map_or(0, |error| error.valid_up_to());
-            Err(1 + text[..valid].iter().filter(|byte| **byte == b'\n').count())
+/// Parses the command line as `clap::Parser::parse` does, but an error repeats at most a line of a value.
+#[must_use]
+pub fn arguments<T: clap::Parser>() -> T {
+    let mut command = T::command();
+    let parsed = command.try_get_matches_from_mut(std::env::args_os()).and_then(|mut matches| {
+        let parsed = check_paths(&command, &matches).and_then(|()| T::from_arg_matches_mut(&mut matches));
+        parsed.map_err(|error| error.format(&mut command))
+    });
+    parsed.unwrap_or_else(|error| {
+        let Some(text) = shortened(&error) else { error.exit() };
+        eprintln!("{}", text.trim_end());
+        process::exit(error.exit_code())
+    })
+}
+
+/// Refuses the content of a file in place of its name. A later "no such file" would print all of it.
+fn check_paths(command: &clap::Command, matches: &clap::ArgMatches) -> Result<(), clap::Error> {
+    for argument in command.get_arguments() {
+        if let Ok(Some(mut paths)) = matches.try_get_many::<PathBuf>(argument.get_id().as_str())
+            && paths.any(|path| is_content(path))
+        {
+            let message = format!("invalid value for '{argument}': {CONTENT_AS_PATH}");
+            return Err(clap::Error::raw(clap::error::ErrorKind::InvalidValue, message));
         }
     }
+    let Some((name, matches)) = matches.subcommand() else { return Ok(()) };
+    command.find_subcommand(name).map_or(Ok(()), |command| check_paths(command, matches))
 }
 
-/// As [`decode`], and every line ends with a line feed alone.
-///
-/// # Errors
-/// Those of [`decode`].
-pub fn decode_lines(bytes: &[u8]) -> Result<String, usize> {
-    Ok(decode(bytes)?.replace("\r\n", "\n").replace('\r', "\n"))
+fn is_content(path: &Path) -> bool {
+    path.to_string_lossy().trim_end().contains('\n') && !path.exists()
+}
+
+/// Returns clap's message with excerpts of the values; `None` if it can stay as it is.
+fn shortened(error: &clap::Error) -> Option<String> {
+    let mut text = None;
+    for (_, value) in error.context() {
+        if let clap::error::ContextValue::String(value) = value
+            && (value.len() > LINE_CHARS_MAX || value.trim().contains('\n'))
+        {
+            let (whole, short) = (text.unwrap_or_else(|| error.to_string()), excerpt(value, LINE_CHARS_MAX));
+            // The value's own parser may quote it again.
+            text = Some(whole.replace(&format!("{value:?}"), &format!("{short:?}")).replace(value, &short));
+        }
+    }
+    text.as_deref().map(shorten)
+}
+
+/// Returns the place and reason of an error. toml's own text has the whole line, however long.
+fn describe(error: &toml::de::Error, text: &str) -> String {
+    let reason = excerpt(&shorten(error.message()), usize::MAX);
+    let Some(before) = error.span().and_then(|span| text.get(..span.start)) else { return reason };
+    let start = before.rfind('\n').map_or(0, |end| end + 1);
+    let (line, column) = (before.matches('\n').count() + 1, before[start..].chars().count() + 1);
+    let quoted = excerpt(text[start..].lines().next().unwrap_or_default(), LINE_CHARS_MAX);
+    format!("line {line}, column {column}, in `{quoted}`: {reason}")
 }
 
 /// Path in a settings file, for `#[serde(default, deserialize_with = "basalt_settings::path")]`. An empty one
 /// is refused here, where the error can name the setting; a later "no such file" could not.
 ///
 /// # Errors
-/// An empty path, or a value that is no text.
+/// An empty path, one of several lines, or a value that is no text.
 pub fn path<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<PathBuf>, D::Error> {
     match Option::<PathBuf>::deserialize(deserializer)? {
         Some(path) if path.as_os_str().is_empty() => {
             Err(D::Error::custom("the path is empty: name a file, or leave the setting out"))
         }
+        Some(path) if is_content(&path) => Err(D::Error::custom(CONTENT_AS_PATH)),
         path => Ok(path),
     }
 }
@@ -119,7 +160,7 @@ mod tests {
 
     fn file(bytes: &[u8]) -> Result<Settings, FileError> {
         let file = tempfile::NamedTempFile::new().unwrap();
-        fs::write(file.path(), bytes).unwrap();
+        std::fs::write(file.path(), bytes).unwrap();
         let given = Settings { member_id: Some(u64::MAX), ..Settings::default() };
         or_file(&given, file.path())
     }
@@ -146,6 +187,45 @@ mod tests {
         let marked = [b"\xef\xbb\xbf", text.as_bytes()].concat();
         for bytes in [text.as_bytes().to_vec(), marked, utf16(false), utf16(true)] {
             assert_eq!(file(&bytes).unwrap().log_filter.as_deref(), Some("d\u{e9}bug"));
+        }
+    }
+
+    #[test]
+    fn an_error_repeats_at_most_a_line() {
+        for long in ["x", "x ", "x\\n"].map(|unit| unit.repeat(100_000)) {
+            for line in [format!("\"{long}\" = 1"), format!("member-id = \"{long}\""), long] {
+                let error = error(format!("\n{line}").as_bytes());
+                assert!(error.len() < 700 && error.contains("line 2") && !error.contains('\n'), "{error}");
+            }
+        }
+        assert!(error(&vec![b'\n'; (1 << 20) + 1]).contains("longer than 1 MiB"));
+    }
+
+    #[test]
+    fn only_a_long_argument_changes_the_message_of_clap() {
+        let said = |argument: &str| {
+            let id = clap::Arg::new("id").long("id").value_parser(|it: &str| Err::<u8, _>(format!("{it:?}")));
+            shortened(&clap::Command::new("a").arg(id).try_get_matches_from(["a", argument]).unwrap_err())
+        };
+        assert_eq!((said("--help"), said("--id=x")), (None, None));
+        assert!(!said("--id=begin\nsecret\nend").unwrap().contains("secret"));
+        for start in ["", "--", "--id="] {
+            let text = said(&format!("{start}{}", "x ".repeat(50_000))).unwrap();
+            assert!(text.len() < 400 && text.contains("--help"), "{text}");
+        }
+    }
+
+    #[test]
+    fn content_in_place_of_a_path_is_not_repeated() {
+        let key = clap::Arg::new("key").long("key").value_parser(clap::value_parser!(PathBuf));
+        let mut command = clap::Command::new("a").subcommand(clap::Command::new("b").arg(key));
+        let mut check = |flag| {
+            let matches = command.try_get_matches_from_mut(["a", "b", flag]).unwrap();
+            check_paths(&command, &matches).map_err(|error| error.to_string())
+        };
+        assert_eq!(check("--key=file"), Ok(()));
+        for said in [check("--key=a\nsecret").unwrap_err(), error(b"tls-ca = \"\"\"a\nsecret\"\"\"")] {
+            assert!(said.contains(CONTENT_AS_PATH) && !said.contains("secret"), "{said}");
         }
     }
 

@@ -191,20 +191,11 @@ async fn listen(address: SocketAddr) -> io::Result<TcpListener> {
 
 #[cfg(test)]
 mod tests {
-    use std::{
-        io::{Read, Write as _},
-        net::TcpStream,
-    };
+    use std::net::TcpStream;
+
+    use basalt_http::get;
 
     use super::*;
-
-    fn get(address: SocketAddr, path: &str) -> String {
-        let mut stream = TcpStream::connect(address).unwrap();
-        write!(stream, "GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n").unwrap();
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).unwrap();
-        answer
-    }
 
     #[tokio::test]
     async fn the_wildcard_of_ipv6_takes_both_families() {
@@ -230,17 +221,17 @@ mod tests {
         let exporter = Exporter::start_with(&config, readiness, collector).unwrap();
         metrics::histogram!("basalt_test_wait_seconds").record(0.003);
 
-        let metrics = get(exporter.address(), "/metrics");
-        assert!(metrics.starts_with("HTTP/1.1 200"), "{metrics}");
+        let (status, metrics) = get(exporter.address(), "/metrics").unwrap();
+        assert_eq!(status, 200, "{metrics}");
         assert!(metrics.contains(r#"basalt_build_info{process="test",version="1.2.3"} 1"#), "{metrics}");
         assert!(metrics.contains(r#"basalt_test_wait_seconds_bucket{le="0.005"} 1"#), "{metrics}");
         assert!(metrics.contains("basalt_test_up{name=\"a\\\"b\"} 1\n"), "{metrics}");
-        assert!(get(exporter.address(), "/healthz").starts_with("HTTP/1.1 200"));
+        assert_eq!(get(exporter.address(), "/healthz").unwrap().0, 200);
 
-        let waiting = get(exporter.address(), "/readyz");
-        assert!(waiting.starts_with("HTTP/1.1 503") && waiting.contains("leader: none known"), "{waiting}");
+        let (status, waiting) = get(exporter.address(), "/readyz").unwrap();
+        assert!(status == 503 && waiting.contains("leader: none known"), "{waiting}");
         gate.open();
-        assert!(get(exporter.address(), "/readyz").starts_with("HTTP/1.1 200"));
+        assert_eq!(get(exporter.address(), "/readyz").unwrap().0, 200);
 
         let handle = PrometheusBuilder::new().build_recorder().handle();
         let nothing: Collector = Arc::new(|| Box::pin(async { Exposition::default() }));

@@ -2,8 +2,7 @@
 //!
 //! The crate owns the set-up of `tracing`, the Prometheus recorder, and the small HTTP server behind
 //! `/metrics`, `/healthz` and `/readyz`. The server has its own thread and runtime, so that it works in a
-//! process without tokio and beside busy reactors. The crate defines no metric of a subsystem and depends on
-//! no other crate of ours.
+//! process without tokio and beside busy reactors. The crate defines no metric of a subsystem.
 //!
 //! Begin with [`Exporter::start_with`] and [`Readiness`].
 

@@ -2,15 +2,19 @@
 
 use std::error::Error;
 
-/// Joins an error and its causes with colons. A cause that the text already includes is left out.
+use basalt_input::shorten;
+
+/// Joins an error and its causes with colons. A cause that the text already includes is left out, and
+/// long input that a message quotes is cut.
 #[must_use]
 pub fn sentence(error: &(dyn Error + 'static)) -> String {
-    let mut text = error.to_string();
+    let mut whole = error.to_string();
+    let mut text = shorten(&whole);
     let mut next = error.source();
     while let Some(cause) = next {
         let message = cause.to_string();
-        if !text.contains(&message) {
-            text = format!("{text}: {message}");
+        if !whole.contains(&message) {
+            (whole, text) = (format!("{whole}: {message}"), format!("{text}: {}", shorten(&message)));
         }
         next = cause.source();
     }
@@ -41,6 +45,12 @@ mod tests {
     fn of(layers: &[&'static str]) -> String {
         let below = layers.iter().rev().fold(None, |below, message| Some(Box::new(Layer(message, below))));
         sentence(&*below.unwrap())
+    }
+
+    #[test]
+    fn long_input_is_cut() {
+        let text = of(&["a", "x".repeat(900_000).leak(), "c"]);
+        assert_eq!(text, format!("a: {0}[...]{0}: c", "x".repeat(50)));
     }
 
     #[test]

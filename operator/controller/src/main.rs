@@ -13,7 +13,6 @@ use basalt_controller::{election::ElectionConfig, grpc, kubernetes, meters};
 use basalt_telemetry::{Exporter, ExporterConfig, Readiness, init_logs};
 use clap::Parser;
 use futures::FutureExt as _;
-use kube::config::{KubeConfigOptions, Kubeconfig};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 
@@ -34,7 +33,7 @@ struct Arguments {
 
 fn main() -> ExitCode {
     basalt_identity::install_provider();
-    match start(Arguments::parse()) {
+    match start(basalt_settings::arguments::<Arguments>()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("basalt-operator: {}", basalt_telemetry::sentence(&*error));
@@ -51,7 +50,7 @@ fn start(arguments: Arguments) -> anyhow::Result<()> {
     if arguments.check_kubernetes {
         let kubeconfig = settings.kubeconfig();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        return runtime.block_on(async { Ok(kubernetes::check(&kube_client(kubeconfig).await?).await?) });
+        return runtime.block_on(async { Ok(kubernetes::check(&kube_client(kubeconfig)?).await?) });
     }
     let config = settings.check()?;
     init_logs(config.log_format, &config.log_filter)?;
@@ -69,7 +68,7 @@ fn start(arguments: Arguments) -> anyhow::Result<()> {
 }
 
 async fn serve(config: Config, readiness: Readiness) -> anyhow::Result<()> {
-    let kube = kube_client(config.kubeconfig.as_deref()).await?;
+    let kube = kube_client(config.kubeconfig.as_deref())?;
     let election = ElectionConfig {
         namespace: config.lease_namespace,
         name: config.lease_name,
@@ -137,13 +136,6 @@ async fn run_with_latest(
     }
 }
 
-async fn kube_client(kubeconfig: Option<&Path>) -> anyhow::Result<kube::Client> {
-    let config = match kubeconfig {
-        Some(path) => {
-            kube::Config::from_custom_kubeconfig(Kubeconfig::read_from(path)?, &KubeConfigOptions::default())
-                .await?
-        }
-        None => kube::Config::infer().await?,
-    };
-    Ok(kube::Client::try_from(config)?)
+fn kube_client(kubeconfig: Option<&Path>) -> anyhow::Result<kube::Client> {
+    Ok(kube::Client::try_from(basalt_kubeconfig::infer(kubeconfig)?)?)
 }

@@ -147,7 +147,7 @@ fn parse(secret: Secret) -> Result<HostSecret, String> {
     }
     let version = [secret.uid(), secret.resource_version()].map(Option::unwrap_or_default).join("/");
     // Line ends are unified here, so that daemons of every release can read the texts.
-    let text = |(key, ByteString(bytes))| Some((key, basalt_settings::decode_lines(&bytes).ok()?));
+    let text = |(key, ByteString(bytes))| Some((key, basalt_input::decode_lines(&bytes).ok()?));
     let files: Option<BTreeMap<_, _>> = secret.data.into_iter().flatten().map(text).collect();
     let files = files.ok_or("its values must be text in UTF-8")?;
     let host = Host::parse(&files).map_err(|error| error.to_string())?.name().to_owned();

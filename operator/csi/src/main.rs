@@ -12,7 +12,6 @@ use basalt_csi::settings::Settings;
 use basalt_csi::{controller, identity, meters, server};
 use basalt_telemetry::{Collector, Exporter, ExporterConfig, Exposition, Gate, Readiness, init_logs};
 use clap::{Parser, ValueEnum};
-use kube::config::{KubeConfigOptions, Kubeconfig};
 use tokio::signal::unix::{SignalKind, signal};
 
 /// The CSI driver of Basalt.
@@ -40,7 +39,7 @@ enum Role {
 
 fn main() -> ExitCode {
     basalt_identity::install_provider();
-    let Err(error) = start(Arguments::parse()) else { return ExitCode::SUCCESS };
+    let Err(error) = start(basalt_settings::arguments::<Arguments>()) else { return ExitCode::SUCCESS };
     eprintln!("basalt-csi: {}", basalt_telemetry::sentence(&*error));
     ExitCode::FAILURE
 }
@@ -78,10 +77,7 @@ fn start(Arguments { role, config, mut settings }: Arguments) -> anyhow::Result<
 }
 
 async fn serve(role: Role, settings: &Settings, endpoint: &Path, serving: Gate) -> anyhow::Result<()> {
-    let kube = kube::Client::try_from(match settings.kubeconfig.as_ref().map(Kubeconfig::read_from) {
-        Some(file) => kube::Config::from_custom_kubeconfig(file?, &KubeConfigOptions::default()).await?,
-        None => kube::Config::infer().await?,
-    })?;
+    let kube = kube::Client::try_from(basalt_kubeconfig::infer(settings.kubeconfig.as_deref())?)?;
     let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
     let stop = async {
         tokio::select! {

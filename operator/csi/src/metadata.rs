@@ -101,7 +101,7 @@ impl Service {
     fn connect(&self) -> Result<Client, Status> {
         let [list, ca, certificate, key] =
             ["endpoints", "ca.crt", "tls.crt", "tls.key"].map(|name| self.control_dir.join(name));
-        let endpoints = std::fs::read_to_string(&list)
+        let endpoints = basalt_input::read_text(&list, basalt_input::LINE_BYTES_MAX)
             .map_err(|error| Status::unavailable(format!("cannot read {}: {error}", list.display())))?;
         let endpoints = endpoints.split(',').flat_map(str::split_whitespace).map(str::to_owned).collect();
         let credentials = Credentials::load(&CertificateFiles { ca, certificate, key })

@@ -1,20 +1,10 @@
-//! HTTP/1.0 client of one request, for the product's metrics, probes and web page, and for Prometheus.
+//! Requests for the product's metrics, probes and web page, and for Prometheus.
 
-use std::fs;
-use std::io::{self, Read, Write};
-use std::net::{Ipv4Addr, SocketAddr, TcpStream};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
-use std::time::Duration;
+use std::{fs, io};
 
-const DEADLINE: Duration = Duration::from_secs(20);
-
-/// Sends a GET request; returns status and body. The body ends with the connection.
-///
-/// # Errors
-/// Errors of the connection; [`io::ErrorKind::InvalidData`] when the answer is not HTTP.
-pub fn get(address: SocketAddr, path: &str) -> io::Result<(u16, String)> {
-    send(address, &format!("GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n"))
-}
+pub use basalt_http::get;
 
 /// Returns the value of a metric's first series; none if the process has none or does not answer.
 #[must_use]
@@ -54,20 +44,9 @@ impl WebPage {
 
     /// Sends a form, as the page itself does.
     pub fn post(&self, page: &str, form: &str) -> io::Result<(u16, String)> {
-        let headers =
-            format!("Host: localhost\r\nOrigin: http://localhost\r\nContent-Length: {}", form.len());
-        send(self.address, &format!("POST /{}/{page} HTTP/1.0\r\n{headers}\r\n\r\n{form}", self.token))
+        let headers = [("Host", "localhost"), ("Origin", "http://localhost")];
+        let answer =
+            basalt_http::send(self.address, "POST", &format!("/{}/{page}", self.token), &headers, form)?;
+        Ok((answer.status, answer.body))
     }
-}
-
-fn send(address: SocketAddr, request: &str) -> io::Result<(u16, String)> {
-    let mut stream = TcpStream::connect(address)?;
-    stream.set_read_timeout(Some(DEADLINE))?;
-    stream.write_all(request.as_bytes())?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer)?;
-    let (head, body) = answer.split_once("\r\n\r\n").unwrap_or((&answer, ""));
-    let status = head.split(' ').nth(1).and_then(|status| status.parse().ok());
-    let status = status.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, head.to_owned()))?;
-    Ok((status, body.to_owned()))
 }

@@ -1,8 +1,6 @@
 //! `backup list`, `verify` and `export`, which need only the store.
 
 use std::cell::RefCell;
-use std::fs::File;
-use std::io::Read as _;
 use std::path::PathBuf;
 
 use anyhow::{Context as _, bail, ensure};
@@ -21,7 +19,7 @@ use crate::output::{Format, bytes, print_json, print_table, table};
 use crate::settings::Settings;
 use crate::wait::Progress;
 
-/// Bytes that are read of a key file. A longer file is no key.
+/// Largest key file. A longer file is no key.
 const KEY_FILE_BYTES_MAX: u64 = 4_096;
 
 #[derive(Debug, clap::Args)]
@@ -141,9 +139,9 @@ impl VerifyArguments {
     }
 
     fn key(&self) -> anyhow::Result<Option<BackupKey>> {
-        let (Some(path), mut content) = (&self.key_file, Vec::new()) else { return Ok(None) };
-        let read = File::open(path).and_then(|file| file.take(KEY_FILE_BYTES_MAX).read_to_end(&mut content));
-        read.context("cannot read the file of --key-file")?;
+        let Some(path) = &self.key_file else { return Ok(None) };
+        let content =
+            basalt_input::read(path, KEY_FILE_BYTES_MAX).context("cannot read the file of --key-file")?;
         Ok(Some(BackupKey::parse(&content)?))
     }
 }

@@ -1,8 +1,8 @@
 //! The store that a command means: that of a BackupTarget, or one that flags and variables describe.
 
 use std::collections::BTreeMap;
+use std::env;
 use std::path::PathBuf;
-use std::{env, fs};
 
 use anyhow::{Context as _, bail, ensure};
 use basalt_calls::{StoreConfig, StoreUrl};
@@ -71,7 +71,7 @@ impl StoreArguments {
             config.virtual_hosted = self.virtual_hosted;
             if let Some(path) = self.ca_file.clone().or_else(|| variable("AWS_CA_BUNDLE").map(PathBuf::from))
             {
-                let ca = fs::read_to_string(&path);
+                let ca = basalt_input::read_pem(&path);
                 config.ca = Some(ca.with_context(|| format!("cannot read {}", path.display()))?);
             }
         }

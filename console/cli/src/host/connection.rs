@@ -1,8 +1,6 @@
 //! Connection to a volume: its paths, this host's identity, and advice when a target refuses it.
 
 use std::{
-    fs::File,
-    io::Read,
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -161,14 +159,7 @@ where
     if ["DHHC-1:", "NVMeTLSkey-1:"].iter().any(|form| path.to_string_lossy().contains(form)) {
         bail!("{flag} takes the name of a file, not a secret");
     }
-    let read = || {
-        let mut bytes = Vec::new();
-        File::open(path)?.take(HostFile::BYTES_MAX + 1).read_to_end(&mut bytes)?;
-        match basalt_settings::decode_lines(&bytes) {
-            Ok(text) if bytes.len() as u64 <= HostFile::BYTES_MAX => Ok(text.parse()?),
-            _ => bail!("it is not a short text in UTF-8: is it the right file?"),
-        }
-    };
+    let read = || anyhow::Ok(basalt_input::read_text(path, HostFile::BYTES_MAX)?.parse::<T>()?);
     read().with_context(|| format!("cannot use {flag} {}", path.display()))
 }
 

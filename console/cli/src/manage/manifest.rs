@@ -1,10 +1,10 @@
 //! Manifests: reading them, merging them into a `spec`, and checking one as an apiserver would.
 
-use std::io::Read as _;
 use std::path::Path;
 
 use anyhow::{Context as _, anyhow, bail, ensure};
 use basalt_crds::{GROUP, VERSION, ZONE_LABEL};
+use basalt_input::{LINE_CHARS_MAX, excerpt};
 use kube::CustomResourceExt;
 use kube::core::cel::Validator;
 use serde::Serialize;
@@ -18,13 +18,12 @@ const FILE_BYTES_MAX: u64 = 64 << 20;
 
 /// Reads the manifests of a file, or of standard input for `-`.
 pub(super) fn read(path: &Path, allows_removal: bool) -> anyhow::Result<Vec<Request>> {
-    let mut text = String::new();
-    let read = match path.to_str() {
-        Some("-") => std::io::stdin().take(FILE_BYTES_MAX).read_to_string(&mut text),
-        _ => std::fs::File::open(path).and_then(|file| file.take(FILE_BYTES_MAX).read_to_string(&mut text)),
+    let bytes = match path.to_str() {
+        Some("-") => basalt_input::read_from(std::io::stdin(), FILE_BYTES_MAX),
+        _ => basalt_input::read(path, FILE_BYTES_MAX),
     };
-    let length = read.with_context(|| format!("cannot read {}", path.display()))?;
-    ensure!((length as u64) < FILE_BYTES_MAX, "{} has 64 MiB or more: split it", path.display());
+    let text = bytes.and_then(|bytes| basalt_input::text(&bytes));
+    let text = text.with_context(|| format!("cannot read {}", path.display()))?;
     parse(&text, allows_removal).with_context(|| format!("cannot use {}", path.display()))
 }
 
@@ -49,7 +48,7 @@ pub(super) fn fields(text: &str) -> anyhow::Result<Value> {
 
 /// Returns the first line of a parser's error; the others draw the text.
 fn syntax(error: serde_saphyr::Error) -> anyhow::Error {
-    anyhow!("cannot parse the YAML: {}", error.to_string().lines().next().unwrap_or_default())
+    anyhow!("cannot parse the YAML: {}", basalt_input::first_line(&error))
 }
 
 fn request(document: &Value, allows_removal: bool) -> anyhow::Result<Request> {
@@ -63,7 +62,7 @@ fn request(document: &Value, allows_removal: bool) -> anyhow::Result<Request> {
     let is_known =
         |key: &&String| ["apiVersion", "kind", "metadata", "spec", "status"].contains(&key.as_str());
     if let Some(key) = document.as_object().and_then(|fields| fields.keys().find(|key| !is_known(key))) {
-        bail!("unknown field {key}: settings belong below spec");
+        bail!("unknown field {}: settings belong below spec", excerpt(key, LINE_CHARS_MAX));
     }
     let name = document["metadata"]["name"].as_str().context("metadata.name is missing, or is no text")?;
     let patch = document["spec"].clone();
@@ -167,6 +166,7 @@ fn check_shape(path: &str, value: &Value, schema: &Value) -> anyhow::Result<()> 
         let known = schema["properties"].get(key).or_else(|| schema.get("additionalProperties"));
         let known = known.with_context(|| {
             let names = schema["properties"].as_object().into_iter().flatten().map(|(name, _)| name.as_str());
+            let key = excerpt(key, LINE_CHARS_MAX);
             format!("unknown field {path}.{key}; the fields are {}", names.collect::<Vec<_>>().join(", "))
         })?;
         check_shape(&format!("{path}.{key}"), field, known)?;

@@ -78,7 +78,9 @@ impl Token {
                 let token = Self::random().0;
                 file.write_all(token.as_bytes()).map(|()| token)
             }
-            Err(error) if error.kind() == ErrorKind::AlreadyExists => fs::read_to_string(path),
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => {
+                basalt_input::read_text(path, basalt_input::LINE_BYTES_MAX)
+            }
             Err(error) => Err(error),
         };
         let text = read().map_err(|source| TokenError::File { path: path.to_owned(), source })?;

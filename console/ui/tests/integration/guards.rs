@@ -1,5 +1,7 @@
 //! Token, Host and Origin.
 
+use std::io::{self, Write as _};
+use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt as _;
 
 use basalt_ui::web::Token;
@@ -11,43 +13,44 @@ fn nothing_is_served_without_the_token() {
     let site = Site::start(None);
     site.load([volume(1, "data")]);
     assert!(site.address.ip().is_loopback());
-    let (host, token) = (format!("Host: {}", site.address), &site.token);
+    let token = &site.token;
     let other = Token::random();
     for path in
         ["", "volumes", "style.css", &token[1..], &format!("{token}0/"), &format!("{}/", other.as_str())]
     {
-        let answer = site.send(&format!("GET /{path}"), &host, "");
+        let answer = site.send("GET", &format!("/{path}"), &[], "");
         assert!(!answer.has(403, &["token"]).body.contains(token), "{path}");
     }
-    assert_eq!(site.send(&format!("GET /{token}"), &host, "").header("location"), format!("/{token}/"));
+    assert_eq!(site.send("GET", &format!("/{token}"), &[], "").header("location"), format!("/{token}/"));
     assert!(!site.get("volumes").has(200, &["data"]).body.contains(token));
 }
 
 #[test]
 fn only_names_of_loopback_pass_as_the_host() {
     let site = Site::start(None);
-    let status = |host: &str| site.send(&format!("GET /{}/", site.token), host, "").status;
-    for host in ["Host: localhost:8000", "Host: 127.0.0.1"] {
+    let status = |host: &str| site.send("GET", &format!("/{}/", site.token), &[("Host", host)], "").status;
+    for host in ["localhost:8000", "127.0.0.1"] {
         assert_eq!(status(host), 200, "{host}");
     }
-    for host in
-        ["Host: site.invalid", "Host: localhost.site.invalid:80", "Host: localhost:1@a.invalid", "A: b"]
-    {
+    for host in ["site.invalid", "localhost.site.invalid:80", "localhost:1@a.invalid"] {
         assert_eq!(status(host), 403, "{host}");
     }
+    // reqwest cannot leave the header out.
+    let mut stream = TcpStream::connect(site.address).unwrap();
+    write!(stream, "GET /{}/ HTTP/1.0\r\n\r\n", site.token).unwrap();
+    assert_eq!(io::read_to_string(stream).unwrap().split(' ').nth(1), Some("403"));
 }
 
 #[test]
 fn a_form_must_come_from_the_page_itself() {
     let site = Site::start(None);
     site.load([]);
-    let (line, host) = (format!("/{}/action?do=drain&on=n1", site.token), format!("Host: {}", site.address));
-    site.send(&format!("POST {line}"), &host, "scope=node").has(403, &["Origin"]);
+    let path = format!("/{}/action?do=drain&on=n1", site.token);
+    site.send("POST", &path, &[], "scope=node").has(403, &["Origin"]);
     for origin in ["null", "http://site.invalid", "http://127.0.0.1:1", &format!("https://{}", site.address)]
     {
         for method in ["POST", "GET", "OPTIONS"] {
-            site.send(&format!("{method} {line}"), &format!("{host}\r\nOrigin: {origin}"), "")
-                .has(403, &["Origin"]);
+            site.send(method, &path, &[("Origin", origin)], "").has(403, &["Origin"]);
         }
     }
     // Only a form that passes reaches the control plane, which is down. A link only shows the form.
@@ -62,7 +65,12 @@ fn every_answer_has_the_policy_and_no_page_needs_the_network() {
     site.load([volume(1, "data")]);
     let pages =
         ["", "nodes", "node?name=n1", "volumes", "volume?name=data", "nothing", "style.css", "page.js"];
-    for answer in pages.map(|page| site.get(page)).into_iter().chain([site.send("GET /", "A: b", "")]) {
+    for answer in pages.map(|page| site.get(page)).into_iter().chain([site.send(
+        "GET",
+        "/",
+        &[("Host", "site.invalid")],
+        "",
+    )]) {
         let policy = answer.header("content-security-policy");
         assert!(policy.starts_with("default-src 'none'") && !policy.contains("unsafe"), "{policy}");
         assert!(policy.contains("frame-ancestors 'none'") && answer.header("cache-control") == "no-store");

@@ -1,7 +1,6 @@
 //! Server on records that a test makes up, and an HTTP client for it.
 
-use std::io::{Read as _, Write as _};
-use std::net::{Ipv4Addr, SocketAddr, TcpStream};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use basalt_client::{Client, ClientConfig, ClusterStatus, Event};
@@ -30,7 +29,7 @@ pub(crate) struct Site {
 #[derive(Debug)]
 pub(crate) struct Answer {
     pub(crate) status: u16,
-    pub(crate) head: String,
+    headers: basalt_http::HeaderMap,
     pub(crate) body: String,
 }
 
@@ -92,23 +91,23 @@ impl Site {
     }
 
     pub(crate) fn get(&self, page: &str) -> Answer {
-        self.send(&format!("GET /{}/{page}", self.token), &format!("Host: {}", self.address), "")
+        self.send("GET", &format!("/{}/{page}", self.token), &[], "")
     }
 
     /// Sends the form of an action, as the page itself does.
     pub(crate) fn act(&self, action: &str, on: impl std::fmt::Display, form: &str) -> Answer {
-        let headers = format!("Host: {0}\r\nOrigin: http://{0}", self.address);
-        self.send(&format!("POST /{}/action?do={action}&on={on}", self.token), &headers, form)
+        let origin = format!("http://{}", self.address);
+        self.send(
+            "POST",
+            &format!("/{}/action?do={action}&on={on}", self.token),
+            &[("Origin", &origin)],
+            form,
+        )
     }
 
-    pub(crate) fn send(&self, line: &str, headers: &str, body: &str) -> Answer {
-        let mut stream = TcpStream::connect(self.address).unwrap();
-        let request = format!("{line} HTTP/1.0\r\n{headers}\r\nContent-Length: {}\r\n\r\n{body}", body.len());
-        stream.write_all(request.as_bytes()).unwrap();
-        let mut text = String::new();
-        stream.read_to_string(&mut text).unwrap();
-        let (head, body) = text.split_once("\r\n\r\n").unwrap();
-        Answer { status: head[9..12].parse().unwrap(), head: head.to_owned(), body: body.to_owned() }
+    pub(crate) fn send(&self, method: &str, path: &str, headers: &[(&str, &str)], body: &str) -> Answer {
+        let answer = basalt_http::send(self.address, method, path, headers, body).unwrap();
+        Answer { status: answer.status, headers: answer.headers, body: answer.body }
     }
 }
 
@@ -123,7 +122,7 @@ impl Answer {
     }
 
     pub(crate) fn header(&self, name: &str) -> &str {
-        self.head.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(": ")).unwrap_or_default()
+        self.headers.get(name).map_or("", |value| value.to_str().unwrap())
     }
 }
 

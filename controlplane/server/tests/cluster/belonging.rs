@@ -56,7 +56,7 @@ async fn bootstrap_waits_for_every_peer_and_says_so() {
     cluster.spawn(1, true);
     let metrics = cluster.member(1).metrics;
     wait_for("it says what it waits for", async || {
-        let said = std::panic::catch_unwind(|| http_get(metrics, "/readyz")).ok()?;
+        let (_, said) = http_get(metrics, "/readyz").ok()?;
         said.contains("silent: 2").then_some(())
     })
     .await;

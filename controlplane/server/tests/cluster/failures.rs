@@ -66,8 +66,10 @@ async fn a_member_without_a_majority_names_who_is_silent_and_what_to_do() {
     cluster.kill(3);
     let metrics = cluster.member(1).metrics;
     let words = "of 3 voters 2 must reach each other, and member 1 has no contact with 2, 3: start them";
-    wait_for("readiness names them", async || http_get(metrics, "/readyz").contains(words).then_some(()))
-        .await;
+    wait_for("readiness names them", async || {
+        http_get(metrics, "/readyz").unwrap().1.contains(words).then_some(())
+    })
+    .await;
     let error = cluster.client_of(&[1], Role::Cli).cluster_status().await.unwrap_err().to_string();
     assert!(error.contains(words) && error.contains("basalt-control recover"), "{error}");
 }

@@ -298,12 +298,7 @@ fn node_spec(disk: &str) -> NodeSpec {
     }
 }
 
-/// Answer to a plain HTTP GET.
-pub(crate) fn http_get(port: u16, path: &str) -> String {
-    use std::io::{Read, Write};
-    let mut stream = std::net::TcpStream::connect(("127.0.0.1", port)).unwrap();
-    write!(stream, "GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n").unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).unwrap();
-    answer
+/// Status and body of a plain HTTP GET.
+pub(crate) fn http_get(port: u16, path: &str) -> std::io::Result<(u16, String)> {
+    basalt_http::get(([127, 0, 0, 1], port).into(), path)
 }

@@ -26,10 +26,10 @@ async fn one_member_serves_and_shows_itself() {
     let put = client.change(&request("r1"), &put_node(name(1), "/d")).await.unwrap();
     assert_eq!(client.get_node(&name(1)).await.unwrap(), Some(node_of(&put)));
     assert_eq!(client.get_node(&name(2)).await.unwrap(), None);
-    let metrics = http_get(cluster.member(1).metrics, "/metrics");
+    let metrics = http_get(cluster.member(1).metrics, "/metrics").unwrap().1;
     assert!(metrics.contains("basalt_control_leader 1\n"), "{metrics}");
     assert!(metrics.contains("basalt_node_up{node=\"node-1\"} 0\n"), "{metrics}");
-    assert!(http_get(cluster.member(1).metrics, "/readyz").starts_with("HTTP/1.1 200"));
+    assert_eq!(http_get(cluster.member(1).metrics, "/readyz").unwrap().0, 200);
 }
 
 #[tokio::test]

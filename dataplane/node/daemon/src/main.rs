@@ -56,7 +56,7 @@ enum Command {
 
 fn main() -> ExitCode {
     raise_file_limit();
-    let ended = match Cli::parse().command {
+    let ended = match basalt_settings::arguments::<Cli>().command {
         Command::Serve(options) => serve(&options),
         Command::Node { settings, config } => node(*settings, config.as_deref()),
         Command::Disk(command) => disks::nvme::command::run(command),

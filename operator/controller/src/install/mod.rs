@@ -38,6 +38,8 @@ use pass::Installer;
 const RETRY: Duration = Duration::from_secs(1);
 /// Deadline of one pass. The next one goes on where it was cut off.
 const PASS_DEADLINE: Duration = Duration::from_secs(60);
+/// Largest file of `--storage-cluster`. An apiserver stores no object of this size.
+const MANIFEST_BYTES_MAX: u64 = 4 << 20;
 
 /// Connections and settings of the installer.
 pub struct Installation {
@@ -61,8 +63,8 @@ pub enum InstallError {
     #[error("cannot use {}", .0.display())]
     File(PathBuf, #[source] std::io::Error),
     /// File that holds no StorageCluster.
-    #[error("--storage-cluster: {} holds no StorageCluster", .0.display())]
-    Manifest(PathBuf, #[source] Box<serde_saphyr::Error>),
+    #[error("--storage-cluster: {} holds no StorageCluster: {}", .0.display(), basalt_input::first_line(.1))]
+    Manifest(PathBuf, Box<serde_saphyr::Error>),
     /// Request that the apiserver refused.
     #[error("the apiserver says: {message}")]
     Refused {
@@ -114,7 +116,8 @@ impl From<kube::Error> for InstallError {
 /// # Errors
 /// When the file cannot be read or understood.
 pub fn read_manifest(path: &Path) -> Result<StorageCluster, InstallError> {
-    let text = std::fs::read_to_string(path).map_err(|error| InstallError::File(path.to_owned(), error))?;
+    let text = basalt_input::read_text(path, MANIFEST_BYTES_MAX)
+        .map_err(|error| InstallError::File(path.to_owned(), error))?;
     serde_saphyr::from_str(&text).map_err(|error| InstallError::Manifest(path.to_owned(), Box::new(error)))
 }
 

@@ -1,15 +1,18 @@
 //! Wrapping keys in the transit engine of Vault or OpenBao, which never hands them out. The calls are those
 //! of Vault's API documentation, "Transit secrets engine (API)".
 
-use std::fs;
+use std::io;
 use std::net::IpAddr;
 use std::path::PathBuf;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use backon::{BackoffBuilder as _, ExponentialBuilder};
 use basalt_client::root_cause;
 use basalt_model::{DataKey, KeyId, WrappedKey};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use http::{HeaderValue, Method, Request, StatusCode, Uri};
+use http::{HeaderValue, Method, StatusCode};
+use reqwest::{Certificate, Client, Url, redirect};
 use serde_json::{Value, json};
 use zeroize::Zeroizing;
 
@@ -19,8 +22,15 @@ use super::store::{KeyError, name};
 pub(super) const PREFIX: &str = "vault:";
 /// Time for the TCP and TLS handshakes.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time for a whole request. After it, the request fails.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// Largest answer. A longer one fails the request.
+const ANSWER_BYTES_MAX: usize = 1 << 20;
+/// Pauses before a request is sent again to a busy server, under 3 s in all. Then its answer is the error.
+const BACKOFF: ExponentialBuilder =
+    ExponentialBuilder::new().with_min_delay(Duration::from_millis(5)).with_max_times(8).with_jitter();
 
-/// Way to a transit engine.
+/// Vault connection settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VaultConfig {
     /// URL of the server.
@@ -36,9 +46,15 @@ pub struct VaultConfig {
 /// Client of a transit engine.
 #[derive(Clone)]
 pub struct Vault {
-    /// Used as a plain HTTPS client.
-    http: kube::Client,
+    address: Url,
+    connections: Arc<Mutex<Connections>>,
     config: VaultConfig,
+}
+
+/// HTTP client, and the content of `--vault-ca` that it trusts.
+struct Connections {
+    client: Client,
+    ca: Option<String>,
 }
 
 impl Vault {
@@ -60,15 +76,14 @@ impl Vault {
         if !config.mount.split('/').all(is_plain) {
             return Err(wrong("--vault-mount must be a path such as transit or team/transit".to_owned()));
         }
-        let mut http = kube::Config::new(address);
-        (http.connect_timeout, http.root_cert_file) = (Some(CONNECT_TIMEOUT), config.ca.clone());
-        let http = http.try_into().map_err(|error: kube::Error| {
+        let ca = config.ca.as_deref().map(basalt_input::read_pem).transpose();
+        let connections = ca.and_then(|ca| Connections::new(&address, ca)).map_err(|error| {
             wrong(format!(
                 "cannot load the authorities of Vault ({}): name a PEM file with --vault-ca",
                 root_cause(&error)
             ))
         })?;
-        Ok(Self { http, config })
+        Ok(Self { address, connections: Arc::new(Mutex::new(connections)), config })
     }
 
     /// Makes version 1. Vault ignores the request for a key that exists.
@@ -122,15 +137,16 @@ impl Vault {
 
     /// Returns the `data` of the answer; `None` if the engine says that the key does not exist.
     async fn send(&self, method: Method, path: &str, body: Option<Value>) -> Result<Option<Value>, KeyError> {
-        let request = Request::builder().method(method).uri(format!("/v1/{}/{path}", self.config.mount));
-        let token = self.token().map_err(|cause| self.failed(path, cause))?;
-        let body = body.map(|body| body.to_string().into_bytes()).unwrap_or_default();
-        let request = request.header("X-Vault-Token", token).body(body.into());
-        let response = self.http.send(request.map_err(|error| self.failed(path, error))?).await;
-        let (head, body) = response.map_err(|error| self.failed(path, root_cause(&error)))?.into_parts();
-        let body = body.collect_bytes().await.map_err(|error| self.failed(path, root_cause(&error)))?;
-        let mut answer: Value = serde_json::from_slice(&body).unwrap_or_default();
-        match (head.status, answer["errors"].as_array()) {
+        let body = body.map(|body| body.to_string()).unwrap_or_default();
+        let mut pauses = BACKOFF.build();
+        let (status, mut answer) = loop {
+            let (status, answer) = self.exchange(method.clone(), path, body.clone()).await?;
+            match (status.as_u16(), pauses.next()) {
+                (429 | 503 | 504, Some(pause)) => tokio::time::sleep(pause).await,
+                _ => break (status, answer),
+            }
+        };
+        match (status, answer["errors"].as_array()) {
             (status, _) if status.is_success() => {
                 Ok(Some(answer.get_mut("data").map(Value::take).unwrap_or_default()))
             }
@@ -144,24 +160,94 @@ impl Vault {
         }
     }
 
+    /// Sends one request. An answer that is no JSON counts as null.
+    async fn exchange(
+        &self,
+        method: Method,
+        path: &str,
+        body: String,
+    ) -> Result<(StatusCode, Value), KeyError> {
+        let failed = |error: reqwest::Error| self.failed(path, root_cause(&error));
+        let mut url = self.address.clone();
+        url.set_path(&format!(
+            "{}/v1/{}/{path}",
+            self.address.path().trim_end_matches('/'),
+            self.config.mount
+        ));
+        let token = self.token().map_err(|cause| self.failed(path, cause))?;
+        let request = self.client().request(method, url).header("X-Vault-Token", token).body(body);
+        let mut response = request.send().await.map_err(failed)?;
+        let mut answer = Zeroizing::new(Vec::new());
+        while let Some(chunk) = response.chunk().await.map_err(failed)? {
+            if answer.len() + chunk.len() > ANSWER_BYTES_MAX {
+                return Err(self.failed(path, "the answer is longer than 1 MiB: check --vault-address"));
+            }
+            answer.extend_from_slice(&chunk);
+        }
+        Ok((response.status(), serde_json::from_slice(&answer).unwrap_or_default()))
+    }
+
+    /// Returns a client that trusts the present `--vault-ca`, so that a new authority needs no restart. The
+    /// last one stays in force if the file is damaged, or is a pipe.
+    fn client(&self) -> Client {
+        let file = self.config.ca.as_deref().filter(|file| file.is_file());
+        let ca = file.and_then(|file| basalt_input::read_pem(file).ok());
+        let mut connections = self.connections.lock().unwrap_or_else(PoisonError::into_inner);
+        if ca.is_some()
+            && ca != connections.ca
+            && let Ok(renewed) = Connections::new(&self.address, ca)
+        {
+            *connections = renewed;
+        }
+        connections.client.clone()
+    }
+
     fn token(&self) -> Result<HeaderValue, String> {
         let file = &self.config.token_file;
-        let text =
-            fs::read_to_string(file).map_err(|error| format!("cannot read {}: {error}", file.display()))?;
-        let mut token = HeaderValue::try_from(text.trim_start_matches('\u{feff}').trim())
+        let text = basalt_input::read_text(file, basalt_input::LINE_BYTES_MAX)
+            .map_err(|error| format!("cannot read {}: {error}", file.display()))?;
+        let mut token = HeaderValue::try_from(text.trim())
             .map_err(|_| format!("{} must hold a token and nothing else", file.display()))?;
         token.set_sensitive(true);
         Ok(token)
     }
 
     fn failed(&self, path: &str, cause: impl ToString) -> KeyError {
-        KeyError::Vault { path: format!("{}/{path}", self.config.mount), cause: cause.to_string() }
+        KeyError::Vault {
+            path: format!("{}/{path}", self.config.mount),
+            cause: basalt_input::shorten(&cause.to_string()),
+        }
+    }
+}
+
+impl Connections {
+    fn new(address: &Url, ca: Option<String>) -> io::Result<Self> {
+        basalt_identity::install_provider();
+        // A redirect or a proxy would carry the token to another host.
+        let mut builder = Client::builder()
+            .redirect(redirect::Policy::none())
+            .no_proxy()
+            .http1_only()
+            .connect_timeout(CONNECT_TIMEOUT)
+            .timeout(REQUEST_TIMEOUT);
+        if let Some(ca) = &ca {
+            let roots = Certificate::from_pem_bundle(ca.as_bytes()).ok().filter(|roots| !roots.is_empty());
+            builder = builder.tls_certs_only(roots.ok_or_else(|| io::Error::other("no certificate found"))?);
+        } else if address.scheme() == "http" {
+            builder = builder.tls_certs_only([]);
+        } else {
+            basalt_input::check_system_roots()?;
+        }
+        Ok(Self { client: builder.build().map_err(io::Error::other)?, ca })
     }
 }
 
 /// Returns true if nobody on the network can read what is sent to this URL.
-fn is_private(url: &Uri) -> bool {
-    let host = url.host().unwrap_or_default().trim_matches(['[', ']']);
+fn is_private(url: &Url) -> bool {
+    let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
     let is_loopback = host == "localhost" || host.parse().is_ok_and(|address: IpAddr| address.is_loopback());
-    url.scheme_str() == Some("https") || (url.scheme_str() == Some("http") && is_loopback)
+    url.scheme() == "https" || (url.scheme() == "http" && is_loopback)
 }
+
+#[cfg(test)]
+mod tests;

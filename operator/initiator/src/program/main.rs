@@ -42,7 +42,7 @@ struct Arguments {
 }
 
 fn main() -> ExitCode {
-    let arguments = Arguments::parse();
+    let arguments = basalt_settings::arguments::<Arguments>();
     let ended = if arguments.worker.is_some() { worker::run() } else { supervise(arguments) };
     let Err(error) = ended else { return ExitCode::SUCCESS };
     eprintln!("basalt-initiator: {}", basalt_telemetry::sentence(&*error));

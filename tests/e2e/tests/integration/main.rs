@@ -7,6 +7,7 @@
 
 mod alert_rules;
 mod arm;
+mod bad_files;
 mod disasters;
 mod doors;
 mod files;

@@ -48,7 +48,7 @@ struct Rule {
 impl Proxy {
     pub(super) fn start(server: SocketAddr) -> io::Result<Self> {
         let shared = Arc::new(Shared { server, state: Mutex::default() });
-        Ok(Self { address: Arc::clone(&shared).listen(super::loopback(0))?, shared })
+        Ok(Self { address: Arc::clone(&shared).listen(super::server::loopback(0))?, shared })
     }
 
     pub(super) fn address(&self) -> SocketAddr {

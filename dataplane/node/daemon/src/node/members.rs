@@ -27,13 +27,13 @@ pub(crate) fn follow(given: Vec<String>, file: Option<PathBuf>) -> watch::Receiv
     receiver
 }
 
-/// Returns the file's members; `None` if it is missing, or holds anything but a list of `HOST:PORT`.
+/// Returns the file's members; `None` if it is missing, too long, or anything but a list of `HOST:PORT`.
 fn read(file: &Path) -> Option<Vec<String>> {
     let member = |entry: &str| {
         let (host, port) = entry.trim().rsplit_once(':')?;
         (!host.is_empty() && port.parse::<u16>().is_ok()).then(|| entry.trim().to_owned())
     };
-    std::fs::read_to_string(file).ok()?.split(',').map(member).collect()
+    basalt_input::read_text(file, basalt_input::LINE_BYTES_MAX).ok()?.split(',').map(member).collect()
 }
 
 #[cfg(test)]

@@ -13,8 +13,6 @@ use basalt_nvmf_transport::Nqn;
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::text_file;
-
 /// Each host with its files, and with the secrets that they had at the start.
 pub(super) struct HostFiles(BTreeMap<(Nqn, Kind), (PathBuf, Secrets)>);
 
@@ -111,7 +109,8 @@ fn read(kind: Kind, path: &Path) -> anyhow::Result<(Nqn, Secrets)> {
     // The message would show a secret that was given in place of its file.
     let is_secret = ["DHHC-1:", "NVMeTLSkey-1:"].iter().any(|form| path.to_string_lossy().contains(form));
     ensure!(!is_secret, "{flag} takes the name of a file, not a secret");
-    let parsed = text_file::read(path, HostFile::BYTES_MAX).and_then(|text| {
+    let text = basalt_input::read_text(path, HostFile::BYTES_MAX).map_err(anyhow::Error::from);
+    let parsed = text.and_then(|text| {
         Ok(match kind {
             Kind::DhChap => {
                 text.parse().map(|file: HostFile| (file.host, Secrets::DhChap(file.credentials)))?

@@ -149,7 +149,7 @@ fn credential(flag: &str, path: &Path) -> anyhow::Result<Credential> {
     // A value that names no file may be the secret itself, so it is not shown.
     path.metadata()
         .with_context(|| format!("{flag} takes the name of a file with the CHAP name and secret"))?;
-    let read = super::text_file::read(path, CHAP_FILE_BYTES_MAX);
+    let read = basalt_input::read_text(path, CHAP_FILE_BYTES_MAX).map_err(anyhow::Error::from);
     read.and_then(|text| Ok(Credential::parse(&text)?))
         .with_context(|| format!("cannot use the CHAP file {}", path.display()))
 }

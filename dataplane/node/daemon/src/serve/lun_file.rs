@@ -118,7 +118,7 @@ impl LunFile {
 
     fn read(&self) -> anyhow::Result<BTreeMap<Lun, DeviceSpec>> {
         let path = self.path.display();
-        let text = super::text_file::read(&self.path, FILE_BYTES_MAX)
+        let text = basalt_input::read_text(&self.path, FILE_BYTES_MAX)
             .with_context(|| format!("cannot read the LUN file {path}"))?;
         let wanted = parse(&text, self.fixed).with_context(|| path.to_string())?;
         for (lun, plugged) in &self.plugged {

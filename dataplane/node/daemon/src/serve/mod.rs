@@ -9,7 +9,6 @@ mod iscsi;
 mod listeners;
 mod lun_file;
 mod reservation_files;
-mod text_file;
 mod vhost;
 mod xdp;
 
