@@ -255,11 +255,6 @@ impl ExtentAllocator {
         run.is_some_and(|(first, count)| address.extent() < first + count)
     }
 
-    /// Frees an extent.
-    pub(crate) fn release_one(&mut self, address: ExtentAddress) {
-        self.release_range(address.disk(), address.extent(), 1);
-    }
-
     /// Number of free runs on the disks that are present: a measure of fragmentation.
     pub(crate) fn free_runs(&self) -> usize {
         self.disks.iter().filter(|disk| disk.present).map(|disk| disk.runs.len()).sum()

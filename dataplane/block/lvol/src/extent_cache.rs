@@ -100,11 +100,6 @@ impl ExtentCache {
         Some(CachedExtent { leaf, index, entry, marks_valid: marked_at == snapshots.load(Ordering::Acquire) })
     }
 
-    /// Returns whether the leaf of an extent is filled.
-    pub(crate) fn is_filled(&self, extent: u64) -> bool {
-        self.leaf(extent).is_some()
-    }
-
     /// Fills the leaf of an extent. `of` returns the chunks of an extent by its index in the leaf, and a mask
     /// of the writable ones.
     pub(crate) fn fill(&self, extent: u64, snapshots: u64, of: impl Fn(usize) -> (Chunks, u16)) {

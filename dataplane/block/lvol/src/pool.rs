@@ -5,6 +5,7 @@
 //!
 //! | module | holds |
 //! |---|---|
+//! | `state` | the parts of the state in memory: journal, checkpoints, grants, space |
 //! | `create`, `grow`, `import`, `load`, `journal_replay`, `isolation`, `import_count` | how a pool comes into service |
 //! | `volumes`, `deletion`, `snapshots`, `full_copy`, `trash` | operations on volumes |
 //! | `replicas`, `record_pages`, `changes` | state of replicas, and plans of rebuilds |
@@ -45,6 +46,7 @@ mod salvaged_pages;
 mod scrub;
 mod snapshots;
 mod space_waiters;
+mod state;
 mod suspects;
 mod trash;
 mod usage;
@@ -53,7 +55,7 @@ mod writable_chunks;
 mod write_plan;
 
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::fmt;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -75,30 +77,22 @@ pub use usage::{PoolUsage, RESERVE_LIMIT, VolumeUsage};
 pub use volumes::{NewVolume, VolumeStatus};
 
 use crate::checksums::Switch;
-use crate::deferred_frees::DeferredFrees;
 use crate::disk::DiskIo;
 use crate::error::ReadOnlyReason;
-use crate::extent_allocator::{ExtentAllocator, ExtentRun};
 use crate::extent_map::{ExtentMap, ReferenceCounter};
-use crate::extent_refcounts::ExtentRefcounts;
 use crate::group_commit::GroupCommitLock;
-use crate::id::{ClusterId, Epoch, Generation, PoolId, Revision, VolumeId};
+use crate::id::{ClusterId, Epoch, Generation, PoolId, Revision};
 use crate::layout::{
-    BootId, Chunks, DamageReason, DirectoryRecord, DiskLayout, DiskRecord, JournalRecord, PagePointer,
-    Superblock, VolumeRecord,
+    Chunks, DamageReason, DirectoryRecord, DiskLayout, DiskRecord, PagePointer, VolumeRecord,
 };
 use crate::metadata_client::{MetadataCall, MetadataClient};
 use crate::page_allocator::{PageAllocator, PageGuard};
 use crate::pool_shared::PoolShared;
 use crate::volume::LogicalVolume;
-use checkpoint::{Checkpoint, DurableState};
-use grants::OpenGrant;
-use page_encoder::PageBytes;
 use record_pages::RecordPages;
 use regions::Regions;
 use salvaged_pages::RetainedPages;
-use scrub::ExtentOwners;
-use space_waiters::SpaceWaiter;
+use state::State;
 use suspects::Walked;
 
 /// Imported pool. It lives on one reactor; its volumes are block devices for all.
@@ -141,70 +135,8 @@ struct Inner {
     enabling: GroupCommitLock,
     // Flags of background tasks, each of which runs at most once at a time.
     checkpoint_wanted: Cell<bool>,
-    serving_space_waiters: Cell<bool>,
     purging: Cell<bool>,
     growing: Cell<bool>,
-}
-
-struct State {
-    /// Superblock of the lead as it was written last.
-    superblock: Superblock,
-    import_count: u32,
-    revision: Revision,
-    /// Boot id. If `None`, the next call of [`Pool::boot_id`] draws a random one.
-    boot: Option<BootId>,
-    allocator: ExtentAllocator,
-    /// Extents that a damaged volume may use. They stay allocated until no volume is damaged.
-    withheld: Vec<ExtentRun>,
-    refcounts: ExtentRefcounts,
-    deferred_frees: DeferredFrees,
-    volumes: BTreeMap<VolumeId, Volume>,
-    /// Counter of the changes that need a checkpoint.
-    changes: u64,
-    /// Value of `changes` up to which they are durable.
-    durable_changes: u64,
-    /// Counter of the changes of extent maps. The journal makes them durable.
-    map_changes: u64,
-    /// Value of `map_changes` up to which they survive a power failure.
-    durable_map_changes: u64,
-    /// Value of `map_changes` up to which they are in written journal groups, and so survive a crash of the
-    /// process.
-    written_map_changes: u64,
-    /// Mask of the disks whose write caches may hold unflushed journal groups, or data that these point to.
-    unflushed_disks: u64,
-    /// Extents whose change is not yet in a written journal group: number of the change, volume, extent.
-    unwritten: VecDeque<(u64, VolumeId, u64)>,
-    /// Map changes for the next journal group.
-    pending_records: Vec<JournalRecord>,
-    journal: Journal,
-    /// Open grants by id.
-    grants: BTreeMap<u64, OpenGrant>,
-    grants_made: u64,
-    space_waiters: VecDeque<SpaceWaiter>,
-    /// Number of the last space waiter.
-    space_waits: u64,
-    read_only: Option<ReadOnlyReason>,
-    /// Checkpoint whose write failed.
-    unfinished: Option<Checkpoint>,
-    /// Encoded pages of a checkpoint that ran out of metadata space. The next checkpoint writes them.
-    leftover_pages: PageBytes,
-    /// Last durable checkpoint. Holds its pages.
-    on_disk: Option<Rc<DurableState>>,
-    /// Owners of the extents that the running scrub has seen.
-    extent_owners: Option<ExtentOwners>,
-}
-
-/// Position of the next journal group.
-#[derive(Clone, Copy, Debug)]
-struct Journal {
-    /// Bytes of the current journal that are in use.
-    used: u64,
-    /// Sequence number of the next group.
-    sequence: u64,
-    /// Checkpoint that the groups follow.
-    checkpoint: u64,
-    /// Sequence number of the first group.
-    first: u64,
 }
 
 /// State of a volume.
@@ -238,18 +170,10 @@ struct VolumeData {
     record_pages: Option<Rc<RecordPages>>,
     /// Held while the record pages are read, written or replaced.
     record_lock: Rc<GroupCommitLock>,
-    /// Extents with an open grant.
-    locked: BTreeSet<u64>,
     /// Calls that wait for a lock or for the end of a freeze, in order.
     waiting: VecDeque<MetadataCall>,
-    /// Extents whose change is not yet in a written journal group, with the number of that change. They are
-    /// not writable in place: an overwrite would be acknowledged at once, and lost with the change if the
-    /// process crashed.
-    unwritten: BTreeMap<u64, u64>,
     /// Snapshots in progress. No grant is given meanwhile.
     frozen: u32,
-    /// Number of open grants.
-    granted: u32,
     /// Extents that became reclaimable when it was moved to the trash.
     reclaimable: u64,
     checksums: Arc<Switch>,
@@ -316,25 +240,25 @@ impl Pool {
     /// Layout of the disks.
     #[must_use]
     pub fn layout(&self) -> DiskLayout {
-        self.inner.state.borrow().allocator.layout()
+        self.inner.state.borrow().space.allocator().layout()
     }
 
     /// Number of the last durable checkpoint. Disks with a lower one are an older copy.
     #[must_use]
     pub fn last_checkpoint(&self) -> u64 {
-        self.inner.state.borrow().superblock.sequence
+        self.inner.state.borrow().checkpoints.last()
     }
 
     /// Bytes for data on the disks that are present, used or free.
     #[must_use]
     pub fn capacity(&self) -> u64 {
-        self.inner.state.borrow().allocator.total() * self.extent_bytes()
+        self.inner.state.borrow().space.allocator().total() * self.extent_bytes()
     }
 
     /// Bytes that volumes can get, including those that only trashed volumes hold.
     #[must_use]
     pub fn free(&self) -> u64 {
-        self.inner.state.borrow().available() * self.extent_bytes()
+        self.inner.state.borrow().space.available() * self.extent_bytes()
     }
 
     /// Health of the pool.
@@ -400,11 +324,8 @@ impl VolumeData {
             device: None,
             record_pages: None,
             record_lock: Rc::default(),
-            locked: BTreeSet::new(),
             waiting: VecDeque::new(),
-            unwritten: BTreeMap::new(),
             frozen: 0,
-            granted: 0,
             reclaimable: 0,
         }
     }
@@ -453,24 +374,6 @@ impl Volume {
             Self::Damaged { .. } | Self::Deleting(_) => Epoch::default(),
             _ => self.data().map_or_else(Epoch::default, |data| data.record.epoch),
         }
-    }
-}
-
-impl State {
-    /// Returns a volume in service.
-    fn ready_mut(&mut self, id: VolumeId) -> Option<&mut VolumeData> {
-        match self.volumes.get_mut(&id) {
-            Some(Volume::Ready(data)) => Some(data),
-            _ => None,
-        }
-    }
-
-    /// Returns a damaged volume, if there is one. Its extents are unknown, also while it is being deleted.
-    fn damaged(&self) -> Option<VolumeId> {
-        let damaged = |(_, volume): &(&VolumeId, &Volume)| {
-            matches!(volume, Volume::Damaged { .. } | Volume::Deleting(None))
-        };
-        self.volumes.iter().find(damaged).map(|(id, _)| *id)
     }
 }
 

@@ -6,7 +6,6 @@
 
 use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use basalt_clock::{mark, planted};
 use futures::StreamExt;
@@ -16,7 +15,7 @@ use super::checksum_table::table_id;
 use super::page_encoder::{PageBytes, PageEncoder, TopPages};
 use super::record_pages::RecordPages;
 use super::salvaged_pages::RetainedPages;
-use super::{Inner, Journal, StoredPage, Volume, VolumeData};
+use super::{Inner, StoredPage, Volume, VolumeData};
 use crate::disk::DiskIo;
 use crate::error::{DiskFault, ReadOnlyReason};
 use crate::extent_map::FrozenMap;
@@ -31,7 +30,7 @@ const WRITE_DEPTH: usize = 16;
 const ENCODE_BATCH: usize = 64;
 
 /// Captured state of the pool that is being written.
-pub(super) struct Checkpoint {
+pub(crate) struct Checkpoint {
     superblock: Superblock,
     root: Root,
     /// By id.
@@ -68,7 +67,7 @@ struct Encoded {
 
 /// State on disk. Keeps its pages allocated.
 #[derive(Default)]
-pub(super) struct DurableState {
+pub(crate) struct DurableState {
     /// By id.
     pub(super) volumes: Vec<DurableVolume>,
     pub(super) top: TopPages,
@@ -97,13 +96,9 @@ impl Inner {
     /// Group commit: changes that arrive while a checkpoint is written share the next one. After a failure
     /// the pool is read-only, because the disk may hold the old state or the new one.
     pub(super) async fn commit(&self) -> Result<(), ReadOnlyReason> {
-        let change = {
-            let mut state = self.state.borrow_mut();
-            state.changes += 1;
-            state.changes
-        };
+        let change = self.state.borrow_mut().checkpoints.request();
         loop {
-            if self.state.borrow().durable_changes >= change {
+            if self.state.borrow().checkpoints.is_durable(change) {
                 mark!("lvol-group-commit");
                 return Ok(());
             }
@@ -119,10 +114,10 @@ impl Inner {
 
     /// Writes a checkpoint although nothing waits for one: that empties the journal and frees old pages.
     pub(super) async fn checkpoint(&self) -> Result<(), ReadOnlyReason> {
-        let seen = self.state.borrow().superblock.sequence;
+        let seen = self.state.borrow().checkpoints.last();
         let _lock = self.checkpoint_lock.lock().await;
         self.check_writable()?;
-        if self.state.borrow().superblock.sequence > seen + 1 {
+        if self.state.borrow().checkpoints.last() > seen + 1 {
             // Another checkpoint began after this call and has ended.
             return Ok(());
         }
@@ -155,7 +150,7 @@ impl Inner {
             Err(reason) if reason.is_resumable() => {}
             other => return other,
         }
-        let unfinished = self.state.borrow_mut().unfinished.take();
+        let unfinished = self.state.borrow_mut().checkpoints.take_unfinished();
         if let Some(unfinished) = unfinished {
             self.write(unfinished).await?;
         }
@@ -172,39 +167,34 @@ impl Inner {
         let _lock = self.journal_lock.lock().await;
         let mut state = self.state.borrow_mut();
         let state = &mut *state;
-        let sequence = state.superblock.sequence + 1;
-        // A checkpoint that ran out of metadata space is captured again under the same number. Journal groups
-        // may already follow it.
-        if state.journal.checkpoint != sequence {
-            let first = state.journal.sequence;
-            state.journal = Journal { used: 0, sequence: first, checkpoint: sequence, first };
-        }
+        let sequence = state.checkpoints.last() + 1;
+        state.journal.follow(sequence);
         let volumes: Vec<FrozenVolume> = state.volumes.iter().filter_map(frozen).collect();
         let disks = self.records.borrow().clone();
         let extents: Vec<u64> = disks.iter().map(|disk| disk.extents).collect();
         let root = Root {
             name: self.name.clone(),
-            layout: state.allocator.layout(),
+            layout: state.space.allocator().layout(),
             import_count: state.import_count,
             revision: state.revision,
             disks,
             volumes: u32::try_from(volumes.len()).expect("bounded by the metadata areas"),
             directory: None,
-            first_group: state.journal.first,
+            first_group: state.journal.position().first,
             // Captured in the same step as the maps, so it covers every extent that they name.
-            allocation_bitmap: Some(state.allocator.allocation_bitmap(&extents)),
+            allocation_bitmap: Some(state.space.allocator().allocation_bitmap(&extents)),
         };
         let has_replicas = volumes.iter().any(|volume| match volume {
             FrozenVolume::Intact { record, .. } => record.replica.membership.is_some(),
-            FrozenVolume::Damaged(..) => state.superblock.has_replicas,
+            FrozenVolume::Damaged(..) => state.checkpoints.superblock().has_replicas,
         });
         let has_keys = volumes.iter().any(|volume| match volume {
             FrozenVolume::Intact { record, .. } => record.key.is_some(),
-            FrozenVolume::Damaged(..) => state.superblock.has_keys,
+            FrozenVolume::Damaged(..) => state.checkpoints.superblock().has_keys,
         });
         let has_checksums = volumes.iter().any(|volume| match volume {
             FrozenVolume::Intact { record, .. } => record.checksums || record.id == table_id(),
-            FrozenVolume::Damaged(..) => state.superblock.has_checksums,
+            FrozenVolume::Damaged(..) => state.checkpoints.superblock().has_checksums,
         });
         Checkpoint {
             superblock: Superblock {
@@ -213,13 +203,13 @@ impl Inner {
                 has_replicas,
                 has_keys,
                 has_checksums,
-                ..state.superblock.clone()
+                ..state.checkpoints.superblock().clone()
             },
             root,
             volumes,
             encoded: None,
-            changes: state.changes,
-            map_changes: state.map_changes,
+            changes: state.checkpoints.requested(),
+            map_changes: state.journal.last(),
         }
     }
 
@@ -235,7 +225,7 @@ impl Inner {
             let mut state = self.state.borrow_mut();
             state.read_only = Some(reason.clone());
             checkpoint.encoded = Some(encoded);
-            state.unfinished = Some(checkpoint);
+            state.checkpoints.keep_unfinished(checkpoint);
             return Err(reason);
         }
         self.note_checkpoint(checkpoint, encoded);
@@ -244,7 +234,7 @@ impl Inner {
 
     /// Notes that a checkpoint is durable.
     fn note_checkpoint(&self, checkpoint: Checkpoint, encoded: Encoded) {
-        let before = {
+        {
             let mut state = self.state.borrow_mut();
             let state = &mut *state;
             for (id, map, page) in encoded.volume_pages {
@@ -255,16 +245,10 @@ impl Inner {
                     data.page = Some(page);
                 }
             }
-            state.superblock = checkpoint.superblock;
-            state.durable_changes = state.durable_changes.max(checkpoint.changes);
-            state.durable_map_changes = state.durable_map_changes.max(checkpoint.map_changes);
-            state.refcounts.note_durable(state.durable_map_changes);
+            state.checkpoints.note_durable(checkpoint.superblock, checkpoint.changes, encoded.state);
             state.note_written(checkpoint.map_changes);
-            self.shared.durable_change.fetch_max(state.durable_map_changes, Ordering::AcqRel);
-            state.on_disk.replace(Rc::new(encoded.state))
-        };
-        // Frees the pages that only the old state names.
-        drop(before);
+        }
+        self.note_durable(checkpoint.map_changes);
     }
 
     /// Allocates and encodes a page for everything that has none. The pool is read-only if too few pages are
@@ -275,13 +259,13 @@ impl Inner {
             pool: self.id,
             sequence: checkpoint.superblock.sequence,
             // If the last checkpoint ran out of space, some nodes already have pages that were never written.
-            encoded: std::mem::take(&mut self.state.borrow_mut().leftover_pages),
+            encoded: self.state.borrow_mut().checkpoints.take_leftover_pages(),
         };
         let encoded = self.encode_pages(checkpoint, &mut encoder).await;
         encoded.ok_or_else(|| {
             mark!("lvol-metadata-full");
             let mut state = self.state.borrow_mut();
-            state.leftover_pages = encoder.encoded;
+            state.checkpoints.keep_leftover_pages(encoder.encoded);
             state.read_only = Some(ReadOnlyReason::MetadataFull);
             ReadOnlyReason::MetadataFull
         })

@@ -30,7 +30,7 @@ impl State {
 
     /// Number of extents that volumes in service have.
     pub(super) fn used(&self) -> u64 {
-        (self.allocator.total() - self.available()).saturating_sub(self.table_extents())
+        (self.space.allocator().total() - self.space.available()).saturating_sub(self.table_extents())
     }
 
     pub(super) fn table_extents(&self) -> u64 {
@@ -121,8 +121,9 @@ impl Inner {
         self.check_writable()?;
         let (mut state, extent_bytes) = (self.state.borrow_mut(), self.shared.extent_bytes);
         let mut missing = Vec::new();
-        for (disk, extents) in
-            (0..).zip(state.allocator.extents()).filter(|(disk, _)| self.disk(length(*disk)).is_some())
+        for (disk, extents) in (0..)
+            .zip(state.space.allocator().extents())
+            .filter(|(disk, _)| self.disk(length(*disk)).is_some())
         {
             let bytes = (extents * extent_bytes).div_ceil(REGION_UNITS * UNIT_BYTES) * REGION_TABLE_BYTES;
             let needed = (0..bytes.div_ceil(extent_bytes).min(DISK_EXTENTS))
@@ -136,10 +137,10 @@ impl Inner {
         if missing.is_empty() {
             return Ok(false);
         }
-        if missing.len() as u64 > state.allocator.free() {
+        if missing.len() as u64 > state.space.allocator().free() {
             return Err(VolumeError::Full {
                 needed: missing.len() as u64 * extent_bytes,
-                free: state.available() * extent_bytes,
+                free: state.space.available() * extent_bytes,
             });
         }
         if !self.has_metadata_room(&state) {
@@ -147,19 +148,18 @@ impl Inner {
         }
         if !state.volumes.contains_key(&table_id()) {
             let record =
-                self.new_table().into_record(self, table_id(), None, state.superblock.sequence + 1)?;
+                self.new_table().into_record(self, table_id(), None, state.checkpoints.last() + 1)?;
             let data = VolumeData::new(record, ExtentMap::new(&self.pages), None);
             state.volumes.insert(table_id(), Volume::Ready(Box::new(data)));
         }
-        let State { volumes, allocator, refcounts, .. } = &mut *state;
+        let State { volumes, space, .. } = &mut *state;
         let Some(Volume::Ready(table) | Volume::Isolated(table, _)) = volumes.get_mut(&table_id()) else {
             return Err(VolumeError::Busy(table_id()));
         };
         for extent in missing {
-            let address = allocator
-                .allocate_last_of(length(extent / DISK_EXTENTS))
-                .or_else(|| allocator.allocate_one(extent));
-            table.set(extent, &Chunks::whole(address.expect("the free extents were counted")), refcounts);
+            let address =
+                space.allocate_last_of(length(extent / DISK_EXTENTS)).or_else(|| space.allocate_one(extent));
+            table.set(extent, &Chunks::whole(address.expect("the free extents were counted")), space);
         }
         table.touch();
         Ok(true)

@@ -6,7 +6,7 @@ use std::time::Duration;
 use basalt_clock::{mark, planted};
 use futures::future::{join_all, select};
 
-use super::journal::Until;
+use super::state::Until;
 use super::{Inner, Pool, Volume};
 use crate::error::VolumeError;
 use crate::id::{Generation, VolumeId};
@@ -65,8 +65,6 @@ impl Inner {
             device.remove();
         }
         *volume = Volume::Deleting(data);
-        // The journal needs no records of a deleted volume.
-        state.pending_records.retain(|record| record.volume != id);
         Ok(())
     }
 
@@ -81,14 +79,12 @@ impl Inner {
             }
             if let Some(Volume::Deleting(Some(data))) = state.volumes.remove(&id) {
                 mark!("lvol-space-released");
-                data.map.release(&mut state.refcounts);
-                // Records of its last grants must not reach a later replica with the same id.
-                state.pending_records.retain(|record| record.volume != id);
+                data.map.release(&mut state.space);
+                state.journal.forget(id);
             }
             if state.damaged().is_none() {
                 // All extents in use are known again.
-                let withheld = std::mem::take(&mut state.withheld);
-                state.allocator.release(&withheld);
+                state.space.release_withheld();
             }
         }
         self.defer_frees();

@@ -11,24 +11,14 @@ use basalt_clock::{mark, planted};
 
 use super::metadata_server::reply;
 use super::space_waiters::Shortage;
+use super::state::OpenGrant;
 use super::usage::extent_limit;
 use super::write_plan::{Wanted, holes_after, plan};
 use super::{Inner, State, Volume, VolumeData};
+use crate::extent_allocator::runs_of;
 use crate::id::VolumeId;
 use crate::layout::{CHUNKS, Chunks, ExtentAddress, JournalRecord, UNIT_BYTES};
-use crate::metadata_client::{GrantedChunk, MetadataCall, MetadataRequest, MetadataResponse, WriteGrant};
-
-/// Grant that a channel holds.
-#[derive(Debug)]
-pub(super) struct OpenGrant {
-    volume: VolumeId,
-    extent: u64,
-    chunks: Vec<GrantedChunk>,
-    /// Holes of each chunk after the write.
-    holes: Vec<u16>,
-    /// Extent that was allocated for the grant.
-    allocated: Option<ExtentAddress>,
-}
+use crate::metadata_client::{MetadataCall, MetadataRequest, MetadataResponse, WriteGrant};
 
 /// Decision about a call.
 pub(super) enum Decision {
@@ -81,7 +71,7 @@ impl Inner {
         if state.read_only.is_some() {
             return Decision::Reply(call, Err(IoError::Medium));
         }
-        let Some(data) = state.ready_mut(call.volume) else {
+        let Some(Volume::Ready(data)) = state.volumes.get(&call.volume) else {
             return Decision::Reply(call, Err(IoError::DeviceGone));
         };
         if let Err(error) = data.admits(&call) {
@@ -92,7 +82,7 @@ impl Inner {
         else {
             panic!("only writes and discards are decided here")
         };
-        if data.frozen > 0 || data.locked.contains(&extent) {
+        if data.frozen > 0 || state.grants.is_locked(call.volume, extent) {
             return Decision::WaitForExtent(call);
         }
         match call.request {
@@ -123,7 +113,7 @@ impl Inner {
     pub(super) fn end_grant(self: &Rc<Self>, call: MetadataCall, grant: u64, ok: bool, durable: bool) {
         let open = {
             let mut state = self.state.borrow_mut();
-            let Some(open) = state.grants.remove(&grant) else {
+            let Some(open) = state.grants.close(grant) else {
                 return reply(call, Err(IoError::Aborted));
             };
             state.end_grant(&open, ok);
@@ -211,7 +201,7 @@ impl State {
         };
         let wanted = Wanted { chunks: wanted, contiguous };
         let Some(Volume::Ready(data)) = self.volumes.get(&call.volume) else { return None };
-        let (chunks, writable) = data.writable_chunks(extent, &self.refcounts);
+        let (chunks, writable) = data.writable_chunks(extent, self.space.refcounts());
         let writable = if planted!("lvol-snapshot-shares-writes") { mapped(&chunks) } else { writable };
         // Plan with a placeholder address first, to learn whether a new extent is needed at all.
         let mut planned = plan(&chunks, writable, wanted, all_units, ExtentAddress::new(0, 0)?);
@@ -220,21 +210,16 @@ impl State {
             if !self.has_extent_for_write() {
                 return None;
             }
-            let address = self.allocator.allocate_one(stripe_of(call.volume, extent))?;
+            let address = self.space.allocate_one(stripe_of(call.volume, extent))?;
             planned = plan(&chunks, writable, wanted, all_units, address);
             allocated = Some(address);
         }
-        self.grants_made += 1;
-        let id = self.grants_made;
         let holes = holes_after(&planned.chunks, head, tail);
         let granted = planned.chunks.clone();
-        self.grants.insert(id, OpenGrant { volume: call.volume, extent, chunks: granted, holes, allocated });
-        if let Some(Volume::Ready(data)) = self.volumes.get_mut(&call.volume) {
-            data.locked.insert(extent);
-            data.granted += 1;
-            if planned.moves_writable {
-                data.revoke_writable(extent, &self.refcounts);
-            }
+        let id =
+            self.grants.open(OpenGrant { volume: call.volume, extent, chunks: granted, holes, allocated });
+        if planned.moves_writable {
+            self.update_cache(call.volume, extent);
         }
         Some((WriteGrant { id, chunks: planned.chunks }, planned.moves_writable))
     }
@@ -242,7 +227,7 @@ impl State {
     /// Returns whether a write may take an extent: the last ones are reserved for thick volumes. Reclaimable
     /// extents count as free.
     fn has_extent_for_write(&self) -> bool {
-        self.available() > 0 && self.used() < extent_limit(self.allocator.total())
+        self.space.available() > 0 && self.used() < extent_limit(self.space.allocator().total())
     }
 
     /// Returns whether purges of the trash would help a call: they free extents or pages, or make the chunks
@@ -259,16 +244,14 @@ impl State {
         else {
             return false;
         };
-        let (chunks, writable) = data.writable_chunks_without_trash(extent, &self.refcounts);
+        let (chunks, writable) = data.writable_chunks_without_trash(extent, self.space.refcounts());
         let wanted = Wanted { chunks: wanted, contiguous };
         self.has_extent_for_write() || !plan(&chunks, writable, wanted, 0, any).needs_extent
     }
 
     fn end_grant(&mut self, open: &OpenGrant, ok: bool) {
         let mut in_use = false;
-        if let Some(data) = self.volumes.get_mut(&open.volume).and_then(|volume| volume.data_mut()) {
-            data.locked.remove(&open.extent);
-            data.granted -= 1;
+        if let Some(data) = self.volumes.get(&open.volume).and_then(Volume::data) {
             let (before, _) = data.map.get(open.extent);
             let mut after = before;
             if ok {
@@ -279,26 +262,23 @@ impl State {
             in_use = open.allocated.is_some_and(|allocated| after.within(allocated) != 0);
             if after != before {
                 self.change_map(open.volume, open.extent, after);
-                self.note_unwritten(open.volume, open.extent);
+                self.journal.hold(open.volume, open.extent);
             }
         }
-        if let Some(data) = self.volumes.get(&open.volume).and_then(Volume::data) {
-            data.update_cache(open.extent, &self.refcounts);
-        }
+        self.update_cache(open.volume, open.extent);
         if let Some(allocated) = open.allocated.filter(|_| !in_use) {
-            self.allocator.release_one(allocated);
+            self.space.release(&runs_of(vec![allocated]));
         }
     }
 
     /// Replaces the chunks of an extent, and adds the record for the next journal group.
     fn change_map(&mut self, volume: VolumeId, extent: u64, chunks: Chunks) {
         let Some(data) = self.volumes.get_mut(&volume).and_then(Volume::data_mut) else { return };
-        data.set(extent, &chunks, &mut self.refcounts);
+        data.set(extent, &chunks, &mut self.space);
         data.touch();
-        self.pending_records.push(JournalRecord { volume, extent, chunks });
-        self.map_changes += 1;
+        self.journal.append(JournalRecord { volume, extent, chunks });
         if let Some(device) = &data.device {
-            device.shared().last_change.store(self.map_changes, Ordering::Release);
+            device.shared().last_change.store(self.journal.last(), Ordering::Release);
         }
     }
 
@@ -313,14 +293,12 @@ impl State {
         }
         mark!("lvol-discarded");
         if planted!("lvol-discard-not-journalled") {
-            data.set(extent, &after, &mut self.refcounts);
+            data.set(extent, &after, &mut self.space);
             data.touch();
         } else {
             self.change_map(volume, extent, after);
         }
-        if let Some(data) = self.volumes.get(&volume).and_then(Volume::data) {
-            data.update_cache(extent, &self.refcounts);
-        }
+        self.update_cache(volume, extent);
     }
 }
 

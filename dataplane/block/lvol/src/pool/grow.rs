@@ -6,7 +6,7 @@ use std::sync::Arc;
 use basalt_clock::mark;
 
 use super::create::{NewPoolDisk, prepare_disk, same_blocks, superblock_of};
-use super::journal::Until;
+use super::state::Until;
 use super::{Inner, Pool};
 use crate::error::{DiskRefusal, GrowError};
 use crate::layout::{DISKS_MAX, DiskRecord, Role, Superblock};
@@ -58,10 +58,10 @@ impl Pool {
         inner.records.borrow_mut().push(record);
         inner.shared.add_disk(Some(mapped));
         // No extent is allocated there before the root lists the disk.
-        inner.state.borrow_mut().allocator.add_disk(0, true);
+        inner.state.borrow_mut().space.add_disk();
         inner.commit().await?;
         inner.pages.add_area(record.metadata_pages);
-        inner.state.borrow_mut().allocator.grow_disk(index, record.extents);
+        inner.state.borrow_mut().space.grow_disk(index, record.extents);
         self.complete_table().await;
         io.write_superblock(&Superblock { role: Role::Member, sequence: 2, ..superblock }).await?;
         mark!("lvol-disk-added");
@@ -81,7 +81,7 @@ impl Pool {
             return Err(reason.into());
         }
         let found = match at {
-            0 => inner.state.borrow().superblock.clone(),
+            0 => inner.state.borrow().checkpoints.superblock().clone(),
             _ => disk.read_superblock().await?.map_err(|source| {
                 let disk = disk.name.clone();
                 GrowError::Disk(DiskRefusal::Unusable { disk, source })
@@ -90,7 +90,7 @@ impl Pool {
         let Some(geometry) = found.geometry.grown(disk.bytes()) else { return Ok(()) };
         match at {
             // The next checkpoint writes the lead's superblock.
-            0 => inner.state.borrow_mut().superblock.geometry = geometry,
+            0 => inner.state.borrow_mut().checkpoints.grow_lead(geometry),
             _ => {
                 let sequence = found.sequence + 1;
                 disk.write_superblock(&Superblock { geometry, sequence, ..found }).await?;
@@ -102,7 +102,7 @@ impl Pool {
             records[at].extents = geometry.extents;
         }
         inner.commit().await?;
-        inner.state.borrow_mut().allocator.grow_disk(at, geometry.extents);
+        inner.state.borrow_mut().space.grow_disk(at, geometry.extents);
         self.complete_table().await;
         mark!("lvol-disk-grown");
         Ok(())

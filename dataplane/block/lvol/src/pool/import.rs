@@ -1,7 +1,7 @@
 //! Import: takes an existing pool into service.
 
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -15,17 +15,16 @@ use super::isolation::IsolationCauses;
 use super::metadata_image::{LoadedVolume, MetadataImage};
 use super::page_encoder::TopPages;
 use super::salvaged_pages::RetainedPages;
-use super::{Inner, Journal, Pool, State, Volume, metadata_server};
-use crate::deferred_frees::DeferredFrees;
+use super::state::{Checkpoints, Journal, Position, Space};
+use super::{Inner, Pool, State, Volume, metadata_server};
 use crate::disk::PoolDisk;
-use crate::error::{ImportError, ReadOnlyReason};
-use crate::extent_allocator::{ExtentAllocator, runs_of};
+use crate::error::ImportError;
+use crate::extent_allocator::ExtentAllocator;
 use crate::extent_map::{ReferenceCounter, Seen};
-use crate::extent_refcounts::ExtentRefcounts;
 use crate::group_commit::GroupCommitLock;
 use crate::id::ClusterId;
 use crate::layout::{
-    AllocationBitmap, DiskLayout, DiskRecord, ExtentAddress, JournalRecord, Role, Root, Superblock,
+    AllocationBitmap, DiskLayout, DiskRecord, ExtentAddress, JournalRecord, Role, Superblock,
 };
 use crate::metadata_client::metadata_queue;
 use crate::pool_shared::{MappedDisk, PoolShared};
@@ -88,19 +87,25 @@ fn assemble(image: MetadataImage, handle: &Handle) -> Pool {
     let shared = Arc::new(PoolShared::new(superblock.pool, block, superblock.geometry.extent_bytes, mapped));
     let (metadata, calls) = metadata_queue();
     let allocator = allocator_of(top.root.layout, &loader.records, &present);
-    let journal = Journal {
+    let position = Position {
         used: 0,
         sequence: replay.next,
         checkpoint: superblock.sequence,
         first: top.root.first_group,
     };
-    let mut state = initial_state(superblock.clone(), &top.root, allocator, journal, read_only.clone());
-    // Treat the replayed changes as one that is written but not durable: their groups may be unflushed until
-    // the next checkpoint.
-    state.map_changes = u64::from(!replay.records.is_empty());
-    state.written_map_changes = state.map_changes;
-    state.unflushed_disks = if replay.records.is_empty() { 0 } else { u64::MAX };
-    state.boot = shared.lasting_boot_id();
+    let state = State {
+        volumes: BTreeMap::new(),
+        journal: Journal::new(position, !replay.records.is_empty()),
+        checkpoints: Checkpoints::new(superblock.clone()),
+        grants: Default::default(),
+        space: Space::new(allocator),
+        space_waiters: Default::default(),
+        import_count: top.root.import_count,
+        revision: top.root.revision,
+        boot: shared.lasting_boot_id(),
+        read_only: read_only.clone(),
+        extent_owners: None,
+    };
     let inner = Rc::new(Inner {
         handle: handle.clone(),
         cluster: superblock.cluster,
@@ -123,7 +128,6 @@ fn assemble(image: MetadataImage, handle: &Handle) -> Pool {
         table_users: Cell::new(0),
         enabling: GroupCommitLock::default(),
         checkpoint_wanted: Cell::new(false),
-        serving_space_waiters: Cell::new(false),
         purging: Cell::new(false),
         growing: Cell::new(false),
     });
@@ -132,45 +136,6 @@ fn assemble(image: MetadataImage, handle: &Handle) -> Pool {
     inner.withhold(top.root.allocation_bitmap.as_ref().filter(|_| bitmap_valid), &replay.records);
     drop(handle.spawn(metadata_server::serve(Rc::downgrade(&inner), calls)));
     Pool { inner }
-}
-
-/// State of a pool before its volumes are adopted.
-fn initial_state(
-    superblock: Superblock,
-    root: &Root,
-    allocator: ExtentAllocator,
-    journal: Journal,
-    read_only: Option<ReadOnlyReason>,
-) -> State {
-    State {
-        superblock,
-        import_count: root.import_count,
-        revision: root.revision,
-        boot: None,
-        allocator,
-        withheld: Vec::new(),
-        refcounts: ExtentRefcounts::default(),
-        deferred_frees: DeferredFrees::default(),
-        volumes: BTreeMap::new(),
-        changes: 0,
-        durable_changes: 0,
-        map_changes: 0,
-        durable_map_changes: 0,
-        written_map_changes: 0,
-        unflushed_disks: 0,
-        unwritten: VecDeque::new(),
-        pending_records: Vec::new(),
-        journal,
-        grants: BTreeMap::new(),
-        grants_made: 0,
-        space_waiters: VecDeque::new(),
-        space_waits: 0,
-        read_only,
-        unfinished: None,
-        leftover_pages: BTreeMap::new(),
-        on_disk: None,
-        extent_owners: None,
-    }
 }
 
 /// Allocator of all disks. All extents are free.
@@ -212,7 +177,7 @@ impl Inner {
                     continue;
                 }
             };
-            let mut counter = FirstReferences { refcounts: &mut state.refcounts, first: Vec::new() };
+            let mut counter = FirstReferences { space: &mut state.space, first: Vec::new() };
             data.map.count_into(&mut seen, &mut counter);
             allocated.extend(counter.first);
             let RetainedPages { page, map, .. } = retained;
@@ -230,7 +195,7 @@ impl Inner {
                     if read_only {
                         device.shared().info.set_read_only(true);
                     }
-                    device.shared().last_change.store(state.map_changes, Ordering::Release);
+                    device.shared().last_change.store(state.journal.last(), Ordering::Release);
                     data.device = Some(device);
                     Volume::Ready(Box::new(data))
                 }
@@ -239,10 +204,10 @@ impl Inner {
         }
         if !planted!("lvol-import-forgets-space") {
             allocated.into_iter().for_each(|address| {
-                assert!(state.allocator.claim(address), "each extent is allocated with its first reference");
+                assert!(state.space.claim(address), "each extent is allocated with its first reference");
             });
         }
-        state.on_disk = Some(Rc::new(on_disk));
+        state.checkpoints.note_durable(state.checkpoints.superblock().clone(), 0, on_disk);
     }
 
     /// Withholds the extents that a damaged volume may use: those that were allocated at the checkpoint and
@@ -253,15 +218,10 @@ impl Inner {
         if state.damaged().is_none() {
             return;
         }
-        let mut withheld = state.allocator.withhold(bitmap);
-        for record in records {
-            if !matches!(state.volumes.get(&record.volume), Some(Volume::Damaged { .. })) {
-                continue;
-            }
-            let claimed = record.chunks.addresses().filter(|address| state.allocator.claim(*address));
-            withheld.extend(runs_of(claimed.collect()));
-        }
-        state.withheld = withheld;
+        let of_damaged = records
+            .iter()
+            .filter(|record| matches!(state.volumes.get(&record.volume), Some(Volume::Damaged { .. })));
+        state.space.withhold(bitmap, of_damaged.flat_map(|record| record.chunks.addresses()).collect());
     }
 
     /// Finishes an interrupted creation: makes members in creation full members.
@@ -284,19 +244,19 @@ impl Inner {
 
 /// Counter that also collects the extents with their first reference.
 struct FirstReferences<'a> {
-    refcounts: &'a mut ExtentRefcounts,
+    space: &'a mut Space,
     first: Vec<ExtentAddress>,
 }
 
 impl ReferenceCounter for FirstReferences<'_> {
     fn reference(&mut self, address: ExtentAddress) {
-        if self.refcounts.get(address) == 0 {
+        if self.space.refcounts().get(address) == 0 {
             self.first.push(address);
         }
-        self.refcounts.reference(address);
+        self.space.reference(address);
     }
 
     fn unreference(&mut self, address: ExtentAddress) {
-        self.refcounts.unreference(address);
+        self.space.unreference(address);
     }
 }

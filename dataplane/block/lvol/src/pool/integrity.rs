@@ -66,8 +66,8 @@ impl Pool {
         let _table = self.reserve_table().await?;
         inner.state.borrow_mut().unchecked(family).for_each(|data| data.checksums.start_recording());
         inner.wait_grace_period().await;
-        let last = inner.state.borrow().grants_made;
-        while inner.state.borrow().grants.range(..=last).next().is_some() {
+        let last = inner.state.borrow().grants.last();
+        while inner.state.borrow().grants.any_up_to(last) {
             inner.handle.sleep(POLL_MAX).await;
         }
         // All writes are recorded from here on. Older data may lie under the entries of a former owner.

@@ -38,6 +38,7 @@ use std::sync::atomic::Ordering;
 use basalt_clock::{mark, planted};
 
 use super::Inner;
+use super::state::Until;
 use crate::error::{DiskFault, ReadOnlyReason};
 use crate::layout::{GroupId, GroupValidity, JournalRecord, encode_group};
 
@@ -51,28 +52,15 @@ enum Attempt {
     Full,
 }
 
-/// Durability that a caller waits for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Until {
-    /// At least in the disk's cache: survives a crash of the process.
-    Written,
-    /// Survives a power failure.
-    Durable,
-}
-
 impl Inner {
     /// Commits all map changes so far. Returns true if this call did the commit itself; for
     /// [`Until::Durable`], the disks were then flushed after the call began.
     ///
     /// Group commit: changes that arrive while a group is written share the next one.
     pub(super) async fn commit_map_changes(self: &Rc<Self>, until: Until) -> Result<bool, ReadOnlyReason> {
-        let wanted = self.state.borrow().map_changes;
+        let wanted = self.state.borrow().journal.last();
         loop {
-            let (written, durable) = {
-                let state = self.state.borrow();
-                (state.written_map_changes.max(state.durable_map_changes), state.durable_map_changes)
-            };
-            if durable >= wanted || (until == Until::Written && written >= wanted) {
+            if self.state.borrow().journal.reached(until) >= wanted {
                 mark!("lvol-journal-shared");
                 return Ok(false);
             }
@@ -84,7 +72,7 @@ impl Inner {
                     self.journal_lock.released().await;
                     continue;
                 };
-                if written >= wanted && self.flush_suffices() {
+                if self.state.borrow().journal.reached(Until::Written) >= wanted && self.flush_suffices() {
                     self.flush_written().await.map_err(|fault| self.journal_failed(fault))?;
                     return Ok(true);
                 }
@@ -113,7 +101,7 @@ impl Inner {
     /// Flushes the disks. That makes all written groups durable, unless some are unflushed ones, which need a
     /// flushed group after them.
     async fn flush_written(&self) -> Result<(), DiskFault> {
-        let written = self.state.borrow().written_map_changes;
+        let written = self.state.borrow().journal.reached(Until::Written);
         self.flush_disks().await?;
         if self.flush_suffices() {
             self.note_durable(written);
@@ -124,7 +112,7 @@ impl Inner {
     /// Returns whether all written groups are flushed ones: then a flush makes them durable, without another
     /// group.
     fn flush_suffices(&self) -> bool {
-        self.shared.cache_lifetime().is_none() && self.state.borrow().unflushed_disks == 0
+        self.shared.cache_lifetime().is_none() && self.state.borrow().journal.unflushed_disks() == 0
     }
 
     /// Returns the validity of an unflushed group with these records. It depends on the caches of the lead,
@@ -132,19 +120,19 @@ impl Inner {
     fn validity_of(&self, records: &[JournalRecord]) -> GroupValidity {
         let Some(all) = self.shared.cache_lifetime() else { return GroupValidity::Always };
         let named = records.iter().fold(0, |disks, record| disks | record.chunks.disks());
-        let disks = self.state.borrow().unflushed_disks | named | 1;
+        let disks = self.state.borrow().journal.unflushed_disks() | named | 1;
         match self.shared.cache_lifetime_of(disks) {
             Some(cache_lifetime) => GroupValidity::WhileCachesLive { cache_lifetime, disks },
             None => GroupValidity::WhileCachesLive { cache_lifetime: all, disks: u64::MAX },
         }
     }
 
-    fn note_durable(&self, change: u64) {
+    /// Notes that all map changes up to this one are durable.
+    pub(super) fn note_durable(&self, change: u64) {
         let mut state = self.state.borrow_mut();
-        state.durable_map_changes = state.durable_map_changes.max(change);
-        let durable = state.durable_map_changes;
-        state.refcounts.note_durable(durable);
-        self.shared.durable_change.fetch_max(durable, Ordering::AcqRel);
+        state.journal.note_durable(change);
+        state.space.note_durable(change);
+        self.shared.durable_change.fetch_max(change, Ordering::AcqRel);
     }
 
     fn journal_failed(&self, fault: DiskFault) -> ReadOnlyReason {
@@ -157,8 +145,8 @@ impl Inner {
     /// Writes all pending records in as many groups as they need, and at least one.
     async fn write_group(&self, until: Until) -> Result<Attempt, ReadOnlyReason> {
         let (records, last_change) = {
-            let mut state = self.state.borrow_mut();
-            (std::mem::take(&mut state.pending_records), state.map_changes)
+            let state = self.state.borrow();
+            (state.journal.pending(), state.journal.last())
         };
         let durable = until == Until::Durable || !self.shared.volatile;
         match self.write_records(&records, durable).await {
@@ -169,21 +157,9 @@ impl Inner {
                 }
                 Ok(Attempt::Done)
             }
-            Ok(Attempt::Full) => {
-                self.put_back(records);
-                Ok(Attempt::Full)
-            }
-            Err(fault) => {
-                self.put_back(records);
-                Err(self.journal_failed(fault))
-            }
+            Ok(Attempt::Full) => Ok(Attempt::Full),
+            Err(fault) => Err(self.journal_failed(fault)),
         }
-    }
-
-    fn put_back(&self, mut records: Vec<JournalRecord>) {
-        let mut state = self.state.borrow_mut();
-        records.append(&mut state.pending_records);
-        state.pending_records = records;
     }
 
     async fn write_records(&self, records: &[JournalRecord], durable: bool) -> Result<Attempt, DiskFault> {
@@ -208,13 +184,7 @@ impl Inner {
                 true => lead.write_durably(offset, &bytes).await?,
                 false => lead.write(offset, &bytes).await?,
             }
-            let mut state = self.state.borrow_mut();
-            state.unflushed_disks = match validity {
-                GroupValidity::Always => 0,
-                GroupValidity::WhileCachesLive { disks, .. } => disks,
-            };
-            state.journal.used += bytes.len() as u64;
-            state.journal.sequence += 1;
+            self.state.borrow_mut().journal.note_group(bytes.len() as u64, validity);
             if rest.is_empty() {
                 return Ok(Attempt::Done);
             }
@@ -224,7 +194,7 @@ impl Inner {
     /// Id of the next group, its offset on the lead, and the bytes that are left in the journal.
     fn next_group(&self) -> (GroupId, u64, u64) {
         let state = self.state.borrow();
-        let (journal, geometry) = (state.journal, &state.superblock.geometry);
+        let (journal, geometry) = (state.journal.position(), &state.checkpoints.superblock().geometry);
         let id = GroupId { pool: self.id, checkpoint: journal.checkpoint, sequence: journal.sequence };
         let start = geometry.journal_offset + journal.checkpoint % 2 * geometry.journal_bytes;
         (id, start + journal.used, geometry.journal_bytes - journal.used)
@@ -234,7 +204,7 @@ impl Inner {
     fn checkpoint_if_due(self: &Rc<Self>) {
         let half_full = {
             let state = self.state.borrow();
-            state.journal.used * 2 > state.superblock.geometry.journal_bytes
+            state.journal.position().used * 2 > state.checkpoints.superblock().geometry.journal_bytes
         };
         if half_full || self.pages.dirty_count() > DIRTY_MAX {
             self.start_checkpoint();

@@ -8,8 +8,8 @@ use basalt_clock::planted;
 use futures::StreamExt;
 use futures::channel::mpsc;
 
-use super::journal::Until;
-use super::{Inner, State, Volume};
+use super::state::Until;
+use super::{Inner, Volume};
 use crate::id::VolumeId;
 use crate::layout::{LEAF_EXTENTS, VOLUME_EXTENTS_MAX};
 use crate::metadata_client::{MetadataCall, MetadataRequest, MetadataResponse};
@@ -90,20 +90,13 @@ impl Inner {
 
     /// Fills the part of a volume's extent cache that holds an extent.
     fn load_extents(&self, id: VolumeId, extent: u64) -> Result<(), IoError> {
-        let mut state = self.state.borrow_mut();
-        let State { volumes, refcounts, .. } = &mut *state;
-        let Some(Volume::Ready(data)) = volumes.get_mut(&id) else { return Err(IoError::DeviceGone) };
+        let state = self.state.borrow();
+        let Some(Volume::Ready(data)) = state.volumes.get(&id) else { return Err(IoError::DeviceGone) };
         let Some(device) = &data.device else { return Err(IoError::DeviceGone) };
         let shared = device.shared();
         let first = extent / LEAF_EXTENTS as u64 * LEAF_EXTENTS as u64;
         let snapshots = shared.snapshots.load(Ordering::Acquire);
-        shared.extent_cache.fill(extent, snapshots, |index| {
-            let extent = first + index as u64;
-            let (chunks, writable) = data.writable_chunks(extent, refcounts);
-            // A grant may move the chunks of a locked extent, so no request writes them in place.
-            let locked = data.locked.contains(&extent);
-            (chunks, if locked { 0 } else { data.writable_without_owner(extent, writable) })
-        });
+        shared.extent_cache.fill(extent, snapshots, |index| state.cached_chunks(data, first + index as u64));
         Ok(())
     }
 }

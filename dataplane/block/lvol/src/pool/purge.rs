@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use basalt_clock::{mark, planted};
 
-use super::journal::Until;
 use super::space_waiters::WAIT_MAX;
+use super::state::Until;
 use super::usage::extent_limit;
 use super::{Inner, State, Volume};
 use crate::error::VolumeError;
@@ -64,12 +64,12 @@ impl State {
     /// hold others. 0 if the volumes in service have reached the limit on their own, since no purge helps
     /// them then.
     fn reserve_used(&self) -> u64 {
-        let total = self.allocator.total();
+        let total = self.space.allocator().total();
         let limit = extent_limit(total);
-        if self.reclaimable() == 0 || self.used() >= limit {
+        if self.space.reclaimable() == 0 || self.used() >= limit {
             return 0;
         }
-        (total - self.allocator.free()).saturating_sub(limit + self.table_extents())
+        (total - self.space.allocator().free()).saturating_sub(limit + self.table_extents())
     }
 
     pub(super) fn any_deletion(&self) -> bool {
@@ -107,7 +107,6 @@ impl Inner {
                 *volume = Volume::Deleting(Some(data));
             }
         }
-        state.pending_records.retain(|record| !purged.contains(&record.volume));
         purged
     }
 
@@ -148,7 +147,7 @@ impl Inner {
     fn next_step(&self, error: &VolumeError, purged: bool) -> NextStep {
         let state = self.state.borrow();
         // Another call may be purging the rest of the trash.
-        let being_freed = self.unmapping.get() > 0 || state.any_deletion() || state.deferred_frees.len() > 0;
+        let being_freed = self.unmapping.get() > 0 || state.any_deletion() || state.space.deferred() > 0;
         if !purged && !being_freed && !state.has_trash() {
             return NextStep::GiveUp;
         }
@@ -161,10 +160,10 @@ impl Inner {
             VolumeError::MetadataFull if state.has_trash() => return NextStep::Purge(0),
             _ => return NextStep::GiveUp,
         };
-        let soon_free = state.allocator.free() + state.deferred_frees.len() as u64;
+        let soon_free = state.space.allocator().free() + state.space.deferred();
         match () {
             () if self.unmapping.get() > 0 || state.any_deletion() => NextStep::Wait,
-            () if soon_free + state.reclaimable() < needed => NextStep::GiveUp,
+            () if soon_free + state.space.reclaimable() < needed => NextStep::GiveUp,
             () if soon_free >= needed => NextStep::Wait,
             () => NextStep::Purge(needed - soon_free),
         }
@@ -183,7 +182,7 @@ impl Inner {
             while inner.handle.now() < deadline {
                 let (used, being_freed) = {
                     let state = inner.state.borrow();
-                    (state.reserve_used(), state.deferred_frees.len() > 0 || state.any_deletion())
+                    (state.reserve_used(), state.space.deferred() > 0 || state.any_deletion())
                 };
                 if used == 0 {
                     break;

@@ -26,12 +26,8 @@ impl Inner {
     /// grants.
     pub(super) async fn quiesce(&self, id: VolumeId) {
         self.wait_grace_period().await;
-        let granted = |id| {
-            let state = self.state.borrow();
-            state.volumes.get(&id).and_then(|volume| volume.data()).is_some_and(|data| data.granted > 0)
-        };
         let mut interval = POLL_MIN;
-        while granted(id) {
+        while self.state.borrow().grants.any_of(id) {
             self.handle.sleep(interval).await;
             interval = (2 * interval).min(POLL_MAX);
         }

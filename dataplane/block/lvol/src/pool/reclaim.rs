@@ -2,14 +2,13 @@
 
 use std::rc::Rc;
 
-use basalt_clock::{mark, planted};
+use basalt_clock::mark;
 
 use super::Inner;
 use super::quiesce::{POLL_MAX, POLL_MIN};
 use super::space_waiters::InProgress;
 use crate::disk::DiskIo;
-use crate::extent_allocator::{ExtentRun, runs_of};
-use crate::layout::ExtentAddress;
+use crate::extent_allocator::ExtentRun;
 
 /// Polls after which a reclaim leaves the rest for later.
 const RECLAIM_POLLS: u32 = 12;
@@ -20,20 +19,10 @@ impl Inner {
     /// durable.
     pub(super) fn defer_frees(&self) {
         let mut state = self.state.borrow_mut();
-        let change = state.map_changes;
-        state.refcounts.note_unshared(change);
-        let freed = state.refcounts.take_freed();
-        if freed.is_empty() {
-            return;
-        }
-        if planted!("lvol-extent-freed-before-commit") {
-            freed.into_iter().for_each(|address| state.allocator.release_one(address));
-            return;
-        }
         // A deletion is durable by now, but another volume may have dropped its reference earlier with a
         // change that is not. So wait for the latest change.
-        let period = self.shared.grace_periods.start();
-        state.deferred_frees.push(freed, period, change);
+        let change = state.journal.last();
+        state.space.defer_frees(change, &self.shared.grace_periods);
     }
 
     /// Reclaims deferred frees, and waits briefly for requests that hold up their grace period. The next
@@ -51,28 +40,26 @@ impl Inner {
     }
 
     /// Reclaims the extents that may be reused, and returns how many others wait.
-    pub(super) async fn reclaim_ready(&self) -> usize {
+    pub(super) async fn reclaim_ready(&self) -> u64 {
         let (ready, left) = {
             let mut state = self.state.borrow_mut();
-            let durable = state.durable_map_changes;
-            let ready = state.deferred_frees.take(&self.shared.grace_periods, durable);
-            (ready, state.deferred_frees.len())
+            (state.space.take_reusable(&self.shared.grace_periods), state.space.deferred())
         };
         self.unmap_and_free(ready).await;
         left
     }
 
     /// Unmaps extents, then frees them. A failed unmap is counted and does no harm.
-    async fn unmap_and_free(&self, addresses: Vec<ExtentAddress>) {
+    async fn unmap_and_free(&self, runs: Vec<ExtentRun>) {
         let _in_progress = InProgress::begin(&self.unmapping);
-        for run in runs_of(addresses) {
+        for run in runs {
             if let Some((disk, offset, bytes)) = self.locate(&run)
                 && disk.unmap(offset, bytes).await.is_err()
             {
                 self.unmap_failures.set(self.unmap_failures.get() + 1);
             }
             let mut state = self.state.borrow_mut();
-            state.allocator.release(&[run]);
+            state.space.release(&[run]);
             if let Some(owners) = &mut state.extent_owners {
                 owners.forget(&run);
             }

@@ -9,7 +9,7 @@ use basalt_clock::planted;
 use basalt_ids::ReplicaId;
 use basalt_replica_wire::Session;
 
-use super::journal::Until;
+use super::state::Until;
 use super::{Pool, Volume, VolumeData};
 use crate::error::VolumeError;
 use crate::id::{Epoch, VolumeId};

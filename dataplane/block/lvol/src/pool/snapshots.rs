@@ -169,7 +169,7 @@ impl Inner {
     /// Shares the map after all requests have ended, and lets writes go on.
     fn share_map(&self, origin: VolumeId, id: VolumeId) -> Result<(), VolumeError> {
         let mut state = self.state.borrow_mut();
-        let sequence = state.superblock.sequence + 1;
+        let sequence = state.checkpoints.last() + 1;
         let Some(Volume::Preparing(mut snapshot)) = state.volumes.remove(&id) else {
             panic!("only its creation changes a volume that is being prepared")
         };
@@ -183,7 +183,7 @@ impl Inner {
         snapshot.record.created = sequence;
         if !matches!(state.volumes.get(&origin), Some(Volume::Ready(_))) {
             // The origin is being deleted.
-            snapshot.map.release(&mut state.refcounts);
+            snapshot.map.release(&mut state.space);
             return Err(VolumeError::NotFound(origin));
         }
         state.volumes.insert(id, Volume::Committing(snapshot));
@@ -194,7 +194,7 @@ impl Inner {
     fn prepare_clone(&self, snapshot: VolumeId, new: NewVolume) -> Result<(), VolumeError> {
         let mut state = self.state.borrow_mut();
         state.check_new(self, new.id, &new.name, &new.identity)?;
-        let sequence = state.superblock.sequence + 1;
+        let sequence = state.checkpoints.last() + 1;
         let data = state.snapshot_to_clone(snapshot, &new)?;
         let family = data.record.family;
         let new = NewVolume { checksums: data.record.checksums, ..new };

@@ -5,6 +5,7 @@
 //! slow each of them down. So a task polls while any call waits.
 
 use std::cell::Cell;
+use std::collections::VecDeque;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -12,8 +13,8 @@ use basalt_bdev::IoError;
 use basalt_clock::{Instant, mark};
 
 use super::grants::Decision;
-use super::journal::Until;
 use super::metadata_server::reply;
+use super::state::Until;
 use super::{Inner, State};
 use crate::metadata_client::MetadataCall;
 
@@ -34,9 +35,19 @@ pub(super) enum Shortage {
     MetadataPages,
 }
 
+/// Calls that wait, in order of arrival.
+#[derive(Debug, Default)]
+pub(super) struct SpaceWaiters {
+    queue: VecDeque<SpaceWaiter>,
+    /// Number of the last waiter.
+    last: u64,
+    /// True while the task that serves them runs.
+    is_served: bool,
+}
+
 /// Waiting call.
 #[derive(Debug)]
-pub(super) struct SpaceWaiter {
+struct SpaceWaiter {
     call: MetadataCall,
     shortage: Shortage,
     /// Number of the waiter, in order of arrival.
@@ -63,14 +74,14 @@ impl Inner {
     pub(super) fn wait_for_space(self: &Rc<Self>, call: MetadataCall, shortage: Shortage) {
         {
             let mut state = self.state.borrow_mut();
-            state.space_waits += 1;
-            let (number, last_grant) = (state.space_waits, state.grants_made);
+            state.space_waiters.last += 1;
+            let (number, last_grant) = (state.space_waiters.last, state.grants.last());
             let now = self.handle.now();
             let (deadline, final_deadline) = (now + WAIT_MAX, now + WAIT_WITH_PURGES_MAX);
             let waiter = SpaceWaiter { call, shortage, number, last_grant, deadline, final_deadline };
-            state.space_waiters.push_back(waiter);
+            state.space_waiters.queue.push_back(waiter);
         }
-        if self.serving_space_waiters.replace(true) {
+        if std::mem::replace(&mut self.state.borrow_mut().space_waiters.is_served, true) {
             return;
         }
         let inner = Rc::clone(self);
@@ -83,7 +94,7 @@ impl Inner {
     async fn serve_space_waiters(self: &Rc<Self>) {
         let mut interval = POLL_MIN;
         loop {
-            let arrived = self.state.borrow().space_waits;
+            let arrived = self.state.borrow().space_waiters.last;
             self.reclaim_for_waiters().await;
             let Round { answered, needs_purge } = self.retry_space_waiters(arrived);
             let needed = self.state.borrow().extents_waited_for();
@@ -95,8 +106,8 @@ impl Inner {
             if answered {
                 interval = POLL_MIN;
             }
-            if self.state.borrow().space_waiters.is_empty() {
-                self.serving_space_waiters.set(false);
+            if self.state.borrow().space_waiters.queue.is_empty() {
+                self.state.borrow_mut().space_waiters.is_served = false;
                 return;
             }
             self.handle.sleep(interval).await;
@@ -109,9 +120,9 @@ impl Inner {
     async fn reclaim_for_waiters(self: &Rc<Self>) {
         let (pages, extents) = {
             let state = self.state.borrow();
-            let pages = state.space_waiters.iter().any(|waiter| waiter.shortage == Shortage::MetadataPages);
-            let uncommitted = state.deferred_frees.last_change() > state.durable_map_changes;
-            (pages, uncommitted || state.refcounts.any_pending())
+            let pages =
+                state.space_waiters.queue.iter().any(|waiter| waiter.shortage == Shortage::MetadataPages);
+            (pages, state.space.awaits_commit())
         };
         let committed = match (pages, extents) {
             (true, _) => self.checkpoint().await,
@@ -126,7 +137,7 @@ impl Inner {
     /// Gives all waiters the full time again after a purge, whose space may not be free yet.
     fn extend_deadlines(&self) {
         let deadline = self.handle.now() + WAIT_MAX;
-        for waiter in &mut self.state.borrow_mut().space_waiters {
+        for waiter in &mut self.state.borrow_mut().space_waiters.queue {
             waiter.deadline = deadline.min(waiter.final_deadline);
         }
     }
@@ -134,7 +145,7 @@ impl Inner {
     /// Retries all waiters. Those up to number `arrived` have already had a full reclaim, so only work in
     /// progress or a purge can help them.
     fn retry_space_waiters(self: &Rc<Self>, arrived: u64) -> Round {
-        let waiters = std::mem::take(&mut self.state.borrow_mut().space_waiters);
+        let waiters = std::mem::take(&mut self.state.borrow_mut().space_waiters.queue);
         let (now, mut round) = (self.handle.now(), Round::default());
         for SpaceWaiter { call, number, last_grant, deadline, final_deadline, .. } in waiters {
             let (call, shortage) = match self.decide(call) {
@@ -151,7 +162,7 @@ impl Inner {
             if now < deadline && hope {
                 round.needs_purge |= purges;
                 let waiter = SpaceWaiter { call, shortage, number, last_grant, deadline, final_deadline };
-                self.state.borrow_mut().space_waiters.push_back(waiter);
+                self.state.borrow_mut().space_waiters.queue.push_back(waiter);
                 continue;
             }
             mark!("lvol-capacity-exceeded");
@@ -169,7 +180,7 @@ impl Inner {
         }
         match shortage {
             Shortage::Extents => {
-                let freed = state.deferred_frees.len() > 0 || state.refcounts.any_pending();
+                let freed = state.space.deferred() > 0 || state.space.awaits_commit();
                 freed || self.unmapping.get() > 0 || self.growing.get()
             }
             Shortage::MetadataPages => self.has_metadata_room_after_checkpoint(&state),
@@ -180,14 +191,13 @@ impl Inner {
 impl State {
     /// Number of waiters that lack an extent. Each lacks one.
     fn extents_waited_for(&self) -> u64 {
-        self.space_waiters.iter().filter(|waiter| waiter.shortage == Shortage::Extents).count() as u64
+        self.space_waiters.queue.iter().filter(|waiter| waiter.shortage == Shortage::Extents).count() as u64
     }
 
     /// Returns whether a grant up to `last_grant` is open. Its end may free an extent: its own after a
     /// failure, the old one after a success.
     fn may_free_by_grant(&self, shortage: Shortage, last_grant: u64) -> bool {
-        let first = self.grants.first_key_value();
-        shortage == Shortage::Extents && first.is_some_and(|(first, _)| *first <= last_grant)
+        shortage == Shortage::Extents && self.grants.any_up_to(last_grant)
     }
 }
 

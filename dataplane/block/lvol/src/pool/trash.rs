@@ -94,7 +94,7 @@ impl Pool {
     /// Bytes that only trashed volumes hold. They count as free.
     #[must_use]
     pub fn reclaimable(&self) -> u64 {
-        self.inner.state.borrow().reclaimable() * self.inner.shared.extent_bytes
+        self.inner.state.borrow().space.reclaimable() * self.inner.shared.extent_bytes
     }
 
     /// Volumes in the trash, in the order of their purges.
@@ -119,18 +119,6 @@ impl Pool {
     }
 }
 
-impl State {
-    /// Number of extents that only trashed volumes have.
-    pub(super) fn reclaimable(&self) -> u64 {
-        self.allocator.of_present(self.refcounts.reclaimable())
-    }
-
-    /// Number of extents that volumes can get, after purges if need be.
-    pub(super) fn available(&self) -> u64 {
-        self.allocator.free() + self.reclaimable()
-    }
-}
-
 impl Inner {
     /// Takes a volume out of service and notes its deletion.
     fn begin_trashing(
@@ -143,7 +131,7 @@ impl Inner {
         if let Some(reason) = &state.read_only {
             return Err(reason.clone().into());
         }
-        let (durable, has_room) = (state.durable_changes == state.changes, state.has_room_for_page(self));
+        let (durable, has_room) = (state.checkpoints.is_current(), state.has_room_for_page(self));
         let volume = state.volumes.get_mut(&id).ok_or(VolumeError::NotFound(id))?;
         if let Some(seen) = volume.generation().filter(|seen| *seen > generation) {
             return Err(VolumeError::StaleGeneration { ordered: generation, seen });
@@ -180,12 +168,12 @@ impl Inner {
     /// Marks the map of a trashed volume, whose requests have ended. Its extents become reclaimable.
     fn mark_trashed(&self, id: VolumeId) {
         let mut state = self.state.borrow_mut();
-        let State { volumes, refcounts, .. } = &mut *state;
+        let State { volumes, space, .. } = &mut *state;
         let Some(Volume::Trash(data, _)) = volumes.get_mut(&id) else { return };
         if data.map.is_active() {
-            let before: u64 = refcounts.reclaimable().iter().sum();
-            data.map.mark_trashed(refcounts);
-            data.reclaimable = refcounts.reclaimable().iter().sum::<u64>() - before;
+            let before: u64 = space.refcounts().reclaimable().iter().sum();
+            data.map.mark_trashed(space);
+            data.reclaimable = space.refcounts().reclaimable().iter().sum::<u64>() - before;
         }
     }
 
@@ -217,7 +205,7 @@ impl Inner {
         if let Some(reason) = &state.read_only {
             return Err(reason.clone().into());
         }
-        let State { volumes, refcounts, .. } = &mut *state;
+        let State { volumes, space, .. } = &mut *state;
         let volume = volumes.get_mut(&id).ok_or(VolumeError::NotFound(id))?;
         let (mut data, isolated) = match std::mem::replace(volume, Volume::Deleting(None)) {
             Volume::Trash(data, isolated) if !data.map.is_active() && data.record.generation < generation => {
@@ -240,7 +228,7 @@ impl Inner {
         data.record.generation = generation;
         data.record.epoch = data.record.epoch.max(epoch);
         data.touch();
-        data.map.unmark_trashed(refcounts);
+        data.map.unmark_trashed(space);
         *volume = match isolated {
             Some(reason) => Volume::Isolated(data, reason),
             None => Volume::Committing(data),

@@ -3,7 +3,7 @@
 use std::rc::Rc;
 
 use super::Pool;
-use super::journal::Until;
+use super::state::Until;
 use crate::id::VolumeId;
 use crate::layout::{CHUNKS, PAGE_BYTES};
 
@@ -105,19 +105,19 @@ impl Pool {
         let page = PAGE_BYTES as u64;
         let (total, free) = (inner.pages.total() as u64, inner.pages.free().1 as u64);
         let mut usage = PoolUsage {
-            capacity: state.allocator.total() * extent,
+            capacity: state.space.allocator().total() * extent,
             used: state.used() * extent,
             checksums: state.table_extents() * extent,
-            reclaimable: state.reclaimable() * extent,
+            reclaimable: state.space.reclaimable() * extent,
             extent,
-            withheld: state.withheld.iter().map(|run| u64::from(run.extents)).sum::<u64>() * extent,
-            free_runs: state.allocator.free_runs(),
+            withheld: state.space.withheld() * extent,
+            free_runs: state.space.allocator().free_runs(),
             metadata_capacity: total * page,
             metadata_used: (total - free) * page,
-            journal_capacity: state.superblock.geometry.journal_bytes,
-            journal_used: state.journal.used,
-            checkpoints: state.superblock.sequence,
-            journal_groups: state.journal.sequence.saturating_sub(1),
+            journal_capacity: state.checkpoints.superblock().geometry.journal_bytes,
+            journal_used: state.journal.position().used,
+            checkpoints: state.checkpoints.last(),
+            journal_groups: state.journal.position().sequence.saturating_sub(1),
             ..PoolUsage::default()
         };
         for data in state.listed().filter_map(|(_, volume)| volume.data()) {
@@ -143,7 +143,7 @@ impl Pool {
     /// periodically for an idle pool.
     pub fn reclaim_idle(&self) {
         self.release_unused_table();
-        if self.inner.state.borrow().deferred_frees.len() == 0 {
+        if self.inner.state.borrow().space.deferred() == 0 {
             return;
         }
         let inner = Rc::clone(&self.inner);
@@ -172,7 +172,7 @@ impl Pool {
         let extent = self.inner.shared.extent_bytes;
         let mut usage = VolumeUsage { provisioned: data.record.size, ..VolumeUsage::default() };
         data.map.each(|at, chunks| {
-            let (_, writable) = data.writable_chunks(at, &state.refcounts);
+            let (_, writable) = data.writable_chunks(at, state.space.refcounts());
             usage.mapped += chunks.mapped() * extent / CHUNKS as u64;
             for address in chunks.addresses() {
                 let within = chunks.within(address);

@@ -163,7 +163,7 @@ impl Pool {
         {
             let mut state = self.inner.state.borrow_mut();
             let read_only = state.read_only.clone();
-            let durable = state.durable_changes == state.changes;
+            let durable = state.checkpoints.is_current();
             let volume = state.volumes.get_mut(&id).ok_or(VolumeError::NotFound(id))?;
             if durable && volume.generation() >= Some(generation) && volume.epoch() >= epoch {
                 return Ok(());
@@ -252,22 +252,23 @@ impl Pool {
             false => inner.zero(id, &runs).await,
         };
         if let Err(fault) = zeroed {
-            inner.state.borrow_mut().allocator.release(&runs);
+            inner.state.borrow_mut().space.release(&runs);
             return Err(fault.into());
         }
         {
             let mut state = inner.state.borrow_mut();
             let state = &mut *state;
             let Some(Volume::Ready(data)) = state.volumes.get_mut(&id) else {
-                state.allocator.release(&runs);
+                state.space.release(&runs);
                 return Err(VolumeError::NotFound(id));
             };
             for (extent, address) in (first..).zip(runs.iter().copied().flat_map(ExtentRun::addresses)) {
-                data.set(extent, &Chunks::whole(address), &mut state.refcounts);
-                data.update_cache(extent, &state.refcounts);
+                data.set(extent, &Chunks::whole(address), &mut state.space);
             }
             data.record.size = data.record.size.max(size);
             data.touch();
+            let added: u64 = runs.iter().map(|run| u64::from(run.extents)).sum();
+            (first..first + added).for_each(|extent| state.update_cache(id, extent));
         }
         if !planted!("lvol-growth-not-committed") {
             inner.commit().await?;
@@ -447,7 +448,7 @@ impl Inner {
         check_size(new.size, self.shared.extent_bytes)?;
         state.check_new(self, new.id, &new.name, &new.identity)?;
         let (id, thin, size) = (new.id, new.thin, new.size);
-        let sequence = state.superblock.sequence + 1;
+        let sequence = state.checkpoints.last() + 1;
         let record = new.into_record(self, id, None, sequence)?;
         let runs = match thin {
             true => Vec::new(),
@@ -470,10 +471,10 @@ impl Inner {
         if self.pages.free().0 as u64 <= 2 * self.pages.dirty_count() as u64 + pages {
             return Err(VolumeError::MetadataFull);
         }
-        let free = state.available() * self.shared.extent_bytes;
+        let free = state.space.available() * self.shared.extent_bytes;
         let needed = extents * self.shared.extent_bytes;
-        state.allocator.allocate(extents, stripe).ok_or_else(|| {
-            match state.damaged().filter(|_| !state.withheld.is_empty()) {
+        state.space.allocate(extents, stripe).ok_or_else(|| {
+            match state.damaged().filter(|_| state.space.withheld() > 0) {
                 Some(id) => VolumeError::DamagedNeighbour { id, needed, free },
                 None => VolumeError::Full { needed, free },
             }
@@ -493,11 +494,11 @@ impl Inner {
             panic!("only its creation changes a volume that is being prepared")
         };
         if let Err(error) = filled {
-            state.allocator.release(runs);
+            state.space.release(runs);
             return Err(error);
         }
         for (extent, address) in (0..).zip(runs.iter().copied().flat_map(ExtentRun::addresses)) {
-            data.set(extent, &Chunks::whole(address), &mut state.refcounts);
+            data.set(extent, &Chunks::whole(address), &mut state.space);
         }
         state.volumes.insert(id, Volume::Committing(data));
         Ok(())

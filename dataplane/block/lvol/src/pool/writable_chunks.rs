@@ -38,63 +38,32 @@ impl VolumeData {
         };
         (chunks, writable)
     }
-
-    /// Returns those of the `writable` chunks that requests may overwrite without the owner.
-    pub(super) fn writable_without_owner(&self, extent: u64, writable: u16) -> u16 {
-        match self.unwritten.contains_key(&extent) && !planted!("lvol-overwritten-before-journal") {
-            true => 0,
-            false => writable,
-        }
-    }
-
-    /// Updates the extent cache after a change of an extent.
-    pub(super) fn update_cache(&self, extent: u64, refcounts: &ExtentRefcounts) {
-        let Some(device) = &self.device else { return };
-        let shared = device.shared();
-        let (chunks, writable) = self.writable_chunks(extent, refcounts);
-        let writable = self.writable_without_owner(extent, writable);
-        shared.disks_used.fetch_or(chunks.disks(), Ordering::AcqRel);
-        if shared.extent_cache.is_filled(extent) {
-            let snapshots = shared.snapshots.load(Ordering::Acquire);
-            shared.extent_cache.update(extent, snapshots, &chunks, writable);
-        }
-    }
-
-    /// Sends all writes of an extent to the owner.
-    pub(super) fn revoke_writable(&self, extent: u64, refcounts: &ExtentRefcounts) {
-        let Some(device) = &self.device else { return };
-        let shared = device.shared();
-        let (chunks, _) = self.writable_chunks(extent, refcounts);
-        shared.extent_cache.update(extent, shared.snapshots.load(Ordering::Acquire), &chunks, 0);
-    }
 }
 
 impl State {
-    /// Records that the last map change concerns an extent, and is not yet in a written journal group.
-    pub(super) fn note_unwritten(&mut self, volume: VolumeId, extent: u64) {
-        let change = self.map_changes;
-        self.unwritten.push_back((change, volume, extent));
-        if let Some(data) = self.volumes.get_mut(&volume).and_then(Volume::data_mut) {
-            data.unwritten.insert(extent, change);
-        }
+    /// Returns the chunks of an extent, and bits of those that requests may overwrite without the owner. The
+    /// holder of a lock may move the chunks, so a locked extent has none.
+    pub(super) fn cached_chunks(&self, data: &VolumeData, extent: u64) -> (Chunks, u16) {
+        let (chunks, writable) = data.writable_chunks(extent, self.space.refcounts());
+        let is_held =
+            self.journal.holds(data.record.id, extent) && !planted!("lvol-overwritten-before-journal");
+        (chunks, if is_held || self.grants.is_locked(data.record.id, extent) { 0 } else { writable })
+    }
+
+    /// Updates a volume's extent cache after a change of an extent, or of its lock.
+    pub(super) fn update_cache(&self, volume: VolumeId, extent: u64) {
+        let Some(data) = self.volumes.get(&volume).and_then(Volume::data) else { return };
+        let Some(device) = &data.device else { return };
+        let (shared, (chunks, writable)) = (device.shared(), self.cached_chunks(data, extent));
+        shared.disks_used.fetch_or(chunks.disks(), Ordering::AcqRel);
+        shared.extent_cache.update(extent, shared.snapshots.load(Ordering::Acquire), &chunks, writable);
     }
 
     /// Notes that all map changes up to `change` are in written groups or in a checkpoint. Their extents
     /// become writable in place.
     pub(super) fn note_written(&mut self, change: u64) {
-        self.written_map_changes = self.written_map_changes.max(change);
-        while let Some((noted, volume, extent)) = self.unwritten.front().copied() {
-            if noted > change {
-                return;
-            }
-            self.unwritten.pop_front();
-            let Some(data) = self.volumes.get_mut(&volume).and_then(Volume::data_mut) else { continue };
-            if data.unwritten.get(&extent) == Some(&noted) {
-                data.unwritten.remove(&extent);
-                if !data.locked.contains(&extent) {
-                    data.update_cache(extent, &self.refcounts);
-                }
-            }
+        for (volume, extent) in self.journal.note_written(change) {
+            self.update_cache(volume, extent);
         }
     }
 }

@@ -32,16 +32,20 @@ impl ScrubRun {
         let (written, root, sequence) = {
             let pool = self.pool()?;
             let state = pool.state.borrow();
-            (state.on_disk.clone(), state.superblock.root, state.superblock.sequence)
+            (
+                Rc::clone(state.checkpoints.on_disk()),
+                state.checkpoints.superblock().root,
+                state.checkpoints.last(),
+            )
         };
-        let directory = written.iter().flat_map(|written| &written.top.directory);
+        let directory = written.top.directory.iter();
         let directory = directory.map(|twin| (*twin, PageKind::Directory));
         for (twin, kind) in root.map(|twin| (twin, PageKind::Root)).into_iter().chain(directory) {
             self.check_twin(&twin, kind, sequence).await?;
             self.spent(2 * PAGE_BYTES as u64).await;
         }
         // Held until here, so that the pages could not be reused.
-        drop::<Option<Rc<DurableState>>>(written);
+        drop::<Rc<DurableState>>(written);
         Ok(())
     }
 
@@ -82,7 +86,7 @@ impl ScrubRun {
             let (page, root) = {
                 let pool = self.pool()?;
                 let state = pool.state.borrow();
-                let on_disk = state.on_disk.as_ref().and_then(|on_disk| on_disk.volume(id));
+                let on_disk = state.checkpoints.on_disk().volume(id);
                 let Some(DurableVolume { page, map, .. }) = on_disk else { continue };
                 (page.clone(), map.root.as_ref().map(Rc::downgrade))
             };
@@ -186,9 +190,9 @@ impl ScrubRun {
         let (start, journal) = {
             let pool = self.pool()?;
             let state = pool.state.borrow();
-            let geometry = &state.superblock.geometry;
-            let half = state.journal.checkpoint % 2 * geometry.journal_bytes;
-            (geometry.journal_offset + half, state.journal)
+            let geometry = &state.checkpoints.superblock().geometry;
+            let half = state.journal.position().checkpoint % 2 * geometry.journal_bytes;
+            (geometry.journal_offset + half, state.journal.position())
         };
         let mut bytes = Vec::new();
         let mut unreadable = false;
@@ -204,7 +208,7 @@ impl ScrubRun {
             self.spent(count).await;
         }
         let pool = self.pool()?;
-        if pool.state.borrow().superblock.sequence > journal.checkpoint {
+        if pool.state.borrow().checkpoints.last() > journal.checkpoint {
             // A later checkpoint has replaced these groups.
             return Ok(());
         }
@@ -244,7 +248,7 @@ impl Inner {
             | Volume::Ready(data)
             | Volume::Isolated(data, _)
             | Volume::Trash(data, _) = volume
-                && data.map.rewrite(node.level(), node.first, pointer, &mut state.refcounts)
+                && data.map.rewrite(node.level(), node.first, pointer, &mut state.space)
             {
                 data.touch();
             }

@@ -111,7 +111,7 @@ impl State {
         extent: u64,
         records: &[DiskRecord],
     ) -> Option<(u64, Vec<(u64, &'static str)>)> {
-        let Self { volumes, extent_owners, refcounts, allocator, .. } = self;
+        let Self { volumes, extent_owners, space, .. } = self;
         let (Some(Volume::Ready(data) | Volume::Isolated(data, _) | Volume::Trash(data, _)), Some(owners)) =
             (volumes.get(&id), extent_owners)
         else {
@@ -124,8 +124,10 @@ impl State {
                 let exists = records.get(address.disk()).is_some_and(|disk| address.extent() < disk.extents);
                 let what = match exists {
                     false => "points to an extent that does not exist",
-                    true if allocator.is_free(address) => "points to an extent that is marked as free",
-                    true if refcounts.get(address) == 0 => {
+                    true if space.allocator().is_free(address) => {
+                        "points to an extent that is marked as free"
+                    }
+                    true if space.refcounts().get(address) == 0 => {
                         "points to an extent whose reference count is zero"
                     }
                     true if !owners.note(address, owner_hash(data.record.family, extent)) => {

@@ -26,7 +26,7 @@ impl ScrubRun {
             // Locked, so that no checkpoint writes them meanwhile.
             let _lock = pool.checkpoint_lock.lock().await;
             pool.may_be_scrubbed()?;
-            let written = pool.state.borrow().superblock.clone();
+            let written = pool.state.borrow().checkpoints.superblock().clone();
             let slots = [lead.read_slot(0).await?, lead.read_slot(1).await?];
             let foreign = foreign_content(&lead, &slots, &written).await?;
             (written, slots, foreign)

@@ -1,0 +1,54 @@
+//! State of a pool in memory. Each part keeps one invariant, does no I/O, and can be read alone.
+
+mod checkpoints;
+mod grants;
+mod journal;
+mod space;
+
+use std::collections::BTreeMap;
+
+pub(super) use checkpoints::Checkpoints;
+pub(super) use grants::{Grants, OpenGrant};
+pub(super) use journal::{Journal, Position, Until};
+pub(super) use space::Space;
+
+use super::scrub::ExtentOwners;
+use super::space_waiters::SpaceWaiters;
+use super::{Volume, VolumeData};
+use crate::error::ReadOnlyReason;
+use crate::id::{Revision, VolumeId};
+use crate::layout::BootId;
+
+pub(super) struct State {
+    pub(super) volumes: BTreeMap<VolumeId, Volume>,
+    pub(super) journal: Journal,
+    pub(super) checkpoints: Checkpoints,
+    pub(super) grants: Grants,
+    pub(super) space: Space,
+    pub(super) space_waiters: SpaceWaiters,
+    pub(super) import_count: u32,
+    pub(super) revision: Revision,
+    /// Boot id. If `None`, the next call of [`super::Pool::boot_id`] draws a random one.
+    pub(super) boot: Option<BootId>,
+    pub(super) read_only: Option<ReadOnlyReason>,
+    /// Owners of the extents that the running scrub has seen.
+    pub(super) extent_owners: Option<ExtentOwners>,
+}
+
+impl State {
+    /// Returns a volume in service.
+    pub(super) fn ready_mut(&mut self, id: VolumeId) -> Option<&mut VolumeData> {
+        match self.volumes.get_mut(&id) {
+            Some(Volume::Ready(data)) => Some(data),
+            _ => None,
+        }
+    }
+
+    /// Returns a damaged volume, if there is one. Its extents are unknown, also while it is being deleted.
+    pub(super) fn damaged(&self) -> Option<VolumeId> {
+        let damaged = |(_, volume): &(&VolumeId, &Volume)| {
+            matches!(volume, Volume::Damaged { .. } | Volume::Deleting(None))
+        };
+        self.volumes.iter().find(damaged).map(|(id, _)| *id)
+    }
+}

@@ -1,0 +1,98 @@
+//! Table of open grants. Each locks an extent of a volume, so that only its holder changes that part of the
+//! map. [`crate::pool::grants`] gives and ends them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::id::VolumeId;
+use crate::layout::ExtentAddress;
+use crate::metadata_client::GrantedChunk;
+
+/// Grant that a channel holds.
+#[derive(Debug)]
+pub(crate) struct OpenGrant {
+    pub(crate) volume: VolumeId,
+    pub(crate) extent: u64,
+    pub(crate) chunks: Vec<GrantedChunk>,
+    /// Holes of each chunk after the write.
+    pub(crate) holes: Vec<u16>,
+    /// Extent that was allocated for the grant.
+    pub(crate) allocated: Option<ExtentAddress>,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Grants {
+    /// By id. Ids ascend from 1.
+    open: BTreeMap<u64, OpenGrant>,
+    last: u64,
+    /// Volume and extent of each open grant.
+    locked: BTreeSet<(VolumeId, u64)>,
+}
+
+impl Grants {
+    /// Opens a grant for an extent that is not locked, and returns its id.
+    pub(crate) fn open(&mut self, grant: OpenGrant) -> u64 {
+        assert!(self.locked.insert((grant.volume, grant.extent)), "an extent has one grant at a time");
+        self.last += 1;
+        self.open.insert(self.last, grant);
+        self.last
+    }
+
+    /// Ends a grant, and unlocks its extent. `None`: it is not open.
+    pub(crate) fn close(&mut self, id: u64) -> Option<OpenGrant> {
+        let grant = self.open.remove(&id)?;
+        self.locked.remove(&(grant.volume, grant.extent));
+        Some(grant)
+    }
+
+    pub(crate) fn is_locked(&self, volume: VolumeId, extent: u64) -> bool {
+        self.locked.contains(&(volume, extent))
+    }
+
+    /// Returns whether a volume has an open grant.
+    pub(crate) fn any_of(&self, volume: VolumeId) -> bool {
+        self.locked.range((volume, 0)..=(volume, u64::MAX)).next().is_some()
+    }
+
+    /// Id of the last grant that was given.
+    pub(crate) fn last(&self) -> u64 {
+        self.last
+    }
+
+    /// Returns whether a grant up to this id is open.
+    pub(crate) fn any_up_to(&self, id: u64) -> bool {
+        self.open.range(..=id).next().is_some()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ONE: VolumeId = VolumeId(uuid::Uuid::from_u128(1));
+    const OTHER: VolumeId = VolumeId(uuid::Uuid::from_u128(2));
+
+    fn grant(volume: VolumeId, extent: u64) -> OpenGrant {
+        OpenGrant { volume, extent, chunks: Vec::new(), holes: Vec::new(), allocated: None }
+    }
+
+    #[test]
+    fn a_grant_locks_one_extent_of_one_volume_until_it_ends() {
+        let mut grants = Grants::default();
+        let id = grants.open(grant(ONE, 7));
+        assert!(grants.is_locked(ONE, 7) && !grants.is_locked(ONE, 8) && !grants.is_locked(OTHER, 7));
+        assert!(grants.any_of(ONE) && !grants.any_of(OTHER));
+        assert!(grants.close(id).is_some() && !grants.any_of(ONE));
+        grants.open(grant(ONE, 7));
+        assert!(grants.close(id).is_none() && grants.is_locked(ONE, 7), "a grant ends once");
+    }
+
+    #[test]
+    fn later_grants_do_not_prolong_a_wait() {
+        let mut grants = Grants::default();
+        let (first, awaited) = (grants.open(grant(ONE, 1)), grants.last());
+        grants.open(grant(ONE, 2));
+        assert!(grants.any_up_to(awaited));
+        grants.close(first);
+        assert!(!grants.any_up_to(awaited));
+    }
+}
