@@ -56,6 +56,14 @@ const COPIES: &str =
 
 /// Planted bugs that no run of the simulator can find, each with the reason.
 pub const FOUND_ELSEWHERE: &[(&str, &str)] = &[
+    ("lvol-compaction-before-commit", FOUND_BY_MOVES),
+    ("lvol-compaction-beside-damage", FOUND_BY_MOVES),
+    ("lvol-compaction-blesses-rot", FOUND_BY_MOVES),
+    ("lvol-compaction-drops-checksums", FOUND_BY_MOVES),
+    ("lvol-compaction-forgets-trash", FOUND_BY_MOVES),
+    ("lvol-compaction-frees-early", FOUND_BY_MOVES),
+    ("lvol-compaction-under-writers", FOUND_BY_MOVES),
+    ("lvol-compaction-without-grace", FOUND_BY_MOVES),
     ("lvol-discard-not-journalled", FOUND_BY_CRASHES),
     ("lvol-epoch-not-committed", FOUND_BY_CRASHES),
     ("lvol-extent-freed-before-commit", FOUND_BY_CRASHES),
@@ -73,6 +81,7 @@ pub const FOUND_ELSEWHERE: &[(&str, &str)] = &[
     ("lvol-unshared-before-commit", FOUND_BY_CRASHES),
 ];
 
+const FOUND_BY_MOVES: &str = "seeds move too few chunks; the tests of dataplane/block/lvol find it";
 const FOUND_BY_CRASHES: &str = "seeds meet it too seldom; the crash states of dataplane/block/lvol find it";
 
 /// Planted bugs that some seed must find.

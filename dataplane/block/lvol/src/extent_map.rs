@@ -9,6 +9,7 @@
 
 mod difference;
 mod node;
+mod relocation;
 #[cfg(test)]
 mod tests;
 
@@ -17,8 +18,9 @@ use std::rc::Rc;
 
 use crate::layout::{Chunks, ExtentAddress, LEVELS_MAX, Leaf, MapRoot, PagePointer};
 use crate::page_allocator::PageAllocator;
-pub(crate) use node::{Body, Node, covered};
-use node::{child_index, each_address, empty, leaf_index};
+pub(crate) use node::{Body, Node, covered, leaf_index};
+use node::{child_index, each_address, empty};
+pub(crate) use relocation::Relocation;
 
 /// Counts references to extents: the leaves that point to an extent, and those among them that belong only to
 /// trashed volumes.
@@ -76,6 +78,11 @@ impl ExtentMap {
         map.each(|_, chunks| mapped += chunks.mapped());
         map.mapped_chunks = mapped;
         map
+    }
+
+    /// Levels of nodes above the leaves.
+    pub(crate) fn levels(&self) -> u16 {
+        self.levels
     }
 
     /// Number of mapped chunks, shared or not.
@@ -208,6 +215,20 @@ impl ExtentMap {
     pub(crate) fn each(&self, mut call: impl FnMut(u64, &Chunks)) {
         if let Some(root) = &self.root {
             root.each(&mut call);
+        }
+    }
+
+    /// Calls `call` with the first extent of each leaf that no other active map has.
+    pub(crate) fn each_own_leaf(&self, mut call: impl FnMut(u64)) {
+        if let Some(root) = &self.root {
+            root.each_leaf(u32::from(self.active), &mut |first, _| call(first));
+        }
+    }
+
+    /// Calls `call` with each leaf and its first extent.
+    pub(crate) fn each_leaf(&self, mut call: impl FnMut(u64, &Leaf)) {
+        if let Some(root) = &self.root {
+            root.each_leaf(u32::MAX, &mut call);
         }
     }
 

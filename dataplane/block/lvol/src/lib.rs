@@ -57,10 +57,10 @@ pub use error::{
 };
 pub use foreign_content::{ForeignContent, PROBE_BYTES};
 pub use pool::{
-    Change, ChecksumStats, DiskStatus, Finding, InspectedDisk, InspectedVolume, Inspection, NewPool,
-    NewPoolDisk, NewSnapshot, NewVolume, Pool, PoolHealth, PoolUsage, RESERVE_LIMIT, Remedy, ReplicaDetail,
-    ScrubError, ScrubSettings, ScrubStatus, SnapshotDifference, TrashedVolume, VolumeDetail, VolumeStatus,
-    VolumeUsage, difference, inspect, repair,
+    Change, ChecksumStats, CompactionStats, DiskStatus, Finding, InspectedDisk, InspectedVolume, Inspection,
+    NewPool, NewPoolDisk, NewSnapshot, NewVolume, Pool, PoolHealth, PoolUsage, RESERVE_LIMIT, Remedy,
+    ReplicaDetail, ScrubError, ScrubSettings, ScrubStatus, SnapshotDifference, TrashedVolume, VolumeDetail,
+    VolumeStatus, VolumeUsage, difference, inspect, repair,
 };
 pub use ranges::aligned_parts;
 pub use slow_path::{Census, Verifier};

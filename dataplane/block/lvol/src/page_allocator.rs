@@ -38,10 +38,11 @@ pub(crate) struct PageGuard {
     number: PageNumber,
 }
 
-/// Guard that counts one dirty node or page, which the next checkpoint must write.
+/// Guard that counts the pages of a dirty node, which the next checkpoint must write.
 #[derive(Debug)]
 pub(crate) struct DirtyGuard {
     pages: Rc<PageAllocator>,
+    count: usize,
 }
 
 impl PageAllocator {
@@ -102,13 +103,13 @@ impl PageAllocator {
         self.areas.borrow().iter().map(|area| area.pages as usize).sum()
     }
 
-    /// Counts one more dirty node.
-    pub(crate) fn mark_dirty(self: &Rc<Self>) -> DirtyGuard {
-        self.dirty.set(self.dirty.get() + 1);
-        DirtyGuard { pages: Rc::clone(self) }
+    /// Counts the pages of a dirty node.
+    pub(crate) fn mark_dirty(self: &Rc<Self>, count: usize) -> DirtyGuard {
+        self.dirty.set(self.dirty.get() + count);
+        DirtyGuard { pages: Rc::clone(self), count }
     }
 
-    /// Number of pages that the next checkpoint must write, at least.
+    /// Most pages of extent maps that the next checkpoint must write.
     pub(crate) fn dirty_count(&self) -> usize {
         self.dirty.get()
     }
@@ -148,7 +149,7 @@ impl Drop for PageGuard {
 
 impl Drop for DirtyGuard {
     fn drop(&mut self) {
-        self.pages.dirty.set(self.pages.dirty.get() - 1);
+        self.pages.dirty.set(self.pages.dirty.get() - self.count);
     }
 }
 

@@ -12,12 +12,14 @@
 //! | `metadata_server`, `grants`, `space_waiters` | requests of channels |
 //! | `journal`, `checkpoint` | how changes become durable |
 //! | `quiesce`, `reclaim` | when space may be reused |
+//! | `compaction` | how the space of dead chunks comes back |
 //! | `checksum_table`, `regions`, `integrity`, `suspects` | checksums of data |
 //! | `inspect`, `scrub`, `usage` | health |
 
 mod changes;
 mod checkpoint;
 mod checksum_table;
+mod compaction;
 mod create;
 mod deletion;
 mod disk_discovery;
@@ -64,6 +66,7 @@ use basalt_bdev::BlockSize;
 use basalt_reactor::Handle;
 
 pub use changes::Change;
+pub use compaction::CompactionStats;
 pub use create::{NewPool, NewPoolDisk};
 pub use inspect::{
     Finding, InspectedDisk, InspectedVolume, Inspection, Remedy, ReplicaDetail, VolumeDetail, difference,
@@ -89,6 +92,7 @@ use crate::metadata_client::{MetadataCall, MetadataClient};
 use crate::page_allocator::{PageAllocator, PageGuard};
 use crate::pool_shared::PoolShared;
 use crate::volume::LogicalVolume;
+use compaction::Backlog;
 use record_pages::RecordPages;
 use regions::Regions;
 use salvaged_pages::RetainedPages;
@@ -131,8 +135,10 @@ struct Inner {
     table_lock: GroupCommitLock,
     /// Operations that are about to need the table.
     table_users: Cell<u32>,
-    /// Held while a family of volumes gets checksums.
+    /// Held while a family of volumes gets checksums, and while compaction copies some.
     enabling: GroupCommitLock,
+    /// Held during a step of compaction.
+    compaction_lock: GroupCommitLock,
     // Flags of background tasks, each of which runs at most once at a time.
     checkpoint_wanted: Cell<bool>,
     purging: Cell<bool>,
@@ -333,6 +339,11 @@ impl VolumeData {
     /// Marks the record or the map as changed, so that the next checkpoint writes a new volume page.
     fn touch(&mut self) {
         self.page = None;
+    }
+
+    /// Notes the leaves that no other volume outside the trash has. The holders of their chunks are changing.
+    fn note_own_leaves(&self, backlog: &mut Backlog) {
+        self.map.each_own_leaf(|first| backlog.note(self.record.family, first));
     }
 
     /// Replaces the chunks of an extent.

@@ -13,7 +13,7 @@ use crate::checksums::Checksums;
 use crate::grace_period::GracePeriods;
 use crate::id::PoolId;
 use crate::layout::checksums::DISK_UNITS;
-use crate::layout::{BootId, DISKS_MAX, ExtentAddress, UNIT_BYTES};
+use crate::layout::{BootId, DISKS_MAX, ExtentAddress, LEAF_EXTENTS, UNIT_BYTES};
 
 /// Disk with the offset of its first extent.
 #[derive(Clone, Debug)]
@@ -32,6 +32,7 @@ pub(crate) struct PoolShared {
     pub(crate) checksums: Checksums,
     /// Number of the last durable change of any extent map.
     pub(crate) durable_change: AtomicU64,
+    pub(crate) compacted_leaf: CompactedLeaf,
     /// Some disk has a volatile write cache: data and journal groups need a flush to be durable.
     pub(crate) volatile: bool,
     /// Hash of the lifetimes of all write caches. 0: every journal group needs a flush before it.
@@ -40,6 +41,26 @@ pub(crate) struct PoolShared {
     disks: RwLock<Vec<Option<MappedDisk>>>,
     /// First block of extent 0 of each disk.
     data_starts: [AtomicU64; DISKS_MAX],
+}
+
+/// Leaf whose chunks compaction is moving, in whatever family. It is set before the batch's grace period, so
+/// a request that has begun either sees it or ends before the first copy.
+#[derive(Debug, Default)]
+pub(crate) struct CompactedLeaf(AtomicU64);
+
+impl CompactedLeaf {
+    /// Names the leaf of an extent, or none.
+    pub(crate) fn set(&self, extent: Option<u64>) {
+        self.0.store(extent.map_or(0, Self::number), Ordering::SeqCst);
+    }
+
+    pub(crate) fn covers(&self, extent: u64) -> bool {
+        self.0.load(Ordering::SeqCst) == Self::number(extent)
+    }
+
+    fn number(extent: u64) -> u64 {
+        extent / LEAF_EXTENTS as u64 + 1
+    }
 }
 
 /// Hashes the lifetimes of the volatile write caches of some disks, in order. `of` has their bits. The hash
@@ -77,6 +98,7 @@ impl PoolShared {
             grace_periods: Arc::default(),
             checksums: Checksums::new(id),
             durable_change: AtomicU64::new(0),
+            compacted_leaf: CompactedLeaf::default(),
             volatile,
             cache_lifetime: AtomicU64::new(0),
             disks: RwLock::default(),

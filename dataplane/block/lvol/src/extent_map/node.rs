@@ -33,6 +33,15 @@ enum Stored {
     },
 }
 
+impl Stored {
+    fn dirty(body: &Body, pages: &Rc<PageAllocator>) -> Self {
+        Self::Dirty(pages.mark_dirty(match body {
+            Body::Inner { .. } => 1,
+            Body::Leaf(leaf) => leaf.pages_max(),
+        }))
+    }
+}
+
 #[derive(Clone, Debug)]
 pub(crate) enum Body {
     Inner { level: u16, children: Box<[Option<Rc<Node>>; NODE_CHILDREN]> },
@@ -48,7 +57,7 @@ pub(super) fn child_index(level: u16, extent: u64) -> usize {
     usize::try_from(extent % covered(level) / covered(level - 1)).unwrap_or(0)
 }
 
-pub(super) fn leaf_index(extent: u64) -> usize {
+pub(crate) fn leaf_index(extent: u64) -> usize {
     usize::try_from(extent % LEAF_EXTENTS as u64).unwrap_or(0)
 }
 
@@ -82,10 +91,22 @@ impl Node {
         Rc::new(Self {
             links: Cell::new(1),
             active_links: Cell::new(u32::from(active)),
-            stored: RefCell::new(Stored::Dirty(pages.mark_dirty())),
+            stored: RefCell::new(Stored::dirty(&body, pages)),
             first,
             body,
         })
+    }
+
+    /// Returns a dirty node that takes over all links to this one and from it.
+    pub(super) fn successor(&self, body: Body, pages: &Rc<PageAllocator>) -> Self {
+        let (links, active_links) = (self.links.clone(), self.active_links.clone());
+        Self {
+            links,
+            active_links,
+            stored: RefCell::new(Stored::dirty(&body, pages)),
+            first: self.first,
+            body,
+        }
     }
 
     pub(super) fn links(&self) -> u32 {
@@ -242,7 +263,7 @@ impl Node {
         }
         let node = Rc::get_mut(this).expect("nothing else refers to a new copy");
         if matches!(node.stored.get_mut(), Stored::Pages { .. }) {
-            *node.stored.get_mut() = Stored::Dirty(pages.mark_dirty());
+            *node.stored.get_mut() = Stored::dirty(&node.body, pages);
         }
         node
     }
@@ -290,6 +311,7 @@ impl Node {
                     refcounts.unreference(address);
                 }
                 leaf.set(index, chunks);
+                *self.stored.get_mut() = Stored::dirty(&self.body, pages);
                 old
             }
             Body::Inner { level, children } => {
@@ -335,11 +357,20 @@ impl Node {
 
     /// Calls `call` for each mapped extent below this node, in order.
     pub(super) fn each(&self, call: &mut impl FnMut(u64, &Chunks)) {
+        self.each_leaf(u32::MAX, &mut |first, leaf| {
+            leaf.mapped().for_each(|(index, chunks)| call(first + index as u64, &chunks));
+        });
+    }
+
+    /// Calls `call` with each leaf and its first extent, in order. Nodes with more active links than
+    /// `links_max` are skipped with all below them.
+    pub(super) fn each_leaf(&self, links_max: u32, call: &mut impl FnMut(u64, &Leaf)) {
         match &self.body {
-            Body::Leaf(leaf) => {
-                leaf.mapped().for_each(|(index, chunks)| call(self.first + index as u64, &chunks));
+            _ if self.active_links() > links_max => {}
+            Body::Leaf(leaf) => call(self.first, leaf),
+            Body::Inner { children, .. } => {
+                children.iter().flatten().for_each(|child| child.each_leaf(links_max, call))
             }
-            Body::Inner { children, .. } => children.iter().flatten().for_each(|child| child.each(call)),
         }
     }
 }

@@ -171,6 +171,20 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     prop::collection::vec(step, 1..80)
 }
 
+#[test]
+fn a_dirty_leaf_counts_with_its_overflow_pages() {
+    let pages = Rc::new(PageAllocator::default());
+    let (mut map, mut scattered) = (ExtentMap::new(&pages), Chunks::UNMAPPED);
+    (0..16).for_each(|chunk| scattered.set(chunk, ExtentAddress::new(0, chunk as u64)));
+    for extent in 0..256 {
+        map.set(extent, &scattered, &mut NotCounted);
+        let needed = 1 + map.leaf_from(0).unwrap().1.overflow_pages();
+        assert!((needed..=needed + 1).contains(&pages.dirty_count()), "{extent}");
+    }
+    (0..256).for_each(|extent| map.set(extent, &Chunks::UNMAPPED, &mut NotCounted));
+    assert_eq!(pages.dirty_count(), 1);
+}
+
 proptest! {
     #[test]
     fn agrees_with_plain_maps(steps in steps()) {

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-use super::chunks::{SLOT_SCATTERED, check_slot};
+use super::chunks::{LIST_BYTES_MAX, SLOT_SCATTERED, check_slot};
 use super::page::{RawPointer, at, count_at, put};
 use super::{Chunks, DamageReason, PAGE_BYTES, PAGE_HEADER_BYTES, PageHeader, PagePointer, checksum};
 
@@ -25,11 +25,13 @@ pub const LEVELS_MAX: u16 = 4;
 pub struct Leaf {
     slots: Box<[u64; LEAF_EXTENTS]>,
     scattered: BTreeMap<u8, Box<Chunks>>,
+    /// Size of the source lists of `scattered`.
+    list_bytes: usize,
 }
 
 impl Default for Leaf {
     fn default() -> Self {
-        Self { slots: Box::new([0; LEAF_EXTENTS]), scattered: BTreeMap::new() }
+        Self { slots: Box::new([0; LEAF_EXTENTS]), scattered: BTreeMap::new(), list_bytes: 0 }
     }
 }
 
@@ -53,16 +55,26 @@ impl Leaf {
     /// Replaces the chunks of an extent.
     pub fn set(&mut self, index: usize, chunks: &Chunks) {
         let key = u8::try_from(index).expect("a leaf covers 256 extents");
-        match chunks.to_slot() {
-            Some(slot) => {
-                self.slots[index] = slot;
-                self.scattered.remove(&key);
-            }
-            None => {
-                self.slots[index] = SLOT_SCATTERED;
-                self.scattered.insert(key, Box::new(*chunks));
-            }
-        }
+        self.slots[index] = chunks.to_slot().unwrap_or(SLOT_SCATTERED);
+        let before = if self.slots[index] == SLOT_SCATTERED {
+            self.list_bytes += chunks.source_list_bytes();
+            self.scattered.insert(key, Box::new(*chunks))
+        } else {
+            self.scattered.remove(&key)
+        };
+        self.list_bytes -= before.map_or(0, |before| before.source_list_bytes());
+    }
+
+    /// Returns whether some extent lies in several extents of disks, or has holes.
+    pub(crate) fn is_scattered(&self) -> bool {
+        !self.scattered.is_empty()
+    }
+
+    /// Upper bound of the leaf's pages, in constant time. Each page but the last is full except for less than
+    /// one source list.
+    pub(crate) fn pages_max(&self) -> usize {
+        (SOURCE_LISTS_OFFSET - BODY_OFFSET + self.list_bytes)
+            .div_ceil(PAGE_BYTES - BODY_OFFSET - LIST_BYTES_MAX)
     }
 
     /// Mapped extents with their index.
@@ -97,6 +109,7 @@ impl Leaf {
     /// If the number of headers is wrong.
     pub fn encode(&self, headers: &[PageHeader]) -> (PagePointer, Vec<Vec<u8>>) {
         assert_eq!(headers.len(), 1 + self.overflow_pages(), "a header for each page");
+        debug_assert!(headers.len() <= self.pages_max(), "room was kept for each page");
         let mut pages: Vec<Vec<u8>> = headers.iter().map(PageHeader::begin).collect();
         for (index, slot) in self.slots.iter().enumerate() {
             put(&mut pages[0], BODY_OFFSET + 8 * index, &U64::new(*slot));
@@ -178,7 +191,7 @@ impl LeafReader {
             if chunks.to_slot().is_some() {
                 return Err(DamageReason::Field("source list with one source"));
             }
-            self.leaf.scattered.insert(self.expected[self.found], Box::new(chunks));
+            self.leaf.set(usize::from(self.expected[self.found]), &chunks);
             self.found += 1;
             offset += length;
         }

@@ -15,7 +15,7 @@ use super::checksum_table::table_id;
 use super::page_encoder::{PageBytes, PageEncoder, TopPages};
 use super::record_pages::RecordPages;
 use super::salvaged_pages::RetainedPages;
-use super::{Inner, StoredPage, Volume, VolumeData};
+use super::{Inner, State, StoredPage, Volume, VolumeData};
 use crate::disk::DiskIo;
 use crate::error::{DiskFault, ReadOnlyReason};
 use crate::extent_map::FrozenMap;
@@ -125,6 +125,23 @@ impl Inner {
         self.write(checkpoint).await
     }
 
+    /// Writes a checkpoint with a change of extent maps that has no journal records, unless `change` returns
+    /// false. It is made in the step of the capture, so all earlier groups precede the checkpoint.
+    pub(super) async fn checkpoint_with(
+        &self,
+        change: impl FnOnce(&mut State) -> bool,
+    ) -> Result<(), ReadOnlyReason> {
+        let _lock = self.checkpoint_lock.lock().await;
+        let journal_lock = self.journal_lock.lock().await;
+        self.check_writable()?;
+        if !change(&mut self.state.borrow_mut()) {
+            return Ok(());
+        }
+        let checkpoint = self.capture_locked(false);
+        drop(journal_lock);
+        self.write(checkpoint).await
+    }
+
     /// Writes the checkpoint of an export. The pool is read-only afterwards.
     pub(super) async fn export_checkpoint(&self) -> Result<(), ReadOnlyReason> {
         let _lock = self.checkpoint_lock.lock().await;
@@ -165,6 +182,10 @@ impl Inner {
     /// Captures the state in memory. Later journal groups follow the new checkpoint, in the other journal.
     async fn capture(&self, exported: bool) -> Checkpoint {
         let _lock = self.journal_lock.lock().await;
+        self.capture_locked(exported)
+    }
+
+    fn capture_locked(&self, exported: bool) -> Checkpoint {
         let mut state = self.state.borrow_mut();
         let state = &mut *state;
         let sequence = state.checkpoints.last() + 1;

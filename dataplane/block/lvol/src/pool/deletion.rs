@@ -79,6 +79,7 @@ impl Inner {
             }
             if let Some(Volume::Deleting(Some(data))) = state.volumes.remove(&id) {
                 mark!("lvol-space-released");
+                data.note_own_leaves(&mut state.compaction);
                 data.map.release(&mut state.space);
                 state.journal.forget(id);
             }

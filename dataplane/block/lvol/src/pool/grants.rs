@@ -82,7 +82,7 @@ impl Inner {
         else {
             panic!("only writes and discards are decided here")
         };
-        if data.frozen > 0 || state.grants.is_locked(call.volume, extent) {
+        if data.frozen > 0 || state.grants.is_locked(data.record.family, call.volume, extent) {
             return Decision::WaitForExtent(call);
         }
         match call.request {
@@ -94,7 +94,12 @@ impl Inner {
                 state.discard(call.volume, extent, chunks);
                 Decision::ReplyWhenCommitted(call, durable)
             }
-            _ if room != MetadataRoom::Ample => Decision::WaitForSpace(call, Shortage::MetadataPages),
+            MetadataRequest::GrantWrite { chunks, contiguous, .. }
+                if room != MetadataRoom::Ample
+                    && (contiguous || !data.can_overwrite(extent, chunks, state.space.refcounts())) =>
+            {
+                Decision::WaitForSpace(call, Shortage::MetadataPages)
+            }
             _ => match state.grant(&call, self.all_units()) {
                 Some((grant, false)) => Decision::Reply(call, Ok(MetadataResponse::Granted(grant))),
                 Some((grant, true)) => Decision::ReplyAfterGracePeriod(call, grant),
@@ -147,6 +152,11 @@ impl Inner {
     /// Returns whether the metadata areas have room for writes.
     pub(super) fn has_metadata_room(&self, state: &State) -> bool {
         self.metadata_room(state) == MetadataRoom::Ample
+    }
+
+    /// Returns whether the metadata areas have room for a change that frees space, and dirties so many pages.
+    pub(super) fn has_metadata_room_to_free(&self, state: &State, pages: usize) -> bool {
+        self.metadata_room_with(state, self.pages.dirty_count() + pages) != MetadataRoom::Exhausted
     }
 
     /// Returns whether a checkpoint would make room for writes.
@@ -272,8 +282,13 @@ impl State {
     }
 
     /// Replaces the chunks of an extent, and adds the record for the next journal group.
-    fn change_map(&mut self, volume: VolumeId, extent: u64, chunks: Chunks) {
+    pub(super) fn change_map(&mut self, volume: VolumeId, extent: u64, chunks: Chunks) {
         let Some(data) = self.volumes.get_mut(&volume).and_then(Volume::data_mut) else { return };
+        let (before, _) = data.map.get(extent);
+        if (0..CHUNKS).any(|chunk| before.get(chunk).is_some_and(|from| chunks.get(chunk) != Some(from))) {
+            // Mostly a snapshot still has the chunk that was dropped.
+            self.compaction.postpone(data.record.family, extent);
+        }
         data.set(extent, &chunks, &mut self.space);
         data.touch();
         self.journal.append(JournalRecord { volume, extent, chunks });

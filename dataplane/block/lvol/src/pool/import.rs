@@ -100,6 +100,7 @@ fn assemble(image: MetadataImage, handle: &Handle) -> Pool {
         grants: Default::default(),
         space: Space::new(allocator),
         space_waiters: Default::default(),
+        compaction: Default::default(),
         import_count: top.root.import_count,
         revision: top.root.revision,
         boot: shared.lasting_boot_id(),
@@ -127,6 +128,7 @@ fn assemble(image: MetadataImage, handle: &Handle) -> Pool {
         table_lock: GroupCommitLock::default(),
         table_users: Cell::new(0),
         enabling: GroupCommitLock::default(),
+        compaction_lock: GroupCommitLock::default(),
         checkpoint_wanted: Cell::new(false),
         purging: Cell::new(false),
         growing: Cell::new(false),
@@ -180,6 +182,12 @@ impl Inner {
             let mut counter = FirstReferences { space: &mut state.space, first: Vec::new() };
             data.map.count_into(&mut seen, &mut counter);
             allocated.extend(counter.first);
+            data.map.each_leaf(|first, leaf| {
+                // Of two volumes that share data, at least one has an origin.
+                if leaf.is_scattered() || data.record.origin.is_some() {
+                    state.compaction.note(data.record.family, first);
+                }
+            });
             let RetainedPages { page, map, .. } = retained;
             on_disk.volumes.push(DurableVolume {
                 id: directory.volume,

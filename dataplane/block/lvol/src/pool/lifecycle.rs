@@ -55,6 +55,7 @@ impl Pool {
             self.inner.retry_waiting(id);
             self.inner.quiesce(id).await;
         }
+        self.inner.stop_compaction().await;
         self.inner.close_regions().await;
         self.inner.export_checkpoint().await
     }

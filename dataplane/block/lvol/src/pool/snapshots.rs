@@ -168,7 +168,7 @@ impl Inner {
 
     /// Shares the map after all requests have ended, and lets writes go on.
     fn share_map(&self, origin: VolumeId, id: VolumeId) -> Result<(), VolumeError> {
-        let mut state = self.state.borrow_mut();
+        let state = &mut *self.state.borrow_mut();
         let sequence = state.checkpoints.last() + 1;
         let Some(Volume::Preparing(mut snapshot)) = state.volumes.remove(&id) else {
             panic!("only its creation changes a volume that is being prepared")
@@ -177,6 +177,7 @@ impl Inner {
             return Err(VolumeError::NotFound(origin));
         };
         data.frozen -= 1;
+        data.note_own_leaves(&mut state.compaction);
         snapshot.map = data.map.share();
         snapshot.disks = data.disks;
         snapshot.record.size = data.record.size;

@@ -45,6 +45,13 @@ pub(super) struct SpaceWaiters {
     is_served: bool,
 }
 
+impl SpaceWaiters {
+    /// Returns whether calls wait.
+    pub(super) fn any(&self) -> bool {
+        self.is_served
+    }
+}
+
 /// Waiting call.
 #[derive(Debug)]
 struct SpaceWaiter {
@@ -54,10 +61,19 @@ struct SpaceWaiter {
     number: u64,
     /// Last grant that was given before it arrived.
     last_grant: u64,
+    /// Pass of compaction that it waits for, once nothing else frees space.
+    pass: Option<u64>,
     /// End of its wait unless a purge extends it.
     deadline: Instant,
     /// End of its wait in any case.
     final_deadline: Instant,
+}
+
+/// Source of the space that a call lacks.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Help {
+    InProgress,
+    Purge,
 }
 
 /// Result of a round over all waiters.
@@ -78,7 +94,8 @@ impl Inner {
             let (number, last_grant) = (state.space_waiters.last, state.grants.last());
             let now = self.handle.now();
             let (deadline, final_deadline) = (now + WAIT_MAX, now + WAIT_WITH_PURGES_MAX);
-            let waiter = SpaceWaiter { call, shortage, number, last_grant, deadline, final_deadline };
+            let waiter =
+                SpaceWaiter { call, shortage, number, last_grant, pass: None, deadline, final_deadline };
             state.space_waiters.queue.push_back(waiter);
         }
         if std::mem::replace(&mut self.state.borrow_mut().space_waiters.is_served, true) {
@@ -147,8 +164,8 @@ impl Inner {
     fn retry_space_waiters(self: &Rc<Self>, arrived: u64) -> Round {
         let waiters = std::mem::take(&mut self.state.borrow_mut().space_waiters.queue);
         let (now, mut round) = (self.handle.now(), Round::default());
-        for SpaceWaiter { call, number, last_grant, deadline, final_deadline, .. } in waiters {
-            let (call, shortage) = match self.decide(call) {
+        for waiter in waiters {
+            let (call, shortage) = match self.decide(waiter.call) {
                 Decision::WaitForSpace(call, shortage) => (call, shortage),
                 decision => {
                     self.execute(decision);
@@ -156,20 +173,41 @@ impl Inner {
                     continue;
                 }
             };
-            let in_progress = number > arrived || self.is_being_freed(shortage);
-            let purges = !in_progress && self.state.borrow().is_helped_by_purges(&call, shortage);
-            let hope = in_progress || purges || self.state.borrow().may_free_by_grant(shortage, last_grant);
-            if now < deadline && hope {
-                round.needs_purge |= purges;
-                let waiter = SpaceWaiter { call, shortage, number, last_grant, deadline, final_deadline };
+            let mut waiter = SpaceWaiter { call, shortage, ..waiter };
+            if now < waiter.deadline
+                && let Some(help) = self.help_for(&mut waiter, arrived)
+            {
+                round.needs_purge |= help == Help::Purge;
                 self.state.borrow_mut().space_waiters.queue.push_back(waiter);
                 continue;
             }
             mark!("lvol-capacity-exceeded");
-            reply(call, Err(IoError::CapacityExceeded));
+            reply(waiter.call, Err(IoError::CapacityExceeded));
             round.answered = true;
         }
         round
+    }
+
+    /// Returns what may still give a waiter its space. Compaction comes last, as it has to copy data.
+    fn help_for(self: &Rc<Self>, waiter: &mut SpaceWaiter, arrived: u64) -> Option<Help> {
+        // Other help may add to the backlog of compaction, so the waiter then needs a later pass.
+        let (shortage, pass) = (waiter.shortage, waiter.pass.take());
+        if waiter.number > arrived || self.is_being_freed(shortage) {
+            return Some(Help::InProgress);
+        }
+        if self.state.borrow().is_helped_by_purges(&waiter.call, shortage) {
+            return Some(Help::Purge);
+        }
+        if self.state.borrow().may_free_by_grant(shortage, waiter.last_grant) {
+            return Some(Help::InProgress);
+        }
+        let covering = self.start_compaction();
+        let state = self.state.borrow();
+        waiter.pass = Some(pass.unwrap_or(covering)).filter(|pass| !state.compaction.has_ended(*pass));
+        match waiter.pass {
+            Some(_) => Some(Help::InProgress),
+            None => state.is_full_by_trashed_chunks().then_some(Help::Purge),
+        }
     }
 
     /// Returns whether something in progress frees extents or pages.

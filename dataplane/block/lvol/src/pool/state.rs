@@ -12,6 +12,7 @@ pub(super) use grants::{Grants, OpenGrant};
 pub(super) use journal::{Journal, Position, Until};
 pub(super) use space::Space;
 
+use super::compaction::Backlog;
 use super::scrub::ExtentOwners;
 use super::space_waiters::SpaceWaiters;
 use super::{Volume, VolumeData};
@@ -26,6 +27,7 @@ pub(super) struct State {
     pub(super) grants: Grants,
     pub(super) space: Space,
     pub(super) space_waiters: SpaceWaiters,
+    pub(super) compaction: Backlog,
     pub(super) import_count: u32,
     pub(super) revision: Revision,
     /// Boot id. If `None`, the next call of [`super::Pool::boot_id`] draws a random one.

@@ -168,10 +168,11 @@ impl Inner {
     /// Marks the map of a trashed volume, whose requests have ended. Its extents become reclaimable.
     fn mark_trashed(&self, id: VolumeId) {
         let mut state = self.state.borrow_mut();
-        let State { volumes, space, .. } = &mut *state;
+        let State { volumes, space, compaction, .. } = &mut *state;
         let Some(Volume::Trash(data, _)) = volumes.get_mut(&id) else { return };
         if data.map.is_active() {
             let before: u64 = space.refcounts().reclaimable().iter().sum();
+            data.note_own_leaves(compaction);
             data.map.mark_trashed(space);
             data.reclaimable = space.refcounts().reclaimable().iter().sum::<u64>() - before;
         }
@@ -205,7 +206,7 @@ impl Inner {
         if let Some(reason) = &state.read_only {
             return Err(reason.clone().into());
         }
-        let State { volumes, space, .. } = &mut *state;
+        let State { volumes, space, compaction, .. } = &mut *state;
         let volume = volumes.get_mut(&id).ok_or(VolumeError::NotFound(id))?;
         let (mut data, isolated) = match std::mem::replace(volume, Volume::Deleting(None)) {
             Volume::Trash(data, isolated) if !data.map.is_active() && data.record.generation < generation => {
@@ -228,6 +229,7 @@ impl Inner {
         data.record.generation = generation;
         data.record.epoch = data.record.epoch.max(epoch);
         data.touch();
+        data.note_own_leaves(compaction);
         data.map.unmark_trashed(space);
         *volume = match isolated {
             Some(reason) => Volume::Isolated(data, reason),

@@ -2,8 +2,8 @@
 
 use std::rc::Rc;
 
-use super::Pool;
 use super::state::Until;
+use super::{CompactionStats, Pool};
 use crate::id::VolumeId;
 use crate::layout::{CHUNKS, PAGE_BYTES};
 
@@ -51,13 +51,15 @@ pub struct PoolUsage {
     pub checkpoints: u64,
     /// Journal groups over the pool's life.
     pub journal_groups: u64,
+    /// Work of compaction.
+    pub compaction: CompactionStats,
 }
 
 impl PoolUsage {
     /// Returns whether more than 85 % of the capacity is used.
     #[must_use]
     pub fn is_near_full(&self) -> bool {
-        exceeds(self.used, self.capacity, NEAR_FULL)
+        is_near_full(self.used, self.capacity)
     }
 
     /// Returns whether more than 90 % is used. Rebuilds onto the pool stop then.
@@ -73,6 +75,10 @@ impl PoolUsage {
         self.used / extent >= extent_limit(self.capacity / extent)
             || self.used + self.checksums >= self.capacity
     }
+}
+
+pub(super) fn is_near_full(used: u64, capacity: u64) -> bool {
+    exceeds(used, capacity, NEAR_FULL)
 }
 
 fn exceeds(used: u64, capacity: u64, hundredths: u64) -> bool {
@@ -118,6 +124,7 @@ impl Pool {
             journal_used: state.journal.position().used,
             checkpoints: state.checkpoints.last(),
             journal_groups: state.journal.position().sequence.saturating_sub(1),
+            compaction: state.compaction.stats(),
             ..PoolUsage::default()
         };
         for data in state.listed().filter_map(|(_, volume)| volume.data()) {
@@ -139,10 +146,10 @@ impl Pool {
         self.inner.state.borrow().table_extents() * self.extent_bytes()
     }
 
-    /// Reclaims freed space in the background. Under load the next checkpoint does that; call this
-    /// periodically for an idle pool.
+    /// Compacts the pool and reclaims freed space, in the background. Call it periodically.
     pub fn reclaim_idle(&self) {
         self.release_unused_table();
+        self.inner.start_compaction();
         if self.inner.state.borrow().space.deferred() == 0 {
             return;
         }

@@ -25,6 +25,12 @@ impl VolumeData {
         (chunks, writable)
     }
 
+    /// Returns whether a write to the chunks in the bits of `wanted` leaves the map as it is.
+    pub(super) fn can_overwrite(&self, extent: u64, wanted: u16, refcounts: &ExtentRefcounts) -> bool {
+        let (chunks, writable) = self.writable_chunks(extent, refcounts);
+        wanted & (!writable | chunks.holed()) == 0
+    }
+
     /// Same as [`Self::writable_chunks`], but as if the trash were empty.
     pub(super) fn writable_chunks_without_trash(
         &self,
@@ -47,7 +53,14 @@ impl State {
         let (chunks, writable) = data.writable_chunks(extent, self.space.refcounts());
         let is_held =
             self.journal.holds(data.record.id, extent) && !planted!("lvol-overwritten-before-journal");
-        (chunks, if is_held || self.grants.is_locked(data.record.id, extent) { 0 } else { writable })
+        (
+            chunks,
+            if is_held || self.grants.is_locked(data.record.family, data.record.id, extent) {
+                0
+            } else {
+                writable
+            },
+        )
     }
 
     /// Updates a volume's extent cache after a change of an extent, or of its lock.

@@ -5,6 +5,7 @@ use std::fmt;
 use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use basalt_bdev::IoError;
 use basalt_dma::Buffer;
@@ -22,6 +23,17 @@ use crate::volume_shared::{Lookup, VolumeShared};
 
 /// Most offsets in a [`Census`].
 const OFFSETS_MAX: usize = 16;
+
+/// Interval at which a change of shared data polls for the end of a batch of compaction.
+const COMPACTION_POLL: Duration = Duration::from_millis(1);
+
+/// Access to units, which holds no grant.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Access {
+    Read,
+    /// Waits for compaction, whose copy would miss the change.
+    Change,
+}
 
 /// Verifier of a volume on one reactor. Cheap to clone.
 ///
@@ -54,7 +66,7 @@ impl Verifier {
     /// Reads and checks pages. One that matches an untrusted checksum is trusted from then on.
     pub async fn verify(&self, range: Range<u64>) -> Result<Vec<PageCheck>, IoError> {
         let checks = vec![PageCheck::Verified(zeroes_crc()); self.pages(&range)?];
-        self.fold(range, checks, async |checker, checks, pages, units| {
+        self.fold(Access::Read, range, checks, async |checker, checks, pages, units| {
             checks[pages].copy_from_slice(&checker.verify(units).await?);
             Ok(())
         })
@@ -64,7 +76,7 @@ impl Verifier {
     /// Trusts each unverified page whose content still has the given CRC, and returns their number.
     pub async fn adopt(&self, offset: u64, crcs: &[Option<u32>]) -> Result<u64, IoError> {
         let (range, crcs) = (offset..offset.saturating_add(crcs.len() as u64 * UNIT_BYTES), crcs.to_vec());
-        self.fold(range, 0, async move |checker, adopted, pages, mut units| {
+        self.fold(Access::Change, range, 0, async move |checker, adopted, pages, mut units| {
             for run in crcs[pages].chunk_by(|one, next| one.is_some() == next.is_some()) {
                 if run[0].is_some() {
                     *adopted += checker.adopt(units.start, run).await?;
@@ -108,7 +120,7 @@ impl Verifier {
         if !self.0.volume.is_snapshot {
             return Err(IoError::Unsupported);
         }
-        let unmapped = self.fold(range, pages, async move |checker, left, pages, units| {
+        let unmapped = self.fold(Access::Change, range, pages, async move |checker, left, pages, units| {
             *left -= pages.len();
             for (page, unit) in pages.zip(units) {
                 checker.overwrite(unit, Buffer::copy_of(&data[page * PAGE_BYTES..][..PAGE_BYTES])).await?;
@@ -129,7 +141,7 @@ impl Verifier {
     ) -> Result<(Buffer, Vec<PageCheck>), IoError> {
         let pages = self.pages(&range)?;
         let zeroes = (Buffer::zeroed(pages * PAGE_BYTES), vec![PageCheck::Verified(zeroes_crc()); pages]);
-        self.fold(range, zeroes, async |checker, (data, checks), pages, units| {
+        self.fold(Access::Read, range, zeroes, async |checker, (data, checks), pages, units| {
             let found = checker.salvage(units, 0).await?;
             data[pages.start * PAGE_BYTES..pages.end * PAGE_BYTES].copy_from_slice(&found.0);
             checks[pages].copy_from_slice(&found.1);
@@ -195,6 +207,7 @@ impl Verifier {
     /// Calls `step` in a task for each mapped run of a range, with its pages in the range and its units.
     async fn fold<T: 'static>(
         &self,
+        access: Access,
         range: Range<u64>,
         mut value: T,
         step: impl AsyncFn(&Checker, &mut T, Range<usize>, Range<u64>) -> Result<(), IoError> + 'static,
@@ -204,7 +217,13 @@ impl Verifier {
         let walk = async move {
             let (mut at, unit_blocks) = (all.start, slow.volume.unit_blocks());
             while at < all.end {
-                let _begun = slow.begin()?;
+                let begun = slow.begin()?;
+                let is_moving = |block| slow.volume.pool.compacted_leaf.covers(slow.volume.extent_of(block));
+                if access == Access::Change && (is_moving(at) || is_moving(all.end - 1)) {
+                    drop(begun);
+                    slow.handle.sleep(COMPACTION_POLL).await;
+                    continue;
+                }
                 match slow.volume.lookup(at, all.end - at, false) {
                     Lookup::Mapped { disk, lba, blocks } => {
                         let (unit, count) =

@@ -364,3 +364,51 @@ fn the_label_of_a_dirty_cache_is_written_as_it_was() {
     assert_eq!(sector, std::fs::read(path("v1-cache-label.bin")).unwrap());
     assert_eq!(Superblock::decode(&sector, 0).unwrap().cache, Some(label));
 }
+
+/// Makes a thick and a thin volume of one extent that take four and five. The thin one keeps its last
+/// snapshot.
+async fn bloated(handle: Handle, pool: Pool) {
+    for (new, rounds) in [(volume(1, MIB), 3), (thin(2, MIB), 4)] {
+        let device = pool.create_volume(NewVolume { checksums: true, ..new }).await.unwrap();
+        let bytes = Bytes::open(&handle, &*device);
+        bytes.write(0, &[9; PAGE]).await.unwrap();
+        for round in 1..=rounds {
+            pool.snapshot(device.id(), snapshot(3)).await.unwrap();
+            bytes.write(u64::from(round) << 16, &[round; PAGE]).await.unwrap();
+            if round < 4 {
+                pool.delete_volume(volume_id(3), Generation(10)).await.unwrap();
+            }
+        }
+    }
+    pool.export().await.unwrap();
+}
+
+/// Imports the pool of [`bloated`], and checks its content and checksums.
+async fn import_bloated(handle: &Handle, disks: &[Arc<dyn BlockDevice>]) -> Pool {
+    assert_eq!(inspect(handle, named_all(disks)).await.unwrap().findings, []);
+    let pool = Pool::import(handle, CLUSTER, named_all(disks)).await.unwrap();
+    assert!(matches!(pool.health(), PoolHealth::Online));
+    for (number, pages) in [(1, &[9, 1, 2, 3][..]), (2, &[9, 1, 2, 3, 4]), (3, &[9, 1, 2, 3])] {
+        let Some(VolumeStatus::Ready(_, device)) = pool.volume(volume_id(number)) else { panic!("served") };
+        let mut expected = vec![0; 1 << 20];
+        expected.chunks_mut(1 << 16).zip(pages).for_each(|(chunk, value)| chunk[..PAGE].fill(*value));
+        assert!(Bytes::open(handle, &*device).read(0, 1 << 20).await.unwrap() == expected, "{number}");
+        assert_eq!(device.verifier(handle).census().await.unwrap(), Default::default());
+    }
+    pool
+}
+
+#[test]
+fn a_pool_that_release_0_2_has_bloated_shrinks_and_keeps_its_format() {
+    let image = golden("v1-bloated.pages", bloated);
+    run(9, |handle| async move {
+        let disks = disks_of(&handle, &image, DISKS).await;
+        let pool = import_bloated(&handle, &disks).await;
+        assert_eq!(pool.usage().used, 9 * MIB);
+        crate::compaction::finish(&handle, &pool).await;
+        pool.export().await.unwrap();
+        let compacted = image_of(&handle, &disks).await;
+        assert_eq!(compacted[16..][..48], image[16..][..48], "the version and the feature bits stay");
+        assert_eq!(import_bloated(&handle, &disks).await.usage().used, 3 * MIB);
+    });
+}

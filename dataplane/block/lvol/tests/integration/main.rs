@@ -1,10 +1,12 @@
 //! Tests of pools and logical volumes through their public interface.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+mod ageing;
 mod blocks;
 mod caches;
 mod check;
 mod checksums;
+mod compaction;
 mod concurrent;
 mod crash;
 mod damaged;

@@ -1,5 +1,5 @@
 //! Table of open grants. Each locks an extent of a volume, so that only its holder changes that part of the
-//! map. [`crate::pool::grants`] gives and ends them.
+//! map. [`crate::pool::grants`] gives and ends them. Compaction locks an extent for a whole family.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,6 +26,8 @@ pub(crate) struct Grants {
     last: u64,
     /// Volume and extent of each open grant.
     locked: BTreeSet<(VolumeId, u64)>,
+    /// Family and extent of each lock of compaction. It also holds for volumes that join the family later.
+    moving: BTreeSet<(VolumeId, u64)>,
 }
 
 impl Grants {
@@ -44,8 +46,23 @@ impl Grants {
         Some(grant)
     }
 
-    pub(crate) fn is_locked(&self, volume: VolumeId, extent: u64) -> bool {
-        self.locked.contains(&(volume, extent))
+    /// Locks an extent of a family with these volumes. False if one of them has a grant for it.
+    pub(crate) fn lock_family(
+        &mut self,
+        family: VolumeId,
+        mut volumes: impl Iterator<Item = VolumeId>,
+        extent: u64,
+    ) -> bool {
+        !volumes.any(|volume| self.locked.contains(&(volume, extent))) && self.moving.insert((family, extent))
+    }
+
+    /// Ends the locks of [`Self::lock_family`], and returns their extents.
+    pub(crate) fn unlock_family(&mut self) -> Vec<u64> {
+        std::mem::take(&mut self.moving).into_iter().map(|(_, extent)| extent).collect()
+    }
+
+    pub(crate) fn is_locked(&self, family: VolumeId, volume: VolumeId, extent: u64) -> bool {
+        self.locked.contains(&(volume, extent)) || self.moving.contains(&(family, extent))
     }
 
     /// Returns whether a volume has an open grant.
@@ -79,11 +96,25 @@ mod tests {
     fn a_grant_locks_one_extent_of_one_volume_until_it_ends() {
         let mut grants = Grants::default();
         let id = grants.open(grant(ONE, 7));
-        assert!(grants.is_locked(ONE, 7) && !grants.is_locked(ONE, 8) && !grants.is_locked(OTHER, 7));
+        assert!(
+            grants.is_locked(ONE, ONE, 7)
+                && !grants.is_locked(ONE, ONE, 8)
+                && !grants.is_locked(ONE, OTHER, 7)
+        );
         assert!(grants.any_of(ONE) && !grants.any_of(OTHER));
         assert!(grants.close(id).is_some() && !grants.any_of(ONE));
         grants.open(grant(ONE, 7));
-        assert!(grants.close(id).is_none() && grants.is_locked(ONE, 7), "a grant ends once");
+        assert!(grants.close(id).is_none() && grants.is_locked(ONE, ONE, 7), "a grant ends once");
+    }
+
+    #[test]
+    fn compaction_and_grants_exclude_each_other() {
+        let mut grants = Grants::default();
+        grants.open(grant(ONE, 7));
+        assert_eq!([7, 8].map(|extent| grants.lock_family(ONE, [ONE].into_iter(), extent)), [false, true]);
+        assert!(grants.is_locked(ONE, OTHER, 8), "a new clone is locked too");
+        assert!(!grants.is_locked(OTHER, OTHER, 8));
+        assert_eq!((grants.unlock_family(), grants.is_locked(ONE, ONE, 8)), (vec![8], false));
     }
 
     #[test]

@@ -79,6 +79,11 @@ impl Journal {
         self.pending.push_back((self.last, record));
     }
 
+    /// Counts a change without a record. No group may be written until a checkpoint has it.
+    pub(crate) fn count_unrecorded(&mut self) {
+        self.last += 1;
+    }
+
     /// Drops the pending records of a volume whose deletion is durable. They must not reach a later volume
     /// with the same id.
     pub(crate) fn forget(&mut self, volume: VolumeId) {

@@ -113,7 +113,17 @@ impl Space {
         if change <= self.durable {
             self.refcounts.note_durable(change);
         }
-        let freed = self.refcounts.take_freed();
+        let freed = self.take_unreferenced();
+        self.defer(freed, change, periods);
+    }
+
+    /// Takes the extents that have lost their last reference. They stay allocated until they are deferred.
+    pub(crate) fn take_unreferenced(&mut self) -> Vec<ExtentAddress> {
+        self.refcounts.take_freed()
+    }
+
+    /// Defers extents until a map change is durable, and the requests that have begun have ended.
+    pub(crate) fn defer(&mut self, freed: Vec<ExtentAddress>, change: u64, periods: &GracePeriods) {
         if planted!("lvol-extent-freed-before-commit") {
             self.release(&runs_of(freed));
         } else if !freed.is_empty() {

@@ -37,6 +37,9 @@ const CACHED: u64 = 7;
 /// Remainders of the seeds, divided by [`CACHED`], that also run a workload with checksums.
 const CHECKSUMMED: [u64; 2] = [2, 5];
 
+/// Remainders of those that also run an ageing workload. The second has checksums.
+const AGEING: [u64; 2] = [1, 4];
+
 /// Content of a state.
 struct Found {
     contents: BTreeMap<VolumeId, Vec<u8>>,
@@ -219,6 +222,7 @@ fn second_life(
         in_caches: life.is_some() && cut == Cut::Process,
         tight: recorded.start.tight,
         checksums: recorded.start.checksums,
+        ageing: recorded.start.ageing,
         users: 2,
         existing: survivors(recorded, found),
         steps: 8,
@@ -307,6 +311,11 @@ fn try_seed(seed: u64, states: usize) -> Result<usize, String> {
     if CHECKSUMMED.contains(&(seed % CACHED)) {
         let start = Start { checksums: true, ..Start::new(seed, disks, 2) };
         try_workload(workload(start), states, true).map_err(|wrong| format!("with checksums: {wrong}"))?;
+    }
+    if AGEING.contains(&(seed % CACHED)) {
+        let start =
+            Start { ageing: true, checksums: seed % CACHED == AGEING[1], ..Start::new(seed, disks, 2) };
+        try_workload(workload(start), states, true).map_err(|wrong| format!("ageing: {wrong}"))?;
     }
     Ok(count)
 }

@@ -1,5 +1,6 @@
 //! Workloads of random operations on recording disks. A seed determines each.
 
+mod ageing;
 mod checksums;
 mod trash;
 
@@ -41,6 +42,8 @@ pub(crate) struct Start {
     pub(crate) tight: bool,
     /// Most volumes have checksums, and others gain them.
     pub(crate) checksums: bool,
+    /// Snapshots come and go, and the pool is compacted all the time.
+    pub(crate) ageing: bool,
     /// Number of concurrent users. 0: the workload only creates the pool.
     pub(crate) users: u64,
     /// Volumes that exist at the start. If there are none, the pool is created.
@@ -64,6 +67,7 @@ impl Start {
             extent,
             tight: seed % 4 == 2 && users > 0,
             checksums: false,
+            ageing: false,
             users,
             existing: Histories::new(),
             steps: STEPS,
@@ -202,6 +206,7 @@ pub(crate) fn workload(start: Start) -> RecordedWorkload {
                 family: seed % 2 == 1,
                 tight: start.tight,
                 checksums: start.checksums,
+                ageing: start.ageing,
                 extent: pool.extent_bytes(),
                 stamps: seed << 32 | user << 24,
             };
@@ -243,6 +248,7 @@ struct User {
     family: bool,
     tight: bool,
     checksums: bool,
+    ageing: bool,
     /// Size of an extent in bytes.
     extent: u64,
     stamps: u64,
@@ -267,6 +273,9 @@ impl User {
             }
             if self.checksums {
                 self.work_on_checksums().await;
+            }
+            if self.ageing {
+                self.age().await;
             }
             if self.tight {
                 self.work_in_little_room().await;

@@ -9,7 +9,10 @@ use crate::metrics::values::{count, metric_value};
 /// Name, help and value of a family; no value, no sample.
 type Words = (&'static str, &'static str, fn(&PoolCounts) -> Option<f64>);
 
-const GAUGES: [Words; 19] = [
+const GAUGES: [Words; 20] = [
+    ("basalt_pool_compaction_pending", "1 while compaction runs, is due or is paused", |pool| {
+        Some(f64::from(u8::from(pool.usage.compaction.is_pending)))
+    }),
     ("basalt_pool_checksum_bytes", "Space of the table of checksums; not counted as used", |pool| {
         Some(metric_value(pool.usage.checksums))
     }),
@@ -83,7 +86,13 @@ const GAUGES: [Words; 19] = [
     ),
 ];
 
-const COUNTERS: [Words; 7] = [
+const COUNTERS: [Words; 9] = [
+    ("basalt_pool_compaction_moved_bytes_total", "Data that compaction has moved", |pool| {
+        Some(metric_value(pool.usage.compaction.moved))
+    }),
+    ("basalt_pool_compaction_freed_bytes_total", "Space that compaction has freed", |pool| {
+        Some(metric_value(pool.usage.compaction.freed))
+    }),
     ("basalt_pool_checksum_loads_total", "Reads of checksums that were not in memory", |pool| {
         Some(metric_value(pool.checksums.loads))
     }),

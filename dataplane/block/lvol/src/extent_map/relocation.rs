@@ -1,0 +1,75 @@
+//! Relocation: one change of a leaf for all maps that share it. Each node on the way is replaced once, so
+//! maps that shared a node share its successor.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use super::node::child_index;
+use super::{Body, ExtentMap, Node, ReferenceCounter, covered};
+use crate::layout::{Chunks, Leaf};
+use crate::page_allocator::PageAllocator;
+
+/// Function that returns the extents of a leaf that change, each with its new chunks.
+type Changes<'a> = &'a dyn Fn(&Leaf) -> Vec<(u64, Chunks)>;
+
+/// Change of the leaves that cover an extent. A successor inherits all links of its node, so the change must
+/// be applied to every map of the family in one step. It must keep the same chunks mapped.
+pub(crate) struct Relocation<'a> {
+    extent: u64,
+    changes: Changes<'a>,
+    /// Visited nodes with their successors. Each is held, so that no new node gets its address.
+    visited: BTreeMap<*const Node, (Rc<Node>, Option<Rc<Node>>)>,
+}
+
+impl ExtentMap {
+    /// Applies a relocation, and returns whether the map has changed.
+    pub(crate) fn relocate(
+        &mut self,
+        relocation: &mut Relocation<'_>,
+        refcounts: &mut impl ReferenceCounter,
+    ) -> bool {
+        let Some(root) = self.root.as_mut().filter(|_| relocation.extent < covered(self.levels)) else {
+            return false;
+        };
+        relocation.successor(root, &self.pages, refcounts).map(|successor| *root = successor).is_some()
+    }
+}
+
+impl<'a> Relocation<'a> {
+    pub(crate) fn new(extent: u64, changes: Changes<'a>) -> Self {
+        Self { extent, changes, visited: BTreeMap::new() }
+    }
+
+    /// Returns the node that replaces one. `None`: it stays.
+    fn successor(
+        &mut self,
+        node: &Rc<Node>,
+        pages: &Rc<PageAllocator>,
+        refcounts: &mut impl ReferenceCounter,
+    ) -> Option<Rc<Node>> {
+        if let Some((_, successor)) = self.visited.get(&Rc::as_ptr(node)) {
+            return successor.clone();
+        }
+        let successor = match &node.body {
+            Body::Leaf(leaf) => {
+                Some((self.changes)(leaf)).filter(|changes| !changes.is_empty()).map(|changes| {
+                    let mut successor = node.successor(node.body.clone(), pages);
+                    for (extent, chunks) in changes {
+                        successor.set(extent, &chunks, pages, refcounts);
+                    }
+                    Rc::new(successor)
+                })
+            }
+            Body::Inner { level, children } => {
+                let index = child_index(*level, self.extent);
+                self.successor(children[index].as_ref()?, pages, refcounts).map(|child| {
+                    let mut children = children.clone();
+                    children[index] = Some(child);
+                    Rc::new(node.successor(Body::Inner { level: *level, children }, pages))
+                })
+            }
+        };
+        self.visited.insert(Rc::as_ptr(node), (Rc::clone(node), successor.clone()));
+        successor
+    }
+}

@@ -1,0 +1,125 @@
+//! Compaction: gathers live chunks into fewer extents, and frees the others (docs/internals/compaction.md).
+//!
+//! An overwrite of shared data takes a new extent, and an extent is freed only with its last chunk. So
+//! snapshots leave dead chunks behind. The leaves where that may have happened are noted in the [`backlog`].
+//! A *pass* surveys them, makes a [`plan`] for each extent, and moves chunks in a [`batch`] at a time, those
+//! with the most gain for each copied byte first.
+
+mod backlog;
+mod batch;
+mod copy;
+mod family;
+mod plan;
+
+use std::rc::{Rc, Weak};
+use std::time::Duration;
+
+use basalt_reactor::Handle;
+
+pub(super) use backlog::Backlog;
+pub use backlog::CompactionStats;
+
+use super::usage::{extent_limit, is_near_full};
+use super::{Inner, State, Volume};
+use backlog::{Site, Step};
+use family::Family;
+
+/// Time after which postponed leaves are surveyed: usually, and while writes wait for space.
+const POSTPONEMENT: Duration = Duration::from_secs(300);
+const POSTPONEMENT_IN_NEED: Duration = Duration::from_secs(1);
+/// Pause after a step, as a multiple of its time: usually, and in a pool that is near full.
+const PAUSE_FACTOR: u32 = 9;
+const PAUSE_FACTOR_NEAR_FULL: u32 = 1;
+/// Longest sleep of a pause. A write that begins to wait for space ends the pause after it.
+const SLEEP_MAX: Duration = Duration::from_millis(20);
+
+impl Inner {
+    /// Starts a pass in the background, unless one runs or the backlog is empty. Returns the number of the
+    /// pass that ends the present backlog.
+    pub(super) fn start_compaction(self: &Rc<Self>) -> u64 {
+        let mut state = self.state.borrow_mut();
+        let delay = if state.space_waiters.any() { POSTPONEMENT_IN_NEED } else { POSTPONEMENT };
+        state.compaction.recall_postponed(self.handle.now(), delay);
+        if state.compaction.begin_pass() {
+            drop(self.handle.spawn(run_pass(self.handle.clone(), Rc::downgrade(self))));
+        }
+        state.compaction.covering_pass()
+    }
+
+    /// Ends compaction permanently, and waits for the running batch.
+    pub(super) async fn stop_compaction(&self) {
+        self.state.borrow_mut().compaction.stop();
+        drop(self.compaction_lock.lock().await);
+    }
+
+    /// Returns the next step. `None` ends the pass.
+    fn next_compaction_step(&self) -> Option<Step> {
+        let mut state = self.state.borrow_mut();
+        // A damaged map may own chunks that look dead.
+        let is_damaged =
+            state.damaged().is_some() && !basalt_clock::planted!("lvol-compaction-beside-damage");
+        let is_isolated =
+            |volume: &Volume| matches!(volume, Volume::Isolated(..) | Volume::Trash(_, Some(_)));
+        if state.read_only.is_some() || is_damaged || state.volumes.values().any(is_isolated) {
+            state.compaction.suspend_pass();
+        }
+        let is_urgent = state.space_waiters.any();
+        state.compaction.next(is_urgent)
+    }
+
+    /// Ranks a leaf by what its compaction would copy and free.
+    async fn survey(&self, site: Site) {
+        let family = Family::of(&self.state.borrow(), site.family);
+        let without_trash = family.without_trash();
+        let (mut copied, mut freed, mut freed_after_purges) = (0, 0, 0);
+        for extents in family.slices(site.extents()) {
+            for plan in family.plans(&self.state.borrow(), extents.clone()) {
+                copied += plan.moves.len() as u64;
+                freed += plan.freed;
+            }
+            if without_trash != family {
+                let plans = without_trash.plans(&self.state.borrow(), extents);
+                freed_after_purges += plans.iter().map(|plan| plan.freed).sum::<u64>();
+            }
+            self.handle.yield_now().await;
+        }
+        self.state.borrow_mut().compaction.rank(site, copied, freed, freed_after_purges);
+    }
+}
+
+impl State {
+    /// Returns whether purges and the compaction after them would give writes an extent. Chunks that only
+    /// the trash has keep other chunks out of extents that are in use.
+    pub(super) fn is_full_by_trashed_chunks(&self) -> bool {
+        let gain = self.compaction.blocked_by_trash();
+        let limit = extent_limit(self.space.allocator().total());
+        gain > 0 && self.has_trash() && self.used().saturating_sub(gain) < limit
+    }
+
+    fn pause_factor(&self) -> u32 {
+        match is_near_full(self.used(), self.space.allocator().total()) {
+            true => PAUSE_FACTOR_NEAR_FULL,
+            false => PAUSE_FACTOR,
+        }
+    }
+}
+
+/// Runs a pass. Between two steps it does not keep the pool alive.
+async fn run_pass(handle: Handle, pool: Weak<Inner>) {
+    let mut pause = Duration::ZERO;
+    while let Some(inner) = pool.upgrade() {
+        if !pause.is_zero() && !inner.state.borrow().space_waiters.any() {
+            drop(inner);
+            handle.sleep(pause.min(SLEEP_MAX)).await;
+            pause = pause.saturating_sub(SLEEP_MAX);
+            continue;
+        }
+        let (_lock, began) = (inner.compaction_lock.lock().await, handle.now());
+        match inner.next_compaction_step() {
+            Some(Step::Survey(site)) => inner.survey(site).await,
+            Some(Step::Compact(site)) => inner.compact(site).await,
+            None => return,
+        }
+        pause = handle.now().since(began) * inner.state.borrow().pause_factor();
+    }
+}

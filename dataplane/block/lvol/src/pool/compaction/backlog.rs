@@ -1,0 +1,196 @@
+//! Backlog of compaction: the leaves that may have dead chunks, and the order of the work on them. It is only
+//! in memory, and an import notes it anew.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::time::Duration;
+
+use basalt_clock::Instant;
+
+use crate::id::VolumeId;
+use crate::layout::LEAF_EXTENTS;
+
+/// Compaction of a pool since its import.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct CompactionStats {
+    /// True while a pass runs or is due.
+    pub is_pending: bool,
+    /// Bytes of the chunks that were moved.
+    pub moved: u64,
+    /// Bytes of the extents that were freed.
+    pub freed: u64,
+}
+
+/// Extents of a family's volumes, from `first` to the end of its leaf.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Site {
+    pub(super) family: VolumeId,
+    pub(super) first: u64,
+}
+
+impl Site {
+    fn leaf(family: VolumeId, extent: u64) -> Self {
+        Self { family, first: extent - extent % LEAF_EXTENTS as u64 }
+    }
+
+    pub(super) fn extents(self) -> Range<u64> {
+        self.first..(self.first + 1).next_multiple_of(LEAF_EXTENTS as u64)
+    }
+}
+
+/// Step of a pass.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Step {
+    Survey(Site),
+    Compact(Site),
+}
+
+/// Each set has at most one entry for each leaf of a family.
+#[derive(Debug, Default)]
+pub(crate) struct Backlog {
+    /// Leaves for the next pass.
+    noted: BTreeSet<Site>,
+    /// Leaves for a later pass, and the time at which they were last recalled.
+    postponed: BTreeSet<Site>,
+    recalled: Option<Instant>,
+    running: Option<Pass>,
+    /// Number of the passes that have ended.
+    passes: u64,
+    /// Extents of each leaf that compaction could free only after purges.
+    blocked: BTreeMap<Site, u64>,
+    is_stopped: bool,
+    stats: CompactionStats,
+}
+
+#[derive(Debug)]
+struct Pass {
+    unsurveyed: BTreeSet<Site>,
+    /// By the chunks to copy for 16 freed extents.
+    ranked: BTreeSet<(u64, Site)>,
+}
+
+impl Backlog {
+    /// Notes the leaf of an extent for the next pass.
+    pub(crate) fn note(&mut self, family: VolumeId, extent: u64) {
+        self.noted.insert(Site::leaf(family, extent));
+    }
+
+    /// Notes the leaf of an extent for a later pass: a gain is unlikely, or a move has just failed.
+    pub(crate) fn postpone(&mut self, family: VolumeId, extent: u64) {
+        self.postponed.insert(Site::leaf(family, extent));
+    }
+
+    pub(crate) fn has_ended(&self, pass: u64) -> bool {
+        pass <= self.passes
+    }
+
+    pub(crate) fn stats(&self) -> CompactionStats {
+        CompactionStats { is_pending: !self.has_ended(self.covering_pass()), ..self.stats }
+    }
+
+    pub(super) fn count(&mut self, moved_bytes: u64, freed_bytes: u64) {
+        self.stats.moved += moved_bytes;
+        self.stats.freed += freed_bytes;
+    }
+
+    /// Number of the pass after which all noted leaves have had their turn.
+    pub(super) fn covering_pass(&self) -> u64 {
+        self.passes + u64::from(self.running.is_some()) + u64::from(!self.noted.is_empty())
+    }
+
+    pub(super) fn blocked_by_trash(&self) -> u64 {
+        self.blocked.values().sum()
+    }
+
+    /// Gives the postponed leaves to the next pass, at most once in `delay`.
+    pub(super) fn recall_postponed(&mut self, now: Instant, delay: Duration) {
+        if self.recalled.is_none_or(|recalled| now.since(recalled) >= delay) {
+            self.noted.append(&mut self.postponed);
+            self.recalled = Some(now);
+        }
+    }
+
+    /// Begins a pass over the noted leaves. False if there are none, or one runs.
+    pub(super) fn begin_pass(&mut self) -> bool {
+        let begins = self.running.is_none() && !self.noted.is_empty();
+        if begins {
+            self.running =
+                Some(Pass { unsurveyed: std::mem::take(&mut self.noted), ranked: BTreeSet::new() });
+        }
+        begins
+    }
+
+    /// Takes the next step of the pass, or ends it. Surveys come first, unless space is needed at once.
+    pub(super) fn next(&mut self, is_urgent: bool) -> Option<Step> {
+        let Pass { unsurveyed, ranked } = self.running.as_mut()?;
+        let step = if self.is_stopped {
+            None
+        } else if unsurveyed.is_empty() || (is_urgent && !ranked.is_empty()) {
+            ranked.pop_first().map(|(_, site)| Step::Compact(site))
+        } else {
+            unsurveyed.pop_first().map(Step::Survey)
+        };
+        if step.is_none() {
+            (self.running, self.passes) = (None, self.passes + 1);
+        }
+        step
+    }
+
+    /// Notes a survey: the chunks to copy, and the extents that become free with and without the trash.
+    pub(super) fn rank(&mut self, site: Site, copied: u64, freed: u64, freed_after_purges: u64) {
+        if let (Some(pass), Some(cost)) = (&mut self.running, (16 * copied).checked_div(freed)) {
+            pass.ranked.insert((cost, site));
+        }
+        match freed_after_purges.saturating_sub(freed) {
+            0 => self.blocked.remove(&site),
+            extents => self.blocked.insert(site, extents),
+        };
+    }
+
+    /// Lets the pass go on with the rest of a leaf.
+    pub(super) fn resume_at(&mut self, site: Site) {
+        if let Some(pass) = &mut self.running {
+            pass.ranked.insert((0, site));
+        }
+    }
+
+    /// Leaves the rest of the pass to the next one. No purge helps while compaction cannot run.
+    pub(super) fn suspend_pass(&mut self) {
+        let Some(Pass { unsurveyed, ranked }) = &mut self.running else { return };
+        self.noted.append(unsurveyed);
+        let ranked = std::mem::take(ranked).into_iter().map(|(_, site)| Site::leaf(site.family, site.first));
+        self.noted.extend(ranked.chain(std::mem::take(&mut self.blocked).into_keys()));
+    }
+
+    pub(super) fn stop(&mut self) {
+        self.is_stopped = true;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const FAMILY: VolumeId = VolumeId(uuid::Uuid::nil());
+
+    /// Runs a pass over three leaves, and returns those that it compacts. The second has nothing to gain.
+    fn order(is_urgent: bool) -> Vec<u64> {
+        let (mut backlog, mut compacted) = (Backlog::default(), Vec::new());
+        [3, 300, 600].into_iter().for_each(|extent| backlog.note(FAMILY, extent));
+        assert!(backlog.begin_pass());
+        while let Some(step) = backlog.next(is_urgent) {
+            match step {
+                Step::Survey(site) => backlog.rank(site, 600 - site.first, u64::from(site.first != 256), 0),
+                Step::Compact(site) => compacted.push(site.first),
+            }
+            backlog.note(FAMILY, 0);
+        }
+        assert!(backlog.has_ended(1) && backlog.covering_pass() == 2, "new leaves do not prolong a pass");
+        compacted
+    }
+
+    #[test]
+    fn the_cheapest_leaf_comes_first_unless_writes_wait() {
+        assert_eq!((order(false), order(true)), (vec![512, 0], vec![0, 512]));
+    }
+}

@@ -1,0 +1,253 @@
+//! Batch of compaction: moves the chunks of some extents of one leaf, for a whole family.
+//!
+//! 1. **Lock** the extents. Their writes and discards wait from then on, and reads go on.
+//! 2. **Drain**: make all map changes durable, and wait for a grace period. No request writes a source in
+//!    place any more. No request reads a dead chunk, and no power failure brings one back to life.
+//! 3. **Copy** the chunks with their checksums, and flush.
+//! 4. **Switch** the maps, if the family still has the same volumes. Chunks of one volume switch by journal
+//!    records. Shared ones switch by a checkpoint, which has all holders or none.
+//! 5. **Unlock** after the commit. The emptied extents are freed like any others.
+//!
+//! A crash or a failure before the commit has changed only dead chunks.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use basalt_bdev::IoError;
+use basalt_clock::{mark, planted};
+use futures::future::{Either, select};
+use futures::{StreamExt, stream};
+
+use super::backlog::Site;
+use super::copy::Copier;
+use super::family::Family;
+use super::plan::{Holders, Plan};
+use crate::extent_map::{Relocation, leaf_index};
+use crate::layout::{CHUNKS, Leaf};
+use crate::pool::state::Until;
+use crate::pool::{Inner, State, Volume};
+
+/// Number of chunks, and of entries in the family's maps, at which a batch takes no further extent.
+const CHUNKS_MAX: usize = 256;
+const ENTRIES_MAX: usize = 8192;
+/// Time after which a batch copies no further extent. With the commit, it bounds the wait of writes.
+const COPY_TIME_MAX: Duration = Duration::from_millis(20);
+/// Extents that are copied side by side.
+const COPY_DEPTH: usize = 4;
+/// Longest wait for earlier requests. The batch is postponed then, so that writes do not hang with one.
+const DRAIN_TIME_MAX: Duration = Duration::from_secs(1);
+
+struct Batch<'a> {
+    pool: &'a Rc<Inner>,
+    site: Site,
+    family: Family,
+    /// In the order of their extents.
+    plans: Vec<Plan>,
+    /// First extent that is left to the next batch.
+    rest: Option<u64>,
+}
+
+impl Inner {
+    /// Runs one batch. The extents that it leaves out stay in the backlog.
+    pub(super) async fn compact(self: &Rc<Self>, site: Site) {
+        // Switching checksums on rewrites the entries that a batch copies.
+        let Some(_enabling) = self.enabling.try_lock() else {
+            return self.state.borrow_mut().compaction.note(site.family, site.first);
+        };
+        let family = Family::of(&self.state.borrow(), site.family);
+        let mut batch = Batch { pool: self, site, family, plans: Vec::new(), rest: None };
+        batch.lock().await;
+        let moved = if batch.plans.is_empty() { Ok(()) } else { batch.run().await };
+        batch.unlock(moved.is_ok());
+        // A failure shows in the pool's health.
+        if moved.is_ok() && self.commit_map_changes(Until::Durable).await.is_ok() {
+            self.reclaim().await;
+        }
+    }
+}
+
+impl Batch<'_> {
+    async fn lock(&mut self) {
+        self.pool.shared.compacted_leaf.set(Some(self.site.first));
+        let mut chunks = 0;
+        for extents in self.family.slices(self.site.extents()) {
+            self.pool.handle.yield_now().await;
+            let mut state = self.pool.state.borrow_mut();
+            if !self.is_current(&state) {
+                return;
+            }
+            for plan in self.family.plans(&state, extents) {
+                if chunks >= CHUNKS_MAX || self.plans.len() * self.family.ids().len() >= ENTRIES_MAX {
+                    self.rest = Some(plan.extent);
+                    return;
+                }
+                if !state.grants.lock_family(self.site.family, self.family.ids(), plan.extent) {
+                    state.compaction.note(self.site.family, plan.extent);
+                    continue;
+                }
+                if !planted!("lvol-compaction-under-writers") {
+                    self.family.ids().for_each(|id| state.update_cache(id, plan.extent));
+                }
+                chunks += plan.moves.len();
+                self.plans.push(plan);
+            }
+        }
+    }
+
+    async fn run(&mut self) -> Result<(), IoError> {
+        let copier = Copier::new(self.pool);
+        self.check(&self.pool.state.borrow())?;
+        self.drain().await?;
+        self.copy(&copier).await;
+        if self.plans.is_empty() {
+            return Ok(());
+        }
+        copier.flush().await?;
+        let committed = if self.is_shared() { self.switch_shared().await } else { self.switch_own().await };
+        copier.note_suspects();
+        committed?;
+        mark!("lvol-compacted");
+        let (mut state, extent_bytes) = (self.pool.state.borrow_mut(), self.pool.shared.extent_bytes);
+        for Plan { moves, freed, .. } in &self.plans {
+            state.compaction.count(moves.len() as u64 * extent_bytes / CHUNKS as u64, freed * extent_bytes);
+        }
+        Ok(())
+    }
+
+    async fn drain(&self) -> Result<(), IoError> {
+        if !planted!("lvol-compaction-before-commit") {
+            self.pool.commit_map_changes(Until::Durable).await.map_err(|_| IoError::ReadOnly)?;
+        }
+        if planted!("lvol-compaction-without-grace") {
+            return Ok(());
+        }
+        let grace_period = std::pin::pin!(self.pool.wait_grace_period());
+        match select(grace_period, self.pool.handle.sleep(DRAIN_TIME_MAX)).await {
+            Either::Left(_) => Ok(()),
+            Either::Right(_) => Err(IoError::Aborted),
+        }
+    }
+
+    /// Copies extents until the time is over, and keeps the plans of those that were copied whole.
+    async fn copy(&mut self, copier: &Copier<'_>) {
+        let (handle, this) = (&self.pool.handle, &*self);
+        let in_flight = RefCell::new(self.pool.shared.grace_periods.register());
+        let copy = async |plan: &Plan| {
+            // A deletion may free the extents. Like those of a request, they are not reused meanwhile.
+            let period = in_flight.borrow_mut().begin();
+            let is_current = this.is_current(&this.pool.state.borrow());
+            let is_copied = is_current && copier.copy(&plan.moves).await.is_ok();
+            in_flight.borrow_mut().end(period);
+            is_copied
+        };
+        let deadline = handle.now() + COPY_TIME_MAX;
+        let in_time = self.plans.iter().take_while(|_| handle.now() < deadline);
+        let copied: Vec<bool> = stream::iter(in_time.map(&copy)).buffered(COPY_DEPTH).collect().await;
+        if copied.contains(&false) {
+            self.pool.state.borrow_mut().compaction.postpone(self.site.family, self.site.first);
+        }
+        self.rest = self.plans.get(copied.len()).map(|plan| plan.extent).or(self.rest);
+        let mut copied = copied.into_iter();
+        self.plans.retain(|_| copied.next() == Some(true));
+    }
+
+    /// Switches chunks that have one holder each.
+    async fn switch_own(&self) -> Result<(), IoError> {
+        {
+            let mut state = self.pool.state.borrow_mut();
+            self.check(&state)?;
+            for (id, plan) in self.family.ids().flat_map(|id| self.plans.iter().map(move |plan| (id, plan))) {
+                let data = state.volumes.get(&id).and_then(Volume::data);
+                if let Some(after) = data.and_then(|data| plan.apply(&data.map.get(plan.extent).0)) {
+                    state.change_map(id, plan.extent, after);
+                    state.journal.hold(id, plan.extent);
+                    state.update_cache(id, plan.extent);
+                }
+            }
+        }
+        self.pool.defer_frees();
+        self.pool.commit_map_changes(Until::Durable).await.map(drop).map_err(|_| IoError::ReadOnly)
+    }
+
+    /// Switches all holders in the step in which a checkpoint captures them.
+    async fn switch_shared(&self) -> Result<(), IoError> {
+        let mut emptied = None;
+        let switch = |state: &mut State| {
+            emptied = self.check(state).is_ok().then(|| {
+                self.relocate(state);
+                // Journal groups overtake the checkpoint, and must not free what only it releases.
+                match planted!("lvol-compaction-frees-early") {
+                    true => Vec::new(),
+                    false => state.space.take_unreferenced(),
+                }
+            });
+            emptied.is_some()
+        };
+        let committed = self.pool.checkpoint_with(switch).await;
+        let (emptied, mut state) = (emptied.ok_or(IoError::Aborted)?, self.pool.state.borrow_mut());
+        if committed.is_err() {
+            // The pool is read-only, so only the checkpoint of a resume commits this change.
+            state.journal.count_unrecorded();
+            for id in self.family.ids() {
+                self.plans.iter().for_each(|plan| state.journal.hold(id, plan.extent));
+            }
+        }
+        let change = state.journal.last();
+        state.space.defer(emptied, change, &self.pool.shared.grace_periods);
+        committed.map_err(|_| IoError::ReadOnly)
+    }
+
+    fn relocate(&self, state: &mut State) {
+        let changes = |leaf: &Leaf| {
+            let moved = |plan: &Plan| Some((plan.extent, plan.apply(&leaf.get(leaf_index(plan.extent)))?));
+            self.plans.iter().filter_map(moved).collect()
+        };
+        let mut relocation = Relocation::new(self.site.first, &changes);
+        for id in self.family.ids() {
+            let Some(data) = state.volumes.get_mut(&id).and_then(Volume::data_mut) else { continue };
+            if data.map.relocate(&mut relocation, &mut state.space) {
+                self.plans.iter().for_each(|plan| data.disks |= data.map.get(plan.extent).0.disks());
+                data.touch();
+                self.plans.iter().for_each(|plan| state.update_cache(id, plan.extent));
+            }
+        }
+    }
+
+    /// Lets requests go on, and gives what is left back to the backlog.
+    fn unlock(self, has_succeeded: bool) {
+        let mut state = self.pool.state.borrow_mut();
+        let (Site { family, first }, now) = (self.site, Family::of(&state, self.site.family));
+        for extent in state.grants.unlock_family() {
+            now.ids().for_each(|id| state.update_cache(id, extent));
+        }
+        self.pool.shared.compacted_leaf.set(None);
+        match self.rest {
+            _ if now != self.family => state.compaction.note(family, first),
+            _ if !has_succeeded => state.compaction.postpone(family, first),
+            Some(first) => state.compaction.resume_at(Site { family, first }),
+            None => {}
+        }
+        drop(state);
+        now.ids().for_each(|id| self.pool.retry_waiting(id));
+    }
+
+    fn is_shared(&self) -> bool {
+        self.plans.iter().flat_map(|plan| &plan.moves).any(|moved| moved.holders == Holders::Shared)
+    }
+
+    /// Returns whether the plans still hold.
+    fn is_current(&self, state: &State) -> bool {
+        state.read_only.is_none() && Family::of(state, self.site.family) == self.family
+    }
+
+    /// Checks that the plans still hold, and that the next checkpoint has room for the switch. Like discards,
+    /// it may use the metadata pages that writes leave.
+    fn check(&self, state: &State) -> Result<(), IoError> {
+        let volumes = self.family.ids().filter_map(|id| state.volumes.get(&id)?.data());
+        let paths: usize = volumes.map(|data| usize::from(data.map.levels()) + 1).sum();
+        let pages = self.family.leaf_pages(state, self.site.first) + paths;
+        let holds = self.is_current(state) && self.pool.has_metadata_room_to_free(state, pages);
+        if holds { Ok(()) } else { Err(IoError::Aborted) }
+    }
+}

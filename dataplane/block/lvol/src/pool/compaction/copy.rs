@@ -1,0 +1,128 @@
+//! Copies of chunks for compaction. Data, poison and the entries of the checksum table move as they are.
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use basalt_bdev::provider::OpenError;
+use basalt_bdev::{AsyncChannel, IoError, Lba};
+use basalt_clock::planted;
+use basalt_dma::crc32c;
+
+use super::plan::Move;
+use crate::checksums::checker::lock_units;
+use crate::checksums::{Verdict, disk_of, length};
+use crate::layout::checksums::{DISK_UNITS, Entry, PAGE_UNITS, REGION_UNITS};
+use crate::layout::{CHUNKS, ExtentAddress, PAGE_BYTES, UNIT_BYTES};
+use crate::lazy_channels::LazyChannels;
+use crate::pool::Inner;
+
+/// Copier of one batch. Nothing else may write the chunks that it reads and writes.
+pub(super) struct Copier<'a> {
+    pool: &'a Rc<Inner>,
+    disks: LazyChannels,
+    /// Regions of the checksum table that have got entries.
+    regions: RefCell<BTreeSet<u64>>,
+    /// Pages of the table that have got suspects.
+    suspect_pages: RefCell<BTreeSet<u64>>,
+}
+
+impl<'a> Copier<'a> {
+    pub(super) fn new(pool: &'a Rc<Inner>) -> Self {
+        let (disks, regions, suspect_pages) = Default::default();
+        Self { pool, disks, regions, suspect_pages }
+    }
+
+    /// Copies chunks. It fails with [`IoError::Medium`] for one that does not match its checksums: the disk
+    /// may return it intact another time, and a scrub must find it on the disk that is to blame.
+    pub(super) async fn copy(&self, moves: &[Move]) -> Result<(), IoError> {
+        for moved in moves {
+            // Holes at both ends are left out.
+            let is_written = |unit: &u64| moved.holes & 1 << unit == 0;
+            let written = (0..self.chunk_units()).filter(is_written);
+            if let Some((first, last)) = written.clone().min().zip(written.max()) {
+                self.copy_units(moved, first..last + 1).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Makes the copies and their checksums durable. No map names them before, so no region is opened.
+    pub(super) async fn flush(&self) -> Result<(), IoError> {
+        for region in self.regions.take().into_iter().filter(|_| !planted!("lvol-compaction-drops-checksums"))
+        {
+            self.pool.store_region(region).await?;
+        }
+        self.pool.flush_disks().await.map_err(|_| IoError::Medium)
+    }
+
+    /// Tells the search for suspects about those that have moved. Call it once the maps name the copies.
+    pub(super) fn note_suspects(&self) {
+        self.suspect_pages.take().into_iter().for_each(|page| self.pool.shared.checksums.note_suspects(page));
+    }
+
+    async fn copy_units(&self, moved: &Move, units: Range<u64>) -> Result<(), IoError> {
+        let Inner { handle, shared, .. } = &**self.pool;
+        let first_of = |address: ExtentAddress| {
+            shared.first_unit(address) + moved.chunk as u64 * self.chunk_units() + units.start
+        };
+        let (from, to, count) = (first_of(moved.from), first_of(moved.to), units.end - units.start);
+        let (blocks, (disk, lba)) = (shared.block.blocks_in(count * UNIT_BYTES), self.locate(from)?);
+        let data =
+            disk.read(lba, blocks, handle.buffers().take_or_allocate(length(count) * PAGE_BYTES)).await?;
+        if moved.has_checksums {
+            let entries = self.verified_entries(from, &data, moved.holes >> units.start).await?;
+            // No chunk lies in two pages of the table.
+            let page = self.pool.pin_page(to / PAGE_UNITS, false).await?;
+            let lock = lock_units(handle, page, to..to + count).await;
+            (to..).zip(&entries).for_each(|(unit, entry)| lock.set(unit, entry.unwrap_or(Entry::UNKNOWN)));
+            // An entry that is unknown only because its read failed must not come back.
+            lock.page.set_dirty();
+            self.regions.borrow_mut().insert(to / REGION_UNITS);
+            if entries.iter().flatten().any(|entry| entry.is_suspect()) {
+                self.suspect_pages.borrow_mut().insert(to / PAGE_UNITS);
+            }
+        }
+        let (disk, lba) = self.locate(to)?;
+        disk.write(lba, blocks, data, false).await.map(drop)
+    }
+
+    /// Returns the entries of units that were read from `first` on, and `None` for each hole.
+    async fn verified_entries(
+        &self,
+        first: u64,
+        data: &[u8],
+        holes: u16,
+    ) -> Result<Vec<Option<Entry>>, IoError> {
+        let page = self.pool.pin_page(first / PAGE_UNITS, false).await?;
+        let entries = (0..).zip(data.chunks(PAGE_BYTES)).map(|(nth, content): (u64, _)| {
+            let (entry, crc) = (page.entry(first + nth), crc32c(content));
+            match Verdict::of(entry, crc) {
+                _ if holes & 1 << nth != 0 => Ok(None),
+                _ if planted!("lvol-compaction-blesses-rot") => Ok(Some(Entry::trusted(crc))),
+                // Poison keeps the checksum of the data that it stands for.
+                Verdict::Corrupt if !entry.is_bad() || self.pool.shared.checksums.poisoned(content) == 0 => {
+                    Err(IoError::Medium)
+                }
+                _ => Ok(Some(entry)),
+            }
+        });
+        entries.collect()
+    }
+
+    fn chunk_units(&self) -> u64 {
+        self.pool.shared.extent_bytes / CHUNKS as u64 / UNIT_BYTES
+    }
+
+    /// Returns the disk and the block of a unit. The channel does not fill a cache below the pool.
+    fn locate(&self, unit: u64) -> Result<(AsyncChannel, Lba), IoError> {
+        let (Inner { handle, shared, .. }, disk) = (&**self.pool, disk_of(unit));
+        let open = || {
+            shared.device(disk).ok_or(OpenError::DeviceGone)?.open_with_hint(handle, &Arc::new(true.into()))
+        };
+        let lba = shared.data_start(disk) + shared.block.blocks_in(unit % DISK_UNITS * UNIT_BYTES).0;
+        Ok((self.disks.get(handle, disk, open)?, Lba(lba)))
+    }
+}

@@ -1,0 +1,99 @@
+//! Family: the volumes and snapshots that may share extents. Their maps together tell which chunks are live.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use basalt_clock::planted;
+
+use super::plan::{Holders, Occupancy, Plan};
+use crate::extent_map::leaf_index;
+use crate::id::VolumeId;
+use crate::layout::Leaf;
+use crate::pool::{State, Volume};
+use crate::ranges::aligned_parts;
+
+/// Entries of leaves that are examined before other tasks get a turn.
+const SLICE_ENTRIES: u64 = 512;
+
+/// Volumes of a family at one moment. The plan of a locked extent holds for as long as they stay the same.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Family(Vec<Relative>);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Relative {
+    id: VolumeId,
+    /// Checkpoint of its creation, as an id can be used again.
+    created: u64,
+    holders: Holders,
+    has_checksums: bool,
+}
+
+impl Family {
+    pub(super) fn of(state: &State, family: VolumeId) -> Self {
+        let relatives = state.volumes.iter().filter_map(|(&id, volume)| {
+            let data = volume.data().filter(|data| data.record.family == family)?;
+            let holders = match volume {
+                // Its map is still empty.
+                Volume::Preparing(_) => return None,
+                Volume::Trash(..) if planted!("lvol-compaction-forgets-trash") => return None,
+                Volume::Trash(..) | Volume::Deleting(_) => Holders::Trash,
+                _ if data.record.flags.snapshot => Holders::Shared,
+                _ => Holders::Volume(id),
+            };
+            Some(Relative {
+                id,
+                created: data.record.created,
+                holders,
+                has_checksums: data.checksums.records(),
+            })
+        });
+        Self(relatives.collect())
+    }
+
+    pub(super) fn without_trash(&self) -> Self {
+        Self(self.0.iter().filter(|relative| relative.holders != Holders::Trash).copied().collect())
+    }
+
+    pub(super) fn ids(&self) -> impl ExactSizeIterator<Item = VolumeId> {
+        self.0.iter().map(|relative| relative.id)
+    }
+
+    /// Cuts extents into parts that take little time to plan.
+    pub(super) fn slices(&self, extents: Range<u64>) -> impl Iterator<Item = Range<u64>> + use<> {
+        aligned_parts(extents, SLICE_ENTRIES.div_ceil(self.0.len().max(1) as u64))
+    }
+
+    /// Plans some extents of one leaf. Those without a gain are left out.
+    pub(super) fn plans(&self, state: &State, extents: Range<u64>) -> Vec<Plan> {
+        let leaves = self.leaves(state, extents.start);
+        let plans = extents.filter_map(|extent| {
+            let mut occupancy = Occupancy::default();
+            for (leaf, holders, has_checksums) in &leaves {
+                occupancy.add(&leaf.get(leaf_index(extent)), *holders, *has_checksums);
+            }
+            occupancy.plan(extent)
+        });
+        plans.collect()
+    }
+
+    /// Most pages of the family's leaves that cover an extent.
+    pub(super) fn leaf_pages(&self, state: &State, extent: u64) -> usize {
+        self.leaves(state, extent).iter().map(|(leaf, ..)| leaf.pages_max()).sum()
+    }
+
+    /// Returns each leaf that covers an extent once, with its holders and whether they have checksums. The
+    /// order differs between runs, and no result depends on it.
+    fn leaves<'a>(&self, state: &'a State, extent: u64) -> Vec<(&'a Leaf, Holders, bool)> {
+        let mut leaves: BTreeMap<*const Leaf, (&Leaf, Holders, bool)> = BTreeMap::new();
+        for &Relative { id, holders, has_checksums, .. } in &self.0 {
+            let found = state.volumes.get(&id).and_then(|volume| volume.data()?.map.leaf_from(extent));
+            if let Some((_, leaf)) = found.filter(|(first, _)| *first <= extent) {
+                leaves
+                    .entry(leaf)
+                    .and_modify(|known| *known = (leaf, known.1.and(holders), known.2 || has_checksums))
+                    .or_insert((leaf, holders, has_checksums));
+            }
+        }
+        leaves.into_values().collect()
+    }
+}

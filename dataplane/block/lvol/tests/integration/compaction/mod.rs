@@ -1,0 +1,144 @@
+//! Compaction: space comes back, and each of its hazards leaves the data whole.
+
+mod hazards;
+mod space;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use basalt_bdev::BlockDevice;
+use basalt_lvol::id::{Epoch, Generation, PurgeOrder};
+use basalt_lvol::{LogicalVolume, NewVolume, Pool, VolumeStatus};
+use basalt_reactor::Handle;
+
+use crate::support::{Bytes, CLUSTER, create_of, named_all, new_disk, snapshot, thin, volume_id};
+
+/// Size of a chunk, which is one page.
+const CHUNK: u64 = 4096;
+const EXTENT: u64 = 16 * CHUNK;
+
+/// Waits until compaction has nothing left to do.
+pub(crate) async fn finish(handle: &Handle, pool: &Pool) {
+    loop {
+        pool.reclaim_idle();
+        handle.sleep(Duration::from_millis(100)).await;
+        if !pool.usage().compaction.is_pending {
+            return;
+        }
+    }
+}
+
+/// The same, also for the work that it has postponed.
+pub(crate) async fn rest(handle: &Handle, pool: &Pool) {
+    finish(handle, pool).await;
+    handle.sleep(Duration::from_secs(300)).await;
+    finish(handle, pool).await;
+}
+
+pub(crate) fn device(pool: &Pool, number: u8) -> Arc<LogicalVolume> {
+    match pool.volume(volume_id(number)) {
+        Some(VolumeStatus::Ready(_, device)) => device,
+        other => panic!("volume {number} is {other:?}"),
+    }
+}
+
+pub(crate) async fn delete(pool: &Pool, number: u8) {
+    pool.delete_volume(volume_id(number), Generation(u64::MAX)).await.unwrap();
+}
+
+/// Pool with volumes of one extent, and the byte that fills each of their chunks.
+struct Rig {
+    handle: Handle,
+    pool: Pool,
+    contents: BTreeMap<u8, [u8; 16]>,
+}
+
+impl Rig {
+    /// Makes a pool with volume 1, which has checksums and is full of ones.
+    async fn new(handle: &Handle, disk: Arc<dyn BlockDevice>) -> Self {
+        let pool = create_of(handle, vec![new_disk("disk", disk)], EXTENT).await.unwrap();
+        pool.create_volume(NewVolume { checksums: true, ..thin(1, EXTENT) }).await.unwrap();
+        let rig = Self { handle: handle.clone(), pool, contents: [(1, [1; 16])].into() };
+        rig.bytes(1).write(0, &vec![1; 16 * 4096]).await.unwrap();
+        rig
+    }
+
+    /// The same with chunks 1 and 2 in an extent each. With `is_shared`, snapshot 2 has all of them too.
+    async fn bloated(handle: &Handle, disk: Arc<dyn BlockDevice>, is_shared: bool) -> Self {
+        let mut rig = Self::new(handle, disk).await;
+        for chunk in [1, 2] {
+            rig.snapshot(1, 2).await;
+            rig.write(1, chunk, 10 + chunk).await;
+            rig.delete(2).await;
+        }
+        if is_shared {
+            rig.snapshot(1, 2).await;
+        }
+        assert_eq!(rig.extents(), 3);
+        rig
+    }
+
+    /// Imports a disk that should have the same content.
+    async fn import(&self, disk: Arc<dyn BlockDevice>) -> Self {
+        let pool = Pool::import(&self.handle, CLUSTER, named_all(&[disk])).await.unwrap();
+        Self { handle: self.handle.clone(), pool, contents: self.contents.clone() }
+    }
+
+    fn extents(&self) -> u64 {
+        self.pool.usage().used / EXTENT
+    }
+
+    fn bytes(&self, number: u8) -> Bytes {
+        Bytes::open(&self.handle, &*device(&self.pool, number))
+    }
+
+    fn expect(&mut self, number: u8, chunk: u8, value: u8) {
+        self.contents.get_mut(&number).unwrap()[usize::from(chunk)] = value;
+    }
+
+    /// Writes a chunk, or trims it for the value 0.
+    async fn write(&mut self, number: u8, chunk: u8, value: u8) {
+        match value {
+            0 => self.bytes(number).unmap(u64::from(chunk) * CHUNK, CHUNK).await.unwrap(),
+            _ => self.bytes(number).write(u64::from(chunk) * CHUNK, &[value; 4096]).await.unwrap(),
+        }
+        self.expect(number, chunk, value);
+    }
+
+    async fn snapshot(&mut self, origin: u8, number: u8) {
+        self.pool.snapshot(volume_id(origin), snapshot(number)).await.unwrap();
+        self.contents.insert(number, self.contents[&origin]);
+    }
+
+    async fn clone_snapshot(&mut self, origin: u8, number: u8) {
+        self.pool.clone_snapshot(volume_id(origin), thin(number, EXTENT)).await.unwrap();
+        self.contents.insert(number, self.contents[&origin]);
+    }
+
+    async fn delete(&mut self, number: u8) {
+        delete(&self.pool, number).await;
+        self.contents.remove(&number);
+    }
+
+    async fn trash(&self, number: u8) {
+        self.pool.trash_volume(volume_id(number), Generation(11), PurgeOrder(number.into())).await.unwrap();
+    }
+
+    async fn rest(&self) {
+        rest(&self.handle, &self.pool).await;
+    }
+
+    /// Brings all volumes back from the trash, and checks their content.
+    async fn check(&self) {
+        for trashed in self.pool.trash() {
+            self.pool.restore_volume(trashed.id, Generation(12), Epoch::default()).await.unwrap();
+        }
+        for (number, values) in &self.contents {
+            let found = self.bytes(*number).read(0, 16 * 4096).await.unwrap();
+            let firsts: Vec<_> = found.iter().step_by(4096).collect();
+            let is_right = found.chunks(4096).zip(values).all(|(chunk, value)| chunk == [*value; 4096]);
+            assert!(is_right, "volume {number} has {firsts:?} for {values:?}");
+        }
+    }
+}
