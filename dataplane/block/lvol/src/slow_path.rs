@@ -16,6 +16,7 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use basalt_bdev::provider::DeviceState;
 use basalt_bdev::{AsyncChannel, BlockCount, Completion, IoError, Lba, Operation, Request};
@@ -31,6 +32,9 @@ use crate::split_payload::SplitPayload;
 use crate::volume_shared::{Lookup, VolumeShared};
 use discard::Clearing;
 pub use verifier::{Census, Verifier};
+
+/// Interval at which a request polls for the end of a batch of compaction.
+const COMPACTION_POLL: Duration = Duration::from_millis(1);
 
 /// State that the tasks of one channel share.
 pub(crate) struct SlowPath {
@@ -248,6 +252,22 @@ impl SlowPath {
         let begun = Begun { in_flight: &self.in_flight, period };
         self.check()?;
         Ok(begun)
+    }
+
+    /// Begins a request that changes blocks in place without a grant, and looks them up. It waits for a batch
+    /// of compaction, which locks them and whose copy would miss the change.
+    async fn begin_in_place(&self, blocks: Range<u64>, write: bool) -> Result<(Begun<'_>, Lookup), IoError> {
+        let extents = [blocks.start, blocks.end - 1].map(|block| self.volume.extent_of(block));
+        let is_moving = || extents.iter().any(|extent| self.volume.pool.compacted_leaf.covers(*extent));
+        loop {
+            let (begun, was_moving) = (self.begin()?, is_moving());
+            let found = self.volume.lookup(blocks.start, blocks.end - blocks.start, write);
+            if !was_moving && !is_moving() {
+                return Ok((begun, found));
+            }
+            drop(begun);
+            self.handle.sleep(COMPACTION_POLL).await;
+        }
     }
 
     fn check(&self) -> Result<(), IoError> {

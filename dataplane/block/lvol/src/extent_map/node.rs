@@ -37,7 +37,7 @@ impl Stored {
     fn dirty(body: &Body, pages: &Rc<PageAllocator>) -> Self {
         Self::Dirty(pages.mark_dirty(match body {
             Body::Inner { .. } => 1,
-            Body::Leaf(leaf) => leaf.pages_max(),
+            Body::Leaf(leaf) => leaf.pages_max(0),
         }))
     }
 }

@@ -211,6 +211,11 @@ impl Chunks {
         out.resize(before + holes_bytes(holed), 0);
     }
 
+    /// Bytes that the chunks take in a leaf beside their slot.
+    pub(crate) fn bytes_beside_slot(&self) -> usize {
+        if self.to_slot().is_some() { 0 } else { self.source_list_bytes() }
+    }
+
     pub(super) fn source_list_bytes(&self) -> usize {
         let unmapped = usize::from(self.0.contains(&0));
         16 + 8 * (self.addresses().count() + unmapped) + holes_bytes(self.holed())

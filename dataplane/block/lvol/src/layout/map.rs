@@ -70,10 +70,10 @@ impl Leaf {
         !self.scattered.is_empty()
     }
 
-    /// Upper bound of the leaf's pages, in constant time. Each page but the last is full except for less than
-    /// one source list.
-    pub(crate) fn pages_max(&self) -> usize {
-        (SOURCE_LISTS_OFFSET - BODY_OFFSET + self.list_bytes)
+    /// Upper bound of the leaf's pages in constant time, if its source lists grow by `more_bytes`. Each page
+    /// but the last is full except for less than one list.
+    pub(crate) fn pages_max(&self, more_bytes: usize) -> usize {
+        (SOURCE_LISTS_OFFSET - BODY_OFFSET + self.list_bytes + more_bytes)
             .div_ceil(PAGE_BYTES - BODY_OFFSET - LIST_BYTES_MAX)
     }
 
@@ -109,7 +109,7 @@ impl Leaf {
     /// If the number of headers is wrong.
     pub fn encode(&self, headers: &[PageHeader]) -> (PagePointer, Vec<Vec<u8>>) {
         assert_eq!(headers.len(), 1 + self.overflow_pages(), "a header for each page");
-        debug_assert!(headers.len() <= self.pages_max(), "room was kept for each page");
+        debug_assert!(headers.len() <= self.pages_max(0), "room was kept for each page");
         let mut pages: Vec<Vec<u8>> = headers.iter().map(PageHeader::begin).collect();
         for (index, slot) in self.slots.iter().enumerate() {
             put(&mut pages[0], BODY_OFFSET + 8 * index, &U64::new(*slot));

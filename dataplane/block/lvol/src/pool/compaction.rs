@@ -14,6 +14,7 @@ mod plan;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
+use basalt_clock::planted;
 use basalt_reactor::Handle;
 
 pub(super) use backlog::Backlog;
@@ -30,6 +31,8 @@ const POSTPONEMENT_IN_NEED: Duration = Duration::from_secs(1);
 /// Pause after a step, as a multiple of its time: usually, and in a pool that is near full.
 const PAUSE_FACTOR: u32 = 9;
 const PAUSE_FACTOR_NEAR_FULL: u32 = 1;
+/// Longest pause, which follows a step that has waited for a hanging disk.
+const PAUSE_MAX: Duration = Duration::from_secs(10);
 /// Longest sleep of a pause. A write that begins to wait for space ends the pause after it.
 const SLEEP_MAX: Duration = Duration::from_millis(20);
 
@@ -56,8 +59,7 @@ impl Inner {
     fn next_compaction_step(&self) -> Option<Step> {
         let mut state = self.state.borrow_mut();
         // A damaged map may own chunks that look dead.
-        let is_damaged =
-            state.damaged().is_some() && !basalt_clock::planted!("lvol-compaction-beside-damage");
+        let is_damaged = state.damaged().is_some() && !planted!("lvol-compaction-beside-damage");
         let is_isolated =
             |volume: &Volume| matches!(volume, Volume::Isolated(..) | Volume::Trash(_, Some(_)));
         if state.read_only.is_some() || is_damaged || state.volumes.values().any(is_isolated) {
@@ -120,6 +122,6 @@ async fn run_pass(handle: Handle, pool: Weak<Inner>) {
             Some(Step::Compact(site)) => inner.compact(site).await,
             None => return,
         }
-        pause = handle.now().since(began) * inner.state.borrow().pause_factor();
+        pause = PAUSE_MAX.min(handle.now().since(began) * inner.state.borrow().pause_factor());
     }
 }

@@ -18,7 +18,9 @@ use super::{Inner, State, Volume, VolumeData};
 use crate::extent_allocator::runs_of;
 use crate::id::VolumeId;
 use crate::layout::{CHUNKS, Chunks, ExtentAddress, JournalRecord, UNIT_BYTES};
-use crate::metadata_client::{MetadataCall, MetadataRequest, MetadataResponse, WriteGrant};
+use crate::metadata_client::{
+    Fill, GrantedChunk, MetadataCall, MetadataRequest, MetadataResponse, WriteGrant,
+};
 
 /// Decision about a call.
 pub(super) enum Decision {
@@ -94,16 +96,10 @@ impl Inner {
                 state.discard(call.volume, extent, chunks);
                 Decision::ReplyWhenCommitted(call, durable)
             }
-            MetadataRequest::GrantWrite { chunks, contiguous, .. }
-                if room != MetadataRoom::Ample
-                    && (contiguous || !data.can_overwrite(extent, chunks, state.space.refcounts())) =>
-            {
-                Decision::WaitForSpace(call, Shortage::MetadataPages)
-            }
-            _ => match state.grant(&call, self.all_units()) {
-                Some((grant, false)) => Decision::Reply(call, Ok(MetadataResponse::Granted(grant))),
-                Some((grant, true)) => Decision::ReplyAfterGracePeriod(call, grant),
-                None => Decision::WaitForSpace(call, Shortage::Extents),
+            _ => match state.grant(&call, self.all_units(), room) {
+                Ok((grant, false)) => Decision::Reply(call, Ok(MetadataResponse::Granted(grant))),
+                Ok((grant, true)) => Decision::ReplyAfterGracePeriod(call, grant),
+                Err(shortage) => Decision::WaitForSpace(call, shortage),
             },
         }
     }
@@ -154,9 +150,11 @@ impl Inner {
         self.metadata_room(state) == MetadataRoom::Ample
     }
 
-    /// Returns whether the metadata areas have room for a change that frees space, and dirties so many pages.
-    pub(super) fn has_metadata_room_to_free(&self, state: &State, pages: usize) -> bool {
-        self.metadata_room_with(state, self.pages.dirty_count() + pages) != MetadataRoom::Exhausted
+    /// Returns whether the next checkpoint has room for so many more pages of maps and of volumes. Like
+    /// discards, they may take the pages that writes leave. Those of volumes must fit the lead's reserve.
+    pub(super) fn has_metadata_room_for(&self, state: &State, map_pages: usize, volumes: usize) -> bool {
+        let ((for_maps, all), top) = (self.pages.free(), top_pages(state) + volumes);
+        all - for_maps > top && all > self.pages.dirty_count() + map_pages + top
     }
 
     /// Returns whether a checkpoint would make room for writes.
@@ -167,12 +165,17 @@ impl Inner {
     fn metadata_room_with(&self, state: &State, dirty: usize) -> MetadataRoom {
         let (for_maps, all) = self.pages.free();
         // A checkpoint writes all dirty pages, plus volume and directory pages, before it frees the old ones.
-        let dirty = dirty + state.volumes.len() / 8 + 8;
+        let dirty = dirty + top_pages(state);
         if all <= dirty + dirty / 4 {
             return MetadataRoom::Exhausted;
         }
         if for_maps > 2 * dirty + self.pages.total() / 32 { MetadataRoom::Ample } else { MetadataRoom::Low }
     }
+}
+
+/// Estimate of the pages of volumes, the directory and the root that a checkpoint writes.
+fn top_pages(state: &State) -> usize {
+    state.volumes.len() / 8 + 8
 }
 
 /// Room in the metadata areas.
@@ -202,36 +205,47 @@ impl VolumeData {
 }
 
 impl State {
-    /// Grants a write. The flag is true if in-place writes to its chunks must finish first. `None` if no
-    /// extent is free.
-    fn grant(&mut self, call: &MetadataCall, all_units: u16) -> Option<(WriteGrant, bool)> {
+    /// Grants a write. The flag is true if in-place writes to its chunks must finish first.
+    fn grant(
+        &mut self,
+        call: &MetadataCall,
+        all_units: u16,
+        room: MetadataRoom,
+    ) -> Result<(WriteGrant, bool), Shortage> {
         let MetadataRequest::GrantWrite { extent, chunks: wanted, head, tail, contiguous } = call.request
         else {
             panic!("only writes get grants")
         };
         let wanted = Wanted { chunks: wanted, contiguous };
-        let Some(Volume::Ready(data)) = self.volumes.get(&call.volume) else { return None };
+        let Some(Volume::Ready(data)) = self.volumes.get(&call.volume) else {
+            panic!("only volumes in service get grants")
+        };
         let (chunks, writable) = data.writable_chunks(extent, self.space.refcounts());
         let writable = if planted!("lvol-snapshot-shares-writes") { mapped(&chunks) } else { writable };
         // Plan with a placeholder address first, to learn whether a new extent is needed at all.
-        let mut planned = plan(&chunks, writable, wanted, all_units, ExtentAddress::new(0, 0)?);
+        let mut planned = plan(&chunks, writable, wanted, all_units, ExtentAddress::from_bits(0));
+        let holes = holes_after(&planned.chunks, head, tail);
+        let stays =
+            |(granted, holes): (&GrantedChunk, &u16)| (granted.fill, granted.holes) == (Fill::Keep, *holes);
+        if room != MetadataRoom::Ample && !planned.chunks.iter().zip(&holes).all(stays) {
+            return Err(Shortage::MetadataPages);
+        }
         let mut allocated = None;
         if planned.needs_extent {
             if !self.has_extent_for_write() {
-                return None;
+                return Err(Shortage::Extents);
             }
-            let address = self.space.allocate_one(stripe_of(call.volume, extent))?;
+            let address = self.space.allocate_one(stripe_of(call.volume, extent)).ok_or(Shortage::Extents)?;
             planned = plan(&chunks, writable, wanted, all_units, address);
             allocated = Some(address);
         }
-        let holes = holes_after(&planned.chunks, head, tail);
         let granted = planned.chunks.clone();
         let id =
             self.grants.open(OpenGrant { volume: call.volume, extent, chunks: granted, holes, allocated });
         if planned.moves_writable {
             self.update_cache(call.volume, extent);
         }
-        Some((WriteGrant { id, chunks: planned.chunks }, planned.moves_writable))
+        Ok((WriteGrant { id, chunks: planned.chunks }, planned.moves_writable))
     }
 
     /// Returns whether a write may take an extent: the last ones are reserved for thick volumes. Reclaimable

@@ -73,7 +73,10 @@ struct SpaceWaiter {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Help {
     InProgress,
+    /// Purges free extents or pages, or make chunks writable in place.
     Purge,
+    /// A purge lets compaction go on.
+    PurgeAndCompaction,
 }
 
 /// Result of a round over all waiters.
@@ -81,8 +84,8 @@ enum Help {
 struct Round {
     /// A call got an answer.
     answered: bool,
-    /// True if a call can be served only after a trashed volume is purged.
-    needs_purge: bool,
+    /// Extents that purges must free, if a call needs a purge. 0 asks for one volume.
+    purge: Option<u64>,
 }
 
 impl Inner {
@@ -113,9 +116,10 @@ impl Inner {
         loop {
             let arrived = self.state.borrow().space_waiters.last;
             self.reclaim_for_waiters().await;
-            let Round { answered, needs_purge } = self.retry_space_waiters(arrived);
-            let needed = self.state.borrow().extents_waited_for();
-            if needs_purge && self.purge(needed).await {
+            let Round { answered, purge } = self.retry_space_waiters(arrived);
+            if let Some(needed) = purge
+                && self.purge(needed).await
+            {
                 self.extend_deadlines();
                 interval = POLL_MIN;
                 continue;
@@ -137,8 +141,10 @@ impl Inner {
     async fn reclaim_for_waiters(self: &Rc<Self>) {
         let (pages, extents) = {
             let state = self.state.borrow();
-            let pages =
-                state.space_waiters.queue.iter().any(|waiter| waiter.shortage == Shortage::MetadataPages);
+            // One that waits for compaction has had its checkpoint.
+            let lacks_pages =
+                |waiter: &SpaceWaiter| waiter.shortage == Shortage::MetadataPages && waiter.pass.is_none();
+            let pages = state.space_waiters.queue.iter().any(lacks_pages);
             (pages, state.space.awaits_commit())
         };
         let committed = match (pages, extents) {
@@ -177,7 +183,10 @@ impl Inner {
             if now < waiter.deadline
                 && let Some(help) = self.help_for(&mut waiter, arrived)
             {
-                round.needs_purge |= help == Help::Purge;
+                if help != Help::InProgress {
+                    *round.purge.get_or_insert(0) +=
+                        u64::from((help, shortage) == (Help::Purge, Shortage::Extents));
+                }
                 self.state.borrow_mut().space_waiters.queue.push_back(waiter);
                 continue;
             }
@@ -206,7 +215,7 @@ impl Inner {
         waiter.pass = Some(pass.unwrap_or(covering)).filter(|pass| !state.compaction.has_ended(*pass));
         match waiter.pass {
             Some(_) => Some(Help::InProgress),
-            None => state.is_full_by_trashed_chunks().then_some(Help::Purge),
+            None => state.is_full_by_trashed_chunks().then_some(Help::PurgeAndCompaction),
         }
     }
 
@@ -227,11 +236,6 @@ impl Inner {
 }
 
 impl State {
-    /// Number of waiters that lack an extent. Each lacks one.
-    fn extents_waited_for(&self) -> u64 {
-        self.space_waiters.queue.iter().filter(|waiter| waiter.shortage == Shortage::Extents).count() as u64
-    }
-
     /// Returns whether a grant up to `last_grant` is open. Its end may free an extent: its own after a
     /// failure, the old one after a success.
     fn may_free_by_grant(&self, shortage: Shortage, last_grant: u64) -> bool {

@@ -149,6 +149,7 @@ impl Pool {
     /// Compacts the pool and reclaims freed space, in the background. Call it periodically.
     pub fn reclaim_idle(&self) {
         self.release_unused_table();
+        self.inner.purge_for_compaction();
         self.inner.start_compaction();
         if self.inner.state.borrow().space.deferred() == 0 {
             return;

@@ -25,12 +25,6 @@ impl VolumeData {
         (chunks, writable)
     }
 
-    /// Returns whether a write to the chunks in the bits of `wanted` leaves the map as it is.
-    pub(super) fn can_overwrite(&self, extent: u64, wanted: u16, refcounts: &ExtentRefcounts) -> bool {
-        let (chunks, writable) = self.writable_chunks(extent, refcounts);
-        wanted & (!writable | chunks.holed()) == 0
-    }
-
     /// Same as [`Self::writable_chunks`], but as if the trash were empty.
     pub(super) fn writable_chunks_without_trash(
         &self,

@@ -169,9 +169,8 @@ impl SlowPath {
     /// place.
     async fn clear_in_place(&self, blocks: &Range<u64>, how: Clearing) -> Result<bool, IoError> {
         // Hold the guard until the end: a snapshot, or another volume, must not get the blocks meanwhile.
-        let _begun = self.begin()?;
+        let (_begun, found) = self.begin_in_place(blocks.clone(), true).await?;
         let count = blocks.end - blocks.start;
-        let found = self.volume.lookup(blocks.start, count, true);
         let Lookup::Mapped { disk, lba, blocks } = found else { return Ok(false) };
         if blocks != count {
             return Ok(false);

@@ -5,7 +5,6 @@ use std::fmt;
 use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Duration;
 
 use basalt_bdev::IoError;
 use basalt_dma::Buffer;
@@ -24,14 +23,10 @@ use crate::volume_shared::{Lookup, VolumeShared};
 /// Most offsets in a [`Census`].
 const OFFSETS_MAX: usize = 16;
 
-/// Interval at which a change of shared data polls for the end of a batch of compaction.
-const COMPACTION_POLL: Duration = Duration::from_millis(1);
-
 /// Access to units, which holds no grant.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy)]
 enum Access {
     Read,
-    /// Waits for compaction, whose copy would miss the change.
     Change,
 }
 
@@ -127,7 +122,8 @@ impl Verifier {
             }
             Ok(())
         });
-        if unmapped.await? == 0 { Ok(()) } else { Err(IoError::Unsupported) }
+        // The map may name the copies of a compaction whose checkpoint has failed.
+        if unmapped.await? == 0 { self.0.sync_pending().await } else { Err(IoError::Unsupported) }
     }
 
     /// Reads pages, with poison in place of corrupt ones. It stays poison when it is written to this pool.
@@ -217,14 +213,11 @@ impl Verifier {
         let walk = async move {
             let (mut at, unit_blocks) = (all.start, slow.volume.unit_blocks());
             while at < all.end {
-                let begun = slow.begin()?;
-                let is_moving = |block| slow.volume.pool.compacted_leaf.covers(slow.volume.extent_of(block));
-                if access == Access::Change && (is_moving(at) || is_moving(all.end - 1)) {
-                    drop(begun);
-                    slow.handle.sleep(COMPACTION_POLL).await;
-                    continue;
-                }
-                match slow.volume.lookup(at, all.end - at, false) {
+                let (_begun, found) = match access {
+                    Access::Read => (slow.begin()?, slow.volume.lookup(at, all.end - at, false)),
+                    Access::Change => slow.begin_in_place(at..all.end, false).await?,
+                };
+                match found {
                     Lookup::Mapped { disk, lba, blocks } => {
                         let (unit, count) =
                             (slow.volume.pool.position(disk, lba) / UNIT_BYTES, blocks / unit_blocks);

@@ -10,6 +10,10 @@ use basalt_clock::Instant;
 use crate::id::VolumeId;
 use crate::layout::LEAF_EXTENTS;
 
+/// Time for which an extent is left alone after its second medium error. Each retry would count against the
+/// health of its disk.
+const QUARANTINE: Duration = Duration::from_secs(24 * 3600);
+
 /// Compaction of a pool since its import.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CompactionStats {
@@ -45,7 +49,7 @@ pub(super) enum Step {
     Compact(Site),
 }
 
-/// Each set has at most one entry for each leaf of a family.
+/// Work of compaction. It has at most one entry for each leaf or extent of a family.
 #[derive(Debug, Default)]
 pub(crate) struct Backlog {
     /// Leaves for the next pass.
@@ -58,6 +62,8 @@ pub(crate) struct Backlog {
     passes: u64,
     /// Extents of each leaf that compaction could free only after purges.
     blocked: BTreeMap<Site, u64>,
+    /// Extents of families whose copy has met a medium error: the time of the last, and their number.
+    errors: BTreeMap<(VolumeId, u64), (Instant, u32)>,
     is_stopped: bool,
     stats: CompactionStats,
 }
@@ -67,6 +73,8 @@ struct Pass {
     unsurveyed: BTreeSet<Site>,
     /// By the chunks to copy for 16 freed extents.
     ranked: BTreeSet<(u64, Site)>,
+    /// False if it has put work back. The next pass then runs under the same number.
+    is_complete: bool,
 }
 
 impl Backlog {
@@ -81,7 +89,7 @@ impl Backlog {
     }
 
     pub(crate) fn has_ended(&self, pass: u64) -> bool {
-        pass <= self.passes
+        pass.min(self.covering_pass()) <= self.passes
     }
 
     pub(crate) fn stats(&self) -> CompactionStats {
@@ -98,7 +106,7 @@ impl Backlog {
         self.passes + u64::from(self.running.is_some()) + u64::from(!self.noted.is_empty())
     }
 
-    pub(super) fn blocked_by_trash(&self) -> u64 {
+    pub(crate) fn blocked_by_trash(&self) -> u64 {
         self.blocked.values().sum()
     }
 
@@ -106,6 +114,7 @@ impl Backlog {
     pub(super) fn recall_postponed(&mut self, now: Instant, delay: Duration) {
         if self.recalled.is_none_or(|recalled| now.since(recalled) >= delay) {
             self.noted.append(&mut self.postponed);
+            self.errors.retain(|_, (last, _)| now.since(*last) < QUARANTINE);
             self.recalled = Some(now);
         }
     }
@@ -114,15 +123,18 @@ impl Backlog {
     pub(super) fn begin_pass(&mut self) -> bool {
         let begins = self.running.is_none() && !self.noted.is_empty();
         if begins {
-            self.running =
-                Some(Pass { unsurveyed: std::mem::take(&mut self.noted), ranked: BTreeSet::new() });
+            self.running = Some(Pass {
+                unsurveyed: std::mem::take(&mut self.noted),
+                ranked: BTreeSet::new(),
+                is_complete: true,
+            });
         }
         begins
     }
 
     /// Takes the next step of the pass, or ends it. Surveys come first, unless space is needed at once.
     pub(super) fn next(&mut self, is_urgent: bool) -> Option<Step> {
-        let Pass { unsurveyed, ranked } = self.running.as_mut()?;
+        let Pass { unsurveyed, ranked, is_complete } = self.running.as_mut()?;
         let step = if self.is_stopped {
             None
         } else if unsurveyed.is_empty() || (is_urgent && !ranked.is_empty()) {
@@ -131,7 +143,7 @@ impl Backlog {
             unsurveyed.pop_first().map(Step::Survey)
         };
         if step.is_none() {
-            (self.running, self.passes) = (None, self.passes + 1);
+            (self.running, self.passes) = (None, self.passes + u64::from(*is_complete));
         }
         step
     }
@@ -147,6 +159,21 @@ impl Backlog {
         };
     }
 
+    /// Leaves a leaf that is busy to the next pass.
+    pub(super) fn put_back(&mut self, site: Site) {
+        self.note(site.family, site.first);
+        self.running.iter_mut().for_each(|pass| pass.is_complete = false);
+    }
+
+    pub(super) fn note_medium_error(&mut self, family: VolumeId, extent: u64, now: Instant) {
+        let errors = self.errors.entry((family, extent)).or_insert((now, 0));
+        *errors = (now, errors.1 + 1);
+    }
+
+    pub(super) fn is_quarantined(&self, family: VolumeId, extent: u64) -> bool {
+        self.errors.get(&(family, extent)).is_some_and(|(_, count)| *count > 1)
+    }
+
     /// Lets the pass go on with the rest of a leaf.
     pub(super) fn resume_at(&mut self, site: Site) {
         if let Some(pass) = &mut self.running {
@@ -156,7 +183,7 @@ impl Backlog {
 
     /// Leaves the rest of the pass to the next one. No purge helps while compaction cannot run.
     pub(super) fn suspend_pass(&mut self) {
-        let Some(Pass { unsurveyed, ranked }) = &mut self.running else { return };
+        let Some(Pass { unsurveyed, ranked, .. }) = &mut self.running else { return };
         self.noted.append(unsurveyed);
         let ranked = std::mem::take(ranked).into_iter().map(|(_, site)| Site::leaf(site.family, site.first));
         self.noted.extend(ranked.chain(std::mem::take(&mut self.blocked).into_keys()));
@@ -187,6 +214,20 @@ mod tests {
         }
         assert!(backlog.has_ended(1) && backlog.covering_pass() == 2, "new leaves do not prolong a pass");
         compacted
+    }
+
+    #[test]
+    fn a_wait_outlasts_a_pass_that_puts_work_back() {
+        let mut backlog = Backlog::default();
+        backlog.note(FAMILY, 0);
+        let awaited = backlog.covering_pass();
+        for is_busy in [true, false] {
+            assert!(backlog.begin_pass() && backlog.next(true).is_some());
+            if is_busy {
+                backlog.put_back(Site::leaf(FAMILY, 0));
+            }
+            assert_eq!((backlog.next(true), backlog.has_ended(awaited)), (None, !is_busy));
+        }
     }
 
     #[test]

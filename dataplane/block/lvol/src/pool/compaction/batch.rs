@@ -12,6 +12,7 @@
 
 use std::cell::RefCell;
 use std::rc::Rc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use basalt_bdev::IoError;
@@ -51,15 +52,19 @@ struct Batch<'a> {
 impl Inner {
     /// Runs one batch. The extents that it leaves out stay in the backlog.
     pub(super) async fn compact(self: &Rc<Self>, site: Site) {
+        // A disk that hangs, or has much to flush, is awaited before any extent is locked.
+        if self.flush_disks().await.is_err() {
+            return self.state.borrow_mut().compaction.postpone(site.family, site.first);
+        }
         // Switching checksums on rewrites the entries that a batch copies.
         let Some(_enabling) = self.enabling.try_lock() else {
-            return self.state.borrow_mut().compaction.note(site.family, site.first);
+            return self.state.borrow_mut().compaction.put_back(site);
         };
         let family = Family::of(&self.state.borrow(), site.family);
         let mut batch = Batch { pool: self, site, family, plans: Vec::new(), rest: None };
         batch.lock().await;
         let moved = if batch.plans.is_empty() { Ok(()) } else { batch.run().await };
-        batch.unlock(moved.is_ok());
+        batch.end(moved.is_ok());
         // A failure shows in the pool's health.
         if moved.is_ok() && self.commit_map_changes(Until::Durable).await.is_ok() {
             self.reclaim().await;
@@ -82,8 +87,14 @@ impl Batch<'_> {
                     self.rest = Some(plan.extent);
                     return;
                 }
+                if state.compaction.is_quarantined(self.site.family, plan.extent)
+                    || !self.has_room(&state, std::slice::from_ref(&plan))
+                {
+                    state.compaction.postpone(self.site.family, plan.extent);
+                    continue;
+                }
                 if !state.grants.lock_family(self.site.family, self.family.ids(), plan.extent) {
-                    state.compaction.note(self.site.family, plan.extent);
+                    state.compaction.put_back(self.site);
                     continue;
                 }
                 if !planted!("lvol-compaction-under-writers") {
@@ -97,7 +108,9 @@ impl Batch<'_> {
 
     async fn run(&mut self) -> Result<(), IoError> {
         let copier = Copier::new(self.pool);
-        self.check(&self.pool.state.borrow())?;
+        while self.plans.len() > 1 && !self.has_room(&self.pool.state.borrow(), &self.plans) {
+            self.rest = Some(self.plans.split_off(self.plans.len() / 2)[0].extent);
+        }
         self.drain().await?;
         self.copy(&copier).await;
         if self.plans.is_empty() {
@@ -137,9 +150,16 @@ impl Batch<'_> {
             // A deletion may free the extents. Like those of a request, they are not reused meanwhile.
             let period = in_flight.borrow_mut().begin();
             let is_current = this.is_current(&this.pool.state.borrow());
-            let is_copied = is_current && copier.copy(&plan.moves).await.is_ok();
+            let copied = if is_current { copier.copy(&plan.moves).await } else { Err(IoError::Aborted) };
             in_flight.borrow_mut().end(period);
-            is_copied
+            if copied == Err(IoError::Medium) {
+                this.pool.state.borrow_mut().compaction.note_medium_error(
+                    this.site.family,
+                    plan.extent,
+                    handle.now(),
+                );
+            }
+            copied.is_ok()
         };
         let deadline = handle.now() + COPY_TIME_MAX;
         let in_time = self.plans.iter().take_while(|_| handle.now() < deadline);
@@ -150,6 +170,7 @@ impl Batch<'_> {
         self.rest = self.plans.get(copied.len()).map(|plan| plan.extent).or(self.rest);
         let mut copied = copied.into_iter();
         self.plans.retain(|_| copied.next() == Some(true));
+        self.unlock_except(&self.plans.iter().map(|plan| plan.extent).collect::<Vec<_>>());
     }
 
     /// Switches chunks that have one holder each.
@@ -191,10 +212,19 @@ impl Batch<'_> {
             state.journal.count_unrecorded();
             for id in self.family.ids() {
                 self.plans.iter().for_each(|plan| state.journal.hold(id, plan.extent));
+                // Repairs write snapshots in place whatever is held, and then wait for this change.
+                let device = state.volumes.get(&id).and_then(|volume| volume.data()?.device.as_ref());
+                if let Some(snapshot) =
+                    device.map(|device| device.shared()).filter(|shared| shared.is_snapshot)
+                {
+                    snapshot.last_change.store(state.journal.last(), Ordering::Release);
+                }
             }
         }
         let change = state.journal.last();
         state.space.defer(emptied, change, &self.pool.shared.grace_periods);
+        drop(state);
+        self.pool.defer_frees();
         committed.map_err(|_| IoError::ReadOnly)
     }
 
@@ -214,22 +244,28 @@ impl Batch<'_> {
         }
     }
 
-    /// Lets requests go on, and gives what is left back to the backlog.
-    fn unlock(self, has_succeeded: bool) {
+    /// Lets requests go on, also those of volumes that have joined the family.
+    fn unlock_except(&self, kept: &[u64]) {
         let mut state = self.pool.state.borrow_mut();
-        let (Site { family, first }, now) = (self.site, Family::of(&state, self.site.family));
-        for extent in state.grants.unlock_family() {
-            now.ids().for_each(|id| state.update_cache(id, extent));
+        let family = Family::of(&state, self.site.family);
+        for extent in state.grants.unlock_family(kept) {
+            family.ids().for_each(|id| state.update_cache(id, extent));
         }
+        drop(state);
+        family.ids().for_each(|id| self.pool.retry_waiting(id));
+    }
+
+    /// Unlocks all, and gives what is left back to the backlog.
+    fn end(self, has_succeeded: bool) {
+        self.unlock_except(&[]);
         self.pool.shared.compacted_leaf.set(None);
+        let (mut state, Site { family, first }) = (self.pool.state.borrow_mut(), self.site);
         match self.rest {
-            _ if now != self.family => state.compaction.note(family, first),
+            _ if !self.is_current(&state) => state.compaction.put_back(self.site),
             _ if !has_succeeded => state.compaction.postpone(family, first),
             Some(first) => state.compaction.resume_at(Site { family, first }),
             None => {}
         }
-        drop(state);
-        now.ids().for_each(|id| self.pool.retry_waiting(id));
     }
 
     fn is_shared(&self) -> bool {
@@ -241,13 +277,18 @@ impl Batch<'_> {
         state.read_only.is_none() && Family::of(state, self.site.family) == self.family
     }
 
-    /// Checks that the plans still hold, and that the next checkpoint has room for the switch. Like discards,
-    /// it may use the metadata pages that writes leave.
+    /// Returns whether the next checkpoint has room for the switch of these plans.
+    fn has_room(&self, state: &State, plans: &[Plan]) -> bool {
+        let (map_pages, volumes) = self.family.pages_for(state, plans);
+        self.pool.has_metadata_room_for(state, map_pages, volumes)
+    }
+
+    /// Checks that the maps can switch now.
     fn check(&self, state: &State) -> Result<(), IoError> {
-        let volumes = self.family.ids().filter_map(|id| state.volumes.get(&id)?.data());
-        let paths: usize = volumes.map(|data| usize::from(data.map.levels()) + 1).sum();
-        let pages = self.family.leaf_pages(state, self.site.first) + paths;
-        let holds = self.is_current(state) && self.pool.has_metadata_room_to_free(state, pages);
-        if holds { Ok(()) } else { Err(IoError::Aborted) }
+        if self.is_current(state) && self.has_room(state, &self.plans) {
+            Ok(())
+        } else {
+            Err(IoError::Aborted)
+        }
     }
 }

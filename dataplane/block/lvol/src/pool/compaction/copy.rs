@@ -35,8 +35,8 @@ impl<'a> Copier<'a> {
         Self { pool, disks, regions, suspect_pages }
     }
 
-    /// Copies chunks. It fails with [`IoError::Medium`] for one that does not match its checksums: the disk
-    /// may return it intact another time, and a scrub must find it on the disk that is to blame.
+    /// Copies chunks. It fails with [`IoError::Miscompare`] for one that does not match its checksums: the
+    /// disk may return it intact another time, and a scrub must find it on the disk that is to blame.
     pub(super) async fn copy(&self, moves: &[Move]) -> Result<(), IoError> {
         for moved in moves {
             // Holes at both ends are left out.
@@ -104,7 +104,7 @@ impl<'a> Copier<'a> {
                 _ if planted!("lvol-compaction-blesses-rot") => Ok(Some(Entry::trusted(crc))),
                 // Poison keeps the checksum of the data that it stands for.
                 Verdict::Corrupt if !entry.is_bad() || self.pool.shared.checksums.poisoned(content) == 0 => {
-                    Err(IoError::Medium)
+                    Err(IoError::Miscompare)
                 }
                 _ => Ok(Some(entry)),
             }

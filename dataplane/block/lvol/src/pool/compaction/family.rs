@@ -1,6 +1,6 @@
 //! Family: the volumes and snapshots that may share extents. Their maps together tell which chunks are live.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use basalt_clock::planted;
@@ -76,9 +76,23 @@ impl Family {
         plans.collect()
     }
 
-    /// Most pages of the family's leaves that cover an extent.
-    pub(super) fn leaf_pages(&self, state: &State, extent: u64) -> usize {
-        self.leaves(state, extent).iter().map(|(leaf, ..)| leaf.pages_max()).sum()
+    /// Returns the most pages of maps that plans of one leaf rewrite, and the number of their volumes.
+    pub(super) fn pages_for(&self, state: &State, plans: &[Plan]) -> (usize, usize) {
+        let (mut leaves, mut pages, mut volumes) = (BTreeSet::<*const Leaf>::new(), 0, 0);
+        for map in self.ids().filter_map(|id| Some(&state.volumes.get(&id)?.data()?.map)) {
+            let growths = plans.iter().filter_map(|plan| {
+                let (before, _) = map.get(plan.extent);
+                Some(plan.apply(&before)?.bytes_beside_slot().saturating_sub(before.bytes_beside_slot()))
+            });
+            if let Some(growth) = growths.reduce(usize::saturating_add)
+                && let Some((_, leaf)) = map.leaf_from(plans[0].extent)
+            {
+                pages +=
+                    usize::from(map.levels()) + if leaves.insert(leaf) { leaf.pages_max(growth) } else { 0 };
+                volumes += 1;
+            }
+        }
+        (pages, volumes)
     }
 
     /// Returns each leaf that covers an extent once, with its holders and whether they have checksums. The

@@ -56,9 +56,9 @@ impl Grants {
         !volumes.any(|volume| self.locked.contains(&(volume, extent))) && self.moving.insert((family, extent))
     }
 
-    /// Ends the locks of [`Self::lock_family`], and returns their extents.
-    pub(crate) fn unlock_family(&mut self) -> Vec<u64> {
-        std::mem::take(&mut self.moving).into_iter().map(|(_, extent)| extent).collect()
+    /// Ends the locks of [`Self::lock_family`] except on the `kept` extents, and returns their extents.
+    pub(crate) fn unlock_family(&mut self, kept: &[u64]) -> Vec<u64> {
+        self.moving.extract_if(.., |(_, extent)| !kept.contains(extent)).map(|(_, extent)| extent).collect()
     }
 
     pub(crate) fn is_locked(&self, family: VolumeId, volume: VolumeId, extent: u64) -> bool {
@@ -114,7 +114,7 @@ mod tests {
         assert_eq!([7, 8].map(|extent| grants.lock_family(ONE, [ONE].into_iter(), extent)), [false, true]);
         assert!(grants.is_locked(ONE, OTHER, 8), "a new clone is locked too");
         assert!(!grants.is_locked(OTHER, OTHER, 8));
-        assert_eq!((grants.unlock_family(), grants.is_locked(ONE, ONE, 8)), (vec![8], false));
+        assert_eq!((grants.unlock_family(&[]), grants.is_locked(ONE, ONE, 8)), (vec![8], false));
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use basalt_bdev::{BlockDevice, BlockSize, IoError};
+use basalt_bdev::{BlockDevice, BlockSize, IoError, Lba};
 use basalt_clock::SeededRandom;
 use basalt_device_mem::{Crashes, Fault, FaultyDevice, OperationKind, RecordingDevice};
 use basalt_lvol::PoolHealth;
@@ -12,7 +12,7 @@ use basalt_replica_wire::PageCheck;
 
 use super::{CHUNK, EXTENT, Rig, device, finish};
 use crate::support::late::LateDevice;
-use crate::support::{Bytes, MIB, flip, in_life, page_of_volume, ram, run, thin, volume_id};
+use crate::support::{Bytes, MIB, flip, in_life, page_of_volume, ram, run, thin, volume, volume_id};
 
 const MILLISECOND: Duration = Duration::from_millis(1);
 
@@ -71,7 +71,7 @@ fn snapshots_clones_and_deletions_race_with_a_move() {
     });
     race(false, async |rig| {
         rig.delete(1).await;
-        rig.pool.create_volume(crate::support::volume(1, EXTENT)).await.unwrap();
+        rig.pool.create_volume(volume(1, EXTENT)).await.unwrap();
         rig.contents.insert(1, [0; 16]);
     });
     race(true, async |rig| rig.trash(2).await);
@@ -150,6 +150,14 @@ async fn fail_request(handle: Handle, is_shared: bool, skip: u64) -> bool {
     handle.sleep(Duration::from_secs(1)).await;
     disk.faults().clear();
     let has_failed = rig.pool.usage().compaction.freed == 0;
+    if is_shared && device(&rig.pool, 2).verifier(&handle).replace(2 * CHUNK, &[40; 4096]).await.is_ok() {
+        let found = rig.import(in_life(image.to_vec(), 1)).await;
+        assert!(found.bytes(2).read(2 * CHUNK, 4096).await.unwrap() == [40; 4096], "a repair is durable");
+    }
+    if is_shared {
+        // It takes effect even where it cannot be made durable.
+        device(&rig.pool, 2).verifier(&handle).replace(2 * CHUNK, &[12; 4096]).await.ok();
+    }
     match rig.bytes(1).write(CHUNK, &[30; 4096]).await {
         Ok(()) => rig.expect(1, 1, 30),
         Err(_) => assert!(matches!(rig.pool.health(), PoolHealth::ReadOnly(_))),
@@ -207,6 +215,57 @@ fn rot_is_neither_blessed_nor_made_permanent() {
         rig.check().await;
         assert_eq!(rig.extents(), 1);
     });
+}
+
+#[test]
+fn an_unreadable_chunk_is_not_read_again_and_again() {
+    run(10, |handle| async move {
+        let disk = Arc::new(FaultyDevice::new(ram(8 * MIB)));
+        let rig = Rig::bloated(&handle, disk.clone(), true).await;
+        let first = rig.pool.locate_data(volume_id(1), CHUNK).unwrap().1 / 512;
+        let fault = Fault::always(OperationKind::Read, IoError::Medium);
+        disk.faults().inject(Fault { range: Lba(first)..Lba(first + 1), count: 3, ..fault });
+        for _ in 0..4 {
+            rig.rest().await;
+        }
+        assert_eq!(rig.bytes(1).read(CHUNK, 4096).await.err(), Some(IoError::Medium), "the third read");
+    });
+}
+
+/// Adds volume 5 in two extents. It is thick, and has no checksums that could notice a stale copy.
+async fn with_thick_volume(handle: &Handle) -> Rig {
+    let mut rig = Rig::new(handle, slow(ram(8 * MIB))).await;
+    rig.pool.create_volume(volume(5, EXTENT)).await.unwrap();
+    rig.contents.insert(5, [0; 16]);
+    rig.snapshot(5, 6).await;
+    rig.write(5, 1, 20).await;
+    rig.delete(6).await;
+    rig
+}
+
+#[test]
+fn a_move_waits_for_a_write_in_flight() {
+    run(12, |handle| async move {
+        let mut rig = with_thick_volume(&handle).await;
+        let pool = rig.pool.clone();
+        futures::join!(rig.write(5, 1, 30), finish(&handle, &pool));
+        assert_eq!(rig.extents(), 2);
+        rig.check().await;
+    });
+}
+
+#[test]
+fn a_trim_during_a_move_leaves_a_thick_volume_its_space() {
+    for moment in 0..10 {
+        run(11, move |handle| async move {
+            let mut rig = with_thick_volume(&handle).await;
+            rig.pool.reclaim_idle();
+            handle.sleep(MILLISECOND / 2 * moment).await;
+            rig.write(5, 1, 0).await;
+            assert_eq!(rig.pool.volume_usage(volume_id(5)).unwrap().mapped, EXTENT);
+            rig.check().await;
+        });
+    }
 }
 
 #[test]
@@ -270,7 +329,7 @@ fn every_planted_bug_is_found() {
         ("lvol-compaction-forgets-trash", a_chunk_of_the_trash_is_not_dead),
         ("lvol-compaction-frees-early", the_power_fails_at_each_step_of_a_move),
         ("lvol-compaction-under-writers", writes_and_trims_race_with_a_move),
-        ("lvol-compaction-without-grace", writes_and_trims_race_with_a_move),
+        ("lvol-compaction-without-grace", a_move_waits_for_a_write_in_flight),
     ];
     let hidden = bugs.into_iter().filter(|(bug, test)| {
         basalt_clock::fault::plant(Some(bug));

@@ -3,6 +3,7 @@
 use basalt_bdev::IoError;
 use basalt_clock::{Random, SeededRandom};
 use basalt_lvol::NewVolume;
+use basalt_reactor::Handle;
 
 use super::{EXTENT, Rig, delete, finish};
 use crate::support::{Bytes, MIB, create_of, new_disk, ram, run, snapshot, thin, volume_id};
@@ -50,6 +51,35 @@ async fn fill(rig: &Rig) -> u64 {
     }
 }
 
+/// Returns a volume that takes several extents, because four snapshots in the trash have chunks there.
+async fn with_trashed_snapshots(handle: &Handle) -> Rig {
+    let mut rig = Rig::new(handle, ram(8 * MIB)).await;
+    for number in 2..6 {
+        rig.snapshot(1, number).await;
+        rig.write(1, number, number).await;
+        rig.trash(number).await;
+        rig.contents.remove(&number);
+    }
+    rig.rest().await;
+    assert_eq!(rig.pool.trash().len(), 4, "nothing is purged while there is room");
+    rig
+}
+
+#[test]
+fn the_trash_keeps_no_pool_near_full_and_loses_no_more_than_it_must() {
+    run(5, |handle| async move {
+        let rig = with_trashed_snapshots(&handle).await;
+        let extents = rig.pool.capacity() / EXTENT * 85 / 100 + 1 - rig.extents();
+        rig.pool.create_volume(NewVolume { thin: false, ..thin(9, extents * EXTENT) }).await.unwrap();
+        assert!(rig.pool.usage().is_near_full());
+        for _ in 0..5 {
+            finish(&handle, &rig.pool).await;
+        }
+        assert!(!rig.pool.usage().is_near_full() && !rig.pool.trash().is_empty());
+        rig.check().await;
+    });
+}
+
 #[test]
 fn no_write_is_refused_while_dead_chunks_or_the_trash_hold_space() {
     run(2, |handle| async move {
@@ -59,15 +89,7 @@ fn no_write_is_refused_while_dead_chunks_or_the_trash_hold_space() {
             assert_eq!(fill(&rig).await, fresh);
             rig.check().await;
         }
-        let mut rig = Rig::new(&handle, ram(8 * MIB)).await;
-        for number in 2..6 {
-            rig.snapshot(1, number).await;
-            rig.write(1, number, number).await;
-            rig.trash(number).await;
-            rig.contents.remove(&number);
-        }
-        rig.rest().await;
-        assert_eq!(rig.pool.trash().len(), 4, "nothing is purged while there is room");
+        let rig = with_trashed_snapshots(&handle).await;
         assert_eq!(fill(&rig).await, fresh);
         rig.check().await;
     });
