@@ -7,12 +7,8 @@ use std::path::{Path, PathBuf};
 use std::{env, fs, io};
 
 /// Folders with code that the simulator cannot run, or that only describes the macros.
-const NOT_SIMULATED: &[&str] = &[
-    "controlplane/server",
-    "controlplane/client",
-    "dataplane/node/daemon",
-    "dataplane/block/device-uring",
-];
+const NOT_SIMULATED: &[&str] =
+    &["controlplane/server", "controlplane/client", "dataplane/node/daemon", "dataplane/block/device-uring"];
 
 fn main() -> io::Result<()> {
     println!("cargo::rustc-check-cfg=cfg(basalt_planted)");

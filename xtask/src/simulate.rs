@@ -79,11 +79,11 @@ pub(crate) fn crash(arguments: &CrashArguments) -> Result<()> {
     Ok(())
 }
 
-/// Kinds of test code, each with text that it leaves in a program: the prefix of a bug's name, or the file
-/// that a panic would name.
+/// Kinds of test code, each with text that it leaves in a program: the prefix of a bug's name, the name of a
+/// mark, or the file that a panic would name.
 const TEST_CODE: [(&str, &str); 4] = [
     ("planted bugs", "planted-bug:"),
-    ("marks", "clock/src/fault.rs"),
+    ("marks", "lvol-snapshot-taken"),
     ("the simulated world", "reactor/src/sim/"),
     ("fake verbs", "nvmf-rdma/src/fake/"),
 ];

@@ -191,7 +191,8 @@ impl Folder {
     }
 
     fn read_id(&self) -> io::Result<Option<String>> {
-        Ok(if_present(fs::read_to_string(self.root.join(ID_FILE)))?.map(|id| id.trim().to_owned()))
+        let id = basalt_input::read_text(&self.root.join(ID_FILE), basalt_input::LINE_BYTES_MAX);
+        Ok(if_present(id)?.map(|id| id.trim().to_owned()))
     }
 
     fn failure(&self, verb: &str, key: &str) -> impl FnOnce(io::Error) -> Failure {

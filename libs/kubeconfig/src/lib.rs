@@ -6,7 +6,7 @@
 use std::path::{Path, PathBuf};
 use std::{env, io};
 
-use basalt_input::{LINE_BYTES_MAX, first_line};
+use basalt_input::{LINE_BYTES_MAX, LINE_CHARS_MAX, excerpt, first_line};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use kube::Config;
 use kube::config::{AuthInfo, Kubeconfig};
@@ -21,7 +21,7 @@ pub enum LoadError {
     #[error("cannot read the kubeconfig {}: {}", .0.display(), .1)]
     Kubeconfig(PathBuf, String),
     /// Certificate, key or token that cannot be read.
-    #[error("cannot read {0}, which the kubeconfig names")]
+    #[error("cannot read {}, which the kubeconfig names", excerpt(.0, 2 * LINE_CHARS_MAX))]
     NamedFile(String, #[source] io::Error),
     /// Context that is missing or cannot be used.
     #[error("{0}; `kubectl config get-contexts` lists the contexts")]

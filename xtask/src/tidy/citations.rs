@@ -15,12 +15,15 @@ use super::{Finding, markdown};
 const FOREIGN_EXTENSIONS: &[&str] = &["c", "h", "rst"];
 /// Further paths of other projects, which look like ours.
 const FOREIGN_PATHS: &[&str] = &[
-    "deploy/kubernetes",  // the CSI sidecars
-    "google/protobuf",    // protobuf
-    "h2/src",             // h2
-    "operator/csi/proto", // our copy of the CSI specification
-    "src/array_queue.rs", // crossbeam
-    "src/cargo",          // cargo
+    "blocking/wait.rs",      // reqwest
+    "client/auth",           // kube
+    "config/file_config.rs", // kube
+    "deploy/kubernetes",     // the CSI sidecars
+    "google/protobuf",       // protobuf
+    "h2/src",                // h2
+    "operator/csi/proto",    // our copy of the CSI specification
+    "src/array_queue.rs",    // crossbeam
+    "src/cargo",             // cargo
 ];
 /// Folder of the pages that may be cited by their number alone.
 const DECISIONS: &str = "docs/decisions";

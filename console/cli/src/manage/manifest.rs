@@ -148,9 +148,10 @@ fn check_shape(path: &str, value: &Value, schema: &Value) -> anyhow::Result<()> 
         Some("boolean") => (value.is_boolean(), "true or false"),
         _ => (value.is_string() || value.is_u64(), "a text or a positive whole number"),
     };
-    ensure!(fits, "{path} is {value}, and must be {wanted}");
+    let shown = || basalt_input::excerpt(&value.to_string(), basalt_input::LINE_CHARS_MAX);
+    ensure!(fits, "{path} is {}, and must be {wanted}", shown());
     if let Some(choices) = schema["enum"].as_array() {
-        ensure!(choices.contains(value), "{path} is {value}, and must be one of {}", schema["enum"]);
+        ensure!(choices.contains(value), "{path} is {}, and must be one of {}", shown(), schema["enum"]);
     }
     let (length, limit) = match value {
         Value::String(text) => (text.chars().count(), &schema["maxLength"]),

@@ -188,7 +188,7 @@ impl Cached<'_> {
 }
 
 fn read(file: &Path) -> anyhow::Result<Option<Record>> {
-    match fs::read(file) {
+    match basalt_input::read(file, basalt_input::LINE_BYTES_MAX) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         bytes => bytes
             .and_then(|bytes| Ok(serde_json::from_slice(&bytes).map(Some)?))
