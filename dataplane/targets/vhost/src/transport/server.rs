@@ -1,6 +1,5 @@
 //! The server of one vhost-user socket.
 
-#[cfg(feature = "testing")]
 use std::os::fd::OwnedFd;
 
 use basalt_reactor::Handle;
