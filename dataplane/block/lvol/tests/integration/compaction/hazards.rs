@@ -12,7 +12,9 @@ use basalt_replica_wire::PageCheck;
 
 use super::{CHUNK, EXTENT, Rig, device, finish};
 use crate::support::late::LateDevice;
-use crate::support::{Bytes, MIB, flip, in_life, page_of_volume, ram, run, thin, volume, volume_id};
+use crate::support::{
+    Bytes, MIB, flip, in_life, page_of_volume, ram, run, snapshot, thin, volume, volume_id,
+};
 
 const MILLISECOND: Duration = Duration::from_millis(1);
 
@@ -99,10 +101,14 @@ fn a_chunk_of_the_trash_is_not_dead() {
 
 /// Checks the states that a power failure can leave during a move of shared chunks. Its destination is a
 /// chunk that volume 1 has trimmed without a flush.
-async fn fail_power(handle: Handle, has_neighbour: bool) {
+async fn fail_power(handle: Handle) {
     let disk = Arc::new(RecordingDevice::new(slow(in_life(vec![0; 8 << 20], 1))));
     let mut rig = Rig::new(&handle, disk.clone()).await;
     let neighbour = Bytes::open(&handle, &*rig.pool.create_volume(thin(9, MIB)).await.unwrap());
+    neighbour.write(0, &[9; 4096]).await.unwrap();
+    // After a snapshot, its next write needs a grant.
+    rig.pool.snapshot(volume_id(9), snapshot(8)).await.unwrap();
+    rig.delete(8).await;
     rig.snapshot(1, 2).await;
     rig.clone_snapshot(2, 3).await;
     rig.write(3, 0, 30).await;
@@ -110,17 +116,15 @@ async fn fail_power(handle: Handle, has_neighbour: bool) {
     rig.delete(2).await;
     let first = disk.recording().len();
     rig.write(1, 0, 0).await;
-    for _ in 0..if has_neighbour { 200 } else { 0 } {
-        // Each reclaims the extents that have lost their last reference.
-        neighbour.write(0, &[9; 4096]).await.unwrap();
-        neighbour.unmap(0, CHUNK).await.unwrap();
-        rig.pool.reclaim_idle();
-        if rig.pool.usage().compaction.freed > 0 {
-            break;
-        }
+    let source = rig.pool.locate_data(volume_id(3), 0);
+    rig.pool.reclaim_idle();
+    while rig.pool.locate_data(volume_id(3), 0) == source {
+        handle.sleep(MILLISECOND / 20).await;
     }
+    // The end of a grant and a reclaim overtake the checkpoint of the switch.
+    neighbour.write(0, &[9; 4096]).await.unwrap();
     finish(&handle, &rig.pool).await;
-    assert_eq!(rig.extents(), 1);
+    assert_eq!(rig.extents(), 2);
     let mut crashes = Crashes::new(disk.recording(), vec![0; 8 << 20], BlockSize::B512, true);
     let mut random = SeededRandom::new(1);
     for point in (first..=disk.recording().len()).flat_map(|point| [point; 3]) {
@@ -135,9 +139,7 @@ async fn fail_power(handle: Handle, has_neighbour: bool) {
 
 #[test]
 fn the_power_fails_at_each_step_of_a_move() {
-    for has_neighbour in [false, true] {
-        run(3, move |handle| fail_power(handle, has_neighbour));
-    }
+    run(3, fail_power);
 }
 
 /// Fails one request of a compaction. False if it has fewer.
