@@ -1,23 +1,24 @@
-//! Deferred frees: extents without references that must not be reused yet.
+//! Deferred frees: chunks without references that must not be reused yet.
 //!
-//! An extent waits for two things. The map change that freed it must be durable, or a power failure would
+//! A chunk waits for two things. The map change that freed it must be durable, or a power failure would
 //! bring the old reference back. And its grace period must be over, as a request that began earlier may still
 //! touch it.
 
 use std::collections::VecDeque;
 
 use crate::grace_period::GracePeriods;
-use crate::layout::ExtentAddress;
+use crate::layout::ChunkSet;
 
-/// Queue of freed extents, in the order in which they were freed.
+/// Queue of freed chunks, in the order in which they were freed.
 #[derive(Debug, Default)]
 pub(crate) struct DeferredFrees {
     queue: VecDeque<Freed>,
+    chunks: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Freed {
-    address: ExtentAddress,
+    set: ChunkSet,
     /// Grace period that must be over.
     period: u64,
     /// Map change that must be durable.
@@ -25,32 +26,34 @@ struct Freed {
 }
 
 impl DeferredFrees {
-    /// Adds extents that a map change has freed.
-    pub(crate) fn push(&mut self, addresses: Vec<ExtentAddress>, period: u64, change: u64) {
-        self.queue.extend(addresses.into_iter().map(|address| Freed { address, period, change }));
+    /// Adds chunks that a map change has freed.
+    pub(crate) fn push(&mut self, sets: Vec<ChunkSet>, period: u64, change: u64) {
+        self.chunks += sets.iter().map(|set| set.count()).sum::<u64>();
+        self.queue.extend(sets.into_iter().map(|set| Freed { set, period, change }));
     }
 
-    /// Takes the extents that may be reused. `durable` is the last durable map change.
-    pub(crate) fn take(&mut self, periods: &GracePeriods, durable: u64) -> Vec<ExtentAddress> {
+    /// Takes the chunks that may be reused. `durable` is the last durable map change.
+    pub(crate) fn take(&mut self, periods: &GracePeriods, durable: u64) -> Vec<ChunkSet> {
         let mut ready = Vec::new();
         while let Some(freed) = self.queue.front() {
             if freed.change > durable || !periods.is_over(freed.period) {
                 break;
             }
-            ready.push(freed.address);
+            self.chunks -= freed.set.count();
+            ready.push(freed.set);
             self.queue.pop_front();
         }
         ready
     }
 
-    /// Map change that freed the last extent; 0 if the queue is empty.
+    /// Map change that freed the last chunk; 0 if the queue is empty.
     pub(crate) fn last_change(&self) -> u64 {
         self.queue.back().map_or(0, |freed| freed.change)
     }
 
-    /// Number of extents in the queue.
-    pub(crate) fn len(&self) -> usize {
-        self.queue.len()
+    /// Number of chunks in the queue.
+    pub(crate) fn len(&self) -> u64 {
+        self.chunks
     }
 }
 
@@ -66,7 +69,7 @@ mod tests {
         let mut in_flight = periods.register();
         let mut frees = DeferredFrees::default();
         let begun = in_flight.begin();
-        let address = ExtentAddress::new(0, 3).unwrap();
+        let address = ChunkSet::whole(crate::layout::ExtentAddress::new(0, 3).unwrap());
         frees.push(vec![address], periods.start(), 7);
         assert_eq!(frees.take(&periods, 7), []);
         in_flight.end(begun);

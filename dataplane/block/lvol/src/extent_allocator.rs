@@ -193,7 +193,7 @@ impl ExtentAllocator {
         self.disks.iter().filter(|disk| disk.present).map(|disk| disk.free).sum()
     }
 
-    /// Sums up numbers of extents by disk, over the disks that are present.
+    /// Sums up numbers by disk, over the disks that are present.
     pub(crate) fn of_present(&self, extents: &[u64]) -> u64 {
         self.disks.iter().zip(extents).filter(|(disk, _)| disk.present).map(|(_, extents)| extents).sum()
     }
@@ -246,6 +246,11 @@ impl ExtentAllocator {
             DiskLayout::Striped => stripe.checked_rem(having.clone().count() as u64)?,
         };
         having.nth(usize::try_from(at).ok()?).map(|(index, _)| index)
+    }
+
+    /// Returns whether the disk of an extent is present.
+    pub(crate) fn is_present(&self, address: ExtentAddress) -> bool {
+        self.disks.get(address.disk()).is_some_and(|disk| disk.present)
     }
 
     /// Returns whether an extent is free.

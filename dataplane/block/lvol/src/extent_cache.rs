@@ -12,23 +12,29 @@ use std::sync::atomic::Ordering;
 
 use basalt_reactor::sync::AtomicU64;
 
-use crate::layout::{CHUNKS, Chunks, ExtentAddress, LEAF_EXTENTS, VOLUME_EXTENTS_MAX};
+use crate::layout::{CHUNKS, Chunk, Chunks, ExtentAddress, LEAF_EXTENTS, VOLUME_EXTENTS_MAX};
 
 /// Entries of a table. Two levels of tables lead to a leaf.
 const TABLE_ENTRIES: usize = 1024;
 const _: () = assert!((TABLE_ENTRIES * TABLE_ENTRIES * LEAF_EXTENTS) as u64 == VOLUME_EXTENTS_MAX);
 
-// Entry of an extent: address (40 bits), bits of the chunks that lie there (16), `SCATTERED`, `WRITABLE`.
-// Entry of a chunk: address (40 bits), 1 if it is mapped, bits of its holes (16), `WRITABLE`.
+// Entry of an extent: its slot (an address of 40 bits, and the bits of the chunks that lie there) and
+// `WRITABLE`, or `SCATTERED`. Entry of a chunk: the word of its source, `WRITABLE`, `HAS_BASE`, `CHANGING`.
 const MAPPED_SHIFT: u32 = 40;
 const CHUNKS_MASK: u64 = 0xffff;
-const HOLES_SHIFT: u32 = MAPPED_SHIFT + 1;
-/// The chunks lie in several extents of disks, or have holes: each has an entry of its own.
+/// No slot describes the chunks: each has an entry of its own.
 const SCATTERED: u64 = 1 << 56;
 /// The volume alone uses the space, so a request may overwrite it in place.
-const WRITABLE: u64 = 1 << 57;
+const WRITABLE: u64 = 1 << 61;
+/// The chunk has a base, in a word of its own.
+const HAS_BASE: u64 = 1 << 62;
+/// The word of the base is being replaced.
+const CHANGING: u64 = 1 << 63;
+const _: () = assert!(Chunk::WORD_MASK < WRITABLE);
 
 type Lazy<T> = OnceLock<Box<T>>;
+/// One word for each chunk of some extents of a leaf.
+type ChunkWords = Lazy<[Lazy<[AtomicU64; CHUNKS]>]>;
 
 /// Cache of one volume.
 #[derive(Debug, Default)]
@@ -43,7 +49,9 @@ struct CacheLeaf {
     snapshots: AtomicU64,
     extents: Box<[AtomicU64]>,
     /// By extent: entries of its chunks, for scattered extents.
-    chunks: Lazy<[Lazy<[AtomicU64]>]>,
+    chunks: ChunkWords,
+    /// By extent: words of the bases of its chunks, once one has had a base.
+    bases: ChunkWords,
 }
 
 /// Cached extent.
@@ -56,17 +64,9 @@ pub(crate) struct CachedExtent<'a> {
     marks_valid: bool,
 }
 
-/// Cached chunk.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum CachedChunk {
-    /// Reads as zeroes.
-    Unmapped,
-    Mapped {
-        address: ExtentAddress,
-        writable: bool,
-        /// Bits of the units that were never written.
-        holes: u16,
-    },
+fn words_of(words: &ChunkWords, index: usize) -> &[AtomicU64; CHUNKS] {
+    let words = &words.get_or_init(|| lazies(LEAF_EXTENTS))[index];
+    words.get_or_init(|| Box::new(std::array::from_fn(|_| AtomicU64::new(0))))
 }
 
 fn lazies<T: ?Sized>(count: usize) -> Box<[Lazy<T>]> {
@@ -111,6 +111,7 @@ impl ExtentCache {
                 snapshots: AtomicU64::new(snapshots),
                 extents: zeroes(LEAF_EXTENTS),
                 chunks: OnceLock::new(),
+                bases: OnceLock::new(),
             };
             for index in 0..LEAF_EXTENTS {
                 let (chunks, writable) = of(index);
@@ -134,30 +135,29 @@ impl ExtentCache {
 
 impl CacheLeaf {
     fn set(&self, index: usize, chunks: &Chunks, writable: u16) {
-        let mut addresses = chunks.addresses();
-        let (first, second) = (addresses.next(), addresses.next());
-        let entry = match (first, second) {
-            (None, _) => 0,
-            (Some(address), None) if chunks.holed() == 0 => {
-                let mapped = chunks.within(address);
-                let mark = if writable & mapped == mapped { WRITABLE } else { 0 };
-                address.to_bits() | u64::from(mapped) << MAPPED_SHIFT | mark
-            }
+        let entry = match chunks.to_slot() {
+            Some(slot) if slot != 0 && chunks.mapped_mask() & !writable == 0 => slot | WRITABLE,
+            Some(slot) if chunks.mapped_mask() & writable == 0 => slot,
             _ => {
-                let entries = &self.chunks.get_or_init(|| lazies(LEAF_EXTENTS))[index];
-                let entries = entries.get_or_init(|| zeroes(CHUNKS));
-                for (chunk, entry) in entries.iter().enumerate() {
-                    let mark = if writable & 1 << chunk != 0 { WRITABLE } else { 0 };
-                    let holes = u64::from(chunks.holes(chunk)) << HOLES_SHIFT;
-                    let bits = chunks
-                        .get(chunk)
-                        .map_or(0, |address| address.to_bits() | 1 << MAPPED_SHIFT | holes | mark);
-                    entry.store(bits, Ordering::Release);
-                }
+                (0..CHUNKS).for_each(|at| self.set_chunk(index, at, chunks.0[at], writable & 1 << at != 0));
                 SCATTERED
             }
         };
         self.extents[index].store(entry, Ordering::Release);
+    }
+
+    /// Stores a chunk. Its entry guards the word of its base like a sequence lock.
+    fn set_chunk(&self, index: usize, at: usize, chunk: Chunk, is_writable: bool) {
+        let (entry, [mut source, base]) = (&words_of(&self.chunks, index)[at], chunk.to_words());
+        if base != 0 {
+            let word = &words_of(&self.bases, index)[at];
+            if word.load(Ordering::Relaxed) != base {
+                entry.store(entry.load(Ordering::Relaxed) | CHANGING, Ordering::Release);
+                word.store(base, Ordering::Release);
+            }
+            source |= HAS_BASE;
+        }
+        entry.store(if is_writable { source | WRITABLE } else { source }, Ordering::Release);
     }
 
     fn clear_writable(&self) {
@@ -178,24 +178,21 @@ impl CachedExtent<'_> {
         whole.then(|| (ExtentAddress::from_bits(self.entry), self.marks_valid && self.entry & WRITABLE != 0))
     }
 
-    /// Returns one chunk of the extent.
-    pub(crate) fn chunk(&self, chunk: usize) -> CachedChunk {
-        let (bits, mapped, holes) = match self.entry & SCATTERED {
-            0 => (self.entry, self.entry >> MAPPED_SHIFT & 1 << chunk != 0, 0),
-            _ => {
-                let entries = self.leaf.chunks.get().and_then(|chunks| chunks[self.index].get());
-                let bits = entries.map_or(0, |entries| entries[chunk].load(Ordering::Acquire));
-                (bits, bits != 0, u16::try_from(bits >> HOLES_SHIFT & CHUNKS_MASK).unwrap_or(0))
-            }
-        };
-        match mapped {
-            true => CachedChunk::Mapped {
-                address: ExtentAddress::from_bits(bits),
-                writable: self.marks_valid && bits & WRITABLE != 0,
-                holes,
-            },
-            false => CachedChunk::Unmapped,
+    /// Returns one chunk of the extent, and whether its source is writable in place. `None`: the owner is
+    /// changing it just now.
+    pub(crate) fn chunk(&self, at: usize) -> Option<(Chunk, bool)> {
+        let is_writable = |entry: u64| self.marks_valid && entry & WRITABLE != 0;
+        if self.entry & SCATTERED == 0 {
+            return Some((Chunks::chunk_of_slot(self.entry, at), is_writable(self.entry)));
         }
+        let load = |words: &ChunkWords| Some(words.get()?[self.index].get()?[at].load(Ordering::Acquire));
+        let entry = load(&self.leaf.chunks)?;
+        if entry & HAS_BASE == 0 {
+            return Some((Chunk::from_words([entry, 0]), is_writable(entry)));
+        }
+        let base = load(&self.leaf.bases)?;
+        let is_consistent = entry & CHANGING == 0 && load(&self.leaf.chunks)? == entry;
+        is_consistent.then(|| (Chunk::from_words([entry, base]), is_writable(entry)))
     }
 }
 
@@ -205,10 +202,6 @@ mod tests {
 
     fn address(extent: u64) -> ExtentAddress {
         ExtentAddress::new(2, extent).unwrap()
-    }
-
-    fn mapped(extent: u64, writable: bool, holes: u16) -> CachedChunk {
-        CachedChunk::Mapped { address: address(extent), writable, holes }
     }
 
     #[test]
@@ -230,24 +223,25 @@ mod tests {
     fn chunks_may_be_scattered() {
         let (cache, snapshots) = (ExtentCache::default(), AtomicU64::new(1));
         cache.fill(0, 1, |_| (Chunks::UNMAPPED, 0));
-        assert_eq!(cache.get(3, &snapshots).unwrap().chunk(0), CachedChunk::Unmapped);
+        let check = |chunks: &Chunks, writable: u16| {
+            cache.update(3, 1, chunks, writable);
+            let cached = cache.get(3, &snapshots).unwrap();
+            assert_eq!(cached.whole(), None);
+            for at in 0..CHUNKS {
+                let (chunk, is_writable) = cached.chunk(at).unwrap();
+                assert_eq!((chunk, is_writable && chunk.own() != 0), (chunks.0[at], writable & 1 << at != 0));
+            }
+        };
         let mut chunks = Chunks::UNMAPPED;
+        check(&chunks, 0);
         chunks.set(4, Some(address(1)));
-        cache.update(3, 1, &chunks, 1 << 4);
-        let cached = cache.get(3, &snapshots).unwrap();
-        assert_eq!(cached.whole(), None);
-        assert_eq!((cached.chunk(4), cached.chunk(5)), (mapped(1, true, 0), CachedChunk::Unmapped));
-        chunks.set(5, Some(address(2)));
-        cache.update(3, 1, &chunks, 1 << 5);
-        let cached = cache.get(3, &snapshots).unwrap();
-        assert_eq!(cached.chunk(4), mapped(1, false, 0));
-        assert_eq!(cached.chunk(5), mapped(2, true, 0));
-        assert_eq!(cached.chunk(6), CachedChunk::Unmapped);
-        let mut holed = Chunks::UNMAPPED;
-        holed.set_partly(6, address(3), 0x8001);
-        cache.update(4, 1, &holed, 1 << 6);
-        let cached = cache.get(4, &snapshots).unwrap();
-        assert_eq!((cached.chunk(6), cached.chunk(5)), (mapped(3, true, 0x8001), CachedChunk::Unmapped));
+        check(&chunks, 1 << 4);
+        chunks.set(5, Some(address(1)));
+        check(&chunks, 1 << 5);
+        chunks.0[6] = Chunk::new(address(3).chunk(0), 0x8001).inheriting(Some(address(1).chunk(6)), 0x00f0);
+        check(&chunks, 1 << 6);
+        chunks.0[6] = chunks.0[6].inheriting(None, 0);
+        check(&chunks, 0);
         assert!(cache.get(1 << 40, &snapshots).is_none());
     }
 }

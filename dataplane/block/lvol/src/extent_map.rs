@@ -16,31 +16,33 @@ mod tests;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
-use crate::layout::{Chunks, ExtentAddress, LEVELS_MAX, Leaf, MapRoot, PagePointer};
+use crate::layout::{Chunks, LEVELS_MAX, Leaf, MapRoot, PagePointer};
 use crate::page_allocator::PageAllocator;
 pub(crate) use node::{Body, Node, covered, leaf_index};
-use node::{child_index, each_address, empty};
+use node::{child_index, empty};
 pub(crate) use relocation::Relocation;
 
-/// Counts references to extents: the leaves that point to an extent, and those among them that belong only to
-/// trashed volumes.
+/// Counts references to space: the leaves that name it, and those among them that belong only to trashed
+/// volumes.
 pub(crate) trait ReferenceCounter {
-    /// Counts one more leaf.
-    fn reference(&mut self, address: ExtentAddress);
-    /// Counts one leaf less.
-    fn unreference(&mut self, address: ExtentAddress);
-    /// Records that one of the leaves belongs only to trashed volumes.
-    fn mark_trashed(&mut self, _: ExtentAddress) {}
-    /// Undoes [`Self::mark_trashed`].
-    fn unmark_trashed(&mut self, _: ExtentAddress) {}
+    /// Records that a leaf has other chunks for one of its extents.
+    fn replace(&mut self, before: &Chunks, after: &Chunks, is_trashed: bool);
+    /// Records that a leaf with these chunks belongs only to trashed volumes now, or no longer does.
+    fn set_trashed(&mut self, chunks: &Chunks, is_trashed: bool);
+
+    /// Counts the references of a new leaf.
+    fn add_leaf(&mut self, leaf: &Leaf, is_trashed: bool) {
+        leaf.mapped().for_each(|(_, chunks)| self.replace(&Chunks::UNMAPPED, &chunks, is_trashed));
+    }
 }
 
 /// Counter that ignores all references. An import counts them at its end.
 pub(crate) struct NotCounted;
 
 impl ReferenceCounter for NotCounted {
-    fn reference(&mut self, _: ExtentAddress) {}
-    fn unreference(&mut self, _: ExtentAddress) {}
+    fn replace(&mut self, _: &Chunks, _: &Chunks, _: bool) {}
+    fn set_trashed(&mut self, _: &Chunks, _: bool) {}
+    fn add_leaf(&mut self, _: &Leaf, _: bool) {}
 }
 
 /// Map of one volume. Not `Clone`, because links are counted: [`ExtentMap::share`] adds a map, and
@@ -167,6 +169,11 @@ impl ExtentMap {
         self.root.as_ref()?.leaf_from(extent)
     }
 
+    /// Returns the leaf that covers an extent.
+    pub(crate) fn leaf_of(&self, extent: u64) -> Option<&Leaf> {
+        self.leaf_from(extent).filter(|(first, _)| *first <= extent).map(|(_, leaf)| leaf)
+    }
+
     /// Returns a second map that shares all nodes: a snapshot or clone.
     pub(crate) fn share(&self) -> Self {
         if let Some(root) = &self.root {
@@ -248,7 +255,7 @@ fn count(node: &Rc<Node>, seen: &mut Seen, refcounts: &mut impl ReferenceCounter
         return;
     }
     match &node.body {
-        Body::Leaf(leaf) => each_address(leaf, |address| refcounts.reference(address)),
+        Body::Leaf(leaf) => refcounts.add_leaf(leaf, false),
         Body::Inner { children, .. } => {
             children.iter().flatten().for_each(|child| count(child, seen, refcounts));
         }

@@ -8,10 +8,12 @@
 //! Nothing here panics on foreign bytes. A function that takes a pointer checks the checksum that the parent
 //! holds.
 
+mod address;
 mod allocation_bitmap;
 pub(crate) mod checksums;
 mod chunks;
 mod journal;
+mod lists;
 mod map;
 mod page;
 mod record_pages;
@@ -19,13 +21,16 @@ mod root;
 mod superblock;
 mod volume;
 
+pub use address::{ChunkAddress, ExtentAddress};
+pub(crate) use address::{ChunkSet, mask_of, ones, runs_of_ones};
 pub use allocation_bitmap::{AllocationBitmap, BitmapSpans};
 pub use basalt_ids::PoolLayout as DiskLayout;
-pub use chunks::{CHUNKS, Chunks, ExtentAddress};
+pub use chunks::{CHUNKS, Chunk, Chunks};
 pub use journal::{
     GROUP_BYTES_MAX, Group, GroupId, GroupValidity, JournalRecord, copies_of_group, decode_group,
     encode_group, group_bytes_max, intact_copies, later_groups,
 };
+pub(crate) use lists::LIST_BYTES_MAX;
 pub use map::{
     Children, LEAF_EXTENTS, LEVELS_MAX, Leaf, LeafReader, NODE_CHILDREN, decode_node, encode_node,
 };

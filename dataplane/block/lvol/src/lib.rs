@@ -13,7 +13,7 @@
 //!    the `metadata_client`.
 //! 3. The owner (`pool`) picks the location, and commits the change of the `extent_map` with the journal or a
 //!    checkpoint.
-//! 4. Freed extents are `deferred_frees` until a `grace_period` is over and the change is durable.
+//! 4. Freed chunks are `deferred_frees` until a `grace_period` is over and the change is durable.
 //! 5. Both paths reach the disks through `checksums`, which records and checks those of the data.
 //!
 //! Begin reading with [`Pool`] for the owner, or with `channel` for the path of a request.
@@ -21,13 +21,13 @@
 mod cache_label;
 mod channel;
 mod checksums;
+mod chunk_counters;
 mod deferred_frees;
 mod disk;
 mod error;
 mod extent_allocator;
 mod extent_cache;
 mod extent_map;
-mod extent_refcounts;
 mod foreign_content;
 mod grace_period;
 mod group_commit;
@@ -35,6 +35,7 @@ pub mod id;
 mod larger_blocks;
 pub mod layout;
 mod lazy_channels;
+mod loose_chunks;
 mod metadata_client;
 #[cfg(all(test, loom))]
 mod models;
@@ -43,6 +44,7 @@ mod pool;
 mod pool_shared;
 mod raised_epoch;
 mod ranges;
+mod refcounts;
 mod slow_path;
 mod split_payload;
 mod volume;
@@ -60,7 +62,7 @@ pub use pool::{
     Change, ChecksumStats, CompactionStats, DiskStatus, Finding, InspectedDisk, InspectedVolume, Inspection,
     NewPool, NewPoolDisk, NewSnapshot, NewVolume, Pool, PoolHealth, PoolUsage, RESERVE_LIMIT, Remedy,
     ReplicaDetail, ScrubError, ScrubSettings, ScrubStatus, SnapshotDifference, TrashedVolume, VolumeDetail,
-    VolumeStatus, VolumeUsage, difference, inspect, repair,
+    VolumeSpace, VolumeStatus, VolumeUsage, difference, inspect, repair,
 };
 pub use ranges::aligned_parts;
 pub use slow_path::{Census, Verifier};

@@ -9,7 +9,7 @@ use futures::channel::{mpsc, oneshot};
 
 use crate::checksums::cache::Pinned;
 use crate::id::VolumeId;
-use crate::layout::ExtentAddress;
+use crate::layout::{Chunk, ChunkAddress};
 
 /// Calls that may wait for the owner, besides one for each caller. A further caller waits until there is
 /// room.
@@ -24,17 +24,7 @@ pub(crate) enum MetadataRequest {
     /// fill the cache.
     LoadMapped { extent: u64 },
     /// Grants the right to write chunks of an extent, and allocates space for them where they need it.
-    GrantWrite {
-        extent: u64,
-        /// Bits of the chunks.
-        chunks: u16,
-        /// Bits of the units of the first chunk that the write covers.
-        head: u16,
-        /// Bits of the units of the last chunk that the write covers.
-        tail: u16,
-        /// All chunks must lie in one extent of a disk afterwards.
-        contiguous: bool,
-    },
+    GrantWrite { extent: u64, wanted: Wanted },
     /// Ends a grant. If `ok`, the extent map points to the data that was written. The answer comes when that
     /// survives the end of the process, or a power failure if `durable`.
     EndWrite { grant: u64, ok: bool, durable: bool },
@@ -46,6 +36,19 @@ pub(crate) enum MetadataRequest {
     Commit { durable: bool },
     /// Request about checksums. No fence refuses it, because a fence waits for the request that needs it.
     Table(TableRequest),
+}
+
+/// Part of an extent that a write needs.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Wanted {
+    /// Bits of the chunks, which are adjacent.
+    pub(crate) chunks: u16,
+    /// Bits of the units of the first chunk that the write touches.
+    pub(crate) head: u16,
+    /// Bits of the units of the last chunk that the write touches.
+    pub(crate) tail: u16,
+    /// The chunks must be adjacent on one disk afterwards.
+    pub(crate) contiguous: bool,
 }
 
 /// Request about the checksum table.
@@ -101,25 +104,26 @@ pub(crate) struct WriteGrant {
     pub(crate) chunks: Vec<GrantedChunk>,
 }
 
-/// Destination of one chunk.
+/// Change of one chunk by a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct GrantedChunk {
     pub(crate) chunk: usize,
-    pub(crate) address: ExtentAddress,
-    pub(crate) fill: Fill,
-    /// Bits of the units that were never written. One that is written in part is filled up with zeroes.
-    pub(crate) holes: u16,
+    pub(crate) before: Chunk,
+    /// Mapped chunk, whose source is the destination.
+    pub(crate) after: Chunk,
 }
 
-/// Content of the part of a chunk that the request does not write.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Fill {
-    /// Stays as it is: the chunk is written in place.
-    Keep,
-    /// Zeroes: the chunk was never written.
-    Zeroes,
-    /// Copied from this extent (copy-on-write).
-    CopyFrom(ExtentAddress),
+impl GrantedChunk {
+    pub(crate) fn destination(&self) -> ChunkAddress {
+        self.after.source().expect("a written chunk is mapped")
+    }
+
+    /// Bits of the units that the destination lacks. Each must be written whole, with its old content where
+    /// the request has none.
+    pub(crate) fn missing(&self) -> u16 {
+        let present = if self.before.source() == self.after.source() { self.before.own() } else { 0 };
+        self.after.own() & !present
+    }
 }
 
 /// Sends requests to a pool's owner. Cheap to clone.

@@ -9,10 +9,10 @@ use std::sync::atomic::Ordering::AcqRel;
 use basalt_reactor::sync::{AtomicU64, UnsafeCell, check, thread};
 
 use crate::checksums::cache::{PageCache, UnitLock};
-use crate::extent_cache::{CachedChunk, ExtentCache};
+use crate::extent_cache::ExtentCache;
 use crate::grace_period::{GracePeriods, InFlight};
 use crate::layout::checksums::{Entry, PAGE_ENTRIES};
-use crate::layout::{Chunks, ExtentAddress};
+use crate::layout::{Chunk, Chunks, ExtentAddress};
 
 /// Volume whose extent 0 lies at address 1, and is writable in place.
 struct Volume {
@@ -33,14 +33,14 @@ impl Volume {
         Arc::new(Self { periods: Arc::default(), cache, snapshots, space })
     }
 
-    fn chunk(&self, chunk: usize) -> CachedChunk {
+    fn chunk(&self, chunk: usize) -> Option<(Chunk, bool)> {
         self.cache.get(0, &self.snapshots).unwrap().chunk(chunk)
     }
 
     /// Fast path of a write. The request stays in flight; returns its period.
     fn write(&self, channel: &mut InFlight) -> u64 {
         let period = channel.begin();
-        if matches!(self.chunk(0), CachedChunk::Mapped { writable: true, .. }) {
+        if self.chunk(0).is_some_and(|(chunk, is_writable)| is_writable && chunk.own() != 0) {
             self.space.with_mut(|_| ());
         }
         period
@@ -110,7 +110,7 @@ fn a_grant_for_a_neighbour_leaves_a_shared_extent_unwritable() {
         let seen = Arc::clone(&volume);
         let reader = thread::spawn(move || seen.chunk(0));
         volume.cache.update(1, 2, &Chunks::whole(address(2)), u16::MAX);
-        let shared = CachedChunk::Mapped { address: address(1), writable: false, holes: 0 };
+        let shared = Some((Chunk::new(address(1).chunk(0), 0), false));
         assert_eq!(reader.join().unwrap(), shared);
     });
 }
@@ -121,9 +121,8 @@ fn a_chunk_that_moves_is_found_with_its_data_and_its_neighbour_stays() {
         let volume = Volume::new();
         let seen = Arc::clone(&volume);
         let reader = thread::spawn(move || {
-            let [moved, kept] = [0, 1].map(|chunk| match seen.chunk(chunk) {
-                CachedChunk::Mapped { address, .. } => address,
-                CachedChunk::Unmapped => panic!("a mapped chunk reads as zeroes"),
+            let [moved, kept] = [0, 1].map(|chunk| {
+                seen.chunk(chunk).unwrap().0.source().expect("a mapped chunk reads as zeroes").extent()
             });
             assert_eq!(kept, address(1));
             if moved == address(2) {
@@ -135,6 +134,24 @@ fn a_chunk_that_moves_is_found_with_its_data_and_its_neighbour_stays() {
         chunks.set(0, Some(address(2)));
         volume.cache.update(0, 1, &chunks, 1);
         reader.join().unwrap();
+    });
+}
+
+#[test]
+fn a_source_is_never_seen_with_the_base_of_another() {
+    check(|| {
+        let volume = Volume::new();
+        let states = [(2, 0xfffe), (3, 0xfffc)].map(|(extent, inherited)| {
+            let mut chunks = Chunks::whole(address(1));
+            chunks.0[0] = Chunk::new(address(extent).chunk(0), 0).inheriting(chunks.0[0].source(), inherited);
+            chunks
+        });
+        volume.cache.update(0, 1, &states[0], 0);
+        let seen = Arc::clone(&volume);
+        let reader = thread::spawn(move || seen.chunk(0));
+        volume.cache.update(0, 1, &states[1], 0);
+        let found = reader.join().unwrap();
+        assert!(found.is_none_or(|(chunk, _)| states.iter().any(|state| state.0[0] == chunk)), "{found:?}");
     });
 }
 

@@ -4,10 +4,11 @@
 //! guards until the next one is durable, so none of its pages is overwritten.
 
 use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::rc::Rc;
 
-use crate::layout::{DamageReason, PageNumber};
+use crate::layout::{CHUNKS, ChunkAddress, DamageReason, ExtentAddress, PageNumber};
 
 /// One in this many of the lead's pages is reserved for root, directory and volume pages, so that extent maps
 /// cannot use them all.
@@ -17,6 +18,7 @@ const TOP_SHARE: u32 = 4;
 #[derive(Debug, Default)]
 pub(crate) struct PageAllocator {
     areas: RefCell<Vec<Area>>,
+    borrowed: RefCell<Borrowed>,
     /// Pages that the next checkpoint must write.
     dirty: Cell<usize>,
 }
@@ -30,6 +32,18 @@ struct Area {
     words: Vec<u64>,
     /// Word at which the search for a free page begins.
     next: usize,
+}
+
+/// Chunks of the data that hold pages of extent maps.
+#[derive(Debug, Default)]
+struct Borrowed {
+    /// Pages of a chunk.
+    chunk_pages: u32,
+    /// Bits of the pages in use.
+    chunks: BTreeMap<ChunkAddress, u16>,
+    /// Chunks with a free page, by their number of free pages.
+    open: BTreeSet<(u32, ChunkAddress)>,
+    free: usize,
 }
 
 /// Page in use. Dropping the guard frees it.
@@ -46,6 +60,11 @@ pub(crate) struct DirtyGuard {
 }
 
 impl PageAllocator {
+    /// Returns an allocator without areas, for a pool whose chunks have so many pages.
+    pub(crate) fn new(chunk_pages: u32) -> Self {
+        Self { borrowed: RefCell::new(Borrowed { chunk_pages, ..Borrowed::default() }), ..Self::default() }
+    }
+
     /// Adds the metadata area of the next disk. A missing disk has no pages.
     pub(crate) fn add_area(&self, pages: u32) {
         let mut areas = self.areas.borrow_mut();
@@ -58,7 +77,8 @@ impl PageAllocator {
         areas.push(area);
     }
 
-    /// Allocates a page on any disk. `top`: on the lead, and from its reserve if need be.
+    /// Allocates a page on any disk, in a borrowed chunk last. `top`: on the lead, and from its reserve if
+    /// need be.
     pub(crate) fn allocate(self: &Rc<Self>, top: bool) -> Option<PageGuard> {
         let mut areas = self.areas.borrow_mut();
         for (disk, area) in areas.iter_mut().enumerate() {
@@ -66,22 +86,65 @@ impl PageAllocator {
             if area.free <= reserved || (top && disk > 0) {
                 continue;
             }
-            if let Some(number) = area.take_next().and_then(|index| PageNumber::new(disk, index)) {
+            if let Some(number) = area.take_next().and_then(|index| PageNumber::new(disk, index.into())) {
                 return Some(PageGuard { pages: Rc::clone(self), number });
             }
         }
-        None
+        let mut borrowed = self.borrowed.borrow_mut();
+        let (_, chunk) = *borrowed.open.first().filter(|_| !top)?;
+        let page = borrowed.chunks[&chunk].trailing_ones();
+        let index =
+            u64::from(areas[chunk.disk()].pages + page) + chunk.index() * u64::from(borrowed.chunk_pages);
+        let number = PageNumber::new(chunk.disk(), index)?;
+        borrowed.update(chunk, |used| Some(used | 1 << page));
+        Some(PageGuard { pages: Rc::clone(self), number })
     }
 
-    /// Allocates a specific page, which the checkpoint on disk refers to.
+    /// Adds a chunk of the data, which the caller has allocated.
+    pub(crate) fn borrow(&self, chunk: ChunkAddress) {
+        self.borrowed.borrow_mut().update(chunk, Some);
+    }
+
+    /// Removes a borrowed chunk without a page in use.
+    pub(crate) fn take_unused(&self) -> Option<ChunkAddress> {
+        let mut borrowed = self.borrowed.borrow_mut();
+        let (_, chunk) = *borrowed.open.last().filter(|(free, _)| *free == borrowed.chunk_pages)?;
+        borrowed.update(chunk, |_| None);
+        Some(chunk)
+    }
+
+    pub(crate) fn borrowed_chunks(&self) -> Vec<ChunkAddress> {
+        self.borrowed.borrow().chunks.keys().copied().collect()
+    }
+
+    /// Number of the pages of the borrowed chunks, used or free.
+    pub(crate) fn borrowed_pages(&self) -> usize {
+        let borrowed = self.borrowed.borrow();
+        borrowed.chunks.len() * borrowed.chunk_pages as usize
+    }
+
+    /// Allocates a specific page behind a disk's metadata area, and borrows its chunk. The caller has checked
+    /// that the disk has that chunk.
+    pub(crate) fn claim_borrowed(self: &Rc<Self>, number: PageNumber) -> Result<PageGuard, DamageReason> {
+        let mut borrowed = self.borrowed.borrow_mut();
+        let found = self.areas.borrow().get(number.disk()).and_then(|area| borrowed.locate(area, number));
+        let (chunk, bit) = found.ok_or(DamageReason::Field("page beyond the metadata area"))?;
+        if borrowed.chunks.get(&chunk).is_some_and(|used| used & bit != 0) {
+            return Err(DamageReason::Field("page is referenced twice"));
+        }
+        borrowed.update(chunk, |used| Some(used | bit));
+        Ok(PageGuard { pages: Rc::clone(self), number })
+    }
+
+    /// Allocates a specific page of a metadata area, which the checkpoint on disk refers to.
     ///
     /// # Errors
     /// The page does not exist, or is in use.
     pub(crate) fn claim(self: &Rc<Self>, number: PageNumber) -> Result<PageGuard, DamageReason> {
         let mut areas = self.areas.borrow_mut();
-        let area = areas.get_mut(number.disk()).filter(|area| number.index() < area.pages);
+        let area = areas.get_mut(number.disk()).filter(|area| number.index() < area.pages.into());
         let area = area.ok_or(DamageReason::Field("page beyond the metadata area"))?;
-        let (word, bit) = (number.index() as usize / 64, 1 << (number.index() % 64));
+        let (word, bit) = position(number);
         if area.words[word] & bit != 0 {
             return Err(DamageReason::Field("page is referenced twice"));
         }
@@ -95,12 +158,18 @@ impl PageAllocator {
         let areas = self.areas.borrow();
         let all: u32 = areas.iter().map(|area| area.free).sum();
         let reserved = areas.first().map_or(0, |lead| lead.free.min(lead.pages / TOP_SHARE));
-        ((all - reserved) as usize, all as usize)
+        let all = all as usize + self.borrowed.borrow().free;
+        (all - reserved as usize, all)
+    }
+
+    /// Number of free pages that root, directory and volume pages may take.
+    pub(crate) fn free_on_lead(&self) -> usize {
+        self.areas.borrow().first().map_or(0, |lead| lead.free as usize)
     }
 
     /// Number of all pages.
     pub(crate) fn total(&self) -> usize {
-        self.areas.borrow().iter().map(|area| area.pages as usize).sum()
+        self.areas.borrow().iter().map(|area| area.pages as usize).sum::<usize>() + self.borrowed_pages()
     }
 
     /// Counts the pages of a dirty node.
@@ -112,6 +181,38 @@ impl PageAllocator {
     /// Most pages of extent maps that the next checkpoint must write.
     pub(crate) fn dirty_count(&self) -> usize {
         self.dirty.get()
+    }
+}
+
+/// Word and bit of a page in the bitmap of its area.
+fn position(number: PageNumber) -> (usize, u64) {
+    (usize::try_from(number.index() / 64).unwrap_or(usize::MAX), 1 << (number.index() % 64))
+}
+
+impl Borrowed {
+    /// Returns the chunk and the bit of a page. `None`: it lies in the disk's area.
+    fn locate(&self, area: &Area, number: PageNumber) -> Option<(ChunkAddress, u16)> {
+        let page = number.index().checked_sub(area.pages.into())?;
+        let chunk = page.checked_div(self.chunk_pages.into())?;
+        let extent = ExtentAddress::new(number.disk(), chunk / CHUNKS as u64)?;
+        Some((
+            extent.chunk(usize::try_from(chunk % CHUNKS as u64).ok()?),
+            1 << (page % u64::from(self.chunk_pages)),
+        ))
+    }
+
+    /// Changes the bits of a chunk, which are 0 for a new one. `None` removes it.
+    fn update(&mut self, chunk: ChunkAddress, update: impl FnOnce(u16) -> Option<u16>) {
+        let before = self.chunks.remove(&chunk);
+        if let Some(free) = before.map(|used| self.chunk_pages - used.count_ones()) {
+            self.open.remove(&(free, chunk));
+            self.free -= free as usize;
+        }
+        let Some(used) = update(before.unwrap_or(0)) else { return };
+        let free = self.chunk_pages - used.count_ones();
+        self.chunks.insert(chunk, used);
+        self.open.extend((free > 0).then_some((free, chunk)));
+        self.free += free as usize;
     }
 }
 
@@ -140,7 +241,11 @@ impl Drop for PageGuard {
     fn drop(&mut self) {
         let mut areas = self.pages.areas.borrow_mut();
         let area = &mut areas[self.number.disk()];
-        let (word, bit) = (self.number.index() as usize / 64, 1 << (self.number.index() % 64));
+        let mut borrowed = self.pages.borrowed.borrow_mut();
+        if let Some((chunk, bit)) = borrowed.locate(area, self.number) {
+            return borrowed.update(chunk, |used| Some(used & !bit));
+        }
+        let (word, bit) = position(self.number);
         assert!(area.words[word] & bit != 0, "a page is freed once");
         area.words[word] &= !bit;
         area.free += 1;
@@ -188,5 +293,19 @@ mod tests {
         assert!(pages.claim(PageNumber::new(1, 70).unwrap()).is_err());
         drop((guards, top));
         assert_eq!(pages.free().1, 169);
+    }
+
+    #[test]
+    fn a_borrowed_chunk_is_the_last_choice_and_goes_back_empty() {
+        let (pages, chunk) = (Rc::new(PageAllocator::new(2)), ExtentAddress::new(0, 3).unwrap().chunk(1));
+        pages.add_area(2);
+        pages.borrow(chunk);
+        let mut guards: Vec<_> = std::iter::from_fn(|| pages.allocate(false)).collect();
+        assert_eq!(guards.iter().map(|guard| guard.number.index()).collect::<Vec<_>>(), [1, 100, 101]);
+        assert!(pages.claim_borrowed(guards[1].number).is_err());
+        guards.pop();
+        assert_eq!((pages.free().0, pages.allocate(true).is_some(), pages.take_unused()), (1, false, None));
+        guards.pop();
+        assert_eq!((pages.take_unused(), pages.total()), (Some(chunk), 2));
     }
 }

@@ -6,16 +6,19 @@
 //! | module | holds |
 //! |---|---|
 //! | `state` | the parts of the state in memory: journal, checkpoints, grants, space |
-//! | `create`, `grow`, `import`, `load`, `journal_replay`, `isolation`, `import_count` | how a pool comes into service |
+//! | `create`, `grow`, `import`, `load`, `journal_replay`, `references`, `isolation`, `import_count` | how a pool comes into service |
 //! | `volumes`, `deletion`, `snapshots`, `full_copy`, `trash` | operations on volumes |
 //! | `replicas`, `record_pages`, `changes` | state of replicas, and plans of rebuilds |
-//! | `metadata_server`, `grants`, `space_waiters` | requests of channels |
+//! | `metadata_server`, `grants`, `write_plan`, `space_waiters` | requests of channels |
 //! | `journal`, `checkpoint` | how changes become durable |
 //! | `quiesce`, `reclaim` | when space may be reused |
+//! | `allocation`, `reservations`, `metadata_room`, `expendable` | who may take space |
 //! | `compaction` | how the space of dead chunks comes back |
 //! | `checksum_table`, `regions`, `integrity`, `suspects` | checksums of data |
-//! | `inspect`, `scrub`, `usage` | health |
+//! | `inspect`, `scrub`, `usage`, `accounting` | health |
 
+mod accounting;
+mod allocation;
 mod changes;
 mod checkpoint;
 mod checksum_table;
@@ -23,6 +26,7 @@ mod compaction;
 mod create;
 mod deletion;
 mod disk_discovery;
+mod expendable;
 mod full_copy;
 mod grants;
 mod grow;
@@ -36,14 +40,17 @@ mod journal_replay;
 mod lifecycle;
 mod load;
 mod metadata_image;
+mod metadata_room;
 mod metadata_server;
 mod page_encoder;
 mod purge;
 mod quiesce;
 mod reclaim;
 mod record_pages;
+mod references;
 mod regions;
 mod replicas;
+mod reservations;
 mod salvaged_pages;
 mod scrub;
 mod snapshots;
@@ -65,6 +72,7 @@ use std::sync::Arc;
 use basalt_bdev::BlockSize;
 use basalt_reactor::Handle;
 
+pub use accounting::VolumeSpace;
 pub use changes::Change;
 pub use compaction::CompactionStats;
 pub use create::{NewPool, NewPoolDisk};
@@ -129,6 +137,8 @@ struct Inner {
     unmap_failures: Cell<u64>,
     /// Tasks that are unmapping freed extents on their disks.
     unmapping: Cell<u32>,
+    /// Operations that wait for compaction to free whole extents.
+    awaiting_extents: Cell<u32>,
     scrub: RefCell<ScrubStatus>,
     regions: Regions,
     /// Held while the checksum table is extended or deleted.
@@ -180,8 +190,10 @@ struct VolumeData {
     waiting: VecDeque<MetadataCall>,
     /// Snapshots in progress. No grant is given meanwhile.
     frozen: u32,
-    /// Extents that became reclaimable when it was moved to the trash.
+    /// Chunks that became reclaimable when it was moved to the trash.
     reclaimable: u64,
+    /// Counter of the changes of the record and the map.
+    changes: u64,
     checksums: Arc<Switch>,
     walked: Walked,
 }
@@ -261,10 +273,10 @@ impl Pool {
         self.inner.state.borrow().space.allocator().total() * self.extent_bytes()
     }
 
-    /// Bytes that volumes can get, including those that only trashed volumes hold.
+    /// Bytes that are not in use, including those that are reserved or that only trashed volumes hold.
     #[must_use]
     pub fn free(&self) -> u64 {
-        self.inner.state.borrow().space.available() * self.extent_bytes()
+        self.inner.state.borrow().space.available() * self.inner.shared.chunk_bytes()
     }
 
     /// Health of the pool.
@@ -333,17 +345,28 @@ impl VolumeData {
             waiting: VecDeque::new(),
             frozen: 0,
             reclaimable: 0,
+            changes: 0,
         }
     }
 
     /// Marks the record or the map as changed, so that the next checkpoint writes a new volume page.
     fn touch(&mut self) {
         self.page = None;
+        self.changes += 1;
     }
 
     /// Notes the leaves that no other volume outside the trash has. The holders of their chunks are changing.
     fn note_own_leaves(&self, backlog: &mut Backlog) {
         self.map.each_own_leaf(|first| backlog.note(self.record.family, first));
+    }
+
+    /// Notes the scattered leaves for a later pass. Their holders may be left with chunks to gather.
+    fn note_scattered_leaves(&self, backlog: &mut Backlog) {
+        self.map.each_leaf(|first, leaf| {
+            if leaf.is_scattered() {
+                backlog.postpone(self.record.family, first);
+            }
+        });
     }
 
     /// Replaces the chunks of an extent.

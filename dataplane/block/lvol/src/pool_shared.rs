@@ -13,7 +13,7 @@ use crate::checksums::Checksums;
 use crate::grace_period::GracePeriods;
 use crate::id::PoolId;
 use crate::layout::checksums::DISK_UNITS;
-use crate::layout::{BootId, DISKS_MAX, ExtentAddress, LEAF_EXTENTS, UNIT_BYTES};
+use crate::layout::{BootId, CHUNKS, ChunkAddress, DISKS_MAX, LEAF_EXTENTS, UNIT_BYTES};
 
 /// Disk with the offset of its first extent.
 #[derive(Clone, Debug)]
@@ -154,9 +154,22 @@ impl PoolShared {
         disk as u64 * DISK_UNITS * UNIT_BYTES + self.block.offset_of(Lba(lba.0 - self.data_start(disk)))
     }
 
-    /// First unit of an extent in that numbering.
-    pub(crate) fn first_unit(&self, address: ExtentAddress) -> u64 {
-        address.disk() as u64 * DISK_UNITS + address.extent() * (self.extent_bytes / UNIT_BYTES)
+    /// First unit of a chunk in that numbering.
+    pub(crate) fn first_unit(&self, address: ChunkAddress) -> u64 {
+        address.disk() as u64 * DISK_UNITS + address.index() * self.chunk_units()
+    }
+
+    pub(crate) fn chunk_bytes(&self) -> u64 {
+        self.extent_bytes / CHUNKS as u64
+    }
+
+    pub(crate) fn chunk_units(&self) -> u64 {
+        self.chunk_bytes() / UNIT_BYTES
+    }
+
+    /// Bits of all units of a chunk.
+    pub(crate) fn all_units(&self) -> u16 {
+        u16::MAX >> (u64::from(u16::BITS) - self.chunk_units())
     }
 
     /// Device of a disk, if it is present.

@@ -11,9 +11,9 @@ use basalt_reactor::sync::AtomicU64;
 
 use crate::checksums::Switch;
 use crate::checksums::repairs::Repairs;
-use crate::extent_cache::{CachedChunk, CachedExtent, ExtentCache};
+use crate::extent_cache::{CachedExtent, ExtentCache};
 use crate::id::VolumeId;
-use crate::layout::{CHUNKS, ExtentAddress, UNIT_BYTES, VolumeRecord};
+use crate::layout::{CHUNKS, ChunkAddress, ExtentAddress, UNIT_BYTES, VolumeRecord};
 use crate::metadata_client::MetadataClient;
 use crate::pool_shared::PoolShared;
 use crate::raised_epoch::RaisedEpoch;
@@ -27,7 +27,7 @@ pub(crate) enum Lookup {
     Unmapped { blocks: u64 },
     /// Blocks of one extent that are not writable in place: a write needs a grant of the pool's owner.
     NeedsGrant { blocks: u64 },
-    /// Extent that is not in the cache.
+    /// Extent that is not in the cache, or whose entry is being changed.
     NotCached { extent: u64 },
 }
 
@@ -127,11 +127,13 @@ impl VolumeShared {
         };
         let blocks = (self.extent_blocks() - offset).min(count);
         match cached.whole() {
-            None => self.lookup_chunk(cached, offset, count, write),
+            None => self
+                .lookup_chunks(cached, offset..offset + blocks, write)
+                .unwrap_or(Lookup::NotCached { extent }),
             Some((_, writable)) if write && !writable => Lookup::NeedsGrant { blocks },
             Some((address, _)) => {
                 let blocks = self.contiguous(extent, address, blocks, count, write);
-                Lookup::Mapped { disk: address.disk(), lba: self.lba_of(address, offset), blocks }
+                Lookup::Mapped { disk: address.disk(), lba: self.lba_of(address.chunk(0), offset), blocks }
             }
         }
     }
@@ -156,44 +158,44 @@ impl VolumeShared {
         blocks
     }
 
-    /// Looks up blocks of an extent whose chunks are not all mapped to one extent of a disk.
-    fn lookup_chunk(&self, cached: CachedExtent<'_>, offset: u64, count: u64, write: bool) -> Lookup {
-        let chunk = usize::try_from(offset >> self.chunk_shift).unwrap_or(0);
-        let first = cached.chunk(chunk);
-        let (hole, alike) = match first {
-            CachedChunk::Mapped { holes, .. } if holes != 0 => self.uniform_units(offset, holes),
-            _ => {
-                // Neighbouring chunks at the same address.
-                let alike = (chunk..CHUNKS).take_while(|chunk| cached.chunk(*chunk) == first).count() as u64;
-                (false, ((chunk as u64 + alike) << self.chunk_shift) - offset)
-            }
-        };
-        let blocks = alike.min(count);
-        match first {
-            CachedChunk::Mapped { address, writable, .. } if !hole && (writable || !write) => {
-                Lookup::Mapped { disk: address.disk(), lba: self.lba_of(address, offset), blocks }
-            }
-            _ if write => Lookup::NeedsGrant { blocks: (self.extent_blocks() - offset).min(count) },
-            _ => Lookup::Unmapped { blocks },
+    /// Looks up blocks, by their offsets in an extent that is not all in one extent of a disk. `None`: its
+    /// entry is being changed.
+    fn lookup_chunks(&self, cached: CachedExtent<'_>, all: Range<u64>, write: bool) -> Option<Lookup> {
+        let (place, mut end) = self.run_at(cached, all.start, write)?;
+        if write && place.is_none() {
+            return Some(Lookup::NeedsGrant { blocks: all.end - all.start });
         }
+        while end < all.end
+            && let Some((next, next_end)) = self.run_at(cached, end, write)
+            && next == place.map(|(disk, lba)| (disk, Lba(lba.0 + end - all.start)))
+        {
+            end = next_end;
+        }
+        let blocks = end.min(all.end) - all.start;
+        Some(place.map_or(Lookup::Unmapped { blocks }, |(disk, lba)| Lookup::Mapped { disk, lba, blocks }))
     }
 
-    /// Returns whether the unit at `offset` of an extent is a hole, and how many blocks of the chunk from
-    /// there on are alike.
-    fn uniform_units(&self, offset: u64, holes: u16) -> (bool, u64) {
-        let offset = offset & (self.chunk_blocks() - 1);
-        let is_hole = |unit: u64| holes & 1 << unit != 0;
-        let first = offset >> self.unit_shift;
-        let alike = (first..self.chunk_blocks().div_ceil(self.unit_blocks()))
-            .take_while(|unit| is_hole(*unit) == is_hole(first))
-            .count() as u64;
-        let end = ((first + alike) << self.unit_shift).min(self.chunk_blocks());
-        (is_hole(first), end - offset)
+    /// Returns the disk and block of an offset in an extent, and the end of the units of its chunk that are
+    /// alike. Zeroes have no place, and for a write only the own units of a writable chunk have one.
+    fn run_at(
+        &self,
+        cached: CachedExtent<'_>,
+        offset: u64,
+        write: bool,
+    ) -> Option<(Option<(usize, Lba)>, u64)> {
+        let (chunk, is_writable) = cached.chunk(usize::try_from(offset >> self.chunk_shift).ok()?)?;
+        let within = offset & (self.chunk_blocks() - 1);
+        let unit = within >> self.unit_shift;
+        let (source, alike) = chunk.locate(unit);
+        let end = (unit + u64::from((alike >> unit).trailing_ones())) << self.unit_shift;
+        let source = source.filter(|source| !write || (is_writable && chunk.source() == Some(*source)));
+        let place = source.map(|source| (source.disk(), self.lba_of(source, within)));
+        Some((place, offset - within + end.min(self.chunk_blocks())))
     }
 
-    /// Block of a disk for an offset in one of its extents.
-    pub(crate) fn lba_of(&self, address: ExtentAddress, offset: u64) -> Lba {
-        Lba(self.pool.data_start(address.disk()) + (address.extent() << self.extent_shift) + offset)
+    /// Block of a disk for an offset from the start of one of its chunks.
+    pub(crate) fn lba_of(&self, address: ChunkAddress, offset: u64) -> Lba {
+        Lba(self.pool.data_start(address.disk()) + (address.index() << self.chunk_shift) + offset)
     }
 
     pub(crate) fn extent_blocks(&self) -> u64 {

@@ -4,7 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
 use super::ReferenceCounter;
-use crate::layout::{Children, Chunks, ExtentAddress, LEAF_EXTENTS, Leaf, NODE_CHILDREN, PagePointer};
+use crate::layout::{Children, Chunks, LEAF_EXTENTS, Leaf, NODE_CHILDREN, PagePointer};
 use crate::page_allocator::{DirtyGuard, PageAllocator, PageGuard};
 
 /// Node of a map, or a leaf. Immutable once something else refers to it.
@@ -65,12 +65,6 @@ pub(super) fn empty(level: u16) -> Body {
     match level {
         0 => Body::Leaf(Leaf::default()),
         _ => Body::Inner { level, children: Box::new([const { None }; NODE_CHILDREN]) },
-    }
-}
-
-pub(super) fn each_address(leaf: &Leaf, mut call: impl FnMut(ExtentAddress)) {
-    for (_, chunks) in leaf.mapped() {
-        chunks.addresses().for_each(&mut call);
     }
 }
 
@@ -203,12 +197,9 @@ impl Node {
             Body::Inner { children, .. } => {
                 children.iter().flatten().for_each(|child| child.release(was_active, refcounts));
             }
-            Body::Leaf(leaf) => each_address(leaf, |address| {
-                if !was_active {
-                    refcounts.unmark_trashed(address);
-                }
-                refcounts.unreference(address);
-            }),
+            Body::Leaf(leaf) => leaf
+                .mapped()
+                .for_each(|(_, chunks)| refcounts.replace(&chunks, &Chunks::UNMAPPED, !was_active)),
         }
     }
 
@@ -226,7 +217,7 @@ impl Node {
             Body::Inner { children, .. } => {
                 children.iter().flatten().for_each(|child| child.mark_trashed(refcounts));
             }
-            Body::Leaf(leaf) => each_address(leaf, |address| refcounts.mark_trashed(address)),
+            Body::Leaf(leaf) => leaf.mapped().for_each(|(_, chunks)| refcounts.set_trashed(&chunks, true)),
         }
     }
 
@@ -240,7 +231,7 @@ impl Node {
             Body::Inner { children, .. } => {
                 children.iter().flatten().for_each(|child| child.unmark_trashed(refcounts));
             }
-            Body::Leaf(leaf) => each_address(leaf, |address| refcounts.unmark_trashed(address)),
+            Body::Leaf(leaf) => leaf.mapped().for_each(|(_, chunks)| refcounts.set_trashed(&chunks, false)),
         }
     }
 
@@ -275,12 +266,7 @@ impl Node {
             Body::Inner { children, .. } => {
                 children.iter().flatten().for_each(|child| child.add_link(active));
             }
-            Body::Leaf(leaf) => each_address(leaf, |address| {
-                refcounts.reference(address);
-                if !active {
-                    refcounts.mark_trashed(address);
-                }
-            }),
+            Body::Leaf(leaf) => refcounts.add_leaf(leaf, !active),
         }
     }
 
@@ -297,19 +283,7 @@ impl Node {
             Body::Leaf(leaf) => {
                 let index = leaf_index(extent);
                 let old = leaf.get(index);
-                let new_to = |of: &Chunks, address: &ExtentAddress| of.within(*address) == 0;
-                for address in chunks.addresses().filter(|address| new_to(&old, address)) {
-                    refcounts.reference(address);
-                    if !active {
-                        refcounts.mark_trashed(address);
-                    }
-                }
-                for address in old.addresses().filter(|address| new_to(chunks, address)) {
-                    if !active {
-                        refcounts.unmark_trashed(address);
-                    }
-                    refcounts.unreference(address);
-                }
+                refcounts.replace(&old, chunks, !active);
                 leaf.set(index, chunks);
                 *self.stored.get_mut() = Stored::dirty(&self.body, pages);
                 old

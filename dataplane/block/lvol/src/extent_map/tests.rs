@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use proptest::prelude::*;
 
 use super::*;
+use crate::layout::ExtentAddress;
 
 /// References of all leaves, and of those that only trashed maps have.
 #[derive(Default, Debug, PartialEq, Clone)]
@@ -19,20 +20,19 @@ fn lower(refcounts: &mut BTreeMap<ExtentAddress, u32>, address: ExtentAddress) {
 }
 
 impl ReferenceCounter for Counted {
-    fn reference(&mut self, address: ExtentAddress) {
-        *self.0.entry(address).or_default() += 1;
+    fn replace(&mut self, before: &Chunks, after: &Chunks, is_trashed: bool) {
+        after.extents().for_each(|address| *self.0.entry(address).or_default() += 1);
+        before.extents().for_each(|address| lower(&mut self.0, address));
+        if is_trashed {
+            self.set_trashed(after, true);
+            self.set_trashed(before, false);
+        }
     }
 
-    fn unreference(&mut self, address: ExtentAddress) {
-        lower(&mut self.0, address);
-    }
-
-    fn mark_trashed(&mut self, address: ExtentAddress) {
-        *self.1.entry(address).or_default() += 1;
-    }
-
-    fn unmark_trashed(&mut self, address: ExtentAddress) {
-        lower(&mut self.1, address);
+    fn set_trashed(&mut self, chunks: &Chunks, is_trashed: bool) {
+        for address in chunks.extents() {
+            if is_trashed { *self.1.entry(address).or_default() += 1 } else { lower(&mut self.1, address) }
+        }
     }
 }
 
@@ -226,7 +226,7 @@ proptest! {
         }
         let named = |active: bool| {
             let maps = maps.iter().filter(move |(map, _)| map.is_active() == active);
-            maps.flat_map(|(_, model)| model.values()).flat_map(|chunks| chunks.addresses().collect::<Vec<_>>())
+            maps.flat_map(|(_, model)| model.values()).flat_map(|chunks| chunks.extents().collect::<Vec<_>>())
         };
         let active: std::collections::BTreeSet<ExtentAddress> = named(true).collect();
         for address in named(false).chain(named(true)) {

@@ -1,279 +1,220 @@
 //! Chunks of one extent of a volume, and where each is stored.
 //!
-//! An extent has 16 chunks. Chunk p of a volume's extent is unmapped, or is chunk p of an extent of a disk. A
-//! chunk may have *holes*: units of 4 KiB that were never written and read as zeroes, whatever the disk
-//! holds. Chunks of 4 KiB have none.
+//! An extent has 16 chunks, and a chunk up to 16 units of 4 KiB. A mapped chunk has a *source*: a chunk of a
+//! disk. Each of its units is in one of three states:
+//!
+//! - *own*: the source has it;
+//! - *inherited*: the *base* has it, a second source that the chunk was copied on write from;
+//! - *hole*: it was never written and reads as zeroes, whatever the disk holds.
+//!
+//! In a pool that allocates whole extents, chunk p has no base, and its source has position p.
 
 use std::fmt;
 
-use zerocopy::little_endian::{U16, U64};
+use super::address::{ADDRESS_BITS, CHUNK_ADDRESS_BITS};
+use super::{ChunkAddress, ChunkSet, ExtentAddress, mask_of};
 
-use super::page::at;
-use super::{DISKS_MAX, DamageReason};
-
-/// Chunks of an extent. A chunk is the unit of copy-on-write.
+/// Chunks of an extent. A chunk is the unit of sharing.
 pub const CHUNKS: usize = 16;
 
-const EXTENT_BITS: u32 = 34;
-const ADDRESS_BITS: u32 = 40;
-const ADDRESS_MASK: u64 = (1 << ADDRESS_BITS) - 1;
-const VALID: u64 = 1 << ADDRESS_BITS;
-/// Source in a list: an address and the mapped bit.
-const SOURCE_MASK: u64 = ADDRESS_MASK | VALID;
-const HOLES_SHIFT: u32 = ADDRESS_BITS + 1;
-pub(super) const SLOT_SCATTERED: u64 = 1 << 56;
-const SLOT_KNOWN: u64 = (1 << 57) - 1;
-/// Shift of the bits of the chunks with holes, in the word that also counts the sources.
-const HOLED_SHIFT: u32 = 16;
-/// Size of the longest source list in bytes.
-pub(super) const LIST_BYTES_MAX: usize = 16 + CHUNKS * 8 + CHUNKS * 2;
+const VALID: u64 = 1 << CHUNK_ADDRESS_BITS;
+const UNITS_SHIFT: u32 = CHUNK_ADDRESS_BITS + 1;
 
-/// Address of an extent on a disk: index of the disk (6 bits) and of the extent (34 bits).
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct ExtentAddress(u64);
-
-impl ExtentAddress {
-    /// Returns the address of an extent. `None`: an index is too large.
-    pub fn new(disk: usize, extent: u64) -> Option<Self> {
-        (disk < DISKS_MAX && extent < 1 << EXTENT_BITS).then_some(Self((disk as u64) << EXTENT_BITS | extent))
-    }
-
-    /// Index of the disk in its pool.
-    pub fn disk(self) -> usize {
-        usize::try_from(self.0 >> EXTENT_BITS).unwrap_or(usize::MAX)
-    }
-
-    /// Index of the extent on its disk.
-    pub fn extent(self) -> u64 {
-        self.0 & ((1 << EXTENT_BITS) - 1)
-    }
-
-    /// Address as 40 bits.
-    pub(crate) fn to_bits(self) -> u64 {
-        self.0
-    }
-
-    pub(crate) fn from_bits(bits: u64) -> Self {
-        Self(bits & ADDRESS_MASK)
-    }
-}
-
-impl fmt::Debug for ExtentAddress {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}:{}", self.disk(), self.extent())
-    }
-}
-
-impl fmt::Display for ExtentAddress {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "extent {} of disk {}", self.extent(), self.disk())
-    }
-}
-
-/// Chunks of an extent. Each has 40 bits of address, the mapped bit, and 16 bits of holes. An unmapped chunk
-/// is 0.
+/// Place of one chunk of a volume.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub struct Chunks([u64; CHUNKS]);
+pub struct Chunk {
+    /// Address of the source, [`VALID`], and the bits of the holes. 0: unmapped.
+    source: u64,
+    /// Address of the base, [`VALID`], and the bits of the inherited units. 0: none.
+    base: u64,
+}
+
+fn word(address: ChunkAddress, units: u16) -> u64 {
+    address.to_bits() | VALID | u64::from(units) << UNITS_SHIFT
+}
+
+fn address_of(word: u64) -> Option<ChunkAddress> {
+    (word != 0).then(|| ChunkAddress::from_bits(word))
+}
+
+fn units_of(word: u64) -> u16 {
+    u16::try_from(word >> UNITS_SHIFT).unwrap_or(0)
+}
+
+impl Chunk {
+    /// Chunk that reads as zeroes and takes no space.
+    pub const UNMAPPED: Self = Self { source: 0, base: 0 };
+    /// Bits that [`Self::to_words`] may set.
+    pub(crate) const WORD_MASK: u64 = (1 << (UNITS_SHIFT + u16::BITS)) - 1;
+
+    /// Returns a chunk with one source. A chunk of nothing but holes is unmapped.
+    pub fn new(source: ChunkAddress, holes: u16) -> Self {
+        if holes == u16::MAX { Self::UNMAPPED } else { Self { source: word(source, holes), base: 0 } }
+    }
+
+    /// Returns the chunk with these units inherited from `base`. Without any it has no base.
+    #[must_use]
+    pub fn inheriting(self, base: Option<ChunkAddress>, units: u16) -> Self {
+        Self { base: base.filter(|_| units != 0).map_or(0, |base| word(base, units)), ..self }
+    }
+
+    /// Chunk of a disk with the own units. `None`: the chunk is unmapped.
+    pub fn source(self) -> Option<ChunkAddress> {
+        address_of(self.source)
+    }
+
+    /// Chunk of a disk with the inherited units.
+    pub fn base(self) -> Option<ChunkAddress> {
+        address_of(self.base)
+    }
+
+    /// Bits of the holes of a mapped chunk.
+    pub fn holes(self) -> u16 {
+        units_of(self.source)
+    }
+
+    /// Bits of the inherited units.
+    pub fn inherited(self) -> u16 {
+        units_of(self.base)
+    }
+
+    /// Bits of the own units. A chunk with fewer than 16 units has the further bits set too.
+    pub fn own(self) -> u16 {
+        if self.source == 0 { 0 } else { !(self.holes() | self.inherited()) }
+    }
+
+    /// Returns the chunk of a disk that has a unit, or `None` for zeroes, and the bits of all such units.
+    pub(crate) fn locate(self, unit: u64) -> (Option<ChunkAddress>, u16) {
+        match (self.own(), self.inherited()) {
+            (own, _) if own & 1 << unit != 0 => (self.source(), own),
+            (_, inherited) if inherited & 1 << unit != 0 => (self.base(), inherited),
+            (own, inherited) => (None, !(own | inherited)),
+        }
+    }
+
+    /// Returns whether a chunk of a disk is the source or the base.
+    pub(crate) fn names(self, address: ChunkAddress) -> bool {
+        self.source() == Some(address) || self.base() == Some(address)
+    }
+
+    /// Source and base as a word each, for the extent cache.
+    pub(crate) fn to_words(self) -> [u64; 2] {
+        [self.source, self.base]
+    }
+
+    pub(crate) fn from_words(words: [u64; 2]) -> Self {
+        Self { source: words[0] & Self::WORD_MASK, base: words[1] & Self::WORD_MASK }
+    }
+}
+
+/// Chunks of an extent of a volume.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Chunks(pub(crate) [Chunk; CHUNKS]);
 
 impl Chunks {
     /// Unmapped extent.
-    pub const UNMAPPED: Self = Self([0; CHUNKS]);
+    pub const UNMAPPED: Self = Self([Chunk::UNMAPPED; CHUNKS]);
 
     /// Maps all chunks to one extent of a disk, without holes.
     pub fn whole(address: ExtentAddress) -> Self {
-        Self([address.0 | VALID; CHUNKS])
+        Self::from_slot(address.to_bits() | u64::from(u16::MAX) << ADDRESS_BITS)
     }
 
-    /// Address of the extent that holds a chunk. `None`: the chunk is unmapped.
-    pub fn get(&self, chunk: usize) -> Option<ExtentAddress> {
-        (self.0[chunk] != 0).then(|| ExtentAddress::from_bits(self.0[chunk]))
+    /// Extent of a disk with the source of a chunk. `None`: the chunk is unmapped.
+    pub fn extent_of(&self, chunk: usize) -> Option<ExtentAddress> {
+        self.0[chunk].source().map(ChunkAddress::extent)
     }
 
-    /// Bits of the units of a chunk that are holes.
-    pub fn holes(&self, chunk: usize) -> u16 {
-        u16::try_from(self.0[chunk] >> HOLES_SHIFT & u64::from(u16::MAX)).unwrap_or(0)
-    }
-
-    /// Maps a chunk with holes. A chunk of nothing but holes is unmapped.
-    pub fn set_partly(&mut self, chunk: usize, address: ExtentAddress, holes: u16) {
-        self.0[chunk] = match holes {
-            u16::MAX => 0,
-            _ => address.0 | VALID | u64::from(holes) << HOLES_SHIFT,
-        };
-    }
-
-    /// Maps a chunk without holes, or unmaps it.
+    /// Maps a chunk to its own position in an extent of a disk, without holes, or unmaps it.
     pub fn set(&mut self, chunk: usize, address: Option<ExtentAddress>) {
-        self.0[chunk] = address.map_or(0, |address| address.0 | VALID);
+        self.0[chunk] = address.map_or(Chunk::UNMAPPED, |address| Chunk::new(address.chunk(chunk), 0));
     }
 
-    /// Extents of disks that hold the chunks, each once, in the order of the chunks.
-    pub fn addresses(&self) -> impl Iterator<Item = ExtentAddress> + '_ {
-        let source = move |at: usize| self.0[at] & SOURCE_MASK;
-        let first = move |at: usize| source(at) != 0 && (0..at).all(|before| source(before) != source(at));
-        (0..CHUNKS).filter(move |at| first(*at)).map(|at| ExtentAddress::from_bits(self.0[at]))
+    /// Extents of disks with the sources, each once, in the order of the chunks.
+    pub fn extents(&self) -> impl Iterator<Item = ExtentAddress> + '_ {
+        let mut left = self.mapped_mask();
+        std::iter::from_fn(move || {
+            let extent = self.0.get(left.trailing_zeros() as usize)?.source()?.extent();
+            left &= !self.within(extent);
+            Some(extent)
+        })
+    }
+
+    /// Chunks of disks that are sources.
+    pub(crate) fn sources(&self) -> impl Iterator<Item = ChunkSet> + '_ {
+        ChunkSet::join(self.0.iter().filter_map(|chunk| chunk.source()))
+    }
+
+    /// Chunks of disks that are bases.
+    pub(crate) fn bases(&self) -> impl Iterator<Item = ChunkSet> + '_ {
+        ChunkSet::join(self.0.iter().filter_map(|chunk| chunk.base()))
+    }
+
+    /// All chunks of disks that the extent needs.
+    pub(crate) fn named(&self) -> impl Iterator<Item = ChunkSet> + '_ {
+        self.sources().chain(self.bases())
     }
 
     /// Number of mapped chunks.
     pub fn mapped(&self) -> u64 {
-        self.0.iter().filter(|slot| **slot != 0).count() as u64
+        self.mapped_mask().count_ones().into()
+    }
+
+    /// Bits of the mapped chunks.
+    pub(crate) fn mapped_mask(&self) -> u16 {
+        mask_of(|chunk| self.0[chunk].source != 0)
     }
 
     /// Bits of the disks that hold the chunks.
     pub fn disks(&self) -> u64 {
-        self.addresses().fold(0, |bits, address| bits | 1 << address.disk())
+        self.named().fold(0, |bits, set| bits | 1 << set.extent.disk())
     }
 
     /// Returns whether no chunk is mapped.
     pub fn is_unmapped(&self) -> bool {
-        *self == Self::UNMAPPED
+        self.0.iter().all(|chunk| chunk.source == 0)
     }
 
-    /// Bits of the chunks in an extent of a disk.
+    /// Bits of the chunks whose source is in an extent of a disk.
     pub fn within(&self, address: ExtentAddress) -> u16 {
-        (0..CHUNKS).filter(|chunk| self.get(*chunk) == Some(address)).fold(0, |bits, chunk| bits | 1 << chunk)
+        mask_of(|chunk| self.extent_of(chunk) == Some(address))
     }
 
-    /// Bits of the chunks with holes.
-    pub fn holed(&self) -> u16 {
-        (0..CHUNKS).filter(|chunk| self.holes(*chunk) != 0).fold(0, |bits, chunk| bits | 1 << chunk)
+    /// Bits of the chunks whose source has their own position.
+    pub(crate) fn in_position(&self) -> u16 {
+        mask_of(|chunk| self.0[chunk].source().is_some_and(|source| source.position() == chunk))
     }
 
-    /// Encodes the chunks as a slot of a leaf. `None`: they are scattered over several extents, or have
-    /// holes.
-    pub(super) fn to_slot(self) -> Option<u64> {
-        if self.holed() != 0 {
-            return None;
-        }
-        let mut addresses = self.addresses();
-        match (addresses.next(), addresses.next()) {
-            (None, _) => Some(0),
-            (Some(address), None) => Some(address.0 | u64::from(self.within(address)) << ADDRESS_BITS),
-            _ => None,
-        }
+    /// Returns whether only a pool that allocates by chunk can have these chunks.
+    pub(crate) fn needs_allocation_by_chunk(&self) -> bool {
+        self.in_position() != self.mapped_mask() || self.0.iter().any(|chunk| chunk.base != 0)
+    }
+
+    /// Encodes the chunks as an address and the bits of those that are mapped there. `None`: they are
+    /// scattered, or have holes or bases.
+    pub(crate) fn to_slot(self) -> Option<u64> {
+        let Some(first) = self.0.iter().find_map(|chunk| chunk.source()) else { return Some(0) };
+        let slot = first.extent().to_bits() | u64::from(self.mapped_mask()) << ADDRESS_BITS;
+        (Self::from_slot(slot) == self).then_some(slot)
     }
 
     pub(super) fn from_slot(slot: u64) -> Self {
-        let valid = slot >> ADDRESS_BITS;
-        let mut chunks = Self::UNMAPPED;
-        for chunk in 0..CHUNKS {
-            if valid & 1 << chunk != 0 {
-                chunks.set(chunk, Some(ExtentAddress::from_bits(slot)));
-            }
-        }
-        chunks
+        Self(std::array::from_fn(|chunk| Self::chunk_of_slot(slot, chunk)))
     }
 
-    /// Appends the chunks as a slot, followed by a source list where the slot does not suffice.
-    pub(super) fn encode_into(&self, out: &mut Vec<u8>) {
-        match self.to_slot() {
-            Some(slot) => out.extend_from_slice(&slot.to_le_bytes()),
-            None => {
-                out.extend_from_slice(&SLOT_SCATTERED.to_le_bytes());
-                self.encode_source_list(out);
-            }
+    /// Returns one chunk of [`Self::to_slot`].
+    pub(crate) fn chunk_of_slot(slot: u64, chunk: usize) -> Chunk {
+        match slot >> ADDRESS_BITS & 1 << chunk {
+            0 => Chunk::UNMAPPED,
+            _ => Chunk::new(ExtentAddress::from_bits(slot).chunk(chunk), 0),
         }
-    }
-
-    /// Decodes the output of [`Self::encode_into`] and returns its length as well.
-    pub(super) fn decode(bytes: &[u8]) -> Result<(Self, usize), DamageReason> {
-        let slot = at::<U64>(bytes, 0).ok_or(DamageReason::Field("short slot"))?.get();
-        check_slot(slot)?;
-        if slot & SLOT_SCATTERED == 0 {
-            return Ok((Self::from_slot(slot), 8));
-        }
-        let (chunks, length) = Self::decode_source_list(&bytes[8..])?;
-        Ok((chunks, 8 + length))
-    }
-
-    /// Appends the source list: for each chunk 4 bits that pick a source, the sources, then the holes of the
-    /// chunks that have some.
-    pub(super) fn encode_source_list(&self, out: &mut Vec<u8>) {
-        let mut sources: Vec<u64> = Vec::new();
-        let mut choice = 0;
-        for (chunk, address) in self.0.iter().map(|bits| bits & SOURCE_MASK).enumerate() {
-            let source = sources.iter().position(|source| *source == address).unwrap_or_else(|| {
-                sources.push(address);
-                sources.len() - 1
-            });
-            choice |= (source as u64) << (4 * chunk);
-        }
-        let holed = self.holed();
-        out.extend_from_slice(&choice.to_le_bytes());
-        out.extend_from_slice(&(sources.len() as u64 | u64::from(holed) << HOLED_SHIFT).to_le_bytes());
-        for source in sources {
-            out.extend_from_slice(&source.to_le_bytes());
-        }
-        let before = out.len();
-        for chunk in (0..CHUNKS).filter(|chunk| holed & 1 << chunk != 0) {
-            out.extend_from_slice(&self.holes(chunk).to_le_bytes());
-        }
-        out.resize(before + holes_bytes(holed), 0);
-    }
-
-    /// Bytes that the chunks take in a leaf beside their slot.
-    pub(crate) fn bytes_beside_slot(&self) -> usize {
-        if self.to_slot().is_some() { 0 } else { self.source_list_bytes() }
-    }
-
-    pub(super) fn source_list_bytes(&self) -> usize {
-        let unmapped = usize::from(self.0.contains(&0));
-        16 + 8 * (self.addresses().count() + unmapped) + holes_bytes(self.holed())
-    }
-
-    pub(super) fn decode_source_list(bytes: &[u8]) -> Result<(Self, usize), DamageReason> {
-        let field = |index: usize| at::<U64>(bytes, 8 * index).map(U64::get);
-        let short = DamageReason::Field("truncated source list");
-        let (choice, counts) = (field(0).ok_or(short)?, field(1).ok_or(short)?);
-        let holed =
-            u16::try_from(counts >> HOLED_SHIFT).map_err(|_| DamageReason::Field("number of sources"))?;
-        let count = usize::try_from(counts & 0xffff).ok().filter(|count| (1..=CHUNKS).contains(count));
-        let count = count.ok_or(DamageReason::Field("number of sources"))?;
-        let mut chunks = Self::UNMAPPED;
-        let mut holes_at = 16 + 8 * count;
-        for chunk in 0..CHUNKS {
-            let source = usize::try_from(choice >> (4 * chunk) & 15).unwrap_or(CHUNKS);
-            if source >= count {
-                return Err(DamageReason::Field("source of a chunk"));
-            }
-            let bits = field(2 + source).ok_or(short)?;
-            if bits != 0 && bits & !ADDRESS_MASK != VALID {
-                return Err(DamageReason::Field("source"));
-            }
-            chunks.0[chunk] = bits;
-            if holed & 1 << chunk != 0 {
-                let holes = at::<U16>(bytes, holes_at).ok_or(short)?.get();
-                if bits == 0 || holes == 0 || holes == u16::MAX {
-                    return Err(DamageReason::Field("holes"));
-                }
-                chunks.set_partly(chunk, ExtentAddress::from_bits(bits), holes);
-                holes_at += 2;
-            }
-        }
-        let length = 16 + 8 * count + holes_bytes(holed);
-        if bytes.len() < length {
-            return Err(short);
-        }
-        Ok((chunks, length))
     }
 }
 
-fn holes_bytes(holed: u16) -> usize {
-    (2 * holed.count_ones() as usize).next_multiple_of(8)
-}
-
-impl fmt::Debug for Chunks {
+impl fmt::Debug for Chunk {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let chunks = (0..CHUNKS).map(|chunk| (self.get(chunk), self.holes(chunk)));
-        f.debug_list().entries(chunks).finish()
+        (self.source(), self.holes(), self.base(), self.inherited()).fmt(f)
     }
-}
-
-pub(super) fn check_slot(slot: u64) -> Result<(), DamageReason> {
-    let scattered = slot & SLOT_SCATTERED != 0;
-    let sound = slot & !SLOT_KNOWN == 0 && (!scattered || slot == SLOT_SCATTERED);
-    let holds = scattered || slot == 0 || slot >> ADDRESS_BITS != 0;
-    if sound && holds { Ok(()) } else { Err(DamageReason::Field("slot")) }
 }
 
 #[cfg(test)]
@@ -287,33 +228,23 @@ mod tests {
     #[test]
     fn chunks_know_their_places() {
         let mut chunks = Chunks::whole(address(63, (1 << 34) - 1));
-        assert_eq!(chunks.addresses().collect::<Vec<_>>(), [address(63, (1 << 34) - 1)]);
+        assert_eq!(chunks.extents().collect::<Vec<_>>(), [address(63, (1 << 34) - 1)]);
         chunks.set(3, Some(address(0, 0)));
         chunks.set(4, None);
-        assert_eq!(chunks.addresses().count(), 2);
+        assert_eq!(chunks.extents().count(), 2);
         assert_eq!(chunks.within(address(0, 0)), 1 << 3);
-        assert_eq!((chunks.get(3), chunks.get(4)), (Some(address(0, 0)), None));
-        assert_eq!(ExtentAddress::new(64, 0), None);
-        assert_eq!(ExtentAddress::new(0, 1 << 34), None);
+        assert_eq!((chunks.extent_of(3), chunks.extent_of(4)), (Some(address(0, 0)), None));
+        assert!(!chunks.needs_allocation_by_chunk());
     }
 
     #[test]
-    fn chunks_with_holes_are_written_as_lists() {
-        let mut chunks = Chunks::whole(address(1, 7));
-        chunks.set_partly(2, address(1, 7), 0x00ff);
-        chunks.set_partly(3, address(1, 7), u16::MAX);
-        assert_eq!((chunks.holes(2), chunks.holed(), chunks.get(3)), (0x00ff, 1 << 2, None));
-        assert_eq!((chunks.addresses().count(), chunks.within(address(1, 7))), (1, !(1 << 3)));
-        assert_eq!(chunks.to_slot(), None);
-        let mut bytes = Vec::new();
-        chunks.encode_into(&mut bytes);
-        assert_eq!(bytes.len(), 8 + chunks.source_list_bytes());
-        assert_eq!(Chunks::decode(&bytes), Ok((chunks, bytes.len())));
-        for short in 0..bytes.len() {
-            assert!(Chunks::decode(&bytes[..short]).is_err(), "{short} bytes");
-        }
-        assert_eq!(bytes.len() - 8, 16 + 2 * 8 + 8);
-        bytes[8 + 32..8 + 34].fill(0);
-        assert_eq!(Chunks::decode(&bytes), Err(DamageReason::Field("holes")));
+    fn a_unit_is_own_inherited_or_a_hole() {
+        let (source, base) = (address(1, 7).chunk(9), address(2, 0).chunk(0));
+        let chunk = Chunk::new(source, 0x8001).inheriting(Some(base), 0x00f0);
+        let found = [0, 1, 4].map(|unit| chunk.locate(unit));
+        assert_eq!(found, [(None, 0x8001), (Some(source), 0x7f0e), (Some(base), 0x00f0)]);
+        assert_eq!(Chunk::UNMAPPED.locate(3), (None, u16::MAX));
+        assert_eq!(chunk.inheriting(Some(base), 0), Chunk::new(source, 0x8001));
+        assert_eq!(Chunks([chunk; CHUNKS]).disks(), 0b110);
     }
 }

@@ -4,7 +4,7 @@
 use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-use super::chunks::LIST_BYTES_MAX;
+use super::lists::LIST_BYTES_MAX;
 use super::page::at;
 use super::{Chunks, DamageReason, checksum, round_up};
 use crate::id::{PoolId, VolumeId};
@@ -15,7 +15,7 @@ pub const GROUP_BYTES_MAX: usize = 64 << 10;
 const MAGIC: [u8; 8] = *b"BSLTJRNL";
 const HEADER_BYTES: usize = 80;
 const CHECKSUM_OFFSET: usize = HEADER_BYTES - 8;
-/// Longest record: volume, extent, slot and the longest source list.
+/// Longest record: volume, extent, slot and the longest list.
 const RECORD_BYTES_MAX: usize = 24 + 8 + LIST_BYTES_MAX;
 
 /// Byte map in docs/internals/disk-format.md, "Journal".

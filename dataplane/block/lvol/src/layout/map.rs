@@ -1,15 +1,16 @@
 //! Extent map of a volume on disk: leaves and nodes.
 //!
 //! A leaf holds the chunks of 256 extents, one slot for each. Mostly all chunks of an extent are in one
-//! extent of a disk. After a snapshot they may be scattered over several: then a list of sources follows the
+//! extent of a disk. After a snapshot they may be scattered over several: then a list follows the
 //! slots, in the same page or in an overflow page.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-use super::chunks::{LIST_BYTES_MAX, SLOT_SCATTERED, check_slot};
+use super::lists::{LIST_BYTES_MAX, check_slot, has_list};
 use super::page::{RawPointer, at, count_at, put};
 use super::{Chunks, DamageReason, PAGE_BYTES, PAGE_HEADER_BYTES, PageHeader, PagePointer, checksum};
 
@@ -24,8 +25,9 @@ pub const LEVELS_MAX: u16 = 4;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Leaf {
     slots: Box<[u64; LEAF_EXTENTS]>,
-    scattered: BTreeMap<u8, Box<Chunks>>,
-    /// Size of the source lists of `scattered`.
+    /// Encoded lists by extent. Copies of a leaf share those that have not changed.
+    scattered: BTreeMap<u8, Arc<[u8]>>,
+    /// Size of all lists.
     list_bytes: usize,
 }
 
@@ -45,24 +47,23 @@ impl Leaf {
     /// Chunks of an extent. `index` counts from the leaf's first extent.
     pub fn get(&self, index: usize) -> Chunks {
         let slot = self.slots[index];
-        if slot != SLOT_SCATTERED {
-            return Chunks::from_slot(slot);
-        }
-        let key = u8::try_from(index).unwrap_or(u8::MAX);
-        self.scattered.get(&key).map_or(Chunks::UNMAPPED, |chunks| **chunks)
+        let list =
+            u8::try_from(index).ok().filter(|_| has_list(slot)).and_then(|key| self.scattered.get(&key));
+        Chunks::decode_with(slot, list.map_or(&[], |list| list)).expect("the leaf has encoded it").0
     }
 
     /// Replaces the chunks of an extent.
     pub fn set(&mut self, index: usize, chunks: &Chunks) {
         let key = u8::try_from(index).expect("a leaf covers 256 extents");
-        self.slots[index] = chunks.to_slot().unwrap_or(SLOT_SCATTERED);
-        let before = if self.slots[index] == SLOT_SCATTERED {
-            self.list_bytes += chunks.source_list_bytes();
-            self.scattered.insert(key, Box::new(*chunks))
+        let (slot, list) = chunks.encode();
+        self.slots[index] = slot;
+        self.list_bytes += list.len();
+        let before = if has_list(slot) {
+            self.scattered.insert(key, list.into())
         } else {
             self.scattered.remove(&key)
         };
-        self.list_bytes -= before.map_or(0, |before| before.source_list_bytes());
+        self.list_bytes -= before.map_or(0, |before| before.len());
     }
 
     /// Returns whether some extent lies in several extents of disks, or has holes.
@@ -91,8 +92,7 @@ impl Leaf {
     pub fn overflow_pages(&self) -> usize {
         let mut pages = 0;
         let mut room = PAGE_BYTES - SOURCE_LISTS_OFFSET;
-        for chunks in self.scattered.values() {
-            let bytes = chunks.source_list_bytes();
+        for bytes in self.scattered.values().map(|list| list.len()) {
             if bytes > room {
                 pages += 1;
                 room = PAGE_BYTES - BODY_OFFSET;
@@ -116,14 +116,11 @@ impl Leaf {
         }
         let mut counts = vec![0_u32; pages.len()];
         let (mut current, mut offset) = (0, SOURCE_LISTS_OFFSET);
-        let mut bytes = Vec::new();
-        for chunks in self.scattered.values() {
-            bytes.clear();
-            chunks.encode_source_list(&mut bytes);
+        for bytes in self.scattered.values() {
             if offset + bytes.len() > PAGE_BYTES {
                 (current, offset) = (current + 1, BODY_OFFSET);
             }
-            pages[current][offset..offset + bytes.len()].copy_from_slice(&bytes);
+            pages[current][offset..offset + bytes.len()].copy_from_slice(bytes);
             offset += bytes.len();
             counts[current] += 1;
         }
@@ -147,7 +144,7 @@ impl Leaf {
             let slot = at::<U64>(page, BODY_OFFSET + 8 * index).ok_or(DamageReason::Checksum)?.get();
             check_slot(slot)?;
             leaf.slots[index] = slot;
-            if slot == SLOT_SCATTERED {
+            if has_list(slot) {
                 expected.push(u8::try_from(index).unwrap_or(u8::MAX));
             }
         }
@@ -187,11 +184,13 @@ impl LeafReader {
             return Err(DamageReason::Field("number of source lists"));
         }
         for _ in 0..count {
-            let (chunks, length) = Chunks::decode_source_list(page.get(offset..).unwrap_or(&[]))?;
+            let index = usize::from(self.expected[self.found]);
+            let (chunks, length) =
+                Chunks::decode_with(self.leaf.slots[index], page.get(offset..).unwrap_or(&[]))?;
             if chunks.to_slot().is_some() {
                 return Err(DamageReason::Field("source list with one source"));
             }
-            self.leaf.set(usize::from(self.expected[self.found]), &chunks);
+            self.leaf.set(index, &chunks);
             self.found += 1;
             offset += length;
         }
@@ -264,6 +263,7 @@ mod tests {
 
     use super::*;
     use crate::id::PoolId;
+    use crate::layout::Chunk;
     use crate::layout::{CHUNKS, ExtentAddress, PageKind, PageNumber};
 
     fn address(disk: usize, extent: u64) -> ExtentAddress {
@@ -271,7 +271,7 @@ mod tests {
     }
 
     fn header(kind: PageKind, index: u32) -> PageHeader {
-        let number = PageNumber::new(0, index).unwrap();
+        let number = PageNumber::new(0, index.into()).unwrap();
         PageHeader { kind, level: 0, sequence: 3, pool: PoolId::from_bytes([1; 16]), number, first: 0 }
     }
 
@@ -284,7 +284,7 @@ mod tests {
         assert_eq!(pointer.number, headers[0].number);
         let mut reader = Leaf::decode(&pages[0]).unwrap();
         while let Some(next) = reader.next() {
-            let page = &pages[next.number.index() as usize - 1];
+            let page = &pages[usize::try_from(next.number.index()).unwrap() - 1];
             assert_eq!(checksum(page), next.checksum);
             reader.overflow(page).unwrap();
         }
@@ -297,7 +297,8 @@ mod tests {
         for index in 0..LEAF_EXTENTS {
             let mut chunks = Chunks::UNMAPPED;
             for chunk in 0..CHUNKS {
-                chunks.set_partly(chunk, address(chunk, (index * 16 + chunk) as u64), 0xf0f0);
+                chunks.0[chunk] =
+                    Chunk::new(address(chunk, (index * 16 + chunk) as u64).chunk(chunk), 0xf0f0);
             }
             leaf.set(index, &chunks);
         }
@@ -322,7 +323,7 @@ mod tests {
             let mut chunks = Chunks::UNMAPPED;
             for (chunk, at) in list.into_iter().enumerate() {
                 if let Some((disk, extent, holes)) = at {
-                    chunks.set_partly(chunk, address(disk, extent), holes);
+                    chunks.0[chunk] = Chunk::new(address(disk, extent).chunk(chunk), holes);
                 }
             }
             chunks

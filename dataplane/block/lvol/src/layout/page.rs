@@ -13,19 +13,24 @@ pub const PAGE_HEADER_BYTES: usize = 64;
 
 const MAGIC: [u8; 8] = *b"BSLTPAGE";
 
-/// Number of a metadata page: a disk, and an index in its metadata area.
+/// Shift of the upper half of a page's index, in an encoded number.
+const UPPER_SHIFT: u32 = 40;
+
+/// Number of a metadata page: a disk, and an index from the start of its metadata area. The extents follow
+/// that area, so a higher index names a page of a chunk that the metadata has borrowed.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PageNumber {
     disk: u8,
-    index: u32,
+    index: u64,
 }
 
 impl PageNumber {
-    /// Returns the number of a page. `None`: the disk's index is too large, or it is page 0 of the lead,
+    /// Returns the number of a page. `None`: an index is too large, or it is page 0 of the lead,
     /// whose number means "no page" on disk.
-    pub fn new(disk: usize, index: u32) -> Option<Self> {
+    pub fn new(disk: usize, index: u64) -> Option<Self> {
         let disk = u8::try_from(disk).ok().filter(|disk| usize::from(*disk) < DISKS_MAX)?;
-        (disk != 0 || index != 0).then_some(Self { disk, index })
+        ((disk != 0 || index != 0) && index >> 32 < 1 << (u64::BITS - UPPER_SHIFT))
+            .then_some(Self { disk, index })
     }
 
     /// Index of the disk in its pool.
@@ -33,14 +38,14 @@ impl PageNumber {
         usize::from(self.disk)
     }
 
-    /// Index of the page in the disk's metadata area.
-    pub fn index(self) -> u32 {
+    /// Index of the page from the start of the disk's metadata area.
+    pub fn index(self) -> u64 {
         self.index
     }
 
     /// Encoded number, never 0.
     pub fn to_bits(self) -> u64 {
-        u64::from(self.disk) << 32 | u64::from(self.index)
+        self.index >> 32 << UPPER_SHIFT | u64::from(self.disk) << 32 | self.index & u64::from(u32::MAX)
     }
 
     /// Decodes a number. 0 means no page.
@@ -51,8 +56,8 @@ impl PageNumber {
         if bits == 0 {
             return Ok(None);
         }
-        let disk = usize::try_from(bits >> 32).unwrap_or(usize::MAX);
-        let index = u32::try_from(bits & u64::from(u32::MAX)).unwrap_or(0);
+        let disk = usize::try_from(bits >> 32 & 0xff).unwrap_or(usize::MAX);
+        let index = bits >> UPPER_SHIFT << 32 | bits & u64::from(u32::MAX);
         Self::new(disk, index).map(Some).ok_or(DamageReason::Field("page number"))
     }
 }
@@ -268,7 +273,7 @@ mod tests {
 
     #[test]
     fn numbers_round_trip_and_zero_is_none() {
-        for (disk, index) in [(0, 1), (0, u32::MAX), (63, 0), (1, 7)] {
+        for (disk, index) in [(0, 1), (0, u32::MAX.into()), (63, 0), (63, (1 << 43) + 5), (1, 7)] {
             let number = PageNumber::new(disk, index).unwrap();
             assert_eq!((number.disk(), number.index()), (disk, index));
             assert_eq!(PageNumber::from_bits(number.to_bits()), Ok(Some(number)));

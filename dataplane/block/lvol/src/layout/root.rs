@@ -415,7 +415,7 @@ mod tests {
             .map(|id| DirectoryRecord {
                 volume: VolumeId::from_bytes([id; 16]),
                 generation: Generation(u64::from(id)),
-                page: PagePointer { number: PageNumber::new(1, u32::from(id)).unwrap(), checksum: 5 },
+                page: PagePointer { number: PageNumber::new(1, id.into()).unwrap(), checksum: 5 },
             })
             .collect();
         let next = root().directory;

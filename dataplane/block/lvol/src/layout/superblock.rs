@@ -36,9 +36,11 @@ const INCOMPAT_KEYS: u64 = 1 << 1;
 const FEATURE_CACHE: u64 = 1 << 2;
 /// Ro-compat feature: the pool has a checksum table.
 const RO_COMPAT_CHECKSUMS: u64 = 1 << 3;
+/// Incompat feature: the pool allocates by chunk.
+const INCOMPAT_CHUNKS: u64 = 1 << 4;
 /// Feature bits that this code knows, by word.
 const KNOWN_RO_COMPAT: u64 = RO_COMPAT_REPLICAS | FEATURE_CACHE | RO_COMPAT_CHECKSUMS;
-const KNOWN_INCOMPAT: u64 = INCOMPAT_KEYS | FEATURE_CACHE;
+const KNOWN_INCOMPAT: u64 = INCOMPAT_KEYS | FEATURE_CACHE | INCOMPAT_CHUNKS;
 
 /// Byte map in docs/internals/disk-format.md, "Superblock".
 #[derive(FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
@@ -235,6 +237,8 @@ pub struct Superblock {
     pub has_keys: bool,
     /// Lead of a pool with checksums of data. A program without them would leave them stale.
     pub has_checksums: bool,
+    /// Lead of a pool that allocates by chunk. A program without that would misread its maps.
+    pub allocates_by_chunk: bool,
     /// The disk has an unknown ro-compat feature: the pool may be read and not changed.
     pub read_only: bool,
     /// Cache of the pool, on its lead. [`Superblock::encode`] leaves it out.
@@ -346,6 +350,7 @@ impl Superblock {
             has_replicas: raw.ro_compat.get() & RO_COMPAT_REPLICAS != 0,
             has_checksums: raw.ro_compat.get() & RO_COMPAT_CHECKSUMS != 0,
             has_keys: raw.incompat.get() & INCOMPAT_KEYS != 0,
+            allocates_by_chunk: raw.incompat.get() & INCOMPAT_CHUNKS != 0,
             read_only: raw.ro_compat.get() & !KNOWN_RO_COMPAT != 0,
             cache: ((raw.ro_compat.get() | raw.incompat.get()) & FEATURE_CACHE != 0).then_some(CacheLabel {
                 id: raw.cache_id,
@@ -387,7 +392,10 @@ impl Superblock {
                 if self.has_replicas { RO_COMPAT_REPLICAS } else { 0 }
                     | if self.has_checksums { RO_COMPAT_CHECKSUMS } else { 0 },
             ),
-            incompat: U64::new(if self.has_keys { INCOMPAT_KEYS } else { 0 }),
+            incompat: U64::new(
+                if self.has_keys { INCOMPAT_KEYS } else { 0 }
+                    | if self.allocates_by_chunk { INCOMPAT_CHUNKS } else { 0 },
+            ),
             cluster: self.cluster.to_bytes(),
             pool: self.pool.to_bytes(),
             disk: self.disk.to_bytes(),
@@ -477,6 +485,7 @@ mod tests {
             has_replicas: false,
             has_keys: false,
             has_checksums: false,
+            allocates_by_chunk: false,
             cache: None,
             read_only: false,
         }

@@ -47,7 +47,7 @@ struct Raw {
     nsid: U32,
     levels: U16,
     checksums: u8,
-    reserved_0: u8,
+    expendable: u8,
     nqn_bytes: U16,
     name_bytes: U16,
     nqn: [u8; 224],
@@ -226,6 +226,8 @@ pub struct VolumeRecord {
     pub replica: ReplicaRecord,
     /// True if the data has checksums.
     pub checksums: bool,
+    /// True for a snapshot that the pool deletes when it needs the space.
+    pub expendable: bool,
     /// State of the scrubs of the data.
     pub scrub: ScrubRecord,
 }
@@ -293,7 +295,7 @@ impl VolumeRecord {
             nsid: self.identity.nsid.into(),
             levels: map.levels.into(),
             checksums: self.checksums.into(),
-            reserved_0: 0,
+            expendable: self.expendable.into(),
             nqn_bytes: length(&self.identity.nqn, NQN_BYTES_MAX),
             name_bytes: length(&self.name, NAME_BYTES_MAX),
             nqn: padded(self.identity.nqn.as_bytes()),
@@ -364,6 +366,7 @@ impl VolumeRecord {
             key: raw.key.key()?,
             replica: raw.replica.record()?,
             checksums: raw.checksums != 0,
+            expendable: raw.expendable != 0,
             scrub: ScrubRecord::from_words(raw.scrub.map(|pair| pair.map(U64::get))),
         };
         Ok((record, map))
@@ -492,6 +495,7 @@ mod tests {
     fn record() -> VolumeRecord {
         VolumeRecord {
             checksums: true,
+            expendable: true,
             scrub: ScrubRecord::from_words([[1, 2], [3, 4], [5, 6], [7, 8], [9, 10]]),
             id: VolumeId::from_bytes([9; 16]),
             generation: Generation(4),

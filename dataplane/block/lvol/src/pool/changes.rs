@@ -53,7 +53,7 @@ impl Pool {
         let (extents, chunk_bytes) = (from..range.end.div_ceil(extent_bytes), extent_bytes / CHUNKS as u64);
         for (extent, index) in (first..).zip(0..LEAF_EXTENTS).filter(|(extent, _)| extents.contains(extent)) {
             let [now, then] = leaves.map(|leaf| leaf.map_or(Chunks::UNMAPPED, |leaf: &Leaf| leaf.get(index)));
-            let differs = |at: &usize| (now.get(*at), now.holes(*at)) != (then.get(*at), then.holes(*at));
+            let differs = |at: &usize| now.0[*at] != then.0[*at];
             for chunk in (0..CHUNKS).filter(differs) {
                 let start = extent * extent_bytes + chunk as u64 * chunk_bytes;
                 let part = start.max(range.start)..(start + chunk_bytes).min(range.end);
@@ -92,11 +92,11 @@ impl Pool {
         for part in aligned_parts(leaf.clone(), extent_bytes) {
             let extent = part.start / extent_bytes;
             let (now, then) = (data.map.get(extent).0, base.get(extent).0);
-            let differs = |at: &usize| (now.get(*at), now.holes(*at)) != (then.get(*at), then.holes(*at));
+            let differs = |at: &usize| now.0[*at] != then.0[*at];
             for chunk in (0..CHUNKS).filter(differs) {
                 let start = extent * extent_bytes + chunk as u64 * chunk_bytes;
                 let range = start.max(part.start)..(start + chunk_bytes).min(part.end);
-                let mapped = now.get(chunk).is_some();
+                let mapped = now.0[chunk].source().is_some();
                 match changes.last_mut() {
                     _ if range.is_empty() || (!mapped && planted!("import-discards-not-listed")) => {}
                     Some(last) if (last.range.end, last.mapped) == (range.start, mapped) => {

@@ -398,7 +398,7 @@ impl Inner {
 /// Byte offset of a page on its disk.
 pub(super) fn page_offset(record: &DiskRecord, number: PageNumber) -> u64 {
     let area = u64::from(record.metadata_pages) * PAGE_BYTES as u64;
-    record.data_offset - area + u64::from(number.index()) * PAGE_BYTES as u64
+    record.data_offset - area + number.index() * PAGE_BYTES as u64
 }
 
 /// Returns whether a volume is unchanged since a checkpoint captured it.

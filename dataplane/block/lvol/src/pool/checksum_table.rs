@@ -4,6 +4,7 @@
 //! checksum. It is not zeroed: its random salt makes old content read as unknown entries.
 
 use super::space_waiters::InProgress;
+use super::state::EXTENT;
 use super::{Inner, NewVolume, Pool, State, Volume, VolumeData};
 use crate::checksums::length;
 use crate::error::VolumeError;
@@ -28,9 +29,9 @@ impl State {
         self.volumes.iter().filter(|(id, _)| **id != table_id())
     }
 
-    /// Number of extents that volumes in service have.
+    /// Number of chunks that volumes in service have.
     pub(super) fn used(&self) -> u64 {
-        (self.space.allocator().total() - self.space.available()).saturating_sub(self.table_extents())
+        (self.space.total() - self.space.available()).saturating_sub(self.table_extents() * EXTENT)
     }
 
     pub(super) fn table_extents(&self) -> u64 {
@@ -101,8 +102,14 @@ impl Inner {
     pub(super) fn locate_region(&self, region: u64) -> Option<(usize, u64)> {
         let (extent_bytes, offset) = (self.shared.extent_bytes, region % DISK_REGIONS * REGION_TABLE_BYTES);
         let extent = Some(offset / extent_bytes).filter(|extent| *extent < DISK_EXTENTS)?;
-        let address =
-            self.state.borrow().table()?.map.get(region / DISK_REGIONS * DISK_EXTENTS + extent).0.get(0)?;
+        let address = self
+            .state
+            .borrow()
+            .table()?
+            .map
+            .get(region / DISK_REGIONS * DISK_EXTENTS + extent)
+            .0
+            .extent_of(0)?;
         let start = self.records.borrow()[address.disk()].data_offset + address.extent() * extent_bytes;
         Some((address.disk(), start + offset % extent_bytes))
     }
@@ -137,12 +144,7 @@ impl Inner {
         if missing.is_empty() {
             return Ok(false);
         }
-        if missing.len() as u64 > state.space.allocator().free() {
-            return Err(VolumeError::Full {
-                needed: missing.len() as u64 * extent_bytes,
-                free: state.space.available() * extent_bytes,
-            });
-        }
+        state.check_extents(missing.len() as u64)?;
         if !self.has_metadata_room(&state) {
             return Err(VolumeError::MetadataFull);
         }

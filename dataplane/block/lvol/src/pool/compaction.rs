@@ -1,12 +1,13 @@
-//! Compaction: gathers live chunks into fewer extents, and frees the others (docs/internals/compaction.md).
+//! Compaction: frees the space that deleted snapshots leave behind, and keeps extents contiguous
+//! (docs/internals/compaction.md).
 //!
-//! An overwrite of shared data takes a new extent, and an extent is freed only with its last chunk. So
-//! snapshots leave dead chunks behind. The leaves where that may have happened are noted in the [`backlog`].
-//! A *pass* surveys them, makes a [`plan`] for each extent, and moves chunks in a [`batch`] at a time, those
-//! with the most gain for each copied byte first.
+//! The leaves that may need it are noted in the [`backlog`]. A *pass* surveys them, makes a [`plan`] or a
+//! [`chunk_plan`] for each extent, and moves chunks in a [`batch`] at a time, those with the most gain for
+//! each copied byte first.
 
 mod backlog;
 mod batch;
+mod chunk_plan;
 mod copy;
 mod family;
 mod plan;
@@ -14,13 +15,14 @@ mod plan;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
-use basalt_clock::planted;
+use basalt_clock::{Instant, planted};
 use basalt_reactor::Handle;
 
 pub(super) use backlog::Backlog;
 pub use backlog::CompactionStats;
 
-use super::usage::{extent_limit, is_near_full};
+use super::state::EXTENT;
+use super::usage::{chunk_limit, is_near_full};
 use super::{Inner, State, Volume};
 use backlog::{Site, Step};
 use family::Family;
@@ -28,6 +30,12 @@ use family::Family;
 /// Time after which postponed leaves are surveyed: usually, and while writes wait for space.
 const POSTPONEMENT: Duration = Duration::from_secs(300);
 const POSTPONEMENT_IN_NEED: Duration = Duration::from_secs(1);
+/// Sparse extents are emptied unasked once one in this many free chunks is loose, if at most so many of their
+/// chunks are in use.
+const DRAINED_SHARE: u64 = 2;
+const DRAINED_CHUNKS_MAX: u32 = 8;
+/// Time before a draining that has changed nothing is tried again unasked.
+const DRAINING_RETRY: Duration = Duration::from_secs(3600);
 /// Pause after a step, as a multiple of its time: usually, and in a pool that is near full.
 const PAUSE_FACTOR: u32 = 9;
 const PAUSE_FACTOR_NEAR_FULL: u32 = 1;
@@ -49,6 +57,29 @@ impl Inner {
         state.compaction.covering_pass()
     }
 
+    /// Lets the next pass empty sparse extents, if too much of the free space is loose.
+    pub(super) fn drain_if_due(&self) {
+        let mut state = self.state.borrow_mut();
+        if !state.compaction.stats().is_pending {
+            state.space.end_draining();
+            if !state.space.has_few_loose(0, DRAINED_SHARE) {
+                state.begin_draining(DRAINED_CHUNKS_MAX, self.handle.now(), DRAINING_RETRY);
+            }
+        }
+    }
+
+    /// Makes whole extents of as many loose chunks as it can. False if compaction can do no more.
+    pub(super) fn drain_all(self: &Rc<Self>) -> bool {
+        let mut state = self.state.borrow_mut();
+        let goes_on = state.space.loose().count() >= EXTENT
+            && !state.is_compaction_paused()
+            && (state.compaction.stats().is_pending
+                || state.begin_draining(u16::BITS, self.handle.now(), POSTPONEMENT_IN_NEED));
+        drop(state);
+        self.start_compaction();
+        goes_on
+    }
+
     /// Ends compaction permanently, and waits for the running batch.
     pub(super) async fn stop_compaction(&self) {
         self.state.borrow_mut().compaction.stop();
@@ -58,11 +89,7 @@ impl Inner {
     /// Returns the next step. `None` ends the pass.
     fn next_compaction_step(&self) -> Option<Step> {
         let mut state = self.state.borrow_mut();
-        // A damaged map may own chunks that look dead.
-        let is_damaged = state.damaged().is_some() && !planted!("lvol-compaction-beside-damage");
-        let is_isolated =
-            |volume: &Volume| matches!(volume, Volume::Isolated(..) | Volume::Trash(_, Some(_)));
-        if state.read_only.is_some() || is_damaged || state.volumes.values().any(is_isolated) {
+        if state.is_compaction_paused() {
             state.compaction.suspend_pass();
         }
         let is_urgent = state.space_waiters.any();
@@ -76,10 +103,12 @@ impl Inner {
         let (mut copied, mut freed, mut freed_after_purges) = (0, 0, 0);
         for extents in family.slices(site.extents()) {
             for plan in family.plans(&self.state.borrow(), extents.clone()) {
-                copied += plan.moves.len() as u64;
+                let units =
+                    plan.moves.iter().map(|moved| (moved.units & self.shared.all_units()).count_ones());
+                copied += u64::from(units.sum::<u32>().max(1));
                 freed += plan.freed;
             }
-            if without_trash != family {
+            if without_trash != family && !self.state.borrow().space.is_by_chunk() {
                 let plans = without_trash.plans(&self.state.borrow(), extents);
                 freed_after_purges += plans.iter().map(|plan| plan.freed).sum::<u64>();
             }
@@ -90,16 +119,34 @@ impl Inner {
 }
 
 impl State {
+    fn is_compaction_paused(&self) -> bool {
+        // A damaged map may own chunks that look dead.
+        let is_damaged = self.damaged().is_some() && !planted!("lvol-compaction-beside-damage");
+        let is_isolated =
+            |volume: &Volume| matches!(volume, Volume::Isolated(..) | Volume::Trash(_, Some(_)));
+        self.read_only.is_some() || is_damaged || self.volumes.values().any(is_isolated)
+    }
+
+    /// Picks sparse extents to empty. Nothing tells whose chunks they hold, so all leaves are noted.
+    fn begin_draining(&mut self, used_max: u32, now: Instant, retry: Duration) -> bool {
+        let attempt = (self.space.loose().count(), self.space.allocator().free(), used_max);
+        let begins = self.compaction.may_drain(attempt, now, retry) && self.space.begin_draining(used_max);
+        for data in self.volumes.values().filter(|_| begins).filter_map(Volume::data) {
+            data.map.each_leaf(|first, _| self.compaction.note(data.record.family, first));
+        }
+        begins
+    }
+
     /// Returns whether purges and the compaction after them would give writes an extent. Chunks that only
     /// the trash has keep other chunks out of extents that are in use.
     pub(super) fn is_full_by_trashed_chunks(&self) -> bool {
         let gain = self.compaction.blocked_by_trash();
-        let limit = extent_limit(self.space.allocator().total());
+        let limit = chunk_limit(self.space.total());
         gain > 0 && self.has_trash() && self.used().saturating_sub(gain) < limit
     }
 
     fn pause_factor(&self) -> u32 {
-        match is_near_full(self.used(), self.space.allocator().total()) {
+        match is_near_full(self.used(), self.space.total()) {
             true => PAUSE_FACTOR_NEAR_FULL,
             false => PAUSE_FACTOR,
         }
@@ -110,7 +157,8 @@ impl State {
 async fn run_pass(handle: Handle, pool: Weak<Inner>) {
     let mut pause = Duration::ZERO;
     while let Some(inner) = pool.upgrade() {
-        if !pause.is_zero() && !inner.state.borrow().space_waiters.any() {
+        if !pause.is_zero() && !inner.state.borrow().space_waiters.any() && inner.awaiting_extents.get() == 0
+        {
             drop(inner);
             handle.sleep(pause.min(SLEEP_MAX)).await;
             pause = pause.saturating_sub(SLEEP_MAX);

@@ -161,7 +161,7 @@ async fn write_pool(new: &NewPool, pool: PoolId, disks: &[PreparedDisk]) -> Resu
     };
     let (twin, _guards) = encoder.root(&root).expect("an empty area has room for a root");
     for (number, bytes) in encoder.encoded {
-        let offset = lead.geometry.metadata_offset + u64::from(number.index()) * PAGE_BYTES as u64;
+        let offset = lead.geometry.metadata_offset + number.index() * PAGE_BYTES as u64;
         lead.io.write(offset, &bytes).await?;
     }
     lead.io.flush().await?;
@@ -190,6 +190,7 @@ pub(super) fn superblock_of(
         has_replicas: false,
         has_keys: false,
         has_checksums: false,
+        allocates_by_chunk: false,
         cache: None,
         read_only: false,
     }

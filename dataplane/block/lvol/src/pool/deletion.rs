@@ -22,26 +22,30 @@ impl Pool {
     /// [`VolumeError::NotFound`]; [`VolumeError::StaleGeneration`] if the volume has seen a higher
     /// generation.
     pub async fn delete_volume(&self, id: VolumeId, generation: Generation) -> Result<(), VolumeError> {
-        let inner = &self.inner;
-        inner.begin_deletion(id, generation)?;
-        inner.retry_waiting(id);
-        if !planted!("lvol-deletion-not-committed") {
-            inner.commit().await?;
-        }
-        inner.quiesce(id).await;
-        inner.remove_deleted(id);
-        // Other volumes may have dropped their references by changes that are not durable. After a failure
-        // the space comes back later.
-        if inner.commit_map_changes(Until::Durable).await.is_ok() {
-            inner.reclaim().await;
-        }
-        Ok(())
+        self.inner.begin_deletion(id, generation)?;
+        self.inner.finish_deletion(id).await
     }
 }
 
 impl Inner {
+    /// Commits a deletion that has begun, and frees its space.
+    pub(super) async fn finish_deletion(self: &Rc<Self>, id: VolumeId) -> Result<(), VolumeError> {
+        self.retry_waiting(id);
+        if !planted!("lvol-deletion-not-committed") {
+            self.commit().await?;
+        }
+        self.quiesce(id).await;
+        self.remove_deleted(id);
+        // Other volumes may have dropped their references by changes that are not durable. After a failure
+        // the space comes back later.
+        if self.commit_map_changes(Until::Durable).await.is_ok() {
+            self.reclaim().await;
+        }
+        Ok(())
+    }
+
     /// Refuses all further requests to a volume, and leaves it out of the next checkpoint.
-    fn begin_deletion(&self, id: VolumeId, generation: Generation) -> Result<(), VolumeError> {
+    pub(super) fn begin_deletion(&self, id: VolumeId, generation: Generation) -> Result<(), VolumeError> {
         let mut state = self.state.borrow_mut();
         if let Some(reason) = &state.read_only {
             return Err(reason.clone().into());
@@ -80,8 +84,11 @@ impl Inner {
             if let Some(Volume::Deleting(Some(data))) = state.volumes.remove(&id) {
                 mark!("lvol-space-released");
                 data.note_own_leaves(&mut state.compaction);
+                data.note_scattered_leaves(&mut state.compaction);
                 data.map.release(&mut state.space);
                 state.journal.forget(id);
+                state.reservations.set(id, 0);
+                state.count_reservations(data.record.family);
             }
             if state.damaged().is_none() {
                 // All extents in use are known again.

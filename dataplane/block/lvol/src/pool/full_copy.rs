@@ -130,7 +130,7 @@ impl Inner {
                 (Some(_), None | Some(PageCheck::Unverified(_))) => Entry::UNKNOWN,
                 (page, _) => self.shared.checksums.entry_of(page.unwrap_or(&[0; PAGE_BYTES])),
             };
-            self.set_entries(&[target], |unit| entry(length(unit - first))).await?;
+            self.set_entries(vec![self.units_of(&target)], |unit| entry(length(unit - first))).await?;
         }
         Ok(())
     }

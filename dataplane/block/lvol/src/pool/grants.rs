@@ -9,18 +9,15 @@ use std::sync::atomic::Ordering;
 use basalt_bdev::IoError;
 use basalt_clock::{mark, planted};
 
+use super::metadata_room::MetadataRoom;
 use super::metadata_server::reply;
 use super::space_waiters::Shortage;
-use super::state::OpenGrant;
-use super::usage::extent_limit;
-use super::write_plan::{Wanted, holes_after, plan};
+use super::state::{OpenGrant, Space};
+use super::write_plan::{SEQUENTIAL_CHUNKS, WritePlan};
 use super::{Inner, State, Volume, VolumeData};
-use crate::extent_allocator::runs_of;
 use crate::id::VolumeId;
-use crate::layout::{CHUNKS, Chunks, ExtentAddress, JournalRecord, UNIT_BYTES};
-use crate::metadata_client::{
-    Fill, GrantedChunk, MetadataCall, MetadataRequest, MetadataResponse, WriteGrant,
-};
+use crate::layout::{Chunk, Chunks, JournalRecord, LIST_BYTES_MAX, ones};
+use crate::metadata_client::{MetadataCall, MetadataRequest, MetadataResponse, Wanted, WriteGrant};
 
 /// Decision about a call.
 pub(super) enum Decision {
@@ -69,7 +66,7 @@ impl Inner {
 
     pub(super) fn decide(&self, call: MetadataCall) -> Decision {
         let mut state = self.state.borrow_mut();
-        let room = self.metadata_room(&state);
+
         if state.read_only.is_some() {
             return Decision::Reply(call, Err(IoError::Medium));
         }
@@ -87,6 +84,12 @@ impl Inner {
         if data.frozen > 0 || state.grants.is_locked(data.record.family, call.volume, extent) {
             return Decision::WaitForExtent(call);
         }
+        let leaf_pages = data.map.leaf_of(extent).map_or(1, |leaf| leaf.pages_max(LIST_BYTES_MAX));
+        let (pages, is_thick) = (leaf_pages + usize::from(data.map.levels()), data.record.flags.thick);
+        if self.metadata_room(&state, pages) != MetadataRoom::Ample {
+            self.borrow_for_change(&mut state, pages, is_thick);
+        }
+        let room = self.metadata_room(&state, pages);
         match call.request {
             // Discards free space, so they may use the last metadata pages.
             MetadataRequest::Discard { .. } if room == MetadataRoom::Exhausted => {
@@ -96,18 +99,12 @@ impl Inner {
                 state.discard(call.volume, extent, chunks);
                 Decision::ReplyWhenCommitted(call, durable)
             }
-            _ => match state.grant(&call, self.all_units(), room) {
+            _ => match state.grant(&call, self.shared.all_units(), room) {
                 Ok((grant, false)) => Decision::Reply(call, Ok(MetadataResponse::Granted(grant))),
                 Ok((grant, true)) => Decision::ReplyAfterGracePeriod(call, grant),
                 Err(shortage) => Decision::WaitForSpace(call, shortage),
             },
         }
-    }
-
-    /// Bits of all units of a chunk.
-    fn all_units(&self) -> u16 {
-        let units = self.shared.extent_bytes / CHUNKS as u64 / UNIT_BYTES;
-        (0..units).fold(0, |bits, unit| bits | 1 << unit)
     }
 
     /// Ends a grant. `ok`: the data was written.
@@ -119,7 +116,7 @@ impl Inner {
             };
             state.end_grant(&open, ok);
             if ok {
-                self.note_moved_suspects(&open.chunks, &open.holes);
+                self.note_moved_suspects(&open.chunks);
             }
             open
         };
@@ -140,53 +137,6 @@ impl Inner {
         };
         waiting.into_iter().for_each(|call| self.handle_write_or_discard(call));
     }
-
-    fn metadata_room(&self, state: &State) -> MetadataRoom {
-        self.metadata_room_with(state, self.pages.dirty_count())
-    }
-
-    /// Returns whether the metadata areas have room for writes.
-    pub(super) fn has_metadata_room(&self, state: &State) -> bool {
-        self.metadata_room(state) == MetadataRoom::Ample
-    }
-
-    /// Returns whether the next checkpoint has room for so many more pages of maps and of volumes. Like
-    /// discards, they may take the pages that writes leave. Those of volumes must fit the lead's reserve.
-    pub(super) fn has_metadata_room_for(&self, state: &State, map_pages: usize, volumes: usize) -> bool {
-        let ((for_maps, all), top) = (self.pages.free(), top_pages(state) + volumes);
-        all - for_maps > top && all > self.pages.dirty_count() + map_pages + top
-    }
-
-    /// Returns whether a checkpoint would make room for writes.
-    pub(super) fn has_metadata_room_after_checkpoint(&self, state: &State) -> bool {
-        self.pages.dirty_count() > 0 && self.metadata_room_with(state, 0) == MetadataRoom::Ample
-    }
-
-    fn metadata_room_with(&self, state: &State, dirty: usize) -> MetadataRoom {
-        let (for_maps, all) = self.pages.free();
-        // A checkpoint writes all dirty pages, plus volume and directory pages, before it frees the old ones.
-        let dirty = dirty + top_pages(state);
-        if all <= dirty + dirty / 4 {
-            return MetadataRoom::Exhausted;
-        }
-        if for_maps > 2 * dirty + self.pages.total() / 32 { MetadataRoom::Ample } else { MetadataRoom::Low }
-    }
-}
-
-/// Estimate of the pages of volumes, the directory and the root that a checkpoint writes.
-fn top_pages(state: &State) -> usize {
-    state.volumes.len() / 8 + 8
-}
-
-/// Room in the metadata areas.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum MetadataRoom {
-    /// Enough for writes.
-    Ample,
-    /// Enough for discards.
-    Low,
-    /// Enough for a checkpoint only.
-    Exhausted,
 }
 
 impl VolumeData {
@@ -212,95 +162,95 @@ impl State {
         all_units: u16,
         room: MetadataRoom,
     ) -> Result<(WriteGrant, bool), Shortage> {
-        let MetadataRequest::GrantWrite { extent, chunks: wanted, head, tail, contiguous } = call.request
-        else {
-            panic!("only writes get grants")
-        };
-        let wanted = Wanted { chunks: wanted, contiguous };
-        let Some(Volume::Ready(data)) = self.volumes.get(&call.volume) else {
-            panic!("only volumes in service get grants")
+        let Some((data, extent, wanted)) = self.write_of(call) else {
+            panic!("only writes to volumes in service get grants")
         };
         let (chunks, writable) = data.writable_chunks(extent, self.space.refcounts());
-        let writable = if planted!("lvol-snapshot-shares-writes") { mapped(&chunks) } else { writable };
-        // Plan with a placeholder address first, to learn whether a new extent is needed at all.
-        let mut planned = plan(&chunks, writable, wanted, all_units, ExtentAddress::from_bits(0));
-        let holes = holes_after(&planned.chunks, head, tail);
-        let stays =
-            |(granted, holes): (&GrantedChunk, &u16)| (granted.fill, granted.holes) == (Fill::Keep, *holes);
-        if room != MetadataRoom::Ample && !planned.chunks.iter().zip(&holes).all(stays) {
-            return Err(Shortage::MetadataPages);
+        let writable = if planted!("lvol-snapshot-shares-writes") { chunks.mapped_mask() } else { writable };
+        let plan = WritePlan::new((chunks, writable), wanted, all_units, &self.space);
+        let unreserved = plan.needs(self.owed_chunks(data, extent));
+        match room {
+            MetadataRoom::Exhausted if plan.changes_map() => return Err(Shortage::MetadataPages),
+            MetadataRoom::Low if unreserved > 0 => return Err(Shortage::MetadataPages),
+            _ if !self.admits_thin(unreserved) => return Err(Shortage::Chunks),
+            _ => {}
         }
-        let mut allocated = None;
-        if planned.needs_extent {
-            if !self.has_extent_for_write() {
-                return Err(Shortage::Extents);
-            }
-            let address = self.space.allocate_one(stripe_of(call.volume, extent)).ok_or(Shortage::Extents)?;
-            planned = plan(&chunks, writable, wanted, all_units, address);
-            allocated = Some(address);
-        }
-        let granted = planned.chunks.clone();
+        let follows = |space: &Space| {
+            let before = extent.checked_sub(1).zip(self.volumes.get(&call.volume).and_then(Volume::data));
+            before.is_some_and(|(before, data)| {
+                data.writable_chunks(before, space.refcounts()).1.count_ones() >= SEQUENTIAL_CHUNKS
+            })
+        };
+        let destinations =
+            plan.place(&mut self.space, stripe_of(call.volume, extent), follows).ok_or(Shortage::Chunks)?;
+        let (chunks, allocated) = (plan.granted(&destinations), destinations.allocated);
         let id =
-            self.grants.open(OpenGrant { volume: call.volume, extent, chunks: granted, holes, allocated });
-        if planned.moves_writable {
+            self.grants.open(OpenGrant { volume: call.volume, extent, chunks: chunks.clone(), allocated });
+        if plan.moves_writable() {
             self.update_cache(call.volume, extent);
         }
-        Ok((WriteGrant { id, chunks: planned.chunks }, planned.moves_writable))
+        Ok((WriteGrant { id, chunks }, plan.moves_writable()))
     }
 
-    /// Returns whether a write may take an extent: the last ones are reserved for thick volumes. Reclaimable
-    /// extents count as free.
-    fn has_extent_for_write(&self) -> bool {
-        self.space.available() > 0 && self.used() < extent_limit(self.space.allocator().total())
+    /// Returns the volume, extent and chunks of a call for a grant.
+    fn write_of(&self, call: &MetadataCall) -> Option<(&VolumeData, u64, Wanted)> {
+        match (self.volumes.get(&call.volume)?, &call.request) {
+            (Volume::Ready(data), MetadataRequest::GrantWrite { extent, wanted }) => {
+                Some((data, *extent, *wanted))
+            }
+            _ => None,
+        }
     }
 
-    /// Returns whether purges of the trash would help a call: they free extents or pages, or make the chunks
+    /// Returns whether purges of the trash would help a call: they free chunks or pages, or make the chunks
     /// writable in place.
     pub(super) fn is_helped_by_purges(&self, call: &MetadataCall, shortage: Shortage) -> bool {
-        if shortage == Shortage::MetadataPages {
-            return self.has_trash();
-        }
-        let MetadataRequest::GrantWrite { extent, chunks: wanted, contiguous, .. } = call.request else {
-            return false;
+        let fits = |(data, extent, wanted): (&VolumeData, u64, Wanted)| {
+            let chunks = data.writable_chunks_without_trash(extent, self.space.refcounts());
+            let plan = WritePlan::new(chunks, wanted, 0, &self.space);
+            plan.needs(0) <= self.space.available()
+                && self.admits_thin(plan.needs(self.owed_chunks(data, extent)))
         };
-        let (Some(Volume::Ready(data)), Some(any)) =
-            (self.volumes.get(&call.volume), ExtentAddress::new(0, 0))
-        else {
-            return false;
-        };
-        let (chunks, writable) = data.writable_chunks_without_trash(extent, self.space.refcounts());
-        let wanted = Wanted { chunks: wanted, contiguous };
-        self.has_extent_for_write() || !plan(&chunks, writable, wanted, 0, any).needs_extent
+        self.has_trash() && (shortage == Shortage::MetadataPages || self.write_of(call).is_some_and(fits))
     }
 
     fn end_grant(&mut self, open: &OpenGrant, ok: bool) {
-        let mut in_use = false;
-        if let Some(data) = self.volumes.get(&open.volume).and_then(Volume::data) {
-            let (before, _) = data.map.get(open.extent);
-            let mut after = before;
-            if ok {
-                for (granted, holes) in open.chunks.iter().zip(&open.holes) {
-                    after.set_partly(granted.chunk, granted.address, *holes);
+        match self.volumes.get(&open.volume).and_then(Volume::data).filter(|_| ok) {
+            Some(data) => {
+                let (before, _) = data.map.get(open.extent);
+                let mut after = before;
+                for granted in &open.chunks {
+                    after.0[granted.chunk] = match planted!("lvol-rest-of-piece-not-zeroed") {
+                        true => Chunk::new(granted.destination(), 0)
+                            .inheriting(granted.after.base(), granted.after.inherited()),
+                        false if planted!("lvol-inherited-taken-for-zero") => {
+                            Chunk::new(granted.destination(), !granted.after.own())
+                        }
+                        false => granted.after,
+                    };
+                }
+                if after != before {
+                    self.change_map(open.volume, open.extent, after);
+                    self.journal.hold(open.volume, open.extent);
                 }
             }
-            in_use = open.allocated.is_some_and(|allocated| after.within(allocated) != 0);
-            if after != before {
-                self.change_map(open.volume, open.extent, after);
-                self.journal.hold(open.volume, open.extent);
-            }
+            None => self.space.release_chunks(&open.allocated),
         }
         self.update_cache(open.volume, open.extent);
-        if let Some(allocated) = open.allocated.filter(|_| !in_use) {
-            self.space.release(&runs_of(vec![allocated]));
-        }
     }
 
     /// Replaces the chunks of an extent, and adds the record for the next journal group.
     pub(super) fn change_map(&mut self, volume: VolumeId, extent: u64, chunks: Chunks) {
+        let owed = self.owed_in(volume, [extent]);
         let Some(data) = self.volumes.get_mut(&volume).and_then(Volume::data_mut) else { return };
         let (before, _) = data.map.get(extent);
-        if (0..CHUNKS).any(|chunk| before.get(chunk).is_some_and(|from| chunks.get(chunk) != Some(from))) {
-            // Mostly a snapshot still has the chunk that was dropped.
+        // Mostly a snapshot still has a chunk that was dropped.
+        let drops = before
+            .0
+            .iter()
+            .zip(&chunks.0)
+            .any(|(old, new)| old.source().is_some() && old.source() != new.source());
+        if drops || (self.space.is_by_chunk() && chunks.to_slot().is_none()) {
             self.compaction.postpone(data.record.family, extent);
         }
         data.set(extent, &chunks, &mut self.space);
@@ -309,6 +259,7 @@ impl State {
         if let Some(device) = &data.device {
             device.shared().last_change.store(self.journal.last(), Ordering::Release);
         }
+        self.reservations.adjust(volume, owed, self.owed_in(volume, [extent]));
     }
 
     /// Unmaps chunks of an extent.
@@ -316,7 +267,7 @@ impl State {
         let Some(Volume::Ready(data)) = self.volumes.get_mut(&volume) else { return };
         let (before, _) = data.map.get(extent);
         let mut after = before;
-        (0..CHUNKS).filter(|chunk| discarded & 1 << chunk != 0).for_each(|chunk| after.set(chunk, None));
+        ones(discarded).for_each(|chunk| after.set(chunk, None));
         if after == before {
             return;
         }
@@ -336,9 +287,4 @@ impl State {
 pub(super) fn stripe_of(volume: VolumeId, extent: u64) -> u64 {
     let [.., last] = volume.to_bytes();
     extent.wrapping_add(u64::from(last))
-}
-
-/// Bits of the mapped chunks.
-fn mapped(chunks: &Chunks) -> u16 {
-    chunks.addresses().fold(0, |bits, address| bits | chunks.within(address))
 }

@@ -1,7 +1,7 @@
 //! Import: takes an existing pool into service.
 
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -20,12 +20,10 @@ use super::{Inner, Pool, State, Volume, metadata_server};
 use crate::disk::PoolDisk;
 use crate::error::ImportError;
 use crate::extent_allocator::ExtentAllocator;
-use crate::extent_map::{ReferenceCounter, Seen};
+use crate::extent_map::Seen;
 use crate::group_commit::GroupCommitLock;
 use crate::id::ClusterId;
-use crate::layout::{
-    AllocationBitmap, DiskLayout, DiskRecord, ExtentAddress, JournalRecord, Role, Superblock,
-};
+use crate::layout::{AllocationBitmap, DiskLayout, DiskRecord, JournalRecord, Role, Superblock};
 use crate::metadata_client::metadata_queue;
 use crate::pool_shared::{MappedDisk, PoolShared};
 
@@ -69,20 +67,11 @@ impl Pool {
 /// Builds a pool from a metadata image. Nothing is written.
 fn assemble(image: MetadataImage, handle: &Handle) -> Pool {
     let read_only = image.read_only();
-    let causes = image.isolation_causes();
+    let (causes, allocation) = (image.isolation_causes(), image.allocation());
     // A bitmap that is wrong about intact volumes may be wrong about damaged ones.
     let bitmap_valid = image.loaded().all(|(_, loaded)| loaded.is_ok()) || !image.contradicts_bitmap();
     let MetadataImage { superblock, loader, present, top, replay, volumes, .. } = image;
-    let mapped: Vec<Option<MappedDisk>> = present
-        .iter()
-        .zip(&loader.records)
-        .map(|(disk, record)| {
-            disk.as_ref().map(|disk| MappedDisk {
-                device: Arc::clone(&disk.io.device),
-                data_offset: record.data_offset,
-            })
-        })
-        .collect();
+    let mapped = mapped_disks(&loader.records, &present);
     let block = causes.blocks[0].expect("the lead was found");
     let shared = Arc::new(PoolShared::new(superblock.pool, block, superblock.geometry.extent_bytes, mapped));
     let (metadata, calls) = metadata_queue();
@@ -98,14 +87,17 @@ fn assemble(image: MetadataImage, handle: &Handle) -> Pool {
         journal: Journal::new(position, !replay.records.is_empty()),
         checkpoints: Checkpoints::new(superblock.clone()),
         grants: Default::default(),
-        space: Space::new(allocator),
+        space: Space::new(allocator, allocation),
+        chunk_bytes: shared.chunk_bytes(),
+        reservations: Default::default(),
+        accounts: Default::default(),
+        expendable_dropped: 0,
         space_waiters: Default::default(),
         compaction: Default::default(),
         import_count: top.root.import_count,
         revision: top.root.revision,
         boot: shared.lasting_boot_id(),
         read_only: read_only.clone(),
-        extent_owners: None,
     };
     let inner = Rc::new(Inner {
         handle: handle.clone(),
@@ -123,6 +115,7 @@ fn assemble(image: MetadataImage, handle: &Handle) -> Pool {
         journal_lock: GroupCommitLock::default(),
         unmap_failures: Cell::new(0),
         unmapping: Cell::new(0),
+        awaiting_extents: Cell::new(0),
         scrub: RefCell::default(),
         regions: Default::default(),
         table_lock: GroupCommitLock::default(),
@@ -135,9 +128,17 @@ fn assemble(image: MetadataImage, handle: &Handle) -> Pool {
     });
     inner.adopt_volumes(volumes, top.pages, &causes, read_only.is_some());
     inner.mark_all_trashed();
+    inner.count_all_reservations();
     inner.withhold(top.root.allocation_bitmap.as_ref().filter(|_| bitmap_valid), &replay.records);
     drop(handle.spawn(metadata_server::serve(Rc::downgrade(&inner), calls)));
     Pool { inner }
+}
+
+fn mapped_disks(records: &[DiskRecord], present: &[Option<DiscoveredDisk>]) -> Vec<Option<MappedDisk>> {
+    let mapped = |(disk, record): (&Option<DiscoveredDisk>, &DiskRecord)| {
+        Some(MappedDisk { device: Arc::clone(&disk.as_ref()?.io.device), data_offset: record.data_offset })
+    };
+    present.iter().zip(records).map(mapped).collect()
 }
 
 /// Allocator of all disks. All extents are free.
@@ -167,7 +168,7 @@ impl Inner {
         let state = &mut *state;
         let mut seen = Seen::new();
         let mut on_disk = DurableState { top, ..DurableState::default() };
-        let mut allocated: BTreeSet<ExtentAddress> = BTreeSet::new();
+
         for LoadedVolume { directory, loaded, retained } in volumes {
             let mut data = match loaded {
                 Ok(data) => data,
@@ -179,9 +180,7 @@ impl Inner {
                     continue;
                 }
             };
-            let mut counter = FirstReferences { space: &mut state.space, first: Vec::new() };
-            data.map.count_into(&mut seen, &mut counter);
-            allocated.extend(counter.first);
+            data.map.count_into(&mut seen, &mut state.space);
             data.map.each_leaf(|first, leaf| {
                 // Of two volumes that share data, at least one has an origin.
                 if leaf.is_scattered() || data.record.origin.is_some() {
@@ -211,9 +210,7 @@ impl Inner {
             state.volumes.insert(directory.volume, volume);
         }
         if !planted!("lvol-import-forgets-space") {
-            allocated.into_iter().for_each(|address| {
-                assert!(state.space.claim(address), "each extent is allocated with its first reference");
-            });
+            state.space.adopt(&self.pages.borrowed_chunks());
         }
         state.checkpoints.note_durable(state.checkpoints.superblock().clone(), 0, on_disk);
     }
@@ -229,7 +226,10 @@ impl Inner {
         let of_damaged = records
             .iter()
             .filter(|record| matches!(state.volumes.get(&record.volume), Some(Volume::Damaged { .. })));
-        state.space.withhold(bitmap, of_damaged.flat_map(|record| record.chunks.addresses()).collect());
+        state.space.withhold(
+            bitmap,
+            of_damaged.flat_map(|record| record.chunks.named().map(|set| set.extent)).collect(),
+        );
     }
 
     /// Finishes an interrupted creation: makes members in creation full members.
@@ -247,24 +247,5 @@ impl Inner {
             disk.write_superblock(&Superblock { role: Role::Member, sequence, ..found }).await?;
         }
         Ok(())
-    }
-}
-
-/// Counter that also collects the extents with their first reference.
-struct FirstReferences<'a> {
-    space: &'a mut Space,
-    first: Vec<ExtentAddress>,
-}
-
-impl ReferenceCounter for FirstReferences<'_> {
-    fn reference(&mut self, address: ExtentAddress) {
-        if self.space.refcounts().get(address) == 0 {
-            self.first.push(address);
-        }
-        self.space.reference(address);
-    }
-
-    fn unreference(&mut self, address: ExtentAddress) {
-        self.space.unreference(address);
     }
 }

@@ -137,7 +137,7 @@ impl MetadataImage {
                 let mut mapped = 0;
                 data.map.each(|_, chunks| {
                     mapped += 1;
-                    addresses.extend(chunks.addresses());
+                    addresses.extend(chunks.named().map(|set| set.extent));
                 });
                 detail = Some(VolumeDetail::new(data, mapped));
             }

@@ -18,10 +18,10 @@ use crate::checksums::cache::SLOT_BYTES;
 use crate::checksums::checker::lock_units;
 use crate::checksums::{disk_of, length, zeroes_crc};
 use crate::error::{DiskFault, VolumeError};
-use crate::extent_allocator::{ExtentRun, in_order, runs_of};
+use crate::extent_allocator::{ExtentRun, in_order};
 use crate::id::VolumeId;
 use crate::layout::checksums::{DISK_UNITS, Entry, PAGE_UNITS, REGION_UNITS, sector_offset};
-use crate::layout::{CHUNKS, Chunks, LEAF_EXTENTS, PAGE_BYTES, UNIT_BYTES};
+use crate::layout::{ChunkAddress, ChunkSet, Chunks, LEAF_EXTENTS, PAGE_BYTES, UNIT_BYTES};
 use crate::metadata_client::{MetadataCall, MetadataResponse, TableRequest};
 use crate::ranges::aligned_parts;
 
@@ -72,9 +72,9 @@ impl Pool {
         }
         // All writes are recorded from here on. Older data may lie under the entries of a former owner.
         let mut extent = 0;
-        while let Some((next, runs)) = inner.next_unchecked(family, extent) {
+        while let Some((next, units)) = inner.next_unchecked(family, extent) {
             inner.check_writable()?;
-            inner.set_entries(&runs, |_| Entry::UNKNOWN).await?;
+            inner.set_entries(units, |_| Entry::UNKNOWN).await?;
             extent = next;
         }
         for data in inner.state.borrow_mut().recording(family) {
@@ -166,7 +166,8 @@ impl Inner {
         runs: &[ExtentRun],
     ) -> Result<(), DiskFault> {
         let zeroes = Entry::trusted(zeroes_crc());
-        if self.records_checksums(id) { self.set_entries(runs, |_| zeroes).await } else { Ok(()) }
+        let units = in_order(runs).iter().map(|run| self.units_of(run)).collect();
+        if self.records_checksums(id) { self.set_entries(units, |_| zeroes).await } else { Ok(()) }
     }
 
     pub(super) fn records_checksums(&self, id: VolumeId) -> bool {
@@ -178,25 +179,25 @@ impl Inner {
             .is_some_and(|data| data.checksums.records())
     }
 
-    /// Sets and stores the entries of extents, without opening their regions. The checkpoint that gives them
+    /// Sets and stores the entries of units, without opening their regions. The checkpoint that gives them
     /// a meaning flushes them.
     pub(super) async fn set_entries(
         self: &Rc<Self>,
-        runs: &[ExtentRun],
+        units: Vec<Range<u64>>,
         entry: impl Fn(u64) -> Entry,
     ) -> Result<(), DiskFault> {
         let result = Cell::new(Ok(()));
-        let regions =
-            in_order(runs).into_iter().flat_map(|run| aligned_parts(self.units_of(&run), REGION_UNITS));
-        let set = async |units: Range<u64>| {
-            for part in aligned_parts(units.clone(), PAGE_UNITS) {
+        let parts: Vec<_> = units.into_iter().flat_map(|units| aligned_parts(units, REGION_UNITS)).collect();
+        let regions = parts.chunk_by(|one, next| one.start / REGION_UNITS == next.start / REGION_UNITS);
+        let set = async |parts: &[Range<u64>]| {
+            for part in parts.iter().flat_map(|units| aligned_parts(units.clone(), PAGE_UNITS)) {
                 let page = self.pin_page(part.start / PAGE_UNITS, false).await?;
                 let lock = lock_units(&self.handle, page, part.clone()).await;
                 part.for_each(|unit| lock.set(unit, entry(unit)));
                 // An entry that is unknown only because its read failed must not come back.
                 lock.page.set_dirty();
             }
-            self.store_region(units.start / REGION_UNITS).await
+            self.store_region(parts[0].start / REGION_UNITS).await
         };
         let mut running = stream::iter(regions.take_while(|_| result.get().is_ok()).map(&set))
             .buffer_unordered(REGION_DEPTH);
@@ -223,23 +224,26 @@ impl Inner {
 
     /// Physical unit of a byte of that extent, if it is mapped.
     pub(super) fn unit_at(&self, chunks: &Chunks, offset: u64) -> Option<u64> {
-        let units = self.shared.extent_bytes / UNIT_BYTES;
-        let (unit, of_chunk) = (offset / UNIT_BYTES % units, units / CHUNKS as u64);
-        let chunk = length(unit / of_chunk);
-        let address = chunks.get(chunk).filter(|_| chunks.holes(chunk) & 1 << (unit % of_chunk) == 0)?;
-        Some(self.shared.first_unit(address) + unit)
+        let chunk = chunks.0[length(offset % self.shared.extent_bytes / self.shared.chunk_bytes())];
+        let unit = offset / UNIT_BYTES % self.shared.chunk_units();
+        Some(self.shared.first_unit(chunk.locate(unit).0?) + unit)
     }
 
-    /// Space of a family's recording volumes in their first leaf from `extent` on, and the extent after it.
+    /// Units of a family's recording volumes in their first leaf from `extent` on, and the extent after it.
     /// All are taken in one step, because a new snapshot may get data that its origin then drops.
-    fn next_unchecked(&self, family: VolumeId, extent: u64) -> Option<(u64, Vec<ExtentRun>)> {
+    fn next_unchecked(&self, family: VolumeId, extent: u64) -> Option<(u64, Vec<Range<u64>>)> {
         let mut state = self.state.borrow_mut();
         let leaves: Vec<_> = state.recording(family).filter_map(|data| data.map.leaf_from(extent)).collect();
         let first = leaves.iter().map(|(first, _)| *first).min()?;
-        let mut addresses = BTreeSet::new();
+        let mut addresses: BTreeSet<ChunkAddress> = BTreeSet::new();
         for (_, leaf) in leaves.iter().filter(|(at, _)| *at == first) {
-            leaf.mapped().for_each(|(_, chunks)| addresses.extend(chunks.addresses()));
+            leaf.mapped()
+                .for_each(|(_, chunks)| addresses.extend(chunks.named().flat_map(ChunkSet::addresses)));
         }
-        Some((first + LEAF_EXTENTS as u64, runs_of(addresses.into_iter().collect())))
+        let units = addresses.into_iter().map(|chunk| self.shared.first_unit(chunk));
+        Some((
+            first + LEAF_EXTENTS as u64,
+            units.map(|unit| unit..unit + self.shared.chunk_units()).collect(),
+        ))
     }
 }

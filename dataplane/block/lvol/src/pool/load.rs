@@ -17,9 +17,9 @@ use crate::error::{DiskFault, FaultCause, ImportError};
 use crate::extent_map::{Body, ExtentMap, Node, covered};
 use crate::id::PoolId;
 use crate::layout::{
-    DIRECTORY_RECORDS, DamageReason, DirectoryRecord, DiskGeometry, DiskRecord, LEAF_EXTENTS, Leaf, MapRoot,
-    NODE_CHILDREN, PAGE_BYTES, PageHeader, PageKind, PageNumber, PagePointer, Root, RootError, Superblock,
-    TwinPointer, VolumeRecord, decode_directory, decode_node,
+    CHUNKS, DIRECTORY_RECORDS, DamageReason, DirectoryRecord, DiskGeometry, DiskRecord, LEAF_EXTENTS, Leaf,
+    MapRoot, NODE_CHILDREN, PAGE_BYTES, PageHeader, PageKind, PageNumber, PagePointer, Root, RootError,
+    Superblock, TwinPointer, VolumeRecord, decode_directory, decode_node,
 };
 use crate::page_allocator::{PageAllocator, PageGuard};
 
@@ -57,6 +57,8 @@ pub(super) struct Loader {
     pub(super) pages: Rc<PageAllocator>,
     /// Number of the checkpoint.
     pub(super) sequence: u64,
+    /// Pages of an extent if the metadata may borrow chunks, else 0.
+    extent_pages: u64,
     /// Nodes that were read, by page. Volumes share them.
     pub(super) nodes: RefCell<BTreeMap<PageNumber, Rc<Node>>>,
     /// Salvaged pages. Damaged volumes may share them.
@@ -82,7 +84,7 @@ pub(super) async fn read_root(lead: &DiskIo, superblock: &Superblock) -> Result<
     let (mut copy_damaged, mut found) = (false, None);
     // Read both copies, so that damage is noticed while one is intact.
     for (copy, number) in twin.numbers.into_iter().enumerate() {
-        let page = match number.disk() == 0 && number.index() < geometry.metadata_pages() {
+        let page = match number.disk() == 0 && number.index() < geometry.metadata_pages().into() {
             true => read_page(lead, lead_offset(geometry, number)).await?,
             false => None,
         };
@@ -100,7 +102,7 @@ pub(super) fn header_of(pool: PoolId, sequence: u64, kind: PageKind, twin: &Twin
 }
 
 fn lead_offset(geometry: &DiskGeometry, number: PageNumber) -> u64 {
-    geometry.metadata_offset + u64::from(number.index()) * PAGE_BYTES as u64
+    geometry.metadata_offset + number.index() * PAGE_BYTES as u64
 }
 
 /// Reads a page. `None`: a medium error.
@@ -113,13 +115,10 @@ pub(super) async fn read_page(disk: &DiskIo, offset: u64) -> Result<Option<Vec<u
 }
 
 impl Loader {
-    pub(super) fn new(
-        pool: PoolId,
-        disks: Vec<Option<Rc<DiskIo>>>,
-        records: Vec<DiskRecord>,
-        sequence: u64,
-    ) -> Self {
-        let pages = Rc::new(PageAllocator::default());
+    pub(super) fn new(lead: &Superblock, disks: Vec<Option<Rc<DiskIo>>>, records: Vec<DiskRecord>) -> Self {
+        let (pool, sequence, extent_pages) =
+            (lead.pool, lead.sequence, lead.geometry.extent_bytes / PAGE_BYTES as u64);
+        let pages = Rc::new(PageAllocator::new(u32::try_from(extent_pages / CHUNKS as u64).unwrap_or(0)));
         for (disk, record) in disks.iter().zip(&records) {
             pages.add_area(if disk.is_some() { record.metadata_pages } else { 0 });
         }
@@ -129,17 +128,35 @@ impl Loader {
             records,
             pages,
             sequence,
+            extent_pages: if lead.allocates_by_chunk { extent_pages } else { 0 },
             nodes: RefCell::default(),
             salvaged: RefCell::default(),
             unreadable: Cell::new(false),
         }
     }
 
+    /// Returns the disk of a page that exists: in its metadata area, or in a chunk that may be borrowed.
+    fn record_of(&self, number: PageNumber) -> Result<&DiskRecord, DamageReason> {
+        let pages = |record: &DiskRecord| {
+            record.extents.saturating_mul(self.extent_pages).saturating_add(record.metadata_pages.into())
+        };
+        let record = self.records.get(number.disk()).filter(|record| number.index() < pages(record));
+        record.ok_or(DamageReason::Field("page beyond the metadata area"))
+    }
+
+    /// Allocates a page of an extent map.
+    pub(super) fn claim_map_page(&self, number: PageNumber) -> Result<PageGuard, DamageReason> {
+        match number.index() >= self.record_of(number)?.metadata_pages.into()
+            && self.disks[number.disk()].is_some()
+        {
+            true => self.pages.claim_borrowed(number),
+            false => self.pages.claim(number),
+        }
+    }
+
     /// Reads a page, and notes a medium error. `None`: there was one.
     async fn page(&self, number: PageNumber) -> Result<Option<Vec<u8>>, LoadError> {
-        let record = self.records.get(number.disk());
-        let record = record.filter(|record| number.index() < record.metadata_pages);
-        let record = record.ok_or(DamageReason::Field("page beyond the metadata area"))?;
+        let record = self.record_of(number)?;
         let Some(disk) = &self.disks[number.disk()] else {
             // The page may be intact. So no volume may be recorded as damaged, and no page that only this one
             // points to may be reused.
@@ -274,7 +291,7 @@ impl Loader {
         if header.level != level || header.first != first {
             return Err(DamageReason::Field("misplaced node").into());
         }
-        let guard = self.pages.claim(pointer.number)?;
+        let guard = self.claim_map_page(pointer.number)?;
         let pointers = decode_node(&page)?;
         let below = covered(level - 1);
         let reads = (0_u64..).zip(pointers).filter_map(|(index, child)| {
@@ -296,11 +313,11 @@ impl Loader {
         if header.first != first || !first.is_multiple_of(LEAF_EXTENTS as u64) {
             return Err(DamageReason::Field("misplaced leaf").into());
         }
-        let mut guards = vec![self.pages.claim(pointer.number)?];
+        let mut guards = vec![self.claim_map_page(pointer.number)?];
         let mut reader = Leaf::decode(&page)?;
         while let Some(next) = reader.next() {
             let (page, _) = self.checked(next, PageKind::Overflow).await?;
-            guards.push(self.pages.claim(next.number)?);
+            guards.push(self.claim_map_page(next.number)?);
             reader.overflow(&page)?;
         }
         Ok((Body::Leaf(reader.finish()?), guards))

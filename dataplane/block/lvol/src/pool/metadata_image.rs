@@ -2,7 +2,6 @@
 //!
 //! An import builds a pool from it; an inspection reports on it.
 
-use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use basalt_clock::{mark, planted};
@@ -15,14 +14,14 @@ use super::inspect::{InspectedDisk, Inspection};
 use super::isolation::IsolationCauses;
 use super::journal_replay::{Replay, is_valid, read_journals};
 use super::load::{LoadError, Loader, Top, read_root};
+use super::references::ImportedSpace;
 use super::salvaged_pages::RetainedPages;
 use crate::disk::PoolDisk;
 use crate::error::{DiskRefusal, ImportError, ReadOnlyReason};
 use crate::extent_map::NotCounted;
-use crate::id::{ClusterId, VolumeId};
-use crate::layout::{
-    Chunks, DamageReason, DirectoryRecord, ExtentAddress, JournalRecord, MapRoot, Role, Superblock,
-};
+use crate::id::ClusterId;
+use crate::layout::{Chunks, DamageReason, DirectoryRecord, JournalRecord, MapRoot, Role, Superblock};
+use crate::refcounts::Allocation;
 
 /// Metadata of a pool.
 pub(crate) struct MetadataImage {
@@ -72,7 +71,7 @@ impl MetadataImage {
         let stale_disks = exclude_stale_disks(&mut present, &root)?;
         let disks: Vec<_> =
             present.iter().map(|disk| disk.as_ref().map(|disk| Rc::clone(&disk.io))).collect();
-        let loader = Loader::new(superblock.pool, disks, root.disks.clone(), superblock.sequence);
+        let loader = Loader::new(&superblock, disks, root.disks.clone());
         let twin = superblock.root.ok_or(ImportError::LeadMissing)?;
         let top = loader.top(root, &twin, copy_damaged).await?;
         let mut volumes = Vec::with_capacity(top.directory.len());
@@ -113,36 +112,20 @@ impl MetadataImage {
         }
     }
 
-    /// Isolates volumes with extents that do not exist, or that an unrelated volume uses as well. Only
-    /// volumes of one family may share an extent, and only at the same logical offset.
+    pub(super) fn allocation(&self) -> Allocation {
+        if self.superblock.allocates_by_chunk { Allocation::ByChunk } else { Allocation::ByExtent }
+    }
+
+    /// Isolates volumes with space that does not exist, or that is another's.
     fn check_references(&mut self) {
-        let records = &self.loader.records;
-        let exists = |address: ExtentAddress| {
-            records.get(address.disk()).is_some_and(|disk| address.extent() < disk.extents)
-        };
-        let mut claims: Vec<(ExtentAddress, u64, VolumeId, usize)> = Vec::new();
-        let mut reasons: BTreeMap<usize, DamageReason> = BTreeMap::new();
-        for (index, volume) in self.volumes.iter().enumerate() {
-            let Ok(data) = &volume.loaded else { continue };
-            data.map.each(|extent, chunks| {
-                for address in chunks.addresses() {
-                    match exists(address) {
-                        true => claims.push((address, extent, data.record.family, index)),
-                        false => drop(reasons.insert(index, DamageReason::OutOfRange)),
-                    }
-                }
-            });
-        }
-        claims.sort_unstable();
-        let mut first = 0;
-        for at in 1..claims.len() {
-            if claims[at].0 != claims[first].0 {
-                first = at;
-            } else if (claims[at].1, claims[at].2) != (claims[first].1, claims[first].2) {
-                reasons.insert(claims[at].3, DamageReason::Overlap);
-                reasons.insert(claims[first].3, DamageReason::Overlap);
-            }
-        }
+        let borrowed = &self.loader.pages.borrowed_chunks();
+        let space = ImportedSpace { disks: &self.loader.records, allocation: self.allocation(), borrowed };
+        let intact = self
+            .volumes
+            .iter()
+            .enumerate()
+            .filter_map(|(index, volume)| Some((index, volume.loaded.as_ref().ok()?)));
+        let reasons = space.check(&intact.collect::<Vec<_>>());
         for (index, reason) in reasons {
             if let Ok(data) = std::mem::replace(&mut self.volumes[index].loaded, Err(reason)) {
                 data.map.release(&mut NotCounted);
@@ -193,8 +176,7 @@ impl MetadataImage {
         let Some(bitmap) = &self.top.root.allocation_bitmap else { return false };
         let mut contradicts = false;
         for volume in &self.volumes {
-            let allocated =
-                |chunks: &Chunks| chunks.addresses().all(|address| bitmap.may_be_allocated(address));
+            let allocated = |chunks: &Chunks| chunks.named().all(|set| bitmap.may_be_allocated(set.extent));
             volume.retained.map.each(|_, chunks| contradicts |= !allocated(chunks));
         }
         contradicts

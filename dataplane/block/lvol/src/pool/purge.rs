@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use basalt_clock::{mark, planted};
 
-use super::space_waiters::WAIT_MAX;
-use super::state::Until;
-use super::usage::{extent_limit, is_near_full};
+use super::space_waiters::{InProgress, WAIT_MAX};
+use super::state::{EXTENT, Until};
+use super::usage::{chunk_limit, is_near_full};
 use super::{Inner, State, Volume};
 use crate::error::VolumeError;
 use crate::id::{PurgeOrder, VolumeId};
@@ -24,12 +24,16 @@ enum NextStep {
     GiveUp,
     /// Space is being freed.
     Wait,
-    /// Purges must free this many extents.
+    /// Purges must free this many chunks.
     Purge(u64),
+    /// Expendable snapshots must free this many bytes.
+    DropExpendable(u64),
+    /// Enough chunks are free, and compaction must make whole extents of them.
+    Drain,
 }
 
 impl State {
-    /// Volumes that can be purged: the position of each in the purge order, its id, and the number of extents
+    /// Volumes that can be purged: the position of each in the purge order, its id, and the number of chunks
     /// that its purge frees.
     fn purgeable(&self) -> impl Iterator<Item = (Option<PurgeOrder>, VolumeId, u64)> {
         self.volumes.iter().filter_map(|(id, volume)| match volume {
@@ -45,8 +49,8 @@ impl State {
         self.purgeable().next().is_some()
     }
 
-    /// Returns the volumes to purge for `needed` extents, the first deleted first. If no purge frees any
-    /// extent, the first one alone: it may share the data that a write is to replace.
+    /// Returns the volumes to purge for `needed` chunks, the first deleted first. If no purge frees any
+    /// chunk, the first one alone: it may share the data that a write is to replace.
     fn purges_for(&self, needed: u64) -> BTreeSet<VolumeId> {
         let mut trash: Vec<_> = self.purgeable().collect();
         trash.sort_unstable();
@@ -60,16 +64,16 @@ impl State {
         trash.into_iter().take(count).map(|(_, id, _)| id).collect()
     }
 
-    /// Number of extents that first writes have taken from the thick-volume reserve because trashed volumes
+    /// Number of chunks that first writes have taken from the thick-volume reserve because trashed volumes
     /// hold others. 0 if the volumes in service have reached the limit on their own, since no purge helps
     /// them then.
     fn reserve_used(&self) -> u64 {
-        let total = self.space.allocator().total();
-        let limit = extent_limit(total);
+        let total = self.space.total();
+        let limit = chunk_limit(total);
         if self.space.reclaimable() == 0 || self.used() >= limit {
             return 0;
         }
-        (total - self.space.allocator().free()).saturating_sub(limit + self.table_extents())
+        (total - self.space.free()).saturating_sub(limit + self.table_extents() * EXTENT)
     }
 
     pub(super) fn any_deletion(&self) -> bool {
@@ -78,7 +82,7 @@ impl State {
 }
 
 impl Inner {
-    /// Purges the volumes that were deleted first, until `needed` extents are freed, and at least one. One
+    /// Purges the volumes that were deleted first, until `needed` chunks are freed, and at least one. One
     /// checkpoint serves all. False: the trash is empty, or the pool is read-only.
     pub(super) async fn purge(self: &Rc<Self>, needed: u64) -> bool {
         let purged = self.begin_purge(needed);
@@ -124,48 +128,62 @@ impl Inner {
         self: &Rc<Self>,
         mut attempt: impl FnMut() -> Result<T, VolumeError>,
     ) -> Result<T, VolumeError> {
-        let (mut purged, mut deadline) = (false, self.handle.now() + WAIT_MAX);
+        let (mut deadline, mut draining) = (self.handle.now() + WAIT_MAX, None);
         loop {
             let error = match attempt() {
                 Err(error) => error,
                 made => return made,
             };
-            match self.next_step(&error, purged) {
+            if matches!(error, VolumeError::MetadataFull)
+                && self.borrow_for_volume(&mut self.state.borrow_mut())
+            {
+                continue;
+            }
+            let step = match self.next_step(&error) {
+                NextStep::Drain => {
+                    draining.get_or_insert_with(|| InProgress::begin(&self.awaiting_extents));
+                    if self.drain_all() { NextStep::Wait } else { NextStep::Purge(EXTENT) }
+                }
+                step => step,
+            };
+            match step {
                 NextStep::Wait if self.handle.now() < deadline => {
                     self.handle.sleep(POLL_INTERVAL).await;
                     self.commit_and_reclaim().await;
                 }
                 NextStep::Purge(needed) if self.purge(needed).await => {
-                    (purged, deadline) = (true, self.handle.now() + WAIT_MAX);
+                    deadline = self.handle.now() + WAIT_MAX
                 }
-                NextStep::GiveUp | NextStep::Wait | NextStep::Purge(_) => return Err(error),
+                NextStep::DropExpendable(missing) if self.free_expendable(missing).await => {
+                    deadline = self.handle.now() + WAIT_MAX;
+                }
+                _ => return Err(error),
             }
         }
     }
 
     /// Picks the next step after an error. Nothing is purged if the whole trash would not be enough.
-    fn next_step(&self, error: &VolumeError, purged: bool) -> NextStep {
+    fn next_step(&self, error: &VolumeError) -> NextStep {
         let state = self.state.borrow();
-        // Another call may be purging the rest of the trash.
-        let being_freed = self.unmapping.get() > 0 || state.any_deletion() || state.space.deferred() > 0;
-        if !purged && !being_freed && !state.has_trash() {
-            return NextStep::GiveUp;
-        }
-        let needed = match error {
+        let (needed, space) = match error {
             VolumeError::Full { needed, .. } | VolumeError::DamagedNeighbour { needed, .. } => {
-                needed / self.shared.extent_bytes
+                (needed / state.chunk_bytes, &state.space)
             }
             VolumeError::MetadataFull if state.any_deletion() => return NextStep::Wait,
             // It is not known in advance how many pages a purge frees, so purge one volume at a time.
             VolumeError::MetadataFull if state.has_trash() => return NextStep::Purge(0),
+            VolumeError::MetadataFull => return NextStep::DropExpendable(0),
             _ => return NextStep::GiveUp,
         };
-        let soon_free = state.space.allocator().free() + state.space.deferred();
+        let soon_free = space.free() + space.deferred();
+        let missing = (needed + state.reserved()).saturating_sub(soon_free + space.reclaimable());
         match () {
+            // Another call may be purging the rest of the trash.
             () if self.unmapping.get() > 0 || state.any_deletion() => NextStep::Wait,
-            () if soon_free + state.space.reclaimable() < needed => NextStep::GiveUp,
-            () if soon_free >= needed => NextStep::Wait,
-            () => NextStep::Purge(needed - soon_free),
+            () if missing > 0 => NextStep::DropExpendable(missing * state.chunk_bytes),
+            () if soon_free < needed && needed <= state.unreserved() => NextStep::Purge(needed - soon_free),
+            () if space.deferred() > 0 => NextStep::Wait,
+            () => NextStep::Drain,
         }
     }
 
@@ -173,7 +191,7 @@ impl Inner {
     /// from freeing extents. Such a pool gets no snapshots, although its trash counts as free.
     pub(super) fn purge_for_compaction(self: &Rc<Self>) {
         let state = self.state.borrow();
-        let (used, total) = (state.used(), state.space.allocator().total());
+        let (used, total) = (state.used(), state.space.total());
         let after = used.saturating_sub(state.compaction.blocked_by_trash());
         let is_settled =
             !state.compaction.stats().is_pending && !state.any_deletion() && state.space.deferred() == 0;

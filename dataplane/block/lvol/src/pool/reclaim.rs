@@ -1,4 +1,5 @@
-//! Reclaim: freed extents are unmapped on their disks and go back to the allocator.
+//! Reclaim: freed chunks become loose, and empty extents are unmapped on their disks and go back to the
+//! allocator.
 
 use std::rc::Rc;
 
@@ -14,7 +15,7 @@ use crate::extent_allocator::ExtentRun;
 const RECLAIM_POLLS: u32 = 12;
 
 impl Inner {
-    /// Handles the extents that lost a reference with the last map changes. Call it after each. Extents
+    /// Handles the chunks that lost a reference with the last map changes. Call it after each. Chunks
     /// without references become deferred frees; the others become writable in place once the change is
     /// durable.
     pub(super) fn defer_frees(&self) {
@@ -39,7 +40,7 @@ impl Inner {
         mark!("lvol-reclaim-later");
     }
 
-    /// Reclaims the extents that may be reused, and returns how many others wait.
+    /// Reclaims the chunks that may be reused, and returns how many others wait.
     pub(super) async fn reclaim_ready(&self) -> u64 {
         let (ready, left) = {
             let mut state = self.state.borrow_mut();
@@ -58,11 +59,7 @@ impl Inner {
             {
                 self.unmap_failures.set(self.unmap_failures.get() + 1);
             }
-            let mut state = self.state.borrow_mut();
-            state.space.release(&[run]);
-            if let Some(owners) = &mut state.extent_owners {
-                owners.forget(&run);
-            }
+            self.state.borrow_mut().space.release(&[run]);
         }
     }
 

@@ -155,7 +155,7 @@ impl Inner {
     fn allocate_pair(&self) -> Result<[PageGuard; 2], VolumeError> {
         self.check_writable()?;
         match [self.pages.allocate(true), self.pages.allocate(true)] {
-            [Some(even), Some(odd)] if self.state.borrow().has_room_for_page(self) => Ok([even, odd]),
+            [Some(even), Some(odd)] if self.has_room_for_page(&self.state.borrow()) => Ok([even, odd]),
             _ => Err(VolumeError::MetadataFull),
         }
     }

@@ -89,7 +89,7 @@ impl Loader {
             return false;
         }
         let mut known = self.salvaged.borrow_mut();
-        let guard = known.get(&number).cloned().or_else(|| self.pages.claim(number).ok().map(Rc::new));
+        let guard = known.get(&number).cloned().or_else(|| self.claim_map_page(number).ok().map(Rc::new));
         let Some(guard) = guard else { return false };
         known.insert(number, Rc::clone(&guard));
         salvaged.pages.insert(number, guard).is_none()

@@ -17,8 +17,6 @@ use basalt_clock::Instant;
 use basalt_reactor::Handle;
 use thiserror::Error;
 
-pub(super) use references::ExtentOwners;
-
 use super::inspect::{Finding, Remedy};
 use super::{Inner, Pool};
 use crate::error::{DiskFault, ReadOnlyReason};
@@ -222,7 +220,7 @@ impl Drop for ScrubRun {
     fn drop(&mut self) {
         if let Some(pool) = self.inner.upgrade() {
             pool.scrub.borrow_mut().progress = None;
-            pool.state.borrow_mut().extent_owners = None;
+            pool.state.borrow_mut().space.watch_owners(false);
         }
     }
 }

@@ -14,8 +14,7 @@ use crate::error::VolumeError;
 use crate::extent_map::ExtentMap;
 use crate::id::{Epoch, Generation, VolumeId};
 use crate::layout::{
-    DIRECTORY_RECORDS, NAME_BYTES_MAX, NQN_BYTES_MAX, ReplicaRecord, VolumeFlags, VolumeIdentity,
-    VolumeRecord,
+    NAME_BYTES_MAX, NQN_BYTES_MAX, ReplicaRecord, VolumeFlags, VolumeIdentity, VolumeRecord,
 };
 use crate::volume::LogicalVolume;
 
@@ -50,7 +49,8 @@ impl Pool {
     /// durable with all of its data when the future has ended.
     ///
     /// # Errors
-    /// The reason why not. The pool is unchanged unless it became read-only.
+    /// The reason why not, such as [`VolumeError::Full`] if a thick origin's size cannot be reserved. The pool
+    /// is unchanged unless it became read-only.
     pub async fn snapshot(
         &self,
         origin: VolumeId,
@@ -138,6 +138,8 @@ impl Inner {
     fn freeze(&self, origin: VolumeId, new: NewSnapshot) -> Result<(), VolumeError> {
         let mut state = self.state.borrow_mut();
         state.check_new(self, new.id, &new.name, &new.identity)?;
+        state.ready_mut(origin).ok_or(VolumeError::NotFound(origin))?;
+        state.reserve_for_snapshot(origin)?;
         let data = state.ready_mut(origin).ok_or(VolumeError::NotFound(origin))?;
         let record = VolumeRecord {
             id: new.id,
@@ -152,6 +154,7 @@ impl Inner {
             created: 0,
             scrub: Default::default(),
             deleted: None,
+            expendable: false,
             ..data.record.clone()
         };
         data.frozen += 1;
@@ -187,7 +190,9 @@ impl Inner {
             snapshot.map.release(&mut state.space);
             return Err(VolumeError::NotFound(origin));
         }
+        let family = snapshot.record.family;
         state.volumes.insert(id, Volume::Committing(snapshot));
+        state.count_reservations(family);
         Ok(())
     }
 
@@ -258,14 +263,6 @@ impl State {
         if taken {
             return Err(VolumeError::NqnTaken(identity.nqn.clone()));
         }
-        if self.has_room_for_page(inner) { Ok(()) } else { Err(VolumeError::MetadataFull) }
-    }
-
-    /// Returns whether the next checkpoint has room for the page of one more volume.
-    pub(super) fn has_room_for_page(&self, inner: &Inner) -> bool {
-        // The directory counts twice: for the state on disk and for the next one.
-        let directory = 4 * (self.volumes.len() / DIRECTORY_RECORDS + 1);
-        let changed = self.volumes.values().filter_map(Volume::data).filter(|data| data.page.is_none());
-        inner.pages.free().1 > inner.pages.dirty_count() + changed.count() + directory + 8
+        if inner.has_room_for_page(self) { Ok(()) } else { Err(VolumeError::MetadataFull) }
     }
 }

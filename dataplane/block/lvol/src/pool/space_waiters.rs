@@ -1,6 +1,6 @@
-//! Space waiters: calls that wait for a free extent, or for room in the metadata areas.
+//! Space waiters: calls that wait for free chunks, or for room in the metadata areas.
 //!
-//! A call is refused once nothing in progress can free what it needs. Freed extents come back only when their
+//! A call is refused once nothing in progress can free what it needs. Freed chunks come back only when their
 //! change is durable and their grace period is over. Requests do not signal their completion, as that would
 //! slow each of them down. So a task polls while any call waits.
 
@@ -14,7 +14,7 @@ use basalt_clock::{Instant, mark};
 
 use super::grants::Decision;
 use super::metadata_server::reply;
-use super::state::Until;
+use super::state::{EXTENT, Until};
 use super::{Inner, State};
 use crate::metadata_client::MetadataCall;
 
@@ -24,6 +24,8 @@ pub(super) const WAIT_MAX: Duration = Duration::from_secs(10);
 /// Longest wait of a call that depends on purges. Each purge restarts its [`WAIT_MAX`], and there may be
 /// many.
 const WAIT_WITH_PURGES_MAX: Duration = Duration::from_secs(25);
+/// Time after which a call no longer waits for compaction if an expendable snapshot can give way.
+const COMPACTION_WAIT_MAX: Duration = Duration::from_secs(1);
 /// Interval between two polls. Doubles up to the maximum while no call gets an answer.
 const POLL_MIN: Duration = Duration::from_micros(50);
 const POLL_MAX: Duration = Duration::from_millis(4);
@@ -31,7 +33,7 @@ const POLL_MAX: Duration = Duration::from_millis(4);
 /// Resource that a call lacks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Shortage {
-    Extents,
+    Chunks,
     MetadataPages,
 }
 
@@ -84,7 +86,7 @@ enum Help {
 struct Round {
     /// A call got an answer.
     answered: bool,
-    /// Extents that purges must free, if a call needs a purge. 0 asks for one volume.
+    /// Chunks that purges must free, if a call needs a purge. 0 asks for one volume.
     purge: Option<u64>,
 }
 
@@ -185,7 +187,7 @@ impl Inner {
             {
                 if help != Help::InProgress {
                     *round.purge.get_or_insert(0) +=
-                        u64::from((help, shortage) == (Help::Purge, Shortage::Extents));
+                        EXTENT * u64::from((help, shortage) == (Help::Purge, Shortage::Chunks));
                 }
                 self.state.borrow_mut().space_waiters.queue.push_back(waiter);
                 continue;
@@ -197,7 +199,8 @@ impl Inner {
         round
     }
 
-    /// Returns what may still give a waiter its space. Compaction comes last, as it has to copy data.
+    /// Returns what may still give a waiter its space. Compaction comes late, as it has to copy data, and
+    /// expendable snapshots go last.
     fn help_for(self: &Rc<Self>, waiter: &mut SpaceWaiter, arrived: u64) -> Option<Help> {
         // Other help may add to the backlog of compaction, so the waiter then needs a later pass.
         let (shortage, pass) = (waiter.shortage, waiter.pass.take());
@@ -211,12 +214,19 @@ impl Inner {
             return Some(Help::InProgress);
         }
         let covering = self.start_compaction();
-        let state = self.state.borrow();
-        waiter.pass = Some(pass.unwrap_or(covering)).filter(|pass| !state.compaction.has_ended(*pass));
-        match waiter.pass {
+        waiter.pass =
+            Some(pass.unwrap_or(covering)).filter(|pass| !self.state.borrow().compaction.has_ended(*pass));
+        let help = match waiter.pass {
             Some(_) => Some(Help::InProgress),
-            None => state.is_full_by_trashed_chunks().then_some(Help::PurgeAndCompaction),
+            None => self.state.borrow().is_full_by_trashed_chunks().then_some(Help::PurgeAndCompaction),
+        };
+        let now = self.handle.now();
+        let is_late = now + WAIT_WITH_PURGES_MAX >= waiter.final_deadline + COMPACTION_WAIT_MAX;
+        if (help.is_none() || is_late) && self.drop_expendable(Some(waiter.call.volume)) {
+            (waiter.pass, waiter.deadline) = (None, waiter.final_deadline.min(now + WAIT_MAX));
+            return Some(Help::InProgress);
         }
+        help
     }
 
     /// Returns whether something in progress frees extents or pages.
@@ -226,7 +236,7 @@ impl Inner {
             return true;
         }
         match shortage {
-            Shortage::Extents => {
+            Shortage::Chunks => {
                 let freed = state.space.deferred() > 0 || state.space.awaits_commit();
                 freed || self.unmapping.get() > 0 || self.growing.get()
             }
@@ -239,7 +249,7 @@ impl State {
     /// Returns whether a grant up to `last_grant` is open. Its end may free an extent: its own after a
     /// failure, the old one after a success.
     fn may_free_by_grant(&self, shortage: Shortage, last_grant: u64) -> bool {
-        shortage == Shortage::Extents && self.grants.any_up_to(last_grant)
+        shortage == Shortage::Chunks && self.grants.any_up_to(last_grant)
     }
 }
 

@@ -3,6 +3,7 @@
 mod checkpoints;
 mod grants;
 mod journal;
+mod reservations;
 mod space;
 
 use std::collections::BTreeMap;
@@ -10,10 +11,12 @@ use std::collections::BTreeMap;
 pub(super) use checkpoints::Checkpoints;
 pub(super) use grants::{Grants, OpenGrant};
 pub(super) use journal::{Journal, Position, Until};
-pub(super) use space::Space;
+pub(super) use reservations::Reservations;
+pub(super) use space::{EXTENT, Space};
 
+use super::accounting::Accounts;
 use super::compaction::Backlog;
-use super::scrub::ExtentOwners;
+
 use super::space_waiters::SpaceWaiters;
 use super::{Volume, VolumeData};
 use crate::error::ReadOnlyReason;
@@ -26,6 +29,11 @@ pub(super) struct State {
     pub(super) checkpoints: Checkpoints,
     pub(super) grants: Grants,
     pub(super) space: Space,
+    pub(super) chunk_bytes: u64,
+    pub(super) reservations: Reservations,
+    pub(super) accounts: Accounts,
+    /// Expendable snapshots that were deleted for their space.
+    pub(super) expendable_dropped: u64,
     pub(super) space_waiters: SpaceWaiters,
     pub(super) compaction: Backlog,
     pub(super) import_count: u32,
@@ -33,8 +41,6 @@ pub(super) struct State {
     /// Boot id. If `None`, the next call of [`super::Pool::boot_id`] draws a random one.
     pub(super) boot: Option<BootId>,
     pub(super) read_only: Option<ReadOnlyReason>,
-    /// Owners of the extents that the running scrub has seen.
-    pub(super) extent_owners: Option<ExtentOwners>,
 }
 
 impl State {

@@ -14,7 +14,7 @@ use basalt_replica_wire::Suspects;
 use super::Inner;
 use crate::id::VolumeId;
 use crate::layout::checksums::PAGE_UNITS;
-use crate::layout::{CHUNKS, Chunks, PAGE_BYTES, UNIT_BYTES};
+use crate::layout::{ChunkSet, Chunks, PAGE_BYTES, UNIT_BYTES, ones};
 use crate::metadata_client::{GrantedChunk, SuspectRuns};
 
 /// Work of one call: each extent costs 1, and each page of the table [`PAGE_COST`].
@@ -79,27 +79,29 @@ impl Inner {
     }
 
     /// Counts a change if chunks that were just mapped hold suspects, which no earlier walk could see.
-    pub(super) fn note_moved_suspects(&self, chunks: &[GrantedChunk], holes: &[u16]) {
-        let (checksums, units) =
-            (&self.shared.checksums, self.shared.extent_bytes / UNIT_BYTES / CHUNKS as u64);
-        let has_suspects = |(granted, holes): (&GrantedChunk, &u16)| {
-            let first = self.shared.first_unit(granted.address) + granted.chunk as u64 * units;
-            let mut written = (0..units).filter(|at| holes & 1 << at == 0);
+    pub(super) fn note_moved_suspects(&self, chunks: &[GrantedChunk]) {
+        let checksums = &self.shared.checksums;
+        let has_suspects = |granted: &GrantedChunk| {
+            let first = self.shared.first_unit(granted.destination());
+            let mut written = ones(granted.after.own() & self.shared.all_units()).map(|at| at as u64);
             checksums.suspect_pages().contains(&(first / PAGE_UNITS))
                 && checksums
                     .cache
                     .find(first / PAGE_UNITS)
                     .is_none_or(|page| written.any(|at| page.entry(first + at).is_suspect()))
         };
-        if checksums.changes.load(SeqCst) > 0 && chunks.iter().zip(holes).any(has_suspects) {
+        if checksums.changes.load(SeqCst) > 0 && chunks.iter().any(has_suspects) {
             checksums.changes.fetch_add(1, SeqCst);
         }
     }
 
     fn pages_of_extent(&self, chunks: &Chunks) -> BTreeSet<u64> {
-        let last = self.shared.extent_bytes / UNIT_BYTES - 1;
-        let firsts = chunks.addresses().map(|address| self.shared.first_unit(address));
-        firsts.flat_map(|first| [first / PAGE_UNITS, (first + last) / PAGE_UNITS]).collect()
+        // No chunk lies in two pages.
+        chunks
+            .named()
+            .flat_map(ChunkSet::addresses)
+            .map(|chunk| self.shared.first_unit(chunk) / PAGE_UNITS)
+            .collect()
     }
 
     /// Offsets of the suspects in a part of one extent, and whether each is bad.

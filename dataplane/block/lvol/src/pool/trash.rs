@@ -1,6 +1,6 @@
 //! Trash: deleted volumes whose data stays until the pool needs the space.
 //!
-//! A volume in the trash has no device. It can only be restored, or purged. Extents that only trashed volumes
+//! A volume in the trash has no device. It can only be restored, or purged. Chunks that only trashed volumes
 //! have are reclaimable, and count as free.
 
 use std::sync::Arc;
@@ -62,6 +62,7 @@ impl Pool {
         inner.retry_waiting(id);
         inner.quiesce(id).await;
         inner.mark_trashed(id);
+        inner.count_reservations_of(id);
         inner.commit().await?;
         mark!("lvol-volume-trashed");
         Ok(())
@@ -72,7 +73,8 @@ impl Pool {
     ///
     /// # Errors
     /// [`VolumeError::NotFound`] if it was purged; [`VolumeError::StaleRestore`] if `generation` is not
-    /// higher than that of its deletion; [`VolumeError::Isolated`] if it is restored and cannot be used.
+    /// higher than that of its deletion; [`VolumeError::Full`] if thick volumes need its space;
+    /// [`VolumeError::Isolated`] if it is restored and cannot be used.
     pub async fn restore_volume(
         &self,
         id: VolumeId,
@@ -80,7 +82,12 @@ impl Pool {
         epoch: Epoch,
     ) -> Result<Arc<LogicalVolume>, VolumeError> {
         let inner = &self.inner;
-        let isolated = inner.begin_restore(id, generation, epoch)?;
+        let isolated = loop {
+            match inner.begin_restore(id, generation, epoch) {
+                Err(VolumeError::Full { needed, free }) if inner.free_expendable(needed - free).await => {}
+                begun => break begun?,
+            }
+        };
         if !planted!("lvol-return-not-committed") {
             inner.commit().await?;
         }
@@ -94,13 +101,13 @@ impl Pool {
     /// Bytes that only trashed volumes hold. They count as free.
     #[must_use]
     pub fn reclaimable(&self) -> u64 {
-        self.inner.state.borrow().space.reclaimable() * self.inner.shared.extent_bytes
+        self.inner.state.borrow().space.reclaimable() * self.inner.shared.chunk_bytes()
     }
 
     /// Volumes in the trash, in the order of their purges.
     #[must_use]
     pub fn trash(&self) -> Vec<TrashedVolume> {
-        let (state, extent) = (self.inner.state.borrow(), self.inner.shared.extent_bytes);
+        let state = self.inner.state.borrow();
         let mut trash: Vec<TrashedVolume> = state
             .volumes
             .iter()
@@ -109,7 +116,7 @@ impl Pool {
                     id: *id,
                     generation: data.record.generation,
                     order: data.record.deleted.unwrap_or_default(),
-                    reclaimable: data.reclaimable * extent,
+                    reclaimable: data.reclaimable * state.chunk_bytes,
                 }),
                 _ => None,
             })
@@ -131,7 +138,7 @@ impl Inner {
         if let Some(reason) = &state.read_only {
             return Err(reason.clone().into());
         }
-        let (durable, has_room) = (state.checkpoints.is_current(), state.has_room_for_page(self));
+        let (durable, has_room) = (state.checkpoints.is_current(), self.has_room_for_page(&state));
         let volume = state.volumes.get_mut(&id).ok_or(VolumeError::NotFound(id))?;
         if let Some(seen) = volume.generation().filter(|seen| *seen > generation) {
             return Err(VolumeError::StaleGeneration { ordered: generation, seen });
@@ -165,7 +172,7 @@ impl Inner {
         Ok(if done { Trashing::Done } else { Trashing::Begun })
     }
 
-    /// Marks the map of a trashed volume, whose requests have ended. Its extents become reclaimable.
+    /// Marks the map of a trashed volume, whose requests have ended. Its chunks become reclaimable.
     fn mark_trashed(&self, id: VolumeId) {
         let mut state = self.state.borrow_mut();
         let State { volumes, space, compaction, .. } = &mut *state;
@@ -173,6 +180,7 @@ impl Inner {
         if data.map.is_active() {
             let before: u64 = space.refcounts().reclaimable().iter().sum();
             data.note_own_leaves(compaction);
+            data.note_scattered_leaves(compaction);
             data.map.mark_trashed(space);
             data.reclaimable = space.refcounts().reclaimable().iter().sum::<u64>() - before;
         }
@@ -206,6 +214,7 @@ impl Inner {
         if let Some(reason) = &state.read_only {
             return Err(reason.clone().into());
         }
+        state.check_restore(id, generation)?;
         let State { volumes, space, compaction, .. } = &mut *state;
         let volume = volumes.get_mut(&id).ok_or(VolumeError::NotFound(id))?;
         let (mut data, isolated) = match std::mem::replace(volume, Volume::Deleting(None)) {
@@ -231,10 +240,42 @@ impl Inner {
         data.touch();
         data.note_own_leaves(compaction);
         data.map.unmark_trashed(space);
+        let family = data.record.family;
         *volume = match isolated {
             Some(reason) => Volume::Isolated(data, reason),
             None => Volume::Committing(data),
         };
+        state.count_reservations(family);
         Ok(isolated)
+    }
+}
+
+impl State {
+    /// Checks that a volume can leave the trash without taking reserved space, by trying it in memory.
+    fn check_restore(&mut self, id: VolumeId, generation: Generation) -> Result<(), VolumeError> {
+        let is_restorable = |data: &VolumeData| !data.map.is_active() && data.record.generation < generation;
+        let is_thick = |volume: &Volume| volume.data().is_some_and(|data| data.record.flags.thick);
+        if !matches!(self.volumes.get(&id), Some(Volume::Trash(data, _)) if is_restorable(data))
+            || !self.volumes.values().any(is_thick)
+        {
+            return Ok(());
+        }
+        let [with, without] = [true, false].map(|is_active| {
+            if let Some(data) = self.volumes.get_mut(&id).and_then(Volume::data_mut) {
+                let family = data.record.family;
+                if is_active {
+                    data.map.unmark_trashed(&mut self.space)
+                } else {
+                    data.map.mark_trashed(&mut self.space)
+                }
+                self.count_reservations(family);
+            }
+            self.reserve_missing()
+        });
+        if with <= without {
+            Ok(())
+        } else {
+            Err(self.full(self.unreserved() + with - without, self.unreserved()))
+        }
     }
 }

@@ -2,10 +2,10 @@
 
 use std::rc::Rc;
 
-use super::state::Until;
+use super::state::{EXTENT, Until};
 use super::{CompactionStats, Pool};
 use crate::id::VolumeId;
-use crate::layout::{CHUNKS, PAGE_BYTES};
+use crate::layout::{Chunks, PAGE_BYTES, ones};
 
 /// Threshold in percent of the capacity above which a pool is near full.
 const NEAR_FULL: u64 = 85;
@@ -22,6 +22,16 @@ pub struct PoolUsage {
     pub used: u64,
     /// Space that only trashed volumes hold. Free for others after a purge.
     pub reclaimable: u64,
+    /// Free space that is held for the overwrites of thick volumes.
+    pub reserved: u64,
+    /// Part of the reserved space that the pool does not have. An older release may have overcommitted it.
+    pub reserve_missing: u64,
+    /// Free chunks in extents that are in use.
+    pub loose: u64,
+    /// Part of the used space that holds metadata.
+    pub metadata_borrowed: u64,
+    /// Expendable snapshots that were deleted for their space since the import.
+    pub expendable_dropped: u64,
     /// Space of the checksum table. It is neither used nor free.
     pub checksums: u64,
     /// Size of an extent.
@@ -39,7 +49,7 @@ pub struct PoolUsage {
     pub deleted: usize,
     /// Number of free runs: a measure of fragmentation.
     pub free_runs: usize,
-    /// Size of the metadata areas.
+    /// Size of the metadata areas, with the borrowed space.
     pub metadata_capacity: u64,
     /// Used part of the metadata areas.
     pub metadata_used: u64,
@@ -68,12 +78,12 @@ impl PoolUsage {
         exceeds(self.used, self.capacity, 90)
     }
 
-    /// Returns whether first writes get no more extents.
+    /// Returns whether first writes get no more space.
     #[must_use]
     pub fn is_full(&self) -> bool {
         let extent = self.extent.max(1);
         self.used / extent >= extent_limit(self.capacity / extent)
-            || self.used + self.checksums >= self.capacity
+            || self.used + self.checksums + self.reserved >= self.capacity
     }
 }
 
@@ -86,8 +96,13 @@ fn exceeds(used: u64, capacity: u64, hundredths: u64) -> bool {
 }
 
 /// Number of extents at which first writes are refused.
-pub(super) fn extent_limit(total: u64) -> u64 {
+fn extent_limit(total: u64) -> u64 {
     u64::try_from(u128::from(total) * u128::from(RESERVE_LIMIT) / 100).unwrap_or(total)
+}
+
+/// The same in chunks.
+pub(super) fn chunk_limit(total: u64) -> u64 {
+    extent_limit(total / EXTENT) * EXTENT
 }
 
 /// Usage of a volume in bytes.
@@ -97,7 +112,7 @@ pub struct VolumeUsage {
     pub provisioned: u64,
     /// Mapped chunks, shared or not.
     pub mapped: u64,
-    /// Extents that no other volume shares.
+    /// Space that it writes in place.
     pub exclusive: u64,
 }
 
@@ -107,16 +122,21 @@ impl Pool {
     pub fn usage(&self) -> PoolUsage {
         let inner = &self.inner;
         let state = inner.state.borrow();
-        let extent = inner.shared.extent_bytes;
+        let (extent, chunk) = (inner.shared.extent_bytes, inner.shared.chunk_bytes());
         let page = PAGE_BYTES as u64;
         let (total, free) = (inner.pages.total() as u64, inner.pages.free().1 as u64);
         let mut usage = PoolUsage {
             capacity: state.space.allocator().total() * extent,
-            used: state.used() * extent,
+            used: state.used() * chunk,
             checksums: state.table_extents() * extent,
-            reclaimable: state.space.reclaimable() * extent,
+            reclaimable: state.space.reclaimable() * chunk,
+            reserved: state.reserved() * chunk,
+            reserve_missing: state.reserve_missing() * chunk,
+            loose: state.space.loose().count() * chunk,
+            metadata_borrowed: inner.pages.borrowed_pages() as u64 * page,
+            expendable_dropped: state.expendable_dropped,
             extent,
-            withheld: state.space.withheld() * extent,
+            withheld: state.space.withheld() * chunk,
             free_runs: state.space.allocator().free_runs(),
             metadata_capacity: total * page,
             metadata_used: (total - free) * page,
@@ -140,6 +160,12 @@ impl Pool {
         usage
     }
 
+    /// Free bytes that are held for the overwrites of thick volumes.
+    #[must_use]
+    pub fn reserved(&self) -> u64 {
+        self.inner.state.borrow().reserved() * self.inner.shared.chunk_bytes()
+    }
+
     /// Bytes of the checksum table.
     #[must_use]
     pub fn checksum_bytes(&self) -> u64 {
@@ -150,6 +176,8 @@ impl Pool {
     pub fn reclaim_idle(&self) {
         self.release_unused_table();
         self.inner.purge_for_compaction();
+        self.inner.return_borrowed();
+        self.inner.drain_if_due();
         self.inner.start_compaction();
         if self.inner.state.borrow().space.deferred() == 0 {
             return;
@@ -166,7 +194,7 @@ impl Pool {
     /// Mapped bytes of each volume, shared or not, snapshots included. Cheap: it reads no extent map.
     #[must_use]
     pub fn allocated(&self) -> Vec<(VolumeId, u64)> {
-        let chunk = self.inner.shared.extent_bytes / CHUNKS as u64;
+        let chunk = self.inner.shared.chunk_bytes();
         let state = self.inner.state.borrow();
         let volumes = state.listed().filter_map(|(id, volume)| Some((*id, volume.data()?)));
         volumes.map(|(id, data)| (id, data.map.mapped_chunks() * chunk)).collect()
@@ -177,17 +205,18 @@ impl Pool {
     pub fn volume_usage(&self, id: VolumeId) -> Option<VolumeUsage> {
         let state = self.inner.state.borrow();
         let data = state.volumes.get(&id)?.data()?;
-        let extent = self.inner.shared.extent_bytes;
+        let chunk = self.inner.shared.chunk_bytes();
         let mut usage = VolumeUsage { provisioned: data.record.size, ..VolumeUsage::default() };
         data.map.each(|at, chunks| {
             let (_, writable) = data.writable_chunks(at, state.space.refcounts());
-            usage.mapped += chunks.mapped() * extent / CHUNKS as u64;
-            for address in chunks.addresses() {
-                let within = chunks.within(address);
-                if writable & within == within {
-                    usage.exclusive += extent;
-                }
-            }
+            usage.mapped += chunks.mapped() * chunk;
+            let mut own = Chunks::UNMAPPED;
+            ones(writable).for_each(|at| own.0[at] = chunks.0[at]);
+            state
+                .space
+                .refcounts()
+                .allocation()
+                .each_only_in(&own, &Chunks::UNMAPPED, |set| usage.exclusive += set.count() * chunk);
         });
         Some(usage)
     }

@@ -86,6 +86,7 @@ impl NewVolume {
             deleted: None,
             key: self.key,
             checksums: self.checksums,
+            expendable: false,
             scrub: Default::default(),
             replica: ReplicaRecord::default(),
         })
@@ -267,8 +268,12 @@ impl Pool {
             }
             data.record.size = data.record.size.max(size);
             data.touch();
+            let family = data.record.family;
             let added: u64 = runs.iter().map(|run| u64::from(run.extents)).sum();
             (first..first + added).for_each(|extent| state.update_cache(id, extent));
+            if added > 0 {
+                state.count_reservations(family);
+            }
         }
         if !planted!("lvol-growth-not-committed") {
             inner.commit().await?;
@@ -471,14 +476,8 @@ impl Inner {
         if self.pages.free().0 as u64 <= 2 * self.pages.dirty_count() as u64 + pages {
             return Err(VolumeError::MetadataFull);
         }
-        let free = state.space.available() * self.shared.extent_bytes;
-        let needed = extents * self.shared.extent_bytes;
-        state.space.allocate(extents, stripe).ok_or_else(|| {
-            match state.damaged().filter(|_| state.space.withheld() > 0) {
-                Some(id) => VolumeError::DamagedNeighbour { id, needed, free },
-                None => VolumeError::Full { needed, free },
-            }
-        })
+        state.check_extents(extents)?;
+        Ok(state.space.allocate(extents, stripe).expect("the free extents were counted"))
     }
 
     /// Maps the filled space of a new volume, or frees it after a failure.

@@ -8,32 +8,28 @@ use std::sync::atomic::Ordering;
 use basalt_clock::planted;
 
 use super::{State, Volume, VolumeData};
-use crate::extent_refcounts::ExtentRefcounts;
 use crate::id::VolumeId;
-use crate::layout::{CHUNKS, Chunks, ExtentAddress};
+use crate::layout::{CHUNKS, Chunks};
+use crate::refcounts::Refcounts;
 
 const _: () = assert!(CHUNKS <= 16);
 
 impl VolumeData {
     /// Returns the chunks of an extent, and bits of those that are writable in place.
-    pub(super) fn writable_chunks(&self, extent: u64, refcounts: &ExtentRefcounts) -> (Chunks, u16) {
+    pub(super) fn writable_chunks(&self, extent: u64, refcounts: &Refcounts) -> (Chunks, u16) {
         let (chunks, sole_leaf) = self.map.get(extent);
         let writable = match sole_leaf && self.frozen == 0 {
-            true => within(&chunks, |address| refcounts.is_sole(address)),
+            true => refcounts.sole(&chunks),
             false => 0,
         };
         (chunks, writable)
     }
 
     /// Same as [`Self::writable_chunks`], but as if the trash were empty.
-    pub(super) fn writable_chunks_without_trash(
-        &self,
-        extent: u64,
-        refcounts: &ExtentRefcounts,
-    ) -> (Chunks, u16) {
+    pub(super) fn writable_chunks_without_trash(&self, extent: u64, refcounts: &Refcounts) -> (Chunks, u16) {
         let (chunks, sole_leaf) = self.map.get_without_trash(extent);
         let writable = match sole_leaf {
-            true => within(&chunks, |address| refcounts.is_sole_without_trash(address)),
+            true => refcounts.sole_without_trash(&chunks),
             false => 0,
         };
         (chunks, writable)
@@ -73,9 +69,4 @@ impl State {
             self.update_cache(volume, extent);
         }
     }
-}
-
-/// Mask of the chunks in those disk extents for which `kind` is true.
-fn within(chunks: &Chunks, kind: impl Fn(ExtentAddress) -> bool) -> u16 {
-    chunks.addresses().filter(|address| kind(*address)).fold(0, |bits, address| bits | chunks.within(address))
 }

@@ -1,86 +1,190 @@
-//! Write plan: chooses the destinations of the chunks that a channel wants to write. Does no I/O.
+//! Write plan: which chunks of a write move, where to, and what they look like afterwards. Does no I/O.
 //!
-//! A chunk that is writable in place stays where it is. Any other one moves, by copy-on-write if it has data:
-//! to a disk extent that the volume does not share, or else to a new extent.
+//! A chunk that is writable in place stays where it is, and any other one moves. In a pool that allocates by
+//! extent it moves to its position in an unshared extent, with a copy of its data. In one that allocates by
+//! chunk it may move anywhere, and inherits the units that the write does not touch.
 
-use basalt_clock::planted;
+use super::state::{EXTENT, Space};
+use crate::layout::{CHUNKS, Chunk, ChunkAddress, ChunkSet, Chunks, ExtentAddress, ones};
+use crate::metadata_client::{GrantedChunk, Wanted};
 
-use crate::layout::{CHUNKS, Chunks, ExtentAddress};
-use crate::metadata_client::{Fill, GrantedChunk};
+/// Chunks of an extent that a write must cover, or that must be written before it, to count as sequential.
+pub(super) const SEQUENTIAL_CHUNKS: u32 = 8;
 
-/// Chunks that a write needs.
-#[derive(Clone, Copy)]
-pub(super) struct Wanted {
-    /// Bits of the chunks.
-    pub(super) chunks: u16,
-    /// All of them must be in one extent of a disk.
-    pub(super) contiguous: bool,
-}
-
-/// Plan of a write.
+/// Plan of a write to one extent of a volume.
 pub(super) struct WritePlan {
-    pub(super) chunks: Vec<GrantedChunk>,
-    /// Some chunks go to the new extent.
-    pub(super) needs_extent: bool,
-    /// Some chunks move although they are writable in place. Requests that write them directly must end
-    /// first.
-    pub(super) moves_writable: bool,
-}
-
-/// Plans a write. `writable` has the bits of the chunks that are writable in place, `all_units` those of all
-/// units of a chunk.
-pub(super) fn plan(
-    chunks: &Chunks,
+    chunks: Chunks,
     writable: u16,
     wanted: Wanted,
+    /// Bits of all units of a chunk.
     all_units: u16,
-    new_extent: ExtentAddress,
-) -> WritePlan {
-    let is_writable = |chunk: usize| writable & 1 << chunk != 0;
-    let each = (0..CHUNKS).filter(|chunk| wanted.chunks & 1 << chunk != 0);
-    let mut plan = WritePlan { chunks: Vec::new(), needs_extent: false, moves_writable: false };
-    // If the volume has an unshared disk extent here, other chunks can move to their positions in it.
-    let own_extent = chunks.addresses().find(|address| chunks.within(*address) & !writable == 0);
-    let first_writable = each.clone().find(|chunk| is_writable(*chunk)).and_then(|chunk| chunks.get(chunk));
-    let all_in = |address: ExtentAddress| {
-        each.clone().all(|chunk| is_writable(chunk) && chunks.get(chunk) == Some(address))
-    };
-    let move_all = wanted.contiguous && !first_writable.is_some_and(all_in);
-    for chunk in each.clone() {
-        let at = chunks.get(chunk);
-        if is_writable(chunk) && !move_all {
-            let address = at.unwrap_or(new_extent);
-            plan.chunks.push(GrantedChunk { chunk, address, fill: Fill::Keep, holes: chunks.holes(chunk) });
-            continue;
-        }
-        let fill = at.map_or(Fill::Zeroes, Fill::CopyFrom);
-        let holes = if fill == Fill::Zeroes { all_units } else { chunks.holes(chunk) };
-        let address = match own_extent {
-            Some(own) if !move_all => own,
-            _ => {
-                plan.needs_extent = true;
-                new_extent
-            }
-        };
-        plan.moves_writable |= is_writable(chunk);
-        plan.chunks.push(GrantedChunk { chunk, address, fill, holes });
-    }
-    plan
+    is_by_chunk: bool,
+    /// All wanted chunks move together, to become adjacent.
+    moves_all: bool,
 }
 
-/// Bits of the units of each chunk that are holes after the write. `head` and `tail` have the bits of the
-/// units that it covers in the first and in the last chunk.
-pub(super) fn holes_after(chunks: &[GrantedChunk], head: u16, tail: u16) -> Vec<u16> {
-    let last = chunks.len() - 1;
-    let written = |at: usize| {
-        let of_first = if at == 0 { head } else { u16::MAX };
-        if at == last { of_first & tail } else { of_first }
-    };
-    let each = chunks.iter().enumerate().map(|(at, chunk)| match chunk.fill {
-        // A copy fills all holes with zeroes.
-        Fill::CopyFrom(_) => 0,
-        _ if planted!("lvol-rest-of-piece-not-zeroed") => 0,
-        Fill::Keep | Fill::Zeroes => chunk.holes & !written(at),
-    });
-    each.collect()
+/// New sources of the chunks that move.
+#[derive(Default)]
+pub(super) struct Destinations {
+    /// In the order of the chunks.
+    sources: Vec<ChunkAddress>,
+    /// Space that was allocated for them.
+    pub(super) allocated: Vec<ChunkSet>,
+}
+
+impl WritePlan {
+    /// `writable` has the bits of the chunks that are writable in place.
+    pub(super) fn new(
+        (chunks, writable): (Chunks, u16),
+        wanted: Wanted,
+        all_units: u16,
+        space: &Space,
+    ) -> Self {
+        let sources = ones(wanted.chunks & writable).filter_map(|chunk| chunks.0[chunk].source());
+        let is_adjacent = ChunkSet::join(sources).next().is_some_and(|set| {
+            set.chunks >> set.chunks.trailing_zeros() == wanted.chunks >> wanted.chunks.trailing_zeros()
+        });
+        let moves_all = wanted.contiguous && !wanted.chunks.is_power_of_two() && !is_adjacent;
+        Self { chunks, writable, wanted, all_units, is_by_chunk: space.is_by_chunk(), moves_all }
+    }
+
+    /// Bits of the chunks that get a new source.
+    fn moving(&self) -> u16 {
+        if self.moves_all { self.wanted.chunks } else { self.wanted.chunks & !self.writable }
+    }
+
+    /// Returns whether chunks move although they are writable in place. Requests that write them directly
+    /// must end first.
+    pub(super) fn moves_writable(&self) -> bool {
+        self.moving() & self.writable != 0
+    }
+
+    pub(super) fn changes_map(&self) -> bool {
+        self.moving() != 0
+            || ones(self.wanted.chunks).any(|at| self.touched(at) & !self.chunks.0[at].own() != 0)
+    }
+
+    /// Number of chunks that the write takes from the pool, beyond those in the bits of `reserved`.
+    pub(super) fn needs(&self, reserved: u16) -> u64 {
+        let chunks = (self.moving() & !reserved).count_ones().into();
+        match self.is_by_chunk {
+            true => chunks,
+            false if chunks == 0 || self.own_extent().is_some() => 0,
+            false => EXTENT,
+        }
+    }
+
+    /// Returns an unshared extent that has room for the moving chunks, in a pool that allocates by extent.
+    fn own_extent(&self) -> Option<ExtentAddress> {
+        ones(self.writable).next().filter(|_| !self.moves_all).and_then(|chunk| self.chunks.extent_of(chunk))
+    }
+
+    /// Allocates the destinations. `follows` tells whether the extent before is mostly written.
+    pub(super) fn place(
+        &self,
+        space: &mut Space,
+        stripe: u64,
+        follows: impl FnOnce(&Space) -> bool,
+    ) -> Option<Destinations> {
+        let moving = self.moving();
+        if moving == 0 {
+            return Some(Destinations::default());
+        }
+        if !self.is_by_chunk {
+            let (extent, allocated) = match self.own_extent() {
+                Some(own) => (own, Vec::new()),
+                None => space.allocate_one(stripe).map(|new| (new, vec![ChunkSet::whole(new)]))?,
+            };
+            return Some(Destinations {
+                sources: ChunkSet { extent, chunks: moving }.addresses().collect(),
+                allocated,
+            });
+        }
+        // The chunks' own positions beside their neighbours keep the extent contiguous.
+        let homes = ones(self.chunks.in_position()).filter_map(|chunk| self.chunks.extent_of(chunk));
+        let mut set =
+            homes.map(|extent| ChunkSet { extent, chunks: moving }).find(|set| space.claim_loose(*set));
+        if set.is_none() && self.is_sequential(|| follows(space)) {
+            set = space.allocate_in_new(moving, stripe);
+        }
+        let allocated = match set {
+            Some(set) => vec![set],
+            None if self.moves_all => vec![space.allocate_packed(moving.count_ones(), stripe)?],
+            None => ones(moving).map_while(|_| space.allocate_packed(1, stripe)).collect(),
+        };
+        let sources: Vec<_> = allocated.iter().flat_map(|set| set.addresses()).collect();
+        if sources.len() < moving.count_ones() as usize {
+            space.release_chunks(&allocated);
+            return None;
+        }
+        Some(Destinations { sources, allocated })
+    }
+
+    /// Returns whether the rest of the extent is likely to be written next.
+    fn is_sequential(&self, follows: impl FnOnce() -> bool) -> bool {
+        let begins = self.moving() & 1 != 0 && self.touched(0) & 1 != 0;
+        self.moving().count_ones() >= SEQUENTIAL_CHUNKS
+            || (begins && (self.touched(0) == self.all_units || follows()))
+    }
+
+    /// Bits of the units of a wanted chunk that the write touches.
+    fn touched(&self, chunk: usize) -> u16 {
+        let Wanted { chunks, head, tail, .. } = self.wanted;
+        let of_first = if chunk == chunks.trailing_zeros() as usize { head } else { u16::MAX };
+        let of_last = if chunks >> chunk == 1 { tail } else { u16::MAX };
+        of_first & of_last & self.all_units
+    }
+
+    /// Returns the change of each wanted chunk.
+    pub(super) fn granted(&self, destinations: &Destinations) -> Vec<GrantedChunk> {
+        let mut sources = destinations.sources.iter().copied();
+        let granted = (0..CHUNKS).filter(|chunk| self.wanted.chunks & 1 << chunk != 0).filter_map(|chunk| {
+            let (before, untouched) = (self.chunks.0[chunk], !self.touched(chunk) & self.all_units);
+            let source = if self.moving() & 1 << chunk == 0 { before.source() } else { sources.next() }?;
+            let kept = Chunk::new(source, before.holes() & untouched);
+            let after = match before.source() {
+                None => Chunk::new(source, untouched),
+                Some(old) if old != source && !self.is_by_chunk => Chunk::new(source, 0),
+                Some(old) if old != source && before.base().is_none() => {
+                    kept.inheriting(Some(old), before.own() & untouched)
+                }
+                // A chunk that moves with a base keeps it, and its own units are copied.
+                Some(_) => kept.inheriting(before.base(), before.inherited() & untouched),
+            };
+            Some(GrantedChunk { chunk, before, after })
+        });
+        granted.collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::extent_allocator::ExtentAllocator;
+    use crate::refcounts::Allocation;
+
+    /// Writes units of chunk 1 of an extent, and returns its change.
+    fn write(space: &mut Space, chunks: &mut Chunks, writable: u16, units: u16) -> GrantedChunk {
+        let wanted = Wanted { chunks: 0b10, head: units, tail: units, contiguous: false };
+        let plan = WritePlan::new((*chunks, writable), wanted, u16::MAX, space);
+        let granted = plan.granted(&plan.place(space, 0, |_| false).unwrap())[0];
+        chunks.0[1] = granted.after;
+        granted
+    }
+
+    #[test]
+    fn a_shared_chunk_is_inherited_and_never_gets_a_third_source() {
+        let mut space = Space::new(ExtentAllocator::default(), Allocation::ByChunk);
+        space.add_disk();
+        space.grow_disk(0, 4);
+        let home = space.allocate_one(0).unwrap();
+        let mut chunks = Chunks::whole(home);
+        let first = write(&mut space, &mut chunks, 0, 0b100);
+        assert_eq!((first.missing(), first.after.base(), space.free()), (0b100, Some(home.chunk(1)), 47));
+        let second = write(&mut space, &mut chunks, 0b10, 0b110);
+        assert_eq!((second.missing(), second.destination()), (0b10, first.destination()));
+        let third = write(&mut space, &mut chunks, 0, 0b1);
+        assert_eq!((third.missing(), third.after.base(), space.free()), (0b111, Some(home.chunk(1)), 46));
+        assert_eq!(write(&mut space, &mut chunks, 0b10, !0b111).after, Chunk::new(third.destination(), 0));
+    }
 }

@@ -5,12 +5,13 @@
 
 use std::ops::Range;
 
-use basalt_bdev::{BlockCount, Completion, IoError, Lba, Request};
+use basalt_bdev::{Completion, IoError, Lba, Request};
 use basalt_clock::mark;
 use basalt_dma::Payload;
 
 use super::{Begun, SlowPath};
-use crate::metadata_client::{Fill, GrantedChunk, MetadataRequest};
+use crate::layout::runs_of_ones;
+use crate::metadata_client::{GrantedChunk, MetadataRequest};
 use crate::split_payload::SplitPayload;
 use crate::volume_shared::Lookup;
 
@@ -83,20 +84,12 @@ impl SlowPath {
         Ok(None)
     }
 
-    /// Writes the fill of a whole chunk, so that it has no holes afterwards.
+    /// Writes the units that a chunk's destination lacks, so that it has all of them.
     async fn fill_chunk(&self, granted: &GrantedChunk) -> Result<(), IoError> {
-        let start = granted.chunk as u64 * self.volume.chunk_blocks();
-        let channel = self.disk(granted.address.disk())?;
-        if granted.fill != Fill::Keep {
-            let (lba, (buffer, entries)) =
-                (self.volume.lba_of(granted.address, start), self.fill_of(granted, 0..0).await?);
-            channel.write(lba, BlockCount(self.volume.chunk_blocks()), buffer, false).await?;
-            return self.checker.set_entries(self.first_unit(granted.address, granted.chunk), &entries).await;
-        }
         let unit = self.volume.unit_blocks();
-        for hole in (0..u64::from(u16::BITS)).filter(|hole| granted.holes & 1 << hole != 0) {
-            let lba = self.volume.lba_of(granted.address, start + hole * unit);
-            channel.write(lba, BlockCount(unit), self.zeroes(unit)?, false).await?;
+        for units in runs_of_ones(granted.missing() & self.volume.pool.all_units()) {
+            let fill = self.fill_of(granted, units.start * unit..units.end * unit, 0..0).await?;
+            self.write_fill(granted, fill, false).await?;
         }
         Ok(())
     }

@@ -1,8 +1,8 @@
 //! Writes with a grant: first writes and copy-on-write.
 //!
-//! The owner picks a destination for each chunk. The channel writes the data there and fills up the rest of
-//! the chunk. Then it ends the grant, and the extent map points to the new data. So a crash leaves the old
-//! data or the new, never a mixture.
+//! The owner picks a destination for each chunk, and says which units it must have afterwards. The channel
+//! writes the data there, and fills those units up with their old content. Then it ends the grant, and the
+//! extent map points to the new data. So a crash leaves the old data or the new, never a mixture.
 
 use std::ops::Range;
 
@@ -12,9 +12,10 @@ use basalt_dma::Buffer;
 use basalt_replica_wire::PageCheck;
 
 use super::SlowPath;
+use crate::checksums::length;
 use crate::layout::checksums::Entry;
-use crate::layout::{ExtentAddress, PAGE_BYTES, UNIT_BYTES};
-use crate::metadata_client::{Fill, GrantedChunk, MetadataRequest, MetadataResponse, WriteGrant};
+use crate::layout::{ChunkAddress, PAGE_BYTES, ones};
+use crate::metadata_client::{GrantedChunk, MetadataRequest, MetadataResponse, Wanted, WriteGrant};
 use crate::split_payload::SplitPayload;
 
 impl SlowPath {
@@ -37,7 +38,9 @@ impl SlowPath {
                 .await
                 .map(drop);
         }
-        let result = self.write_chunks(&grant.chunks, blocks, payload, fua).await;
+        // A durable change of the map is written after a flush of all disks.
+        let changes_map = grant.chunks.iter().any(|granted| granted.before != granted.after);
+        let result = self.write_chunks(&grant.chunks, blocks, payload, fua && !changes_map).await;
         self.end_grant(grant.id, result, fua).await
     }
 
@@ -57,11 +60,10 @@ impl SlowPath {
                 .map(move |at| (granted, at % (self.volume.chunk_blocks() / unit)))
         });
         for (nth, (granted, at)) in units.enumerate() {
-            is_done &= match granted.fill {
-                Fill::CopyFrom(source) if granted.holes & 1 << at == 0 => {
+            is_done &= match granted.before.locate(at).0 {
+                Some(source) if source != granted.destination() => {
                     let content = |target: &mut [u8]| data.copy_to(nth * PAGE_BYTES, target);
-                    self.checker.restore(self.first_unit(source, granted.chunk) + at, content).await
-                        == Ok(true)
+                    self.checker.restore(self.volume.pool.first_unit(source) + at, content).await == Ok(true)
                 }
                 _ => false,
             };
@@ -74,19 +76,16 @@ impl SlowPath {
         is_done
     }
 
-    /// First unit of a chunk of a disk's extent, for its checksum.
-    pub(super) fn first_unit(&self, address: ExtentAddress, chunk: usize) -> u64 {
-        self.volume.pool.first_unit(address)
-            + chunk as u64 * self.volume.chunk_blocks() / self.volume.unit_blocks()
-    }
-
-    /// Asks for the right to write blocks of one extent. `contiguous`: all of their chunks in one extent of a
-    /// disk.
+    /// Asks for the right to write blocks of one extent. `contiguous`: all of their chunks whole and adjacent
+    /// on one disk.
     pub(super) async fn grant(&self, blocks: &Range<u64>, contiguous: bool) -> Result<WriteGrant, IoError> {
         let extent = self.volume.extent_of(blocks.start);
         let chunks = self.chunks_of(blocks);
         let (head, tail) = if contiguous { (u16::MAX, u16::MAX) } else { self.edges_of(blocks) };
-        match self.call(MetadataRequest::GrantWrite { extent, chunks, head, tail, contiguous }).await? {
+        match self
+            .call(MetadataRequest::GrantWrite { extent, wanted: Wanted { chunks, head, tail, contiguous } })
+            .await?
+        {
             MetadataResponse::Granted(grant) => Ok(grant),
             _ => Err(IoError::Aborted),
         }
@@ -132,8 +131,7 @@ impl SlowPath {
             let mut count = 0;
             while rest.get(count).is_some_and(|next| {
                 let part = self.part_of(next, &blocks);
-                next.address == first.address
-                    && next.chunk == first.chunk + count
+                first.destination().is_before(next.destination(), count)
                     && self.with_fill(next, &part) == part
             }) {
                 count += 1;
@@ -146,8 +144,8 @@ impl SlowPath {
                 continue;
             }
             let end = self.part_of(&rest[count - 1], &blocks).end;
-            let lba = self.volume.lba_of(first.address, self.volume.within_extent(at));
-            self.write_to_disk(first.address.disk(), lba, end - at, payload, fua).await?;
+            let lba = self.volume.lba_of(first.destination(), at % self.volume.chunk_blocks());
+            self.write_to_disk(first.destination().disk(), lba, end - at, payload, fua).await?;
             at = end;
             rest = &rest[count..];
         }
@@ -161,20 +159,13 @@ impl SlowPath {
         chunk.start.max(blocks.start)..chunk.end.min(blocks.end)
     }
 
-    /// Extends `part` by the fill that must be written with it: the whole chunk for a copy, whole units where
-    /// it ends in a hole.
+    /// Extends `part` over the units that the destination lacks.
     fn with_fill(&self, granted: &GrantedChunk, part: &Range<u64>) -> Range<u64> {
-        let chunk = self.chunk_range(granted.chunk, part.start);
-        if matches!(granted.fill, Fill::CopyFrom(_)) {
-            return chunk;
+        let (start, unit) = (self.chunk_range(granted.chunk, part.start).start, self.volume.unit_blocks());
+        match span_of(granted.missing() & self.volume.pool.all_units()) {
+            Some(units) => part.start.min(start + units.start * unit)..part.end.max(start + units.end * unit),
+            None => part.clone(),
         }
-        let unit = self.volume.unit_blocks();
-        let is_hole = |block: u64| {
-            granted.holes & self.volume.units_of(block - chunk.start..block - chunk.start + 1) != 0
-        };
-        let start = if is_hole(part.start) { part.start / unit * unit } else { part.start };
-        let end = if is_hole(part.end - 1) { part.end.next_multiple_of(unit) } else { part.end };
-        start..end
     }
 
     /// Blocks of the volume in a chunk of the extent that holds `block`.
@@ -191,63 +182,104 @@ impl SlowPath {
         payload: &mut SplitPayload,
         fua: bool,
     ) -> Result<(), IoError> {
-        let all = self.with_fill(granted, part);
-        let (mut buffer, entries) = match granted.fill {
-            Fill::CopyFrom(_) => self.fill_of(granted, part.start - all.start..part.end - all.start).await?,
-            Fill::Keep | Fill::Zeroes => (self.zeroes(all.end - all.start)?, Vec::new()),
-        };
+        let start = self.chunk_range(granted.chunk, part.start).start;
+        let [all, part] = [&self.with_fill(granted, part), part].map(|of| of.start - start..of.end - start);
+        let mut fill = self.fill_of(granted, all, part.clone()).await?;
         let written = payload.take(self.bytes(part.end - part.start));
-        let from = usize::try_from(self.bytes(part.start - all.start)).unwrap_or(usize::MAX);
-        written.copy_to(0, &mut buffer[from..from + written.len()]);
+        let from = length(self.bytes(part.start - fill.blocks.start));
+        written.copy_to(0, &mut fill.buffer[from..from + written.len()]);
         payload.put_done(written);
-        let lba = self.volume.lba_of(granted.address, self.volume.within_extent(all.start));
-        let channel = self.disk(granted.address.disk())?;
-        channel.write(lba, BlockCount(all.end - all.start), buffer, fua).await?;
-        self.checker.set_entries(self.first_unit(granted.address, granted.chunk), &entries).await
+        self.write_fill(granted, fill, fua).await
     }
 
-    /// Fill of a whole chunk: zeroes, or a copy with zeroes in its holes and poison for its corrupt units.
-    /// `written` are the blocks within the chunk that the caller replaces. Also returns, by index, the
-    /// entries that unverified and corrupt units must get after the write.
+    /// Returns the old content of some blocks of a chunk, as far as the destination lacks it: zeroes for
+    /// holes, and poison for corrupt units. `written` are the blocks among them that the caller replaces.
     pub(super) async fn fill_of(
         &self,
         granted: &GrantedChunk,
+        blocks: Range<u64>,
         written: Range<u64>,
-    ) -> Result<(Buffer, Vec<(u64, Entry)>), IoError> {
-        let blocks = self.volume.chunk_blocks();
-        let Fill::CopyFrom(source) = granted.fill else { return Ok((self.zeroes(blocks)?, Vec::new())) };
-        mark!("lvol-piece-copied");
-        let kept = (self.volume.units_of(0..written.start) | self.volume.units_of(written.end..blocks))
-            & !granted.holes;
-        let (mut buffer, checks) = if self.volume.checksums.records() {
-            let first = self.first_unit(source, granted.chunk);
-            let unchecked = if planted!("lvol-copy-blesses-rot") { u16::MAX } else { granted.holes };
-            let units = first..first + blocks / self.volume.unit_blocks();
-            match self.checker.salvage(units.clone(), unchecked).await {
-                Err(IoError::Medium) => Box::pin(self.checker.salvage_each(units, kept)).await?,
-                found => found?,
-            }
-        } else {
-            let lba = self.volume.lba_of(source, granted.chunk as u64 * blocks);
-            let buffer = self.buffer(blocks)?;
-            (self.disk(source.disk())?.read(lba, BlockCount(blocks), buffer).await?, Vec::new())
-        };
-        let unit = usize::try_from(UNIT_BYTES).unwrap_or(usize::MAX);
-        for (index, part) in buffer.chunks_mut(unit).enumerate() {
-            if granted.holes & 1 << index != 0 {
-                mark!("lvol-hole-copied");
-                part.fill(0);
+    ) -> Result<Fill, IoError> {
+        let (volume, before) = (&self.volume, granted.before);
+        let unwritten =
+            volume.units_of(0..written.start) | volume.units_of(written.end..volume.chunk_blocks());
+        let kept = granted.missing() & unwritten & volume.units_of(blocks.clone());
+        if kept & before.holes() != 0 && kept & before.own() != 0 {
+            mark!("lvol-hole-copied");
+        }
+        let mut fill = Fill { buffer: self.zeroes(blocks.end - blocks.start)?, blocks, entries: Vec::new() };
+        for (source, units) in
+            [(before.source(), kept & before.own()), (before.base(), kept & before.inherited())]
+        {
+            let Some((source, span)) = source.zip(span_of(units)) else { continue };
+            mark!("lvol-piece-copied");
+            let (data, checks) = self.read_units(source, span.clone(), units >> span.start).await?;
+            for unit in ones(units).map(|unit| unit as u64) {
+                let (nth, block) =
+                    (length(unit - span.start), unit * volume.unit_blocks() - fill.blocks.start);
+                fill.buffer[length(self.bytes(block))..][..PAGE_BYTES]
+                    .copy_from_slice(&data[nth * PAGE_BYTES..][..PAGE_BYTES]);
+                match checks.get(nth) {
+                    Some(PageCheck::Unverified(_)) => fill.entries.push((unit, Entry::UNKNOWN)),
+                    // The checksum still tells which copy on another replica is the right one.
+                    Some(PageCheck::Bad(Some(crc))) if volume.units_of(written.clone()) & 1 << unit == 0 => {
+                        fill.entries.push((unit, Entry::trusted(*crc).with_bad(true)));
+                    }
+                    _ => {}
+                }
             }
         }
-        let wholly_kept = kept & !self.volume.units_of(written);
-        let entries = (0..).zip(checks).filter_map(|(nth, check): (u64, _)| match check {
-            PageCheck::Unverified(_) if kept & 1 << nth != 0 => Some((nth, Entry::UNKNOWN)),
-            // The checksum still tells which copy on another replica is the right one.
-            PageCheck::Bad(Some(crc)) if wholly_kept & 1 << nth != 0 => {
-                Some((nth, Entry::trusted(crc).with_bad(true)))
-            }
-            _ => None,
-        });
-        Ok((buffer, entries.collect()))
+        fill.entries.sort_unstable_by_key(|(unit, _)| *unit);
+        Ok(fill)
     }
+
+    pub(super) async fn write_fill(
+        &self,
+        granted: &GrantedChunk,
+        fill: Fill,
+        fua: bool,
+    ) -> Result<(), IoError> {
+        let (to, Fill { blocks, buffer, entries }) = (granted.destination(), fill);
+        let lba = self.volume.lba_of(to, blocks.start);
+        self.disk(to.disk())?.write(lba, BlockCount(blocks.end - blocks.start), buffer, fua).await?;
+        self.checker.set_entries(self.volume.pool.first_unit(to), &entries).await
+    }
+
+    /// Reads units of a chunk, and checks those in the bits of `needed`, which count from the first.
+    async fn read_units(
+        &self,
+        source: ChunkAddress,
+        units: Range<u64>,
+        needed: u16,
+    ) -> Result<(Buffer, Vec<PageCheck>), IoError> {
+        if !self.volume.checksums.records() {
+            let blocks = (units.end - units.start) * self.volume.unit_blocks();
+            let lba = self.volume.lba_of(source, units.start * self.volume.unit_blocks());
+            return Ok((
+                self.disk(source.disk())?.read(lba, BlockCount(blocks), self.buffer(blocks)?).await?,
+                Vec::new(),
+            ));
+        }
+        let first = self.volume.pool.first_unit(source);
+        let units = first + units.start..first + units.end;
+        let unchecked = if planted!("lvol-copy-blesses-rot") { u16::MAX } else { !needed };
+        match self.checker.salvage(units.clone(), unchecked).await {
+            Err(IoError::Medium) => Box::pin(self.checker.salvage_each(units, needed)).await,
+            found => found,
+        }
+    }
+}
+
+/// Old content of some blocks of a chunk, on its way to the destination.
+pub(super) struct Fill {
+    /// Offsets in the chunk.
+    blocks: Range<u64>,
+    buffer: Buffer,
+    /// Entries that unverified and corrupt units must get after the write, by ascending unit.
+    entries: Vec<(u64, Entry)>,
+}
+
+/// Units from the first to the last of a mask. `None` if it is empty.
+fn span_of(units: u16) -> Option<Range<u64>> {
+    Some(units.trailing_zeros().into()..u64::from(units.checked_ilog2()?) + 1)
 }

@@ -19,9 +19,9 @@ const QUARANTINE: Duration = Duration::from_secs(24 * 3600);
 pub struct CompactionStats {
     /// True while a pass runs or is due.
     pub is_pending: bool,
-    /// Bytes of the chunks that were moved.
+    /// Bytes that were copied.
     pub moved: u64,
-    /// Bytes of the extents that were freed.
+    /// Bytes by which the use of the pool has fallen.
     pub freed: u64,
 }
 
@@ -42,6 +42,10 @@ impl Site {
     }
 }
 
+/// Attempt to empty sparse extents: the loose chunks and the free extents before it, and the most chunks that
+/// such an extent has in use.
+type Draining = (u64, u64, u32);
+
 /// Step of a pass.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Step {
@@ -60,18 +64,20 @@ pub(crate) struct Backlog {
     running: Option<Pass>,
     /// Number of the passes that have ended.
     passes: u64,
-    /// Extents of each leaf that compaction could free only after purges.
+    /// Chunks of each leaf that compaction could free only after purges.
     blocked: BTreeMap<Site, u64>,
     /// Extents of families whose copy has met a medium error: the time of the last, and their number.
     errors: BTreeMap<(VolumeId, u64), (Instant, u32)>,
     is_stopped: bool,
+    /// Last attempt to empty sparse extents, and its time.
+    drained: Option<(Draining, Instant)>,
     stats: CompactionStats,
 }
 
 #[derive(Debug)]
 struct Pass {
     unsurveyed: BTreeSet<Site>,
-    /// By the chunks to copy for 16 freed extents.
+    /// By the units to copy for 16 freed chunks.
     ranked: BTreeSet<(u64, Site)>,
     /// False if it has put work back. The next pass then runs under the same number.
     is_complete: bool,
@@ -119,6 +125,14 @@ impl Backlog {
         }
     }
 
+    /// Notes an attempt to empty sparse extents. False if it repeats the last one, and less than `retry`
+    /// has passed.
+    pub(super) fn may_drain(&mut self, attempt: Draining, now: Instant, retry: Duration) -> bool {
+        let is_due = self.drained.is_none_or(|(before, at)| before != attempt || now.since(at) >= retry);
+        self.drained = if is_due { Some((attempt, now)) } else { self.drained };
+        is_due
+    }
+
     /// Begins a pass over the noted leaves. False if there are none, or one runs.
     pub(super) fn begin_pass(&mut self) -> bool {
         let begins = self.running.is_none() && !self.noted.is_empty();
@@ -148,14 +162,14 @@ impl Backlog {
         step
     }
 
-    /// Notes a survey: the chunks to copy, and the extents that become free with and without the trash.
+    /// Notes a survey: the units to copy, and the chunks that become free with and without the trash.
     pub(super) fn rank(&mut self, site: Site, copied: u64, freed: u64, freed_after_purges: u64) {
-        if let (Some(pass), Some(cost)) = (&mut self.running, (16 * copied).checked_div(freed)) {
-            pass.ranked.insert((cost, site));
+        if let Some(pass) = self.running.as_mut().filter(|_| copied > 0) {
+            pass.ranked.insert(((16 * copied).checked_div(freed).unwrap_or(u64::MAX), site));
         }
         match freed_after_purges.saturating_sub(freed) {
             0 => self.blocked.remove(&site),
-            extents => self.blocked.insert(site, extents),
+            chunks => self.blocked.insert(site, chunks),
         };
     }
 

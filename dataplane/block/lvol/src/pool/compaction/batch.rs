@@ -6,11 +6,12 @@
 //! 3. **Copy** the chunks with their checksums, and flush.
 //! 4. **Switch** the maps, if the family still has the same volumes. Chunks of one volume switch by journal
 //!    records. Shared ones switch by a checkpoint, which has all holders or none.
-//! 5. **Unlock** after the commit. The emptied extents are freed like any others.
+//! 5. **Unlock** after the commit. The space that the chunks have left is freed like any other.
 //!
-//! A crash or a failure before the commit has changed only dead chunks.
+//! A crash or a failure before the commit has changed only dead space.
 
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -23,10 +24,11 @@ use futures::{StreamExt, stream};
 use super::backlog::Site;
 use super::copy::Copier;
 use super::family::Family;
-use super::plan::{Holders, Plan};
+use super::plan::{Destination, Holders, Plan};
 use crate::extent_map::{Relocation, leaf_index};
-use crate::layout::{CHUNKS, Leaf};
-use crate::pool::state::Until;
+use crate::layout::{ChunkSet, Leaf, UNIT_BYTES};
+use crate::pool::grants::stripe_of;
+use crate::pool::state::{EXTENT, Until};
 use crate::pool::{Inner, State, Volume};
 
 /// Number of chunks, and of entries in the family's maps, at which a batch takes no further extent.
@@ -45,6 +47,8 @@ struct Batch<'a> {
     family: Family,
     /// In the order of their extents.
     plans: Vec<Plan>,
+    /// Destinations that were allocated and that no map names yet, by extent.
+    allocated: RefCell<BTreeMap<u64, Vec<ChunkSet>>>,
     /// First extent that is left to the next batch.
     rest: Option<u64>,
 }
@@ -61,7 +65,8 @@ impl Inner {
             return self.state.borrow_mut().compaction.put_back(site);
         };
         let family = Family::of(&self.state.borrow(), site.family);
-        let mut batch = Batch { pool: self, site, family, plans: Vec::new(), rest: None };
+        let mut batch =
+            Batch { pool: self, site, family, plans: Vec::new(), allocated: RefCell::default(), rest: None };
         batch.lock().await;
         let moved = if batch.plans.is_empty() { Ok(()) } else { batch.run().await };
         batch.end(moved.is_ok());
@@ -82,13 +87,14 @@ impl Batch<'_> {
             if !self.is_current(&state) {
                 return;
             }
-            for plan in self.family.plans(&state, extents) {
+            for mut plan in self.family.plans(&state, extents) {
                 if chunks >= CHUNKS_MAX || self.plans.len() * self.family.ids().len() >= ENTRIES_MAX {
                     self.rest = Some(plan.extent);
                     return;
                 }
                 if state.compaction.is_quarantined(self.site.family, plan.extent)
-                    || !self.has_room(&state, std::slice::from_ref(&plan))
+                    || !self.allocate(&mut state, &mut plan)
+                    || !self.make_room(&mut state, std::slice::from_ref(&plan))
                 {
                     state.compaction.postpone(self.site.family, plan.extent);
                     continue;
@@ -106,9 +112,20 @@ impl Batch<'_> {
         }
     }
 
+    /// Allocates the destinations of a plan. Only unreserved space serves, and none while writes wait for it.
+    fn allocate(&self, state: &mut State, plan: &mut Plan) -> bool {
+        let needed =
+            if plan.destination == Destination::NewExtent { EXTENT } else { plan.moves.len() as u64 };
+        let is_refused = plan.destination != Destination::Given
+            && (state.space_waiters.any() || state.unreserved() < needed);
+        let stripe = stripe_of(self.site.family, plan.extent);
+        let sets = if is_refused { None } else { plan.allocate(&mut state.space, stripe) };
+        sets.map(|sets| self.allocated.borrow_mut().insert(plan.extent, sets)).is_some()
+    }
+
     async fn run(&mut self) -> Result<(), IoError> {
         let copier = Copier::new(self.pool);
-        while self.plans.len() > 1 && !self.has_room(&self.pool.state.borrow(), &self.plans) {
+        while self.plans.len() > 1 && !self.make_room(&mut self.pool.state.borrow_mut(), &self.plans) {
             self.rest = Some(self.plans.split_off(self.plans.len() / 2)[0].extent);
         }
         self.drain().await?;
@@ -121,9 +138,14 @@ impl Batch<'_> {
         copier.note_suspects();
         committed?;
         mark!("lvol-compacted");
-        let (mut state, extent_bytes) = (self.pool.state.borrow_mut(), self.pool.shared.extent_bytes);
-        for Plan { moves, freed, .. } in &self.plans {
-            state.compaction.count(moves.len() as u64 * extent_bytes / CHUNKS as u64, freed * extent_bytes);
+        let (mut state, chunk_bytes) = (self.pool.state.borrow_mut(), self.pool.shared.chunk_bytes());
+        for Plan { moves, freed, extent, .. } in &self.plans {
+            let units = moves.iter().map(|moved| (moved.units & self.pool.shared.all_units()).count_ones());
+            state.compaction.count(u64::from(units.sum::<u32>()) * UNIT_BYTES, freed * chunk_bytes);
+            if *freed > 0 && state.space.is_by_chunk() {
+                // Merged chunks may be gathered or evacuated next.
+                state.compaction.note(self.site.family, *extent);
+            }
         }
         Ok(())
     }
@@ -177,7 +199,7 @@ impl Batch<'_> {
     async fn switch_own(&self) -> Result<(), IoError> {
         {
             let mut state = self.pool.state.borrow_mut();
-            self.check(&state)?;
+            self.begin_switch(&mut state)?;
             for (id, plan) in self.family.ids().flat_map(|id| self.plans.iter().map(move |plan| (id, plan))) {
                 let data = state.volumes.get(&id).and_then(Volume::data);
                 if let Some(after) = data.and_then(|data| plan.apply(&data.map.get(plan.extent).0)) {
@@ -195,7 +217,7 @@ impl Batch<'_> {
     async fn switch_shared(&self) -> Result<(), IoError> {
         let mut emptied = None;
         let switch = |state: &mut State| {
-            emptied = self.check(state).is_ok().then(|| {
+            emptied = self.begin_switch(state).is_ok().then(|| {
                 self.relocate(state);
                 // Journal groups overtake the checkpoint, and must not free what only it releases.
                 match planted!("lvol-compaction-frees-early") {
@@ -234,6 +256,8 @@ impl Batch<'_> {
             self.plans.iter().filter_map(moved).collect()
         };
         let mut relocation = Relocation::new(self.site.first, &changes);
+        let owed = |state: &State, id| state.owed_in(id, self.plans.iter().map(|plan| plan.extent));
+        let before: Vec<_> = self.family.ids().map(|id| owed(state, id)).collect();
         for id in self.family.ids() {
             let Some(data) = state.volumes.get_mut(&id).and_then(Volume::data_mut) else { continue };
             if data.map.relocate(&mut relocation, &mut state.space) {
@@ -241,6 +265,9 @@ impl Batch<'_> {
                 data.touch();
                 self.plans.iter().for_each(|plan| state.update_cache(id, plan.extent));
             }
+        }
+        for (id, before) in self.family.ids().zip(before) {
+            state.reservations.adjust(id, before, owed(state, id));
         }
     }
 
@@ -260,6 +287,7 @@ impl Batch<'_> {
         self.unlock_except(&[]);
         self.pool.shared.compacted_leaf.set(None);
         let (mut state, Site { family, first }) = (self.pool.state.borrow_mut(), self.site);
+        self.allocated.take().values().for_each(|sets| state.space.release_chunks(sets));
         match self.rest {
             _ if !self.is_current(&state) => state.compaction.put_back(self.site),
             _ if !has_succeeded => state.compaction.postpone(family, first),
@@ -269,7 +297,10 @@ impl Batch<'_> {
     }
 
     fn is_shared(&self) -> bool {
-        self.plans.iter().flat_map(|plan| &plan.moves).any(|moved| moved.holders == Holders::Shared)
+        self.plans
+            .iter()
+            .flat_map(|plan| &plan.moves)
+            .any(|moved| !matches!(moved.holders, Holders::Volume(_)))
     }
 
     /// Returns whether the plans still hold.
@@ -277,18 +308,18 @@ impl Batch<'_> {
         state.read_only.is_none() && Family::of(state, self.site.family) == self.family
     }
 
-    /// Returns whether the next checkpoint has room for the switch of these plans.
-    fn has_room(&self, state: &State, plans: &[Plan]) -> bool {
+    /// Makes sure that the next checkpoint has room for the switch of these plans.
+    fn make_room(&self, state: &mut State, plans: &[Plan]) -> bool {
         let (map_pages, volumes) = self.family.pages_for(state, plans);
-        self.pool.has_metadata_room_for(state, map_pages, volumes)
+        self.pool.make_metadata_room_for(state, map_pages, volumes)
     }
 
-    /// Checks that the maps can switch now.
-    fn check(&self, state: &State) -> Result<(), IoError> {
-        if self.is_current(state) && self.has_room(state, &self.plans) {
-            Ok(())
-        } else {
-            Err(IoError::Aborted)
+    /// Checks that the maps can switch now, and leaves the destinations to them.
+    fn begin_switch(&self, state: &mut State) -> Result<(), IoError> {
+        if !self.is_current(state) || !self.make_room(state, &self.plans) {
+            return Err(IoError::Aborted);
         }
+        self.plans.iter().for_each(|plan| drop(self.allocated.borrow_mut().remove(&plan.extent)));
+        Ok(())
     }
 }

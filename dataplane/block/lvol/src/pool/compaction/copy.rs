@@ -15,7 +15,7 @@ use super::plan::Move;
 use crate::checksums::checker::lock_units;
 use crate::checksums::{Verdict, disk_of, length};
 use crate::layout::checksums::{DISK_UNITS, Entry, PAGE_UNITS, REGION_UNITS};
-use crate::layout::{CHUNKS, ExtentAddress, PAGE_BYTES, UNIT_BYTES};
+use crate::layout::{PAGE_BYTES, UNIT_BYTES, runs_of_ones};
 use crate::lazy_channels::LazyChannels;
 use crate::pool::Inner;
 
@@ -39,11 +39,8 @@ impl<'a> Copier<'a> {
     /// disk may return it intact another time, and a scrub must find it on the disk that is to blame.
     pub(super) async fn copy(&self, moves: &[Move]) -> Result<(), IoError> {
         for moved in moves {
-            // Holes at both ends are left out.
-            let is_written = |unit: &u64| moved.holes & 1 << unit == 0;
-            let written = (0..self.chunk_units()).filter(is_written);
-            if let Some((first, last)) = written.clone().min().zip(written.max()) {
-                self.copy_units(moved, first..last + 1).await?;
+            for units in runs_of_ones(moved.units & self.pool.shared.all_units()) {
+                self.copy_units(moved, units).await?;
             }
         }
         Ok(())
@@ -65,23 +62,21 @@ impl<'a> Copier<'a> {
 
     async fn copy_units(&self, moved: &Move, units: Range<u64>) -> Result<(), IoError> {
         let Inner { handle, shared, .. } = &**self.pool;
-        let first_of = |address: ExtentAddress| {
-            shared.first_unit(address) + moved.chunk as u64 * self.chunk_units() + units.start
-        };
-        let (from, to, count) = (first_of(moved.from), first_of(moved.to), units.end - units.start);
+        let [from, to] = [moved.from, moved.to].map(|chunk| shared.first_unit(chunk) + units.start);
+        let count = units.end - units.start;
         let (blocks, (disk, lba)) = (shared.block.blocks_in(count * UNIT_BYTES), self.locate(from)?);
         let data =
             disk.read(lba, blocks, handle.buffers().take_or_allocate(length(count) * PAGE_BYTES)).await?;
         if moved.has_checksums {
-            let entries = self.verified_entries(from, &data, moved.holes >> units.start).await?;
+            let entries = self.verified_entries(from, &data).await?;
             // No chunk lies in two pages of the table.
             let page = self.pool.pin_page(to / PAGE_UNITS, false).await?;
             let lock = lock_units(handle, page, to..to + count).await;
-            (to..).zip(&entries).for_each(|(unit, entry)| lock.set(unit, entry.unwrap_or(Entry::UNKNOWN)));
+            (to..).zip(&entries).for_each(|(unit, entry)| lock.set(unit, *entry));
             // An entry that is unknown only because its read failed must not come back.
             lock.page.set_dirty();
             self.regions.borrow_mut().insert(to / REGION_UNITS);
-            if entries.iter().flatten().any(|entry| entry.is_suspect()) {
+            if entries.iter().any(|entry| entry.is_suspect()) {
                 self.suspect_pages.borrow_mut().insert(to / PAGE_UNITS);
             }
         }
@@ -89,31 +84,21 @@ impl<'a> Copier<'a> {
         disk.write(lba, blocks, data, false).await.map(drop)
     }
 
-    /// Returns the entries of units that were read from `first` on, and `None` for each hole.
-    async fn verified_entries(
-        &self,
-        first: u64,
-        data: &[u8],
-        holes: u16,
-    ) -> Result<Vec<Option<Entry>>, IoError> {
+    /// Returns the entries of units that were read from `first`  on.
+    async fn verified_entries(&self, first: u64, data: &[u8]) -> Result<Vec<Entry>, IoError> {
         let page = self.pool.pin_page(first / PAGE_UNITS, false).await?;
         let entries = (0..).zip(data.chunks(PAGE_BYTES)).map(|(nth, content): (u64, _)| {
             let (entry, crc) = (page.entry(first + nth), crc32c(content));
             match Verdict::of(entry, crc) {
-                _ if holes & 1 << nth != 0 => Ok(None),
-                _ if planted!("lvol-compaction-blesses-rot") => Ok(Some(Entry::trusted(crc))),
+                _ if planted!("lvol-compaction-blesses-rot") => Ok(Entry::trusted(crc)),
                 // Poison keeps the checksum of the data that it stands for.
                 Verdict::Corrupt if !entry.is_bad() || self.pool.shared.checksums.poisoned(content) == 0 => {
                     Err(IoError::Miscompare)
                 }
-                _ => Ok(Some(entry)),
+                _ => Ok(entry),
             }
         });
         entries.collect()
-    }
-
-    fn chunk_units(&self) -> u64 {
-        self.pool.shared.extent_bytes / CHUNKS as u64 / UNIT_BYTES
     }
 
     /// Returns the disk and the block of a unit. The channel does not fill a cache below the pool.

@@ -5,10 +5,11 @@ use std::ops::Range;
 
 use basalt_clock::planted;
 
+use super::chunk_plan::Versions;
 use super::plan::{Holders, Occupancy, Plan};
 use crate::extent_map::leaf_index;
 use crate::id::VolumeId;
-use crate::layout::Leaf;
+use crate::layout::{Leaf, UNIT_BYTES};
 use crate::pool::{State, Volume};
 use crate::ranges::aligned_parts;
 
@@ -66,7 +67,15 @@ impl Family {
     /// Plans some extents of one leaf. Those without a gain are left out.
     pub(super) fn plans(&self, state: &State, extents: Range<u64>) -> Vec<Plan> {
         let leaves = self.leaves(state, extents.start);
+        let has_checksums = leaves.iter().any(|(.., has_checksums)| *has_checksums);
+        let all_units = u16::MAX >> (u64::from(u16::BITS) - state.chunk_bytes / UNIT_BYTES);
         let plans = extents.filter_map(|extent| {
+            if state.space.is_by_chunk() {
+                let versions =
+                    leaves.iter().map(|(leaf, holders, _)| (leaf.get(leaf_index(extent)), *holders));
+                let leaves = &versions.collect::<Vec<_>>();
+                return Versions { leaves, has_checksums, all_units }.plan(extent, &state.space);
+            }
             let mut occupancy = Occupancy::default();
             for (leaf, holders, has_checksums) in &leaves {
                 occupancy.add(&leaf.get(leaf_index(extent)), *holders, *has_checksums);
@@ -100,8 +109,7 @@ impl Family {
     fn leaves<'a>(&self, state: &'a State, extent: u64) -> Vec<(&'a Leaf, Holders, bool)> {
         let mut leaves: BTreeMap<*const Leaf, (&Leaf, Holders, bool)> = BTreeMap::new();
         for &Relative { id, holders, has_checksums, .. } in &self.0 {
-            let found = state.volumes.get(&id).and_then(|volume| volume.data()?.map.leaf_from(extent));
-            if let Some((_, leaf)) = found.filter(|(first, _)| *first <= extent) {
+            if let Some(leaf) = state.volumes.get(&id).and_then(|volume| volume.data()?.map.leaf_of(extent)) {
                 leaves
                     .entry(leaf)
                     .and_modify(|known| *known = (leaf, known.1.and(holders), known.2 || has_checksums))

@@ -183,6 +183,7 @@ impl Inner {
             has_replicas: false,
             has_keys: false,
             has_checksums: false,
+            allocates_by_chunk: false,
             cache: None,
             read_only: false,
         }

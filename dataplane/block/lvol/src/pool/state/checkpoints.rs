@@ -46,6 +46,11 @@ impl Checkpoints {
         self.superblock.geometry = geometry;
     }
 
+    /// Sets the incompat bit of allocation by chunk for later checkpoints.
+    pub(crate) fn allocate_by_chunk(&mut self) {
+        self.superblock.allocates_by_chunk = true;
+    }
+
     /// Counts a change that needs a checkpoint, and returns its number.
     pub(crate) fn request(&mut self) -> u64 {
         self.requested += 1;
@@ -69,8 +74,9 @@ impl Checkpoints {
     /// Notes a durable checkpoint with the changes up to `change`. Pages that only the one before names are
     /// free then.
     pub(crate) fn note_durable(&mut self, superblock: Superblock, change: u64, state: DurableState) {
-        // The lead may have grown since the capture.
-        self.superblock = Superblock { geometry: self.superblock.geometry, ..superblock };
+        // These may have changed since the capture.
+        let Superblock { geometry, allocates_by_chunk, .. } = self.superblock;
+        self.superblock = Superblock { geometry, allocates_by_chunk, ..superblock };
         self.durable = self.durable.max(change);
         self.on_disk = Rc::new(state);
     }

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::id::VolumeId;
-use crate::layout::ExtentAddress;
+use crate::layout::ChunkSet;
 use crate::metadata_client::GrantedChunk;
 
 /// Grant that a channel holds.
@@ -13,10 +13,8 @@ pub(crate) struct OpenGrant {
     pub(crate) volume: VolumeId,
     pub(crate) extent: u64,
     pub(crate) chunks: Vec<GrantedChunk>,
-    /// Holes of each chunk after the write.
-    pub(crate) holes: Vec<u16>,
-    /// Extent that was allocated for the grant.
-    pub(crate) allocated: Option<ExtentAddress>,
+    /// Space that was allocated for the grant.
+    pub(crate) allocated: Vec<ChunkSet>,
 }
 
 #[derive(Debug, Default)]
@@ -28,6 +26,8 @@ pub(crate) struct Grants {
     locked: BTreeSet<(VolumeId, u64)>,
     /// Family and extent of each lock of compaction. It also holds for volumes that join the family later.
     moving: BTreeSet<(VolumeId, u64)>,
+    /// All extents count as locked.
+    is_paused: bool,
 }
 
 impl Grants {
@@ -61,8 +61,12 @@ impl Grants {
         self.moving.extract_if(.., |(_, extent)| !kept.contains(extent)).map(|(_, extent)| extent).collect()
     }
 
+    pub(crate) fn pause(&mut self, is_paused: bool) {
+        self.is_paused = is_paused;
+    }
+
     pub(crate) fn is_locked(&self, family: VolumeId, volume: VolumeId, extent: u64) -> bool {
-        self.locked.contains(&(volume, extent)) || self.moving.contains(&(family, extent))
+        self.is_paused || self.locked.contains(&(volume, extent)) || self.moving.contains(&(family, extent))
     }
 
     /// Returns whether a volume has an open grant.
@@ -89,7 +93,7 @@ mod tests {
     const OTHER: VolumeId = VolumeId(uuid::Uuid::from_u128(2));
 
     fn grant(volume: VolumeId, extent: u64) -> OpenGrant {
-        OpenGrant { volume, extent, chunks: Vec::new(), holes: Vec::new(), allocated: None }
+        OpenGrant { volume, extent, chunks: Vec::new(), allocated: Vec::new() }
     }
 
     #[test]

@@ -1,0 +1,158 @@
+//! Thick volumes never lack space (docs/internals/space.md, "Reservations").
+//!
+//! The pool owes a thick volume one chunk for each that it cannot write in place, and keeps that much free
+//! space from all other users. Sharing with the trash does not count, as a purge ends it. A snapshot raises
+//! the debt to the volume's size, each change of the map adjusts it, and a deletion has it counted again.
+
+use basalt_clock::planted;
+
+use super::state::EXTENT;
+use super::usage::chunk_limit;
+use super::{Inner, State, Volume, VolumeData};
+use crate::error::VolumeError;
+use crate::id::VolumeId;
+use crate::layout::LEAF_EXTENTS;
+
+/// Bytes of metadata that are reserved with each chunk: its fields in a leaf, on disk and in the next
+/// checkpoint.
+const METADATA_PER_CHUNK: u64 = 40;
+/// Bytes of metadata that are reserved once, for the copy of a leaf and its path.
+const METADATA_ONCE: u64 = 128 << 10;
+
+impl VolumeData {
+    fn is_guaranteed(&self) -> bool {
+        self.record.flags.thick && !self.record.flags.snapshot && self.map.is_active()
+    }
+}
+
+impl State {
+    /// Bits of the chunks of an extent for whose overwrite space is reserved.
+    pub(super) fn owed_chunks(&self, data: &VolumeData, extent: u64) -> u16 {
+        if !data.is_guaranteed() {
+            return 0;
+        }
+        match data.writable_chunks_without_trash(extent, self.space.refcounts()).1 {
+            // An extent of its own has room for all chunks.
+            writable if writable != 0 && !self.space.is_by_chunk() => 0,
+            writable => !writable,
+        }
+    }
+
+    /// Number of the chunks of some extents that a volume's count has to follow. It stands at the volume's
+    /// size while a snapshot is being taken.
+    pub(super) fn owed_in(&self, id: VolumeId, extents: impl IntoIterator<Item = u64>) -> u64 {
+        let data = self.volumes.get(&id).and_then(Volume::data);
+        let Some(data) = data.filter(|data| data.is_guaranteed() && data.frozen == 0) else { return 0 };
+        extents.into_iter().map(|extent| u64::from(self.owed_chunks(data, extent).count_ones())).sum()
+    }
+
+    /// Counts the reservations of a family's volumes again.
+    pub(super) fn count_reservations(&mut self, family: VolumeId) {
+        let all = self.volumes.values().filter(|volume| !matches!(volume, Volume::Preparing(_)));
+        let members: Vec<_> =
+            all.filter_map(Volume::data).filter(|data| data.record.family == family).collect();
+        let is_alone = members.iter().filter(|data| data.map.is_active()).count() == 1;
+        let counts: Vec<_> =
+            members.iter().map(|data| (data.record.id, self.count_owed(data, is_alone))).collect();
+        counts.into_iter().for_each(|(id, chunks)| self.reservations.set(id, chunks));
+    }
+
+    fn count_owed(&self, data: &VolumeData, is_alone: bool) -> u64 {
+        let extents = data.record.extents(self.chunk_bytes * EXTENT);
+        match () {
+            () if !data.is_guaranteed() => 0,
+            () if data.frozen > 0 => extents * EXTENT,
+            () if is_alone && data.map.mapped_chunks() == extents * EXTENT => 0,
+            () => (0..extents)
+                .step_by(LEAF_EXTENTS)
+                .map(|first| first..extents.min(first + LEAF_EXTENTS as u64))
+                .map(|leaf| match data.map.get_without_trash(leaf.start) {
+                    (_, true) => self.owed_in(data.record.id, leaf),
+                    (_, false) => (leaf.end - leaf.start) * EXTENT,
+                })
+                .sum(),
+        }
+    }
+
+    /// Number of free chunks that are held for thick volumes.
+    pub(super) fn reserved(&self) -> u64 {
+        self.with_metadata(self.reservations.total())
+    }
+
+    /// Adds the chunks that the metadata of these overwrites may borrow.
+    fn with_metadata(&self, owed: u64) -> u64 {
+        match owed > 0 && self.space.is_by_chunk() {
+            true => owed + (METADATA_ONCE + owed * METADATA_PER_CHUNK).div_ceil(self.chunk_bytes),
+            false => owed,
+        }
+    }
+
+    /// Number of reserved chunks that the pool does not have.
+    pub(super) fn reserve_missing(&self) -> u64 {
+        self.reserved().saturating_sub(self.space.available() + self.space.deferred())
+    }
+
+    /// Number of available chunks that are not reserved.
+    pub(super) fn unreserved(&self) -> u64 {
+        let reserved = if planted!("lvol-reservation-ignored") { 0 } else { self.reserved() };
+        self.space.available().saturating_sub(reserved)
+    }
+
+    /// Returns whether writes without a reservation may take so many more chunks.
+    pub(super) fn admits_thin(&self, chunks: u64) -> bool {
+        chunks == 0
+            || (chunks <= self.unreserved() && self.used() + chunks <= chunk_limit(self.space.total()))
+    }
+
+    /// Checks that so many chunks can be taken without breaking a reservation.
+    fn check_room(&self, chunks: u64) -> Result<(), VolumeError> {
+        if chunks <= self.unreserved() { Ok(()) } else { Err(self.full(chunks, self.unreserved())) }
+    }
+
+    /// Checks the same for whole extents, and that they can be allocated now.
+    pub(super) fn check_extents(&self, extents: u64) -> Result<(), VolumeError> {
+        self.check_room(extents * EXTENT)?;
+        let free = self.space.allocator().free();
+        if extents <= free { Ok(()) } else { Err(self.full(extents * EXTENT, free * EXTENT)) }
+    }
+
+    /// Returns the error for a change that needs more chunks than it can get.
+    pub(super) fn full(&self, needed: u64, free: u64) -> VolumeError {
+        let (needed, free) = (needed * self.chunk_bytes, free * self.chunk_bytes);
+        match self.damaged().filter(|_| self.space.withheld() > 0) {
+            Some(id) => VolumeError::DamagedNeighbour { id, needed, free },
+            None => VolumeError::Full { needed, free },
+        }
+    }
+
+    /// Reserves a thick volume's whole size, for a snapshot of it.
+    pub(super) fn reserve_for_snapshot(&mut self, id: VolumeId) -> Result<(), VolumeError> {
+        let Some(data) = self.volumes.get(&id).and_then(Volume::data).filter(|data| data.is_guaranteed())
+        else {
+            return Ok(());
+        };
+        let all = data.record.extents(self.chunk_bytes * EXTENT) * EXTENT;
+        let total = self.reservations.total() + all - self.reservations.of(id);
+        self.check_room(self.with_metadata(total).saturating_sub(self.reserved()))?;
+        self.reservations.set(id, all);
+        Ok(())
+    }
+}
+
+impl Inner {
+    /// Counts the reservations of a volume's family again.
+    pub(super) fn count_reservations_of(&self, id: VolumeId) {
+        let mut state = self.state.borrow_mut();
+        if let Some(family) = state.volumes.get(&id).and_then(Volume::data).map(|data| data.record.family) {
+            state.count_reservations(family);
+        }
+    }
+
+    /// Counts all reservations again.
+    pub(super) fn count_all_reservations(&self) {
+        let mut state = self.state.borrow_mut();
+        let thick = state.volumes.values().filter_map(Volume::data).filter(|data| data.is_guaranteed());
+        let families: std::collections::BTreeSet<_> = thick.map(|data| data.record.family).collect();
+        families.into_iter().for_each(|family| state.count_reservations(family));
+    }
+}
