@@ -29,10 +29,15 @@ pub const UNREACHABLE: &[(&str, &str)] = &[
     ),
     ("lvol-epoch-raised", "only replicas do it; the scenario replication reaches it"),
     (
+        "lvol-expendable-dropped",
+        "no backup of the simulation fills a pool; the tests of dataplane/block/lvol reach it",
+    ),
+    (
         "lvol-journal-damaged",
         "disks of the simulation do not rot; the tests of dataplane/block/lvol reach it",
     ),
     ("lvol-journal-full", "pools come to a checkpoint before; the tests of dataplane/block/lvol reach it"),
+    ("lvol-metadata-borrowed", "maps are too small for it; the tests of dataplane/block/lvol reach it"),
     ("lvol-metadata-full", "pools are too small for it; the tests of dataplane/block/lvol reach it"),
     ("lvol-old-copy-left-out", COPIES),
     ("lvol-old-lead-refused", COPIES),
@@ -56,6 +61,7 @@ const COPIES: &str =
 
 /// Planted bugs that no run of the simulator can find, each with the reason.
 pub const FOUND_ELSEWHERE: &[(&str, &str)] = &[
+    ("lvol-chunks-reused-beside-damage", FOUND_BY_CHUNKS),
     ("lvol-compaction-before-commit", FOUND_BY_MOVES),
     ("lvol-compaction-beside-damage", FOUND_BY_MOVES),
     ("lvol-compaction-blesses-rot", FOUND_BY_MOVES),
@@ -67,6 +73,9 @@ pub const FOUND_ELSEWHERE: &[(&str, &str)] = &[
     ("lvol-discard-not-journalled", FOUND_BY_CRASHES),
     ("lvol-epoch-not-committed", FOUND_BY_CRASHES),
     ("lvol-extent-freed-before-commit", FOUND_BY_CRASHES),
+    ("lvol-fold-over-inherited", FOUND_BY_CHUNKS),
+    ("lvol-fold-over-trash", FOUND_BY_CHUNKS),
+    ("lvol-inherited-taken-for-zero", FOUND_BY_CHUNKS),
     ("lvol-loose-group-believed", "no seed has met it; the tests of dataplane/block/lvol find it"),
     (
         "lvol-old-copy-believed",
@@ -76,12 +85,15 @@ pub const FOUND_ELSEWHERE: &[(&str, &str)] = &[
     ("lvol-raise-not-committed", FOUND_BY_CRASHES),
     ("lvol-region-closed-before-flush", FOUND_BY_CRASHES),
     ("lvol-region-not-marked", FOUND_BY_CRASHES),
+    ("lvol-reservation-ignored", FOUND_BY_CHUNKS),
     ("lvol-return-not-committed", FOUND_BY_CRASHES),
     ("lvol-shared-space-reclaimable", FOUND_BY_CRASHES),
+    ("lvol-switch-before-commit", FOUND_BY_CHUNKS),
     ("lvol-unshared-before-commit", FOUND_BY_CRASHES),
 ];
 
 const FOUND_BY_MOVES: &str = "seeds move too few chunks; the tests of dataplane/block/lvol find it";
+const FOUND_BY_CHUNKS: &str = "seeds meet it too seldom; the tests of chunks in dataplane/block/lvol find it";
 const FOUND_BY_CRASHES: &str = "seeds meet it too seldom; the crash states of dataplane/block/lvol find it";
 
 /// Planted bugs that some seed must find.

@@ -13,6 +13,8 @@ pub const PAGE_HEADER_BYTES: usize = 64;
 
 const MAGIC: [u8; 8] = *b"BSLTPAGE";
 
+/// Bound of the index of a page: above those of the largest metadata area and of all extents.
+const INDEX_END: u64 = 1 << 43;
 /// Shift of the upper half of a page's index, in an encoded number.
 const UPPER_SHIFT: u32 = 40;
 
@@ -29,8 +31,7 @@ impl PageNumber {
     /// whose number means "no page" on disk.
     pub fn new(disk: usize, index: u64) -> Option<Self> {
         let disk = u8::try_from(disk).ok().filter(|disk| usize::from(*disk) < DISKS_MAX)?;
-        ((disk != 0 || index != 0) && index >> 32 < 1 << (u64::BITS - UPPER_SHIFT))
-            .then_some(Self { disk, index })
+        ((disk != 0 || index != 0) && index < INDEX_END).then_some(Self { disk, index })
     }
 
     /// Index of the disk in its pool.
@@ -273,7 +274,7 @@ mod tests {
 
     #[test]
     fn numbers_round_trip_and_zero_is_none() {
-        for (disk, index) in [(0, 1), (0, u32::MAX.into()), (63, 0), (63, (1 << 43) + 5), (1, 7)] {
+        for (disk, index) in [(0, 1), (0, u32::MAX.into()), (63, 0), (63, INDEX_END - 1), (1, 7)] {
             let number = PageNumber::new(disk, index).unwrap();
             assert_eq!((number.disk(), number.index()), (disk, index));
             assert_eq!(PageNumber::from_bits(number.to_bits()), Ok(Some(number)));

@@ -60,7 +60,7 @@ impl Inner {
     /// Lets the next pass empty sparse extents, if too much of the free space is loose.
     pub(super) fn drain_if_due(&self) {
         let mut state = self.state.borrow_mut();
-        if !state.compaction.stats().is_pending {
+        if !state.compaction.is_draining() {
             state.space.end_draining();
             if !state.space.has_few_loose(0, DRAINED_SHARE) {
                 state.begin_draining(DRAINED_CHUNKS_MAX, self.handle.now(), DRAINING_RETRY);
@@ -73,7 +73,7 @@ impl Inner {
         let mut state = self.state.borrow_mut();
         let goes_on = state.space.loose().count() >= EXTENT
             && !state.is_compaction_paused()
-            && (state.compaction.stats().is_pending
+            && (state.compaction.is_draining()
                 || state.begin_draining(u16::BITS, self.handle.now(), POSTPONEMENT_IN_NEED));
         drop(state);
         self.start_compaction();
@@ -133,6 +133,9 @@ impl State {
         let begins = self.compaction.may_drain(attempt, now, retry) && self.space.begin_draining(used_max);
         for data in self.volumes.values().filter(|_| begins).filter_map(Volume::data) {
             data.map.each_leaf(|first, _| self.compaction.note(data.record.family, first));
+        }
+        if begins {
+            self.compaction.begin_draining();
         }
         begins
     }

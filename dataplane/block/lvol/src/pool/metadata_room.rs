@@ -94,7 +94,8 @@ impl Inner {
 
     /// Borrows chunks for an operation on a volume that has lacked pages. False if none can help.
     pub(super) fn borrow_for_volume(&self, state: &mut State) -> bool {
-        self.pages.free_on_lead() > lead_pages(state) && self.borrow_unreserved(state)
+        // A replica takes two record pages there before it checks the room.
+        self.pages.free_on_lead() > lead_pages(state) + 2 && self.borrow_unreserved(state)
     }
 
     /// Borrows an extent's worth as a thin write would. The maps of the trash take memory too, so they may

@@ -412,3 +412,65 @@ fn a_pool_that_release_0_2_has_bloated_shrinks_and_keeps_its_format() {
         assert_eq!(import_bloated(&handle, &disks).await.usage().used, 3 * MIB);
     });
 }
+
+#[test]
+fn a_bloated_pool_needs_no_rewrite_to_allocate_by_chunk() {
+    let image = golden("v1-bloated.pages", bloated);
+    run(10, |handle| async move {
+        let disks = disks_of(&handle, &image, DISKS).await;
+        let pool = import_bloated(&handle, &disks).await;
+        pool.allocate_by_chunk().await.unwrap();
+        assert_eq!((pool.usage().used, pool.usage().compaction.moved), ((16 + 5) << 16, 0));
+        crate::compaction::rest(&handle, &pool).await;
+        pool.export().await.unwrap();
+        assert_eq!(
+            image_of(&handle, &disks).await[16 + 40..][..8],
+            [16, 0, 0, 0, 0, 0, 0, 0],
+            "the incompat bit"
+        );
+        assert!(import_bloated(&handle, &disks).await.allocates_by_chunk());
+    });
+}
+
+/// Pages that the volumes of [`chunks`] have, each with the byte that fills it.
+const CHUNKED: [(u8, &[(usize, u8)]); 3] = [
+    (2, &[(17, 1), (18, 2)]),
+    (3, &[(17, 1), (18, 3), (200, 4)]),
+    (1, &[(17, 1), (18, 3), (200, 4), (19, 5)]),
+];
+
+/// Makes chunks with bases and holes, an expendable snapshot, and a change that only the journal has.
+async fn chunks(handle: Handle, pool: Pool) {
+    pool.allocate_by_chunk().await.unwrap();
+    let device = pool.create_volume(NewVolume { checksums: true, ..thin(1, MIB) }).await.unwrap();
+    let (bytes, mut last) = (Bytes::open(&handle, &*device), 0);
+    for (number, pages) in CHUNKED {
+        for &(page, value) in pages.iter().filter(move |(_, value)| *value > last) {
+            bytes.write_durably((page * PAGE) as u64, &[value; PAGE]).await.unwrap();
+            last = value;
+        }
+        if number != 1 {
+            pool.snapshot(volume_id(1), snapshot(number)).await.unwrap();
+            pool.set_expendable(volume_id(number), number == 3).await.unwrap();
+        }
+    }
+}
+
+#[test]
+fn a_pool_that_allocates_by_chunk_is_read() {
+    let image = golden("v1-chunks.pages", chunks);
+    run(11, |handle| async move {
+        let pool =
+            Pool::import(&handle, CLUSTER, named_all(&disks_of(&handle, &image, DISKS).await)).await.unwrap();
+        assert!(pool.allocates_by_chunk() && pool.usage().used == 4 << 16);
+        for (number, pages) in CHUNKED {
+            let Some(VolumeStatus::Ready(record, device)) = pool.volume(volume_id(number)) else {
+                panic!("served")
+            };
+            let mut expected = vec![0; 1 << 20];
+            pages.iter().for_each(|(page, value)| expected[page * PAGE..][..PAGE].fill(*value));
+            assert!(Bytes::open(&handle, &*device).read(0, 1 << 20).await.unwrap() == expected, "{number}");
+            assert_eq!(record.expendable, number == 3);
+        }
+    });
+}

@@ -6,6 +6,7 @@ mod blocks;
 mod caches;
 mod check;
 mod checksums;
+mod chunks;
 mod compaction;
 mod concurrent;
 mod crash;

@@ -11,7 +11,7 @@ use crate::support::{
 use basalt_bdev::{BlockDevice, IoError};
 use basalt_clock::{Random, SeededRandom};
 use basalt_lvol::id::Generation;
-use basalt_lvol::{LogicalVolume, NewPoolDisk, Pool, VolumeError, VolumeStatus, inspect};
+use basalt_lvol::{LogicalVolume, NewPoolDisk, Pool, PoolHealth, VolumeError, VolumeStatus, inspect};
 use basalt_reactor::Handle;
 
 const SECTOR: u64 = 512;
@@ -41,9 +41,9 @@ struct Session {
 }
 
 impl Session {
-    async fn begin(handle: Handle, seed: u64) -> Self {
+    async fn begin(handle: Handle, seed: u64, member_bytes: u64) -> Self {
         let mut random = SeededRandom::new(seed);
-        let disks = vec![ram(8 * MIB), ram(6 * MIB)];
+        let disks = vec![ram(8 * MIB), ram(member_bytes)];
         let extent = [64 << 10, 128 << 10, 256 << 10][usize::try_from(random.below(3)).unwrap()];
         let new = named_all(&disks).into_iter();
         let new = new.map(|disk| NewPoolDisk { disk, overwrite_foreign_data: false }).collect();
@@ -99,7 +99,8 @@ impl Session {
             90..=91 => self.toggle_read_only().await,
             92..=93 => self.compare_relatives().await,
             94 => self.add_disk().await,
-            95..=96 => self.handle.sleep(Duration::from_millis(20)).await,
+            95 => self.handle.sleep(Duration::from_millis(20)).await,
+            96 => self.compact().await,
             _ => self.restart().await,
         }
     }
@@ -141,6 +142,8 @@ impl Session {
         let found = match ended {
             Ok(()) => new.to_vec(),
             Err(IoError::CapacityExceeded) => {
+                let is_thick = matches!(self.pool.volume(volume_id(number)), Some(VolumeStatus::Ready(record, _)) if record.flags.thick);
+                assert!(!is_thick, "thick volume {number} lacks space: {:?}", self.pool.usage());
                 self.refused += 1;
                 self.read_range(number, range.clone()).await
             }
@@ -288,6 +291,17 @@ impl Session {
         }
     }
 
+    /// Compacts the pool. The volumes' space adds up to its use then.
+    async fn compact(&self) {
+        crate::compaction::rest(&self.handle, &self.pool).await;
+        drop(self.pool.volume_space());
+        self.handle.sleep(Duration::from_secs(1)).await;
+        let charged: u64 = self.pool.volume_space().iter().map(|(_, space)| space.charged).sum();
+        let usage = self.pool.usage();
+        assert_eq!((charged + usage.metadata_borrowed, usage.reserve_missing), (usage.used, 0));
+        self.check_all().await;
+    }
+
     async fn add_disk(&mut self) {
         if self.disks.len() > 2 {
             return;
@@ -302,6 +316,10 @@ impl Session {
     async fn restart(&mut self) {
         if self.random.chance(1, 2) {
             self.pool.export().await.unwrap();
+        }
+        // A batch of compaction would keep the old pool at work.
+        while self.pool.usage().compaction.is_pending && matches!(self.pool.health(), PoolHealth::Online) {
+            crate::compaction::finish(&self.handle, &self.pool).await;
         }
         // Create another pool first. The old one must do nothing after the last handle is gone.
         let scratch = [ram(12 * MIB)];
@@ -339,12 +357,25 @@ fn differences<'a>(one: &'a [u8], two: &'a [u8]) -> impl Iterator<Item = usize> 
 
 #[test]
 fn a_pool_holds_what_a_map_of_bytes_holds() {
+    try_sessions(6 * MIB, |_| STEPS);
+}
+
+#[test]
+fn so_does_a_pool_that_allocates_by_chunk_from_the_start_or_later() {
+    try_sessions(4 * MIB, |seed| [0, 0, STEPS / 2][usize::try_from(seed % 3).unwrap()]);
+}
+
+/// `switch` gives the step of a seed at which its pool begins to allocate by chunk.
+fn try_sessions(member_bytes: u64, switch: fn(u64) -> u64) {
     let mut refused = 0;
     for seed in 0..SEEDS {
         let session = move || {
             run(seed, move |handle| async move {
-                let mut session = Session::begin(handle, seed).await;
-                for _ in 0..STEPS {
+                let mut session = Session::begin(handle, seed, member_bytes).await;
+                for step in 0..STEPS {
+                    if step == switch(seed) {
+                        session.pool.allocate_by_chunk().await.unwrap();
+                    }
                     session.step().await;
                 }
                 session.end().await

@@ -178,9 +178,10 @@ fn a_thick_volume_is_overwritten_in_a_full_pool_once_its_snapshot_was_deleted() 
         let thick = pool.create_volume(volume(1, 20 * MIB)).await.unwrap();
         fill(&handle, &thick, 1, 0..20).await.unwrap();
         pool.snapshot(volume_id(1), snapshot(2)).await.unwrap();
-        let other = pool.create_volume(volume(3, 20 * MIB)).await.unwrap();
-        assert_eq!(fill(&handle, &thick, 4, 0..1).await, Err(IoError::CapacityExceeded));
+        let refused = pool.create_volume(volume(3, 20 * MIB)).await;
+        assert!(matches!(refused, Err(VolumeError::Full { .. })), "that space is reserved");
         delete(&pool, 2, 1).await;
+        let other = pool.create_volume(volume(3, 20 * MIB)).await.unwrap();
         assert_eq!((pool.reclaimable(), trash(&pool).len()), (0, 1));
         fill(&handle, &thick, 4, 0..20).await.unwrap();
         assert_eq!(trash(&pool), [], "it kept the volume from its own space");

@@ -71,6 +71,8 @@ pub(crate) struct Backlog {
     is_stopped: bool,
     /// Last attempt to empty sparse extents, and its time.
     drained: Option<(Draining, Instant)>,
+    /// Pass that empties them.
+    draining_pass: u64,
     stats: CompactionStats,
 }
 
@@ -131,6 +133,15 @@ impl Backlog {
         let is_due = self.drained.is_none_or(|(before, at)| before != attempt || now.since(at) >= retry);
         self.drained = if is_due { Some((attempt, now)) } else { self.drained };
         is_due
+    }
+
+    /// Notes that the present backlog empties sparse extents.
+    pub(super) fn begin_draining(&mut self) {
+        self.draining_pass = self.covering_pass();
+    }
+
+    pub(super) fn is_draining(&self) -> bool {
+        self.passes < self.draining_pass && !self.is_stopped
     }
 
     /// Begins a pass over the noted leaves. False if there are none, or one runs.
@@ -246,6 +257,6 @@ mod tests {
 
     #[test]
     fn the_cheapest_leaf_comes_first_unless_writes_wait() {
-        assert_eq!((order(false), order(true)), (vec![512, 0], vec![0, 512]));
+        assert_eq!((order(false), order(true)), (vec![512, 0, 256], vec![0, 256, 512]));
     }
 }

@@ -116,8 +116,11 @@ impl Batch<'_> {
     fn allocate(&self, state: &mut State, plan: &mut Plan) -> bool {
         let needed =
             if plan.destination == Destination::NewExtent { EXTENT } else { plan.moves.len() as u64 };
-        let is_refused = plan.destination != Destination::Given
-            && (state.space_waiters.any() || state.unreserved() < needed);
+        let is_refused = match plan.destination {
+            Destination::Given => false,
+            Destination::NewExtent if self.pool.awaiting_extents.get() > 0 => true,
+            _ => state.space_waiters.any() || state.unreserved() < needed,
+        };
         let stripe = stripe_of(self.site.family, plan.extent);
         let sets = if is_refused { None } else { plan.allocate(&mut state.space, stripe) };
         sets.map(|sets| self.allocated.borrow_mut().insert(plan.extent, sets)).is_some()

@@ -3,8 +3,8 @@
 //! Dead chunks are free there, so an extent of a family's volumes needs the first of these that applies:
 //!
 //! 1. **Merge** a base that no volume in service has as its source with the chunks that inherit from it.
-//! 2. **Gather** its chunks in one extent of a disk, if all volumes in service have the same ones.
-//! 3. **Evacuate** its chunks from the sparse extents that are being drained.
+//! 2. **Evacuate** its chunks from the sparse extents that are being drained.
+//! 3. **Gather** its chunks in one extent of a disk, if all volumes in service have the same ones.
 
 use std::collections::BTreeMap;
 
@@ -39,7 +39,7 @@ impl Versions<'_> {
             freed += self.merge(chunk, &mut moves);
         }
         let (moves, destination) = match moves.is_empty() {
-            true => self.gather(space).or_else(|| self.evacuate(space))?,
+            true => self.evacuate(space).or_else(|| self.gather(space))?,
             false => (moves, Destination::Given),
         };
         Some(Plan { extent, moves, freed, destination })
@@ -124,7 +124,7 @@ impl Versions<'_> {
         }
         let loose = space.loose();
         let (away, destination) = match homes.find(|(home, away)| away & !loose.of(*home) == 0) {
-            Some((home, away)) if away == 0 || loose.is_draining(home) => return None,
+            Some((_, 0)) => return None,
             Some((home, away)) => (away, Destination::Home(home)),
             None if is_alone && (chunks.mapped() == EXTENT || space.has_few_loose(EXTENT, LOOSE_SHARE)) => {
                 (mapped, Destination::NewExtent)

@@ -145,6 +145,7 @@ impl Space {
     pub(crate) fn switch_to_chunks(&mut self) {
         if let Some(successor) = self.successor.take() {
             self.refcounts = successor;
+            self.watch_owners(self.owners.is_some());
             self.find_loose();
         }
     }

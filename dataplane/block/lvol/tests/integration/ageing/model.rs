@@ -64,6 +64,14 @@ impl Model {
         stamp
     }
 
+    /// Chunks that a pool which allocates by chunk uses at rest: one for each version outside the trash.
+    pub(super) fn live_chunks(&self) -> u64 {
+        let active = self.volumes.values().filter(|volume| volume.kind != Kind::Trashed);
+        let versions =
+            active.flat_map(|volume| volume.chunks.iter().enumerate().filter(|(_, version)| **version != 0));
+        versions.collect::<BTreeSet<_>>().len() as u64
+    }
+
     /// Most extents that the pool may use at rest. An extent of the volumes takes as many as one of its
     /// chunks has live versions. Beside other volumes, each writable one may have one more for itself.
     pub(super) fn extents_max(&self) -> u64 {

@@ -323,7 +323,7 @@ fn no_write_follows_an_export() {
 #[cfg(basalt_planted)]
 #[test]
 fn every_planted_bug_is_found() {
-    let bugs: [(&str, fn()); 8] = [
+    crate::support::assert_found(&[
         ("lvol-compaction-before-commit", the_power_fails_at_each_step_of_a_move),
         ("lvol-compaction-beside-damage", nothing_moves_while_a_map_is_damaged),
         ("lvol-compaction-blesses-rot", rot_is_neither_blessed_nor_made_permanent),
@@ -332,12 +332,5 @@ fn every_planted_bug_is_found() {
         ("lvol-compaction-frees-early", the_power_fails_at_each_step_of_a_move),
         ("lvol-compaction-under-writers", writes_and_trims_race_with_a_move),
         ("lvol-compaction-without-grace", a_move_waits_for_a_write_in_flight),
-    ];
-    let hidden = bugs.into_iter().filter(|(bug, test)| {
-        basalt_clock::fault::plant(Some(bug));
-        std::panic::catch_unwind(test).is_ok()
-    });
-    let hidden: Vec<_> = hidden.map(|(bug, _)| bug).collect();
-    basalt_clock::fault::plant(None);
-    assert!(hidden.is_empty(), "not found: {hidden:?}");
+    ]);
 }

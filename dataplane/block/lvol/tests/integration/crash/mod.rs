@@ -14,13 +14,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use crate::support::{Bytes, CLUSTER, MIB, create, named_all, run, volume};
 use basalt_bdev::{BlockDevice, BlockSize};
 use basalt_clock::{Random, SeededRandom};
 use basalt_device_mem::{CrashState, Crashes};
 use basalt_lvol::id::{Epoch, Generation, PurgeOrder, VolumeId};
-use basalt_lvol::{Pool, PoolHealth, VolumeStatus, inspect};
+use basalt_lvol::{Pool, PoolHealth, VolumeError, VolumeStatus, inspect};
 use basalt_reactor::Handle;
 use oracle::{Cut, Histories, History, Moment, Presence, SECTOR, Trashing};
 use workload::{RecordedWorkload, Start, in_life, workload};
@@ -39,6 +40,8 @@ const CHECKSUMMED: [u64; 2] = [2, 5];
 
 /// Remainders of those that also run an ageing workload. The second has checksums.
 const AGEING: [u64; 2] = [1, 4];
+/// Share of seeds whose workloads run again, in a pool that allocates by chunk from some moment on.
+const BY_CHUNK: (u64, u64) = (6, 11);
 
 /// Content of a state.
 struct Found {
@@ -78,7 +81,9 @@ async fn judge(
     let trash: BTreeSet<VolumeId> = pool.trash().into_iter().map(|volume| volume.id).collect();
     oracle::judge_purges(&run.histories, point, &trash, |id| pool.volume(id).is_some())?;
     let mut contents = BTreeMap::new();
-    for (id, history) in &run.histories {
+    // Volumes in service come first: they may have to make room for those from the trash.
+    let (trashed, others): (Vec<_>, Vec<_>) = run.histories.iter().partition(|(id, _)| trash.contains(id));
+    for (id, history) in others.into_iter().chain(trashed) {
         let judged = judge_volume(handle, &pool, *id, history, (point, cut)).await;
         if let Some(content) = judged.map_err(|wrong| format!("volume {id}: {wrong}"))? {
             contents.insert(*id, content);
@@ -112,7 +117,17 @@ async fn judge_volume(
         };
         history.judge_trash(point, deleted.is_some())?;
         if let Some(Generation(deleted)) = deleted {
-            let back = pool.restore_volume(id, Generation(deleted + 1), Epoch::default()).await;
+            let restore = async || pool.restore_volume(id, Generation(deleted + 1), Epoch::default()).await;
+            let mut back = restore().await;
+            if matches!(back, Err(VolumeError::Full { .. })) {
+                // Thick volumes have reserved its space.
+                for (other, _) in
+                    pool.volumes().into_iter().filter(|(_, status)| matches!(status, VolumeStatus::Ready(..)))
+                {
+                    pool.trash_volume(other, Generation(u64::MAX), PurgeOrder(0)).await.unwrap();
+                }
+                back = restore().await;
+            }
             back.map_err(|error| format!("it does not come back from the trash: {error}"))?;
         }
     }
@@ -154,6 +169,7 @@ async fn read_all(handle: &Handle, device: &dyn BlockDevice) -> Result<Vec<u8>, 
 /// Fills all free space with a new volume. The others must keep their content.
 async fn fill_up(handle: &Handle, pool: &Pool, contents: &BTreeMap<VolumeId, Vec<u8>>) -> Result<(), String> {
     let mut contents = contents.clone();
+    contents.retain(|id, _| !matches!(pool.volume(*id), Some(VolumeStatus::Trash(_))));
     // Delete some volumes first: their space is free for the new one.
     for (order, id) in (0..).zip(contents.keys().copied().collect::<Vec<_>>()) {
         if order % 3 == 1 {
@@ -162,10 +178,12 @@ async fn fill_up(handle: &Handle, pool: &Pool, contents: &BTreeMap<VolumeId, Vec
             contents.remove(&id);
         }
     }
-    let free = pool.free();
+    let free = pool.free().saturating_sub(pool.reserved()) / pool.extent_bytes() * pool.extent_bytes();
     if free > 0 {
-        let filler =
-            pool.create_volume(volume(255, free)).await.map_err(|error| format!("filling: {error}"))?;
+        let filler = pool
+            .create_volume(volume(255, free))
+            .await
+            .map_err(|error| format!("filling: {error}: {:?}", pool.usage()))?;
         if read_all(handle, &*filler).await?.chunks(SECTOR).any(|sector| sector != [0; SECTOR]) {
             return Err("a new volume shows old data".into());
         }
@@ -173,6 +191,19 @@ async fn fill_up(handle: &Handle, pool: &Pool, contents: &BTreeMap<VolumeId, Vec
         for offset in (0..free).step_by(1 << 20) {
             let count = usize::try_from((free - offset).min(1 << 20)).unwrap();
             bytes.write(offset, &vec![0xff; count]).await.unwrap();
+        }
+    }
+    // Thick volumes take the reserved space.
+    for (id, content) in &mut contents {
+        if let Some(VolumeStatus::Ready(record, device)) = pool.volume(*id)
+            && record.flags.thick
+            && pool.reserved() > 0
+        {
+            content.fill(0xee);
+            let bytes = Bytes::open(handle, &*device);
+            for (offset, part) in (0..).step_by(1 << 20).zip(content.chunks(1 << 20)) {
+                bytes.write(offset, part).await.map_err(|error| format!("thick volume {id}: {error}"))?;
+            }
         }
     }
     for (id, before) in &contents {
@@ -223,6 +254,7 @@ fn second_life(
         tight: recorded.start.tight,
         checksums: recorded.start.checksums,
         ageing: recorded.start.ageing,
+        switch: recorded.start.switch,
         users: 2,
         existing: survivors(recorded, found),
         steps: 8,
@@ -302,20 +334,27 @@ fn try_workload(recorded: RecordedWorkload, states: usize, again: bool) -> Resul
 /// Runs the workload of a seed and checks `states` of its crash states.
 fn try_seed(seed: u64, states: usize) -> Result<usize, String> {
     let disks: &[u64] = if seed.is_multiple_of(3) { &[8 * MIB, 4 * MIB] } else { &[9 * MIB] };
-    let mut count = try_workload(workload(Start::new(seed, disks, 2)), states, true)?;
-    if seed.is_multiple_of(CACHED) {
-        let start = Start { fast: Some(disks.len()), ..Start::new(seed, &[disks, &[16 * MIB]].concat(), 2) };
-        count +=
-            try_workload(workload(start), states, true).map_err(|wrong| format!("with a cache: {wrong}"))?;
-    }
-    if CHECKSUMMED.contains(&(seed % CACHED)) {
-        let start = Start { checksums: true, ..Start::new(seed, disks, 2) };
-        try_workload(workload(start), states, true).map_err(|wrong| format!("with checksums: {wrong}"))?;
-    }
-    if AGEING.contains(&(seed % CACHED)) {
-        let start =
-            Start { ageing: true, checksums: seed % CACHED == AGEING[1], ..Start::new(seed, disks, 2) };
-        try_workload(workload(start), states, true).map_err(|wrong| format!("ageing: {wrong}"))?;
+    let mut count = 0;
+    let by_chunk = (seed % BY_CHUNK.1 < BY_CHUNK.0).then(|| Duration::from_micros(seed / 4 % 3 * 1500));
+    for switch in std::iter::once(None).chain(by_chunk.map(Some)) {
+        let start = |disks: &[u64]| Start { switch, ..Start::new(seed, disks, 2) };
+        let check = |start: Start, kind: &str| {
+            try_workload(workload(start), states, true)
+                .map_err(|wrong| format!("{kind}, switch at {switch:?}: {wrong}"))
+        };
+        count += check(start(disks), "plain")?;
+        if seed.is_multiple_of(CACHED) {
+            count += check(
+                Start { fast: Some(disks.len()), ..start(&[disks, &[16 * MIB]].concat()) },
+                "with a cache",
+            )?;
+        }
+        if CHECKSUMMED.contains(&(seed % CACHED)) {
+            check(Start { checksums: true, ..start(disks) }, "with checksums")?;
+        }
+        if AGEING.contains(&(seed % CACHED)) {
+            check(Start { ageing: true, checksums: seed % CACHED == AGEING[1], ..start(disks) }, "ageing")?;
+        }
     }
     Ok(count)
 }

@@ -44,6 +44,8 @@ pub(crate) struct Start {
     pub(crate) checksums: bool,
     /// Snapshots come and go, and the pool is compacted all the time.
     pub(crate) ageing: bool,
+    /// Time after which the pool switches to allocation by chunk.
+    pub(crate) switch: Option<Duration>,
     /// Number of concurrent users. 0: the workload only creates the pool.
     pub(crate) users: u64,
     /// Volumes that exist at the start. If there are none, the pool is created.
@@ -68,6 +70,7 @@ impl Start {
             tight: seed % 4 == 2 && users > 0,
             checksums: false,
             ageing: false,
+            switch: None,
             users,
             existing: Histories::new(),
             steps: STEPS,
@@ -189,7 +192,7 @@ pub(crate) fn workload(start: Start) -> RecordedWorkload {
             trash::leave_little_room(&pool, &world).await;
         }
         let owned: Vec<VolumeId> = start.existing.keys().copied().collect();
-        let mut tasks = Vec::new();
+        let mut tasks = Vec::from_iter(start.switch.map(|delay| ageing::switch(&handle, &pool, delay)));
         for user in 0..start.users {
             let random = SeededRandom::new(seed * 16 + user);
             let own = owned
@@ -386,6 +389,11 @@ impl User {
             Err(error) => {
                 // A part of it may have been written.
                 assert_eq!(error, basalt_bdev::IoError::CapacityExceeded, "nothing else fails here");
+                let status = self.pool.volume(self.volumes[at].id);
+                assert!(
+                    matches!(status, Some(VolumeStatus::Ready(record, _)) if !record.flags.thick),
+                    "it is thin"
+                );
                 self.settle_failed(at, before).await;
             }
         }

@@ -223,3 +223,15 @@ pub async fn flip(handle: &Handle, disk: &dyn BlockDevice, offset: u64) {
     content[usize::try_from(offset - sector).unwrap()] ^= 0x04;
     bytes.write(sector, &content).await.unwrap();
 }
+
+/// Checks that each planted bug fails its test.
+#[cfg(basalt_planted)]
+pub fn assert_found(bugs: &[(&'static str, fn())]) {
+    let hidden = bugs.iter().filter(|(bug, test)| {
+        basalt_clock::fault::plant(Some(bug));
+        std::panic::catch_unwind(test).is_ok()
+    });
+    let hidden: Vec<_> = hidden.map(|(bug, _)| bug).collect();
+    basalt_clock::fault::plant(None);
+    assert!(hidden.is_empty(), "not found: {hidden:?}");
+}

@@ -72,7 +72,7 @@ impl User {
         self.volumes.push(Open { id, device, bytes, snapshot: record.flags.snapshot });
     }
 
-    /// Takes a volume out of the trash. False: it was purged.
+    /// Takes a volume out of the trash. False: it was purged, or stays there.
     pub(super) async fn take_out(&mut self, id: VolumeId) -> bool {
         loop {
             let asked = self.world.now();
@@ -95,6 +95,8 @@ impl User {
                     self.world.change(id, |history| history.deletion = Some((asked.clone(), Some(asked))));
                     return false;
                 }
+                // Thick volumes need its space.
+                Err(VolumeError::Full { .. }) => return false,
                 // A purge is running.
                 Err(VolumeError::Busy(_)) => self.handle.sleep(std::time::Duration::from_micros(50)).await,
                 Err(error) => panic!("{id} does not come back: {error}"),

@@ -1,0 +1,128 @@
+//! Costs of scattered writes after a snapshot, counted on a simulated disk with extents of 1 MiB.
+
+use std::cell::Cell;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use basalt_bdev::{BlockDevice, Channel, Completion, DeviceInfo, OpenError, Rejected, Request};
+use basalt_clock::{Random, SeededRandom};
+use basalt_reactor::Handle;
+use futures::future::join_all;
+
+use super::{PAGE, Rig};
+use crate::support::late::LateDevice;
+use crate::support::{MIB, in_life, run};
+
+const SIZE: u64 = 48 * MIB;
+const DEPTH: u64 = 32;
+
+/// Requests with data, and their bytes.
+#[derive(Debug, Default)]
+struct Traffic([AtomicU64; 2]);
+
+impl Traffic {
+    fn take(&self) -> [u64; 2] {
+        [0, 1].map(|at| self.0[at].swap(0, Ordering::Relaxed))
+    }
+}
+
+#[derive(Debug)]
+struct Counted<T>(T, Arc<Traffic>);
+
+impl BlockDevice for Counted<LateDevice> {
+    fn info(&self) -> &DeviceInfo {
+        self.0.info()
+    }
+
+    fn open(&self, handle: &Handle) -> Result<Box<dyn Channel>, OpenError> {
+        Ok(Box::new(Counted(self.0.open(handle)?, Arc::clone(&self.1))))
+    }
+}
+
+impl Channel for Counted<Box<dyn Channel>> {
+    fn submit(&mut self, request: Request) -> Result<(), Rejected> {
+        let bytes = request.payload.len() as u64;
+        self.0.submit(request)?;
+        self.1.0[0].fetch_add(bytes.min(1), Ordering::Relaxed);
+        self.1.0[1].fetch_add(bytes, Ordering::Relaxed);
+        Ok(())
+    }
+
+    fn poll(&mut self, completions: &mut Vec<Completion>) -> usize {
+        self.0.poll(completions)
+    }
+}
+
+/// Returns a pool with volume 1, which is written, on a disk that takes 100 µs for each request.
+async fn written(handle: &Handle, is_thin: bool) -> (Rig, Arc<Traffic>) {
+    let (traffic, latency) = (Arc::<Traffic>::default(), Duration::from_micros(100));
+    let disk = LateDevice::new(in_life(vec![0; 160 << 20], 1), latency, latency);
+    let mut rig = Rig::by_extent(handle, Arc::new(Counted(disk, Arc::clone(&traffic))), MIB / PAGE).await;
+    rig.pool.allocate_by_chunk().await.unwrap();
+    rig.create_full(1, SIZE / PAGE, is_thin).await;
+    (rig, traffic)
+}
+
+/// Writes one page to each of `count` chunks of a volume, at depth 32.
+async fn scatter(rig: &Rig, number: u8, count: u64, seed: u64) {
+    let (bytes, next) = (rig.bytes(number), Cell::new(0));
+    let writer = async |mut random: SeededRandom| {
+        while next.get() < count {
+            let chunk = (next.replace(next.get() + 1) + seed * 101) * 167 % (SIZE >> 16);
+            bytes.write((chunk << 16) + random.below(16) * PAGE, &[1; 4096]).await.unwrap();
+        }
+    };
+    join_all((0..DEPTH).map(|user| writer(SeededRandom::new(seed * DEPTH + user)))).await;
+}
+
+#[test]
+fn a_scattered_write_takes_a_chunk_and_copies_nothing() {
+    const WRITES: u64 = 512;
+    run(1, |handle| async move {
+        let (mut rig, traffic) = written(&handle, true).await;
+        rig.snapshot(1, 2).await;
+        rig.create(3, SIZE / PAGE, true).await;
+        for number in [1, 3] {
+            let before = rig.pool.usage();
+            traffic.take();
+            scatter(&rig, number, WRITES, 1).await;
+            // The checkpoint and the checksums that they leave to be written count too.
+            rig.pool.outdate_copies().await.unwrap();
+            handle.sleep(Duration::from_secs(30)).await;
+            let (after, [_, bytes]) = (rig.pool.usage(), traffic.take());
+            let taken = |of: &basalt_lvol::PoolUsage| of.used + of.loose + of.metadata_used;
+            let space = (taken(&after) - taken(&before)) / WRITES;
+            println!("volume {number}: {space} bytes of space and {} of traffic for a write", bytes / WRITES);
+            assert!(space <= 68 << 10 && bytes / WRITES <= 16 << 10);
+        }
+    });
+}
+
+#[test]
+fn an_aged_volume_takes_its_size_and_is_read_like_a_fresh_one() {
+    for (is_thin, uses_trash) in [(true, true), (false, false)] {
+        run(2, move |handle| async move {
+            let (mut rig, traffic) = written(&handle, is_thin).await;
+            let requests = async |rig: &Rig| {
+                let bytes = rig.bytes(1);
+                traffic.take();
+                for offset in (0..SIZE).step_by(1 << 20) {
+                    bytes.read(offset, 1 << 20).await.unwrap();
+                }
+                traffic.take()[0]
+            };
+            let fresh = requests(&rig).await;
+            for round in 2..7 {
+                rig.snapshot(1, round).await;
+                scatter(&rig, 1, 128, round.into()).await;
+                if uses_trash { rig.trash(round).await } else { rig.delete(round).await }
+            }
+            rig.rest().await;
+            let (aged, usage) = (requests(&rig).await, rig.pool.usage());
+            println!("{aged} reads for {fresh}, after copies of {} bytes", usage.compaction.moved);
+            assert!(usage.used == SIZE && aged * 4 <= fresh * 5, "{usage:?}");
+            assert!(uses_trash || usage.compaction.moved <= 5 * 128 * PAGE, "only what changed is copied");
+        });
+    }
+}

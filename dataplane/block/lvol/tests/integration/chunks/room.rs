@@ -1,0 +1,215 @@
+//! Full pools: reservations of thick volumes, expendable snapshots, loose chunks and borrowed metadata.
+
+use std::sync::Arc;
+
+use basalt_bdev::{BlockDevice, IoError};
+use basalt_lvol::id::{Epoch, Generation};
+use basalt_lvol::{PoolHealth, VolumeError, VolumeStatus, inspect};
+use basalt_reactor::Handle;
+
+use super::{CHUNK, EXTENT, PAGE, Rig};
+use crate::support::{MIB, in_life, named_all, new_disk, ram, run, snapshot, thin, volume, volume_id};
+
+/// Runs a test in a pool that allocates by extent, and in one that allocates by chunk.
+fn both_ways(test: impl AsyncFn(Rig, Arc<dyn BlockDevice>) + Copy + 'static) {
+    for is_by_chunk in [false, true] {
+        run(1, move |handle: Handle| async move {
+            let disk = ram(12 * MIB);
+            let rig = Rig::by_extent(&handle, Arc::clone(&disk), EXTENT).await;
+            if is_by_chunk {
+                rig.pool.allocate_by_chunk().await.unwrap();
+            }
+            test(rig, disk).await;
+        });
+    }
+}
+
+#[test]
+pub(super) fn a_thick_volume_is_overwritten_in_a_pool_that_a_neighbour_has_filled() {
+    both_ways(async |mut rig, disk| {
+        rig.create_full(1, 8 * EXTENT, false).await;
+        rig.snapshot(1, 2).await;
+        rig.write(1, 1, 5).await;
+        rig.snapshot(1, 3).await;
+        // The space of a trim of shared data is reserved too, and so is all after an import.
+        rig.try_write(1, 0..2 * EXTENT, 0).await.unwrap();
+        rig.pool.export().await.unwrap();
+        let mut rig = rig.import(disk).await;
+        assert_eq!(rig.space(1)[2], 8 * 16);
+        rig.fill(9).await;
+        assert!(rig.pool.usage().is_full());
+        let refused = rig.pool.create_volume(volume(8, EXTENT * PAGE)).await;
+        assert!(matches!(refused, Err(VolumeError::Full { .. })), "{refused:?}");
+        for page in (0..8 * EXTENT).map(|page| page * 37 % (8 * EXTENT)) {
+            rig.write(1, page, 6).await;
+        }
+        assert_eq!((rig.pool.reserved(), rig.pool.usage().reserve_missing), (0, 0));
+        rig.check().await;
+    });
+}
+
+#[test]
+fn neither_a_snapshot_nor_a_restore_takes_a_reservation_that_the_pool_lacks() {
+    both_ways(async |mut rig, _| {
+        rig.create_full(1, 10 * EXTENT, false).await;
+        rig.snapshot(1, 2).await;
+        rig.trash(2).await;
+        assert_eq!(rig.pool.reserved(), 0, "the trash gives way");
+        rig.create(8, 12 * EXTENT, false).await;
+        let refused = rig.pool.snapshot(volume_id(1), snapshot(3)).await;
+        assert!(matches!(refused, Err(VolumeError::Full { .. })), "{refused:?}");
+        let refused = rig.pool.restore_volume(volume_id(2), Generation(12), Epoch::default()).await;
+        assert!(matches!(refused, Err(VolumeError::Full { .. })), "{refused:?}");
+        assert_eq!((rig.pool.trash().len(), rig.pool.reserved()), (1, 0));
+        rig.fill(9).await;
+        rig.overwrite(1, 7).await.unwrap();
+        rig.contents.remove(&2);
+        rig.check().await;
+    });
+}
+
+#[test]
+fn a_pool_that_cannot_cover_its_reservations_serves_and_tells_what_is_missing() {
+    run(5, |handle| async move {
+        let (lead, member) = (ram(12 * MIB), ram(8 * MIB));
+        let mut rig = Rig::by_extent(&handle, Arc::clone(&lead), EXTENT).await;
+        rig.create_full(1, 20 * EXTENT, false).await;
+        rig.create(9, EXTENT, true).await;
+        rig.pool.add_disk(new_disk("member", member)).await.unwrap();
+        rig.snapshot(1, 2).await;
+        rig.pool.export().await.unwrap();
+        // The member has only free space, and its part of the checksum table.
+        let rig = rig.import(lead).await;
+        let usage = rig.pool.usage();
+        assert!(usage.reserve_missing > 0 && usage.is_full(), "{usage:?}");
+        assert_eq!(usage.reserve_missing, 20 * EXTENT * PAGE - rig.pool.free());
+        assert_eq!(rig.bytes(9).write(0, &[9; 4096]).await, Err(IoError::CapacityExceeded));
+        rig.bytes(1).write(0, &[1; 4096]).await.unwrap();
+        rig.check().await;
+    });
+}
+
+#[test]
+fn an_expendable_snapshot_gives_way_to_a_write_and_no_other_does() {
+    both_ways(async |mut rig, disk| {
+        rig.create_full(1, 17 * EXTENT, true).await;
+        rig.create_full(5, EXTENT, true).await;
+        for (origin, number) in [(1, 2), (5, 6)] {
+            rig.snapshot(origin, number).await;
+            rig.pool.set_expendable(volume_id(number), true).await.unwrap();
+        }
+        rig.pool.set_expendable(volume_id(2), false).await.unwrap();
+        rig.overwrite(1, 2).await.unwrap_err();
+        rig.pool.set_expendable(volume_id(2), true).await.unwrap();
+        rig.pool.export().await.unwrap();
+        let mut rig = rig.import(disk).await;
+        rig.overwrite(1, 3).await.unwrap();
+        assert!(matches!(rig.pool.set_expendable(volume_id(2), false).await, Err(VolumeError::NotFound(_))));
+        assert!(matches!(rig.pool.volume(volume_id(6)), Some(VolumeStatus::Ready(..))), "it holds nothing");
+        assert_eq!(rig.pool.usage().expendable_dropped, 1);
+        rig.contents.remove(&2);
+        rig.check().await;
+    });
+}
+
+#[test]
+fn an_expendable_snapshot_gives_its_reservation_to_a_new_volume_that_fits_then() {
+    both_ways(async |mut rig, _| {
+        rig.create_full(1, 10 * EXTENT, false).await;
+        rig.snapshot(1, 2).await;
+        rig.pool.set_expendable(volume_id(2), true).await.unwrap();
+        rig.pool.create_volume(volume(8, 100 * MIB)).await.unwrap_err();
+        assert_eq!(rig.pool.usage().expendable_dropped, 0);
+        rig.create(8, 15 * EXTENT, false).await;
+        assert_eq!(rig.pool.usage().expendable_dropped, 1);
+    });
+}
+
+#[test]
+fn loose_chunks_serve_any_write_and_become_a_thick_volume() {
+    run(2, |handle| async move {
+        let mut rig = Rig::new(&handle, ram(12 * MIB)).await;
+        let chunks = rig.fill(1).await;
+        assert_eq!(chunks, rig.pool.capacity() / EXTENT / PAGE * 95 / 100 * 16);
+        let thin_out = async |rig: &mut Rig, number: u8| {
+            for chunk in (0..rig.contents[&number].len() as u64 / CHUNK).step_by(2) {
+                rig.try_write(number, chunk * CHUNK..(chunk + 1) * CHUNK, 0).await.unwrap();
+            }
+        };
+        thin_out(&mut rig, 1).await;
+        rig.create_full(2, chunks / 32 * EXTENT, true).await;
+        thin_out(&mut rig, 2).await;
+        rig.create(3, chunks / 64 * EXTENT, false).await;
+        rig.check().await;
+    });
+}
+
+#[test]
+fn scattered_maps_of_many_snapshots_borrow_space_and_give_it_back() {
+    run(3, |handle| async move {
+        let small = in_life(vec![0; 8 << 20], 1);
+        let rig = Rig::by_extent(&handle, small.clone(), 16).await;
+        rig.pool.export().await.unwrap();
+        let mut image = small.to_vec();
+        image.resize(40 << 20, 0);
+        let disk: Arc<dyn BlockDevice> = in_life(image, 1);
+        let mut rig = rig.import(Arc::clone(&disk)).await;
+        rig.pool.grow_disk(0).await.unwrap();
+        rig.pool.allocate_by_chunk().await.unwrap();
+        // Each snapshot has a copy of each of the leaves.
+        const LEAVES: u64 = 12;
+        let bytes = crate::support::Bytes::open(
+            &handle,
+            &*rig.pool.create_volume(thin(1, LEAVES * 16 * MIB)).await.unwrap(),
+        );
+        for number in 10..110 {
+            for leaf in 0..LEAVES {
+                bytes.write(leaf * 16 * MIB + PAGE, &[number; 4096]).await.unwrap();
+            }
+            rig.pool.snapshot(volume_id(1), snapshot(number)).await.unwrap();
+        }
+        let before = rig.pool.usage();
+        assert!(before.metadata_used > 4 * MIB && before.metadata_borrowed > MIB, "{before:?}");
+        assert_eq!(rig.pool.scrub(u64::MAX).await.unwrap(), []);
+        rig.pool.export().await.unwrap();
+        assert_eq!(inspect(&handle, named_all(&[Arc::clone(&disk)])).await.unwrap().findings, []);
+        rig = rig.import(disk).await;
+        rig.create(2, rig.pool.free() * 3 / 4 / (16 * PAGE) * 16, false).await;
+        rig.overwrite(2, 2).await.unwrap();
+        assert_eq!(rig.pool.scrub(u64::MAX).await.unwrap(), [], "no data has hit a page");
+        for number in 10..110 {
+            assert!(rig.bytes(number).read(5 * 16 * MIB + PAGE, 4096).await.unwrap() == [number; 4096]);
+            rig.delete(number).await;
+        }
+        rig.rest().await;
+        assert!(rig.pool.usage().metadata_borrowed <= 2 * LEAVES * PAGE, "{:?}", rig.pool.usage());
+        assert!(matches!(rig.pool.health(), PoolHealth::Online));
+    });
+}
+
+#[test]
+fn each_chunk_is_charged_once_and_a_deletion_frees_what_was_told() {
+    run(4, |handle| async move {
+        let mut rig = Rig::new(&handle, ram(12 * MIB)).await;
+        rig.create_full(1, 2 * EXTENT, true).await;
+        rig.snapshot(1, 2).await;
+        rig.clone_snapshot(2, 4).await;
+        for (number, chunk) in [(1, 0), (1, 1), (1, 20), (4, 1), (4, 20), (4, 30)] {
+            rig.write(number, chunk * CHUNK + 1, 7).await;
+        }
+        rig.snapshot(1, 3).await;
+        rig.write(1, 0, 8).await;
+        assert_eq!(
+            [1, 2, 3, 4].map(|number| rig.space(number)),
+            [[35, 1, 0], [0, 2, 0], [1, 1, 0], [3, 3, 0]]
+        );
+        for number in [2, 3, 4, 1] {
+            let (before, exclusive) = (rig.chunks(), rig.space(number)[1]);
+            assert_eq!(rig.contents.keys().map(|number| rig.space(*number)[0]).sum::<u64>(), before);
+            rig.delete(number).await;
+            rig.rest().await;
+            assert_eq!(rig.chunks(), before - exclusive, "volume {number}");
+            rig.check().await;
+        }
+    });
+}
