@@ -1,6 +1,7 @@
 //! Bounded reads. Their errors leave the path to the caller, who knows what the file is for.
 
 use std::env;
+use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{self, ErrorKind, Read};
 use std::os::unix::fs::FileTypeExt as _;
@@ -44,20 +45,36 @@ pub fn read_pem(path: &Path) -> io::Result<String> {
     Ok(encoding_rs::UTF_8.decode(&read(path, PEM_BYTES_MAX)?).0.replace('\u{feff}', ""))
 }
 
-/// Checks the file of `SSL_CERT_FILE`, which rustls-native-certs (`load_native_certs`) reads without a limit.
-/// A pipe is left alone, because the check would empty it.
+/// Checks the files of `SSL_CERT_FILE` and `SSL_CERT_DIR`, which rustls-native-certs (`load_native_certs`)
+/// reads without a limit. A pipe is left alone, because the check would empty it.
 ///
 /// # Errors
 /// [`ErrorKind::FileTooLarge`], with the variable's name.
 pub fn check_system_roots() -> io::Result<()> {
-    let path = env::var_os("SSL_CERT_FILE").map(PathBuf::from);
-    let path = path.filter(|path| path.metadata().is_ok_and(|file| !file.file_type().is_fifo()));
-    match path.map(|path| read(&path, PEM_BYTES_MAX)) {
-        Some(Err(error)) if error.kind() == ErrorKind::FileTooLarge => {
-            Err(io::Error::new(error.kind(), format!("cannot read the file of SSL_CERT_FILE: {error}")))
+    check_roots(
+        env::var_os("SSL_CERT_FILE").map(PathBuf::from),
+        &env::var_os("SSL_CERT_DIR").unwrap_or_default(),
+    )
+}
+
+fn check_roots(file: Option<PathBuf>, folders: &OsStr) -> io::Result<()> {
+    let file = file.filter(|path| path.metadata().is_ok_and(|file| !file.file_type().is_fifo()));
+    let entries = env::split_paths(folders).flat_map(|folder| folder.read_dir()).flatten().flatten();
+    // Of a folder it reads regular files only, and their sizes are known.
+    let is_large =
+        |path: &PathBuf| path.metadata().is_ok_and(|file| file.is_file() && file.len() > PEM_BYTES_MAX);
+    let large = entries.map(|entry| entry.path()).find(is_large);
+    let named = large.map(|path| (format!("{} in SSL_CERT_DIR", path.display()), path));
+    for (name, path) in
+        file.map(|path| ("the file of SSL_CERT_FILE".to_owned(), path)).into_iter().chain(named)
+    {
+        if let Err(error) = read(&path, PEM_BYTES_MAX)
+            && error.kind() == ErrorKind::FileTooLarge
+        {
+            return Err(io::Error::new(error.kind(), format!("cannot read {name}: {error}")));
         }
-        _ => Ok(()),
     }
+    Ok(())
 }
 
 /// As [`decode_lines`], with an error for people.
@@ -135,5 +152,15 @@ mod tests {
         assert!(text(b"a\n\xe4").unwrap_err().to_string().contains("line 2"));
         assert_eq!(read_pem(file(b"\xef\xbb\xbfa\n\xe4\n\xef\xbb\xbfb").path()).unwrap(), "a\n\u{fffd}\nb");
         assert_eq!(read_pem(file(b"\xff\xfea\0").path()).unwrap(), "a");
+    }
+
+    #[test]
+    fn a_huge_file_among_the_system_roots_is_refused() {
+        let folder = tempfile::tempdir().unwrap();
+        let file = File::create(folder.path().join("root.pem")).unwrap();
+        check_roots(None, folder.path().as_os_str()).unwrap();
+        file.set_len(4 << 30).unwrap();
+        let error = check_roots(None, folder.path().as_os_str()).unwrap_err().to_string();
+        assert!(error.contains("root.pem in SSL_CERT_DIR: it is longer than 4 MiB"), "{error}");
     }
 }

@@ -14,6 +14,8 @@ use serde_json::Value;
 
 /// Largest settings file.
 const BYTES_MAX: u64 = 1 << 20;
+/// Longest text of one setting. Programs log their settings.
+const VALUE_BYTES_MAX: usize = 16 << 10;
 const CONTENT_AS_PATH: &str = "the path has several lines: give the name of a file, not its content";
 
 /// Error in a settings file.
@@ -68,8 +70,25 @@ pub fn read<T: DeserializeOwned>(path: &Path) -> Result<T, FileError> {
     let bytes = basalt_input::read(path, BYTES_MAX)
         .map_err(|source| FileError::Read { path: path.to_owned(), source })?;
     let text = decode(&bytes).map_err(|line| FileError::Encoding { path: path.to_owned(), line })?;
-    toml::from_str(&text)
-        .map_err(|error| FileError::Parse { path: path.to_owned(), reason: describe(&error, &text) })
+    let parse_error = |reason| FileError::Parse { path: path.to_owned(), reason };
+    let settings = toml::from_str(&text).map_err(|error| parse_error(describe(&error, &text)))?;
+    match text.parse::<toml::Table>().unwrap_or_default().into_iter().find(|(_, value)| is_too_long(value)) {
+        Some((key, _)) => Err(parse_error(format!(
+            "a value of `{}` is longer than {} KiB: is it the right one?",
+            excerpt(&key, LINE_CHARS_MAX),
+            VALUE_BYTES_MAX >> 10
+        ))),
+        None => Ok(settings),
+    }
+}
+
+fn is_too_long(value: &toml::Value) -> bool {
+    match value {
+        toml::Value::String(text) => text.len() > VALUE_BYTES_MAX,
+        toml::Value::Array(values) => values.iter().any(is_too_long),
+        toml::Value::Table(table) => table.values().any(is_too_long),
+        _ => false,
+    }
 }
 
 /// Parses the command line as `clap::Parser::parse` does, but an error repeats at most a line of a value.
@@ -198,6 +217,8 @@ mod tests {
                 assert!(error.len() < 700 && error.contains("line 2") && !error.contains('\n'), "{error}");
             }
         }
+        let error_of_value = error(format!("log-filter = \"{}\"", "x".repeat(900_000)).as_bytes());
+        assert!(error_of_value.len() < 700 && error_of_value.contains("`log-filter` is longer than 16 KiB"));
         assert!(error(&vec![b'\n'; (1 << 20) + 1]).contains("longer than 1 MiB"));
     }
 

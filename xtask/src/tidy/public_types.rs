@@ -12,7 +12,7 @@ use crate::semver::PUBLIC_CRATES;
 const CONSUMER: &str = "tests/consumer/src";
 /// Module of each release in the consumer, and the SHA-256 of its files, joined in the order of their names.
 const RELEASES: &[(&str, &str)] =
-    &[("v0_2", "41b47ff970df842f4671e1da5c7b7fb822a49139e3b7b063336bc7dbe81cb6f7")];
+    &[("v0_2", "7cdc55df581d90ef60581cb64e2998e6e34cf86068d322302b762690c5f95240")];
 const PAGE: &str = "docs/develop/public-types.md";
 
 pub(super) fn judge(tree: &Tree) -> Vec<Finding> {

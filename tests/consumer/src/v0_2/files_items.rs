@@ -39,6 +39,14 @@ enumeration! { files::FilesError {
     Io { 0: basalt_bdev::IoError },
     Failed { 0: basalt_bdev::IoError }
 } }
+enumeration! { basalt_bdev::IoError { OutOfRange, Malformed, TooLarge, Unsupported, Medium, CapacityExceeded,
+ReadOnly, Miscompare, Aborted, DeviceGone, Shortened, Fenced, TimedOut, NoMemory } }
+enumeration! { basalt_bdev::OpenError { DeviceGone, Disk { 0: basalt_reactor::DiskError }, NoChannels,
+Epoch { 0: basalt_bdev::EpochError } } }
+enumeration! { basalt_bdev::EpochError { Superseded { 0: model::Epoch }, NotRaised } }
+enumeration! { basalt_reactor::DiskError { NotFound, Exists, InUse, PermissionDenied, ReadOnly, NotADisk,
+TooSmall { block_bytes: u32 }, NoSpace, Shortened { end: u64 }, OutOfRange, Medium, WritesLost, Gone,
+Unsupported, TooManyOpen, System { 0: basalt_reactor::Errno } } }
 implements! { files::FilesError: Copy, Eq, Error, Send, Sync }
 function! { files::File::id, (&files::File) -> files::FileId }
 function! { files::File::size, (&files::File) -> u64 }

@@ -62,6 +62,36 @@ structure! { model::CacheSpec { disks: Vec<model::DiskPath>, mode: model::CacheM
 sequential_cutoff: model::Bytes, dirty_limit_percent: u8, allow_single_replicas: bool } }
 implements! { model::CacheSpec: Value, Stored, Clone, Default, Eq }
 structure! { model::FeatureLevel { 0: u32 } }
+const _: model::FeatureLevel = model::FeatureLevel::FIRST;
+const _: model::FeatureLevel = model::FeatureLevel::THIN;
+const _: model::FeatureLevel = model::FeatureLevel::ABANDON;
+const _: model::FeatureLevel = model::FeatureLevel::STRIPED;
+const _: model::FeatureLevel = model::FeatureLevel::POOLS;
+const _: model::FeatureLevel = model::FeatureLevel::ALLOCATION_UNIT;
+const _: model::FeatureLevel = model::FeatureLevel::READ_ONLY;
+const _: model::FeatureLevel = model::FeatureLevel::COPIES;
+const _: model::FeatureLevel = model::FeatureLevel::ADOPTION;
+const _: model::FeatureLevel = model::FeatureLevel::NAMES;
+const _: model::FeatureLevel = model::FeatureLevel::REFUSED_HOSTS;
+const _: model::FeatureLevel = model::FeatureLevel::RESERVATIONS;
+const _: model::FeatureLevel = model::FeatureLevel::TRASH;
+const _: model::FeatureLevel = model::FeatureLevel::ATTACHMENTS;
+const _: model::FeatureLevel = model::FeatureLevel::FULL_COPIES;
+const _: model::FeatureLevel = model::FeatureLevel::REPLICATION;
+const _: model::FeatureLevel = model::FeatureLevel::TRANSPORTS;
+const _: model::FeatureLevel = model::FeatureLevel::ISCSI;
+const _: model::FeatureLevel = model::FeatureLevel::RECORDS;
+const _: model::FeatureLevel = model::FeatureLevel::SPACE;
+const _: model::FeatureLevel = model::FeatureLevel::MAINTENANCE;
+const _: model::FeatureLevel = model::FeatureLevel::SECURITY;
+const _: model::FeatureLevel = model::FeatureLevel::LOGINS;
+const _: model::FeatureLevel = model::FeatureLevel::LINK_ROTATION;
+const _: model::FeatureLevel = model::FeatureLevel::CACHE;
+const _: model::FeatureLevel = model::FeatureLevel::CHECKSUMS;
+const _: model::FeatureLevel = model::FeatureLevel::LIMITS;
+const _: model::FeatureLevel = model::FeatureLevel::BACKUPS;
+const _: model::FeatureLevel = model::FeatureLevel::CONTROLLERS;
+const _: model::FeatureLevel = model::FeatureLevel::SUPPORTED;
 implements! { model::FeatureLevel: Value, Stored, Copy, Ord, Hash, Display }
 structure! { model::Cordon { policy: model::DrainPolicy, members: BTreeSet<model::MemberId>,
 phase: model::CordonPhase, obstacle: Option<model::Problem>, warning: Option<String> } }

@@ -11,7 +11,13 @@ const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns the members of `file`, and those `given` until it names any. The list is never empty.
 pub(crate) fn follow(given: Vec<String>, file: Option<PathBuf>) -> watch::Receiver<Vec<String>> {
-    let (sender, receiver) = watch::channel(file.as_deref().and_then(read).unwrap_or(given));
+    let listed = file.as_deref().and_then(read);
+    if let Some(file) = file.as_deref().filter(|file| {
+        listed.is_none() && file.metadata().is_ok_and(|found| !found.is_file() || found.len() > 0)
+    }) {
+        tracing::warn!(file = %file.display(), "the file of members is ignored until it is a list of HOST:PORT of at most 64 KiB");
+    }
+    let (sender, receiver) = watch::channel(listed.unwrap_or(given));
     let Some(file) = file else { return receiver };
     tokio::spawn(async move {
         while !sender.is_closed() {
