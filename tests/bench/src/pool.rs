@@ -1,5 +1,6 @@
 //! `basalt-bench pool`: cost of logical volumes on top of their disks, beside the same disks alone.
 
+mod aged;
 mod encryption;
 mod file;
 pub(crate) mod large;
@@ -59,6 +60,7 @@ const PARTS: &[Part<Effort>] = &[
     Part { name: "pause", measure: large::snapshot_pause },
     Part { name: "import", measure: large::import },
     Part { name: "memory", measure: large::memory },
+    Part { name: "aged", measure: aged::measure },
 ];
 
 /// Measures the parts whose name contains `only`.

@@ -7,6 +7,7 @@ mod cluster;
 mod contender;
 mod fio;
 mod idle;
+mod snapshot;
 mod spdk_volumes;
 
 use std::path::{Path, PathBuf};
@@ -64,6 +65,10 @@ pub(crate) struct Options {
     /// 0.75. Needs no other program
     #[arg(long, conflicts_with_all = ["idle", "busy", "spdk_target"])]
     checksums: bool,
+    /// Measure overwrites just after a snapshot instead, in the first folder: attached, three replicas, with
+    /// checksums
+    #[arg(long, conflicts_with_all = ["idle", "busy", "checksums", "spdk_target"])]
+    snapshot: bool,
 }
 
 /// Results of one load.
@@ -93,6 +98,9 @@ pub(crate) fn run(options: &Options, arguments: &Arguments, duration: Duration) 
     let folders = options.folder.iter().map(make).collect::<Result<Vec<_>>>()?;
     if options.checksums {
         return checksums::run(folders[0].path(), arguments, duration);
+    }
+    if options.snapshot {
+        return snapshot::run(folders[0].path(), arguments.pairs, arguments.json);
     }
     if let Some(count) = options.idle {
         return idle::run(folders[0].path(), count, arguments.json);

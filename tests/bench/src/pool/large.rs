@@ -22,7 +22,7 @@ use super::{Effort, Line, Rig};
 
 const TIB: u64 = 1 << 40;
 /// Writes in flight.
-const DEPTH: usize = 32;
+pub(super) const DEPTH: usize = 32;
 /// Snapshots whose pauses are measured.
 const SNAPSHOTS: u32 = 100;
 /// Time after the end of a snapshot that still counts as its pause.
@@ -31,7 +31,7 @@ const AFTERWARDS: Duration = Duration::from_millis(10);
 const EXTENT_BLOCKS: u64 = MIB / 4096;
 
 /// Pool on one disk that forgets its data.
-fn sparse_pool(rig: &mut Rig, bytes: u64) -> Result<(Arc<SparseDisk>, Pool)> {
+pub(super) fn sparse_pool(rig: &mut Rig, bytes: u64) -> Result<(Arc<SparseDisk>, Pool)> {
     let disk = Arc::new(SparseDisk::new(bytes));
     let pool = rig.pool(Arc::clone(&disk) as Arc<dyn BlockDevice>)?;
     disk.forget_from(pool.disks()[0].record.data_offset);
@@ -52,7 +52,7 @@ fn scattered(random: &mut SeededRandom, count: u64, extents: u64) -> Vec<u64> {
 }
 
 /// Writes whole extents, so that they are mapped.
-fn map(rig: &mut Rig, device: &dyn BlockDevice, extents: Vec<u64>) -> Result<()> {
+pub(super) fn map(rig: &mut Rig, device: &dyn BlockDevice, extents: Vec<u64>) -> Result<()> {
     let channel = AsyncChannel::new(&rig.handle, device.open(&rig.handle)?);
     let extents = Rc::new(RefCell::new(extents.into_iter()));
     let tasks: Vec<_> = (0..DEPTH)
@@ -162,12 +162,12 @@ pub(super) fn snapshot_pause(_: &Effort) -> Result<Vec<Line>> {
 
 /// Time and memory of an import.
 #[derive(Debug, Serialize, Deserialize)]
-struct Imported {
-    seconds: f64,
+pub(super) struct Imported {
+    pub(super) seconds: f64,
     /// Highest memory, beyond that before the import.
     peak_mib: f64,
     /// Memory afterwards, beyond that before the import.
-    mib: f64,
+    pub(super) mib: f64,
 }
 
 pub(super) fn import(effort: &Effort) -> Result<Vec<Line>> {
@@ -213,7 +213,7 @@ pub(super) fn memory(effort: &Effort) -> Result<Vec<Line>> {
     Ok(vec![Line::below(name, 48.0, imported.mib, "MiB", String::new())])
 }
 
-fn in_child(path: &Path, look: bool) -> Result<Imported> {
+pub(super) fn in_child(path: &Path, look: bool) -> Result<Imported> {
     let mut child = Command::new(std::env::current_exe()?);
     child.args(["pool", "import"]).arg(path);
     if look {

@@ -113,7 +113,9 @@ impl Rig {
             disks: vec![disk],
         };
         let handle = self.handle.clone();
-        self.wait(async move { Pool::create(&handle, new).await }).context("cannot make the pool")
+        let pool =
+            self.wait(async move { Pool::create(&handle, new).await }).context("cannot make the pool")?;
+        self.wait(async move { pool.allocate_by_chunk().await.map(|()| pool) }).map_err(told)
     }
 
     /// Makes a thin volume.

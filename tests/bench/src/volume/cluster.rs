@@ -111,6 +111,10 @@ impl Cluster {
 
     /// Creates thin volumes without checksums, and returns them in order once they are online.
     pub(super) fn create(&self, sizes: &[u64], attached: bool) -> Result<Vec<Volume>> {
+        self.create_with(sizes, attached, false)
+    }
+
+    pub(super) fn create_with(&self, sizes: &[u64], attached: bool, checksums: bool) -> Result<Vec<Volume>> {
         let attachment = Attachment {
             node: "host".parse()?,
             host_nqn: HOST.parse()?,
@@ -126,7 +130,7 @@ impl Cluster {
                 size: Bytes(*size),
                 replicas,
                 thin: true,
-                checksums: Some(false),
+                checksums: Some(checksums),
                 ..VolumeSpec::default()
             };
             if attached {
@@ -140,6 +144,14 @@ impl Cluster {
         self.change(&creations)?;
         self.change(&attachments)?;
         self.until(|volume| volume.state == VolumeState::Online && volume.attachments.attaching.is_empty())
+    }
+
+    /// Takes a snapshot, and waits until it exists.
+    pub(super) fn snapshot(&self, volume: &Volume, name: &str) -> Result<()> {
+        let (name, volume) = (name.parse()?, volume.name.clone());
+        self.change(&[Mutation::CreateSnapshot { name, uid: None, volume, adopt: None }])?;
+        let snapshots = || Ok(self.runtime.block_on(self.client.snapshots().all())?.items);
+        until_all(snapshots, |snapshot| snapshot.state == VolumeState::Online).map(drop)
     }
 
     /// Waits until all volumes have reached a goal, and returns them by name.

@@ -1,0 +1,80 @@
+//! Lines about aged pools, in which a write after a snapshot has hit every chunk: the memory of their maps,
+//! and how the times of an import and of a deletion grow with the data.
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::time::Instant;
+
+use anyhow::{Context, Result};
+use basalt_bdev::{AsyncChannel, BlockCount, BlockDevice, IoError, Lba};
+use basalt_dma::{Buffer, Payload};
+
+use super::file::Backing;
+use super::large::{DEPTH, Imported, in_child, map, sparse_pool};
+use super::rig::{GIB, MIB};
+use super::{Effort, Line, Rig};
+
+/// Size of the smaller volume in GiB.
+const SMALL_GIB: u32 = 4;
+/// Blocks of 4 KiB in a chunk.
+const CHUNK_BLOCKS: u64 = 16;
+
+pub(super) fn measure(effort: &Effort) -> Result<Vec<Line>> {
+    let (small, small_deletion) = aged(effort, SMALL_GIB, 1)?;
+    let (large, large_deletion) = aged(effort, 10 * SMALL_GIB, 1)?;
+    let (replaced, _) = aged(effort, 10 * SMALL_GIB, CHUNK_BLOCKS)?;
+    let memory = |name, of: &Imported| {
+        Line::below(name, 512.0, of.mib * 1024.0 / f64::from(10 * SMALL_GIB), "MiB", String::new())
+    };
+    let growth = |name, small: f64, large: f64| {
+        Line::below(name, 12.0, large / small, "ratio", format!("{large:.3} s to {small:.3} s"))
+    };
+    Ok(vec![
+        memory("memory per TiB, every chunk scattered", &replaced),
+        memory("memory per TiB, every chunk scattered and with a base", &large),
+        growth("import of an aged pool, 40 GiB to 4 GiB", small.seconds, large.seconds),
+        growth("deletion of its snapshot, 40 GiB to 4 GiB", small_deletion, large_deletion),
+    ])
+}
+
+/// Writes so many blocks to each chunk of a volume after a snapshot. Returns the import of that pool, and the
+/// seconds that the deletion of the snapshot takes.
+fn aged(effort: &Effort, gib: u32, blocks: u64) -> Result<(Imported, f64)> {
+    let (backing, size, mut rig) = (Backing::new(&effort.folder, "aged")?, u64::from(gib) * GIB, Rig::new()?);
+    let (disk, pool) = sparse_pool(&mut rig, 8 * size)?;
+    let volume = rig.volume(&pool, 1, size)?;
+    map(&mut rig, &*volume, (0..size / MIB).collect())?;
+    rig.snapshot(&pool, 1, 2)?;
+    scatter(&mut rig, &*volume, blocks)?;
+    let checkpointed = pool.clone();
+    rig.wait(async move { checkpointed.outdate_copies().await }).context("a checkpoint failed")?;
+    disk.save(backing.path())?;
+    let began = Instant::now();
+    rig.delete(&pool, 2)?;
+    let deletion = began.elapsed().as_secs_f64();
+    Ok((in_child(backing.path(), true)?, deletion))
+}
+
+/// Writes the start of each chunk, in an order in which no two neighbours follow each other.
+fn scatter(rig: &mut Rig, device: &dyn BlockDevice, blocks: u64) -> Result<()> {
+    let (channel, next) = (AsyncChannel::new(&rig.handle, device.open(&rig.handle)?), Rc::new(Cell::new(0)));
+    let (extents, bytes) = (device.info().bytes() / MIB, usize::try_from(blocks * 4096)?);
+    let writer = |_| {
+        let (channel, next) = (channel.clone(), Rc::clone(&next));
+        rig.handle.spawn(async move {
+            let mut payload = Payload::from(Buffer::zeroed(bytes));
+            while next.get() < 16 * extents {
+                // A write to the first chunk would look sequential, and open an extent for the others.
+                let number = next.replace(next.get() + 1);
+                let chunk = number % extents * 16 + 15 - number / extents;
+                let offset = u64::from(blocks < CHUNK_BLOCKS);
+                payload = channel
+                    .write(Lba(chunk * CHUNK_BLOCKS + offset), BlockCount(blocks), payload, false)
+                    .await?;
+            }
+            Ok::<_, IoError>(())
+        })
+    };
+    let writers: Vec<_> = (0..DEPTH).map(writer).collect();
+    writers.into_iter().try_for_each(|writer| rig.wait(writer).context("a write failed"))
+}
