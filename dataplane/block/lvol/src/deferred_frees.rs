@@ -46,6 +46,11 @@ impl DeferredFrees {
         ready
     }
 
+    /// Map change that freed the first chunk.
+    pub(crate) fn first_change(&self) -> Option<u64> {
+        self.queue.front().map(|freed| freed.change)
+    }
+
     /// Map change that freed the last chunk; 0 if the queue is empty.
     pub(crate) fn last_change(&self) -> u64 {
         self.queue.back().map_or(0, |freed| freed.change)

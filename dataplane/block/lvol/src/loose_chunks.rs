@@ -7,6 +7,8 @@ use crate::layout::{CHUNKS, ChunkSet, ExtentAddress, runs_of_ones};
 
 /// Extents that a search for adjacent chunks looks at.
 const SEARCHED_MAX: usize = 1024;
+/// Extents that are drained at a time. Picking them holds the reactor up.
+const DRAINED_MAX: usize = 1 << 16;
 
 /// Free list of chunks.
 #[derive(Debug, Default)]
@@ -85,17 +87,14 @@ impl LooseChunks {
     /// more than `used_max` chunks in use. False if there is none.
     pub(crate) fn begin_draining(&mut self, used_max: u32, can_move: impl Fn(ChunkSet) -> bool) -> bool {
         self.end_draining();
-        let mut room = self.count;
-        for (free, extent) in self.by_count.clone().into_iter().rev() {
-            // Its free chunks are no destination any more, and its used ones need one each.
-            if u16::BITS - free > used_max || room < CHUNKS as u64 {
-                break;
-            }
-            if can_move(ChunkSet { extent, chunks: !self.of(extent) }) {
-                room -= CHUNKS as u64;
-                self.by_count.remove(&(free, extent));
-                self.draining.insert(extent);
-            }
+        let sparse = self.by_count.iter().rev().take_while(|(free, _)| u16::BITS - free <= used_max);
+        let movable =
+            sparse.filter(|(_, extent)| can_move(ChunkSet { extent: *extent, chunks: !self.of(*extent) }));
+        // The free chunks of each are no destination any more, and its used ones need one each.
+        let most = usize::try_from(self.count / CHUNKS as u64).unwrap_or(usize::MAX).min(DRAINED_MAX);
+        for (free, extent) in movable.take(most).copied().collect::<Vec<_>>() {
+            self.by_count.remove(&(free, extent));
+            self.draining.insert(extent);
         }
         !self.draining.is_empty()
     }

@@ -275,6 +275,9 @@ impl Inner {
     /// Allocates and encodes a page for everything that has none. The pool is read-only if too few pages are
     /// free.
     async fn encode(&self, checkpoint: &mut Checkpoint) -> Result<Encoded, ReadOnlyReason> {
+        if !planted!("lvol-replay-lacks-pages") {
+            self.borrow_for_checkpoint();
+        }
         let mut encoder = PageEncoder {
             pages: &self.pages,
             pool: self.id,

@@ -12,6 +12,7 @@ mod copy;
 mod family;
 mod plan;
 
+use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
@@ -24,6 +25,9 @@ pub use backlog::CompactionStats;
 use super::state::EXTENT;
 use super::usage::{chunk_limit, is_near_full};
 use super::{Inner, State, Volume};
+use crate::extent_map::ExtentMap;
+use crate::id::VolumeId;
+use crate::layout::LEAF_EXTENTS;
 use backlog::{Site, Step};
 use family::Family;
 
@@ -131,8 +135,18 @@ impl State {
     fn begin_draining(&mut self, used_max: u32, now: Instant, retry: Duration) -> bool {
         let attempt = (self.space.loose().count(), self.space.allocator().free(), used_max);
         let begins = self.compaction.may_drain(attempt, now, retry) && self.space.begin_draining(used_max);
+        let mut families: BTreeMap<VolumeId, Vec<&ExtentMap>> = BTreeMap::new();
         for data in self.volumes.values().filter(|_| begins).filter_map(Volume::data) {
-            data.map.each_leaf(|first, _| self.compaction.note(data.record.family, first));
+            families.entry(data.record.family).or_default().push(&data.map);
+        }
+        for (family, maps) in families {
+            // Mostly the first map has the next leaf, so snapshots add no work.
+            let next = |from| match maps.iter().any(|map| map.leaf_of(from).is_some()) {
+                true => Some(from),
+                false => maps.iter().filter_map(|map| Some(map.leaf_from(from)?.0)).min(),
+            };
+            let leaves = std::iter::successors(next(0), |first| next(first + LEAF_EXTENTS as u64));
+            leaves.for_each(|first| self.compaction.note(family, first));
         }
         if begins {
             self.compaction.begin_draining();

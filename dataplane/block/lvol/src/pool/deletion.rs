@@ -85,10 +85,13 @@ impl Inner {
                 mark!("lvol-space-released");
                 data.note_own_leaves(&mut state.compaction);
                 data.note_scattered_leaves(&mut state.compaction);
+                let was_active = data.map.is_active();
                 data.map.release(&mut state.space);
                 state.journal.forget(id);
                 state.reservations.set(id, 0);
-                state.count_reservations(data.record.family);
+                if was_active {
+                    state.count_reservations(data.record.family);
+                }
             }
             if state.damaged().is_none() {
                 // All extents in use are known again.

@@ -172,7 +172,7 @@ impl State {
         match room {
             MetadataRoom::Exhausted if plan.changes_map() => return Err(Shortage::MetadataPages),
             MetadataRoom::Low if unreserved > 0 => return Err(Shortage::MetadataPages),
-            _ if !self.admits_thin(unreserved) => return Err(Shortage::Chunks),
+            _ if !self.admits(data, unreserved) => return Err(Shortage::Chunks),
             _ => {}
         }
         let follows = |space: &Space| {
@@ -209,9 +209,23 @@ impl State {
             let chunks = data.writable_chunks_without_trash(extent, self.space.refcounts());
             let plan = WritePlan::new(chunks, wanted, 0, &self.space);
             plan.needs(0) <= self.space.available()
-                && self.admits_thin(plan.needs(self.owed_chunks(data, extent)))
+                && self.admits(data, plan.needs(self.owed_chunks(data, extent)))
         };
         self.has_trash() && (shortage == Shortage::MetadataPages || self.write_of(call).is_some_and(fits))
+    }
+
+    /// Number of chunks that a purge must free for a write which no free space helps, but only the end of its
+    /// sharing with the trash. 0 for any other.
+    pub(super) fn purge_to_unshare(&self, call: &MetadataCall) -> u64 {
+        let Some((data, extent, wanted)) = self.write_of(call) else { return 0 };
+        let plan =
+            WritePlan::new(data.writable_chunks(extent, self.space.refcounts()), wanted, 0, &self.space);
+        match self.admits(data, plan.needs(self.owed_chunks(data, extent)))
+            && plan.needs(0) <= self.space.available()
+        {
+            true => 0,
+            false => self.purge_up_to(data.record.family),
+        }
     }
 
     fn end_grant(&mut self, open: &OpenGrant, ok: bool) {
@@ -241,7 +255,12 @@ impl State {
 
     /// Replaces the chunks of an extent, and adds the record for the next journal group.
     pub(super) fn change_map(&mut self, volume: VolumeId, extent: u64, chunks: Chunks) {
-        let owed = self.owed_in(volume, [extent]);
+        // Only the first volume of a family can be thick. A change of its clone may leave it a chunk.
+        let Some(first) = self.volumes.get(&volume).and_then(Volume::data).map(|data| data.record.family)
+        else {
+            return;
+        };
+        let owed = self.owed_in(first, [extent]);
         let Some(data) = self.volumes.get_mut(&volume).and_then(Volume::data_mut) else { return };
         let (before, _) = data.map.get(extent);
         // Mostly a snapshot still has a chunk that was dropped.
@@ -259,7 +278,7 @@ impl State {
         if let Some(device) = &data.device {
             device.shared().last_change.store(self.journal.last(), Ordering::Release);
         }
-        self.reservations.adjust(volume, owed, self.owed_in(volume, [extent]));
+        self.reservations.adjust(first, owed, self.owed_in(first, [extent]));
     }
 
     /// Unmaps chunks of an extent.

@@ -23,7 +23,7 @@ use crate::extent_allocator::ExtentAllocator;
 use crate::extent_map::Seen;
 use crate::group_commit::GroupCommitLock;
 use crate::id::ClusterId;
-use crate::layout::{AllocationBitmap, DiskLayout, DiskRecord, JournalRecord, Role, Superblock};
+use crate::layout::{AllocationBitmap, ChunkSet, DiskLayout, DiskRecord, JournalRecord, Role, Superblock};
 use crate::metadata_client::metadata_queue;
 use crate::pool_shared::{MappedDisk, PoolShared};
 
@@ -55,6 +55,7 @@ impl Pool {
                 mark!("lvol-catch-up-failed");
                 return Ok(pool);
             }
+            pool.inner.reclaim_ready().await;
         }
         if counted {
             pool.inner.store_import_count().await;
@@ -70,7 +71,7 @@ fn assemble(image: MetadataImage, handle: &Handle) -> Pool {
     let (causes, allocation) = (image.isolation_causes(), image.allocation());
     // A bitmap that is wrong about intact volumes may be wrong about damaged ones.
     let bitmap_valid = image.loaded().all(|(_, loaded)| loaded.is_ok()) || !image.contradicts_bitmap();
-    let MetadataImage { superblock, loader, present, top, replay, volumes, .. } = image;
+    let MetadataImage { superblock, loader, present, top, replay, volumes, replaced, .. } = image;
     let mapped = mapped_disks(&loader.records, &present);
     let block = causes.blocks[0].expect("the lead was found");
     let shared = Arc::new(PoolShared::new(superblock.pool, block, superblock.geometry.extent_bytes, mapped));
@@ -128,6 +129,7 @@ fn assemble(image: MetadataImage, handle: &Handle) -> Pool {
     });
     inner.adopt_volumes(volumes, top.pages, &causes, read_only.is_some());
     inner.mark_all_trashed();
+    inner.hold_replaced(&replaced);
     inner.count_all_reservations();
     inner.withhold(top.root.allocation_bitmap.as_ref().filter(|_| bitmap_valid), &replay.records);
     drop(handle.spawn(metadata_server::serve(Rc::downgrade(&inner), calls)));
@@ -213,6 +215,17 @@ impl Inner {
             state.space.adopt(&self.pages.borrowed_chunks());
         }
         state.checkpoints.note_durable(state.checkpoints.superblock().clone(), 0, on_disk);
+    }
+
+    /// Defers the free chunks that a power failure may bring back, so that the first checkpoint borrows none.
+    fn hold_replaced(&self, replaced: &[ChunkSet]) {
+        let mut state = self.state.borrow_mut();
+        if state.space.is_by_chunk() {
+            let chunks = replaced.iter().flat_map(|set| set.addresses());
+            let held = chunks.filter(|chunk| state.space.claim(*chunk)).map(ChunkSet::from).collect();
+            let change = state.journal.last();
+            state.space.defer(held, change, &self.shared.grace_periods);
+        }
     }
 
     /// Withholds the extents that a damaged volume may use: those that were allocated at the checkpoint and

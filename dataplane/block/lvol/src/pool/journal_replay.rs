@@ -22,6 +22,8 @@ use crate::pool_shared::cache_lifetime_of;
 pub(super) struct Replay {
     /// Records of the groups to apply, in order.
     pub(super) records: Vec<JournalRecord>,
+    /// Number of the first records that a power failure cannot take back.
+    pub(super) durable_records: usize,
     /// Sequence number for the next group: higher than that of any group that was found.
     pub(super) next: u64,
     /// True if a group is lost although later ones are intact.
@@ -76,12 +78,13 @@ pub(super) async fn read_journals(
         count = if planted!("lvol-loose-group-believed") { groups.len() } else { count };
     }
     let single_copy_groups = copies.iter().take(count).filter(|intact| **intact < 2).count();
+    let durable_records = groups[..flushed].iter().map(|group| group.records.len()).sum();
     let mut records: Vec<_> = groups.into_iter().take(count).flat_map(|group| group.records).collect();
     if planted!("lvol-journal-replayed-halfway") {
         records.truncate(records.len().min(2));
     }
     let (next, used) = (last_seen.map_or(0, |seen| seen + 1), last_seen >= Some(root.first_group));
-    Ok(Replay { records, next, damaged, single_copy_groups, used, undecided })
+    Ok(Replay { records, durable_records, next, damaged, single_copy_groups, used, undecided })
 }
 
 /// Finds the groups in the checkpoint's own journal, then those in the other journal, which were written

@@ -20,7 +20,9 @@ use crate::disk::PoolDisk;
 use crate::error::{DiskRefusal, ImportError, ReadOnlyReason};
 use crate::extent_map::NotCounted;
 use crate::id::ClusterId;
-use crate::layout::{Chunks, DamageReason, DirectoryRecord, JournalRecord, MapRoot, Role, Superblock};
+use crate::layout::{
+    ChunkSet, Chunks, DamageReason, DirectoryRecord, JournalRecord, MapRoot, Role, Superblock,
+};
 use crate::refcounts::Allocation;
 
 /// Metadata of a pool.
@@ -32,6 +34,8 @@ pub(crate) struct MetadataImage {
     pub(super) top: Top,
     pub(super) replay: Replay,
     pub(super) volumes: Vec<LoadedVolume>,
+    /// Space that the replay has replaced, and that a power failure before the next checkpoint brings back.
+    pub(super) replaced: Vec<ChunkSet>,
     /// Refusals of stale disks, which count as missing.
     stale_disks: Vec<DiskRefusal>,
 }
@@ -90,7 +94,8 @@ impl MetadataImage {
                 data.record_pages = loader.record_pages(pointer).await?;
             }
         }
-        let mut image = Self { superblock, loader, present, top, replay, volumes, stale_disks };
+        let mut image =
+            Self { superblock, loader, present, top, replay, volumes, replaced: Vec::new(), stale_disks };
         if !planted!("lvol-journal-not-replayed") {
             image.apply_journal();
         }
@@ -100,12 +105,15 @@ impl MetadataImage {
 
     /// Applies the journal's records to the extent maps.
     fn apply_journal(&mut self) {
-        for record in &self.replay.records {
+        for (index, record) in self.replay.records.iter().enumerate() {
             let volume = self.volumes.iter_mut().find(|volume| volume.directory.volume == record.volume);
             // A volume that does not exist was deleted after the change.
             let Some(LoadedVolume { loaded: Ok(data), .. }) = volume else { continue };
             if record.extent >= data.record.extents(self.superblock.geometry.extent_bytes) {
                 continue;
+            }
+            if index >= self.replay.durable_records {
+                self.replaced.extend(data.map.get(record.extent).0.named());
             }
             data.set(record.extent, &record.chunks, &mut NotCounted);
             data.touch();

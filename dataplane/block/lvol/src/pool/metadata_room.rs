@@ -92,6 +92,17 @@ impl Inner {
         {}
     }
 
+    /// Borrows any chunks that the checkpoint at hand lacks. No list on disk has the empty borrowed ones, so
+    /// the changes that an import replays have lost the room that they were admitted for.
+    pub(super) fn borrow_for_checkpoint(&self) {
+        let mut state = self.state.borrow_mut();
+        let needed = self.pages.dirty_count() + lead_pages(&state);
+        while self.pages.free().1 <= needed
+            && self.pages.free().0 < self.pages.dirty_count()
+            && self.borrow(&mut state, 1)
+        {}
+    }
+
     /// Borrows chunks for an operation on a volume that has lacked pages. False if none can help.
     pub(super) fn borrow_for_volume(&self, state: &mut State) -> bool {
         // A replica takes two record pages there before it checks the room.

@@ -64,6 +64,14 @@ impl State {
         trash.into_iter().take(count).map(|(_, id, _)| id).collect()
     }
 
+    /// Number of chunks for which one purge reaches the oldest entry of a family.
+    pub(super) fn purge_up_to(&self, family: VolumeId) -> u64 {
+        let is_relative =
+            |id: &VolumeId| self.volumes[id].data().is_some_and(|data| data.record.family == family);
+        let first = self.purgeable().filter(|(_, id, _)| is_relative(id)).min();
+        self.purgeable().filter(|entry| Some(*entry) < first).map(|(.., chunks)| chunks).sum::<u64>() + 1
+    }
+
     /// Number of chunks that first writes have taken from the thick-volume reserve because trashed volumes
     /// hold others. 0 if the volumes in service have reached the limit on their own, since no purge helps
     /// them then.

@@ -104,6 +104,12 @@ impl State {
             || (chunks <= self.unreserved() && self.used() + chunks <= chunk_limit(self.space.total()))
     }
 
+    /// The same for a write of a volume. A thick one may go past the limit of the others: its old chunks stay
+    /// only for the trash.
+    pub(super) fn admits(&self, data: &VolumeData, chunks: u64) -> bool {
+        if data.record.flags.thick { chunks <= self.unreserved() } else { self.admits_thin(chunks) }
+    }
+
     /// Checks that so many chunks can be taken without breaking a reservation.
     fn check_room(&self, chunks: u64) -> Result<(), VolumeError> {
         if chunks <= self.unreserved() { Ok(()) } else { Err(self.full(chunks, self.unreserved())) }

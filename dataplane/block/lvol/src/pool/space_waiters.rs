@@ -10,7 +10,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use basalt_bdev::IoError;
-use basalt_clock::{Instant, mark};
+use basalt_clock::{Instant, mark, planted};
 
 use super::grants::Decision;
 use super::metadata_server::reply;
@@ -63,6 +63,8 @@ struct SpaceWaiter {
     number: u64,
     /// Last grant that was given before it arrived.
     last_grant: u64,
+    /// Last map change whose space it awaits before anything gives way. Later ones may never end.
+    last_change: Option<u64>,
     /// Pass of compaction that it waits for, once nothing else frees space.
     pass: Option<u64>,
     /// End of its wait unless a purge extends it.
@@ -99,8 +101,16 @@ impl Inner {
             let (number, last_grant) = (state.space_waiters.last, state.grants.last());
             let now = self.handle.now();
             let (deadline, final_deadline) = (now + WAIT_MAX, now + WAIT_WITH_PURGES_MAX);
-            let waiter =
-                SpaceWaiter { call, shortage, number, last_grant, pass: None, deadline, final_deadline };
+            let waiter = SpaceWaiter {
+                call,
+                shortage,
+                number,
+                last_grant,
+                last_change: None,
+                pass: None,
+                deadline,
+                final_deadline,
+            };
             state.space_waiters.queue.push_back(waiter);
         }
         if std::mem::replace(&mut self.state.borrow_mut().space_waiters.is_served, true) {
@@ -186,8 +196,10 @@ impl Inner {
                 && let Some(help) = self.help_for(&mut waiter, arrived)
             {
                 if help != Help::InProgress {
-                    *round.purge.get_or_insert(0) +=
-                        EXTENT * u64::from((help, shortage) == (Help::Purge, Shortage::Chunks));
+                    let needed = round.purge.get_or_insert(0);
+                    if (help, shortage) == (Help::Purge, Shortage::Chunks) {
+                        *needed = (*needed + EXTENT).max(self.state.borrow().purge_to_unshare(&waiter.call));
+                    }
                 }
                 self.state.borrow_mut().space_waiters.queue.push_back(waiter);
                 continue;
@@ -204,12 +216,21 @@ impl Inner {
     fn help_for(self: &Rc<Self>, waiter: &mut SpaceWaiter, arrived: u64) -> Option<Help> {
         // Other help may add to the backlog of compaction, so the waiter then needs a later pass.
         let (shortage, pass) = (waiter.shortage, waiter.pass.take());
-        if waiter.number > arrived || self.is_being_freed(shortage) {
+        let last_change = waiter.last_change.take().unwrap_or_else(|| self.state.borrow().journal.last());
+        if waiter.number > arrived || self.state.borrow().any_deletion() {
+            return Some(Help::InProgress);
+        }
+        if self.is_being_freed(
+            shortage,
+            if planted!("lvol-endless-frees-awaited") { u64::MAX } else { last_change },
+        ) {
+            waiter.last_change = Some(last_change);
             return Some(Help::InProgress);
         }
         if self.state.borrow().is_helped_by_purges(&waiter.call, shortage) {
             return Some(Help::Purge);
         }
+        waiter.last_change = Some(last_change);
         if self.state.borrow().may_free_by_grant(shortage, waiter.last_grant) {
             return Some(Help::InProgress);
         }
@@ -218,27 +239,26 @@ impl Inner {
             Some(pass.unwrap_or(covering)).filter(|pass| !self.state.borrow().compaction.has_ended(*pass));
         let help = match waiter.pass {
             Some(_) => Some(Help::InProgress),
+            None if self.is_being_freed(shortage, u64::MAX) => Some(Help::InProgress),
             None => self.state.borrow().is_full_by_trashed_chunks().then_some(Help::PurgeAndCompaction),
         };
         let now = self.handle.now();
         let is_late = now + WAIT_WITH_PURGES_MAX >= waiter.final_deadline + COMPACTION_WAIT_MAX;
         if (help.is_none() || is_late) && self.drop_expendable(Some(waiter.call.volume)) {
-            (waiter.pass, waiter.deadline) = (None, waiter.final_deadline.min(now + WAIT_MAX));
+            (waiter.pass, waiter.last_change) = (None, None);
+            waiter.deadline = waiter.final_deadline.min(now + WAIT_MAX);
             return Some(Help::InProgress);
         }
         help
     }
 
-    /// Returns whether something in progress frees extents or pages.
-    fn is_being_freed(&self, shortage: Shortage) -> bool {
+    /// Returns whether something in progress frees chunks or pages. Later map changes than this one are left
+    /// out.
+    fn is_being_freed(&self, shortage: Shortage, change: u64) -> bool {
         let state = self.state.borrow();
-        if state.any_deletion() {
-            return true;
-        }
         match shortage {
             Shortage::Chunks => {
-                let freed = state.space.deferred() > 0 || state.space.awaits_commit();
-                freed || self.unmapping.get() > 0 || self.growing.get()
+                state.space.is_freed_by(change) || self.unmapping.get() > 0 || self.growing.get()
             }
             Shortage::MetadataPages => self.has_metadata_room_after_checkpoint(&state),
         }

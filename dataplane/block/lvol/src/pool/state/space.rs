@@ -32,7 +32,8 @@ pub(crate) struct Space {
     deferred: DeferredFrees,
     /// Space that a damaged volume may use. It stays allocated until no volume is damaged.
     withheld: Vec<ExtentRun>,
-    withheld_chunks: Vec<ChunkSet>,
+    /// Dead chunks of extents in use, while a volume is damaged.
+    withheld_chunks: Option<Vec<ChunkSet>>,
     /// Hashes of the owners of the chunks that the running scrub has seen, and that were not freed since.
     owners: Option<ChunkCounters>,
     /// Last durable map change.
@@ -89,7 +90,7 @@ impl Space {
     /// Number of withheld chunks.
     pub(crate) fn withheld(&self) -> u64 {
         let extents: u64 = self.withheld.iter().map(|run| u64::from(run.extents)).sum();
-        extents * EXTENT + self.withheld_chunks.iter().map(|set| set.count()).sum::<u64>()
+        extents * EXTENT + self.withheld_chunks.iter().flatten().map(|set| set.count()).sum::<u64>()
     }
 
     /// Returns whether any of these chunks is free.
@@ -131,13 +132,19 @@ impl Space {
             assert!(self.allocator.claim(extent), "an extent that a map names exists");
         }
         self.find_loose();
-        for set in borrowed.iter().copied().map(ChunkSet::from) {
-            if self.allocator.claim(set.extent) {
-                self.loose.add(ChunkSet { chunks: !set.chunks, ..set });
-            } else {
-                assert!(self.loose.claim(set), "no map names a borrowed chunk");
-            }
+        for chunk in borrowed {
+            assert!(self.claim(*chunk), "no map names a borrowed chunk");
         }
+    }
+
+    /// Allocates a certain chunk. False if it is not free.
+    pub(crate) fn claim(&mut self, chunk: ChunkAddress) -> bool {
+        let set = ChunkSet::from(chunk);
+        if !self.allocator.is_present(set.extent) || !self.allocator.claim(set.extent) {
+            return self.loose.claim(set);
+        }
+        self.loose.add(ChunkSet { chunks: !set.chunks, ..set });
+        true
     }
 
     /// Begins to allocate by chunk: the dead chunks of extents in use are free from now on. The caller has
@@ -247,13 +254,13 @@ impl Space {
         named.retain(|address| self.allocator.claim(*address));
         self.withheld.extend(runs_of(named));
         if !planted!("lvol-chunks-reused-beside-damage") {
-            self.withheld_chunks = self.loose.take_all();
+            self.withheld_chunks = Some(self.loose.take_all());
         }
     }
 
     pub(crate) fn release_withheld(&mut self) {
         self.allocator.release(&std::mem::take(&mut self.withheld));
-        let chunks = std::mem::take(&mut self.withheld_chunks);
+        let chunks = self.withheld_chunks.take().unwrap_or_default();
         self.release_chunks(&chunks);
     }
 
@@ -293,10 +300,19 @@ impl Space {
         self.deferred.last_change() > self.durable || self.refcounts.any_pending()
     }
 
+    /// Returns whether the map changes up to this one may still make a chunk reusable, or writable in place.
+    pub(crate) fn is_freed_by(&self, change: u64) -> bool {
+        self.deferred.first_change().is_some_and(|first| first <= change)
+            || (self.durable < change && self.awaits_commit())
+    }
+
     /// Frees the deferred chunks whose wait is over. Returns the extents that they leave empty, which stay
     /// allocated until they are released.
     pub(crate) fn take_reusable(&mut self, periods: &GracePeriods) -> Vec<ExtentRun> {
-        let ready = self.deferred.take(periods, self.durable);
+        let mut ready = self.deferred.take(periods, self.durable);
+        if let Some(withheld) = &mut self.withheld_chunks {
+            withheld.extend(ready.extract_if(.., |set| set.chunks != u16::MAX));
+        }
         self.loosen(&ready)
     }
 }
@@ -374,6 +390,14 @@ mod tests {
             assert_eq!((space.withheld(), space.available()), (free, 0));
             space.release_withheld();
             assert_eq!((space.withheld(), space.available()), (0, free));
+            space.withhold(None, Vec::new());
+            space.replace(&chunks, NONE, false);
+            space.defer_frees(0, &GracePeriods::default());
+            let emptied = space.take_reusable(&GracePeriods::default()).len();
+            assert_eq!(
+                (emptied, space.loose().count()),
+                (usize::from(allocation == Allocation::ByExtent), 0)
+            );
         }
     }
 

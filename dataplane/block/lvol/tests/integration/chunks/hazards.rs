@@ -13,7 +13,7 @@ use basalt_reactor::Handle;
 use super::{CHUNK, EXTENT, PAGE, Rig};
 use crate::compaction::{device, finish};
 use crate::support::late::LateDevice;
-use crate::support::{MIB, flip, in_life, page_of_volume, ram, run, volume, volume_id};
+use crate::support::{Bytes, MIB, create, flip, in_life, page_of_volume, ram, run, volume, volume_id};
 
 const MILLISECOND: Duration = Duration::from_millis(1);
 const DISK_BYTES: usize = 8 << 20;
@@ -269,7 +269,7 @@ fn a_damaged_volume_keeps_its_chunks_among_those_of_others() {
         rig.delete(1).await;
         rig.fill(9).await;
         let data = rig.pool.disks()[0].record.data_offset;
-        let found = crate::support::Bytes::open(&handle, &*disk).read(data + (CHUNK + 1) * PAGE, 4096).await;
+        let found = Bytes::open(&handle, &*disk).read(data + (CHUNK + 1) * PAGE, 4096).await;
         assert!(found.unwrap() == [hidden[5]; 4096], "its chunk was reused");
         rig.delete(2).await;
         assert_eq!(rig.pool.usage().withheld, 0);
@@ -281,8 +281,8 @@ fn a_damaged_volume_keeps_its_chunks_among_those_of_others() {
 fn a_hanging_request_holds_the_switch_up_for_a_while_only() {
     run(7, |handle| async move {
         let disk = Arc::new(LateDevice::new(ram(8 * MIB), Duration::from_secs(5), MILLISECOND));
-        let pool = crate::support::create(&handle, &[disk]).await.unwrap();
-        let bytes = crate::support::Bytes::open(&handle, &*pool.create_volume(volume(1, MIB)).await.unwrap());
+        let pool = create(&handle, &[disk]).await.unwrap();
+        let bytes = Bytes::open(&handle, &*pool.create_volume(volume(1, MIB)).await.unwrap());
         let (_, switched) = futures::join!(bytes.read(0, 512), pool.allocate_by_chunk());
         assert!(matches!(switched, Err(VolumeError::RequestHangs)) && !pool.allocates_by_chunk());
         pool.allocate_by_chunk().await.unwrap();
@@ -295,9 +295,17 @@ fn a_hanging_request_holds_the_switch_up_for_a_while_only() {
 fn every_planted_bug_is_found() {
     crate::support::assert_found(&[
         ("lvol-chunks-reused-beside-damage", a_damaged_volume_keeps_its_chunks_among_those_of_others),
+        (
+            "lvol-endless-frees-awaited",
+            super::room::the_trash_gives_way_to_a_thick_volume_beside_a_busy_neighbour,
+        ),
         ("lvol-fold-over-inherited", each_move_reaches_its_goal_and_the_power_fails_at_each_step),
         ("lvol-fold-over-trash", each_move_reaches_its_goal_and_the_power_fails_at_each_step),
         ("lvol-inherited-taken-for-zero", a_hole_stays_one_and_inherited_data_stays_data),
+        (
+            "lvol-replay-lacks-pages",
+            super::room::scattered_maps_of_many_snapshots_borrow_space_and_give_it_back,
+        ),
         (
             "lvol-reservation-ignored",
             super::room::a_thick_volume_is_overwritten_in_a_pool_that_a_neighbour_has_filled,

@@ -1,14 +1,17 @@
 //! Full pools: reservations of thick volumes, expendable snapshots, loose chunks and borrowed metadata.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use basalt_bdev::{BlockDevice, IoError};
 use basalt_lvol::id::{Epoch, Generation};
 use basalt_lvol::{PoolHealth, VolumeError, VolumeStatus, inspect};
 use basalt_reactor::Handle;
+use futures::future::join_all;
 
 use super::{CHUNK, EXTENT, PAGE, Rig};
-use crate::support::{MIB, in_life, named_all, new_disk, ram, run, snapshot, thin, volume, volume_id};
+use crate::support::late::LateDevice;
+use crate::support::{Bytes, MIB, in_life, named_all, new_disk, ram, run, snapshot, thin, volume, volume_id};
 
 /// Runs a test in a pool that allocates by extent, and in one that allocates by chunk.
 fn both_ways(test: impl AsyncFn(Rig, Arc<dyn BlockDevice>) + Copy + 'static) {
@@ -90,6 +93,33 @@ fn a_pool_that_cannot_cover_its_reservations_serves_and_tells_what_is_missing() 
 }
 
 #[test]
+pub(super) fn the_trash_gives_way_to_a_thick_volume_beside_a_busy_neighbour() {
+    run(6, |handle| async move {
+        let disk = LateDevice::new(ram(12 * MIB), Duration::ZERO, Duration::from_millis(100));
+        let mut rig = Rig::new(&handle, Arc::new(disk)).await;
+        for (number, extents) in [(1, 1), (3, 12)] {
+            rig.create(number, extents * EXTENT, false).await;
+            rig.snapshot(number, number + 1).await;
+        }
+        rig.trash(2).await;
+        rig.create(5, (rig.pool.free() - rig.pool.reserved()) / PAGE / EXTENT * EXTENT, false).await;
+        // Each write of the neighbour drops a reference, which is pending until the next commit.
+        let neighbours = (0..4).map(async |extent| {
+            handle.sleep(Duration::from_millis(70 * extent)).await;
+            for chunk in 48 * extent..48 * (extent + 1) {
+                rig.bytes(3).write(chunk * CHUNK * PAGE, &[3; 4 * 4096]).await.unwrap();
+            }
+        });
+        let write = async {
+            handle.sleep(Duration::from_secs(1)).await;
+            rig.bytes(1).write(0, &vec![1; 64 * 4096]).await
+        };
+        assert_eq!(futures::join!(write, join_all(neighbours)).0, Ok(()));
+        assert_eq!(rig.pool.trash(), []);
+    });
+}
+
+#[test]
 fn an_expendable_snapshot_gives_way_to_a_write_and_no_other_does() {
     both_ways(async |mut rig, disk| {
         rig.create_full(1, 17 * EXTENT, true).await;
@@ -145,24 +175,21 @@ fn loose_chunks_serve_any_write_and_become_a_thick_volume() {
 }
 
 #[test]
-fn scattered_maps_of_many_snapshots_borrow_space_and_give_it_back() {
+pub(super) fn scattered_maps_of_many_snapshots_borrow_space_and_give_it_back() {
     run(3, |handle| async move {
         let small = in_life(vec![0; 8 << 20], 1);
         let rig = Rig::by_extent(&handle, small.clone(), 16).await;
         rig.pool.export().await.unwrap();
         let mut image = small.to_vec();
         image.resize(40 << 20, 0);
-        let disk: Arc<dyn BlockDevice> = in_life(image, 1);
-        let mut rig = rig.import(Arc::clone(&disk)).await;
+        let disk = in_life(image, 1);
+        let mut rig = rig.import(disk.clone()).await;
         rig.pool.grow_disk(0).await.unwrap();
         rig.pool.allocate_by_chunk().await.unwrap();
         // Each snapshot has a copy of each of the leaves.
         const LEAVES: u64 = 12;
-        let bytes = crate::support::Bytes::open(
-            &handle,
-            &*rig.pool.create_volume(thin(1, LEAVES * 16 * MIB)).await.unwrap(),
-        );
-        for number in 10..110 {
+        let bytes = Bytes::open(&handle, &*rig.pool.create_volume(thin(1, LEAVES * 16 * MIB)).await.unwrap());
+        for number in 10..160 {
             for leaf in 0..LEAVES {
                 bytes.write(leaf * 16 * MIB + PAGE, &[number; 4096]).await.unwrap();
             }
@@ -171,13 +198,21 @@ fn scattered_maps_of_many_snapshots_borrow_space_and_give_it_back() {
         let before = rig.pool.usage();
         assert!(before.metadata_used > 4 * MIB && before.metadata_borrowed > MIB, "{before:?}");
         assert_eq!(rig.pool.scrub(u64::MAX).await.unwrap(), []);
-        rig.pool.export().await.unwrap();
-        assert_eq!(inspect(&handle, named_all(&[Arc::clone(&disk)])).await.unwrap().findings, []);
-        rig = rig.import(disk).await;
+        // The process ends with more changed leaves than the pool has free pages after an import.
+        let other = rig.pool.create_volume(thin(3, 110 * 16 * MIB)).await.unwrap();
+        let bytes = Bytes::open(&handle, &*other);
+        for leaf in 0..110 {
+            bytes.write(leaf * 16 * MIB + PAGE, &[3; 4096]).await.unwrap();
+        }
+        let disk: Arc<dyn BlockDevice> = in_life(disk.to_vec(), 1);
+        rig = rig.import(Arc::clone(&disk)).await;
+        assert!(matches!(rig.pool.health(), PoolHealth::Online));
+        assert_eq!(inspect(&handle, named_all(&[disk])).await.unwrap().findings, []);
+        rig.delete(3).await;
         rig.create(2, rig.pool.free() * 3 / 4 / (16 * PAGE) * 16, false).await;
         rig.overwrite(2, 2).await.unwrap();
         assert_eq!(rig.pool.scrub(u64::MAX).await.unwrap(), [], "no data has hit a page");
-        for number in 10..110 {
+        for number in 10..160 {
             assert!(rig.bytes(number).read(5 * 16 * MIB + PAGE, 4096).await.unwrap() == [number; 4096]);
             rig.delete(number).await;
         }
