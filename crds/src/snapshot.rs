@@ -123,6 +123,7 @@ pub struct SnapshotStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub integrity: Option<IntegrityStatus>,
     /// `Ready`: volumes can be restored from it. `Synced`: the control plane has accepted the spec.
+    /// `SpaceMeasured`: its message begins with the space that the snapshot's deletion would free.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[x_kube(merge_strategy = ListMerge::Map(vec!["type".into()]))]
     pub conditions: Vec<Condition>,

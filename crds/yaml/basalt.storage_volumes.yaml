@@ -715,7 +715,8 @@ spec:
                   each socket can be used; `RdmaReady` or `IscsiReady`: each node with a path has that transport. Three
                   are present only while they apply: `PoolsHaveRoom` (`False`): a full pool refuses writes that need new
                   space; `HostRefused`: a host that is not allowed tried to connect; `EarlierData`: released data of an
-                  earlier Volume of this name exists.
+                  earlier Volume of this name exists. The message of `SpaceMeasured` begins with the space that the
+                  volume takes with its snapshots.
                 items:
                   description: >-
                     Condition contains details for one aspect of the current state of this API

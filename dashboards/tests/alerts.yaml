@@ -47,6 +47,7 @@ tests:
   - {series: 'basalt_pool_provisioned_bytes{instance="d",pool="p"}', values: '300x200'}
   - {series: 'basalt_pool_snapshots{instance="d",pool="p"}', values: '3x200'}
   - {series: 'basalt_pool_full{instance="d",pool="p"}', values: '0x200'}
+  - {series: 'basalt_pool_reserve_missing_bytes{instance="d",pool="p"}', values: '0x200'}
   - {series: 'basalt_pool_capacity_bytes{instance="d",pool="thick"}', values: '100x200'}
   - {series: 'basalt_pool_used_bytes{instance="d",pool="thick"}', values: '100x200'}
   - {series: 'basalt_pool_provisioned_bytes{instance="d",pool="thick"}', values: '100x200'}
@@ -289,6 +290,7 @@ tests:
   - {series: 'basalt_pool_provisioned_bytes{instance="d",pool="p"}', values: '300x200'}
   - {series: 'basalt_pool_snapshots{instance="d",pool="p"}', values: '0x200'}
   - {series: 'basalt_pool_full{instance="d",pool="p"}', values: '1x200'}
+  - {series: 'basalt_pool_reserve_missing_bytes{instance="d",pool="p"}', values: '5x200'}
   - {series: 'basalt_pool_metadata_capacity_bytes{instance="d",pool="p"}', values: '100x200'}
   - {series: 'basalt_pool_metadata_used_bytes{instance="d",pool="p"}', values: '90x200'}
   - {series: 'basalt_disk_io_errors_total{instance="d",disk="/x",kind="read"}', values: '7x20 8x180'}
@@ -310,8 +312,15 @@ tests:
       exp_annotations:
         summary: Pool p of node n has no space for first writes
         description: >-
-          Hosts get Capacity Exceeded where a thin volume has no space yet, and for the first write after a snapshot. Overwrites and reads
+          Hosts get Capacity Exceeded where a thin volume has no space yet, and for its first write after a snapshot. Overwrites and reads
           go on. Deleting and trimming work: do that, or grow the pool.
+  - eval_time: 6m
+    alertname: BasaltPoolReserveMissing
+    exp_alerts:
+    - exp_labels: {severity: warning, instance: d, node: n, pool: p}
+      exp_annotations:
+        summary: Pool p of node n cannot cover its thick volumes
+        description: Overwrites of thick volumes with snapshots may fail. Delete snapshots or volumes, trim file systems, or grow the pool.
   - eval_time: 6m
     alertname: BasaltPoolMetadataLow
     exp_alerts:

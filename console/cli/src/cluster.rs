@@ -12,6 +12,7 @@ use crate::backup::Standbys;
 use crate::claims::{self, Claims};
 use crate::output::{Format, bytes, counted, print_json, print_line, print_table, table};
 use crate::settings::Settings;
+use crate::space::Space;
 use crate::wait::{Poll, WaitArguments};
 use crate::{document, integrity, problems, schedules};
 
@@ -292,12 +293,24 @@ pub(crate) async fn volumes(
             (volumes, claims)
         }
     };
+    let space = Space::read(client, volumes.iter().map(|volume| volume.id)).await?;
     if format == Format::Json {
-        let volumes = volumes.iter().map(|volume| claims.document(volume)).collect::<Vec<_>>();
+        let volumes = volumes.iter().map(|it| space.add_to(claims.document(it), it.id)).collect::<Vec<_>>();
         return print_json(&standbys.add_to(json!({ "volumes": volumes })));
     }
     let mut shown = table([
-        "name", "phase", "size", "used", "node", "pool", "address", "hosts", "nqn", "in-sync", "claim",
+        "name",
+        "phase",
+        "size",
+        "used",
+        "node",
+        "pool",
+        "address",
+        "hosts",
+        "nqn",
+        "in-sync",
+        "claim",
+        "with-snapshots",
     ]);
     for volume in &volumes {
         let hosts =
@@ -314,6 +327,7 @@ pub(crate) async fn volumes(
             volume.identity.nqn.clone(),
             format!("{}/{}", volume.in_sync_count(), volume.spec.replicas),
             claims.of(volume).unwrap_or_default().to_owned(),
+            space.cell(volume.id, |space| space.with_snapshots),
         ]);
     }
     print_table(&shown, "there are no volumes");

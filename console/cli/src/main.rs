@@ -34,6 +34,7 @@ mod same_cluster;
 mod schedules;
 mod settings;
 mod snapshots;
+mod space;
 mod trash;
 mod volume;
 mod wait;

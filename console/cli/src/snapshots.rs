@@ -10,6 +10,7 @@ use crate::cluster::{snapshot_phase, snapshot_used};
 use crate::groups::Groups;
 use crate::output::{Format, bytes, print_json, print_table, table};
 use crate::settings::Settings;
+use crate::space::Space;
 use crate::{document, integrity};
 
 /// Prints snapshots with their source volume and placement.
@@ -31,19 +32,21 @@ pub(crate) async fn list(
     };
     let claims = Claims::if_known(settings).await;
     let groups = Groups::if_known(settings, &snapshots).await;
+    let space = Space::read(client, snapshots.iter().map(|snapshot| snapshot.id)).await?;
     let claim = |snapshot: &Snapshot| claims.named(snapshot.volume.as_str());
     if format == Format::Json {
         let document = |snapshot| {
             let mut document = document::snapshot(snapshot);
             document["claim"] = claims::field(claim(snapshot));
             document["group"] = groups.of(snapshot).into();
-            document
+            space.add_to(document, snapshot.id)
         };
         let snapshots = snapshots.iter().map(document).collect::<Vec<_>>();
         return print_json(&json!({ "snapshots": snapshots }));
     }
-    let mut shown =
-        table(["name", "phase", "volume", "size", "used", "node", "pool", "id", "copies", "claim", "group"]);
+    let mut shown = table([
+        "name", "phase", "volume", "size", "used", "node", "pool", "id", "copies", "claim", "group", "frees",
+    ]);
     for snapshot in &snapshots {
         shown.add_row([
             snapshot.name.to_string(),
@@ -57,6 +60,7 @@ pub(crate) async fn list(
             copies(snapshot),
             claim(snapshot).unwrap_or_default().to_owned(),
             groups.cell(snapshot),
+            space.cell(snapshot.id, |space| space.exclusive),
         ]);
     }
     print_table(&shown, "there are no snapshots");

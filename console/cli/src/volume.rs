@@ -9,6 +9,7 @@ use basalt_model::{AnaState, Mutation, NodeName, PathObserved, ReplicaView, Runn
 use crate::claims::{self, Claims};
 use crate::output::{Format, bytes, print_json, print_line};
 use crate::settings::Settings;
+use crate::space::Space;
 use crate::wait::{self, Poll, WaitArguments};
 use crate::{cluster, document, integrity};
 
@@ -82,13 +83,14 @@ pub(crate) async fn run(
         VolumeCommand::Show { name: Some(name) } => {
             let (name, claims) = resolve(name).await?;
             let volume = cluster::volume_or_show_standby(client, settings, &name, format).await?;
-            volume.map_or(Ok(()), |volume| show(&volume, &claims, format))
+            let Some(volume) = volume else { return Ok(()) };
+            show(client, &volume, &claims, format).await
         }
         VolumeCommand::Move { name: Some(name), to, takeover } => {
             let (name, claims) = resolve(name).await?;
             client.change_once(&Mutation::MoveTarget { name: name.parse()?, to: to.clone() }).await?;
             let volume = served(client, &name, takeover.timeout).await?;
-            show(&volume, &claims, format)?;
+            show(client, &volume, &claims, format).await?;
             let target = &volume.placement.node;
             ensure!(to.is_none_or(|to| to == *target), "the target has moved on to node {target}");
             Ok(())
@@ -96,13 +98,13 @@ pub(crate) async fn run(
         VolumeCommand::Scrub { name: Some(name), wait } => {
             let (name, claims) = resolve(name).await?;
             let volume = integrity::scrub(client, &name, wait).await?;
-            show(&volume, &claims, format)?;
+            show(client, &volume, &claims, format).await?;
             if wait.is_asked() { integrity::check(&volume) } else { Ok(()) }
         }
         VolumeCommand::Recover { name: Some(name), from: Some(node), accept_loss: true, takeover } => {
             let (name, claims) = resolve(name).await?;
             client.change_once(&Mutation::AcceptLoss { name: name.parse()?, node }).await?;
-            show(&served(client, &name, takeover.timeout).await?, &claims, format)
+            show(client, &served(client, &name, takeover.timeout).await?, &claims, format).await
         }
         VolumeCommand::Recover { name: Some(name), .. } => {
             let (name, claims) = resolve(name).await?;
@@ -112,7 +114,7 @@ pub(crate) async fn run(
                 volume.replication.is_some(),
                 "volume {name} has no other replica: bring its node back, or restore a backup"
             );
-            show(&volume, &claims, format)?;
+            show(client, &volume, &claims, format).await?;
             bail!("nothing was changed. {}", advice(&volume))
         }
     }
@@ -142,14 +144,20 @@ async fn served(client: &Client, name: &str, timeout: RunningTime) -> anyhow::Re
     wait::until("a target serves", timeout, poll).await
 }
 
-fn show(volume: &Volume, claims: &Claims, format: Format) -> anyhow::Result<()> {
+async fn show(client: &Client, volume: &Volume, claims: &Claims, format: Format) -> anyhow::Result<()> {
+    let space = Space::read(client, [volume.id]).await?;
     if format == Format::Json {
-        return print_json(&claims.document(volume));
+        return print_json(&space.add_to(claims.document(volume), volume.id));
     }
     if let Some(claim) = claims.of(volume) {
         print_line(&format!("claim {claim}"));
     }
     print_line(&draw(volume));
+    let rows = space.rows(volume.id);
+    if !rows.is_empty() {
+        print_line("\nspace");
+        branches(&rows).for_each(|line| print_line(&line));
+    }
     Ok(())
 }
 

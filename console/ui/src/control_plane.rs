@@ -5,7 +5,7 @@ use std::io;
 use std::time::{Duration, Instant};
 
 use basalt_client::{Client, ClientError};
-use basalt_model::Revision;
+use basalt_model::{FeatureLevel, Revision};
 use basalt_telemetry::sentence;
 use tokio::time::sleep;
 
@@ -15,8 +15,8 @@ use crate::{Monitor, Summary};
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Age at which the trash is read again although nothing has changed, because its entries age.
 const TRASH_AGE_MAX: Duration = Duration::from_secs(30);
-/// Ratio of the pause after reading the trash to the time that the reading took.
-const TRASH_PAUSE_FACTOR: u32 = 10;
+/// Ratio of the pause after reading a long list to the time that the reading took.
+const LIST_PAUSE_FACTOR: u32 = 10;
 
 impl Monitor {
     /// Follows the control plane, across its outages. Ends with an error that no waiting would cure, such as
@@ -30,6 +30,7 @@ impl Monitor {
             error = self.watch_records(client) => error,
             never = self.poll_summary(summary) => match never {},
             never = self.poll_trash(client) => match never {},
+            never = self.poll_space(client) => match never {},
         }
     }
 
@@ -53,6 +54,23 @@ impl Monitor {
         }
     }
 
+    async fn poll_space(&self, client: &Client) -> Infallible {
+        let mut read = None;
+        loop {
+            let status = self.lock().summary.as_ref().map(|it| (it.status.level, it.status.revision));
+            let revision = status.filter(|(level, _)| *level >= FeatureLevel::SPACE_USE).map(|it| it.1);
+            let started = Instant::now();
+            let mut pause = POLL_INTERVAL;
+            if revision != read
+                && let Ok(space) = client.space().all().await
+            {
+                self.set_space(space.items);
+                (read, pause) = (revision, pause.max(started.elapsed() * LIST_PAUSE_FACTOR));
+            }
+            sleep(pause).await;
+        }
+    }
+
     async fn poll_trash(&self, client: &Client) -> Infallible {
         let mut read: Option<(Option<Revision>, Instant)> = None;
         loop {
@@ -66,7 +84,7 @@ impl Monitor {
             {
                 self.set_trash(trash.items, retention);
                 read = Some((revision, started));
-                pause = (started.elapsed() * TRASH_PAUSE_FACTOR).clamp(POLL_INTERVAL, TRASH_AGE_MAX);
+                pause = (started.elapsed() * LIST_PAUSE_FACTOR).clamp(POLL_INTERVAL, TRASH_AGE_MAX);
             }
             sleep(pause).await;
         }

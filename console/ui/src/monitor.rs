@@ -6,7 +6,8 @@ use std::time::Instant;
 
 use basalt_client::{ClusterStatus, Event, MemberInfo};
 use basalt_model::{
-    Claim, Node, NodeName, Placement, RunningTime, Snapshot, TrashItem, Volume, VolumeId, VolumeState,
+    Claim, Node, NodeName, Placement, RunningTime, Snapshot, SpaceUse, TrashItem, Volume, VolumeId,
+    VolumeState,
 };
 use tokio::sync::Notify;
 
@@ -59,6 +60,8 @@ pub(crate) struct State {
     /// Entries of the trash, the newest first.
     pub(crate) trash: Vec<TrashItem>,
     pub(crate) retention: Option<RunningTime>,
+    /// Space of each volume and snapshot in its main pool.
+    pub(crate) space: HashMap<VolumeId, SpaceUse>,
     pub(crate) objects: Objects,
     pub(crate) stats: History,
     /// Problems, the worst first.
@@ -103,6 +106,7 @@ impl Monitor {
             outage: None,
             trash: Vec::new(),
             retention: None,
+            space: HashMap::new(),
             objects: Objects::default(),
             stats: History::default(),
             findings: Vec::new(),
@@ -147,6 +151,12 @@ impl Monitor {
         trash.sort_by_key(|item| std::cmp::Reverse((item.deleted_at, item.id)));
         let mut state = self.lock();
         (state.trash, state.retention) = (trash, Some(retention));
+    }
+
+    /// Stores the space of all volumes and snapshots. Of several entries for one, the first counts.
+    pub fn set_space(&self, space: Vec<SpaceUse>) {
+        let space = space.into_iter().rev().map(|entry| (entry.id, entry)).collect();
+        self.lock().space = space;
     }
 
     /// Locks the state for a view, with current findings.

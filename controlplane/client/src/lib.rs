@@ -19,6 +19,7 @@ mod pages;
 mod recovery;
 mod retry;
 mod snapshots;
+mod space;
 mod trash;
 mod watch;
 

@@ -31,6 +31,8 @@ impl<D: Disk> Member<D> {
                 let items = trash.find(*id).into_iter().collect();
                 ReadResult::Trash { items, next: None, retention: trash.retention() }
             }
+            Read::Space(page) => self.list_space(page),
+            Read::SpaceById(id) => ReadResult::Space { items: self.state.space_of(*id), next: None },
             Read::Balance => ReadResult::Balance(self.state.balance()),
             Read::State => ReadResult::State(Arc::new(self.state.clone())),
             Read::Cluster => ReadResult::Cluster(self.cluster_view()),
@@ -92,6 +94,13 @@ impl<D: Disk> Member<D> {
         let items: Vec<TrashItem> = items.collect();
         let next = rest.next().and(items.last()).map(|item| item.id.to_string());
         ReadResult::Trash { items, next, retention: trash.retention() }
+    }
+
+    fn list_space(&self, page: &Page) -> ReadResult {
+        let mut rest = self.state.measured_ids(page.after.as_ref().and_then(|token| token.parse().ok()));
+        let ids: Vec<VolumeId> = rest.by_ref().take(self.page_size(page)).collect();
+        let next = rest.next().and(ids.last()).map(ToString::to_string);
+        ReadResult::Space { items: ids.into_iter().flat_map(|id| self.state.space_of(id)).collect(), next }
     }
 
     fn cluster_view(&self) -> ClusterView {

@@ -154,7 +154,8 @@ impl<D: Disk> Member<D> {
             set_problem(&mut observed.problems, problem);
             if observed != node.observed {
                 let (node, volumes, trash) = (node.name.clone(), BTreeMap::new(), BTreeMap::new());
-                reports.push(ReportNode { node, instance, boot, observed: Some(observed), volumes, trash });
+                let (observed, space) = (Some(observed), BTreeMap::new());
+                reports.push(ReportNode { node, instance, boot, observed, volumes, trash, space });
             }
         }
         for report in reports {

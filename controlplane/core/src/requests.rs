@@ -5,8 +5,8 @@ use crate::member::Member;
 use crate::pending::{Batch, PendingRead, Proposal, Purpose, Topic};
 use basalt_clock::{mark, planted};
 use basalt_model::{
-    Body, Claim, Command, MemberId, Mutation, Outcome, Placement, Receipt, Refusal, RequestId, RequestKey,
-    Revision,
+    Body, Claim, Command, FeatureLevel, MemberId, Mutation, Outcome, Placement, Receipt, Refusal, RequestId,
+    RequestKey, Revision, VolumeId,
 };
 use basalt_raft::{Disk, ProposeError};
 use fnv::FnvHasher;
@@ -23,6 +23,7 @@ impl<D: Disk> Member<D> {
         }
         match request {
             ClientRequest::Mutate { id, mutation } => self.mutate(id, mutation, reply_to, false),
+            ClientRequest::MarkExpendable { id, snapshot } => self.mark_expendable(id, snapshot, reply_to),
             ClientRequest::Read(read) => self.pending_reads.fresh.push(PendingRead::Read(read, reply_to)),
             ClientRequest::Watch { from } => self.watch(from, reply_to),
             ClientRequest::TransferLeader { to } => self.transfer(to, reply_to),
@@ -68,6 +69,24 @@ impl<D: Disk> Member<D> {
             Err(_) => {
                 self.pending_reads.fresh.push(PendingRead::Retry(key.id, Box::new(mutation), reply_to));
             }
+        }
+    }
+
+    fn mark_expendable(&mut self, id: RequestId, snapshot: VolumeId, reply_to: ReplyTo) {
+        if !self.leads() {
+            let leader = self.group.status().leader.filter(|leader| *leader != self.config.member.id);
+            return self.fail(reply_to, RequestError::NotLeader { leader });
+        }
+        // An older member could not read the command.
+        let (needed, level) = (FeatureLevel::EXPENDABLE, self.state.level());
+        if level < needed {
+            return self.fail(reply_to, RequestError::Refused(Refusal::FeatureLevel { needed, level }));
+        }
+        let mut hasher = FnvHasher::default();
+        hasher.write(&snapshot.to_bytes());
+        let key = RequestKey { id, digest: hasher.finish() };
+        if !self.proposals.join(&key.id, key.digest, reply_to) {
+            self.propose_client(key, Body::MarkExpendable { id: snapshot }, Vec::new(), reply_to);
         }
     }
 

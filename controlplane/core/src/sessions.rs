@@ -8,7 +8,7 @@ use crate::refused::{RefusedDaemons, set_problem};
 use basalt_clock::{Instant, mark, planted};
 use basalt_model::{
     Body, Change, DataKey, Epoch, KeepReservation, Liveness, Node, NodeName, NodeObserved, Report,
-    ReportNode, Reservation, Revision, TrashObserved, VolumeHealth, VolumeId, VolumeObserved,
+    ReportNode, Reservation, Revision, SpaceReport, TrashObserved, VolumeHealth, VolumeId, VolumeObserved,
 };
 use basalt_raft::Disk;
 use std::collections::{BTreeMap, BTreeSet};
@@ -40,6 +40,7 @@ struct Session {
     deleted: BTreeMap<VolumeId, u64>,
     reservations: BTreeMap<VolumeId, (Epoch, Reservation)>,
     trash: BTreeMap<VolumeId, TrashObserved>,
+    space: BTreeMap<VolumeId, SpaceReport>,
     /// Revision of the desired state that was sent last.
     pushed: Option<Revision>,
     /// Data keys that were sent last.
@@ -88,6 +89,7 @@ impl Sessions {
     fn forget(&mut self, id: VolumeId) {
         for session in self.sessions.values_mut() {
             session.volumes.remove(&id);
+            session.space.remove(&id);
         }
     }
 
@@ -146,6 +148,7 @@ impl<D: Disk> Member<D> {
                     deleted: BTreeMap::new(),
                     reservations: BTreeMap::new(),
                     trash: BTreeMap::new(),
+                    space: BTreeMap::new(),
                     pushed: None,
                     keys: Vec::new(),
                     dirty: true,
@@ -214,6 +217,7 @@ impl<D: Disk> Member<D> {
                 session.deleted = BTreeMap::new();
                 session.reservations = BTreeMap::new();
                 session.trash = BTreeMap::new();
+                session.space = BTreeMap::new();
             }
             (Phase::Synced, false) => {}
         }
@@ -225,6 +229,8 @@ impl<D: Disk> Member<D> {
         let ours: BTreeSet<VolumeId> = self.state.ids_on(node).collect();
         session.volumes.extend(report.volumes.into_iter().filter(|(id, _)| ours.contains(id)));
         session.volumes.retain(|id, _| ours.contains(id));
+        session.space.extend(report.space);
+        session.space.retain(|id, _| ours.contains(id));
         let ordered: BTreeSet<VolumeId> = self.state.tombstones_on(node).map(|order| order.volume).collect();
         session.deleted.extend(report.deleted);
         session.deleted.retain(|id, _| ordered.contains(id));
@@ -501,6 +507,7 @@ impl<D: Disk> Member<D> {
             observed,
             volumes,
             trash: session.trash.clone(),
+            space: session.space.clone(),
         }
     }
 

@@ -20,7 +20,7 @@ use crate::spec;
 use crate::state::Member;
 use crate::trash::TrashObserved;
 use crate::volume::{Volume, VolumeIdentity, VolumeObserved, VolumeSpec};
-use basalt_desired::Transport;
+use basalt_desired::{SpaceReport, Transport};
 use basalt_ids::KeyId;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -171,6 +171,11 @@ pub enum Body {
         /// UID of the owning Kubernetes object; must match.
         uid: Option<ObjectUid>,
     },
+    /// Lets the snapshot of a complete backup be deleted when its space is needed.
+    MarkExpendable {
+        /// The snapshot.
+        id: VolumeId,
+    },
     /// Confirms that a node has carried out the tombstone of a volume or snapshot.
     ConfirmVolumeDeleted {
         /// The node.
@@ -308,6 +313,7 @@ impl Body {
             return level;
         }
         match self {
+            Body::MarkExpendable { .. } => FeatureLevel::EXPENDABLE,
             Body::RevertVolume(_) => FeatureLevel::BACKUPS,
             Body::ImportSnapshot(_) => FeatureLevel::BACKUPS,
             Body::ScrubVolume { .. } => FeatureLevel::CHECKSUMS,
@@ -433,6 +439,9 @@ pub struct ReportNode {
     /// The trash that changed, likewise.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub trash: BTreeMap<VolumeId, TrashObserved>,
+    /// The measurements of space that changed, likewise; none below [`FeatureLevel::SPACE_USE`].
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub space: BTreeMap<VolumeId, SpaceReport>,
 }
 
 /// Effect of an accepted command, for the client that asked.

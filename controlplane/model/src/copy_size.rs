@@ -1,8 +1,8 @@
 //! Space that replicas of thin volumes take in the pools that they go to
 //! (docs/internals/control-plane-replication.md).
 //!
-//! Nodes report the mapped bytes of each volume and snapshot, but not how many of them are shared. So a size
-//! is known within bounds.
+//! A volume with its snapshots takes the sum of their charges (`space_use.rs`). A clone's charge leaves out
+//! the data that it shares, and below feature level 20 no charge is known. Then the mapped bytes give bounds.
 
 use crate::ids::{Bytes, VolumeId};
 use crate::placement::Placement;
@@ -43,18 +43,32 @@ impl State {
         };
         let own = volume.thin_data();
         let parts = || self.snapshots_of(id).map(Snapshot::thin_data).chain([own]);
-        let least = parts().max().unwrap_or_default();
+        let charged = self.thin_charge(volume);
+        let least = parts().chain(charged).max().unwrap_or_default();
+        if charged.is_some() && volume.restored_from.is_none() {
+            return CopySize { least, most: least, shares: false };
+        }
         let sum = parts().fold(0_u64, |sum, part| sum.saturating_add(part.0));
         let bound = own.0.saturating_add(self.unexplained(&volume.placement).0);
         CopySize { least, most: least.max(Bytes(sum.min(bound))), shares: false }
     }
 
-    /// Data that is on its way to each pool. A volume and its snapshots count once, with the largest of them.
+    /// Space of a thin volume with its snapshots; `None` until all of them are measured.
+    fn thin_charge(&self, volume: &Volume) -> Option<Bytes> {
+        let mut family = self.snapshots_of(volume.id).map(|snapshot| snapshot.id).chain([volume.id]);
+        let is_known =
+            volume.spec.thin && family.all(|id| self.measured(id, &volume.placement.node).is_some());
+        is_known.then(|| self.charged_with_snapshots(volume.id, &volume.placement))
+    }
+
+    /// Data that is on its way to each pool. A volume and its snapshots count once.
     pub(crate) fn arrivals(&self) -> Arrivals {
         let of_pool = |(placement, ids): (&Placement, _)| {
             let mut wanted: BTreeMap<VolumeId, Bytes> = BTreeMap::new();
             for id in ids {
-                let volume = self.volumes.get(id).map(|volume| (volume.id, volume.thin_data()));
+                let volume = self.volumes.get(id).map(|volume| {
+                    (volume.id, volume.thin_data().max(self.thin_charge(volume).unwrap_or_default()))
+                });
                 let snapshot =
                     || self.snapshots.get(id).map(|snapshot| (snapshot.source, snapshot.arriving_data()));
                 if let Some((family, data)) = volume.or_else(snapshot) {
@@ -74,7 +88,8 @@ impl State {
         let copies = family.filter_map(|id| self.replication(id)?.at(placement));
         let origin = self.origin_of(volume).filter(|origin| origin.placements().any(|at| at == placement));
         let copies = copies.map(|copy| mapped(copy.internal.observed.as_ref()));
-        copies.chain(origin.map(Snapshot::mapped)).max().unwrap_or_default()
+        let charged = self.charged_with_snapshots(volume, placement);
+        copies.chain(origin.map(Snapshot::mapped)).fold(charged, Ord::max)
     }
 
     /// Used space of a pool that its volumes do not account for. All that only snapshots hold is within it.

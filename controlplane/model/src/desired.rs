@@ -1,6 +1,7 @@
 //! Desired state of a node, from the cluster's state.
 
 use crate::attachment::{Attachment, Attachments};
+use crate::command::FeatureLevel;
 use crate::ids::{DiskPath, NodeName, VolumeId};
 use crate::node::Node;
 use crate::replication::Replica;
@@ -28,8 +29,10 @@ impl State {
         let snapshots = self.snapshots_on(name).filter(|snapshot| stays(&snapshot.lifecycle));
         let snapshots = snapshots
             .filter(|it| it.import.is_none() || it.key.is_none() || self.wrapped_key(it.key).is_some());
-        let snapshots =
-            snapshots.map(|snapshot| self.for_replica(of_snapshot(self, snapshot), snapshot.source, name));
+        let snapshots = snapshots.map(|snapshot| DesiredVolume {
+            expendable: self.may_expend(snapshot, name),
+            ..self.for_replica(of_snapshot(self, snapshot), snapshot.source, name)
+        });
         let saved =
             self.dropped.get(name).into_iter().flatten().filter_map(|(_, copy)| copy.saved_as.as_deref());
         let kept = self.trash.on(name).filter(|entry| entry.purge.is_none());
@@ -49,6 +52,7 @@ impl State {
             trash: kept.map(|entry| of_trash(cluster, entry, name)).collect(),
             reservations: self.reservations_on(name),
             unsafe_no_iommu: node.spec.unsafe_no_iommu,
+            allocate_by_chunk: self.level >= FeatureLevel::CHUNKS,
             sockets: self.sockets_on(name).filter_map(|id| self.desired_socket(id, name)).collect(),
             former_access: Default::default(),
         })
@@ -207,6 +211,7 @@ fn of_volume(state: &State, volume: &Volume) -> DesiredVolume {
         policy: volume.policy(),
         content: volume.restored_from.map_or(Content::Blank, Content::RestoredFrom),
         provision: provision(volume.provisioned),
+        expendable: false,
         nqn,
         nsid,
         uuid: uuid.into_bytes(),
@@ -236,6 +241,7 @@ fn of_snapshot(state: &State, snapshot: &Snapshot) -> DesiredVolume {
             false => Content::SnapshotOf(snapshot.source),
         },
         provision: provision(snapshot.taken_at.is_some()),
+        expendable: false,
         nqn,
         nsid,
         uuid: uuid.into_bytes(),

@@ -52,6 +52,7 @@ mod origin;
 mod release;
 mod replica_view;
 mod revert;
+mod space_use;
 mod spec;
 mod verification;
 
@@ -65,7 +66,7 @@ pub use basalt_desired::{
     Cores, DiskDriver, DiskHealth, InvalidNvmeName, Listener, NvmeHealth, NvmeName, NvmeReport, PoolHealth,
     ReplicaRole, Reservation, Transport, VolumePolicy, attached_iqn, is_iscsi_name, target_iqn,
 };
-pub use basalt_desired::{HostSecret, Login, LoginKey, Proof};
+pub use basalt_desired::{HostSecret, Login, LoginKey, Proof, SpaceReport};
 pub use basalt_desired::{VacantDisk, claimed_pool_name, is_claimed_pool};
 pub use basalt_ids::{DataKey, KeyCheck, KeyId, PoolLayout, ReplicaId, SetVersion, WrappedKey};
 pub use cache::{CacheObserved, CacheRefusal, CacheSpec};
@@ -103,6 +104,7 @@ pub use scheduler::Scheduler;
 pub use snapshot::Snapshot;
 pub use socket::SocketObserved;
 pub use space::{Claim, OverProvisioning, Room};
+pub use space_use::SpaceUse;
 pub use state::{Change, Member, Outcome, State};
 pub use trash::{FormerSpec, Retention, Trash, TrashItem, TrashObserved, TrashRefusal, Trashed, TrashedData};
 pub use volume::{

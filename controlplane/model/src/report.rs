@@ -4,7 +4,7 @@ use crate::ids::{Epoch, VolumeId};
 use crate::node::NodeObserved;
 use crate::trash::TrashObserved;
 use crate::volume::VolumeObserved;
-use basalt_desired::Reservation;
+use basalt_desired::{Reservation, SpaceReport};
 use std::collections::BTreeMap;
 
 /// Report of a daemon about its node.
@@ -25,4 +25,6 @@ pub struct Report {
     /// Trash entries that still exist, or were purged because their space was needed. The state of an
     /// unlisted entry is unknown.
     pub trash: BTreeMap<VolumeId, TrashObserved>,
+    /// Space of the volumes and snapshots that have been measured.
+    pub space: BTreeMap<VolumeId, SpaceReport>,
 }

@@ -17,7 +17,7 @@ use crate::snapshot::Snapshot;
 use crate::space::{Claim, Room};
 use crate::trash::Trash;
 use crate::volume::{Lifecycle, Tombstone, Volume, VolumeObserved};
-use basalt_desired::Reservation;
+use basalt_desired::{Reservation, SpaceReport};
 use basalt_ids::{KeyId, ReplicaId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -40,6 +40,12 @@ pub struct State {
     pub(crate) volumes: BTreeMap<VolumeId, Volume>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) snapshots: BTreeMap<VolumeId, Snapshot>,
+    /// Snapshots that are deleted when their space is needed.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) expendable: BTreeSet<VolumeId>,
+    /// Last measurement of each replica of a volume or snapshot, by its node.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) space: BTreeMap<VolumeId, BTreeMap<NodeName, SpaceReport>>,
     /// Reservations by volume; a volume without one has the default.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) reservations: BTreeMap<VolumeId, Reservation>,
@@ -191,6 +197,8 @@ impl State {
             cordons: BTreeMap::new(),
             volumes: BTreeMap::new(),
             snapshots: BTreeMap::new(),
+            expendable: BTreeSet::new(),
+            space: BTreeMap::new(),
             reservations: BTreeMap::new(),
             trash: Trash::default(),
             dropped: BTreeMap::new(),

@@ -454,6 +454,31 @@ impl ControlPlane for ControlPlaneService {
         Ok(Response::new(api::ReleaseSnapshotResponse { revision: done.revision.0 }))
     }
 
+    async fn mark_expendable(
+        &self,
+        request: Request<api::MarkExpendableRequest>,
+    ) -> Result<Response<api::MarkExpendableResponse>, Status> {
+        let (caller, message) = edge::open(request)?;
+        let (id, _) = edge::context(message.context.as_ref())?;
+        let snapshot =
+            wire::uuid("snapshot_id", &message.snapshot_id).map_err(|error| errors::invalid(&error))?;
+        match self.edge.mark_expendable(&caller, id, snapshot).await? {
+            Changed::Here(done) => {
+                Ok(Response::new(api::MarkExpendableResponse { revision: done.revision.0 }))
+            }
+            Changed::AtLeader(channel) => {
+                ControlPlaneClient::new(channel).mark_expendable(self.edge.forwarded(&caller, message)?).await
+            }
+        }
+    }
+
+    async fn list_space(
+        &self,
+        request: Request<api::ListSpaceRequest>,
+    ) -> Result<Response<api::ListSpaceResponse>, Status> {
+        reads::list_space(&self.edge, request).await
+    }
+
     async fn list_trash(
         &self,
         request: Request<api::ListTrashRequest>,

@@ -60,7 +60,7 @@ impl Entry {
         entry
     }
 
-    /// Logs the request of a change that does not go through raft's log.
+    /// Logs the request of a change that is no [`Mutation`].
     pub(crate) fn of_action(caller: &Caller, change: &'static str, object: String) -> Self {
         let entry = Self::new(caller, change, object);
         entry.requested(caller, None);

@@ -8,7 +8,7 @@ use std::{
 
 use basalt_core::{ClientRequest, Read, ReadResult, Reply, RequestError};
 use basalt_identity::{ASSERTED_IDENTITY_HEADER, Connector, FORWARDED_IDENTITY_HEADER, Identity, Security};
-use basalt_model::{MemberId, Mutation, Node, ObjectUid, RequestId, Revision, Snapshot, Volume};
+use basalt_model::{MemberId, Mutation, Node, ObjectUid, RequestId, Revision, Snapshot, Volume, VolumeId};
 use basalt_proto::{CLUSTER_ID_HEADER, api::MutationContext};
 use basalt_wire::{self as wire, WireError};
 use tonic::{
@@ -77,7 +77,29 @@ impl Edge {
         about: About,
     ) -> Result<Changed, Status> {
         let entry = audit::Entry::of_mutation(&self.audited, caller, &id, &mutation);
-        let changed = self.execute(caller, ClientRequest::Mutate { id, mutation }, about).await;
+        self.execute_audited(caller, ClientRequest::Mutate { id, mutation }, about, &entry).await
+    }
+
+    /// Marks a snapshot as expendable here, or returns the channel to the leader.
+    pub(crate) async fn mark_expendable(
+        &self,
+        caller: &Caller,
+        id: RequestId,
+        snapshot: VolumeId,
+    ) -> Result<Changed, Status> {
+        let entry = audit::Entry::of_action(caller, "mark_expendable", snapshot.to_string());
+        self.execute_audited(caller, ClientRequest::MarkExpendable { id, snapshot }, About::Nothing, &entry)
+            .await
+    }
+
+    async fn execute_audited(
+        &self,
+        caller: &Caller,
+        request: ClientRequest,
+        about: About,
+        entry: &audit::Entry,
+    ) -> Result<Changed, Status> {
+        let changed = self.execute(caller, request, about).await;
         match &changed {
             Ok(Changed::Here(done)) => entry.done(Some(done.revision.0)),
             Ok(Changed::AtLeader(_)) => {}

@@ -17,6 +17,7 @@ pub mod replicas;
 pub mod revert;
 pub mod session;
 pub mod snapshot;
+pub mod space;
 pub mod trash;
 mod vacant;
 pub mod volume;

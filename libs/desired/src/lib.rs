@@ -6,8 +6,8 @@
 //!
 //! Daemons keep the newest [`DesiredNode`] as JSON in their data directory. A field therefore keeps its
 //! stored name, and a new one has a default. [`Reservation`], [`Listener`], [`Cores`], [`NvmeReport`],
-//! [`CacheMode`], [`CacheState`], [`IoLimits`], [`PoolHealth`] and [`DiskHealth`] are also stored in the raft
-//! log.
+//! [`CacheMode`], [`CacheState`], [`IoLimits`], [`PoolHealth`], [`DiskHealth`] and [`SpaceReport`] are also
+//! stored in the raft log.
 
 mod cache;
 mod claim;
@@ -45,7 +45,7 @@ pub use replication::{
 };
 pub use report::{
     BLANK_DISKS_MAX, DeletedVolume, DiskHealth, DiskReport, NodeReport, PoolHealth, PoolReport, Problem,
-    Reason, TrashReport, VolumeHealth, VolumeReport,
+    Reason, SpaceReport, TrashReport, VolumeHealth, VolumeReport,
 };
 pub use secrets::{HostSecret, Login, LoginKey, Proof};
 pub use vhost::{DesiredSocket, SOCKET_NQN_PREFIX, SocketProtocol, SocketReport, SocketTarget};

@@ -45,6 +45,9 @@ pub struct DesiredNode {
     /// Permission to use VFIO on a machine without an IOMMU, where a disk can write any memory.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unsafe_no_iommu: bool,
+    /// True once pools are to allocate by chunk. Release 0.2.0 cannot open such a pool.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub allocate_by_chunk: bool,
     /// Sockets for virtual machines, one per volume at most. A socket that is not listed is closed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub sockets: Vec<DesiredSocket>,

@@ -29,6 +29,8 @@ pub struct NodeReport {
     pub pools: Vec<PoolReport>,
     /// Volumes of the desired state, in the same sequence.
     pub volumes: Vec<VolumeReport>,
+    /// Space of those volumes and snapshots that have been measured. May lag by a few seconds.
+    pub space: BTreeMap<VolumeId, SpaceReport>,
     /// Tombstones of the desired state whose volume is not on its pool (any more).
     pub deleted: Vec<DeletedVolume>,
     /// Volumes in the trash of the desired state whose data is still there, or is gone. One that is not
@@ -166,6 +168,17 @@ pub struct VolumeReport {
     pub integrity: Option<IntegrityReport>,
 }
 
+/// Space of one volume or snapshot in its pool, in bytes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SpaceReport {
+    /// Share of the pool's used space. Shared data is charged once, to its oldest holder.
+    pub charged: u64,
+    /// Data that nothing else holds, so that a deletion would free it.
+    pub exclusive: u64,
+    /// Free space that the pool holds for the overwrites of a thick volume.
+    pub reserved: u64,
+}
+
 /// Health of a volume.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum VolumeHealth {
@@ -292,6 +305,10 @@ reasons! {
     FileSystemFull,
     /// Pool with too little free space.
     PoolFull,
+    /// Pool whose free space does not cover the overwrites of its thick volumes.
+    ReserveMissing,
+    /// Expendable snapshot that its pool has deleted. The control plane then forgets it.
+    Expended,
     /// Volume whose first writes its full pool refuses.
     OutOfSpace,
     /// Volume that is not on its pool although it was there once.

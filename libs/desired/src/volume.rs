@@ -39,6 +39,9 @@ pub struct DesiredVolume {
     pub content: Content,
     /// Permission to create the volume if it is not found.
     pub provision: Provision,
+    /// True for a complete snapshot that its pool may delete when it lacks space.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub expendable: bool,
     /// NQN of the subsystem; at most 223 bytes.
     pub nqn: String,
     /// Namespace id.

@@ -54,6 +54,8 @@ pub const RULES: &[Rule] = &[
     rule("/basalt.api.v1.ControlPlane/ReleaseSnapshot", PEOPLE_AND_OPERATOR),
     rule("/basalt.api.v1.ControlPlane/ImportSnapshot", PEOPLE_AND_OPERATOR),
     rule("/basalt.api.v1.ControlPlane/ListChanges", &[Role::Operator, Role::Cli, Role::Csi]),
+    rule("/basalt.api.v1.ControlPlane/MarkExpendable", &[Role::Operator]),
+    rule("/basalt.api.v1.ControlPlane/ListSpace", PEOPLE_AND_OPERATOR),
     rule("/basalt.api.v1.ControlPlane/CallNode", PEOPLE_AND_OPERATOR),
     rule("/basalt.api.v1.ControlPlane/ListTrash", PEOPLE_AND_OPERATOR),
     rule("/basalt.api.v1.ControlPlane/PurgeTrash", CLI),

@@ -420,3 +420,23 @@ fn socket_protocols() {
     let socket_protocol = Some(api::SocketProtocol::VfioUser.into());
     golden(&api::VolumePolicy { socket_protocol, ..Default::default() }, "4002");
 }
+
+#[test]
+fn space() {
+    golden(&node::DesiredState { allocate_by_chunk: true, ..Default::default() }, "7801");
+    golden(&node::DesiredVolume { expendable: true, ..Default::default() }, "b80101");
+    let report = node::SpaceReport { charged_bytes: 1, exclusive_bytes: 2, reserved_bytes: 3 };
+    let space = [("v".into(), report)].into();
+    golden(&node::NodeReport { space, ..Default::default() }, "ba010b0a01761206080110021803");
+    golden(&api::MarkExpendableRequest { context: None, snapshot_id: "s".into() }, "120173");
+    let entry = api::SpaceUse {
+        id: "v".into(),
+        placement: Some(Default::default()),
+        charged_bytes: 1,
+        exclusive_bytes: 2,
+        reserved_bytes: 3,
+        with_snapshots_bytes: 4,
+        expendable: true,
+    };
+    golden(&entry, "0a0176120018012002280330043801");
+}

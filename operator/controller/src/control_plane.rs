@@ -4,7 +4,8 @@ use std::future::Future;
 
 use basalt_calls::{Answer, Call};
 use basalt_model::{
-    ClusterId, FeatureLevel, Node, NodeName, Snapshot, SnapshotName, TrashItem, Volume, VolumeId, VolumeName,
+    ClusterId, FeatureLevel, Node, NodeName, Snapshot, SnapshotName, SpaceUse, TrashItem, Volume, VolumeId,
+    VolumeName,
 };
 use basalt_plan::{Intent, Rejection};
 
@@ -47,6 +48,9 @@ pub trait ControlPlane: Send + Sync + 'static {
         &self,
         id: VolumeId,
     ) -> impl Future<Output = Result<Option<TrashItem>, ControlPlaneError>> + Send;
+    /// The space of a volume or snapshot in the first pool that has measured it.
+    fn space(&self, id: VolumeId)
+    -> impl Future<Output = Result<Option<SpaceUse>, ControlPlaneError>> + Send;
     /// The volumes that were released when objects of this name were deleted, by id; `None` when that is not
     /// known yet. May lag by a few seconds.
     fn released_volumes(&self, name: &VolumeName) -> Option<Vec<Volume>>;

@@ -8,7 +8,8 @@ use basalt_calls::{Answer, Call};
 use basalt_client::{Client, ClientConfig, ClientError, Reason};
 use basalt_identity::Security;
 use basalt_model::{
-    ClusterId, FeatureLevel, Node, NodeName, Snapshot, SnapshotName, TrashItem, Volume, VolumeId, VolumeName,
+    ClusterId, FeatureLevel, Node, NodeName, Snapshot, SnapshotName, SpaceUse, TrashItem, Volume, VolumeId,
+    VolumeName,
 };
 use basalt_plan::{Intent, Rejection, RejectionKind};
 
@@ -132,6 +133,13 @@ impl ControlPlane for Members {
             Err(ControlPlaneError::Rejected(_)) => Ok(None),
             answer => answer,
         }
+    }
+
+    async fn space(&self, id: VolumeId) -> Result<Option<SpaceUse>, ControlPlaneError> {
+        if self.level() < FeatureLevel::SPACE_USE {
+            return Ok(None);
+        }
+        Ok(self.call(self.client.space_of(id)).await?.into_iter().next())
     }
 
     fn released_volumes(&self, name: &VolumeName) -> Option<Vec<Volume>> {

@@ -88,7 +88,11 @@ impl Managed for Volume {
             None => None,
         };
         let proofs = proofs.read(self, by_id.as_ref().or(by_name.as_ref()), control.level()).await;
-        Ok(ObservedVolume { by_name, by_id, released, trashed, node, proofs })
+        let space = match by_name.as_ref().filter(|volume| volume.provisioned) {
+            Some(volume) => control.space(volume.id).await?,
+            None => None,
+        };
+        Ok(ObservedVolume { by_name, by_id, released, trashed, node, proofs, space })
     }
 
     fn plan(
@@ -136,7 +140,11 @@ impl Managed for Snapshot {
             Some(id) => control.trashed(id).await?,
             None => None,
         };
-        Ok(ObservedSnapshot { by_name, by_id, released, trashed, node, proofs: Default::default() })
+        let space = match by_name.as_ref().filter(|snapshot| snapshot.is_usable()) {
+            Some(snapshot) => control.space(snapshot.id).await?,
+            None => None,
+        };
+        Ok(ObservedSnapshot { by_name, by_id, released, trashed, node, proofs: Default::default(), space })
     }
 
     fn plan(

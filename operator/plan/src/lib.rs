@@ -42,6 +42,7 @@ pub mod schedule;
 mod snapshot;
 mod snapshot_status;
 mod sockets;
+mod space;
 mod spec;
 mod storage_node;
 mod storage_node_status;
@@ -107,6 +108,8 @@ pub struct ObservedData<T> {
     pub node: Option<Node>,
     /// Secrets and logins that the object names; none for a snapshot.
     pub proofs: Proofs,
+    /// Space of the data in its pool, once that has measured it.
+    pub space: Option<basalt_model::SpaceUse>,
 }
 
 /// State of the control plane that concerns one `Volume` object.

@@ -12,14 +12,14 @@ use crate::intent::Rejection;
 use crate::kind::Pass;
 use crate::ownership_reasons::note_earlier_data;
 use crate::snapshot::Situation;
-use crate::{Event, integrity, integrity_status};
+use crate::{Event, integrity, integrity_status, space};
 
 impl ResourceStatus for SnapshotStatus {
     type Phase = SnapshotPhase;
     const PENDING: SnapshotPhase = SnapshotPhase::Pending;
     const BLOCKED: SnapshotPhase = SnapshotPhase::Unavailable;
     const DELETING: SnapshotPhase = SnapshotPhase::Deleting;
-    const KEPT_WHILE_UNREACHABLE: &'static [&'static str] = &[];
+    const KEPT_WHILE_UNREACHABLE: &'static [&'static str] = &[space::MEASURED];
 
     fn conditions(&self) -> &[Condition] {
         &self.conditions
@@ -55,6 +55,8 @@ pub(crate) fn live(
         Situation::Settled(present) => {
             draft.observe(present);
             draft.conditions.set(SYNCED, Status::True, "Synced", "the control plane has accepted it");
+            let measured = pass.seen.found().and_then(|found| found.space.as_ref());
+            space::of_snapshot(&mut draft.conditions, present.id, measured);
         }
         Situation::DeletedByOther(present) => {
             draft.observe(present);

@@ -14,7 +14,7 @@ use crate::intent::Rejection;
 use crate::kind::Pass;
 use crate::ownership_reasons::note_earlier_data;
 use crate::volume::Situation;
-use crate::{Event, integrity, integrity_status, iscsi, proofs, rdma, replicas, revert, sockets};
+use crate::{Event, integrity, integrity_status, iscsi, proofs, rdma, replicas, revert, sockets, space};
 
 /// Reason that a node reports for a volume whose pool is read-only.
 const POOL_READ_ONLY: &str = "PoolReadOnly";
@@ -49,6 +49,7 @@ impl ResourceStatus for VolumeStatus {
         replicas::PLACED,
         replicas::REACHED,
         revert::ACCEPTED,
+        space::MEASURED,
     ];
 
     fn conditions(&self) -> &[Condition] {
@@ -176,6 +177,7 @@ impl Draft<'_, VolumeStatus> {
         let object = pass.object;
         if let Some(found) = pass.seen.found() {
             self.status.sealing_key.clone_from(&found.proofs.sealing_key);
+            space::of_volume(&mut self.conditions, present.id, found.space.as_ref());
             if let Some((status, reason)) = found.proofs.condition(object, present) {
                 self.set(proofs::SECRETS_READY, status, &reason);
             }

@@ -229,8 +229,16 @@ impl Run {
             let seen = decode_report(encode_report(node.as_str(), report), "simulated", boot)
                 .expect("the agent's report can be read");
             self.reports.pop_front();
-            let (observed, volumes, trash) = (seen.observed, seen.volumes, seen.trash);
-            self.commit(Body::ReportNode(ReportNode { node, instance, boot, observed, volumes, trash }));
+            let basalt_model::Report { observed, volumes, trash, space, .. } = seen;
+            self.commit(Body::ReportNode(ReportNode {
+                node,
+                instance,
+                boot,
+                observed,
+                volumes,
+                trash,
+                space,
+            }));
         }
     }
 

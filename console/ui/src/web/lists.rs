@@ -60,6 +60,7 @@ pub(super) fn snapshot_table(state: &State, snapshots: &[&Snapshot], names_volum
             td { (ago(snapshot.taken_at.unwrap_or(snapshot.created_at).0)) }
             td.number { (size(snapshot.size)) }
             td.number { (snapshot.observed.as_ref().and_then(|it| it.allocated).map_or(UNKNOWN.into(), size)) }
+            td.number { (state.space.get(&snapshot.id).map_or(UNKNOWN.into(), |it| size(it.exclusive))) }
             td.number {
                 @match snapshot.state {
                     VolumeState::Deleting => {},
@@ -69,7 +70,7 @@ pub(super) fn snapshot_table(state: &State, snapshots: &[&Snapshot], names_volum
             }
         }
     };
-    let mut titles = vec!["Snapshot", "Volume", "State", "Taken", ">Size", ">Used", ""];
+    let mut titles = vec!["Snapshot", "Volume", "State", "Taken", ">Size", ">Used", ">Deleting frees", ""];
     titles.retain(|title| names_volume || *title != "Volume");
     table(&titles, snapshots.iter().map(row), "No snapshots.")
 }

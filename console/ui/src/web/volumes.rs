@@ -47,6 +47,7 @@ pub(super) fn list(state: &State, query: &Query) -> Page {
     let header = html! {
         (sortable("Claim or volume", "", false)) (sortable("State", "state", false)) th { "In sync" } th { "Pod" }
         th { "Target" } (sortable("Size", "size", true)) (sortable("Used", "used", true))
+        (sortable("With snapshots", "space", true))
         (sortable("IOPS", "iops", true)) (sortable("Bandwidth", "bandwidth", true))
         (sortable("Latency", "latency", true))
     };
@@ -139,6 +140,7 @@ fn sort(state: &State, volumes: &mut Vec<&Volume>, key: &str) {
     let number = |volume: &Volume| match key {
         "size" => volume.size.0 as f64,
         "used" => volume.observed.as_ref().and_then(|seen| seen.allocated).map_or(0.0, |used| used.0 as f64),
+        "space" => state.space.get(&volume.id).map_or(0.0, |space| space.with_snapshots.0 as f64),
         "iops" => flow(volume).operations,
         "bandwidth" => flow(volume).bytes,
         "latency" => flow(volume).latency().unwrap_or(0.0),
@@ -183,12 +185,17 @@ fn row(state: &State, volume: &Volume) -> Markup {
         td { (node_link(volume.placement.node.as_str())) }
         td.number { (size(volume.size)) }
         td.number { (used(volume)) }
+        td.number { (with_snapshots(state, volume)) }
         (rate_cells(rates(state, volume)))
     }
 }
 
 fn used(volume: &Volume) -> String {
     volume.observed.as_ref().and_then(|seen| seen.allocated).map_or(UNKNOWN.to_owned(), size)
+}
+
+fn with_snapshots(state: &State, volume: &Volume) -> String {
+    state.space.get(&volume.id).map_or(UNKNOWN.to_owned(), |space| size(space.with_snapshots))
 }
 
 fn progress(percent: u8) -> Markup {
@@ -234,6 +241,11 @@ fn summary(state: &State, volume: &Volume) -> Markup {
         small { (counted(volume.attachments.attached.len(), "attached node")) @if spec.read_only { ", read-only" } }
     };
     let kind = if spec.thin { "thin" } else { "thick" };
+    let reserved = state.space.get(&volume.id).map(|space| space.reserved).filter(|bytes| !bytes.is_zero());
+    let space = html! {
+        (with_snapshots(state, volume))
+        @if let Some(reserved) = reserved { small { (size(reserved)) " more reserved" } }
+    };
     facts(&[
         ("Claim", claims),
         ("Pods", pods),
@@ -241,6 +253,7 @@ fn summary(state: &State, volume: &Volume) -> Markup {
             "Size",
             html! { (size(volume.size)) small { (kind) @if spec.encrypted { ", encrypted" } ", " (used(volume)) " used" } },
         ),
+        ("With snapshots", space),
         (
             "In sync",
             html! { (volume.in_sync_count()) " of " (spec.replicas) small { "epoch " (volume.epoch) } },

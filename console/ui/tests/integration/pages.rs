@@ -55,6 +55,18 @@ fn the_overview_says_what_is_wrong_and_what_to_do() {
 }
 
 #[test]
+fn volumes_show_their_space_with_snapshots() {
+    let (site, large) = (Site::start(None), volume(2, "b"));
+    site.load([volume(1, "a"), large.clone()]);
+    let mut space = basalt_model::SpaceUse::new(large.id, large.placement);
+    (space.with_snapshots, space.reserved) = (Bytes(617 << 20), Bytes(1 << 20));
+    site.monitor.set_space(vec![space]);
+    site.get("volume?name=b").has(200, &["With snapshots", "617", "more reserved"]);
+    let page = site.get("volumes?sort=space");
+    assert!(page.has(200, &["617"]).body.find(">b<").unwrap() < page.body.find(">a<").unwrap());
+}
+
+#[test]
 fn markup_stays_text() {
     let site = Site::start(None);
     site.load([degraded(volume(1, "a"), MARKUP)]);

@@ -19,6 +19,14 @@ pub enum ClientRequest {
         /// The change.
         mutation: Mutation,
     },
+    /// Marks a snapshot as expendable; only the leader accepts it. [`Mutation`] is released, and so has no
+    /// variant for it.
+    MarkExpendable {
+        /// Idempotency key.
+        id: RequestId,
+        /// The snapshot.
+        snapshot: VolumeId,
+    },
     /// Linearizable read; every member answers.
     Read(Read),
     /// Starts a watch. The reply has the events since `from`, and [`Outputs::events`](super::Outputs::events)
@@ -74,6 +82,10 @@ pub enum Read {
     Trash(Page),
     /// One volume or snapshot in the trash.
     TrashById(VolumeId),
+    /// Space of volumes and snapshots by id.
+    Space(Page),
+    /// Space of one volume or snapshot.
+    SpaceById(VolumeId),
     /// The settings of the balance, and the last rebalance.
     Balance,
     /// A copy of the whole state, for work that would hold the member up.
@@ -129,6 +141,13 @@ pub enum ReadResult {
         next: Option<String>,
         /// Retention of data that is deleted now.
         retention: RunningTime,
+    },
+    /// Page of the space of volumes and snapshots, or that of the one that was asked for.
+    Space {
+        /// An entry for each pool of each.
+        items: Vec<basalt_model::SpaceUse>,
+        /// Start of the next page; `None` at the end.
+        next: Option<String>,
     },
     /// The settings of the balance, and the last rebalance.
     Balance(basalt_model::BalanceView),

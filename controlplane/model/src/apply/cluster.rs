@@ -95,8 +95,9 @@ impl State {
             || reaches(FeatureLevel::ATTACHMENTS)
             || reaches(FeatureLevel::RECORDS)
             || reaches(FeatureLevel::MAINTENANCE)
+            || reaches(FeatureLevel::CHUNKS)
         {
-            // Daemons learn that reservations are persisted at this level, and their reports are read again.
+            // The desired state of every node depends on these levels, and its reports are read again.
             self.nodes.keys().for_each(|node| context.desired(node));
         }
         if reaches(FeatureLevel::SPACE) {

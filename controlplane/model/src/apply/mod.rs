@@ -6,6 +6,7 @@ mod balance;
 mod claims;
 mod cluster;
 mod cordons;
+mod expendable;
 mod imports;
 mod integrity;
 mod keys;
@@ -18,6 +19,7 @@ mod reservations;
 mod revert;
 mod schedule;
 mod snapshots;
+mod space_use;
 mod trash;
 mod verification;
 mod volumes;
@@ -133,6 +135,7 @@ impl State {
             Body::ImportSnapshot(import) => self.import_snapshot(context, import),
             Body::DeleteSnapshot { name, uid } => self.delete_snapshot(context, name, uid.as_ref()),
             Body::ReleaseSnapshot { name, uid } => self.release_snapshot(context, name, uid.as_ref()),
+            Body::MarkExpendable { id } => self.mark_expendable(context, *id),
             Body::ConfirmVolumeDeleted { node, volume, generation } => {
                 self.confirm_deleted(context, node, *volume, *generation)
             }

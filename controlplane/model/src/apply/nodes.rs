@@ -218,8 +218,12 @@ impl State {
                 self.mark_peers_changed(context, &report.node);
             }
         }
+        for (id, space) in changed.space {
+            self.report_space(context, &report.node, id, space);
+        }
         for (id, observed) in changed.volumes {
             match (self.snapshots.contains_key(&id), self.replication(id).is_some()) {
+                _ if self.is_expended(id, &observed) => self.expend(context, id),
                 (false, false) => self.report_volume(context, &report.node, id, observed),
                 (false, true) => self.report_replica(context, &report.node, id, observed),
                 (true, false) => self.report_snapshot(context, &report.node, id, observed),
@@ -306,10 +310,11 @@ impl State {
             .filter_map(|(id, seen)| Some((*id, self.volume_changes(&report.node, *id, seen)?)))
             .collect();
         let trash = self.trash_changes(&report.node, &report.trash);
-        if observed.is_none() && volumes.is_empty() && trash.is_empty() {
+        let space = self.space_changes(&report.node, &report.space);
+        if observed.is_none() && volumes.is_empty() && trash.is_empty() && space.is_empty() {
             return None;
         }
-        Some(ReportNode { node: report.node.clone(), observed, volumes, trash, ..*report })
+        Some(ReportNode { node: report.node.clone(), observed, volumes, trash, space, ..*report })
     }
 
     /// Returns a node's report about its replica of a volume or snapshot, if it has changed.

@@ -275,6 +275,7 @@ impl State {
         let Some(cluster) = self.cluster else { return };
         let Placement { node, pool } = placement.clone();
         context.desired(&node);
+        self.forget_space(volume, &node);
         let tombstone = Tombstone { cluster, volume, generation, node: node.clone(), pool };
         self.dropped.entry(node).or_default().insert(volume, Dropped { tombstone, replica, saved_as: None });
     }

@@ -40,8 +40,9 @@ impl State {
         if !volume.provisioned {
             return Err(Refusal::VolumeNotReady { volume: create.volume.clone() });
         }
+        let mut bases = Vec::new();
         let claim = self.room_in_members(&volume.placement, volume.replication.as_ref(), |pool| {
-            self.room_for_snapshot(pool, volume.demand())
+            self.make_room_for_snapshot(pool, volume.demand(), &mut bases)
         })?;
         let (source, size, placement) = (volume.id, volume.size, volume.placement.clone());
         let snapshot = Snapshot {
@@ -69,6 +70,7 @@ impl State {
             created: context.revision,
             modified: context.revision,
         };
+        bases.into_iter().for_each(|base| self.expend(context, base));
         self.index.add_snapshot(&snapshot);
         context.changed(Change::Snapshot(snapshot.id));
         let id = snapshot.id;
@@ -76,6 +78,22 @@ impl State {
         self.refresh_snapshot(context, id);
         self.mark_desired_changed(context, id);
         Ok(Receipt::Snapshot { id })
+    }
+
+    /// Returns the claim of a new snapshot on a pool, and adds the snapshots that must give way to `bases`.
+    fn make_room_for_snapshot(
+        &self,
+        placement: &Placement,
+        demand: Demand,
+        bases: &mut Vec<VolumeId>,
+    ) -> Result<Claim, Refusal> {
+        match self.room_for_snapshot(placement, demand) {
+            Err(refusal @ (Refusal::PoolNearFull { .. } | Refusal::PoolTooSmall { .. })) => {
+                bases.extend(self.bases_in_the_way(placement, demand).ok_or(refusal)?);
+                Ok(if demand.thin { Claim::default() } else { self.claim_of(placement, demand) })
+            }
+            answer => answer,
+        }
     }
 
     /// Space that a snapshot takes from its pool. All of a thick volume may be overwritten after it, and
@@ -107,6 +125,7 @@ impl State {
         if snapshot.volume != create.volume {
             return Err(Refusal::OfAnotherVolume { id: create.id, volume: snapshot.volume.clone() });
         }
+        self.clear_expendable(context, create.id);
         let told = self.level >= FeatureLevel::NAMES;
         self.touch_snapshot(context, create.id, |snapshot| {
             snapshot.name = create.name.clone();
@@ -177,6 +196,7 @@ impl State {
         if matches!(snapshot.lifecycle, Lifecycle::Deleting(_)) {
             return Err(Refusal::SnapshotBeingDeleted { snapshot: name.clone() });
         }
+        self.clear_expendable(context, id);
         self.touch_snapshot(context, id, |snapshot| {
             snapshot.uid = None;
             snapshot.lifecycle = Lifecycle::Released;
@@ -207,6 +227,10 @@ impl State {
         self.mark_desired_changed(context, id);
         let snapshot = self.snapshots.remove(&id)?;
         self.index.remove_snapshot(&snapshot);
+        self.expendable.remove(&id);
+        if self.space.remove(&id).is_some() {
+            self.note_space_changed(context, snapshot.source);
+        }
         self.summarize_volume(context, snapshot.source);
         context.changed(Change::SnapshotRemoved(id, snapshot.name.clone()));
         Some(snapshot)

@@ -131,7 +131,7 @@ impl State {
         &self,
         main: &Placement,
         replication: Option<&Replication>,
-        room: impl Fn(&Placement) -> Result<Claim, Refusal>,
+        mut room: impl FnMut(&Placement) -> Result<Claim, Refusal>,
     ) -> Result<Claim, Refusal> {
         let mut claim = None;
         let all = replication.into_iter().flat_map(Replication::members).map(|member| &member.placement);
@@ -453,6 +453,7 @@ impl State {
     /// Removes a volume whose data is gone, or that goes into the trash.
     pub(super) fn remove_volume(&mut self, context: &mut Context<'_>, id: VolumeId) -> Option<Volume> {
         let volume = self.volumes.remove(&id)?;
+        self.space.remove(&id);
         self.index.remove(&volume);
         volume.placements().for_each(|placement| context.desired(&placement.node));
         context.changed(Change::VolumeRemoved(id, volume.name.clone()));

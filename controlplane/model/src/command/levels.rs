@@ -75,7 +75,12 @@ levels! {
     level 17, protocol 14 { LIMITS: "I/O limits; deleted snapshots push no volumes out of a full trash" }
     level 18, protocol 15 { BACKUPS: "backups, restores and standby volumes; group snapshots; reverts" }
     level 19, protocol 16 { CONTROLLERS: "the transports `vhost-scsi` and `vfio-user`" }
-    level 20, protocol 17 { RELEASE_0_3: "the guarantee that all members and daemons run 0.3.0 or later" }
+    level 20, protocol 17 {
+        RELEASE_0_3: "the guarantee that all members and daemons run 0.3.0 or later",
+        CHUNKS: "allocation by chunk",
+        EXPENDABLE: "idle bases of backups give way",
+        SPACE_USE: "the space of each volume and snapshot",
+    }
 }
 
 impl FeatureLevel {

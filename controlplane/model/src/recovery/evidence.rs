@@ -156,6 +156,11 @@ impl<'a> Evidence<'a> {
             .find_map(|copy| if let FoundKind::SnapshotOf(source) = copy.kind { Some(source) } else { None })
     }
 
+    /// True for a snapshot that pools may delete, so that its absence is no loss.
+    pub(super) fn is_expendable(&self) -> bool {
+        self.order.is_some_and(|order| order.expendable)
+    }
+
     pub(super) fn is_import(&self) -> bool {
         self.order.is_some_and(|order| matches!(order.content, Content::Imported { .. }))
     }

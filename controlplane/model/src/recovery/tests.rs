@@ -217,6 +217,20 @@ fn the_whole_policy_is_recovered_from_stored_desired_states_and_reaches_every_re
 }
 
 #[test]
+fn an_expendable_snapshot_stays_so_and_is_not_missed() {
+    let copies = vec![copy(1, "data", FoundKind::Thin), copy(2, "base", FoundKind::SnapshotOf(id(1)))];
+    let (mut inventories, request) = cluster([copies]);
+    give_orders(&mut inventories, &request);
+    assert!(!recovered(&inventories, &request).1.desired(&node(1)).unwrap().volumes[1].expendable);
+    inventories.get_mut(&node(1)).unwrap().orders.as_mut().unwrap().volumes[1].expendable = true;
+    let desired = recovered(&inventories, &request).1.desired(&node(1)).unwrap();
+    assert!(desired.volumes[1].expendable && desired.allocate_by_chunk);
+    let pools = &mut inventories.get_mut(&node(1)).unwrap().pools;
+    pools.values_mut().flatten().for_each(|pool| pool.copies.truncate(1));
+    assert_eq!(recovered(&inventories, &request).0, [Verdict::Recovered]);
+}
+
+#[test]
 fn a_replica_without_a_record_is_no_member() {
     let (inventories, request) = cluster([vec![replica(4, 0, &[])]]);
     let (verdicts, state) = recovered(&inventories, &request);

@@ -34,6 +34,9 @@ impl Recovery<'_> {
     /// Adds a volume or snapshot to the state and to the plan.
     pub(super) fn add(&mut self, evidence: &Evidence<'_>, key: LinkKey) -> Result<(), InvalidName> {
         let Some(name) = evidence.name() else { return Ok(()) };
+        if evidence.is_expendable() && evidence.copies().next().is_none() {
+            return Ok(());
+        }
         let (id, snapshot) = (evidence.id, evidence.is_snapshot());
         let verdict = match self.copies(evidence, key)? {
             None => Verdict::NotFound,
@@ -86,6 +89,7 @@ impl Recovery<'_> {
                 &state.volumes.entry(id).or_insert(*volume).lifecycle
             }
             TrashedData::Snapshot(snapshot) => {
+                state.expendable.extend(evidence.is_expendable().then_some(id));
                 state.index.add_snapshot(&snapshot);
                 &state.snapshots.entry(id).or_insert(*snapshot).lifecycle
             }

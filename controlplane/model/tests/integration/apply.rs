@@ -25,6 +25,7 @@ mod replica_space;
 mod reservations;
 mod restore;
 mod revert;
+mod space_use;
 mod transports;
 mod trash;
 
@@ -152,6 +153,7 @@ fn report(n: u8, from: u8, pool_id: u128, mib: u64, volumes: BTreeMap<VolumeId, 
         observed: Some(observed),
         volumes,
         trash: BTreeMap::new(),
+        space: BTreeMap::new(),
     })
 }
 

@@ -92,6 +92,7 @@ fn report() -> Body {
             VolumeId::from_random(9),
             TrashObserved { generation: 4, purged: true, reclaimable: Bytes(6) },
         )]),
+        space: BTreeMap::new(),
     })
 }
 

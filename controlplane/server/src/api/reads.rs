@@ -138,6 +138,23 @@ pub(super) async fn list_trash(
     }
 }
 
+pub(super) async fn list_space(
+    edge: &Edge,
+    request: Request<api::ListSpaceRequest>,
+) -> Result<Response<api::ListSpaceResponse>, Status> {
+    let (_, message) = edge::open(request)?;
+    let id = wire::optional_uuid("id", &message.id).map_err(|error| errors::invalid(&error))?;
+    let all = || Read::Space(page(message.page_size, message.page_token));
+    match edge.read(id.map_or_else(all, Read::SpaceById)).await? {
+        (revision, ReadResult::Space { items, next }) => Ok(Response::new(api::ListSpaceResponse {
+            space: items.iter().map(wire::space::encode).collect(),
+            next_page_token: next.unwrap_or_default(),
+            revision: revision.0,
+        })),
+        _ => Err(edge::mismatch()),
+    }
+}
+
 pub(super) async fn list_cordons(
     edge: &Edge,
     request: Request<api::ListCordonsRequest>,

@@ -151,6 +151,22 @@ async fn a_cluster_that_is_founded_at_a_lower_level_knows_attachments_once_it_is
 }
 
 #[tokio::test]
+async fn only_the_operator_marks_a_snapshot_and_only_from_level_20_on() {
+    let mut cluster = Cluster::start(0);
+    cluster.prepare(1);
+    cluster.run(1, cluster.command(1).args(["--bootstrap", "--initial-feature-level=19"]));
+    let (person, operator) = (cluster.client_of(&[1], Role::Cli), cluster.client_of(&[1], Role::Operator));
+    leader(&person).await;
+    let id = basalt_model::VolumeId::from_random(1);
+    assert_eq!(operator.mark_expendable(id).await.unwrap_err().reason(), Some(Reason::Precondition));
+    person.change_once(&Mutation::SetFeatureLevel { level: FeatureLevel::EXPENDABLE }).await.unwrap();
+    operator.mark_expendable(id).await.unwrap();
+    assert_eq!(person.mark_expendable(id).await.unwrap_err().reason(), Some(Reason::Forbidden));
+    assert!(person.space_of(id).await.unwrap().is_empty());
+    assert!(person.space().all().await.unwrap().items.is_empty());
+}
+
+#[tokio::test]
 async fn the_operator_sets_a_cordon_and_a_person_reads_it() {
     let cluster = Cluster::start(1);
     let (person, operator) = (cluster.client_of(&[1], Role::Cli), cluster.client_of(&[1], Role::Operator));

@@ -54,6 +54,7 @@ pub fn encode_desired(desired: &DesiredNode) -> proto::DesiredState {
         incarnation: desired.revision.incarnation,
         node_name: desired.node.clone(),
         unsafe_no_iommu: desired.unsafe_no_iommu,
+        allocate_by_chunk: desired.allocate_by_chunk,
         unchanged: Vec::new(),
         sockets: desired.sockets.iter().map(socket::encode_order).collect(),
         cores: desired.cores.as_ref().map(|cores| match cores {
@@ -95,6 +96,7 @@ pub fn decode_desired(state: proto::DesiredState, index: u64) -> Result<DesiredN
         trash: state.trash.into_iter().map(|order| decode_trash(cluster, order)).collect::<Result<_, _>>()?,
         reservations: reservations.transpose()?,
         unsafe_no_iommu: state.unsafe_no_iommu,
+        allocate_by_chunk: state.allocate_by_chunk,
         sockets: state.sockets.into_iter().map(socket::decode_order).collect::<Result<_, _>>()?,
         former_access: BTreeMap::new(),
     })
@@ -173,6 +175,7 @@ fn encode_volume(volume: &DesiredVolume) -> proto::DesiredVolume {
             AllowedHosts::Listed(hosts) => hosts.iter().cloned().collect(),
         },
         serve: volume.serve,
+        expendable: volume.expendable,
         thin: volume.thin,
         snapshot_of: text(snapshot_of.as_ref()),
         import_base: match volume.content {
@@ -249,6 +252,7 @@ fn decode_volume(volume: proto::DesiredVolume) -> Result<DesiredVolume, WireErro
             secrets,
         },
         serve: volume.serve,
+        expendable: volume.expendable,
         allowed_hosts: match volume.allowed_hosts.iter().any(|host| host == ANY_HOST) {
             true => AllowedHosts::Any,
             false => AllowedHosts::Listed(volume.allowed_hosts.into_iter().collect()),
@@ -309,6 +313,7 @@ pub fn encode_report(node: &str, report: &NodeReport) -> proto::NodeReport {
         vacant_disks: crate::vacant::encode(&report.vacant_disks),
         unlisted: report.unlisted.iter().map(replication::encode_unlisted).collect(),
         unlisted_keys: report.unlisted_keys.iter().map(keys::encode_wrapped).collect(),
+        space: report.space.iter().map(crate::space::encode_report).collect(),
         volumes: report
             .volumes
             .iter()
@@ -474,6 +479,7 @@ pub fn decode_report(report: proto::NodeReport, version: &str, boot: BootId) -> 
         deleted,
         reservations,
         trash,
+        space: report.space.into_iter().map(crate::space::decode_report).collect::<Result<_, _>>()?,
     })
 }
 

@@ -27,6 +27,7 @@ fn desired() -> DesiredNode {
         content: Content::Blank,
         provision: Provision::Create,
         nqn: "nqn.2026-01.storage.basalt:volume:2".into(),
+        expendable: true,
         nsid: 1,
         uuid: [7; 16],
         nguid: [8; 16],
@@ -69,6 +70,7 @@ fn desired() -> DesiredNode {
         reservations: Some([(id, Reservation { life: 1, number: 2, state: vec![3] })].into()),
         unsafe_no_iommu: true,
         sockets: vec![socket_order(id)],
+        allocate_by_chunk: true,
         former_access: Default::default(),
     }
 }
@@ -206,6 +208,7 @@ fn report(id: VolumeId, address: SocketAddr) -> NodeReport {
             paths: vec![address],
             portals: vec![portal()],
         }],
+        space: [(id, basalt_desired::SpaceReport { charged: 1, exclusive: 2, reserved: 3 })].into(),
         deleted: vec![DeletedVolume { id, generation: Generation(8) }],
         trash: vec![TrashReport { id, generation: Generation(9), purged: true, reclaimable: 1 }],
         reservations: [(id, (EPOCH, reservation()))].into(),
@@ -234,6 +237,7 @@ fn reports_arrive_whole() {
     let seen = decode_report(proto::NodeReport::decode(&*bytes).unwrap(), "1.0", boot).unwrap();
 
     let problem = basalt_model::Problem { reason: "DiskMissing".into(), message: "it is not there".into() };
+    assert_eq!(seen.space, report.space);
     let observed = seen.observed.unwrap();
     assert_eq!((observed.version.as_str(), observed.boot), ("1.0", Some(boot)));
     assert_eq!((&observed.endpoints, &observed.problems), (&vec![address], &vec![problem.clone()]));

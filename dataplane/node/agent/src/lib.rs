@@ -52,7 +52,8 @@ pub use agent::{Agent, Refused};
 pub use basalt_desired::{
     AllowedHosts, AttachedHost, AttachedHosts, Content, DeletedVolume, DesiredDisk, DesiredNode, DesiredPool,
     DesiredVolume, DiskHealth, DiskReport, Listener, NodeReport, PoolHealth, PoolReport, Problem, Provision,
-    Reason, Reservation, Tombstone, Transport, TrashReport, TrashedVolume, VolumeHealth, VolumeReport,
+    Reason, Reservation, SpaceReport, Tombstone, Transport, TrashReport, TrashedVolume, VolumeHealth,
+    VolumeReport,
 };
 pub use basalt_exports::{
     Export, ExportError, Exporter, ForwardHandler, Listeners, OpenSocket, PeerPath, ReplicaExport,
@@ -63,6 +64,6 @@ pub use basalt_mirror::{MirrorSettings, MirrorStats};
 pub use basalt_replica_wire::LocalFuture;
 pub use config::{AgentConfig, DataScrubSettings};
 pub use layers::{Build, LayerBuilder, LayerRequest, Metering, Place};
-pub use pools::{PoolCounts, cache_settings};
+pub use pools::{PoolCounts, SpaceCounts, cache_settings};
 pub use ports::{DiskBinding, DiskOpener, OpenFailure, Ports, Reporter, StateStore, StoreError};
 pub use replication::MirrorCounts;

@@ -15,7 +15,7 @@ pub(crate) fn pending(node: &Node, desired: &DesiredNode) -> Vec<Job> {
     for pool in &desired.pools {
         // A pool that is about to close may hold the disks of one that is about to open.
         let waits = !closing.is_empty() && (!open.contains(&pool.name) || closing.contains(&&pool.name));
-        if !waits && pools.is_pending(pool) {
+        if !waits && pools.is_pending(pool, desired) {
             jobs.push(Job::Pool(pool.name.clone()));
         }
     }

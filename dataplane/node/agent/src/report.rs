@@ -13,7 +13,7 @@ use basalt_lvol::PoolHealth;
 use crate::jobs::Job;
 use crate::listeners::tcp_listeners;
 use crate::node::Node;
-use crate::volumes::{VolumeEntry, released};
+use crate::volumes::{VolumeEntry, is_expended, released};
 use crate::{plan, replication};
 
 /// Forgets the state that is no longer about the desired state, and reports the rest.
@@ -39,11 +39,13 @@ pub(crate) fn observe(node: &Node) -> NodeReport {
         let failure = node.jobs.error(&Job::Pool(pool.name.clone())).map(|error| error.problem);
         node.pools.report(pool, &desired, failure.as_ref())
     };
+    let space = |it: &DesiredVolume| Some((it.id, node.pools.usage().space_of(&it.pool, it.id)?));
     let mut report = NodeReport {
         revision: desired.revision,
         settled: node.jobs.is_settled(&pending),
         pools: desired.pools.iter().map(pool_report).collect(),
         volumes,
+        space: desired.volumes.iter().filter_map(space).collect(),
         deleted: node.volumes.deleted(&desired),
         trash: node.volumes.trash().reports(&desired, &node.pools),
         unlisted: replication::unlisted(&node.pools, &desired),
@@ -92,6 +94,11 @@ fn volume_report(
     let (entry, untried) = (node.volumes.entry(volume.id), VolumeEntry::default());
     let entry = entry.as_deref().unwrap_or(&untried);
     let health = match entry.exported {
+        _ if volume.expendable
+            && node.pools.get(&volume.pool).is_some_and(|pool| is_expended(&pool, volume)) =>
+        {
+            unavailable(Reason::Expended, "its pool needed the space, and has deleted it")
+        }
         true => exported_health(node, volume, endpoints),
         false => unexported_health(node, desired, volume, entry),
     };
@@ -127,8 +134,8 @@ fn unapplied_change(node: &Node, volume: &DesiredVolume) -> Option<Problem> {
     failure.or_else(read_only).or_else(|| node.layers.unapplied_change(volume.id))
 }
 
-/// Marks the volumes whose writes a full pool refuses: thin ones, and thick ones that share their space with
-/// a snapshot.
+/// Marks the volumes whose writes a full pool refuses: thin ones, and thick ones with snapshots while the
+/// pool does not cover their reservations.
 fn report_full_pools(node: &Node, desired: &DesiredNode, reports: &mut [VolumeReport]) {
     let affected =
         || desired.volumes.iter().map(|volume| node.pools.usage().is_full(&volume.pool).then_some(volume));
@@ -139,9 +146,15 @@ fn report_full_pools(node: &Node, desired: &DesiredNode, reports: &mut [VolumeRe
     let sources: BTreeSet<_> = affected().flatten().filter_map(source).collect();
     for (volume, report) in affected().zip(reports) {
         let Some(volume) = volume.filter(|volume| volume.serve && !volume.policy.read_only) else { continue };
-        if report.health == VolumeHealth::Online && (volume.thin || sources.contains(&volume.id)) {
+        let usage = node.pools.usage();
+        let is_uncovered = usage.reserve_missing(&volume.pool) > 0 && sources.contains(&volume.id);
+        if report.health == VolumeHealth::Online && (volume.thin || is_uncovered) {
+            let reserved = match usage.reserved(&volume.pool) {
+                0 => "",
+                _ => " or reserved for thick volumes",
+            };
             let message = format!(
-                "pool {} of node {} is full, so hosts get Capacity Exceeded for writes that need new space: trim file systems, delete \
+                "pool {} of node {} is full{reserved}, so hosts get Capacity Exceeded for writes that need new space: trim file systems, delete \
                  snapshots or volumes, or grow the pool",
                 volume.pool, desired.node
             );

@@ -17,7 +17,9 @@ use crate::node::Node;
 use crate::plan::is_to_close;
 use crate::pools::needs_resumption;
 use crate::replication::awaits_snapshot;
-use crate::volumes::{Provisioned, restore_from_trash, unexpected_replica, volume_problem};
+use crate::volumes::{
+    Provisioned, is_expended, restore_from_trash, set_expendable, unexpected_replica, volume_problem,
+};
 
 /// Runs one job to its end.
 pub(crate) async fn run(node: &Node, job: &Job, desired: &DesiredNode) {
@@ -73,10 +75,10 @@ async fn reconcile_pool(node: &Node, job: &Job, name: &str, desired: &DesiredNod
 
 async fn open_pool(node: &Node, job: &Job, wanted: &DesiredPool, desired: &DesiredNode) {
     match node.pools.open(wanted, desired).await {
-        Ok((pool, unallocated)) => {
+        Ok((pool, unfinished)) => {
             node.volumes.trash().adopt(desired, &wanted.name, &pool);
             node.jobs.succeeded(job);
-            if let Some(problem) = unallocated {
+            if let Some(problem) = unfinished {
                 node.jobs.failed(job, problem);
             }
         }
@@ -152,7 +154,7 @@ async fn reconcile_volume(node: &Node, job: &Job, id: VolumeId, desired: &Desire
     }
 }
 
-/// Returns `None` for a volume that waits for a snapshot.
+/// Returns `None` for a volume that waits for a snapshot, and for a snapshot that its pool has expended.
 async fn provision(
     node: &Node,
     wanted: &DesiredVolume,
@@ -165,8 +167,14 @@ async fn provision(
     if let Some(VolumeStatus::Trash(_)) = pool.volume(wanted.id) {
         restore_from_trash(&pool, wanted).await?;
     }
-    if awaits_seal(&pool, wanted) {
+    if awaits_seal(&pool, wanted) || is_expended(&pool, wanted) {
         return Ok(None);
+    }
+    if let (Content::RestoredFrom(source), Provision::Create) = (wanted.content, wanted.provision)
+        && let Some(source) = desired.volumes.iter().find(|it| it.id == source && !it.expendable)
+    {
+        // The snapshot's own job may come later, and the pool must not delete what the restore reads.
+        set_expendable(&pool, source).await?;
     }
     if wanted.replication.is_some() {
         return node.replication.provision(&pool, wanted, desired).await;

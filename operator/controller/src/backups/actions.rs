@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 
 use basalt_calls::{Answer, BackupKey, BackupKeyError, BackupWrap, Call, Job, JobState, Task};
+use basalt_client::ClientError;
 use basalt_crds::{Backup, BackupTarget, FIELD_MANAGER, Volume};
-use basalt_model::{DataKey, Mutation};
+use basalt_model::DataKey;
 use basalt_plan::backup::{Action, Change, Object, Problem, Reply, Work, store_config};
 use basalt_plan::{Event, RejectionKind};
 use kube::api::{ApiResource, DynamicObject, Patch, PatchParams};
@@ -26,7 +27,12 @@ impl Backups<'_> {
     async fn dispatch(&self, action: Action) -> Result<Reply, Problem> {
         match action {
             Action::Write(object, change, events) => self.write(&object, change, &events).await,
-            Action::Mutate(mutation) => self.mutate(&mutation).await,
+            Action::Mutate(mutation) => {
+                answered(mutation.verb(), self.client.change_once(&mutation).await.err(), Reply::Done)
+            }
+            Action::MarkExpendable(id) => {
+                answered("mark_expendable", self.client.mark_expendable(id).await.err(), Reply::Marked)
+            }
             Action::Run(work) => self.poll(*work).await,
             Action::WrapKey(target, id) => {
                 let backup_key = self.backup_key(&target).await?;
@@ -81,16 +87,6 @@ impl Backups<'_> {
             }
         }
         Ok(Reply::Done)
-    }
-
-    async fn mutate(&self, mutation: &Mutation) -> Result<Reply, Problem> {
-        let error = self.client.change_once(mutation).await.err().map(grpc::translate);
-        meters::asked(mutation.verb(), error.as_ref());
-        match error {
-            None => Ok(Reply::Done),
-            Some(ControlPlaneError::Rejected(rejection)) => Err(rejection.into()),
-            Some(error) => Err(Problem::no_mover(error)),
-        }
     }
 
     /// Starts or polls a job, with the credentials as they are now.
@@ -148,5 +144,16 @@ impl Backups<'_> {
             }
             Err(error) => Err(Problem::no_mover(unreadable(&basalt_client::root_cause(&error)))),
         }
+    }
+}
+
+/// Counts a request to the control plane, and returns `reply` unless it has failed.
+fn answered(verb: &'static str, error: Option<ClientError>, reply: Reply) -> Result<Reply, Problem> {
+    let error = error.map(grpc::translate);
+    meters::asked(verb, error.as_ref());
+    match error {
+        None => Ok(reply),
+        Some(ControlPlaneError::Rejected(rejection)) => Err(rejection.into()),
+        Some(error) => Err(Problem::no_mover(error)),
     }
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use basalt_calls::{BackupWrap, Failure, FailureKind, JobState, Task};
 use basalt_crds::{Backup, BackupTarget, Volume};
-use basalt_model::{KeyId, Mutation, NodeName};
+use basalt_model::{KeyId, Mutation, NodeName, VolumeId};
 use serde_json::Value;
 
 use crate::{Definition, Event, Rejection};
@@ -16,6 +16,8 @@ pub enum Action {
     Write(Object, Change, Vec<Event>),
     /// Asks the control plane for a change.
     Mutate(Box<Mutation>),
+    /// Lets an idle base be deleted when its space is needed. Answered by [`Reply::Marked`].
+    MarkExpendable(VolumeId),
     /// Starts or polls a job. Answered by [`Reply::Job`].
     Run(Box<Work>),
     /// Wraps a data key with the target's backup key. Answered by [`Reply::Wrapped`].
@@ -64,6 +66,8 @@ pub struct Work {
 pub enum Reply {
     /// The write or mutation has taken effect, or was out of date.
     Done,
+    /// The base is expendable.
+    Marked,
     /// State of the job.
     Job(Box<JobState>),
     /// The wrapped key.

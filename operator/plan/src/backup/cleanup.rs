@@ -1,23 +1,29 @@
 //! Garbage collection of the snapshots that backups and restores have made.
 //!
 //! An object names each such snapshot before it is created, so one that no object names is garbage.
+//! The snapshot of a complete backup stays as the base of the next one, and is marked as expendable. A backup
+//! never reads the data of its base, and goes on without one that is lost, so the mark stays to the end.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use basalt_crds::backup::BackupPhase;
-use basalt_model::{Mutation, Snapshot, VolumeId};
+use basalt_model::{FeatureLevel, Mutation, Snapshot, VolumeId};
 
 use super::backups::{id_of, is_own, snapshot_name};
 use super::restores::import_name;
-use super::{Action, Pass, internal_owner, is_deleted, is_lost};
+use super::{Action, Memory, Pass, internal_owner, is_deleted, is_lost};
 use crate::RejectionKind;
 
-impl Pass<'_> {
+impl<'a> Pass<'a> {
     pub(super) fn clean_up(&mut self) {
         if self.internal.is_empty() {
             return;
         }
-        let mut needed = self.needed_by_backups();
+        let (mut needed, bases) = self.needed_by_backups();
+        for base in bases {
+            needed.insert(base.id);
+            self.mark_expendable(base);
+        }
         needed.extend(self.needed_by_restores());
         let garbage: Vec<_> =
             self.internal.values().copied().filter(|it| !it.is_going() && !needed.contains(&it.id)).collect();
@@ -29,8 +35,20 @@ impl Pass<'_> {
         }
     }
 
+    /// Asks for the mark once. A recovered control plane may have lost it, and issues another epoch.
+    fn mark_expendable(&mut self, base: &Snapshot) {
+        if self.view.level < FeatureLevel::EXPENDABLE {
+            return;
+        }
+        let (subject, version) = (base.id.to_string(), base.epoch.to_string());
+        let memory = self.earlier.remove(&subject).filter(|it| it.is_busy() || it.version == version);
+        let memory = memory.unwrap_or_else(|| Memory::new(&subject, version, None, self.view.uptime));
+        let action = (!memory.is_marked).then_some(Action::MarkExpendable(base.id));
+        self.propose(&subject, memory, action);
+    }
+
     /// Returns the snapshots of unfinished backups, and one base for each volume and target.
-    fn needed_by_backups(&self) -> BTreeSet<VolumeId> {
+    fn needed_by_backups(&self) -> (BTreeSet<VolumeId>, Vec<&'a Snapshot>) {
         let (mut needed, mut short_of_room) = (BTreeSet::new(), BTreeSet::new());
         let mut bases = BTreeMap::<_, &Snapshot>::new();
         for backup in self.view.backups.iter().filter(|backup| !is_deleted(&backup.metadata)) {
@@ -51,8 +69,7 @@ impl Pass<'_> {
         bases.retain(|(target, history), base| {
             self.writable(target).is_ok() && !short_of_room.contains(history) && self.is_useful(base)
         });
-        needed.extend(bases.values().map(|base| base.id));
-        needed
+        (needed, bases.into_values().collect())
     }
 
     /// Returns true if a base can shorten the next backup, and is in no drain's way.

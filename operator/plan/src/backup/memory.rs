@@ -49,6 +49,8 @@ pub(super) struct Memory {
     pub(super) outcome: Option<Outcome>,
     pub(super) wrap: Option<BackupWrap>,
     pub(super) supplied: Option<KeyId>,
+    /// True once the control plane has marked the subject, a base, as expendable.
+    pub(super) is_marked: bool,
     pub(super) definition: Option<Definition>,
     pub(super) search: Search,
 }
@@ -95,6 +97,7 @@ impl Memory {
                 self.succeed(now);
                 self.due = now + POLL_PAUSE;
             }
+            Ok(Reply::Marked) => self.is_marked = true,
             Ok(Reply::Job(state)) => self.follow(*state, now),
             Ok(Reply::Wrapped(wrap)) => self.wrap = Some(wrap),
             Ok(Reply::Supplied(key)) => (self.supplied, self.due) = (Some(key), now + POLL_PAUSE),

@@ -6,6 +6,7 @@ mod limits;
 mod proofs;
 mod replicas;
 mod revert;
+mod space;
 mod transports;
 
 use crate::world::{Control, Crash, World};

@@ -334,6 +334,7 @@ impl NodeBody for StandIn {
             volumes,
             deleted,
             trash,
+            space: BTreeMap::new(),
             reservations: BTreeMap::new(),
         })
     }

@@ -20,6 +20,8 @@ pub struct Script {
     pub desired: DesiredNode,
     /// True if new volumes get checksums.
     pub checksums: bool,
+    /// Revision from which the pool allocates by chunk.
+    chunks_from: u64,
     random: SeededRandom,
 }
 
@@ -58,13 +60,24 @@ impl Script {
             reservations: None,
             unsafe_no_iommu: false,
             sockets: Vec::new(),
+            allocate_by_chunk: false,
             former_access: Default::default(),
         };
-        Self { desired, checksums: false, random }
+        Self { desired, checksums: false, chunks_from: u64::MAX, random }
     }
 
     fn changed(&mut self) {
         self.desired.revision.index += 1 + self.random.below(5);
+        self.desired.allocate_by_chunk |= self.desired.revision.index >= self.chunks_from;
+    }
+
+    /// Lets the seed decide when the pool begins to allocate by chunk: mostly at once, else later or never.
+    pub fn plan_chunks(&mut self, seed: u64) {
+        match seed % 5 {
+            3 => self.chunks_from = 10 + seed % 41,
+            4 => (),
+            _ => self.desired.allocate_by_chunk = true,
+        }
     }
 
     /// Makes the pool striped. Only before it exists.
@@ -131,6 +144,7 @@ impl Script {
             content,
             provision: Provision::Create,
             nqn: nqn(id),
+            expendable: false,
             nsid: 1,
             uuid: id.to_bytes(),
             nguid: id.to_bytes(),

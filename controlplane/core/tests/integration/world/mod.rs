@@ -373,6 +373,7 @@ pub fn full_report(mib: u64) -> Report {
         deleted: BTreeMap::new(),
         reservations: BTreeMap::new(),
         trash: BTreeMap::new(),
+        space: BTreeMap::new(),
     }
 }
 

@@ -51,6 +51,7 @@ impl Played {
             observed: Some(observed),
             volumes,
             trash,
+            space: BTreeMap::new(),
         };
         self.apply(Body::ReportNode(report)).unwrap();
     }

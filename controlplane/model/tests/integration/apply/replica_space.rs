@@ -17,7 +17,7 @@ impl Played {
     }
 
     /// Creates thin volume `n` with one copy on a node, and writes to it.
-    fn thin(&mut self, n: u8, on: u8, size_mib: u64, data_mib: u64) {
+    pub(super) fn thin(&mut self, n: u8, on: u8, size_mib: u64, data_mib: u64) {
         let selector = Selector { node: Some(node(on)), ..Selector::default() };
         self.create(n, VolumeSpec { thin: true, selector, ..volume_spec(size_mib) }).unwrap();
         self.hold(name(n), data_mib);

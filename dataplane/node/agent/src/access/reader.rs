@@ -139,7 +139,10 @@ async fn page(
         if let Some(base) = base {
             Held::base(node, base, &pool)?;
         }
-        next = pool.next_snapshot_changes(id, base, from, &mut changes)?;
+        // The pool may delete an expendable base at any moment, from any thread.
+        next = pool.next_snapshot_changes(id, base, from, &mut changes).map_err(|error| {
+            base.and_then(|base| Held::base(node, base, &pool).err()).unwrap_or_else(|| error.into())
+        })?;
         node.handle.yield_now().await;
     }
     let next = changes.get(count_max).map(|change| change.range.start).or(next);

@@ -19,7 +19,7 @@ use super::transfer::{Transfer, check_range, check_transfer};
 use super::{AccessError, SnapshotAccess, listed};
 use crate::import_locks::WriterId;
 use crate::node::Node;
-use crate::pools::space_of;
+use crate::pools::stops_rebuilds;
 use crate::replication::ReplicaSpec;
 use crate::volumes::new_snapshot;
 
@@ -183,7 +183,7 @@ impl ImportWriter {
         match step {
             Step::Write(offset, data) => {
                 check_transfer(*offset, data.len(), self.size)?;
-                if space_of(pool).stops_rebuilds() {
+                if stops_rebuilds(pool) {
                     return Err(IoError::CapacityExceeded.into());
                 }
                 transfer.write(*offset, data).await?;

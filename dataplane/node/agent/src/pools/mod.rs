@@ -11,6 +11,7 @@
 //! This module knows no volumes: its caller withdraws them before a pool closes.
 
 mod cache;
+mod chunks;
 mod disk_health;
 mod entry;
 mod growth;
@@ -43,8 +44,9 @@ use self::entry::PoolEntry;
 pub(crate) use self::entry::needs_resumption;
 use self::open::{Opening, open_disk, open_disks, open_pool};
 use self::open_error::OpenError;
+pub use self::usage::SpaceCounts;
 use self::usage::Usage;
-pub(crate) use self::usage::space_of;
+pub(crate) use self::usage::stops_rebuilds;
 use crate::config::AgentConfig;
 use crate::jobs::ReconcileError;
 use crate::ports::{DiskBinding, DiskOpener};
@@ -59,6 +61,10 @@ pub struct PoolCounts {
     pub name: String,
     /// Use of the pool's space.
     pub usage: PoolUsage,
+    /// True once it allocates by chunk.
+    pub by_chunk: bool,
+    /// Space of its volumes and snapshots. May lag by a few seconds.
+    pub space: Arc<[SpaceCounts]>,
     /// State of the scrub of its metadata.
     pub scrub: ScrubStatus,
     /// Time since the last complete scrub.
@@ -126,8 +132,10 @@ impl Pools {
     }
 
     /// True if a pool is not open, or differs from its desired state.
-    pub(crate) fn is_pending(&self, wanted: &DesiredPool) -> bool {
-        self.entry(&wanted.name).is_none_or(|entry| entry.is_pending(wanted))
+    pub(crate) fn is_pending(&self, wanted: &DesiredPool, desired: &DesiredNode) -> bool {
+        let is_to_switch = |pool: &Pool| chunks::is_to_switch(pool, desired);
+        self.entry(&wanted.name)
+            .is_none_or(|entry| entry.is_pending(wanted) || entry.pool.as_ref().is_some_and(is_to_switch))
     }
 
     /// True if an open pool is to be reopened as soon as its disks allow it.
@@ -135,7 +143,7 @@ impl Pools {
         self.entry(&wanted.name).is_some_and(|entry| entry.needs_reopening(wanted))
     }
 
-    /// Opens a pool. Returns it, with a problem if its metadata could not be preallocated.
+    /// Opens a pool. Returns it, with the problem of a step that is to be retried.
     pub(crate) async fn open(
         &self,
         wanted: &DesiredPool,
@@ -182,6 +190,7 @@ impl Pools {
         let problem = growth::grow_disks(&pool).await;
         self.prepare(name, &pool, desired).await;
         let unallocated = self.allocate(&pool).await.err();
+        let unswitched = chunks::switch(name, &pool, desired).await.err();
         let entry = PoolEntry {
             pool: Some(pool.clone()),
             disks: reports,
@@ -195,11 +204,11 @@ impl Pools {
             cache_loss: None,
         };
         self.entries.borrow_mut().insert(name.to_owned(), entry);
-        Ok((pool, unallocated))
+        Ok((pool, unallocated.or(unswitched)))
     }
 
-    /// Reconciles the cache of an open pool, adds new disks, and preallocates its metadata. Fails with one of
-    /// the problems.
+    /// Reconciles the cache of an open pool, adds new disks, preallocates its metadata, and switches it to
+    /// allocation by chunk. Fails with one of the problems.
     pub(crate) async fn grow(
         &self,
         pool: &Pool,
@@ -223,7 +232,8 @@ impl Pools {
         }
         let unallocated = self.allocate(pool).await.err();
         self.update(&wanted.name, |entry| entry.unallocated = unallocated.is_some());
-        not_added.or(unallocated).or(uncached).map_or(Ok(()), Err)
+        let unswitched = chunks::switch(&wanted.name, pool, desired).await.err();
+        not_added.or(unallocated).or(unswitched).or(uncached).map_or(Ok(()), Err)
     }
 
     /// Closes a pool that is not desired any more, and frees its disks. Its data is not touched.
@@ -351,7 +361,7 @@ impl Pools {
     pub(crate) fn refresh(&self, desired: &DesiredNode) {
         let listed = |name: &String| desired.pools.iter().any(|pool| pool.name == *name);
         self.entries.borrow_mut().retain(|name, entry| entry.pool.is_some() || listed(name));
-        self.usage.borrow_mut().measure(self.handle.now(), &self.open_pools());
+        self.usage.borrow_mut().measure(self.handle.now(), &self.open_pools(), desired);
     }
 
     /// Last measurement of the use of space.
@@ -390,6 +400,8 @@ impl Pools {
             let cache = self.entry(&name).and_then(|entry| entry.cache.stats());
             let disks = pool.disks().into_iter().map(|disk| disk.name).collect();
             PoolCounts {
+                by_chunk: pool.allocates_by_chunk(),
+                space: self.usage().space_in(&name),
                 name,
                 usage: pool.usage(),
                 scrub,

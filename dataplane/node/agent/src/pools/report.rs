@@ -50,20 +50,10 @@ pub(super) fn pool_report(
             cache: None,
         };
     };
-    let warning = || {
-        let unlisted = unlisted(entry, desired).next().map(|watch| still_in_use(watch.path()));
-        unlisted
-            .or_else(|| without_disk(entry, pool, desired))
-            .or_else(|| entry.displaced_disk())
-            .or_else(|| failure.filter(|problem| problem.reason != Reason::CacheOffline).cloned())
-            .or_else(|| entry.problem.clone())
-            .or_else(|| layout_mismatch(pool, desired))
-            .or_else(|| unrepaired_damage(pool))
-    };
     let (health, problem) = match pool.health() {
         Health::Online => match entry.failing_disk() {
             Some(problem) => (PoolHealth::ReadOnly, Some(problem)),
-            None => (PoolHealth::Online, warning()),
+            None => (PoolHealth::Online, warning(entry, pool, desired, failure, usage)),
         },
         Health::ReadOnly(reason) => {
             let missing = match reason {
@@ -89,6 +79,25 @@ pub(super) fn pool_report(
         problem,
         cache: None,
     }
+}
+
+/// Worst problem of a pool that is online.
+fn warning(
+    entry: &PoolEntry,
+    pool: &Pool,
+    desired: &DesiredPool,
+    failure: Option<&Problem>,
+    usage: &Usage,
+) -> Option<Problem> {
+    let unlisted = unlisted(entry, desired).next().map(|watch| still_in_use(watch.path()));
+    unlisted
+        .or_else(|| without_disk(entry, pool, desired))
+        .or_else(|| entry.displaced_disk())
+        .or_else(|| failure.filter(|problem| problem.reason != Reason::CacheOffline).cloned())
+        .or_else(|| entry.problem.clone())
+        .or_else(|| layout_mismatch(pool, desired))
+        .or_else(|| unrepaired_damage(pool))
+        .or_else(|| missing_reserve(usage.reserve_missing(&desired.name)))
 }
 
 /// Adds the remedy for a pool whose disk was replaced by a blank one.
@@ -168,6 +177,18 @@ fn unrepaired_damage(pool: &Pool) -> Option<Problem> {
     };
     let message = format!("{}: {}{more}", first.subject, first.explanation);
     Some(Problem::new(Reason::PoolDamaged, message))
+}
+
+/// Problem of a pool that lacks this many bytes for the overwrites of its thick volumes.
+fn missing_reserve(bytes: u64) -> Option<Problem> {
+    (bytes > 0).then(|| {
+        let message = format!(
+            "the pool lacks {} MiB for the overwrites of thick volumes that have snapshots, so those may get Capacity \
+             Exceeded: delete snapshots or volumes, trim file systems, or grow the pool",
+            bytes.div_ceil(1 << 20)
+        );
+        Problem::new(Reason::ReserveMissing, message)
+    })
 }
 
 /// Disks that a pool runs on and that are no longer listed.

@@ -2,14 +2,27 @@
 //! request, and each change of a report is a raft command.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use basalt_clock::Instant;
+use basalt_desired::{Content, DesiredNode, SpaceReport};
 use basalt_lvol::id::VolumeId;
-use basalt_lvol::{Pool, PoolUsage};
+use basalt_lvol::{Pool, PoolUsage, VolumeSpace};
 
 /// Time for which a measurement is reported, unless a job has ended or a threshold was crossed meanwhile.
 const INTERVAL: Duration = Duration::from_secs(15);
+
+/// Space of one volume or snapshot in its pool.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SpaceCounts {
+    /// Volume or snapshot.
+    pub id: VolumeId,
+    /// Volume of a snapshot. An import is its own.
+    pub snapshot_of: Option<VolumeId>,
+    /// Last measurement.
+    pub space: SpaceReport,
+}
 
 /// Last measurement.
 #[derive(Debug, Default)]
@@ -18,6 +31,8 @@ pub(crate) struct Usage {
     pools: BTreeMap<String, Sample>,
     allocated: BTreeMap<VolumeId, u64>,
     trash: BTreeMap<VolumeId, u64>,
+    /// Space of each pool's volumes, ascending by id.
+    space: BTreeMap<String, Arc<[SpaceCounts]>>,
 }
 
 /// Last measurement of one pool.
@@ -25,11 +40,13 @@ pub(crate) struct Usage {
 struct Sample {
     used: u64,
     reclaimable: u64,
+    reserved: u64,
+    reserve_missing: u64,
     thresholds: [bool; 3],
 }
 
 /// Use of a pool's space for data alone, which needs no walk over its volumes.
-pub(crate) fn space_of(pool: &Pool) -> PoolUsage {
+fn space_of(pool: &Pool) -> PoolUsage {
     let (capacity, extent) = (pool.capacity(), pool.extent_bytes());
     let checksums = pool.checksum_bytes();
     PoolUsage {
@@ -37,15 +54,25 @@ pub(crate) fn space_of(pool: &Pool) -> PoolUsage {
         used: (capacity - pool.free()).saturating_sub(checksums),
         checksums,
         extent,
+        reserved: pool.reserved(),
         ..PoolUsage::default()
     }
+}
+
+/// True if a pool takes no more data of thin rebuilds, copies and imports. Reserved space counts as used, so
+/// that they leave room for the first writes of hosts.
+pub(crate) fn stops_rebuilds(pool: &Pool) -> bool {
+    let usage = space_of(pool);
+    PoolUsage { used: usage.used + usage.reserved, reserved: 0, ..usage }.stops_rebuilds()
 }
 
 impl Sample {
     fn of(pool: &Pool) -> Self {
         let usage = space_of(pool);
         let thresholds = [usage.is_near_full(), usage.stops_rebuilds(), usage.is_full()];
-        Self { used: usage.used, reclaimable: pool.reclaimable(), thresholds }
+        let PoolUsage { used, reserved, .. } = usage;
+        let reserve_missing = if reserved > pool.free() { pool.usage().reserve_missing } else { 0 };
+        Self { used, reclaimable: pool.reclaimable(), reserved, reserve_missing, thresholds }
     }
 }
 
@@ -56,8 +83,8 @@ impl Usage {
     }
 
     /// Measures the open pools and their volumes, if that is due.
-    pub(super) fn measure(&mut self, now: Instant, pools: &[(String, Pool)]) {
-        let pools: Vec<_> = pools.iter().map(|(name, pool)| (name, pool, Sample::of(pool))).collect();
+    pub(super) fn measure(&mut self, now: Instant, open: &[(String, Pool)], desired: &DesiredNode) {
+        let pools: Vec<_> = open.iter().map(|(name, pool)| (name, pool, Sample::of(pool))).collect();
         let crossed = pools.iter().any(|(name, _, seen)| {
             self.pools.get(*name).is_none_or(|before| before.thresholds != seen.thresholds)
         });
@@ -65,12 +92,54 @@ impl Usage {
             return;
         }
         self.measured_at = Some(now);
+        self.fetch_counts(open, desired);
         // Space that hosts have trimmed counts as free in the next measurement.
         pools.iter().for_each(|(_, pool, _)| pool.reclaim_idle());
         self.allocated = pools.iter().flat_map(|(_, pool, _)| pool.allocated()).collect();
         let trash = pools.iter().flat_map(|(_, pool, _)| pool.trash());
         self.trash = trash.map(|volume| (volume.id, volume.reclaimable)).collect();
         self.pools = pools.into_iter().map(|(name, _, seen)| (name.clone(), seen)).collect();
+    }
+
+    /// Takes the count of each pool. A large change is counted in the background, for the next measurement.
+    fn fetch_counts(&mut self, pools: &[(String, Pool)], desired: &DesiredNode) {
+        let sources = desired.volumes.iter().filter_map(|volume| match volume.content {
+            Content::SnapshotOf(source) => Some((volume.id, source)),
+            Content::Imported { .. } => Some((volume.id, volume.id)),
+            Content::Blank | Content::RestoredFrom(_) => None,
+        });
+        let sources: BTreeMap<_, _> = sources.collect();
+        let counts = |(id, VolumeSpace { charged, exclusive, reserved, .. })| {
+            let space = SpaceReport { charged, exclusive, reserved };
+            SpaceCounts { id, snapshot_of: sources.get(&id).copied(), space }
+        };
+        let of_pool = |(name, pool): &(String, Pool)| {
+            let mut all: Vec<_> = pool.volume_space().into_iter().map(counts).collect();
+            all.sort_unstable_by_key(|counts| counts.id);
+            (name.clone(), all.into())
+        };
+        self.space = pools.iter().map(of_pool).collect();
+    }
+
+    /// Space of all volumes and snapshots of a pool.
+    pub(super) fn space_in(&self, pool: &str) -> Arc<[SpaceCounts]> {
+        self.space.get(pool).cloned().unwrap_or_default()
+    }
+
+    /// Space of a volume or snapshot, once its pool has counted it.
+    pub(crate) fn space_of(&self, pool: &str, id: VolumeId) -> Option<SpaceReport> {
+        let all = self.space.get(pool)?;
+        Some(all[all.binary_search_by_key(&id, |counts| counts.id).ok()?].space)
+    }
+
+    /// Bytes of a pool that are reserved for the overwrites of thick volumes.
+    pub(crate) fn reserved(&self, pool: &str) -> u64 {
+        self.pools.get(pool).map_or(0, |seen| seen.reserved)
+    }
+
+    /// Reserved bytes that a pool does not have.
+    pub(crate) fn reserve_missing(&self, pool: &str) -> u64 {
+        self.pools.get(pool).map_or(0, |seen| seen.reserve_missing)
     }
 
     /// Bytes of a pool that are used.

@@ -25,7 +25,7 @@ use super::snapshots::{SnapshotCopies, awaits_snapshot, holds, no_room};
 use super::spec::ReplicaSpec;
 use crate::jobs::ReconcileError;
 use crate::layers::{Site, Stack};
-use crate::pools::space_of;
+use crate::pools::stops_rebuilds;
 use crate::volumes::{Provisioned, find_or_create, new_snapshot, volume_problem};
 
 /// Delay of the check for silent targets, so that the volumes of a lost node share a few reports.
@@ -301,5 +301,5 @@ fn other_replica(found: ReplicaId, desired: ReplicaId) -> Problem {
 fn is_out_of_room(pool: &Pool, spec: ReplicaSpec<'_>) -> bool {
     let rebuilds = !spec.is_in_sync() && spec.replication.target.is_some();
     let is_isolated = || matches!(pool.volume(spec.volume.id), Some(VolumeStatus::Isolated(..)));
-    rebuilds && spec.volume.thin && space_of(pool).stops_rebuilds() && !is_isolated()
+    rebuilds && spec.volume.thin && stops_rebuilds(pool) && !is_isolated()
 }

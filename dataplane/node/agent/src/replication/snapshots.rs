@@ -23,7 +23,7 @@ use super::dependencies::Dependencies;
 use super::progress::PROGRESS_INTERVAL;
 use super::spec::ReplicaSpec;
 use crate::backoff::Backoff;
-use crate::pools::space_of;
+use crate::pools::stops_rebuilds;
 use crate::volumes::new_snapshot;
 
 /// Copies that a node runs at a time; further ones wait.
@@ -268,7 +268,7 @@ impl Attempt {
     }
 
     fn is_out_of_room(&self) -> bool {
-        !self.thick && space_of(&self.pool).stops_rebuilds()
+        !self.thick && stops_rebuilds(&self.pool)
     }
 
     fn failed(&self, cause: impl fmt::Display) -> Problem {
@@ -301,7 +301,7 @@ fn earlier(snapshot: ReplicaSpec<'_>, desired: &DesiredNode) -> Vec<VolumeId> {
 
 pub(super) fn no_room(pool: &Pool) -> Problem {
     let message = format!(
-        "the rebuild waits, because pool {} is more than 90 % full: trim file systems, delete snapshots or volumes, or grow the pool",
+        "the rebuild waits, because pool {} is more than 90 % full or reserved: trim file systems, delete snapshots or volumes, or grow the pool",
         pool.name()
     );
     Problem::new(Reason::PoolFull, message)

@@ -34,7 +34,8 @@ pub(crate) async fn find_or_create(
     }?;
     found.0.set_uncached(wanted.policy.uncached);
     protect(pool, wanted).await?;
-    Ok(found)
+    let unmarked = set_expendable(pool, wanted).await.err();
+    Ok((found.0, found.1.or(unmarked)))
 }
 
 /// Checks that an existing volume is the desired one, raises its generation and epoch, and changes its name,
@@ -103,6 +104,22 @@ async fn protect(pool: &Pool, wanted: &DesiredVolume) -> Result<(), Problem> {
         mark!("agent-volume-protected");
     }
     unless_read_only(set)
+}
+
+/// Sets or clears the mark that lets the pool delete a snapshot. A read-only pool is a failure here, so that
+/// the change is retried.
+pub(crate) async fn set_expendable(pool: &Pool, wanted: &DesiredVolume) -> Result<(), Problem> {
+    match pool.volume(wanted.id) {
+        Some(VolumeStatus::Ready(record, _)) if record.expendable != wanted.expendable => {
+            pool.set_expendable(wanted.id, wanted.expendable).await.map_err(|error| volume_problem(&error))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// True for an expendable snapshot that its pool has deleted. A read-only pool may lack its last change.
+pub(crate) fn is_expended(pool: &Pool, wanted: &DesiredVolume) -> bool {
+    wanted.expendable && pool.volume(wanted.id).is_none() && matches!(pool.health(), PoolHealth::Online)
 }
 
 /// Writes the volume's name into its record. A read-only pool keeps the old name.
@@ -245,6 +262,7 @@ pub(crate) fn volume_problem(error: &VolumeError) -> Problem {
     let reason = match error {
         VolumeError::ReadOnly(ReadOnlyReason::MetadataWriteFailed(_))
         | VolumeError::Disk(_)
+        | VolumeError::RequestHangs
         | VolumeError::SnapshotDamaged(_) => Reason::IoError,
         VolumeError::ReadOnly(_) => Reason::PoolReadOnly,
         VolumeError::Full { .. } | VolumeError::DamagedNeighbour { .. } | VolumeError::MetadataFull => {

@@ -20,7 +20,8 @@ use basalt_ids::{Generation, VolumeId};
 use basalt_lvol::Pool;
 
 pub(crate) use self::logical::{
-    export_of, find_or_create, new_snapshot, released, unexpected_replica, volume_problem,
+    export_of, find_or_create, is_expended, new_snapshot, released, set_expendable, unexpected_replica,
+    volume_problem,
 };
 use self::trash::Trash;
 pub(crate) use self::trash::restore_from_trash;

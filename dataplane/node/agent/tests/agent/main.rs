@@ -26,6 +26,7 @@ mod reservations;
 mod rot;
 mod snapshots;
 mod sockets;
+mod space;
 #[path = "../../../../block/lvol/tests/integration/support/mod.rs"]
 mod support;
 mod volumes;

@@ -281,6 +281,7 @@ pub(crate) fn desired(index: u64) -> DesiredNode {
         reservations: None,
         unsafe_no_iommu: false,
         sockets: Vec::new(),
+        allocate_by_chunk: false,
         former_access: Default::default(),
     }
 }
@@ -301,6 +302,7 @@ pub(crate) fn wanted(number: u8, size: u64) -> DesiredVolume {
         size,
         provision: Provision::Create,
         nqn: format!("nqn.2026-01.storage.basalt:volume:{number}"),
+        expendable: false,
         nsid: 1,
         uuid: [number; 16],
         nguid: [number; 16],

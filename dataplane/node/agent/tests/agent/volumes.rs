@@ -343,8 +343,11 @@ fn a_full_pool_is_reported_for_the_volumes_whose_writes_it_refuses() {
             volumes.map(|volume| Some(volume.shortfall?.reason)).collect::<Vec<_>>()
         };
         assert_eq!(reasons().await, [None; 4]);
-        volumes.push(wanted(5, agent.pool("pool").unwrap().free()));
+        let pool = agent.pool("pool").unwrap();
+        volumes.push(wanted(5, (pool.free() - pool.reserved()) / MIB * MIB));
         agent.apply(DesiredNode { volumes, ..desired(3) }).await.unwrap();
-        assert_eq!(reasons().await, [Some(Reason::OutOfSpace), None, Some(Reason::OutOfSpace), None, None]);
+        assert_eq!(reasons().await, [Some(Reason::OutOfSpace), None, None, None, None]);
+        let thick = crate::support::Bytes::open(&handle, &*node.device(volume_id(3)));
+        thick.write(0, &[1; 4096]).await.expect("the pool has reserved the space");
     });
 }

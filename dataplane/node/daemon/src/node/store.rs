@@ -328,6 +328,7 @@ pub(crate) mod tests {
             reservations: None,
             unsafe_no_iommu: false,
             sockets: Vec::new(),
+            allocate_by_chunk: false,
             former_access: Default::default(),
         }
     }
@@ -369,6 +370,7 @@ pub(crate) mod tests {
             content: Content::RestoredFrom(volume),
             provision: Provision::Expect,
             nqn: "nqn.2026-01.storage.basalt:volume:7".into(),
+            expendable: false,
             nsid: 1,
             uuid: [7; 16],
             nguid: [8; 16],

@@ -18,7 +18,7 @@ fn pages(node: &Node) -> [u64; 2] {
     let Some(VolumeStatus::Ready(volume, _)) = node.pool.volume(volume_id(1)) else { panic!("in service") };
     let lead = node.pool.disks()[0].record;
     let numbers = volume.replica.pages.unwrap().numbers;
-    numbers.map(|page| lead.data_offset - u64::from(lead.metadata_pages - page.index()) * 4096)
+    numbers.map(|page| lead.data_offset - (u64::from(lead.metadata_pages) - page.index()) * 4096)
 }
 
 #[test]

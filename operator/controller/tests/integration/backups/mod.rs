@@ -102,6 +102,30 @@ fn snapshots_are_taken_at_once_and_sent_in_order() {
 }
 
 #[test]
+fn only_the_snapshot_of_a_complete_backup_is_expendable() {
+    let expendable = |rig: &Rig| {
+        let desired = rig.control.state().desired(&"n".parse().unwrap()).unwrap();
+        Vec::from_iter(desired.volumes.iter().filter(|volume| volume.expendable).map(|volume| volume.id))
+    };
+    let mut rig = Rig::new();
+    let first = rig.back_up("first");
+    rig.restore(first, true);
+    rig.fetches(first);
+    rig.is_store_down = true;
+    rig.ask("second");
+    rig.reaches("second", "StoreUnavailable");
+    assert_eq!((rig.snapshots().len(), expendable(&rig)), (3, vec![rig.store[0].snapshot]));
+
+    // The base gives way. The backup that waits goes on without it, and is the next base.
+    let base = rig.control.state().snapshots()[&rig.store[0].snapshot].clone();
+    rig.mutate(Mutation::DeleteSnapshot { name: base.name, uid: base.uid }).unwrap();
+    rig.is_store_down = false;
+    rig.reaches("second", "Ready");
+    rig.until(|rig| expendable(rig) == [rig.store[1].snapshot]);
+    assert_eq!(rig.status("first")["phase"], "Ready");
+}
+
+#[test]
 fn a_lost_snapshot_is_not_taken_again() {
     let mut rig = Rig::new();
     rig.is_store_down = true;

@@ -167,6 +167,7 @@ impl Rig {
             trashed: None,
             node: None,
             proofs: Default::default(),
+            space: None,
         };
         let seen = Seen::Answered { cluster: state.cluster().unwrap(), found };
         let plan = plan_volume(volume, &self.definition, &seen, &Progress::default(), Timestamp::UNIX_EPOCH);
@@ -207,6 +208,10 @@ impl Rig {
                 Ok(Reply::Done)
             }
             Action::Mutate(mutation) => self.mutate(*mutation),
+            Action::MarkExpendable(id) => {
+                self.control.apply(basalt_model::Body::MarkExpendable { id });
+                Ok(Reply::Marked)
+            }
             Action::Run(work) => {
                 let failed = |kind| JobState::Failed(Failure::new(kind, "the job failed"));
                 Ok(Reply::Job(Box::new(self.run(work.task).map_or_else(failed, JobState::Done))))

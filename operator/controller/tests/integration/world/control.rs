@@ -169,6 +169,10 @@ impl ControlPlane for Control {
         self.read(|state| state.trash().find(id))
     }
 
+    async fn space(&self, id: VolumeId) -> Result<Option<basalt_model::SpaceUse>, ControlPlaneError> {
+        self.read(|state| state.space_of(id).into_iter().next())
+    }
+
     fn released_volumes(&self, name: &VolumeName) -> Option<Vec<Volume>> {
         let state = self.state();
         let aside = state.volumes().values();
@@ -280,6 +284,7 @@ fn daemon_works(held: &mut Held, name: &NodeName) {
         }),
         volumes: online.collect(),
         trash: in_trash.collect(),
+        space: BTreeMap::new(),
     };
     held.apply(None, Body::ReportNode(report)).unwrap();
 }

@@ -63,6 +63,8 @@ pub(crate) struct Control {
     pub(crate) refused_host: Option<String>,
     /// Report about every volume and snapshot that has checksums.
     pub(crate) integrity: Option<basalt_desired::IntegrityReport>,
+    /// Measurement of every volume and snapshot.
+    pub(crate) space: Option<basalt_model::SpaceReport>,
     /// Revision of attachments that the nodes keep until they get a higher one.
     pub(crate) remembered: Option<basalt_model::Revision>,
     /// Change of what every daemon reports of its node.
@@ -522,6 +524,7 @@ impl Control {
             refused_host: None,
             integrity: None,
             remembered: None,
+            space: None,
         };
         control.apply(None, Body::Bootstrap { cluster: ClusterId::from_random(seed.into()) }).unwrap();
         control
@@ -552,7 +555,8 @@ impl Control {
         let aside = aside.filter(|volume| volume.name == name && volume.lifecycle == Lifecycle::Released);
         let trashed = id.and_then(|id| self.state.trash().find(id));
         let (released, proofs) = (Some(aside.cloned().collect()), self.proofs.clone());
-        self.see(ObservedVolume { by_name, by_id, released, trashed, node, proofs })
+        let space = by_name.as_ref().and_then(|it| self.state.space_of(it.id).into_iter().next());
+        self.see(ObservedVolume { by_name, by_id, released, trashed, node, proofs, space })
     }
 
     pub(crate) fn see_snapshot(&self, object: &Snapshot) -> Seen<ObservedSnapshot> {
@@ -568,7 +572,8 @@ impl Control {
             aside.filter(|snapshot| snapshot.name == name && snapshot.lifecycle == Lifecycle::Released);
         let trashed = id.and_then(|id| self.state.trash().find(id));
         let (released, proofs) = (Some(aside.cloned().collect()), Default::default());
-        self.see(ObservedSnapshot { by_name, by_id, released, trashed, node, proofs })
+        let space = by_name.as_ref().and_then(|it| self.state.space_of(it.id).into_iter().next());
+        self.see(ObservedSnapshot { by_name, by_id, released, trashed, node, proofs, space })
     }
 
     pub(crate) fn see_node(&self, name: &str) -> Seen<ObservedNode> {
@@ -671,6 +676,7 @@ impl Control {
             observed: Some(node_seen.clone()),
             volumes: volumes.collect(),
             trash: in_trash.collect(),
+            space: desired.volumes.iter().filter_map(|volume| Some((volume.id, self.space?))).collect(),
         };
         self.apply(None, Body::ReportNode(report)).unwrap();
         self.revision_of_change() != before
@@ -737,8 +743,8 @@ impl Control {
             (pool.health, pool.problem) = (health, Some(problem.clone()));
         }
         let (instance, boot) = (InstanceId::from_random(7), BootId::from_random(3));
-        let (volumes, trash) = (BTreeMap::new(), BTreeMap::new());
-        let report = ReportNode { node, instance, boot, observed: Some(observed), volumes, trash };
+        let (volumes, trash, space) = Default::default();
+        let report = ReportNode { node, instance, boot, observed: Some(observed), volumes, trash, space };
         self.apply(None, Body::ReportNode(report)).unwrap();
     }
 

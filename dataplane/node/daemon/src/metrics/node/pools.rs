@@ -1,4 +1,6 @@
-//! Metrics of this node's pools: their use, their reclaimable space, and the scrub of their metadata.
+//! Metrics of this node's pools: their use, the space of their volumes, and the scrub of their metadata.
+
+use std::collections::BTreeMap;
 
 use basalt_agent::PoolCounts;
 use basalt_telemetry::Exposition;
@@ -9,7 +11,24 @@ use crate::metrics::values::{count, metric_value};
 /// Name, help and value of a family; no value, no sample.
 type Words = (&'static str, &'static str, fn(&PoolCounts) -> Option<f64>);
 
-const GAUGES: [Words; 20] = [
+const GAUGES: [Words; 25] = [
+    ("basalt_pool_allocates_by_chunk", "1 if a small write takes a chunk, and not a whole extent", |pool| {
+        Some(f64::from(u8::from(pool.by_chunk)))
+    }),
+    ("basalt_pool_reserved_bytes", "Free space that is held for the overwrites of thick volumes", |pool| {
+        Some(metric_value(pool.usage.reserved))
+    }),
+    ("basalt_pool_reserve_missing_bytes", "Reserved space that the pool does not have", |pool| {
+        Some(metric_value(pool.usage.reserve_missing))
+    }),
+    ("basalt_pool_loose_bytes", "Free chunks in extents that are in use; counted as free", |pool| {
+        Some(metric_value(pool.usage.loose))
+    }),
+    (
+        "basalt_pool_metadata_borrowed_bytes",
+        "Space for data that metadata has taken; counted as used",
+        |pool| Some(metric_value(pool.usage.metadata_borrowed)),
+    ),
     ("basalt_pool_compaction_pending", "1 while compaction runs, is due or is paused", |pool| {
         Some(f64::from(u8::from(pool.usage.compaction.is_pending)))
     }),
@@ -86,7 +105,12 @@ const GAUGES: [Words; 20] = [
     ),
 ];
 
-const COUNTERS: [Words; 9] = [
+const COUNTERS: [Words; 10] = [
+    (
+        "basalt_pool_expended_snapshots_total",
+        "Idle bases of backups that the pool has deleted because it needed their space",
+        |pool| Some(metric_value(pool.usage.expendable_dropped)),
+    ),
     ("basalt_pool_compaction_moved_bytes_total", "Data that compaction has moved", |pool| {
         Some(metric_value(pool.usage.compaction.moved))
     }),
@@ -126,6 +150,7 @@ const COUNTERS: [Words; 9] = [
 pub(super) fn expose(pools: &[PoolCounts], exposition: &mut Exposition) {
     let cached: Vec<_> = pools.iter().filter_map(|pool| Some((&*pool.name, pool.cache?))).collect();
     caches::expose("pool", &cached, exposition);
+    expose_space(pools, exposition);
     let mut errors = exposition
         .counter("basalt_disk_checksum_errors_total", "Blocks of the disk that have failed their checksums");
     for pool in pools {
@@ -153,17 +178,57 @@ pub(super) fn expose(pools: &[PoolCounts], exposition: &mut Exposition) {
     }
 }
 
+/// Writes out the space of volumes and snapshots. A deleted volume has a series while its snapshots stay.
+fn expose_space(pools: &[PoolCounts], exposition: &mut Exposition) {
+    let all = || pools.iter().flat_map(|pool| pool.space.iter().map(|counts| (&*pool.name, counts)));
+    let mut sums = BTreeMap::<_, u64>::new();
+    for (pool, counts) in all() {
+        *sums.entry((pool, counts.snapshot_of.unwrap_or(counts.id))).or_default() += counts.space.charged;
+    }
+    let mut family = exposition.family(
+        "basalt_volume_space_bytes",
+        "Space that the volume takes in the pool with its snapshots; shared data counts once",
+    );
+    for ((pool, volume), bytes) in sums {
+        family.sample(&[("pool", pool), ("volume_id", &volume.to_string())], metric_value(bytes));
+    }
+    let mut family = exposition
+        .family("basalt_volume_reserved_bytes", "Free space that the pool holds for the volume's overwrites");
+    for (pool, counts) in all().filter(|(_, counts)| counts.snapshot_of.is_none()) {
+        let id = counts.id.to_string();
+        family.sample(&[("pool", pool), ("volume_id", &id)], metric_value(counts.space.reserved));
+    }
+    let mut family = exposition
+        .family("basalt_snapshot_exclusive_bytes", "Space that the deletion of the snapshot would free");
+    for (pool, counts) in all() {
+        let Some(volume) = counts.snapshot_of else { continue };
+        let (volume, snapshot) = (volume.to_string(), counts.id.to_string());
+        let labels = [("pool", pool), ("volume_id", &volume), ("snapshot_id", &snapshot)];
+        family.sample(&labels, metric_value(counts.space.exclusive));
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
 
+    use basalt_agent::{SpaceCounts, SpaceReport};
+    use basalt_lvol::id::VolumeId;
     use basalt_lvol::{ChecksumStats, PoolUsage, ScrubStatus};
 
     use super::*;
 
     #[test]
-    fn scrubs_are_shown() {
+    fn scrubs_and_space_are_shown() {
+        let id = |number| VolumeId::from_bytes([number; 16]);
+        let space = |number, snapshot_of, charged, exclusive, reserved| SpaceCounts {
+            id: id(number),
+            snapshot_of,
+            space: SpaceReport { charged, exclusive, reserved },
+        };
         let counts = PoolCounts {
+            by_chunk: true,
+            space: [space(1, None, 100, 30, 70), space(2, Some(id(1)), 20, 10, 0)].into(),
             name: "fast".into(),
             usage: PoolUsage { withheld: 7, ..PoolUsage::default() },
             scrub: ScrubStatus {
@@ -187,6 +252,13 @@ mod tests {
         for line in [
             "basalt_disk_checksum_errors_total{pool=\"fast\",disk=\"/b\"} 2",
             "basalt_pool_withheld_bytes{pool=\"fast\"} 7",
+            &format!("basalt_volume_space_bytes{{pool=\"fast\",volume_id=\"{}\"}} 120", id(1)),
+            &format!("basalt_volume_reserved_bytes{{pool=\"fast\",volume_id=\"{}\"}} 70", id(1)),
+            &format!(
+                "basalt_snapshot_exclusive_bytes{{pool=\"fast\",volume_id=\"{}\",snapshot_id=\"{}\"}} 10",
+                id(1),
+                id(2)
+            ),
             "basalt_pool_scrub_runs_total{pool=\"fast\"} 3",
             "basalt_pool_scrub_findings_total{pool=\"fast\"} 5",
             "basalt_pool_scrub_repairs_total{pool=\"fast\"} 4",

@@ -113,7 +113,9 @@ spec:
                 nullable: true
                 type: string
               conditions:
-                description: "`Ready`: volumes can be restored from it. `Synced`: the control plane has accepted the spec."
+                description: |-
+                  `Ready`: volumes can be restored from it. `Synced`: the control plane has accepted the spec.
+                  `SpaceMeasured`: its message begins with the space that the snapshot's deletion would free.
                 items:
                   description: >-
                     Condition contains details for one aspect of the current state of this API

@@ -110,8 +110,15 @@ groups:
     annotations:
       summary: 'Pool {{ $labels.pool }} of node {{ $labels.node }} has no space for first writes'
       description: >-
-        Hosts get Capacity Exceeded where a thin volume has no space yet, and for the first write after a snapshot. Overwrites and reads
+        Hosts get Capacity Exceeded where a thin volume has no space yet, and for its first write after a snapshot. Overwrites and reads
         go on. Deleting and trimming work: do that, or grow the pool.
+  - alert: BasaltPoolReserveMissing
+    expr: basalt_pool_reserve_missing_bytes * on (instance) group_left (node) basalt_daemon_node_info > 0
+    for: 5m
+    labels: {severity: warning}
+    annotations:
+      summary: 'Pool {{ $labels.pool }} of node {{ $labels.node }} cannot cover its thick volumes'
+      description: Overwrites of thick volumes with snapshots may fail. Delete snapshots or volumes, trim file systems, or grow the pool.
   - alert: BasaltPoolMetadataLow
     expr: >-
       basalt_pool_metadata_used_bytes / basalt_pool_metadata_capacity_bytes

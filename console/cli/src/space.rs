@@ -1,0 +1,101 @@
+//! Space of volumes and snapshots, for tables and documents.
+
+use std::collections::BTreeMap;
+
+use basalt_client::{Client, ClientError};
+use basalt_model::{Bytes, SpaceUse, VolumeId};
+use serde_json::{Value, json};
+
+use crate::output::bytes;
+
+/// Measurements by volume or snapshot, that of its main pool first.
+#[derive(Debug, Default)]
+pub(crate) struct Space(BTreeMap<VolumeId, Vec<SpaceUse>>);
+
+impl Space {
+    /// Reads the space of these volumes or snapshots. Members of release 0.2.0 refuse, and have none.
+    pub(crate) async fn read(
+        client: &Client,
+        ids: impl IntoIterator<Item = VolumeId>,
+    ) -> Result<Self, ClientError> {
+        let entries = match Vec::from_iter(ids.into_iter().take(2))[..] {
+            [] => Ok(Vec::new()),
+            [id] => client.space_of(id).await,
+            _ => client.space().all().await.map(|listing| listing.items),
+        };
+        match entries {
+            Err(ClientError::Refused { .. }) => Ok(Self::default()),
+            entries => entries.map(Self::new),
+        }
+    }
+
+    fn new(entries: Vec<SpaceUse>) -> Self {
+        let mut space = Self::default();
+        entries.into_iter().for_each(|entry| space.0.entry(entry.id).or_default().push(entry));
+        space
+    }
+
+    /// Returns one size of the main pool for a table; nothing before it is measured.
+    pub(crate) fn cell(&self, id: VolumeId, size: fn(&SpaceUse) -> Bytes) -> String {
+        self.of(id).first().map(|entry| bytes(size(entry).0)).unwrap_or_default()
+    }
+
+    /// Adds the field `space` to a document: an entry for each pool.
+    pub(crate) fn add_to(&self, mut document: Value, id: VolumeId) -> Value {
+        let entry = |entry: &SpaceUse| {
+            json!({
+                "node": entry.placement.node,
+                "pool": entry.placement.pool,
+                "chargedBytes": entry.charged.0,
+                "exclusiveBytes": entry.exclusive.0,
+                "reservedBytes": entry.reserved.0,
+                "withSnapshotsBytes": entry.with_snapshots.0,
+                "expendable": entry.expendable,
+            })
+        };
+        document["space"] = self.of(id).iter().map(entry).collect();
+        document
+    }
+
+    /// Returns a row for each pool of a volume.
+    pub(crate) fn rows(&self, id: VolumeId) -> Vec<[String; 3]> {
+        let row = |entry: &SpaceUse| {
+            let of_snapshots = bytes(entry.with_snapshots.0.saturating_sub(entry.charged.0));
+            [
+                format!("{}/{}", entry.placement.node, entry.placement.pool),
+                format!("{} with snapshots", bytes(entry.with_snapshots.0)),
+                format!("{of_snapshots} charged to them, {} reserved", bytes(entry.reserved.0)),
+            ]
+        };
+        self.of(id).iter().map(row).collect()
+    }
+
+    fn of(&self, id: VolumeId) -> &[SpaceUse] {
+        self.0.get(&id).map_or(&[], Vec::as_slice)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::document::tests::a_volume;
+
+    #[test]
+    fn each_pool_is_shown_and_the_first_stands_in_tables() {
+        let (volume, other) = (a_volume(), VolumeId::from_random(99));
+        let entry = |mib: u64| {
+            let mut entry = SpaceUse::new(volume.id, volume.placement.clone());
+            (entry.charged, entry.with_snapshots) = (Bytes(1 << 20), Bytes(mib << 20));
+            entry
+        };
+        let space = Space::new(vec![entry(3), entry(4)]);
+        assert_eq!(space.cell(volume.id, |entry| entry.with_snapshots), "3.0 MiB");
+        assert_eq!(space.add_to(json!({}), volume.id)["space"][1]["withSnapshotsBytes"], 4 << 20);
+        assert_eq!(
+            space.rows(volume.id)[0],
+            ["node-1/fast", "3.0 MiB with snapshots", "2.0 MiB charged to them, 0 B reserved"]
+        );
+        assert_eq!(space.cell(other, |entry| entry.exclusive), "");
+        assert_eq!(space.add_to(json!({}), other), json!({ "space": [] }));
+    }
+}

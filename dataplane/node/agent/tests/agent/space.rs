@@ -1,0 +1,153 @@
+//! Allocation by chunk, snapshots that give way, and the space of each volume.
+
+use std::rc::Rc;
+
+use basalt_agent::{
+    AccessError, Agent, Content, DesiredNode, DesiredVolume, NodeReport, Provision, Reason, VolumeHealth,
+};
+use basalt_lvol::VolumeStatus;
+use basalt_reactor::Handle;
+
+use crate::node::{Node, desired, eventually, health_of, problem_of, settled, tombstone, wanted};
+use crate::snapshots::snapshot;
+use crate::support::{Bytes, MIB, run, volume_id};
+
+const CHUNK: u64 = MIB / 16;
+
+fn thin(number: u8, size: u64) -> DesiredVolume {
+    DesiredVolume { thin: true, ..wanted(number, size) }
+}
+
+fn base(number: u8, of: u8) -> DesiredVolume {
+    DesiredVolume { expendable: true, provision: Provision::Expect, ..snapshot(number, of) }
+}
+
+async fn apply(handle: &Handle, agent: &Agent, index: u64, volumes: &[DesiredVolume]) -> NodeReport {
+    let state = DesiredNode { volumes: volumes.to_vec(), allocate_by_chunk: true, ..desired(index) };
+    agent.apply(state).await.unwrap();
+    settled(handle, agent).await
+}
+
+/// Writes the first MiBs of volume 1.
+async fn fill(handle: &Handle, node: &Node, mib: u64, byte: u8) {
+    let bytes = Bytes::open(handle, &*node.device(volume_id(1)));
+    for at in (0..mib * MIB).step_by(1 << 16) {
+        bytes.write(at, &vec![byte; 1 << 16]).await.unwrap();
+    }
+}
+
+/// A node whose volume 1 takes more than half of its pool, and has the snapshot 2.
+async fn with_snapshot(handle: &Handle) -> (Rc<Node>, Agent, DesiredVolume) {
+    let node = Node::with_disk("/disk", 32 * MIB);
+    let (agent, volume) = (node.start(handle).await, thin(1, 16 * MIB));
+    apply(handle, &agent, 1, std::slice::from_ref(&volume)).await;
+    fill(handle, &node, 16, 1).await;
+    apply(handle, &agent, 2, &[volume.clone(), snapshot(2, 1)]).await;
+    (node, agent, volume)
+}
+
+fn is_marked(agent: &Agent, number: u8) -> bool {
+    let status = agent.pool("pool").unwrap().volume(volume_id(number));
+    matches!(status, Some(VolumeStatus::Ready(record, _)) if record.expendable)
+}
+
+#[test]
+fn pools_allocate_by_chunk_once_that_is_desired_and_never_before() {
+    run(1, |handle| async move {
+        let node = Node::with_disk("/disk", 32 * MIB);
+        let agent = node.start(&handle).await;
+        agent.apply(DesiredNode { volumes: vec![thin(1, 8 * MIB)], ..desired(1) }).await.unwrap();
+        settled(&handle, &agent).await;
+        let (pool, bytes) = (agent.pool("pool").unwrap(), Bytes::open(&handle, &*node.device(volume_id(1))));
+        bytes.write(0, &[1; 4096]).await.unwrap();
+        assert_eq!((pool.allocates_by_chunk(), pool.usage().used), (false, MIB));
+
+        let report = apply(&handle, &agent, 2, &[thin(1, 8 * MIB)]).await;
+        assert!(pool.allocates_by_chunk() && report.pools[0].problem.is_none());
+        let before = pool.usage().used;
+        bytes.write(4 * MIB + CHUNK, &[2; 4096]).await.unwrap();
+        assert_eq!(pool.usage().used, before + CHUNK);
+
+        let new = Node::with_disk("/disk", 32 * MIB).start(&handle).await;
+        apply(&handle, &new, 1, &[]).await;
+        assert!(new.pool("pool").unwrap().allocates_by_chunk());
+    });
+}
+
+#[test]
+fn a_base_gives_way_to_a_host_and_is_never_taken_again() {
+    run(2, |handle| async move {
+        let (node, agent, volume) = with_snapshot(&handle).await;
+        apply(&handle, &agent, 3, &[volume.clone(), base(2, 1), snapshot(3, 1)]).await;
+        let next = agent.snapshot_access().open(volume_id(3)).await.unwrap();
+        assert!(next.changes(Some(volume_id(2)), 0, 1).await.unwrap().changes.is_empty());
+        assert!(is_marked(&agent, 2) && !is_marked(&agent, 3));
+        let state = DesiredNode { tombstones: vec![tombstone(3, 1)], ..desired(4) };
+        agent.apply(DesiredNode { volumes: vec![volume.clone(), base(2, 1)], ..state }).await.unwrap();
+        settled(&handle, &agent).await;
+
+        fill(&handle, &node, 16, 2).await;
+        let report = eventually(&handle, &agent, |it| health_of(it, 2) != VolumeHealth::Online).await;
+        assert!(matches!(health_of(&report, 2), VolumeHealth::Unavailable(_)), "no data is lost");
+        assert_eq!(problem_of(&health_of(&report, 2)).reason, Reason::Expended);
+
+        apply(&handle, &agent, 5, &[volume.clone(), base(2, 1), snapshot(4, 1)]).await;
+        let next = agent.snapshot_access().open(volume_id(4)).await.unwrap();
+        assert!(matches!(next.changes(Some(volume_id(2)), 0, 1).await, Err(AccessError::BaseAbsent)));
+
+        agent.stop();
+        let agent = node.start(&handle).await;
+        let report = settled(&handle, &agent).await;
+        assert_eq!(problem_of(&health_of(&report, 2)).reason, Reason::Expended);
+        assert!(agent.pool("pool").unwrap().volume(volume_id(2)).is_none());
+        let state = DesiredNode { volumes: vec![volume], tombstones: vec![tombstone(2, 1)], ..desired(6) };
+        agent.apply(state).await.unwrap();
+        let report = settled(&handle, &agent).await;
+        assert_eq!((report.deleted.len(), report.problems), (1, Vec::new()));
+    });
+}
+
+#[test]
+fn a_restore_clears_the_mark_of_its_source_first() {
+    run(3, |handle| async move {
+        let (_node, agent, volume) = with_snapshot(&handle).await;
+        apply(&handle, &agent, 3, &[volume.clone(), base(2, 1)]).await;
+        // The copy does not fit, and the pool looks for snapshots to delete.
+        let copy = DesiredVolume { content: Content::RestoredFrom(volume_id(2)), ..wanted(3, 16 * MIB) };
+        let source = DesiredVolume { expendable: false, ..base(2, 1) };
+        let report = apply(&handle, &agent, 4, &[volume, copy, source]).await;
+        assert_eq!(problem_of(&health_of(&report, 3)).reason, Reason::PoolFull);
+        assert!(health_of(&report, 2) == VolumeHealth::Online && !is_marked(&agent, 2));
+    });
+}
+
+#[test]
+fn the_charges_add_up_to_the_use_of_the_pool() {
+    run(4, |handle| async move {
+        let (node, agent, _) = with_snapshot(&handle).await;
+        fill(&handle, &node, 3, 2).await;
+        let exclusive = |report: &NodeReport| report.space.get(&volume_id(2)).map(|space| space.exclusive);
+        let report = eventually(&handle, &agent, |report| exclusive(report) == Some(3 * MIB)).await;
+        assert_eq!(report.space.values().map(|space| space.charged).sum::<u64>(), 19 * MIB);
+        assert_eq!(report.pools[0].used, 19 * MIB);
+        let counts = agent.pool_counts().remove(0).space;
+        assert_eq!(Vec::from_iter(counts.iter().map(|it| it.snapshot_of)), [None, Some(volume_id(1))]);
+    });
+}
+
+#[test]
+fn a_snapshot_whose_reservation_does_not_fit_waits_for_room() {
+    run(5, |handle| async move {
+        let agent = Node::with_disk("/disk", 32 * MIB).start(&handle).await;
+        let (volume, neighbour) = (wanted(1, 10 * MIB), wanted(3, 10 * MIB));
+        apply(&handle, &agent, 1, &[volume.clone(), neighbour.clone()]).await;
+        let report = apply(&handle, &agent, 2, &[volume.clone(), neighbour, snapshot(2, 1)]).await;
+        assert_eq!(problem_of(&health_of(&report, 2)).reason, Reason::PoolFull);
+        assert_eq!(health_of(&report, 1), VolumeHealth::Online);
+        let state = DesiredNode { tombstones: vec![tombstone(3, 1)], ..desired(3) };
+        agent.apply(DesiredNode { volumes: vec![volume, snapshot(2, 1)], ..state }).await.unwrap();
+        let reserved = |report: &NodeReport| report.space.get(&volume_id(1)).map(|space| space.reserved);
+        let report = eventually(&handle, &agent, |report| reserved(report) >= Some(10 * MIB)).await;
+        assert_eq!((health_of(&report, 2), &report.pools[0].problem), (VolumeHealth::Online, &None));
+    });
+}

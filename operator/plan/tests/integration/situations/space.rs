@@ -1,0 +1,29 @@
+//! The space of volumes and snapshots in their conditions.
+
+use basalt_model::SpaceReport;
+
+use super::*;
+
+#[test]
+fn a_volume_shows_its_space_with_its_snapshots_and_a_snapshot_what_it_would_free() {
+    let mut world = online();
+    assert!(volume(&world).conditions.iter().all(|condition| condition.type_ != "SpaceMeasured"));
+    world.create_snapshot("s", "v", ReclaimPolicy::Delete);
+    world.come_to_rest();
+    let events = world.events.clone();
+    world.control.space = Some(SpaceReport { charged: 3 << 20, exclusive: 64 << 10, reserved: 1 << 20 });
+    world.come_to_rest();
+    let (status, reason, message) = condition(&volume(&world).conditions, "SpaceMeasured");
+    assert_eq!((status, reason), ("True", "Measured"));
+    assert!(message.starts_with("6Mi with its snapshots") && message.contains("; 1Mi more"), "{message}");
+    let snapshot = world.snapshots["s"].status.as_ref().unwrap();
+    assert!(condition(&snapshot.conditions, "SpaceMeasured").2.starts_with("64Ki would be freed"));
+    assert_eq!(world.events, events, "a measurement is no event");
+
+    world.delete_snapshot("s");
+    world.come_to_rest();
+    assert!(condition(&volume(&world).conditions, "SpaceMeasured").2.starts_with("3Mi with"));
+    world.control.reachable = false;
+    world.reconcile_volume("v", Crash::Never);
+    assert!(condition(&volume(&world).conditions, "SpaceMeasured").2.starts_with("3Mi with"));
+}
