@@ -1,5 +1,5 @@
-//! Build script: lists the marks and planted bugs of the production code, and the marks of the data plane's
-//! world, so that none can be forgotten.
+//! Build script: lists the marks and planted bugs of the production code, and the marks of the simulated
+//! worlds, so that none can be forgotten.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -24,9 +24,12 @@ fn main() -> io::Result<()> {
         }
     }
     // Events that hosts must reach: a run without them is noticed.
-    let (world, owner) = (root.join("tests/simulator/src/data"), "tests/simulator");
-    println!("cargo::rerun-if-changed={}", world.display());
-    scan(&world, owner, &mut marks, &mut bugs)?;
+    for world in ["data", "replication"].map(|folder| root.join("tests/simulator/src").join(folder)) {
+        println!("cargo::rerun-if-changed={}", world.display());
+        scan(&world, "tests/simulator", &mut marks, &mut bugs)?;
+    }
+    // An excuse is counted, and need not be reached.
+    marks.retain(|name, _| !name.starts_with("excuse-"));
     let mut code = String::new();
     list(&mut code, "MARKS", "Every mark and the folder of the crate that holds it.", &marks);
     list(&mut code, "BUGS", "Every planted bug and the folder of the crate that holds it.", &bugs);

@@ -54,6 +54,7 @@ fn play(seed: Seed, has_caches: bool) -> Result<Tally, Violation> {
     let (nodes, hosts) = (1 + random.below(2), 1 + random.below(2));
     let count = |number| usize::try_from(number).unwrap_or(1);
     let mut world = World::new(count(nodes), count(hosts), random.fork());
+    world.scripts.iter_mut().for_each(|script| script.plan_chunks(seed.0));
     let mut disk_random = SeededRandom::new(seed.0 ^ 0xd15c);
     if disk_random.chance(1, 4) {
         world.let_disks_come_and_go(disk_random);
@@ -164,6 +165,7 @@ fn all_that_is_owed(world: &mut World) -> Result<(), Violation> {
     let end = world.now() + RECOVERY_MAX;
     loop {
         world.beat(Duration::from_millis(20))?;
+        world.make_room();
         match world.owed() {
             None => return Ok(()),
             Some(detail) if world.now() > end => {
@@ -205,6 +207,7 @@ pub fn verify_all(world: &mut World) -> Result<(), Violation> {
                 let detail = format!("volume {number} cannot be read: {report:?}");
                 return Err(Violation::Stuck { waited: RECOVERY_MAX, detail });
             }
+            world.make_room();
             world.beat(Duration::from_millis(200))?;
         }
     }

@@ -14,9 +14,11 @@ mod episodes;
 mod excuses;
 mod faults;
 mod hosts;
+mod owned;
 mod recovery;
 pub mod rot;
 mod scripts;
+mod squeeze;
 mod upgrade;
 mod users;
 mod volume;
@@ -36,7 +38,8 @@ const PREFIXES: [&str; 5] = ["mirror-", "member-", "link-", "failover-", "key-"]
 /// One of so many seeds has encrypted volumes.
 const ENCRYPTED_EVERY: u64 = 4;
 
-/// One of so many seeds begins at the last level with clear-text links, and is upgraded.
+/// One of so many seeds begins at the last level with clear-text links, and is upgraded. Its pools allocate
+/// whole extents until then.
 const UPGRADE_EVERY: u64 = 4;
 
 /// Returns true if the mark or planted bug of this name belongs to this scenario.

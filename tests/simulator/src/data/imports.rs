@@ -39,6 +39,7 @@ pub fn run(seed: Seed) -> Result<Tally, Violation> {
     script.desired.listeners.clear();
     script.desired.pools[0].extent_bytes = if seed.0 & 1 == 0 { 64 << 10 } else { 1 << 20 };
     script.checksums = seed.0 & 2 == 0;
+    script.plan_chunks(seed.0);
     let (ledger, mut tally) = (Rc::new(Ledger::new(script)), Tally::default());
     let mut node = Node::new(0, machine, Rc::new(NvmeTarget));
     while ledger.operations.get() < 2 * OPERATIONS_MIN || tally.faults_total() < 2 * FAULTS_MIN {

@@ -11,7 +11,7 @@ use crate::data::world::{Used, World};
 use crate::event;
 use crate::holding::Shared;
 use crate::run::Violation;
-use basalt_agent::{NodeReport, VolumeHealth, VolumeReport};
+use basalt_agent::{NodeReport, Reason, VolumeHealth, VolumeReport};
 use basalt_clock::{Random, mark};
 use basalt_lvol::id::VolumeId;
 use std::rc::Rc;
@@ -27,6 +27,10 @@ const GROWTH_BYTES: u64 = 256 << 10;
 
 /// Most bytes that a volume grows to.
 const BYTES_MAX: u64 = 5 << 20;
+
+/// Disk that a pool gets if its reservations do not fit, and its size in bytes.
+const SPARE_DISK: &str = "/dev/spare";
+const SPARE_DISK_BYTES: u64 = 256 << 20;
 
 /// Snapshot that was requested.
 #[derive(Debug)]
@@ -223,6 +227,29 @@ impl World {
             let chosen = usize::try_from(self.random.below(of_node.len().max(1) as u64)).unwrap_or(0);
             if let Some(at) = of_node.get(chosen).filter(|_| self.random.chance(1, 2)) {
                 self.restore(*at, 0, 0);
+            }
+        }
+    }
+
+    /// Adds a disk to each pool that cannot reserve space for a thick volume: for its snapshot, or for a
+    /// return from the trash. No control plane admits a script's requests, and each must be carried out.
+    pub fn make_room(&mut self) {
+        for number in 0..self.nodes.len() {
+            let is_owed = |id| {
+                self.snapshots.iter().any(|snapshot| snapshot.id == id)
+                    || self.volumes.iter().any(|used| used.id == id && used.seen)
+            };
+            let is_refused = |volume: &VolumeReport| {
+                matches!(&volume.health, VolumeHealth::Unavailable(it) if it.reason == Reason::PoolFull)
+                    && is_owed(volume.id)
+            };
+            let lacks_room = self.nodes[number].report().is_some_and(|it| it.volumes.iter().any(is_refused));
+            if lacks_room && !self.disks[number].iter().any(|path| path == SPARE_DISK) {
+                event!("node {number} gets another disk");
+                let machine = self.fleet.node(self.nodes[number].machine);
+                self.fleet.world.create_disk(machine, SPARE_DISK, SPARE_DISK_BYTES);
+                self.disks[number].push(SPARE_DISK.to_owned());
+                self.scripts[number].name_disk(SPARE_DISK.to_owned());
             }
         }
     }

@@ -2,6 +2,7 @@
 //! docs/reference/reliability.md lists them all.
 
 use super::hosts::HostError;
+use super::users::Snapshot;
 use super::volume::{Volume, node_number};
 use super::world::World;
 use crate::control::invariants::broken;
@@ -10,7 +11,7 @@ use crate::data::volume::Ask;
 use crate::run::Violation;
 use basalt_clock::{Instant, mark};
 use basalt_lvol::PoolHealth;
-use basalt_model::State;
+use basalt_model::{ReplicaRole, State, VolumeState};
 use basalt_nvme_wire::Status;
 use basalt_reactor::sim::DiskFailures;
 use std::collections::{BTreeMap, BTreeSet};
@@ -67,12 +68,31 @@ impl World {
             }
         }
         for node in &self.damage.full {
-            if pool(*node).is_some_and(|pool| pool.usage().is_full()) {
-                let affected = self
-                    .volumes
-                    .iter_mut()
-                    .filter(|volume| volume.roles.members().contains(node) || volume.awaits_departure(*node));
-                affected.for_each(|volume| volume.member_was_full = now);
+            let Some(usage) = pool(*node).map(|pool| pool.usage()) else { continue };
+            let unreserved = usage.capacity.saturating_sub(usage.used + usage.checksums + usage.reserved);
+            let affected = self
+                .volumes
+                .iter_mut()
+                .filter(|volume| volume.roles.members().contains(node) || volume.awaits_departure(*node));
+            for volume in affected {
+                if self.state.volumes().get(&volume.id).is_some_and(|volume| volume.spec.thin) {
+                    volume.member_was_full = now.filter(|_| usage.is_full()).or(volume.member_was_full);
+                } else if usage.reserved > 0 && unreserved < usage.extent {
+                    mark!("member-full-with-thick-snapshot");
+                }
+            }
+        }
+        self.observe_sharing();
+    }
+
+    /// Forgets which overwrites need no space while a snapshot, a rebuild or a fault may change that.
+    fn observe_sharing(&self) {
+        let is_calm = self.faults.are_over(self.now()) && self.users.snapshots.iter().all(Snapshot::is_taken);
+        for volume in &self.volumes {
+            let is_whole = volume.roles.replicas.values().all(|role| *role == ReplicaRole::InSync)
+                && self.state.volumes().get(&volume.id).is_some_and(|it| it.state == VolumeState::Online);
+            if !(is_calm && is_whole) {
+                volume.hosts.owned.borrow_mut().reset();
             }
         }
     }
@@ -103,7 +123,9 @@ impl World {
             }
             (Ask::Read | Ask::Compare, _) => return false,
             // The member that refused may have left the set before the host gets the answer.
-            (_, Status::CAPACITY_EXCEEDED) => ("excuse-pool-full", volume.member_was_full >= since),
+            (_, Status::CAPACITY_EXCEEDED) => {
+                ("excuse-pool-full", !error.needs_no_space && volume.member_was_full >= since)
+            }
             (Ask::Flush, Status::WRITE_FAULT) => {
                 ("excuse-no-member-writes", all_fail(&|disk| disk.last_write >= since))
             }

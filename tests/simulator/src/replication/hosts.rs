@@ -4,6 +4,7 @@
 //! host has a connection to each path and ignores ANA, so it goes on using a deposed target. It never repeats
 //! a request, so its writes stay half done. Both use the same blocks.
 
+use super::owned::Owned;
 use crate::blocks::WriteId;
 use crate::data::nvme::{NvmeConnector, command, end_of};
 use crate::data::volume::{Ask, Connector, End, HostVolume, Io, Local, VolumeIo};
@@ -69,6 +70,8 @@ pub(super) struct HostError {
     pub(super) ask: Ask,
     pub(super) issued: Instant,
     pub(super) status: Status,
+    /// True if the request cannot have needed space.
+    pub(super) needs_no_space: bool,
 }
 
 /// Hosts of one volume.
@@ -79,6 +82,7 @@ pub(super) struct Hosts {
     pub(super) abandoned: RefCell<Vec<(usize, WriteId)>>,
     /// Errors that no checker has judged yet.
     pub(super) errors: RefCell<Vec<HostError>>,
+    pub(super) owned: RefCell<Owned>,
     /// Nodes whose clocks have stood still, with the time until which their leases may seem to last.
     pub(super) frozen: RefCell<BTreeMap<usize, Instant>>,
     /// Bytes of a block; 0 until a host has connected.
@@ -99,6 +103,7 @@ impl Hosts {
             workload: Cell::default(),
             abandoned: RefCell::default(),
             errors: RefCell::default(),
+            owned: RefCell::default(),
             frozen: RefCell::default(),
             block_bytes: Cell::new(0),
             handles,
@@ -226,15 +231,17 @@ impl Hosts {
             for request in (0..).map_while(|made| next(&hosts, &*io, made)) {
                 hosts.volume.made.update(|made| made + 1);
                 let (ask, issued) = (request.ask, handle.now());
+                let ticket = hosts.owned.borrow_mut().begin(&request);
                 let (end, write) = match ask == Ask::Read && hosts.may_be_stale(node, issued) {
                     true => (io.run(request).await, None),
                     false => hosts.volume.attempt(&handle, &*io, request).await,
                 };
+                let needs_no_space = hosts.owned.borrow_mut().end(ticket, matches!(end, End::Done(_)));
                 if end == End::Lost {
                     connection.io.borrow_mut().take_if(|present| Rc::ptr_eq(present, &io));
                 }
                 if !matches!(end, End::Done(_) | End::Differs) {
-                    hosts.failed(node, &end, write, (ask, issued));
+                    hosts.failed(node, &end, write, (ask, issued), needs_no_space);
                     break;
                 }
                 handle.sleep(Duration::from_micros(hosts.volume.below(pause_micros))).await;
@@ -251,11 +258,23 @@ impl Hosts {
             .any(|(frozen, until)| now < *until && node.is_none_or(|node| node == *frozen))
     }
 
-    fn failed(&self, node: Option<usize>, end: &End, write: Option<WriteId>, (ask, issued): (Ask, Instant)) {
+    fn failed(
+        &self,
+        node: Option<usize>,
+        end: &End,
+        write: Option<WriteId>,
+        (ask, issued): (Ask, Instant),
+        needs_no_space: bool,
+    ) {
         match (end, node) {
             (End::Failed(status), _) if status.code_type() != Status::INTERNAL_PATH_ERROR.code_type() => {
                 write.into_iter().for_each(|write| self.volume.fail(write));
-                self.errors.borrow_mut().push(HostError { ask, issued, status: status.bare() });
+                self.errors.borrow_mut().push(HostError {
+                    ask,
+                    issued,
+                    status: status.bare(),
+                    needs_no_space,
+                });
             }
             (_, Some(node)) => self.abandoned.borrow_mut().extend(write.map(|write| (node, write))),
             (_, None) => {

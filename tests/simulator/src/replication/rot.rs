@@ -50,7 +50,9 @@ pub fn owns(name: &str) -> bool {
 /// # Errors
 /// Violation of a rule.
 pub fn run(seed: Seed) -> Result<Tally, Violation> {
-    let mut world = World::new(SeededRandom::new(seed.0 ^ 0xb17_f11b), FeatureLevel::SUPPORTED);
+    // The pools of one seed in four allocate whole extents.
+    let level = if seed.0 % 4 == 3 { FeatureLevel::CONTROLLERS } else { FeatureLevel::SUPPORTED };
+    let mut world = World::new(SeededRandom::new(seed.0 ^ 0xb17_f11b), level);
     world.key_service = (seed.0 % ENCRYPTED_EVERY == 1).then(KeyService::new);
     for node in world.living() {
         world.fleet.world.grow_disk(world.machine(node), world.disks[node].as_ref(), DISK_BYTES);

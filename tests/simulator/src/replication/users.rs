@@ -2,6 +2,7 @@
 
 use super::access::{REGISTRANT, host_nqn};
 use super::hosts::Hosts;
+use super::squeeze::squeeze;
 use super::volume::{Volume, node_number};
 use super::world::{World, pick};
 use crate::blocks::Blocks;
@@ -12,8 +13,8 @@ use crate::holding::Shared;
 use crate::run::Violation;
 use basalt_clock::Random;
 use basalt_model::{
-    AllowedHosts, Bytes, Drain, IoLimits, Mutation, ReclaimPolicy, RepairPolicy, ReplicaPolicy, RunningTime,
-    Selector, SnapshotName, VolumeChange, VolumeName, VolumeSpec, VolumeState,
+    AllowedHosts, Bytes, Drain, IoLimits, Mutation, Placement, ReclaimPolicy, RepairPolicy, ReplicaPolicy,
+    RunningTime, Selector, SnapshotName, VolumeChange, VolumeName, VolumeSpec, VolumeState,
 };
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -77,6 +78,12 @@ pub(super) struct Snapshot {
     pub(super) copies: Option<u8>,
     /// Volume that it is of, until it is taken.
     origin: Option<Rc<HostVolume>>,
+}
+
+impl Snapshot {
+    pub(super) fn is_taken(&self) -> bool {
+        self.origin.is_none()
+    }
 }
 
 /// Wishes of users.
@@ -290,7 +297,17 @@ impl World {
         };
         let selector = Selector { node: Some(node_name(node)), ..Selector::default() };
         // The rest is about the 5 % that first writes do not get.
-        let size = pool.free() / MIB * MIB;
+        let mut size = pool.free().saturating_sub(pool.reserved());
+        if pool.reserved() > 0 {
+            // The control plane guarantees each snapshot of a thick volume its whole size.
+            let room = self.state.room(&Placement { node: node_name(node), pool: pool_name() });
+            size = size.min(room.map_or(size, |room| room.for_guarantee().0));
+            if let Some((handle, agent)) = self.nodes[node].handle().zip(self.nodes[node].agent()) {
+                drop(handle.spawn(squeeze(handle.clone(), agent)));
+                self.fleet.poke(self.nodes[node].machine);
+            }
+        }
+        let size = size / MIB * MIB;
         let name = self.create("filler", VolumeSpec { selector, ..spec(size, 1) });
         self.users.fillers.push(name);
         self.control.tally.fault("full pool", 1);

@@ -74,7 +74,7 @@ pub(super) struct Volume {
     pub(super) name: VolumeName,
     pub(super) hosts: Rc<Hosts>,
     pub(super) roles: Roles,
-    /// Last time at which the pool of an in-sync replica was full.
+    /// Last time at which the pool of an in-sync replica was full; never for a thick volume.
     pub(super) member_was_full: Option<Instant>,
     /// Last report of the mirror with the highest epoch.
     pub(super) mirror: Option<MirrorReport>,
