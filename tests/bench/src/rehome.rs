@@ -209,6 +209,7 @@ impl Cluster {
             portals: Vec::new(),
         };
         let report = Report {
+            space: Default::default(),
             full: true,
             observed: Some(NodeObserved {
                 pools: [("pool".parse()?, pool)].into(),

@@ -6,7 +6,7 @@
 //! | module | holds |
 //! |---|---|
 //! | `state` | the parts of the state in memory: journal, checkpoints, grants, space |
-//! | `create`, `grow`, `import`, `load`, `journal_replay`, `references`, `isolation`, `import_count` | how a pool comes into service |
+//! | `create`, `grow`, `import`, `load`, `journal_replay`, `isolation`, `import_count` | how a pool comes into service |
 //! | `volumes`, `deletion`, `snapshots`, `full_copy`, `trash` | operations on volumes |
 //! | `replicas`, `record_pages`, `changes` | state of replicas, and plans of rebuilds |
 //! | `metadata_server`, `grants`, `write_plan`, `space_waiters` | requests of channels |
@@ -194,6 +194,8 @@ struct VolumeData {
     reclaimable: u64,
     /// Counter of the changes of the record and the map.
     changes: u64,
+    /// True for a thick volume that is about to be deleted, and so has no reservation.
+    is_waived: bool,
     checksums: Arc<Switch>,
     walked: Walked,
 }
@@ -346,6 +348,7 @@ impl VolumeData {
             frozen: 0,
             reclaimable: 0,
             changes: 0,
+            is_waived: false,
         }
     }
 

@@ -176,6 +176,13 @@ async fn provision(
         // The snapshot's own job may come later, and the pool must not delete what the restore reads.
         set_expendable(&pool, source).await?;
     }
+    if let Content::SnapshotOf(origin) = wanted.content
+        && let Some(tombstone) =
+            desired.tombstones.iter().find(|it| (it.volume, &it.pool) == (origin, &wanted.pool))
+    {
+        // The snapshot saves a replica for the trash, which must work in a full pool too.
+        pool.waive_reservation(origin, tombstone.generation);
+    }
     if wanted.replication.is_some() {
         return node.replication.provision(&pool, wanted, desired).await;
     }

@@ -314,6 +314,7 @@ fn node_order(index: u64, volumes: Vec<DesiredVolume>) -> DesiredNode {
         reservations: None,
         unsafe_no_iommu: false,
         sockets: Vec::new(),
+        allocate_by_chunk: false,
         former_access: Default::default(),
     }
 }
@@ -333,6 +334,7 @@ fn volume_order(size: u64, replication: Option<DesiredReplication>) -> DesiredVo
         content: Content::Blank,
         provision: Provision::Create,
         nqn: NQN.to_owned(),
+        expendable: false,
         nsid: 1,
         uuid: id.to_bytes(),
         nguid: id.to_bytes(),

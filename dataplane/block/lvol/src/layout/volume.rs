@@ -576,7 +576,7 @@ mod tests {
             (124, &[255], "NQN"),
             (126, &[254], "name"),
             (128, &[255], "NQN"),
-            (614, &[1], "page number"),
+            (615, &[1], "page number"),
             (1636, &[1], "block size of the replica"),
             (1024, &[2], "version of the replication state"),
             (1048, &[17], "history"),

@@ -90,6 +90,7 @@ fn assemble(image: MetadataImage, handle: &Handle) -> Pool {
         grants: Default::default(),
         space: Space::new(allocator, allocation),
         chunk_bytes: shared.chunk_bytes(),
+        pages: Rc::clone(&loader.pages),
         reservations: Default::default(),
         accounts: Default::default(),
         expendable_dropped: 0,

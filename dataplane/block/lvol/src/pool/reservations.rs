@@ -8,10 +8,10 @@ use basalt_clock::planted;
 
 use super::state::EXTENT;
 use super::usage::chunk_limit;
-use super::{Inner, State, Volume, VolumeData};
+use super::{Inner, Pool, State, Volume, VolumeData};
 use crate::error::VolumeError;
-use crate::id::VolumeId;
-use crate::layout::LEAF_EXTENTS;
+use crate::id::{Generation, VolumeId};
+use crate::layout::{LEAF_EXTENTS, PAGE_BYTES};
 
 /// Bytes of metadata that are reserved with each chunk: its fields in a leaf, on disk and in the next
 /// checkpoint.
@@ -19,9 +19,21 @@ const METADATA_PER_CHUNK: u64 = 40;
 /// Bytes of metadata that are reserved once, for the copy of a leaf and its path.
 const METADATA_ONCE: u64 = 128 << 10;
 
+impl Pool {
+    /// Ends the reservation of a volume that is about to be deleted at this generation, so that a last
+    /// snapshot of it needs no space. A volume that would refuse the deletion keeps it. This is not stored.
+    pub fn waive_reservation(&self, id: VolumeId, generation: Generation) {
+        let mut state = self.inner.state.borrow_mut();
+        if let Some(data) = state.ready_mut(id).filter(|data| data.record.generation <= generation) {
+            data.is_waived = true;
+            state.reservations.set(id, 0);
+        }
+    }
+}
+
 impl VolumeData {
     fn is_guaranteed(&self) -> bool {
-        self.record.flags.thick && !self.record.flags.snapshot && self.map.is_active()
+        self.record.flags.thick && !self.record.flags.snapshot && self.map.is_active() && !self.is_waived
     }
 }
 
@@ -82,7 +94,12 @@ impl State {
     /// Adds the chunks that the metadata of these overwrites may borrow.
     fn with_metadata(&self, owed: u64) -> u64 {
         match owed > 0 && self.space.is_by_chunk() {
-            true => owed + (METADATA_ONCE + owed * METADATA_PER_CHUNK).div_ceil(self.chunk_bytes),
+            true => {
+                let room = (self.pages.free().0.saturating_sub(self.pages.dirty_count()) * PAGE_BYTES) as u64;
+                owed + (METADATA_ONCE + owed * METADATA_PER_CHUNK)
+                    .saturating_sub(room)
+                    .div_ceil(self.chunk_bytes)
+            }
             false => owed,
         }
     }

@@ -49,8 +49,8 @@ impl Pool {
     /// durable with all of its data when the future has ended.
     ///
     /// # Errors
-    /// The reason why not, such as [`VolumeError::Full`] if a thick origin's size cannot be reserved. The pool
-    /// is unchanged unless it became read-only.
+    /// The reason why not, such as [`VolumeError::Full`] if a thick origin's size cannot be reserved.
+    /// The pool is unchanged unless it became read-only.
     pub async fn snapshot(
         &self,
         origin: VolumeId,

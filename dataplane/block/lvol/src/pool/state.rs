@@ -7,6 +7,7 @@ mod reservations;
 mod space;
 
 use std::collections::BTreeMap;
+use std::rc::Rc;
 
 pub(super) use checkpoints::Checkpoints;
 pub(super) use grants::{Grants, OpenGrant};
@@ -22,6 +23,7 @@ use super::{Volume, VolumeData};
 use crate::error::ReadOnlyReason;
 use crate::id::{Revision, VolumeId};
 use crate::layout::BootId;
+use crate::page_allocator::PageAllocator;
 
 pub(super) struct State {
     pub(super) volumes: BTreeMap<VolumeId, Volume>,
@@ -29,6 +31,7 @@ pub(super) struct State {
     pub(super) checkpoints: Checkpoints,
     pub(super) grants: Grants,
     pub(super) space: Space,
+    pub(super) pages: Rc<PageAllocator>,
     pub(super) chunk_bytes: u64,
     pub(super) reservations: Reservations,
     pub(super) accounts: Accounts,

@@ -166,6 +166,7 @@ impl Inner {
         if !known {
             data.record.generation = generation;
             data.record.deleted = Some(order);
+            data.is_waived = false;
             data.touch();
         }
         *volume = Volume::Trash(data, isolated);

@@ -78,12 +78,12 @@ impl PoolUsage {
         exceeds(self.used, self.capacity, 90)
     }
 
-    /// Returns whether first writes get no more space.
+    /// Returns whether first writes get less than an extent more.
     #[must_use]
     pub fn is_full(&self) -> bool {
         let extent = self.extent.max(1);
-        self.used / extent >= extent_limit(self.capacity / extent)
-            || self.used + self.checksums + self.reserved >= self.capacity
+        self.used.div_ceil(extent) >= extent_limit(self.capacity / extent)
+            || self.used + self.checksums + self.reserved + extent > self.capacity
     }
 }
 

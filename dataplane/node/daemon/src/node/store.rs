@@ -499,6 +499,15 @@ pub(crate) mod tests {
     }
 
     #[test]
+    fn the_allocation_and_expendable_snapshots_are_stored() {
+        let mut state = DesiredNode { allocate_by_chunk: true, ..full() };
+        state.volumes[1].content = Content::SnapshotOf(state.volumes[0].id);
+        state.volumes[1].expendable = true;
+        assert_eq!(decode(include_bytes!("../../tests/golden/desired-20-space")).as_ref(), Ok(&state));
+        assert_eq!(decode(&encode(&state).unwrap()), Ok(state));
+    }
+
+    #[test]
     fn the_protocols_of_sockets_are_stored() {
         let state = decode(include_bytes!("../../tests/golden/desired-19-controllers")).unwrap();
         assert_eq!(state.volumes[0].policy.socket_protocol, basalt_desired::SocketProtocol::VhostScsi);

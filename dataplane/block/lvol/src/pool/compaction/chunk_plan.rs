@@ -152,7 +152,7 @@ impl Versions<'_> {
         (!moves.is_empty()).then_some((moves, Destination::Loose))
     }
 
-    /// Returns the move of a source or base with all units that some version needs. It has no destination yet.
+    /// Returns the move of all needed units of a source or base. It has no destination yet.
     fn relocation(&self, chunk: usize, from: ChunkAddress) -> Option<Move> {
         let versions = self.leaves.iter().map(|(chunks, holders)| (chunks.0[chunk], *holders));
         let needed = versions.filter(|(version, _)| version.names(from)).map(|(version, holders)| {

@@ -11,8 +11,8 @@ use crate::layout::{Chunks, DiskRecord, LEAF_EXTENTS, PAGE_BYTES};
 use crate::pool::inspect::Remedy;
 use crate::pool::{State, Volume};
 
-/// Hash of an owner: a family, and the extent of its volumes; 31 bits, never 0. Two owners with one hash hide a
-/// problem, and are unlikely.
+/// Hash of an owner: a family, and the extent of its volumes; 31 bits, never 0. Two owners with one hash
+/// hide a problem, and are unlikely.
 fn owner_hash(family: VolumeId, extent: u64) -> u32 {
     let mut hasher = FnvHasher::default();
     hasher.write(&family.to_bytes());

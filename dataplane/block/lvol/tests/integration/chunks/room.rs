@@ -66,6 +66,10 @@ fn neither_a_snapshot_nor_a_restore_takes_a_reservation_that_the_pool_lacks() {
         assert_eq!((rig.pool.trash().len(), rig.pool.reserved()), (1, 0));
         rig.fill(9).await;
         rig.overwrite(1, 7).await.unwrap();
+        for (generation, is_taken) in [(9, false), (10, true)] {
+            rig.pool.waive_reservation(volume_id(1), Generation(generation));
+            assert_eq!(rig.pool.snapshot(volume_id(1), snapshot(3)).await.is_ok(), is_taken);
+        }
         rig.contents.remove(&2);
         rig.check().await;
     });
