@@ -105,10 +105,10 @@ fn volumes_are_named_by_their_claims(rig: &Rig) {
     assert_eq!(rig.json("volumes shop/")["volumes"].as_array().unwrap().len(), 1);
     let listed = rig.says("volumes");
     let row = |name| listed.lines().find(|line| line.contains(name)).unwrap().trim_end();
-    assert!(
-        row("NAME").ends_with("CLAIM") && row("pvc-1").ends_with("shop/db") && row("plain").ends_with("1/1"),
-        "{listed}"
-    );
+    let column = |title| row("NAME").find(title).unwrap();
+    let claim = |name| row(name).chars().take(column("WITH-SNAPSHOTS")).skip(column("CLAIM")).collect();
+    let claims: [String; 2] = ["pvc-1", "plain"].map(claim);
+    assert_eq!(claims.each_ref().map(|claim| claim.trim()), ["shop/db", ""], "{listed}");
     assert!(rig.says("volume show shop/db").starts_with("claim shop/db\npvc-1: Online"));
     for (name, words) in [
         ("shop/none", "there is no claim shop/none"),
