@@ -9,7 +9,7 @@ use basalt_bdev::IoError;
 use basalt_reactor::Handle;
 use futures::future::LocalBoxFuture;
 
-use crate::engine::{End, Engine};
+use crate::engine::{End, Engine, Start};
 use crate::fast_disks::FastDisks;
 use crate::{CacheError, FastDisk, Meter, Settings, SlowDisk};
 
@@ -88,7 +88,7 @@ impl Cache {
     /// # Errors
     /// The cause; the slow disks are not affected. Later failures show in [`Cache::state`].
     pub async fn create(handle: &Handle, setup: Setup, owner: [u8; 16]) -> Result<Self, CacheError> {
-        Self::start(handle, FastDisks::format(handle, &setup.fast, owner).await?, setup, None).await
+        Self::start(handle, FastDisks::format(handle, &setup.fast, owner).await?, setup, Start::New).await
     }
 
     /// Opens the cache that `label` names, before the slow disks are used. If a clean cache cannot be opened,
@@ -99,7 +99,8 @@ impl Cache {
     pub async fn open(handle: &Handle, setup: Setup, label: Label) -> Result<Option<Self>, CacheError> {
         let anchor = Rc::clone(&setup.anchor);
         let opened = async {
-            Self::start(handle, FastDisks::find(handle, &setup.fast, label).await?, setup, Some(label)).await
+            Self::start(handle, FastDisks::find(handle, &setup.fast, label).await?, setup, Start::Open(label))
+                .await
         };
         match opened.await {
             Err(error) if !label.dirty => {
@@ -110,14 +111,19 @@ impl Cache {
         }
     }
 
-    async fn start(
-        handle: &Handle,
-        fast: FastDisks,
-        setup: Setup,
-        label: Option<Label>,
-    ) -> Result<Self, CacheError> {
+    /// Opens the cache that `label` names for reads alone. Nothing is written to any disk, and the settings
+    /// of `setup` do not count.
+    ///
+    /// # Errors
+    /// The cause; the slow disks may be outdated.
+    pub async fn view(handle: &Handle, setup: Setup, label: Label) -> Result<Self, CacheError> {
+        let fast = FastDisks::find(handle, &setup.fast, label).await?;
+        Self::start(handle, fast, Setup { settings: Settings::DORMANT, ..setup }, Start::View(label)).await
+    }
+
+    async fn start(handle: &Handle, fast: FastDisks, setup: Setup, start: Start) -> Result<Self, CacheError> {
         let disks = fast.members.iter().map(|member| member.name.clone()).collect();
-        let engine = Engine::start(handle, fast, setup, label).await?;
+        let engine = Engine::start(handle, fast, setup, start).await?;
         let (state, meter) = (Rc::clone(&engine.state), Meter(Arc::downgrade(&engine.shared)));
         let cache = Self { engine: Rc::downgrade(&engine), state, meter, disks };
         engine.until_started().await;
@@ -163,6 +169,14 @@ impl Cache {
     #[must_use]
     pub fn meter(&self) -> &Meter {
         &self.meter
+    }
+
+    /// Names of the fast disks that have returned corrupt data since it opened.
+    #[must_use]
+    pub fn corrupting_disks(&self) -> Vec<String> {
+        self.engine
+            .upgrade()
+            .map_or(Vec::new(), |engine| engine.corrupting.borrow().iter().cloned().collect())
     }
 
     /// Names of the fast disks that it runs on.

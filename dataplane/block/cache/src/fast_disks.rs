@@ -180,7 +180,9 @@ impl Member {
         }
         let member = Self { name, device, superblock: Superblock::default() };
         // The last write of a killed process may be visible without being durable.
-        member.device.flush().await.map_err(|error| member.fault(error))?;
+        if !info.read_only() {
+            member.device.flush().await.map_err(|error| member.fault(error))?;
+        }
         let mut failure = None;
         for offset in SUPERBLOCK_OFFSETS {
             match member.read(offset, LINE_BYTES).await.map(|page| Superblock::decode(&page)) {

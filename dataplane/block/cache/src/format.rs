@@ -26,6 +26,8 @@ const MAGIC: [u8; 16] = *b"BASALT-CACHE-LOG";
 const SUPERBLOCK_BYTES: usize = 512;
 const CHECKSUM_BYTES: usize = 8;
 const ENTRIES_AT: usize = 64;
+/// Offset of the byte that is 1 in a summary which ends in the checksums of its segment's slots.
+const HAS_SUMS_AT: usize = 40;
 
 /// Superblock behind its checksum.
 #[derive(Clone, Copy, Default, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
@@ -117,7 +119,36 @@ impl Layout {
         end - 1 - self.segment_slots / 256..end
     }
 
-    /// Completes a record or summary whose header slots are zero.
+    /// Entries that fit into a summary beside the checksums of its segment.
+    pub(crate) fn summary_entries(&self) -> usize {
+        let summary = self.summary_of(0);
+        entries_in(summary.end - summary.start) - self.sums_bytes() / size_of::<RawEntry>()
+    }
+
+    /// Ends a summary with a CRC32C for each slot of its segment. Release 0.2.0 ignores them.
+    pub(crate) fn put_sums(&self, sums: impl Iterator<Item = u32>, summary: &mut [u8]) {
+        summary[HAS_SUMS_AT] = 1;
+        let at = summary.len() - self.sums_bytes();
+        summary[at..]
+            .as_chunks_mut()
+            .0
+            .iter_mut()
+            .zip(sums)
+            .for_each(|(place, sum)| *place = sum.to_le_bytes());
+    }
+
+    /// Checksums of the slots of a segment, from its intact summary; none if that has none.
+    pub(crate) fn sums(&self, summary: &[u8]) -> Vec<u32> {
+        let bytes =
+            if summary[HAS_SUMS_AT] == 1 { &summary[summary.len() - self.sums_bytes()..] } else { &[] };
+        bytes.as_chunks().0.iter().map(|sum| u32::from_le_bytes(*sum)).collect()
+    }
+
+    fn sums_bytes(&self) -> usize {
+        to_usize(self.segment_slots) * size_of::<u32>()
+    }
+
+    /// Completes a record or summary whose header slots are zero, but for the checksums of a summary.
     pub(crate) fn encode(&self, position: u64, entries: &[Entry], bytes: &mut [u8]) {
         let narrow = |count: u64| U32::new(count.try_into().expect("bounded by a segment"));
         let (slots, count) = (narrow((bytes.len() / LINE) as u64), narrow(entries.len() as u64));

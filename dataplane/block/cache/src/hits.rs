@@ -71,11 +71,13 @@ impl HitReader {
         }
     }
 
-    /// Position of a read whose lines are in adjacent slots. A summary lies between any two segments.
+    /// Position of a read of whole lines in adjacent slots: only whole lines can be checked. A summary lies
+    /// between any two segments.
     #[inline]
     fn find_hit(&self, call: &Call, access: &Access) -> Option<u64> {
         let (shared, keys) = (&*self.shared, keys_of(&access.bytes));
-        if call.request.operation != Operation::Read || !shared.serves_hits.load(Relaxed) {
+        let is_whole = (access.bytes.start | access.bytes.end).is_multiple_of(LINE_BYTES);
+        if call.request.operation != Operation::Read || !is_whole || !shared.serves_hits.load(Relaxed) {
             return None;
         }
         let (position, count) = (shared.lookup(keys.start)?, keys.end - keys.start);
@@ -90,11 +92,10 @@ impl HitReader {
 
     fn read(&self, mut call: Call, access: Access, position: u64) {
         let (disk, offset) = self.shared.map.locate(self.shared.slot(position));
-        let (offset, len) = (offset + access.bytes.start % LINE_BYTES, access.bytes.end - access.bytes.start);
-        let block = self.shared.fast[disk].info().block_size();
+        let (len, block) =
+            (access.bytes.end - access.bytes.start, self.shared.fast[disk].info().block_size());
         let Reads { channels, calls, .. } = &mut *self.reads.borrow_mut();
-        let is_aligned = (offset | len).is_multiple_of(block.bytes().into());
-        let Some(channel) = channels[disk].as_mut().filter(|_| is_aligned) else {
+        let Some(channel) = channels[disk].as_mut() else {
             return self.forward(call, access);
         };
         let (lba, payload) = (Lba(block.blocks_in(offset).0), std::mem::take(&mut call.request.payload));
@@ -128,7 +129,15 @@ impl HitReader {
         for Completion { tag, result, payload } in completions.drain(..) {
             let (mut call, access, position) = calls.remove(crate::to_usize(tag));
             call.request.payload = payload;
-            if result.is_ok() && self.shared.is_intact(position) {
+            // The payload remembers these checksums, so a pool that checks the same data computes none.
+            let is_right = |(line, key)| {
+                let slot = self.shared.slot(position + (key - keys_of(&access.bytes).start));
+                self.shared.index.sum(slot) == Some(call.request.payload.page_checksum(line))
+            };
+            if result.is_ok()
+                && keys_of(&access.bytes).enumerate().all(is_right)
+                && self.shared.is_intact(position)
+            {
                 hits += 1;
                 call.complete(Ok(()));
             } else {

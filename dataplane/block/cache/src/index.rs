@@ -14,6 +14,8 @@ use crate::to_usize;
 pub(crate) const DIRTY: u64 = 1 << 62;
 /// Flag of a dirty line that was written to the slow disk, and awaits the flush.
 pub(crate) const WRITTEN: u64 = 1 << 61;
+/// Flag of a line whose checksum is known. Lines of summaries that release 0.2.0 has written lack it.
+const SUMMED: u64 = 1 << 60;
 const VALID: u64 = 1 << 63;
 const KEY_MASK: u64 = (1 << KEY_BITS) - 1;
 /// Highest count of hits. It is stored above the key.
@@ -24,6 +26,8 @@ const PAGE: usize = 16_384;
 
 pub(crate) struct Index {
     words: Paged<AtomicU64>,
+    /// CRC32C of the line that was last put into each slot.
+    sums: Paged<AtomicU32>,
     /// Links hold a slot plus one, and 0 at the end of a chain.
     next: Paged<AtomicU32>,
     buckets: Paged<AtomicU32>,
@@ -58,12 +62,24 @@ impl Index {
     pub(crate) fn new(slots: u64) -> Self {
         let bucket_count = slots.div_ceil(SLOTS_PER_BUCKET);
         let (words, next, buckets) = (Paged::new(slots), Paged::new(slots), Paged::new(bucket_count));
-        Self { words, next, buckets, bucket_count, used: 0.into(), dirty: 0.into() }
+        Self { words, sums: Paged::new(slots), next, buckets, bucket_count, used: 0.into(), dirty: 0.into() }
     }
 
     #[inline]
     pub(crate) fn line(&self, slot: u64) -> Option<Line> {
         Some(Line(self.words.get(slot)?.load(Acquire))).filter(|line| line.has(VALID))
+    }
+
+    /// Checksum of the line in a slot, if there is one and it is known.
+    #[inline]
+    pub(crate) fn sum(&self, slot: u64) -> Option<u32> {
+        self.line(slot).filter(|line| line.has(SUMMED)).map(|_| self.last_sum(slot))
+    }
+
+    /// Checksum of the line that a slot had last, whether or not that is still current.
+    #[inline]
+    pub(crate) fn last_sum(&self, slot: u64) -> u32 {
+        self.sums.get(slot).map_or(0, |sum| sum.load(Relaxed))
     }
 
     #[inline]
@@ -87,11 +103,12 @@ impl Index {
     }
 
     /// Puts a line into a slot, in place of its earlier version.
-    pub(crate) fn insert(&self, slot: u64, line: Line) {
+    pub(crate) fn insert(&self, slot: u64, line: Line, sum: Option<u32>) {
         self.find(line.key()).into_iter().chain([slot]).for_each(|old| self.remove(old));
         let bucket = self.buckets.at(spread(line.key(), self.bucket_count));
         self.next.at(slot).store(bucket.load(Relaxed), Release);
-        self.words.at(slot).store(line.0, Release);
+        self.sums.at(slot).store(sum.unwrap_or(0), Relaxed);
+        self.words.at(slot).store(line.0 | sum.map_or(0, |_| SUMMED), Release);
         bucket.store(u32::try_from(slot + 1).expect("a cache has at most 2^31 slots"), Release);
         self.used.fetch_add(1, Relaxed);
         self.dirty.fetch_add(line.has(DIRTY).into(), Relaxed);

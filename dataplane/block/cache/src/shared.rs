@@ -42,6 +42,7 @@ pub(crate) struct Counters {
     pub(crate) hits: AtomicU64,
     pub(crate) misses: AtomicU64,
     pub(crate) cleaned_lines: AtomicU64,
+    pub(crate) corrupt_lines: AtomicU64,
     pub(crate) dirty_lines_max: AtomicU64,
 }
 
@@ -71,6 +72,8 @@ pub struct Stats {
     pub read_hits: u64,
     /// All other reads.
     pub read_misses: u64,
+    /// Reads of a line from a fast disk that have failed its checksum.
+    pub corrupt_lines: u64,
 }
 
 /// Reader of a cache's figures, for any thread.
@@ -91,6 +94,7 @@ impl Meter {
             cleaned_bytes: bytes(&shared.counters.cleaned_lines),
             read_hits: shared.counters.hits.load(Relaxed),
             read_misses: shared.counters.misses.load(Relaxed),
+            corrupt_lines: shared.counters.corrupt_lines.load(Relaxed),
         })
     }
 }

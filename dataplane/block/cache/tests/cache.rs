@@ -93,6 +93,20 @@ impl Rig {
         self.stats().read_hits - before
     }
 
+    /// Flips a bit in each line of the log that [`marked`] has made. Returns their number.
+    async fn rot(&self) -> usize {
+        let (fast, mut count) = (self.fast(), 0);
+        for offset in (MIB..3 * MIB).step_by(4096) {
+            let mut line = fast.read(offset, 4096).await.unwrap();
+            if line[0] != 0 && line == marked(line[0]) {
+                line[100] ^= 1;
+                fast.write(offset, &line).await.unwrap();
+                count += 1;
+            }
+        }
+        count
+    }
+
     /// Writes every other line, with its number as the first byte.
     async fn scatter(&self, count: u8) {
         for line in (1..=count).rev() {
@@ -263,6 +277,84 @@ fn a_gap_in_dirty_data_is_never_taken_for_the_end_of_the_log() {
             assert_eq!(rig.reopen().await, if opens { Ok(()) } else { Err(CacheError::Damaged) });
         });
     }
+}
+
+#[test]
+fn corrupt_clean_lines_are_read_from_the_slow_disk_and_blame_the_fast_one() {
+    // After an opening, the checksums come from summaries and from the records of the last segment.
+    for (mode, reopens) in [(Mode::WriteThrough, false), (Mode::WriteThrough, true), (Mode::WriteBack, true)]
+    {
+        run(1, async move |handle| {
+            let mut rig = Rig::new(handle, mode).await;
+            rig.scatter(100).await;
+            rig.handle.sleep(3 * SECOND).await;
+            if reopens {
+                rig.reopen().await.unwrap();
+                rig.handle.sleep(SECOND).await;
+            }
+            assert_eq!(rig.rot().await, 100);
+            for round in 0..2 {
+                for line in (1..=100).rev() {
+                    let length = if line % 2 == 0 { 512 } else { 4096 };
+                    let data = rig.disk().read(u64::from(line) * 8192, length).await.unwrap();
+                    assert_eq!(data, marked(line)[..length], "{mode:?}, line {line}");
+                }
+                assert_eq!((rig.stats().corrupt_lines, rig.stats().read_hits), (100, round * 100));
+            }
+            assert_eq!(rig.cache.as_ref().unwrap().corrupting_disks(), ["fast"]);
+        });
+    }
+}
+
+#[test]
+fn a_corrupt_dirty_line_is_a_media_error_until_it_is_overwritten() {
+    run(1, async |handle| {
+        let rig = Rig::new(handle, Mode::WriteBack).await;
+        rig.scatter(1).await;
+        assert_eq!((rig.rot().await, rig.stats().dirty_bytes), (1, 4096));
+        assert_eq!(rig.disk().read(8192, 4096).await, Err(IoError::Medium));
+        rig.disk().write(8192, &marked(7)).await.unwrap();
+        assert_eq!(rig.disk().read(8192, 4096).await.unwrap(), marked(7));
+    });
+}
+
+#[test]
+fn rot_in_cleaned_records_of_the_last_segment_costs_no_dirty_data() {
+    run(1, async |handle| {
+        let mut rig = Rig::new(handle, Mode::WriteBack).await;
+        rig.scatter(40).await;
+        // A tombstone that the rot hides must not bring line 40 of the first segment back.
+        rig.disk().write(40 * 8192, &vec![0; 128 << 10]).await.unwrap();
+        rig.disk().write(8192, &marked(1)).await.unwrap();
+        rig.handle.sleep(3 * SECOND).await;
+        rig.rot().await;
+        rig.disk().write(2 * 8192, &marked(99)).await.unwrap();
+        for _ in 0..2 {
+            rig.reopen().await.unwrap();
+            rig.handle.sleep(SECOND / 10).await;
+            for (line, first) in [(1, 1), (2, 99), (3, 3), (39, 39), (40, 0)] {
+                assert_eq!(rig.disk().read(line * 8192, 4096).await.unwrap(), marked(first), "line {line}");
+            }
+        }
+    });
+}
+
+#[test]
+fn a_view_reads_dirty_data_and_writes_nothing() {
+    run(1, async |handle| {
+        let mut rig = Rig::new(handle.clone(), Mode::WriteBack).await;
+        rig.scatter(40).await;
+        rig.close().await;
+        let (label, before) = (rig.label.0.get().unwrap(), rig.fast().read(0, 2 << 20).await.unwrap());
+        let view = Cache::view(&handle, rig.setup.clone(), label).await.unwrap();
+        handle.sleep(3 * SECOND).await;
+        assert_eq!(rig.disk().read(8192, 4096).await.unwrap(), marked(1));
+        assert_eq!(rig.disk().write(8192, &marked(2)).await, Err(IoError::ReadOnly));
+        view.close().await;
+        let slow = Bytes::open(&handle, &**rig.setup.slow[0].1.inner());
+        assert_eq!(slow.read(8192, 4096).await.unwrap(), marked(0));
+        assert!(rig.label.0.get() == Some(label) && rig.fast().read(0, 2 << 20).await.unwrap() == before);
+    });
 }
 
 #[test]

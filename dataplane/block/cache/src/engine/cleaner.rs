@@ -72,7 +72,7 @@ impl Engine {
             for (&(key, position), data) in lines.iter().zip(join_all(lines.iter().map(read)).await) {
                 let _lock = self.locks.lock(key..key + 1).await;
                 if (self.is_dirty_at(position) || planted!("cache-replaced-line-moved"))
-                    && self.append_line(Line::new(key, true, 0), &data?).is_err()
+                    && self.append_again(Line::new(key, true, 0), &data?, position).is_err()
                 {
                     return Ok(());
                 }
@@ -152,7 +152,8 @@ impl Engine {
             lines.iter().copied().filter(|(_, position)| self.is_dirty_at(*position)).collect();
         for run in lines.chunk_by(|one, next| one.0 + 1 == next.0) {
             let (address, mut data) = (run[0].0 * LINE_BYTES, vec![0; run.len() * LINE]);
-            self.read_lines(run, address, &mut data, Need::Vital).await?;
+            // A corrupt line has no better copy here. The pool's checksums find it on the slow disk too.
+            self.read_dirty(run, address, &mut data).await?;
             let (slow, offset) = self.slow(address)?;
             slow.device.write(offset, &data, fua).await?;
             for (_, position) in run.iter().filter(|(_, position)| self.is_dirty_at(*position)) {

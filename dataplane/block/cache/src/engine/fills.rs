@@ -129,7 +129,9 @@ impl Engine {
         for &(Reverse(hits), position) in &hot {
             let Some(line) = self.line_at(position) else { continue };
             let bytes = &data[to_usize(position - first) * LINE..][..LINE];
-            if self.append_line(Line::new(line.key(), false, hits), bytes).is_err() {
+            if self.is_sound(position, bytes)
+                && self.append_line(Line::new(line.key(), false, hits), bytes).is_err()
+            {
                 break;
             }
         }

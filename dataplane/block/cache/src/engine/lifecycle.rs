@@ -27,6 +27,15 @@ const CLEAN_AFTER: Duration = Duration::from_secs(30);
 /// Interval at which the requests from before the cache are checked.
 const GRACE_POLL: Duration = Duration::from_millis(1);
 
+/// Way in which a cache begins.
+#[derive(Clone, Copy)]
+pub(crate) enum Start {
+    New,
+    Open(Label),
+    /// Only for reads.
+    View(Label),
+}
+
 /// Reason why a cache ends.
 pub(crate) enum End {
     Detach,
@@ -40,10 +49,14 @@ impl Engine {
         handle: &Handle,
         fast: FastDisks,
         setup: Setup,
-        label: Option<Label>,
+        start: Start,
     ) -> Result<Rc<Self>, CacheError> {
         let (relay, jobs) = Relay::new();
-        let engine = Rc::new(Self::new(handle, fast, &setup, relay));
+        let engine = Rc::new(Self::new(handle, fast, &setup, relay, matches!(start, Start::View(_))));
+        let label = match start {
+            Start::New => None,
+            Start::Open(label) | Start::View(label) => Some(label),
+        };
         engine.label.set(label);
         engine.configure(Some(setup.settings));
         if label.is_some() {
@@ -59,7 +72,7 @@ impl Engine {
         Ok(engine)
     }
 
-    fn new(handle: &Handle, fast: FastDisks, setup: &Setup, jobs: Arc<Relay<Access>>) -> Self {
+    fn new(handle: &Handle, fast: FastDisks, setup: &Setup, jobs: Arc<Relay<Access>>, is_view: bool) -> Self {
         let (layout, superblock) = (fast.layout, fast.members[0].superblock);
         let shared = Shared {
             layout,
@@ -77,6 +90,8 @@ impl Engine {
         Self {
             shared: Arc::new(shared),
             state: Rc::new(RefCell::new(State::Online)),
+            corrupting: RefCell::default(),
+            is_view,
             handle: handle.clone(),
             fast,
             slow: RefCell::default(),
@@ -163,7 +178,11 @@ impl Engine {
     async fn run(self: Rc<Self>) {
         let [writer, cleaner, evictor, filler, warmer] = [(); 5].map(|()| Rc::clone(&self));
         let mut tasks = Vec::new();
-        if let Ok(label) = self.raise_generation().await {
+        if self.is_view {
+            self.permission.set(Permission::CleanLines);
+            self.changed.notify();
+            let _stopped = self.until(|| false).await;
+        } else if let Ok(label) = self.raise_generation().await {
             self.overwrite_torn_record();
             tasks.extend([
                 self.handle.spawn(async move { writer.write_records().await }),
@@ -244,7 +263,7 @@ impl Engine {
         let is_needed = self.cleaned.get() < self.dirty_end.get() && !planted!("cache-dirty-data-dropped");
         let state = match self.end.get().expect("tasks end only after a stop") {
             End::Close => return State::Closed,
-            End::Failure(error) if is_needed => return State::Lost(error.clone()),
+            End::Failure(error) if is_needed || self.is_view => return State::Lost(error.clone()),
             End::Failure(error) if planted!("cache-dropped-with-label") => {
                 return State::Dropped(error.clone());
             }

@@ -4,11 +4,12 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::atomic::Ordering::SeqCst;
 
-use basalt_dma::Buffer;
+use basalt_dma::{Buffer, crc32c};
 
 use super::{Engine, Fault};
 use crate::format::{Entry, Kind, LINE, RECORD_SLOTS_MAX, entries_in};
 use crate::index::{DIRTY, Line};
+use crate::shared::Shared;
 use crate::to_usize;
 
 /// Free segments that new data needs. Tombstones and lines that eviction keeps may use these too.
@@ -54,9 +55,19 @@ impl Engine {
     }
 
     pub(super) fn append_line(&self, line: Line, data: &[u8]) -> Result<(), Fault> {
+        self.append_summed(line, data, crc32c(data))
+    }
+
+    /// Appends the line of an earlier position again. It keeps its checksum, so that rot stays detectable.
+    pub(super) fn append_again(&self, line: Line, data: &[u8], from: u64) -> Result<(), Fault> {
+        let sum = self.shared.index.sum(self.shared.slot(from));
+        self.append_summed(line, data, sum.unwrap_or_else(|| crc32c(data)))
+    }
+
+    fn append_summed(&self, line: Line, data: &[u8], sum: u32) -> Result<(), Fault> {
         let kind = if line.has(DIRTY) { Kind::Dirty } else { Kind::Clean };
         let position = self.append(line.key()..line.key() + 1, kind, data)?;
-        self.shared.index.insert(self.shared.slot(position), line);
+        self.shared.index.insert(self.shared.slot(position), line, Some(sum));
         Ok(())
     }
 
@@ -90,14 +101,13 @@ impl Engine {
             last.entries.len() == entries_in(1) || log.head + slots - last.position > RECORD_SLOTS_MAX
         });
         if log.head + slots + u64::from(needs_header) > summary.start
-            || log.summary.len() >= entries_in(summary.end - summary.start)
+            || log.summary.len() >= layout.summary_entries()
         {
             if summary.end >= self.shared.tail() + layout.slots {
                 return Err(Fault::Full);
             }
-            let entries = std::mem::take(&mut log.summary);
-            (log.head, needs_header) = (summary.start, true);
-            self.begin_record(log, summary.end - summary.start, entries);
+            self.close_segment(log);
+            needs_header = true;
         }
         if needs_header {
             self.begin_record(log, 1, Vec::new());
@@ -112,6 +122,21 @@ impl Engine {
         }
         log.head += slots;
         Ok(position)
+    }
+
+    /// Queues the summary of the segment at the head, and moves the head to the next one.
+    pub(super) fn close_segment(&self, log: &mut Log) {
+        let Shared { layout, index, .. } = &*self.shared;
+        let (segment, summary) = (layout.segment_of(log.head), layout.summary_of(log.head));
+        // A segment that release 0.2.0 has begun may have more entries.
+        let (has_sums, entries) =
+            (log.summary.len() <= layout.summary_entries(), std::mem::take(&mut log.summary));
+        log.head = summary.start;
+        self.begin_record(log, summary.end - summary.start, entries);
+        if let Some(record) = log.queue.back_mut().filter(|_| has_sums) {
+            let sums = (segment..summary.start).map(|position| index.last_sum(self.shared.slot(position)));
+            layout.put_sums(sums, &mut record.bytes);
+        }
     }
 
     fn begin_record(&self, log: &mut Log, slots: u64, entries: Vec<Entry>) {

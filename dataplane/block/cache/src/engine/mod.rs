@@ -7,12 +7,13 @@
 mod cleaner;
 mod fills;
 mod lifecycle;
+mod lines;
 mod log;
 mod replay;
 mod requests;
 
 use std::cell::{Cell, OnceCell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -24,7 +25,7 @@ use basalt_clock::Instant;
 use basalt_reactor::{Handle, Signal};
 
 use self::fills::Fills;
-pub(crate) use self::lifecycle::End;
+pub(crate) use self::lifecycle::{End, Start};
 use self::log::Log;
 use crate::device::Device;
 use crate::fast_disks::FastDisks;
@@ -44,6 +45,10 @@ const SUPERBLOCK_KEY: u64 = u64::MAX - 1;
 pub(crate) struct Engine {
     pub(crate) shared: Arc<Shared>,
     pub(crate) state: Rc<RefCell<State>>,
+    /// Names of the fast disks that have returned corrupt lines.
+    pub(crate) corrupting: RefCell<BTreeSet<String>>,
+    /// True if it only reads: it runs no task, and writes to no disk.
+    is_view: bool,
     handle: Handle,
     fast: FastDisks,
     slow: RefCell<BTreeMap<u8, Rc<Slow>>>,

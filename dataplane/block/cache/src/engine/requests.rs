@@ -10,10 +10,10 @@ use basalt_bdev::relay::{Job, Receiver};
 use basalt_bdev::{Capabilities, IoError, Operation};
 use basalt_clock::planted;
 use basalt_dma::Payload;
-use futures::future::join_all;
 
 use super::cleaner::Placed;
-use super::{Engine, Fault, Need, Permission, Slow};
+use super::lines::copy_overlap;
+use super::{Engine, Fault, Permission, Slow};
 use crate::format::{ENTRY_LINES_MAX, LINE, LINE_BYTES};
 use crate::index::{Line, WRITTEN};
 use crate::policy::Streams;
@@ -65,6 +65,9 @@ impl Engine {
     async fn run_job(&self, job: &mut Job<Access>) -> Result<(), Fault> {
         let (operation, access) = (job.operation, job.message.clone());
         self.until(|| self.permission.get() != Permission::Nothing).await?;
+        if self.is_view && operation.modifies() {
+            return Err(IoError::ReadOnly.into());
+        }
         let (slow, offset) = self.slow(access.bytes.start)?;
         self.await_grace_period(&slow).await;
         let whole_lines_end = slow.device.info().bytes() / LINE_BYTES * LINE_BYTES;
@@ -162,37 +165,22 @@ impl Engine {
                 logged.is_some() || fills.get(key).map(copy).is_some()
             });
         let is_hit = is_cached
-            && match self.read_lines(&lines, bytes.start, data, Need::Optional).await {
+            && match self.read_cached(&lines, bytes.start, data).await {
                 Err(Fault::Unreadable) => false,
-                outcome => outcome.map(|()| true)?,
+                outcome => outcome?,
             };
         if !is_hit {
             slow.used_at.set(self.handle.now());
             slow.device.read(split(bytes.start).1, data).await?;
             // A line that has become clean meanwhile was on the slow disk before this request got its lock.
-            self.read_lines(&self.dirty_among(keys_of(&bytes)), bytes.start, data, Need::Vital).await?;
+            if !self.read_dirty(&self.dirty_among(keys_of(&bytes)), bytes.start, data).await? {
+                return Err(IoError::Medium.into());
+            }
         }
         if bytes.start < self.anchor.reserved_bytes() {
             self.anchor.patch(bytes.start, data, None);
         }
         Ok(is_hit)
-    }
-
-    /// Reads lines of the log into their places in `target`, which begins at `address`.
-    pub(super) async fn read_lines(
-        &self,
-        lines: &[Placed],
-        address: u64,
-        target: &mut [u8],
-        need: Need,
-    ) -> Result<(), Fault> {
-        let runs = || lines.chunk_by(|one, next| (one.0 + 1, one.1 + 1) == *next);
-        let read =
-            join_all(runs().map(|run| self.read_log(run[0].1..run[0].1 + run.len() as u64, need))).await;
-        for (run, data) in runs().zip(read) {
-            copy_overlap(run[0].0 * LINE_BYTES, &data?, address, target);
-        }
-        Ok(())
     }
 
     /// Appends a write as dirty lines. Returns false if it must go to the slow disk instead.
@@ -324,12 +312,4 @@ impl Engine {
 /// True if `bytes` do not cover the whole line.
 fn is_partial(key: u64, bytes: &Range<u64>) -> bool {
     key * LINE_BYTES < bytes.start || (key + 1) * LINE_BYTES > bytes.end
-}
-
-/// Copies the bytes that two overlapping slices have in common, given the addresses at which they begin.
-fn copy_overlap(source_at: u64, source: &[u8], target_at: u64, target: &mut [u8]) {
-    let source = &source[to_usize(target_at.saturating_sub(source_at))..];
-    let target = &mut target[to_usize(source_at.saturating_sub(target_at))..];
-    let count = source.len().min(target.len());
-    target[..count].copy_from_slice(&source[..count]);
 }
