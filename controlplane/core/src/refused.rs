@@ -155,7 +155,16 @@ impl<D: Disk> Member<D> {
             if observed != node.observed {
                 let (node, volumes, trash) = (node.name.clone(), BTreeMap::new(), BTreeMap::new());
                 let (observed, space) = (Some(observed), BTreeMap::new());
-                reports.push(ReportNode { node, instance, boot, observed, volumes, trash, space });
+                reports.push(ReportNode {
+                    node,
+                    instance,
+                    boot,
+                    observed,
+                    volumes,
+                    trash,
+                    space,
+                    newer: BTreeMap::new(),
+                });
             }
         }
         for report in reports {

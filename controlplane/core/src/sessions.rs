@@ -7,7 +7,7 @@ use crate::pending::{Purpose, Topic};
 use crate::refused::{RefusedDaemons, set_problem};
 use basalt_clock::{Instant, mark, planted};
 use basalt_model::{
-    Body, Change, DataKey, Epoch, KeepReservation, Liveness, Node, NodeName, NodeObserved, Report,
+    Body, Change, DataKey, Epoch, KeepReservation, Liveness, NewerCopy, Node, NodeName, NodeObserved, Report,
     ReportNode, Reservation, Revision, SpaceReport, TrashObserved, VolumeHealth, VolumeId, VolumeObserved,
 };
 use basalt_raft::Disk;
@@ -41,6 +41,7 @@ struct Session {
     reservations: BTreeMap<VolumeId, (Epoch, Reservation)>,
     trash: BTreeMap<VolumeId, TrashObserved>,
     space: BTreeMap<VolumeId, SpaceReport>,
+    newer: BTreeMap<VolumeId, NewerCopy>,
     /// Revision of the desired state that was sent last.
     pushed: Option<Revision>,
     /// Data keys that were sent last.
@@ -149,6 +150,7 @@ impl<D: Disk> Member<D> {
                     reservations: BTreeMap::new(),
                     trash: BTreeMap::new(),
                     space: BTreeMap::new(),
+                    newer: BTreeMap::new(),
                     pushed: None,
                     keys: Vec::new(),
                     dirty: true,
@@ -236,6 +238,8 @@ impl<D: Disk> Member<D> {
         session.deleted.retain(|id, _| ordered.contains(id));
         session.trash.extend(report.trash);
         session.trash.retain(|id, _| self.state.trash().entries().contains_key(id));
+        session.newer = report.newer;
+        session.newer.retain(|id, _| ours.contains(id) || self.state.trash().entries().contains_key(id));
         session.reservations.extend(report.reservations.into_iter().filter(|(id, _)| ours.contains(id)));
         session.reservations.retain(|id, _| ours.contains(id));
     }
@@ -508,6 +512,7 @@ impl<D: Disk> Member<D> {
             volumes,
             trash: session.trash.clone(),
             space: session.space.clone(),
+            newer: session.newer.clone(),
         }
     }
 

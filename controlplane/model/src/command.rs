@@ -442,6 +442,9 @@ pub struct ReportNode {
     /// The measurements of space that changed, likewise; none below [`FeatureLevel::SPACE_USE`].
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub space: BTreeMap<VolumeId, SpaceReport>,
+    /// The copies from which the state has something to learn; none below [`FeatureLevel::NEWER_DISKS`].
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub newer: BTreeMap<VolumeId, basalt_desired::NewerCopy>,
 }
 
 /// Effect of an accepted command, for the client that asked.

@@ -193,6 +193,8 @@ fn pools(node: &Node) -> Vec<DesiredPool> {
         checkpoint: 0,
         cache: spec.cache.as_ref().map(crate::CacheSpec::desired),
         former_cache: Vec::new(),
+        newer: None,
+        refuses_renewal: false,
     });
     pools.collect()
 }
@@ -212,6 +214,7 @@ fn of_volume(state: &State, volume: &Volume) -> DesiredVolume {
         content: volume.restored_from.map_or(Content::Blank, Content::RestoredFrom),
         provision: provision(volume.provisioned),
         expendable: false,
+        provenance: state.provenance_of_volume(volume),
         nqn,
         nsid,
         uuid: uuid.into_bytes(),
@@ -242,6 +245,7 @@ fn of_snapshot(state: &State, snapshot: &Snapshot) -> DesiredVolume {
         },
         provision: provision(snapshot.taken_at.is_some()),
         expendable: false,
+        provenance: state.provenance_of_snapshot(snapshot),
         nqn,
         nsid,
         uuid: uuid.into_bytes(),

@@ -49,6 +49,7 @@ mod import;
 mod index;
 mod integrity;
 mod origin;
+mod provenance;
 mod release;
 mod replica_view;
 mod revert;
@@ -66,7 +67,7 @@ pub use basalt_desired::{
     Cores, DiskDriver, DiskHealth, InvalidNvmeName, Listener, NvmeHealth, NvmeName, NvmeReport, PoolHealth,
     ReplicaRole, Reservation, Transport, VolumePolicy, attached_iqn, is_iscsi_name, target_iqn,
 };
-pub use basalt_desired::{HostSecret, Login, LoginKey, Proof, SpaceReport};
+pub use basalt_desired::{HostSecret, Login, LoginKey, NewerCopy, Proof, SpaceReport};
 pub use basalt_desired::{VacantDisk, claimed_pool_name, is_claimed_pool};
 pub use basalt_ids::{DataKey, KeyCheck, KeyId, PoolLayout, ReplicaId, SetVersion, WrappedKey};
 pub use cache::{CacheObserved, CacheRefusal, CacheSpec};

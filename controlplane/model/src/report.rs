@@ -4,7 +4,7 @@ use crate::ids::{Epoch, VolumeId};
 use crate::node::NodeObserved;
 use crate::trash::TrashObserved;
 use crate::volume::VolumeObserved;
-use basalt_desired::{Reservation, SpaceReport};
+use basalt_desired::{NewerCopy, Reservation, SpaceReport};
 use std::collections::BTreeMap;
 
 /// Report of a daemon about its node.
@@ -27,4 +27,6 @@ pub struct Report {
     pub trash: BTreeMap<VolumeId, TrashObserved>,
     /// Space of the volumes and snapshots that have been measured.
     pub space: BTreeMap<VolumeId, SpaceReport>,
+    /// All copies that are newer than what the desired state says about them.
+    pub newer: BTreeMap<VolumeId, NewerCopy>,
 }

@@ -131,6 +131,11 @@ impl Volume {
         self.id == id || self.reverts.as_ref().is_some_and(|reverts| reverts.earlier.contains(&id))
     }
 
+    /// Returns the number of its last request, or 0.
+    pub fn last_revert(&self) -> u32 {
+        self.reverts.as_ref().map_or(0, |reverts| reverts.last.number)
+    }
+
     /// Returns the released volume that an undo would bring back.
     pub fn kept(&self) -> Option<VolumeId> {
         self.reverts.as_ref()?.kept
@@ -138,8 +143,7 @@ impl Volume {
 
     /// Returns the request for an action on the volume as it is now.
     pub fn next_revert(&self, action: RevertAction) -> RevertRequest {
-        let last = self.reverts.as_ref().map_or(0, |reverts| reverts.last.number);
-        RevertRequest { volume: self.id, number: last.saturating_add(1), action }
+        RevertRequest { volume: self.id, number: self.last_revert().saturating_add(1), action }
     }
 
     /// Returns true if a request is for the volume as it is now.

@@ -74,6 +74,6 @@ pub struct CacheReport {
     pub hit_percent: Option<u8>,
     /// Recent rate at which dirty data went to the slow disks.
     pub cleaned_bytes_per_second: u64,
-    /// Reason why it is offline or lost.
+    /// Reason why it is offline or lost, or the disks that return corrupt data.
     pub problem: Option<Problem>,
 }

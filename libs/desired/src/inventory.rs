@@ -3,14 +3,23 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use basalt_ids::{
-    ClusterId, Epoch, Generation, PoolId, ReplicaId, Revision, SetVersion, VolumeId, WrappedKey,
+    ClusterId, Epoch, Generation, PoolId, Provenance, ReplicaId, Revision, SetVersion, VolumeId, WrappedKey,
 };
 use serde::{Deserialize, Serialize};
 
 use crate::node::DesiredNode;
 
-/// Paths of the disks of each pool, by its name.
-pub type PoolDisks = BTreeMap<String, Vec<String>>;
+/// Disks of each pool, by its name.
+pub type PoolDisks = BTreeMap<String, NamedDisks>;
+
+/// Paths of the disks of one pool.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NamedDisks {
+    /// The pool's own disks.
+    pub disks: Vec<String>,
+    /// Fast disks of its cache.
+    pub cache: Vec<String>,
+}
 
 /// Stored desired state and pools of one node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -59,6 +68,9 @@ pub struct FoundCopy {
     /// Key of encrypted data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key: Option<WrappedKey>,
+    /// Facts that the control plane has stored with it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub provenance: Option<Provenance>,
 }
 
 /// Kind of a copy.

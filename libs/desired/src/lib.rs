@@ -30,7 +30,7 @@ pub use cache::{CacheMode, CacheReport, CacheState, DesiredCache};
 pub use claim::{VacantDisk, claimed_pool_name, is_claimed_pool};
 pub use delta::{Delta, Run};
 pub use integrity::{IntegrityReport, checksum_table_bytes};
-pub use inventory::{FoundCopy, FoundKind, FoundPool, FoundReplica, Inventory, PoolDisks};
+pub use inventory::{FoundCopy, FoundKind, FoundPool, FoundReplica, Inventory, NamedDisks, PoolDisks};
 pub use iscsi::{IQN_PREFIX, attached_iqn, is_iscsi_name, target_iqn};
 pub use limits::{IoLimits, LimitsError};
 pub use node::{
@@ -44,8 +44,8 @@ pub use replication::{
     SetRequest, StoredSet, UnlistedReplica,
 };
 pub use report::{
-    BLANK_DISKS_MAX, DeletedVolume, DiskHealth, DiskReport, NodeReport, PoolHealth, PoolReport, Problem,
-    Reason, SpaceReport, TrashReport, VolumeHealth, VolumeReport,
+    BLANK_DISKS_MAX, DeletedVolume, DiskHealth, DiskReport, NewerCopy, NodeReport, PoolHealth, PoolReport,
+    Problem, Reason, SpaceReport, TrashReport, VolumeHealth, VolumeReport,
 };
 pub use secrets::{HostSecret, Login, LoginKey, Proof};
 pub use vhost::{DesiredSocket, SOCKET_NQN_PREFIX, SocketProtocol, SocketReport, SocketTarget};

@@ -129,6 +129,14 @@ pub struct DesiredPool {
     /// as sent by the control plane.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub former_cache: Vec<String>,
+    /// Added by the agent: the pool that has replaced the one of `id`, which a restored control plane has
+    /// forgotten. It is opened in that one's place. `None` as sent by the control plane.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub newer: Option<PoolId>,
+    /// Added by the agent: true if it has refused [`Renewal::Replaces`]. No disk is wiped then until the lead
+    /// shows that the pool is empty. False as sent by the control plane.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub refuses_renewal: bool,
 }
 
 /// Step of the replacement of a pool's disk, which creates the pool anew (docs/internals/balance.md). A

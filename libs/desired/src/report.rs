@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::net::SocketAddr;
 
-use basalt_ids::{Epoch, Generation, PoolId, Revision, VolumeId};
+use basalt_ids::{Epoch, Generation, PoolId, Provenance, Revision, VolumeId};
 use serde::{Deserialize, Serialize};
 
 use crate::cache::CacheReport;
@@ -61,6 +61,22 @@ pub struct NodeReport {
     /// Stored keys of which the desired state knows less, as after the control plane was restored: those of
     /// data in service that it does not list, and newer wraps. One for each id, ascending.
     pub unlisted_keys: Vec<basalt_ids::WrappedKey>,
+    /// Copies that are newer than what the desired state says about them, by volume.
+    pub newer: BTreeMap<VolumeId, NewerCopy>,
+}
+
+/// Copy of a volume or snapshot that is in use, and has changed since the state that a restored control
+/// plane knows (docs/internals/newer-disks.md).
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NewerCopy {
+    /// Highest generation that it has seen.
+    pub generation: Generation,
+    /// Size in bytes.
+    pub size: u64,
+    /// Last name.
+    pub name: String,
+    /// Facts that the control plane has stored with it.
+    pub provenance: Option<Provenance>,
 }
 
 /// Observed state of a pool.
@@ -317,6 +333,8 @@ reasons! {
     VolumeDamaged,
     /// Desired state that contradicts the existing volume.
     VolumeConflict,
+    /// Volume whose disks know of a revert that the control plane does not.
+    RevertUnknown,
     /// Volume that has seen a higher epoch: another node is its target.
     Fenced,
     /// Hosts of different names that are connected to the volume under one host identifier.

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use basalt_ids::{Epoch, Generation, VolumeId, WrappedKey};
+use basalt_ids::{Epoch, Generation, Provenance, VolumeId, WrappedKey};
 use serde::{Deserialize, Serialize};
 
 use crate::policy::VolumePolicy;
@@ -42,6 +42,9 @@ pub struct DesiredVolume {
     /// True for a complete snapshot that its pool may delete when it lacks space.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub expendable: bool,
+    /// Facts to store with the data. A volume whose stored ones are ahead of these is not served.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub provenance: Option<Provenance>,
     /// NQN of the subsystem; at most 223 bytes.
     pub nqn: String,
     /// Namespace id.

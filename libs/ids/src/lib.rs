@@ -7,12 +7,14 @@ mod counters;
 mod epoch;
 mod key;
 mod layout;
+mod provenance;
 mod replica;
 
 pub use counters::{Generation, PurgeOrder, Revision};
 pub use epoch::Epoch;
 pub use key::{DataKey, KeyCheck, WrappedKey};
 pub use layout::PoolLayout;
+pub use provenance::Provenance;
 pub use replica::{ReplicaId, SetVersion};
 
 /// Declares an identifier that is a UUID. The crate that uses it needs `serde` and `uuid`.

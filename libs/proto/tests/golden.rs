@@ -440,3 +440,15 @@ fn space() {
     };
     golden(&entry, "0a0176120018012002280330043801");
 }
+
+#[test]
+fn newer_disks() {
+    let provenance = Some(node::Provenance { reverts: 2, text: "{}".into(), adopted: 5 });
+    golden(
+        &node::DesiredVolume { provenance: provenance.clone(), ..Default::default() },
+        "c20108080212027b7d1805",
+    );
+    let copy = node::NewerCopy { generation: 1, size_bytes: 2, name: "n".into(), provenance };
+    let report = node::NodeReport { newer: [("v".into(), copy)].into(), ..Default::default() };
+    golden(&report, "c201160a01761211080110021a016e2208080212027b7d1805");
+}

@@ -58,7 +58,8 @@ impl AttachmentPlan {
             Err(
                 OwnershipError::OtherCluster { .. }
                 | OwnershipError::NoRecord { .. }
-                | OwnershipError::Replaced { .. },
+                | OwnershipError::Replaced { .. }
+                | OwnershipError::RevertUnknown { .. },
             ) => Self::idle(last_known(object)),
         }
     }

@@ -46,6 +46,8 @@ pub(crate) struct Recorded<'a> {
     /// The owner of the data when the status was written.
     pub(crate) owner: Option<&'a str>,
     pub(crate) cluster: Option<&'a str>,
+    /// Number of the last revert, or 0.
+    pub(crate) last_revert: i64,
 }
 
 impl<'a> Recorded<'a> {

@@ -31,6 +31,11 @@ pub(crate) trait Owned {
     fn has_had(&self, id: &str) -> bool {
         id == self.id().to_string()
     }
+
+    /// Number of its last revert, or 0.
+    fn last_revert(&self) -> u32 {
+        0
+    }
 }
 
 impl Owned for Volume {
@@ -40,6 +45,10 @@ impl Owned for Volume {
 
     fn has_had(&self, id: &str) -> bool {
         id.parse().is_ok_and(|id| self.is_or_was(id))
+    }
+
+    fn last_revert(&self) -> u32 {
+        Self::last_revert(self)
     }
 
     fn id(&self) -> VolumeId {
@@ -120,6 +129,8 @@ pub(crate) enum OwnershipError<'a, T> {
     NameTaken(&'a T),
     /// The object owns the data of its name, but its status recorded other data.
     Replaced { recorded: &'a str, present: &'a T },
+    /// The status recorded other data, by a revert that a restored control plane does not know.
+    RevertUnknown { recorded: &'a str, present: &'a T },
 }
 
 /// Progress of the deletion of an object and of its data.
@@ -169,6 +180,10 @@ pub(crate) fn find<'a, T: Owned>(
     };
     if present.uid() != Some(&facts.owner) {
         return Err(OwnershipError::NameTaken(present));
+    }
+    let is_ahead = recorded.last_revert > present.last_revert().into();
+    if let Some(recorded) = recorded.id.filter(|id| is_ahead && *id != present.id().to_string()) {
+        return Err(OwnershipError::RevertUnknown { recorded, present });
     }
     match recorded.id.filter(|id| !present.has_had(id)) {
         Some(recorded) => Err(OwnershipError::Replaced { recorded, present }),
@@ -229,6 +244,11 @@ pub(crate) fn deletion<'a, T: Owned>(
         }
         Err(OwnershipError::Released(present)) => return Deletion::Released(present),
         Err(OwnershipError::InTrash(item)) => return Deletion::InTrash(item),
+        Err(OwnershipError::RevertUnknown { .. }) => {
+            return Deletion::Unreachable(
+                "it has yet to learn a revert from the disks (docs/operate/control-plane.md)",
+            );
+        }
         // Nothing of ours.
         Ok(None) | Err(_) => return Deletion::Done,
     };

@@ -52,6 +52,15 @@ impl<T: Owned> OwnershipError<'_, T> {
                     present.id()
                 ),
             ),
+            Self::RevertUnknown { recorded, present } => ConditionReason::new(
+                "RevertUnknown",
+                format!(
+                    "a revert has made this object {noun} {recorded}, but the control plane still holds {noun} {} under its name, so it \
+                     was restored from an older copy. Nothing is done until it has learnt the revert from the disks; if that does not \
+                     happen, run kubectl basalt recover --from-disks (docs/operate/recovery.md)",
+                    present.id()
+                ),
+            ),
             Self::NameTaken(present) => name_taken(*present),
         }
     }

@@ -131,5 +131,6 @@ fn recorded(object: &crds::Snapshot) -> Recorded<'_> {
         id: status.and_then(|status| status.snapshot_id.as_deref()),
         owner: status.and_then(|status| status.owner_uid.as_deref()),
         cluster: status.and_then(|status| status.cluster_id.as_deref()),
+        last_revert: 0,
     }
 }

@@ -226,5 +226,6 @@ fn recorded(object: &crds::Volume) -> Recorded<'_> {
         id: status.and_then(|status| status.volume_id.as_deref()),
         owner: status.and_then(|status| status.owner_uid.as_deref()),
         cluster: status.and_then(|status| status.cluster_id.as_deref()),
+        last_revert: status.and_then(|status| status.revert.as_ref()).map_or(0, |revert| revert.number),
     }
 }

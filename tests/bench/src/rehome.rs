@@ -210,6 +210,7 @@ impl Cluster {
         };
         let report = Report {
             space: Default::default(),
+            newer: Default::default(),
             full: true,
             observed: Some(NodeObserved {
                 pools: [("pool".parse()?, pool)].into(),

@@ -229,7 +229,7 @@ impl Run {
             let seen = decode_report(encode_report(node.as_str(), report), "simulated", boot)
                 .expect("the agent's report can be read");
             self.reports.pop_front();
-            let basalt_model::Report { observed, volumes, trash, space, .. } = seen;
+            let basalt_model::Report { observed, volumes, trash, space, newer, .. } = seen;
             self.commit(Body::ReportNode(ReportNode {
                 node,
                 instance,
@@ -238,6 +238,7 @@ impl Run {
                 volumes,
                 trash,
                 space,
+                newer,
             }));
         }
     }

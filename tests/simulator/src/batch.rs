@@ -1,8 +1,8 @@
 //! Runs of many seeds on all cores.
 
-use crate::run::{self, Report, Scenario, Seed, Violation};
+use crate::run::{self, Pair, Report, Scenario, Seed, Violation};
 use crate::scenario;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc;
@@ -44,6 +44,8 @@ pub struct Summary {
     pub operations: u64,
     /// Faults of all runs by kind.
     pub faults: BTreeMap<&'static str, u64>,
+    /// Features and faults that have met in any run.
+    pub pairs: BTreeSet<Pair>,
     /// Simulated time of all runs.
     pub simulated: Duration,
     /// Marks that were reached, with their counts.
@@ -58,6 +60,7 @@ impl Summary {
         *self.by_scenario.entry(report.scenario).or_insert(0) += 1;
         self.twice += u64::from(twice);
         self.operations += report.tally.operations;
+        self.pairs.extend(&report.tally.pairs);
         self.simulated += report.tally.simulated;
         for (kind, count) in &report.tally.faults {
             *self.faults.entry(kind).or_insert(0) += count;

@@ -53,6 +53,8 @@ pub struct Blocks {
     moment: Moment,
     writes: u64,
     blocks: BTreeMap<u64, Block>,
+    /// Every content that was ever sent to each block.
+    sent: BTreeSet<(u64, Stamp)>,
     open: BTreeMap<WriteId, (u64, u64)>,
     reads: BTreeSet<Moment>,
     crashed: Moment,
@@ -73,6 +75,7 @@ impl Blocks {
             moment: Moment(0),
             writes: 0,
             blocks: BTreeMap::new(),
+            sent: BTreeSet::new(),
             open: BTreeMap::new(),
             reads: BTreeSet::new(),
             crashed: Moment(0),
@@ -104,11 +107,20 @@ impl Blocks {
                 self.blocks.insert(number, Block { writes });
             }
             let Some(block) = self.blocks.get_mut(&number) else { continue };
-            block.writes.push(Write::issued(id, effect, issued));
+            let write = Write::issued(id, effect, issued);
+            self.sent.insert((number, write.stamp()));
+            block.writes.push(write);
             self.snapshots.iter().for_each(|snapshot| block.tell(number, issued, snapshot));
         }
         self.open.insert(id, (first, count));
         id
+    }
+
+    /// Returns true if a block may have had this content at any time. An accepted loss may bring that back.
+    pub fn has_held(&self, block: u64, stamp: Stamp) -> bool {
+        let is_inherited =
+            || self.base.as_ref().is_some_and(|base| base.borrow().stamps(block).contains(&stamp));
+        stamp == Stamp::ZEROES || self.sent.contains(&(block, stamp)) || is_inherited()
     }
 
     fn next_id(&mut self) -> WriteId {

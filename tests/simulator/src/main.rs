@@ -4,7 +4,8 @@
 use basalt_simulator::batch::{self, Batch, Summary};
 use basalt_simulator::catalogue::{self, Group};
 use basalt_simulator::findings::{self, Verdict};
-use basalt_simulator::run::{self, Report, Scenario, Seed};
+use basalt_simulator::replication::everything;
+use basalt_simulator::run::{self, Pair, Report, Scenario, Seed};
 use basalt_simulator::{planted, scenario};
 use clap::{Args, Parser, Subcommand};
 use std::process::ExitCode;
@@ -20,6 +21,9 @@ const FULL_REPLICATION_SEEDS: u64 = 200;
 const FULL_LIMITS_SEEDS: u64 = 12;
 /// Seeds of `backup` from which every mark of backups must be reached.
 const FULL_BACKUP_SEEDS: u64 = 40;
+
+/// Seeds of `everything` from which every feature must have met every fault.
+const FULL_EVERYTHING_SEEDS: u64 = 400;
 
 /// Failures that are printed in full.
 const FAILURES_TOLD: usize = 5;
@@ -145,6 +149,21 @@ fn run_seeds(args: &RunArgs) -> ExitCode {
         }
     });
     tell_summary(&summary, started.elapsed());
+    let is_complete = tell_coverage(args, &summary);
+    for seed in &mended {
+        println!("seed {seed} recovers: take it off tests/simulator/open-findings.txt");
+    }
+    println!("{open} seeds are stuck as tests/simulator/open-findings.txt says");
+    let failed = failures as u64 + mended.len() as u64;
+    println!("{} passed, {failed} failed", summary.runs - failed - open);
+    if failed == 0 && is_complete { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+/// Prints what a run has not reached. Returns false if it was long enough to reach that.
+fn tell_coverage(args: &RunArgs, summary: &Summary) -> bool {
+    if args.scenario.is_some_and(|chosen| chosen.name == scenario::EVERYTHING.name) {
+        return tell_pairs(summary) || args.seeds < FULL_EVERYTHING_SEEDS;
+    }
     let group = match args.scenario {
         Some(chosen) if chosen.name == scenario::REPLICATION.name => Group::Replication,
         Some(chosen) if chosen.name == scenario::ROT.name => Group::Rot,
@@ -152,20 +171,27 @@ fn run_seeds(args: &RunArgs) -> ExitCode {
         Some(chosen) if chosen.name == scenario::BACKUP.name => Group::Backup,
         _ => Group::Turns,
     };
-    let missing = tell_missing_marks(&summary, group);
+    let missing = tell_missing_marks(summary, group);
     let full = match group {
         Group::Replication | Group::Rot => args.seeds >= FULL_REPLICATION_SEEDS,
         Group::Limits => args.seeds >= FULL_LIMITS_SEEDS,
         Group::Backup => args.seeds >= FULL_BACKUP_SEEDS,
         Group::Turns => args.seeds >= FULL_RUN_SEEDS && args.scenario.is_none(),
     };
-    for seed in &mended {
-        println!("seed {seed} recovers: take it off tests/simulator/open-findings.txt");
+    !full || missing == 0
+}
+
+/// Prints the faults that each feature has met, and those that it has not. Returns true if none is missing.
+fn tell_pairs(summary: &Summary) -> bool {
+    let pairs = Vec::from_iter(everything::pairs());
+    for of_feature in pairs.chunk_by(|one, next| one.0 == next.0) {
+        let (met, missed): (Vec<&Pair>, _) = of_feature.iter().partition(|pair| summary.pairs.contains(pair));
+        let [met, missed] =
+            [met, missed].map(|pairs| Vec::from_iter(pairs.iter().map(|pair| pair.1)).join(", "));
+        let missed = if missed.is_empty() { missed } else { format!("; not reached: {missed}") };
+        println!("{} has met: {met}{missed}", of_feature[0].0);
     }
-    println!("{open} seeds are stuck as tests/simulator/open-findings.txt says");
-    let failed = failures as u64 + mended.len() as u64;
-    println!("{} passed, {failed} failed", summary.runs - failed - open);
-    if failed == 0 && !(full && missing > 0) { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    pairs.iter().all(|pair| summary.pairs.contains(pair))
 }
 
 fn tell_failure(report: &Report, bug: Option<&str>) {

@@ -10,5 +10,10 @@ use crate::run::{Seed, Tally, Violation};
 pub fn run(seed: Seed) -> Result<Tally, Violation> {
     let report = scenario::run(seed.0);
     event!("{report:?}");
-    Ok(Tally { operations: report.requests, faults: report.faults, simulated: report.simulated })
+    Ok(Tally {
+        operations: report.requests,
+        faults: report.faults,
+        simulated: report.simulated,
+        ..Tally::default()
+    })
 }

@@ -11,6 +11,7 @@ mod audit;
 mod balance;
 mod encryption;
 mod episodes;
+pub mod everything;
 mod excuses;
 mod faults;
 mod hosts;

@@ -3,7 +3,7 @@
 use crate::trace::{self, Digest};
 use basalt_clock::fault;
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::panic::{self, AssertUnwindSafe};
 use std::time::Duration;
@@ -24,6 +24,9 @@ impl fmt::Display for Seed {
     }
 }
 
+/// Feature, and a fault that it has met.
+pub type Pair = (&'static str, &'static str);
+
 /// Work of a run.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Tally {
@@ -31,6 +34,8 @@ pub struct Tally {
     pub operations: u64,
     /// Faults by kind.
     pub faults: BTreeMap<&'static str, u64>,
+    /// Features and faults that have met in one episode.
+    pub pairs: BTreeSet<Pair>,
     /// Simulated time.
     pub simulated: Duration,
 }

@@ -39,6 +39,9 @@ pub const REPLICATION: Scenario = Scenario { name: "replication", run: replicati
 /// Wrong data on the disks of that cluster. Runs only when it is named.
 pub const ROT: Scenario = Scenario { name: "rot", run: replication::rot::run };
 
+/// Features and faults of that cluster together. Runs only when it is named.
+pub const EVERYTHING: Scenario = Scenario { name: "everything", run: replication::everything::run };
+
 /// NVMe over RDMA on the fake provider. Runs only when it is named.
 const RDMA: Scenario = Scenario { name: "rdma", run: rdma::run };
 
@@ -65,6 +68,7 @@ pub const ALL: &[Scenario] = &[
     RDMA,
     REPLICATION,
     ROT,
+    EVERYTHING,
     VHOST,
     VHOST_SCSI,
     Scenario { name: "vhost-migration", run: |seed| Ok(vhost::run_migration(seed)) },

@@ -181,7 +181,6 @@ async fn on_pool(site: &mut Site, pool: &Pool, mut tool: Vec<String>, format: Fo
         bail!("{}", other.describe());
     }
     tool.extend((format == Format::Json).then(|| "--json".to_owned()));
-    tool.push("--".to_owned());
     tool.extend(disks(site, pool)?);
     let daemon = daemon(site, &pool.node).await?;
     warn(site, &pool.node).await?;
@@ -241,6 +240,7 @@ async fn daemon(site: &Site, node: &str) -> anyhow::Result<Workload> {
     Ok(daemon)
 }
 
+/// Returns the last arguments of a tool: the disks of a pool's cache, and its own.
 fn disks(site: &Site, Pool { node, name, .. }: &Pool) -> anyhow::Result<Vec<String>> {
     let object = site.nodes.iter().find(|object| object.name_any() == *node);
     let pools = &object
@@ -253,7 +253,8 @@ fn disks(site: &Site, Pool { node, name, .. }: &Pool) -> anyhow::Result<Vec<Stri
         let names: Vec<_> = pools.iter().map(|pool| pool.name.as_str()).collect();
         bail!("name one of the pools of node {node}, which has: {}", names.join(", "))
     };
-    Ok(pool.disks.clone())
+    let cache = pool.cache.iter().flat_map(|cache| &cache.disks).map(|disk| format!("--cache={disk}"));
+    Ok(cache.chain(["--".to_owned()]).chain(pool.disks.iter().cloned()).collect())
 }
 
 /// Says what the stop of a node's daemon means for hosts.

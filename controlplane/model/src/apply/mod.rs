@@ -12,6 +12,7 @@ mod integrity;
 mod keys;
 mod links;
 mod loss;
+mod newer_disks;
 mod nodes;
 mod pools;
 mod replicas;

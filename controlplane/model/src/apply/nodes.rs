@@ -3,9 +3,9 @@
 use super::Context;
 use crate::command::{FeatureLevel, Receipt, ReportNode};
 use crate::desired::addresses;
-use crate::ids::{Bytes, InstanceId, NodeName, ObjectUid, PoolId, PoolName, VolumeId};
+use crate::ids::{Bytes, InstanceId, NodeName, ObjectUid, VolumeId};
 use crate::index::edit;
-use crate::node::{Liveness, Node, NodeObserved, NodeSpec};
+use crate::node::{Liveness, Node, NodeSpec};
 use crate::refusal::{Field, Limited, Refusal, Rule};
 use crate::replication::Drain;
 use crate::space::OverProvisioning;
@@ -198,14 +198,20 @@ impl State {
         if let Some(observed) = changed.observed {
             let node = self.node(&report.node)?;
             let (reached_at, had_abandoned) = (addresses(node), !node.abandoned_pools.is_empty());
-            let new_ids = new_pool_ids(node, &observed);
+            let new_ids = self.new_pool_ids(node, &observed);
             if !new_ids.is_empty() {
                 context.desired(&report.node);
             }
             observed.unlisted_keys.iter().for_each(|stored| self.adopt_wrap(context, stored));
             self.touch_node(context, &report.node, |node| {
                 node.observed = observed;
-                node.pool_ids.extend(new_ids);
+                for (pool, id) in new_ids {
+                    if node.pool_ids.insert(pool.clone(), id).is_some() {
+                        // These records were about the pool that it has replaced.
+                        node.replacements.remove(&pool);
+                        node.evacuations.remove(&pool);
+                    }
+                }
                 let mut abandoned = std::mem::take(&mut node.abandoned_pools);
                 abandoned.retain(|pool| !node.has_online(pool));
                 node.abandoned_pools = abandoned;
@@ -232,6 +238,9 @@ impl State {
         }
         for (id, seen) in changed.trash {
             self.report_trash(context, &report.node, id, seen);
+        }
+        for (id, copy) in changed.newer {
+            self.adopt_newer(context, id, &copy);
         }
         Ok(Receipt::Done)
     }
@@ -303,7 +312,7 @@ impl State {
             });
             observed
         });
-        let observed = observed.filter(|o| node.observed != *o || !new_pool_ids(node, o).is_empty());
+        let observed = observed.filter(|o| node.observed != *o || !self.new_pool_ids(node, o).is_empty());
         let volumes: BTreeMap<_, _> = report
             .volumes
             .iter()
@@ -311,10 +320,16 @@ impl State {
             .collect();
         let trash = self.trash_changes(&report.node, &report.trash);
         let space = self.space_changes(&report.node, &report.space);
-        if observed.is_none() && volumes.is_empty() && trash.is_empty() && space.is_empty() {
+        let newer = self.newer_copies(&report.node, &report.newer);
+        if observed.is_none()
+            && volumes.is_empty()
+            && trash.is_empty()
+            && space.is_empty()
+            && newer.is_empty()
+        {
             return None;
         }
-        Some(ReportNode { node: report.node.clone(), observed, volumes, trash, space, ..*report })
+        Some(ReportNode { node: report.node.clone(), observed, volumes, trash, space, newer, ..*report })
     }
 
     /// Returns a node's report about its replica of a volume or snapshot, if it has changed.
@@ -435,14 +450,6 @@ fn check_uid(present: Option<&ObjectUid>, given: Option<&ObjectUid>, name: &Node
         (Some(_), None) => Err(Refusal::NameTaken { name: name.to_string() }),
         _ => Ok(()),
     }
-}
-
-/// The UUIDs of pools that are reported for the first time.
-fn new_pool_ids(node: &Node, observed: &NodeObserved) -> Vec<(PoolName, PoolId)> {
-    let unknown = observed.pools.iter().filter(|(pool, _)| !node.pool_ids.contains_key(*pool));
-    // A daemon reports a pool that is replaced until it has closed it.
-    let is_new = |pool, id: &PoolId| node.replacements.get(pool).is_none_or(|old| old.former_pool != *id);
-    unknown.filter_map(|(pool, seen)| Some((pool.clone(), seen.id.filter(|id| is_new(pool, id))?))).collect()
 }
 
 /// Refuses a change of the layout or allocation unit of an existing pool.

@@ -2,9 +2,9 @@
 
 use super::Context;
 use crate::command::{FeatureLevel, Receipt};
-use crate::ids::{DiskPath, NodeName, PoolName, VolumeId};
+use crate::ids::{DiskPath, NodeName, PoolId, PoolName, VolumeId};
 use crate::index::edit;
-use crate::node::{DiskObserved, Node, NodeSpec, PoolObserved, PoolSpec};
+use crate::node::{DiskObserved, Node, NodeObserved, NodeSpec, PoolObserved, PoolSpec};
 use crate::placement::Placement;
 use crate::refusal::Refusal;
 use crate::snapshot::Snapshot;
@@ -30,6 +30,21 @@ impl State {
             }
         }
         Ok(())
+    }
+
+    /// Returns the UUIDs of pools that are reported for the first time. After a recovery these include an
+    /// open pool with another UUID than the known one: a node opens that only if it has replaced that one.
+    pub(super) fn new_pool_ids(&self, node: &Node, observed: &NodeObserved) -> Vec<(PoolName, PoolId)> {
+        let adopts = self.level >= FeatureLevel::NEWER_DISKS && self.incarnation.0 > 1;
+        let new_id = |(pool, seen): (&PoolName, &PoolObserved)| {
+            let is_open = matches!(seen.health, PoolHealth::Online | PoolHealth::ReadOnly);
+            let is_unknown =
+                |id: &PoolId| node.pool_ids.get(pool).is_none_or(|known| adopts && is_open && known != id);
+            // A daemon reports a pool that is replaced until it has closed it.
+            let is_new = |id: &PoolId| node.replacements.get(pool).is_none_or(|old| old.former_pool != *id);
+            Some((pool.clone(), seen.id.filter(is_unknown).filter(is_new)?))
+        };
+        observed.pools.iter().filter_map(new_id).collect()
     }
 
     /// Forgets the data on a pool whose disks are lost. Its tombstones are kept, as the disks may come back.

@@ -23,6 +23,7 @@ impl State {
                     (reverts.kept, reverts.last) = (None, revert.request.clone());
                 }
             });
+            self.note_provenance(context, volume.id);
             return Ok(Receipt::of(&volume));
         };
         if incoming.size != volume.size {
@@ -54,11 +55,18 @@ impl State {
         {
             let id = keeper.id;
             self.touch_volume(context, id, |keeper| keeper.reverts.iter_mut().for_each(|it| it.kept = None));
+            self.note_provenance(context, id);
         }
     }
 
     /// Releases `outgoing`, and puts the incoming volume in its place.
-    fn exchange(&mut self, context: &mut Context<'_>, outgoing: Volume, id: VolumeId, last: &RevertRequest) {
+    pub(super) fn exchange(
+        &mut self,
+        context: &mut Context<'_>,
+        outgoing: Volume,
+        id: VolumeId,
+        last: &RevertRequest,
+    ) {
         let spare_history = self.volumes.get(&id).map_or(id, Volume::history);
         self.release_data(context, outgoing.id);
         self.touch_volume(context, outgoing.id, |former| {

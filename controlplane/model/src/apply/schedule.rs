@@ -75,16 +75,33 @@ impl State {
                     replica.role = *role;
                 }
             }),
-            Step::Remove { replica } => {
-                if self.may_remove(id, *replica) {
-                    self.remove_replicas(context, id, |other| other.id == *replica);
-                }
-            }
+            Step::Remove { replica, trash_id } => self.remove_replica(context, id, *replica, *trash_id),
             Step::Copies { count } => self.annotate(context, id, |known| known.internal.copies = *count),
             Step::Misplaced(problem) => {
                 self.annotate(context, id, |known| known.misplaced.clone_from(problem))
             }
             Step::CutLink(problem) => self.annotate(context, id, |known| known.cut_link.clone_from(problem)),
+        }
+    }
+
+    /// Removes a replica if that is safe. With a `trash_id`, its data goes to the trash.
+    fn remove_replica(
+        &mut self,
+        context: &mut Context<'_>,
+        id: VolumeId,
+        replica: ReplicaId,
+        trash_id: Option<VolumeId>,
+    ) {
+        let going = self
+            .replication(id)
+            .and_then(|known| known.get(replica))
+            .filter(|_| self.may_remove(id, replica));
+        let Some((placement, size)) = going.map(|going| (going.placement.clone(), going.size())) else {
+            return;
+        };
+        self.remove_replicas(context, id, |other| other.id == replica);
+        if let Some(trash_id) = trash_id {
+            self.save_dropped(context, id, placement, size, trash_id);
         }
     }
 
@@ -138,7 +155,7 @@ impl State {
         self.touch_volume(context, id, |volume| {
             volume.replication = Some(replication);
             // A control plane that is recovered from an older state must not serve this replica alone: the
-            // node refuses the older generation.
+            // node refuses the older generation, and any desired state without the replica's id.
             volume.generation += 1;
         });
         self.name_target(context, id, first, Some(Problem::new("Replicated", "the volume got a mirror")));

@@ -201,6 +201,7 @@ impl State {
             snapshot.uid = None;
             snapshot.lifecycle = Lifecycle::Released;
         });
+        self.note_provenance(context, id);
         Ok(Receipt::Snapshot { id })
     }
 

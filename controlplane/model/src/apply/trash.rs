@@ -245,22 +245,25 @@ impl State {
         };
         self.check_volume_limit()?;
         self.check_adoption(volume, &create.spec)?;
-        let asked = create.spec.size.round_up(Volume::SIZE_UNIT).unwrap_or(create.spec.size);
-        let size = asked.max(volume.size);
+        let size = size_to_return(&create.spec, volume);
         let spec =
             VolumeSpec { thin: volume.spec.thin, ..create.spec.clone().stored(volume.spec.has_checksums()) };
         let footprint = self.room_to_return(entry, Demand::of(&spec, size))?.guaranteed;
         let (volume, deleted) = (Volume::clone(volume), entry.deleted);
         self.trash.take(create.id);
-        let generation = volume.generation + 1;
+        self.reset_reservation(create.id, volume.generation + 1);
+        let (name, uid, lifecycle) = (create.name.clone(), create.uid.clone(), Lifecycle::Active);
+        self.put_back_volume(context, Volume { name, uid, lifecycle, spec, footprint, ..volume }, deleted);
+        Ok(Receipt::Volume { id: create.id })
+    }
+
+    /// Puts a volume into service that was deleted at this revision, and has left the trash. It gets at least
+    /// the size of its specification.
+    pub(super) fn put_back_volume(&mut self, context: &mut Context<'_>, volume: Volume, deleted: Revision) {
+        let (id, generation) = (volume.id, volume.generation + 1);
         let volume = Volume {
-            name: create.name.clone(),
-            uid: create.uid.clone(),
-            spec,
-            size,
-            footprint,
+            size: size_to_return(&volume.spec, &volume),
             epoch: self.issue_epoch(),
-            lifecycle: Lifecycle::Active,
             replication: volume.replication.map(|replicas| all_returning(replicas, volume.generation)),
             observed: Some(returning(volume.observed, volume.generation, volume.size)),
             generation,
@@ -276,11 +279,9 @@ impl State {
         context.changed(Change::Volume(volume.id));
         self.index.add(&volume);
         self.volumes.insert(volume.id, volume);
-        self.reset_reservation(create.id, generation);
-        self.refresh_volume(context, create.id);
-        self.share_policy(context, create.id, None);
-        self.send_restored(context, create.id, deleted);
-        Ok(Receipt::Volume { id: create.id })
+        self.refresh_volume(context, id);
+        self.share_policy(context, id, None);
+        self.send_restored(context, id, deleted);
     }
 
     /// Restores a snapshot from the trash.
@@ -306,11 +307,20 @@ impl State {
         self.room_to_return(entry, Demand { size, ..snapshot.demand() })?;
         let (snapshot, deleted) = (Snapshot::clone(snapshot), entry.deleted);
         self.trash.take(create.id);
+        let (name, uid, lifecycle) = (create.name.clone(), create.uid.clone(), Lifecycle::Active);
+        self.put_back_snapshot(context, Snapshot { name, uid, lifecycle, ..snapshot }, deleted);
+        Ok(Receipt::Snapshot { id: create.id })
+    }
+
+    /// Puts a snapshot into service that was deleted at this revision, and has left the trash.
+    pub(super) fn put_back_snapshot(
+        &mut self,
+        context: &mut Context<'_>,
+        snapshot: Snapshot,
+        deleted: Revision,
+    ) {
         let snapshot = Snapshot {
-            name: create.name.clone(),
-            uid: create.uid.clone(),
             epoch: self.issue_epoch(),
-            lifecycle: Lifecycle::Active,
             replication: snapshot.replication.map(|copies| all_returning(copies, snapshot.generation)),
             observed: Some(returning(snapshot.observed, snapshot.generation, snapshot.size)),
             generation: snapshot.generation + 1,
@@ -320,12 +330,11 @@ impl State {
         };
         context.changed(Change::Snapshot(snapshot.id));
         self.index.add_snapshot(&snapshot);
-        let source = snapshot.source;
+        let (id, source) = (snapshot.id, snapshot.source);
         self.snapshots.insert(snapshot.id, snapshot);
         self.share_policy(context, source, None);
-        self.refresh_snapshot(context, create.id);
-        self.send_restored(context, create.id, deleted);
-        Ok(Receipt::Snapshot { id: create.id })
+        self.refresh_snapshot(context, id);
+        self.send_restored(context, id, deleted);
     }
 
     /// Sends restored data to its nodes. If the control plane was recovered since the deletion, the lost
@@ -380,6 +389,10 @@ impl State {
             false => Err(Refusal::Trash(TrashRefusal::NoRoom { id: entry.id(), node, pool, missing })),
         }
     }
+}
+
+fn size_to_return(spec: &VolumeSpec, volume: &Volume) -> Bytes {
+    spec.size.round_up(Volume::SIZE_UNIT).unwrap_or(spec.size).max(volume.size)
 }
 
 /// Placeholder report for restored data, until its node reports it.

@@ -9,8 +9,9 @@ use crate::ids::{Bytes, NodeName, PoolName, VolumeId};
 use crate::index::edit;
 use crate::placement::Placement;
 use crate::replication::{LinkKey, Links, Replica, ReplicaInternal, Replication, Stage};
+use crate::snapshot::Snapshot;
 use crate::state::{Dropped, State};
-use crate::volume::Lifecycle;
+use crate::volume::{Lifecycle, Volume};
 use basalt_clock::mark;
 use basalt_desired::{HostAccess, ReplicaRole, UnlistedReplica};
 use basalt_ids::ReplicaId;
@@ -25,6 +26,12 @@ impl State {
     /// Marks the in-sync set of a volume or snapshot as unverified after a recovery of the control plane.
     pub(super) fn mark_unverified(&mut self, context: &mut Context<'_>, id: VolumeId) {
         if self.replication(id).is_none() {
+            // An only copy has no set, but its node may have seen later generations too.
+            let is_going = self.volumes.get(&id).is_some_and(Volume::is_going)
+                || self.snapshots.get(&id).is_some_and(Snapshot::is_going);
+            if self.level >= FeatureLevel::NEWER_DISKS && !is_going {
+                self.raise_generation(context, id, GENERATION_JUMP);
+            }
             return;
         }
         let stage = if self.volumes.contains_key(&id) { Stage::Verifying } else { Stage::Running };

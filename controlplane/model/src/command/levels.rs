@@ -80,6 +80,8 @@ levels! {
         CHUNKS: "allocation by chunk",
         EXPENDABLE: "idle bases of backups give way",
         SPACE_USE: "the space of each volume and snapshot",
+        NEWER_DISKS: "a restored control plane learns from newer disks",
+        DAMAGED_SOURCES: "a replica that was not copied whole goes to the trash",
     }
 }
 

@@ -2,6 +2,7 @@
 
 use super::{Inventories, Object, Request};
 use crate::ids::{InvalidName, NodeName, PoolName, VolumeId};
+use crate::provenance::{Facts, Role};
 use basalt_desired::{
     Content, DesiredNode, DesiredReplica, DesiredReplication, DesiredVolume, FoundCopy, FoundKind,
     FoundReplica, Reservation,
@@ -19,6 +20,10 @@ pub(super) struct Evidence<'a> {
     /// Nodes that have a replica, or should have one.
     pub(super) places: BTreeMap<NodeName, Place<'a>>,
     pub(super) reservation: Option<&'a Reservation>,
+    /// Newest provenance in the desired state or on the disks.
+    pub(super) facts: Option<Facts>,
+    /// Generation of the last adoption, by that provenance.
+    pub(super) adopted: u64,
     /// Highest generation at which it was in use.
     used: Option<Generation>,
     /// Highest generation at which it was deleted.
@@ -60,16 +65,19 @@ pub(super) fn gather<'a>(
         }
     }
     for evidence in all.0.values_mut() {
+        evidence.read_provenance();
         for listed in evidence.ordered_replicas().into_iter().flat_map(|ordered| &ordered.replicas) {
             evidence.places.entry(NodeName::new(&listed.node)?).or_default().listed = Some(listed);
         }
     }
+    all.follow_reverts();
     Ok(all.0.into_values().collect())
 }
 
 impl<'a> Gathered<'a> {
     fn of(&mut self, id: VolumeId) -> &mut Evidence<'a> {
-        let (object, order, ordered_at, places, reservation, used, deleted) = Default::default();
+        let (object, order, ordered_at, places, reservation, facts, adopted, used, deleted) =
+            Default::default();
         self.0.entry(id).or_insert(Evidence {
             id,
             object,
@@ -77,9 +85,24 @@ impl<'a> Gathered<'a> {
             ordered_at,
             places,
             reservation,
+            facts,
+            adopted,
             used,
             deleted,
         })
+    }
+
+    /// Moves each object whose status names former content to the content that has replaced it.
+    fn follow_reverts(&mut self) {
+        let present = self.0.values().filter(|it| it.object.is_none() && it.role() == Some(Role::Active));
+        let earlier =
+            present.filter_map(|it| Some((it.id, it.facts.as_ref()?.reverts.as_ref()?.earlier.clone())));
+        for (id, earlier) in Vec::from_iter(earlier) {
+            let object = earlier.iter().find_map(|earlier| {
+                self.0.get_mut(earlier).filter(|it| it.role() == Some(Role::Former))?.object.take()
+            });
+            self.of(id).object = object;
+        }
     }
 
     fn add_orders(&mut self, node: &NodeName, orders: &'a DesiredNode) -> Result<(), InvalidName> {
@@ -107,6 +130,21 @@ impl<'a> Evidence<'a> {
     fn note(&mut self, generation: Generation, deleted: bool) {
         let highest = if deleted { &mut self.deleted } else { &mut self.used };
         *highest = Some(generation).max(*highest);
+    }
+
+    /// Chooses the newest provenance. A desired state with an older one is from a restored control plane, and
+    /// does not count.
+    fn read_provenance(&mut self) {
+        let stored = self.copies().filter_map(|copy| Some((copy.provenance.as_ref()?, copy.generation)));
+        let stored =
+            stored.max_by_key(|(it, generation)| (it.adopted, it.reverts, *generation)).map(|(it, _)| it);
+        self.order.take_if(|order| stored.is_some_and(|it| it.is_ahead_of(order.provenance.as_ref())));
+        let newest = self.order.and_then(|order| order.provenance.as_ref()).or(stored);
+        (self.facts, self.adopted) = (Facts::of(newest), newest.map_or(0, |it| it.adopted));
+    }
+
+    pub(super) fn role(&self) -> Option<Role> {
+        Some(self.facts.as_ref()?.role)
     }
 
     /// Generation that no node refuses.
@@ -147,13 +185,15 @@ impl<'a> Evidence<'a> {
         self.copies().map(|copy| copy.size).chain(self.order.map(|order| order.size)).max().unwrap_or(0)
     }
 
-    /// Volume of a snapshot, unless only copied snapshots are left.
+    /// Volume of a snapshot, unless only copied snapshots without a provenance are left.
     pub(super) fn source(&self) -> Option<VolumeId> {
         if let Some(Content::SnapshotOf(source)) = self.order.map(|order| order.content) {
             return Some(source);
         }
-        self.copies()
-            .find_map(|copy| if let FoundKind::SnapshotOf(source) = copy.kind { Some(source) } else { None })
+        let taken_of = |copy: &FoundCopy| {
+            if let FoundKind::SnapshotOf(source) = copy.kind { Some(source) } else { None }
+        };
+        self.copies().find_map(taken_of).or_else(|| Some(self.facts.as_ref()?.taken?.0))
     }
 
     /// True for a snapshot that pools may delete, so that its absence is no loss.

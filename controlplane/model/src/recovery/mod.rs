@@ -12,10 +12,11 @@ use crate::command::FeatureLevel;
 use crate::ids::{
     ClusterId, HostNqn, Incarnation, InvalidName, NodeName, ObjectUid, Revision, Timestamp, VolumeId,
 };
-use crate::node::NodeSpec;
+use crate::node::{NodeSpec, PoolSpec};
 use crate::replication::LinkKey;
 use crate::state::State;
 use crate::volume::VolumeSpec;
+use basalt_desired::NamedDisks;
 pub use basalt_desired::{Inventory, PoolDisks};
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
@@ -128,9 +129,11 @@ impl Request {
     /// Disks that the specification of a node names.
     pub fn disks_of(&self, node: &NodeName) -> PoolDisks {
         let pools = self.nodes.get(node).into_iter().flatten().flat_map(|spec| &spec.pools);
-        pools
-            .map(|(name, pool)| (name.to_string(), pool.disks.iter().map(ToString::to_string).collect()))
-            .collect()
+        let named = |pool: &PoolSpec| NamedDisks {
+            disks: pool.disks.iter().map(ToString::to_string).collect(),
+            cache: pool.cache.iter().flat_map(|cache| &cache.disks).map(ToString::to_string).collect(),
+        };
+        pools.map(|(name, pool)| (name.to_string(), named(pool))).collect()
     }
 }
 

@@ -29,6 +29,7 @@ fn copy(number: u8, name: &str, kind: FoundKind) -> FoundCopy {
         checksums: false,
         replica: None,
         key: None,
+        provenance: None,
     }
 }
 
@@ -259,7 +260,11 @@ fn hosts_keep_their_access_and_reservations_and_lost_data_is_not_created_again()
     let (verdicts, state) = recovered(&inventories, &request);
     let mut after = state.desired(&node(1)).unwrap();
     (after.revision, after.volumes[0].epoch) = (before.revision, before.volumes[0].epoch);
-    after.volumes[0].generation.0 -= 1;
+    assert!(after.volumes[0].generation > before.volumes[0].generation);
+    // The pool has the provenance of the new generation from now on.
+    assert_eq!(after.volumes[0].provenance.take().map(|it| it.adopted), Some(1));
+    after.volumes[0].generation = before.volumes[0].generation;
+    after.volumes[0].provenance.clone_from(&before.volumes[0].provenance);
     assert_eq!((verdicts, after), (vec![Verdict::DataMissing], before));
 }
 

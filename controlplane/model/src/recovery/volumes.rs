@@ -9,11 +9,12 @@ use crate::ids::{
 };
 use crate::key::{Key, KeyStage};
 use crate::placement::Placement;
+use crate::provenance::Role;
 use crate::replication::{LinkKey, Links, Replication, Stage};
 use crate::snapshot::Snapshot;
 use crate::trash::{Retention, TrashedData};
 use crate::volume::{Lifecycle, ReclaimPolicy, Volume, VolumeIdentity, VolumeSpec, VolumeState};
-use basalt_desired::{Content, FoundKind, Provision, ReplicaRole, VolumePolicy};
+use basalt_desired::{Content, FoundKind, Provision, ReplicaRole, Reservation, VolumePolicy};
 use basalt_ids::{ReplicaId, WrappedKey};
 
 /// Name of a pool or volume that no evidence names.
@@ -84,7 +85,12 @@ impl Recovery<'_> {
                 return Some(Verdict::Deleted);
             }
             TrashedData::Volume(volume) => {
-                state.reservations.extend(evidence.reservation.map(|reservation| (id, reservation.clone())));
+                // A reservation does not outlive an adoption, and is the state's only record of that.
+                let stored = evidence.reservation.filter(|it| it.life >= evidence.adopted).cloned();
+                let cleared = Reservation { life: evidence.adopted, ..Reservation::default() };
+                state
+                    .reservations
+                    .extend(stored.or((cleared.life > 0).then_some(cleared)).map(|it| (id, it)));
                 state.index.add(&volume);
                 &state.volumes.entry(id).or_insert(*volume).lifecycle
             }
@@ -205,7 +211,8 @@ impl Recovery<'_> {
         name: VolumeName,
         copies: Copies,
     ) -> Result<Volume, InvalidName> {
-        let served = evidence.order.map_or(evidence.object.is_some(), |order| order.serve);
+        let served = evidence.order.map_or(evidence.object.is_some(), |order| order.serve)
+            && evidence.role() != Some(Role::Former);
         let in_use = served && !evidence.is_deleted() && self.state.volume_named(&name).is_none();
         let (lifecycle, uid) = self.owner(evidence, in_use)?;
         let (spec, size) = (spec_of(evidence, &copies)?, Bytes(evidence.size()));
@@ -234,7 +241,7 @@ impl Recovery<'_> {
             attachments: if in_use { attachments(evidence)? } else { Attachments::default() },
             blank: false,
             claim_record: None,
-            reverts: None,
+            reverts: evidence.facts.as_ref().and_then(|facts| facts.reverts.clone()),
             scrub_request: evidence.order.and_then(|order| order.policy.scrub_request),
             integrity: None,
             created_at: self.now,
@@ -253,10 +260,17 @@ impl Recovery<'_> {
         let named = evidence.object.and_then(|object| VolumeName::new(object.snapshot_of.as_ref()?).ok());
         let source = evidence.source().or_else(|| Some(self.state.volume_named(named.as_ref()?)?.id));
         let volume = source.and_then(|source| self.state.volumes.get(&source));
-        // No desired state tells a released snapshot from another. An import is released: its owner is
+        // Only its provenance tells a released snapshot from another. An import is released: its owner is
         // unknown, and needs the name to import again.
-        let wanted = evidence.object.is_some() || (evidence.order.is_some() && !evidence.is_import());
-        let (lifecycle, uid) = self.owner(evidence, wanted && self.state.snapshot_named(&name).is_none())?;
+        let is_ordered = evidence.order.is_some() && !evidence.is_import();
+        let wanted =
+            evidence.object.is_some() || evidence.role().map_or(is_ordered, |role| role == Role::Active);
+        let in_use = wanted && self.state.snapshot_named(&name).is_none();
+        let (lifecycle, uid) = self.owner(evidence, in_use)?;
+        let facts = evidence.facts.as_ref();
+        let uid =
+            facts.filter(|_| in_use && evidence.object.is_none()).and_then(|facts| facts.uid.clone()).or(uid);
+        let taken_at = facts.and_then(|facts| facts.taken).map_or(self.now, |(_, time)| time);
         let (size, count) = (Bytes(evidence.size()), copies.count());
         copies.replication.iter_mut().for_each(|replication| replication.internal.copies = count);
         // The desired state of a volume lists its snapshots, the oldest first. Their epochs were issued in
@@ -281,10 +295,10 @@ impl Recovery<'_> {
             state: VolumeState::Creating,
             observed: None,
             import: (evidence.is_import() && !copies.existed).then(Default::default),
-            taken_at: copies.existed.then_some(self.now),
+            taken_at: copies.existed.then_some(taken_at),
             policy: snapshot_policy(evidence, volume),
             integrity: None,
-            created_at: self.now,
+            created_at: taken_at,
             created,
             modified: self.state.revision,
         })

@@ -53,8 +53,12 @@ pub(crate) enum Step {
     /// Starts or stops a rebuild, or marks an in-sync replica as leaving or staying. Never changes the
     /// in-sync set.
     Role { replica: ReplicaId, role: ReplicaRole },
-    /// Removes a replica, and leaves a tombstone for its node.
-    Remove { replica: ReplicaId },
+    /// Removes a replica, and leaves a tombstone for its node. With a `trash_id`, its data goes to the trash.
+    Remove {
+        replica: ReplicaId,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        trash_id: Option<VolumeId>,
+    },
     /// Records the number of copies that a snapshot keeps once its volume is deleted.
     Copies { count: u8 },
     /// Sets or clears the reason why the replicas are not placed as specified.

@@ -5,7 +5,10 @@ use super::origins::size_in;
 use super::target::missing_host;
 use super::timers::{Condition, back_off};
 use super::{RECHECK_DELAY, Review, Step};
+use crate::command::FeatureLevel;
+use crate::compose::new_id;
 use crate::ids::{Bytes, Epoch, NodeName, PoolName, RunningTime};
+use crate::integrity;
 use crate::node::Problem;
 use crate::placement::{Demand, NoFit, Placement, Request, Selector, Spread};
 use crate::replication::{Replica, ReplicaPolicy, Stage};
@@ -363,7 +366,8 @@ impl Review<'_> {
         self.steps.push(Step::Add { placement });
     }
 
-    /// Removes the replicas that `is_surplus` selects, except those whose removal is not safe yet.
+    /// Removes the replicas that `is_surplus` selects, except those whose removal is not safe yet. While a
+    /// volume has bad blocks, its replicas go to the trash: a disk may yet give a block that was not copied.
     pub(super) fn remove(&mut self, is_surplus: impl Fn(&Replica) -> bool) {
         let (state, id) = (self.state, self.id);
         let going = self
@@ -371,7 +375,15 @@ impl Review<'_> {
             .replicas
             .iter()
             .filter(|replica| is_surplus(replica) && state.may_remove(id, replica.id));
-        self.steps.extend(going.map(|replica| Step::Remove { replica: replica.id }));
+        let is_bad =
+            |replica: &Replica| integrity::report(&replica.internal.observed).is_some_and(|it| it.bad > 0);
+        let saves = state.level >= FeatureLevel::DAMAGED_SOURCES
+            && state.volumes.contains_key(&id)
+            && self.replication.replicas.iter().any(is_bad);
+        self.steps.extend(going.map(|replica| {
+            let trash_id = (saves && replica.is_intact()).then(|| new_id(self.random));
+            Step::Remove { replica: replica.id, trash_id }
+        }));
     }
 
     pub(super) fn set_role(&mut self, replica: &Replica, role: ReplicaRole) {

@@ -18,6 +18,7 @@ mod levels;
 mod limits;
 mod links;
 mod logins;
+mod newer_disks;
 mod played;
 mod replica_life;
 mod replica_repair;
@@ -154,6 +155,7 @@ fn report(n: u8, from: u8, pool_id: u128, mib: u64, volumes: BTreeMap<VolumeId, 
         volumes,
         trash: BTreeMap::new(),
         space: BTreeMap::new(),
+        newer: BTreeMap::new(),
     })
 }
 

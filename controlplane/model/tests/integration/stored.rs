@@ -93,6 +93,7 @@ fn report() -> Body {
             TrashObserved { generation: 4, purged: true, reclaimable: Bytes(6) },
         )]),
         space: BTreeMap::new(),
+        newer: BTreeMap::new(),
     })
 }
 

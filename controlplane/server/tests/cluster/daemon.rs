@@ -101,6 +101,7 @@ impl Daemon {
 fn report(revision: u64) -> node::NodeReport {
     node::NodeReport {
         space: Default::default(),
+        newer: Default::default(),
         blank_disks: [].into(),
         vacant_disks: [].into(),
         observed_incarnation: 0,

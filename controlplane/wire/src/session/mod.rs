@@ -1,6 +1,7 @@
 //! Messages between daemons and the leader: desired state one way, reports the other.
 
 pub mod delta;
+mod newer;
 mod replication;
 
 use std::collections::BTreeMap;
@@ -142,6 +143,8 @@ fn decode_pool(pool: proto::DesiredPool) -> Result<DesiredPool, WireError> {
         checkpoint: 0,
         cache: pool.cache.map(cache::decode_desired).transpose()?,
         former_cache: Vec::new(),
+        newer: None,
+        refuses_renewal: false,
     })
 }
 
@@ -176,6 +179,7 @@ fn encode_volume(volume: &DesiredVolume) -> proto::DesiredVolume {
         },
         serve: volume.serve,
         expendable: volume.expendable,
+        provenance: volume.provenance.as_ref().map(newer::encode_provenance),
         thin: volume.thin,
         snapshot_of: text(snapshot_of.as_ref()),
         import_base: match volume.content {
@@ -253,6 +257,7 @@ fn decode_volume(volume: proto::DesiredVolume) -> Result<DesiredVolume, WireErro
         },
         serve: volume.serve,
         expendable: volume.expendable,
+        provenance: volume.provenance.map(newer::decode_provenance).transpose()?,
         allowed_hosts: match volume.allowed_hosts.iter().any(|host| host == ANY_HOST) {
             true => AllowedHosts::Any,
             false => AllowedHosts::Listed(volume.allowed_hosts.into_iter().collect()),
@@ -314,6 +319,7 @@ pub fn encode_report(node: &str, report: &NodeReport) -> proto::NodeReport {
         unlisted: report.unlisted.iter().map(replication::encode_unlisted).collect(),
         unlisted_keys: report.unlisted_keys.iter().map(keys::encode_wrapped).collect(),
         space: report.space.iter().map(crate::space::encode_report).collect(),
+        newer: report.newer.iter().map(newer::encode_copy).collect(),
         volumes: report
             .volumes
             .iter()
@@ -480,6 +486,7 @@ pub fn decode_report(report: proto::NodeReport, version: &str, boot: BootId) -> 
         reservations,
         trash,
         space: report.space.into_iter().map(crate::space::decode_report).collect::<Result<_, _>>()?,
+        newer: report.newer.into_iter().map(newer::decode_copy).collect::<Result<_, _>>()?,
     })
 }
 

@@ -28,6 +28,7 @@ fn desired() -> DesiredNode {
         provision: Provision::Create,
         nqn: "nqn.2026-01.storage.basalt:volume:2".into(),
         expendable: true,
+        provenance: Some(basalt_ids::Provenance::new(5, 2, "{}".into())),
         nsid: 1,
         uuid: [7; 16],
         nguid: [8; 16],
@@ -87,6 +88,8 @@ fn desired_pool(name: String) -> DesiredPool {
         checkpoint: 0,
         cache: Some(crate::cache::tests::spec().desired()),
         former_cache: Vec::new(),
+        newer: None,
+        refuses_renewal: false,
         driver: DiskDriver::Vfio,
     }
 }
@@ -209,6 +212,7 @@ fn report(id: VolumeId, address: SocketAddr) -> NodeReport {
             portals: vec![portal()],
         }],
         space: [(id, basalt_desired::SpaceReport { charged: 1, exclusive: 2, reserved: 3 })].into(),
+        newer: BTreeMap::new(),
         deleted: vec![DeletedVolume { id, generation: Generation(8) }],
         trash: vec![TrashReport { id, generation: Generation(9), purged: true, reclaimable: 1 }],
         reservations: [(id, (EPOCH, reservation()))].into(),

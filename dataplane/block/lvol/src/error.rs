@@ -249,7 +249,7 @@ pub enum ReadOnlyReason {
     /// A disk has ro-compat features that this program does not know, or the pool was opened without its
     /// cache.
     #[error(
-        "the pool has a cache, or uses features that this program does not know; remove the cache, or use a newer version"
+        "the pool has a cache, or uses features that this program does not know; name each disk of the cache with --cache, or use a newer version"
     )]
     UnknownFeature,
     /// Metadata could not be read. The next checkpoint would record the affected volumes as damaged, although

@@ -43,6 +43,7 @@ mod metadata_image;
 mod metadata_room;
 mod metadata_server;
 mod page_encoder;
+mod provenance;
 mod purge;
 mod quiesce;
 mod reclaim;

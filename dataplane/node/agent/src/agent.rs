@@ -108,6 +108,7 @@ impl Agent {
         node.desired.save(&desired).await?;
         reservations.commit(committed, &desired);
         work::retry_all(node);
+        node.pools.store_incarnation(desired.revision);
         node.keyring.forget_unused(&desired);
         node.desired.set(desired);
         node.replication.note_current();

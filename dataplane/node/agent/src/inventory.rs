@@ -2,13 +2,14 @@
 //! Taking it writes nothing.
 
 use basalt_desired::{
-    DesiredNode, FoundCopy, FoundKind, FoundPool, FoundReplica, Inventory, NodeReport, PoolDisks,
+    DesiredNode, DesiredPool, FoundCopy, FoundKind, FoundPool, FoundReplica, Inventory, NamedDisks,
+    NodeReport, PoolDisks, Problem, Reason,
 };
 use basalt_lvol::id::SetVersion;
 use basalt_lvol::{InspectedVolume, PoolDisk, inspect};
 use basalt_reactor::Handle;
 
-use crate::pools::Pools;
+use crate::pools::{OfflineDisks, Pools};
 
 /// Lists the pools of the desired state, or, if there is none, those on the `named` disks.
 pub(crate) async fn take(
@@ -20,35 +21,65 @@ pub(crate) async fn take(
 ) -> Inventory {
     let mut inventory = Inventory { orders: desired, ..Inventory::default() };
     for pool in inventory.orders.iter().flat_map(|desired| &desired.pools) {
-        inventory.pools.insert(pool.name.clone(), open_pool(pools, report, &pool.name));
+        inventory.pools.insert(pool.name.clone(), desired_pool(handle, pools, report, pool).await);
     }
     if inventory.orders.is_none() {
         for (name, paths) in named {
-            inventory.pools.insert(name, closed_pool(handle, pools, paths).await);
+            inventory.pools.insert(name, closed_pool(handle, pools, paths).await.map(|(_, found)| found));
         }
     }
     inventory
 }
 
-fn open_pool(pools: &Pools, report: &NodeReport, name: &str) -> Result<FoundPool, String> {
-    let pool = pools.get(name).ok_or_else(|| {
-        let problem =
-            report.pools.iter().find(|pool| pool.name == name).and_then(|pool| pool.problem.clone());
-        problem.map_or_else(|| "it is not open yet".to_owned(), |problem| problem.message)
-    })?;
-    let copies = pool.inspect_volumes().into_iter().filter_map(copy).collect();
-    Ok(FoundPool { cluster: pool.cluster(), id: pool.id(), revision: pool.revision(), copies })
+/// Lists a pool of the desired state. If its disks hold another pool of its name, that one is listed: the
+/// desired state may come from a restored control plane.
+async fn desired_pool(
+    handle: &Handle,
+    pools: &Pools,
+    report: &NodeReport,
+    wanted: &DesiredPool,
+) -> Result<FoundPool, String> {
+    if let Some(pool) = pools.get(&wanted.name) {
+        let copies = pool.inspect_volumes().into_iter().filter_map(copy).collect();
+        return Ok(FoundPool { cluster: pool.cluster(), id: pool.id(), revision: pool.revision(), copies });
+    }
+    let problem =
+        report.pools.iter().find(|pool| pool.name == wanted.name).and_then(|pool| pool.problem.clone());
+    let Problem { reason, message } = problem.ok_or("it is not open yet")?;
+    if reason != Reason::DiskOfAnotherPool {
+        return Err(message);
+    }
+    let disks = wanted.disks.iter().map(|disk| disk.path.clone()).collect();
+    let cache = wanted.cache.as_ref().map_or(Vec::new(), |cache| cache.disks.clone());
+    let (name, found) = closed_pool(handle, pools, NamedDisks { disks, cache }).await?;
+    if name == wanted.name { Ok(found) } else { Err(message) }
 }
 
-async fn closed_pool(handle: &Handle, pools: &Pools, paths: Vec<String>) -> Result<FoundPool, String> {
-    let mut disks = Vec::new();
-    for name in paths {
-        let device = pools.disks().open(&name).await.map_err(|error| format!("{name}: {error}"))?;
-        disks.push(PoolDisk { name, device });
+/// Reads a pool that is not open, through its cache if that may have dirty data. Returns its name too.
+async fn closed_pool(
+    handle: &Handle,
+    pools: &Pools,
+    named: NamedDisks,
+) -> Result<(String, FoundPool), String> {
+    let open = async |name: String| match pools.disks().open(&name).await {
+        Ok(device) => Ok(PoolDisk { name, device }),
+        Err(error) => Err(format!("{name}: {error}")),
+    };
+    let (mut disks, mut fast, mut missing) = (Vec::new(), Vec::new(), String::new());
+    for name in named.disks {
+        disks.push(open(name).await?);
     }
-    let found = inspect(handle, disks).await.map_err(|error| error.to_string())?;
+    for name in named.cache {
+        // A cache without dirty data is not needed.
+        open(name).await.map_or_else(|why| missing = format!(" ({why})"), |disk| fast.push(disk));
+    }
+    let offline =
+        OfflineDisks::open(handle, disks, fast, true).await.map_err(|error| format!("{error}{missing}"))?;
+    let found = inspect(handle, offline.disks.clone()).await;
+    offline.close().await;
+    let found = found.map_err(|error| format!("{error}{missing}"))?;
     let copies = found.volumes.into_iter().filter_map(copy).collect();
-    Ok(FoundPool { cluster: found.cluster, id: found.pool, revision: found.revision, copies })
+    Ok((found.name, FoundPool { cluster: found.cluster, id: found.pool, revision: found.revision, copies }))
 }
 
 fn copy(InspectedVolume { id, generation, detail, .. }: InspectedVolume) -> Option<FoundCopy> {
@@ -77,6 +108,7 @@ fn copy(InspectedVolume { id, generation, detail, .. }: InspectedVolume) -> Opti
         deleted,
         replica,
         key: detail.key,
+        provenance: detail.provenance,
         checksums: detail.checksums,
     })
 }

@@ -14,7 +14,7 @@ use crate::jobs::Job;
 use crate::listeners::tcp_listeners;
 use crate::node::Node;
 use crate::volumes::{VolumeEntry, is_expended, released};
-use crate::{plan, replication};
+use crate::{newer_copies, plan, replication};
 
 /// Forgets the state that is no longer about the desired state, and reports the rest.
 pub(crate) fn observe(node: &Node) -> NodeReport {
@@ -50,6 +50,7 @@ pub(crate) fn observe(node: &Node) -> NodeReport {
         trash: node.volumes.trash().reports(&desired, &node.pools),
         unlisted: replication::unlisted(&node.pools, &desired),
         unlisted_keys: unlisted_keys(node, &desired),
+        newer: newer_copies::find(node, &desired),
         endpoints,
         problems: not_stored.into_iter().chain(node_problems(node, &desired)).collect(),
         ..NodeReport::default()

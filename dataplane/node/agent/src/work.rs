@@ -250,8 +250,15 @@ async fn remove_volume(
         let message = format!("the request to delete {id} comes from another cluster, {cluster}");
         return Err(Problem::new(Reason::TombstoneRefused, message));
     }
-    // The pool will refuse an outdated generation, so hosts must not be told of a deletion.
+    // The pool will refuse an outdated generation, so hosts must not be told of a deletion. An only copy even
+    // stays in service: no other node can have taken its place.
     let reason = match pool.volume(id) {
+        Some(VolumeStatus::Ready(record, _))
+            if record.generation > generation && record.replica.membership.is_none() =>
+        {
+            let message = format!("volume {id} has been in use since its deletion, and is not deleted again");
+            return Err(Problem::new(Reason::TombstoneRefused, message));
+        }
         Some(VolumeStatus::Ready(record, _)) if record.generation > generation => Withdrawal::ForNow,
         _ => reason,
     };

@@ -8,6 +8,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use anyhow::Context;
+use basalt_agent::OfflineDisks;
 use basalt_desired::{Problem, Reason};
 use basalt_device_uring::UringOptions;
 use basalt_lvol::id::VolumeId;
@@ -83,6 +84,9 @@ pub(crate) struct Disks {
     /// The disks of the pool, the lead among them: devices, files, pci:ADDRESS or serial:NUMBER
     #[arg(required = true, value_name = "DISK")]
     paths: Vec<PathBuf>,
+    /// A disk of the pool's cache; give it once for each
+    #[arg(long, value_name = "DISK")]
+    cache: Vec<PathBuf>,
     /// As JSON
     #[arg(long)]
     json: bool,
@@ -115,19 +119,17 @@ fn tell(error: &str) {
 fn attempt(command: &Command) -> anyhow::Result<bool> {
     match command {
         Command::Inspect(disks) => {
-            let found =
-                on_disks(&disks.paths, true, |handle, disks| async move { inspect(&handle, disks).await })?;
+            let found = on_pool(disks, true, |handle, disks| async move { inspect(&handle, disks).await })?;
             print(&found, disks.json, &describe(&found))?;
             Ok(true)
         }
         Command::Check { disks, repair: false } => {
-            let found =
-                on_disks(&disks.paths, true, |handle, disks| async move { inspect(&handle, disks).await })?;
+            let found = on_pool(disks, true, |handle, disks| async move { inspect(&handle, disks).await })?;
             print(&found.findings, disks.json, &explain(&found.findings))?;
             Ok(found.findings.is_empty())
         }
         Command::Check { disks, repair: true } => {
-            let left = on_disks(&disks.paths, false, |handle, disks| async move {
+            let left = on_pool(disks, false, |handle, disks| async move {
                 let before = inspect(&handle, disks.clone()).await?;
                 let after = repair(&handle, disks).await?;
                 Ok::<_, basalt_lvol::ImportError>((before.findings, after.findings))
@@ -143,10 +145,9 @@ fn attempt(command: &Command) -> anyhow::Result<bool> {
             Ok(after.is_empty())
         }
         Command::Changes { from, to, disks } => {
-            let found =
-                on_disks(&disks.paths, true, |handle, disks| async move { inspect(&handle, disks).await })?;
+            let found = on_pool(disks, true, |handle, disks| async move { inspect(&handle, disks).await })?;
             let (from, to) = (named(&found, from)?, named(&found, to)?);
-            let changes = on_disks(&disks.paths, true, move |handle, disks| async move {
+            let changes = on_pool(disks, true, move |handle, disks| async move {
                 difference(&handle, disks, from, to).await
             })?;
             let mut text = String::new();
@@ -264,6 +265,29 @@ fn print(value: &impl serde::Serialize, json: bool, text: &str) -> anyhow::Resul
         false => out.write_all(text.as_bytes()),
     }
     .context("cannot write to standard output")
+}
+
+/// Runs something with the disks of a pool, through its cache if that is named.
+fn on_pool<T: 'static, E, F>(
+    named: &Disks,
+    read_only: bool,
+    work: impl FnOnce(Handle, Vec<PoolDisk>) -> F + 'static,
+) -> anyhow::Result<T>
+where
+    E: std::error::Error + Send + Sync + 'static,
+    F: Future<Output = Result<T, E>> + 'static,
+{
+    // A cache without dirty data is not needed, and one with it says what is missing.
+    let cache = named.cache.iter().filter(|path| !path.is_absolute() || path.exists());
+    let (paths, count) = (Vec::from_iter(named.paths.iter().chain(cache).cloned()), named.paths.len());
+    let done = on_disks(&paths, read_only, move |handle, mut disks| async move {
+        let fast = disks.split_off(count);
+        let offline = OfflineDisks::open(&handle, disks, fast, read_only).await?;
+        let done = work(handle, offline.disks.clone()).await;
+        offline.close().await;
+        Ok::<_, basalt_agent::OfflineError>(done)
+    })?;
+    Ok(done?)
 }
 
 /// Opens the disks on a reactor of this thread and runs something with them.

@@ -300,6 +300,8 @@ fn node_order(index: u64, volumes: Vec<DesiredVolume>) -> DesiredNode {
         driver: Default::default(),
         cache: None,
         former_cache: Vec::new(),
+        newer: None,
+        refuses_renewal: false,
     };
     DesiredNode {
         cluster: ClusterId::from_random(1),
@@ -335,6 +337,7 @@ fn volume_order(size: u64, replication: Option<DesiredReplication>) -> DesiredVo
         provision: Provision::Create,
         nqn: NQN.to_owned(),
         expendable: false,
+        provenance: None,
         nsid: 1,
         uuid: id.to_bytes(),
         nguid: id.to_bytes(),

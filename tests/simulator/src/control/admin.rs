@@ -56,6 +56,8 @@ pub struct Admin {
     pub ids: u64,
     /// True if it repeats a refused change that may succeed later.
     pub insists: bool,
+    /// Changes that it has given up, with the answers. Whoever asked for them empties the list.
+    pub refusals: Vec<(Mutation, String)>,
     /// Requests made.
     pub made: u64,
     /// Changes that were done.
@@ -105,6 +107,7 @@ impl Admin {
             voters: (1..=members).map(member_id).collect(),
             ids: members,
             insists: true,
+            refusals: Vec::new(),
             made: 0,
             done: 0,
             limits,
@@ -190,6 +193,8 @@ impl World {
             again if !done => {
                 if self.admin.insists && worth_another_try(&again, reply) {
                     self.admin.queue.push_front(again);
+                } else {
+                    self.admin.refusals.push((again, format!("{reply:?}")));
                 }
                 return;
             }

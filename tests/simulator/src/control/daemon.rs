@@ -335,6 +335,7 @@ impl NodeBody for StandIn {
             deleted,
             trash,
             space: BTreeMap::new(),
+            newer: BTreeMap::new(),
             reservations: BTreeMap::new(),
         })
     }

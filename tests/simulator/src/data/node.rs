@@ -121,6 +121,11 @@ impl Node {
         *self.memory.report.borrow_mut() = None;
     }
 
+    /// Empties the data directory of a node that is off.
+    pub fn lose_directory(&self) {
+        self.memory.kept.take();
+    }
+
     /// Reactor of the node, while it runs.
     pub fn handle(&self) -> Option<&Handle> {
         self.handle.as_ref()

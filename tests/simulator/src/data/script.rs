@@ -46,6 +46,8 @@ impl Script {
             driver: Default::default(),
             cache: None,
             former_cache: Vec::new(),
+            newer: None,
+            refuses_renewal: false,
         };
         let desired = DesiredNode {
             cluster: ClusterId(Uuid::from_u128(u128::from(random.next_u64()))),
@@ -145,6 +147,7 @@ impl Script {
             provision: Provision::Create,
             nqn: nqn(id),
             expendable: false,
+            provenance: None,
             nsid: 1,
             uuid: id.to_bytes(),
             nguid: id.to_bytes(),

@@ -363,7 +363,6 @@ impl HostVolume {
         let Some(oracle) = oracle.as_mut() else { return (End::Lost, None) };
         oracle.read_ended(issued);
         match (&end, ask, write) {
-            (End::Done(_), Ask::Read, _) if self.is_rolled_back.get() => {}
             (End::Done(data), Ask::Read, _) => self.check(oracle, issued, connection, first, count, data),
             (End::Done(_), Ask::Flush, _) => oracle.flush_acknowledged(issued),
             (End::Done(_), Ask::Compare, _) => {
@@ -418,6 +417,14 @@ impl HostVolume {
         for (block, chunk) in (first..).zip(data.chunks(bytes)) {
             match pattern::stamp_of(chunk, block) {
                 Err(foreign) => self.broken("a block is written whole", format!("block {block}: {foreign}")),
+                Ok(stamp) if self.is_rolled_back.get() => {
+                    if !oracle.has_held(block, stamp) {
+                        self.broken(
+                            "an accepted loss gives older content",
+                            format!("block {block}: {stamp:?}"),
+                        );
+                    }
+                }
                 Ok(stamp) => match oracle.read(issued, block, stamp) {
                     Err(wrong) => self.broken("a read gives what was written", wrong.to_string()),
                     Ok(()) if stamp != Stamp::ZEROES && stamp.volume() != self.number => {

@@ -3,8 +3,10 @@
 //! The administrator knows only what the commands show. A choice is excused only where a script has destroyed
 //! the last in-sync copy.
 
+use super::everything::Objects;
 use super::volume::node_number;
 use super::world::{World, pick};
+use crate::control::invariants::broken;
 use crate::control::{node_name, pool_name};
 use crate::event;
 use crate::run::Violation;
@@ -34,9 +36,16 @@ pub(super) struct Administrator {
     seen: BTreeMap<VolumeId, (VolumeState, Instant)>,
     /// Nodes whose copies have lost a choice, and were not seen in the trash yet.
     pub(super) losers: BTreeSet<usize>,
+    /// True if the next recovery from the disks also finds the nodes' data directories empty.
+    pub(super) loses_directories: bool,
 }
 
 impl Administrator {
+    /// True between a copy of the control plane and its restore.
+    pub(super) fn has_copy(&self) -> bool {
+        self.copy.is_some()
+    }
+
     /// Notes the copies in service that a choice has removed.
     pub(super) fn note_losers(&mut self, before: &State, after: &Volume) {
         let copies = before.volumes().get(&after.id).and_then(|volume| volume.replication.as_ref());
@@ -53,10 +62,12 @@ impl Administrator {
 }
 
 impl World {
-    /// Copies the directory of any member aside. Snapshots are deleted first: a restored control plane does
-    /// not find copies that have moved.
+    /// Copies the directory of any member aside. Without objects, snapshots are deleted first: a restored
+    /// control plane does not find copies that have moved, and only objects lead to a recovery from the disks.
     pub(super) fn copy_aside(&mut self) -> Result<(), Violation> {
-        self.delete_snapshots();
+        if self.objects.is_none() {
+            self.delete_snapshots();
+        }
         self.await_answers()?;
         self.pass(Duration::from_millis(300))?;
         let member = pick(&mut self.random, &Vec::from_iter(self.control.admin.voters.iter().copied()));
@@ -67,7 +78,7 @@ impl World {
 
     /// Puts the copy back, and recovers from it.
     pub(super) fn restore_control(&mut self) -> Result<(), Violation> {
-        self.await_answers()?;
+        self.pause_operator()?;
         let (member, copy) = self.administrator.copy.take().expect("a script copies first");
         self.control.restore(member, copy);
         self.order_again()
@@ -75,12 +86,21 @@ impl World {
 
     /// Destroys all directories, and recovers from the disks of the nodes that run.
     pub(super) fn recover_from_disks(&mut self) -> Result<(), Violation> {
-        self.await_answers()?;
+        self.pause_operator()?;
         for member in self.control.admin.voters.clone() {
             self.control.crash(member);
         }
+        let has_directories = !std::mem::take(&mut self.administrator.loses_directories);
+        for node in self.living().into_iter().filter(|_| !has_directories) {
+            self.control.tally.fault("lost data directory", 1);
+            self.end_node(node, false);
+            self.nodes[node].lose_directory();
+            self.start_node(node);
+        }
         let is_closed = |world: &Self, node: usize| {
-            world.nodes[node].agent().and_then(|agent| agent.pool(pool_name().as_str())).is_none()
+            world.nodes[node]
+                .agent()
+                .is_none_or(|it| has_directories && it.pool(pool_name().as_str()).is_none())
         };
         self.expect(ANSWER_MAX, "nodes come back", |world| {
             world
@@ -89,27 +109,36 @@ impl World {
                 .find(|node| is_closed(world, *node))
                 .map(|node| format!("node {node} has no pool"))
         })?;
+        let request = Request {
+            nodes: (0..self.nodes.len()).map(|node| (node_name(node), Some(self.node_spec(node)))).collect(),
+            objects: self.objects.as_ref().map(Objects::by_id),
+            without: self.faults.lost.map(node_name).into_iter().collect(),
+            commit: true,
+        };
         let mut inventories = Inventories::new();
         for node in self.living() {
+            let named = request.disks_of(&node_name(node));
             let (agent, handle) =
                 self.nodes[node].agent().zip(self.nodes[node].handle()).expect("the node runs");
-            let mut inventory = handle.spawn(async move { agent.inventory([].into()).await });
+            let mut inventory = handle.spawn(async move { agent.inventory(named).await });
             self.fleet.poke(self.nodes[node].machine);
             self.wait(ANSWER_MAX, |_| inventory.is_done())?;
             inventories.extend(inventory.take_output().map(|inventory| (node_name(node), inventory)));
         }
-        let request = Request {
-            nodes: (0..self.nodes.len()).map(|node| (node_name(node), Some(self.node_spec(node)))).collect(),
-            objects: None,
-            without: self.faults.lost.map(node_name).into_iter().collect(),
-            commit: true,
-        };
         let key = || LinkKey(u128::from(self.random.next_u64()).to_le_bytes());
         let (plan, state) =
             recovery::plan(&inventories, &request, Timestamp(0), key).expect("inventories of one cluster");
         event!("{plan:?}");
-        self.control.begin_with(state.expect("no node is waited for"));
+        let waits = || broken("intact disks are recovered", format!("{:?}", plan.waiting));
+        self.control.begin_with(state.ok_or_else(waits)?);
         self.order_again()
+    }
+
+    /// Waits for all answers, and has the operator send nothing more.
+    fn pause_operator(&mut self) -> Result<(), Violation> {
+        self.await_answers()?;
+        self.objects.iter_mut().for_each(|objects| objects.is_paused = true);
+        Ok(())
     }
 
     /// Asks a recovered control plane for all that the lost one was asked for, as the operator does.
@@ -118,6 +147,12 @@ impl World {
         self.control.tally.fault("recovery of the control plane", 1);
         let lost = self.state.clone();
         self.wait(ANSWER_MAX, |world| world.state.incarnation() > lost.incarnation())?;
+        if let Some(objects) = &mut self.objects {
+            objects.is_paused = false;
+            self.put_nodes();
+            self.note_edit();
+            return Ok(());
+        }
         self.order(Mutation::SetRepairPolicy { policy: lost.repair_policy() });
         self.order(Mutation::Balance(basalt_model::BalanceRequest::EvacuateDisks(false)));
         self.order(Mutation::SetRetention { retention: lost.trash().retention() });

@@ -1,6 +1,7 @@
 //! End of an episode: the cluster must become whole by itself, and its copies must be equal.
 
 use super::audit::{Image, check_hot_spots};
+use super::everything::Objects;
 use super::excuses::Damage;
 use super::hosts::REGION_BYTES;
 use super::volume::Roles;
@@ -130,6 +131,9 @@ impl World {
         if self.control.leader().is_none() || !self.control.admin.is_idle() {
             return Some("the control plane does not answer".to_owned());
         }
+        if let Some(edit) = self.objects.as_ref().and_then(Objects::unfinished) {
+            return Some(edit);
+        }
         if let Some(node) = self.administrator.losers.first() {
             return Some(format!("the copy that has lost a choice on node {node} is not in the trash"));
         }
@@ -137,7 +141,9 @@ impl World {
             let roles = Roles::new(volume.epoch, &volume.placement, volume.replication.as_ref());
             let grown = volume.replication.iter().all(|all| all.served_size == volume.spec.size);
             let counted = roles.replicas.len() == usize::from(volume.spec.replicas);
-            if volume.state != VolumeState::Online || !grown || !counted || !self.is_placed(&roles) {
+            let is_ready = (volume.state == VolumeState::Released && self.objects.is_some())
+                || (volume.state == VolumeState::Online && grown);
+            if !is_ready || !counted || !self.is_placed(&roles) {
                 return Some(format!("{} is {:?} with {roles:?}, grown: {grown}", volume.name, volume.state));
             }
         }
@@ -196,8 +202,12 @@ impl World {
         };
         let held: BTreeSet<VolumeId> = pool.volumes().into_iter().map(|(id, _)| id).collect();
         let snapshots = self.state.snapshots_on(&name).map(|snapshot| snapshot.id);
+        // Users of objects keep the default retention. All others wait for the end of a short one.
+        let trash =
+            self.state.trash().on(&name).filter(|entry| self.objects.is_some() && entry.purge.is_none());
+        let volumes = self.state.volumes_on(&name).map(|volume| volume.id);
         let wanted: BTreeSet<VolumeId> =
-            self.state.volumes_on(&name).map(|volume| volume.id).chain(snapshots).collect();
+            volumes.chain(snapshots).chain(trash.map(|entry| entry.id())).collect();
         (held != wanted).then(|| format!("holds {held:?}, not {wanted:?}"))
     }
 

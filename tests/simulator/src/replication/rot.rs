@@ -5,6 +5,7 @@
 
 mod checks;
 mod episodes;
+mod mixed;
 mod pages;
 
 use super::ENCRYPTED_EVERY;

@@ -91,6 +91,10 @@ impl Snapshot {
 pub(super) struct Users {
     /// Volume that was asked for and is not in use yet, with the content that it begins with.
     pub(super) awaited: Option<(VolumeName, Option<Shared>)>,
+    /// Content of that volume, if hosts have used it before.
+    pub(super) returning: Option<Rc<HostVolume>>,
+    /// Former content of each volume that was reverted.
+    pub(super) kept: BTreeMap<VolumeName, Rc<HostVolume>>,
     /// Number of names that were given.
     pub(super) names: u64,
     pub(super) snapshots: Vec<Snapshot>,
@@ -106,7 +110,7 @@ pub(super) struct Users {
 }
 
 impl Users {
-    fn name(&mut self, kind: &str) -> String {
+    pub(super) fn name(&mut self, kind: &str) -> String {
         self.names += 1;
         format!("{kind}-{}", self.names)
     }
@@ -202,7 +206,8 @@ impl World {
 
     pub(super) fn await_answers(&mut self) -> Result<(), Violation> {
         self.expect(ANSWER_MAX, "users are answered", |world| {
-            world.control.admin.queue.front().map(|first| format!("{first:?} waits"))
+            let queued = world.control.admin.queue.front().map(|first| format!("{first:?} waits"));
+            queued.or_else(|| world.objects.as_ref()?.unanswered())
         })
     }
 
@@ -214,7 +219,9 @@ impl World {
         let checksums = Some(volume.spec.has_checksums());
         self.users.trashed = Some(VolumeSpec { source: None, checksums, ..volume.spec.clone() });
         self.subject().hosts.set_paths(&BTreeMap::new());
-        self.delete(volume.name.clone(), RunningTime(600_000));
+        let (name, kept) = (volume.name.clone(), volume.kept().and_then(|id| self.state.volumes().get(&id)));
+        kept.into_iter().for_each(|kept| self.control.oracle.deletion_asked(&kept.name));
+        self.delete(name, RunningTime(600_000));
         self.await_answers()
     }
 
@@ -340,7 +347,13 @@ impl World {
         self.order(Mutation::DeleteVolume { name, uid: None, retention: Some(retention) });
     }
 
+    /// Makes a user's request: by an object, if the world has objects and one stands for it.
     pub(super) fn order(&mut self, mutation: Mutation) {
+        self.edit_objects(mutation).into_iter().for_each(|mutation| self.ask(mutation));
+    }
+
+    /// Sends a request to the control plane.
+    pub(super) fn ask(&mut self, mutation: Mutation) {
         self.control.admin.queue.push_back(mutation);
         self.control.scheduler.after(Duration::ZERO, Event::Wake(Caller::Admin, 0));
     }

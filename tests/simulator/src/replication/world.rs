@@ -5,6 +5,7 @@ use super::access::Access;
 use super::administrator::Administrator;
 use super::audit::Audit;
 use super::encryption::KeyService;
+use super::everything::Objects;
 use super::excuses::Damage;
 use super::faults::Faults;
 use super::hosts::{Hosts, REGION_BYTES};
@@ -19,11 +20,14 @@ use crate::data::node::Node;
 use crate::data::nvme::NvmeTarget;
 use crate::data::volume::HostVolume;
 use crate::data::world::PORT;
+use crate::holding::Shared;
 use crate::run::{Tally, Violation};
 use crate::{event, trace};
 use basalt_agent::{Metering, Place};
 use basalt_clock::{Instant, Random, SeededRandom, fault, mark};
-use basalt_model::{AllocationUnit, FeatureLevel, Listener, NodeSpec, State, Transport, VolumeState};
+use basalt_model::{
+    AllocationUnit, CacheSpec, FeatureLevel, Listener, NodeSpec, State, Transport, VolumeName, VolumeState,
+};
 use basalt_reactor::Handle;
 use basalt_reactor::sim::{Chance, DriftingClock, NodeId, WorldOptions};
 use std::collections::BTreeMap;
@@ -52,12 +56,16 @@ pub(super) struct World {
     pub(super) blocks: Vec<u32>,
     /// Path of each node's disk.
     pub(super) disks: Vec<String>,
+    /// Cache of each node's pool.
+    pub(super) cache: Option<CacheSpec>,
     pub(super) links: Vec<Rc<Link>>,
     /// Machines of the multipath host and of the direct one.
     pub(super) host_machines: [MachineId; 2],
     /// Volumes in use. Episodes aim at the last one.
     pub(super) volumes: Vec<Volume>,
     pub(super) users: Users,
+    /// `None` in a world whose users ask the control plane themselves.
+    pub(super) objects: Option<Objects>,
     pub(super) administrator: Administrator,
     pub(super) access: Access,
     /// `None` in a world whose volumes are not encrypted.
@@ -124,10 +132,12 @@ impl World {
             nodes,
             blocks,
             disks: vec![DISK.to_owned(); count],
+            cache: None,
             links,
             host_machines,
             volumes: Vec::new(),
             users: Users::default(),
+            objects: None,
             administrator: Administrator::default(),
             access: Access::default(),
             key_service: None,
@@ -212,7 +222,8 @@ impl World {
     /// Lets time pass until the planes have something for each other, or until `end`.
     fn step(&mut self, end: Instant) -> Result<(), Violation> {
         let keys = self.key_service.as_ref().map(|service| service.next_poll);
-        let due = [self.control.scheduler.next_at(), self.faults.next_end(), self.next_requests, keys];
+        let pass = self.objects.as_ref().and_then(|objects| objects.next_pass);
+        let due = [self.control.scheduler.next_at(), self.faults.next_end(), self.next_requests, keys, pass];
         let until = due.into_iter().flatten().fold(end, Instant::min).max(self.now());
         let (nodes, breakpoints) = (&self.nodes, &self.breakpoints);
         self.fleet.run_while(until, || {
@@ -232,6 +243,7 @@ impl World {
             self.links[node].hand_over(&self.nodes[node], &mut self.fleet);
         }
         self.serve_keys()?;
+        self.run_operator();
         self.end_due_faults();
         if self.next_requests.is_some_and(|next| next <= self.now()) {
             self.single_requests();
@@ -265,6 +277,7 @@ impl World {
             self.check_commitment(&before, &self.state)?;
         }
         self.keys.follow(&self.state)?;
+        self.wake_operator();
         self.use_new_volume();
         self.follow_snapshots();
         self.follow_fillers();
@@ -338,6 +351,14 @@ impl World {
         self.control.send_report(node);
     }
 
+    /// Gives hosts a volume that is served already, and whose content began as `base`.
+    pub(super) fn use_volume(&mut self, name: VolumeName, base: Option<Shared>) {
+        self.users.awaited = Some((name, base));
+        self.use_new_volume();
+        self.follow_roles(self.volumes.len() - 1, &self.state.clone());
+        self.nodes.iter().for_each(|node| node.memory.reported.set(true));
+    }
+
     /// Gives hosts the volume that a user has asked for, once it is served.
     fn use_new_volume(&mut self) {
         let Some((name, base)) = &self.users.awaited else { return };
@@ -346,7 +367,8 @@ impl World {
             return;
         }
         let nqn = volume.identity.nqn.clone();
-        let known = HostVolume::new(self.users.names, nqn, base.clone(), Rc::default(), self.random.fork());
+        let new = || HostVolume::new(self.users.names, nqn, base.clone(), Rc::default(), self.random.fork());
+        let known = self.users.returning.take().unwrap_or_else(new);
         let target = Roles::new(volume.epoch, &volume.placement, None).target;
         let hosts = Hosts::new(known, self.host_handles.clone(), self.address(target));
         self.volumes.push(Volume::new(volume.id, name.clone(), hosts, Rc::clone(&self.meters)));
@@ -366,6 +388,7 @@ impl World {
         spec.pools.values_mut().for_each(|pool| pool.allocation_unit = AllocationUnit::MIN);
         let disk = basalt_model::DiskPath::new(&self.disks[node]).expect("a valid path");
         spec.pools.values_mut().for_each(|pool| pool.disks = vec![disk.clone()]);
+        spec.pools.values_mut().for_each(|pool| pool.cache.clone_from(&self.cache));
         let listeners = vec![Listener { transport: Transport::Tcp, bind: address, advertise: address }];
         NodeSpec { address: address.ip(), listeners, ..spec }
     }

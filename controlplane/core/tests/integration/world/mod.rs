@@ -374,6 +374,7 @@ pub fn full_report(mib: u64) -> Report {
         reservations: BTreeMap::new(),
         trash: BTreeMap::new(),
         space: BTreeMap::new(),
+        newer: BTreeMap::new(),
     }
 }
 

@@ -52,6 +52,7 @@ impl Played {
             volumes,
             trash,
             space: BTreeMap::new(),
+            newer: BTreeMap::new(),
         };
         self.apply(Body::ReportNode(report)).unwrap();
     }

@@ -11,7 +11,7 @@ impl Played {
     }
 
     /// Applies a report of a node that has nothing but what `change` adds.
-    fn say(&mut self, n: u8, change: impl FnOnce(&mut ReportNode)) {
+    pub(super) fn say(&mut self, n: u8, change: impl FnOnce(&mut ReportNode)) {
         let Body::ReportNode(mut said) = report(n, n, 1, 1_000, BTreeMap::new()) else { unreachable!() };
         said.observed = None;
         change(&mut said);
@@ -109,7 +109,7 @@ fn only_the_snapshot_of_a_backup_becomes_expendable() {
     let (size, spec) = (Bytes(8 << 20), volume_spec(8));
     let request =
         ImportRequest { volume: name(5), spec, size, block_size: 512, data: size, key: None, base: None };
-    let uid = Snapshot::INTERNAL_OWNER.parse().ok();
+    let uid = Some(Snapshot::INTERNAL_OWNER.parse().unwrap());
     played.ask(Mutation::ImportSnapshot { name: snapshot_name(2), uid: uid.clone(), request }).unwrap();
     for id in [own, played.id_of(2)] {
         assert!(played.apply(Body::MarkExpendable { id }).is_err() && !played.is_expendable_on(0, id));

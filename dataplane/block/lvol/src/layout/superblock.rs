@@ -277,7 +277,7 @@ pub enum SuperblockError {
     Incompatible(u64),
     /// The pool was opened without its cache, which may hold dirty data.
     #[error(
-        "the pool's newest data is in its cache; remove the cache from the pool, and wait until it has drained"
+        "the pool's newest data is in its cache; list the cache's disks too (for basaltd pool, with --cache)"
     )]
     DirtyCache,
     /// The disk names an encryption key.

@@ -1,6 +1,6 @@
 //! Page of one volume: identity, size, root of its extent map, and replication state.
 
-use basalt_ids::{KeyCheck, KeyId, ReplicaId, WrappedKey};
+use basalt_ids::{KeyCheck, KeyId, Provenance, ReplicaId, WrappedKey};
 use basalt_replica_wire::{ScrubRecord, Session};
 use thiserror::Error;
 use zerocopy::little_endian::{U16, U32, U64};
@@ -61,7 +61,8 @@ struct Raw {
     reserved_1: [u8; 56],
     replica: RawReplica,
     scrub: [[U64; 2]; 5],
-    reserved_2: [u8; 2272],
+    provenance: RawProvenance,
+    reserved_2: [u8; 208],
 }
 
 const _: () = assert!(size_of::<Raw>() == PAGE_BYTES - PAGE_HEADER_BYTES);
@@ -71,6 +72,18 @@ const _: () = assert!(std::mem::offset_of!(Raw, map) == 608);
 const _: () = assert!(std::mem::offset_of!(Raw, deleted) == 664);
 const _: () = assert!(std::mem::offset_of!(Raw, key) == 672);
 const _: () = assert!(std::mem::offset_of!(Raw, replica) == 1024);
+const _: () = assert!(std::mem::offset_of!(Raw, provenance) == 1760);
+
+#[derive(FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
+#[repr(C)]
+struct RawProvenance {
+    adopted: U64,
+    reverts: U32,
+    /// 0: the volume has none.
+    text_bytes: U16,
+    reserved: [u8; 2],
+    text: [u8; Provenance::TEXT_BYTES_MAX],
+}
 
 #[derive(FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
@@ -230,6 +243,8 @@ pub struct VolumeRecord {
     pub expendable: bool,
     /// State of the scrubs of the data.
     pub scrub: ScrubRecord,
+    /// Facts that the control plane keeps here. The pool only stores them.
+    pub provenance: Option<Provenance>,
 }
 
 /// Root of an extent map.
@@ -309,7 +324,8 @@ impl VolumeRecord {
             reserved_1: [0; 56],
             replica: RawReplica::of(&self.replica),
             scrub: self.scrub.to_words().map(|pair| pair.map(U64::new)),
-            reserved_2: [0; 2272],
+            provenance: self.provenance.as_ref().map_or_else(RawProvenance::new_zeroed, RawProvenance::of),
+            reserved_2: [0; 208],
         };
         let mut page = header.begin();
         put(&mut page, PAGE_HEADER_BYTES, &raw);
@@ -368,8 +384,28 @@ impl VolumeRecord {
             checksums: raw.checksums != 0,
             expendable: raw.expendable != 0,
             scrub: ScrubRecord::from_words(raw.scrub.map(|pair| pair.map(U64::get))),
+            provenance: raw.provenance.record()?,
         };
         Ok((record, map))
+    }
+}
+
+impl RawProvenance {
+    fn of(record: &Provenance) -> Self {
+        let text_bytes = length(&record.text, Provenance::TEXT_BYTES_MAX);
+        Self {
+            adopted: record.adopted.into(),
+            reverts: record.reverts.into(),
+            text_bytes,
+            reserved: [0; 2],
+            text: padded(record.text.as_bytes()),
+        }
+    }
+
+    fn record(&self) -> Result<Option<Provenance>, DamageReason> {
+        let text =
+            text(&self.text, self.text_bytes, self.text.len()).ok_or(DamageReason::Field("provenance"))?;
+        Ok((!text.is_empty()).then(|| Provenance::new(self.adopted.get(), self.reverts.get(), text)))
     }
 }
 
@@ -492,10 +528,18 @@ mod tests {
     use crate::id::PoolId;
     use crate::layout::{PageKind, PageNumber};
 
+    #[test]
+    fn the_provenance_has_the_documented_bytes() {
+        let raw = RawProvenance::of(&Provenance::new(5, 3, "{}".into()));
+        assert_eq!(raw.as_bytes()[..19], *b"\x05\0\0\0\0\0\0\0\x03\0\0\0\x02\0\0\0{}\0");
+        assert_eq!(RawProvenance::new_zeroed().record(), Ok(None));
+    }
+
     fn record() -> VolumeRecord {
         VolumeRecord {
             checksums: true,
             expendable: true,
+            provenance: Some(Provenance::new(5, 3, "{}".into())),
             scrub: ScrubRecord::from_words([[1, 2], [3, 4], [5, 6], [7, 8], [9, 10]]),
             id: VolumeId::from_bytes([9; 16]),
             generation: Generation(4),

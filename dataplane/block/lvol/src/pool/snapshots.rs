@@ -155,6 +155,7 @@ impl Inner {
             scrub: Default::default(),
             deleted: None,
             expendable: false,
+            provenance: None,
             ..data.record.clone()
         };
         data.frozen += 1;

@@ -87,6 +87,7 @@ impl NewVolume {
             key: self.key,
             checksums: self.checksums,
             expendable: false,
+            provenance: None,
             scrub: Default::default(),
             replica: ReplicaRecord::default(),
         })

@@ -32,6 +32,8 @@ pub(super) struct PoolEntry {
     pub(super) cache: Rc<PoolCache>,
     /// Loss of a dirty cache in service. The pool stays closed, or a bad block would make it come and go.
     pub(super) cache_loss: Option<Problem>,
+    /// Verdict of the last attempt to open it on wiping the pool that it replaces, if it came to one.
+    pub(super) refuses_renewal: Option<bool>,
 }
 
 impl PoolEntry {
@@ -39,7 +41,7 @@ impl PoolEntry {
     pub(super) fn is_unwanted(&self, wanted: Option<&DesiredPool>) -> bool {
         let Some(open) = &self.pool else { return false };
         wanted.is_none_or(|wanted| match wanted.id {
-            Some(id) => id != open.id(),
+            Some(id) => id != open.id() && wanted.newer != Some(open.id()),
             None if wanted.renewal == Some(Renewal::Replaces(open.id())) => true,
             None => !wanted.disks.iter().any(|disk| self.runs_on(&disk.path)),
         })

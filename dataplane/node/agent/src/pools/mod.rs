@@ -38,7 +38,7 @@ use basalt_reactor::{DiskError, Handle};
 use basalt_replica::{discard_partial_copies, is_copied};
 
 use self::cache::PoolCache;
-pub use self::cache::cache_settings;
+pub use self::cache::{OfflineDisks, OfflineError, cache_settings};
 use self::disk_health::{DiskWatch, POLL_INTERVAL, PROBE_INTERVAL, add_nvme, probe};
 use self::entry::PoolEntry;
 pub(crate) use self::entry::needs_resumption;
@@ -125,6 +125,18 @@ impl Pools {
         self.open_pools().iter().map(|(_, pool)| pool.revision()).max()
     }
 
+    /// Starts a checkpoint in each open pool that does not know this incarnation. A recovery from the disks
+    /// would begin the same one again if the data directories were lost too.
+    pub(crate) fn store_incarnation(&self, revision: Revision) {
+        for (_, pool) in self.open_pools() {
+            if pool.revision().incarnation < revision.incarnation {
+                pool.note_revision(revision);
+                // The pool's health shows a failure.
+                drop(self.handle.spawn(async move { pool.outdate_copies().await }));
+            }
+        }
+    }
+
     /// True if a pool is open, and the desired state omits it or has another pool under its name.
     pub(crate) fn is_unwanted(&self, name: &str, desired: &DesiredNode) -> bool {
         let wanted = desired.pools.iter().find(|pool| pool.name == name);
@@ -177,7 +189,8 @@ impl Pools {
                     .iter_mut()
                     .filter(|report| blank.contains(&report.path))
                     .for_each(renewal::mark_blank);
-                self.update(name, |entry| entry.disks = reports);
+                let refuses = renewal::verdict(&error.problem);
+                self.update(name, |entry| (entry.disks, entry.refuses_renewal) = (reports, refuses));
                 return Err(error.explain(missing, &wanted.former));
             }
         };
@@ -202,6 +215,7 @@ impl Pools {
             problem,
             cache,
             cache_loss: None,
+            refuses_renewal: None,
         };
         self.entries.borrow_mut().insert(name.to_owned(), entry);
         Ok((pool, unallocated.or(unswitched)))
@@ -283,11 +297,17 @@ impl Pools {
     }
 
     /// Copies the node's own notes on pools into the next desired state: the last checkpoint that was seen,
-    /// and the paths that are no longer listed but may still hold the pool or its cache.
+    /// the paths that are no longer listed but may still hold the pool or its cache, a pool that a restored
+    /// control plane has forgotten, and a refused renewal.
     pub(crate) fn carry_notes(&self, current: &DesiredNode, desired: &mut DesiredNode) {
-        for wanted in desired.pools.iter_mut().filter(|pool| pool.id.is_some()) {
+        let is_recovered = desired.revision.incarnation > current.revision.incarnation;
+        for wanted in &mut desired.pools {
             let Some(before) = current.pools.iter().find(|pool| pool.name == wanted.name) else { continue };
-            if before.id.is_some() && before.id != wanted.id {
+            wanted.refuses_renewal = before.refuses_renewal && wanted.renewal.is_some();
+            let held = self.get(&wanted.name).map(|open| open.id()).or(before.newer).or(before.id);
+            let is_behind = (is_recovered || before.newer.is_some()) && wanted.id.is_some();
+            wanted.newer = held.filter(|_| is_behind && held != wanted.id);
+            if wanted.id.is_none() || (before.id.is_some() && before.id != wanted.id) {
                 continue;
             }
             wanted.checkpoint = before.checkpoint;
@@ -307,9 +327,12 @@ impl Pools {
     }
 
     /// Records the last checkpoint of each open pool in a desired state, so that an older copy of its disks
-    /// is recognised after a restart.
+    /// is recognised after a restart. Records the refusals of renewals too.
     pub(crate) fn note_checkpoints(&self, desired: &mut DesiredNode) {
-        for wanted in &mut desired.pools {
+        let refusals: Vec<_> =
+            desired.pools.iter().map(|wanted| self.refuses_renewal(wanted, desired)).collect();
+        for (wanted, refuses) in desired.pools.iter_mut().zip(refusals) {
+            wanted.refuses_renewal = refuses;
             let open = self.get(&wanted.name).filter(|open| wanted.id == Some(open.id()));
             wanted.checkpoint = open.map_or(wanted.checkpoint, |open| open.last_checkpoint());
         }

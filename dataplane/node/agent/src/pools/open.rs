@@ -108,14 +108,16 @@ async fn import(
 
 async fn import_known(opening: &Opening<'_>, id: PoolId, devices: Vec<PoolDisk>) -> Result<Pool, OpenError> {
     let found = superblocks(opening.handle, &devices).await?;
-    let (devices, found) = without_old_leads(id, opening.wanted.checkpoint, devices, found)?;
+    let newer = opening.wanted.newer.filter(|newer| found.iter().flatten().any(|disk| disk.pool == *newer));
+    let (id, checkpoint) = newer.map_or((id, opening.wanted.checkpoint), |newer| (newer, 0));
+    let (devices, found) = without_old_leads(id, checkpoint, devices, found)?;
     let pool = import(opening, id, devices, &found).await?;
     if pool.id() == id {
         mark!("agent-pool-imported");
         return Ok(pool);
     }
     let message = format!("the disks hold the pool {}, not the expected {id}", pool.id());
-    Err(OpenError::of(of_another_pool(message, &first_disk(&pool), pool.id())))
+    Err(unexpected_pool(opening, &message, &pool))
 }
 
 /// Superblocks of disks.
@@ -141,7 +143,7 @@ async fn import_or_create(opening: &Opening<'_>, devices: Vec<PoolDisk>) -> Resu
         let pool = import(opening, known.pool, devices, &found).await?;
         if pool.name() != wanted.name {
             let message = format!("the disks hold the pool {} ({})", pool.name(), pool.id());
-            return Err(OpenError::of(of_another_pool(message, &first_disk(&pool), pool.id())));
+            return Err(unexpected_pool(opening, &message, &pool));
         }
         mark!("agent-pool-adopted");
         return Ok(pool);
@@ -202,8 +204,18 @@ fn without_old_leads(
     Ok(devices.into_iter().zip(found).filter(|(_, found)| !is_old(found)).unzip())
 }
 
-fn first_disk(pool: &Pool) -> String {
-    pool.disks().into_iter().find_map(|disk| disk.name).unwrap_or_default()
+/// Error for disks that hold a whole pool of this cluster. After a recovery of the control plane they may be
+/// newer than it, so nobody is told to wipe them.
+fn unexpected_pool(opening: &Opening<'_>, what: &str, pool: &Pool) -> OpenError {
+    let disk = pool.disks().into_iter().find_map(|disk| disk.name).unwrap_or_default();
+    if opening.desired.revision.incarnation <= 1 {
+        return OpenError::of(of_another_pool(what, &disk, pool.id()));
+    }
+    let message = format!(
+        "{what}: list another disk, or list this one in that pool. If the control plane was restored from a copy that is older than \
+         that pool, run kubectl basalt recover --from-disks (docs/operate/recovery.md)"
+    );
+    OpenError::of(Problem::new(Reason::DiskOfAnotherPool, message))
 }
 
 fn reason_of(error: DiskError) -> Reason {

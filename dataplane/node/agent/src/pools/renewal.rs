@@ -46,6 +46,15 @@ impl Pools {
         unknown_volumes(held.filter(|(id, _)| !hidden.contains(id)), pool.cluster(), wanted, desired)
     }
 
+    /// True if the pool that `wanted` replaces was last seen with volumes that this would destroy.
+    pub(super) fn refuses_renewal(&self, wanted: &DesiredPool, desired: &DesiredNode) -> bool {
+        if self.is_replaced(wanted) {
+            return self.renewal_obstacle(wanted, desired).is_some();
+        }
+        let verdict = self.entry(&wanted.name).and_then(|entry| entry.refuses_renewal);
+        wanted.renewal.is_some() && verdict.unwrap_or(wanted.refuses_renewal)
+    }
+
     /// Reports that obstacle in place of `DiskBlank`, so that the control plane does not begin to empty the
     /// pool.
     pub(super) fn add_obstacle(&self, wanted: &DesiredPool, desired: &DesiredNode, report: &mut PoolReport) {
@@ -127,6 +136,20 @@ pub(super) async fn wipe_replaced(opening: &Opening<'_>, disks: &[PoolDisk]) -> 
     // Only the lead lists the volumes. Without it, the pool was checked while it was open, or was abandoned.
     if has_lead {
         check_emptied(opening, &own).await?;
+        // The refusal leaves the stored state first, or an interrupted wipe could not be finished.
+        if wanted.refuses_renewal {
+            return Err(OpenError::of(Problem::new(
+                Reason::PoolNotReady,
+                "the former pool is empty, and is wiped next",
+            )));
+        }
+    } else if let Some((disk, _)) = own.first().filter(|_| wanted.refuses_renewal) {
+        let message = format!(
+            "the former pool held volumes that the control plane has not deleted, and its first disk is missing, so {} is not wiped: \
+             name its former disks again, or give its data up as docs/operate/disks.md says",
+            disk.name
+        );
+        return Err(OpenError::of(Problem::new(Reason::UnknownVolumes, message)));
     }
     for (disk, _) in own {
         tracing::info!(disk = disk.name, pool = wanted.name, "wiping a disk of a pool that is replaced");
@@ -134,6 +157,12 @@ pub(super) async fn wipe_replaced(opening: &Opening<'_>, disks: &[PoolDisk]) -> 
     }
     wipe_cache((handle, opener), wanted, former).await;
     Ok(())
+}
+
+/// Returns true for a problem of [`wipe_replaced`] that refuses the wipe, and false for one that allows it.
+pub(super) fn verdict(problem: &Problem) -> Option<bool> {
+    matches!(problem.reason, Reason::UnknownVolumes | Reason::PoolNotReady)
+        .then(|| problem.reason == Reason::UnknownVolumes)
 }
 
 /// Checks that the pool on these disks holds only deleted volumes.

@@ -34,7 +34,7 @@ pub(crate) async fn find_or_create(
     }?;
     found.0.set_uncached(wanted.policy.uncached);
     protect(pool, wanted).await?;
-    let unmarked = set_expendable(pool, wanted).await.err();
+    let unmarked = set_expendable(pool, wanted).await.and(store_provenance(pool, wanted).await).err();
     Ok((found.0, found.1.or(unmarked)))
 }
 
@@ -47,6 +47,7 @@ async fn adopt(
     device: Arc<LogicalVolume>,
 ) -> Result<(Arc<LogicalVolume>, Option<Problem>), ReconcileError> {
     let conflict = |message: String| Err(Problem::new(Reason::VolumeConflict, message).into());
+    check_provenance(record, wanted)?;
     if wanted.replication.is_none() && record.replica.membership.is_some() {
         return Err(unexpected_replica().into());
     }
@@ -72,13 +73,19 @@ async fn adopt(
         );
     }
     record.check_data_key(wanted.key.as_ref()).map_err(|error| volume_problem(&error))?;
-    if record.size > wanted.size && !is_snapshot {
-        let (is, wanted) = (record.size, wanted.size);
-        return conflict(format!("the volume has {is} bytes, but {wanted} are desired; it never shrinks"));
+    // An only copy is served with the size that it has, until a restored control plane has learnt that.
+    let larger = (record.size > wanted.size && !is_snapshot).then(|| {
+        format!("the volume has {} bytes, but {} are desired; it never shrinks", record.size, wanted.size)
+    });
+    if let Some(message) = larger.clone().filter(|_| wanted.replication.is_some()) {
+        return conflict(message);
     }
     // A read-only pool still serves its volumes. Their generation and epoch stay lower, which is harmless.
     unless_read_only(pool.raise(wanted.id, wanted.generation, epoch).await)?;
     let unapplied = rename(pool, wanted, record).await.and(rewrap(pool, wanted, record).await).err();
+    if let Some(message) = larger {
+        return Ok((device, Some(Problem::new(Reason::VolumeConflict, message))));
+    }
     // The device's size counts, because the record also shows a resize whose commit failed.
     if is_snapshot || device.info().bytes() == wanted.size {
         return Ok((device, unapplied));
@@ -89,6 +96,37 @@ async fn adopt(
             Ok((device, unapplied))
         }
         Err(error) => Ok((device, Some(volume_problem(&error)))),
+    }
+}
+
+/// Refuses a desired state that lacks a revert or an adoption: it may name content that was replaced, or the
+/// hosts of an earlier owner.
+fn check_provenance(record: &VolumeRecord, wanted: &DesiredVolume) -> Result<(), Problem> {
+    let known = wanted.provenance.as_ref();
+    let Some(stored) = record.provenance.as_ref().filter(|stored| stored.is_ahead_of(known)) else {
+        return Ok(());
+    };
+    let (reason, what) = match stored.reverts > known.map_or(0, |known| known.reverts) {
+        true => (Reason::RevertUnknown, "a revert"),
+        false => (Reason::VolumeConflict, "an adoption"),
+    };
+    let message = format!(
+        "the disks know {what} that the control plane does not, so it was restored from an older copy; if it does not catch up \
+         by itself, run kubectl basalt recover --from-disks (docs/operate/recovery.md)"
+    );
+    Err(Problem::new(reason, message))
+}
+
+/// Stores the provenance. A read-only pool is a failure only for a revert or an adoption, which is retried.
+async fn store_provenance(pool: &Pool, wanted: &DesiredVolume) -> Result<(), Problem> {
+    let Some(provenance) = &wanted.provenance else { return Ok(()) };
+    let Some(VolumeStatus::Ready(record, _)) = pool.volume(wanted.id) else { return Ok(()) };
+    if record.provenance == wanted.provenance {
+        return Ok(());
+    }
+    match pool.set_provenance(wanted.id, provenance).await {
+        Err(error) if provenance.is_ahead_of(record.provenance.as_ref()) => Err(volume_problem(&error)),
+        stored => unless_read_only(stored),
     }
 }
 

@@ -156,6 +156,35 @@ fn a_pool_with_a_volume_that_was_not_deleted_is_neither_closed_nor_wiped() {
     }
 }
 
+#[test]
+fn a_refused_renewal_wipes_nothing_after_a_restart_without_the_lead() {
+    // The renewal is refused while the pool is open, or at its opening.
+    for was_open in [true, false] {
+        run(36, move |handle| async move {
+            let (node, mut agent, id) = with_two_volumes(&handle).await;
+            if !was_open {
+                agent.stop();
+                *node.kept.borrow_mut() = None;
+                agent = node.start(&handle).await;
+            }
+            let replacing = |index, paths| DesiredNode {
+                tombstones: vec![tombstone(1, 2)],
+                ..renewed(on_disks(index, None, paths), Renewal::Replaces(id))
+            };
+            agent.apply(replacing(2, &["/a", "/b", "/new"])).await.unwrap();
+            assert!(names_volume_2(settled(&handle, &agent).await.pools[0].problem.as_ref()));
+            agent.stop();
+            node.disks.borrow_mut().insert("/a".into(), Ok(ram(16 * MIB)));
+            let agent = node.start(&handle).await;
+            agent.apply(replacing(3, &["/a", "/b", "/new"])).await.unwrap();
+            assert_eq!(pool_reason(&settled(&handle, &agent).await), Some(Reason::UnknownVolumes));
+            let member = named("/b", node.disks.borrow()["/b"].as_ref().unwrap());
+            let content = basalt_lvol::examine(&handle, &member).await.unwrap();
+            assert!(matches!(content, basalt_lvol::DiskContent::Pool(found) if found.pool == id));
+        });
+    }
+}
+
 /// Returns a pool's UUID, and the images of its lead and its member. Both end in data.
 async fn used_disks(handle: &Handle) -> (PoolId, [Vec<u8>; 2]) {
     let images = [(); 2].map(|()| in_life(vec![0; 8 << 20], 1));

@@ -112,7 +112,9 @@ fn a_volume_grows_while_it_is_served_and_is_served_while_it_cannot() {
         assert_eq!((report.volumes[0].size, &report.volumes[0].shortfall), (40 * MIB, &None));
         agent.apply(DesiredNode { volumes: vec![sized(5, MIB)], ..desired(5) }).await.unwrap();
         let report = settled(&handle, &agent).await;
-        assert_eq!(problem_of(&report.volumes[0].health).reason, Reason::VolumeConflict);
+        let volume = &report.volumes[0];
+        assert_eq!((&volume.health, volume.size), (&VolumeHealth::Online, 40 * MIB));
+        assert_eq!(volume.shortfall.as_ref().unwrap().reason, Reason::VolumeConflict);
     });
 }
 

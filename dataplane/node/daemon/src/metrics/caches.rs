@@ -9,7 +9,7 @@ use crate::metrics::values::metric_value;
 /// Name, help and value of a family.
 type Words = (&'static str, &'static str, fn(&Stats) -> u64);
 
-const FAMILIES: [Words; 7] = [
+const FAMILIES: [Words; 8] = [
     ("basalt_cache_capacity_bytes", "Size of the cache", |stats| stats.capacity_bytes),
     ("basalt_cache_used_bytes", "Cached data, clean or dirty", |stats| stats.used_bytes),
     ("basalt_cache_dirty_bytes", "Data that the slow disks do not have yet", |stats| stats.dirty_bytes),
@@ -19,6 +19,11 @@ const FAMILIES: [Words; 7] = [
     ("basalt_cache_cleaned_bytes_total", "Dirty data that reached the slow disks", |stats| {
         stats.cleaned_bytes
     }),
+    (
+        "basalt_cache_corrupt_blocks_total",
+        "Reads of 4 KiB from a fast disk that failed their checksum",
+        |stats| stats.corrupt_lines,
+    ),
 ];
 
 const STATES: [(CacheState, &str); 4] = [

@@ -371,6 +371,7 @@ pub(crate) mod tests {
             provision: Provision::Expect,
             nqn: "nqn.2026-01.storage.basalt:volume:7".into(),
             expendable: false,
+            provenance: None,
             nsid: 1,
             uuid: [7; 16],
             nguid: [8; 16],
@@ -404,6 +405,8 @@ pub(crate) mod tests {
                 checkpoint: 11,
                 cache: None,
                 former_cache: Vec::new(),
+                newer: None,
+                refuses_renewal: false,
                 driver: Default::default(),
             }],
             volumes: vec![served, snapshot],
@@ -504,6 +507,15 @@ pub(crate) mod tests {
         state.volumes[1].content = Content::SnapshotOf(state.volumes[0].id);
         state.volumes[1].expendable = true;
         assert_eq!(decode(include_bytes!("../../tests/golden/desired-20-space")).as_ref(), Ok(&state));
+        assert_eq!(decode(&encode(&state).unwrap()), Ok(state));
+    }
+
+    #[test]
+    fn provenance_and_the_notes_on_replaced_pools_are_stored() {
+        let mut state = full();
+        state.volumes[0].provenance = Some(basalt_ids::Provenance::new(5, 2, "{}".to_owned()));
+        (state.pools[0].newer, state.pools[0].refuses_renewal) = (state.pools[0].id, true);
+        assert_eq!(decode(include_bytes!("../../tests/golden/desired-20-provenance")).as_ref(), Ok(&state));
         assert_eq!(decode(&encode(&state).unwrap()), Ok(state));
     }
 

@@ -83,7 +83,7 @@ fn what_changed_between_a_snapshot_and_its_volume_is_listed() {
     });
     written.unwrap();
     let changes = |from: &str, to: &str| {
-        let disks = Disks { paths: paths.to_vec(), json: false };
+        let disks = Disks { cache: Vec::new(), paths: paths.to_vec(), json: false };
         attempt(&Command::Changes { from: from.into(), to: to.into(), disks })
     };
     assert!(changes("monday", "db").unwrap());
@@ -202,15 +202,15 @@ fn a_pool_is_shown_checked_and_repaired() {
     let mut bytes = std::fs::read(&path).unwrap();
     bytes[100] ^= 1;
     std::fs::write(&path, bytes).unwrap();
-    let disks = Disks { paths: vec![path.clone()], json: false };
+    let disks = Disks { cache: Vec::new(), paths: vec![path.clone()], json: false };
     assert!(!attempt(&Command::Check { disks, repair: false }).unwrap());
     let text = explain(&look().findings);
     assert!(text.contains("superblock slot 0 is unusable") && text.contains("rewrites it"), "{text}");
-    let disks = Disks { paths: vec![path.clone()], json: true };
+    let disks = Disks { cache: Vec::new(), paths: vec![path.clone()], json: true };
     assert!(attempt(&Command::Check { disks, repair: true }).unwrap());
     assert!(look().findings.is_empty());
-    let missing = Disks { paths: vec![directory.path().join("nothing")], json: false };
+    let missing = Disks { cache: Vec::new(), paths: vec![directory.path().join("nothing")], json: false };
     assert!(attempt(&Command::Inspect(missing)).is_err());
-    let twice = Disks { paths: vec![path.clone(), path.clone()], json: false };
+    let twice = Disks { cache: Vec::new(), paths: vec![path.clone(), path.clone()], json: false };
     assert!(attempt(&Command::Inspect(twice)).unwrap_err().to_string().contains("is named twice"));
 }

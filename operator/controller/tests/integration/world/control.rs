@@ -285,6 +285,7 @@ fn daemon_works(held: &mut Held, name: &NodeName) {
         volumes: online.collect(),
         trash: in_trash.collect(),
         space: BTreeMap::new(),
+        newer: BTreeMap::new(),
     };
     held.apply(None, Body::ReportNode(report)).unwrap();
 }

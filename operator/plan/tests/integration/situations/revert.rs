@@ -50,3 +50,22 @@ fn a_revert_waits_until_the_hosts_are_cut_off() {
     assert!(!world.volumes["v"].awaits_revert() && !volume(&world).blank);
     assert_eq!(world.events["v"].iter().filter(|event| event.reason == "Reverted").count(), 1);
 }
+
+#[test]
+fn a_control_plane_that_has_forgotten_an_undo_does_not_get_the_object() {
+    let (mut world, to) = with_snapshot();
+    world.revert_volume("v", to);
+    world.come_to_rest();
+    let copy = world.control.clone();
+    for action in [Undo, Discard] {
+        world.revert_volume("v", action);
+        world.come_to_rest();
+    }
+    let id = volume(&world).volume_id.clone();
+    world.control = copy;
+    world.reconcile_volume("v", Crash::Never);
+    let status = volume(&world);
+    assert_eq!((&status.volume_id, status.revert.as_ref().unwrap().number), (&id, 3));
+    assert_eq!(condition(&status.conditions, "Synced").1, "RevertUnknown");
+    assert_ne!(condition(&status.conditions, "Ready").0, "True");
+}

@@ -677,6 +677,7 @@ impl Control {
             volumes: volumes.collect(),
             trash: in_trash.collect(),
             space: desired.volumes.iter().filter_map(|volume| Some((volume.id, self.space?))).collect(),
+            newer: BTreeMap::new(),
         };
         self.apply(None, Body::ReportNode(report)).unwrap();
         self.revision_of_change() != before
@@ -743,8 +744,9 @@ impl Control {
             (pool.health, pool.problem) = (health, Some(problem.clone()));
         }
         let (instance, boot) = (InstanceId::from_random(7), BootId::from_random(3));
-        let (volumes, trash, space) = Default::default();
-        let report = ReportNode { node, instance, boot, observed: Some(observed), volumes, trash, space };
+        let (volumes, trash, space, newer) = Default::default();
+        let report =
+            ReportNode { node, instance, boot, observed: Some(observed), volumes, trash, space, newer };
         self.apply(None, Body::ReportNode(report)).unwrap();
     }
 

@@ -73,6 +73,7 @@ impl World {
     pub(super) fn rewrite(&mut self, page: &mut Page, bytes: u64) -> Result<(), Violation> {
         self.expect_done(Ask::Write { fua: false }, page.offset, bytes)?;
         self.expect_done(Ask::Flush, page.offset, bytes)?;
+        self.await_cleaning()?;
         let stored = self.stored(page.spared, self.subject().id, page.offset);
         page.stale = std::mem::replace(&mut page.good, stored.expect("a written page is mapped"));
         Ok(())
@@ -84,7 +85,7 @@ impl World {
         pages.iter().try_for_each(|page| self.expect_done(write, page.offset + PAGE_BYTES, PAGE_BYTES))
     }
 
-    pub(super) fn any_member(&mut self) -> usize {
+    pub(in crate::replication) fn any_member(&mut self) -> usize {
         let members = Vec::from_iter(self.subject().roles.members());
         pick(&mut self.random, &members)
     }

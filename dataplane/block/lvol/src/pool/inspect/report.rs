@@ -105,6 +105,9 @@ pub struct VolumeDetail {
     /// Key of encrypted data.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub key: Option<basalt_ids::WrappedKey>,
+    /// Facts that the control plane keeps with it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub provenance: Option<basalt_ids::Provenance>,
     /// Size in bytes.
     pub size: u64,
     /// Logical block in bytes.
@@ -233,6 +236,7 @@ impl VolumeDetail {
             hidden: record.flags.hidden,
             checksums: data.record.checksums,
             key: record.key.clone(),
+            provenance: record.provenance.clone(),
             size: record.size,
             block_bytes: record.block_bytes,
             extents_mapped,

@@ -4,6 +4,7 @@
 //! serves: a cache on other disks than the desired ones drains and detaches, and then a new one is made.
 
 mod anchor;
+mod offline;
 mod report;
 
 use std::cell::{Cell, RefCell};
@@ -16,11 +17,12 @@ use std::time::Duration;
 use basalt_cache::{Cache, CacheError, FastDisk, Mode, Settings, Setup, SlowDisk, State, Stats};
 use basalt_desired::{CacheMode, DesiredCache, DesiredPool, Problem, Reason};
 use basalt_ids::PoolId;
-use basalt_lvol::layout::{Role, Superblock};
+use basalt_lvol::layout::{CacheLabel, Role, Superblock};
 use basalt_lvol::{Pool, PoolDisk};
 use basalt_reactor::{DiskError, Handle};
 
 use self::anchor::LeadAnchor;
+pub use self::offline::{OfflineDisks, OfflineError};
 use self::report::Sample;
 use crate::ports::DiskOpener;
 
@@ -47,26 +49,31 @@ impl PoolCache {
         PoolDisk { name, device: Arc::new(switch) }
     }
 
-    /// Opens the cache that the lead among `disks` names, if it names one.
-    pub(super) async fn resume(
-        &self,
-        (handle, opener): (&Handle, &dyn DiskOpener),
-        wanted: &DesiredPool,
-        mut disks: Vec<(&str, &Superblock)>,
-    ) -> Result<(), Problem> {
+    /// Returns the label of the lead among `disks`, and the switches that its cache covers.
+    fn labelled(&self, mut disks: Vec<(&str, &Superblock)>) -> Option<(CacheLabel, Vec<(u8, SlowDisk)>)> {
         // The import takes the latest copy of a member, and refuses two leads. A disk whose addition was cut
         // short may have the index of a later member.
         disks.sort_by_key(|(_, found)| {
             (found.disk_index, found.role == Role::MemberInCreation, std::cmp::Reverse(found.last_import))
         });
         let leads = disks.partition_point(|(_, found)| found.disk_index == 0);
-        let [(_, Superblock { cache: Some(label), .. })] = disks[..leads] else { return Ok(()) };
+        let [(_, Superblock { cache: Some(label), .. })] = disks[..leads] else { return None };
         disks.dedup_by_key(|(_, found)| found.disk_index);
-        let slow =
-            disks.iter().filter_map(|(path, found)| self.switch(found.disk_index as usize, path)).collect();
+        let slow = disks.iter().filter_map(|(path, found)| self.switch(found.disk_index as usize, path));
+        Some((*label, slow.collect()))
+    }
+
+    /// Opens the cache that the lead among `disks` names, if it names one.
+    pub(super) async fn resume(
+        &self,
+        (handle, opener): (&Handle, &dyn DiskOpener),
+        wanted: &DesiredPool,
+        disks: Vec<(&str, &Superblock)>,
+    ) -> Result<(), Problem> {
+        let Some((label, slow)) = self.labelled(disks) else { return Ok(()) };
         let paths = wanted.cache.iter().flat_map(|cache| &cache.disks).chain(&wanted.former_cache);
         let (fast, missing) = open_fast(opener, paths).await;
-        let opened = Cache::open(handle, setup(handle, fast, slow), anchor::for_cache(*label)).await;
+        let opened = Cache::open(handle, setup(handle, fast, slow), anchor::for_cache(label)).await;
         self.running.replace(opened.map_err(|error| match missing {
             _ if !label.dirty => Problem::new(Reason::DiskFailed, error),
             Some(missing) => lost(format_args!("{error} ({missing})")),

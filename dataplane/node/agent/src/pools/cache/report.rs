@@ -51,7 +51,20 @@ impl PoolCache {
             dirty: sample.stats.dirty_bytes,
             hit_percent: sample.hit_percent,
             cleaned_bytes_per_second: sample.cleaned_bytes_per_second,
-            problem: None,
+            problem: self.corruption(),
+        })
+    }
+
+    /// Problem of a running cache whose disks have returned corrupt data.
+    fn corruption(&self) -> Option<Problem> {
+        let disks = self.running.borrow().as_ref()?.corrupting_disks();
+        (!disks.is_empty()).then(|| {
+            let message = format!(
+                "the cache has read corrupt data from {}; what was clean comes from the slow disks instead: list another disk in \
+                 spec.pools[].cache",
+                disks.join(", ")
+            );
+            Problem::new(Reason::DiskCorrupts, message)
         })
     }
 

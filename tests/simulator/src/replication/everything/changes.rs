@@ -1,0 +1,168 @@
+//! Steps of an episode: what users change, and what breaks meanwhile.
+
+use super::WAIT_MAX;
+use crate::control::node_name;
+use crate::replication::faults::Fault;
+use crate::replication::hosts::Workload;
+use crate::replication::users::{Action, spec};
+use crate::replication::world::{World, pick};
+use crate::run::Violation;
+use basalt_clock::Random;
+use basalt_model::{BalanceRequest, Mutation, Selector, VolumeSpec};
+use std::time::Duration;
+
+/// Faults that strike while the hosts work.
+const FAULTS: &[Fault] = &[
+    Fault::Kill,
+    Fault::Termination,
+    Fault::PowerFailure,
+    Fault::PowerFailure,
+    Fault::Blackout,
+    Fault::PeersCut,
+    Fault::ControlCut,
+    Fault::LeaderCrash,
+];
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Change {
+    Scrub,
+    Grow,
+    Snapshot,
+    /// Snapshot with an owner and without an object, as a backup takes it.
+    OwnedSnapshot,
+    /// Revert; or undo or discard, if the volume keeps its former content.
+    Revert,
+    /// Deletion, and return from the trash.
+    Trash,
+    FillPool,
+    Evacuate,
+    /// Replacement of a dead disk, and a new volume on its successor.
+    ReplaceDisk,
+    RotData,
+    RotCache,
+}
+
+impl Change {
+    /// All changes, the frequent ones repeated.
+    pub(super) const ALL: &[Self] = &[
+        Self::Scrub,
+        Self::Grow,
+        Self::Snapshot,
+        Self::OwnedSnapshot,
+        Self::Revert,
+        Self::Revert,
+        Self::Trash,
+        Self::FillPool,
+        Self::Evacuate,
+        Self::ReplaceDisk,
+        Self::RotData,
+        Self::RotCache,
+        Self::RotCache,
+    ];
+}
+
+impl World {
+    /// Makes a change if it fits the volume, and returns the feature that it has used. `copies` has the
+    /// control plane copied aside at its beginning.
+    pub(super) fn make_change(
+        &mut self,
+        change: Change,
+        copies: bool,
+    ) -> Result<Option<&'static str>, Violation> {
+        if change == Change::Trash {
+            self.trash()?;
+        }
+        if copies {
+            self.copy_aside()?;
+        }
+        // The nodes' checker cannot tell a restored control plane from one that has forgotten a deletion, so
+        // nothing deletes an only copy between the copy and its restore.
+        let may_delete = !self.administrator.has_copy();
+        let (name, member) = (self.subject().name.clone(), self.any_member());
+        let is_redundant = self.volumes.iter().all(|volume| volume.roles.members().len() > 1);
+        let used = match change {
+            Change::Scrub if self.has_checksums => {
+                self.order(Mutation::ScrubVolume { name });
+                Some("scrubs")
+            }
+            Change::Grow => {
+                self.act(Action::Grow, member);
+                Some("growth")
+            }
+            Change::Snapshot => {
+                self.act(Action::Snapshot, member);
+                Some("snapshots")
+            }
+            Change::OwnedSnapshot => {
+                let (volume, name) = (name, self.users.name("backup").parse().expect("a valid name"));
+                self.ask(Mutation::CreateSnapshot { name, uid: "backups".parse().ok(), volume, adopt: None });
+                Some("snapshots")
+            }
+            Change::Revert => self.revert_somehow().map(|()| Some("reverts"))?,
+            Change::Trash => {
+                self.users.kept.remove(&name);
+                self.restore_volume().map(|()| Some("trash"))?
+            }
+            Change::FillPool if may_delete => {
+                self.act(Action::FillPool, member);
+                None
+            }
+            Change::Evacuate if may_delete => self.evacuate().map(|()| Some("evacuation"))?,
+            Change::ReplaceDisk if is_redundant => self.replace_and_use_disk().map(|()| None)?,
+            Change::RotData if self.has_checksums && self.subject().roles.members().len() > 1 => {
+                self.rot_replicas().map(|()| None)?
+            }
+            Change::RotData if self.has_checksums && may_delete => {
+                self.rot_last_copy(Self::evacuate).map(|()| Some("evacuation"))?
+            }
+            Change::RotCache => self.rot_cache().map(|()| None)?,
+            _ => None,
+        };
+        self.work_under_faults()?;
+        self.recover()?;
+        Ok(used)
+    }
+
+    /// Keeps the hosts of the newest volume busy for a moment.
+    pub(super) fn work(&mut self) -> Result<(), Violation> {
+        let workload = Workload::random(&mut self.random);
+        self.volumes.iter().for_each(|volume| volume.hosts.workload.set(workload));
+        for _ in 0..8 {
+            self.spot = self.random.below(1 << 16);
+            self.burst(self.volumes.len() - 1);
+            self.pass(Duration::from_millis(4))?;
+        }
+        Ok(())
+    }
+
+    fn work_under_faults(&mut self) -> Result<(), Violation> {
+        self.next_requests = Some(self.now());
+        self.work()?;
+        for _ in 0..self.random.below(3) {
+            let (fault, node) = (pick(&mut self.random, FAULTS), self.any_member());
+            let millis = pick(&mut self.random, &[20, 500, 5_000]);
+            self.strike(fault, node, Duration::from_millis(millis));
+            self.work()?;
+        }
+        Ok(())
+    }
+
+    /// Wears the disk of a member out, and gives its replica the time to move.
+    fn evacuate(&mut self) -> Result<(), Violation> {
+        self.wear_disk()?;
+        let (id, node) = (self.subject().id, node_name(self.users.worn.expect("a disk is worn")));
+        self.wait(WAIT_MAX / 4, |world| world.state.volumes_on(&node).all(|volume| volume.id != id))?;
+        self.finish_evacuation()?;
+        self.order(Mutation::Balance(BalanceRequest::EvacuateDisks(true)));
+        Ok(())
+    }
+
+    fn replace_and_use_disk(&mut self) -> Result<(), Violation> {
+        let before = self.disks.clone();
+        self.replace_disk()?;
+        self.recover()?;
+        let node = (0..before.len()).find(|node| self.disks[*node] != before[*node]);
+        let selector = Selector { node: node.map(node_name), ..Selector::default() };
+        self.begin_volume(VolumeSpec { thin: true, selector, ..spec(1 << 20, 1) })
+    }
+}

@@ -1,0 +1,55 @@
+//! Rot for the scenario `everything`. A cache may hide it there, and snapshots and other changes come before
+//! and after, so each step overwrites its pages at the end.
+
+use super::checks::WAIT_MAX;
+use super::pages::{Harm, PAGE_BYTES, Page};
+use crate::control::node_name;
+use crate::replication::world::World;
+use crate::run::Violation;
+use basalt_model::Mutation;
+use std::time::Duration;
+
+/// Time in which a scrub of a small volume ends, and its findings are reported.
+const SCRUB_TIME: Duration = Duration::from_secs(10);
+
+impl World {
+    /// Damages pages on all replicas but one. Hosts must not notice.
+    pub(in crate::replication) fn rot_replicas(&mut self) -> Result<(), Violation> {
+        let mut pages = self.write_pages()?;
+        self.spoil_all_but_one(self.subject().id, &pages)?;
+        self.expect_readable(&pages)?;
+        self.overwrite(&mut pages)
+    }
+
+    /// Damages pages of the only replica, and lets `evacuate` move it. A replica that could not be copied
+    /// whole must go to the trash: its disk may read these pages again.
+    pub(in crate::replication) fn rot_last_copy(
+        &mut self,
+        evacuate: fn(&mut Self) -> Result<(), Violation>,
+    ) -> Result<(), Violation> {
+        let (id, name, node) = (self.subject().id, self.subject().name.clone(), self.subject().roles.target);
+        let mut pages = self.write_pages()?;
+        self.spoil(id, &pages, Harm::ALL, |_, _| true)?;
+        if basalt_clock::Random::chance(&mut self.random, 1, 2) {
+            self.order(Mutation::ScrubVolume { name: name.clone() });
+            self.pass(SCRUB_TIME)?;
+        }
+        evacuate(self)?;
+        self.expect_rest()?;
+        self.pass(SCRUB_TIME)?;
+        if !self.subject().roles.replicas.contains_key(&node) && self.status().lost > 0 {
+            let former = node_name(node);
+            let saved = format!("{name}-copy-on-{former}");
+            self.expect(WAIT_MAX, "a replica that was not copied whole goes to the trash", |world| {
+                let mut trash = world.state.trash().on(&former).map(|entry| entry.name().to_owned());
+                (!trash.any(|entry| entry == saved)).then(|| format!("node {node} has no {saved}"))
+            })?;
+        }
+        pages.iter_mut().for_each(|page| page.spared = self.subject().roles.target);
+        self.overwrite(&mut pages)
+    }
+
+    fn overwrite(&mut self, pages: &mut [Page]) -> Result<(), Violation> {
+        pages.iter_mut().try_for_each(|page| self.rewrite(page, PAGE_BYTES))
+    }
+}
