@@ -148,7 +148,7 @@ impl Session {
             }
             connection::SET_IRQS => self.set_interrupts()?,
             connection::REGION_READ => self.read(controller)?,
-            connection::REGION_WRITE => self.write(controller)?,
+            connection::REGION_WRITE => return self.write(controller),
             connection::RESET if !controller.reset_function() => return Ok(Outcome::Draining),
             connection::RESET => {
                 self.bus.config = ConfigSpace::new();
@@ -265,12 +265,18 @@ impl Session {
         Ok(())
     }
 
-    fn write(&mut self, controller: &mut Controller) -> Result<(), Errno> {
+    fn write(&mut self, controller: &mut Controller) -> Result<Outcome, Errno> {
         let (region, range) = self.access()?;
         let data = &self.connection.payload[self.reply.len()..];
         match region {
             _ if data.len() != range.len() => return Err(Errno::INVAL),
-            CONFIG => self.bus.config.write(range.start, data),
+            CONFIG => {
+                self.bus.config.write(range.start, data);
+                // After the reply the guest reuses the pages of its writes, and the disk would store that.
+                if !self.bus.config.is_bus_master() && controller.may_lend_memory() {
+                    return Ok(Outcome::Draining);
+                }
+            }
             REGISTERS if range.start.is_multiple_of(4) => {
                 for (offset, dword) in range.step_by(4).zip(data.as_chunks().0) {
                     controller.write(offset, u32::from_le_bytes(*dword), &mut self.bus);
@@ -278,7 +284,7 @@ impl Session {
             }
             _ => {}
         }
-        Ok(())
+        Ok(Outcome::Done)
     }
 }
 

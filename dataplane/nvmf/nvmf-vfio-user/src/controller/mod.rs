@@ -127,6 +127,15 @@ impl Controller {
         self.queues.iter().flatten().any(|queue| queue.uses(range))
     }
 
+    /// True while the device may read the data of an outstanding command in guest memory.
+    pub(crate) fn may_lend_memory(&self) -> bool {
+        self.subsystem.in_place.is_some() && self.has_io()
+    }
+
+    fn has_io(&self) -> bool {
+        self.queues.iter().skip(1).flatten().any(|queue| queue.outstanding() > 0)
+    }
+
     /// Runs one turn.
     pub(crate) fn serve(&mut self, bus: &mut Bus, may_fetch: bool) -> Progress {
         let is_busy = self.turn(bus, may_fetch).unwrap_or_else(|fault| {
@@ -146,8 +155,7 @@ impl Controller {
             return Ok(self.reap(None) | self.advance(bus));
         }
         if !bus.config.is_bus_master() {
-            let is_idle = self.queues.iter().skip(1).flatten().all(|queue| queue.outstanding() == 0);
-            return if is_idle { Ok(false) } else { Err(Fault::BusMaster) };
+            return if self.has_io() { Err(Fault::BusMaster) } else { Ok(false) };
         }
         let mut is_busy = self.refresh(bus);
         // The admin queue is last, so that an Abort finds its command before the slot has another.

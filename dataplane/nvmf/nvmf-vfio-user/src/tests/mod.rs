@@ -21,7 +21,7 @@ use rustix::io::Errno;
 use zerocopy::IntoBytes;
 
 use crate::WriteData;
-use crate::connection::{DMA_MAP, DMA_UNMAP, GET_REGION_INFO, REGION_READ, RESET, SET_IRQS};
+use crate::connection::{DMA_MAP, DMA_UNMAP, GET_REGION_INFO, REGION_READ, REGION_WRITE, RESET, SET_IRQS};
 use crate::controller::admin::DOORBELL_BUFFER_CONFIG;
 use crate::controller::pages::{MISALIGNED, OUTSIDE};
 use crate::sim::{DATA, END, ENTRIES, Rig, command, io, layout, message};
@@ -308,6 +308,22 @@ fn the_end_of_bus_mastering_ends_dma() {
     rig.set(7, 4, 0);
     resume(&mut rig);
     assert_eq!((rig.completion(1), rig.read(DATA, 512)), (None, vec![7; 512]));
+}
+
+#[test]
+fn the_end_of_bus_mastering_waits_for_a_write_that_reads_guest_memory() {
+    for (write_data, waits) in [(WriteData::InPlace, true), (WriteData::Copied, false)] {
+        let (mut rig, script) = start(write_data);
+        script.lock().unwrap().is_stalled = true;
+        rig.submit(1, block(Io::Write));
+        assert_eq!(rig.completion(1), None);
+        rig.send(&message(REGION_WRITE, [4_u32, 0, 7, 4, 0].as_bytes()), &[]);
+        assert_eq!(rig.reply().is_none(), waits, "the guest may reuse the pages after the reply");
+        script.lock().unwrap().is_stalled = false;
+        rig.send(&[], &[]);
+        assert_eq!(rig.reply().is_some_and(|reply| reply.is_ok()), waits);
+        assert_eq!(rig.completion(1), None);
+    }
 }
 
 #[test]
