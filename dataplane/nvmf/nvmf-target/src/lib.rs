@@ -44,5 +44,6 @@ pub use io::{BlockCommand, NamespaceSlot, UnmapRanges, status_of};
 pub use namespace::{Namespace, NamespaceIdentity, Nsid};
 pub use queue::{Activity, ConnectError, Queue, Refusal};
 pub use reply::{Reply, Step};
+pub use reservation::GuestDevice;
 pub use subsystem::{NAMESPACES_MAX, Subsystem, SubsystemConfig, SubsystemError};
 pub use target::{NewNamespace, Target, TargetError, TargetOptions};

@@ -8,7 +8,7 @@ use basalt_bdev::BlockDevice;
 use basalt_device_mem::{NullDevice, RamDevice};
 use basalt_device_uring::{UringDevice, UringOptions};
 use basalt_nvme_wire::log::AnaState;
-use basalt_nvmf_target::{NamespaceIdentity, Nsid, ReservationStore, Target};
+use basalt_nvmf_target::{GuestDevice, NamespaceIdentity, Nsid, ReservationStore, Target};
 use basalt_nvmf_transport::Nqn;
 use basalt_reactor::{DiskOptions, Handle};
 use basalt_scsi::{AccessState, Identity, LogicalUnit, Reservations, UnitConfig};
@@ -30,6 +30,8 @@ pub(super) const MODEL: &str = "Basalt";
 #[derive(Clone)]
 pub(super) struct Disk {
     pub(super) device: Arc<dyn BlockDevice>,
+    /// The device for frontends without reservation commands. It obeys the reservation of `unit`.
+    pub(super) for_guests: Arc<dyn BlockDevice>,
     /// UUID and NGUID of the namespace.
     pub(super) uuid: [u8; 16],
     /// The device without its meter, if it is a file or a disk of the kernel.
@@ -97,6 +99,7 @@ impl Disks {
         })?;
         // Namespaces share their subsystem's serial number, but each SCSI disk needs its own.
         let serial = serial(if number == 1 { &self.name } else { &name });
+        let for_guests = Arc::new(GuestDevice::new(Arc::clone(&device), Arc::clone(&reservations)));
         let unit = LogicalUnit::new(UnitConfig {
             identity: Identity { uuid, serial, model: MODEL.to_owned() },
             device: Arc::clone(&device),
@@ -104,7 +107,7 @@ impl Disks {
             port_group: 1,
             access: AccessState::Optimized,
         });
-        Ok(Disk { device, uuid, file, unit })
+        Ok(Disk { device, for_guests, uuid, file, unit })
     }
 
     async fn with_cache(

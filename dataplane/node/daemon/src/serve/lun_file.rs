@@ -146,13 +146,13 @@ impl LunFile {
 
     /// Removes a disk, waits for its commands, and flushes it: the guest cannot do that any more.
     fn unplug(&self, lun: Lun, plugged: Plugged) -> anyhow::Result<()> {
-        let Plugged { disk: Disk { device, file, unit, .. }, growth, .. } = plugged;
+        let Plugged { disk: Disk { device, for_guests, file, unit, .. }, growth, .. } = plugged;
         growth.inspect(AbortHandle::abort);
         self.target.remove_unit(lun);
         while unit.is_in_use() {
             std::thread::sleep(DRAIN_POLL);
         }
-        drop((unit, file));
+        drop((unit, for_guests, file));
         let flushed = on_this_thread(async move |handle| -> anyhow::Result<()> {
             Ok(AsyncChannel::new(&handle, device.open(&handle)?).flush().await?)
         });

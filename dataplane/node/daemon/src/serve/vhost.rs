@@ -52,13 +52,13 @@ pub(super) fn listen(
     let mut reactors = reactors.iter().cycle();
     for ((socket, disk), reactor) in options.sockets.iter().zip(disks).zip(&mut reactors) {
         let (serial, path, device) =
-            (disks::serial(&name(socket)?), socket.clone(), Arc::clone(&disk.device));
+            (disks::serial(&name(socket)?), socket.clone(), Arc::clone(&disk.for_guests));
         let options = BlockOptions { serial: serial.clone(), write_data: WriteData::InPlace };
         keep(reactor, move |handle| BlockServer::listen(handle, &path, device, options))?;
         tracing::info!(socket = %socket.display(), serial, "serving vhost-user-blk");
     }
     for ((socket, disk), reactor) in options.nvme_sockets.iter().zip(disks).zip(&mut reactors) {
-        let (serial, path, Disk { device, uuid, .. }) =
+        let (serial, path, Disk { for_guests: device, uuid, .. }) =
             (disks::serial(&name(socket)?), socket.clone(), disk.clone());
         let options =
             NvmeOptions { serial: serial.clone(), uuid, nguid: uuid, write_data: WriteData::InPlace };

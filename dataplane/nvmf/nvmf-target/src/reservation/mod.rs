@@ -3,11 +3,13 @@
 //! `basalt-reservation` has the state, which a namespace may share with a SCSI disk. [`crate::abort`] ends
 //! the commands of preempted hosts.
 
+mod guest;
 mod queue;
 mod report;
 
 use basalt_nvme_wire::Status;
 use basalt_reservation::Refusal;
+pub use guest::GuestDevice;
 pub(crate) use queue::{Access, KnownRights, Pending, begin};
 pub(crate) use report::report;
 

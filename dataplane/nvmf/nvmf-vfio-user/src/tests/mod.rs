@@ -1,6 +1,7 @@
 //! The controller under a small client.
 
 mod drains;
+mod reservations;
 
 use std::fs::File;
 use std::os::fd::{AsFd, AsRawFd};
