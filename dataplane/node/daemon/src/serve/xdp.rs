@@ -37,6 +37,7 @@ fn listener(backlog: Backlog) -> UserListener {
         Some(UserSocket {
             local: socket.local_address(),
             peer: socket.peer_address(),
+            on_login: Box::new(socket.on_login()),
             wire: Box::new(socket),
         })
     })

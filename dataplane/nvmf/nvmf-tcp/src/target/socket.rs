@@ -19,6 +19,8 @@ pub struct UserSocket {
     pub local: SocketAddr,
     /// Address of the host.
     pub peer: SocketAddr,
+    /// Called once, when the host has logged in. Until then the stack may withhold memory.
+    pub on_login: Box<dyn Fn()>,
 }
 
 impl std::fmt::Debug for UserSocket {

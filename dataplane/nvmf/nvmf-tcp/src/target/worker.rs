@@ -93,6 +93,8 @@ struct Session {
     permit: Permit,
     /// Idle turns, while it is polled in every turn.
     active: Option<u32>,
+    /// Set until its queue has connected, with its authentication if it needs one.
+    awaits_login: bool,
     /// Set once it is counted as an I/O queue.
     is_io: bool,
     /// Set once its channels are released; only requests with devices keep it.
@@ -199,6 +201,13 @@ impl Worker {
     fn finish_turn(&mut self, sessions: &mut Slab<Session>, token: usize, progress: &mut Progress) -> bool {
         let connections = sessions.len();
         let Some(session) = sessions.get_mut(token) else { return false };
+        // Before the response leaves: the host may follow it with any amount of data.
+        if session.awaits_login && session.connection.pair.queue().is_connected() {
+            session.awaits_login = false;
+            if let TargetSocket::User(socket) = session.connection.sender.wire.inner() {
+                (socket.on_login)();
+            }
+        }
         if session.connection.flush() == Progress::Busy {
             *progress = Progress::Busy;
             session.active = Some(0);
@@ -442,6 +451,7 @@ impl Worker {
             refuse_at: None,
             permit,
             active: None,
+            awaits_login: true,
             is_io: false,
             closed: false,
         });

@@ -1,5 +1,6 @@
 //! DH-HMAC-CHAP between our host and our target, with the real helper thread.
 
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, mpsc};
 
 use basalt_nvme_wire::pdu::Digests;
@@ -7,7 +8,8 @@ use basalt_nvme_wire::{ReadWrite, Status};
 use basalt_nvmf_auth::{AuthError, Credentials, Group, Hash, Reason};
 use basalt_nvmf_host::{BringupError, Data, HostOptions, IoCommand};
 use basalt_nvmf_tcp::host::{connect, discover};
-use basalt_reactor::Lane;
+use basalt_nvmf_tcp::{UserListener, UserSocket};
+use basalt_reactor::{Handle, Lane};
 
 use crate::support::{HOST, SUBSYSTEM, World, exchange, nqn, status};
 
@@ -64,6 +66,46 @@ fn a_host_is_told_why_it_is_not_in() {
         });
         assert_eq!(refused, BringupError::Authentication(expected));
         assert_eq!(world.served.stats().hosts_refused, 0);
+    }
+}
+
+/// Moves the host to a listener that plays a user-space stack. Returns the number of its logins.
+fn count_logins(world: &mut World) -> Arc<AtomicUsize> {
+    let (logins, control, (tell, told)) = (Arc::default(), world.served.control(), mpsc::sync_channel(1));
+    let counter: Arc<AtomicUsize> = Arc::clone(&logins);
+    let open = move |handle: &Handle| {
+        let listener = handle.listen(([127, 0, 0, 1], 0).into())?;
+        let local = listener.local_address()?;
+        tell.send(local).unwrap();
+        let accept: UserListener = Box::new(move |list, token| {
+            let (socket, counter) = (listener.accept().unwrap()?, Arc::clone(&counter));
+            socket.watch(list, token);
+            let on_login = Box::new(move || {
+                counter.fetch_add(1, Ordering::Relaxed);
+            });
+            Some(UserSocket { peer: socket.peer_address().unwrap(), wire: Box::new(socket), local, on_login })
+        });
+        Ok(accept)
+    };
+    let (opening, handle) =
+        (std::thread::spawn(move || control.accept_user(Box::new(open))), world.reactor.handle());
+    world.run(async move {
+        while !opening.is_finished() {
+            handle.yield_now().await;
+        }
+    });
+    world.options.address = told.try_recv().unwrap();
+    logins
+}
+
+#[test]
+fn a_user_space_stack_hears_once_of_each_queue_that_has_authenticated() {
+    for (secret, queues) in [(0, 2), (2, 0)] {
+        let mut world = world(Some(credentials(secret, None)), Some(credentials(0, None)));
+        let logins = count_logins(&mut world);
+        let (handle, options) = (world.reactor.handle(), world.options.clone());
+        let connected = world.run(async move { connect(&handle, &options).await });
+        assert_eq!((connected.is_ok(), logins.load(Ordering::Relaxed)), (queues > 0, queues));
     }
 }
 

@@ -9,9 +9,11 @@ use smoltcp::iface::{SocketHandle, SocketSet, SocketStorage};
 use smoltcp::socket::tcp::{self, CongestionControl, SocketBuffer, State};
 use smoltcp::wire::{TcpControl, TcpSeqNumber};
 
+use super::LOGIN_BYTES_MAX;
 use super::ethernet::{Header, Incoming, Kind};
 use super::owners::Claim;
 use super::synthetic::{Bare, without_fin};
+use crate::kernel::SocketMemory;
 
 /// Bytes in each direction. It must be the largest window of its scale: smoltcp also scales the window of its
 /// SYN, and would accept data beyond a buffer of another size (`remote_last_win` of its TCP socket).
@@ -46,6 +48,24 @@ pub(super) enum Phase {
     },
 }
 
+/// Part of both byte streams that a connection may use before its login. Only these bytes reach its buffers,
+/// so the other pages take no memory.
+pub(super) struct Allowance {
+    /// Sequence number of the peer's first byte that is dropped.
+    receive_end: TcpSeqNumber,
+    pub(super) send_bytes: usize,
+}
+
+impl Allowance {
+    fn after(syn: &Incoming<'_>) -> Self {
+        Self { receive_end: syn.seq + 1 + LOGIN_BYTES_MAX, send_bytes: LOGIN_BYTES_MAX }
+    }
+
+    fn covers(&self, segment: &Incoming<'_>) -> bool {
+        segment.data_bytes == 0 || segment.seq + segment.data_bytes <= self.receive_end
+    }
+}
+
 pub(super) struct Connection {
     /// Set of one socket, because smoltcp searches a set for every packet.
     pub(super) set: SocketSet<'static>,
@@ -71,13 +91,21 @@ pub(super) struct Connection {
     pub(super) unread: TcpSeqNumber,
     heard_at: Instant,
     probe_at: Instant,
+    /// Limit until the login.
+    pub(super) allowance: Option<Allowance>,
     _claim: Claim,
+    /// Buffers of the socket in `set`, which is dropped first.
+    _memory: SocketMemory,
 }
 
 impl Connection {
+    /// A connection that awaits `syn`; `None` if its buffers cannot be mapped.
     pub(super) fn new(now: Instant, syn: &Incoming<'_>, claim: Claim, scheduled: &ReadyList) -> Option<Self> {
-        let buffer = || SocketBuffer::new(vec![0; BUFFER_BYTES]);
-        let mut socket = tcp::Socket::new(buffer(), buffer());
+        let memory = SocketMemory::map(BUFFER_BYTES).ok()?;
+        #[allow(unsafe_code, reason = "smoltcp borrows buffers that lie beside it")]
+        // SAFETY: only the socket gets the buffers. It stays in `set`, which is dropped before the memory.
+        let [received, sent] = unsafe { memory.buffers() }.map(SocketBuffer::new);
+        let mut socket = tcp::Socket::new(received, sent);
         socket.set_nagle_enabled(false);
         socket.set_ack_delay(None);
         socket.set_congestion_control(CongestionControl::Reno);
@@ -101,7 +129,9 @@ impl Connection {
             unread: syn.seq + 1,
             heard_at: now,
             probe_at: now + PROBE_DELAY,
+            allowance: Some(Allowance::after(syn)),
             _claim: claim,
+            _memory: memory,
         })
     }
 
@@ -131,7 +161,10 @@ impl Connection {
             return;
         }
         if state == State::Listen {
-            self.unread = segment.seq + 1;
+            (self.unread, self.allowance) = (segment.seq + 1, Some(Allowance::after(segment)));
+        }
+        if self.allowance.as_ref().is_some_and(|allowance| !allowance.covers(segment)) {
+            return;
         }
         self.deliver(segment, &mut ingress);
         if state == State::SynReceived || self.tcp().send_queue() < queued {

@@ -28,6 +28,9 @@ pub use self::socket::{Backlog, Socket};
 pub const CONNECTIONS_MAX: usize = 1024;
 /// Connections in their handshake. A further one replaces the oldest.
 pub const HALF_OPEN_MAX: usize = 128;
+/// Bytes that a connection carries in each direction before [`Socket::on_login`]. Later segments are dropped,
+/// and later sends wait. The longest messages of a login are those of DH-HMAC-CHAP, with at most 4 KiB.
+pub const LOGIN_BYTES_MAX: usize = 32 << 10;
 /// Length of a microsecond of smoltcp. Its shortest retransmission timeout is fixed at a second
 /// (`RTTE_MIN_RTO`), which this fast clock makes 100 ms.
 const TICK_NANOS: u64 = 100;

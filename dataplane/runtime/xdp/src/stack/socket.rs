@@ -36,6 +36,19 @@ impl Socket {
         list.push(token);
     }
 
+    /// Returns the function to call when the peer has logged in. It lifts the limit of
+    /// [`crate::LOGIN_BYTES_MAX`].
+    pub fn on_login(&self) -> impl Fn() + use<> {
+        let connection = Rc::downgrade(&self.0);
+        move || {
+            if let Some(connection) = connection.upgrade() {
+                let mut connection = connection.borrow_mut();
+                connection.allowance = None;
+                connection.wake();
+            }
+        }
+    }
+
     /// Address of this side.
     #[must_use]
     pub fn local_address(&self) -> SocketAddr {
@@ -73,7 +86,13 @@ impl Wire for Socket {
         let (mut connection, mut total) = (self.0.borrow_mut(), 0);
         for mut rest in sources.iter().copied() {
             while !rest.is_empty() {
-                match connection.tcp().send(|room| copy(rest, room)).map_err(|_| connection.error)? {
+                let most = connection.allowance.as_ref().map_or(usize::MAX, |left| left.send_bytes);
+                let count =
+                    connection.tcp().send(|room| copy(rest, room, most)).map_err(|_| connection.error)?;
+                if let Some(left) = &mut connection.allowance {
+                    left.send_bytes -= count;
+                }
+                match count {
                     0 if total == 0 => return Ok(Sent::Nothing),
                     0 => return Ok(Sent::Bytes(total)),
                     count => (rest, total) = (rest.skip(count), total + count),
@@ -109,10 +128,10 @@ impl fmt::Debug for Socket {
     }
 }
 
-/// Copies as much as fits. Returns the count twice: for smoltcp, and for its caller.
+/// Copies as much as fits, up to `most`. Returns the count twice: for smoltcp, and for its caller.
 #[allow(unsafe_code, reason = "a segment is no slice")]
-fn copy(source: Segment<'_>, room: &mut [u8]) -> (usize, usize) {
-    let count = source.len().min(room.len());
+fn copy(source: Segment<'_>, room: &mut [u8], most: usize) -> (usize, usize) {
+    let count = source.len().min(room.len()).min(most);
     // SAFETY: both are valid for `count` bytes, and `room` is exclusive. A lent source may be written
     // meanwhile, so no reference to it is formed.
     unsafe { std::ptr::copy_nonoverlapping(source.as_ptr(), room.as_mut_ptr(), count) };

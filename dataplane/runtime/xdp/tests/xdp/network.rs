@@ -68,7 +68,7 @@ impl Network {
     }
 
     pub(crate) fn accept(&self) -> Option<Socket> {
-        self.stacks.iter().find_map(|stack| stack.backlog().accept())
+        self.stacks.iter().find_map(|stack| stack.backlog().accept()).inspect(|socket| socket.on_login()())
     }
 
     pub(crate) fn client(&mut self, handle: SocketHandle) -> &mut tcp::Socket<'static> {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use basalt_clock::Instant;
 use basalt_reactor::{Received, Sent};
 use basalt_stream::Wire;
-use basalt_xdp::{Socket, Stack, StackOptions};
+use basalt_xdp::{LOGIN_BYTES_MAX, Socket, Stack, StackOptions};
 use smoltcp::phy::ChecksumCapabilities;
 use smoltcp::wire::{IpProtocol, Ipv4Packet, Ipv4Repr, TcpControl, TcpPacket, TcpRepr, TcpSeqNumber};
 
@@ -47,6 +47,12 @@ impl Host {
     }
 
     fn connect(&mut self) -> Socket {
+        let socket = self.connect_without_login();
+        socket.on_login()();
+        socket
+    }
+
+    fn connect_without_login(&mut self) -> Socket {
         self.port += 1;
         self.send(Segment { control: TcpControl::Syn, ..ACK });
         self.first = self.output(10)[0].seq_number() + 1;
@@ -191,4 +197,55 @@ fn unread_data_outlasts_the_close_of_both_sides() {
     assert_eq!(host.listen(), [0]);
     assert_eq!(receive(&socket), Ok(Received::Bytes(100)));
     assert_eq!(receive(&socket), Ok(Received::End));
+}
+
+#[test]
+fn a_connection_carries_little_until_its_login() {
+    let mut host = Host::new();
+    let socket = host.connect_without_login();
+    let late = Segment { offset: LOGIN_BYTES_MAX, bytes: 1024, ..ACK };
+    // Neither data out of order nor reading moves the limit.
+    host.send(late);
+    (0..LOGIN_BYTES_MAX).step_by(1024).for_each(|offset| host.send(Segment { offset, ..late }));
+    assert_eq!(receive(&socket), Ok(Received::Bytes(LOGIN_BYTES_MAX)));
+    host.send(late);
+    assert_eq!(receive(&socket), Ok(Received::Nothing));
+    let answer = vec![2; 2 * LOGIN_BYTES_MAX];
+    assert_eq!(socket.send(&[answer[..].into()]), Ok(Sent::Bytes(LOGIN_BYTES_MAX)));
+    assert_eq!(socket.send(&[answer[..].into()]), Ok(Sent::Nothing));
+    socket.on_login()();
+    host.send(late);
+    assert_eq!(receive(&socket), Ok(Received::Bytes(1024)));
+    write(&socket, answer.len());
+}
+
+/// Bytes of this process that are in memory.
+fn resident_bytes() -> usize {
+    let pages = std::fs::read_to_string("/proc/self/statm").unwrap();
+    pages.split(' ').nth(1).unwrap().parse::<usize>().unwrap() * basalt_dma::page_bytes()
+}
+
+#[test]
+fn closed_connections_give_their_memory_back() {
+    const BURST: u16 = 400;
+    let (mut host, mut lasting, before) = (Host::new(), Vec::new(), resident_bytes());
+    for _ in 0..3 {
+        let burst: Vec<_> = (0..BURST).map(|_| host.connect()).collect();
+        let grown = resident_bytes().saturating_sub(before);
+        assert!(grown < 4 << 20, "silent connections take {grown} bytes");
+        // An allocator cannot shrink its heap below a later connection.
+        lasting.push(host.connect());
+        burst.iter().for_each(|socket| write(socket, 30_000));
+        let last = host.port;
+        for port in last - BURST..last {
+            host.port = port;
+            host.send(Segment { control: TcpControl::Rst, ..ACK });
+        }
+        host.port = last;
+        drop(burst);
+        host.output(10);
+        assert_eq!(host.stack.connections(), lasting.len());
+        let grown = resident_bytes().saturating_sub(before);
+        assert!(grown < 4 << 20, "closed connections keep {grown} bytes");
+    }
 }
