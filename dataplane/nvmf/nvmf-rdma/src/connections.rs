@@ -80,6 +80,8 @@ pub(crate) struct Connections<T> {
 
 struct Connection<T> {
     id: Box<dyn CmId>,
+    /// Address that it connects to; `None` if it was accepted.
+    target: Option<SocketAddr>,
     /// Poll group and number of the queue pair.
     queue_pair: Option<(usize, u32)>,
     /// Buffers of its own receive queue, where the group has no shared one. Dropped after the queue pair.
@@ -122,7 +124,8 @@ impl<T> Connections<T> {
         private_data: &[u8],
     ) -> Result<(), RdmaError> {
         let id = self.channel()?.resolve(address, token)?;
-        self.insert(token, id, depths).request = private_data.to_vec();
+        let connection = self.insert(token, id, depths);
+        (connection.target, connection.request) = (Some(address), private_data.to_vec());
         Ok(())
     }
 
@@ -272,6 +275,7 @@ impl<T> Connections<T> {
         assert!(self.table[token].is_none(), "a token names one connection");
         self.table[token].insert(Connection {
             id,
+            target: None,
             queue_pair: None,
             receives: None,
             request: Vec::new(),
@@ -283,13 +287,21 @@ impl<T> Connections<T> {
         })
     }
 
-    /// Creates a connection's queue pair in the poll group of its device.
+    /// Creates a connection's queue pair in the poll group of its device and target.
     fn join_group(&mut self, token: usize) -> Result<(), RdmaError> {
         let connection = open(&mut self.table, token);
         let (device, entries) = (connection.id.device(), connection.depths.receives as usize);
-        let key = match self.groups.iter().find(|(_, group)| group.device == device && group.takes(entries)) {
+        let target = connection.target;
+        let fits =
+            |group: &PollGroup| (group.device, group.target) == (device, target) && group.takes(entries);
+        let key = match self.groups.iter().find(|(_, group)| fits(group)) {
             Some((key, _)) => key,
-            None => self.groups.insert(PollGroup::open(&*connection.id, self.role, self.handle.buffers())?),
+            None => self.groups.insert(PollGroup::open(
+                &*connection.id,
+                self.role,
+                target,
+                self.handle.buffers(),
+            )?),
         };
         let group = &mut self.groups[key];
         connection.depths.sends = connection.depths.sends.min(group.sizes.sends);

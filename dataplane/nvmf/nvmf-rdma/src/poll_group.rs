@@ -1,8 +1,12 @@
 //! Poll group: the completion queue, shared receive queue and registered memory of one reactor on one device.
 //!
+//! A group is one protection domain, and a key is valid for all its queue pairs. So a host has a group for
+//! each target. Peers have no rights in the buffer pool: memory is opened to them for one request at a time.
+//!
 //! Where the device has no shared receive queue, each queue pair has a receive for every entry of its NVMe
 //! queue. So has each on iWARP, whose sender does not try again.
 
+use std::net::SocketAddr;
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 
@@ -29,8 +33,6 @@ pub(crate) struct Role {
     pub(crate) receives: u32,
     /// Bytes of the longest message.
     pub(crate) message_bytes: usize,
-    /// Rights of peers in the buffer pool.
-    pub(crate) access: Access,
 }
 
 /// Shared resources of queue pairs.
@@ -38,6 +40,8 @@ pub(crate) struct PollGroup {
     /// First field: the registrations end before any memory is freed.
     pub(crate) domain: Rc<dyn Domain>,
     pub(crate) device: usize,
+    /// Address that a host's group is connected to; `None` on a target.
+    pub(crate) target: Option<SocketAddr>,
     pub(crate) sizes: Sizes,
     /// Tokens of connections by the numbers of their queue pairs.
     pub(crate) members: FnvHashMap<u32, usize>,
@@ -54,7 +58,6 @@ pub(crate) struct PollGroup {
     /// False once the provider has refused a SEND with Invalidate.
     pub(crate) invalidates: bool,
     is_iwarp: bool,
-    access: Access,
     pool: BufferPool,
     arenas: MemoryMap<Keys>,
 }
@@ -75,7 +78,12 @@ pub(crate) struct Source {
 
 impl PollGroup {
     /// Opens a group on the device of a connection.
-    pub(crate) fn open(id: &dyn CmId, role: Role, pool: &BufferPool) -> Result<Self, RdmaError> {
+    pub(crate) fn open(
+        id: &dyn CmId,
+        role: Role,
+        target: Option<SocketAddr>,
+        pool: &BufferPool,
+    ) -> Result<Self, RdmaError> {
         let is_iwarp = id.is_iwarp();
         let receives = if is_iwarp { 0 } else { role.receives };
         let (domain, sizes) =
@@ -94,6 +102,7 @@ impl PollGroup {
         let mut group = Self {
             domain,
             device: id.device(),
+            target,
             sizes,
             members: FnvHashMap::default(),
             credits: (0..credits).map(|_| cut(HEADER_BYTES)).collect(),
@@ -103,7 +112,6 @@ impl PollGroup {
             room,
             invalidates: true,
             is_iwarp,
-            access: role.access,
             pool: pool.clone(),
             arenas: MemoryMap::new(pool),
         };
@@ -135,7 +143,7 @@ impl PollGroup {
     fn pool_keys(&mut self, start: *const u8, len: usize) -> Option<Keys> {
         let register = |arena: &Arc<Arena>| {
             // SAFETY: the map keeps the arena, and the group drops the map after its domain.
-            let keys = unsafe { self.domain.register(arena.start().as_ptr(), arena.size(), self.access) };
+            let keys = unsafe { self.domain.register(arena.start().as_ptr(), arena.size(), Access::Local) };
             keys.inspect_err(
                 |error| tracing::warn!(%error, "buffers are registered per request, which is slow"),
             )
@@ -144,22 +152,17 @@ impl PollGroup {
         self.arenas.find(start, len, register).map(|(keys, _)| *keys)
     }
 
-    /// Bounce buffer for memory outside of the registered pool.
-    pub(crate) fn bounce_for(&mut self, start: *const u8, len: usize) -> Option<Buffer> {
-        self.pool_keys(start, len).is_none().then(|| self.pool.take_or_allocate(len))
-    }
-
-    /// Maps a buffer. One outside of the registered pool is registered by itself: waiting for the pool could
-    /// deadlock a mirror.
+    /// Maps a buffer for this side. One outside of the registered pool is registered by itself: waiting for
+    /// the pool could deadlock a mirror.
     ///
     /// # Safety
     /// The buffer outlives the mapping.
-    pub(crate) unsafe fn map(&mut self, buffer: &mut Buffer) -> Result<Mapping, RdmaError> {
+    unsafe fn map(&mut self, buffer: &mut Buffer) -> Result<Mapping, RdmaError> {
         let (start, len) = (buffer.as_mut_ptr(), buffer.len());
         match self.pool_keys(start, len) {
             Some(keys) => Ok(Mapping { sge: Sge::new(start, len, keys), keys, registered_with: None }),
             // SAFETY: the caller's contract.
-            None => unsafe { Mapping::register(&self.domain, buffer, self.access) },
+            None => unsafe { Mapping::register(&self.domain, buffer, Access::Local) },
         }
     }
 
@@ -194,6 +197,20 @@ impl PollGroup {
         let mapping = unsafe { self.map(&mut bounce) }?;
         Ok(Source { mapping, _data: bounce.into_lent() })
     }
+
+    /// Opens data to the peers' reads until the source is dropped. Only a device's memory is copied: it may
+    /// change, or lie in a file that cannot be pinned.
+    pub(crate) fn expose(&mut self, mut data: Lent) -> Result<Source, RdmaError> {
+        if data.still().is_none() {
+            let mut bounce = self.pool.take_or_allocate(data.len());
+            data.copy_to(0, &mut bounce);
+            data = bounce.into_lent();
+        }
+        let start = data.as_ptr().cast_mut();
+        // SAFETY: a source drops its mapping before its data, and nothing writes to such a region.
+        let mapping = unsafe { Mapping::register_range(&self.domain, start, data.len(), Access::Source) }?;
+        Ok(Source { mapping, _data: data })
+    }
 }
 
 impl Mapping {
@@ -206,7 +223,20 @@ impl Mapping {
         buffer: &mut Buffer,
         access: Access,
     ) -> Result<Self, RdmaError> {
-        let (start, len) = (buffer.as_mut_ptr(), buffer.len());
+        // SAFETY: the caller's contract.
+        unsafe { Self::register_range(domain, buffer.as_mut_ptr(), buffer.len(), access) }
+    }
+
+    /// Registers a range until the mapping is dropped.
+    ///
+    /// # Safety
+    /// That of [`Domain::register`], for as long as the mapping lives.
+    unsafe fn register_range(
+        domain: &Rc<dyn Domain>,
+        start: *mut u8,
+        len: usize,
+        access: Access,
+    ) -> Result<Self, RdmaError> {
         // SAFETY: the caller's contract.
         let keys = unsafe { domain.register(start, len, access) }?;
         Ok(Self { sge: Sge::new(start, len, keys), keys, registered_with: Some(Rc::downgrade(domain)) })

@@ -153,8 +153,8 @@ pub enum Access {
     Local,
     /// Writing.
     Sink,
-    /// Reading and writing.
-    Remote,
+    /// Reading. This side's device cannot write either.
+    Source,
 }
 
 /// Protection domain with one completion queue, and at most one shared receive queue. Dropping it ends all
@@ -163,10 +163,10 @@ pub trait Domain: Any {
     /// Registers memory.
     ///
     /// # Safety
-    /// The memory stays mapped and writable while it is registered.
+    /// The memory stays mapped while it is registered, and writable unless it is an [`Access::Source`].
     unsafe fn register(&self, start: *mut u8, len: usize, access: Access) -> Result<Keys, RdmaError>;
 
-    /// Ends a registration.
+    /// Ends a registration. No peer reaches the memory by its key afterwards.
     fn deregister(&self, keys: Keys);
 
     /// Posts receives to the shared queue, each with its identifier.

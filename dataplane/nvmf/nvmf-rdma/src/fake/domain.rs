@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 use std::ptr;
 
-use super::{Device, SET_UP};
+use super::{Device, Personality, SET_UP};
 use crate::RdmaError;
 use crate::verbs::{Access, Domain, Keys, Sge, Sizes, WorkCompletion};
 
@@ -47,8 +47,7 @@ impl FakeDomain {
     /// Memory that a peer names; `None` if it may not access it.
     pub(super) fn remote(&self, addr: u64, length: u32, key: u32, writes: bool) -> Option<Sge> {
         let sge = Sge { addr, length, lkey: !key };
-        let access = self.access(sge)?;
-        (access == Access::Remote || (writes && access == Access::Sink)).then_some(sge)
+        (self.access(sge)? == if writes { Access::Sink } else { Access::Source }).then_some(sge)
     }
 
     pub(super) fn invalidate(&self, key: u32) -> Option<()> {
@@ -73,6 +72,7 @@ impl FakeDomain {
 
     pub(super) fn write(&self, sge: Sge, bytes: &[u8]) {
         assert!(bytes.len() <= sge.length as usize);
+        assert!(bytes.is_empty() || self.access(sge) != Some(Access::Source), "the region is read-only");
         // SAFETY: registered memory is mapped and writable, and `bytes` is none of it.
         unsafe { ptr::copy_nonoverlapping(bytes.as_ptr(), self.pointer(sge), bytes.len()) }
     }
@@ -97,7 +97,11 @@ impl FakeDomain {
 
 impl Domain for FakeDomain {
     unsafe fn register(&self, start: *mut u8, len: usize, access: Access) -> Result<Keys, RdmaError> {
-        self.device.attempt(SET_UP)?;
+        // A host registers for each command, so that fails as seldom as a work request. Only iWARP has sinks
+        // on a target, and few seeds draw it.
+        let is_rare =
+            access == Access::Local || (access == Access::Sink && self.device.is(Personality::Iwarp));
+        self.device.attempt(if is_rare { SET_UP } else { 1 })?;
         let counts = &mut self.device.provider.state().counts;
         counts.registrations += 1;
         counts.exposed_bytes += if access == Access::Local { 0 } else { len as u64 };

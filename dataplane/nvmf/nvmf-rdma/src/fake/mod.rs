@@ -67,7 +67,7 @@ pub struct Counts {
     pub invalidations: u64,
     /// Posts that were refused for a SEND with Invalidate.
     pub refused_invalidations: u64,
-    /// Bytes that are open to peers' writes now.
+    /// Bytes that are open to peers now.
     pub exposed_bytes: u64,
     /// Most of them at a time.
     pub exposed_bytes_max: u64,

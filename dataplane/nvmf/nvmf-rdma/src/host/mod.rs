@@ -1,4 +1,4 @@
-//! The host's end: queues of one reactor over shared completion and receive queues.
+//! The host's end: queues of one reactor. Those to one target share their completion and receive queues.
 
 mod queue;
 mod slot;
@@ -21,10 +21,9 @@ use zerocopy::IntoBytes;
 use self::queue::Queue;
 use crate::connections::{Connections, Depths};
 use crate::poll_group::Role;
-use crate::verbs::Access;
 use crate::{Provider, RdmaError, system};
 
-const ROLE: Role = Role { receives: 4096, message_bytes: size_of::<Cqe>(), access: Access::Remote };
+const ROLE: Role = Role { receives: 4096, message_bytes: size_of::<Cqe>() };
 
 /// The transport for hosts on this machine's devices.
 ///

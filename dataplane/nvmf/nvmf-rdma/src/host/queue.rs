@@ -107,11 +107,11 @@ impl Queue {
         connections.close(self.token);
         self.waiting.clear();
         for (id, slot) in &mut self.slots {
-            slot.stage = match slot.stage {
+            match slot.stage {
                 Stage::Ended(_) => continue,
-                Stage::Answered(cqe) => Stage::Ended(Ok(cqe)),
-                Stage::Waiting | Stage::Posted | Stage::Sent => Stage::Ended(Err(error)),
-            };
+                Stage::Answered(cqe) => slot.end(Ok(cqe)),
+                Stage::Waiting | Stage::Posted | Stage::Sent => slot.end(Err(error)),
+            }
             self.ended.push(id);
         }
         self.wake();
@@ -154,7 +154,7 @@ impl Queue {
             (Stage::Posted, None) => slot.stage = Stage::Sent,
             (Stage::Posted, Some(cqe)) => slot.stage = Stage::Answered(cqe),
             (Stage::Sent, Some(cqe)) | (Stage::Answered(cqe), None) => {
-                slot.stage = Stage::Ended(Ok(cqe));
+                slot.end(Ok(cqe));
                 self.ended.push(usize::from(id));
                 self.credits += 1;
                 self.wake();

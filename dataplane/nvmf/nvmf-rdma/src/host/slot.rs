@@ -1,4 +1,12 @@
 //! One command of a host, with its memory.
+//!
+//! The target gets a key of its own for each command: for these bytes, in one direction, until the command
+//! ends. Linux's host also has a region for each command, and completes it only once the key is invalid
+//! (`nvme_rdma_process_nvme_rsp` in drivers/nvme/host/rdma.c).
+//!
+//! Linux registers by a work request, which user space cannot (`ibv_wr_opcode` in libibverbs/verbs.h). Memory
+//! windows would save the two system calls, but siw, cxgb4 and bnxt_re have none (no `alloc_mw` in their
+//! providers of rdma-core).
 
 use basalt_dma::{Buffer, Lent, Payload};
 use basalt_nvme_wire::rdma::KeyedSgl;
@@ -7,7 +15,7 @@ use basalt_nvmf_host::{Command, Data, Outcome, QueueError};
 
 use crate::RdmaError;
 use crate::poll_group::{Mapping, PollGroup, Source, contiguous};
-use crate::verbs::Sge;
+use crate::verbs::{Access, Sge};
 
 /// Progress of a command. It ends with both its SEND's completion and its response, which come in either
 /// order.
@@ -30,7 +38,7 @@ pub(super) struct Slot {
 enum Memory {
     None,
     Out { source: Option<Source>, data: Lent },
-    In { mapping: Option<Mapping>, bounce: Option<Buffer>, buffer: Buffer },
+    In { mapping: Option<Mapping>, buffer: Buffer },
 }
 
 impl Slot {
@@ -39,7 +47,7 @@ impl Slot {
             Data::None | Data::ToController(Payload::None) => Memory::None,
             Data::Bytes(bytes) => Memory::Out { source: None, data: Buffer::copy_of(&bytes).into_lent() },
             Data::ToController(payload) => Memory::Out { source: None, data: contiguous(payload) },
-            Data::ToHost(buffer) => Memory::In { mapping: None, bounce: None, buffer },
+            Data::ToHost(buffer) => Memory::In { mapping: None, buffer },
         };
         Self { tag, sqe: Sqe { command_id: id.into(), ..command.sqe }, stage: Stage::Waiting, memory }
     }
@@ -47,21 +55,16 @@ impl Slot {
     /// Maps the memory and sets the data pointer. Returns the data of the capsule.
     pub(super) fn map(&mut self, group: &mut PollGroup, in_capsule_max: u32) -> Result<Sge, RdmaError> {
         let mapping = match &mut self.memory {
-            Memory::Out { source, data } if !data.is_empty() => {
-                let mapping = &source.insert(group.source(data.clone())?).mapping;
-                if mapping.sge.length <= in_capsule_max {
-                    self.sqe.sgl = Sgl::InCapsule { offset: 0, length: mapping.sge.length }.emit();
-                    return Ok(mapping.sge);
-                }
-                Some(mapping)
+            Memory::Out { data, .. } if data.is_empty() => None,
+            Memory::Out { source, data } if data.len() <= in_capsule_max as usize => {
+                let sge = source.insert(group.source(data.clone())?).mapping.sge;
+                self.sqe.sgl = Sgl::InCapsule { offset: 0, length: sge.length }.emit();
+                return Ok(sge);
             }
-            Memory::In { mapping, bounce, buffer } if !buffer.is_empty() => {
-                *bounce = group.bounce_for(buffer.as_ptr(), buffer.len());
-                // A controller may give less than there is room for. The rest must not be another volume's
-                // data.
-                bounce.iter_mut().for_each(|bounce| bounce.fill(0));
-                // SAFETY: the mapping is dropped before both buffers.
-                Some(&*mapping.insert(unsafe { group.map(bounce.as_mut().unwrap_or(buffer)) }?))
+            Memory::Out { source, data } => Some(&source.insert(group.expose(data.clone())?).mapping),
+            Memory::In { mapping, buffer } if !buffer.is_empty() => {
+                // SAFETY: the mapping is dropped before the buffer.
+                Some(&*mapping.insert(unsafe { Mapping::register(&group.domain, buffer, Access::Sink) }?))
             }
             _ => None,
         };
@@ -76,22 +79,24 @@ impl Slot {
         Ok(Sge::default())
     }
 
+    /// Ends the command, and closes its memory to the target. Its SEND has completed, or its queue pair is
+    /// destroyed.
+    pub(super) fn end(&mut self, result: Result<Cqe, QueueError>) {
+        self.stage = Stage::Ended(result);
+        match &mut self.memory {
+            Memory::None => {}
+            Memory::Out { source, .. } => *source = None,
+            Memory::In { mapping, .. } => *mapping = None,
+        }
+    }
+
     /// Hands the memory of a command back that has ended.
     pub(super) fn into_outcome(self) -> Outcome {
         let Stage::Ended(result) = self.stage else { unreachable!("the device may still use the memory") };
         let payload = match self.memory {
             Memory::None => Payload::None,
-            Memory::Out { source, data } => {
-                drop(source);
-                data.try_into_buffer().map_or_else(Payload::Lent, Payload::Buffer)
-            }
-            Memory::In { mapping, bounce, mut buffer } => {
-                drop(mapping);
-                if let Some(bounce) = bounce {
-                    buffer.copy_from_slice(&bounce);
-                }
-                Payload::Buffer(buffer)
-            }
+            Memory::Out { data, .. } => data.try_into_buffer().map_or_else(Payload::Lent, Payload::Buffer),
+            Memory::In { buffer, .. } => Payload::Buffer(buffer),
         };
         Outcome { tag: self.tag, result, payload }
     }

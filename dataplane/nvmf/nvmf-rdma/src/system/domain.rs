@@ -3,6 +3,7 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::ffi::{CStr, c_void};
+use std::mem::ManuallyDrop;
 use std::os::fd::BorrowedFd;
 use std::ptr;
 
@@ -28,8 +29,8 @@ pub(super) struct SystemDomain {
     pub(super) completions: Owned<c_void>,
     readiness: RefCell<Readiness>,
     notifications: Owned<ibv_comp_channel>,
-    /// Memory regions by local key.
-    regions: RefCell<BTreeMap<u32, Owned<ibv_mr>>>,
+    /// Memory regions by local key, each with the rights of peers.
+    regions: RefCell<BTreeMap<u32, (Owned<ibv_mr>, Access)>>,
     pub(super) protection: Owned<c_void>,
     pub(super) device: ibv_device_attr,
     library: &'static Library,
@@ -183,10 +184,11 @@ impl SystemDomain {
 
 impl Domain for SystemDomain {
     unsafe fn register(&self, start: *mut u8, len: usize, access: Access) -> Result<Keys, RdmaError> {
-        let for_peers = match access {
-            Access::Local => 0,
-            Access::Sink => abi::IBV_ACCESS_REMOTE_WRITE,
-            Access::Remote => abi::IBV_ACCESS_REMOTE_READ | abi::IBV_ACCESS_REMOTE_WRITE,
+        // Remote writing needs local writing, and local reading is always allowed (ibv_reg_mr(3)).
+        let flags = match access {
+            Access::Local => abi::IBV_ACCESS_LOCAL_WRITE,
+            Access::Sink => abi::IBV_ACCESS_LOCAL_WRITE | abi::IBV_ACCESS_REMOTE_WRITE,
+            Access::Source => abi::IBV_ACCESS_REMOTE_READ,
         };
         let explain = |error| match (error, locked_memory_limit()) {
             (RdmaError::Failed { errno: libc::ENOMEM, .. }, Some(limit_bytes)) => {
@@ -196,21 +198,25 @@ impl Domain for SystemDomain {
         };
         // SAFETY: the caller answers for the memory. The region is checked before its use.
         unsafe {
-            let raw = (self.library.ibv_reg_mr)(
-                self.protection.raw,
-                start,
-                len,
-                abi::IBV_ACCESS_LOCAL_WRITE | for_peers,
-            );
+            let raw = (self.library.ibv_reg_mr)(self.protection.raw, start, len, flags);
             let region =
                 Owned::new(raw, self.library.ibv_dereg_mr, "cannot register memory").map_err(explain)?;
-            self.regions.borrow_mut().insert((*raw).lkey, region);
+            self.regions.borrow_mut().insert((*raw).lkey, (region, access));
             Ok(Keys { local: (*raw).lkey, remote: (*raw).rkey })
         }
     }
 
     fn deregister(&self, keys: Keys) {
-        self.regions.borrow_mut().remove(&keys.local);
+        let removed = self.regions.borrow_mut().remove(&keys.local);
+        let Some((region, Access::Sink | Access::Source)) = removed else { return };
+        // SAFETY: the region is registered, and its destructor does not run.
+        let errno = unsafe { (self.library.ibv_dereg_mr)(ManuallyDrop::new(region).raw) };
+        // EIO: the device was removed, and the kernel has destroyed its objects (`verbs_is_destroy_err` in
+        // rdma-core's libibverbs/cmd_write.h).
+        if errno != 0 && errno != libc::EIO {
+            tracing::error!(errno, "memory stays open to an RDMA peer; the process ends before it is reused");
+            std::process::abort();
+        }
     }
 
     unsafe fn post_receives(&self, receives: &[(u64, Sge)]) -> Result<(), RdmaError> {

@@ -21,17 +21,14 @@ use super::session::{Session, Shared};
 use super::{LIMITS, RdmaMeter, RdmaTargetStats};
 use crate::connections::{Connections, Depths};
 use crate::poll_group::Role;
-use crate::verbs::{Access, Request};
+use crate::verbs::Request;
 use crate::{Provider, RdmaError};
 
 /// Interval at which connections check their timeouts.
 const TICK: Duration = Duration::from_millis(100);
 /// A capsule is held for one turn only, so few receives serve many queues.
-const ROLE: Role = Role {
-    receives: 1024,
-    message_bytes: size_of::<Sqe>() + LIMITS.in_capsule_bytes_max as usize,
-    access: Access::Local,
-};
+const ROLE: Role =
+    Role { receives: 1024, message_bytes: size_of::<Sqe>() + LIMITS.in_capsule_bytes_max as usize };
 
 /// Message to a worker.
 pub(super) enum WorkerMessage {

@@ -1,6 +1,9 @@
 //! Ends of connections, listeners and devices.
 
+use std::rc::Rc;
+
 use basalt_nvmf_host::QueueError;
+use basalt_nvmf_tcp::host::{Multipath, MultipathOptions};
 
 use super::*;
 use crate::RdmaError;
@@ -101,5 +104,50 @@ fn a_dead_peer_leaves_credits_for_the_others() {
             healthy.listen(ListenerAddress::new("10.0.0.2:4420".parse().unwrap())).unwrap();
         let found = basalt_nvmf_tcp::host::discover(&scene.handle, &scene.options);
         assert_eq!(scene.handle.timeout(SECOND, found).await, Some(Ok(Vec::new())));
+    });
+}
+
+#[test]
+fn a_dead_host_leaves_the_targets_credits_for_the_others() {
+    play(async |mut scene| {
+        scene.options.host.io_queues = 8;
+        let (_controller, mut queues) = connect(&scene.handle, &scene.options).await.unwrap();
+        for queue in &mut queues {
+            (0..16).for_each(|tag| queue.submit(tag, scene.write(1, 512)).unwrap());
+            queue.poll(&mut Vec::new());
+        }
+        // The responses are never acknowledged.
+        scene.handle.sleep(WRITE_TIME / 2).await;
+        scene.world.partition(scene.nodes[0], scene.nodes[1]);
+        scene.handle.sleep(SECOND).await;
+        let (local, options) = (scene.reactors[0].clone(), scene.options.clone());
+        local.wake_at(local.now());
+        let found =
+            scene.reactors[0].spawn(async move { basalt_nvmf_tcp::host::discover(&local, &options).await });
+        assert!(scene.handle.timeout(SECOND, found).await.is_some_and(|found| found.is_ok()));
+    });
+}
+
+#[test]
+fn commands_outlast_registrations_that_fail() {
+    play_on(Personality::Iwarp, async |scene| {
+        let options = MultipathOptions::new(scene.options.host.clone(), vec![scene.options.address]);
+        let (host, scene) = (Multipath::new(&scene.handle, options).into_async(), Rc::new(scene));
+        [&scene.host_device, &scene.target_device].iter().for_each(|device| device.set_faults(Some(1500)));
+        let start = |_| {
+            let (host, own) = (host.clone(), Rc::clone(&scene));
+            scene.handle.spawn(async move {
+                for _ in 0..20 {
+                    let outcome = host.run(own.read(512)).await;
+                    assert!(outcome.result.unwrap().status().is_success());
+                    assert_eq!(outcome.payload.to_vec(), [0; 512]);
+                }
+            })
+        };
+        for task in (0..18).map(start).collect::<Vec<_>>() {
+            task.await;
+        }
+        let counts = scene.host_device.counts();
+        assert!(counts.faults > 0 && counts.exposed_bytes == 0, "{counts:?}");
     });
 }

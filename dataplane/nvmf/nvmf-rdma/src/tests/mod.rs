@@ -5,6 +5,7 @@ mod cards;
 mod commands;
 mod lifetimes;
 mod raw;
+mod reach;
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -10,7 +10,7 @@ use super::*;
 use crate::RdmaError;
 use crate::connections::{Connections, Depths, Notice, Work};
 use crate::poll_group::{Role, Source};
-use crate::verbs::{Access, Operation, Sge};
+use crate::verbs::{Operation, Sge};
 
 struct Raw {
     connections: Connections<()>,
@@ -23,7 +23,7 @@ fn request() -> RequestData {
 
 impl Raw {
     async fn open(scene: &Scene, private_data: &[u8]) -> Result<Self, RdmaError> {
-        let role = Role { receives: 32, message_bytes: 16, access: Access::Remote };
+        let role = Role { receives: 32, message_bytes: 16 };
         let mut connections = Connections::new(&scene.handle, Arc::new(scene.host_device.clone()), role);
         connections.connect(0, scene.options.address, Depths { sends: 8, receives: 8 }, private_data)?;
         let mut raw = Self { connections, handle: scene.handle.clone() };
@@ -38,7 +38,7 @@ impl Raw {
         else {
             panic!("a Connect has data")
         };
-        let source = raw.connections.group(0).source(Buffer::copy_of(&data).into_lent()).unwrap();
+        let source = raw.connections.group(0).expose(Buffer::copy_of(&data).into_lent()).unwrap();
         let mut keyed = KeyedSgl {
             address: source.mapping.sge.addr,
             length: 1024,
