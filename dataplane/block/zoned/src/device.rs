@@ -56,6 +56,8 @@ pub struct Stats {
     pub zone_resets: u64,
     /// Zones that are empty now.
     pub free_zones: u64,
+    /// Blocks that are known to be lost now. They read as media errors until they are overwritten.
+    pub lost_blocks: u64,
 }
 
 /// A zoned disk as an ordinary device, with blocks of 4 KiB and a volatile write cache.
@@ -74,6 +76,7 @@ pub(crate) struct Shared {
     pub(crate) moved_bytes: AtomicU64,
     pub(crate) zone_resets: AtomicU64,
     pub(crate) free_zones: AtomicU64,
+    pub(crate) lost_blocks: AtomicU64,
 }
 
 impl TranslatedDisk {
@@ -99,7 +102,8 @@ impl TranslatedDisk {
             // The last records of a process that was killed may still be in the disk's cache.
             medium.flush().await?;
         }
-        let Recovered { map, roles, template, head, .. } = recover(&medium, options.spare_percent).await?;
+        let Recovered { map, roles, template, head, repairs, .. } =
+            recover(&medium, options.spare_percent).await?;
         let info =
             DeviceInfo::new(below.name(), below.uuid(), BlockSize::B4096, BlockCount(map.blocks as u64))
                 .with_volatile_write_cache(true)
@@ -109,11 +113,24 @@ impl TranslatedDisk {
                     Capabilities::UNMAP | Capabilities::UNMAP_ZEROES | Capabilities::WRITE_ZEROES,
                 );
         let [host_bytes, disk_bytes, moved_bytes, zone_resets, free_zones] = [0; 5].map(AtomicU64::new);
-        let shared = Arc::new(Shared { info, host_bytes, disk_bytes, moved_bytes, zone_resets, free_zones });
+        let lost_blocks = AtomicU64::new(map.lost_blocks());
+        let shared = Arc::new(Shared {
+            info,
+            host_bytes,
+            disk_bytes,
+            moved_bytes,
+            zone_resets,
+            free_zones,
+            lost_blocks,
+        });
         let store = Rc::new(Store::new(medium, Arc::clone(&shared), map));
+        if shared.lost_blocks.load(Relaxed) > 0 {
+            store.report_losses();
+        }
         let ((reads, read_jobs), (changes, change_jobs)) = (Relay::new(), Relay::new());
         drop(handle.spawn(Rc::clone(&store).serve_reads(read_jobs)));
-        drop(handle.spawn(Writer::new(Log::new(store, disk, roles, template, head)).run(change_jobs)));
+        let log = Log::new(store, disk, roles, template, head, repairs);
+        drop(handle.spawn(Writer::new(log).run(change_jobs)));
         Ok(Arc::new(Self { shared, reads, changes }))
     }
 
@@ -126,6 +143,7 @@ impl TranslatedDisk {
             moved_bytes: self.shared.moved_bytes.load(Relaxed),
             zone_resets: self.shared.zone_resets.load(Relaxed),
             free_zones: self.shared.free_zones.load(Relaxed),
+            lost_blocks: self.shared.lost_blocks.load(Relaxed),
         }
     }
 }

@@ -6,6 +6,7 @@
 //! This crate knows no drivers and no pools. A driver implements [`ZonedDisk`]. Begin reading at
 //! [`TranslatedDisk`].
 
+mod bitmaps;
 mod collector;
 mod device;
 mod disk;

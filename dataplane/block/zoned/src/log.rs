@@ -11,8 +11,9 @@ use std::sync::atomic::Ordering::Relaxed;
 use basalt_bdev::{IoError, Operation};
 
 use crate::disk::{Zone, ZoneState, ZonedDisk};
-use crate::format::{BLOCK_BYTES, NO_KEY, RECORD_BLOCKS_MAX, Trailer, checksum};
+use crate::format::{BLOCK_BYTES, NO_KEY, RECORD_BLOCKS_MAX, Trailer, VERSION_WITH_LOSSES, checksum};
 use crate::medium::{ATTEMPTS, count_offline, retry};
+use crate::recovery::Repairs;
 use crate::scan::Records;
 use crate::store::Store;
 
@@ -27,6 +28,8 @@ pub(crate) enum Role {
     Summarised,
     /// Zone that the collector could not read. It is passed over while other zones give space.
     Unreadable,
+    /// Unreadable zone whose space is needed. Its next collection gives up the blocks that fail again.
+    Needed,
     /// Zone that takes no writes. It may still hold live blocks.
     Retired,
 }
@@ -50,11 +53,19 @@ pub(crate) struct Record {
     pub(crate) bytes: Vec<u8>,
     /// Logical blocks that the record's bitmap unmaps.
     pub(crate) discarded: Range<usize>,
+    /// Logical blocks that the record's loss bitmaps give up.
+    pub(crate) lost: Vec<usize>,
 }
 
 impl Record {
     pub(crate) fn new(purpose: Purpose, keys: Vec<usize>) -> Self {
-        Self { purpose, bytes: vec![0; (keys.len() + 1) * BLOCK_BYTES], keys, discarded: 0..0 }
+        Self {
+            purpose,
+            bytes: vec![0; (keys.len() + 1) * BLOCK_BYTES],
+            keys,
+            discarded: 0..0,
+            lost: Vec::new(),
+        }
     }
 
     /// Begins another record in the same memory. The caller overwrites all its data blocks.
@@ -69,7 +80,8 @@ impl Record {
 /// Newest zone of the log.
 struct Head {
     zone: usize,
-    sequence: u64,
+    /// Trailer of the last commit block, or of the label.
+    last: Trailer,
     /// Key of each slot, up to and including the last commit block.
     keys: Vec<usize>,
     /// Write pointer in bytes, while the zone is active.
@@ -87,6 +99,7 @@ pub(crate) struct Log {
     free: VecDeque<usize>,
     template: Trailer,
     head: Option<Head>,
+    repairs: Repairs,
     needs_flush: bool,
 }
 
@@ -97,10 +110,11 @@ impl Log {
         roles: Vec<Role>,
         template: Trailer,
         head: Option<Records>,
+        repairs: Repairs,
     ) -> Self {
         let head = head.map(|Records { zone, last, keys, .. }| Head {
             zone,
-            sequence: last.sequence.get(),
+            last,
             pointer: pointer_of(&store, &store.medium.zones[zone]),
             flushed: keys.len() - 1,
             keys,
@@ -108,7 +122,7 @@ impl Log {
         });
         let free: VecDeque<_> = (0..roles.len()).filter(|&zone| roles[zone] == Role::Free).collect();
         store.shared.free_zones.store(free.len() as u64, Relaxed);
-        Self { store, roles, disk, free, template, head, needs_flush: false }
+        Self { store, roles, disk, free, template, head, repairs, needs_flush: false }
     }
 
     /// Cleans up after a crash. It must precede the first record.
@@ -121,7 +135,45 @@ impl Log {
                 self.finish(zone).await?;
             }
         }
+        self.repair().await?;
         self.flush().await
+    }
+
+    /// Records the losses that recovery has found, and replaces the bitmaps that it could not read.
+    ///
+    /// Losses go to a new zone, and the head gets no summary. So they count all at once, when that zone
+    /// becomes required. Until then, each recovery judges the head afresh.
+    async fn repair(&mut self) -> Result<(), IoError> {
+        let Repairs { bitmaps, has_new_losses } = std::mem::take(&mut self.repairs);
+        if has_new_losses {
+            let zone = self.head().zone;
+            if self.head().pointer.take().is_some() {
+                self.finish(zone).await?;
+            }
+            let is_dead = |&zone: &usize| {
+                let is_written = matches!(self.roles[zone], Role::Summarised | Role::Unsummarised);
+                is_written && !self.is_head(zone) && self.store.map.borrow().live(zone) == 0
+            };
+            if let Some(zone) = (0..self.roles.len()).find(is_dead).filter(|_| self.free.is_empty()) {
+                self.reset_or_retire(zone).await?;
+            }
+            self.open_head(0).await?;
+        }
+        let mut keys = bitmaps.into_iter().peekable();
+        while keys.peek().is_some() {
+            let mut record =
+                Record::new(Purpose::Move, keys.by_ref().take(self.record_blocks_max()).collect());
+            for (&key, target) in record.keys.iter().zip(record.bytes.chunks_mut(BLOCK_BYTES)) {
+                self.store.map.borrow().emit_bitmap(key, |_| false, target);
+            }
+            self.append(&mut record).await?;
+        }
+        Ok(())
+    }
+
+    /// Random id of the log.
+    pub(crate) fn id(&self) -> [u8; 16] {
+        self.template.id
     }
 
     pub(crate) fn free_zones(&self) -> usize {
@@ -182,7 +234,15 @@ impl Log {
             self.append(&mut Record::new(Purpose::Release, Vec::new())).await?;
         }
         self.flush().await?;
-        self.verify_head().await?;
+        if let Err(error) = self.verify_head().await {
+            if !self.store.lost.borrow().is_empty() {
+                return Err(error);
+            }
+            // The commit block is unreadable. The next one has a copy of it, and is proof as well.
+            self.append(&mut Record::new(Purpose::Release, Vec::new())).await?;
+            self.flush().await?;
+            self.verify_head().await?;
+        }
         self.store.wait_for_readers(zone).await;
         self.reset_or_retire(zone).await
     }
@@ -202,7 +262,8 @@ impl Log {
         let (template, digest) = (self.template, self.store.map.borrow().digest());
         let head = self.head();
         Trailer {
-            sequence: head.sequence.into(),
+            sequence: head.last.sequence,
+            version: head.last.version,
             previous: (head.keys.len() as u64 - 1).into(),
             flushed: (head.flushed as u64).into(),
             required: u32::from(head.is_required).into(),
@@ -212,12 +273,14 @@ impl Log {
     }
 
     async fn write_record(&mut self, record: &mut Record) -> Result<(), IoError> {
-        let Record { purpose, keys, bytes, discarded } = record;
+        let Record { purpose, keys, bytes, discarded, lost } = record;
         let layout = self.store.medium.layout;
         let slot = layout.summary() - self.room();
         let first = layout.address(self.head().zone, slot);
         let written = keys.iter().copied().zip((first..).map(Some));
-        let changes = written.chain(discarded.clone().map(|block| (block, None)));
+        let mark = Some(self.store.map.borrow().lost());
+        let changes = (written.chain(discarded.clone().map(|block| (block, None))))
+            .chain(lost.iter().map(|&block| (block, mark)));
         let is_required = self.head().is_required || *purpose != Purpose::Move;
 
         let (data, commit) = bytes.split_at_mut(keys.len() * BLOCK_BYTES);
@@ -227,12 +290,19 @@ impl Log {
         }
         trailer.required.set(is_required.into());
         trailer.data_checksum.set(checksum(data));
-        trailer.emit(first + keys.len(), keys, commit);
+        let Head { last, keys: earlier, .. } = self.head();
+        let end = earlier.len() - 1;
+        let previous = (&*last, &earlier[end - last.key_count.get() as usize..end]);
+        trailer.emit(first + keys.len(), keys, Some(previous), commit);
         self.write_head(slot, bytes).await?;
 
         changes.for_each(|(key, address)| self.store.map.borrow_mut().set(key, address));
+        self.store.shared.lost_blocks.store(self.store.map.borrow().lost_blocks(), Relaxed);
+        if !lost.is_empty() {
+            self.template.version.set(VERSION_WITH_LOSSES);
+        }
         let head = self.head();
-        head.is_required = is_required;
+        (head.last, head.is_required) = (trailer, is_required);
         head.keys.resize(slot, NO_KEY);
         head.keys.extend(keys.iter().chain([&NO_KEY]));
         Ok(())
@@ -280,7 +350,8 @@ impl Log {
     /// Reads the last commit block back. A disk that was reset may have dropped its cache, and still flush
     /// without an error.
     async fn verify_head(&mut self) -> Result<(), IoError> {
-        let (zone, sequence, slot) = (self.head().zone, self.head().sequence, self.head().keys.len() - 1);
+        let (zone, sequence, slot) =
+            (self.head().zone, self.head().last.sequence, self.head().keys.len() - 1);
         // The disk took the summary at the expected pointer, after a flush.
         if self.roles[zone] == Role::Summarised {
             return Ok(());
@@ -308,7 +379,8 @@ impl Log {
         self.flush().await?;
         if pointer <= layout.summary() * BLOCK_BYTES {
             let mut summary = vec![0; (layout.slots - layout.summary()) * BLOCK_BYTES];
-            self.trailer().emit(layout.address(zone, layout.summary()), &self.head().keys, &mut summary);
+            let address = layout.address(zone, layout.summary());
+            self.trailer().emit(address, &self.head().keys, None, &mut summary);
             match self.write_head(layout.summary(), &summary).await {
                 Ok(()) => self.roles[zone] = Role::Summarised,
                 Err(_) => self.find_pointer().await?,
@@ -331,13 +403,13 @@ impl Log {
             let zone = zone.ok_or(IoError::CapacityExceeded)?;
             self.store.shared.free_zones.store(self.free.len() as u64, Relaxed);
             self.template.sequence += 1;
-            let trailer = Trailer { digest: self.store.map.borrow().digest().into(), ..self.template };
+            let mut last = Trailer { digest: self.store.map.borrow().digest().into(), ..self.template };
             let mut label = vec![0; BLOCK_BYTES];
-            trailer.emit(self.store.medium.layout.address(zone, 0), &[], &mut label);
+            last.emit(self.store.medium.layout.address(zone, 0), &[], None, &mut label);
             result = self.write(zone, 0, &label).await;
             if result.is_ok() {
-                let (sequence, keys, pointer) = (trailer.sequence.get(), vec![NO_KEY], Some(BLOCK_BYTES));
-                self.head = Some(Head { zone, sequence, keys, pointer, flushed: 0, is_required: false });
+                let (keys, pointer) = (vec![NO_KEY], Some(BLOCK_BYTES));
+                self.head = Some(Head { zone, last, keys, pointer, flushed: 0, is_required: false });
                 self.roles[zone] = Role::Unsummarised;
                 return self.flush().await;
             }

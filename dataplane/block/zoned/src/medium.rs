@@ -19,7 +19,7 @@ pub(crate) const SCAN_BLOCKS: usize = 256;
 pub(crate) const ATTEMPTS: usize = 4;
 /// Reads in flight for one request or one step of the collector. Further ones wait.
 const READS_MAX: usize = 32;
-const ZONE_SLOTS_MIN: usize = 32;
+const ZONE_SLOTS: Range<usize> = 32..1 << 32;
 
 /// Makes a disk blank, whatever it holds. The disk must not be open. This is no secure erase.
 ///
@@ -80,9 +80,9 @@ impl Medium {
         if block.bytes() as usize > BLOCK_BYTES || transfer_bytes < BLOCK_BYTES {
             return Err(ZonedError::Unsuitable("it must take writes of 4 KiB"));
         }
-        if slots < ZONE_SLOTS_MIN || slots.saturating_mul(zones.len()) >= NO_KEY {
+        if !ZONE_SLOTS.contains(&slots) || slots.saturating_mul(zones.len()) >= NO_KEY {
             return Err(ZonedError::Unsuitable(
-                "it needs zones of at least 128 KiB, and less than 4 PiB in all",
+                "it needs zones of 128 KiB to 16 TiB, and less than 4 PiB in all",
             ));
         }
         let channel = AsyncChannel::new(handle, device.open(handle)?);
@@ -153,6 +153,27 @@ impl Medium {
         result
     }
 
+    /// Like [`Self::gather`], but passes over up to `bad_max` unreadable blocks. Returns their indices.
+    pub(crate) async fn salvage(
+        &self,
+        sources: &[Option<usize>],
+        target: &mut [u8],
+        bad_max: usize,
+    ) -> Result<Vec<usize>, IoError> {
+        let mut bad = Vec::new();
+        match self.gather(sources, target).await {
+            Err(IoError::Medium) => {}
+            result => return result.map(|()| bad),
+        }
+        for (index, (&source, block)) in sources.iter().zip(target.chunks_mut(BLOCK_BYTES)).enumerate() {
+            match self.gather(&[source], block).await {
+                Err(IoError::Medium) if bad.len() < bad_max => bad.push(index),
+                result => result?,
+            }
+        }
+        Ok(bad)
+    }
+
     pub(crate) async fn read_into(
         &self,
         zone: usize,
@@ -208,6 +229,6 @@ pub(crate) async fn retry<T, F: Future<Output = Result<T, IoError>>>(
     command().await
 }
 
-pub(crate) fn count_offline(zones: &[Zone]) -> u64 {
-    zones.iter().filter(|zone| zone.state == ZoneState::Offline).count() as u64
+pub(crate) fn count_offline(zones: &[Zone]) -> u32 {
+    zones.iter().filter(|zone| zone.state == ZoneState::Offline).count().try_into().unwrap_or(u32::MAX)
 }

@@ -2,20 +2,27 @@
 //!
 //! Zones are read in the order of their addresses, which suits a hard disk. The newest block of each key
 //! wins. The result must match the digest in the last record.
+//!
+//! Unreadable blocks can keep it from matching. Every block that they may concern is then marked as lost, so
+//! that it never reads as its older content.
 
+use std::collections::BTreeSet;
+
+use basalt_bdev::IoError;
 use futures::stream::{self, StreamExt};
 
+use crate::bitmaps::{self, Order, Uncertain};
 use crate::collector::FREE_ZONES_TARGET;
 use crate::disk::ZoneState;
 use crate::error::ZonedError;
-use crate::format::{BLOCK_BYTES, MAGIC, NO_KEY, REGION_BLOCKS, Trailer, VERSION};
+use crate::format::{BLOCK_BYTES, MAGIC, NO_KEY, REGION_BLOCKS, Trailer, VERSION, VERSION_WITH_LOSSES};
 use crate::log::Role;
 use crate::map::Map;
 use crate::medium::{Medium, count_offline};
-use crate::scan::{self, Records, is_blank};
+use crate::scan::{self, Found, Records, Unproven, is_blank};
 use crate::to_usize;
 
-/// Zones or bitmaps that are read at once.
+/// Zones that are read at once.
 const READ_AHEAD: usize = 8;
 /// Written zones without a label before the first with one. Beyond this, the disk is foreign.
 const UNLABELLED_ZONES_MAX: usize = 8;
@@ -29,49 +36,94 @@ pub(crate) struct Recovered {
     pub(crate) template: Trailer,
     /// Newest zone that is kept.
     pub(crate) head: Option<Records>,
-    /// Sequence number of each zone that was replayed.
-    sequences: Vec<u64>,
+    pub(crate) repairs: Repairs,
+    order: Order,
+    /// Position of the last record whose keys may be unknown, or 0.
+    gap: u64,
+    /// Zones with records that an earlier recovery may have found torn.
+    tentative: BTreeSet<usize>,
+}
+
+/// Writes that must precede the first change.
+#[derive(Default)]
+pub(crate) struct Repairs {
+    /// Keys of the bitmaps to write anew.
+    pub(crate) bitmaps: BTreeSet<usize>,
+    /// The map has losses that no record has yet.
+    pub(crate) has_new_losses: bool,
 }
 
 pub(crate) async fn recover(medium: &Medium, spare_percent: u8) -> Result<Recovered, ZonedError> {
-    let (mut found, mut unlabelled, mut optional) = (None, Vec::new(), Vec::new());
+    let mut state = replay_zones(medium, spare_percent, &BTreeSet::new()).await?;
+    let (mut uncertain, mut matches) = state.replay_bitmaps(medium).await?;
+    let mut dropped = std::mem::take(&mut state.tentative);
+    dropped.retain(|&zone| state.head.as_ref().is_some_and(|head| head.zone != zone));
+    if !matches && !dropped.is_empty() {
+        // The log may have gone on without those records.
+        drop(state);
+        state = replay_zones(medium, spare_percent, &dropped).await?;
+        (uncertain, matches) = state.replay_bitmaps(medium).await?;
+    }
+    state.conclude(medium, uncertain, matches).await?;
+    if state.head.as_ref().is_some_and(|head| head.doubts.has_torn_end) {
+        tracing::warn!(
+            disk = medium.device.info().name(),
+            "the last writes to the zoned disk are incomplete, and are dropped; \
+             unless the power has failed, the disk has damaged them"
+        );
+    }
+    Ok(state)
+}
+
+/// Enters the keys of all zones in a map. The zones in `dropped` keep only the records that are proven.
+async fn replay_zones(
+    medium: &Medium,
+    spare_percent: u8,
+    dropped: &BTreeSet<usize>,
+) -> Result<Recovered, ZonedError> {
+    let (mut found, mut unlabelled, mut bad_labels, mut optional) =
+        (None, Vec::new(), Vec::new(), Vec::new());
     let written = |zone: usize| medium.readable_bytes(&medium.zones[zone]);
+    let slots = |zone: usize| written(zone) / BLOCK_BYTES;
+    let unproven = |zone: usize| if dropped.contains(&zone) { Unproven::Drop } else { Unproven::Keep };
     let zones = (0..medium.zones.len())
         .filter(|&zone| medium.zones[zone].state != ZoneState::Conventional && written(zone) > 0);
     let mut scans = stream::iter(zones)
-        .map(|zone| async move { (zone, scan::records(medium, zone, written(zone) / BLOCK_BYTES).await) })
+        .map(|zone| async move { (zone, scan::records(medium, zone, slots(zone), unproven(zone)).await) })
         .buffered(READ_AHEAD);
-    while let Some((zone, records)) = scans.next().await {
-        let Some(records) = records? else {
-            unlabelled.push(zone);
-            if found.is_none() && unlabelled.len() > UNLABELLED_ZONES_MAX {
-                return Err(ZonedError::Foreign);
-            }
-            continue;
-        };
-        if records.last.blocks.get() >= medium.layout.address(medium.zones.len(), 0) as u64 {
-            return Err(ZonedError::Damaged { zone, cause: "the disk is smaller than its label says" });
+    while let Some((zone, outcome)) = scans.next().await {
+        match outcome? {
+            Found::Records(records) => optional.extend(enter(&mut found, medium, *records)?),
+            Found::NoLabel => unlabelled.push(zone),
+            Found::BadLabel => bad_labels.push(zone),
         }
-        let state = match &mut found {
-            Some(state) => state,
-            none => none.insert(Recovered::new(medium, records.last)?),
-        };
-        state.admit(&records)?;
-        // A read-only zone cannot be rolled back, because its records would count again later.
-        let is_permanent = medium.zones[zone].state == ZoneState::ReadOnly && records.keys.len() > 1;
-        if records.last.required != 0 || is_permanent {
-            state.replay(medium, records);
-        } else {
-            optional.push(records);
+        if bad_labels.len() > UNLABELLED_ZONES_MAX {
+            return Err(IoError::Medium.into());
+        }
+        if found.is_none() && unlabelled.len() > UNLABELLED_ZONES_MAX {
+            return Err(ZonedError::Foreign);
         }
     }
-    let Some(mut state) = found else { return blank(medium, &unlabelled, spare_percent).await };
-    for zone in unlabelled {
+    let search = async |zone, found: &Option<Recovered>| {
+        let id = found.as_ref().map(|state| state.template.id);
+        scan::records_without_label(medium, zone, slots(zone), id, unproven(zone)).await
+    };
+    for &zone in &bad_labels {
+        if let Some(records) = search(zone, &found).await? {
+            optional.extend(enter(&mut found, medium, records)?);
+        }
+    }
+    for &zone in &unlabelled {
         // A label is flushed before anything follows it.
-        if !is_blank(medium, zone, BLOCK_BYTES..written(zone)).await? {
-            return Err(ZonedError::Damaged { zone, cause: "a zone has data but no label" });
+        if found.is_some() && !is_blank(medium, zone, BLOCK_BYTES..written(zone)).await? {
+            let damaged = ZonedError::Damaged { zone, cause: "a zone has data but no label" };
+            let records = search(zone, &found).await?.ok_or(damaged)?;
+            optional.extend(enter(&mut found, medium, records)?);
         }
     }
+    let Some(mut state) = found else {
+        return blank(medium, &[bad_labels, unlabelled].concat(), spare_percent).await;
+    };
     for records in optional {
         if state.head.as_ref().is_some_and(|head| records.last.sequence < head.last.sequence) {
             state.replay(medium, records);
@@ -79,9 +131,31 @@ pub(crate) async fn recover(medium: &Medium, spare_percent: u8) -> Result<Recove
             return Err(ZonedError::Damaged { zone: records.zone, cause: "all earlier zones are missing" });
         }
     }
-    state.replay_discards(medium).await?;
-    state.verify(medium)?;
     Ok(state)
+}
+
+/// Replays a zone. Returns its records instead if they count only before a later required zone.
+fn enter(
+    found: &mut Option<Recovered>,
+    medium: &Medium,
+    records: Records,
+) -> Result<Option<Records>, ZonedError> {
+    let zone = records.zone;
+    if records.last.blocks.get() >= medium.layout.address(medium.zones.len(), 0) as u64 {
+        return Err(ZonedError::Damaged { zone, cause: "the disk is smaller than its label says" });
+    }
+    let state = match found {
+        Some(state) => state,
+        none => none.insert(Recovered::new(medium, records.last)?),
+    };
+    state.admit(&records)?;
+    // A read-only zone cannot be rolled back, because its records would count again later.
+    let is_permanent = medium.zones[zone].state == ZoneState::ReadOnly && records.keys.len() > 1;
+    if records.last.required == 0 && !is_permanent && !records.doubts.has_bad_end {
+        return Ok(Some(records));
+    }
+    state.replay(medium, records);
+    Ok(None)
 }
 
 /// State of a new log, if the disk holds nothing.
@@ -121,7 +195,10 @@ impl Recovered {
             roles: roles.collect(),
             template: Trailer { id, blocks, offline_zones, version, magic: MAGIC, ..Trailer::default() },
             head: None,
-            sequences: vec![0; medium.zones.len()],
+            repairs: Repairs::default(),
+            order: Order { layout: medium.layout, sequences: vec![0; medium.zones.len()] },
+            gap: 0,
+            tentative: BTreeSet::new(),
         })
     }
 
@@ -138,60 +215,76 @@ impl Recovered {
 
     fn replay(&mut self, medium: &Medium, records: Records) {
         let zone = records.zone;
-        self.sequences[zone] = records.last.sequence.get();
+        let sequence = records.last.sequence.get();
+        self.order.sequences[zone] = sequence;
+        self.gap = self.gap.max(records.doubts.gap.map_or(0, |slot| medium.layout.position(sequence, slot)));
+        self.tentative.extend(records.doubts.is_tentative.then_some(zone));
         if self.roles[zone] != Role::Retired {
             self.roles[zone] = if records.has_summary { Role::Summarised } else { Role::Unsummarised };
         }
         for (address, &key) in (medium.layout.address(zone, 0)..).zip(&records.keys) {
-            if key != NO_KEY && self.map.get(key).is_none_or(|old| self.is_older(medium, old, address)) {
+            let is_older = |old| self.order.position(old) < self.order.position(address);
+            if key != NO_KEY && self.map.get(key).is_none_or(is_older) {
                 self.map.set(key, Some(address));
             }
         }
         if self.head.as_ref().is_none_or(|head| head.last.sequence < records.last.sequence) {
+            self.template.set_horizon(records.last.horizon());
             self.head = Some(records);
         }
     }
 
-    fn is_older(&self, medium: &Medium, left: usize, right: usize) -> bool {
-        let position = |address| (self.sequences[medium.layout.zone_of(address)], address);
-        position(left) < position(right)
+    /// Returns the effect of unreadable bitmaps, and whether the map matches the digest of the last record.
+    async fn replay_bitmaps(&mut self, medium: &Medium) -> Result<(Uncertain, bool), ZonedError> {
+        let Some(Records { zone, last, doubts, .. }) = &self.head else {
+            return Ok((Uncertain::default(), true));
+        };
+        let start = medium.layout.address(*zone, 0);
+        let unverified = Vec::from_iter(doubts.unverified.iter().map(|it| start + it.start..start + it.end));
+        let horizon = self.template.horizon();
+        let uncertain = bitmaps::replay(medium, &mut self.map, &self.order, horizon, &unverified).await?;
+        let matches = uncertain.resolve(&mut self.map, last.digest.get());
+        Ok((uncertain, matches))
     }
 
-    /// Unmaps the blocks that a newer bitmap marks.
-    async fn replay_discards(&mut self, medium: &Medium) -> Result<(), ZonedError> {
-        for first in (self.map.blocks..self.map.key_count()).step_by(READ_AHEAD) {
-            let sources: Vec<_> = (first..first + READ_AHEAD).map(|key| self.map.get(key)).collect();
-            let mut bitmaps = vec![0; READ_AHEAD * BLOCK_BYTES];
-            medium.gather(&sources, &mut bitmaps).await?;
-            for ((key, source), bitmap) in (first..).zip(sources).zip(bitmaps.chunks(BLOCK_BYTES)) {
-                let Some(address) = source else { continue };
-                for (bit, block) in self.map.region(key).enumerate() {
-                    if bitmap[bit / 8] & (1 << (bit % 8)) != 0
-                        && self.map.get(block).is_some_and(|old| self.is_older(medium, old, address))
-                    {
-                        self.map.set(block, None);
-                    }
-                }
-            }
-        }
-        Ok(())
-    }
-
-    fn verify(&self, medium: &Medium) -> Result<(), ZonedError> {
-        let Some(Records { zone, last, .. }) = self.head else { return Ok(()) };
-        if last.digest != self.map.digest() {
-            return Err(ZonedError::Damaged {
-                zone,
-                cause: "blocks that its last record counts on are missing",
-            });
+    /// Marks blocks as lost if their newest content is in doubt. Fails if the map has another fault.
+    async fn conclude(
+        &mut self,
+        medium: &Medium,
+        mut uncertain: Uncertain,
+        mut matches: bool,
+    ) -> Result<(), ZonedError> {
+        let Some(Records { zone, last, ref keys, ref doubts, .. }) = self.head else { return Ok(()) };
+        let start = medium.layout.address(zone, 0);
+        let unverified = doubts.unverified.iter().cloned().flatten().map(|slot| (keys[slot], start + slot));
+        let unverified = Vec::from_iter(unverified.filter(|&(key, _)| key < self.map.blocks));
+        // No digest covers a record after the last one.
+        let has_gap = self.gap > self.template.horizon() && (!matches || doubts.gap >= Some(keys.len()));
+        let is_complete = last.offline_zones >= self.template.offline_zones;
+        if !matches && !(is_complete && (has_gap || !uncertain.blocks.is_empty())) {
+            let cause = "blocks that its last record counts on are missing";
+            return Err(ZonedError::Damaged { zone, cause });
         }
         // A zone is full before the next one begins, so an active zone has no successor.
-        let is_active = matches!(medium.zones[zone].state, ZoneState::Active { .. });
-        if !is_active && last.offline_zones < self.template.offline_zones {
+        if !is_complete && !matches!(medium.zones[zone].state, ZoneState::Active { .. }) {
             return Err(ZonedError::Damaged {
                 zone,
                 cause: "the log may continue in a zone that is offline",
             });
+        }
+        if has_gap {
+            self.template.set_horizon(self.gap);
+            (uncertain, matches) = (self.replay_bitmaps(medium).await?.0, false);
+        }
+        let mut lost = Vec::from_iter(uncertain.blocks.iter().filter(|_| !matches).map(|&(block, _)| block));
+        lost.extend(unverified.iter().filter(|it| self.map.get(it.0) == Some(it.1)).map(|&(key, _)| key));
+        self.repairs = Repairs { bitmaps: uncertain.bitmaps, has_new_losses: has_gap || !lost.is_empty() };
+        for block in lost {
+            self.map.set(block, Some(self.map.lost()));
+            self.repairs.bitmaps.insert(self.map.loss_key(block));
+        }
+        if self.repairs.has_new_losses || self.template.horizon() > 0 || self.map.has_loss_bitmap() {
+            self.template.version.set(VERSION_WITH_LOSSES);
         }
         Ok(())
     }

@@ -6,8 +6,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use basalt_bdev::IoError;
 use basalt_bdev::relay::{Job, Receiver};
+use basalt_bdev::{IoError, Operation};
 
 use crate::device::{Blocks, Shared};
 use crate::format::BLOCK_BYTES;
@@ -46,6 +46,18 @@ impl Store {
         job.complete(result);
     }
 
+    /// Tells the operator that blocks were lost.
+    pub(crate) fn report_losses(&self) {
+        let (info, blocks) = (&self.shared.info, self.map.borrow().lost_blocks());
+        info.note(Operation::Read, Err(IoError::Medium));
+        tracing::error!(
+            disk = info.name(),
+            blocks,
+            "blocks of the zoned disk are lost, and read as media errors until they are overwritten; \
+             restore them from a replica or a backup, and replace the disk"
+        );
+    }
+
     /// Grace period of a zone that the map no longer points to. The driver's timeouts bound it.
     pub(crate) async fn wait_for_readers(&self, zone: usize) {
         while self.readers[zone].get() > 0 {
@@ -56,6 +68,9 @@ impl Store {
     async fn read(&self, job: &mut Job<Blocks>, sources: &mut Vec<Option<usize>>) -> Result<(), IoError> {
         sources.clear();
         sources.extend(job.message.clone().map(|block| self.map.borrow().get(block)));
+        if sources.contains(&Some(self.map.borrow().lost())) {
+            return Err(IoError::Medium);
+        }
         for (block, source) in job.data_mut().chunks_mut(BLOCK_BYTES).zip(&*sources) {
             if source.is_none() {
                 block.fill(0);

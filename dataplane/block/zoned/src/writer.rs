@@ -154,7 +154,7 @@ impl Writer {
         let store = Rc::clone(&self.store);
         let mut start = blocks.start;
         while start < blocks.end {
-            let key = store.map.borrow().bitmap_key(start);
+            let key = store.map.borrow().discard_key(start);
             let discarded = start..blocks.end.min(store.map.borrow().region(key).end);
             start = discarded.end;
             if discarded.clone().any(|block| store.map.borrow().get(block).is_some()) {
@@ -162,7 +162,8 @@ impl Writer {
                 self.collector.make_room(&mut self.log, 2).await?;
                 let record = &mut self.record;
                 record.reuse([key], discarded);
-                store.map.borrow().emit_bitmap(key, &record.discarded, &mut record.bytes[..BLOCK_BYTES]);
+                let is_discarded = |block| record.discarded.contains(&block);
+                store.map.borrow().emit_bitmap(key, is_discarded, &mut record.bytes[..BLOCK_BYTES]);
                 self.log.append(record).await?;
             } else {
                 store.medium.handle.yield_now().await;

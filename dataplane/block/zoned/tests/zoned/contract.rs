@@ -15,7 +15,7 @@ use crate::sim::{SimDisk, SimZone};
 use crate::support::{Bytes, run};
 use crate::{BLOCK, at, below, blocks_of, open};
 
-const IDLE: Duration = Duration::from_secs(3);
+pub(crate) const IDLE: Duration = Duration::from_secs(3);
 
 fn small() -> SimDisk {
     SimDisk::new(1, 12, 32, BlockSize::B512)
@@ -133,11 +133,12 @@ fn damage_is_reported_or_harmless() {
             (0, &[0, 30][..], true),
             (0, &[31], true),
             (0, &[30, 31], false),
-            (0, &[0, 31], false),
-            (2, &[0], false),
-            (2, &[13], false),
+            (0, &[0, 31], true),
+            (2, &[0], true),
+            (2, &[13], true),
+            (2, &[13, 15], false),
             (2, &[14], false),
-            (2, &[15], false),
+            (2, &[15], true),
             (2, &[16], true),
         ] {
             let disk = original.after_kill();
@@ -240,35 +241,90 @@ fn addresses_beyond_16_tib_and_discards_across_regions_are_recovered() {
     });
 }
 
+fn golden_path(name: &str) -> String {
+    format!("{}/tests/golden/{name}", env!("CARGO_MANIFEST_DIR"))
+}
+
 /// The file has each sector that is not zero, after one byte each for its zone and its index there.
-/// `BASALT_WRITE_GOLDEN=1` writes it if it is missing.
+pub(crate) fn golden(name: &str) -> SimDisk {
+    let disk = small();
+    for entry in std::fs::read(golden_path(name)).unwrap().chunks(514) {
+        let zone = &mut disk.state().zones[usize::from(entry[0])];
+        zone.sectors.resize(entry[1].into(), None);
+        zone.sectors.push(Some(entry[2..].into()));
+        zone.is_full = entry[1] == u8::MAX;
+    }
+    disk
+}
+
+/// Writes a golden file that is missing, if `BASALT_WRITE_GOLDEN` is set.
+async fn write_golden(name: &str, disk: impl Future<Output = SimDisk>) {
+    if !std::fs::exists(golden_path(name)).unwrap() && std::env::var_os("BASALT_WRITE_GOLDEN").is_some() {
+        let (disk, mut image) = (disk.await, Vec::new());
+        for (zone, content) in (0..=u8::MAX).zip(&disk.state().zones) {
+            for (index, sector) in (0..=u8::MAX).zip(&content.sectors) {
+                image.extend(sector.iter().flat_map(|bytes| [&[zone, index][..], bytes].concat()));
+            }
+        }
+        std::fs::write(golden_path(name), image).unwrap();
+    }
+}
+
 #[test]
 fn golden_disk_of_format_1_opens() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/zoned-1");
     run(1, async move |handle| {
-        if !std::fs::exists(path).unwrap() && std::env::var_os("BASALT_WRITE_GOLDEN").is_some() {
-            let (disk, mut image) = (sample(&handle).await, Vec::new());
-            for (zone, content) in (0..=u8::MAX).zip(&disk.state().zones) {
-                for (index, sector) in (0..=u8::MAX).zip(&content.sectors) {
-                    image.extend(sector.iter().flat_map(|bytes| [&[zone, index][..], bytes].concat()));
-                }
-            }
-            std::fs::write(path, image).unwrap();
-        }
-        let disk = small();
-        for entry in std::fs::read(path).unwrap().chunks(514) {
-            let zone = &mut disk.state().zones[usize::from(entry[0])];
-            zone.sectors.resize(entry[1].into(), None);
-            zone.sectors.push(Some(entry[2..].into()));
-            zone.is_full = entry[1] == u8::MAX;
-        }
+        let disk = golden("zoned-1");
         assert_eq!(holds_sample(&handle, &disk).await, Ok(true));
 
         let mut label = vec![0; BLOCK];
-        label[BLOCK - 28..BLOCK - 8].copy_from_slice(b"\x02\0\0\0BASALT-ZONED-LOG");
+        label[BLOCK - 28..BLOCK - 8].copy_from_slice(b"\x03\0\0\0BASALT-ZONED-LOG");
         let sum = crc_fast::checksum(crc_fast::CrcAlgorithm::Crc64Nvme, &label[..BLOCK - 8]);
         label[BLOCK - 8..].copy_from_slice(&sum.to_le_bytes());
         disk.state().zones[3].sectors = label.chunks(512).map(|sector| Some(sector.into())).collect();
-        assert_eq!(holds_sample(&handle, &disk).await, Err(ZonedError::Version(2)));
+        assert_eq!(holds_sample(&handle, &disk).await, Err(ZonedError::Version(3)));
+    });
+}
+
+/// [`sample`] with a horizon, after which blocks 0 to 2 were written, block 3 was discarded, and a loss
+/// bitmap took block 2.
+async fn sample_with_losses(handle: &Handle) -> SimDisk {
+    let mut disk = sample(handle).await;
+    for (round, from_end) in [(0, 1), (1, 2), (2, 0)] {
+        let bytes = Bytes::open(handle, &*open(handle, &disk).await.unwrap());
+        match round {
+            2 => bytes.unmap(at(3), at(1)).await.unwrap(),
+            _ => bytes.write(0, &sample_data(false)[..2 * BLOCK]).await.unwrap(),
+        }
+        if round == 1 {
+            bytes.write(at(2), &sample_data(false)[..BLOCK]).await.unwrap();
+        }
+        disk = disk.after_kill();
+        let state = &mut *disk.state();
+        state.zones.iter_mut().for_each(|zone| zone.bad_sector = None);
+        let head = state.zones.iter_mut().find(|zone| zone.is_active()).unwrap();
+        head.bad_sector = (from_end > 0).then_some(head.sectors.len() - 8 * from_end);
+    }
+    disk
+}
+
+#[test]
+fn golden_disk_of_format_2_opens() {
+    run(1, async move |handle| {
+        write_golden("zoned-2", sample_with_losses(&handle)).await;
+        let disk = golden("zoned-2");
+        // These zones were finished early.
+        disk.state().zones[2..4].iter_mut().for_each(|zone| zone.is_full = true);
+        // The head has copies of its commit blocks.
+        disk.state().zones[4].bad_sector = Some(2 * 8);
+        for disk in [disk, sample_with_losses(&handle).await] {
+            let device = open(&handle, &disk).await.unwrap();
+            let bytes = Bytes::open(&handle, &*device);
+            assert!(bytes.read(0, 2 * BLOCK).await.unwrap() == sample_data(false)[..2 * BLOCK]);
+            assert_eq!(bytes.read(at(2), BLOCK).await, Err(IoError::Medium));
+            assert!(bytes.read(at(3), BLOCK).await.unwrap() == [0; BLOCK]);
+            assert_eq!(device.stats().lost_blocks, device.info().blocks().0 - 3);
+            let version = |zone: usize| disk.state().zones[zone].sectors[7].as_ref().unwrap()[512 - 28];
+            assert_eq!([2, 3, 4].map(version), [1, 2, 2]);
+        }
     });
 }

@@ -62,12 +62,13 @@ fn blocks_of_a_lost_cache_do_not_read_as_zeroes() {
 }
 
 #[test]
-fn bad_sector_in_the_head_costs_one_block_unless_it_may_hide_a_record() {
+fn bad_sector_in_the_head_costs_at_most_one_block() {
     run(1, async |handle| {
         let disk = sample(&handle).await;
         for slot in 13..=16 {
             disk.state().zones[2].bad_sector = Some(slot * 8);
-            open(&handle, &disk).await.unwrap_err();
+            let bytes = Bytes::open(&handle, &*open(&handle, &disk).await.unwrap());
+            assert!(bytes.read(0, 70 * BLOCK).await.unwrap() == sample_data(true), "slot {slot}");
         }
         disk.state().zones[2].bad_sector = Some(12 * 8);
         let bytes = Bytes::open(&handle, &*open(&handle, &disk).await.unwrap());

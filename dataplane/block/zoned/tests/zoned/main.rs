@@ -8,6 +8,7 @@ mod faults;
 mod sim;
 #[path = "../../../lvol/tests/integration/support/mod.rs"]
 mod support;
+mod unreadable;
 
 use std::rc::Rc;
 use std::sync::Arc;

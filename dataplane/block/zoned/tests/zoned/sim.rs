@@ -45,6 +45,8 @@ pub(crate) struct Faults {
     pub(crate) ignores_flushes: bool,
     /// Number of the flush before which the active zone loses its cached writes.
     pub(crate) loses_cache_at_flush: Option<usize>,
+    /// Flushes that make the last commit block of the active zone unreadable.
+    pub(crate) spoiled_commits: usize,
     /// Resets that take their zone offline.
     pub(crate) worn_zones: usize,
 }
@@ -155,6 +157,7 @@ impl SimDisk {
         assert!(end <= self.capacity, "a request crosses the capacity of a zone");
         if request.operation == Operation::Flush {
             state.lose_cache_if_due();
+            state.spoil_commit_if_due(BLOCK / self.sector);
         }
         match request.operation {
             Operation::Flush if state.faults.fails_flushes => return Err(IoError::Medium),
@@ -235,6 +238,16 @@ impl State {
             grace: 0,
         };
         Arc::new(Mutex::new(state))
+    }
+
+    fn spoil_commit_if_due(&mut self, label_sectors: usize) {
+        let has_record = |zone: &&mut SimZone| zone.is_active() && zone.sectors.len() > label_sectors;
+        if let Some(zone) = self.zones.iter_mut().find(has_record)
+            && self.faults.spoiled_commits > 0
+        {
+            self.faults.spoiled_commits -= 1;
+            zone.bad_sector = Some(zone.sectors.len() - 1);
+        }
     }
 
     fn lose_cache_if_due(&mut self) {

@@ -26,4 +26,9 @@ pub(super) fn expose(label: &'static str, disks: &[(String, Stats)], exposition:
             family.sample(&[(label, disk)], metric_value(value(stats)));
         }
     }
+    let mut family =
+        exposition.family("basalt_zoned_lost_blocks", "Blocks whose content is known to be lost");
+    for (disk, stats) in disks {
+        family.sample(&[(label, disk)], metric_value(stats.lost_blocks));
+    }
 }
