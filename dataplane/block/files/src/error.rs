@@ -30,7 +30,8 @@ pub enum FilesError {
     /// The file would exceed [`crate::FILE_BYTES_MAX`].
     #[error("a file has at most 1 EiB")]
     TooLarge,
-    /// The space for data or for metadata is used up, or the pool below is full.
+    /// The space for data or for metadata is used up, or the pool below is full. After a sync, the
+    /// changes remain, and become durable once the pool has room.
     #[error("no space left; delete files, or grow the device or its pool")]
     NoSpace,
     /// The device takes no writes.

@@ -142,9 +142,10 @@ impl File {
             self.evict().await?;
         }
         let Some(joined) = self.content().join_inline(range) else { return Ok(false) };
-        let stored = self.store().change(|state| {
+        let stored = self.store().change_adding(data.len() as u64, |state| {
             let fits = joined.end - joined.start <= FILE_INLINE_BYTES_MAX.min(state.inline_bytes_max() / 2)
-                && state.has_inline_room(data.len() as u64);
+                && state.has_inline_room(data.len() as u64)
+                && state.check_room(data.len() as u64).is_ok();
             if fits {
                 state.log(self.id(), Record::Inline { offset, data })?;
                 state.touch(self.id())?;
@@ -201,7 +202,10 @@ impl File {
         let runs = self.store().allocate(buffer.len() as u64).await?;
         let result = match self.write_runs(&runs, buffer).await {
             Ok(()) => self.map_runs(&runs, range, !data.is_empty()).await,
-            Err(IoError::CapacityExceeded) => Err(FilesError::NoSpace),
+            Err(IoError::CapacityExceeded) => {
+                self.store().note_full_pool();
+                Err(FilesError::NoSpace)
+            }
             // The blocks may be bad, or still be written later. They stay unused until the next opening.
             Err(error @ (IoError::Medium | IoError::TimedOut)) => return Err(error.into()),
             Err(error) => Err(error.into()),
@@ -225,10 +229,11 @@ impl File {
     async fn map_runs(&self, runs: &[Range<u64>], range: Range<u64>, is_modified: bool) -> Result<()> {
         let inline = self.content().inline_range().filter(|inline| range.contains(&inline.start));
         let evicted_bytes = inline.map_or(0, |inline| inline.end - inline.start);
-        let mapped = self.store().change(|state| {
-            // An older extent may be split in two.
-            state
-                .check_room(((runs.len() as u64 + 1) * Record::EXTENT_BYTES).saturating_sub(evicted_bytes))?;
+        // An older extent may be split in two.
+        let bytes = ((runs.len() as u64 + 1) * Record::EXTENT_BYTES).saturating_sub(evicted_bytes);
+        let length = range.end - range.start;
+        let mapped = self.store().change_adding(bytes, |state| {
+            state.check_room(bytes)?;
             let mut offset = range.start;
             for run in runs {
                 let length = (run.end - run.start).min(range.end - offset);
@@ -237,7 +242,7 @@ impl File {
             }
             if is_modified { state.touch(self.id()) } else { Ok(()) }
         });
-        mapped.await
+        mapped.await.inspect(|()| self.store().count_data(length))
     }
 }
 

@@ -97,9 +97,10 @@ impl Files {
 
     /// Makes an empty file or folder, or fails with [`FilesError::Exists`].
     pub async fn create(&self, folder: FileId, name: &[u8], kind: Kind, mode: u16) -> Result<Metadata> {
-        let created = self.0.store.change(|state| {
+        let bytes = Record::NODE_BYTES + name.len() as u64;
+        let created = self.0.store.change_adding(bytes, |state| {
             if state.tree.lookup(folder, name) == Err(FilesError::NotFound) {
-                state.check_room(Record::NODE_BYTES + name.len() as u64)?;
+                state.check_room(bytes)?;
             }
             let id = FileId(state.tree.last_id.0 + 1);
             state.log(id, Record::Create { folder, kind, name })?;
@@ -121,10 +122,11 @@ impl Files {
 
     /// Renames atomically. A file replaces a file, and a folder an empty folder.
     pub async fn rename(&self, folder: FileId, name: &[u8], to_folder: FileId, to_name: &[u8]) -> Result<()> {
-        let renamed = self.0.store.change(|state| {
+        let bytes = to_name.len().saturating_sub(name.len()) as u64;
+        let renamed = self.0.store.change_adding(bytes, |state| {
             let id = state.tree.lookup(folder, name)?;
             if state.tree.lookup(to_folder, to_name) == Err(FilesError::NotFound) {
-                state.check_room(to_name.len().saturating_sub(name.len()) as u64)?;
+                state.check_room(bytes)?;
             }
             state.log(id, Record::Rename { folder: to_folder, name: to_name })?;
             state.touch(folder)?;
@@ -147,7 +149,11 @@ impl Files {
         changed.await
     }
 
-    /// Makes every completed change durable, or fails with [`FilesError::Failed`].
+    /// Makes every completed change durable.
+    ///
+    /// # Errors
+    /// [`FilesError::NoSpace`] if a full pool refuses the commit. It is tried again each second, and by the
+    /// next sync. [`FilesError::Failed`] is final.
     pub async fn sync(&self) -> Result<()> {
         self.0.store.sync().await
     }

@@ -52,6 +52,10 @@ impl FreeList {
         Some(runs)
     }
 
+    pub(crate) fn runs(&self) -> Vec<Range<u64>> {
+        self.ends.iter().map(|(&start, &end)| start..end).collect()
+    }
+
     fn add_run(&mut self, Range { start, end }: Range<u64>) {
         if start < end {
             self.ends.insert(start, end);

@@ -4,12 +4,13 @@
 //! the whole queue as one frame, so a crash leaves a prefix of the changes. Blocks that a change released
 //! stay untouched until its commit is durable. A second task then discards them, so no sync waits for that.
 
+mod commits;
+
 use std::cell::RefCell;
 use std::collections::VecDeque;
-use std::mem;
 use std::ops::Range;
 use std::rc::Rc;
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use basalt_bdev::{Capabilities, IoError};
 use basalt_reactor::Signal;
@@ -22,12 +23,12 @@ use crate::journal::{Journal, PENDING_BYTES_MAX};
 use crate::tree::Tree;
 use crate::{FileId, NAME_BYTES_MAX, Space};
 
-/// Time after which changes are committed without a sync.
-const COMMIT_INTERVAL: Duration = Duration::from_secs(1);
 /// Longest discard. A longer range takes several.
 const DISCARD_BYTES_MAX: u64 = 256 * MIB;
 /// Most inline data of all files. Beyond it, some is moved to extents.
 const INLINE_BYTES_MAX: u64 = 8 * MIB;
+/// Unit of discards once the pool has been full: its largest chunk. Until then it is a MiB.
+const FINE_DISCARD_BYTES: u64 = 64 << 10;
 
 pub(crate) struct Store {
     pub(crate) disk: Disk,
@@ -40,6 +41,8 @@ enum Phase {
     Open,
     /// Changes are refused, and the last checkpoint is due.
     Closing,
+    /// All discards have ended, and the frame that says so is due.
+    Finishing,
     /// Nothing is written any more. Calls get this error.
     Stopped(FilesError),
 }
@@ -62,6 +65,29 @@ pub(crate) struct State {
     discards: VecDeque<Range<u64>>,
     /// Bytes that wait for a commit or a discard before they are free.
     reclaiming_bytes: u64,
+    /// Unit of discards, if the device takes any.
+    discard_bytes: Option<u64>,
+    rounds: Rounds,
+    reserve: Reserve,
+}
+
+/// Counts of the rounds of the commit task. A round commits the pending changes, and may extend the reserve.
+#[derive(Default)]
+struct Rounds {
+    begun: u64,
+    ended: u64,
+    /// Last round whose commit found no space, or 0 if a commit has succeeded since.
+    refused: u64,
+}
+
+/// Space of the journal that the pool has allocated, in bytes of records.
+#[derive(Default)]
+struct Reserve {
+    bytes: u64,
+    /// Size that a change waits for.
+    wanted: Option<u64>,
+    /// Data that may be written before the next renewal. At 0, the next commit renews the reserve.
+    data_bytes_left: u64,
 }
 
 /// Changes of one commit.
@@ -93,6 +119,9 @@ impl Store {
             committed: 0,
             discards: VecDeque::new(),
             reclaiming_bytes: 0,
+            discard_bytes: disk.info().capabilities().contains(Capabilities::UNMAP).then_some(MIB),
+            rounds: Rounds::default(),
+            reserve: Reserve::default(),
         };
         state.grow(disk.usable_bytes());
         if !state.tree.nodes.values().flat_map(|node| node.content.blocks()).all(|run| state.free.take(run)) {
@@ -104,12 +133,28 @@ impl Store {
         Ok(store)
     }
 
-    /// Makes one atomic change, once the queue has room.
+    /// Makes one atomic change that adds no metadata, once the queue has room.
     pub(crate) async fn change<T>(&self, change: impl FnOnce(&mut State) -> Result<T>) -> Result<T> {
-        self.until(|state| state.pending.frame.len() < PENDING_BYTES_MAX).await?;
-        self.check_writable()?;
+        self.change_adding(0, change).await
+    }
+
+    /// Makes one atomic change, after an attempt to make room for this much more metadata.
+    pub(crate) async fn change_adding<T>(
+        &self,
+        bytes: u64,
+        change: impl FnOnce(&mut State) -> Result<T>,
+    ) -> Result<T> {
+        let mut may_grow = true;
+        loop {
+            self.until(|state| state.pending.frame.len() < PENDING_BYTES_MAX).await?;
+            self.check_writable()?;
+            self.state.borrow_mut().grow(self.disk.usable_bytes());
+            if !may_grow || !self.state.borrow().needs_reserve(bytes) {
+                break;
+            }
+            may_grow = self.extend_reserve(bytes).await?;
+        }
         let state = &mut *self.state.borrow_mut();
-        state.grow(self.disk.usable_bytes());
         let output = change(state)?;
         self.count_change(state);
         Ok(output)
@@ -121,6 +166,38 @@ impl Store {
         if !state.tree.released.is_empty() && state.phase == Phase::Open {
             self.count_change(state);
         }
+    }
+
+    /// Waits for a round that extends the reserve. False if it has fallen short.
+    async fn extend_reserve(&self, bytes: u64) -> Result<bool> {
+        let (round, wanted) = {
+            let state = &mut *self.state.borrow_mut();
+            let wanted = state.tree.checkpoint_bytes + bytes;
+            state.reserve.wanted = state.reserve.wanted.max(Some(wanted));
+            (state.rounds.begun, wanted)
+        };
+        self.signal.notify();
+        self.until(|state| state.rounds.ended > round).await?;
+        Ok(self.state.borrow().reserve.bytes >= wanted)
+    }
+
+    /// Counts written data, and asks for a commit if the reserve is due for renewal.
+    pub(crate) fn count_data(&self, bytes: u64) {
+        let state = &mut *self.state.borrow_mut();
+        let left = state.reserve.data_bytes_left;
+        if left > 0 && state.discard_bytes.is_some() {
+            state.reserve.data_bytes_left = left.saturating_sub(bytes);
+            if left <= bytes {
+                state.wanted = state.changes;
+                self.signal.notify();
+            }
+        }
+    }
+
+    /// Gives all free space back to a pool that has refused a write.
+    pub(crate) fn note_full_pool(&self) {
+        self.state.borrow_mut().refine_discards();
+        self.signal.notify();
     }
 
     /// Allocates blocks, and waits for released ones if they are needed.
@@ -159,10 +236,11 @@ impl Store {
     }
 
     pub(crate) async fn sync(&self) -> Result<()> {
-        let changes = self.state.borrow().changes;
+        let State { changes, rounds: Rounds { begun, .. }, .. } = *self.state.borrow();
         self.state.borrow_mut().wanted = changes;
         self.signal.notify();
-        self.until(|state| state.committed >= changes).await
+        self.until(|state| state.committed >= changes || state.rounds.refused > begun).await?;
+        if self.state.borrow().committed >= changes { Ok(()) } else { Err(FilesError::NoSpace) }
     }
 
     pub(crate) async fn close(&self) -> Result<()> {
@@ -176,6 +254,14 @@ impl Store {
         }
         self.sync().await?;
         self.until(|state| state.discards.is_empty()).await?;
+        {
+            let mut state = self.state.borrow_mut();
+            if state.phase == Phase::Closing && state.changes > 0 {
+                state.phase = Phase::Finishing;
+                state.changes += 1;
+            }
+        }
+        self.sync().await?;
         self.stop(FilesError::Closed);
         Ok(())
     }
@@ -189,7 +275,7 @@ impl Store {
         match self.state.borrow().phase {
             Phase::Open if self.disk.info().read_only() => Err(FilesError::ReadOnly),
             Phase::Open => Ok(()),
-            Phase::Closing => Err(FilesError::Closed),
+            Phase::Closing | Phase::Finishing => Err(FilesError::Closed),
             Phase::Stopped(error) => Err(error),
         }
     }
@@ -218,54 +304,6 @@ impl Store {
 
     fn is_stopped(&self) -> bool {
         matches!(self.state.borrow().phase, Phase::Stopped(_))
-    }
-
-    async fn run_commits(self: Rc<Self>, mut journal: Journal) {
-        let mut batch = Batch::new();
-        while self.until(|state| state.changes > state.committed).await.is_ok() {
-            self.disk
-                .handle
-                .timeout(COMMIT_INTERVAL, self.until(|state| state.wanted > state.committed))
-                .await;
-            if self.is_stopped() {
-                return;
-            }
-            // A failed flush may have dropped data, and a second one would not say so. There is no retry.
-            if let Err(error) = self.commit(&mut journal, &mut batch).await {
-                tracing::error!(device = self.disk.info().name(), %error, "cannot write the journal of the files");
-                return self.stop(FilesError::Failed(error));
-            }
-        }
-    }
-
-    /// Commits the pending changes. `batch` is empty before and after; it keeps its memory.
-    async fn commit(&self, journal: &mut Journal, batch: &mut Batch) -> Result<(), IoError> {
-        mem::swap(batch, &mut self.state.borrow_mut().pending);
-        self.signal.notify();
-        let State { changes, device_bytes, phase, .. } = *self.state.borrow();
-        if phase == Phase::Closing || !journal.can_append(batch.frame.len(), device_bytes) {
-            let mut frame = self.state.borrow().tree.checkpoint();
-            journal.checkpoint(&self.disk, &mut frame, device_bytes).await?;
-        } else if batch.frame.len() > HEADER_BYTES {
-            if batch.has_extents {
-                self.disk.flush().await?;
-            }
-            if journal.append(&self.disk, &mut batch.frame).await.is_err() {
-                // The next commit is a checkpoint, which includes these changes. It goes to the start of an
-                // area, which a full thin pool has allocated already.
-                self.state.borrow_mut().pending.released.append(&mut batch.released);
-                *batch = Batch::new();
-                return Ok(());
-            }
-        }
-        let mut state = self.state.borrow_mut();
-        let can_discard = self.disk.info().capabilities().contains(Capabilities::UNMAP);
-        batch.released.drain(..).for_each(|run| state.reclaim(run, can_discard));
-        batch.frame.truncate(HEADER_BYTES);
-        batch.has_extents = false;
-        state.committed = changes;
-        self.signal.notify();
-        Ok(())
     }
 
     async fn run_discards(self: Rc<Self>) {
@@ -314,7 +352,14 @@ impl State {
 
     /// Checks that the metadata may grow. A checkpoint therefore always fits, and so does a delete.
     pub(crate) fn check_room(&self, bytes: u64) -> Result<()> {
-        if bytes <= self.metadata_free_bytes() { Ok(()) } else { Err(FilesError::NoSpace) }
+        let reserved = if self.rounds.refused == 0 { self.reserve.bytes } else { 0 };
+        let room = self.metadata_free_bytes().min(reserved.saturating_sub(self.tree.checkpoint_bytes));
+        if bytes <= room { Ok(()) } else { Err(FilesError::NoSpace) }
+    }
+
+    /// True if a larger reserve is all that this much more metadata lacks.
+    fn needs_reserve(&self, bytes: u64) -> bool {
+        self.check_room(bytes).is_err() && bytes <= self.metadata_free_bytes() && self.rounds.refused == 0
     }
 
     pub(crate) fn inline_bytes_max(&self) -> u64 {
@@ -322,7 +367,7 @@ impl State {
     }
 
     pub(crate) fn has_inline_room(&self, bytes: u64) -> bool {
-        self.tree.inline_bytes + bytes <= self.inline_bytes_max() && self.check_room(bytes).is_ok()
+        self.tree.inline_bytes + bytes <= self.inline_bytes_max() && bytes <= self.metadata_free_bytes()
     }
 
     fn metadata_free_bytes(&self) -> u64 {
@@ -339,13 +384,38 @@ impl State {
         }
     }
 
-    /// Frees a run whose release is durable. Each MiB that this empties is discarded first.
-    fn reclaim(&mut self, run: Range<u64>, can_discard: bool) {
+    /// Frees a run whose release is durable. Each unit that this empties is discarded first.
+    fn reclaim(&mut self, run: Range<u64>) {
         self.reclaiming_bytes -= run.end - run.start;
         let free = self.free.insert(run.clone());
-        let start = (run.start / MIB * MIB).max(free.start.next_multiple_of(MIB));
-        let end = run.end.next_multiple_of(MIB).min(free.end / MIB * MIB);
-        if can_discard && start < end && self.free.take(start..end) {
+        if let Some(unit) = self.discard_bytes {
+            self.discard(
+                (run.start / unit * unit).max(free.start)..run.end.next_multiple_of(unit).min(free.end),
+                unit,
+            );
+        }
+    }
+
+    /// Changes to the fine unit of discards, once.
+    fn refine_discards(&mut self) {
+        if self.discard_bytes == Some(MIB) {
+            self.discard_bytes = Some(FINE_DISCARD_BYTES);
+            self.discard_free_space();
+        }
+    }
+
+    fn discard_free_space(&mut self) {
+        if let Some(unit) = self.discard_bytes {
+            for run in self.free.runs() {
+                self.discard(run, unit);
+            }
+        }
+    }
+
+    /// Queues the discard of the whole units in a free range.
+    fn discard(&mut self, free: Range<u64>, unit: u64) {
+        let (start, end) = (free.start.next_multiple_of(unit), free.end / unit * unit);
+        if start < end && self.free.take(start..end) {
             self.reclaiming_bytes += end - start;
             let starts = (start..end).step_by(index(DISCARD_BYTES_MAX));
             self.discards.extend(starts.map(|start| start..end.min(start + DISCARD_BYTES_MAX)));

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use basalt_bdev::IoError;
 use basalt_device_mem::RecordingDevice;
 use basalt_files::{FILE_BYTES_MAX, File, FilesError, Kind};
 use futures::FutureExt;
@@ -156,5 +157,20 @@ fn a_slow_read_keeps_its_blocks() {
             put(&files, b"new", &vec![2; 400_000]).await;
         };
         assert!(futures::future::join(get(&files, ROOT, b"old"), reuse).await.0 == vec![1; 400_000]);
+    });
+}
+
+#[test]
+fn a_mount_stops_writing_once_another_has_changed_the_files() {
+    run(1, |handle| async move {
+        let device = ram(4 * MIB);
+        let first = fresh(&handle, device.clone()).await;
+        put(&first, b"first", b"data").await.sync().await.unwrap();
+        let second = open(&handle, device.clone()).await.unwrap();
+        put(&second, b"second", b"data").await.sync().await.unwrap();
+        handle.sleep(Duration::from_secs(1)).await;
+        first.delete(ROOT, b"first").await.unwrap();
+        assert_eq!(first.close().await, Err(FilesError::Failed(IoError::Fenced)));
+        assert_eq!(open(&handle, device).await.unwrap().list(ROOT).unwrap().len(), 2);
     });
 }

@@ -194,7 +194,7 @@ async fn scenario(handle: Handle, seed: u64, flaw: Flaw) -> Result<usize, String
             files => Round { files: files.unwrap(), model: &model, recording, flaw },
         };
         futures::future::join_all((0..3).map(|_| round.work(random.fork()))).await;
-        if flaw == Flaw::Errors {
+        if matches!(flaw, Flaw::Errors | Flaw::Full) {
             drop(round)
         } else {
             round.finish().await
@@ -202,8 +202,8 @@ async fn scenario(handle: Handle, seed: u64, flaw: Flaw) -> Result<usize, String
         handle.sleep(Duration::from_millis(1)).await;
 
         let mut crashes = Crashes::new(recording, bytes.clone(), BlockSize::B512, true);
-        // The early events are those of the checkpoint that completes a recovery.
-        let next = random.below((recording.len() as u64 + 1).min(if number == 1 { 24 } else { u64::MAX }));
+        // The early events are those of the reserve, and of the checkpoint that completes a recovery.
+        let next = random.below((recording.len() as u64 + 1).min(if number == 1 { 32 } else { u64::MAX }));
         for point in 0..=recording.len() {
             if point as u64 != next && !is_long() && random.chance(3, 4) {
                 continue;
@@ -245,6 +245,11 @@ fn a_power_failure_leaves_a_state_since_the_last_sync() {
 #[test]
 fn failed_requests_damage_nothing() {
     check(100..if is_long() { 124 } else { 103 }, Flaw::Errors).unwrap();
+}
+
+#[test]
+fn refused_writes_damage_nothing_and_stop_nothing() {
+    check(200..if is_long() { 224 } else { 202 }, Flaw::Full).unwrap();
 }
 
 #[test]

@@ -12,6 +12,8 @@ pub(crate) enum Flaw {
     None,
     /// Some requests fail. A failed write may leave garbage.
     Errors,
+    /// Many writes find no space. They may still arrive, as on one replica of several.
+    Full,
     IgnoresFlush,
     IgnoresFua,
 }
@@ -54,7 +56,11 @@ impl Channel for ErraticChannel {
         self.handle.wake_at(self.handle.now());
         self.held.iter_mut().for_each(|(polls, _)| *polls -= 1);
         for (_, mut request) in self.held.extract_if(.., |(polls, _)| *polls == 0) {
-            let fails = self.flaw == Flaw::Errors && self.handle.random_u64().is_multiple_of(60);
+            let fails = match (self.flaw, request.operation) {
+                (Flaw::Errors, _) => self.handle.random_u64().is_multiple_of(60),
+                (Flaw::Full, Operation::Write { .. }) => self.handle.random_u64().is_multiple_of(5),
+                _ => false,
+            };
             if fails {
                 request.tag |= FAILS;
                 if self.handle.random_u64().is_multiple_of(2) {
@@ -70,8 +76,9 @@ impl Channel for ErraticChannel {
                 self.inner.submit(request).unwrap();
             }
         }
+        let error = if self.flaw == Flaw::Full { IoError::CapacityExceeded } else { IoError::Medium };
         for completion in completions[before..].iter_mut().filter(|completion| completion.tag >= FAILS) {
-            (completion.tag, completion.result) = (completion.tag - FAILS, Err(IoError::Medium));
+            (completion.tag, completion.result) = (completion.tag - FAILS, Err(error));
         }
         completions.len() - before
     }

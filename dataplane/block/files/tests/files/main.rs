@@ -4,6 +4,7 @@
 mod calls;
 mod crashes;
 mod erratic;
+mod full;
 mod stored;
 #[path = "../../../lvol/tests/integration/support/mod.rs"]
 mod support;
