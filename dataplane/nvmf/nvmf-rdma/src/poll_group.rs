@@ -1,7 +1,7 @@
 //! Poll group: the completion queue, shared receive queue and registered memory of one reactor on one device.
 //!
 //! A group is one protection domain, and a key is valid for all its queue pairs. So a host has a group for
-//! each target. Peers have no rights in the buffer pool: memory is opened to them for one request at a time.
+//! each target. Peers have no rights in the buffer pool.
 //!
 //! Where the device has no shared receive queue, each queue pair has a receive for every entry of its NVMe
 //! queue. So has each on iWARP, whose sender does not try again.
@@ -14,6 +14,7 @@ use basalt_dma::{Arena, Buffer, BufferPool, Lent, MemoryMap, Payload};
 use fnv::FnvHashMap;
 
 use crate::RdmaError;
+use crate::host::Transfers;
 use crate::receive_queue::ReceiveQueue;
 use crate::verbs::{Access, CmId, Domain, Keys, Sge, Sizes};
 
@@ -42,6 +43,8 @@ pub(crate) struct PollGroup {
     pub(crate) device: usize,
     /// Address that a host's group is connected to; `None` on a target.
     pub(crate) target: Option<SocketAddr>,
+    /// Memory that a host opens to that target.
+    pub(crate) transfers: Transfers,
     pub(crate) sizes: Sizes,
     /// Tokens of connections by the numbers of their queue pairs.
     pub(crate) members: FnvHashMap<u32, usize>,
@@ -103,6 +106,7 @@ impl PollGroup {
             domain,
             device: id.device(),
             target,
+            transfers: Transfers::default(),
             sizes,
             members: FnvHashMap::default(),
             credits: (0..credits).map(|_| cut(HEADER_BYTES)).collect(),
@@ -197,20 +201,6 @@ impl PollGroup {
         let mapping = unsafe { self.map(&mut bounce) }?;
         Ok(Source { mapping, _data: bounce.into_lent() })
     }
-
-    /// Opens data to the peers' reads until the source is dropped. Only a device's memory is copied: it may
-    /// change, or lie in a file that cannot be pinned.
-    pub(crate) fn expose(&mut self, mut data: Lent) -> Result<Source, RdmaError> {
-        if data.still().is_none() {
-            let mut bounce = self.pool.take_or_allocate(data.len());
-            data.copy_to(0, &mut bounce);
-            data = bounce.into_lent();
-        }
-        let start = data.as_ptr().cast_mut();
-        // SAFETY: a source drops its mapping before its data, and nothing writes to such a region.
-        let mapping = unsafe { Mapping::register_range(&self.domain, start, data.len(), Access::Source) }?;
-        Ok(Source { mapping, _data: data })
-    }
 }
 
 impl Mapping {
@@ -223,20 +213,7 @@ impl Mapping {
         buffer: &mut Buffer,
         access: Access,
     ) -> Result<Self, RdmaError> {
-        // SAFETY: the caller's contract.
-        unsafe { Self::register_range(domain, buffer.as_mut_ptr(), buffer.len(), access) }
-    }
-
-    /// Registers a range until the mapping is dropped.
-    ///
-    /// # Safety
-    /// That of [`Domain::register`], for as long as the mapping lives.
-    unsafe fn register_range(
-        domain: &Rc<dyn Domain>,
-        start: *mut u8,
-        len: usize,
-        access: Access,
-    ) -> Result<Self, RdmaError> {
+        let (start, len) = (buffer.as_mut_ptr(), buffer.len());
         // SAFETY: the caller's contract.
         let keys = unsafe { domain.register(start, len, access) }?;
         Ok(Self { sge: Sge::new(start, len, keys), keys, registered_with: Some(Rc::downgrade(domain)) })

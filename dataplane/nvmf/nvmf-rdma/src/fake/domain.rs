@@ -97,8 +97,8 @@ impl FakeDomain {
 
 impl Domain for FakeDomain {
     unsafe fn register(&self, start: *mut u8, len: usize, access: Access) -> Result<Keys, RdmaError> {
-        // A host registers for each command, so that fails as seldom as a work request. Only iWARP has sinks
-        // on a target, and few seeds draw it.
+        // A host registers a buffer for each command that it has in flight, so that fails as seldom as a work
+        // request. Only iWARP has sinks on a target, and few seeds draw it.
         let is_rare =
             access == Access::Local || (access == Access::Sink && self.device.is(Personality::Iwarp));
         self.device.attempt(if is_rare { SET_UP } else { 1 })?;

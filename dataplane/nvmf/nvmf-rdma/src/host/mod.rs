@@ -2,6 +2,7 @@
 
 mod queue;
 mod slot;
+mod transfers;
 
 use std::cell::RefCell;
 use std::net::Ipv4Addr;
@@ -19,6 +20,7 @@ use slab::Slab;
 use zerocopy::IntoBytes;
 
 use self::queue::Queue;
+pub(crate) use self::transfers::Transfers;
 use crate::connections::{Connections, Depths};
 use crate::poll_group::Role;
 use crate::{Provider, RdmaError, system};

@@ -10,21 +10,24 @@ use basalt_nvmf_tcp::{TcpTarget, TcpTargetOptions};
 use super::*;
 
 #[test]
-fn only_large_writes_need_a_read_and_only_the_hosts_keys_a_registration() {
+fn only_large_writes_need_a_read_and_memory_is_registered_once() {
     play(async |scene| {
         let (_controller, queue) = scene.connect().await;
         let registrations =
             || [&scene.host_device, &scene.target_device].map(|device| device.counts().registrations);
-        // The host's pool is registered for the first data in a capsule.
-        run(&queue, scene.write(0, 512)).await;
-        let [host, target] = registrations();
-        for (byte, len, reads) in [(1, 512, 0), (2, 8192, 0), (3, 8704, 1), (4, LARGE, 1)] {
+        let sizes = [(1, 512, 0), (2, 8192, 0), (3, 8704, 1), (4, LARGE, 1)];
+        for (_, len, _) in sizes {
+            run(&queue, scene.write(0, len)).await;
+            run(&queue, scene.read(len)).await;
+        }
+        let at_first = registrations();
+        for (byte, len, reads) in sizes {
             let before = scene.host_device.counts().reads;
             run(&queue, scene.write(byte, len)).await;
             assert_eq!(scene.host_device.counts().reads - before, reads);
             assert_eq!(run(&queue, scene.read(len)).await, vec![byte; len]);
         }
-        assert_eq!(registrations(), [host + 4 + 2, target], "four reads, and two large writes");
+        assert_eq!(registrations(), at_first);
     });
 }
 

@@ -147,6 +147,8 @@ fn commands_outlast_registrations_that_fail() {
         for task in (0..18).map(start).collect::<Vec<_>>() {
             task.await;
         }
+        host.set_paths(&[]);
+        scene.handle.sleep(SECOND).await;
         let counts = scene.host_device.counts();
         assert!(counts.faults > 0 && counts.exposed_bytes == 0, "{counts:?}");
     });

@@ -9,8 +9,8 @@ use zerocopy::{FromBytes, IntoBytes};
 use super::*;
 use crate::RdmaError;
 use crate::connections::{Connections, Depths, Notice, Work};
-use crate::poll_group::{Role, Source};
-use crate::verbs::{Operation, Sge};
+use crate::poll_group::{Mapping, Role};
+use crate::verbs::{Access, Operation, Sge};
 
 struct Raw {
     connections: Connections<()>,
@@ -31,22 +31,23 @@ impl Raw {
     }
 
     /// Opens a connection, and prepares its Connect.
-    async fn before_connect(scene: &Scene, alter: impl FnOnce(&mut KeyedSgl)) -> (Self, Sqe, Source) {
+    async fn before_connect(
+        scene: &Scene,
+        alter: impl FnOnce(&mut KeyedSgl),
+    ) -> (Self, Sqe, (Mapping, Buffer)) {
         let mut raw = Self::open(scene, request().as_bytes()).await.unwrap();
         let Ok(Command { sqe, data: Data::Bytes(data) }) =
             scene.options.host.connect(QueueId::ADMIN, None, 32)
         else {
             panic!("a Connect has data")
         };
-        let source = raw.connections.group(0).expose(Buffer::copy_of(&data).into_lent()).unwrap();
-        let mut keyed = KeyedSgl {
-            address: source.mapping.sge.addr,
-            length: 1024,
-            key: source.mapping.keys.remote,
-            invalidate: false,
-        };
+        let (domain, mut buffer) = (&raw.connections.group(0).domain, Buffer::copy_of(&data));
+        // SAFETY: a pair drops the mapping before the buffer.
+        let mapping = unsafe { Mapping::register(domain, &mut buffer, Access::Source) }.unwrap();
+        let mut keyed =
+            KeyedSgl { address: mapping.sge.addr, length: 1024, key: mapping.keys.remote, invalidate: false };
         alter(&mut keyed);
-        (raw, Sqe { sgl: keyed.emit(), ..sqe }, source)
+        (raw, Sqe { sgl: keyed.emit(), ..sqe }, (mapping, buffer))
     }
 
     fn send(&mut self, capsule: &[u8]) {

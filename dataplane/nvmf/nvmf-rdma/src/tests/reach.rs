@@ -104,7 +104,7 @@ async fn pooled(scene: &Scene, command: fn(&Scene) -> Command) -> Command {
 }
 
 #[test]
-fn a_command_opens_only_its_own_bytes() {
+fn a_key_opens_only_one_buffer() {
     for_each_command(async |scene, command, [needed, _]| {
         let mut pair = Pair::open(&scene, 1).await;
         let memory = pair.submit(command).await;
@@ -123,13 +123,19 @@ fn a_command_opens_its_bytes_in_one_direction() {
 }
 
 #[test]
-fn the_response_closes_the_memory() {
-    for_each_command(async |scene, command, [needed, _]| {
-        let mut pair = Pair::open(&scene, 1).await;
-        let memory = pair.submit(command).await;
-        pair.respond().await;
-        assert!(!pair.transfers(needed(memory), BYTES).await);
-    });
+fn a_key_does_not_reach_the_data_that_a_read_has_returned() {
+    for card in Personality::ALL {
+        play_on(card, async |scene| {
+            let mut read = pooled(&scene, |scene| scene.read(BYTES)).await;
+            let basalt_nvmf_host::Data::ToHost(buffer) = &mut read.data else { unreachable!() };
+            let own = buffer.as_mut_ptr().addr() as u64;
+            let mut pair = Pair::open(&scene, 1).await;
+            let memory = pair.submit(read).await;
+            pair.respond().await;
+            assert_ne!(memory.address, own);
+            assert!(!pair.transfers(Operation::Write(RemoteMemory { address: own, ..memory }), BYTES).await);
+        });
+    }
 }
 
 #[test]
@@ -143,23 +149,19 @@ fn a_key_is_of_no_use_to_another_target() {
 }
 
 #[test]
-fn an_idle_host_and_data_in_a_capsule_open_nothing() {
+fn only_transfer_buffers_are_open_and_only_while_the_target_is_connected() {
     play(async |scene| {
-        let (_controller, queue) = scene.connect().await;
-        run(&queue, scene.read(LARGE)).await;
-        assert!(scene.handle.timeout(WRITE_TIME / 2, run(&queue, scene.write(1, 8192))).await.is_none());
-        assert_eq!(scene.host_device.counts().exposed_bytes, 0);
-    });
-}
-
-#[test]
-fn the_end_of_a_queue_closes_its_memory_to_the_targets_other_queues() {
-    play(async |scene| {
-        let (_controller, mut queues) = connect(&scene.handle, &scene.options).await.unwrap();
-        queues[0].submit(1, scene.read(LARGE)).unwrap();
-        queues[0].poll(&mut Vec::new());
-        assert_eq!(scene.host_device.counts().exposed_bytes, LARGE as u64);
-        queues[0].close();
-        assert_eq!(scene.host_device.counts().exposed_bytes, 0);
+        let exposed = || scene.host_device.counts().exposed_bytes;
+        let (controller, queue) = scene.connect().await;
+        let at_first = exposed();
+        run(&queue, scene.write(1, 8192)).await;
+        assert_eq!(exposed(), at_first, "data in a capsule opens nothing");
+        for _ in 0..3 {
+            run(&queue, scene.read(LARGE)).await;
+        }
+        assert_eq!(exposed(), at_first + LARGE.next_power_of_two() as u64);
+        drop((controller, queue));
+        scene.handle.sleep(100 * STEP).await;
+        assert_eq!(exposed(), 0);
     });
 }
