@@ -86,7 +86,7 @@ pub(super) const ARROWS: &[(&str, &[&str])] = &[
     ("device-mem", &["bdev", "clock", "dma", "reactor"]),
     ("device-nvme", &["bdev", "clock", "dma", "nvme-wire", "reactor"]),
     ("device-uring", &["bdev", "clock", "dma", "reactor"]),
-    ("files", &["bdev", "dma", "fuse-wire", "reactor"]),
+    ("files", &["bdev", "clock", "dma", "fuse-wire", "reactor"]),
     ("lvol", &["bdev", "clock", "dma", "ids", "reactor", "replica-wire"]),
     ("zoned", &["bdev", "dma", "reactor"]),
     ("reservation", &["nvme-wire", "nvmf-transport"]),

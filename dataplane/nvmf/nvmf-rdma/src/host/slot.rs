@@ -69,8 +69,10 @@ impl Slot {
         if len > 0 {
             let transfer = self.transfer.insert(group.transfers.take(&group.domain, len, access)?);
             let (buffer, Mapping { sge, keys, .. }) = transfer.parts();
-            if let Memory::Out { data, .. } = &self.memory {
-                data.copy_to(0, &mut buffer[..len]);
+            match &self.memory {
+                Memory::Out { data, .. } => data.copy_to(0, &mut buffer[..len]),
+                // A target may write less. The rest must not be another volume's data.
+                _ => buffer[..len].fill(0),
             }
             // The controller refuses a command that needs more.
             let length = u32::try_from(len).unwrap_or(u32::MAX).min(KeyedSgl::LENGTH_MAX);
@@ -80,7 +82,7 @@ impl Slot {
         Ok(Sge::default())
     }
 
-    /// Ends the command, and takes the data of a read. Its SEND has completed, or its queue pair is destroyed.
+    /// Ends the command, and takes a read's data. Its SEND has completed, or its queue pair is destroyed.
     pub(super) fn end(&mut self, result: Result<Cqe, QueueError>) {
         match (&mut self.memory, self.transfer.take()) {
             (Memory::Out { source, .. }, _) => *source = None,
