@@ -15,8 +15,13 @@ fn only_large_writes_need_a_read_and_memory_is_registered_once() {
         let (_controller, queue) = scene.connect().await;
         let registrations =
             || [&scene.host_device, &scene.target_device].map(|device| device.counts().registrations);
+        let sizes = [(1, 512, 0), (2, 8192, 0), (3, 8704, 1), (4, LARGE, 1)];
+        for (_, len, _) in sizes {
+            run(&queue, scene.write(0, len)).await;
+            run(&queue, scene.read(len)).await;
+        }
         let at_first = registrations();
-        for (byte, len, reads) in [(1, 512, 0), (2, 8192, 0), (3, 8704, 1), (4, LARGE, 1)] {
+        for (byte, len, reads) in sizes {
             let before = scene.host_device.counts().reads;
             run(&queue, scene.write(byte, len)).await;
             assert_eq!(scene.host_device.counts().reads - before, reads);

@@ -9,7 +9,7 @@ use zerocopy::{FromBytes, IntoBytes};
 use super::*;
 use crate::RdmaError;
 use crate::connections::{Connections, Depths, Notice, Work};
-use crate::poll_group::{Role, Source};
+use crate::poll_group::{Mapping, Role};
 use crate::verbs::{Access, Operation, Sge};
 
 struct Raw {
@@ -23,7 +23,7 @@ fn request() -> RequestData {
 
 impl Raw {
     async fn open(scene: &Scene, private_data: &[u8]) -> Result<Self, RdmaError> {
-        let role = Role { receives: 32, message_bytes: 16, access: Access::Remote };
+        let role = Role { receives: 32, message_bytes: 16 };
         let mut connections = Connections::new(&scene.handle, Arc::new(scene.host_device.clone()), role);
         connections.connect(0, scene.options.address, Depths { sends: 8, receives: 8 }, private_data)?;
         let mut raw = Self { connections, handle: scene.handle.clone() };
@@ -31,22 +31,23 @@ impl Raw {
     }
 
     /// Opens a connection, and prepares its Connect.
-    async fn before_connect(scene: &Scene, alter: impl FnOnce(&mut KeyedSgl)) -> (Self, Sqe, Source) {
+    async fn before_connect(
+        scene: &Scene,
+        alter: impl FnOnce(&mut KeyedSgl),
+    ) -> (Self, Sqe, (Mapping, Buffer)) {
         let mut raw = Self::open(scene, request().as_bytes()).await.unwrap();
         let Ok(Command { sqe, data: Data::Bytes(data) }) =
             scene.options.host.connect(QueueId::ADMIN, None, 32)
         else {
             panic!("a Connect has data")
         };
-        let source = raw.connections.group(0).source(Buffer::copy_of(&data).into_lent()).unwrap();
-        let mut keyed = KeyedSgl {
-            address: source.mapping.sge.addr,
-            length: 1024,
-            key: source.mapping.keys.remote,
-            invalidate: false,
-        };
+        let (domain, mut buffer) = (&raw.connections.group(0).domain, Buffer::copy_of(&data));
+        // SAFETY: a pair drops the mapping before the buffer.
+        let mapping = unsafe { Mapping::register(domain, &mut buffer, Access::Source) }.unwrap();
+        let mut keyed =
+            KeyedSgl { address: mapping.sge.addr, length: 1024, key: mapping.keys.remote, invalidate: false };
         alter(&mut keyed);
-        (raw, Sqe { sgl: keyed.emit(), ..sqe }, source)
+        (raw, Sqe { sgl: keyed.emit(), ..sqe }, (mapping, buffer))
     }
 
     fn send(&mut self, capsule: &[u8]) {
