@@ -25,4 +25,5 @@ mod stale_disks;
 mod striped;
 mod support;
 mod thin;
+mod tracked_pool;
 mod trash;

@@ -10,12 +10,11 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use basalt_bdev::{BlockDevice, IoError};
-use basalt_lvol::id::{Epoch, Generation, PurgeOrder};
-use basalt_lvol::{NewVolume, Pool, VolumeSpace};
+use basalt_lvol::{NewVolume, VolumeSpace};
 use basalt_reactor::Handle;
 
-use crate::compaction::{delete, device, rest};
-use crate::support::{Bytes, CLUSTER, create_of, named_all, new_disk, snapshot, thin, volume_id};
+use crate::support::{create_of, new_disk, thin, volume_id};
+use crate::tracked_pool::TrackedPool;
 
 const PAGE: u64 = 4096;
 /// Pages of a chunk and of an extent in most of these tests.
@@ -23,11 +22,7 @@ const CHUNK: u64 = 4;
 const EXTENT: u64 = 16 * CHUNK;
 
 /// Pool with volumes that have checksums, and the byte that fills each of their pages.
-struct Rig {
-    handle: Handle,
-    pool: Pool,
-    contents: BTreeMap<u8, Vec<u8>>,
-}
+type Rig = TrackedPool<Vec<u8>>;
 
 impl Rig {
     /// Makes an empty pool that allocates by chunk.
@@ -42,12 +37,6 @@ impl Rig {
         Self { handle: handle.clone(), pool, contents: BTreeMap::new() }
     }
 
-    /// Imports a disk that should have the same content.
-    async fn import(&self, disk: Arc<dyn BlockDevice>) -> Self {
-        let pool = Pool::import(&self.handle, CLUSTER, named_all(&[disk])).await.unwrap();
-        Self { handle: self.handle.clone(), pool, contents: self.contents.clone() }
-    }
-
     async fn create(&mut self, number: u8, pages: u64, is_thin: bool) {
         let new = NewVolume { thin: is_thin, checksums: true, ..thin(number, pages * PAGE) };
         self.pool.create_volume(new).await.unwrap();
@@ -58,10 +47,6 @@ impl Rig {
     async fn create_full(&mut self, number: u8, pages: u64, is_thin: bool) {
         self.create(number, pages, is_thin).await;
         self.overwrite(number, 1).await.unwrap();
-    }
-
-    fn bytes(&self, number: u8) -> Bytes {
-        Bytes::open(&self.handle, &*device(&self.pool, number))
     }
 
     /// Writes pages, or trims them for the value 0.
@@ -105,28 +90,10 @@ impl Rig {
         panic!("the pool never became full")
     }
 
-    async fn snapshot(&mut self, origin: u8, number: u8) {
-        self.pool.snapshot(volume_id(origin), snapshot(number)).await.unwrap();
-        self.contents.insert(number, self.contents[&origin].clone());
-    }
-
     async fn clone_snapshot(&mut self, origin: u8, number: u8) {
         let new = thin(number, self.contents[&origin].len() as u64 * PAGE);
         self.pool.clone_snapshot(volume_id(origin), new).await.unwrap();
         self.contents.insert(number, self.contents[&origin].clone());
-    }
-
-    async fn delete(&mut self, number: u8) {
-        delete(&self.pool, number).await;
-        self.contents.remove(&number);
-    }
-
-    async fn trash(&self, number: u8) {
-        self.pool.trash_volume(volume_id(number), Generation(11), PurgeOrder(number.into())).await.unwrap();
-    }
-
-    async fn rest(&self) {
-        rest(&self.handle, &self.pool).await;
     }
 
     /// Number of chunks in use.
@@ -143,9 +110,7 @@ impl Rig {
 
     /// Brings all volumes back from the trash, and checks their content and their checksums.
     async fn check(&self) {
-        for trashed in self.pool.trash() {
-            self.pool.restore_volume(trashed.id, Generation(12), Epoch::default()).await.unwrap();
-        }
+        self.restore_all().await;
         for (number, values) in &self.contents {
             let bytes = self.bytes(*number);
             for (first, values) in (0..).step_by(64).zip(values.chunks(64)) {

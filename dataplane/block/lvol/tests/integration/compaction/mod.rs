@@ -3,16 +3,16 @@
 mod hazards;
 mod space;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use basalt_bdev::BlockDevice;
-use basalt_lvol::id::{Epoch, Generation, PurgeOrder};
+use basalt_lvol::id::Generation;
 use basalt_lvol::{LogicalVolume, NewVolume, Pool, VolumeStatus};
 use basalt_reactor::Handle;
 
-use crate::support::{Bytes, CLUSTER, create_of, named_all, new_disk, snapshot, thin, volume_id};
+use crate::support::{create_of, new_disk, thin, volume_id};
+use crate::tracked_pool::TrackedPool;
 
 /// Size of a chunk, which is one page.
 const CHUNK: u64 = 4096;
@@ -48,11 +48,7 @@ pub(crate) async fn delete(pool: &Pool, number: u8) {
 }
 
 /// Pool with volumes of one extent, and the byte that fills each of their chunks.
-struct Rig {
-    handle: Handle,
-    pool: Pool,
-    contents: BTreeMap<u8, [u8; 16]>,
-}
+type Rig = TrackedPool<[u8; 16]>;
 
 impl Rig {
     /// Makes a pool with volume 1, which has checksums and is full of ones.
@@ -79,18 +75,8 @@ impl Rig {
         rig
     }
 
-    /// Imports a disk that should have the same content.
-    async fn import(&self, disk: Arc<dyn BlockDevice>) -> Self {
-        let pool = Pool::import(&self.handle, CLUSTER, named_all(&[disk])).await.unwrap();
-        Self { handle: self.handle.clone(), pool, contents: self.contents.clone() }
-    }
-
     fn extents(&self) -> u64 {
         self.pool.usage().used / EXTENT
-    }
-
-    fn bytes(&self, number: u8) -> Bytes {
-        Bytes::open(&self.handle, &*device(&self.pool, number))
     }
 
     fn expect(&mut self, number: u8, chunk: u8, value: u8) {
@@ -106,34 +92,14 @@ impl Rig {
         self.expect(number, chunk, value);
     }
 
-    async fn snapshot(&mut self, origin: u8, number: u8) {
-        self.pool.snapshot(volume_id(origin), snapshot(number)).await.unwrap();
-        self.contents.insert(number, self.contents[&origin]);
-    }
-
     async fn clone_snapshot(&mut self, origin: u8, number: u8) {
         self.pool.clone_snapshot(volume_id(origin), thin(number, EXTENT)).await.unwrap();
         self.contents.insert(number, self.contents[&origin]);
     }
 
-    async fn delete(&mut self, number: u8) {
-        delete(&self.pool, number).await;
-        self.contents.remove(&number);
-    }
-
-    async fn trash(&self, number: u8) {
-        self.pool.trash_volume(volume_id(number), Generation(11), PurgeOrder(number.into())).await.unwrap();
-    }
-
-    async fn rest(&self) {
-        rest(&self.handle, &self.pool).await;
-    }
-
     /// Brings all volumes back from the trash, and checks their content.
     async fn check(&self) {
-        for trashed in self.pool.trash() {
-            self.pool.restore_volume(trashed.id, Generation(12), Epoch::default()).await.unwrap();
-        }
+        self.restore_all().await;
         for (number, values) in &self.contents {
             let found = self.bytes(*number).read(0, 16 * 4096).await.unwrap();
             let firsts: Vec<_> = found.iter().step_by(4096).collect();
