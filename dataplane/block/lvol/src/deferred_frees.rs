@@ -9,6 +9,9 @@ use std::collections::VecDeque;
 use crate::grace_period::GracePeriods;
 use crate::layout::ChunkSet;
 
+/// Entries for which an empty queue keeps room. The room that a deletion needs beyond that is given back.
+const ENTRIES_KEPT_MAX: usize = 1024;
+
 /// Queue of freed chunks, in the order in which they were freed.
 #[derive(Debug, Default)]
 pub(crate) struct DeferredFrees {
@@ -42,6 +45,9 @@ impl DeferredFrees {
             self.chunks -= freed.set.count();
             ready.push(freed.set);
             self.queue.pop_front();
+        }
+        if self.queue.is_empty() {
+            self.queue.shrink_to(ENTRIES_KEPT_MAX);
         }
         ready
     }
@@ -81,5 +87,14 @@ mod tests {
         assert_eq!(frees.take(&periods, 6), []);
         assert_eq!(frees.take(&periods, 7), [address]);
         assert_eq!(frees.len(), 0);
+    }
+
+    #[test]
+    fn the_queue_gives_back_the_room_of_a_deletion() {
+        let (periods, mut frees) = (GracePeriods::default(), DeferredFrees::default());
+        let set = ChunkSet::whole(crate::layout::ExtentAddress::new(0, 3).unwrap());
+        frees.push(vec![set; 10 * ENTRIES_KEPT_MAX], periods.start(), 7);
+        assert_eq!(frees.take(&periods, 7).len(), 10 * ENTRIES_KEPT_MAX);
+        assert!(frees.queue.capacity() <= ENTRIES_KEPT_MAX);
     }
 }

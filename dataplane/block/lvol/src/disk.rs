@@ -139,13 +139,26 @@ impl DiskIo {
     /// Reads whole blocks.
     pub(crate) async fn read(&self, offset: u64, bytes: u64) -> Result<Vec<u8>, DiskFault> {
         let mut content = Vec::new();
+        self.read_into(offset, bytes, &mut content).await?;
+        Ok(content)
+    }
+
+    /// Reads whole blocks, and replaces `content` with them.
+    pub(crate) async fn read_into(
+        &self,
+        offset: u64,
+        bytes: u64,
+        content: &mut Vec<u8>,
+    ) -> Result<(), DiskFault> {
+        content.clear();
+        content.reserve_exact(usize::try_from(bytes).unwrap_or(0));
         for (at, count) in split_range(offset, bytes, self.transfer_bytes()) {
             let (lba, blocks) = self.range(at, count);
             let buffer = Buffer::zeroed(usize::try_from(count).expect("a transfer fits into memory"));
             let buffer = self.channel.read(lba, blocks, buffer).await.map_err(self.fault("read"))?;
             content.extend_from_slice(&buffer);
         }
-        Ok(content)
+        Ok(())
     }
 
     /// Writes whole blocks. They are durable after the next [`Self::flush`].

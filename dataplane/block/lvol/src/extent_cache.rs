@@ -6,35 +6,46 @@
 //! snapshot none is, because all are shared. To avoid a walk over the cache at that moment, each leaf records
 //! the volume's snapshot count at which its `WRITABLE` marks were set. A leaf with an older count still gives
 //! valid addresses, but nothing in it is writable.
+//!
+//! A scattered extent has an entry for each chunk. Its bases mostly lie at their own positions in one extent
+//! of a disk, its *home*, which is stored once. Only other bases take a second word for each chunk.
 
 use std::sync::OnceLock;
 use std::sync::atomic::Ordering;
 
 use basalt_reactor::sync::AtomicU64;
 
-use crate::layout::{CHUNKS, Chunk, Chunks, ExtentAddress, LEAF_EXTENTS, VOLUME_EXTENTS_MAX};
+use crate::layout::{CHUNKS, Chunk, ChunkAddress, Chunks, ExtentAddress, LEAF_EXTENTS, VOLUME_EXTENTS_MAX};
 
 /// Entries of a table. Two levels of tables lead to a leaf.
 const TABLE_ENTRIES: usize = 1024;
 const _: () = assert!((TABLE_ENTRIES * TABLE_ENTRIES * LEAF_EXTENTS) as u64 == VOLUME_EXTENTS_MAX);
 
 // Entry of an extent: its slot (an address of 40 bits, and the bits of the chunks that lie there) and
-// `WRITABLE`, or `SCATTERED`. Entry of a chunk: the word of its source, `WRITABLE`, `HAS_BASE`, `CHANGING`.
+// `WRITABLE`, or `SCATTERED`. Entry of a chunk: the word of its source, `WRITABLE`, and the kind of its base.
 const MAPPED_SHIFT: u32 = 40;
 const CHUNKS_MASK: u64 = 0xffff;
 /// No slot describes the chunks: each has an entry of its own.
 const SCATTERED: u64 = 1 << 56;
 /// The volume alone uses the space, so a request may overwrite it in place.
 const WRITABLE: u64 = 1 << 61;
-/// The chunk has a base, in a word of its own.
-const HAS_BASE: u64 = 1 << 62;
-/// The word of the base is being replaced.
-const CHANGING: u64 = 1 << 63;
+/// Bits of the kind of a chunk's base.
+const BASE_MASK: u64 = 3 << 62;
+const NO_BASE: u64 = 0;
+/// The base has a word of its own.
+const BASE_IN_WORD: u64 = 1 << 62;
+/// The base lies in the home. The chunk has no holes, and its entry has the inherited units in their place.
+const BASE_AT_HOME: u64 = 2 << 62;
+/// The word of the base, or the home, is being replaced.
+const CHANGING: u64 = 3 << 62;
+/// Shift of the number of changes in the word of a home, above its address.
+const VERSION_SHIFT: u32 = 40;
 const _: () = assert!(Chunk::WORD_MASK < WRITABLE);
 
 type Lazy<T> = OnceLock<Box<T>>;
-/// One word for each chunk of some extents of a leaf.
-type ChunkWords = Lazy<[Lazy<[AtomicU64; CHUNKS]>]>;
+/// Values for some extents of a leaf.
+type ByExtent<T> = Lazy<[Lazy<T>]>;
+type ChunkWords = [AtomicU64; CHUNKS];
 
 /// Cache of one volume.
 #[derive(Debug, Default)]
@@ -48,10 +59,17 @@ struct CacheLeaf {
     /// Snapshot count of the volume when the leaf's `WRITABLE` marks were set.
     snapshots: AtomicU64,
     extents: Box<[AtomicU64]>,
-    /// By extent: entries of its chunks, for scattered extents.
-    chunks: ChunkWords,
-    /// By extent: words of the bases of its chunks, once one has had a base.
-    bases: ChunkWords,
+    scattered: ByExtent<ScatteredExtent>,
+    /// Words of the bases of an extent's chunks, once one has needed its word.
+    bases: ByExtent<ChunkWords>,
+}
+
+/// Entries of the chunks of an extent that no slot describes.
+#[derive(Debug)]
+struct ScatteredExtent {
+    entries: ChunkWords,
+    /// Address of the home, and a version. Changes only while no entry has [`BASE_AT_HOME`].
+    home: AtomicU64,
 }
 
 /// Cached extent.
@@ -64,9 +82,16 @@ pub(crate) struct CachedExtent<'a> {
     marks_valid: bool,
 }
 
-fn words_of(words: &ChunkWords, index: usize) -> &[AtomicU64; CHUNKS] {
-    let words = &words.get_or_init(|| lazies(LEAF_EXTENTS))[index];
-    words.get_or_init(|| Box::new(std::array::from_fn(|_| AtomicU64::new(0))))
+fn get_or_insert<T>(values: &ByExtent<T>, index: usize, new: impl FnOnce() -> T) -> &T {
+    values.get_or_init(|| lazies(LEAF_EXTENTS))[index].get_or_init(|| Box::new(new()))
+}
+
+fn present<T: ?Sized>(values: &Lazy<[Lazy<T>]>) -> impl Iterator<Item = &T> {
+    values.get().into_iter().flatten().filter_map(|value| Some(&**value.get()?))
+}
+
+fn chunk_words() -> ChunkWords {
+    std::array::from_fn(|_| AtomicU64::new(0))
 }
 
 fn lazies<T: ?Sized>(count: usize) -> Box<[Lazy<T>]> {
@@ -110,7 +135,7 @@ impl ExtentCache {
             let leaf = CacheLeaf {
                 snapshots: AtomicU64::new(snapshots),
                 extents: zeroes(LEAF_EXTENTS),
-                chunks: OnceLock::new(),
+                scattered: OnceLock::new(),
                 bases: OnceLock::new(),
             };
             for index in 0..LEAF_EXTENTS {
@@ -139,35 +164,81 @@ impl CacheLeaf {
             Some(slot) if slot != 0 && chunks.mapped_mask() & !writable == 0 => slot | WRITABLE,
             Some(slot) if chunks.mapped_mask() & writable == 0 => slot,
             _ => {
-                (0..CHUNKS).for_each(|at| self.set_chunk(index, at, chunks.0[at], writable & 1 << at != 0));
+                self.set_scattered(index, chunks, writable);
                 SCATTERED
             }
         };
         self.extents[index].store(entry, Ordering::Release);
     }
 
-    /// Stores a chunk. Its entry guards the word of its base like a sequence lock.
-    fn set_chunk(&self, index: usize, at: usize, chunk: Chunk, is_writable: bool) {
-        let (entry, [mut source, base]) = (&words_of(&self.chunks, index)[at], chunk.to_words());
-        if base != 0 {
-            let word = &words_of(&self.bases, index)[at];
-            if word.load(Ordering::Relaxed) != base {
-                entry.store(entry.load(Ordering::Relaxed) | CHANGING, Ordering::Release);
-                word.store(base, Ordering::Release);
-            }
-            source |= HAS_BASE;
+    fn set_scattered(&self, index: usize, chunks: &Chunks, writable: u16) {
+        let new = || ScatteredExtent { entries: chunk_words(), home: AtomicU64::new(0) };
+        let extent = get_or_insert(&self.scattered, index, new);
+        let home = extent.choose_home(chunks);
+        for (at, entry) in extent.entries.iter().enumerate() {
+            let value = match chunks.0[at].to_words() {
+                [source, 0] => source | NO_BASE,
+                _ if home_of(chunks, at) == Some(home) => chunks.0[at].to_inheriting_word() | BASE_AT_HOME,
+                [source, base] => {
+                    // The entry guards the word of its base like a sequence lock.
+                    let word = &get_or_insert(&self.bases, index, chunk_words)[at];
+                    if word.load(Ordering::Relaxed) != base {
+                        begin_change(entry, BASE_IN_WORD);
+                        word.store(base, Ordering::Release);
+                    }
+                    source | BASE_IN_WORD
+                }
+            };
+            entry.store(if writable & 1 << at != 0 { value | WRITABLE } else { value }, Ordering::Release);
         }
-        entry.store(if is_writable { source | WRITABLE } else { source }, Ordering::Release);
     }
 
     fn clear_writable(&self) {
         for entry in &self.extents {
             entry.fetch_and(!WRITABLE, Ordering::AcqRel);
         }
-        let chunks = self.chunks.get().into_iter().flat_map(|chunks| chunks.iter().filter_map(OnceLock::get));
-        for entry in chunks.flat_map(|chunks| chunks.iter()) {
+        for entry in present(&self.scattered).flat_map(|extent| &extent.entries) {
             entry.fetch_and(!WRITABLE, Ordering::AcqRel);
         }
+    }
+}
+
+impl ScatteredExtent {
+    /// Returns the home for new chunks. The present one stays while it has one of their bases.
+    fn choose_home(&self, chunks: &Chunks) -> ExtentAddress {
+        let word = self.home.load(Ordering::Relaxed);
+        let (present, mut homes) =
+            (ExtentAddress::from_bits(word), (0..CHUNKS).filter_map(|at| home_of(chunks, at)));
+        let Some(home) = homes.clone().next().filter(|_| !homes.any(|home| home == present)) else {
+            return present;
+        };
+        self.entries.iter().for_each(|entry| begin_change(entry, BASE_AT_HOME));
+        let version = (word >> VERSION_SHIFT) + 1;
+        self.home.store(version << VERSION_SHIFT | home.to_bits(), Ordering::Release);
+        home
+    }
+
+    /// Returns the home that belongs to a chunk's entry. `None`: one of them has just changed.
+    fn home_for(&self, at: usize, entry: u64) -> Option<ExtentAddress> {
+        // Sequence lock: the entry is seen while the home has one version.
+        let word = self.home.load(Ordering::Acquire);
+        let is_consistent =
+            self.entries[at].load(Ordering::Acquire) == entry && self.home.load(Ordering::Acquire) == word;
+        is_consistent.then(|| ExtentAddress::from_bits(word))
+    }
+}
+
+/// Returns the home with which a chunk's base would need no word.
+fn home_of(chunks: &Chunks, at: usize) -> Option<ExtentAddress> {
+    let chunk = chunks.0[at];
+    chunk.base().filter(|base| base.position() == at && chunk.holes() == 0).map(ChunkAddress::extent)
+}
+
+/// Turns readers away from an entry with this kind of base.
+fn begin_change(entry: &AtomicU64, kind: u64) {
+    let value = entry.load(Ordering::Relaxed);
+    if value & BASE_MASK == kind {
+        entry.store(value | CHANGING, Ordering::Release);
     }
 }
 
@@ -185,19 +256,44 @@ impl CachedExtent<'_> {
         if self.entry & SCATTERED == 0 {
             return Some((Chunks::chunk_of_slot(self.entry, at), is_writable(self.entry)));
         }
-        let load = |words: &ChunkWords| Some(words.get()?[self.index].get()?[at].load(Ordering::Acquire));
-        let entry = load(&self.leaf.chunks)?;
-        if entry & HAS_BASE == 0 {
-            return Some((Chunk::from_words([entry, 0]), is_writable(entry)));
+        let extent = self.leaf.scattered.get()?[self.index].get()?;
+        let entry = extent.entries[at].load(Ordering::Acquire);
+        let chunk = match entry & BASE_MASK {
+            NO_BASE => Chunk::from_words([entry, 0]),
+            BASE_AT_HOME => Chunk::from_inheriting_word(entry, extent.home_for(at, entry)?.chunk(at)),
+            BASE_IN_WORD => {
+                let base = self.leaf.bases.get()?[self.index].get()?[at].load(Ordering::Acquire);
+                (extent.entries[at].load(Ordering::Acquire) == entry)
+                    .then(|| Chunk::from_words([entry, base]))?
+            }
+            _ => return None,
+        };
+        Some((chunk, is_writable(entry)))
+    }
+}
+
+#[cfg(test)]
+impl crate::footprint::Footprint for ExtentCache {
+    fn heap_bytes(&self) -> usize {
+        use crate::footprint::allocation_of;
+
+        fn table<T: ?Sized>(table: &Lazy<[Lazy<T>]>, below: impl Fn(&T) -> usize) -> usize {
+            let values: usize = present(table).map(|value| allocation_of(value) + below(value)).sum();
+            table.get().map_or(0, |table| allocation_of(&**table)) + values
         }
-        let base = load(&self.leaf.bases)?;
-        let is_consistent = entry & CHANGING == 0 && load(&self.leaf.chunks)? == entry;
-        is_consistent.then(|| (Chunk::from_words([entry, base]), is_writable(entry)))
+        let leaf = |CacheLeaf { snapshots: _, extents, scattered, bases }: &CacheLeaf| {
+            allocation_of(&**extents) + table(scattered, |_| 0) + table(bases, |_| 0)
+        };
+        table(&self.tables, |middle| {
+            middle.iter().filter_map(OnceLock::get).map(|it| allocation_of(&**it) + leaf(it)).sum()
+        })
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use proptest::prelude::*;
+
     use super::*;
 
     fn address(extent: u64) -> ExtentAddress {
@@ -243,5 +339,40 @@ mod tests {
         chunks.0[6] = chunks.0[6].inheriting(None, 0);
         check(&chunks, 0);
         assert!(cache.get(1 << 40, &snapshots).is_none());
+    }
+
+    #[test]
+    fn bases_in_one_extent_take_no_words_also_after_a_move() {
+        let (cache, snapshots) = (ExtentCache::default(), AtomicU64::new(1));
+        cache.fill(0, 1, |_| (Chunks::UNMAPPED, 0));
+        for home in [1, 2] {
+            let chunk =
+                |at| Chunk::new(address(9).chunk(15 - at), 0).inheriting(Some(address(home).chunk(at)), 6);
+            cache.update(0, 1, &Chunks(std::array::from_fn(chunk)), u16::MAX);
+            let cached = cache.get(0, &snapshots).unwrap();
+            assert!((0..CHUNKS).all(|at| cached.chunk(at) == Some((chunk(at), true))));
+            assert!(cached.leaf.bases.get().is_none());
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn each_update_is_read_back(updates in any::<[([(u8, u16); CHUNKS], u16); 6]>()) {
+            let (cache, snapshots) = (ExtentCache::default(), AtomicU64::new(1));
+            cache.fill(0, 1, |_| (Chunks::UNMAPPED, 0));
+            for (parts, writable) in updates {
+                let chunks = Chunks(std::array::from_fn(|at| {
+                    let (choice, inherited) = parts[at];
+                    let base = address((choice % 8).into()).chunk(at + usize::from(choice >> 3 & 1));
+                    let chunk = Chunk::new(address(9).chunk(15 - at), u16::from(choice >> 4 & 1));
+                    chunk.inheriting((choice >> 5 & 1 == 0).then_some(base), inherited & !3)
+                }));
+                cache.update(0, 1, &chunks, writable);
+                let cached = cache.get(0, &snapshots).unwrap();
+                for at in 0..CHUNKS {
+                    prop_assert_eq!(cached.chunk(at), Some((chunks.0[at], writable & 1 << at != 0)));
+                }
+            }
+        }
     }
 }

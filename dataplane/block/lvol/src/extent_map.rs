@@ -233,7 +233,7 @@ impl ExtentMap {
     }
 
     /// Calls `call` with each leaf and its first extent.
-    pub(crate) fn each_leaf(&self, mut call: impl FnMut(u64, &Leaf)) {
+    pub(crate) fn each_leaf<'a>(&'a self, mut call: impl FnMut(u64, &'a Leaf)) {
         if let Some(root) = &self.root {
             root.each_leaf(u32::MAX, &mut call);
         }
@@ -273,5 +273,12 @@ impl FrozenMap {
     /// Returns the root pointer for the volume's page. The root node must have a page by then.
     pub(crate) fn map_root(&self) -> MapRoot {
         MapRoot { levels: self.levels, page: self.root.as_ref().and_then(|root| root.pointer()) }
+    }
+}
+
+#[cfg(test)]
+impl crate::footprint::Footprint for ExtentMap {
+    fn heap_bytes(&self) -> usize {
+        self.root.as_ref().map_or(0, Rc::heap_bytes)
     }
 }

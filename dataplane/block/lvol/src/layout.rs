@@ -13,6 +13,7 @@ mod allocation_bitmap;
 pub(crate) mod checksums;
 mod chunks;
 mod journal;
+mod leaf_lists;
 mod lists;
 mod map;
 mod page;

@@ -28,6 +28,8 @@ mod error;
 mod extent_allocator;
 mod extent_cache;
 mod extent_map;
+#[cfg(test)]
+mod footprint;
 mod foreign_content;
 mod grace_period;
 mod group_commit;

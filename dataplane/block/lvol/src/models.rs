@@ -12,7 +12,7 @@ use crate::checksums::cache::{PageCache, UnitLock};
 use crate::extent_cache::ExtentCache;
 use crate::grace_period::{GracePeriods, InFlight};
 use crate::layout::checksums::{Entry, PAGE_ENTRIES};
-use crate::layout::{Chunk, Chunks, ExtentAddress};
+use crate::layout::{Chunk, ChunkAddress, Chunks, ExtentAddress};
 
 /// Volume whose extent 0 lies at address 1, and is writable in place.
 struct Volume {
@@ -137,22 +137,41 @@ fn a_chunk_that_moves_is_found_with_its_data_and_its_neighbour_stays() {
     });
 }
 
-#[test]
-fn a_source_is_never_seen_with_the_base_of_another() {
-    check(|| {
+/// Returns chunks of which the first has a source in one extent, and a base in another.
+fn with_base(source: u64, base: ChunkAddress, inherited: u16) -> Chunks {
+    let mut chunks = Chunks::whole(address(1));
+    chunks.0[0] = Chunk::new(address(source).chunk(0), 0).inheriting(Some(base), inherited);
+    chunks
+}
+
+/// Reads the first chunk while its extent passes through some states.
+fn check_states<const N: usize>(states: [Chunks; N]) {
+    check(move || {
         let volume = Volume::new();
-        let states = [(2, 0xfffe), (3, 0xfffc)].map(|(extent, inherited)| {
-            let mut chunks = Chunks::whole(address(1));
-            chunks.0[0] = Chunk::new(address(extent).chunk(0), 0).inheriting(chunks.0[0].source(), inherited);
-            chunks
-        });
         volume.cache.update(0, 1, &states[0], 0);
         let seen = Arc::clone(&volume);
         let reader = thread::spawn(move || seen.chunk(0));
-        volume.cache.update(0, 1, &states[1], 0);
+        states[1..].iter().for_each(|state| volume.cache.update(0, 1, state, 0));
         let found = reader.join().unwrap();
         assert!(found.is_none_or(|(chunk, _)| states.iter().any(|state| state.0[0] == chunk)), "{found:?}");
     });
+}
+
+#[test]
+fn a_source_is_never_seen_with_the_base_of_another() {
+    // A base at position 0 lies in a home, and one at position 1 has a word.
+    for (before, after) in [(0, 0), (0, 1), (1, 0), (1, 1)] {
+        for extent in [1, 4] {
+            let first = with_base(2, address(1).chunk(before), 0xfffe);
+            check_states([first, with_base(3, address(extent).chunk(after), 0xfffc)]);
+        }
+    }
+}
+
+#[test]
+fn an_entry_that_comes_back_is_never_seen_with_the_home_in_between() {
+    let states = [(2, 1), (3, 4), (2, 1)];
+    check_states(states.map(|(source, home)| with_base(source, address(home).chunk(0), 0xfffe)));
 }
 
 /// Runs `owner` as a model, with a cache of two sets whose first slot holds page 0, clean and writable.

@@ -11,6 +11,9 @@ use crate::chunk_counters::ChunkCounters;
 use crate::extent_map::ReferenceCounter;
 use crate::layout::{Chunk, ChunkAddress, ChunkSet, Chunks, ExtentAddress, mask_of};
 
+/// Unshared sets for which room is kept. The room that a deletion needs beyond that is given back.
+const UNSHARED_KEPT_MAX: usize = 1024;
+
 /// Unit in which a pool allocates and counts space.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Allocation {
@@ -99,12 +102,17 @@ impl Refcounts {
         &self.reclaimable
     }
 
-    /// Notes the map change that dropped the references since the last call.
-    pub(crate) fn note_unshared(&mut self, change: u64) {
+    /// Notes the map change that dropped the references since the last call. Nothing is pending for a change
+    /// that is durable already, as a deletion is.
+    pub(crate) fn note_unshared(&mut self, change: u64, is_durable: bool) {
+        if is_durable {
+            self.unshared.clear();
+        }
         for set in self.unshared.drain(..) {
             let pending = self.pending.entry(set.extent).or_default();
             *pending = (pending.0 | set.chunks, change);
         }
+        self.unshared.shrink_to(UNSHARED_KEPT_MAX);
     }
 
     /// Notes that all map changes up to this one are durable.
@@ -195,6 +203,16 @@ impl ReferenceCounter for Refcounts {
 }
 
 #[cfg(test)]
+impl crate::footprint::Footprint for Refcounts {
+    fn heap_bytes(&self) -> usize {
+        let Self { allocation: _, references, trashed, reclaimable: _, freed, unshared, pending } = self;
+        assert!(freed.is_empty() && pending.is_empty(), "the counts are at rest");
+        let unshared = crate::footprint::allocation(unshared.capacity() * size_of::<ChunkSet>());
+        references.heap_bytes() + trashed.heap_bytes() + unshared
+    }
+}
+
+#[cfg(test)]
 mod tests {
     use super::*;
 
@@ -264,7 +282,7 @@ mod tests {
         let (mut refcounts, whole) = shared(Allocation::ByChunk);
         assert_eq!(refcounts.sole(&whole), 0);
         refcounts.replace(&whole, NONE, false);
-        refcounts.note_unshared(5);
+        refcounts.note_unshared(5, false);
         refcounts.note_durable(4);
         assert_eq!(refcounts.sole(&whole), 0);
         refcounts.note_durable(5);

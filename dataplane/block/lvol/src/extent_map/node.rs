@@ -338,7 +338,7 @@ impl Node {
 
     /// Calls `call` with each leaf and its first extent, in order. Nodes with more active links than
     /// `links_max` are skipped with all below them.
-    pub(super) fn each_leaf(&self, links_max: u32, call: &mut impl FnMut(u64, &Leaf)) {
+    pub(super) fn each_leaf<'a>(&'a self, links_max: u32, call: &mut impl FnMut(u64, &'a Leaf)) {
         match &self.body {
             _ if self.active_links() > links_max => {}
             Body::Leaf(leaf) => call(self.first, leaf),
@@ -346,5 +346,20 @@ impl Node {
                 children.iter().flatten().for_each(|child| child.each_leaf(links_max, call))
             }
         }
+    }
+}
+
+#[cfg(test)]
+impl crate::footprint::Footprint for Rc<Node> {
+    fn heap_bytes(&self) -> usize {
+        use crate::footprint::{REFCOUNTS_BYTES, allocation, allocation_of};
+
+        let body = match &self.body {
+            Body::Inner { children, .. } => {
+                allocation_of(&**children) + children.iter().flatten().map(Self::heap_bytes).sum::<usize>()
+            }
+            Body::Leaf(leaf) => leaf.heap_bytes(),
+        };
+        (allocation(REFCOUNTS_BYTES + size_of::<Node>()) + body) / Rc::strong_count(self)
     }
 }

@@ -105,6 +105,16 @@ impl Chunk {
     pub(crate) fn from_words(words: [u64; 2]) -> Self {
         Self { source: words[0] & Self::WORD_MASK, base: words[1] & Self::WORD_MASK }
     }
+
+    /// Source and inherited units of a chunk without holes as one word, for the extent cache.
+    pub(crate) fn to_inheriting_word(self) -> u64 {
+        debug_assert_eq!(self.holes(), 0, "the word has no room for holes");
+        self.source | u64::from(self.inherited()) << UNITS_SHIFT
+    }
+
+    pub(crate) fn from_inheriting_word(bits: u64, base: ChunkAddress) -> Self {
+        Self::new(ChunkAddress::from_bits(bits), 0).inheriting(Some(base), units_of(bits & Self::WORD_MASK))
+    }
 }
 
 /// Chunks of an extent of a volume.

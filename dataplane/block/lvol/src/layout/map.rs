@@ -4,12 +4,10 @@
 //! extent of a disk. After a snapshot they may be scattered over several: then a list follows the
 //! slots, in the same page or in an overflow page.
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
-
 use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
+use super::leaf_lists::LeafLists;
 use super::lists::{LIST_BYTES_MAX, check_slot, has_list};
 use super::page::{RawPointer, at, count_at, put};
 use super::{Chunks, DamageReason, PAGE_BYTES, PAGE_HEADER_BYTES, PageHeader, PagePointer, checksum};
@@ -25,15 +23,12 @@ pub const LEVELS_MAX: u16 = 4;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Leaf {
     slots: Box<[u64; LEAF_EXTENTS]>,
-    /// Encoded lists by extent. Copies of a leaf share those that have not changed.
-    scattered: BTreeMap<u8, Arc<[u8]>>,
-    /// Size of all lists.
-    list_bytes: usize,
+    lists: LeafLists,
 }
 
 impl Default for Leaf {
     fn default() -> Self {
-        Self { slots: Box::new([0; LEAF_EXTENTS]), scattered: BTreeMap::new(), list_bytes: 0 }
+        Self { slots: Box::new([0; LEAF_EXTENTS]), lists: LeafLists::default() }
     }
 }
 
@@ -47,34 +42,25 @@ impl Leaf {
     /// Chunks of an extent. `index` counts from the leaf's first extent.
     pub fn get(&self, index: usize) -> Chunks {
         let slot = self.slots[index];
-        let list =
-            u8::try_from(index).ok().filter(|_| has_list(slot)).and_then(|key| self.scattered.get(&key));
-        Chunks::decode_with(slot, list.map_or(&[], |list| list)).expect("the leaf has encoded it").0
+        Chunks::decode_with(slot, self.lists.get(index)).expect("the leaf has encoded it").0
     }
 
     /// Replaces the chunks of an extent.
     pub fn set(&mut self, index: usize, chunks: &Chunks) {
-        let key = u8::try_from(index).expect("a leaf covers 256 extents");
         let (slot, list) = chunks.encode();
         self.slots[index] = slot;
-        self.list_bytes += list.len();
-        let before = if has_list(slot) {
-            self.scattered.insert(key, list.into())
-        } else {
-            self.scattered.remove(&key)
-        };
-        self.list_bytes -= before.map_or(0, |before| before.len());
+        self.lists.set(index, &list);
     }
 
     /// Returns whether some extent lies in several extents of disks, or has holes.
     pub(crate) fn is_scattered(&self) -> bool {
-        !self.scattered.is_empty()
+        self.lists.bytes() > 0
     }
 
     /// Upper bound of the leaf's pages in constant time, if its source lists grow by `more_bytes`. Each page
     /// but the last is full except for less than one list.
     pub(crate) fn pages_max(&self, more_bytes: usize) -> usize {
-        (SOURCE_LISTS_OFFSET - BODY_OFFSET + self.list_bytes + more_bytes)
+        (SOURCE_LISTS_OFFSET - BODY_OFFSET + self.lists.bytes() + more_bytes)
             .div_ceil(PAGE_BYTES - BODY_OFFSET - LIST_BYTES_MAX)
     }
 
@@ -92,7 +78,7 @@ impl Leaf {
     pub fn overflow_pages(&self) -> usize {
         let mut pages = 0;
         let mut room = PAGE_BYTES - SOURCE_LISTS_OFFSET;
-        for bytes in self.scattered.values().map(|list| list.len()) {
+        for bytes in self.lists.iter().map(<[u8]>::len) {
             if bytes > room {
                 pages += 1;
                 room = PAGE_BYTES - BODY_OFFSET;
@@ -116,7 +102,7 @@ impl Leaf {
         }
         let mut counts = vec![0_u32; pages.len()];
         let (mut current, mut offset) = (0, SOURCE_LISTS_OFFSET);
-        for bytes in self.scattered.values() {
+        for bytes in self.lists.iter() {
             if offset + bytes.len() > PAGE_BYTES {
                 (current, offset) = (current + 1, BODY_OFFSET);
             }
@@ -148,6 +134,7 @@ impl Leaf {
                 expected.push(u8::try_from(index).unwrap_or(u8::MAX));
             }
         }
+        leaf.lists.reserve(expected.len());
         let mut reader = LeafReader { leaf, expected, found: 0, next: None };
         reader.take(page, SOURCE_LISTS_OFFSET)?;
         Ok(reader)
@@ -255,6 +242,14 @@ pub fn decode_node(page: &[u8]) -> Result<Children, DamageReason> {
         *child = raw.page.pointer()?;
     }
     Ok(children)
+}
+
+#[cfg(test)]
+impl crate::footprint::Footprint for Leaf {
+    fn heap_bytes(&self) -> usize {
+        let Self { slots, lists } = self;
+        crate::footprint::allocation_of(&**slots) + lists.heap_bytes()
+    }
 }
 
 #[cfg(test)]

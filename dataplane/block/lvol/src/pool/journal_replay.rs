@@ -98,10 +98,12 @@ async fn find_groups(
     let (mut groups, mut copies, mut next) = (Vec::new(), Vec::new(), first_group);
     let (mut last_seen, mut damaged) = (next.checked_sub(1), false);
     let block = lead.block().bytes() as usize;
+    // One buffer for both journals: malloc would take a second one of that size from the heap, and keep it.
+    let mut bytes = Vec::new();
     for checkpoint in [superblock.sequence, superblock.sequence + 1] {
         let geometry = &superblock.geometry;
         let offset = geometry.journal_offset + checkpoint % 2 * geometry.journal_bytes;
-        let (bytes, unreadable) = read_journal(lead, offset, geometry.journal_bytes).await?;
+        let unreadable = read_journal(lead, offset, geometry.journal_bytes, &mut bytes).await?;
         let id = |sequence| GroupId { pool: superblock.pool, checkpoint, sequence };
         let mut at = 0;
         while let Ok(group) = decode_group(&bytes[at..], id(next), block) {
@@ -131,20 +133,22 @@ async fn find_groups(
     Ok(FoundGroups { groups, copies, last_seen, damaged })
 }
 
-/// Reads a journal. Blocks with a medium error read as zeroes, and are returned with their offset and error.
+/// Reads a journal into `content`. Blocks with a medium error read as zeroes, and are returned with their
+/// offset and error.
 async fn read_journal(
     lead: &DiskIo,
     offset: u64,
     bytes: u64,
-) -> Result<(Vec<u8>, Vec<(usize, DiskFault)>), DiskFault> {
-    match lead.read(offset, bytes).await {
-        Ok(content) => return Ok((content, Vec::new())),
+    content: &mut Vec<u8>,
+) -> Result<Vec<(usize, DiskFault)>, DiskFault> {
+    match lead.read_into(offset, bytes, content).await {
+        Ok(()) => return Ok(Vec::new()),
         Err(fault) if matches!(fault.source, FaultCause::Io(IoError::Medium)) => {}
         Err(fault) => return Err(fault),
     }
     let mut unreadable = Vec::new();
     let block = lead.block().bytes() as usize;
-    let mut content = Vec::with_capacity(usize::try_from(bytes).unwrap_or(0));
+    content.clear();
     for at in (0..bytes).step_by(block) {
         match lead.read(offset + at, block as u64).await {
             Ok(part) => content.extend(part),
@@ -155,5 +159,5 @@ async fn read_journal(
             Err(fault) => return Err(fault),
         }
     }
-    Ok((content, unreadable))
+    Ok(unreadable)
 }

@@ -132,7 +132,8 @@ impl MetadataImage {
             .volumes
             .iter()
             .enumerate()
-            .filter_map(|(index, volume)| Some((index, volume.loaded.as_ref().ok()?)));
+            .filter_map(|(index, volume)| Some((index, volume.loaded.as_ref().ok()?)))
+            .map(|(index, data)| (index, data.record.family, &data.map));
         let reasons = space.check(&intact.collect::<Vec<_>>());
         for (index, reason) in reasons {
             if let Ok(data) = std::mem::replace(&mut self.volumes[index].loaded, Err(reason)) {

@@ -267,10 +267,7 @@ impl Space {
     /// Handles the chunks that lost a reference since the last call, by map changes up to `change`. Those
     /// without references are deferred. The others count as shared until the change is durable.
     pub(crate) fn defer_frees(&mut self, change: u64, periods: &GracePeriods) {
-        self.refcounts.note_unshared(change);
-        if change <= self.durable {
-            self.refcounts.note_durable(change);
-        }
+        self.refcounts.note_unshared(change, change <= self.durable);
         let freed = self.take_unreferenced();
         self.defer(freed, change, periods);
     }
