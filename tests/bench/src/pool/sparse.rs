@@ -83,6 +83,14 @@ impl SparseDisk {
         self.medium.kept.store(offset, Ordering::Relaxed);
     }
 
+    /// Returns another disk with the same content.
+    pub(super) fn copy(&self) -> Self {
+        let copy = Self::new(self.medium.info.bytes());
+        copy.forget_from(self.medium.kept.load(Ordering::Relaxed));
+        copy.medium.pages().clone_from(&self.medium.pages());
+        copy
+    }
+
     /// Writes the kept data to a file with holes.
     pub(super) fn save(&self, path: &Path) -> Result<u64> {
         let file = std::fs::File::create(path).with_context(|| format!("cannot make {}", path.display()))?;
