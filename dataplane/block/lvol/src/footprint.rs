@@ -1,5 +1,5 @@
 //! Tests of the memory for each mapped extent (docs/internals/space.md, "Memory"). They count the allocations
-//! of extent maps, extent cache and reference counts. With extents of 1 MiB, a byte for each is a MiB per TiB.
+//! of extent maps, extent cache and reference counts. A byte for each extent of 1 MiB is a MiB per TiB.
 
 use std::rc::Rc;
 
@@ -87,7 +87,7 @@ fn fresh(extents: usize) -> ExtentMap {
     map
 }
 
-/// Returns the maps of a snapshot and its volume. Each extent of the disk holds chunks from all over the volume.
+/// Returns the maps of a snapshot and its volume. Each new extent holds chunks from all over the volume.
 fn maps(extents: usize, overwrite: Overwrite) -> (ExtentMap, ExtentMap) {
     let snapshot = fresh(extents);
     let mut volume = snapshot.share();
