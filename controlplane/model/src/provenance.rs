@@ -6,7 +6,7 @@ use crate::ids::{ObjectUid, Timestamp, VolumeId};
 use crate::revert::Reverts;
 use crate::snapshot::Snapshot;
 use crate::state::State;
-use crate::volume::{Lifecycle, Volume};
+use crate::volume::{AllowedHosts, Lifecycle, Volume};
 use basalt_ids::Provenance;
 use serde::{Deserialize, Serialize};
 
@@ -20,6 +20,9 @@ pub(crate) struct Facts {
     /// Owner of the data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) uid: Option<ObjectUid>,
+    /// Allowed hosts of an adopted volume, if they fit.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) hosts: Option<AllowedHosts>,
     /// Reverts of a volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) reverts: Option<Reverts>,
@@ -69,7 +72,11 @@ impl State {
         if let Some(Reverts { earlier, .. }) = &mut reverts {
             earlier.drain(..earlier.len().saturating_sub(EARLIER_MAX));
         }
-        Facts { role, uid: volume.uid.clone(), reverts, taken: None }.encode(self.reservation(volume.id).life)
+        let adopted = self.reservation(volume.id).life;
+        let hosts = (adopted > 0).then(|| volume.spec.allowed_hosts.clone());
+        let facts = Facts { role, uid: volume.uid.clone(), hosts, reverts, taken: None };
+        let whole = facts.encode(adopted).filter(|it| it.text.len() <= Provenance::TEXT_BYTES_MAX);
+        whole.or_else(|| Facts { hosts: None, ..facts }.encode(adopted))
     }
 
     /// Record of a snapshot that was taken. An import has none: its owner begins again after a recovery.
@@ -78,8 +85,14 @@ impl State {
             .taken_at
             .filter(|_| self.level >= FeatureLevel::NEWER_DISKS && snapshot.import.is_none())?;
         let role = if snapshot.lifecycle == Lifecycle::Active { Role::Active } else { Role::Released };
-        Facts { role, uid: snapshot.uid.clone(), reverts: None, taken: Some((snapshot.source, taken_at)) }
-            .encode(0)
+        Facts {
+            role,
+            uid: snapshot.uid.clone(),
+            hosts: None,
+            reverts: None,
+            taken: Some((snapshot.source, taken_at)),
+        }
+        .encode(0)
     }
 }
 
@@ -99,6 +112,7 @@ mod tests {
         Facts {
             role: Role::Released,
             uid: Some(uid.parse().unwrap()),
+            hosts: None,
             reverts,
             taken: Some((id, Timestamp(5))),
         }

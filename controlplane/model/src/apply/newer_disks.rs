@@ -106,8 +106,8 @@ impl State {
         (adopted > self.reservation(volume.id).life).then_some((facts, adopted))
     }
 
-    /// Gives a volume the name and owner of its disks. Another owner's hosts lose their access. The volume is
-    /// released if the disks say so, or its name is taken.
+    /// Gives a volume the name, owner and hosts of its disks. Another owner's hosts lose their access. The
+    /// volume is released if the disks say so, or its name is taken.
     fn adopt_owner(
         &mut self,
         context: &mut Context<'_>,
@@ -131,6 +131,7 @@ impl State {
             (volume.name, volume.uid, volume.lifecycle, volume.epoch) =
                 (name, facts.uid, Lifecycle::Active, epoch);
             (volume.attachments.version, volume.blank, volume.claim_record) = (0, false, None);
+            volume.spec.allowed_hosts = facts.hosts.unwrap_or_default();
         });
         self.stop_keeping(context, id);
     }

@@ -63,6 +63,8 @@ pub(crate) struct AgentBody {
     observed: Option<NodeReport>,
     /// Generation of each tombstone that was carried out.
     deleted: BTreeMap<VolumeId, u64>,
+    /// Latest generation at which the node was told to hold a replica.
+    replicas: BTreeMap<VolumeId, u64>,
     random: SeededRandom,
 }
 
@@ -79,6 +81,7 @@ impl AgentBody {
             told: None,
             observed: None,
             deleted: BTreeMap::new(),
+            replicas: BTreeMap::new(),
             random,
         }
     }
@@ -104,11 +107,14 @@ impl NodeBody for AgentBody {
     }
 
     fn desired(&mut self, _now: Instant, desired: &DesiredNode) -> Result<(), Violation> {
-        // A node may get a new replica of a volume, which its old tombstone does not cover.
+        // A node may get a new replica of a volume, which its old tombstone does not cover. A recovery from
+        // the disks may keep that replica of a snapshot as the only copy.
+        let replicas = desired.volumes.iter().filter(|volume| volume.replication.is_some());
+        self.replicas.extend(replicas.map(|volume| (volume.id, volume.generation.0)));
         let deleted = |volume: &&DesiredVolume| {
-            self.deleted
-                .get(&volume.id)
-                .is_some_and(|generation| volume.replication.is_none() || volume.generation.0 <= *generation)
+            self.deleted.get(&volume.id).is_some_and(|generation| {
+                self.replicas.get(&volume.id) <= Some(generation) || volume.generation.0 <= *generation
+            })
         };
         if let Some(volume) = desired.volumes.iter().find(deleted) {
             return Err(Violation::Invariant {

@@ -63,7 +63,8 @@ impl Administrator {
 
 impl World {
     /// Copies the directory of any member aside. Without objects, snapshots are deleted first: a restored
-    /// control plane does not find copies that have moved, and only objects lead to a recovery from the disks.
+    /// control plane does not find copies that have moved, and only objects lead to a recovery from the
+    /// disks.
     pub(super) fn copy_aside(&mut self) -> Result<(), Violation> {
         if self.objects.is_none() {
             self.delete_snapshots();

@@ -88,26 +88,28 @@ fn a_volume_that_has_left_the_trash_gets_its_name_and_owner_back() {
 
 #[test]
 fn a_volume_that_another_owner_has_adopted_is_closed_to_the_hosts_of_the_first() {
-    let mut played = Played::of_level(FeatureLevel::NEWER_DISKS, 1);
-    let allowed_hosts = AllowedHosts(["*".parse().unwrap()].into());
-    played.create(0, VolumeSpec { allowed_hosts, ..volume_spec(8) }).unwrap();
-    let (copy, Volume { id, uid, .. }) = (played.state.clone(), played.volume().clone());
-    played.ask(Mutation::ReleaseVolume { name: name(0), uid }).unwrap();
-    let uid = Some("second".parse().unwrap());
-    played
-        .ask(Mutation::CreateVolume {
-            name: name(0),
-            uid: uid.clone(),
-            adopt: Some(id),
-            spec: volume_spec(8),
-        })
-        .unwrap();
-    let stored = played.stored();
-    played.restore(copy);
-    assert!(stored.1.provenance.as_ref().unwrap().is_ahead_of(played.stored().1.provenance.as_ref()));
-    played.learn(stored.clone());
-    assert_eq!((&played.volume().uid, &played.volume().spec.allowed_hosts), (&uid, &AllowedHosts::default()));
-    assert_eq!(played.stored().1.provenance, stored.1.provenance);
+    // A list that is too long for the provenance waits for the operator.
+    for (count, is_learnt) in [(1, true), (AllowedHosts::MAX, false)] {
+        let mut played = Played::of_level(FeatureLevel::NEWER_DISKS, 1);
+        let allowed_hosts = AllowedHosts(["*".parse().unwrap()].into());
+        played.create(0, VolumeSpec { allowed_hosts, ..volume_spec(8) }).unwrap();
+        let (copy, Volume { id, uid, .. }) = (played.state.clone(), played.volume().clone());
+        played.ask(Mutation::ReleaseVolume { name: name(0), uid }).unwrap();
+        let uid = Some("second".parse().unwrap());
+        let host = |number| format!("nqn.2026-01.com.example:host-{number}").parse().unwrap();
+        let hosts = AllowedHosts((0..count).map(host).collect());
+        let spec = VolumeSpec { allowed_hosts: hosts.clone(), ..volume_spec(8) };
+        played
+            .ask(Mutation::CreateVolume { name: name(0), uid: uid.clone(), adopt: Some(id), spec })
+            .unwrap();
+        let stored = played.stored();
+        played.restore(copy);
+        assert!(stored.1.provenance.as_ref().unwrap().is_ahead_of(played.stored().1.provenance.as_ref()));
+        played.learn(stored.clone());
+        let expected = if is_learnt { hosts } else { AllowedHosts::default() };
+        assert_eq!((&played.volume().uid, &played.volume().spec.allowed_hosts), (&uid, &expected));
+        assert_eq!(played.stored().1.provenance == stored.1.provenance, is_learnt);
+    }
 }
 
 #[test]
