@@ -16,7 +16,7 @@ mod excuses;
 mod faults;
 mod hosts;
 mod owned;
-mod recovery;
+pub mod recovery;
 pub mod rot;
 mod scripts;
 mod squeeze;

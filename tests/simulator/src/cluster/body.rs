@@ -6,7 +6,7 @@ use crate::data::node::Node;
 use crate::run::Violation;
 use basalt_clock::{Instant, Random, SeededRandom};
 use basalt_core::{Hello, NODE_PROTOCOL};
-use basalt_desired::{DataKey, DesiredNode, DesiredVolume, NodeReport};
+use basalt_desired::{DataKey, DesiredNode, DesiredVolume, NodeReport, Provision};
 use basalt_model::{BootId, ClusterId, InstanceId, NodeName, Report, Revision, VolumeId};
 use basalt_wire::session::{decode_desired, decode_report, encode_desired, encode_report};
 use prost::Message;
@@ -63,8 +63,8 @@ pub(crate) struct AgentBody {
     observed: Option<NodeReport>,
     /// Generation of each tombstone that was carried out.
     deleted: BTreeMap<VolumeId, u64>,
-    /// Latest generation at which the node was told to hold a replica.
-    replicas: BTreeMap<VolumeId, u64>,
+    /// Latest generation and incarnation at which the node was told to hold a replica.
+    replicas: BTreeMap<VolumeId, (u64, u64)>,
     random: SeededRandom,
 }
 
@@ -110,10 +110,17 @@ impl NodeBody for AgentBody {
         // A node may get a new replica of a volume, which its old tombstone does not cover. A recovery from
         // the disks may keep that replica of a snapshot as the only copy.
         let replicas = desired.volumes.iter().filter(|volume| volume.replication.is_some());
-        self.replicas.extend(replicas.map(|volume| (volume.id, volume.generation.0)));
+        let incarnation = desired.revision.incarnation;
+        self.replicas.extend(replicas.map(|volume| (volume.id, (volume.generation.0, incarnation))));
+        let is_recovered_replica = |volume: &DesiredVolume, deleted: u64| {
+            volume.content.is_snapshot()
+                && volume.provision == Provision::Expect
+                && self.replicas.get(&volume.id).is_some_and(|it| it.0 > deleted && it.1 < incarnation)
+        };
         let deleted = |volume: &&DesiredVolume| {
             self.deleted.get(&volume.id).is_some_and(|generation| {
-                self.replicas.get(&volume.id) <= Some(generation) || volume.generation.0 <= *generation
+                (volume.replication.is_none() && !is_recovered_replica(volume, *generation))
+                    || volume.generation.0 <= *generation
             })
         };
         if let Some(volume) = desired.volumes.iter().find(deleted) {

@@ -5,7 +5,7 @@
 //! is ordered and does not exist yet. A snapshot is deleted only when the volumes that are restored from it
 //! exist. Otherwise all go in any order.
 
-use crate::data::script::nqn;
+use crate::data::script::{POOL, nqn};
 use crate::data::trash::Deleted;
 use crate::data::world::{Used, World};
 use crate::event;
@@ -13,6 +13,7 @@ use crate::holding::Shared;
 use crate::run::Violation;
 use basalt_agent::{NodeReport, Reason, VolumeHealth, VolumeReport};
 use basalt_clock::{Random, mark};
+use basalt_lvol::VolumeStatus;
 use basalt_lvol::id::VolumeId;
 use std::rc::Rc;
 
@@ -235,9 +236,10 @@ impl World {
     /// return from the trash. No control plane admits a script's requests, and each must be carried out.
     pub fn make_room(&mut self) {
         for number in 0..self.nodes.len() {
+            let Some(pool) = self.nodes[number].agent().and_then(|agent| agent.pool(POOL)) else { continue };
             let is_owed = |id| {
                 self.snapshots.iter().any(|snapshot| snapshot.id == id)
-                    || self.volumes.iter().any(|used| used.id == id && used.seen)
+                    || matches!(pool.volume(id), Some(VolumeStatus::Trash(_)))
             };
             let is_refused = |volume: &VolumeReport| {
                 matches!(&volume.health, VolumeHealth::Unavailable(it) if it.reason == Reason::PoolFull)

@@ -30,7 +30,8 @@ const LOOK: Duration = Duration::from_millis(100);
 /// background.
 const COMPARISONS_MAX: u32 = 8;
 
-const REDUNDANCY: &str = "redundancy returns";
+/// Rule that a cluster breaks by not becoming whole in time.
+pub const REDUNDANCY: &str = "redundancy returns";
 
 impl World {
     /// Waits for the end of all faults and repairs, and checks all data.
@@ -141,9 +142,9 @@ impl World {
             let roles = Roles::new(volume.epoch, &volume.placement, volume.replication.as_ref());
             let grown = volume.replication.iter().all(|all| all.served_size == volume.spec.size);
             let counted = roles.replicas.len() == usize::from(volume.spec.replicas);
-            let is_ready = (volume.state == VolumeState::Released && self.objects.is_some())
-                || (volume.state == VolumeState::Online && grown);
-            if !is_ready || !counted || !self.is_placed(&roles) {
+            let is_former = self.objects.is_some() && volume.name.as_str() == format!("former-{}", volume.id);
+            let expected = if is_former { VolumeState::Released } else { VolumeState::Online };
+            if volume.state != expected || !grown || !counted || !self.is_placed(&roles) {
                 return Some(format!("{} is {:?} with {roles:?}, grown: {grown}", volume.name, volume.state));
             }
         }

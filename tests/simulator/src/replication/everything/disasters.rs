@@ -95,6 +95,12 @@ impl World {
             if before != after {
                 return Err(broken(RULE, format!("{} was {before:?}, and is {after:?}", known.name)));
             }
+            let [before, after] = [lost, &self.state].map(|state| {
+                state.volume_named(&known.name)?.kept().filter(|kept| state.volumes().contains_key(kept))
+            });
+            if before != after {
+                return Err(broken(RULE, format!("{} kept {before:?}, and keeps {after:?}", known.name)));
+            }
         }
         for before in lost.snapshots().values() {
             let after = self.state.snapshots().get(&before.id).map(|after| (after.taken_at, &after.uid));

@@ -58,6 +58,8 @@ impl World {
         // Standbys admit the hosts a moment later than the target.
         self.pass(Duration::from_secs(1))?;
         self.use_volume(outgoing.name, base);
+        // An audit may come before the first host has connected.
+        self.subject().hosts.block_bytes.set(outgoing.hosts.block_bytes.get());
         self.recover()
     }
 

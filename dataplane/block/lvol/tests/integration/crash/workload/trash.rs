@@ -96,7 +96,7 @@ impl User {
                     return false;
                 }
                 // Thick volumes need its space.
-                Err(VolumeError::Full { .. }) => return false,
+                Err(VolumeError::Full { needed, free }) if needed > free => return false,
                 // A purge is running.
                 Err(VolumeError::Busy(_)) => self.handle.sleep(std::time::Duration::from_micros(50)).await,
                 Err(error) => panic!("{id} does not come back: {error}"),
