@@ -345,7 +345,14 @@ fn a_view_reads_dirty_data_and_writes_nothing() {
         let mut rig = Rig::new(handle.clone(), Mode::WriteBack).await;
         rig.scatter(40).await;
         rig.close().await;
-        let (label, before) = (rig.label.0.get().unwrap(), rig.fast().read(0, 2 << 20).await.unwrap());
+        let image = async |rig: &Rig| {
+            let mut pieces = Vec::new();
+            for piece in 0..16 {
+                pieces.push(rig.fast().read(piece << 17, 1 << 17).await.unwrap());
+            }
+            pieces
+        };
+        let (label, before) = (rig.label.0.get().unwrap(), image(&rig).await);
         let view = Cache::view(&handle, rig.setup.clone(), label).await.unwrap();
         handle.sleep(3 * SECOND).await;
         assert_eq!(rig.disk().read(8192, 4096).await.unwrap(), marked(1));
@@ -353,7 +360,7 @@ fn a_view_reads_dirty_data_and_writes_nothing() {
         view.close().await;
         let slow = Bytes::open(&handle, &**rig.setup.slow[0].1.inner());
         assert_eq!(slow.read(8192, 4096).await.unwrap(), marked(0));
-        assert!(rig.label.0.get() == Some(label) && rig.fast().read(0, 2 << 20).await.unwrap() == before);
+        assert!(rig.label.0.get() == Some(label) && image(&rig).await == before);
     });
 }
 
