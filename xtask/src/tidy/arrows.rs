@@ -351,7 +351,6 @@ pub(super) const ARROWS: &[(&str, &[&str])] = &[
             "nvmf-tcp",
             "nvmf-transport",
             "plan",
-            "plan",
             "proto",
             "raft",
             "reactor",
