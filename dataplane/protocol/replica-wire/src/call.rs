@@ -7,7 +7,7 @@ use basalt_ids::{Epoch, VolumeId};
 
 use crate::check::{PageCheck, Suspects};
 use crate::handover::HandoverPart;
-use crate::hash::PageHash;
+use crate::hash::{Digest, PageHash};
 use crate::record::MemberRecord;
 use crate::scrub::ScrubCall;
 
@@ -77,6 +77,8 @@ pub enum Reply {
     Suspects(Suspects),
     /// State of each page of the range.
     Checks(Vec<PageCheck>),
+    /// States and hashes of the pages of the range.
+    Digest(Digest),
 }
 
 impl Reply {

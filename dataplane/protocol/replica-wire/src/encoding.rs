@@ -12,7 +12,7 @@ use basalt_ids::{Epoch, ReplicaId, SetVersion, VolumeId};
 
 use crate::call::{Call, CallError, Raised, Reply, Session};
 use crate::handover::HandoverPart;
-use crate::hash::PageHash;
+use crate::hash::{Digest, PageHash};
 use crate::record::{MemberRecord, Regions};
 
 /// Longest call or answer in bytes.
@@ -47,6 +47,7 @@ const HASHED: u8 = 0x44;
 const INHERITED: u8 = 0x45;
 const SUSPECTED: u8 = 0x46;
 const CHECKED: u8 = 0x47;
+const DIGESTED: u8 = 0x48;
 const SUPERSEDED: u8 = 0x81;
 const NO_SESSION: u8 = 0x82;
 const NOT_READY: u8 = 0x83;
@@ -126,12 +127,11 @@ pub fn encode_answer(answer: &Result<Reply, CallError>) -> Vec<u8> {
                 record.as_ref().map_or(0, MemberRecord::flags) | if *restarted { RESTARTED } else { 0 },
             ),
         Ok(Reply::Changes(ranges)) => begin(CHANGED).ranges(ranges),
-        Ok(Reply::Hashes(hashes)) => {
-            hashes.iter().fold(begin(HASHED).count(hashes.len()), |writer, hash| writer.bytes(&hash.0))
-        }
+        Ok(Reply::Hashes(hashes)) => begin(HASHED).hashes(hashes),
         Ok(Reply::Inherited(part)) => begin(INHERITED).part(part),
         Ok(Reply::Suspects(suspects)) => begin(SUSPECTED).words(&[suspects.next]).ranges(&suspects.ranges),
         Ok(Reply::Checks(checks)) => begin(CHECKED).checks(checks),
+        Ok(Reply::Digest(digest)) => begin(DIGESTED).checks(&digest.checks).hashes(&digest.hashes),
         Err(CallError::Superseded(epoch)) => begin(SUPERSEDED).words(&[epoch.incarnation, epoch.counter]),
         Err(CallError::NoSession) => begin(NO_SESSION),
         Err(CallError::NotReady) => begin(NOT_READY),
@@ -158,10 +158,11 @@ pub fn decode_answer(bytes: &[u8]) -> Result<Result<Reply, CallError>, DecodeErr
             restarted: reader.last_flags() & RESTARTED != 0,
         })),
         CHANGED => Ok(Reply::Changes(reader.ranges()?)),
-        HASHED => Ok(Reply::Hashes(reader.list(PageHash::PER_CALL_MAX, Reader::hash, |_, _| true)?)),
+        HASHED => Ok(Reply::Hashes(reader.hashes()?)),
         INHERITED => Ok(Reply::Inherited(reader.part()?)),
         SUSPECTED => Ok(Reply::Suspects(reader.suspects()?)),
         CHECKED => Ok(Reply::Checks(reader.checks()?)),
+        DIGESTED => Ok(Reply::Digest(Digest { checks: reader.checks()?, hashes: reader.hashes()? })),
         SUPERSEDED => Err(CallError::Superseded(reader.epoch()?)),
         NO_SESSION => Err(CallError::NoSession),
         NOT_READY => Err(CallError::NotReady),
@@ -455,6 +456,7 @@ mod tests {
             ),
             (Call::Scrub(ScrubCall::Poison(5..256)), "0d", range_hex),
             (Call::Scrub(ScrubCall::Repair(5..256)), "0f", range_hex),
+            (Call::Scrub(ScrubCall::Digest(5..256)), "10", range_hex),
             (
                 Call::Scrub(ScrubCall::Store(ScrubRecord::from_words([
                     [5, 256],
@@ -509,6 +511,10 @@ mod tests {
             (
                 Ok(Reply::Checks(vec![Verified(1), Unverified(2), Bad(Some(3)), Bad(None)])),
                 "47 0400 00 01000000 01 02000000 02 01 03000000 02 00",
+            ),
+            (
+                Ok(Reply::Digest(Digest { checks: vec![Verified(1)], hashes: PageHash::of_pages(b"abc") })),
+                "48 0100 00 01000000 0100 ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad",
             ),
             (Err(CallError::NoSession), "82"),
             (Err(CallError::NotReady), "83"),

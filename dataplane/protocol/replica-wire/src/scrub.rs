@@ -22,6 +22,8 @@ pub enum ScrubCall {
     Suspects(u64),
     /// Bytes to read and check; answered by [`Reply::Checks`](crate::Reply::Checks).
     Verify(Range<u64>),
+    /// Bytes to read, check and hash; answered by [`Reply::Digest`](crate::Reply::Digest).
+    Digest(Range<u64>),
     /// Request to trust unverified pages.
     Adopt {
         /// Offset of the first page.

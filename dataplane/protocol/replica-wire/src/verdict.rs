@@ -29,6 +29,16 @@ pub fn judge(copies: &[PageCheck]) -> Verdict {
     }
 }
 
+/// Returns the index of a copy whose content wins. Versions can share the winning checksum, so among the copies
+/// that have it, a `content` must have more than half of the votes.
+#[must_use]
+pub fn winning_copy<T: PartialEq>(copies: &[PageCheck], content: impl Fn(usize) -> T) -> Option<usize> {
+    let Verdict::Winner(winner) = judge(copies) else { return None };
+    let candidates = || (0..copies.len()).filter(|index| copies[*index].content() == Some(winner));
+    let votes = |index| candidates().filter(|other| content(*other) == content(index)).count();
+    candidates().find(|index| votes(*index) * 2 > candidates().count())
+}
+
 impl Verdict {
     /// Returns the checksum that a copy is to adopt: its own, if it is unverified and has won. A side of
     /// a conflict that was adopted first would win the next verdict.
@@ -60,7 +70,7 @@ impl PageCheck {
 mod tests {
     use super::PageCheck::{Bad, Unverified, Verified};
     use super::Verdict::{Conflict, Lost, Winner};
-    use super::judge;
+    use super::{judge, winning_copy};
 
     #[test]
     fn each_rule_decides_in_any_order_of_the_copies() {
@@ -78,6 +88,18 @@ mod tests {
                 copies.rotate_left(1);
                 assert_eq!(judge(&copies), verdict, "{copies:?}");
             }
+        }
+    }
+
+    #[test]
+    fn versions_that_share_a_checksum_need_a_majority() {
+        for (copies, contents, winner) in [
+            ([Verified(1); 3], *b"abb", Some(1)),
+            ([Verified(1); 3], *b"abc", None),
+            ([Verified(1), Verified(1), Bad(Some(1))], *b"abb", None),
+            ([Unverified(2), Verified(1), Bad(Some(1))], *b"abc", Some(1)),
+        ] {
+            assert_eq!(winning_copy(&copies, |index| contents[index]), winner, "{copies:?}");
         }
     }
 

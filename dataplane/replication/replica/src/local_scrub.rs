@@ -11,11 +11,11 @@ use basalt_bdev::{AsyncChannel, BlockCount, BlockDevice, IoError, Lba};
 use basalt_clock::mark;
 use basalt_dma::{Buffer, crc32c};
 use basalt_ids::VolumeId;
-use basalt_lvol::{LogicalVolume, Pool, Verifier, VolumeStatus};
+use basalt_lvol::{LogicalVolume, Pool, Verifier, VolumeStatus, aligned_parts};
 use basalt_reactor::Handle;
 use basalt_replica_wire::{
-    Call, CallError, Link, PageCheck, PageHash, Reply, ScrubCall, Scrubbed, Suspects, Verdict, judge,
-    next_mapped,
+    Call, CallError, Digest, Link, PageHash, Reply, ScrubCall, Scrubbed, Suspects, Verdict, judge,
+    next_mapped, winning_copy,
 };
 use futures::future::join_all;
 
@@ -44,6 +44,27 @@ struct Source {
     /// Channel, opened for the first repair.
     channel: OnceCell<AsyncChannel>,
     is_given_up: Cell<bool>,
+}
+
+/// Digests of one range.
+struct Copies<'a> {
+    own: Digest,
+    others: Vec<(&'a Source, Digest)>,
+}
+
+impl Copies<'_> {
+    fn all(&self) -> impl Iterator<Item = &Digest> {
+        [&self.own].into_iter().chain(self.others.iter().map(|(_, digest)| digest))
+    }
+
+    fn are_hashed(&self) -> bool {
+        self.all().all(|copy| !copy.hashes.is_empty())
+    }
+
+    /// True also if they cannot be compared.
+    fn have_equal_hashes(&self) -> bool {
+        !self.are_hashed() || self.all().all(|copy| copy.hashes == self.own.hashes)
+    }
 }
 
 impl LocalScrub {
@@ -115,22 +136,43 @@ impl LocalScrub {
     /// # Errors
     /// The pool or a link has failed, the volume was fenced, or a holder has no checksums yet.
     pub async fn scrub(&self, range: Range<u64>) -> Result<Scrubbed, CallError> {
-        let own = self.verifier.verify(range.clone()).await.map_err(refusal)?;
-        let others = self.verify_holders(&range, own.len()).await?;
+        let copies = self.examine(range.clone()).await?;
+        if copies.own.part_pages() == 1 || copies.have_equal_hashes() {
+            return self.repair(range.start, &copies).await;
+        }
+        let mut scrubbed = Scrubbed::default();
+        for segment in aligned_parts(range, PageHash::PER_CALL_MAX as u64 * PAGE_BYTES) {
+            scrubbed += self.repair(segment.start, &self.examine(segment).await?).await?;
+        }
+        Ok(scrubbed)
+    }
+
+    /// Judges each page from the byte `start` on. The copies must have equal hashes, or one for each page.
+    async fn repair(&self, start: u64, copies: &Copies<'_>) -> Result<Scrubbed, CallError> {
         let (mut scrubbed, mut adopted) = (Scrubbed::default(), Vec::new());
-        for (nth, own) in own.into_iter().enumerate() {
-            let copies: Vec<_> = others.iter().map(|(_, checks)| checks[nth]).chain([own]).collect();
-            let verdict = judge(&copies);
+        let (all, are_hashed) = (Vec::from_iter(copies.all()), copies.are_hashed());
+        for (nth, own) in copies.own.checks.iter().copied().enumerate() {
+            let checks: Vec<_> = all.iter().map(|copy| copy.checks[nth]).collect();
+            let hash = |index: usize| all[index].hashes_of(nth..nth + 1).filter(|_| are_hashed);
+            let verdict = judge(&checks);
             adopted.push(verdict.adoption(own));
-            let Verdict::Winner(winner) = verdict else {
-                scrubbed.conflicts += u64::from(verdict == Verdict::Conflict);
+            let Some(winner) = winning_copy(&checks, hash) else {
+                scrubbed.conflicts += u64::from(verdict != Verdict::Lost);
                 scrubbed.lost += u64::from(own.content().is_none());
                 continue;
             };
-            let source = others.iter().find(|(_, checks)| checks[nth].content() == Some(winner));
-            let Some((source, _)) = source.filter(|_| own.content() != Some(winner)) else { continue };
-            let offset = range.start + nth as u64 * PAGE_BYTES;
-            let data = self.with_timeout(self.fetch(source, offset, winner)).await?;
+            // The local copy comes first, so it is the winner if it has the winning content.
+            let Some((source, _)) = winner.checked_sub(1).map(|index| &copies.others[index]) else {
+                continue;
+            };
+            let offset = start + nth as u64 * PAGE_BYTES;
+            let data = self.with_timeout(self.fetch(source, offset)).await?;
+            let exact = hash(winner).filter(|_| copies.own.part_pages() == 1);
+            if Some(crc32c(&data)) != checks[winner].content()
+                || exact.is_some_and(|hash| hash != [PageHash::of(&data)])
+            {
+                return Err(failed("a block changed between two reads"));
+            }
             match self.verifier.replace(offset, &data).await {
                 Ok(()) => {
                     mark!("rot-snapshot-repaired");
@@ -141,37 +183,50 @@ impl LocalScrub {
                 Err(error) => return Err(refusal(error)),
             }
         }
-        let have_all_answered = !self.has_absent_peers && others.len() == self.holders.len();
+        let have_all_answered = !self.has_absent_peers && copies.others.len() == self.holders.len();
         if have_all_answered && adopted.iter().any(Option::is_some) {
-            self.verifier.adopt(range.start, &adopted).await.map_err(refusal)?;
+            self.verifier.adopt(start, &adopted).await.map_err(refusal)?;
         }
         Ok(scrubbed)
     }
 
-    /// Asks the holders for the states of their pages. One whose pool has failed is left out.
-    async fn verify_holders(
-        &self,
-        range: &Range<u64>,
-        pages: usize,
-    ) -> Result<Vec<(&Source, Vec<PageCheck>)>, CallError> {
-        let call = Call::Scrub(ScrubCall::Verify(range.clone()));
+    /// Verifies a range here and on the holders. One whose pool has failed is left out.
+    async fn examine(&self, range: Range<u64>) -> Result<Copies<'_>, CallError> {
         let asked: Vec<_> = self.holders.iter().filter(|holder| !holder.is_given_up.get()).collect();
-        let answers = join_all(asked.iter().map(|holder| self.with_timeout(holder.link.call(call.clone()))));
-        let mut all = Vec::new();
-        for (holder, answer) in asked.iter().copied().zip(answers.await) {
+        let own = match asked.is_empty() {
+            true => self.verifier.verify(range.clone()).await.map(Digest::from),
+            false => self.verifier.digest(range.clone()).await,
+        };
+        let (own, mut others) = (own.map_err(refusal)?, Vec::new());
+        let answers = join_all(asked.iter().map(|holder| self.digest_of(holder, range.clone()))).await;
+        for (holder, answer) in asked.into_iter().zip(answers) {
             match answer {
-                Ok(Reply::Checks(checks)) if checks.len() == pages => all.push((holder, checks)),
+                Ok(Reply::Digest(digest)) if digest.checks.len() == own.checks.len() => {
+                    others.push((holder, digest));
+                }
                 Ok(_) => return Err(wrong_reply()),
                 Err(CallError::Failed(_)) => {}
                 Err(_) if self.has_optional_holders => holder.is_given_up.set(true),
                 Err(error) => return Err(error),
             }
         }
-        Ok(all)
+        Ok(Copies { own, others })
     }
 
-    /// Reads a page that must have this checksum.
-    async fn fetch(&self, source: &Source, offset: u64, checksum: u32) -> Result<Buffer, CallError> {
+    /// Asks a holder for its digest. An older release gives only the states of its pages.
+    async fn digest_of(&self, holder: &Source, range: Range<u64>) -> Result<Reply, CallError> {
+        let call = |call| self.with_timeout(holder.link.call(Call::Scrub(call)));
+        match call(ScrubCall::Digest(range.clone())).await {
+            Err(CallError::Failed(_)) => match call(ScrubCall::Verify(range)).await? {
+                Reply::Checks(checks) => Ok(Reply::Digest(checks.into())),
+                _ => Err(wrong_reply()),
+            },
+            answer => answer,
+        }
+    }
+
+    /// Reads a page of a holder.
+    async fn fetch(&self, source: &Source, offset: u64) -> Result<Buffer, CallError> {
         let channel = match source.channel.get() {
             Some(channel) => channel,
             None => {
@@ -180,10 +235,8 @@ impl LocalScrub {
                 source.channel.get_or_init(|| AsyncChannel::new(&self.handle, channel))
             }
         };
-        let read =
-            channel.read(Lba(offset / PAGE_BYTES), BlockCount(1), Buffer::zeroed(PageHash::PAGE_BYTES));
-        let data = read.await.map_err(failed)?;
-        if crc32c(&data) == checksum { Ok(data) } else { Err(failed("a block changed between two reads")) }
+        let page = Buffer::zeroed(PageHash::PAGE_BYTES);
+        channel.read(Lba(offset / PAGE_BYTES), BlockCount(1), page).await.map_err(failed)
     }
 
     async fn with_timeout<T>(

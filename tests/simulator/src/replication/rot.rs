@@ -31,6 +31,7 @@ const BUGS: &[&str] = &[
     "lvol-copy-blesses-rot",
     "mirror-lost-page-not-poisoned",
     "mirror-resync-prefers-unverified",
+    "mirror-scrub-compares-checksums",
     "mirror-scrub-skips-rewrite",
     "mirror-scrub-without-range-lock",
 ];

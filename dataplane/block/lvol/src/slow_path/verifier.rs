@@ -9,7 +9,7 @@ use std::sync::Arc;
 use basalt_bdev::IoError;
 use basalt_dma::Buffer;
 use basalt_reactor::Handle;
-use basalt_replica_wire::{PageCheck, Suspects};
+use basalt_replica_wire::{Digest, PageCheck, PageHash, Suspects};
 
 use super::SlowPath;
 use crate::checksums::checker::Checker;
@@ -66,6 +66,23 @@ impl Verifier {
             Ok(())
         })
         .await
+    }
+
+    /// Same as [`Self::verify`], and hashes the data that it has read.
+    pub async fn digest(&self, range: Range<u64>) -> Result<Digest, IoError> {
+        let (mut data, checks) = match self.salvage_with_checks(range.clone()).await {
+            Err(IoError::Medium) => self.salvage_page_by_page(range).await?,
+            found => found?,
+        };
+        // Poison differs from pool to pool.
+        let bad = data.chunks_mut(PAGE_BYTES).zip(&checks).filter(|(_, check)| check.content().is_none());
+        bad.for_each(|(page, _)| page.fill(0));
+        let mut digest = Digest::from(checks);
+        for part in data.chunks(digest.part_pages() * PAGE_BYTES) {
+            digest.hashes.push(PageHash::of(part));
+            self.0.handle.yield_now().await;
+        }
+        Ok(digest)
     }
 
     /// Trusts each unverified page whose content still has the given CRC, and returns their number.
@@ -146,6 +163,22 @@ impl Verifier {
         .await
     }
 
+    /// Same as [`Self::salvage_with_checks`], but a page that the disk cannot read is bad.
+    async fn salvage_page_by_page(&self, range: Range<u64>) -> Result<(Buffer, Vec<PageCheck>), IoError> {
+        let (mut data, mut checks) = (Buffer::zeroed(self.pages(&range)? * PAGE_BYTES), Vec::new());
+        for (page, content) in aligned_parts(range, UNIT_BYTES).zip(data.chunks_mut(PAGE_BYTES)) {
+            checks.push(match self.salvage_with_checks(page.clone()).await {
+                Ok((found, checks)) => {
+                    content.copy_from_slice(&found);
+                    checks[0]
+                }
+                Err(IoError::Medium) => PageCheck::Bad(self.verify(page).await?[0].expected()),
+                Err(error) => return Err(error),
+            });
+        }
+        Ok((data, checks))
+    }
+
     /// True if one of these whole sectors is poison.
     #[must_use]
     pub fn is_poison(&self, sectors: &[u8]) -> bool {
@@ -158,26 +191,40 @@ impl Verifier {
         Ok(Suspects { ranges: runs.into_iter().map(|(run, _)| run).collect(), next })
     }
 
+    /// Lists the pages that are known to be bad.
+    pub async fn bad_ranges(&self) -> Result<Vec<Range<u64>>, IoError> {
+        let mut bad = Vec::new();
+        self.visit_suspects(|run, is_bad| bad.extend(is_bad.then_some(run))).await?;
+        Ok(bad)
+    }
+
     /// Counts all suspects.
     pub async fn census(&self) -> Result<Census, IoError> {
-        let (mut census, mut from) = (Census::default(), 0);
+        let mut census = Census::default();
+        let count = |run: Range<u64>, is_bad| {
+            let pages = (run.end - run.start) / UNIT_BYTES;
+            if is_bad {
+                census.bad += pages;
+                let room = OFFSETS_MAX - census.bad_offsets.len();
+                census.bad_offsets.extend(run.step_by(PAGE_BYTES).take(room));
+            } else {
+                census.unverified += pages;
+            }
+        };
+        self.visit_suspects(count).await?;
+        Ok(census)
+    }
+
+    /// Calls `visit` with each run of suspects, and whether it is bad.
+    async fn visit_suspects(&self, mut visit: impl FnMut(Range<u64>, bool)) -> Result<(), IoError> {
+        let mut from = 0;
         while from < self.0.volume.info.bytes() {
             let SuspectRuns { runs, next } = self.suspect_runs(from).await?;
-            for (run, is_bad) in runs {
-                let pages = (run.end - run.start) / UNIT_BYTES;
-                if is_bad {
-                    census.bad += pages;
-                    census
-                        .bad_offsets
-                        .extend(run.step_by(PAGE_BYTES).take(OFFSETS_MAX - census.bad_offsets.len()));
-                } else {
-                    census.unverified += pages;
-                }
-            }
+            runs.into_iter().for_each(|(run, is_bad)| visit(run, is_bad));
             from = next;
             self.0.handle.yield_now().await;
         }
-        Ok(census)
+        Ok(())
     }
 
     async fn suspect_runs(&self, from: u64) -> Result<SuspectRuns, IoError> {

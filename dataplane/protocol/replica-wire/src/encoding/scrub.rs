@@ -11,6 +11,7 @@ const ADOPT: u8 = 12;
 const POISON: u8 = 13;
 const STORE_SCRUB: u8 = 14;
 const REPAIR: u8 = 15;
+const DIGEST: u8 = 16;
 const VERIFIED: u8 = 0;
 const UNVERIFIED: u8 = 1;
 const BAD: u8 = 2;
@@ -24,6 +25,7 @@ impl Writer {
         match call {
             ScrubCall::Suspects(from) => begin(SUSPECTS).words(&[*from]),
             ScrubCall::Verify(range) => begin(VERIFY).words(&[range.start, range.end]),
+            ScrubCall::Digest(range) => begin(DIGEST).words(&[range.start, range.end]),
             ScrubCall::Adopt { offset, checksums } => {
                 let head = begin(ADOPT).words(&[*offset]).count(checksums.len());
                 checksums
@@ -34,6 +36,10 @@ impl Writer {
             ScrubCall::Repair(range) => begin(REPAIR).words(&[range.start, range.end]),
             ScrubCall::Store(record) => begin(STORE_SCRUB).words(record.to_words().as_flattened()),
         }
+    }
+
+    pub(super) fn hashes(self, hashes: &[PageHash]) -> Self {
+        hashes.iter().fold(self.count(hashes.len()), |writer, hash| writer.bytes(&hash.0))
     }
 
     pub(super) fn checks(self, checks: &[PageCheck]) -> Self {
@@ -50,6 +56,7 @@ impl Reader<'_> {
         Ok(match kind {
             SUSPECTS => ScrubCall::Suspects(self.word()?),
             VERIFY => ScrubCall::Verify(self.range()?),
+            DIGEST => ScrubCall::Digest(self.range()?),
             ADOPT => ScrubCall::Adopt {
                 offset: self.word()?,
                 checksums: self.list(PAGES_MAX, |reader| reader.optional(Self::checksum), |_, _| true)?,
@@ -69,6 +76,10 @@ impl Reader<'_> {
 
     pub(super) fn suspects(&mut self) -> Decoded<Suspects> {
         Ok(Suspects { next: self.word()?, ranges: self.ranges()? })
+    }
+
+    pub(super) fn hashes(&mut self) -> Decoded<Vec<PageHash>> {
+        self.list(PageHash::PER_CALL_MAX, Self::hash, |_, _| true)
     }
 
     pub(super) fn checks(&mut self) -> Decoded<Vec<PageCheck>> {

@@ -8,7 +8,7 @@
 use basalt_bdev::{IoError, Operation};
 use basalt_clock::{mark, planted};
 use basalt_dma::{Lent, Payload};
-use basalt_replica_wire::{Call, CallError, PageCheck, ScrubCall, Scrubbed, Verdict, judge};
+use basalt_replica_wire::{Call, CallError, PageCheck, ScrubCall, Scrubbed, winning_copy};
 use tracing::debug;
 
 use super::scrub::Checks;
@@ -62,10 +62,8 @@ impl Job {
                 counts.lost += 1;
                 continue;
             };
-            let winner = majority(&sources, nth).or_else(|| {
-                let index = winning_replica(checks.as_ref()?, page)?;
-                sources.iter().find(|source| source.index == index)?.page(nth)
-            });
+            let of = |index| sources.iter().find(|source| source.index == index)?.page(nth);
+            let winner = majority(&sources, nth).or_else(|| winning_content(checks.as_ref()?, page, of));
             data[span.locate(page)].copy_from_slice(winner.unwrap_or(nearest));
             if winner.is_none() && suspect != ReplicaMask::MAX {
                 disputed.push((nth, page));
@@ -174,13 +172,17 @@ fn majority<'a>(sources: &[&'a Content], nth: usize) -> Option<&'a [u8]> {
     readable().find(|page| readable().filter(|other| other == page).count() * 2 > readable().count())
 }
 
-/// Index of a replica whose content wins the verdict.
-fn winning_replica(checks: &Checks, page: Span) -> Option<usize> {
-    let Verdict::Winner(winner) = judge(&checks.copies(page)) else { return None };
+/// Content that wins the verdict. `of` gives that of the replica with an index.
+fn winning_content<'a>(
+    checks: &Checks,
+    page: Span,
+    of: impl Fn(usize) -> Option<&'a [u8]>,
+) -> Option<&'a [u8]> {
+    let (replicas, copies): (Vec<_>, Vec<_>) = checks.of(page).unzip();
+    let mut winner = winning_copy(&copies, |nth| of(replicas[nth]))?;
     mark!("rot-verified-copy-wins");
-    let wins = |check: PageCheck| match planted!("mirror-resync-prefers-unverified") {
-        true => matches!(check, PageCheck::Unverified(_)),
-        false => check.content() == Some(winner),
-    };
-    checks.of(page).find(|(_, check)| wins(*check)).map(|(index, _)| index)
+    if planted!("mirror-resync-prefers-unverified") {
+        winner = copies.iter().position(|check| matches!(check, PageCheck::Unverified(_)))?;
+    }
+    of(replicas[winner])
 }

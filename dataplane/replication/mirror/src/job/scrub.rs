@@ -8,7 +8,7 @@ use std::sync::{Arc, OnceLock};
 
 use basalt_bdev::IoError;
 use basalt_clock::{mark, planted};
-use basalt_replica_wire::{Call, CallError, PageCheck, Reply, ScrubCall, Scrubbed, Suspects, judge};
+use basalt_replica_wire::{Call, CallError, Digest, PageCheck, Reply, ScrubCall, Scrubbed, Suspects, judge};
 
 use super::Job;
 use crate::integrity::RelayedCall;
@@ -18,17 +18,17 @@ use crate::span::{PAGE_BYTES, SEGMENT_BYTES_MAX, Span, merged, to_usize};
 /// Values with the indexes of the replicas that they are from.
 type ByReplica<T> = Vec<(usize, T)>;
 
-/// States of the pages of a span on some replicas.
+/// States of the pages of a span on some replicas, with their hashes if those were asked for.
 pub(super) struct Checks {
     span: Span,
-    replicas: ByReplica<Vec<PageCheck>>,
+    replicas: ByReplica<Digest>,
 }
 
 impl Checks {
     /// States of one page, with the index of each replica.
     pub(super) fn of(&self, page: Span) -> impl Iterator<Item = (usize, PageCheck)> {
-        let nth = to_usize((page.start - self.span.start) / PAGE_BYTES);
-        self.replicas.iter().map(move |(index, checks)| (*index, checks[nth]))
+        let nth = self.pages(page).start;
+        self.replicas.iter().map(move |(index, digest)| (*index, digest.checks[nth]))
     }
 
     pub(super) fn copies(&self, page: Span) -> Vec<PageCheck> {
@@ -37,10 +37,20 @@ impl Checks {
 
     /// True if all replicas can read a part of the span, and have the same content there.
     fn agree(&self, part: Span) -> bool {
-        part.chunks(PAGE_BYTES).all(|page| {
+        let has_one_checksum = |page| {
             let mut contents = self.of(page).map(|(_, check)| check.content());
             contents.next().is_some_and(|first| first.is_some() && contents.all(|other| other == first))
-        })
+        };
+        let mut hashes = self.replicas.iter().map(|(_, digest)| digest.hashes_of(self.pages(part)));
+        let first = hashes.next().flatten();
+        part.chunks(PAGE_BYTES).all(has_one_checksum)
+            && (hashes.all(|other| other == first) || planted!("mirror-scrub-compares-checksums"))
+    }
+
+    /// Numbers of the pages of a part within the span.
+    fn pages(&self, part: Span) -> Range<usize> {
+        let (start, end) = (part.start - self.span.start, part.end - self.span.start);
+        to_usize(start / PAGE_BYTES)..to_usize(end.div_ceil(PAGE_BYTES))
     }
 }
 
@@ -51,7 +61,7 @@ impl Job {
         if span.bytes() == 0 {
             return Ok(scrubbed);
         }
-        let checks = self.verify(self.replicas_to_scrub(span)?, span).await?;
+        let checks = self.digest(self.replicas_to_scrub(span)?, span).await?;
         let segments = || span.chunks(SEGMENT_BYTES_MAX);
         for run in merged(segments().filter(|segment| checks.agree(*segment))) {
             self.adopt(run, &checks).await?;
@@ -137,10 +147,31 @@ impl Job {
 
     /// Has the replicas in `mask` check a span that begins at a page.
     pub(super) async fn verify(&self, mask: ReplicaMask, span: Span) -> Result<Checks, CallError> {
+        self.examine(mask, span, ScrubCall::Verify).await
+    }
+
+    /// Same as [`Self::verify`], with hashes if there are replicas to compare. An older release has none.
+    async fn digest(&self, mask: ReplicaMask, span: Span) -> Result<Checks, CallError> {
+        if mask.count_ones() > 1 {
+            match self.examine(mask, span, ScrubCall::Digest).await {
+                Err(CallError::Failed(_)) => {}
+                found => return found,
+            }
+        }
+        self.verify(mask, span).await
+    }
+
+    async fn examine(
+        &self,
+        mask: ReplicaMask,
+        span: Span,
+        call: fn(Range<u64>) -> ScrubCall,
+    ) -> Result<Checks, CallError> {
         let pages = to_usize(span.bytes().div_ceil(PAGE_BYTES));
-        let answers = self.call(mask, &Call::Scrub(ScrubCall::Verify(span.whole_pages()))).await?;
+        let answers = self.call(mask, &Call::Scrub(call(span.whole_pages()))).await?;
         let replicas = answers.into_iter().map(|(index, answer)| match answer? {
-            Reply::Checks(checks) if checks.len() == pages => Ok((index, checks)),
+            Reply::Checks(checks) if checks.len() == pages => Ok((index, checks.into())),
+            Reply::Digest(digest) if digest.checks.len() == pages => Ok((index, digest)),
             _ => Err(wrong_reply()),
         });
         Ok(Checks { span, replicas: replicas.collect::<Result<_, _>>()? })
@@ -179,7 +210,7 @@ impl Job {
     /// Has each replica trust its unverified pages in a part of the checked span, if they have won.
     async fn adopt(&self, part: Span, checks: &Checks) -> Result<(), CallError> {
         for (nth, (index, own)) in checks.replicas.iter().enumerate() {
-            if !own.iter().any(|check| matches!(check, PageCheck::Unverified(_))) {
+            if !own.checks.iter().any(|check| matches!(check, PageCheck::Unverified(_))) {
                 continue;
             }
             let pages = part.chunks(PAGE_BYTES).map(|page| checks.copies(page));

@@ -236,3 +236,24 @@ fn a_refused_write_to_a_lost_page_drops_no_replica() {
         assert_eq!(rig.stats().member_failures, 0);
     });
 }
+
+#[test]
+fn a_scrub_finds_a_stale_page_that_has_the_right_checksum() {
+    serving(async |rig| {
+        let scrubber = enable(&rig);
+        rig.write(0..64, 1).await;
+        rig.settle().await;
+        let scrub = async || scrubber.scrub(0..64 * PAGE).await.unwrap();
+        rig.replica(1).blocks.insert(41, 129);
+        rig.replica(3).is_old = true;
+        assert_eq!(scrub().await, Scrubbed::default());
+        rig.replica(3).is_old = false;
+        assert_eq!(scrub().await, Scrubbed { repaired: 1, ..Scrubbed::default() });
+        assert_eq!(rig.replica(1).blocks[&41], 1);
+
+        rig.drop_member(3).await;
+        rig.replica(1).blocks.insert(41, 129);
+        assert_eq!(scrub().await, Scrubbed { conflicts: 1, ..Scrubbed::default() });
+        assert_eq!([1, 2].map(|id| rig.replica(id).blocks[&41]), [129, 1]);
+    });
+}

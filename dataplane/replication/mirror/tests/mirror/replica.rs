@@ -14,8 +14,8 @@ use basalt_clock::Instant;
 use basalt_ids::VolumeId;
 use basalt_reactor::Handle;
 use basalt_replica_wire::{
-    Call, CallError, HandoverPart, Link, LocalFuture, MemberRecord, PageCheck, PageHash, Raised, Reply,
-    ScrubCall, ScrubRecord, Session, Suspects,
+    Call, CallError, Digest, HandoverPart, Link, LocalFuture, MemberRecord, PageCheck, PageHash, Raised,
+    Reply, ScrubCall, ScrubRecord, Session, Suspects,
 };
 
 pub(crate) const BLOCK: usize = 4096;
@@ -107,7 +107,10 @@ impl State {
     fn answer(&mut self, session: Session, call: Call) -> Result<Reply, CallError> {
         match (call, self.session) {
             _ if self.fault == Some(Fault::Dead) => return Err(CallError::Unreachable("dead".into())),
-            (Call::Hashes(_) | Call::HandOver(_) | Call::Inherit(_), _) if self.is_old => {
+            (
+                Call::Hashes(_) | Call::HandOver(_) | Call::Inherit(_) | Call::Scrub(ScrubCall::Digest(_)),
+                _,
+            ) if self.is_old => {
                 return Err(CallError::Failed("unknown kind".into()));
             }
             (Call::HandOver(part), _) => self.handover.push(part),
@@ -161,10 +164,10 @@ impl State {
         Ok(Reply::Done)
     }
 
-    /// Answers with the byte of each block as its checksum.
+    /// Answers with the low seven bits of each block's byte as its checksum.
     fn scrub(&mut self, call: ScrubCall) -> Reply {
         let block = BLOCK as u64;
-        let check = |lba| match self.blocks.get(&lba).copied().map(u32::from) {
+        let check = |lba| match self.blocks.get(&lba).copied().map(|byte| u32::from(byte % 128)) {
             byte if self.unreadable.contains(&lba) => PageCheck::Bad(byte),
             byte if self.unverified.contains(&lba) => PageCheck::Unverified(byte.unwrap_or(0)),
             byte => PageCheck::Verified(byte.unwrap_or(0)),
@@ -179,6 +182,14 @@ impl State {
             }
             ScrubCall::Verify(range) => {
                 return Reply::Checks((range.start / block..range.end / block).map(check).collect());
+            }
+            ScrubCall::Digest(range) => {
+                let blocks = Vec::from_iter(range.start / block..range.end / block);
+                let mut digest = Digest::from(Vec::from_iter(blocks.iter().copied().map(check)));
+                let byte = |lba: &u64| self.blocks.get(lba).copied().unwrap_or(0);
+                let hash = |part: &[u64]| PageHash::of(&Vec::from_iter(part.iter().map(byte)));
+                digest.hashes = blocks.chunks(digest.part_pages()).map(hash).collect();
+                return Reply::Digest(digest);
             }
             ScrubCall::Adopt { offset, checksums } => {
                 let matching =

@@ -137,3 +137,33 @@ fn a_holder_adopts_only_what_wins_a_comparison_with_all_others() {
         }
     });
 }
+
+#[test]
+fn a_holder_finds_a_stale_page_that_has_the_right_checksum() {
+    run(5, |handle| async move {
+        // The difference is the polynomial of CRC32C.
+        let mut stale = [1; 4096];
+        stale[..5].copy_from_slice(&[0xf1, 0x76, 0xec, 0x05, 0x01].map(|bits: u8| bits ^ 1));
+        assert_eq!(crc32c(&stale), crc32c(&[1; 4096]));
+        let (mut holders, disks) = (Vec::new(), [(); 3].map(|()| ram(16 * MIB)));
+        for disk in &disks {
+            let holder = written(&handle, disk).await;
+            holder.pool.snapshot(volume_id(1), snapshot(2)).await.unwrap();
+            holders.push(holder);
+        }
+        let (disk, (_, at)) =
+            (Bytes::open(&handle, &*disks[0]), holders[0].pool.locate_data(volume_id(2), 4096).unwrap());
+        disk.write(at, &stale).await.unwrap();
+        let scrub = async |own: usize, others: &[usize]| {
+            let links =
+                others.iter().map(|other| Rc::new(copy_of(&holders[*other], 2, None).0) as Rc<dyn Link>);
+            let deadline = Duration::from_secs(3);
+            let pass = LocalScrub::new(&handle, &holders[own].pool, volume_id(2), links.collect(), deadline);
+            pass.unwrap().scrub(0..MIB).await.unwrap()
+        };
+        assert_eq!(scrub(0, &[1]).await, Scrubbed { conflicts: 1, ..Scrubbed::default() });
+        assert_eq!(scrub(1, &[0, 2]).await, Scrubbed::default());
+        assert_eq!(scrub(0, &[1, 2]).await, Scrubbed { repaired: 1, ..Scrubbed::default() });
+        assert_eq!(disk.read(at, 4096).await, Ok(vec![1; 4096]));
+    });
+}

@@ -53,6 +53,7 @@ pub(super) const EPISODES: &[Episode] = &[
     Episode { setup: Setup::SlowScrub, ..episode("crash in a scrub", &[2, 3], interrupted_scrub) },
     episode("crashes under load", &[1, 2, 3], crashes),
     Episode { setup: Setup::LeastMemory, ..episode("checksums that leave memory", &[1, 2], eviction) },
+    episode("rot that has the right checksum", &[3], collision),
 ];
 
 const fn episode(name: &'static str, replicas: &'static [u8], run: Run) -> Episode {
@@ -77,6 +78,13 @@ fn scrub(world: &mut World, pages: &mut [Page]) -> Result<(), Violation> {
         (status.found < count || status.repaired < count || status.scrubbed_at.is_none())
             .then(|| format!("{count} pages were damaged"))
     })
+}
+
+fn collision(world: &mut World, pages: &mut [Page]) -> Result<(), Violation> {
+    let snapshot = world.perhaps_snapshot()?;
+    world.spoil(world.subject().id, pages, &[Harm::Colliding], |node, page| node == page.spared)?;
+    world.scrub()?;
+    snapshot.map_or(Ok(()), |id| world.expect_on_disks(id, pages))
 }
 
 fn join(world: &mut World, pages: &mut [Page]) -> Result<(), Violation> {
