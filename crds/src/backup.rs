@@ -17,6 +17,9 @@ use crate::{Condition, rules};
 /// applied again adopts its backup instead of taking another one.
 pub const BACKUP_ID_ANNOTATION: &str = "basalt.storage/backup-id";
 
+/// Reason of a backup that is ready, and lacks blocks that its volume had lost.
+pub const READY_WITH_HOLES: &str = "ReadyWithHoles";
+
 /// Specification of a backup: its target, and one of `volume`, `snapshot` and `backupId`.
 #[derive(CustomResource, KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]

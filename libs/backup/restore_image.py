@@ -37,12 +37,13 @@ class Pointer(NamedTuple):
     sha256: bytes
 
 
-def read_document(path: Path) -> dict[str, Any]:
-    """Returns the JSON of a head or manifest."""
+def read_document(path: Path, *versions: int) -> dict[str, Any]:
+    """Returns the JSON of a head or manifest that has one of these versions."""
     checksum, _, rest = path.read_bytes().partition(b" ")
     header, _, body = rest.partition(b"\n")
-    if checksum != hashlib.sha256(rest).hexdigest().encode() or header != b"basalt-backup 1":
-        sys.exit(f"{path} is damaged, or is not of version 1")
+    is_known = header in (b"basalt-backup %d" % version for version in versions)
+    if checksum != hashlib.sha256(rest).hexdigest().encode() or not is_known:
+        sys.exit(f"{path} is damaged, or has a version that this script does not know")
     return dict(json.loads(body))
 
 
@@ -51,10 +52,10 @@ def read_manifest(history: Path, backup: str) -> dict[str, Any]:
     heads = sorted(history.glob("head/" + "[0-9]" * 10))
     if not heads:
         sys.exit(f"{history} has no head; check the folder and the backup's id")
-    runs = {entry["id"]: entry["run"] for entry in read_document(heads[-1])["backups"]}
+    runs = {entry["id"]: entry["run"] for entry in read_document(heads[-1], 1)["backups"]}
     if backup not in runs:
         sys.exit("\n".join(["no such backup; the history has:", *(f"{history.name}.{it}" for it in runs)]))
-    return read_document(history / f"manifests/{runs[backup]:010}")
+    return read_document(history / f"manifests/{runs[backup]:010}", 1, 2)
 
 
 def read_item(history: Path, pointer: Pointer) -> bytes:
@@ -149,10 +150,15 @@ def main() -> None:
     keys = parser.add_mutually_exclusive_group()
     keys.add_argument("--key-file", type=Path, help="the backup key, for an encrypted volume")
     keys.add_argument("--ciphertext", action="store_true", help="leave an encrypted volume encrypted")
+    parser.add_argument("--zero-lost-blocks", action="store_true", help="write zeroes for lost blocks")
     arguments = parser.parse_args()
     name, _, backup = arguments.backup.partition(".")
     history = arguments.folder / "histories" / name
     manifest = read_manifest(history, backup)
+    for hole in manifest.get("holes", []):
+        print(f"the volume had lost the bytes {hole['start']} to {hole['end'] - 1}", file=sys.stderr)
+    if "holes" in manifest and not arguments.zero_lost_blocks:
+        sys.exit("an image cannot mark them as lost; pass --zero-lost-blocks")
     decrypt = None
     if manifest["info"]["key"] and not arguments.ciphertext:
         if not arguments.key_file:

@@ -132,9 +132,9 @@ impl Source for Image {
         reply(Ok(Some(Changes { size: VOLUME_BYTES, ranges: self.changed.clone(), next: None })))
     }
 
-    fn read(&self, range: Range<u64>) -> Reply<'_, Vec<u8>> {
+    fn read(&self, range: Range<u64>) -> Reply<'_, basalt_backup::Data> {
         let mut bytes = vec![0; usize::try_from(range.end - range.start).expect("a read has at most 4 MiB")];
-        reply(self.file.read_exact_at(&mut bytes, range.start).map(|()| bytes))
+        reply(self.file.read_exact_at(&mut bytes, range.start).map(|()| bytes.into()))
     }
 }
 
@@ -148,6 +148,10 @@ impl Sink for Image {
 
     fn zero(&self, _range: Range<u64>) -> Reply<'_, ()> {
         unreachable!("no restore has a base")
+    }
+
+    fn poison(&self, _hole: Range<u64>) -> Reply<'_, ()> {
+        unreachable!("no block is lost")
     }
 }
 

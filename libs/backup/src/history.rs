@@ -11,7 +11,9 @@ use futures::{StreamExt, TryStreamExt, stream};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use crate::document::Document;
 use crate::failure::{conflict, damaged, is_damage, missing, not_found};
+use crate::holes::Holes;
 use crate::pack::{Form, PackId};
 use crate::page::{Pointer, SIZE_MAX};
 use crate::{Result, Store, document};
@@ -66,12 +68,38 @@ pub(crate) struct Checkpoint {
     pub(crate) root: Option<Pointer>,
     pub(crate) position: u64,
     pub(crate) sent_bytes: u64,
+    /// True if the tree has zeroes in place of lost blocks. Never set in a head.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) has_holes: bool,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Manifest {
     pub(crate) info: BackupInfo,
     pub(crate) root: Option<Pointer>,
+    #[serde(default, skip_serializing_if = "Holes::is_empty")]
+    pub(crate) holes: Holes,
+}
+
+/// Version of a document with holes. An older reader would take them for zeroes, and refuses it.
+const VERSION_WITH_HOLES: u32 = 2;
+
+impl Document for Head {}
+
+impl Document for Checkpoint {
+    const VERSION_MAX: u32 = VERSION_WITH_HOLES;
+
+    fn version(&self) -> u32 {
+        if self.has_holes { VERSION_WITH_HOLES } else { 1 }
+    }
+}
+
+impl Document for Manifest {
+    const VERSION_MAX: u32 = VERSION_WITH_HOLES;
+
+    fn version(&self) -> u32 {
+        if self.holes.is_empty() { 1 } else { VERSION_WITH_HOLES }
+    }
 }
 
 impl Head {
@@ -170,6 +198,9 @@ impl History<'_> {
     pub(crate) async fn manifest(self, entry: Entry) -> Result<Manifest> {
         let (key, id) = (self.key("manifests", entry.run), BackupId { history: self.id, backup: entry.id });
         match document::read::<Manifest>(self.store, &key).await? {
+            Some(manifest) if !manifest.holes.are_valid(manifest.info.size) => {
+                Err(damaged(&key, "its holes are invalid"))
+            }
             Some(manifest) if manifest.info.id == id && manifest.info.size <= SIZE_MAX => Ok(manifest),
             Some(_) => Err(damaged(&key, "it describes another backup")),
             None => Err(missing(&key)),

@@ -11,6 +11,7 @@ mod collect;
 mod document;
 mod failure;
 mod history;
+mod holes;
 #[cfg(feature = "testing")]
 pub mod memory;
 mod pack;
@@ -27,8 +28,9 @@ mod upload;
 
 pub use catalogue::{describe, histories, list, survey};
 pub use collect::{DEAD_BYTES_IGNORED, delete};
+pub use holes::BLOCK_BYTES;
 pub use page::CHUNK_BYTES;
-pub use ports::{Reply, Sink, Source, Store};
+pub use ports::{Data, Reply, Sink, Source, Store};
 pub use probe::probe;
 pub use restore::{restore, verify};
 pub use upload::{backup, backup_in_packs};

@@ -9,7 +9,7 @@ use basalt_calls::{BackupId, BackupInfo, Changes, Description};
 use basalt_ids::VolumeId;
 
 use crate::page::{CHUNK, CHUNK_BYTES, ZEROES};
-use crate::{Reply, Sink, Source, Store};
+use crate::{BLOCK_BYTES, Data, Reply, Sink, Source, Store};
 
 /// Ranges in a page of changes. They are few, so that tests meet the ends of pages.
 const RANGES_PER_PAGE: usize = 5;
@@ -28,6 +28,8 @@ pub struct MemoryImage {
     pub size: u64,
     /// Snapshots that it can be compared with.
     pub bases: BTreeMap<VolumeId, MemoryImage>,
+    /// Offsets of the blocks that read as media errors.
+    pub lost: RefCell<BTreeSet<u64>>,
     chunks: RefCell<BTreeMap<u64, Rc<Vec<u8>>>>,
 }
 
@@ -91,6 +93,7 @@ impl MemoryImage {
     /// If `offset` is not the start of a chunk, or the bytes pass the end.
     pub fn fill(&self, offset: u64, bytes: &[u8]) {
         assert!(offset.is_multiple_of(CHUNK) && offset + bytes.len() as u64 <= self.size);
+        self.discard(offset..(offset + bytes.len() as u64).next_multiple_of(CHUNK));
         for (chunk, bytes) in (offset / CHUNK..).zip(bytes.chunks(CHUNK_BYTES)) {
             self.chunks.borrow_mut().insert(chunk, Rc::new([bytes, &ZEROES[bytes.len()..]].concat()));
         }
@@ -99,6 +102,15 @@ impl MemoryImage {
     /// Frees the chunks that start in a range of bytes.
     pub fn discard(&self, range: Range<u64>) {
         self.chunks.borrow_mut().retain(|chunk, _| !range.contains(&(chunk * CHUNK)));
+        self.lost.borrow_mut().retain(|offset| !range.contains(&(offset - offset % CHUNK)));
+    }
+
+    /// Loses the block at an offset. Its data becomes zeroes.
+    pub fn lose(&self, offset: u64) {
+        if let Some(chunk) = self.chunks.borrow_mut().get_mut(&(offset / CHUNK)) {
+            Rc::make_mut(chunk)[index(offset % CHUNK)..][..index(BLOCK_BYTES)].fill(0);
+        }
+        self.lost.borrow_mut().insert(offset);
     }
 
     /// Lists the offsets of the chunks that read differently in `other`, up to this image's end.
@@ -125,18 +137,27 @@ impl Source for MemoryImage {
         ready(Some(Changes { size: self.size, ranges, next: rest.next().map(|range| range.start) }))
     }
 
-    fn read(&self, range: Range<u64>) -> Reply<'_, Vec<u8>> {
+    fn read(&self, range: Range<u64>) -> Reply<'_, Data> {
         assert!(range.start.is_multiple_of(CHUNK) && range.end <= self.size);
         let mut bytes = Vec::new();
         for chunk in range.start / CHUNK..range.end.div_ceil(CHUNK) {
             bytes.extend_from_slice(content(&self.chunks.borrow(), chunk));
         }
         bytes.truncate(index(range.end - range.start));
-        ready(bytes)
+        ready(Data { bytes, lost: self.lost.borrow().range(range).copied().collect() })
     }
 }
 
 impl Sink for MemoryImage {
+    fn damage(&self) -> Reply<'_, Vec<Range<u64>>> {
+        ready(self.lost.borrow().iter().map(|offset| *offset..offset + BLOCK_BYTES).collect())
+    }
+
+    fn poison(&self, hole: Range<u64>) -> Reply<'_, ()> {
+        hole.step_by(index(BLOCK_BYTES)).for_each(|offset| self.lose(offset));
+        ready(())
+    }
+
     fn write(&self, offset: u64, bytes: Vec<u8>) -> Reply<'_, ()> {
         self.fill(offset, &bytes);
         ready(())

@@ -19,11 +19,23 @@ pub(crate) struct Plan<'a> {
     position: u64,
     ranges: VecDeque<Range<u64>>,
     next_page: Option<u64>,
+    /// Holes of the tree. They are read again, although they have not changed: they may have been repaired.
+    holes: &'a [Range<u64>],
 }
 
 impl<'a> Plan<'a> {
     pub(crate) fn new(source: &'a dyn Source, base: Option<VolumeId>, size: u64, position: u64) -> Self {
-        Self { source, base, size, position, ranges: VecDeque::new(), next_page: Some(position * CHUNK) }
+        let (ranges, next_page) = (VecDeque::new(), Some(position * CHUNK));
+        Self { source, base, size, position, ranges, next_page, holes: &[] }
+    }
+
+    /// Lists the changes since a snapshot that the tree holds except for its `holes`.
+    pub(crate) fn since(self, base: VolumeId, holes: &'a [Range<u64>]) -> Self {
+        Self {
+            base: Some(base),
+            holes: if planted!("backup-parent-hole-forgotten") { &[] } else { holes },
+            ..self
+        }
     }
 
     /// Returns true if the chunks that the last window skips are zero. Otherwise they are unchanged.
@@ -54,7 +66,11 @@ impl<'a> Plan<'a> {
 
     async fn fetch(&mut self, from: u64) -> Result<()> {
         match self.source.changes(self.base, from).await? {
-            Some(page) if page.size == self.size && page.next.is_none_or(|next| next > from) => {
+            Some(mut page) if page.size == self.size && page.next.is_none_or(|next| next > from) => {
+                let end = page.next.unwrap_or(self.size);
+                let holes = self.holes.iter().map(|hole| hole.start.max(from)..hole.end.min(end));
+                page.ranges.extend(holes.filter(|hole| !hole.is_empty()));
+                page.ranges.sort_by_key(|range| range.start);
                 (self.ranges, self.next_page) = (page.ranges.into(), page.next);
             }
             None if self.base.is_some() => {

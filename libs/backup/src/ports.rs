@@ -46,12 +46,35 @@ pub trait Source {
     fn changes(&self, base: Option<VolumeId>, from: u64) -> Reply<'_, Option<basalt_calls::Changes>>;
 
     /// Reads at most 4 MiB. Both ends are multiples of 64 KiB, or the end of the snapshot.
-    fn read(&self, range: Range<u64>) -> Reply<'_, Vec<u8>>;
+    fn read(&self, range: Range<u64>) -> Reply<'_, Data>;
 }
 
-/// An image that a restore fills. Calls ascend, one at a time. Both ends of a range are multiples of 64 KiB,
-/// or the end of the image.
+/// Part of a snapshot.
+#[derive(Debug)]
+pub struct Data {
+    /// The content, with zeroes in place of lost blocks.
+    pub bytes: Vec<u8>,
+    /// Offsets in the snapshot of the blocks of 4 KiB that no copy can read, in ascending order.
+    pub lost: Vec<u64>,
+}
+
+impl From<Vec<u8>> for Data {
+    fn from(bytes: Vec<u8>) -> Self {
+        Self { bytes, lost: Vec::new() }
+    }
+}
+
+/// An image that a restore fills. Calls come one at a time. Writes and zeroes ascend, and both ends of their
+/// ranges are multiples of 64 KiB, or the end of the image.
 pub trait Sink {
+    /// Lists the ranges that are known to be unreadable, so that they are fetched although the base had them.
+    fn damage(&self) -> Reply<'_, Vec<Range<u64>>> {
+        Box::pin(async { Ok(Vec::new()) })
+    }
+
+    /// Makes blocks of 4 KiB read as media errors. Called last, for each hole of the backup.
+    fn poison(&self, hole: Range<u64>) -> Reply<'_, ()>;
+
     /// Writes at most 4 MiB of verified data.
     fn write(&self, offset: u64, bytes: Vec<u8>) -> Reply<'_, ()>;
 

@@ -2,9 +2,11 @@
 
 mod diff;
 
+use std::cell::RefCell;
 use std::ops::Range;
 
 use basalt_calls::{BackupId, BackupInfo, FailureKind};
+use basalt_clock::planted;
 use futures::channel::mpsc::{self, Receiver, Sender};
 use futures::future::try_join3;
 use futures::{SinkExt, StreamExt, TryStreamExt};
@@ -25,7 +27,8 @@ type Fetched = (Vec<Change>, Vec<u8>);
 /// Makes `sink` equal to a backup, from the byte `from` on. The caller flushes it afterwards.
 ///
 /// The sink began as zeroes, or as the backup `base` with zeroes after its end. Earlier tries of the same
-/// restore may have written to it. If the base is deleted or damaged, all is written or zeroed.
+/// restore may have written to it. If the base is deleted or damaged, all is written or zeroed. So are the
+/// base's holes, and the sink's damage. The holes of the backup are poisoned at the end.
 ///
 /// # Errors
 /// `NotFound`, also if the backup is deleted meanwhile, `Damaged`, or the failure of the store or the sink.
@@ -39,17 +42,25 @@ pub async fn restore(
 ) -> Result<BackupInfo> {
     let [history, base_history] = [id, base.unwrap_or(id)].map(|id| History { store, id: id.history });
     let manifest = history.find(id.backup).await?;
+    let mut unreadable = if base.is_some() { sink.damage().await? } else { Vec::new() };
     let old = match base {
         None => Old::Known(None),
         Some(base) => match base_history.find(base.backup).await {
             Err(failure) if matches!(failure.kind, FailureKind::NotFound | FailureKind::Damaged) => {
                 Old::lost()
             }
-            base => Old::Known(base?.root),
+            Err(failure) => return Err(failure),
+            Ok(base) => {
+                unreadable.extend_from_slice(base.holes.ranges());
+                Old::Known(base.root)
+            }
         },
     };
     let (reader, base_reader, size) = (Reader::new(history), Reader::new(base_history), manifest.info.size);
-    let diff = Diff::new((&reader, manifest.root), (&base_reader, old), from / CHUNK..size.div_ceil(CHUNK));
+    let chunks = from / CHUNK..size.div_ceil(CHUNK);
+    let stale = unreadable.into_iter().filter(|_| !planted!("backup-unreadable-base-kept"));
+    let stale = stale.flat_map(|range| range.start / CHUNK..range.end.div_ceil(CHUNK)).collect();
+    let diff = Diff::new((&reader, manifest.root), (&base_reader, old), chunks, stale);
     let ((steps, to_fetch), (fetched, to_write)) = (mpsc::channel(STEPS_IN_FLIGHT), mpsc::channel(1));
     let stages = try_join3(
         walk(diff, steps),
@@ -58,16 +69,21 @@ pub async fn restore(
     );
     let outcome = Box::pin(stages).await;
     history.unless_deleted(id.backup, outcome).await?;
+    for hole in manifest.holes.ranges() {
+        sink.poison(hole.clone()).await?;
+    }
     progress(size, size);
     Ok(manifest.info)
 }
 
-/// Reads a whole backup and checks all of its checksums.
+/// Reads a whole backup and checks all of its checksums. Returns its holes.
 ///
 /// # Errors
 /// `NotFound`, `Damaged` with the first damaged object, or the store's failure.
-pub async fn verify(store: &dyn Store, id: BackupId, progress: Progress<'_>) -> Result<BackupInfo> {
-    restore(store, &NullSink, id, None, 0, progress).await
+pub async fn verify(store: &dyn Store, id: BackupId, progress: Progress<'_>) -> Result<Vec<Range<u64>>> {
+    let holes = HoleList::default();
+    restore(store, &holes, id, None, 0, progress).await?;
+    Ok(holes.0.take())
 }
 
 async fn walk(mut diff: Diff<'_>, mut steps: Sender<Step>) -> Result<()> {
@@ -122,9 +138,16 @@ async fn write(
     Ok(())
 }
 
-struct NullSink;
+/// Sink that keeps nothing but the holes.
+#[derive(Default)]
+struct HoleList(RefCell<Vec<Range<u64>>>);
 
-impl Sink for NullSink {
+impl Sink for HoleList {
+    fn poison(&self, hole: Range<u64>) -> Reply<'_, ()> {
+        self.0.borrow_mut().push(hole);
+        Box::pin(async { Ok(()) })
+    }
+
     fn write(&self, _offset: u64, _bytes: Vec<u8>) -> Reply<'_, ()> {
         Box::pin(async { Ok(()) })
     }

@@ -74,7 +74,7 @@ impl Rig {
     fn assert_holds(&self, number: u64, image: &MemoryImage) -> BackupInfo {
         let restored = MemoryImage::new(image.size);
         let info = block_on(restore(self, &restored, id(number), None, 0, &|_, _| ())).unwrap();
-        assert_eq!(image.differences(&restored), [0; 0]);
+        assert_eq!((image.differences(&restored), &image.lost), (Vec::new(), &restored.lost));
         info
     }
 
@@ -161,6 +161,54 @@ fn a_delta_writes_only_what_differs() {
     let written = MemoryImage::new(image.size);
     block_on(restore(&rig, &written, id(2), Some(id(1)), 0, &|_, _| ())).unwrap();
     assert_eq!(image.differences(&written), [0, 2 * CHUNK]);
+}
+
+#[test]
+fn a_delta_fetches_the_damage_of_its_base_again() {
+    let (rig, mut image) = (Rig::default(), MemoryImage::new(1 << 30));
+    image.fill(0, &noise(1, 3 * CHUNK_BYTES));
+    rig.backup(&mut image, 1);
+    let standby = image.clone();
+    [CHUNK + 8192, 9 * CHUNK].into_iter().for_each(|offset| standby.lose(offset));
+    block_on(restore(&rig, &standby, id(1), Some(id(1)), 0, &|_, _| ())).unwrap();
+    assert!(image.differences(&standby).is_empty() && standby.lost.borrow().is_empty());
+}
+
+/// History in which backup 1 has lost two neighbouring blocks and a third.
+fn example_with_holes() -> (Rig, MemoryImage, MemoryImage) {
+    let (rig, whole) = (Rig::default(), MemoryImage::new(4 * CHUNK));
+    (0..4).for_each(|chunk| whole.fill(chunk * CHUNK, &[7; CHUNK_BYTES]));
+    let mut rotten = whole.clone();
+    [CHUNK - 4096, CHUNK, 3 * CHUNK].into_iter().for_each(|offset| rotten.lose(offset));
+    assert_eq!(rig.backup(&mut rotten, 1).lost_blocks(), 3);
+    (rig, whole, rotten)
+}
+
+#[test]
+fn holes_last_until_the_volume_can_read_them() {
+    let (rig, mut whole, mut rotten) = example_with_holes();
+    assert_eq!(rig.backup(&mut rotten, 2).sent_bytes, 0);
+    rig.assert_holds(2, &rotten);
+    let holes = block_on(verify(&rig, id(2), &|_, _| ())).unwrap();
+    assert_eq!(holes, [CHUNK - 4096..CHUNK + 4096, 3 * CHUNK..3 * CHUNK + 4096]);
+    // A repair in place is no change, and the unchanged chunk is not read.
+    whole.lose(2 * CHUNK);
+    whole.bases.insert(VolumeId::from_random(2), whole.clone());
+    assert_eq!(rig.backup(&mut whole, 3).lost_blocks(), 0);
+    whole.fill(2 * CHUNK, &[7; CHUNK_BYTES]);
+    rig.assert_holds(3, &whole);
+    let version = |key: &String| rig.inner.objects.borrow()[key][64 + " basalt-backup ".len()];
+    assert_eq!(Vec::from_iter(rig.keys("/manifests/").iter().map(version)), b"221");
+    assert!(rig.keys("/head/").iter().all(|key| version(key) == b'1'));
+}
+
+#[test]
+fn a_snapshot_that_has_lost_too_much_makes_no_backup() {
+    let (rig, image) = (Rig::default(), MemoryImage::new(300 * CHUNK));
+    image.fill(0, &vec![1; 300 * CHUNK_BYTES]);
+    (0..=4096).for_each(|block| image.lose(block * BLOCK_BYTES));
+    assert!(block_on(backup(&rig, &image, info(&image, 1), 1, &|_, _| ())).unwrap_err().is_of_pool());
+    assert!(rig.keys("/manifests/").is_empty());
 }
 
 #[test]
@@ -276,10 +324,10 @@ fn every_damaged_object_is_named() {
     }
 }
 
-#[test]
-fn version_1_equals_its_golden_files() {
-    let (made, mut image, info) = example();
-    let (folder, stored) = (Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/v1"), Rig::default());
+/// Compares all objects with the golden files of a version, and returns a store that has them.
+fn golden(made: &Rig, version: &str) -> Rig {
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(version);
+    let stored = Rig::default();
     let is_blessed = std::env::var_os("BASALT_BLESS").is_some() && !folder.exists();
     for (key, bytes) in made.inner.objects.take() {
         let path = folder.join(&key);
@@ -290,6 +338,19 @@ fn version_1_equals_its_golden_files() {
         assert!(fs::read(&path).unwrap() == bytes, "{key} differs");
         block_on(stored.put(&key, bytes)).unwrap();
     }
+    stored
+}
+
+#[test]
+fn version_2_equals_its_golden_files() {
+    let (made, _, rotten) = example_with_holes();
+    assert_eq!(golden(&made, "v2").assert_holds(1, &rotten).lost_blocks(), 3);
+}
+
+#[test]
+fn version_1_equals_its_golden_files() {
+    let (made, mut image, info) = example();
+    let stored = golden(&made, "v1");
     assert_eq!(stored.assert_holds(2, &image), info);
     assert_eq!(stored.backup(&mut image, 3).sent_bytes, 0);
     stored.assert_holds(3, &image);
@@ -304,21 +365,27 @@ fn the_python_script_restores_the_same_images() {
     image.fill(255 * CHUNK, &noise(4, 1000).repeat(100));
     rig.backup(&mut image, 4);
     rig.backup(&mut MemoryImage::new(CHUNK), 5);
+    image.lose(255 * CHUNK + 4096);
+    rig.backup(&mut image, 6);
     let folder = tempfile::tempdir().unwrap();
     for (key, bytes) in rig.inner.objects.borrow().iter() {
         let path = folder.path().join(key);
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(path, bytes).unwrap();
     }
-    for id in (1..=5).map(id) {
+    for id in (1..=6).map(id) {
         let file = folder.path().join(id.to_string());
         let mut script = Command::new("python3");
         script.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/restore_image.py")).arg("--ciphertext");
-        let output = script.arg(folder.path()).arg(id.to_string()).arg(&file).output().unwrap();
+        let mut output = script.arg(folder.path()).arg(id.to_string()).arg(&file).output().unwrap();
+        if id == self::id(6) {
+            assert!(!output.status.success() && !file.exists());
+            output = script.arg("--zero-lost-blocks").output().unwrap();
+        }
         let expected = block_on(describe(&rig, id)).ok().map(|info| {
             let restored = MemoryImage::new(info.size);
             block_on(restore(&rig, &restored, id, None, 0, &|_, _| ())).unwrap();
-            block_on(restored.read(0..info.size)).unwrap()
+            block_on(restored.read(0..info.size)).unwrap().bytes
         });
         assert_eq!(output.status.success(), expected.is_some(), "{id}: {output:?}");
         assert!(file.metadata().ok().is_none_or(|it| it.mode() & 0o777 == 0o600));

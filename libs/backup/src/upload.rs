@@ -3,6 +3,9 @@
 //! A run edits its parent's tree in ascending order. Each pack ends with the pages that its chunks have
 //! changed, so each is a checkpoint with a whole tree. A later run of the same backup starts from that tree,
 //! and fences the earlier run by replacing it in the head.
+//!
+//! A head says nothing of holes, so that older releases still read it. It names no base and no position for a
+//! tree that has any, and a run that resumes from it compares every chunk.
 
 mod transfer;
 
@@ -13,6 +16,7 @@ use uuid::Uuid;
 use self::transfer::{Stop, Transfer};
 use crate::failure::{conflict, is_damage};
 use crate::history::{Checkpoint, Entry, Head, History, Manifest, Run, TRIES_MAX};
+use crate::holes::Holes;
 use crate::pack::PACK_BYTES;
 use crate::page::{CHUNK, SIZE_MAX};
 use crate::{Progress, Result, Source, Store, document};
@@ -57,8 +61,9 @@ pub async fn backup_in_packs(
     let transfer =
         Transfer { history, source, size: info.size, progress, pack_bytes: pack_bytes.min(PACK_BYTES) };
     let mut broken = None;
-    while let Some(run) = begin(history, &info, Uuid::from_u128(nonce), broken).await? {
-        match Box::pin(transfer.run(run)).await {
+    while let Some((run, parent)) = begin(history, &info, Uuid::from_u128(nonce), broken).await? {
+        let parent = parent.filter(|parent| parent.root == run.start.root);
+        match Box::pin(transfer.run(run, parent.as_ref())).await {
             Ok(end) => return publish(history, run, info, end).await,
             Err(Stop::Index(failure)) if is_damage(&failure) && broken.is_none() => broken = Some(run.number),
             Err(Stop::Index(failure) | Stop::Data(failure)) => return Err(failure),
@@ -68,14 +73,14 @@ pub async fn backup_in_packs(
 }
 
 /// Commits a new run, unless the backup is published. It starts from nothing if it replaces the run `broken`,
-/// whose tree is damaged.
+/// whose tree is damaged. Returns the run, and its parent if that has holes.
 async fn begin(
     history: History<'_>,
     info: &BackupInfo,
     nonce: Uuid,
     broken: Option<u32>,
-) -> Result<Option<Run>> {
-    let id = info.id.backup;
+) -> Result<Option<(Run, Option<Manifest>)>> {
+    let (id, mut parent) = (info.id.backup, None);
     let last_run = history.last_run().await?;
     for _ in 0..TRIES_MAX {
         let mut head = history.head().await?;
@@ -85,7 +90,7 @@ async fn begin(
         }
         let own = head.run(id).filter(|run| run.nonce == nonce);
         if own.is_some_and(|run| Some(run.number) != broken) {
-            return Ok(own);
+            return Ok(own.map(|run| (run, parent)));
         }
         admit(&head, info)?;
         let (number, snapshot) = (head.number + 1, info.snapshot);
@@ -94,7 +99,7 @@ async fn begin(
             (None, _) => match inherit(history, &head, info.size, &mut run).await {
                 // The run keeps what it could inherit, and sends the rest.
                 Err(failure) if is_damage(&failure) => {}
-                inherited => inherited?,
+                inherited => parent = inherited?,
             },
             (Some(_), Some(_)) => mark!("backup-damaged-parent-left"),
             (Some(_), None) => return Err(conflict()),
@@ -103,7 +108,7 @@ async fn begin(
         head.pending.push(run);
         head.pending.drain(..head.pending.len().saturating_sub(PENDING_MAX));
         if history.propose(&head).await? && planted!("backup-create-believed") {
-            return Ok(Some(run));
+            return Ok(Some((run, parent)));
         }
     }
     Err(conflict())
@@ -120,14 +125,16 @@ fn admit(head: &Head, info: &BackupInfo) -> Result<()> {
     Err(Failure::new(FailureKind::Invalid, message))
 }
 
-/// Starts a run from the last checkpoint of its predecessor, or else from the newest backup.
-async fn inherit(history: History<'_>, head: &Head, size: u64, run: &mut Run) -> Result<()> {
+/// Starts a run from the last checkpoint of its predecessor, or else from the newest backup. Returns that
+/// backup if only its holes keep its snapshot from being the base.
+async fn inherit(history: History<'_>, head: &Head, size: u64, run: &mut Run) -> Result<Option<Manifest>> {
     if let Some(earlier) = head.run(run.id) {
         run.start.root = earlier.start.root;
         let saved = document::read(history.store, &history.key("checkpoints", earlier.number)).await?;
         run.start = saved.unwrap_or(earlier.start);
         let is_same = earlier.snapshot == run.snapshot || planted!("backup-other-snapshot-resumed");
-        if is_same && run.start.position <= size.div_ceil(CHUNK) {
+        let has_holes = std::mem::take(&mut run.start.has_holes);
+        if is_same && !has_holes && run.start.position <= size.div_ceil(CHUNK) {
             mark!("backup-resumed");
             run.base = earlier.base;
         } else {
@@ -137,20 +144,30 @@ async fn inherit(history: History<'_>, head: &Head, size: u64, run: &mut Run) ->
         let parent = history.manifest(*newest).await?;
         run.start.root = parent.root;
         // A list of changes omits the data of a larger base that lies beyond the end.
-        run.base = (parent.info.size <= size || planted!("backup-larger-parent-kept"))
-            .then_some(parent.info.snapshot);
+        if parent.info.size <= size || planted!("backup-larger-parent-kept") {
+            if !parent.holes.is_empty() {
+                mark!("backup-parent-has-holes");
+                return Ok(Some(parent));
+            }
+            run.base = Some(parent.info.snapshot);
+        }
     }
-    Ok(())
+    Ok(None)
 }
 
-async fn publish(history: History<'_>, run: Run, info: BackupInfo, end: Checkpoint) -> Result<BackupInfo> {
+async fn publish(
+    history: History<'_>,
+    run: Run,
+    info: BackupInfo,
+    (end, holes): (Checkpoint, Holes),
+) -> Result<BackupInfo> {
     let entry = Entry { id: run.id, run: run.number, taken_at_ms: info.taken_at_ms };
     let info = BackupInfo {
         stored_bytes: end.root.map_or(0, |root| root.total),
         sent_bytes: end.sent_bytes,
-        ..info
+        ..info.with_lost_blocks(holes.blocks())
     };
-    let manifest = Manifest { info, root: end.root };
+    let manifest = Manifest { info, root: end.root, holes };
     history.store.put(&history.key("manifests", run.number), document::emit(&manifest)).await?;
     for _ in 0..TRIES_MAX {
         let mut head = history.head().await?;

@@ -10,6 +10,9 @@ use uuid::Uuid;
 
 use crate::{BackupWrap, Failure};
 
+/// Annotation of a [`Description`] with the number of lost blocks. A released type gains no field.
+const LOST_BLOCKS: &str = "basalt.storage/lost-blocks";
+
 /// Name of a backup within its target, written `<history>.<backup>`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(into = "String", try_from = "String")]
@@ -83,6 +86,34 @@ pub struct BackupPage {
     pub damaged: Vec<Failure>,
     /// Token of the next page, if there is one.
     pub next: Option<String>,
+}
+
+impl BackupInfo {
+    /// Returns the number of blocks of 4 KiB that the volume had lost. They are restored as media errors.
+    #[must_use]
+    pub fn lost_blocks(&self) -> u64 {
+        self.description.annotations.get(LOST_BLOCKS).and_then(|count| count.parse().ok()).unwrap_or(0)
+    }
+
+    /// Sets the number of lost blocks.
+    #[must_use]
+    pub fn with_lost_blocks(mut self, count: u64) -> Self {
+        match count {
+            0 => self.description.annotations.remove(LOST_BLOCKS),
+            _ => self.description.annotations.insert(LOST_BLOCKS.to_owned(), count.to_string()),
+        };
+        self
+    }
+
+    /// Describes the lost blocks, if there are any.
+    #[must_use]
+    pub fn loss(&self) -> Option<String> {
+        match self.lost_blocks() {
+            0 => None,
+            1 => Some("the backup lacks 1 block of 4 KiB that the volume had lost".to_owned()),
+            count => Some(format!("the backup lacks {count} blocks of 4 KiB that the volume had lost")),
+        }
+    }
 }
 
 impl fmt::Display for BackupId {

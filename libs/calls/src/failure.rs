@@ -2,6 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
+/// Start of the message of a failure that lies in a pool. A released enum gains no variant.
+const OF_POOL: &str = "in the node's pool: ";
+
 /// Failure of a call or a job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[error("{message}")]
@@ -36,5 +39,16 @@ impl Failure {
     /// Makes a failure.
     pub fn new(kind: FailureKind, message: impl ToString) -> Self {
         Self { kind, message: message.to_string() }
+    }
+
+    /// Makes a failure of the kind `Unavailable` that lies in a pool, and not in the store.
+    pub fn of_pool(message: impl std::fmt::Display) -> Self {
+        Self::new(FailureKind::Unavailable, format!("{OF_POOL}{message}"))
+    }
+
+    /// Returns true if [`Self::of_pool`] has made it.
+    #[must_use]
+    pub fn is_of_pool(&self) -> bool {
+        self.message.starts_with(OF_POOL)
     }
 }

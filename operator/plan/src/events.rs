@@ -1,6 +1,7 @@
 //! Kubernetes events, emitted once when a condition changes.
 
 use basalt_crds::Condition;
+use basalt_crds::backup::READY_WITH_HOLES;
 
 use crate::ownership_reasons::EARLIER_DATA;
 use crate::replicas::{PLACED, REACHED};
@@ -65,7 +66,8 @@ pub(crate) fn of_transition(old: &[Condition], new: &[Condition]) -> Vec<Event> 
         if told || !needs_event(before, condition) {
             continue;
         }
-        let expected = holds(condition) && !is_notice(condition) && condition.reason != OUT_OF_SPACE;
+        let is_impaired = [OUT_OF_SPACE, READY_WITH_HOLES].contains(&condition.reason.as_str());
+        let expected = holds(condition) && !is_notice(condition) && !is_impaired;
         let fine = expected || is_transient(condition);
         events.push(Event {
             kind: if fine { EventKind::Normal } else { EventKind::Warning },

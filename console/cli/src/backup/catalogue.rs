@@ -112,6 +112,7 @@ pub(super) fn document(backup: &BackupInfo) -> Value {
         "storedBytes": backup.stored_bytes,
         "sentBytes": backup.sent_bytes,
         "encrypted": backup.key.is_some(),
+        "lostBlocks": backup.lost_blocks(),
     })
 }
 
@@ -123,6 +124,13 @@ pub(super) fn taken_at(backup: &BackupInfo) -> String {
 /// Returns the backup's claim, or else its volume.
 pub(super) fn origin(backup: &BackupInfo) -> &str {
     backup.description.claim.as_ref().unwrap_or(&backup.description.volume)
+}
+
+/// Tells the user if a backup has holes.
+pub(super) fn warn_of_holes(backup: &BackupInfo) {
+    if let Some(loss) = backup.loss() {
+        eprintln!("kubectl-basalt: {}: {loss}; a restore has media errors there", backup.id);
+    }
 }
 
 /// Names a backup in a sentence.

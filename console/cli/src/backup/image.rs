@@ -51,6 +51,11 @@ impl Image {
 }
 
 impl Sink for Image {
+    /// Does nothing: a file has no media errors, and the backup has zeroes there.
+    fn poison(&self, _: Range<u64>) -> Reply<'_, ()> {
+        Box::pin(async { Ok(()) })
+    }
+
     fn write(&self, offset: u64, mut bytes: Vec<u8>) -> Reply<'_, ()> {
         Box::pin(async move {
             if let Some(cipher) = &self.cipher {

@@ -2,6 +2,7 @@
 
 use anyhow::{Context as _, bail, ensure};
 use basalt_calls::{BackupId, Failure, FailureKind};
+use basalt_crds::backup::READY_WITH_HOLES;
 use basalt_crds::{Backup, Snapshot, Volume};
 use basalt_model::RunningTime;
 use serde_json::{Value, json};
@@ -70,6 +71,9 @@ pub(super) async fn create(
         .until(&format!("backup {name} is ready"), async || backups.poll(&name, is_ready).await)
         .await?;
     let status = backups.require(&name).await?["status"].take();
+    if status["conditions"][0]["reason"] == READY_WITH_HOLES {
+        eprintln!("kubectl-basalt: backup {name}: {}", state(&status));
+    }
     let words = match is_ready(&status) {
         true => format!("backup {name} is ready: {}", text(&status["backupId"])),
         false => format!("backup {name} is created; `kubectl get bbk {name}` shows its progress"),

@@ -11,7 +11,7 @@ use basalt_model::DataKey;
 use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::catalogue::{Catalogue, Listing, document, origin, taken_at, title};
+use super::catalogue::{Catalogue, Listing, document, origin, taken_at, title, warn_of_holes};
 use super::image::Image;
 use super::target::StoreArguments;
 use super::{printable, report};
@@ -50,6 +50,9 @@ pub(crate) struct ExportArguments {
     /// Replace the file if it exists
     #[arg(long)]
     overwrite: bool,
+    /// Write zeroes for the blocks that the volume had lost
+    #[arg(long)]
+    zero_lost_blocks: bool,
 }
 
 /// Prints the backups. Fails afterwards if a history cannot be read.
@@ -78,6 +81,7 @@ pub(super) async fn list(settings: &Settings, asked: ListArguments, format: Form
             ]);
         }
         print_table(&shown, if damaged.is_empty() { &none } else { "" });
+        backups.iter().for_each(warn_of_holes);
     }
     ensure!(damaged.is_empty(), "the list is incomplete: {}", printable(&damaged.join("; ")));
     Ok(())
@@ -90,14 +94,16 @@ pub(super) async fn verify(
     format: Format,
 ) -> anyhow::Result<()> {
     let (store, backup, key) = asked.open(settings).await?;
-    basalt_backup::verify(&store, backup.id, &progress("verifying")).await?;
+    let holes = basalt_backup::verify(&store, backup.id, &progress("verifying")).await?;
     let note = match (&backup.key, &key) {
         (None, _) => "",
         (Some(_), Some(_)) => ", and the key opens it",
         (Some(_), None) => "; it is encrypted, and --key-file also checks your key",
     };
-    let result = json!({"backup": document(&backup), "keyChecked": key.is_some()});
-    report(format, &result, &format!("{} is intact{note}", title(&backup)))
+    let listed = Vec::from_iter(holes.iter().map(|hole| format!("{} to {}", hole.start, hole.end - 1)));
+    let loss = backup.loss().map(|loss| format!("; but {loss}, at the bytes {}", listed.join(", ")));
+    let result = json!({"backup": document(&backup), "keyChecked": key.is_some(), "holes": holes});
+    report(format, &result, &format!("{} is intact{note}{}", title(&backup), loss.unwrap_or_default()))
 }
 
 /// Writes a backup to an image.
@@ -111,6 +117,9 @@ pub(super) async fn export(
         backup.key.is_none() || key.is_some(),
         "the volume was encrypted: give --key-file with its backup key"
     );
+    if let Some(loss) = backup.loss().filter(|_| !asked.zero_lost_blocks) {
+        bail!("{loss}, which `backup verify` lists; a file cannot mark them, so give --zero-lost-blocks");
+    }
     let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
     let image =
         Image::create(&asked.file, backup.size, asked.overwrite, key.map(Encryption::new).transpose()?)?;

@@ -6,7 +6,7 @@ use basalt_crds::{Volume, format_bytes};
 use basalt_model::FeatureLevel;
 use serde_json::{Value, json};
 
-use super::catalogue::{Catalogue, document, title};
+use super::catalogue::{Catalogue, document, title, warn_of_holes};
 use super::claim::{Claim, ClaimArguments};
 use super::objects::{Objects, connect, fresh_name, is_ready, name_of, state, text};
 use super::{report, target};
@@ -75,6 +75,7 @@ pub(super) async fn restore(
         "a restore needs feature level {needed}: finish the upgrade, and raise the level"
     );
     let backup = find(settings, &target, &asked.backup).await?;
+    warn_of_holes(&backup);
     let volume = asked.object(&target, &backup, claim.as_ref())?;
     let (name, volumes) = (name_of(&volume), Objects::of::<Volume>(&kubernetes));
     // The dry run finds a missing namespace or right, and a name that is taken, before anything exists.

@@ -1,5 +1,6 @@
 //! Walk over the differences between two trees, in ascending order. Shared pages are not read.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 
 use basalt_clock::{mark, planted};
@@ -46,6 +47,8 @@ pub(super) struct Diff<'a> {
     new: &'a Reader<'a>,
     old: &'a Reader<'a>,
     chunks: Range<u64>,
+    /// Chunks in which the image differs from the old tree.
+    stale: BTreeSet<u64>,
     /// Items that differ, the first on top.
     stack: Vec<Node>,
 }
@@ -75,8 +78,9 @@ impl<'a> Diff<'a> {
         new: (&'a Reader<'a>, Option<Pointer>),
         old: (&'a Reader<'a>, Old),
         chunks: Range<u64>,
+        stale: BTreeSet<u64>,
     ) -> Self {
-        let mut diff = Self { new: new.0, old: old.0, chunks, stack: Vec::new() };
+        let mut diff = Self { new: new.0, old: old.0, chunks, stale, stack: Vec::new() };
         diff.push(Node { level: ROOT_LEVEL, first: 0, new: new.1, old: old.1 });
         diff
     }
@@ -139,7 +143,8 @@ impl<'a> Diff<'a> {
     fn push(&mut self, node: Node) {
         let hash = |pointer: Option<Pointer>| pointer.map(|pointer| pointer.sha256);
         let is_same = matches!(node.old, Old::Known(old) if hash(old) == hash(node.new));
-        if !is_same && !self.chunks_of(&node).is_empty() {
+        let chunks = self.chunks_of(&node);
+        if !chunks.is_empty() && (!is_same || self.stale.range(chunks).next().is_some()) {
             self.stack.push(node);
         }
     }

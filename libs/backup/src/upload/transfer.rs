@@ -1,18 +1,19 @@
 //! Pipeline of a run: read and pack, upload, save checkpoints. The three stages overlap.
 
-use basalt_calls::{Failure, FailureKind};
+use basalt_calls::Failure;
 use basalt_clock::planted;
 use futures::channel::mpsc::{self, Receiver, Sender};
 use futures::future::try_join3;
 use futures::{SinkExt, StreamExt, TryFutureExt, TryStreamExt, stream};
 
-use crate::history::{Checkpoint, History, Run};
+use crate::history::{Checkpoint, History, Manifest, Run};
+use crate::holes::{BLOCK_BYTES, Holes};
 use crate::pack::{Form, PackId, PackWriter};
 use crate::page::{CHUNK, CHUNK_BYTES, ROOT_LEVEL, ZEROES, hash, span};
 use crate::plan::Plan;
 use crate::reader::Reader;
 use crate::tree::Tree;
-use crate::{Progress, Source, document};
+use crate::{Data, Progress, Source, document};
 
 const CHUNKS_PER_READ: usize = 16;
 const READS_IN_FLIGHT: usize = 8;
@@ -40,22 +41,26 @@ pub(super) struct Transfer<'a> {
 type Batch = (Checkpoint, Option<(PackId, Vec<u8>)>);
 
 impl Transfer<'_> {
-    /// Sends the rest of the snapshot, and returns its tree once all packs are durable.
-    pub(super) async fn run(&self, run: Run) -> Result<Checkpoint, Stop> {
+    /// Sends the rest of the snapshot, and returns its tree once all packs are durable. `parent` is the backup
+    /// with holes that the run starts from, if it does.
+    pub(super) async fn run(&self, run: Run, parent: Option<&Manifest>) -> Result<(Checkpoint, Holes), Stop> {
         let ((batches, to_upload), (uploaded, to_save)) =
             (mpsc::channel(0), mpsc::channel(UPLOADS_IN_FLIGHT));
         let (tree, pack) = (Tree::new(run.start.root), PackWriter::new(run.number, self.pack_bytes));
         let packer = Packer { tree, pack, state: run.start, unsaved_chunks: 0, batches };
         let upload = self.upload(to_upload, uploaded).map_err(Stop::Data);
         let save = self.save(run.number, to_save).map_err(Stop::Data);
-        let (end, (), ()) = try_join3(self.pack(run, packer), upload, save).await?;
+        let mut plan = Plan::new(self.source, run.base, self.size, run.start.position);
+        if let Some(parent) = parent {
+            plan = plan.since(parent.info.snapshot, parent.holes.ranges());
+        }
+        let (end, (), ()) = try_join3(self.pack(plan, packer), upload, save).await?;
         (self.progress)(self.size, self.size);
         Ok(end)
     }
 
-    async fn pack(&self, run: Run, mut packer: Packer) -> Result<Checkpoint, Stop> {
-        let reader = Reader::new(self.history);
-        let mut plan = Plan::new(self.source, run.base, self.size, run.start.position);
+    async fn pack(&self, mut plan: Plan<'_>, mut packer: Packer) -> Result<(Checkpoint, Holes), Stop> {
+        let (reader, mut holes) = (Reader::new(self.history), Holes::default());
         loop {
             let window = plan.window().await.map_err(Stop::Data)?;
             if !window.is_empty() || plan.skips_zeroes() {
@@ -67,7 +72,11 @@ impl Transfer<'_> {
             let parts =
                 window.chunk_by(|left, right| left + 1 == *right).flat_map(|it| it.chunks(CHUNKS_PER_READ));
             let mut reads = stream::iter(parts).map(|part| self.read(part)).buffered(READS_IN_FLIGHT);
-            while let Some((first, bytes)) = reads.try_next().await.map_err(Stop::Data)? {
+            while let Some((first, Data { bytes, lost })) = reads.try_next().await.map_err(Stop::Data)? {
+                for offset in lost {
+                    holes.push(offset..offset + BLOCK_BYTES).map_err(Stop::Data)?;
+                    packer.state.has_holes = !planted!("backup-checkpoint-forgets-holes");
+                }
                 if plan.skips_zeroes() {
                     packer.tree.clear(packer.state.position..first);
                 }
@@ -80,22 +89,19 @@ impl Transfer<'_> {
             packer.tree.clear(packer.state.position..span(ROOT_LEVEL));
         }
         packer.close().await;
-        Ok(packer.state)
+        Ok((packer.state, holes))
     }
 
     /// Reads consecutive chunks, and pads the volume's last one with zeroes.
-    async fn read(&self, chunks: &[u64]) -> Result<(u64, Vec<u8>), Failure> {
+    async fn read(&self, chunks: &[u64]) -> Result<(u64, Data), Failure> {
         let start = chunks[0] * CHUNK;
         let end = self.size.min(start + chunks.len() as u64 * CHUNK);
-        let mut bytes = self.source.read(start..end).await?;
-        if bytes.len() as u64 != end - start {
-            return Err(Failure::new(
-                FailureKind::Unavailable,
-                format!("short read of the snapshot at {start}"),
-            ));
+        let mut data = self.source.read(start..end).await?;
+        if data.bytes.len() as u64 != end - start {
+            return Err(Failure::of_pool(format!("short read of the snapshot at {start}")));
         }
-        bytes.extend_from_slice(&ZEROES[..chunks.len() * CHUNK_BYTES - bytes.len()]);
-        Ok((chunks[0], bytes))
+        data.bytes.extend_from_slice(&ZEROES[..chunks.len() * CHUNK_BYTES - data.bytes.len()]);
+        Ok((chunks[0], data))
     }
 
     /// Passes a checkpoint on once its pack and all earlier ones are durable.

@@ -113,17 +113,18 @@ impl Problem {
 }
 
 impl From<Failure> for Problem {
-    fn from(Failure { kind, message }: Failure) -> Self {
-        let reason = match kind {
+    fn from(failure: Failure) -> Self {
+        let reason = match failure.kind {
             FailureKind::Invalid => "TargetInvalid",
             FailureKind::Denied => "StoreDenied",
             FailureKind::NotFound => Self::NOT_FOUND,
             FailureKind::Damaged => Self::DAMAGED,
             FailureKind::Unsupported => "Unsupported",
             FailureKind::NoSpace => "NoSpaceLeft",
+            FailureKind::Unavailable if failure.is_of_pool() => "SnapshotUnavailable",
             FailureKind::Unavailable => "StoreUnavailable",
         };
-        Self { reason, message }
+        Self { reason, message: failure.message }
     }
 }
 

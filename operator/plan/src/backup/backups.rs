@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use basalt_calls::{BackupId, BackupInfo, Description, Outcome, Task};
-use basalt_crds::backup::{BACKUP_ID_ANNOTATION, BackupPhase};
+use basalt_crds::backup::{BACKUP_ID_ANNOTATION, BackupPhase, READY_WITH_HOLES};
 use basalt_crds::{Backup, BackupStatus, Conditions, FINALIZER, format_bytes};
 use basalt_model::{Lifecycle, Mutation, NodeName, Snapshot, SnapshotName, Volume, VolumeId};
 use serde_json::json;
@@ -74,7 +74,7 @@ impl<'a> Pass<'a> {
         let (phase, state, action) = match (stage, memory.problem.clone()) {
             (Ok(Stage::Complete), _) => {
                 status.failures = 0;
-                (BackupPhase::Ready, Problem::new("Ready", "volumes can be restored from it"), None)
+                (BackupPhase::Ready, readiness(&status, memory), None)
             }
             (Ok(Stage::Lost), _) => {
                 let message =
@@ -264,8 +264,7 @@ impl<'a> Pass<'a> {
     }
 
     fn describe(&self, backup: &Backup, snapshot: &Snapshot) -> Description {
-        let record = self.volume_of(snapshot.source).and_then(|volume| volume.claim_record.as_ref());
-        let record = record.and_then(|text| serde_json::from_str::<ClaimRecord>(text).ok());
+        let record = self.volume_of(snapshot.source).map(ClaimRecord::of);
         let (name, volume) = (name(&backup.metadata).to_owned(), snapshot.volume.to_string());
         Description { name, volume, ..record.unwrap_or_default().description() }
     }
@@ -335,6 +334,19 @@ fn needs_plan(backup: &Backup) -> bool {
             && status.observed_generation == backup.metadata.generation
     };
     !(is_marked(backup) && backup.status.as_ref().is_some_and(is_final))
+}
+
+/// Returns the reason of a complete backup. Only its status remembers holes for longer than this operator.
+fn readiness(status: &BackupStatus, memory: &Memory) -> Problem {
+    let loss = if let Some(Outcome::Backup(info)) = &memory.outcome { info.loss() } else { None };
+    let found = loss.map(|loss| {
+        format!("{loss}; a restore has media errors there: see docs/operate/corruption.md#blocks-are-lost")
+    });
+    let said = status.conditions.iter().find(|ready| ready.reason == READY_WITH_HOLES);
+    match found.or_else(|| said.map(|ready| ready.message.clone())) {
+        Some(message) => Problem::new(READY_WITH_HOLES, message),
+        None => Problem::new("Ready", "volumes can be restored from it"),
+    }
 }
 
 fn complete(status: &mut BackupStatus, info: &BackupInfo) {

@@ -36,6 +36,9 @@ const STANDBY_ABSENCE_MAX: Duration = Duration::from_secs(600);
 /// The same while somebody waits for the volume.
 const ABSENCE_MAX: Duration = Duration::from_secs(60);
 
+/// Least time between two fetches that only repair an import, so that a failing disk holds no promotion up.
+const REPAIR_INTERVAL: Duration = Duration::from_secs(600);
+
 /// Memory of the search for the backup to fetch.
 #[derive(Default)]
 pub(super) struct Search {
@@ -45,6 +48,8 @@ pub(super) struct Search {
     is_doubted: bool,
     /// Start of each import's absence.
     absent_since: BTreeMap<VolumeId, Duration>,
+    /// Earliest time of the next repair.
+    repair_due: Duration,
 }
 
 impl Search {
@@ -217,7 +222,8 @@ impl<'a> Fetch<'a> {
         };
         let id = Some(info.id.to_string());
         let is_older = info.taken_at_ms.cast_signed() < self.status.taken_at_millis;
-        if held.is_some() && (is_older || id == self.status.backup_id) {
+        let is_held = id == self.status.backup_id;
+        if held.is_some_and(|held| is_older || (is_held && !self.needs_repair(held, &info))) {
             self.rest(is_newest);
             return Ok(None);
         }
@@ -241,11 +247,22 @@ impl<'a> Fetch<'a> {
                 (status.taken_at, status.taken_at_millis) =
                     (time(info.taken_at_ms), info.taken_at_ms.cast_signed());
                 status.size = Some(format_bytes(info.size));
+                if is_held {
+                    self.memory.search.repair_due = self.now + REPAIR_INTERVAL;
+                }
                 self.memory.succeed(self.now);
                 Ok(None)
             }
             Some(import) => self.fill(import, &info).map(Some),
         }
+    }
+
+    /// Returns true if the complete import has lost blocks that its backup has. A fetch over it takes only
+    /// those.
+    fn needs_repair(&self, held: &Snapshot, info: &BackupInfo) -> bool {
+        let is_damaged = held.integrity.as_ref().is_some_and(|found| found.lost > info.lost_blocks());
+        (is_damaged && self.now >= self.memory.search.repair_due)
+            || self.status.fetching == self.status.backup_id
     }
 
     /// Asks the store for the backup that is being fetched, the one that is named, or the newest.
@@ -294,6 +311,8 @@ impl<'a> Fetch<'a> {
                 .to_owned()
         } else if is_encrypted != spec.encrypted {
             format!("the encryption must be as for the backup's volume: set encrypted: {is_encrypted}")
+        } else if let Some(loss) = info.loss().filter(|_| spec.checksums == Some(false)) {
+            format!("{loss}, and only checksums can mark them: remove checksums: false")
         } else if !may_grow && spec.size.bytes().is_ok_and(|size| size < info.size) {
             format!(
                 "the backup is larger than the volume: ask for a size of at least {}",

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use basalt_crds::backup::BackupPhase;
+use basalt_crds::backup::{BackupPhase, READY_WITH_HOLES};
 use basalt_crds::schedule::Run;
 use basalt_crds::volume::{ReclaimPolicy, VolumePhase};
 use basalt_crds::{Backup, BackupSpec, Schedule, Volume};
@@ -55,19 +55,21 @@ impl<'a> Backups<'a> {
         self.own.values().map(Vec::len).sum()
     }
 
-    /// Returns the deletions that the retention asks for. Only a ready backup pushes a ready one out.
+    /// Returns the deletions that the retention asks for. Only a ready backup pushes a ready one out. The
+    /// newest one without holes stays, because it may have the lost blocks.
     pub(super) fn expired(&self, age_seconds: Option<i64>) -> Vec<Action> {
         let count = self.schedule.spec.retention.as_ref().and_then(|retention| retention.count);
         let mut actions = Vec::new();
         for ((target, _), list) in &self.own {
             // By history, so that a new volume of the same name pushes no backup of the old one out.
-            let mut newer = BTreeMap::<_, (u32, u32)>::new();
+            let mut newer = BTreeMap::<_, (u32, u32, bool)>::new();
             for one in list.iter().filter(|one| one.object.metadata.deletion_timestamp.is_none()) {
-                let (ready, stuck) = newer.entry(history(one.object)).or_default();
+                let (ready, stuck, has_whole) = newer.entry(history(one.object)).or_default();
                 let is_ready = phase(one.object) == Some(BackupPhase::Ready);
+                let is_last_whole = is_ready && !has_holes(one.object) && !std::mem::replace(has_whole, true);
                 let is_expired = if is_ready {
                     let is_old = age_seconds.is_some_and(|age| one.age_seconds >= age);
-                    *ready > 0 && (is_old || count.is_some_and(|count| *ready >= count))
+                    *ready > 0 && !is_last_whole && (is_old || count.is_some_and(|count| *ready >= count))
                 } else {
                     let is_former_target = self.schedule.spec.target.as_deref() != Some(*target);
                     (is_stuck(one.object) && *ready + *stuck > 0)
@@ -128,6 +130,10 @@ impl<'a> Backups<'a> {
 
 pub(super) fn is_under_way(backup: &Backup) -> bool {
     matches!(phase(backup), None | Some(BackupPhase::Pending | BackupPhase::Running))
+}
+
+fn has_holes(backup: &Backup) -> bool {
+    backup.status.iter().flat_map(|status| &status.conditions).any(|ready| ready.reason == READY_WITH_HOLES)
 }
 
 fn is_stuck(backup: &Backup) -> bool {

@@ -373,7 +373,9 @@ fn a_range_over_midnight_is_refused_with_its_remedy() {
 fn bad_backups_push_no_good_one_out_and_do_not_pile_up() {
     let mut world = World::new(&json!({"task": "Backup", "target": "t"}));
     let mut three_minutes = |phase: &str, failures: u32| {
-        let status = json!({"phase": phase, "backupId": "a0.b", "failures": failures, "sentBytes": (phase == "Ready").then_some(1)});
+        let (reason, phase) = (phase, phase.trim_end_matches("WithHoles"));
+        let ready = json!({"type": "Ready", "status": "True", "reason": reason, "message": "", "lastTransitionTime": "2027-01-01T00:00:00Z"});
+        let status = json!({"phase": phase, "backupId": "a0.b", "failures": failures, "sentBytes": (phase == "Ready").then_some(1), "conditions": [ready]});
         for _ in 0..3 {
             world.pass(60);
             for backup in world.backups().values_mut().filter(|backup| backup.status.is_none()) {
@@ -387,7 +389,9 @@ fn bad_backups_push_no_good_one_out_and_do_not_pile_up() {
     assert_eq!(three_minutes("Failed", 0), "0802 0803 0806");
     assert_eq!(three_minutes("Pending", 10), "0802 0803 0809");
     assert_eq!(three_minutes("Ready", 0), "0811 0812");
-    assert_eq!(three_minutes("Running", 0), "0811 0812 0813");
+    assert_eq!(three_minutes("ReadyWithHoles", 0), "0812 0814 0815");
+    assert_eq!(three_minutes("Ready", 0), "0817 0818");
+    assert_eq!(three_minutes("Running", 0), "0817 0818 0819");
 }
 
 #[test]

@@ -1,16 +1,17 @@
 //! Jobs on one backup, and the oracle of their outcomes.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::rc::Rc;
 
 use basalt_backup::memory::MemoryImage;
-use basalt_backup::{Reply, Sink, Source};
+use basalt_backup::{BLOCK_BYTES, Data, Reply, Sink, Source};
 use basalt_calls::{BackupId, BackupInfo, Changes, Failure, FailureKind};
 use basalt_ids::VolumeId;
 use uuid::Uuid;
 
+use super::CHUNK;
 use super::store::{World, timeout};
 use crate::event;
 
@@ -33,6 +34,10 @@ pub(super) struct Backup {
     bases: BTreeMap<VolumeId, MemoryImage>,
     /// The backup as a job has seen it published.
     published: RefCell<Option<BackupInfo>>,
+    /// Offsets of the blocks that any run could not read.
+    unreadable: RefCell<BTreeSet<u64>>,
+    /// Those of them that a restore has found to be holes.
+    holes: RefCell<Option<BTreeSet<u64>>>,
 }
 
 impl Backup {
@@ -45,7 +50,17 @@ impl Backup {
         let id = BackupId { history: VolumeId::from_random(0), backup: Uuid::from_u128(number.into()) };
         let snapshots = [(2 * number, first), (2 * number + 1, second)];
         let snapshots = snapshots.map(|(id, image)| (VolumeId(Uuid::from_u128(id.into())), image));
-        Self { deletion: Deletion::None.into(), id, taken_at_ms, snapshots, bases, published: None.into() }
+        let (published, unreadable, holes) = Default::default();
+        Self {
+            deletion: Deletion::None.into(),
+            id,
+            taken_at_ms,
+            snapshots,
+            bases,
+            published,
+            unreadable,
+            holes,
+        }
     }
 
     pub(super) fn snapshots(&self) -> [(VolumeId, MemoryImage); 2] {
@@ -61,7 +76,7 @@ impl Backup {
         image.bases = self.bases.clone();
         let (info, before) = (image.info(self.id, snapshot, self.taken_at_ms), self.deletion.get());
         let (nonce, pack_bytes) = (world.below(u64::MAX).into(), *world.choose(&[1, 100_000, 400_000]));
-        let holder = Holder { world: &world, image, reached: 0.into() };
+        let holder = Holder { world: &world, image, reached: 0.into(), rot: &self.unreadable };
         match basalt_backup::backup_in_packs(&*world, &holder, info, nonce, &|_, _| (), pack_bytes).await {
             Ok(info) => self.observe(info, before),
             Err(failure) => self.judge(&failure, self.deletion.get() != Deletion::None, &world),
@@ -87,15 +102,24 @@ impl Backup {
                 return self.judge(&failure, !was_published || self.deletion.get() != Deletion::None, &world);
             }
         }
-        let expected = self.image().expect("a backup is of one of its snapshots");
-        let (base, image) = base.and_then(|base| Some((base.id, base.image()?))).unzip();
-        let mut holder = Holder { world: &world, image: image.unwrap_or_default(), reached: 0.into() };
+        let expected = self.snapshot().expect("a backup is of one of its snapshots");
+        let ((base, image), rot) =
+            (base.and_then(|base| Some((base.id, base.restored()?))).unzip(), &RefCell::default());
+        let mut holder = Holder { world: &world, image: image.unwrap_or_default(), reached: 0.into(), rot };
         holder.image.size = expected.size;
+        holder.image.lost.borrow_mut().retain(|offset| *offset < expected.size);
+        if base.is_some() && world.strikes("rotten standby", 4) {
+            let offset = holder.any_block(0..expected.size.min(4 * CHUNK));
+            holder.image.lose(offset);
+            rot.borrow_mut().insert(offset);
+        }
         for _ in 0..RESTORE_TRIES {
             let from = holder.reached.get() * world.below(2);
             let Err(failure) =
                 basalt_backup::restore(&*world, &holder, self.id, base, from, &|_, _| ()).await
             else {
+                self.check_holes(holder.image.lost.borrow().clone());
+                holder.image.lost.borrow().iter().for_each(|offset| expected.lose(*offset));
                 let wrong = expected.differences(&holder.image);
                 return assert!(wrong.is_empty(), "{} over {base:?} has wrong bytes at {wrong:?}", self.id);
             };
@@ -103,7 +127,25 @@ impl Backup {
         }
     }
 
-    fn image(&self) -> Option<MemoryImage> {
+    /// Checks that a restore has poisoned only blocks that this backup could not read, and always the same.
+    fn check_holes(&self, holes: BTreeSet<u64>) {
+        let said = self.published.borrow().as_ref().map(BackupInfo::lost_blocks);
+        let is_right = holes.is_subset(&self.unreadable.borrow()) && said == Some(holes.len() as u64);
+        assert!(is_right, "{} has {said:?} lost blocks, and restores with {holes:?}", self.id);
+        let known = self.holes.replace(Some(holes.clone()));
+        assert!(known.is_none_or(|known| known == holes), "the holes of {} have changed", self.id);
+    }
+
+    /// Returns the image that a restore makes, if its holes are known.
+    fn restored(&self) -> Option<MemoryImage> {
+        let image = self.snapshot()?;
+        if self.published.borrow().as_ref()?.lost_blocks() > 0 {
+            self.holes.borrow().as_ref()?.iter().for_each(|offset| image.lose(*offset));
+        }
+        Some(image)
+    }
+
+    fn snapshot(&self) -> Option<MemoryImage> {
         let snapshot = self.published.borrow().as_ref()?.snapshot;
         self.snapshots().into_iter().find(|it| it.0 == snapshot).map(|it| it.1)
     }
@@ -135,6 +177,14 @@ struct Holder<'a> {
     image: MemoryImage,
     /// Offset of the last write.
     reached: Cell<u64>,
+    /// Offsets of the blocks that have rotted here.
+    rot: &'a RefCell<BTreeSet<u64>>,
+}
+
+impl Holder<'_> {
+    fn any_block(&self, within: Range<u64>) -> u64 {
+        within.start + self.world.below((within.end - within.start) / BLOCK_BYTES) * BLOCK_BYTES
+    }
 }
 
 impl Source for Holder<'_> {
@@ -145,15 +195,34 @@ impl Source for Holder<'_> {
         self.image.changes(base, from)
     }
 
-    fn read(&self, range: Range<u64>) -> Reply<'_, Vec<u8>> {
+    fn read(&self, range: Range<u64>) -> Reply<'_, Data> {
         if self.world.strikes("pool fault", 40) {
             return Box::pin(async { Err(timeout()) });
         }
-        self.image.read(range)
+        let image = self.image.clone();
+        if self.world.strikes("lost block", 12) {
+            // Most chunks have data only at their start.
+            let offset = self.any_block(range.start..range.end.min(range.start + 2 * BLOCK_BYTES));
+            image.lose(offset);
+            self.rot.borrow_mut().insert(offset);
+        }
+        Box::pin(async move { image.read(range).await })
     }
 }
 
 impl Sink for Holder<'_> {
+    fn damage(&self) -> Reply<'_, Vec<Range<u64>>> {
+        let rot = self.rot.borrow().iter().map(|offset| *offset..offset + BLOCK_BYTES).collect();
+        Box::pin(async { Ok(rot) })
+    }
+
+    fn poison(&self, hole: Range<u64>) -> Reply<'_, ()> {
+        if self.world.strikes("pool fault", 10) {
+            return Box::pin(async { Err(timeout()) });
+        }
+        self.image.poison(hole)
+    }
+
     fn write(&self, offset: u64, bytes: Vec<u8>) -> Reply<'_, ()> {
         self.reached.set(offset);
         if self.world.strikes("pool fault", 10) {

@@ -14,7 +14,7 @@ use basalt_bdev::{IoError, OpenError};
 use basalt_desired::DesiredVolume;
 use basalt_ids::VolumeId;
 use basalt_lvol::{Pool, VolumeError};
-use basalt_replica_wire::LocalFuture;
+use basalt_replica_wire::{CallError, LocalFuture};
 use futures::channel::{mpsc, oneshot};
 use futures::{SinkExt, StreamExt};
 
@@ -36,11 +36,16 @@ pub enum AccessError {
     /// The base is not in the snapshot's pool, or does not fit the import.
     #[error("the base snapshot is not available in the same pool")]
     BaseAbsent,
-    /// A block is unreadable, or has failed its checksum.
-    #[error("the snapshot has a bad block at byte {offset}; see docs/operate/corruption.md")]
+    /// A block is bad here, and another holder may have it.
+    #[error(
+        "the snapshot has a bad block at byte {offset}, and its other replicas could not be asked for it: \
+         {cause}; see docs/operate/corruption.md"
+    )]
     BadBlock {
         /// Offset of the first bad 4 KiB of the read.
         offset: u64,
+        /// Failure of the repair.
+        cause: CallError,
     },
     /// The import would take the space that is left for the writes of hosts.
     #[error("pool {pool} is too full for the restore: delete snapshots or volumes, or grow the pool")]

@@ -1,11 +1,13 @@
 //! Reader of a committed snapshot: its data, and its changes since another one.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use basalt_bdev::BlockSize;
 use basalt_ids::VolumeId;
-use basalt_lvol::layout::VolumeRecord;
+use basalt_lvol::layout::{UNIT_BYTES, VolumeRecord};
 use basalt_lvol::{Change, LogicalVolume, Pool, VolumeStatus};
+use basalt_replica_wire::LOST_AFTER;
 
 use super::transfer::{Transfer, check_transfer};
 use super::{AccessError, SnapshotAccess, listed};
@@ -79,22 +81,48 @@ impl SnapshotReader {
     }
 
     /// Reads whole pages of 4 KiB, and verifies their checksums if they have any. Ciphertext stays as it is.
+    /// Returns the data with zeroes in place of lost pages, and the offsets of those.
+    ///
+    /// A page is lost if it stays bad for [`LOST_AFTER`], and no other holder has it.
     ///
     /// # Errors
     /// [`AccessError::BadBlock`]; [`AccessError::NotHere`] once the snapshot is deleted.
-    pub async fn read(&self, offset: u64, bytes: usize) -> Result<Vec<u8>, AccessError> {
+    pub async fn read(&self, offset: u64, bytes: usize) -> Result<(Vec<u8>, Vec<u64>), AccessError> {
         check_transfer(offset, bytes, self.size)?;
         // Memory that is filled here causes no page faults on the reactor. Zeroes would be mapped lazily.
         let (id, mut data) = (self.id, vec![u8::MAX; bytes]);
         let read = self.access.call(move |node| async move {
-            let transfer = Transfer::open(&node.handle, &Held::find(&node, id)?.device)?;
-            match transfer.read(offset, &mut data).await {
-                Ok(()) => Ok(data),
-                Err(error) => Held::find(&node, id).and(Err(error)),
+            let mut bad = read(&node, id, offset, &mut data).await?;
+            for pause in [Duration::ZERO, LOST_AFTER] {
+                if bad.is_empty() {
+                    break;
+                }
+                node.handle.sleep(pause).await;
+                repair(&node, id, &bad).await?;
+                bad = read(&node, id, offset, &mut data).await?;
             }
+            Ok((data, bad))
         });
         read.await
     }
+}
+
+async fn read(node: &Node, id: VolumeId, offset: u64, data: &mut [u8]) -> Result<Vec<u64>, AccessError> {
+    let transfer = Transfer::open(&node.handle, &Held::find(node, id)?.device)?;
+    match transfer.read(offset, data).await {
+        Ok(bad) => Ok(bad),
+        Err(error) => Held::find(node, id).and(Err(error.into())),
+    }
+}
+
+/// Fetches bad pages from the other holders, if there are any. Without checksums that fails, and the backup
+/// goes on at another holder.
+async fn repair(node: &Node, id: VolumeId, bad: &[u64]) -> Result<(), AccessError> {
+    if ReplicaSpec::of(&listed(node, id)?.0).is_none_or(ReplicaSpec::is_last_in_sync) {
+        return Ok(());
+    }
+    let pages = bad.iter().map(|offset| *offset..offset + UNIT_BYTES);
+    node.integrity.repair(id, pages).await.map_err(|cause| AccessError::BadBlock { offset: bad[0], cause })
 }
 
 /// Committed snapshot in a pool of this node.

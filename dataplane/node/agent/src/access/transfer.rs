@@ -69,9 +69,11 @@ impl Transfer {
         Ok(open)
     }
 
-    pub(super) async fn read(&self, offset: u64, data: &mut [u8]) -> Result<(), AccessError> {
+    /// Returns the offsets of the bad pages, and puts zeroes in their place.
+    pub(super) async fn read(&self, offset: u64, data: &mut [u8]) -> Result<Vec<u64>, IoError> {
         let parts = (offset..).step_by(self.request_bytes).zip(data.chunks_mut(self.request_bytes));
-        join_all(parts.map(|(at, part)| self.read_or_locate(at, part))).await.into_iter().collect()
+        let reads = join_all(parts.map(|(at, part)| self.read_or_locate(at, part))).await;
+        Ok(reads.into_iter().collect::<Result<Vec<_>, _>>()?.concat())
     }
 
     pub(super) async fn write(&self, offset: u64, data: &[u8]) -> Result<(), IoError> {
@@ -98,19 +100,23 @@ impl Transfer {
         self.channel.flush().await
     }
 
-    /// Reads with one request, and after a media error page by page, to name the bad one.
-    async fn read_or_locate(&self, offset: u64, data: &mut [u8]) -> Result<(), AccessError> {
+    /// Reads with one request, and after a media error page by page, to name the bad ones.
+    async fn read_or_locate(&self, offset: u64, data: &mut [u8]) -> Result<Vec<u64>, IoError> {
+        let mut bad = Vec::new();
         match self.read_once(offset, data).await {
             Err(IoError::Medium) => {}
-            read => return Ok(read?),
+            read => return read.map(|()| bad),
         }
         for (offset, page) in (offset..).step_by(PAGE_BYTES).zip(data.chunks_mut(PAGE_BYTES)) {
             match self.read_once(offset, page).await {
-                Err(IoError::Medium) => return Err(AccessError::BadBlock { offset }),
+                Err(IoError::Medium) => {
+                    page.fill(0);
+                    bad.push(offset);
+                }
                 read => read?,
             }
         }
-        Ok(())
+        Ok(bad)
     }
 
     async fn read_once(&self, offset: u64, data: &mut [u8]) -> Result<(), IoError> {

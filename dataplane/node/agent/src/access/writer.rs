@@ -11,7 +11,7 @@ use basalt_clock::planted;
 use basalt_desired::{Content, DesiredVolume, Provision};
 use basalt_ids::VolumeId;
 use basalt_lvol::layout::BootId;
-use basalt_lvol::{NewVolume, Pool, VolumeError, aligned_parts};
+use basalt_lvol::{NewVolume, Pool, Verifier, VolumeError, aligned_parts};
 use basalt_replica::{discard_partial_copies, partial_id, partial_volume};
 
 use super::reader::Held;
@@ -47,6 +47,7 @@ pub struct ImportWriter {
 enum Step {
     Write(u64, Vec<u8>),
     Zero(Range<u64>),
+    Poison(Range<u64>),
     Save(u64),
     Seal,
 }
@@ -102,6 +103,31 @@ impl ImportWriter {
     /// The writer is revoked, or the pool has failed.
     pub async fn zero(&self, range: Range<u64>) -> Result<(), AccessError> {
         self.send(Step::Zero(range)).await
+    }
+
+    /// Makes a range read as media errors.
+    ///
+    /// # Errors
+    /// [`AccessError::Invalid`] unless the import has checksums.
+    pub async fn poison(&self, range: Range<u64>) -> Result<(), AccessError> {
+        self.send(Step::Poison(range)).await
+    }
+
+    /// Lists the ranges that are known to be bad. The import shares them with its base.
+    ///
+    /// # Errors
+    /// The writer is revoked, or the pool has failed.
+    pub async fn damage(&self) -> Result<Vec<Range<u64>>, AccessError> {
+        let id = self.id;
+        let listing = self.access.call(move |node| async move {
+            let (_, device) =
+                listed(&node, id)?.1.hidden_volume(partial_id(id)).ok_or(AccessError::Superseded)?;
+            if !device.has_checksums() {
+                return Ok(Vec::new());
+            }
+            Ok(device.verifier(&node.handle).bad_ranges().await?)
+        });
+        listing.await
     }
 
     /// Stores a resume point, at the cost of a checkpoint. All writes below it must have been answered.
@@ -193,6 +219,15 @@ impl ImportWriter {
                 for part in aligned_parts(range.clone(), ZERO_BYTES_MAX).filter(|part| !part.is_empty()) {
                     listed(node, self.id)?;
                     transfer.zero(part).await?;
+                }
+            }
+            Step::Poison(_) if !device.has_checksums() => {
+                return Err(AccessError::Invalid("only a volume with checksums can have lost blocks"));
+            }
+            Step::Poison(range) => {
+                check_range(range, self.size)?;
+                for part in aligned_parts(range.clone(), Verifier::BYTES_MAX) {
+                    device.verifier(&node.handle).poison(part).await?;
                 }
             }
             Step::Save(reached) => {

@@ -15,6 +15,7 @@ mod source;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,9 +27,10 @@ use basalt_ids::{Epoch, VolumeId};
 use basalt_lvol::{LogicalVolume, Pool, VolumeStatus};
 use basalt_mirror::{RebuildLimiter, Scrubber};
 use basalt_reactor::Task;
-use basalt_replica_wire::ScrubRecord;
+use basalt_replica_wire::{CallError, ScrubRecord};
 
 use self::slots::Slots;
+use self::source::Source;
 use crate::config::{AgentConfig, DataScrubSettings};
 use crate::notify::Notify;
 use crate::replication::{Dependencies, ReplicaSpec, Replication};
@@ -159,6 +161,21 @@ impl Integrity {
             report.integrity = copy.device.has_checksums().then(|| shown.clone());
             report.shortfall = report.shortfall.take().or_else(|| copy.problem.borrow().clone());
         }
+    }
+
+    /// Scrubs some pages of a snapshot at once. Fails unless all its in-sync holders can be reached.
+    pub(crate) async fn repair(
+        &self,
+        id: VolumeId,
+        pages: impl Iterator<Item = Range<u64>>,
+    ) -> Result<(), CallError> {
+        let copy = self.entries.borrow().get(&id).map(|entry| Rc::clone(&entry.copy));
+        let copy = copy.ok_or_else(|| CallError::Failed("it has no checksums".to_owned()))?;
+        let mut source = Source::new(&copy, None, 0)?;
+        for page in pages {
+            source.step(page).await?;
+        }
+        Ok(())
     }
 
     /// Aborts the tasks of a copy whose pool is about to close.

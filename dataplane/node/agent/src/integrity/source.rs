@@ -131,7 +131,7 @@ impl<'a> Source<'a> {
 
     /// Scrubs a range within the node's rate. A mirror yields to its hosts by itself. A local step is
     /// followed by a pause of its own length, and by a longer one if the pool's disks were in use meanwhile.
-    async fn step(&mut self, range: Range<u64>) -> Result<Scrubbed, CallError> {
+    pub(super) async fn step(&mut self, range: Range<u64>) -> Result<Scrubbed, CallError> {
         let copy = self.copy;
         let handle = &copy.shared.node.handle;
         if !self.undialled.is_empty() {

@@ -79,7 +79,7 @@ fn an_import_resumes_after_a_restart_and_is_hidden_until_its_seal() {
 
         let reader = access.open(volume_id(1)).await.unwrap();
         assert_eq!((reader.size(), reader.block_size()), (8 * MIB, 512));
-        assert!(sendable(reader.read(CHUNK, data.len())).await.unwrap() == data);
+        assert!(sendable(reader.read(CHUNK, data.len())).await.unwrap() == (data, Vec::new()));
         for (offset, bytes) in [(512, 4096), (8 * MIB, 4096), (0, 5 << 20), (u64::MAX, 4096)] {
             assert!(matches!(reader.read(offset, bytes).await, Err(AccessError::Invalid(_))));
         }
@@ -148,17 +148,45 @@ fn an_import_has_its_key_and_checksums() {
             version: 1,
             wrap: "secret:1".into(),
         };
-        let mut checked = DesiredVolume { key: Some(key.clone()), ..import(1, MIB, None) };
-        checked.policy.checksums = true;
-        let (node, agent) = start(&handle, vec![checked, import(2, MIB, Some(1))]).await;
+        let encrypted = checked(DesiredVolume { key: Some(key.clone()), ..import(1, MIB, None) });
+        let (node, agent) = start(&handle, vec![encrypted, import(2, MIB, Some(1))]).await;
         fill(&agent, 1).await;
         let (pool, access) = (agent.pool("pool").unwrap(), agent.snapshot_access());
         assert_eq!(pool.keys()[0].2, key);
         let without_key = access.import(volume_id(2), "backup", true).await;
         assert!(matches!(without_key, Err(AccessError::BaseAbsent)));
         rot(&handle, &node, "/disk", pool.locate_data(volume_id(1), 8192).unwrap().1).await;
-        let read = access.open(volume_id(1)).await.unwrap().read(0, 1 << 20).await.map(drop);
-        assert!(matches!(read, Err(AccessError::BadBlock { offset: 8192 })), "{read:?}");
+        let (data, lost) = access.open(volume_id(1)).await.unwrap().read(0, 1 << 20).await.unwrap();
+        assert_eq!((&data[8191..8193], &data[12287..12289], lost), (&[7, 0][..], &[0, 7][..], vec![8192]));
+    });
+}
+
+fn checked(mut import: DesiredVolume) -> DesiredVolume {
+    import.policy.checksums = true;
+    import
+}
+
+#[test]
+fn an_import_names_the_damage_of_its_base_and_has_the_holes_of_its_backup() {
+    run(7, |handle| async move {
+        let imports =
+            vec![checked(import(1, MIB, None)), checked(import(2, MIB, Some(1))), import(3, MIB, None)];
+        let (node, agent) = start(&handle, imports).await;
+        fill(&agent, 1).await;
+        let (pool, access) = (agent.pool("pool").unwrap(), agent.snapshot_access());
+        let lost =
+            async |number| access.open(volume_id(number)).await.unwrap().read(0, 1 << 20).await.unwrap().1;
+        rot(&handle, &node, "/disk", pool.locate_data(volume_id(1), 8192).unwrap().1).await;
+        assert_eq!(lost(1).await, [8192]);
+        let writer = writer_of(&agent, 2, true).await;
+        assert_eq!(sendable(writer.damage()).await.unwrap().pop(), Some(8192..12288));
+        writer.write(0, vec![7; 64 << 10]).await.unwrap();
+        writer.poison(CHUNK..CHUNK + 4096).await.unwrap();
+        writer.poison(9 * CHUNK..9 * CHUNK + 4096).await.unwrap();
+        writer.seal().await.unwrap();
+        assert_eq!(lost(2).await, [CHUNK, 9 * CHUNK]);
+        let unchecked = writer_of(&agent, 3, false).await.poison(0..4096).await;
+        assert!(matches!(unchecked, Err(AccessError::Invalid(_))));
     });
 }
 
@@ -222,4 +250,32 @@ fn thin_and_thick_volumes_with_one_or_three_replicas_are_restored() {
             assert_eq!(cluster.stored(node, number), Some(7));
         }
     }
+}
+
+#[test]
+fn a_bad_block_is_not_lost_while_another_holder_may_have_it() {
+    let mut cluster = Cluster::new();
+    cluster.volumes.push(checked(import(2, MIB, None)));
+    cluster.send();
+    cluster.until(|cluster| cluster.is_online(0, 1));
+    let agent = cluster.agent(0);
+    cluster.run(0, async move { fill(&agent, 2).await });
+    cluster.until(|cluster| cluster.is_online(0, 2));
+    for second in [Rebuilding, InSync] {
+        cluster.volumes[1].replication = Some(replication(&[InSync, second]));
+        cluster.send();
+        cluster.until(|cluster| cluster.is_online(1, 2));
+    }
+    cluster.pass(2);
+    let read_rotten = |cluster: &mut Cluster| {
+        let (agent, node, handle) = (cluster.agent(0), Rc::clone(&cluster.nodes[0]), cluster.handle(0));
+        cluster.run(0, async move {
+            let (_, at) = agent.pool("pool").unwrap().locate_data(volume_id(2), 8192).unwrap();
+            rot(&handle, &node, "/disk", at).await;
+            agent.snapshot_access().open(volume_id(2)).await?.read(0, 64 << 10).await
+        })
+    };
+    assert!(read_rotten(&mut cluster).unwrap() == (vec![7; 64 << 10], Vec::new()));
+    cluster.kill(1);
+    assert!(matches!(read_rotten(&mut cluster), Err(AccessError::BadBlock { offset: 8192, .. })));
 }

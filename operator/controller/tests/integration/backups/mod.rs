@@ -235,6 +235,44 @@ fn a_lost_import_is_fetched_again_and_goes_with_its_volume() {
 }
 
 #[test]
+fn a_standby_fetches_the_blocks_again_that_it_has_lost() {
+    for promotes in [false, true] {
+        let mut rig = Rig::new();
+        let id = rig.back_up("b");
+        rig.restore(id, true);
+        rig.fetches(id);
+        let rotten = *rig.sealed.keys().next().unwrap();
+        rig.lost.insert(rotten, 1);
+        if !promotes {
+            rig.until(|rig| !rig.snapshots().contains(&rotten));
+        }
+        rig.edit("copy")["restore"]["standby"] = json!(false);
+        assert_eq!((rig.content(), rig.sealed.len()), ((id, Some(id)), 2));
+    }
+}
+
+#[test]
+fn a_backup_with_holes_says_so_and_is_restored_only_with_checksums() {
+    let mut rig = Rig::new();
+    rig.ask("b");
+    rig.until(|rig| !rig.snapshots().is_empty());
+    rig.lost.insert(rig.snapshots()[0], 2);
+    rig.reaches("b", "ReadyWithHoles");
+    rig.edit("b")["reclaimPolicy"] = json!("Retain");
+    rig.until(|rig| rig.status("b")["observedGeneration"] == 2);
+    assert!(rig.status("b")["phase"] == "Ready" && rig.status("b").to_string().contains("lacks 2 blocks"));
+    let id = rig.store[0].id;
+    rig.restore(id, true);
+    rig.edit("copy")["checksums"] = json!(false);
+    rig.reaches("copy", "BackupMismatch");
+    rig.edit("copy")["checksums"] = json!(null);
+    rig.fetches(id);
+    rig.lost.insert(*rig.sealed.keys().next().unwrap(), 2);
+    rig.edit("copy")["restore"]["standby"] = json!(false);
+    assert_eq!(rig.content(), (id, None));
+}
+
+#[test]
 fn a_volume_that_an_older_operator_created_empty_is_not_ready() {
     let mut rig = Rig::new();
     let id = rig.back_up("b");

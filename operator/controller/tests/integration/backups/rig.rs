@@ -26,6 +26,8 @@ pub(super) struct Rig {
     pub(super) store: Vec<BackupInfo>,
     /// Backup and base of each sealed import.
     pub(super) sealed: BTreeMap<VolumeId, (BackupId, Option<BackupId>)>,
+    /// Lost blocks of snapshots and imports.
+    pub(super) lost: BTreeMap<VolumeId, u64>,
     pub(super) events: Vec<String>,
     pub(super) definition: Definition,
     pub(super) is_store_down: bool,
@@ -45,6 +47,7 @@ impl Rig {
             objects: BTreeMap::new(),
             store: Vec::new(),
             sealed: BTreeMap::new(),
+            lost: BTreeMap::new(),
             events: Vec::new(),
             definition: Definition::default(),
             is_store_down: false,
@@ -128,12 +131,15 @@ impl Rig {
         self.list::<Volume>("Volume").iter().for_each(|volume| self.reconcile(volume));
         let state = self.control.state();
         let (targets, backups) = (self.list::<BackupTarget>("BackupTarget"), self.list::<Backup>("Backup"));
-        let objects = self.list("Volume");
+        let (objects, mut snapshots) = (self.list("Volume"), state.snapshots().clone());
+        for (id, snapshot) in &mut snapshots {
+            snapshot.integrity.get_or_insert_default().lost = self.lost.get(id).copied().unwrap_or(0);
+        }
         let actions = self.planner.plan(View {
             targets: &targets,
             backups: &backups,
             objects: &objects,
-            records: Records { nodes: state.nodes(), volumes: state.volumes(), snapshots: state.snapshots() },
+            records: Records { nodes: state.nodes(), volumes: state.volumes(), snapshots: &snapshots },
             level: state.level(),
             now: Timestamp::UNIX_EPOCH,
             uptime: self.uptime,
@@ -230,7 +236,7 @@ impl Rig {
             Task::Backup { id, snapshot, taken_at_ms, description, key } => {
                 if self.find(id).is_err() {
                     let size = self.control.state().snapshots()[&snapshot].size.0;
-                    self.store.push(BackupInfo {
+                    let info = BackupInfo {
                         id,
                         taken_at_ms,
                         size,
@@ -240,7 +246,8 @@ impl Rig {
                         sent_bytes: 1,
                         description,
                         key,
-                    });
+                    };
+                    self.store.push(info.with_lost_blocks(self.lost.get(&snapshot).copied().unwrap_or(0)));
                 }
                 self.find(id)?
             }

@@ -196,7 +196,7 @@ impl Mover {
             reader
                 .read(range_of(segment).start, SEGMENT_BYTES)
                 .await
-                .map(|data| image.check_read(segment, &data))
+                .map(|(data, _)| image.check_read(segment, &data))
         };
         self.delete_during(id, read).await;
     }
@@ -223,7 +223,9 @@ impl Mover {
     async fn audit(&mut self, id: VolumeId, image: &Image) {
         let reader = self.access.open(id).await.expect("it is sealed");
         for segment in 0..image.0.len() {
-            let data = reader.read(range_of(segment).start, SEGMENT_BYTES).await.expect("the disk is sound");
+            let (data, lost) =
+                reader.read(range_of(segment).start, SEGMENT_BYTES).await.expect("it is sealed");
+            assert!(lost.is_empty(), "a sound disk has lost {lost:?}");
             image.check_read(segment, &data);
             self.count();
         }

@@ -1,0 +1,54 @@
+//! Holes: blocks that the volume had lost. A backup stores zeroes there, and its manifest lists them.
+
+use std::ops::Range;
+
+use basalt_calls::Failure;
+use serde::{Deserialize, Serialize};
+
+use crate::Result;
+
+/// Unit in which data is lost.
+pub const BLOCK_BYTES: u64 = 4096;
+/// Most lost blocks of a backup. More suggest a failed disk, which may return, so the backup fails.
+const BLOCKS_MAX: u64 = 4096;
+
+/// Ranges of bytes, which ascend and do not touch.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(transparent)]
+pub(crate) struct Holes(Vec<Range<u64>>);
+
+impl Holes {
+    /// Adds whole blocks behind all others.
+    pub(crate) fn push(&mut self, hole: Range<u64>) -> Result<()> {
+        match self.0.last_mut() {
+            Some(last) if last.end == hole.start => last.end = hole.end,
+            _ => self.0.push(hole),
+        }
+        if self.blocks() <= BLOCKS_MAX {
+            return Ok(());
+        }
+        Err(Failure::of_pool(format!(
+            "more than {BLOCKS_MAX} blocks of the snapshot are lost: check its disk; see docs/operate/corruption.md"
+        )))
+    }
+
+    pub(crate) fn ranges(&self) -> &[Range<u64>] {
+        &self.0
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(crate) fn blocks(&self) -> u64 {
+        self.0.iter().map(|hole| (hole.end - hole.start) / BLOCK_BYTES).sum()
+    }
+
+    /// Returns true if stored holes are whole blocks of a volume of this size, in order.
+    pub(crate) fn are_valid(&self, size: u64) -> bool {
+        let is_valid = |hole: &Range<u64>| {
+            hole.start < hole.end && hole.end <= size && (hole.start | hole.end).is_multiple_of(BLOCK_BYTES)
+        };
+        self.0.iter().all(is_valid) && self.0.is_sorted_by(|one, next| one.end < next.start)
+    }
+}
