@@ -9,7 +9,7 @@ use basalt_nvme_wire::fabrics::{CONTROLLER_ANY, Command as Fabrics, Connect, Con
 use basalt_nvme_wire::{Sqe, WireError};
 use basalt_nvmf_auth::Credentials;
 use basalt_nvmf_auth::psk::TlsKeys;
-use basalt_nvmf_transport::{ControllerId, HostId, INSTANCE_FIELD, Nqn, QueueId};
+use basalt_nvmf_transport::{ControllerId, HostId, INSTANCE_FIELD, Nqn, QueueId, TAKEOVER_FIELD};
 use zerocopy::IntoBytes;
 
 use crate::command::{Command, Data};
@@ -37,6 +37,8 @@ pub struct HostOptions {
     /// Random number of this run of the host. The target ends the controllers of its other runs
     /// (docs/reference/nvme.md, "Commands of earlier connections").
     pub instance: Option<NonZeroU64>,
+    /// True if the target is to end the controllers of this host's siblings too.
+    pub takes_over: bool,
     /// Transport of all queues.
     pub transport: HostTransport,
     /// True if queues over TCP share connections with others of their reactor. Only Basalt's target knows how
@@ -64,6 +66,7 @@ impl HostOptions {
             command_timeout: Duration::from_secs(10),
             epoch: None,
             instance: None,
+            takes_over: false,
             transport: HostTransport::Tcp,
             shares_connections: false,
             credentials: None,
@@ -98,6 +101,7 @@ impl HostOptions {
         }
         data.reserved_768[INSTANCE_FIELD]
             .copy_from_slice(&self.instance.map_or(0, NonZeroU64::get).to_le_bytes());
+        data.reserved_768[TAKEOVER_FIELD] = self.takes_over.into();
         Ok(Command { sqe, data: Data::Bytes(data.as_bytes().to_vec()) })
     }
 }

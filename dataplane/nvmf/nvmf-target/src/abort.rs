@@ -203,18 +203,19 @@ impl AbortInbox {
         Arc::ptr_eq(&self.link, link)
     }
 
-    /// True if its queue belongs to another controller of the same host, and `over` matches whether that
-    /// controller has ended.
+    /// True if its queue belongs to another controller of the same host or of one that `link` succeeds, and
+    /// `over` matches whether that controller has ended.
     pub(crate) fn is_beside(&self, link: &Arc<ControllerLink>, over: bool) -> bool {
         let (own, host) = (&self.link.association.host, &link.association.host);
-        !self.is_of_link(link) && self.link.is_gone() == over && own.nqn == host.nqn && own.id == host.id
+        let is_related = (own.nqn == host.nqn && own.id == host.id) || link.succeeds(&self.link);
+        !self.is_of_link(link) && self.link.is_gone() == over && is_related
     }
 
-    /// Ends its controller if that is of another run of the host than `successor`, or has been silent for
-    /// longer than the keep alive timeout; true if so.
+    /// Ends its controller if that is of another run than `successor`, or has been silent for longer than the
+    /// keep alive timeout; true if so.
     pub(crate) fn end_if_stale(&self, successor: &ControllerLink) -> bool {
         let runs = self.link.instance.get().zip(successor.instance.get());
-        let stale = self.link.is_silent() || runs.is_some_and(|(own, new)| own != new);
+        let stale = self.link.is_silent() || runs.is_some_and(|(own, new)| own.number != new.number);
         if stale {
             self.link.end();
         }

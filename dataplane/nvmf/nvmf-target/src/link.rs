@@ -20,8 +20,8 @@ pub(crate) struct ControllerLink {
     pub(crate) rule: HostRule,
     /// Namespaces of this association alone, in place of the subsystem's.
     pub(crate) private: OnceLock<Arc<[Arc<Namespace>]>>,
-    /// Number of the host's run, if its Connect named one.
-    pub(crate) instance: OnceLock<NonZeroU64>,
+    /// The host's run, if its Connect named one.
+    pub(crate) instance: OnceLock<Instance>,
     /// Takeovers since the host last proved that it uses the association. I/O runs only at zero.
     challenges: AtomicU32,
     /// CSTS.RDY: I/O queues may be connected.
@@ -43,6 +43,14 @@ pub(crate) struct ControllerLink {
     queues: Mutex<IoQueues>,
     /// Reservation notices that the admin queue has not taken.
     notices: Mutex<NoticeInbox>,
+}
+
+/// Run of a host (docs/reference/nvme.md, "Commands of earlier connections").
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Instance {
+    pub(crate) number: NonZeroU64,
+    /// True if this controller ends those of the host's siblings.
+    pub(crate) takes_over: bool,
 }
 
 /// Notices that the admin queue has yet to collect.
@@ -77,6 +85,15 @@ pub(crate) enum JoinError {
 }
 
 impl ControllerLink {
+    /// True if this controller takes over from `other`: both name a run, and their hosts' NQNs are equal up
+    /// to the last colon.
+    pub(crate) fn succeeds(&self, other: &Self) -> bool {
+        let [own, others] = [self, other].map(|link| link.association.host.nqn.as_str().rsplit_once(':'));
+        self.instance.get().is_some_and(|instance| instance.takes_over)
+            && other.instance.get().is_some()
+            && own.zip(others).is_some_and(|(own, others)| own.0 == others.0 && own.1 != others.1)
+    }
+
     pub(crate) fn new(id: ControllerId, association: Association, rule: HostRule, queues_max: u16) -> Self {
         Self {
             id,

@@ -10,6 +10,8 @@ use basalt_nvme_wire::fabrics::NQN_LEN_MAX;
 /// Position of a host's instance number in the reserved bytes of the Connect data, after the epoch.
 /// Little-endian; zero is none.
 pub const INSTANCE_FIELD: std::ops::Range<usize> = 16..24;
+/// Position of the byte after it, which is 1 if the host takes over from its siblings.
+pub const TAKEOVER_FIELD: usize = 24;
 
 /// An NVMe qualified name (Base 4.5): 1 to 223 bytes of UTF-8 without control characters.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -8,6 +8,8 @@ mod ids;
 mod limits;
 
 pub use endpoint::{Endpoint, EndpointError, TransportKind};
-pub use identity::{Association, Authentication, HostId, HostIdentity, INSTANCE_FIELD, Nqn, NqnError};
+pub use identity::{
+    Association, Authentication, HostId, HostIdentity, INSTANCE_FIELD, Nqn, NqnError, TAKEOVER_FIELD,
+};
 pub use ids::{CommandId, ControllerId, ControllerIdRange, ControllerIdRangeError, QueueId};
 pub use limits::TransportLimits;

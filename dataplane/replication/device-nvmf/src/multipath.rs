@@ -102,6 +102,13 @@ impl MultipathVolume {
         Some(Arc::new(MultipathDevice { info: Arc::clone(info), index: self.index }))
     }
 
+    /// Returns a function that calls [`Multipath::take_over`] while the volume is open.
+    #[must_use]
+    pub fn takeover(&self) -> Box<dyn Fn()> {
+        let state = Rc::downgrade(&self.state);
+        Box::new(move || state.upgrade().into_iter().for_each(|state| state.borrow_mut().host.take_over()))
+    }
+
     /// Runs `work` on the multipath host. It must not submit or poll.
     pub fn with<T>(&self, work: impl FnOnce(&mut Multipath) -> T) -> T {
         work(&mut self.state.borrow_mut().host)

@@ -19,6 +19,10 @@ use crate::support::volume_id;
 #[derive(Clone, Default)]
 pub(crate) struct Socket(Arc<Mutex<Option<Arc<dyn BlockDevice>>>>);
 
+/// Hook of the socket of one reactor.
+#[derive(Default)]
+struct Takeover(RefCell<Option<Box<dyn Fn()>>>);
+
 impl Socket {
     pub(crate) fn device(&self) -> Option<Arc<dyn BlockDevice>> {
         self.0.lock().unwrap().clone()
@@ -28,16 +32,24 @@ impl Socket {
 impl SocketServer for Socket {
     fn listen(
         &self,
-        _: &Handle,
+        handle: &Handle,
         _: &DesiredSocket,
         device: Arc<dyn BlockDevice>,
+        take_over: Box<dyn Fn()>,
     ) -> Result<Box<dyn OpenSocket>, Problem> {
+        let hook = handle.singleton(Rc::<Takeover>::default);
+        hook.0.replace(Some(take_over));
         assert!(self.0.lock().unwrap().replace(device).is_none(), "the socket before was closed");
-        Ok(Box::new(self.clone()))
+        Ok(Box::new(Open { socket: self.clone(), _hook: hook }))
     }
 }
 
-impl OpenSocket for Socket {
+struct Open {
+    socket: Socket,
+    _hook: Rc<Takeover>,
+}
+
+impl OpenSocket for Open {
     fn report(&self) -> SocketReport {
         SocketReport {
             volume: volume_id(1),
@@ -48,7 +60,7 @@ impl OpenSocket for Socket {
     }
 
     fn close(self: Box<Self>) -> LocalFuture<()> {
-        self.0.lock().unwrap().take();
+        self.socket.0.lock().unwrap().take();
         Box::pin(async {})
     }
 }
@@ -102,6 +114,18 @@ impl Cluster {
         Guest::connect(self, node)
     }
 
+    /// Orders a second socket beside that of node `first`, with a host of its own, and connects to it.
+    pub(crate) fn second_guest(&mut self, first: usize, node: usize) -> Guest {
+        let second = AttachedHost { nqn: format!("{}-2", host().nqn), id: [3; 16], ..host() };
+        let attached = &mut self.volumes[0].attached;
+        attached.logins.insert(second.nqn.clone(), attached.logins[&host().nqn].clone());
+        attached.hosts.extend([second.clone()]);
+        attached.revision = attached.revision.map(|revision| revision + 1);
+        self.sockets.insert(node, DesiredSocket { host: second, ..self.sockets[&first].clone() });
+        self.send();
+        Guest::connect(self, node)
+    }
+
     /// Waits until a node's socket uses this transport.
     #[track_caller]
     pub(crate) fn await_transport(&mut self, node: usize, name: &str) {
@@ -122,6 +146,11 @@ impl Guest {
             .until(|cluster| cluster.agent(node).report().sockets.iter().any(|socket| socket.path.is_some()));
         let (handle, device) = (cluster.handle(node), cluster.listening[&node].device().unwrap());
         Self { channel: AsyncChannel::new(&handle, device.open(&handle).unwrap()), handle, device }
+    }
+
+    /// Starts the device, as QEMU does at the end of a migration.
+    pub(crate) fn start(&self) {
+        self.handle.singleton(Rc::<Takeover>::default).0.borrow().as_ref().unwrap()();
     }
 
     /// Begins a request, which gives the last byte of its data.

@@ -119,6 +119,43 @@ fn a_late_write_of_the_daemon_before_does_not_land() {
 }
 
 #[test]
+fn a_late_write_of_a_dead_source_of_a_migration_does_not_land() {
+    // Without the start it does land, which shows that the network holds it.
+    for (starts, stored) in [(false, 2), (true, 3)] {
+        let cluster = &mut Cluster::new();
+        let source = cluster.guest(1);
+        let destination = cluster.second_guest(1, 2);
+        source.run(cluster, write(0, 1)).unwrap();
+        cluster.isolate(1);
+        drop(source.begin(write(0, 2)));
+        cluster.pass(1);
+        let _frozen = cluster.freeze(1);
+        if starts {
+            destination.start();
+        }
+        destination.run(cluster, write(0, 3)).unwrap();
+        cluster.world.heal_all();
+        cluster.pass(2);
+        assert_eq!(destination.run(cluster, read(0)), Ok(stored));
+    }
+}
+
+#[test]
+fn a_guest_sees_no_error_when_another_starts_beside_it() {
+    let cluster = &mut Cluster::new().serve(2);
+    let first = cluster.guest(1);
+    let second = cluster.second_guest(1, 2);
+    first.start();
+    first.under_load(cluster, |cluster| {
+        for byte in 1..4 {
+            second.start();
+            second.run(cluster, write(9, byte)).unwrap();
+            cluster.pass(1);
+        }
+    });
+}
+
+#[test]
 fn a_socket_waits_for_access_and_a_revocation_waits_for_its_writes() {
     for (node, _) in PLACES {
         let cluster = &mut Cluster::new();

@@ -40,6 +40,7 @@ impl SocketServer for SocketFolder {
         handle: &Handle,
         socket: &DesiredSocket,
         device: Arc<dyn BlockDevice>,
+        take_over: Box<dyn Fn()>,
     ) -> Result<Box<dyn OpenSocket>, Problem> {
         let folder = fs::create_dir_all(&self.folder).and_then(|()| std::path::absolute(&self.folder));
         let name = format!("{}{}", socket.volume, socket.protocol.suffix());
@@ -47,6 +48,12 @@ impl SocketServer for SocketFolder {
         let device = self.meters.metered(socket.volume.to_string(), device);
         let server =
             Server::listen(handle, &path, socket, device).map_err(|error| unusable(&self.folder, error))?;
+        match &server {
+            Server::Block(server) => server.on_start(take_over),
+            Server::Scsi(server) => server.on_start(take_over),
+            // Its guest cannot migrate.
+            Server::Nvme(_) => {}
+        }
         Ok(Box::new(Listening { volume: socket.volume, path, server }))
     }
 }

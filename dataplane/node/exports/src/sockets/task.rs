@@ -155,7 +155,8 @@ impl Socket {
 
     fn listen(&mut self, device: Arc<dyn BlockDevice>) {
         device.info().set_read_only(self.spec.socket.read_only);
-        match self.server.listen(&self.handle, &self.spec.socket, Arc::clone(&device)) {
+        match self.server.listen(&self.handle, &self.spec.socket, Arc::clone(&device), self.volume.takeover())
+        {
             Ok(listener) => (self.open, self.failure) = (Some((listener, device)), None),
             Err(problem) => self.failure = Some(problem),
         }

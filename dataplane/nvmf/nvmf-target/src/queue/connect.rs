@@ -11,6 +11,7 @@ use basalt_nvme_wire::{ConnectField, Sqe, Status, identify};
 use basalt_nvmf_auth::{AUTHENTICATION_REQUESTED, AuthError};
 use basalt_nvmf_transport::{
     Association, Authentication, CommandId, ControllerId, HostId, HostIdentity, INSTANCE_FIELD, Nqn, QueueId,
+    TAKEOVER_FIELD,
 };
 
 use super::authenticate::Authenticator;
@@ -18,7 +19,7 @@ use super::{Activity, IoQueue, QUEUE_OVER, Queue, Role, Shape};
 use crate::abort::AbortInbox;
 use crate::controller::Controller;
 use crate::fused::Pairing;
-use crate::link::{ControllerLink, JoinError};
+use crate::link::{ControllerLink, Instance, JoinError};
 use crate::reply::{Reply, Step};
 use crate::reservation::{KnownRights, Pending};
 use crate::subsystem::{AdmitError, Subsystem};
@@ -180,7 +181,7 @@ pub(super) enum Candidate {
     Admin {
         association: Association,
         keep_alive_ms: u32,
-        instance: Option<NonZeroU64>,
+        instance: Option<Instance>,
         /// Identifier that the host was told before it authenticated.
         promised: Option<ControllerId>,
     },
@@ -296,7 +297,8 @@ impl Queue {
                 return Err(ConnectError::Malformed(ConnectField::ControllerId));
             }
             let instance = data.reserved_768[INSTANCE_FIELD].try_into().map_or(0, u64::from_le_bytes);
-            let (keep_alive_ms, instance) = (connect.keep_alive_ms, NonZeroU64::new(instance));
+            let (keep_alive_ms, takes_over) = (connect.keep_alive_ms, data.reserved_768[TAKEOVER_FIELD] == 1);
+            let instance = NonZeroU64::new(instance).map(|number| Instance { number, takes_over });
             return Ok(Candidate::Admin { association, keep_alive_ms, instance, promised: None });
         }
         if !subsystem.allows(&association.host.nqn) {

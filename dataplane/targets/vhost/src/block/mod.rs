@@ -50,6 +50,12 @@ impl BlockServer {
         Ok(Self(ServerHandle::open(handle, Some(SocketFile::bind(handle, socket)?), disk)))
     }
 
+    /// Has `hook` called whenever a stopped device starts, before its first request. The guest may have come
+    /// from another daemon then, whose writes must be fenced.
+    pub fn on_start(&self, hook: Box<dyn Fn()>) {
+        self.0.on_start(hook);
+    }
+
     /// State of the socket.
     #[must_use]
     pub fn status(&self) -> SocketStatus {

@@ -48,6 +48,11 @@ impl ScsiServer {
         Ok(Self(ServerHandle::open(handle, Some(socket), Controller::new(handle, target, options))))
     }
 
+    /// As [`crate::BlockServer::on_start`].
+    pub fn on_start(&self, hook: Box<dyn Fn()>) {
+        self.0.on_start(hook);
+    }
+
     /// State of the socket.
     #[must_use]
     pub fn status(&self) -> SocketStatus {

@@ -151,6 +151,15 @@ impl Rig {
         }
     }
 
+    /// Sets the hook of the running daemon for the starts of its device.
+    pub fn on_start(&self, hook: Box<dyn Fn()>) {
+        match self.daemon.as_ref().map(|daemon| &daemon.server) {
+            Some(AnyServer::Block(server)) => server.on_start(hook),
+            Some(AnyServer::Scsi(server)) => server.on_start(hook),
+            None => {}
+        }
+    }
+
     /// Kills the daemon.
     pub fn kill(&mut self) {
         self.world.kill(self.node);

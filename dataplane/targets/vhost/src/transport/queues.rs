@@ -67,6 +67,8 @@ pub(crate) struct Queues {
     /// True if a ring has completions to publish.
     completed: bool,
     has_resumed: bool,
+    /// Set when a ring starts while no other runs.
+    pub(super) has_started: bool,
     grace_until: Instant,
     pub(super) memory: Rc<Memory>,
     pub(super) log: Option<InflightLog>,
@@ -85,6 +87,7 @@ impl Queues {
             next: 0,
             completed: false,
             has_resumed: false,
+            has_started: false,
             grace_until: Instant::ORIGIN,
             memory: Rc::default(),
             log: None,
@@ -220,6 +223,7 @@ impl Queues {
 
     fn start_ring(&mut self, index: usize) -> Result<(), RingError> {
         let event_index = self.negotiated(VIRTIO_RING_F_EVENT_IDX);
+        self.has_started |= self.running() == 0;
         let queue = &mut self.queues[index];
         let areas = Areas::find(&self.memory, queue.addresses, queue.size).ok_or(RingError::Placement)?;
         let log = self.log.as_ref().map(|log| log.queue(index, queue.size)).transpose()?;

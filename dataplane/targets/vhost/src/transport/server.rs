@@ -1,6 +1,8 @@
 //! The server of one vhost-user socket.
 
+use std::cell::RefCell;
 use std::os::fd::OwnedFd;
+use std::rc::Rc;
 
 use basalt_reactor::Handle;
 use basalt_vmm::{Backend, SocketFile, SocketStatus, Turn};
@@ -10,11 +12,18 @@ use super::fault::SessionError;
 use super::session::Session;
 
 /// [`basalt_vmm::ServerHandle`] for a type of virtio device.
-pub(crate) struct ServerHandle<D: DeviceType>(basalt_vmm::ServerHandle<Vhost<D>>);
+pub(crate) struct ServerHandle<D: DeviceType>(basalt_vmm::ServerHandle<Vhost<D>>, StartHook);
+
+type StartHook = Rc<RefCell<Option<Box<dyn Fn()>>>>;
 
 impl<D: DeviceType + 'static> ServerHandle<D> {
     pub(crate) fn open(handle: &Handle, listener: Option<SocketFile>, device: D) -> Self {
-        Self(basalt_vmm::ServerHandle::open(handle, listener, Vhost(device)))
+        let hook = StartHook::default();
+        Self(basalt_vmm::ServerHandle::open(handle, listener, Vhost(device, Rc::clone(&hook))), hook)
+    }
+
+    pub(crate) fn on_start(&self, hook: Box<dyn Fn()>) {
+        self.1.replace(Some(hook));
     }
 
     #[cfg(feature = "testing")]
@@ -31,7 +40,7 @@ impl<D: DeviceType + 'static> ServerHandle<D> {
     }
 }
 
-struct Vhost<D>(D);
+struct Vhost<D>(D, StartHook);
 
 impl<D: DeviceType> Backend for Vhost<D> {
     const PROTOCOL: &str = "vhost-user";
@@ -43,6 +52,10 @@ impl<D: DeviceType> Backend for Vhost<D> {
 
     #[inline]
     fn poll(&mut self, session: &mut Session) -> Turn {
+        // A ring starts at the end of a poll, and gives its first request in the next.
+        if std::mem::take(&mut session.queues.has_started) {
+            self.1.borrow().iter().for_each(|hook| hook());
+        }
         let before = session.queues.broken;
         match session.poll(&mut self.0) {
             Ok(progress) if session.queues.broken == before => Turn::Served(progress),

@@ -1,10 +1,12 @@
 //! The back end under a simulated guest, and its socket on a real reactor.
 
+use std::cell::Cell;
 use std::io::{Read, Write};
 use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -87,6 +89,26 @@ fn a_ring_that_migrates_without_a_drain_repeats_no_completed_request() {
     rig.stop();
     rig.boot(0, 0);
     works(&mut rig);
+}
+
+#[test]
+fn a_device_that_starts_calls_its_hook_before_it_takes_a_request() {
+    let faulty = FaultyDevice::new(ram());
+    let (faults, starts) = (Arc::clone(faulty.faults()), Rc::new(Cell::new(0)));
+    let mut rig = rig_of(0, Arc::new(faulty));
+    rig.settle();
+    rig.stop();
+    faults.inject(Fault::always(OperationKind::Write, IoError::Medium));
+    let counted = Rc::clone(&starts);
+    rig.on_start(Box::new(move || {
+        counted.set(counted.get() + 1);
+        faults.clear();
+    }));
+    rig.guest.submit(2, WRITE, 8, &[1; 4096], 0);
+    rig.start();
+    rig.settle();
+    let statuses = Vec::from_iter(rig.guest.answers().iter().map(|answer| answer.status));
+    assert_eq!((starts.get(), statuses), (1, vec![0]));
 }
 
 #[test]

@@ -87,6 +87,8 @@ pub struct Multipath {
     switch_timeout: Duration,
     /// Last moment at which no command was outstanding, or one ended.
     answered: Instant,
+    /// Routes that were connected since the last takeover; `None` before the first.
+    taken_over: Option<Vec<Route>>,
     /// Cause of the end.
     lost: Option<String>,
 }
@@ -106,6 +108,7 @@ impl Multipath {
             abandoned: Vec::new(),
             switch_timeout: SWITCH_TIMEOUT_MIN,
             answered: handle.now(),
+            taken_over: None,
             lost: None,
         };
         host.set_routes(&routes);
@@ -180,6 +183,14 @@ impl Multipath {
     pub fn give_up(&mut self, cause: &str) {
         (0..self.paths.len()).for_each(|index| self.disconnect(index));
         self.lost.get_or_insert_with(|| cause.to_owned());
+    }
+
+    /// Connects anew, and has each target end and drain the controllers of this host's siblings first. No
+    /// write that they have sent until now lands after a later command of this host.
+    pub fn take_over(&mut self) {
+        self.taken_over = Some(Vec::new());
+        (0..self.paths.len()).for_each(|index| self.disconnect(index));
+        self.handle.wake_at(self.handle.now());
     }
 
     /// Connects again after the namespace was lost. The commands from before have failed, and are never sent.
@@ -361,14 +372,20 @@ impl Multipath {
         if let Some(up) = path.attempt.take()? {
             (path.association, path.failure, path.admitted) = (Some(up), None, Some(self.handle.now()));
             self.abandoned.retain(|(route, _)| *route != path.route);
+            // Only once, or two living siblings would end each other's controllers for ever.
+            if let Some(done) = self.taken_over.as_mut().filter(|done| !done.contains(&path.route)) {
+                done.push(path.route.clone());
+            }
             return Ok(Progress::Busy);
         }
         if !path.attempt.is_running() && self.lost.is_none() {
             // Jitter, so that the volumes of a node do not all reconnect at once.
             let pause =
                 path.pause / 2 + path.pause * u32::from(self.handle.random_u64().to_le_bytes()[0]) / 512;
-            let (handle, options, tcp) =
-                (self.handle.clone(), self.options.clone(), self.options.at(&path.route));
+            let (handle, mut options) = (self.handle.clone(), self.options.clone());
+            options.host.takes_over =
+                self.taken_over.as_ref().is_some_and(|done| !done.contains(&path.route));
+            let tcp = options.at(&path.route);
             let abandoned: Vec<_> = self.abandoned.iter().map(|(_, id)| *id).collect();
             path.attempt = Job::start(&self.handle, async move {
                 handle.sleep(pause).await;
