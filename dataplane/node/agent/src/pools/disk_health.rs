@@ -7,7 +7,9 @@
 //!
 //! A disk is also suspected while many of its blocks fail their checksums.
 
+use std::cell::Cell;
 use std::collections::VecDeque;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,7 +19,11 @@ use basalt_bdev::{
 use basalt_clock::{Instant, mark};
 use basalt_desired::{DiskHealth, DiskReport, NvmeReport, Problem, Reason};
 use basalt_dma::Buffer;
+use basalt_ids::PoolId;
+use basalt_lvol::{DiskContent, PoolDisk, examine};
 use basalt_reactor::Handle;
+
+use crate::ports::{DiskBinding, DiskOpener};
 
 /// Interval at which disks are polled.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -115,6 +121,8 @@ pub(super) struct DiskWatch {
     /// Blocks that have failed their checksums since the pool was opened, for the next poll.
     pub(super) mismatches: u64,
     rot: Rot,
+    /// Result of the last search for a successor of a device that is gone.
+    has_returned: Rc<Cell<bool>>,
 }
 
 impl DiskWatch {
@@ -131,6 +139,7 @@ impl DiskWatch {
             condition,
             mismatches: 0,
             rot: Rot::default(),
+            has_returned: Rc::default(),
         }
     }
 
@@ -155,6 +164,42 @@ impl DiskWatch {
     pub(super) fn to_probe(&self) -> Option<Arc<dyn BlockDevice>> {
         let faulted = self.reads.verdict.max(self.writes.verdict) == Verdict::Faulted && !self.is_unusable();
         faulted.then(|| Arc::clone(&self.device))
+    }
+
+    /// Returns a search for the disk, if the kernel says that it is gone. A disk that is plugged in again is a
+    /// new device at the same path, and the open one fails for ever.
+    pub(super) fn search(
+        &self,
+        handle: &Handle,
+        opener: &dyn DiskOpener,
+        binding: &DiskBinding,
+        pool: PoolId,
+    ) -> Option<impl Future<Output = ()> + use<>> {
+        let is_gone = |trend: &Trend| trend.seen.last == Some(IoError::DeviceGone) && !trend.works;
+        if self.is_removed() || !(is_gone(&self.reads) || is_gone(&self.writes)) {
+            self.has_returned.set(false);
+            return None;
+        }
+        let (opening, name) = (opener.open_as(&self.path, binding), self.path.clone());
+        let (handle, old, has_returned) =
+            (handle.clone(), Arc::downgrade(&self.device), Rc::clone(&self.has_returned));
+        Some(async move {
+            let found = match opening.await.ok().filter(|new| !old.ptr_eq(&Arc::downgrade(new))) {
+                Some(device) => examine(&handle, &PoolDisk { name, device }).await.ok(),
+                None => None,
+            };
+            has_returned.set(matches!(found, Some(DiskContent::Pool(found)) if found.pool == pool));
+        })
+    }
+
+    /// True if the path leads to a disk of the pool again, which is another device.
+    pub(super) fn has_returned(&self) -> bool {
+        self.has_returned.get()
+    }
+
+    /// True if a flush of the disk has failed.
+    pub(super) fn has_lost_writes(&self) -> bool {
+        matches!(self.condition, Condition::WritesLost(_))
     }
 
     /// Reads the fault counters, and logs a change of the health.

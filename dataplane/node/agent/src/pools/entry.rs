@@ -7,9 +7,11 @@ use basalt_desired::{
 };
 use basalt_ids::VolumeId;
 use basalt_lvol::{Pool, PoolHealth, ReadOnlyReason};
+use basalt_reactor::Handle;
 
 use super::cache::PoolCache;
 use super::disk_health::DiskWatch;
+use crate::ports::{DiskBinding, DiskOpener};
 
 /// Pool that is open or has failed to open.
 #[derive(Default)]
@@ -21,7 +23,9 @@ pub(super) struct PoolEntry {
     pub(super) watches: Vec<DiskWatch>,
     /// Driver under which the pool is open.
     pub(super) driver: DiskDriver,
-    /// Paths of the disks that the import was given.
+    /// Binding with which its disks were opened.
+    pub(super) binding: Option<DiskBinding>,
+    /// Paths of the disks that the import was given, and that have not changed since.
     pub(super) offered: Vec<String>,
     /// Paths of the disks that the pool ran on, while it is being reopened.
     pub(super) closed: Vec<String>,
@@ -87,9 +91,23 @@ impl PoolEntry {
         }
     }
 
+    /// Looks in the background for the disks that the kernel has lost.
+    pub(super) fn search_disks(&self, handle: &Handle, opener: &dyn DiskOpener) {
+        let (Some(pool), Some(binding), DiskDriver::Kernel) = (&self.pool, &self.binding, self.driver) else {
+            return;
+        };
+        for search in self.watches.iter().filter_map(|watch| watch.search(handle, opener, binding, pool.id()))
+        {
+            drop(handle.spawn(search));
+        }
+    }
+
     /// Records the result of an attempt to add a disk.
     pub(super) fn note_disk(&mut self, watch: Option<DiskWatch>, report: DiskReport) {
         self.watches.extend(watch);
+        if report.problem.as_ref().is_none_or(|problem| problem.reason != Reason::DiskAwaitsRestart) {
+            self.offered.retain(|path| *path != report.path);
+        }
         match self.disks.iter_mut().find(|seen| seen.path == report.path) {
             Some(seen) => *seen = report,
             None => self.disks.push(report),
@@ -98,13 +116,14 @@ impl PoolEntry {
 
     /// True if the open pool is to be reopened as soon as its disks allow it.
     pub(super) fn needs_reopening(&self, wanted: &DesiredPool) -> bool {
-        if self.cache.state().is_some() {
-            return self.cache.loss().is_some();
+        let has_cache = self.cache.state().is_some();
+        if has_cache && self.cache.loss().is_some() {
+            return true;
         }
         // With another id or other disks, the same pool might not be found again.
         let same = self.pool.as_ref().is_some_and(|pool| wanted.id == Some(pool.id()))
             && self.watches.iter().all(|watch| watch.is_removed() || is_listed(wanted, watch.path()));
-        same && (self.driver != wanted.driver || self.has_lost_disk() || self.has_late_disk())
+        same && ((self.driver != wanted.driver && !has_cache) || self.has_lost_disk() || self.has_late_disk())
     }
 
     /// True if the closed pool may still hold one of the disks. The new one must not start without it.
@@ -113,15 +132,19 @@ impl PoolEntry {
         former.flat_map(|disk| &disk.problem).any(|problem| problem.reason == Reason::DiskInUse)
     }
 
-    /// True if a disk under the user-space driver was removed.
+    /// True if a disk under the user-space driver was removed, or one under the kernel's has returned.
     pub(super) fn has_lost_disk(&self) -> bool {
-        self.driver == DiskDriver::Vfio && self.watches.iter().any(DiskWatch::is_removed)
+        let is_removed = |watch: &DiskWatch| self.driver == DiskDriver::Vfio && watch.is_removed();
+        self.watches.iter().any(|watch| is_removed(watch) || watch.has_returned())
     }
 
     /// Listed disks that are not in service. A disk may come back under another path.
     pub(super) fn idle_disks(&self, wanted: &DesiredPool) -> Vec<String> {
-        let serves =
-            |path: &String| self.watches.iter().any(|watch| watch.path() == path && !watch.is_removed());
+        let serves = |path: &String| {
+            self.watches
+                .iter()
+                .any(|watch| watch.path() == path && !watch.is_removed() && !watch.has_returned())
+        };
         wanted.disks.iter().map(|disk| disk.path.clone()).filter(|path| !serves(path)).collect()
     }
 
@@ -147,11 +170,13 @@ impl PoolEntry {
         self.watches.iter().filter(needs).find_map(failing)
     }
 
-    /// True if a disk of the pool has appeared after the import.
+    /// True if a disk of the pool has appeared after the import. A reopening would make the pool forget a
+    /// failed flush of another disk.
     fn has_late_disk(&self) -> bool {
         let unseen = self.disks.iter().filter(|disk| !self.offered.contains(&disk.path));
         let mut problems = unseen.filter_map(|disk| disk.problem.as_ref());
-        self.driver == DiskDriver::Vfio && problems.any(|problem| problem.reason == Reason::DiskAwaitsRestart)
+        problems.any(|problem| problem.reason == Reason::DiskAwaitsRestart)
+            && !self.watches.iter().any(DiskWatch::has_lost_writes)
     }
 }
 

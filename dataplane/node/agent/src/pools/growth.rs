@@ -102,7 +102,7 @@ fn of_the_pool(pool: &Pool, path: &str, found: &Superblock) -> Problem {
     match known {
         Some(None) => {
             let message = format!(
-                "{path} is a disk of the pool that was missing when the daemon started: restart the daemon"
+                "{path} is a disk of the pool that was missing when the pool was opened: wait until the pool is reopened, and restart the daemon if that does not happen"
             );
             Problem::new(Reason::DiskAwaitsRestart, message)
         }

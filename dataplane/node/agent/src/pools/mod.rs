@@ -209,6 +209,7 @@ impl Pools {
             disks: reports,
             watches,
             driver: wanted.driver,
+            binding: Some(binding),
             offered,
             closed: Vec::new(),
             unallocated: unallocated.is_some(),
@@ -350,14 +351,16 @@ impl Pools {
         let mut watches: Vec<_> = entries.values_mut().flat_map(|entry| &mut entry.watches).collect();
         watches.iter_mut().for_each(|watch| watch.poll(now));
         self.next_poll.set(now + POLL_INTERVAL);
+        let is_empty = watches.is_empty();
         if now >= self.next_probe.get() {
             self.next_probe.set(now + PROBE_INTERVAL);
             for disk in watches.iter().filter_map(|watch| watch.to_probe()) {
                 let handle = self.handle.clone();
                 drop(self.handle.spawn(async move { probe(&handle, disk).await }));
             }
+            entries.values().for_each(|entry| entry.search_disks(&self.handle, &*self.disks));
         }
-        if watches.is_empty() { Instant::FAR_FUTURE } else { self.next_poll.get() }
+        if is_empty { Instant::FAR_FUTURE } else { self.next_poll.get() }
     }
 
     /// True if requests fail on any disk of a pool.

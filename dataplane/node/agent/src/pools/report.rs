@@ -135,7 +135,7 @@ fn without_disk(entry: &PoolEntry, pool: &Pool, desired: &DesiredPool) -> Option
     // It is unknown which of them is the missing one.
     let messages: Vec<&str> = seen.filter_map(|seen| Some(seen.problem.as_ref()?.message.as_str())).collect();
     let why = match messages[..] {
-        [] => "list its path in spec.pools[].disks, and restart the daemon".to_owned(),
+        [] => "list its path in spec.pools[].disks".to_owned(),
         _ => messages.join("; "),
     };
     let message = format!(

@@ -287,22 +287,11 @@ fn a_pool_takes_no_other_disk_in_the_place_of_one_that_is_missing() {
         assert_eq!((report.pools[0].disks.len(), pool_reason(&report)), (1, Some(Reason::DiskMissing)));
         let problem = report.pools[0].problem.as_ref().unwrap();
         assert!(problem.message.contains("list its path"), "{}", problem.message);
-        // When the right one comes, it is told what to do.
+        // Nothing was written on the blank one, and the right one is taken back when it comes.
         node.disks.borrow_mut().insert("/second".into(), second);
         agent.apply(on_disks(4, before.id, &["/disk", "/second"])).await.unwrap();
-        let report = settled(&handle, &agent).await;
-        let problem = report.pools[0].disks[1].problem.as_ref().unwrap();
-        assert_eq!(
-            (pool_reason(&report), problem.reason),
-            (Some(Reason::DiskMissing), Reason::DiskAwaitsRestart)
-        );
-        assert!(problem.message.contains("restart the daemon"), "{}", problem.message);
-        agent.stop();
-        // Nothing was written on the blank one, and the right one is known again.
-        let agent = node.start(&handle).await;
-        let whole =
-            |report: &NodeReport| report.pools.first().is_some_and(|pool| pool.capacity == before.capacity);
-        assert_eq!(eventually(&handle, &agent, whole).await.pools[0].problem, None);
+        let whole = |report: &NodeReport| report.pools[0] == before;
+        eventually(&handle, &agent, whole).await;
     });
 }
 

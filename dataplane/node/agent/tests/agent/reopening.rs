@@ -5,11 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use basalt_agent::Agent;
-use basalt_bdev::BlockDevice;
+use basalt_bdev::{BlockDevice, IoError};
 use basalt_desired::DiskDriver::{Kernel, Vfio};
 use basalt_desired::{
     DesiredNode, DiskDriver, DiskHealth, MirrorPhase, NodeReport, NvmeHealth, Problem, Reason, VolumeHealth,
 };
+use basalt_device_mem::{Fault, FaultyDevice, OperationKind};
 use basalt_reactor::Handle;
 
 use crate::cluster::Cluster;
@@ -122,6 +123,34 @@ fn a_removed_disk_is_taken_back_and_no_other_in_its_place() {
             rig.plug(path, disk);
             rig.is_whole_under(Vfio).await;
         }
+    });
+}
+
+#[test]
+fn a_disk_that_the_kernel_has_lost_is_taken_back_as_a_new_device() {
+    run(5, |handle| async move {
+        let (node, medium) = (Node::with_disk("/a", DISK_BYTES), ram(DISK_BYTES));
+        node.exclusive.set(true);
+        let rig = Rig { agent: node.start(&handle).await, node, handle };
+        let old = FaultyDevice::new(Arc::clone(&medium));
+        let faults = Arc::clone(old.faults());
+        rig.plug("/b", Arc::new(old));
+        rig.order(1, Kernel).await;
+        rig.order(2, Kernel).await;
+        rig.volume().write_durably(PLACES[1], &[7; 512]).await.unwrap();
+        for kind in [OperationKind::Read, OperationKind::Write] {
+            faults.inject(Fault::always(kind, IoError::DeviceGone));
+        }
+        rig.volume().read(PLACES[1], 512).await.unwrap_err();
+        rig.plug("/b", ram(DISK_BYTES));
+        rig.handle.sleep(Duration::from_secs(20)).await;
+        assert_eq!(pool_reason(&rig.agent.report()), Some(Reason::DiskErrors));
+        rig.plug("/b", Arc::new(FaultyDevice::new(medium)));
+        let whole = |report: &NodeReport| {
+            pool_reason(report).is_none() && report.volumes[0].health == VolumeHealth::Online
+        };
+        eventually(&rig.handle, &rig.agent, whole).await;
+        assert_eq!(rig.volume().read(PLACES[1], 512).await.unwrap(), [7; 512]);
     });
 }
 
