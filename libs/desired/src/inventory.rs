@@ -56,6 +56,9 @@ pub struct FoundCopy {
     pub epoch: Epoch,
     /// Size in bytes.
     pub size: u64,
+    /// Logical block size of the pool's volume in bytes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub block_size: Option<u32>,
     /// Kind of the copy.
     pub kind: FoundKind,
     /// True if it is in the trash.

@@ -24,6 +24,7 @@ fn copy(number: u8, name: &str, kind: FoundKind) -> FoundCopy {
         generation,
         epoch,
         size: 1 << 20,
+        block_size: Some(4096),
         kind,
         deleted: false,
         checksums: false,
@@ -295,6 +296,20 @@ fn data_that_nobody_claims_is_kept_and_not_served() {
     assert_eq!(state.volumes[&id(2)].lifecycle, Lifecycle::Released);
     assert_eq!((state.snapshots[&id(4)].source, &state.snapshots[&id(4)].placement.node), (id(2), &node(1)));
     assert_eq!(state.desired(&node(1)).unwrap().trash[0].volume, id(3));
+}
+
+#[test]
+fn every_copy_of_a_snapshot_is_listed_and_only_committed_ones_are_holders() {
+    use basalt_desired::ReplicaRole::{InSync, OutOfSync};
+    let taken = copy(4, "daily", FoundKind::SnapshotOf(id(2)));
+    let copied = copy(4, "daily", FoundKind::CopiedSnapshot);
+    let removed = FoundCopy { deleted: true, generation: Generation(4), ..taken.clone() };
+    let (inventories, request) = cluster([vec![taken], vec![copied.clone()], vec![copied], vec![removed]]);
+    let (_, state) = recovered(&inventories, &request);
+    let copies = state.replication(id(4)).unwrap();
+    let roles = [1, 2, 3, 4].map(|number| copies.on(&node(number)).map(|copy| copy.role));
+    assert_eq!(roles, [Some(OutOfSync), Some(InSync), Some(InSync), None]);
+    assert_eq!(copies.block_size, Some(4096));
 }
 
 #[test]

@@ -104,8 +104,7 @@ impl Recovery<'_> {
     }
 
     fn copies(&self, evidence: &Evidence<'_>, key: LinkKey) -> Result<Option<Copies>, InvalidName> {
-        // Without a desired state the holders of a snapshot are unknown. One replica is retained; one that
-        // was copied from a holder is certainly the committed snapshot.
+        // A snapshot that was copied from a holder is certainly the committed one.
         let rank =
             |place: &Place<'_>| place.found.map(|copy| (copy.kind == FoundKind::CopiedSnapshot, copy.epoch));
         let Some((node, best)) = evidence.places.iter().max_by_key(|(_, place)| rank(place)) else {
@@ -115,11 +114,36 @@ impl Recovery<'_> {
         if evidence.places.values().any(|place| place.replica().is_some()) {
             return self.replicas(evidence, placement, key).map(Some);
         }
+        if evidence.is_snapshot() && evidence.order.is_none() && evidence.copies().count() > 1 {
+            return self.holders(evidence, placement, key).map(Some);
+        }
         // A pool that cannot be read may hold the data: then the desired state stays as it was.
         let expected = evidence.order.is_some_and(|order| order.provision == Provision::Expect);
         let verdict =
             if expected && best.found.is_none() { Verdict::DataMissing } else { Verdict::Recovered };
         Ok(Some(Copies { placement, replication: None, existed: expected || best.found.is_some(), verdict }))
+    }
+
+    /// Replicas of a snapshot that no desired state lists. One that was taken on its node may be left from an
+    /// aborted attempt, so it is copied again, unless it is the `best`.
+    fn holders(&self, evidence: &Evidence<'_>, best: Placement, key: LinkKey) -> Result<Copies, InvalidName> {
+        let source = evidence.source().and_then(|source| self.state.replication(source));
+        let links = source.map_or(Links::fresh(key, self.state.level), |source| source.internal.links);
+        let smallest = || evidence.copies().filter_map(|copy| copy.block_size).min();
+        let block_size = source.and_then(|source| source.block_size).or_else(smallest);
+        let mut replication = Replication::new(links, Stage::Running, Bytes(evidence.size()), block_size);
+        replication.add(best.clone(), ReplicaRole::InSync).internal.provisioned = true;
+        for (node, place) in evidence.places.iter().filter(|(node, _)| **node != best.node) {
+            // A removed replica is in its pool's trash already.
+            let Some(copy) = place.found.filter(|copy| evidence.is_deleted() || !copy.deleted) else {
+                continue;
+            };
+            let is_committed = copy.kind == FoundKind::CopiedSnapshot;
+            let role = if is_committed { ReplicaRole::InSync } else { ReplicaRole::OutOfSync };
+            replication.add(self.placement(node, place)?, role).internal.provisioned = is_committed;
+        }
+        let (replication, verdict) = (Some(replication), Verdict::Recovered);
+        Ok(Copies { placement: best, replication, existed: true, verdict })
     }
 
     fn replicas(

@@ -104,6 +104,7 @@ fn copy(InspectedVolume { id, generation, detail, .. }: InspectedVolume) -> Opti
         generation,
         epoch,
         size,
+        block_size: Some(detail.block_bytes),
         kind,
         deleted,
         replica,
