@@ -33,6 +33,16 @@ impl SocketObserved {
     }
 }
 
+impl Volume {
+    /// Returns the nodes with a connected guest that loses this volume if their daemon stops. QEMU does not
+    /// reconnect a vfio-user socket.
+    pub fn bound_guests(&self) -> impl Iterator<Item = &NodeName> {
+        let is_bound =
+            |socket: &SocketObserved| socket.connected && socket.listens_by(SocketProtocol::VfioUser);
+        self.sockets.iter().filter(move |(_, socket)| is_bound(socket)).map(|(node, _)| node)
+    }
+}
+
 /// Sockets that a volume has now. A new one waits for all detaches, so that no late write of its predecessor
 /// follows its own.
 pub(crate) fn of_volume(

@@ -3,8 +3,8 @@
 //!
 //! An upgrade records the problems that exist at its start. It pulls the new images, and then restarts one
 //! pod at a time in the order of [`Component`]. Before each restart it waits until no new problem is left. A
-//! member stops only if a majority remains, and a daemon only after its targets have moved away. The feature
-//! level is raised last.
+//! member stops only if a majority remains, and a daemon only after its targets have moved away and its
+//! vfio-user guests have stopped. The feature level is raised last.
 
 use basalt_crds::StorageClusterStatus;
 use basalt_crds::storage_cluster::{UpgradePolicy, UpgradeStatus};
@@ -24,6 +24,8 @@ const SOAK: SignedDuration = SignedDuration::from_secs(3);
 const KNOWN_PROBLEMS_MAX: usize = 2048;
 /// Most problems that a message names.
 const NAMED_MAX: usize = 3;
+/// Most volumes of guests that a message names.
+const GUESTS_NAMED_MAX: usize = 8;
 /// Subject of the problem that the control plane does not answer.
 pub(crate) const CONTROL_PLANE: &str = "control-plane";
 
@@ -159,11 +161,14 @@ impl Situation<'_> {
         let first = self.due().min_by_key(|(_, unit)| {
             (
                 unit.component,
+                self.await_guests(unit).is_some(),
                 !self.problems.contains_key(&unit.subject),
                 leader.as_ref() == Some(&unit.subject),
             )
         });
-        if let Some(step) = first.and_then(|(_, unit)| self.await_released(unit)) {
+        if let Some(step) =
+            first.and_then(|(_, unit)| self.await_released(unit).or_else(|| self.await_guests(unit)))
+        {
             return step;
         }
         match first {
@@ -196,6 +201,22 @@ impl Situation<'_> {
         )))
     }
 
+    /// Returns a pause if the restart of a daemon would take the disks of guests away.
+    fn await_guests(&self, unit: &Unit) -> Option<Step> {
+        let node = unit
+            .storage_node
+            .as_ref()
+            .filter(|it| !self.policy.tolerate.contains(&format!("guests/{it}")))?;
+        let volumes = self.control?.guests.get(node)?;
+        let (named, others) = volumes.split_at(volumes.len().min(GUESTS_NAMED_MAX));
+        let more = if others.is_empty() { String::new() } else { format!(" and {} more", others.len()) };
+        Some(Step::Pause(format!(
+            "{} waits for the vfio-user guests of the volumes {}{more}, which would lose their disks: stop them, or add guests/{node} to spec.upgrade.tolerate",
+            unit.subject,
+            named.join(", ")
+        )))
+    }
+
     /// Returns the outdated units that can be restarted, with their indexes.
     fn due(&self) -> impl Iterator<Item = (usize, &Unit)> {
         self.units
@@ -213,7 +234,9 @@ impl Situation<'_> {
                 self.can_spare(unit) || self.control.is_none()
             }
             Health::Unready => {
-                progress.step.as_ref() == Some(&unit.subject) && !self.may_hold_last_replica(unit)
+                progress.step.as_ref() == Some(&unit.subject)
+                    && !self.may_hold_last_replica(unit)
+                    && self.await_guests(unit).is_none()
             }
             Health::Ready | Health::Unreachable => false,
         };

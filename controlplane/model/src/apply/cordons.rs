@@ -69,7 +69,7 @@ impl State {
             let releases =
                 |next: &Cordon| next.may_stop() || (next.counts_as_down() && !cordon.counts_as_down());
             if next.as_ref().is_some_and(releases) {
-                let fresh = self.verdict(node, cordon, &review.presence);
+                let fresh = self.verdict(node, cordon, &review.presence, None);
                 if fresh.to != *to || fresh.obstacle.is_some() != obstacle.is_some() {
                     continue;
                 }

@@ -1,6 +1,6 @@
 //! The installer's connection to the control plane, and its view of the cluster's health.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::time::Duration;
@@ -117,10 +117,24 @@ async fn view(client: &Client) -> Result<Option<ControlView>, ClientError> {
         members: group.members.iter().map(|member| (number(member.id), is_healthy(member))).collect(),
         nodes: names,
         released,
+        guests: guests(&nodes, &volumes),
         machines,
         problems: problems(&nodes, &volumes),
         replicated: volumes.iter().filter(is_mirrored).map(|volume| replicated(volume, &nodes)).collect(),
     }))
+}
+
+/// Returns the volumes with vfio-user guests, by the running node of their socket.
+fn guests(nodes: &[Node], volumes: &[Volume]) -> BTreeMap<String, Vec<String>> {
+    let mut guests = BTreeMap::<_, Vec<_>>::new();
+    for volume in volumes {
+        for name in volume.bound_guests() {
+            if nodes.iter().any(|node| node.name == *name && node.liveness.is_live()) {
+                guests.entry(name.to_string()).or_default().push(volume.name.to_string());
+            }
+        }
+    }
+    guests
 }
 
 /// Returns the running machines that count as down. One that is down already has its effect on members and

@@ -55,6 +55,21 @@ fn nobody_restarts_while_a_node_is_released_for_a_drain() {
 }
 
 #[test]
+fn a_daemon_with_vfio_user_guests_waits_for_them_and_goes_last() {
+    for tolerates in [false, true] {
+        let mut world = upgrading("2");
+        world.guests.insert("a".to_owned(), vec!["vm-1".to_owned(), "vm-2".to_owned()]);
+        world.settles(Paused, "daemon/a waits for the vfio-user guests of the volumes vm-1, vm-2");
+        assert_eq!(world.history[3..], ["basaltd-b", "basaltd-c"]);
+        match tolerates {
+            true => world.spec().upgrade = Some(parse(json!({"tolerate": ["guests/a"]}))),
+            false => world.guests.clear(),
+        }
+        world.settles(Ready, "");
+    }
+}
+
+#[test]
 fn a_missing_image_stops_nobody() {
     let mut world = upgrading("missing");
     world.settles(Paused, "r/basalt-control:missing cannot be pulled on a: ErrImagePull");

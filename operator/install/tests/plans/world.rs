@@ -22,6 +22,8 @@ pub(crate) struct World {
     pub(crate) group: Group,
     pub(crate) problems: Problems,
     pub(crate) replicated: Vec<ReplicatedVolume>,
+    /// Volumes with vfio-user guests, by node.
+    pub(crate) guests: BTreeMap<String, Vec<String>>,
     /// Nodes that are released for a drain.
     pub(crate) released: BTreeSet<String>,
     /// True if the control plane does not answer, whatever its pods say.
@@ -80,6 +82,7 @@ impl World {
             group: Group::default(),
             problems,
             replicated,
+            guests: BTreeMap::new(),
             released: BTreeSet::new(),
             silent: false,
             failing,
@@ -280,6 +283,7 @@ impl World {
             machines: self.group.view(),
             problems: self.problems.clone(),
             replicated: self.replicated.clone(),
+            guests: self.guests.clone(),
             released: self.released.clone(),
         };
         self.observed.control =

@@ -352,3 +352,27 @@ fn golden_protocols_reach_a_socket_and_stay_readable() {
     check_golden("state-19-controllers", &played.state.encode().unwrap());
     played.change_leader();
 }
+
+#[test]
+fn a_node_is_not_released_under_its_vfio_user_guests() {
+    for (path, connected, waits) in
+        [("/a.nvme", true, true), ("/a.nvme", false, false), ("/a.sock", true, false)]
+    {
+        let mut played = Played::with_blocks(&[512; 3]);
+        played.pass(10);
+        played.create(0, super::played::replicated(1)).unwrap();
+        ask_sockets(&mut played, &[2]);
+        let socket =
+            (volume(&played).id, SocketObserved { path: Some(path.into()), connected, problem: None });
+        played.apply(report_of(2, |seen| seen.sockets = [socket.clone()].into())).unwrap();
+        let cordon =
+            Some(CordonRequest { policy: DrainPolicy::Standard, members: [].into(), unguarded: false });
+        played.apply(Body::SetCordon { node: node(2), cordon }).unwrap();
+        let (voters, absent_voters, silent_nodes) = Default::default();
+        let review = played.state.review_cordons(Presence { voters, absent_voters, silent_nodes }).unwrap();
+        played.apply(Body::ReviewCordons(review)).unwrap();
+        let cordon = &played.state.cordons()[&node(2)];
+        let is_named = cordon.summary().message.contains("vfio-user guests of the volumes v0");
+        assert_eq!((cordon.may_stop(), is_named), (!waits, waits), "{cordon:?}");
+    }
+}
