@@ -20,7 +20,7 @@ pub(crate) fn volume(volume: &Volume) -> Value {
         "name": volume.name,
         "id": volume.id,
         "ownerUid": volume.uid,
-        "claimRecorded": volume.claim_record.is_some(),
+        "claimRecorded": !basalt_plan::claim_record::ClaimRecord::of(volume).is_plain,
         "phase": phase(&volume.state),
         "reason": reason,
         "message": message,

@@ -62,7 +62,7 @@ pub(crate) async fn run(client: &Client, kubernetes: &Kubernetes) -> anyhow::Res
     let is_active = |volume: &Volume| volume.lifecycle == Lifecycle::Active;
     // The provisioner names its volumes pvc-UID.
     let had_claim =
-        |volume: &Volume| volume.claim_record.is_some() || volume.name.as_str().starts_with("pvc-");
+        |volume: &Volume| !ClaimRecord::of(volume).is_plain || volume.name.as_str().starts_with("pvc-");
     if !client.volumes().all().await?.items.iter().any(|volume| is_active(volume) && had_claim(volume)) {
         return Ok(Vec::new());
     }
@@ -112,7 +112,7 @@ impl<'a> Present<'a> {
 
     async fn complete(&mut self, volume: &Volume, result: &mut Restored) -> anyhow::Result<()> {
         let has_object = self.volumes.contains(volume.name.as_str());
-        let Some(record) = &volume.claim_record else {
+        let Some(record) = volume.claim_record.as_ref().filter(|_| !ClaimRecord::of(volume).is_plain) else {
             ensure!(
                 has_object,
                 "the control plane has no record of its claim: apply a Volume of this name and a PersistentVolume for \
@@ -120,7 +120,7 @@ impl<'a> Present<'a> {
             );
             return Ok(());
         };
-        let ClaimRecord { volume: settings, binding } =
+        let ClaimRecord { volume: settings, binding, .. } =
             serde_json::from_str(record).context("its record cannot be read")?;
         result.claim = binding.as_ref().map(|binding| format!("{}/{}", binding.namespace, binding.claim));
         if !has_object {
@@ -146,7 +146,8 @@ impl<'a> Present<'a> {
         result: &mut Restored,
     ) -> anyhow::Result<()> {
         let Binding { name, namespace, .. } = binding;
-        let (mut persistent, claim) = binding.objects(volume)?;
+        let (mut persistent, mut claim) = binding.objects(volume)?;
+        claim.metadata.labels = Some(ClaimRecord::of(volume).claim_labels);
         let reserved_for =
             |object: &PersistentVolume| object.spec.as_ref().and_then(|spec| spec.claim_ref.clone());
         match self.persistent.get(name) {

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 
+use basalt_crds::backup::READY_WITH_HOLES;
 use basalt_model::Bytes;
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use kube::ResourceExt as _;
@@ -164,8 +165,10 @@ impl Activity {
         let mut conditions = status["conditions"].as_array().into_iter().flatten();
         let ready = conditions.find(|it| it["type"] == "Ready").unwrap_or(status);
         let (name, is_ready) = (object.name_any(), ready["status"] == "True");
-        let reason =
-            ready["reason"].as_str().filter(|it| !is_ready && !it.is_empty() && !PASSING.contains(it));
+        let is_problem = |reason: &&str| {
+            (!is_ready || *reason == READY_WITH_HOLES) && !reason.is_empty() && !PASSING.contains(reason)
+        };
+        let reason = ready["reason"].as_str().filter(is_problem);
         let state = match topic {
             Topic::Target if is_ready => "Ready",
             Topic::Target if reason.is_some() => "NotReady",

@@ -1,6 +1,6 @@
 //! Reads of the trash.
 
-use basalt_model::{Revision, RunningTime, TrashItem, VolumeId};
+use basalt_model::{Revision, RunningTime, TrashItem, Volume, VolumeId};
 use basalt_proto::api;
 use basalt_wire as wire;
 
@@ -29,6 +29,13 @@ impl Client {
     pub async fn trashed(&self, id: VolumeId) -> Result<Option<TrashItem>, ClientError> {
         let request = api::ListTrashRequest { id: id.to_string(), ..api::ListTrashRequest::default() };
         Ok(items(self.list_trash(request).await?.trash)?.pop())
+    }
+
+    /// The volume of this id as it was before its deletion; `None` if it is not in the trash. Members of
+    /// release 0.2.0 know of none.
+    pub async fn trashed_volume(&self, id: VolumeId) -> Result<Option<Volume>, ClientError> {
+        let request = api::ListTrashRequest { id: id.to_string(), ..api::ListTrashRequest::default() };
+        Ok(self.list_trash(request).await?.volume.map(wire::volume::decode).transpose()?)
     }
 
     /// Returns the time for which newly deleted data is kept.

@@ -29,7 +29,8 @@ impl<D: Disk> Member<D> {
             Read::TrashById(id) => {
                 let trash = self.state.trash();
                 let items = trash.find(*id).into_iter().collect();
-                ReadResult::Trash { items, next: None, retention: trash.retention() }
+                let volume = trash.volume(*id).cloned().map(Arc::new);
+                ReadResult::Trash { items, next: None, volume, retention: trash.retention() }
             }
             Read::Space(page) => self.list_space(page),
             Read::SpaceById(id) => ReadResult::Space { items: self.state.space_of(*id), next: None },
@@ -93,7 +94,7 @@ impl<D: Disk> Member<D> {
         let items = rest.by_ref().take(self.page_size(page)).map(|entry| trash.item(entry));
         let items: Vec<TrashItem> = items.collect();
         let next = rest.next().and(items.last()).map(|item| item.id.to_string());
-        ReadResult::Trash { items, next, retention: trash.retention() }
+        ReadResult::Trash { items, next, volume: None, retention: trash.retention() }
     }
 
     fn list_space(&self, page: &Page) -> ReadResult {

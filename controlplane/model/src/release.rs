@@ -12,13 +12,16 @@ use crate::snapshot::Snapshot;
 use crate::space;
 use crate::state::State;
 use crate::volume::{Lifecycle, Volume};
+
+/// Most volumes of guests that an obstacle names.
+const GUESTS_NAMED_MAX: usize = 8;
 use basalt_desired::{PoolHealth, ReplicaRole};
 
 impl State {
     /// Reviews all cordons. Returns `None` if none changes.
     pub fn review_cordons(&self, presence: Presence) -> Option<CordonReview> {
         let changed = self.cordons.iter().filter_map(|(node, cordon)| {
-            let verdict = self.verdict(node, cordon, &presence);
+            let verdict = self.verdict(node, cordon, &presence, self.guests_on(node));
             let is_same = verdict.to == Some(cordon.phase)
                 && verdict.obstacle == cordon.obstacle
                 && verdict.warning == cordon.warning;
@@ -28,14 +31,34 @@ impl State {
         (!verdicts.is_empty()).then_some(CordonReview { presence, verdicts })
     }
 
-    pub(crate) fn verdict(&self, node: &NodeName, cordon: &Cordon, presence: &Presence) -> Verdict {
+    /// Returns the problem of a running node with guests that would lose their disks. Only the leader's review
+    /// asks: members of release 0.2.0 must apply its verdicts alike.
+    fn guests_on(&self, name: &NodeName) -> Option<Problem> {
+        let node = self.nodes.get(name).filter(|node| node.liveness.is_live())?;
+        let volumes = node.observed.sockets.keys().filter_map(|id| self.volumes.get(id));
+        let mut names =
+            volumes.filter(|it| it.bound_guests().any(|on| on == name)).map(|it| it.name.as_str());
+        let named = Vec::from_iter(names.by_ref().take(GUESTS_NAMED_MAX)).join(", ");
+        let more = and_more(names.count());
+        let message =
+            format!("the vfio-user guests of the volumes {named}{more} would lose their disks: stop them");
+        (!named.is_empty()).then(|| Problem::new("GuestsRunning", message))
+    }
+
+    pub(crate) fn verdict(
+        &self,
+        node: &NodeName,
+        cordon: &Cordon,
+        presence: &Presence,
+        guests: Option<Problem>,
+    ) -> Verdict {
         let (survey, from) = (Survey { state: self, node, cordon, presence }, cordon.phase);
         if from == CordonPhase::Returning {
             let obstacle = survey.backlog().map(|why| Problem::new("NodeReturning", why));
             let to = obstacle.is_some().then_some(from);
             return Verdict { node: node.clone(), from, to, obstacle, warning: None };
         }
-        let (to, obstacle) = match survey.danger() {
+        let (to, obstacle) = match survey.danger().or(guests) {
             danger if from == CordonPhase::Released => (from, danger.or_else(|| survey.delay())),
             Some(danger) => (CordonPhase::Waiting, Some(danger)),
             None => match survey.delay() {

@@ -276,6 +276,12 @@ impl Trash {
         self.entries.get(&id).map(|entry| self.item(entry))
     }
 
+    /// Returns the deleted volume of this id, as it was.
+    pub fn volume(&self, id: VolumeId) -> Option<&Volume> {
+        let TrashedData::Volume(volume) = &self.entries.get(&id)?.data else { return None };
+        Some(volume)
+    }
+
     /// Converts an entry for display.
     pub fn item(&self, entry: &Trashed) -> TrashItem {
         TrashItem {

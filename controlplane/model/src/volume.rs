@@ -72,8 +72,8 @@ pub struct Volume {
     /// initialized.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub blank: bool,
-    /// The operator's record of the volume's PersistentVolume and claim, from which both can be created
-    /// again. The control plane only stores it.
+    /// The operator's record of the volume's object, PersistentVolume and claim, from which they can be
+    /// created again. The control plane reads only its `retentionMs`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub claim_record: Option<String>,
     /// Record of its reverts; `None` before the first.

@@ -48,6 +48,11 @@ pub trait ControlPlane: Send + Sync + 'static {
         &self,
         id: VolumeId,
     ) -> impl Future<Output = Result<Option<TrashItem>, ControlPlaneError>> + Send;
+    /// The volume of this id as it was, if it is in the trash.
+    fn trashed_volume(
+        &self,
+        id: VolumeId,
+    ) -> impl Future<Output = Result<Option<Volume>, ControlPlaneError>> + Send;
     /// The space of a volume or snapshot in the first pool that has measured it.
     fn space(&self, id: VolumeId)
     -> impl Future<Output = Result<Option<SpaceUse>, ControlPlaneError>> + Send;

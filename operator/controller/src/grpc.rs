@@ -135,6 +135,10 @@ impl ControlPlane for Members {
         }
     }
 
+    async fn trashed_volume(&self, id: VolumeId) -> Result<Option<Volume>, ControlPlaneError> {
+        self.call(self.client.trashed_volume(id)).await
+    }
+
     async fn space(&self, id: VolumeId) -> Result<Option<SpaceUse>, ControlPlaneError> {
         if self.level() < FeatureLevel::SPACE_USE {
             return Ok(None);

@@ -4,15 +4,17 @@ use std::fmt::Debug;
 use std::future::Future;
 
 use basalt_crds::{Snapshot, SnapshotStatus, StorageNode, StorageNodeStatus, Volume, VolumeStatus};
-use basalt_model::{NodeName, SnapshotName, VolumeId, VolumeName};
+use basalt_model::{FeatureLevel, Lifecycle, NodeName, SnapshotName, VolumeId, VolumeName};
+use basalt_plan::claim_record::ClaimRecord;
 use basalt_plan::{
-    Definition, ObservedNode, ObservedSnapshot, ObservedVolume, Plan, Progress, Seen, plan_snapshot,
+    Definition, Intent, ObservedNode, ObservedSnapshot, ObservedVolume, Plan, Progress, Seen, plan_snapshot,
     plan_storage_node, plan_volume,
 };
 use k8s_openapi::jiff::Timestamp;
 use kube::{Resource, ResourceExt as _};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde_json::Value;
 
 use crate::control_plane::{ControlPlane, ControlPlaneError};
 use crate::proofs::ProofReader;
@@ -49,6 +51,17 @@ pub trait Managed:
         progress: &Progress,
         now: Timestamp,
     ) -> Plan<Self::Status>;
+    /// Returns a merge patch with what a new object takes from the data that it brings back.
+    fn inheritance<C: ControlPlane>(
+        &self,
+        _control: &C,
+    ) -> impl Future<Output = Result<Option<Value>, ControlPlaneError>> + Send {
+        async { Ok(None) }
+    }
+    /// Returns the request that stores what a later object inherits, unless the control plane has that.
+    fn record(&self, _found: &Self::Observed, _level: FeatureLevel) -> Option<Intent> {
+        None
+    }
     /// The status word, for metrics.
     fn phase(&self) -> &'static str;
 }
@@ -103,6 +116,19 @@ impl Managed for Volume {
         now: Timestamp,
     ) -> Plan<VolumeStatus> {
         plan_volume(self, definition, seen, progress, now)
+    }
+
+    async fn inheritance<C: ControlPlane>(&self, control: &C) -> Result<Option<Value>, ControlPlaneError> {
+        let Some(id) = self.spec.volume_id.as_ref().and_then(|id| id.parse().ok()) else { return Ok(None) };
+        let former = match control.volume_by_id(id).await? {
+            Some(volume) => Some(volume).filter(|volume| volume.lifecycle == Lifecycle::Released),
+            None => control.trashed_volume(id).await?,
+        };
+        Ok(former.map(|former| basalt_plan::inheritance(self, &former)))
+    }
+
+    fn record(&self, found: &ObservedVolume, level: FeatureLevel) -> Option<Intent> {
+        ClaimRecord::update(self, found.by_name.as_ref().filter(|_| level >= FeatureLevel::OWN_SETTINGS)?)
     }
 
     fn phase(&self) -> &'static str {

@@ -90,7 +90,7 @@ async fn steps<K: Managed, C: ControlPlane>(
 ) -> Result<Action, ReconcileError> {
     let mut object = (*object).clone();
     let mut progress = Progress::default();
-    let mut unavailable = None;
+    let (mut unavailable, mut has_recorded) = (None, false);
     for _ in 0..STEPS_MAX {
         // The CRD is read after the object: a deletion comes from a user only if the CRD still exists then.
         let definition = match object.meta().deletion_timestamp {
@@ -101,12 +101,27 @@ async fn steps<K: Managed, C: ControlPlane>(
             Some(message) => Seen::Unreachable { message },
             None => observe(&object, context).await,
         };
+        // The record comes first, because a deletion freezes it. Its refusal holds nothing up.
+        if let (Seen::Answered { found, .. }, false) = (&seen, has_recorded)
+            && let Some(intent) = object.record(found, context.control.level())
+        {
+            has_recorded = true;
+            let answer = context.leadership.within(context.control.carry_out(&intent)).await?;
+            if let Err(error @ ControlPlaneError::Unavailable { .. }) = answer {
+                unavailable = Some(error.to_string());
+            }
+            continue;
+        }
         let plan = object.plan(&definition, &seen, &progress, Timestamp::now());
         object = publish(object, &plan, context).await?;
         match plan.finalizer {
             Finalizer::Keep => (),
             Finalizer::Add => {
-                object = context.leadership.within(context.store.add_finalizer(&object)).await??;
+                // One write has both, so an object inherits once, and before its volume is changed.
+                let Ok(inherited) = object.inheritance(&*context.control).await else {
+                    return Ok(requeue_action(&object, Requeue::Backoff, context));
+                };
+                object = context.leadership.within(context.store.add_finalizer(&object, inherited)).await??;
                 continue;
             }
             Finalizer::Remove => {

@@ -6,7 +6,7 @@ use basalt_plan::Definition;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use kube::api::{Api, Patch, PatchParams};
 use kube::{Client, ResourceExt as _};
-use serde_json::json;
+use serde_json::{Value, json};
 use thiserror::Error;
 
 use crate::events::Recorder;
@@ -65,14 +65,21 @@ impl Store {
         Ok(api.patch_status(&object.name_any(), &params, &Patch::Apply(&patch)).await?)
     }
 
-    /// Adds our finalizer.
+    /// Adds our finalizer, together with a merge patch. If the patch would make the object invalid, only its
+    /// metadata is applied.
     ///
     /// # Errors
     /// [`StoreError`]
-    pub async fn add_finalizer<K: Managed>(&self, object: &K) -> Result<K, StoreError> {
-        let mut finalizers = object.finalizers().to_vec();
+    pub async fn add_finalizer<K: Managed>(&self, object: &K, patch: Option<Value>) -> Result<K, StoreError> {
+        let (mut finalizers, patch) = (object.finalizers().to_vec(), patch.unwrap_or_default());
         finalizers.push(FINALIZER.to_owned());
-        self.set_finalizers(object, &finalizers).await
+        match self.set_finalizers(object, &finalizers, patch.clone()).await {
+            Err(kube::Error::Api(status)) if status.code == 422 && patch["spec"].is_object() => {
+                tracing::warn!(name = object.name_any(), status.message, "the former settings do not fit");
+                Ok(self.set_finalizers(object, &finalizers, json!({"metadata": patch["metadata"]})).await?)
+            }
+            stored => Ok(stored?),
+        }
     }
 
     /// Removes our finalizer. When it was the last one, the object goes away.
@@ -82,19 +89,22 @@ impl Store {
     pub async fn remove_finalizer<K: Managed>(&self, object: &K) -> Result<(), StoreError> {
         let mut finalizers = object.finalizers().to_vec();
         finalizers.retain(|finalizer| finalizer != FINALIZER);
-        self.set_finalizers(object, &finalizers).await.map(|_| ())
+        Ok(self.set_finalizers(object, &finalizers, Value::Null).await.map(drop)?)
     }
 
     /// The resource version makes sure that nobody else's finalizer is lost.
-    async fn set_finalizers<K: Managed>(&self, object: &K, finalizers: &[String]) -> Result<K, StoreError> {
-        let patch = json!({ "metadata": {
-            "uid": object.uid(),
-            "resourceVersion": object.resource_version(),
-            "finalizers": finalizers,
-        }});
+    async fn set_finalizers<K: Managed>(
+        &self,
+        object: &K,
+        finalizers: &[String],
+        mut patch: Value,
+    ) -> kube::Result<K> {
+        patch["metadata"]["uid"] = json!(object.uid());
+        patch["metadata"]["resourceVersion"] = json!(object.resource_version());
+        patch["metadata"]["finalizers"] = json!(finalizers);
         let params = PatchParams { field_manager: Some(FIELD_MANAGER.to_owned()), ..PatchParams::default() };
         let api: Api<K> = Api::all(self.client.clone());
-        Ok(api.patch(&object.name_any(), &params, &Patch::Merge(&patch)).await?)
+        api.patch(&object.name_any(), &params, &Patch::Merge(&patch)).await
     }
 
     /// Publishes an event about an object, which may be gone by now.

@@ -1,17 +1,20 @@
-//! Record of a volume's PersistentVolume and claim. The control plane stores it, so that all three objects
-//! can be created again after Kubernetes was lost. docs/internals/disasters.md has the rules.
+//! Record of a volume's object, PersistentVolume and claim. The control plane stores it, so that they can be
+//! created again after a deletion, or after Kubernetes was lost. docs/internals/disasters.md has the rules.
 
 use std::collections::BTreeMap;
 
 use basalt_calls::Description;
 use basalt_crds::{self as crds, GROUP, OWNER_UID_ANNOTATION, Retention, format_bytes};
-use basalt_model::{Attachment, Volume, VolumeChange};
+use basalt_model::{Attachment, Mutation, RunningTime, Volume, VolumeChange, VolumeSpec};
 use k8s_openapi::api::core::v1::{
     ObjectReference, PersistentVolume, PersistentVolumeClaim, PersistentVolumeSpec,
 };
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+
+use crate::Intent;
+use crate::object::Facts;
 
 /// Annotation without which the provisioner never deletes a volume (`shouldDelete` in
 /// sig-storage-lib-external-provisioner, `controller/controller.go`).
@@ -34,14 +37,20 @@ pub struct ClaimRecord {
     pub volume: VolumeSettings,
     /// The bound PersistentVolume; `None` once it or its claim was deleted.
     pub binding: Option<Binding>,
+    /// Last labels of the claim. They outlast the binding.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub claim_labels: BTreeMap<String, String>,
+    /// True if no PersistentVolume was ever seen for the volume.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_plain: bool,
 }
 
 /// Settings of a `Volume` object that are no part of the control plane's specification.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct VolumeSettings {
-    labels: BTreeMap<String, String>,
-    annotations: BTreeMap<String, String>,
+    pub(crate) labels: BTreeMap<String, String>,
+    pub(crate) annotations: BTreeMap<String, String>,
     trash_retention: Option<Retention>,
 }
 
@@ -72,6 +81,53 @@ pub enum RestoreError {
 }
 
 impl ClaimRecord {
+    /// Reads the record of a volume. One that is absent or unreadable is empty.
+    #[must_use]
+    pub fn of(volume: &Volume) -> Self {
+        let stored = volume.claim_record.as_ref().and_then(|text| serde_json::from_str(text).ok());
+        stored.unwrap_or(Self { is_plain: volume.claim_record.is_none(), ..Self::default() })
+    }
+
+    /// Returns the stored text. Where it would be too long, the longest labels are left out.
+    #[must_use]
+    pub fn encode(mut self) -> String {
+        let retention = self.volume.trash_retention.as_ref().and_then(|it| it.to_string().parse().ok());
+        loop {
+            let mut record = json!(self);
+            if let Some(RunningTime(millis)) = retention {
+                record["retentionMs"] = json!(millis);
+            }
+            let text = record.to_string();
+            let labels = self.volume.labels.iter().chain(&self.claim_labels);
+            let of_users = labels.filter(|(key, _)| !DRIVER_KEYS.contains(&key.as_str()));
+            let longest = of_users.max_by_key(|(key, value)| key.len() + value.len());
+            match longest.map(|(key, _)| key.clone()) {
+                Some(key) if text.len() > Volume::CLAIM_RECORD_BYTES_MAX => {
+                    self.volume.labels.remove(&key);
+                    self.claim_labels.remove(&key);
+                }
+                _ => return text,
+            }
+        }
+    }
+
+    /// Returns the request that stores the settings of a volume's object, unless its record has them.
+    #[must_use]
+    pub fn update(object: &crds::Volume, volume: &Volume) -> Option<Intent> {
+        let facts = Facts::of(&object.metadata, 0)?;
+        let (stored, settings) = (Self::of(volume), VolumeSettings::of(object));
+        if volume.uid.as_ref() != Some(&facts.owner) || volume.is_going() {
+            return None;
+        }
+        let is_empty = volume.claim_record.is_none() && settings == VolumeSettings::default();
+        let record = Self { volume: settings, ..stored }.encode();
+        (!is_empty && volume.claim_record.as_ref() != Some(&record)).then(|| {
+            let change =
+                Mutation::SetClaimRecord { name: volume.name.clone(), uid: volume.uid.clone(), record };
+            Intent::new(&facts, volume.modified.0, change)
+        })
+    }
+
     /// Returns the facts about the claim that a backup stores.
     pub(crate) fn description(self) -> Description {
         let annotations = self.volume.annotations;
@@ -92,15 +148,39 @@ impl VolumeSettings {
     /// Takes the settings from an object.
     #[must_use]
     pub fn of(object: &crds::Volume) -> Self {
-        let of_driver = |all: &Option<BTreeMap<String, String>>| {
-            let kept = all.iter().flatten().filter(|(key, _)| DRIVER_KEYS.contains(&key.as_str()));
-            kept.map(|(key, value)| (key.clone(), value.clone())).collect()
-        };
-        Self {
-            labels: of_driver(&object.metadata.labels),
-            annotations: of_driver(&object.metadata.annotations),
-            trash_retention: object.spec.trash_retention.clone(),
-        }
+        let mut annotations = object.metadata.annotations.clone().unwrap_or_default();
+        annotations.retain(|key, _| DRIVER_KEYS.contains(&key.as_str()));
+        let labels = object.metadata.labels.clone().unwrap_or_default();
+        Self { labels, annotations, trash_retention: object.spec.trash_retention.clone() }
+    }
+
+    /// Returns the fields of an object's `spec` that say how a volume behaves, with nulls for absent ones.
+    pub(crate) fn spec(&self, spec: &VolumeSpec) -> BTreeMap<&'static str, Value> {
+        let (policy, selector) = (&spec.replica_policy, &spec.selector);
+        let replication = json!({
+            "spreadLabel": policy.spread_label,
+            "replaceAfter": policy.replace_after.map(|time| format!("{}s", time.0 / 1000)),
+            "rebuildBandwidth": policy.rebuild_bandwidth.map(|limit| format_bytes(limit.0)),
+            "followPod": policy.follow_pod,
+        });
+        let topology = json!({"node": selector.node, "pool": selector.pool, "poolLabels": selector.labels});
+        let has_topology = selector.node.is_some() || selector.pool.is_some() || !selector.labels.is_empty();
+        let scrub_interval = spec.scrub_interval.map(|seconds| match seconds {
+            0 => "never".to_owned(),
+            _ => format!("{seconds}s"),
+        });
+        BTreeMap::from([
+            ("replication", json!((!policy.is_default()).then_some(replication))),
+            ("readOnly", json!(spec.read_only)),
+            ("cache", json!(spec.uncached.then_some(false))),
+            ("checksums", json!(spec.checksums)),
+            ("scrubInterval", json!(scrub_interval)),
+            ("limits", json!(crds::limits::Limits::of(spec.limits.rates(), spec.limits.burst_seconds))),
+            ("transport", json!(if spec.iscsi { "iscsi" } else { "tcp" })),
+            ("topology", json!(has_topology.then_some(topology))),
+            ("preferredNode", json!(selector.preferred)),
+            ("trashRetention", json!(self.trash_retention)),
+        ])
     }
 
     /// Returns an object that owns `volume` and asks for no change of it. Only the nodes for which `stays` is
@@ -117,44 +197,23 @@ impl VolumeSettings {
         let attachments = wanted.iter().filter(|one| stays(one)).map(|one| {
             json!({"node": one.node, "hostNqn": one.host_nqn, "hostId": one.host_id, "readOnly": one.read_only})
         });
-        let (policy, selector) = (&spec.replica_policy, &spec.selector);
-        let replication = json!({
-            "spreadLabel": policy.spread_label,
-            "replaceAfter": policy.replace_after.map(|time| format!("{}s", time.0 / 1000)),
-            "rebuildBandwidth": policy.rebuild_bandwidth.map(|limit| format_bytes(limit.0)),
-            "followPod": policy.follow_pod,
-        });
-        let topology = json!({"node": selector.node, "pool": selector.pool, "poolLabels": selector.labels});
-        let has_topology = selector.node.is_some() || selector.pool.is_some() || !selector.labels.is_empty();
-        let scrub_interval = spec.scrub_interval.map(|seconds| match seconds {
-            0 => "never".to_owned(),
-            _ => format!("{seconds}s"),
-        });
+        let mut fields = self.spec(spec);
+        fields.extend([
+            ("size", json!(format_bytes(spec.size.0))),
+            ("replicas", json!(spec.replicas)),
+            ("thin", json!(spec.thin)),
+            ("encrypted", json!(spec.encrypted)),
+            ("allowedHosts", json!(spec.allowed_hosts)),
+            ("hostSecrets", json!(Vec::from_iter(volume.attachments.secrets.keys()))),
+            ("attachments", json!(Vec::from_iter(attachments))),
+            ("initialized", json!(!volume.blank)),
+            ("reclaimPolicy", json!(format!("{:?}", spec.reclaim))),
+        ]);
         let mut annotations = json!(self.annotations);
         annotations[OWNER_UID_ANNOTATION] = json!(volume.uid);
         let object: crds::Volume = parse(json!({
             "metadata": {"name": volume.name, "labels": self.labels, "annotations": annotations},
-            "spec": {
-                "size": format_bytes(spec.size.0),
-                "replicas": spec.replicas,
-                "replication": (!policy.is_default()).then_some(replication),
-                "thin": spec.thin,
-                "encrypted": spec.encrypted,
-                "readOnly": spec.read_only,
-                "cache": spec.uncached.then_some(false),
-                "checksums": spec.checksums,
-                "scrubInterval": scrub_interval,
-                "limits": crds::limits::Limits::of(spec.limits.rates(), spec.limits.burst_seconds),
-                "transport": if spec.iscsi { "iscsi" } else { "tcp" },
-                "topology": has_topology.then_some(topology),
-                "preferredNode": selector.preferred,
-                "allowedHosts": spec.allowed_hosts,
-                "hostSecrets": Vec::from_iter(volume.attachments.secrets.keys()),
-                "attachments": attachments.collect::<Vec<_>>(),
-                "initialized": !volume.blank,
-                "reclaimPolicy": format!("{:?}", spec.reclaim),
-                "trashRetention": self.trash_retention,
-            },
+            "spec": fields,
         }))?;
         let is_same = |asked| spec.change_to(&asked) == VolumeChange::default();
         let fits = crate::volume_spec(&object.spec).is_ok_and(is_same);
@@ -244,14 +303,25 @@ mod tests {
     fn the_stored_form_stays_readable() {
         let object = json!({
             "metadata": {
-                "labels": {DRIVER_KEYS[0]: "basalt-csi", "team": "a"},
+                "labels": {DRIVER_KEYS[0]: "basalt-csi"},
                 "annotations": {DRIVER_KEYS[2]: "fuse", OWNER_UID_ANNOTATION: "u"},
             },
             "spec": {"size": "1Gi", "trashRetention": "7d"},
         });
         let volume = VolumeSettings::of(&parse(object).unwrap());
-        let record = ClaimRecord { volume, binding: binding(GROUP, "Bound").unwrap().1 };
+        let record =
+            ClaimRecord { volume, binding: binding(GROUP, "Bound").unwrap().1, ..ClaimRecord::default() };
         assert_eq!(serde_json::from_str::<ClaimRecord>(STORED).unwrap(), record);
+    }
+
+    #[test]
+    fn a_record_has_its_retention_and_as_many_labels_as_fit() {
+        let mut record: ClaimRecord = serde_json::from_str(STORED).unwrap();
+        record.claim_labels.extend((0..100).map(|number| (format!("example.com/{number:063}"), "x".into())));
+        record.claim_labels.insert("backups".into(), "hourly".into());
+        let text = record.encode();
+        assert!((4000..=Volume::CLAIM_RECORD_BYTES_MAX).contains(&text.len()), "{text}");
+        assert!([r#""retentionMs":604800000"#, "hourly", "basalt-csi"].iter().all(|it| text.contains(it)));
     }
 
     #[test]

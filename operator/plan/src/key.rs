@@ -54,6 +54,7 @@ fn arguments(mutation: &Mutation) -> serde_json::Result<String> {
         Mutation::DeleteSnapshot { name, .. } | Mutation::ReleaseSnapshot { name, .. } => {
             serde_json::to_string(&(name,))
         }
+        Mutation::SetClaimRecord { name, record, .. } => serde_json::to_string(&(name, record)),
         // The operator asks for nothing else.
         other => serde_json::to_string(other),
     }

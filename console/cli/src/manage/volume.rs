@@ -62,7 +62,11 @@ async fn inherited(client: &Client, request: &Request) -> anyhow::Result<Value> 
     if let Some(released) = client.get_volume_by_id(id).await? {
         return Ok(document(&VolumeSpec { source: None, ..released.spec }, &BTreeSet::new()));
     }
-    let item = client.trash().all().await?.items.into_iter().find(|item| item.id == id);
+    if let Some(Volume { spec, size, .. }) = client.trashed_volume(id).await? {
+        let spec = VolumeSpec { size, source: None, allowed_hosts: Default::default(), ..spec };
+        return Ok(document(&spec, &BTreeSet::new()));
+    }
+    let item = client.trashed(id).await?;
     let item =
         item.with_context(|| format!("no volume has the id {id}; `kubectl basalt trash` lists ids"))?;
     let (replicas, thin) = item.former.map(|former| (former.replicas, former.thin)).unzip();

@@ -176,7 +176,7 @@ fn restore(deleted: &Deleted<'_>, fields: &Fields<'_>) -> Form {
     let is_volume = deleted.snapshot_of.is_none();
     let explanation = html! {
         @if is_volume {
-            "Creates a Volume object with this data. No host may use it until you set " code { "spec.allowedHosts" }
+            "Creates a Volume object with this data, and its former labels and settings. No host may use it until you set " code { "spec.allowedHosts" }
             ", or name it in " code { "csi.volumeHandle" } " of a PersistentVolume."
         } @else { "Creates a Snapshot object with this data." }
     };

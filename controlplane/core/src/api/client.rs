@@ -139,6 +139,8 @@ pub enum ReadResult {
         items: Vec<TrashItem>,
         /// Start of the next page; `None` at the end.
         next: Option<String>,
+        /// The volume that was asked for, as it was.
+        volume: Option<Arc<Volume>>,
         /// Retention of data that is deleted now.
         retention: RunningTime,
     },

@@ -1,13 +1,31 @@
-//! Command about the record of a volume's claim.
+//! Record of a volume's objects: its command, and the one field that the control plane reads.
 
 use super::Context;
-use crate::command::Receipt;
-use crate::ids::{ObjectUid, VolumeName};
+use crate::command::{FeatureLevel, Receipt};
+use crate::ids::{ObjectUid, RunningTime, VolumeId, VolumeName};
 use crate::refusal::{Field, Refusal, Rule};
 use crate::state::State;
+use crate::trash::Retention;
 use crate::volume::Volume;
+use serde::Deserialize;
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Record {
+    retention_ms: RunningTime,
+}
 
 impl State {
+    /// Retention for a part of a volume, such as a snapshot or former content: its own, else the cluster's.
+    pub(super) fn retention_of(&self, name: &VolumeName, id: VolumeId) -> RunningTime {
+        let volume = self.volume_named(name).filter(|volume| volume.is_or_was(id));
+        let text = volume
+            .filter(|_| self.level >= FeatureLevel::OWN_SETTINGS)
+            .and_then(|it| it.claim_record.as_ref());
+        let record = text.and_then(|text| serde_json::from_str::<Record>(text).ok());
+        record.map_or(self.trash.retention(), |record| record.retention_ms.min(Retention::MAX))
+    }
+
     /// Stores the record. Nodes do not need it, so no desired state changes.
     pub(super) fn record_claim(
         &mut self,

@@ -92,11 +92,9 @@ impl State {
         size: Bytes,
         trash_id: VolumeId,
     ) {
-        let Some(volume) = self
-            .volumes
-            .get(&id)
-            .filter(|_| self.trash.retention().0 > 0 && !planted!("failover-loser-deleted"))
-        else {
+        let Some(volume) = self.volumes.get(&id).filter(|volume| {
+            self.retention_of(&volume.name, id).0 > 0 && !planted!("failover-loser-deleted")
+        }) else {
             return;
         };
         let Some(dropped) = self.dropped.get_mut(&placement.node).and_then(|all| all.get_mut(&id)) else {

@@ -17,7 +17,8 @@ impl State {
         let volume = self.to_revert(revert)?.clone();
         let Some(incoming) = &revert.incoming else {
             let kept = self.kept_to_delete(&volume)?.ok_or(RevertRefusal::NothingKept)?;
-            self.delete_data(context, kept, self.retention(None)?)?;
+            let retention = self.retention(Some(self.retention_of(&volume.name, volume.id)))?;
+            self.delete_data(context, kept, retention)?;
             self.touch_volume(context, volume.id, |volume| {
                 if let Some(reverts) = &mut volume.reverts {
                     (reverts.kept, reverts.last) = (None, revert.request.clone());

@@ -154,7 +154,8 @@ impl State {
         self.check_not_a_base(snapshot)?;
         // Imports and the snapshots of backups would fill the trash with data that a store has.
         let is_internal = self.level >= FeatureLevel::BACKUPS && snapshot.is_internal();
-        let retention = self.retention(None)?.filter(|_| snapshot.import.is_none() && !is_internal);
+        let retention = self.retention(Some(self.retention_of(&snapshot.volume, snapshot.source)))?;
+        let retention = retention.filter(|_| snapshot.import.is_none() && !is_internal);
         let worth_keeping = snapshot.taken_at.is_some() && !snapshot.is_purged();
         let Placement { node, pool } = snapshot.placement.clone();
         let restoring = snapshot.placements().find_map(|placement| self.restoring(id, &placement.node));

@@ -69,8 +69,9 @@ impl State {
     /// not follow the volume's replicas when it is restored.
     pub(super) fn discard_saved(&mut self, context: &mut Context<'_>, saved: Snapshot) {
         let (source, generation, taken_at) = (saved.id, saved.generation + 1, Some(saved.created_at));
+        let kept_for = self.retention_of(&saved.volume, saved.source);
         let snapshot = Snapshot { source, generation, taken_at, ..saved };
-        self.discard(context, TrashedData::Snapshot(Box::new(snapshot)), self.trash.retention());
+        self.discard(context, TrashedData::Snapshot(Box::new(snapshot)), kept_for);
     }
 
     fn discard(&mut self, context: &mut Context<'_>, data: TrashedData, kept_for: RunningTime) {

@@ -82,6 +82,7 @@ levels! {
         SPACE_USE: "the space of each volume and snapshot",
         NEWER_DISKS: "a restored control plane learns from newer disks",
         DAMAGED_SOURCES: "a replica that was not copied whole goes to the trash",
+        OWN_SETTINGS: "the trash honours the labels and the retention of a volume",
     }
 }
 

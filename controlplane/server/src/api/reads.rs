@@ -126,12 +126,13 @@ pub(super) async fn list_trash(
     let id = wire::optional_uuid("id", &message.id).map_err(|error| errors::invalid(&error))?;
     let all = || Read::Trash(page(message.page_size, message.page_token));
     match edge.read(id.map_or_else(all, Read::TrashById)).await? {
-        (revision, ReadResult::Trash { items, next, retention }) => {
+        (revision, ReadResult::Trash { items, next, volume, retention }) => {
             Ok(Response::new(api::ListTrashResponse {
                 trash: items.iter().map(wire::trash::encode).collect(),
                 next_page_token: next.unwrap_or_default(),
                 revision: revision.0,
                 retention_ms: retention.0,
+                volume: volume.as_deref().map(wire::volume::encode),
             }))
         }
         _ => Err(edge::mismatch()),

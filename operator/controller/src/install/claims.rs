@@ -11,11 +11,10 @@ use basalt_crds::Volume;
 use basalt_model::{FeatureLevel, Lifecycle, Mutation};
 use basalt_plan::claim_record::{Binding, ClaimRecord, VolumeSettings};
 use futures::StreamExt as _;
-use k8s_openapi::api::core::v1::PersistentVolume;
+use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use kube::ResourceExt as _;
 use kube_runtime::watcher::Event;
 use serde::de::DeserializeOwned;
-use serde_json::json;
 use tokio::sync::{Notify, watch};
 
 use super::{Objects, follow};
@@ -25,16 +24,21 @@ const PAUSE: Duration = Duration::from_secs(2);
 /// Time between two rounds while no object changes. A recovery may have cost the control plane its records.
 const REFRESH: Duration = Duration::from_secs(60);
 
-/// Part of each object of a kind that the records need, by the name of the object.
+/// Part of each object of a kind that the records need, by [`key`].
 type Parts<T> = RefCell<BTreeMap<String, T>>;
 /// Id of a `Volume` object's data, and the object's settings.
 type Owner = (String, VolumeSettings);
 /// Name of a PersistentVolume's volume, and its binding.
 type User = (String, Option<Binding>);
+/// Labels of a claim.
+type Labels = BTreeMap<String, String>;
+/// Settings, binding and the labels of the claim, if that is known, by the id of their volume.
+type Records = BTreeMap<String, (VolumeSettings, Option<Binding>, Option<Labels>)>;
 
 /// Keeps the records up to date. Never returns.
 pub(super) async fn run(objects: &Objects, clients: watch::Receiver<Option<Client>>) {
     let (owners, users, changed) = (Parts::default(), Parts::default(), Notify::new());
+    let (claims, labels) = (Parts::default(), |claim: &PersistentVolumeClaim| Some(claim.labels().clone()));
     let owner =
         |object: &Volume| Some((object.status.as_ref()?.volume_id.clone()?, VolumeSettings::of(object)));
     // Volumes that have lost a PersistentVolume since the last complete round.
@@ -46,7 +50,7 @@ pub(super) async fn run(objects: &Objects, clients: watch::Receiver<Option<Clien
     let writing = async {
         loop {
             let (mut due, client) = (unbound.take(), clients.borrow().clone());
-            let records = records(&owners.borrow(), &users.borrow(), &due);
+            let records = records(&owners.borrow(), &users.borrow(), &claims.borrow(), &due);
             let is_done = match client {
                 _ if records.is_empty() => true,
                 Some(client) => write(&client, &records).await.unwrap_or_else(|error| {
@@ -69,6 +73,7 @@ pub(super) async fn run(objects: &Objects, clients: watch::Receiver<Option<Clien
     tokio::join!(
         keep::<Volume, _>(objects, &owners, owner, drop, &changed),
         keep::<PersistentVolume, _>(objects, &users, Binding::of, unbind, &changed),
+        keep::<PersistentVolumeClaim, _>(objects, &claims, labels, drop, &changed),
         writing,
     );
 }
@@ -89,14 +94,14 @@ async fn keep<K, T: PartialEq>(
         match event {
             Ok(Event::Init) => parts.clear(),
             Ok(Event::InitApply(object) | Event::Apply(object)) => match take(&object) {
-                Some(part) if parts.get(&object.name_any()) == Some(&part) => (),
+                Some(part) if parts.get(&key(&object)) == Some(&part) => (),
                 Some(part) => {
-                    parts.insert(object.name_any(), part);
+                    parts.insert(key(&object), part);
                     changed.notify_one();
                 }
-                None => parts.remove(&object.name_any()).into_iter().for_each(&end),
+                None => parts.remove(&key(&object)).into_iter().for_each(&end),
             },
-            Ok(Event::Delete(object)) => parts.remove(&object.name_any()).into_iter().for_each(&end),
+            Ok(Event::Delete(object)) => parts.remove(&key(&object)).into_iter().for_each(&end),
             Ok(Event::InitDone) | Err(_) => (),
         }
         std::future::ready(())
@@ -104,37 +109,46 @@ async fn keep<K, T: PartialEq>(
     events.await;
 }
 
-/// Returns the records by the id of their volume. Of two PersistentVolumes for one volume, a bound one wins.
+/// Returns the name of an object, after its namespace if it has one.
+fn key(object: &impl kube::Resource) -> String {
+    object.namespace().map(|namespace| namespace + "/").unwrap_or_default() + &object.name_any()
+}
+
+/// Returns the parts of the records. Of two PersistentVolumes for one volume, a bound one wins.
 fn records(
     owners: &BTreeMap<String, Owner>,
     users: &BTreeMap<String, User>,
+    claims: &BTreeMap<String, Labels>,
     unbound: &BTreeSet<String>,
-) -> BTreeMap<String, String> {
+) -> Records {
     let mut records = BTreeMap::new();
     let present = users.values().map(|(volume, binding)| (volume, binding.as_ref()));
     for (volume, binding) in present.chain(unbound.iter().map(|volume| (volume, None))) {
         if let Some((id, settings)) = owners.get(volume)
             && (binding.is_some() || !records.contains_key(id))
         {
-            let record = ClaimRecord { volume: settings.clone(), binding: binding.cloned() };
-            records.insert(id.clone(), json!(record).to_string());
+            let labels = binding.and_then(|it| claims.get(&format!("{}/{}", it.namespace, it.claim)));
+            records.insert(id.clone(), (settings.clone(), binding.cloned(), labels.cloned()));
         }
     }
     records
 }
 
 /// Stores the records that differ. Returns false below the feature level that has records.
-async fn write(client: &Client, records: &BTreeMap<String, String>) -> Result<bool, ClientError> {
+async fn write(client: &Client, records: &Records) -> Result<bool, ClientError> {
     if client.cluster_status().await?.level < FeatureLevel::MAINTENANCE {
         return Ok(false);
     }
     for volume in client.volumes().all().await?.items {
-        let Some(record) = records.get(&volume.id.to_string()) else { continue };
-        if volume.lifecycle != Lifecycle::Active || volume.claim_record.as_ref() == Some(record) {
+        let Some((settings, binding, labels)) = records.get(&volume.id.to_string()).cloned() else {
+            continue;
+        };
+        let claim_labels = labels.unwrap_or_else(|| ClaimRecord::of(&volume).claim_labels);
+        let record = ClaimRecord { volume: settings, binding, claim_labels, is_plain: false }.encode();
+        if volume.lifecycle != Lifecycle::Active || volume.claim_record.as_ref() == Some(&record) {
             continue;
         }
-        let change =
-            Mutation::SetClaimRecord { name: volume.name.clone(), uid: volume.uid, record: record.clone() };
+        let change = Mutation::SetClaimRecord { name: volume.name.clone(), uid: volume.uid, record };
         match client.change_once(&change).await {
             Ok(_) => (),
             Err(error @ ClientError::Unavailable { .. }) => return Err(error),

@@ -134,6 +134,37 @@ async fn without_a_crash_each_thing_is_told_once() {
 }
 
 #[tokio::test]
+async fn a_volume_comes_back_with_its_labels_and_settings() {
+    for reclaim in ["Delete", "Retain"] {
+        let mut world = World::new(None);
+        world.apiserver.create::<StorageNode>("n-1", node_spec("n-1"));
+        let spec = json!({
+            "size": "1Gi", "reclaimPolicy": reclaim, "limits": {"iops": 500}, "readOnly": true, "cache": false,
+            "scrubInterval": "1d", "trashRetention": "7d", "allowedHosts": ["*"],
+        });
+        world.apiserver.create::<Volume>("a", spec);
+        work(&mut world).await;
+        let former = world.apiserver.get::<Volume>("a").unwrap();
+        world.apiserver.label::<Volume>("a", json!({"backups": "hourly", "team": "old"}));
+        world.apiserver.delete::<Volume>("a");
+        work(&mut world).await;
+
+        let id = former.status.unwrap().volume_id.unwrap();
+        world
+            .apiserver
+            .create::<Volume>("b", json!({"size": "1Gi", "volumeId": id, "scrubInterval": "never"}));
+        world.apiserver.label::<Volume>("b", json!({"team": "new"}));
+        work(&mut world).await;
+        let object = world.apiserver.get::<Volume>("b").unwrap();
+        assert_eq!(json!(object.metadata.labels), json!({"backups": "hourly", "team": "new"}));
+        assert_eq!(object.spec.trash_retention, former.spec.trash_retention);
+        let spec = world.control.state().volumes()[&id.parse().unwrap()].spec.clone();
+        assert_eq!((spec.limits.iops, spec.read_only, spec.uncached), (500, true, true));
+        assert_eq!((spec.scrub_interval, spec.allowed_hosts.0.len()), (Some(0), 0));
+    }
+}
+
+#[tokio::test]
 async fn a_crash_before_any_call_changes_nothing_in_the_end() {
     crash_everywhere(When::Before).await;
 }

@@ -398,6 +398,23 @@ fn trash_goes_with_disks_that_are_given_up() {
 }
 
 #[test]
+fn a_snapshot_stays_in_the_trash_as_long_as_its_volume_would() {
+    for (level, record, hours) in [
+        (FeatureLevel::SUPPORTED, r#"{"retentionMs":7200000}"#, Some(2)),
+        (FeatureLevel::SUPPORTED, r#"{"retentionMs":0}"#, None),
+        (FeatureLevel::SUPPORTED, "{}", Some(24)),
+        (FeatureLevel::CONTROLLERS, r#"{"retentionMs":0}"#, Some(24)),
+    ] {
+        let mut state = with_data_at(level, true);
+        apply(&mut state, Body::SetClaimRecord { name: name(1), uid: uid(1), record: record.into() });
+        apply(&mut state, snapshot(1, 1, 1, 2, false));
+        apply(&mut state, report(1, 1, 1, 100, BTreeMap::from([(id(2), online(1, 40))])));
+        apply(&mut state, Body::DeleteSnapshot { name: snapshot_name(1), uid: uid(1) });
+        assert_eq!(state.trash().find(id(2)).map(|item| item.remaining.0 / HOUR), hours, "{record}");
+    }
+}
+
+#[test]
 fn a_snapshot_comes_back_too() {
     let mut state = with_data(true);
     apply(&mut state, snapshot(1, 1, 1, 2, false));

@@ -72,6 +72,12 @@ impl Apiserver {
         object["metadata"]["resourceVersion"] = json!(version.to_string());
     }
 
+    /// Labels an object, as a user does.
+    pub(crate) fn label<K: Managed>(&self, name: &str, labels: Value) {
+        let patch = json!({"metadata": {"uid": self.get::<K>(name).unwrap().meta().uid, "labels": labels}});
+        assert_eq!(self.patch(&K::plural(&()), name, &patch, merge).0, StatusCode::OK);
+    }
+
     /// Deletes an object, as a user does.
     pub(crate) fn delete<K: Managed>(&self, name: &str) {
         let mut state = self.state.lock().unwrap();
@@ -128,7 +134,7 @@ impl Apiserver {
                 (StatusCode::OK, definition(name))
             }
             (&Method::PATCH, ["apis", "basalt.storage", "v1alpha1", plural, name]) => {
-                self.patch(plural, name, &body, merge_finalizers)
+                self.patch(plural, name, &body, merge)
             }
             (&Method::PATCH, ["apis", "basalt.storage", "v1alpha1", plural, name, "status"]) => {
                 self.patch(plural, name, &body, apply_status)
@@ -180,8 +186,12 @@ fn definition(name: &str) -> Value {
         "metadata": { "name": name, "uid": "crd", "creationTimestamp": "2025-01-01T00:00:00Z" } })
 }
 
-fn merge_finalizers(object: &mut Value, patch: &Value) {
-    object["metadata"]["finalizers"] = patch["metadata"]["finalizers"].clone();
+/// Applies a merge patch. A null stays, and reads as an absent field.
+fn merge(object: &mut Value, patch: &Value) {
+    match patch.as_object() {
+        Some(fields) => fields.iter().for_each(|(name, value)| merge(&mut object[name], value)),
+        None => object.clone_from(patch),
+    }
 }
 
 /// The operator owns every field of a status, so that applying one replaces it.

@@ -104,6 +104,7 @@ impl Control {
         let snapshot = |name: &SnapshotName| apiserver.get::<SnapshotObject>(name.as_str()).unwrap().metadata;
         let node = |name: &NodeName| apiserver.get::<StorageNode>(name.as_str()).unwrap().metadata;
         let (metadata, takes_away) = match &intent.mutation {
+            Mutation::SetClaimRecord { .. } => return,
             Mutation::DeleteVolume { name, .. } | Mutation::ReleaseVolume { name, .. } => {
                 (volume(name), true)
             }
@@ -167,6 +168,10 @@ impl ControlPlane for Control {
 
     async fn trashed(&self, id: VolumeId) -> Result<Option<TrashItem>, ControlPlaneError> {
         self.read(|state| state.trash().find(id))
+    }
+
+    async fn trashed_volume(&self, id: VolumeId) -> Result<Option<Volume>, ControlPlaneError> {
+        self.read(|state| state.trash().volume(id).cloned())
     }
 
     async fn space(&self, id: VolumeId) -> Result<Option<basalt_model::SpaceUse>, ControlPlaneError> {

@@ -52,7 +52,7 @@ metadata:
 
 {{ include "basalt.role" (list . "basalt-installer" "basalt-operator" "") }}
   # The control plane keeps a record of each claim, for `kubectl basalt adopt --all`.
-  - {apiGroups: [""], resources: [persistentvolumes], verbs: [list, watch]}
+  - {apiGroups: [""], resources: [persistentvolumeclaims, persistentvolumes], verbs: [list, watch]}
   - {apiGroups: [basalt.storage], resources: [storageclusters], verbs: [get, list, watch, create, patch]}
   - {apiGroups: [basalt.storage], resources: [storageclusters/status], verbs: [update]}
   # The patches are the marks for autoscalers; drain-policy.yaml allows no other.

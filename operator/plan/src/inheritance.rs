@@ -1,0 +1,40 @@
+//! Settings that an object takes from the deleted or released volume that it brings back.
+
+use basalt_crds as crds;
+use basalt_model::Volume;
+use serde_json::{Map, Value, json};
+
+use crate::claim_record::ClaimRecord;
+
+/// Label that leaves a volume to the provisioner. Its new PersistentVolume is made by hand.
+const MANAGED_BY: &str = "app.kubernetes.io/managed-by";
+/// Annotations that say how pods attach a volume. The others are about the former claim.
+const ANNOTATIONS: [&str; 2] = ["basalt.storage/attach", "basalt.storage/authentication"];
+
+/// Returns a merge patch with each label and setting of `former` that the object leaves out. The labels of the
+/// former claim count too, because schedules select by them. No host gets its access back.
+#[must_use]
+pub fn inheritance(object: &crds::Volume, former: &Volume) -> Value {
+    let ClaimRecord { volume: settings, claim_labels, .. } = ClaimRecord::of(former);
+    // The apiserver fills defaults in, so a default counts as left out.
+    let (asked, defaults) = (json!(object.spec), json!(crds::VolumeSpec::default()));
+    let mut spec = settings.spec(&former.spec);
+    spec.retain(|field, value| asked[field] == defaults[field] && *value != defaults[field]);
+    // Rules of the definition tie these to the number of replicas.
+    if object.spec.replicas != i32::from(former.spec.replicas) {
+        spec.remove("topology");
+    }
+    let absent = |own: &Value, all: Vec<(String, String)>| -> Map<String, Value> {
+        all.into_iter()
+            .filter(|(key, _)| own[key].is_null())
+            .map(|(key, value)| (key, value.into()))
+            .collect()
+    };
+    let labels = settings.labels.into_iter().filter(|(key, _)| key != MANAGED_BY).chain(claim_labels);
+    let annotations = settings.annotations.into_iter().filter(|(key, _)| ANNOTATIONS.contains(&key.as_str()));
+    let metadata = json!({
+        "labels": absent(&json!(object.metadata.labels), labels.collect()),
+        "annotations": absent(&json!(object.metadata.annotations), annotations.collect()),
+    });
+    json!({"metadata": metadata, "spec": spec})
+}
