@@ -58,7 +58,7 @@ pub struct ImportSnapshot {
 pub struct Import {
     /// Snapshot in the same pool that it begins as.
     pub base: Option<VolumeId>,
-    /// Block size of its data in bytes; unknown after a recovery from the disks.
+    /// Block size of its data in bytes; unknown after a recovery from disks that lack its provenance.
     pub block_size: Option<u32>,
     /// Estimate of the data that it adds to its pool.
     pub data: Bytes,

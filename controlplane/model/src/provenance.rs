@@ -29,6 +29,9 @@ pub(crate) struct Facts {
     /// Volume of a snapshot, and the time at which it was taken.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) taken: Option<(VolumeId, Timestamp)>,
+    /// Block size of an import in bytes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) block_size: Option<u32>,
 }
 
 /// Use of the data.
@@ -74,23 +77,26 @@ impl State {
         }
         let adopted = self.reservation(volume.id).life;
         let hosts = (adopted > 0).then(|| volume.spec.allowed_hosts.clone());
-        let facts = Facts { role, uid: volume.uid.clone(), hosts, reverts, taken: None };
+        let facts = Facts { role, uid: volume.uid.clone(), hosts, reverts, taken: None, block_size: None };
         let whole = facts.encode(adopted).filter(|it| it.text.len() <= Provenance::TEXT_BYTES_MAX);
         whole.or_else(|| Facts { hosts: None, ..facts }.encode(adopted))
     }
 
-    /// Record of a snapshot that was taken. An import has none: its owner begins again after a recovery.
+    /// Record of a snapshot that was taken, or of an import.
     pub(crate) fn provenance_of_snapshot(&self, snapshot: &Snapshot) -> Option<Provenance> {
-        let taken_at = snapshot
-            .taken_at
-            .filter(|_| self.level >= FeatureLevel::NEWER_DISKS && snapshot.import.is_none())?;
+        if self.level < FeatureLevel::NEWER_DISKS
+            || (snapshot.taken_at.is_none() && snapshot.import.is_none())
+        {
+            return None;
+        }
         let role = if snapshot.lifecycle == Lifecycle::Active { Role::Active } else { Role::Released };
         Facts {
             role,
             uid: snapshot.uid.clone(),
             hosts: None,
             reverts: None,
-            taken: Some((snapshot.source, taken_at)),
+            taken: snapshot.taken_at.map(|time| (snapshot.source, time)),
+            block_size: snapshot.imported_block_size(),
         }
         .encode(0)
     }
@@ -115,6 +121,7 @@ mod tests {
             hosts: None,
             reverts,
             taken: Some((id, Timestamp(5))),
+            block_size: None,
         }
     }
 

@@ -373,7 +373,7 @@ fn checksums_are_found_on_the_disks_and_a_scrub_request_in_the_desired_state() {
 }
 
 #[test]
-fn imports_are_released_and_an_unsealed_one_is_never_ready() {
+fn imports_without_a_provenance_are_released_and_an_unsealed_one_is_never_ready() {
     for is_sealed in [true, false] {
         let (mut inventories, request) = cluster([vec![copy(2, "restore", FoundKind::CopiedSnapshot)]]);
         give_orders(&mut inventories, &request);
@@ -385,5 +385,28 @@ fn imports_are_released_and_an_unsealed_one_is_never_ready() {
         let (_, state) = recovered(&inventories, &request);
         let snapshot = &state.snapshots[&id(2)];
         assert_eq!((&snapshot.lifecycle, snapshot.taken_at.is_some()), (&Lifecycle::Released, is_sealed));
+    }
+}
+
+#[test]
+fn an_import_keeps_its_owner_and_block_size_and_only_a_sealed_one_its_name() {
+    for is_sealed in [true, false] {
+        let (mut inventories, request) = cluster([vec![copy(2, "restore", FoundKind::CopiedSnapshot)]]);
+        give_orders(&mut inventories, &request);
+        let inventory = inventories.get_mut(&node(1)).unwrap();
+        let order = &mut inventory.orders.as_mut().unwrap().volumes[0];
+        let text = r#"{"role":"active","uid":"basalt-backups","block_size":512}"#;
+        order.provenance = Some(basalt_ids::Provenance::new(0, 0, text.to_owned()));
+        (order.content, order.provision) =
+            (basalt_desired::Content::Imported { base: None }, Provision::Create);
+        inventory.pools.values_mut().flatten().for_each(|pool| pool.copies.retain(|_| is_sealed));
+        let (_, state) = recovered(&inventories, &request);
+        let snapshot = &state.snapshots[&id(2)];
+        assert!(snapshot.is_internal() && snapshot.lifecycle == Lifecycle::Active);
+        assert_eq!(snapshot.block_size(), Some(512));
+        assert_eq!(
+            (snapshot.name.as_str() == "restore", snapshot.taken_at.is_some()),
+            (is_sealed, is_sealed)
+        );
     }
 }

@@ -7,6 +7,7 @@ use crate::ids::{
     Bytes, Epoch, HostId, HostNqn, InvalidName, NodeName, ObjectUid, PoolName, Revision, SnapshotName,
     VolumeName,
 };
+use crate::import::Import;
 use crate::key::{Key, KeyStage};
 use crate::placement::Placement;
 use crate::provenance::Role;
@@ -278,20 +279,25 @@ impl Recovery<'_> {
     fn snapshot(
         &self,
         evidence: &Evidence<'_>,
-        name: SnapshotName,
+        mut name: SnapshotName,
         mut copies: Copies,
     ) -> Result<Snapshot, InvalidName> {
         let named = evidence.object.and_then(|object| VolumeName::new(object.snapshot_of.as_ref()?).ok());
         let source = evidence.source().or_else(|| Some(self.state.volume_named(named.as_ref()?)?.id));
         let volume = source.and_then(|source| self.state.volumes.get(&source));
-        // Only its provenance tells a released snapshot from another. An import is released: its owner is
-        // unknown, and needs the name to import again.
+        let facts = evidence.facts.as_ref();
+        let block_size = facts.and_then(|facts| facts.block_size);
+        let is_unfinished = evidence.is_import() && !copies.existed;
+        if is_unfinished && facts.is_some() {
+            // Its base is unknown. Its owner deletes it, and needs the name to import again.
+            name = format!("unfinished-{}", evidence.id).parse()?;
+        }
+        // Only its provenance tells a released snapshot from another, and names the owner of an import.
         let is_ordered = evidence.order.is_some() && !evidence.is_import();
         let wanted =
             evidence.object.is_some() || evidence.role().map_or(is_ordered, |role| role == Role::Active);
         let in_use = wanted && self.state.snapshot_named(&name).is_none();
         let (lifecycle, uid) = self.owner(evidence, in_use)?;
-        let facts = evidence.facts.as_ref();
         let uid =
             facts.filter(|_| in_use && evidence.object.is_none()).and_then(|facts| facts.uid.clone()).or(uid);
         let taken_at = facts.and_then(|facts| facts.taken).map_or(self.now, |(_, time)| time);
@@ -318,7 +324,8 @@ impl Recovery<'_> {
             lifecycle,
             state: VolumeState::Creating,
             observed: None,
-            import: (evidence.is_import() && !copies.existed).then(Default::default),
+            import: (is_unfinished || block_size.is_some())
+                .then(|| Import { block_size, ..Import::default() }),
             taken_at: copies.existed.then_some(taken_at),
             policy: snapshot_policy(evidence, volume),
             integrity: None,
