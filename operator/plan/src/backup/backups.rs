@@ -205,8 +205,9 @@ impl<'a> Pass<'a> {
         status.snapshot_id = Some(snapshot.id.to_string());
         status.volume = Some(snapshot.volume.to_string());
         status.encrypted = snapshot.key.is_some();
-        let taken_at_ms =
-            snapshot.taken_at.ok_or_else(|| Problem::new("Creating", "its snapshot is being taken"))?.0;
+        let taken =
+            snapshot.taken_at.ok_or_else(|| Problem::new("Creating", "its snapshot is being taken"))?;
+        let taken_at_ms = self.date(backup, id.history, taken.0);
         (status.taken_at, status.size) = (time(taken_at_ms), Some(format_bytes(snapshot.size.0)));
         let target = self.writable(&backup.spec.target)?;
         check_key(target, status.encrypted)?;
@@ -224,6 +225,20 @@ impl<'a> Pass<'a> {
         let action = run(target, node.clone(), job_name(backup), task)?;
         (status.node, status.progress) = (Some(node.to_string()), memory.percent.or(status.progress));
         Ok(Stage::Sending(action))
+    }
+
+    /// Returns the time of a backup, whose snapshot was `taken` by the leader's clock. Standbys and retention go
+    /// by that time, so a new backup of a volume gets a later one than all before it, whatever the clock says.
+    fn date(&self, backup: &Backup, history: VolumeId, taken: u64) -> u64 {
+        let millis =
+            |it: &Backup| u64::try_from(it.status.as_ref()?.taken_at.as_ref()?.0.as_millisecond()).ok();
+        if let Some(stored) = millis(backup) {
+            return taken.max(stored);
+        }
+        let is_earlier = |it: &&Arc<Backup>| id_of(it).is_some_and(|id| id.history == history);
+        let newest = self.view.backups.iter().filter(is_earlier).filter_map(|it| millis(it)).max();
+        // A status has whole seconds.
+        newest.filter(|newest| backup.spec.volume.is_some() && *newest > taken).map_or(taken, |it| it + 1000)
     }
 
     /// Chooses a node with the snapshot. One that also has the base need not read the whole volume.

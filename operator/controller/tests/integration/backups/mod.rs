@@ -283,3 +283,15 @@ fn a_volume_that_an_older_operator_created_empty_is_not_ready() {
     rig.reaches("data", "Online");
     assert!(rig.sealed.is_empty());
 }
+
+#[test]
+fn a_standby_takes_the_backup_after_one_from_a_clock_that_was_ahead() {
+    let mut rig = Rig::new();
+    let first = rig.back_up("first");
+    rig.objects.get_mut("first").unwrap()["status"]["takenAt"] = json!("2100-01-01T00:00:00Z");
+    rig.store[0].taken_at_ms = 4_102_444_800_999;
+    rig.restore(first, true);
+    rig.fetches(first);
+    let second = rig.back_up("second");
+    rig.fetches(second);
+}
