@@ -225,6 +225,7 @@ pub(super) const ARROWS: &[(&str, &[&str])] = &[
             "replica-wire",
         ],
     ),
+    ("mover", &["agent", "backup", "calls", "ids"]),
     (
         "fuzz",
         &[
@@ -269,6 +270,7 @@ pub(super) const ARROWS: &[(&str, &[&str])] = &[
             "input",
             "iscsi",
             "lvol",
+            "mover",
             "nvme-wire",
             "nvmf-auth",
             "nvmf-host",
@@ -343,6 +345,7 @@ pub(super) const ARROWS: &[(&str, &[&str])] = &[
             "iscsi",
             "lvol",
             "model",
+            "mover",
             "nvme-wire",
             "nvmf-auth",
             "nvmf-host",
@@ -468,6 +471,7 @@ pub(super) const PURE: &[&str] = &[
     "install",
     "lvol",
     "model",
+    "mover",
     "nvme-wire",
     "nvmf-auth",
     "nvmf-engine",

@@ -1,9 +1,8 @@
 //! The mover: backups, restores and other jobs on backup targets (docs/internals/backups.md).
 //!
 //! This file is the job table. The operator repeats a job until it hears of its end, so nothing is stored.
-//! `threads` queues and runs a job, `tasks` does its work, and `snapshots` connects that to the agent.
+//! `threads` queues and runs a job, and `tasks` does its work.
 
-pub(crate) mod snapshots;
 mod tasks;
 #[cfg(test)]
 mod tests;

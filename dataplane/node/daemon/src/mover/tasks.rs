@@ -1,23 +1,17 @@
-//! The work of each task: `basalt_backup`, between a target and the snapshots of this node.
+//! The daemon's worker: it opens a job's target, and has `basalt_mover` do the task.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use basalt_agent::{AccessError, SnapshotAccess};
+use basalt_agent::SnapshotAccess;
 use basalt_backup::Reply;
 use basalt_backup_store::Target;
-use basalt_calls::{
-    BackupId, BackupInfo, BackupPage, Failure, FailureKind, JobState, Outcome, Progress, StoreConfig,
-    StoreUrl, Task,
-};
-use basalt_ids::VolumeId;
+use basalt_calls::{Failure, FailureKind, JobState, Outcome, Progress, StoreConfig, StoreUrl, Task};
+use basalt_mover::Attempt;
 use uuid::Uuid;
 
-use super::snapshots::{Import, Snapshot, failure};
 use super::{Run, Worker, unavailable};
-
-/// Backups in a page of a listing. Each costs a request.
-const PAGE_BACKUPS: usize = 64;
+use crate::metrics::mover::{count_read, count_written};
 
 /// The daemon's worker.
 pub(crate) struct Tasks {
@@ -43,80 +37,14 @@ impl Tasks {
                 false
             });
         };
-        match run.task.clone() {
-            Task::Probe => Ok(Outcome::Probed { folder_id: target.probe().await? }),
-            Task::Backup { id, snapshot, taken_at_ms, description, key } => {
-                let reader = match self.snapshots.open(snapshot).await {
-                    Ok(reader) => reader,
-                    // A published backup does not need its snapshot any more.
-                    Err(error) => return describe(target, id).await.map_err(|_| failure(error)),
-                };
-                let info = BackupInfo {
-                    id,
-                    taken_at_ms,
-                    size: reader.size(),
-                    block_size: reader.block_size(),
-                    snapshot,
-                    stored_bytes: 0,
-                    sent_bytes: 0,
-                    description,
-                    key,
-                };
-                let nonce = Uuid::new_v4().as_u128();
-                let info = basalt_backup::backup(target, &Snapshot(reader), info, nonce, progress).await?;
-                tracing::info!(backup = %id, sent_bytes = info.sent_bytes, "a backup is published");
-                Ok(Outcome::Backup(Box::new(info)))
-            }
-            Task::Restore { id, snapshot, base } => self.restore(target, id, snapshot, base, progress).await,
-            Task::Delete { id } => {
-                basalt_backup::delete(target, id).await?;
-                tracing::info!(backup = %id, "a backup is deleted");
-                Ok(Outcome::Deleted)
-            }
-            Task::Describe { id } => describe(target, id).await,
-            Task::List { history, page } => list(target, history, page.as_deref()).await,
+        if run.task == Task::Probe {
+            // A target may be read-only, or a folder with an identity.
+            return Ok(Outcome::Probed { folder_id: target.probe().await? });
         }
+        let (snapshots, nonce) = (&self.snapshots, Uuid::new_v4().as_u128());
+        let attempt = Attempt { store: target, snapshots, nonce, progress, count_read, count_written };
+        attempt.run(run.task.clone()).await
     }
-
-    async fn restore(
-        &self,
-        target: &Target,
-        id: BackupId,
-        snapshot: VolumeId,
-        base: Option<BackupId>,
-        progress: basalt_backup::Progress<'_>,
-    ) -> Result<Outcome, Failure> {
-        let source = id.to_string();
-        let (opened, base) = match self.snapshots.import(snapshot, &source, base.is_some()).await {
-            Err(AccessError::BaseAbsent) => (self.snapshots.import(snapshot, &source, false).await, None),
-            opened => (opened, base),
-        };
-        let Some(writer) = opened.map_err(failure)? else { return Ok(Outcome::Restored) };
-        let size = basalt_backup::describe(target, id).await?.size;
-        if size != writer.size() {
-            return Err(invalid(format!(
-                "backup {id} has {size} bytes, but its import has {}",
-                writer.size()
-            )));
-        }
-        basalt_backup::restore(target, &Import(&writer), id, base, writer.resume_at(), progress).await?;
-        writer.seal().await.map_err(failure)?;
-        tracing::info!(backup = %id, %snapshot, "a backup is restored");
-        Ok(Outcome::Restored)
-    }
-}
-
-async fn describe(target: &Target, id: BackupId) -> Result<Outcome, Failure> {
-    Ok(Outcome::Backup(Box::new(basalt_backup::describe(target, id).await?)))
-}
-
-async fn list(target: &Target, history: Option<VolumeId>, page: Option<&str>) -> Result<Outcome, Failure> {
-    if let Some(token) = page {
-        return basalt_backup::survey(target, history, token, PAGE_BACKUPS).await.map(Outcome::Page);
-    }
-    let backups = basalt_backup::list(target, history, None, 1).await?;
-    let next = backups.last().map(|last| last.id.to_string());
-    Ok(Outcome::Page(BackupPage { backups, next, damaged: Vec::new() }))
 }
 
 /// Refuses a folder outside `allowed`, and changes to a folder whose identity is unknown. A [`StoreUrl`] has

@@ -10,7 +10,7 @@ use basalt_proto::node::{NodeAnswer, NodeCall};
 use basalt_reactor::Handle;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::mover::{Mover, Tasks, snapshots};
+use crate::mover::{Mover, Tasks};
 
 /// Time after which a call fails. The leader waits a second longer, and bounds the number of calls.
 const CALL_MAX: Duration = Duration::from_secs(9);
@@ -61,9 +61,9 @@ impl Calls {
                 self.mover.cancel(&name).await;
                 Answer::Done
             }
-            Call::Changes(call) => {
-                snapshots::changes(&self.snapshots, &call).await.map_or_else(Answer::Failed, Answer::Changes)
-            }
+            Call::Changes(call) => basalt_mover::changes(&self.snapshots, &call)
+                .await
+                .map_or_else(Answer::Failed, Answer::Changes),
             Call::Hold(call) => Answer::Hold(self.hold(call).await.unwrap_or(HoldState::Broken)),
         }
     }

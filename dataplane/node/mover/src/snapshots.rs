@@ -3,23 +3,24 @@
 use std::ops::Range;
 
 use basalt_agent::{AccessError, ImportWriter, SnapshotAccess, SnapshotReader};
-use basalt_backup::{Reply, Sink, Source};
+use basalt_backup::{Data, Reply, Sink, Source};
 use basalt_calls::{Changes, ChangesCall, Failure, FailureKind};
 use basalt_ids::VolumeId;
-
-use crate::metrics::mover as metrics;
 
 /// Ranges in a page of changes. Their JSON takes less than 256 KiB.
 const PAGE_RANGES_MAX: usize = 4096;
 
-/// Snapshot that a backup reads.
-pub(super) struct Snapshot(pub(super) SnapshotReader);
+/// Snapshot that a backup reads, with the counter of its bytes.
+pub(crate) struct Snapshot(pub(crate) SnapshotReader, pub(crate) fn(usize));
 
-/// Import that a restore fills.
-pub(super) struct Import<'a>(pub(super) &'a ImportWriter);
+/// Import that a restore fills, with the counter of its bytes.
+pub(crate) struct Import<'a>(pub(crate) &'a ImportWriter, pub(crate) fn(usize));
 
 /// Answers a call for changed ranges.
-pub(crate) async fn changes(snapshots: &SnapshotAccess, call: &ChangesCall) -> Result<Changes, Failure> {
+///
+/// # Errors
+/// `NotFound` if the snapshot or the base is not on this node, or the failure of the pool.
+pub async fn changes(snapshots: &SnapshotAccess, call: &ChangesCall) -> Result<Changes, Failure> {
     let listed = async { page(&snapshots.open(call.snapshot).await?, call.base, call.from).await };
     listed.await.map_err(|error| match error {
         AccessError::NotHere(_) | AccessError::BaseAbsent => Failure::new(FailureKind::NotFound, error),
@@ -37,22 +38,30 @@ impl Source for Snapshot {
         })
     }
 
-    fn read(&self, range: Range<u64>) -> Reply<'_, Vec<u8>> {
+    fn read(&self, range: Range<u64>) -> Reply<'_, Data> {
         Box::pin(async move {
             let length = usize::try_from(range.end - range.start).unwrap_or(usize::MAX);
-            let bytes = self.0.read(range.start, length).await.map_err(failure)?;
-            metrics::count_read(length);
-            Ok(bytes)
+            let (bytes, lost) = self.0.read(range.start, length).await.map_err(failure)?;
+            (self.1)(length);
+            Ok(Data { bytes, lost })
         })
     }
 }
 
 impl Sink for Import<'_> {
+    fn damage(&self) -> Reply<'_, Vec<Range<u64>>> {
+        Box::pin(async move { self.0.damage().await.map_err(failure) })
+    }
+
+    fn poison(&self, hole: Range<u64>) -> Reply<'_, ()> {
+        Box::pin(async move { self.0.poison(hole).await.map_err(failure) })
+    }
+
     fn write(&self, offset: u64, bytes: Vec<u8>) -> Reply<'_, ()> {
         Box::pin(async move {
             let length = bytes.len();
             self.0.write(offset, bytes).await.map_err(failure)?;
-            metrics::count_written(length);
+            (self.1)(length);
             Ok(())
         })
     }
@@ -67,11 +76,11 @@ impl Sink for Import<'_> {
 }
 
 /// Converts the error of a job. A snapshot that is absent may be on its way, and a bad block may be repaired.
-pub(super) fn failure(error: AccessError) -> Failure {
+pub(crate) fn failure(error: AccessError) -> Failure {
     let kind = match error {
         AccessError::PoolFull { .. } => FailureKind::NoSpace,
         AccessError::Invalid(_) => FailureKind::Invalid,
-        _ => FailureKind::Unavailable,
+        _ => return Failure::of_pool(error),
     };
     Failure::new(kind, error)
 }
