@@ -10,7 +10,9 @@ use basalt_core::{
     ClientRequest, ClusterView, Config, Limits, MemberRole, Read, ReadResult, Reply, RequestError, Start,
     Timing,
 };
-use basalt_model::{FeatureLevel, Member, MemberId, Mutation, NodeName, NodeSpec, Refusal, RequestId};
+use basalt_model::{
+    FeatureLevel, Member, MemberId, Mutation, NodeName, NodeSpec, Refusal, RequestId, VolumeId,
+};
 use basalt_reactor::sim::DriftingClock;
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
@@ -48,6 +50,8 @@ pub struct Admin {
     pub pending: Option<Pending>,
     /// Next changes, in order.
     pub queue: VecDeque<Mutation>,
+    /// Snapshot to mark as expendable. It is set only while the administrator is idle, and goes first.
+    pub mark: Option<VolumeId>,
     /// Condition for the next change.
     pub goal: Option<Goal>,
     /// The members that it believes to vote.
@@ -103,6 +107,7 @@ impl Admin {
         Self {
             pending: None,
             queue: VecDeque::new(),
+            mark: None,
             goal: None,
             voters: (1..=members).map(member_id).collect(),
             ids: members,
@@ -117,7 +122,7 @@ impl Admin {
 
     /// True if there is nothing to do.
     pub fn is_idle(&self) -> bool {
-        self.pending.is_none() && self.queue.is_empty() && self.goal.is_none()
+        self.pending.is_none() && self.queue.is_empty() && self.mark.is_none() && self.goal.is_none()
     }
 
     /// The configuration of a process.
@@ -153,9 +158,15 @@ impl World {
             self.admin.pending = Some(pending);
             return;
         }
+        let id = RequestId::new(format!("admin-{}", self.admin.made + 1)).expect("a valid id");
+        if let Some(snapshot) = self.admin.mark {
+            self.admin.made += 1;
+            self.admin.pending =
+                Some(self.ask(Caller::Admin, ClientRequest::MarkExpendable { id, snapshot }));
+            return;
+        }
         let Some(mutation) = self.admin.queue.front().cloned() else { return };
         self.admin.made += 1;
-        let id = RequestId::new(format!("admin-{}", self.admin.made)).expect("a valid id");
         if matches!(mutation, Mutation::PurgeTrash { .. }) {
             self.oracle.retained.purge_asked = Some(Instant::from_nanos(u64::MAX));
         }
@@ -180,6 +191,9 @@ impl World {
             return;
         }
         event!("the administrator is told {reply:?}");
+        if self.admin.mark.take().is_some() {
+            return;
+        }
         let done = matches!(reply, Reply::Done { .. });
         let Some(mutation) = self.admin.queue.pop_front() else { return };
         if matches!(mutation, Mutation::PurgeTrash { .. }) {

@@ -104,7 +104,18 @@ impl KeyService {
     }
 }
 
-/// Data key of a family. It follows from the id, so the store needs no memory.
+/// Wraps the data key of the family `origin` for a family. The wrap names the origin in clear text.
+pub(super) fn wrap(id: KeyId, origin: KeyId, version: u32) -> WrappedKey {
+    WrappedKey { id, check: data_key(origin).check(), version, wrap: format!("{version} {}", origin.0) }
+}
+
+/// Returns the family that a data key was made for. An import has the key of its backup.
+pub(super) fn origin(wrapped: &WrappedKey) -> KeyId {
+    let origin = wrapped.wrap.split_once(' ').and_then(|(_, origin)| origin.parse().ok());
+    KeyId(origin.expect("all wraps are of this service"))
+}
+
+/// Data key that was made for a family. It follows from the id, so the store needs no memory.
 fn data_key(id: KeyId) -> DataKey {
     let mut bytes = [0; DataKey::BYTES];
     SeededRandom::new(id.0.as_u64_pair().0).fill(&mut bytes);
@@ -114,7 +125,10 @@ fn data_key(id: KeyId) -> DataKey {
 /// Puts the decryption on a copy that has a key.
 pub(super) fn decrypted(copy: Arc<dyn BlockDevice>, key: Option<&WrappedKey>) -> Arc<dyn BlockDevice> {
     let Some(key) = key else { return copy };
-    Arc::new(LayeredDevice::new(copy, Arc::new(Encryption::new(data_key(key.id)).expect("OpenSSL has XTS"))))
+    Arc::new(LayeredDevice::new(
+        copy,
+        Arc::new(Encryption::new(data_key(origin(key))).expect("OpenSSL has XTS")),
+    ))
 }
 
 /// Names a key whose rotation or destruction has not ended.
@@ -134,13 +148,13 @@ impl World {
         let is_busy =
             self.control.admin.queue.iter().any(|asked| matches!(asked, Mutation::ChangeKey { .. }));
         for view in self.ask_leader(KeysRequest::List { after: None, with_work: true }) {
-            let (id, key, version) = (view.id, data_key(view.id), view.key.version());
-            let next = WrappedKey {
-                id,
-                check: key.check(),
-                version: version + 1,
-                wrap: format!("wrap {}", version + 1),
-            };
+            let (id, version) = (view.id, view.key.version());
+            if view.key.imported.is_some() && version == 0 && view.key.stage != KeyStage::Destroying {
+                // Its restore brings the key.
+                continue;
+            }
+            let origin = view.key.wrapped.as_ref().map_or(id, origin);
+            let (key, next) = (data_key(origin), wrap(id, origin, version + 1));
             let lowest = self.key_service.as_ref().and_then(|service| service.lowest.get(&id));
             // The operator destroys a key without unwrapping it (operator/controller/src/keys/mod.rs).
             if view.key.stage != KeyStage::Destroying && lowest.is_some_and(|lowest| version < *lowest) {

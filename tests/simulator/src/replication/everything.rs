@@ -4,6 +4,8 @@
 //! An episode begins with a new volume. A few changes and faults follow, and most episodes end with the loss
 //! of the control plane. The checkers of `replication` and `rot` apply, and those of `disasters.rs`.
 
+mod backup_objects;
+mod backups;
 mod caches;
 mod changes;
 mod disasters;
@@ -33,7 +35,7 @@ const DISK_BYTES: u64 = 64 << 20;
 const WAIT_MAX: Duration = Duration::from_secs(120);
 
 /// Features that a seed draws, or that an episode uses.
-const FEATURES: [&str; 18] = [
+const FEATURES: [&str; 20] = [
     "one replica",
     "replicas",
     "thick",
@@ -50,6 +52,8 @@ const FEATURES: [&str; 18] = [
     "growth",
     "snapshots",
     "reverts",
+    "backups",
+    "standbys",
     "trash",
     "evacuation",
 ];
@@ -175,6 +179,7 @@ impl World {
             used.extend(made);
         }
         self.perhaps_lose_control().map_err(|error| during("a recovery", error))?;
+        self.promote_standby().map_err(|error| during("a promotion", error))?;
         self.clear()?;
         Ok(used)
     }
@@ -191,6 +196,7 @@ impl World {
 
     /// Deletes all data: that of the objects, and that which a recovered control plane has without one.
     fn clear(&mut self) -> Result<(), Violation> {
+        self.delete_backups()?;
         let kept = self.state.volumes().values().filter(|volume| volume.lifecycle == Lifecycle::Released);
         kept.for_each(|volume| self.control.oracle.deletion_asked(&volume.name));
         self.users.kept.clear();

@@ -280,6 +280,7 @@ impl World {
         self.wake_operator();
         self.use_new_volume();
         self.follow_snapshots();
+        self.follow_backups();
         self.follow_fillers();
         self.administrator.follow_trash(&self.state);
         (0..self.volumes.len()).for_each(|index| self.follow_roles(index, &before));

@@ -28,8 +28,8 @@ pub(super) enum Change {
     Scrub,
     Grow,
     Snapshot,
-    /// Snapshot with an owner and without an object, as a backup takes it.
-    OwnedSnapshot,
+    /// Backup, and perhaps a standby, which is promoted at the end of the episode.
+    Backup,
     /// Revert; or undo or discard, if the volume keeps its former content.
     Revert,
     /// Deletion, and return from the trash.
@@ -48,7 +48,8 @@ impl Change {
         Self::Scrub,
         Self::Grow,
         Self::Snapshot,
-        Self::OwnedSnapshot,
+        Self::Backup,
+        Self::Backup,
         Self::Revert,
         Self::Revert,
         Self::Trash,
@@ -93,11 +94,7 @@ impl World {
                 self.act(Action::Snapshot, member);
                 Some("snapshots")
             }
-            Change::OwnedSnapshot => {
-                let (volume, name) = (name, self.users.name("backup").parse().expect("a valid name"));
-                self.ask(Mutation::CreateSnapshot { name, uid: "backups".parse().ok(), volume, adopt: None });
-                Some("snapshots")
-            }
+            Change::Backup => Some(self.back_up_somehow()?),
             Change::Revert => self.revert_somehow().map(|()| Some("reverts"))?,
             Change::Trash => {
                 self.users.kept.remove(&name);
@@ -135,7 +132,7 @@ impl World {
         Ok(())
     }
 
-    fn work_under_faults(&mut self) -> Result<(), Violation> {
+    pub(super) fn work_under_faults(&mut self) -> Result<(), Violation> {
         self.next_requests = Some(self.now());
         self.work()?;
         for _ in 0..self.random.below(3) {

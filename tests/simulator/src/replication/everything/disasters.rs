@@ -104,7 +104,9 @@ impl World {
         }
         for before in lost.snapshots().values() {
             let after = self.state.snapshots().get(&before.id).map(|after| (after.taken_at, &after.uid));
-            if after != Some((before.taken_at, &before.uid)) {
+            // The operator replaces its own snapshots at any time.
+            let may_differ = before.is_internal() && (after.is_none() || before.taken_at.is_none());
+            if after != Some((before.taken_at, &before.uid)) && !may_differ {
                 return Err(broken(
                     RULE,
                     format!("{} was taken at {:?}: {after:?}", before.name, before.taken_at),

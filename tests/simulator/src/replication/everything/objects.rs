@@ -3,6 +3,8 @@
 //! Users' requests become edits of objects. The operator sends one intent at a time through the
 //! administrator's queue, so it meets the same faults of the control plane.
 
+use super::backup_objects::BackupObjects;
+use super::backups::Expected;
 use crate::event;
 use crate::replication::world::World;
 use basalt_clock::Instant;
@@ -23,11 +25,16 @@ const PASS_DELAY: Duration = Duration::from_millis(100);
 /// Time after which the operator repeats a refused request.
 const BACKOFF: Duration = Duration::from_secs(1);
 
+/// Time between two passes while there is a backup target.
+const BACKUP_POLL: Duration = Duration::from_millis(500);
+
 /// Objects of the API server, and the operator's memory.
 #[derive(Default)]
 pub(in crate::replication) struct Objects {
-    volumes: BTreeMap<String, crds::Volume>,
+    pub(super) volumes: BTreeMap<String, crds::Volume>,
     snapshots: BTreeMap<String, crds::Snapshot>,
+    pub(super) backups: BackupObjects,
+    pub(super) expected: Expected,
     uids: u64,
     /// Intent that has no answer yet, with the name of its object.
     sent: Option<(String, Intent)>,
@@ -52,7 +59,8 @@ impl Objects {
 
     /// Names an edit that has not taken effect.
     pub(in crate::replication) fn unfinished(&self) -> Option<String> {
-        self.unanswered().or_else(|| self.refused.as_ref().map(|refused| format!("{refused:?} is refused")))
+        let refused = || self.refused.as_ref().map(|refused| format!("{refused:?} is refused"));
+        self.unanswered().or_else(refused).or_else(|| self.unfinished_backup())
     }
 
     /// Returns the objects by the id in their status, as a recovery from the disks gets them.
@@ -178,7 +186,7 @@ impl World {
 
     /// Runs a pass of the operator, if one is due.
     pub(in crate::replication) fn run_operator(&mut self) {
-        let (now, wall) = (self.now(), self.wall_time());
+        let (now, wall, uptime) = (self.now(), self.wall_time(), self.uptime());
         let Some(objects) = self.objects.as_mut().filter(|it| it.next_pass.is_some_and(|at| at <= now))
         else {
             return;
@@ -188,6 +196,7 @@ impl World {
             return;
         }
         let refusals = std::mem::take(&mut self.control.admin.refusals);
+        objects.backups.take_answer(&refusals, uptime);
         if let Some((name, intent)) = objects.sent.take() {
             let refusal = refusals.into_iter().find(|(refused, _)| *refused == intent.mutation);
             if let Some((Mutation::CreateSnapshot { .. }, _)) = refusal {
@@ -210,6 +219,12 @@ impl World {
             let was_refused = answers.values().any(|it| *it != accepted(it.accepted));
             objects.refused.take_if(|_| !was_refused);
             (objects.is_edited, objects.next_pass) = (false, was_refused.then_some(now + BACKOFF));
+            if !objects.backups.targets.is_empty() {
+                objects.next_pass = Some(now + BACKUP_POLL);
+                if self.run_backups() {
+                    self.wake_operator();
+                }
+            }
         }
     }
 
@@ -218,7 +233,11 @@ impl World {
         self.wake_operator();
     }
 
-    fn wall_time(&self) -> Timestamp {
+    pub(super) fn uptime(&self) -> Duration {
+        self.now().since(Instant::ORIGIN)
+    }
+
+    pub(super) fn wall_time(&self) -> Timestamp {
         Timestamp::from_nanosecond(self.now().as_nanos().into()).expect("a run lasts minutes")
     }
 }

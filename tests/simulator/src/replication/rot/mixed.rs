@@ -6,7 +6,7 @@ use super::pages::{Harm, PAGE_BYTES, Page};
 use crate::control::node_name;
 use crate::replication::world::World;
 use crate::run::Violation;
-use basalt_model::Mutation;
+use basalt_model::{Mutation, VolumeId};
 use std::time::Duration;
 
 /// Time in which a scrub of a small volume ends, and its findings are reported.
@@ -47,6 +47,31 @@ impl World {
         }
         pages.iter_mut().for_each(|page| page.spared = self.subject().roles.target);
         self.overwrite(&mut pages)
+    }
+
+    /// Damages the first page of a snapshot's only replica, and has its node read it. Does nothing if the page
+    /// has no data, or a cache could hide the damage.
+    pub(in crate::replication) fn rot_snapshot(
+        &mut self,
+        id: VolumeId,
+        node: usize,
+    ) -> Result<(), Violation> {
+        self.await_cleaning()?;
+        let place = self.pool(node).and_then(|pool| pool.locate_data(id, 0));
+        let Some(((_, at), mut bytes)) = place.zip(self.stored(node, id, 0)).filter(|_| self.cache.is_none())
+        else {
+            return Ok(());
+        };
+        bytes[0] ^= 1;
+        self.control.tally.fault("rot of data", 1);
+        self.write_below_pool(node, at, &bytes)?;
+        let (agent, handle) = self.nodes[node].agent().zip(self.nodes[node].handle()).expect("the node runs");
+        drop(handle.spawn(async move { agent.snapshot_access().open(id).await?.read(0, bytes.len()).await }));
+        self.fleet.poke(self.nodes[node].machine);
+        self.expect(WAIT_MAX, "rot of a snapshot is reported", |world| {
+            let found = world.state.snapshots().get(&id)?.integrity.as_ref();
+            found.is_none_or(|found| found.lost == 0).then(|| format!("{id} has {found:?}"))
+        })
     }
 
     fn overwrite(&mut self, pages: &mut [Page]) -> Result<(), Violation> {

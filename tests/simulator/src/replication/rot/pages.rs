@@ -40,7 +40,12 @@ pub(super) enum Harm {
     Stale,
     /// Content of another page.
     Misplaced,
+    /// Other content with the same checksum, as an older version of ext4's metadata has. Only a scrub finds it.
+    Colliding,
 }
+
+/// Polynomial of CRC32C in the order of its bits on a disk. Adding it to data changes no checksum.
+const POLYNOMIAL: [u8; 5] = [0xf1, 0x76, 0xec, 0x05, 0x01];
 
 impl Harm {
     pub(super) const ALL: &[Self] = &[Self::Flipped, Self::Dropped, Self::Stale, Self::Misplaced];
@@ -119,6 +124,9 @@ impl World {
                         let byte = usize::try_from(self.random.below(PAGE_BYTES)).unwrap_or(0);
                         bytes[byte] ^= 1 << self.random.below(8);
                     }
+                    Harm::Colliding => {
+                        bytes.iter_mut().zip(POLYNOMIAL).for_each(|(byte, bits)| *byte ^= bits)
+                    }
                     Harm::Dropped => bytes.fill(0),
                     Harm::Stale => bytes.clone_from(&page.stale),
                     Harm::Misplaced => bytes.clone_from(&other.good),
@@ -134,7 +142,7 @@ impl World {
         Ok(())
     }
 
-    fn write_below_pool(&mut self, node: usize, at: u64, bytes: &[u8]) -> Result<(), Violation> {
+    pub(super) fn write_below_pool(&mut self, node: usize, at: u64, bytes: &[u8]) -> Result<(), Violation> {
         let disk = self.nodes[node].disk(&self.disks[node]).expect("the pool is open");
         let handle = self.nodes[node].handle().expect("the node runs").clone();
         let mut buffer = handle.buffers().take(bytes.len()).expect("an idle node has buffers");
