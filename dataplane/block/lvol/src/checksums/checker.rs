@@ -306,12 +306,24 @@ impl Checker {
         let (mut data, mut checks) = (self.read_units(units.clone()).await?, Vec::new());
         for ((nth, unit), content) in (0..).zip(units).zip(data.chunks_mut(PAGE_BYTES)) {
             let is_hole = holes.checked_shr(nth).is_some_and(|bits| bits & 1 != 0);
-            checks.push(match self.volume.checksums.checks() && !is_hole {
+            let was_bad = claim.get(unit).is_bad();
+            let check = match self.volume.checksums.checks() && !is_hole {
                 true => self.judge(claim, unit, content),
                 false => PageCheck::Unverified(crc32c(content)),
-            });
+            };
+            if was_bad && matches!(check, PageCheck::Verified(_)) {
+                // The data is right even if the disk takes no write.
+                self.refresh(unit, content).await.ok();
+            }
+            checks.push(check);
         }
         Ok((data, checks))
+    }
+
+    /// Writes a locked unit again that was bad and has read well. The good copy may have come from a cache.
+    async fn refresh(&self, unit: u64, content: &[u8]) -> Result<(), IoError> {
+        let (disk, blocks) = (self.disk(unit)?, self.volume.pool.block.blocks_in(UNIT_BYTES));
+        disk.write(self.lba_of(unit), blocks, Buffer::copy_of(content), true).await.map(drop)
     }
 
     fn judge(&self, claim: &mut Claim, unit: u64, content: &mut [u8]) -> PageCheck {
