@@ -56,6 +56,16 @@ impl State {
             self.volumes.get(&id).and_then(|volume| self.newer_adoption(volume, copy))
         {
             self.reset_reservation(id, adopted);
+            // The deletion before that adoption has taken the kept content with it.
+            if facts.reverts.as_ref().is_some_and(|reverts| reverts.kept.is_none()) {
+                self.touch_volume(context, id, |volume| {
+                    volume
+                        .reverts
+                        .iter_mut()
+                        .filter(|own| own.last.number == facts.number())
+                        .for_each(|own| own.kept = None);
+                });
+            }
             self.adopt_owner(context, id, copy.name.parse().ok(), facts);
         }
         self.mark_desired_changed(context, id);
@@ -167,8 +177,8 @@ impl State {
             self.exchange(context, outgoing, id, &reverts.last);
             self.touch_volume(context, id, |volume| volume.spec.size = volume.spec.size.max(size));
         }
-        let kept = reverts.kept.filter(|kept| self.volumes.contains_key(kept));
-        self.touch_volume(context, id, |volume| volume.reverts = Some(Reverts { kept, ..reverts }));
+        // The kept content may be unknown here. Its id stays, for a recovery from the disks to find it.
+        self.touch_volume(context, id, |volume| volume.reverts = Some(reverts));
     }
 }
 

@@ -288,14 +288,17 @@ impl Recovery<'_> {
         let facts = evidence.facts.as_ref();
         let block_size = facts.and_then(|facts| facts.block_size);
         let is_unfinished = evidence.is_import() && !copies.existed;
-        if is_unfinished && facts.is_some() {
-            // Its base is unknown. Its owner deletes it, and needs the name to import again.
-            name = format!("unfinished-{}", evidence.id).parse()?;
+        let owner = facts.and_then(|facts| facts.uid.as_ref());
+        let is_internal = owner.is_some_and(|uid| uid.as_str() == Snapshot::INTERNAL_OWNER);
+        // The base of an unfinished import is unknown, and a restored control plane may have used a name again.
+        // The operator deletes what has another name than it gave.
+        if is_internal && (is_unfinished || self.state.snapshot_named(&name).is_some()) {
+            name = format!("surplus-{}", evidence.id).parse()?;
         }
         // Only its provenance tells a released snapshot from another, and names the owner of an import.
         let is_ordered = evidence.order.is_some() && !evidence.is_import();
-        let wanted =
-            evidence.object.is_some() || evidence.role().map_or(is_ordered, |role| role == Role::Active);
+        let is_active = evidence.role().map_or(is_ordered, |role| role == Role::Active);
+        let wanted = evidence.object.is_some() || (is_active && (is_internal || !is_unfinished));
         let in_use = wanted && self.state.snapshot_named(&name).is_none();
         let (lifecycle, uid) = self.owner(evidence, in_use)?;
         let uid =
