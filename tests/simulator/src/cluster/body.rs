@@ -61,10 +61,10 @@ pub(crate) struct AgentBody {
     told: Option<Report>,
     /// Report of the agent from which `told` was made.
     observed: Option<NodeReport>,
-    /// Generation of each tombstone that was carried out.
-    deleted: BTreeMap<VolumeId, u64>,
-    /// Latest generation and incarnation at which the node was told to hold a replica.
-    replicas: BTreeMap<VolumeId, (u64, u64)>,
+    /// Generation of each tombstone that was carried out, and the incarnation that had sent it.
+    deleted: BTreeMap<VolumeId, (u64, u64)>,
+    /// Incarnation of the last desired state.
+    incarnation: u64,
     random: SeededRandom,
 }
 
@@ -81,7 +81,7 @@ impl AgentBody {
             told: None,
             observed: None,
             deleted: BTreeMap::new(),
-            replicas: BTreeMap::new(),
+            incarnation: 0,
             random,
         }
     }
@@ -107,20 +107,17 @@ impl NodeBody for AgentBody {
     }
 
     fn desired(&mut self, _now: Instant, desired: &DesiredNode) -> Result<(), Violation> {
-        // A node may get a new replica of a volume, which its old tombstone does not cover. A recovery from
-        // the disks may keep that replica of a snapshot as the only copy.
-        let replicas = desired.volumes.iter().filter(|volume| volume.replication.is_some());
-        let incarnation = desired.revision.incarnation;
-        self.replicas.extend(replicas.map(|volume| (volume.id, (volume.generation.0, incarnation))));
-        let is_recovered_replica = |volume: &DesiredVolume, deleted: u64| {
-            volume.content.is_snapshot()
-                && volume.provision == Provision::Expect
-                && self.replicas.get(&volume.id).is_some_and(|it| it.0 > deleted && it.1 < incarnation)
-        };
+        self.incarnation = desired.revision.incarnation;
         let deleted = |volume: &&DesiredVolume| {
-            self.deleted.get(&volume.id).is_some_and(|generation| {
-                (volume.replication.is_none() && !is_recovered_replica(volume, *generation))
-                    || volume.generation.0 <= *generation
+            self.deleted.get(&volume.id).is_some_and(|&(generation, incarnation)| {
+                // A node may get a new replica of a volume, which its old tombstone does not cover.
+                let is_new_replica = volume.replication.is_some() && volume.generation.0 > generation;
+                // A recovered control plane may look for a snapshot whose deletion it does not know. That
+                // creates nothing.
+                let is_sought = incarnation < self.incarnation
+                    && volume.content.is_snapshot()
+                    && volume.provision == Provision::Expect;
+                !is_new_replica && !is_sought
             })
         };
         if let Some(volume) = desired.volumes.iter().find(deleted) {
@@ -152,7 +149,11 @@ impl NodeBody for AgentBody {
         let observed = self.observed.insert(self.link.report.borrow().clone()?);
         let message = carried(&encode_report(self.name.as_str(), observed));
         let report = decode_report(message, "simulated", self.boot).expect("the agent's report can be read");
-        self.deleted.extend(&report.deleted);
+        for (id, generation) in &report.deleted {
+            if self.deleted.get(id).is_none_or(|(known, _)| known != generation) {
+                self.deleted.insert(*id, (*generation, self.incarnation));
+            }
+        }
         if !full && self.told.as_ref() == Some(&report) {
             return None;
         }

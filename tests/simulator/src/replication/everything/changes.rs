@@ -156,6 +156,8 @@ impl World {
 
     fn replace_and_use_disk(&mut self) -> Result<(), Violation> {
         let before = self.disks.clone();
+        // Only a request shows that a disk is dead.
+        self.next_requests = Some(self.now());
         self.replace_disk()?;
         self.recover()?;
         let node = (0..before.len()).find(|node| self.disks[*node] != before[*node]);

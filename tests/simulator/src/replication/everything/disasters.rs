@@ -46,6 +46,9 @@ impl World {
         self.control.tally.fault("restore of the control plane", 1);
         self.restore_control()?;
         self.pass(WATCH)?;
+        // The operator repeats what was refused before the nodes had reported.
+        self.put_nodes();
+        self.await_answers()?;
         self.check_names()?;
         if self.random.chance(1, 2) {
             self.living().into_iter().for_each(|node| self.strike(Fault::Kill, node, WATCH / 100));
@@ -104,8 +107,9 @@ impl World {
         }
         for before in lost.snapshots().values() {
             let after = self.state.snapshots().get(&before.id).map(|after| (after.taken_at, &after.uid));
-            // The operator replaces its own snapshots at any time.
-            let may_differ = before.is_internal() && (after.is_none() || before.taken_at.is_none());
+            // The operator replaces its own snapshots at any time. Nothing depends on the time of an import.
+            let may_differ = before.is_internal()
+                && after.is_none_or(|(_, uid)| before.import.is_some() && *uid == before.uid);
             if after != Some((before.taken_at, &before.uid)) && !may_differ {
                 return Err(broken(
                     RULE,

@@ -2,7 +2,7 @@
 //! and after, so each step overwrites its pages at the end.
 
 use super::checks::WAIT_MAX;
-use super::pages::{Harm, PAGE_BYTES, Page};
+use super::pages::{Harm, PAGE_BYTES, Page, Rotten};
 use crate::control::node_name;
 use crate::replication::world::World;
 use crate::run::Violation;
@@ -64,6 +64,7 @@ impl World {
         };
         bytes[0] ^= 1;
         self.control.tally.fault("rot of data", 1);
+        self.rotten.get_or_insert_default().push(Rotten { node, offset: 0, harm: Harm::Flipped });
         self.write_below_pool(node, at, &bytes)?;
         let (agent, handle) = self.nodes[node].agent().zip(self.nodes[node].handle()).expect("the node runs");
         drop(handle.spawn(async move { agent.snapshot_access().open(id).await?.read(0, bytes.len()).await }));
