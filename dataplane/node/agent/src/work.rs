@@ -106,11 +106,12 @@ async fn close_to_reopen(
     wanted: &DesiredPool,
     desired: &DesiredNode,
 ) -> Result<(), Problem> {
-    node.pools.begin_reopening(pool, wanted, desired).await?;
+    let close_cache = node.pools.begin_reopening(pool, wanted, desired).await?;
     vacate(node, pool, &wanted.name, desired).await;
     if let Err(reason) = pool.export().await {
         tracing::warn!(pool = wanted.name, "closed the pool uncleanly: {reason}");
     }
+    close_cache.await;
     Ok(())
 }
 

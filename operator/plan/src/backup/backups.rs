@@ -238,7 +238,7 @@ impl<'a> Pass<'a> {
         let is_earlier = |it: &&Arc<Backup>| id_of(it).is_some_and(|id| id.history == history);
         let newest = self.view.backups.iter().filter(is_earlier).filter_map(|it| millis(it)).max();
         // A status has whole seconds.
-        newest.filter(|newest| backup.spec.volume.is_some() && *newest > taken).map_or(taken, |it| it + 1000)
+        newest.filter(|_| backup.spec.volume.is_some()).map_or(taken, |newest| taken.max(newest + 1000))
     }
 
     /// Chooses a node with the snapshot. One that also has the base need not read the whole volume.

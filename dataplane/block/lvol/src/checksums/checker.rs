@@ -311,9 +311,12 @@ impl Checker {
                 true => self.judge(claim, unit, content),
                 false => PageCheck::Unverified(crc32c(content)),
             };
-            if was_bad && matches!(check, PageCheck::Verified(_)) {
-                // The data is right even if the disk takes no write.
-                self.refresh(unit, content).await.ok();
+            if was_bad
+                && matches!(check, PageCheck::Verified(_))
+                && self.refresh(unit, content).await.is_err()
+            {
+                // The data is right, but the disk may still lack it.
+                claim.set(unit, claim.get(unit).with_bad(true));
             }
             checks.push(check);
         }

@@ -135,7 +135,9 @@ impl PoolEntry {
     /// True if a disk under the user-space driver was removed, or one under the kernel's has returned.
     pub(super) fn has_lost_disk(&self) -> bool {
         let is_removed = |watch: &DiskWatch| self.driver == DiskDriver::Vfio && watch.is_removed();
-        self.watches.iter().any(|watch| is_removed(watch) || watch.has_returned())
+        // A reopening would make the pool forget a failed flush of another disk.
+        let may_return = !self.watches.iter().any(|watch| watch.has_lost_writes() && !watch.has_returned());
+        self.watches.iter().any(|watch| is_removed(watch) || (may_return && watch.has_returned()))
     }
 
     /// Listed disks that are not in service. A disk may come back under another path.

@@ -264,13 +264,13 @@ impl Pools {
     }
 
     /// Takes a pool out of service if it is likely to open again; after an error it serves on. The caller
-    /// then withdraws its volumes and closes it.
+    /// then withdraws its volumes, closes it, and runs the result, which closes its cache.
     pub(crate) async fn begin_reopening(
         &self,
         pool: &Pool,
         wanted: &DesiredPool,
         desired: &DesiredNode,
-    ) -> Result<(), Problem> {
+    ) -> Result<impl Future<Output = ()> + use<>, Problem> {
         let (driver, idle) = self.update(&wanted.name, |entry| {
             (entry.driver, entry.has_lost_disk().then(|| entry.idle_disks(wanted)))
         });
@@ -290,11 +290,17 @@ impl Pools {
         tracing::info!(pool = wanted.name, driver = %wanted.driver, "reopening the pool");
         // No job finds the pool from here on.
         let closed = pool.disks().into_iter().filter_map(|disk| disk.name).collect();
+        // A sound cache serves the last requests of the hosts, and the pool's last checkpoint.
+        let cache = loss.is_none().then(|| self.update(&wanted.name, |entry| Rc::clone(&entry.cache)));
         let cache_loss = loss.filter(|loss| loss.reason == Reason::CacheLost);
         self.entries
             .borrow_mut()
             .insert(wanted.name.clone(), PoolEntry { closed, cache_loss, ..PoolEntry::default() });
-        Ok(())
+        Ok(async move {
+            if let Some(cache) = cache {
+                cache.suspend().await;
+            }
+        })
     }
 
     /// Copies the node's own notes on pools into the next desired state: the last checkpoint that was seen,

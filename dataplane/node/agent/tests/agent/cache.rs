@@ -265,3 +265,32 @@ fn a_dead_disk_with_dirty_data_is_replaced_and_the_new_pool_gets_the_cache() {
         rig.until(Some(CacheState::Online)).await;
     });
 }
+
+#[test]
+fn a_slow_disk_that_returns_is_taken_back_with_the_cache() {
+    for mode in [WriteThrough, WriteBack] {
+        run(9, |handle| async move {
+            let first = Rig::new(handle, mode).await;
+            first.volume().write_durably(PLACES[0], &[3; 4096]).await.unwrap();
+            let medium = first.copy_of("/b").await;
+            let old = Arc::new(FaultyDevice::new(Arc::clone(&medium)));
+            let faults = Arc::clone(old.faults());
+            let disks =
+                [("/a", first.copy_of("/a").await), ("/b", old), ("/fast", first.copy_of("/fast").await)];
+            let rig = first.restarted_on(disks).await;
+            for kind in [OperationKind::Read, OperationKind::Write] {
+                faults.inject(Fault::always(kind, IoError::DeviceGone));
+            }
+            assert_eq!(rig.write(4).await.is_ok(), mode == WriteBack);
+            rig.handle.sleep(Duration::from_secs(60)).await;
+            assert_eq!(pool_reason(&rig.agent.report()), Some(Reason::DiskErrors));
+            rig.node.disks.borrow_mut().insert("/b".into(), Ok(Arc::new(FaultyDevice::new(medium))));
+            rig.handle.sleep(Duration::from_secs(20)).await;
+            assert_eq!(pool_reason(&rig.until(Some(CacheState::Online)).await), None);
+            if mode == WriteThrough {
+                rig.write(4).await.unwrap();
+            }
+            rig.expect(4).await;
+        });
+    }
+}

@@ -156,8 +156,8 @@ impl PoolCache {
     }
 
     /// Closes the cache, and leaves it attached.
-    pub(super) async fn suspend(self) {
-        if let Some(cache) = self.running.into_inner() {
+    pub(super) async fn suspend(&self) {
+        if let Some(cache) = self.running.take() {
             cache.close().await;
         }
     }
