@@ -66,7 +66,11 @@ impl State {
                         .for_each(|own| own.kept = None);
                 });
             }
+            let is_former = facts.role == Role::Former;
             self.adopt_owner(context, id, copy.name.parse().ok(), facts);
+            if is_former {
+                self.touch_volume(context, id, |volume| volume.name = volume.former_name());
+            }
         }
         self.mark_desired_changed(context, id);
     }
