@@ -31,8 +31,8 @@ impl State {
         (!verdicts.is_empty()).then_some(CordonReview { presence, verdicts })
     }
 
-    /// Returns the problem of a running node with guests that would lose their disks. Only the leader's review
-    /// asks: members of release 0.2.0 must apply its verdicts alike.
+    /// Returns the problem of a running node with guests that would lose their disks. Only the leader's
+    /// review asks: members of release 0.2.0 must apply its verdicts alike.
     fn guests_on(&self, name: &NodeName) -> Option<Problem> {
         let node = self.nodes.get(name).filter(|node| node.liveness.is_live())?;
         let volumes = node.observed.sockets.keys().filter_map(|id| self.volumes.get(id));

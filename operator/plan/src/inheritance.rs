@@ -11,8 +11,8 @@ const MANAGED_BY: &str = "app.kubernetes.io/managed-by";
 /// Annotations that say how pods attach a volume. The others are about the former claim.
 const ANNOTATIONS: [&str; 2] = ["basalt.storage/attach", "basalt.storage/authentication"];
 
-/// Returns a merge patch with each label and setting of `former` that the object leaves out. The labels of the
-/// former claim count too, because schedules select by them. No host gets its access back.
+/// Returns a merge patch with each label and setting of `former` that the object leaves out. The labels of
+/// the former claim count too, because schedules select by them. No host gets its access back.
 #[must_use]
 pub fn inheritance(object: &crds::Volume, former: &Volume) -> Value {
     let ClaimRecord { volume: settings, claim_labels, .. } = ClaimRecord::of(former);

@@ -290,8 +290,8 @@ impl Recovery<'_> {
         let is_unfinished = evidence.is_import() && !copies.existed;
         let owner = facts.and_then(|facts| facts.uid.as_ref());
         let is_internal = owner.is_some_and(|uid| uid.as_str() == Snapshot::INTERNAL_OWNER);
-        // The base of an unfinished import is unknown, and a restored control plane may have used a name again.
-        // The operator deletes what has another name than it gave.
+        // The base of an unfinished import is unknown, and a restored control plane may have used a name
+        // again. The operator deletes what has another name than it gave.
         if is_internal && (is_unfinished || self.state.snapshot_named(&name).is_some()) {
             name = format!("surplus-{}", evidence.id).parse()?;
         }

@@ -29,8 +29,8 @@ pub struct Transports {
 /// Back end that serves devices to virtual machines: vhost-user and vfio-user in the daemon.
 pub trait SocketServer: Send + Sync {
     /// Serves `device`, which has one channel, on this reactor. The data of a write must not change until it
-    /// completes. `take_over` fences the volume's other sockets: call it before a guest that may have migrated
-    /// here gets a request through.
+    /// completes. `take_over` fences the volume's other sockets: call it before a guest that may have
+    /// migrated here gets a request through.
     ///
     /// # Errors
     /// The reason why there is no socket. The call is retried.

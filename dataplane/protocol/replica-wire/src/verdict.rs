@@ -29,8 +29,8 @@ pub fn judge(copies: &[PageCheck]) -> Verdict {
     }
 }
 
-/// Returns the index of a copy whose content wins. Versions can share the winning checksum, so among the copies
-/// that have it, a `content` must have more than half of the votes.
+/// Returns the index of a copy whose content wins. Versions can share the winning checksum, so among the
+/// copies that have it, a `content` must have more than half of the votes.
 #[must_use]
 pub fn winning_copy<T: PartialEq>(copies: &[PageCheck], content: impl Fn(usize) -> T) -> Option<usize> {
     let Verdict::Winner(winner) = judge(copies) else { return None };

@@ -41,8 +41,8 @@ pub(super) struct Transfer<'a> {
 type Batch = (Checkpoint, Option<(PackId, Vec<u8>)>);
 
 impl Transfer<'_> {
-    /// Sends the rest of the snapshot, and returns its tree once all packs are durable. `parent` is the backup
-    /// with holes that the run starts from, if it does.
+    /// Sends the rest of the snapshot, and returns its tree once all packs are durable. `parent` is the
+    /// backup with holes that the run starts from, if it does.
     pub(super) async fn run(&self, run: Run, parent: Option<&Manifest>) -> Result<(Checkpoint, Holes), Stop> {
         let ((batches, to_upload), (uploaded, to_save)) =
             (mpsc::channel(0), mpsc::channel(UPLOADS_IN_FLIGHT));

@@ -227,8 +227,9 @@ impl<'a> Pass<'a> {
         Ok(Stage::Sending(action))
     }
 
-    /// Returns the time of a backup, whose snapshot was `taken` by the leader's clock. Standbys and retention go
-    /// by that time, so a new backup of a volume gets a later one than all before it, whatever the clock says.
+    /// Returns the time of a backup, whose snapshot was `taken` by the leader's clock. Standbys and retention
+    /// go by that time, so a new backup of a volume gets a later one than all before it, whatever the clock
+    /// says.
     fn date(&self, backup: &Backup, history: VolumeId, taken: u64) -> u64 {
         let millis =
             |it: &Backup| u64::try_from(it.status.as_ref()?.taken_at.as_ref()?.0.as_millisecond()).ok();

@@ -36,7 +36,7 @@ pub(super) struct Backup {
     published: RefCell<Option<BackupInfo>>,
     /// Offsets of the blocks that any run could not read.
     unreadable: RefCell<BTreeSet<u64>>,
-    /// Those of them that a restore has found to be holes.
+    /// Part of these blocks that a restore has found to be holes.
     holes: RefCell<Option<BTreeSet<u64>>>,
 }
 

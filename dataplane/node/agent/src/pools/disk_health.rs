@@ -166,8 +166,8 @@ impl DiskWatch {
         faulted.then(|| Arc::clone(&self.device))
     }
 
-    /// Returns a search for the disk, if the kernel says that it is gone. A disk that is plugged in again is a
-    /// new device at the same path, and the open one fails for ever.
+    /// Returns a search for the disk, if the kernel says that it is gone. A disk that is plugged in again is
+    /// a new device at the same path, and the open one fails for ever.
     pub(super) fn search(
         &self,
         handle: &Handle,

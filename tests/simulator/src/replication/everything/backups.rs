@@ -24,7 +24,7 @@ use uuid::Uuid;
 
 const TARGET: &str = "store";
 
-/// What users expect of their backups.
+/// Expectations of users about their backups.
 #[derive(Default)]
 pub(super) struct Expected {
     /// Newest backup of each volume.

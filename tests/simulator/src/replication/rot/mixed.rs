@@ -49,8 +49,8 @@ impl World {
         self.overwrite(&mut pages)
     }
 
-    /// Damages the first page of a snapshot's only replica, and has its node read it. Does nothing if the page
-    /// has no data, or a cache could hide the damage.
+    /// Damages the first page of a snapshot's only replica, and has its node read it. Does nothing if the
+    /// page has no data, or a cache could hide the damage.
     pub(in crate::replication) fn rot_snapshot(
         &mut self,
         id: VolumeId,

@@ -40,7 +40,8 @@ pub(super) enum Harm {
     Stale,
     /// Content of another page.
     Misplaced,
-    /// Other content with the same checksum, as an older version of ext4's metadata has. Only a scrub finds it.
+    /// Other content with the same checksum, as an older version of ext4's metadata has. Only a scrub finds
+    /// it.
     Colliding,
 }
 
