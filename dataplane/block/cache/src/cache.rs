@@ -83,6 +83,11 @@ pub struct Cache {
 }
 
 impl Cache {
+    /// Warning that goes with [`Cache::has_lost_lines`].
+    pub const LOST_LINES: &str = "dirty blocks of the cache were corrupt, and read as media errors until they are \
+        overwritten; without a cache that needs checksums, so repair or restore volumes that have none before you \
+        remove or replace it";
+
     /// Makes an empty cache for slow disks without a label, which may be in use. `owner` identifies them.
     ///
     /// # Errors
@@ -177,6 +182,12 @@ impl Cache {
         self.engine
             .upgrade()
             .map_or(Vec::new(), |engine| engine.corrupting.borrow().iter().cloned().collect())
+    }
+
+    /// True if it has written poison in place of a corrupt dirty line since it opened.
+    #[must_use]
+    pub fn has_lost_lines(&self) -> bool {
+        self.engine.upgrade().is_some_and(|engine| engine.has_lost_lines.get())
     }
 
     /// Names of the fast disks that it runs on.

@@ -198,6 +198,28 @@ impl Layout {
     }
 }
 
+/// Pattern that stands for a lost line on a slow disk. Its first half is the poison of the owning pool
+/// (docs/internals/disk-format.md), so that volumes with checksums know it without the cache.
+pub(crate) struct Poison([[u8; 16]; 2]);
+
+impl Poison {
+    /// Smallest part of a line that a host can overwrite.
+    const SECTOR_BYTES: usize = 512;
+
+    pub(crate) fn of(owner: [u8; 16]) -> Self {
+        let of_pool = u128::from_le_bytes(owner) ^ u128::from_le_bytes(*b"BASALT-LOST-DATA");
+        Self([of_pool.to_le_bytes(), *b"BASALT-LOST-LINE"])
+    }
+
+    pub(crate) fn line(&self) -> Vec<u8> {
+        self.0.as_flattened().repeat(LINE / size_of::<Self>())
+    }
+
+    pub(crate) fn is_in(&self, sectors: &[u8]) -> bool {
+        sectors.chunks(Self::SECTOR_BYTES).any(|sector| sector.starts_with(self.0.as_flattened()))
+    }
+}
+
 /// Entries that fit into this many slots.
 pub(crate) fn entries_in(slots: u64) -> usize {
     (to_usize(slots) * LINE - ENTRIES_AT) / size_of::<RawEntry>()

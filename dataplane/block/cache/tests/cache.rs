@@ -319,6 +319,44 @@ fn a_corrupt_dirty_line_is_a_media_error_until_it_is_overwritten() {
 }
 
 #[test]
+fn a_corrupt_dirty_line_stays_a_media_error_after_it_is_cleaned() {
+    run(1, async |handle| {
+        let mut rig = Rig::new(handle, Mode::WriteBack).await;
+        rig.scatter(1).await;
+        rig.rot().await;
+        rig.handle.sleep(3 * SECOND).await;
+        assert_eq!(rig.stats().dirty_bytes, 0);
+        assert_eq!(rig.disk().read(8192, 4096).await, Err(IoError::Medium));
+        assert!(rig.cache.as_ref().unwrap().has_lost_lines());
+        rig.reopen().await.unwrap();
+        for offset in (8192..12288).step_by(512) {
+            assert_eq!(rig.disk().read(offset, 512).await, Err(IoError::Medium));
+            rig.disk().write(offset, &[7; 512]).await.unwrap();
+            assert_eq!(rig.disk().read(offset, 512).await.unwrap(), [7; 512]);
+        }
+        assert_eq!(rig.disk().read(8192, 4096).await.unwrap(), [7; 4096]);
+    });
+}
+
+#[test]
+fn a_corrupt_line_that_was_appended_again_is_not_trusted_by_a_replay() {
+    run(1, async |handle| {
+        let slow = Arc::new(FaultyDevice::new(ram(256 * MIB)));
+        let mut rig = Rig::on(handle, Mode::WriteBack, slow.clone()).attach().await;
+        slow.faults().inject(Fault::always(OperationKind::Write, IoError::Medium));
+        rig.scatter(1).await;
+        rig.rot().await;
+        // Each write takes two slots, and the line moves once it holds back 1,344.
+        for _ in 0..700 {
+            rig.disk().write(MIB, &[2; 4096]).await.unwrap();
+        }
+        rig.handle.sleep(3 * SECOND).await;
+        rig.reopen().await.unwrap();
+        assert_eq!(rig.disk().read(8192, 4096).await, Err(IoError::Medium));
+    });
+}
+
+#[test]
 fn rot_in_cleaned_records_of_the_last_segment_costs_no_dirty_data() {
     run(1, async |handle| {
         let mut rig = Rig::new(handle, Mode::WriteBack).await;

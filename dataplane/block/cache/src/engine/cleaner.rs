@@ -10,7 +10,7 @@ use futures::future::join_all;
 use super::{Engine, Fault, Need, TICK};
 use crate::format::{LINE, LINE_BITS, LINE_BYTES, RECORD_SLOTS_MAX};
 use crate::index::{DIRTY, Line, WRITTEN};
-use crate::{Mode, to_usize};
+use crate::{Cache, Mode, to_usize};
 
 /// Most lines that one round sorts, and most slots that it looks at.
 const ROUND_LINES: usize = 16_384;
@@ -152,8 +152,9 @@ impl Engine {
             lines.iter().copied().filter(|(_, position)| self.is_dirty_at(*position)).collect();
         for run in lines.chunk_by(|one, next| one.0 + 1 == next.0) {
             let (address, mut data) = (run[0].0 * LINE_BYTES, vec![0; run.len() * LINE]);
-            // A corrupt line has no better copy here. The pool's checksums find it on the slow disk too.
-            self.read_dirty(run, address, &mut data).await?;
+            if !self.read_dirty(run, address, &mut data).await? && !self.has_lost_lines.replace(true) {
+                tracing::error!("{}", Cache::LOST_LINES);
+            }
             let (slow, offset) = self.slow(address)?;
             slow.device.write(offset, &data, fua).await?;
             for (_, position) in run.iter().filter(|(_, position)| self.is_dirty_at(*position)) {

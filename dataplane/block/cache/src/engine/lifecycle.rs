@@ -16,7 +16,7 @@ use futures::future::join_all;
 use super::{Engine, Fault, Fills, Permission, Slow, TICK};
 use crate::device::Device;
 use crate::fast_disks::FastDisks;
-use crate::format::LINE_BYTES;
+use crate::format::{LINE_BYTES, Poison};
 use crate::index::Index;
 use crate::shared::{Access, Shared};
 use crate::slow_disk::Route;
@@ -91,6 +91,8 @@ impl Engine {
             shared: Arc::new(shared),
             state: Rc::new(RefCell::new(State::Online)),
             corrupting: RefCell::default(),
+            has_lost_lines: Cell::new(false),
+            poison: Poison::of(superblock.owner),
             is_view,
             handle: handle.clone(),
             fast,

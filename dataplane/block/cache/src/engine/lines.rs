@@ -3,6 +3,7 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 
+use basalt_bdev::IoError;
 use basalt_dma::crc32c;
 use futures::future::join_all;
 
@@ -27,6 +28,7 @@ impl Engine {
     }
 
     /// Reads locked dirty lines likewise. Returns false if one is corrupt, and its slow disk lacks it too.
+    /// Poison takes its place then.
     pub(super) async fn read_dirty(
         &self,
         lines: &[Placed],
@@ -38,11 +40,12 @@ impl Engine {
             let Some(sum) = self.shared.index.sum(self.shared.slot(position)) else { continue };
             // A crash makes lines dirty again that were cleaned just before it.
             let ((slow, offset), mut line) = (self.slow(key * LINE_BYTES)?, vec![0; LINE]);
-            if slow.device.read(offset, &mut line).await.is_ok() && crc32c(&line) == sum {
-                copy_overlap(key * LINE_BYTES, &line, address, target);
-            } else {
-                is_whole = false;
+            match slow.device.read(offset, &mut line).await {
+                Ok(()) if crc32c(&line) == sum => {}
+                Ok(()) | Err(IoError::Medium) => (line, is_whole) = (self.poison.line(), false),
+                Err(error) => return Err(error.into()),
             }
+            copy_overlap(key * LINE_BYTES, &line, address, target);
         }
         Ok(is_whole)
     }

@@ -60,8 +60,11 @@ impl Engine {
 
     /// Appends the line of an earlier position again. It keeps its checksum, so that rot stays detectable.
     pub(super) fn append_again(&self, line: Line, data: &[u8], from: u64) -> Result<(), Fault> {
-        let sum = self.shared.index.sum(self.shared.slot(from));
-        self.append_summed(line, data, sum.unwrap_or_else(|| crc32c(data)))
+        match self.shared.index.sum(self.shared.slot(from)) {
+            // A replay of the last segment takes the checksums from the data, unless that is poison.
+            Some(sum) if !self.is_sound(from, data) => self.append_summed(line, &self.poison.line(), sum),
+            _ => self.append_line(line, data),
+        }
     }
 
     fn append_summed(&self, line: Line, data: &[u8], sum: u32) -> Result<(), Fault> {

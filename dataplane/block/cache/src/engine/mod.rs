@@ -29,7 +29,7 @@ pub(crate) use self::lifecycle::{End, Start};
 use self::log::Log;
 use crate::device::Device;
 use crate::fast_disks::FastDisks;
-use crate::format::{LINE_BYTES, Superblock};
+use crate::format::{LINE_BYTES, Poison, Superblock};
 use crate::index::{DIRTY, Line};
 use crate::range_lock::RangeLocks;
 use crate::shared::{Shared, split};
@@ -47,6 +47,9 @@ pub(crate) struct Engine {
     pub(crate) state: Rc<RefCell<State>>,
     /// Names of the fast disks that have returned corrupt lines.
     pub(crate) corrupting: RefCell<BTreeSet<String>>,
+    /// True once a corrupt dirty line was given up.
+    pub(crate) has_lost_lines: Cell<bool>,
+    poison: Poison,
     /// True if it only reads: it runs no task, and writes to no disk.
     is_view: bool,
     handle: Handle,

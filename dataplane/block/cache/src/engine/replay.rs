@@ -79,7 +79,9 @@ impl Engine {
         match later.any(|(position, slot)| layout.has_header(position, slot)) {
             true => Err(CacheError::Damaged),
             false => {
-                let sums = bytes.chunks(LINE).take(to_usize(head - segment)).map(crc32c).collect();
+                // Poison must fail its checksum, or it would be served.
+                let sum = |line| crc32c(line) ^ u32::from(self.poison.is_in(line));
+                let sums = bytes.chunks(LINE).take(to_usize(head - segment)).map(sum).collect();
                 Ok(Scan { head, segment: Segment { entries, sums }, has_gap })
             }
         }

@@ -136,7 +136,13 @@ impl Engine {
             if may_fill { keys.start * LINE_BYTES..keys.end * LINE_BYTES } else { part.bytes.clone() };
         let mut widened = (bytes != part.bytes).then(|| vec![0; to_usize(bytes.end - bytes.start)]);
         let data = widened.as_deref_mut().unwrap_or(&mut *target);
-        let is_hit = self.load(part.slow, bytes.start, data).await?;
+        let is_hit = match self.load(part.slow, bytes.start, data).await {
+            // A host may have written single sectors of a lost line.
+            Err(Fault::Io(IoError::Medium)) if bytes != part.bytes => {
+                return self.load(part.slow, part.bytes.start, target).await.map(drop);
+            }
+            loaded => loaded?,
+        };
         let counters = &self.shared.counters;
         if is_hit { &counters.hits } else { &counters.misses }.fetch_add(1, Relaxed);
         // A hit counts even in a sequential run, as it does at a hit reader.
@@ -173,7 +179,8 @@ impl Engine {
             slow.used_at.set(self.handle.now());
             slow.device.read(split(bytes.start).1, data).await?;
             // A line that has become clean meanwhile was on the slow disk before this request got its lock.
-            if !self.read_dirty(&self.dirty_among(keys_of(&bytes)), bytes.start, data).await? {
+            self.read_dirty(&self.dirty_among(keys_of(&bytes)), bytes.start, data).await?;
+            if self.poison.is_in(data) {
                 return Err(IoError::Medium.into());
             }
         }
@@ -192,7 +199,10 @@ impl Engine {
         let mut edges = Vec::new();
         for key in keys.clone().filter(|key| is_partial(*key, &part.bytes)) {
             let mut line = vec![0; LINE];
-            self.load(part.slow, key * LINE_BYTES, &mut line).await?;
+            match self.load(part.slow, key * LINE_BYTES, &mut line).await {
+                Err(Fault::Io(IoError::Medium)) => return Ok(false),
+                loaded => loaded?,
+            };
             copy_overlap(part.bytes.start, data, key * LINE_BYTES, &mut line);
             edges.push((key, line));
         }

@@ -334,7 +334,9 @@ impl Checker {
         let (entry, check) = match Verdict::of(entry, crc) {
             Verdict::Corrupt => {
                 if !entry.is_bad() {
-                    checksums.mismatches[disk_of(unit)].fetch_add(1, Relaxed);
+                    // Poison is no fault of this disk: a cache writes it for a line that it has lost.
+                    let is_rot = checksums.poisoned(content) == 0;
+                    checksums.mismatches[disk_of(unit)].fetch_add(is_rot.into(), Relaxed);
                     self.volume.found.fetch_add(1, Relaxed);
                 }
                 checksums.poison(content);

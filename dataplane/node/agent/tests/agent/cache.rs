@@ -294,3 +294,27 @@ fn a_slow_disk_that_returns_is_taken_back_with_the_cache() {
         });
     }
 }
+
+#[test]
+fn a_corrupt_dirty_block_is_reported_and_never_blames_the_slow_disk() {
+    run(1, async |handle| {
+        let rig = Rig::new(handle, WriteBack).await;
+        let pool = rig.agent.pool("pool").unwrap();
+        pool.enable_checksums(volume_id(1)).await.unwrap();
+        rig.write(4).await.unwrap();
+        let fast = Bytes::open(&rig.handle, &*rig.node.disks.borrow()["/fast"].clone().unwrap());
+        for offset in (MIB..4 * MIB).step_by(4096) {
+            if fast.read(offset, 4096).await.unwrap() == [4; 4096] {
+                fast.write(offset, &[5; 512]).await.unwrap();
+            }
+        }
+        rig.handle.sleep(Duration::from_secs(5)).await;
+        let problem = rig.agent.report().pools[0].cache.clone().unwrap().problem.unwrap();
+        assert!(problem.message.contains("dirty blocks"), "{}", problem.message);
+        assert_eq!(rig.volume().read(0, 4096).await, Err(IoError::Medium));
+        rig.set_cache(&[], WriteBack).await;
+        rig.until(None).await;
+        assert_eq!(rig.volume().read(0, 4096).await, Err(IoError::Medium));
+        assert!(pool.checksum_stats().mismatches.iter().all(|count| *count == 0));
+    });
+}

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use basalt_cache::{State, Stats};
+use basalt_cache::{Cache, State, Stats};
 use basalt_clock::Instant;
 use basalt_desired::{CacheMode, CacheReport, CacheState, DesiredPool, Problem, Reason};
 
@@ -59,12 +59,15 @@ impl PoolCache {
     fn corruption(&self) -> Option<Problem> {
         let disks = self.running.borrow().as_ref()?.corrupting_disks();
         (!disks.is_empty()).then(|| {
-            let message = format!(
+            let mut message = format!(
                 "the cache has read corrupt data from {}; what was clean comes from the slow disks instead: list another disk in \
                  spec.pools[].cache",
                 disks.join(", ")
             );
-            Problem::new(Reason::DiskCorrupts, message)
+if self.running.borrow().as_ref().is_some_and(Cache::has_lost_lines) {
+message = format!("{message}; {}", Cache::LOST_LINES);
+}
+Problem::new(Reason::DiskCorrupts, message)
         })
     }
 
