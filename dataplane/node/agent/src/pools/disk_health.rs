@@ -5,6 +5,8 @@
 //! succeed again and no more fail, it goes back to suspected and then to healthy. A condition that the
 //! provider reports, such as a removed disk, overrides the counters.
 //!
+//! Each disk gets a read now and then, so that an idle one has counters too.
+//!
 //! A disk is also suspected while many of its blocks fail their checksums.
 
 use std::cell::Cell;
@@ -20,15 +22,21 @@ use basalt_clock::{Instant, mark};
 use basalt_desired::{DiskHealth, DiskReport, NvmeReport, Problem, Reason};
 use basalt_dma::Buffer;
 use basalt_ids::PoolId;
+use basalt_lvol::layout::SLOT_OFFSETS;
 use basalt_lvol::{DiskContent, PoolDisk, examine};
 use basalt_reactor::Handle;
 
+use crate::backoff::Backoff;
 use crate::ports::{DiskBinding, DiskOpener};
 
 /// Interval at which disks are polled.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval of the probes of a disk on which nothing succeeds.
 pub(super) const PROBE_INTERVAL: Duration = Duration::from_secs(3);
+/// Least time between two heartbeats of a disk that answers them.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
+/// Longest pause between two searches for a disk that is gone.
+const SEARCH_PAUSE_MAX: Duration = Duration::from_secs(12);
 /// Polls with failed requests, and no success in between, that make a disk faulted.
 const FAILING_POLLS: u32 = 3;
 /// Time without failures after which a faulted disk that works again is only suspected.
@@ -109,6 +117,15 @@ impl Rot {
     }
 }
 
+/// State of the search for a successor of a device that is gone.
+#[derive(Clone, Copy, Debug, Default)]
+struct Search {
+    attempts: u32,
+    /// Earliest start of the next attempt; never while one runs.
+    due: Option<Instant>,
+    has_found: bool,
+}
+
 /// Health tracker of one disk of an open pool.
 #[derive(Debug)]
 pub(super) struct DiskWatch {
@@ -121,8 +138,9 @@ pub(super) struct DiskWatch {
     /// Blocks that have failed their checksums since the pool was opened, for the next poll.
     pub(super) mismatches: u64,
     rot: Rot,
-    /// Result of the last search for a successor of a device that is gone.
-    has_returned: Rc<Cell<bool>>,
+    search: Rc<Cell<Search>>,
+    /// Earliest start of the next heartbeat; never while one runs.
+    heartbeat_due: Rc<Cell<Option<Instant>>>,
 }
 
 impl DiskWatch {
@@ -139,7 +157,8 @@ impl DiskWatch {
             condition,
             mismatches: 0,
             rot: Rot::default(),
-            has_returned: Rc::default(),
+            search: Rc::default(),
+            heartbeat_due: Rc::default(),
         }
     }
 
@@ -166,6 +185,22 @@ impl DiskWatch {
         faulted.then(|| Arc::clone(&self.device))
     }
 
+    /// Returns a heartbeat if one is due: a read that shows whether the disk still works.
+    pub(super) fn heartbeat(&self, handle: &Handle) -> Option<impl Future<Output = ()> + use<>> {
+        let due = self.heartbeat_due.get().unwrap_or(handle.now() + HEARTBEAT_INTERVAL);
+        let is_due = due <= handle.now() && !self.is_unusable() && self.to_probe().is_none();
+        self.heartbeat_due.set(Some(if is_due { Instant::FAR_FUTURE } else { due }));
+        is_due.then(|| {
+            let (handle, device, due) =
+                (handle.clone(), Arc::clone(&self.device), Rc::clone(&self.heartbeat_due));
+            async move {
+                let pause =
+                    if can_read(&handle, &*device).await { HEARTBEAT_INTERVAL } else { Duration::ZERO };
+                due.set(Some(handle.now() + pause));
+            }
+        })
+    }
+
     /// Returns a search for the disk, if the kernel says that it is gone. A disk that is plugged in again is
     /// a new device at the same path, and the open one fails for ever.
     pub(super) fn search(
@@ -177,24 +212,31 @@ impl DiskWatch {
     ) -> Option<impl Future<Output = ()> + use<>> {
         let is_gone = |trend: &Trend| trend.seen.last == Some(IoError::DeviceGone) && !trend.works;
         if self.is_removed() || !(is_gone(&self.reads) || is_gone(&self.writes)) {
-            self.has_returned.set(false);
+            self.search.take();
             return None;
         }
+        let last = self.search.get();
+        if last.due > Some(handle.now()) {
+            return None;
+        }
+        self.search.set(Search { due: Some(Instant::FAR_FUTURE), ..last });
         let (opening, name) = (opener.open_as(&self.path, binding), self.path.clone());
-        let (handle, old, has_returned) =
-            (handle.clone(), Arc::downgrade(&self.device), Rc::clone(&self.has_returned));
+        let (handle, old, search) = (handle.clone(), Arc::downgrade(&self.device), Rc::clone(&self.search));
         Some(async move {
             let found = match opening.await.ok().filter(|new| !old.ptr_eq(&Arc::downgrade(new))) {
                 Some(device) => examine(&handle, &PoolDisk { name, device }).await.ok(),
                 None => None,
             };
-            has_returned.set(matches!(found, Some(DiskContent::Pool(found)) if found.pool == pool));
+            let has_found = matches!(found, Some(DiskContent::Pool(found)) if found.pool == pool);
+            let attempts = last.attempts.saturating_add(1);
+            let due = Backoff { handle, min: POLL_INTERVAL, max: SEARCH_PAUSE_MAX }.retry_at(attempts);
+            search.set(Search { attempts, due: Some(due), has_found });
         })
     }
 
     /// True if the path leads to a disk of the pool again, which is another device.
     pub(super) fn has_returned(&self) -> bool {
-        self.has_returned.get()
+        self.search.get().has_found
     }
 
     /// True if a flush of the disk has failed.
@@ -334,6 +376,19 @@ pub(super) async fn probe(handle: &Handle, device: Arc<dyn BlockDevice>) {
     // Failures are counted where successes are.
     drop(channel.read(at, count, Buffer::zeroed(PROBE_BYTES)).await);
     drop(channel.write(at, count, Buffer::zeroed(PROBE_BYTES), false).await);
+}
+
+/// Reads the first superblock, which even a zoned disk has to fetch. After a failure it reads the end of the
+/// disk, so that one bad sector does not make a disk faulted.
+async fn can_read(handle: &Handle, device: &dyn BlockDevice) -> bool {
+    let Ok(channel) = device.open(handle) else { return false };
+    let (channel, block) = (AsyncChannel::new(handle, channel), device.info().block_size());
+    let bytes = PROBE_BYTES as u64;
+    let read = |offset| {
+        channel.read(Lba(block.blocks_in(offset).0), block.blocks_in(bytes), Buffer::zeroed(PROBE_BYTES))
+    };
+    read(SLOT_OFFSETS[0]).await.is_ok()
+        || read((device.info().bytes() / bytes).saturating_sub(1) * bytes).await.is_ok()
 }
 
 #[cfg(test)]

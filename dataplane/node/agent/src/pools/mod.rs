@@ -364,6 +364,9 @@ impl Pools {
                 let handle = self.handle.clone();
                 drop(self.handle.spawn(async move { probe(&handle, disk).await }));
             }
+            for heartbeat in watches.iter().filter_map(|watch| watch.heartbeat(&self.handle)) {
+                drop(self.handle.spawn(heartbeat));
+            }
             entries.values().for_each(|entry| entry.search_disks(&self.handle, &*self.disks));
         }
         if is_empty { Instant::FAR_FUTURE } else { self.next_poll.get() }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use basalt_agent::{
     Agent, DesiredNode, DesiredVolume, DiskHealth, NodeReport, PoolHealth, Reason, VolumeHealth,
 };
-use basalt_bdev::{BlockDevice, IoError};
+use basalt_bdev::{BlockDevice, IoError, Lba};
 use basalt_device_mem::{Fault, Faults, FaultyDevice, OperationKind};
 use basalt_device_uring::Backing;
 use basalt_reactor::Handle;
@@ -253,4 +253,25 @@ fn writes_that_fail_again_and_again_make_a_disk_faulted() {
         seen.dedup();
         assert!(seen.ends_with(&[DiskHealth::Suspected, DiskHealth::Faulted]), "{seen:?}");
     });
+}
+
+#[test]
+fn an_idle_disk_that_dies_is_faulted_but_not_for_a_bad_sector() {
+    for (end, health) in [(u64::MAX, DiskHealth::Faulted), (2048, DiskHealth::Suspected)] {
+        run(14, |handle| async move {
+            let (_node, agent, faults, _) = on_a_faulty_disk(&handle).await;
+            handle.sleep(Duration::from_secs(100)).await;
+            faults.inject(Fault {
+                range: Lba(0)..Lba(end),
+                ..Fault::always(OperationKind::Any, IoError::Medium)
+            });
+            for _ in 0..3 {
+                handle.sleep(Duration::from_secs(20)).await;
+                assert_eq!(agent.report().pools[0].disks[0].health, health);
+            }
+            faults.clear();
+            handle.sleep(Duration::from_secs(60)).await;
+            assert_eq!(agent.report().pools[0].disks[0].health, DiskHealth::Online);
+        });
+    }
 }
