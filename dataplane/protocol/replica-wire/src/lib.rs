@@ -9,6 +9,7 @@ mod hash;
 mod link;
 mod record;
 mod scrub;
+mod self_checksum;
 mod skip;
 mod verdict;
 
@@ -22,5 +23,6 @@ pub use hash::{Digest, PageHash};
 pub use link::{Dialer, Link, LocalFuture, Responder};
 pub use record::{MemberRecord, Regions};
 pub use scrub::{LOST_AFTER, LOST_PAGES_MAX, SCRUB_BYTES_MAX, ScrubCall, Scrubbed, next_mapped};
+pub use self_checksum::is_self_checksummed;
 pub use skip::skip_unchanged;
 pub use verdict::{Verdict, judge, winning_copy};

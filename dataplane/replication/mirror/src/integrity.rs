@@ -9,7 +9,6 @@ use basalt_clock::Instant;
 use basalt_replica_wire::{Call, CallError, LOST_AFTER, LOST_PAGES_MAX, Reply};
 
 use crate::shared::Peer;
-use crate::span::Span;
 
 #[derive(Default)]
 pub(crate) struct Integrity {
@@ -21,8 +20,6 @@ pub(crate) struct Integrity {
 pub(crate) struct State {
     /// Calls that the coordinator has yet to take. A job has at most one for each replica.
     pub(crate) calls: Vec<Arc<RelayedCall>>,
-    /// Bytes in which no in-sync replica had a suspect when the running pass asked.
-    pub(crate) verified: Span,
     /// Pages that no in-sync replica could read, by offset, with the time at which a pass first met them.
     unreadable: BTreeMap<u64, Instant>,
 }
@@ -51,7 +48,6 @@ impl Integrity {
 
     /// Forgets the unreadable pages, unless the next pass is to give them up.
     pub(crate) fn end_pass(&self, has_unreadable: bool) {
-        self.state().verified = Span::default();
         if !has_unreadable || !self.may_poison() {
             self.state().unreadable.clear();
         }

@@ -23,5 +23,6 @@ pub use local_link::LocalLink;
 pub use local_scrub::LocalScrub;
 pub use member::Member;
 pub use snapshot_copy::{
-    CopyError, SnapshotCopy, copy_snapshot, discard_partial_copies, is_copied, partial_id, partial_volume,
+    CopyError, SnapshotCopy, Witness, copy_snapshot, discard_partial_copies, is_copied, partial_id,
+    partial_volume,
 };

@@ -8,6 +8,7 @@
 //! holder that has it.
 
 use std::cell::Cell;
+use std::fmt;
 use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -18,10 +19,13 @@ use basalt_clock::mark;
 use basalt_dma::Buffer;
 use basalt_ids::{Generation, VolumeId, WrappedKey};
 use basalt_lvol::layout::{CHUNKS, UNIT_BYTES, VolumeIdentity};
-use basalt_lvol::{LogicalVolume, NewSnapshot, NewVolume, Pool, VolumeError, VolumeStatus, aligned_parts};
+use basalt_lvol::{
+    LogicalVolume, NewSnapshot, NewVolume, Pool, Verifier, VolumeError, VolumeStatus, aligned_parts,
+};
 use basalt_reactor::Handle;
 use basalt_replica_wire::{
-    Call, CallError, LOST_AFTER, LOST_PAGES_MAX, Link, Reply, ScrubCall, skip_unchanged,
+    Call, CallError, LOST_AFTER, LOST_PAGES_MAX, Link, PageCheck, PageHash, Reply, ScrubCall,
+    is_self_checksummed, skip_unchanged,
 };
 use futures::{StreamExt, stream};
 
@@ -49,10 +53,23 @@ pub struct SnapshotCopy {
     /// Older snapshot that both nodes hold. Only changes since then are copied, and the rest is shared with
     /// it.
     pub base: Option<VolumeId>,
+    /// Second holder of a snapshot with checksums. The copy goes on without it once it fails.
+    pub witness: Option<Witness>,
     /// Timeout for each reply of the holder.
     pub deadline: Duration,
     /// Output: the part of the snapshot's size that is done, in percent.
     pub percent: Rc<Cell<u8>>,
+}
+
+/// Link to a second holder, with which a copy is compared. Pages that it contradicts are poisoned, or the
+/// copy of a stale page would outvote it in the next scrub.
+#[derive(Clone)]
+pub struct Witness(pub Rc<dyn Link>);
+
+impl fmt::Debug for Witness {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Witness").finish_non_exhaustive()
+    }
 }
 
 /// Reason why a snapshot was not copied.
@@ -106,7 +123,9 @@ pub async fn copy_snapshot(
     let partial = partial_id(request.snapshot.id);
     let copied = match is_copied(pool, request.snapshot.id) {
         true => Ok(()),
-        false => Copier { handle, pool, link, request, size: 0 }.run(&pace).await,
+        false => {
+            Copier { handle, pool, link, request, size: 0, has_witness_failed: false.into() }.run(&pace).await
+        }
     };
     if copied.as_ref().is_err_and(CopyError::is_resumable) {
         return copied;
@@ -172,6 +191,7 @@ struct Copier<'a> {
     request: SnapshotCopy,
     /// Size of the snapshot in bytes, once the holder has told it.
     size: u64,
+    has_witness_failed: Cell<bool>,
 }
 
 impl Copier<'_> {
@@ -335,10 +355,17 @@ impl Copier<'_> {
         let verify = self.link.call(Call::Scrub(ScrubCall::Verify(page.clone())));
         let Reply::Checks(checks) = self.with_timeout(verify).await?? else { return Err(CopyError::Answer) };
         let [source] = checks[..] else { return Err(CopyError::Answer) };
-        let id = partial_id(self.request.snapshot.id);
-        let verifier = self.pool.hidden_volume(id).ok_or(VolumeError::NotFound(id))?.1.verifier(self.handle);
+        let verifier = self.verifier()?;
         let own = verifier.verify(page.clone()).await.map_err(CopyError::Write)?;
-        if source.expected().is_some() && own.iter().all(|own| own.content() == source.expected()) {
+        if let Some(crc) = source.expected()
+            && own.iter().all(|own| own.content() == Some(crc))
+            && !is_self_checksummed(&verifier.salvage(page.clone()).await.map_err(CopyError::Write)?, crc)
+        {
+            tracing::warn!(
+                snapshot = %self.request.snapshot.id,
+                offset = page.start,
+                "a lost block is taken from an older snapshot, where it has the same checksum; check its data"
+            );
             return Ok(());
         }
         if source.content().is_some()
@@ -348,6 +375,36 @@ impl Copier<'_> {
         }
         mark!("rot-poison-copied");
         verifier.poison(page).await.map_err(CopyError::Write)
+    }
+
+    fn verifier(&self) -> Result<Verifier, VolumeError> {
+        let id = partial_id(self.request.snapshot.id);
+        Ok(self.pool.hidden_volume(id).ok_or(VolumeError::NotFound(id))?.1.verifier(self.handle))
+    }
+
+    /// Lists the pages of a chunk for which the witness has verified other data.
+    async fn contradicted(&self, chunk: Range<u64>, data: &[u8]) -> Vec<Range<u64>> {
+        let Some(Witness(link)) = self.request.witness.as_ref().filter(|_| !self.has_witness_failed.get())
+        else {
+            return Vec::new();
+        };
+        let answer = self.with_timeout(link.call(Call::Scrub(ScrubCall::Digest(chunk.clone())))).await;
+        let Ok(Ok(Reply::Digest(digest))) = answer else {
+            if !self.has_witness_failed.replace(true) {
+                tracing::warn!(snapshot = %self.request.snapshot.id, "a copy goes on without its second holder");
+            }
+            return Vec::new();
+        };
+        let hashes = PageHash::of_pages(data);
+        let differs = |nth: usize| {
+            digest.part_pages() == 1
+                && matches!(digest.checks.get(nth), Some(PageCheck::Verified(_)))
+                && digest.hashes.get(nth).is_some_and(|hash| *hash != hashes[nth])
+        };
+        aligned_parts(chunk, PAGE_BYTES)
+            .enumerate()
+            .filter_map(|(nth, page)| differs(nth).then_some(page))
+            .collect()
     }
 
     async fn transfer(
@@ -361,13 +418,18 @@ impl Copier<'_> {
         let (lba, blocks) = block_range(BlockSize::B4096);
         let read = from.read(lba, blocks, Buffer::zeroed(length(chunk.start, chunk.end)));
         let data = self.with_timeout(read).await?.map_err(CopyError::Read)?;
+        let contradicted = self.contradicted(chunk.clone(), &data).await;
         let (lba, blocks) = block_range(self.pool.block_size());
         // Zeroes become holes.
         let written = match data.iter().all(|byte| *byte == 0) {
             true => to.write_zeroes(lba, blocks).await,
             false => to.write(lba, blocks, data, false).await.map(drop),
         };
-        written.map_err(CopyError::Write)
+        written.map_err(CopyError::Write)?;
+        for page in contradicted {
+            self.verifier()?.poison(page).await.map_err(CopyError::Write)?;
+        }
+        Ok(())
     }
 
     async fn with_timeout<T>(&self, future: impl Future<Output = T>) -> Result<T, CopyError> {

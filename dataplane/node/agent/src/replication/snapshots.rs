@@ -16,7 +16,7 @@ use basalt_device_nvmf::{RemoteReplica, dial};
 use basalt_ids::VolumeId;
 use basalt_lvol::{Pool, VolumeStatus};
 use basalt_mirror::RebuildLimiter;
-use basalt_replica::{SnapshotCopy, copy_snapshot, discard_partial_copies, is_copied};
+use basalt_replica::{SnapshotCopy, Witness, copy_snapshot, discard_partial_copies, is_copied};
 use basalt_replica_wire::{Link, Session};
 
 use super::dependencies::Dependencies;
@@ -174,6 +174,7 @@ impl SnapshotCopies {
             key: spec.volume.key.clone(),
             checksums: spec.volume.policy.checksums,
             base: base.map(|base| base.volume.id),
+            witness: None,
             deadline: self.deadline,
             percent: Rc::default(),
         };
@@ -198,8 +199,10 @@ impl SnapshotCopies {
         if (failures as usize / holders.len()) % 2 == 1 {
             remote.faster.clear();
         }
+        let second = holders.iter().find(|other| copy.checksums && other.id != holder.id);
+        let second = second.map(|other| spec.remote(other, &self.node.exports));
         drop(self.node.spawn(async move {
-            let copied = attempt.run(remote, copy).await;
+            let copied = attempt.run(remote, second, copy).await;
             attempt.running.cancel();
             if attempt.is_out_of_room()
                 && let Err(error) = discard_partial_copies(&attempt.pool, |snapshot| snapshot == id).await
@@ -239,7 +242,12 @@ struct Attempt {
 }
 
 impl Attempt {
-    async fn run(&self, remote: RemoteReplica, copy: SnapshotCopy) -> Result<(), Problem> {
+    async fn run(
+        &self,
+        remote: RemoteReplica,
+        second: Option<RemoteReplica>,
+        copy: SnapshotCopy,
+    ) -> Result<(), Problem> {
         let handle = &self.copies.node.handle;
         if self.is_out_of_room() {
             return Err(no_room(&self.pool));
@@ -263,7 +271,16 @@ impl Attempt {
                 self.copies.limiter.pace(handle, bytes).await;
             }
         };
+        // A holder that is down must not keep the last copy from getting another.
+        let second = match second {
+            Some(remote) => {
+                handle.timeout(copy.deadline, dial(handle, remote, session)).await.and_then(Result::ok)
+            }
+            None => None,
+        };
+        let copy = SnapshotCopy { witness: second.clone().map(Witness), ..copy };
         let copied = copy_snapshot(handle, &self.pool, &*link, copy, pace).await;
+        second.inspect(|link| link.close());
         copied.map_err(|error| if full.get() { no_room(&self.pool) } else { self.failed(error) })
     }
 

@@ -22,6 +22,8 @@ pub(super) struct Repaired {
     pub(super) data: Lent,
     /// Pages that no in-sync replica can read.
     pub(super) unreadable: Vec<Span>,
+    /// Runs of pages on which the in-sync replicas are tied.
+    pub(super) conflicts: Vec<Span>,
     pub(super) counts: Scrubbed,
 }
 
@@ -66,7 +68,7 @@ impl Job {
             let winner = majority(&sources, nth).or_else(|| winning_content(checks.as_ref()?, page, of));
             data[span.locate(page)].copy_from_slice(winner.unwrap_or(nearest));
             if winner.is_none() && suspect != ReplicaMask::MAX {
-                disputed.push((nth, page));
+                disputed.push(page);
                 counts.conflicts += 1;
                 counts.lost += u64::from(sources.iter().any(|source| source.page(nth).is_none()));
             } else if contents.iter().any(|content| content.page(nth) != winner.or(Some(nearest))) {
@@ -77,9 +79,6 @@ impl Job {
         let data = data.into_lent();
         for content in &contents {
             self.rewrite(content, &decided, span, &data).await?;
-            if !content.is_in_sync {
-                self.rewrite(content, &disputed, span, &data).await?;
-            }
         }
         // Flush, so that a power failure cannot undo the repair after a host has read its result.
         if !decided.is_empty() && (self.needs_resync(span) || checks.is_some()) {
@@ -89,7 +88,7 @@ impl Job {
                 IoError::Fenced
             })?;
         }
-        Ok(Repaired { data, unreadable, counts })
+        Ok(Repaired { data, unreadable, conflicts: merged(disputed), counts })
     }
 
     /// Reads a span from one replica, page by page if one is bad. `None` if its session ends.

@@ -3,10 +3,13 @@
 
 use basalt_bdev::IoError;
 use basalt_clock::{mark, planted};
-use basalt_replica_wire::{Call, CallError, PageCheck, ScrubCall};
+use basalt_dma::Payload;
+use basalt_replica_wire::{Call, CallError, PageCheck, ScrubCall, is_self_checksummed};
+use tracing::warn;
 
-use super::Job;
+use super::pages::Repaired;
 use super::repair::Repair;
+use super::{Job, bytes};
 use crate::shared::ReplicaMask;
 use crate::span::{PAGE_BYTES, Span};
 
@@ -19,7 +22,8 @@ impl Job {
         destinations: ReplicaMask,
     ) -> Result<(), IoError> {
         let suspect = if self.needs_resync(span) { ReplicaMask::MAX } else { destinations };
-        let unreadable = self.repair_pages(span, suspect).await?.unreadable;
+        let Repaired { unreadable, conflicts, .. } = self.repair_pages(span, suspect).await?;
+        self.withhold(&conflicts, destinations).await?;
         let is_lost =
             |page: &&Span| self.shared().integrity.note_unreadable(page.start, self.queue.handle.now());
         if unreadable.iter().filter(is_lost).count() < unreadable.len() {
@@ -39,6 +43,18 @@ impl Job {
         self.flush().await
     }
 
+    /// Poisons locked pages on rebuilding replicas. Their copy of one side would decide a conflict.
+    pub(super) async fn withhold(
+        &self,
+        conflicts: &[Span],
+        destinations: ReplicaMask,
+    ) -> Result<(), IoError> {
+        for run in conflicts {
+            self.send_poison(*run, destinations & !self.queue.replica_set().in_sync).await?;
+        }
+        Ok(())
+    }
+
     /// Poisons a page that is bad on all in-sync replicas, where a destination may hold other data than they
     /// should.
     async fn poison(&self, page: Span, destinations: ReplicaMask) -> Result<(), IoError> {
@@ -53,16 +69,38 @@ impl Job {
             return Err(IoError::Medium);
         }
         let expected = sources().find_map(PageCheck::expected);
-        let differs = |(index, check): &(usize, PageCheck)| match check.content().or(check.expected()) {
-            Some(own) => Some(own) != expected,
-            None => in_sync & 1 << index == 0,
-        };
-        let mask =
-            destinations & checks.of(page).filter(differs).fold(0, |mask, (index, _)| mask | 1 << index);
+        let mut mask = 0;
+        for (index, check) in checks.of(page).filter(|(index, _)| destinations & 1 << index != 0) {
+            let differs = match (check.content(), check.expected()) {
+                (Some(own), _) => Some(own) != expected || !self.may_keep(index, page, own).await?,
+                (None, Some(own)) => Some(own) != expected,
+                (None, None) => in_sync & 1 << index == 0,
+            };
+            mask |= ReplicaMask::from(differs) << index;
+        }
         if planted!("mirror-lost-page-not-poisoned") {
             return Ok(());
         }
-        let answers = self.relay(mask, &Call::Scrub(ScrubCall::Poison(page.whole_pages()))).await?;
+        self.send_poison(page, mask).await
+    }
+
+    /// True if a replica's page with the checksum of a lost one can be taken for the same version.
+    async fn may_keep(&self, index: usize, page: Span, crc: u32) -> Result<bool, IoError> {
+        let mut outcome = self.read_from(index, page, Payload::None).await;
+        let peer = self.queue.peer(index).filter(|_| outcome.done != 0).ok_or(IoError::Medium)?;
+        if is_self_checksummed(bytes(&self.share(&mut outcome.payload)), crc) {
+            return Ok(false);
+        }
+        warn!(
+            replica = peer.device.info().name(),
+            offset = page.start,
+            "a lost block is taken from an outdated replica, where it has the same checksum; check its data"
+        );
+        Ok(true)
+    }
+
+    async fn send_poison(&self, pages: Span, mask: ReplicaMask) -> Result<(), IoError> {
+        let answers = self.relay(mask, &Call::Scrub(ScrubCall::Poison(pages.whole_pages()))).await?;
         for (index, answer) in answers {
             if let Err(error @ CallError::Failed(_)) = &answer {
                 self.fail_replicas(1 << index, &error.to_string());

@@ -8,6 +8,7 @@ use basalt_clock::{mark, planted};
 use basalt_dma::{Lent, Payload};
 use basalt_replica_wire::PageHash;
 
+use super::pages::Repaired;
 use super::{Job, POOL_FULL, bytes};
 use crate::shared::{ReplicaMask, indexes};
 use crate::span::{PAGE_BYTES, SEGMENT_BYTES_MAX, Span, merged};
@@ -59,19 +60,14 @@ impl Job {
         index: usize,
         hashes: impl Future<Output = Option<Vec<PageHash>>>,
     ) -> Result<u64, IoError> {
-        let has_suspects = self.has_suspects(span).await;
         let claim = self.lock(span).await?;
         let _claim = (!planted!("mirror-rebuild-without-range-lock")).then_some(claim);
-        let mut payload = Payload::None;
-        let read = match has_suspects {
-            true => Box::pin(self.read_and_repair(span, 0, &mut payload)).await,
-            false => self.read(span, &mut payload).await,
+        let (data, conflicts) = match self.read_sources(span).await {
+            Err(IoError::Medium) if self.shared().integrity.may_poison() => {
+                return Box::pin(self.copy_with_poison(span, 1 << index)).await.map(|()| span.bytes());
+            }
+            read => read?,
         };
-        if read == Err(IoError::Medium) && self.shared().integrity.may_poison() {
-            return Box::pin(self.copy_with_poison(span, 1 << index)).await.map(|()| span.bytes());
-        }
-        read?;
-        let data = self.share(&mut payload);
         let both = hashes.await.map(|found| vec![found, PageHash::of_pages(bytes(&data))]);
         let mut runs = unequal_pages(span, both.as_deref());
         // Holes are punched whole, so that a missed trim gives its space back.
@@ -83,7 +79,21 @@ impl Job {
         for run in &runs {
             self.write_to(index, *run, &data.slice(span.locate(*run).start, run.len())).await?;
         }
+        self.withhold(&conflicts, 1 << index).await?;
         Ok(runs.into_iter().map(Span::bytes).sum())
+    }
+
+    /// Reads a locked segment for a rebuild, and returns it with its conflicts. With checksums all sources
+    /// are compared, because a copy of a stale page would give it the majority in the next scrub.
+    async fn read_sources(&self, span: Span) -> Result<(Lent, Vec<Span>), IoError> {
+        let has_peers = self.queue.replica_set().readable().count_ones() > 1;
+        if has_peers && self.shared().integrity.is_enabled() && !self.needs_resync(span) {
+            let Repaired { data, unreadable, conflicts, .. } = Box::pin(self.repair_pages(span, 0)).await?;
+            return if unreadable.is_empty() { Ok((data, conflicts)) } else { Err(IoError::Medium) };
+        }
+        let mut payload = Payload::None;
+        self.read(span, &mut payload).await?;
+        Ok((self.share(&mut payload), Vec::new()))
     }
 
     /// Reads a locked span, and repairs the replicas that differ from the result or cannot read it.

@@ -177,21 +177,6 @@ impl Job {
         Ok(Checks { span, replicas: replicas.collect::<Result<_, _>>()? })
     }
 
-    /// True if a rebuild must compare its sources for a segment, since one of them may be unverified.
-    pub(super) async fn has_suspects(&self, span: Span) -> bool {
-        let integrity = &self.shared().integrity;
-        if !integrity.is_enabled()
-            || self.queue.replica_set().readable().count_ones() < 2
-            || span.within(integrity.state().verified) == span
-        {
-            return false;
-        }
-        let Ok(Suspects { ranges, next }) = self.suspects(span.start).await else { return true };
-        let end = ranges.first().map_or(next, |range| range.start);
-        integrity.state().verified = Span { start: span.start.min(end), end };
-        end < span.end
-    }
-
     pub(super) fn volume(&self) -> Span {
         Span { start: 0, end: self.shared().geometry().size }
     }

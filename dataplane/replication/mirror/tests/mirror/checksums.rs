@@ -257,3 +257,39 @@ fn a_scrub_finds_a_stale_page_that_has_the_right_checksum() {
         assert_eq!([1, 2].map(|id| rig.replica(id).blocks[&41]), [129, 1]);
     });
 }
+
+#[test]
+fn a_rebuild_does_not_give_a_stale_page_the_majority() {
+    for stale in [1, 2] {
+        serving(async move |rig| {
+            let scrubber = enable(&rig);
+            rig.drop_member(3).await;
+            rig.write(0..8, 1).await;
+            rig.replica(stale).blocks.insert(5, 129);
+            rig.set_role(3, ReplicaRole::Rebuilding);
+            rig.until(|| rig.members() == [1, 2, 3]).await;
+            rig.sleep(SECOND).await;
+            assert_eq!(scrubber.scrub(0..8 * PAGE).await.unwrap().conflicts, 1);
+            assert_eq!(rig.replica(3 - stale).blocks[&5], 1);
+            rig.write(5..6, 2).await;
+            assert_eq!(scrubber.scrub(0..8 * PAGE).await, Ok(Scrubbed::default()));
+        });
+    }
+}
+
+#[test]
+fn a_lost_page_is_not_replaced_by_an_older_version_with_its_checksum() {
+    serving(async |rig| {
+        enable(&rig);
+        rig.write(0..1, 129).await;
+        rig.drop_member(2).await;
+        rig.drop_member(3).await;
+        rig.write(0..1, 1).await;
+        rig.replica(1).unreadable = [0].into();
+        rig.replica(2).extent_block = Some(0);
+        rig.set_role(2, ReplicaRole::Rebuilding);
+        rig.sleep(LOST_AFTER).await;
+        rig.until(|| rig.members() == [1, 2]).await;
+        assert_eq!(rig.read(0..1).await, Err(IoError::Medium));
+    });
+}

@@ -67,6 +67,8 @@ pub(crate) struct State {
     /// True for a release that knows neither hashes nor handovers.
     pub(crate) is_old: bool,
     pub(crate) is_read_only: bool,
+    /// Block that reads as an extent block of ext4.
+    pub(crate) extent_block: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -228,6 +230,9 @@ impl State {
                 let parts = request.payload.buffers_mut().iter_mut().flat_map(|part| part.chunks_mut(BLOCK));
                 for (lba, block) in range.zip(parts) {
                     block.fill(self.blocks.get(&lba).copied().unwrap_or(0));
+                    if self.extent_block == Some(lba) {
+                        block[..2].copy_from_slice(&0xf30a_u16.to_le_bytes());
+                    }
                 }
             }
             _ if self.fault == Some(Fault::FailingWrites) => return Err(IoError::Medium),

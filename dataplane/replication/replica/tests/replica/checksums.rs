@@ -9,7 +9,7 @@ use basalt_device_mem::RamDevice;
 use basalt_dma::crc32c;
 use basalt_lvol::VolumeStatus;
 use basalt_reactor::Handle;
-use basalt_replica::{LocalScrub, SnapshotCopy, copy_snapshot};
+use basalt_replica::{LocalScrub, SnapshotCopy, Witness, copy_snapshot};
 use basalt_replica_wire::{
     Call, CallError, Link, PageCheck, Reply, Responder, ScrubCall, ScrubRecord, Scrubbed,
 };
@@ -154,6 +154,11 @@ fn a_holder_finds_a_stale_page_that_has_the_right_checksum() {
         let (disk, (_, at)) =
             (Bytes::open(&handle, &*disks[0]), holders[0].pool.locate_data(volume_id(2), 4096).unwrap());
         disk.write(at, &stale).await.unwrap();
+        let (new, (link, copy)) = (Node::create(&handle, ram(16 * MIB)).await, copy_of(&holders[0], 2, None));
+        let witness = Some(Witness(Rc::new(copy_of(&holders[1], 2, None).0)));
+        let copy = SnapshotCopy { checksums: true, witness, ..copy };
+        copy_snapshot(&handle, &new.pool, &link, copy, async |_| ()).await.unwrap();
+        holders.push(new);
         let scrub = async |own: usize, others: &[usize]| {
             let links =
                 others.iter().map(|other| Rc::new(copy_of(&holders[*other], 2, None).0) as Rc<dyn Link>);
@@ -162,8 +167,38 @@ fn a_holder_finds_a_stale_page_that_has_the_right_checksum() {
             pass.unwrap().scrub(0..MIB).await.unwrap()
         };
         assert_eq!(scrub(0, &[1]).await, Scrubbed { conflicts: 1, ..Scrubbed::default() });
+        assert_eq!(
+            scrub(1, &[0, 3]).await,
+            Scrubbed { conflicts: 1, ..Scrubbed::default() },
+            "a copy has no vote"
+        );
+        assert_eq!(scrub(3, &[1, 2]).await, Scrubbed { repaired: 1, ..Scrubbed::default() });
         assert_eq!(scrub(1, &[0, 2]).await, Scrubbed::default());
         assert_eq!(scrub(0, &[1, 2]).await, Scrubbed { repaired: 1, ..Scrubbed::default() });
         assert_eq!(disk.read(at, 4096).await, Ok(vec![1; 4096]));
     });
+}
+
+#[test]
+fn a_copy_does_not_keep_an_older_version_that_has_the_checksum_of_a_lost_page() {
+    for inversion in [0, u32::MAX] {
+        run(6, |handle| async move {
+            let disk = ram(16 * MIB);
+            let (holder, new) = (written(&handle, &disk).await, Node::create(&handle, ram(16 * MIB)).await);
+            for (number, base) in [(2, None), (3, Some(2))] {
+                let page =
+                    [&[number; 4092][..], &(crc32c(&[number; 4092]) ^ inversion).to_le_bytes()].concat();
+                holder.bytes(session(2, 1)).write_durably(0, &page).await.unwrap();
+                holder.pool.snapshot(volume_id(1), snapshot(number)).await.unwrap();
+                if base.is_some() {
+                    rot_first_page(&holder, &*disk).await;
+                }
+                let (link, copy) = copy_of(&holder, number, base);
+                let copy = SnapshotCopy { checksums: true, ..copy };
+                copy_snapshot(&handle, &new.pool, &link, copy, async |_| ()).await.unwrap();
+            }
+            let Some(VolumeStatus::Ready(_, copy)) = new.pool.volume(volume_id(3)) else { panic!("no copy") };
+            assert_eq!(Bytes::open(&handle, &*copy).read(0, 4096).await, Err(IoError::Medium));
+        });
+    }
 }
