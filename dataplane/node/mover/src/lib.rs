@@ -94,6 +94,12 @@ impl Attempt<'_> {
             let message = format!("backup {id} has {size} bytes, but its import has {}", writer.size());
             return Err(Failure::new(FailureKind::Invalid, message));
         }
+        // A backup is fetched over itself in order to repair it, so all rot must be known.
+        let mut next = (base == Some(id)).then_some(0);
+        while let Some(from) = next {
+            (self.progress)(from, size);
+            next = writer.verify_base(from).await.map_err(failure)?;
+        }
         let sink = Import(&writer, self.count_written);
         basalt_backup::restore(self.store, &sink, id, base, writer.resume_at(), self.progress).await?;
         writer.seal().await.map_err(failure)?;

@@ -50,6 +50,8 @@ pub(super) struct Search {
     absent_since: BTreeMap<VolumeId, Duration>,
     /// Earliest time of the next repair.
     repair_due: Duration,
+    /// True once a promotion has had the import read and repaired.
+    is_verified: bool,
 }
 
 impl Search {
@@ -249,6 +251,7 @@ impl<'a> Fetch<'a> {
                 status.size = Some(format_bytes(info.size));
                 if is_held {
                     self.memory.search.repair_due = self.now + REPAIR_INTERVAL;
+                    self.memory.search.is_verified = status.phase == RestorePhase::Promoting;
                 }
                 self.memory.succeed(self.now);
                 Ok(None)
@@ -257,11 +260,13 @@ impl<'a> Fetch<'a> {
         }
     }
 
-    /// Returns true if the complete import has lost blocks that its backup has. A fetch over it takes only
-    /// those.
+    /// Returns true if the complete import has lost blocks that its backup has, or is promoted and may have.
+    /// A fetch over it reads it all, and takes only those blocks.
     fn needs_repair(&self, held: &Snapshot, info: &BackupInfo) -> bool {
         let is_damaged = held.integrity.as_ref().is_some_and(|found| found.lost > info.lost_blocks());
+        let is_promoted = self.status.phase == RestorePhase::Promoting;
         (is_damaged && self.now >= self.memory.search.repair_due)
+            || (is_promoted && held.policy.checksums && !self.memory.search.is_verified)
             || self.status.fetching == self.status.backup_id
     }
 
@@ -378,7 +383,11 @@ impl<'a> Fetch<'a> {
         }
         self.status.phase = RestorePhase::Restored;
         let why = problem.map_or("the store does not answer", |problem| problem.message.as_str());
-        let note = format!("the volume gets {}, and a newer backup may exist: {why}", self.data());
+        let risk = match self.status.fetching == self.status.backup_id {
+            true => "blocks that have rotted in the pool are not repaired",
+            false => "a newer backup may exist",
+        };
+        let note = format!("the volume gets {}, and {risk}: {why}", self.data());
         (self.status.reason, self.status.message) = ("Restored".to_owned(), note.clone());
         Some(Event { kind: EventKind::Warning, reason: "PromotedWithoutCatchUp".to_owned(), note })
     }

@@ -36,6 +36,8 @@ pub struct ImportWriter {
     access: SnapshotAccess,
     id: VolumeId,
     writer: WriterId,
+    /// Snapshot that the import began as.
+    base: Option<VolumeId>,
     /// Boot id of the pool. Unflushed writes may be lost once it changes.
     boot: Option<BootId>,
     /// Name of the partial copy, without the resume point.
@@ -113,6 +115,31 @@ impl ImportWriter {
         self.send(Step::Poison(range)).await
     }
 
+    /// Reads the next part of the base from the byte `from` on, so that [`Self::damage`] knows its rot.
+    /// Returns the offset of the part after it, if there is one.
+    ///
+    /// # Errors
+    /// The import or its base is gone, or the pool has failed.
+    pub async fn verify_base(&self, from: u64) -> Result<Option<u64>, AccessError> {
+        let (id, Some(base)) = (self.id, self.base) else { return Ok(None) };
+        let verified = self.access.call(move |node| async move {
+            let (pool, mut mapped) = (listed(&node, id)?.1, Vec::new());
+            let (_, device) = pool.hidden_volume(partial_id(id)).ok_or(AccessError::Superseded)?;
+            if !device.has_checksums() {
+                return Ok(None);
+            }
+            let next = pool.next_snapshot_changes(base, None, from, &mut mapped)?;
+            let verifier = device.verifier(&node.handle);
+            for part in mapped.into_iter().flat_map(|change| aligned_parts(change.range, Verifier::BYTES_MAX))
+            {
+                listed(&node, id)?;
+                verifier.verify(part).await?;
+            }
+            Ok(next)
+        });
+        verified.await
+    }
+
     /// Lists the ranges that are known to be bad. The import shares them with its base.
     ///
     /// # Errors
@@ -169,7 +196,7 @@ impl ImportWriter {
         let opened = open_partial(node, &pool, &wanted, base, &label).await;
         let resume_at = opened.map_err(|error| name_full_pool(error, &wanted))?;
         let writer = *admitted.insert(node.imports.new_writer());
-        Ok(Some(Self { access, id, writer, boot: pool.boot_id(), label, size: wanted.size, resume_at }))
+        Ok(Some(Self { access, id, writer, base, boot: pool.boot_id(), label, size: wanted.size, resume_at }))
     }
 
     async fn send(&self, step: Step) -> Result<(), AccessError> {

@@ -177,13 +177,18 @@ fn an_import_names_the_damage_of_its_base_and_has_the_holes_of_its_backup() {
         let lost =
             async |number| access.open(volume_id(number)).await.unwrap().read(0, 1 << 20).await.unwrap().1;
         rot(&handle, &node, "/disk", pool.locate_data(volume_id(1), 8192).unwrap().1).await;
-        assert_eq!(lost(1).await, [8192]);
         let writer = writer_of(&agent, 2, true).await;
+        assert!(writer.damage().await.unwrap().is_empty(), "nothing has read the block yet");
+        let mut next = Some(0);
+        while let Some(from) = next {
+            next = sendable(writer.verify_base(from)).await.unwrap();
+        }
         assert_eq!(sendable(writer.damage()).await.unwrap().pop(), Some(8192..12288));
         writer.write(0, vec![7; 64 << 10]).await.unwrap();
         writer.poison(CHUNK..CHUNK + 4096).await.unwrap();
         writer.poison(9 * CHUNK..9 * CHUNK + 4096).await.unwrap();
         writer.seal().await.unwrap();
+        assert_eq!(lost(1).await, [8192]);
         assert_eq!(lost(2).await, [CHUNK, 9 * CHUNK]);
         let unchecked = writer_of(&agent, 3, false).await.poison(0..4096).await;
         assert!(matches!(unchecked, Err(AccessError::Invalid(_))));

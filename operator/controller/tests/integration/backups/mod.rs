@@ -66,10 +66,14 @@ fn life(crash_at: usize) -> usize {
     assert_eq!(rig.control.state().volumes().len(), 1, "a standby has no volume");
 
     rig.edit("copy")["restore"]["standby"] = json!(false);
-    assert_eq!(rig.content(), (second, Some(first)));
+    assert_eq!(rig.content(), (second, Some(second)), "a promotion ends with a repair");
     assert_eq!(rig.status("copy")["size"], "2Gi");
     rig.until(|rig| rig.snapshots() == [rig.store[1].snapshot]);
-    assert_eq!((rig.store.len(), rig.sealed.len()), (2, 2), "nothing is done twice");
+    let mut fetches = Vec::from_iter(rig.sealed.values().copied());
+    let repairs = fetches.extract_if(.., |(id, base)| Some(*id) == *base).count();
+    assert!(repairs == 1 || (repairs == 2 && crash_at > 0), "only a crash repeats the repair");
+    assert!(fetches.contains(&(second, Some(first))));
+    assert_eq!((rig.store.len(), fetches.len()), (2, 2), "nothing is sent or fetched twice");
 
     rig.delete("first");
     rig.delete("second");
@@ -247,7 +251,7 @@ fn a_standby_fetches_the_blocks_again_that_it_has_lost() {
             rig.until(|rig| !rig.snapshots().contains(&rotten));
         }
         rig.edit("copy")["restore"]["standby"] = json!(false);
-        assert_eq!((rig.content(), rig.sealed.len()), ((id, Some(id)), 2));
+        assert_eq!((rig.content(), rig.sealed.len()), ((id, Some(id)), if promotes { 2 } else { 3 }));
     }
 }
 
@@ -268,8 +272,10 @@ fn a_backup_with_holes_says_so_and_is_restored_only_with_checksums() {
     rig.edit("copy")["checksums"] = json!(null);
     rig.fetches(id);
     rig.lost.insert(*rig.sealed.keys().next().unwrap(), 2);
+    (0..30).for_each(|_| rig.round());
+    assert_eq!(rig.sealed.len(), 1, "holes are no damage");
     rig.edit("copy")["restore"]["standby"] = json!(false);
-    assert_eq!(rig.content(), (id, None));
+    assert_eq!(rig.content(), (id, Some(id)));
 }
 
 #[test]
