@@ -103,6 +103,11 @@ fn abort_all<T: Transport>(request: &AbortRequest, in_flight: &mut InFlight, con
         let Some(channel) = command.work.channel().filter(|c| concerns(request, *c, context.channels)) else {
             continue;
         };
+        if request.is_for_writes()
+            && matches!(command.work, Work::Block(block, _) if !block.operation.modifies())
+        {
+            continue;
+        }
         match command.state {
             State::Submitted => {
                 in_flight.table.abort(slot).status = Some(request.status());

@@ -93,7 +93,7 @@ impl Drop for Asked {
 }
 
 enum AbortScope {
-    Namespace { uuid: [u8; 16], _drain: Arc<Drain> },
+    Namespace { uuid: [u8; 16], only_writes: bool, _drain: Arc<Drain> },
     Queue { _end: Arc<QueuesEnd> },
     Host { end: Arc<QueuesEnd> },
     Command(Asked),
@@ -106,7 +106,17 @@ pub struct AbortRequest(AbortScope);
 impl AbortRequest {
     /// Request to abort all commands on a namespace.
     pub(crate) fn namespace(uuid: [u8; 16], drain: &Arc<Drain>) -> Self {
-        Self(AbortScope::Namespace { uuid, _drain: Arc::clone(drain) })
+        Self(AbortScope::Namespace { uuid, only_writes: false, _drain: Arc::clone(drain) })
+    }
+
+    /// Request to abort the commands that change a namespace.
+    pub(crate) fn writes(uuid: [u8; 16], drain: &Arc<Drain>) -> Self {
+        Self(AbortScope::Namespace { uuid, only_writes: true, _drain: Arc::clone(drain) })
+    }
+
+    /// True if it spares the commands that change no data.
+    pub fn is_for_writes(&self) -> bool {
+        matches!(self.0, AbortScope::Namespace { only_writes: true, .. })
     }
 
     /// Request to abort one command; `ticket` gets the outcome.

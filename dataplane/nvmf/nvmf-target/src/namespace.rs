@@ -203,6 +203,12 @@ impl Observer for Namespace {
         }
     }
 
+    fn abort_unregistered(&self, known: &[HostId], drain: &Arc<Drain>) {
+        for inbox in self.subsystem.upgrade().iter().flat_map(|subsystem| subsystem.inboxes_except(known)) {
+            inbox.give(AbortRequest::writes(self.identity.uuid, drain));
+        }
+    }
+
     fn wake(&self) {
         self.changes.note();
     }

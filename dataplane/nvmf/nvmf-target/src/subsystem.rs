@@ -424,6 +424,11 @@ impl Subsystem {
         self.inboxes_that(|inbox| !inbox.is_admin() && hosts.contains(&inbox.host()))
     }
 
+    /// Inboxes of the I/O queues of all but `hosts`.
+    pub(crate) fn inboxes_except(&self, hosts: &[HostId]) -> Vec<Arc<AbortInbox>> {
+        self.inboxes_that(|inbox| !inbox.is_admin() && !hosts.contains(&inbox.host()))
+    }
+
     /// Inboxes of the I/O queues of a controller.
     pub(crate) fn inboxes_of(&self, link: &Arc<ControllerLink>) -> Vec<Arc<AbortInbox>> {
         self.inboxes_that(|inbox| !inbox.is_admin() && inbox.is_of_link(link))

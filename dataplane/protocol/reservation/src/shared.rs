@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
-use basalt_nvme_wire::reservation::Notice;
+use basalt_nvme_wire::reservation::{AcquireAction, Notice};
 use basalt_nvmf_transport::HostId;
 
 use crate::refusal::Refusal;
@@ -31,6 +31,10 @@ pub trait Observer: Send + Sync {
 
     /// Ends the commands of `hosts`. `drain` is kept until none of them can touch the volume.
     fn abort(&self, hosts: &[HostId], drain: &Arc<Drain>);
+
+    /// Ends the writes of all hosts but the `known` ones, and keeps `drain` likewise. Guests cannot register,
+    /// so no key names the writes that they began before the reservation.
+    fn abort_unregistered(&self, _known: &[HostId], _drain: &Arc<Drain>) {}
 
     /// Wakes the reactors to check notices, abort requests and tickets.
     fn wake(&self);
@@ -279,16 +283,21 @@ impl Reservations {
             inner.state = change.state;
             self.publish(inner);
         }
-        let drain = if change.aborted.is_empty() {
+        let aborts =
+            matches!(job.command, Command::Acquire(it) if it.action == AcquireAction::PreemptAndAbort);
+        let drain = if aborts {
+            Some(Arc::new(Drain { ticket: job.ticket, origin: job.origin }))
+        } else {
             job.ticket.finish(Ok(()));
             None
-        } else {
-            Some(Arc::new(Drain { ticket: job.ticket, origin: job.origin }))
         };
-        // A host whose commands are aborted has a notice too.
-        for observer in inner.observers().filter(|_| !change.notices.is_empty()) {
+        for observer in inner.observers().filter(|_| aborts || !change.notices.is_empty()) {
             change.notices.iter().for_each(|(host, notice)| observer.notify(*host, *notice));
             drain.iter().for_each(|drain| observer.abort(&change.aborted, drain));
+            if let Some(drain) = drain.as_ref().filter(|_| inner.restricts()) {
+                let known = inner.state.registrants.keys().chain(&change.aborted).chain([&job.host]);
+                observer.abort_unregistered(&Vec::from_iter(known.copied()), drain);
+            }
             observer.wake();
         }
     }

@@ -1,6 +1,7 @@
 //! A volume as a guest sees it whose frontend has no reservation commands: virtio-blk, or vfio-user.
 
-use std::sync::Arc;
+use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use basalt_bdev::{
     BlockDevice, Channel, Completion, DeviceInfo, DeviceStats, IoError, Limiter, OpenError, Operation,
@@ -8,7 +9,7 @@ use basalt_bdev::{
 };
 use basalt_nvmf_transport::HostId;
 use basalt_reactor::Handle;
-use basalt_reservation::{Reservations, Rights};
+use basalt_reservation::{Drain, Notice, Observer, Reservations, Rights};
 
 /// Identifier of a guest. No host can register with it, so a guest never has a registrant's rights.
 const GUEST: HostId = HostId([0; 16]);
@@ -48,9 +49,67 @@ impl BlockDevice for GuestDevice {
 
     fn open(&self, handle: &Handle) -> Result<Box<dyn Channel>, OpenError> {
         let (below, reservations) = (self.device.open(handle)?, Arc::clone(&self.reservations));
+        let activity = Arc::<Activity>::default();
+        reservations.observe(&activity);
         let (rights, version) = reservations.rights(GUEST);
-        Ok(Box::new(GuestChannel { below, reservations, rights, version, refused: Vec::new() }))
+        Ok(Box::new(GuestChannel {
+            below,
+            reservations,
+            rights,
+            version,
+            refused: Vec::new(),
+            in_flight: 0,
+            activity,
+        }))
     }
+}
+
+/// Busy flag of a channel, with the Preempt and Abort commands that wait until it is idle.
+#[derive(Default)]
+struct Activity {
+    flags: AtomicU8,
+    drains: Mutex<Vec<Arc<Drain>>>,
+}
+
+impl Activity {
+    const BUSY: u8 = 1;
+    const AWAITED: u8 = 2;
+
+    /// Marks the channel as busy. A change of rights either waits for it, or is visible afterwards.
+    fn begin(&self) {
+        self.flags.swap(Self::BUSY, Ordering::AcqRel);
+    }
+
+    fn is_awaited(&self) -> bool {
+        self.flags.load(Ordering::Relaxed) & Self::AWAITED != 0
+    }
+
+    fn end(&self) {
+        if self.flags.swap(0, Ordering::AcqRel) & Self::AWAITED != 0 {
+            self.drains.lock().unwrap_or_else(PoisonError::into_inner).clear();
+        }
+    }
+}
+
+impl Observer for Activity {
+    fn is_standby(&self) -> bool {
+        false
+    }
+
+    fn set_restricted(&self, _: bool) {}
+
+    fn notify(&self, _: HostId, _: Notice) {}
+
+    fn abort(&self, _: &[HostId], _: &Arc<Drain>) {}
+
+    fn abort_unregistered(&self, _: &[HostId], drain: &Arc<Drain>) {
+        let mut drains = self.drains.lock().unwrap_or_else(PoisonError::into_inner);
+        if self.flags.fetch_or(Self::AWAITED, Ordering::AcqRel) & Self::BUSY != 0 {
+            drains.push(Arc::clone(drain));
+        }
+    }
+
+    fn wake(&self) {}
 }
 
 struct GuestChannel {
@@ -60,11 +119,14 @@ struct GuestChannel {
     rights: Rights,
     version: u64,
     refused: Vec<Completion>,
+    /// Requests that were taken and not returned, refused ones included.
+    in_flight: usize,
+    activity: Arc<Activity>,
 }
 
-impl Channel for GuestChannel {
+impl GuestChannel {
     #[inline]
-    fn submit(&mut self, request: Request) -> Result<(), Rejected> {
+    fn pass_or_refuse(&mut self, request: Request) -> Result<(), Rejected> {
         if self.version != self.reservations.version() {
             (self.rights, self.version) = self.reservations.rights(GUEST);
         }
@@ -79,6 +141,24 @@ impl Channel for GuestChannel {
         self.refused.push(request.complete(Err(error)));
         Ok(())
     }
+}
+
+impl Channel for GuestChannel {
+    #[inline]
+    fn submit(&mut self, request: Request) -> Result<(), Rejected> {
+        if self.in_flight == 0 {
+            self.activity.begin();
+        } else if self.activity.is_awaited() {
+            // Further reads could keep the channel busy for ever.
+            return Err(Rejected(request));
+        }
+        let taken = self.pass_or_refuse(request);
+        self.in_flight += usize::from(taken.is_ok());
+        if self.in_flight == 0 {
+            self.activity.end();
+        }
+        taken
+    }
 
     #[inline]
     fn poll(&mut self, completions: &mut Vec<Completion>) -> usize {
@@ -86,7 +166,12 @@ impl Channel for GuestChannel {
         if refused > 0 {
             completions.append(&mut self.refused);
         }
-        refused + self.below.poll(completions)
+        let count = refused + self.below.poll(completions);
+        self.in_flight -= count;
+        if count > 0 && self.in_flight == 0 {
+            self.activity.end();
+        }
+        count
     }
 
     fn abort(&mut self, tag: u64) {

@@ -167,6 +167,19 @@ fn preempt_and_abort_does_not_wait_for_data_and_lets_none_through() {
 }
 
 #[test]
+fn preempt_and_abort_ends_the_write_of_a_host_that_is_not_registered() {
+    let mut two = Two::new();
+    let tag = two.begin_write();
+    two.preempt(AcquireAction::Preempt);
+    let mut command = sqe(Io::ReservationAcquire, 2);
+    let data = acquire(AcquireAction::PreemptAndAbort, ReservationKey(2), 2).emit(&mut command);
+    two.send(1, &mut command, &data);
+    assert_eq!(two.reply(1), (2, Status::SUCCESS));
+    two.send_data(tag);
+    assert_eq!(two.reply(0), (9, Status::ABORTED_PREEMPT));
+}
+
+#[test]
 fn data_that_comes_after_a_preemption_is_not_written() {
     let mut two = Two::new();
     let tag = two.begin_write();

@@ -5,7 +5,7 @@ use std::sync::Weak;
 use basalt_nvmf_target::GuestDevice;
 use basalt_reservation::{
     Acquire, AcquireAction, Command, Drain, HostId, Notice, Observer, Outcome, PersistenceChange, Release,
-    ReleaseAction, ReservationKey, ReservationType, Reservations, SetKey,
+    ReleaseAction, ReservationKey, ReservationType, Reservations, SetKey, Ticket,
 };
 
 use super::*;
@@ -90,4 +90,31 @@ fn a_guest_that_starts_under_scsis_reserve_is_kept_out() {
     reservations.set_exclusive(HOLDER, true).unwrap();
     let (mut rig, script) = guest(&reservations);
     check(&mut rig, &script, [false, false]);
+}
+
+#[test]
+fn preempt_and_abort_waits_for_a_write_from_before_the_reservation() {
+    let reservations = Reservations::open([0; 16], None, false).unwrap();
+    let (mut rig, script) = guest(&reservations);
+    script.lock().unwrap().is_stalled = true;
+    rig.submit(1, block(Io::Write));
+    assert_eq!(rig.completion(1), None);
+    let register = SetKey { current: None, new: KEY, persistence: PersistenceChange::Keep };
+    submit(&reservations, Command::SetKey(register));
+    let kind = ReservationType::WriteExclusive;
+    let acquire =
+        |action| Command::Acquire(Acquire { action, ignore_key: false, kind, current: KEY, preempted: KEY });
+    submit(&reservations, acquire(AcquireAction::Acquire));
+    let frontend: Arc<dyn Observer> = Arc::new(Frontend);
+    let outcome =
+        reservations.submit(Arc::downgrade(&frontend), HOLDER, acquire(AcquireAction::PreemptAndAbort));
+    let Outcome::Later(ticket) = outcome else { panic!("it has not waited") };
+    rig.submit(1, block(Io::Read));
+    assert_eq!((rig.completion(1), Ticket::outcome(&ticket)), (None, None));
+    script.lock().unwrap().is_stalled = false;
+    rig.send(&[], &[]);
+    rig.settle();
+    assert_eq!((script.lock().unwrap().executed.len(), Ticket::outcome(&ticket)), (2, Some(Ok(()))));
+    // An idle guest is not waited for.
+    submit(&reservations, acquire(AcquireAction::PreemptAndAbort));
 }
