@@ -435,6 +435,7 @@ impl Log {
 
     async fn reset(&mut self, zone: usize) -> Result<(), IoError> {
         self.needs_flush = true;
+        self.store.medium.forget(zone);
         retry(|| self.disk.reset(self.store.medium.zones[zone].start)).await?;
         self.roles[zone] = Role::Free;
         self.free.push_back(zone);

@@ -1,5 +1,6 @@
 //! The disk as the layer uses it: addresses, slices and futures.
 
+use std::cell::Cell;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -19,6 +20,8 @@ pub(crate) const SCAN_BLOCKS: usize = 256;
 pub(crate) const ATTEMPTS: usize = 4;
 /// Reads in flight for one request or one step of the collector. Further ones wait.
 const READS_MAX: usize = 32;
+/// Unreadable blocks in a row after which the disk has to show that it still answers.
+const BAD_RUN_MAX: usize = 8;
 const ZONE_SLOTS: Range<usize> = 32..1 << 32;
 
 /// Makes a disk blank, whatever it holds. The disk must not be open. This is no secure erase.
@@ -67,6 +70,10 @@ pub(crate) struct Medium {
     pub(crate) zones: Vec<Zone>,
     pub(crate) layout: Layout,
     channel: AsyncChannel,
+    /// Zone and offset of the last successful read, unless that zone may have been reset.
+    last_read: Cell<Option<(usize, usize)>>,
+    /// Blocks that were passed over since that read.
+    bad_run: Cell<usize>,
 }
 
 impl Medium {
@@ -86,7 +93,15 @@ impl Medium {
             ));
         }
         let channel = AsyncChannel::new(handle, device.open(handle)?);
-        Ok(Self { handle: handle.clone(), device, zones, layout: Layout { slots }, channel })
+        Ok(Self {
+            handle: handle.clone(),
+            device,
+            zones,
+            layout: Layout { slots },
+            channel,
+            last_read: None.into(),
+            bad_run: 0.into(),
+        })
     }
 
     pub(crate) fn bytes_of(&self, blocks: BlockCount) -> usize {
@@ -167,11 +182,30 @@ impl Medium {
         }
         for (index, (&source, block)) in sources.iter().zip(target.chunks_mut(BLOCK_BYTES)).enumerate() {
             match self.gather(&[source], block).await {
-                Err(IoError::Medium) if bad.len() < bad_max => bad.push(index),
+                Err(IoError::Medium) if bad.len() < bad_max => {
+                    bad.push(index);
+                    self.rule_out_outage().await?;
+                }
                 result => result?,
             }
         }
         Ok(bad)
+    }
+
+    /// Counts an unreadable block. Fails after a run of them if a block that was readable is not any more, so
+    /// that an outage is not recorded as a loss.
+    pub(crate) async fn rule_out_outage(&self) -> Result<(), IoError> {
+        self.bad_run.update(|count| count + 1);
+        if self.bad_run.get() <= BAD_RUN_MAX {
+            return Ok(());
+        }
+        let (zone, offset) = self.last_read.get().ok_or(IoError::Medium)?;
+        self.read_into(zone, offset, &mut vec![0; BLOCK_BYTES]).await
+    }
+
+    /// Notes that a zone is about to be reset.
+    pub(crate) fn forget(&self, zone: usize) {
+        self.last_read.update(|last| last.filter(|(own, _)| *own != zone));
     }
 
     pub(crate) async fn read_into(
@@ -185,6 +219,8 @@ impl Medium {
             let (lba, blocks) = self.locate(zone, offset, len);
             let read = || self.channel.read(lba, blocks, self.handle.buffers().take_or_allocate(len));
             part.copy_from_slice(&retry(read).await?);
+            self.last_read.set(Some((zone, offset)).filter(|_| len >= BLOCK_BYTES));
+            self.bad_run.set(0);
             offset += len;
         }
         Ok(())

@@ -8,7 +8,6 @@
 
 use std::collections::BTreeSet;
 
-use basalt_bdev::IoError;
 use futures::stream::{self, StreamExt};
 
 use crate::bitmaps::{self, Order, Uncertain};
@@ -97,8 +96,9 @@ async fn replay_zones(
             Found::NoLabel => unlabelled.push(zone),
             Found::BadLabel => bad_labels.push(zone),
         }
-        if bad_labels.len() > UNLABELLED_ZONES_MAX {
-            return Err(IoError::Medium.into());
+        // A disk that fails every read is not searched zone by zone.
+        if found.is_none() && bad_labels.len() > UNLABELLED_ZONES_MAX && bad_labels.last() == Some(&zone) {
+            medium.read(zone, slots(zone) / 2..slots(zone) / 2 + 1).await?;
         }
         if found.is_none() && unlabelled.len() > UNLABELLED_ZONES_MAX {
             return Err(ZonedError::Foreign);

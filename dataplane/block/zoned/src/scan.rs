@@ -9,12 +9,12 @@ use std::ops::Range;
 use basalt_bdev::IoError;
 
 use crate::error::ZonedError;
-use crate::format::{BLOCK_BYTES, NO_KEY, Trailer, checksum};
+use crate::format::{BLOCK_BYTES, NO_KEY, RECORD_BLOCKS_MAX, Trailer, checksum};
 use crate::medium::{Medium, SCAN_BLOCKS};
 use crate::to_usize;
 
 /// Unreadable blocks that one search passes over. Each may take seconds. More make it fail.
-pub(crate) const BAD_BLOCKS_MAX: usize = 16;
+pub(crate) const BAD_BLOCKS_MAX: usize = RECORD_BLOCKS_MAX;
 
 /// Valid records of a zone.
 pub(crate) struct Records {
@@ -191,6 +191,7 @@ impl<'a> Search<'a> {
             match self.medium.read_into(self.zone, slot * BLOCK_BYTES, block).await {
                 Err(IoError::Medium) if self.bad_slots.len() < BAD_BLOCKS_MAX => {
                     self.bad_slots.insert(slot);
+                    self.medium.rule_out_outage().await?;
                 }
                 result => result?,
             }

@@ -28,6 +28,8 @@ pub(crate) struct SimZone {
     pub(crate) special: Option<ZoneState>,
     pub(crate) is_unreadable: bool,
     pub(crate) bad_sector: Option<usize>,
+    /// Further bad sectors.
+    pub(crate) scratch: Vec<usize>,
     /// The pointer has moved back unannounced. Writes beyond it fail, and reads there return zeroes.
     has_lost_cache: bool,
     flushed_sectors: usize,
@@ -169,7 +171,8 @@ impl SimDisk {
             Operation::Read => {
                 state.read_bytes += request.payload.len();
                 let zone = &state.zones[index];
-                let is_bad = zone.bad_sector.is_some_and(|sector| (first..end).contains(&sector));
+                let is_bad =
+                    zone.bad_sector.iter().chain(&zone.scratch).any(|sector| (first..end).contains(sector));
                 if is_bad || zone.is_unreadable || zone.special == Some(ZoneState::Offline) {
                     return Err(IoError::Medium);
                 }

@@ -215,6 +215,66 @@ fn unreadable_bitmap_costs_the_blocks_that_it_may_discard() {
 }
 
 #[test]
+fn unreadable_labels_and_summaries_of_all_zones_cost_nothing() {
+    run(1, async |handle| {
+        let host = Host::full(&handle, 1, 24, 32).await;
+        handle.sleep(IDLE).await;
+        let disk = host.disk.after_power_failure();
+        for zone in disk.state().zones.iter_mut().filter(|zone| zone.sectors.len() == 32) {
+            zone.scratch = vec![0, 31];
+        }
+        let mut host = host.restarted(disk, None).await;
+        assert_eq!(host.check().await, []);
+        host.churn(&[], 200).await;
+        assert_eq!(host.restarted(host.disk.after_power_failure(), None).await.check().await, []);
+    });
+}
+
+#[test]
+fn a_scratch_in_the_head_costs_its_blocks_and_an_outage_none() {
+    run(1, async |handle| {
+        let mut host = Host::new(&handle, SimDisk::new(1, 7, 256, BlockSize::B4096)).await;
+        host.change(0, 100, 1).await.unwrap();
+        host.flush().await.unwrap();
+        handle.sleep(IDLE).await;
+        let disk = host.disk.after_power_failure();
+        disk.state().zones[0].is_unreadable = true;
+        assert!(open(&handle, &disk).await.is_err());
+        disk.state().zones[0].is_unreadable = false;
+        disk.state().zones[0].scratch = (11..51).collect();
+        assert_eq!(host.restarted(disk, None).await.check().await, Vec::from_iter(10..50));
+    });
+}
+
+#[test]
+fn many_unreadable_bitmaps_are_written_anew() {
+    const REGION_BLOCKS: usize = 32_768;
+    run(1, async |handle| {
+        let mut host = Host::new(&handle, SimDisk::new(1, 400, 2048, BlockSize::B4096)).await;
+        let (firsts, mut bitmaps) = ((0..18).map(|region| region * REGION_BLOCKS), Vec::new());
+        for first in firsts.clone() {
+            host.change(first, 2, 1).await.unwrap();
+            host.change(first, 1, 0).await.unwrap();
+            bitmaps.push(host.before_pointer(2).unwrap().1);
+            host.change(first + 2, 1, 2).await.unwrap();
+        }
+        host.flush().await.unwrap();
+        handle.sleep(IDLE).await;
+        for scratch in [bitmaps, Vec::new()] {
+            let disk = host.disk.after_power_failure();
+            disk.state().zones[0].scratch = scratch;
+            host = host.restarted(disk, None).await;
+            for first in firsts.clone() {
+                assert_eq!(host.bytes.read(at(first), BLOCK).await, Err(IoError::Medium));
+                assert_eq!(host.bytes.read(at(first + 2), BLOCK).await.unwrap(), [2; BLOCK]);
+            }
+            host.change(9, 1, 3).await.unwrap();
+            host.flush().await.unwrap();
+        }
+    });
+}
+
+#[test]
 fn commit_block_without_a_copy_costs_the_blocks_before_it() {
     run(1, async |handle| {
         let disk = golden("zoned-1");
