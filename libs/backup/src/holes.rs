@@ -15,16 +15,22 @@ const BLOCKS_MAX: u64 = 4096;
 /// Ranges of bytes, which ascend and do not touch.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(transparent)]
-pub(crate) struct Holes(Vec<Range<u64>>);
+pub(crate) struct Holes {
+    ranges: Vec<Range<u64>>,
+    /// Blocks that [`Self::push`] has added.
+    #[serde(skip)]
+    pushed_blocks: u64,
+}
 
 impl Holes {
     /// Adds whole blocks behind all others.
     pub(crate) fn push(&mut self, hole: Range<u64>) -> Result<()> {
-        match self.0.last_mut() {
+        self.pushed_blocks += (hole.end - hole.start) / BLOCK_BYTES;
+        match self.ranges.last_mut() {
             Some(last) if last.end == hole.start => last.end = hole.end,
-            _ => self.0.push(hole),
+            _ => self.ranges.push(hole),
         }
-        if self.blocks() <= BLOCKS_MAX {
+        if self.pushed_blocks <= BLOCKS_MAX {
             return Ok(());
         }
         Err(Failure::of_pool(format!(
@@ -33,15 +39,15 @@ impl Holes {
     }
 
     pub(crate) fn ranges(&self) -> &[Range<u64>] {
-        &self.0
+        &self.ranges
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.ranges.is_empty()
     }
 
     pub(crate) fn blocks(&self) -> u64 {
-        self.0.iter().map(|hole| (hole.end - hole.start) / BLOCK_BYTES).sum()
+        self.ranges.iter().map(|hole| (hole.end - hole.start) / BLOCK_BYTES).sum()
     }
 
     /// Returns true if stored holes are whole blocks of a volume of this size, in order.
@@ -49,6 +55,6 @@ impl Holes {
         let is_valid = |hole: &Range<u64>| {
             hole.start < hole.end && hole.end <= size && (hole.start | hole.end).is_multiple_of(BLOCK_BYTES)
         };
-        self.0.iter().all(is_valid) && self.0.is_sorted_by(|one, next| one.end < next.start)
+        self.ranges.iter().all(is_valid) && self.ranges.is_sorted_by(|one, next| one.end < next.start)
     }
 }

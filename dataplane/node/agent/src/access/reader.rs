@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use basalt_bdev::BlockSize;
 use basalt_ids::VolumeId;
-use basalt_lvol::layout::{UNIT_BYTES, VolumeRecord};
+use basalt_lvol::layout::{PAGE_BYTES, UNIT_BYTES, VolumeRecord};
 use basalt_lvol::{Change, LogicalVolume, Pool, VolumeStatus};
 use basalt_replica_wire::LOST_AFTER;
 
@@ -99,7 +99,13 @@ impl SnapshotReader {
                 }
                 node.handle.sleep(pause).await;
                 repair(&node, id, &bad).await?;
-                bad = read(&node, id, offset, &mut data).await?;
+                let (before, pages) = (
+                    std::mem::take(&mut bad),
+                    (offset..).step_by(PAGE_BYTES).zip(data.chunks_mut(PAGE_BYTES)),
+                );
+                for (at, page) in pages.filter(|(at, _)| before.binary_search(at).is_ok()) {
+                    bad.extend(read(&node, id, at, page).await?);
+                }
             }
             Ok((data, bad))
         });
