@@ -50,7 +50,7 @@ pub async fn delete(store: &dyn Store, id: BackupId) -> Result<()> {
 }
 
 async fn unpublish(history: History<'_>, id: Uuid) -> Result<Head> {
-    let last_run = history.last_run().await?;
+    let last_run = history.last_run_with_packs().await?;
     for _ in 0..TRIES_MAX {
         let mut head = history.head().await?;
         history.check_complete(head.number, last_run)?;
@@ -72,7 +72,7 @@ async fn collect(history: History<'_>, head: &Head) -> Result<()> {
     let published: BTreeSet<u32> = head.backups.iter().map(|entry| entry.run).collect();
     history.prune("manifests", &|run| !head.is_open(run) && !published.contains(&run)).await?;
     history.prune("checkpoints", &|run| !head.is_open(run)).await?;
-    history.prune_heads(head.number).await?;
+    history.prune_heads(head).await?;
     let mut roots = BTreeSet::new();
     if !planted!("backup-parent-not-pinned") {
         roots.extend(head.pending.iter().filter_map(|run| run.start.root));

@@ -32,6 +32,9 @@ pub(crate) struct Head {
     /// Number in the object's name; 0 before the first head.
     #[serde(skip)]
     pub(crate) number: u32,
+    /// Numbers of the heads that were listed with it.
+    #[serde(skip)]
+    pub(crate) listed: Vec<u32>,
     /// Published backups, the oldest data first.
     pub(crate) backups: Vec<Entry>,
     pub(crate) pending: Vec<Run>,
@@ -128,17 +131,17 @@ pub(crate) struct History<'a> {
 
 impl History<'_> {
     pub(crate) async fn head(self) -> Result<Head> {
-        let mut newest = self.numbers("head").await?.pop();
+        let mut listed = self.numbers("head").await?;
         for _ in 0..TRIES_MAX {
-            let Some(number) = newest else { return Ok(Head::default()) };
+            let Some(&number) = listed.last() else { return Ok(Head::default()) };
             let key = self.key("head", number);
             let head = document::read::<Head>(self.store, &key).await?;
             // Since the listing, the head may have been pruned, and a late proposal may have taken its name.
             if head.is_none() || !planted!("backup-head-not-confirmed") {
-                newest = self.numbers("head").await?.pop();
+                listed = self.numbers("head").await?;
             }
-            if newest == Some(number) {
-                return Ok(Head { number, ..head.ok_or_else(|| missing(&key))? });
+            if listed.last() == Some(&number) {
+                return Ok(Head { number, listed, ..head.ok_or_else(|| missing(&key))? });
             }
         }
         Err(conflict())
@@ -149,16 +152,22 @@ impl History<'_> {
         Ok(self.numbers("manifests").await?.pop().unwrap_or(0))
     }
 
+    /// Like [`Self::last_run`], for a job that changes the history. A copy may have got a run's packs first.
+    pub(crate) async fn last_run_with_packs(self) -> Result<u32> {
+        let packed = self.packs(0).await?.pop().map_or(0, |(pack, _)| pack.run);
+        Ok(self.last_run().await?.max(packed))
+    }
+
     /// Refuses a head whose successors would reuse the numbers of runs. `last_run` must be read before the
-    /// head: a run commits its head before its manifest, so a concurrent job then causes no refusal.
+    /// head: a run commits its head before its objects, so a concurrent job then causes no refusal.
     pub(crate) fn check_complete(self, head: u32, last_run: u32) -> Result<()> {
         if last_run <= head {
             return Ok(());
         }
         let message = format!(
-            "the target is incomplete, because {} is newer than every head: finish copying the target, or put \
-             the newest head back",
-            self.key("manifests", last_run)
+            "the target is incomplete, because {HISTORIES}/{} has objects of run {last_run}, which is newer than \
+             every head: finish copying the target, or put the newest head back",
+            self.id
         );
         Err(Failure::new(FailureKind::Unavailable, message))
     }
@@ -172,8 +181,9 @@ impl History<'_> {
         self.store.create(&key, document::emit(head)).await
     }
 
-    pub(crate) async fn prune_heads(self, newest: u32) -> Result<()> {
-        self.prune("head", &|number| number <= newest.saturating_sub(HEADS_KEPT)).await
+    pub(crate) async fn prune_heads(self, head: &Head) -> Result<()> {
+        let old = head.listed.iter().filter(|number| **number <= head.number.saturating_sub(HEADS_KEPT));
+        self.delete_all(old.map(|number| self.key("head", *number)).collect()).await
     }
 
     pub(crate) async fn prune(self, folder: &str, is_garbage: &dyn Fn(u32) -> bool) -> Result<()> {

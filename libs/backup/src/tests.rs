@@ -267,6 +267,20 @@ fn a_copy_that_lacks_heads_is_not_changed() {
 }
 
 #[test]
+fn a_copy_that_has_only_the_packs_of_a_run_is_not_changed() {
+    let (rig, mut image) = (Rig::default(), MemoryImage::new(CHUNK));
+    image.fill(0, b"data");
+    rig.backup(&mut image, 1);
+    rig.inner.objects.borrow_mut().retain(|key, _| key.contains("/packs/"));
+    let before = rig.inner.objects.borrow().clone();
+    let made = block_on(backup(&rig, &image, info(&image, 2), 1, &|_, _| ()));
+    for failure in [made.unwrap_err(), block_on(delete(&rig, id(9))).unwrap_err()] {
+        assert!(failure.message.contains("incomplete"), "{failure}");
+    }
+    assert!(*rig.inner.objects.borrow() == before);
+}
+
+#[test]
 fn a_probe_refuses_a_store_that_overwrites() {
     for (overwrites, kind) in [(false, None), (true, Some(FailureKind::Unsupported))] {
         let rig = Rig { overwrites, ..Rig::default() };

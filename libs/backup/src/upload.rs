@@ -81,7 +81,7 @@ async fn begin(
     broken: Option<u32>,
 ) -> Result<Option<(Run, Option<Manifest>)>> {
     let (id, mut parent) = (info.id.backup, None);
-    let last_run = history.last_run().await?;
+    let last_run = history.last_run_with_packs().await?;
     for _ in 0..TRIES_MAX {
         let mut head = history.head().await?;
         history.check_complete(head.number, last_run)?;
@@ -173,7 +173,7 @@ async fn publish(
         let mut head = history.head().await?;
         if let Some(entry) = head.entry(run.id) {
             history.prune("checkpoints", &|run| !head.is_open(run)).await?;
-            history.prune_heads(head.number).await?;
+            history.prune_heads(&head).await?;
             if entry.run == run.number {
                 return Ok(manifest.info);
             }
