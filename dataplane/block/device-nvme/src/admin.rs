@@ -85,6 +85,9 @@ impl Admin {
             u16::from_le_bytes([vendor_low, vendor_high]),
             u16::from_le_bytes([device_low, device_high]),
         );
+        if quirks.is_unsafe {
+            return Err(NvmeError::Unsupported("is of a model that would lose data with this driver"));
+        }
         let doorbells = Arc::new(function.map_doorbells().map_err(cannot("map the doorbells"))?);
         let stride_bytes = memory_capabilities.doorbell_stride_bytes;
         if capabilities.command_sets & (CAP_NVM | CAP_IO_COMMAND_SETS) == 0 {

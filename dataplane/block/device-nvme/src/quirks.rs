@@ -16,6 +16,8 @@ pub(crate) struct Quirks {
     pub(crate) no_write_zeroes: bool,
     /// True if it offers SGLs and gets them wrong, for some commands or all.
     pub(crate) no_sgl: bool,
+    /// True if it loses data without a workaround that this driver lacks.
+    pub(crate) is_unsafe: bool,
 }
 
 impl Quirks {
@@ -49,6 +51,9 @@ impl Quirks {
             no_write_zeroes,
             // All of Huawei's, and an Intel model that takes none for Dataset Management.
             no_sgl: matches!(id, (0x19e5, _) | (0x8086, 0x0b60)),
+            // Apple's need a queue depth of one or shared command ids,
+            // and O2 Micro's a depth of one or aligned lists.
+            is_unsafe: matches!(id, (0x106b, 0x2001 | 0x2005) | (0x1217, 0x8760)),
         }
     }
 }

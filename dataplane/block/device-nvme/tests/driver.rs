@@ -279,6 +279,8 @@ fn a_refused_zoned_identify_fails_only_a_namespace_that_was_never_described() {
 
 #[test]
 fn refusals_name_their_cause() {
+    let mut lossy = Rig::new(1, DiskModel { quirk: Some(Quirk::OneCommand), ..DiskModel::default() }, 1);
+    assert!(matches!(lossy.open(), Err(NvmeError::Unsupported(_))));
     let mut rig = Rig::new(1, DiskModel { memlock_bytes: 2 << 20, ..DiskModel::default() }, 1);
     assert!(matches!(rig.open(), Err(NvmeError::MemoryLimit)));
     rig.disk().model = DiskModel::default();

@@ -17,10 +17,12 @@ pub enum Quirk {
     BrokenWriteZeroes,
     /// The controller offers SGLs, and must get none.
     BrokenSgls,
+    /// The controller loses data with more than one command at a time.
+    OneCommand,
 }
 
 impl Quirk {
-    /// All quirks.
+    /// All quirks that the driver works around.
     pub const ALL: [Self; 6] = [
         Self::SilentInReset,
         Self::SlowToBeReady,
@@ -42,6 +44,7 @@ impl Quirk {
             Self::FragileInReset => 0xa821_144d,
             Self::BrokenWriteZeroes => 0x1504_1c5c,
             Self::BrokenSgls => 0x0001_19e5,
+            Self::OneCommand => 0x2001_106b,
         }
     }
 }
