@@ -5,6 +5,7 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::ptr::NonNull;
 use std::rc::Rc;
+use std::sync::Once;
 
 use vm_memory::{ByteValued, FileOffset, MmapRegion};
 
@@ -135,10 +136,17 @@ impl Window {
 }
 
 /// Unit in which a file is mapped and unmapped: on hugetlbfs its huge page (mmap(2), "Huge page mappings").
+/// Warns of the first file that is not in memory.
 fn page_bytes(file: &File) -> io::Result<u64> {
     let system = rustix::fs::fstatfs(file)?;
     if system.f_type == libc::HUGETLBFS_MAGIC {
         return u64::try_from(system.f_bsize).map_err(io::Error::other);
+    }
+    if system.f_type != libc::TMPFS_MAGIC {
+        static WARNING: Once = Once::new();
+        WARNING.call_once(|| {
+            tracing::warn!("a guest's memory is in a file whose page faults can stall all I/O: use a memfd")
+        });
     }
     Ok(rustix::param::page_size() as u64)
 }
