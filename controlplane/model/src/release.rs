@@ -6,16 +6,28 @@
 
 use crate::cordon::{Cordon, CordonPhase, CordonReview, DrainPolicy, Presence, Verdict};
 use crate::ids::{MemberId, NodeName};
-use crate::node::Problem;
+use crate::node::{Node, Problem};
 use crate::replication::{Drain, Replica, Replication, Stage};
 use crate::snapshot::Snapshot;
 use crate::space;
 use crate::state::State;
 use crate::volume::{Lifecycle, Volume};
+use basalt_desired::{PoolHealth, ReplicaRole};
 
 /// Most volumes of guests that an obstacle names.
 const GUESTS_NAMED_MAX: usize = 8;
-use basalt_desired::{PoolHealth, ReplicaRole};
+
+impl Node {
+    /// Names those of `volumes` whose guests would lose them if this node's daemon stopped, for a message.
+    /// Returns `None` if there are none.
+    pub fn name_bound_guests<'a>(&self, volumes: impl Iterator<Item = &'a Volume>) -> Option<String> {
+        let is_bound =
+            |volume: &&Volume| self.liveness.is_live() && volume.bound_guests().any(|on| *on == self.name);
+        let mut names = volumes.filter(is_bound).map(|volume| volume.name.as_str());
+        let named = Vec::from_iter(names.by_ref().take(GUESTS_NAMED_MAX)).join(", ");
+        (!named.is_empty()).then(|| named + &and_more(names.count()))
+    }
+}
 
 impl State {
     /// Reviews all cordons. Returns `None` if none changes.
@@ -34,15 +46,12 @@ impl State {
     /// Returns the problem of a running node with guests that would lose their disks. Only the leader's
     /// review asks: members of release 0.2.0 must apply its verdicts alike.
     fn guests_on(&self, name: &NodeName) -> Option<Problem> {
-        let node = self.nodes.get(name).filter(|node| node.liveness.is_live())?;
-        let volumes = node.observed.sockets.keys().filter_map(|id| self.volumes.get(id));
-        let mut names =
-            volumes.filter(|it| it.bound_guests().any(|on| on == name)).map(|it| it.name.as_str());
-        let named = Vec::from_iter(names.by_ref().take(GUESTS_NAMED_MAX)).join(", ");
-        let more = and_more(names.count());
+        let node = self.nodes.get(name)?;
+        let named =
+            node.name_bound_guests(node.observed.sockets.keys().filter_map(|id| self.volumes.get(id)))?;
         let message =
-            format!("the vfio-user guests of the volumes {named}{more} would lose their disks: stop them");
-        (!named.is_empty()).then(|| Problem::new("GuestsRunning", message))
+            format!("the vfio-user guests of the volumes {named} would lose their disks: stop them");
+        Some(Problem::new("GuestsRunning", message))
     }
 
     pub(crate) fn verdict(

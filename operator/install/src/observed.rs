@@ -65,8 +65,8 @@ pub struct ControlView {
     pub nodes: BTreeSet<String>,
     /// Running machines that count as down because of a drain.
     pub released: BTreeSet<String>,
-    /// Volumes whose guests lose them at a restart of the daemon, by its node.
-    pub guests: BTreeMap<String, Vec<String>>,
+    /// Names of the volumes whose guests lose them at a restart of the daemon, by its node.
+    pub guests: BTreeMap<String, String>,
     /// Lost nodes, vacant disks and used member ids.
     pub machines: MachinesView,
     /// Problems of nodes, pools and volumes.

@@ -24,8 +24,6 @@ const SOAK: SignedDuration = SignedDuration::from_secs(3);
 const KNOWN_PROBLEMS_MAX: usize = 2048;
 /// Most problems that a message names.
 const NAMED_MAX: usize = 3;
-/// Most volumes of guests that a message names.
-const GUESTS_NAMED_MAX: usize = 8;
 /// Subject of the problem that the control plane does not answer.
 pub(crate) const CONTROL_PLANE: &str = "control-plane";
 
@@ -208,12 +206,9 @@ impl Situation<'_> {
             .as_ref()
             .filter(|it| !self.policy.tolerate.contains(&format!("guests/{it}")))?;
         let volumes = self.control?.guests.get(node)?;
-        let (named, others) = volumes.split_at(volumes.len().min(GUESTS_NAMED_MAX));
-        let more = if others.is_empty() { String::new() } else { format!(" and {} more", others.len()) };
         Some(Step::Pause(format!(
-            "{} waits for the vfio-user guests of the volumes {}{more}, which would lose their disks: stop them, or add guests/{node} to spec.upgrade.tolerate",
-            unit.subject,
-            named.join(", ")
+            "{} waits for the vfio-user guests of the volumes {volumes}, which would lose their disks: stop them, or add guests/{node} to spec.upgrade.tolerate",
+            unit.subject
         )))
     }
 

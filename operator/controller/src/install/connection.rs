@@ -125,16 +125,12 @@ async fn view(client: &Client) -> Result<Option<ControlView>, ClientError> {
 }
 
 /// Returns the volumes with vfio-user guests, by the running node of their socket.
-fn guests(nodes: &[Node], volumes: &[Volume]) -> BTreeMap<String, Vec<String>> {
-    let mut guests = BTreeMap::<_, Vec<_>>::new();
-    for volume in volumes {
-        for name in volume.bound_guests() {
-            if nodes.iter().any(|node| node.name == *name && node.liveness.is_live()) {
-                guests.entry(name.to_string()).or_default().push(volume.name.to_string());
-            }
-        }
-    }
-    guests
+fn guests(nodes: &[Node], volumes: &[Volume]) -> BTreeMap<String, String> {
+    let bound = Vec::from_iter(volumes.iter().filter(|volume| volume.bound_guests().next().is_some()));
+    nodes
+        .iter()
+        .filter_map(|node| Some((node.name.to_string(), node.name_bound_guests(bound.iter().copied())?)))
+        .collect()
 }
 
 /// Returns the running machines that count as down. One that is down already has its effect on members and

@@ -58,7 +58,7 @@ fn nobody_restarts_while_a_node_is_released_for_a_drain() {
 fn a_daemon_with_vfio_user_guests_waits_for_them_and_goes_last() {
     for tolerates in [false, true] {
         let mut world = upgrading("2");
-        world.guests.insert("a".to_owned(), vec!["vm-1".to_owned(), "vm-2".to_owned()]);
+        world.guests.insert("a".to_owned(), "vm-1, vm-2".to_owned());
         world.settles(Paused, "daemon/a waits for the vfio-user guests of the volumes vm-1, vm-2");
         assert_eq!(world.history[3..], ["basaltd-b", "basaltd-c"]);
         match tolerates {

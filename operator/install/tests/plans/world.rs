@@ -23,7 +23,7 @@ pub(crate) struct World {
     pub(crate) problems: Problems,
     pub(crate) replicated: Vec<ReplicatedVolume>,
     /// Volumes with vfio-user guests, by node.
-    pub(crate) guests: BTreeMap<String, Vec<String>>,
+    pub(crate) guests: BTreeMap<String, String>,
     /// Nodes that are released for a drain.
     pub(crate) released: BTreeSet<String>,
     /// True if the control plane does not answer, whatever its pods say.
