@@ -247,3 +247,21 @@ fn copy_on_write_fails_only_for_unreadable_pages_that_it_needs() {
         assert_eq!(rig.bytes(1).read(0, 5 * 4096).await, Ok([1, 2, 3, 9, 0].map(page).concat()));
     });
 }
+
+#[test]
+fn a_bad_page_that_reads_well_stays_bad_until_it_is_written_again() {
+    run(1, |handle| async move {
+        let disk = Arc::new(FaultyDevice::new(blank(BlockSize::B512)));
+        let rig = Rig::on(&handle, vec![disk.clone()], checked(volume(1, MIB))).await;
+        rig.tamper(1, 0, &page(0xee)).await;
+        assert_eq!(rig.read(1, 0).await, Err(IoError::Medium));
+        // The pool cannot tell this from a cache that has the page.
+        rig.tamper(1, 0, &page(1)).await;
+        let at = rig.pool.locate_data(volume_id(1), 0).unwrap().1 / 512;
+        let fault = Fault::always(OperationKind::Write, IoError::Medium);
+        disk.faults().inject(Fault { range: Lba(at)..Lba(at + 1), count: 1, ..fault });
+        for bad in [1, 0] {
+            assert_eq!((rig.check(1, 0).await, rig.census(1).await), (Verified(sum(1)), (0, bad)));
+        }
+    });
+}
