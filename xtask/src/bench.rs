@@ -119,8 +119,9 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
         }
         Subject::Pool { arguments } => {
             let folder = workspace::target_dir()?.join("bench-pool").display().to_string();
-            let ours = ["pool".to_owned(), "--folder".to_owned(), folder];
-            measure(&ours.into_iter().chain(arguments.iter().cloned()).collect::<Vec<_>>())
+            let has_folder = arguments.iter().any(|it| it.split('=').next() == Some("--folder"));
+            let default = (!has_folder).then(|| format!("--folder={folder}"));
+            measure(&[&["pool".to_owned()], default.as_slice(), arguments].concat())
         }
     }
 }
