@@ -11,11 +11,12 @@ fn a_volume_shows_its_space_with_its_snapshots_and_a_snapshot_what_it_would_free
     world.create_snapshot("s", "v", ReclaimPolicy::Delete);
     world.come_to_rest();
     let events = world.events.clone();
-    world.control.space = Some(SpaceReport { charged: 3 << 20, exclusive: 64 << 10, reserved: 1 << 20 });
+    world.control.space =
+        Some(SpaceReport { charged: 3 << 20, exclusive: 64 << 10, reserved: 406_336 << 10 });
     world.come_to_rest();
     let (status, reason, message) = condition(&volume(&world).conditions, "SpaceMeasured");
     assert_eq!((status, reason), ("True", "Measured"));
-    assert!(message.starts_with("6Mi with its snapshots") && message.contains("; 1Mi more"), "{message}");
+    assert!(message.starts_with("6Mi with its snapshots") && message.contains("; 396.8Mi more"), "{message}");
     let snapshot = world.snapshots["s"].status.as_ref().unwrap();
     assert!(condition(&snapshot.conditions, "SpaceMeasured").2.starts_with("64Ki would be freed"));
     assert_eq!(world.events, events, "a measurement is no event");
