@@ -271,7 +271,7 @@ pub(crate) async fn volumes(
     name: Option<String>,
     format: Format,
 ) -> anyhow::Result<()> {
-    let mut standbys = Standbys::default();
+    let (mut standbys, mut snapshots) = (Standbys::default(), Vec::new());
     let (volumes, claims) = match name {
         Some(namespace) if namespace.find('/').is_some_and(|at| at + 1 == namespace.len()) => {
             let claims = Claims::read(&settings.kubernetes().await?).await?;
@@ -287,16 +287,19 @@ pub(crate) async fn volumes(
             }
         }
         None => {
+            snapshots = client.snapshots().all().await?.items;
             let volumes = client.volumes().all().await?.items;
             let (claims, all) = tokio::join!(Claims::if_known(settings), Standbys::if_known(settings));
             standbys = all;
             (volumes, claims)
         }
     };
-    let space = Space::read(client, volumes.iter().map(|volume| volume.id)).await?;
+    let ids = volumes.iter().map(|it| it.id).chain(snapshots.iter().map(|it| it.id));
+    let space = Space::read(client, ids).await?;
+    let orphans = space.orphans(&volumes, &snapshots);
     if format == Format::Json {
         let volumes = volumes.iter().map(|it| space.add_to(claims.document(it), it.id)).collect::<Vec<_>>();
-        return print_json(&standbys.add_to(json!({ "volumes": volumes })));
+        return print_json(&standbys.add_to(orphans.add_to(json!({ "volumes": volumes }))));
     }
     let mut shown = table([
         "name",
@@ -331,6 +334,7 @@ pub(crate) async fn volumes(
         ]);
     }
     print_table(&shown, "there are no volumes");
+    orphans.print_below();
     standbys.print_below();
     Ok(())
 }

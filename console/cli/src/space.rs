@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 
 use basalt_client::{Client, ClientError};
-use basalt_model::{Bytes, SpaceUse, VolumeId};
+use basalt_model::{Bytes, Snapshot, SpaceUse, Volume, VolumeId};
+use basalt_ui::Orphans;
 use serde_json::{Value, json};
 
-use crate::output::bytes;
+use crate::output::{bytes, print_line, print_table, table};
 
 /// Measurements by volume or snapshot, that of its main pool first.
 #[derive(Debug, Default)]
@@ -70,8 +71,51 @@ impl Space {
         self.of(id).iter().map(row).collect()
     }
 
+    /// Returns the space of the snapshots that belong to none of the volumes.
+    pub(crate) fn orphans<'a>(&'a self, volumes: &[Volume], snapshots: &'a [Snapshot]) -> OrphanList<'a> {
+        OrphanList(Orphans::all(volumes, snapshots, self.0.values().flatten()))
+    }
+
     fn of(&self, id: VolumeId) -> &[SpaceUse] {
         self.0.get(&id).map_or(&[], Vec::as_slice)
+    }
+}
+
+/// Snapshots without a volume, by volume and pool.
+pub(crate) struct OrphanList<'a>(Vec<Orphans<'a>>);
+
+impl OrphanList<'_> {
+    /// Adds the field `snapshotsWithoutVolume` to a command's output, if there are any.
+    pub(crate) fn add_to(&self, mut output: Value) -> Value {
+        let entry = |it: &Orphans<'_>| {
+            json!({
+                "volume": it.name,
+                "volumeId": it.id,
+                "state": it.state,
+                "node": it.placement.node,
+                "pool": it.placement.pool,
+                "snapshots": it.snapshots,
+                "withSnapshotsBytes": it.charged.0,
+            })
+        };
+        if !self.0.is_empty() {
+            output["snapshotsWithoutVolume"] = self.0.iter().map(entry).collect();
+        }
+        output
+    }
+
+    /// Prints a table after an empty line, if there are any.
+    pub(crate) fn print_below(&self) {
+        if self.0.is_empty() {
+            return;
+        }
+        let mut shown = table(["snapshots-of", "state", "node", "pool", "snapshots", "space"]);
+        for Orphans { name, state, placement, snapshots, charged, .. } in &self.0 {
+            let (node, pool) = (placement.node.as_str(), placement.pool.as_str());
+            shown.add_row([name.as_str(), state, node, pool, &snapshots.to_string(), &bytes(charged.0)]);
+        }
+        print_line("");
+        print_table(&shown, "");
     }
 }
 

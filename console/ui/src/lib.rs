@@ -13,6 +13,7 @@ mod control_plane;
 mod findings;
 mod kubernetes;
 mod monitor;
+mod orphans;
 mod schedule;
 mod stats;
 pub mod top;
@@ -21,6 +22,7 @@ mod words;
 
 pub use activity::Activity;
 pub use monitor::{Diagnosis, Monitor, Summary};
+pub use orphans::Orphans;
 pub use schedule::ScheduleView;
 pub use stats::MetricsSource;
 pub use words::limit_words;

@@ -62,6 +62,8 @@ pub(crate) struct State {
     pub(crate) retention: Option<RunningTime>,
     /// Space of each volume and snapshot in its main pool.
     pub(crate) space: HashMap<VolumeId, SpaceUse>,
+    /// Space in their other pools.
+    pub(crate) space_elsewhere: Vec<SpaceUse>,
     pub(crate) objects: Objects,
     pub(crate) stats: History,
     /// Problems, the worst first.
@@ -107,6 +109,7 @@ impl Monitor {
             trash: Vec::new(),
             retention: None,
             space: HashMap::new(),
+            space_elsewhere: Vec::new(),
             objects: Objects::default(),
             stats: History::default(),
             findings: Vec::new(),
@@ -153,10 +156,12 @@ impl Monitor {
         (state.trash, state.retention) = (trash, Some(retention));
     }
 
-    /// Stores the space of all volumes and snapshots. Of several entries for one, the first counts.
+    /// Stores the space of all volumes and snapshots. The first entry of each is that of its main pool.
     pub fn set_space(&self, space: Vec<SpaceUse>) {
-        let space = space.into_iter().rev().map(|entry| (entry.id, entry)).collect();
-        self.lock().space = space;
+        let mut main = HashMap::new();
+        let others = space.into_iter().rev().filter_map(|entry| main.insert(entry.id, entry)).collect();
+        let mut state = self.lock();
+        (state.space, state.space_elsewhere) = (main, others);
     }
 
     /// Locks the state for a view, with current findings.

@@ -17,6 +17,7 @@ use super::widgets::{
 };
 use crate::kubernetes::Pod;
 use crate::monitor::State;
+use crate::orphans::Orphans;
 use crate::stats::Io;
 use crate::words::{UNKNOWN, Unit, ago, counted, limit_words, now_ms, size};
 
@@ -61,6 +62,7 @@ pub(super) fn list(state: &State, query: &Query) -> Page {
         (choices(query, "phase", &phases))
         (table_under(&header, shown.iter().map(|volume| row(state, volume)), none))
         (pager)
+        @if phase.is_empty() { (orphans(state, query)) }
     };
     Page::new("Volumes", &title, body)
 }
@@ -104,6 +106,35 @@ pub(super) fn one(state: &State, query: &Query) -> Page {
         section { h2 { "Events" } (events_of(state, &claims.chain([("Volume", name)]).collect::<Vec<_>>())) }
     };
     Page::new("Volumes", title, body)
+}
+
+/// Returns the table of the snapshots without a volume, the largest first, if the query finds any.
+fn orphans(state: &State, query: &Query) -> Markup {
+    let (records, matches, node) = (&state.records, query.search(), query.get("node"));
+    let space = state.space.values().chain(&state.space_elsewhere);
+    let mut found = Orphans::all(&records.volumes.items, &records.snapshots.items, space);
+    found.retain(|it| {
+        let own = it.placement.node.as_str();
+        matches(&[it.name.as_str(), it.state, own]) && (node.is_empty() || own == node)
+    });
+    found.sort_by_key(|it| std::cmp::Reverse(it.charged));
+    let row = |it: &Orphans<'_>| {
+        html! {
+            td.name { a href=(link("snapshots", &[("q", it.name.as_str())])) { (it.name) } }
+            td { (it.state) } td { (node_link(it.placement.node.as_str())) } td { (it.placement.pool) }
+            td.number { (it.snapshots) } td.number { (size(it.charged)) }
+        }
+    };
+    let titles = ["Volume", "State", "Node", "Pool", ">Snapshots", ">Space"];
+    html! {
+        @if !found.is_empty() {
+            section {
+                h2 { "Snapshots without a volume" }
+                (table(&titles, found.iter().take(PAGE_ROWS).map(row), ""))
+                @if found.len() > PAGE_ROWS { p.quiet { "and " (found.len() - PAGE_ROWS) " smaller ones" } }
+            }
+        }
+    }
 }
 
 /// Returns the page of a name that the control plane lacks. Its object may have been refused.

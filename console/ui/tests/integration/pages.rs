@@ -2,8 +2,8 @@
 
 use basalt_client::Event;
 use basalt_model::{
-    Bytes, DiskHealth, DiskObserved, Revision, RunningTime, Timestamp, TrashItem, Volume, VolumeId,
-    VolumeState,
+    Bytes, DiskHealth, DiskObserved, Lifecycle, Revision, RunningTime, Snapshot, Timestamp, TrashItem,
+    Volume, VolumeId, VolumeState,
 };
 
 use crate::site::{Site, node, volume};
@@ -64,6 +64,49 @@ fn volumes_show_their_space_with_snapshots() {
     site.get("volume?name=b").has(200, &["With snapshots", "617", "more reserved"]);
     let page = site.get("volumes?sort=space");
     assert!(page.has(200, &["617"]).body.find(">b<").unwrap() < page.body.find(">a<").unwrap());
+}
+
+fn snapshot(number: u128, of: Volume) -> Snapshot {
+    Snapshot {
+        id: VolumeId::from_random(number),
+        name: format!("s{number}").parse().unwrap(),
+        uid: None,
+        volume: of.name,
+        source: of.id,
+        size: of.size,
+        footprint: Bytes(0),
+        identity: of.identity,
+        placement: of.placement,
+        replication: None,
+        key: None,
+        import: None,
+        policy: Default::default(),
+        integrity: None,
+        epoch: of.epoch,
+        generation: 1,
+        lifecycle: Lifecycle::Active,
+        state: VolumeState::Online,
+        observed: None,
+        taken_at: Some(Timestamp(1)),
+        created_at: Timestamp(1),
+        created: of.created,
+        modified: of.modified,
+    }
+}
+
+#[test]
+fn a_deleted_volume_is_listed_with_the_space_of_its_snapshots() {
+    let (site, mut all) = (Site::start(None), Vec::new());
+    site.load([volume(1, "kept")]);
+    for (number, of) in [(5, volume(1, "kept")), (6, volume(2, "gone")), (7, volume(2, "gone"))] {
+        let mut space = basalt_model::SpaceUse::new(VolumeId::from_random(number), of.placement.clone());
+        space.charged = Bytes(309 << 20);
+        all.push(space);
+        site.monitor.apply(Event::Snapshot(Box::new(snapshot(number, of))));
+    }
+    site.monitor.set_space(all);
+    site.get("volumes").has(200, &["without a volume", ">gone<", "Deleted", ">618"]);
+    assert!(!site.get("volumes?q=kept").body.contains("without a volume"));
 }
 
 #[test]
