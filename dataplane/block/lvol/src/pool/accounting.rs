@@ -71,14 +71,30 @@ impl Pool {
                 )));
             }
         }
-        let accounts = state.accounts.measured.values().flatten().map(|account| (account.state.1, account));
-        let present = accounts.filter(|(id, _)| state.volumes.get(id).is_some_and(is_counted));
-        let bytes = |chunks: u64| chunks * state.chunk_bytes;
-        let space = |(id, account): (_, &Account)| {
-            let (charged, exclusive) = (bytes(account.charged), bytes(account.exclusive));
-            (id, VolumeSpace { charged, exclusive, reserved: bytes(state.reservations.of(id)) })
-        };
-        present.map(space).collect()
+        let (bytes, mut all) = (|chunks: u64| chunks * state.chunk_bytes, Vec::new());
+        for accounts in state.accounts.measured.values() {
+            // Until the next measurement, the shared data of a deleted member counts for the next one.
+            let mut inherited = 0;
+            for &Account { state: (_, id, ..), charged, exclusive } in accounts {
+                if !state.volumes.get(&id).is_some_and(is_counted) {
+                    inherited += charged.saturating_sub(exclusive);
+                    continue;
+                }
+                let charged = bytes(charged + std::mem::take(&mut inherited));
+                let (exclusive, reserved) = (bytes(exclusive), bytes(state.reservations.of(id)));
+                all.push((id, VolumeSpace { charged, exclusive, reserved }));
+            }
+        }
+        all
+    }
+
+    /// Returns whether a volume has come or gone since the measurement that [`Self::volume_space`] gives.
+    #[must_use]
+    pub fn is_space_provisional(&self) -> bool {
+        let state = self.inner.state.borrow();
+        let measured: BTreeSet<_> =
+            state.accounts.measured.values().flatten().map(|it| &it.state.1).collect();
+        state.listed().filter(|(_, volume)| is_counted(volume)).map(|(id, _)| id).ne(measured)
     }
 }
 

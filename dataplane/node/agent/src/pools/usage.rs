@@ -12,6 +12,8 @@ use basalt_lvol::{Pool, PoolUsage, VolumeSpace};
 
 /// Time for which a measurement is reported, unless a job has ended or a threshold was crossed meanwhile.
 const INTERVAL: Duration = Duration::from_secs(15);
+/// Interval between two polls of a pool that has not counted a new or deleted volume yet.
+const RECOUNT_POLL: Duration = Duration::from_millis(500);
 
 /// Space of one volume or snapshot in its pool.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,6 +30,8 @@ pub struct SpaceCounts {
 #[derive(Debug, Default)]
 pub(crate) struct Usage {
     measured_at: Option<Instant>,
+    /// Time of the next poll, while `space` is provisional.
+    recount_at: Option<Instant>,
     pools: BTreeMap<String, Sample>,
     allocated: BTreeMap<VolumeId, u64>,
     trash: BTreeMap<VolumeId, u64>,
@@ -89,10 +93,13 @@ impl Usage {
             self.pools.get(*name).is_none_or(|before| before.thresholds != seen.thresholds)
         });
         if !crossed && self.measured_at.is_some_and(|at| now.since(at) < INTERVAL) {
+            if self.recount_at.is_some_and(|at| now >= at) {
+                self.fetch_counts(now, open, desired);
+            }
             return;
         }
         self.measured_at = Some(now);
-        self.fetch_counts(open, desired);
+        self.fetch_counts(now, open, desired);
         // Space that hosts have trimmed counts as free in the next measurement.
         pools.iter().for_each(|(_, pool, _)| pool.reclaim_idle());
         self.allocated = pools.iter().flat_map(|(_, pool, _)| pool.allocated()).collect();
@@ -101,8 +108,8 @@ impl Usage {
         self.pools = pools.into_iter().map(|(name, _, seen)| (name.clone(), seen)).collect();
     }
 
-    /// Takes the count of each pool. A large change is counted in the background, for the next measurement.
-    fn fetch_counts(&mut self, pools: &[(String, Pool)], desired: &DesiredNode) {
+    /// Takes the count of each pool. A large change is counted in the background, for a later call.
+    fn fetch_counts(&mut self, now: Instant, pools: &[(String, Pool)], desired: &DesiredNode) {
         let sources = desired.volumes.iter().filter_map(|volume| match volume.content {
             Content::SnapshotOf(source) => Some((volume.id, source)),
             Content::Imported { .. } => Some((volume.id, volume.id)),
@@ -119,6 +126,8 @@ impl Usage {
             (name.clone(), all.into())
         };
         self.space = pools.iter().map(of_pool).collect();
+        self.recount_at =
+            pools.iter().any(|(_, pool)| pool.is_space_provisional()).then(|| now + RECOUNT_POLL);
     }
 
     /// Space of all volumes and snapshots of a pool.
