@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use basalt_clock::{mark, planted};
 
+use super::usage::chunk_limit;
 use super::{Inner, Pool, State, Volume, VolumeData};
 use crate::error::VolumeError;
 use crate::id::{Epoch, Generation, PurgeOrder, VolumeId};
@@ -73,7 +74,7 @@ impl Pool {
     ///
     /// # Errors
     /// [`VolumeError::NotFound`] if it was purged; [`VolumeError::StaleRestore`] if `generation` is not
-    /// higher than that of its deletion; [`VolumeError::Full`] if thick volumes need its space;
+    /// higher than that of its deletion; [`VolumeError::Full`] if other volumes need its space;
     /// [`VolumeError::Isolated`] if it is restored and cannot be used.
     pub async fn restore_volume(
         &self,
@@ -252,15 +253,19 @@ impl Inner {
 }
 
 impl State {
-    /// Checks that a volume can leave the trash without taking reserved space, by trying it in memory.
+    /// Checks that a volume can leave the trash without taking reserved space, by trying it in memory. A
+    /// snapshot must not fill the pool of thin volumes either: the control plane goes by an older report.
     fn check_restore(&mut self, id: VolumeId, generation: Generation) -> Result<(), VolumeError> {
-        let is_restorable = |data: &VolumeData| !data.map.is_active() && data.record.generation < generation;
-        let is_thick = |volume: &Volume| volume.data().is_some_and(|data| data.record.flags.thick);
-        if !matches!(self.volumes.get(&id), Some(Volume::Trash(data, _)) if is_restorable(data))
-            || !self.volumes.values().any(is_thick)
-        {
+        let Some(Volume::Trash(data, _)) = self.volumes.get(&id) else { return Ok(()) };
+        let all = || self.listed().filter_map(|(_, volume)| volume.data());
+        let is_thin =
+            |it: &VolumeData| it.map.is_active() && !it.record.flags.thick && !it.record.flags.snapshot;
+        let is_limited = data.record.flags.snapshot && all().any(is_thin);
+        let is_restorable = !data.map.is_active() && data.record.generation < generation;
+        if !is_restorable || !(is_limited || all().any(|it| it.record.flags.thick)) {
             return Ok(());
         }
+        let limit = if is_limited { chunk_limit(self.space.total()) } else { u64::MAX };
         let [with, without] = [true, false].map(|is_active| {
             if let Some(data) = self.volumes.get_mut(&id).and_then(Volume::data_mut) {
                 let family = data.record.family;
@@ -271,12 +276,12 @@ impl State {
                 }
                 self.count_reservations(family);
             }
-            self.reserve_missing()
+            (self.reserve_missing(), self.used().saturating_sub(self.space.deferred()).saturating_sub(limit))
         });
-        if with <= without {
-            Ok(())
-        } else {
-            Err(self.full(self.unreserved() + with - without, self.unreserved()))
+        let free = self.unreserved().min(limit.saturating_sub(self.used()));
+        match with.0.saturating_sub(without.0).max(with.1.saturating_sub(without.1)) {
+            0 => Ok(()),
+            missing => Err(self.full(free + missing, free)),
         }
     }
 }
