@@ -361,6 +361,7 @@ impl Search<'_> {
             spread: &spread,
             service: self.service(),
             size: &|_| CopySize::default(),
+            displaces_bases: true,
         };
         request.place(self.state, open).map_err(|mut no_fit| {
             if self.source.is_some() {

@@ -29,9 +29,14 @@ impl State {
         let snapshots = self.snapshots_on(name).filter(|snapshot| stays(&snapshot.lifecycle));
         let snapshots = snapshots
             .filter(|it| it.import.is_none() || it.key.is_none() || self.wrapped_key(it.key).is_some());
-        let snapshots = snapshots.map(|snapshot| DesiredVolume {
-            expendable: self.may_expend(snapshot, name),
-            ..self.for_replica(of_snapshot(self, snapshot), snapshot.source, name)
+        let snapshots = snapshots.map(|snapshot| {
+            let (gives_way, is_idle) =
+                (self.may_expend(snapshot, name), self.expendable.contains(&snapshot.id));
+            DesiredVolume {
+                expendable: gives_way && is_idle,
+                in_backup: gives_way && !is_idle,
+                ..self.for_replica(of_snapshot(self, snapshot), snapshot.source, name)
+            }
         });
         let saved =
             self.dropped.get(name).into_iter().flatten().filter_map(|(_, copy)| copy.saved_as.as_deref());
@@ -214,6 +219,7 @@ fn of_volume(state: &State, volume: &Volume) -> DesiredVolume {
         content: volume.restored_from.map_or(Content::Blank, Content::RestoredFrom),
         provision: provision(volume.provisioned),
         expendable: false,
+        in_backup: false,
         provenance: state.provenance_of_volume(volume),
         nqn,
         nsid,
@@ -245,6 +251,7 @@ fn of_snapshot(state: &State, snapshot: &Snapshot) -> DesiredVolume {
         },
         provision: provision(snapshot.taken_at.is_some()),
         expendable: false,
+        in_backup: false,
         provenance: state.provenance_of_snapshot(snapshot),
         nqn,
         nsid,

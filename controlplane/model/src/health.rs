@@ -7,7 +7,7 @@ use crate::replication::{Replica, Replication, Stage};
 use crate::snapshot::Snapshot;
 use crate::socket;
 use crate::volume::{AnaState, Lifecycle, PathObserved, Volume, VolumeHealth, VolumeObserved, VolumeState};
-use basalt_desired::ReplicaRole;
+use basalt_desired::{Reason, ReplicaRole};
 use std::collections::BTreeMap;
 
 type Nodes = BTreeMap<NodeName, Node>;
@@ -55,15 +55,19 @@ pub(crate) fn refresh_snapshot(snapshot: &mut Snapshot, nodes: &Nodes) -> bool {
     let Some(replication) = &mut snapshot.replication else {
         let (node, taken) = (&snapshot.placement.node, snapshot.taken_at.is_some());
         let state = single_state(&snapshot.lifecycle, snapshot.observed.as_ref(), taken, node, nodes);
-        let state = stranded_import(snapshot, nodes).map_or(state, Into::into);
+        let is_active = snapshot.lifecycle == Lifecycle::Active;
+        let gave_way = expended(&snapshot.placement, snapshot.observed.as_ref().filter(|_| is_active));
+        let state = gave_way.or_else(|| stranded_import(snapshot, nodes)).map_or(state, Into::into);
         return update(&mut snapshot.state, state);
     };
     let changed = refresh_replicas(replication, snapshot.epoch, nodes);
     let Some(representative) = representative(replication) else { return changed };
+    let gave_way =
+        replication.replicas.iter().find_map(|it| expended(&it.placement, it.internal.observed.as_ref()));
     let state = match () {
         () if snapshot.lifecycle == Lifecycle::Released => VolumeState::Released,
         () if snapshot.taken_at.is_none() => VolumeState::Creating,
-        () => representative.health.clone().into(),
+        () => gave_way.unwrap_or_else(|| representative.health.clone()).into(),
     };
     let observed = representative.internal.observed.clone().map(|seen| VolumeObserved {
         replica: None,
@@ -74,6 +78,21 @@ pub(crate) fn refresh_snapshot(snapshot: &mut Snapshot, nodes: &Nodes) -> bool {
         | update(&mut snapshot.placement, representative.placement.clone())
         | update(&mut snapshot.observed, observed)
         | update(&mut snapshot.state, state)
+}
+
+/// Returns true if a pool reports that it has deleted a snapshot for its space.
+pub(crate) fn says_expended(seen: &VolumeObserved) -> bool {
+    matches!(&seen.health, VolumeHealth::Unavailable { reason, .. } if reason == Reason::Expended.as_str())
+}
+
+/// Health of a snapshot whose copy in this pool has given way.
+fn expended(Placement { node, pool }: &Placement, seen: Option<&VolumeObserved>) -> Option<VolumeHealth> {
+    seen.is_some_and(says_expended).then(|| VolumeHealth::Unavailable {
+        reason: Reason::Expended.as_str().to_owned(),
+        message: format!(
+            "pool {pool} of node {node} was full, and deleted the snapshot so that hosts can write"
+        ),
+    })
 }
 
 /// Health of an import whose node is away. Its owner may then begin again elsewhere.

@@ -173,6 +173,7 @@ impl State {
                 spread: &Spread::default(),
                 service,
                 size: &|_| CopySize { least: data, most: data, shares: false },
+                displaces_bases: false,
             };
             search.place(self, |node, pool| {
                 base.is_none_or(|base| base.is_held_in(&Placement { node: node.clone(), pool: pool.clone() }))

@@ -256,6 +256,7 @@ pub fn place(
         spread,
         service,
         size: &|_| CopySize::default(),
+        displaces_bases: false,
     };
     request.place(state, |_, _| true)
 }
@@ -273,6 +274,8 @@ pub(crate) struct Request<'a> {
     pub(crate) service: Service,
     /// Data that the replica would bring to a pool.
     pub(crate) size: &'a dyn Fn(&Placement) -> CopySize,
+    /// True if idle bases of backups give way to the replica.
+    pub(crate) displaces_bases: bool,
 }
 
 /// Rank of a pool that fits. Earlier fields weigh more.
@@ -282,6 +285,8 @@ struct Rank {
     in_new_zone: bool,
     /// True unless a disk of the pool is failing.
     is_trusted: bool,
+    /// True if no base of a backup has to give way.
+    keeps_bases: bool,
     /// True if the replica's data is sure to leave the pool below [`space::NEAR_FULL`].
     stays_roomy: bool,
     has_origin: bool,
@@ -354,11 +359,15 @@ impl Request<'_> {
         let mut claim = state.claim(placement);
         claim.add(self.reserved.get(placement).copied().unwrap_or_default());
         let arriving = self.arrivals.get(placement).copied().unwrap_or_default();
-        let room = Room::new(observed, spec.over_provisioning, claim).expecting(arriving);
+        let room = Room::new(observed, spec.over_provisioning, claim);
+        let needed = demand.claim(observed.allocation_unit).map(Claim::total);
+        let keeps_bases = !self.displaces_bases || needed <= Some(demand.most(&room.expecting(arriving)));
+        let room = if keeps_bases { room } else { state.room_without_bases(placement, observed, room) };
+        let room = room.expecting(arriving);
         let free = demand.most(&room);
         if demand.thin && room.near_full {
             refused.near_full += 1;
-        } else if demand.claim(observed.allocation_unit).is_none_or(|needed| needed.total() > free) {
+        } else if needed.is_none_or(|needed| needed > free) {
             refused.too_small += 1;
             if free >= refused.largest_free {
                 (refused.largest_free, refused.demand) = (free, demand);
@@ -373,6 +382,7 @@ impl Request<'_> {
                     .nodes
                     .get(&placement.node)
                     .is_some_and(|node| !node.distrusts(&placement.pool)),
+                keeps_bases,
                 stays_roomy: !demand.thin || room.holds(size.most, space::NEAR_FULL),
                 has_origin: size.shares,
                 free: if demand.thin { free.min(room.backing()) } else { free },

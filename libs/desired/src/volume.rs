@@ -42,6 +42,9 @@ pub struct DesiredVolume {
     /// True for a complete snapshot that its pool may delete when it lacks space.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub expendable: bool,
+    /// True for the snapshot of an unfinished backup. Its pool deletes it only before a write would fail.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub in_backup: bool,
     /// Facts to store with the data. A volume whose stored ones are ahead of these is not served.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub provenance: Option<Provenance>,
@@ -68,6 +71,12 @@ pub struct DesiredVolume {
 }
 
 impl DesiredVolume {
+    /// True for a snapshot that its pool may delete for its space.
+    #[must_use]
+    pub fn gives_way(&self) -> bool {
+        self.expendable || self.in_backup
+    }
+
     /// True if this node is to run the volume's mirror.
     #[must_use]
     pub fn is_target(&self) -> bool {

@@ -425,6 +425,7 @@ fn socket_protocols() {
 fn space() {
     golden(&node::DesiredState { allocate_by_chunk: true, ..Default::default() }, "7801");
     golden(&node::DesiredVolume { expendable: true, ..Default::default() }, "b80101");
+    golden(&node::DesiredVolume { in_backup: true, ..Default::default() }, "c80101");
     let report = node::SpaceReport { charged_bytes: 1, exclusive_bytes: 2, reserved_bytes: 3 };
     let space = [("v".into(), report)].into();
     golden(&node::NodeReport { space, ..Default::default() }, "ba010b0a01761206080110021803");

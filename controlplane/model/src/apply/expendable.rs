@@ -2,19 +2,36 @@
 //!
 //! The operator marks the snapshot of a complete backup, and its holders store the mark. A pool that lacks
 //! space deletes its copy and reports that. The snapshot is then deleted everywhere, so that nobody copies it
-//! back. The control plane also deletes expendable snapshots to admit a new snapshot.
+//! back. The control plane also deletes expendable snapshots to admit a volume, its growth or a snapshot.
+//!
+//! The snapshot of an unfinished backup gives way only to writes, so only a pool deletes it. Its record stays
+//! until the operator has written the reason into the Backup.
 
 use super::Context;
-use crate::command::Receipt;
+use crate::command::{FeatureLevel, Receipt};
+use crate::health::says_expended;
 use crate::ids::{Bytes, NodeName, VolumeId};
 use crate::node::PoolObserved;
-use crate::placement::{Demand, Placement};
+use crate::placement::Placement;
 use crate::refusal::Refusal;
 use crate::snapshot::Snapshot;
-use crate::space::Room;
+use crate::space::{Claim, Room};
 use crate::state::State;
-use crate::volume::{Lifecycle, Tombstone, VolumeHealth, VolumeObserved};
-use basalt_desired::Reason;
+use crate::volume::{Lifecycle, Tombstone, VolumeObserved};
+
+/// Bases that a command deletes for their space, once nothing can refuse it any more.
+#[derive(Default)]
+pub(super) struct Displaced {
+    bases: Vec<VolumeId>,
+    /// Snapshot that the command reads.
+    spared: Option<VolumeId>,
+}
+
+impl Displaced {
+    pub(super) fn sparing(spared: Option<VolumeId>) -> Self {
+        Self { bases: Vec::new(), spared }
+    }
+}
 
 impl State {
     pub(super) fn mark_expendable(
@@ -41,23 +58,30 @@ impl State {
 
     /// Clears the mark of a snapshot that changes its owner.
     pub(super) fn clear_expendable(&mut self, context: &mut Context<'_>, id: VolumeId) {
-        if self.expendable.remove(&id) {
+        if self.expendable.remove(&id) || self.snapshots.get(&id).is_some_and(|it| self.is_of_backup(it)) {
             self.mark_desired_changed(context, id);
         }
     }
 
     /// Returns true if a node's pool may delete its copy of a snapshot. A restore that reads it holds it.
     pub(crate) fn may_expend(&self, snapshot: &Snapshot, node: &NodeName) -> bool {
-        self.expendable.contains(&snapshot.id)
+        (self.expendable.contains(&snapshot.id) || self.is_of_backup(snapshot))
             && snapshot.placements().any(|at| at.node == *node && snapshot.is_held_in(at))
             && self.restoring(snapshot.id, node).is_none()
     }
 
+    /// Returns true for a snapshot that was taken for a backup. Before that is known here, a node that had
+    /// deleted it would take it again, with other content.
+    fn is_of_backup(&self, snapshot: &Snapshot) -> bool {
+        self.level >= FeatureLevel::EXPENDABLE
+            && snapshot.is_internal()
+            && snapshot.import.is_none()
+            && snapshot.is_usable()
+    }
+
     /// Returns true if a report says that a pool has deleted its copy of an expendable snapshot.
     pub(super) fn is_expended(&self, id: VolumeId, seen: &VolumeObserved) -> bool {
-        let expended = Reason::Expended.as_str();
-        self.expendable.contains(&id)
-            && matches!(&seen.health, VolumeHealth::Unavailable { reason, .. } if reason == expended)
+        self.expendable.contains(&id) && says_expended(seen)
     }
 
     /// Deletes an expendable snapshot permanently, in all its pools. Its claim ends at once.
@@ -75,30 +99,75 @@ impl State {
         });
     }
 
-    /// Returns the expendable snapshots, the largest first, without which a pool has room for a new snapshot.
-    /// Returns `None` if all of them are not enough.
-    pub(super) fn bases_in_the_way(&self, placement: &Placement, demand: Demand) -> Option<Vec<VolumeId>> {
-        let (observed, room) = self.usable(placement).ok()?;
-        let needed = demand.claim(observed.allocation_unit)?.total();
-        let exclusive =
-            |base: &Snapshot| self.measured(base.id, &placement.node).map_or(0, |it| it.exclusive);
-        let mut bases: Vec<_> = self
-            .snapshots_on(&placement.node)
-            .filter(|base| self.expendable.contains(&base.id) && !base.is_going())
-            .filter(|base| base.placements().any(|at| at == placement) && !self.is_being_restored(base))
-            .collect();
-        bases.sort_by_key(|base| std::cmp::Reverse(base.footprint.0.saturating_add(exclusive(base))));
-        let (mut without, mut claim, mut chosen) = (PoolObserved::clone(observed), room.claim, Vec::new());
+    pub(super) fn displace(&mut self, context: &mut Context<'_>, displaced: Displaced) {
+        displaced.bases.into_iter().for_each(|base| self.expend(context, base));
+    }
+
+    /// Runs a check for room in a pool. If it passes only without some bases, they are added to `displaced`.
+    pub(super) fn admit(
+        &self,
+        placement: &Placement,
+        displaced: &mut Displaced,
+        check: impl Fn(&PoolObserved, &Room) -> Result<Claim, Refusal>,
+    ) -> Result<Claim, Refusal> {
+        let (observed, room) = self.usable(placement)?;
+        self.check_disks_match(placement)?;
+        let mut answer = check(observed, &room);
+        if answer.is_ok() {
+            return answer;
+        }
+        let mut bases: Vec<_> =
+            self.idle_bases(placement).filter(|it| Some(it.id) != displaced.spared).collect();
+        // Those that go for another pool come first, then the largest.
+        bases.sort_by_key(|base| {
+            let size = base.footprint.0.saturating_add(self.exclusive(base, placement));
+            std::cmp::Reverse((displaced.bases.contains(&base.id), size))
+        });
+        let (mut observed, mut room) = (observed.clone(), room);
         for base in bases {
-            without.used.0 = without.used.0.saturating_sub(exclusive(base));
-            claim.remove(base.claim());
-            chosen.push(base.id);
-            let room = Room::new(&without, room.over(), claim);
-            if (demand.thin && !room.near_full) || (!demand.thin && needed <= demand.most(&room)) {
-                return Some(chosen);
+            self.leave_out(base, placement, &mut observed, &mut room);
+            displaced.bases.push(base.id);
+            answer = check(&observed, &room);
+            if answer.is_ok() {
+                break;
             }
         }
-        None
+        answer
+    }
+
+    /// Returns the room that a pool would have without its idle bases.
+    pub(crate) fn room_without_bases(
+        &self,
+        placement: &Placement,
+        observed: &PoolObserved,
+        room: Room,
+    ) -> Room {
+        let (mut observed, mut room) = (observed.clone(), room);
+        self.idle_bases(placement).for_each(|base| self.leave_out(base, placement, &mut observed, &mut room));
+        room
+    }
+
+    fn idle_bases(&self, placement: &Placement) -> impl Iterator<Item = &Snapshot> {
+        self.snapshots_on(&placement.node)
+            .filter(|base| self.expendable.contains(&base.id) && !base.is_going())
+            .filter(move |base| base.placements().any(|at| at == placement) && !self.is_being_restored(base))
+    }
+
+    /// Takes the data and the claim of a base out of a pool's report and room.
+    fn leave_out(
+        &self,
+        base: &Snapshot,
+        placement: &Placement,
+        observed: &mut PoolObserved,
+        room: &mut Room,
+    ) {
+        observed.used.0 = observed.used.0.saturating_sub(self.exclusive(base, placement));
+        room.claim.remove(base.claim());
+        *room = Room::new(observed, room.over(), room.claim);
+    }
+
+    fn exclusive(&self, base: &Snapshot, placement: &Placement) -> u64 {
+        self.measured(base.id, &placement.node).map_or(0, |it| it.exclusive)
     }
 
     fn is_being_restored(&self, snapshot: &Snapshot) -> bool {

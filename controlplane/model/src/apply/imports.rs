@@ -1,6 +1,7 @@
 //! Commands about imported snapshots.
 
 use super::Context;
+use super::expendable::Displaced;
 use super::volumes::SIZE_MAX;
 use crate::command::Receipt;
 use crate::ids::{Bytes, VolumeId};
@@ -33,8 +34,10 @@ impl State {
         let demand = request.demand(base);
         let base = base.filter(|base| base.is_held_in(&placement)).map(|base| base.id);
         self.check_consent(&request.spec, &placement)?;
-        self.room_beside(base, &placement, demand)?;
+        let mut displaced = Displaced::default();
+        self.room_beside(base, &placement, demand, &mut displaced)?;
 
+        self.displace(context, displaced);
         self.end_import_reservation(context, base);
         key.into_iter().for_each(|key| self.add_key(context, key, request.key));
         let data = if base.is_some() { Bytes(0) } else { request.data.min(request.size) };
@@ -112,13 +115,14 @@ impl State {
         source: Option<VolumeId>,
         placement: &Placement,
         demand: Demand,
+        displaced: &mut Displaced,
     ) -> Result<Claim, Refusal> {
         let source = source.and_then(|id| self.snapshots.get(&id));
         let Some(source) = source.filter(|source| !source.reserved_for(demand).is_zero()) else {
-            return self.room_for(placement, demand, Claim::default());
+            return self.make_room(placement, demand, Claim::default(), displaced);
         };
         if source.reserved_for(demand) < demand.size || (demand.checksums && !source.policy.checksums) {
-            return self.room_for(placement, demand, source.reserved());
+            return self.make_room(placement, demand, source.reserved(), displaced);
         }
         self.usable(placement)?;
         self.check_disks_match(placement)?;

@@ -1,6 +1,7 @@
 //! Application of commands to the state. Every function here either succeeds, or refuses before it changes
 //! anything.
 
+mod admission;
 mod attachments;
 mod balance;
 mod claims;

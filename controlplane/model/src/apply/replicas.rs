@@ -1,6 +1,7 @@
 //! Commands about replicas: their reports, their tombstones, and administrators' requests.
 
 use super::Context;
+use super::expendable::Displaced;
 use crate::command::{CreateMirror, CreateVolume, Receipt};
 use crate::ids::{NodeName, VolumeId, VolumeName};
 use crate::node::Problem;
@@ -21,6 +22,7 @@ impl State {
         &self,
         create: &CreateVolume,
         mirror: &CreateMirror,
+        displaced: &mut Displaced,
     ) -> Result<Replication, Refusal> {
         let source = create.restored_from.and_then(|id| self.replication(id));
         let block_size = source.and_then(|source| source.block_size).or(mirror.block_size);
@@ -31,7 +33,7 @@ impl State {
             if replication.on(&placement.node).is_some() {
                 return Err(Refusal::OutOfRange { field: Field::Replicas, rule: Rule::Distinct });
             }
-            self.room_for(placement, Demand::of(&create.spec, create.size), Claim::default())?;
+            self.make_room(placement, Demand::of(&create.spec, create.size), Claim::default(), displaced)?;
             replication.add(placement.clone(), ReplicaRole::InSync);
         }
         Ok(replication)

@@ -1,6 +1,7 @@
 //! Commands about snapshots.
 
 use super::Context;
+use super::expendable::Displaced;
 use crate::command::{CreateSnapshot, FeatureLevel, Receipt};
 use crate::health;
 use crate::ids::{NodeName, ObjectUid, SnapshotName, VolumeId};
@@ -8,7 +9,7 @@ use crate::placement::{Demand, Placement};
 use crate::refusal::{Limited, Refusal};
 use crate::replication::{Replication, Stage};
 use crate::snapshot::Snapshot;
-use crate::space::Claim;
+use crate::space::{Claim, Room};
 use crate::state::{Change, State};
 use crate::volume::{Lifecycle, Tombstone, Volume, VolumeHealth, VolumeObserved, VolumeState};
 use basalt_desired::ReplicaRole;
@@ -40,9 +41,9 @@ impl State {
         if !volume.provisioned {
             return Err(Refusal::VolumeNotReady { volume: create.volume.clone() });
         }
-        let mut bases = Vec::new();
+        let mut displaced = Displaced::default();
         let claim = self.room_in_members(&volume.placement, volume.replication.as_ref(), |pool| {
-            self.make_room_for_snapshot(pool, volume.demand(), &mut bases)
+            self.room_for_snapshot(pool, volume.demand(), &mut displaced)
         })?;
         let (source, size, placement) = (volume.id, volume.size, volume.placement.clone());
         let snapshot = Snapshot {
@@ -70,7 +71,7 @@ impl State {
             created: context.revision,
             modified: context.revision,
         };
-        bases.into_iter().for_each(|base| self.expend(context, base));
+        self.displace(context, displaced);
         self.index.add_snapshot(&snapshot);
         context.changed(Change::Snapshot(snapshot.id));
         let id = snapshot.id;
@@ -80,34 +81,26 @@ impl State {
         Ok(Receipt::Snapshot { id })
     }
 
-    /// Returns the claim of a new snapshot on a pool, and adds the snapshots that must give way to `bases`.
-    fn make_room_for_snapshot(
+    /// Space that a snapshot takes from its pool. All of a thick volume may be overwritten after it, and
+    /// every write must find space.
+    fn room_for_snapshot(
         &self,
         placement: &Placement,
         demand: Demand,
-        bases: &mut Vec<VolumeId>,
+        displaced: &mut Displaced,
     ) -> Result<Claim, Refusal> {
-        match self.room_for_snapshot(placement, demand) {
-            Err(refusal @ (Refusal::PoolNearFull { .. } | Refusal::PoolTooSmall { .. })) => {
-                bases.extend(self.bases_in_the_way(placement, demand).ok_or(refusal)?);
-                Ok(if demand.thin { Claim::default() } else { self.claim_of(placement, demand) })
-            }
-            answer => answer,
-        }
-    }
-
-    /// Space that a snapshot takes from its pool. All of a thick volume may be overwritten after it, and
-    /// every write must find space.
-    fn room_for_snapshot(&self, placement: &Placement, demand: Demand) -> Result<Claim, Refusal> {
         self.check_disks_match(placement)?;
-        if demand.thin {
-            let Placement { node, pool } = placement.clone();
-            return match self.room(placement) {
-                Some(room) if room.near_full => Err(Refusal::PoolNearFull { node, pool }),
-                _ => Ok(Claim::default()),
-            };
+        if !demand.thin {
+            return self.make_room(placement, demand, Claim::default(), displaced);
         }
-        self.room_for(placement, demand, Claim::default())
+        let check = |room: &Room| {
+            let Placement { node, pool } = placement.clone();
+            if room.near_full { Err(Refusal::PoolNearFull { node, pool }) } else { Ok(Claim::default()) }
+        };
+        match self.usable(placement) {
+            Ok(_) => self.admit(placement, displaced, |_, room| check(room)),
+            Err(_) => self.room(placement).as_ref().map_or(Ok(Claim::default()), check),
+        }
     }
 
     fn adopt_snapshot(

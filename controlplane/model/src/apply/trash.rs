@@ -1,6 +1,7 @@
 //! Commands about the trash: deletion, expiry, purge and restore. docs/internals/trash.md has the states.
 
 use super::Context;
+use super::expendable::Displaced;
 use crate::attachment::Attachments;
 use crate::command::{CreateSnapshot, CreateVolume, FeatureLevel, Receipt};
 use crate::ids::{Bytes, NodeName, Revision, RunningTime, VolumeId};
@@ -249,8 +250,9 @@ impl State {
         let size = size_to_return(&create.spec, volume);
         let spec =
             VolumeSpec { thin: volume.spec.thin, ..create.spec.clone().stored(volume.spec.has_checksums()) };
-        let footprint = self.room_to_return(entry, Demand::of(&spec, size))?.guaranteed;
+        let (footprint, displaced) = self.room_to_return(entry, Demand::of(&spec, size))?;
         let (volume, deleted) = (Volume::clone(volume), entry.deleted);
+        self.displace(context, displaced);
         self.trash.take(create.id);
         self.reset_reservation(create.id, volume.generation + 1);
         let (name, uid, lifecycle) = (create.name.clone(), create.uid.clone(), Lifecycle::Active);
@@ -305,8 +307,9 @@ impl State {
         // A snapshot of a thin volume claims nothing.
         let thin = snapshot.footprint.is_zero();
         let size = if thin { Bytes(0) } else { snapshot.size };
-        self.room_to_return(entry, Demand { size, ..snapshot.demand() })?;
+        let (_, displaced) = self.room_to_return(entry, Demand { size, ..snapshot.demand() })?;
         let (snapshot, deleted) = (Snapshot::clone(snapshot), entry.deleted);
+        self.displace(context, displaced);
         self.trash.take(create.id);
         let (name, uid, lifecycle) = (create.name.clone(), create.uid.clone(), Lifecycle::Active);
         self.put_back_snapshot(context, Snapshot { name, uid, lifecycle, ..snapshot }, deleted);
@@ -356,11 +359,15 @@ impl State {
         }
     }
 
-    /// Claim of each replica of an entry that is being restored.
-    fn room_to_return(&self, entry: &Trashed, demand: Demand) -> Result<Claim, Refusal> {
-        self.room_in_members(entry.placement(), entry.replication(), |placement| {
-            self.room_to_return_to(placement, entry, demand)
-        })
+    /// Footprint of each replica of an entry that is being restored.
+    fn room_to_return(&self, entry: &Trashed, demand: Demand) -> Result<(Bytes, Displaced), Refusal> {
+        let mut displaced = Displaced::default();
+        let claim = self.room_in_members(entry.placement(), entry.replication(), |placement| {
+            self.admit(placement, &mut displaced, |observed, room| {
+                self.room_to_return_to(placement, (observed, room), entry, demand)
+            })
+        })?;
+        Ok((claim.guaranteed, displaced))
     }
 
     /// Claim of a replica that is being restored, if its pool has room for it. The data exists and counts as
@@ -368,11 +375,10 @@ impl State {
     fn room_to_return_to(
         &self,
         placement: &Placement,
+        (observed, room): (&PoolObserved, &Room),
         entry: &Trashed,
         demand: Demand,
     ) -> Result<Claim, Refusal> {
-        let (observed, room) = self.usable(placement)?;
-        self.check_disks_match(placement)?;
         let Placement { node, pool } = placement.clone();
         let Some(claim) = demand.claim(observed.allocation_unit) else {
             return Err(Refusal::PoolNotUsable { node, pool });
@@ -380,11 +386,14 @@ impl State {
         // Trash entries may share space, so a restore uses at most the pool's reclaimable space.
         let back = entry.allocated().min(observed.reclaimable);
         let after = PoolObserved { used: Bytes(observed.used.0.saturating_add(back.0)), ..observed.clone() };
-        let mut claims = self.claim(placement);
-        claims.add(Claim { held: claim.guaranteed.min(entry.allocated()), ..claim });
+        // The data that a snapshot shares with its volume is held by that volume already.
+        let is_snapshot =
+            self.level >= FeatureLevel::SPACE_USE && matches!(entry.data, TrashedData::Snapshot(_));
+        let (mut claims, held) = (room.claim, if is_snapshot { back } else { entry.allocated() });
+        claims.add(Claim { held: claim.guaranteed.min(held), ..claim });
         let missing = Room::new(&after, room.over(), claims).missing();
         // First writes of all thin volumes would be refused.
-        let full = demand.thin && space::is_full(&after);
+        let full = (demand.thin || (is_snapshot && !claims.promised.is_zero())) && space::is_full(&after);
         match missing.is_zero() && !full {
             true => Ok(claim),
             false => Err(Refusal::Trash(TrashRefusal::NoRoom { id: entry.id(), node, pool, missing })),

@@ -2,19 +2,18 @@
 
 use super::Context;
 use super::attachments::{check_detached, check_not_allowed};
+use super::expendable::Displaced;
 use crate::attachment::Attachments;
 use crate::command::{CreateVolume, FeatureLevel, Receipt, VolumeChange};
 use crate::health;
 use crate::ids::{Bytes, NodeName, ObjectUid, RunningTime, VolumeId, VolumeName};
-use crate::node::PoolObserved;
 use crate::placement::{Demand, Placement, Selector};
 use crate::refusal::{Field, Limited, Refusal, Rule};
 use crate::replication::{ReplicaRefusal, Replication, Stage};
-use crate::space::{Claim, Room};
 use crate::spec::feature_levels;
 use crate::state::{Change, State};
 use crate::volume::{AllowedHosts, Lifecycle, Tombstone, Volume, VolumeSpec, VolumeState};
-use basalt_desired::{LimitsError, PoolHealth};
+use basalt_desired::LimitsError;
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
@@ -52,9 +51,12 @@ impl State {
         }
         self.check_consent(&create.spec, &create.placement)?;
         let key = self.key_for(create)?;
-        let footprint = self.room_beside(create.restored_from, &create.placement, demand)?.guaranteed;
-        let replication =
-            create.mirror.as_ref().map(|mirror| self.first_replicas(create, mirror)).transpose()?;
+        let mut displaced = Displaced::sparing(create.restored_from);
+        let footprint =
+            self.room_beside(create.restored_from, &create.placement, demand, &mut displaced)?.guaranteed;
+        let replicas = |mirror| self.first_replicas(create, mirror, &mut displaced);
+        let replication = create.mirror.as_ref().map(replicas).transpose()?;
+        self.displace(context, displaced);
         let epoch = self.issue_epoch();
         let volume = Volume {
             id: create.id,
@@ -98,68 +100,12 @@ impl State {
         Ok(receipt)
     }
 
-    /// Claim of a volume on a pool, if there is room for the part that it does not have yet.
-    pub(super) fn room_for(
-        &self,
-        placement: &Placement,
-        demand: Demand,
-        has: Claim,
-    ) -> Result<Claim, Refusal> {
-        let Placement { node, pool } = placement.clone();
-        let (observed, room) = self.usable(placement)?;
-        self.check_disks_match(placement)?;
-        if self.level >= FeatureLevel::SPACE && demand.size > observed.volume_size_max() {
-            return Err(Refusal::OutOfRange { field: Field::Size, rule: Rule::Addressable });
-        }
-        if demand.thin && room.near_full {
-            return Err(Refusal::PoolNearFull { node, pool });
-        }
-        let free = demand.most(&room);
-        match demand.claim(observed.allocation_unit) {
-            Some(claim) if claim.total().0 <= has.total().0.saturating_add(free.0) => Ok(claim),
-            claim => {
-                let needed = claim.map_or(SIZE_MAX, Claim::total);
-                let needed = Bytes(needed.0 - has.total().0);
-                Err(Refusal::PoolTooSmall { node, pool, free, needed })
-            }
-        }
-    }
-
-    /// Checks for room in the pool of each member that is in service, or in the `main` pool if there is none.
-    /// A stale replica does not block the change.
-    pub(super) fn room_in_members(
-        &self,
-        main: &Placement,
-        replication: Option<&Replication>,
-        mut room: impl FnMut(&Placement) -> Result<Claim, Refusal>,
-    ) -> Result<Claim, Refusal> {
-        let mut claim = None;
-        let all = replication.into_iter().flat_map(Replication::members).map(|member| &member.placement);
-        for placement in
-            all.filter(|placement| self.is_live(&placement.node) && self.usable(placement).is_ok())
-        {
-            claim = Some(room(placement)?);
-        }
-        claim.map_or_else(|| room(main), Ok)
-    }
-
     pub(super) fn check_volume_limit(&self) -> Result<(), Refusal> {
         let raised = self.level >= FeatureLevel::REPLICATION;
         let limit = if raised { Self::MAX_VOLUMES } else { Self::MAX_VOLUMES_BEFORE_REPLICATION };
         match self.volumes.len() < limit {
             true => Ok(()),
             false => Err(Refusal::LimitReached { what: Limited::Volumes, limit: limit as u64 }),
-        }
-    }
-
-    /// Last report about a pool that is in service, and its room.
-    pub(super) fn usable(&self, placement: &Placement) -> Result<(&PoolObserved, Room), Refusal> {
-        let Placement { node, pool } = placement;
-        let present = self.nodes.get(node).filter(|node| node.spec.pools.contains_key(pool));
-        let observed = present.and_then(|node| node.pool(pool));
-        match (observed.filter(|observed| observed.health == PoolHealth::Online), self.room(placement)) {
-            (Some(observed), Some(room)) => Ok((observed, room)),
-            _ => Err(Refusal::PoolNotUsable { node: node.clone(), pool: pool.clone() }),
         }
     }
 
@@ -171,22 +117,22 @@ impl State {
     }
 
     /// Size and footprint of a volume under a new specification, if there is room. A volume never shrinks.
-    fn grown(&self, volume: &Volume, spec: &VolumeSpec) -> Result<(Bytes, Bytes), Refusal> {
+    fn grown(&self, volume: &Volume, spec: &VolumeSpec) -> Result<(Bytes, Bytes, Displaced), Refusal> {
         self.check_room_for_table(volume, spec)?;
         let size = spec.size.round_up(Volume::SIZE_UNIT).unwrap_or(SIZE_MAX);
         if size <= volume.size {
-            return Ok((volume.size, volume.footprint));
+            return Ok((volume.size, volume.footprint, Displaced::default()));
         }
         self.needs(FeatureLevel::THIN)?;
         if let Some(snapshot) = self.snapshots_to_take(volume).next() {
             let (volume, snapshot) = (volume.name.clone(), snapshot.name.clone());
             return Err(Refusal::BeingSnapshotted { volume, snapshot });
         }
-        let demand = Demand::of(spec, size);
+        let (demand, mut displaced) = (Demand::of(spec, size), Displaced::default());
         let claim = self.room_in_members(&volume.placement, volume.replication.as_ref(), |pool| {
-            self.room_for(pool, demand, volume.claim())
+            self.make_room(pool, demand, volume.claim(), &mut displaced)
         })?;
-        Ok((size, claim.guaranteed))
+        Ok((size, claim.guaranteed, displaced))
     }
 
     fn adopt_volume(&mut self, context: &mut Context<'_>, create: &CreateVolume) -> Result<Receipt, Refusal> {
@@ -203,8 +149,9 @@ impl State {
         // The volume keeps its provisioning. Members of older releases ignored that field of the new object.
         let spec =
             VolumeSpec { thin: volume.spec.thin, ..create.spec.clone().stored(volume.spec.has_checksums()) };
-        let (size, footprint) = self.grown(volume, &spec)?;
+        let (size, footprint, displaced) = self.grown(volume, &spec)?;
         let generation = volume.generation + 1;
+        self.displace(context, displaced);
         let epoch = self.issue_epoch();
         self.reset_reservation(create.id, generation);
         self.touch_volume(context, create.id, |volume| {
@@ -307,9 +254,10 @@ impl State {
         if spec == volume.spec {
             return Ok(Receipt::Volume { id });
         }
-        let (size, footprint) = self.grown(volume, &spec)?;
+        let (size, footprint, displaced) = self.grown(volume, &spec)?;
         let node_acts =
             size > volume.size || spec.differs_for_nodes(&volume.spec, volume.replication.is_some());
+        self.displace(context, displaced);
         self.touch_volume(context, id, |volume| {
             volume.spec = spec;
             (volume.size, volume.footprint) = (size, footprint);

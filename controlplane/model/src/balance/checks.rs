@@ -192,6 +192,7 @@ impl State {
             spread: &spread,
             service: Service { block_size: self.block_size_of(volume), ..service(volume) },
             size: &|_| load.data,
+            displaces_bases: false,
         };
         let is_destination = |_: &NodeName, pool: &PoolName| *pool == to.pool;
         if request.place_on(self, self.nodes.get(&to.node), is_destination).is_err()

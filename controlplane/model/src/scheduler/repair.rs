@@ -287,6 +287,7 @@ impl Review<'_> {
             spread,
             service: self.service,
             size: &|pool| size_in(size, origin, planned_copies, pool),
+            displaces_bases: false,
         };
         request.place(state, |node, pool| !state.has_copy(node, id) && open(node, pool))
     }

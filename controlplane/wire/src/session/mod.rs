@@ -179,6 +179,7 @@ fn encode_volume(volume: &DesiredVolume) -> proto::DesiredVolume {
         },
         serve: volume.serve,
         expendable: volume.expendable,
+        in_backup: volume.in_backup,
         provenance: volume.provenance.as_ref().map(newer::encode_provenance),
         thin: volume.thin,
         snapshot_of: text(snapshot_of.as_ref()),
@@ -257,6 +258,7 @@ fn decode_volume(volume: proto::DesiredVolume) -> Result<DesiredVolume, WireErro
         },
         serve: volume.serve,
         expendable: volume.expendable,
+        in_backup: volume.in_backup,
         provenance: volume.provenance.map(newer::decode_provenance).transpose()?,
         allowed_hosts: match volume.allowed_hosts.iter().any(|host| host == ANY_HOST) {
             true => AllowedHosts::Any,

@@ -28,6 +28,7 @@ fn desired() -> DesiredNode {
         provision: Provision::Create,
         nqn: "nqn.2026-01.storage.basalt:volume:2".into(),
         expendable: true,
+        in_backup: true,
         provenance: Some(basalt_ids::Provenance::new(5, 2, "{}".into())),
         nsid: 1,
         uuid: [7; 16],

@@ -18,6 +18,7 @@ mod lists;
 mod map;
 mod page;
 mod record_pages;
+mod replica;
 mod root;
 mod superblock;
 mod volume;
@@ -37,14 +38,15 @@ pub use map::{
 };
 pub use page::{PAGE_HEADER_BYTES, PageHeader, PageKind, PageNumber, PagePointer};
 pub use record_pages::{BootId, NewestRecord, RecordPointer, SparePage, StoredRecord};
+pub use replica::{HISTORY_MAX, HistoryEntry, Membership, ReplicaRecord};
 pub use root::{
     DIRECTORY_RECORDS, DirectoryRecord, DiskRecord, Root, RootError, TwinPointer, decode_directory,
     encode_directory,
 };
 pub use superblock::{CacheLabel, DiskGeometry, Role, SUPERBLOCK_BYTES, Superblock, SuperblockError};
 pub use volume::{
-    DamageReason, HISTORY_MAX, HistoryEntry, MapRoot, Membership, NAME_BYTES_MAX, NQN_BYTES_MAX,
-    ReplicaRecord, SERIAL_BYTES, VolumeFlags, VolumeIdentity, VolumeRecord,
+    DamageReason, Expendable, MapRoot, NAME_BYTES_MAX, NQN_BYTES_MAX, SERIAL_BYTES, VolumeFlags,
+    VolumeIdentity, VolumeRecord,
 };
 
 /// Size of a metadata page in bytes.

@@ -95,7 +95,7 @@ fn volume_report(
     let (entry, untried) = (node.volumes.entry(volume.id), VolumeEntry::default());
     let entry = entry.as_deref().unwrap_or(&untried);
     let health = match entry.exported {
-        _ if volume.expendable
+        _ if volume.gives_way()
             && node.pools.get(&volume.pool).is_some_and(|pool| is_expended(&pool, volume)) =>
         {
             unavailable(Reason::Expended, "its pool needed the space, and has deleted it")

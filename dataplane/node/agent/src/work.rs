@@ -172,7 +172,7 @@ async fn provision(
         return Ok(None);
     }
     if let (Content::RestoredFrom(source), Provision::Create) = (wanted.content, wanted.provision)
-        && let Some(source) = desired.volumes.iter().find(|it| it.id == source && !it.expendable)
+        && let Some(source) = desired.volumes.iter().find(|it| it.id == source && !it.gives_way())
     {
         // The snapshot's own job may come later, and the pool must not delete what the restore reads.
         set_expendable(&pool, source).await?;

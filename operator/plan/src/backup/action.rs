@@ -90,6 +90,7 @@ pub struct Problem {
 impl Problem {
     pub(super) const NOT_FOUND: &str = "BackupNotFound";
     pub(super) const DAMAGED: &str = "BackupDamaged";
+    pub(super) const EXPENDED: &str = "Expended";
     pub(super) const NO_MOVER: &str = "MoverUnreachable";
 
     pub(super) fn new(reason: &'static str, message: impl ToString) -> Self {

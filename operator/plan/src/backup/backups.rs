@@ -12,6 +12,7 @@ use serde_json::json;
 use super::targets::{check_key, run};
 use super::{
     Action, Change, Memory, Object, Pass, Problem, internal_owner, is_deleted, is_lost, name, time, uid,
+    why_expended,
 };
 use crate::claim_record::ClaimRecord;
 use crate::draft::READY;
@@ -29,6 +30,8 @@ enum Stage {
     Sending(Action),
     Complete,
     Lost,
+    /// Its snapshot has given way to writes, as the message tells.
+    Expended(String),
 }
 
 impl<'a> Pass<'a> {
@@ -80,6 +83,9 @@ impl<'a> Pass<'a> {
                 let message =
                     "its snapshot or volume was lost before the data was sent: create another Backup";
                 (BackupPhase::Failed, Problem::new("SnapshotLost", message), None)
+            }
+            (Ok(Stage::Expended(message)), _) => {
+                (BackupPhase::Failed, Problem::new(Problem::EXPENDED, message), None)
             }
             (Ok(Stage::Preparing(_, action) | Stage::Sending(action)), Some(problem)) => {
                 (BackupPhase::Pending, problem, Some(action))
@@ -150,7 +156,10 @@ impl<'a> Pass<'a> {
     ) -> Result<Stage, Problem> {
         match (status.phase, &memory.outcome) {
             (Some(BackupPhase::Ready), _) => return Ok(Stage::Complete),
-            (Some(BackupPhase::Failed), _) => return Ok(Stage::Lost),
+            (Some(BackupPhase::Failed), _) => {
+                let said = status.conditions.iter().find(|ready| ready.reason == Problem::EXPENDED);
+                return Ok(said.map_or(Stage::Lost, |ready| Stage::Expended(ready.message.clone())));
+            }
             (_, Some(Outcome::Backup(info))) => {
                 complete(status, info);
                 return Ok(Stage::Complete);
@@ -158,6 +167,9 @@ impl<'a> Pass<'a> {
             _ => (),
         }
         if is_own(backup, id) {
+            if let Some(why) = self.snapshot_of(backup, id).and_then(why_expended) {
+                return Ok(Stage::Expended(format!("{why}: make room there, and create another Backup")));
+            }
             // The name may have passed to another volume since the id was made.
             let is_right = |snapshot| status.snapshot_id.is_some() || self.history_of(snapshot) == id.history;
             match self.snapshot_of(backup, id) {

@@ -66,6 +66,10 @@ impl<'a> Pass<'a> {
                 _ => needed.extend(is_own(backup, id).then_some(snapshot.id)),
             }
         }
+        // The control plane deletes a base if that gives room. It does not know what several bases share.
+        if self.view.level >= FeatureLevel::EXPENDABLE {
+            short_of_room.retain(|history| bases.keys().filter(|(_, of)| of == history).count() > 1);
+        }
         bases.retain(|(target, history), base| {
             self.writable(target).is_ok() && !short_of_room.contains(history) && self.is_useful(base)
         });

@@ -183,7 +183,17 @@ impl<'a> Pass<'a> {
 }
 
 fn is_lost(snapshot: &Snapshot) -> bool {
-    snapshot.is_going() || matches!(snapshot.state, VolumeState::Faulted { .. })
+    snapshot.is_going()
+        || matches!(snapshot.state, VolumeState::Faulted { .. })
+        || why_expended(snapshot).is_some()
+}
+
+/// Returns the message of a snapshot that a pool has deleted for its space.
+fn why_expended(snapshot: &Snapshot) -> Option<&str> {
+    match &snapshot.state {
+        VolumeState::Unavailable { reason, message } if reason == Problem::EXPENDED => Some(message),
+        _ => None,
+    }
 }
 
 fn internal_owner() -> Option<ObjectUid> {

@@ -337,6 +337,7 @@ fn volume_order(size: u64, replication: Option<DesiredReplication>) -> DesiredVo
         provision: Provision::Create,
         nqn: NQN.to_owned(),
         expendable: false,
+        in_backup: false,
         provenance: None,
         nsid: 1,
         uuid: id.to_bytes(),

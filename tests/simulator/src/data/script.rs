@@ -147,6 +147,7 @@ impl Script {
             provision: Provision::Create,
             nqn: nqn(id),
             expendable: false,
+            in_backup: false,
             provenance: None,
             nsid: 1,
             uuid: id.to_bytes(),

@@ -56,7 +56,7 @@ fn nothing_new_is_stored_or_desired_below_level_20() {
     let stored = String::from_utf8(played.state.encode().unwrap()).unwrap();
     assert!(!stored.contains("\"space\"") && !stored.contains("expendable"), "{stored}");
     let before = played.state.desired(&node(0)).unwrap();
-    assert!(!before.allocate_by_chunk);
+    assert!(!before.allocate_by_chunk && before.volumes.iter().all(|it| !it.in_backup));
 
     played.ask(Mutation::SetFeatureLevel { level: FeatureLevel::CHUNKS }).unwrap();
     let after = played.state.desired(&node(0)).unwrap();
@@ -173,6 +173,71 @@ fn a_base_gives_way_to_a_snapshot_of_a_thin_volume_only_if_that_helps() {
     played.measure(0, base, 400, 400);
     played.take_for(2, false).unwrap();
     assert!(!played.state.snapshots().contains_key(&base));
+}
+
+#[test]
+fn a_base_gives_way_to_a_thick_volume_and_to_growth_only_if_they_fit_then() {
+    for (replicas, grows) in [(1, false), (1, true), (3, false), (3, true)] {
+        let mut played = Played::of(usize::from(replicas));
+        let spec = |mib| VolumeSpec { replicas, ..volume_spec(mib) };
+        played.create(0, spec(400)).unwrap();
+        let base = played.take_for(1, true).unwrap();
+        let ask = |played: &mut Played, mib: u64| match grows {
+            true => {
+                played.change(VolumeChange { size: Some(Bytes((400 + mib) << 20)), ..Default::default() })
+            }
+            false => played.create(1, spec(mib)),
+        };
+        assert!(ask(&mut played, 300).is_err(), "a backup still reads the snapshot");
+        played.apply(Body::MarkExpendable { id: base }).unwrap();
+        ask(&mut played, 700).unwrap_err();
+        played.create(2, VolumeSpec { source: Some(snapshot_name(1)), ..spec(400) }).unwrap_err();
+        assert!(played.is_expendable_on(0, base));
+        ask(&mut played, 300).unwrap();
+        assert!(!played.state.snapshots().contains_key(&base));
+        played.change_leader();
+    }
+}
+
+#[test]
+fn a_new_volume_prefers_a_pool_where_no_base_gives_way() {
+    let mut played = Played::of(2);
+    played.create(0, volume_spec(400)).unwrap();
+    played.create(1, volume_spec(600)).unwrap();
+    let base = played.take_base(1);
+    played.create(2, volume_spec(300)).unwrap();
+    assert!(played.is_expendable_on(0, base));
+}
+
+#[test]
+fn the_snapshot_of_an_unfinished_backup_names_the_pool_that_has_deleted_it() {
+    for replicas in [1, 3] {
+        let mut played = Played::of(3);
+        played.create(0, VolumeSpec { thin: true, ..replicated(replicas) }).unwrap();
+        played.take_for(1, false).unwrap();
+        let (id, last) = (played.take_for(2, true).unwrap(), replicas - 1);
+        let desired = played.state.desired(&node(last)).unwrap().volumes;
+        assert_eq!(Vec::from_iter(desired.iter().filter(|it| it.in_backup).map(|it| it.id)), [id]);
+        let mut seen = played.state.last_report(&node(last), id).unwrap().clone();
+        seen.health = VolumeHealth::Unavailable { reason: "Expended".into(), message: String::new() };
+        played.say(last, |said| said.volumes = [(id, seen)].into());
+        let state = format!("{:?}", played.state.snapshots()[&id].state);
+        assert!(state.contains("Expended") && state.contains(&format!("node n{last}")), "{state}");
+    }
+}
+
+#[test]
+fn a_snapshot_of_a_thick_volume_returns_only_if_its_reservation_fits() {
+    for (mib, fits) in [(100, true), (300, false)] {
+        let mut played = Played::of(1);
+        played.create(0, volume_spec(400)).unwrap();
+        played.data.insert(name(0).to_string(), 400);
+        let adopt = Some(played.take_for(1, false).unwrap());
+        played.ask(Mutation::DeleteSnapshot { name: snapshot_name(1), uid: None }).unwrap();
+        played.thin(1, 0, mib, mib);
+        let back = Mutation::CreateSnapshot { name: snapshot_name(1), uid: None, volume: name(0), adopt };
+        assert_eq!(played.ask(back).is_ok(), fits, "beside {mib} MiB");
+    }
 }
 
 #[test]

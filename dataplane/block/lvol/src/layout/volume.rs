@@ -1,13 +1,14 @@
 //! Page of one volume: identity, size, root of its extent map, and replication state.
 
-use basalt_ids::{KeyCheck, KeyId, Provenance, ReplicaId, WrappedKey};
-use basalt_replica_wire::{ScrubRecord, Session};
+use basalt_ids::{KeyCheck, KeyId, Provenance, WrappedKey};
+use basalt_replica_wire::ScrubRecord;
 use thiserror::Error;
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 use super::page::{RawPointer, at, put};
-use super::{LEVELS_MAX, PAGE_BYTES, PAGE_HEADER_BYTES, PageHeader, PagePointer, RecordPointer, checksum};
+use super::replica::{RawReplica, ReplicaRecord};
+use super::{LEVELS_MAX, PAGE_BYTES, PAGE_HEADER_BYTES, PageHeader, PagePointer, checksum};
 use crate::id::{Epoch, Generation, PurgeOrder, VolumeId};
 
 /// Longest NQN in bytes (NVMe Base 2.0, 4.5).
@@ -16,18 +17,12 @@ pub const NQN_BYTES_MAX: usize = 223;
 pub const NAME_BYTES_MAX: usize = 253;
 /// Size of a serial number in bytes (NVMe Base 2.0, Identify Controller, SN).
 pub const SERIAL_BYTES: usize = 20;
-/// Most entries of a replica's history. Older ones are dropped.
-pub const HISTORY_MAX: usize = 16;
 
 const FLAG_THICK: u32 = 1;
 const FLAG_READ_ONLY: u32 = 2;
 const FLAG_SNAPSHOT: u32 = 4;
 const FLAG_HIDDEN: u32 = 8;
 const FLAGS: u32 = FLAG_THICK | FLAG_READ_ONLY | FLAG_SNAPSHOT | FLAG_HIDDEN;
-/// Version of the replication state of a volume that is not a replica.
-const PLAIN_VERSION: u32 = 0;
-/// Version of the replication state of a replica. A program without replication isolates such a volume.
-const REPLICA_VERSION: u32 = 1;
 
 /// Byte map in docs/internals/disk-format.md, "Volume": follows the page header.
 #[derive(FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
@@ -97,48 +92,6 @@ struct RawKey {
     wrap: [u8; WrappedKey::WRAP_BYTES_MAX],
 }
 
-#[derive(FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
-#[repr(C)]
-struct RawReplica {
-    version: U32,
-    in_sync: U32,
-    boot: [u8; 16],
-    entries: U32,
-    reserved: [u8; 4],
-    history: [RawEntry; HISTORY_MAX],
-    pages: [RawRecordPage; 2],
-    membership: RawMembership,
-}
-
-const _: () = assert!(size_of::<RawReplica>() == 656);
-
-#[derive(Clone, Copy, Default, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
-#[repr(C)]
-struct RawEntry {
-    incarnation: U64,
-    counter: U64,
-    set_version: U64,
-    reserved: [u8; 8],
-}
-
-#[derive(Clone, Copy, Default, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
-#[repr(C)]
-struct RawRecordPage {
-    /// Its checksum field holds the salt.
-    page: RawPointer,
-    reserved: [u8; 16],
-}
-
-#[derive(Clone, Copy, Default, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
-#[repr(C)]
-struct RawMembership {
-    replica: U32,
-    block_bytes: U32,
-    has_session: U64,
-    /// Incarnation and counter of the epoch, mirror, number.
-    session: [U64; 4],
-}
-
 /// Identity that hosts see. Fixed for the volume's life, because a host drops a namespace whose identity
 /// changes.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -168,39 +121,13 @@ pub struct VolumeFlags {
     pub hidden: bool,
 }
 
-/// Entry of a replica's history: the version of the in-sync set at an epoch.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct HistoryEntry {
-    /// Epoch of the entry.
-    pub epoch: Epoch,
-    /// Version of the in-sync set.
-    pub set_version: u64,
-}
-
-/// Role of a logical volume as a replica of a replicated volume.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Membership {
-    /// Number of the replica.
-    pub replica: ReplicaId,
-    /// Block size in bytes that hosts see: 512 or 4096, whatever the pool has.
-    pub block_bytes: u32,
-    /// Last session that began.
-    pub session: Option<Session>,
-}
-
-/// Replication state of a volume.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ReplicaRecord {
-    /// True if in sync at the time of writing. For a replica, the member record supersedes this.
-    pub in_sync: bool,
-    /// Boot id of the daemon that wrote it last. For a replica, the member record supersedes this.
-    pub boot: [u8; 16],
-    /// Epochs and set versions, the latest last. At most [`HISTORY_MAX`].
-    pub history: Vec<HistoryEntry>,
-    /// Role in a replicated volume. `None` if the volume is not a replica.
-    pub membership: Option<Membership>,
-    /// Pages of the member record. A replica without them has lost its record.
-    pub pages: Option<RecordPointer>,
+/// Mark of a snapshot that its pool may delete for its space. Earlier kinds go first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Expendable {
+    /// Nothing reads it, as with the base of the next backup. It gives way to any request.
+    Idle = 1,
+    /// A backup reads it. It gives way only to a write.
+    InUse = 2,
 }
 
 /// Record of a volume, without its extent map.
@@ -239,8 +166,8 @@ pub struct VolumeRecord {
     pub replica: ReplicaRecord,
     /// True if the data has checksums.
     pub checksums: bool,
-    /// True for a snapshot that the pool deletes when it needs the space.
-    pub expendable: bool,
+    /// Set for a snapshot that the pool deletes when it needs the space.
+    pub expendable: Option<Expendable>,
     /// State of the scrubs of the data.
     pub scrub: ScrubRecord,
     /// Facts that the control plane keeps here. The pool only stores them.
@@ -310,7 +237,7 @@ impl VolumeRecord {
             nsid: self.identity.nsid.into(),
             levels: map.levels.into(),
             checksums: self.checksums.into(),
-            expendable: self.expendable.into(),
+            expendable: self.expendable.map_or(0, |kind| kind as u8),
             nqn_bytes: length(&self.identity.nqn, NQN_BYTES_MAX),
             name_bytes: length(&self.name, NAME_BYTES_MAX),
             nqn: padded(self.identity.nqn.as_bytes()),
@@ -382,7 +309,9 @@ impl VolumeRecord {
             key: raw.key.key()?,
             replica: raw.replica.record()?,
             checksums: raw.checksums != 0,
-            expendable: raw.expendable != 0,
+            expendable: [Expendable::Idle, Expendable::InUse]
+                .into_iter()
+                .find(|it| *it as u8 == raw.expendable),
             scrub: ScrubRecord::from_words(raw.scrub.map(|pair| pair.map(U64::get))),
             provenance: raw.provenance.record()?,
         };
@@ -428,81 +357,6 @@ impl RawKey {
     }
 }
 
-impl RawReplica {
-    fn of(replica: &ReplicaRecord) -> Self {
-        assert!(replica.history.len() <= HISTORY_MAX, "older entries are forgotten before");
-        let mut history = [RawEntry::default(); HISTORY_MAX];
-        for (raw, entry) in history.iter_mut().zip(&replica.history) {
-            raw.incarnation = entry.epoch.incarnation.into();
-            raw.counter = entry.epoch.counter.into();
-            raw.set_version = entry.set_version.into();
-        }
-        Self {
-            version: replica.membership.map_or(PLAIN_VERSION, |_| REPLICA_VERSION).into(),
-            in_sync: U32::new(u32::from(replica.in_sync)),
-            boot: replica.boot,
-            entries: U32::new(u32::try_from(replica.history.len()).expect("bounded above")),
-            reserved: [0; 4],
-            history,
-            pages: [0, 1].map(|copy| {
-                let page = replica
-                    .pages
-                    .map(|pages| PagePointer { number: pages.numbers[copy], checksum: pages.salt });
-                RawRecordPage { page: RawPointer::of(page), reserved: [0; 16] }
-            }),
-            membership: replica.membership.map(RawMembership::of).unwrap_or_default(),
-        }
-    }
-
-    fn record(&self) -> Result<ReplicaRecord, DamageReason> {
-        let membership = match self.version.get() {
-            PLAIN_VERSION => None,
-            REPLICA_VERSION => Some(self.membership.membership()?),
-            _ => return Err(DamageReason::Field("version of the replication state")),
-        };
-        let entries = self.entries.get() as usize;
-        if entries > HISTORY_MAX {
-            return Err(DamageReason::Field("history"));
-        }
-        let history = self.history[..entries].iter().map(|raw| HistoryEntry {
-            epoch: Epoch { incarnation: raw.incarnation.get(), counter: raw.counter.get() },
-            set_version: raw.set_version.get(),
-        });
-        let pages = self.pages[0].page.pointer()?.zip(self.pages[1].page.pointer()?);
-        let pages = pages
-            .map(|(even, odd)| RecordPointer { numbers: [even.number, odd.number], salt: even.checksum });
-        Ok(ReplicaRecord {
-            in_sync: self.in_sync.get() != 0,
-            boot: self.boot,
-            history: history.collect(),
-            membership,
-            pages,
-        })
-    }
-}
-
-impl RawMembership {
-    fn of(membership: Membership) -> Self {
-        let words = |Session { epoch, mirror, number }| [epoch.incarnation, epoch.counter, mirror, number];
-        Self {
-            replica: membership.replica.0.into(),
-            block_bytes: membership.block_bytes.into(),
-            has_session: U64::new(membership.session.is_some().into()),
-            session: membership.session.map(words).unwrap_or_default().map(U64::new),
-        }
-    }
-
-    fn membership(&self) -> Result<Membership, DamageReason> {
-        let block_bytes @ (512 | 4096) = self.block_bytes.get() else {
-            return Err(DamageReason::Field("block size of the replica"));
-        };
-        let [incarnation, counter, mirror, number] = self.session.map(U64::get);
-        let session = Session { epoch: Epoch { incarnation, counter }, mirror, number };
-        let session = (self.has_session.get() != 0).then_some(session);
-        Ok(Membership { replica: ReplicaId(self.replica.get()), block_bytes, session })
-    }
-}
-
 pub(super) fn text(field: &[u8], length: U16, longest: usize) -> Option<String> {
     let length = usize::from(length.get());
     if length > longest.min(field.len()) {
@@ -524,9 +378,12 @@ pub(super) fn padded<const N: usize>(bytes: &[u8]) -> [u8; N] {
 
 #[cfg(test)]
 mod tests {
+    use basalt_ids::ReplicaId;
+    use basalt_replica_wire::Session;
+
     use super::*;
     use crate::id::PoolId;
-    use crate::layout::{PageKind, PageNumber};
+    use crate::layout::{HistoryEntry, Membership, PageKind, PageNumber, RecordPointer};
 
     #[test]
     fn the_provenance_has_the_documented_bytes() {
@@ -538,7 +395,7 @@ mod tests {
     fn record() -> VolumeRecord {
         VolumeRecord {
             checksums: true,
-            expendable: true,
+            expendable: Some(Expendable::InUse),
             provenance: Some(Provenance::new(5, 3, "{}".into())),
             scrub: ScrubRecord::from_words([[1, 2], [3, 4], [5, 6], [7, 8], [9, 10]]),
             id: VolumeId::from_bytes([9; 16]),
@@ -607,6 +464,7 @@ mod tests {
     #[test]
     fn volumes_round_trip() {
         assert_eq!(VolumeRecord::decode(&encoded()), Ok((record(), map())));
+        assert_eq!(encoded()[PAGE_HEADER_BYTES + 123], 2, "the documented mark of a snapshot in use");
     }
 
     #[test]

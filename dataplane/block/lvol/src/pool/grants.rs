@@ -193,7 +193,7 @@ impl State {
     }
 
     /// Returns the volume, extent and chunks of a call for a grant.
-    fn write_of(&self, call: &MetadataCall) -> Option<(&VolumeData, u64, Wanted)> {
+    pub(super) fn write_of(&self, call: &MetadataCall) -> Option<(&VolumeData, u64, Wanted)> {
         match (self.volumes.get(&call.volume)?, &call.request) {
             (Volume::Ready(data), MetadataRequest::GrantWrite { extent, wanted }) => {
                 Some((data, *extent, *wanted))

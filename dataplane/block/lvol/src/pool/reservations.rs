@@ -32,7 +32,7 @@ impl Pool {
 }
 
 impl VolumeData {
-    fn is_guaranteed(&self) -> bool {
+    pub(super) fn is_guaranteed(&self) -> bool {
         self.record.flags.thick && !self.record.flags.snapshot && self.map.is_active() && !self.is_waived
     }
 }

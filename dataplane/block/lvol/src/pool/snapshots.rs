@@ -154,7 +154,7 @@ impl Inner {
             created: 0,
             scrub: Default::default(),
             deleted: None,
-            expendable: false,
+            expendable: None,
             provenance: None,
             ..data.record.clone()
         };

@@ -16,6 +16,7 @@ use super::grants::Decision;
 use super::metadata_server::reply;
 use super::state::{EXTENT, Until};
 use super::{Inner, State};
+use crate::layout::Expendable;
 use crate::metadata_client::MetadataCall;
 
 /// Longest wait for space. Reached only behind a request that hangs on its disk. Shorter than the timeouts of
@@ -24,8 +25,10 @@ pub(super) const WAIT_MAX: Duration = Duration::from_secs(10);
 /// Longest wait of a call that depends on purges. Each purge restarts its [`WAIT_MAX`], and there may be
 /// many.
 const WAIT_WITH_PURGES_MAX: Duration = Duration::from_secs(25);
-/// Time after which a call no longer waits for compaction if an expendable snapshot can give way.
+/// Time after which a call no longer waits for compaction if an idle snapshot can give way.
 const COMPACTION_WAIT_MAX: Duration = Duration::from_secs(1);
+/// Time before a call's deadline from which the snapshot of an unfinished backup gives way too.
+const BACKUP_MARGIN: Duration = Duration::from_secs(5);
 /// Interval between two polls. Doubles up to the maximum while no call gets an answer.
 const POLL_MIN: Duration = Duration::from_micros(50);
 const POLL_MAX: Duration = Duration::from_millis(4);
@@ -244,7 +247,9 @@ impl Inner {
         };
         let now = self.handle.now();
         let is_late = now + WAIT_WITH_PURGES_MAX >= waiter.final_deadline + COMPACTION_WAIT_MAX;
-        if (help.is_none() || is_late) && self.drop_expendable(Some(waiter.call.volume)) {
+        let is_last_resort = help.is_none() || now + BACKUP_MARGIN >= waiter.deadline;
+        let last = if is_last_resort { Expendable::InUse } else { Expendable::Idle };
+        if (help.is_none() || is_late) && self.drop_expendable(shortage, &waiter.call, last) {
             (waiter.pass, waiter.last_change) = (None, None);
             waiter.deadline = waiter.final_deadline.min(now + WAIT_MAX);
             return Some(Help::InProgress);

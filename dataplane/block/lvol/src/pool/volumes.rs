@@ -86,7 +86,7 @@ impl NewVolume {
             deleted: None,
             key: self.key,
             checksums: self.checksums,
-            expendable: false,
+            expendable: None,
             provenance: None,
             scrub: Default::default(),
             replica: ReplicaRecord::default(),

@@ -11,7 +11,7 @@ use basalt_bdev::{BlockDevice, BlockSize, IoError};
 use basalt_dma::crc32c;
 use basalt_ids::{KeyCheck, KeyId, ReplicaId, SetVersion, WrappedKey};
 use basalt_lvol::id::{Epoch, Generation, PurgeOrder, Revision};
-use basalt_lvol::layout::{SLOT_OFFSETS, StoredRecord, Superblock, SuperblockError};
+use basalt_lvol::layout::{Expendable, SLOT_OFFSETS, StoredRecord, Superblock, SuperblockError};
 use basalt_lvol::{DiskRefusal, ImportError, NewVolume, Pool, PoolHealth, VolumeStatus, inspect};
 use basalt_reactor::Handle;
 use basalt_replica_wire::{MemberRecord, PageCheck, ScrubRecord, Session};
@@ -451,7 +451,7 @@ async fn chunks(handle: Handle, pool: Pool) {
         }
         if number != 1 {
             pool.snapshot(volume_id(1), snapshot(number)).await.unwrap();
-            pool.set_expendable(volume_id(number), number == 3).await.unwrap();
+            pool.set_expendable(volume_id(number), (number == 3).then_some(Expendable::Idle)).await.unwrap();
         }
     }
 }
@@ -470,7 +470,7 @@ fn a_pool_that_allocates_by_chunk_is_read() {
             let mut expected = vec![0; 1 << 20];
             pages.iter().for_each(|(page, value)| expected[page * PAGE..][..PAGE].fill(*value));
             assert!(Bytes::open(&handle, &*device).read(0, 1 << 20).await.unwrap() == expected, "{number}");
-            assert_eq!(record.expendable, number == 3);
+            assert_eq!(record.expendable, (number == 3).then_some(Expendable::Idle));
         }
     });
 }

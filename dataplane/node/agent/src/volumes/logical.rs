@@ -6,7 +6,7 @@ use basalt_bdev::BlockDevice;
 use basalt_clock::{mark, planted};
 use basalt_desired::{Content, DesiredVolume, Problem, Provision, Reason};
 use basalt_exports::{Export, ReplicaPath};
-use basalt_lvol::layout::{DamageReason, SERIAL_BYTES, VolumeIdentity, VolumeRecord};
+use basalt_lvol::layout::{DamageReason, Expendable, SERIAL_BYTES, VolumeIdentity, VolumeRecord};
 use basalt_lvol::{
     LogicalVolume, NewSnapshot, NewVolume, Pool, PoolHealth, ReadOnlyReason, VolumeError, VolumeStatus,
 };
@@ -147,9 +147,11 @@ async fn protect(pool: &Pool, wanted: &DesiredVolume) -> Result<(), Problem> {
 /// Sets or clears the mark that lets the pool delete a snapshot. A read-only pool is a failure here, so that
 /// the change is retried.
 pub(crate) async fn set_expendable(pool: &Pool, wanted: &DesiredVolume) -> Result<(), Problem> {
+    let mark =
+        wanted.expendable.then_some(Expendable::Idle).or(wanted.in_backup.then_some(Expendable::InUse));
     match pool.volume(wanted.id) {
-        Some(VolumeStatus::Ready(record, _)) if record.expendable != wanted.expendable => {
-            pool.set_expendable(wanted.id, wanted.expendable).await.map_err(|error| volume_problem(&error))
+        Some(VolumeStatus::Ready(record, _)) if record.expendable != mark => {
+            pool.set_expendable(wanted.id, mark).await.map_err(|error| volume_problem(&error))
         }
         _ => Ok(()),
     }
@@ -157,7 +159,7 @@ pub(crate) async fn set_expendable(pool: &Pool, wanted: &DesiredVolume) -> Resul
 
 /// True for an expendable snapshot that its pool has deleted. A read-only pool may lack its last change.
 pub(crate) fn is_expended(pool: &Pool, wanted: &DesiredVolume) -> bool {
-    wanted.expendable && pool.volume(wanted.id).is_none() && matches!(pool.health(), PoolHealth::Online)
+    wanted.gives_way() && pool.volume(wanted.id).is_none() && matches!(pool.health(), PoolHealth::Online)
 }
 
 /// Writes the volume's name into its record. A read-only pool keeps the old name.

@@ -305,6 +305,7 @@ pub(crate) fn wanted(number: u8, size: u64) -> DesiredVolume {
         provision: Provision::Create,
         nqn: format!("nqn.2026-01.storage.basalt:volume:{number}"),
         expendable: false,
+        in_backup: false,
         provenance: None,
         nsid: 1,
         uuid: [number; 16],

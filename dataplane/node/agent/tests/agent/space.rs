@@ -1,6 +1,7 @@
 //! Allocation by chunk, snapshots that give way, and the space of each volume.
 
 use std::rc::Rc;
+use std::time::Duration;
 
 use basalt_agent::{
     AccessError, Agent, Content, DesiredNode, DesiredVolume, NodeReport, Provision, Reason, VolumeHealth,
@@ -48,7 +49,7 @@ async fn with_snapshot(handle: &Handle) -> (Rc<Node>, Agent, DesiredVolume) {
 
 fn is_marked(agent: &Agent, number: u8) -> bool {
     let status = agent.pool("pool").unwrap().volume(volume_id(number));
-    matches!(status, Some(VolumeStatus::Ready(record, _)) if record.expendable)
+    matches!(status, Some(VolumeStatus::Ready(record, _)) if record.expendable.is_some())
 }
 
 #[test]
@@ -104,6 +105,51 @@ fn a_base_gives_way_to_a_host_and_is_never_taken_again() {
         agent.apply(state).await.unwrap();
         let report = settled(&handle, &agent).await;
         assert_eq!((report.deleted.len(), report.problems), (1, Vec::new()));
+    });
+}
+
+#[test]
+fn the_snapshot_of_a_backup_gives_way_under_its_reader_which_never_gets_other_data() {
+    run(6, |handle| async move {
+        let (node, agent, volume) = with_snapshot(&handle).await;
+        let sent = DesiredVolume { expendable: false, in_backup: true, ..base(2, 1) };
+        apply(&handle, &agent, 3, &[volume, sent]).await;
+        let reader = agent.snapshot_access().open(volume_id(2)).await.unwrap();
+        let read = async {
+            loop {
+                match reader.read(15 * MIB, 4096).await {
+                    Ok((data, lost)) => assert!(data == [1; 4096] && lost.is_empty()),
+                    Err(error) => return error,
+                }
+                handle.sleep(Duration::from_micros(200)).await;
+            }
+        };
+        let (error, ()) = futures::join!(read, fill(&handle, &node, 16, 2));
+        assert!(matches!(error, AccessError::NotHere(_)), "{error}");
+        assert!(matches!(reader.changes(None, 0, 1).await, Err(AccessError::NotHere(_))));
+        let report = eventually(&handle, &agent, |it| health_of(it, 2) != VolumeHealth::Online).await;
+        assert_eq!(problem_of(&health_of(&report, 2)).reason, Reason::Expended);
+    });
+}
+
+#[test]
+fn the_charge_of_a_deleted_volume_passes_to_its_snapshot_at_once() {
+    run(7, |handle| async move {
+        let node = Node::with_disk("/disk", 32 * MIB);
+        let (agent, volume) = (node.start(&handle).await, thin(1, 8192 * MIB));
+        apply(&handle, &agent, 1, std::slice::from_ref(&volume)).await;
+        let bytes = Bytes::open(&handle, &*node.device(volume_id(1)));
+        // So many leaves are counted in the background.
+        for leaf in 0..16 {
+            bytes.write(leaf * 512 * MIB + CHUNK, &[1; 4096]).await.unwrap();
+        }
+        apply(&handle, &agent, 2, &[volume, snapshot(2, 1)]).await;
+        eventually(&handle, &agent, |report| report.space.len() == 2).await;
+        let state = DesiredNode { tombstones: vec![tombstone(1, 1)], ..desired(3) };
+        agent.apply(DesiredNode { volumes: vec![snapshot(2, 1)], ..state }).await.unwrap();
+        assert_eq!(settled(&handle, &agent).await.space[&volume_id(2)].charged, MIB);
+        handle.sleep(Duration::from_secs(3)).await;
+        assert_eq!(agent.pool_counts()[0].space[0].space.exclusive, MIB);
     });
 }
 

@@ -371,6 +371,7 @@ pub(crate) mod tests {
             provision: Provision::Expect,
             nqn: "nqn.2026-01.storage.basalt:volume:7".into(),
             expendable: false,
+            in_backup: false,
             provenance: None,
             nsid: 1,
             uuid: [7; 16],

@@ -130,6 +130,21 @@ fn only_the_snapshot_of_a_complete_backup_is_expendable() {
 }
 
 #[test]
+fn a_backup_whose_snapshot_gave_way_fails_and_names_the_pool() {
+    let mut rig = Rig::new();
+    rig.is_store_down = true;
+    rig.ask("b");
+    rig.reaches("b", "StoreUnavailable");
+    rig.control.state().snapshots().values().for_each(|snapshot| rig.control.expend(snapshot));
+    rig.until(|rig| rig.snapshots().is_empty());
+    rig.edit("b")["reclaimPolicy"] = json!("Retain");
+    rig.round();
+    rig.reaches("b", "Expended");
+    assert!(rig.status("b")["conditions"].to_string().contains("pool pool of node n was full"));
+    assert!(rig.status("b")["phase"] == "Failed" && rig.store.is_empty());
+}
+
+#[test]
 fn a_lost_snapshot_is_not_taken_again() {
     let mut rig = Rig::new();
     rig.is_store_down = true;

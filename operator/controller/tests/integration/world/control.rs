@@ -90,6 +90,21 @@ impl Control {
         }
     }
 
+    /// Reports that its pool has deleted a snapshot for its space.
+    pub(crate) fn expend(&self, snapshot: &Snapshot) {
+        let health = VolumeHealth::Unavailable { reason: "Expended".into(), message: String::new() };
+        self.apply(Body::ReportNode(ReportNode {
+            node: snapshot.placement.node.clone(),
+            instance: InstanceId::from_random(7),
+            boot: BootId::from_random(3),
+            observed: None,
+            volumes: [(snapshot.id, VolumeObserved { health, ..snapshot.observed.clone().unwrap() })].into(),
+            trash: BTreeMap::new(),
+            space: BTreeMap::new(),
+            newer: BTreeMap::new(),
+        }));
+    }
+
     fn read<T>(&self, read: impl FnOnce(&State) -> T) -> Result<T, ControlPlaneError> {
         match self.faults.call() {
             Fate::Answered => Ok(read(&self.held().state)),
@@ -246,7 +261,7 @@ fn daemon_works(held: &mut Held, name: &NodeName) {
         (
             volume.id,
             VolumeObserved {
-                health: VolumeHealth::Online,
+                health: health_of(&held.state, volume.id),
                 size: Bytes(volume.size),
                 generation: volume.generation.0,
                 allocated: (!volume.thin).then_some(Bytes(volume.size)),
@@ -305,4 +320,11 @@ fn rejected(refusal: &Refusal) -> Rejection {
         RefusalKind::NoPool => RejectionKind::NoPool,
     };
     Rejection { kind, message: refusal.to_string() }
+}
+
+/// Health that a daemon reports. A snapshot that has given way stays away.
+fn health_of(state: &State, id: VolumeId) -> VolumeHealth {
+    let last = state.snapshots().get(&id).and_then(|it| Some(it.observed.as_ref()?.health.clone()));
+    last.filter(|it| matches!(it, VolumeHealth::Unavailable { reason, .. } if reason == "Expended"))
+        .unwrap_or(VolumeHealth::Online)
 }

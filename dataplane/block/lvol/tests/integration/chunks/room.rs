@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use basalt_bdev::{BlockDevice, IoError};
 use basalt_lvol::id::{Epoch, Generation};
+use basalt_lvol::layout::Expendable;
 use basalt_lvol::{PoolHealth, VolumeError, VolumeStatus, inspect};
 use basalt_reactor::Handle;
 use futures::future::join_all;
@@ -130,15 +131,15 @@ fn an_expendable_snapshot_gives_way_to_a_write_and_no_other_does() {
         rig.create_full(5, EXTENT, true).await;
         for (origin, number) in [(1, 2), (5, 6)] {
             rig.snapshot(origin, number).await;
-            rig.pool.set_expendable(volume_id(number), true).await.unwrap();
+            rig.pool.set_expendable(volume_id(number), Some(Expendable::Idle)).await.unwrap();
         }
-        rig.pool.set_expendable(volume_id(2), false).await.unwrap();
+        rig.pool.set_expendable(volume_id(2), None).await.unwrap();
         rig.overwrite(1, 2).await.unwrap_err();
-        rig.pool.set_expendable(volume_id(2), true).await.unwrap();
+        rig.pool.set_expendable(volume_id(2), Some(Expendable::Idle)).await.unwrap();
         rig.pool.export().await.unwrap();
         let mut rig = rig.import(disk).await;
         rig.overwrite(1, 3).await.unwrap();
-        assert!(matches!(rig.pool.set_expendable(volume_id(2), false).await, Err(VolumeError::NotFound(_))));
+        assert!(matches!(rig.pool.set_expendable(volume_id(2), None).await, Err(VolumeError::NotFound(_))));
         assert!(matches!(rig.pool.volume(volume_id(6)), Some(VolumeStatus::Ready(..))), "it holds nothing");
         assert_eq!(rig.pool.usage().expendable_dropped, 1);
         rig.contents.remove(&2);
@@ -151,11 +152,67 @@ fn an_expendable_snapshot_gives_its_reservation_to_a_new_volume_that_fits_then()
     both_ways(async |mut rig, _| {
         rig.create_full(1, 10 * EXTENT, false).await;
         rig.snapshot(1, 2).await;
-        rig.pool.set_expendable(volume_id(2), true).await.unwrap();
+        rig.pool.set_expendable(volume_id(2), Some(Expendable::Idle)).await.unwrap();
         rig.pool.create_volume(volume(8, 100 * MIB)).await.unwrap_err();
         assert_eq!(rig.pool.usage().expendable_dropped, 0);
         rig.create(8, 15 * EXTENT, false).await;
         assert_eq!(rig.pool.usage().expendable_dropped, 1);
+    });
+}
+
+#[test]
+fn a_snapshot_in_use_gives_way_only_to_a_write_and_after_idle_ones() {
+    both_ways(async |mut rig, _| {
+        for (origin, mark) in [(1, Expendable::InUse), (3, Expendable::Idle)] {
+            rig.create_full(origin, 6 * EXTENT, true).await;
+            rig.snapshot(origin, origin + 1).await;
+            rig.pool.set_expendable(volume_id(origin + 1), Some(mark)).await.unwrap();
+            rig.overwrite(origin, 2).await.unwrap();
+        }
+        rig.create_full(5, rig.pool.free() / PAGE, true).await;
+        rig.pool.create_volume(volume(8, 8 * EXTENT * PAGE)).await.unwrap_err();
+        assert_eq!([2, 4].map(|number| rig.pool.volume(volume_id(number)).is_some()), [true, false]);
+        rig.create_full(6, 8 * EXTENT, true).await;
+        assert_eq!(rig.pool.usage().expendable_dropped, 2);
+        rig.contents.retain(|number, _| ![2, 4].contains(number));
+        rig.check().await;
+    });
+}
+
+#[test]
+fn an_expendable_snapshot_stays_if_its_deletion_gains_nothing() {
+    both_ways(async |mut rig, _| {
+        // A user's snapshot keeps all that base 2 has. Volume 5 keeps all that base 6 has.
+        rig.create_full(1, 2 * EXTENT, false).await;
+        rig.create(5, 4 * EXTENT, true).await;
+        rig.write(5, 0, 1).await;
+        for (origin, number) in [(1, 2), (1, 3), (5, 6)] {
+            rig.snapshot(origin, number).await;
+            let mark = (number != 3).then_some(Expendable::Idle);
+            rig.pool.set_expendable(volume_id(number), mark).await.unwrap();
+        }
+        rig.write(1, 0, 2).await;
+        rig.write(5, EXTENT, 2).await;
+        rig.fill(9).await;
+        rig.try_write(5, 2 * EXTENT..3 * EXTENT, 3).await.unwrap_err();
+        assert_eq!(rig.pool.usage().expendable_dropped, 0);
+        rig.write(5, 0, 4).await;
+        assert_eq!([2, 6].map(|number| rig.pool.volume(volume_id(number)).is_some()), [true, false]);
+    });
+}
+
+#[test]
+fn a_snapshot_from_the_trash_does_not_fill_the_pool_of_thin_volumes() {
+    both_ways(async |mut rig, _| {
+        rig.create_full(1, EXTENT, true).await;
+        rig.snapshot(1, 2).await;
+        rig.overwrite(1, 2).await.unwrap();
+        rig.trash(2).await;
+        rig.create(3, (rig.pool.capacity() / PAGE / EXTENT * 95 / 100 - 1) * EXTENT, false).await;
+        let refused = rig.pool.restore_volume(volume_id(2), Generation(12), Epoch::default()).await;
+        assert!(matches!(refused, Err(VolumeError::Full { .. })), "{refused:?}");
+        rig.delete(3).await;
+        rig.check().await;
     });
 }
 
