@@ -346,10 +346,11 @@ fn a_corrupt_line_that_was_appended_again_is_not_trusted_by_a_replay() {
         slow.faults().inject(Fault::always(OperationKind::Write, IoError::Medium));
         rig.scatter(1).await;
         rig.rot().await;
-        // Each write takes two slots, and the line moves once it holds back 1,344.
-        for _ in 0..700 {
+        // The cleaner wakes as the line begins to hold back the log. One more write makes it move the line.
+        while rig.stats().corrupt_lines == 0 {
             rig.disk().write(MIB, &[2; 4096]).await.unwrap();
         }
+        rig.disk().write(MIB, &[3; 4096]).await.unwrap();
         rig.handle.sleep(3 * SECOND).await;
         rig.reopen().await.unwrap();
         assert_eq!(rig.disk().read(8192, 4096).await, Err(IoError::Medium));
