@@ -187,12 +187,15 @@ impl SlowPath {
 
     async fn write(&self, blocks: Range<u64>, payload: &mut SplitPayload, fua: bool) -> Result<(), IoError> {
         let is_repair = self.disarm(&blocks);
+        // The end of a grant commits the map. A write in place may rely on another's change that is pending.
+        let mut needs_commit = is_repair;
         let mut at = blocks.start;
         while at < blocks.end {
             let begun = self.begin()?;
             match self.volume.lookup(at, blocks.end - at, true) {
                 Lookup::Mapped { disk, lba, blocks } => {
                     self.write_to_disk(disk, lba, blocks, payload, fua).await?;
+                    needs_commit = true;
                     at += blocks;
                 }
                 Lookup::NeedsGrant { blocks } => {
@@ -207,7 +210,10 @@ impl SlowPath {
                 Lookup::Unmapped { .. } => panic!("a write to unmapped blocks needs a grant"),
             }
         }
-        if fua { self.sync_pending().await } else { Ok(()) }
+        if fua && needs_commit && self.volume.has_pending_changes() {
+            self.call(MetadataRequest::Commit { durable: true }).await?;
+        }
+        Ok(())
     }
 
     async fn write_to_disk(

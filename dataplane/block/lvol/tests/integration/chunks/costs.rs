@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use basalt_bdev::{BlockDevice, Channel, Completion, DeviceInfo, OpenError, Rejected, Request};
+use basalt_bdev::{BlockDevice, Channel, Completion, DeviceInfo, OpenError, Operation, Rejected, Request};
 use basalt_clock::{Random, SeededRandom};
 use basalt_reactor::Handle;
 use futures::future::join_all;
@@ -17,13 +17,13 @@ use crate::support::{MIB, in_life, run};
 const SIZE: u64 = 48 * MIB;
 const DEPTH: u64 = 32;
 
-/// Requests with data, and their bytes.
+/// Requests with data, their bytes, and flushes.
 #[derive(Debug, Default)]
-struct Traffic([AtomicU64; 2]);
+struct Traffic([AtomicU64; 3]);
 
 impl Traffic {
-    fn take(&self) -> [u64; 2] {
-        [0, 1].map(|at| self.0[at].swap(0, Ordering::Relaxed))
+    fn take(&self) -> [u64; 3] {
+        [0, 1, 2].map(|at| self.0[at].swap(0, Ordering::Relaxed))
     }
 }
 
@@ -42,10 +42,11 @@ impl BlockDevice for Counted<LateDevice> {
 
 impl Channel for Counted<Box<dyn Channel>> {
     fn submit(&mut self, request: Request) -> Result<(), Rejected> {
-        let bytes = request.payload.len() as u64;
+        let (bytes, is_flush) = (request.payload.len() as u64, request.operation == Operation::Flush);
         self.0.submit(request)?;
         self.1.0[0].fetch_add(bytes.min(1), Ordering::Relaxed);
         self.1.0[1].fetch_add(bytes, Ordering::Relaxed);
+        self.1.0[2].fetch_add(is_flush.into(), Ordering::Relaxed);
         Ok(())
     }
 
@@ -90,12 +91,45 @@ fn a_scattered_write_takes_a_chunk_and_copies_nothing() {
             // The checkpoint and the checksums that they leave to be written count too.
             rig.pool.outdate_copies().await.unwrap();
             handle.sleep(Duration::from_secs(30)).await;
-            let (after, [_, bytes]) = (rig.pool.usage(), traffic.take());
+            let (after, [_, bytes, _]) = (rig.pool.usage(), traffic.take());
             let taken = |of: &basalt_lvol::PoolUsage| of.used + of.loose + of.metadata_used;
             let space = (taken(&after) - taken(&before)) / WRITES;
             println!("volume {number}: {space} bytes of space and {} of traffic for a write", bytes / WRITES);
             assert!(space <= 68 << 10 && bytes / WRITES <= 16 << 10);
         }
+    });
+}
+
+/// Writes a page with FUA to a chunk in each of the first extents of volume 1, one every 30 µs. Returns the
+/// longest time that one took.
+async fn write_staggered(rig: &Rig, extents: u32, chunk: u64) -> Duration {
+    let bytes = rig.bytes(1);
+    let write = async |extent: u32| {
+        rig.handle.sleep(Duration::from_micros(30) * extent).await;
+        let began = rig.handle.now();
+        bytes.write_durably(u64::from(extent) * MIB + (chunk << 16), &[1; 4096]).await.unwrap();
+        rig.handle.now().since(began)
+    };
+    join_all((0..extents).map(write)).await.into_iter().max().unwrap()
+}
+
+#[test]
+fn durable_writes_after_a_snapshot_wait_for_one_group_and_share_its_flush() {
+    run(3, |handle| async move {
+        let (mut rig, traffic) = written(&handle, true).await;
+        rig.snapshot(1, 2).await;
+        // The first write loads the map and a page of checksums.
+        write_staggered(&rig, 1, 1).await;
+        traffic.take();
+        let alone = write_staggered(&rig, 1, 2).await;
+        let [writes, _, flushes] = traffic.take();
+        assert_eq!((writes, flushes), (2, 1), "the data, a flush, and the group");
+
+        let longest = write_staggered(&rig, 24, 3).await;
+        let [.., flushes] = traffic.take();
+        println!("{flushes} flushes; {longest:?} at most, {alone:?} alone");
+        assert!(flushes <= 24 / 3, "three writes arrive during a group, and share the next");
+        assert!(longest < alone * 7 / 4, "a write waits for the running group and for its own");
     });
 }
 

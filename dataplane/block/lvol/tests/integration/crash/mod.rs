@@ -40,6 +40,8 @@ const CHECKSUMMED: [u64; 2] = [2, 5];
 
 /// Remainders of those that also run an ageing workload. The second has checksums.
 const AGEING: [u64; 2] = [1, 4];
+/// One of so many seeds also runs with writes that overlap in time.
+const OVERLAPPING: u64 = 3;
 /// Share of seeds whose workloads run again, in a pool that allocates by chunk from some moment on.
 const BY_CHUNK: (u64, u64) = (6, 11);
 
@@ -254,6 +256,7 @@ fn second_life(
         tight: recorded.start.tight,
         checksums: recorded.start.checksums,
         ageing: recorded.start.ageing,
+        overlapping: recorded.start.overlapping,
         switch: recorded.start.switch,
         users: 2,
         existing: survivors(recorded, found),
@@ -351,6 +354,9 @@ fn try_seed(seed: u64, states: usize) -> Result<usize, String> {
         }
         if CHECKSUMMED.contains(&(seed % CACHED)) {
             check(Start { checksums: true, ..start(disks) }, "with checksums")?;
+        }
+        if seed.is_multiple_of(OVERLAPPING) {
+            check(Start { overlapping: true, tight: false, ..start(disks) }, "overlapping")?;
         }
         if AGEING.contains(&(seed % CACHED)) {
             check(Start { ageing: true, checksums: seed % CACHED == AGEING[1], ..start(disks) }, "ageing")?;

@@ -2,6 +2,7 @@
 
 mod ageing;
 mod checksums;
+mod overlap;
 mod trash;
 
 use std::cell::RefCell;
@@ -44,6 +45,8 @@ pub(crate) struct Start {
     pub(crate) checksums: bool,
     /// Snapshots come and go, and the pool is compacted all the time.
     pub(crate) ageing: bool,
+    /// Kind of workload: several writes to one volume are in flight.
+    pub(crate) overlapping: bool,
     /// Time after which the pool switches to allocation by chunk.
     pub(crate) switch: Option<Duration>,
     /// Number of concurrent users. 0: the workload only creates the pool.
@@ -70,6 +73,7 @@ impl Start {
             tight: seed % 4 == 2 && users > 0,
             checksums: false,
             ageing: false,
+            overlapping: false,
             switch: None,
             users,
             existing: Histories::new(),
@@ -210,6 +214,7 @@ pub(crate) fn workload(start: Start) -> RecordedWorkload {
                 tight: start.tight,
                 checksums: start.checksums,
                 ageing: start.ageing,
+                overlapping: start.overlapping,
                 extent: pool.extent_bytes(),
                 stamps: seed << 32 | user << 24,
             };
@@ -252,6 +257,7 @@ struct User {
     tight: bool,
     checksums: bool,
     ageing: bool,
+    overlapping: bool,
     /// Size of an extent in bytes.
     extent: u64,
     stamps: u64,
@@ -279,6 +285,9 @@ impl User {
             }
             if self.ageing {
                 self.age().await;
+            }
+            if self.overlapping {
+                self.write_side_by_side().await;
             }
             if self.tight {
                 self.work_in_little_room().await;
