@@ -4,7 +4,7 @@
 //! answer proves nothing: a repeated request finds its own object, and a late one succeeds on a number that
 //! was pruned. So every job loops: it loads the head, stops if that shows its change, and proposes otherwise.
 
-use basalt_calls::{BackupId, BackupInfo, Failure, FailureKind};
+use basalt_calls::{BackupId, BackupInfo, Failure};
 use basalt_clock::planted;
 use basalt_ids::VolumeId;
 use futures::{StreamExt, TryStreamExt, stream};
@@ -165,11 +165,11 @@ impl History<'_> {
             return Ok(());
         }
         let message = format!(
-            "the target is incomplete, because {HISTORIES}/{} has objects of run {last_run}, which is newer than \
+            "{HISTORIES}/{} has objects of run {last_run}, which is newer than \
              every head: finish copying the target, or put the newest head back",
             self.id
         );
-        Err(Failure::new(FailureKind::Unavailable, message))
+        Err(Failure::of_incomplete_target(message))
     }
 
     /// Proposes a changed head as its own successor. Returns the store's answer.

@@ -9,7 +9,7 @@
 
 mod transfer;
 
-use basalt_calls::{BackupInfo, Failure, FailureKind};
+use basalt_calls::{BackupInfo, BackupOrder, Failure, FailureKind};
 use basalt_clock::{mark, planted};
 use uuid::Uuid;
 
@@ -155,14 +155,41 @@ async fn inherit(history: History<'_>, head: &Head, size: u64, run: &mut Run) ->
     Ok(None)
 }
 
+/// Returns the time under which a backup is published. Every release sorts by it, so it is moved between the
+/// times of the backup's neighbours in the logical order.
+async fn date(history: History<'_>, info: &BackupInfo) -> Result<u64> {
+    let own = BackupOrder::of(&info.description.annotations);
+    let entries = if own.is_some() { history.head().await?.backups } else { Vec::new() };
+    // Binary search that begins at the end, where nearly every backup belongs.
+    let (mut low, mut high) = (0, entries.len());
+    while low < high {
+        let middle = if high == entries.len() { high - 1 } else { low.midpoint(high) };
+        let other = match history.manifest(entries[middle]).await {
+            Err(failure) if is_damage(&failure) => None,
+            manifest => BackupOrder::of(&manifest?.info.description.annotations),
+        };
+        if BackupOrder::is_later(own, other).unwrap_or(info.taken_at_ms >= entries[middle].taken_at_ms) {
+            low = middle + 1;
+        } else {
+            high = middle;
+        }
+    }
+    let ahead = entries[..low].last().filter(|earlier| earlier.taken_at_ms > info.taken_at_ms);
+    // Users see whole seconds.
+    let time = ahead.map_or(info.taken_at_ms, |earlier| earlier.taken_at_ms.saturating_add(1000));
+    Ok(entries.get(low).map_or(time, |later| time.min(later.taken_at_ms.saturating_sub(1))))
+}
+
 async fn publish(
     history: History<'_>,
     run: Run,
     info: BackupInfo,
     (end, holes): (Checkpoint, Holes),
 ) -> Result<BackupInfo> {
-    let entry = Entry { id: run.id, run: run.number, taken_at_ms: info.taken_at_ms };
+    let taken_at_ms = date(history, &info).await?;
+    let entry = Entry { id: run.id, run: run.number, taken_at_ms };
     let info = BackupInfo {
+        taken_at_ms,
         stored_bytes: end.root.map_or(0, |root| root.total),
         sent_bytes: end.sent_bytes,
         ..info.with_lost_blocks(holes.blocks())

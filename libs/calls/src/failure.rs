@@ -4,6 +4,8 @@ use serde::{Deserialize, Serialize};
 
 /// Start of the message of a failure that lies in a pool. A released enum gains no variant.
 const OF_POOL: &str = "in the node's pool: ";
+/// Start of the message for an unfinished copy of a target.
+const INCOMPLETE: &str = "the target is incomplete, because ";
 
 /// Failure of a call or a job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
@@ -46,9 +48,20 @@ impl Failure {
         Self::new(FailureKind::Unavailable, format!("{OF_POOL}{message}"))
     }
 
-    /// Returns true if [`Self::of_pool`] has made it.
+    /// Returns true if [`Self::of_pool`] has made it. The operator puts the node's name in front.
     #[must_use]
     pub fn is_of_pool(&self) -> bool {
-        self.message.starts_with(OF_POOL)
+        self.message.contains(OF_POOL)
+    }
+
+    /// Makes a failure of the kind `Unavailable` for a target that lacks a part of its newest backups.
+    pub fn of_incomplete_target(cause: impl std::fmt::Display) -> Self {
+        Self::new(FailureKind::Unavailable, format!("{INCOMPLETE}{cause}"))
+    }
+
+    /// Returns true if [`Self::of_incomplete_target`] has made it.
+    #[must_use]
+    pub fn is_of_incomplete_target(&self) -> bool {
+        self.message.contains(INCOMPLETE)
     }
 }

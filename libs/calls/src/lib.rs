@@ -4,6 +4,7 @@
 //! `docs/internals/node-calls.md` has the protocol.
 
 mod backup_key;
+mod backup_order;
 mod backups;
 mod failure;
 mod holds;
@@ -16,6 +17,7 @@ use basalt_ids::VolumeId;
 use serde::{Deserialize, Serialize};
 
 pub use backup_key::{BackupKey, BackupKeyError, BackupWrap};
+pub use backup_order::BackupOrder;
 pub use backups::{BackupId, BackupIdError, BackupInfo, BackupPage, Description};
 pub use failure::{Failure, FailureKind};
 pub use holds::{HoldCall, HoldState};
