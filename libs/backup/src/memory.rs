@@ -30,6 +30,8 @@ pub struct MemoryImage {
     pub bases: BTreeMap<VolumeId, MemoryImage>,
     /// Offsets of the blocks that read as media errors.
     pub lost: RefCell<BTreeSet<u64>>,
+    /// True if it stands for an import that has data of another backup.
+    pub is_mixed: bool,
     chunks: RefCell<BTreeMap<u64, Rc<Vec<u8>>>>,
 }
 
@@ -151,6 +153,14 @@ impl Source for MemoryImage {
 impl Sink for MemoryImage {
     fn damage(&self) -> Reply<'_, Vec<Range<u64>>> {
         ready(self.lost.borrow().iter().map(|offset| *offset..offset + BLOCK_BYTES).collect())
+    }
+
+    fn read_back(&self, range: Range<u64>) -> Reply<'_, Option<Data>> {
+        Box::pin(async { self.read(range).await.map(Some) })
+    }
+
+    fn is_mixed(&self) -> bool {
+        self.is_mixed
     }
 
     fn poison(&self, hole: Range<u64>) -> Reply<'_, ()> {

@@ -64,12 +64,23 @@ impl From<Vec<u8>> for Data {
     }
 }
 
-/// An image that a restore fills. Calls come one at a time. Writes and zeroes ascend, and both ends of their
-/// ranges are multiples of 64 KiB, or the end of the image.
+/// An image that a restore fills. Changes come one at a time. Writes and zeroes ascend, and both ends of
+/// their ranges are multiples of 64 KiB, or the end of the image.
 pub trait Sink {
     /// Lists the ranges that are known to be unreadable, so that they are fetched although the base had them.
     fn damage(&self) -> Reply<'_, Vec<Range<u64>>> {
         Box::pin(async { Ok(Vec::new()) })
+    }
+
+    /// Reads at most 4 MiB that this restore has not changed yet, so that equal chunks need no fetch. Only
+    /// called where the image's content is unknown. Gives `None` if the image cannot be read back.
+    fn read_back(&self, _range: Range<u64>) -> Reply<'_, Option<Data>> {
+        Box::pin(async { Ok(None) })
+    }
+
+    /// Returns true if an unfinished restore of another backup has written to the image.
+    fn is_mixed(&self) -> bool {
+        false
     }
 
     /// Makes blocks of 4 KiB read as media errors. Called last, for each hole of the backup.
@@ -78,7 +89,7 @@ pub trait Sink {
     /// Writes at most 4 MiB of verified data.
     fn write(&self, offset: u64, bytes: Vec<u8>) -> Reply<'_, ()>;
 
-    /// Makes a range of any length read as zeroes. Only called for an image that began with a base.
+    /// Makes a range of any length read as zeroes. Only called for an image with a base, or a mixed one.
     fn zero(&self, range: Range<u64>) -> Reply<'_, ()>;
 
     /// Reports that the image is complete below `offset`, after each 256 MiB of data. A sink that flushes and

@@ -84,8 +84,10 @@ impl Attempt<'_> {
         base: Option<BackupId>,
     ) -> Result<Outcome, Failure> {
         let source = id.to_string();
-        let (opened, base) = match self.snapshots.import(snapshot, &source, base.is_some()).await {
-            Err(AccessError::BaseAbsent) => (self.snapshots.import(snapshot, &source, false).await, None),
+        let (opened, base) = match self.snapshots.import_reusing(snapshot, &source, base.is_some()).await {
+            Err(AccessError::BaseAbsent) => {
+                (self.snapshots.import_reusing(snapshot, &source, false).await, None)
+            }
             opened => (opened, base),
         };
         let Some(writer) = opened.map_err(failure)? else { return Ok(Outcome::Restored) };
@@ -95,7 +97,7 @@ impl Attempt<'_> {
             return Err(Failure::new(FailureKind::Invalid, message));
         }
         // A backup is fetched over itself in order to repair it, so all rot must be known.
-        let mut next = (base == Some(id)).then_some(0);
+        let mut next = (base == Some(id) && !writer.is_mixed()).then_some(0);
         while let Some(from) = next {
             (self.progress)(from, size);
             next = writer.verify_base(from).await.map_err(failure)?;

@@ -53,6 +53,18 @@ impl Sink for Import<'_> {
         Box::pin(async move { self.0.damage().await.map_err(failure) })
     }
 
+    fn read_back(&self, range: Range<u64>) -> Reply<'_, Option<Data>> {
+        Box::pin(async move {
+            let length = usize::try_from(range.end - range.start).unwrap_or(usize::MAX);
+            let (bytes, lost) = self.0.read(range.start, length).await.map_err(failure)?;
+            Ok(Some(Data { bytes, lost }))
+        })
+    }
+
+    fn is_mixed(&self) -> bool {
+        self.0.is_mixed()
+    }
+
     fn poison(&self, hole: Range<u64>) -> Reply<'_, ()> {
         Box::pin(async move { self.0.poison(hole).await.map_err(failure) })
     }

@@ -18,7 +18,7 @@ const CHUNKS_PER_STEP: usize = 64;
 pub(super) enum Old {
     /// An item of the base, or zeroes.
     Known(Option<Pointer>),
-    /// The base is deleted or damaged here, so everything is written or zeroed.
+    /// The base is deleted or damaged here, so the image itself is compared.
     Unknown,
 }
 
@@ -26,6 +26,8 @@ pub(super) enum Old {
 pub(super) struct Change {
     pub(super) chunks: Range<u64>,
     pub(super) is_zero: bool,
+    /// True if the image may have this content already.
+    pub(super) may_be_equal: bool,
 }
 
 /// Changes that are fetched together, and the pointers to their data.
@@ -97,11 +99,16 @@ impl<'a> Diff<'a> {
             self.stack.pop();
             step.pointers.extend(node.new);
             let (chunks, is_zero) = (self.chunks_of(&node), node.new.is_none());
+            let may_be_equal =
+                !is_zero && matches!(node.old, Old::Unknown) && !self.stale.contains(&node.first);
             match step.changes.last_mut() {
-                Some(last) if last.is_zero == is_zero && last.chunks.end == chunks.start => {
+                Some(last)
+                    if (last.is_zero, last.may_be_equal) == (is_zero, may_be_equal)
+                        && last.chunks.end == chunks.start =>
+                {
                     last.chunks.end = chunks.end
                 }
-                _ => step.changes.push(Change { chunks, is_zero }),
+                _ => step.changes.push(Change { chunks, is_zero, may_be_equal }),
             }
         }
         Ok((!step.changes.is_empty()).then_some(step))

@@ -216,6 +216,10 @@ impl Sink for Holder<'_> {
         Box::pin(async { Ok(rot) })
     }
 
+    fn read_back(&self, range: Range<u64>) -> Reply<'_, Option<Data>> {
+        self.image.read_back(range)
+    }
+
     fn poison(&self, hole: Range<u64>) -> Reply<'_, ()> {
         if self.world.strikes("pool fault", 10) {
             return Box::pin(async { Err(timeout()) });

@@ -27,6 +27,8 @@ use crate::volumes::new_snapshot;
 const SOURCE_BYTES_MAX: usize = 100;
 /// Bytes that are zeroed at a time. A deletion or shutdown waits for no more.
 const ZERO_BYTES_MAX: u64 = 1 << 30;
+/// End of the label of a partial copy that has data of several sources.
+const MIXED: &str = "over anything up to ";
 
 /// Writer of an import. Its calls run one at a time, and their ranges are whole pages of 4 KiB.
 ///
@@ -44,6 +46,13 @@ pub struct ImportWriter {
     label: String,
     size: u64,
     resume_at: u64,
+}
+
+/// Treatment of an earlier attempt that had another source or base.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Earlier {
+    Discard,
+    Reuse,
 }
 
 enum Step {
@@ -69,12 +78,37 @@ impl SnapshotAccess {
         source: &str,
         over_base: bool,
     ) -> Result<Option<ImportWriter>, AccessError> {
+        self.open_import(id, source, over_base, Earlier::Discard).await
+    }
+
+    /// Like [`Self::import`], but keeps the data of any earlier attempt: see [`ImportWriter::is_mixed`].
+    ///
+    /// # Errors
+    /// Those of [`Self::import`].
+    pub async fn import_reusing(
+        &self,
+        id: VolumeId,
+        source: &str,
+        over_base: bool,
+    ) -> Result<Option<ImportWriter>, AccessError> {
+        self.open_import(id, source, over_base, Earlier::Reuse).await
+    }
+
+    async fn open_import(
+        &self,
+        id: VolumeId,
+        source: &str,
+        over_base: bool,
+        earlier: Earlier,
+    ) -> Result<Option<ImportWriter>, AccessError> {
         if source.len() > SOURCE_BYTES_MAX {
             return Err(AccessError::Invalid("the name of a source has at most 100 bytes"));
         }
         let (access, source) = (self.clone(), source.to_owned());
-        self.call(move |node| async move { ImportWriter::open(access, &node, id, &source, over_base).await })
-            .await
+        self.call(move |node| async move {
+            ImportWriter::open(access, &node, id, &source, over_base, earlier).await
+        })
+        .await
     }
 }
 
@@ -89,6 +123,28 @@ impl ImportWriter {
     #[must_use]
     pub fn resume_at(&self) -> u64 {
         self.resume_at
+    }
+
+    /// Returns true if any data may lie above the resume point, instead of the base or zeroes.
+    #[must_use]
+    pub fn is_mixed(&self) -> bool {
+        self.label.ends_with(MIXED)
+    }
+
+    /// Reads the import as it is now. Returns the data with zeroes in place of bad pages, and their offsets.
+    ///
+    /// # Errors
+    /// The import is gone, or the pool has failed.
+    pub async fn read(&self, offset: u64, bytes: usize) -> Result<(Vec<u8>, Vec<u64>), AccessError> {
+        check_transfer(offset, bytes, self.size)?;
+        let (id, mut data) = (self.id, vec![u8::MAX; bytes]);
+        let read = self.access.call(move |node| async move {
+            let (_, device) =
+                listed(&node, id)?.1.hidden_volume(partial_id(id)).ok_or(AccessError::Superseded)?;
+            let bad = Transfer::open(&node.handle, &device)?.read(offset, &mut data).await?;
+            Ok((data, bad))
+        });
+        read.await
     }
 
     /// Writes data as it is to be stored: ciphertext, if the import has a key.
@@ -179,6 +235,7 @@ impl ImportWriter {
         id: VolumeId,
         source: &str,
         over_base: bool,
+        earlier: Earlier,
     ) -> Result<Option<Self>, AccessError> {
         let lock = node.imports.of(id);
         let mut admitted = lock.lock().await;
@@ -192,7 +249,14 @@ impl ImportWriter {
         let base = if over_base { Some(base.ok_or(AccessError::BaseAbsent)?) } else { None };
         let source = if planted!("import-resumes-other-source") { "" } else { source };
         let over = base.map_or_else(|| "zeroes".to_owned(), |base| base.to_string());
-        let label = format!("partial import of {source} over {over} up to ");
+        let mut label = format!("partial import of {source} over {over} up to ");
+        let found = pool.hidden_volume(partial_id(id)).map(|(record, _)| record);
+        if let Some(found) = found.filter(|it| earlier == Earlier::Reuse && !it.name.starts_with(&label)) {
+            label = format!("partial import of {source} {MIXED}");
+            if !found.name.starts_with(&label) {
+                pool.rename(partial_id(id), &format!("{label}0")).await?;
+            }
+        }
         let opened = open_partial(node, &pool, &wanted, base, &label).await;
         let resume_at = opened.map_err(|error| name_full_pool(error, &wanted))?;
         let writer = *admitted.insert(node.imports.new_writer());

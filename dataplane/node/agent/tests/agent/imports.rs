@@ -87,6 +87,28 @@ fn an_import_resumes_after_a_restart_and_is_hidden_until_its_seal() {
 }
 
 #[test]
+fn an_import_keeps_the_data_of_another_source_and_says_so() {
+    run(1, |handle| async move {
+        let (node, mut agent) = start(&handle, vec![import(1, 8 * MIB, None)]).await;
+        for (source, expected) in
+            [("a", (false, 0)), ("a", (false, MIB)), ("b", (true, 0)), ("b", (true, MIB)), ("a", (true, 0))]
+        {
+            let writer =
+                agent.snapshot_access().import_reusing(volume_id(1), source, false).await.unwrap().unwrap();
+            assert_eq!((writer.is_mixed(), writer.resume_at()), expected);
+            if !writer.is_mixed() {
+                writer.write(0, vec![7; 4096]).await.unwrap();
+            }
+            assert!(writer.read(0, 4096).await.unwrap() == (vec![7; 4096], Vec::new()));
+            writer.save(MIB).await.unwrap();
+            agent.stop();
+            agent = node.start(&handle).await;
+            settled(&handle, &agent).await;
+        }
+    });
+}
+
+#[test]
 fn changes_of_huge_snapshots_are_exact_and_paged() {
     run(2, |handle| async move {
         let imports = vec![import(1, MIB, None), import(2, TIB, Some(1)), import(3, TIB, Some(2))];
