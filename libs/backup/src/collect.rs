@@ -8,17 +8,17 @@ mod mark;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use basalt_calls::BackupId;
+use basalt_calls::{BackupId, Failure};
 use basalt_clock::{mark, planted};
 use futures::future::try_join_all;
 use uuid::Uuid;
 
-use crate::failure::{conflict, is_damage};
+use crate::failure::{conflict, is_damage, is_full};
 use crate::history::{Head, History, REQUESTS_MAX, TRIES_MAX};
 use crate::pack::{self, EXCESS_BYTES_MAX, Form, HEADER_BYTES, PACK_BYTES, PackId};
 use crate::page::Pointer;
 use crate::reader::Reader;
-use crate::{Result, Store};
+use crate::{Result, Store, reserve};
 
 /// Bytes by which the dead items of a pack may exceed its live ones. Beyond that, the pack is compacted.
 pub const DEAD_BYTES_IGNORED: u64 = 16 << 10;
@@ -38,9 +38,56 @@ const ITEMS_PER_WALK: usize = 200_000;
 /// `Unavailable` if the target is an incomplete copy. Otherwise the store's failure.
 pub async fn delete(store: &dyn Store, id: BackupId) -> Result<()> {
     let history = History { store, id: id.history };
+    if unless_full(commit_and_collect(history, id.backup).await)? {
+        return Ok(());
+    }
+    store.delete(reserve::KEY).await?;
+    if !unless_full(commit_and_collect(history, id.backup).await)? {
+        Box::pin(free_before_commit(history, id.backup)).await?;
+        commit_and_collect(history, id.backup).await.map_err(advise_if_full)?;
+    }
+    unless_full(reserve::keep_reserve(store).await).map(drop)
+}
+
+/// Returns false if a step has failed for lack of space.
+fn unless_full(result: Result<()>) -> Result<bool> {
+    match result {
+        Err(failure) if is_full(&failure) => Ok(false),
+        result => result.map(|()| true),
+    }
+}
+
+fn advise_if_full(mut failure: Failure) -> Failure {
+    if is_full(&failure) {
+        failure.message += ", as by deleting more of the oldest backups; this deletion then ends by itself";
+    }
+    failure
+}
+
+/// Frees a backup's space without any write. The absence of its manifest stands in for the commit.
+///
+/// A run inherits only from the newest backup of the head that it succeeds. So no later run reuses a backup
+/// whose manifest was gone before a head was read in which it is not the newest.
+async fn free_before_commit(history: History<'_>, id: Uuid) -> Result<()> {
+    let older = history.head().await?.backups.into_iter().rev().skip(1).find(|entry| entry.id == id);
+    let Some(entry) = older else { return Ok(()) };
+    history.store.delete(&history.key("manifests", entry.run)).await?;
+    let known = history.head().await?.backups;
+    let stored = history.numbers("manifests").await?;
+    let mut gone: BTreeSet<_> =
+        known.iter().map(|it| it.run).filter(|run| stored.binary_search(run).is_err()).collect();
+    let mut head = history.head().await?;
+    if let Some(newest) = head.backups.last() {
+        gone.remove(&newest.run);
+    }
+    head.backups.retain(|entry| !gone.contains(&entry.run));
+    collect(history, &head, Compaction::Skip).await
+}
+
+async fn commit_and_collect(history: History<'_>, id: Uuid) -> Result<()> {
     for _ in 0..TRIES_MAX {
-        let head = unpublish(history, id.backup).await?;
-        match Box::pin(collect(history, &head)).await {
+        let head = unpublish(history, id).await?;
+        match Box::pin(collect(history, &head, Compaction::Run)).await {
             // A later collection may have deleted pages that this head still reaches.
             Err(failure) if is_damage(&failure) && history.head().await?.number != head.number => {}
             outcome => return outcome,
@@ -68,7 +115,7 @@ async fn unpublish(history: History<'_>, id: Uuid) -> Result<Head> {
     Err(conflict())
 }
 
-async fn collect(history: History<'_>, head: &Head) -> Result<()> {
+async fn collect(history: History<'_>, head: &Head, compaction: Compaction) -> Result<()> {
     let published: BTreeSet<u32> = head.backups.iter().map(|entry| entry.run).collect();
     history.prune("manifests", &|run| !head.is_open(run) && !published.contains(&run)).await?;
     history.prune("checkpoints", &|run| !head.is_open(run)).await?;
@@ -81,7 +128,7 @@ async fn collect(history: History<'_>, head: &Head) -> Result<()> {
         let manifests = try_join_all(entries.iter().map(|entry| history.manifest(*entry))).await?;
         roots.extend(manifests.iter().filter_map(|manifest| manifest.root));
     }
-    let collector = Collector { history, reader: Reader::new(history), roots };
+    let collector = Collector { history, reader: Reader::new(history), roots, compaction };
     let (mut folders, mut packs) = (history.numbers("packs").await?, Vec::new());
     while let Some(folder) = folders.pop() {
         packs.extend(history.packs(folder).await?.into_iter().filter(|(pack, _)| !head.is_open(pack.run)));
@@ -92,7 +139,15 @@ async fn collect(history: History<'_>, head: &Head) -> Result<()> {
     Ok(())
 }
 
+/// Treatment of sparse packs. Only a committed head may compact: the names of copies rely on its live items.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Compaction {
+    Run,
+    Skip,
+}
+
 struct Collector<'a> {
+    compaction: Compaction,
     history: History<'a>,
     reader: Reader<'a>,
     roots: BTreeSet<Pointer>,
@@ -127,6 +182,9 @@ impl Collector<'_> {
         self.history
             .delete_all(garbage.map(|(pack, form)| self.history.pack_key(*pack, *form)).collect())
             .await?;
+        if self.compaction == Compaction::Skip {
+            return Ok(());
+        }
         usages.retain(|usage| usage.items > 0 && !planted!("backup-packs-not-compacted"));
         let (mut sparse, mut items) = (Vec::new(), 0);
         for usages in usages.chunks(REQUESTS_MAX) {
@@ -183,7 +241,10 @@ impl Collector<'_> {
             if planted!("backup-pack-deleted-before-copy") {
                 self.history.store.delete(&old).await?;
             }
-            self.history.store.put(&new, copy).await?;
+            if !unless_full(self.history.store.put(&new, copy).await)? {
+                // The next deletion compacts the rest.
+                return Ok(());
+            }
             self.history.store.delete(&old).await?;
             mark!("backup-pack-compacted");
         }

@@ -25,3 +25,7 @@ pub(crate) fn conflict() -> Failure {
 pub(crate) fn is_damage(failure: &Failure) -> bool {
     failure.kind == FailureKind::Damaged
 }
+
+pub(crate) fn is_full(failure: &Failure) -> bool {
+    failure.kind == FailureKind::NoSpace
+}

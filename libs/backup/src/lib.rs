@@ -20,6 +20,7 @@ mod plan;
 mod ports;
 mod probe;
 mod reader;
+mod reserve;
 mod restore;
 #[cfg(test)]
 mod tests;
@@ -32,6 +33,7 @@ pub use holes::BLOCK_BYTES;
 pub use page::CHUNK_BYTES;
 pub use ports::{Data, Reply, Sink, Source, Store};
 pub use probe::probe;
+pub use reserve::keep_reserve;
 pub use restore::{restore, verify};
 pub use upload::{backup, backup_in_packs};
 

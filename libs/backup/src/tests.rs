@@ -7,7 +7,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::process::Command;
 
-use basalt_calls::{BackupId, BackupInfo, BackupKey, Description, Failure, FailureKind};
+use basalt_calls::{BackupId, BackupInfo, BackupKey, BackupOrder, Description, Failure, FailureKind};
 use basalt_clock::{Random, SeededRandom};
 use basalt_ids::{DataKey, VolumeId};
 use futures::executor::block_on;
@@ -25,22 +25,29 @@ struct Rig {
     sent_bytes: Cell<u64>,
     /// Count of sent bytes from which writes fail.
     quota: Cell<Option<u64>>,
+    /// Stored bytes beyond which writes fail.
+    capacity: Cell<Option<usize>>,
+    read_bytes: Cell<u64>,
     overwrites: bool,
 }
 
 impl Store for Rig {
     fn get<'a>(&'a self, key: &'a str, range: Option<Range<u64>>) -> Reply<'a, Option<Vec<u8>>> {
+        self.read_bytes.update(|count| count + range.as_ref().map_or(0, |it| it.end - it.start));
         self.count(0).get(key, range)
     }
 
     fn put<'a>(&'a self, key: &'a str, bytes: Vec<u8>) -> Reply<'a, ()> {
-        if self.quota.get().is_some_and(|quota| self.sent_bytes.get() > quota) {
+        if self.lacks(bytes.len()) || self.quota.get().is_some_and(|quota| self.sent_bytes.get() > quota) {
             return Box::pin(async { Err(Failure::new(FailureKind::NoSpace, "full")) });
         }
         self.count(bytes.len()).put(key, bytes)
     }
 
     fn create<'a>(&'a self, key: &'a str, bytes: Vec<u8>) -> Reply<'a, bool> {
+        if self.lacks(bytes.len()) {
+            return Box::pin(async { Err(Failure::new(FailureKind::NoSpace, "full")) });
+        }
         if self.overwrites {
             self.inner.objects.borrow_mut().remove(key);
         }
@@ -57,6 +64,14 @@ impl Store for Rig {
 }
 
 impl Rig {
+    fn used(&self) -> usize {
+        self.inner.objects.borrow().values().map(Vec::len).sum()
+    }
+
+    fn lacks(&self, bytes: usize) -> bool {
+        self.capacity.get().is_some_and(|capacity| self.used() + bytes > capacity)
+    }
+
     fn count(&self, bytes: usize) -> &MemoryStore {
         self.requests.update(|count| count + 1);
         self.sent_bytes.update(|count| count + bytes as u64);
@@ -172,6 +187,73 @@ fn a_delta_fetches_the_damage_of_its_base_again() {
     [CHUNK + 8192, 9 * CHUNK].into_iter().for_each(|offset| standby.lose(offset));
     block_on(restore(&rig, &standby, id(1), Some(id(1)), 0, &|_, _| ())).unwrap();
     assert!(image.differences(&standby).is_empty() && standby.lost.borrow().is_empty());
+}
+
+#[test]
+fn a_delta_over_a_deleted_base_or_an_unfinished_restore_fetches_only_what_differs() {
+    let (rig, mut image) = (Rig::default(), MemoryImage::new(70 * CHUNK + 4096));
+    image.fill(0, &noise(1, 70 * CHUNK_BYTES + 4096));
+    rig.backup(&mut image, 1);
+    let standby = image.clone();
+    standby.lose(9 * CHUNK);
+    image.fill(CHUNK, &noise(2, CHUNK_BYTES));
+    image.discard(5 * CHUNK..6 * CHUNK);
+    rig.backup(&mut image, 2);
+    block_on(delete(&rig, id(1))).unwrap();
+    let mut unfinished = standby.clone();
+    unfinished.is_mixed = true;
+    for (standby, base) in [(standby, Some(id(1))), (unfinished, None)] {
+        rig.read_bytes.set(0);
+        block_on(restore(&rig, &standby, id(2), base, 0, &|_, _| ())).unwrap();
+        assert!(image.differences(&standby).is_empty() && standby.lost.borrow().is_empty());
+        assert_eq!(rig.read_bytes.get() / CHUNK, 2);
+    }
+}
+
+#[test]
+fn backups_are_in_the_order_of_their_snapshots_whatever_the_clock_says() {
+    let (rig, image) = (Rig::default(), MemoryImage::new(CHUNK));
+    for (number, second, order) in [
+        (1, 86_400, None),
+        (4, 40, Some((1, 40, true))),
+        // An older Snapshot, a backup that was overtaken, and one after a recovery.
+        (0, 5, Some((1, 5, false))),
+        (3, 999_999, Some((1, 30, true))),
+        (5, 1, Some((2, 1, true))),
+    ] {
+        let mut info = BackupInfo { taken_at_ms: second * 1000, ..info(&image, number) };
+        info.description.annotations.extend(order.map(|(incarnation, revision, is_fresh)| {
+            let stored =
+                format!(r#"{{"incarnation":{incarnation},"revision":{revision},"isFresh":{is_fresh}}}"#);
+            (BackupOrder::ANNOTATION.to_owned(), stored)
+        }));
+        block_on(backup(&rig, &image, info, 1, &|_, _| ())).unwrap();
+    }
+    let listed = block_on(list(&rig, None, None, 9)).unwrap();
+    assert_eq!(Vec::from_iter(listed.iter().map(|info| info.id)), [5, 4, 3, 1, 0].map(id));
+    assert!(listed.is_sorted_by(|newer, older| newer.taken_at_ms > older.taken_at_ms));
+}
+
+#[test]
+fn a_full_store_deletes() {
+    let (rig, mut image) = (Rig::default(), MemoryImage::new(CHUNK));
+    for number in 1..=3 {
+        image.fill(0, &noise(number, CHUNK_BYTES));
+        rig.backup(&mut image, number);
+    }
+    // The store is further over its quota than one backup frees. A run may still inherit from the newest.
+    rig.capacity.set(Some(rig.used() - 80_000));
+    for number in [3, 1] {
+        assert_eq!(block_on(delete(&rig, id(number))).unwrap_err().kind, FailureKind::NoSpace);
+    }
+    assert_eq!(block_on(delete(&rig, id(2))).unwrap_err().kind, FailureKind::Damaged, "1 is half deleted");
+    [1, 2].into_iter().for_each(|number| block_on(delete(&rig, id(number))).unwrap());
+    rig.assert_holds(3, &image);
+
+    block_on(keep_reserve(&rig)).unwrap();
+    rig.capacity.set(Some(rig.used()));
+    block_on(delete(&rig, id(3))).unwrap();
+    assert_eq!((rig.keys("/packs/").len(), rig.keys("reserve").len()), (0, 1));
 }
 
 /// History in which backup 1 has lost two neighbouring blocks and a third.
