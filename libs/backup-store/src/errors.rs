@@ -7,6 +7,11 @@ use std::time::Duration;
 use basalt_calls::{Failure, FailureKind};
 use http::HeaderMap;
 
+use crate::trust::REFUSAL;
+
+/// Code of an answer that has none, as from a proxy.
+const NO_CODE: &str = "no S3 error code";
+
 /// Failure of one attempt at a request.
 #[derive(Debug, Clone, thiserror::Error)]
 pub(crate) enum RequestError {
@@ -15,6 +20,12 @@ pub(crate) enum RequestError {
     Refused { status: u16, code: String, retry_after: Duration },
     #[error("cannot connect: {0}")]
     Connect(String),
+    #[error("the server's certificate is refused: {0}")]
+    Certificate(String),
+    #[error("the TLS handshake failed: {0}")]
+    Handshake(String),
+    #[error("the answer is not that of an S3 store")]
+    Foreign,
     #[error("the store was silent for {0:?}")]
     Idle(Duration),
     #[error("no valid answer: {0}")]
@@ -29,7 +40,7 @@ impl RequestError {
     pub(crate) fn refusal(status: u16, headers: &HeaderMap, body: &[u8]) -> Self {
         let body = String::from_utf8_lossy(body);
         let code = body.split_once("<Code>").map_or_else(
-            || "no S3 error code".to_owned(),
+            || NO_CODE.to_owned(),
             |(_, rest)| rest.chars().take_while(char::is_ascii_alphanumeric).take(64).collect(),
         );
         let seconds =
@@ -60,11 +71,26 @@ impl RequestError {
             Self::Connect(_) => {
                 return (
                     Unavailable,
-                    "check the endpoint and ca.crt; daemons use their node's DNS, so give a Service's IP address \
+                    "check the endpoint; daemons use their node's DNS, so give a Service's IP address \
                      instead of its *.svc name",
                 );
             }
             Self::Idle(_) | Self::Broken(_) => return (Unavailable, "check the store and the network"),
+            Self::Certificate(_) => {
+                return (
+                    Invalid,
+                    "put it or its authority into ca.crt, and check its dates and that it names the endpoint",
+                );
+            }
+            Self::Handshake(_) => {
+                return (
+                    Unavailable,
+                    "check that the port speaks TLS; a key on P-521 needs TLS 1.3 and ca.crt",
+                );
+            }
+            Self::Foreign => {
+                return (Unavailable, "check the endpoint's port, and any proxy before the store");
+            }
             Self::TooLong => return (Damaged, "let no other program write to the target"),
             Self::Config(_) => return (Invalid, "correct the target"),
         };
@@ -80,11 +106,17 @@ impl RequestError {
             (507, _) | (_, "QuotaExceeded" | "XMinioAdminBucketQuotaExceeded") => {
                 (NoSpace, "free space in the store")
             }
+            (413, _) | (_, "EntityTooLarge") => {
+                (Invalid, "let the store, and any proxy before it, take requests of 32 MiB")
+            }
             (501, _) => (Unsupported, "use a store that has conditional writes (If-None-Match)"),
             // 409 is a race of two conditional writes, and does not say that either has succeeded.
             (408 | 409 | 429 | 500.., _)
             | (_, "SlowDown" | "RequestTimeout" | "IncompleteBody" | "XAmzContentSHA256Mismatch") => {
                 (Unavailable, "check the store's health and load")
+            }
+            (_, NO_CODE) if !matches!(status, 401 | 403) => {
+                (Invalid, "check the endpoint, and any proxy before the store")
             }
             (401 | 403, _) => {
                 (Denied, "check the credentials, and their rights to list, get, put and delete")
@@ -96,7 +128,13 @@ impl RequestError {
 
 impl From<reqwest::Error> for RequestError {
     fn from(error: reqwest::Error) -> Self {
-        if error.is_connect() { Self::Connect(root_cause(&error)) } else { Self::Broken(root_cause(&error)) }
+        let cause = root_cause(&error);
+        match cause.split_once(REFUSAL) {
+            Some((_, reason)) => Self::Certificate(reason.to_owned()),
+            None if !error.is_connect() => Self::Broken(cause),
+            None if causes(&error).any(is_of_tls) => Self::Handshake(cause),
+            None => Self::Connect(cause),
+        }
     }
 }
 
@@ -110,6 +148,12 @@ impl From<object_store::Error> for RequestError {
 
 pub(crate) fn root_cause(error: &(dyn Error + 'static)) -> String {
     causes(error).last().unwrap_or(error).to_string()
+}
+
+/// Looks inside I/O errors, whose `source` skips the error that they wrap.
+fn is_of_tls(error: &(dyn Error + 'static)) -> bool {
+    let inner = error.downcast_ref::<std::io::Error>().and_then(std::io::Error::get_ref);
+    error.is::<rustls::Error>() || inner.is_some_and(|inner| is_of_tls(inner))
 }
 
 fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn Error + 'static)> {

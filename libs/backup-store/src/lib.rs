@@ -10,6 +10,7 @@ mod folder;
 #[cfg(test)]
 mod tests;
 mod transport;
+mod trust;
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -86,6 +87,7 @@ impl Target {
         basalt_backup::histories(self).await?;
         if !self.read_only {
             basalt_backup::probe(self, Uuid::new_v4().as_u128()).await?;
+            basalt_backup::keep_reserve(self).await?;
         }
         Ok(id)
     }

@@ -1,5 +1,7 @@
 //! Targets against a folder and against a real S3 server with faults.
 
+mod servers;
+
 use std::fs::{self, File};
 use std::num::NonZeroU64;
 use std::path::Path;

@@ -13,12 +13,12 @@ use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpRequestBody, HttpResponse,
     HttpService,
 };
-use reqwest::{Body, Certificate, Client, Response, redirect};
+use reqwest::{Body, Client, Response, redirect};
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
 use crate::errors::{RequestError, root_cause};
-use crate::{Bandwidth, READ_BYTES_MAX, invalid};
+use crate::{Bandwidth, READ_BYTES_MAX, invalid, trust};
 
 const CONNECT_MAX: Duration = Duration::from_secs(10);
 
@@ -47,9 +47,9 @@ impl Transport {
             .http1_only()
             .connect_timeout(CONNECT_MAX);
         if let Some(ca) = ca {
-            let roots = Certificate::from_pem_bundle(ca.as_bytes()).ok().filter(|roots| !roots.is_empty());
-            builder =
-                builder.tls_certs_only(roots.ok_or_else(|| invalid("ca.crt holds no certificate in PEM"))?);
+            let config =
+                trust::client_config(ca).ok_or_else(|| invalid("ca.crt holds no certificate in PEM"))?;
+            builder = builder.tls_backend_preconfigured(config);
         } else if !uses_tls {
             builder = builder.tls_certs_only(Vec::new());
         } else {
@@ -63,6 +63,7 @@ impl Transport {
     }
 
     async fn exchange(&self, request: HttpRequest) -> Result<HttpResponse, RequestError> {
+        let is_listing = request.uri().query().is_some_and(|query| query.contains("list-type="));
         let mut response = self.send(request).await?;
         let announced = response.content_length().and_then(|bytes| usize::try_from(bytes).ok());
         let mut body = Vec::with_capacity(announced.unwrap_or(0).min(READ_BYTES_MAX));
@@ -76,6 +77,9 @@ impl Transport {
         }
         if !response.status().is_success() {
             return Err(RequestError::refusal(response.status().as_u16(), response.headers(), &body));
+        }
+        if is_foreign(is_listing, response.headers(), &body) {
+            return Err(RequestError::Foreign);
         }
         Ok(http::Response::from(response).map(|_| body.into()))
     }
@@ -111,6 +115,17 @@ impl Transport {
         });
         Body::wrap_stream(slices.try_flatten())
     }
+}
+
+/// Returns true if a successful answer is not a store's, as a login page. `object_store` takes any markup
+/// for an empty listing (object_store 0.14, `ListResponse`).
+fn is_foreign(is_listing: bool, headers: &http::HeaderMap, body: &[u8]) -> bool {
+    if is_listing {
+        let text = String::from_utf8_lossy(body);
+        return !text.contains("ListBucketResult") && !text.contains("IsTruncated>");
+    }
+    !body.is_empty()
+        && headers.get(http::header::CONTENT_TYPE).is_some_and(|it| it.as_bytes().starts_with(b"text/html"))
 }
 
 impl HttpService for Transport {
