@@ -151,7 +151,7 @@ pub enum BackupPhase {
     Running,
     /// Complete in the store.
     Ready,
-    /// Can never complete, because its snapshot is lost.
+    /// Can never complete, because its snapshot is lost; or was complete, and its store lacks it now.
     Failed,
     /// Being deleted.
     Deleting,

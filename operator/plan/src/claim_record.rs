@@ -69,6 +69,37 @@ pub struct Binding {
     spec: PersistentVolumeSpec,
 }
 
+/// Settings that a backup stores, and that its restore gives back. Fields are only ever added.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct SavedSettings {
+    /// StorageClass of the claim.
+    pub class: Option<String>,
+    /// Access modes of the claim.
+    pub access_modes: Vec<String>,
+    /// Labels of the claim.
+    pub claim_labels: BTreeMap<String, String>,
+    /// Labels of the `Volume`, without the driver's.
+    pub labels: BTreeMap<String, String>,
+    /// I/O limits of the `Volume`.
+    pub limits: Option<crds::limits::Limits>,
+}
+
+impl SavedSettings {
+    /// Annotation of a backup's description with the settings as JSON.
+    pub const ANNOTATION: &str = "basalt.storage/settings";
+
+    /// Reads the settings of a backup. Those of an older release are empty.
+    #[must_use]
+    pub fn of(about: &Description) -> Self {
+        about
+            .annotations
+            .get(Self::ANNOTATION)
+            .and_then(|text| serde_json::from_str(text).ok())
+            .unwrap_or_default()
+    }
+}
+
 /// Reason why an object cannot be made from a record.
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
@@ -129,8 +160,20 @@ impl ClaimRecord {
     }
 
     /// Returns the facts about the claim that a backup stores.
-    pub(crate) fn description(self) -> Description {
-        let annotations = self.volume.annotations;
+    pub(crate) fn description(self, volume: &VolumeSpec) -> Description {
+        let VolumeSettings { mut annotations, mut labels, .. } = self.volume;
+        labels.retain(|key, _| !DRIVER_KEYS.contains(&key.as_str()));
+        let persistent = self.binding.as_ref().map(|binding| &binding.spec);
+        let saved = SavedSettings {
+            class: persistent.and_then(|spec| spec.storage_class_name.clone()),
+            access_modes: persistent.and_then(|spec| spec.access_modes.clone()).unwrap_or_default(),
+            claim_labels: self.claim_labels,
+            labels,
+            limits: crds::limits::Limits::of(volume.limits.rates(), volume.limits.burst_seconds),
+        };
+        if saved != SavedSettings::default() {
+            annotations.insert(SavedSettings::ANNOTATION.to_owned(), json!(saved).to_string());
+        }
         let Some(Binding { namespace, claim, spec, .. }) = self.binding else {
             return Description { annotations, ..Description::default() };
         };

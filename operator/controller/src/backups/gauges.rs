@@ -105,7 +105,10 @@ impl Objects {
             let Some(volume) = status.volume.as_deref().filter(is_shown) else { continue };
             let summary = summaries.entry((backup.spec.target.as_str(), volume)).or_default();
             if phase == Ready {
-                summary.newest_ready = summary.newest_ready.max(seconds(status.taken_at.as_ref()));
+                // A time in the future would hide every later failure.
+                let since = status.conditions.first().map(|ready| ready.last_transition_time.0.as_second());
+                let taken = seconds(status.taken_at.as_ref()).map(|at| at.min(since.unwrap_or(at)));
+                summary.newest_ready = summary.newest_ready.max(taken);
             } else if status.conditions.iter().any(|ready| is_problem(&ready.reason)) {
                 summary.newest_failing = summary.newest_failing.max(created);
             }

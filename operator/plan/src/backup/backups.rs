@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use basalt_calls::{BackupId, BackupInfo, Description, Outcome, Task};
+use basalt_calls::{BackupId, BackupInfo, Outcome, Task};
 use basalt_crds::backup::{BACKUP_ID_ANNOTATION, BackupPhase, READY_WITH_HOLES};
 use basalt_crds::{Backup, BackupStatus, Conditions, FINALIZER, format_bytes};
 use basalt_model::{Lifecycle, Mutation, NodeName, Snapshot, SnapshotName, Volume, VolumeId};
@@ -11,10 +11,9 @@ use serde_json::json;
 
 use super::targets::{check_key, run};
 use super::{
-    Action, Change, Memory, Object, Pass, Problem, internal_owner, is_deleted, is_lost, name, time, uid,
-    why_expended,
+    Action, Change, Memory, ORIGIN_ANNOTATION, Object, Pass, Problem, internal_owner, is_deleted, is_lost,
+    name, time, uid, why_expended,
 };
-use crate::claim_record::ClaimRecord;
 use crate::draft::READY;
 use crate::events;
 
@@ -30,8 +29,8 @@ enum Stage {
     Sending(Action),
     Complete,
     Lost,
-    /// Its snapshot has given way to writes, as the message tells.
-    Expended(String),
+    /// Its snapshot has given way to writes, or its store has lost it.
+    Failed(Problem),
 }
 
 impl<'a> Pass<'a> {
@@ -60,15 +59,8 @@ impl<'a> Pass<'a> {
     fn make(&mut self, backup: &'a Arc<Backup>, memory: &mut Memory) -> Option<Action> {
         let mut status = backup.status.clone().unwrap_or_default();
         let id = id_of(backup).map_or_else(|| self.new_id(backup), Ok);
-        if let (Ok(id), false) = (&id, is_marked(backup)) {
-            let mut finalizers = other_finalizers(backup);
-            finalizers.push(FINALIZER);
-            let patch = json!({"finalizers": finalizers, "annotations": {BACKUP_ID_ANNOTATION: id}});
-            return Some(Action::Write(
-                Object::Backup(Arc::clone(backup)),
-                Change::Metadata(patch),
-                Vec::new(),
-            ));
+        if let Some(write) = id.as_ref().ok().and_then(|id| self.mark(backup, *id)) {
+            return Some(write);
         }
         status.backup_id = id.as_ref().ok().map(ToString::to_string);
         status.volume = status.volume.or_else(|| backup.spec.volume.clone());
@@ -84,9 +76,7 @@ impl<'a> Pass<'a> {
                     "its snapshot or volume was lost before the data was sent: create another Backup";
                 (BackupPhase::Failed, Problem::new("SnapshotLost", message), None)
             }
-            (Ok(Stage::Expended(message)), _) => {
-                (BackupPhase::Failed, Problem::new(Problem::EXPENDED, message), None)
-            }
+            (Ok(Stage::Failed(problem)), _) => (BackupPhase::Failed, problem, None),
             (Ok(Stage::Preparing(_, action) | Stage::Sending(action)), Some(problem)) => {
                 (BackupPhase::Pending, problem, Some(action))
             }
@@ -99,6 +89,20 @@ impl<'a> Pass<'a> {
             (Err(problem), _) => (BackupPhase::Pending, problem, None),
         };
         self.report(backup, status, phase, state).or(action)
+    }
+
+    /// Returns the write of the finalizer, the id and the origin, unless the object has them.
+    fn mark(&self, backup: &Arc<Backup>, id: BackupId) -> Option<Action> {
+        let mut annotations = json!({BACKUP_ID_ANNOTATION: id});
+        match self.new_origin(backup, id) {
+            Some(origin) => annotations[ORIGIN_ANNOTATION] = json!(json!(origin).to_string()),
+            None if is_marked(backup) => return None,
+            None => (),
+        }
+        let mut finalizers = other_finalizers(backup);
+        finalizers.push(FINALIZER);
+        let patch = json!({"finalizers": finalizers, "annotations": annotations});
+        Some(Action::Write(Object::Backup(Arc::clone(backup)), Change::Metadata(patch), Vec::new()))
     }
 
     /// Returns the write of a status, unless the object has it.
@@ -157,8 +161,13 @@ impl<'a> Pass<'a> {
         match (status.phase, &memory.outcome) {
             (Some(BackupPhase::Ready), _) => return Ok(Stage::Complete),
             (Some(BackupPhase::Failed), _) => {
-                let said = status.conditions.iter().find(|ready| ready.reason == Problem::EXPENDED);
-                return Ok(said.map_or(Stage::Lost, |ready| Stage::Expended(ready.message.clone())));
+                let said = [Problem::EXPENDED, Problem::NOT_FOUND, Problem::DAMAGED].into_iter().find_map(
+                    |reason| {
+                        let ready = status.conditions.iter().find(|ready| ready.reason == reason)?;
+                        Some(Problem::new(reason, &ready.message))
+                    },
+                );
+                return Ok(said.map_or(Stage::Lost, Stage::Failed));
             }
             (_, Some(Outcome::Backup(info))) => {
                 complete(status, info);
@@ -168,7 +177,8 @@ impl<'a> Pass<'a> {
         }
         if is_own(backup, id) {
             if let Some(why) = self.snapshot_of(backup, id).and_then(why_expended) {
-                return Ok(Stage::Expended(format!("{why}: make room there, and create another Backup")));
+                let message = format!("{why}: make room there, and create another Backup");
+                return Ok(Stage::Failed(Problem::new(Problem::EXPENDED, message)));
             }
             // The name may have passed to another volume since the id was made.
             let is_right = |snapshot| status.snapshot_id.is_some() || self.history_of(snapshot) == id.history;
@@ -232,7 +242,7 @@ impl<'a> Pass<'a> {
         if let (Some(key), None) = (snapshot.key, &memory.wrap) {
             return Ok(Stage::Sending(Action::WrapKey(Arc::clone(target), key)));
         }
-        let (description, key) = (self.describe(backup, snapshot), memory.wrap.clone());
+        let (description, key) = (self.describe(backup, id, snapshot), memory.wrap.clone());
         let task = Task::Backup { id, snapshot: snapshot.id, taken_at_ms, description, key };
         let action = run(target, node.clone(), job_name(backup), task)?;
         (status.node, status.progress) = (Some(node.to_string()), memory.percent.or(status.progress));
@@ -291,14 +301,8 @@ impl<'a> Pass<'a> {
         Ok(())
     }
 
-    fn describe(&self, backup: &Backup, snapshot: &Snapshot) -> Description {
-        let record = self.volume_of(snapshot.source).map(ClaimRecord::of);
-        let (name, volume) = (name(&backup.metadata).to_owned(), snapshot.volume.to_string());
-        Description { name, volume, ..record.unwrap_or_default().description() }
-    }
-
     /// Returns the snapshot to copy: by its id once the status has one, because a name can be reused.
-    fn snapshot_of(&self, backup: &Backup, id: BackupId) -> Option<&'a Snapshot> {
+    pub(super) fn snapshot_of(&self, backup: &Backup, id: BackupId) -> Option<&'a Snapshot> {
         match backup.status.as_ref().and_then(|status| status.snapshot_id.as_ref()) {
             Some(recorded) => self.view.records.snapshots.get(&recorded.parse::<VolumeId>().ok()?),
             None if backup.spec.snapshot.is_some() => self.named_snapshot(backup),
@@ -353,7 +357,7 @@ fn is_marked(backup: &Backup) -> bool {
     has_finalizer(backup) && annotated(backup).is_some()
 }
 
-fn needs_plan(backup: &Backup) -> bool {
+pub(super) fn needs_plan(backup: &Backup) -> bool {
     if is_deleted(&backup.metadata) {
         return has_finalizer(backup);
     }
@@ -365,7 +369,7 @@ fn needs_plan(backup: &Backup) -> bool {
 }
 
 /// Returns the reason of a complete backup. Only its status remembers holes for longer than this operator.
-fn readiness(status: &BackupStatus, memory: &Memory) -> Problem {
+pub(super) fn readiness(status: &BackupStatus, memory: &Memory) -> Problem {
     let loss = if let Some(Outcome::Backup(info)) = &memory.outcome { info.loss() } else { None };
     let found = loss.map(|loss| {
         format!("{loss}; a restore has media errors there: see docs/operate/corruption.md#blocks-are-lost")

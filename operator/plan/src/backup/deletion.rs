@@ -38,7 +38,20 @@ impl<'a> Pass<'a> {
                 vec![Event { kind: EventKind::Normal, reason: "BackupRetained".to_owned(), note }],
             ));
         }
-        let action = self.remove(backup, id, memory);
+        // A complete backup is looked up first, because a deletion also succeeds in the wrong store. Its
+        // status keeps the progress until the store has confirmed it.
+        let is_unconfirmed = status.sent_bytes.is_some() && status.progress.is_some();
+        if is_unconfirmed && memory.has(Problem::NOT_FOUND) {
+            let note =
+                format!("its target does not have backup {id}: if the store has moved, the data stays there");
+            let event = Event { kind: EventKind::Warning, reason: "BackupNotDeleted".to_owned(), note };
+            return Some(release(backup, vec![event]));
+        }
+        if memory.outcome.is_some() || memory.has(Problem::DAMAGED) {
+            status.progress = None;
+        }
+        let task = if is_unconfirmed { Task::Describe { id } } else { Task::Delete { id } };
+        let action = self.remove(backup, id, task, memory);
         let state = match action.as_ref().err().or(memory.problem.as_ref()) {
             Some(Problem { reason, message }) => Problem::new(
                 reason,
@@ -71,7 +84,13 @@ impl<'a> Pass<'a> {
         }
     }
 
-    fn remove(&mut self, backup: &'a Backup, id: BackupId, memory: &mut Memory) -> Result<Action, Problem> {
+    fn remove(
+        &mut self,
+        backup: &'a Backup,
+        id: BackupId,
+        task: Task,
+        memory: &mut Memory,
+    ) -> Result<Action, Problem> {
         if memory.definition.is_none() {
             return Ok(Action::ReadDefinition);
         }
@@ -81,7 +100,7 @@ impl<'a> Pass<'a> {
         }
         let node = self.any_node(memory)?;
         self.take_turn(backup, id.history, &node, memory)?;
-        run(self.writable(&backup.spec.target)?, node, job_name(backup), Task::Delete { id })
+        run(self.writable(&backup.spec.target)?, node, job_name(backup), task)
     }
 }
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 use basalt_calls::{BackupWrap, JobState, Outcome};
 use basalt_model::{KeyId, NodeName};
 
+use super::audits::Audit;
 use super::restores::Search;
 use super::{Action, Problem, Reply};
 use crate::Definition;
@@ -53,6 +54,11 @@ pub(super) struct Memory {
     pub(super) is_marked: bool,
     pub(super) definition: Option<Definition>,
     pub(super) search: Search,
+    pub(super) audit: Audit,
+    /// Time until which the probes of a bucket only read.
+    pub(super) read_only_until: Duration,
+    /// True if the present probe only reads.
+    pub(super) is_routine: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -85,6 +91,9 @@ impl Memory {
         self.in_flight =
             Some(if matches!(action, Action::Write(..)) { InFlight::Write } else { InFlight::Other });
         self.served = now;
+        if let Action::Run(work) = action {
+            self.search.begin(&work.task);
+        }
     }
 
     pub(super) fn end(&mut self, result: Result<Reply, Problem>, now: Duration) {
@@ -121,7 +130,10 @@ impl Memory {
                 self.due = now + POLL_PAUSE;
             }
             JobState::Done(outcome) => self.outcome = Some(outcome),
-            JobState::Failed(failure) => self.fail(failure.into(), now),
+            JobState::Failed(failure) => {
+                self.search.note(&failure);
+                self.fail(failure.into(), now);
+            }
         }
     }
 

@@ -5,10 +5,12 @@
 //! the [`View`] shows it. So the planner remembers only answers and timers, which may be lost at any time.
 
 mod action;
+mod audits;
 mod backups;
 mod cleanup;
 mod deletion;
 mod memory;
+mod origin;
 mod restores;
 mod targets;
 
@@ -31,6 +33,13 @@ pub use self::targets::store_config;
 /// Reasons of a backup or restore that are no problem.
 pub const NORMAL_REASONS: [&str; 8] =
     ["Pending", "Creating", "Queued", "Sending", "Restoring", "Standby", "Promoting", "Restored"];
+
+/// Annotation of a Backup, or of a restored Volume, with the backup's description as JSON.
+pub const ORIGIN_ANNOTATION: &str = "basalt.storage/backup-origin";
+/// Annotation of a Volume. With the value `true`, its promotion may give up a newer backup.
+pub const CONSENT_ANNOTATION: &str = "basalt.storage/accept-older-data";
+/// Reason of a promotion that waits for a newer backup, or for consent.
+pub const NEWER_BACKUP_UNAVAILABLE: &str = "NewerBackupUnavailable";
 
 /// Maximum number of actions in flight; further ones wait for a later plan.
 const ACTIONS_MAX: usize = 64;
@@ -79,6 +88,7 @@ impl Planner {
         pass.targets();
         pass.restores();
         pass.backups();
+        pass.audits();
         pass.clean_up();
         let Pass { earlier, mut memories, mut actions, .. } = pass;
         memories.extend(earlier.into_iter().filter(|(_, memory)| memory.is_busy()));
@@ -206,6 +216,10 @@ fn name(metadata: &ObjectMeta) -> &str {
 
 fn uid(metadata: &ObjectMeta) -> &str {
     metadata.uid.as_deref().unwrap_or_default()
+}
+
+fn annotation<'a>(metadata: &'a ObjectMeta, key: &str) -> Option<&'a str> {
+    metadata.annotations.as_ref()?.get(key).map(String::as_str)
 }
 
 fn is_deleted(metadata: &ObjectMeta) -> bool {

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use basalt_calls::{BackupId, BackupInfo, Outcome, Task};
+use basalt_calls::{BackupId, BackupInfo, BackupOrder, Failure, FailureKind, Outcome, Task};
 use basalt_crds::restore::{NOT_RESTORED, Restore, RestorePhase, RestoreStatus};
 use basalt_crds::{self as crds, Size, VolumeStatus, format_bytes};
 use basalt_model::{
@@ -19,7 +19,8 @@ use sha2::{Digest, Sha256};
 
 use super::targets::{check_key, run};
 use super::{
-    Action, Change, Memory, Object, Pass, Problem, internal_owner, is_deleted, is_lost, name, time, uid,
+    Action, CONSENT_ANNOTATION, Change, Memory, NEWER_BACKUP_UNAVAILABLE, Object, Pass, Problem, annotation,
+    internal_owner, is_deleted, is_lost, name, time, uid,
 };
 use crate::condition_reason::ConditionReason;
 use crate::spec::named;
@@ -39,6 +40,9 @@ const ABSENCE_MAX: Duration = Duration::from_secs(60);
 /// Least time between two fetches that only repair an import, so that a failing disk holds no promotion up.
 const REPAIR_INTERVAL: Duration = Duration::from_secs(600);
 
+/// Annotation of a standby with the id and the order of its complete backup, which the store may delete.
+const HELD_ANNOTATION: &str = "basalt.storage/fetched-order";
+
 /// Memory of the search for the backup to fetch.
 #[derive(Default)]
 pub(super) struct Search {
@@ -52,9 +56,29 @@ pub(super) struct Search {
     repair_due: Duration,
     /// True once a promotion has had the import read and repaired.
     is_verified: bool,
+    /// Import that the last job was to fill.
+    filling: Option<VolumeId>,
+    /// Import whose last job found its backup deleted. No job can seal it any more, so it may take another.
+    orphan: Option<VolumeId>,
+    /// True if the store has a backup, or a part of one, that it cannot describe.
+    has_unreadable: bool,
 }
 
 impl Search {
+    pub(super) fn begin(&mut self, task: &Task) {
+        self.filling = if let Task::Restore { snapshot, .. } = task { Some(*snapshot) } else { None };
+        self.orphan = self.orphan.filter(|_| self.filling.is_none());
+    }
+
+    pub(super) fn note(&mut self, failure: &Failure) {
+        match (self.filling, failure.kind) {
+            (Some(import), FailureKind::NotFound) => self.orphan = Some(import),
+            (Some(_), _) => (),
+            (None, FailureKind::Damaged | FailureKind::Unsupported) => self.has_unreadable = true,
+            (None, _) => self.has_unreadable |= failure.is_of_incomplete_target(),
+        }
+    }
+
     pub(super) fn doubt(&mut self, reason: &str) {
         if [Problem::NOT_FOUND, Problem::DAMAGED].contains(&reason) {
             (self.found, self.is_doubted) = (None, true);
@@ -112,9 +136,10 @@ pub(super) fn needed_backup(object: &crds::Volume) -> Option<BackupId> {
     status_of(object).and_then(|status| status.fetching.as_ref()).unwrap_or(&spec.backup_id).parse().ok()
 }
 
-/// Returns the name of the import that is being filled. No name is used for two backups or two attempts.
+/// Returns the name of the import that is being filled. No name is used for two imports.
 pub(super) fn import_name(object: &crds::Volume, status: &RestoreStatus) -> Option<String> {
-    let hash = Sha256::digest(format!("{}/{}", uid(&object.metadata), status.fetching.as_ref()?));
+    let asked = status.fetching.as_ref().and(object.spec.restore.as_ref())?;
+    let hash = Sha256::digest(format!("{}/{}", uid(&object.metadata), asked.backup_id));
     Some(format!("restore-{}-{}", hex::encode(&hash[..16]), status.fetches))
 }
 
@@ -170,8 +195,8 @@ impl<'a> Fetch<'a> {
         };
         self.take_outcome();
         let step = if self.status.phase == RestorePhase::Restored { Ok(None) } else { self.step(held) };
-        let problem = step.as_ref().err().or(self.memory.problem.as_ref()).cloned();
-        let events = Vec::from_iter(held.and_then(|_| self.end_catch_up(problem.as_ref())));
+        let mut problem = step.as_ref().err().or(self.memory.problem.as_ref()).cloned();
+        let events = Vec::from_iter(held.and_then(|_| self.end_catch_up(&mut problem)));
         self.summarize(problem);
         if status_of(self.object) == Some(&self.status) {
             return step.ok().flatten();
@@ -202,7 +227,10 @@ impl<'a> Fetch<'a> {
         match self.memory.outcome.take() {
             Some(Outcome::Backup(info)) => self.memory.search.found = Some((*info, false)),
             Some(Outcome::Page(page)) => match page.backups.into_iter().next() {
-                Some(newest) => self.memory.search.found = Some((newest, true)),
+                Some(newest) => {
+                    self.memory.search.found = Some((newest, true));
+                    self.memory.search.has_unreadable = false;
+                }
                 None => {
                     self.refuse(Problem::new(Problem::NOT_FOUND, "the store has no backup of that volume"))
                 }
@@ -214,7 +242,7 @@ impl<'a> Fetch<'a> {
 
     /// Drops the backup that was found, and looks again after a back-off.
     fn refuse(&mut self, problem: Problem) {
-        self.memory.search.found = None;
+        (self.memory.search.found, self.memory.search.is_doubted) = (None, true);
         self.memory.fail(problem, self.now);
     }
 
@@ -223,20 +251,28 @@ impl<'a> Fetch<'a> {
             return self.look_up().map(Some);
         };
         let id = Some(info.id.to_string());
-        let is_older = info.taken_at_ms.cast_signed() < self.status.taken_at_millis;
+        let is_older = self.is_older(&info);
         let is_held = id == self.status.backup_id;
-        if held.is_some_and(|held| is_older || (is_held && !self.needs_repair(held, &info))) {
+        if is_held && let Some(write) = self.record_order(&info) {
+            return Ok(Some(write));
+        }
+        // A repair follows a listing, so that its failure hides no newer backup.
+        if held.is_some_and(|held| is_older || (is_held && !(is_newest && self.needs_repair(held, &info)))) {
             self.rest(is_newest);
             return Ok(None);
         }
         if let Err(problem) = self.check(&info, is_older) {
+            if held.is_some() && id != self.status.fetching {
+                // The status remembers that a newer backup exists.
+                self.begin_fetch(&info, None);
+            }
             self.refuse(problem);
             return Ok(None);
         }
         let name = import_name(self.object, &self.status).unwrap_or_default();
         let import = self.import(Some(&name));
         if id != self.status.fetching || import.is_some_and(|import| self.is_given_up(import)) {
-            (self.status.fetching, self.status.fetches) = (id, self.status.fetches.wrapping_add(1));
+            self.begin_fetch(&info, import);
             self.memory.search.is_doubted = false;
             self.memory.succeed(self.now);
             return Ok(None);
@@ -260,6 +296,47 @@ impl<'a> Fetch<'a> {
         }
     }
 
+    /// Turns to a backup. An unfinished import whose backup was deleted keeps its data for it.
+    fn begin_fetch(&mut self, info: &BackupInfo, unfinished: Option<&Snapshot>) {
+        self.status.fetching = Some(info.id.to_string());
+        let is_reused = unfinished.is_some_and(|import| {
+            self.memory.search.orphan == Some(import.id)
+                && import.size.0 == info.size
+                && import.import.as_ref().and_then(|it| it.block_size) == Some(info.block_size)
+                && !self.is_given_up(import)
+        });
+        if is_reused {
+            return;
+        }
+        self.status.fetches = self.status.fetches.wrapping_add(1);
+        // A status that was lost counts from the start again.
+        while self.import(import_name(self.object, &self.status).as_deref()).is_some() {
+            self.status.fetches = self.status.fetches.wrapping_add(1);
+        }
+    }
+
+    /// Returns true if a backup has older data than the one that was fetched last.
+    fn is_older(&self, info: &BackupInfo) -> bool {
+        let order = BackupOrder::of(&info.description.annotations);
+        let is_later = self.recorded_order().and_then(|(_, held)| BackupOrder::is_later(order, Some(held)));
+        !is_later.unwrap_or(info.taken_at_ms.cast_signed() >= self.status.taken_at_millis)
+    }
+
+    fn recorded_order(&self) -> Option<(String, BackupOrder)> {
+        let recorded = serde_json::from_str(annotation(&self.object.metadata, HELD_ANNOTATION)?).ok();
+        recorded.filter(|(id, _)| self.status.backup_id.as_ref() == Some(id))
+    }
+
+    /// Returns the write of the complete backup's order, unless the object has it.
+    fn record_order(&self, held: &BackupInfo) -> Option<Action> {
+        let order =
+            BackupOrder::of(&held.description.annotations).filter(|_| self.recorded_order().is_none())?;
+        let mut annotations = json!(self.object.metadata.annotations);
+        annotations[HELD_ANNOTATION] = json!(json!((held.id, order)).to_string());
+        let patch = Change::Metadata(json!({"annotations": annotations}));
+        Some(Action::Write(Object::Volume(Arc::clone(self.object)), patch, Vec::new()))
+    }
+
     /// Returns true if the complete import has lost blocks that its backup has, or is promoted and may have.
     /// A fetch over it reads it all, and takes only those blocks.
     fn needs_repair(&self, held: &Snapshot, info: &BackupInfo) -> bool {
@@ -273,7 +350,10 @@ impl<'a> Fetch<'a> {
     /// Asks the store for the backup that is being fetched, the one that is named, or the newest.
     fn look_up(&mut self) -> Result<Action, Problem> {
         let (status, asked) = (&self.status, &self.spec.backup_id);
-        let begun = status.fetching.as_ref().filter(|_| !self.memory.search.is_doubted);
+        let begun = status
+            .fetching
+            .as_ref()
+            .filter(|_| !self.memory.search.is_doubted && status.fetching != status.backup_id);
         let named =
             (status.phase == RestorePhase::Restoring).then(|| status.backup_id.as_ref().unwrap_or(asked));
         let task = match begun.or(named).and_then(|id| id.parse().ok()) {
@@ -369,8 +449,10 @@ impl<'a> Fetch<'a> {
         run(target, node, format!("restore-{}", uid(&self.object.metadata)), task)
     }
 
-    /// Promotes with the complete import if the newest backup cannot be had.
-    fn end_catch_up(&mut self, problem: Option<&Problem>) -> Option<Event> {
+    /// Promotes with the complete import if the newest backup cannot be had. A backup that is known to be
+    /// newer is given up only with consent; until then `shown` says so.
+    fn end_catch_up(&mut self, shown: &mut Option<Problem>) -> Option<Event> {
+        let problem = shown.as_ref();
         if problem.is_some_and(|problem| problem.reason == Problem::NO_MOVER) && self.memory.problem.is_none()
         {
             // No node has asked the store yet.
@@ -378,14 +460,39 @@ impl<'a> Fetch<'a> {
         }
         let is_fetching = problem.is_none() && self.memory.search.found.is_some();
         let timeout = if is_fetching { STALL_TIMEOUT } else { CATCH_UP_TIMEOUT };
-        if self.status.phase != RestorePhase::Promoting || self.now < self.memory.stalled_since + timeout {
+        if self.status.phase != RestorePhase::Promoting {
+            return None;
+        }
+        let is_late = self.now >= self.memory.stalled_since + timeout;
+        let why = problem.map_or("the store does not answer", |problem| problem.message.as_str());
+        // The reason stays until the store has named a backup, so a new operator knows of it too.
+        let was_waiting =
+            self.status.reason == NEWER_BACKUP_UNAVAILABLE && self.memory.search.found.is_none();
+        let is_repair = self.status.fetching == self.status.backup_id;
+        let is_behind = was_waiting
+            || self.memory.search.has_unreadable
+            || (self.status.fetching.is_some() && !is_repair);
+        if is_behind && annotation(&self.object.metadata, CONSENT_ANNOTATION) != Some("true") {
+            if is_late || was_waiting {
+                let (volume, data) = (name(&self.object.metadata), self.data());
+                let message = format!(
+                    "a newer backup cannot be fetched: {why}. Repair that, or go on with {data}: `kubectl basalt \
+                     backup promote {volume} --accept-older-data`"
+                );
+                *shown = Some(Problem::new(NEWER_BACKUP_UNAVAILABLE, message));
+            }
+            return None;
+        }
+        if !is_late {
             return None;
         }
         self.status.phase = RestorePhase::Restored;
-        let why = problem.map_or("the store does not answer", |problem| problem.message.as_str());
-        let risk = match self.status.fetching == self.status.backup_id {
-            true => "blocks that have rotted in the pool are not repaired",
-            false => "a newer backup may exist",
+        let risk = match (is_behind, is_repair) {
+            (true, _) => "a newer backup is given up",
+            (false, true) if self.memory.search.found.is_some() => {
+                "blocks that have rotted in the pool are not repaired"
+            }
+            _ => "a newer backup may exist",
         };
         let note = format!("the volume gets {}, and {risk}: {why}", self.data());
         (self.status.reason, self.status.message) = ("Restored".to_owned(), note.clone());

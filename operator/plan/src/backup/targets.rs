@@ -15,6 +15,8 @@ use crate::events;
 
 /// Pause after a probe that succeeded.
 const PROBE_INTERVAL: Duration = Duration::from_secs(60);
+/// Pause between two probes that write to a bucket. Each leaves a delete marker if the bucket has versions.
+const WRITE_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 
 /// Returns the configuration of a target. `entry` reads its `credentialsSecret`.
 ///
@@ -75,14 +77,19 @@ impl<'a> Pass<'a> {
             // The nodes take turns, so that one which cannot use the store is found.
             memory.move_on();
             memory.due = self.view.uptime + PROBE_INTERVAL;
+            if !memory.is_routine {
+                memory.read_only_until = self.view.uptime + WRITE_INTERVAL;
+            }
+            memory.is_routine = memory.due < memory.read_only_until && target.spec.url.starts_with("s3:");
+        }
+        // A store that has failed may come back as another one.
+        memory.is_routine &= memory.problem.is_none() || memory.has(Problem::NO_MOVER);
+        let mut target = Arc::clone(target);
+        if memory.is_routine {
+            Arc::make_mut(&mut target).spec.read_only = true;
         }
         let name = format!("probe-{}-{}", uid(&target.metadata), generation.unwrap_or_default());
-        Some(Action::Run(Box::new(Work {
-            node: node.ok()?,
-            name,
-            target: Arc::clone(target),
-            task: Task::Probe,
-        })))
+        Some(Action::Run(Box::new(Work { node: node.ok()?, name, target, task: Task::Probe })))
     }
 
     pub(super) fn target(&self, wanted: &str) -> Result<&'a Arc<BackupTarget>, Problem> {

@@ -67,7 +67,10 @@ impl<'a> Backups<'a> {
                 let (ready, stuck, has_whole) = newer.entry(history(one.object)).or_default();
                 let is_ready = phase(one.object) == Some(BackupPhase::Ready);
                 let is_last_whole = is_ready && !has_holes(one.object) && !std::mem::replace(has_whole, true);
-                let is_expired = if is_ready {
+                // A backup that its store lacks may come back. It ages as a ready one, and pushes none out.
+                let was_complete =
+                    is_ready || one.object.status.as_ref().is_some_and(|it| it.sent_bytes.is_some());
+                let is_expired = if was_complete {
                     let is_old = age_seconds.is_some_and(|age| one.age_seconds >= age);
                     *ready > 0 && !is_last_whole && (is_old || count.is_some_and(|count| *ready >= count))
                 } else {
@@ -76,7 +79,7 @@ impl<'a> Backups<'a> {
                         || (is_former_target && lacks_target(one.object))
                 };
                 *ready += u32::from(is_ready);
-                *stuck += u32::from(is_stuck(one.object));
+                *stuck += u32::from(!was_complete && is_stuck(one.object));
                 let has_content = |id| self.observed.imported.contains(&format!("backup:{target}/{id}"));
                 if is_expired && !id(one.object).is_some_and(has_content) {
                     actions.push(Action::DeleteBackup(Arc::clone(one.object)));

@@ -395,6 +395,18 @@ fn bad_backups_push_no_good_one_out_and_do_not_pile_up() {
 }
 
 #[test]
+fn backups_that_their_store_lacks_expire_only_behind_ready_ones() {
+    let mut world = World::new(&json!({"task": "Backup", "target": "t"}));
+    for (phase, kept) in [("Failed", 1), ("Failed", 2), ("Ready", 3), ("Ready", 2)] {
+        world.pass(60);
+        Arc::make_mut(world.backups().values_mut().next_back().unwrap()).status =
+            from_value(json!({"phase": phase, "backupId": "a0.b", "sentBytes": 1})).unwrap();
+        world.pass(0);
+        assert_eq!(world.backups().len(), kept);
+    }
+}
+
+#[test]
 fn a_corrected_target_replaces_the_backup_that_waits_for_the_wrong_one() {
     let mut world = World::new(&json!({"task": "Backup", "target": "typo"}));
     world.pass(60);

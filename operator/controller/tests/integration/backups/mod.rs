@@ -1,5 +1,6 @@
 //! Backups, restores and standbys, with an operator that may die after any action.
 
+mod mishaps;
 mod rig;
 
 use basalt_calls::BackupId;

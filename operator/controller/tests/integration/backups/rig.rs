@@ -31,6 +31,11 @@ pub(super) struct Rig {
     pub(super) events: Vec<String>,
     pub(super) definition: Definition,
     pub(super) is_store_down: bool,
+    /// Failure of each restore whose backup exists.
+    pub(super) fetch_failure: Option<FailureKind>,
+    pub(super) list_failure: Option<FailureKind>,
+    /// Number of the probes that were allowed to write.
+    pub(super) writing_probes: usize,
     pub(super) actions: usize,
     /// Number of the action after which the operator dies, without its answer.
     pub(super) crash_at: usize,
@@ -51,6 +56,9 @@ impl Rig {
             events: Vec::new(),
             definition: Definition::default(),
             is_store_down: false,
+            fetch_failure: None,
+            list_failure: None,
+            writing_probes: 0,
             actions: 0,
             crash_at: 0,
             planner: Planner::default(),
@@ -219,6 +227,7 @@ impl Rig {
                 Ok(Reply::Marked)
             }
             Action::Run(work) => {
+                self.writing_probes += usize::from(work.task == Task::Probe && !work.target.spec.read_only);
                 let failed = |kind| JobState::Failed(Failure::new(kind, "the job failed"));
                 Ok(Reply::Job(Box::new(self.run(work.task).map_or_else(failed, JobState::Done))))
             }
@@ -254,6 +263,7 @@ impl Rig {
             Task::Describe { id } => self.find(id)?,
             Task::Restore { id, snapshot, base } => {
                 self.find(id)?;
+                self.fetch_failure.map_or(Ok(()), Err)?;
                 let begins_as = self.control.state().snapshots()[&snapshot].import.as_ref().unwrap().base;
                 assert!(
                     self.sealed.contains_key(&snapshot) || base == begins_as.map(|it| self.sealed[&it].0)
@@ -265,10 +275,13 @@ impl Rig {
                 self.store.retain(|info| info.id != id);
                 Outcome::Deleted
             }
-            Task::List { .. } => Outcome::Page(BackupPage {
-                backups: self.store.iter().rev().cloned().collect(),
-                ..BackupPage::default()
-            }),
+            Task::List { .. } => {
+                self.list_failure.map_or(Ok(()), Err)?;
+                Outcome::Page(BackupPage {
+                    backups: self.store.iter().rev().cloned().collect(),
+                    ..BackupPage::default()
+                })
+            }
         })
     }
 

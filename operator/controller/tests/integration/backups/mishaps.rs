@@ -1,0 +1,117 @@
+//! Deleted volumes, wrong clocks, full pools and emptied stores.
+
+use basalt_calls::{BackupId, FailureKind};
+use basalt_model::Body;
+use serde_json::json;
+
+use super::Rig;
+
+/// Returns a cluster whose standby has the backup `first`.
+fn with_standby() -> (Rig, BackupId) {
+    let mut rig = Rig::new();
+    let first = rig.back_up("first");
+    rig.restore(first, true);
+    rig.fetches(first);
+    (rig, first)
+}
+
+#[test]
+fn a_backup_keeps_the_claim_that_its_snapshot_had() {
+    let mut rig = Rig::new();
+    let volume = rig.control.state().volumes().values().next().unwrap().clone();
+    let record = |record: serde_json::Value| Body::SetClaimRecord {
+        name: volume.name.clone(),
+        uid: volume.uid.clone(),
+        record: record.to_string(),
+    };
+    let spec = json!({"storageClassName": "fast", "accessModes": ["ReadWriteOncePod"]});
+    let binding = json!({"namespace": "shop", "claim": "db", "spec": spec});
+    rig.control.apply(record(json!({"binding": binding, "claimLabels": {"backups": "hourly"}})));
+    rig.is_store_down = true;
+    rig.ask("b");
+    rig.reaches("b", "StoreUnavailable");
+    rig.control.apply(record(json!({})));
+    (rig.is_store_down, rig.crash_at) = (false, rig.actions + 1);
+    rig.reaches("b", "Ready");
+    let about = json!(rig.store[0].description).to_string();
+    assert!(["shop/db", "fast", "ReadWriteOncePod", "hourly"].iter().all(|it| about.contains(it)), "{about}");
+}
+
+#[test]
+fn a_standby_goes_on_after_a_backup_from_the_future_is_deleted() {
+    let mut rig = Rig::new();
+    let first = rig.back_up("first");
+    rig.store[0].taken_at_ms = 4_102_444_800_999;
+    rig.restore(first, true);
+    rig.fetches(first);
+    rig.delete("first");
+    let second = rig.back_up("second");
+    rig.fetches(second);
+}
+
+#[test]
+fn a_promotion_gives_up_a_newer_backup_only_with_consent() {
+    let causes: [fn(&mut Rig); 3] = [
+        |rig| rig.fetch_failure = Some(FailureKind::NoSpace),
+        |rig| rig.list_failure = Some(FailureKind::Damaged),
+        |rig| rig.edit("copy")["encrypted"] = json!(true),
+    ];
+    for (cause, consents) in causes.into_iter().flat_map(|cause| [(cause, false), (cause, true)]) {
+        let (mut rig, first) = with_standby();
+        cause(&mut rig);
+        let second = rig.back_up("second");
+        rig.edit("copy")["restore"]["standby"] = json!(false);
+        rig.reaches("copy", "NewerBackupUnavailable");
+        // The knowledge outlasts the operator and the store.
+        (rig.is_store_down, rig.crash_at) = (true, rig.actions + 1);
+        (rig.fetch_failure, rig.list_failure) = (None, None);
+        rig.edit("copy")["encrypted"] = json!(false);
+        (0..30).for_each(|_| rig.round());
+        assert_eq!(rig.status("copy")["restore"]["phase"], "Promoting");
+        rig.is_store_down = consents;
+        rig.objects.get_mut("copy").unwrap()["metadata"]["annotations"]["basalt.storage/accept-older-data"] =
+            json!(consents.to_string());
+        assert_eq!(rig.content().0, if consents { first } else { second });
+    }
+}
+
+#[test]
+fn a_fetch_that_outlasts_its_backup_keeps_its_import() {
+    let mut rig = Rig::new();
+    let [first, second] = ["first", "second"].map(|name| rig.back_up(name));
+    let later = rig.store.split_off(1);
+    rig.fetch_failure = Some(FailureKind::Unavailable);
+    rig.restore(first, true);
+    rig.reaches("copy", "StoreUnavailable");
+    let before = rig.snapshots();
+    (rig.store, rig.fetch_failure) = (later, None);
+    rig.fetches(second);
+    assert!(rig.sealed.keys().all(|import| before.contains(import)));
+}
+
+#[test]
+fn backups_are_ready_only_while_their_store_has_them() {
+    let (mut rig, names) = (Rig::new(), ["a", "b", "c"]);
+    for name in names {
+        rig.back_up(name);
+    }
+    rig.is_store_down = true;
+    let content = std::mem::take(&mut rig.store);
+    (0..30).for_each(|_| rig.round());
+    assert!(names.iter().all(|name| rig.status(name)["phase"] == "Ready"), "silence proves nothing");
+    rig.is_store_down = false;
+    names.iter().for_each(|name| rig.reaches(name, "BackupNotFound"));
+    rig.delete("c");
+    assert!(rig.events.iter().any(|reason| reason == "BackupNotDeleted"));
+    rig.store = content;
+    names[..2].iter().for_each(|name| rig.reaches(name, "Ready"));
+}
+
+#[test]
+fn routine_probes_of_a_bucket_only_read() {
+    let mut rig = Rig::new();
+    (0..100).for_each(|_| rig.round());
+    assert_eq!(rig.writing_probes, 1);
+    rig.edit("t")["region"] = json!("other");
+    rig.until(|rig| rig.writing_probes == 2);
+}

@@ -1,0 +1,58 @@
+//! Description of a backup's origin. It is stored on the Backup with the snapshot, because the volume and its
+//! claim may be gone by the time that the data is sent.
+
+use basalt_calls::{BackupId, BackupOrder, Description};
+use basalt_crds::Backup;
+use basalt_crds::backup::BACKUP_ID_ANNOTATION;
+use basalt_model::Snapshot;
+use serde_json::json;
+
+use super::backups::is_own;
+use super::{ORIGIN_ANNOTATION, Pass, annotation, name};
+use crate::claim_record::ClaimRecord;
+
+impl Pass<'_> {
+    /// Returns the description to store, unless the object has it. It is final once the status names the
+    /// snapshot.
+    pub(super) fn new_origin(&self, backup: &Backup, id: BackupId) -> Option<Description> {
+        if !is_own(backup, id) || backup.status.as_ref().is_some_and(|it| it.snapshot_id.is_some()) {
+            return None;
+        }
+        // A new object may be a copy of another, with its origin.
+        let stored = annotation(&backup.metadata, BACKUP_ID_ANNOTATION).and(stored(backup));
+        let mut origin = match (self.present_origin(id), &stored) {
+            (Some(present), Some(stored)) if present.claim.is_none() && stored.claim.is_some() => {
+                stored.clone()
+            }
+            (present, _) => present.or_else(|| stored.clone()).unwrap_or_default(),
+        };
+        if let Some(order) = self.snapshot_of(backup, id).and_then(|it| order(backup, it)) {
+            origin.annotations.insert(BackupOrder::ANNOTATION.to_owned(), json!(order).to_string());
+        }
+        (stored.as_ref() != Some(&origin)).then_some(origin)
+    }
+
+    /// Returns the description to send. A Backup that an older operator has begun has none stored.
+    pub(super) fn describe(&self, backup: &Backup, id: BackupId, snapshot: &Snapshot) -> Description {
+        let (name, volume) = (name(&backup.metadata).to_owned(), snapshot.volume.to_string());
+        Description { name, volume, ..stored(backup).or_else(|| self.present_origin(id)).unwrap_or_default() }
+    }
+
+    fn present_origin(&self, id: BackupId) -> Option<Description> {
+        let volume = self.view.records.volumes.values().find(|volume| volume.history() == id.history)?;
+        Some(ClaimRecord::of(volume).description(&volume.spec))
+    }
+}
+
+fn stored(backup: &Backup) -> Option<Description> {
+    serde_json::from_str(annotation(&backup.metadata, ORIGIN_ANNOTATION)?).ok()
+}
+
+/// Returns the logical time of a snapshot. One that was recovered from the disks has a single time for its
+/// command and its data, and its revision is not that of a command in this incarnation.
+fn order(backup: &Backup, snapshot: &Snapshot) -> Option<BackupOrder> {
+    let is_fresh = backup.spec.volume.is_some();
+    let revision = snapshot.created.min(snapshot.modified).0;
+    (is_fresh || snapshot.taken_at != Some(snapshot.created_at))
+        .then(|| BackupOrder::new(snapshot.epoch.incarnation, revision, is_fresh))
+}
