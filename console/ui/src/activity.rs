@@ -47,6 +47,8 @@ pub struct Activity {
     /// Time of the data.
     pub(crate) taken_at: Option<Timestamp>,
     pub(crate) created_at: Timestamp,
+    /// Last change of the condition `Ready`.
+    changed_at: Option<Timestamp>,
     target: String,
     /// Reason and message.
     failure: Option<String>,
@@ -133,7 +135,8 @@ impl Activity {
         let mut successes = BTreeMap::new();
         for backup in all.iter().filter(|it| it.topic == Topic::Backup && it.state == "Ready") {
             let newest = successes.entry((&backup.target, &backup.volume)).or_insert(None);
-            *newest = backup.taken_at.max(*newest);
+            // A time in the future would hide every later failure.
+            *newest = backup.taken_at.min(backup.changed_at.or(backup.taken_at)).max(*newest);
         }
         let mut lines = Vec::new();
         for one in all {
@@ -153,6 +156,9 @@ impl Activity {
                 "BackupLate: it began {}, and is not ready",
                 older(self.created_at, LATE_AFTER)?
             )),
+            (Topic::Restore, "Standby") if self.taken_at.is_none() => {
+                Some("StandbyEmpty: it has no data yet".to_owned())
+            }
             (Topic::Restore, "Standby") => {
                 Some(format!("StandbyOld: its data is from {}", older(self.taken_at?, OLD_AFTER)?))
             }
@@ -189,6 +195,7 @@ impl Activity {
             cells: topic.cells(spec, status),
             taken_at: time(&status["takenAt"]),
             created_at: object.creation_timestamp().map(|time| time.0).unwrap_or_default(),
+            changed_at: time(&ready["lastTransitionTime"]),
             target: text(&spec["target"]).to_owned(),
             failure: reason.map(|reason| format!("{reason}: {}", text(&ready["message"]))),
         }
@@ -221,6 +228,10 @@ mod tests {
             |volume: &str| json!({"phase": "Ready", "volume": volume, "takenAt": "1970-01-01T01:00:00Z"});
         assert_eq!(problems("Backup", &[&failed, &ready("log")], 2), ["backup one: StoreDenied: no entry"]);
         assert!(problems("Backup", &[&failed, &ready("db")], 2).is_empty());
+        let mut ahead = ready("db");
+        ahead["conditions"] =
+            json!([{"type": "Ready", "status": "True", "lastTransitionTime": "1970-01-01T00:00:00Z"}]);
+        assert_eq!(problems("Backup", &[&failed, &ahead], 2).len(), 1);
         assert_eq!(problems("BackupTarget", &[&failed], 2), ["backuptarget one: StoreDenied: no entry"]);
     }
 
@@ -228,6 +239,9 @@ mod tests {
     fn unfinished_backups_and_standbys_become_problems_with_age() {
         let standby =
             json!({"restore": {"phase": "Standby", "reason": "Standby", "takenAt": "1970-01-01T01:00:00Z"}});
+        assert!(
+            problems("Volume", &[&json!({"restore": {"phase": "Standby"}})], 0)[0].contains("StandbyEmpty")
+        );
         for (kind, status, hour, start) in [
             ("Backup", &Value::Null, 6, "backup one: BackupLate: "),
             ("Volume", &standby, 31, "restore one: StandbyOld: "),

@@ -7,6 +7,7 @@ use basalt_calls::{
 };
 use basalt_client::Client;
 use basalt_model::{NodeName, RunningTime, VolumeId};
+use basalt_plan::claim_record::SavedSettings;
 use futures::{StreamExt as _, stream};
 use k8s_openapi::jiff::Timestamp;
 use serde_json::{Value, json};
@@ -52,6 +53,23 @@ impl Listing {
         self.damaged.extend(page.damaged.into_iter().map(|failure| failure.message));
         page.next
     }
+
+    /// Gives a backup without a claim that of the backup before it. The claim may have been deleted first,
+    /// and its name must still mean the newest data.
+    fn inherit_claims(&mut self) {
+        for index in (1..self.backups.len()).rev() {
+            if let [newer, older] = &mut self.backups[index - 1..=index]
+                && newer.id.history == older.id.history
+                && newer.description.claim.is_none()
+                && older.description.claim.is_some()
+            {
+                let (about, mut known) = (&mut newer.description, older.description.clone());
+                about.annotations.extend(known.annotations.remove_entry(SavedSettings::ANNOTATION));
+                (about.claim, about.volume_mode, about.file_system) =
+                    (known.claim, known.volume_mode, known.file_system);
+            }
+        }
+    }
 }
 
 impl Catalogue<'_> {
@@ -74,6 +92,7 @@ impl Catalogue<'_> {
             Self::Direct(store) => read(*store, history).await?,
             Self::Relayed(relay) => relay.list(history).await?,
         };
+        all.inherit_claims();
         all.backups.retain(|backup| match (id, history, name) {
             (Some(id), ..) => backup.id == id,
             (None, None, Some(name)) => has_name(backup, name),
@@ -235,6 +254,20 @@ mod tests {
         assert_eq!(
             names.map(|name| has_name(&backup(1, 0), name)),
             [true, true, true, true, false, false, false]
+        );
+    }
+
+    #[test]
+    fn a_claim_also_names_the_backups_after_its_deletion() {
+        let mut all = Listing {
+            backups: vec![backup(1, 9), backup(2, 8), backup(2, 7), backup(2, 5)],
+            damaged: vec![],
+        };
+        all.backups[..3].iter_mut().for_each(|backup| backup.description.claim = None);
+        all.inherit_claims();
+        assert_eq!(
+            Vec::from_iter(all.backups.iter().map(|it| has_name(it, "shop/db"))),
+            [false, true, true, true]
         );
     }
 

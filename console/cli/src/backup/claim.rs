@@ -4,6 +4,7 @@
 use anyhow::{Context as _, anyhow, bail, ensure};
 use basalt_calls::Description;
 use basalt_crds::GROUP;
+use basalt_plan::claim_record::SavedSettings;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 use serde_json::{Map, Value, json};
@@ -23,7 +24,7 @@ pub(super) struct ClaimArguments {
     /// Create this claim for the volume
     #[arg(long, value_name = "NAMESPACE/CLAIM")]
     pub(super) claim: Option<String>,
-    /// StorageClass of the claim [default: Basalt's default or only class]
+    /// StorageClass of the claim [default: as in the backup, else Basalt's default or only class]
     #[arg(long, value_name = "NAME", requires = "claim")]
     class: Option<String>,
     /// Volume mode of the claim [default: as in the backup, else Filesystem]
@@ -32,7 +33,7 @@ pub(super) struct ClaimArguments {
     /// File system on the volume [default: as in the backup, else the class's]
     #[arg(long, requires = "claim", value_parser = ["ext4", "xfs"])]
     fs_type: Option<String>,
-    /// Access mode of the claim [default: ReadWriteOnce]
+    /// Access mode of the claim [default: as in the backup, else ReadWriteOnce]
     #[arg(long, requires = "claim")]
     #[arg(value_parser = ["ReadWriteOnce", "ReadWriteOncePod", "ReadOnlyMany", "ReadWriteMany"])]
     access_mode: Option<String>,
@@ -49,13 +50,22 @@ pub(super) struct Claim<'a> {
 
 impl ClaimArguments {
     /// Finds the class. Returns `None` without `--claim`.
-    pub(super) async fn resolve(&self, kubernetes: &Kubernetes) -> anyhow::Result<Option<Claim<'_>>> {
+    pub(super) async fn resolve(
+        &self,
+        kubernetes: &Kubernetes,
+        about: &Description,
+    ) -> anyhow::Result<Option<Claim<'_>>> {
         let Some(claim) = &self.claim else { return Ok(None) };
         let (namespace, name) = claim.split_once('/').context("--claim takes NAMESPACE/CLAIM")?;
         object_name(namespace).and(object_name(name)).map_err(|why| anyhow!("--claim: {why}"))?;
         let all =
             Objects::of::<StorageClass>(kubernetes).list(&|class| class["provisioner"] == GROUP).await?;
-        let is_meant = |class: &&Value| match &self.class {
+        let mut saved =
+            SavedSettings::of(about).class.filter(|name| self.class.is_none() && !name.is_empty());
+        if let Some(absent) = saved.take_if(|name| all.iter().all(|class| name_of(class) != name)) {
+            eprintln!("kubectl-basalt: this cluster lacks the backup's class {}", super::printable(&absent));
+        }
+        let is_meant = |class: &&Value| match self.class.as_ref().or(saved.as_ref()) {
             Some(name) => name_of(class) == name,
             None if all.len() == 1 => true,
             None => class["metadata"]["annotations"]["storageclass.kubernetes.io/is-default-class"] == "true",
@@ -103,7 +113,8 @@ impl Claim<'_> {
     /// Returns a warning for each way in which a Volume's spec differs from what the class would give.
     pub(super) fn warnings(&self, spec: &Value) -> Vec<String> {
         let (mut wanted, mut warnings) = (json!({}), Vec::new());
-        for name in self.shape(&mut wanted) {
+        let is_missing = |name: &&str| !(name.ends_with("Limit") && spec["limits"].is_object());
+        for name in self.shape(&mut wanted).into_iter().filter(is_missing) {
             warnings.push(format!("the class's parameter {name} is not applied: set it on the Volume"));
         }
         for (name, value) in wanted.as_object().into_iter().flatten().filter(|it| spec[it.0] != *it.1) {
@@ -158,8 +169,15 @@ impl Claim<'_> {
             name_of(class)
         );
         let mode = flags.volume_mode.as_deref().or(about.volume_mode.as_deref()).unwrap_or("Filesystem");
-        let access = flags.access_mode.as_deref().unwrap_or("ReadWriteOnce");
-        ensure!(access != "ReadWriteMany" || mode == "Block", "ReadWriteMany needs --volume-mode Block");
+        let saved = SavedSettings::of(about);
+        let access = match flags.access_mode.as_deref() {
+            None if !saved.access_modes.is_empty() => saved.access_modes.iter().map(String::as_str).collect(),
+            given => vec![given.unwrap_or("ReadWriteOnce")],
+        };
+        ensure!(
+            !access.contains(&"ReadWriteMany") || mode == "Block",
+            "ReadWriteMany needs --volume-mode Block"
+        );
         let fs_type =
             flags.fs_type.as_deref().or(about.file_system.as_deref()).or(parameters[FS_TYPE].as_str());
         let attributes: Map<_, _> = OF_NODE
@@ -172,7 +190,7 @@ impl Claim<'_> {
             // Without the annotation, the provisioner ignores the reclaim policy.
             "metadata": {"name": name, "annotations": {"pv.kubernetes.io/provisioned-by": GROUP}},
             "spec": {
-                "storageClassName": name_of(class), "accessModes": [access], "volumeMode": mode,
+                "storageClassName": name_of(class), "accessModes": access, "volumeMode": mode,
                 "capacity": size, "claimRef": reference, "mountOptions": class["mountOptions"],
                 "persistentVolumeReclaimPolicy": class["reclaimPolicy"].as_str().unwrap_or("Retain"),
                 "csi": {
@@ -182,10 +200,14 @@ impl Claim<'_> {
             },
         });
         let spec = json!({
-            "storageClassName": name_of(class), "accessModes": [access], "volumeMode": mode,
+            "storageClassName": name_of(class), "accessModes": access, "volumeMode": mode,
             "resources": {"requests": size}, "volumeName": name,
         });
-        Ok([persistent, json!({"metadata": reference, "spec": spec})])
+        let mut metadata = reference;
+        if !saved.claim_labels.is_empty() {
+            metadata["labels"] = json!(saved.claim_labels);
+        }
+        Ok([persistent, json!({"metadata": metadata, "spec": spec})])
     }
 }
 
@@ -227,6 +249,13 @@ mod tests {
         assert_eq!(persistent["spec"]["csi"], source);
         assert_eq!(persistent["spec"]["claimRef"], object["metadata"]);
         assert_eq!(object["spec"]["volumeName"], "again");
+
+        let stored = r#"{"accessModes":["ReadWriteOncePod"],"claimLabels":{"backups":"hourly"}}"#;
+        let about =
+            Description { annotations: [(SavedSettings::ANNOTATION.into(), stored.into())].into(), ..about };
+        let both = claim.objects(&volume, &about).unwrap();
+        assert!(both.iter().all(|it| it["spec"]["accessModes"] == json!(["ReadWriteOncePod"])));
+        assert_eq!(both[1]["metadata"]["labels"], json!({"backups": "hourly"}));
 
         claim.class["parameters"]["encrypted"] = json!("true");
         assert!(claim.objects(&volume, &about).unwrap_err().to_string().contains("not encrypted"));

@@ -96,7 +96,7 @@ pub(super) async fn delete(
     };
     let (name, target) = (name_of(&object), text(&object["spec"]["target"]));
     ensure!(asked.target.as_ref().is_none_or(|it| it == target), "backup {name} is in the target {target}");
-    writable(settings, Some(target)).await?;
+    check_stored(settings, &writable(settings, Some(target)).await?, &object).await?;
     if let Some(id) = id_of(&object) {
         if let Some(other) = holders(&backups, target, id).await?.iter().find(|it| name_of(it) != name) {
             bail!("Backup {} has the same data: remove it with `kubectl delete bbk` first", name_of(other));
@@ -112,6 +112,25 @@ pub(super) async fn delete(
     asked.wait.until(&format!("backup {given} is deleted"), poll).await?;
     let words = format!("backup {given} is {}deleted", if asked.wait.is_asked() { "" } else { "being " });
     report(format, &json!({"name": name, "target": target, "id": id_of(&object)}), &words)
+}
+
+/// Refuses a complete backup that its target says it lacks. If the store cannot be asked now, the operator
+/// asks it later.
+async fn check_stored(settings: &Settings, target: &Value, object: &Value) -> anyhow::Result<()> {
+    let is_complete = object["status"]["sentBytes"].is_number() && object["status"]["progress"].is_number();
+    let Some(id) = id_of(object).filter(|_| is_complete) else { return Ok(()) };
+    let found =
+        async { Catalogue::relayed(settings, target::config(settings, target).await?).await?.find(id).await };
+    let is_absent = found.await.is_err_and(|error| {
+        matches!(error.downcast_ref(), Some(Failure { kind: FailureKind::NotFound, .. }))
+    });
+    let (name, url) = (name_of(object), text(&target["spec"]["url"]));
+    ensure!(
+        !is_absent,
+        "nothing was deleted, because {url} does not have backup {name}: correct the target, or remove only the \
+         object with `kubectl delete bbk {name}`"
+    );
+    Ok(())
 }
 
 /// Returns the object of a backup, which is created if there is none.

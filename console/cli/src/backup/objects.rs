@@ -2,6 +2,7 @@
 
 use anyhow::{Context as _, anyhow, bail, ensure};
 use basalt_crds::{Backup, BackupTarget, GroupSnapshot, Volume};
+use basalt_plan::backup::{CONSENT_ANNOTATION, NEWER_BACKUP_UNAVAILABLE};
 use basalt_ui::Activity;
 use k8s_openapi::jiff::Timestamp;
 use kube::Resource;
@@ -98,9 +99,15 @@ impl Objects {
         Ok(json!(self.kubernetes.ask(&action, self.api.create(&parameters, &object)).await?))
     }
 
-    /// Merges `spec` into an object. The UID makes this fail if the object was replaced.
+    /// Merges `spec` into an object.
     pub(super) async fn change(&self, object: &Value, spec: Value) -> anyhow::Result<()> {
-        let patch = Patch::Merge(json!({"metadata": {"uid": object["metadata"]["uid"]}, "spec": spec}));
+        self.merge(object, json!({"spec": spec})).await
+    }
+
+    /// Applies a merge patch. The UID makes this fail if the object was replaced.
+    pub(super) async fn merge(&self, object: &Value, mut patch: Value) -> anyhow::Result<()> {
+        patch["metadata"]["uid"] = object["metadata"]["uid"].clone();
+        let patch = Patch::Merge(patch);
         let (name, parameters) = (name_of(object), PatchParams::default());
         self.kubernetes.ask(&self.action("change", name), self.api.patch(name, &parameters, &patch)).await?;
         Ok(())
@@ -117,7 +124,14 @@ impl Objects {
         let object = self.require(name).await?;
         let status = &object["status"];
         let is_current = status["observedGeneration"] == object["metadata"]["generation"];
-        // A promotion falls back on the data that the standby has.
+        let needs_consent = status["restore"]["reason"] == NEWER_BACKUP_UNAVAILABLE
+            && object["metadata"]["annotations"][CONSENT_ANNOTATION] != "true";
+        ensure!(
+            !needs_consent,
+            "the promotion waits, because {}",
+            super::printable(text(&status["restore"]["message"]))
+        );
+        // Any other promotion falls back on the data that the standby has.
         let can_fall_back = status["restore"]["takenAt"].is_string();
         let is_final = is_current && !can_fall_back && FINAL.contains(&text(&ready(status)["reason"]));
         if is_done(status) {

@@ -4,6 +4,8 @@ use anyhow::{Context as _, ensure};
 use basalt_calls::{BackupInfo, Description};
 use basalt_crds::{Volume, format_bytes};
 use basalt_model::FeatureLevel;
+use basalt_plan::backup::{CONSENT_ANNOTATION, ORIGIN_ANNOTATION};
+use basalt_plan::claim_record::SavedSettings;
 use serde_json::{Value, json};
 
 use super::catalogue::{Catalogue, document, title, warn_of_holes};
@@ -13,10 +15,6 @@ use super::{report, target};
 use crate::output::{Format, parse_bytes};
 use crate::settings::Settings;
 use crate::wait::WaitArguments;
-
-/// Annotation of a restored Volume with the backup's description. A promotion thus needs no store, which may
-/// be lost with the other site.
-const ORIGIN_ANNOTATION: &str = "basalt.storage/backup-origin";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct RestoreArguments {
@@ -53,6 +51,9 @@ pub(crate) struct RestoreArguments {
 pub(crate) struct PromoteArguments {
     /// The standby Volume
     volume: String,
+    /// Go on with the standby's data if a newer backup cannot be fetched
+    #[arg(long)]
+    accept_older_data: bool,
     #[command(flatten)]
     claim: ClaimArguments,
     #[command(flatten)]
@@ -66,7 +67,6 @@ pub(super) async fn restore(
     format: Format,
 ) -> anyhow::Result<()> {
     let kubernetes = connect(settings).await?;
-    let claim = asked.claim.resolve(&kubernetes).await?;
     let target = target::find(settings, asked.target.as_deref()).await?;
     // Below this level a rollback is possible, whose operator would create the volume empty.
     let (level, needed) = (settings.client().await?.cluster_status().await?.level, FeatureLevel::BACKUPS);
@@ -76,6 +76,7 @@ pub(super) async fn restore(
     );
     let backup = find(settings, &target, &asked.backup).await?;
     warn_of_holes(&backup);
+    let claim = asked.claim.resolve(&kubernetes, &backup.description).await?;
     let volume = asked.object(&target, &backup, claim.as_ref())?;
     let (name, volumes) = (name_of(&volume), Objects::of::<Volume>(&kubernetes));
     // The dry run finds a missing namespace or right, and a name that is taken, before anything exists.
@@ -125,7 +126,8 @@ pub(super) async fn promote(
         eprintln!("kubectl-basalt: volume {name} has no data yet: {}", state(&volume["status"]));
     }
     let mut change = json!({"restore": {"standby": false}});
-    let claim = match asked.claim.resolve(&kubernetes).await? {
+    let about = origin(settings, &volume, &asked.claim).await?;
+    let claim = match asked.claim.resolve(&kubernetes, &about).await? {
         None => None,
         Some(claim) => {
             let is_open = volume["spec"]["allowedHosts"][0] == "*";
@@ -136,11 +138,13 @@ pub(super) async fn promote(
                 change["transport"] = transport.clone();
                 volume["spec"]["transport"] = transport.clone();
             }
-            let about = origin(settings, &volume, &asked.claim).await?;
             claim.create(&kubernetes, &volume, &about, true).await.context("nothing was changed")?;
-            Some((claim, about))
+            Some(claim)
         }
     };
+    if asked.accept_older_data {
+        volumes.merge(&volume, json!({"metadata": {"annotations": {CONSENT_ANNOTATION: "true"}}})).await?;
+    }
     volumes.change(&volume, change).await?;
     // The last backup may be larger, so the claim has to wait for it.
     let next = if claim.is_some() { ", to create its claim" } else { "" };
@@ -155,7 +159,7 @@ pub(super) async fn promote(
         volume["spec"]["size"] = json!(format_bytes(size(&volume)));
         volumes.change(&volume, json!({"size": volume["spec"]["size"]})).await?;
     }
-    if let Some((claim, about)) = claim {
+    if let Some(claim) = claim {
         claim.create(&kubernetes, &volume, &about, false).await?;
     }
     let words = match is_ready(&volume["status"]) {
@@ -189,6 +193,10 @@ impl RestoreArguments {
         if let Some(claim) = claim {
             claim.shape(&mut spec);
         }
+        let saved = SavedSettings::of(&backup.description);
+        if let Some(limits) = saved.limits {
+            spec["limits"] = json!(limits);
+        }
         if let Some(replicas) = self.replicas {
             spec["replicas"] = json!(replicas);
         }
@@ -196,8 +204,10 @@ impl RestoreArguments {
             spec["thin"] = json!(false);
         }
         let name = self.volume.clone().or_else(|| self.claim.claim.as_deref().map(fresh_name));
+        // With the description, a promotion needs no store, which may be lost with the other site.
         let mut metadata =
             json!({"name": name, "annotations": {ORIGIN_ANNOTATION: json!(backup.description).to_string()}});
+        metadata["labels"] = json!(saved.labels);
         if let Some(claim) = &self.claim.claim {
             metadata["annotations"]["basalt.storage/claim"] = json!(claim);
             metadata["labels"]["velero.io/exclude-from-backup"] = json!("true");
@@ -213,7 +223,7 @@ async fn find(settings: &Settings, target: &Value, name: &str) -> anyhow::Result
 /// Returns the description of a standby's backups. Only a standby that was applied by hand needs the store.
 async fn origin(settings: &Settings, volume: &Value, flags: &ClaimArguments) -> anyhow::Result<Description> {
     let recorded = serde_json::from_str(text(&volume["metadata"]["annotations"][ORIGIN_ANNOTATION])).ok();
-    if recorded.is_some() || flags.volume_mode.is_some() {
+    if recorded.is_some() || flags.claim.is_none() || flags.volume_mode.is_some() {
         return Ok(recorded.unwrap_or_default());
     }
     let restore = &volume["spec"]["restore"];
