@@ -80,7 +80,7 @@ metadata:
   - {apiGroups: [basalt.storage], resources: [snapshots], verbs: [get, list, watch, create, patch, delete]}
   - {apiGroups: [basalt.storage], resources: [storagenodes], verbs: [list]}
   - {apiGroups: [basalt.storage], resources: [groupsnapshots], verbs: [get, list, watch, create, delete]}
-  # The sidecars' needs (deploy/kubernetes in their repositories), without Secrets and pods.
+  # The sidecars' needs (deploy/kubernetes in their repositories), without Secrets and pods, and with fewer verbs on events and leases.
   - {apiGroups: [""], resources: [nodes], verbs: [get, list, watch]}
   - {apiGroups: [""], resources: [persistentvolumes], verbs: [get, list, watch, create, patch, delete]}
   - {apiGroups: [""], resources: [persistentvolumeclaims], verbs: [get, list, watch, update]}
@@ -89,7 +89,8 @@ metadata:
   - {apiGroups: [storage.k8s.io], resources: [storageclasses, csinodes, volumeattributesclasses], verbs: [get, list, watch]}
   - {apiGroups: [storage.k8s.io], resources: [volumeattachments], verbs: [get, list, watch, patch]}
   - {apiGroups: [storage.k8s.io], resources: [volumeattachments/status], verbs: [patch]}
-  - {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshots], verbs: [get, list]}
+  # The provisioner puts a finalizer on a snapshot while it restores from it.
+  - {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshots], verbs: [get, list, watch, update]}
   - {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshotclasses], verbs: [get, list, watch]}
   - {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshotcontents], verbs: [get, list, watch, update, patch]}
   - {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshotcontents/status], verbs: [update, patch]}
@@ -101,7 +102,7 @@ metadata:
 
 {{ include "basalt.role" (list . "basalt-csi-controller" "basalt-csi-controller" .Release.Namespace) }}
   # Capacity tracking. The rules stay without it: the old pod needs them until an upgrade has replaced it.
-  - {apiGroups: [storage.k8s.io], resources: [csistoragecapacities], verbs: [get, list, watch, create, update, delete]}
+  - {apiGroups: [storage.k8s.io], resources: [csistoragecapacities], verbs: [get, list, watch, create, update, patch, delete]}
   - {apiGroups: [""], resources: [pods], verbs: [get]}
   - {apiGroups: [apps], resources: [replicasets], verbs: [get]}
   - {apiGroups: [coordination.k8s.io], resources: [leases], verbs: [get, create, update]}
