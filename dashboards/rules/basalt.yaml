@@ -412,3 +412,19 @@ groups:
     annotations:
       summary: 'The data of standby {{ $labels.volume }} is more than 30 hours old'
       description: A promotion loses all later writes. See docs/operate/backups.md#a-standby-is-old.
+  - alert: BasaltStandbyEmpty
+    expr: max by (target, volume) (basalt_standby_data_timestamp_seconds) == 0
+    for: 6h
+    labels: {severity: warning}
+    annotations:
+      summary: 'Standby {{ $labels.volume }} has had no data for 6 hours'
+      description: It cannot be promoted. See docs/operate/backups.md#a-standby-is-old.
+- name: basalt-keys
+  rules:
+  - alert: BasaltKeyUnavailable
+    expr: max(basalt_operator_keys_unavailable) > 0
+    for: 5m
+    labels: {severity: critical}
+    annotations:
+      summary: The operator cannot unwrap the keys of encrypted volumes
+      description: A restart locks them. See docs/guide/encryption.md#a-wrapping-key-is-lost.

@@ -633,3 +633,27 @@ tests:
         summary: The data of standby db is more than 30 hours old
         description: A promotion loses all later writes. See docs/operate/backups.md#a-standby-is-old.
   - {alertname: BasaltStandbyOld, eval_time: 26m, exp_alerts: []}
+- name: a standby without data, and an unavailable key
+  interval: 5m
+  input_series:
+  - {series: 'basalt_standby_data_timestamp_seconds{target="far",volume="db"}', values: '0x73 1500'}
+  - {series: basalt_operator_keys_unavailable, values: '0 2x2 0'}
+  alert_rule_test:
+  - {alertname: BasaltStandbyEmpty, eval_time: 5h, exp_alerts: []}
+  - eval_time: 365m
+    alertname: BasaltStandbyEmpty
+    exp_alerts:
+    - exp_labels: {severity: warning, target: far, volume: db}
+      exp_annotations:
+        summary: Standby db has had no data for 6 hours
+        description: It cannot be promoted. See docs/operate/backups.md#a-standby-is-old.
+  - {alertname: BasaltStandbyEmpty, eval_time: 371m, exp_alerts: []}
+  - {alertname: BasaltKeyUnavailable, eval_time: 6m, exp_alerts: []}
+  - eval_time: 15m
+    alertname: BasaltKeyUnavailable
+    exp_alerts:
+    - exp_labels: {severity: critical}
+      exp_annotations:
+        summary: The operator cannot unwrap the keys of encrypted volumes
+        description: A restart locks them. See docs/guide/encryption.md#a-wrapping-key-is-lost.
+  - {alertname: BasaltKeyUnavailable, eval_time: 21m, exp_alerts: []}

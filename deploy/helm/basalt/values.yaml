@@ -99,7 +99,7 @@ encryption:
   vault:
     address: ""
     mount: transit
-    # Secret in this namespace with the entries `token` and `ca.crt`.
+    # Secret in this namespace with the entry `token`, and `ca.crt` unless a public authority has signed Vault's certificate.
     secret: basalt-vault
 
 storageClass:

@@ -25,6 +25,7 @@ pub fn describe() {
         "Mutations asked of the control plane by verb and result"
     );
     describe_counter!("basalt_operator_events_lost_total", "Events that the apiserver did not take");
+    describe_gauge!("basalt_operator_keys_unavailable", "Data keys that cannot be unwrapped");
     describe_gauge!("basalt_operator_leader", "1 while this process holds the lease");
     describe_gauge!("basalt_operator_control_plane_connected", "1 while the control plane answers");
     describe_gauge!("basalt_operator_apiserver_connected", "1 while the apiserver answers");
@@ -63,6 +64,13 @@ pub(crate) fn event_lost() {
 
 pub(crate) fn leader(holds: bool) {
     gauge!("basalt_operator_leader").set(f64::from(u8::from(holds)));
+    if !holds {
+        keys_unavailable(0);
+    }
+}
+
+pub(crate) fn keys_unavailable(count: usize) {
+    gauge!("basalt_operator_keys_unavailable").set(count as f64);
 }
 
 pub(crate) fn control_plane_connected(connected: bool) {

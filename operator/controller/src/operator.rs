@@ -195,6 +195,7 @@ async fn lead(
         snapshot_loop,
         release_dead_nodes(operator, leadership),
         keys::run(control, stores, leadership),
+        stores.keep_token(),
         keys::Check { control, stores, leadership, apiserver: &store, volumes: &volumes }.run(),
         follow(operator.control.clone(), &watch_cache, &triggers),
         context.proofs.watch(&volumes, &triggers.volumes),

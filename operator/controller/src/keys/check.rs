@@ -46,6 +46,7 @@ impl Check<'_> {
             match self.round(&failed).await {
                 Ok(now) => {
                     pause = if now.is_subset(&failed) { ROUND_PAUSE } else { RETRY_DELAY };
+                    meters::keys_unavailable(now.intersection(&failed).count());
                     failed = now;
                 }
                 Err(error) => tracing::debug!(%error, "the check of the keys will try again"),

@@ -102,6 +102,13 @@ impl KeyStores {
         Self { secrets: Secrets::new(kube, namespace), vault }
     }
 
+    /// Keeps the token of Vault alive, if there is one, for as long as the future is polled.
+    pub(crate) async fn keep_token(&self) {
+        if let Some(vault) = &self.vault {
+            vault.keep_token().await;
+        }
+    }
+
     /// Makes a data key and its first wrap.
     pub async fn create(&self, id: KeyId) -> Result<(DataKey, WrappedKey), KeyError> {
         let key = DataKey::new(&*random::<{ DataKey::BYTES }>()?)

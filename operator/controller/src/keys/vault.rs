@@ -29,6 +29,10 @@ const ANSWER_BYTES_MAX: usize = 1 << 20;
 /// Pauses before a request is sent again to a busy server, under 3 s in all. Then its answer is the error.
 const BACKOFF: ExponentialBuilder =
     ExponentialBuilder::new().with_min_delay(Duration::from_millis(5)).with_max_times(8).with_jitter();
+/// Path that extends a token's life, as `vault token renew` does ("Token auth method (API)").
+const RENEW_SELF: &str = "auth/token/renew-self";
+/// Longest pause between two renewals: the file may get a token with a shorter life at any time.
+const RENEWAL_PAUSE_MAX: Duration = Duration::from_secs(60);
 
 /// Vault connection settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -37,9 +41,9 @@ pub struct VaultConfig {
     pub address: String,
     /// Path at which the engine is mounted.
     pub mount: String,
-    /// File with the token. It is read for each request, so another program can renew it.
+    /// File with the token. It is read for each request, so it can be replaced.
     pub token_file: PathBuf,
-    /// Certificates of the server's authorities, PEM; `None`: those of the system.
+    /// Certificates of the server's authorities, PEM; those of the system while there is no such file.
     pub ca: Option<PathBuf>,
 }
 
@@ -76,7 +80,12 @@ impl Vault {
         if !config.mount.split('/').all(is_plain) {
             return Err(wrong("--vault-mount must be a path such as transit or team/transit".to_owned()));
         }
-        let ca = config.ca.as_deref().map(basalt_input::read_pem).transpose();
+        // The chart cannot know whether its Secret has the entry.
+        let mut file = config.ca.as_deref();
+        if let Some(absent) = file.take_if(|file| file.try_exists().is_ok_and(|exists| !exists)) {
+            tracing::warn!(file = %absent.display(), "--vault-ca does not exist: the system's authorities are trusted");
+        }
+        let ca = file.map(basalt_input::read_pem).transpose();
         let connections = ca.and_then(|ca| Connections::new(&address, ca)).map_err(|error| {
             wrong(format!(
                 "cannot load the authorities of Vault ({}): name a PEM file with --vault-ca",
@@ -84,6 +93,28 @@ impl Vault {
             ))
         })?;
         Ok(Self { address, connections: Arc::new(Mutex::new(connections)), config })
+    }
+
+    /// Renews the token for as long as the future is polled.
+    pub(super) async fn keep_token(&self) {
+        let mut is_told = false;
+        loop {
+            let renewed = self.renew().await;
+            if let (Err(error), false) = (&renewed, is_told) {
+                tracing::warn!(%error, "Vault's token is not renewed: if it expires, replace it in time");
+            }
+            is_told = renewed.is_err();
+            tokio::time::sleep(renewed.unwrap_or(RENEWAL_PAUSE_MAX)).await;
+        }
+    }
+
+    /// Renews the token once, and returns the pause until the next time: a third of its life at most.
+    async fn renew(&self) -> Result<Duration, KeyError> {
+        let (status, answer) = self.exchange(Method::POST, RENEW_SELF, String::new()).await?;
+        let life =
+            answer["auth"]["lease_duration"].as_u64().filter(|seconds| status.is_success() && *seconds > 0);
+        let life = life.ok_or_else(|| failed(RENEW_SELF, format!("{status}: {}", answer["errors"])))?;
+        Ok(RENEWAL_PAUSE_MAX.min(Duration::from_secs(life) / 3))
     }
 
     /// Makes version 1. Vault ignores the request for a key that exists.
@@ -140,7 +171,7 @@ impl Vault {
         let body = body.map(|body| body.to_string()).unwrap_or_default();
         let mut pauses = BACKOFF.build();
         let (status, mut answer) = loop {
-            let (status, answer) = self.exchange(method.clone(), path, body.clone()).await?;
+            let (status, answer) = self.exchange(method.clone(), &self.in_engine(path), body.clone()).await?;
             match (status.as_u16(), pauses.next()) {
                 (429 | 503 | 504, Some(pause)) => tokio::time::sleep(pause).await,
                 _ => break (status, answer),
@@ -160,27 +191,23 @@ impl Vault {
         }
     }
 
-    /// Sends one request. An answer that is no JSON counts as null.
+    /// Sends one request to a path below `/v1`. An answer that is no JSON counts as null.
     async fn exchange(
         &self,
         method: Method,
         path: &str,
         body: String,
     ) -> Result<(StatusCode, Value), KeyError> {
-        let failed = |error: reqwest::Error| self.failed(path, root_cause(&error));
+        let broken = |error: reqwest::Error| failed(path, root_cause(&error));
         let mut url = self.address.clone();
-        url.set_path(&format!(
-            "{}/v1/{}/{path}",
-            self.address.path().trim_end_matches('/'),
-            self.config.mount
-        ));
-        let token = self.token().map_err(|cause| self.failed(path, cause))?;
+        url.set_path(&format!("{}/v1/{path}", self.address.path().trim_end_matches('/')));
+        let token = self.token().map_err(|cause| failed(path, cause))?;
         let request = self.client().request(method, url).header("X-Vault-Token", token).body(body);
-        let mut response = request.send().await.map_err(failed)?;
+        let mut response = request.send().await.map_err(broken)?;
         let mut answer = Zeroizing::new(Vec::new());
-        while let Some(chunk) = response.chunk().await.map_err(failed)? {
+        while let Some(chunk) = response.chunk().await.map_err(broken)? {
             if answer.len() + chunk.len() > ANSWER_BYTES_MAX {
-                return Err(self.failed(path, "the answer is longer than 1 MiB: check --vault-address"));
+                return Err(failed(path, "the answer is longer than 1 MiB: check --vault-address"));
             }
             answer.extend_from_slice(&chunk);
         }
@@ -213,11 +240,16 @@ impl Vault {
     }
 
     fn failed(&self, path: &str, cause: impl ToString) -> KeyError {
-        KeyError::Vault {
-            path: format!("{}/{path}", self.config.mount),
-            cause: basalt_input::shorten(&cause.to_string()),
-        }
+        failed(&self.in_engine(path), cause)
     }
+
+    fn in_engine(&self, path: &str) -> String {
+        format!("{}/{path}", self.config.mount)
+    }
+}
+
+fn failed(path: &str, cause: impl ToString) -> KeyError {
+    KeyError::Vault { path: path.to_owned(), cause: basalt_input::shorten(&cause.to_string()) }
 }
 
 impl Connections {

@@ -21,6 +21,17 @@ fn config(dir: &Path, address: &str, ca: Option<&Path>) -> VaultConfig {
 
 /// Reads a key from a server that gives these statuses and bodies in turn.
 async fn read_key(answers: &[(u16, &str)]) -> Result<Option<Value>, String> {
+    ask("GET /prefix/v1/transit/keys/a ", answers, async |vault| {
+        vault.send(Method::GET, "keys/a", None).await
+    })
+    .await
+}
+
+async fn ask<T>(
+    request: &str,
+    answers: &[(u16, &str)],
+    call: impl AsyncFnOnce(&Vault) -> Result<T, KeyError>,
+) -> Result<T, String> {
     let (dir, listener) = (tempfile::tempdir().unwrap(), TcpListener::bind("127.0.0.1:0").await.unwrap());
     let address = format!("http://{}/prefix/", listener.local_addr().unwrap());
     let vault = Vault::new(config(dir.path(), &address, None)).unwrap();
@@ -28,7 +39,7 @@ async fn read_key(answers: &[(u16, &str)]) -> Result<Option<Value>, String> {
         for (status, body) in answers {
             let (mut stream, mut head) = (BufReader::new(listener.accept().await.unwrap().0), String::new());
             while stream.read_line(&mut head).await.unwrap() > 2 {}
-            assert!(head.starts_with("GET /prefix/v1/transit/keys/a "), "{head}");
+            assert!(head.starts_with(request), "{head}");
             assert!(head.contains("x-vault-token: secret\r\n"), "{head}");
             let answer = format!("HTTP/1.0 {status} X\r\nLocation: /other\r\n\r\n{body}");
             stream.write_all(answer.as_bytes()).await.unwrap();
@@ -36,7 +47,7 @@ async fn read_key(answers: &[(u16, &str)]) -> Result<Option<Value>, String> {
         listener.accept().await
     };
     tokio::select! {
-        answer = vault.send(Method::GET, "keys/a", None) => answer.map_err(|error| error.to_string()),
+        answer = call(&vault) => answer.map_err(|error| error.to_string()),
         _ = serve => panic!("one request too many"),
     }
 }
@@ -71,4 +82,24 @@ fn a_new_authority_is_adopted_and_a_damaged_one_is_not() {
     }
     assert!(open(&ca).err().unwrap().to_string().contains("no certificate"));
     assert!(open(Path::new("/dev/zero")).err().unwrap().to_string().contains("longer than 4 MiB"));
+}
+
+#[tokio::test]
+async fn the_token_is_renewed_well_before_it_expires() {
+    let renew = async |answer| ask("POST /prefix/v1/auth/token/renew-self ", &[answer], Vault::renew).await;
+    assert_eq!(renew((200, r#"{"auth":{"lease_duration":30}}"#)).await, Ok(Duration::from_secs(10)));
+    assert_eq!(renew((200, r#"{"auth":{"lease_duration":3600}}"#)).await, Ok(RENEWAL_PAUSE_MAX));
+    assert!(
+        renew((400, r#"{"errors":["lease is not renewable"]}"#)).await.unwrap_err().contains("not renewable")
+    );
+}
+
+#[test]
+fn an_absent_authority_stops_nothing_and_is_adopted_later() {
+    let dir = tempfile::tempdir().unwrap();
+    let ca = dir.path().join("ca");
+    let vault = Vault::new(config(dir.path(), "https://vault.invalid", Some(&ca))).unwrap();
+    fs::write(&ca, basalt_identity::Signer::generate("late").unwrap().certificate).unwrap();
+    vault.client();
+    assert!(vault.connections.lock().unwrap().ca.is_some());
 }
