@@ -104,9 +104,11 @@ impl State {
         }
     }
 
-    /// Number of reserved chunks that the pool does not have.
+    /// Number of reserved chunks that the pool does not have. A write in flight has taken its chunks, and
+    /// they are owed until it ends.
     pub(super) fn reserve_missing(&self) -> u64 {
-        self.reserved().saturating_sub(self.space.available() + self.space.deferred())
+        let taken = self.grants.allocated(|volume| self.reservations.of(volume) > 0);
+        self.reserved().saturating_sub(self.space.available() + self.space.deferred() + taken)
     }
 
     /// Number of available chunks that are not reserved.

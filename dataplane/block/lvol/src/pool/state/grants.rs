@@ -74,6 +74,13 @@ impl Grants {
         self.locked.range((volume, 0)..=(volume, u64::MAX)).next().is_some()
     }
 
+    /// Number of chunks that were allocated for the open grants of the chosen volumes.
+    pub(crate) fn allocated(&self, is_chosen: impl Fn(VolumeId) -> bool) -> u64 {
+        let sets =
+            self.open.values().filter(|grant| is_chosen(grant.volume)).flat_map(|grant| &grant.allocated);
+        sets.map(|set| u64::from(set.chunks.count_ones())).sum()
+    }
+
     /// Id of the last grant that was given.
     pub(crate) fn last(&self) -> u64 {
         self.last

@@ -45,7 +45,13 @@ pub(super) fn a_thick_volume_is_overwritten_in_a_pool_that_a_neighbour_has_fille
         let refused = rig.pool.create_volume(volume(8, EXTENT * PAGE)).await;
         assert!(matches!(refused, Err(VolumeError::Full { .. })), "{refused:?}");
         for page in (0..8 * EXTENT).map(|page| page * 37 % (8 * EXTENT)) {
-            rig.write(1, page, 6).await;
+            let (pool, mut write) = (rig.pool.clone(), std::pin::pin!(rig.write(1, page, 6)));
+            std::future::poll_fn(|context| {
+                assert_eq!(pool.usage().reserve_missing, 0, "while page {page} is written");
+                context.waker().wake_by_ref();
+                write.as_mut().poll(context)
+            })
+            .await;
         }
         assert_eq!((rig.pool.reserved(), rig.pool.usage().reserve_missing), (0, 0));
         rig.check().await;
