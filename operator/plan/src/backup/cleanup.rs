@@ -93,7 +93,14 @@ impl<'a> Pass<'a> {
             let id = status.volume_id.as_ref().and_then(|id| id.parse::<VolumeId>().ok());
             if !id.and_then(|id| self.view.records.volumes.get(&id)).is_some_and(|volume| volume.provisioned)
             {
-                names.extend(restore.snapshot.clone().into_iter().chain(import_name(object, restore)));
+                // An import on a dead disk goes once the store has offered its successor, which may need the
+                // new disk.
+                let is_replaced = |name: &str| {
+                    restore.fetching.is_some()
+                        && self.internal.get(name).is_some_and(|it| self.blocks_replacement(it))
+                };
+                let held = restore.snapshot.clone().filter(|name| !is_replaced(name));
+                names.extend(held.into_iter().chain(import_name(object, restore)));
             }
         }
         names.iter().filter_map(|name| Some(self.internal.get(name.as_str())?.id)).collect()

@@ -20,7 +20,8 @@ use std::time::Duration;
 
 use basalt_crds::{self as crds, Backup, BackupTarget};
 use basalt_model::{
-    FeatureLevel, Lifecycle, Node, NodeName, ObjectUid, Snapshot, Volume, VolumeId, VolumeState,
+    FeatureLevel, Lifecycle, Node, NodeName, ObjectUid, Placement, ReplacementStage, Snapshot, Volume,
+    VolumeId, VolumeState,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use k8s_openapi::jiff::Timestamp;
@@ -180,6 +181,18 @@ impl<'a> Pass<'a> {
     fn is_drained(&self, snapshot: &Snapshot) -> bool {
         let nodes = self.view.records.nodes;
         snapshot.placements().any(|at| nodes.get(&at.node).is_some_and(|node| node.is_drained(&at.pool)))
+    }
+
+    /// Returns true if a snapshot cannot be read, and the replacement of its disk waits for it.
+    fn blocks_replacement(&self, snapshot: &Snapshot) -> bool {
+        let waits = |at: &Placement| {
+            let replacement =
+                self.view.records.nodes.get(&at.node).and_then(|it| it.replacements.get(&at.pool));
+            self.is_live(&at.node)
+                && replacement.is_some_and(|it| matches!(it.stage, ReplacementStage::SoleCopies(_)))
+        };
+        matches!(snapshot.state, VolumeState::Unavailable { .. } | VolumeState::Faulted { .. })
+            && snapshot.placements().any(waits)
     }
 
     fn check_level(&self) -> Result<(), Problem> {

@@ -220,7 +220,10 @@ impl<'a> Fetch<'a> {
             Duration::ZERO
         };
         let most = if self.spec.standby { STANDBY_ABSENCE_MAX } else { ABSENCE_MAX };
-        is_lost(import) || absence >= most || (!import.is_usable() && self.pass.is_drained(import))
+        is_lost(import)
+            || self.pass.blocks_replacement(import)
+            || absence >= most
+            || (!import.is_usable() && self.pass.is_drained(import))
     }
 
     fn take_outcome(&mut self) {
