@@ -3,19 +3,16 @@
 //! Groups take turns, so two of them never compete for a volume. The loop has no part in the operator's
 //! readiness: a missing definition or permission stops only the groups.
 
-mod attempt;
 mod ports;
-#[cfg(test)]
-mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use basalt_client::{Client as ControlClient, ClientError};
-use basalt_crds::group_snapshot::VOLUMES_MAX;
 use basalt_crds::{FINALIZER, GroupSnapshot, Snapshot, Volume};
-use basalt_model::{FeatureLevel, InvalidName, NodeName};
+use basalt_model::{FeatureLevel, InvalidName};
 use basalt_plan::Definition;
+use basalt_plan::group::attempt::{self, AttemptError, Ports as _};
 use basalt_plan::group::{Step, plan, selected};
 use basalt_plan::schedule::{Observed, claims};
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
@@ -26,7 +23,6 @@ use kube_runtime::reflector::{ObjectRef, Store as Cache};
 use serde_json::json;
 use tokio::time::Instant;
 
-use self::attempt::Ports as _;
 use crate::leadership::{Leadership, LeadershipLost};
 use crate::store::Store;
 
@@ -50,7 +46,7 @@ pub(crate) struct Groups<'a> {
 
 /// Reason why a step has failed.
 #[derive(Debug, thiserror::Error)]
-enum GroupError {
+pub(crate) enum GroupError {
     #[error("the apiserver: {0}")]
     Apiserver(#[from] kube::Error),
     #[error(transparent)]
@@ -61,20 +57,10 @@ enum GroupError {
     Name(#[from] InvalidName),
     #[error("group snapshots need feature level {}: finish the upgrade, and raise the level", FeatureLevel::BACKUPS.0)]
     Level,
-    #[error("spec.selector matches {0} volumes, and a group has 1 to {max}: correct the labels", max = VOLUMES_MAX)]
-    Count(usize),
-    #[error("volume {0} does not exist or is not served: see `kubectl describe bv {0}`")]
-    NotServed(String),
-    #[error("node {0} did not hold the writes throughout")]
-    NotHeld(NodeName),
-    #[error("a volume has failed over meanwhile")]
-    Moved,
-    #[error("the snapshots were not taken before the write hold expired")]
-    Slow,
+    #[error(transparent)]
+    Attempt(#[from] AttemptError),
     #[error("the snapshot of {volume} is faulted: {message}")]
     Faulted { volume: String, message: String },
-    #[error("it was interrupted")]
-    Interrupted,
 }
 
 impl Groups<'_> {

@@ -3,19 +3,35 @@
 use std::time::Duration;
 
 use basalt_calls::{Answer, Call, HoldCall, HoldState};
+use basalt_client::Reason;
 use basalt_crds::{GroupSnapshot, GroupSnapshotStatus};
 use basalt_model::{Mutation, NodeName, SnapshotName, VolumeId, VolumeState};
+use basalt_plan::group::attempt::{AttemptError, Ports, Target, deletions};
+use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt as _;
 use kube::api::{Patch, PatchParams};
 use serde_json::json;
 
-use super::attempt::{Ports, Target};
 use super::{GroupError, Groups};
 
 /// Interval of the checks whether a snapshot is taken. Hosts wait meanwhile.
 const TAKEN_POLL: Duration = Duration::from_millis(25);
 
 impl Ports for Groups<'_> {
+    type Error = GroupError;
+
+    fn lacks_room(error: &GroupError) -> bool {
+        matches!(error, GroupError::Control(error) if error.reason() == Some(Reason::Exhausted))
+    }
+
+    fn now(&self) -> Timestamp {
+        Timestamp::now()
+    }
+
+    async fn sleep(&self, time: Duration) {
+        tokio::time::sleep(time).await;
+    }
+
     async fn save(&self, group: &mut GroupSnapshot, status: GroupSnapshotStatus) -> Result<(), GroupError> {
         let metadata = json!({"uid": group.uid(), "resourceVersion": group.resource_version()});
         let patch = Patch::Merge(json!({"metadata": metadata, "status": status}));
@@ -28,9 +44,7 @@ impl Ports for Groups<'_> {
     }
 
     async fn target(&self, name: &str) -> Result<Target, GroupError> {
-        let volume = self.control.get_volume(&name.parse()?).await?.filter(|volume| volume.state.is_served());
-        let volume = volume.ok_or_else(|| GroupError::NotServed(name.to_owned()))?;
-        Ok(Target { id: volume.id, epoch: volume.epoch, node: volume.placement.node })
+        Ok(Target::of(name, self.control.get_volume(&name.parse()?).await?.as_ref())?)
     }
 
     async fn hold(&self, node: &NodeName, call: HoldCall) -> Result<HoldState, GroupError> {
@@ -47,7 +61,7 @@ impl Ports for Groups<'_> {
         self.leadership.within(self.control.change_once(&create)).await??;
         // The attempt's timeout bounds this loop.
         loop {
-            let snapshot = self.control.get_snapshot(&name).await?.ok_or(GroupError::Interrupted)?;
+            let snapshot = self.control.get_snapshot(&name).await?.ok_or(AttemptError::Interrupted)?;
             if let VolumeState::Faulted { message, .. } = snapshot.state {
                 return Err(GroupError::Faulted { volume: volume.to_owned(), message });
             }
@@ -62,14 +76,9 @@ impl Ports for Groups<'_> {
         if last == 0 {
             return Ok(());
         }
-        let tokens: Vec<_> = (1..=last).map(|attempt| group.token(attempt)).collect();
-        for snapshot in self.control.snapshots().all().await?.items {
-            if snapshot.uid.as_ref().is_some_and(|uid| tokens.iter().any(|token| token == uid.as_str()))
-                && !snapshot.is_going()
-            {
-                let delete = Mutation::DeleteSnapshot { name: snapshot.name, uid: snapshot.uid };
-                self.leadership.within(self.control.change_once(&delete)).await??;
-            }
+        let snapshots = self.control.snapshots().all().await?.items;
+        for deletion in deletions(group, last, snapshots.iter()) {
+            self.leadership.within(self.control.change_once(&deletion)).await??;
         }
         Ok(())
     }

@@ -2,14 +2,16 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use basalt_calls::{HoldCall, HoldState};
 use basalt_crds::group_snapshot::GroupPhase;
 use basalt_crds::{GroupSnapshot, GroupSnapshotSpec, GroupSnapshotStatus};
 use basalt_model::{Epoch, NodeName, VolumeId};
+use futures::executor::block_on;
+use k8s_openapi::jiff::Timestamp;
 
-use super::GroupError;
-use super::attempt::{Ports, Target, take};
+use super::{AttemptError, Ports, Target, take};
 
 #[derive(Debug, Clone, Copy)]
 enum Fault {
@@ -37,11 +39,11 @@ struct World {
 }
 
 impl World {
-    fn advance(&mut self) -> Result<(), GroupError> {
+    fn advance(&mut self) -> Result<(), AttemptError> {
         self.step += 1;
         match self.faults.get(&self.step) {
             Some(Fault::Crash) => self.has_crashed = true,
-            Some(Fault::LostMessage) => return Err(GroupError::Interrupted),
+            Some(Fault::LostMessage) => return Err(AttemptError::Interrupted),
             Some(Fault::Expiry) => self.holds.clear(),
             Some(Fault::Restart) => {
                 self.writes += 2;
@@ -52,10 +54,10 @@ impl World {
         }
         let hold = self.holds.get(["a", "b"][self.writes % 2]);
         self.writes += usize::from(hold.is_none_or(|hold| hold.1 != self.epoch));
-        if self.has_crashed { Err(GroupError::Interrupted) } else { Ok(()) }
+        if self.has_crashed { Err(AttemptError::Interrupted) } else { Ok(()) }
     }
 
-    fn effect<T>(&mut self, change: impl FnOnce(&mut Self) -> T) -> Result<T, GroupError> {
+    fn effect<T>(&mut self, change: impl FnOnce(&mut Self) -> T) -> Result<T, AttemptError> {
         self.advance()?;
         let answer = change(self);
         self.advance().map(|()| answer)
@@ -63,14 +65,24 @@ impl World {
 }
 
 impl Ports for RefCell<World> {
-    async fn save(&self, group: &mut GroupSnapshot, status: GroupSnapshotStatus) -> Result<(), GroupError> {
+    type Error = AttemptError;
+
+    fn now(&self) -> Timestamp {
+        Timestamp::UNIX_EPOCH
+    }
+
+    async fn sleep(&self, _: Duration) {
+        std::future::pending().await
+    }
+
+    async fn save(&self, group: &mut GroupSnapshot, status: GroupSnapshotStatus) -> Result<(), AttemptError> {
         self.borrow_mut().effect(|world| world.status = status.clone())?;
         group.status = Some(status);
         Ok(())
     }
 
-    async fn target(&self, volume: &str) -> Result<Target, GroupError> {
-        let (id, node) = (VolumeId(uuid::Uuid::nil()), volume.parse()?);
+    async fn target(&self, volume: &str) -> Result<Target, AttemptError> {
+        let (id, node) = (VolumeId(uuid::Uuid::nil()), volume.parse().unwrap());
         self.borrow_mut().effect(|world| Target {
             id,
             node,
@@ -78,7 +90,7 @@ impl Ports for RefCell<World> {
         })
     }
 
-    async fn hold(&self, node: &NodeName, call: HoldCall) -> Result<HoldState, GroupError> {
+    async fn hold(&self, node: &NodeName, call: HoldCall) -> Result<HoldState, AttemptError> {
         self.borrow_mut().effect(|world| match call {
             HoldCall::Begin { volumes, .. } => {
                 world.holds.insert(node.to_string(), (world.step, volumes[0].1.counter));
@@ -90,14 +102,14 @@ impl Ports for RefCell<World> {
         })
     }
 
-    async fn snapshot(&self, name: &str, token: &str, _: &str) -> Result<VolumeId, GroupError> {
+    async fn snapshot(&self, name: &str, token: &str, _: &str) -> Result<VolumeId, AttemptError> {
         self.borrow_mut().effect(|world| {
             assert_eq!(world.snapshots.insert(name.to_owned(), (token.to_owned(), world.writes)), None);
             VolumeId(uuid::Uuid::nil())
         })
     }
 
-    async fn discard(&self, group: &GroupSnapshot, last: u32) -> Result<(), GroupError> {
+    async fn discard(&self, group: &GroupSnapshot, last: u32) -> Result<(), AttemptError> {
         self.borrow_mut().effect(|world| {
             world.snapshots.retain(|_, (token, _)| (1..=last).all(|attempt| *token != group.token(attempt)))
         })
@@ -105,27 +117,27 @@ impl Ports for RefCell<World> {
 }
 
 /// Makes attempts until the group is taken or has failed.
-async fn settle(faults: BTreeMap<u64, Fault>) -> World {
+fn settle(faults: BTreeMap<u64, Fault>) -> World {
     let mut world = RefCell::new(World { faults, ..World::default() });
     let volumes = ["a", "b"].map(str::to_owned);
     let mut group = GroupSnapshot::new("g", GroupSnapshotSpec { volumes: volumes.to_vec(), selector: None });
     while matches!(world.get_mut().status.phase, None | Some(GroupPhase::Pending)) {
         group.status = Some(world.get_mut().status.clone());
         // Whatever the outcome, the next operator knows only the stored status.
-        drop(take(&world, &mut group, &volumes.clone().into()).await);
+        drop(block_on(take(&world, &mut group, &volumes.clone().into())));
         world.get_mut().has_crashed = false;
     }
     world.into_inner()
 }
 
-#[tokio::test]
-async fn after_any_fault_the_members_show_one_moment_and_nothing_else_is_left() {
-    let clean = settle(BTreeMap::new()).await;
+#[test]
+fn after_any_fault_the_members_show_one_moment_and_nothing_else_is_left() {
+    let clean = settle(BTreeMap::new());
     assert!(clean.status.attempts == 1 && clean.holds.is_empty());
     for fault in [Fault::Crash, Fault::LostMessage, Fault::Expiry, Fault::Restart, Fault::Failover] {
         for step in 1..=clean.step {
             for crash in step + 1..=2 * clean.step {
-                let world = settle([(step, fault), (crash, Fault::Crash)].into()).await;
+                let world = settle([(step, fault), (crash, Fault::Crash)].into());
                 let [a, b] = [0, 1].map(|index| world.snapshots[&world.status.members[index].snapshot].1);
                 assert_eq!((a, world.snapshots.len()), (b, 2), "{fault:?} at {step}, crash at {crash}");
             }
@@ -133,9 +145,9 @@ async fn after_any_fault_the_members_show_one_moment_and_nothing_else_is_left() 
     }
 }
 
-#[tokio::test]
-async fn a_group_whose_holds_never_last_fails_and_leaves_nothing() {
-    let world = settle((1..1000).map(|step| (step, Fault::Expiry)).collect()).await;
+#[test]
+fn a_group_whose_holds_never_last_fails_and_leaves_nothing() {
+    let world = settle((1..1000).map(|step| (step, Fault::Expiry)).collect());
     assert_eq!((world.status.phase, world.status.attempts), (Some(GroupPhase::Failed), 5));
     assert!(world.snapshots.is_empty() && world.status.members.is_empty());
 }

@@ -3,6 +3,8 @@
 //! A snapshot gets its object only after the group's status lists it as a member. That object adopts the
 //! snapshot by its id, so it can never take another one.
 
+pub mod attempt;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
