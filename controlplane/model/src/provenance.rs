@@ -2,7 +2,7 @@
 //! plane (docs/internals/newer-disks.md).
 
 use crate::command::FeatureLevel;
-use crate::ids::{ObjectUid, Timestamp, VolumeId};
+use crate::ids::{ObjectUid, Timestamp, VolumeId, VolumeName};
 use crate::revert::Reverts;
 use crate::snapshot::Snapshot;
 use crate::state::State;
@@ -32,6 +32,9 @@ pub(crate) struct Facts {
     /// Block size of an import in bytes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) block_size: Option<u32>,
+    /// Name of the volume that an import is for.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) volume: Option<VolumeName>,
 }
 
 /// Use of the data.
@@ -77,7 +80,15 @@ impl State {
         }
         let adopted = self.reservation(volume.id).life;
         let hosts = (adopted > 0).then(|| volume.spec.allowed_hosts.clone());
-        let facts = Facts { role, uid: volume.uid.clone(), hosts, reverts, taken: None, block_size: None };
+        let facts = Facts {
+            role,
+            uid: volume.uid.clone(),
+            hosts,
+            reverts,
+            taken: None,
+            block_size: None,
+            volume: None,
+        };
         let whole = facts.encode(adopted).filter(|it| it.text.len() <= Provenance::TEXT_BYTES_MAX);
         whole.or_else(|| Facts { hosts: None, ..facts }.encode(adopted))
     }
@@ -97,6 +108,7 @@ impl State {
             reverts: None,
             taken: snapshot.taken_at.map(|time| (snapshot.source, time)),
             block_size: snapshot.imported_block_size(),
+            volume: snapshot.import.is_some().then(|| snapshot.volume.clone()),
         }
         .encode(0)
     }
@@ -122,6 +134,7 @@ mod tests {
             reverts,
             taken: Some((id, Timestamp(5))),
             block_size: None,
+            volume: None,
         }
     }
 

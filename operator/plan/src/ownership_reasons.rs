@@ -25,7 +25,8 @@ impl<T: Owned> OwnershipError<'_, T> {
             Self::NoRecord { id } => ConditionReason::new(
                 "NoRecord",
                 format!(
-                    "the control plane has no record of {noun} {id}, which existed: restore the control plane; or, if the \
+                    "the control plane has no record of {noun} {id}, which existed: restore the control plane from a \
+                     newer copy, or run kubectl basalt recover --from-disks; or, if the \
                      data is no longer needed, delete this object and create it again"
                 ),
             ),

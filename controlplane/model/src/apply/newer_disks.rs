@@ -12,6 +12,7 @@ use crate::snapshot::Snapshot;
 use crate::state::State;
 use crate::trash::TrashedData;
 use crate::volume::{Lifecycle, Volume};
+use basalt_clock::planted;
 use basalt_desired::NewerCopy;
 use std::collections::BTreeMap;
 
@@ -23,7 +24,8 @@ impl State {
         seen: &BTreeMap<VolumeId, NewerCopy>,
     ) -> BTreeMap<VolumeId, NewerCopy> {
         let is_newer = |(id, copy): &(&VolumeId, &NewerCopy)| {
-            let is_behind = |generation| generation < copy.generation.0;
+            let is_behind =
+                |generation| generation < copy.generation.0 && !planted!("mixed-generation-stays-old");
             match (self.volumes.get(id), self.snapshots.get(id), self.trash.entries().get(id)) {
                 (Some(volume), ..) => {
                     let lags = is_behind(volume.generation)
@@ -188,6 +190,9 @@ impl State {
 
 /// Returns the reverts of a copy that are newer than the volume's.
 fn newer_reverts(volume: &Volume, copy: &NewerCopy) -> Option<(Role, Reverts)> {
+    if planted!("mixed-replaced-content-served") {
+        return None;
+    }
     let facts = Facts::of(copy.provenance.as_ref()).filter(|facts| !awaits_successor(volume, facts))?;
     Some((facts.role, facts.reverts.filter(|reverts| reverts.last.number > volume.last_revert())?))
 }

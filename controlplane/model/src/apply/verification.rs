@@ -12,7 +12,7 @@ use crate::replication::{LinkKey, Links, Replica, ReplicaInternal, Replication, 
 use crate::snapshot::Snapshot;
 use crate::state::{Dropped, State};
 use crate::volume::{Lifecycle, Volume};
-use basalt_clock::mark;
+use basalt_clock::{mark, planted};
 use basalt_desired::{HostAccess, ReplicaRole, UnlistedReplica};
 use basalt_ids::ReplicaId;
 
@@ -29,7 +29,8 @@ impl State {
             // An only copy has no set, but its node may have seen later generations too.
             let is_going = self.volumes.get(&id).is_some_and(Volume::is_going)
                 || self.snapshots.get(&id).is_some_and(Snapshot::is_going);
-            if self.level >= FeatureLevel::NEWER_DISKS && !is_going {
+            if self.level >= FeatureLevel::NEWER_DISKS && !is_going && !planted!("mixed-generation-stays-old")
+            {
                 self.raise_generation(context, id, GENERATION_JUMP);
             }
             return;

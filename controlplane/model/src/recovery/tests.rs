@@ -313,6 +313,28 @@ fn every_copy_of_a_snapshot_is_listed_and_only_committed_ones_are_holders() {
 }
 
 #[test]
+fn a_snapshot_that_has_moved_since_its_desired_state_is_found() {
+    let copied = || vec![copy(4, "daily", FoundKind::CopiedSnapshot)];
+    let (mut before, mut request) = cluster([copied(), copied(), vec![]]);
+    request.objects = None;
+    give_orders(&mut before, &request);
+    let (mut after, _) = cluster([vec![], vec![], copied()]);
+    after.iter_mut().for_each(|(node, found)| found.orders.clone_from(&before[node].orders));
+    let (verdicts, state) = recovered(&after, &request);
+    assert_ne!(verdicts, [Verdict::DataMissing]);
+    assert!(state.replication(id(4)).unwrap().members().any(|copy| *copy.node() == node(3)));
+}
+
+#[test]
+fn the_plan_warns_of_reservations_that_no_data_directory_has_kept() {
+    let (mut inventories, request) = cluster([vec![copy(1, "data", FoundKind::Thin)]]);
+    let finding = |all: &Inventories| planned(all, &request).unwrap().0.items[0].copies[&node(1)].clone();
+    assert_eq!(finding(&inventories), "found; any reservation is lost");
+    give_orders(&mut inventories, &request);
+    assert_eq!(finding(&inventories), "found");
+}
+
+#[test]
 fn nodes_of_two_clusters_make_no_state() {
     let (mut inventories, request) = cluster([vec![], vec![]]);
     let pools = inventories.get_mut(&node(2)).unwrap().pools.values_mut();
@@ -395,7 +417,7 @@ fn an_import_keeps_its_owner_and_block_size_and_only_a_sealed_one_its_name() {
         give_orders(&mut inventories, &request);
         let inventory = inventories.get_mut(&node(1)).unwrap();
         let order = &mut inventory.orders.as_mut().unwrap().volumes[0];
-        let text = r#"{"role":"active","uid":"basalt-backups","block_size":512}"#;
+        let text = r#"{"role":"active","uid":"basalt-backups","block_size":512,"volume":"standby"}"#;
         order.provenance = Some(basalt_ids::Provenance::new(0, 0, text.to_owned()));
         (order.content, order.provision) =
             (basalt_desired::Content::Imported { base: None }, Provision::Create);
@@ -403,7 +425,7 @@ fn an_import_keeps_its_owner_and_block_size_and_only_a_sealed_one_its_name() {
         let (_, state) = recovered(&inventories, &request);
         let snapshot = &state.snapshots[&id(2)];
         assert!(snapshot.is_internal() && snapshot.lifecycle == Lifecycle::Active);
-        assert_eq!(snapshot.block_size(), Some(512));
+        assert_eq!((snapshot.block_size(), snapshot.volume.as_str()), (Some(512), "standby"));
         assert_eq!(
             (snapshot.name.as_str() == "restore", snapshot.taken_at.is_some()),
             (is_sealed, is_sealed)

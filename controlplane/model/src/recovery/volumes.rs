@@ -15,6 +15,7 @@ use crate::replication::{LinkKey, Links, Replication, Stage};
 use crate::snapshot::Snapshot;
 use crate::trash::{Retention, TrashedData};
 use crate::volume::{Lifecycle, ReclaimPolicy, Volume, VolumeIdentity, VolumeSpec, VolumeState};
+use basalt_clock::planted;
 use basalt_desired::{Content, FoundKind, Provision, ReplicaRole, Reservation, VolumePolicy};
 use basalt_ids::{ReplicaId, WrappedKey};
 
@@ -54,7 +55,11 @@ impl Recovery<'_> {
                 self.insert(evidence, data).unwrap_or(verdict)
             }
         };
-        let copies = evidence.places.iter().map(|(node, place)| (node.clone(), place.describe())).collect();
+        let has_directory = |node| self.inventories.get(node).is_some_and(|found| found.orders.is_some());
+        let is_forgotten = !snapshot && !evidence.is_deleted() && !evidence.places.keys().any(has_directory);
+        let warning = if is_forgotten { "; any reservation is lost" } else { "" };
+        let copies =
+            evidence.places.iter().map(|(node, place)| (node.clone(), place.describe() + warning)).collect();
         self.plan.items.push(Item { id, name: name.clone(), snapshot, verdict, copies });
         Ok(())
     }
@@ -113,9 +118,11 @@ impl Recovery<'_> {
         };
         let placement = self.placement(node, best)?;
         if evidence.places.values().any(|place| place.replica().is_some()) {
-            return self.replicas(evidence, placement, key).map(Some);
+            let mut copies = self.replicas(evidence, placement, key)?;
+            self.add_moved(evidence, &mut copies)?;
+            return Ok(Some(copies));
         }
-        if evidence.is_snapshot() && evidence.order.is_none() && evidence.copies().count() > 1 {
+        if evidence.is_snapshot() && evidence.copies().count() > 1 {
             return self.holders(evidence, placement, key).map(Some);
         }
         // A pool that cannot be read may hold the data: then the desired state stays as it was.
@@ -123,6 +130,22 @@ impl Recovery<'_> {
         let verdict =
             if expected && best.found.is_none() { Verdict::DataMissing } else { Verdict::Recovered };
         Ok(Some(Copies { placement, replication: None, existed: expected || best.found.is_some(), verdict }))
+    }
+
+    /// Lists the copies of a snapshot that its desired state lacks. A restored control plane does not know
+    /// where they have moved.
+    fn add_moved(&self, evidence: &Evidence<'_>, copies: &mut Copies) -> Result<(), InvalidName> {
+        let Some(replication) = &mut copies.replication else { return Ok(()) };
+        for (node, place) in evidence.places.iter().filter(|(_, place)| place.listed.is_none()) {
+            if place.found.is_some_and(|copy| copy.kind == FoundKind::CopiedSnapshot && !copy.deleted)
+                && replication.replicas.len() < ReplicaId::PER_VOLUME_MAX
+            {
+                replication.add(self.placement(node, place)?, ReplicaRole::InSync).internal.provisioned =
+                    true;
+                (copies.existed, copies.verdict) = (true, Verdict::Recovered);
+            }
+        }
+        Ok(())
     }
 
     /// Replicas of a snapshot that no desired state lists. One that was taken on its node may be left from an
@@ -266,7 +289,11 @@ impl Recovery<'_> {
             attachments: if in_use { attachments(evidence)? } else { Attachments::default() },
             blank: false,
             claim_record: None,
-            reverts: evidence.facts.as_ref().and_then(|facts| facts.reverts.clone()),
+            reverts: evidence
+                .facts
+                .as_ref()
+                .and_then(|facts| facts.reverts.clone())
+                .filter(|_| !planted!("mixed-recovery-forgets-reverts")),
             scrub_request: evidence.order.and_then(|order| order.policy.scrub_request),
             integrity: None,
             created_at: self.now,
@@ -286,6 +313,7 @@ impl Recovery<'_> {
         let source = evidence.source().or_else(|| Some(self.state.volume_named(named.as_ref()?)?.id));
         let volume = source.and_then(|source| self.state.volumes.get(&source));
         let facts = evidence.facts.as_ref();
+        let named = named.or_else(|| facts?.volume.clone());
         let block_size = facts.and_then(|facts| facts.block_size);
         let is_unfinished = evidence.is_import() && !copies.existed;
         let owner = facts.and_then(|facts| facts.uid.as_ref());
@@ -303,7 +331,8 @@ impl Recovery<'_> {
         let (lifecycle, uid) = self.owner(evidence, in_use)?;
         let uid =
             facts.filter(|_| in_use && evidence.object.is_none()).and_then(|facts| facts.uid.clone()).or(uid);
-        let taken_at = facts.and_then(|facts| facts.taken).map_or(self.now, |(_, time)| time);
+        let taken = facts.and_then(|facts| facts.taken).filter(|_| !planted!("mixed-snapshots-dated-now"));
+        let taken_at = taken.map_or(self.now, |(_, time)| time);
         let (size, count) = (Bytes(evidence.size()), copies.count());
         copies.replication.iter_mut().for_each(|replication| replication.internal.copies = count);
         // The desired state of a volume lists its snapshots, the oldest first. Their epochs were issued in

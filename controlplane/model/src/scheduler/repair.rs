@@ -380,7 +380,8 @@ impl Review<'_> {
             |replica: &Replica| integrity::report(&replica.internal.observed).is_some_and(|it| it.bad > 0);
         let saves = state.level >= FeatureLevel::DAMAGED_SOURCES
             && state.volumes.contains_key(&id)
-            && self.replication.replicas.iter().any(is_bad);
+            && self.replication.replicas.iter().any(is_bad)
+            && !planted!("mixed-damaged-source-deleted");
         self.steps.extend(going.map(|replica| {
             let trash_id = (saves && replica.is_intact()).then(|| new_id(self.random));
             Step::Remove { replica: replica.id, trash_id }

@@ -8,6 +8,7 @@ use std::sync::{Arc, PoisonError};
 
 use basalt_bdev::relay::{Call, Sender};
 use basalt_bdev::{Channel, Completion, Lba, Operation, Rejected, Request};
+use basalt_clock::planted;
 use basalt_reactor::{Handle, PollerId, Progress};
 use slab::Slab;
 
@@ -135,7 +136,7 @@ impl HitReader {
                 self.shared.index.sum(slot) == Some(call.request.payload.page_checksum(line))
             };
             if result.is_ok()
-                && keys_of(&access.bytes).enumerate().all(is_right)
+                && (keys_of(&access.bytes).enumerate().all(is_right) || planted!("mixed-cache-rot-served"))
                 && self.shared.is_intact(position)
             {
                 hits += 1;

@@ -1,6 +1,7 @@
 //! Inventory of this node, for a control plane that is recovered from the disks (docs/operate/recovery.md).
 //! Taking it writes nothing.
 
+use basalt_clock::planted;
 use basalt_desired::{
     DesiredNode, DesiredPool, FoundCopy, FoundKind, FoundPool, FoundReplica, Inventory, NamedDisks,
     NodeReport, PoolDisks, Problem, Reason,
@@ -69,7 +70,7 @@ async fn closed_pool(
     for name in named.disks {
         disks.push(open(name).await?);
     }
-    for name in named.cache {
+    for name in named.cache.into_iter().filter(|_| !planted!("mixed-recovery-skips-cache")) {
         // A cache without dirty data is not needed.
         open(name).await.map_or_else(|why| missing = format!(" ({why})"), |disk| fast.push(disk));
     }

@@ -1,6 +1,6 @@
 //! Opening of a pool: the import of one that exists, or the creation of one that never has.
 
-use basalt_clock::mark;
+use basalt_clock::{mark, planted};
 use basalt_desired::{DesiredNode, DesiredPool, DiskHealth, DiskReport, Problem, Reason, is_claimed_pool};
 use basalt_ids::PoolId;
 use basalt_lvol::layout::{Role, Superblock};
@@ -109,6 +109,7 @@ async fn import(
 async fn import_known(opening: &Opening<'_>, id: PoolId, devices: Vec<PoolDisk>) -> Result<Pool, OpenError> {
     let found = superblocks(opening.handle, &devices).await?;
     let newer = opening.wanted.newer.filter(|newer| found.iter().flatten().any(|disk| disk.pool == *newer));
+    let newer = newer.filter(|_| !planted!("mixed-newer-pool-refused"));
     let (id, checkpoint) = newer.map_or((id, opening.wanted.checkpoint), |newer| (newer, 0));
     let (devices, found) = without_old_leads(id, checkpoint, devices, found)?;
     let pool = import(opening, id, devices, &found).await?;
@@ -208,7 +209,7 @@ fn without_old_leads(
 /// newer than it, so nobody is told to wipe them.
 fn unexpected_pool(opening: &Opening<'_>, what: &str, pool: &Pool) -> OpenError {
     let disk = pool.disks().into_iter().find_map(|disk| disk.name).unwrap_or_default();
-    if opening.desired.revision.incarnation <= 1 {
+    if opening.desired.revision.incarnation <= 1 || planted!("mixed-newer-pool-refused") {
         return OpenError::of(of_another_pool(what, &disk, pool.id()));
     }
     let message = format!(

@@ -47,7 +47,9 @@ async fn adopt(
     device: Arc<LogicalVolume>,
 ) -> Result<(Arc<LogicalVolume>, Option<Problem>), ReconcileError> {
     let conflict = |message: String| Err(Problem::new(Reason::VolumeConflict, message).into());
-    check_provenance(record, wanted)?;
+    if !planted!("mixed-replaced-content-served") {
+        check_provenance(record, wanted)?;
+    }
     if wanted.replication.is_none() && record.replica.membership.is_some() {
         return Err(unexpected_replica().into());
     }
@@ -204,7 +206,11 @@ async fn create(pool: &Pool, wanted: &DesiredVolume) -> Result<Arc<LogicalVolume
             return Err(Problem::new(Reason::PoolReadOnly, reason).into());
         }
         mark!("agent-volume-missing");
-        let message = format!("the volume existed on the pool {} and is missing now", wanted.pool);
+        let mut message = format!("the volume existed on the pool {} and is missing now", wanted.pool);
+        if wanted.content.is_snapshot() && pool.revision().incarnation > 1 {
+            message += "; if it has moved since the copy from which the control plane was restored, run \
+                kubectl basalt recover --from-disks (docs/operate/recovery.md)";
+        }
         return Err(ReconcileError { problem: Problem::new(Reason::VolumeMissing, message), lost: true });
     }
     if let Content::SnapshotOf(origin) = wanted.content {
