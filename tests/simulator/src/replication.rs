@@ -25,11 +25,11 @@ mod users;
 mod volume;
 mod world;
 
+use crate::control;
 use crate::planted::AIMED_SEEDS_END;
 use crate::run::{FAULTS_MIN, OPERATIONS_MIN, Seed, Tally, Violation};
-use crate::{control, limits};
 use basalt_clock::SeededRandom;
-use basalt_model::{FeatureLevel, IoLimits};
+use basalt_model::FeatureLevel;
 use scripts::{SCRIPTS, UPGRADES};
 use world::World;
 
@@ -65,28 +65,13 @@ pub fn seeds_aimed_at(bug: &str) -> Option<(u64, u64)> {
 /// # Errors
 /// Violation of a rule.
 pub fn run(seed: Seed) -> Result<Tally, Violation> {
-    run_with(seed, false)
-}
-
-/// Runs the scenario with I/O limits.
-///
-/// # Errors
-/// Violation of a rule.
-pub fn run_limited(seed: Seed) -> Result<Tally, Violation> {
-    limits::expect_waits(run_with(seed, true)?)
-}
-
-fn run_with(seed: Seed, has_limits: bool) -> Result<Tally, Violation> {
     let theme = &SCRIPTS[usize::try_from(seed.0 % SCRIPTS.len() as u64).unwrap_or(0)];
-    let is_upgraded = !has_limits && seed.0 % UPGRADE_EVERY == UPGRADE_EVERY - 1;
+    let is_upgraded = seed.0 % UPGRADE_EVERY == UPGRADE_EVERY - 1;
     let level = if is_upgraded { FeatureLevel::MAINTENANCE } else { FeatureLevel::SUPPORTED };
     let mut world = World::new(SeededRandom::new(seed.0 ^ 0x4e91_1ca5), level);
     world.key_service = (seed.0 % ENCRYPTED_EVERY == 1).then(encryption::KeyService::new);
     // Checksums could repair what a planted bug has broken, so the seeds that hunt those have none.
     world.has_checksums = seed.0 >= AIMED_SEEDS_END && !seed.0.is_multiple_of(3);
-    if has_limits {
-        world.users.limits.iops = IoLimits::IOPS_MIN;
-    }
     world.recover()?;
     world.create_first_volume();
     world.recover()?;

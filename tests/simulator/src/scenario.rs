@@ -75,7 +75,6 @@ pub const ALL: &[Scenario] = &[
     LIMITS,
     Scenario { name: "limited-iscsi", run: iscsi::run_limited },
     Scenario { name: "limited-rdma", run: rdma::run_limited },
-    Scenario { name: "limited-replication", run: replication::run_limited },
     Scenario { name: "limited-vhost", run: vhost::run_limited },
     Scenario { name: "limited-vhost-scsi", run: vhost::run_limited_scsi },
 ];
@@ -89,14 +88,17 @@ pub fn of(seed: Seed) -> Scenario {
     TURNS[usize::try_from(seed.0 % count).unwrap_or(0)]
 }
 
-/// Scenario with this name.
+/// Scenario with this name. The name of a retired scenario gives the one that covers it.
 pub fn named(name: &str) -> Option<Scenario> {
+    let name = if name == "limited-replication" { EVERYTHING.name } else { name };
     ALL.iter().copied().find(|scenario| scenario.name == name)
 }
 
 /// Scenarios that can show a planted bug of a crate's folder, the most fitting first.
 pub fn exercising(bug: &str, folder: &str) -> Vec<Scenario> {
-    if replication::rot::owns(bug) {
+    if bug.starts_with("mixed-") {
+        vec![EVERYTHING]
+    } else if replication::rot::owns(bug) {
         vec![ROT]
     } else if replication::owns(bug) {
         vec![REPLICATION]

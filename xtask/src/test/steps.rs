@@ -19,7 +19,7 @@ const TCP_TESTS: &str = "kind(test) & (package(basalt-reactor) | package(basalt-
 
 /// Seeds of each scenario in a quick and in a long run. The scenario without a name is all those that take
 /// turns.
-const SEEDS: [(&str, u32, u32); 21] = [
+const SEEDS: [(&str, u32, u32); 20] = [
     ("", 30, 300),
     ("attach", 4, 20),
     ("backup", 6, 200),
@@ -38,7 +38,6 @@ const SEEDS: [(&str, u32, u32); 21] = [
     ("limits", 2, 24),
     ("limited-iscsi", 1, 20),
     ("limited-rdma", 1, 20),
-    ("limited-replication", 1, 54),
     ("limited-vhost", 1, 12),
     ("limited-vhost-scsi", 1, 12),
 ];

@@ -112,11 +112,9 @@ impl NodeBody for AgentBody {
             self.deleted.get(&volume.id).is_some_and(|&(generation, incarnation)| {
                 // A node may get a new replica of a volume, which its old tombstone does not cover.
                 let is_new_replica = volume.replication.is_some() && volume.generation.0 > generation;
-                // A recovered control plane may look for a snapshot whose deletion it does not know. That
+                // A recovered control plane may look for a copy whose deletion it does not know. That
                 // creates nothing.
-                let is_sought = incarnation < self.incarnation
-                    && volume.content.is_snapshot()
-                    && volume.provision == Provision::Expect;
+                let is_sought = incarnation < self.incarnation && volume.provision == Provision::Expect;
                 !is_new_replica && !is_sought
             })
         };

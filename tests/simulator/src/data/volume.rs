@@ -284,9 +284,14 @@ impl HostVolume {
         let mut data = Vec::new();
         if matches!(ask, Ask::Write { .. } | Ask::Compare) {
             self.stamps.set(self.stamps.get() + 1);
-            data = content(io, first, count, Stamp::of(self.number, self.stamps.get()));
+            data = content(io, first, count, self.last_stamp());
         }
         Io { ask, first, count, data }
+    }
+
+    /// Content of the last request that has data.
+    pub(crate) fn last_stamp(&self) -> Stamp {
+        Stamp::of(self.number, self.stamps.get())
     }
 
     /// Runs one request and tells the oracle; false if the connection is lost.

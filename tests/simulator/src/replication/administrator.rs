@@ -231,7 +231,9 @@ impl World {
                 None => {}
             },
             ("SetUnverified" | "InSyncReplicasLost", None) => {
-                self.order(Mutation::SetRetention { retention: RunningTime(3_000) });
+                if self.objects.is_none() {
+                    self.order(Mutation::SetRetention { retention: RunningTime(3_000) });
+                }
                 let mut copies: Vec<_> = shown.replicas.iter().filter(|copy| copy.is_online()).collect();
                 copies.sort_by_key(|copy| copy.in_sync_until);
                 // The worst copy is tried first, and must be refused.

@@ -9,6 +9,7 @@ mod backups;
 mod caches;
 mod changes;
 mod disasters;
+mod groups;
 mod objects;
 mod reverts;
 
@@ -17,8 +18,8 @@ use super::users::spec;
 use super::world::{World, pick};
 use crate::control::invariants::broken;
 use crate::control::{self, node_name};
-use crate::event;
 use crate::run::{FAULTS_MIN, OPERATIONS_MIN, Pair, Seed, Tally, Violation};
+use crate::{event, limits};
 use basalt_clock::{Random, SeededRandom};
 use basalt_desired::CacheMode;
 use basalt_model::{FeatureLevel, IoLimits, Lifecycle, Mutation, RunningTime, Selector, VolumeSpec};
@@ -35,7 +36,7 @@ const DISK_BYTES: u64 = 64 << 20;
 const WAIT_MAX: Duration = Duration::from_secs(120);
 
 /// Features that a seed draws, or that an episode uses.
-const FEATURES: [&str; 20] = [
+const FEATURES: [&str; 21] = [
     "one replica",
     "replicas",
     "thick",
@@ -51,6 +52,7 @@ const FEATURES: [&str; 20] = [
     "scrubs",
     "growth",
     "snapshots",
+    "groups",
     "reverts",
     "backups",
     "standbys",
@@ -109,7 +111,7 @@ pub fn run(seed: Seed) -> Result<Tally, Violation> {
         tally.pairs.extend(pairs);
     }
     control::verify(&mut world.control)?;
-    Ok(world.finish())
+    if features.has_limits { limits::expect_waits(world.finish()) } else { Ok(world.finish()) }
 }
 
 /// Features of a seed. Each has its default in most seeds, but for the number of replicas.

@@ -12,7 +12,7 @@ use crate::data::volume::Ask;
 use crate::event;
 use crate::run::Violation;
 use basalt_desired::MirrorPhase;
-use basalt_model::{PoolHealth, ReplicaRole, VolumeId, VolumeState};
+use basalt_model::{NodeName, PoolHealth, ReplicaRole, Volume, VolumeId, VolumeState};
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
@@ -138,12 +138,11 @@ impl World {
         if let Some(node) = self.administrator.losers.first() {
             return Some(format!("the copy that has lost a choice on node {node} is not in the trash"));
         }
-        for volume in self.state.volumes().values() {
+        for volume in self.state.volumes().values().filter(|volume| !self.awaits_use(volume)) {
             let roles = Roles::new(volume.epoch, &volume.placement, volume.replication.as_ref());
             let grown = volume.replication.iter().all(|all| all.served_size == volume.spec.size);
             let counted = roles.replicas.len() == usize::from(volume.spec.replicas);
-            let is_former = self.objects.is_some() && volume.name.as_str() == format!("former-{}", volume.id);
-            let expected = if is_former { VolumeState::Released } else { VolumeState::Online };
+            let expected = if self.is_former(volume) { VolumeState::Released } else { VolumeState::Online };
             if volume.state != expected || !grown || !counted || !self.is_placed(&roles) {
                 return Some(format!("{} is {:?} with {roles:?}, grown: {grown}", volume.name, volume.state));
             }
@@ -166,8 +165,10 @@ impl World {
                 let clones =
                     self.state.volumes().values().filter(|clone| clone.restored_from == Some(snapshot.id));
                 let allowed: Vec<_> = clones.chain([source]).flat_map(|volume| volume.placements()).collect();
-                source.placements().all(|at| snapshot.placements().any(|copy| copy == at))
-                    && snapshot.placements().all(|copy| allowed.contains(&copy))
+                (self.is_apart(source) && snapshot.placements().count() == 1)
+                    || (source.placements().all(|at| {
+                        self.is_missing(source, &at.node) || snapshot.placements().any(|copy| copy == at)
+                    }) && snapshot.placements().all(|copy| allowed.contains(&copy)))
             });
             if snapshot.state != VolumeState::Online || !counted || !self.is_placed(&roles) {
                 return Some(format!("{} is {:?} with {roles:?}", snapshot.name, snapshot.state));
@@ -179,6 +180,35 @@ impl World {
             .or_else(|| self.unbalanced())
             .or_else(|| super::encryption::unfinished(&self.state))
             .or_else(|| self.keys.unreplaced(&self.state))
+    }
+
+    fn is_former(&self, volume: &Volume) -> bool {
+        self.objects.is_some() && volume.name.as_str() == format!("former-{}", volume.id)
+    }
+
+    /// Returns true for former content whose in-sync set a restored control plane cannot verify, because a
+    /// replica has moved. It has enough replicas, and a person chooses among them when it is used again.
+    fn awaits_use(&self, volume: &Volume) -> bool {
+        volume.state == VolumeState::Released
+            && self.is_former(volume)
+            && volume.replication.as_ref().is_some_and(|all| {
+                let online = all.replicas.iter().filter(|replica| replica.is_online()).count();
+                all.replicas.iter().any(|replica| replica.is_lost())
+                    && all.as_shown(volume.epoch).members().next().is_none()
+                    && online >= volume.spec.replicas.into()
+            })
+    }
+
+    /// Returns true if such content has moved away from this node.
+    fn is_missing(&self, volume: &Volume, node: &NodeName) -> bool {
+        let replica = volume.replication.as_ref().and_then(|all| all.on(node));
+        replica.is_some_and(|replica| replica.is_lost()) && self.awaits_use(volume)
+    }
+
+    /// Returns true for former content without a mirror after a recovery. It may have come back from the trash
+    /// after its snapshots had moved, and only a mirror's snapshots follow it.
+    fn is_apart(&self, source: &Volume) -> bool {
+        self.is_former(source) && source.replication.is_none() && self.state.incarnation().0 > 1
     }
 
     fn is_placed(&self, roles: &Roles) -> bool {
@@ -193,11 +223,9 @@ impl World {
     fn disorder(&self, node: usize) -> Option<String> {
         let name = node_name(node);
         let known = self.state.nodes().get(&name).and_then(|node| node.pool(&pool_name()));
-        let heard =
-            self.control.daemons[node].session.is_some_and(|session| session.welcomed && !session.stalled);
         let pool = self.nodes[node].agent().and_then(|agent| agent.pool(pool_name().as_str()));
-        let Some(pool) =
-            pool.filter(|_| heard && known.is_some_and(|pool| pool.health == PoolHealth::Online))
+        let Some(pool) = pool
+            .filter(|_| self.is_heard(node) && known.is_some_and(|pool| pool.health == PoolHealth::Online))
         else {
             return Some(format!("is not in service: {known:?}"));
         };
@@ -206,7 +234,11 @@ impl World {
         // Users of objects keep the default retention. All others wait for the end of a short one.
         let trash =
             self.state.trash().on(&name).filter(|entry| self.objects.is_some() && entry.purge.is_none());
-        let volumes = self.state.volumes_on(&name).map(|volume| volume.id);
+        let volumes = self
+            .state
+            .volumes_on(&name)
+            .filter(|volume| !self.is_missing(volume, &name))
+            .map(|volume| volume.id);
         let wanted: BTreeSet<VolumeId> =
             volumes.chain(snapshots).chain(trash.map(|entry| entry.id())).collect();
         (held != wanted).then(|| format!("holds {held:?}, not {wanted:?}"))

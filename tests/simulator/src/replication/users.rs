@@ -13,8 +13,8 @@ use crate::holding::Shared;
 use crate::run::Violation;
 use basalt_clock::Random;
 use basalt_model::{
-    AllowedHosts, Bytes, Drain, IoLimits, Mutation, Placement, ReclaimPolicy, RepairPolicy, ReplicaPolicy,
-    RunningTime, Selector, SnapshotName, VolumeChange, VolumeName, VolumeSpec, VolumeState,
+    AllowedHosts, Bytes, Drain, IoLimits, Mutation, ObjectUid, Placement, ReclaimPolicy, RepairPolicy,
+    ReplicaPolicy, RunningTime, Selector, SnapshotName, VolumeChange, VolumeName, VolumeSpec, VolumeState,
 };
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -267,13 +267,19 @@ impl World {
         }
     }
 
-    fn take_snapshot(&mut self, volume: VolumeName) {
-        let hosts = Rc::clone(&self.subject().hosts);
+    /// Asks for a snapshot of a volume in use, and tells its oracle.
+    pub(super) fn order_snapshot(&mut self, name: SnapshotName, uid: Option<ObjectUid>, volume: VolumeName) {
+        let known = self.volumes.iter().find(|known| known.name == volume).expect("the volume is in use");
+        let hosts = Rc::clone(&known.hosts);
         let Some(holding) = hosts.volume.tell(Blocks::snapshot_ordered) else { return };
-        let name = SnapshotName::new(self.users.name("snapshot")).expect("a valid name");
-        self.order(Mutation::CreateSnapshot { name: name.clone(), uid: None, volume, adopt: None });
+        self.order(Mutation::CreateSnapshot { name: name.clone(), uid, volume, adopt: None });
         let (block_bytes, origin) = (hosts.block_bytes.get(), Some(Rc::clone(&hosts.volume)));
         self.users.snapshots.push(Snapshot { name, holding, block_bytes, copies: None, origin });
+    }
+
+    fn take_snapshot(&mut self, volume: VolumeName) {
+        let name = SnapshotName::new(self.users.name("snapshot")).expect("a valid name");
+        self.order_snapshot(name, None, volume);
         if self.users.snapshots.len() > SNAPSHOTS_MAX {
             self.delete_snapshot();
         }

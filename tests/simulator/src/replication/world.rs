@@ -171,6 +171,11 @@ impl World {
         self.volumes.last().expect("episodes begin once a volume is in use")
     }
 
+    /// True if a node has a working session with the control plane.
+    pub(super) fn is_heard(&self, node: usize) -> bool {
+        self.control.daemons[node].session.is_some_and(|session| session.welcomed && !session.stalled)
+    }
+
     /// True if three replicas have room without any one node.
     pub(super) fn has_spare_node(&self) -> bool {
         let block_bytes = self.volumes.iter().map(|volume| volume.hosts.block_bytes.get()).max();

@@ -109,7 +109,7 @@ impl World {
     }
 
     pub(super) fn backup_objects(&mut self) -> &mut BackupObjects {
-        &mut self.objects.as_mut().expect("the world has objects").backups
+        &mut self.objects_mut().backups
     }
 
     /// Returns the result of an action, or queues it for the control plane.
@@ -161,8 +161,7 @@ impl World {
     /// Starts a job, or asks for its state, as a node call does.
     fn poll_job(&mut self, Work { node, name, task, .. }: Work) -> Result<JobState, Problem> {
         let (node, nonce) = (node_number(&node), self.random.next_u64().into());
-        let is_heard = self.control.daemons[node].session.is_some_and(|it| it.welcomed && !it.stalled);
-        let running = self.nodes[node].agent().zip(self.nodes[node].handle()).filter(|_| is_heard);
+        let running = self.nodes[node].agent().zip(self.nodes[node].handle()).filter(|_| self.is_heard(node));
         let (agent, handle) = running.ok_or_else(|| Problem::no_mover("the node does not answer"))?;
         let (key, objects) = ((node, name), &mut self.objects.as_mut().expect("the operator runs").backups);
         if let Some(mut job) = objects.jobs.remove(&key).filter(|job| job.task == task) {

@@ -158,7 +158,7 @@ impl World {
         self.wake_operator();
     }
 
-    /// Damages a block of the standby's data, and has its node find that, as a scrub does.
+    /// Damages a block of the standby's data. A scrub may find that before the promotion.
     fn rot_standby(&mut self) -> Result<(), Violation> {
         self.expect(WAIT_MAX, "a standby gets its data", |world| {
             let status = world.objects.as_ref().and_then(Objects::standby_status);
@@ -169,6 +169,13 @@ impl World {
         self.rot_snapshot(id, node)
     }
 
+    /// Returns true if a snapshot that has vanished was the standby's data, and nothing has taken its place.
+    pub(super) fn is_lost_import(&self, gone: &Snapshot) -> bool {
+        let status = self.objects.as_ref().and_then(Objects::standby_status);
+        status.is_some_and(|status| status.snapshot.as_deref() == Some(gone.name.as_str()))
+            && self.state.snapshot_named(&gone.name).is_none()
+    }
+
     fn standby_data(&self) -> Option<&Snapshot> {
         let status = self.objects.as_ref()?.standby_status().filter(|status| status.fetching.is_none())?;
         self.state
@@ -177,6 +184,6 @@ impl World {
     }
 
     fn expected(&mut self) -> &mut Expected {
-        &mut self.objects.as_mut().expect("the world has objects").expected
+        &mut self.objects_mut().expected
     }
 }

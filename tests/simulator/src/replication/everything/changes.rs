@@ -28,6 +28,8 @@ pub(super) enum Change {
     Scrub,
     Grow,
     Snapshot,
+    /// Group of snapshots of two volumes.
+    Group,
     /// Backup, and perhaps a standby, which is promoted at the end of the episode.
     Backup,
     /// Revert; or undo or discard, if the volume keeps its former content.
@@ -48,6 +50,7 @@ impl Change {
         Self::Scrub,
         Self::Grow,
         Self::Snapshot,
+        Self::Group,
         Self::Backup,
         Self::Backup,
         Self::Revert,
@@ -76,9 +79,6 @@ impl World {
         if copies {
             self.copy_aside()?;
         }
-        // The nodes' checker cannot tell a restored control plane from one that has forgotten a deletion, so
-        // nothing deletes an only copy between the copy and its restore.
-        let may_delete = !self.administrator.has_copy();
         let (name, member) = (self.subject().name.clone(), self.any_member());
         let is_redundant = self.volumes.iter().all(|volume| volume.roles.members().len() > 1);
         let used = match change {
@@ -94,22 +94,23 @@ impl World {
                 self.act(Action::Snapshot, member);
                 Some("snapshots")
             }
+            Change::Group => self.take_group().map(|()| Some("groups"))?,
             Change::Backup => Some(self.back_up_somehow()?),
             Change::Revert => self.revert_somehow().map(|()| Some("reverts"))?,
             Change::Trash => {
                 self.users.kept.remove(&name);
                 self.restore_volume().map(|()| Some("trash"))?
             }
-            Change::FillPool if may_delete => {
+            Change::FillPool => {
                 self.act(Action::FillPool, member);
                 None
             }
-            Change::Evacuate if may_delete => self.evacuate().map(|()| Some("evacuation"))?,
+            Change::Evacuate => self.evacuate().map(|()| Some("evacuation"))?,
             Change::ReplaceDisk if is_redundant => self.replace_and_use_disk().map(|()| None)?,
             Change::RotData if self.has_checksums && self.subject().roles.members().len() > 1 => {
                 self.rot_replicas().map(|()| None)?
             }
-            Change::RotData if self.has_checksums && may_delete => {
+            Change::RotData if self.has_checksums => {
                 self.rot_last_copy(Self::evacuate).map(|()| Some("evacuation"))?
             }
             Change::RotCache => self.rot_cache().map(|()| None)?,
@@ -136,12 +137,17 @@ impl World {
         self.next_requests = Some(self.now());
         self.work()?;
         for _ in 0..self.random.below(3) {
-            let (fault, node) = (pick(&mut self.random, FAULTS), self.any_member());
-            let millis = pick(&mut self.random, &[20, 500, 5_000]);
-            self.strike(fault, node, Duration::from_millis(millis));
+            self.strike_somehow();
             self.work()?;
         }
         Ok(())
+    }
+
+    /// Lets any fault strike a member of the newest volume.
+    pub(super) fn strike_somehow(&mut self) {
+        let (fault, node) = (pick(&mut self.random, FAULTS), self.any_member());
+        let millis = pick(&mut self.random, &[20, 500, 5_000]);
+        self.strike(fault, node, Duration::from_millis(millis));
     }
 
     /// Wears the disk of a member out, and gives its replica the time to move.
@@ -156,8 +162,7 @@ impl World {
 
     fn replace_and_use_disk(&mut self) -> Result<(), Violation> {
         let before = self.disks.clone();
-        // Only a request shows that a disk is dead.
-        self.next_requests = Some(self.now());
+        self.next_requests = self.random.chance(1, 2).then(|| self.now());
         self.replace_disk()?;
         self.recover()?;
         let node = (0..before.len()).find(|node| self.disks[*node] != before[*node]);

@@ -1,12 +1,13 @@
 //! Loss of the control plane, and what must be the same afterwards.
 
 use crate::control::invariants::broken;
-use crate::control::node_name;
+use crate::control::{node_name, pool_name};
+use crate::data::node::Node;
 use crate::replication::faults::Fault;
 use crate::replication::world::World;
 use crate::run::Violation;
 use basalt_clock::Random;
-use basalt_model::{Mutation, State};
+use basalt_model::{Mutation, Snapshot, State};
 use std::time::Duration;
 
 /// Time for which the administrator watches a restored control plane.
@@ -40,8 +41,8 @@ impl World {
         }
     }
 
-    /// Restores the control plane, and restarts the daemons. Returns true if an object names data that it
-    /// does not know: the manual then asks for a recovery from the disks.
+    /// Restores the control plane, and restarts the daemons. Returns true if it does not know some data, or
+    /// where a snapshot has moved: the manual then asks for a recovery from the disks.
     fn restore_and_watch(&mut self) -> Result<bool, Violation> {
         self.control.tally.fault("restore of the control plane", 1);
         self.restore_control()?;
@@ -62,16 +63,23 @@ impl World {
                 return Err(broken("no message advises wiping a newer disk", problem.message));
             }
         }
-        let pools =
-            self.nodes.iter().filter_map(|node| node.agent()?.pool(crate::control::pool_name().as_str()));
+        let pools = self.nodes.iter().filter_map(|node| node.agent()?.pool(pool_name().as_str()));
         let held = pools.flat_map(|pool| pool.volumes()).map(|(id, _)| id);
         let mut ids = held.chain(self.objects.iter().flat_map(|objects| objects.by_id().into_keys()));
         let state = &self.state;
-        Ok(ids.any(|id| {
-            !state.volumes().contains_key(&id)
-                && !state.snapshots().contains_key(&id)
-                && !state.trash().entries().contains_key(&id)
-        }))
+        let has_moved = |snapshot: &Snapshot| {
+            let holds = |node: &&Node| {
+                node.agent().and_then(|agent| agent.pool(pool_name().as_str())?.volume(snapshot.id)).is_some()
+            };
+            let is_listed = |node: &Node| snapshot.placements().any(|at| at.node == node_name(node.number));
+            !self.nodes.iter().filter(holds).all(is_listed)
+        };
+        Ok(state.snapshots().values().any(has_moved)
+            || ids.any(|id| {
+                !state.volumes().contains_key(&id)
+                    && !state.snapshots().contains_key(&id)
+                    && !state.trash().entries().contains_key(&id)
+            }))
     }
 
     /// Checks that no content is served under a name that its user has taken from it.
@@ -107,9 +115,12 @@ impl World {
         }
         for before in lost.snapshots().values() {
             let after = self.state.snapshots().get(&before.id).map(|after| (after.taken_at, &after.uid));
-            // The operator replaces its own snapshots at any time. Nothing depends on the time of an import.
-            let may_differ = before.is_internal()
-                && after.is_none_or(|(_, uid)| before.import.is_some() && *uid == before.uid);
+            // The operator deletes a base or an import that it has replaced. Nothing depends on the time of an
+            // import.
+            let may_differ = match after {
+                None => before.is_internal() && !self.is_lost_import(before),
+                Some((_, uid)) => before.import.is_some() && *uid == before.uid,
+            };
             if after != Some((before.taken_at, &before.uid)) && !may_differ {
                 return Err(broken(
                     RULE,

@@ -32,7 +32,7 @@ const BACKUP_POLL: Duration = Duration::from_millis(500);
 #[derive(Default)]
 pub(in crate::replication) struct Objects {
     pub(super) volumes: BTreeMap<String, crds::Volume>,
-    snapshots: BTreeMap<String, crds::Snapshot>,
+    pub(super) snapshots: BTreeMap<String, crds::Snapshot>,
     pub(super) backups: BackupObjects,
     pub(super) expected: Expected,
     uids: u64,
@@ -66,7 +66,8 @@ impl Objects {
     /// Returns the objects by the id in their status, as a recovery from the disks gets them.
     pub(in crate::replication) fn by_id(&self) -> BTreeMap<VolumeId, Object> {
         let object = |metadata: &ObjectMeta, id: Option<&String>, spec, snapshot_of| {
-            let (name, uid) = (metadata.name.clone()?, metadata.uid.as_ref()?.parse().ok()?);
+            let annotated = metadata.annotations.as_ref().and_then(|all| all.get(crds::OWNER_UID_ANNOTATION));
+            let (name, uid) = (metadata.name.clone()?, annotated.or(metadata.uid.as_ref())?.parse().ok()?);
             Some((id?.parse().ok()?, Object { name, uid, spec, snapshot_of, hosts: BTreeMap::new() }))
         };
         let volumes = self.volumes.values().filter_map(|volume| {
@@ -80,7 +81,7 @@ impl Objects {
         volumes.chain(snapshots).collect()
     }
 
-    fn metadata(&mut self, name: &str) -> ObjectMeta {
+    pub(super) fn metadata(&mut self, name: &str) -> ObjectMeta {
         self.uids += 1;
         let (name, uid) = (Some(name.to_owned()), Some(format!("object-{}", self.uids)));
         ObjectMeta { name, uid, generation: Some(1), ..ObjectMeta::default() }
@@ -91,7 +92,8 @@ impl Objects {
         let (cluster, definition, mut next) = (state.cluster()?, Definition::default(), None);
         let progress = |name: &String| self.progress.get(name).cloned().unwrap_or_default();
         self.snapshots.retain(|name, object| {
-            let id = object.status.as_ref().and_then(|status| status.snapshot_id.as_ref()?.parse().ok());
+            let recorded = object.status.as_ref().and_then(|status| status.snapshot_id.as_ref());
+            let id = recorded.or(object.spec.snapshot_id.as_ref()).and_then(|id| id.parse().ok());
             let by_name = name.parse().ok().and_then(|name| state.snapshot_named(&name));
             let found = observed(state, by_name, id.and_then(|id| state.snapshots().get(&id)), id);
             let seen = Seen::Answered { cluster, found };
@@ -165,6 +167,19 @@ impl World {
         self.note_edit();
     }
 
+    pub(super) fn objects_mut(&mut self) -> &mut Objects {
+        self.objects.as_mut().expect("the world has objects")
+    }
+
+    /// Creates the object of a group's member.
+    pub(super) fn create_member(&mut self, mut member: crds::Snapshot) {
+        let (objects, name) = (self.objects_mut(), member.metadata.name.clone().unwrap_or_default());
+        let ObjectMeta { uid, generation, .. } = objects.metadata(&name);
+        member.metadata = ObjectMeta { uid, generation, ..member.metadata };
+        objects.snapshots.insert(name, member);
+        self.note_edit();
+    }
+
     /// Deletes the object of a snapshot; false if it has none.
     pub(super) fn delete_snapshot_object(&mut self, name: &SnapshotName) -> bool {
         let now = Time(self.wall_time());
@@ -199,7 +214,7 @@ impl World {
         objects.backups.take_answer(&refusals, uptime);
         if let Some((name, intent)) = objects.sent.take() {
             let refusal = refusals.into_iter().find(|(refused, _)| *refused == intent.mutation);
-            if let Some((Mutation::CreateSnapshot { .. }, _)) = refusal {
+            if let Some((Mutation::CreateSnapshot { adopt: None, .. }, _)) = refusal {
                 // Its user does not wait for a later moment.
                 objects.snapshots.remove(&name);
             }

@@ -6,6 +6,7 @@ use super::pages::{Harm, PAGE_BYTES, Page, Rotten};
 use crate::control::node_name;
 use crate::replication::world::World;
 use crate::run::Violation;
+use basalt_clock::Random;
 use basalt_model::{Mutation, VolumeId};
 use std::time::Duration;
 
@@ -15,7 +16,7 @@ const SCRUB_TIME: Duration = Duration::from_secs(10);
 impl World {
     /// Damages pages on all replicas but one. Hosts must not notice.
     pub(in crate::replication) fn rot_replicas(&mut self) -> Result<(), Violation> {
-        let mut pages = self.write_pages()?;
+        let mut pages = self.write_pages_at_rest()?;
         self.spoil_all_but_one(self.subject().id, &pages)?;
         self.expect_readable(&pages)?;
         self.overwrite(&mut pages)
@@ -28,9 +29,9 @@ impl World {
         evacuate: fn(&mut Self) -> Result<(), Violation>,
     ) -> Result<(), Violation> {
         let (id, name, node) = (self.subject().id, self.subject().name.clone(), self.subject().roles.target);
-        let mut pages = self.write_pages()?;
+        let mut pages = self.write_pages_at_rest()?;
         self.spoil(id, &pages, Harm::ALL, |_, _| true)?;
-        if basalt_clock::Random::chance(&mut self.random, 1, 2) {
+        if self.random.chance(1, 2) {
             self.order(Mutation::ScrubVolume { name: name.clone() });
             self.pass(SCRUB_TIME)?;
         }
@@ -49,8 +50,8 @@ impl World {
         self.overwrite(&mut pages)
     }
 
-    /// Damages the first page of a snapshot's only replica, and has its node read it. Does nothing if the
-    /// page has no data, or a cache could hide the damage.
+    /// Damages the first page of a snapshot's only replica, and perhaps has its node read it. Does nothing
+    /// if the page has no data, or a cache could hide the damage.
     pub(in crate::replication) fn rot_snapshot(
         &mut self,
         id: VolumeId,
@@ -66,6 +67,9 @@ impl World {
         self.control.tally.fault("rot of data", 1);
         self.rotten.get_or_insert_default().push(Rotten { node, offset: 0, harm: Harm::Flipped });
         self.write_below_pool(node, at, &bytes)?;
+        if self.random.chance(1, 2) {
+            return Ok(());
+        }
         let (agent, handle) = self.nodes[node].agent().zip(self.nodes[node].handle()).expect("the node runs");
         drop(handle.spawn(async move { agent.snapshot_access().open(id).await?.read(0, bytes.len()).await }));
         self.fleet.poke(self.nodes[node].machine);
@@ -73,6 +77,12 @@ impl World {
             let found = world.state.snapshots().get(&id)?.integrity.as_ref();
             found.is_none_or(|found| found.lost == 0).then(|| format!("{id} has {found:?}"))
         })
+    }
+
+    /// Waits for the hosts first, whose trims could unmap the pages.
+    fn write_pages_at_rest(&mut self) -> Result<Vec<Page>, Violation> {
+        self.expect_rest()?;
+        self.write_pages()
     }
 
     fn overwrite(&mut self, pages: &mut [Page]) -> Result<(), Violation> {
