@@ -235,6 +235,20 @@ fn backups_are_in_the_order_of_their_snapshots_whatever_the_clock_says() {
 }
 
 #[test]
+fn a_full_store_keeps_the_packs_of_a_backup_whose_manifest_is_missing() {
+    let (rig, mut image) = (Rig::default(), MemoryImage::new(CHUNK));
+    for number in 1..=4 {
+        image.fill(0, &noise(number, CHUNK_BYTES));
+        rig.backup(&mut image, number);
+    }
+    let (third, packs) = (rig.keys("/manifests/").remove(2), rig.keys("/packs/"));
+    rig.inner.objects.borrow_mut().remove(&third);
+    rig.capacity.set(Some(0));
+    assert_eq!(block_on(delete(&rig, id(1))).unwrap_err().kind, FailureKind::NoSpace);
+    assert_eq!(rig.keys("/packs/"), packs);
+}
+
+#[test]
 fn a_full_store_deletes() {
     let (rig, mut image) = (Rig::default(), MemoryImage::new(CHUNK));
     for number in 1..=3 {
