@@ -70,9 +70,18 @@ enum InFlight {
 impl Memory {
     /// Starts afresh, but stays with the job that `earlier` has begun.
     pub(super) fn new(subject: &str, version: String, earlier: Option<Self>, now: Duration) -> Self {
-        let Self { node, has_turn, .. } = earlier.unwrap_or_default();
+        let Self { node, has_turn, search, .. } = earlier.unwrap_or_default();
         let spread = subject.bytes().fold(0, u8::wrapping_add);
-        Self { version, spread, node, has_turn, served: now, stalled_since: now, ..Self::default() }
+        Self {
+            version,
+            spread,
+            node,
+            has_turn,
+            search: search.restart(),
+            served: now,
+            stalled_since: now,
+            ..Self::default()
+        }
     }
 
     pub(super) fn is_busy(&self) -> bool {

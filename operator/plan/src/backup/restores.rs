@@ -65,6 +65,11 @@ pub(super) struct Search {
 }
 
 impl Search {
+    /// Begins anew after a change of the spec. A promotion must still know of an unreadable backup.
+    pub(super) fn restart(self) -> Self {
+        Self { has_unreadable: self.has_unreadable, ..Self::default() }
+    }
+
     pub(super) fn begin(&mut self, task: &Task) {
         self.filling = if let Task::Restore { snapshot, .. } = task { Some(*snapshot) } else { None };
         self.orphan = self.orphan.filter(|_| self.filling.is_none());
