@@ -176,6 +176,9 @@ impl<'a> Survey<'a> {
             );
         }
         let Some(set) = &volume.replication else { return "wait for its second replica".to_owned() };
+        if set.internal.stage == Stage::Verifying && volume.lifecycle == Lifecycle::Released {
+            return "its in-sync set is in doubt: adopt it and choose a replica, or delete it".to_owned();
+        }
         if set.internal.stage == Stage::Verifying || set.awaited(volume.epoch).next().is_some() {
             return format!("`kubectl basalt volume show {}` says what the volume waits for", volume.name);
         }

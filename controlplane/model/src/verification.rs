@@ -6,13 +6,31 @@
 //! is the newest set once every replica that its records name has answered: a later set would have one of
 //! them as a member, and that would have stored it.
 
+use crate::command::FeatureLevel;
 use crate::ids::Epoch;
 use crate::replication::{Replica, Replication, Stage};
+use crate::volume::{Lifecycle, Volume, VolumeObserved};
 use basalt_clock::planted;
 use basalt_desired::{HostAccess, ReplicaRole, StoredSet};
 use basalt_ids::{ReplicaId, SetVersion};
 use std::borrow::Cow;
 use std::collections::BTreeSet;
+
+impl Volume {
+    /// Set with which the verification ends, if it can end without a person's choice.
+    ///
+    /// Nobody is asked for a released volume. So a replica counts as moved there if its pool works and lacks
+    /// it, and a later replica is in sync. A record that still names it keeps the set in doubt.
+    pub(crate) fn verified_set(&self, level: FeatureLevel) -> Option<(SetVersion, BTreeSet<ReplicaId>)> {
+        let has_moved = |replica: &Replica, members: &BTreeSet<ReplicaId>| {
+            level >= FeatureLevel::NEWER_DISKS
+                && self.lifecycle == Lifecycle::Released
+                && replica.internal.observed.as_ref().is_some_and(VolumeObserved::is_missing)
+                && members.last() > Some(&replica.id)
+        };
+        self.replication.as_ref()?.newest_set_without(self.epoch, has_moved).ok()
+    }
+}
 
 impl Replication {
     /// Replicas for display. While the set is unverified none counts as in sync, and each has the version of
@@ -35,6 +53,15 @@ impl Replication {
     /// Reason why a still newer one may exist. Any silent or lost replica may have joined, and been the only
     /// member in the end.
     pub(crate) fn newest_set(&self, epoch: Epoch) -> Result<(SetVersion, BTreeSet<ReplicaId>), String> {
+        self.newest_set_without(epoch, |_, _| false)
+    }
+
+    /// The same, where `has_left` tells the lost replicas that cannot have joined after a set.
+    fn newest_set_without(
+        &self,
+        epoch: Epoch,
+        has_left: impl Fn(&Replica, &BTreeSet<ReplicaId>) -> bool,
+    ) -> Result<(SetVersion, BTreeSet<ReplicaId>), String> {
         let is_outdated = self.members().any(|member| member.internal.is_found);
         let known = (self.set_version, self.members().map(|member| member.id).collect());
         let mut newest = if is_outdated { Default::default() } else { known };
@@ -52,7 +79,11 @@ impl Replication {
         if let Some(id) = members.iter().find(|id| self.get(**id).is_none_or(Replica::is_lost)) {
             return Err(format!("replica {id}, a member of set version {version}, is lost or unknown"));
         }
-        let lost = self.replicas.iter().find(|replica| replica.is_lost()).map(Replica::node);
+        let lost = self
+            .replicas
+            .iter()
+            .find(|replica| replica.is_lost() && !has_left(replica, members))
+            .map(Replica::node);
         if let Some(node) = lost.or(self.internal.unread.as_ref()) {
             return Err(format!(
                 "a replica on node {node}, which cannot be asked, may have joined after set version {version}"

@@ -344,6 +344,11 @@ impl VolumeObserved {
         matches!(&self.health, VolumeHealth::Unavailable { reason, .. } if reason == Self::RETURNING)
     }
 
+    /// Returns true if its pool is open, and does not have it.
+    pub(crate) fn is_missing(&self) -> bool {
+        matches!(&self.health, VolumeHealth::Faulted { reason, .. } if reason == Self::MISSING)
+    }
+
     /// Returns true if its data was purged before it could be brought back.
     pub fn is_purged(&self) -> bool {
         matches!(&self.health, VolumeHealth::Faulted { reason, .. } if reason == Self::PURGED)

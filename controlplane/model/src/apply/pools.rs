@@ -11,6 +11,7 @@ use crate::snapshot::Snapshot;
 use crate::state::State;
 use crate::trash::Trashed;
 use crate::volume::{Tombstone, Volume};
+use basalt_clock::planted;
 use basalt_desired::{DiskHealth, PoolHealth};
 
 impl State {
@@ -35,7 +36,9 @@ impl State {
     /// Returns the UUIDs of pools that are reported for the first time. After a recovery these include an
     /// open pool with another UUID than the known one: a node opens that only if it has replaced that one.
     pub(super) fn new_pool_ids(&self, node: &Node, observed: &NodeObserved) -> Vec<(PoolName, PoolId)> {
-        let adopts = self.level >= FeatureLevel::NEWER_DISKS && self.incarnation.0 > 1;
+        let adopts = self.level >= FeatureLevel::NEWER_DISKS
+            && self.incarnation.0 > 1
+            && !planted!("mixed-newer-pool-refused");
         let new_id = |(pool, seen): (&PoolName, &PoolObserved)| {
             let is_open = matches!(seen.health, PoolHealth::Online | PoolHealth::ReadOnly);
             let is_unknown =

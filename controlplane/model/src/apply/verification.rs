@@ -137,7 +137,7 @@ impl State {
     /// Takes the newest set that the replicas have stored.
     pub(super) fn verify(&mut self, context: &mut Context<'_>, id: VolumeId) {
         let (Some(volume), Some(replication)) = (self.volumes.get(&id), self.replication(id)) else { return };
-        let Ok((version, members)) = replication.newest_set(volume.epoch) else { return };
+        let Some((version, members)) = volume.verified_set(self.level) else { return };
         let until = |replica: &Replica| {
             replication.last_membership(replica, volume.epoch).filter(|_| !members.contains(&replica.id))
         };

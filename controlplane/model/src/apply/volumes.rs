@@ -174,11 +174,14 @@ impl State {
     }
 
     /// Refuses a specification that the adopted volume does not match and cannot be changed to match.
-    pub(super) fn check_adoption(&self, volume: &Volume, spec: &VolumeSpec) -> Result<(), Refusal> {
+    pub(crate) fn check_adoption(&self, volume: &Volume, spec: &VolumeSpec) -> Result<(), Refusal> {
         let Placement { node, pool } = &volume.placement;
         let placed = self.nodes.get(node).and_then(|node| node.spec.pools.get(pool));
-        // Targets and replicas move between nodes.
-        let pinned = spec.selector.node.clone().filter(|_| volume.replication.is_none());
+        // Targets and replicas move between nodes. A volume may have moved before a revert left it without a
+        // mirror, so the node that it names itself need not hold it either.
+        let is_own =
+            self.level >= FeatureLevel::NEWER_DISKS && spec.selector.node == volume.spec.selector.node;
+        let pinned = spec.selector.node.clone().filter(|_| volume.replication.is_none() && !is_own);
         let selector = Selector { node: pinned, ..spec.selector.clone() };
         let differs = match () {
             () if spec.size < volume.size => Some((

@@ -335,6 +335,16 @@ fn the_plan_warns_of_reservations_that_no_data_directory_has_kept() {
 }
 
 #[test]
+fn a_volume_that_has_left_its_node_is_adopted_with_its_own_topology() {
+    let (inventories, request) = cluster([vec![copy(1, "data", FoundKind::Thin)], vec![]]);
+    let (_, state) = recovered(&inventories, &request);
+    let (free, mut pinned) = (&state.volumes[&id(1)], state.volumes[&id(1)].clone());
+    pinned.spec.selector.node = Some(node(2));
+    assert_eq!(state.check_adoption(&pinned, &pinned.spec), Ok(()));
+    assert!(state.check_adoption(free, &pinned.spec).is_err());
+}
+
+#[test]
 fn nodes_of_two_clusters_make_no_state() {
     let (mut inventories, request) = cluster([vec![], vec![]]);
     let pools = inventories.get_mut(&node(2)).unwrap().pools.values_mut();

@@ -16,7 +16,7 @@ use crate::snapshot::Snapshot;
 use crate::trash::{Retention, TrashedData};
 use crate::volume::{Lifecycle, ReclaimPolicy, Volume, VolumeIdentity, VolumeSpec, VolumeState};
 use basalt_clock::planted;
-use basalt_desired::{Content, FoundKind, Provision, ReplicaRole, Reservation, VolumePolicy};
+use basalt_desired::{Content, FoundCopy, FoundKind, Provision, ReplicaRole, Reservation, VolumePolicy};
 use basalt_ids::{ReplicaId, WrappedKey};
 
 /// Name of a pool or volume that no evidence names.
@@ -37,7 +37,7 @@ impl Recovery<'_> {
     /// Adds a volume or snapshot to the state and to the plan.
     pub(super) fn add(&mut self, evidence: &Evidence<'_>, key: LinkKey) -> Result<(), InvalidName> {
         let Some(name) = evidence.name() else { return Ok(()) };
-        if evidence.is_expendable() && evidence.copies().next().is_none() {
+        if evidence.order.is_some_and(|order| order.gives_way()) && evidence.copies().next().is_none() {
             return Ok(());
         }
         let (id, snapshot) = (evidence.id, evidence.is_snapshot());
@@ -132,16 +132,18 @@ impl Recovery<'_> {
         Ok(Some(Copies { placement, replication: None, existed: expected || best.found.is_some(), verdict }))
     }
 
-    /// Lists the copies of a snapshot that its desired state lacks. A restored control plane does not know
-    /// where they have moved.
+    /// Lists all complete copies of a snapshot as in sync. The desired state of a restored control plane does
+    /// not know where they have moved.
     fn add_moved(&self, evidence: &Evidence<'_>, copies: &mut Copies) -> Result<(), InvalidName> {
         let Some(replication) = &mut copies.replication else { return Ok(()) };
-        for (node, place) in evidence.places.iter().filter(|(_, place)| place.listed.is_none()) {
-            if place.found.is_some_and(|copy| copy.kind == FoundKind::CopiedSnapshot && !copy.deleted)
-                && replication.replicas.len() < ReplicaId::PER_VOLUME_MAX
-            {
-                replication.add(self.placement(node, place)?, ReplicaRole::InSync).internal.provisioned =
-                    true;
+        let is_complete = |copy: &FoundCopy| copy.kind == FoundKind::CopiedSnapshot && !copy.deleted;
+        for (node, place) in evidence.places.iter().filter(|(_, place)| place.found.is_some_and(is_complete))
+        {
+            if replication.on(node).is_none() && replication.replicas.len() < ReplicaId::PER_VOLUME_MAX {
+                replication.add(self.placement(node, place)?, ReplicaRole::OutOfSync);
+            }
+            if let Some(copy) = replication.replicas.iter_mut().find(|copy| copy.node() == node) {
+                (copy.role, copy.internal.provisioned) = (ReplicaRole::InSync, true);
                 (copies.existed, copies.verdict) = (true, Verdict::Recovered);
             }
         }

@@ -45,7 +45,7 @@ impl Review<'_> {
             return;
         }
         if replication.internal.stage == Stage::Verifying {
-            return self.steps.extend(replication.newest_set(volume.epoch).ok().map(|_| Step::Verify));
+            return self.steps.extend(volume.verified_set(self.state.level).map(|_| Step::Verify));
         }
         let policy = &volume.spec.replica_policy;
         let goal = Goal {

@@ -36,6 +36,8 @@ pub(super) struct Administrator {
     seen: BTreeMap<VolumeId, (VolumeState, Instant)>,
     /// Nodes whose copies have lost a choice, and were not seen in the trash yet.
     pub(super) losers: BTreeSet<usize>,
+    /// Entries that the trash had before the last restore.
+    pub(super) forgotten_trash: BTreeSet<VolumeId>,
     /// True if the next recovery from the disks also finds the nodes' data directories empty.
     pub(super) loses_directories: bool,
 }
@@ -81,6 +83,7 @@ impl World {
     pub(super) fn restore_control(&mut self) -> Result<(), Violation> {
         self.pause_operator()?;
         let (member, copy) = self.administrator.copy.take().expect("a script copies first");
+        self.administrator.forgotten_trash = self.state.trash().entries().keys().copied().collect();
         self.control.restore(member, copy);
         self.order_again()
     }

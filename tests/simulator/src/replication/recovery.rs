@@ -12,7 +12,7 @@ use crate::data::volume::Ask;
 use crate::event;
 use crate::run::Violation;
 use basalt_desired::MirrorPhase;
-use basalt_model::{NodeName, PoolHealth, ReplicaRole, Volume, VolumeId, VolumeState};
+use basalt_model::{PoolHealth, ReplicaRole, Volume, VolumeId, VolumeState};
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
@@ -138,7 +138,7 @@ impl World {
         if let Some(node) = self.administrator.losers.first() {
             return Some(format!("the copy that has lost a choice on node {node} is not in the trash"));
         }
-        for volume in self.state.volumes().values().filter(|volume| !self.awaits_use(volume)) {
+        for volume in self.state.volumes().values() {
             let roles = Roles::new(volume.epoch, &volume.placement, volume.replication.as_ref());
             let grown = volume.replication.iter().all(|all| all.served_size == volume.spec.size);
             let counted = roles.replicas.len() == usize::from(volume.spec.replicas);
@@ -166,9 +166,8 @@ impl World {
                     self.state.volumes().values().filter(|clone| clone.restored_from == Some(snapshot.id));
                 let allowed: Vec<_> = clones.chain([source]).flat_map(|volume| volume.placements()).collect();
                 (self.is_apart(source) && snapshot.placements().count() == 1)
-                    || (source.placements().all(|at| {
-                        self.is_missing(source, &at.node) || snapshot.placements().any(|copy| copy == at)
-                    }) && snapshot.placements().all(|copy| allowed.contains(&copy)))
+                    || (source.placements().all(|at| snapshot.placements().any(|copy| copy == at))
+                        && snapshot.placements().all(|copy| allowed.contains(&copy)))
             });
             if snapshot.state != VolumeState::Online || !counted || !self.is_placed(&roles) {
                 return Some(format!("{} is {:?} with {roles:?}", snapshot.name, snapshot.state));
@@ -186,29 +185,10 @@ impl World {
         self.objects.is_some() && volume.name.as_str() == format!("former-{}", volume.id)
     }
 
-    /// Returns true for former content whose in-sync set a restored control plane cannot verify, because a
-    /// replica has moved. It has enough replicas, and a person chooses among them when it is used again.
-    fn awaits_use(&self, volume: &Volume) -> bool {
-        volume.state == VolumeState::Released
-            && self.is_former(volume)
-            && volume.replication.as_ref().is_some_and(|all| {
-                let online = all.replicas.iter().filter(|replica| replica.is_online()).count();
-                all.replicas.iter().any(|replica| replica.is_lost())
-                    && all.as_shown(volume.epoch).members().next().is_none()
-                    && online >= volume.spec.replicas.into()
-            })
-    }
-
-    /// Returns true if such content has moved away from this node.
-    fn is_missing(&self, volume: &Volume, node: &NodeName) -> bool {
-        let replica = volume.replication.as_ref().and_then(|all| all.on(node));
-        replica.is_some_and(|replica| replica.is_lost()) && self.awaits_use(volume)
-    }
-
-    /// Returns true for former content without a mirror after a recovery. It may have come back from the trash
-    /// after its snapshots had moved, and only a mirror's snapshots follow it.
+    /// Returns true for a volume without a mirror that a restore has brought back from the trash. Its
+    /// snapshots may have moved meanwhile, and they follow only a mirror.
     fn is_apart(&self, source: &Volume) -> bool {
-        self.is_former(source) && source.replication.is_none() && self.state.incarnation().0 > 1
+        source.replication.is_none() && self.administrator.forgotten_trash.contains(&source.id)
     }
 
     fn is_placed(&self, roles: &Roles) -> bool {
@@ -234,11 +214,7 @@ impl World {
         // Users of objects keep the default retention. All others wait for the end of a short one.
         let trash =
             self.state.trash().on(&name).filter(|entry| self.objects.is_some() && entry.purge.is_none());
-        let volumes = self
-            .state
-            .volumes_on(&name)
-            .filter(|volume| !self.is_missing(volume, &name))
-            .map(|volume| volume.id);
+        let volumes = self.state.volumes_on(&name).map(|volume| volume.id);
         let wanted: BTreeSet<VolumeId> =
             volumes.chain(snapshots).chain(trash.map(|entry| entry.id())).collect();
         (held != wanted).then(|| format!("holds {held:?}, not {wanted:?}"))

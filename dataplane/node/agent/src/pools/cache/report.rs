@@ -64,10 +64,10 @@ impl PoolCache {
                  spec.pools[].cache",
                 disks.join(", ")
             );
-if self.running.borrow().as_ref().is_some_and(Cache::has_lost_lines) {
-message = format!("{message}; {}", Cache::LOST_LINES);
-}
-Problem::new(Reason::DiskCorrupts, message)
+            if self.running.borrow().as_ref().is_some_and(Cache::has_lost_lines) {
+                message = format!("{message}; {}", Cache::LOST_LINES);
+            }
+            Problem::new(Reason::DiskCorrupts, message)
         })
     }
 
