@@ -220,9 +220,7 @@ pub(crate) fn workload(start: Start) -> RecordedWorkload {
             };
             tasks.push(handle.spawn(user.work(own.copied().collect(), start.steps)));
         }
-        for task in tasks {
-            task.await;
-        }
+        futures::future::join_all(tasks).await;
         handle.remove_poller(observer);
         let points: Vec<Moment> = match world.recordings.len() {
             1 => (0..=world.recordings[0].len()).map(|point| vec![point]).collect(),
