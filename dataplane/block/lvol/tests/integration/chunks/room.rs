@@ -123,9 +123,12 @@ pub(super) fn the_trash_gives_way_to_a_thick_volume_beside_a_busy_neighbour() {
         });
         let write = async {
             handle.sleep(Duration::from_secs(1)).await;
-            rig.bytes(1).write(0, &vec![1; 64 * 4096]).await
+            let began = handle.now();
+            rig.bytes(1).write(0, &vec![1; 64 * 4096]).await.unwrap();
+            handle.now().since(began)
         };
-        assert_eq!(futures::join!(write, join_all(neighbours)).0, Ok(()));
+        let (waited, _) = futures::join!(write, join_all(neighbours));
+        assert!(waited < Duration::from_secs(3), "it waits {waited:?} for the neighbour's later writes");
         assert_eq!(rig.pool.trash(), []);
     });
 }

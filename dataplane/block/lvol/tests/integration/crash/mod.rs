@@ -48,8 +48,8 @@ const BY_CHUNK: (u64, u64) = (6, 11);
 /// Content of a state.
 struct Found {
     contents: BTreeMap<VolumeId, Vec<u8>>,
-    /// Volumes among them that were in the trash.
-    trash: BTreeSet<VolumeId>,
+    /// Volumes among them that were in the trash, the oldest first.
+    trash: Vec<VolumeId>,
 }
 
 /// Imports a state and checks all promises. Returns its content, or `None` if there is no pool yet.
@@ -80,7 +80,7 @@ async fn judge(
     if let PoolHealth::ReadOnly(reason) = pool.health() {
         return Err(format!("the pool is not online: {reason}"));
     }
-    let trash: BTreeSet<VolumeId> = pool.trash().into_iter().map(|volume| volume.id).collect();
+    let trash: Vec<VolumeId> = pool.trash().into_iter().map(|volume| volume.id).collect();
     oracle::judge_purges(&run.histories, point, &trash, |id| pool.volume(id).is_some())?;
     let mut contents = BTreeMap::new();
     // Volumes in service come first: they may have to make room for those from the trash.
@@ -229,9 +229,9 @@ fn survivors(run: &RecordedWorkload, found: &Found) -> Histories {
             let base = stamps.map(|sector| u64::from_le_bytes(sector[..8].try_into().unwrap())).collect();
             let mut history = History::new(content.len() as u64, base, began.clone());
             history.creation.1 = Some(began.clone());
-            if found.trash.contains(id) {
+            if let inherited @ Some(_) = found.trash.iter().position(|trashed| trashed == id) {
                 let (began, ended) = (began.clone(), Some(began.clone()));
-                history.trashings.push(Trashing { began, ended, back: None });
+                history.trashings.push(Trashing { began, ended, back: None, inherited });
             }
             (*id, history)
         })

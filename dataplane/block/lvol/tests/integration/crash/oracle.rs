@@ -1,6 +1,6 @@
 //! Oracle: the promises about each volume, and the contents that a crash at some moment may leave.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use basalt_lvol::id::{Epoch, Generation, VolumeId};
 
@@ -56,6 +56,8 @@ pub(crate) struct Trashing {
     pub(crate) ended: Option<Moment>,
     /// Moments at which the restore was requested and acknowledged.
     pub(crate) back: Option<(Moment, Option<Moment>)>,
+    /// Position in the trash with which the workload began. All these deletions have the same moment.
+    pub(crate) inherited: Option<usize>,
 }
 
 /// Operations on one volume, with the moments at which they began and were acknowledged.
@@ -231,7 +233,7 @@ impl Trashing {
 pub(crate) fn judge_purges(
     histories: &Histories,
     point: &Moment,
-    found: &BTreeSet<VolumeId>,
+    found: &[VolumeId],
     there: impl Fn(VolumeId) -> bool,
 ) -> Result<(), String> {
     let stays = |id: &VolumeId| histories[id].trashing(point).filter(|stay| !stay.returns(point));
@@ -239,7 +241,10 @@ pub(crate) fn judge_purges(
         |history: &History| history.deletion.as_ref().is_some_and(|(began, _)| passed(began, point));
     let purged = histories.iter().filter(|(id, history)| !there(**id) && !deleted(history));
     for (id, purged) in purged.filter_map(|(id, _)| Some((id, stays(id)?))) {
-        let before = |stay: &Trashing| stay.ended.as_ref().is_some_and(|ended| reached(ended, &purged.began));
+        let before = |stay: &Trashing| match stay.inherited.zip(purged.inherited) {
+            Some((kept, gone)) => kept < gone,
+            None => stay.ended.as_ref().is_some_and(|ended| reached(ended, &purged.began)),
+        };
         if let Some(older) = found.iter().find(|older| stays(older).is_some_and(before)) {
             return Err(format!("volume {id} was purged before {older}, which was deleted earlier"));
         }

@@ -46,9 +46,12 @@ impl User {
         let Some(VolumeStatus::Ready(record, _)) = self.pool.volume(id) else { panic!("it is in use") };
         let writes = self.world.change(id, |history| history.writes.len());
         let began = self.world.now();
-        self.world.change(id, |history| history.trashings.push(Trashing { began, ended: None, back: None }));
-        // A number that grows over all users.
-        let order = PurgeOrder(self.world.now().iter().sum::<usize>() as u64);
+        self.world.change(id, |history| {
+            history.trashings.push(Trashing { began, ended: None, back: None, inherited: None })
+        });
+        // A number that grows over all users, and past those of an earlier workload.
+        let least = self.pool.trash().last().map_or(0, |newest| newest.order.0 + 1);
+        let order = PurgeOrder(least.max(self.world.now().iter().sum::<usize>() as u64));
         self.pool.trash_volume(id, Generation(record.generation.0 + 1), order).await.unwrap();
         // The deletion makes all data of the volume durable.
         self.world.flushed(id, writes);
