@@ -16,7 +16,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use basalt_bdev::{
-    AsyncChannel, BlockDevice, Condition, DeviceFaults, DeviceState, FaultCounts, IoError, Lba,
+    AsyncChannel, BlockDevice, Condition, DeviceFaults, DeviceState, FaultCounts, IoError, Lba, OpenError,
+    Operation,
 };
 use basalt_clock::{Instant, mark};
 use basalt_desired::{DiskHealth, DiskReport, NvmeReport, Problem, Reason};
@@ -24,7 +25,7 @@ use basalt_dma::Buffer;
 use basalt_ids::PoolId;
 use basalt_lvol::layout::SLOT_OFFSETS;
 use basalt_lvol::{DiskContent, PoolDisk, examine};
-use basalt_reactor::Handle;
+use basalt_reactor::{DiskError, Handle};
 
 use crate::backoff::Backoff;
 use crate::ports::{DiskBinding, DiskOpener};
@@ -381,7 +382,12 @@ pub(super) async fn probe(handle: &Handle, device: Arc<dyn BlockDevice>) {
 /// Reads the first superblock, which even a zoned disk has to fetch. After a failure it reads the end of the
 /// disk, so that one bad sector does not make a disk faulted.
 async fn can_read(handle: &Handle, device: &dyn BlockDevice) -> bool {
-    let Ok(channel) = device.open(handle) else { return false };
+    let opened = device.open(handle);
+    if let Err(OpenError::Disk(DiskError::Gone | DiskError::NotFound)) = opened {
+        // A disk that cannot be opened takes no request, so the device counts no failure.
+        device.info().note(Operation::Read, Err(IoError::DeviceGone));
+    }
+    let Ok(channel) = opened else { return false };
     let (channel, block) = (AsyncChannel::new(handle, channel), device.info().block_size());
     let bytes = PROBE_BYTES as u64;
     let read = |offset| {
