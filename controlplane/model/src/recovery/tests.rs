@@ -318,11 +318,12 @@ fn a_snapshot_that_has_moved_since_its_desired_state_is_found() {
     let (mut before, mut request) = cluster([copied(), copied(), vec![]]);
     request.objects = None;
     give_orders(&mut before, &request);
-    let (mut after, _) = cluster([vec![], vec![], copied()]);
-    after.iter_mut().for_each(|(node, found)| found.orders.clone_from(&before[node].orders));
-    let (verdicts, state) = recovered(&after, &request);
-    assert_ne!(verdicts, [Verdict::DataMissing]);
-    assert!(state.replication(id(4)).unwrap().members().any(|copy| *copy.node() == node(3)));
+    for deleted in [false, true] {
+        let (mut after, _) = cluster([vec![], vec![], vec![FoundCopy { deleted, ..copied().remove(0) }]]);
+        after.iter_mut().for_each(|(node, found)| found.orders.clone_from(&before[node].orders));
+        let (_, state) = recovered(&after, &request);
+        assert!(state.replication(id(4)).unwrap().members().any(|copy| *copy.node() == node(3)));
+    }
 }
 
 #[test]

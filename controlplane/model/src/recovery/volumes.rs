@@ -136,7 +136,10 @@ impl Recovery<'_> {
     /// not know where they have moved.
     fn add_moved(&self, evidence: &Evidence<'_>, copies: &mut Copies) -> Result<(), InvalidName> {
         let Some(replication) = &mut copies.replication else { return Ok(()) };
-        let is_complete = |copy: &FoundCopy| copy.kind == FoundKind::CopiedSnapshot && !copy.deleted;
+        // Copies in a pool's trash count only if there is no other, as after a deletion that was forgotten.
+        let is_trashed = evidence.copies().all(|copy| copy.deleted);
+        let is_complete =
+            |copy: &FoundCopy| copy.kind == FoundKind::CopiedSnapshot && copy.deleted == is_trashed;
         for (node, place) in evidence.places.iter().filter(|(_, place)| place.found.is_some_and(is_complete))
         {
             if replication.on(node).is_none() && replication.replicas.len() < ReplicaId::PER_VOLUME_MAX {

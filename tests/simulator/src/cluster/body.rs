@@ -6,7 +6,7 @@ use crate::data::node::Node;
 use crate::run::Violation;
 use basalt_clock::{Instant, Random, SeededRandom};
 use basalt_core::{Hello, NODE_PROTOCOL};
-use basalt_desired::{DataKey, DesiredNode, DesiredVolume, NodeReport, Provision};
+use basalt_desired::{Content, DataKey, DesiredNode, DesiredVolume, NodeReport, Provision};
 use basalt_model::{BootId, ClusterId, InstanceId, NodeName, Report, Revision, VolumeId};
 use basalt_wire::session::{decode_desired, decode_report, encode_desired, encode_report};
 use prost::Message;
@@ -113,8 +113,10 @@ impl NodeBody for AgentBody {
                 // A node may get a new replica of a volume, which its old tombstone does not cover.
                 let is_new_replica = volume.replication.is_some() && volume.generation.0 > generation;
                 // A recovered control plane may look for a copy whose deletion it does not know. That
-                // creates nothing.
-                let is_sought = incarnation < self.incarnation && volume.provision == Provision::Expect;
+                // creates nothing. An import that it takes for unfinished begins empty and hidden.
+                let is_import = matches!(volume.content, Content::Imported { .. });
+                let is_sought =
+                    incarnation < self.incarnation && (volume.provision == Provision::Expect || is_import);
                 !is_new_replica && !is_sought
             })
         };

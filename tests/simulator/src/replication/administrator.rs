@@ -11,6 +11,7 @@ use crate::control::{node_name, pool_name};
 use crate::event;
 use crate::run::Violation;
 use basalt_clock::{Instant, Random};
+use basalt_core::Role;
 use basalt_model::recovery::{self, Inventories, Request};
 use basalt_model::{
     Drain, LinkKey, MemberId, Mutation, NodeName, Placement, RunningTime, State, Timestamp, Volume,
@@ -74,6 +75,10 @@ impl World {
         self.await_answers()?;
         self.pass(Duration::from_millis(300))?;
         let member = pick(&mut self.random, &Vec::from_iter(self.control.admin.voters.iter().copied()));
+        self.expect(ANSWER_MAX, "members join", |world| {
+            let status = world.control.processes[&member].running.as_ref()?.member.status();
+            (status.role == Role::Waiting).then(|| format!("member {member} has no log to copy"))
+        })?;
         event!("the directory of member {member} is copied at {}", self.state.revision());
         self.administrator.copy = Some((member, self.control.processes[&member].disk.duplicate()));
         Ok(())
