@@ -107,6 +107,8 @@ impl Backlog {
     pub(super) fn count(&mut self, moved_bytes: u64, freed_bytes: u64) {
         self.stats.moved += moved_bytes;
         self.stats.freed += freed_bytes;
+        // A merge takes the turn of an evacuation, so the same draining may succeed after it.
+        self.drained.take_if(|_| freed_bytes > 0);
     }
 
     /// Number of the pass after which all noted leaves have had their turn.
@@ -239,6 +241,15 @@ mod tests {
         }
         assert!(backlog.has_ended(1) && backlog.covering_pass() == 2, "new leaves do not prolong a pass");
         compacted
+    }
+
+    #[test]
+    fn a_draining_is_repeated_only_after_a_merge() {
+        let mut backlog = Backlog::default();
+        for (freed, is_due) in [(0, true), (0, false), (4096, true), (0, false)] {
+            backlog.count(4096, freed);
+            assert_eq!(backlog.may_drain((18, 6, 16), Instant::ORIGIN, Duration::from_secs(1)), is_due);
+        }
     }
 
     #[test]
