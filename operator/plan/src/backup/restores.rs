@@ -218,7 +218,9 @@ impl<'a> Fetch<'a> {
     /// Returns true if an import has to be fetched again elsewhere. A drain moves only complete ones.
     fn is_given_up(&mut self, import: &Snapshot) -> bool {
         let absent_since = &mut self.memory.search.absent_since;
-        let absence = if matches!(import.state, VolumeState::Unavailable { .. }) {
+        // A restored control plane may take the complete import for unfinished, and nothing fills that again.
+        let is_undone = self.status.snapshot.as_deref() == Some(import.name.as_str()) && !import.is_usable();
+        let absence = if is_undone || matches!(import.state, VolumeState::Unavailable { .. }) {
             self.now.saturating_sub(*absent_since.entry(import.id).or_insert(self.now))
         } else {
             absent_since.remove(&import.id);
