@@ -80,7 +80,7 @@ async fn free_before_commit(history: History<'_>, id: Uuid) -> Result<()> {
     if let Some(newest) = head.backups.last() {
         gone.remove(&newest.run);
     }
-    // Only the oldest backups count as half deleted. Another manifest may be missing from a copy of the target.
+    // Only the oldest backups count as half deleted. Another manifest may not have been copied yet.
     let mut later = head.backups.iter().map(|it| it.run).skip_while(|run| gone.contains(run));
     if later.any(|run| run != entry.run && gone.contains(&run)) {
         return Ok(());

@@ -26,8 +26,8 @@ impl<T: Owned> OwnershipError<'_, T> {
                 "NoRecord",
                 format!(
                     "the control plane has no record of {noun} {id}, which existed: restore the control plane from a \
-                     newer copy, or run kubectl basalt recover --from-disks; or, if the \
-                     data is no longer needed, delete this object and create it again"
+                     newer copy, or run kubectl basalt recover --from-disks; or, if the data is no longer \
+                     needed, delete this object and create it again"
                 ),
             ),
             Self::Released(present) => ConditionReason::new(

@@ -115,8 +115,8 @@ impl World {
         }
         for before in lost.snapshots().values() {
             let after = self.state.snapshots().get(&before.id).map(|after| (after.taken_at, &after.uid));
-            // The operator deletes a base or an import that it has replaced. Nothing depends on the time of an
-            // import.
+            // The operator deletes a base or an import that it has replaced. Nothing depends on the time of
+            // an import.
             let may_differ = match after {
                 None => before.is_internal() && !self.is_lost_import(before),
                 Some((_, uid)) => before.import.is_some() && *uid == before.uid,

@@ -39,7 +39,7 @@ const TAKEN: &str = "a group is taken";
 const ORDER: &str = "a group keeps the order of dependent writes";
 
 impl World {
-    /// Takes a group of the two newest volumes, and checks its snapshots. Only the first attempt meets faults.
+    /// Takes a group of the two newest volumes, and checks it. Only the first attempt meets faults.
     pub(super) fn take_group(&mut self) -> Result<(), Violation> {
         if self.volumes.len() < 2 {
             let first = &self.state.volumes()[&self.subject().id].spec;
