@@ -190,7 +190,8 @@ impl State {
 
 /// Returns the reverts of a copy that are newer than the volume's.
 fn newer_reverts(volume: &Volume, copy: &NewerCopy) -> Option<(Role, Reverts)> {
-    if planted!("mixed-replaced-content-served") || planted!("mixed-recovery-forgets-reverts") {
+    let is_forgotten = planted!("mixed-recovery-forgets-reverts");
+    if is_forgotten || planted!("mixed-replaced-content-served") {
         return None;
     }
     let facts = Facts::of(copy.provenance.as_ref()).filter(|facts| !awaits_successor(volume, facts))?;
