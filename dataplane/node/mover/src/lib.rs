@@ -84,10 +84,8 @@ impl Attempt<'_> {
         base: Option<BackupId>,
     ) -> Result<Outcome, Failure> {
         let source = id.to_string();
-        let (opened, base) = match self.snapshots.import_reusing(snapshot, &source, base.is_some()).await {
-            Err(AccessError::BaseAbsent) => {
-                (self.snapshots.import_reusing(snapshot, &source, false).await, None)
-            }
+        let (opened, base) = match self.snapshots.import(snapshot, &source, base.is_some()).await {
+            Err(AccessError::BaseAbsent) => (self.snapshots.import(snapshot, &source, false).await, None),
             opened => (opened, base),
         };
         let Some(writer) = opened.map_err(failure)? else { return Ok(Outcome::Restored) };

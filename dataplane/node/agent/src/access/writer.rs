@@ -48,13 +48,6 @@ pub struct ImportWriter {
     resume_at: u64,
 }
 
-/// Treatment of an earlier attempt that had another source or base.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Earlier {
-    Discard,
-    Reuse,
-}
-
 enum Step {
     Write(u64, Vec<u8>),
     Zero(Range<u64>),
@@ -68,6 +61,7 @@ impl SnapshotAccess {
     ///
     /// It begins as the base in its desired state if `over_base` is set, and otherwise as zeroes. An earlier
     /// attempt is resumed only if it began the same way and had the same `source`, such as a backup's id.
+    /// The data of any other attempt is kept: see [`ImportWriter::is_mixed`].
     ///
     /// # Errors
     /// [`AccessError::NotHere`] unless the desired state lists the import; [`AccessError::BaseAbsent`], which
@@ -78,37 +72,12 @@ impl SnapshotAccess {
         source: &str,
         over_base: bool,
     ) -> Result<Option<ImportWriter>, AccessError> {
-        self.open_import(id, source, over_base, Earlier::Discard).await
-    }
-
-    /// Like [`Self::import`], but keeps the data of any earlier attempt: see [`ImportWriter::is_mixed`].
-    ///
-    /// # Errors
-    /// Those of [`Self::import`].
-    pub async fn import_reusing(
-        &self,
-        id: VolumeId,
-        source: &str,
-        over_base: bool,
-    ) -> Result<Option<ImportWriter>, AccessError> {
-        self.open_import(id, source, over_base, Earlier::Reuse).await
-    }
-
-    async fn open_import(
-        &self,
-        id: VolumeId,
-        source: &str,
-        over_base: bool,
-        earlier: Earlier,
-    ) -> Result<Option<ImportWriter>, AccessError> {
         if source.len() > SOURCE_BYTES_MAX {
             return Err(AccessError::Invalid("the name of a source has at most 100 bytes"));
         }
         let (access, source) = (self.clone(), source.to_owned());
-        self.call(move |node| async move {
-            ImportWriter::open(access, &node, id, &source, over_base, earlier).await
-        })
-        .await
+        self.call(move |node| async move { ImportWriter::open(access, &node, id, &source, over_base).await })
+            .await
     }
 }
 
@@ -235,7 +204,6 @@ impl ImportWriter {
         id: VolumeId,
         source: &str,
         over_base: bool,
-        earlier: Earlier,
     ) -> Result<Option<Self>, AccessError> {
         let lock = node.imports.of(id);
         let mut admitted = lock.lock().await;
@@ -248,10 +216,14 @@ impl ImportWriter {
         let base = base_of(&wanted)?;
         let base = if over_base { Some(base.ok_or(AccessError::BaseAbsent)?) } else { None };
         let source = if planted!("import-resumes-other-source") { "" } else { source };
-        let over = base.map_or_else(|| "zeroes".to_owned(), |base| base.to_string());
-        let mut label = format!("partial import of {source} over {over} up to ");
+        let label_over = |over: &str| format!("partial import of {source} over {over} up to ");
+        let mut label = label_over(&base.map_or_else(|| "zeroes".to_owned(), |base| base.to_string()));
         let found = pool.hidden_volume(partial_id(id)).map(|(record, _)| record);
-        if let Some(found) = found.filter(|it| earlier == Earlier::Reuse && !it.name.starts_with(&label)) {
+        if let Some(found) = found.filter(|it| !it.name.starts_with(&label)) {
+            // That attempt has found no base, and keeps its resume point.
+            if found.name.starts_with(&label_over("zeroes")) {
+                return Err(AccessError::BaseAbsent);
+            }
             label = format!("partial import of {source} {MIXED}");
             if !found.name.starts_with(&label) {
                 pool.rename(partial_id(id), &format!("{label}0")).await?;

@@ -93,8 +93,7 @@ fn an_import_keeps_the_data_of_another_source_and_says_so() {
         for (source, expected) in
             [("a", (false, 0)), ("a", (false, MIB)), ("b", (true, 0)), ("b", (true, MIB)), ("a", (true, 0))]
         {
-            let writer =
-                agent.snapshot_access().import_reusing(volume_id(1), source, false).await.unwrap().unwrap();
+            let writer = agent.snapshot_access().import(volume_id(1), source, false).await.unwrap().unwrap();
             assert_eq!((writer.is_mixed(), writer.resume_at()), expected);
             if !writer.is_mixed() {
                 writer.write(0, vec![7; 4096]).await.unwrap();

@@ -150,8 +150,17 @@ impl Mover {
         assert!(writer.resume_at() >= self.ledger.saved.get(), "a resume point is lost");
         for (segment, byte) in import.image.0.iter().copied().enumerate() {
             let range = range_of(segment);
+            if range.start < writer.resume_at() {
+                continue;
+            }
+            let is_there = if writer.is_mixed() {
+                let (data, bad) = writer.read(range.start, SEGMENT_BYTES).await.expect("the disk is sound");
+                bad.is_empty() && data.iter().all(|found| *found == byte)
+            } else {
+                byte == before.byte(segment)
+            };
             let written = match byte {
-                _ if range.start < writer.resume_at() || byte == before.byte(segment) => continue,
+                _ if is_there => continue,
                 0 => writer.zero(range.clone()).await,
                 _ => writer.write(range.start, vec![byte; SEGMENT_BYTES]).await,
             };
