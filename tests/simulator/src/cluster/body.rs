@@ -25,6 +25,8 @@ pub(crate) struct Link {
     pub(crate) report: RefCell<Option<NodeReport>>,
     /// Highest revision that the agent has persisted.
     pub(crate) seen: Cell<u64>,
+    /// Snapshots that the last copy of the control plane knows as complete; `None` before the first copy.
+    pub(crate) complete_in_copy: RefCell<Option<BTreeSet<VolumeId>>>,
 }
 
 impl Link {
@@ -113,8 +115,14 @@ impl NodeBody for AgentBody {
                 // A node may get a new replica of a volume, which its old tombstone does not cover.
                 let is_new_replica = volume.replication.is_some() && volume.generation.0 > generation;
                 // A recovered control plane may look for a copy whose deletion it does not know. That
-                // creates nothing. An import that it takes for unfinished begins empty and hidden.
-                let is_import = matches!(volume.content, Content::Imported { .. });
+                // creates nothing. An import that was unfinished in its copy begins empty and hidden.
+                let is_import = matches!(volume.content, Content::Imported { .. })
+                    && self
+                        .link
+                        .complete_in_copy
+                        .borrow()
+                        .as_ref()
+                        .is_some_and(|it| !it.contains(&volume.id));
                 let is_sought =
                     incarnation < self.incarnation && (volume.provision == Provision::Expect || is_import);
                 !is_new_replica && !is_sought

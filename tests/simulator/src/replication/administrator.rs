@@ -80,7 +80,13 @@ impl World {
             (status.role == Role::Waiting).then(|| format!("member {member} has no log to copy"))
         })?;
         event!("the directory of member {member} is copied at {}", self.state.revision());
-        self.administrator.copy = Some((member, self.control.processes[&member].disk.duplicate()));
+        let process = &self.control.processes[&member];
+        let snapshots = process.running.iter().flat_map(|it| it.member.state().snapshots().values());
+        let complete: BTreeSet<_> = snapshots.filter(|it| it.taken_at.is_some()).map(|it| it.id).collect();
+        for link in &self.links {
+            link.complete_in_copy.replace(Some(complete.clone()));
+        }
+        self.administrator.copy = Some((member, process.disk.duplicate()));
         Ok(())
     }
 

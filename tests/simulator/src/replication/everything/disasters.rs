@@ -117,10 +117,11 @@ impl World {
             let after = self.state.snapshots().get(&before.id).map(|after| (after.taken_at, &after.uid));
             // The operator deletes a base or an import that it has replaced. Nothing depends on the time of
             // an import.
-            let may_differ = match after {
-                None => before.is_internal() && !self.is_lost_import(before),
-                Some((_, uid)) => before.import.is_some() && *uid == before.uid,
-            };
+            let may_differ = before.is_internal()
+                && match after {
+                    None => !self.is_lost_import(before),
+                    Some((_, uid)) => before.import.is_some() && *uid == before.uid,
+                };
             if after != Some((before.taken_at, &before.uid)) && !may_differ {
                 return Err(broken(
                     RULE,
