@@ -116,24 +116,18 @@ impl History {
         }
     }
 
-    /// Stamps that each sector may hold after a crash.
-    fn allowed(&self, point: &Moment, cut: Cut, sectors: usize) -> Vec<Vec<u64>> {
-        let mut allowed: Vec<Vec<u64>> = self.base.iter().take(sectors).map(|stamp| vec![*stamp]).collect();
-        allowed.resize(sectors, vec![0]);
+    /// Returns for each sector whether it may hold its stamp after a crash.
+    fn allowed(&self, point: &Moment, cut: Cut, stamps: &[u64]) -> Vec<bool> {
+        let base = self.base.iter().chain(std::iter::repeat(&0));
+        let mut allowed: Vec<bool> = stamps.iter().zip(base).map(|(found, base)| found == base).collect();
         for write in self.writes.iter().filter(|write| passed(&write.began, point)) {
             let kept = if cut == Cut::Power { &write.durable } else { &write.acknowledged };
             let durable = kept.as_ref().is_some_and(|durable| reached(durable, point));
-            let range = usize::try_from(write.first).unwrap()..;
-            let range = range.start..(range.start + usize::try_from(write.sectors).unwrap()).min(sectors);
-            if range.start >= sectors {
-                continue;
-            }
-            for allowed in &mut allowed[range] {
+            let [start, end] = [write.first, write.first + write.sectors]
+                .map(|sector| usize::try_from(sector).unwrap().min(stamps.len()));
+            for (allowed, found) in allowed[start..end].iter_mut().zip(&stamps[start..end]) {
                 // The last durable write may be there, and each later one.
-                if durable {
-                    allowed.clear();
-                }
-                allowed.push(write.stamp);
+                *allowed = *found == write.stamp || (*allowed && !durable);
             }
         }
         allowed
@@ -141,18 +135,22 @@ impl History {
 
     /// Checks the content of a volume after a crash.
     pub(crate) fn judge_content(&self, point: &Moment, cut: Cut, content: &[u8]) -> Result<(), String> {
-        let allowed = self.allowed(point, cut, content.len() / SECTOR);
-        for ((sector, found), allowed) in content.chunks(SECTOR).enumerate().zip(allowed) {
-            let stamp = u64::from_le_bytes(found[..8].try_into().unwrap());
+        let mut stamps = Vec::with_capacity(content.len() / SECTOR);
+        for found in content.chunks(SECTOR) {
             if found[8..] != found[..SECTOR - 8] {
-                return Err(format!("sector {sector} is torn"));
+                return Err(format!("sector {} is torn", stamps.len()));
             }
-            if !allowed.contains(&stamp) {
+            stamps.push(u64::from_le_bytes(found[..8].try_into().unwrap()));
+        }
+        for ((sector, stamp), is_allowed) in stamps.iter().enumerate().zip(self.allowed(point, cut, &stamps))
+        {
+            if !is_allowed {
                 let covers =
                     |write: &&Write| (write.first..write.first + write.sectors).contains(&(sector as u64));
                 let writes: Vec<&Write> = self.writes.iter().filter(covers).collect();
                 return Err(format!(
-                    "sector {sector} holds {stamp:#x}, allowed are {allowed:x?}; began {:?}, writes there: {writes:x?}",
+                    "sector {sector} holds {stamp:#x}, and began as {:x?} at {:?}; writes there: {writes:x?}",
+                    self.base.get(sector),
                     self.creation
                 ));
             }
