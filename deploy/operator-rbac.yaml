@@ -19,7 +19,7 @@ rules:
     resources: [customresourcedefinitions]
     resourceNames: [storagenodes.basalt.storage, backups.basalt.storage, volumes.basalt.storage, snapshots.basalt.storage]
     verbs: [get]
-  - {apiGroups: [basalt.storage], resources: [backuptargets], verbs: [list, watch]}
+  - {apiGroups: [basalt.storage], resources: [backuptargets], verbs: [list, watch, patch]}
   - {apiGroups: [basalt.storage], resources: [backups], verbs: [list, watch, create, patch, delete]}
   - {apiGroups: [basalt.storage], resources: [backuptargets/status, backups/status], verbs: [patch]}
   # Schedules select volumes by their claims, and spare the snapshots that a VolumeSnapshotContent names.
@@ -28,6 +28,8 @@ rules:
   - {apiGroups: [basalt.storage], resources: [snapshots], verbs: [create, delete]}
   - {apiGroups: [""], resources: [persistentvolumeclaims, persistentvolumes], verbs: [list]}
   - {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshotcontents], verbs: [list]}
+  # A snapshot waits only for nodes that can sync its volume.
+  - {apiGroups: [""], resources: [nodes], verbs: [list]}
   # Group snapshots. Their members are Snapshots.
   - {apiGroups: [basalt.storage], resources: [groupsnapshots], verbs: [list, patch]}
   - {apiGroups: [basalt.storage], resources: [groupsnapshots/status], verbs: [patch]}
@@ -81,6 +83,13 @@ rules:
   - apiGroups: [""]
     resources: [secrets]
     verbs: [get, list, watch, create, patch, delete]
+  - {apiGroups: [""], resources: [serviceaccounts/token], resourceNames: [basalt-backups], verbs: [create]}
+---
+# The web identity of backup targets.
+apiVersion: v1
+kind: ServiceAccount
+metadata: {name: basalt-backups, namespace: basalt-keys}
+automountServiceAccountToken: false
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding

@@ -27,6 +27,7 @@ pub mod nodes;
 pub mod nvme;
 mod object_name;
 pub mod pods;
+pub mod quiesce;
 pub mod replication;
 pub mod restore;
 mod retention;

@@ -23,6 +23,7 @@ pub mod managed;
 pub mod meters;
 pub mod operator;
 pub mod proofs;
+pub mod quiesce;
 pub mod reconcile;
 pub mod schedules;
 pub mod settings;

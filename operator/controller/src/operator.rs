@@ -31,6 +31,7 @@ use crate::leadership::Leadership;
 use crate::managed::Managed;
 use crate::meters::{self, LeaderCounts};
 use crate::proofs::ProofReader;
+use crate::quiesce::Quiescer;
 use crate::reconcile::{Context, reconcile, retry_after_error};
 use crate::schedules::Schedules;
 use crate::store::Store;
@@ -166,6 +167,7 @@ async fn lead(
         control: Arc::new(Members::new(operator.control.clone(), Arc::clone(&watch_cache))),
         store: Store::new(operator.kube.clone(), operator.election.identity.clone()),
         proofs: ProofReader::load(&operator.kube, &operator.key_namespace).await,
+        quiescer: Quiescer::new(operator.kube.clone(), leadership.clone()),
         leadership: leadership.clone(),
         backoff: Arc::clone(&backoff),
     });
@@ -188,7 +190,8 @@ async fn lead(
     let schedules =
         Schedules::new(operator.kube.clone(), operator.election.identity.clone(), leadership.clone());
     let backups = Arc::clone(&schedules.backups);
-    let (control, stores) = (&operator.control, &operator.key_stores);
+    let Operator { kube, control, key_stores: stores, .. } = operator;
+    let quiescer = &context.quiescer;
     tokio::join!(
         volume_loop,
         node_loop,
@@ -204,7 +207,7 @@ async fn lead(
             listed(&volumes, &nodes, &snapshots, &gates.resources).await;
             schedules.run(&volumes, &snapshots).await;
         },
-        Groups { kube: &operator.kube, control, store: &store, leadership, snapshots: &snapshots }.run(),
+        Groups { kube, control, quiescer, store: &store, leadership, snapshots: &snapshots }.run(),
         Box::pin(Backups::new(operator, &context).run(&volumes, &watch_cache, &backups)),
         check_definitions(&store),
     );

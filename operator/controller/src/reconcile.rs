@@ -15,6 +15,7 @@ use crate::leadership::{Leadership, LeadershipLost};
 use crate::managed::Managed;
 use crate::meters;
 use crate::proofs::ProofReader;
+use crate::quiesce::Quiescer;
 use crate::store::{Store, StoreError};
 
 /// More steps than any object needs: a finalizer, some intents, a status. At the limit the object waits for
@@ -31,6 +32,8 @@ pub struct Context<C> {
     pub store: Store,
     /// Secrets of hosts and logins of nodes.
     pub proofs: ProofReader,
+    /// Syncs and freezes of mounted volumes.
+    pub quiescer: Quiescer,
     /// Leadership, without which nothing is changed.
     pub leadership: Leadership,
     /// Delays of the objects that wait.
@@ -133,7 +136,9 @@ async fn steps<K: Managed, C: ControlPlane>(
         let Some(intent) = plan.intent else {
             return Ok(requeue_action(&object, plan.requeue, context));
         };
-        let answer = context.leadership.within(context.control.carry_out(&intent)).await?;
+        let (control, mutation) = (&*context.control, &intent.mutation);
+        let request = Box::pin(control.carry_out(&intent));
+        let answer = Box::pin(context.quiescer.around(control, &mut object, mutation, request)).await?;
         meters::asked(intent.mutation.verb(), answer.as_ref().err());
         tracing::info!(
             kind = K::WORD,

@@ -19,7 +19,7 @@ pub const TRANSPORT: &str = "transport";
 pub const AUTHENTICATION: &str = "authentication";
 /// Prefix of the annotation that a Node has, with a volume's name, while it may hold a connection to that
 /// volume.
-pub const CONNECTED_PREFIX: &str = "connected.basalt.storage/";
+pub const CONNECTED_PREFIX: &str = basalt_crds::quiesce::CONNECTED_PREFIX;
 
 /// Reads the least proof that nodes must give from a volume context or a class's parameters.
 ///

@@ -7,7 +7,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use anyhow::Context;
-use basalt_csi::node::Node;
+use basalt_csi::node::{Freezer, Node};
 use basalt_csi::settings::Settings;
 use basalt_csi::{controller, identity, meters, server};
 use basalt_telemetry::{Collector, Exporter, ExporterConfig, Exposition, Gate, Readiness, init_logs};
@@ -33,7 +33,7 @@ enum Role {
     Controller,
     /// Attaches and mounts volumes on this machine
     Node,
-    /// Only waits, as the pod that holds `kubectl drain` back
+    /// Waits, as the pod that holds `kubectl drain` back; with --state-dir, ends the node service's freezes
     Guard,
 }
 
@@ -45,7 +45,7 @@ fn main() -> ExitCode {
 }
 
 fn start(Arguments { role, config, mut settings }: Arguments) -> anyhow::Result<()> {
-    if matches!(role, Role::Guard) {
+    if matches!(role, Role::Guard) && settings.state_dir.is_none() {
         loop {
             std::thread::park();
         }
@@ -53,11 +53,16 @@ fn start(Arguments { role, config, mut settings }: Arguments) -> anyhow::Result<
     if let Some(path) = config {
         settings = basalt_settings::or_file(&settings, &path)?;
     }
+    let log_format = settings.log_format.as_deref().unwrap_or("text").parse()?;
+    init_logs(log_format, settings.log_filter.as_deref().unwrap_or("info"))?;
+    if let (Role::Guard, Some(folder)) = (role, &settings.state_dir) {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let watched = runtime.block_on(async { Freezer::open(folder)?.watch(stop_signal()?).await });
+        return watched.with_context(|| format!("cannot watch {}: check --state-dir", folder.display()));
+    }
     let endpoint =
         settings.endpoint.as_deref().context("--endpoint is missing: name the socket to serve on")?;
     let endpoint = endpoint.to_str().and_then(|url| url.strip_prefix("unix://")).map_or(endpoint, Path::new);
-    let log_format = settings.log_format.as_deref().unwrap_or("text").parse()?;
-    init_logs(log_format, settings.log_filter.as_deref().unwrap_or("info"))?;
     let readiness = Readiness::new();
     let serving = readiness.gate("socket", "the driver does not listen yet");
     let exporter = ExporterConfig {
@@ -78,13 +83,7 @@ fn start(Arguments { role, config, mut settings }: Arguments) -> anyhow::Result<
 
 async fn serve(role: Role, settings: &Settings, endpoint: &Path, serving: Gate) -> anyhow::Result<()> {
     let kube = kube::Client::try_from(basalt_kubeconfig::infer(settings.kubeconfig.as_deref())?)?;
-    let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
-    let stop = async {
-        tokio::select! {
-            _ = terminate.recv() => (),
-            _ = interrupt.recv() => (),
-        }
-    };
+    let stop = stop_signal()?;
     match role {
         Role::Controller => {
             let (thin, replicas) =
@@ -93,6 +92,7 @@ async fn serve(role: Role, settings: &Settings, endpoint: &Path, serving: Gate) 
             let listener = server::bind(endpoint)?;
             serving.open();
             tokio::spawn(controller::label_old_objects(kube.clone()));
+            tokio::spawn(controller::collect_groups(kube.clone()));
             let groups = controller::group_service(kube.clone(), controller::Defaults { thin, replicas });
             let routes =
                 settings.control_dir.clone().map_or_else(identity::routes, identity::routes_with_metadata);
@@ -105,4 +105,15 @@ async fn serve(role: Role, settings: &Settings, endpoint: &Path, serving: Gate) 
         Role::Node => Ok(Node::new(kube, settings)?.serve(endpoint, serving, stop).await?),
         Role::Guard => Ok(()),
     }
+}
+
+/// Returns a future that resolves at SIGTERM or SIGINT.
+fn stop_signal() -> std::io::Result<impl Future<Output = ()>> {
+    let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+    Ok(async move {
+        tokio::select! {
+            _ = terminate.recv() => (),
+            _ = interrupt.recv() => (),
+        }
+    })
 }

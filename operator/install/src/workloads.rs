@@ -4,6 +4,7 @@
 //! key, stays through a drain, and comes back without the operator in the version that it had.
 
 mod snapshot_metadata;
+mod watchdog;
 
 use std::collections::BTreeMap;
 
@@ -269,6 +270,8 @@ fn daemon(spec: &StorageClusterSpec, storage: &Storage, members: &[MemberStatus]
     pod.host_path("disks", &format!("{RUN_DIR}/disks"), "None");
     let sockets = format!("{RUN_DIR}/vhost");
     pod.host_path("vhost", &sockets, "None");
+    // A backup target may name a Service. Members and peers have addresses, so volumes need no DNS.
+    pod.spec["dnsPolicy"] = json!("ClusterFirstWithHostNet");
     if let Some(folder) = &spec.daemon.backup_folder {
         // The node may mount the share after the daemon has started.
         pod.host_path("backups", folder, "HostToContainer");
@@ -336,6 +339,7 @@ fn csi_node(spec: &StorageClusterSpec) -> Workload {
     pod.host_path("kubelet", kubelet, "Bidirectional");
     pod.volumes.push(json!({"name": "modules", "hostPath": {"path": "/lib/modules"}}));
     pod.mounts.push(json!({"name": "modules", "mountPath": "/lib/modules", "readOnly": true}));
+    pod.sidecars.push(watchdog::container(spec));
     pod.finish(spec, None)
 }
 
@@ -557,6 +561,9 @@ impl Template {
         let mut pod = self.into_spec(cluster);
         let revision = digest(&pod.to_string());
         pod["containers"][0]["image"] = json!(image);
+        if let Some(second) = pod["containers"].get_mut(1).filter(|it| it["name"] == watchdog::NAME) {
+            second["image"] = json!(image);
+        }
         let mut metadata = metadata(&name, component.label());
         metadata["labels"][WORKLOAD] = json!(name);
         let mut spec = json!({

@@ -36,6 +36,7 @@ mod object;
 mod ownership;
 mod ownership_reasons;
 mod proofs;
+pub mod quiesce;
 mod rdma;
 mod replicas;
 mod revert;

@@ -12,7 +12,7 @@ use crate::intent::Rejection;
 use crate::kind::Pass;
 use crate::ownership_reasons::note_earlier_data;
 use crate::snapshot::Situation;
-use crate::{Event, integrity, integrity_status, space};
+use crate::{Event, integrity, integrity_status, quiesce, space};
 
 impl ResourceStatus for SnapshotStatus {
     type Phase = SnapshotPhase;
@@ -67,6 +67,9 @@ pub(crate) fn live(
             draft.not_synced(&ConditionReason::new("DeletedByOther", message));
         }
         Situation::Blocked(error) => draft.blocked(&error.reason()),
+    }
+    if draft.status.was_recorded() {
+        quiesce::show(&mut draft.conditions, &pass.object.metadata);
     }
     let own = [draft.status.snapshot_id.as_deref(), pass.object.spec.snapshot_id.as_deref()];
     note_earlier_data(&mut draft.conditions, pass.seen, own);

@@ -1,15 +1,18 @@
-//! Execution of the planner's actions. Only this file sees credentials and keys.
+//! Execution of the planner's actions. Only this file and `tokens` see credentials and keys.
 
 use std::collections::BTreeMap;
 
-use basalt_calls::{Answer, BackupKey, BackupKeyError, BackupWrap, Call, Job, JobState, Task};
+use basalt_calls::v2::{Call, Identity, Job, Task};
+use basalt_calls::{Answer, BackupKey, BackupKeyError, BackupWrap, JobState};
 use basalt_client::ClientError;
-use basalt_crds::{Backup, BackupTarget, FIELD_MANAGER, Volume};
-use basalt_model::DataKey;
-use basalt_plan::backup::{Action, Change, Object, Problem, Reply, Work, store_config};
+use basalt_crds::backup_target::v2::BackupTarget;
+use basalt_crds::{Backup, FIELD_MANAGER, Volume};
+use basalt_model::{DataKey, Mutation};
+use basalt_plan::backup::{Action, Change, Object, Problem, Reply, Work, audience, store_config};
 use basalt_plan::{Event, RejectionKind};
 use kube::api::{ApiResource, DynamicObject, Patch, PatchParams};
 use kube::{Api, Resource as _};
+use kube_runtime::reflector::Store as Cache;
 use serde_json::json;
 use zeroize::Zeroizing;
 
@@ -19,9 +22,28 @@ use crate::{grpc, keys, meters};
 
 impl Backups<'_> {
     /// Takes an action within this process's lease, which is also its deadline.
-    pub(super) async fn take(&self, action: Action) -> Result<Reply, Problem> {
+    pub(super) async fn take(
+        &self,
+        subject: &str,
+        action: Action,
+        backups: &Cache<Backup>,
+    ) -> Result<Reply, Problem> {
+        if let Action::Mutate(mutation) = &action
+            && matches!(**mutation, Mutation::CreateSnapshot { .. })
+            && let Some(backup) = backups.find(|backup| backup.metadata.uid.as_deref() == Some(subject))
+        {
+            return Box::pin(self.take_snapshot(Backup::clone(&backup), mutation)).await;
+        }
         let result = self.context.leadership.within(Box::pin(self.dispatch(action))).await;
         result.unwrap_or_else(|_| Err(Problem::no_mover("the operator's request was not answered in time")))
+    }
+
+    /// Takes the snapshot of a backup. Quiescing its volume may outlast a lease, and has its own deadlines.
+    async fn take_snapshot(&self, mut backup: Backup, create: &Mutation) -> Result<Reply, Problem> {
+        let request =
+            Box::pin(async { self.client.change_once(create).await.map(drop).map_err(grpc::translate) });
+        let answer = self.context.quiescer.around(&*self.context.control, &mut backup, create, request).await;
+        counted(create.verb(), answer.map_err(Problem::no_mover)?.err(), Reply::Done)
     }
 
     async fn dispatch(&self, action: Action) -> Result<Reply, Problem> {
@@ -91,13 +113,16 @@ impl Backups<'_> {
 
     /// Starts or polls a job, with the credentials as they are now.
     async fn poll(&self, Work { node, name, target, task }: Work) -> Result<Reply, Problem> {
-        let entries = self.secret(target.spec.credentials_secret.as_deref()).await?;
+        let mut entries = self.secret(target.spec.credentials_secret.as_deref()).await?;
+        if let Some(audience) = audience(&target) {
+            entries.insert(Identity::TOKEN_ENTRY.to_owned(), self.tokens.get(audience).await?);
+        }
         let store = store_config(&target, &|entry| entries.get(entry).map(|bytes| bytes.to_vec()));
         let store = store.map_err(Problem::invalid_target)?;
         if task == Task::Probe && target.spec.key_secret.is_some() {
             self.backup_key(&target).await?;
         }
-        let call = Call::Job(Box::new(Job { name, store, task }));
+        let call = Call::from(Job::new(name, store, task));
         let mut state = match self.context.control.call_node(&node, &call).await {
             Ok(Answer::Job(state)) => state,
             Ok(Answer::Failed(failure)) => Box::new(JobState::Failed(failure)),
@@ -149,7 +174,10 @@ impl Backups<'_> {
 
 /// Counts a request to the control plane, and returns `reply` unless it has failed.
 fn answered(verb: &'static str, error: Option<ClientError>, reply: Reply) -> Result<Reply, Problem> {
-    let error = error.map(grpc::translate);
+    counted(verb, error.map(grpc::translate), reply)
+}
+
+fn counted(verb: &'static str, error: Option<ControlPlaneError>, reply: Reply) -> Result<Reply, Problem> {
     meters::asked(verb, error.as_ref());
     match error {
         None => Ok(reply),

@@ -4,13 +4,15 @@
 
 mod actions;
 pub(crate) mod gauges;
+mod tokens;
 
 use std::fmt::Debug;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use basalt_client::Client as ControlClient;
-use basalt_crds::{Backup, BackupTarget, Volume};
+use basalt_crds::backup_target::v2::BackupTarget;
+use basalt_crds::{Backup, Volume};
 use basalt_plan::backup::{Planner, View};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
@@ -49,6 +51,7 @@ pub(crate) struct Backups<'a> {
     key_stores: &'a KeyStores,
     context: &'a Context<Members>,
     secrets: Api<Secret>,
+    tokens: tokens::Tokens,
     namespace: &'a str,
     recorder: Recorder,
 }
@@ -60,7 +63,8 @@ impl<'a> Backups<'a> {
             Api::namespaced(kube.clone(), namespace),
             Recorder::new(kube.clone(), election.identity.clone()),
         );
-        Self { kube, client, key_stores, context, secrets, namespace, recorder }
+        let tokens = tokens::Tokens::new(kube.clone(), namespace);
+        Self { kube, client, key_stores, context, secrets, tokens, namespace, recorder }
     }
 
     /// Runs until the future is dropped.
@@ -107,7 +111,10 @@ impl<'a> Backups<'a> {
             });
             meters::backups(all);
             for (subject, action) in actions.unwrap_or_default() {
-                running.push(async move { (subject, self.take(action).await) });
+                running.push(async move {
+                    let result = self.take(&subject, action, backups).await;
+                    (subject, result)
+                });
             }
             let earliest = Instant::now() + began.elapsed() * PAUSE_PER_PLAN;
             let mut next = Instant::now() + IDLE_PAUSE;

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use basalt_client::{Client as ControlClient, ClientError};
+use basalt_crds::quiesce::{InvalidMode, Mode};
 use basalt_crds::{FINALIZER, GroupSnapshot, Snapshot, Volume};
 use basalt_model::{FeatureLevel, InvalidName};
 use basalt_plan::Definition;
@@ -24,6 +25,8 @@ use serde_json::json;
 use tokio::time::Instant;
 
 use crate::leadership::{Leadership, LeadershipLost};
+use crate::quiesce::Quiescer;
+use crate::reconcile::ReconcileError;
 use crate::store::Store;
 
 /// Pause between two passes.
@@ -39,6 +42,7 @@ const STEPS_MAX: usize = 4;
 pub(crate) struct Groups<'a> {
     pub(crate) kube: &'a Client,
     pub(crate) control: &'a ControlClient,
+    pub(crate) quiescer: &'a Quiescer,
     pub(crate) store: &'a Store,
     pub(crate) leadership: &'a Leadership,
     pub(crate) snapshots: &'a Cache<Snapshot>,
@@ -55,6 +59,10 @@ pub(crate) enum GroupError {
     Leadership(#[from] LeadershipLost),
     #[error(transparent)]
     Name(#[from] InvalidName),
+    #[error(transparent)]
+    Mode(#[from] InvalidMode),
+    #[error(transparent)]
+    Quiesce(#[from] ReconcileError),
     #[error("group snapshots need feature level {}: finish the upgrade, and raise the level", FeatureLevel::BACKUPS.0)]
     Level,
     #[error(transparent)]
@@ -146,6 +154,7 @@ impl Groups<'_> {
 
     /// Returns the names of a group's volumes. Reads no cache, which might lack a label that was just set.
     async fn volumes(&self, group: &GroupSnapshot) -> Result<BTreeSet<String>, GroupError> {
+        Mode::of(&group.metadata)?;
         if self.control.cluster_status().await?.level < FeatureLevel::BACKUPS {
             return Err(GroupError::Level);
         }

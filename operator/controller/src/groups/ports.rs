@@ -1,12 +1,16 @@
 //! Effects of an attempt on the apiserver and the control plane.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use basalt_calls::{Answer, Call, HoldCall, HoldState};
+use basalt_calls::v2::Call;
+use basalt_calls::{Answer, HoldCall, HoldState};
 use basalt_client::Reason;
+use basalt_crds::quiesce::Mode;
 use basalt_crds::{GroupSnapshot, GroupSnapshotStatus};
 use basalt_model::{Mutation, NodeName, SnapshotName, VolumeId, VolumeState};
 use basalt_plan::group::attempt::{AttemptError, Ports, Target, deletions};
+use basalt_plan::quiesce::Outcome;
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt as _;
 use kube::api::{Patch, PatchParams};
@@ -22,6 +26,21 @@ impl Ports for Groups<'_> {
 
     fn lacks_room(error: &GroupError) -> bool {
         matches!(error, GroupError::Control(error) if error.reason() == Some(Reason::Exhausted))
+    }
+
+    async fn quiesced<T>(
+        &self,
+        group: &GroupSnapshot,
+        volumes: &BTreeSet<String>,
+        capture: impl Future<Output = Result<T, GroupError>>,
+    ) -> Result<(T, Option<Outcome>), GroupError> {
+        let mut session = self.quiescer.session(Mode::of(&group.metadata)?, volumes).await?;
+        session.begin().await;
+        let captured = capture.await;
+        session.thaw(captured.is_ok()).await;
+        let outcome = session.outcome();
+        session.end().await;
+        Ok((captured?, outcome))
     }
 
     fn now(&self) -> Timestamp {
@@ -48,7 +67,7 @@ impl Ports for Groups<'_> {
     }
 
     async fn hold(&self, node: &NodeName, call: HoldCall) -> Result<HoldState, GroupError> {
-        match self.control.call_node(node, &Call::Hold(call)).await? {
+        match self.control.relay(node, &Call::Hold(call)).await? {
             Answer::Hold(state) => Ok(state),
             _ => Ok(HoldState::Broken),
         }

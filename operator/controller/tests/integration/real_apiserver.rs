@@ -7,6 +7,7 @@ mod definitions;
 mod distributions;
 mod drains;
 mod events;
+mod quiesce;
 mod schedules;
 
 use std::io::Write as _;
@@ -21,6 +22,7 @@ use basalt_controller::control_plane::ControlPlane as _;
 use basalt_controller::election::{Election, ElectionConfig, Lost};
 use basalt_controller::leadership::Leadership;
 use basalt_controller::managed::Managed;
+use basalt_controller::quiesce::Quiescer;
 use basalt_controller::reconcile::{Context, reconcile};
 use basalt_controller::store::Store;
 use basalt_crds::{StorageNode, Volume};
@@ -96,6 +98,7 @@ fn context(client: &Client, control: &Arc<Control>) -> Arc<Context<Control>> {
         control: Arc::clone(control),
         proofs: crate::world::proof_reader(client.clone()),
         store,
+        quiescer: Quiescer::new(client.clone(), leadership.clone()),
         leadership,
         backoff: Arc::new(Backoff::default()),
     })

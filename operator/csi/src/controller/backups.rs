@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use basalt_crds::backup::{Backup, BackupPhase, BackupSpec};
+use basalt_crds::quiesce::MODE_ANNOTATION;
 use basalt_crds::{Condition, Volume};
 use basalt_model::VolumeId;
 use kube::ResourceExt;
@@ -76,6 +77,7 @@ pub(super) async fn create(
     name: &str,
     volume: &str,
     target: &str,
+    quiesce: Option<&str>,
     parameters: &BTreeMap<String, String>,
 ) -> Result<Option<v1::Snapshot>, Status> {
     let backup = match call.backups.earlier(name).await? {
@@ -84,7 +86,8 @@ pub(super) async fn create(
             check_first(call, parameters).await?;
             let volume = Some(call.volumes.require(volume).await?.name_any());
             let spec = BackupSpec { target: target.to_owned(), volume, ..BackupSpec::default() };
-            call.backups.create(&Backup { metadata: metadata(name, &[]), spec, status: None }).await?
+            let metadata = metadata(name, &[(MODE_ANNOTATION, quiesce)]);
+            call.backups.create(&Backup { metadata, spec, status: None }).await?
         }
     };
     if !backup.is_made_by_driver()
@@ -207,7 +210,7 @@ async fn adopt(call: &Call, handle: Handle<'_>) -> Result<Backup, Status> {
     call.backups.create(&Backup { metadata: metadata(&name, &[]), spec, status: None }).await
 }
 
-fn has_failed(backup: &Backup) -> bool {
+pub(super) fn has_failed(backup: &Backup) -> bool {
     backup.status.as_ref().is_some_and(|status| status.phase == Some(BackupPhase::Failed))
 }
 

@@ -5,12 +5,14 @@
 use std::collections::BTreeSet;
 
 use basalt_crds::group_snapshot::{GroupMember, GroupPhase, VOLUMES_MAX};
+use basalt_crds::quiesce::MODE_ANNOTATION;
 use basalt_crds::{Condition, GroupSnapshot, GroupSnapshotSpec};
 use kube::ResourceExt;
 use tonic::{Code, Request, Response, Status};
 
+use super::group_backups::{self, TARGET_ANNOTATION};
 use super::objects::{Object, metadata, object_name, title};
-use super::parameters::SIDECAR_PREFIX;
+use super::snapshots::Class;
 use super::{Answer, Call, Defaults, Service, snapshots};
 use crate::errors::required;
 use crate::v1;
@@ -61,6 +63,14 @@ impl Object for GroupSnapshot {
     }
 }
 
+/// Checked request for a group.
+pub(super) struct Wanted<'a> {
+    pub(super) name: &'a str,
+    /// Names of the Volumes, sorted.
+    pub(super) volumes: &'a [String],
+    class: Class<'a>,
+}
+
 async fn create(
     call: Call,
     request: v1::CreateVolumeGroupSnapshotRequest,
@@ -72,23 +82,31 @@ async fn create(
         let message = format!("a group has at most {VOLUMES_MAX} volumes: select fewer claims");
         return Err(Status::failed_precondition(message));
     }
-    if let Some(parameter) = request.parameters.keys().find(|name| !name.starts_with(SIDECAR_PREFIX)) {
-        let message = format!("a VolumeGroupSnapshotClass takes no parameters: remove {parameter}");
-        return Err(Status::invalid_argument(message));
-    }
-    let spec = GroupSnapshotSpec { volumes, selector: None };
-    let group = match call.groups.earlier(&name).await? {
-        Some(group) if group.is_made_by_driver() && group.spec == spec => group,
+    let wanted = Wanted { name: &name, volumes: &volumes, class: Class::parse(&request.parameters)? };
+    let group = match wanted.class.target {
+        Some(target) => Box::pin(group_backups::create(&call, &wanted, target)).await?,
+        None => describe(&call, &take(&call, &wanted).await?).await?,
+    };
+    Ok(v1::CreateVolumeGroupSnapshotResponse { group_snapshot: Some(group) })
+}
+
+/// Takes a group, and returns once it is ready.
+pub(super) async fn take(call: &Call, wanted: &Wanted<'_>) -> Result<GroupSnapshot, Status> {
+    let Class { target, quiesce } = wanted.class;
+    let spec = GroupSnapshotSpec { volumes: wanted.volumes.to_vec(), selector: None };
+    let is_same = |group: &GroupSnapshot| group.spec == spec && group.annotation(TARGET_ANNOTATION) == target;
+    let group = match call.groups.earlier(wanted.name).await? {
+        Some(group) if group.is_made_by_driver() && is_same(&group) => group,
         Some(group) => return Err(Status::already_exists(format!("another request made {}", title(&group)))),
         None => {
             for volume in &spec.volumes {
                 call.volumes.require(volume).await?;
             }
-            call.groups.create(&GroupSnapshot { metadata: metadata(&name, &[]), spec, status: None }).await?
+            let metadata = metadata(wanted.name, &[(TARGET_ANNOTATION, target), (MODE_ANNOTATION, quiesce)]);
+            call.groups.create(&GroupSnapshot { metadata, spec, status: None }).await?
         }
     };
-    let group = call.groups.finish(group, GroupSnapshot::is_ready, failure).await?;
-    Ok(v1::CreateVolumeGroupSnapshotResponse { group_snapshot: Some(describe(&call, &group).await?) })
+    call.groups.finish(group, GroupSnapshot::is_ready, failure).await
 }
 
 async fn delete(
@@ -96,8 +114,11 @@ async fn delete(
     request: v1::DeleteVolumeGroupSnapshotRequest,
 ) -> Result<v1::DeleteVolumeGroupSnapshotResponse, Status> {
     let name = required("group_snapshot_id", &request.group_snapshot_id)?;
+    match in_pools(&call, name).await? {
+        Some(group) => check_members(&group, &request.snapshot_ids)?,
+        None => group_backups::delete(&call, name, &request.snapshot_ids).await?,
+    }
     while let Some(group) = call.groups.get(name).await? {
-        check_members(&group, &request.snapshot_ids)?;
         if call.groups.delete(group).await? {
             break;
         }
@@ -109,12 +130,23 @@ async fn get(
     call: Call,
     request: v1::GetVolumeGroupSnapshotRequest,
 ) -> Result<v1::GetVolumeGroupSnapshotResponse, Status> {
-    let group = call.groups.require(required("group_snapshot_id", &request.group_snapshot_id)?).await?;
-    check_members(&group, &request.snapshot_ids)?;
-    Ok(v1::GetVolumeGroupSnapshotResponse { group_snapshot: Some(describe(&call, &group).await?) })
+    let name = required("group_snapshot_id", &request.group_snapshot_id)?;
+    let group = if let Some(group) = in_pools(&call, name).await? {
+        check_members(&group, &request.snapshot_ids)?;
+        describe(&call, &group).await?
+    } else {
+        let found = group_backups::get(&call, name, &request.snapshot_ids).await?;
+        found.ok_or_else(|| Status::not_found(format!("there is no GroupSnapshot {name:?}")))?
+    };
+    Ok(v1::GetVolumeGroupSnapshotResponse { group_snapshot: Some(group) })
 }
 
-fn members(group: &GroupSnapshot) -> &[GroupMember] {
+/// Returns a group whose handles name Snapshots, and not backups.
+async fn in_pools(call: &Call, name: &str) -> Result<Option<GroupSnapshot>, Status> {
+    Ok(call.groups.get(name).await?.filter(|group| group.annotation(TARGET_ANNOTATION).is_none()))
+}
+
+pub(super) fn members(group: &GroupSnapshot) -> &[GroupMember] {
     group.status.as_ref().map_or(&[], |status| &status.members)
 }
 

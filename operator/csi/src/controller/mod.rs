@@ -8,8 +8,10 @@ mod attributes;
 mod backups;
 mod capacity;
 mod create;
+mod group_backups;
 mod groups;
 mod objects;
+mod orphans;
 mod parameters;
 mod publish;
 mod size;
@@ -24,6 +26,7 @@ use tonic::{Request, Response, Status};
 
 pub use self::groups::group_service;
 use self::objects::Objects;
+pub use self::orphans::collect_groups;
 use crate::v1;
 use crate::v1::controller_server::{Controller, ControllerServer};
 use crate::v1::controller_service_capability::{Rpc, Type, rpc};

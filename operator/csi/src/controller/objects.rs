@@ -281,7 +281,7 @@ pub(super) fn title<K: Object>(object: &K) -> String {
 }
 
 /// Maps a write conflict, or a deleted object, to `None`.
-fn unless_changed<T>(written: kube::Result<T>) -> Result<Option<T>, Status> {
+pub(super) fn unless_changed<T>(written: kube::Result<T>) -> Result<Option<T>, Status> {
     match written {
         // A missing CRD is a 404 too, but without this reason.
         Err(kube::Error::Api(refusal)) if refusal.code == 409 || refusal.reason == "NotFound" => Ok(None),

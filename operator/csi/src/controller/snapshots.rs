@@ -1,23 +1,54 @@
 //! Snapshots: those of users, and the temporary ones that clones are restored from.
 
+use std::collections::BTreeMap;
+
 use basalt_crds::group_snapshot::GROUP_LABEL;
+use basalt_crds::quiesce::{MODE_ANNOTATION, Mode};
 use basalt_crds::snapshot::SnapshotPhase;
 use basalt_crds::volume::ReclaimPolicy;
 use basalt_crds::{Snapshot, SnapshotSpec};
 use kube::ResourceExt;
 use tonic::Status;
 
-use super::Call;
 use super::backups::{self, Handle, TARGET_PARAMETER};
 use super::objects::{Object, metadata, object_name, page, title};
 use super::parameters::SIDECAR_PREFIX;
 use super::size::bytes;
+use super::{Call, orphans};
 use crate::errors::required;
 use crate::signed;
 use crate::v1::{self, list_snapshots_response::Entry};
 
 /// Annotation of a temporary snapshot with the name of its clone.
 const FOR_CLONE_ANNOTATION: &str = "basalt.storage/for-clone";
+/// Parameter of a class with the [`Mode`].
+const QUIESCE_PARAMETER: &str = "quiesce";
+
+/// Checked parameters of a VolumeSnapshotClass or VolumeGroupSnapshotClass.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Class<'a> {
+    pub(super) target: Option<&'a str>,
+    pub(super) quiesce: Option<&'a str>,
+}
+
+impl<'a> Class<'a> {
+    pub(super) fn parse(parameters: &'a BTreeMap<String, String>) -> Result<Self, Status> {
+        let known = [TARGET_PARAMETER, QUIESCE_PARAMETER];
+        let is_unknown =
+            |name: &&String| !name.starts_with(SIDECAR_PREFIX) && !known.contains(&name.as_str());
+        if let Some(parameter) = parameters.keys().find(is_unknown) {
+            return Err(Status::invalid_argument(format!(
+                "the class takes no parameters but {TARGET_PARAMETER} and {QUIESCE_PARAMETER}: remove {parameter}"
+            )));
+        }
+        let [target, quiesce] = known.map(|name| parameters.get(name).map(String::as_str));
+        if quiesce.is_some_and(|word| word.parse::<Mode>().is_err()) {
+            let message = format!("the parameter {QUIESCE_PARAMETER} must be sync, freeze or none");
+            return Err(Status::invalid_argument(message));
+        }
+        Ok(Self { target, quiesce })
+    }
+}
 
 pub(super) async fn create(
     call: Call,
@@ -25,15 +56,10 @@ pub(super) async fn create(
 ) -> Result<v1::CreateSnapshotResponse, Status> {
     let name = object_name(required("name", &request.name)?);
     let volume = required("source_volume_id", &request.source_volume_id)?;
-    let is_unknown = |name: &&String| !name.starts_with(SIDECAR_PREFIX) && *name != TARGET_PARAMETER;
-    if let Some(parameter) = request.parameters.keys().find(is_unknown) {
-        return Err(Status::invalid_argument(format!(
-            "a VolumeSnapshotClass takes no parameters but {TARGET_PARAMETER}: remove {parameter}"
-        )));
-    }
-    let snapshot = match request.parameters.get(TARGET_PARAMETER) {
-        Some(target) => backups::create(&call, &name, volume, target, &request.parameters).await?,
-        None => Some(describe(&take(&call, &name, volume, None).await?)),
+    let Class { target, quiesce } = Class::parse(&request.parameters)?;
+    let snapshot = match target {
+        Some(target) => backups::create(&call, &name, volume, target, quiesce, &request.parameters).await?,
+        None => Some(describe(&take(&call, &name, volume, None, quiesce).await?)),
     };
     Ok(v1::CreateSnapshotResponse { snapshot })
 }
@@ -70,14 +96,15 @@ pub(super) async fn list(
         (name, None) => Vec::from_iter(call.snapshots.get(name).await?.and_then(listed)),
     };
     all.retain(|one| request.source_volume_id.is_empty() || request.source_volume_id == one.source_volume_id);
-    let (snapshots, next_token) =
+    let (mut snapshots, next_token) =
         page(all, |one| one.snapshot_id.clone(), request.max_entries, &request.starting_token)?;
+    orphans::release(&call, &mut snapshots).await?;
     let entries = snapshots.into_iter().map(|snapshot| Entry { snapshot: Some(snapshot) }).collect();
     Ok(v1::ListSnapshotsResponse { entries, next_token })
 }
 
 pub(super) async fn take_temporary(call: &Call, original: &str, clone: &str) -> Result<Snapshot, Status> {
-    take(call, &temporary_name(clone), original, Some(clone)).await
+    take(call, &temporary_name(clone), original, Some(clone), None).await
 }
 
 pub(super) async fn delete_temporary(call: &Call, clone: &str) -> Result<(), Status> {
@@ -93,13 +120,19 @@ fn temporary_name(clone: &str) -> String {
 }
 
 /// Takes a snapshot. Returns only when it is taken, because the caller may then thaw its application.
-async fn take(call: &Call, name: &str, volume: &str, clone: Option<&str>) -> Result<Snapshot, Status> {
+async fn take(
+    call: &Call,
+    name: &str,
+    volume: &str,
+    clone: Option<&str>,
+    quiesce: Option<&str>,
+) -> Result<Snapshot, Status> {
     let snapshot = match call.snapshots.earlier(name).await? {
         Some(snapshot) => snapshot,
         None => {
             let volume = call.volumes.require(volume).await?.name_any();
             let spec = SnapshotSpec { volume, reclaim_policy: ReclaimPolicy::Delete, snapshot_id: None };
-            let metadata = metadata(name, &[(FOR_CLONE_ANNOTATION, clone)]);
+            let metadata = metadata(name, &[(FOR_CLONE_ANNOTATION, clone), (MODE_ANNOTATION, quiesce)]);
             call.snapshots.create(&Snapshot { metadata, spec, status: None }).await?
         }
     };
@@ -129,7 +162,10 @@ fn failure(snapshot: &Snapshot) -> Option<Status> {
 /// Deletes a snapshot if it was taken for this clone; with `None`, if it is a user's.
 async fn remove(call: &Call, name: &str, clone: Option<&str>) -> Result<(), Status> {
     while let Some(snapshot) = call.snapshots.get(name).await? {
-        if let Some(group) = snapshot.labels().get(GROUP_LABEL) {
+        let mut described = [describe(&snapshot)];
+        orphans::release(call, &mut described).await?;
+        let group = &described[0].group_snapshot_id;
+        if !group.is_empty() {
             let message = format!("{} is part of the group snapshot {group}: delete that", title(&snapshot));
             return Err(Status::invalid_argument(message));
         }

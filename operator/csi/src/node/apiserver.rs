@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use basalt_crds::login::SealedLogin;
-use basalt_crds::{Volume, firewall, trim};
+use basalt_crds::{Volume, firewall, quiesce, trim};
 use futures::{Stream, StreamExt};
 use k8s_openapi::api::core::v1::{ConfigMap, Node, Pod};
 use kube::api::{ObjectMeta, Patch, PatchParams};
@@ -96,6 +96,18 @@ impl Apiserver {
         ask(self.volumes.patch(&volume.name_any(), &PatchParams::default(), &Patch::Merge(patch)))
             .await
             .map(drop)
+    }
+
+    /// Writes a host's report of a sync or freeze.
+    pub(super) async fn report_quiesce(
+        &self,
+        volume: &str,
+        host: Uuid,
+        report: &quiesce::Report,
+    ) -> Result<()> {
+        let key = format!("{}{host}", quiesce::REPORT_PREFIX);
+        let patch = Patch::Merge(json!({"metadata": {"annotations": {key: json!(report).to_string()}}}));
+        ask(self.volumes.patch(volume, &PatchParams::default(), &patch)).await.map(drop)
     }
 
     pub(super) async fn node(&self) -> Result<ObjectMeta> {

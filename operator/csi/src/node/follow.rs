@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use basalt_crds::login::LOGINS_LABEL;
+use basalt_crds::quiesce::{NODE_LABEL, Request};
 use futures::StreamExt;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -16,7 +17,7 @@ use tracing::Instrument;
 use super::connection::{self, Health};
 use super::methods::Method;
 use super::system::{on_thread, warn};
-use super::{Node, Result, fabrics, interfaces, mounts, trim};
+use super::{Node, Result, fabrics, interfaces, mounts, quiesce, trim};
 use crate::context::CONNECTED_PREFIX;
 
 /// Prefix of the Node's label for each method.
@@ -47,7 +48,8 @@ pub(super) async fn volumes(node: &Arc<Node>) {
 
 /// Keeps the Node's labels up to date, and removes the annotations that a reboot or a crash has left.
 pub(super) async fn node_object(node: &Arc<Node>) {
-    let mut labels = BTreeMap::from([(LOGINS_LABEL.to_owned(), "true".to_owned())]);
+    let mut labels =
+        BTreeMap::from([LOGINS_LABEL, NODE_LABEL].map(|key| (key.to_owned(), "true".to_owned())));
     // The first pauses are short, because the initiator starts at about the same time.
     let mut pause = SCAN_INTERVAL;
     loop {
@@ -92,7 +94,7 @@ async fn update_node(node: Arc<Node>, labels: BTreeMap<String, String>) -> Resul
 }
 
 /// Reconciles a connection when its object changes or its key is due, and periodically while it is down,
-/// since a partition can silence the watch. The watch also wakes the volume's trim task.
+/// since a partition can silence the watch. The watch also wakes the tasks that trim and quiesce.
 async fn volume(node: Arc<Node>, name: String) {
     let mut events = pin!(node.apiserver.watch(&name));
     let mut ticks = interval(HEALTH_INTERVAL);
@@ -100,10 +102,13 @@ async fn volume(node: Arc<Node>, name: String) {
     let (mut seen, mut is_due) = (None, false);
     let (trim_asked, receiver) = watch::channel(false);
     tokio::spawn(trim::maintain(node.clone(), name.clone(), receiver).in_current_span());
+    let (quiesce_asked, receiver) = watch::channel(None);
+    tokio::spawn(quiesce::maintain(node.clone(), name.clone(), receiver).in_current_span());
     loop {
         tokio::select! {
             Some(volume) = events.next() => {
                 trim_asked.send_replace(volume.as_ref().is_some_and(|it| trim::needs_answer(&node, it)));
+                quiesce_asked.send_replace(volume.as_ref().and_then(Request::of));
                 let now = volume.map(|mut volume| {
                     let status = volume.status.map(|it| (it.sealing_key, [it.paths, it.rdma_paths, it.portals]));
                     (volume.spec.attachments, volume.spec.logins.remove(&node.name), status)

@@ -19,6 +19,7 @@ mod methods;
 mod mounts;
 mod paths;
 mod publish;
+mod quiesce;
 mod records;
 mod registration;
 mod service;
@@ -37,6 +38,7 @@ use basalt_telemetry::Gate;
 
 use self::apiserver::Apiserver;
 use self::locks::Locks;
+pub use self::quiesce::freezer::Freezer;
 use self::records::Records;
 use crate::errors::is_object_name;
 use crate::server::{self, ServerError};
@@ -63,6 +65,7 @@ pub struct Node {
     apiserver: Apiserver,
     initiator: basalt_initiator::Client,
     records: Records,
+    freezer: Freezer,
     /// Locks of mounts and file systems. A holder may hang on its device.
     mount_locks: Locks,
     /// Locks of connections, records and annotations, taken after a mount lock. A holder does no I/O on the
@@ -88,8 +91,9 @@ impl Node {
     pub fn new(kube: kube::Client, settings: &Settings) -> Result<Arc<Self>, StartError> {
         let name = settings.node.clone().filter(|name| is_object_name(name)).ok_or(StartError::Name)?;
         let folder = settings.state_dir.as_deref().unwrap_or(Path::new("/run/basalt/csi"));
-        let records =
-            Records::open(folder).map_err(|error| StartError::StateDir(folder.to_owned(), error))?;
+        let unusable = |error| StartError::StateDir(folder.to_owned(), error);
+        let records = Records::open(folder).map_err(unusable)?;
+        let freezer = Freezer::open(folder).map_err(unusable)?;
         let initiator =
             settings.initiator_socket.as_deref().unwrap_or(Path::new("/run/basalt/initiator.sock"));
         let socket_in = |folder: &PathBuf| folder.join(format!("{DRIVER_NAME}-reg.sock"));
@@ -101,6 +105,7 @@ impl Node {
             name,
             initiator: basalt_initiator::Client::new(initiator),
             records,
+            freezer,
             mount_locks: Locks::default(),
             connection_locks: Locks::default(),
             trim_turn: tokio::sync::Mutex::default(),
@@ -141,6 +146,7 @@ impl Node {
             () = follow::volumes(&self) => (),
             () = follow::node_object(&self) => (),
             () = firewall::maintain(&self) => (),
+            () = self.freezer.sweep(false) => (),
             () = stop => (),
         }
         // Kubelet forgets a driver whose socket is gone.

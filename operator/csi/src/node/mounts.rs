@@ -79,7 +79,8 @@ pub(super) struct Mount {
     pub(super) read_only: bool,
     /// True if the file system takes no writes through any mount.
     pub(super) refuses_writes: bool,
-    number: u64,
+    /// Device number of the file system.
+    pub(super) number: u64,
 }
 
 impl Mount {

@@ -69,6 +69,14 @@ fn given_resources_replace_the_defaults_one_by_one() {
 }
 
 #[test]
+fn the_node_service_shares_its_image_and_its_state_with_a_watchdog() {
+    let containers = World::installed().template("basalt-csi-node")["containers"].clone();
+    let (service, watchdog) = (&containers[0], &containers[1]);
+    assert_eq!(watchdog["image"], service["image"]);
+    assert!(service["args"].as_array().unwrap().contains(&watchdog["args"][1]), "{watchdog}");
+}
+
+#[test]
 fn only_nodes_that_get_a_pod_are_waited_for() {
     let gpu = json!([{"key": "gpu", "value": "yes", "effect": "NoSchedule"}]);
     let cordon = json!([{"key": "node.kubernetes.io/unschedulable", "effect": "NoSchedule"}]);

@@ -3,13 +3,15 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use basalt_calls::{BackupId, BackupInfo, Outcome, Task};
+use basalt_calls::v2::Task;
+use basalt_calls::{BackupId, BackupInfo, Outcome};
 use basalt_crds::backup::{BACKUP_ID_ANNOTATION, BackupPhase, READY_WITH_HOLES};
 use basalt_crds::{Backup, BackupStatus, Conditions, FINALIZER, format_bytes};
 use basalt_model::{Lifecycle, Mutation, NodeName, Snapshot, SnapshotName, Volume, VolumeId};
 use serde_json::json;
 
 use super::targets::{check_key, run};
+use super::verification::VERIFIED;
 use super::{
     Action, Change, Memory, ORIGIN_ANNOTATION, Object, Pass, Problem, internal_owner, is_deleted, is_lost,
     name, time, uid, why_expended,
@@ -17,7 +19,8 @@ use super::{
 use crate::draft::READY;
 use crate::events;
 
-/// Maximum number of backups and deletions that one node is asked for; further ones are queued.
+/// Maximum number of backups and deletions that one node is asked for; further ones are queued. Jobs that
+/// wait on the node do not count, so that a small backup gets there and can pass them.
 const NODE_JOBS_MAX: usize = 4;
 /// Number of failures from which a backup lets later ones go first while it backs off.
 const FAILURES_IN_TURN: u32 = 3;
@@ -83,6 +86,9 @@ impl<'a> Pass<'a> {
             (Ok(Stage::Preparing(step, action)), None) => {
                 (BackupPhase::Pending, Problem::new("Creating", step), Some(action))
             }
+            (Ok(Stage::Sending(action)), None) if memory.is_parked() => {
+                (BackupPhase::Pending, queued(), Some(action))
+            }
             (Ok(Stage::Sending(action)), None) => {
                 (BackupPhase::Running, Problem::new("Sending", "its data is being sent"), Some(action))
             }
@@ -117,6 +123,10 @@ impl<'a> Pass<'a> {
         let mut conditions =
             Conditions::new(&status.conditions, observed_generation.unwrap_or_default(), self.view.now);
         conditions.set(READY, (phase == BackupPhase::Ready).into(), state.reason, state.message);
+        conditions.keep(VERIFIED);
+        if status.snapshot_id.is_some() {
+            crate::quiesce::show(&mut conditions, &backup.metadata);
+        }
         let conditions = conditions.finish();
         let events = events::of_transition(&status.conditions, &conditions);
         let status = BackupStatus { phase: Some(phase), observed_generation, conditions, ..status };
@@ -292,12 +302,12 @@ impl<'a> Pass<'a> {
             return Ok(());
         }
         let load = self.load.entry(node.clone()).or_default();
-        memory.has_turn = self.turns.insert((&backup.spec.target, history)) && *load < NODE_JOBS_MAX;
+        memory.has_turn =
+            self.turns.insert((&backup.spec.target, history)) && (memory.has_turn || *load < NODE_JOBS_MAX);
         if !memory.has_turn {
-            let queued = || Problem::new("Queued", "it waits for other backups of its volume or its node");
             return Err(memory.problem.clone().unwrap_or_else(queued));
         }
-        *load += 1;
+        *load += usize::from(!memory.is_parked());
         Ok(())
     }
 
@@ -319,6 +329,16 @@ impl<'a> Pass<'a> {
         let mut all = self.view.records.snapshots.values();
         all.find(|it| it.name.as_str() == wanted && it.lifecycle == Lifecycle::Active && !it.is_internal())
     }
+}
+
+/// Returns true if a backup has been published, whatever has become of it since.
+#[must_use]
+pub fn was_complete(status: &BackupStatus) -> bool {
+    status.phase == Some(BackupPhase::Ready) || status.sent_bytes.is_some()
+}
+
+fn queued() -> Problem {
+    Problem::new("Queued", "it waits for other backups of its volume or its node")
 }
 
 /// Returns the id of the backup that an object stands for, once it has one.

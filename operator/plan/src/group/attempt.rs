@@ -7,12 +7,13 @@ use std::time::Duration;
 
 use basalt_calls::{HoldCall, HoldState};
 use basalt_crds::group_snapshot::{GroupMember, GroupPhase, VOLUMES_MAX};
-use basalt_crds::{GroupSnapshot, GroupSnapshotStatus};
+use basalt_crds::{Conditions, GroupSnapshot, GroupSnapshotStatus};
 use basalt_model::{Epoch, Mutation, NodeName, Snapshot, Volume, VolumeId};
 use futures::future::{Either, join_all, select};
 use k8s_openapi::jiff::Timestamp;
 
 use super::{member_name, status};
+use crate::quiesce::Outcome;
 
 /// Number of attempts after which a group has failed. Each of them stalls the hosts.
 const ATTEMPTS_MAX: u32 = 5;
@@ -67,6 +68,15 @@ pub trait Ports {
     fn lacks_room(_: &Self::Error) -> bool {
         false
     }
+    /// Awaits `capture` while the mounted volumes are quiesced. By default no volume is mounted.
+    async fn quiesced<T>(
+        &self,
+        _group: &GroupSnapshot,
+        _volumes: &BTreeSet<String>,
+        capture: impl Future<Output = Result<T, Self::Error>>,
+    ) -> Result<(T, Option<Outcome>), Self::Error> {
+        Ok((capture.await?, None))
+    }
     /// Reads the wall clock.
     fn now(&self) -> Timestamp;
     /// Waits for a time.
@@ -105,16 +115,26 @@ pub async fn take<P: Ports>(
     let begun = status(group, GroupPhase::Pending, "Creating", "an attempt has begun", ports.now());
     ports.save(group, GroupSnapshotStatus { attempts, ..begun }).await?;
     ports.discard(group, earlier).await?;
-    let taken_at = Some(ports.now().strftime("%FT%TZ").to_string());
-    match capture(ports, group, attempts, volumes, &before).await {
-        Ok(members) => {
-            let taken = status(
+    let captured = Box::pin(async {
+        let taken_at = Some(ports.now().strftime("%FT%TZ").to_string());
+        Ok((taken_at, capture(ports, group, attempts, volumes, &before).await?))
+    });
+    let captured = ports.quiesced(group, volumes, captured).await;
+    match captured {
+        Ok(((taken_at, members), outcome)) => {
+            let mut taken = status(
                 group,
                 GroupPhase::Creating,
                 "Creating",
                 "its Snapshots are being created",
                 ports.now(),
             );
+            if let Some(outcome) = outcome {
+                let mut added =
+                    Conditions::new(&[], group.metadata.generation.unwrap_or_default(), ports.now());
+                outcome.show(&mut added);
+                taken.conditions.extend(added.finish());
+            }
             ports.save(group, GroupSnapshotStatus { taken_at, members, ..taken }).await
         }
         Err(error) => fail(ports, group, attempts, &error).await,

@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use basalt_crds::group_snapshot::{GROUP_LABEL, GroupMember, GroupPhase};
+use basalt_crds::quiesce::OUTCOME_ANNOTATION;
 use basalt_crds::schedule::Selector;
 use basalt_crds::snapshot::SnapshotPhase;
 use basalt_crds::volume::ReclaimPolicy;
@@ -21,6 +22,7 @@ use sha2::{Digest, Sha256};
 use crate::definition::{Cause, Definition};
 use crate::draft::READY;
 use crate::object::Facts;
+use crate::quiesce::{FLUSHED, Outcome};
 use crate::schedule::{Observed, selection};
 
 /// Part of a member's 63 characters that its group's name may take.
@@ -120,6 +122,7 @@ pub fn status(
     let old = group.status.clone().unwrap_or_default();
     let mut conditions = Conditions::new(&old.conditions, group.metadata.generation.unwrap_or_default(), now);
     conditions.set(READY, (phase == GroupPhase::Ready).into(), reason, message);
+    conditions.keep(FLUSHED);
     let conditions = conditions.finish();
     GroupSnapshotStatus { phase: Some(phase), conditions, ..old }
 }
@@ -151,7 +154,10 @@ fn object(group: &GroupSnapshot, attempt: u32, member: &GroupMember) -> Snapshot
     ];
     let mut object = Snapshot::new(&member.snapshot, spec);
     object.metadata.labels = Some(labels.into());
-    object.metadata.annotations = Some([(OWNER_UID_ANNOTATION.to_owned(), group.token(attempt))].into());
+    let outcome = group.status.as_ref().and_then(|status| Outcome::among(&status.conditions));
+    let outcome = outcome.map(|outcome| (OUTCOME_ANNOTATION.to_owned(), outcome.annotation()));
+    let owner = (OWNER_UID_ANNOTATION.to_owned(), group.token(attempt));
+    object.metadata.annotations = Some(outcome.into_iter().chain([owner]).collect());
     object
 }
 

@@ -13,8 +13,9 @@ mod trims;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use basalt_crds::quiesce::{InvalidMode, Mode};
 use basalt_crds::schedule::{Failure, Run, Series, Task};
-use basalt_crds::{Backup, Conditions, Schedule, ScheduleSpec, ScheduleStatus, Snapshot, Status, Volume};
+use basalt_crds::{Backup, Conditions, Schedule, ScheduleStatus, Snapshot, Status, Volume};
 use basalt_model::{InvalidTime, RunningTime};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use k8s_openapi::jiff::Timestamp;
@@ -120,7 +121,7 @@ pub fn plan(schedule: &Schedule, observed: Result<&Observed, &str>, clocks: Cloc
     if clocks.elapsed_seconds <= STEP_SECONDS_MAX {
         pass.status.running_seconds += clocks.elapsed_seconds;
     }
-    match (parse(&schedule.spec), observed) {
+    match (parse(schedule), observed) {
         (Err(error), _) => pass.stop("InvalidSchedule", error.to_string()),
         _ if schedule.spec.suspend => {
             pass.stop("Suspended", "spec.suspend stops runs and deletions".to_owned())
@@ -149,10 +150,13 @@ enum InvalidSchedule {
     Zone(String),
     #[error("spec.retention.age: {0}")]
     Age(#[from] InvalidTime),
+    #[error(transparent)]
+    Quiesce(#[from] InvalidMode),
 }
 
 /// Returns the calendar, and the retention's age in seconds.
-fn parse(spec: &ScheduleSpec) -> Result<(Calendar, Option<i64>), InvalidSchedule> {
+fn parse(Schedule { metadata, spec, .. }: &Schedule) -> Result<(Calendar, Option<i64>), InvalidSchedule> {
+    Mode::of(metadata)?;
     let age = spec.retention.as_ref().and_then(|retention| retention.age.as_deref());
     let age = age.map(str::parse::<RunningTime>).transpose()?;
     let calendar = Calendar::new(&spec.cron, spec.time_zone.as_deref().unwrap_or("UTC"))?;

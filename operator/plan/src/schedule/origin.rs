@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use basalt_crds::Schedule;
+use basalt_crds::quiesce::MODE_ANNOTATION;
 use basalt_crds::schedule::{Run, SCHEDULE_LABEL};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use sha2::{Digest, Sha256};
@@ -40,6 +41,9 @@ pub(super) fn metadata(
     let mut annotations = BTreeMap::from([(RUN_ANNOTATION.to_owned(), origin)]);
     if let Some(claim) = observed.claims.get(volume) {
         annotations.insert(CLAIM_ANNOTATION.to_owned(), format!("{}/{}", claim.namespace, claim.name));
+    }
+    if let Some(mode) = annotation(&schedule.metadata, MODE_ANNOTATION) {
+        annotations.insert(MODE_ANNOTATION.to_owned(), mode.to_owned());
     }
     let labels = [(SCHEDULE_LABEL, name(&schedule.metadata)), (NO_BACKUP_LABEL, "true")];
     ObjectMeta {

@@ -364,6 +364,17 @@ fn an_invalid_spec_names_its_field() {
 }
 
 #[test]
+fn a_schedule_passes_a_valid_quiesce_mode_on() {
+    for (mode, reason, count) in [("freeze", "OnSchedule", 1), ("yes", "InvalidSchedule", 0)] {
+        let (mut world, key) = (World::new(&json!({})), "basalt.storage/quiesce");
+        world.schedule.metadata.annotations = Some([(key.to_owned(), mode.to_owned())].into());
+        world.minutes(1, "Ready");
+        let made = world.stored.snapshots.values().map(|it| &it.metadata.annotations.as_ref().unwrap()[key]);
+        assert_eq!((world.reasons()[0], made.filter(|given| *given == mode).count()), (reason, count));
+    }
+}
+
+#[test]
 fn a_range_over_midnight_is_refused_with_its_remedy() {
     let world = World::new(&json!({"cron": "0 22-2 * * *"}));
     assert!(world.status().conditions[0].message.contains("22-23,0-2"));

@@ -133,6 +133,12 @@ impl Apiserver {
             (&Method::GET, ["apis", "apiextensions.k8s.io", "v1", "customresourcedefinitions", name]) => {
                 (StatusCode::OK, definition(name))
             }
+            (&Method::GET, ["apis", "basalt.storage", "v1alpha1", "volumes", name]) => {
+                match self.get::<basalt_crds::Volume>(name) {
+                    Some(volume) => (StatusCode::OK, json!(volume)),
+                    None => (StatusCode::NOT_FOUND, refusal(404, "NotFound")),
+                }
+            }
             (&Method::PATCH, ["apis", "basalt.storage", "v1alpha1", plural, name]) => {
                 self.patch(plural, name, &body, merge)
             }

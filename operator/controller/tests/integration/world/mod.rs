@@ -15,6 +15,7 @@ use basalt_controller::backoff::Backoff;
 use basalt_controller::leadership::Leadership;
 use basalt_controller::managed::Managed;
 use basalt_controller::proofs::ProofReader;
+use basalt_controller::quiesce::Quiescer;
 use basalt_controller::reconcile::{Context, reconcile};
 use basalt_controller::store::Store;
 use basalt_crds::{Snapshot, StorageNode, Volume};
@@ -60,6 +61,7 @@ impl World {
             control: Arc::clone(&self.control),
             store: Store::new(self.apiserver.client(), "test".to_owned()),
             proofs: proof_reader(self.apiserver.client()),
+            quiescer: Quiescer::new(self.apiserver.client(), leadership.clone()),
             leadership,
             backoff: Arc::new(Backoff::default()),
         });

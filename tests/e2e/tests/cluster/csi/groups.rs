@@ -10,15 +10,29 @@ use basalt_csi::v1::volume_capability::access_mode::Mode;
 use basalt_csi::v1::{self, volume_content_source};
 use basalt_e2e::cluster::Cluster;
 use basalt_nvmf_tcp::host::blocking::Session;
+use basalt_wait::eventually;
 use serde_json::json;
 use tokio::runtime::Runtime;
 use tonic::Code;
 
-use super::controller::{Controller, assert_refused, claim};
+use super::controller::{Client, Controller, assert_refused, claim};
 use super::{add_nodes, kubectl, objects};
 use crate::{ONLINE_DEADLINE, phase};
 
 const VOLUMES: [&str; 2] = ["group-log", "group-table"];
+/// Stand-in for the definition of external-snapshotter. With no such object, each group is an orphan.
+const CONTENTS: &str = "
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata:
+  name: volumegroupsnapshotcontents.groupsnapshot.storage.k8s.io
+  annotations: {api-approved.kubernetes.io: unapproved}
+spec:
+  group: groupsnapshot.storage.k8s.io
+  scope: Cluster
+  names: {plural: volumegroupsnapshotcontents, kind: VolumeGroupSnapshotContent}
+  versions: [{name: v1beta2, served: true, storage: true, schema: {openAPIV3Schema: {type: object}}}]
+";
 
 pub(crate) fn keep_the_order_of_writes(cluster: &Cluster) {
     add_nodes(cluster);
@@ -71,6 +85,52 @@ pub(crate) fn keep_the_order_of_writes(cluster: &Cluster) {
     delete(&ids).unwrap();
     select_by_label(cluster);
     VOLUMES.iter().for_each(|name| controller.remove(name));
+    assert_eq!(objects(cluster), before);
+}
+
+pub(crate) fn those_of_velero_leave_nothing_behind(cluster: &Cluster) {
+    let (before, csi, runtime) = (objects(cluster), Controller::start(cluster), Runtime::new().unwrap());
+    let mut client = runtime.block_on(GroupControllerClient::connect(csi.url())).unwrap();
+    let folder = cluster.state().join("backups/groups");
+    std::fs::create_dir_all(&folder).unwrap();
+    let spec = json!({"url": format!("file://{}", folder.display())});
+    cluster.apply_spec("BackupTarget", "groups", &spec).unwrap();
+    let volumes = ["velero-a", "velero-b"];
+    for name in volumes {
+        csi.create(claim(name, 16 << 20, &[("thin", "true")])).unwrap();
+    }
+    let mut create = |name: &str, target: Option<&str>| {
+        let request = v1::CreateVolumeGroupSnapshotRequest {
+            name: name.into(),
+            source_volume_ids: volumes.map(String::from).into(),
+            parameters: target.map(|target| ("backupTarget".into(), target.into())).into_iter().collect(),
+        };
+        let answer = runtime.block_on(client.create_volume_group_snapshot(request));
+        answer.map(|answer| answer.into_inner().group_snapshot.unwrap())
+    };
+    assert_refused(create("saved", Some("absent")), Code::FailedPrecondition, "absent");
+    let (saved, kept) = (create("saved", Some("groups")).unwrap(), create("kept", None).unwrap());
+    assert!(saved.ready_to_use && saved.snapshots.len() == 2, "{saved:?}");
+    assert_eq!(create("saved", Some("groups")).unwrap(), saved);
+    cluster.apply(CONTENTS).unwrap();
+    eventually("contents are served", ONLINE_DEADLINE, || {
+        kubectl(cluster, "get --raw /apis/groupsnapshot.storage.k8s.io/v1beta2/volumegroupsnapshotcontents");
+    });
+    // A controller collects when it starts.
+    let left = || kubectl(cluster, "get bgsnap --output=jsonpath={.items[*].metadata.name}");
+    let csi = csi.restart();
+    eventually("only the backed-up group is gone", ONLINE_DEADLINE, || assert_eq!(left(), "kept"));
+    for v1::Snapshot { snapshot_id, .. } in [saved.snapshots, kept.snapshots].concat() {
+        let request = v1::ListSnapshotsRequest { snapshot_id: snapshot_id.clone(), ..Default::default() };
+        let listed = csi.call(Client::list_snapshots, request).unwrap().entries.remove(0).snapshot.unwrap();
+        assert!(listed.ready_to_use && listed.group_snapshot_id.is_empty(), "{listed:?}");
+        csi.call(Client::delete_snapshot, v1::DeleteSnapshotRequest { snapshot_id }).unwrap();
+    }
+    let csi = csi.restart();
+    eventually("the empty group is gone", ONLINE_DEADLINE, || assert_eq!(left(), ""));
+    assert_eq!(kubectl(cluster, "get bbk --selector=basalt.storage/group-snapshot --output=name"), "");
+    kubectl(cluster, "delete bbt/groups crd/volumegroupsnapshotcontents.groupsnapshot.storage.k8s.io");
+    volumes.iter().for_each(|name| csi.remove(name));
     assert_eq!(objects(cluster), before);
 }
 

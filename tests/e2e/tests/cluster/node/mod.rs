@@ -8,6 +8,7 @@ mod logins;
 mod machine;
 mod outages;
 pub(super) mod rdma;
+mod snapshots;
 mod trims;
 
 use std::fmt::Debug;
@@ -49,6 +50,10 @@ pub(super) fn file_systems(cluster: &Cluster) {
             file_systems::a_copy_mounts_beside_its_source(Claim::new(machine, "fuse", form));
         }
     });
+}
+
+pub(super) fn quiesces(cluster: &Cluster) {
+    Machine::local(cluster, snapshots::have_what_the_pod_wrote);
 }
 
 pub(super) fn trims_on_request(cluster: &Cluster) {

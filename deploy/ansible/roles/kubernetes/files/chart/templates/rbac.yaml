@@ -20,6 +20,15 @@ metadata:
     verbs: [use]
 {{- end }}
 
+---
+# The web identity of backup targets. It has no rights here, and no pod runs as it.
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: basalt-backups
+  namespace: {{ quote .Release.Namespace }}
+automountServiceAccountToken: false
+
 {{ include "basalt.role" (list . "basalt-operator" "basalt-operator" "") }}
   - {apiGroups: [basalt.storage], resources: [storagenodes, volumes, snapshots], verbs: [get, list, watch, patch]}
   - {apiGroups: [basalt.storage], resources: [storagenodes/status, volumes/status, snapshots/status], verbs: [patch]}
@@ -27,7 +36,7 @@ metadata:
     resources: [customresourcedefinitions]
     resourceNames: [storagenodes.basalt.storage, backups.basalt.storage, volumes.basalt.storage, snapshots.basalt.storage]
     verbs: [get]
-  - {apiGroups: [basalt.storage], resources: [backuptargets], verbs: [list, watch]}
+  - {apiGroups: [basalt.storage], resources: [backuptargets], verbs: [list, watch, patch]}
   - {apiGroups: [basalt.storage], resources: [backups], verbs: [list, watch, create, patch, delete]}
   - {apiGroups: [basalt.storage], resources: [backuptargets/status, backups/status], verbs: [patch]}
   # Schedules select volumes by their claims, and spare the snapshots that a VolumeSnapshotContent names.
@@ -36,6 +45,8 @@ metadata:
   - {apiGroups: [basalt.storage], resources: [snapshots], verbs: [create, delete]}
   - {apiGroups: [""], resources: [persistentvolumeclaims, persistentvolumes], verbs: [list]}
   - {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshotcontents], verbs: [list]}
+  # A snapshot waits only for nodes that can sync its volume.
+  - {apiGroups: [""], resources: [nodes], verbs: [list]}
   # Group snapshots. Their members are Snapshots.
   - {apiGroups: [basalt.storage], resources: [groupsnapshots], verbs: [list, patch]}
   - {apiGroups: [basalt.storage], resources: [groupsnapshots/status], verbs: [patch]}
@@ -70,6 +81,7 @@ metadata:
   - {apiGroups: [""], resources: [pods], verbs: [list, create, patch, delete]}
   - {apiGroups: [policy], resources: [poddisruptionbudgets], verbs: [list, create, patch, delete]}
   - {apiGroups: [""], resources: [secrets], verbs: [get, list, watch, create, patch, delete]}
+  - {apiGroups: [""], resources: [serviceaccounts/token], resourceNames: [basalt-backups], verbs: [create]}
   - {apiGroups: [""], resources: [configmaps], resourceNames: [basalt-release, basalt-firewall], verbs: [get, update]}
   - {apiGroups: [""], resources: [configmaps], resourceNames: [basalt-uninstall-guard], verbs: [create, patch, delete]}
   - {apiGroups: [coordination.k8s.io], resources: [leases], verbs: [get, create, update]}
@@ -79,6 +91,7 @@ metadata:
   - {apiGroups: [basalt.storage], resources: [backups], verbs: [get, list, watch, create, patch, delete]}
   - {apiGroups: [basalt.storage], resources: [snapshots], verbs: [get, list, watch, create, patch, delete]}
   - {apiGroups: [basalt.storage], resources: [storagenodes], verbs: [list]}
+  - {apiGroups: [basalt.storage], resources: [backuptargets], verbs: [get]}
   - {apiGroups: [basalt.storage], resources: [groupsnapshots], verbs: [get, list, watch, create, delete]}
   # The sidecars' needs (deploy/kubernetes in their repositories), without Secrets and pods, and with fewer verbs on events and leases.
   - {apiGroups: [""], resources: [nodes], verbs: [get, list, watch]}
