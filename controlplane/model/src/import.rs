@@ -137,7 +137,10 @@ impl State {
             Some(present) => (present.placement.clone(), Vec::new()),
             None => {
                 let base = self.check_import(&request)?;
-                let placement = self.place_import(reserved, &request, base).map_err(Refusal::NoFit)?;
+                let is_internal = uid.as_ref().is_some_and(|uid| uid.as_str() == Snapshot::INTERNAL_OWNER);
+                let may_convert = is_internal && self.level >= FeatureLevel::RELEASE_0_3;
+                let placement =
+                    self.place_import(reserved, &request, base, may_convert).map_err(Refusal::NoFit)?;
                 let claim = self.claim_of(&placement, request.demand(base));
                 (placement.clone(), vec![(placement, claim)])
             }
@@ -152,6 +155,7 @@ impl State {
         reserved: &BTreeMap<Placement, Claim>,
         request: &ImportRequest,
         base: Option<&Snapshot>,
+        may_convert: bool,
     ) -> Result<Placement, NoFit> {
         let (spec, demand, arrivals) = (&request.spec, request.demand(base), self.arrivals());
         let service = Service {
@@ -162,8 +166,8 @@ impl State {
         };
         let search = |node: Option<&NodeName>, base: Option<&Snapshot>| {
             let data = if base.is_some() { Bytes(0) } else { request.data.min(request.size) };
-            // A thick volume is a full copy, so its pool holds the data twice for a while.
-            let size = if demand.thin { demand.size } else { Bytes(demand.size.0 + data.0) };
+            // A thick volume is a full copy, unless its node may convert the import into it.
+            let size = if demand.thin || may_convert { demand.size } else { Bytes(demand.size.0 + data.0) };
             let search = Request {
                 selector: &Selector { node: node.cloned(), ..spec.selector.clone() },
                 demand: Demand { size, ..demand },

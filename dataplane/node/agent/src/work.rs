@@ -18,7 +18,8 @@ use crate::plan::is_to_close;
 use crate::pools::needs_resumption;
 use crate::replication::awaits_snapshot;
 use crate::volumes::{
-    Provisioned, is_expended, restore_from_trash, set_expendable, unexpected_replica, volume_problem,
+    Provisioned, is_expended, may_convert_import, restore_from_trash, set_expendable, unexpected_replica,
+    volume_problem,
 };
 
 /// Runs one job to its end.
@@ -193,7 +194,7 @@ async fn provision(
     if awaits_snapshot(&pool, wanted, desired) {
         return Ok(None);
     }
-    node.volumes.reconcile_unreplicated(&pool, wanted).await.map(Some)
+    node.volumes.reconcile_unreplicated(&pool, wanted, may_convert_import(wanted, desired)).await.map(Some)
 }
 
 /// True for an import whose snapshot is not durable yet.

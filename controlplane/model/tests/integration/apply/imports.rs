@@ -48,6 +48,32 @@ fn an_import_that_could_not_become_its_volume_is_refused() {
 }
 
 #[test]
+fn a_thick_restore_needs_its_room_once_if_all_nodes_can_convert() {
+    let import = || Mutation::ImportSnapshot {
+        name: snapshot_name(0),
+        uid: Snapshot::INTERNAL_OWNER.parse().ok(),
+        request: ImportRequest { data: Bytes(800 << 20), ..request(volume_spec(800)) },
+    };
+    assert_refused(
+        Played::at_level(FeatureLevel::CONTROLLERS, &[512]).ask(import()),
+        "too little free space",
+    );
+    let mut played = Played::with_blocks(&[512]);
+    played.ask(import()).unwrap();
+    played.data.insert(snapshot_name(0).to_string(), 800);
+    played.pass(1);
+    played.create(0, restored(0, volume_spec(800))).unwrap();
+    assert_eq!(played.state.claim(&played.volume().placement).guaranteed, Bytes(800 << 20));
+    // The node reads these two facts before it converts.
+    let volumes = played.state.desired(&node(0)).unwrap().volumes;
+    let facts =
+        volumes.into_iter().find(|it| it.id == played.imported(0).id).unwrap().provenance.unwrap().text;
+    assert!(
+        facts.contains(r#""uid":"basalt-backups""#) && facts.contains(&format!(r#""volume":"{}""#, name(0)))
+    );
+}
+
+#[test]
 fn a_standby_passes_its_space_on_and_leaves_no_trash() {
     let (mut played, spec) = (Played::with_blocks(&[512]), || volume_spec(600));
     (0..2).for_each(|_| played.import(0, request(spec())).unwrap());

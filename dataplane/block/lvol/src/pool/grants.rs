@@ -255,12 +255,13 @@ impl State {
 
     /// Replaces the chunks of an extent, and adds the record for the next journal group.
     pub(super) fn change_map(&mut self, volume: VolumeId, extent: u64, chunks: Chunks) {
-        // Only the first volume of a family can be thick. A change of its clone may leave it a chunk.
-        let Some(first) = self.volumes.get(&volume).and_then(Volume::data).map(|data| data.record.family)
+        // Only one volume of a family can be thick. A change of its clone may leave it a chunk.
+        let Some(family) = self.volumes.get(&volume).and_then(Volume::data).map(|data| data.record.family)
         else {
             return;
         };
-        let owed = self.owed_in(first, [extent]);
+        let thick = self.reservations.thick_of(family);
+        let owed = self.owed_in(thick, [extent]);
         let Some(data) = self.volumes.get_mut(&volume).and_then(Volume::data_mut) else { return };
         let (before, _) = data.map.get(extent);
         // Mostly a snapshot still has a chunk that was dropped.
@@ -278,7 +279,7 @@ impl State {
         if let Some(device) = &data.device {
             device.shared().last_change.store(self.journal.last(), Ordering::Release);
         }
-        self.reservations.adjust(first, owed, self.owed_in(first, [extent]));
+        self.reservations.adjust(thick, owed, self.owed_in(thick, [extent]));
     }
 
     /// Unmaps chunks of an extent.

@@ -66,6 +66,8 @@ impl State {
         let is_alone = members.iter().filter(|data| data.map.is_active()).count() == 1;
         let counts: Vec<_> =
             members.iter().map(|data| (data.record.id, self.count_owed(data, is_alone))).collect();
+        let thick = members.iter().find(|data| data.is_guaranteed()).map(|data| data.record.id);
+        self.reservations.set_thick(family, thick);
         counts.into_iter().for_each(|(id, chunks)| self.reservations.set(id, chunks));
     }
 
@@ -150,6 +152,13 @@ impl State {
         }
     }
 
+    /// Checks that so many more chunks can be reserved.
+    pub(super) fn check_reservation(&self, chunks: u64) -> Result<(), VolumeError> {
+        self.check_room(
+            self.with_metadata(self.reservations.total() + chunks).saturating_sub(self.reserved()),
+        )
+    }
+
     /// Reserves a thick volume's whole size, for a snapshot of it.
     pub(super) fn reserve_for_snapshot(&mut self, id: VolumeId) -> Result<(), VolumeError> {
         let Some(data) = self.volumes.get(&id).and_then(Volume::data).filter(|data| data.is_guaranteed())
@@ -157,8 +166,7 @@ impl State {
             return Ok(());
         };
         let all = data.record.extents(self.chunk_bytes * EXTENT) * EXTENT;
-        let total = self.reservations.total() + all - self.reservations.of(id);
-        self.check_room(self.with_metadata(total).saturating_sub(self.reserved()))?;
+        self.check_reservation(all.saturating_sub(self.reservations.of(id)))?;
         self.reservations.set(id, all);
         Ok(())
     }

@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering;
 use basalt_clock::{mark, planted};
 use serde::Serialize;
 
+use super::state::EXTENT;
 use super::volumes::NewVolume;
 use super::{Inner, Pool, State, Volume, VolumeData};
 use crate::error::VolumeError;
@@ -78,6 +79,22 @@ impl Pool {
         self.inner.with_room(|| self.inner.prepare_clone(snapshot, new.clone())).await?;
         self.inner.commit().await?;
         self.inner.activate(id)
+    }
+
+    /// Converts a snapshot into a thick volume, which takes over its data and reserves the rest of its size.
+    /// One checkpoint creates the volume and deletes the snapshot, so a power failure leaves one of them.
+    ///
+    /// # Errors
+    /// [`VolumeError::Busy`] while the snapshot has relatives; otherwise as [`Self::clone_snapshot`].
+    pub async fn convert_snapshot(
+        &self,
+        snapshot: VolumeId,
+        new: NewVolume,
+    ) -> Result<Arc<LogicalVolume>, VolumeError> {
+        let new = NewVolume { thin: false, ..new };
+        self.inner.with_room(|| self.inner.prepare_conversion(snapshot, &new)).await?;
+        self.inner.finish_deletion(snapshot).await?;
+        self.inner.activate(new.id)
     }
 
     /// Difference between two volumes of one family, such as two snapshots of one volume. A range in it may
@@ -195,6 +212,28 @@ impl Inner {
         state.volumes.insert(id, Volume::Committing(snapshot));
         state.count_reservations(family);
         Ok(())
+    }
+
+    /// Registers a thick clone with its reservation, and begins the deletion of its snapshot.
+    fn prepare_conversion(&self, snapshot: VolumeId, new: &NewVolume) -> Result<(), VolumeError> {
+        let (owed, generation) = {
+            let mut state = self.state.borrow_mut();
+            let data = state.snapshot_to_clone(snapshot, new)?;
+            let owed = new.size.div_ceil(self.shared.extent_bytes) * EXTENT - data.map.mapped_chunks();
+            let (family, generation, is_frozen) =
+                (data.record.family, data.record.generation, data.frozen > 0);
+            let all = state.volumes.values().filter_map(Volume::data);
+            // A thick relative could return from the trash, and a family has only one thick volume.
+            let members = all.filter(|it| it.record.family == family);
+            if is_frozen || members.filter(|it| it.map.is_active() || it.record.flags.thick).count() > 1 {
+                return Err(VolumeError::Busy(snapshot));
+            }
+            state.check_reservation(owed)?;
+            (owed, generation)
+        };
+        self.prepare_clone(snapshot, new.clone())?;
+        self.state.borrow_mut().reservations.set(new.id, owed);
+        self.begin_deletion(snapshot, generation)
     }
 
     /// Registers a clone.

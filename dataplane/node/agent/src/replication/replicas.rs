@@ -26,7 +26,7 @@ use super::spec::ReplicaSpec;
 use crate::jobs::ReconcileError;
 use crate::layers::{Site, Stack};
 use crate::pools::stops_rebuilds;
-use crate::volumes::{Provisioned, find_or_create, new_snapshot, volume_problem};
+use crate::volumes::{Provisioned, find_or_create, may_convert_import, new_snapshot, volume_problem};
 
 /// Delay of the check for silent targets, so that the volumes of a lost node share a few reports.
 const SILENCE_BATCH: Duration = Duration::from_millis(25);
@@ -130,7 +130,7 @@ impl Replicas {
         if awaits_snapshot(pool, &copy, desired) {
             return Ok(None);
         }
-        let (device, unapplied) = find_or_create(pool, &copy).await?;
+        let (device, unapplied) = find_or_create(pool, &copy, may_convert_import(&copy, desired)).await?;
         let own = spec.replication.target.is_none() || spec.volume.is_target();
         let served =
             found.filter(|found| found.session.is_some()).and_then(|found| BlockSize::new(found.block_bytes));
@@ -211,7 +211,7 @@ impl Replicas {
         }
         self.await_snapshot_writers(id).await;
         let copy = DesiredVolume { provision: Provision::Expect, ..spec.volume.clone() };
-        let (device, unapplied) = find_or_create(pool, &copy).await?;
+        let (device, unapplied) = find_or_create(pool, &copy, false).await?;
         let holder = Holder::new(&self.node.handle, pool, id).map_err(|error| volume_problem(&error))?;
         self.export(spec, Rc::new(holder))?;
         Ok(Some(Provisioned { size: device.info().bytes(), unapplied }))

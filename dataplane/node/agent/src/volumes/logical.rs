@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use basalt_bdev::BlockDevice;
 use basalt_clock::{mark, planted};
-use basalt_desired::{Content, DesiredVolume, Problem, Provision, Reason};
+use basalt_desired::{Content, DesiredNode, DesiredVolume, Problem, Provision, Reason};
 use basalt_exports::{Export, ReplicaPath};
 use basalt_lvol::layout::{DamageReason, Expendable, SERIAL_BYTES, VolumeIdentity, VolumeRecord};
 use basalt_lvol::{
@@ -13,10 +13,12 @@ use basalt_lvol::{
 
 use crate::jobs::ReconcileError;
 
-/// Returns the logical volume, with the problem of a rename, rewrap or resize that failed.
+/// Returns the logical volume, with the problem of a rename, rewrap or resize that failed. `may_convert`
+/// is the answer of [`may_convert_import`].
 pub(crate) async fn find_or_create(
     pool: &Pool,
     wanted: &DesiredVolume,
+    may_convert: bool,
 ) -> Result<(Arc<LogicalVolume>, Option<Problem>), ReconcileError> {
     let found = match pool.volume(wanted.id) {
         Some(VolumeStatus::Ready(record, device)) => adopt(pool, wanted, &record, device).await,
@@ -30,12 +32,41 @@ pub(crate) async fn find_or_create(
             _ => Problem::new(Reason::VolumeConflict, "another change of the volume is in progress"),
         }
         .into()),
-        None => create(pool, wanted).await.map(|device| (device, None)),
+        None => create(pool, wanted, may_convert).await.map(|device| (device, None)),
     }?;
     found.0.set_uncached(wanted.policy.uncached);
     protect(pool, wanted).await?;
     let unmarked = set_expendable(pool, wanted).await.and(store_provenance(pool, wanted).await).err();
     Ok((found.0, found.1.or(unmarked)))
+}
+
+/// True for a new thick volume whose source is the operator's import for it, which nothing else needs. A pool
+/// without room for a full copy then converts the import into the volume.
+pub(crate) fn may_convert_import(wanted: &DesiredVolume, desired: &DesiredNode) -> bool {
+    let (Content::RestoredFrom(id), Provision::Create, false) =
+        (wanted.content, wanted.provision, wanted.thin)
+    else {
+        return false;
+    };
+    let is_import = |it: &DesiredVolume| {
+        it.id == id
+            && matches!(it.content, Content::Imported { .. })
+            && it.replication.is_none()
+            && is_made_for(it, wanted)
+    };
+    let needs_it = |it: &DesiredVolume| {
+        it.id != wanted.id && [wanted.content, Content::Imported { base: Some(id) }].contains(&it.content)
+    };
+    // Older releases hold no reservations, and cannot open a pool that allocates by chunk.
+    desired.allocate_by_chunk
+        && desired.volumes.iter().any(is_import)
+        && !desired.volumes.iter().any(needs_it)
+}
+
+/// Reads the owner and the volume of an import from its provenance (`Facts` of the control plane's model).
+fn is_made_for(import: &DesiredVolume, volume: &DesiredVolume) -> bool {
+    let facts = import.provenance.as_ref().and_then(|it| it.text.parse::<serde_json::Value>().ok());
+    facts.is_some_and(|facts| facts["uid"] == "basalt-backups" && facts["volume"] == volume.name)
 }
 
 /// Checks that an existing volume is the desired one, raises its generation and epoch, and changes its name,
@@ -200,7 +231,11 @@ fn unless_read_only(result: Result<(), VolumeError>) -> Result<(), Problem> {
 }
 
 /// Creates a volume that has never existed, or takes a snapshot.
-async fn create(pool: &Pool, wanted: &DesiredVolume) -> Result<Arc<LogicalVolume>, ReconcileError> {
+async fn create(
+    pool: &Pool,
+    wanted: &DesiredVolume,
+    may_convert: bool,
+) -> Result<Arc<LogicalVolume>, ReconcileError> {
     if wanted.provision == Provision::Expect && !planted!("agent-recreates-lost-volume") {
         if let PoolHealth::ReadOnly(reason) = pool.health() {
             return Err(Problem::new(Reason::PoolReadOnly, reason).into());
@@ -236,7 +271,14 @@ async fn create(pool: &Pool, wanted: &DesiredVolume) -> Result<Arc<LogicalVolume
         key: wanted.key.clone(),
     };
     let created = match wanted.content {
-        Content::RestoredFrom(snapshot) => pool.clone_snapshot(snapshot, new).await,
+        // A full copy would purge the trash, and delete the bases of backups.
+        Content::RestoredFrom(snapshot) if may_convert && wanted.size + pool.reserved() > pool.free() => {
+            pool.convert_snapshot(snapshot, new).await
+        }
+        Content::RestoredFrom(snapshot) => match pool.clone_snapshot(snapshot, new.clone()).await {
+            Err(VolumeError::Full { .. }) if may_convert => pool.convert_snapshot(snapshot, new).await,
+            cloned => cloned,
+        },
         Content::Blank | Content::SnapshotOf(_) => pool.create_volume(new).await,
         Content::Imported { .. } => Err(VolumeError::NotFound(wanted.id)),
     };

@@ -20,8 +20,8 @@ use basalt_ids::{Generation, VolumeId};
 use basalt_lvol::Pool;
 
 pub(crate) use self::logical::{
-    export_of, find_or_create, is_expended, new_snapshot, released, set_expendable, unexpected_replica,
-    volume_problem,
+    export_of, find_or_create, is_expended, may_convert_import, new_snapshot, released, set_expendable,
+    unexpected_replica, volume_problem,
 };
 use self::trash::Trash;
 pub(crate) use self::trash::restore_from_trash;
@@ -143,8 +143,9 @@ impl Volumes {
         &self,
         pool: &Pool,
         wanted: &DesiredVolume,
+        may_convert: bool,
     ) -> Result<Provisioned, ReconcileError> {
-        let (device, unapplied) = match find_or_create(pool, wanted).await {
+        let (device, unapplied) = match find_or_create(pool, wanted, may_convert).await {
             Ok(found) => found,
             Err(error) => {
                 self.withdraw(wanted.id, Withdrawal::ForNow).await?;

@@ -8,7 +8,7 @@ use basalt_agent::{
     Reason, VolumeHealth,
 };
 use basalt_desired::ReplicaRole::{InSync, Rebuilding};
-use basalt_ids::{KeyCheck, KeyId, WrappedKey};
+use basalt_ids::{KeyCheck, KeyId, Provenance, WrappedKey};
 use basalt_reactor::Handle;
 
 use crate::cluster::{Cluster, replication};
@@ -276,6 +276,64 @@ fn thin_and_thick_volumes_with_one_or_three_replicas_are_restored() {
             assert_eq!(cluster.stored(node, number), Some(7));
         }
     }
+}
+
+#[test]
+fn a_thick_volume_takes_the_place_of_its_import_if_the_pool_cannot_hold_both() {
+    run(1, |handle| async move {
+        let (node, mut agent) = start(&handle, vec![checked(import(1, 40 * MIB, None))]).await;
+        let writer = writer_of(&agent, 1, false).await;
+        for at in 0..30 {
+            writer.write(at * MIB, vec![7; 1 << 20]).await.unwrap();
+        }
+        writer.seal().await.unwrap();
+        let owned = |uid: &str, volume: &str| DesiredVolume {
+            provision: Provision::Expect,
+            provenance: Some(Provenance::new(0, 0, format!(r#"{{"uid":"{uid}","volume":"{volume}"}}"#))),
+            ..checked(import(1, 40 * MIB, None))
+        };
+        let sealed = owned("basalt-backups", "volume-2");
+        let thick = |mib| {
+            checked(DesiredVolume { content: Content::RestoredFrom(volume_id(1)), ..wanted(2, mib * MIB) })
+        };
+        let state = |revision, volumes| DesiredNode { volumes, allocate_by_chunk: true, ..desired(revision) };
+        // The import stays if the volume does not fit even once, or if it serves somebody else.
+        for kept in [
+            state(2, vec![sealed.clone(), thick(70)]),
+            state(3, vec![sealed.clone(), thick(40), import(3, 40 * MIB, Some(1))]),
+            state(4, vec![owned("client", "volume-2"), thick(40)]),
+            state(5, vec![owned("basalt-backups", "other"), thick(40)]),
+        ] {
+            agent.apply(kept).await.unwrap();
+            assert_ne!(health_of(&settled(&handle, &agent).await, 2), VolumeHealth::Online);
+            assert!(agent.pool("pool").unwrap().volume(volume_id(1)).is_some());
+        }
+        agent.apply(state(6, vec![sealed, thick(40)])).await.unwrap();
+        for _ in 0..2 {
+            eventually(&handle, &agent, |report| health_of(report, 2) == VolumeHealth::Online).await;
+            let pool = agent.pool("pool").unwrap();
+            assert!(pool.volume(volume_id(1)).is_none());
+            assert!((10 * MIB..11 * MIB).contains(&pool.reserved()), "{}", pool.reserved());
+            drop(pool);
+            agent.stop();
+            agent = node.start(&handle).await;
+        }
+        agent
+            .apply(DesiredNode { tombstones: vec![tombstone(1, 9)], ..state(7, vec![thick(40)]) })
+            .await
+            .unwrap();
+        assert_eq!(settled(&handle, &agent).await.problems, []);
+        let pool = agent.pool("pool").unwrap();
+        let Some(basalt_lvol::VolumeStatus::Ready(_, device)) = pool.volume(volume_id(2)) else {
+            panic!("it is gone")
+        };
+        let volume = Bytes::open(&handle, &*device);
+        assert!(volume.read(30 * MIB - 512, 1024).await.unwrap() == [[7; 512], [0; 512]].concat());
+        for at in 0..40 {
+            volume.write(at * MIB, &vec![8; 1 << 20]).await.unwrap();
+        }
+        assert_eq!(pool.reserved(), 0);
+    });
 }
 
 #[test]

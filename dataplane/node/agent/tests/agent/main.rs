@@ -5,6 +5,7 @@ mod attachments;
 mod cache;
 mod checksums;
 mod cluster;
+mod conversion;
 mod deletion;
 mod desired_states;
 mod disk_health;

@@ -11,6 +11,8 @@ pub(crate) struct Reservations {
     /// Without zeroes.
     owed: BTreeMap<VolumeId, u64>,
     total: u64,
+    /// Thick volumes that were converted from a snapshot, by their family.
+    converted: BTreeMap<VolumeId, VolumeId>,
 }
 
 impl Reservations {
@@ -25,6 +27,18 @@ impl Reservations {
     pub(crate) fn set(&mut self, volume: VolumeId, chunks: u64) {
         let before = if chunks == 0 { self.owed.remove(&volume) } else { self.owed.insert(volume, chunks) };
         self.total = self.total + chunks - before.unwrap_or(0);
+    }
+
+    /// Returns the only volume of a family that can be thick: its first, unless another was converted.
+    pub(crate) fn thick_of(&self, family: VolumeId) -> VolumeId {
+        self.converted.get(&family).copied().unwrap_or(family)
+    }
+
+    pub(crate) fn set_thick(&mut self, family: VolumeId, volume: Option<VolumeId>) {
+        match volume.filter(|volume| *volume != family) {
+            Some(volume) => self.converted.insert(family, volume),
+            None => self.converted.remove(&family),
+        };
     }
 
     /// Notes that a part of a volume is owed `after` chunks instead of `before`.
