@@ -3,7 +3,8 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
-use basalt_crds::{Backup, BackupTarget, NOT_AS_CREATED, Schedule, Size, Snapshot, StorageNode, Volume};
+use basalt_crds::backup_target::v2::BackupTarget;
+use basalt_crds::{Backup, NOT_AS_CREATED, Schedule, Size, Snapshot, StorageNode, Volume};
 use kube::CustomResourceExt;
 use kube::core::cel::{CompiledSchema, Validator, compile_schema};
 use serde_json::{Value, json};
@@ -751,6 +752,14 @@ fn the_examples_of_backups_pass_and_mistakes_in_them_are_named() {
     accepted::<Schedule>(&schedule, None);
     refused::<BackupTarget>(&with_field(&bucket, "url", "https://host/b"), None, "belongs in spec.endpoint");
     refused::<BackupTarget>(&with_field(&folder, "url", "s3://bucket"), None, "is required for S3");
+    for url in ["s3://bucket", "gs://bucket/a", "az://account/container"] {
+        let mut target = with_field(&folder, "url", url);
+        target["spec"]["identity"] = json!({"source": "Instance"});
+        accepted::<BackupTarget>(&with_field(&target, "proxy", "http://proxy:3128"), None);
+    }
+    refused::<BackupTarget>(&with_field(&bucket, "url", "az://container"), None, "az://account/container");
+    refused::<BackupTarget>(&with_field(&bucket, "proxy", "http://a:b@proxy"), None, "PROXY_PASSWORD");
+    refused::<BackupTarget>(&with_field(&folder, "proxy", "http://proxy"), None, "do not apply to a folder");
     refused::<Backup>(&with_field(&backup, "snapshot", "s"), None, "only one of them");
     refused::<Backup>(&with_field(&backup, "target", "other"), Some(&backup), "are immutable");
     refused::<Schedule>(&with_field(&schedule, "task", "Snapshot"), None, "no other task");

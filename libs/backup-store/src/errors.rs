@@ -1,4 +1,4 @@
-//! Errors of S3 requests: which of them pass, and what the user can do about the others.
+//! Errors of requests: which of them pass, and what the user can do about the others.
 
 use std::error::Error;
 use std::iter;
@@ -10,13 +10,13 @@ use http::HeaderMap;
 use crate::trust::REFUSAL;
 
 /// Code of an answer that has none, as from a proxy.
-const NO_CODE: &str = "no S3 error code";
+const NO_CODE: &str = "no error code";
 
 /// Failure of one attempt at a request.
 #[derive(Debug, Clone, thiserror::Error)]
 pub(crate) enum RequestError {
     /// An answer other than 2xx. Only the code is kept of its body, which may echo the session token.
-    #[error("the store answered {status} ({code})")]
+    #[error("the server answered {status} ({code})")]
     Refused { status: u16, code: String, retry_after: Duration },
     #[error("cannot connect: {0}")]
     Connect(String),
@@ -24,9 +24,9 @@ pub(crate) enum RequestError {
     Certificate(String),
     #[error("the TLS handshake failed: {0}")]
     Handshake(String),
-    #[error("the answer is not that of an S3 store")]
+    #[error("the answer is not that of an object store")]
     Foreign,
-    #[error("the store was silent for {0:?}")]
+    #[error("the server was silent for {0:?}")]
     Idle(Duration),
     #[error("no valid answer: {0}")]
     Broken(String),
@@ -34,14 +34,21 @@ pub(crate) enum RequestError {
     TooLong,
     #[error("{0}")]
     Config(String),
+    #[error("the proxy opens no connection: {0}")]
+    Tunnel(String),
+    /// Failure of the token service or metadata service at this address.
+    #[error("no credentials from {0}: {1}")]
+    Identity(String, Box<Self>),
 }
 
 impl RequestError {
     pub(crate) fn refusal(status: u16, headers: &HeaderMap, body: &[u8]) -> Self {
         let body = String::from_utf8_lossy(body);
-        let code = body.split_once("<Code>").map_or_else(
+        // Token services answer in JSON (RFC 6749, 5.2).
+        let json: serde_json::Value = body.parse().unwrap_or_default();
+        let code = body.split_once("<Code>").map(|(_, rest)| rest).or(json["error"].as_str()).map_or_else(
             || NO_CODE.to_owned(),
-            |(_, rest)| rest.chars().take_while(char::is_ascii_alphanumeric).take(64).collect(),
+            |rest| rest.chars().take_while(|it| it.is_ascii_alphanumeric() || *it == '_').take(64).collect(),
         );
         let seconds =
             headers.get(http::header::RETRY_AFTER).and_then(|value| value.to_str().ok()?.parse().ok());
@@ -51,7 +58,21 @@ impl RequestError {
     /// Returns true if the store says that the object is absent. A bare 404, as from a gateway that has lost
     /// its route, does not.
     pub(crate) fn is_absent(&self) -> bool {
-        matches!(self, Self::Refused { status: 404, code, .. } if code == "NoSuchKey")
+        matches!(self, Self::Refused { status: 404, code, .. } if code == "NoSuchKey" || code == "BlobNotFound")
+    }
+
+    /// Returns true if a conditional write has found its object. Some stores answer 304 (object_store 0.14,
+    /// `AmazonS3::put_opts`), and Azure answers 409 with a code of its own.
+    pub(crate) fn is_present(&self) -> bool {
+        matches!(self, Self::Refused { status, code, .. } if matches!(status, 304 | 412) || code == "BlobAlreadyExists")
+    }
+
+    /// Returns true if a server has answered.
+    pub(crate) fn is_answer(&self) -> bool {
+        match self {
+            Self::Identity(_, cause) => cause.is_answer(),
+            other => matches!(other, Self::Refused { .. }),
+        }
     }
 
     pub(crate) fn kind(&self) -> FailureKind {
@@ -65,42 +86,43 @@ impl RequestError {
     }
 
     fn judge(&self) -> (FailureKind, &'static str) {
-        use FailureKind::{Damaged, Denied, Invalid, NoSpace, Unavailable, Unsupported};
-        let (status, code) = match self {
-            Self::Refused { status, code, .. } => (*status, code.as_str()),
-            Self::Connect(_) => {
-                return (
-                    Unavailable,
-                    "check the endpoint; daemons use their node's DNS, so give a Service's IP address \
-                     instead of its *.svc name",
-                );
+        use FailureKind::{Damaged, Denied, Invalid, Unavailable};
+        match self {
+            Self::Refused { status, code, .. } => Self::judge_answer(*status, code),
+            Self::Connect(_) => (Unavailable, "check the endpoint or the proxy, and the DNS and route to it"),
+            Self::Tunnel(_) => {
+                (Unavailable, "check the proxy's address and rules, PROXY_USERNAME and PROXY_PASSWORD")
             }
-            Self::Idle(_) | Self::Broken(_) => return (Unavailable, "check the store and the network"),
-            Self::Certificate(_) => {
-                return (
-                    Invalid,
-                    "put it or its authority into ca.crt, and check its dates and that it names the endpoint",
-                );
-            }
+            Self::Idle(_) | Self::Broken(_) => (Unavailable, "check the server and the network"),
+            Self::Certificate(_) => (
+                Invalid,
+                "put it or its authority into ca.crt, and check its dates and that it names the endpoint",
+            ),
             Self::Handshake(_) => {
-                return (
-                    Unavailable,
-                    "check that the port speaks TLS; a key on P-521 needs TLS 1.3 and ca.crt",
-                );
+                (Unavailable, "check that the port speaks TLS; a key on P-521 needs TLS 1.3 and ca.crt")
             }
-            Self::Foreign => {
-                return (Unavailable, "check the endpoint's port, and any proxy before the store");
-            }
-            Self::TooLong => return (Damaged, "let no other program write to the target"),
-            Self::Config(_) => return (Invalid, "correct the target"),
-        };
+            Self::Foreign => (Unavailable, "check the endpoint's port, and any proxy before the store"),
+            Self::TooLong => (Damaged, "let no other program write to the target"),
+            Self::Config(_) => (Invalid, "correct the target"),
+            Self::Identity(_, cause) => match **cause {
+                Self::Refused { status: 400..=404, .. } if cause.kind() != Unavailable => {
+                    (Denied, "check spec.identity, and that the cloud gives this account or machine the role")
+                }
+                _ => cause.judge(),
+            },
+        }
+    }
+
+    fn judge_answer(status: u16, code: &str) -> (FailureKind, &'static str) {
+        use FailureKind::{Denied, Invalid, NoSpace, Unavailable, Unsupported};
         match (status, code) {
+            (407, _) => (Denied, "give the proxy's login as PROXY_USERNAME and PROXY_PASSWORD"),
             (_, "ExpiredToken" | "TokenRefreshRequired" | "InvalidToken") => {
                 (Denied, "renew the credentials")
             }
             (_, "RequestTimeTooSkewed") => (Denied, "set the clocks of this machine and of the store"),
-            (_, "NoSuchBucket") => (Invalid, "create the bucket, or correct the URL"),
-            (_, "InvalidObjectState") => {
+            (_, "NoSuchBucket" | "ContainerNotFound") => (Invalid, "create the bucket, or correct the URL"),
+            (_, "InvalidObjectState" | "BlobArchived") => {
                 (Unsupported, "bring the object back from its archive storage class")
             }
             (507, _) | (_, "QuotaExceeded" | "XMinioAdminBucketQuotaExceeded") => {
@@ -113,7 +135,7 @@ impl RequestError {
             // 409 is a race of two conditional writes, and does not say that either has succeeded.
             (408 | 409 | 429 | 500.., _)
             | (_, "SlowDown" | "RequestTimeout" | "IncompleteBody" | "XAmzContentSHA256Mismatch") => {
-                (Unavailable, "check the store's health and load")
+                (Unavailable, "check the server's health and load")
             }
             (_, NO_CODE) if !matches!(status, 401 | 403) => {
                 (Invalid, "check the endpoint, and any proxy before the store")
@@ -128,11 +150,17 @@ impl RequestError {
 
 impl From<reqwest::Error> for RequestError {
     fn from(error: reqwest::Error) -> Self {
+        // The URL may hold a shared access signature.
+        let error = error.without_url();
         let cause = root_cause(&error);
         match cause.split_once(REFUSAL) {
             Some((_, reason)) => Self::Certificate(reason.to_owned()),
             None if !error.is_connect() => Self::Broken(cause),
             None if causes(&error).any(is_of_tls) => Self::Handshake(cause),
+            // The type is private (hyper-util 0.1, `TunnelError`).
+            None if causes(&error).any(|it| it.to_string().starts_with("tunnel error")) => {
+                Self::Tunnel(cause)
+            }
             None => Self::Connect(cause),
         }
     }
@@ -158,15 +186,4 @@ fn is_of_tls(error: &(dyn Error + 'static)) -> bool {
 
 fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
     iter::successors(Some(error), |&error| error.source())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_failed_connection_tells_how_to_name_a_service() {
-        let failure = RequestError::Connect("no such host".to_owned()).failure("list");
-        assert!(failure.message.contains("IP address instead of its *.svc name"), "{failure}");
-    }
 }

@@ -1,12 +1,14 @@
-//! Backup targets: [`basalt_backup::Store`] on an S3 bucket or a folder (docs/internals/backups.md).
+//! Backup targets: [`basalt_backup::Store`] on a bucket or a folder (docs/internals/backups.md).
 //!
 //! This crate owns retries, time-outs and the bandwidth limit, and knows nothing of the backup format. It
 //! takes neither endpoints nor credentials from the environment. Begin reading at [`Target`].
 
 mod bandwidth;
 mod bucket;
+mod clients;
 mod errors;
 mod folder;
+mod identity;
 #[cfg(test)]
 mod tests;
 mod transport;
@@ -16,7 +18,8 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use basalt_backup::{Reply, Store};
-use basalt_calls::{Failure, FailureKind, StoreConfig, StoreUrl};
+use basalt_calls::v2::{StoreConfig, StoreUrl};
+use basalt_calls::{Failure, FailureKind};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use tokio::runtime::Handle;
@@ -26,6 +29,7 @@ use uuid::Uuid;
 pub use bandwidth::Bandwidth;
 
 use crate::bucket::{Bucket, Tuning};
+use crate::clients::Clients;
 use crate::folder::Folder;
 
 /// Longest answer. No object of a backup is longer, and a foreign one must not exhaust the memory.
@@ -99,13 +103,15 @@ impl Target {
     ) -> Result<Self, Failure> {
         let config = configs.borrow().clone();
         config.validate().map_err(invalid)?;
-        let backend = match config.url {
-            StoreUrl::S3 { bucket, prefix } => {
-                Backend::Bucket(Arc::new(Bucket::open(&bucket, prefix, configs, bandwidth, tuning)?))
+        let backend = match config.url.clone() {
+            StoreUrl::Bucket { cloud, bucket, prefix } => {
+                let clients = Clients::new(cloud, bucket, &config, bandwidth, tuning.idle_max)?;
+                Backend::Bucket(Arc::new(Bucket::new(clients, prefix, configs, tuning)))
             }
             StoreUrl::Folder(root) => {
                 Backend::Folder(Arc::new(Folder::new(root, config.folder_id, bandwidth)))
             }
+            _ => return Err(invalid("this kind of store is unknown")),
         };
         Ok(Self { backend, read_only: config.read_only, runtime: Handle::current() })
     }

@@ -1,5 +1,7 @@
 //! Targets against a folder and against a real S3 server with faults.
 
+mod clouds;
+mod mock;
 mod servers;
 
 use std::fs::{self, File};
@@ -73,11 +75,8 @@ async fn a_bucket_holds_backups_despite_faults() {
     }
     let dir = tempfile::tempdir().unwrap();
     let server = S3Server::start(dir.path()).unwrap();
-    let config = StoreConfig {
-        endpoint: Some(server.endpoint()),
-        credentials: credentials(server.secret_access_key(), None),
-        ..StoreConfig::new(&format!("s3://{BUCKET}/some/prefix")).unwrap()
-    };
+    let mut config = bucket(&format!("s3://{BUCKET}/some/prefix"), server.endpoint());
+    config.credentials = credentials(server.secret_access_key(), None);
     let (proxy, target) = (server.proxy(), open(&config));
     keeps_the_contract(&config).await;
     keeps_the_bandwidth(&config).await;
@@ -109,7 +108,7 @@ async fn keeps_the_contract(config: &StoreConfig) {
     }
     target.delete("a/1").await.unwrap();
 
-    let reader = open(&StoreConfig { read_only: true, ..config.clone() });
+    let reader = open(&changed(config, |it| it.read_only = true));
     reader.probe().await.unwrap();
     assert!(reader.put("a/9", vec![1]).await.is_err() && reader.delete("a/0").await.is_err());
     let mut names = reader.list("a").await.unwrap();
@@ -119,7 +118,7 @@ async fn keeps_the_contract(config: &StoreConfig) {
 
 async fn keeps_the_bandwidth(config: &StoreConfig) {
     let (began, bytes) = (Instant::now(), vec![7; 100_000]);
-    let target = open(&StoreConfig { bandwidth: NonZeroU64::new(500_000), ..config.clone() });
+    let target = open(&changed(config, |it| it.bandwidth = NonZeroU64::new(500_000)));
     target.put("slow", bytes.clone()).await.unwrap();
     let (one, other) = tokio::join!(target.get("slow", None), target.get("slow", None));
     assert!(began.elapsed() >= Duration::from_millis(600));
@@ -152,13 +151,13 @@ async fn names_lasting_failures(config: &StoreConfig, proxy: &Proxy) {
         assert!(failure.kind == kind && failure.message.contains(words), "{failure:?}");
         assert!(!failure.message.contains("hidden"), "{failure}");
     };
-    let with = |credentials| StoreConfig { credentials, ..config.clone() };
+    let with = |credentials| changed(config, |it| it.credentials = credentials);
     refused(with(credentials("hidden", None)), FailureKind::Denied, "SignatureDoesNotMatch").await;
     proxy.inject("", "", Fault::Status(400, "ExpiredToken"), 1);
     refused(with(credentials("hidden", Some("hidden"))), FailureKind::Denied, "renew").await;
-    let absent = StoreConfig { url: "s3://absent".parse().unwrap(), ..config.clone() };
+    let absent = changed(config, |it| it.url = "s3://absent".parse().unwrap());
     refused(absent, FailureKind::Invalid, "create the bucket").await;
-    refused(StoreConfig { ca: Some("text".to_owned()), ..config.clone() }, FailureKind::Invalid, "PEM").await;
+    refused(changed(config, |it| it.ca = Some("text".to_owned())), FailureKind::Invalid, "PEM").await;
     proxy.inject("", "", Fault::Status(404, ""), 1);
     refused(config.clone(), FailureKind::Invalid, "endpoint").await;
 
@@ -171,7 +170,7 @@ async fn names_lasting_failures(config: &StoreConfig, proxy: &Proxy) {
 }
 
 async fn ends_a_stall_and_takes_new_credentials(config: &StoreConfig, proxy: &Proxy) {
-    let configs = watch::Sender::new(StoreConfig { credentials: credentials("old", None), ..config.clone() });
+    let configs = watch::Sender::new(changed(config, |it| it.credentials = credentials("old", None)));
     let tuning = Tuning { idle_max: Duration::from_secs(1), ..QUICK };
     let target = Target::tuned(configs.subscribe(), Arc::new(Bandwidth::new(None)), tuning).unwrap();
     proxy.inject("GET", "", Fault::Stall, 1);
@@ -208,6 +207,22 @@ async fn holds_backups(target: &Target, disturb: &dyn Fn()) {
 fn open(config: &StoreConfig) -> Target {
     Target::tuned(watch::channel(config.clone()).1, Arc::new(Bandwidth::new(config.bandwidth)), QUICK)
         .unwrap()
+}
+
+/// Stops a test before it looks up a name, or connects to another machine. All requests pass here.
+pub(crate) fn assert_loopback(url: &str) {
+    let host = reqwest::Url::parse(url).unwrap().host_str().unwrap().parse::<std::net::Ipv4Addr>();
+    assert!(host.is_ok_and(|host| host.is_loopback()), "{url} is not on loopback");
+}
+
+fn changed(config: &StoreConfig, change: impl FnOnce(&mut StoreConfig)) -> StoreConfig {
+    let mut config = config.clone();
+    change(&mut config);
+    config
+}
+
+fn bucket(url: &str, endpoint: String) -> StoreConfig {
+    changed(&StoreConfig::new(url).unwrap(), |it| it.endpoint = Some(endpoint))
 }
 
 fn folder(path: &Path) -> StoreConfig {

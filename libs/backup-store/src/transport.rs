@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use basalt_calls::Failure;
+use basalt_calls::v2::Proxy;
 use futures::future::BoxFuture;
 use futures::{TryFutureExt as _, TryStreamExt as _, stream};
 use http_body_util::BodyExt as _;
@@ -34,6 +35,7 @@ impl Transport {
     pub(crate) fn new(
         uses_tls: bool,
         ca: Option<&str>,
+        proxy: Option<&Proxy>,
         bandwidth: Arc<Bandwidth>,
         idle_max: Duration,
     ) -> Result<Self, Failure> {
@@ -46,6 +48,16 @@ impl Transport {
             .no_proxy()
             .http1_only()
             .connect_timeout(CONNECT_MAX);
+        if let Some(Proxy { url, login, .. }) = proxy {
+            #[cfg(test)]
+            crate::tests::assert_loopback(url);
+            let mut proxy = reqwest::Proxy::all(url)
+                .map_err(|error| invalid(format!("the proxy {url} is invalid: {}", root_cause(&error))))?;
+            if let Some((user, password)) = login {
+                proxy = proxy.basic_auth(user, password);
+            }
+            builder = builder.proxy(proxy);
+        }
         if let Some(ca) = ca {
             let config =
                 trust::client_config(ca).ok_or_else(|| invalid("ca.crt holds no certificate in PEM"))?;
@@ -62,8 +74,27 @@ impl Transport {
         Ok(Self { client, bandwidth, idle_max })
     }
 
-    async fn exchange(&self, request: HttpRequest) -> Result<HttpResponse, RequestError> {
-        let is_listing = request.uri().query().is_some_and(|query| query.contains("list-type="));
+    /// Sends a request to a store.
+    pub(crate) async fn exchange(&self, request: HttpRequest) -> Result<HttpResponse, RequestError> {
+        let is_listing = request
+            .uri()
+            .query()
+            .is_some_and(|query| query.contains("list-type=") || query.contains("comp=list"));
+        let (response, body) = self.fetch(request).await?;
+        // Azurite answers so if a range begins at the object's end.
+        if response.status() == http::StatusCode::PARTIAL_CONTENT
+            && response.headers().get(http::header::CONTENT_LENGTH).is_some_and(|length| length == "0")
+        {
+            return Err(RequestError::refusal(416, response.headers(), &body));
+        }
+        if is_foreign(is_listing, response.headers(), &body) {
+            return Err(RequestError::Foreign);
+        }
+        Ok(http::Response::from(response).map(|_| body.into()))
+    }
+
+    /// Sends a request, and returns the head and the body of a successful answer.
+    pub(crate) async fn fetch(&self, request: HttpRequest) -> Result<(Response, Vec<u8>), RequestError> {
         let mut response = self.send(request).await?;
         let announced = response.content_length().and_then(|bytes| usize::try_from(bytes).ok());
         let mut body = Vec::with_capacity(announced.unwrap_or(0).min(READ_BYTES_MAX));
@@ -78,14 +109,13 @@ impl Transport {
         if !response.status().is_success() {
             return Err(RequestError::refusal(response.status().as_u16(), response.headers(), &body));
         }
-        if is_foreign(is_listing, response.headers(), &body) {
-            return Err(RequestError::Foreign);
-        }
-        Ok(http::Response::from(response).map(|_| body.into()))
+        Ok((response, body))
     }
 
     /// Sends a request, and waits for the head of its answer.
     async fn send(&self, request: HttpRequest) -> Result<Response, RequestError> {
+        #[cfg(test)]
+        crate::tests::assert_loopback(&request.uri().to_string());
         let ((head, body), moved) = (request.into_parts(), Arc::new(Notify::new()));
         let mut request = self.client.request(head.method, head.uri.to_string()).headers(head.headers);
         if body.content_length() > 0 {
@@ -122,7 +152,9 @@ impl Transport {
 fn is_foreign(is_listing: bool, headers: &http::HeaderMap, body: &[u8]) -> bool {
     if is_listing {
         let text = String::from_utf8_lossy(body);
-        return !text.contains("ListBucketResult") && !text.contains("IsTruncated>");
+        return !["ListBucketResult", "IsTruncated>", "EnumerationResults"]
+            .iter()
+            .any(|it| text.contains(it));
     }
     !body.is_empty()
         && headers.get(http::header::CONTENT_TYPE).is_some_and(|it| it.as_bytes().starts_with(b"text/html"))

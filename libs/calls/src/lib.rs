@@ -9,7 +9,10 @@ mod backups;
 mod failure;
 mod holds;
 mod jobs;
+mod released;
 mod store;
+pub mod v2;
+mod verdict;
 
 use std::ops::Range;
 
@@ -21,21 +24,10 @@ pub use backup_order::BackupOrder;
 pub use backups::{BackupId, BackupIdError, BackupInfo, BackupPage, Description};
 pub use failure::{Failure, FailureKind};
 pub use holds::{HoldCall, HoldState};
-pub use jobs::{Job, JobState, Outcome, Progress, Task};
-pub use store::{ConfigError, Credentials, StoreConfig, StoreUrl};
-
-/// A request to one daemon.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub enum Call {
-    /// Starts a job of the mover, or asks how far it is. Answered by [`Answer::Job`].
-    Job(Box<Job>),
-    /// Stops the job with this name. Answered by [`Answer::Done`] once it does nothing any more.
-    Cancel(String),
-    /// Lists the data of a snapshot. Answered by [`Answer::Changes`].
-    Changes(ChangesCall),
-    /// Holds or releases the writes of volumes. Answered by [`Answer::Hold`].
-    Hold(HoldCall),
-}
+pub use jobs::{JobState, Outcome, Progress};
+pub use released::{Call, Job, StoreConfig, StoreUrl, Task};
+pub use store::{ConfigError, Credentials};
+pub use verdict::Verdict;
 
 /// A daemon's answer.
 #[derive(Debug, Clone, Serialize, Deserialize)]

@@ -4,7 +4,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use basalt_calls::{Answer, Call};
+use basalt_calls::Answer;
+use basalt_calls::v2::Call;
 use basalt_client::{Client, ClientConfig, ClientError, Reason};
 use basalt_identity::Security;
 use basalt_model::{
@@ -155,7 +156,7 @@ impl ControlPlane for Members {
     }
 
     async fn call_node(&self, node: &NodeName, call: &Call) -> Result<Answer, ControlPlaneError> {
-        self.call(self.client.call_node(node, call)).await
+        self.call(self.client.relay(node, call)).await
     }
 
     async fn carry_out(&self, intent: &Intent) -> Result<(), ControlPlaneError> {

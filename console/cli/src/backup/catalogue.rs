@@ -2,9 +2,8 @@
 
 use anyhow::{Context as _, bail};
 use basalt_backup::Store;
-use basalt_calls::{
-    Answer, BackupId, BackupInfo, BackupPage, Call, Job, JobState, Outcome, StoreConfig, Task,
-};
+use basalt_calls::v2::{Call, Job, StoreConfig, Task};
+use basalt_calls::{Answer, BackupId, BackupInfo, BackupPage, JobState, Outcome};
 use basalt_client::Client;
 use basalt_model::{NodeName, RunningTime, VolumeId};
 use basalt_plan::claim_record::SavedSettings;
@@ -163,7 +162,7 @@ fn has_name(backup: &BackupInfo, name: &str) -> bool {
 }
 
 /// Refuses to choose between volumes: after a loss, the newest one of a name is often the empty replacement.
-fn newest(mut found: Listing, name: &str) -> anyhow::Result<BackupInfo> {
+pub(super) fn newest(mut found: Listing, name: &str) -> anyhow::Result<BackupInfo> {
     if let Some(damage) = found.damaged.first() {
         bail!("a part of the store cannot be read, so name the backup by its id: {}", printable(damage));
     }
@@ -211,8 +210,8 @@ impl Relay {
     /// Runs a job to its end. Its failure can be downcast to [`basalt_calls::Failure`].
     async fn run(&self, task: Task) -> anyhow::Result<Outcome> {
         let Self { client, node, store } = self;
-        let call = Call::Job(Box::new(Job { name: fresh_name("plugin"), store: store.clone(), task }));
-        let poll = async || match client.call_node(node, &call).await? {
+        let call = Call::from(Job::new(fresh_name("plugin"), store.clone(), task));
+        let poll = async || match client.relay(node, &call).await? {
             Answer::Job(state) => match *state {
                 JobState::Done(outcome) => Ok(Poll::Done(outcome)),
                 JobState::Failed(failure) => Err(failure.into()),
@@ -228,12 +227,12 @@ impl Relay {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use basalt_calls::Description;
 
     use super::*;
 
-    fn backup(history: u128, taken_at_ms: u64) -> BackupInfo {
+    pub(in crate::backup) fn backup(history: u128, taken_at_ms: u64) -> BackupInfo {
         let (name, volume, claim) = ("monday".to_owned(), "pvc-1".to_owned(), Some("shop/db".to_owned()));
         BackupInfo {
             id: BackupId { history: VolumeId::from_random(history), backup: uuid::Uuid::new_v4() },

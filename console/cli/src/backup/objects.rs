@@ -1,7 +1,8 @@
 //! Untyped access to the Kubernetes objects of backups and restores.
 
 use anyhow::{Context as _, anyhow, bail, ensure};
-use basalt_crds::{Backup, BackupTarget, GroupSnapshot, Volume};
+use basalt_crds::backup_target::v2::BackupTarget;
+use basalt_crds::{Backup, GroupSnapshot, Volume};
 use basalt_plan::backup::{CONSENT_ANNOTATION, NEWER_BACKUP_UNAVAILABLE};
 use basalt_ui::Activity;
 use k8s_openapi::jiff::Timestamp;

@@ -60,7 +60,10 @@ pub(super) async fn list(settings: &Settings, asked: ListArguments, format: Form
     let (config, name) = (asked.store.config(settings).await?, asked.name.as_deref());
     let none = format!("{} has no {}backups", config.url, if name.is_some() { "such " } else { "" });
     let Listing { mut backups, damaged } = match asked.store.is_direct() {
-        true => Catalogue::Direct(&Target::open(&config)?).list(name).await?,
+        true => {
+            asked.store.check_direct(&config)?;
+            Catalogue::Direct(&Target::open(&config)?).list(name).await?
+        }
         false => Catalogue::relayed(settings, config).await?.list(name).await?,
     };
     backups
@@ -140,6 +143,7 @@ impl VerifyArguments {
     async fn open(&self, settings: &Settings) -> anyhow::Result<(Target, BackupInfo, Option<DataKey>)> {
         let key = self.key()?;
         let config = self.store.config(settings).await?;
+        self.store.check_direct(&config)?;
         let store =
             Target::open(&config).with_context(|| format!("cannot read {} from this machine", config.url))?;
         let backup = Catalogue::Direct(&store).find(&self.backup).await?;

@@ -3,10 +3,9 @@
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 
+use basalt_crds::backup_target::v2::BackupTarget;
 use basalt_crds::storage_cluster::STORAGE_LABEL;
-use basalt_crds::{
-    Backup, BackupTarget, GROUP, GroupSnapshot, Schedule, Snapshot, StorageCluster, StorageNode, Volume,
-};
+use basalt_crds::{Backup, GROUP, GroupSnapshot, Schedule, Snapshot, StorageCluster, StorageNode, Volume};
 use basalt_model::RunningTime;
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, Pod};

@@ -4,6 +4,7 @@ use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::{TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use basalt_calls::v2;
 use openssl::asn1::Asn1Time;
 use openssl::ec::{EcGroup, EcKey};
 use openssl::hash::MessageDigest;
@@ -45,6 +46,15 @@ fn identity(curve: Nid, address: &str, end: i64, issuer: Option<&Identity>) -> I
 
 /// Lists a folder and deletes an object on a server that always gives one answer. Returns their failures.
 async fn ask(server: &Identity, trusted: &Identity, answer: &'static str) -> [String; 2] {
+    ask_through(None, server, trusted, answer).await
+}
+
+async fn ask_through(
+    proxy: Option<v2::Proxy>,
+    server: &Identity,
+    trusted: &Identity,
+    answer: &'static str,
+) -> [String; 2] {
     let mut tls = SslAcceptor::mozilla_intermediate_v5(SslMethod::tls()).unwrap();
     tls.set_certificate(&server.0).unwrap();
     tls.set_private_key(&server.1).unwrap();
@@ -58,12 +68,11 @@ async fn ask(server: &Identity, trusted: &Identity, answer: &'static str) -> [St
             stream.get_mut().write_all(format!("HTTP/1.0 {answer}").as_bytes()).unwrap();
         }
     });
-    let target = open(&StoreConfig {
-        endpoint: Some(format!("https://{address}")),
-        credentials: credentials("secret", None),
-        ca: String::from_utf8(trusted.0.to_pem().unwrap()).ok(),
-        ..StoreConfig::new("s3://bucket").unwrap()
-    });
+    let mut config = bucket("s3://bucket", format!("https://{address}"));
+    config.credentials = credentials("secret", None);
+    config.ca = String::from_utf8(trusted.0.to_pem().unwrap()).ok();
+    config.proxy = proxy;
+    let target = open(&config);
     let failures = [target.list("a").await.err(), target.delete("a").await.err()];
     is_over.store(true, Ordering::SeqCst);
     TcpStream::connect(address).unwrap();
@@ -107,11 +116,23 @@ async fn a_wrong_certificate_is_refused_with_its_cause() {
 async fn the_answer_of_a_proxy_is_not_taken_for_the_stores() {
     let root = identity(P256, HERE, YEAR_2200, None);
     for (answer, words) in [
-        ("200 OK\r\nContent-Type: text/html\r\nContent-Length: 7\r\n\r\n<html/>", "not that of an S3 store"),
+        (
+            "200 OK\r\nContent-Type: text/html\r\nContent-Length: 7\r\n\r\n<html/>",
+            "not that of an object store",
+        ),
         ("413 Too Large\r\nContent-Length: 0\r\n\r\n", "32 MiB"),
         ("404 Not Found\r\nContent-Length: 0\r\n\r\n", "proxy"),
     ] {
         let failures = ask(&root, &root, answer).await;
         assert!(failures.iter().all(|it| it.contains(words) && !it.contains("region")), "{failures:?}");
     }
+}
+
+#[tokio::test]
+async fn tls_goes_through_the_tunnel_of_a_proxy() {
+    let (root, mut proxy) = (identity(P256, HERE, YEAR_2200, None), mock::proxy().await);
+    assert_eq!(ask_through(Some(proxy.clone()), &root, &root, EMPTY).await, ["", ""]);
+    proxy.login = None;
+    let [failure, _] = ask_through(Some(proxy), &root, &root, EMPTY).await;
+    assert!(failure.contains("PROXY_PASSWORD"), "{failure}");
 }

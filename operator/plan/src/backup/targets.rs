@@ -1,11 +1,12 @@
 //! Probes of backup targets, and jobs for them.
 
-use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::time::Duration;
 
-use basalt_calls::{ConfigError, Outcome, StoreConfig, Task};
-use basalt_crds::{BackupTarget, BackupTargetStatus, Conditions, Status};
+use basalt_calls::Outcome;
+use basalt_calls::v2::Task;
+use basalt_crds::backup_target::v2::BackupTarget;
+use basalt_crds::{BackupTargetStatus, Conditions, Status};
 use basalt_model::NodeName;
 use serde_json::json;
 
@@ -17,27 +18,6 @@ use crate::events;
 const PROBE_INTERVAL: Duration = Duration::from_secs(60);
 /// Pause between two probes that write to a bucket. Each leaves a delete marker if the bucket has versions.
 const WRITE_INTERVAL: Duration = Duration::from_secs(24 * 3600);
-
-/// Returns the configuration of a target. `entry` reads its `credentialsSecret`.
-///
-/// # Errors
-/// [`ConfigError`] names the wrong field or entry.
-pub fn store_config(
-    target: &BackupTarget,
-    entry: &dyn Fn(&str) -> Option<Vec<u8>>,
-) -> Result<StoreConfig, ConfigError> {
-    let spec = &target.spec;
-    let config = StoreConfig {
-        endpoint: spec.endpoint.clone(),
-        region: spec.region.clone(),
-        virtual_hosted: spec.virtual_hosted,
-        bandwidth: spec.bandwidth.as_ref().and_then(|rate| NonZeroU64::new(rate.exact_bytes()?)),
-        read_only: spec.read_only,
-        folder_id: target.status.as_ref().and_then(|status| status.folder_id.clone()),
-        ..StoreConfig::new(&spec.url)?
-    };
-    config.with_secret(entry)
-}
 
 impl<'a> Pass<'a> {
     pub(super) fn targets(&mut self) {
@@ -80,7 +60,7 @@ impl<'a> Pass<'a> {
             if !memory.is_routine {
                 memory.read_only_until = self.view.uptime + WRITE_INTERVAL;
             }
-            memory.is_routine = memory.due < memory.read_only_until && target.spec.url.starts_with("s3:");
+            memory.is_routine = memory.due < memory.read_only_until && !target.spec.url.starts_with("file:");
         }
         // A store that has failed may come back as another one.
         memory.is_routine &= memory.problem.is_none() || memory.has(Problem::NO_MOVER);

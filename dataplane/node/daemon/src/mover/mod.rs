@@ -14,7 +14,8 @@ use std::time::Duration;
 
 use basalt_backup::Reply;
 use basalt_backup_store::Bandwidth;
-use basalt_calls::{Failure, FailureKind, Job, JobState, Outcome, StoreConfig, Task};
+use basalt_calls::v2::{Job, StoreConfig, Task};
+use basalt_calls::{Failure, FailureKind, JobState, Outcome};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, timeout};
 
@@ -32,6 +33,9 @@ const JOBS_MAX: usize = 4096;
 pub(crate) trait Worker: Send + Sync {
     /// Does a job on the calling thread. The future is dropped to stop it.
     fn work<'a>(&'a self, run: &'a Run) -> Reply<'a, Outcome>;
+
+    /// Tells in the same way whether a backup is small.
+    fn is_small<'a>(&'a self, run: &'a Run) -> Reply<'a, bool>;
 }
 
 /// A job, as its thread sees it.
@@ -103,7 +107,7 @@ impl Mover {
     fn submit(&self, job: &Job) -> Result<watch::Receiver<JobState>, Failure> {
         let (mut jobs, now) = (self.jobs(), Instant::now());
         jobs.retain(|_, entry| now - entry.asked_at < ABANDONED_AFTER);
-        let target = StoreConfig { credentials: None, bandwidth: None, ..job.store.clone() };
+        let target = job.store.without_renewable();
         if let Some(entry) = jobs.get_mut(&job.name)
             && let Some(configs) = &entry.configs
             && (&entry.task, &entry.target) == (&job.task, &target)

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use basalt_agent::SnapshotAccess;
 use basalt_backup::Reply;
 use basalt_backup_store::Target;
-use basalt_calls::{Failure, FailureKind, JobState, Outcome, Progress, StoreConfig, StoreUrl, Task};
+use basalt_calls::v2::{StoreConfig, StoreUrl, Task};
+use basalt_calls::{Failure, FailureKind, JobState, Outcome, Progress};
 use basalt_mover::Attempt;
 use uuid::Uuid;
 
@@ -24,12 +25,15 @@ impl Worker for Tasks {
     fn work<'a>(&'a self, run: &'a Run) -> Reply<'a, Outcome> {
         Box::pin(self.run(run))
     }
+
+    fn is_small<'a>(&'a self, run: &'a Run) -> Reply<'a, bool> {
+        Box::pin(async { self.attempt(&self.open(run)?, &|_, _| ()).is_small(run.task.clone()).await })
+    }
 }
 
 impl Tasks {
     async fn run(&self, run: &Run) -> Result<Outcome, Failure> {
-        check_folder(&run.configs.borrow(), &run.task, self.folder.as_deref())?;
-        let target = &Target::follow(run.configs.clone(), Arc::clone(&run.bandwidth))?;
+        let target = &self.open(run)?;
         // Callers wait only for the end, so progress wakes nobody.
         let progress = &|done, total| {
             run.state.send_if_modified(|state| {
@@ -41,9 +45,17 @@ impl Tasks {
             // A target may be read-only, or a folder with an identity.
             return Ok(Outcome::Probed { folder_id: target.probe().await? });
         }
+        self.attempt(target, progress).run(run.task.clone()).await
+    }
+
+    fn open(&self, run: &Run) -> Result<Target, Failure> {
+        check_folder(&run.configs.borrow(), &run.task, self.folder.as_deref())?;
+        Target::follow(run.configs.clone(), Arc::clone(&run.bandwidth))
+    }
+
+    fn attempt<'a>(&'a self, target: &'a Target, progress: basalt_backup::Progress<'a>) -> Attempt<'a> {
         let (snapshots, nonce) = (&self.snapshots, Uuid::new_v4().as_u128());
-        let attempt = Attempt { store: target, snapshots, nonce, progress, count_read, count_written };
-        attempt.run(run.task.clone()).await
+        Attempt { store: target, snapshots, nonce, progress, count_read, count_written }
     }
 }
 
@@ -51,7 +63,8 @@ impl Tasks {
 /// no `..`.
 pub(super) fn check_folder(config: &StoreConfig, task: &Task, allowed: Option<&Path>) -> Result<(), Failure> {
     let StoreUrl::Folder(folder) = &config.url else { return Ok(()) };
-    let changes = !config.read_only && matches!(task, Task::Backup { .. } | Task::Delete { .. });
+    let changes =
+        !config.read_only && matches!(task, Task::Backup { .. } | Task::Delete { .. } | Task::Verify { .. });
     match allowed {
         None => Err(invalid(
             "this node allows no folder targets: mount a shared file system on every node, and name it in the \

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use basalt_agent::{Agent, SnapshotAccess};
-use basalt_calls::{Answer, Call, Failure, FailureKind, HoldCall, HoldState};
+use basalt_calls::v2::Call;
+use basalt_calls::{Answer, Failure, FailureKind, HoldCall, HoldState};
 use basalt_proto::node::{NodeAnswer, NodeCall};
 use basalt_reactor::Handle;
 use tokio::sync::{mpsc, oneshot};
@@ -18,6 +19,7 @@ const CALL_MAX: Duration = Duration::from_secs(9);
 const ANSWER_BYTES_MAX: usize = 1 << 20;
 /// Hold calls on their way to the reactor. Further ones wait.
 const HOLDS_MAX: usize = 16;
+const UNKNOWN_CALL: &str = "the daemon does not know this call: upgrade it";
 
 type HoldRequest = (HoldCall, oneshot::Sender<HoldState>);
 
@@ -44,7 +46,7 @@ impl Calls {
                 .await
                 .unwrap_or_else(|_| failed(FailureKind::Unavailable, "the daemon has not answered in time")),
             // The parser's message may quote a secret.
-            Err(_) => failed(FailureKind::Unsupported, "the daemon does not know this call: upgrade it"),
+            Err(_) => failed(FailureKind::Unsupported, UNKNOWN_CALL),
         };
         let encode = |answer: &Answer| serde_json::to_vec(answer).expect("all keys of an answer are strings");
         let mut answer = encode(&answer);
@@ -56,7 +58,7 @@ impl Calls {
 
     async fn dispatch(&self, call: Call) -> Answer {
         match call {
-            Call::Job(job) => Answer::Job(Box::new(self.mover.ask(&job).await)),
+            Call::Job(job) | Call::ExtendedJob(job) => Answer::Job(Box::new(self.mover.ask(&job).await)),
             Call::Cancel(name) => {
                 self.mover.cancel(&name).await;
                 Answer::Done
@@ -65,6 +67,7 @@ impl Calls {
                 .await
                 .map_or_else(Answer::Failed, Answer::Changes),
             Call::Hold(call) => Answer::Hold(self.hold(call).await.unwrap_or(HoldState::Broken)),
+            _ => failed(FailureKind::Unsupported, UNKNOWN_CALL),
         }
     }
 

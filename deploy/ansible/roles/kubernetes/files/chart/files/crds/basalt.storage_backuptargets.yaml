@@ -60,8 +60,9 @@ spec:
                     0
               credentialsSecret:
                 description: |-
-                  Name of a Secret in Basalt's namespace with `AWS_ACCESS_KEY_ID` and `AWS_SECRET_ACCESS_KEY`, and
-                  optionally `AWS_SESSION_TOKEN` and `ca.crt`. Running backups pick up its changes.
+                  Name of a Secret in Basalt's namespace with `AWS_ACCESS_KEY_ID` and `AWS_SECRET_ACCESS_KEY`,
+                  `GOOGLE_SERVICE_ACCOUNT_KEY`, `AZURE_STORAGE_KEY` or `AZURE_STORAGE_SAS_TOKEN`. It may also have
+                  `AWS_SESSION_TOKEN`, `PROXY_USERNAME`, `PROXY_PASSWORD` and `ca.crt`. Running backups pick up changes.
                 maxLength: 253
                 nullable: true
                 type: string
@@ -69,13 +70,54 @@ spec:
                 - message: spec.credentialsSecret must be the name of a Secret in Basalt's namespace
                   rule: self.matches('^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$')
               endpoint:
-                description: "Address of an S3-compatible server, such as `https://s3.example.com:9000`. Absent: Amazon S3."
+                description: "Address of the server, such as `https://s3.example.com:9000`. Absent: that of the public cloud."
                 maxLength: 512
                 nullable: true
                 type: string
                 x-kubernetes-validations:
                 - message: "spec.endpoint must begin with https:// or http://, and have no credentials: for example https://s3.example.com:9000"
                   rule: self.matches('^https?://[^@?# ]+$')
+              identity:
+                description: |-
+                  Source of short-lived credentials, which replace the keys in `credentialsSecret`. Absent: no token
+                  service and no metadata service is asked.
+                nullable: true
+                properties:
+                  endpoint:
+                    description: "Address of the token service or the metadata service. Absent: that of the public cloud."
+                    maxLength: 512
+                    nullable: true
+                    type: string
+                    x-kubernetes-validations:
+                    - message: >-
+                        spec.identity.endpoint must begin with https:// or http://, and have no
+                        credentials
+                      rule: self.matches('^https?://[^@?# ]+$')
+                  role:
+                    description: |-
+                      For a web identity: the ARN of a role of AWS, the provider of a workload identity pool of Google, or a
+                      client id of Azure. For an instance of Azure: the client id of one of its identities.
+                    maxLength: 2048
+                    minLength: 1
+                    nullable: true
+                    type: string
+                  source:
+                    description: |-
+                      `WebIdentity`: the cloud trusts the ServiceAccount `basalt-backups`. `Instance`: each node has the
+                      role of its machine.
+                    enum:
+                    - WebIdentity
+                    - Instance
+                    type: string
+                  tenant:
+                    description: Tenant of a web identity of Azure.
+                    maxLength: 253
+                    minLength: 1
+                    nullable: true
+                    type: string
+                required:
+                - source
+                type: object
               keySecret:
                 description: |-
                   Name of a Secret in Basalt's namespace whose entry `key` is the backup key. Encrypted volumes need it,
@@ -86,6 +128,14 @@ spec:
                 x-kubernetes-validations:
                 - message: spec.keySecret must be the name of a Secret in Basalt's namespace
                   rule: self.matches('^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$')
+              proxy:
+                description: "HTTP proxy for the store and the token service, such as `http://proxy.example.com:3128`. Absent: none."
+                maxLength: 512
+                nullable: true
+                type: string
+                x-kubernetes-validations:
+                - message: "spec.proxy must begin with http://, and have no credentials: put PROXY_USERNAME and PROXY_PASSWORD into the Secret"
+                  rule: self.matches('^http://[^@?# ]+$')
               readOnly:
                 default: false
                 description: >-
@@ -93,20 +143,32 @@ spec:
                   deletes there.
                 type: boolean
               region:
-                description: "Region of the bucket. Absent: `us-east-1`."
+                description: "Region of an S3 bucket. Absent: `us-east-1`."
                 maxLength: 64
                 minLength: 1
                 nullable: true
                 type: string
               url:
-                description: "`s3://bucket/prefix`, or `file:///path` for a folder that all nodes share. Immutable."
+                description: |-
+                  `s3://bucket/prefix`, `gs://bucket/prefix`, `az://account/container/prefix`, or `file:///path` for a
+                  folder that all nodes share. Immutable.
                 maxLength: 512
                 type: string
                 x-kubernetes-validations:
                 - message: >-
-                    spec.url must be s3://bucket, s3://bucket/prefix or file:///path; a server's
-                    address belongs in spec.endpoint
-                  rule: self.matches('^(s3://[-._A-Za-z0-9]+(/[^?#]*)?|file:///[^?#]+)$')
+                    spec.url must be s3://bucket/prefix, gs://bucket/prefix,
+                    az://account/container/prefix or file:///path; a server's address belongs in spec.endpoint
+                  rule: >-
+                    self.matches('^((s3:/|gs:/|az://[a-z0-9]+)/[-._A-Za-z0-9]+(/[^?#]*)?|file:///[^?#]+)$')
+              verifyEveryDays:
+                description: |-
+                  Days after which each Backup is read and verified again, within `bandwidth`. 0 turns that off.
+                  Absent: 7, or 0 for a read-only target.
+                format: uint32
+                maximum: 3650.0
+                minimum: 0.0
+                nullable: true
+                type: integer
               virtualHosted:
                 description: >-
                   True to name the bucket in the host name instead of the path, as some stores
@@ -191,8 +253,12 @@ spec:
           rule: self.metadata.name.size() <= 63
         - message: "spec.url is immutable, because Backups refer to it: delete this BackupTarget and create it again, which deletes no backup"
           rule: self.spec.url == oldSelf.spec.url
-        - message: "spec.credentialsSecret is required for S3: name a Secret with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
-          rule: "!self.spec.url.startsWith('s3:') || has(self.spec.credentialsSecret)"
+        - message: "spec.credentialsSecret is required for S3, Google Cloud Storage and Azure: name a Secret with the keys, or set spec.identity"
+          rule: >-
+            self.spec.url.startsWith('file:') || has(self.spec.credentialsSecret) ||
+            has(self.spec.identity)
+        - message: "spec.identity and spec.proxy do not apply to a folder: leave them out"
+          rule: "!self.spec.url.startsWith('file:') || (!has(self.spec.identity) && !has(self.spec.proxy))"
         - message: "spec.endpoint, spec.region and spec.credentialsSecret do not apply to a folder: leave them out"
           rule: "!self.spec.url.startsWith('file:') || (!has(self.spec.endpoint) && !has(self.spec.region) && !has(self.spec.credentialsSecret))"
     served: true

@@ -1,0 +1,71 @@
+//! Result of the verification of a history.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use crate::{BackupPage, Outcome};
+
+/// Most messages of a verdict, so that 10,000 backups fit one answer. Further backups get [`UNNAMED`].
+const CAUSES_MAX: usize = 256;
+const UNNAMED: &str = "one of its objects is damaged: `kubectl basalt backup verify` names it";
+
+/// State of each backup that a verification has judged.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Verdict {
+    /// Index of the cause, for a damaged backup.
+    backups: BTreeMap<Uuid, Option<usize>>,
+    causes: Vec<String>,
+}
+
+impl Verdict {
+    /// Adds a backup that is intact, or has the damage that a message names.
+    pub fn add(&mut self, backup: Uuid, state: Result<(), String>) {
+        let cause = state.err().map(|cause| {
+            self.causes.iter().position(|known| *known == cause).unwrap_or_else(|| {
+                let index = self.causes.len();
+                self.causes.extend((index < CAUSES_MAX).then_some(cause));
+                index
+            })
+        });
+        self.backups.insert(backup, cause);
+    }
+
+    /// Returns the state of a backup, if it was judged.
+    #[must_use]
+    pub fn of(&self, backup: Uuid) -> Option<Result<(), &str>> {
+        let cause = self.backups.get(&backup)?;
+        Some(cause.map_or(Ok(()), |index| Err(self.causes.get(index).map_or(UNNAMED, String::as_str))))
+    }
+
+    /// Makes the outcome of a job: an empty page with the verdict as its token. A released enum gains no
+    /// variant.
+    #[must_use]
+    pub fn to_outcome(&self) -> Outcome {
+        Outcome::Page(BackupPage { next: Some(serde_json::json!(self).to_string()), ..BackupPage::default() })
+    }
+
+    /// Reads an outcome of [`Self::to_outcome`].
+    #[must_use]
+    pub fn from_outcome(outcome: &Outcome) -> Option<Self> {
+        let Outcome::Page(page) = outcome else { return None };
+        serde_json::from_str(page.next.as_ref()?).ok()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_verdict_on_the_longest_history_fits_one_answer() {
+        let mut verdict = Verdict::default();
+        verdict.add(Uuid::nil(), Ok(()));
+        (1..10_000).for_each(|number| verdict.add(Uuid::from_u128(number), Err(format!("{number:1000}"))));
+        assert!(serde_json::to_vec(&verdict.to_outcome()).unwrap().len() < 1 << 20);
+        let read = Verdict::from_outcome(&verdict.to_outcome()).unwrap();
+        let states = [0, 7, 9999, 10_000].map(|it| Some(read.of(Uuid::from_u128(it))?.map_err(str::trim)));
+        assert_eq!(states, [Some(Ok(())), Some(Err("7")), Some(Err(UNNAMED)), None]);
+    }
+}
