@@ -26,7 +26,7 @@ pub(super) struct ClaimArguments {
     pub(super) claim: Option<String>,
     /// StorageClass of the claim [default: as in the backup, else Basalt's default or only class]
     #[arg(long, value_name = "NAME", requires = "claim")]
-    class: Option<String>,
+    pub(super) class: Option<String>,
     /// Volume mode of the claim [default: as in the backup, else Filesystem]
     #[arg(long, requires = "claim", value_parser = ["Filesystem", "Block"])]
     pub(super) volume_mode: Option<String>,

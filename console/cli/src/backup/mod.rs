@@ -10,6 +10,7 @@ mod lifecycle;
 mod objects;
 mod read;
 mod restore;
+mod restore_claims;
 mod standbys;
 mod target;
 
@@ -30,6 +31,8 @@ pub(crate) enum BackupCommand {
     Export(read::ExportArguments),
     /// Create a volume, a claim or a standby from a backup
     Restore(restore::RestoreArguments),
+    /// Restore all claims of some namespaces, or of a cluster, from their newest backups
+    RestoreClaims(restore_claims::RestoreClaimsArguments),
     /// Turn a standby into a volume; this cannot be undone
     Promote(restore::PromoteArguments),
     /// Delete a backup from its store; this cannot be undone
@@ -44,6 +47,7 @@ pub(crate) async fn run(settings: &Settings, command: BackupCommand, format: For
         BackupCommand::Verify(asked) => read::verify(settings, asked, format).await,
         BackupCommand::Export(asked) => read::export(settings, asked, format).await,
         BackupCommand::Restore(asked) => restore::restore(settings, asked, format).await,
+        BackupCommand::RestoreClaims(asked) => restore_claims::run(settings, asked, format).await,
         BackupCommand::Promote(asked) => restore::promote(settings, asked, format).await,
         BackupCommand::Delete(asked) => lifecycle::delete(settings, asked, format).await,
     }

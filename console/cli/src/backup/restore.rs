@@ -12,11 +12,15 @@ use super::catalogue::{Catalogue, document, title, warn_of_holes};
 use super::claim::{Claim, ClaimArguments};
 use super::objects::{Objects, connect, fresh_name, is_ready, name_of, state, text};
 use super::{report, target};
+use crate::kubernetes::Kubernetes;
 use crate::output::{Format, parse_bytes};
 use crate::settings::Settings;
 use crate::wait::WaitArguments;
 
-#[derive(Debug, clap::Args)]
+/// Annotation of a restored Volume with its claim.
+pub(super) const CLAIM_ANNOTATION: &str = "basalt.storage/claim";
+
+#[derive(Debug, Default, clap::Args)]
 pub(crate) struct RestoreArguments {
     /// Id or name of the backup; a volume or NAMESPACE/CLAIM stands for its newest
     backup: String,
@@ -68,32 +72,10 @@ pub(super) async fn restore(
 ) -> anyhow::Result<()> {
     let kubernetes = connect(settings).await?;
     let target = target::find(settings, asked.target.as_deref()).await?;
-    // Below this level a rollback is possible, whose operator would create the volume empty.
-    let (level, needed) = (settings.client().await?.cluster_status().await?.level, FeatureLevel::BACKUPS);
-    ensure!(
-        level >= needed,
-        "a restore needs feature level {needed}: finish the upgrade, and raise the level"
-    );
+    check_level(settings).await?;
     let backup = find(settings, &target, &asked.backup).await?;
-    warn_of_holes(&backup);
-    let claim = asked.claim.resolve(&kubernetes, &backup.description).await?;
-    let volume = asked.object(&target, &backup, claim.as_ref())?;
-    let (name, volumes) = (name_of(&volume), Objects::of::<Volume>(&kubernetes));
-    // The dry run finds a missing namespace or right, and a name that is taken, before anything exists.
-    for dry_run in [true, false] {
-        let stored = volumes.create(&volume, dry_run).await?;
-        ensure!(
-            stored["spec"]["restore"].is_object(),
-            "the definition of Volume knows no restore: upgrade the CRDs"
-        );
-        if let Some(claim) = &claim {
-            let created = claim.create(&kubernetes, &volume, &backup.description, dry_run).await;
-            created.with_context(|| match dry_run {
-                true => "nothing was created".to_owned(),
-                false => format!("volume {name} lacks its claim, which `backup promote {name} --claim` adds"),
-            })?;
-        }
-    }
+    let name = &asked.create(&kubernetes, &target, &backup, false).await?;
+    let volumes = Objects::of::<Volume>(&kubernetes);
     let is_done = if asked.standby { has_data } else { is_ready };
     asked
         .wait
@@ -169,7 +151,57 @@ pub(super) async fn promote(
     report(format, &result(&volume, &asked.claim), &words)
 }
 
+/// Refuses a cluster that cannot restore yet.
+pub(super) async fn check_level(settings: &Settings) -> anyhow::Result<()> {
+    // Below this level a rollback is possible, whose operator would create the volume empty.
+    let (level, needed) = (settings.client().await?.cluster_status().await?.level, FeatureLevel::BACKUPS);
+    ensure!(
+        level >= needed,
+        "a restore needs feature level {needed}: finish the upgrade, and raise the level"
+    );
+    Ok(())
+}
+
 impl RestoreArguments {
+    /// Returns the arguments of `restore --claim`.
+    pub(super) fn of_claim(claim: &str, class: Option<String>) -> Self {
+        let mut asked = Self::default();
+        (asked.claim.claim, asked.claim.class) = (Some(claim.to_owned()), class);
+        asked
+    }
+
+    /// Creates the Volume and its claim, and returns the Volume's name.
+    pub(super) async fn create(
+        &self,
+        kubernetes: &Kubernetes,
+        target: &Value,
+        backup: &BackupInfo,
+        only_check: bool,
+    ) -> anyhow::Result<String> {
+        warn_of_holes(backup);
+        let claim = self.claim.resolve(kubernetes, &backup.description).await?;
+        let volume = self.object(target, backup, claim.as_ref())?;
+        let (name, volumes) = (name_of(&volume), Objects::of::<Volume>(kubernetes));
+        // The dry run finds a missing namespace or right, and a name that is taken, before anything exists.
+        for dry_run in [true, false].into_iter().filter(|dry_run| *dry_run || !only_check) {
+            let stored = volumes.create(&volume, dry_run).await?;
+            ensure!(
+                stored["spec"]["restore"].is_object(),
+                "the definition of Volume knows no restore: upgrade the CRDs"
+            );
+            if let Some(claim) = &claim {
+                let created = claim.create(kubernetes, &volume, &backup.description, dry_run).await;
+                created.with_context(|| match dry_run {
+                    true => "nothing was created".to_owned(),
+                    false => {
+                        format!("volume {name} lacks its claim, which `backup promote {name} --claim` adds")
+                    }
+                })?;
+            }
+        }
+        Ok(name.to_owned())
+    }
+
     /// Returns the Volume. Flags come before the parameters of the claim's class.
     fn object(
         &self,
@@ -209,7 +241,7 @@ impl RestoreArguments {
             json!({"name": name, "annotations": {ORIGIN_ANNOTATION: json!(backup.description).to_string()}});
         metadata["labels"] = json!(saved.labels);
         if let Some(claim) = &self.claim.claim {
-            metadata["annotations"]["basalt.storage/claim"] = json!(claim);
+            metadata["annotations"][CLAIM_ANNOTATION] = json!(claim);
             metadata["labels"]["velero.io/exclude-from-backup"] = json!("true");
         }
         Ok(json!({"metadata": metadata, "spec": spec}))

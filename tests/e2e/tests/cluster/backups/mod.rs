@@ -1,5 +1,6 @@
 //! Backups, restores and standbys, driven with `kubectl basalt backup`.
 
+pub(super) mod bad_day;
 mod rig;
 
 use std::fs;
@@ -155,6 +156,12 @@ pub(super) fn damage_is_named(cluster: &Cluster) {
     });
     assert!(site.status("volumes", "restored", |_| true)["nqn"].is_null());
     site.delete("bv restored");
+
+    site.kubectl("annotate bbt store basalt.storage/verification=now");
+    site.status("backups", "first", |status| status["conditions"][0]["reason"] == "BackupDamaged");
+    site.finish("create original --name=second");
+    store.backup("verify second").unwrap();
+    site.delete("bbk second");
 
     // A backup without an object is deleted by its id.
     site.kubectl(r#"patch bbk first --type=merge --patch={"spec":{"reclaimPolicy":"Retain"}}"#);
