@@ -47,12 +47,22 @@ def read_document(path: Path, *versions: int) -> dict[str, Any]:
     return dict(json.loads(body))
 
 
+def read_runs(heads: list[Path]) -> dict[str, int]:
+    """Returns the run of each backup. A damaged head may have published a run of the head before it."""
+    checksum, _, rest = heads[-1].read_bytes().partition(b" ")
+    if checksum == hashlib.sha256(rest).hexdigest().encode() or len(heads) == 1:
+        return {entry["id"]: entry["run"] for entry in read_document(heads[-1], 1)["backups"]}
+    print(f"{heads[-1]} is damaged; the head before it is used", file=sys.stderr)
+    earlier = read_document(heads[-2], 1)
+    return {entry["id"]: entry["run"] for entry in earlier["backups"] + earlier["pending"]}
+
+
 def read_manifest(history: Path, backup: str) -> dict[str, Any]:
     """Returns the manifest of a published backup."""
     heads = sorted(history.glob("head/" + "[0-9]" * 10))
     if not heads:
         sys.exit(f"{history} has no head; check the folder and the backup's id")
-    runs = {entry["id"]: entry["run"] for entry in read_document(heads[-1], 1)["backups"]}
+    runs = read_runs(heads)
     if backup not in runs:
         sys.exit("\n".join(["no such backup; the history has:", *(f"{history.name}.{it}" for it in runs)]))
     return read_document(history / f"manifests/{runs[backup]:010}", 1, 2)

@@ -8,7 +8,7 @@ mod mark;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use basalt_calls::{BackupId, Failure};
+use basalt_calls::{BackupId, Failure, FailureKind};
 use basalt_clock::{mark, planted};
 use futures::future::try_join_all;
 use uuid::Uuid;
@@ -23,8 +23,6 @@ use crate::{Result, Store, reserve};
 /// Bytes by which the dead items of a pack may exceed its live ones. Beyond that, the pack is compacted.
 pub const DEAD_BYTES_IGNORED: u64 = 16 << 10;
 
-/// Most tombstones of a head. A further one replaces the oldest.
-const TOMBSTONES_MAX: usize = 64;
 /// Packs that one walk of the index judges, and items that one walk gathers for compaction. More of either
 /// take further walks.
 const PACKS_PER_WALK: usize = 200_000;
@@ -37,13 +35,22 @@ const ITEMS_PER_WALK: usize = 200_000;
 /// `Damaged` if another backup's index is unreadable: this backup is then gone, but its space is not freed.
 /// `Unavailable` if the target is an incomplete copy. Otherwise the store's failure.
 pub async fn delete(store: &dyn Store, id: BackupId) -> Result<()> {
+    delete_among(store, id, &[]).await
+}
+
+/// Like [`delete`], while the caller also deletes the backups `others` of the history. A full store cannot
+/// record that, and may need several deletions before it takes a write.
+///
+/// # Errors
+/// Those of [`delete`].
+pub async fn delete_among(store: &dyn Store, id: BackupId, others: &[Uuid]) -> Result<()> {
     let history = History { store, id: id.history };
     if unless_full(commit_and_collect(history, id.backup).await)? {
         return Ok(());
     }
     store.delete(reserve::KEY).await?;
     if !unless_full(commit_and_collect(history, id.backup).await)? {
-        Box::pin(free_before_commit(history, id.backup)).await?;
+        Box::pin(free_before_commit(history, id.backup, others)).await.map_err(blame_fullness)?;
         commit_and_collect(history, id.backup).await.map_err(advise_if_full)?;
     }
     unless_full(reserve::keep_reserve(store).await).map(drop)
@@ -57,6 +64,13 @@ fn unless_full(result: Result<()>) -> Result<bool> {
     }
 }
 
+fn blame_fullness(failure: Failure) -> Failure {
+    if !is_damage(&failure) {
+        return failure;
+    }
+    Failure::new(FailureKind::NoSpace, format!("the store is full, and nothing can be freed while {failure}"))
+}
+
 fn advise_if_full(mut failure: Failure) -> Failure {
     if is_full(&failure) {
         failure.message += ", as by deleting more of the oldest backups; this deletion then ends by itself";
@@ -68,25 +82,39 @@ fn advise_if_full(mut failure: Failure) -> Failure {
 ///
 /// A run inherits only from the newest backup of the head that it succeeds. So no later run reuses a backup
 /// whose manifest was gone before a head was read in which it is not the newest.
-async fn free_before_commit(history: History<'_>, id: Uuid) -> Result<()> {
-    let older = history.head().await?.backups.into_iter().rev().skip(1).find(|entry| entry.id == id);
-    let Some(entry) = older else { return Ok(()) };
-    history.store.delete(&history.key("manifests", entry.run)).await?;
-    let known = history.head().await?.backups;
-    let stored = history.numbers("manifests").await?;
-    let mut gone: BTreeSet<_> =
-        known.iter().map(|it| it.run).filter(|run| stored.binary_search(run).is_err()).collect();
-    let mut head = history.head().await?;
-    if let Some(newest) = head.backups.last() {
-        gone.remove(&newest.run);
-    }
-    // Only the oldest backups count as half deleted. Another manifest may not have been copied yet.
-    let mut later = head.backups.iter().map(|it| it.run).skip_while(|run| gone.contains(run));
-    if later.any(|run| run != entry.run && gone.contains(&run)) {
+async fn free_before_commit(history: History<'_>, id: Uuid, others: &[Uuid]) -> Result<()> {
+    let mut head = without_half_deleted(history, id, others).await?;
+    if !head.is_stored() || head.backups.last().is_none_or(|newest| newest.id == id) {
         return Ok(());
     }
+    if let Some(entry) = head.entry(id) {
+        // Dry run: the backup stays whole if damage would stop the collection.
+        head.backups.retain(|other| other.id != id);
+        if !planted!("backup-manifest-deleted-in-vain") {
+            mark::walk(&Reader::new(history), &roots(history, &head).await?, &mut |_| ()).await?;
+        }
+        history.store.delete(&history.key("manifests", entry.run)).await?;
+        head = without_half_deleted(history, id, others).await?;
+    }
+    mark!("backup-freed-before-commit");
+    if head.is_stored() { collect(history, &head, Compaction::Skip).await } else { Ok(()) }
+}
+
+/// Reads the head, and leaves out the older backups that are being deleted and have no manifest. Any other
+/// missing manifest is damage, and may come back.
+async fn without_half_deleted(history: History<'_>, id: Uuid, others: &[Uuid]) -> Result<Head> {
+    let mut gone = history.head().await?.backups;
+    gone.retain(|it| {
+        it.id == id || others.contains(&it.id) || planted!("backup-lost-manifest-taken-for-deleted")
+    });
+    let stored = history.numbers("manifests").await?;
+    let gone =
+        BTreeSet::from_iter(gone.iter().map(|it| it.run).filter(|run| stored.binary_search(run).is_err()));
+    let mut head = history.head().await?;
+    let newest = head.backups.pop();
     head.backups.retain(|entry| !gone.contains(&entry.run));
-    collect(history, &head, Compaction::Skip).await
+    head.backups.extend(newest);
+    Ok(head)
 }
 
 async fn commit_and_collect(history: History<'_>, id: Uuid) -> Result<()> {
@@ -104,15 +132,12 @@ async fn commit_and_collect(history: History<'_>, id: Uuid) -> Result<()> {
 async fn unpublish(history: History<'_>, id: Uuid) -> Result<Head> {
     let last_run = history.last_run_with_packs().await?;
     for _ in 0..TRIES_MAX {
-        let mut head = history.head().await?;
+        let mut head = history.committed_head().await?;
         history.check_complete(head.number, last_run)?;
         if head.deleted.contains(&id) {
             return Ok(head);
         }
-        head.backups.retain(|entry| entry.id != id);
-        head.pending.retain(|run| run.id != id || planted!("backup-deletion-spares-run"));
-        head.deleted.push(id);
-        head.deleted.drain(..head.deleted.len().saturating_sub(TOMBSTONES_MAX));
+        head.remove(id);
         if history.propose(&head).await? && planted!("backup-create-believed") {
             return Ok(Head { number: head.number + 1, ..head });
         }
@@ -125,14 +150,7 @@ async fn collect(history: History<'_>, head: &Head, compaction: Compaction) -> R
     history.prune("manifests", &|run| !head.is_open(run) && !published.contains(&run)).await?;
     history.prune("checkpoints", &|run| !head.is_open(run)).await?;
     history.prune_heads(head).await?;
-    let mut roots = BTreeSet::new();
-    if !planted!("backup-parent-not-pinned") {
-        roots.extend(head.pending.iter().filter_map(|run| run.start.root));
-    }
-    for entries in head.backups.chunks(REQUESTS_MAX) {
-        let manifests = try_join_all(entries.iter().map(|entry| history.manifest(*entry))).await?;
-        roots.extend(manifests.iter().filter_map(|manifest| manifest.root));
-    }
+    let roots = roots(history, head).await?;
     let collector = Collector { history, reader: Reader::new(history), roots, compaction };
     let (mut folders, mut packs) = (history.numbers("packs").await?, Vec::new());
     while let Some(folder) = folders.pop() {
@@ -142,6 +160,18 @@ async fn collect(history: History<'_>, head: &Head, compaction: Compaction) -> R
         }
     }
     Ok(())
+}
+
+async fn roots(history: History<'_>, head: &Head) -> Result<BTreeSet<Pointer>> {
+    let mut roots = BTreeSet::new();
+    if !planted!("backup-parent-not-pinned") {
+        roots.extend(head.pending.iter().filter_map(|run| run.start.root));
+    }
+    for entries in head.backups.chunks(REQUESTS_MAX) {
+        let manifests = try_join_all(entries.iter().map(|entry| history.manifest(*entry))).await?;
+        roots.extend(manifests.iter().filter_map(|manifest| manifest.root));
+    }
+    Ok(roots)
 }
 
 /// Treatment of sparse packs. Only a committed head may compact: the names of copies rely on its live items.

@@ -4,6 +4,8 @@
 //! answer proves nothing: a repeated request finds its own object, and a late one succeeds on a number that
 //! was pruned. So every job loops: it loads the head, stops if that shows its change, and proposes otherwise.
 
+mod rebuild;
+
 use basalt_calls::{BackupId, BackupInfo, Failure};
 use basalt_clock::planted;
 use basalt_ids::VolumeId;
@@ -16,6 +18,7 @@ use crate::failure::{conflict, damaged, is_damage, missing, not_found};
 use crate::holes::Holes;
 use crate::pack::{Form, PackId};
 use crate::page::{Pointer, SIZE_MAX};
+use crate::suspects::Suspects;
 use crate::{Result, Store, document};
 
 pub(crate) const HISTORIES: &str = "histories";
@@ -25,6 +28,8 @@ pub(crate) const TRIES_MAX: usize = 16;
 pub(crate) const REQUESTS_MAX: usize = 16;
 /// Heads that are not pruned. A listing is not atomic, and must not miss the old and the new head alike.
 const HEADS_KEPT: u32 = 4;
+/// Most tombstones of a head. A further one replaces the oldest.
+const TOMBSTONES_MAX: usize = 64;
 
 /// State of a history.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -40,6 +45,12 @@ pub(crate) struct Head {
     pub(crate) pending: Vec<Run>,
     /// Tombstones: the ids that were deleted last.
     pub(crate) deleted: Vec<Uuid>,
+    /// Findings of the last verification.
+    #[serde(default, skip_serializing_if = "Suspects::is_empty")]
+    pub(crate) suspects: Suspects,
+    /// Number of the last head that was damaged. No run inherits from a backup that began before it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) rebuilt: Option<u32>,
 }
 
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
@@ -106,6 +117,30 @@ impl Document for Manifest {
 }
 
 impl Head {
+    /// Returns false for the substitute of a damaged head.
+    pub(crate) fn is_stored(&self) -> bool {
+        self.rebuilt != Some(self.number)
+    }
+
+    /// Returns the backup that a new run starts from.
+    pub(crate) fn parent(&self) -> Option<Entry> {
+        self.backups.last().copied().filter(|newest| Some(newest.run) > self.rebuilt)
+    }
+
+    pub(crate) fn publish(&mut self, entry: Entry) {
+        self.pending.retain(|run| run.id != entry.id);
+        self.backups.push(entry);
+        self.backups.sort_by_key(|entry| entry.taken_at_ms);
+    }
+
+    /// Replaces a backup, or its run, by a tombstone.
+    pub(crate) fn remove(&mut self, id: Uuid) {
+        self.backups.retain(|entry| entry.id != id);
+        self.pending.retain(|run| run.id != id || planted!("backup-deletion-spares-run"));
+        self.deleted.push(id);
+        self.deleted.drain(..self.deleted.len().saturating_sub(TOMBSTONES_MAX));
+    }
+
     pub(crate) fn entry(&self, id: Uuid) -> Option<Entry> {
         self.backups.iter().find(|entry| entry.id == id).copied()
     }
@@ -130,18 +165,25 @@ pub(crate) struct History<'a> {
 }
 
 impl History<'_> {
+    /// Reads the newest head, or rebuilds it if it is damaged.
     pub(crate) async fn head(self) -> Result<Head> {
         let mut listed = self.numbers("head").await?;
         for _ in 0..TRIES_MAX {
             let Some(&number) = listed.last() else { return Ok(Head::default()) };
             let key = self.key("head", number);
-            let head = document::read::<Head>(self.store, &key).await?;
+            let head = match document::read::<Head>(self.store, &key).await {
+                Err(failure) if is_damage(&failure) => match Box::pin(self.rebuild(number)).await {
+                    Err(second) if is_damage(&second) => Err(failure),
+                    rebuilt => rebuilt?.ok_or(failure),
+                },
+                head => head?.ok_or_else(|| missing(&key)),
+            };
             // Since the listing, the head may have been pruned, and a late proposal may have taken its name.
-            if head.is_none() || !planted!("backup-head-not-confirmed") {
+            if head.is_err() || !planted!("backup-head-not-confirmed") {
                 listed = self.numbers("head").await?;
             }
             if listed.last() == Some(&number) {
-                return Ok(Head { number, listed, ..head.ok_or_else(|| missing(&key))? });
+                return Ok(Head { number, listed, ..head? });
             }
         }
         Err(conflict())

@@ -22,20 +22,24 @@ mod probe;
 mod reader;
 mod reserve;
 mod restore;
+mod scan;
+mod suspects;
 #[cfg(test)]
 mod tests;
 mod tree;
 mod upload;
+mod verification;
 
 pub use catalogue::{describe, histories, list, survey};
-pub use collect::{DEAD_BYTES_IGNORED, delete};
+pub use collect::{DEAD_BYTES_IGNORED, delete, delete_among};
 pub use holes::BLOCK_BYTES;
 pub use page::CHUNK_BYTES;
 pub use ports::{Data, Reply, Sink, Source, Store};
 pub use probe::probe;
 pub use reserve::keep_reserve;
 pub use restore::{restore, verify};
-pub use upload::{backup, backup_in_packs};
+pub use upload::{backup, backup_in_packs, reads_at_most};
+pub use verification::verify_history;
 
 /// Receiver of a job's progress: the bytes of the volume that it has passed, and the volume's size.
 pub type Progress<'a> = &'a dyn Fn(u64, u64);

@@ -12,7 +12,7 @@ use futures::channel::oneshot;
 use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 
 use crate::Result;
-use crate::failure::{conflict, damaged, missing};
+use crate::failure::{conflict, damaged, is_damage, missing};
 use crate::history::{History, TRIES_MAX};
 use crate::pack::{self, Form, PackId};
 use crate::page::{self, CHUNK, CHUNK_BYTES, Page, Pointer, hash};
@@ -80,6 +80,33 @@ impl<'a> Reader<'a> {
         verdict.map_err(|bad| self.damage(&pointers[bad], forms[bad]))
     }
 
+    /// Reads items that ascend, and gives the content or the damage of each. `decode` returns `None` for a
+    /// damaged one.
+    pub(crate) async fn each<T>(
+        &self,
+        pointers: &[Pointer],
+        decode: fn(&[u8], &Pointer) -> Option<T>,
+    ) -> Result<Vec<Result<T>>> {
+        let group = |it: &Pointer| (it.pack, has_valid_length(it));
+        let packs = stream::iter(pointers.chunk_by(|left, right| group(left) == group(right)));
+        let reads = packs.map(|pointers| async move {
+            let items = if has_valid_length(&pointers[0]) {
+                self.read_pack(pointers).boxed_local().await
+            } else {
+                Err(self.damage(&pointers[0], Form::Original))
+            };
+            let check =
+                |(item, at): (&Item, _)| decode(item.bytes(), at).ok_or_else(|| self.damage(at, item.form));
+            match items {
+                Err(failure) if is_damage(&failure) => {
+                    Ok(pointers.iter().map(|_| Err(failure.clone())).collect())
+                }
+                items => items.map(|items| Vec::from_iter(items.iter().zip(pointers).map(check))),
+            }
+        });
+        reads.buffered(PACKS_IN_FLIGHT).try_concat().await
+    }
+
     /// Makes a compact copy of the items of one pack, which ascend.
     pub(crate) async fn compact(&self, pointers: &[Pointer]) -> Result<Vec<u8>> {
         let (mut copy, mut chunk) = (pack::emit_table(pointers), Vec::new());
@@ -100,7 +127,7 @@ impl<'a> Reader<'a> {
         pointers: &[Pointer],
         decode: &mut dyn FnMut(&[u8], &Pointer) -> bool,
     ) -> Result<Vec<Form>> {
-        if let Some(pointer) = pointers.iter().find(|it| !(1..=CHUNK).contains(&u64::from(it.length))) {
+        if let Some(pointer) = pointers.iter().find(|it| !has_valid_length(it)) {
             return Err(self.damage(pointer, Form::Original));
         }
         let mut sorted = pointers.to_vec();
@@ -189,4 +216,8 @@ impl<'a> Reader<'a> {
         let problem = format!("wrong checksum of the item at {}", pointer.offset);
         damaged(&self.history.pack_key(pointer.pack, form), &problem)
     }
+}
+
+fn has_valid_length(pointer: &Pointer) -> bool {
+    (1..=CHUNK).contains(&u64::from(pointer.length))
 }

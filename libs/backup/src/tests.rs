@@ -1,5 +1,7 @@
 //! Tests of costs, edge cases and the stored format. The simulator's scenario `backup` has the races.
 
+mod damage;
+
 use std::cell::Cell;
 use std::fs;
 use std::ops::Range;
@@ -236,16 +238,19 @@ fn backups_are_in_the_order_of_their_snapshots_whatever_the_clock_says() {
 
 #[test]
 fn a_full_store_keeps_the_packs_of_a_backup_whose_manifest_is_missing() {
-    let (rig, mut image) = (Rig::default(), MemoryImage::new(CHUNK));
-    for number in 1..=4 {
-        image.fill(0, &noise(number, CHUNK_BYTES));
-        rig.backup(&mut image, number);
+    for (lost, asked) in [(2, 1), (0, 2)] {
+        let (rig, mut image) = (Rig::default(), MemoryImage::new(CHUNK));
+        for number in 1..=4 {
+            image.fill(0, &noise(number, CHUNK_BYTES));
+            rig.backup(&mut image, number);
+        }
+        let lost = rig.keys("/manifests/").remove(lost);
+        rig.inner.objects.borrow_mut().remove(&lost);
+        rig.capacity.set(Some(0));
+        let (before, failure) = (rig.keys(""), block_on(delete(&rig, id(asked))).unwrap_err());
+        assert!(failure.kind == FailureKind::NoSpace && failure.message.contains(&lost), "{failure}");
+        assert_eq!(rig.keys(""), before);
     }
-    let (third, packs) = (rig.keys("/manifests/").remove(2), rig.keys("/packs/"));
-    rig.inner.objects.borrow_mut().remove(&third);
-    rig.capacity.set(Some(0));
-    assert_eq!(block_on(delete(&rig, id(1))).unwrap_err().kind, FailureKind::NoSpace);
-    assert_eq!(rig.keys("/packs/"), packs);
 }
 
 #[test]
@@ -260,7 +265,8 @@ fn a_full_store_deletes() {
     for number in [3, 1] {
         assert_eq!(block_on(delete(&rig, id(number))).unwrap_err().kind, FailureKind::NoSpace);
     }
-    assert_eq!(block_on(delete(&rig, id(2))).unwrap_err().kind, FailureKind::Damaged, "1 is half deleted");
+    let second = block_on(delete_among(&rig, id(2), &[id(1).backup]));
+    assert_eq!(second.unwrap_err().kind, FailureKind::Damaged, "1 is half deleted");
     [1, 2].into_iter().for_each(|number| block_on(delete(&rig, id(number))).unwrap());
     rig.assert_holds(3, &image);
 
@@ -321,7 +327,7 @@ fn damage_hides_no_healthy_backup_and_makes_no_older_one_the_newest() {
     let (rig, mut image) = (Rig::default(), MemoryImage::new(CHUNK));
     let [first, second, _] = [1, 2, 3].map(|number| rig.backup(&mut image, number));
     let manifest = rig.keys("/manifests/").pop().unwrap();
-    let [one, other] = [1, 2].map(|it| format!("histories/{}/head/0000000001", VolumeId::from_random(it)));
+    let [one, other] = [1, 2].map(|it| format!("histories/{}/head/0000000002", VolumeId::from_random(it)));
     let (healthy, bad) = ([second, first], [manifest, one, other]);
     bad.iter().for_each(|key| block_on(rig.put(key, Vec::new())).unwrap());
     for limit in 1..=6 {
@@ -420,7 +426,10 @@ fn example() -> (Rig, MemoryImage, BackupInfo) {
 #[test]
 fn every_damaged_object_is_named() {
     let (rig, ..) = example();
-    let head = rig.keys("/head/").pop();
+    // With its predecessor, the head would be rebuilt.
+    let mut heads = rig.keys("/head/");
+    let head = heads.pop();
+    block_on(rig.inner.put(&heads.pop().unwrap(), Vec::new())).unwrap();
     for key in [rig.keys("/packs/"), rig.keys("/manifests/")].concat().into_iter().chain(head) {
         let good = rig.inner.objects.borrow()[&key].clone();
         let mut flipped = good.clone();
@@ -484,6 +493,9 @@ fn the_python_script_restores_the_same_images() {
         fs::write(path, bytes).unwrap();
     }
     for id in (1..=6).map(id) {
+        if id == self::id(6) {
+            fs::write(folder.path().join(rig.keys("/head/").pop().unwrap()), "rot").unwrap();
+        }
         let file = folder.path().join(id.to_string());
         let mut script = Command::new("python3");
         script.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/restore_image.py")).arg("--ciphertext");

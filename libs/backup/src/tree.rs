@@ -7,6 +7,7 @@ use crate::Result;
 use crate::pack::PackWriter;
 use crate::page::{Page, Pointer, ROOT_LEVEL, SLOTS, span};
 use crate::reader::Reader;
+use crate::suspects::Ranges;
 
 /// Changed pages at which a pack is closed, however little data it has.
 const DIRTY_PAGES_MAX: usize = 2048;
@@ -19,11 +20,14 @@ pub(crate) struct Tree {
     pages: BTreeMap<Place, Box<Page>>,
     /// Changed pages, with all pages above them.
     dirty: BTreeSet<Place>,
+    /// Chunks whose items are dropped when they are reached.
+    damage: Ranges,
 }
 
 impl Tree {
-    pub(crate) fn new(root: Option<Pointer>) -> Self {
-        Self { root, pages: BTreeMap::new(), dirty: BTreeSet::new() }
+    /// Opens a tree. The caller must set or clear every chunk of `damage`.
+    pub(crate) fn new(root: Option<Pointer>, damage: Ranges) -> Self {
+        Self { root, pages: BTreeMap::new(), dirty: BTreeSet::new(), damage }
     }
 
     /// Loads the pages above `chunks` and above the chunk before `position`, and drops earlier clean pages. A
@@ -35,6 +39,7 @@ impl Tree {
             let mut places: Vec<_> = [edge].iter().chain(chunks).map(|chunk| place(level, *chunk)).collect();
             places.dedup();
             places.retain(|at| !self.pages.contains_key(at));
+            places.iter().for_each(|at| self.drop_if_damaged(*at));
             let pointers: Vec<_> = places.iter().filter_map(|at| *self.slot(*at)).collect();
             let mut pages = reader.pages(&pointers).await?.into_iter();
             for at in places {
@@ -42,6 +47,7 @@ impl Tree {
                 self.pages.insert(at, Box::new(page));
             }
         }
+        chunks.iter().for_each(|chunk| self.drop_if_damaged((0, *chunk)));
         Ok(())
     }
 
@@ -82,6 +88,12 @@ impl Tree {
             *self.slot(at) = pack.add_page(&self.pages[&at]);
         }
         self.root
+    }
+
+    fn drop_if_damaged(&mut self, at: Place) {
+        if self.damage.covers(at.1..at.1 + span(at.0)) {
+            self.replace(at, None);
+        }
     }
 
     fn replace(&mut self, at: Place, pointer: Option<Pointer>) {

@@ -7,15 +7,17 @@
 //! A head says nothing of holes, so that older releases still read it. It names no base and no position for a
 //! tree that has any, and a run that resumes from it compares every chunk.
 
+mod start;
 mod transfer;
 
 use basalt_calls::{BackupInfo, BackupOrder, Failure, FailureKind};
 use basalt_clock::{mark, planted};
 use uuid::Uuid;
 
+use self::start::Start;
 use self::transfer::{Stop, Transfer};
 use crate::failure::{conflict, is_damage};
-use crate::history::{Checkpoint, Entry, Head, History, Manifest, Run, TRIES_MAX};
+use crate::history::{Checkpoint, Entry, Head, History, Manifest, TRIES_MAX};
 use crate::holes::Holes;
 use crate::pack::PACK_BYTES;
 use crate::page::{CHUNK, SIZE_MAX};
@@ -61,55 +63,76 @@ pub async fn backup_in_packs(
     let transfer =
         Transfer { history, source, size: info.size, progress, pack_bytes: pack_bytes.min(PACK_BYTES) };
     let mut broken = None;
-    while let Some((run, parent)) = begin(history, &info, Uuid::from_u128(nonce), broken).await? {
-        let parent = parent.filter(|parent| parent.root == run.start.root);
-        match Box::pin(transfer.run(run, parent.as_ref())).await {
-            Ok(end) => return publish(history, run, info, end).await,
-            Err(Stop::Index(failure)) if is_damage(&failure) && broken.is_none() => broken = Some(run.number),
+    while let Some(start) = begin(history, &info, Uuid::from_u128(nonce), broken).await? {
+        match Box::pin(transfer.run(&start)).await {
+            Ok(end) => return publish(history, &start, info, end).await,
+            Err(Stop::Index(failure)) if is_damage(&failure) && broken.is_none() => {
+                broken = Some(start.run.number)
+            }
             Err(Stop::Index(failure) | Stop::Data(failure)) => return Err(failure),
         }
     }
     Ok(history.find(info.id.backup).await?.info)
 }
 
+/// Tells whether the rest of a backup would read at most `bytes` of its snapshot. Changes nothing.
+///
+/// # Errors
+/// `Damaged`, or the failure of the store or the source.
+pub async fn reads_at_most(
+    store: &dyn Store,
+    source: &dyn Source,
+    info: &BackupInfo,
+    bytes: u64,
+) -> Result<bool> {
+    let history = History { store, id: info.id.history };
+    let start = Start::new(history, &history.head().await?, info, Uuid::nil()).await?;
+    let (mut plan, mut chunks) = (start.plan(source, info.size), 0);
+    while chunks <= bytes / CHUNK {
+        match plan.window().await?.len() {
+            0 => return Ok(true),
+            more => chunks += more as u64,
+        }
+    }
+    Ok(false)
+}
+
 /// Commits a new run, unless the backup is published. It starts from nothing if it replaces the run `broken`,
-/// whose tree is damaged. Returns the run, and its parent if that has holes.
+/// whose tree is damaged.
 async fn begin(
     history: History<'_>,
     info: &BackupInfo,
     nonce: Uuid,
     broken: Option<u32>,
-) -> Result<Option<(Run, Option<Manifest>)>> {
-    let (id, mut parent) = (info.id.backup, None);
+) -> Result<Option<Start>> {
+    let (id, mut proposed) = (info.id.backup, None::<Start>);
     let last_run = history.last_run_with_packs().await?;
     for _ in 0..TRIES_MAX {
-        let mut head = history.head().await?;
+        let mut head = history.committed_head().await?;
         history.check_complete(head.number, last_run)?;
         if head.entry(id).is_some() {
             return Ok(None);
         }
         let own = head.run(id).filter(|run| run.nonce == nonce);
-        if own.is_some_and(|run| Some(run.number) != broken) {
-            return Ok(own.map(|run| (run, parent)));
+        if let Some(run) = own.filter(|run| Some(run.number) != broken) {
+            return Ok(proposed.filter(|it| it.run.number == run.number).or_else(|| Some(Start::of(run))));
         }
         admit(&head, info)?;
-        let (number, snapshot) = (head.number + 1, info.snapshot);
-        let mut run = Run { id, number, nonce, snapshot, base: None, start: Checkpoint::default() };
-        match (broken, own) {
-            (None, _) => match inherit(history, &head, info.size, &mut run).await {
-                // The run keeps what it could inherit, and sends the rest.
-                Err(failure) if is_damage(&failure) => {}
-                inherited => parent = inherited?,
-            },
-            (Some(_), Some(_)) => mark!("backup-damaged-parent-left"),
+        let start = match (broken, own) {
+            (None, _) => Start::new(history, &head, info, nonce).await?,
+            (Some(_), Some(_)) => {
+                mark!("backup-damaged-parent-left");
+                Start::empty(&head, info, nonce)
+            }
             (Some(_), None) => return Err(conflict()),
-        }
+        };
         head.pending.retain(|other| other.id != id);
-        head.pending.push(run);
+        head.pending.push(start.run);
         head.pending.drain(..head.pending.len().saturating_sub(PENDING_MAX));
         if history.propose(&head).await? && planted!("backup-create-believed") {
-            return Ok(Some((run, parent)));
+            return Ok(Some(start));
         }
+        proposed = Some(start);
     }
     Err(conflict())
 }
@@ -123,36 +146,6 @@ fn admit(head: &Head, info: &BackupInfo) -> Result<()> {
         return Ok(());
     };
     Err(Failure::new(FailureKind::Invalid, message))
-}
-
-/// Starts a run from the last checkpoint of its predecessor, or else from the newest backup. Returns that
-/// backup if only its holes keep its snapshot from being the base.
-async fn inherit(history: History<'_>, head: &Head, size: u64, run: &mut Run) -> Result<Option<Manifest>> {
-    if let Some(earlier) = head.run(run.id) {
-        run.start.root = earlier.start.root;
-        let saved = document::read(history.store, &history.key("checkpoints", earlier.number)).await?;
-        run.start = saved.unwrap_or(earlier.start);
-        let is_same = earlier.snapshot == run.snapshot || planted!("backup-other-snapshot-resumed");
-        let has_holes = std::mem::take(&mut run.start.has_holes);
-        if is_same && !has_holes && run.start.position <= size.div_ceil(CHUNK) {
-            mark!("backup-resumed");
-            run.base = earlier.base;
-        } else {
-            run.start.position = 0;
-        }
-    } else if let Some(newest) = head.backups.last() {
-        let parent = history.manifest(*newest).await?;
-        run.start.root = parent.root;
-        // A list of changes omits the data of a larger base that lies beyond the end.
-        if parent.info.size <= size || planted!("backup-larger-parent-kept") {
-            if !parent.holes.is_empty() {
-                mark!("backup-parent-has-holes");
-                return Ok(Some(parent));
-            }
-            run.base = Some(parent.info.snapshot);
-        }
-    }
-    Ok(None)
 }
 
 /// Returns the time under which a backup is published. Every release sorts by it, so it is moved between the
@@ -182,11 +175,11 @@ async fn date(history: History<'_>, info: &BackupInfo) -> Result<u64> {
 
 async fn publish(
     history: History<'_>,
-    run: Run,
+    start: &Start,
     info: BackupInfo,
     (end, holes): (Checkpoint, Holes),
 ) -> Result<BackupInfo> {
-    let taken_at_ms = date(history, &info).await?;
+    let (run, taken_at_ms) = (start.run, date(history, &info).await?);
     let entry = Entry { id: run.id, run: run.number, taken_at_ms };
     let info = BackupInfo {
         taken_at_ms,
@@ -197,7 +190,7 @@ async fn publish(
     let manifest = Manifest { info, root: end.root, holes };
     history.store.put(&history.key("manifests", run.number), document::emit(&manifest)).await?;
     for _ in 0..TRIES_MAX {
-        let mut head = history.head().await?;
+        let mut head = history.committed_head().await?;
         if let Some(entry) = head.entry(run.id) {
             history.prune("checkpoints", &|run| !head.is_open(run)).await?;
             history.prune_heads(&head).await?;
@@ -212,9 +205,11 @@ async fn publish(
             mark!("backup-run-fenced");
             break;
         }
-        head.pending.retain(|other| other.id != run.id);
-        head.backups.push(entry);
-        head.backups.sort_by_key(|entry| entry.taken_at_ms);
+        if start.is_outdated(&head) {
+            // The next run resumes from this one, and checks the suspects.
+            break;
+        }
+        head.publish(entry);
         history.propose(&head).await?;
     }
     Err(conflict())

@@ -1,6 +1,7 @@
-//! Scenario `backup`: movers back up, restore and delete in one history at once. A violation is a panic.
+//! Scenario `backup`: movers back up, restore, verify and delete in one history at once. A violation panics.
 
 mod jobs;
+mod mishaps;
 mod store;
 
 use std::rc::Rc;
@@ -44,12 +45,13 @@ pub fn run(seed: Seed) -> Tally {
     let mut run = Run { world, pool: LocalPool::new(), random, volume, backups: Vec::new() };
     run.revive_pruned_head();
     for _ in 0..ROUNDS {
-        run.world.has_faults.set(true);
-        (0..BACKUPS_PER_ROUND).for_each(|_| run.race());
-        run.pass_time(u64::MAX);
-        run.world.has_faults.set(false);
+        run.with_faults(|run| (0..BACKUPS_PER_ROUND).for_each(|_| run.race()));
         run.audit();
         run.damage();
+        run.audit();
+    }
+    for mishap in [Run::damage_head, Run::fill_store] {
+        mishap(&mut run);
         run.audit();
     }
     run.delete_all();
@@ -83,6 +85,10 @@ impl Run {
     fn race(&mut self) {
         let backup = self.new_backup();
         self.start(backup.make(Rc::clone(&self.world)).boxed_local());
+        if self.random.chance(1, 6) {
+            let job = jobs::verify(self.backups.clone(), Rc::clone(&self.world));
+            self.pool.spawner().spawn_local(job).expect("the pool exists");
+        }
         for _ in 0..5 {
             let (backup, base, world) = (self.recent(), self.recent(), Rc::clone(&self.world));
             let job = match self.random.below(10) {
@@ -184,6 +190,9 @@ impl Run {
         let key = world.choose(&objects).0.clone();
         event!("damage of {key}");
         world.fault("damage");
+        // A crash may have left two forms of a pack, and readers take either.
+        let is_sole =
+            world.sizes("").iter().filter(|it| it.0.split('.').next() == key.split('.').next()).count() == 1;
         let good = world.memory.objects.borrow_mut().remove(&key).expect("it was listed");
         let (mut bad, at) = (good.clone(), world.index(good.len()));
         if self.random.chance(1, 2) {
@@ -200,6 +209,9 @@ impl Run {
         self.finish(Rc::clone(&parent).restore(None, Rc::clone(&world)));
         self.finish(Rc::clone(&child).make(Rc::clone(&world)));
         self.finish(child.restore(Some(parent), Rc::clone(&world)));
+        if is_sole && self.random.chance(1, 2) {
+            self.heal();
+        }
         self.finish(victim.delete(Rc::clone(&world)));
         world.damaged.take();
         world.memory.objects.borrow_mut().insert(key, good);

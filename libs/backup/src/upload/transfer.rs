@@ -6,7 +6,8 @@ use futures::channel::mpsc::{self, Receiver, Sender};
 use futures::future::try_join3;
 use futures::{SinkExt, StreamExt, TryFutureExt, TryStreamExt, stream};
 
-use crate::history::{Checkpoint, History, Manifest, Run};
+use super::start::Start;
+use crate::history::{Checkpoint, History};
 use crate::holes::{BLOCK_BYTES, Holes};
 use crate::pack::{Form, PackId, PackWriter};
 use crate::page::{CHUNK, CHUNK_BYTES, ROOT_LEVEL, ZEROES, hash, span};
@@ -41,19 +42,15 @@ pub(super) struct Transfer<'a> {
 type Batch = (Checkpoint, Option<(PackId, Vec<u8>)>);
 
 impl Transfer<'_> {
-    /// Sends the rest of the snapshot, and returns its tree once all packs are durable. `parent` is the
-    /// backup with holes that the run starts from, if it does.
-    pub(super) async fn run(&self, run: Run, parent: Option<&Manifest>) -> Result<(Checkpoint, Holes), Stop> {
+    /// Sends the rest of the snapshot, and returns its tree once all packs are durable.
+    pub(super) async fn run(&self, start: &Start) -> Result<(Checkpoint, Holes), Stop> {
+        let (run, plan) = (start.run, start.plan(self.source, self.size));
         let ((batches, to_upload), (uploaded, to_save)) =
             (mpsc::channel(0), mpsc::channel(UPLOADS_IN_FLIGHT));
-        let (tree, pack) = (Tree::new(run.start.root), PackWriter::new(run.number, self.pack_bytes));
+        let (tree, pack) = (start.tree(), PackWriter::new(run.number, self.pack_bytes));
         let packer = Packer { tree, pack, state: run.start, unsaved_chunks: 0, batches };
         let upload = self.upload(to_upload, uploaded).map_err(Stop::Data);
         let save = self.save(run.number, to_save).map_err(Stop::Data);
-        let mut plan = Plan::new(self.source, run.base, self.size, run.start.position);
-        if let Some(parent) = parent {
-            plan = plan.since(parent.info.snapshot, parent.holes.ranges());
-        }
         let (end, (), ()) = try_join3(self.pack(plan, packer), upload, save).await?;
         (self.progress)(self.size, self.size);
         Ok(end)

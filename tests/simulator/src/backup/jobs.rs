@@ -27,7 +27,7 @@ pub(super) enum Deletion {
 
 pub(super) struct Backup {
     pub(super) deletion: Cell<Deletion>,
-    id: BackupId,
+    pub(super) id: BackupId,
     taken_at_ms: u64,
     /// The snapshot, and one that is taken in its place.
     snapshots: [(VolumeId, MemoryImage); 2],
@@ -71,6 +71,15 @@ impl Backup {
         self.published.borrow().as_ref().map_or(0, |info| info.stored_bytes)
     }
 
+    /// Returns the stored manifests of its runs, by key.
+    pub(super) fn manifests(&self, world: &World) -> BTreeMap<String, Vec<u8>> {
+        let (objects, id) = (world.memory.objects.borrow(), self.id.to_string());
+        let own = objects
+            .iter()
+            .filter(|it| it.0.contains("/manifests/") && String::from_utf8_lossy(it.1).contains(&id));
+        own.map(|(key, bytes)| (key.clone(), bytes.clone())).collect()
+    }
+
     pub(super) async fn make(self: Rc<Self>, world: Rc<World>) {
         let (snapshot, mut image) = self.snapshots[usize::from(world.strikes("other snapshot", 6))].clone();
         image.bases = self.bases.clone();
@@ -84,11 +93,15 @@ impl Backup {
     }
 
     pub(super) async fn delete(self: Rc<Self>, world: Rc<World>) {
+        self.delete_among(Vec::new(), world).await;
+    }
+
+    pub(super) async fn delete_among(self: Rc<Self>, others: Vec<Uuid>, world: Rc<World>) {
         event!("deletion of {}", self.id);
         if self.deletion.get() == Deletion::None {
             self.deletion.set(Deletion::Begun);
         }
-        match basalt_backup::delete(&*world, self.id).await {
+        match basalt_backup::delete_among(&*world, self.id, &others).await {
             Ok(()) => self.deletion.set(Deletion::Done),
             Err(failure) => self.judge(&failure, false, &world),
         }
@@ -161,6 +174,7 @@ impl Backup {
         event!("a job on {} fails: {failure}", self.id);
         let is_legal = match failure.kind {
             FailureKind::Unavailable => world.has_faults.get(),
+            FailureKind::NoSpace => world.is_full.get(),
             FailureKind::NotFound | FailureKind::Invalid => may_be_absent,
             FailureKind::Damaged => {
                 world.damaged.borrow().as_ref().is_some_and(|key| failure.message.contains(key))
@@ -168,6 +182,31 @@ impl Backup {
             _ => false,
         };
         assert!(is_legal, "a job fails without a cause: {failure}");
+    }
+}
+
+/// Verifies the history. A verdict of damage must name the damaged object. Without other jobs, it must be
+/// given exactly for the backups that cannot be restored.
+pub(super) async fn verify(backups: Vec<Rc<Backup>>, world: Rc<World>) {
+    let verdict = match basalt_backup::verify_history(&*world, backups[0].id.history, &|_, _| ()).await {
+        Ok(verdict) => verdict,
+        Err(failure) => {
+            let is_legal = failure.kind == FailureKind::Unavailable && world.has_faults.get();
+            return assert!(is_legal, "a verification fails without a cause: {failure}");
+        }
+    };
+    for backup in backups {
+        let said = verdict.of(backup.id.backup);
+        if let Some(Err(damage)) = said {
+            backup.judge(&Failure::new(FailureKind::Damaged, damage), false, &world);
+        }
+        if !world.has_faults.get() {
+            let restores = match basalt_backup::verify(&*world, backup.id, &|_, _| ()).await {
+                Err(failure) if failure.kind == FailureKind::NotFound => None,
+                read => Some(read.is_ok()),
+            };
+            assert_eq!(said.map(|it| it.is_ok()), restores, "the verdict on {} is wrong", backup.id);
+        }
     }
 }
 

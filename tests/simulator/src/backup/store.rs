@@ -22,6 +22,8 @@ type Request<T> = Rc<dyn for<'a> Fn(&'a MemoryStore, &'a str) -> Reply<'a, T>>;
 pub(super) struct World {
     pub(super) memory: MemoryStore,
     pub(super) has_faults: Cell<bool>,
+    /// True while the store refuses all writes.
+    pub(super) is_full: Cell<bool>,
     /// Key of the object that is damaged now.
     pub(super) damaged: RefCell<Option<String>>,
     /// Kind of request whose next one is held back, and for how many milliseconds.
@@ -35,8 +37,8 @@ pub(super) struct World {
 
 impl World {
     pub(super) fn new(random: SeededRandom) -> Self {
-        let (memory, has_faults, damaged, stall, now_ms, tally, agenda) = Default::default();
-        Self { memory, has_faults, damaged, stall, now_ms, tally, random: random.into(), agenda }
+        let (memory, has_faults, is_full, damaged, stall, now_ms, tally, agenda) = Default::default();
+        Self { memory, has_faults, is_full, damaged, stall, now_ms, tally, random: random.into(), agenda }
     }
 
     pub(super) fn below(&self, bound: u64) -> u64 {
@@ -99,6 +101,9 @@ impl World {
         request: Request<T>,
     ) -> Reply<'_, T> {
         self.tally.borrow_mut().operations += 1;
+        if self.is_full.get() && ["put", "create"].contains(&verb) {
+            return Box::pin(async { Err(Failure::new(FailureKind::NoSpace, "full")) });
+        }
         let key = key.to_owned();
         let apply = move |world: &Self| {
             event!("{} ms: {verb} {key}", world.now_ms.get());

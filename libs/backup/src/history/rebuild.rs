@@ -1,0 +1,62 @@
+//! Rebuilding of a damaged head from its predecessor and the manifests.
+//!
+//! One commit is unknown. A publication has left its manifest, and a deletion removes one before any pack.
+//! The commit may also have ended a pending run, so all of those are fenced. It may be a deletion whose
+//! collection is still to come, so no later run inherits from a backup of the rebuilt head.
+
+use basalt_clock::{mark, planted};
+
+use super::{Entry, Head, History, TRIES_MAX};
+use crate::failure::{conflict, is_damage};
+use crate::{Result, document};
+
+impl History<'_> {
+    /// Like [`Self::head`], for a job that changes the history. Two jobs may rebuild a head differently, so
+    /// a rebuilt one is committed first.
+    pub(crate) async fn committed_head(self) -> Result<Head> {
+        let mut last_run = None;
+        for _ in 0..TRIES_MAX {
+            let head = self.head().await?;
+            match last_run {
+                _ if head.is_stored() => return Ok(head),
+                None => last_run = Some(self.last_run_with_packs().await?),
+                Some(last_run) => {
+                    self.check_complete(head.number, last_run)?;
+                    self.propose(&head).await?;
+                }
+            }
+        }
+        Err(conflict())
+    }
+
+    /// Returns a substitute for the head `number`, or `None` if its predecessor is absent.
+    pub(super) async fn rebuild(self, number: u32) -> Result<Option<Head>> {
+        let earlier = match number {
+            0 | 1 => Some(Head::default()),
+            _ => document::read::<Head>(self.store, &self.key("head", number - 1)).await?,
+        };
+        let Some(mut head) = earlier else { return Ok(None) };
+        let manifests = self.numbers("manifests").await?;
+        let has_manifest = |run: u32| manifests.binary_search(&run).is_ok();
+        // A missing manifest is damage, and may come back, unless its deletion is the only commit that fits.
+        let is_explained = head.pending.iter().any(|run| has_manifest(run.number))
+            || self.last_run_with_packs().await? >= number;
+        let lacking = Vec::from_iter(head.backups.iter().copied().filter(|it| !has_manifest(it.run)));
+        if let ([deleted], false) = (&lacking[..], is_explained) {
+            head.remove(deleted.id);
+        }
+        for run in std::mem::take(&mut head.pending) {
+            if has_manifest(run.number) && !planted!("backup-damaged-head-undone") {
+                let entry = Entry { id: run.id, run: run.number, taken_at_ms: 0 };
+                let taken_at_ms = match self.manifest(entry).await {
+                    // It may be the newest, so no other backup must pass for that.
+                    Err(failure) if is_damage(&failure) => head.backups.last().map_or(0, |it| it.taken_at_ms),
+                    manifest => manifest?.info.taken_at_ms,
+                };
+                head.publish(Entry { taken_at_ms, ..entry });
+            }
+        }
+        mark!("backup-head-rebuilt");
+        Ok(Some(Head { rebuilt: Some(number), ..head }))
+    }
+}
