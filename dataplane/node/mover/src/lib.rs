@@ -7,7 +7,8 @@ mod snapshots;
 
 use basalt_agent::{AccessError, SnapshotAccess};
 use basalt_backup::{Progress, Store};
-use basalt_calls::{BackupId, BackupInfo, BackupPage, Failure, FailureKind, Outcome, Task};
+use basalt_calls::v2::Task;
+use basalt_calls::{BackupId, BackupInfo, BackupPage, Failure, FailureKind, Outcome};
 use basalt_ids::VolumeId;
 
 pub use self::snapshots::changes;
@@ -15,6 +16,8 @@ use self::snapshots::{Import, Snapshot, failure};
 
 /// Backups in a page of a listing. Each costs a request.
 const PAGE_BACKUPS: usize = 64;
+/// Most bytes that a small backup reads.
+const SMALL_BYTES_MAX: u64 = 1 << 30;
 
 /// One run of a task.
 pub struct Attempt<'a> {
@@ -43,38 +46,60 @@ impl Attempt<'_> {
             Task::Probe => {
                 basalt_backup::probe(store, self.nonce).await.map(|()| Outcome::Probed { folder_id: None })
             }
-            Task::Backup { id, snapshot, taken_at_ms, description, key } => {
-                let reader = match self.snapshots.open(snapshot).await {
-                    Ok(reader) => reader,
+            Task::Backup { id, .. } => {
+                let (source, info) = match self.open(task).await {
+                    Ok(opened) => opened,
                     // A published backup does not need its snapshot any more.
-                    Err(error) => return describe(store, id).await.map_err(|_| failure(error)),
+                    Err(failure) => return describe(store, id).await.map_err(|_| failure),
                 };
-                let info = BackupInfo {
-                    id,
-                    taken_at_ms,
-                    size: reader.size(),
-                    block_size: reader.block_size(),
-                    snapshot,
-                    stored_bytes: 0,
-                    sent_bytes: 0,
-                    description,
-                    key,
-                };
-                let source = Snapshot(reader, self.count_read);
                 let info = basalt_backup::backup(store, &source, info, self.nonce, self.progress).await?;
                 let (sent_bytes, lost_blocks) = (info.sent_bytes, info.lost_blocks());
                 tracing::info!(backup = %id, sent_bytes, lost_blocks, "a backup is published");
                 Ok(Outcome::Backup(Box::new(info)))
             }
             Task::Restore { id, snapshot, base } => self.restore(id, snapshot, base).await,
-            Task::Delete { id } => {
-                basalt_backup::delete(store, id).await?;
+            Task::Delete { id, others } => {
+                basalt_backup::delete_among(store, id, &others).await?;
                 tracing::info!(backup = %id, "a backup is deleted");
                 Ok(Outcome::Deleted)
             }
+            Task::Verify { history } => {
+                Ok(Box::pin(basalt_backup::verify_history(store, history, self.progress)).await?.to_outcome())
+            }
             Task::Describe { id } => describe(store, id).await,
             Task::List { history, page } => list(store, history, page.as_deref()).await,
+            _ => Err(Failure::new(FailureKind::Unsupported, "the mover does not know this task: upgrade it")),
         }
+    }
+
+    /// Tells whether a backup has so little to read that it may pass others. Changes nothing.
+    ///
+    /// # Errors
+    /// `Invalid` for another task, or the failure of the store or of the pool.
+    pub async fn is_small(&self, task: Task) -> Result<bool, Failure> {
+        let (source, info) = self.open(task).await?;
+        basalt_backup::reads_at_most(self.store, &source, &info, SMALL_BYTES_MAX).await
+    }
+
+    /// Opens the snapshot of a backup, and describes the backup.
+    async fn open(&self, task: Task) -> Result<(Snapshot, BackupInfo), Failure> {
+        let Task::Backup { id, snapshot, taken_at_ms, description, key } = task else {
+            return Err(Failure::new(FailureKind::Invalid, "the task is no backup"));
+        };
+        let reader = self.snapshots.open(snapshot).await.map_err(failure)?;
+        let (size, block_size) = (reader.size(), reader.block_size());
+        let info = BackupInfo {
+            id,
+            taken_at_ms,
+            size,
+            block_size,
+            snapshot,
+            stored_bytes: 0,
+            sent_bytes: 0,
+            description,
+            key,
+        };
+        Ok((Snapshot(reader, self.count_read), info))
     }
 
     async fn restore(

@@ -1,6 +1,7 @@
 //! Metrics of the mover.
 
-use basalt_calls::{Failure, Outcome, Task};
+use basalt_calls::v2::Task;
+use basalt_calls::{Failure, Outcome};
 use metrics::{Gauge, counter, describe_counter, describe_gauge, gauge};
 
 const JOBS: &str = "basalt_mover_jobs";
@@ -39,7 +40,7 @@ pub(crate) fn register() {
     describe_counter!(ENDED, "Jobs of the mover that have succeeded or failed");
     describe_counter!(READ, "Bytes that backups have read from snapshots");
     describe_counter!(WRITTEN, "Bytes that restores have written to pools");
-    for task in ["backup", "restore", "delete", "query"] {
+    for task in ["backup", "restore", "delete", "verify", "query"] {
         for (state, result) in [("queued", "done"), ("running", "failed")] {
             gauge!(JOBS, "task" => task, "state" => state).set(0);
             counter!(ENDED, "task" => task, "result" => result).increment(0);
@@ -67,6 +68,7 @@ fn label(task: &Task) -> &'static str {
         Task::Backup { .. } => "backup",
         Task::Restore { .. } => "restore",
         Task::Delete { .. } => "delete",
-        Task::Probe | Task::Describe { .. } | Task::List { .. } => "query",
+        Task::Verify { .. } => "verify",
+        _ => "query",
     }
 }

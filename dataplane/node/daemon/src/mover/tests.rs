@@ -26,10 +26,14 @@ impl Worker for Fake {
             Ok(Outcome::Restored)
         })
     }
+
+    fn is_small<'a>(&'a self, run: &'a Run) -> Reply<'a, bool> {
+        Box::pin(async { Ok(run.name.starts_with("small")) })
+    }
 }
 
 fn job(name: &str, task: Task) -> Job {
-    Job { name: name.to_owned(), store: StoreConfig::new("file:///backups/a").unwrap(), task }
+    Job::new(name.to_owned(), StoreConfig::new("file:///backups/a").unwrap(), task)
 }
 
 fn id(history: u128) -> BackupId {
@@ -74,6 +78,13 @@ async fn backups_wait_for_each_other_and_hold_up_nothing_else() {
     assert_eq!(mover.ask(&third).await, JobState::Queued);
     running(&mover, &job("e", Task::Restore { id: id(1), snapshot: id(4).history, base: None })).await;
     assert_eq!(end(&mover, &job("f", Task::Probe)).await, JobState::Failed(unavailable("probed")));
+    running(&mover, &job("g", Task::Verify { history: id(1).history })).await;
+    running(&mover, &job("h", Task::Delete { id: id(5), others: Vec::new() })).await;
+    running(&mover, &backup("small", 5)).await;
+    let next = backup("small too", 6);
+    assert_eq!(mover.ask(&next).await, JobState::Queued);
+    mover.cancel("small").await;
+    running(&mover, &next).await;
 
     mover.cancel("c").await;
     assert!(second.has_changed().is_err());
@@ -81,12 +92,13 @@ async fn backups_wait_for_each_other_and_hold_up_nothing_else() {
     assert_eq!(*same_history.borrow(), JobState::Queued);
     let jobs = mover.jobs();
     assert!(Arc::ptr_eq(&jobs["a"].bandwidth, &jobs["e"].bandwidth));
+    assert!(Arc::ptr_eq(&jobs["a"].bandwidth, &jobs["g"].bandwidth));
 }
 
 #[tokio::test]
 async fn a_job_that_panics_or_is_replaced_or_abandoned_frees_its_slot() {
     let mover = Mover::new(Arc::new(Fake::default()));
-    let deletion = |name| job(name, Task::Delete { id: id(1) });
+    let deletion = |name| job(name, Task::Delete { id: id(1), others: Vec::new() });
     assert!(matches!(end(&mover, &deletion("panics")).await, JobState::Failed(_)));
     let replaced = running(&mover, &deletion("a")).await;
     let abandoned = running(&mover, &deletion("a")).await;

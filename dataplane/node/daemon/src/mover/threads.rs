@@ -3,21 +3,31 @@
 
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
-use basalt_calls::{JobState, Progress, Task};
+use basalt_calls::v2::Task;
+use basalt_calls::{JobState, Progress};
 use tokio::runtime::{Builder, Handle, Runtime};
-use tokio::sync::Semaphore;
-use tokio::time::timeout;
+use tokio::sync::{Semaphore, SemaphorePermit, oneshot};
+use tokio::time::{sleep, timeout};
 
 use super::{ABANDONED_AFTER, Run, Worker};
 use crate::metrics::mover::{self as metrics, CountedJob};
 
-/// Backups, restores and deletions that run together. No kind can take all of these slots.
+/// Backups and restores that run together. Neither kind can take all of these slots. A deletion needs none,
+/// because the next backup of its volume waits for it.
 const LONG_JOBS_MAX: usize = 3;
 /// A backup takes about 72 MiB, a restore 48 MiB, and a deletion 40 MiB.
 const BACKUPS_MAX: usize = 2;
 const RESTORES_MAX: usize = 2;
 const DELETIONS_MAX: usize = 1;
+/// Small backups that run beside the long jobs, so that none waits for a large one.
+const SMALL_BACKUPS_MAX: usize = 1;
+/// Verifications that run beside the long jobs. Each takes about 16 MiB.
+const VERIFICATIONS_MAX: usize = 1;
+/// Waiting backups that are measured together, and the pause after a measurement that failed.
+const MEASUREMENTS_MAX: usize = 2;
+const MEASUREMENT_PAUSE: Duration = Duration::from_secs(30);
 /// Probes, descriptions and listings that run together. Each takes up to 3 MiB.
 const QUERIES_MAX: usize = 8;
 /// Threads for the requests of all jobs.
@@ -32,6 +42,9 @@ pub(super) struct Slots {
     restores: Semaphore,
     deletions: Semaphore,
     queries: Semaphore,
+    small_backups: Semaphore,
+    verifications: Semaphore,
+    measurements: Semaphore,
 }
 
 impl Slots {
@@ -42,15 +55,56 @@ impl Slots {
             restores: Semaphore::new(RESTORES_MAX),
             deletions: Semaphore::new(DELETIONS_MAX),
             queries: Semaphore::new(QUERIES_MAX),
+            small_backups: Semaphore::new(SMALL_BACKUPS_MAX),
+            verifications: Semaphore::new(VERIFICATIONS_MAX),
+            measurements: Semaphore::new(MEASUREMENTS_MAX),
         }
+    }
+
+    /// Waits for the slots of a job. A small backup stands in two lines, and takes the faster.
+    async fn admit(&self, run: &Arc<Run>, worker: &Arc<dyn Worker>) -> Vec<SemaphorePermit<'_>> {
+        let express = async {
+            loop {
+                match self.measure(run, worker).await {
+                    Some(true) => return Some(acquire(vec![&self.small_backups]).await),
+                    Some(false) => return None,
+                    None => sleep(MEASUREMENT_PAUSE).await,
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            permits = acquire(self.needed(&run.task)) => permits,
+            Some(permits) = express, if matches!(run.task, Task::Backup { .. }) => permits,
+        }
+    }
+
+    /// Tells whether a backup is small, if that can be learnt now. Its thread ends with the future.
+    async fn measure(&self, run: &Arc<Run>, worker: &Arc<dyn Worker>) -> Option<bool> {
+        let _permit = self.measurements.acquire().await;
+        let (run, worker, (_wanted, dropped)) =
+            (Arc::clone(run), Arc::clone(worker), oneshot::channel::<()>());
+        let thread = tokio::task::spawn_blocking(move || {
+            Handle::current().block_on(async {
+                let result = tokio::select! {
+                    _ = dropped => return None,
+                    result = worker.is_small(&run) => result,
+                };
+                result
+                    .inspect_err(|failure| tracing::info!(job = run.name, %failure, "cannot size a backup"))
+                    .ok()
+            })
+        });
+        thread.await.ok()?
     }
 
     fn needed(&self, task: &Task) -> Vec<&Semaphore> {
         match task {
             Task::Backup { .. } => vec![&self.backups, &self.long_jobs],
             Task::Restore { .. } => vec![&self.restores, &self.long_jobs],
-            Task::Delete { .. } => vec![&self.deletions, &self.long_jobs],
-            Task::Probe | Task::Describe { .. } | Task::List { .. } => vec![&self.queries],
+            Task::Delete { .. } => vec![&self.deletions],
+            Task::Verify { .. } => vec![&self.verifications],
+            _ => vec![&self.queries],
         }
     }
 }
@@ -63,14 +117,13 @@ pub(super) fn start(
     worker: Arc<dyn Worker>,
 ) -> io::Result<()> {
     runtime()?.spawn(async move {
-        let (queued, mut permits) = (CountedJob::queued(&run.task), Vec::new());
-        for slot in [vec![&*turn], slots.needed(&run.task)].concat() {
-            tokio::select! {
-                biased;
-                () = unwanted(&run) => return,
-                permit = slot.acquire() => permits.push(permit),
-            }
-        }
+        let (queued, run) = (CountedJob::queued(&run.task), Arc::new(run));
+        let admission = async { (turn.acquire().await, slots.admit(&run, &worker).await) };
+        let _permits = tokio::select! {
+            biased;
+            () = unwanted(&run) => return,
+            permits = admission => permits,
+        };
         drop(queued);
         let thread = tokio::task::spawn_blocking(move || Handle::current().block_on(execute(&run, &*worker)));
         if let Err(error) = thread.await {
@@ -78,6 +131,14 @@ pub(super) fn start(
         }
     });
     Ok(())
+}
+
+async fn acquire(slots: Vec<&Semaphore>) -> Vec<SemaphorePermit<'_>> {
+    let mut permits = Vec::new();
+    for slot in slots {
+        permits.push(slot.acquire().await.expect("no slot is ever closed"));
+    }
+    permits
 }
 
 async fn execute(run: &Run, worker: &dyn Worker) {
