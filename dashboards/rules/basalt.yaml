@@ -391,6 +391,13 @@ groups:
     annotations:
       summary: 'The newest backup of volume {{ $labels.volume }} to {{ $labels.target }} fails'
       description: Its condition Ready says why. See docs/operate/backups.md#a-backup-fails.
+  - alert: BasaltBackupDamaged
+    expr: max by (target) (basalt_backups_damaged + basalt_backups_unreadable) > 0
+    for: 5m
+    labels: {severity: warning}
+    annotations:
+      summary: 'Backups in {{ $labels.target }} are damaged, missing or unreadable'
+      description: Their conditions say why. See docs/operate/backups.md#a-backup-is-damaged.
   - alert: BasaltBackupLate
     expr: time() - max by (target, volume) (basalt_backup_unfinished_since_timestamp_seconds != 0) > 6 * 3600
     for: 5m

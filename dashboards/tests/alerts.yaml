@@ -579,6 +579,10 @@ tests:
   input_series:
   - {series: 'basalt_backup_target_ready{target="far"}', values: '0x4 1'}
   - {series: 'basalt_backup_target_ready{target="near"}', values: '1x5'}
+  - {series: 'basalt_backups_damaged{target="far"}', values: '0 0 3 3 0 0'}
+  - {series: 'basalt_backups_unreadable{target="far"}', values: '0 0 0 0 1 0'}
+  - {series: 'basalt_backups_unreadable{target="near"}', values: '0x5'}
+  - {series: 'basalt_backups_damaged{target="near"}', values: '0x5'}
   - {series: 'basalt_backup_failing{target="far",volume="db"}', values: '1x4 0'}
   - {series: 'basalt_backup_failing{target="near",volume="db"}', values: '0x5'}
   - {series: 'basalt_backup_unfinished_since_timestamp_seconds{target="far",volume="db"}', values: '-21000x4 stale'}
@@ -606,6 +610,15 @@ tests:
         summary: The newest backup of volume db to far fails
         description: Its condition Ready says why. See docs/operate/backups.md#a-backup-fails.
   - {alertname: BasaltBackupFailing, eval_time: 26m, exp_alerts: []}
+  - {alertname: BasaltBackupDamaged, eval_time: 10m, exp_alerts: []}
+  - eval_time: 20m
+    alertname: BasaltBackupDamaged
+    exp_alerts:
+    - exp_labels: {severity: warning, target: far}
+      exp_annotations:
+        summary: Backups in far are damaged, missing or unreadable
+        description: Their conditions say why. See docs/operate/backups.md#a-backup-is-damaged.
+  - {alertname: BasaltBackupDamaged, eval_time: 26m, exp_alerts: []}
   - {alertname: BasaltBackupLate, eval_time: 10m, exp_alerts: []}
   - eval_time: 20m
     alertname: BasaltBackupLate

@@ -130,7 +130,7 @@ impl Activity {
     }
 
     /// Returns the lines of `kubectl basalt status`. A later backup of the same volume to the same target
-    /// makes up for one that has not succeeded.
+    /// makes up for one that has not succeeded, but not for a damaged one.
     pub fn problems(all: &[&Self], now: Timestamp) -> Vec<String> {
         let mut successes = BTreeMap::new();
         for backup in all.iter().filter(|it| it.topic == Topic::Backup && it.state == "Ready") {
@@ -142,6 +142,7 @@ impl Activity {
         for one in all {
             let is_made_up = one.topic == Topic::Backup
                 && one.state != "Deleting"
+                && !one.failure.as_ref().is_some_and(|it| it.starts_with("BackupDamaged:"))
                 && successes.get(&(&one.target, &one.volume)).is_some_and(|at| *at > Some(one.created_at));
             let problem = one.problem(now).filter(|_| !is_made_up);
             lines.extend(problem.map(|it| printable(&format!("{} {}: {it}", one.topic.noun(), one.name))));
@@ -228,6 +229,9 @@ mod tests {
             |volume: &str| json!({"phase": "Ready", "volume": volume, "takenAt": "1970-01-01T01:00:00Z"});
         assert_eq!(problems("Backup", &[&failed, &ready("log")], 2), ["backup one: StoreDenied: no entry"]);
         assert!(problems("Backup", &[&failed, &ready("db")], 2).is_empty());
+        let mut damaged = failed.clone();
+        damaged["conditions"][0]["reason"] = json!("BackupDamaged");
+        assert_eq!(problems("Backup", &[&damaged, &ready("db")], 2).len(), 1);
         let mut ahead = ready("db");
         ahead["conditions"] =
             json!([{"type": "Ready", "status": "True", "lastTransitionTime": "1970-01-01T00:00:00Z"}]);

@@ -5,6 +5,7 @@ use basalt_calls::{BackupId, Failure, FailureKind};
 use basalt_crds::backup::READY_WITH_HOLES;
 use basalt_crds::{Backup, Snapshot, Volume};
 use basalt_model::RunningTime;
+use basalt_plan::backup::needs_lookup;
 use serde_json::{Value, json};
 
 use super::catalogue::Catalogue;
@@ -117,7 +118,7 @@ pub(super) async fn delete(
 /// Refuses a complete backup that its target says it lacks. If the store cannot be asked now, the operator
 /// asks it later.
 async fn check_stored(settings: &Settings, target: &Value, object: &Value) -> anyhow::Result<()> {
-    let is_complete = object["status"]["sentBytes"].is_number() && object["status"]["progress"].is_number();
+    let is_complete = serde_json::from_value(object["status"].clone()).is_ok_and(|it| needs_lookup(&it));
     let Some(id) = id_of(object).filter(|_| is_complete) else { return Ok(()) };
     let found =
         async { Catalogue::relayed(settings, target::config(settings, target).await?).await?.find(id).await };

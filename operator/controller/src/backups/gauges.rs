@@ -4,8 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use basalt_crds::backup::BackupPhase::{self, Deleting, Failed, Pending, Ready, Running};
-use basalt_crds::{Backup, BackupTarget, Status, Volume};
-use basalt_plan::backup::NORMAL_REASONS;
+use basalt_crds::backup_target::v2::BackupTarget;
+use basalt_crds::{Backup, BackupStatus, Status, Volume};
+use basalt_plan::backup::{NORMAL_REASONS, VERIFIED, was_complete};
 use basalt_telemetry::Exposition;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::ResourceExt as _;
@@ -29,6 +30,7 @@ struct Summary {
 impl Objects {
     pub(crate) fn expose(&self, exposition: &mut Exposition) {
         self.expose_targets(exposition);
+        self.expose_damage(exposition);
         self.expose_restores(exposition);
         let summaries = self.summaries();
         let mut gauge = |name, help, value: fn(&Summary) -> Option<i64>| {
@@ -70,6 +72,23 @@ impl Objects {
         for ((target, phase), count) in counts {
             family.sample(&[("target", target), ("phase", phase)], count.into());
         }
+    }
+
+    fn expose_damage(&self, exposition: &mut Exposition) {
+        let mut gauge = |name, help, counts: fn(&BackupStatus) -> bool| {
+            let mut family = exposition.family(name, help);
+            for target in self.targets.iter().map(|target| target.name_any()) {
+                let own = self.backups.iter().filter(|it| it.spec.target == target);
+                let count = own.filter(|it| it.status.as_ref().is_some_and(counts)).count();
+                family.sample(&[("target", target.as_str())], count as f64);
+            }
+        };
+        gauge("basalt_backups_damaged", "Complete backups that are damaged or missing", |status| {
+            status.phase == Some(Failed) && was_complete(status)
+        });
+        gauge("basalt_backups_unreadable", "Backups whose last verification has failed", |status| {
+            status.conditions.iter().any(|it| it.type_ == VERIFIED && it.status == Status::Unknown.as_str())
+        });
     }
 
     fn expose_restores(&self, exposition: &mut Exposition) {
@@ -130,4 +149,29 @@ fn is_problem(reason: &str) -> bool {
 
 fn seconds(time: Option<&Time>) -> Option<i64> {
     time.map(|time| time.0.as_second())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{from_value, json};
+
+    use super::*;
+
+    #[test]
+    fn only_a_backup_that_was_complete_counts_as_damaged() {
+        let targets =
+            ["far", "near"].map(|name| json!({"metadata": {"name": name}, "spec": {"url": "s3://b"}}));
+        let backups = [("Failed", Some(0)), ("Failed", None), ("Ready", Some(1))].map(|(phase, sent)| {
+            json!({"metadata": {}, "spec": {"target": "far"}, "status": {"phase": phase, "sentBytes": sent}})
+        });
+        let objects = Objects {
+            targets: targets.map(|it| Arc::new(from_value(it).unwrap())).into(),
+            backups: backups.map(|it| Arc::new(from_value(it).unwrap())).into(),
+            volumes: Vec::new(),
+        };
+        let mut exposition = Exposition::default();
+        objects.expose(&mut exposition);
+        let samples = exposition.as_str().lines().filter_map(|it| it.strip_prefix("basalt_backups_damaged"));
+        assert_eq!(Vec::from_iter(samples), [r#"{target="far"} 1"#, r#"{target="near"} 0"#]);
+    }
 }

@@ -2,8 +2,10 @@
 
 use std::sync::Arc;
 
-use basalt_calls::{BackupWrap, Failure, FailureKind, JobState, Task};
-use basalt_crds::{Backup, BackupTarget, Volume};
+use basalt_calls::v2::Task;
+use basalt_calls::{BackupWrap, Failure, FailureKind, JobState};
+use basalt_crds::backup_target::v2::BackupTarget;
+use basalt_crds::{Backup, Volume};
 use basalt_model::{KeyId, Mutation, NodeName, VolumeId};
 use serde_json::Value;
 
@@ -91,6 +93,7 @@ impl Problem {
     pub(super) const NOT_FOUND: &str = "BackupNotFound";
     pub(super) const DAMAGED: &str = "BackupDamaged";
     pub(super) const EXPENDED: &str = "Expended";
+    pub(super) const NO_SPACE: &str = "NoSpaceLeft";
     pub(super) const NO_MOVER: &str = "MoverUnreachable";
 
     pub(super) fn new(reason: &'static str, message: impl ToString) -> Self {
@@ -121,7 +124,7 @@ impl From<Failure> for Problem {
             FailureKind::NotFound => Self::NOT_FOUND,
             FailureKind::Damaged => Self::DAMAGED,
             FailureKind::Unsupported => "Unsupported",
-            FailureKind::NoSpace => "NoSpaceLeft",
+            FailureKind::NoSpace => Self::NO_SPACE,
             FailureKind::Unavailable if failure.is_of_pool() => "SnapshotUnavailable",
             FailureKind::Unavailable => "StoreUnavailable",
         };

@@ -4,12 +4,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use basalt_calls::{Outcome, Task};
+use basalt_calls::Outcome;
+use basalt_calls::v2::Task;
+use basalt_crds::Backup;
 use basalt_crds::backup::BackupPhase;
-use basalt_crds::{Backup, BackupTarget};
+use basalt_crds::backup_target::v2::BackupTarget;
 
-use super::backups::{id_of, needs_plan, readiness};
+use super::backups::{id_of, needs_plan, readiness, was_complete};
 use super::targets::run;
+use super::verification::has_damage;
 use super::{Action, Memory, Pass, Problem, is_deleted, name, uid};
 
 /// Pause after a Backup whose status was right. After a wrong one the next follows at once.
@@ -73,9 +76,10 @@ impl Pass<'_> {
     }
 }
 
-/// Returns true for a Backup that was complete, and whose status no other plan writes.
+/// Returns true for a Backup that was complete, and whose status no other plan writes. A lookup cannot
+/// refute the damage that a verification has found.
 fn is_audited(backup: &Backup) -> bool {
     !is_deleted(&backup.metadata)
         && !needs_plan(backup)
-        && backup.status.as_ref().is_some_and(|it| it.sent_bytes.is_some())
+        && backup.status.as_ref().is_some_and(|it| was_complete(it) && !has_damage(it))
 }

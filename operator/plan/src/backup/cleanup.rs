@@ -11,6 +11,7 @@ use basalt_model::{FeatureLevel, Mutation, Snapshot, VolumeId};
 
 use super::backups::{id_of, is_own, snapshot_name};
 use super::restores::import_name;
+use super::verification::has_damage;
 use super::{Action, Memory, Pass, internal_owner, is_deleted, is_lost};
 use crate::RejectionKind;
 
@@ -58,8 +59,8 @@ impl<'a> Pass<'a> {
             }
             let Some(&snapshot) = self.internal.get(snapshot_name(id).as_str()) else { continue };
             match status.phase {
-                Some(BackupPhase::Failed) => (),
-                Some(BackupPhase::Ready) => {
+                Some(BackupPhase::Failed) if !has_damage(status) => (),
+                Some(BackupPhase::Ready | BackupPhase::Failed) => {
                     let base = bases.entry((&backup.spec.target, id.history)).or_insert(snapshot);
                     *base = std::cmp::max_by_key(*base, snapshot, |it| it.created);
                 }

@@ -3,19 +3,27 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use basalt_calls::{BackupId, Outcome, Task};
-use basalt_crds::Backup;
+use basalt_calls::v2::Task;
+use basalt_calls::{BackupId, Outcome};
 use basalt_crds::backup::BackupPhase;
 use basalt_crds::volume::ReclaimPolicy;
+use basalt_crds::{Backup, BackupStatus};
 use serde_json::json;
 
-use super::backups::{id_of, is_own, job_name, other_finalizers};
+use super::backups::{id_of, is_own, job_name, other_finalizers, was_complete};
 use super::restores::needed_backup;
 use super::targets::run;
-use super::{Action, Change, Memory, Object, Pass, Problem, name};
+use super::{Action, Change, Memory, Object, Pass, Problem, is_deleted, name};
 use crate::definition::Cause;
 use crate::object::Facts;
 use crate::{Event, EventKind};
+
+/// Returns true if a backup is looked up before its deletion, which would also succeed in the wrong store.
+/// The status of a complete backup keeps its progress until the store has confirmed it.
+#[must_use]
+pub fn needs_lookup(status: &BackupStatus) -> bool {
+    was_complete(status) && status.progress.is_some()
+}
 
 impl<'a> Pass<'a> {
     /// Plans for a deleted object. `named` has the backups of the objects that are not deleted.
@@ -38,9 +46,7 @@ impl<'a> Pass<'a> {
                 vec![Event { kind: EventKind::Normal, reason: "BackupRetained".to_owned(), note }],
             ));
         }
-        // A complete backup is looked up first, because a deletion also succeeds in the wrong store. Its
-        // status keeps the progress until the store has confirmed it.
-        let is_unconfirmed = status.sent_bytes.is_some() && status.progress.is_some();
+        let is_unconfirmed = needs_lookup(&status);
         if is_unconfirmed && memory.has(Problem::NOT_FOUND) {
             let note =
                 format!("its target does not have backup {id}: if the store has moved, the data stays there");
@@ -50,7 +56,8 @@ impl<'a> Pass<'a> {
         if memory.outcome.is_some() || memory.has(Problem::DAMAGED) {
             status.progress = None;
         }
-        let task = if is_unconfirmed { Task::Describe { id } } else { Task::Delete { id } };
+        let task =
+            if is_unconfirmed { Task::Describe { id } } else { self.deletion(backup, id, named, memory) };
         let action = self.remove(backup, id, task, memory);
         let state = match action.as_ref().err().or(memory.problem.as_ref()) {
             Some(Problem { reason, message }) => Problem::new(
@@ -61,6 +68,19 @@ impl<'a> Pass<'a> {
         };
         status.failures = memory.failures;
         self.report(backup, status, BackupPhase::Deleting, state).or(action.ok())
+    }
+
+    /// Returns the task of a deletion. In a full store it names the other deletions of its history, whose
+    /// manifests may be gone already.
+    fn deletion(&self, backup: &Backup, id: BackupId, named: &BTreeSet<BackupId>, memory: &Memory) -> Task {
+        let all = if memory.has(Problem::NO_SPACE) { self.view.backups } else { &[] };
+        let deleted =
+            all.iter().filter(|it| is_deleted(&it.metadata) && it.spec.target == backup.spec.target);
+        let others = BTreeSet::from_iter(deleted.filter_map(|other| {
+            let its = id_of(other).filter(|its| its.history == id.history && *its != id)?;
+            self.why_retained(other, its, named, memory).is_none().then_some(its.backup)
+        }));
+        Task::Delete { id, others: others.into_iter().collect() }
     }
 
     fn why_retained(

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use basalt_calls::{BackupWrap, JobState, Outcome};
+use basalt_calls::{BackupWrap, JobState, Outcome, Verdict};
 use basalt_model::{KeyId, NodeName};
 
 use super::audits::Audit;
@@ -20,6 +20,9 @@ const RETRY_SECONDS_MAX: u64 = 20;
 const DAMAGED_SECONDS_MAX: u64 = 300;
 /// Number of unanswered calls after which another node is asked. Until then the job may still run.
 const SILENCES_MAX: u32 = 4;
+/// Number of answers `Queued` in a row from which a job is parked, and the pause between its polls.
+const PARKED_AFTER: u32 = 3;
+const PARKED_PAUSE: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
 pub(super) struct Memory {
@@ -42,6 +45,8 @@ pub(super) struct Memory {
     pub(super) moves: usize,
     /// True while the subject's job is the one of its history.
     pub(super) has_turn: bool,
+    /// Number of answers in a row by which the job waits on its node.
+    queued: u32,
     /// Furthest position of the job in bytes.
     reached: u64,
     pub(super) percent: Option<i32>,
@@ -55,6 +60,7 @@ pub(super) struct Memory {
     pub(super) definition: Option<Definition>,
     pub(super) search: Search,
     pub(super) audit: Audit,
+    pub(super) verdict: Option<Verdict>,
     /// Time until which the probes of a bucket only read.
     pub(super) read_only_until: Duration,
     /// True if the present probe only reads.
@@ -86,6 +92,11 @@ impl Memory {
 
     pub(super) fn is_busy(&self) -> bool {
         self.in_flight.is_some()
+    }
+
+    /// Returns true if the job has its turn, and waits for long ones on its node.
+    pub(super) fn is_parked(&self) -> bool {
+        self.has_turn && self.queued >= PARKED_AFTER
     }
 
     pub(super) fn has(&self, reason: &str) -> bool {
@@ -129,7 +140,9 @@ impl Memory {
 
     fn follow(&mut self, state: JobState, now: Duration) {
         self.problem.take_if(|problem| problem.reason == Problem::NO_MOVER);
+        self.queued = if state == JobState::Queued { self.queued.saturating_add(1) } else { 0 };
         match state {
+            JobState::Queued if self.is_parked() => self.due = now + PARKED_PAUSE,
             JobState::Queued => (self.due, self.stalled_since) = (now + POLL_PAUSE, now),
             JobState::Running { progress } => {
                 if progress.done > self.reached {

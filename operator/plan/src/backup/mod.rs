@@ -12,24 +12,31 @@ mod deletion;
 mod memory;
 mod origin;
 mod restores;
+mod stores;
 mod targets;
+mod verification;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use basalt_crds::{self as crds, Backup, BackupTarget};
+use basalt_crds::backup_target::v2::BackupTarget;
+use basalt_crds::{self as crds, Backup};
 use basalt_model::{
     FeatureLevel, Lifecycle, Node, NodeName, ObjectUid, Placement, ReplacementStage, Snapshot, Volume,
     VolumeId, VolumeState,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use k8s_openapi::jiff::Timestamp;
+use serde_json::json;
 
 pub use self::action::{Action, Change, Object, Problem, Reply, Work};
+pub use self::backups::was_complete;
+pub use self::deletion::needs_lookup;
 use self::memory::Memory;
 pub(crate) use self::restores::{missed_restore, restored_spec, wait_reason};
-pub use self::targets::store_config;
+pub use self::stores::{WEB_IDENTITY_ACCOUNT, audience, store_config, token_request};
+pub use self::verification::VERIFIED;
 
 /// Reasons of a backup or restore that are no problem.
 pub const NORMAL_REASONS: [&str; 8] =
@@ -90,6 +97,7 @@ impl Planner {
         pass.restores();
         pass.backups();
         pass.audits();
+        pass.verifications();
         pass.clean_up();
         let Pass { earlier, mut memories, mut actions, .. } = pass;
         memories.extend(earlier.into_iter().filter(|(_, memory)| memory.is_busy()));
@@ -233,6 +241,13 @@ fn uid(metadata: &ObjectMeta) -> &str {
 
 fn annotation<'a>(metadata: &'a ObjectMeta, key: &str) -> Option<&'a str> {
     metadata.annotations.as_ref()?.get(key).map(String::as_str)
+}
+
+/// Returns the change that sets one annotation.
+fn annotate(metadata: &ObjectMeta, key: &str, value: impl ToString) -> Change {
+    let mut annotations = json!(metadata.annotations);
+    annotations[key] = json!(value.to_string());
+    Change::Metadata(json!({"annotations": annotations}))
 }
 
 fn is_deleted(metadata: &ObjectMeta) -> bool {

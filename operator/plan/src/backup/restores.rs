@@ -3,11 +3,12 @@
 //! `status.restore` names at most two imports: a complete one, and one that is being filled. The phase
 //! `Restored` hands the complete one to the volume's own plan, which creates the volume from it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use basalt_calls::{BackupId, BackupInfo, BackupOrder, Failure, FailureKind, Outcome, Task};
+use basalt_calls::v2::Task;
+use basalt_calls::{BackupId, BackupInfo, BackupOrder, Failure, FailureKind, Outcome};
 use basalt_crds::restore::{NOT_RESTORED, Restore, RestorePhase, RestoreStatus};
 use basalt_crds::{self as crds, Size, VolumeStatus, format_bytes};
 use basalt_model::{
@@ -19,8 +20,8 @@ use sha2::{Digest, Sha256};
 
 use super::targets::{check_key, run};
 use super::{
-    Action, CONSENT_ANNOTATION, Change, Memory, NEWER_BACKUP_UNAVAILABLE, Object, Pass, Problem, annotation,
-    internal_owner, is_deleted, is_lost, name, time, uid,
+    Action, CONSENT_ANNOTATION, Change, Memory, NEWER_BACKUP_UNAVAILABLE, Object, Pass, Problem, annotate,
+    annotation, internal_owner, is_deleted, is_lost, name, time, uid,
 };
 use crate::condition_reason::ConditionReason;
 use crate::spec::named;
@@ -42,6 +43,8 @@ const REPAIR_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Annotation of a standby with the id and the order of its complete backup, which the store may delete.
 const HELD_ANNOTATION: &str = "basalt.storage/fetched-order";
+/// Annotation of a standby that is `true` while the store has a backup that it cannot describe.
+const UNREADABLE_ANNOTATION: &str = "basalt.storage/unreadable-backup";
 
 /// Memory of the search for the backup to fetch.
 #[derive(Default)]
@@ -60,27 +63,31 @@ pub(super) struct Search {
     filling: Option<VolumeId>,
     /// Import whose last job found its backup deleted. No job can seal it any more, so it may take another.
     orphan: Option<VolumeId>,
-    /// True if the store has a backup, or a part of one, that it cannot describe.
-    has_unreadable: bool,
+    /// True if the store has a backup, or a part of one, that it cannot describe. `None` until it has told.
+    has_unreadable: Option<bool>,
+    /// Imports that jobs have filled under the present name, if this operator has given that name.
+    filled: Option<BTreeSet<VolumeId>>,
 }
 
 impl Search {
     /// Begins anew after a change of the spec. A promotion must still know of an unreadable backup.
     pub(super) fn restart(self) -> Self {
-        Self { has_unreadable: self.has_unreadable, ..Self::default() }
+        Self { has_unreadable: self.has_unreadable, filled: self.filled, ..Self::default() }
     }
 
     pub(super) fn begin(&mut self, task: &Task) {
         self.filling = if let Task::Restore { snapshot, .. } = task { Some(*snapshot) } else { None };
         self.orphan = self.orphan.filter(|_| self.filling.is_none());
+        self.filled.iter_mut().for_each(|filled| filled.extend(self.filling));
     }
 
     pub(super) fn note(&mut self, failure: &Failure) {
         match (self.filling, failure.kind) {
             (Some(import), FailureKind::NotFound) => self.orphan = Some(import),
             (Some(_), _) => (),
-            (None, FailureKind::Damaged | FailureKind::Unsupported) => self.has_unreadable = true,
-            (None, _) => self.has_unreadable |= failure.is_of_incomplete_target(),
+            (None, FailureKind::Damaged | FailureKind::Unsupported) => self.has_unreadable = Some(true),
+            (None, _) if failure.is_of_incomplete_target() => self.has_unreadable = Some(true),
+            (None, _) => (),
         }
     }
 
@@ -141,7 +148,8 @@ pub(super) fn needed_backup(object: &crds::Volume) -> Option<BackupId> {
     status_of(object).and_then(|status| status.fetching.as_ref()).unwrap_or(&spec.backup_id).parse().ok()
 }
 
-/// Returns the name of the import that is being filled. No name is used for two imports.
+/// Returns the name of the import that is being filled. A restored control plane may forget an import, and
+/// get another of that name. A recovery from the disks then keeps either, so both must have the same backup.
 pub(super) fn import_name(object: &crds::Volume, status: &RestoreStatus) -> Option<String> {
     let asked = status.fetching.as_ref().and(object.spec.restore.as_ref())?;
     let hash = Sha256::digest(format!("{}/{}", uid(&object.metadata), asked.backup_id));
@@ -199,16 +207,36 @@ impl<'a> Fetch<'a> {
             _ => RestorePhase::Restoring,
         };
         self.take_outcome();
+        // The annotation is set before any status, and cleared only once the status has the newer backup.
+        if let Some(write) = self.record_unreadable(true) {
+            return Some(write);
+        }
         let step = if self.status.phase == RestorePhase::Restored { Ok(None) } else { self.step(held) };
         let mut problem = step.as_ref().err().or(self.memory.problem.as_ref()).cloned();
         let events = Vec::from_iter(held.and_then(|_| self.end_catch_up(&mut problem)));
         self.summarize(problem);
         if status_of(self.object) == Some(&self.status) {
-            return step.ok().flatten();
+            return self.record_unreadable(false).or(step.ok().flatten());
         }
         let status =
             VolumeStatus { restore: Some(self.status), ..self.object.status.clone().unwrap_or_default() };
         Some(Action::Write(Object::Volume(Arc::clone(self.object)), Change::Status(json!(status)), events))
+    }
+
+    fn had_unreadable(&self) -> bool {
+        annotation(&self.object.metadata, UNREADABLE_ANNOTATION) == Some("true")
+    }
+
+    /// Returns the write of the store's last answer, if that is `value` and a promotion may need it.
+    fn record_unreadable(&self, value: bool) -> Option<Action> {
+        let is_news = self.memory.search.has_unreadable == Some(value) && self.had_unreadable() != value;
+        (is_news && matches!(self.status.phase, RestorePhase::Standby | RestorePhase::Promoting))
+            .then(|| self.annotate(UNREADABLE_ANNOTATION, value))
+    }
+
+    fn annotate(&self, key: &str, value: impl ToString) -> Action {
+        let patch = annotate(&self.object.metadata, key, value);
+        Action::Write(Object::Volume(Arc::clone(self.object)), patch, Vec::new())
     }
 
     fn import(&self, name: Option<&str>) -> Option<&'a Snapshot> {
@@ -239,7 +267,7 @@ impl<'a> Fetch<'a> {
             Some(Outcome::Page(page)) => match page.backups.into_iter().next() {
                 Some(newest) => {
                     self.memory.search.found = Some((newest, true));
-                    self.memory.search.has_unreadable = false;
+                    self.memory.search.has_unreadable = Some(false);
                 }
                 None => {
                     self.refuse(Problem::new(Problem::NOT_FOUND, "the store has no backup of that volume"))
@@ -306,11 +334,14 @@ impl<'a> Fetch<'a> {
         }
     }
 
-    /// Turns to a backup. An unfinished import whose backup was deleted keeps its data for it.
+    /// Turns to a backup. An unfinished import whose backup was deleted keeps its data for it, unless a
+    /// forgotten import may have its name and the deleted backup.
     fn begin_fetch(&mut self, info: &BackupInfo, unfinished: Option<&Snapshot>) {
         self.status.fetching = Some(info.id.to_string());
         let is_reused = unfinished.is_some_and(|import| {
+            let is_sole = self.memory.search.filled.as_ref().is_some_and(|filled| filled.len() == 1);
             self.memory.search.orphan == Some(import.id)
+                && (is_sole || import.epoch.incarnation <= 1)
                 && import.size.0 == info.size
                 && import.import.as_ref().and_then(|it| it.block_size) == Some(info.block_size)
                 && !self.is_given_up(import)
@@ -318,6 +349,7 @@ impl<'a> Fetch<'a> {
         if is_reused {
             return;
         }
+        self.memory.search.filled = Some(BTreeSet::new());
         self.status.fetches = self.status.fetches.wrapping_add(1);
         // A status that was lost counts from the start again.
         while self.import(import_name(self.object, &self.status).as_deref()).is_some() {
@@ -341,10 +373,7 @@ impl<'a> Fetch<'a> {
     fn record_order(&self, held: &BackupInfo) -> Option<Action> {
         let order =
             BackupOrder::of(&held.description.annotations).filter(|_| self.recorded_order().is_none())?;
-        let mut annotations = json!(self.object.metadata.annotations);
-        annotations[HELD_ANNOTATION] = json!(json!((held.id, order)).to_string());
-        let patch = Change::Metadata(json!({"annotations": annotations}));
-        Some(Action::Write(Object::Volume(Arc::clone(self.object)), patch, Vec::new()))
+        Some(self.annotate(HELD_ANNOTATION, json!((held.id, order))))
     }
 
     /// Returns true if the complete import has lost blocks that its backup has, or is promoted and may have.
@@ -480,7 +509,7 @@ impl<'a> Fetch<'a> {
             self.status.reason == NEWER_BACKUP_UNAVAILABLE && self.memory.search.found.is_none();
         let is_repair = self.status.fetching == self.status.backup_id;
         let is_behind = was_waiting
-            || self.memory.search.has_unreadable
+            || self.memory.search.has_unreadable.unwrap_or(self.had_unreadable())
             || (self.status.fetching.is_some() && !is_repair);
         if is_behind && annotation(&self.object.metadata, CONSENT_ANNOTATION) != Some("true") {
             if is_late || was_waiting {

@@ -11,6 +11,7 @@ use basalt_crds::{Backup, BackupSpec, Schedule, Volume};
 
 use super::snapshots::is_served;
 use super::{Action, Observed, Step, name, origin};
+use crate::backup::was_complete;
 
 /// Running time after which a run fails. Its backups go on.
 pub(super) const TIMEOUT_SECONDS: i64 = 24 * 3600;
@@ -68,8 +69,7 @@ impl<'a> Backups<'a> {
                 let is_ready = phase(one.object) == Some(BackupPhase::Ready);
                 let is_last_whole = is_ready && !has_holes(one.object) && !std::mem::replace(has_whole, true);
                 // A backup that its store lacks may come back. It ages as a ready one, and pushes none out.
-                let was_complete =
-                    is_ready || one.object.status.as_ref().is_some_and(|it| it.sent_bytes.is_some());
+                let was_complete = one.object.status.as_ref().is_some_and(was_complete);
                 let is_expired = if was_complete {
                     let is_old = age_seconds.is_some_and(|age| one.age_seconds >= age);
                     *ready > 0 && !is_last_whole && (is_old || count.is_some_and(|count| *ready >= count))
@@ -109,7 +109,7 @@ impl<'a> Backups<'a> {
         // Deleted ones count too: they stay for as long as the store does not answer.
         let own = self.own.get(&(target, source)).into_iter().flatten().map(|one| &**one.object);
         let incomplete: Vec<_> = own
-            .filter(|backup| backup.status.as_ref().is_none_or(|status| status.sent_bytes.is_none()))
+            .filter(|backup| !backup.status.as_ref().is_some_and(was_complete))
             .filter(|backup| history(backup).is_none_or(|history| history == present))
             .collect();
         let blocks = |backup: &&&Backup| {

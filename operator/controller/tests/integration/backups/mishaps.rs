@@ -76,17 +76,63 @@ fn a_promotion_gives_up_a_newer_backup_only_with_consent() {
 }
 
 #[test]
-fn a_fetch_that_outlasts_its_backup_keeps_its_import() {
+fn a_fetch_that_outlasts_its_backup_keeps_its_import_unless_that_may_have_a_twin() {
+    for (restores, crashes, is_kept) in [(0, 0, true), (0, 1, true), (1, 0, true), (1, 1, false)] {
+        let mut rig = Rig::new();
+        let [first, second] = ["first", "second"].map(|name| rig.back_up(name));
+        let later = rig.store.split_off(1);
+        (rig.fetch_failure, rig.restores) = (Some(FailureKind::Unavailable), restores);
+        rig.restore(first, true);
+        rig.reaches("copy", "StoreUnavailable");
+        rig.crash_at = rig.actions + crashes;
+        (0..10).for_each(|_| rig.round());
+        let before = rig.snapshots();
+        (rig.store, rig.fetch_failure) = (later, None);
+        rig.fetches(second);
+        assert_eq!(rig.sealed.keys().all(|import| before.contains(import)), is_kept);
+    }
+}
+
+#[test]
+fn an_unreadable_backup_is_remembered_from_before_the_promotion() {
+    for is_repaired in [false, true] {
+        let (mut rig, _) = with_standby();
+        rig.list_failure = Some(FailureKind::Damaged);
+        rig.reaches("copy", "BackupDamaged");
+        rig.list_failure.take_if(|_| is_repaired);
+        (0..10).for_each(|_| rig.round());
+        (rig.is_store_down, rig.crash_at) = (true, rig.actions + 1);
+        rig.reaches("copy", "StoreUnavailable");
+        rig.edit("copy")["restore"]["standby"] = json!(false);
+        rig.reaches("copy", if is_repaired { "Online" } else { "NewerBackupUnavailable" });
+    }
+}
+
+#[test]
+fn a_small_backup_reaches_a_node_on_which_large_ones_wait() {
     let mut rig = Rig::new();
-    let [first, second] = ["first", "second"].map(|name| rig.back_up(name));
-    let later = rig.store.split_off(1);
-    rig.fetch_failure = Some(FailureKind::Unavailable);
-    rig.restore(first, true);
-    rig.reaches("copy", "StoreUnavailable");
-    let before = rig.snapshots();
-    (rig.store, rig.fetch_failure) = (later, None);
-    rig.fetches(second);
-    assert!(rig.sealed.keys().all(|import| before.contains(import)));
+    rig.large = vec!["a", "b", "c", "d", "e"];
+    for name in rig.large.clone() {
+        let volume = format!("volume-{name}");
+        rig.create("Volume", &volume, json!({"size": "1Gi", "thin": true}));
+        rig.create("Backup", name, json!({"target": "t", "volume": volume}));
+    }
+    rig.reaches("e", "Queued");
+    rig.back_up("small");
+    rig.reaches("a", "Queued");
+    std::mem::take(&mut rig.large).into_iter().for_each(|name| rig.reaches(name, "Ready"));
+}
+
+#[test]
+fn deletions_in_a_full_store_know_of_each_other() {
+    let mut rig = Rig::new();
+    let [.., kept] = ["a", "b", "c"].map(|name| rig.back_up(name));
+    rig.is_store_full = true;
+    rig.objects.get_mut("a").unwrap()["metadata"]["deletionTimestamp"] = json!("2027-01-01T00:00:00Z");
+    (0..20).for_each(|_| rig.round());
+    rig.reaches("a", "NoSpaceLeft");
+    rig.delete("b");
+    rig.until(|rig| rig.store.iter().map(|info| info.id).eq([kept]));
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 mod mishaps;
 mod rig;
+mod verification;
 
 use basalt_calls::BackupId;
 use basalt_model::Mutation;

@@ -4,9 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use basalt_calls::{BackupId, BackupInfo, BackupPage, Failure, FailureKind, JobState, Outcome, Task};
+use basalt_calls::v2::Task;
+use basalt_calls::{BackupId, BackupInfo, BackupPage, Failure, FailureKind, JobState, Outcome, Verdict};
 use basalt_controller::control_plane::{ControlPlane as _, ControlPlaneError};
-use basalt_crds::{Backup, BackupTarget, FINALIZER, Volume};
+use basalt_crds::backup_target::v2::BackupTarget;
+use basalt_crds::{Backup, FINALIZER, Volume};
 use basalt_model::{Mutation, RequestId, VolumeId};
 use basalt_plan::backup::{Action, Change, Object, Planner, Problem, Records, Reply, View};
 use basalt_plan::{Definition, Intent, ObservedVolume, Progress, Seen, node_spec, plan_volume};
@@ -31,11 +33,20 @@ pub(super) struct Rig {
     pub(super) events: Vec<String>,
     pub(super) definition: Definition,
     pub(super) is_store_down: bool,
-    /// Failure of each restore whose backup exists.
+    /// Failure of each verification, and of each restore whose backup exists.
     pub(super) fetch_failure: Option<FailureKind>,
     pub(super) list_failure: Option<FailureKind>,
     /// Number of the probes that were allowed to write.
     pub(super) writing_probes: usize,
+    pub(super) verifications: usize,
+    pub(super) damaged: Option<BackupId>,
+    /// True if a deletion succeeds only together with another.
+    pub(super) is_store_full: bool,
+    /// Names of the backups that their mover keeps queued.
+    pub(super) large: Vec<&'static str>,
+    /// Number of restores of the control plane that the snapshots show.
+    pub(super) restores: u64,
+    pub(super) now: Timestamp,
     pub(super) actions: usize,
     /// Number of the action after which the operator dies, without its answer.
     pub(super) crash_at: usize,
@@ -59,6 +70,12 @@ impl Rig {
             fetch_failure: None,
             list_failure: None,
             writing_probes: 0,
+            verifications: 0,
+            damaged: None,
+            is_store_full: false,
+            large: Vec::new(),
+            restores: 0,
+            now: Timestamp::UNIX_EPOCH,
             actions: 0,
             crash_at: 0,
             planner: Planner::default(),
@@ -141,6 +158,7 @@ impl Rig {
         let (targets, backups) = (self.list::<BackupTarget>("BackupTarget"), self.list::<Backup>("Backup"));
         let (objects, mut snapshots) = (self.list("Volume"), state.snapshots().clone());
         for (id, snapshot) in &mut snapshots {
+            snapshot.epoch.incarnation += self.restores;
             snapshot.integrity.get_or_insert_default().lost = self.lost.get(id).copied().unwrap_or(0);
         }
         let actions = self.planner.plan(View {
@@ -149,7 +167,7 @@ impl Rig {
             objects: &objects,
             records: Records { nodes: state.nodes(), volumes: state.volumes(), snapshots: &snapshots },
             level: state.level(),
-            now: Timestamp::UNIX_EPOCH,
+            now: self.now,
             uptime: self.uptime,
         });
         for (subject, action) in actions {
@@ -227,6 +245,11 @@ impl Rig {
                 Ok(Reply::Marked)
             }
             Action::Run(work) => {
+                if let Task::Backup { description, .. } = &work.task
+                    && self.large.contains(&description.name.as_str())
+                {
+                    return Ok(Reply::Job(Box::new(JobState::Queued)));
+                }
                 self.writing_probes += usize::from(work.task == Task::Probe && !work.target.spec.read_only);
                 let failed = |kind| JobState::Failed(Failure::new(kind, "the job failed"));
                 Ok(Reply::Job(Box::new(self.run(work.task).map_or_else(failed, JobState::Done))))
@@ -271,7 +294,23 @@ impl Rig {
                 assert_eq!(self.sealed.entry(snapshot).or_insert((id, base)).0, id);
                 Outcome::Restored
             }
-            Task::Delete { id } => {
+            Task::Verify { history } => {
+                self.fetch_failure.map_or(Ok(()), Err)?;
+                self.verifications += 1;
+                let mut verdict = Verdict::default();
+                for id in self.store.iter().map(|info| info.id).filter(|id| id.history == history) {
+                    verdict.add(
+                        id.backup,
+                        if self.damaged == Some(id) { Err("rot".to_owned()) } else { Ok(()) },
+                    );
+                }
+                verdict.to_outcome()
+            }
+            Task::Delete { others, .. } if self.is_store_full && others.is_empty() => {
+                return Err(FailureKind::NoSpace);
+            }
+            Task::Delete { id, .. } => {
+                self.is_store_full = false;
                 self.store.retain(|info| info.id != id);
                 Outcome::Deleted
             }
@@ -282,6 +321,7 @@ impl Rig {
                     ..BackupPage::default()
                 })
             }
+            task => panic!("{task:?} is unknown"),
         })
     }
 

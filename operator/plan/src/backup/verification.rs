@@ -1,0 +1,175 @@
+//! Scheduled verification: in each round, a mover reads the histories of a target one after the other.
+//!
+//! The round is an annotation of the target, because Backups may live for less than its interval.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use basalt_calls::Verdict;
+use basalt_calls::v2::Task;
+use basalt_crds::backup::BackupPhase;
+use basalt_crds::backup_target::v2::BackupTarget;
+use basalt_crds::{Backup, BackupStatus, Condition, Conditions, Status};
+use basalt_model::{FeatureLevel, VolumeId};
+use k8s_openapi::jiff::Timestamp;
+use serde_json::json;
+
+use super::backups::{id_of, was_complete};
+use super::targets::run;
+use super::{Action, Change, Memory, Object, Pass, Problem, annotate, annotation, is_deleted, name, uid};
+use crate::draft::READY;
+use crate::events;
+
+/// Condition of a Backup with the result of its last verification.
+pub const VERIFIED: &str = "Verified";
+
+/// Annotation of a BackupTarget: the start of its last round and, until that ends, a space and the history
+/// that is read. Any other value asks for a round.
+const ROUND_ANNOTATION: &str = "basalt.storage/verification";
+/// Days between two rounds, unless the target has its own number or is read-only.
+const INTERVAL_DAYS: u32 = 7;
+/// Failed attempts in a row after which a round goes on with the next history.
+const FAILURES_MAX: u32 = 6;
+
+impl<'a> Pass<'a> {
+    pub(super) fn verifications(&mut self) {
+        // Below this level, a daemon may not know the task.
+        if self.view.level < FeatureLevel::RELEASE_0_3 {
+            return;
+        }
+        for target in self.view.targets {
+            let subject = format!("verify-{}", uid(&target.metadata));
+            let round = annotation(&target.metadata, ROUND_ANNOTATION);
+            let version = round.unwrap_or_default();
+            let memory = self.earlier.remove(&subject).filter(|it| it.is_busy() || it.version == version);
+            // The round's position chooses the node, so a new operator finds the job again.
+            let mut memory =
+                memory.unwrap_or_else(|| Memory::new(version, version.to_owned(), None, self.view.uptime));
+            let action = if memory.is_busy() { None } else { self.round(target, round, &mut memory) };
+            self.propose(&subject, memory, action);
+        }
+    }
+
+    fn round(&self, target: &Arc<BackupTarget>, round: Option<&str>, memory: &mut Memory) -> Option<Action> {
+        let created = target.metadata.creation_timestamp.as_ref().map(|time| time.0).unwrap_or_default();
+        match round.map_or(Some((created, None)), parse_round) {
+            Some((began, Some(history))) => self.verify(target, began, history, memory),
+            Some((began, None)) if !self.is_due(target, began) => None,
+            _ => Some(self.advance(target, self.view.now, None)),
+        }
+    }
+
+    /// A start in the far future is from a wrong clock, and must not put the next round off.
+    fn is_due(&self, target: &BackupTarget, began: Timestamp) -> bool {
+        let default = if target.spec.read_only { 0 } else { INTERVAL_DAYS };
+        let interval = u64::from(target.spec.verify_every_days.unwrap_or(default));
+        let days = self.view.now.as_second().abs_diff(began.as_second()) / (24 * 3600);
+        interval > 0 && (days >= interval || (days > 0 && self.has_unproven_repair(target)))
+    }
+
+    /// Returns true if a backup without a result follows a damaged one. It has inherited the damage if the
+    /// store could not record that.
+    fn has_unproven_repair(&self, target: &BackupTarget) -> bool {
+        let mut histories = BTreeMap::<_, Vec<&BackupStatus>>::new();
+        for backup in self.complete_backups(target) {
+            histories.entry(id_of(backup).map(|id| id.history)).or_default().extend(&backup.status);
+        }
+        histories.into_values().any(|mut all| {
+            all.sort_by_key(|status| status.taken_at.as_ref().map(|time| time.0));
+            all.windows(2).any(|pair| {
+                has_damage(pair[0]) && result(pair[1]).is_none() && pair[1].phase == Some(BackupPhase::Ready)
+            })
+        })
+    }
+
+    /// Runs the job of a history, then writes its result to each Backup, and then moves the round on.
+    fn verify(
+        &self,
+        target: &Arc<BackupTarget>,
+        began: Timestamp,
+        history: VolumeId,
+        memory: &mut Memory,
+    ) -> Option<Action> {
+        if let Some(outcome) = memory.outcome.take() {
+            memory.verdict = Verdict::from_outcome(&outcome);
+        }
+        let mut conditions = target.status.iter().flat_map(|status| &status.conditions);
+        if memory.has(Problem::NO_MOVER)
+            || !conditions.any(|it| it.type_ == READY && it.status == Status::True.as_str())
+        {
+            // An outage of the store or the node is no reason to give a history up.
+            memory.failures = memory.failures.min(FAILURES_MAX - 1);
+        }
+        let is_given_up = memory.failures >= FAILURES_MAX && memory.problem.is_some();
+        if memory.verdict.is_none() && !is_given_up {
+            let job = format!("verify-{}-{}", uid(&target.metadata), began.as_second());
+            return run(target, self.any_node(memory).ok()?, job, Task::Verify { history }).ok();
+        }
+        let intact = format!("all of its data was read in the verification of {began}");
+        let write = self.complete_backups(target).find_map(|backup| {
+            let id = id_of(backup).filter(|id| id.history == history)?;
+            match &memory.verdict {
+                Some(verdict) => match verdict.of(id.backup)? {
+                    Ok(()) => self.judge(backup, Status::True, "Intact", &intact),
+                    Err(damage) => self.judge(backup, Status::False, Problem::DAMAGED, damage),
+                },
+                None if backup.status.as_ref().is_some_and(has_damage) => None,
+                None => self.judge(
+                    backup,
+                    Status::Unknown,
+                    "VerificationFailed",
+                    &memory.problem.as_ref()?.message,
+                ),
+            }
+        });
+        write.or_else(|| Some(self.advance(target, began, Some(history))))
+    }
+
+    /// Returns the write of a result, unless the Backup has it. The audit makes a repaired backup ready
+    /// again, because only its manifest tells of holes.
+    fn judge(&self, backup: &Arc<Backup>, state: Status, reason: &str, message: &str) -> Option<Action> {
+        let old = backup.status.as_ref().filter(|old| result(old).is_none_or(|it| it.message != message))?;
+        let (mut status, generation) = (old.clone(), backup.metadata.generation.unwrap_or_default());
+        let mut conditions = Conditions::new(&old.conditions, generation, self.view.now);
+        old.conditions.iter().for_each(|it| conditions.keep(&it.type_));
+        conditions.set(VERIFIED, state, reason, message);
+        if state == Status::False {
+            conditions.set(READY, state, reason, message);
+            status.phase = Some(BackupPhase::Failed);
+        }
+        status.conditions = conditions.finish();
+        let events = events::of_transition(&old.conditions, &status.conditions);
+        Some(Action::Write(Object::Backup(Arc::clone(backup)), Change::Status(json!(status)), events))
+    }
+
+    /// Returns the write that turns a round to the history after `done`, or ends it.
+    fn advance(&self, target: &Arc<BackupTarget>, began: Timestamp, done: Option<VolumeId>) -> Action {
+        let histories = self.complete_backups(target).filter_map(|backup| Some(id_of(backup)?.history));
+        let next = histories.filter(|history| Some(*history) > done).min();
+        let round = format!("{began:.0}{}", next.map(|next| format!(" {next}")).unwrap_or_default());
+        let change = annotate(&target.metadata, ROUND_ANNOTATION, round);
+        Action::Write(Object::Target(Arc::clone(target)), change, Vec::new())
+    }
+
+    fn complete_backups(&self, target: &BackupTarget) -> impl Iterator<Item = &'a Arc<Backup>> {
+        self.view.backups.iter().filter(move |it| {
+            it.spec.target == name(&target.metadata)
+                && !is_deleted(&it.metadata)
+                && it.status.as_ref().is_some_and(was_complete)
+        })
+    }
+}
+
+/// Returns true if the last verification has found the backup damaged.
+pub(super) fn has_damage(status: &BackupStatus) -> bool {
+    result(status).is_some_and(|it| it.status == Status::False.as_str())
+}
+
+fn result(status: &BackupStatus) -> Option<&Condition> {
+    status.conditions.iter().find(|it| it.type_ == VERIFIED)
+}
+
+fn parse_round(text: &str) -> Option<(Timestamp, Option<VolumeId>)> {
+    let mut words = text.split(' ');
+    Some((words.next()?.parse().ok()?, words.next().map(str::parse).transpose().ok()?))
+}
