@@ -111,6 +111,12 @@ impl Backlog {
         self.drained.take_if(|_| freed_bytes > 0);
     }
 
+    /// Lets the same draining run again. A move into loose chunks may have held its destinations, and changes
+    /// no count of free space.
+    pub(super) fn note_move_to_loose(&mut self) {
+        self.drained = None;
+    }
+
     /// Number of the pass after which all noted leaves have had their turn.
     pub(super) fn covering_pass(&self) -> u64 {
         self.passes + u64::from(self.running.is_some()) + u64::from(!self.noted.is_empty())
@@ -244,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn a_draining_is_repeated_only_after_a_merge() {
+    fn a_draining_is_repeated_after_a_merge() {
         let mut backlog = Backlog::default();
         for (freed, is_due) in [(0, true), (0, false), (4096, true), (0, false)] {
             backlog.count(4096, freed);

@@ -142,9 +142,12 @@ impl Batch<'_> {
         committed?;
         mark!("lvol-compacted");
         let (mut state, chunk_bytes) = (self.pool.state.borrow_mut(), self.pool.shared.chunk_bytes());
-        for Plan { moves, freed, extent, .. } in &self.plans {
+        for Plan { moves, freed, extent, destination } in &self.plans {
             let units = moves.iter().map(|moved| (moved.units & self.pool.shared.all_units()).count_ones());
             state.compaction.count(u64::from(units.sum::<u32>()) * UNIT_BYTES, freed * chunk_bytes);
+            if matches!(destination, Destination::Loose | Destination::Home(_)) {
+                state.compaction.note_move_to_loose();
+            }
             if *freed > 0 && state.space.is_by_chunk() {
                 // Merged chunks may be gathered or evacuated next.
                 state.compaction.note(self.site.family, *extent);

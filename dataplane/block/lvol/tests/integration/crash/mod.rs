@@ -429,6 +429,13 @@ fn every_crash_state_keeps_every_promise() {
 }
 
 #[test]
+fn a_draining_goes_on_after_a_gathering_has_held_its_destinations() {
+    let start = Start::new(300, &[8 * MIB, 4 * MIB], 2);
+    let start = Start { overlapping: true, tight: false, switch: Some(Duration::ZERO), ..start };
+    try_workload(workload(start), 150, false).unwrap();
+}
+
+#[test]
 fn the_creation_of_a_pool_can_be_cut_anywhere() {
     for disks in [&[8 * MIB][..], &[8 * MIB, 5 * MIB, 4 * MIB]] {
         let recorded = workload(Start::new(1, disks, 0));
