@@ -326,6 +326,45 @@ fn a_snapshot_that_has_moved_since_its_desired_state_is_found() {
     }
 }
 
+/// Recovers snapshot 4 from the disks `after` and the desired state of `before`. Returns its in-sync nodes.
+fn holders_after<const N: usize>(before: [Vec<FoundCopy>; N], after: [Vec<FoundCopy>; N]) -> Vec<NodeName> {
+    let ((mut before, mut request), (mut after, _)) = (cluster(before), cluster(after));
+    request.objects = None;
+    give_orders(&mut before, &request);
+    after.iter_mut().for_each(|(node, found)| found.orders.clone_from(&before[node].orders));
+    let (_, state) = recovered(&after, &request);
+    let copies = state.replication(id(4)).unwrap();
+    assert!(copies.replicas.len() <= ReplicaId::PER_VOLUME_MAX);
+    copies.members().map(|copy| copy.node().clone()).collect()
+}
+
+#[test]
+fn a_full_list_of_copies_makes_room_for_a_committed_one() {
+    let on = |nodes: &[u32]| {
+        [1, 2, 3, 4, 5, 6, 7].map(|number| {
+            Vec::from_iter(nodes.contains(&number).then(|| copy(4, "daily", FoundKind::CopiedSnapshot)))
+        })
+    };
+    let holders = holders_after(on(&[1, 2, 3, 4, 5, 6]), on(&[1, 6, 7]));
+    assert!([1, 6, 7].into_iter().all(|number| holders.contains(&node(number))), "{holders:?}");
+    // No desired state lists these seven.
+    let mut all = on(&[6, 7]);
+    all[..5].fill(vec![copy(4, "daily", FoundKind::SnapshotOf(id(2)))]);
+    assert_eq!(holders_after(on(&[]), all), [node(7), node(6)]);
+}
+
+#[test]
+fn only_a_committed_copy_keeps_a_moved_one_in_the_trash() {
+    let copied = || vec![copy(4, "daily", FoundKind::CopiedSnapshot)];
+    // Node 1 is a listed holder. The copy of node 3 may be from an aborted attempt.
+    for (taker, returns) in [(1, false), (3, true)] {
+        let mut after = [vec![], vec![], vec![], vec![FoundCopy { deleted: true, ..copied().remove(0) }]];
+        after[taker - 1].push(copy(4, "daily", FoundKind::SnapshotOf(id(2))));
+        let holders = holders_after([copied(), copied(), vec![], vec![]], after);
+        assert_eq!((holders.contains(&node(3)), holders.contains(&node(4))), (false, returns));
+    }
+}
+
 #[test]
 fn the_plan_warns_of_reservations_that_no_data_directory_has_kept() {
     let (mut inventories, request) = cluster([vec![copy(1, "data", FoundKind::Thin)]]);

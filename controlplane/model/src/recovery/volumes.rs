@@ -11,7 +11,7 @@ use crate::import::Import;
 use crate::key::{Key, KeyStage};
 use crate::placement::Placement;
 use crate::provenance::Role;
-use crate::replication::{LinkKey, Links, Replication, Stage};
+use crate::replication::{LinkKey, Links, Replica, Replication, Stage};
 use crate::snapshot::Snapshot;
 use crate::trash::{Retention, TrashedData};
 use crate::volume::{Lifecycle, ReclaimPolicy, Volume, VolumeIdentity, VolumeSpec, VolumeState};
@@ -136,13 +136,15 @@ impl Recovery<'_> {
     /// not know where they have moved.
     fn add_moved(&self, evidence: &Evidence<'_>, copies: &mut Copies) -> Result<(), InvalidName> {
         let Some(replication) = &mut copies.replication else { return Ok(()) };
-        // Copies in a pool's trash count only if there is no other, as after a deletion that was forgotten.
-        let is_trashed = evidence.copies().all(|copy| copy.deleted);
+        // Copies in a pool's trash count only if no other is committed, as after a forgotten deletion.
+        let mut committed =
+            evidence.places.keys().filter_map(|node| committed_copy(evidence, replication, node));
+        let is_trashed = committed.all(|copy| copy.deleted);
         let is_complete =
             |copy: &FoundCopy| copy.kind == FoundKind::CopiedSnapshot && copy.deleted == is_trashed;
         for (node, place) in evidence.places.iter().filter(|(_, place)| place.found.is_some_and(is_complete))
         {
-            if replication.on(node).is_none() && replication.replicas.len() < ReplicaId::PER_VOLUME_MAX {
+            if replication.on(node).is_none() && self.make_room(evidence, replication) {
                 replication.add(self.placement(node, place)?, ReplicaRole::OutOfSync);
             }
             if let Some(copy) = replication.replicas.iter_mut().find(|copy| copy.node() == node) {
@@ -151,6 +153,24 @@ impl Recovery<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Returns true if a snapshot can list one more copy. A full list drops an entry without a committed copy
+    /// in use, at best one whose node is known to have nothing.
+    fn make_room(&self, evidence: &Evidence<'_>, replication: &mut Replication) -> bool {
+        if replication.replicas.len() < ReplicaId::PER_VOLUME_MAX {
+            return true;
+        }
+        let worth = |entry: &Replica| {
+            let node = entry.node();
+            let committed = committed_copy(evidence, replication, node);
+            let is_found = evidence.places.get(node).is_some_and(|place| place.found.is_some());
+            let may_exist = is_found || self.unread.contains(node);
+            let worth = (committed.is_some(), may_exist, entry.role.is_member(), entry.id);
+            committed.is_none_or(|copy| copy.deleted).then_some(worth)
+        };
+        let least = replication.replicas.iter().filter_map(worth).min().map(|(.., id)| id);
+        !replication.remove(|entry| Some(entry.id) == least).is_empty()
     }
 
     /// Replicas of a snapshot that no desired state lists. One that was taken on its node may be left from an
@@ -168,6 +188,11 @@ impl Recovery<'_> {
                 continue;
             };
             let is_committed = copy.kind == FoundKind::CopiedSnapshot;
+            let has_room = replication.replicas.len() < ReplicaId::PER_VOLUME_MAX
+                || (is_committed && self.make_room(evidence, &mut replication));
+            if !has_room {
+                continue;
+            }
             let role = if is_committed { ReplicaRole::InSync } else { ReplicaRole::OutOfSync };
             replication.add(self.placement(node, place)?, role).internal.provisioned = is_committed;
         }
@@ -379,6 +404,16 @@ impl Copies {
         let count = self.replication.as_ref().map_or(1, |replication| replication.replicas.len());
         u8::try_from(count).unwrap_or(u8::MAX).min(Replication::COUNT_MAX)
     }
+}
+
+/// Returns a node's copy of a snapshot, unless it may be left from an aborted attempt.
+fn committed_copy<'a>(
+    evidence: &Evidence<'a>,
+    replication: &Replication,
+    node: &NodeName,
+) -> Option<&'a FoundCopy> {
+    let is_member = replication.on(node).is_some_and(|entry| entry.role.is_member());
+    evidence.places.get(node)?.found.filter(|copy| is_member || copy.kind == FoundKind::CopiedSnapshot)
 }
 
 /// Specification that matches the volume as it is. The operator then requests the rest of its object's
