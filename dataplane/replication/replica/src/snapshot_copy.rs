@@ -4,10 +4,10 @@
 //! it, so the snapshot never exists with only part of its data. The name of the partial copy records the
 //! offset up to which it is durable, and the next attempt resumes there.
 //!
-//! With checksums, a page that the holder cannot read becomes poison. A scrub then fetches it from any other
-//! holder that has it.
+//! With checksums, a page that the holder cannot read comes from another holder. If none gives it, it becomes
+//! poison, which a scrub repairs once a holder that has the page answers.
 
-use std::cell::Cell;
+use std::cell::{Cell, OnceCell};
 use std::fmt;
 use std::ops::Range;
 use std::rc::Rc;
@@ -53,22 +53,43 @@ pub struct SnapshotCopy {
     /// Older snapshot that both nodes hold. Only changes since then are copied, and the rest is shared with
     /// it.
     pub base: Option<VolumeId>,
-    /// Second holder of a snapshot with checksums. The copy goes on without it once it fails.
-    pub witness: Option<Witness>,
+    /// Other holders of a snapshot with checksums. The copy goes on without those that fail.
+    pub witnesses: Vec<Witness>,
+    /// True to fail instead of poisoning a page for which a witness could not be asked.
+    pub needs_witnesses: bool,
     /// Timeout for each reply of the holder.
     pub deadline: Duration,
     /// Output: the part of the snapshot's size that is done, in percent.
     pub percent: Rc<Cell<u8>>,
 }
 
-/// Link to a second holder, with which a copy is compared. Pages that it contradicts are poisoned, or the
-/// copy of a stale page would outvote it in the next scrub.
+/// Further holder, which gives the pages that the source cannot read. The copy is also compared with the
+/// first that answers. Pages that it contradicts are poisoned, or the copy of a stale page would outvote it
+/// in the next scrub.
 #[derive(Clone)]
-pub struct Witness(pub Rc<dyn Link>);
+pub struct Witness {
+    node: String,
+    link: Option<Rc<dyn Link>>,
+    /// Channel, opened for the first bad page.
+    channel: Rc<OnceCell<AsyncChannel>>,
+    has_failed: Cell<bool>,
+}
+
+impl Witness {
+    /// Describes the holder on a node. It has no link if it could not be dialled.
+    #[must_use]
+    pub fn new(node: String, link: Option<Rc<dyn Link>>) -> Self {
+        Self { node, link, channel: Rc::default(), has_failed: Cell::new(false) }
+    }
+
+    fn link(&self) -> Option<&Rc<dyn Link>> {
+        self.link.as_ref().filter(|_| !self.has_failed.get())
+    }
+}
 
 impl fmt::Debug for Witness {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Witness").finish_non_exhaustive()
+        f.debug_tuple("Witness").field(&self.node).finish_non_exhaustive()
     }
 }
 
@@ -90,6 +111,9 @@ pub enum CopyError {
     /// Failed read.
     #[error("the source snapshot cannot be read: {0}")]
     Read(IoError),
+    /// Bad page for which the holder on this node could not be asked.
+    #[error("a block is bad there, and node {0}, which may have it, does not answer: bring that node back")]
+    Unasked(String),
     /// Failed write.
     #[error("the copy cannot be written: {0}")]
     Write(IoError),
@@ -123,9 +147,7 @@ pub async fn copy_snapshot(
     let partial = partial_id(request.snapshot.id);
     let copied = match is_copied(pool, request.snapshot.id) {
         true => Ok(()),
-        false => {
-            Copier { handle, pool, link, request, size: 0, has_witness_failed: false.into() }.run(&pace).await
-        }
+        false => Copier { handle, pool, link, request, size: 0, has_warned: false.into() }.run(&pace).await,
     };
     if copied.as_ref().is_err_and(CopyError::is_resumable) {
         return copied;
@@ -191,7 +213,8 @@ struct Copier<'a> {
     request: SnapshotCopy,
     /// Size of the snapshot in bytes, once the holder has told it.
     size: u64,
-    has_witness_failed: Cell<bool>,
+    /// True once the log names a page that was poisoned without a witness.
+    has_warned: Cell<bool>,
 }
 
 impl Copier<'_> {
@@ -200,6 +223,7 @@ impl Copier<'_> {
             return Err(CopyError::Answer);
         };
         self.size = raised.size;
+        self.request.witnesses.iter().filter(|it| it.link.is_none()).for_each(|it| self.give_up(it));
         let source = self.with_timeout(self.link.device()).await??;
         if source.info().block_size() != BlockSize::B4096 {
             return Err(CopyError::Answer);
@@ -342,11 +366,49 @@ impl Copier<'_> {
         }
         for page in aligned_parts(chunk, PAGE_BYTES) {
             match self.transfer(from, to, page.clone()).await {
-                Err(CopyError::Read(IoError::Medium)) => Box::pin(self.poison(page)).await?,
+                Err(CopyError::Read(IoError::Medium)) => Box::pin(self.replace(to, page)).await?,
                 copied => copied?,
             }
         }
         Ok(())
+    }
+
+    /// Takes a page that is bad on the holder from a witness, or else poisons it.
+    async fn replace(&self, to: &AsyncChannel, page: Range<u64>) -> Result<(), CopyError> {
+        // The first witness comes last, so that it can contradict the others.
+        for witness in self.request.witnesses.iter().rev() {
+            match self.fetch(witness, to, page.clone()).await {
+                Err(CopyError::Read(IoError::Medium)) => {}
+                Err(error) if error.is_resumable() => self.give_up(witness),
+                fetched => return fetched,
+            }
+        }
+        self.poison(page).await
+    }
+
+    async fn fetch(&self, witness: &Witness, to: &AsyncChannel, page: Range<u64>) -> Result<(), CopyError> {
+        let link = witness.link().ok_or(CallError::NoSession)?;
+        if let Some(from) = witness.channel.get() {
+            return self.transfer(from, to, page).await;
+        }
+        self.with_timeout(link.call(Call::RaiseEpoch)).await??;
+        let device = self.with_timeout(link.device()).await??;
+        // Another chunk may have opened the channel meanwhile.
+        let from = match witness.channel.get() {
+            Some(from) => from,
+            None => {
+                let channel = device.open(self.handle)?;
+                witness.channel.get_or_init(|| AsyncChannel::new(self.handle, channel))
+            }
+        };
+        self.transfer(from, to, page).await
+    }
+
+    fn give_up(&self, witness: &Witness) {
+        if !witness.has_failed.replace(true) {
+            let (snapshot, node) = (self.request.snapshot.id, &witness.node);
+            tracing::warn!(%snapshot, %node, "a copy goes on without a holder that does not answer");
+        }
     }
 
     /// Poisons a page that is bad on the holder, unless the base has given the copy the right content.
@@ -373,6 +435,19 @@ impl Copier<'_> {
         {
             return Err(CopyError::Read(IoError::Medium));
         }
+        if let Some(absent) = self.request.witnesses.iter().find(|witness| witness.link().is_none()) {
+            if self.request.needs_witnesses {
+                return Err(CopyError::Unasked(absent.node.clone()));
+            }
+            if !self.has_warned.replace(true) {
+                tracing::warn!(
+                    snapshot = %self.request.snapshot.id,
+                    offset = page.start,
+                    node = %absent.node,
+                    "a copy lacks blocks that only an absent holder may have; bring its node back"
+                );
+            }
+        }
         mark!("rot-poison-copied");
         verifier.poison(page).await.map_err(CopyError::Write)
     }
@@ -382,17 +457,15 @@ impl Copier<'_> {
         Ok(self.pool.hidden_volume(id).ok_or(VolumeError::NotFound(id))?.1.verifier(self.handle))
     }
 
-    /// Lists the pages of a chunk for which the witness has verified other data.
+    /// Lists the pages of a chunk for which the first witness has verified other data.
     async fn contradicted(&self, chunk: Range<u64>, data: &[u8]) -> Vec<Range<u64>> {
-        let Some(Witness(link)) = self.request.witness.as_ref().filter(|_| !self.has_witness_failed.get())
+        let Some((witness, link)) = self.request.witnesses.iter().find_map(|it| Some((it, it.link()?)))
         else {
             return Vec::new();
         };
         let answer = self.with_timeout(link.call(Call::Scrub(ScrubCall::Digest(chunk.clone())))).await;
         let Ok(Ok(Reply::Digest(digest))) = answer else {
-            if !self.has_witness_failed.replace(true) {
-                tracing::warn!(snapshot = %self.request.snapshot.id, "a copy goes on without its second holder");
-            }
+            self.give_up(witness);
             return Vec::new();
         };
         let hashes = PageHash::of_pages(data);

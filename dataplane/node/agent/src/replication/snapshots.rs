@@ -18,6 +18,7 @@ use basalt_lvol::{Pool, VolumeStatus};
 use basalt_mirror::RebuildLimiter;
 use basalt_replica::{SnapshotCopy, Witness, copy_snapshot, discard_partial_copies, is_copied};
 use basalt_replica_wire::{Link, Session};
+use futures::future::join_all;
 
 use super::dependencies::Dependencies;
 use super::progress::PROGRESS_INTERVAL;
@@ -174,7 +175,9 @@ impl SnapshotCopies {
             key: spec.volume.key.clone(),
             checksums: spec.volume.policy.checksums,
             base: base.map(|base| base.volume.id),
-            witness: None,
+            witnesses: Vec::new(),
+            // A holder that stays away is waited for during one round over the holders.
+            needs_witnesses: (failures as usize) < holders.len(),
             deadline: self.deadline,
             percent: Rc::default(),
         };
@@ -199,10 +202,11 @@ impl SnapshotCopies {
         if (failures as usize / holders.len()) % 2 == 1 {
             remote.faster.clear();
         }
-        let second = holders.iter().find(|other| copy.checksums && other.id != holder.id);
-        let second = second.map(|other| spec.remote(other, &self.node.exports));
+        let others = holders.iter().filter(|other| copy.checksums && other.id != holder.id);
+        let others: Vec<_> =
+            others.map(|other| (other.node.clone(), spec.remote(other, &self.node.exports))).collect();
         drop(self.node.spawn(async move {
-            let copied = attempt.run(remote, second, copy).await;
+            let copied = attempt.run(remote, others, copy).await;
             attempt.running.cancel();
             if attempt.is_out_of_room()
                 && let Err(error) = discard_partial_copies(&attempt.pool, |snapshot| snapshot == id).await
@@ -245,7 +249,7 @@ impl Attempt {
     async fn run(
         &self,
         remote: RemoteReplica,
-        second: Option<RemoteReplica>,
+        others: Vec<(String, RemoteReplica)>,
         copy: SnapshotCopy,
     ) -> Result<(), Problem> {
         let handle = &self.copies.node.handle;
@@ -272,15 +276,15 @@ impl Attempt {
             }
         };
         // A holder that is down must not keep the last copy from getting another.
-        let second = match second {
-            Some(remote) => {
-                handle.timeout(copy.deadline, dial(handle, remote, session)).await.and_then(Result::ok)
-            }
-            None => None,
-        };
-        let copy = SnapshotCopy { witness: second.clone().map(Witness), ..copy };
+        let deadline = copy.deadline;
+        let dials = others.into_iter().map(|(node, remote)| async move {
+            (node, handle.timeout(deadline, dial(handle, remote, session)).await.and_then(Result::ok))
+        });
+        let others = join_all(dials).await;
+        let witnesses = others.iter().map(|(node, link)| Witness::new(node.clone(), link.clone())).collect();
+        let copy = SnapshotCopy { witnesses, ..copy };
         let copied = copy_snapshot(handle, &self.pool, &*link, copy, pace).await;
-        second.inspect(|link| link.close());
+        others.into_iter().filter_map(|(_, link)| link).for_each(|link| link.close());
         copied.map_err(|error| if full.get() { no_room(&self.pool) } else { self.failed(error) })
     }
 

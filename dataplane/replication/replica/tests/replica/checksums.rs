@@ -9,7 +9,7 @@ use basalt_device_mem::RamDevice;
 use basalt_dma::crc32c;
 use basalt_lvol::VolumeStatus;
 use basalt_reactor::Handle;
-use basalt_replica::{LocalScrub, SnapshotCopy, Witness, copy_snapshot};
+use basalt_replica::{CopyError, LocalScrub, SnapshotCopy, Witness, copy_snapshot};
 use basalt_replica_wire::{
     Call, CallError, Link, PageCheck, Reply, Responder, ScrubCall, ScrubRecord, Scrubbed,
 };
@@ -30,6 +30,10 @@ async fn written(handle: &Handle, disk: &Arc<dyn BlockDevice>) -> Node {
 async fn rot_first_page(node: &Node, disk: &dyn BlockDevice) {
     let (_, at) = node.pool.locate_data(volume_id(1), 0).unwrap();
     Bytes::open(&node.handle, disk).write(at, &[9; 4096]).await.unwrap();
+}
+
+fn witness(holder: &Node) -> Witness {
+    Witness::new("other".to_owned(), Some(Rc::new(copy_of(holder, 2, None).0)))
 }
 
 #[test]
@@ -116,6 +120,38 @@ fn a_bad_page_of_a_snapshot_is_copied_as_poison_and_repaired_from_another_holder
 }
 
 #[test]
+fn a_copy_asks_every_holder_for_a_bad_page_before_it_takes_poison() {
+    run(7, |handle| async move {
+        let disk = ram(16 * MIB);
+        let (rotten, good) = (written(&handle, &disk).await, written(&handle, &ram(16 * MIB)).await);
+        for holder in [&rotten, &good] {
+            holder.pool.snapshot(volume_id(1), snapshot(2)).await.unwrap();
+        }
+        rot_first_page(&rotten, &*disk).await;
+        let closed: Rc<dyn Link> = Rc::new(copy_of(&good, 2, None).0);
+        closed.close();
+        let away = |link| Witness::new("away".to_owned(), link);
+        for (witnesses, needs_witnesses, page) in [
+            (vec![away(None), witness(&good), witness(&rotten)], true, Some(Ok(vec![1; 4096]))),
+            (vec![witness(&rotten)], true, Some(Err(IoError::Medium))),
+            (vec![away(None)], true, None),
+            (vec![witness(&rotten), away(Some(closed))], true, None),
+            (vec![away(None)], false, Some(Err(IoError::Medium))),
+        ] {
+            let (new, (link, copy)) = (Node::create(&handle, ram(16 * MIB)).await, copy_of(&rotten, 2, None));
+            let copy = SnapshotCopy { checksums: true, witnesses, needs_witnesses, ..copy };
+            let copied = copy_snapshot(&handle, &new.pool, &link, copy, async |_| ()).await;
+            if let Some(VolumeStatus::Ready(_, device)) = new.pool.volume(volume_id(2)) {
+                assert_eq!(Some(Bytes::open(&handle, &*device).read(0, 4096).await), page);
+            } else {
+                assert!(matches!(&copied, Err(CopyError::Unasked(node)) if node == "away"), "{copied:?}");
+                assert_eq!(page, None);
+            }
+        }
+    });
+}
+
+#[test]
 fn a_holder_adopts_only_what_wins_a_comparison_with_all_others() {
     run(4, |handle| async move {
         let holder = async |byte: u8| {
@@ -155,8 +191,8 @@ fn a_holder_finds_a_stale_page_that_has_the_right_checksum() {
             (Bytes::open(&handle, &*disks[0]), holders[0].pool.locate_data(volume_id(2), 4096).unwrap());
         disk.write(at, &stale).await.unwrap();
         let (new, (link, copy)) = (Node::create(&handle, ram(16 * MIB)).await, copy_of(&holders[0], 2, None));
-        let witness = Some(Witness(Rc::new(copy_of(&holders[1], 2, None).0)));
-        let copy = SnapshotCopy { checksums: true, witness, ..copy };
+        let witnesses = vec![witness(&holders[1])];
+        let copy = SnapshotCopy { checksums: true, witnesses, ..copy };
         copy_snapshot(&handle, &new.pool, &link, copy, async |_| ()).await.unwrap();
         holders.push(new);
         let scrub = async |own: usize, others: &[usize]| {

@@ -52,7 +52,8 @@ pub(crate) fn copy_of(holder: &Node, number: u8, base: Option<u8>) -> (LocalLink
         checksums: false,
         snapshot: snapshot(number),
         base: base.map(volume_id),
-        witness: None,
+        witnesses: Vec::new(),
+        needs_witnesses: false,
         deadline: Duration::from_secs(3),
         percent: Rc::default(),
     };
