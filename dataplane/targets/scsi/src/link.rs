@@ -25,6 +25,8 @@ pub(crate) enum EngineMessage {
     Refresh,
     /// Abort the commands at one unit.
     Abort(Arc<SharedPath>, Guard),
+    /// Abort the writes that the device of one unit has.
+    AbortWrites(Arc<SharedPath>, Guard),
     Challenge,
     /// Close the nexus.
     End(Guard),

@@ -305,6 +305,14 @@ impl Observer for LogicalUnit {
         self.request_abort(|link| hosts.contains(&link.registrant), &(Arc::clone(drain) as Guard));
     }
 
+    /// Linux's target aborts only the commands of preempted keys (`target_check_cdb_and_preempt` in
+    /// drivers/target/target_core_tmr.c). A write from before the reservation could land after the fence.
+    fn abort_unregistered(&self, known: &[HostId], drain: &Arc<Drain>) {
+        for path in self.shared_paths().iter().filter(|path| !known.contains(&path.link.registrant)) {
+            path.link.give(EngineMessage::AbortWrites(Arc::clone(path), Arc::clone(drain) as Guard));
+        }
+    }
+
     fn wake(&self) {
         self.shared_paths().iter().for_each(|shared_path| shared_path.link.wake());
     }

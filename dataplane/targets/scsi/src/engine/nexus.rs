@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 
 use super::Engine;
 use super::path::Path;
-use super::task::AbortOutcome;
+use super::task::{AbortOutcome, State, Task};
 use crate::attention::Attention;
 use crate::link::{EngineMessage, Guard, Link};
 use crate::lun::Lun;
@@ -101,6 +101,19 @@ impl Engine {
                 {
                     self.tell(id.slot, EventKind::Cleared(lun));
                 }
+            }
+            // Writes that still wait are checked against the reservation before they run.
+            EngineMessage::AbortWrites(shared_path, guard) => {
+                let concerns = |task: &Task, path: &Path| {
+                    task.kind.modifies()
+                        && matches!(task.state, State::Running(_))
+                        && Arc::ptr_eq(&path.shared_path, &shared_path)
+                };
+                self.abort(
+                    concerns,
+                    AbortOutcome::Answered(Failure::Plain(Status::TaskAborted)),
+                    Some(&guard),
+                );
             }
             _ if !self.is_open(id) => {}
             EngineMessage::Refresh => self.refresh(id.slot),

@@ -106,6 +106,34 @@ fn preempt_and_abort_waits_for_writes_also_of_a_closed_nexus() {
 }
 
 #[test]
+fn preempt_and_abort_ends_the_writes_of_an_unregistered_initiator_and_spares_its_reads() {
+    for writes in [true, false] {
+        let mut rig = Rig::new();
+        let (holder, stranger) = (rig.host(0, "a"), rig.host(1, "b"));
+        rig.device.hold(true);
+        let begun = match writes {
+            true => rig.begin(stranger, 1, Lun(0), &write(0, 16), 0, &[9; 8192]),
+            false => rig.begin(stranger, 1, Lun(0), &read(0, 1), 512, &[]),
+        };
+        assert!(begun.is_none());
+        assert_eq!(out(&mut rig, holder, REGISTER, 0, 0, 1), GOOD);
+        assert_eq!(out(&mut rig, holder, RESERVE, 1, 1, 0), GOOD);
+        let (cdb, list) = command(PREEMPT_AND_ABORT, 1, 1, 1);
+        assert!(rig.begin(holder, 2, Lun(0), &cdb, 0, &list).is_none());
+        assert_eq!(rig.settle()[0].is_empty(), writes, "only a write is waited for");
+        rig.device.hold(false);
+        let [mut won, mut lost] = rig.settle();
+        if writes {
+            assert_eq!(codes(&only_response(&mut won)), GOOD);
+            assert_eq!(only_response(&mut lost).status, Status::TaskAborted);
+            assert_eq!(rig.ask(holder, &read(8, 8)), [0; 4096], "the second step never began");
+        } else {
+            assert_eq!(codes(&only_response(&mut lost)), GOOD);
+        }
+    }
+}
+
+#[test]
 fn reserve_6_ends_with_a_release_a_reset_or_its_nexus() {
     for end in 0..3 {
         let mut rig = Rig::new();
