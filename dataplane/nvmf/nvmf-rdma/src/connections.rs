@@ -11,7 +11,7 @@ use basalt_nvme_wire::rdma::Rejection;
 use basalt_reactor::{Handle, Progress};
 use slab::Slab;
 
-use crate::poll_group::{HEADER_BYTES, PollGroup, Role};
+use crate::poll_group::{HEADER_BYTES, Peers, PollGroup, Role};
 use crate::receive_queue::{Message, ReceiveQueue};
 use crate::verbs::{
     CmId, Event, EventChannel, Operation, PostError, Request, Sge, WorkCompletion, WorkRequest,
@@ -80,8 +80,7 @@ pub(crate) struct Connections<T> {
 
 struct Connection<T> {
     id: Box<dyn CmId>,
-    /// Address that it connects to; `None` if it was accepted.
-    target: Option<SocketAddr>,
+    peers: Peers,
     /// Poll group and number of the queue pair.
     queue_pair: Option<(usize, u32)>,
     /// Buffers of its own receive queue, where the group has no shared one. Dropped after the queue pair.
@@ -124,8 +123,7 @@ impl<T> Connections<T> {
         private_data: &[u8],
     ) -> Result<(), RdmaError> {
         let id = self.channel()?.resolve(address, token)?;
-        let connection = self.insert(token, id, depths);
-        (connection.target, connection.request) = (Some(address), private_data.to_vec());
+        self.insert(token, id, Peers::Target(address), depths).request = private_data.to_vec();
         Ok(())
     }
 
@@ -137,8 +135,10 @@ impl<T> Connections<T> {
         depths: Depths,
         private_data: &[u8],
     ) -> Result<(), RdmaError> {
+        let host = request.peer;
         let id = self.channel()?.adopt(request, token)?;
-        self.insert(token, id, depths);
+        let peers = host.filter(|_| id.is_iwarp()).map_or(Peers::AnyHost, Peers::Host);
+        self.insert(token, id, peers, depths);
         let accepted =
             self.join_group(token).and_then(|()| open(&mut self.table, token).id.accept(private_data));
         if accepted.is_err() {
@@ -270,12 +270,18 @@ impl<T> Connections<T> {
         Ok(self.channel.insert(channel))
     }
 
-    fn insert(&mut self, token: usize, id: Box<dyn CmId>, depths: Depths) -> &mut Connection<T> {
+    fn insert(
+        &mut self,
+        token: usize,
+        id: Box<dyn CmId>,
+        peers: Peers,
+        depths: Depths,
+    ) -> &mut Connection<T> {
         self.table.resize_with(self.table.len().max(token + 1), || None);
         assert!(self.table[token].is_none(), "a token names one connection");
         self.table[token].insert(Connection {
             id,
-            target: None,
+            peers,
             queue_pair: None,
             receives: None,
             request: Vec::new(),
@@ -287,21 +293,17 @@ impl<T> Connections<T> {
         })
     }
 
-    /// Creates a connection's queue pair in the poll group of its device and target.
+    /// Creates a connection's queue pair in the poll group of its device and peers.
     fn join_group(&mut self, token: usize) -> Result<(), RdmaError> {
         let connection = open(&mut self.table, token);
         let (device, entries) = (connection.id.device(), connection.depths.receives as usize);
-        let target = connection.target;
-        let fits =
-            |group: &PollGroup| (group.device, group.target) == (device, target) && group.takes(entries);
+        let peers = connection.peers;
+        let fits = |group: &PollGroup| (group.device, group.peers) == (device, peers) && group.takes(entries);
         let key = match self.groups.iter().find(|(_, group)| fits(group)) {
             Some((key, _)) => key,
-            None => self.groups.insert(PollGroup::open(
-                &*connection.id,
-                self.role,
-                target,
-                self.handle.buffers(),
-            )?),
+            None => {
+                self.groups.insert(PollGroup::open(&*connection.id, self.role, peers, self.handle.buffers())?)
+            }
         };
         let group = &mut self.groups[key];
         connection.depths.sends = connection.depths.sends.min(group.sizes.sends);

@@ -1,12 +1,13 @@
 //! Poll group: the completion queue, shared receive queue and registered memory of one reactor on one device.
 //!
 //! A group is one protection domain, and a key is valid for all its queue pairs. So a host has a group for
-//! each target. Peers have no rights in the buffer pool.
+//! each target. On iWARP, where hosts learn keys too, a target has a group for each host. Peers have no
+//! rights in the buffer pool.
 //!
 //! Where the device has no shared receive queue, each queue pair has a receive for every entry of its NVMe
 //! queue. So has each on iWARP, whose sender does not try again.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 
@@ -36,14 +37,24 @@ pub(crate) struct Role {
     pub(crate) message_bytes: usize,
 }
 
+/// Peers that may share a protection domain.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Peers {
+    /// Target at this address.
+    Target(SocketAddr),
+    /// Host at this address, which learns the keys of sinks.
+    Host(IpAddr),
+    /// All hosts, because they learn no key.
+    AnyHost,
+}
+
 /// Shared resources of queue pairs.
 pub(crate) struct PollGroup {
     /// First field: the registrations end before any memory is freed.
     pub(crate) domain: Rc<dyn Domain>,
     pub(crate) device: usize,
-    /// Address that a host's group is connected to; `None` on a target.
-    pub(crate) target: Option<SocketAddr>,
-    /// Memory that a host opens to that target.
+    pub(crate) peers: Peers,
+    /// Memory that a host opens to its target.
     pub(crate) transfers: Transfers,
     pub(crate) sizes: Sizes,
     /// Tokens of connections by the numbers of their queue pairs.
@@ -84,7 +95,7 @@ impl PollGroup {
     pub(crate) fn open(
         id: &dyn CmId,
         role: Role,
-        target: Option<SocketAddr>,
+        peers: Peers,
         pool: &BufferPool,
     ) -> Result<Self, RdmaError> {
         let is_iwarp = id.is_iwarp();
@@ -105,7 +116,7 @@ impl PollGroup {
         let mut group = Self {
             domain,
             device: id.device(),
-            target,
+            peers,
             transfers: Transfers::default(),
             sizes,
             members: FnvHashMap::default(),

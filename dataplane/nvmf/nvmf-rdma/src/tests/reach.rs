@@ -1,4 +1,4 @@
-//! Memory of the host that a target can reach, shown by a target that chooses its own transfers.
+//! Memory that a peer can reach, shown by a peer that chooses its own transfers.
 
 use basalt_nvme_wire::rdma::{AcceptData, KeyedSgl};
 use basalt_nvme_wire::{Cqe, Sqe, Status};
@@ -60,23 +60,32 @@ impl Pair {
 
     /// True if the host's device allows a transfer. A refusal ends the connection.
     async fn transfers(&mut self, operation: Operation, bytes: usize) -> bool {
-        let mut buffer = Buffer::zeroed(bytes);
-        // SAFETY: the mapping is dropped first, and both only after the work has ended.
-        let mapping = unsafe { self.target.group(0).map_sink(&mut buffer) }.unwrap();
-        // SAFETY: as above.
-        unsafe { self.target.push(0, Work::new(operation, &[], mapping.sge, ())) };
-        matches!(self.next().await, Notice::Done(()))
+        transfers(&self.handle, &mut self.target, operation, bytes).await
     }
 
     async fn next(&mut self) -> Notice<()> {
-        loop {
-            self.target.flush();
-            self.handle.wake_at(self.handle.now());
-            self.handle.sleep(STEP).await;
-            self.target.poll();
-            if let Some((_, notice)) = self.target.next_notice() {
-                return notice;
-            }
+        next(&self.handle, &mut self.target).await
+    }
+}
+
+/// True if the peer of connection 0 allows a transfer.
+async fn transfers(handle: &Handle, side: &mut Connections<()>, operation: Operation, bytes: usize) -> bool {
+    let mut buffer = Buffer::zeroed(bytes);
+    // SAFETY: the mapping is dropped first, and both only after the work has ended.
+    let mapping = unsafe { side.group(0).map_sink(&mut buffer) }.unwrap();
+    // SAFETY: as above.
+    unsafe { side.push(0, Work::new(operation, &[], mapping.sge, ())) };
+    matches!(next(handle, side).await, Notice::Done(()))
+}
+
+async fn next(handle: &Handle, side: &mut Connections<()>) -> Notice<()> {
+    loop {
+        side.flush();
+        handle.wake_at(handle.now());
+        handle.sleep(STEP).await;
+        side.poll();
+        if let Some((_, notice)) = side.next_notice() {
+            return notice;
         }
     }
 }
@@ -163,5 +172,35 @@ fn only_transfer_buffers_are_open_and_only_while_the_target_is_connected() {
         drop((controller, queue));
         scene.handle.sleep(100 * STEP).await;
         assert_eq!(exposed(), 0);
+    });
+}
+
+#[test]
+fn on_iwarp_the_key_of_a_sink_is_of_no_use_to_another_host() {
+    play_on(Personality::Iwarp, async |scene| {
+        let (handle, device) = (&scene.handle, Arc::new(scene.target_device.clone()));
+        let (role, depths) = (Role { receives: 32, message_bytes: 64 }, Depths { sends: 8, receives: 8 });
+        let mut channel = device.open(handle).unwrap();
+        let (_listener, address) = channel.listen(([10, 0, 0, 2], 1).into(), 0).unwrap();
+        let (mut target, mut hosts) = (Connections::<()>::new(handle, device, role), Vec::new());
+        for number in 0..2_u8 {
+            let mut host = Connections::new(handle, Arc::new(scene.host_device.clone()), role);
+            host.connect(0, address, depths, &[0; 32]).unwrap();
+            host.poll();
+            handle.sleep(10 * STEP).await;
+            let Some((_, Event::Request(mut request))) = channel.next_event(true) else {
+                panic!("no request")
+            };
+            request.peer = Some([10, 0, 1, number].into());
+            target.accept(number.into(), request, depths, &[0; 32]).unwrap();
+            assert!(matches!(next(handle, &mut host).await, Notice::Established(_)));
+            hosts.push(host);
+        }
+        let mut buffer = Buffer::zeroed(BYTES);
+        // SAFETY: the mapping is dropped first.
+        let sink = unsafe { target.group(0).map_sink(&mut buffer) }.unwrap();
+        let write = Operation::Write(RemoteMemory { address: sink.sge.addr, key: sink.keys.remote });
+        assert!(!transfers(handle, &mut hosts[1], write, BYTES).await);
+        assert!(transfers(handle, &mut hosts[0], write, BYTES).await);
     });
 }
