@@ -247,6 +247,14 @@ impl Recovered {
         Ok((uncertain, matches))
     }
 
+    /// True if a zone between the horizon and the head is gone. Only the digest tells whether the collector
+    /// has emptied it first.
+    fn may_lack_a_zone(&self, head: u64) -> bool {
+        let after = self.template.horizon() / self.order.layout.slots as u64;
+        let present = self.order.sequences.iter().filter(|&&sequence| sequence > after).count();
+        (present as u64) < head.saturating_sub(after)
+    }
+
     /// Marks blocks as lost if their newest content is in doubt. Fails if the map has another fault.
     async fn conclude(
         &mut self,
@@ -275,6 +283,14 @@ impl Recovered {
         if has_gap {
             self.template.set_horizon(self.gap);
             (uncertain, matches) = (self.replay_bitmaps(medium).await?.0, false);
+        }
+        if !matches && self.may_lack_a_zone(last.sequence.get()) {
+            tracing::error!(
+                disk = medium.device.info().name(),
+                "an unreadable block prevents the check that the zoned disk has all its zones; if another \
+                 program has reset one, its blocks read as older data or zeroes: replace the disk, and \
+                 scrub or restore its volumes"
+            );
         }
         let mut lost = Vec::from_iter(uncertain.blocks.iter().filter(|_| !matches).map(|&(block, _)| block));
         lost.extend(unverified.iter().filter(|it| self.map.get(it.0) == Some(it.1)).map(|&(key, _)| key));

@@ -1,15 +1,18 @@
 //! Unreadable blocks of every kind. The disk opens, and a block reads right or not at all.
 
-use std::sync::Arc;
+use std::fmt;
+use std::sync::{Arc, Mutex};
 
 use basalt_bdev::{BlockDevice, BlockSize, IoError};
 use basalt_clock::{Random, SeededRandom};
 use basalt_reactor::Handle;
 use basalt_zoned::TranslatedDisk;
 use futures::future::try_join_all;
+use tracing::field::Field;
+use tracing::{Event, Metadata, Subscriber, span};
 
 use crate::contract::{IDLE, golden, sample_data};
-use crate::sim::SimDisk;
+use crate::sim::{SimDisk, SimZone};
 use crate::support::{Bytes, run};
 use crate::{BLOCK, at, below, blocks_of, open};
 
@@ -211,6 +214,57 @@ fn unreadable_bitmap_costs_the_blocks_that_it_may_discard() {
         handle.sleep(IDLE).await;
         let host = host.restarted(host.disk.after_kill(), bitmap).await;
         host.check_lasting(&Vec::from_iter(0..8)).await;
+    });
+}
+
+/// Subscriber that keeps the fields of all events.
+#[derive(Clone, Default)]
+struct Logged(Arc<Mutex<Vec<String>>>);
+
+impl Subscriber for Logged {
+    fn enabled(&self, _: &Metadata<'_>) -> bool {
+        true
+    }
+
+    fn event(&self, event: &Event<'_>) {
+        let mut fields = self.0.lock().unwrap();
+        event.record(&mut |_: &Field, value: &dyn fmt::Debug| fields.push(format!("{value:?}")));
+    }
+
+    fn new_span(&self, _: &span::Attributes<'_>) -> span::Id {
+        span::Id::from_u64(1)
+    }
+
+    fn record(&self, _: &span::Id, _: &span::Record<'_>) {}
+
+    fn record_follows_from(&self, _: &span::Id, _: &span::Id) {}
+
+    fn enter(&self, _: &span::Id) {}
+
+    fn exit(&self, _: &span::Id) {}
+}
+
+#[test]
+fn a_zone_that_is_missing_behind_an_unreadable_bitmap_is_warned_of() {
+    run(1, async |handle| {
+        let mut host = Host::new(&handle, SimDisk::new(1, 12, 32, BlockSize::B4096)).await;
+        host.change(0, 8, 1).await.unwrap();
+        host.change(2, 1, 0).await.unwrap();
+        host.change(6, 1, 0).await.unwrap();
+        let bitmap = host.before_pointer(2);
+        host.change(8, 70, 2).await.unwrap();
+        host.flush().await.unwrap();
+        handle.sleep(IDLE).await;
+        for is_reset in [false, true] {
+            let (disk, logged) = (host.disk.after_power_failure(), Logged::default());
+            if is_reset {
+                disk.state().zones[1] = SimZone::default();
+            }
+            let _guard = tracing::subscriber::set_default(logged.clone());
+            assert!(host.restarted(disk, bitmap).await.device.stats().lost_blocks > 0);
+            let warns = logged.0.lock().unwrap().iter().any(|field| field.contains("has all its zones"));
+            assert_eq!(warns, is_reset);
+        }
     });
 }
 
