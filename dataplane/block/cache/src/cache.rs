@@ -85,8 +85,7 @@ pub struct Cache {
 impl Cache {
     /// Warning that goes with [`Cache::has_lost_lines`].
     pub const LOST_LINES: &str = "dirty blocks of the cache were corrupt, and read as media errors until they are \
-        overwritten; without a cache that needs checksums, so repair or restore volumes that have none before you \
-        remove or replace it";
+        overwritten; restore them from a backup if no other replica has them";
 
     /// Makes an empty cache for slow disks without a label, which may be in use. `owner` identifies them.
     ///

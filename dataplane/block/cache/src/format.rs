@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 
+use basalt_dma::Payload;
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
@@ -199,7 +200,7 @@ impl Layout {
 }
 
 /// Pattern that stands for a lost line on a slow disk. Its first half is the poison of the owning pool
-/// (docs/internals/disk-format.md), so that volumes with checksums know it without the cache.
+/// (docs/internals/disk-format.md), so that its volumes know it without the cache.
 pub(crate) struct Poison([[u8; 16]; 2]);
 
 impl Poison {
@@ -213,6 +214,14 @@ impl Poison {
 
     pub(crate) fn line(&self) -> Vec<u8> {
         self.0.as_flattened().repeat(LINE / size_of::<Self>())
+    }
+
+    pub(crate) fn is_in_payload(&self, sectors: &Payload) -> bool {
+        let mut start = [[0; 16]; 2];
+        (0..sectors.len() / Self::SECTOR_BYTES).any(|sector| {
+            sectors.copy_to(sector * Self::SECTOR_BYTES, start.as_flattened_mut());
+            start == self.0
+        })
     }
 
     pub(crate) fn is_in(&self, sectors: &[u8]) -> bool {

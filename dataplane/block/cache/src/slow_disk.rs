@@ -16,6 +16,7 @@ use basalt_bdev::{
 use basalt_dma::Payload;
 use basalt_reactor::{Handle, Progress};
 
+use crate::format::Poison;
 use crate::hits::HitReader;
 use crate::shared::{Access, Shared, address};
 use crate::to_usize;
@@ -30,6 +31,8 @@ pub struct SlowDisk(Arc<Switch>);
 
 struct Switch {
     inner: Arc<dyn BlockDevice>,
+    /// Pattern that fails a direct request. `None` if the layer above looks for it.
+    poison: Option<Poison>,
     /// [`DIRECT`], or a number that changes with the route.
     version: AtomicU64,
     /// Locked when a channel opens and after a change of the route.
@@ -58,7 +61,15 @@ impl SlowDisk {
     /// Wraps a disk, which nobody else may write from now on.
     #[must_use]
     pub fn new(inner: Arc<dyn BlockDevice>) -> Self {
-        Self(Arc::new(Switch { inner, version: DIRECT.into(), state: Mutex::default() }))
+        Self(Arc::new(Switch { inner, poison: None, version: DIRECT.into(), state: Mutex::default() }))
+    }
+
+    /// Same as [`Self::new`], for a disk without a pool. Lines that a cache of this owner has lost stay media
+    /// errors while no cache covers the disk.
+    #[must_use]
+    pub fn owned_by(inner: Arc<dyn BlockDevice>, owner: [u8; 16]) -> Self {
+        let poison = Some(Poison::of(owner));
+        Self(Arc::new(Switch { inner, poison, version: DIRECT.into(), state: Mutex::default() }))
     }
 
     /// Disk below the switch, for an [`crate::Anchor`].
@@ -229,6 +240,14 @@ impl Channel for SwitchChannel {
     fn poll(&mut self, completions: &mut Vec<Completion>) -> usize {
         let before = completions.len();
         self.direct.iter_mut().for_each(|direct| direct.poll(completions));
+        if let Some(poison) = &self.disk.0.poison {
+            // A host's write of the pattern fails too, since it could not be read back.
+            for completion in &mut completions[before..] {
+                if completion.result.is_ok() && poison.is_in_payload(&completion.payload) {
+                    completion.result = Err(IoError::Medium);
+                }
+            }
+        }
         if !self.inbox.is_idle() {
             self.poll_inbox(completions);
         }

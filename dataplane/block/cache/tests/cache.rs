@@ -339,6 +339,24 @@ fn a_corrupt_dirty_line_stays_a_media_error_after_it_is_cleaned() {
 }
 
 #[test]
+fn a_lost_line_of_a_plain_disk_stays_a_media_error_without_its_cache() {
+    run(1, async |handle| {
+        let slow = ram(256 * MIB);
+        let rig = Rig::on(handle, Mode::WriteBack, Arc::clone(&slow)).attach().await;
+        rig.scatter(1).await;
+        rig.rot().await;
+        let cache = rig.cache.as_ref().unwrap();
+        cache.configure(None);
+        assert_eq!(cache.ended().await, basalt_cache::State::Detached);
+        let disk = Bytes::open(&rig.handle, &SlowDisk::owned_by(slow, [1; 16]));
+        assert_eq!(disk.read(4096, 8192).await, Err(IoError::Medium));
+        disk.write(8192, &[7; 512]).await.unwrap();
+        assert_eq!(disk.read(8192, 512).await.unwrap(), [7; 512]);
+        assert_eq!(disk.read(8704, 512).await, Err(IoError::Medium));
+    });
+}
+
+#[test]
 fn a_corrupt_line_that_was_appended_again_is_not_trusted_by_a_replay() {
     run(1, async |handle| {
         let slow = Arc::new(FaultyDevice::new(ram(256 * MIB)));

@@ -57,6 +57,8 @@ struct FastRequest {
     period: u64,
     /// True if the planted bug acknowledged it before the disk completed it.
     acknowledged: bool,
+    /// True for a read that no checksum covers. It can still meet the poison that a cache has left.
+    is_unchecked_read: bool,
 }
 
 /// Channels to the pool's disks by index. Each opens with its first use.
@@ -145,12 +147,13 @@ impl VolumeChannel {
             return Err(Rejected(request));
         }
         let Ok(channel) = disks.get(disk) else { return self.fail(request, IoError::DeviceGone, period) };
+        let is_unchecked_read = request.operation == Operation::Read && !self.volume.checksums.checks();
         let slot = requests.vacant_entry();
         let tag = mem::replace(&mut request.tag, slot.key() as u64);
         let volume_lba = mem::replace(&mut request.lba, lba);
         match channel.submit(request) {
             Ok(()) => {
-                slot.insert(FastRequest { tag, period, acknowledged: false });
+                slot.insert(FastRequest { tag, period, acknowledged: false, is_unchecked_read });
                 Ok(())
             }
             Err(Rejected(request)) => {
@@ -216,12 +219,15 @@ impl FastPath {
         for channel in self.disks.channels.iter_mut().flatten() {
             channel.poll(scratch);
         }
-        for completion in scratch.drain(..) {
+        for mut completion in scratch.drain(..) {
             let slot = usize::try_from(completion.tag).unwrap_or(usize::MAX);
             let request = self.requests.try_remove(slot);
-            let FastRequest { tag, period, acknowledged } =
+            let FastRequest { tag, period, acknowledged, is_unchecked_read } =
                 request.expect("a disk completes each request once, with its tag");
             self.in_flight.borrow_mut().end(period);
+            if is_unchecked_read && completion.result.is_ok() {
+                completion.result = self.disks.checker.checksums().refuse_poison(&completion.payload);
+            }
             if !acknowledged {
                 completions.push(Completion { tag, ..completion });
             }

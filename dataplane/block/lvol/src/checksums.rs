@@ -16,6 +16,7 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use basalt_bdev::IoError;
 use basalt_clock::planted;
 use basalt_dma::{Payload, crc32c};
 
@@ -146,6 +147,11 @@ impl Checksums {
             payload.copy_to(at, &mut start);
             start == self.poison
         })
+    }
+
+    /// Result of a read without checksums. A cache leaves poison in any volume, and may be gone since.
+    pub(crate) fn refuse_poison(&self, payload: &Payload) -> Result<(), IoError> {
+        if self.has_poison(payload) { Err(IoError::Medium) } else { Ok(()) }
     }
 
     /// Entry of a unit that was written with this content.

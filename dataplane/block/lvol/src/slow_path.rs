@@ -159,7 +159,11 @@ impl SlowPath {
                 Lookup::Mapped { disk, lba, blocks } => {
                     let channel = self.disk(disk)?;
                     let part = payload.take(self.bytes(blocks));
-                    let completion = channel.run(Request::read(0, lba, BlockCount(blocks), part)).await;
+                    let is_unchecked = !self.volume.checksums.checks();
+                    let mut completion = channel.run(Request::read(0, lba, BlockCount(blocks), part)).await;
+                    if is_unchecked && completion.result.is_ok() {
+                        completion.result = self.checker.checksums().refuse_poison(&completion.payload);
+                    }
                     payload.put_done(completion.payload);
                     completion.result?;
                     at += blocks;

@@ -71,7 +71,11 @@ impl Cached<'_> {
         let disk = stable(self.path)?;
         let (file, record) = self.find_record(&disk)?;
         let wanted_path = self.wanted.map(|wanted| stable(wanted.disks[0].as_ref())).transpose()?;
-        let (slow, mut running) = (SlowDisk::new(Arc::clone(&device)), None);
+        if record.is_none() && self.wanted.is_none() {
+            return Ok((device, None));
+        }
+        let owner = record.as_ref().map_or_else(|| self.new_owner(), |old| old.owner);
+        let (slow, mut running) = (SlowDisk::owned_by(device, owner), None);
         let setup = |record: &Record, fast| Setup {
             fast,
             slow: vec![(0, slow.clone())],
@@ -100,18 +104,12 @@ impl Cached<'_> {
             former.configure(None);
             check(former.ended().await)?;
         }
-        let Some((wanted, cache)) = self.wanted.zip(wanted_path) else { return Ok((device, None)) };
+        let Some((wanted, cache)) = self.wanted.zip(wanted_path) else { return Ok((Arc::new(slow), None)) };
         let cache = match running {
             Some(running) => running,
             None => {
-                let (mut owner, is_known) = ([0; 16], record.as_ref().is_some_and(|old| old.cache == cache));
-                self.handle.fill_secret(&mut owner);
-                let record = Record {
-                    owner: record.map_or(owner, |old| old.owner),
-                    disk: disk.clone(),
-                    cache,
-                    label: None,
-                };
+                let is_known = record.is_some_and(|old| old.cache == cache);
+                let record = Record { owner, disk: disk.clone(), cache, label: None };
                 ensure!(record.cache != disk, "a disk cannot be its own cache: name another");
                 fs::create_dir_all(self.state.join(FOLDER))
                     .and_then(|()| fs::File::open(self.state)?.sync_all())?;
@@ -123,7 +121,7 @@ impl Cached<'_> {
                 {
                     Err(error) if is_known => {
                         tracing::warn!("a device serves without its cache: {error}");
-                        return Ok((device, None));
+                        return Ok((Arc::new(slow), None));
                     }
                     made => made?,
                 }
@@ -134,6 +132,12 @@ impl Cached<'_> {
         let meter = cache.meter().clone();
         drop(self.handle.spawn(log_end(cache)));
         Ok((Arc::new(slow), Some(meter)))
+    }
+
+    fn new_owner(&self) -> [u8; 16] {
+        let mut owner = [0; 16];
+        self.handle.fill_secret(&mut owner);
+        owner
     }
 
     /// Returns the disk's file and its content. Fails if the disk may be a copy of one with a dirty cache.

@@ -265,3 +265,22 @@ fn a_bad_page_that_reads_well_stays_bad_until_it_is_written_again() {
         }
     });
 }
+
+#[test]
+fn poison_of_a_cache_is_a_media_error_without_checksums_too() {
+    run(1, |handle| async move {
+        let rig = Rig::on(&handle, vec![blank(BlockSize::B512)], thin(1, 4 * MIB)).await;
+        assert!(!rig.device(1).has_checksums());
+        let poison =
+            u128::from_le_bytes(rig.pool.id().to_bytes()) ^ u128::from_le_bytes(*b"BASALT-LOST-DATA");
+        rig.tamper(1, 1, &[poison.to_le_bytes(), *b"BASALT-LOST-LINE"].concat().repeat(128)).await;
+        let rig = rig.restarted().await;
+        // The first read loads the extent on the slow path, and the second takes the fast path.
+        for _ in 0..2 {
+            assert_eq!(rig.read(1, 1).await, Err(IoError::Medium));
+        }
+        assert_eq!(rig.read(1, 0).await, Ok(page(1)));
+        rig.write(1, 1, 9).await;
+        assert_eq!(rig.read(1, 1).await, Ok(page(9)));
+    });
+}
