@@ -151,6 +151,10 @@ impl Store for Target {
         self.runtime.spawn(async { work() });
     }
 
+    fn warn(&self, message: &str) {
+        tracing::warn!("{message}");
+    }
+
     fn get<'a>(&'a self, key: &'a str, range: Option<Range<u64>>) -> Reply<'a, Option<Vec<u8>>> {
         self.spawn(key, |backend, key| match backend {
             Backend::Bucket(bucket) => async move { bucket.get(&key, range).await }.boxed(),

@@ -6,6 +6,7 @@ use futures::future::join_all;
 
 use crate::failure::conflict;
 use crate::history::{HISTORIES, History, REQUESTS_MAX};
+use crate::unreadable::Triage;
 use crate::{Result, Store};
 
 /// Describes a published backup.
@@ -13,7 +14,8 @@ use crate::{Result, Store};
 /// # Errors
 /// `NotFound`, `Damaged`, or the store's failure.
 pub async fn describe(store: &dyn Store, id: BackupId) -> Result<BackupInfo> {
-    Ok(History { store, id: id.history }.find(id.backup).await?.info)
+    let triage = Triage::new(store, id.history);
+    Ok(triage.history().find(id.backup).await?.info)
 }
 
 /// Lists the histories in ascending order, also those whose backups are all deleted.

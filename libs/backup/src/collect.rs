@@ -18,6 +18,7 @@ use crate::history::{Head, History, REQUESTS_MAX, TRIES_MAX};
 use crate::pack::{self, EXCESS_BYTES_MAX, Form, HEADER_BYTES, PACK_BYTES, PackId};
 use crate::page::Pointer;
 use crate::reader::Reader;
+use crate::unreadable::Triage;
 use crate::{Result, Store, reserve};
 
 /// Bytes by which the dead items of a pack may exceed its live ones. Beyond that, the pack is compacted.
@@ -44,7 +45,8 @@ pub async fn delete(store: &dyn Store, id: BackupId) -> Result<()> {
 /// # Errors
 /// Those of [`delete`].
 pub async fn delete_among(store: &dyn Store, id: BackupId, others: &[Uuid]) -> Result<()> {
-    let history = History { store, id: id.history };
+    let triage = Triage::new(store, id.history);
+    let history = triage.history();
     if unless_full(commit_and_collect(history, id.backup).await)? {
         return Ok(());
     }
@@ -135,6 +137,10 @@ async fn unpublish(history: History<'_>, id: Uuid) -> Result<Head> {
         let mut head = history.committed_head().await?;
         history.check_complete(head.number, last_run)?;
         if head.deleted.contains(&id) {
+            // Second commit, for the rebuild of a damaged head. A full store must get its space without it.
+            if history.drops_backup(&head).await? && unless_full(history.propose(&head).await.map(drop))? {
+                continue;
+            }
             return Ok(head);
         }
         head.remove(id);
@@ -244,7 +250,10 @@ impl Collector<'_> {
             Form::Original if allowed >= (PACK_BYTES + EXCESS_BYTES_MAX) as u64 => None,
             Form::Original => {
                 let key = self.history.pack_key(usage.pack, usage.form);
-                let header = self.history.store.get(&key, Some(0..HEADER_BYTES as u64)).await?;
+                let header = match self.history.store.get(&key, Some(0..HEADER_BYTES as u64)).await {
+                    Err(failure) if is_damage(&failure) => None,
+                    header => header?,
+                };
                 header.as_deref().and_then(pack::item_bytes)
             }
         };

@@ -27,6 +27,7 @@ mod suspects;
 #[cfg(test)]
 mod tests;
 mod tree;
+mod unreadable;
 mod upload;
 mod verification;
 

@@ -8,7 +8,7 @@ use basalt_calls::Failure;
 use basalt_ids::VolumeId;
 use futures::future::LocalBoxFuture;
 
-/// The result of a call, as a future. A failure ends the job, which returns it unchanged.
+/// The result of a call, as a future. A failure ends the job, unless it proves to be damage of one object.
 pub type Reply<'a, T> = LocalBoxFuture<'a, Result<T, Failure>>;
 
 /// An object store whose reads and listings show every completed write.
@@ -37,6 +37,9 @@ pub trait Store {
     fn compute(&self, work: Box<dyn FnOnce() + Send>) {
         work();
     }
+
+    /// Logs damage that a job works around, and so does not return.
+    fn warn(&self, _message: &str) {}
 }
 
 /// A snapshot that is backed up.

@@ -2,7 +2,7 @@
 
 mod damage;
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::fs;
 use std::ops::Range;
 use std::os::unix::fs::MetadataExt as _;
@@ -31,10 +31,21 @@ struct Rig {
     capacity: Cell<Option<usize>>,
     read_bytes: Cell<u64>,
     overwrites: bool,
+    /// Part of the keys whose reads fail, and the number of such reads.
+    unreadable: Cell<Option<(&'static str, u32)>>,
+    /// True if commits fail with an I/O error.
+    fails_commits: Cell<bool>,
+    warnings: RefCell<Vec<String>>,
 }
 
 impl Store for Rig {
     fn get<'a>(&'a self, key: &'a str, range: Option<Range<u64>>) -> Reply<'a, Option<Vec<u8>>> {
+        if let Some((part, left @ 1..)) = self.unreadable.get()
+            && key.contains(part)
+        {
+            self.unreadable.set(Some((part, left - 1)));
+            return Box::pin(async { Err(Failure::new(FailureKind::Unavailable, "I/O error")) });
+        }
         self.read_bytes.update(|count| count + range.as_ref().map_or(0, |it| it.end - it.start));
         self.count(0).get(key, range)
     }
@@ -50,6 +61,9 @@ impl Store for Rig {
         if self.lacks(bytes.len()) {
             return Box::pin(async { Err(Failure::new(FailureKind::NoSpace, "full")) });
         }
+        if self.fails_commits.get() {
+            return Box::pin(async { Err(Failure::new(FailureKind::Unavailable, "I/O error")) });
+        }
         if self.overwrites {
             self.inner.objects.borrow_mut().remove(key);
         }
@@ -62,6 +76,10 @@ impl Store for Rig {
 
     fn list<'a>(&'a self, folder: &'a str) -> Reply<'a, Vec<String>> {
         self.count(0).list(folder)
+    }
+
+    fn warn(&self, message: &str) {
+        self.warnings.borrow_mut().push(message.to_owned());
     }
 }
 
@@ -416,7 +434,12 @@ fn example() -> (Rig, MemoryImage, BackupInfo) {
     .unwrap();
     let second = BackupInfo { key, description, ..info(&image, 2) };
     let second = block_on(backup(&rig, &image, second, 1, &|_, _| ())).unwrap();
+    let pruned = rig.keys("/head/").remove(1);
+    let bytes = rig.inner.objects.borrow()[&pruned].clone();
     block_on(delete(&rig, id(1))).unwrap();
+    // The golden files have a deletion without its second commit.
+    block_on(rig.inner.delete(&rig.keys("/head/").pop().unwrap())).unwrap();
+    block_on(rig.inner.put(&pruned, bytes)).unwrap();
     rig.quota.set(Some(rig.sent_bytes.get() + 700));
     block_on(backup(&rig, &image, info(&image, 3), 1, &|_, _| ())).unwrap_err();
     assert_eq!(rig.keys("/checkpoints/").len(), 1);

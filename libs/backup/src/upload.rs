@@ -21,6 +21,7 @@ use crate::history::{Checkpoint, Entry, Head, History, Manifest, TRIES_MAX};
 use crate::holes::Holes;
 use crate::pack::PACK_BYTES;
 use crate::page::{CHUNK, SIZE_MAX};
+use crate::unreadable::Triage;
 use crate::{Progress, Result, Source, Store, document};
 
 /// Most backups of a history. A further one is refused.
@@ -59,7 +60,8 @@ pub async fn backup_in_packs(
     if info.size > SIZE_MAX {
         return Err(Failure::new(FailureKind::Invalid, "a backup holds at most 256 TiB"));
     }
-    let history = History { store, id: info.id.history };
+    let triage = Triage::new(store, info.id.history);
+    let history = triage.history();
     let transfer =
         Transfer { history, source, size: info.size, progress, pack_bytes: pack_bytes.min(PACK_BYTES) };
     let mut broken = None;
@@ -85,7 +87,8 @@ pub async fn reads_at_most(
     info: &BackupInfo,
     bytes: u64,
 ) -> Result<bool> {
-    let history = History { store, id: info.id.history };
+    let triage = Triage::new(store, info.id.history);
+    let history = triage.history();
     let start = Start::new(history, &history.head().await?, info, Uuid::nil()).await?;
     let (mut plan, mut chunks) = (start.plan(source, info.size), 0);
     while chunks <= bytes / CHUNK {
@@ -114,8 +117,9 @@ async fn begin(
             return Ok(None);
         }
         let own = head.run(id).filter(|run| run.nonce == nonce);
-        if let Some(run) = own.filter(|run| Some(run.number) != broken) {
-            return Ok(proposed.filter(|it| it.run.number == run.number).or_else(|| Some(Start::of(run))));
+        // A run that this call has not prepared is replaced, because the head lacks its checked suspects.
+        if let Some(start) = proposed.take_if(|it| own.is_some_and(|run| run.number == it.run.number)) {
+            return Ok(Some(start));
         }
         admit(&head, info)?;
         let start = match (broken, own) {

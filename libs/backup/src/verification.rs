@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use basalt_calls::{FailureKind, Verdict};
+use basalt_calls::{Failure, FailureKind, Verdict};
 use basalt_ids::VolumeId;
 use futures::future::join_all;
 use uuid::Uuid;
@@ -16,6 +16,7 @@ use crate::page::{CHUNK, Pointer};
 use crate::reader::Reader;
 use crate::scan::Scan;
 use crate::suspects::Suspects;
+use crate::unreadable::Triage;
 use crate::{Progress, Result, Store};
 
 /// Reads all backups of a history, each shared item once, and has the next backup send the damaged ones
@@ -24,14 +25,15 @@ use crate::{Progress, Result, Store};
 /// # Errors
 /// `Damaged` if the head cannot be rebuilt, `Unavailable` for an incomplete copy, or the store's failure.
 pub async fn verify_history(store: &dyn Store, id: VolumeId, progress: Progress<'_>) -> Result<Verdict> {
-    let history = History { store, id };
+    let triage = Triage::new(store, id);
+    let history = triage.history();
     let (reader, mut trees) = (Reader::new(history), Trees { history, backups: BTreeMap::new(), size: 0 });
     trees.refresh().await?;
     let read_whole = BTreeSet::from_iter(trees.backups.keys().copied());
     let suspects = Box::pin(search(&reader, &mut trees, progress)).await?;
     let warning = match commit(history, &suspects).await {
-        // A store that is read-only or full still gets its verdict.
-        Err(it) if matches!(it.kind, FailureKind::Invalid | FailureKind::Denied | FailureKind::NoSpace) => {
+        // A store that takes no write still gets its verdict.
+        Err(it) if is_refusal(&it) || !(suspects.is_empty() || it.is_of_incomplete_target()) => {
             format!(". New backups may inherit the damage, because it could not be recorded: {it}")
         }
         committed => committed.map(|()| String::new())?,
@@ -55,6 +57,10 @@ pub async fn verify_history(store: &dyn Store, id: VolumeId, progress: Progress<
         }
     }
     Ok(verdict)
+}
+
+fn is_refusal(failure: &Failure) -> bool {
+    matches!(failure.kind, FailureKind::Invalid | FailureKind::Denied | FailureKind::NoSpace)
 }
 
 /// Cache of the published backups.

@@ -1,8 +1,12 @@
 //! Rebuilding of a damaged head from its predecessor and the manifests.
 //!
-//! One commit is unknown. A publication has left its manifest, and a deletion removes one before any pack.
+//! One commit is unknown. A publication has left its manifest, and a deletion commits twice before it
+//! removes an object. So a backup of the predecessor that lacks its manifest is damaged, not deleted.
+//!
 //! The commit may also have ended a pending run, so all of those are fenced. It may be a deletion whose
 //! collection is still to come, so no later run inherits from a backup of the rebuilt head.
+
+use std::collections::BTreeSet;
 
 use basalt_clock::{mark, planted};
 
@@ -29,6 +33,17 @@ impl History<'_> {
         Err(conflict())
     }
 
+    /// Returns true if `head` is the first without some backup, so that its rebuild would bring that back.
+    pub(crate) async fn drops_backup(self, head: &Head) -> Result<bool> {
+        let key = self.key("head", head.number.saturating_sub(1));
+        let earlier = match document::read::<Head>(self.store, &key).await {
+            Err(failure) if is_damage(&failure) => None,
+            earlier => earlier?,
+        };
+        let kept = BTreeSet::from_iter(head.backups.iter().map(|entry| entry.run));
+        Ok(earlier.is_some_and(|it| it.backups.iter().any(|entry| !kept.contains(&entry.run))))
+    }
+
     /// Returns a substitute for the head `number`, or `None` if its predecessor is absent.
     pub(super) async fn rebuild(self, number: u32) -> Result<Option<Head>> {
         let earlier = match number {
@@ -38,13 +53,7 @@ impl History<'_> {
         let Some(mut head) = earlier else { return Ok(None) };
         let manifests = self.numbers("manifests").await?;
         let has_manifest = |run: u32| manifests.binary_search(&run).is_ok();
-        // A missing manifest is damage, and may come back, unless its deletion is the only commit that fits.
-        let is_explained = head.pending.iter().any(|run| has_manifest(run.number))
-            || self.last_run_with_packs().await? >= number;
-        let lacking = Vec::from_iter(head.backups.iter().copied().filter(|it| !has_manifest(it.run)));
-        if let ([deleted], false) = (&lacking[..], is_explained) {
-            head.remove(deleted.id);
-        }
+        let mut fenced = Vec::new();
         for run in std::mem::take(&mut head.pending) {
             if has_manifest(run.number) && !planted!("backup-damaged-head-undone") {
                 let entry = Entry { id: run.id, run: run.number, taken_at_ms: 0 };
@@ -54,8 +63,15 @@ impl History<'_> {
                     manifest => manifest?.info.taken_at_ms,
                 };
                 head.publish(Entry { taken_at_ms, ..entry });
+            } else {
+                fenced.push(run.id);
             }
         }
+        self.store.warn(&format!(
+            "the object {} is damaged, and is rebuilt from the head before it: check the store's disks. The \
+             next backup sends all data. Backups that count as unfinished: {fenced:?}",
+            self.key("head", number)
+        ));
         mark!("backup-head-rebuilt");
         Ok(Some(Head { rebuilt: Some(number), ..head }))
     }

@@ -165,3 +165,65 @@ fn a_head_after_damage_equals_its_golden_file() {
     let head = block_on(crate::history::History { store: &stored, id: id(1).history }.head()).unwrap();
     assert_eq!((head.rebuilt, head.suspects.chunks.first()), (Some(6), Some(16)));
 }
+
+#[test]
+fn an_unreadable_object_is_damage_that_the_next_backup_does_not_inherit() {
+    // Chunks, the newest pages, and the newest manifest.
+    for (part, verdict) in [("/1-1", "ddd"), ("/5-0", "did"), ("/manifests/0000000005", "did")] {
+        let (rig, mut image) = history();
+        rig.rot("/1-0");
+        rig.unreadable.set(Some((part, u32::MAX)));
+        assert_eq!(rig.verdict(&|_, _| ()), verdict, "{part}");
+        rig.backup(&mut image, 4);
+        // Space is freed once no backup needs an unreadable page.
+        let [.., last] = [1, 2, 3].map(|number| block_on(delete(&rig, id(number))));
+        last.unwrap();
+        rig.assert_holds(4, &image);
+    }
+}
+
+#[test]
+fn an_outage_or_a_passing_error_is_no_damage() {
+    let (rig, _) = history();
+    rig.unreadable.set(Some(("/1-1", 3)));
+    assert_eq!(rig.verdict(&|_, _| ()), "iii");
+    rig.unreadable.set(Some(("", u32::MAX)));
+    let triage = crate::unreadable::Triage::new(&rig, id(1).history);
+    let failure = block_on(triage.get(&rig.keys("/1-1")[0], None)).unwrap_err();
+    assert_eq!(failure.kind, FailureKind::Unavailable);
+}
+
+#[test]
+fn findings_outlast_a_failed_commit() {
+    let (rig, _) = history();
+    rig.rot("/1-1");
+    rig.fails_commits.set(true);
+    assert_eq!(rig.verdict(&|_, _| ()), "ddd");
+}
+
+#[test]
+fn a_rebuild_warns_and_takes_no_missing_manifest_for_a_deletion() {
+    let (rig, image) = history();
+    // This commit leaves no other object.
+    block_on(delete(&rig, id(9))).unwrap();
+    rig.rot("/head/");
+    let key = rig.keys("/manifests/").pop().unwrap();
+    let manifest = rig.inner.objects.borrow_mut().remove(&key).unwrap();
+    assert_eq!(rig.verdict(&|_, _| ()), "iid");
+    assert!(rig.warnings.borrow()[0].contains("/head/0000000007"));
+    assert_eq!(block_on(delete(&rig, id(1))).unwrap_err().kind, FailureKind::Damaged);
+    block_on(rig.put(&key, manifest)).unwrap();
+    rig.assert_holds(3, &image);
+}
+
+#[test]
+fn a_run_that_finds_its_nonce_in_the_head_checks_the_suspects() {
+    let (rig, mut image) = history();
+    rig.rot("/1-1");
+    rig.verdict(&|_, _| ());
+    rig.quota.set(Some(0));
+    block_on(backup(&rig, &image, info(&image, 4), 1, &|_, _| ())).unwrap_err();
+    rig.quota.set(None);
+    rig.backup(&mut image, 4);
+    rig.assert_holds(4, &image);
+}

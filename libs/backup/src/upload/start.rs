@@ -25,14 +25,11 @@ pub(super) struct Start {
 }
 
 impl Start {
-    pub(super) fn of(run: Run) -> Self {
-        Self { run, parent: None, checked: Suspects::default(), damage: Ranges::default() }
-    }
-
     /// Prepares a run that inherits nothing, for the successor of `head`.
     pub(super) fn empty(head: &Head, info: &BackupInfo, nonce: Uuid) -> Self {
         let (id, number, snapshot) = (info.id.backup, head.number + 1, info.snapshot);
-        Self::of(Run { id, number, nonce, snapshot, base: None, start: Checkpoint::default() })
+        let run = Run { id, number, nonce, snapshot, base: None, start: Checkpoint::default() };
+        Self { run, parent: None, checked: Suspects::default(), damage: Ranges::default() }
     }
 
     /// Prepares a run that inherits all that is not known to be damaged.
