@@ -37,6 +37,7 @@ use self::memory::Memory;
 pub(crate) use self::restores::{missed_restore, restored_spec, wait_reason};
 pub use self::stores::{WEB_IDENTITY_ACCOUNT, audience, store_config, token_request};
 pub use self::verification::VERIFIED;
+pub(crate) use self::verification::is_intact;
 
 /// Reasons of a backup or restore that are no problem.
 pub const NORMAL_REASONS: [&str; 8] =

@@ -10,6 +10,7 @@ use basalt_crds::{BackupTargetStatus, Conditions, Status};
 use basalt_model::NodeName;
 use serde_json::json;
 
+use super::verification::mention_round;
 use super::{Action, Change, Memory, Object, Pass, Problem, Work, name, uid};
 use crate::draft::READY;
 use crate::events;
@@ -32,7 +33,7 @@ impl<'a> Pass<'a> {
         let (old, generation) = (target.status.clone().unwrap_or_default(), target.metadata.generation);
         let mut status = BackupTargetStatus { observed_generation: generation, ..old.clone() };
         let mut conditions = Conditions::new(&old.conditions, generation.unwrap_or_default(), self.view.now);
-        let node = self.any_node(memory);
+        let node = self.any_node(memory).map_err(|problem| mention_round(target, problem));
         if let Some(Outcome::Probed { folder_id }) = &memory.outcome {
             status.folder_id = status.folder_id.or_else(|| folder_id.clone());
             conditions.set(READY, Status::True, "Reachable", "the store has passed its probe");

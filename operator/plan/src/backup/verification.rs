@@ -2,7 +2,7 @@
 //!
 //! The round is an annotation of the target, because Backups may live for less than its interval.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use basalt_calls::Verdict;
@@ -26,6 +26,11 @@ pub const VERIFIED: &str = "Verified";
 /// Annotation of a BackupTarget: the start of its last round and, until that ends, a space and the history
 /// that is read. Any other value asks for a round.
 const ROUND_ANNOTATION: &str = "basalt.storage/verification";
+/// Annotation of a BackupTarget: the histories whose newest verified backup is damaged, with spaces between.
+/// It outlasts the damaged Backups.
+const DAMAGED_ANNOTATION: &str = "basalt.storage/damaged-histories";
+/// Most histories in that annotation. Further ones cause no extra round of their own.
+const DAMAGED_MAX: usize = 1000;
 /// Days between two rounds, unless the target has its own number or is read-only.
 const INTERVAL_DAYS: u32 = 7;
 /// Failed attempts in a row after which a round goes on with the next history.
@@ -70,16 +75,32 @@ impl<'a> Pass<'a> {
     /// Returns true if a backup without a result follows a damaged one. It has inherited the damage if the
     /// store could not record that.
     fn has_unproven_repair(&self, target: &BackupTarget) -> bool {
-        let mut histories = BTreeMap::<_, Vec<&BackupStatus>>::new();
-        for backup in self.complete_backups(target) {
-            histories.entry(id_of(backup).map(|id| id.history)).or_default().extend(&backup.status);
-        }
-        histories.into_values().any(|mut all| {
-            all.sort_by_key(|status| status.taken_at.as_ref().map(|time| time.0));
-            all.windows(2).any(|pair| {
-                has_damage(pair[0]) && result(pair[1]).is_none() && pair[1].phase == Some(BackupPhase::Ready)
+        let damaged = damaged_histories(target);
+        let is_unproven = |it: &BackupStatus| it.phase == Some(BackupPhase::Ready) && result(it).is_none();
+        !damaged.is_empty()
+            && self.complete_backups(target).any(|backup| {
+                backup.status.as_ref().is_some_and(is_unproven)
+                    && id_of(backup).is_some_and(|id| damaged.contains(&id.history))
             })
-        })
+    }
+
+    /// Returns the write that notes whether a history's newest verified backup is damaged, unless the target
+    /// says so. Histories without Backups are forgotten.
+    fn note_damage(&self, target: &Arc<BackupTarget>, history: VolumeId) -> Option<Action> {
+        let all =
+            || self.complete_backups(target).filter_map(|it| Some((id_of(it)?.history, it.status.as_ref()?)));
+        let judged = all().filter(|(its, status)| *its == history && is_intact(status).is_some());
+        let (_, newest) = judged.max_by_key(|(_, status)| status.taken_at.as_ref().map(|time| time.0))?;
+        let old = damaged_histories(target);
+        let is_damaged = |it: &VolumeId| if *it == history { has_damage(newest) } else { old.contains(it) };
+        let new = BTreeSet::from_iter(all().map(|(its, _)| its).filter(is_damaged));
+        let noted = new.iter().take(DAMAGED_MAX);
+        if noted.clone().eq(&old) {
+            return None;
+        }
+        let text = Vec::from_iter(noted.map(ToString::to_string)).join(" ");
+        let change = annotate(&target.metadata, DAMAGED_ANNOTATION, text);
+        Some(Action::Write(Object::Target(Arc::clone(target)), change, Vec::new()))
     }
 
     /// Runs the job of a history, then writes its result to each Backup, and then moves the round on.
@@ -103,6 +124,7 @@ impl<'a> Pass<'a> {
         let is_given_up = memory.failures >= FAILURES_MAX && memory.problem.is_some();
         if memory.verdict.is_none() && !is_given_up {
             let job = format!("verify-{}-{}", uid(&target.metadata), began.as_second());
+            // The target's condition `Ready` tells of both errors.
             return run(target, self.any_node(memory).ok()?, job, Task::Verify { history }).ok();
         }
         let intact = format!("all of its data was read in the verification of {began}");
@@ -122,7 +144,9 @@ impl<'a> Pass<'a> {
                 ),
             }
         });
-        write.or_else(|| Some(self.advance(target, began, Some(history))))
+        write
+            .or_else(|| self.note_damage(target, history))
+            .or_else(|| Some(self.advance(target, began, Some(history))))
     }
 
     /// Returns the write of a result, unless the Backup has it. The audit makes a repaired backup ready
@@ -163,6 +187,24 @@ impl<'a> Pass<'a> {
 /// Returns true if the last verification has found the backup damaged.
 pub(super) fn has_damage(status: &BackupStatus) -> bool {
     result(status).is_some_and(|it| it.status == Status::False.as_str())
+}
+
+/// Returns the verdict of the last verification, if that has reached one.
+pub(crate) fn is_intact(status: &BackupStatus) -> Option<bool> {
+    result(status).filter(|it| it.status != Status::Unknown.as_str()).map(|_| !has_damage(status))
+}
+
+/// Adds to a target's problem that its round waits, if one is under way.
+pub(super) fn mention_round(target: &BackupTarget, mut problem: Problem) -> Problem {
+    if let Some((began, Some(_))) = annotation(&target.metadata, ROUND_ANNOTATION).and_then(parse_round) {
+        problem.message = format!("{}, so the verification of {began} waits", problem.message);
+    }
+    problem
+}
+
+fn damaged_histories(target: &BackupTarget) -> BTreeSet<VolumeId> {
+    let text = annotation(&target.metadata, DAMAGED_ANNOTATION).unwrap_or_default();
+    text.split(' ').filter_map(|word| word.parse().ok()).collect()
 }
 
 fn result(status: &BackupStatus) -> Option<&Condition> {

@@ -11,7 +11,7 @@ use basalt_crds::{Backup, BackupSpec, Schedule, Volume};
 
 use super::snapshots::is_served;
 use super::{Action, Observed, Step, name, origin};
-use crate::backup::was_complete;
+use crate::backup::{is_intact, was_complete};
 
 /// Running time after which a run fails. Its backups go on.
 pub(super) const TIMEOUT_SECONDS: i64 = 24 * 3600;
@@ -34,6 +34,33 @@ struct Own<'a> {
     object: &'a Arc<Backup>,
     run: i64,
     age_seconds: i64,
+}
+
+/// Retention hold after damage, in a walk over a history from its newest backup. Unverified backups may have
+/// inherited the damage. So the newest damaged backup and the intact one before it stay, until a later one
+/// proves intact.
+#[derive(Clone, Copy, Default)]
+enum Hold {
+    #[default]
+    BeforeVerdict,
+    BehindDamage,
+    Over,
+}
+
+impl Hold {
+    /// Passes the next older backup, and returns true if it must stay.
+    fn keeps(&mut self, backup: &Backup) -> bool {
+        let is_ready = phase(backup) == Some(BackupPhase::Ready);
+        let (next, stays) = match (*self, backup.status.as_ref().and_then(is_intact)) {
+            (Self::BeforeVerdict, Some(false)) => (Self::BehindDamage, true),
+            (Self::BeforeVerdict, Some(true)) => (Self::Over, false),
+            // A failed verification may have replaced its verdict.
+            (Self::BehindDamage, _) if is_ready => (Self::Over, true),
+            (same, _) => (same, false),
+        };
+        *self = next;
+        stays
+    }
 }
 
 impl<'a> Backups<'a> {
@@ -63,9 +90,9 @@ impl<'a> Backups<'a> {
         let mut actions = Vec::new();
         for ((target, _), list) in &self.own {
             // By history, so that a new volume of the same name pushes no backup of the old one out.
-            let mut newer = BTreeMap::<_, (u32, u32, bool)>::new();
+            let mut newer = BTreeMap::<_, (u32, u32, bool, Hold)>::new();
             for one in list.iter().filter(|one| one.object.metadata.deletion_timestamp.is_none()) {
-                let (ready, stuck, has_whole) = newer.entry(history(one.object)).or_default();
+                let (ready, stuck, has_whole, hold) = newer.entry(history(one.object)).or_default();
                 let is_ready = phase(one.object) == Some(BackupPhase::Ready);
                 let is_last_whole = is_ready && !has_holes(one.object) && !std::mem::replace(has_whole, true);
                 // A backup that its store lacks may come back. It ages as a ready one, and pushes none out.
@@ -81,7 +108,8 @@ impl<'a> Backups<'a> {
                 *ready += u32::from(is_ready);
                 *stuck += u32::from(!was_complete && is_stuck(one.object));
                 let has_content = |id| self.observed.imported.contains(&format!("backup:{target}/{id}"));
-                if is_expired && !id(one.object).is_some_and(has_content) {
+                let is_held = hold.keeps(one.object);
+                if is_expired && !is_held && !id(one.object).is_some_and(has_content) {
                     actions.push(Action::DeleteBackup(Arc::clone(one.object)));
                 }
             }

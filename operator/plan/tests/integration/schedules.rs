@@ -433,3 +433,28 @@ fn a_corrected_target_replaces_the_backup_that_waits_for_the_wrong_one() {
     (0..2).for_each(|_| world.pass(0));
     assert_eq!(Vec::from_iter(world.backups().values().map(|it| it.spec.target.as_str())), ["t"]);
 }
+
+#[test]
+fn the_last_intact_backup_stays_until_one_after_the_damage_is_verified() {
+    let mut world = World::new(&json!({"task": "Backup", "target": "t"}));
+    let mut add = |phase: &str, verified: Option<&str>| {
+        world.pass(60);
+        let conditions = Vec::from_iter(verified.map(|status| {
+            json!({
+                "type": "Verified", "status": status, "reason": "", "message": "",
+                "lastTransitionTime": "2027-01-01T00:00:00Z",
+            })
+        }));
+        let status = json!({"phase": phase, "backupId": "a0.b", "sentBytes": 1, "conditions": conditions});
+        Arc::make_mut(world.backups().values_mut().next_back().unwrap()).status = from_value(status).unwrap();
+        world.pass(0);
+        Vec::from_iter(world.backups().keys().map(|name| name.split('-').nth(2).unwrap())).join(" ")
+    };
+    add("Ready", Some("True"));
+    add("Failed", Some("False"));
+    add("Failed", Some("False"));
+    add("Ready", None);
+    add("Ready", Some("Unknown"));
+    assert_eq!(add("Ready", None), "0801 0803 0805 0806");
+    assert_eq!(add("Ready", Some("True")), "0806 0807");
+}

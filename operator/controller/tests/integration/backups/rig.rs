@@ -33,6 +33,8 @@ pub(super) struct Rig {
     pub(super) events: Vec<String>,
     pub(super) definition: Definition,
     pub(super) is_store_down: bool,
+    /// False if the planner sees no node.
+    pub(super) has_nodes: bool,
     /// Failure of each verification, and of each restore whose backup exists.
     pub(super) fetch_failure: Option<FailureKind>,
     pub(super) list_failure: Option<FailureKind>,
@@ -67,6 +69,7 @@ impl Rig {
             events: Vec::new(),
             definition: Definition::default(),
             is_store_down: false,
+            has_nodes: true,
             fetch_failure: None,
             list_failure: None,
             writing_probes: 0,
@@ -161,11 +164,13 @@ impl Rig {
             snapshot.epoch.incarnation += self.restores;
             snapshot.integrity.get_or_insert_default().lost = self.lost.get(id).copied().unwrap_or(0);
         }
+        let none = BTreeMap::new();
+        let nodes = if self.has_nodes { state.nodes() } else { &none };
         let actions = self.planner.plan(View {
             targets: &targets,
             backups: &backups,
             objects: &objects,
-            records: Records { nodes: state.nodes(), volumes: state.volumes(), snapshots: &snapshots },
+            records: Records { nodes, volumes: state.volumes(), snapshots: &snapshots },
             level: state.level(),
             now: self.now,
             uptime: self.uptime,

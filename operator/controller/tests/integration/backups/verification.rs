@@ -88,3 +88,26 @@ fn the_backup_after_damage_is_verified_within_a_day() {
         assert!(rig.verifications == 2 && rig.verified("next") == "Intact");
     }
 }
+
+#[test]
+fn the_extra_round_does_not_need_the_damaged_backup() {
+    let mut rig = Rig::new();
+    rig.damaged = Some(rig.back_up("bad"));
+    rig.pass_days(7);
+    rig.damaged = Some(rig.back_up("heir"));
+    rig.delete("bad");
+    rig.pass_days(1);
+    assert_eq!(rig.verified("heir"), "BackupDamaged");
+}
+
+#[test]
+fn a_round_without_a_node_says_that_it_waits() {
+    let mut rig = Rig::new();
+    rig.back_up("b");
+    rig.has_nodes = false;
+    rig.pass_days(7);
+    let message = rig.status("t")["conditions"][0]["message"].as_str().unwrap();
+    assert!(message.starts_with("no storage node is online, so the verification of"), "{message}");
+    rig.has_nodes = true;
+    rig.until(|rig| rig.verified("b") == "Intact");
+}
