@@ -51,7 +51,7 @@ pub struct Activity {
     changed_at: Option<Timestamp>,
     target: String,
     /// Reason and message.
-    failure: Option<String>,
+    failure: Option<(String, String)>,
 }
 
 /// List that an [`Activity`] belongs to.
@@ -142,7 +142,7 @@ impl Activity {
         for one in all {
             let is_made_up = one.topic == Topic::Backup
                 && one.state != "Deleting"
-                && !one.failure.as_ref().is_some_and(|it| it.starts_with("BackupDamaged:"))
+                && one.failure.as_ref().is_none_or(|(reason, _)| reason != "BackupDamaged")
                 && successes.get(&(&one.target, &one.volume)).is_some_and(|at| *at > Some(one.created_at));
             let problem = one.problem(now).filter(|_| !is_made_up);
             lines.extend(problem.map(|it| printable(&format!("{} {}: {it}", one.topic.noun(), one.name))));
@@ -152,7 +152,8 @@ impl Activity {
 
     fn problem(&self, now: Timestamp) -> Option<String> {
         let older = |at: Timestamp, limit| (now.duration_since(at) > limit).then(|| relative(at, now));
-        self.failure.clone().or_else(|| match (self.topic, &*self.state) {
+        let failure = self.failure.as_ref().map(|(reason, message)| format!("{reason}: {message}"));
+        failure.or_else(|| match (self.topic, &*self.state) {
             (Topic::Backup, "Pending" | "Running") => Some(format!(
                 "BackupLate: it began {}, and is not ready",
                 older(self.created_at, LATE_AFTER)?
@@ -198,7 +199,7 @@ impl Activity {
             created_at: object.creation_timestamp().map(|time| time.0).unwrap_or_default(),
             changed_at: time(&ready["lastTransitionTime"]),
             target: text(&spec["target"]).to_owned(),
-            failure: reason.map(|reason| format!("{reason}: {}", text(&ready["message"]))),
+            failure: reason.map(|reason| (reason.to_owned(), text(&ready["message"]).to_owned())),
         }
     }
 }
