@@ -45,9 +45,13 @@ const OVERLAPPING: u64 = 3;
 /// Share of seeds whose workloads run again, in a pool that allocates by chunk from some moment on.
 const BY_CHUNK: (u64, u64) = (6, 11);
 
+/// Size of a read. It fits the cache of a core.
+const READ_BYTES: usize = 256 << 10;
+
 /// Content of a state.
 struct Found {
-    contents: BTreeMap<VolumeId, Vec<u8>>,
+    /// The stamp of each sector.
+    contents: BTreeMap<VolumeId, Vec<u64>>,
     /// Volumes among them that were in the trash, the oldest first.
     trash: Vec<VolumeId>,
 }
@@ -110,7 +114,7 @@ async fn judge_volume(
     id: VolumeId,
     history: &History,
     (point, cut): (&Moment, Cut),
-) -> Result<Option<Vec<u8>>, String> {
+) -> Result<Option<Vec<u64>>, String> {
     let presence = history.presence(point);
     if let Some(status) = pool.volume(id) {
         let deleted = match status {
@@ -156,20 +160,29 @@ async fn judge_volume(
     Ok(Some(content))
 }
 
-async fn read_all(handle: &Handle, device: &dyn BlockDevice) -> Result<Vec<u8>, String> {
+/// Returns the stamp of each sector. Fails for a sector that is not one stamp, repeated.
+async fn read_all(handle: &Handle, device: &dyn BlockDevice) -> Result<Vec<u64>, String> {
     let bytes = Bytes::open(handle, device);
     let size = usize::try_from(device.info().bytes()).unwrap();
-    let mut content = Vec::with_capacity(size);
-    while content.len() < size {
-        let count = (size - content.len()).min(1 << 20);
-        let part = bytes.read(content.len() as u64, count).await;
-        content.extend(part.map_err(|error| format!("reading: {error}"))?);
+    let mut stamps = Vec::with_capacity(size / SECTOR);
+    for offset in (0..size).step_by(READ_BYTES) {
+        let part = bytes.read_buffer(offset as u64, READ_BYTES.min(size - offset)).await;
+        for found in part.map_err(|error| format!("reading: {error}"))?.chunks(SECTOR) {
+            if found[8..] != found[..SECTOR - 8] {
+                return Err(format!("sector {} is torn", stamps.len()));
+            }
+            stamps.push(u64::from_le_bytes(found[..8].try_into().unwrap()));
+        }
     }
-    Ok(content)
+    Ok(stamps)
 }
 
 /// Fills all free space with a new volume. The others must keep their content.
-async fn fill_up(handle: &Handle, pool: &Pool, contents: &BTreeMap<VolumeId, Vec<u8>>) -> Result<(), String> {
+async fn fill_up(
+    handle: &Handle,
+    pool: &Pool,
+    contents: &BTreeMap<VolumeId, Vec<u64>>,
+) -> Result<(), String> {
     let mut contents = contents.clone();
     contents.retain(|id, _| !matches!(pool.volume(*id), Some(VolumeStatus::Trash(_))));
     // Delete some volumes first: their space is free for the new one.
@@ -186,7 +199,7 @@ async fn fill_up(handle: &Handle, pool: &Pool, contents: &BTreeMap<VolumeId, Vec
             .create_volume(volume(255, free))
             .await
             .map_err(|error| format!("filling: {error}: {:?}", pool.usage()))?;
-        if read_all(handle, &*filler).await?.chunks(SECTOR).any(|sector| sector != [0; SECTOR]) {
+        if read_all(handle, &*filler).await?.iter().any(|stamp| *stamp != 0) {
             return Err("a new volume shows old data".into());
         }
         let bytes = Bytes::open(handle, &*filler);
@@ -201,10 +214,11 @@ async fn fill_up(handle: &Handle, pool: &Pool, contents: &BTreeMap<VolumeId, Vec
             && record.flags.thick
             && pool.reserved() > 0
         {
-            content.fill(0xee);
+            content.fill(u64::from_le_bytes([0xee; 8]));
             let bytes = Bytes::open(handle, &*device);
-            for (offset, part) in (0..).step_by(1 << 20).zip(content.chunks(1 << 20)) {
-                bytes.write(offset, part).await.map_err(|error| format!("thick volume {id}: {error}"))?;
+            for (offset, part) in (0..).step_by(1 << 20).zip(content.chunks((1 << 20) / SECTOR)) {
+                let written = bytes.write(offset, &vec![0xee; part.len() * SECTOR]).await;
+                written.map_err(|error| format!("thick volume {id}: {error}"))?;
             }
         }
     }
@@ -225,9 +239,7 @@ fn survivors(run: &RecordedWorkload, found: &Found) -> Histories {
     let contents = found.contents.iter();
     contents
         .map(|(id, content)| {
-            let stamps = content.chunks(SECTOR);
-            let base = stamps.map(|sector| u64::from_le_bytes(sector[..8].try_into().unwrap())).collect();
-            let mut history = History::new(content.len() as u64, base, began.clone());
+            let mut history = History::new((content.len() * SECTOR) as u64, content.clone(), began.clone());
             history.creation.1 = Some(began.clone());
             if let inherited @ Some(_) = found.trash.iter().position(|trashed| trashed == id) {
                 let (began, ended) = (began.clone(), Some(began.clone()));

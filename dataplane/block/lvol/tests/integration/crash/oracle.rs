@@ -134,16 +134,8 @@ impl History {
     }
 
     /// Checks the content of a volume after a crash.
-    pub(crate) fn judge_content(&self, point: &Moment, cut: Cut, content: &[u8]) -> Result<(), String> {
-        let mut stamps = Vec::with_capacity(content.len() / SECTOR);
-        for found in content.chunks(SECTOR) {
-            if found[8..] != found[..SECTOR - 8] {
-                return Err(format!("sector {} is torn", stamps.len()));
-            }
-            stamps.push(u64::from_le_bytes(found[..8].try_into().unwrap()));
-        }
-        for ((sector, stamp), is_allowed) in stamps.iter().enumerate().zip(self.allowed(point, cut, &stamps))
-        {
+    pub(crate) fn judge_content(&self, point: &Moment, cut: Cut, stamps: &[u64]) -> Result<(), String> {
+        for ((sector, stamp), is_allowed) in stamps.iter().enumerate().zip(self.allowed(point, cut, stamps)) {
             if !is_allowed {
                 let covers =
                     |write: &&Write| (write.first..write.first + write.sectors).contains(&(sector as u64));

@@ -157,8 +157,12 @@ impl Bytes {
     }
 
     pub async fn read(&self, offset: u64, len: usize) -> Result<Vec<u8>, IoError> {
+        Ok(self.read_buffer(offset, len).await?.to_vec())
+    }
+
+    pub async fn read_buffer(&self, offset: u64, len: usize) -> Result<Buffer, IoError> {
         let (lba, blocks) = self.range(offset, len as u64);
-        Ok(self.channel.read(lba, blocks, Buffer::zeroed(len)).await?.to_vec())
+        self.channel.read(lba, blocks, Buffer::zeroed(len)).await
     }
 
     pub async fn write(&self, offset: u64, bytes: &[u8]) -> Result<(), IoError> {
