@@ -2,7 +2,7 @@
 
 use std::cell::RefCell;
 use std::ops::Range;
-use std::rc::{Rc, Weak};
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use super::{AccessError, TRANSFER_BYTES_MAX};
 
 /// Longest request. Longer transfers are split.
 const REQUEST_BYTES_MAX: u64 = 1 << 20;
-/// Least time for which a channel stays open for further calls. Opening one costs system calls for each disk.
+/// Time for which further calls share a channel. Opening one costs system calls for each disk.
 const LINGER: Duration = Duration::from_millis(20);
 
 /// Channel to a snapshot or a partial copy. No request is left in flight when a method returns.
@@ -50,22 +50,22 @@ pub(super) fn check_transfer(offset: u64, bytes: usize, size: u64) -> Result<(),
 impl Transfer {
     /// Opens a channel, or shares that of a recent call.
     pub(super) fn open(handle: &Handle, device: &Arc<LogicalVolume>) -> Result<Rc<Self>, AccessError> {
-        let recent = handle.singleton::<RefCell<Vec<Weak<Self>>>>(Rc::default);
-        let mut recent = recent.borrow_mut();
-        recent.retain(|open| open.strong_count() > 0);
-        if let Some(open) =
-            recent.iter().filter_map(Weak::upgrade).find(|open| Arc::ptr_eq(&open.device, device))
-        {
-            return Ok(open);
+        let recent = handle.singleton::<RefCell<Vec<Rc<Self>>>>(Rc::default);
+        if let Some(open) = recent.borrow().iter().find(|open| Arc::ptr_eq(&open.device, device)) {
+            return Ok(Rc::clone(open));
         }
         let block = device.info().block_size();
         let longest = block.bytes_of(device.info().max_transfer().min(block.blocks_in(REQUEST_BYTES_MAX)));
         let channel = AsyncChannel::new(handle, device.open(handle)?);
         let (device, request_bytes) = (Arc::clone(device), 1 << longest.ilog2());
         let open = Rc::new(Self { handle: handle.clone(), device, channel, block, request_bytes });
-        recent.push(Rc::downgrade(&open));
+        recent.borrow_mut().push(Rc::clone(&open));
         let lingering = Rc::clone(&open);
-        drop(handle.spawn(async move { lingering.handle.sleep(LINGER).await }));
+        // The reactor keeps the list only while such a task holds it.
+        drop(handle.spawn(async move {
+            lingering.handle.sleep(LINGER).await;
+            recent.borrow_mut().retain(|open| !Rc::ptr_eq(open, &lingering));
+        }));
         Ok(open)
     }
 

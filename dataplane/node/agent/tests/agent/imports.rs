@@ -2,11 +2,14 @@
 
 use std::ops::Range;
 use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use basalt_agent::{
     AccessError, Agent, Change, Changes, Content, DesiredNode, DesiredVolume, ImportWriter, Provision,
     Reason, VolumeHealth,
 };
+use basalt_bdev::{BlockDevice, Channel, DeviceInfo, OpenError};
 use basalt_desired::ReplicaRole::{InSync, Rebuilding};
 use basalt_ids::{KeyCheck, KeyId, Provenance, WrappedKey};
 use basalt_reactor::Handle;
@@ -15,7 +18,7 @@ use crate::cluster::{Cluster, replication};
 use crate::node::{Node, desired, eventually, health_of, holders, problem_of, settled, tombstone, wanted};
 use crate::rot::rot;
 use crate::snapshots::snapshot;
-use crate::support::{Bytes, MIB, run, volume_id};
+use crate::support::{Bytes, MIB, ram, run, volume_id};
 
 const CHUNK: u64 = 64 << 10;
 const TIB: u64 = 1 << 40;
@@ -83,6 +86,41 @@ fn an_import_resumes_after_a_restart_and_is_hidden_until_its_seal() {
         for (offset, bytes) in [(512, 4096), (8 * MIB, 4096), (0, 5 << 20), (u64::MAX, 4096)] {
             assert!(matches!(reader.read(offset, bytes).await, Err(AccessError::Invalid(_))));
         }
+    });
+}
+
+/// Disk that counts how often a channel is opened.
+#[derive(Debug)]
+struct Counted(Arc<dyn BlockDevice>, AtomicUsize);
+
+impl BlockDevice for Counted {
+    fn info(&self) -> &DeviceInfo {
+        self.0.info()
+    }
+
+    fn open(&self, handle: &Handle) -> Result<Box<dyn Channel>, OpenError> {
+        self.1.fetch_add(1, Ordering::Relaxed);
+        self.0.open(handle)
+    }
+}
+
+#[test]
+fn successive_calls_share_a_channel() {
+    run(1, |handle| async move {
+        let node = Node::with_disk("/disk", 64 * MIB);
+        let disk = Arc::new(Counted(ram(64 * MIB), AtomicUsize::new(0)));
+        node.disks.borrow_mut().insert("/disk".into(), Ok(Arc::clone(&disk) as Arc<dyn BlockDevice>));
+        let agent = node.start(&handle).await;
+        agent.apply(DesiredNode { volumes: vec![import(1, MIB, None)], ..desired(1) }).await.unwrap();
+        settled(&handle, &agent).await;
+        let writer = writer_of(&agent, 1, false).await;
+        writer.write(0, vec![7; 4096]).await.unwrap();
+        disk.1.store(0, Ordering::Relaxed);
+        for _ in 0..50 {
+            assert!(writer.read(0, 4096).await.unwrap() == (vec![7; 4096], Vec::new()));
+        }
+        let opened = disk.1.load(Ordering::Relaxed);
+        assert!(opened < 10, "{opened} channels");
     });
 }
 
