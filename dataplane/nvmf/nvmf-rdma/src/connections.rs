@@ -2,9 +2,9 @@
 //! set.
 
 use std::collections::VecDeque;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 
 use basalt_dma::Buffer;
 use basalt_nvme_wire::rdma::Rejection;
@@ -137,7 +137,7 @@ impl<T> Connections<T> {
     ) -> Result<(), RdmaError> {
         let host = request.peer;
         let id = self.channel()?.adopt(request, token)?;
-        let peers = host.filter(|_| id.is_iwarp()).map_or(Peers::AnyHost, Peers::Host);
+        let peers = host.filter(|_| id.is_iwarp()).map_or(Peers::AnyHost, |host| self.peers_on_iwarp(host));
         self.insert(token, id, peers, depths);
         let accepted =
             self.join_group(token).and_then(|()| open(&mut self.table, token).id.accept(private_data));
@@ -268,6 +268,21 @@ impl<T> Connections<T> {
     fn channel(&mut self) -> Result<&mut Box<dyn EventChannel>, RdmaError> {
         let channel = self.channel.take().map_or_else(|| self.provider.open(&self.handle), Ok)?;
         Ok(self.channel.insert(channel))
+    }
+
+    /// Each domain registers the buffers again. Under a limit, that would cost later hosts their connections.
+    fn peers_on_iwarp(&self, host: IpAddr) -> Peers {
+        static WARNING: Once = Once::new();
+        if !self.provider.limits_memory() {
+            return Peers::Host(host);
+        }
+        WARNING.call_once(|| {
+            tracing::warn!(
+                "locked memory is limited, so all iWARP hosts share a protection domain, and one that \
+                 guesses a key can change another's write; lift the limit or grant CAP_IPC_LOCK"
+            );
+        });
+        Peers::AnyHost
     }
 
     fn insert(

@@ -44,7 +44,7 @@ pub(crate) enum Peers {
     Target(SocketAddr),
     /// Host at this address, which learns the keys of sinks.
     Host(IpAddr),
-    /// All hosts, because they learn no key.
+    /// All hosts: they learn no key, or locked memory is limited.
     AnyHost,
 }
 

@@ -18,6 +18,9 @@ pub trait Provider: fmt::Debug + Send + Sync {
     /// The first thing that is missing: library, device, locked memory, GID.
     fn probe(&self, address: IpAddr) -> Result<(), RdmaError>;
 
+    /// True if the process has a limit of locked memory, against which each registration counts.
+    fn limits_memory(&self) -> bool;
+
     /// Opens an event channel, whose events wake this reactor.
     fn open(&self, handle: &Handle) -> Result<Box<dyn EventChannel>, RdmaError>;
 }

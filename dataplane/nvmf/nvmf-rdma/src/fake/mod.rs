@@ -49,6 +49,7 @@ struct State {
     personality: Personality,
     missing: Option<RdmaError>,
     fault_period: Option<u64>,
+    limits_memory: bool,
     counts: Counts,
 }
 
@@ -92,6 +93,11 @@ impl FakeProvider {
         self.state().fault_period = period;
     }
 
+    /// Reports a limit of locked memory, or none.
+    pub fn set_limits_memory(&self, limits_memory: bool) {
+        self.state().limits_memory = limits_memory;
+    }
+
     /// Activity so far.
     #[must_use]
     pub fn counts(&self) -> Counts {
@@ -106,6 +112,10 @@ impl FakeProvider {
 impl Provider for FakeProvider {
     fn probe(&self, _: IpAddr) -> Result<(), RdmaError> {
         self.state().missing.map_or(Ok(()), Err)
+    }
+
+    fn limits_memory(&self) -> bool {
+        self.state().limits_memory
     }
 
     fn open(&self, handle: &Handle) -> Result<Box<dyn EventChannel>, RdmaError> {

@@ -36,6 +36,10 @@ impl Provider for System {
         RawId::new(&open_channel()?)?.bind(SocketAddr::new(address, 0))
     }
 
+    fn limits_memory(&self) -> bool {
+        locked_memory_limit().is_some()
+    }
+
     fn open(&self, handle: &Handle) -> Result<Box<dyn EventChannel>, RdmaError> {
         Ok(Box::new(SystemChannel::new(handle, open_channel()?)?))
     }

@@ -177,7 +177,17 @@ fn only_transfer_buffers_are_open_and_only_while_the_target_is_connected() {
 
 #[test]
 fn on_iwarp_the_key_of_a_sink_is_of_no_use_to_another_host() {
-    play_on(Personality::Iwarp, async |scene| {
+    use_the_key_of_another_host(false);
+}
+
+#[test]
+fn iwarp_hosts_share_a_domain_under_a_limit_of_locked_memory() {
+    use_the_key_of_another_host(true);
+}
+
+fn use_the_key_of_another_host(is_limited: bool) {
+    play_on(Personality::Iwarp, async move |scene| {
+        scene.target_device.set_limits_memory(is_limited);
         let (handle, device) = (&scene.handle, Arc::new(scene.target_device.clone()));
         let (role, depths) = (Role { receives: 32, message_bytes: 64 }, Depths { sends: 8, receives: 8 });
         let mut channel = device.open(handle).unwrap();
@@ -200,7 +210,7 @@ fn on_iwarp_the_key_of_a_sink_is_of_no_use_to_another_host() {
         // SAFETY: the mapping is dropped first.
         let sink = unsafe { target.group(0).map_sink(&mut buffer) }.unwrap();
         let write = Operation::Write(RemoteMemory { address: sink.sge.addr, key: sink.keys.remote });
-        assert!(!transfers(handle, &mut hosts[1], write, BYTES).await);
+        assert_eq!(transfers(handle, &mut hosts[1], write, BYTES).await, is_limited);
         assert!(transfers(handle, &mut hosts[0], write, BYTES).await);
     });
 }
