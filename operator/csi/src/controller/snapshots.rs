@@ -190,3 +190,21 @@ pub(super) fn describe(snapshot: &Snapshot) -> v1::Snapshot {
         group_snapshot_id: snapshot.labels().get(GROUP_LABEL).cloned().unwrap_or_default(),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_class_takes_only_the_known_modes_of_quiescing() {
+        let with = |word: &str| BTreeMap::from([("quiesce".to_owned(), word.to_owned())]);
+        for word in ["sync", "freeze", "none"] {
+            let parameters = with(word);
+            let class = Class::parse(&parameters).unwrap();
+            assert_eq!((class.target, class.quiesce), (None, Some(word)));
+        }
+        let refusal = Class::parse(&with("true")).unwrap_err();
+        assert_eq!(refusal.code(), tonic::Code::InvalidArgument);
+        assert_eq!(refusal.message(), "the parameter quiesce must be sync, freeze or none");
+    }
+}
