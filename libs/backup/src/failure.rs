@@ -7,6 +7,11 @@ pub(crate) fn damaged(key: &str, problem: &str) -> Failure {
     Failure::new(FailureKind::Damaged, format!("the object {key} is damaged ({problem}): {remedy}"))
 }
 
+pub(crate) fn unreadable(key: &str, cause: &str) -> Failure {
+    let remedy = "it may be whole, so repair that cause and verify again before you delete a backup";
+    Failure::new(FailureKind::Damaged, format!("the object {key} cannot be read ({cause}): {remedy}"))
+}
+
 pub(crate) fn missing(key: &str) -> Failure {
     damaged(key, "it is missing")
 }

@@ -19,6 +19,7 @@ use crate::holes::Holes;
 use crate::pack::{Form, PackId};
 use crate::page::{Pointer, SIZE_MAX};
 use crate::suspects::Suspects;
+use crate::unreadable::Triage;
 use crate::{Result, Store, document};
 
 pub(crate) const HISTORIES: &str = "histories";
@@ -171,7 +172,7 @@ impl History<'_> {
         for _ in 0..TRIES_MAX {
             let Some(&number) = listed.last() else { return Ok(Head::default()) };
             let key = self.key("head", number);
-            let head = match document::read::<Head>(self.store, &key).await {
+            let head = match document::read::<Head>(&Triage::new(self.store, self.id), &key).await {
                 Err(failure) if is_damage(&failure) => match Box::pin(self.rebuild(number)).await {
                     Err(second) if is_damage(&second) => Err(failure),
                     rebuilt => rebuilt?.ok_or(failure),

@@ -1,7 +1,7 @@
 //! Unreadable objects, as on a bad disk: they count as damaged, so that a job goes on without them.
 //!
 //! An error alone does not tell them from an outage. So a failed read is repeated, and after each failure the
-//! store must serve the history's newest head. A wrong guess frees no object, because damage never does.
+//! store must serve a head of the history. A wrong guess frees no object, because damage never does.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -10,7 +10,7 @@ use std::ops::Range;
 use basalt_calls::Failure;
 use basalt_ids::VolumeId;
 
-use crate::failure::{damaged, is_damage};
+use crate::failure::{is_damage, unreadable};
 use crate::history::History;
 use crate::{Reply, Result, Store};
 
@@ -22,7 +22,7 @@ const CACHED_MAX: usize = 1024;
 /// Key, start and end of a read.
 type Request = (String, Option<(u64, u64)>);
 
-/// Store of one job that reports unreadable objects as `Damaged`. Errors of heads pass unchanged.
+/// Store of one job that reports unreadable objects as `Damaged`.
 pub(crate) struct Triage<'a> {
     inner: History<'a>,
     /// Cache of failed reads. Each may take minutes, and many backups share an item.
@@ -48,11 +48,13 @@ impl<'a> Triage<'a> {
                 Err(failure) if !is_damage(&failure) => failure,
                 answer => return answer,
             };
-            let Some(head) = self.inner.numbers("head").await?.pop() else { return Err(failure) };
-            self.inner.store.get(&self.inner.key("head", head), None).await?;
+            let mut heads =
+                self.inner.numbers("head").await?.into_iter().map(|it| self.inner.key("head", it));
+            let Some(head) = heads.rfind(|head| head != key) else { return Err(failure) };
+            self.inner.store.get(&head, None).await?;
             cause = failure.message;
         }
-        let (damage, mut failed) = (damaged(key, &cause), self.failed.borrow_mut());
+        let (damage, mut failed) = (unreadable(key, &cause), self.failed.borrow_mut());
         if failed.len() < CACHED_MAX {
             failed.insert(request, damage.clone());
         }
@@ -62,9 +64,6 @@ impl<'a> Triage<'a> {
 
 impl Store for Triage<'_> {
     fn get<'a>(&'a self, key: &'a str, range: Option<Range<u64>>) -> Reply<'a, Option<Vec<u8>>> {
-        if key.contains("/head/") {
-            return self.inner.store.get(key, range);
-        }
         Box::pin(self.read(key, range))
     }
 

@@ -227,3 +227,14 @@ fn a_run_that_finds_its_nonce_in_the_head_checks_the_suspects() {
     rig.backup(&mut image, 4);
     rig.assert_holds(4, &image);
 }
+
+#[test]
+fn an_unreadable_head_does_not_stop_its_history() {
+    let (rig, mut image) = history();
+    rig.unreadable.set(Some(("/head/0000000006", u32::MAX)));
+    rig.assert_holds(3, &image);
+    assert!(rig.warnings.borrow()[0].contains("/head/0000000006"));
+    block_on(delete(&rig, id(1))).unwrap();
+    rig.backup(&mut image, 4);
+    rig.assert_holds(4, &image);
+}
