@@ -151,6 +151,17 @@ impl World {
         Ok(())
     }
 
+    /// Has the direct host connect and write the last block. Unlike the multipath host, it does not repeat a
+    /// write that stays half done. The step ends before the region can become idle and be flushed.
+    pub(super) fn write_once(&mut self) -> Result<(), Violation> {
+        self.subject().hosts.connect();
+        self.wake_hosts();
+        self.pass(Duration::from_millis(5))?;
+        self.subject().hosts.ask_at(Some(self.subject().roles.target), Ask::Write { fua: false });
+        self.wake_hosts();
+        self.pass(Duration::from_millis(5))
+    }
+
     fn random_cue(&mut self) -> Step {
         let marks: Vec<_> = catalogue::required(Group::Replication).map(|(mark, _)| mark).collect();
         let mark = Cue::Mark(pick(&mut self.random, &marks));

@@ -178,7 +178,12 @@ impl Hosts {
 
     /// Has the multipath host make one request for the last block. A discard takes the last extent.
     pub(super) fn ask(self: &Rc<Self>, ask: Ask) {
-        self.stream(None, 1, move |hosts, io, made| {
+        self.ask_at(None, ask);
+    }
+
+    /// Like [`Self::ask`], but by the direct host if there is a `node`.
+    pub(super) fn ask_at(self: &Rc<Self>, node: Option<usize>, ask: Ask) {
+        self.stream(node, 1, move |hosts, io, made| {
             let count = if ask == Ask::Discard { REGION_BYTES / 2 / io.block_bytes() } else { 1 };
             (made == 0).then(|| hosts.volume.request(io, ask, io.blocks() - count, count))
         });

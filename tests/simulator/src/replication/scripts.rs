@@ -21,6 +21,7 @@ const FAILOVER: Step = Served("I/O goes on after the loss of a node", 10_000);
 const OUTAGE: Step = Served("I/O goes on while the control plane is down", 2_000);
 
 const WRITE: Step = Ask(Write { fua: false });
+const WRITE_ONCE: Step = Do(World::write_once);
 /// Time in which the dirty marks of idle regions are cleared.
 const CLEAN: Step = Sleep(4_200);
 
@@ -75,7 +76,12 @@ pub(super) const SCRIPTS: &[Script] = &[
         bugs: &["mirror-no-resync", "mirror-read-before-resync", "member-record-not-persisted"],
         steps: &[
             Quiet, Load, Sleep(15), Strike(DelayedData, Target, 5_000), Load, Strike(Kill, Target, 20), Await(Epoch),
-            Strike(SlowLinks, Target, 3_000), Await(Serving), Inspect, Sleep(100), Inspect,
+            Strike(SlowLinks, Target, 3_000), Await(Serving), Inspect, Sleep(100), Inspect, Sleep(3_000), Await(Whole),
+            // Now a write reaches only the target's replica. That stays a member only if all restart.
+            WRITE_ONCE, Strike(PeersCut, Target, 20), WRITE_ONCE, Strike(Kill, Target, 20), Strike(Kill, Standby, 20),
+            Strike(Kill, Other, 20), Await(Epoch), Await(Serving),
+            // The cut holds the resync up while hosts read.
+            Strike(PeersCut, Target, 300), Inspect, Sleep(200), Inspect,
         ],
     },
     Script {
@@ -87,9 +93,11 @@ pub(super) const SCRIPTS: &[Script] = &[
         name: "power failure of the target",
         bugs: &["mirror-boot-id-ignored", "member-boot-id-ignored"],
         steps: &[
-            Load, Quiet, WRITE, Strike(PowerFailure, Target, 10), Await(Epoch), Await(Serving), Await(Whole),
+            Load, Quiet, WRITE, Strike(PowerFailure, Target, 10), Await(Epoch), Await(Serving), Act(Replicas(3), Target),
+            Await(Whole),
             // Now all processes restart, and only the boot id tells the intact member from the majority.
-            WRITE, Strike(Kill, Standby, 10), Strike(PowerFailure, Other, 10), Strike(PowerFailure, Target, 10),
+            Load, WRITE_ONCE, Strike(Kill, Standby, 10), Strike(PowerFailure, Other, 10), Strike(PowerFailure, Target, 10),
+            Await(Epoch), Await(Serving), Strike(PeersCut, Target, 100), Inspect,
         ],
     },
     Script {
