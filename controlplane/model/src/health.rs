@@ -197,8 +197,11 @@ fn volume_state(volume: &Volume, replication: &Replication) -> VolumeState {
     if replication.internal.stage == Stage::Verifying
         && let Err(why) = replication.newest_set(volume.epoch)
     {
+        // No choice helps while a node refuses its desired state.
+        let refusing = replication.replicas.iter().find(|replica| replica.health.is_refusal());
+        let remedy = refusing.map_or_else(remedy, |replica| describe([replica]));
         let message =
-            format!("the control plane was recovered and may not know the in-sync set: {why}; {}", remedy());
+            format!("the control plane was recovered and may not know the in-sync set: {why}; {remedy}");
         return unavailable("SetUnverified", message);
     }
     if !volume.provisioned && replication.members().any(|member| member.trouble().is_none()) {

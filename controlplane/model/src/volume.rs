@@ -418,6 +418,13 @@ impl VolumeHealth {
         matches!(self, Self::Unavailable { reason, .. } if reason == basalt_desired::Reason::Locked.as_str())
     }
 
+    /// True if the node has found the data newer than its desired state.
+    pub(crate) fn is_refusal(&self) -> bool {
+        use basalt_desired::Reason::{RevertUnknown, VolumeConflict};
+        let (Self::Unavailable { reason, .. } | Self::Faulted { reason, .. }) = self else { return false };
+        [RevertUnknown, VolumeConflict].iter().any(|it| it.as_str() == reason)
+    }
+
     /// Health of data whose node is not connected.
     pub(crate) fn not_connected(node: &NodeName) -> Self {
         let message = format!("node {node} is not connected to the control plane");

@@ -484,6 +484,14 @@ pub(super) const UPGRADES: &[Script] = &[
         bugs: &[],
         steps: &[COPY_ASIDE, RAISE, Load, REKEY, Load, Await(Serving), Load, RESTORE],
     },
+    Script {
+        name: "restore of an adopted volume from before the upgrade",
+        bugs: &[],
+        steps: &[
+            Do(World::trash), Sleep(300), Do(World::restore_volume), Await(Whole), COPY_ASIDE, RAISE, Load,
+            Sleep(1_500), RESTORE,
+        ],
+    },
 ];
 
 #[cfg(test)]
