@@ -161,6 +161,10 @@ impl World {
     }
 
     fn replace_and_use_disk(&mut self) -> Result<(), Violation> {
+        // Few episodes replace a disk, and too few of them would restore an older control plane.
+        if !self.administrator.has_copy() && self.random.chance(1, 2) {
+            self.copy_aside()?;
+        }
         let before = self.disks.clone();
         self.next_requests = self.random.chance(1, 2).then(|| self.now());
         self.replace_disk()?;
