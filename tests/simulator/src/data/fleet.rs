@@ -208,7 +208,7 @@ impl Fleet {
     ///
     /// # Errors
     /// As for [`Fleet::settle`].
-    pub fn run_while(&mut self, at: Instant, go_on: impl Fn() -> bool) -> Result<(), Violation> {
+    pub fn run_while(&mut self, at: Instant, mut go_on: impl FnMut() -> bool) -> Result<(), Violation> {
         self.settle()?;
         loop {
             if !go_on() {

@@ -7,10 +7,11 @@ use super::volume::{Volume, node_number};
 use super::world::World;
 use crate::control::invariants::broken;
 use crate::control::pool_name;
+use crate::data::node::Node;
 use crate::data::volume::Ask;
 use crate::run::Violation;
 use basalt_clock::{Instant, mark};
-use basalt_lvol::PoolHealth;
+use basalt_lvol::{PoolHealth, ReadOnlyReason};
 use basalt_model::{ReplicaRole, State, VolumeState};
 use basalt_nvme_wire::Status;
 use basalt_reactor::sim::DiskFailures;
@@ -36,6 +37,21 @@ pub(super) struct Failing {
     last_read: Option<Instant>,
     /// Last time at which a write or flush failed, or the pool refused them for an earlier failure.
     last_write: Option<Instant>,
+}
+
+impl Damage {
+    /// Notes the pools that still refuse writes after a failed write of metadata. It runs at every instant,
+    /// because a pool can refuse a write and resume within one step. It must not ask for a boot id, which
+    /// may draw a random number.
+    pub(super) fn observe_refusals(&mut self, nodes: &[Node], now: Instant) {
+        for (node, failing) in &mut self.failing {
+            let pool = nodes[*node].agent().and_then(|agent| agent.pool(pool_name().as_str()));
+            let health = pool.map(|pool| pool.health());
+            if matches!(health, Some(PoolHealth::ReadOnly(ReadOnlyReason::MetadataWriteFailed(_)))) {
+                failing.last_write = Some(now);
+            }
+        }
+    }
 }
 
 impl World {
