@@ -195,10 +195,12 @@ impl World {
 
     /// Empties the pools that were filled, and waits for the answers to all actions.
     pub(super) fn finish_actions(&mut self) -> Result<(), Violation> {
-        for name in std::mem::take(&mut self.users.fillers) {
+        for name in self.users.fillers.clone() {
             self.delete(name, RunningTime(0));
         }
         self.await_answers()?;
+        // A filler can still move while its deletion waits behind other requests.
+        self.users.fillers.clear();
         self.users.awaited.take_if(|(name, _)| self.state.volume_named(name).is_none());
         self.users.snapshots.retain(|known| self.state.snapshot_named(&known.name).is_some());
         Ok(())
