@@ -64,7 +64,8 @@ impl State {
     }
 
     /// Checks for room in the pool of each member that is in service, or in the `main` pool if there is none.
-    /// A stale replica does not block the change.
+    /// A stale replica does not block the change. A member in a read-only pool may stay in sync, so it needs
+    /// the room too.
     pub(super) fn room_in_members(
         &self,
         main: &Placement,
@@ -73,12 +74,23 @@ impl State {
     ) -> Result<Claim, Refusal> {
         let mut claim = None;
         let all = replication.into_iter().flat_map(Replication::members).map(|member| &member.placement);
-        for placement in
-            all.filter(|placement| self.is_live(&placement.node) && self.usable(placement).is_ok())
-        {
-            claim = Some(room(placement)?);
+        for placement in all.filter(|placement| self.is_live(&placement.node)) {
+            if self.usable(placement).is_ok() {
+                claim = Some(room(placement)?);
+            } else if self.read_only_room(placement).is_some()
+                && let Err(lack @ (Refusal::PoolTooSmall { .. } | Refusal::Trash(_))) = room(placement)
+            {
+                return Err(lack);
+            }
         }
         claim.map_or_else(|| room(main), Ok)
+    }
+
+    /// Last report about a read-only pool, and its room, from the level at which admission counts it.
+    pub(super) fn read_only_room(&self, placement: &Placement) -> Option<(&PoolObserved, Room)> {
+        let observed = self.nodes.get(&placement.node)?.pool(&placement.pool)?;
+        let counts = self.level >= FeatureLevel::SPACE_USE && observed.health == PoolHealth::ReadOnly;
+        counts.then_some(observed).zip(self.room(placement))
     }
 
     /// Last report about a pool that is in service, and its room.

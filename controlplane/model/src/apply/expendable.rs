@@ -104,12 +104,16 @@ impl State {
     }
 
     /// Runs a check for room in a pool. If it passes only without some bases, they are added to `displaced`.
+    /// A read-only pool admits nothing, but a lack of room is reported first.
     pub(super) fn admit(
         &self,
         placement: &Placement,
         displaced: &mut Displaced,
         check: impl Fn(&PoolObserved, &Room) -> Result<Claim, Refusal>,
     ) -> Result<Claim, Refusal> {
+        if let Some((observed, room)) = self.read_only_room(placement) {
+            check(observed, &room)?;
+        }
         let (observed, room) = self.usable(placement)?;
         self.check_disks_match(placement)?;
         let mut answer = check(observed, &room);

@@ -163,6 +163,29 @@ fn only_the_pools_of_members_need_room_for_growth_and_snapshots() {
 }
 
 #[test]
+fn a_member_in_a_read_only_pool_needs_room_for_growth_and_snapshots() {
+    let (new, old) = (FeatureLevel::SPACE_USE, FeatureLevel(19));
+    for (level, filler, refused) in [(new, 988, true), (new, 8, false), (old, 988, false)] {
+        let larger = VolumeChange { size: Some(Bytes(16 << 20)), ..VolumeChange::default() };
+        for mutation in [
+            Mutation::UpdateVolume { name: name(0), uid: None, change: larger },
+            Mutation::CreateSnapshot { name: snapshot_name(0), uid: None, volume: name(0), adopt: None },
+        ] {
+            let mut played = Played::of_level(level, 2);
+            played.create(0, replicated(2)).unwrap();
+            let selector = Selector { node: Some(node(1)), ..Selector::default() };
+            played.create(1, VolumeSpec { selector, ..volume_spec(filler) }).unwrap();
+            let Body::ReportNode(mut said) = report(1, 1, 1, 1_000, BTreeMap::new()) else { unreachable!() };
+            said.observed.as_mut().unwrap().pools.get_mut(&pool()).unwrap().health = PoolHealth::ReadOnly;
+            played.down.insert(1);
+            played.apply(Body::ReportNode(said)).unwrap();
+            let answer = played.ask(mutation).map_err(|why| matches!(why, Refusal::PoolTooSmall { .. }));
+            assert_eq!(answer, if refused { Err(true) } else { Ok(()) }, "{level:?}, {filler}");
+        }
+    }
+}
+
+#[test]
 fn a_released_volume_is_adopted_while_its_former_target_is_away() {
     let mut played = Played::serving(3, 3);
     let id = played.volume().id;
