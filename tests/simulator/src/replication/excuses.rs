@@ -24,6 +24,8 @@ pub(super) struct Damage {
     pub(super) failing: BTreeMap<usize, Failing>,
     /// Nodes whose pools were to be filled, or got a replica of a filler.
     pub(super) full: BTreeSet<usize>,
+    /// Last instant of the current step at which each of those pools was full.
+    last_full: BTreeMap<usize, Instant>,
     /// Nodes whose pools may believe in writes that a failed flush has lost.
     pub(super) deceived: BTreeSet<usize>,
     /// Replicas whose disk was destroyed.
@@ -49,6 +51,17 @@ impl Damage {
             let health = pool.map(|pool| pool.health());
             if matches!(health, Some(PoolHealth::ReadOnly(ReadOnlyReason::MetadataWriteFailed(_)))) {
                 failing.last_write = Some(now);
+            }
+        }
+    }
+
+    /// Notes the pools that are full. It runs at every instant, because a pool can refuse a write and regain
+    /// space within one step.
+    pub(super) fn observe_space(&mut self, nodes: &[Node], now: Instant) {
+        for node in &self.full {
+            let pool = nodes[*node].agent().and_then(|agent| agent.pool(pool_name().as_str()));
+            if pool.is_some_and(|pool| pool.usage().is_full()) {
+                self.last_full.insert(*node, now);
             }
         }
     }
@@ -83,16 +96,18 @@ impl World {
                 self.volumes.iter_mut().for_each(|volume| volume.cache_lost(*node, false));
             }
         }
+        let last_full = std::mem::take(&mut self.damage.last_full);
         for node in &self.damage.full {
             let Some(usage) = pool(*node).map(|pool| pool.usage()) else { continue };
             let unreserved = usage.capacity.saturating_sub(usage.used + usage.checksums + usage.reserved);
+            let was_full = if usage.is_full() { now } else { last_full.get(node).copied() };
             let affected = self
                 .volumes
                 .iter_mut()
                 .filter(|volume| volume.roles.members().contains(node) || volume.awaits_departure(*node));
             for volume in affected {
                 if self.state.volumes().get(&volume.id).is_some_and(|volume| volume.spec.thin) {
-                    volume.member_was_full = now.filter(|_| usage.is_full()).or(volume.member_was_full);
+                    volume.member_was_full = volume.member_was_full.max(was_full);
                 } else if usage.reserved > 0 && unreserved < usage.extent {
                     mark!("member-full-with-thick-snapshot");
                 }

@@ -234,6 +234,7 @@ impl World {
         let (damage, world) = (&mut self.damage, self.fleet.world.clone());
         self.fleet.run_while(until, || {
             damage.observe_refusals(nodes, world.now());
+            damage.observe_space(nodes, world.now());
             !is_hit(breakpoints) && !nodes.iter().any(|node| node.memory.reported.get())
         })?;
         trace::set_now(self.now());
