@@ -162,6 +162,12 @@ impl World {
         self.pass(Duration::from_millis(5))
     }
 
+    /// Waits for one round of the target's periodic flush. The last write's region is still dirty then.
+    pub(super) fn await_flush(&mut self) -> Result<(), Violation> {
+        let idle = self.nodes[self.subject().roles.target].config.mirror.idle;
+        self.pass(idle + Duration::from_millis(5))
+    }
+
     fn random_cue(&mut self) -> Step {
         let marks: Vec<_> = catalogue::required(Group::Replication).map(|(mark, _)| mark).collect();
         let mark = Cue::Mark(pick(&mut self.random, &marks));

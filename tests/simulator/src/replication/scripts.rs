@@ -198,7 +198,8 @@ pub(super) const SCRIPTS: &[Script] = &[
         name: "move without a member",
         bugs: &["mirror-handover-omits-written-chunks", "mirror-handover-hides-missed-chunks"],
         steps: &[
-            Quiet, Strike(Kill, Standby, 6_000), Await(Set), Load, Sleep(310), Load, Strike(ControlCut, Target, 1_000),
+            Quiet, Act(Replicas(3), Target), Await(Whole), Strike(Kill, Standby, 6_000), Await(Set), Load,
+            WRITE, Do(World::await_flush), Load, Strike(ControlCut, Target, 1_000),
             Act(Move, Standby), Load, Sleep(20), Load, Await(Serving),
         ],
     },
