@@ -81,6 +81,8 @@ pub(super) fn up(
     progress.say("installing deploy/helm/basalt");
     let source = previous.first().map_or_else(|| workspace::root().to_owned(), PreviousRelease::source);
     install(&helm, &source, &nodes, &arguments.set)?;
+    // Helm can return before the apiserver serves the chart's resources.
+    retry(&kubectl, &["get", "storagenodes.basalt.storage"], None)?;
     let storage: Vec<_> =
         Nodes::NAMES.iter().map(|node| storage_node(&nodes, node)).collect::<Result<_>>()?;
     kubectl.create_missing(&storage, progress)?;
