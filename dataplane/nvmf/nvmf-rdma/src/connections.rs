@@ -270,6 +270,7 @@ impl<T> Connections<T> {
         Ok(self.channel.insert(channel))
     }
 
+    /// Returns the peers that share a protection domain with `host`: all, if locked memory is limited.
     /// Each domain registers the buffers again. Under a limit, that would cost later hosts their connections.
     fn peers_on_iwarp(&self, host: IpAddr) -> Peers {
         static WARNING: Once = Once::new();

@@ -1,8 +1,8 @@
 //! Poll group: the completion queue, shared receive queue and registered memory of one reactor on one device.
 //!
 //! A group is one protection domain, and a key is valid for all its queue pairs. So a host has a group for
-//! each target. On iWARP, where hosts learn keys too, a target has a group for each host. Peers have no
-//! rights in the buffer pool.
+//! each target. On iWARP, where hosts learn keys too, a target has a group for each host, unless locked
+//! memory is limited. Peers have no rights in the buffer pool.
 //!
 //! Where the device has no shared receive queue, each queue pair has a receive for every entry of its NVMe
 //! queue. So has each on iWARP, whose sender does not try again.

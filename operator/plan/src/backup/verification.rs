@@ -27,7 +27,7 @@ pub const VERIFIED: &str = "Verified";
 /// that is read. Any other value asks for a round.
 const ROUND_ANNOTATION: &str = "basalt.storage/verification";
 /// Annotation of a BackupTarget: the histories whose newest verified backup is damaged, with spaces between.
-/// It outlasts the damaged Backups.
+/// The target holds this list because the damaged Backups may be deleted.
 const DAMAGED_ANNOTATION: &str = "basalt.storage/damaged-histories";
 /// Most histories in that annotation. Further ones cause no extra round of their own.
 const DAMAGED_MAX: usize = 1000;
